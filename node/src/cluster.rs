@@ -93,7 +93,7 @@ pub(crate) struct Mesh {
     pub(crate) flights: Flights,
     pub(crate) provenance: Arc<Provenance>,
     pub(crate) exchange: Exchange,
-    pub(crate) offer: tokio::sync::Mutex<Option<Offer>>,
+    offer: Mutex<Option<Offer>>,
     /// Rate limit for outgoing chunks.
     pub(crate) pace: Arc<Pace>,
     /// Per-peer limit on concurrent requests for upstream paths.
@@ -143,7 +143,8 @@ impl Mesh {
     /// Stops all tasks and waits for them.
     pub(crate) async fn stop(&self) {
         self.flights.shutdown().await;
-        if let Some(offer) = self.offer.lock().await.take() {
+        let offer = self.offer.lock().take();
+        if let Some(offer) = offer {
             offer.shutdown().await;
         }
         self.exchange.shutdown().await;

@@ -8,10 +8,9 @@ use std::{env, fs, process};
 use attic_p2p::gate::{Answer, Gate, Refusal};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
-use attic_p2p::network::{Network, NetworkEvent, NetworkOptions};
+use attic_p2p::network::{Inbox, Network, NetworkEvent, NetworkOptions};
 use futures::future::{BoxFuture, FutureExt, ready};
 use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::sync::mpsc;
 
 const MIB: u64 = 1024 * 1024;
 
@@ -45,7 +44,7 @@ async fn main() {
     receive(number(0, 2048), number(1, 64)).await;
 }
 
-fn start(seed: u8) -> (Network, mpsc::Receiver<NetworkEvent>) {
+fn start(seed: u8) -> (Network, Inbox) {
     let options = NetworkOptions {
         listen: vec!["/ip4/127.0.0.1/tcp/0".parse().expect("an address")],
         ..NetworkOptions::default()
@@ -56,33 +55,28 @@ fn start(seed: u8) -> (Network, mpsc::Receiver<NetworkEvent>) {
 
 /// Sends to the first peer that opens a stream.
 async fn send(total: u64, frame: usize) {
-    let (_network, mut events) = start(1);
+    let (_network, mut inbox) = start(1);
+    let Some(NetworkEvent::Listening(address)) = inbox.events.recv().await else {
+        panic!("not listening");
+    };
+    println!("{address}");
     let body = vec![7; frame];
-    while let Some(event) = events.recv().await {
-        match event {
-            NetworkEvent::Listening(address) => println!("{address}"),
-            NetworkEvent::Bulk { stream, .. } => {
-                let (mut sender, mut receiver) = stream.split();
-                receiver.receive().await.expect("read").expect("a go");
-                let before = cpu_seconds();
-                for _ in 0..total / frame as u64 {
-                    sender.send(&[0; 10], &body).await.expect("sent");
-                }
-                // Sent frames may still be buffered, so wait for the receiver to finish.
-                let _ = receiver.receive().await;
-                println!("{}", cpu_seconds() - before);
-                return;
-            }
-            _ => {}
-        }
+    let (mut sender, mut receiver) = inbox.streams.recv().await.expect("a stream").split();
+    receiver.receive().await.expect("read").expect("a go");
+    let before = cpu_seconds();
+    for _ in 0..total / frame as u64 {
+        sender.send(&[0; 10], &body).await.expect("sent");
     }
+    // Sent frames may still be buffered, so wait for the receiver to finish.
+    let _ = receiver.receive().await;
+    println!("{}", cpu_seconds() - before);
 }
 
 async fn receive(mib: u64, frame_kib: u64) {
     let mut child = tokio_child(mib, frame_kib);
     let mut lines = BufReader::new(child.1).lines();
     let address = lines.next_line().await.expect("read").expect("a line");
-    let (network, _events) = start(2);
+    let (network, _inbox) = start(2);
     let node = network.dial(address.parse().expect("an address")).await;
     let stream = network.open_bulk(node.expect("connected")).await;
     let (mut sender, mut receiver) = stream.expect("open").split();

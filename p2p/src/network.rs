@@ -1,4 +1,4 @@
-//! The node's interface to the mesh: a command handle and an event queue.
+//! The node's interface to the mesh: a command handle and an [`Inbox`].
 //!
 //! One task owns all connections and never waits for the node. If the node is too slow, events are
 //! dropped as documented on [`NetworkEvent`], except connects and disconnects. The task restarts
@@ -39,6 +39,9 @@ pub use crate::dialer::is_node_address;
 /// Capacity of the event queue.
 pub const EVENTS_MAX: usize = 1024;
 
+/// Capacity of the queue of bulk streams.
+const STREAMS_MAX: usize = 256;
+
 /// Capacity of the command queue. Callers wait when it is full.
 const COMMANDS_MAX: usize = 256;
 
@@ -50,17 +53,28 @@ pub struct Network {
     pub(crate) status: watch::Receiver<Arc<Status>>,
 }
 
+/// Everything that the network delivers to the node.
+#[derive(Debug)]
+pub struct Inbox {
+    /// Events, in the order in which they happened.
+    pub events: mpsc::Receiver<NetworkEvent>,
+    /// Bulk streams that peers opened. In their own queue, a flood of messages cannot delay a
+    /// download. A stream is reset when the queue is full, and the peer tries again.
+    pub streams: mpsc::Receiver<BulkStream>,
+}
+
 impl Network {
     /// Starts the network, in the tokio runtime this is called in.
     pub fn start(
         options: NetworkOptions,
         gate: Arc<dyn Gate>,
         identity: Identity,
-    ) -> Result<(Network, mpsc::Receiver<NetworkEvent>), StartError> {
+    ) -> Result<(Network, Inbox), StartError> {
         let (commands, inbox) = mpsc::channel(COMMANDS_MAX);
-        let (events, outbox) = mpsc::channel(EVENTS_MAX);
+        let (happened, events) = mpsc::channel(EVENTS_MAX);
+        let (opened, streams) = mpsc::channel(STREAMS_MAX);
         let (publisher, status) = watch::channel(Arc::default());
-        let durable = Durable::new(options, identity.node_id(), events, publisher);
+        let durable = Durable::new(options, identity.node_id(), happened, opened, publisher);
         let supervisor = Supervisor {
             gate,
             identity,
@@ -68,7 +82,7 @@ impl Network {
             inbox,
         };
         supervisor.start()?;
-        Ok((Network { commands, status }, outbox))
+        Ok((Network { commands, status }, Inbox { events, streams }))
     }
 
     /// Gossips a message to all subscribers of the topic.

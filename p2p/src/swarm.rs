@@ -278,10 +278,8 @@ impl<'a> Task<'a> {
             }
             BehaviourEvent::Control(event) => self.on_control(event),
             BehaviourEvent::Bulk(bulk::Event::Opened(stream)) => {
-                let from = stream.node();
-                if !(self.durable.outbox).offer(NetworkEvent::Bulk { from, stream }) {
-                    self.durable.counters.bulk_dropped += 1;
-                }
+                let dropped = self.durable.streams.try_send(stream).is_err();
+                self.durable.counters.bulk_dropped += u64::from(dropped);
             }
             BehaviourEvent::Bulk(bulk::Event::Surplus(node)) => {
                 tracing::debug!(%node, "surplus bulk stream reset");

@@ -129,14 +129,14 @@ pub async fn run(args: VillainArgs) -> Result<(), Box<dyn Error>> {
         ..NetworkOptions::default()
     };
     let gate = Arc::new(MemberGate::new(door.clone()));
-    let (network, events) = Network::start(options, gate.clone(), identity.clone())?;
+    let (network, inbox) = Network::start(options, gate.clone(), identity.clone())?;
     let certificate = door.certificate().await;
     println!("joined as {}", identity.node_id());
     let mut member = Member::new(
         &identity,
         &ticket,
         certificate,
-        (network, events),
+        (network, inbox),
         topic,
         args.mode,
     )?;

@@ -56,7 +56,7 @@ pub(crate) async fn ask_in(
         ..NetworkOptions::default()
     };
     // Events stay queued: this network serves no requests.
-    let (network, _events) = Network::start(options, Arc::new(gate), identity.clone())?;
+    let (network, _inbox) = Network::start(options, Arc::new(gate), identity.clone())?;
     let asked = timeout(JOIN_PATIENCE, ask_all(&network, &members, addresses)).await;
     network.shutdown().await;
     let by = asked.map_err(|_| nobody_at(addresses))??;

@@ -14,8 +14,7 @@ impl Mesh {
         let counters = *self.counters.borrow();
         let status = self.network.status();
         let flights = self.flights.stats();
-        let offer = self.offer.try_lock().ok();
-        let offer = offer.and_then(|offer| offer.as_ref().map(Offer::stats));
+        let offer = self.offer.lock().as_ref().map(Offer::stats);
         let offer = offer.unwrap_or_default();
         let peers = status.peers.iter();
         let lags = peers.filter_map(|peer| Some(self.view.lag(peer.node)?.behind));

@@ -42,8 +42,6 @@ pub(crate) enum News {
         query: Query,
         reply: oneshot::Sender<Bytes>,
     },
-    /// A peer opened a bulk stream.
-    Bulk(attic_p2p::bulk::BulkStream),
     /// The log now accepts records.
     Writable,
 }
@@ -92,9 +90,9 @@ impl Pending {
                     last.extend(next);
                 }
             }
-            // The peer sees its request or stream fail.
-            (_, News::Asked { .. } | News::Bulk(_)) if is_full => {
-                tracing::debug!("dropped a request or stream: the queue is full");
+            // The peer sees its request fail.
+            (_, News::Asked { .. }) if is_full => {
+                tracing::debug!("dropped a request: the queue is full");
             }
             (_, news) => self.0.push_back(news),
         }
@@ -193,7 +191,6 @@ impl Runtime {
             }
             NetworkEvent::GossipUnsent { node } => self.handle(Event::Unsent(node), None).await,
             NetworkEvent::Request { from, bytes, reply } => self.request(from, bytes, reply).await,
-            NetworkEvent::Bulk { stream, .. } => self.pending.push(News::Bulk(stream)),
             NetworkEvent::Misbehaved { node, what } => {
                 self.count(|counters| counters.misbehaved += 1);
                 self.exchange.ban(node, BanCause::Flood, &what.to_string());
@@ -349,7 +346,7 @@ impl Clock {
 
 /// Maximum queued changes before they collapse into `Change::Everything`.
 const CHANGES_MAX: usize = 4096;
-/// Queue length at which new requests and streams are dropped.
+/// Queue length at which new requests are dropped.
 const PENDING_MAX: usize = 1024;
 /// Tick interval when the replica has requested no wake-up.
 const IDLE: Duration = Duration::from_secs(60);

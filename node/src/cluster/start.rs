@@ -9,7 +9,7 @@ use attic_p2p::Multiaddr;
 use attic_p2p::identity::Identity;
 use attic_p2p::membership::gate::MemberGate;
 use attic_p2p::membership::sealing::OpeningKey;
-use attic_p2p::network::{Network, NetworkOptions, Topic};
+use attic_p2p::network::{Inbox, Network, NetworkOptions, Topic};
 use attic_p2p::private::Keyring;
 use attic_p2p::record::Record;
 use attic_p2p::replica::{Replica, Setup};
@@ -91,7 +91,7 @@ impl Mesh {
             seed: u64::from_le_bytes(random()),
         };
         let gate = Arc::new(MemberGate::new(Door(Arc::clone(&announcer.members))));
-        let (network, events) = Network::start(options, gate, identity.clone())?;
+        let (network, Inbox { events, streams }) = Network::start(options, gate, identity.clone())?;
         let (met, has_met) = watch::channel(false);
         let finder = Arc::new(Finder {
             view: view.clone(),
@@ -129,6 +129,7 @@ impl Mesh {
             permission: provenance.clone(),
             pace: Arc::clone(&pace),
             gained,
+            streams,
         });
 
         let (found, to_fold) = mpsc::channel(1);

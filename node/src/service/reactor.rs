@@ -1,5 +1,5 @@
 //! Handles the events of the cluster: applies the records of other members, and passes their
-//! queries and streams on.
+//! queries on.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -49,11 +49,6 @@ pub(super) async fn react(
                     // The requester may be gone.
                     reply.send(answer.encode()).ok()
                 });
-            }
-            News::Bulk(stream) => {
-                if let Some(offer) = &*mesh.offer.lock().await {
-                    offer.accept(stream).await;
-                }
             }
             News::Writable => {
                 let services = Arc::clone(&services);

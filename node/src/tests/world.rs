@@ -11,8 +11,7 @@ use attic_p2p::fetch::Tier;
 use attic_p2p::gate::{Answer, Gate, Refusal};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, ClusterId, ManifestId, NodeId};
-use attic_p2p::network::{Network, NetworkEvent, NetworkOptions};
-use attic_p2p::provider::ProviderStats;
+use attic_p2p::network::{Network, NetworkOptions};
 use attic_p2p::wire::{Object, Priority};
 use attic_store::{Lease, NarHash, Options, PathInfo, Store, StorePath, StorePathHash};
 use futures::future::BoxFuture;
@@ -39,7 +38,7 @@ pub(super) struct Peer {
     pub(super) flights: Flights,
     pub(super) sources: Arc<Listed>,
     pub(super) doors: Arc<Doors>,
-    offered: watch::Receiver<ProviderStats>,
+    offer: Offer,
     _tasks: JoinSet<()>,
     _dir: TempDir,
 }
@@ -50,8 +49,10 @@ pub(super) enum Serving {
     /// Rate limit in bytes per second.
     Slowly(u64),
     /// A custom handler.
-    By(fn(BulkStream, Store) -> BoxFuture<'static, ()>),
+    By(Handler),
 }
+
+type Handler = fn(BulkStream, Store) -> BoxFuture<'static, ()>;
 
 impl Peer {
     pub(super) async fn start(seed: u8, serving: Serving) -> Peer {
@@ -64,7 +65,7 @@ impl Peer {
             seed: seed.into(),
             ..NetworkOptions::default()
         };
-        let (network, events) = Network::start(options, Arc::new(AllIn), identity).unwrap();
+        let (network, inbox) = Network::start(options, Arc::new(AllIn), identity).unwrap();
         let exchange = Exchange::new(network.clone(), node, CLUSTER);
         let (sources, doors) = (Arc::new(Listed::default()), Arc::new(Doors::default()));
         let (gains, gained) = gains();
@@ -72,6 +73,14 @@ impl Peer {
         let rate = match serving {
             Serving::Slowly(rate) => NonZeroU64::new(rate),
             Serving::Honestly | Serving::By(_) => None,
+        };
+        let mut tasks = JoinSet::new();
+        let streams = match serving {
+            Serving::By(handler) => {
+                tasks.spawn(serve_by(handler, inbox.streams, store.clone()));
+                mpsc::channel(1).1
+            }
+            Serving::Honestly | Serving::Slowly(_) => inbox.streams,
         };
         let offer = Offer::start(OfferParts {
             cluster: CLUSTER,
@@ -81,10 +90,8 @@ impl Peer {
             permission: Arc::clone(&doors) as Arc<dyn Permission>,
             pace: Arc::new(Pace::new(rate)),
             gained,
+            streams,
         });
-        let (stats, offered) = watch::channel(ProviderStats::default());
-        let mut tasks = JoinSet::new();
-        tasks.spawn(serve(events, offer, serving, store.clone(), stats));
         Peer {
             node,
             network,
@@ -93,7 +100,7 @@ impl Peer {
             flights,
             sources,
             doors,
-            offered,
+            offer,
             _tasks: tasks,
             _dir: dir,
         }
@@ -144,7 +151,7 @@ impl Peer {
 
     /// Bytes of chunks it sent.
     pub(super) fn sent(&self) -> u64 {
-        self.offered.borrow().sent
+        self.offer.stats().sent
     }
 }
 
@@ -220,28 +227,10 @@ pub(super) fn noise(seed: &str, len: usize) -> Vec<u8> {
     bytes
 }
 
-async fn serve(
-    mut events: mpsc::Receiver<NetworkEvent>,
-    offer: Offer,
-    serving: Serving,
-    store: Store,
-    stats: watch::Sender<ProviderStats>,
-) {
-    let mut streams = JoinSet::new();
-    loop {
-        tokio::select! {
-            event = events.recv() => match (event, &serving) {
-                (Some(NetworkEvent::Bulk { stream, .. }), Serving::By(serve)) => {
-                    streams.spawn(serve(stream, store.clone()));
-                }
-                (Some(NetworkEvent::Bulk { stream, .. }), _) => offer.accept(stream).await,
-                (Some(_), _) => {}
-                (None, _) => return,
-            },
-            () = sleep(Duration::from_millis(50)) => {
-                stats.send_replace(offer.stats());
-            }
-        }
+async fn serve_by(handler: Handler, mut streams: mpsc::Receiver<BulkStream>, store: Store) {
+    let mut handlers = JoinSet::new();
+    while let Some(stream) = streams.recv().await {
+        handlers.spawn(handler(stream, store.clone()));
     }
 }
 

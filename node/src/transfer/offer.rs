@@ -61,11 +61,12 @@ pub(crate) struct OfferParts {
     pub(crate) pace: Arc<Pace>,
     /// The receiving end of the flights' [`gains`](crate::transfer::flight::gains) channel.
     pub(crate) gained: mpsc::Receiver<Event>,
+    /// The streams that peers open. Each replaces any earlier stream of the same peer.
+    pub(crate) streams: mpsc::Receiver<BulkStream>,
 }
 
 /// The running chunk server. Stops when dropped.
 pub(crate) struct Offer {
-    inbox: mpsc::Sender<Incoming>,
     stats: watch::Receiver<ProviderStats>,
     task: Tasks,
 }
@@ -77,7 +78,7 @@ impl Offer {
         let (report, stats) = watch::channel(ProviderStats::default());
         let desk = Desk {
             parts,
-            inbox: inbox.clone(),
+            inbox,
             report,
             epoch: Instant::now(),
             provider: Provider::new(),
@@ -91,12 +92,7 @@ impl Offer {
         };
         let mut task = Tasks::default();
         task.spawn(desk.run(incoming));
-        Offer { inbox, stats, task }
-    }
-
-    /// Serves an incoming stream, closing any earlier stream of the same peer.
-    pub(crate) async fn accept(&self, stream: BulkStream) {
-        let _ = self.inbox.send(Incoming::Stream(stream)).await;
+        Offer { stats, task }
     }
 
     /// Load statistics, at most a second old.
@@ -110,9 +106,8 @@ impl Offer {
     }
 }
 
-/// A message to the server task.
+/// A message from a stream to the server task.
 pub(crate) enum Incoming {
-    Stream(BulkStream),
     /// A frame was received or sent.
     Event(StreamId, Event),
     /// The stream ended.
@@ -158,6 +153,7 @@ impl Desk {
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
+                Some(stream) = self.parts.streams.recv() => self.open(stream),
                 Some(came) = incoming.recv(), if self.jobs.len() < JOBS_MAX => self.take(came),
                 Some(gained) = self.parts.gained.recv() => self.step(gained),
                 Some(done) = self.jobs.join_next() => self.done(joined(done)),
@@ -172,7 +168,6 @@ impl Desk {
     fn take(&mut self, incoming: Incoming) {
         let is_open = |id: StreamId| self.askers.get(&id.peer).map(|asker| asker.id) == Some(id);
         match incoming {
-            Incoming::Stream(stream) => self.open(stream),
             Incoming::Event(id, event) if is_open(id) => self.step(event),
             Incoming::Over(id) if is_open(id) => self.close(id.peer),
             Incoming::Event(..) | Incoming::Over(_) => {}

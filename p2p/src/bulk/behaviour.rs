@@ -1,7 +1,7 @@
 //! Opens and accepts bulk streams on the connections of the swarm.
 //!
-//! Inbound streams reach the node as ordinary events, so they are never lost. A stream over the
-//! peer's limit is reset on arrival.
+//! Inbound streams reach the swarm's task as ordinary events, so they are never lost. A stream over
+//! the peer's limit is reset on arrival.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

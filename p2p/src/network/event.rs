@@ -6,7 +6,6 @@ use libp2p::gossipsub::MessageId;
 use thiserror::Error;
 use tokio::sync::oneshot;
 
-use crate::bulk::BulkStream;
 use crate::ids::NodeId;
 use crate::network::options::Topic;
 
@@ -62,13 +61,6 @@ pub enum NetworkEvent {
         bytes: Bytes,
         /// Takes at most [`RESPONSE_LEN_MAX`](crate::control::RESPONSE_LEN_MAX), within [`REQUEST_DEADLINE`](crate::control::REQUEST_DEADLINE).
         reply: oneshot::Sender<Bytes>,
-    },
-    /// A peer opened a bulk stream. Reset when the queue is full: the peer tries again.
-    Bulk {
-        /// The peer.
-        from: NodeId,
-        /// The stream.
-        stream: BulkStream,
     },
     /// A peer far exceeded a rate limit. The node decides whether to call [`super::Network::ban`].
     /// Repeated after the same excess again.

@@ -24,7 +24,7 @@ struct Node {
     id: NodeId,
     address: Multiaddr,
     network: Network,
-    events: mpsc::Receiver<NetworkEvent>,
+    inbox: Inbox,
 }
 
 async fn start(seed: u8, peers: Vec<Multiaddr>) -> Node {
@@ -35,8 +35,8 @@ async fn start(seed: u8, peers: Vec<Multiaddr>) -> Node {
         peers,
         ..NetworkOptions::default()
     };
-    let (network, mut events) = Network::start(options, Arc::new(Everybody), identity).unwrap();
-    let address = match events.recv().await {
+    let (network, mut inbox) = Network::start(options, Arc::new(Everybody), identity).unwrap();
+    let address = match inbox.events.recv().await {
         Some(NetworkEvent::Listening(address)) => address,
         event => panic!("{event:?}"),
     };
@@ -44,7 +44,7 @@ async fn start(seed: u8, peers: Vec<Multiaddr>) -> Node {
         id,
         address,
         network,
-        events,
+        inbox,
     }
 }
 
@@ -52,7 +52,7 @@ async fn start(seed: u8, peers: Vec<Multiaddr>) -> Node {
 async fn wait<T>(node: &mut Node, pick: impl Fn(NetworkEvent) -> Option<T>) -> T {
     let waited = timeout(PATIENCE, async {
         loop {
-            let event = node.events.recv().await.expect("a running network");
+            let event = node.inbox.events.recv().await.expect("a running network");
             if let Some(picked) = pick(event) {
                 return picked;
             }
@@ -61,11 +61,9 @@ async fn wait<T>(node: &mut Node, pick: impl Fn(NetworkEvent) -> Option<T>) -> T
     waited.await.expect("an event in time")
 }
 
-fn bulk(event: NetworkEvent) -> Option<BulkStream> {
-    match event {
-        NetworkEvent::Bulk { stream, .. } => Some(stream),
-        _ => None,
-    }
+async fn bulk(node: &mut Node) -> BulkStream {
+    let waited = timeout(PATIENCE, node.inbox.streams.recv()).await;
+    waited.expect("a stream in time").unwrap()
 }
 
 /// Asserts that `victim` still serves another peer.
@@ -126,9 +124,8 @@ async fn node_survives_a_thousand_streams() {
         // All are open, or the connection is over.
         let all = watched.wait_for(|opened| *opened == 1000);
         let _ = timeout(PATIENCE, all).await.expect("an end in time");
-        let events = std::iter::from_fn(|| victim.events.try_recv().ok());
-        let bulk: Vec<_> = events.filter_map(bulk).collect();
-        assert!(bulk.len() <= bulk_max, "{} bulk streams", bulk.len());
+        let streams = victim.inbox.streams.len();
+        assert!(streams <= bulk_max, "{streams} bulk streams");
         assert_serves(&mut victim).await;
         assert_eq!(victim.network.status().counters.restarts, 0);
         hostile.abort();
@@ -143,7 +140,7 @@ async fn surplus_bulk_streams_are_reset_and_the_others_live() {
     let hostile = tokio::spawn(hold_streams(muxer, 20, begin, watch::channel(0).0));
     let mut streams = Vec::new();
     for _ in 0..8 {
-        streams.push(wait(&mut victim, bulk).await);
+        streams.push(bulk(&mut victim).await);
     }
     assert_serves(&mut victim).await;
     // Shown within a second.
@@ -177,7 +174,7 @@ async fn an_oversized_frame_is_refused_before_it_is_read() {
     let muxer = connect(2, victim.address.clone()).await;
     let begin = negotiated("/attic-node/bulk/1", &[0xff; 64]);
     let hostile = tokio::spawn(hold_streams(muxer, 1, begin, watch::channel(0).0));
-    let (_, mut receiver) = wait(&mut victim, bulk).await.split();
+    let (_, mut receiver) = bulk(&mut victim).await.split();
     let received = timeout(PATIENCE, receiver.receive()).await.unwrap();
     assert!(
         matches!(received, Err(crate::bulk::BulkError::Length(0xffff_ffff))),

@@ -9,6 +9,7 @@ use libp2p::core::transport::ListenerId;
 use libp2p::multiaddr::Protocol;
 use tokio::sync::{mpsc, watch};
 
+use crate::bulk::BulkStream;
 use crate::dialer::{Dialer, Origin, is_circuit, split};
 use crate::ids::NodeId;
 use crate::network::command::Command;
@@ -32,6 +33,7 @@ pub(crate) struct Durable {
     pub(crate) counters: Counters,
     conduct: Conduct,
     pub(crate) outbox: Outbox,
+    pub(crate) streams: mpsc::Sender<BulkStream>,
     /// See [`Status::tried_all`].
     pub(crate) tried_all: bool,
     status: watch::Sender<Arc<Status>>,
@@ -42,6 +44,7 @@ impl Durable {
         options: NetworkOptions,
         me: NodeId,
         events: mpsc::Sender<NetworkEvent>,
+        streams: mpsc::Sender<BulkStream>,
         status: watch::Sender<Arc<Status>>,
     ) -> Durable {
         let now = Instant::now();
@@ -64,6 +67,7 @@ impl Durable {
                 events,
                 backlog: VecDeque::new(),
             },
+            streams,
             tried_all: false,
             status,
         }

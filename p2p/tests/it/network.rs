@@ -74,6 +74,7 @@ pub(crate) struct Node {
     pub(crate) address: Multiaddr,
     pub(crate) network: Network,
     pub(crate) events: mpsc::Receiver<NetworkEvent>,
+    streams: mpsc::Receiver<BulkStream>,
 }
 
 fn topic() -> Topic {
@@ -96,8 +97,8 @@ impl Node {
     pub(crate) async fn with(seed: u8, options: NetworkOptions, gate: Arc<dyn Gate>) -> Node {
         let identity = Identity::from_seed([seed; 32]);
         let id = identity.node_id();
-        let (network, mut events) = Network::start(options, gate, identity).unwrap();
-        let address = match next(&mut events).await {
+        let (network, mut inbox) = Network::start(options, gate, identity).unwrap();
+        let address = match next(&mut inbox.events).await {
             NetworkEvent::Listening(address) => address,
             event => panic!("{event:?}"),
         };
@@ -106,7 +107,8 @@ impl Node {
             id,
             address,
             network,
-            events,
+            events: inbox.events,
+            streams: inbox.streams,
         }
     }
 
@@ -183,11 +185,8 @@ impl Node {
     }
 
     pub(crate) async fn bulk(&mut self) -> BulkStream {
-        let event = self.until(|event| matches!(event, NetworkEvent::Bulk { .. }));
-        match event.await {
-            NetworkEvent::Bulk { stream, .. } => stream,
-            _ => unreachable!(),
-        }
+        let waited = timeout(PATIENCE, self.streams.recv()).await;
+        waited.expect("a stream in time").unwrap()
     }
 
     /// Publishes as soon as a peer has subscribed.
@@ -553,6 +552,22 @@ async fn a_flood_of_gossip_is_cut_off() {
         assert!(number < 1_000_000, "never limited");
     }
     taken.await.unwrap();
+}
+
+#[tokio::test]
+async fn a_bulk_stream_passes_a_full_queue_of_events() {
+    let (a, mut b) = pair().await;
+    a.publish("first").await;
+    let mut number = 0u64;
+    while b.events.capacity() > 0 {
+        number += 1;
+        let bytes = Bytes::copy_from_slice(&number.to_be_bytes());
+        let _ = a.network.publish(&topic(), bytes).await;
+        assert!(number < 1_000_000, "never full");
+    }
+    let (mut sender, _receiver) = a.network.open_bulk(b.id).await.unwrap().split();
+    sender.send(b"hello", b"").await.unwrap();
+    assert_eq!(b.bulk().await.node(), a.id);
 }
 
 #[tokio::test]

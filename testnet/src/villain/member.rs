@@ -11,7 +11,7 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::log::MemoryLog;
 use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::membership::ticket::Ticket;
-use attic_p2p::network::{Network, NetworkEvent, Topic, Verdict};
+use attic_p2p::network::{Inbox, Network, NetworkEvent, Topic, Verdict};
 use attic_p2p::record::{NarTag, Record};
 use attic_p2p::replica::{Action, Event, Replica, Setup};
 use attic_p2p::signed::Signed;
@@ -30,7 +30,7 @@ pub(super) struct Member {
     identity: Identity,
     certificate: Signed<Certificate>,
     pub(super) network: Network,
-    events: mpsc::Receiver<NetworkEvent>,
+    inbox: Inbox,
     topic: Topic,
     replica: Replica<MemoryLog>,
     answers: (mpsc::Sender<Event>, mpsc::Receiver<Event>),
@@ -48,7 +48,7 @@ impl Member {
         identity: &Identity,
         ticket: &Ticket,
         certificate: Signed<Certificate>,
-        (network, events): (Network, mpsc::Receiver<NetworkEvent>),
+        (network, inbox): (Network, Inbox),
         topic: Topic,
         mode: Mode,
     ) -> Result<Member, Box<dyn Error>> {
@@ -69,7 +69,7 @@ impl Member {
             forger: Forger::new(identity.clone(), cluster),
             certificate,
             network,
-            events,
+            inbox,
             topic,
             replica,
             answers: mpsc::channel(64),
@@ -110,10 +110,14 @@ impl Member {
             }
         };
         tokio::select! {
-            event = self.events.recv() => match event {
+            event = self.inbox.events.recv() => match event {
                 Some(event) => self.on_event(event).await,
                 None => return false,
             },
+            Some(stream) = self.inbox.streams.recv() => {
+                let server = Arc::clone(&self.server);
+                tokio::spawn(async move { server.serve(stream).await });
+            }
             Some(answer) = self.answers.1.recv() => self.handle(answer).await,
             () = sleep_until(wake) => {
                 self.wake = None;
@@ -143,10 +147,6 @@ impl Member {
                 self.network.report(token, verdict).await;
             }
             NetworkEvent::Request { from, bytes, reply } => self.request(from, &bytes, reply).await,
-            NetworkEvent::Bulk { stream, .. } => {
-                let server = Arc::clone(&self.server);
-                tokio::spawn(async move { server.serve(stream).await });
-            }
             NetworkEvent::Reached { .. }
             | NetworkEvent::Listening(_)
             | NetworkEvent::GossipUnsent { .. }
