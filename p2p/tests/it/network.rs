@@ -189,6 +189,17 @@ impl Node {
         waited.expect("a stream in time").unwrap()
     }
 
+    /// Publishes distinct messages as fast as it can, until `is_so`.
+    async fn flood_until(&self, what: &str, is_so: impl Fn() -> bool) {
+        let mut number = 0u64;
+        while !is_so() {
+            number += 1;
+            let bytes = Bytes::copy_from_slice(&number.to_be_bytes());
+            let _ = self.network.publish(&topic(), bytes).await;
+            assert!(number < 1_000_000, "never {what}");
+        }
+    }
+
     /// Publishes as soon as a peer has subscribed.
     async fn publish(&self, text: &'static str) {
         eventually(async || {
@@ -544,13 +555,7 @@ async fn a_flood_of_gossip_is_cut_off() {
             b.gossip().await;
         }
     });
-    let mut number = 0u64;
-    while !taken.is_finished() {
-        number += 1;
-        let bytes = Bytes::copy_from_slice(&number.to_be_bytes());
-        let _ = a.network.publish(&topic(), bytes).await;
-        assert!(number < 1_000_000, "never limited");
-    }
+    a.flood_until("limited", || taken.is_finished()).await;
     taken.await.unwrap();
 }
 
@@ -558,13 +563,7 @@ async fn a_flood_of_gossip_is_cut_off() {
 async fn a_bulk_stream_passes_a_full_queue_of_events() {
     let (a, mut b) = pair().await;
     a.publish("first").await;
-    let mut number = 0u64;
-    while b.events.capacity() > 0 {
-        number += 1;
-        let bytes = Bytes::copy_from_slice(&number.to_be_bytes());
-        let _ = a.network.publish(&topic(), bytes).await;
-        assert!(number < 1_000_000, "never full");
-    }
+    a.flood_until("full", || b.events.capacity() == 0).await;
     let (mut sender, _receiver) = a.network.open_bulk(b.id).await.unwrap().split();
     sender.send(b"hello", b"").await.unwrap();
     assert_eq!(b.bulk().await.node(), a.id);
