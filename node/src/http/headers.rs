@@ -10,17 +10,21 @@ use crate::caches::Cache;
 use crate::http::body::Body;
 use crate::http::condition::none_match;
 
-static VISIBILITY: HeaderName = HeaderName::from_static("x-attic-cache-visibility");
+pub(crate) const NAR_TYPE: HeaderValue = HeaderValue::from_static("application/x-nix-nar");
 
-pub(crate) const NAR_TYPE: &str = "application/x-nix-nar";
+// Constants, because `from_static` would otherwise check each byte for each response.
+const VISIBILITY: HeaderName = HeaderName::from_static("x-attic-cache-visibility");
+const PUBLIC: HeaderValue = HeaderValue::from_static("public");
+const PUBLIC_NO_CACHE: HeaderValue = HeaderValue::from_static("public, no-cache");
+const PRIVATE_NO_CACHE: HeaderValue = HeaderValue::from_static("private, no-cache");
 
 /// A response with an object of a cache. A public one is marked for proxies, as attic does.
-pub(crate) fn object(cache: &Cache, content_type: &'static str, body: Body) -> Response<Body> {
+pub(crate) fn object(cache: &Cache, content_type: HeaderValue, body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    headers.insert(CONTENT_TYPE, content_type);
     if cache.settings.public {
-        headers.insert(&VISIBILITY, HeaderValue::from_static("public"));
+        headers.insert(VISIBILITY, PUBLIC);
     }
     response
 }
@@ -40,7 +44,7 @@ pub(crate) fn is_known(headers: &HeaderMap, etag: &[u8]) -> bool {
 /// a body, but makes removals and pushes visible at once.
 pub(crate) fn revalidated(
     cache: &Cache,
-    content_type: &'static str,
+    content_type: HeaderValue,
     (body, etag): (Bytes, HeaderValue),
     request: &HeaderMap,
 ) -> Response<Body> {
@@ -49,10 +53,10 @@ pub(crate) fn revalidated(
         *response.status_mut() = StatusCode::NOT_MODIFIED;
         *response.body_mut() = Body::empty();
     }
-    let freshness = HeaderValue::from_static(match cache.settings.public {
-        true => "public, no-cache",
-        false => "private, no-cache",
-    });
+    let freshness = match cache.settings.public {
+        true => PUBLIC_NO_CACHE,
+        false => PRIVATE_NO_CACHE,
+    };
     response.headers_mut().insert(CACHE_CONTROL, freshness);
     response.headers_mut().insert(ETAG, etag);
     response

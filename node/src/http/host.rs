@@ -4,7 +4,7 @@
 //! and then reach the node as its own origin. Those requests carry the page's name; an IP address
 //! or `localhost` cannot be rebound.
 
-use std::net::IpAddr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 /// Lower-case names that are allowed besides IP addresses and `localhost`.
 pub(crate) struct AllowedHosts(pub(crate) Vec<String>);
@@ -12,9 +12,10 @@ pub(crate) struct AllowedHosts(pub(crate) Vec<String>);
 impl AllowedHosts {
     /// Checks the value of a `Host` header, or the authority of an absolute target.
     pub(crate) fn allow(&self, authority: &[u8]) -> bool {
-        let Some(host) = str::from_utf8(authority).ok().map(str::trim).and_then(host) else {
+        let Ok(authority) = str::from_utf8(authority.trim_ascii()) else {
             return false;
         };
+        let host = without_port(authority);
         if is_address(host) || host.eq_ignore_ascii_case("localhost") {
             return true;
         }
@@ -23,22 +24,16 @@ impl AllowedHosts {
     }
 }
 
-/// The host without its port; `None` if the port is not a number.
-fn host(authority: &str) -> Option<&str> {
-    let bracket = authority.rfind(']').map_or(0, |at| at + 1);
-    match authority[bracket..].split_once(':') {
-        None => Some(authority),
-        Some((_, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => {
-            Some(&authority[..authority.len() - port.len() - 1])
-        }
-        Some(_) => None,
-    }
+/// A port that is not a number stays, and no allowed name has one.
+fn without_port(authority: &str) -> &str {
+    let before_digits = authority.trim_end_matches(|last: char| last.is_ascii_digit());
+    before_digits.strip_suffix(':').unwrap_or(authority)
 }
 
 fn is_address(host: &str) -> bool {
     match host.strip_prefix('[').and_then(|it| it.strip_suffix(']')) {
-        Some(host) => host.parse().is_ok_and(|address: IpAddr| address.is_ipv6()),
-        None => host.parse().is_ok_and(|address: IpAddr| address.is_ipv4()),
+        Some(host) => host.parse::<Ipv6Addr>().is_ok(),
+        None => host.parse::<Ipv4Addr>().is_ok(),
     }
 }
 
@@ -76,6 +71,10 @@ mod tests {
             "[127.0.0.1]",
             "[::1",
             "cache.lan:x",
+            "cache.lan:x1",
+            "cache.lan:1:2",
+            "cache.lan1",
+            "[::1]80",
             "user@cache.lan",
             "cache.lan/",
             "a:cache.lan",

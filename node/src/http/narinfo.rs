@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use attic_store::narinfo::Compression;
 use attic_store::{FileHash, NarInfo, PathInfo, StoreError, StorePathHash};
-use hyper::header::{AUTHORIZATION, HeaderMap, USER_AGENT};
+use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue, USER_AGENT};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
 
@@ -215,12 +215,14 @@ fn answered(
     let metrics = &server.local.metrics;
     metrics.narinfo_hits(source).inc();
     let tagged = (rendered.body.clone(), rendered.etag.clone());
-    let response = revalidated(cache, "text/x-nix-narinfo", tagged, request);
+    let response = revalidated(cache, NARINFO_TYPE, tagged, request);
     if response.status() == StatusCode::OK {
         metrics.sent(source).inc_by(rendered.body.len() as u64);
     }
     response
 }
+
+const NARINFO_TYPE: HeaderValue = HeaderValue::from_static("text/x-nix-narinfo");
 
 #[cfg(test)]
 mod tests {

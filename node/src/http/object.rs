@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use attic_store::{Store, StoreError, StorePathHash};
 use bytes::Bytes;
+use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
 use hyper::{Method, Response};
 
@@ -102,5 +103,6 @@ fn found_or_not(
 
 fn small(cache: &Cache, bytes: Bytes, content_type: &'static str, head: &Parts) -> Response<Body> {
     let etag = etag(&blake3::hash(&bytes).to_hex()[..32]);
+    let content_type = HeaderValue::from_static(content_type);
     revalidated(cache, content_type, (bytes, etag), &head.headers)
 }
