@@ -28,6 +28,8 @@ mod push;
 mod s3;
 mod serve;
 mod upstream;
+mod versions;
+mod wrk;
 
 /// The available benchmarks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -66,6 +68,9 @@ pub enum Subject {
     S3,
     /// L1 from an upstream by way of a node, and without one; not among `all`
     Upstream,
+    /// Serving and pushing against the program `ATTIC_NODE_BENCH_AGAINST`, by the mean of many turns;
+    /// not among `all`
+    Versions,
     /// Chunk lengths and compression levels: prints a table of its own; not among `all`
     Chunking,
 }
@@ -132,7 +137,7 @@ impl Row {
 pub fn run(subjects: &[Subject], repeat: u32) -> Vec<Row> {
     build_release();
     // In run order, each with whether `all` includes it.
-    let benchmarks: [(Subject, bool, Measure); 15] = [
+    let benchmarks: [(Subject, bool, Measure); 16] = [
         (Subject::Nar, true, serve::warm_nar),
         (Subject::Narinfo, true, serve::narinfo_hits),
         (Subject::Push, true, push::push),
@@ -148,6 +153,7 @@ pub fn run(subjects: &[Subject], repeat: u32) -> Vec<Row> {
         (Subject::S3, false, |_| s3::s3()),
         (Subject::Sharing, false, mesh::sharing::sharing),
         (Subject::Upstream, false, upstream::upstream),
+        (Subject::Versions, false, versions::versions),
     ];
     let mut rows = Vec::new();
     for (subject, in_all, measure) in benchmarks {

@@ -13,6 +13,7 @@ use crate::sys::temp_dir;
 /// A user of a node: knows its data directory, and has a home.
 #[derive(Debug)]
 pub struct Cli {
+    program: PathBuf,
     data_dir: PathBuf,
     config: PathBuf,
     home: TempDir,
@@ -25,12 +26,18 @@ impl Cli {
     pub(crate) fn new(data_dir: &Path, config: &Path, place: &Place, env: &[(&str, &str)]) -> Cli {
         let own = |&(name, value): &(&str, &str)| (name.to_owned(), value.to_owned());
         Cli {
+            program: program::attic_node(),
             data_dir: data_dir.to_owned(),
             config: config.to_owned(),
             home: temp_dir(),
             place: place.clone(),
             env: env.iter().map(own).collect(),
         }
+    }
+
+    /// Uses another build than the one under test.
+    pub(crate) fn use_program(&mut self, program: &Path) {
+        program.clone_into(&mut self.program);
     }
 
     /// The user's home directory.
@@ -46,7 +53,7 @@ impl Cli {
     /// `attic-node args…`, ready to run.
     pub fn command(&self, args: &[&str]) -> Command {
         let home = self.home.path();
-        let mut command = self.place.command(program::attic_node());
+        let mut command = self.place.command(&self.program);
         command
             .args(args)
             .env("ATTIC_NODE_CONFIG", &self.config)

@@ -70,21 +70,35 @@ impl TestNode {
         TestNode::new(Some(data_dir), config, Place::machine(), &[])
     }
 
+    /// A ready node whose process and commands are those of another build.
+    #[track_caller]
+    pub fn of_program(program: &Path) -> TestNode {
+        let mut node = TestNode::stopped(None, Place::machine(), &[]);
+        node.cli.use_program(program);
+        node.configure("");
+        node.start_again();
+        node
+    }
+
     #[track_caller]
     fn new(data_dir: Option<&Path>, config: &str, place: Place, env: &[(&str, &str)]) -> TestNode {
+        let mut node = TestNode::stopped(data_dir, place, env);
+        node.configure(config);
+        node.start_again();
+        node
+    }
+
+    fn stopped(data_dir: Option<&Path>, place: Place, env: &[(&str, &str)]) -> TestNode {
         let dir = temp_dir();
         let data_dir = data_dir.map_or_else(|| dir.path().join("data"), Path::to_owned);
-        let mut node = TestNode {
+        TestNode {
             cli: Cli::new(&data_dir, &dir.path().join("config.toml"), &place, env),
             dir,
             data_dir,
             process: None,
             address: SocketAddr::from(([127, 0, 0, 1], 0)),
             place,
-        };
-        node.configure(config);
-        node.start_again();
-        node
+        }
     }
 
     /// Starts it after [`kill`](TestNode::kill) or [`stop`](TestNode::stop), on another port, and

@@ -19,9 +19,8 @@ pub(super) fn push(repeat: u32) -> Vec<Row> {
     for round in 1..=repeat {
         progress(&format!("push L1, {round} of {repeat}"));
         let node = TestNode::start();
-        let before = cpu::of_children() + cpu::of(node.pid());
-        let wall = timed(|| node.push(&[&closure.root]).succeeds());
-        let cpu = (cpu::of_children() + cpu::of(node.pid()) - before) / gigabytes;
+        let (wall, cpu) = push_cost(&node, &closure.root);
+        let cpu = cpu / gigabytes;
         let stored = node.pack_bytes() as f64 / 1e6;
 
         let again = timed(|| node.push(&[&closure.root]).succeeds());
@@ -45,6 +44,14 @@ pub(super) fn push(repeat: u32) -> Vec<Row> {
         Row::new("push of L1 again, requests", requests, "").at_most(1.0),
         Row::new("push of L1 again, chunk bytes sent", sent, "B").at_most(0.0),
     ]
+}
+
+/// Seconds that a push takes: by the clock, and of CPU in client and node together.
+pub(super) fn push_cost(node: &TestNode, path: &str) -> (f64, f64) {
+    let spent = || cpu::of_children() + cpu::of(node.pid());
+    let before = spent();
+    let wall = timed(|| node.push(&[path]).succeeds());
+    (wall, spent() - before)
 }
 
 pub(super) fn nar_bytes(closure: &Closure) -> u64 {

@@ -3,14 +3,13 @@
 use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::process::Command;
 
+use super::wrk::Wrk;
 use super::{Row, medians, progress, timed};
 use crate::corpus::Closure;
 use crate::http::Connection;
 use crate::nginx::Nginx;
 use crate::node::TestNode;
-use crate::program;
 use crate::sys::{hash_part, temp_dir};
 
 /// The largest NAR of L1 from memory: its first byte, and all of it in one stream.
@@ -19,19 +18,14 @@ pub(super) fn warm_nar(repeat: u32) -> Vec<Row> {
     let node = TestNode::start();
     let closure = Closure::load("L1");
     node.push(&[&closure.root]).succeeds();
-    let largest = closure.all().max_by_key(|path| node.file_size(path));
-    let largest = largest.expect("L1 is not empty");
-    let (target, len) = (node.nar_target(largest), node.file_size(largest));
+    let (target, len) = largest_nar(&node, &closure);
 
     let root = temp_dir();
     write(root.path(), &target, &node.get(&target).body);
     let nginx = Nginx::serve(root.path());
 
     progress(&format!("download {len} bytes, in turns"));
-    let speed = |address: SocketAddr| {
-        let mut connection = Connection::open(address).expect("connect");
-        len as f64 / timed(|| assert_eq!(connection.download(&target) as u64, len)) / 1e6
-    };
+    let speed = |address| download_speed(address, &target, len);
     let first_byte = |address: SocketAddr| {
         let mut connection = Connection::open(address).expect("connect");
         1e3 * timed(|| {
@@ -50,6 +44,19 @@ pub(super) fn warm_nar(repeat: u32) -> Vec<Row> {
     ]
 }
 
+/// The target and the length of a closure's largest NAR.
+pub(super) fn largest_nar(node: &TestNode, closure: &Closure) -> (String, u64) {
+    let largest = closure.all().max_by_key(|path| node.file_size(path));
+    let largest = largest.expect("a closure is not empty");
+    (node.nar_target(largest), node.file_size(largest))
+}
+
+/// Megabytes per second in one stream.
+pub(super) fn download_speed(address: SocketAddr, target: &str, len: u64) -> f64 {
+    let mut connection = Connection::open(address).expect("connect");
+    len as f64 / timed(|| assert_eq!(connection.download(target) as u64, len)) / 1e6
+}
+
 fn against_nginx(what: &str, unit: &'static str, rounds: impl Iterator<Item = [f64; 2]>) -> Row {
     let [ours, theirs] = medians(&Vec::from_iter(rounds));
     Row::new(what, ours, unit).against("nginx", theirs)
@@ -62,47 +69,26 @@ pub(super) fn narinfo_hits(repeat: u32) -> Vec<Row> {
     let closure = Closure::load("S");
     node.push(&[&closure.root]).succeeds();
     let root = temp_dir();
-    let targets: Vec<String> = closure
-        .all()
-        .map(|path| format!("/main/{}.narinfo", hash_part(path)))
-        .collect();
+    let targets = narinfo_targets(&closure);
     for target in &targets {
         write(root.path(), target, &node.get(target).body);
     }
     let nginx = Nginx::serve(root.path());
-    let script = root.path().join("wrk.lua");
-    fs::write(&script, wrk_script(&targets)).expect("write a script");
+    let wrk = Wrk::asking_for(&targets);
 
     progress("ask for narinfos, in turns");
     let servers = [node.address(), nginx.address()];
-    let rounds = (0..repeat).map(|_| servers.map(|address| wrk(address, &script)));
+    let rounds = (0..repeat).map(|_| servers.map(|address| wrk.rate(address, 8)));
     vec![against_nginx("narinfo hits, 16 connections", "req/s", rounds).at_least(0.8)]
+}
+
+pub(super) fn narinfo_targets(closure: &Closure) -> Vec<String> {
+    let target = |path| format!("/main/{}.narinfo", hash_part(path));
+    closure.all().map(target).collect()
 }
 
 fn write(root: &Path, target: &str, body: &[u8]) {
     let file = root.join(target.trim_start_matches('/'));
     fs::create_dir_all(file.parent().expect("a directory")).expect("make a directory");
     fs::write(file, body).expect("write a file");
-}
-
-/// Requests per second, and no answer other than 200.
-fn wrk(address: SocketAddr, script: &Path) -> f64 {
-    let mut command = Command::new("wrk");
-    command.args("--threads 1 --connections 16 --duration 8s --script".split(' '));
-    let outcome = program::run(command.arg(script).arg(format!("http://{address}"))).succeeds();
-    assert!(!outcome.stdout.contains("Non-2xx"), "{outcome}");
-    let line = outcome
-        .lines()
-        .find_map(|line| line.trim().strip_prefix("Requests/sec:"));
-    line.and_then(|figure| figure.trim().parse().ok())
-        .unwrap_or_else(|| panic!("{outcome}"))
-}
-
-fn wrk_script(targets: &[String]) -> String {
-    let list = targets.join("\",\"");
-    format!(
-        "local targets = {{\"{list}\"}}\nlocal next = 0\n\
-         request = function()\n  next = next % #targets + 1\n\
-         return wrk.format(\"GET\", targets[next])\nend\n"
-    )
 }
