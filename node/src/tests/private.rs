@@ -109,12 +109,15 @@ impl Member {
         }
     }
 
+    /// Lets `other` join, and waits for its first log record: until then, its queries are refused.
     pub(super) async fn admit(&self, other: &Member, read: &str, write: &[&str]) {
         let terms = json!({
             "role": "member", "read": [read], "write": write, "expires_seconds": 600, "uses": 1,
         });
         let ticket = self.post("/cluster/invites", terms).await;
         other.post("/cluster/join", ticket).await;
+        let is_known = || self.mesh().view.member(other.mesh().me).is_some();
+        until("the new member is known", is_known).await;
     }
 
     pub(super) fn mesh(&self) -> Arc<Mesh> {
@@ -293,11 +296,6 @@ pub(super) async fn parted_from(write: &[&str]) -> ([Member; 3], CacheId) {
     let id = founder.cache_id("vault");
     until("the reader knows the cache", || {
         reader.shared(&id).is_some()
-    })
-    .await;
-    until("both can be asked", || {
-        let may = |member: &Member| founder.mesh().view.member(member.mesh().me).is_some();
-        may(&reader) && may(&outsider)
     })
     .await;
     ([founder, reader, outsider], id)

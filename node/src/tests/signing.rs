@@ -27,9 +27,8 @@ async fn cluster() -> (Member, Member, Caller) {
     let created: Value = signer.post("/tokens", create).await;
     let token = created["token"].as_str().unwrap();
     let caller = reader.services.doorkeeper.know(token.as_bytes());
-    until("both know of each other", || {
-        let is_known = signer.mesh().view.member(reader.mesh().me).is_some();
-        is_known && reader.services.rights(&caller, "main").push
+    until("the reader accepts the token", || {
+        reader.services.rights(&caller, "main").push
     })
     .await;
     (signer, reader, caller)

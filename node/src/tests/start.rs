@@ -22,13 +22,6 @@ async fn a_path_of_the_cluster_is_found_from_the_first_request_on() {
         !two.mesh().announcer.files.peers().is_empty()
     })
     .await;
-    // A holder answers only members whose first log record it has received.
-    let may_read = || {
-        one.mesh()
-            .view
-            .may_read(two.mesh().me, one.cache_id("main"))
-    };
-    until("the holder knows the new member", may_read).await;
     let two = two.restart().await;
     assert_eq!(two.get_narinfo(hash).await.status(), StatusCode::OK);
 
