@@ -26,16 +26,17 @@ pub(super) fn versions(repeat: u32) -> Vec<Row> {
     for round in 1..=repeat {
         progress(&format!("both builds in turns, {round} of {repeat}"));
         let mut nodes = programs.each_ref().map(|path| TestNode::of_program(path));
-        for path in large.all() {
-            pushes.take(&mut nodes, |node| {
+        // Counting from the round, so that each path has both orders.
+        for (turn, path) in (round..).zip(large.all()) {
+            pushes.take(turn, &mut nodes, |node| {
                 [push_cost(node, path).1 / gigabytes_per_path]
             });
         }
         for node in &nodes {
             node.push(&[&small.root]).succeeds();
         }
-        for _ in 0..SERVING_TURNS {
-            serving.take(&mut nodes, |node| {
+        for turn in 0..SERVING_TURNS {
+            serving.take(turn, &mut nodes, |node| {
                 node.stop();
                 node.start_again();
                 [warm_speed(node, &large), wrk.rate(node.address(), 1)]
@@ -52,7 +53,7 @@ pub(super) fn versions(repeat: u32) -> Vec<Row> {
     ]
 }
 
-const SERVING_TURNS: usize = 20;
+const SERVING_TURNS: u32 = 20;
 
 fn warm_speed(node: &TestNode, closure: &Closure) -> f64 {
     let (target, len) = largest_nar(node, closure);
@@ -66,18 +67,19 @@ fn warm_speed(node: &TestNode, closure: &Closure) -> f64 {
 struct Turns<const FIGURES: usize>(Vec<[[f64; FIGURES]; 2]>);
 
 impl<const FIGURES: usize> Turns<FIGURES> {
-    /// Measures both nodes once. They go first alternately.
+    /// Measures both nodes once. This build goes first in even turns.
     fn take(
         &mut self,
+        turn: u32,
         nodes: &mut [TestNode; 2],
         measure: impl Fn(&mut TestNode) -> [f64; FIGURES],
     ) {
-        let first = self.0.len() % 2;
-        let mut turn = [[0.0; FIGURES]; 2];
+        let first = turn as usize % 2;
+        let mut figures = [[0.0; FIGURES]; 2];
         for build in [first, 1 - first] {
-            turn[build] = measure(&mut nodes[build]);
+            figures[build] = measure(&mut nodes[build]);
         }
-        self.0.push(turn);
+        self.0.push(figures);
     }
 
     /// The means of one figure, with two standard errors of their ratio.
