@@ -1,19 +1,14 @@
 //! `push`
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsStr;
-use std::io::{self, Read};
-use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::bucket::{DURABLE_PATHS_MAX, DurableRequest};
-use attic_node_core::sys::text::decode;
 use attic_store::cache_name::CacheName;
 use attic_store::store_path::{StorePath, StorePathHash};
 use serde_json::json;
-use tokio::task::spawn_blocking;
 
+use self::selection::{Selection, Unusable, select};
 use crate::args::{PushArgs, PushWait};
 use crate::client::{Client, Endpoint};
 use crate::commands::sending::{
@@ -21,17 +16,20 @@ use crate::commands::sending::{
 };
 use crate::context::Context;
 use crate::exit::{CliError, Result, fail_with};
-use crate::nix::{Closure, LocalStore};
-use crate::pasted;
 use crate::push::plan::{Planned, Tally, Verdict};
 use crate::push::{Event, Plan, PlanOptions};
 use crate::ui::Ui;
-use crate::words::{bytes, chain, count, suffix};
+use crate::words::{bytes, count, suffix};
+
+mod selection;
 
 pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
     let (ui, client) = (&context.ui, context.client()?);
-    let store = args.send.local_store()?;
-    let (closure, unusable) = select(&args, store.clone()).await?;
+    let Selection {
+        store,
+        closure,
+        unusable,
+    } = select(&args).await?;
     if closure.paths.is_empty() && unusable.reasons.is_empty() {
         ui.note("🤷 Nothing selected.");
         // With `--json`, emit the usual events even for an empty push.
@@ -139,58 +137,6 @@ async fn wait_until_durable(
     Ok(left.into_values().collect())
 }
 
-/// Arguments that name no valid path of the local store.
-struct Unusable {
-    /// Maps each argument to its error.
-    reasons: BTreeMap<String, String>,
-    /// Whether any argument is a well-formed but invalid store path.
-    invalid: bool,
-}
-
-async fn select(args: &PushArgs, store: LocalStore) -> Result<(Closure, Unusable)> {
-    let (mut arguments, from_stdin, extent) = (args.paths.clone(), args.stdin, args.send.extent());
-    let read = spawn_blocking(move || {
-        if from_stdin {
-            arguments.extend(read_lines()?);
-        }
-        let (mut named, mut reasons) = (BTreeSet::new(), BTreeMap::new());
-        for argument in &arguments {
-            match store.find(argument) {
-                Ok(paths) => named.extend(paths),
-                Err(error) => {
-                    reasons.insert(argument.display().to_string(), chain(&error));
-                }
-            }
-        }
-        let closure = store.query(&named, extent)?;
-        let invalid = closure.invalid.iter();
-        reasons.extend(invalid.map(|path| (path.to_string(), INVALID.to_owned())));
-        let invalid = !closure.invalid.is_empty();
-        Ok((closure, Unusable { reasons, invalid }))
-    });
-    read.await?
-}
-
-/// Reads paths from standard input, one per line. A line of several absolute paths is split at
-/// whitespace.
-fn read_lines() -> Result<Vec<PathBuf>> {
-    let mut bytes = Vec::new();
-    let read = io::stdin().lock().read_to_end(&mut bytes);
-    read.map_err(CliError::file("read", "standard input"))?;
-    let Ok(text) = decode(&bytes) else {
-        // Names of files may be in any encoding.
-        let lines = bytes.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
-        let lines = lines.filter(|line| !line.is_empty());
-        return Ok(lines.map(|line| OsStr::from_bytes(line).into()).collect());
-    };
-    let paths = pasted::lines(&text).flat_map(|line| {
-        let are_many = line.split_whitespace().all(|word| word.starts_with('/'));
-        let words = line.split_whitespace().filter(move |_| are_many);
-        words.chain((!are_many).then_some(line))
-    });
-    Ok(paths.map(PathBuf::from).collect())
-}
-
 fn announce(ui: &Ui, args: &PushArgs, endpoint: &Endpoint, tally: Tally) -> Result<()> {
     let (cache, cached, upstream) = (&args.cache, tally.cached, tally.upstream);
     if args.json {
@@ -286,4 +232,3 @@ fn conclude(
 
 /// How long one request waits.
 const WAIT_SECONDS: u64 = 20;
-const INVALID: &str = "not valid in the local store";

@@ -13,7 +13,12 @@ use super::{LocalStore, NixError};
 impl LocalStore {
     /// The default store. Runs Nix to locate it.
     pub(crate) fn system() -> LocalStore {
-        LocalStore::at(&env::var("NIX_REMOTE").unwrap_or_default(), Vec::new())
+        LocalStore::at(&default_url(), Vec::new(), ask_store_dir)
+    }
+
+    /// The default store as the environment describes it. Nix's build or settings may overrule that.
+    pub(crate) fn assumed() -> LocalStore {
+        LocalStore::at(&default_url(), Vec::new(), |_| store_dir_of_environment())
     }
 
     /// The store selected by `nix --store named`: an existing chroot store directory or a URL.
@@ -23,7 +28,9 @@ impl LocalStore {
         let select = |store: &Path| vec!["--store".into(), store.into()];
         let root = match (named.canonicalize(), named.to_str()) {
             (Ok(root), _) => root,
-            (_, Some(url)) if is_url(url) => return Ok(LocalStore::at(url, select(named))),
+            (_, Some(url)) if is_url(url) => {
+                return Ok(LocalStore::at(url, select(named), ask_store_dir));
+            }
             (Err(error), _) => return Err(NixError::Read(named.to_owned(), error)),
         };
         let below_root = |path: &str| root.join(path.trim_start_matches('/'));
@@ -36,15 +43,15 @@ impl LocalStore {
         })
     }
 
-    /// Queries Nix if the URL omits the store directory.
-    fn at(url: &str, options: Vec<OsString>) -> LocalStore {
+    /// Calls `locate` with the options if the URL omits the store directory.
+    fn at(url: &str, options: Vec<OsString>, locate: fn(&[OsString]) -> StoreDir) -> LocalStore {
         let parameters = parameters(url);
         let parameter = |wanted: &str| {
             let mut found = parameters.iter().filter(|(name, _)| name == wanted);
             found.next().map(|(_, value)| value.as_str())
         };
         let store_dir = parameter("store").and_then(|dir| dir.parse().ok());
-        let store_dir: StoreDir = store_dir.unwrap_or_else(|| ask_store_dir(&options));
+        let store_dir: StoreDir = store_dir.unwrap_or_else(|| locate(&options));
         let root = parameter("root").map(Path::new);
         let below_root = |path: &str| Some(root?.join(path.trim_start_matches('/')));
         let real = parameter("real").map(PathBuf::from);
@@ -64,6 +71,10 @@ impl LocalStore {
             store_dir,
         }
     }
+}
+
+fn default_url() -> String {
+    env::var("NIX_REMOTE").unwrap_or_default()
 }
 
 /// Whether Nix parses `text` as a store URL rather than a directory.
@@ -126,7 +137,7 @@ mod tests {
     #[test]
     fn store_url_determines_directories() {
         let check = |url: &str, physical_dir: &str, log_dir: &str| {
-            let store = LocalStore::at(url, Vec::new());
+            let store = LocalStore::at(url, Vec::new(), ask_store_dir);
             assert_eq!(store.store_dir.as_str(), "/own/store", "{url}");
             assert_eq!(store.physical_dir, Path::new(physical_dir), "{url}");
             assert_eq!(store.log_dir, Path::new(log_dir), "{url}");

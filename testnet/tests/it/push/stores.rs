@@ -1,11 +1,13 @@
 //! Arguments that a push takes for a path, and the stores that it reads.
 
-use std::fs;
+use std::env;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
 use testnet::cluster::Cluster;
-use testnet::nix::NixClient;
+use testnet::nix::{NixClient, random_path};
 use testnet::node::TestNode;
 use testnet::program;
 use testnet::sys::{base_name, temp_dir};
@@ -70,6 +72,44 @@ fn a_store_outside_nix_store_is_pushed_to_a_cache_of_its_own() {
     at_store(&mut nix.command("nix-store", &["--delete", path])).succeeds();
     at_store(&mut nix.command("nix-store", &["--realise", path])).succeeds();
     assert_eq!(fs::read(path).expect("it was fetched"), b"elsewhere");
+}
+
+/// The environment says nothing of this store, so `push` has to ask Nix for it.
+#[test]
+fn a_store_directory_in_the_settings_of_nix_is_found() {
+    let (node, dir) = (TestNode::start(), temp_dir());
+    let dir = dir.path().canonicalize().expect("a directory");
+    let [store, state] = ["store", "var/nix"].map(|name| dir.join(name).display().to_string());
+    let setting = format!("store = local?store={store}&state={state}");
+    let run = |command: &mut Command| {
+        program::run(command.env("NIX_CONFIG", &setting).env_remove("NIX_REMOTE")).succeeds()
+    };
+    let added = run(&mut NixClient::host().command("nix-store", &["--add", "/etc/shells"]));
+    let path = added.stdout.trim();
+    assert!(path.starts_with(&store), "{path}");
+
+    node.run_ok(&["cache", "create", "elsewhere", "--store-dir", &store]);
+    run(&mut node.cli().command(&["push", "elsewhere", path]));
+    node.run_ok(&["ls", "elsewhere"]).prints(base_name(path));
+}
+
+/// Each start of Nix costs more than the rest of a small push.
+#[test]
+fn a_push_starts_nix_once() {
+    require_root!();
+    let dir = temp_dir();
+    let (log, search_path) = (dir.path().join("log"), env::var("PATH").expect("a PATH"));
+    for name in ["nix", "nix-instantiate", "nix-store"] {
+        let script = format!("#!/bin/sh\necho {name} >>\"$LOG\"\nPATH=$REAL exec {name} \"$@\"\n");
+        let file = dir.path().join(name);
+        fs::write(&file, script).expect("write a script");
+        fs::set_permissions(&file, Permissions::from_mode(0o755)).expect("make it executable");
+    }
+    let (node, path) = (TestNode::start(), random_path("once", 1000));
+    let mut push = node.cli().push_command(&[&path]);
+    push.env("PATH", dir.path()).env("REAL", search_path);
+    program::run(push.env("LOG", &log)).succeeds();
+    assert_eq!(fs::read_to_string(log).expect("Nix was started"), "nix\n");
 }
 
 /// `push` takes the same arguments as `nix path-info`.

@@ -1,0 +1,111 @@
+//! Finds the paths that the arguments of a push name, and the store that has them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::io::{self, Read};
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+
+use attic_node_core::sys::text::decode;
+use tokio::task::spawn_blocking;
+
+use crate::args::PushArgs;
+use crate::exit::{CliError, Result};
+use crate::nix::{Closure, Extent, LocalStore};
+use crate::pasted;
+use crate::words::chain;
+
+pub(super) struct Selection {
+    pub(super) store: LocalStore,
+    pub(super) closure: Closure,
+    pub(super) unusable: Unusable,
+}
+
+/// Arguments that name no valid path of the local store.
+pub(super) struct Unusable {
+    /// Maps each argument to its error.
+    pub(super) reasons: BTreeMap<String, String>,
+    /// Whether any argument is a well-formed but invalid store path.
+    pub(super) invalid: bool,
+}
+
+pub(super) async fn select(args: &PushArgs) -> Result<Selection> {
+    let (mut arguments, from_stdin, send) = (args.paths.clone(), args.stdin, args.send.clone());
+    let selected = spawn_blocking(move || {
+        let named = send.store.as_deref().map(LocalStore::named).transpose()?;
+        if from_stdin {
+            arguments.extend(read_lines()?);
+        }
+        match named {
+            Some(store) => Selection::of(store, &arguments, send.extent()),
+            None => Selection::of_system(&arguments, send.extent()),
+        }
+    });
+    selected.await?
+}
+
+impl Selection {
+    /// Tries the usual store directory first. Asking Nix for it would start Nix once more, which
+    /// costs more than the rest of a small push.
+    fn of_system(arguments: &[PathBuf], extent: Extent) -> Result<Selection> {
+        let assumed = LocalStore::assumed();
+        let assumed_dir = assumed.store_dir.clone();
+        let selected = Selection::of(assumed, arguments, extent);
+        if selected.as_ref().is_ok_and(Selection::confirms_store_dir) {
+            return selected;
+        }
+        let store = LocalStore::system();
+        match store.store_dir == assumed_dir {
+            true => selected,
+            false => Selection::of(store, arguments, extent),
+        }
+    }
+
+    fn of(store: LocalStore, arguments: &[PathBuf], extent: Extent) -> Result<Selection> {
+        let (mut named, mut reasons) = (BTreeSet::new(), BTreeMap::new());
+        for argument in arguments {
+            match store.find(argument) {
+                Ok(paths) => named.extend(paths),
+                Err(error) => {
+                    reasons.insert(argument.display().to_string(), chain(&error));
+                }
+            }
+        }
+        let closure = store.query(&named, extent)?;
+        let invalid = closure.invalid.iter();
+        reasons.extend(invalid.map(|path| (path.to_string(), INVALID.to_owned())));
+        let invalid = !closure.invalid.is_empty();
+        Ok(Selection {
+            store,
+            closure,
+            unusable: Unusable { reasons, invalid },
+        })
+    }
+
+    /// Whether Nix has named a path in the directory that the store is taken to have.
+    fn confirms_store_dir(&self) -> bool {
+        !self.closure.paths.is_empty() && self.closure.store_dir == self.store.store_dir
+    }
+}
+
+/// Reads paths from standard input, one per line. A line of several absolute paths is split at
+/// whitespace.
+fn read_lines() -> Result<Vec<PathBuf>> {
+    let mut bytes = Vec::new();
+    let read = io::stdin().lock().read_to_end(&mut bytes);
+    read.map_err(CliError::file("read", "standard input"))?;
+    let Ok(text) = decode(&bytes) else {
+        // Names of files may be in any encoding.
+        let lines = bytes.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
+        let lines = lines.filter(|line| !line.is_empty());
+        return Ok(lines.map(|line| OsStr::from_bytes(line).into()).collect());
+    };
+    let paths = pasted::lines(&text).flat_map(|line| {
+        let are_many = line.split_whitespace().all(|word| word.starts_with('/'));
+        let words = line.split_whitespace().filter(move |_| are_many);
+        words.chain((!are_many).then_some(line))
+    });
+    Ok(paths.map(PathBuf::from).collect())
+}
+
+const INVALID: &str = "not valid in the local store";
