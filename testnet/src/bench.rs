@@ -257,7 +257,14 @@ fn build_release() {
         panic!("measure a release build: cargo run --release -p testnet");
     }
     if let Some(cargo) = env::var_os("CARGO") {
-        let args = ["build", "--release", "--package", "attic-node"];
-        program::run(Command::new(cargo).args(args)).succeeds();
+        let mut build = Command::new(cargo);
+        // `cargo run` sets these for this package. Cargo would rebuild `ring`, which watches them.
+        for (name, _) in env::vars_os() {
+            let has_prefix = |prefix| name.to_string_lossy().starts_with(prefix);
+            if has_prefix("CARGO_PKG_") || has_prefix("CARGO_MANIFEST_") {
+                build.env_remove(&name);
+            }
+        }
+        program::run(build.args(["build", "--release", "--package", "attic-node"])).succeeds();
     }
 }
