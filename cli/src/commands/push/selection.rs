@@ -46,7 +46,7 @@ pub(super) async fn select(args: &PushArgs) -> Result<Selection> {
 
 impl Selection {
     /// Tries the usual store directory first. Asking Nix for it would start Nix once more, which
-    /// costs more than the rest of a small push.
+    /// takes about as long as the query itself.
     fn of_system(arguments: &[PathBuf], extent: Extent) -> Result<Selection> {
         let assumed = LocalStore::assumed();
         let assumed_dir = assumed.store_dir.clone();

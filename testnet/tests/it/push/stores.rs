@@ -93,7 +93,7 @@ fn a_store_directory_in_the_settings_of_nix_is_found() {
     node.run_ok(&["ls", "elsewhere"]).prints(base_name(path));
 }
 
-/// Each start of Nix costs more than the rest of a small push.
+/// A second start of Nix adds noticeably to the cost of a small push.
 #[test]
 fn a_push_starts_nix_once() {
     require_root!();
