@@ -34,6 +34,9 @@ pub const NAME_LEN_MAX: usize = 1024;
 /// Longest target of a symbolic link, in bytes: Linux's `PATH_MAX` without the NUL.
 pub const TARGET_LEN_MAX: usize = 4095;
 
+/// Longest listing, in bytes of JSON: that of about a million files.
+pub const LISTING_LEN_MAX: usize = 64 << 20;
+
 const MAGIC: &str = "nix-archive-1";
 
 /// Zeros that follow a string of `len` bytes.

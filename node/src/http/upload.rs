@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use attic_store::nar::LISTING_LEN_MAX;
 use attic_store::{NarHash, NarInfo, Store, StorePathHash};
 use bytes::Bytes;
 use hyper::body::Incoming;
@@ -54,7 +55,7 @@ pub(crate) async fn put(
         Object::NarInfo(_) => NarInfo::LEN_MAX as u64,
         // The bound that matters is on the decompressed NAR; no sane compressor expands it by half.
         Object::Nar { .. } => server.local.config.store.nar_size_max.saturating_mul(3) / 2,
-        Object::Listing(_) => LISTING_LEN_MAX,
+        Object::Listing(_) => LISTING_LEN_MAX as u64,
         Object::Blob(key) => match key.kind {
             BlobKind::Log => LOG_LEN_MAX,
             BlobKind::Realisation | BlobKind::BuildTrace => TRACE_LEN_MAX,
@@ -227,7 +228,6 @@ fn put_blob(store: &Store, cache: &Cache, key: &BlobKey, bytes: &Bytes) -> Resul
     Ok(cache.life.while_alive(put).ok_or_else(no_such_cache)??)
 }
 
-const LISTING_LEN_MAX: u64 = 64 << 20;
 const LOG_LEN_MAX: u64 = 64 << 20;
 /// Old clients list all dependent realisations.
 const TRACE_LEN_MAX: u64 = 256 << 10;

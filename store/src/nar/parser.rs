@@ -4,7 +4,9 @@ use std::mem;
 
 use crate::fields::u64_at;
 use crate::nar::listing::{Listing, ListingBuilder};
-use crate::nar::{MAGIC, NAME_LEN_MAX, TARGET_LEN_MAX, is_name, is_target, padding_len};
+use crate::nar::{
+    LISTING_LEN_MAX, MAGIC, NAME_LEN_MAX, TARGET_LEN_MAX, is_name, is_target, padding_len,
+};
 
 /// Reads a NAR in pieces of any size, without any I/O of its own.
 ///
@@ -60,12 +62,12 @@ pub struct NarLimits {
 }
 
 impl Default for NarLimits {
-    /// 16 Mi entries, 2048 levels (a path of 4096 bytes has no more), 8 MiB, no boundaries.
+    /// 16 Mi entries, 2048 levels (a path of 4096 bytes has no more), 64 MiB, no boundaries.
     fn default() -> Self {
         Self {
             entries_max: 16 << 20,
             depth_max: 2048,
-            listing_len_max: 8 << 20,
+            listing_len_max: LISTING_LEN_MAX,
             boundary_len_min: u64::MAX,
         }
     }

@@ -310,6 +310,25 @@ fn a_listing_too_long_is_dropped_and_the_nar_read_on() {
 }
 
 #[test]
+fn listings_are_made_up_to_64_mib() {
+    let listing = |links: usize| {
+        let mut parser = NarParser::new(NarLimits::default());
+        let mut writer = NarWriter::new(|bytes: &[u8]| parser.push(bytes).unwrap());
+        writer.directory_begin().unwrap();
+        // Each link takes 4 KiB of the listing.
+        for number in 0..links {
+            writer.entry(format!("{number:05}").as_bytes()).unwrap();
+            writer.symlink(&[b'x'; 4057]).unwrap();
+        }
+        writer.directory_end().unwrap();
+        writer.finish().unwrap();
+        parser.finish().unwrap().into_json().map(|json| json.len())
+    };
+    assert_eq!(listing(16_383).map(|len| len.div_ceil(1 << 20)), Ok(64));
+    assert_eq!(listing(16_384), Err(Unlisted::TooLong));
+}
+
+#[test]
 fn boundaries_are_where_long_contents_begin() {
     let nar = golden::bytes("nar/tree.nar");
     let mut parser = NarParser::new(NarLimits {
