@@ -16,7 +16,7 @@ use crate::caches::{Cache, Caches};
 use crate::config::{Config, NixStoreConfig};
 use crate::nix_store::catalog::Catalog;
 use crate::nix_store::checked::{Checked, Checks, Outcome};
-use crate::nix_store::inventory::Inventory;
+use crate::nix_store::inventory::{Inventory, each_offered};
 use crate::nix_store::rules::{Rules, Scope};
 use crate::nix_store::scan::Scan;
 use crate::nix_store::switch::Switch;
@@ -33,6 +33,7 @@ pub(crate) mod filter;
 mod inventory;
 pub(crate) mod rules;
 mod scan;
+mod session;
 mod switch;
 
 pub(crate) struct NixStore {
@@ -104,7 +105,9 @@ impl NixStore {
             && may_show(cache, info)
     }
 
+    /// Also protects the path from Nix's collector for some seconds, so call it for each piece.
     pub(crate) fn check(&self, info: &PathInfo) -> Outcome {
+        self.catalog.protect(&info.path);
         self.checks.check(&self.catalog, info)
     }
 
@@ -156,7 +159,9 @@ pub fn preview(config: &NixStoreConfig) -> io::Result<BTreeSet<StorePath>> {
 
 fn list(catalog: &Catalog, rules: &Rules) -> io::Result<BTreeSet<StorePath>> {
     let mut paths = BTreeSet::new();
-    catalog.each(&mut |entry| paths.extend(rules.apply(entry).map(|(path, _)| path)))?;
+    each_offered(catalog, rules, |path, _| {
+        paths.insert(path);
+    })?;
     Ok(paths)
 }
 

@@ -33,7 +33,7 @@ fn fits(path: &LocalPath, room: u64, params: ChunkerParams) -> bool {
         }
         len
     };
-    let read = dump(&path.location, |bytes| {
+    let read = dump(&path.location, Some(path.info.nar_size), |bytes| {
         let mut len = 0;
         chunker.push(bytes, &mut |chunk| len = add(chunk));
         match len > room {

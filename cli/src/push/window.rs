@@ -171,7 +171,7 @@ fn read_path(
         }
     };
     let read = match nars {
-        None => dump_and_check(&path.location, sink)
+        None => dump_and_check(&path.location, Some(expected), sink)
             .map(|dumped| dumped.refused)
             .map_err(ReadError::Dump),
         Some(nars) => nars

@@ -33,6 +33,30 @@ fn odd_trees_are_archived_as_nix_does() {
     check(&root.join("modes/owner"));
 }
 
+#[test]
+fn the_suffix_of_the_case_hack_is_left_out_if_nix_did() {
+    let dir = tempfile::tempdir().unwrap();
+    // The suffix changes the order of these names.
+    for name in ["a", "bin/Tool", "bin/tool~nix~case~hack~1/x", "bin/tool2"] {
+        file(dir.path(), name, name.as_bytes());
+    }
+    let [on, off] = ["true", "false"].map(|setting| {
+        let mut command = Command::new("nix-store");
+        command.args(["--option", "use-case-hack", setting, "--dump"]);
+        succeed(command.arg(dir.path()))
+    });
+    assert_ne!(on, off);
+    for real in [on, off] {
+        let mut ours = Vec::new();
+        let dumped = dump(dir.path(), Some(real.len() as u64), |bytes| {
+            ours.extend_from_slice(bytes);
+            ControlFlow::Continue(())
+        });
+        dumped.unwrap();
+        assert!(ours == real);
+    }
+}
+
 /// Nix counts the root as the first of 64 levels.
 #[test]
 fn a_tree_too_deep_for_nix_is_detected() {
@@ -40,7 +64,7 @@ fn a_tree_too_deep_for_nix_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let nested = |levels| dir.path().join(vec!["d"; levels].join("/"));
         fs::create_dir_all(nested(levels)).unwrap();
-        let dumped = dump_and_check(dir.path(), |_| ControlFlow::Continue(())).unwrap();
+        let dumped = dump_and_check(dir.path(), None, |_| ControlFlow::Continue(())).unwrap();
         assert_eq!(dumped.refused, wanted.then(|| nested(64)), "{levels}");
     }
 }
@@ -92,7 +116,7 @@ fn a_sink_that_breaks_is_not_called_again() {
     let whole = dumped(&root).unwrap().len();
     for limit in [0, 24, 1000, whole / 2] {
         let (mut taken, mut broken) = (0, false);
-        let ended = dump(&root, |bytes| {
+        let ended = dump(&root, None, |bytes| {
             assert!(!broken);
             taken += bytes.len();
             broken = taken > limit;

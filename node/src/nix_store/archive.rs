@@ -36,8 +36,12 @@ enum Part {
 }
 
 impl Archive {
-    /// Reads all files below `root`, and returns the hash of their NAR.
-    pub(super) fn scan(root: &Path) -> Result<(Archive, NarHash), DumpError> {
+    /// Reads all files below `root`, and returns the hash of their NAR. `nar_size` is as for
+    /// [`dump_files`].
+    pub(super) fn scan(
+        root: &Path,
+        nar_size: Option<u64>,
+    ) -> Result<(Archive, NarHash), DumpError> {
         let archive = RefCell::new(Archive::default());
         let (mut hasher, mut piece) = (Sha256::default(), Vec::new());
         let sink = |bytes: &[u8]| {
@@ -45,7 +49,7 @@ impl Archive {
             archive.borrow_mut().append(bytes, &mut piece);
             ControlFlow::Continue(())
         };
-        dump_files(root, sink, &mut |file, len| {
+        dump_files(root, nar_size, sink, &mut |file, len| {
             let archive = &mut *archive.borrow_mut();
             let place = archive.len..archive.len + len;
             archive.parts.push((place, Part::Contents(file.to_owned())));
@@ -123,7 +127,7 @@ mod tests {
         // Moves the border of two pieces through the other entries, and past the end.
         for len in (PIECE_LEN as usize - 904..PIECE_LEN as usize).step_by(8) {
             fs::write(dir.path().join("a"), vec![7; len]).unwrap();
-            let (archive, hash) = Archive::scan(dir.path()).unwrap();
+            let (archive, hash) = Archive::scan(dir.path(), None).unwrap();
             let pieces = Vec::from_iter(
                 archive
                     .pieces()

@@ -11,7 +11,7 @@ use attic_store::{ChunkId, PathInfo, StorePath, StorePathHash};
 use parking_lot::Mutex;
 
 use crate::nix_store::archive::Archive;
-use crate::nix_store::catalog::{Catalog, TempRoots};
+use crate::nix_store::catalog::Catalog;
 use crate::nix_store::dump::DumpError;
 use crate::sys::stamp::Stamp;
 
@@ -20,7 +20,6 @@ pub(crate) struct Checked {
     pub(crate) info: PathInfo,
     archive: Archive,
     chunks: OnceLock<HashMap<ChunkId, Range<u64>>>,
-    _roots: Option<Arc<TempRoots>>,
 }
 
 impl Checked {
@@ -103,14 +102,12 @@ impl Checks {
 
     fn scan(&self, catalog: &Catalog, info: &PathInfo) -> Option<Checked> {
         let (path, location) = (&info.path, catalog.location(&info.path));
-        let _roots = catalog.protect(path);
-        match Archive::scan(&location) {
+        match Archive::scan(&location, Some(info.nar_size)) {
             Ok((archive, hash)) if hash == info.nar_hash => {
                 return Some(Checked {
                     info: info.clone(),
                     archive,
                     chunks: OnceLock::new(),
-                    _roots,
                 });
             }
             Err(DumpError::Read { source, .. }) if source.kind() != ErrorKind::NotFound => {
@@ -152,7 +149,7 @@ impl Checks {
         self.0.lock().damaged.keys().cloned().collect()
     }
 
-    /// Releases idle paths to Nix's collector, and forgets damage that was repaired.
+    /// Forgets idle paths, and damage that was repaired.
     pub(super) fn tidy(&self, catalog: &Catalog) {
         let mut state = self.0.lock();
         state.good.retain(|_, (_, used)| used.elapsed() < IDLE_MAX);

@@ -4,6 +4,7 @@
 //! multiple of 8. **Source**: `worker-protocol.hh` and `daemon.cc` of Nix.
 
 use std::io::{self, BufReader, Read, Write};
+use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
@@ -36,6 +37,13 @@ impl Daemon {
         }
         daemon.skip_log()?;
         Ok(daemon)
+    }
+
+    /// Returns when the daemon's worker has exited, so that a process that waits for the worker's
+    /// locks gets them before the next worker does.
+    pub(super) fn close(mut self) {
+        let _ = self.0.get_ref().shutdown(Shutdown::Write);
+        let _ = io::copy(&mut self.0, &mut io::sink());
     }
 
     /// Keeps Nix from collecting `path` while this connection is open.

@@ -3,6 +3,10 @@
 //! Names are sorted bytewise, the owner's execute bit marks executables, links are not followed,
 //! and other metadata is ignored. Memory use is one read buffer plus the listings of the current
 //! file's ancestor directories.
+//!
+//! With `use-case-hack`, Nix adds a suffix to names on disk that differ only in case, and leaves it
+//! out of the NAR. The setting that counts is that of the process that wrote the path, which cannot
+//! be asked. The size of the NAR, as Nix recorded it, tells whether such a suffix is part of a name.
 
 use std::cell::Cell;
 use std::ffi::{OsStr, OsString};
@@ -53,24 +57,31 @@ pub struct Dumped {
 
 /// Streams the NAR of `root` to `sink` and returns its length in bytes.
 ///
+/// `nar_size` is Nix's record of that length; without one, all names are taken as they are.
 /// Blocks on the file system. Returns soon after `sink` breaks, without calling it again.
 ///
 /// **Errors**: any [`DumpError`]; `sink` has then received an incomplete NAR.
-pub fn dump(root: &Path, sink: impl FnMut(&[u8]) -> ControlFlow<()>) -> Result<u64, DumpError> {
-    Ok(dump_and_check(root, sink)?.len)
+pub fn dump(
+    root: &Path,
+    nar_size: Option<u64>,
+    sink: impl FnMut(&[u8]) -> ControlFlow<()>,
+) -> Result<u64, DumpError> {
+    Ok(dump_and_check(root, nar_size, sink)?.len)
 }
 
 /// Like `dump`, but also checks whether Nix can unpack the NAR.
 pub fn dump_and_check(
     root: &Path,
+    nar_size: Option<u64>,
     sink: impl FnMut(&[u8]) -> ControlFlow<()>,
 ) -> Result<Dumped, DumpError> {
-    dump_files(root, sink, &mut |_, _| {})
+    dump_files(root, nar_size, sink, &mut |_, _| {})
 }
 
 /// Like [`dump_and_check`], and calls `contents` with a file and its length just before its bytes.
 pub(super) fn dump_files(
     root: &Path,
+    nar_size: Option<u64>,
     mut sink: impl FnMut(&[u8]) -> ControlFlow<()>,
     contents: &mut dyn FnMut(&Path, u64),
 ) -> Result<Dumped, DumpError> {
@@ -83,6 +94,8 @@ pub(super) fn dump_files(
     let buffer = vec![0; READ_LEN];
     Walk {
         writer,
+        root,
+        case_hack: nar_size.map_or(CaseHack::Off, |nar_size| CaseHack::Unknown { nar_size }),
         path: root.to_owned(),
         open: Vec::new(),
         buffer,
@@ -95,6 +108,8 @@ pub(super) fn dump_files(
 
 struct Walk<'a, S> {
     writer: NarWriter<S>,
+    root: &'a Path,
+    case_hack: CaseHack,
     /// The node being written.
     path: PathBuf,
     /// For each directory above it, the names not yet written.
@@ -104,6 +119,16 @@ struct Walk<'a, S> {
     refused: Option<PathBuf>,
     stopped: &'a Cell<bool>,
     contents: &'a mut dyn FnMut(&Path, u64),
+}
+
+#[derive(Clone, Copy)]
+enum CaseHack {
+    /// No name has had the suffix so far.
+    Unknown {
+        nar_size: u64,
+    },
+    Off,
+    On,
 }
 
 impl<S: FnMut(&[u8])> Walk<'_, S> {
@@ -117,7 +142,7 @@ impl<S: FnMut(&[u8])> Walk<'_, S> {
                 {
                     self.refused = Some(self.path.clone());
                 }
-                let begun = self.writer.entry(archived(&name));
+                let begun = self.writer.entry(self.case_hack.archived(&name));
                 begun.map_err(|source| self.unwritable(source))?;
                 self.node()?;
             } else {
@@ -155,7 +180,14 @@ impl<S: FnMut(&[u8])> Walk<'_, S> {
     }
 
     fn directory(&mut self) -> Result<(), DumpError> {
-        let names = sorted_names(&self.path).map_err(|source| self.unread(source))?;
+        let mut names = names_in(&self.path).map_err(|source| self.unread(source))?;
+        if let CaseHack::Unknown { nar_size } = self.case_hack
+            && names.iter().any(|name| before_suffix(name).is_some())
+        {
+            self.case_hack = CaseHack::of(self.root, nar_size)?;
+        }
+        let case_hack = self.case_hack;
+        names.sort_unstable_by(|a, b| case_hack.archived(a).cmp(case_hack.archived(b)));
         let begun = self.writer.directory_begin();
         begun.map_err(|source| self.unwritable(source))?;
         self.open.push(names.into_iter());
@@ -204,18 +236,34 @@ impl<S: FnMut(&[u8])> Walk<'_, S> {
     }
 }
 
-fn sorted_names(dir: &Path) -> io::Result<Vec<OsString>> {
-    let names = fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name()));
-    let mut names = names.collect::<io::Result<Vec<_>>>()?;
-    names.sort_unstable_by(|a, b| archived(a).cmp(archived(b)));
-    Ok(names)
+impl CaseHack {
+    /// Reads the whole tree. The suffix is longer than a name's padding, so it changes the size.
+    fn of(root: &Path, nar_size: u64) -> Result<CaseHack, DumpError> {
+        if dump(root, None, |_| ControlFlow::Continue(()))? == nar_size {
+            Ok(CaseHack::Off)
+        } else {
+            Ok(CaseHack::On)
+        }
+    }
+
+    /// The name that a file has in the NAR.
+    fn archived(self, name: &OsStr) -> &[u8] {
+        match self {
+            CaseHack::On => before_suffix(name).unwrap_or(name.as_bytes()),
+            CaseHack::Off | CaseHack::Unknown { .. } => name.as_bytes(),
+        }
+    }
 }
 
-/// On macOS, Nix adds a suffix to names that differ only in case, and leaves it out of the NAR.
-fn archived(name: &OsStr) -> &[u8] {
-    let text = name.to_str().filter(|_| cfg!(target_os = "macos"));
-    let stem = text.and_then(|text| text.split_once("~nix~case~hack~"));
-    stem.map_or(name.as_bytes(), |(stem, _)| stem.as_bytes())
+fn before_suffix(name: &OsStr) -> Option<&[u8]> {
+    let mut parts = name.as_bytes().windows(CASE_HACK_SUFFIX.len());
+    let len = parts.position(|part| part == CASE_HACK_SUFFIX)?;
+    Some(&name.as_bytes()[..len])
+}
+
+fn names_in(dir: &Path) -> io::Result<Vec<OsString>> {
+    let names = fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name()));
+    names.collect()
 }
 
 fn describe(kind: FileType) -> &'static str {
@@ -233,6 +281,7 @@ fn describe(kind: FileType) -> &'static str {
 /// **Source**: `narMaxDepth` and `narMaxName` in Nix's `archive.cc`.
 const DEPTH_MAX: usize = 64;
 const NAME_LEN_MAX: usize = 255;
+const CASE_HACK_SUFFIX: &[u8] = b"~nix~case~hack~";
 const OWNER_EXECUTE: u32 = 0o100;
 
 /// Bytes per read: large enough to make system calls cheap, small enough to stay in the cache until

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use attic_store::frame::check;
 use attic_store::{StorePath, StorePathHash};
 
-use crate::nix_store::catalog::Catalog;
+use crate::nix_store::catalog::{Catalog, Visited};
 use crate::nix_store::filter::{PathSet, key};
 use crate::nix_store::rules::{Rules, Scope};
 
@@ -24,11 +24,9 @@ impl Inventory {
     pub(super) fn renewed(&self, catalog: &Catalog, rules: &Rules) -> io::Result<Inventory> {
         let mut keys = BTreeMap::<Scope, Vec<u64>>::new();
         let mut paths = Vec::new();
-        catalog.each(&mut |entry| {
-            if let Some((path, scope)) = rules.apply(entry) {
-                keys.entry(scope).or_default().push(key(path.hash()));
-                paths.push((family(path.name()), *path.hash()));
-            }
+        each_offered(catalog, rules, |path, scope| {
+            keys.entry(scope).or_default().push(key(path.hash()));
+            paths.push((family(path.name()), *path.hash()));
         })?;
         paths.sort_by_key(|(family, _)| *family);
         let sets = keys.into_iter().filter_map(|(scope, mut keys)| {
@@ -61,6 +59,25 @@ impl Inventory {
             .map(|(_, hash)| *hash)
             .max_by_key(|hash| hash == path.hash())
     }
+}
+
+/// Visits each path that `rules` offer, at least once.
+pub(super) fn each_offered(
+    catalog: &Catalog,
+    rules: &Rules,
+    mut visit: impl FnMut(StorePath, Scope),
+) -> io::Result<()> {
+    catalog.each(&mut |entry| {
+        let Some((path, scope)) = rules.apply(entry) else {
+            return Visited::AskAgain;
+        };
+        visit(path, scope);
+        // Another signature may offer a path to more members.
+        match scope {
+            Scope::AllMembers => Visited::Final,
+            Scope::ReadersOf(_) => Visited::AskAgain,
+        }
+    })
 }
 
 /// Equal for all versions of one output of a package, as `gcc-13.2-lib` and `gcc-14.1-lib`.

@@ -1,11 +1,15 @@
-//! Stores that are huge, or that only their daemon can list.
+//! Stores that are huge, use the case hack, or that only their daemon can list.
 
 use std::fs;
 use std::os::unix::fs::symlink;
+use std::process::Command;
+use std::thread;
 
+use tempfile::TempDir;
+use testnet::nix::{NixClient, dump};
 use testnet::node::TestNode;
 use testnet::office::Office;
-use testnet::program::{self, until, user_cache};
+use testnet::program::{self, Running, until, user_cache};
 use testnet::sys::temp_dir;
 
 use super::PATIENT;
@@ -28,13 +32,16 @@ fn half_a_million_paths_take_ten_bits_each() {
     assert!(office.nodes[0].rss_peak() < 200 << 20);
 }
 
-#[test]
-fn the_daemon_lists_paths_when_the_database_is_closed_and_protects_them() {
-    let newest = user_cache().join("attic-node-nix/sid/bin/");
-    for bin in [""]
-        .into_iter()
-        .chain(newest.to_str().filter(|_| newest.exists()))
-    {
+/// Two members. The first can only ask the daemon of its store, as if it may not read the database.
+struct BehindDaemon {
+    office: Office,
+    daemon: Option<Running>,
+    _root: TempDir,
+}
+
+impl BehindDaemon {
+    /// `bin` is the directory of Nix's programs. Also returns a path that is offered.
+    fn start(bin: &str) -> (BehindDaemon, String) {
         let mut office = Office::new(&[PATIENT; 2]);
         let path = office.install(&[0], "tool", b"x");
         let (root, store) = (temp_dir(), &office.stores[0]);
@@ -56,14 +63,111 @@ fn the_daemon_lists_paths_when_the_database_is_closed_and_protects_them() {
         office.nodes[0].start_again();
         office.await_status(0, |status| status.offer.paths == 1);
         office.await_offer(1, 1, &path);
-        office.nodes[1].read_whole(&path);
-        store
-            .run(&format!("{bin}nix-store"), &["--delete", &path])
-            .fails();
-        office.nodes[0].stop();
-        daemon.kill();
-        store.run_ok(&format!("{bin}nix-store"), &["--delete", &path]);
+        let (daemon, _root) = (Some(daemon), root);
+        (
+            BehindDaemon {
+                office,
+                daemon,
+                _root,
+            },
+            path,
+        )
     }
+
+    /// Runs `work` while the second member fetches `path` again and again.
+    fn while_sending(&self, path: &str, work: impl FnOnce() + Send) {
+        self.office.nodes[1].read_whole(path);
+        thread::scope(|scope| {
+            let working = scope.spawn(work);
+            until("the work to end", || {
+                self.office.nodes[1].read_whole(path);
+                working.is_finished()
+            });
+        });
+    }
+}
+
+impl Drop for BehindDaemon {
+    fn drop(&mut self) {
+        // The daemon's workers keep its output open until the node is gone.
+        self.office.nodes[0].kill();
+        self.daemon.take().map(Running::kill);
+    }
+}
+
+/// Waits for the lock that Nix takes to change the schema of its database, and gives it up.
+fn lock_alone(store: &NixClient) {
+    let lock = store.physical("/nix/var/nix/db/big-lock");
+    let mut flock = Command::new("flock");
+    program::run(flock.args(["--timeout", "60"]).arg(lock).arg("true")).succeeds();
+}
+
+/// The directories of the oldest and the newest Nix.
+fn versions() -> Vec<String> {
+    let newest = user_cache().join("attic-node-nix/sid/bin/");
+    let newest = newest.exists().then(|| newest.display().to_string());
+    [String::new()].into_iter().chain(newest).collect()
+}
+
+#[test]
+fn the_daemon_lists_paths_when_the_database_is_closed_and_protects_them() {
+    for bin in versions() {
+        let (shared, path) = BehindDaemon::start(&bin);
+        let store = &shared.office.stores[0];
+        let delete = || store.run(&format!("{bin}nix-store"), &["--delete", &path]);
+        shared.office.nodes[1].read_whole(&path);
+        delete().fails();
+        until("the idle path to be released", || delete().status.success());
+    }
+}
+
+#[test]
+fn nix_gets_its_store_alone_whether_the_node_is_idle_busy_or_not_sharing() {
+    for bin in versions() {
+        let (shared, path) = BehindDaemon::start(&bin);
+        let store = &shared.office.stores[0];
+        lock_alone(store);
+        shared.while_sending(&path, || lock_alone(store));
+        shared.office.nodes[0].run_ok(&["share", "off"]);
+        lock_alone(store);
+    }
+}
+
+#[test]
+fn a_path_that_is_signed_later_is_offered_through_the_daemon() {
+    for bin in versions() {
+        let (shared, _) = BehindDaemon::start(&bin);
+        let office = &shared.office;
+        let late = office.stores[0].add_file("late", b"y");
+        office.install(&[0], "after", b"z");
+        office.await_status(0, |status| status.offer.paths == 2);
+        office.stores[0].sign(&late, &office.key);
+        office.await_offer(1, 1, &late);
+    }
+}
+
+#[test]
+fn a_path_with_the_case_hack_is_shared_and_pushed() {
+    let mut office = Office::new(&[PATIENT; 2]);
+    let owner = office.stores.remove(0).set("use-case-hack", "true");
+    let (dir, plain) = (temp_dir(), NixClient::empty());
+    let tree = dir.path().join("tree");
+    fs::create_dir(&tree).unwrap();
+    for name in ["Tool", "tool"] {
+        fs::write(tree.join(name), name).unwrap();
+    }
+    let path = plain.add(&[&tree]).remove(0);
+    let from = plain.physical("/").display().to_string();
+    owner.run_ok("nix", &["copy", "--no-check-sigs", "--from", &from, &path]);
+    assert!(owner.physical(&path).join("tool~nix~case~hack~1").exists());
+    owner.sign(&path, &office.key);
+    office.await_offer(1, 1, &path);
+    let nar = dump(&tree.display().to_string());
+    assert!(office.nodes[1].read_whole(&path) == nar);
+
+    let (node, root) = (TestNode::start(), owner.physical("/").display().to_string());
+    node.push(&[&path, "--store", &root]).succeeds();
+    assert!(node.read_whole(&path) == nar);
 }
 
 #[test]

@@ -1,0 +1,105 @@
+//! A connection to the Nix daemon that is open only while it is needed. Blocking.
+//!
+//! The daemon's worker for a connection holds a shared lock on the store, and Nix needs that lock
+//! alone to change the schema of its database. So even a busy connection is replaced every few
+//! seconds. **Source**: `big-lock` in Nix's `local-store.cc`.
+
+use std::collections::HashMap;
+use std::io;
+use std::io::ErrorKind::{ConnectionRefused, InvalidInput, NotFound};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use crate::nix_store::daemon::Daemon;
+
+pub(super) struct Session {
+    socket: PathBuf,
+    /// With the time at which it was opened.
+    connection: Option<(Daemon, Instant)>,
+    /// Paths that are protected from Nix's collector, with the time of their last use.
+    roots: HashMap<String, Instant>,
+    /// Whether the daemon accepted the last connection.
+    is_admitted: bool,
+}
+
+impl Session {
+    pub(super) fn new(socket: PathBuf) -> Session {
+        Session {
+            socket,
+            connection: None,
+            roots: HashMap::new(),
+            is_admitted: false,
+        }
+    }
+
+    /// Connects if necessary. The connection stays open until [`Session::tidy`], or an error.
+    pub(super) fn ask<T>(
+        &mut self,
+        request: impl FnOnce(&mut Daemon) -> io::Result<T>,
+    ) -> io::Result<T> {
+        if self.is_old() {
+            self.close();
+        }
+        let (mut daemon, opened) = self.connection.take().map_or_else(|| self.open(), Ok)?;
+        let answer = request(&mut daemon)?;
+        self.connection = Some((daemon, opened));
+        Ok(answer)
+    }
+
+    /// Whether there is a daemon that does not let this user in. One that did is not asked again,
+    /// as it logs each connection.
+    pub(super) fn is_shut_out(&mut self) -> bool {
+        let is_refusal =
+            |error: io::Error| ![NotFound, ConnectionRefused, InvalidInput].contains(&error.kind());
+        !self.is_admitted && self.ask(|_| Ok(())).is_err_and(is_refusal)
+    }
+
+    /// Keeps Nix from collecting `path` for the next seconds, if there is a daemon.
+    pub(super) fn protect(&mut self, path: String) {
+        if self.roots.insert(path.clone(), Instant::now()).is_none() {
+            let _ = self.ask(|daemon| daemon.add_temp_root(&path));
+        }
+    }
+
+    /// Closes the connection, unless it protects paths that are in use. Then it is replaced when
+    /// it is old.
+    pub(super) fn tidy(&mut self) {
+        self.roots.retain(|_, used| used.elapsed() < ROOT_IDLE_MAX);
+        if self.roots.is_empty() {
+            self.close();
+        } else if self.is_old() {
+            let _ = self.ask(|_| Ok(()));
+        }
+    }
+
+    /// Gives up all roots, and the connection.
+    pub(super) fn release(&mut self) {
+        self.roots.clear();
+        self.close();
+    }
+
+    /// The next connection protects the same paths.
+    pub(super) fn close(&mut self) {
+        if let Some((daemon, _)) = self.connection.take() {
+            daemon.close();
+        }
+    }
+
+    fn open(&mut self) -> io::Result<(Daemon, Instant)> {
+        let connected = Daemon::connect(&self.socket);
+        self.is_admitted = connected.is_ok();
+        let mut daemon = connected?;
+        for path in self.roots.keys() {
+            daemon.add_temp_root(path)?;
+        }
+        Ok((daemon, Instant::now()))
+    }
+
+    fn is_old(&self) -> bool {
+        let is_old = |(_, opened): &(_, Instant)| opened.elapsed() >= CONNECTION_AGE_MAX;
+        self.connection.as_ref().is_some_and(is_old)
+    }
+}
+
+const CONNECTION_AGE_MAX: Duration = Duration::from_secs(5);
+const ROOT_IDLE_MAX: Duration = Duration::from_secs(10);
