@@ -18,6 +18,7 @@ use self::program::{nix, nix_command, stdout_of};
 
 pub(crate) mod argument;
 pub mod build_log;
+mod database;
 pub(crate) mod effect;
 mod path_info;
 mod place;
@@ -57,10 +58,12 @@ impl Closure {
 }
 
 /// A Nix store on this machine.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalStore {
     /// The options that select this store in Nix commands.
     options: Vec<OsString>,
+    /// False for a binary cache or another machine's store, which Nix may be told to use instead.
+    pub(crate) is_local: bool,
     pub(crate) store_dir: StoreDir,
     /// The store directory's location in the file system.
     pub(crate) physical_dir: PathBuf,

@@ -2,55 +2,75 @@
 
 use std::future::pending;
 use std::io;
+use std::mem::take;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use attic_store::store_path::StorePath;
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::args::unattended::WatchArgs;
 use crate::backlog::{Backlog, Batch, Entry};
-use crate::commands::sending::{Courier, observer};
+use crate::commands::sending::{Courier, Outcome, observer};
 use crate::commands::signals::Signals;
 use crate::commands::watch_store::pulse::{Pulse, Standing};
 use crate::context::Context;
-use crate::exit::{CliError, Result};
-use crate::ui::unix_now;
+use crate::exit::{CliError, Result, fail_with};
+use crate::ui::{Ui, unix_now};
 use crate::watch::{Change, DirWatch, News, Sweep, unlocked_path};
 use crate::words::count;
 
 mod pulse;
 
-/// Pushes new paths until a signal comes.
+/// Pushes new paths until a signal comes, and then those that still wait. A second signal ends it
+/// at once.
 pub(super) async fn run(context: &Context, args: &WatchArgs) -> Result<()> {
-    let signals = Signals::new();
-    let observer = observer(&context.ui, args.json, false);
+    let (ui, mut signals) = (&context.ui, Signals::new());
+    let observer = observer(ui, args.json, false);
     let mut courier = Courier::new(context, &args.cache, &args.send, observer)?;
-    // Start watching first, so paths added during startup are seen.
-    let mut arrivals = Arrivals::new(courier.store.physical_dir.clone())?;
-    let pulse = |file| Pulse::new(file, args.cache.clone(), context.ui.clone());
-    arrivals.pulse = args.metrics_file.clone().map(pulse);
-    let pushing = push_all(context, args, &mut courier, &mut arrivals);
-    let ended = signals.stop(pushing).await;
-    let left = arrivals.waiting();
-    if left > 0 {
-        let left = count(left as u64, "path");
-        context.ui.warn(format_args!("{left} not pushed yet"));
+    if !courier.store.is_local {
+        return Err(CliError::Usage(NOT_LOCAL.to_owned()));
     }
-    ended
+    let (stop, stopped) = watch::channel(false);
+    // Start watching first, so paths added during startup are seen.
+    let mut arrivals = Arrivals::new(courier.store.physical_dir.clone(), stopped)?;
+    let pulse = |file| Pulse::new(file, args.cache.clone(), ui.clone());
+    arrivals.pulse = args.metrics_file.clone().map(pulse);
+    let second_signal = async {
+        signals.next().await;
+        ui.note("Stopping when the waiting paths are pushed; another signal stops at once");
+        stop.send_replace(true);
+        signals.next().await;
+    };
+    let ended = tokio::select! {
+        ended = push_all(ui, args, &mut courier, &mut arrivals) => ended,
+        () = second_signal => Err(CliError::Interrupted),
+    };
+    arrivals.beat();
+    for path in arrivals.unpushed().map(|(path, _)| path) {
+        ui.note(format_args!("not pushed: {path}"));
+    }
+    if arrivals.missed_since.is_some() || arrivals.sweep.is_some() {
+        ui.warn("more new paths may not be pushed: there were too many to keep track of");
+    }
+    ended?;
+    let left = arrivals.unpushed().count() as u64;
+    fail_with((left > 0).then(|| format!("{} not pushed", count(left, "path"))))
 }
 
 async fn push_all(
-    context: &Context,
+    ui: &Ui,
     args: &WatchArgs,
     courier: &mut Courier<'_>,
     arrivals: &mut Arrivals,
 ) -> Result<()> {
     courier.introduce_patiently().await?;
-    let (ui, cache) = (&context.ui, &args.cache);
+    let cache = &args.cache;
     ui.note(format_args!("👀 Pushing new store paths to \"{cache}\""));
-    loop {
-        let batch = arrivals.next_batch(courier).await?;
+    while let Some(batch) = arrivals.next_batch(courier).await? {
+        arrivals.under_way.clone_from(&batch);
         let outcome = {
             let push = courier.push(&batch);
             tokio::pin!(push);
@@ -65,6 +85,29 @@ async fn push_all(
         courier.settle(&mut arrivals.backlog, batch, outcome);
         arrivals.under_way.clear();
     }
+    flush(courier, arrivals).await
+}
+
+/// Tries each path that has become valid until now once more.
+async fn flush(courier: &mut Courier<'_>, arrivals: &mut Arrivals) -> Result<()> {
+    while let Some(news) = arrivals.watch.try_next().transpose() {
+        arrivals.note(news)?;
+    }
+    arrivals.backlog.reset_failures();
+    loop {
+        arrivals.sweep().await?;
+        arrivals.under_way = arrivals.backlog.take(unix_now(), courier.batch_max);
+        if arrivals.under_way.is_empty() {
+            return Ok(());
+        }
+        let outcome = courier.push(&arrivals.under_way).await;
+        let settled = match outcome {
+            Outcome::Away(error) => return Err(error),
+            Outcome::TooMuch => &mut arrivals.backlog,
+            Outcome::Delivered { .. } => &mut arrivals.given_up,
+        };
+        courier.settle(settled, take(&mut arrivals.under_way), outcome);
+    }
 }
 
 /// Tracks new paths of the local store until they are pushed.
@@ -72,8 +115,12 @@ struct Arrivals {
     dir: PathBuf,
     watch: DirWatch,
     backlog: Backlog,
-    /// Arrival times of the paths in flight.
-    under_way: Vec<u64>,
+    /// Whether a signal has come.
+    stopped: watch::Receiver<bool>,
+    /// The paths in flight.
+    under_way: Batch,
+    /// Paths whose last attempt, after the signal, has failed.
+    given_up: Backlog,
     /// Arrivals since the last batch.
     burst: Option<Burst>,
     /// Paths added since this time may be missing from the backlog.
@@ -92,13 +139,15 @@ struct Burst {
 }
 
 impl Arrivals {
-    fn new(dir: PathBuf) -> Result<Arrivals> {
+    fn new(dir: PathBuf, stopped: watch::Receiver<bool>) -> Result<Arrivals> {
         let watch = DirWatch::new(&dir, Change::Removed);
         Ok(Arrivals {
             watch: watch.map_err(CliError::file("watch", &dir))?,
             dir,
             backlog: Backlog::default(),
-            under_way: Vec::new(),
+            stopped,
+            under_way: Batch::new(),
+            given_up: Backlog::default(),
             burst: None,
             missed_since: None,
             sweep: None,
@@ -106,10 +155,10 @@ impl Arrivals {
         })
     }
 
-    /// Waits until a batch is due.
-    async fn next_batch(&mut self, courier: &Courier<'_>) -> Result<Batch> {
+    /// Waits until a batch is due; `None` after a signal.
+    async fn next_batch(&mut self, courier: &Courier<'_>) -> Result<Option<Batch>> {
         let rest = Instant::now() + courier.pause();
-        loop {
+        while !*self.stopped.borrow() {
             self.sweep().await?;
             let now = Instant::now();
             let wait = self.wait(now, courier.batch_max);
@@ -118,8 +167,7 @@ impl Arrivals {
                 let batch = self.backlog.take(unix_now(), courier.batch_max);
                 self.burst = None;
                 if !batch.is_empty() {
-                    self.under_way = batch.values().map(|entry| entry.since).collect();
-                    return Ok(batch);
+                    return Ok(Some(batch));
                 }
                 continue;
             }
@@ -127,8 +175,10 @@ impl Arrivals {
                 news = self.watch.next() => self.note(news)?,
                 () = due(&mut self.pulse) => self.beat(),
                 () = sleep(wait.unwrap_or(Duration::MAX)) => {}
+                _ = self.stopped.changed() => {}
             }
         }
+        Ok(None)
     }
 
     /// How long to wait for more before the next batch; `None` when there is nothing to push.
@@ -169,19 +219,18 @@ impl Arrivals {
         Ok(())
     }
 
-    /// How many paths are not pushed yet.
-    fn waiting(&self) -> usize {
-        self.backlog.len() + self.under_way.len()
+    fn unpushed(&self) -> impl Iterator<Item = (&StorePath, &Entry)> {
+        let (waiting, given_up) = (self.backlog.entries(), self.given_up.entries());
+        [waiting, &self.under_way, given_up].into_iter().flatten()
     }
 
     fn beat(&mut self) {
         let now = unix_now();
-        let backlog = self.backlog.entries().values().map(|entry| entry.since);
-        let unpushed = backlog.chain(self.under_way.iter().copied());
+        let unpushed = self.unpushed().map(|(_, entry)| entry.since);
         let standing = Standing {
             now,
             pushed_until: unpushed.chain(self.missed_since).fold(now, u64::min),
-            waiting: self.waiting(),
+            waiting: self.unpushed().count(),
         };
         if let Some(pulse) = &mut self.pulse {
             pulse.beat(&standing);
@@ -230,6 +279,8 @@ async fn due(pulse: &mut Option<Pulse>) {
     }
 }
 
+const NOT_LOCAL: &str =
+    "Nix's store has no directory on this machine to watch: name a local one with --store";
 /// Idle time that ends a burst, as in attic.
 const IDLE_MAX: Duration = Duration::from_secs(2);
 /// Maximum duration of a burst.

@@ -7,18 +7,28 @@ use std::path::{Path, PathBuf};
 use attic_store::store_path::StoreDir;
 use reqwest::Url;
 
+use super::effect::Settings;
 use super::program::{nix_command, stdout_of};
 use super::{LocalStore, NixError};
 
 impl LocalStore {
-    /// The default store. Runs Nix to locate it.
+    /// The store that Nix uses by default. Runs Nix to locate it.
     pub(crate) fn system() -> LocalStore {
-        LocalStore::at(&default_url(), Vec::new(), ask_store_dir)
+        let settings = Settings::ask(&[]);
+        let url = settings.as_ref().and_then(|settings| settings.get("store"));
+        let url = url.map_or_else(url_of_environment, str::to_owned);
+        let store = LocalStore::at(&url, Vec::new(), ask_store_dir);
+        let is_missing = matches!(&*url, "" | "auto") && !store.state_dir.exists();
+        let fallback = is_missing.then(fallback_root).flatten();
+        let fallback = fallback.and_then(|root| LocalStore::named(&root).ok());
+        fallback.unwrap_or(store)
     }
 
     /// The default store as the environment describes it. Nix's build or settings may overrule that.
     pub(crate) fn assumed() -> LocalStore {
-        LocalStore::at(&default_url(), Vec::new(), |_| store_dir_of_environment())
+        LocalStore::at(&url_of_environment(), Vec::new(), |_| {
+            store_dir_of_environment()
+        })
     }
 
     /// The store selected by `nix --store named`: an existing chroot store directory or a URL.
@@ -36,6 +46,7 @@ impl LocalStore {
         let below_root = |path: &str| root.join(path.trim_start_matches('/'));
         Ok(LocalStore {
             options: select(&root),
+            is_local: true,
             store_dir: store_dir_of_environment(),
             physical_dir: below_root(CHROOT_STORE_DIR),
             log_dir: below_root(LOG_DIR),
@@ -64,6 +75,7 @@ impl LocalStore {
         };
         LocalStore {
             options,
+            is_local: is_local(url),
             // `/nix` may be a link.
             physical_dir: physical_dir.canonicalize().unwrap_or(physical_dir),
             log_dir: dir("log", "NIX_LOG_DIR", LOG_DIR),
@@ -73,8 +85,31 @@ impl LocalStore {
     }
 }
 
-fn default_url() -> String {
+fn url_of_environment() -> String {
     env::var("NIX_REMOTE").unwrap_or_default()
+}
+
+/// The chroot store that Nix makes for a user other than root on a machine without `/nix`.
+///
+/// **Source**: `resolveStoreConfig` in Nix's `store-registration.cc`, `getDataDir` in `users.cc`.
+fn fallback_root() -> Option<PathBuf> {
+    let dir = |variable, below| Some(Path::new(&env::var_os(variable)?).join(below));
+    let is_located = ["NIX_STORE_DIR", "NIX_STATE_DIR"].map(env::var_os) != [None, None];
+    if is_located || rustix::process::geteuid().is_root() {
+        return None;
+    }
+    dir("NIX_DATA_HOME", "root")
+        .or_else(|| dir("XDG_DATA_HOME", "nix/root"))
+        .or_else(|| dir("HOME", ".local/share/nix/root"))
+}
+
+/// Whether the store keeps its paths as files on this machine.
+fn is_local(url: &str) -> bool {
+    let schemes = ["local", "local-overlay", "unix", "mounted-ssh-ng"];
+    let place = url.split('?').next().unwrap_or(url);
+    place
+        .split_once("://")
+        .is_none_or(|(scheme, _)| schemes.contains(&scheme))
 }
 
 /// Whether Nix parses `text` as a store URL rather than a directory.
@@ -90,11 +125,21 @@ fn parameters(url: &str) -> Vec<(String, String)> {
     let query = Url::parse(&format!("store:?{}", query.replace('+', "%2B")));
     let pairs = query.iter().flat_map(|url| url.query_pairs().into_owned());
     let mut parameters: Vec<_> = pairs.collect();
-    let root = place.strip_prefix("local://").unwrap_or(place);
-    if root.starts_with('/') {
-        parameters.push(("root".to_owned(), root.to_owned()));
-    }
+    let root = root_in(place).and_then(|root| root.into_os_string().into_string().ok());
+    parameters.extend(root.map(|root| ("root".to_owned(), root)));
     parameters
+}
+
+/// The directory that a store URL names before its parameters, if any.
+fn root_in(place: &str) -> Option<PathBuf> {
+    match place.split_once("://") {
+        Some(("local", path)) if path.starts_with('/') => Url::parse(&format!("file://{path}"))
+            .ok()?
+            .to_file_path()
+            .ok(),
+        None if place.contains('/') => std::path::absolute(place).ok(),
+        Some(_) | None => None,
+    }
 }
 
 /// Asks Nix for its store directory, which depends on its build and configuration. Falls back to
@@ -148,6 +193,8 @@ mod tests {
         check(url, "/a b+c/nix/store", "/a b+c/nix/var/log/nix");
         let url = "local:///root?store=/own/store&real=/real";
         check(url, "/real", "/root/nix/var/log/nix");
+        let url = "local:///a%20b?store=/own/store";
+        check(url, "/a b/nix/store", "/a b/nix/var/log/nix");
         let urls = ["daemon", "local?root=/x", "unix:///run/x"];
         assert_eq!(urls.map(is_url), [true; 3]);
         assert_eq!(["missing/folder", "missing"].map(is_url), [false; 2]);

@@ -53,6 +53,14 @@ impl DirWatch {
             }
         }
     }
+
+    /// Events that have happened already, if any. Never waits.
+    pub(crate) fn try_next(&mut self) -> io::Result<Option<News>> {
+        match read(self.inotify.get_ref(), self.quiet_at) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
+            news => news.map(Some),
+        }
+    }
 }
 
 /// Reads one buffer of events.

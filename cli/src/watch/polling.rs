@@ -1,6 +1,7 @@
 //! Watches a directory by looking at it every second, on systems without inotify.
 
 use std::io;
+use std::mem::replace;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -38,16 +39,20 @@ impl DirWatch {
     pub(crate) async fn next(&mut self) -> io::Result<News> {
         loop {
             self.ticks.tick().await;
-            let since = std::mem::replace(&mut self.seen_at, unix_now());
-            let now = stamps(&self.dir, self.change)?;
-            if now != self.seen {
-                self.seen = now;
-                return Ok(News {
-                    names: Vec::new(),
-                    missed_since: Some(since),
-                });
+            if let Some(news) = self.try_next()? {
+                return Ok(news);
             }
         }
+    }
+
+    /// A change that has happened already, if any. Never waits.
+    pub(crate) fn try_next(&mut self) -> io::Result<Option<News>> {
+        let since = replace(&mut self.seen_at, unix_now());
+        let before = replace(&mut self.seen, stamps(&self.dir, self.change)?);
+        Ok((self.seen != before).then(|| News {
+            names: Vec::new(),
+            missed_since: Some(since),
+        }))
     }
 }
 

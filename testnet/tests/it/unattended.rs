@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use rustix::process::{Signal, kill_process};
 use testnet::cluster::Cluster;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
@@ -145,6 +146,41 @@ fn p8_new_store_paths_are_pushed_automatically() {
     let path = nix.add_file("p8-new", b"new");
     until("it to be pushed", || narinfo_status(&node, &path) == 200);
     watch.terminate().succeeds();
+}
+
+#[test]
+fn a_stopped_watcher_pushes_the_last_paths_or_fails_and_names_them() {
+    let (mut node, nix) = (TestNode::start(), NixClient::empty());
+    nix.add_file("before", b"before");
+    let root = nix.physical("/").display().to_string();
+    let watch = |node: &TestNode| {
+        let watch = node.cli().start(&["watch-store", "main", "--store", &root]);
+        watch.wait_for_stderr("Pushing new store paths");
+        watch
+    };
+    let (watcher, last) = (watch(&node), nix.add_file("last", b"last"));
+    watcher.terminate().succeeds();
+    assert_eq!(narinfo_status(&node, &last), 200);
+
+    let watcher = watch(&node);
+    node.kill();
+    let lost = nix.add_file("lost", b"lost");
+    let named = format!("not pushed: {}", base_name(&lost));
+    watcher.terminate().exits_with(1).prints(&named);
+}
+
+#[test]
+fn a_second_signal_stops_a_watcher_at_once() {
+    let (node, nix) = (TestNode::start(), NixClient::empty());
+    nix.add_file("before", b"before");
+    let root = nix.physical("/").display().to_string();
+    let watcher = node.cli().start(&["watch-store", "main", "--store", &root]);
+    watcher.wait_for_stderr("Pushing new store paths");
+    node.freeze();
+    let path = nix.add_file("stuck", b"stuck");
+    kill_process(watcher.pid(), Signal::INT).expect("signal the watcher");
+    watcher.wait_for_stderr("another signal");
+    watcher.terminate().exits_with(130).prints(base_name(&path));
 }
 
 /// While the node is down, the watcher's metrics show that it is alive and how many paths wait.

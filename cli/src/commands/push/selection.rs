@@ -45,20 +45,19 @@ pub(super) async fn select(args: &PushArgs) -> Result<Selection> {
 }
 
 impl Selection {
-    /// Tries the usual store directory first. Asking Nix for it would start Nix once more, which
+    /// Tries the usual store first. Asking Nix for its settings would start Nix once more, which
     /// takes about as long as the query itself.
     fn of_system(arguments: &[PathBuf], extent: Extent) -> Result<Selection> {
         let assumed = LocalStore::assumed();
-        let assumed_dir = assumed.store_dir.clone();
-        let selected = Selection::of(assumed, arguments, extent);
-        if selected.as_ref().is_ok_and(Selection::confirms_store_dir) {
+        let selected = Selection::of(assumed.clone(), arguments, extent);
+        if selected.as_ref().is_ok_and(Selection::confirms_store) {
             return selected;
         }
         let store = LocalStore::system();
-        match store.store_dir == assumed_dir {
-            true => selected,
-            false => Selection::of(store, arguments, extent),
+        if store == assumed {
+            return selected;
         }
+        Selection::of(store, arguments, extent)
     }
 
     fn of(store: LocalStore, arguments: &[PathBuf], extent: Extent) -> Result<Selection> {
@@ -82,9 +81,9 @@ impl Selection {
         })
     }
 
-    /// Whether Nix has named a path in the directory that the store is taken to have.
-    fn confirms_store_dir(&self) -> bool {
-        !self.closure.paths.is_empty() && self.closure.store_dir == self.store.store_dir
+    /// Whether all arguments are paths that Nix knows, and these are where they are taken to be.
+    fn confirms_store(&self) -> bool {
+        self.unusable.reasons.is_empty() && self.store.holds(&self.closure)
     }
 }
 

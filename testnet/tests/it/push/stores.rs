@@ -6,10 +6,12 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
+use attic_store::NarHash;
+use data_encoding::HEXLOWER;
 use testnet::cluster::Cluster;
-use testnet::nix::{NixClient, random_path};
+use testnet::nix::{NixClient, dump, random_path};
 use testnet::node::TestNode;
-use testnet::program;
+use testnet::program::{self, user_cache};
 use testnet::sys::{base_name, temp_dir};
 
 /// A Nix that never saw the output finds it by its realisation: another build of it would give another path.
@@ -91,6 +93,72 @@ fn a_store_directory_in_the_settings_of_nix_is_found() {
     node.run_ok(&["cache", "create", "elsewhere", "--store-dir", &store]);
     run(&mut node.cli().command(&["push", "elsewhere", path]));
     node.run_ok(&["ls", "elsewhere"]).prints(base_name(path));
+}
+
+#[test]
+fn the_store_in_the_settings_of_nix_is_pushed_from_and_watched() {
+    let newest = user_cache().join("attic-node-nix/sid/bin");
+    let usual = env::var("PATH").expect("a PATH");
+    for search_path in [format!("{}:{usual}", newest.display()), usual] {
+        let (node, dir) = (TestNode::start(), temp_dir());
+        let command = |mut command: Command| {
+            command.current_dir(dir.path()).env("PATH", &search_path);
+            command
+                .env("NIX_CONFIG", "store = ./my store")
+                .env_remove("NIX_REMOTE");
+            command
+        };
+        let add = |name: &str| {
+            fs::write(dir.path().join(name), name).expect("write a file");
+            let add = NixClient::host();
+            let added = program::run(&mut command(add.command("nix-store", &["--add", name])));
+            added.succeeds().stdout.trim().to_owned()
+        };
+        let pushed = add("pushed");
+        assert!(dir.path().join(format!("my store{pushed}")).exists());
+        program::run(&mut command(node.cli().push_command(&[&pushed]))).succeeds();
+        node.read_whole(&pushed);
+
+        let watch = program::start(&mut command(node.cli().command(&["watch-store", "main"])));
+        watch.wait_for_stderr("Pushing new store paths");
+        let watched = add("watched");
+        watch.terminate().succeeds();
+        node.read_whole(&watched);
+    }
+}
+
+/// Two builds of one derivation have the same path.
+#[test]
+fn a_path_that_is_also_in_the_usual_store_is_read_from_the_store_in_the_settings() {
+    require_root!();
+    let (node, own) = (TestNode::start(), NixClient::empty());
+    let (path, root) = (random_path("twice", 1000), own.physical("/"));
+    let root = root.display().to_string();
+    let copy = ["copy", "--no-check-sigs", "--to", &root, &path];
+    NixClient::host().run_ok("nix", &copy);
+    let file = own.physical(&path);
+    fs::write(&file, [7; 1000]).expect("change the path");
+    let nar = dump(&file.display().to_string());
+    let database = rusqlite::Connection::open(own.physical("/nix/var/nix/db/db.sqlite")).unwrap();
+    let hash = format!("sha256:{}", HEXLOWER.encode(NarHash::of(&nar).as_bytes()));
+    database
+        .execute("UPDATE ValidPaths SET hash = ?", [hash])
+        .unwrap();
+
+    let mut push = node.cli().push_command(&[&path]);
+    program::run(push.env("NIX_CONFIG", format!("store = {root}"))).succeeds();
+    assert!(node.read_whole(&path) == nar);
+}
+
+#[test]
+fn a_store_without_a_directory_is_not_watched() {
+    let (node, dir) = (TestNode::start(), temp_dir());
+    let mut watch = node.cli().command(&["watch-store", "main"]);
+    watch.env(
+        "NIX_CONFIG",
+        format!("store = file://{}", dir.path().display()),
+    );
+    program::run(&mut watch).exits_with(2).prints("--store");
 }
 
 /// A second start of Nix adds noticeably to the cost of a small push.
