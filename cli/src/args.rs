@@ -12,6 +12,7 @@ use clap::{ArgGroup, Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 
 use self::cluster::{ClusterVerb, InviteArgs, JoinArgs, LeaveArgs, RevokeArgs, S3Verb};
+use self::file::{file, file_or_url};
 use self::import::ImportVerb;
 use self::setup::{DoctorArgs, InstallArgs, UninstallArgs};
 use self::share::{ShareArgs, ShareVerb};
@@ -22,6 +23,7 @@ use crate::pasted::{NoKey, public_key};
 pub(crate) use self::names::{Expiry, PathName, PinName};
 
 pub(crate) mod cluster;
+mod file;
 pub(crate) mod import;
 mod names;
 pub(crate) mod setup;
@@ -66,10 +68,10 @@ pub(crate) struct GlobalArgs {
     )]
     pub(crate) endpoint: Option<String>,
     /// File with a token to use in place of the admin token [env: ATTIC_NODE_TOKEN, the token itself]
-    #[arg(long, global = true, value_name = "FILE")]
+    #[arg(long, global = true, value_name = "FILE", value_parser = file())]
     pub(crate) token_file: Option<PathBuf>,
     /// PEM file with certificate authorities to trust for https, beside those of the system
-    #[arg(long, global = true, value_name = "FILE", env = "ATTIC_NODE_CA_FILE")]
+    #[arg(long, global = true, value_name = "FILE", env = "ATTIC_NODE_CA_FILE", value_parser = file())]
     pub(crate) ca_file: Option<PathBuf>,
 }
 
@@ -212,6 +214,7 @@ pub(crate) enum Verb {
     /// Write the man pages into a directory
     Man {
         /// The directory
+        #[arg(value_parser = file())]
         dir: PathBuf,
     },
 }
@@ -282,7 +285,7 @@ pub(crate) struct SendArgs {
     #[arg(long)]
     pub(crate) no_logs: bool,
     /// Push from a different Nix store: a chroot store directory or a URL, as for `nix --store`
-    #[arg(long, value_name = "ROOT")]
+    #[arg(long, value_name = "ROOT", value_parser = file_or_url())]
     pub(crate) store: Option<PathBuf>,
 }
 
@@ -370,7 +373,7 @@ pub(crate) struct CacheCreateArgs {
     #[command(flatten)]
     pub(crate) settings: CacheSettings,
     /// Sign with the key in this file instead of a new one
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = file())]
     pub(crate) key_file: Option<PathBuf>,
     /// Do not share the cache with the cluster
     #[arg(long)]
@@ -611,6 +614,7 @@ pub(crate) enum KeyVerb {
         /// Cache name
         cache: CacheName,
         /// File of the secret key; `-` reads standard input
+        #[arg(value_parser = file())]
         file: PathBuf,
         /// How long the old key and its signatures stay valid [default: forever]
         #[arg(long, value_name = "TIME")]

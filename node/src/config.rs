@@ -24,7 +24,7 @@ pub use self::keys::{
     AuthConfig, GcConfig, HttpConfig, LogConfig, MeshConfig, NixStoreConfig, OidcConfig,
     PullThroughConfig, PushConfig, S3Config, StoreConfig, UpstreamConfig,
 };
-pub use self::value::{duration, size};
+pub use self::value::{duration, path, size};
 
 pub mod keys;
 mod read;

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use attic_node_core::api::Role;
 use clap::{Args, Subcommand, ValueEnum};
 
+use super::file::file;
 use super::share::ShareArgs;
 use super::{ConfirmArgs, Expiry, JsonArgs};
 
@@ -37,7 +38,7 @@ pub(crate) struct RebuildArgs {
     #[arg(long, required = true)]
     pub(crate) from_s3: bool,
     /// Cluster key file, `cluster/cluster.key` on the founding node; `-` reads standard input
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = file())]
     pub(crate) cluster_key: PathBuf,
     /// Cluster to rebuild, if the key has founded several
     #[arg(long, value_name = "ID")]

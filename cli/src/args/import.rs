@@ -7,6 +7,7 @@ use attic_store::cache_name::CacheName;
 use attic_store::signature::PublicKey;
 use clap::{Args, Subcommand};
 
+use super::file::{expand, location};
 use super::{PathName, positive};
 use crate::pasted::public_key;
 
@@ -31,7 +32,7 @@ pub(crate) struct ImportAtticArgs {
     ///
     /// Bucket credentials come from the standard AWS locations: AWS_ACCESS_KEY_ID and
     /// AWS_SECRET_ACCESS_KEY, or ~/.aws/credentials.
-    #[arg(long, value_name = "DIR|URL")]
+    #[arg(long, value_name = "DIR|URL", value_parser = location)]
     pub(crate) storage: String,
     /// Only these caches [default: all]
     #[arg(long = "cache", value_name = "NAME", num_args = 1..)]
@@ -42,8 +43,8 @@ pub(crate) struct ImportAtticArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct ImportNixCacheArgs {
-    /// Directory of the source cache, or its http:// or https:// URL
-    #[arg(value_name = "DIR|URL")]
+    /// Directory of the source cache, or its file://, http:// or https:// URL
+    #[arg(value_name = "DIR|URL", value_parser = location)]
     pub(crate) from: String,
     /// Only these paths and their closures: full path, base name or hash part; required with a URL
     pub(crate) paths: Vec<PathName>,
@@ -73,15 +74,16 @@ pub(crate) struct ImportHow {
 }
 
 /// A path, or `sqlite://` with a path and an optional query, as in attic's configuration.
-fn database_file(text: &str) -> Result<PathBuf, &'static str> {
+fn database_file(text: &str) -> Result<PathBuf, String> {
     match text.split_once(':') {
-        Some(("postgres" | "postgresql", _)) => {
-            Err("PostgreSQL is not read: copy its tables into an SQLite file (see docs/attic.md)")
-        }
+        Some(("postgres" | "postgresql", _)) => Err(
+            "PostgreSQL is not read: copy its tables into an SQLite file (see docs/attic.md)"
+                .to_owned(),
+        ),
         Some(("sqlite", rest)) => {
             let path = rest.strip_prefix("//").unwrap_or(rest);
-            Ok(path.split('?').next().unwrap_or(path).into())
+            expand(path.split('?').next().unwrap_or(path))
         }
-        _ => Ok(text.into()),
+        _ => expand(text),
     }
 }

@@ -1,6 +1,10 @@
 //! Command-line parsing.
 
-use clap::{CommandFactory, Parser};
+use std::any::TypeId;
+use std::env;
+use std::path::{Path, PathBuf};
+
+use clap::{Arg, Command, CommandFactory, Parser};
 
 use super::{CacheVerb, Cli, PinVerb, Verb};
 
@@ -13,6 +17,25 @@ fn parse(line: &str) -> Result<Cli, clap::Error> {
 #[test]
 fn the_definition_is_consistent() {
     Cli::command().debug_assert();
+}
+
+#[test]
+fn a_tilde_is_the_home_directory_in_every_argument_that_names_a_file() {
+    // The configuration expands the first two, and nothing is created at the paths of a push.
+    let others = ["config", "data_dir", "paths"];
+    let wanted = Path::new(&env::var_os("HOME").unwrap()).join("x");
+    let mut commands = vec![Cli::command()];
+    while let Some(command) = commands.pop() {
+        commands.extend(command.get_subcommands().cloned());
+        for argument in command.get_arguments() {
+            let (name, parser) = (argument.get_id().as_str(), argument.get_value_parser());
+            if parser.type_id() == TypeId::of::<PathBuf>() && !others.contains(&name) {
+                let alone = Command::new("test").arg(Arg::new("it").value_parser(parser.clone()));
+                let parsed = alone.try_get_matches_from(["test", "~/x"]).unwrap();
+                assert_eq!(parsed.get_one("it"), Some(&wanted), "{name}");
+            }
+        }
+    }
 }
 
 #[test]

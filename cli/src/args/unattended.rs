@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use attic_store::cache_name::CacheName;
 use clap::{Args, Subcommand};
 
+use super::file::file;
 use super::{Expiry, JsonArgs, SendArgs};
 
 #[derive(Args, Debug)]
@@ -14,7 +15,7 @@ pub(crate) struct WatchArgs {
     #[command(flatten)]
     pub(crate) send: SendArgs,
     /// Write metrics to this `*.prom` file every 15 seconds, for node_exporter's textfile collector
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = file())]
     pub(crate) metrics_file: Option<PathBuf>,
     /// Print events as JSON, one object per line
     #[arg(long)]
@@ -28,7 +29,8 @@ pub(crate) struct QueueDirArgs {
         long = "queue",
         value_name = "DIR",
         env = "ATTIC_NODE_QUEUE",
-        hide_env = true
+        hide_env = true,
+        value_parser = file()
     )]
     pub(crate) dir: Option<PathBuf>,
 }
@@ -61,7 +63,7 @@ pub(crate) enum QueueVerb {
 #[derive(Args, Debug)]
 pub(crate) struct QueueHookArgs {
     /// Output file; `-` prints the script
-    #[arg(default_value = "/etc/nix/attic-node-hook")]
+    #[arg(default_value = "/etc/nix/attic-node-hook", value_parser = file())]
     pub(crate) file: PathBuf,
     #[command(flatten)]
     pub(crate) queue: QueueDirArgs,

@@ -158,6 +158,32 @@ async fn p8_new_paths_are_pushed_and_failures_retried() {
     assert_eq!(worker.terminate().code(), Some(0));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stopped_watcher_fails_if_a_path_is_refused_and_pushes_the_others() {
+    let node = MemoryNode::with(|faults| faults.reject = [*numbered(1).hash()].into()).await;
+    let user = User::new(&node);
+    let worker = user.start("watch-store main");
+    let [_, other] = [1, 2].map(|number| user.nix.build(number));
+    assert_eq!(worker.terminate().code(), Some(1));
+    assert!(has(&other)(&node));
+}
+
+#[test]
+fn a_tilde_in_the_queue_variable_is_the_home_directory() {
+    let (home, elsewhere) = (Home::new(), tempfile::tempdir().unwrap());
+    let hook = |queue: &str, message: &str| {
+        let mut command = home.command("hook");
+        command
+            .current_dir(&elsewhere)
+            .env("OUT_PATHS", full(&numbered(1)));
+        check(command.env("ATTIC_NODE_QUEUE", queue), 0, &[message]);
+    };
+    hook("~/q", "");
+    assert!(home.path().join("q/incoming").exists());
+    hook("$HOME", "variables are not expanded");
+    assert_eq!(elsewhere.path().read_dir().unwrap().count(), 0);
+}
+
 /// P8: a million paths a day grow the watcher by at most 50 MiB. Nothing depends on the clock, so a
 /// day runs in a minute with `ATTIC_NODE_TEST_LARGE=1`. By default a fifth of a day runs.
 #[tokio::test(flavor = "multi_thread")]

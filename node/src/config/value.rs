@@ -151,7 +151,7 @@ pub(crate) fn percent(text: &str) -> Parsed<f64> {
 }
 
 /// Reads the path of a file or folder. `~` stands for `home`, as in a shell; nothing else is expanded.
-pub(crate) fn path(text: &str, home: Option<&Path>) -> Parsed<PathBuf> {
+pub fn path(text: &str, home: Option<&Path>) -> Parsed<PathBuf> {
     let text = text.trim();
     let (first, rest) = text.split_once('/').unwrap_or((text, ""));
     if first == "~" {
