@@ -15,9 +15,11 @@ use std::path::{Path, PathBuf};
 use attic_node_core::objects::ObjectsError;
 use attic_node_core::sys::web::WebError;
 use attic_store::narinfo::NarInfoError;
+use reqwest::Url;
 use thiserror::Error;
 
 use crate::nix::LocalPath;
+use crate::words::suffix;
 
 pub(crate) mod attic;
 pub(crate) mod static_cache;
@@ -60,12 +62,41 @@ pub(crate) enum ImportError {
     NoNar,
     #[error("chunk {number} of {count} is missing in attic's storage")]
     ChunkMissing { number: usize, count: usize },
+    #[error(
+        "{} is not a binary cache: it has neither nix-cache-info nor a narinfo{}",
+        dir.display(),
+        suffix(below.as_ref().map(|cache| format!("; {} is one", cache.display())))
+    )]
+    NoCache {
+        dir: PathBuf,
+        /// A subdirectory that is a cache.
+        below: Option<PathBuf>,
+    },
+    #[error("{0} names no directory: write its path, or file:/// and its absolute path")]
+    NoDirectory(String),
     #[error("read {0}")]
     Web(String, #[source] WebError),
     #[error(transparent)]
     NarInfo(#[from] NarInfoError),
     #[error("{0}")]
     Malformed(String),
+}
+
+/// The readable directory at a path or a `file://` URL.
+fn directory(location: &str) -> Result<PathBuf> {
+    let dir = match Url::parse(location) {
+        Ok(url) if url.scheme() == "file" => {
+            let decoded = url.to_file_path();
+            let decoded = decoded.map_err(|()| ImportError::NoDirectory(location.to_owned()))?;
+            // Nix 2.8 does not decode the URL that it writes to.
+            let literal = Some(PathBuf::from(url.path()));
+            let literal = literal.filter(|literal| literal.exists() && !decoded.exists());
+            literal.unwrap_or(decoded)
+        }
+        _ => location.into(),
+    };
+    dir.read_dir().map_err(unreadable(&dir))?;
+    Ok(dir)
 }
 
 /// Makes the error of a failed read, for `map_err`.

@@ -14,7 +14,7 @@ use attic_store::store_path::{StoreDir, StorePathHash};
 use reqwest::Url;
 use tokio::task::{JoinSet, spawn_blocking};
 
-use super::{Found, ImportError, Result, Sink, pass, unreadable};
+use super::{Found, ImportError, Result, Sink, directory, pass, unreadable};
 use crate::nix::LocalPath;
 use crate::push::Nars;
 
@@ -39,18 +39,18 @@ impl StaticCache {
                 let web = spawn_blocking(Web::new).await;
                 Place::Web(Box::new(web.map_err(|_| stopping())?), with_slash(url))
             }
-            Ok(url) if url.scheme() == "file" => Place::Directory(url.path().into()),
-            _ => Place::Directory(location.into()),
+            _ => Place::Directory(directory(location)?),
         };
-        if let Place::Directory(dir) = &place {
-            dir.read_dir().map_err(unreadable(dir))?;
-        }
         let store_dir = StoreDir::default();
         let mut cache = StaticCache { place, store_dir };
-        if let Some(text) = cache.small("nix-cache-info", CacheInfo::LEN_MAX).await? {
+        if let Some(text) = cache.small(CACHE_INFO, CacheInfo::LEN_MAX).await? {
             let info = CacheInfo::parse(&text, &cache.store_dir);
             let info = info.map_err(|error| ImportError::Malformed(error.to_string()))?;
             cache.store_dir = info.store_dir;
+        } else if let Place::Directory(dir) = &cache.place
+            && cache.all()?.is_empty()
+        {
+            return Err(no_cache(dir));
         }
         Ok(cache)
     }
@@ -207,6 +207,15 @@ fn recognise(start: &[u8]) -> Encoding {
     }
 }
 
+fn no_cache(dir: &Path) -> ImportError {
+    let entries = dir.read_dir().into_iter().flatten().flatten();
+    let paths = entries.map(|entry| entry.path());
+    ImportError::NoCache {
+        dir: dir.to_owned(),
+        below: paths.filter(|path| path.join(CACHE_INFO).exists()).min(),
+    }
+}
+
 fn read_small(path: &Path, len_max: usize) -> Result<Option<Vec<u8>>> {
     let file = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -236,6 +245,7 @@ fn stopping() -> ImportError {
     ImportError::Malformed("the program is stopping".to_owned())
 }
 
+const CACHE_INFO: &str = "nix-cache-info";
 /// Maximum narinfo requests in flight.
 const ASKING_MAX: usize = 16;
 const BUFFER_LEN: usize = 64 << 10;

@@ -381,6 +381,33 @@ fn g14_a_directory_of_narinfos_is_imported_whole() {
     }
 }
 
+#[test]
+fn a_directory_is_found_by_its_url_and_must_be_a_cache() {
+    let (node, nix) = (TestNode::start(), NixClient::empty());
+    let (home, path) = (node.cli().home().display(), nix.add_file("file", b"x"));
+    let import = |from: &str| node.run(&["import", "nix-cache", from]);
+    // Nix 2.8 takes the URL as it is.
+    let written = format!("file://{home}/a%20b?compression=none");
+    nix.copy_to(&written, &[&path]).succeeds();
+    import(&written).succeeds().prints("1 imported");
+
+    let cache = format!("{home}/jürgen's cache");
+    fs::rename(format!("{home}/a%20b"), &cache).expect("move the cache");
+    for from in [
+        format!("file://{cache}"),
+        format!("file://localhost{home}/j%C3%BCrgen's%20cache/"),
+        "~/jürgen's cache".to_owned(),
+    ] {
+        import(&from).succeeds().prints("1 already there");
+    }
+    import("file://relative/tmp")
+        .exits_with(1)
+        .prints("file:///");
+    let above = import(&home.to_string()).exits_with(1);
+    above.prints("is not a binary cache").prints(&cache);
+    import(&format!("{cache}/nar")).exits_with(1);
+}
+
 /// An HTTP import fetches the closures of the named paths.
 #[test]
 fn g14_closures_are_imported_from_the_web() {

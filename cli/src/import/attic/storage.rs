@@ -15,7 +15,7 @@ use attic_store::narinfo::Compression;
 use serde::Deserialize;
 
 use super::database::ChunkRow;
-use crate::import::{ImportError, Result, unreadable};
+use crate::import::{ImportError, Result, directory, unreadable};
 
 #[derive(Debug)]
 pub(crate) enum Storage {
@@ -47,9 +47,7 @@ impl Storage {
         if location.starts_with("s3:") {
             return Ok(Storage::Bucket(Objects::open(location)?));
         }
-        let dir = PathBuf::from(location);
-        dir.read_dir().map_err(unreadable(&dir))?;
-        Ok(Storage::Directory(dir))
+        directory(location).map(Storage::Directory)
     }
 
     /// The file of a chunk, if it is there.
