@@ -1,6 +1,7 @@
 //! Terminal output: data goes to stdout, messages to stderr.
 //!
 //! Colours and moving bars appear only on a terminal; `NO_COLOR` and `TERM=dumb` turn colours off.
+//! Control characters are escaped, except by [`Ui::text`].
 
 use std::fmt::Display;
 use std::io::{self, BufRead, IsTerminal, Write};
@@ -11,12 +12,15 @@ use attic_node_core::api::Revoked;
 use indicatif::{MultiProgress, ProgressDrawTarget};
 use serde::Serialize;
 
+use self::escape::multiline;
 use crate::args::ConfirmArgs;
 use crate::exit::{CliError, Result};
 use crate::words::{chain, count, date};
 
+pub(crate) use self::escape::inline;
 pub(crate) use self::waiting::Waiting;
 
+mod escape;
 pub(crate) mod progress;
 mod waiting;
 
@@ -61,7 +65,7 @@ impl Ui {
 
     /// Writes one line to stdout. A closed pipe is an error that exits with 0.
     pub(crate) fn data(&self, line: impl Display) -> Result<()> {
-        let written = self.write_line(&mut io::stdout(), &line);
+        let written = self.write_line(&mut io::stdout(), &multiline(line));
         written.map_err(CliError::Output)
     }
 
@@ -70,7 +74,7 @@ impl Ui {
     }
 
     pub(crate) fn field(&self, name: &str, value: impl Display) -> Result<()> {
-        self.data(format_args!("{name}: {value}"))
+        self.data(format_args!("{name}: {}", inline(value)))
     }
 
     pub(crate) fn fields(&self, fields: &[(&str, String)]) -> Result<()> {
@@ -114,6 +118,7 @@ impl Ui {
         right: Range<usize>,
         rows: impl Iterator<Item = [String; N]>,
     ) -> Result<()> {
+        let rows = rows.map(|row| row.map(inline));
         let rows: Vec<_> = [head.map(str::to_owned)].into_iter().chain(rows).collect();
         let mut lines = vec![String::new(); rows.len()];
         for column in 0..N {
@@ -132,10 +137,10 @@ impl Ui {
 
     /// Prints a message to stderr, ignoring write errors.
     pub(crate) fn note(&self, line: impl Display) {
-        let _ = self.write_line(&mut io::stderr(), &line);
+        let _ = self.write_line(&mut io::stderr(), &multiline(line));
     }
 
-    fn write_line(&self, to: &mut dyn Write, line: &dyn Display) -> io::Result<()> {
+    fn write_line(&self, to: &mut dyn Write, line: &str) -> io::Result<()> {
         self.bars.suspend(|| writeln!(to, "{line}"))
     }
 
@@ -177,6 +182,7 @@ impl Ui {
         }
         // Not locked, since a node in this process goes on logging.
         let mut stderr = io::stderr();
+        let question = multiline(question);
         let asked = write!(stderr, "{question} [yes/no] ").and_then(|()| stderr.flush());
         let mut answer = String::new();
         asked.is_ok()
@@ -185,10 +191,13 @@ impl Ui {
     }
 
     fn labelled(&self, colour: &str, label: &str, line: &dyn Display) {
-        match self.colour {
-            true => self.note(format_args!("\x1b[1;{colour}m{label}\x1b[0m {line}")),
-            false => self.note(format_args!("{label} {line}")),
-        }
+        let line = multiline(line);
+        let line = if self.colour {
+            format!("\x1b[1;{colour}m{label}\x1b[0m {line}")
+        } else {
+            format!("{label} {line}")
+        };
+        let _ = self.write_line(&mut io::stderr(), &line);
     }
 }
 

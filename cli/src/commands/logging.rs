@@ -1,5 +1,7 @@
 //! Logging to stderr and span export to a collector.
 
+use std::fmt;
+
 use attic_node_core::config::Config;
 use attic_node_core::sys::log::TRACED;
 use opentelemetry::trace::TracerProvider;
@@ -10,14 +12,16 @@ use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::SdkTracerProvider;
 use reqwest::blocking::Client;
 use tokio::task::{block_in_place, spawn_blocking};
+use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::{EnvFilter, LevelFilter, ParseError, filter_fn};
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::client::ClientError;
 use crate::client::tls::choose_cryptography;
 use crate::exit::{CliError, Result};
-use crate::ui::Ui;
+use crate::ui::{Ui, inline};
 
 pub(super) struct Logging {
     spans: Option<SdkTracerProvider>,
@@ -29,6 +33,7 @@ impl Logging {
         let filter = filter(level)
             .map_err(|error| CliError::Usage(format!("log.level is {level:?}: {error}")))?;
         let log = tracing_subscriber::fmt::layer()
+            .fmt_fields(EscapedFields)
             .with_writer(std::io::stderr)
             .with_ansi(ui.is_coloured())
             .with_filter(filter);
@@ -52,6 +57,17 @@ impl Logging {
             // Spans that cannot be sent are dropped.
             let _ = spawn_blocking(move || spans.shutdown()).await;
         }
+    }
+}
+
+/// The usual format, which by itself passes on the control characters of displayed values.
+struct EscapedFields;
+
+impl<'writer> FormatFields<'writer> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, mut to: Writer<'writer>, fields: R) -> fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        to.write_str(&inline(text))
     }
 }
 

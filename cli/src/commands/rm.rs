@@ -26,7 +26,7 @@ pub(super) async fn run(context: &Context, args: &RmArgs) -> Result<()> {
 
 pub(super) async fn quarantine(context: &Context, args: &QuarantineArgs) -> Result<()> {
     let pushed = match &args.by {
-        Some(subject) => context.client()?.pushed_by(&args.cache, subject).await?,
+        Some(subject) => pushed_by(context, &args.cache, subject).await?,
         None => PushedByReply::default(),
     };
     let removal = Removal {
@@ -55,6 +55,18 @@ pub(super) async fn quarantine(context: &Context, args: &QuarantineArgs) -> Resu
         "{} may have more matching paths: {advice}",
         count(nodes as u64, "node")
     )))
+}
+
+/// `token create` trims a subject, which older nodes did not.
+async fn pushed_by(context: &Context, cache: &CacheName, subject: &str) -> Result<PushedByReply> {
+    let client = context.client()?;
+    let mut pushed = client.pushed_by(cache, subject).await?;
+    if subject.trim() != subject {
+        pushed
+            .paths
+            .extend(client.pushed_by(cache, subject.trim()).await?.paths);
+    }
+    Ok(pushed)
 }
 
 /// Paths to be removed from a cache, and how.

@@ -1,16 +1,17 @@
 //! `token create | inspect | list | revoke`
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use attic_node_core::api::token::{
-    CacheRights, Rights, TokenCreate, TokenCreated, TokenReport, TokenRevoke,
+    CacheRights, Rights, TokenCreate, TokenCreated, TokenReport, TokenRevoke, TokenView,
 };
 
 use crate::args::token::{TokenCreateArgs, TokenRevokeArgs, TokenVerb};
 use crate::context::Context;
 use crate::exit::{CliError, Result, fail_with};
 use crate::pasted;
-use crate::ui::Ui;
+use crate::ui::{Ui, inline};
 use crate::words::date;
 
 pub(super) async fn run(context: &Context, verb: TokenVerb) -> Result<()> {
@@ -45,7 +46,7 @@ async fn create(context: &Context, args: &TokenCreateArgs) -> Result<()> {
 
 fn print(ui: &Ui, created: &TokenCreated) -> Result<()> {
     let view = &created.view;
-    let (id, subject, until) = (&view.id, &view.subject, date(view.expires_at));
+    let (id, subject, until) = (&view.id, inline(&view.subject), date(view.expires_at));
     ui.note(format!("✅ Token {id} for {subject}, good until {until}"));
     ui.data(&created.token)
 }
@@ -68,7 +69,12 @@ async fn inspect(context: &Context, token: String, json: bool) -> Result<()> {
 
 fn show(ui: &Ui, report: &TokenReport) -> Result<()> {
     ui.field("Id", report.id)?;
-    ui.lines(report.subject.iter().map(|name| format!("For: {name}")))?;
+    ui.lines(
+        report
+            .subject
+            .iter()
+            .map(|name| format!("For: {}", inline(name))),
+    )?;
     ui.lines(report.expires_at.map(|at| format!("Until: {}", date(at))))?;
     ui.lines(grants(&report.caches))
 }
@@ -90,27 +96,51 @@ async fn list(context: &Context, json: bool) -> Result<()> {
             None => format!("until {}", date(token.expires_at)),
         };
         let allowed = grants(&token.caches).join("; ");
-        let (id, subject) = (token.id, token.subject);
+        let (id, subject) = (token.id, inline(token.subject));
         ui.data(format_args!("{id}  {subject}  {until}  {allowed}"))?;
     }
     Ok(())
 }
 
+/// Also revokes what is not listed, as other nodes and identity providers issue tokens too.
 async fn revoke(context: &Context, args: TokenRevokeArgs) -> Result<()> {
-    let (request, whom) = match (args.id, args.sub) {
-        (Some(id), _) => (TokenRevoke::Id(id), format!("token {id}")),
+    let (ui, client) = (&context.ui, context.client()?);
+    let tokens = client.tokens().await?;
+    let (requests, whom, is_listed) = match (args.id, args.sub) {
+        (Some(id), _) => {
+            let is_listed = tokens.iter().any(|token| token.id == id);
+            (vec![TokenRevoke::Id(id)], format!("token {id}"), is_listed)
+        }
         (None, Some(subject)) => {
-            let whom = format!("all tokens of {subject}");
-            (TokenRevoke::Subject(subject), whom)
+            let mut subjects = listed_spellings(&subject, &tokens);
+            let is_listed = !subjects.is_empty();
+            let whom = format!("all tokens of {}", inline(subject.trim()));
+            subjects.extend([subject.trim().to_owned(), subject]);
+            let requests = subjects.into_iter().map(TokenRevoke::Subject);
+            (requests.collect(), whom, is_listed)
         }
         (None, None) => return Err(CliError::Usage("name a token or a subject".to_owned())),
     };
-    let client = context.client()?;
-    let question = format_args!("Revoke {whom} for good?");
-    context.ui.confirm(args.confirm, question)?;
-    client.revoke_token(&request).await?;
-    context.ui.note(format_args!("✅ Revoked {whom}"));
+    if !is_listed {
+        ui.warn(UNLISTED);
+    }
+    ui.confirm(args.confirm, format_args!("Revoke {whom} for good?"))?;
+    for request in &requests {
+        client.revoke_token(request).await?;
+    }
+    if is_listed {
+        ui.note(format_args!("✅ Revoked {whom}"));
+    } else {
+        ui.note(format_args!("Recorded the revocation of {whom}"));
+    }
     Ok(())
+}
+
+/// Older nodes kept the white space around a subject, such as the CR from a file.
+fn listed_spellings(subject: &str, tokens: &[TokenView]) -> BTreeSet<String> {
+    let subjects = tokens.iter().map(|token| &token.subject);
+    let same = subjects.filter(|listed| listed.trim() == subject.trim());
+    same.cloned().collect()
 }
 
 fn words(rights: Rights) -> String {
@@ -130,3 +160,6 @@ fn words(rights: Rights) -> String {
         false => words.join(", "),
     }
 }
+
+const UNLISTED: &str = "no token in `attic-node token list` matches: check the spelling, unless the \
+                        token is from another node or an identity provider";

@@ -39,15 +39,17 @@ async fn list(server: Shared) -> Json<Vec<TokenView>> {
 
 async fn create(server: Shared, request: Request) -> Created<TokenCreated> {
     let wanted: TokenCreate = server.json(request).await?;
-    if wanted.subject.is_empty() || wanted.subject.len() > SUBJECT_LEN_MAX {
-        let message = format!("a subject has 1 to {SUBJECT_LEN_MAX} bytes");
+    let subject = wanted.subject.trim().to_owned();
+    if !(1..=SUBJECT_LEN_MAX).contains(&subject.len()) || subject.contains(char::is_control) {
+        let message =
+            format!("a subject has 1 to {SUBJECT_LEN_MAX} bytes, and no control characters");
         return Err(Failure::bad_request(message));
     }
     let created = try_blocking(move || {
         let now = unix_now();
         let until = now.saturating_add(wanted.validity_seconds.min(VALIDITY_MAX));
-        let from = server.services.issue_time(&wanted.subject, now);
-        let created = made(&server, wanted.subject, wanted.caches, (from, until))?;
+        let from = server.services.issue_time(&subject, now);
+        let created = made(&server, subject, wanted.caches, (from, until))?;
         server.services.tokens.issue(created.view.clone(), now)?;
         Ok(created)
     });

@@ -4,4 +4,5 @@ mod caches;
 mod daemon;
 mod guests;
 mod settings;
+mod tokens;
 mod use_cache;
