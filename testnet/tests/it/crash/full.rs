@@ -146,9 +146,12 @@ fn s1_a_disk_that_others_fill_costs_writes_and_nothing_else() {
 }
 
 /// Writes a file until not a byte more fits.
+///
+/// Space is allocated in whole blocks. Single bytes would fill no more, and a nearly full btrfs
+/// flushes for each write: a block that is freed meanwhile would take a minute.
 pub(super) fn fill_to_the_last_byte(path: &Path) {
     let mut file = File::create(path).expect("create a file");
-    for len in [1 << 20, 4096, 1] {
+    for len in [1 << 20, 4096] {
         let piece = vec![7; len];
         while file.write(&piece).is_ok_and(|written| written > 0) {}
     }
