@@ -39,4 +39,4 @@ if [ "$(id -u)" != 0 ]; then
 fi
 
 # Always the whole workspace: a part has other features, and every dependency would be compiled again.
-exec cargo nextest run --workspace "$@"
+exec testnet/scripts/with-temp-dir.sh cargo nextest run --workspace "$@"

@@ -41,5 +41,6 @@ mod sharing;
 mod sim;
 mod substitute;
 mod support;
+mod temp_dir;
 mod unattended;
 mod upstream;
