@@ -21,6 +21,7 @@ mod bucket;
 mod escrow;
 mod liars;
 mod lifetimes;
+mod long_paths;
 mod names;
 mod passing;
 mod private;

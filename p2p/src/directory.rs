@@ -52,6 +52,7 @@ mod digest;
 mod fold;
 mod holders;
 mod live;
+mod parts;
 mod query;
 mod statements;
 mod table;

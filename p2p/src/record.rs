@@ -19,10 +19,12 @@ use crate::segment::ForkProof;
 use crate::signed::Signed;
 
 pub use crate::record::cache::{CacheConfig, CacheGenesis, Grant, Right};
+pub use crate::record::part::PathPart;
 pub use crate::record::path::PathRecord;
 pub use crate::record::raw::{RECORD_LEN_MAX, RawRecord, RecordError};
 
 mod cache;
+mod part;
 mod path;
 pub(crate) mod raw;
 
@@ -64,6 +66,8 @@ pub enum Record {
     Durable(Vec<Dot>),
     /// Revoked client tokens.
     RevokedTokens(Vec<RevokedToken>),
+    /// A part of the path that follows, see [`PathRecord::into_records`].
+    PathPart(PathPart),
     /// A record of a newer version, kept as it is.
     Unknown {
         /// Its kind.
@@ -243,6 +247,7 @@ impl Record {
             Record::Left(left) => (kind::LEFT, plain(left)),
             Record::Durable(dots) => (kind::DURABLE, plain(&group(dots))),
             Record::RevokedTokens(tokens) => (kind::REVOKED_TOKENS, plain(tokens)),
+            Record::PathPart(part) => (kind::PATH_PART, plain(part)),
             Record::Unknown { kind, body } => (*kind, body.to_vec()),
         }
     }
@@ -271,6 +276,7 @@ fn read_known(kind: u8, body: &[u8]) -> Option<Record> {
         kind::LEFT => Record::Left(read(body)?),
         kind::DURABLE => Record::Durable(ungroup(read(body)?)),
         kind::REVOKED_TOKENS => Record::RevokedTokens(read(body)?),
+        kind::PATH_PART => Record::PathPart(read(body)?),
         _ => return None,
     })
 }
@@ -319,6 +325,7 @@ pub(crate) mod kind {
     pub(crate) const LEFT: u8 = 15;
     pub(crate) const DURABLE: u8 = 16;
     pub(crate) const REVOKED_TOKENS: u8 = 17;
+    pub(crate) const PATH_PART: u8 = 18;
 }
 
 impl RawRecord<'_> {
@@ -373,6 +380,10 @@ mod tests {
                 epoch: 1,
                 nonce: [5; 24],
                 ciphertext: vec![6; 100],
+            }),
+            Record::PathPart(PathPart {
+                index: 1,
+                bytes: vec![7; 300],
             }),
             Record::After(vec![frontier]),
             Record::Left(Left { at: UnixTime(7) }),

@@ -450,16 +450,19 @@ impl<L: Log> Replica<L> {
     }
 
     /// Whether this node's log has room for the record. The last eighth is reserved for removals
-    /// and cluster administration.
+    /// and cluster administration. The record's length plays no role, or a path's head could be
+    /// accepted without its parts.
     fn has_room_for(&self, record: &Record) -> bool {
         match record {
             Record::Path(_)
+            | Record::PathPart(_)
             | Record::Hold(_)
             | Record::Touch(_)
             | Record::Pin(_)
             | Record::Sealed(_) => {
                 let waits = self.outbox.bytes as u64;
-                self.log.len_bytes(self.me) + waits < self.log_len_max / 8 * 7
+                self.outbox.has_room()
+                    && self.log.len_bytes(self.me) + waits < self.log_len_max / 8 * 7
             }
             _ => true,
         }

@@ -27,9 +27,7 @@ use std::time::Duration;
 
 use attic_p2p::ids::{CacheId, Dot, ManifestId, NodeId};
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{
-    Del, DelReason, Left, NarTag, PathRecord, RECORD_LEN_MAX, Record, RevokedToken,
-};
+use attic_p2p::record::{Del, DelReason, Left, NarTag, PathRecord, Record, RevokedToken};
 use attic_store::{CacheName, StoreError, StorePathHash};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use thiserror::Error;
@@ -71,8 +69,8 @@ pub(crate) struct Announcer {
     pub(super) last_copies: Arc<LastCopies>,
     records: mpsc::Sender<Vec<Record>>,
     outbox: Mutex<Outbox>,
-    /// Paths whose records were found too long to announce since startup. They stay in the outbox
-    /// so that they are not treated as removed.
+    /// Paths that were found longer than [`PathRecord::LEN_MAX`] since startup. They stay in the
+    /// outbox so that they are not treated as removed.
     oversized: Mutex<BTreeSet<Key>>,
     /// Paths that are in the outbox for a signature change rather than a push.
     renewing: Mutex<BTreeSet<Key>>,
@@ -235,17 +233,22 @@ impl Announcer {
                             record.renews = self.view.renewed(cache, hash);
                         }
                         let tag = NarTag::of(&record.info.nar_hash);
-                        let path = Record::Path(record);
-                        if !self.fits_in_a_record(local, cache, &path) {
+                        let Ok(path) = record.into_records() else {
                             if self.oversized.lock().insert((cache, *hash)) {
                                 let cache = &local.name;
                                 tracing::warn!(%hash, %cache, "a path has too many references to be announced");
                             }
                             continue;
-                        }
+                        };
                         self.oversized.lock().remove(&(cache, *hash));
                         announced.push(*hash);
-                        records.extend([Record::Hold(vec![tag]), path]);
+                        records.push(Record::Hold(vec![tag]));
+                        let is_long = path.len() > 1;
+                        records.extend(path);
+                        if is_long {
+                            // A group of long paths could overflow the replica's queue.
+                            self.append_for(local, cache, std::mem::take(&mut records));
+                        }
                     }
                     // Already deleted: nothing to announce.
                     Ok(None) => self.cross_out(cache, &[*hash]),
@@ -256,19 +259,6 @@ impl Announcer {
             }
             self.append_for(local, cache, records);
             self.replicas.add(cache, &announced);
-        }
-    }
-
-    /// Whether the record fits the length limit, after sealing if the cache is private.
-    fn fits_in_a_record(&self, local: &Cache, cache: CacheId, record: &Record) -> bool {
-        match record.encode() {
-            Err(_) => false,
-            // Short records always fit once sealed.
-            Ok(encoded) if local.settings.public || encoded.len() < RECORD_LEN_MAX / 2 => true,
-            Ok(_) => {
-                let sealed = self.keys.seal(cache, std::slice::from_ref(record));
-                sealed.is_ok_and(|sealed| sealed.iter().all(|record| record.encode().is_ok()))
-            }
         }
     }
 

@@ -8,7 +8,7 @@ use attic_p2p::Multiaddr;
 use attic_p2p::control::{REQUEST_LEN_MAX, RESPONSE_LEN_MAX};
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::network::{Network, is_node_address};
-use attic_p2p::record::{PathRecord, Record};
+use attic_p2p::record::PathRecord;
 use attic_store::{NarHash, PackId, StorePathHash};
 use bytes::Bytes;
 use futures::StreamExt;
@@ -65,13 +65,15 @@ pub(crate) enum Query {
     Blob { cache: CacheId, key: String },
     /// About the Nix store of a member.
     Store(StoreQuery),
+    /// Requests the path that a [`SignRequest`] names by its hash. Older versions do not answer.
+    PathToSign([u8; 32]),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Reply {
     /// The replica's response, possibly empty.
     Sync(Bytes),
-    /// For each hash part a path record in its wire form, if there is one.
+    /// For each hash part a path record as a message, if there is one.
     Paths(Vec<Option<Bytes>>),
     /// The number of paths accepted for replication.
     Hold {
@@ -181,14 +183,23 @@ impl Reply {
         postcard::to_stdvec(self).expect("plain data").into()
     }
 
+    /// A `Paths` reply. Records that no longer fit are left out.
+    pub(crate) fn paths(records: impl Iterator<Item = Option<PathRecord>>) -> Reply {
+        let mut room = PATHS_LEN_MAX;
+        let message = |record: Option<PathRecord>| {
+            let message = record?.to_message().ok()?;
+            room = room.checked_sub(message.len())?;
+            Some(message.into())
+        };
+        Reply::Paths(records.map(message).collect())
+    }
+
     /// The record for the first path of a `Paths` reply.
-    pub(super) fn first_path(self) -> Option<PathRecord> {
-        if let Reply::Paths(paths) = self
-            && let Ok(Record::Path(record)) = Record::decode(paths.first()?.as_ref()?)
-        {
-            return Some(record);
+    pub(crate) fn first_path(self) -> Option<PathRecord> {
+        match self {
+            Reply::Paths(paths) => PathRecord::from_message(paths.first()?.as_ref()?),
+            _ => None,
         }
-        None
     }
 
     /// Returns `None` for malformed input or an overlong list.
@@ -260,7 +271,8 @@ pub(crate) struct SignRequest {
     pub(crate) cache: CacheId,
     /// The pushing client's token.
     pub(crate) token: TokenText,
-    /// The path record in wire form. Its NAR can be pulled from the requester.
+    /// The path record as a message or, if that is too long for a request, its 32-byte BLAKE3 hash.
+    /// The NAR can be pulled from the requester.
     pub(crate) path: Bytes,
     /// Whether the path replaces different contents; see `Arrival`.
     pub(crate) replaces: bool,
@@ -271,7 +283,7 @@ pub(crate) struct SignRequest {
 pub(crate) enum SignReply {
     /// In progress; ask again.
     Working,
-    /// Published. Holds the signed record in wire form.
+    /// Published. Holds the signed record as a message.
     Signed(Bytes),
     /// Refused, with the reason.
     Refused(String),
@@ -283,6 +295,9 @@ pub(crate) enum SignReply {
 
 /// Maximum hash parts per request.
 pub(crate) const HASHES_MAX: usize = 128;
+/// Maximum bytes of the records in one reply, which leaves room for their lengths.
+const PATHS_LEN_MAX: usize = RESPONSE_LEN_MAX - 8 * HASHES_MAX;
+const _: () = assert!(PathRecord::LEN_MAX + 8 <= PATHS_LEN_MAX);
 /// Maximum nodes per reply.
 pub(crate) const PEERS_MAX: usize = 64;
 /// Maximum addresses per node: as many as a dialer keeps.

@@ -1,10 +1,11 @@
 //! The signing jobs that members run for each other, and the NARs lent for them.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use attic_p2p::ids::NodeId;
 use attic_store::NarHash;
+use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::spawn_blocking;
@@ -17,6 +18,8 @@ pub(crate) struct Signings {
     jobs: Mutex<BTreeMap<JobKey, watch::Receiver<SignReply>>>,
     /// Reference counts of the NARs that each signer may read.
     lent: Mutex<BTreeMap<(NodeId, NarHash), usize>>,
+    /// Path records that are too long for a request, by their hash.
+    long_paths: Mutex<BTreeMap<[u8; 32], Weak<Bytes>>>,
     /// One permit per client request that needs remote signing.
     pub(crate) requests: Arc<Semaphore>,
 }
@@ -26,6 +29,7 @@ impl Default for Signings {
         Signings {
             jobs: Mutex::default(),
             lent: Mutex::default(),
+            long_paths: Mutex::default(),
             requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
         }
     }
@@ -41,6 +45,23 @@ impl Signings {
     /// Whether `node` may read the NAR in order to sign it.
     pub(crate) fn is_lent(&self, node: NodeId, nar: &NarHash) -> bool {
         self.lent().contains_key(&(node, *nar))
+    }
+
+    /// Lets signers fetch a path record by its hash, for as long as the returned handle lives.
+    pub(crate) fn lend_long_path(&self, message: Bytes) -> ([u8; 32], Arc<Bytes>) {
+        let hash = *blake3::hash(&message).as_bytes();
+        let mut paths = self.long_paths.lock();
+        paths.retain(|_, path| path.strong_count() > 0);
+        let lent = paths.get(&hash).and_then(Weak::upgrade);
+        let lent = lent.unwrap_or_else(|| Arc::new(message));
+        paths.insert(hash, Arc::downgrade(&lent));
+        (hash, lent)
+    }
+
+    /// A lent path record. Only a signer, or a node that has the record already, knows the hash.
+    pub(crate) fn long_path(&self, hash: &[u8; 32]) -> Option<Bytes> {
+        let lent = self.long_paths.lock().get(hash)?.upgrade()?;
+        Some(Bytes::clone(&lent))
     }
 
     /// Runs a blocking job and publishes its reply. Always removes the entry, which would otherwise

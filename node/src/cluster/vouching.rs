@@ -9,9 +9,8 @@ use std::time::Duration;
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::placement::rank;
-use attic_p2p::record::{PathRecord, Record};
+use attic_p2p::record::PathRecord;
 use attic_store::{PathInfo, StorePathHash, TrustedKeys};
-use bytes::Bytes;
 use tokio::time::timeout;
 
 use crate::caches::Cache;
@@ -62,21 +61,15 @@ impl Mesh {
 
     /// Answers a peer with the directory's records for these paths, signed with the local keys.
     /// Blocks.
-    pub(crate) fn vouch(
-        &self,
-        from: NodeId,
-        cache: CacheId,
-        hashes: &[StorePathHash],
-    ) -> Vec<Option<Bytes>> {
+    pub(crate) fn vouch(&self, from: NodeId, cache: CacheId, hashes: &[StorePathHash]) -> Reply {
         let local = self.local.caches.find_shared(&cache);
         let local = local.filter(|local| local.secret.is_some() && self.view.may_read(from, cache));
         let vouch = |hash: &StorePathHash| {
             let (local, record) = (local.as_ref()?, self.view.path(cache, hash)?);
             let info = vouched(local, record.info.clone());
-            let record = Record::Path(PathRecord { info, ..record });
-            record.encode().ok().map(Bytes::from)
+            Some(PathRecord { info, ..record })
         };
-        hashes.iter().map(vouch).collect()
+        Reply::paths(hashes.iter().map(vouch))
     }
 }
 

@@ -3,9 +3,7 @@
 use std::sync::Arc;
 
 use attic_p2p::ids::NodeId;
-use attic_p2p::record::Record;
 use attic_p2p::signed::Signed;
-use bytes::Bytes;
 
 use crate::cluster::Mesh;
 use crate::cluster::peer_exchange::{self, peers_for};
@@ -45,11 +43,11 @@ fn answer_blocking(mesh: &Arc<Mesh>, from: NodeId, query: Query) -> Option<Reply
             let may = mesh.view.may_read(from, cache);
             let found = hashes.iter().map(|hash| {
                 let local = mesh.local.caches.find_shared(&cache).filter(|_| may)?;
-                let record = mesh.announcer.path_record(&local, cache, hash).ok()??;
-                Record::Path(record).encode().ok().map(Bytes::from)
+                mesh.announcer.path_record(&local, cache, hash).ok()?
             });
-            Some(Reply::Paths(found.collect()))
+            Some(Reply::paths(found))
         }
+        Query::PathToSign(hash) => Some(Reply::Paths(vec![mesh.signings.long_path(&hash)])),
         Query::Renew { certificate } => {
             let shown = Signed::decode(&certificate).ok();
             let next = shown.and_then(|shown| mesh.members.renew(from, &shown));
@@ -64,7 +62,7 @@ fn answer_blocking(mesh: &Arc<Mesh>, from: NodeId, query: Query) -> Option<Reply
         }
         Query::Blob { cache, key } => Some(Reply::Blob(mesh.blob_for(from, cache, &key))),
         Query::Clock => Some(Reply::Clock(unix_now())),
-        Query::Vouch { cache, hashes } => Some(Reply::Paths(mesh.vouch(from, cache, &hashes))),
+        Query::Vouch { cache, hashes } => Some(mesh.vouch(from, cache, &hashes)),
         Query::Damaged(packs) => {
             let shared = mesh.bucket.as_ref().filter(|_| mesh.is_writing_behind())?;
             shared.receive_suspects(packs).then_some(Reply::Damaged)

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use attic_p2p::control::REQUEST_DEADLINE;
 use attic_p2p::ids::{CacheId, NodeId};
-use attic_p2p::record::Record;
+use attic_p2p::record::PathRecord;
 use attic_store::{ImportError, Lease, PathInfo};
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -18,7 +19,7 @@ use crate::auth::token::TokenError;
 use crate::caches::publish::Arrival;
 use crate::cluster::Mesh;
 use crate::cluster::pull::Transfer;
-use crate::cluster::query::{Pull, Query, SignReply, SignRequest};
+use crate::cluster::query::{Pull, Query, Reply, SignReply, SignRequest};
 use crate::service::Services;
 use crate::service::signing::{AT_ONCE, TOO_LONG};
 use crate::sys::decode::{Decoder, Encoding};
@@ -90,10 +91,7 @@ fn sign(
     if !is_token || !services.rights(&caller, cache.name.as_str()).push {
         return Err(refused("the node with the key does not take the token"));
     }
-    let info = match Record::decode(&request.path) {
-        Ok(Record::Path(record)) if record.cache == id => record.info,
-        _ => return Err(refused("the path is malformed")),
-    };
+    let info = path_of(mesh, from, request)?;
     let hash = *info.path.hash();
     let store_dir = &cache.settings.store_dir;
     let known = local.store.path(&cache.name, &hash)?;
@@ -114,10 +112,25 @@ fn sign(
     }
     let record = mesh.announcer.path_record(&cache, id, &hash)?;
     let removed = || SignReply::Failed("it was removed meanwhile".to_owned());
-    let record = Record::Path(record.ok_or_else(removed)?).encode();
+    let record = record.ok_or_else(removed)?.to_message();
     // The signature may push the record over the length limit.
     let record = record.map_err(|_| refused(TOO_LONG))?;
     Ok(SignReply::Signed(record.into()))
+}
+
+/// The path of a request. A long one is fetched from the requester, which blocks.
+fn path_of(mesh: &Mesh, from: NodeId, request: &SignRequest) -> Result<PathInfo, SignReply> {
+    let record = match request.path[..].try_into() {
+        Ok(hash) => {
+            let reply =
+                Handle::current().block_on(Query::PathToSign(hash).send(&mesh.network, from));
+            let lost = || SignReply::Failed("the transfer of its references failed".to_owned());
+            Some(reply.and_then(Reply::first_path).ok_or_else(lost)?)
+        }
+        Err(_) => PathRecord::from_message(&request.path),
+    };
+    let record = record.filter(|record| record.cache == request.cache);
+    Ok(record.ok_or_else(|| refused("the path is malformed"))?.info)
 }
 
 /// Reads a path's NAR from the requester and verifies its hash and size.

@@ -22,7 +22,7 @@ use attic_p2p::ids::{CacheId, ManifestId, NodeId};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::network::RequestError;
 use attic_p2p::placement::rank;
-use attic_p2p::record::{PathRecord, Record};
+use attic_p2p::record::PathRecord;
 use attic_store::{CacheName, Lease, PathInfo, Store, StorePath};
 use bytes::Bytes;
 use futures::future::join_all;
@@ -180,7 +180,7 @@ impl Asking {
             let why = format!("it refers to {path}, which was not taken");
             return Err(PublishError::NotSigned(why));
         }
-        let question = self.question(info).await?;
+        let (question, _long_path) = self.question(info).await?;
         let (signers, is_one_away) = self.signers().await?;
         let (mut outage, mut refusal) = (None, None);
         for signer in signers {
@@ -214,23 +214,28 @@ impl Asking {
         }))
     }
 
-    /// Encodes the signing request for a path.
-    async fn question(&self, info: &PathInfo) -> Result<Bytes, PublishError> {
+    /// Encodes the signing request for a path. A long path stays with the returned handle, and the
+    /// signer fetches it.
+    async fn question(&self, info: &PathInfo) -> Result<(Bytes, Option<Arc<Bytes>>), PublishError> {
         let (store, id, wanted) = (self.mesh.local.store.clone(), self.id, info.clone());
         let record = blocking(move || record_of(&store, id, wanted)).await?;
-        let too_long = || PublishError::NotSigned(TOO_LONG.to_owned());
-        let path = Record::Path(record).encode().map_err(|_| too_long())?;
-        let request = SignRequest {
-            cache: self.id,
-            token: self.token.text.clone(),
-            path: path.into(),
-            replaces: self.replaces,
+        let too_long = |_| PublishError::NotSigned(TOO_LONG.to_owned());
+        let path = Bytes::from(record.to_message().map_err(too_long)?);
+        let encode = |path| {
+            let request = SignRequest {
+                cache: self.id,
+                token: self.token.text.clone(),
+                path,
+                replaces: self.replaces,
+            };
+            Query::Sign(request).encode()
         };
-        let question = Query::Sign(request).encode();
-        match question.len() > REQUEST_LEN_MAX {
-            true => Err(too_long()),
-            false => Ok(question),
+        let question = encode(path.clone());
+        if question.len() <= REQUEST_LEN_MAX {
+            return Ok((question, None));
         }
+        let (hash, lent) = self.mesh.signings.lend_long_path(path);
+        Ok((encode(Bytes::copy_from_slice(&hash)), Some(lent)))
     }
 
     /// Returns the members that may have the key and see the token, in request order, and whether
@@ -317,9 +322,7 @@ impl Asking {
 /// Accepts a signer's record if it matches `asked` and is signed by a key of the cache. Different
 /// contents could expose another cache's NAR to this cache's readers.
 fn signed(cache: &Cache, asked: &PathInfo, record: &[u8]) -> Option<PathInfo> {
-    let Ok(Record::Path(record)) = Record::decode(record) else {
-        return None;
-    };
+    let record = PathRecord::from_message(record)?;
     let store_dir = &cache.settings.store_dir;
     let is_same = record.info.fingerprint(store_dir) == asked.fingerprint(store_dir);
     (is_same && is_signed(cache, &record.info)).then_some(record.info)

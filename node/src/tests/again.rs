@@ -3,21 +3,17 @@
 //! A removal lists the records its author had seen. If it lists only records older than a push, it
 //! is concurrent with that push, whenever it arrives.
 
-use std::collections::BTreeSet;
-
 use attic_p2p::ids::{CacheId, Dot};
 use attic_p2p::record::{Del, DelReason, Record};
 use attic_store::record::PathRow;
-use attic_store::{PathInfo, StorePath, StorePathHash};
+use attic_store::{StorePath, StorePathHash};
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
 use crate::api::PushSession;
-use crate::caches::Cache;
-use crate::caches::publish::Arrival;
 use crate::service::Services;
 use crate::tests::private::Member;
-use crate::tests::world::{noise, numbered_hash, until};
+use crate::tests::world::{noise, until};
 
 /// Two members that write a cache, and a path that the first pushed and both hold.
 struct Pair {
@@ -240,37 +236,15 @@ impl Member {
         let plan = json!({ "cache": cache, "paths": paths, "dry_run": dry_run });
         serde_json::from_value(self.post("/push", plan).await).unwrap()
     }
-
-    /// Publishes a path with `count` references.
-    async fn publish_referring(
-        &self,
-        cache: &str,
-        count: u32,
-    ) -> (StorePathHash, BTreeSet<StorePath>) {
-        let name = "a-package-of-a-usual-name-1.2.3";
-        let reference = |number| StorePath::new(numbered_hash(number), name).unwrap();
-        let references: BTreeSet<StorePath> = (0..count).map(reference).collect();
-        let wanted = references.clone();
-        let publish = move |services: &Services, cache: &Cache, info: PathInfo| {
-            let info = PathInfo { references, ..info };
-            let publisher = &services.local.publisher;
-            let outcomes = publisher.publish(cache, vec![info], Arrival::Pushed);
-            assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
-        };
-        let (hash, _) = self
-            .publish_by(cache, 2, noise("many", 1000), publish)
-            .await;
-        (hash, wanted)
-    }
 }
 
-/// The node keeps and reports the path. It neither retries forever nor treats the path as removed
-/// elsewhere.
+/// The node keeps and reports a path that is longer than a narinfo may be. It neither retries
+/// forever nor treats the path as removed elsewhere.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unannounceable_path_stays_local_and_is_counted() {
     for name in ["main", "vault"] {
         let pair = Pair::holding(name).await;
-        let (hash, _) = pair.one.publish_referring(name, 3000).await;
+        let (hash, _) = pair.one.publish_referring(name, 25_000).await;
         let announcer = pair.one.mesh().announcer.clone();
         assert!(announcer.is_unannounceable(pair.id, &hash));
 
@@ -293,18 +267,6 @@ async fn an_unannounceable_path_stays_local_and_is_counted() {
         pair.one.post(&route, remove).await;
         assert_eq!(pair.one.mesh().announcer.unannounceable_paths(), 0);
     }
-}
-
-/// A symlink farm of a system's packages has this many references.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_path_with_a_thousand_references_is_known_to_the_cluster() {
-    let pair = Pair::holding("main").await;
-    let (hash, wanted) = pair.one.publish_referring("main", 1000).await;
-    let record = || pair.two.mesh().view.path(pair.id, &hash);
-    until("the other member knows it", || {
-        record().is_some_and(|record| record.info.references == wanted)
-    })
-    .await;
 }
 
 /// A node that receives a new key re-signs only its own pushes: the old key may have been retired

@@ -15,6 +15,7 @@ use crate::caches::publish::Arrival;
 use crate::keeper::resign::{Walk, sign_page};
 use crate::service::caches::replace_key;
 use crate::service::signing::Publication;
+use crate::tests::long_paths::references;
 use crate::tests::private::Member;
 use crate::tests::world::{noise, until};
 
@@ -36,9 +37,15 @@ async fn cluster() -> (Member, Member, Caller) {
 
 /// Pushes a file to `main`.
 async fn push(to: &Member, caller: &Caller) -> (StorePathHash, Publication) {
+    push_referring(to, caller, 0).await
+}
+
+/// Pushes a file with `count` references to `main`.
+async fn push_referring(to: &Member, caller: &Caller, count: u32) -> (StorePathHash, Publication) {
     let (services, caller) = (Arc::clone(&to.services), caller.clone());
     let (sender, receiver) = oneshot::channel();
-    let publish = to.publish_by("main", 1, noise("c11", 50_000), move |_, _, info| {
+    let publish = to.publish_by("main", 1, noise("c11", 50_000), move |_, _, mut info| {
+        info.references = references(count);
         let cache = services.local.caches.find("main").unwrap();
         let publication = services.publish(&caller, &cache, vec![info], Arrival::Pushed);
         assert!(sender.send(publication).is_ok());
@@ -54,6 +61,17 @@ async fn c11_remote_signing_survives_a_client_disconnect() {
     // The client disconnects as soon as the signing request is sent.
     let _ = timeout(Duration::ZERO, publication.results()).await;
     until("the path is stored", || reader.row("main", &hash).is_some()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_peer_signs_a_path_that_is_too_long_for_a_request() {
+    let (signer, reader, caller) = cluster().await;
+    let (hash, publication) = push_referring(&reader, &caller, 1_500).await;
+    publication.results().await.remove(0).unwrap();
+    for member in [signer, reader] {
+        let info = member.row("main", &hash).unwrap().info;
+        assert_eq!((info.references.len(), info.signatures.len()), (1_500, 1));
+    }
 }
 
 /// Regression: this was reported as a missing push permission.

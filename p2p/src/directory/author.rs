@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::directory::LogTip;
+use crate::directory::parts::Parts;
 use crate::ids::{CacheId, ClusterId, Dot, NodeId};
 use crate::membership::time::UnixTime;
 use crate::record::{Del, Record, kind};
@@ -167,6 +168,7 @@ pub(crate) struct Derived {
     pub(crate) left: Option<UnixTime>,
     /// How many tokens it revoked.
     pub(crate) revoked_tokens: usize,
+    pub(crate) parts: Parts,
 }
 
 /// The cache that a record was sealed for. `None` for an unsealed record.

@@ -235,6 +235,7 @@ impl Directory {
     fn fold(&mut self, author: u16, spot: Spot, seal: Seal, record: Record) -> Option<()> {
         match record {
             Record::Path(path) => self.fold_path(author, spot, &path)?,
+            Record::PathPart(part) => self.derived(author)?.parts.add(spot, &part)?,
             Record::Hold(tags) => self.fold_holds(author, seal, tags, true),
             Record::Release(tags) => self.fold_holds(author, seal, tags, false),
             Record::Member(signed) => self.fold_member(author, signed)?,
@@ -292,7 +293,10 @@ impl Directory {
             tag: NarTag::of(&path.info.nar_hash),
         };
         let older = self.rows_of(cache, hash).find(|row| row.author == author);
-        if let Some(older) = older.copied() {
+        let older = older.copied();
+        let parts = &mut self.derived(author)?.parts;
+        parts.add_path(spot, path, older.map(|older| older.spot));
+        if let Some(older) = older {
             self.paths.remove(&older);
             self.unlink(&older);
         }
@@ -584,7 +588,7 @@ fn fits_seal(inside: &Record, cache: CacheId) -> bool {
         Record::Path(path) => path.cache == cache,
         Record::Pin(pin) => pin.cache == cache,
         Record::Touch(touch) => touch.cache == cache,
-        Record::Hold(_) | Record::Release(_) => true,
+        Record::Hold(_) | Record::Release(_) | Record::PathPart(_) => true,
         _ => false,
     }
 }

@@ -116,15 +116,20 @@ impl Directory {
 
     /// Whether a record that can only be restated as a whole is live.
     fn is_worth_keeping(&self, author: u16, spot: Spot, record: &Record) -> bool {
-        let is_removed = |cache| {
+        let is_removed = |spot, cache| {
             let config = self.cache(cache);
             config.is_some_and(|config| self.is_removed(author, spot, &config.genesis.name))
         };
         match record {
             Record::Path(path) => self.cache_numbers.number(&path.cache).is_none_or(|cache| {
                 let mut rows = self.rows_of(cache, *path.info.path.hash());
-                rows.any(|row| row.author == author && row.spot == spot) && !is_removed(path.cache)
+                rows.any(|row| row.author == author && row.spot == spot)
+                    && !is_removed(spot, path.cache)
             }),
+            Record::PathPart(_) => {
+                let author = self.authors.get(&author);
+                author.is_some_and(|author| author.derived.parts.is_live(spot, is_removed))
+            }
             Record::Cache(signed) => {
                 let newest = self.caches.of(&signed.value().genesis.cache_id()).next();
                 newest.is_some_and(|carried| carried.value == *signed)
@@ -135,7 +140,7 @@ impl Directory {
                 let verified = self.grants(grant.cache, grant.node, grant.right);
                 verified.first().is_none_or(|newest| *newest == signed)
             }
-            Record::Pin(pin) => !is_removed(pin.cache),
+            Record::Pin(pin) => !is_removed(spot, pin.cache),
             Record::Touch(touch) => !self.live_touches(author, touch).is_empty(),
             Record::Left(_) => self.left_at(self.nodes.name(author)).is_some(),
             // A checkpoint has its own certificate, and restates no hold that was released.

@@ -356,9 +356,13 @@ impl Directory {
         }
     }
 
-    /// The record at `dot`, removed or not, if it is still in its author's log.
+    /// The record at `dot`, removed or not, if it is still in its author's log. A long path is
+    /// complete unless its author has superseded it.
     pub fn record<L: Log>(&self, log: &L, dot: Dot) -> Result<Option<Record>, LogError> {
-        Ok(self.open_dot(&dot, log)?.and_then(|opened| opened.record))
+        match self.open_dot(&dot, log)?.and_then(|opened| opened.record) {
+            Some(Record::Path(path)) => Ok(self.with_parts(log, dot, path)?.map(Record::Path)),
+            other => Ok(other),
+        }
     }
 
     /// The number and configuration of a cache that is neither destroyed nor ended.

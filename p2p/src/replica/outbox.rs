@@ -36,6 +36,11 @@ impl Outbox {
         true
     }
 
+    /// Whether any record would fit.
+    pub(super) fn has_room(&self) -> bool {
+        self.bytes + BODY_LEN_MAX <= WAITING_BYTES_MAX
+    }
+
     /// When to write: as soon as a segment is full, or nothing came for a while, or the first
     /// record has waited long enough.
     pub(super) fn due_at(&self) -> Option<Millis> {

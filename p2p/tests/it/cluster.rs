@@ -133,7 +133,18 @@ impl Cluster {
 
     /// The `number`-th path, signed by the cache, with five references.
     pub(crate) fn path(&self, number: u32) -> PathRecord {
+        self.sign(self.unsigned_path(number))
+    }
+
+    /// The `number`-th path, signed by the cache, with `count` references.
+    pub(crate) fn long_path(&self, number: u32, count: u32) -> PathRecord {
         let mut record = self.unsigned_path(number);
+        let reference = |n| StorePath::new(path_hash(n), "texlive-package-2024.1").unwrap();
+        record.info.references = (0..count).map(reference).collect();
+        self.sign(record)
+    }
+
+    fn sign(&self, mut record: PathRecord) -> PathRecord {
         let fingerprint = record.info.fingerprint(&StoreDir::default());
         record
             .info

@@ -4,6 +4,7 @@ mod cluster;
 mod collector;
 mod directory;
 mod golden;
+mod long_paths;
 mod membership;
 mod network;
 mod private;

@@ -266,6 +266,24 @@ fn a_path_is_known_everywhere_within_a_second() {
     world.assert_converged();
 }
 
+/// The head alone would count as announced, and the path would never be sent again.
+#[test]
+fn a_full_outbox_takes_no_head_without_its_parts() {
+    let mut world = World::new(1, 0, 1);
+    world.publish(1, vec![world.cluster.config(1)]);
+    for number in 0..12 {
+        let records = world.cluster.long_path(number, 20_000).into_records();
+        world.publish(1, records.unwrap());
+    }
+    world.run(5_000);
+    assert!(world.rejected > 0 && world.knows(1, 0));
+    for number in 0..12 {
+        let directory = world.nodes[&1].directory();
+        let dots = directory.dots(world.cluster.cache(), path_hash(number));
+        assert_eq!(world.knows(1, number), !dots.is_empty(), "{number}");
+    }
+}
+
 #[test]
 fn it_converges_when_gossip_delivers_nothing() {
     let mut world = World::new(6, 100, 2);

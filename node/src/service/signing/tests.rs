@@ -150,7 +150,7 @@ fn a_signed_reply_must_match_the_request_and_the_cache_key() {
         if let Some(key) = key {
             info.add_signature(key.sign(fingerprint.as_ref()));
         }
-        let record = Record::Path(PathRecord {
+        let record = PathRecord {
             cache: CacheId::from_bytes([1; 16]),
             info,
             file_hash: FileHash::from_bytes([2; 32]),
@@ -158,8 +158,8 @@ fn a_signed_reply_must_match_the_request_and_the_cache_key() {
             manifest: ManifestId::from_bytes([3; 32]),
             used_at: UnixTime(0),
             renews: Vec::new(),
-        });
-        signed(&cache, &asked, &record.encode().unwrap())
+        };
+        signed(&cache, &asked, &record.to_message().unwrap())
     };
     let taken = answer(&asked, Some(&own)).expect("it is what was asked for");
     assert_eq!((&taken.path, taken.signatures.len()), (&asked.path, 1));

@@ -1,0 +1,86 @@
+//! Paths with too many references for one record, like the `system-path` of a NixOS system.
+
+use std::collections::BTreeSet;
+
+use attic_store::bucket::memory::MemoryBucket;
+use attic_store::{PathInfo, StorePath, StorePathHash};
+use serde_json::json;
+
+use crate::caches::Cache;
+use crate::caches::publish::Arrival;
+use crate::cluster::query::{Query, Reply};
+use crate::service::Services;
+use crate::tests::bucket::{Keeper, fetch};
+use crate::tests::private::Member;
+use crate::tests::world::{noise, numbered_hash, until};
+use crate::transfer::flight::Wanted;
+
+pub(super) fn references(count: u32) -> BTreeSet<StorePath> {
+    let name = "a-package-of-a-usual-name-1.2.3";
+    let reference = |number| StorePath::new(numbered_hash(number), name).unwrap();
+    (0..count).map(reference).collect()
+}
+
+impl Member {
+    /// Publishes a path with `count` references.
+    pub(super) async fn publish_referring(
+        &self,
+        cache: &str,
+        count: u32,
+    ) -> (StorePathHash, Wanted) {
+        let publish = move |services: &Services, cache: &Cache, info: PathInfo| {
+            let references = references(count);
+            let info = PathInfo { references, ..info };
+            let publisher = &services.local.publisher;
+            let outcomes = publisher.publish(cache, vec![info], Arrival::Pushed);
+            assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+        };
+        self.publish_by(cache, 2, noise("many", 1000), publish)
+            .await
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_long_path_is_replicated_and_removed_everywhere() {
+    for (name, count) in [("main", 1_000), ("main", 15_000), ("vault", 1_500)] {
+        let one = Member::with(&[("mesh.replicas", "2")]).await;
+        let two = Member::start().await;
+        one.admit(&two, "*", &["*"]).await;
+        let create = json!({ "name": "vault", "settings": { "public": false } });
+        one.post("/caches", create).await;
+        two.until_signer(one.cache_id(name)).await;
+
+        let (hash, _) = one.publish_referring(name, count).await;
+        until("there is a copy", || two.row(name, &hash).is_some()).await;
+        assert!(two.row(name, &hash).unwrap().info.references == references(count));
+
+        two.until_known(one.cache_id(name), &hash).await;
+        let remove = json!({ "paths": [hash], "force": false, "dry_run": false });
+        two.post(&format!("/caches/{name}/remove"), remove).await;
+        until("it is gone", || one.row(name, &hash).is_none()).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_holder_answers_a_query_for_a_long_path() {
+    let (one, two) = (Member::start().await, Member::start().await);
+    one.admit(&two, "*", &[]).await;
+    let (hash, wanted) = one.publish_referring("main", 15_000).await;
+    one.until_known(wanted.cache, &hash).await;
+    // Only the first fits into the reply.
+    let (cache, hashes) = (wanted.cache, vec![hash; 3]);
+    let reply = two.ask(&one, Query::Paths { cache, hashes }).await;
+    let record = Reply::decode(&reply).and_then(Reply::first_path).unwrap();
+    assert!(record.info.references == references(15_000));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_long_path_is_restored_from_the_bucket() {
+    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    let (hash, wanted) = keeper.member.publish_referring("main", 1_500).await;
+    keeper.until_durable_in("main", hash).await;
+    let (rebuilt, _) = keeper.lose().rebuild().await;
+    let record = rebuilt.member.mesh().view.path(wanted.cache, &hash);
+    assert!(record.unwrap().info.references == references(1_500));
+    fetch(&rebuilt.member, &wanted).await.unwrap();
+}

@@ -1,0 +1,84 @@
+//! Where the [parts](crate::record::PathPart) of long paths are in a log.
+
+use std::collections::BTreeMap;
+
+use crate::directory::Directory;
+use crate::directory::author::Spot;
+use crate::ids::{CacheId, Dot};
+use crate::log::{Log, LogError};
+use crate::record::{PathPart, PathRecord, Record};
+
+/// The parts in one author's log.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Parts {
+    /// Parts whose head has not followed yet.
+    pending: Vec<Spot>,
+    /// The cache and the parts of each head that is not superseded.
+    by_head: BTreeMap<Spot, (CacheId, Vec<Spot>)>,
+}
+
+impl Parts {
+    /// Adds a part. `None` if it is out of order or over the limit.
+    pub(super) fn add(&mut self, spot: Spot, part: &PathPart) -> Option<()> {
+        let index = usize::from(part.index);
+        if index == 0 {
+            // The author may have crashed before it wrote the previous head.
+            self.pending.clear();
+        }
+        let is_next = index == self.pending.len() && index < PathPart::COUNT_MAX;
+        is_next.then(|| self.pending.push(spot))
+    }
+
+    /// Assigns the pending parts to a path if it is a head, and drops those of the record it
+    /// supersedes.
+    pub(super) fn add_path(&mut self, spot: Spot, path: &PathRecord, supersedes: Option<Spot>) {
+        if let Some(older) = supersedes {
+            self.by_head.remove(&older);
+        }
+        let parts = std::mem::take(&mut self.pending);
+        if !parts.is_empty() && path.info.signatures.is_empty() {
+            self.by_head.insert(spot, (path.cache, parts));
+        }
+    }
+
+    /// Whether a checkpoint must restate a part. It may be written between a part and its head.
+    pub(super) fn is_live(&self, part: Spot, is_removed: impl Fn(Spot, CacheId) -> bool) -> bool {
+        let next_head = self.by_head.range(part..).next();
+        self.pending.contains(&part)
+            || next_head.is_some_and(|(head, (cache, parts))| {
+                parts.contains(&part) && !is_removed(*head, *cache)
+            })
+    }
+}
+
+impl Directory {
+    /// Completes the path record at `dot` from its parts, if it has any. `None` if a part is damaged.
+    pub(super) fn with_parts(
+        &self,
+        log: &dyn Log,
+        dot: Dot,
+        path: PathRecord,
+    ) -> Result<Option<PathRecord>, LogError> {
+        let locate = |(author, spot)| {
+            let (_, parts) = self
+                .authors
+                .get(&author)?
+                .derived
+                .parts
+                .by_head
+                .get(&spot)?;
+            Some(parts.iter().map(move |part| self.dot(author, *part)))
+        };
+        let Some(parts) = self.place(&dot).and_then(locate) else {
+            return Ok(Some(path));
+        };
+        let mut bytes = Vec::new();
+        for part in parts {
+            match self.open_dot(&part, log)?.and_then(|opened| opened.record) {
+                Some(Record::PathPart(part)) => bytes.extend(part.bytes),
+                Some(_) | None => return Ok(None),
+            }
+        }
+        Ok(Some(path.joined(&bytes).unwrap_or(path)))
+    }
+}

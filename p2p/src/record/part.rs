@@ -1,0 +1,98 @@
+//! Paths that are too long for one record, like a profile with a thousand references.
+//!
+//! Such a path is written as its *parts*, which hold the encoded [`PathRecord`], followed by its
+//! *head*: an ordinary path record without references and signatures. The head's dot identifies the
+//! path. Versions that do not know parts fold the head to the same state, so they can remove the path
+//! and they keep its data in the bucket. They do not serve it, because the head is not signed.
+
+use attic_store::{NarInfo, PathInfo};
+use serde::{Deserialize, Serialize};
+
+use crate::record::{PathRecord, RECORD_LEN_MAX, RawRecord, Record, RecordError, kind};
+
+/// A piece of an encoded [`PathRecord`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PathPart {
+    /// Its position among the parts of the path, from 0.
+    pub index: u8,
+    /// The piece.
+    pub bytes: Vec<u8>,
+}
+
+impl PathPart {
+    /// Most parts of one path.
+    pub(crate) const COUNT_MAX: usize = PathRecord::LEN_MAX.div_ceil(PART_LEN);
+}
+
+impl PathRecord {
+    /// Longest encoded path, in bytes. The encoding is more compact than a narinfo, so any narinfo
+    /// fits.
+    pub const LEN_MAX: usize = NarInfo::LEN_MAX;
+
+    /// The records that publish this path: one, or its parts and its head. They must be written in
+    /// this order, with no other path in between. Each still fits when sealed.
+    ///
+    /// **Errors**: [`RecordError::Length`] above [`PathRecord::LEN_MAX`].
+    pub fn into_records(self) -> Result<Vec<Record>, RecordError> {
+        let encoded = self.encode_bounded()?;
+        if encoded.len() + SEAL_LEN_MAX <= RECORD_LEN_MAX {
+            return Ok(vec![Record::Path(self)]);
+        }
+        let parts = (0..).zip(encoded.chunks(PART_LEN)).map(|(index, bytes)| {
+            let bytes = bytes.to_vec();
+            Record::PathPart(PathPart { index, bytes })
+        });
+        Ok(parts.chain([Record::Path(self.head())]).collect())
+    }
+
+    /// The form for requests and replies: that of a record, without a record's length limit.
+    ///
+    /// **Errors**: [`RecordError::Length`] above [`PathRecord::LEN_MAX`].
+    pub fn to_message(&self) -> Result<Vec<u8>, RecordError> {
+        let (kind, body) = (kind::PATH, &self.encode_bounded()?);
+        Ok(RawRecord { kind, body }.encode())
+    }
+
+    /// Reads what [`PathRecord::to_message`] wrote; `None` for anything else.
+    pub fn from_message(bytes: &[u8]) -> Option<PathRecord> {
+        match postcard::take_from_bytes::<(u8, &[u8])>(bytes).ok()? {
+            ((kind::PATH, body), []) if body.len() <= PathRecord::LEN_MAX => {
+                PathRecord::decode(body)
+            }
+            _ => None,
+        }
+    }
+
+    /// The path of this head, from the bytes of its parts. `None` if they belong to another path.
+    pub(crate) fn joined(&self, parts: &[u8]) -> Option<PathRecord> {
+        PathRecord::decode(parts).filter(|whole| whole.head() == *self)
+    }
+
+    fn head(&self) -> PathRecord {
+        let info = PathInfo {
+            path: self.info.path.clone(),
+            nar_hash: self.info.nar_hash,
+            nar_size: self.info.nar_size,
+            references: Default::default(),
+            deriver: None,
+            ca: None,
+            signatures: Vec::new(),
+            other_lines: Default::default(),
+        };
+        let renews = self.renews.clone();
+        PathRecord {
+            info,
+            renews,
+            ..*self
+        }
+    }
+
+    fn encode_bounded(&self) -> Result<Vec<u8>, RecordError> {
+        let encoded = Some(self.encode()).filter(|encoded| encoded.len() <= PathRecord::LEN_MAX);
+        encoded.ok_or(RecordError::Length)
+    }
+}
+
+const PART_LEN: usize = 48 * 1024;
+/// Most bytes that sealing adds to a record.
+const SEAL_LEN_MAX: usize = 80;
