@@ -30,6 +30,7 @@ use crate::http::serve::serve;
 use crate::http::state::Server;
 use crate::http::tls::{self, TlsError};
 use crate::http::{Endpoint, Socket};
+use crate::keeper::replicate::hand_over_pushes;
 use crate::service::Services;
 use crate::service::membership::resume;
 use crate::service::session_reaper::SessionReaper;
@@ -172,8 +173,9 @@ impl Node {
         self.first_start.as_ref()
     }
 
-    /// Stops accepting, finishes requests and work in flight within the configured bounds, and
-    /// makes everything durable. Dropping the future midway is like dropping the node.
+    /// Stops accepting, finishes requests and work in flight within the configured bounds, hands
+    /// new paths over to the cluster, and makes everything durable. Dropping the future midway is
+    /// like dropping the node.
     ///
     /// **Errors**: state could not be made durable; no acknowledged write is lost.
     pub fn shutdown(self) -> BoxFuture<'static, Result<(), StopError>> {
@@ -188,10 +190,10 @@ impl Node {
         // Fails only if all receivers have already stopped.
         let _ = self.stop.send(true);
         self.servers.wait().await;
+        if let Some(mesh) = self.services.mesh.get() {
+            hand_over_pushes(&mesh).await;
+        }
         if let Some(mesh) = self.services.mesh.set(None) {
-            if mesh.is_writing_behind() {
-                mesh.backlog.finish().await;
-            }
             mesh.stop().await;
         }
         self.services.upstreams.shutdown().await;

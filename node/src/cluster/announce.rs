@@ -175,6 +175,16 @@ impl Announcer {
         noted.saturating_sub(self.oversized.lock().len())
     }
 
+    /// The paths that have an entry in the outbox.
+    pub(crate) fn noted_paths(&self) -> Vec<Key> {
+        self.outbox.lock().paths()
+    }
+
+    /// Whether the runtime has received all appended records.
+    pub(super) fn is_drained(&self) -> bool {
+        self.records.capacity() == self.records.max_capacity()
+    }
+
     /// Number of paths found too long to announce so far.
     pub(crate) fn unannounceable_paths(&self) -> u64 {
         self.oversized.lock().len() as u64

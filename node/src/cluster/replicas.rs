@@ -1,6 +1,6 @@
 //! The queue of paths that need copies on other members.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::CacheId;
@@ -15,6 +15,8 @@ use crate::cluster::query::HASHES_MAX;
 pub(crate) struct Replicas {
     /// Each path with the earliest time of its next check.
     queue: Mutex<VecDeque<(Key, Instant)>>,
+    /// The batch that is being checked.
+    taken: Mutex<Vec<Key>>,
     pub(crate) news: Notify,
 }
 
@@ -33,14 +35,23 @@ impl Replicas {
         self.queue.lock().len()
     }
 
+    /// All paths that may lack copies.
+    pub(crate) fn pending(&self) -> BTreeSet<Key> {
+        let (queue, taken) = (self.queue.lock(), self.taken.lock());
+        let queued = queue.iter().map(|(key, _)| key);
+        queued.chain(&*taken).copied().collect()
+    }
+
     /// Takes a batch of due paths.
     pub(crate) fn take_due(&self) -> Vec<Key> {
         let (now, mut batch) = (Instant::now(), Vec::new());
-        self.queue.lock().retain(|(key, due)| {
+        let mut queue = self.queue.lock();
+        queue.retain(|(key, due)| {
             let is_taken = *due <= now && batch.len() < HASHES_MAX;
             batch.extend(is_taken.then_some(*key));
             !is_taken
         });
+        self.taken.lock().clone_from(&batch);
         batch
     }
 

@@ -12,11 +12,12 @@ use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::placement::choose;
 use attic_p2p::wire::Priority;
 use attic_store::StorePathHash;
+use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 
 use crate::bucket::backlog::Key;
 use crate::cluster::Mesh;
-use crate::cluster::query::{HASHES_MAX, Query};
+use crate::cluster::query::{HASHES_MAX, Query, Reply};
 use crate::keeper::hand_on::{Questions, hand_bonds_over};
 use crate::sys::log::chain;
 use crate::sys::task::{blocking, spawn};
@@ -30,24 +31,59 @@ pub(crate) async fn replicate(mesh: Arc<Mesh>) {
             let _ = timeout(LOOK_EVERY, mesh.replicas.news.notified()).await;
             continue;
         }
-        let lacking = request_copies(&mesh, due, wanted).await;
+        let lacking = request_copies(&mesh, due, wanted).await.lacking;
         mesh.replicas.put_back(lacking);
     }
 }
 
-/// Asks peers to fetch the paths that have fewer than `wanted` holders, and returns those paths.
-/// The directory shows later whether the copies were made.
-async fn request_copies(mesh: &Arc<Mesh>, due: Vec<Key>, wanted: usize) -> Vec<Key> {
-    let (plan, lacking) = mesh.blocking(move |mesh| plan(mesh, due, wanted)).await;
-    for ((node, cache), hashes) in plan {
-        for hashes in hashes.chunks(HASHES_MAX) {
-            let hashes = hashes.to_vec();
-            let query = Query::Hold { cache, hashes };
-            let accepted = query.send(&mesh.network, node).await;
-            tracing::debug!(%node, ?accepted, "asked for copies");
+/// The outcome of asking for copies. The directory shows later whether they were made.
+struct Requested {
+    /// The paths that have too few holders.
+    lacking: Vec<Key>,
+    /// Whether a peer is fetching any of them.
+    is_accepted: bool,
+}
+
+/// Asks peers to fetch the paths that have fewer than `wanted` holders. If a peer takes none of its
+/// share, because it is full, asleep or of an older version, the next in rank is asked.
+async fn request_copies(mesh: &Arc<Mesh>, mut due: Vec<Key>, wanted: usize) -> Requested {
+    let mut declined = BTreeSet::new();
+    loop {
+        let without = declined.clone();
+        let planning = mesh.blocking(move |mesh| plan(mesh, due, wanted, &without));
+        let (plan, lacking) = planning.await;
+        let ask = |(to, hashes)| async move { (to, ask_to_hold(mesh, to, hashes).await) };
+        let mut answers = join_all(plan.into_iter().map(ask)).await;
+        let is_accepted = !answers.is_empty();
+        answers.retain(|(_, accepted)| *accepted == 0);
+        if answers.is_empty() {
+            return Requested {
+                lacking,
+                is_accepted,
+            };
         }
+        declined.extend(answers.into_iter().map(|(to, _)| to));
+        due = lacking;
     }
-    lacking.into_iter().collect()
+}
+
+/// Returns how many of the paths the peer has or fetches.
+async fn ask_to_hold(
+    mesh: &Mesh,
+    (node, cache): (NodeId, CacheId),
+    hashes: Vec<StorePathHash>,
+) -> u32 {
+    let mut total = 0;
+    for hashes in hashes.chunks(HASHES_MAX) {
+        let hashes = hashes.to_vec();
+        let query = Query::Hold { cache, hashes };
+        let Some(Reply::Hold { accepted }) = query.send(&mesh.network, node).await else {
+            break;
+        };
+        tracing::debug!(%node, accepted, "asked for copies");
+        total = accepted.saturating_add(total);
+    }
+    total
 }
 
 pub(crate) struct HandOver {
@@ -57,12 +93,20 @@ pub(crate) struct HandOver {
     pub(crate) left: u64,
 }
 
-fn plan(mesh: &Mesh, due: Vec<Key>, wanted: usize) -> (Questions, BTreeSet<Key>) {
+fn plan(
+    mesh: &Mesh,
+    due: Vec<Key>,
+    wanted: usize,
+    declined: &BTreeSet<(NodeId, CacheId)>,
+) -> (Questions, Vec<Key>) {
     let (mut plan, mut lacking) = (Questions::new(), BTreeSet::new());
     let connected = mesh.finder.connected();
     for (cache, hash) in due {
         let Some(record) = mesh.view.path(cache, &hash) else {
-            // Removed or not yet announced. Announcing the path queues it again.
+            // The path was removed, unless its record is still waiting for the log.
+            if mesh.announcer.is_noted_by_itself(cache, &hash) {
+                lacking.insert((cache, hash));
+            }
             continue;
         };
         let holders = mesh.view.holders(&record.info.nar_hash);
@@ -70,14 +114,18 @@ fn plan(mesh: &Mesh, due: Vec<Key>, wanted: usize) -> (Questions, BTreeSet<Key>)
         if missing == 0 {
             continue;
         }
-        let may = |node: &NodeId| !holders.contains(node) && mesh.view.may_read(*node, cache);
+        let may = |node: &NodeId| {
+            !holders.contains(node)
+                && !declined.contains(&(*node, cache))
+                && mesh.view.may_read(*node, cache)
+        };
         let candidates = connected.iter().copied().filter(may);
         lacking.insert((cache, hash));
         for node in choose(record.info.nar_hash.as_bytes(), candidates, missing) {
             plan.entry((node, cache)).or_default().push(hash);
         }
     }
-    (plan, lacking)
+    (plan, lacking.into_iter().collect())
 }
 
 /// Replicates the NARs that only this node holds, within a time limit.
@@ -99,7 +147,7 @@ pub(crate) async fn hand_over(mesh: &Arc<Mesh>) -> HandOver {
         let is_announced = move |(cache, hash): &Key| view.path(*cache, hash).is_some();
         let (announced, unannounced) = blocking(|| left.into_iter().partition(is_announced)).await;
         // Two holders: this one, which leaves, and another.
-        left = request_copies(mesh, announced, 2).await;
+        left = request_copies(mesh, announced, 2).await.lacking;
         let nothing_moves = left.is_empty() && is_all_announced;
         left.extend(unannounced);
         if nothing_moves || mesh.network.peers().is_empty() {
@@ -118,6 +166,53 @@ pub(crate) async fn hand_over(mesh: &Arc<Mesh>) -> HandOver {
         handed_off: (sole.len() - left.len()) as u64,
         left: left.len() as u64,
     }
+}
+
+/// Before a stop: sends pending announcements, has peers copy the pushes that are nowhere else yet,
+/// and finishes the bucket's journal. Warns of the paths that are left.
+pub(crate) async fn hand_over_pushes(mesh: &Arc<Mesh>) {
+    let _ = timeout(STOP_MAX, async {
+        mesh.flush().await;
+        copy_sole_pushes(mesh).await;
+    })
+    .await;
+    if mesh.is_writing_behind() {
+        mesh.backlog.finish().await;
+    }
+    let paths = mesh.blocking(sole_pushes).await.len();
+    if paths > 0 {
+        tracing::warn!(
+            paths,
+            "pushed paths are stored only on this node: other members cannot fetch them until it is back"
+        );
+    }
+}
+
+/// Returns when the copies are made, or no peer takes the rest.
+async fn copy_sole_pushes(mesh: &Arc<Mesh>) {
+    let find = || mesh.blocking(sole_pushes);
+    while !mesh.network.peers().is_empty()
+        && request_copies(mesh, find().await, 2).await.is_accepted
+    {
+        sleep(STOP_PAUSE).await;
+    }
+}
+
+/// The paths pushed here that should have a copy, and have none on a peer or in the bucket.
+fn sole_pushes(mesh: &Mesh) -> Vec<Key> {
+    if mesh.local.config.mesh.replicas < 2 || mesh.view.is_only_member() {
+        return Vec::new();
+    }
+    let mut pending = mesh.replicas.pending();
+    pending.extend(mesh.announcer.noted_paths());
+    // The local row is much quicker to read than a record, whose signature is checked.
+    let is_sole = |&(cache, hash): &Key| {
+        let local = mesh.local.caches.find_shared(&cache);
+        let row = local.and_then(|local| mesh.local.store.path(&local.name, &hash).ok()?);
+        row.is_some_and(|row| mesh.view.holders(&row.info.nar_hash).is_empty())
+            && !mesh.view.is_durable(cache, hash)
+    };
+    pending.into_iter().filter(is_sole).collect()
 }
 
 /// Begins to hold paths that another node pushed; returns how many.
@@ -150,5 +245,8 @@ pub(crate) async fn fetch_copies(mesh: &Arc<Mesh>, id: CacheId, hashes: &[StoreP
 /// How long a node that leaves waits for others to take over.
 const HAND_OVER_MAX: Duration = Duration::from_secs(30);
 const HAND_OVER_PAUSE: Duration = Duration::from_millis(250);
+/// How long a node that stops waits for copies. launchd kills a service after 20 s.
+const STOP_MAX: Duration = Duration::from_secs(10);
+const STOP_PAUSE: Duration = Duration::from_millis(100);
 /// Poll interval of the queue.
 const LOOK_EVERY: Duration = Duration::from_secs(1);

@@ -15,6 +15,7 @@ mod renewal;
 mod retention;
 mod revoke;
 mod sites;
+mod stop;
 mod substitute;
 mod tickets;
 mod villain;

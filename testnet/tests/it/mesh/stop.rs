@@ -1,0 +1,61 @@
+//! A clean stop right after a push, as in `attic-node push … && poweroff`.
+
+use testnet::cluster::Cluster;
+use testnet::program::until;
+use testnet::seed::Seed;
+use testnet::served::Served;
+use testnet::upload::Upload;
+
+const LEFT: &str = "stored only on this node";
+
+/// Pushes three paths to node 1, and stops it at once. Returns them, and the node's log.
+fn push_and_stop(cluster: &mut Cluster, len: usize) -> (Vec<Upload>, String) {
+    let uploads = Upload::many(&mut Seed::for_test("stop"), "pushed", 3, len);
+    for upload in &uploads {
+        cluster[1].publish("main", upload);
+    }
+    assert!(cluster[1].stop().success());
+    (uploads, cluster[1].log())
+}
+
+#[test]
+fn paths_pushed_just_before_a_stop_are_served_by_the_other_members() {
+    let mut cluster = Cluster::on_loopback(3, "").join_all();
+    let (uploads, log) = push_and_stop(&mut cluster, 100_000);
+    assert!(!log.contains(LEFT), "{log}");
+    for upload in uploads {
+        until("the path to be served", || {
+            cluster[0].read(&upload.path()) == Served::Whole(upload.nar.clone())
+        });
+    }
+}
+
+#[test]
+fn paths_are_announced_before_a_stop_also_if_no_copies_are_wanted() {
+    let mut cluster = Cluster::on_loopback(2, "[mesh]\nreplicas = 1").join_all();
+    push_and_stop(&mut cluster, 1000);
+    assert_eq!(cluster[0].view().paths, 3);
+}
+
+#[test]
+fn a_stop_counts_the_paths_that_no_member_took() {
+    for is_frozen in [false, true] {
+        let mut cluster = Cluster::on_loopback(2, "").join_all();
+        if is_frozen {
+            cluster[0].freeze();
+        } else {
+            cluster[0].kill();
+        }
+        let (_, log) = push_and_stop(&mut cluster, 1000);
+        assert!(log.contains(LEFT) && log.contains("paths=3"), "{log}");
+    }
+}
+
+/// The copy would take two minutes.
+#[test]
+fn a_stop_does_not_wait_for_slow_copies() {
+    let config = "[mesh]\nupload-rate-max = \"256 KiB\"";
+    let mut cluster = Cluster::on_loopback(2, config).join_all();
+    let (_, log) = push_and_stop(&mut cluster, 10 << 20);
+    assert!(log.contains(LEFT), "{log}");
+}
