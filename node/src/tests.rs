@@ -221,6 +221,20 @@ async fn dishonest_peers_are_banned_and_the_data_is_correct() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_peer_that_never_completes_a_manifest_does_not_prolong_a_download() {
+    for lie in [liars::drips, liars::starts_over] {
+        let (client, _holders, mut wanted) = holders(b"small", vec![Serving::By(lie)]).await;
+        // Large enough for a manifest of several parts.
+        wanted.nar_size = 1 << 30;
+        let outcome = client.follow(&wanted).ready(soon()).await.map(|_| ());
+        assert!(
+            matches!(outcome, Err(FlightError::Fetch(FetchError::NoSource))),
+            "{outcome:?}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_peer_without_read_access_gets_nothing() {
     let (client, holders, wanted) =
         holders(&noise("secret", 1 << 20), vec![Serving::Honestly]).await;

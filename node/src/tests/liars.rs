@@ -1,10 +1,13 @@
 //! Peers that answer, but not honestly.
 
+use std::time::Duration;
+
 use attic_p2p::bulk::{BulkReceiver, BulkSender, BulkStream};
 use attic_p2p::wire::{Decoder, Frame, Have, Object};
 use attic_store::Store;
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use tokio::time::sleep;
 
 use crate::tests::world::CLUSTER;
 use crate::transfer::link::greeting;
@@ -66,6 +69,38 @@ pub(super) fn invents(stream: BulkStream, _: Store) -> BoxFuture<'static, ()> {
             asker.send(answer).await;
         }
     })
+}
+
+/// Sends a manifest one byte a second.
+pub(super) fn drips(stream: BulkStream, _: Store) -> BoxFuture<'static, ()> {
+    Box::pin(begin_manifests(stream, 1, 1_000))
+}
+
+/// Sends the first part of a manifest, and then asks to be asked again.
+pub(super) fn starts_over(stream: BulkStream, _: Store) -> BoxFuture<'static, ()> {
+    Box::pin(begin_manifests(stream, 64 << 10, 1))
+}
+
+/// Answers each request for a manifest with `count` parts of `len` bytes, and then with `Busy`.
+async fn begin_manifests(stream: BulkStream, len: u32, count: u32) {
+    let mut asker = Asker::greet(stream).await;
+    while let Some(frame) = asker.next().await {
+        let Frame::ManifestQuery { req, .. } = frame else {
+            continue;
+        };
+        for number in 0..count {
+            let part = Frame::Manifest {
+                req,
+                offset: number * len,
+                total: 1 << 20,
+                bytes: vec![1; len as usize].into(),
+            };
+            asker.send(part).await;
+            sleep(Duration::from_secs(1)).await;
+        }
+        let retry = Duration::from_millis(10);
+        asker.send(Frame::Busy { req, retry }).await;
+    }
 }
 
 /// Answers honestly but for the frames of chunks.

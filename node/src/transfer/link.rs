@@ -647,8 +647,9 @@ const REST_AFTER: Duration = Duration::from_secs(60);
 const OUTBOX_MAX: usize = 4096;
 /// Maximum answers to one `Have` query. Each segment is reported once.
 const HAVES_MAX: u32 = 1 << 16;
-/// A manifest comes in parts of 64 KiB or more.
-const MANIFEST_PARTS_MAX: u32 = (MANIFEST_LEN_MAX >> 16) as u32;
+/// The shortest part of a manifest, except for its last. Tiny parts would pass for progress.
+pub(super) const MANIFEST_PART_LEN_MIN: usize = 64 << 10;
+const MANIFEST_PARTS_MAX: u32 = (MANIFEST_LEN_MAX / MANIFEST_PART_LEN_MIN) as u32;
 /// Late answers tolerated in total, and per cancelled `Have` query.
 const LATE_MAX: u64 = 1 << 20;
 const DELTAS_LATE_MAX: u32 = 1024;

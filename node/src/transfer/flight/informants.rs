@@ -16,6 +16,8 @@ pub(super) struct Informants {
     asked: BTreeMap<NodeId, Informant>,
     /// The time from which each peer that has refused may be asked again.
     refused: BTreeMap<NodeId, Instant>,
+    /// The most bytes that each peer has sent for one request.
+    furthest: BTreeMap<NodeId, usize>,
     next_ask: Option<Instant>,
 }
 
@@ -64,6 +66,14 @@ impl Informants {
         let informant = informant.filter(|informant| informant.request.id == response.ask)?;
         informant.active_at = Instant::now();
         Some(&mut informant.parts)
+    }
+
+    /// Whether a peer has just got further than in any earlier request. One that starts over again
+    /// and again makes no progress.
+    pub(super) fn has_advanced(&mut self, node: NodeId) -> bool {
+        let len = self.asked.get(&node).map_or(0, |asked| asked.parts.len());
+        let furthest = self.furthest.entry(node).or_default();
+        std::mem::replace(furthest, len.max(*furthest)) < len
     }
 
     /// Ends a peer's request. The peer is not asked again within `retry`.

@@ -7,6 +7,7 @@ use bytes::{Bytes, BytesMut};
 
 use crate::transfer::flight::Wanted;
 use crate::transfer::flight::plan::Plan;
+use crate::transfer::link::MANIFEST_PART_LEN_MIN;
 
 /// A manifest being received from one peer.
 #[derive(Debug, Default)]
@@ -31,6 +32,7 @@ impl Parts {
             && total as usize <= len_max(wanted)
             && offset as usize == self.bytes.len()
             && !part.is_empty()
+            && (part.len() >= MANIFEST_PART_LEN_MIN || end == total as usize)
             && end <= total as usize;
         if !fits {
             return Joined::Bad;
@@ -44,6 +46,11 @@ impl Parts {
             true => Joined::Whole(whole),
             false => Joined::Bad,
         }
+    }
+
+    /// The bytes received so far.
+    pub(super) fn len(&self) -> usize {
+        self.bytes.len()
     }
 }
 
@@ -86,18 +93,21 @@ mod tests {
             cache: CacheId::from_bytes([1; 16]),
             nar: NarHash::from_bytes([1; 32]),
             manifest: ManifestId::of(encoded),
-            nar_size: 100_000,
+            nar_size: 100_000_000,
             file: None,
         }
     }
 
+    const PART: u32 = MANIFEST_PART_LEN_MIN as u32;
+    const TOTAL: u32 = PART + 200;
+
     #[test]
     fn parts_must_add_up_to_the_announced_manifest() {
-        let whole = [7; 500];
-        let wanted = wanted(&whole);
+        let whole = vec![7; TOTAL as usize];
+        let (wanted, (first, last)) = (wanted(&whole), whole.split_at(PART as usize));
         let mut parts = Parts::default();
-        assert_eq!(parts.join(&wanted, 0, 500, &whole[..300]), Joined::More);
-        let joined = parts.join(&wanted, 300, 500, &whole[300..]);
+        assert_eq!(parts.join(&wanted, 0, TOTAL, first), Joined::More);
+        let joined = parts.join(&wanted, PART, TOTAL, last);
         assert_eq!(joined, Joined::Whole(Bytes::copy_from_slice(&whole)));
         let other = Parts::default().join(&wanted, 0, 500, &[8; 500]);
         assert_eq!(other, Joined::Bad);
@@ -106,18 +116,23 @@ mod tests {
     #[test]
     fn impossible_parts_are_refused() {
         let wanted = wanted(&[7; 500]);
+        let part = |len: u32| vec![7; len as usize];
         for (offset, total, len) in [
-            (1, 500, 10),
-            (0, 500, 0),
-            (0, 500, 501),
-            (0, u32::MAX, 10),
+            (1, TOTAL, PART),
+            (0, TOTAL, 0),
+            (0, TOTAL, PART - 1),
+            (0, TOTAL, TOTAL + 1),
+            (0, u32::MAX, PART),
             (0, 0, 1),
         ] {
-            let joined = Parts::default().join(&wanted, offset, total, &vec![7; len]);
+            let joined = Parts::default().join(&wanted, offset, total, &part(len));
             assert_eq!(joined, Joined::Bad, "{offset} {total} {len}");
         }
         let mut parts = Parts::default();
-        assert_eq!(parts.join(&wanted, 0, 500, &[7; 300]), Joined::More);
-        assert_eq!(parts.join(&wanted, 300, 499, &[7; 10]), Joined::Bad);
+        assert_eq!(parts.join(&wanted, 0, 3 * PART, &part(PART)), Joined::More);
+        assert_eq!(
+            parts.join(&wanted, PART, 4 * PART, &part(PART)),
+            Joined::Bad
+        );
     }
 }

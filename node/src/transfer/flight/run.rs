@@ -174,7 +174,8 @@ impl Run {
                     };
                     match self.part(parts, response) {
                         Ok(Some(whole)) => return plan(wanted, whole).ok_or(FlightError::Announced),
-                        Ok(None) => progressed = Instant::now(),
+                        Ok(None) if informants.has_advanced(node) => progressed = Instant::now(),
+                        Ok(None) => {}
                         Err(retry) => informants.refuse(node, retry),
                     }
                 }
