@@ -30,12 +30,10 @@ use attic_p2p::journal::{CONDEMNATIONS, Condemnations, Reference};
 use attic_p2p::placement::rank;
 use attic_p2p::record::PathRecord;
 use attic_p2p::signed::Signed;
-use attic_p2p::wire::Priority;
 use attic_store::bucket::BucketError;
 use attic_store::{PackId, StoreError};
 use futures::StreamExt;
 use tokio::sync::Mutex as AsyncMutex;
-use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::bucket::backlog::{Key, RETRY_MIN, WriteError};
@@ -43,9 +41,12 @@ use crate::bucket::{SharedBucket, at_once, keys};
 use crate::cluster::Mesh;
 use crate::cluster::journal::Journal;
 use crate::keeper::packing::{Item, Packing};
+use crate::keeper::write_behind::fetches::{Fetches, fetch};
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 use crate::transfer::flight::Wanted;
+
+mod fetches;
 
 /// Makes paths durable until the mesh stops.
 pub(crate) async fn write_behind(mesh: Arc<Mesh>, shared: Arc<SharedBucket>) {
@@ -56,6 +57,7 @@ pub(crate) async fn write_behind(mesh: Arc<Mesh>, shared: Arc<SharedBucket>) {
     let journal = mesh.journal.get_or_init(begin).await;
     mesh.backlog.went_well(&shared, 0);
     shared.known().await;
+    let mut fetches = Fetches::new();
     let mut scan_at = Instant::now();
     let mut carry_at = Instant::now() + CARRY_EVERY;
     loop {
@@ -88,7 +90,7 @@ pub(crate) async fn write_behind(mesh: Arc<Mesh>, shared: Arc<SharedBucket>) {
             let _ = timeout(next, mesh.backlog.news.notified()).await;
             continue;
         }
-        let items = gather(&mesh, &due).await;
+        let items = gather(&mesh, &due, &mut fetches).await;
         let wanted: Vec<Key> = items.iter().map(|item| item.key).collect();
         let put_back = |key| mesh.backlog.put_back(key, due[&key]);
         match write(&mesh, &shared, journal, items, &BTreeSet::new()).await {
@@ -112,34 +114,17 @@ fn fill(mesh: &Mesh) {
         .each_not_durable(|key, dots| want_durable(mesh, key, dots));
 }
 
-/// Fetches the NAR of a path. Returns whether it arrived.
-async fn fetch(mesh: &Mesh, record: Arc<PathRecord>) -> bool {
-    match mesh.fetch(record, Priority::Background) {
-        Ok(flight) => matches!(timeout(FETCH_MAX, flight.landed()).await, Ok(Ok(_))),
-        Err(_) => false,
-    }
-}
-
-/// Returns the paths that are ready to write, and fetches missing NARs.
-async fn gather(mesh: &Arc<Mesh>, due: &BTreeMap<Key, u32>) -> Vec<Item> {
-    let mut items = Vec::new();
-    let mut fetching = JoinSet::new();
+/// Returns the paths that are ready to write, and starts to fetch missing NARs.
+async fn gather(mesh: &Arc<Mesh>, due: &BTreeMap<Key, u32>, fetches: &mut Fetches) -> Vec<Item> {
+    let (mut items, mut is_fetching) = (Vec::new(), false);
     for (&key, &failures) in due {
         let find = move |mesh: &Mesh| item_of(mesh, key, mesh.view.dots_not_durable(key.0, key.1));
         match mesh.blocking(find).await {
             Ok(Found::Here(item)) => items.push(*item),
             Ok(Found::Nothing) => {}
-            Ok(Found::Elsewhere(record)) => {
-                let mesh = Arc::clone(mesh);
-                while fetching.len() >= FETCHES_MAX {
-                    let _ = fetching.join_next().await;
-                }
-                fetching.spawn(async move {
-                    match fetch(&mesh, record).await {
-                        true => mesh.backlog.add(key),
-                        false => mesh.backlog.put_back(key, failures),
-                    }
-                });
+            Ok(Found::Elsewhere(_)) => {
+                fetches.start(mesh, key, failures);
+                is_fetching = true;
             }
             Err(error) => {
                 tracing::error!(
@@ -150,11 +135,9 @@ async fn gather(mesh: &Arc<Mesh>, due: &BTreeMap<Key, u32>) -> Vec<Item> {
             }
         }
     }
-    // Fetched paths join a later batch; this batch does not wait for them.
-    if items.is_empty() {
-        while fetching.join_next().await.is_some() {}
-    } else {
-        fetching.detach_all();
+    if items.is_empty() && is_fetching {
+        // Paths that arrive together share a batch, and so the requests to the bucket.
+        let _ = timeout(GATHER_MAX, fetches.finish()).await;
     }
     items
 }
@@ -380,9 +363,8 @@ fn item_of(mesh: &Mesh, key: Key, mut dots: Vec<Dot>) -> Result<Found, StoreErro
 
 /// Paths that are made durable together.
 const BATCH_PATHS_MAX: usize = 1000;
-/// NARs that are fetched at once, to be made durable.
-const FETCHES_MAX: usize = 8;
-const FETCH_MAX: Duration = Duration::from_secs(30 * 60);
+/// How long an empty batch waits for NARs that are being fetched.
+const GATHER_MAX: Duration = Duration::from_secs(2);
 const CONDEMNATIONS_LEN_MAX: u64 = 64 << 20;
 /// Delay before taking over another keeper's paths.
 const OTHERS_FIRST: Duration = Duration::from_secs(30);

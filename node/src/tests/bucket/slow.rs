@@ -1,9 +1,10 @@
-//! A bucket behind a slow line.
+//! A bucket or a member behind a slow line.
 
 use attic_store::bucket::memory::MemoryBucket;
 
 use crate::tests::bucket::Keeper;
-use crate::tests::world::noise;
+use crate::tests::private::Member;
+use crate::tests::world::{noise, until};
 
 /// Regression: a failed upload had to resend a whole 16 MiB pack.
 #[tokio::test(flavor = "multi_thread")]
@@ -16,4 +17,18 @@ async fn c7_pack_size_follows_uplink_speed() {
         packs.push(keeper.packs().len());
     }
     assert_eq!(packs, [3, 3, 1]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn fetches_from_a_slow_member_delay_no_other_path() {
+    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    let slow = Member::with(&[("mesh.upload-rate-max", "256 KiB")]).await;
+    keeper.member.admit(&slow, "*", &["*"]).await;
+    slow.until_signer(keeper.cache()).await;
+    let (large, _) = slow.publish("main", 1, noise("large", 32 << 20)).await;
+    let mesh = keeper.member.mesh();
+    until("it is fetched", || mesh.flights.stats().flying > 0).await;
+    keeper.push_durable(2, noise("own", 1000)).await;
+    assert!(!mesh.view.is_durable(keeper.cache(), large));
+    assert_eq!(mesh.flights.stats().failed, 0);
 }
