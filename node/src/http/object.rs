@@ -38,7 +38,13 @@ pub(crate) async fn listing(
         None => Ok(None),
     };
     let found = server.read("object", read).await;
-    found_or_not(server, &cache, found, "application/json", head)
+    found_or_not(
+        server,
+        &cache,
+        (found, Source::Local),
+        "application/json",
+        head,
+    )
 }
 
 pub(crate) async fn blob(
@@ -53,20 +59,20 @@ pub(crate) async fn blob(
         (None, BlobKind::DebugInfo) => store.blob(&of.name, &key.text),
         (text, _) => Ok(text),
     };
-    let mut found = server.read("object", read).await;
+    let (mut found, mut source) = (server.read("object", read).await, Source::Local);
     // HEAD stays local: `nix copy` asks it to find out what to upload.
     if matches!(found, Ok(None))
         && head.method == Method::GET
         && kind != BlobKind::DebugInfo
         && let Some((id, mesh)) = server.services.shared_once_started(&cache).await
     {
-        found = Ok(mesh.find_blob(id, name).await);
+        (found, source) = (Ok(mesh.find_blob(id, name).await), Source::Peer);
     }
     let content_type = match kind {
         BlobKind::Log => "text/plain; charset=utf-8",
         BlobKind::Realisation | BlobKind::BuildTrace | BlobKind::DebugInfo => "application/json",
     };
-    found_or_not(server, &cache, found, content_type, head)
+    found_or_not(server, &cache, (found, source), content_type, head)
 }
 
 /// Points debug information at the plain NAR: dwarffs cannot read zstd, and nixseparatedebuginfod
@@ -89,7 +95,7 @@ fn with_plain_archive(store: &Store, cache: &Cache, text: Bytes) -> Result<Bytes
 fn found_or_not(
     server: &Server,
     cache: &Cache,
-    found: Result<Option<Bytes>, StoreError>,
+    (found, source): (Result<Option<Bytes>, StoreError>, Source),
     content_type: &'static str,
     head: &Parts,
 ) -> Response<Body> {
@@ -97,7 +103,7 @@ fn found_or_not(
         return not_found();
     };
     let metrics = &server.local.metrics;
-    metrics.sent(Source::Local).inc_by(bytes.len() as u64);
+    metrics.sent(source).inc_by(bytes.len() as u64);
     small(cache, bytes, content_type, head)
 }
 

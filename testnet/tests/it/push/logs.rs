@@ -3,9 +3,11 @@
 use std::fs;
 use std::process::Command;
 
+use testnet::cluster::Cluster;
+use testnet::http::Request;
 use testnet::nix::{NixClient, built_path};
 use testnet::node::TestNode;
-use testnet::program;
+use testnet::program::{self, until};
 use testnet::sys::{base_name, temp_dir, unix_time};
 
 use crate::support::chroot_store_with;
@@ -38,6 +40,23 @@ fn s12_nix_log_shows_the_log_of_a_pushed_path() {
             .prints("a line of the log");
         assert_eq!(log(&node, &derivation), (200, "a line of the log\n".into()));
     }
+}
+
+#[test]
+fn a_log_from_another_member_counts_as_bytes_from_a_peer() {
+    let cluster = Cluster::on_loopback(2, "").join_all();
+    let target = format!("/main/log/{}-hello.drv", "0".repeat(32));
+    let put = cluster[0].send_as_admin(Request::put(&target, "built"));
+    put.assert_accepted();
+    until("the log to be served", || {
+        cluster[1].get(&target).status == 200
+    });
+    let sent = |source| {
+        cluster[1].metric(&format!(
+            "attic_node_sent_bytes_total{{source=\"{source}\"}}"
+        ))
+    };
+    assert_eq!((sent("local"), sent("peer")), (Some(0.0), Some(5.0)));
 }
 
 #[test]
