@@ -44,6 +44,7 @@ pub mod ids;
 pub mod journal;
 pub mod log;
 pub mod membership;
+mod muxer;
 pub mod network;
 pub mod peer_stats;
 pub mod placement;

@@ -27,7 +27,7 @@ use libp2p::core::transport::{Boxed, OptionalTransport, Transport};
 use libp2p::core::upgrade::{
     InboundConnectionUpgrade, OutboundConnectionUpgrade, UpgradeInfo, Version,
 };
-use libp2p::{PeerId, noise, relay, tcp, yamux};
+use libp2p::{PeerId, noise, relay, tcp};
 #[cfg(target_os = "linux")]
 use rustix::net::sockopt::set_tcp_user_timeout;
 use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepidle, set_tcp_keepintvl};
@@ -37,6 +37,7 @@ use tokio::time::timeout;
 use crate::gate::{GATE_MESSAGE_LEN_MAX, Gate, Refusal};
 use crate::identity::Identity;
 use crate::ids::NodeId;
+use crate::muxer::Yamux;
 
 /// The protocol name of the secured upgrade.
 const PROTOCOL: &str = "/attic-node/noise/1";
@@ -50,7 +51,7 @@ const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 /// Concurrent streams per connection, from both sides. Exceeding this closes the connection.
 ///
 /// Peers that keep to the limits of the protocols above use at most 52: 32 control requests, 12
-/// bulk streams, and 8 of gossip, ping and identify. Each may hold 256 KiB in flight.
+/// bulk streams, and 8 of gossip, ping and identify.
 pub(crate) const STREAMS_MAX: usize = 64;
 
 /// The dialer's acceptance byte.
@@ -76,8 +77,6 @@ pub fn with_streams(
         noise: noise::Config::new(identity.keypair())?,
         gate,
     };
-    let mut muxer = yamux::Config::default();
-    muxer.set_max_num_streams(streams_max);
     let circuits = circuits.map_or_else(OptionalTransport::none, OptionalTransport::some);
     let tcp = tcp::tokio::Transport::new(tcp::Config::new().nodelay(true));
     let tcp = tcp.map(|socket, _| {
@@ -90,7 +89,7 @@ pub fn with_streams(
         .or_transport(tcp)
         .upgrade(Version::V1Lazy)
         .authenticate(secured)
-        .multiplex(muxer)
+        .multiplex(Yamux { streams_max })
         .timeout(CONNECT_DEADLINE)
         .boxed())
 }
