@@ -39,7 +39,7 @@ async fn init(context: &Context, name: Option<String>, args: JsonArgs) -> Result
     ui.data(made.cluster)
 }
 
-/// Shows the port that this node opened for the other nodes of its cluster.
+/// Shows the port on which this node listens for the other nodes of its cluster.
 pub(super) async fn show_port(ui: &Ui, client: &Client) {
     // The port is only a hint for firewall setup, so errors are ignored.
     let Ok(cluster) = client.cluster().await else {
@@ -52,7 +52,7 @@ pub(super) async fn show_port(ui: &Ui, client: &Client) {
     let ports: BTreeSet<String> = cluster.addresses.iter().filter_map(port).collect();
     if !ports.is_empty() {
         ui.note(format_args!(
-            "Other nodes connect to TCP port {} of this machine, which is open now (mesh.listen sets another)",
+            "Other nodes connect to TCP port {} of this machine: allow it in your firewall (mesh.listen sets another)",
             Vec::from_iter(ports).join(", ")
         ));
     }
