@@ -5,6 +5,7 @@ pub mod data_dir;
 pub mod decode;
 pub(crate) mod encode;
 pub(crate) mod http_client;
+pub(crate) mod interfaces;
 pub mod log;
 pub(crate) mod pipe;
 pub(crate) mod random;

@@ -1,34 +1,49 @@
 //! The addresses at which this node and its peers can be reached.
 
+use std::net::IpAddr;
+
 use attic_p2p::Multiaddr;
 use attic_p2p::ids::NodeId;
+use attic_p2p::membership::ticket::Ticket;
 use attic_p2p::network::{Direction, PeerInfo};
 
 use crate::cluster::Mesh;
 use crate::cluster::query::with_peer_id;
 use crate::config::MeshConfig;
+use crate::sys::interfaces::{self, Rank};
 
 impl Mesh {
-    /// This node's addresses, best first: configured, listening, then relayed.
+    /// This node's addresses, best first: the configured ones, then those that other machines most
+    /// likely reach. A ticket has room for only a few.
     pub(crate) fn addresses(&self, config: &MeshConfig) -> Vec<Multiaddr> {
         let announced = parse_all(&config.announce);
         // The network's list includes the announced addresses.
         let mut others = self.network.listen_addresses();
         others.retain(|address| !announced.contains(address));
+        let ranks = interfaces::ranks();
+        others.sort_by_cached_key(|address| {
+            // An address of no interface is on a relay or was confirmed by peers.
+            let rank = ip_of(address).and_then(|ip| ranks.get(&ip).copied());
+            (rank.unwrap_or(Rank::ELSEWHERE), is_circuit(address))
+        });
         reachable(announced.into_iter().chain(others).collect())
     }
 
-    /// This node's best address, then a direct and a relayed address of each peer. Any of these
-    /// nodes can admit the holder of an open ticket.
+    /// This node's best address, a direct and a relayed address of each peer, and this node's other
+    /// addresses. Any of these nodes can admit the holder of an open ticket.
     pub(crate) fn addresses_of_all(&self, config: &MeshConfig) -> Vec<(NodeId, Multiaddr)> {
-        let own = self.addresses(config).into_iter().take(1);
-        let mut all: Vec<_> = own.map(|address| (self.me, address)).collect();
+        let own = self.addresses(config).into_iter();
+        let mut own = own.map(|address| (self.me, address));
+        let mut all = Vec::from_iter(own.next());
         for peer in self.network.peers() {
             let (circuits, direct): (Vec<_>, _) =
                 addresses_of(&peer).into_iter().partition(is_circuit);
             let both = direct.first().into_iter().chain(circuits.first());
             all.extend(both.map(|address| (peer.node, address.clone())));
         }
+        // The second address may be the only one in the newcomer's network, so it gets a place.
+        let last = all.len().min(Ticket::ADDRESSES_MAX - 1);
+        all.splice(last..last, own);
         all
     }
 
@@ -61,7 +76,17 @@ pub(super) fn parse_all(texts: &[String]) -> Vec<Multiaddr> {
 pub(super) fn addresses_of(peer: &PeerInfo) -> Vec<Multiaddr> {
     // The first address is the connection's, which cannot be dialed if it is inbound.
     let not_dialed = usize::from(peer.direction == Direction::Inbound);
-    reachable(peer.addresses.iter().skip(not_dialed).cloned().collect())
+    let mut addresses = Vec::from_iter(peer.addresses.iter().skip(not_dialed).cloned());
+    // Peers list their addresses by interface. The one that they connect from is no internal one.
+    let seen_at = peer.addresses.first().and_then(ip_of);
+    addresses.sort_by_cached_key(|address| ip_of(address) != seen_at);
+    reachable(addresses)
+}
+
+/// The IP address of a direct connection.
+fn ip_of(address: &Multiaddr) -> Option<IpAddr> {
+    let ip = address.to_string().split('/').nth(2)?.parse().ok();
+    ip.filter(|_| !is_circuit(address))
 }
 
 /// Sorts addresses in dial order and deduplicates them. Drops loopback and link-local addresses if

@@ -15,11 +15,13 @@ use attic_p2p::membership::hello::Refusal;
 use attic_p2p::membership::sealing::OpeningKey;
 use attic_p2p::membership::ticket::{Ticket, TicketError};
 use attic_p2p::network::{DialError, Network, NetworkOptions, StartError};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use thiserror::Error;
 use tokio::time::timeout;
 
 use crate::cluster::files::{Charter, ClusterFiles};
-use crate::cluster::members::{Door, JOIN_PATIENCE, Members, now};
+use crate::cluster::members::{Door, Members, now};
 use crate::cluster::query::with_peer_id;
 use crate::sys::random::random;
 
@@ -31,7 +33,7 @@ pub(crate) struct Admitted {
     pub(crate) addresses: Vec<Multiaddr>,
 }
 
-/// Asks the nodes that `ticket` names, one after the other, to let this node in.
+/// Asks the nodes that `ticket` names to let this node in.
 ///
 /// Dropping the future leaves nothing behind but, maybe, a counted use of the ticket, which a
 /// second attempt does not count again.
@@ -57,9 +59,9 @@ pub(crate) async fn ask_in(
     };
     // Events stay queued: this network serves no requests.
     let (network, _inbox) = Network::start(options, Arc::new(gate), identity.clone())?;
-    let asked = timeout(JOIN_PATIENCE, ask_all(&network, &members, addresses)).await;
+    let asked = ask_all(&network, &members, addresses).await;
     network.shutdown().await;
-    let by = asked.map_err(|_| nobody_at(addresses))??;
+    let by = asked?;
     let malformed = JoinError::Refused(Refusal::Malformed);
     Ok(Admitted {
         charter: Charter {
@@ -72,50 +74,75 @@ pub(crate) async fn ask_in(
     })
 }
 
-/// Dials until a member admits this node. Issuers named in refusals are tried last.
+/// Dials until a member admits this node. Each address gets a head start on the next, so that a
+/// silent one delays the others only a little. Issuers named in refusals are tried last.
 async fn ask_all(
     network: &Network,
     members: &Members,
     addresses: &[Address],
 ) -> Result<NodeId, JoinError> {
     let mut queue: Vec<Address> = addresses.to_vec();
-    let mut refusal = None;
-    let mut tried = 0;
-    while tried < queue.len() && tried < ADDRESSES_MAX {
-        let address = queue[tried].clone();
-        tried += 1;
-        let Some(target) = dialable(&address) else {
+    let (mut dials, mut dialed) = (FuturesUnordered::new(), 0);
+    let (mut refusal, mut failures) = (None, Vec::new());
+    loop {
+        if let Some(address) = queue.get(dialed).filter(|_| dialed < ADDRESSES_MAX) {
+            dials.push(dial(network, address.clone()));
+            dialed += 1;
+        }
+        let (address, error) = match timeout(HEAD_START, dials.next()).await {
+            Ok(Some((_, Ok(node)))) => return Ok(node),
+            Ok(Some((address, Err(error)))) => (address, error),
+            Ok(None) => return Err(refusal.unwrap_or(JoinError::Nobody(failures))),
+            Err(_) => continue,
+        };
+        failures.push(format!("{} ({})", address.multiaddr(), cause(&error)));
+        let DialError::Refused(reason) = error else {
             continue;
         };
-        // An unresponsive address must not use up the time of the others.
-        let dialed = timeout(DIAL_PATIENCE, network.dial(target)).await;
-        match dialed.unwrap_or(Err(DialError::Unavailable)) {
-            Ok(node) => return Ok(node),
-            Err(DialError::Refused(reason)) => {
-                let mut refusals = members.refusals().into_iter();
-                let why = refusals.find_map(|(node, why)| (node == address.node()).then_some(why));
-                if let Some(Refusal::NotAnIssuer { issuers }) = &why {
+        let refusals = members.refusals();
+        match refusals.iter().find(|(node, _)| *node == address.node()) {
+            Some((_, why)) => {
+                if let Refusal::NotAnIssuer { issuers } = why {
                     queue.extend(issuers.iter().cloned());
                 }
-                let why = why.map_or(JoinError::Unclear(reason.to_string()), JoinError::Refused);
-                refusal = Some(why);
+                refusal = Some(JoinError::Refused(why.clone()));
             }
-            Err(error) => tracing::debug!(%error, address = %address, "not reached"),
+            None if refusals.is_empty() => refusal = Some(JoinError::Unclear(reason.to_string())),
+            // A private address has led to a node that the ticket does not name.
+            None => {}
         }
     }
-    Err(refusal.unwrap_or_else(|| nobody_at(&queue)))
+}
+
+async fn dial(network: &Network, address: Address) -> (Address, Result<NodeId, DialError>) {
+    let unreachable = |why: &str| Err(DialError::Unreachable(why.to_owned()));
+    let outcome = match dialable(&address) {
+        Some(target) => timeout(DIAL_PATIENCE, network.dial(target)).await,
+        None => Ok(unreachable("not an address of a node")),
+    };
+    (
+        address,
+        outcome.unwrap_or_else(|_| unreachable("timed out")),
+    )
+}
+
+/// Why a dial failed, without the address.
+fn cause(error: &DialError) -> String {
+    match error {
+        DialError::Unreachable(text) => text.rsplit(": ").next().unwrap_or(text).to_owned(),
+        DialError::Refused(_) => "another node answers there".to_owned(),
+        other => other.to_string(),
+    }
 }
 
 fn dialable(address: &Address) -> Option<Multiaddr> {
     with_peer_id(address.multiaddr(), &address.node())
 }
 
-fn nobody_at(addresses: &[Address]) -> JoinError {
-    let text = |address: &Address| address.multiaddr().to_owned();
-    JoinError::Nobody(addresses.iter().map(text).collect())
-}
+/// Delay before the next address is dialed as well.
+const HEAD_START: Duration = Duration::from_secs(1);
 
-/// Timeout per address. [`JOIN_PATIENCE`] bounds the total.
+/// Timeout per address.
 const DIAL_PATIENCE: Duration = Duration::from_secs(6);
 
 /// Most addresses that are tried for one ticket.
@@ -131,6 +158,7 @@ pub(crate) enum JoinError {
     /// A node refused with an unrecognized reason.
     #[error("refused: {0}")]
     Unclear(String),
+    /// Holds each address that was tried, with its error.
     #[error("no member of the cluster answers at {}", .0.join(", "))]
     Nobody(Vec<String>),
     #[error(transparent)]

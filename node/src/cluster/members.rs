@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
 
 use attic_p2p::directory::Directory;
 use attic_p2p::identity::Identity;
@@ -433,11 +432,11 @@ const RECEIVED_MAX: usize = 256;
 const MET_MAX: usize = 1024;
 /// Most nodes whose refusal is remembered.
 const REFUSALS_MAX: usize = 64;
-/// How long a newcomer tries the addresses of its ticket.
-pub(crate) const JOIN_PATIENCE: Duration = Duration::from_secs(20);
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
     use crate::sys::data_dir::DataDir;
 

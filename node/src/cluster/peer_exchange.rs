@@ -191,6 +191,18 @@ mod tests {
     }
 
     #[test]
+    fn the_address_that_a_peer_connects_from_comes_first() {
+        let (bridge, real) = ("/ip4/172.17.0.1/tcp/7746", "/ip4/10.0.0.2/tcp/7746");
+        let peer = peer(
+            2,
+            Direction::Inbound,
+            &["/ip4/10.0.0.2/tcp/40000", bridge, real],
+        );
+        let received = peers_for(node(1), &[peer], 0);
+        assert_eq!(addresses(&received), [named(2, real), named(2, bridge)]);
+    }
+
+    #[test]
     fn replies_rotate_through_all_peers() {
         let dialed = |seed| peer(seed, Direction::Outbound, &["/ip4/10.0.0.1/tcp/7746"]);
         let peers: Vec<_> = (0..200).map(dialed).collect();

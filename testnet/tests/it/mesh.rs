@@ -1,5 +1,6 @@
 //! Clusters of real nodes, each on a host of its own, and real Nix beside them.
 
+mod addresses;
 mod crowd;
 mod damage;
 mod discovery;

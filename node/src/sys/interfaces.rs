@@ -1,0 +1,152 @@
+//! Which of this machine's addresses other machines are likely to reach.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::net::IpAddr;
+
+use if_addrs::{IfAddr, Interface};
+
+/// The place of an address in the order of preference: lower is better.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Rank {
+    /// Its interface is down, or serves this machine's containers or virtual machines.
+    is_internal: bool,
+    /// Its interface has two better addresses.
+    is_spare: bool,
+    /// The first address of a private network, as a NAT bridge has it. So has a VPN server.
+    is_gateway: bool,
+    /// Its place on its interface, IPv4 first. This lets each network be named once before any twice.
+    place: usize,
+    lacks_default_route: bool,
+}
+
+impl Rank {
+    /// For an address that is not this machine's own. It follows the first of each real network.
+    pub(crate) const ELSEWHERE: Rank = Rank {
+        is_internal: false,
+        is_spare: false,
+        is_gateway: false,
+        place: 0,
+        lacks_default_route: true,
+    };
+}
+
+/// Ranks the addresses of this machine. Empty if they cannot be listed.
+pub(crate) fn ranks() -> BTreeMap<IpAddr, Rank> {
+    let interfaces = if_addrs::get_if_addrs().unwrap_or_default();
+    // Without this table of Linux, the other criteria decide.
+    let routes = fs::read_to_string("/proc/net/route").unwrap_or_default();
+    rank(interfaces, &routes)
+}
+
+fn rank(mut interfaces: Vec<Interface>, routes: &str) -> BTreeMap<IpAddr, Rank> {
+    interfaces.retain(|interface| !interface.is_link_local());
+    interfaces.sort_by_key(|interface| interface.ip().is_ipv6());
+    let gateways = interfaces.iter().filter(|interface| is_gateway(interface));
+    let gateways: Vec<&str> = gateways.map(|interface| &*interface.name).collect();
+    let mut counts = BTreeMap::<&str, usize>::new();
+    let rank = |interface: &'_ Interface, place| {
+        let name = &*interface.name;
+        let lacks_default_route = !has_default_route(routes, name);
+        let is_virtual = VIRTUAL.iter().any(|prefix| name.starts_with(prefix));
+        Rank {
+            is_internal: !interface.is_oper_up() || (is_virtual && lacks_default_route),
+            is_spare: place >= 2,
+            is_gateway: gateways.contains(&name) && lacks_default_route,
+            place,
+            lacks_default_route,
+        }
+    };
+    let mut ranks = BTreeMap::new();
+    for interface in &interfaces {
+        let count = counts.entry(&interface.name).or_default();
+        ranks.insert(interface.ip(), rank(interface, *count));
+        *count += 1;
+    }
+    ranks
+}
+
+fn is_gateway(interface: &Interface) -> bool {
+    let IfAddr::V4(address) = &interface.addr else {
+        return false;
+    };
+    let host = address.ip.to_bits() & !address.netmask.to_bits();
+    host == 1 && address.ip.is_private() && !interface.is_p2p()
+}
+
+/// **Source**: `/proc/net/route` has the columns Iface, Destination, five others, and Mask.
+fn has_default_route(routes: &str, name: &str) -> bool {
+    routes.lines().any(|line| {
+        let columns: Vec<&str> = line.split_whitespace().collect();
+        matches!(columns[..], [interface, "00000000", _, _, _, _, _, "00000000", ..] if interface == name)
+    })
+}
+
+/// How Docker, Podman, Kubernetes, libvirt, LXC, Incus, VirtualBox and VMware name their interfaces.
+const VIRTUAL: [&str; 14] = [
+    "docker", "br-", "veth", "ve-", "podman", "cni", "flannel", "cilium", "virbr", "lxcbr",
+    "lxdbr", "incusbr", "vboxnet", "vmnet",
+];
+
+#[cfg(test)]
+mod tests {
+    use if_addrs::{IfOperStatus, Ifv4Addr, Ifv6Addr};
+
+    use super::*;
+
+    /// From `name address`. A name that ends in `!` is down.
+    fn interface(text: &str) -> Interface {
+        let (name, address) = text.split_once(' ').unwrap();
+        let addr = match address.parse().unwrap() {
+            IpAddr::V4(ip) => IfAddr::V4(Ifv4Addr {
+                ip,
+                netmask: [255, 255, 255, 0].into(),
+                prefixlen: 24,
+                broadcast: None,
+            }),
+            IpAddr::V6(ip) => IfAddr::V6(Ifv6Addr {
+                ip,
+                netmask: (u128::MAX << 64).into(),
+                prefixlen: 64,
+                broadcast: None,
+            }),
+        };
+        let is_down = name.ends_with('!');
+        Interface {
+            name: name.to_owned(),
+            addr,
+            index: None,
+            oper_status: if is_down {
+                IfOperStatus::Down
+            } else {
+                IfOperStatus::Up
+            },
+            is_p2p: false,
+        }
+    }
+
+    #[test]
+    fn each_real_network_comes_before_further_addresses_and_bridges() {
+        let best_first = [
+            "br-lan 192.168.1.1",
+            "tailscale0 100.64.0.7",
+            "br-lan 2001:db8::1",
+            "guests 10.9.0.1",
+            "br-lan 2001:db8::2",
+            "docker0 172.17.0.1",
+        ];
+        let routes = "Iface\tDestination\tGateway\tFlags\tRefCnt\tUse\tMetric\tMask\n\
+                      br-lan\t00000000\tFE01A8C0\t0003\t0\t0\t100\t00000000\t0\t0\t0\n";
+        let listed = [5, 3, 2, 4, 1, 0].map(|place| interface(best_first[place]));
+        let ranks = rank(listed.to_vec(), routes);
+        let ranks = best_first.map(|text| ranks[&interface(text).ip()]);
+        assert!(ranks.is_sorted_by(|one, next| one < next), "{ranks:#?}");
+    }
+
+    #[test]
+    fn an_interface_that_is_down_comes_last() {
+        let [down, up] = ["eth0! 10.0.0.7", "wg0 10.1.0.1"].map(interface);
+        let ranks = rank(vec![down.clone(), up.clone()], "");
+        assert!(ranks[&up.ip()] < ranks[&down.ip()]);
+    }
+}
