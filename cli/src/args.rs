@@ -70,7 +70,7 @@ pub(crate) struct GlobalArgs {
     /// File with a token to use in place of the admin token [env: ATTIC_NODE_TOKEN, the token itself]
     #[arg(long, global = true, value_name = "FILE", value_parser = file())]
     pub(crate) token_file: Option<PathBuf>,
-    /// PEM file with certificate authorities to trust for https, beside those of the system
+    /// File with authorities or self-signed certificates to trust for https, beside the system's
     #[arg(long, global = true, value_name = "FILE", env = "ATTIC_NODE_CA_FILE", value_parser = file())]
     pub(crate) ca_file: Option<PathBuf>,
 }

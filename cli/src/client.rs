@@ -54,8 +54,8 @@ impl Client {
         endpoint: Endpoint,
         token: Option<Token>,
     ) -> Result<Client> {
-        let mut builder = authorities
-            .builder_for(endpoint.base_url())
+        let mut builder = reqwest::Client::builder()
+            .tls_backend_preconfigured(authorities.client_config())
             .connect_timeout(CONNECT_TIMEOUT);
         if endpoint.is_loopback() {
             builder = builder.no_proxy();

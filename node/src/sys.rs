@@ -14,5 +14,6 @@ pub mod sqlite;
 pub mod stamp;
 pub(crate) mod task;
 pub mod text;
+pub mod tls;
 pub mod web;
 pub(crate) mod worker;

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use attic_node_core::sys::tls::client_config;
 use attic_store::bucket::s3::{Credentials, Policy, S3Bucket, S3Options};
 use tempfile::TempDir;
 
@@ -40,6 +41,7 @@ impl S3Access {
             prefix: String::new(),
             path_style: None,
             credentials: Credentials::new(&self.key_id, &self.secret),
+            tls: client_config(Vec::new()),
             page_len: Some(4),
             policy: Policy::default(),
         }

@@ -1,37 +1,33 @@
-//! The certificates by which the command line trusts a node.
+//! The certificates by which the command line trusts a server.
 
+use std::fs::File;
 use std::io;
 use std::path::Path;
 
-use reqwest::{Certificate, ClientBuilder};
+use attic_node_core::sys::tls::{client_config, read_certificates};
+use rustls::ClientConfig;
+use rustls::pki_types::CertificateDer;
 
-use crate::pasted;
-
-/// Certificate authorities that are trusted beside those of the system.
+/// Certificates that are trusted beside those of the system.
 #[derive(Debug, Default)]
-pub(crate) struct Authorities(Vec<Certificate>);
+pub(crate) struct Authorities(Vec<CertificateDer<'static>>);
 
 impl Authorities {
-    /// Reads a PEM file with at least one certificate.
+    /// Reads a file with at least one certificate, or standard input for `-`.
     pub(crate) fn read(file: &Path) -> io::Result<Authorities> {
-        let text = pasted::read(file)?;
-        match Certificate::from_pem_bundle(text.as_bytes()) {
-            Ok(certificates) if !certificates.is_empty() => Ok(Authorities(certificates)),
-            Ok(_) | Err(_) => Err(io::Error::other("it holds no certificate in PEM form")),
-        }
+        let certificates = match file.to_str() {
+            Some("-") => read_certificates(io::stdin()),
+            _ => read_certificates(File::open(file)?),
+        };
+        certificates.map(Authorities)
     }
 
-    pub(super) fn builder_for(self, url: &str) -> ClientBuilder {
-        choose_cryptography();
-        match url.starts_with("https:") {
-            true => ClientBuilder::new().tls_certs_merge(self.0),
-            // Loading the system's certificates takes time, and fails in a container without any.
-            false => ClientBuilder::new().tls_certs_only(self.0),
-        }
+    pub(crate) fn client_config(self) -> ClientConfig {
+        client_config(self.0)
     }
 }
 
-/// reqwest builds no client before this, not even one for plain HTTP.
+/// reqwest builds no client without TLS settings before this, not even one for plain HTTP.
 pub(crate) fn choose_cryptography() {
     let _ = rustls::crypto::ring::default_provider().install_default();
 }

@@ -29,6 +29,7 @@ use url::Url;
 
 use crate::bucket::s3::S3Error;
 use crate::sys::task::spawn;
+use crate::sys::tls::client_config;
 
 /// A bucket that is only read. Cheap to clone.
 #[derive(Clone)]
@@ -47,7 +48,7 @@ pub enum ObjectsError {
 
 impl Objects {
     /// Opens `s3://BUCKET/PREFIX?endpoint=URL&region=REGION`; only the bucket is required. Finds
-    /// credentials as AWS's tools do. Sends no request, but blocks on the disk.
+    /// credentials as AWS's tools do. Sends no request.
     pub fn open(text: &str) -> Result<Objects, ObjectsError> {
         let malformed = || ObjectsError::Url(text.to_owned());
         let url = Url::parse(text).map_err(|_| malformed())?;
@@ -58,13 +59,15 @@ impl Objects {
         };
         let region = url.query_pairs().find(|(name, _)| name == "region");
         let region = region.map_or("us-east-1".into(), |(_, region)| region);
+        let tls = client_config(Vec::new());
         let mut options = S3Options {
             endpoint: None,
             region: None,
             bucket: host.ok_or_else(malformed)?.to_owned(),
             prefix,
             path_style: None,
-            credentials: Credentials::chain(&region),
+            credentials: Credentials::chain(&region, tls.clone()),
+            tls,
             page_len: None,
             policy: Policy::default(),
         };

@@ -9,6 +9,7 @@ use thiserror::Error;
 use crate::config::S3Config;
 use crate::config::s3::options;
 use crate::sys::data_dir::{FileError, read_secret};
+use crate::sys::tls::client_config;
 
 /// A local error that prevents using the bucket.
 #[derive(Debug, Error)]
@@ -45,7 +46,7 @@ pub(crate) fn open_for_check(config: &S3Config) -> Result<Arc<dyn Bucket>, S3Err
 fn credentials(config: &S3Config) -> Result<Credentials, S3Error> {
     Ok(match &config.key_files {
         Some((id, secret)) => Credentials::new(&read_secret(id)?, &read_secret(secret)?),
-        None => Credentials::chain(&config.region),
+        None => Credentials::chain(&config.region, client_config(Vec::new())),
     })
 }
 

@@ -76,11 +76,11 @@ sections! {
         /// URL at which clients reach this node, as named by `use --print` and to attic's client;
         /// tickets name its host. Unset means the URL of the client's request.
         public_url: Option<Url> = Unset("https://cache.example.org") => optional(value::public_url);
-        /// PEM file with a certificate and its chain; read again when it changes. Unset means no
+        /// PEM or DER file with a certificate and its chain; read again when it changes. Unset means no
         /// https.
         tls_certificate: Option<PathBuf> = Unset("/etc/attic-node/fullchain.pem")
             => optional_path();
-        /// PEM file with the private key of the certificate.
+        /// PEM or DER file with the private key of the certificate.
         tls_key: Option<PathBuf> = Unset("/etc/attic-node/key.pem") => optional_path();
         /// Address and port to serve https on, beside plain HTTP on `listen`.
         tls_listen: SocketAddr = Text("0.0.0.0:7747") => one(value::address);

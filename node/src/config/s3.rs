@@ -3,6 +3,7 @@
 use attic_store::bucket::s3::{Credentials, Policy, S3Options};
 
 use crate::config::S3Config;
+use crate::sys::tls::client_config;
 
 pub(crate) fn options(config: &S3Config, credentials: Credentials) -> S3Options {
     S3Options {
@@ -12,6 +13,7 @@ pub(crate) fn options(config: &S3Config, credentials: Credentials) -> S3Options 
         prefix: config.prefix.clone(),
         path_style: config.path_style,
         credentials,
+        tls: client_config(Vec::new()),
         page_len: None,
         policy: Policy::default(),
     }

@@ -1,32 +1,30 @@
 //! TLS for clients, with a certificate that is read again when its files change.
 
-use std::path::{Path, PathBuf};
+use std::fs::File;
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use rustls::ServerConfig;
 use rustls::crypto::ring::default_provider;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
+use rustls::{InconsistentKeys, ServerConfig};
 use thiserror::Error;
 use tokio_rustls::TlsAcceptor;
 
 use crate::config::TlsConfig;
-use crate::sys::data_dir::{FileError, read_file};
+use crate::sys::data_dir::FileError;
 use crate::sys::log::chain;
 use crate::sys::stamp::Stamp;
+use crate::sys::tls::{Certificate, read_certificates, read_private_key};
 
 /// The reason why a certificate cannot be served.
 #[derive(Debug, Error)]
 pub enum TlsError {
-    /// A file cannot be read.
+    /// A file cannot be read, or holds something else.
     #[error(transparent)]
     File(#[from] FileError),
-    /// A file holds something else.
-    #[error("{} holds no {} in PEM form", .0.display(), .1)]
-    Pem(PathBuf, &'static str),
     /// The key is of another certificate, or of an unsupported kind.
     #[error("http.tls-key does not fit the first certificate in http.tls-certificate")]
     Key(#[from] rustls::Error),
@@ -74,15 +72,18 @@ fn stamps(files: &TlsConfig) -> [Stamp; 2] {
 }
 
 fn load(files: &TlsConfig) -> Result<Arc<CertifiedKey>, TlsError> {
-    let certificates = read_pem::<CertificateDer>(&files.certificate, "certificate")?;
-    let key = read_pem::<PrivateKeyDer>(&files.key, "unencrypted private key")?.remove(0);
-    let certified = CertifiedKey::from_der(certificates, key, &default_provider())?;
-    Ok(Arc::new(certified))
+    let chain = read(&files.certificate, read_certificates)?;
+    let key = read(&files.key, read_private_key)?;
+    let key = default_provider().key_provider.load_private_key(key)?;
+    // The check of rustls refuses any certificate of version 1.
+    let certified = Certificate::parse(&chain[0]).map(|certificate| certificate.public_key);
+    if key.public_key().is_some_and(|own| Some(own) != certified) {
+        return Err(TlsError::Key(InconsistentKeys::KeyMismatch.into()));
+    }
+    Ok(Arc::new(CertifiedKey::new(chain, key)))
 }
 
-/// Returns at least one object.
-fn read_pem<T: PemObject>(file: &Path, kind: &'static str) -> Result<Vec<T>, TlsError> {
-    let objects: Result<Vec<T>, _> = T::pem_slice_iter(read_file(file)?.as_bytes()).collect();
-    let objects = objects.ok().filter(|objects| !objects.is_empty());
-    objects.ok_or_else(|| TlsError::Pem(file.to_owned(), kind))
+fn read<T>(path: &Path, parse: fn(File) -> io::Result<T>) -> Result<T, FileError> {
+    let read = File::open(path).and_then(parse);
+    read.map_err(|source| FileError::new("read", path, source))
 }

@@ -1,5 +1,6 @@
 //! Decodes text files as editors save them. All file-to-text conversion happens here.
 
+use std::fmt::{self, Display, Formatter};
 use std::io::{self, Read};
 
 use thiserror::Error;
@@ -36,7 +37,10 @@ fn utf8(bytes: &[u8]) -> Result<String, NotText> {
     let text = std::str::from_utf8(bytes).map_err(|error| {
         let before = &bytes[..error.valid_up_to()];
         let line = before.split(|byte| *byte == b'\n').count();
-        NotText { line }
+        NotText {
+            line,
+            is_binary: bytes.contains(&0),
+        }
     })?;
     Ok(text.strip_prefix('\u{FEFF}').unwrap_or(text).to_owned())
 }
@@ -50,7 +54,10 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, NotText> {
             Ok(character) if character != '\u{FFFD}' => text.push(character),
             _ => {
                 let line = 1 + text.matches('\n').count();
-                return Err(NotText { line });
+                return Err(NotText {
+                    line,
+                    is_binary: false,
+                });
             }
         }
     }
@@ -59,10 +66,23 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, NotText> {
 
 /// A file that should be text is something else.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("line {line} is neither UTF-8 nor UTF-16; save the file as UTF-8")]
 pub struct NotText {
     /// The first line that is wrong, counted from 1.
     pub line: usize,
+    is_binary: bool,
+}
+
+impl Display for NotText {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        if self.is_binary {
+            return f.write_str("the file is binary, not text; convert a key from DER to PEM");
+        }
+        let line = self.line;
+        write!(
+            f,
+            "line {line} is neither UTF-8 nor UTF-16; save the file as UTF-8"
+        )
+    }
 }
 
 #[cfg(test)]
@@ -98,8 +118,16 @@ mod tests {
 
     #[test]
     fn the_undecodable_line_is_reported() {
-        assert_eq!(decode(b"a\nb = '\xFC'\n"), Err(NotText { line: 2 }));
-        assert_eq!(decode(b"\xFF\xFEa\0\n\0b"), Err(NotText { line: 2 }));
-        assert_eq!(decode(b"\xFF\xFEa\0\n\0\0\xDC"), Err(NotText { line: 2 }));
+        let line = |bytes: &[u8]| decode(bytes).unwrap_err().line;
+        assert_eq!(line(b"a\nb = '\xFC'\n"), 2);
+        assert_eq!(line(b"\xFF\xFEa\0\n\0b"), 2);
+        assert_eq!(line(b"\xFF\xFEa\0\n\0\0\xDC"), 2);
+    }
+
+    #[test]
+    fn a_binary_file_is_not_told_to_be_saved_as_utf8() {
+        let message = |bytes: &[u8]| decode(bytes).unwrap_err().to_string();
+        assert!(message(b"\x30\x82\x04\xA4\x02\x01\0").contains("from DER to PEM"));
+        assert!(message(b"Z\xFCrich").ends_with("save the file as UTF-8"));
     }
 }

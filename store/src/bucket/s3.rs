@@ -17,6 +17,7 @@ mod breaker;
 mod clock;
 mod credentials;
 mod failure;
+mod http_client;
 mod limiter;
 mod options;
 mod policy;
@@ -74,8 +75,6 @@ struct State {
 
 impl S3Bucket {
     /// Creates a client. Sends no request, so the bucket may not exist.
-    ///
-    /// Loads the system certificates if the endpoint is `https://`.
     pub fn new(options: S3Options) -> Result<S3Bucket, S3OptionsError> {
         options.check()?;
         let clock = ServerClock::default();

@@ -6,6 +6,7 @@ use std::time::Duration;
 use attic_store::bucket::s3::{Credentials, Policy, S3Bucket, S3Options, S3OptionsError};
 use attic_store::bucket::{Bucket, BucketError};
 use bytes::Bytes;
+use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
@@ -124,6 +125,9 @@ fn options() -> S3Options {
         prefix: "cluster/".to_owned(),
         path_style: None,
         credentials: Credentials::new("the-key-id", "the-secret"),
+        tls: ClientConfig::builder()
+            .with_root_certificates(RootCertStore::empty())
+            .with_no_client_auth(),
         page_len: None,
         policy: Policy::default(),
     }

@@ -4,11 +4,12 @@ use aws_config::default_provider::credentials::DefaultCredentialsChain;
 use aws_config::provider_config::ProviderConfig;
 use aws_credential_types::provider::error::CredentialsError as SdkError;
 use aws_credential_types::provider::{ProvideCredentials, SharedCredentialsProvider, future};
-use aws_sdk_s3::config::{Region, SharedHttpClient};
-use aws_smithy_http_client::tls::Provider;
-use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
+use aws_sdk_s3::config::Region;
+use rustls::ClientConfig;
 use thiserror::Error;
 use tokio::sync::OnceCell;
+
+use super::http_client;
 
 /// A source of access keys. `Debug` omits secrets.
 #[derive(Clone, Debug)]
@@ -29,9 +30,10 @@ impl Credentials {
 
     /// The first that has a key of: environment, profile, web identity, container, instance. A role
     /// is assumed in `region`.
-    pub fn chain(region: &str) -> Credentials {
+    pub fn chain(region: &str, tls: ClientConfig) -> Credentials {
         Credentials(SharedCredentialsProvider::new(Chain {
             region: Region::new(region.to_owned()),
+            tls,
             built: OnceCell::new(),
         }))
     }
@@ -50,6 +52,7 @@ impl Credentials {
 #[derive(Debug)]
 struct Chain {
     region: Region,
+    tls: ClientConfig,
     built: OnceCell<DefaultCredentialsChain>,
 }
 
@@ -59,7 +62,8 @@ impl ProvideCredentials for Chain {
         Self: 'a,
     {
         let build = || {
-            let config = ProviderConfig::without_region().with_http_client(https());
+            let http = http_client::unpooled(self.tls.clone());
+            let config = ProviderConfig::without_region().with_http_client(http);
             DefaultCredentialsChain::builder()
                 .region(self.region.clone())
                 .configure(config)
@@ -70,13 +74,6 @@ impl ProvideCredentials for Chain {
             chain.provide_credentials().await
         })
     }
-}
-
-/// Roles are assumed over TLS, also for a bucket that is reached without it.
-fn https() -> SharedHttpClient {
-    aws_smithy_http_client::Builder::new()
-        .tls_provider(Provider::Rustls(CryptoMode::Ring))
-        .build_https()
 }
 
 pub(super) const NO_CREDENTIALS: &str = "no credentials for S3 from key files, AWS_ACCESS_KEY_ID \

@@ -126,7 +126,7 @@ where
         SdkError::ConstructionFailure(_) => Failure::Answered(other(asked, innermost(&error))),
         SdkError::TimeoutError(_) => Failure::TooLate("timed out".to_owned()),
         SdkError::DispatchFailure(failure) if failure.is_timeout() => {
-            // The connect timeout is the only SDK timeout enabled.
+            // The connect timeout is the only one that the HTTP client has.
             Failure::NotSent("connect timed out".to_owned())
         }
         SdkError::DispatchFailure(_) if was_refused(&error) => Failure::NotSent(innermost(&error)),

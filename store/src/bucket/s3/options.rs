@@ -1,22 +1,21 @@
 //! Bucket options and SDK client setup.
 
 use std::ops::Range;
-use std::time::Duration;
 
 use aws_sdk_s3::Client;
 use aws_sdk_s3::config::retry::RetryConfig;
 use aws_sdk_s3::config::timeout::TimeoutConfig;
 use aws_sdk_s3::config::{
     BehaviorVersion, Builder, Region, RequestChecksumCalculation, ResponseChecksumValidation,
-    SharedHttpClient, StalledStreamProtectionConfig,
+    StalledStreamProtectionConfig,
 };
-use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
-use aws_smithy_http_client::tls::{Provider, TlsContext, TrustStore};
+use rustls::ClientConfig;
 use thiserror::Error;
 
 use super::super::is_key_prefix;
 use super::clock::ServerClock;
 use super::credentials::Credentials;
+use super::http_client;
 use super::policy::Policy;
 
 /// A bucket's location and access settings.
@@ -35,6 +34,8 @@ pub struct S3Options {
     pub path_style: Option<bool>,
     /// The access key.
     pub credentials: Credentials,
+    /// Which servers to trust over `https://`.
+    pub tls: ClientConfig,
     /// Maximum objects per listing page. `None` uses the server's default, usually 1000.
     pub page_len: Option<u16>,
     /// Retries and timeouts.
@@ -95,8 +96,7 @@ fn is_endpoint(text: &str) -> bool {
 
 pub(super) fn client(options: &S3Options, clock: &ServerClock) -> Client {
     let region = options.region.clone().unwrap_or_else(|| REGION.to_owned());
-
-    let times = TimeoutConfig::builder().connect_timeout(options.policy.connect_time_max);
+    let http = http_client::pooled(options.tls.clone(), options.policy.connect_time_max);
     let mut config = Builder::new()
         .behavior_version(BehaviorVersion::latest())
         .region(Region::new(region))
@@ -104,29 +104,15 @@ pub(super) fn client(options: &S3Options, clock: &ServerClock) -> Client {
         .force_path_style(options.path_style.unwrap_or(options.endpoint.is_some()))
         .disable_s3_express_session_auth(true)
         .retry_config(RetryConfig::disabled())
-        .timeout_config(times.build())
+        .timeout_config(TimeoutConfig::disabled())
         .stalled_stream_protection(StalledStreamProtectionConfig::disabled())
         .request_checksum_calculation(RequestChecksumCalculation::WhenRequired)
         .response_checksum_validation(ResponseChecksumValidation::WhenRequired)
-        .http_client(http_client(options))
+        .http_client(http)
         .interceptor(clock.clone());
     config.set_endpoint_url(options.endpoint.clone());
     Client::from_conf(config.build())
 }
 
-/// The SDK's HTTP client. Plain HTTP skips the system certificates, which may be missing.
-fn http_client(options: &S3Options) -> SharedHttpClient {
-    let is_plain = matches!(&options.endpoint, Some(url) if url.starts_with("http://"));
-    let roots = TrustStore::empty().with_native_roots(!is_plain);
-    let context = TlsContext::builder().with_trust_store(roots).build();
-    aws_smithy_http_client::Builder::new()
-        .pool_idle_timeout(IDLE_TIME_MAX)
-        .tls_provider(Provider::Rustls(CryptoMode::Ring))
-        .tls_context(context.expect("it is valid without certificates of our own"))
-        .build_https()
-}
-
 /// Same default as the AWS tools.
 const REGION: &str = "us-east-1";
-/// Shorter than server keep-alive timeouts, so requests rarely hit a just-closed connection.
-const IDLE_TIME_MAX: Duration = Duration::from_secs(30);

@@ -1,0 +1,170 @@
+//! The certificates that the program's TLS clients trust, and files that hold certificates.
+//!
+//! `openssl req -x509` makes a certificate that claims to be an authority and names its host only
+//! in the subject. rustls refuses both in a server's certificate. Nix accepts it if that very
+//! certificate is among the trusted ones, and so do these clients.
+
+use std::io::{self, Read};
+use std::sync::{Arc, OnceLock};
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::crypto::ring::default_provider;
+use rustls::crypto::{
+    WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature_with_raw_key,
+};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+};
+
+pub(crate) use self::certificate::Certificate;
+use crate::sys::text;
+
+mod certificate;
+
+/// Settings for a client that trusts `extra` and the system's certificates, which `SSL_CERT_FILE`
+/// and `SSL_CERT_DIR` replace. These are read at the first handshake, so plain HTTP needs none.
+pub fn client_config(extra: Vec<CertificateDer<'static>>) -> ClientConfig {
+    let provider = default_provider();
+    let verifier = Verifier {
+        extra,
+        trusted: OnceLock::new(),
+        algorithms: provider.signature_verification_algorithms,
+    };
+    ClientConfig::builder_with_provider(Arc::new(provider))
+        .with_safe_default_protocol_versions()
+        .expect("the default provider supports the default versions")
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier))
+        .with_no_client_auth()
+}
+
+/// Reads at least one certificate, as PEM or DER.
+pub fn read_certificates(file: impl Read) -> io::Result<Vec<CertificateDer<'static>>> {
+    let bytes = read_bytes(file)?;
+    if Certificate::parse(&bytes).is_some() {
+        return Ok(vec![bytes.into()]);
+    }
+    from_pem(&bytes).ok_or_else(|| holds_no("certificate"))
+}
+
+/// Reads a private key, as PEM or DER.
+pub(crate) fn read_private_key(file: impl Read) -> io::Result<PrivateKeyDer<'static>> {
+    let bytes = read_bytes(file)?;
+    let key = from_pem(&bytes).map(|mut keys| keys.remove(0));
+    key.or_else(|| bytes.try_into().ok())
+        .ok_or_else(|| holds_no("unencrypted private key"))
+}
+
+fn read_bytes(file: impl Read) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    if file.take(FILE_LEN_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_LEN_MAX {
+        return Err(io::ErrorKind::FileTooLarge.into());
+    }
+    Ok(bytes)
+}
+
+/// Returns at least one object.
+fn from_pem<T: PemObject>(bytes: &[u8]) -> Option<Vec<T>> {
+    // The comments of a bundle may be in any encoding.
+    let text = text::decode(bytes).map_or_else(|_| bytes.to_vec(), String::into_bytes);
+    let objects: Result<Vec<T>, _> = T::pem_slice_iter(&text).collect();
+    objects.ok().filter(|objects| !objects.is_empty())
+}
+
+fn holds_no(kind: &str) -> io::Error {
+    let message = format!("it holds no {kind} in PEM or DER form");
+    io::Error::new(io::ErrorKind::InvalidData, message)
+}
+
+#[derive(Debug)]
+struct Verifier {
+    extra: Vec<CertificateDer<'static>>,
+    trusted: OnceLock<Trusted>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+#[derive(Debug)]
+struct Trusted {
+    certificates: Vec<CertificateDer<'static>>,
+    roots: RootCertStore,
+}
+
+impl Trusted {
+    fn load(extra: &[CertificateDer<'static>]) -> Trusted {
+        let system = rustls_native_certs::load_native_certs();
+        for error in system.errors {
+            tracing::warn!(%error, "read the system's certificates");
+        }
+        let certificates = [extra, &system.certs].concat();
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(certificates.iter().cloned());
+        Trusted {
+            certificates,
+            roots,
+        }
+    }
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        server: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let trusted = self.trusted.get_or_init(|| Trusted::load(&self.extra));
+        let by_chain = ParsedCertificate::try_from(end_entity).and_then(|parsed| {
+            let (roots, all) = (&trusted.roots, self.algorithms.all);
+            verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, all)?;
+            verify_server_name(&parsed, server)
+        });
+        if let Err(error) = by_chain {
+            let is_trusted = trusted.certificates.iter().any(|it| **it == **end_entity);
+            match Certificate::parse(end_entity) {
+                Some(certificate) if is_trusted => certificate.check(server, now)?,
+                // rustls would complain of its form, though trusting it is the remedy.
+                Some(certificate) if certificate.is_self_issued => {
+                    return Err(CertificateError::UnknownIssuer.into());
+                }
+                _ => return Err(error),
+            }
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls12_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    /// Goes by the key, because rustls cannot read a certificate of version 1.
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let key = match ParsedCertificate::try_from(certificate) {
+            Ok(parsed) => parsed.subject_public_key_info(),
+            Err(error) => Certificate::parse(certificate).ok_or(error)?.public_key,
+        };
+        verify_tls13_signature_with_raw_key(message, &key, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+/// The bundle of a system has a quarter of a MiB.
+const FILE_LEN_MAX: u64 = 4 << 20;
