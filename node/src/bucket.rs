@@ -8,12 +8,13 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::Hash;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use attic_p2p::ids::{ClusterId, ManifestId, NodeId};
 use attic_p2p::journal::{ENTRY_LEN_MAX, Entry};
 use attic_p2p::signed::Signed;
-use attic_store::bucket::pack::{PackContents, Place, is_manifest};
+use attic_store::bucket::pack::{BuiltPack, PackContents, Place, is_manifest};
 use attic_store::bucket::{Bucket, BucketError, BucketIndex, each_object};
 use attic_store::{ChunkId, LocatorError, PackId};
 use bytes::Bytes;
@@ -54,6 +55,7 @@ pub(crate) struct SharedBucket {
     pub(crate) damage_news: Notify,
     /// Each pack's length when first seen since startup. Costs 24 bytes per pack.
     lens: Mutex<HashMap<PackId, u64>>,
+    packs_written: AtomicU64,
     /// Notified on a durability announcement or an index miss.
     pub(crate) news: Notify,
     /// Notified on an index miss.
@@ -98,6 +100,7 @@ impl SharedBucket {
             damage: Mutex::new(Damage::new()),
             damage_news: Notify::new(),
             lens: Mutex::default(),
+            packs_written: AtomicU64::new(0),
             news: Notify::new(),
             missed: Notify::new(),
             sought: Mutex::new(recent(SOUGHT_FOR, SOUGHT_MAX)),
@@ -264,6 +267,18 @@ impl SharedBucket {
             Ok(())
         };
         self.blocking(add).await.unwrap_or_else(warn_unwritten);
+    }
+
+    /// Indexes a pack that this node has uploaded.
+    pub(crate) async fn add_written(self: &Arc<Self>, pack: BuiltPack) {
+        self.packs_written.fetch_add(1, Ordering::Relaxed);
+        self.note_len(pack.id, pack.bytes.len() as u64);
+        self.add(pack.id, pack.contents).await;
+    }
+
+    /// The number of packs that this node has uploaded since startup.
+    pub(crate) fn packs_written(&self) -> u64 {
+        self.packs_written.load(Ordering::Relaxed)
     }
 
     pub(crate) fn damage(&self) -> MutexGuard<'_, Damage> {

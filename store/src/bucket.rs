@@ -41,7 +41,7 @@ pub type Answer<'a, T> = Pin<Box<dyn Future<Output = Result<T, BucketError>> + S
 /// **Cancellation**: dropping a read has no effect. A dropped write has an unknown outcome, as with
 /// [`BucketError::Unclear`].
 pub trait Bucket: Send + Sync {
-    /// Writes an object. Never retries.
+    /// Writes an object. Retries only when throttled.
     ///
     /// **Errors**: [`Unclear`](BucketError::Unclear) if the object may have been written, or may
     /// still be: the key must not be reused. [`Unreachable`](BucketError::Unreachable) if nothing

@@ -142,12 +142,19 @@ impl Packing {
         Ok(())
     }
 
+    /// Waits for an upload. If it fails, also for the others, so that their work is not lost.
     async fn next_written(&mut self) -> Result<(), WriteError> {
-        if let Some(pack) = self.writing.join_next().await.map(joined).transpose()? {
-            self.shared.note_len(pack.id, pack.bytes.len() as u64);
-            self.shared.add(pack.id, pack.contents).await;
+        let mut failure = None;
+        while let Some(written) = self.writing.join_next().await.map(joined) {
+            match written {
+                Ok(pack) => self.shared.add_written(pack).await,
+                Err(error) => failure = failure.or(Some(error)),
+            }
+            if failure.is_none() {
+                break;
+            }
         }
-        Ok(())
+        failure.map_or(Ok(()), |error| Err(error.into()))
     }
 
     /// Waits until everything is written.

@@ -93,11 +93,17 @@ pub(crate) async fn write_behind(mesh: Arc<Mesh>, shared: Arc<SharedBucket>) {
         let items = gather(&mesh, &due, &mut fetches).await;
         let wanted: Vec<Key> = items.iter().map(|item| item.key).collect();
         let put_back = |key| mesh.backlog.put_back(key, due[&key]);
+        let packs_before = shared.packs_written();
         match write(&mesh, &shared, journal, items, &BTreeSet::new()).await {
             Ok(conflicts) => conflicts.into_iter().for_each(put_back),
             Err(error) => {
                 mesh.backlog.went_wrong(&shared, &error);
-                wanted.into_iter().for_each(put_back);
+                // The pause grows only while nothing gets into the bucket.
+                let has_advanced = shared.packs_written() > packs_before;
+                for key in wanted {
+                    let failures = if has_advanced { 0 } else { due[&key] };
+                    mesh.backlog.put_back(key, failures);
+                }
                 if matches!(&error, WriteError::Bucket(BucketError::Unclear { .. })) {
                     // The upload may have succeeded. If so, indexing it avoids a second one.
                     let _ = shared.index_all().await;

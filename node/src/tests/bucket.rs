@@ -35,6 +35,7 @@ use crate::transfer::flight::{FlightError, Wanted};
 mod outage;
 mod rotated;
 mod slow;
+mod throttled;
 mod unreadable;
 
 /// A member that shares a bucket.

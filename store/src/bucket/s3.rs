@@ -3,7 +3,8 @@
 //! The SDK's retries, its timeouts (except for connecting) and the checksums that non-AWS servers
 //! may not support are disabled. Instead:
 //!
-//! - a [`Policy`] retries everything but writes, with full-jitter backoff, for a bounded time;
+//! - a [`Policy`] retries with full-jitter backoff, for a bounded time; a write only if it was
+//!   throttled;
 //! - a limiter allows 4 to 64 requests in flight, growing on success and halving when the server is
 //!   busy;
 //! - a circuit breaker opens after five consecutive failures and admits one probe every 5 s; other
@@ -116,7 +117,8 @@ impl S3Bucket {
         failure::read(asked, self.clock.ahead_seconds(), error)
     }
 
-    /// Sends a request, retrying as the policy allows. A put gets one attempt.
+    /// Sends a request, retrying as the policy allows. A put is repeated only after it was
+    /// throttled, since any other attempt may have used its key.
     async fn repeated<T, F>(
         &self,
         asked: Asked<'_>,
@@ -143,7 +145,7 @@ impl S3Bucket {
             let share = f64::from(random) / f64::from(u32::MAX);
             let pause = self.policy.pause(attempt, share, failure.pause());
             let is_last = attempt >= self.policy.tries_max
-                || asked.operation == Operation::Put
+                || (asked.operation == Operation::Put && !failure.is_throttled())
                 || !failure.is_worth_repeating()
                 || Instant::now() + pause >= deadline;
             if is_last {

@@ -292,7 +292,7 @@ async fn no_more_of_an_object_is_read_than_was_asked_for() {
 }
 
 #[tokio::test]
-async fn writes_are_never_retried() {
+async fn a_write_that_may_have_been_applied_is_not_retried() {
     let unclear = [
         Reply::Close,
         error("500 Internal Server Error", "InternalError"),
@@ -313,16 +313,27 @@ async fn writes_are_never_retried() {
             ["PUT /attic/cluster/k?x-id=PutObject HTTP/1.1"]
         );
     }
-    let script = Script::new(vec![error("503 Slow Down", "SlowDown")]).await;
-    let bucket = script.bucket();
-    let got = bucket.put("k", Bytes::from_static(b"body")).await;
+}
+
+#[tokio::test]
+async fn a_throttled_write_is_retried() {
+    let put = async |replies| {
+        let script = Script::new(replies).await;
+        let bucket = script.bucket();
+        let got = bucket.put("k", Bytes::from_static(b"body")).await;
+        let counted = bucket.counters().put;
+        assert_eq!(script.seen().len() as u64, counted.requests);
+        (got, (counted.requests, counted.throttled, counted.retries))
+    };
+    let slow = || error("503 Slow Down", "SlowDown");
+    let (many, done) = (reply("429 Too Many", "", ""), || reply("200 OK", "", ""));
+    assert_eq!(put(vec![slow(), many, done()]).await, (Ok(()), (3, 2, 2)));
+    let (got, counted) = put(vec![slow()]).await;
     assert_fails!(got, Busy);
-    assert_eq!(script.seen().len(), 1);
-    let counted = bucket.counters().put;
-    assert_eq!(
-        (counted.requests, counted.throttled, counted.retries),
-        (1, 1, 0)
-    );
+    assert_eq!(counted, (3, 3, 2));
+    let (got, counted) = put(vec![slow(), Reply::Close, done()]).await;
+    assert_fails!(got, Unclear);
+    assert_eq!(counted, (2, 1, 1));
 }
 
 #[tokio::test]

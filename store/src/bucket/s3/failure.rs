@@ -57,6 +57,11 @@ impl Failure {
         !matches!(self, Failure::BreakerOpen(_) | Failure::Answered(_))
     }
 
+    /// Whether the server refused the request for now, with no effect.
+    pub(super) fn is_throttled(&self) -> bool {
+        matches!(self, Failure::Busy { .. }) && !self.may_be_done()
+    }
+
     /// Whether the request may have been applied, or may still be.
     pub(super) fn may_be_done(&self) -> bool {
         match self {

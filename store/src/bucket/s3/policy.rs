@@ -5,7 +5,7 @@ use std::time::Duration;
 /// Retry and timeout settings.
 #[derive(Clone, Debug)]
 pub struct Policy {
-    /// Maximum attempts per operation, at least one. Writes always get exactly one.
+    /// Maximum attempts per operation, at least one. A write is repeated only if throttled.
     pub tries_max: u32,
     /// Upper bound of the first backoff. Doubles with each retry.
     pub pause_first: Duration,
