@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use attic_node_core::config::{Config, Layers, Sources};
 use attic_node_core::sys::data_dir::{DataDir, read_secret};
+use attic_node_core::sys::redact::redact_url;
 
 use crate::args::GlobalArgs;
 use crate::client::tls::Authorities;
@@ -202,5 +203,5 @@ fn parse_token(text: &str, from: &Path) -> Result<Token> {
 
 fn parse_endpoint(text: &str) -> Result<Endpoint> {
     text.parse()
-        .map_err(|error| CliError::Usage(format!("endpoint {text}: {error}")))
+        .map_err(|error| CliError::Usage(format!("endpoint {}: {error}", redact_url(text))))
 }

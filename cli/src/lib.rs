@@ -24,7 +24,9 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use attic_node_core::sys::redact::redact;
 use clap::Parser;
+use clap::error::{ContextKind, ContextValue};
 use tokio::runtime::Runtime;
 
 use crate::args::Cli;
@@ -60,7 +62,7 @@ pub fn main() -> ExitCode {
         hook::main();
         return ExitCode::SUCCESS;
     }
-    let cli = Cli::parse();
+    let cli = Cli::try_parse().unwrap_or_else(|error| without_passwords(error).exit());
     let ui = Ui::new();
     let context = Context::new(&cli.global, ui.clone());
     let runtime = Runtime::new().map_err(CliError::Output);
@@ -77,6 +79,17 @@ pub fn main() -> ExitCode {
         }
         _ => ExitCode::SUCCESS,
     }
+}
+
+/// clap repeats the argument that it refuses.
+fn without_passwords(mut error: clap::Error) -> clap::Error {
+    use ContextKind::{InvalidArg, InvalidSubcommand, InvalidValue};
+    for kind in [InvalidArg, InvalidSubcommand, InvalidValue] {
+        if let Some(ContextValue::String(text)) = error.get(kind) {
+            error.insert(kind, ContextValue::String(redact(text)));
+        }
+    }
+    error
 }
 
 const SHUTDOWN_MAX: Duration = Duration::from_secs(1);

@@ -1,7 +1,7 @@
 //! Terminal output: data goes to stdout, messages to stderr.
 //!
 //! Colours and moving bars appear only on a terminal; `NO_COLOR` and `TERM=dumb` turn colours off.
-//! Control characters are escaped, except by [`Ui::text`].
+//! Control characters are escaped, except by [`Ui::text`]. Messages hide the passwords of URLs.
 
 use std::fmt::Display;
 use std::io::{self, BufRead, IsTerminal, Write};
@@ -9,6 +9,7 @@ use std::ops::Range;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use attic_node_core::api::Revoked;
+use attic_node_core::sys::redact::redact;
 use indicatif::{MultiProgress, ProgressDrawTarget};
 use serde::Serialize;
 
@@ -137,7 +138,7 @@ impl Ui {
 
     /// Prints a message to stderr, ignoring write errors.
     pub(crate) fn note(&self, line: impl Display) {
-        let _ = self.write_line(&mut io::stderr(), &multiline(line));
+        let _ = self.write_line(&mut io::stderr(), &redact(&multiline(line)));
     }
 
     fn write_line(&self, to: &mut dyn Write, line: &str) -> io::Result<()> {
@@ -191,7 +192,7 @@ impl Ui {
     }
 
     fn labelled(&self, colour: &str, label: &str, line: &dyn Display) {
-        let line = multiline(line);
+        let line = redact(&multiline(line));
         let line = if self.colour {
             format!("\x1b[1;{colour}m{label}\x1b[0m {line}")
         } else {

@@ -19,6 +19,7 @@ use url::Url;
 
 use crate::api::token::{CachePattern, CacheRights, Rights};
 use crate::config::table::{Setting, Table};
+use crate::sys::redact::redact_url;
 
 pub use self::keys::{
     AuthConfig, GcConfig, HttpConfig, LogConfig, MeshConfig, NixStoreConfig, OidcConfig,
@@ -47,6 +48,9 @@ pub struct Config {
     pub(crate) mesh: MeshConfig,
     /// `[nix-store]`
     pub nix_store: NixStoreConfig,
+    /// A pattern of `nix-store.exclude` that matches no name. The node then offers no path, since
+    /// it cannot tell which were meant, but it starts: Nix relies on it.
+    pub(crate) exclude_fault: Option<ConfigError>,
     pub(crate) s3: Option<S3Config>,
     pub(crate) pull_through: PullThroughConfig,
     /// Every `[[upstream]]`, in the order of the file.
@@ -197,7 +201,7 @@ impl Layers {
         for setting in replaced.chain(layers.top.set.clone()) {
             // Defaults are valid, so any error comes from this key.
             alone.top.set = BTreeMap::from([setting]);
-            faults.extend(alone.each_value().err());
+            faults.extend(alone.each_value().map_or_else(Some, |it| it.exclude_fault));
         }
         faults.extend(layers.upstreams().filter_map(Result::err));
         faults.extend(layers.listed("oidc").map(oidc).filter_map(Result::err));
@@ -228,6 +232,9 @@ impl Layers {
             key,
         });
         nix.local_builds = Some(nix.local_builds_cache.clone()).filter(|_| nix.share_local_builds);
+        if config.exclude_fault.is_some() {
+            nix.exclude = vec!["*".to_owned()];
+        }
         config.store.compact_below = config.gc.compact_below;
         Ok(config)
     }
@@ -250,6 +257,7 @@ impl Layers {
             line: None,
             message: NO_DATA_DIR.to_owned(),
         })?;
+        let nix_store = NixStoreConfig::read(top)?;
         Ok(Config {
             data_dir,
             http: HttpConfig::read(top)?,
@@ -258,7 +266,8 @@ impl Layers {
             auth: AuthConfig::read(top)?,
             gc: GcConfig::read(top)?,
             mesh: MeshConfig::read(top)?,
-            nix_store: NixStoreConfig::read(top)?,
+            exclude_fault: exclude_fault(top, &nix_store.exclude),
+            nix_store,
             s3: bucket(top)?,
             pull_through: PullThroughConfig::read(top)?,
             upstreams: self.upstreams().collect::<Result<_, _>>()?,
@@ -288,6 +297,12 @@ impl Layers {
             Ok(upstream)
         })
     }
+}
+
+fn exclude_fault(table: &Table, patterns: &[String]) -> Option<ConfigError> {
+    let pattern = patterns.iter().find(|it| !value::can_match_a_name(it))?;
+    let wanted = "one name for each item, without its hash, of letters, digits, +-._?= and *";
+    Some(table.bad_value("nix-store.exclude", pattern, wanted))
 }
 
 /// Section `[s3]`, if it names a bucket. Without one, its two periods go unchecked.
@@ -331,7 +346,7 @@ fn oidc(table: &Table) -> Result<OidcConfig, ConfigError> {
 
 /// All keys with their docs and defaults, as a configuration file that changes nothing.
 pub fn defaults_text() -> String {
-    Layers::default().show()
+    Layers::default().text()
 }
 
 /// The source of a value.
@@ -367,6 +382,7 @@ impl Origin {
     }
 
     fn refuse(&self, name: &str, value: &str, wanted: &str) -> ConfigError {
+        let value = redact_url(value);
         self.error(&format!("`{name}` is `{value}`, wanted {wanted}"))
     }
 }

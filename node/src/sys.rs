@@ -10,6 +10,7 @@ pub mod log;
 pub(crate) mod pipe;
 pub(crate) mod random;
 pub(crate) mod recent;
+pub mod redact;
 pub mod sqlite;
 pub mod stamp;
 pub(crate) mod task;

@@ -14,7 +14,7 @@ pub(super) fn run(context: &Context, verb: &ConfigVerb) -> Result<()> {
     let ui = &context.ui;
     match verb {
         ConfigVerb::Show { defaults: true } => ui.text(&defaults_text()),
-        ConfigVerb::Show { defaults: false } => ui.text(&Layers::read(&context.sources)?.show()),
+        ConfigVerb::Show { defaults: false } => ui.text(&Layers::read(&context.sources)?.show()?),
         ConfigVerb::Check => {
             let mut faults = Layers::faults(&context.sources);
             let last = faults.pop();

@@ -208,6 +208,7 @@ sections! {
         /// Name only keys of public caches.
         public_keys: Vec<PublicKey> = ListOf(NIXOS_KEY) => list(value::public_key);
         /// Names of paths that are never offered, without the hash; * stands for any characters.
+        /// While one of them can match no name, nothing is offered.
         exclude: Vec<String> = EmptyList => list(value::name_pattern);
         /// Whether to offer source trees, archives, patches and other downloads too.
         share_sources: bool = Text("false") => one(value::switch);

@@ -155,9 +155,9 @@ fn scalar(value: &DeValue<'_>) -> Option<String> {
     }
 }
 
-/// List items are separated by commas or spaces.
+/// List items are separated by commas or white space.
 fn from_text(key: &Key, text: &str) -> Setting {
-    let items = text.split([',', ' ']).filter(|item| !item.is_empty());
+    let items = text.split(',').flat_map(str::split_whitespace);
     match key.default {
         Preset::EmptyList | Preset::ListOf(_) => Setting::List(items.map(str::to_owned).collect()),
         Preset::Text(_) | Preset::Unset(_) => Setting::Text(text.to_owned()),

@@ -1,12 +1,23 @@
 //! Settings as the text of a configuration file, documented.
 
-use crate::config::Layers;
 use crate::config::keys::{KEYS, LISTS, single_keys};
 use crate::config::table::{Key, Preset, Setting, Table, toml_list, toml_value};
+use crate::config::{ConfigError, Layers};
+use crate::sys::redact::redact;
 
 impl Layers {
-    /// All keys as a configuration file, each with its doc, value and origin.
-    pub fn show(&self) -> String {
+    /// All keys as a configuration file, each with its doc, value and origin. Passwords in URLs
+    /// are hidden.
+    ///
+    /// **Errors**: the first invalid value.
+    pub fn show(mut self) -> Result<String, ConfigError> {
+        // Showing needs no data directory.
+        self.default_data_dir.get_or_insert_default();
+        let fault = self.config()?.exclude_fault;
+        fault.map_or_else(|| Ok(redact(&self.text())), Err)
+    }
+
+    pub(super) fn text(&self) -> String {
         let (mut blocks, mut section) = (Vec::new(), "");
         for key in single_keys() {
             if key.section != section {

@@ -298,7 +298,7 @@ fn show_names_the_origin_of_a_value() {
         "a.lan, b.lan".into(),
     );
     sources.env.insert("HOME".into(), "/nonexistent".into());
-    let text = Layers::read(&sources).unwrap().show();
+    let text = Layers::read(&sources).unwrap().show().unwrap();
     assert!(text.contains("# From: command line (store.size-cap)\nsize-cap = \"2 GiB\"\n"));
     let hosts = "# From: ATTIC_NODE_HTTP_ALLOWED_HOSTS\nallowed-hosts = [\"a.lan\", \"b.lan\"]\n";
     assert!(text.contains(hosts), "{text}");
@@ -416,7 +416,10 @@ fn g16_upstream_errors_name_file_and_line() {
 #[test]
 fn shown_upstreams_can_be_read_again() {
     let text = format!("[[upstream]]\nurl = 'https://h/a'\npublic-keys = ['{KEY}']\n");
-    let shown = with_sources(&text, &[], Layers::read).unwrap().show();
+    let shown = with_sources(&text, &[], Layers::read)
+        .unwrap()
+        .show()
+        .unwrap();
     assert!(shown.contains("config.toml:1\n[[upstream]]"), "{shown}");
     assert_eq!(
         load(&shown, &[]).unwrap().upstreams,
@@ -436,4 +439,64 @@ fn nix_gets_the_public_url_unless_its_port_is_open_on_loopback_only() {
         let http = load(&file, &[]).unwrap().http;
         assert_eq!(http.url_for_nix().is_some(), is_named, "{file}");
     }
+}
+
+fn show(file: &str, env: Env) -> Result<String, ConfigError> {
+    with_sources(file, env, |sources| Layers::read(sources)?.show())
+}
+
+#[test]
+fn an_invalid_configuration_is_not_shown() {
+    for file in ["[log]\nlevel = 'inof'", "[http]\ntls-key = '/key'"] {
+        assert!(show(file, &[]).is_err(), "{file}");
+    }
+    let without_home = Layers::read(&Sources::only(Vec::new())).unwrap();
+    assert!(without_home.show().is_ok());
+}
+
+#[test]
+fn passwords_in_urls_are_never_repeated() {
+    for url in [
+        "https://ci:sesame@h",
+        "ci:open sesame@h",
+        "ftp://a:b/sesame@h",
+    ] {
+        for key in [
+            "[[upstream]]\nurl",
+            "[s3]\nendpoint",
+            "[http]\npublic-url",
+            "[log]\notlp-endpoint",
+        ] {
+            let message = load(&format!("{key} = '{url}'"), &[]).unwrap_err().message;
+            assert!(message.contains(":***@h") && !message.contains("sesame"));
+        }
+    }
+    let hook = "[nix-store]\npause-when = 'curl https://ci:sesame@h'";
+    assert!(show(hook, &[]).unwrap().contains("curl https://ci:***@h"));
+}
+
+#[test]
+fn a_pattern_that_matches_no_name_is_a_fault_and_excludes_everything() {
+    let variable = "ATTIC_NODE_NIX_STORE_EXCLUDE";
+    for pattern in [
+        "secret-*, payroll-*",
+        "secret-* payroll-*",
+        "\"secret-*",
+        "secret-[0-9]",
+        "^secret",
+        "geheim-ü",
+        "psz32zc269jz40cx0spbf4rz4k0q39dj-secret",
+        "",
+    ] {
+        let file = format!("[nix-store]\nexclude = ['fine-*', '{pattern}']");
+        assert_eq!(load(&file, &[]).unwrap().nix_store.exclude, ["*"]);
+        let faults = with_sources(&file, &[], Layers::faults);
+        assert!(faults[0].message.contains(&format!("is `{pattern}`")));
+        assert!(show(&file, &[]).is_err());
+    }
+    let config = load("", &[(variable, "secret-*\r\n*.key, g++-?\t.*")]).unwrap();
+    assert_eq!(
+        config.nix_store.exclude,
+        ["secret-*", "*.key", "g++-?", ".*"]
+    );
 }
