@@ -132,7 +132,7 @@ impl Context {
         Ok(format!("cat {}", quote(&file.display().to_string())))
     }
 
-    fn authorities(&self) -> Result<Authorities> {
+    pub(crate) fn authorities(&self) -> Result<Authorities> {
         match &self.args.ca_file {
             Some(file) => Authorities::read(file).map_err(CliError::file("read", file)),
             None => Ok(Authorities::default()),

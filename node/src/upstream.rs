@@ -5,11 +5,12 @@
 //! stored. Once complete, the path is published in the requested cache as if it had been pushed.
 //!
 //! A narinfo is trusted only if signed by a key configured for that upstream, and is served with
-//! its original signatures. Every failure is treated as a miss.
+//! its original signatures. A request to an overloaded upstream is repeated for a few seconds;
+//! every other failure is treated as a miss.
 //!
 //! Nodes of a cluster share downloads: [`pull`](crate::cluster::pull).
 //!
-//! - [`health`]: circuit breaker; `http_client`: HTTP client;
+//! - [`health`]: circuit breaker; `request`: requests for narinfos and `nix-cache-info`;
 //! - [`flight`]: one download per NAR; [`source`]: failover between upstreams; [`body`]: streaming
 //!   to clients; [`passing`]: relaying NARs that do not fit.
 
@@ -21,8 +22,8 @@ use std::time::{Duration, Instant};
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_store::narinfo::{Compression, NarInfoError, Unverified};
 use attic_store::{
-    CacheInfo, CacheName, FileHash, NarHash, NarInfo, PathInfo, StoreDir, StoreError,
-    StorePathHash, TrustedKeys,
+    CacheName, FileHash, NarHash, NarInfo, PathInfo, StoreDir, StoreError, StorePathHash,
+    TrustedKeys,
 };
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, watch};
@@ -44,14 +45,17 @@ use crate::sys::http_client::{Client, FetchError, Trouble};
 use crate::sys::log::{TRACED, chain};
 use crate::sys::recent::{Bounds, Recent};
 use crate::sys::task::{blocking, spawn};
+use crate::sys::tls::client_config;
 use crate::upstream::flight::{Flights, publish};
 use crate::upstream::health::Health;
+use crate::upstream::request::fetch_priorities;
 
 pub(crate) mod body;
 pub(crate) mod flight;
 mod health;
 pub(crate) mod passing;
 mod peer;
+mod request;
 mod source;
 
 pub(crate) use self::flight::{Follower, PullError};
@@ -118,7 +122,7 @@ struct State {
 /// A lookup in flight.
 #[derive(Clone)]
 struct UnderWay {
-    begun: Instant,
+    question: Arc<Question>,
     /// Changes once, when the lookup ends.
     outcome: watch::Receiver<Option<Arc<Found>>>,
 }
@@ -141,6 +145,8 @@ struct Question {
     store_dir: StoreDir,
     /// All eligible upstreams.
     asked: Vec<usize>,
+    /// When it was asked, or will be asked again of an overloaded upstream.
+    asked_at: Mutex<Instant>,
 }
 
 /// An upstream's response to a query.
@@ -153,17 +159,17 @@ enum Answer {
 
 impl Upstreams {
     /// Creates the configured upstreams, with `metrics` in the same order. Sends no request before
-    /// [`Upstreams::start`]. Reads the system's certificates if there are upstreams.
+    /// [`Upstreams::start`].
     pub(crate) fn new(
         config: &Config,
         publisher: Publisher,
         mesh: Arc<MeshSlot>,
         metrics: Vec<UpstreamMetrics>,
     ) -> Upstreams {
-        let configs = config.upstreams.iter().cloned();
+        let (configs, tls) = (config.upstreams.iter().cloned(), client_config(Vec::new()));
         let upstreams = configs.zip(metrics).map(|(config, metrics)| Upstream {
             keys: TrustedKeys::new(config.public_keys.clone()),
-            client: Client::new(config.connect_timeout, config.timeout),
+            client: Client::new(tls.clone(), config.connect_timeout, config.timeout),
             priority: AtomicI32::new(config.priority.unwrap_or(PRIORITY_UNKNOWN)),
             health: Mutex::default(),
             mistrusted: AtomicBool::new(false),
@@ -201,11 +207,13 @@ impl Upstreams {
     /// The path, if an upstream of the cache has it.
     ///
     /// Concurrent callers share one lookup and its deadline, so an overdue lookup is not waited
-    /// for. Dropping the future does not stop the lookup, and its result is cached.
+    /// for. A retry renews the deadline. Dropping the future does not stop the lookup, and its
+    /// result is cached.
     #[instrument(target = TRACED, level = "debug", name = "upstream lookup", skip_all)]
     pub(crate) async fn path(&self, cache: &Arc<Cache>, hash: StorePathHash) -> Option<Arc<Found>> {
         let patience = self.inner.settings.deadline;
-        self.look_up(cache, hash, |begun| begun + patience).await
+        self.look_up(cache, hash, |asked_at| asked_at + patience)
+            .await
     }
 
     /// Finds the path with this NAR on one of the cache's upstreams, using a cached result if
@@ -233,12 +241,13 @@ impl Upstreams {
         Some(found)
     }
 
-    /// Returns a cached hit, or waits for a lookup. `until` maps the lookup's start to a deadline.
+    /// Returns a cached hit, or waits for a lookup. `until` maps the time of its latest request
+    /// to a deadline.
     async fn look_up(
         &self,
         cache: &Arc<Cache>,
         hash: StorePathHash,
-        until: impl FnOnce(Instant) -> Instant,
+        until: impl Fn(Instant) -> Instant,
     ) -> Option<Arc<Found>> {
         let asked = self.inner.of(cache);
         if asked.is_empty() {
@@ -248,10 +257,20 @@ impl Upstreams {
         if let Some(found) = self.inner.known(cache, &key) {
             return Some(found);
         }
-        let UnderWay { begun, mut outcome } = self.inner.lookup(cache, key, asked)?;
-        let over = timeout_at(until(begun).into(), outcome.changed());
-        let over = self.inner.closing.run_until_cancelled(over).await?;
-        over.ok().and_then(|_| outcome.borrow().clone())
+        let UnderWay {
+            question,
+            mut outcome,
+        } = self.inner.lookup(cache, key, asked)?;
+        let deadline = || until(*question.asked_at.lock());
+        loop {
+            let over = timeout_at(deadline().into(), outcome.changed());
+            if self.inner.closing.run_until_cancelled(over).await?.is_ok() {
+                return outcome.borrow().clone();
+            }
+            if Instant::now() >= deadline() {
+                return None;
+            }
+        }
     }
 
     /// Whether the cache has any upstream.
@@ -385,16 +404,19 @@ impl Inner {
         }
         let permit = Arc::clone(&self.lookups).try_acquire_owned().ok()?;
         let (done, outcome) = watch::channel(None);
-        let begun = Instant::now();
-        let lookup = UnderWay { begun, outcome };
-        state.lookups.insert(key, lookup.clone());
-        drop(state);
-        let (inner, cache) = (Arc::clone(self), Arc::clone(cache));
         let question = Arc::new(Question {
             hash: key.1,
             store_dir: cache.settings.store_dir.clone(),
             asked,
+            asked_at: Mutex::new(Instant::now()),
         });
+        let lookup = UnderWay {
+            question: Arc::clone(&question),
+            outcome,
+        };
+        state.lookups.insert(key, lookup.clone());
+        drop(state);
+        let (inner, cache) = (Arc::clone(self), Arc::clone(cache));
         spawn(async move {
             let look = inner.look(&cache, question, done);
             inner.stop.run_until_cancelled(look).await;
@@ -452,22 +474,14 @@ impl Inner {
         while asking.join_next().await.is_some() {}
     }
 
-    /// Queries one upstream. After `patience`, records a timeout but still waits for the response.
+    /// Queries one upstream, which counts as slow if it takes longer than `patience`.
     async fn ask(&self, index: usize, question: &Arc<Question>, patience: Duration) -> Answer {
-        let (upstream, begun) = (&self.upstreams[index], Instant::now());
+        let upstream = &self.upstreams[index];
         let name = format!("{}.narinfo", question.hash);
         let Ok(url) = upstream.config.url.join(&name) else {
             return Answer::Unknown;
         };
-        let mut reply = Box::pin(upstream.client.small(&url, NarInfo::LEN_MAX));
-        let text = match timeout(patience, &mut reply).await {
-            Ok(text) => text,
-            Err(_) => {
-                upstream.failed(&FetchError::Silent(patience));
-                reply.await
-            }
-        };
-        let Ok(text) = text.inspect_err(|error| upstream.failed(error)) else {
+        let Some((text, took)) = upstream.narinfo(&url, question, patience).await else {
             return Answer::Unknown;
         };
         let parsed = text.map(|text| NarInfo::parse(&text, &question.store_dir));
@@ -478,7 +492,7 @@ impl Inner {
             upstream.strange(&format!("{name} is not a narinfo: {error}"));
             return Answer::Unknown;
         }
-        upstream.answered(|health| health.answered(begun.elapsed(), patience));
+        upstream.answered(|health| health.answered(took, patience));
         let fault = match parsed {
             None => return Answer::Absent,
             Some(Ok(narinfo)) if *narinfo.info.path.hash() == question.hash => {
@@ -711,36 +725,6 @@ impl Upstream {
     }
 }
 
-/// Fetches unconfigured priorities, retrying until successful and then refreshing daily.
-async fn fetch_priorities(inner: Arc<Inner>) {
-    loop {
-        let mut rest = PRIORITIES_EVERY;
-        for upstream in inner.upstreams.iter().filter(|up| up.needs_priority()) {
-            match fetch_priority(upstream).await {
-                Some(priority) => upstream.priority.store(priority, Ordering::Relaxed),
-                None => rest = PRIORITIES_AGAIN,
-            }
-        }
-        sleep(rest).await;
-    }
-}
-
-async fn fetch_priority(upstream: &Upstream) -> Option<i32> {
-    let url = upstream.config.url.join("nix-cache-info").ok()?;
-    let text = upstream.client.small(&url, CacheInfo::LEN_MAX).await;
-    let text = text.ok()??;
-    if text.trim_ascii_start().starts_with(b"<") {
-        upstream.strange("nix-cache-info is a web page");
-        return None;
-    }
-    let info = CacheInfo::parse(&text, &StoreDir::default()).ok()?;
-    let mut lines = text.split(|byte| *byte == b'\n');
-    match lines.any(|line| line.starts_with(b"Priority:")) {
-        true => Some(info.priority),
-        false => Some(PRIORITY_UNKNOWN),
-    }
-}
-
 /// Groups upstreams by priority, in query order. Pure.
 fn groups(asked: &[usize], priority: impl Fn(usize) -> i32) -> VecDeque<Vec<usize>> {
     let mut groups: BTreeMap<i32, Vec<usize>> = BTreeMap::new();
@@ -752,8 +736,6 @@ fn groups(asked: &[usize], priority: impl Fn(usize) -> i32) -> VecDeque<Vec<usiz
 
 /// The priority of an upstream that has not advertised one.
 const PRIORITY_UNKNOWN: i32 = 40;
-const PRIORITIES_EVERY: Duration = Duration::from_secs(24 * 3600);
-const PRIORITIES_AGAIN: Duration = Duration::from_secs(60);
 /// Each priority group gets a head start of the deadline divided by this.
 const HEAD_START: u32 = 4;
 /// Concurrent lookups; any more are treated as misses.

@@ -38,7 +38,8 @@ pub(super) async fn run(context: &Context, verb: ImportVerb) -> Result<()> {
 
 async fn nix_cache(context: &Context, args: ImportNixCacheArgs) -> Result<()> {
     let mut import = Import::new(context, args.how)?;
-    let source = StaticCache::open(&args.from).await?;
+    let tls = context.authorities()?.client_config();
+    let source = StaticCache::open(&args.from, tls).await?;
     let roots: BTreeSet<StorePathHash> = match (args.paths.is_empty(), source.is_listable()) {
         (false, _) => args.paths.iter().map(|path| path.hash).collect(),
         (true, true) => {

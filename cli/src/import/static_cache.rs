@@ -12,6 +12,7 @@ use attic_store::narinfo::NarInfo;
 use attic_store::signature::TrustedKeys;
 use attic_store::store_path::{StoreDir, StorePathHash};
 use reqwest::Url;
+use rustls::ClientConfig;
 use tokio::task::{JoinSet, spawn_blocking};
 
 use super::{Found, ImportError, Result, Sink, directory, pass, unreadable};
@@ -33,11 +34,10 @@ enum Place {
 
 impl StaticCache {
     /// The cache in a directory, or at an `http://`, `https://` or `file://` URL.
-    pub(crate) async fn open(location: &str) -> Result<StaticCache> {
+    pub(crate) async fn open(location: &str, tls: ClientConfig) -> Result<StaticCache> {
         let place = match Url::parse(location) {
             Ok(url) if matches!(url.scheme(), "http" | "https") => {
-                let web = spawn_blocking(Web::new).await;
-                Place::Web(Box::new(web.map_err(|_| stopping())?), with_slash(url))
+                Place::Web(Box::new(Web::new(tls)), with_slash(url))
             }
             _ => Place::Directory(directory(location)?),
         };

@@ -14,7 +14,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use thiserror::Error;
-use tokio::sync::{Mutex, OnceCell};
+use tokio::sync::Mutex;
 use tokio::time::Instant;
 use url::Url;
 
@@ -22,13 +22,12 @@ use crate::api::rights::CacheRights;
 use crate::auth::token::{TokenError, issuer_of, reason_of, times_validated};
 use crate::config::OidcConfig;
 use crate::sys::http_client::{Client, FetchError};
-use crate::sys::task::blocking;
+use crate::sys::tls::client_config;
 
 /// The identity providers that are configured.
 pub(crate) struct Providers {
     providers: Vec<Provider>,
-    /// Created lazily, because that reads the system's certificates.
-    client: OnceCell<Client>,
+    client: Client,
 }
 
 struct Provider {
@@ -75,7 +74,7 @@ impl Providers {
         };
         Providers {
             providers: providers.iter().map(provider).collect(),
-            client: OnceCell::new(),
+            client: Client::new(client_config(Vec::new()), PATIENCE, PATIENCE),
         }
     }
 
@@ -90,17 +89,12 @@ impl Providers {
             if provider.config.issuer != issuer {
                 continue;
             }
-            match provider.verify(token, self.client().await).await {
+            match provider.verify(token, &self.client).await {
                 Ok(standing) => return Ok(standing),
                 Err(error) => refused = error,
             }
         }
         Err(refused)
-    }
-
-    async fn client(&self) -> &Client {
-        let make = || blocking(|| Client::new(PATIENCE, PATIENCE));
-        self.client.get_or_init(make).await
     }
 }
 

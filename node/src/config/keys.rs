@@ -256,7 +256,7 @@ sections! {
 
     struct PullThroughConfig in "pull-through" {
         /// How long to wait for upstreams to find a path before Nix gets a 404. The lookup
-        /// continues in the background.
+        /// continues in the background. Retries at an overloaded upstream add up to 5 seconds.
         deadline: Duration = Text("2s") => one(value::deadline);
         /// How long to remember that no upstream has a path; a push of the path clears this. An
         /// upstream that sent a wrong NAR, or none, is skipped for that NAR equally long, up to 10

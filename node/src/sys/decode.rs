@@ -17,9 +17,10 @@ use thiserror::Error;
 use crate::sys::task::blocking;
 
 /// A compression format.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Encoding {
     /// Uncompressed.
+    #[default]
     Identity,
     /// Zstandard.
     Zstd,

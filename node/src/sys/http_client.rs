@@ -1,39 +1,38 @@
 //! HTTP client for upstreams, with limits on time, size and redirects.
 
 use std::io;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::{Bytes, BytesMut};
 use http_body_util::{BodyExt, Empty};
+use httpdate::parse_http_date;
 use hyper::body::Incoming;
 use hyper::header::{
     CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, ETAG, HeaderValue, IF_RANGE, LOCATION, RANGE,
-    USER_AGENT,
+    RETRY_AFTER, USER_AGENT,
 };
 use hyper::{Request, Response, StatusCode};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client as Pool;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use rustls::ClientConfig;
 use thiserror::Error;
 use tokio::time::timeout;
 use url::Url;
 
+pub(crate) use self::retry::Retries;
 use crate::sys::decode::{Encoding, SmallError, decode_small};
 use crate::sys::log::io_causes;
+use crate::sys::redact::redact;
+
+mod retry;
 
 /// Requests to one upstream. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
-    pool: Connections,
+    pool: Pool<HttpsConnector<HttpConnector>, Empty<Bytes>>,
     silence_max: Duration,
-}
-
-#[derive(Clone, Debug)]
-enum Connections {
-    Tls(Pool<HttpsConnector<HttpConnector>, Empty<Bytes>>),
-    /// Fallback if the system has no root certificates.
-    Plain(Pool<HttpConnector, Empty<Bytes>>),
 }
 
 type Fetched<T> = Result<T, FetchError>;
@@ -49,8 +48,11 @@ pub(crate) enum FetchError {
     Request(#[source] hyper_util::client::legacy::Error),
     #[error("the answer broke off")]
     Broken(#[source] hyper::Error),
-    #[error("answered {0}")]
-    Status(StatusCode),
+    #[error("answered {status}")]
+    Status {
+        status: StatusCode,
+        retry_after: Option<Duration>,
+    },
     #[error("the answer is longer than {0} bytes")]
     TooLong(u64),
     #[error("the answer has a content encoding that is not read here")]
@@ -77,81 +79,100 @@ impl FetchError {
         }
     }
 
-    /// Whether the file does not exist.
+    /// The error for a response that does not carry the file.
+    fn of(response: &Response<Incoming>) -> FetchError {
+        let header = response.headers().get(RETRY_AFTER);
+        FetchError::Status {
+            status: response.status(),
+            retry_after: header.and_then(|value| retry_after(value, SystemTime::now())),
+        }
+    }
+
+    pub(crate) fn status(&self) -> Option<u16> {
+        match self {
+            FetchError::Status { status, .. } => Some(status.as_u16()),
+            _ => None,
+        }
+    }
+
+    /// Whether the file does not exist. Object stores return 403 for missing objects, and Nix
+    /// treats it as a miss.
     pub(crate) fn is_absence(&self) -> bool {
-        matches!(self, FetchError::Status(status) if is_absent(*status))
+        matches!(self.status(), Some(403 | 404 | 410))
     }
 
     /// Whether a retry may succeed.
     pub(crate) fn is_passing(&self) -> bool {
-        match self {
-            Self::Silent(_) | Self::Connect(_) | Self::Request(_) | Self::Broken(_) => true,
-            Self::Status(status) => status.is_server_error(),
-            _ => false,
+        matches!(self, Self::Silent(_) | Self::Connect(_)) || self.is_overload()
+    }
+
+    /// Whether the server is there, but failed this request in a way after which Nix tries again.
+    pub(crate) fn is_overload(&self) -> bool {
+        match self.status() {
+            Some(501 | 505 | 511) => false,
+            Some(status) => matches!(status, 408 | 429 | 500..),
+            None => matches!(self, Self::Request(_) | Self::Broken(_)),
         }
     }
-}
-
-/// Object stores return 403 for missing objects, and Nix treats it as a miss.
-fn is_absent(status: StatusCode) -> bool {
-    matches!(status.as_u16(), 403 | 404 | 410)
 }
 
 /// State for resuming a download.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Resume {
-    /// Bytes already received.
+    /// Bytes already received, as transferred.
     pub(crate) at: u64,
+    /// Their content encoding.
+    pub(crate) encoding: Encoding,
     /// Strong tag of the file.
-    pub(crate) etag: Option<HeaderValue>,
+    etag: Option<HeaderValue>,
     /// Total length, if known.
-    pub(crate) len: Option<u64>,
+    len: Option<u64>,
 }
 
-/// A body that can be read from [`Opened::at`] on.
+/// The body of a download.
 pub(crate) struct Opened {
     pub(crate) body: Incoming,
-    /// File offset at which the body begins.
-    pub(crate) at: u64,
-    pub(crate) etag: Option<HeaderValue>,
-    /// Total file length, if known.
-    pub(crate) len: Option<u64>,
+    /// Bytes at its start that were received before.
+    pub(crate) skip: u64,
 }
 
 impl Client {
     /// A client with the given connect and read timeouts.
-    ///
-    /// Reads the certificates of the machine, so it may block.
-    pub(crate) fn new(connect_timeout: Duration, silence_max: Duration) -> Client {
+    pub(crate) fn new(
+        tls: ClientConfig,
+        connect_timeout: Duration,
+        silence_max: Duration,
+    ) -> Client {
         let mut http = HttpConnector::new();
         http.enforce_http(false);
         http.set_nodelay(true);
         http.set_connect_timeout(Some(connect_timeout));
-        let mut pool = Pool::builder(TokioExecutor::new());
-        pool.pool_timer(TokioTimer::new())
+        let https = HttpsConnectorBuilder::new()
+            .with_tls_config(tls)
+            .https_or_http()
+            .enable_http1()
+            .wrap_connector(http);
+        let pool = Pool::builder(TokioExecutor::new())
+            .pool_timer(TokioTimer::new())
             .pool_idle_timeout(POOL_IDLE)
-            .pool_max_idle_per_host(POOL_MAX);
-        let pool = match HttpsConnectorBuilder::new().with_native_roots() {
-            Ok(builder) => {
-                let connector = builder.https_or_http().enable_http1().wrap_connector(http);
-                Connections::Tls(pool.build(connector))
-            }
-            Err(error) => {
-                tracing::warn!(%error, "upstreams can be reached by http alone");
-                http.enforce_http(true);
-                Connections::Plain(pool.build(http))
-            }
-        };
+            .pool_max_idle_per_host(POOL_MAX)
+            .build(https);
         Client { pool, silence_max }
     }
 
     /// A small file; `None` if it is not there. Dropping the future abandons the request.
     pub(crate) async fn small(&self, url: &Url, len_max: usize) -> Fetched<Option<Bytes>> {
+        match self.required(url, len_max).await {
+            Err(error) if error.is_absence() => Ok(None),
+            fetched => fetched.map(Some),
+        }
+    }
+
+    /// Like [`Client::small`], but a missing file is an error with the server's status.
+    pub(crate) async fn required(&self, url: &Url, len_max: usize) -> Fetched<Bytes> {
         let response = self.get(url, &Resume::default()).await?;
-        match response.status() {
-            StatusCode::OK => {}
-            status if is_absent(status) => return Ok(None),
-            status => return Err(FetchError::Status(status)),
+        if response.status() != StatusCode::OK {
+            return Err(FetchError::of(&response));
         }
         // Nix may store these files encoded, and servers send that encoding regardless of the
         // request.
@@ -164,19 +185,16 @@ impl Client {
             whole.extend_from_slice(&piece);
         }
         let decoded = decode_small(encoding, whole.freeze(), len_max as u64).await;
-        decoded.map(Some).map_err(|error| match error {
+        decoded.map_err(|error| match error {
             SmallError::Damaged(error) => FetchError::Damaged(error),
             SmallError::TooLong => FetchError::TooLong(len_max as u64),
         })
     }
 
-    /// Starts or resumes a download.
-    pub(crate) async fn open(&self, url: &Url, resume: &Resume) -> Fetched<Opened> {
+    /// Starts or resumes a download, and notes in `resume` what identifies the file. The caller
+    /// undoes [`Resume::encoding`].
+    pub(crate) async fn open(&self, url: &Url, resume: &mut Resume) -> Fetched<Opened> {
         let response = self.get(url, resume).await?;
-        // Length and ranges of a content-encoded file would not match.
-        if encoding(&response) != Some(Encoding::Identity) {
-            return Err(FetchError::Encoded);
-        }
         let header = |name| response.headers().get(name);
         let number = |value: &HeaderValue| value.to_str().ok()?.parse().ok();
         let etag = header(ETAG).filter(|tag| !tag.as_bytes().starts_with(b"W/"));
@@ -187,19 +205,19 @@ impl Client {
                 let range = header(CONTENT_RANGE).and_then(content_range);
                 range.ok_or(FetchError::Changed)?
             }
-            status => return Err(FetchError::Status(status)),
+            _ => return Err(FetchError::of(&response)),
         };
-        let differs = |was: Option<u64>| was.zip(len).is_some_and(|(was, is)| was != is);
-        let retagged = resume.etag.is_some() && etag != resume.etag;
-        if resume.at > 0 && (at > resume.at || differs(resume.len) || retagged) {
+        let encoding = encoding(&response).ok_or(FetchError::Encoded)?;
+        let is_changed = resume.len.zip(len).is_some_and(|(was, is)| was != is)
+            || (resume.etag.is_some() && etag != resume.etag)
+            || encoding != resume.encoding;
+        if resume.at > 0 && (at > resume.at || is_changed) {
             return Err(FetchError::Changed);
         }
-        let body = response.into_body();
+        (resume.encoding, resume.etag, resume.len) = (encoding, etag, len);
         Ok(Opened {
-            body,
-            at,
-            etag,
-            len,
+            body: response.into_body(),
+            skip: resume.at - at,
         })
     }
 
@@ -234,11 +252,7 @@ impl Client {
     }
 
     async fn send(&self, request: Request<Empty<Bytes>>) -> Fetched<Response<Incoming>> {
-        let answer = match &self.pool {
-            Connections::Tls(pool) => pool.request(request),
-            Connections::Plain(pool) => pool.request(request),
-        };
-        let answer = timeout(self.silence_max, answer).await;
+        let answer = timeout(self.silence_max, self.pool.request(request)).await;
         let answer = answer.map_err(|_| FetchError::Silent(self.silence_max))?;
         answer.map_err(|error| match error.is_connect() {
             true => FetchError::Connect(error),
@@ -248,12 +262,13 @@ impl Client {
 }
 
 fn request(url: &Url, resume: &Resume) -> Fetched<Request<Empty<Bytes>>> {
-    let refused = || FetchError::Url(url.to_string().into());
+    let refused = || FetchError::Url(redact(url.as_str()).into());
     if !matches!(url.scheme(), "http" | "https") {
         return Err(refused());
     }
     let mut request = Request::get(url.as_str()).header(USER_AGENT, AGENT);
-    if resume.at > 0 {
+    // A server that encodes on the fly takes ranges of the plain file.
+    if resume.at > 0 && resume.encoding == Encoding::Identity {
         request = request.header(RANGE, format!("bytes={}-", resume.at));
         if let Some(etag) = &resume.etag {
             request = request.header(IF_RANGE, etag);
@@ -267,6 +282,15 @@ fn encoding(response: &Response<Incoming>) -> Option<Encoding> {
     match response.headers().get(CONTENT_ENCODING) {
         Some(name) => Encoding::of_content(name.to_str().ok()?),
         None => Some(Encoding::Identity),
+    }
+}
+
+/// Parses a `Retry-After`, which is a number of seconds or a date.
+fn retry_after(value: &HeaderValue, now: SystemTime) -> Option<Duration> {
+    let text = value.to_str().ok()?.trim();
+    match text.parse() {
+        Ok(seconds) => Some(Duration::from_secs(seconds)),
+        Err(_) => parse_http_date(text).ok()?.duration_since(now).ok(),
     }
 }
 
@@ -296,6 +320,20 @@ const POOL_IDLE: Duration = Duration::from_secs(30);
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn retry_after_is_seconds_or_a_date() {
+        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(10);
+        for (text, seconds) in [
+            ("3", Some(3)),
+            ("Thu, 01 Jan 1970 00:00:12 GMT", Some(2)),
+            ("Thu, 01 Jan 1970 00:00:09 GMT", None),
+            ("soon", None),
+        ] {
+            let pause = retry_after(&HeaderValue::from_static(text), now);
+            assert_eq!(pause, seconds.map(Duration::from_secs), "{text}");
+        }
+    }
 
     #[test]
     fn content_ranges() {

@@ -4,10 +4,11 @@
 //! ```no_run
 //! use std::io::Read;
 //!
+//! use attic_node_core::sys::tls::client_config;
 //! use attic_node_core::sys::web::Web;
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! let web = Web::new();
+//! let web = Web::new(client_config(Vec::new()));
 //! let url = "https://cache.nixos.org/nix-cache-info".parse()?;
 //! println!("{:?}", web.small(&url, 4096).await?);
 //! let mut whole = Vec::new();
@@ -17,17 +18,19 @@
 //! # }
 //! ```
 
-use std::io::{self, Read};
+use std::io::{self, BufRead, Read};
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use hyper::body::Incoming;
+use rustls::ClientConfig;
 use thiserror::Error;
 use tokio::runtime::Handle;
 use tokio::time::sleep;
 use url::Url;
 
-use crate::sys::http_client::{Client, FetchError, Resume};
+use crate::sys::decode::Decoder;
+use crate::sys::http_client::{Client, FetchError, Resume, Retries};
 
 /// An HTTP client. Cheap to clone; clones share connections.
 #[derive(Clone, Debug)]
@@ -39,18 +42,18 @@ pub struct Web(Client);
 pub struct WebError(#[from] FetchError);
 
 impl Web {
-    /// Loads the system's root certificates and creates a client.
-    pub fn new() -> Web {
-        Web(Client::new(SILENCE_MAX, SILENCE_MAX))
+    /// A client with these TLS settings.
+    pub fn new(tls: ClientConfig) -> Web {
+        Web(Client::new(tls, SILENCE_MAX, SILENCE_MAX))
     }
 
     /// Fetches a file of at most `len_max` bytes; `None` if it is missing. Retries server and
     /// network errors.
     pub async fn small(&self, url: &Url, len_max: usize) -> Result<Option<Bytes>, WebError> {
-        let mut failures = 0;
+        let mut retries = Retries::within(RETRY_TIME_MAX);
         loop {
             match self.0.small(url, len_max).await {
-                Err(error) if again(&error, &mut failures).await => {}
+                Err(error) if again(&error, &mut retries).await => {}
                 answer => return Ok(answer?),
             }
         }
@@ -60,25 +63,44 @@ impl Web {
     ///
     /// Read it on a blocking thread, while the calling runtime is still running.
     pub fn open(&self, url: &Url) -> WebFile {
-        WebFile {
+        let transfer = Transfer {
             client: self.0.clone(),
             url: url.clone(),
             runtime: Handle::current(),
             resume: Resume::default(),
             body: None,
             piece: Bytes::new(),
+        };
+        WebFile {
+            unread: Some(transfer),
+            decoder: None,
         }
     }
 }
 
-impl Default for Web {
-    fn default() -> Web {
-        Web::new()
+/// A download being read, without its content encoding.
+pub struct WebFile {
+    /// The transfer until its response names the encoding.
+    unread: Option<Transfer>,
+    decoder: Option<Decoder<Transfer>>,
+}
+
+impl Read for WebFile {
+    /// **Errors**: a [`WebError`] inside, unless the file does not match its encoding.
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if let Some(transfer) = &mut self.unread {
+            transfer.fill_buf()?;
+        }
+        if let Some(transfer) = self.unread.take() {
+            self.decoder = Some(Decoder::new(transfer.resume.encoding, transfer)?);
+        }
+        let decoder = self.decoder.as_mut().ok_or(io::ErrorKind::InvalidData)?;
+        decoder.read(buffer)
     }
 }
 
-/// A download being read.
-pub struct WebFile {
+/// The bytes of a download as they are sent.
+struct Transfer {
     client: Client,
     url: Url,
     runtime: Handle,
@@ -88,27 +110,36 @@ pub struct WebFile {
     piece: Bytes,
 }
 
-impl Read for WebFile {
-    /// **Errors**: a [`WebError`] inside.
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+impl BufRead for Transfer {
+    fn fill_buf(&mut self) -> io::Result<&[u8]> {
         if self.piece.is_empty() {
             let runtime = self.runtime.clone();
             let piece = runtime.block_on(self.next());
             self.piece = piece.map_err(|error| io::Error::other(WebError(error)))?;
         }
-        let len = self.piece.len().min(buffer.len());
-        buffer[..len].copy_from_slice(&self.piece.split_to(len));
+        Ok(&self.piece)
+    }
+
+    fn consume(&mut self, amount: usize) {
+        self.piece.advance(amount);
+    }
+}
+
+impl Read for Transfer {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let len = self.fill_buf()?.read(buffer)?;
+        self.consume(len);
         Ok(len)
     }
 }
 
-impl WebFile {
+impl Transfer {
     /// The next bytes; empty at the end of the file.
     async fn next(&mut self) -> Result<Bytes, FetchError> {
-        let mut failures = 0;
+        let mut retries = Retries::within(RETRY_TIME_MAX);
         loop {
             match self.attempt().await {
-                Err(error) if again(&error, &mut failures).await => self.body = None,
+                Err(error) if again(&error, &mut retries).await => self.body = None,
                 answer => return answer,
             }
         }
@@ -119,9 +150,8 @@ impl WebFile {
         let body = match &mut self.body {
             Some(body) => body,
             none => {
-                let opened = self.client.open(&self.url, &self.resume).await?;
-                skip = self.resume.at - opened.at;
-                (self.resume.etag, self.resume.len) = (opened.etag, opened.len);
+                let opened = self.client.open(&self.url, &mut self.resume).await?;
+                skip = opened.skip;
                 none.insert(opened.body)
             }
         };
@@ -139,17 +169,14 @@ impl WebFile {
 }
 
 /// Whether to retry after a failure. Backs off before returning true.
-async fn again(error: &FetchError, failures: &mut u32) -> bool {
-    *failures += 1;
-    if !error.is_passing() || *failures > RETRIES_MAX {
+async fn again(error: &FetchError, retries: &mut Retries) -> bool {
+    let Some(pause) = retries.pause_after(error) else {
         return false;
-    }
-    sleep(RETRY_AFTER * (1 << *failures)).await;
+    };
+    sleep(pause).await;
     true
 }
 
 /// Connect and read timeout.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// Most consecutive retries.
-const RETRIES_MAX: u32 = 4;
-const RETRY_AFTER: Duration = Duration::from_millis(125);
+const RETRY_TIME_MAX: Duration = Duration::from_secs(120);

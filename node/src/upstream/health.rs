@@ -24,6 +24,9 @@ pub(crate) struct Health {
     slow: bool,
     /// Whether the last response did not look like a binary cache's.
     strange: bool,
+    /// Whether `nix-cache-info` was forbidden, so that a 403 does not mean a missing path.
+    pub(super) forbids_all: bool,
+    access_checked_at: Option<Instant>,
     /// When the failures in a row began; `None` if the last request did not fail.
     pub(super) failing_since: Option<Instant>,
     /// Stays after recovery.
@@ -53,6 +56,20 @@ impl Health {
         !self.is_open() && !self.strange
     }
 
+    /// Whether the last request failed.
+    pub(crate) fn is_failing(&self) -> bool {
+        self.failing_since.is_some()
+    }
+
+    /// Whether to find out now what a 403 means. True at most once per [`OPEN_MAX`].
+    pub(super) fn admits_access_check(&mut self, now: Instant) -> bool {
+        let is_due = self.access_checked_at.is_none_or(|at| now >= at + OPEN_MAX);
+        if is_due {
+            self.access_checked_at = Some(now);
+        }
+        is_due
+    }
+
     /// Whether the upstream is unusable. A merely slow one still serves the NARs it advertised.
     pub(crate) fn is_dead(&self) -> bool {
         self.is_open() && !self.slow
@@ -73,6 +90,7 @@ impl Health {
         self.open_until = None;
         self.slow = false;
         self.strange = false;
+        self.forbids_all = false;
         self.failing_since = None;
     }
 

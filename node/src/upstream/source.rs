@@ -7,7 +7,7 @@
 //! when no source is left, and must verify the NAR's hash.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::io::{self, BufRead, Read};
+use std::io::{self, BufRead, BufReader, Read};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -21,7 +21,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::sys::decode::{Decoder, Encoding};
-use crate::sys::http_client::{FetchError, Resume};
+use crate::sys::http_client::{FetchError, Resume, Retries};
 use crate::sys::log::chain;
 use crate::sys::pipe::{BodyReader, Piece};
 use crate::sys::task::spawn;
@@ -243,8 +243,9 @@ impl NarSource {
     }
 
     fn begin(&self, origin: Origin) -> io::Result<Download> {
-        let (pieces, body) = BodyReader::channel();
+        let (pieces, mut body) = BodyReader::channel();
         let (hash, broken) = (Arc::default(), Arc::default());
+        let content_encoding = Arc::new(OnceLock::new());
         let (found, encoding) = match &origin {
             Origin::Upstream(found) => (found, found.compression.into()),
             Origin::Peer(_) => (&self.first, Encoding::Zstd),
@@ -255,13 +256,20 @@ impl NarSource {
             progress: Arc::clone(&self.progress),
             pieces,
             broken: Arc::clone(&broken),
+            content_encoding: Arc::clone(&content_encoding),
         };
         match origin {
             Origin::Upstream(_) => spawn(pump.read_upstream()),
             Origin::Peer(peer) => spawn(pump.read_peer(peer)),
         };
+        // Waits for the response. An error comes again at the first read.
+        let _ = body.fill_buf();
+        let input: Box<dyn BufRead + Send> = match content_encoding.get() {
+            None | Some(Encoding::Identity) => Box::new(body),
+            Some(outer) => Box::new(BufReader::new(Decoder::new(*outer, body)?)),
+        };
         let file = Hashed {
-            input: body,
+            input,
             hash: Arc::clone(&hash),
         };
         Ok(Download {
@@ -313,6 +321,8 @@ struct Pump {
     pieces: Sender<Piece>,
     progress: Arc<Progress>,
     broken: Arc<OnceLock<Broken>>,
+    /// Set before the first piece from an upstream. Nix undoes it before the narinfo's compression.
+    content_encoding: Arc<OnceLock<Encoding>>,
 }
 
 impl Pump {
@@ -342,25 +352,26 @@ impl Pump {
 
     /// The whole file, in as many requests as it takes.
     ///
-    /// An upstream that sent no bytes is not retried: a client is waiting, and others may have the
-    /// file.
+    /// An upstream that seems dead before its first byte is not retried: a client is waiting, and
+    /// others may have the file.
     async fn all(&self) -> Result<(), FetchError> {
-        let (mut resume, mut failures) = (Resume::default(), 0);
+        let upstream = &self.inner.upstreams[self.found.upstream];
+        let was_failing = upstream.health().is_failing();
+        let (mut resume, mut retries) = (Resume::default(), Retries::within(RETRY_TIME_MAX));
         loop {
             let before = resume.at;
             let Err(error) = self.rest(&mut resume).await else {
                 return Ok(());
             };
             if resume.at - before >= PROGRESS_MIN {
-                failures = 0;
+                retries = Retries::within(RETRY_TIME_MAX);
             }
-            if resume.at == 0 || failures == RETRIES_MAX || !error.is_passing() {
+            let seems_dead = resume.at == 0 && (was_failing || !error.is_overload());
+            let Some(pause) = retries.pause_after(&error).filter(|_| !seems_dead) else {
                 return Err(error);
-            }
-            let upstream = &self.inner.upstreams[self.found.upstream];
-            upstream.odd(&format!("a download is resumed: {}", chain(&error)));
-            sleep(RETRY_AFTER * failures).await;
-            failures += 1;
+            };
+            upstream.odd(&format!("a download is tried again: {}", chain(&error)));
+            sleep(pause).await;
         }
     }
 
@@ -369,8 +380,7 @@ impl Pump {
         let upstream = &self.inner.upstreams[self.found.upstream];
         let client = &upstream.client;
         let opened = client.open(&self.found.url, resume).await?;
-        let mut skip = resume.at - opened.at;
-        (resume.etag, resume.len) = (opened.etag, opened.len);
+        let mut skip = opened.skip;
         // A compressed NAR is hardly longer than a plain one.
         let len_max = self.found.info.nar_size.saturating_mul(2) + LEN_SLACK;
         let mut body = opened.body;
@@ -385,6 +395,7 @@ impl Pump {
             if resume.at > len_max {
                 return Err(FetchError::TooLong(len_max));
             }
+            self.content_encoding.get_or_init(|| resume.encoding);
             if !piece.is_empty() && self.pieces.send(Piece::Data(piece)).await.is_err() {
                 return Ok(());
             }
@@ -396,7 +407,7 @@ impl Pump {
 
 /// A reader that hashes what is read through it.
 struct Hashed {
-    input: BodyReader,
+    input: Box<dyn BufRead + Send>,
     hash: Arc<Mutex<Sha256>>,
 }
 
@@ -421,9 +432,7 @@ impl Read for Hashed {
     }
 }
 
-/// Most consecutive retries that each gain less than [`PROGRESS_MIN`] bytes.
-const RETRIES_MAX: u32 = 3;
+/// Limits the retries of a download, which begin anew after [`PROGRESS_MIN`] bytes.
+const RETRY_TIME_MAX: Duration = Duration::from_secs(30);
 const PROGRESS_MIN: u64 = 256 << 10;
-/// Delay after the first failed retry; grows linearly.
-const RETRY_AFTER: Duration = Duration::from_millis(250);
 const LEN_SLACK: u64 = 1 << 20;

@@ -1,12 +1,18 @@
-//! Upstreams that return compressed or invalid narinfos.
+//! Upstreams that encode their files, refuse requests or return invalid narinfos.
+
+use std::io::Read;
+use std::time::{Duration, Instant};
 
 use attic_node_core::api::Status;
+use attic_node_core::sys::tls::client_config;
+use attic_node_core::sys::web::Web;
 use attic_store::StoreDir;
 use attic_store::narinfo::Compression;
 use hyper::Method;
+use tokio::task::spawn_blocking;
 
-use crate::harness::{Sample, TestNode};
-use crate::upstream::server::{Server, compress};
+use crate::harness::{Sample, TestNode, until};
+use crate::upstream::server::{Conduct, Server, compress};
 
 #[tokio::test]
 async fn narinfos_with_a_content_encoding_are_read() {
@@ -49,4 +55,89 @@ async fn an_upstream_serving_html_is_unhealthy() {
     assert!(status.last_error.unwrap().contains("is not a narinfo"));
     assert_eq!(node.narinfo("main", &good).await.info.path, good.path);
     assert!(seen().await.healthy, "it answers as it should again");
+}
+
+#[tokio::test]
+async fn nars_with_a_content_encoding_are_read_and_resumed() {
+    let upstream = Server::start("up-1").await;
+    let node = TestNode::with_file(&upstream.config(""), &[]).await;
+    for (coding, outer, inner) in [
+        ("gzip", Compression::Gzip, Compression::None),
+        ("br", Compression::Br, Compression::Xz),
+        ("zstd", Compression::Zstd, Compression::Zstd),
+    ] {
+        let sample = Sample::noise(coding, 1 << 20);
+        upstream.add(&sample, inner);
+        let file = compress(&compress(&sample.nar, inner), outer);
+        upstream.put_encoded(&format!("nar/{}.file", sample.hash()), file, coding);
+        upstream.conduct("nar/", &[Conduct::CutAfter(300_000), Conduct::Serve]);
+        assert!(node.download(&sample).await == sample.nar, "{coding}");
+    }
+}
+
+/// The pause that the upstream asks for is longer than the deadline of a lookup.
+#[tokio::test]
+async fn requests_that_an_upstream_refuses_for_now_are_repeated() {
+    let (upstream, sample) = (Server::start("up-1").await, Sample::file("a", b"x"));
+    upstream.add(&sample, Compression::Xz);
+    let (busy, serve) = (Conduct::Status(503), Conduct::Serve);
+    upstream.conduct("narinfo", &[busy, Conduct::Throttle(3), serve]);
+    upstream.conduct("nar/", &[Conduct::Throttle(1), busy, serve]);
+    let node = TestNode::with_file(&upstream.config(""), &[]).await;
+    let begun = Instant::now();
+    assert_eq!(node.download(&sample).await, sample.nar);
+    assert!(begun.elapsed() >= Duration::from_secs(4), "as it asked");
+    assert_eq!(upstream.asked(&sample.hash().to_string()).len(), 6);
+}
+
+#[tokio::test]
+async fn an_upstream_that_keeps_refusing_is_retried_for_one_path_only() {
+    let upstream = Server::start("up-1").await;
+    upstream.conduct("narinfo", &[Conduct::Status(503)]);
+    let node = TestNode::with_file(&upstream.config(""), &[]).await;
+    let [first, second] = ["a", "b"].map(|name| Sample::file(name, b"x"));
+    assert!(!node.has(&first).await && !node.has(&second).await);
+    assert!(upstream.asked(&first.hash().to_string()).len() > 1);
+    assert_eq!(upstream.asked(&second.hash().to_string()).len(), 1);
+}
+
+/// An object store answers 403 for a missing file, but not for `nix-cache-info`.
+#[tokio::test]
+async fn an_upstream_that_forbids_everything_is_unhealthy() {
+    let (private, store) = (Server::start("up-1").await, Server::start("up-2").await);
+    private.conduct("", &[Conduct::Status(403)]);
+    store.conduct("narinfo", &[Conduct::Status(403)]);
+    store.put("nix-cache-info", b"StoreDir: /nix/store\n".to_vec());
+    let file = private.config("priority = 1") + &store.config("priority = 1");
+    let node = TestNode::with_file(&file, &[]).await;
+    for name in ["a", "b", "c"] {
+        assert!(!node.has(&Sample::file(name, b"x")).await);
+    }
+    let status: Status = node.api(Method::GET, "status").ok().await;
+    assert!(!status.upstreams[0].healthy && status.upstreams[1].healthy);
+    let mut problems = status.problems.iter();
+    assert!(problems.any(|it| it.detail.contains("403") && it.remedy.contains("credentials")));
+    assert_eq!(store.asked("nix-cache-info").len(), 1);
+
+    let node = TestNode::with_file(&private.config(""), &[]).await;
+    until("it shows without a lookup", async || {
+        let status: Status = node.api(Method::GET, "status").ok().await;
+        !status.upstreams[0].healthy
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn an_import_undoes_content_encodings_and_outlasts_refusals() {
+    let (server, plain) = (Server::start("up-1").await, Sample::noise("a", 1 << 20).nar);
+    server.put_encoded("file", compress(&plain, Compression::Gzip), "gzip");
+    let conduct = [Conduct::Status(429), Conduct::CutAfter(9), Conduct::Serve];
+    server.conduct("file", &conduct);
+    let web = Web::new(client_config(Vec::new()));
+    let file = web.open(&(server.url() + "file").parse().unwrap());
+    let read = spawn_blocking(move || {
+        let (mut file, mut read) = (file, Vec::new());
+        file.read_to_end(&mut read).map(|_| read)
+    });
+    assert!(read.await.unwrap().unwrap() == plain);
 }

@@ -300,7 +300,7 @@ async fn s1_an_upstream_that_fails_is_a_404() {
         Conduct::Hang,
         Conduct::CutAfter(10),
     ];
-    for conduct in rows {
+    let check = async |conduct| {
         let (upstream, sample) = upstream_with(1 << 20, Compression::None).await;
         upstream.conduct("narinfo", &[conduct]);
         let node = node_behind(&[&upstream]).await;
@@ -312,7 +312,8 @@ async fn s1_an_upstream_that_fails_is_a_404() {
         upstream.add(&other, Compression::None);
         let node = node_behind(&[&upstream]).await;
         assert!(download_fails(&node, &other).await, "{conduct:?}");
-    }
+    };
+    join_all(rows.map(check)).await;
 }
 
 /// S1: an upstream changes its mind between narinfo and NAR.
@@ -395,7 +396,7 @@ async fn s7_a_miss_is_cached_until_the_path_is_pushed() {
     assert!(node.has(&sample).await);
 
     let unsure = Sample::noise("b", 1 << 20);
-    first.conduct("narinfo", &[Conduct::Status(500)]);
+    first.conduct("narinfo", &[Conduct::Status(400)]);
     for _ in 0..2 {
         assert!(!node.has(&unsure).await);
     }

@@ -20,6 +20,8 @@ use crate::harness::{Sample, signed};
 pub(crate) enum Conduct {
     Serve,
     Status(u16),
+    /// Answers 429 with this `Retry-After`.
+    Throttle(u8),
     Hang,
     /// Closes the connection after this many body bytes.
     CutAfter(usize),
@@ -181,6 +183,7 @@ async fn answer(mut stream: TcpStream, shared: &Shared) -> std::io::Result<()> {
         (Conduct::Redirect, _) => (302, Vec::new()),
         (Conduct::Hang, _) => std::future::pending().await,
         (Conduct::Status(status), _) => (status, Vec::new()),
+        (Conduct::Throttle(_), _) => (429, Vec::new()),
         (_, Some(file)) => (200, file),
         (_, None) => (404, Vec::new()),
     };
@@ -197,6 +200,9 @@ async fn answer(mut stream: TcpStream, shared: &Shared) -> std::io::Result<()> {
         None if conduct == Conduct::Redirect => (status, format!("Location: {target}?moved\r\n")),
         None => (status, String::new()),
     };
+    if let Conduct::Throttle(seconds) = conduct {
+        extra += &format!("Retry-After: {seconds}\r\n");
+    }
     if let Some(coding) = shared.codings.lock().unwrap().get(name) {
         extra += &format!("Content-Encoding: {coding}\r\n");
     }

@@ -1,0 +1,81 @@
+//! When to repeat a failed request.
+
+use std::time::{Duration, Instant};
+
+use crate::sys::http_client::FetchError;
+use crate::sys::random::random;
+
+/// The retries of one request: as many as Nix makes by default, after the same pauses.
+pub(crate) struct Retries {
+    made: u32,
+    /// No retry begins later than this after the first failure.
+    time_max: Duration,
+    first_failure: Option<Instant>,
+}
+
+impl Retries {
+    pub(crate) fn within(time_max: Duration) -> Retries {
+        Retries {
+            made: 0,
+            time_max,
+            first_failure: None,
+        }
+    }
+
+    /// The pause before the next attempt; `None` to give up. It is at least what the server asked
+    /// for, as far as the time allows.
+    pub(crate) fn pause_after(&mut self, error: &FetchError) -> Option<Duration> {
+        let [share] = random();
+        self.pause(error, Instant::now(), f64::from(share) / 256.0)
+    }
+
+    fn pause(&mut self, error: &FetchError, now: Instant, share: f64) -> Option<Duration> {
+        let spent = now - *self.first_failure.get_or_insert(now);
+        let left = self.time_max.saturating_sub(spent);
+        if self.made == RETRIES_MAX || left.is_zero() || !error.is_passing() {
+            return None;
+        }
+        let backoff = PAUSE_FIRST * (1 << self.made);
+        self.made += 1;
+        let asked = match error {
+            FetchError::Status { retry_after, .. } => retry_after.unwrap_or_default(),
+            _ => Duration::ZERO,
+        };
+        // Requests that were refused together must not come back together.
+        let jitter = backoff.mul_f64(share * 0.4);
+        Some(backoff.max(asked).saturating_add(jitter).min(left))
+    }
+}
+
+const RETRIES_MAX: u32 = 4;
+const PAUSE_FIRST: Duration = Duration::from_millis(250);
+
+#[cfg(test)]
+mod tests {
+    use std::iter::from_fn;
+
+    use super::*;
+
+    /// All pauses, in milliseconds, if each attempt gets this answer at once.
+    fn pauses(status: u16, retry_after: Option<u64>) -> Vec<u128> {
+        let error = FetchError::Status {
+            status: status.try_into().unwrap(),
+            retry_after: retry_after.map(Duration::from_secs),
+        };
+        let (mut retries, mut now) = (Retries::within(Duration::from_secs(5)), Instant::now());
+        let pauses = from_fn(|| retries.pause(&error, now, 0.0).inspect(|it| now += *it));
+        pauses.map(|pause| pause.as_millis()).collect()
+    }
+
+    #[test]
+    fn pauses_double_and_follow_the_server_until_the_time_is_up() {
+        for status in [408, 429, 500, 502, 503, 504] {
+            assert_eq!(pauses(status, None), [250, 500, 1000, 2000]);
+        }
+        assert_eq!(pauses(429, Some(2)), [2000, 2000, 1000]);
+        assert_eq!(pauses(503, Some(u64::MAX)), [5000]);
+        for status in [400, 401, 403, 404, 501] {
+            assert!(pauses(status, Some(1)).is_empty(), "{status}");
+        }
+    }
+}
