@@ -55,8 +55,8 @@ pub(crate) struct GlobalArgs {
     /// The node's data directory [env: ATTIC_NODE_DATA_DIR] [default: $XDG_DATA_HOME/attic-node]
     #[arg(long, global = true, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
-    /// Address of the node, `http(s)://host:port` or `unix:/path` [default: the node running on the
-    /// data directory]
+    /// Address of the node, `http(s)://host:port[/path]` or `unix:/path` [default: the node running
+    /// on the data directory]
     ///
     /// The admin token in the data directory is sent to any program listening at this address.
     #[arg(

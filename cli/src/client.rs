@@ -17,7 +17,7 @@ use tokio::time::sleep;
 pub(crate) use self::address::TokenError;
 pub use self::address::{Endpoint, Token};
 pub(crate) use self::error::ClientError;
-use self::error::{Result, error_body, is_web_page, root_cause};
+use self::error::{PLAIN, Result, error_body, is_web_page, root_cause};
 pub(crate) use self::owner::{Owner, reachable};
 use self::pace::{Paced, Pulse};
 pub(crate) use self::retry::Patience;
@@ -206,9 +206,15 @@ impl Client {
         if status.is_success() && !is_web_page(response.headers()) {
             return Ok(body.freeze());
         }
+        let mut error = error_body(status, response.headers(), &call.describe(), &body);
+        // A cache's URL as the endpoint makes the node take the request for one of that cache.
+        let is_misplaced = call.prefix == PREFIX && matches!(status.as_u16(), 404 | 405);
+        if is_misplaced && self.endpoint.has_path() && error.error == PLAIN {
+            error.message = format!("no node is at {}; leave out a cache's name", self.endpoint);
+        }
         Err(ClientError::Refused {
             status,
-            error: error_body(status, response.headers(), &call.describe(), &body),
+            error,
             retry_after,
         })
     }

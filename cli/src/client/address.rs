@@ -10,7 +10,7 @@ use reqwest::Url;
 use reqwest::header::HeaderValue;
 use thiserror::Error;
 
-/// A node's address: `http://host[:port]`, without a trailing slash, or `unix:/path`.
+/// A node's address: `http://host[:port][/path]`, without a trailing slash, or `unix:/path`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint(Place);
 
@@ -33,6 +33,11 @@ impl Endpoint {
             Place::Http(url) => url.as_str().trim_end_matches('/'),
             Place::Unix(_) => "http://localhost",
         }
+    }
+
+    /// Whether the node is published below a path of its host.
+    pub(super) fn has_path(&self) -> bool {
+        matches!(&self.0, Place::Http(url) if url.path() != "/")
     }
 
     pub(super) fn unix_socket(&self) -> Option<&Path> {
@@ -76,10 +81,10 @@ impl FromStr for Endpoint {
             let absolute = path.starts_with('/').then(|| Place::Unix(path.into()));
             return absolute.map(Endpoint).ok_or(EndpointError);
         }
-        let url = Url::parse(text).map_err(|_| EndpointError)?;
+        let url = Url::parse(text.trim_end_matches('/')).map_err(|_| EndpointError)?;
         let web = matches!(url.scheme(), "http" | "https") && url.has_host();
         let bare = url.username().is_empty() && url.password().is_none();
-        let plain = url.path() == "/" && url.query().is_none() && url.fragment().is_none();
+        let plain = url.query().is_none() && url.fragment().is_none();
         let place = (web && bare && plain).then_some(Place::Http(url));
         place.map(Endpoint).ok_or(EndpointError)
     }
@@ -95,7 +100,9 @@ impl Display for Endpoint {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("not of the form http://host:port or unix:/path (https works too)")]
+#[error(
+    "not of the form http://host:port or unix:/path (https and a path work too; a login does not)"
+)]
 pub struct EndpointError;
 
 /// A token as a sensitive header, which `Debug` does not show.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use attic_node_core::api::ErrorBody;
 use attic_node_core::sys::data_dir::FileError;
 use reqwest::StatusCode;
-use reqwest::header::{CONTENT_TYPE, HeaderMap, HeaderValue, SERVER};
+use reqwest::header::{CONTENT_TYPE, HeaderMap, HeaderValue, SERVER, X_CONTENT_TYPE_OPTIONS};
 
 use super::Endpoint;
 
@@ -96,6 +96,13 @@ pub(super) fn error_body(
     request: &str,
     body: &[u8],
 ) -> ErrorBody {
+    if let Some(line) = line_of_node(headers, body) {
+        return ErrorBody {
+            code: status.as_u16(),
+            error: PLAIN.to_owned(),
+            message: line.to_owned(),
+        };
+    }
     serde_json::from_slice(body).unwrap_or_else(|_| {
         let remedy = match status.as_u16() {
             200..=299 => "; a login page, or another program at this address",
@@ -116,6 +123,15 @@ pub(super) fn error_body(
     })
 }
 
+/// The reason in a refusal that the node words for Nix, as for the objects of a cache: one line of
+/// text. Proxies in Go answer in the same form, but with one more header.
+fn line_of_node<'a>(headers: &HeaderMap, body: &'a [u8]) -> Option<&'a str> {
+    let is_text = headers.get(CONTENT_TYPE)? == "text/plain; charset=utf-8";
+    let line = str::from_utf8(body).ok()?.strip_suffix('\n')?;
+    let is_line = !line.is_empty() && !line.contains(char::is_control);
+    (is_text && is_line && !headers.contains_key(X_CONTENT_TYPE_OPTIONS)).then_some(line)
+}
+
 /// Whether the response is HTML, which a node never returns.
 pub(super) fn is_web_page(headers: &HeaderMap) -> bool {
     let kind = headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes);
@@ -132,4 +148,6 @@ fn sender(headers: &HeaderMap) -> String {
     }
 }
 
+/// The name of an error that came as a line of text.
+pub(super) const PLAIN: &str = "Plain";
 const SENDER_LEN_MAX: usize = 60;

@@ -4,10 +4,14 @@ use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::process::Stdio;
 
-use crate::program::Home;
+use crate::program::{Home, check};
 
-/// The stderr of `status` for this response.
+/// The stderr of `status` for a web page with this head.
 fn stderr_of(answer: &str) -> String {
+    stderr_for(answer, "<html>\r\n<head><title>Hello</title></head></html>")
+}
+
+fn stderr_for(answer: &str, page: &str) -> String {
     let home = Home::new();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
@@ -16,7 +20,6 @@ fn stderr_of(answer: &str) -> String {
     let (mut stream, _) = listener.accept().unwrap();
     let mut request = [0; 4096];
     assert!(stream.read(&mut request).unwrap() > 0);
-    let page = "<html>\r\n<head><title>Hello</title></head></html>";
     let (head, len) = (answer.replace('\n', "\r\n"), page.len());
     let head = format!("HTTP/1.1 {head}\r\nContent-Length: {len}\r\nConnection: close");
     write!(stream, "{head}\r\n\r\n{page}").unwrap();
@@ -50,4 +53,25 @@ fn error_names_the_server_the_status_and_a_remedy() {
         assert!(stderr.contains(wanted), "{stderr}");
         assert!(!stderr.contains("<html>"), "{stderr}");
     }
+}
+
+#[test]
+fn a_refusal_that_the_node_words_for_nix_is_not_blamed_on_another_program() {
+    let head = "507 Insufficient Storage\nContent-Type: text/plain; charset=utf-8";
+    let stderr = stderr_for(head, "the disk is full\n");
+    assert!(stderr.starts_with("error: the disk is full\n"), "{stderr}");
+    let of_go = format!("{head}\nX-Content-Type-Options: nosniff");
+    assert!(stderr_for(&of_go, "no room\n").contains("another program"));
+}
+
+#[test]
+fn errors_do_not_repeat_the_password_of_a_url() {
+    let home = Home::new();
+    let mut status = home.command("status --endpoint http://ci:sesame@127.0.0.1:9");
+    check(&mut status, 2, &["endpoint http://ci:***@127.0.0.1:9: "]);
+    let mut import = home.command("import attic --database postgres://ci:sesame@db/attic");
+    check(&mut import, 2, &["'postgres://ci:***@db/attic'"]);
+    let mut show = home.command("config show");
+    show.env("ATTIC_NODE_S3_ENDPOINT", "http://ci:sesame@127.0.0.1:9");
+    assert_eq!(check(&mut show, 2, &["is `http://ci:***@127.0.0.1:9`"]), "");
 }

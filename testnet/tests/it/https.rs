@@ -7,7 +7,7 @@ use attic_p2p::membership::ticket::Ticket;
 use tempfile::TempDir;
 use testnet::cluster::Network;
 use testnet::nix::NixClient;
-use testnet::node::TestNode;
+use testnet::node::{ISOLATED, TestNode};
 use testnet::program::{self, Outcome, until};
 use testnet::seed::Seed;
 use testnet::sys::temp_dir;
@@ -75,12 +75,28 @@ impl Site {
         program::run(fetch.args(paths)).succeeds().prints(url);
     }
 
-    fn behind(&self, config: &str, proxy: &str) {
+    fn behind(&self, config: &str, proxy: &str, url: &str) {
         let config = localised(config, &self.dir);
         fs::write(self.dir.path().join("proxy.conf"), config).unwrap();
         let proxy = program::start(&mut self.shell(proxy));
-        self.serves_all_clients("https://localhost");
+        self.serves_all_clients(url);
         proxy.kill();
+    }
+
+    fn behind_nginx(&self, server: &str, url: &str) {
+        let config = format!(
+            "daemon off; master_process off; pid pid; events {{}} http {{ access_log off; {server} }}"
+        );
+        self.behind(&config, "exec nginx -p . -e stderr -c proxy.conf", url);
+    }
+
+    /// Gives the node a certificate that `script` writes to `cert.pem`, and that is its own
+    /// authority.
+    fn self_signed(script: &str) -> Site {
+        let site = Site::new(&example("https.md", "In the node"));
+        let script = format!("{script}; cp cert.pem ca.pem");
+        program::run(&mut site.shell(&script)).succeeds();
+        site
     }
 }
 
@@ -126,11 +142,7 @@ fn the_node_serves_https_and_follows_a_renewal() {
 #[test]
 fn clients_work_through_nginx_and_the_public_url_is_named() {
     let site = Site::new(&example("https.md", "Behind a proxy"));
-    let config = format!(
-        "daemon off; master_process off; pid pid; events {{}} http {{ access_log off; {} }}",
-        example("https.md", "nginx")
-    );
-    site.behind(&config, "exec nginx -p . -e stderr -c proxy.conf");
+    site.behind_nginx(&example("https.md", "nginx"), "https://localhost");
     let cli = site.node.cli();
     let lines = cli.run(&["use", "main", "--print"]).stdout;
     assert!(lines.contains("= https://localhost/main\n"));
@@ -148,5 +160,70 @@ fn clients_work_through_caddy() {
             example("https.md", "Caddy")
         ),
         "exec caddy run --adapter caddyfile --config proxy.conf",
+        "https://localhost",
     );
+}
+
+#[test]
+fn clients_work_with_a_node_below_a_path() {
+    let url = "https://localhost/nix";
+    let site = Site::new(&format!("[http]\npublic-url = '{url}'"));
+    let server = example("https.md", "nginx")
+        .replace("location / ", "location /nix/ ")
+        .replace(":7745;", ":7745/;");
+    site.behind_nginx(&server, url);
+    let of_cache = site.cli("http://127.0.0.1:7745/main/", "ca.pem", &["du"]);
+    of_cache.fails().prints("leave out a cache's name");
+}
+
+const SELF_SIGNED: &str = "openssl req -x509 -nodes -newkey rsa:2048 -subj /CN=localhost \
+                           -keyout key.pem -out cert.pem";
+
+#[test]
+fn a_self_signed_certificate_is_accepted_if_trusted_and_for_its_host_only() {
+    let (site, url) = (Site::self_signed(SELF_SIGNED), "https://localhost:7747");
+    site.cli(url, "ca.pem", &["du"]).succeeds();
+    let by_address = site.cli("https://127.0.0.1:7747", "ca.pem", &["du"]);
+    by_address.fails().prints("not valid for name");
+    program::run(&mut site.shell(SELF_SIGNED)).succeeds();
+    site.cli(url, "ca.pem", &["du"]).fails().prints("--ca-file");
+}
+
+#[test]
+fn certificates_and_keys_may_be_der_and_of_version_1() {
+    let site = Site::self_signed(
+        "openssl req -new -nodes -newkey rsa:2048 -subj /CN=localhost -keyout new.pem -out request
+        openssl x509 -req -in request -key new.pem -outform DER -out cert.pem
+        openssl pkey -in new.pem -outform DER -out key.pem",
+    );
+    let url = "https://localhost:7747";
+    site.cli(url, "ca.pem", &["du"]).succeeds();
+    let refused = site.cli(url, "key.pem", &["du"]).fails();
+    refused.prints("no certificate in PEM or DER form");
+}
+
+#[test]
+fn upstreams_buckets_and_imports_accept_a_trusted_self_signed_certificate() {
+    let (site, url) = (Site::self_signed(SELF_SIGNED), "https://localhost:7747");
+    let path = NixClient::host().add_file("self-signed", b"x");
+    site.node.push(&[&path]).succeeds();
+    let config = format!(
+        "{ISOLATED}[http]\nlisten = '127.0.0.1:0'\n[s3]\nbucket = 'main'\nendpoint = '{url}'\n\
+         [pull-through]\ndeadline = '20s'\n[[upstream]]\nurl = '{url}/main'\npublic-keys = ['{}']",
+        site.node.public_key("main")
+    );
+    let trusted = site.dir.path().join("ca.pem");
+    let env = [
+        ("SSL_CERT_FILE", trusted.to_str().unwrap()),
+        ("AWS_ACCESS_KEY_ID", "id"),
+        ("AWS_SECRET_ACCESS_KEY", "secret"),
+    ];
+    let node = TestNode::on_host(site.node.place().clone(), &config, &env);
+    assert_eq!(node.narinfo("main", &path).status, 200);
+    // The server is no bucket, so its refusal shows that the request arrived.
+    node.run(&["s3", "check"]).prints("status 40");
+    node.run_ok(&["cache", "create", "copy"]);
+    let (source, ca_file) = (format!("{url}/main"), format!("--ca-file={}", env[0].1));
+    let import = ["import", "nix-cache", &source, &path, "--to=copy", &ca_file];
+    node.user_with(&[]).run_ok(&import);
 }
