@@ -5,7 +5,7 @@
 //! password of `Basic` (any user name). A failure is an [`ErrorBody`].
 //!
 //! ```text
-//! GET    status                       -> Status
+//! GET    status?recent=<bool>         -> Status          `recent` reuses probes of two minutes
 //! GET    caches                       -> [CacheView]
 //! POST   caches            CacheCreate -> CacheView      201
 //! GET    caches/{name}                -> CacheView
@@ -115,6 +115,9 @@ pub struct Status {
     /// The time of the next garbage collection.
     #[serde(default)]
     pub next_collection_at: u64,
+    /// The time by the node's clock.
+    #[serde(default)]
+    pub now: Option<u64>,
 }
 
 /// Health of an upstream as seen by this node. Counts are since startup.

@@ -28,6 +28,7 @@ use crate::keeper::history::Collections;
 use crate::metrics::Metrics;
 use crate::service::browse::RecentPushes;
 use crate::service::fetch::Prefetches;
+use crate::service::probes::Probes;
 use crate::service::progress::ProgressBoard;
 use crate::service::sessions::Sessions;
 use crate::sharing::Sharing;
@@ -53,6 +54,7 @@ pub(crate) mod membership;
 pub(crate) mod overview;
 pub(crate) mod peers;
 pub(crate) mod pinning;
+pub(crate) mod probes;
 mod progress;
 pub(crate) mod pull_for_peer;
 pub(crate) mod push;
@@ -79,6 +81,7 @@ pub(crate) struct Services {
     pub(crate) samples: Samples,
     pub(crate) progress: ProgressBoard,
     recent_pushes: RecentPushes,
+    probes: Probes,
     /// Held during a dry run for `status` or the web page; keeps a result until the given time.
     foreseeing: Arc<tokio::sync::Mutex<Option<(Instant, GcReply)>>>,
     /// Paths to prefetch from upstreams.
@@ -127,6 +130,7 @@ impl Services {
             samples: Samples::default(),
             progress: ProgressBoard::default(),
             recent_pushes: RecentPushes::default(),
+            probes: Probes::default(),
             foreseeing: Arc::default(),
             sharing: Arc::new(Sharing::new()),
             sessions: Sessions::new(config.push.sessions_max, config.push.session_idle),

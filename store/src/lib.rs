@@ -60,6 +60,7 @@ pub mod bucket;
 pub mod cache_info;
 pub mod cache_name;
 pub mod chunker;
+pub mod clock_offset;
 pub mod frame;
 pub mod hash;
 pub mod liveness;

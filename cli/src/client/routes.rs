@@ -36,6 +36,11 @@ impl Client {
         self.get("status").await?.json()
     }
 
+    /// Like [`Client::status`], for which the node need not probe its bucket again.
+    pub(crate) async fn recent_status(&self) -> Result<Status> {
+        self.get("status?recent=true").await?.json()
+    }
+
     /// The node's health and caches, as far as this client may see them.
     pub(crate) async fn about(&self) -> Result<About> {
         self.get("about").await?.json()

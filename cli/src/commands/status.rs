@@ -4,8 +4,9 @@ use std::io::{IsTerminal, stdout};
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::bucket::BucketView;
-use attic_node_core::api::insight::Severity;
+use attic_node_core::api::insight::{Problem, Severity};
 use attic_node_core::api::{ClusterStatus, GcReply, Status, UpstreamStatus};
+use attic_store::clock_offset::ClockOffset;
 use serde::Serialize;
 use tokio::time::{sleep, timeout};
 
@@ -57,7 +58,12 @@ struct Snapshot {
 impl Snapshot {
     async fn take(context: &Context, before: Option<Snapshot>) -> Result<Snapshot> {
         let client = context.client()?;
-        let status = client.status().await?;
+        let mut status = match before {
+            Some(_) => client.recent_status().await?,
+            None => client.status().await?,
+        };
+        status.problems.extend(status.now.and_then(clock));
+        status.problems.sort_by_key(|problem| problem.severity);
         // A dry run reads the whole index, so it is not repeated each time.
         if let Some(before) = before.filter(|before| {
             before.next_collection.is_some() && before.foreseen_at.elapsed() < 30 * WATCH_INTERVAL
@@ -88,13 +94,21 @@ impl Snapshot {
         ui.lines(status.problems.iter().map(describe))?;
         print(ui, status)?;
         share::print(ui, &status.nix_store)?;
-        let due = span(status.next_collection_at.saturating_sub(unix_now()));
+        let now = status.now.unwrap_or_else(unix_now);
+        let due = span(status.next_collection_at.saturating_sub(now));
         let effect = self.next_collection.as_ref().map_or_else(
             || "its effect is being worked out: ask again".to_owned(),
             removal,
         );
         ui.data(format_args!("Next collection: in {due}; {effect}"))
     }
+}
+
+fn clock(node_now: u64) -> Option<Problem> {
+    let ahead = node_now.cast_signed().saturating_sub_unsigned(unix_now());
+    let title = format!("The node's clock is {} this machine's", ClockOffset(ahead));
+    let remedy = "Run `sudo timedatectl set-ntp true` on the machine that is wrong.";
+    (ahead.unsigned_abs() >= 120).then(|| Severity::Warning.of(title, "", remedy))
 }
 
 fn removal(next: &GcReply) -> String {
@@ -125,7 +139,7 @@ fn print(ui: &Ui, status: &Status) -> Result<()> {
     let (hits, misses) = (status.narinfo_hits, status.narinfo_misses);
     let ratio = 100.0 * hits as f64 / (hits + misses).max(1) as f64;
     let narinfos = format!("{hits} found, {misses} not ({ratio:.1}% hits)");
-    let now = unix_now();
+    let now = status.now.unwrap_or_else(unix_now);
     ui.fields(&[
         ("Version", status.version.clone()),
         ("Peer", status.peer_id.clone()),

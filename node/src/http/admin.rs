@@ -33,6 +33,7 @@ use crate::service::caches::{
 };
 use crate::service::errors::try_blocking;
 use crate::service::pinning::{self, pin_view};
+use crate::service::probes::Freshness;
 use crate::service::remove::remove_paths;
 use crate::service::{maintenance, overview, pushed_by};
 use crate::sys::task::blocking;
@@ -130,8 +131,19 @@ async fn no_such_method() -> Failure {
     Failure::new(Kind::MethodNotAllowed, "no such method on this route")
 }
 
-async fn status(server: Shared) -> Json<Status> {
-    Json(overview::node(&server.services).await)
+#[derive(Deserialize)]
+struct StatusQuery {
+    #[serde(default)]
+    recent: bool,
+}
+
+async fn status(server: Shared, query: Query<StatusQuery>) -> Json<Status> {
+    let freshness = if query.recent {
+        Freshness::Recent
+    } else {
+        Freshness::Current
+    };
+    Json(overview::node(&server.services, freshness).await)
 }
 
 async fn list(server: Shared) -> Json<Vec<CacheView>> {

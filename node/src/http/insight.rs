@@ -13,6 +13,7 @@ use crate::api::insight::{About, Matches, PathReport, Progress, RecentPush};
 use crate::auth::Caller;
 use crate::http::request::{Reply, Shared};
 use crate::http::state::Server;
+use crate::service::probes::Freshness;
 use crate::service::{about, browse, maintenance};
 use crate::sys::task::blocking;
 
@@ -35,7 +36,12 @@ struct Options {
 }
 
 async fn about(server: Shared, caller: Extension<Caller>, query: Query<Options>) -> Reply<About> {
-    let about = about::about(&server.services, &caller, query.clock);
+    let freshness = if query.clock {
+        Freshness::Current
+    } else {
+        Freshness::Recent
+    };
+    let about = about::about(&server.services, &caller, freshness);
     Ok(Json(about.await?))
 }
 

@@ -18,12 +18,15 @@ pub(crate) async fn clock_ahead(mesh: &Mesh) -> Option<Duration> {
     {
         return Some(Duration::from_secs(unix_now().saturating_sub(server.0)));
     }
-    let ahead = ahead_of_members(mesh).await?;
+    let mut all = ahead_of_members(mesh, WITNESS_PATIENCE).await;
+    all.sort_unstable();
+    // Take the lower median: a peer with a slow clock makes this node look ahead.
+    let ahead = all[all.len().checked_sub(1)? / 2];
     Some(Duration::from_secs(ahead.try_into().unwrap_or(0)))
 }
 
-/// Seconds by which this node's clock is ahead of the median of some members; negative if behind.
-pub(crate) async fn ahead_of_members(mesh: &Mesh) -> Option<i64> {
+/// Seconds by which this node's clock is ahead of each of some members; negative if behind.
+pub(crate) async fn ahead_of_members(mesh: &Mesh, patience: Duration) -> Vec<i64> {
     let ask = |node| async move {
         match Query::Clock.send(&mesh.network, node).await? {
             Reply::Clock(theirs) => Some(unix_now().cast_signed().saturating_sub_unsigned(theirs)),
@@ -31,12 +34,9 @@ pub(crate) async fn ahead_of_members(mesh: &Mesh) -> Option<i64> {
         }
     };
     let peers = mesh.network.peers().into_iter().take(WITNESSES_MAX);
-    let asked = peers.map(|peer| timeout(WITNESS_PATIENCE, ask(peer.node)));
+    let asked = peers.map(|peer| timeout(patience, ask(peer.node)));
     let answers = futures::future::join_all(asked).await.into_iter();
-    let mut all: Vec<i64> = answers.filter_map(|answer| answer.ok().flatten()).collect();
-    all.sort_unstable();
-    // Take the lower median: a peer with a slow clock makes this node look ahead.
-    Some(all[all.len().checked_sub(1)? / 2])
+    answers.filter_map(|answer| answer.ok().flatten()).collect()
 }
 
 /// Maximum number of peers asked for the time.

@@ -8,15 +8,14 @@ use crate::api::failure::Failure;
 use crate::api::insight::{About, ReadableCache};
 use crate::auth::Caller;
 use crate::caches::local::period;
-use crate::keeper::witness::ahead_of_members;
-use crate::service::{Services, health, overview};
+use crate::service::probes::Freshness;
+use crate::service::{Services, overview};
 use crate::sys::clock::unix_now;
 
-/// Comparing clocks costs requests to members, so it is done only on demand.
 pub(crate) async fn about(
     services: &Arc<Services>,
     caller: &Caller,
-    compare_clocks: bool,
+    freshness: Freshness,
 ) -> Result<About, Failure> {
     match caller {
         Caller::Anonymous => {}
@@ -24,11 +23,7 @@ pub(crate) async fn about(
         _ => services.admitted(caller)?,
     }
     let (local, admin) = (&services.local, *caller == Caller::Admin);
-    let mut problems = overview::node(services).await.problems;
-    if let Some(mesh) = services.mesh.get().filter(|_| compare_clocks) {
-        problems.extend(ahead_of_members(&mesh).await.and_then(health::clock));
-        problems.sort_by_key(|problem| problem.severity);
-    }
+    let mut problems = overview::node(services, freshness).await.problems;
     if !admin {
         problems.iter_mut().for_each(|it| it.detail.clear());
     }

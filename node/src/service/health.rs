@@ -1,5 +1,7 @@
 //! Finds the problems in a node's status, each with its remedy. Pure.
 
+use attic_store::clock_offset::ClockOffset;
+
 use crate::api::bucket::BucketView;
 use crate::api::insight::Problem;
 use crate::api::insight::Severity::{Error, Notice, Warning};
@@ -7,8 +9,8 @@ use crate::api::sharing::OfferStatus;
 use crate::api::{
     ClusterStatus, GcStatus, PeerState, PeerView, Status, StoreUsage, UpstreamStatus,
 };
+use crate::config::ConfigError;
 
-/// The worst comes first.
 pub(super) fn problems(
     status: &Status,
     peers: &[PeerView],
@@ -28,7 +30,6 @@ pub(super) fn problems(
     ];
     let mut problems = Vec::from_iter(single.into_iter().flatten());
     problems.extend(status.upstreams.iter().filter_map(upstream));
-    problems.sort_by_key(|problem| problem.severity);
     problems
 }
 
@@ -130,8 +131,11 @@ fn bucket(status: &Status) -> Option<Problem> {
 
 fn upstream(upstream: &UpstreamStatus) -> Option<Problem> {
     let cause = upstream.failing_since.and(upstream.last_error.as_ref())?;
-    let remedy =
-        "Check the node's network; `attic-node status` shows the cause. The node keeps trying.";
+    let remedy = if cause.starts_with("answered 401") || cause.starts_with("answered 403") {
+        "Check its URL. If it wants credentials, make it a substituter of Nix: the node sends none."
+    } else {
+        "Check the node's network; `attic-node status` shows the cause. The node keeps trying."
+    };
     let detail = format!("{}: {cause}", upstream.url);
     Some(Warning.of("An upstream cache fails", detail, remedy))
 }
@@ -170,10 +174,15 @@ fn collection(gc: &GcStatus, bucket: Option<&BucketView>) -> Option<Problem> {
 
 /// `ahead` is the number of seconds by which this node's clock is ahead of the members'.
 pub(super) fn clock(ahead: i64) -> Option<Problem> {
-    let minutes = ahead.unsigned_abs() / 60;
-    let title = format!("The node's clock differs from those of the members by {minutes} minutes");
+    let title = format!("The node's clock is {} the members'", ClockOffset(ahead));
     let remedy = "Run `sudo timedatectl set-ntp true` on the machine that is wrong.";
-    (minutes >= 2).then(|| Warning.of(title, "", remedy))
+    (ahead.unsigned_abs() >= 120).then(|| Warning.of(title, "", remedy))
+}
+
+pub(super) fn exclude(fault: &ConfigError) -> Problem {
+    let title = "Nothing of the Nix store is offered, because an excluded name can match no path";
+    let remedy = "Correct `nix-store.exclude`, and restart the node.";
+    Warning.of(title, fault.to_string(), remedy)
 }
 
 const FREE_MIN: u64 = 1 << 30;

@@ -1,12 +1,11 @@
 //! Describes the node, its cluster and its bucket.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use attic_p2p::ids::CacheId;
 use attic_p2p::membership::Role as MemberRole;
 use attic_store::StoreError;
-use tokio::time::timeout;
 
 use crate::api::bucket::{BucketRequests, BucketView};
 use crate::api::cluster::{
@@ -22,12 +21,13 @@ use crate::cluster::Mesh;
 use crate::cluster::slot::mesh_of;
 use crate::metrics::{Source, rss_bytes};
 use crate::service::peers::{role, views};
+use crate::service::probes::{BUCKET_TIMEOUT, Freshness};
 use crate::service::{Services, health};
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
 /// The state of this node.
-pub(crate) async fn node(services: &Arc<Services>) -> Status {
+pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Status {
     let metrics = &services.local.metrics;
     let (cluster, peers) = services.blocking(|it| (brief(it), views(it))).await;
     let gc = services.upkeep.collections.status();
@@ -47,7 +47,7 @@ pub(crate) async fn node(services: &Arc<Services>) -> Status {
         nar_bytes_sent: metrics.nar_sent.get(),
         store: services.local.usage(),
         cluster,
-        bucket: current(services).await,
+        bucket: bucket(services, freshness).await,
         upstreams: services.upstreams.status(&services.local.caches),
         problems: Vec::new(),
         sent: SentBytes {
@@ -59,8 +59,16 @@ pub(crate) async fn node(services: &Arc<Services>) -> Status {
         },
         nix_store: services.sharing_status(),
         next_collection_at: gc.next_at,
+        now: Some(unix_now()),
     };
     status.problems = health::problems(&status, &peers, &gc, unix_now());
+    let exclude_fault = services.local.config.exclude_fault.as_ref();
+    status.problems.extend(exclude_fault.map(health::exclude));
+    if let Some(mesh) = services.mesh.get() {
+        let ahead = services.probes.clock_ahead(&mesh, freshness).await;
+        status.problems.extend(ahead.and_then(health::clock));
+    }
+    status.problems.sort_by_key(|problem| problem.severity);
     status
 }
 
@@ -155,18 +163,20 @@ fn revoked(mesh: &Mesh) -> Option<Revoked> {
     (proven_at.is_some() || !said_by.is_empty()).then_some(Revoked { proven_at, said_by })
 }
 
-/// The bucket's current status; `None` without a bucket. Sends a probe, because a read-only node
-/// may not have noticed an outage.
+/// The bucket's status after a probe; `None` without a bucket.
 pub(crate) async fn current(services: &Arc<Services>) -> Option<BucketView> {
-    let shared = services.mesh.get().and_then(|mesh| mesh.bucket.clone());
-    let is_silent = match &shared {
-        Some(shared) => timeout(LOOK_MAX, shared.ask()).await.is_err(),
+    bucket(services, Freshness::Current).await
+}
+
+async fn bucket(services: &Arc<Services>, freshness: Freshness) -> Option<BucketView> {
+    let is_silent = match services.mesh.get() {
+        Some(mesh) => services.probes.is_bucket_silent(&mesh, freshness).await,
         None => false,
     };
     let mut view = services.blocking(|services| known(services)).await?;
     if is_silent {
         view.reachable = false;
-        view.last_error = Some(format!("no answer in {} s", LOOK_MAX.as_secs()));
+        view.last_error = Some(format!("no answer in {} s", BUCKET_TIMEOUT.as_secs()));
     }
     Some(view)
 }
@@ -242,6 +252,3 @@ fn cache_usage(local: &Local, cache: &Cache) -> Result<CacheUsage, StoreError> {
     })?;
     Ok(usage)
 }
-
-/// Timeout of the status probe.
-const LOOK_MAX: Duration = Duration::from_secs(2);

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 
 use super::{Bucket, BucketError};
+use crate::clock_offset::ClockOffset;
 
 /// The results of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -193,7 +194,10 @@ fn check_clock(client: &dyn Bucket) -> Result<(), Verdict> {
     let ahead = client.health().clock_ahead_seconds;
     let ahead = ahead.ok_or_else(|| unknown("no answer had a date"))?;
     if ahead.unsigned_abs() > CLOCK_SECONDS_MAX {
-        let reason = format!("the server's clock is {ahead} s ahead of this machine's");
+        let reason = format!(
+            "the server's clock is {} this machine's",
+            ClockOffset(ahead)
+        );
         return Err(Verdict::Violated { reason });
     }
     Ok(())

@@ -8,8 +8,9 @@ use testnet::cluster::Network;
 use testnet::garage::Garage;
 use testnet::http::Request;
 use testnet::mount::Disk;
+use testnet::netns::Place;
 use testnet::nix::NixClient;
-use testnet::node::TestNode;
+use testnet::node::{ISOLATED, TestNode};
 use testnet::program::{self, soon, until};
 use testnet::sys::temp_dir;
 
@@ -189,4 +190,23 @@ fn a_watching_status_outlasts_the_node() {
     node.stop();
     watch.wait_for_stderr("no node runs");
     watch.terminate().succeeds();
+}
+
+#[test]
+fn status_names_a_clock_that_differs() {
+    let ahead = [
+        ("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1"),
+        ("FAKETIME", "+10m"),
+        ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
+    ];
+    let wrong = TestNode::on_host(Place::machine(), ISOLATED, &ahead);
+    let alone = wrong.user_with(&[]).run_ok(&["status"]);
+    alone.prints("clock is 10 minutes ahead of this machine's");
+    let right = TestNode::founding(ISOLATED);
+    wrong.run_ok(&["join", &right.run(&["invite"]).stdout]);
+    let status = soon("the clocks to be compared", || {
+        let text = right.run_ok(&["status"]).stdout;
+        Some(text).filter(|text| text.contains("clock is 10 minutes behind the members'"))
+    });
+    assert!(!status.contains("is well"), "{status}");
 }

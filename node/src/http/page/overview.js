@@ -6,7 +6,7 @@ import { pathLink } from "./paths.js";
 import { bytes, count, date, span } from "./words.js";
 
 async function numbers() {
-  const { sent, store, cluster, bucket, nix_store: shared, started_at } = await call("GET status");
+  const { sent, store, cluster, bucket, nix_store: shared, started_at } = await call("GET status?recent=true");
   return [
     card(`Served since ${date(started_at)}`, figures({
       "From this node": bytes(sent.local),
@@ -48,7 +48,7 @@ async function pushes() {
 }
 
 async function collection() {
-  const [status, next] = await Promise.all([call("GET status"), call("GET gc/next")]);
+  const [status, next] = await Promise.all([call("GET status?recent=true"), call("GET gc/next")]);
   const paths = next.expired.reduce((sum, { paths }) => sum + paths, next.evicted_paths);
   const rows = next.expired.flatMap(({ cache, named = [] }) =>
     named.slice(0, 10).map((path) => ({ Path: pathLink(cache, path), Cache: cache })));

@@ -64,7 +64,7 @@ interface Token {
 
 interface Answers {
   "GET about": About;
-  "GET status": Status;
+  "GET status?recent=true": Status;
   "GET usage": { caches: { name: string; paths: number; file_bytes: number }[] };
   "GET pushes": (SizedPath & { cache: string; at: number })[];
   "GET gc/next": { freed_bytes: number; evicted_paths: number; expired: { cache: string; paths: number; named?: string[] }[] };

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use attic_store::bucket::Bucket;
 use attic_store::bucket::memory::MemoryBucket;
 use tokio::time::{sleep, timeout};
 
 use crate::api::bucket::BucketView;
-use crate::service::overview::current;
+use crate::service::overview::{self, current};
+use crate::service::probes::Freshness;
 use crate::tests::bucket::Keeper;
 use crate::tests::world::noise;
 
@@ -52,4 +54,18 @@ async fn c7_all_nodes_report_the_current_bucket_state() {
         view.waiting == 0 && view.trouble.is_none()
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_display_that_keeps_asking_costs_no_requests_to_the_bucket() {
+    let (keeper, ..) = Keeper::with_path(1000).await;
+    let heads = async |freshness| {
+        let before = keeper.bucket.counters().head.requests;
+        for _ in 0..20 {
+            overview::node(&keeper.member.services, freshness).await;
+        }
+        keeper.bucket.counters().head.requests - before
+    };
+    assert!(heads(Freshness::Current).await >= 20);
+    assert_eq!(heads(Freshness::Recent).await, 0);
 }

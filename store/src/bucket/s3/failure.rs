@@ -11,6 +11,7 @@ use aws_sdk_s3::error::{ProvideErrorMetadata, SdkError};
 
 use super::super::{BucketError, Operation};
 use super::credentials::NO_CREDENTIALS;
+use crate::clock_offset::ClockOffset;
 
 /// Request context for errors.
 #[derive(Clone, Copy, Debug)]
@@ -223,9 +224,8 @@ fn truncated(asked: Asked<'_>, content_range: Option<&str>) -> BucketError {
 /// Describes this machine's clock offset from the server.
 fn skew(ahead: Option<i64>) -> String {
     match ahead {
-        Some(seconds @ 1..) => format!("{seconds} s behind the server's"),
-        Some(seconds @ ..0) => format!("{} s ahead of the server's", seconds.unsigned_abs()),
         Some(0) | None => "too far from the server's".to_owned(),
+        Some(seconds) => format!("{} the server's", ClockOffset(-seconds)),
     }
 }
 
@@ -382,8 +382,8 @@ mod tests {
                 .error(asked(Operation::Put), false)
                 .to_string()
         };
-        assert!(text(Some(3600)).contains("which is 3600 s behind the server's"));
-        assert!(text(Some(-3600)).contains("which is 3600 s ahead of the server's"));
+        assert!(text(Some(3600)).contains("which is 60 minutes behind the server's"));
+        assert!(text(Some(-3600)).contains("which is 60 minutes ahead of the server's"));
         assert!(text(Some(60)).contains("refuses access: status 403, AccessDenied"));
         assert!(text(None).contains("refuses access"));
     }

@@ -42,6 +42,17 @@ fn only_paths_with_a_public_signature_are_offered() {
 }
 
 #[test]
+fn a_node_whose_exclusion_can_match_nothing_runs_and_offers_nothing() {
+    let office = Office::apart(&["exclude = ['secret-*, payroll-*']"]);
+    office.install(&[0], "secret-plan", b"x");
+    let node = &office.nodes[0];
+    assert_eq!(node.run_ok(&["share", "on", "--dry-run"]).stdout, "");
+    let fault = "`nix-store.exclude` is `secret-*, payroll-*`";
+    node.run_ok(&["status"]).prints(fault);
+    node.run(&["config", "check"]).exits_with(2).prints(fault);
+}
+
+#[test]
 fn a_path_of_a_private_cache_is_offered_to_its_readers_alone() {
     let (office, key) = (Office::apart(&[PATIENT; 3]), KeyPair::generate("team-1"));
     for (node, readable) in [(1, "*"), (2, "main")] {
