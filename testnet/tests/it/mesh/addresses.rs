@@ -1,13 +1,15 @@
 //! Machines with several network interfaces, most of which lead nowhere from outside.
 
+use std::fs;
+
 use testnet::cluster::Cluster;
-use testnet::program::{self, until};
+use testnet::program::{self, Outcome, until};
 
 /// Runs `ip` on the host of a node.
 #[track_caller]
-fn ip(cluster: &Cluster, node: usize, words: &str) {
+fn ip(cluster: &Cluster, node: usize, words: &str) -> Outcome {
     let mut command = cluster[node].place().command("ip");
-    program::run(command.args(words.split(' '))).succeeds();
+    program::run(command.args(words.split(' '))).succeeds()
 }
 
 /// Adds an interface that is up and has no other machine behind it.
@@ -57,25 +59,19 @@ fn a_failed_join_names_each_address_with_its_error() {
         .prints("/ip4/172.17.0.1/tcp/7746 (Network is unreachable");
 }
 
-/// mDNS sends its first query at once, and the link is not ready for it.
+/// mDNS sends its first query at once, while IPv6 still checks that the link's address is unique.
 #[test]
 fn a_link_that_comes_up_logs_no_error() {
     require_root!();
-    let cluster = Cluster::joined(2);
-    ip(&cluster, 0, "link add wifi type veth peer name wifi-end");
-    ip(&cluster, 0, "addr add 192.168.7.2/24 dev wifi");
-    until("the address to be in use", || {
-        let addresses = cluster[0].view().addresses;
-        addresses
-            .iter()
-            .any(|address| address.contains("192.168.7.2"))
+    let cluster = Cluster::new(1);
+    ip(&cluster, 0, "-6 addr flush dev eth0");
+    let check_addresses = || fs::write("/proc/sys/net/ipv6/conf/default/accept_dad", "1");
+    cluster[0].place().enter(check_addresses).expect("IPv6");
+    add_interface(&cluster, 0, "wifi", "192.168.7.2/24");
+    cluster[0].run_ok(&["cluster", "init"]);
+    until("the check to end", || {
+        ip(&cluster, 0, "addr show tentative").stdout.is_empty()
     });
-    super::all_keep_answering(
-        &cluster,
-        &[0],
-        "/nix/store/00000000000000000000000000000000-absent",
-        404,
-    );
     let log = cluster[0].log();
     assert!(!log.contains("ERROR"), "{log}");
 }
