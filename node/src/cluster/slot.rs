@@ -1,12 +1,14 @@
 //! Holds the mesh while the node is in a cluster, and connects publishing to it.
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
 use parking_lot::RwLock;
 use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
 
 use crate::api::failure::{Failure, Kind};
 use crate::caches::Cache;
@@ -21,6 +23,8 @@ pub(crate) struct MeshSlot {
     mesh: RwLock<Option<Arc<Mesh>>>,
     /// True while the node is serving but has not yet determined whether it is in a cluster.
     is_awaited: watch::Sender<bool>,
+    /// The end of the time in which requests wait for that.
+    wait_until: OnceLock<Instant>,
 }
 
 impl MeshSlot {
@@ -29,6 +33,7 @@ impl MeshSlot {
             publishing,
             mesh: RwLock::default(),
             is_awaited: watch::Sender::default(),
+            wait_until: OnceLock::new(),
         }
     }
 
@@ -37,16 +42,19 @@ impl MeshSlot {
         self.mesh.read().clone()
     }
 
-    /// Like `get`, but during startup waits until membership is known.
+    /// Like `get`, but in the first seconds of startup waits until membership is known.
     pub(crate) async fn started(&self) -> Option<Arc<Mesh>> {
-        let mut is_awaited = self.is_awaited.subscribe();
-        // The sender lives as long as `self`.
-        let _ = is_awaited.wait_for(|is_awaited| !is_awaited).await;
+        if let Some(deadline) = self.wait_until.get().filter(|_| *self.is_awaited.borrow()) {
+            let mut is_awaited = self.is_awaited.subscribe();
+            let _ = timeout_at(*deadline, is_awaited.wait_for(|is_awaited| !is_awaited)).await;
+        }
         self.get()
     }
 
     /// Makes `started` wait until [`MeshSlot::set`] is called.
     pub(crate) fn await_start(&self) {
+        self.wait_until
+            .get_or_init(|| Instant::now() + START_WAIT_MAX);
         self.is_awaited.send_replace(true);
     }
 
@@ -97,6 +105,8 @@ pub(crate) fn mesh_of(slot: &MeshSlot) -> Result<Arc<Mesh>, Failure> {
     slot.get().ok_or_else(absent)
 }
 
+/// A slow start must not hold Nix up: after this, a path that is not here is a miss.
+const START_WAIT_MAX: Duration = Duration::from_secs(8);
 const FORKED: &str = "the cluster ignores this node because its log has forked (running a copy \
                       of its data directory causes this): leave, and join with a new ticket";
 const REVOKED: &str = "this node was revoked, and the cluster ignores it: leave, and join with a \

@@ -43,8 +43,21 @@ async fn mesh_slot_waits_for_the_startup_outcome() {
     assert!(slot.is_ready() && slot.started().await.is_none());
     slot.await_start();
     assert!(!slot.is_ready());
-    let waited = timeout(Duration::from_secs(60), slot.started()).await;
+    let waited = timeout(Duration::from_secs(5), slot.started()).await;
     assert!(waited.is_err());
     slot.set(None);
     assert!(slot.is_ready() && slot.started().await.is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_start_holds_requests_up_for_seconds_in_all() {
+    let slot = MeshSlot::new(AnnounceSlot::default());
+    slot.await_start();
+    let requests = async {
+        for _ in 0..3 {
+            assert!(slot.started().await.is_none());
+        }
+    };
+    assert!(timeout(Duration::from_secs(10), requests).await.is_ok());
+    assert!(!slot.is_ready());
 }
