@@ -7,7 +7,7 @@ const nixString = (text) => `"${text.replace(/["\\$]/g, "\\$&")}"`;
 
 /** @param {string} url @param {string[]} keys @returns {Record<string, Child[]>} */
 function platforms(url, keys) {
-  const lines = `extra-substituters = ${url}\nextra-trusted-public-keys = ${keys.join(" ")}\nfallback = true`;
+  const lines = `extra-substituters = ${url}\nextra-trusted-public-keys = ${keys.join(" ")}`;
   /** @param {string} restart */
   const shell = (restart) => [
     prose("Run this in a terminal. With Determinate Nix, the file is `/etc/nix/nix.custom.conf`."),
@@ -16,7 +16,7 @@ function platforms(url, keys) {
   /** @param {string} name */
   const attributes = (name) => snippet(
     `${name} = {\n  extra-substituters = [ ${nixString(url)} ];\n` +
-    `  extra-trusted-public-keys = [ ${keys.map(nixString).join(" ")} ];\n  fallback = true;\n};`);
+    `  extra-trusted-public-keys = [ ${keys.map(nixString).join(" ")} ];\n};`);
   return {
     Linux: shell("systemctl restart nix-daemon"),
     macOS: shell("launchctl kickstart -k system/org.nixos.nix-daemon"),
@@ -42,7 +42,7 @@ function instructions(cache) {
   return card(`Fetch from “${cache.name}”`,
     h("div", { class: "row", role: "group", "aria-label": "Platform" }, ...choices),
     panel,
-    !cache.public && prose("This cache is private, so Nix also needs your token in `/etc/nix/netrc`:"),
+    !cache.public && prose("This cache is private, so Nix also needs your token. Make this the first line of its `netrc-file`, usually `/etc/nix/netrc`:"),
     !cache.public && snippet(`machine ${url.hostname} login x password TOKEN`));
 }
 
