@@ -94,6 +94,9 @@ pub(crate) enum Verb {
     /// Make Nix skip the stopped node (run by systemd)
     #[command(hide = true)]
     Stopped,
+    /// Bring the settings of `install` up to date (run by the package)
+    #[command(hide = true)]
+    Upgraded,
     /// Run a node in the foreground
     ///
     /// The first start creates the data directory, the node's keys and a public cache `main`, and

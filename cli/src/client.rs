@@ -97,6 +97,16 @@ impl Client {
         &self.endpoint
     }
 
+    /// The token that this client shows.
+    pub(crate) fn token_text(&self) -> Option<&str> {
+        self.token
+            .as_ref()?
+            .0
+            .to_str()
+            .ok()?
+            .strip_prefix("Bearer ")
+    }
+
     /// Sends `call`, retrying as needed, and returns the successful response or the last error.
     ///
     /// Dropping the future abandons the request; the node may or may not have executed it.
@@ -293,6 +303,12 @@ impl Call {
         self
     }
 
+    /// Gives up soon, for a command that must also work when the node hangs.
+    fn prompt(mut self) -> Call {
+        self.silence_max = Some(PROMPT_SILENCE_MAX);
+        self.once()
+    }
+
     /// Disables the idle timeout, for a node that responds only when long work is done.
     fn slow(mut self) -> Call {
         self.silence_max = None;
@@ -316,6 +332,7 @@ fn random() -> f64 {
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const SILENCE_MAX: Duration = Duration::from_secs(60);
+const PROMPT_SILENCE_MAX: Duration = Duration::from_secs(15);
 const SILENCES_MAX: u32 = 3;
 /// Attempts while a node starts: about three seconds.
 const STARTING_MAX: u32 = 8;

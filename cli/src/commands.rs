@@ -37,6 +37,7 @@ mod token;
 mod uninstall;
 mod unuse;
 mod up;
+mod upgraded;
 mod use_cache;
 mod verify;
 mod watch_store;
@@ -48,9 +49,10 @@ pub(crate) async fn run(context: Context, verb: Verb) -> Result<()> {
         Verb::Doctor(args) => doctor::run(&context, &args).await,
         Verb::Man { dir } => completions::man(&dir),
         Verb::Stopped => {
-            stopped::run();
+            stopped::run(&context);
             Ok(())
         }
+        Verb::Upgraded => upgraded::run(&context),
         Verb::Up(args) => up::run(context, args).await,
         Verb::Push(args) => signals::interruptible(push::run(&context, args)).await,
         Verb::WatchStore(args) => watch_store::run(&context, &args).await,
@@ -62,7 +64,7 @@ pub(crate) async fn run(context: Context, verb: Verb) -> Result<()> {
         Verb::Queue(verb) => queue::run(&context, verb).await,
         Verb::Import(verb) => import::run(&context, verb).await,
         Verb::Use(args) => use_cache::run(&context, &args).await,
-        Verb::Unuse(args) => unuse::run(&context, &args),
+        Verb::Unuse(args) => unuse::run(&context, &args).await,
         Verb::Cache(verb) => cache::run(&context, verb).await,
         Verb::Ls(args) => ls::run(&context, &args).await,
         Verb::Du(args) => du::run(&context, &args).await,

@@ -12,8 +12,8 @@ use crate::args::GlobalArgs;
 use crate::client::tls::Authorities;
 use crate::client::{Client, Endpoint, Owner, Token, reachable};
 use crate::exit::{CliError, Result};
+use crate::nix_conf::sources::user_files;
 use crate::pasted;
-use crate::shell::quote;
 use crate::system::service;
 use crate::ui::Ui;
 
@@ -119,19 +119,6 @@ impl Context {
         Ok(client.only_to(owner))
     }
 
-    /// A shell command that prints the token [`Context::client`] uses.
-    pub(crate) fn token_command(&self) -> Result<String> {
-        let file = match &self.args.token_file {
-            None if token_in_environment().is_some() => {
-                return Ok(format!("printenv {TOKEN_VARIABLE}"));
-            }
-            None => DataDir::new(self.config()?.data_dir).admin_token(),
-            Some(file) => file.clone(),
-        };
-        let file = std::path::absolute(&file).unwrap_or(file);
-        Ok(format!("cat {}", quote(&file.display().to_string())))
-    }
-
     pub(crate) fn authorities(&self) -> Result<Authorities> {
         match &self.args.ca_file {
             Some(file) => Authorities::read(file).map_err(CliError::file("read", file)),
@@ -164,28 +151,10 @@ pub(crate) fn endpoint_at(address: SocketAddr) -> Result<Endpoint> {
 }
 
 /// The user's `nix.conf` with the highest precedence.
-///
-/// **Source**: `nixUserConfFiles` in Nix's `globals.cc`, `getConfigDir` in `users.cc`.
 pub(crate) fn user_nix_conf() -> Result<PathBuf> {
-    let absolute = |name| {
-        std::env::var_os(name)
-            .map(PathBuf::from)
-            .filter(|dir| dir.is_absolute())
-    };
-    // If this is set, Nix reads no other user files, and the first entry takes precedence.
-    let named = std::env::var_os("NIX_USER_CONF_FILES").filter(|files| !files.is_empty());
-    if let Some(files) = named {
-        let first = std::env::split_paths(&files).find(|file| file.is_absolute());
-        return first.ok_or_else(|| {
-            CliError::Usage("NIX_USER_CONF_FILES names no absolute path".to_owned())
-        });
-    }
-    let config_home =
-        || absolute("XDG_CONFIG_HOME").or_else(|| Some(absolute("HOME")?.join(".config")));
-    absolute("NIX_CONFIG_HOME")
-        .or_else(|| Some(config_home()?.join("nix")))
-        .map(|dir| dir.join("nix.conf"))
-        .ok_or_else(|| CliError::Usage("neither XDG_CONFIG_HOME nor HOME is set".to_owned()))
+    let unknown = "none of NIX_USER_CONF_FILES, XDG_CONFIG_HOME and HOME says where your nix.conf is: set one to an absolute path";
+    let first = user_files().into_iter().next();
+    first.ok_or_else(|| CliError::Usage(unknown.to_owned()))
 }
 
 fn read_token(path: &Path) -> Result<Option<Token>> {

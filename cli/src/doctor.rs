@@ -6,10 +6,10 @@ use attic_node_core::api::insight::{About, Problem};
 
 use crate::client::{Client, ClientError};
 use crate::exit::CliError;
-use crate::nix::effect::{Settings, setting};
+use crate::nix::effect::Settings;
 use crate::system::substituters::substituter;
 use crate::ui::{Ui, unix_now};
-use crate::words::chain;
+use crate::words::{chain, span};
 
 mod machine;
 mod nix;
@@ -21,12 +21,10 @@ pub(crate) fn examine(client: &Client, about: &About, caches: &[&CacheView]) -> 
     problems.extend(version(about));
     problems.extend(machine::proxy(client.endpoint()));
     problems.extend(machine::store_disk());
+    let substituter_of =
+        |cache: &&CacheView| Some((cache.name.clone(), substituter(client.endpoint(), cache)?));
     if !caches.is_empty() {
-        problems.extend(nix::version());
-    }
-    for cache in caches {
-        let substituter = substituter(client.endpoint(), cache);
-        problems.extend(substituter.and_then(|wanted| nix::settings(&cache.name, &wanted)));
+        problems.extend(nix::examine(caches.iter().filter_map(substituter_of)));
     }
     problems.sort_by_key(|problem| problem.severity);
     problems
@@ -41,21 +39,23 @@ pub(crate) async fn prove(client: &Client, cache: &CacheView) -> Result<String, 
 }
 
 pub(crate) fn remembered_misses() -> Option<Problem> {
-    let seconds = setting("narinfo-cache-negative-ttl")?;
+    let settings = Settings::of_user().ok()?;
+    let seconds: u64 = settings.get("narinfo-cache-negative-ttl")?.parse().ok()?;
     let title = format!(
-        "Nix remembers a miss for {seconds} s, and does not see a path that was pushed since"
+        "Nix remembers a miss for {}, and does not see a path that was pushed since",
+        span(seconds)
     );
     let remedy =
-        "Set `narinfo-cache-negative-ttl = 0`, as `sudo attic-node use CACHE --system` does.";
-    (seconds != "0").then(|| Notice.of(title, "", remedy))
+        "Set `narinfo-cache-negative-ttl = 60`, as `sudo attic-node use CACHE --system` does.";
+    (seconds > 60).then(|| Notice.of(title, "", remedy))
 }
 
 /// The caches that Nix is set to use.
 pub(crate) fn in_use<'a>(client: &Client, about: &'a About) -> Vec<&'a CacheView> {
-    let settings = Settings::ask(&[]).unwrap_or_default();
+    let settings = Settings::of_user().unwrap_or_default();
     let is_named = |cache: &&CacheView| {
         let url = client.endpoint().cache_url(&cache.name);
-        url.is_some_and(|url| settings.has("substituters", &url))
+        url.is_some_and(|url| settings.has_substituter(&url))
     };
     let caches = about.caches.iter().map(|cache| &cache.view);
     caches.filter(is_named).collect()
@@ -81,7 +81,9 @@ pub(crate) fn unreachable(client: &Client, error: ClientError) -> Problem {
         error,
         ClientError::NotRunning(_) | ClientError::Unreachable { .. }
     ) && !detail.contains("certificate");
-    if is_down && client.endpoint().is_loopback() {
+    if matches!(error, ClientError::Silent { .. }) {
+        Error.of("The node does not answer, and Nix waits for it", detail, "Restart it: `sudo systemctl restart attic-node` for the service. Continue or kill a node that you run by hand.")
+    } else if is_down && client.endpoint().is_loopback() {
         Error.of("The node is not running", detail, "Start the service with `sudo attic-node install`, or a node of your own with `attic-node up`.")
     } else if is_down {
         Error.of("The node cannot be reached", detail, "Check that it runs, its `http.listen`, the firewall, and this machine's proxy variables.")

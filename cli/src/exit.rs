@@ -14,6 +14,7 @@ use tokio::task::JoinError;
 use crate::client::{ClientError, TokenError};
 use crate::import::ImportError;
 use crate::nix::NixError;
+use crate::nix::program::RunError;
 use crate::push::PushError;
 use crate::queue::QueueError;
 use crate::shell::quote;
@@ -33,6 +34,8 @@ pub(crate) enum CliError {
     Client(#[from] ClientError),
     #[error(transparent)]
     Nix(#[from] NixError),
+    #[error("Nix cannot read its settings, so nothing was changed: {0}")]
+    NixSettings(RunError),
     #[error(transparent)]
     Push(#[from] PushError),
     #[error(transparent)]
@@ -283,8 +286,8 @@ const BUCKET_HINT: &str =
     "name a bucket in the configuration: attic-node config show --defaults, section [s3]";
 const CLUSTER_HINT: &str =
     "make one with: attic-node cluster init; join one with: attic-node join TICKET";
-const LEAVE_HINT: &str =
-    "start the node with `attic-node up`, and while it runs: attic-node leave; then join again";
+const LEAVE_HINT: &str = "to change clusters, run `attic-node leave` while the node runs (with sudo for the service), \
+                          and then this command again";
 const COPY_HINT: &str = "copy the whole ticket, it is one long word";
 const PEERS_HINT: &str = "see them with: attic-node peers";
 const BUILD_HINT: &str = "build or fetch it first, for example with: nix-store --realise PATH";

@@ -15,9 +15,10 @@
 //! let url = "http://127.0.0.1:7745/main".to_owned();
 //! let public_keys = vec!["main:AAAA".to_owned()];
 //! conf.add(&main, &Substituter { url: url.clone(), public_keys });
-//! assert!(conf.render().unwrap().contains("\nextra-substituters = http://127.0.0.1:7745/main\n"));
+//! let used = String::from_utf8(conf.render().unwrap())?;
+//! assert!(used.contains("\nextra-substituters = http://127.0.0.1:7745/main\n"));
 //! conf.remove(&main, &url);
-//! assert_eq!(conf.render().as_deref(), Some(mine));
+//! assert_eq!(conf.render().as_deref(), Some(mine.as_bytes()));
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
@@ -42,9 +43,11 @@ mod commands;
 mod context;
 mod doctor;
 mod exit;
+mod files;
 #[cfg(test)]
 mod fixtures;
 mod import;
+mod netrc;
 pub mod nix;
 pub mod nix_conf;
 mod pasted;

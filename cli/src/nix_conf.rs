@@ -4,147 +4,168 @@
 //!
 //! ```text
 //! # attic-node use main: begin
+//! # Keys of the cache: main-5f8d2316
 //! extra-substituters = http://127.0.0.1:7745/main
-//! extra-trusted-public-keys = main:…
+//! extra-trusted-public-keys = main-5f8d2316:…
 //! # attic-node use main: end
 //! ```
 //!
 //! Several nodes may use the same cache name, so a block is identified by name and URL.
 //!
 //! `extra-` settings add to earlier values, so the rest of the file is unchanged. The begin marker
-//! records whether a final line break had to be added or the file created.
+//! records whether a final line break had to be added or the file created. What a person writes
+//! into a block moves below it when the block changes.
 
-use std::fs::{self, File};
-use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::io;
+use std::path::Path;
 
 use attic_store::cache_name::CacheName;
 
-/// The settings Nix needs to use a cache.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Substituter {
-    /// URL of the cache.
-    pub url: String,
-    /// Keys its paths are signed with, text form.
-    pub public_keys: Vec<String>,
-}
+use self::block::{Block, Seam, body_of};
+use self::syntax::{Line, lines};
+use crate::files;
 
-impl Substituter {
-    /// The two lines of a `nix.conf`.
-    pub fn nix_conf_lines(&self) -> String {
-        let (url, keys) = (&self.url, self.public_keys.join(" "));
-        format!("{URL_LINE}{url}\nextra-trusted-public-keys = {keys}\n")
-    }
+pub(crate) use self::block::MARKER;
+pub use self::substituter::Substituter;
+pub(crate) use self::substituter::{cache_name, is_same_cache};
 
-    /// The same as a NixOS module.
-    pub fn nixos_module(&self) -> String {
-        let keys = self.public_keys.iter().map(|key| format!("\"{key}\""));
-        let (url, keys) = (&self.url, Vec::from_iter(keys).join(" "));
-        format!(
-            "{{\n  nix.settings = {{\n    extra-substituters = [ \"{url}\" ];\n    \
-             extra-trusted-public-keys = [ {keys} ];\n  }};\n}}\n"
-        )
-    }
-}
+mod block;
+pub(crate) mod sources;
+mod substituter;
+pub(crate) mod syntax;
 
 /// A `nix.conf`, taken apart into our blocks and the rest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NixConf {
     exists: bool,
     parts: Vec<Part>,
+    warnings: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Part {
     /// Text that is not ours, never empty.
-    Other(String),
-    Block {
-        cache: String,
-        seam: Seam,
-        body: String,
-    },
+    Other(Vec<u8>),
+    Block(Block),
 }
 
-/// The change made to the file before appending a block.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Seam {
-    Clean,
-    /// A line break was added.
-    Break,
-    /// The file was made.
-    File,
+/// A block of settings that belong to no single cache.
+pub(crate) struct SettingsBlock {
+    /// Stands for the cache in the markers; no cache can have this name.
+    pub(crate) name: &'static str,
+    /// Whether some version writes this line, given with single spaces and no line break.
+    pub(crate) is_ours: fn(&str) -> bool,
 }
 
 impl NixConf {
-    /// Parses a file's text. Pass `None` for a missing file.
-    pub fn parse(text: Option<&str>) -> NixConf {
-        let mut parts: Vec<Part> = Vec::new();
-        let mut rest = text.unwrap_or_default();
-        while let Some((before, block, after)) = split_block(rest) {
-            push_other(&mut parts, before);
-            let block = settle(block, &mut parts);
-            parts.push(block);
-            rest = after;
-        }
-        push_other(&mut parts, rest);
-        NixConf {
+    /// Parses a file's contents. Pass `None` for a missing file.
+    pub fn parse(text: Option<impl AsRef<[u8]>>) -> NixConf {
+        let mut conf = NixConf {
             exists: text.is_some(),
-            parts,
+            parts: Vec::new(),
+            warnings: Vec::new(),
+        };
+        let lines = Vec::from_iter(text.iter().flat_map(|text| lines(text.as_ref())));
+        let mut rest = lines.as_slice();
+        while let Some(line) = rest.first() {
+            let mut len = 1;
+            match Block::parse(rest) {
+                Some((block, block_len)) => {
+                    conf.push_parsed(block);
+                    len = block_len;
+                }
+                None => conf.parts.push(Part::Other(line.raw.to_vec())),
+            }
+            rest = &rest[len..];
         }
+        conf
     }
 
     /// Sets the block for `cache` at the substituter's URL. Updates in place, or appends if the
     /// block is new or a later line would override it. Returns whether the file changed.
     pub fn add(&mut self, cache: &CacheName, substituter: &Substituter) -> bool {
-        let lines = substituter.nix_conf_lines();
-        self.put(cache.as_str(), &substituter.url, lines)
+        let before = self.render();
+        self.warnings.extend(substituter.key_error());
+        let (keys, mut wanted) = (substituter.writable_keys(), substituter.clone());
+        let places = self.positions(cache, &substituter.url);
+        for copy in places.iter().skip(1).rev() {
+            self.take_cache(*copy, &keys);
+        }
+        if let Some(&at) = places.first() {
+            let old = self.block(at).cache_body(&keys);
+            let is_current = !old.url.is_empty() && old.keys == keys && old.are_keys_marked;
+            if !old.url.is_empty() {
+                // It may have parameters that a person added.
+                wanted.url = old.url;
+            }
+            if !is_current || replaces_lists(&old.foreign) {
+                self.block(at).body = body_of(&wanted);
+                self.keep(at, old.foreign);
+            }
+            if !self.parts[at..].iter().any(Part::replaces_lists) {
+                return self.render() != before;
+            }
+            self.take_cache(at, &keys);
+        }
+        self.append(cache.as_str(), body_of(&wanted));
+        true
     }
 
-    /// Sets or removes the block of settings that belong to no single cache.
-    pub(crate) fn set_settings(&mut self, lines: Option<&str>) {
-        match lines {
-            Some(lines) => self.put(SETTINGS, "", lines.to_owned()),
-            None => self.take(SETTINGS, ""),
-        };
+    /// Removes the block of `cache` at `url`. Returns whether it existed.
+    ///
+    /// An added line break or created file is reverted too, or recorded in the following block.
+    pub fn remove(&mut self, cache: &CacheName, url: &str) -> bool {
+        let places = self.positions(cache, url);
+        for at in places.iter().rev() {
+            self.take_cache(*at, &[]);
+        }
+        !places.is_empty()
     }
 
-    /// Sets or removes the block at the top, whose settings any other line overrides.
-    pub(crate) fn set_defaults(&mut self, lines: Option<&str>) {
-        self.take(DEFAULTS, "");
-        let Some(lines) = lines else { return };
+    /// Removes the block, and puts one with `settings` at the top, where any other line overrides it.
+    pub(crate) fn set_settings(&mut self, kind: &SettingsBlock, settings: Option<&str>) {
+        let is_it = |part: &Part| matches!(part, Part::Block(block) if block.name == kind.name);
+        while let Some(at) = self.parts.iter().position(is_it) {
+            let foreign = self.block(at).foreign_lines(kind.is_ours);
+            self.take(at, foreign);
+        }
+        let Some(settings) = settings else { return };
         let seam = match self.parts.first_mut() {
-            Some(Part::Block { seam, .. }) => std::mem::replace(seam, Seam::Clean),
+            Some(Part::Block(first)) => std::mem::replace(&mut first.seam, Seam::Clean),
             None if !self.exists => Seam::File,
             Some(Part::Other(_)) | None => Seam::Clean,
         };
-        self.parts.insert(0, Part::block(DEFAULTS, seam, lines));
+        let (name, body) = (kind.name.to_owned(), settings.into());
+        self.parts
+            .insert(0, Part::Block(Block { name, seam, body }));
+    }
+
+    /// Whether the block has this line, given with single spaces.
+    pub(crate) fn has_setting(&self, kind: &SettingsBlock, wanted: &str) -> bool {
+        let mut blocks = self.blocks().filter(|(_, block)| block.name == kind.name);
+        blocks.any(|(_, block)| lines(&block.body).any(|line| line.normalised() == wanted))
+    }
+
+    /// Removes the lines outside our blocks that give a setting this value.
+    pub(crate) fn remove_setting(&mut self, name: &str, value: &str) {
+        let is_it = |line: Line| {
+            let setting = line.setting();
+            setting.is_some_and(|found| found.0 == name && found.1.join(" ") == value)
+        };
+        self.parts.retain(|part| match part {
+            Part::Other(text) => !lines(text).all(is_it),
+            Part::Block(_) => true,
+        });
     }
 
     /// The name and URL of each cache that has a block.
     pub(crate) fn caches(&self) -> Vec<(CacheName, String)> {
-        let of = |part: &Part| match part {
-            Part::Block { cache, body, .. } => Some((cache.parse().ok()?, url_of(body).to_owned())),
-            Part::Other(_) => None,
-        };
-        self.parts.iter().filter_map(of).collect()
-    }
-
-    fn put(&mut self, cache: &str, url: &str, wanted: String) -> bool {
-        let at = self.position(cache, url);
-        if at.is_some_and(|at| self.parts[at..].iter().any(Part::replaces_lists)) {
-            self.take(cache, url);
-        } else if let Some(Part::Block { body, .. }) = at.map(|at| &mut self.parts[at]) {
-            let changed = *body != wanted;
-            *body = wanted;
-            return changed;
+        let mut caches = Vec::new();
+        for (_, block) in self.blocks() {
+            let cache = block.name.parse().ok().zip(Some(block.cache_body(&[]).url));
+            caches.extend(cache.filter(|cache| !caches.contains(cache)));
         }
-        let seam = match self.parts.last() {
-            None if !self.exists => Seam::File,
-            Some(Part::Other(text)) if !text.ends_with('\n') => Seam::Break,
-            None | Some(_) => Seam::Clean,
-        };
-        self.parts.push(Part::block(cache, seam, &wanted));
-        true
+        caches
     }
 
     /// URLs of the blocks of `cache`, in the order of the file.
@@ -155,228 +176,139 @@ impl NixConf {
             .collect()
     }
 
-    /// Removes the block of `cache` at `url`. Returns whether it existed.
-    ///
-    /// An added line break or created file is reverted too, or recorded in the following block.
-    pub fn remove(&mut self, cache: &CacheName, url: &str) -> bool {
-        self.take(cache.as_str(), url)
+    /// What a person should know about the changes so far.
+    pub fn warnings(&self) -> &[String] {
+        &self.warnings
     }
 
-    fn take(&mut self, cache: &str, url: &str) -> bool {
-        let Some(at) = self.position(cache, url) else {
-            return false;
+    /// The file's contents; `None` when there should be no file.
+    pub fn render(&self) -> Option<Vec<u8>> {
+        let mut text = Vec::new();
+        for part in &self.parts {
+            match part {
+                Part::Other(other) => text.extend(other),
+                Part::Block(block) => block.write(&mut text),
+            }
+        }
+        (self.exists || !text.is_empty()).then_some(text)
+    }
+
+    /// Checks the block's seam against the text before it, and strips an added line break from
+    /// that text.
+    fn push_parsed(&mut self, mut block: Block) {
+        match (block.seam, self.parts.last_mut()) {
+            (Seam::Break, Some(Part::Other(text)))
+                if text.len() > 1 && !text.ends_with(b"\r\n") =>
+            {
+                text.pop();
+            }
+            (Seam::File, None) => {}
+            (Seam::Break | Seam::File | Seam::Clean, _) => block.seam = Seam::Clean,
+        }
+        self.parts.push(Part::Block(block));
+    }
+
+    fn append(&mut self, name: &str, body: Vec<u8>) {
+        let seam = match self.parts.last() {
+            None if !self.exists => Seam::File,
+            Some(Part::Other(text)) if !text.ends_with(b"\n") => Seam::Break,
+            None | Some(_) => Seam::Clean,
         };
-        let Part::Block { seam: removed, .. } = self.parts.remove(at) else {
-            return false;
-        };
+        let name = name.to_owned();
+        self.parts.push(Part::Block(Block { name, seam, body }));
+    }
+
+    fn take_cache(&mut self, at: usize, current_keys: &[&str]) {
+        let foreign = self.block(at).cache_body(current_keys).foreign;
+        self.take(at, foreign);
+    }
+
+    /// Replaces the block at `at` by the lines that a person put into it.
+    fn take(&mut self, at: usize, foreign: Vec<u8>) {
+        let removed = self.block(at).seam;
+        self.keep(at, foreign);
+        self.parts.remove(at);
         match self.parts.get_mut(at) {
-            Some(Part::Block { seam, .. }) => *seam = removed,
-            Some(Part::Other(text)) if removed == Seam::Break => text.insert(0, '\n'),
+            Some(Part::Block(next)) => next.seam = removed,
+            Some(Part::Other(text)) if removed == Seam::Break => text.insert(0, b'\n'),
             Some(Part::Other(_)) => {}
             None if removed == Seam::File => self.exists = !self.parts.is_empty(),
             None => {}
         }
-        true
     }
 
-    /// The file's text; `None` when there should be no file.
-    pub fn render(&self) -> Option<String> {
-        if !self.exists && self.parts.is_empty() {
-            return None;
-        }
-        let mut text = String::new();
-        for part in &self.parts {
-            match part {
-                Part::Other(other) => text.push_str(other),
-                Part::Block { cache, seam, body } => write_block(&mut text, cache, *seam, body),
-            }
-        }
-        Some(text)
+    /// Puts a person's lines below the block at `at`.
+    fn keep(&mut self, at: usize, foreign: Vec<u8>) {
+        let kept =
+            |line: Line| format!("kept, since it is not attic-node's: {}", line.normalised());
+        self.warnings.extend(lines(&foreign).map(kept));
+        let others = lines(&foreign).map(|line| Part::Other(line.raw.to_vec()));
+        self.parts.splice(at + 1..at + 1, others);
     }
 
-    fn position(&self, name: &str, url: &str) -> Option<usize> {
-        self.parts.iter().position(|part| match part {
-            Part::Block { cache, body, .. } => cache == name && url_of(body) == url,
-            Part::Other(_) => false,
+    /// The blocks of `cache` that name `url`, or have lost their URL.
+    fn positions(&self, cache: &CacheName, url: &str) -> Vec<usize> {
+        let is_for_url = |found: String| found.is_empty() || is_same_cache(&found, url);
+        let blocks = self.blocks().filter(|(_, block)| {
+            block.name == cache.as_str() && is_for_url(block.cache_body(&[]).url)
+        });
+        blocks.map(|(at, _)| at).collect()
+    }
+
+    fn blocks(&self) -> impl Iterator<Item = (usize, &Block)> {
+        let parts = self.parts.iter().enumerate();
+        parts.filter_map(|(at, part)| match part {
+            Part::Block(block) => Some((at, block)),
+            Part::Other(_) => None,
         })
+    }
+
+    fn block(&mut self, at: usize) -> &mut Block {
+        match &mut self.parts[at] {
+            Part::Block(block) => block,
+            Part::Other(_) => unreachable!("positions are those of blocks"),
+        }
     }
 }
 
 impl Part {
-    fn block(cache: &str, seam: Seam, body: &str) -> Part {
-        let (cache, body) = (cache.to_owned(), body.to_owned());
-        Part::Block { cache, seam, body }
-    }
-
-    /// Whether this part overrides the lists that blocks extend, or includes a file that might.
     fn replaces_lists(&self) -> bool {
-        let Part::Other(text) = self else {
-            return false;
-        };
-        let mut names = text
-            .lines()
-            .filter_map(|line| line.split_whitespace().next());
-        names.any(|name| REPLACING.contains(&name))
+        matches!(self, Part::Other(text) if replaces_lists(text))
     }
 }
 
-/// The URL in a block; empty if the line was deleted.
-fn url_of(body: &str) -> &str {
-    let mut urls = body.lines().filter_map(|line| line.strip_prefix(URL_LINE));
-    urls.next().unwrap_or_default().trim()
+/// Whether `text` overrides the lists that blocks extend, or includes a file that might.
+fn replaces_lists(text: &[u8]) -> bool {
+    lines(text).any(|line| {
+        line.included().is_some()
+            || line
+                .setting()
+                .is_some_and(|(name, _)| LISTS.contains(&name))
+    })
 }
 
 /// Applies `edit` to the file at `path` and returns its result. Writes nothing if `edit` returns
 /// false.
 ///
-/// Symlinks are followed and preserved. The file is replaced atomically and keeps its permissions.
+/// The file keeps its links, owner, group and permissions.
 ///
-/// **Errors**: I/O errors; [`io::ErrorKind::InvalidData`] for a file that is not UTF-8,
-/// [`io::ErrorKind::ReadOnlyFilesystem`] for a file in the Nix store. The file is then unchanged.
+/// **Errors**: I/O errors; [`io::ErrorKind::ReadOnlyFilesystem`] for a file in the Nix store.
 pub fn edit(path: &Path, edit: impl FnOnce(&mut NixConf) -> bool) -> io::Result<bool> {
-    let target = real_path(path)?;
-    let old = match fs::read_to_string(&target) {
-        Ok(text) => Some(text),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-        Err(error) => return Err(error),
-    };
-    let mut conf = NixConf::parse(old.as_deref());
+    let mut conf = NixConf::parse(files::read(path)?);
     if !edit(&mut conf) {
         return Ok(false);
     }
-    if target.starts_with("/nix/store") {
-        return Err(io::ErrorKind::ReadOnlyFilesystem.into());
-    }
     match conf.render() {
-        Some(text) => replace(&target, &text)?,
-        None => fs::remove_file(&target)?,
+        Some(text) => files::write(path, &text, 0o644)?,
+        None => files::remove(path)?,
     }
     Ok(true)
 }
 
-/// Resolves symlinks. A path that does not exist is returned unchanged.
-fn real_path(path: &Path) -> io::Result<PathBuf> {
-    match path.canonicalize() {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(path.to_owned()),
-        canonical => canonical,
-    }
-}
-
-fn replace(path: &Path, text: &str) -> io::Result<()> {
-    let dir = path.parent().unwrap_or(Path::new("/"));
-    fs::create_dir_all(dir)?;
-    let draft = dir.join(format!(".nix.conf.{}", std::process::id()));
-    let written = write_draft(&draft, path, text).and_then(|()| fs::rename(&draft, path));
-    if written.is_err() {
-        // Best-effort cleanup; report the original error.
-        let _ = fs::remove_file(&draft);
-    }
-    written?;
-    File::open(dir)?.sync_all()
-}
-
-fn write_draft(draft: &Path, original: &Path, text: &str) -> io::Result<()> {
-    let mut file = File::create(draft)?;
-    if let Ok(metadata) = fs::metadata(original) {
-        file.set_permissions(metadata.permissions())?;
-    }
-    file.write_all(text.as_bytes())?;
-    file.sync_all()
-}
-
-fn push_other(parts: &mut Vec<Part>, text: &str) {
-    if !text.is_empty() {
-        parts.push(Part::Other(text.to_owned()));
-    }
-}
-
-/// Validates a block's seam against the preceding text, and strips an added line break from that
-/// text.
-fn settle(block: Block<'_>, before: &mut Vec<Part>) -> Part {
-    let seam = match (block.seam, before.last_mut()) {
-        (Seam::Break, Some(Part::Other(text))) if text.ends_with('\n') => {
-            text.pop();
-            Seam::Break
-        }
-        (Seam::File, None) => Seam::File,
-        (Seam::Break | Seam::File | Seam::Clean, _) => Seam::Clean,
-    };
-    if matches!(before.last(), Some(Part::Other(text)) if text.is_empty()) {
-        before.pop();
-    }
-    Part::block(block.cache, seam, block.body)
-}
-
-struct Block<'a> {
-    cache: &'a str,
-    seam: Seam,
-    body: &'a str,
-}
-
-/// Splits at the first whole block: text before it, the block, text after it. A first marker whose
-/// second does not follow before any other marker is not a block.
-fn split_block(text: &str) -> Option<(&str, Block<'_>, &str)> {
-    let mut at = 0;
-    for line in text.split_inclusive('\n') {
-        at += line.len();
-        let Some((cache, seam)) = parse_begin(line) else {
-            continue;
-        };
-        let (body, after) = split_before_marker(&text[at..]);
-        if let Some(after) = after.strip_prefix(&end_marker(cache)) {
-            return Some((&text[..at - line.len()], Block { cache, seam, body }, after));
-        }
-    }
-    None
-}
-
-/// Splits before the first line that begins as a marker does.
-fn split_before_marker(text: &str) -> (&str, &str) {
-    let lines = text.split_inclusive('\n');
-    let before = lines.take_while(|line| !line.starts_with(MARKER));
-    text.split_at(before.map(str::len).sum())
-}
-
-fn parse_begin(line: &str) -> Option<(&str, Seam)> {
-    let rest = line.strip_prefix(MARKER)?.strip_suffix('\n')?;
-    let (cache, note) = rest.split_once(": begin")?;
-    let seams = [Seam::Clean, Seam::Break, Seam::File];
-    Some((cache, seams.into_iter().find(|seam| seam.note() == note)?))
-}
-
-fn write_block(text: &mut String, cache: &str, seam: Seam, body: &str) {
-    if seam == Seam::Break {
-        text.push('\n');
-    }
-    *text += &format!("{MARKER}{cache}: begin{}\n{body}", seam.note());
-    *text += &end_marker(cache);
-}
-
-fn end_marker(cache: &str) -> String {
-    format!("{MARKER}{cache}: end\n")
-}
-
-impl Seam {
-    fn note(self) -> &'static str {
-        match self {
-            Seam::Clean => "",
-            Seam::Break => " (after a line break)",
-            Seam::File => " (in a new file)",
-        }
-    }
-}
-
-/// Settings that replace the lists, with their old names, and those that include another file.
-const REPLACING: [&str; 6] = [
+/// The lists that blocks extend, with their old names.
+const LISTS: [&str; 4] = [
     "substituters",
     "binary-caches",
     "trusted-public-keys",
     "binary-cache-public-keys",
-    "include",
-    "!include",
 ];
-const URL_LINE: &str = "extra-substituters = ";
-pub(crate) const MARKER: &str = "# attic-node use ";
-/// Stands for the cache in the markers of the settings; no cache can have this name.
-const SETTINGS: &str = "--system";
-const DEFAULTS: &str = "--system (defaults)";

@@ -3,7 +3,12 @@
 pub(crate) mod changes;
 pub(crate) mod conf;
 pub(crate) mod daemon;
+pub(crate) mod hook;
 pub(crate) mod manager;
+pub(crate) mod narinfo_cache;
 pub(crate) mod offline;
+pub(crate) mod proxy;
 pub(crate) mod service;
 pub(crate) mod substituters;
+pub(crate) mod token;
+pub(crate) mod watchdog;

@@ -5,7 +5,7 @@ let
   cfg = config.services.attic-node;
   toml = pkgs.formats.toml { };
   address = lib.replaceStrings [ "//0.0.0.0:" "//[::]:" ] [ "//127.0.0.1:" "//[::1]:" ] "http://${cfg.settings.http.listen}";
-  isPublicKey = key: builtins.match "[^: ]+:[A-Za-z0-9+/]{43}=" key != null;
+  isPublicKey = key: builtins.match "[^:#[:space:]]+:[A-Za-z0-9+/]{43}=" key != null;
   secrets = [ (cfg.settings.http.tls-key or "") (cfg.settings.s3.secret-access-key-file or "") ];
 in
 {
@@ -57,10 +57,7 @@ in
     nix.settings = lib.mkIf (cfg.caches != { }) {
       extra-substituters = map (cache: "${address}/${cache}") (lib.attrNames cfg.caches);
       extra-trusted-public-keys = lib.attrValues cfg.caches;
-      narinfo-cache-negative-ttl = lib.mkDefault 0;
-      fallback = lib.mkDefault true;
-      download-attempts = lib.mkDefault 2;
-      connect-timeout = lib.mkDefault 5;
+      narinfo-cache-negative-ttl = lib.mkDefault 60;
     };
   };
 }

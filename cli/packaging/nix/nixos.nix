@@ -34,9 +34,13 @@ in
       serviceConfig = lib.optionalAttrs isMoved { ReadWritePaths = dataDir; } // {
         Type = "notify";
         ExecStart = "${cfg.package}/bin/attic-node up --config /etc/attic-node/config.toml";
+        ExecStartPre = "-+${cfg.package}/bin/attic-node stopped";
+        ExecStop = "-+${cfg.package}/bin/attic-node stopped";
         ExecStopPost = "-+${cfg.package}/bin/attic-node stopped";
         Restart = "on-failure";
-        RestartSec = 2;
+        RestartSec = 1;
+        WatchdogSec = 20;
+        WatchdogSignal = "SIGKILL";
         RestartPreventExitStatus = 2;
         TimeoutStartSec = "infinity";
         User = "attic-node";

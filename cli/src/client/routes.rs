@@ -43,13 +43,14 @@ impl Client {
 
     /// The node's health and caches, as far as this client may see them.
     pub(crate) async fn about(&self) -> Result<About> {
-        self.get("about").await?.json()
+        self.call(Call::new(Method::GET, "about").prompt())
+            .await?
+            .json()
     }
 
     /// Like [`Client::about`], after the node has compared its clock with those of its peers.
     pub(crate) async fn about_with_clocks(&self) -> Result<About> {
-        let mut call = Call::new(Method::GET, "about?clock=true").once();
-        call.silence_max = Some(Duration::from_secs(15));
+        let call = Call::new(Method::GET, "about?clock=true").prompt();
         self.call(call).await?.json()
     }
 
@@ -188,7 +189,9 @@ impl Client {
     /// Has the node make a tiny new path that Nix can substitute.
     pub(crate) async fn sample(&self, name: &CacheName) -> Result<StorePath> {
         let path = format!("caches/{name}/sample");
-        self.post(&path, &Nothing {}).await?.json()
+        self.call(Call::post(&path, &Nothing {}).prompt())
+            .await?
+            .json()
     }
 
     pub(crate) async fn pins(&self, name: &CacheName) -> Result<Vec<PinView>> {

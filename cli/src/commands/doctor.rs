@@ -22,8 +22,10 @@ pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
         ui.json(&report)?;
     } else {
         report.print(ui)?;
-        // Only the admin may see these.
-        if let Ok(sharing) = client.sharing().await {
+        // Only the admin may see these, and a node that hangs is not asked again.
+        if !report.passed.is_empty()
+            && let Ok(sharing) = client.sharing().await
+        {
             share::print(ui, &sharing)?;
         }
     }
@@ -34,6 +36,8 @@ pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
 pub(super) struct Report {
     passed: Vec<String>,
     problems: Vec<Problem>,
+    /// Unknown if the node does not answer, or is of an older version.
+    in_cluster: Option<bool>,
 }
 
 impl Report {
@@ -53,6 +57,7 @@ impl Report {
             caches.retain(|cache| name.is_none_or(|name| *name == cache.name));
         }
         report.passed = vec![format!("The node answers at {}", client.endpoint())];
+        report.in_cluster = about.in_cluster;
         report.problems = examine(client, &about, &caches);
         if caches.is_empty() {
             let title = "The node has no such cache that you may read";
@@ -80,7 +85,11 @@ impl Report {
 
     pub(super) fn print(&self, ui: &Ui) -> Result<()> {
         ui.lines(self.passed.iter().map(|line| format!("✅ {line}")))?;
-        ui.lines(self.problems.iter().map(describe))
+        ui.lines(self.problems.iter().map(describe))?;
+        let remedy =
+            "Join one with `attic-node join TICKET`, or start one with `attic-node invite`.";
+        let alone = Severity::Notice.of("The node is in no cluster", "", remedy);
+        ui.lines((self.in_cluster == Some(false)).then(|| describe(&alone)))
     }
 
     pub(super) fn outcome(&self) -> Result<()> {

@@ -9,7 +9,8 @@ use crate::commands::doctor::Report;
 use crate::commands::{join, share};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
-use crate::nix::program::nix_command;
+use crate::nix::effect::Settings;
+use crate::nix::program::RunError;
 use crate::nix::{LocalStore, NixError};
 use crate::nix_conf::{NixConf, Substituter};
 use crate::system::changes::Changes;
@@ -32,11 +33,14 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     let service = context.of_service()?;
     let changes = Changes::as_root(ui, args.share.dry_run)?;
     let manager = Manager::find().ok_or_else(|| CliError::Incomplete(NO_MANAGER.to_owned()))?;
-    let version = nix_command("nix-store").arg("--version").output();
-    version.map_err(NixError::Run)?;
+    match Settings::of_system() {
+        Ok(_) => {}
+        Err(RunError::Start(error)) => return Err(NixError::Run(error).into()),
+        Err(error) => return Err(CliError::NixSettings(error)),
+    }
     service.config()?;
 
-    let is_offline = offline::is_offline(&substituters::read(&file));
+    let is_offline = offline::is_offline(&file, substituters::was_offline(&file));
     manager.install(&changes, is_offline)?;
     let client = service.client()?;
     if !changes.dry_run {
@@ -58,13 +62,11 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
             about?.caches.into_iter().map(|cache| cache.view),
         )),
     };
-    substituters::edit(&changes, &file, |conf| {
-        conf.set_defaults(is_offline.then_some(offline::NIX_LINES));
-        match &caches {
-            Some(caches) => add_caches(conf, &client, caches),
-            None => add_placeholder(conf, &client),
-        }
+    let is_changed = substituters::write(&changes, &file, is_offline, |conf| match &caches {
+        Some(caches) => add_caches(conf, &client, caches),
+        None => add_placeholder(conf, &client),
     })?;
+    substituters::apply(&changes, &file, is_changed)?;
     if changes.dry_run {
         return share::preview(&service, args.share);
     }
@@ -91,7 +93,7 @@ fn add_caches(conf: &mut NixConf, client: &Client, caches: &[CacheView]) {
 fn add_placeholder(conf: &mut NixConf, client: &Client) {
     let main = "main".parse().expect("the name is well-formed");
     let url = format!("{}/{main}", client.endpoint());
-    let public_keys = vec!["(the key of the cache)".to_owned()];
+    let public_keys = vec!["main:KEY".to_owned()];
     conf.add(&main, &Substituter { url, public_keys });
 }
 

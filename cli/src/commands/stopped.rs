@@ -1,38 +1,19 @@
-//! `stopped`, which systemd runs as root after the node has ended.
-//!
-//! Nix skips a substituter that it cannot open. But Nix 2.8 aborts a build if it remembers the
-//! substituter and then gets no answer, even with `fallback = true`. So Nix is made to forget the node.
-//!
-//! **Source**: `nar-info-disk-cache.cc` and `http-binary-cache-store.cc` of Nix.
+//! `stopped`, which systemd runs as root whenever the node's port is closed.
 
-use std::fs;
-
-use rusqlite::{Connection, OpenFlags};
-
+use crate::context::{Context, endpoint_at};
 use crate::system::conf::SystemConf;
-use crate::system::substituters;
+use crate::system::narinfo_cache;
 
-/// The files are only caches of Nix, one for each format, so failures are ignored.
-pub(super) fn run() {
-    let SystemConf::File(conf) = SystemConf::find() else {
-        return;
-    };
-    let caches = substituters::read(&conf).caches();
-    let is_wanted = |name: &str| name.starts_with("binary-cache-") && name.ends_with(".sqlite");
-    let files = fs::read_dir("/root/.cache/nix")
-        .into_iter()
-        .flatten()
-        .flatten();
-    let files = files.filter(|file| file.file_name().to_str().is_some_and(is_wanted));
-    for database in files.flat_map(|file| {
-        Connection::open_with_flags(file.path(), OpenFlags::SQLITE_OPEN_READ_WRITE)
-    }) {
-        for (_, url) in &caches {
-            // A running Nix still refers to the row, so it is renamed and not deleted.
-            let _ = database.execute(
-                "UPDATE BinaryCaches SET url = url || '#' || id WHERE url = ?",
-                [url],
-            );
+pub(super) fn run(context: &Context) {
+    let config = context.of_service().and_then(|service| service.config());
+    let endpoint = config.and_then(|config| endpoint_at(config.http.listen));
+    let mut nodes = Vec::from_iter(endpoint.iter().map(ToString::to_string));
+    // The configuration may be the reason why the node is down.
+    if let SystemConf::File(file) = SystemConf::find() {
+        for (cache, url) in file.read().caches() {
+            let node = url.rsplit_once(&format!("/{cache}"));
+            nodes.extend(node.map(|(node, _)| node.to_owned()));
         }
     }
+    narinfo_cache::forget(&nodes);
 }

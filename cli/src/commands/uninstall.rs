@@ -10,7 +10,7 @@ use crate::system::changes::Changes;
 use crate::system::conf::SystemConf;
 use crate::system::manager::Manager;
 use crate::system::service::{self, DATA_DIR};
-use crate::system::substituters;
+use crate::system::{hook, substituters, token};
 
 pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
     let ui = &context.ui;
@@ -25,11 +25,21 @@ pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
         ui.confirm(args.confirm, question)?;
     }
     // Nix stops asking the node before the node stops answering.
+    let (caches, hook) = (file.read().caches(), hook::in_use());
     substituters::edit(&changes, &file, |conf| {
-        for (cache, url) in conf.caches() {
-            conf.remove(&cache, &url);
+        for (cache, url) in &caches {
+            conf.remove(cache, url);
+        }
+        if let Some(script) = &hook {
+            conf.remove_setting(hook::SETTING, script);
         }
     })?;
+    for (_, url) in &caches {
+        token::withdraw(&changes, service.client().ok().as_ref(), url).await?;
+    }
+    if !args.dry_run {
+        hook::warn_if_in_use(ui);
+    }
     if args.keep_node {
         return Ok(());
     }

@@ -1,7 +1,7 @@
 //! `up`
 
 use attic_node_core::node::Node;
-use sd_notify::NotifyState;
+use tokio::task::spawn_blocking;
 
 use crate::args::UpArgs;
 use crate::client::reachable;
@@ -12,6 +12,7 @@ use crate::context::{Context, endpoint_at};
 use crate::exit::{CliError, Result};
 use crate::nix_conf::Substituter;
 use crate::system::service::refuse_root_in;
+use crate::system::{narinfo_cache, watchdog};
 use crate::ui::Ui;
 
 /// Runs a node until a signal arrives. A second signal aborts requests in flight.
@@ -51,8 +52,7 @@ impl Up {
         let signals = Signals::new();
         let data_dir = config.data_dir.display().to_string();
         let node = Node::start(config).await?;
-        // Does nothing unless systemd waits for it.
-        let _ = sd_notify::notify(false, &[NotifyState::Ready]);
+        watchdog::start();
         Ok(Up {
             node,
             data_dir,
@@ -105,8 +105,11 @@ impl Up {
 
     /// Stops gracefully, or immediately if a signal arrives.
     pub(super) async fn stop(mut self) -> Result<()> {
+        let endpoint = endpoint_at(self.node.tcp_address())?;
+        let forgotten = spawn_blocking(move || narinfo_cache::forget(&[endpoint.to_string()]));
         tokio::select! {
             stopped = self.node.shutdown() => {
+                let _ = forgotten.await;
                 self.logging.stop().await;
                 Ok(stopped?)
             }

@@ -1,24 +1,26 @@
 //! `use`
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use attic_node_core::api::RenamedCache;
 use attic_store::cache_name::CacheName;
+use rustix::process::geteuid;
 use tokio::task::spawn_blocking;
 
 use crate::args::UseArgs;
 use crate::client::Client;
 use crate::context::{Context, user_nix_conf};
 use crate::doctor;
-use crate::exit::{CliError, Result};
-use crate::nix::effect::{Effect, effect, system_conf_dir};
-use crate::nix_conf::{NixConf, Substituter, edit};
-use crate::shell::quote;
-use crate::system::changes::Changes;
+use crate::exit::{CliError, Result, fail_with};
+use crate::nix::effect::{Effect, Settings, effect};
+use crate::nix::program::RunError;
+use crate::nix_conf::sources::system_conf_dir;
+use crate::nix_conf::{NixConf, Substituter, edit, is_same_cache};
+use crate::system::changes::{Changes, warn_of_edit};
 use crate::system::conf::{SystemConf, restart_command, sudo, sudo_user};
 use crate::system::substituters::{self, substituter};
-use crate::system::{daemon, service};
+use crate::system::{daemon, service, token};
 use crate::ui::Ui;
 
 /// Adds a cache to the user's `nix.conf`, or prints the lines to add elsewhere.
@@ -32,6 +34,7 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
             "Nix cannot substitute over {endpoint}; give an http:// endpoint"
         ))
     })?;
+    fail_with(substituter.key_error())?;
     if args.print || args.nixos {
         if let Some(public_url) = client.about().await.ok().and_then(|about| about.public_url) {
             substituter.url = format!("{public_url}{}", args.cache);
@@ -42,57 +45,69 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
             substituter.nixos_module()
         });
     }
-    let add = |conf: &mut NixConf| {
-        conf.add(&args.cache, &substituter);
-    };
-    match SystemConf::find() {
-        SystemConf::Managed if args.system => {
-            ui.note("This system is built from a configuration, so nothing was changed. Add this module:");
-            return ui.text(&substituter.nixos_module());
-        }
-        SystemConf::File(file) if args.system => {
-            substituters::edit(&Changes::as_root(ui, args.dry_run)?, &file, add)?;
-            if !args.dry_run {
-                show_effect(ui, &args.cache, &substituter, file.path()).await?;
-            }
-        }
-        // A copy of the system's lines would only make the daemon warn of an untrusted user.
-        SystemConf::File(file) if !substituters::read(&file).add(&args.cache, &substituter) => {
-            show_effect(ui, &args.cache, &substituter, file.path()).await?
-        }
-        _ if args.dry_run => {
-            Changes { ui, dry_run: true }.edit(&user_nix_conf()?, add)?;
-        }
-        _ => add_for_user(ui, args, &substituter).await?,
+    if let Err(error @ RunError::Failed(_)) = Settings::of_user() {
+        return Err(CliError::NixSettings(error));
     }
-    if !cache.public {
-        ui.warn("the cache is private: Nix needs the node's token in its netrc-file");
-        if let Some(host) = client.endpoint().host() {
-            let netrc = quote(&system_conf_dir().join("netrc").display().to_string());
-            let token = context.token_command()?;
-            let append = format!("umask 077; cat >> {netrc}; chmod 600 {netrc}");
-            ui.hint(format_args!(
-                "put it there with: echo \"machine {host} login x password $({token})\" | {}sh -c {}",
-                sudo(),
-                quote(&append)
-            ));
-        }
+    let path = add(ui, args, &substituter)?;
+    let changes = Changes {
+        ui,
+        dry_run: args.dry_run,
+    };
+    let mut has_access = cache.public;
+    if !cache.public && (path.is_some() || geteuid().is_root()) {
+        let own_conf = path.as_deref().filter(|path| !is_for_all(path));
+        has_access = token::store(&changes, &client, &cache.name, &substituter, own_conf).await?;
+    }
+    let Some(path) = path else {
+        ui.note("This system's nix.conf is built from a configuration. Add this module:");
+        return ui.text(&substituter.nixos_module());
+    };
+    if !args.dry_run && check_effect(ui, &args.cache, &substituter, &path).await? && has_access {
+        show_success(ui, &args.cache, &path);
     }
     doctor::brief(ui, &client, |cache| cache.name == args.cache).await;
     Ok(())
 }
 
-async fn add_for_user(ui: &Ui, args: &UseArgs, substituter: &Substituter) -> Result<()> {
+/// Returns the file that has the cache's lines; `None` if that would be a generated one.
+fn add(ui: &Ui, args: &UseArgs, substituter: &Substituter) -> Result<Option<PathBuf>> {
+    let add = |conf: &mut NixConf| {
+        conf.add(&args.cache, substituter);
+    };
+    match SystemConf::find() {
+        SystemConf::Managed if args.system => return Ok(None),
+        SystemConf::File(file) if args.system => {
+            substituters::edit(&Changes::as_root(ui, args.dry_run)?, &file, add)?;
+            if !service::is_installed() {
+                ui.note("While the node is down, Nix before 2.32 can fail builds; `unuse --system` ends that.");
+            }
+            return Ok(Some(file.path().to_owned()));
+        }
+        // A copy of the system's lines would only make the daemon warn of an untrusted user.
+        SystemConf::File(file) if !file.read().add(&args.cache, substituter) => {
+            return Ok(Some(file.path().to_owned()));
+        }
+        SystemConf::Managed | SystemConf::File(_) => {}
+    }
     let path = user_nix_conf()?;
+    if args.dry_run {
+        Changes { ui, dry_run: true }.edit(&path, add)?;
+    } else {
+        add_for_user(ui, &args.cache, substituter, &path)?;
+    }
+    Ok(Some(path))
+}
+
+fn add_for_user(ui: &Ui, cache: &CacheName, substituter: &Substituter, path: &Path) -> Result<()> {
     let mut others = Vec::new();
-    let changed = edit(&path, |conf| {
-        others = conf.urls(&args.cache);
-        conf.add(&args.cache, substituter)
+    let changed = edit(path, |conf| {
+        others = conf.urls(cache);
+        let changed = conf.add(cache, substituter);
+        warn_of_edit(ui, path, conf);
+        changed
     });
-    changed.map_err(CliError::file("edit", &path))?;
-    let cache = &args.cache;
-    show_effect(ui, cache, substituter, &path).await?;
-    others.retain(|url| *url != substituter.url);
+    changed.map_err(CliError::file("edit", path))?;
+    others.retain(|url| !url.is_empty() && !is_same_cache(url, &substituter.url));
     if !others.is_empty() {
         let urls = others.join(" and ");
         ui.note(format_args!("\"{cache}\" is in use from {urls} as well;"));
@@ -128,7 +143,11 @@ pub(super) async fn renew(
         for (name, cache) in caches {
             let here = client.endpoint().cache_url(name);
             for url in conf.urls(name) {
-                if url == cache.url || Some(&url) == here.as_ref() {
+                if here
+                    .iter()
+                    .chain([&cache.url])
+                    .any(|ours| is_same_cache(ours, &url))
+                {
                     let public_keys = cache.public_keys.clone();
                     let cache = Substituter { url, public_keys };
                     changed |= conf.add(name, &cache);
@@ -140,12 +159,15 @@ pub(super) async fn renew(
         for (_, to, cache) in own {
             changed |= conf.add(to, &cache);
         }
+        warn_of_edit(ui, &path, conf);
         changed
     });
     match edited {
         Ok(_) => {
             for (name, cache) in &in_use {
-                show_effect(ui, name, cache, &path).await?;
+                if check_effect(ui, name, cache, &path).await? {
+                    show_success(ui, name, &path);
+                }
             }
         }
         Err(error) => {
@@ -156,32 +178,46 @@ pub(super) async fn renew(
     Ok(in_use.into_keys().collect())
 }
 
-/// Reports whether Nix uses a cache listed in the `nix.conf` at `path`, with a remedy if not.
-pub(super) async fn show_effect(
+fn show_success(ui: &Ui, cache: &CacheName, path: &Path) {
+    ui.note(format_args!(
+        "✅ Nix substitutes from \"{cache}\" ({})",
+        path.display()
+    ));
+    if let Some(user) = sudo_user().filter(|_| !is_for_all(path)) {
+        ui.warn(format_args!(
+            "that is for root alone; {user} needs the same command without sudo"
+        ));
+    }
+}
+
+/// Returns whether Nix uses a cache listed in the `nix.conf` at `path`. Prints the cause and a
+/// remedy if not.
+async fn check_effect(
     ui: &Ui,
     cache: &CacheName,
     substituter: &Substituter,
     path: &Path,
-) -> Result<()> {
+) -> Result<bool> {
     let asked = substituter.clone();
-    let is_for_all = path.starts_with(system_conf_dir());
-    let effect = match spawn_blocking(move || effect(&asked)).await? {
-        Effect::Used if is_for_all && daemon::predates(path) => Effect::Outdated,
-        effect => effect,
+    let effect = match spawn_blocking(move || effect(&Settings::of_user()?, &asked)).await? {
+        Ok(Effect::Used) if is_for_all(path) && daemon::predates(path) => Effect::Outdated,
+        Ok(effect) => effect,
+        Err(error) => {
+            ui.note(format_args!("\"{cache}\" is in {}", path.display()));
+            ui.warn(format_args!(
+                "Nix cannot be asked whether it substitutes from there: {error}"
+            ));
+            return Ok(false);
+        }
     };
     let path = path.display();
     match effect {
-        Effect::Used => {
-            ui.note(format_args!("✅ Nix substitutes from \"{cache}\" ({path})"));
-            if let Some(user) = sudo_user().filter(|_| !is_for_all) {
-                ui.warn(format_args!(
-                    "that is for root alone; {user} needs the same command without sudo"
-                ));
-            }
-        }
-        Effect::Unknown => {
-            ui.note(format_args!("\"{cache}\" is in {path}"));
-            ui.warn("Nix cannot be asked whether it substitutes from there: is it on PATH?");
+        Effect::Used => return Ok(true),
+        Effect::Disabled(place) => {
+            ui.warn(format_args!(
+                "\"{cache}\" is in {path}, but Nix does not substitute from any cache"
+            ));
+            ui.hint(format_args!("remove `substitute = false` from {place}"));
         }
         Effect::Overruled => {
             ui.warn(format_args!(
@@ -205,7 +241,11 @@ pub(super) async fn show_effect(
             ui.hint(format_args!("start it again: {restart}"));
         }
     }
-    Ok(())
+    Ok(false)
+}
+
+fn is_for_all(path: &Path) -> bool {
+    path.starts_with(system_conf_dir())
 }
 
 /// A hint for finding the setting that overrides the user's file.

@@ -6,18 +6,15 @@ use attic_node_core::api::insight::Problem;
 use attic_node_core::api::insight::Severity::Warning;
 
 use crate::client::Endpoint;
-use crate::system::daemon;
+use crate::system::{daemon, proxy};
 use crate::words::bytes;
 
 /// Nix downloads with curl, which sends even requests for localhost to a proxy.
 pub(super) fn proxy(endpoint: &Endpoint) -> Option<Problem> {
     let host = endpoint.host().filter(|_| endpoint.is_loopback())?;
-    let of_daemon = daemon::is_there().then(|| daemon::property("Environment"));
-    let of_daemon = of_daemon.flatten();
+    let of_daemon = daemon::is_there().then(proxy::daemon_environment).flatten();
     let variable = |name: &str| match &of_daemon {
-        Some(text) => text
-            .rsplit(' ')
-            .find_map(|pair| Some(pair.strip_prefix(name)?.strip_prefix('=')?.to_owned())),
+        Some(environment) => environment.get(name).cloned(),
         None => env::var(name).ok(),
     };
     let name = ["http_proxy", "all_proxy", "ALL_PROXY"]
@@ -30,6 +27,9 @@ pub(super) fn proxy(endpoint: &Endpoint) -> Option<Problem> {
         .split([',', ' '])
         .any(|exempt| [host, "*", "127.0.0.0/8"].contains(&exempt));
     let remedy = match of_daemon {
+        Some(_) if cfg!(target_os = "macos") => {
+            format!("Add {host} to `no_proxy` in the Nix daemon's file in /Library/LaunchDaemons.")
+        }
         Some(_) => format!("Add {host} to `no_proxy` with `sudo systemctl edit nix-daemon`."),
         None => format!("Add {host} to `no_proxy` in your shell."),
     };

@@ -1,21 +1,53 @@
 //! Checks of this machine's Nix: its version, its settings, and a real substitution.
 
+use std::time::Duration;
+
 use attic_node_core::api::CacheView;
 use attic_node_core::api::insight::Problem;
 use attic_node_core::api::insight::Severity::{Error, Warning};
 use attic_store::cache_name::CacheName;
 
 use crate::nix::effect::{Effect, Settings, effect};
-use crate::nix::program::nix_command;
+use crate::nix::program::{QUERY_TIMEOUT, RunError, nix_command, output_within};
 use crate::nix_conf::Substituter;
 use crate::system::conf::SystemConf;
 use crate::system::daemon;
 
-pub(super) fn version() -> Option<Problem> {
-    let Ok(output) = nix_command("nix-store").arg("--version").output() else {
-        let remedy = "Install Nix, or put it on PATH.";
-        return Some(Error.of("Nix is not installed", "", remedy));
+/// The problems of Nix itself, and of its settings for each cache.
+pub(super) fn examine(caches: impl Iterator<Item = (CacheName, Substituter)>) -> Vec<Problem> {
+    let mut problems = Vec::from_iter(version());
+    let settings = match Settings::of_user() {
+        Ok(settings) => settings,
+        Err(RunError::Start(_)) => {
+            return vec![Error.of(
+                "Nix is not installed",
+                "",
+                "Install Nix, or put it on PATH.",
+            )];
+        }
+        // A Nix that old lacks the command.
+        Err(_) if !problems.is_empty() => return problems,
+        Err(error) => {
+            let (title, remedy) = ("Nix cannot read its settings", "Correct what Nix names.");
+            return vec![Error.of(title, error.to_string(), remedy)];
+        }
     };
+    for (cache, substituter) in caches {
+        match check(&settings, &cache, &substituter) {
+            Err(error @ RunError::TimedOut { .. }) => {
+                let title = "The Nix daemon does not answer";
+                problems.push(Error.of(title, error.to_string(), "Restart nix-daemon."));
+                break;
+            }
+            // The substitution that follows shows other errors, with their remedy.
+            problem => problems.extend(problem.ok().flatten()),
+        }
+    }
+    problems
+}
+
+fn version() -> Option<Problem> {
+    let output = output_within(nix_command("nix-store").arg("--version"), QUERY_TIMEOUT).ok()?;
     let text = String::from_utf8_lossy(&output.stdout);
     let version = text.lines().next()?.rsplit(' ').next()?;
     let mut numbers = version
@@ -27,16 +59,26 @@ pub(super) fn version() -> Option<Problem> {
     is_old.then(|| Warning.of(title, "", remedy))
 }
 
-pub(super) fn settings(cache: &CacheName, substituter: &Substituter) -> Option<Problem> {
-    let settings = Settings::ask(&[])?;
-    let trusts = |key: &String| settings.has("trusted-public-keys", key);
+fn check(
+    settings: &Settings,
+    cache: &CacheName,
+    substituter: &Substituter,
+) -> Result<Option<Problem>, RunError> {
+    if let Some(remedy) = substituter.key_error() {
+        let title = format!("Nix cannot trust the key of \"{cache}\"");
+        return Ok(Some(Error.of(title, "", remedy)));
+    }
     let mut trusted = substituter.clone();
-    trusted.public_keys.retain(trusts);
+    trusted.public_keys.retain(|key| settings.has_key(key));
     let is_stale =
         || matches!(SystemConf::find(), SystemConf::File(file) if daemon::predates(file.path()));
     let error = |title: &str| Some(Error.of(title, "", set_up(cache)));
     let warning = |title: &str| Some(Warning.of(title, "", set_up(cache)));
-    match effect(&trusted) {
+    Ok(match effect(settings, &trusted)? {
+        Effect::Disabled(place) => {
+            let remedy = format!("Remove `substitute = false` from {place}.");
+            Some(Error.of("Nix is set to use no cache at all", "", remedy))
+        }
         Effect::Overruled => error(&format!("Nix is not set to use {}", substituter.url)),
         _ if trusted.public_keys.is_empty() => error(&format!(
             "Nix does not trust the key of \"{cache}\": it is missing, or has changed"
@@ -49,8 +91,8 @@ pub(super) fn settings(cache: &CacheName, substituter: &Substituter) -> Option<P
             "The key of \"{cache}\" has changed, and Nix trusts only an older one"
         )),
         _ if is_stale() => warning(STALE),
-        Effect::Used | Effect::Unknown => None,
-    }
+        Effect::Used => None,
+    })
 }
 
 pub(super) fn substitute(cache: &CacheView, path: &str) -> Result<(), Problem> {
@@ -59,23 +101,23 @@ pub(super) fn substitute(cache: &CacheView, path: &str) -> Result<(), Problem> {
         // Root would bypass the daemon, which all other users depend on.
         command.args(["--store", "daemon"]);
     }
-    let detail = match command.args(["--realise", path]).output() {
-        Ok(output) if output.status.success() => return Ok(()),
-        Ok(output) => String::from_utf8_lossy(&output.stderr)
-            .trim()
-            .replace('\n', "\n     "),
-        Err(error) => error.to_string(),
+    let Err(error) = output_within(command.args(["--realise", path]), SUBSTITUTE_TIMEOUT) else {
+        return Ok(());
     };
-    let name = &cache.name;
+    let (name, detail) = (&cache.name, error.to_string());
     let lacks_daemon = detail.contains("daemon-socket")
         || detail.contains("not allowed to connect")
         || detail.contains("cannot open connection");
     let remedy = if lacks_daemon {
         "Start the Nix daemon. This user must be in its `allowed-users`, and on Debian in the group nix-users.".to_owned()
+    } else if matches!(error, RunError::TimedOut { .. }) {
+        "Nix opens all of its substituters first: remove those that do not answer.".to_owned()
     } else if cache.public {
         set_up(name)
     } else {
-        format!("Nix needs a token for a private cache: `attic-node use {name}` shows how.")
+        format!(
+            "Nix needs a token for a private cache: `attic-node use {name}` stores one; add sudo and --system with a Nix daemon."
+        )
     };
     let title = format!("Nix did not substitute a test path from \"{name}\"");
     Err(Error.of(title, detail, remedy))
@@ -94,3 +136,4 @@ fn set_up(cache: &CacheName) -> String {
 }
 
 const STALE: &str = "The Nix daemon was not restarted after its nix.conf changed";
+const SUBSTITUTE_TIMEOUT: Duration = Duration::from_secs(45);

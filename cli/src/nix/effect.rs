@@ -3,112 +3,139 @@
 //! Another setting may override it, and the daemon accepts most settings only from trusted users.
 //! Both cases are detected by running Nix.
 
-use std::env;
-use std::path::PathBuf;
-
-use super::LocalStore;
-use crate::nix::program::{nix, nix_command, stdout_of};
-use crate::nix_conf::Substituter;
+use crate::nix::program::{QUERY_TIMEOUT, RunError, nix, output_within};
+use crate::nix_conf::sources::assignments;
+use crate::nix_conf::{Substituter, is_same_cache};
 
 /// The effect of a substituter that was written into a `nix.conf` of the user.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
     Used,
     /// Nix does not read the setting, or replaces it by another.
     Overruled,
+    /// Nix uses no substituter at all, because of `substitute = false` in this place.
+    Disabled(String),
     /// The daemon does not trust the user, and follows only its own settings.
     Untrusted,
     /// The system configuration lists the substituter too, but the daemon has not restarted since.
     Outdated,
-    /// Nix could not be queried.
-    Unknown,
 }
 
-pub(crate) fn effect(substituter: &Substituter) -> Effect {
-    let Some(ours) = Settings::ask(&[]) else {
-        return Effect::Unknown;
-    };
+pub(crate) fn effect(ours: &Settings, substituter: &Substituter) -> Result<Effect, RunError> {
     if !ours.name(substituter) {
-        return Effect::Overruled;
+        return Ok(Effect::Overruled);
     }
-    let Some(refused) = refused_settings() else {
-        return Effect::Unknown;
-    };
-    let refuses_url = refused.contains(&format!("'{}'", substituter.url));
+    if let Some(place) = ours.disabled_at() {
+        return Ok(Effect::Disabled(place));
+    }
+    let refused = refused_settings()?;
+    let is_refused = |url: &str| refused.split('\'').any(|quoted| quoted == url);
+    let refuses_url = ours.spellings(&substituter.url).all(is_refused);
     if !refuses_url && !refused.contains("'trusted-public-keys'") {
-        return Effect::Used;
+        return Ok(Effect::Used);
     }
-    let without_user = [("NIX_USER_CONF_FILES", "/dev/null"), ("NIX_CONFIG", "")];
-    match Settings::ask(&without_user) {
-        Some(own) if !refuses_url && own.trust(substituter) => Effect::Used,
-        Some(own) if own.name(substituter) => Effect::Outdated,
-        Some(_) | None => Effect::Untrusted,
-    }
+    Ok(match Settings::of_system() {
+        Ok(own) if !refuses_url && own.trust(substituter) => Effect::Used,
+        Ok(own) if own.name(substituter) => Effect::Outdated,
+        Ok(_) | Err(_) => Effect::Untrusted,
+    })
 }
 
-/// Whether any of Nix's settings names this substituter.
-pub(crate) fn is_substituter(url: &str) -> bool {
-    Settings::ask(&[]).is_some_and(|settings| settings.has("substituters", url))
-}
-
-pub(crate) fn system_conf_dir() -> PathBuf {
-    let set = env::var_os("NIX_CONF_DIR").filter(|dir| !dir.is_empty());
-    set.map_or_else(|| "/etc/nix".into(), PathBuf::from)
-}
-
-/// The value of a setting, as Nix reads it for this user.
-pub(crate) fn setting(name: &str) -> Option<String> {
-    Settings::ask(&[])?.get(name).map(str::to_owned)
+/// The places in Nix's configuration that name this substituter.
+pub(crate) fn places_of(url: &str) -> Vec<String> {
+    let mut found = assignments(&["substituters", "binary-caches"]);
+    found.retain(|found| found.value.iter().any(|word| is_same_cache(word, url)));
+    found.into_iter().map(|found| found.place).collect()
 }
 
 /// The settings as Nix prints them.
 #[derive(Default)]
-pub(crate) struct Settings(String);
+pub(crate) struct Settings {
+    text: String,
+    /// On a machine without a network, `nix` prints `substitute = false` whatever is configured.
+    has_no_network: bool,
+}
 
 impl Settings {
-    pub(crate) fn ask(environment: &[(&str, &str)]) -> Option<Settings> {
-        let variables = environment.iter().copied();
-        stdout_of(nix("nix-command").arg("show-config").envs(variables)).map(Settings)
+    /// The settings as Nix reads them for this user.
+    pub(crate) fn of_user() -> Result<Settings, RunError> {
+        Settings::read(&[])
+    }
+
+    /// The settings that apply to all users.
+    pub(crate) fn of_system() -> Result<Settings, RunError> {
+        Settings::read(&[("NIX_USER_CONF_FILES", "/dev/null"), ("NIX_CONFIG", "")])
+    }
+
+    fn read(environment: &[(&str, &str)]) -> Result<Settings, RunError> {
+        let mut command = nix("nix-command");
+        command.arg("show-config").envs(environment.iter().copied());
+        let output = output_within(&mut command, QUERY_TIMEOUT)?;
+        Ok(Settings {
+            text: String::from_utf8_lossy(&output.stdout).into_owned(),
+            has_no_network: String::from_utf8_lossy(&output.stderr).contains("Internet access"),
+        })
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
-        let mut lines = self.0.lines().filter_map(|line| line.split_once(" = "));
+        let mut lines = self.text.lines().filter_map(|line| line.split_once(" = "));
         lines.find_map(|(found, value)| (found == name).then_some(value))
     }
 
-    pub(crate) fn has(&self, name: &str, wanted: &str) -> bool {
-        let mut words = self.get(name).unwrap_or_default().split(' ');
-        words.any(|word| bare(word) == bare(wanted))
+    pub(crate) fn substituters(&self) -> impl Iterator<Item = &str> {
+        self.list("substituters")
+    }
+
+    pub(crate) fn has_substituter(&self, url: &str) -> bool {
+        self.spellings(url).next().is_some()
+    }
+
+    pub(crate) fn has_key(&self, key: &str) -> bool {
+        self.list("trusted-public-keys").any(|word| word == key)
+    }
+
+    fn list(&self, name: &str) -> impl Iterator<Item = &str> {
+        self.get(name).unwrap_or_default().split_ascii_whitespace()
+    }
+
+    /// The substituters that are this one.
+    fn spellings(&self, url: &str) -> impl Iterator<Item = &str> {
+        self.substituters()
+            .filter(move |word| is_same_cache(word, url))
     }
 
     /// Whether the settings list the substituter and all its keys.
     fn name(&self, substituter: &Substituter) -> bool {
-        self.has("substituters", &substituter.url) && self.trust(substituter)
+        self.has_substituter(&substituter.url) && self.trust(substituter)
     }
 
     fn trust(&self, substituter: &Substituter) -> bool {
-        let mut keys = substituter.public_keys.iter();
-        keys.all(|key| self.has("trusted-public-keys", key))
+        let mut keys = substituter.writable_keys().into_iter();
+        keys.all(|key| self.has_key(key))
+    }
+
+    /// Where substituters are switched off, if they are.
+    fn disabled_at(&self) -> Option<String> {
+        self.get("substitute").filter(|value| *value == "false")?;
+        let last = assignments(&["substitute", "build-use-substitutes"]).pop();
+        match last.filter(|last| matches!(&*last.value.concat(), "false" | "no" | "0")) {
+            Some(last) => Some(last.place),
+            None if self.has_no_network => None,
+            None => Some("its configuration".to_owned()),
+        }
     }
 }
 
 /// The daemon's messages about settings it ignores from this user; empty without a daemon.
 ///
-/// **Source**: `ClientSettings::apply` in Nix's `daemon.cc`. Any query makes the client send its
-/// settings.
-fn refused_settings() -> Option<String> {
-    let store_dir = LocalStore::system().store_dir;
-    let output = nix_command("nix-store")
-        // Before 2.24, messages about keys are logged at debug level.
-        .args(["-vvv", "--check-validity", "--print-invalid"])
-        .arg(format!("{store_dir}/{}-x", "0".repeat(32)))
-        .output();
-    let output = output.ok().filter(|output| output.status.success())?;
+/// **Source**: `ClientSettings::apply` in Nix's `daemon.cc`. A client sends its settings as it
+/// connects.
+fn refused_settings() -> Result<String, RunError> {
+    let mut command = nix("nix-command");
+    // Before 2.24, messages about keys are logged at debug level.
+    command.args(["--debug", "store", "ping"]);
+    let output = output_within(&mut command, QUERY_TIMEOUT)?;
     let text = String::from_utf8_lossy(&output.stderr);
     let refused = text.lines().filter(|line| line.contains("ignoring"));
-    Some(refused.collect::<Vec<_>>().join("\n"))
-}
-
-fn bare(url: &str) -> &str {
-    url.strip_suffix('/').unwrap_or(url)
+    Ok(refused.collect::<Vec<_>>().join("\n"))
 }

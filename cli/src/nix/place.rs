@@ -14,7 +14,7 @@ use super::{LocalStore, NixError};
 impl LocalStore {
     /// The store that Nix uses by default. Runs Nix to locate it.
     pub(crate) fn system() -> LocalStore {
-        let settings = Settings::ask(&[]);
+        let settings = Settings::of_user().ok();
         let url = settings.as_ref().and_then(|settings| settings.get("store"));
         let url = url.map_or_else(url_of_environment, str::to_owned);
         let store = LocalStore::at(&url, Vec::new(), ask_store_dir);

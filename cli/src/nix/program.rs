@@ -1,8 +1,25 @@
-//! Finds the programs of Nix.
+//! Finds the programs of Nix, and runs them.
 
-use std::env;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
+use std::sync::mpsc;
+use std::time::Duration;
+use std::{env, io, thread};
+
+use rustix::process::{Pid, Signal, kill_process};
+use thiserror::Error;
+
+/// Nix gave no answer.
+#[derive(Debug, Error)]
+pub(crate) enum RunError {
+    #[error("run nix: {0}")]
+    Start(io::Error),
+    /// With Nix's own message.
+    #[error("{0}")]
+    Failed(String),
+    #[error("Nix did not finish within {} seconds{}{printed}", limit.as_secs(), if printed.is_empty() { "" } else { ": " })]
+    TimedOut { limit: Duration, printed: String },
+}
 
 /// Also looks in the default profile, which sudo takes off the `PATH`.
 pub(crate) fn nix_command(program: &str) -> Command {
@@ -28,3 +45,41 @@ pub(crate) fn stdout_of(command: &mut Command) -> Option<String> {
     let output = command.output().ok().filter(|run| run.status.success())?;
     Some(String::from_utf8_lossy(&output.stdout).into_owned())
 }
+
+/// The output of a command that succeeds. Kills it after `limit`.
+pub(crate) fn output_within(command: &mut Command, limit: Duration) -> Result<Output, RunError> {
+    let child = command
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn();
+    let child = child.map_err(RunError::Start)?;
+    let pid = Pid::from_child(&child);
+    let (sender, ended) = mpsc::channel();
+    thread::spawn(move || sender.send(child.wait_with_output()));
+    let Ok(output) = ended.recv_timeout(limit) else {
+        let _ = kill_process(pid, Signal::KILL);
+        let output = ended.recv_timeout(KILL_TIMEOUT).ok().and_then(Result::ok);
+        let printed = output.map(|output| messages(&output)).unwrap_or_default();
+        return Err(RunError::TimedOut { limit, printed });
+    };
+    let output = output.map_err(RunError::Start)?;
+    match messages(&output) {
+        _ if output.status.success() => Ok(output),
+        printed if printed.is_empty() => Err(RunError::Failed(output.status.to_string())),
+        printed => Err(RunError::Failed(printed)),
+    }
+}
+
+/// Warnings and errors, without the debugging output before them or the pointer to `--help`.
+fn messages(output: &Output) -> String {
+    let text = String::from_utf8_lossy(&output.stderr);
+    let is_message = |line: &&str| line.starts_with("error") || line.starts_with("warning");
+    let lines = text.lines().skip_while(|line| !is_message(line));
+    let lines = lines.filter(|line| !line.starts_with("Try '") && !line.trim().is_empty());
+    Vec::from_iter(lines).join("\n     ")
+}
+
+/// For a question that needs no network.
+pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(15);
+/// A child of the killed process may keep its output open.
+const KILL_TIMEOUT: Duration = Duration::from_secs(1);

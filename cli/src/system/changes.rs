@@ -1,9 +1,7 @@
 //! Changes the machine and prints each step. A dry run takes the same way and only prints.
 
 use std::fmt::Display;
-use std::fs::{self, Permissions};
-use std::io;
-use std::os::unix::fs::PermissionsExt;
+use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -11,7 +9,9 @@ use rustix::fs::Mode;
 use rustix::process::{geteuid, umask};
 
 use crate::exit::{CliError, Result, fail_with};
+use crate::files;
 use crate::nix::program::stdout_of;
+use crate::nix_conf::syntax::lines;
 use crate::nix_conf::{self, NixConf};
 use crate::ui::Ui;
 
@@ -50,11 +50,11 @@ impl Changes<'_> {
         fail_with((!status.success()).then(|| format!("`{line}` failed")))
     }
 
-    /// Returns whether the file was different.
+    /// Returns whether the file was different. Only a new file gets `mode`.
     pub(crate) fn write(&self, file: &str, contents: &[u8], mode: u32) -> Result<bool> {
         let differs = fs::read(file).ok().as_deref() != Some(contents);
         if differs && self.step(format_args!("write {file}")) {
-            replace(Path::new(file), contents, mode).map_err(CliError::file("write", file))?;
+            files::write(Path::new(file), contents, mode).map_err(CliError::file("write", file))?;
         }
         Ok(differs)
     }
@@ -78,10 +78,18 @@ impl Changes<'_> {
             let new = conf.render().unwrap_or_default();
             differs = old != new;
             let lines = only_in('-', &old, &new) + &only_in('+', &new, &old);
-            differs && self.step(format_args!("edit {}{lines}", file.display()))
+            let is_taken = differs && self.step(format_args!("edit {}{lines}", file.display()));
+            warn_of_edit(self.ui, file, conf);
+            is_taken
         });
         edited.map_err(CliError::file("edit", file))?;
         Ok(differs)
+    }
+}
+
+pub(crate) fn warn_of_edit(ui: &Ui, file: &Path, conf: &NixConf) {
+    for warning in conf.warnings() {
+        ui.warn(format_args!("{}: {warning}", file.display()));
     }
 }
 
@@ -98,18 +106,9 @@ fn command(line: &str) -> Command {
     command
 }
 
-/// A running program can be replaced only by renaming.
-fn replace(file: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
-    let draft = file.with_extension("new");
-    file.parent().map(fs::create_dir_all).transpose()?;
-    fs::write(&draft, contents)?;
-    fs::set_permissions(&draft, Permissions::from_mode(mode))?;
-    fs::rename(draft, file)
-}
-
-fn only_in(sign: char, text: &str, other: &str) -> String {
-    let lines = text.lines().filter(|line| {
-        !line.starts_with(nix_conf::MARKER) && !other.lines().any(|known| known == *line)
-    });
+fn only_in(sign: char, text: &[u8], other: &[u8]) -> String {
+    let known = Vec::from_iter(lines(other).map(|line| line.normalised()));
+    let lines = lines(text).map(|line| line.normalised());
+    let lines = lines.filter(|line| !line.starts_with(nix_conf::MARKER) && !known.contains(line));
     lines.map(|line| format!("\n   {sign} {line}")).collect()
 }

@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 
 use rustix::process::geteuid;
 
-use crate::nix::effect::system_conf_dir;
+use crate::nix_conf::NixConf;
+use crate::nix_conf::sources::system_conf_dir;
+use crate::nix_conf::syntax::{Line, lines};
 use crate::shell::quote;
 use crate::system::daemon;
 
@@ -32,11 +34,12 @@ impl SystemConf {
             return SystemConf::Managed;
         }
         // Some installers overwrite `nix.conf`, and have it include a file for the owner's settings.
-        let text = fs::read_to_string(&file).unwrap_or_default();
-        let includes_custom = |line: &str| {
-            line.trim_start_matches([' ', '!']).starts_with("include") && line.contains(CUSTOM_FILE)
+        let text = fs::read(&file).unwrap_or_default();
+        let includes_custom = |line: Line| {
+            line.included()
+                .is_some_and(|file| file.ends_with(CUSTOM_FILE))
         };
-        if text.lines().any(includes_custom) {
+        if lines(&text).any(includes_custom) {
             file = dir.join(CUSTOM_FILE);
         }
         match is_generated(&file) {
@@ -49,6 +52,10 @@ impl SystemConf {
 impl ConfFile {
     pub(crate) fn path(&self) -> &Path {
         &self.0
+    }
+
+    pub(crate) fn read(&self) -> NixConf {
+        NixConf::parse(fs::read(&self.0).ok())
     }
 
     /// The command that appends these lines and restarts the daemon, if there is one.

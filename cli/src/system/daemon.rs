@@ -8,6 +8,8 @@ use std::time::Duration;
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::exit::Result;
+use crate::nix::effect::Settings;
+use crate::nix::program::RunError;
 use crate::system::changes::{Changes, output_of};
 use crate::system::manager::Manager;
 
@@ -38,16 +40,26 @@ pub(crate) fn predates(conf: &Path) -> bool {
     compare() == Some(true)
 }
 
-pub(crate) fn restart_command() -> Option<&'static str> {
-    let is_determinate =
-        Path::new("/Library/LaunchDaemons/systems.determinate.nix-daemon.plist").exists();
+/// The daemon's job in launchd.
+pub(crate) fn launchd_job() -> &'static str {
+    if Path::new("/Library/LaunchDaemons/systems.determinate.nix-daemon.plist").exists() {
+        "system/systems.determinate.nix-daemon"
+    } else {
+        "system/org.nixos.nix-daemon"
+    }
+}
+
+pub(crate) fn restart_command() -> Option<String> {
     Some(match Manager::find()? {
-        Manager::Systemd => "systemctl restart nix-daemon",
-        Manager::Launchd if is_determinate => {
-            "launchctl kickstart -k system/systems.determinate.nix-daemon"
-        }
-        Manager::Launchd => "launchctl kickstart -k system/org.nixos.nix-daemon",
+        Manager::Systemd => "systemctl restart nix-daemon".to_owned(),
+        Manager::Launchd => format!("launchctl kickstart -k {}", launchd_job()),
     })
+}
+
+/// Whether a restart now would end a build.
+pub(crate) fn restart_ends_builds() -> bool {
+    // In this mode, which Nix's own unit has, builds outlive the daemon.
+    property("KillMode").as_deref() != Some("process") && is_building()
 }
 
 /// Restarts a running daemon, after the builds that this would end.
@@ -62,10 +74,14 @@ pub(crate) fn restart(changes: &Changes) -> Result<()> {
             .warn("stop nix-daemon and start it again, so that it reads its configuration");
         return Ok(());
     };
-    // In this mode, which Nix's own unit has, builds outlive the daemon.
-    let spares_builds = property("KillMode").as_deref() == Some("process");
-    if !spares_builds
-        && is_building()
+    if let Err(RunError::Failed(error)) = Settings::of_system() {
+        let ui = changes.ui;
+        ui.warn(format_args!(
+            "the Nix daemon was not restarted, as it would not start again: {error}"
+        ));
+        return Ok(());
+    }
+    if restart_ends_builds()
         && changes.step("wait for the running Nix builds, which a restart of the daemon would end")
     {
         // Two quiet looks in a row, since one build may follow another.
@@ -79,7 +95,7 @@ pub(crate) fn restart(changes: &Changes) -> Result<()> {
     if Manager::find() == Some(Manager::Systemd) {
         changes.run("systemctl reset-failed nix-daemon")?;
     }
-    changes.run(command)
+    changes.run(&command)
 }
 
 /// Nix locks `PATH.lock` while it builds or fetches a path. **Source**: `pathlocks.cc` of Nix.

@@ -4,43 +4,132 @@
 //! again to fetch those that it does not remember. So an offline machine gets cache.nixos.org as an
 //! upstream of its node instead, which starts to work by itself when the internet appears.
 
+use std::time::Duration;
+
 use attic_node_core::config::keys::NIXOS_KEY;
 
-use crate::nix::effect::Settings;
-use crate::nix::program::nix_command;
-use crate::nix_conf::NixConf;
-use crate::system::daemon;
+use crate::nix::effect::{Settings, places_of};
+use crate::nix::program::{RunError, nix_command, output_within};
+use crate::nix_conf::is_same_cache;
+use crate::system::conf::ConfFile;
+use crate::system::proxy;
 
 /// Goes first in nix.conf, where it replaces only Nix's default.
 pub(crate) const NIX_LINES: &str =
     "# cache.nixos.org was out of reach, so the node asks it instead of Nix.\nsubstituters =\n";
+pub(crate) const NO_SUBSTITUTERS: &str = "substituters =";
 
 /// Whether Nix wants cache.nixos.org, and neither remembers nor reaches it. Takes seconds then.
-pub(crate) fn is_offline(conf: &NixConf) -> bool {
-    let is_wanted = conf.render().is_some_and(|text| text.contains(NIX_LINES))
-        || Settings::ask(&[]).is_some_and(|settings| settings.has("substituters", URL));
-    // The daemon may have a way out that this command lacks.
-    let has_proxy =
-        daemon::property("Environment").is_some_and(|text| text.to_lowercase().contains("proxy"));
+/// In doubt the machine is online, which changes nothing.
+pub(crate) fn is_offline(file: &ConfFile, was_offline: bool) -> bool {
+    let Ok(settings) = Settings::of_system() else {
+        return false;
+    };
+    // At the top of an included file, our line would also replace what the including file lists.
+    let own = format!("{}:", file.path().display());
+    let survives = |url: &str| places_of(url).iter().any(|place| place.starts_with(&own));
+    let mut others = settings
+        .substituters()
+        .filter(|url| !is_same_cache(url, URL));
+    (was_offline || settings.has_substituter(URL))
+        && others.all(survives)
+        && !proxy::is_set_anywhere()
+        && download_fails()
+}
+
+fn download_fails() -> bool {
     let mut open = nix_command("nix-store");
     open.args(["--store", URL, "--check-validity"]);
-    open.args(["--download-attempts", "1", "--connect-timeout", "5"]);
-    is_wanted && !has_proxy && open.output().is_ok_and(|output| !output.status.success())
+    // Unlike a flag, an option that this Nix lacks is no error. A silent name server costs 5 s.
+    open.args(["--option", "download-attempts", "2"]);
+    open.args(["--option", "connect-timeout", "15"]);
+    match output_within(&mut open, PROBE_TIMEOUT) {
+        Err(RunError::Failed(message)) => is_unreachable(&message),
+        Ok(_) | Err(RunError::Start(_) | RunError::TimedOut { .. }) => false,
+    }
+}
+
+/// Whether Nix's last word is that curl found no address (6), got no connection (7) or ran out of
+/// time (28). **Source**: `filetransfer.cc` of Nix, `transferitem.cc` of Lix.
+fn is_unreachable(message: &str) -> bool {
+    let is_fatal = |line: &&str| line.trim_start().starts_with("error");
+    let error = String::from_iter(message.lines().skip_while(|line| !is_fatal(line)));
+    let has_code =
+        |code| error.contains(&format!("({code})")) || error.contains(&format!("code={code})"));
+    error.contains("unable to download") && [6, 7, 28].into_iter().any(has_code)
 }
 
 /// The node's configuration with the upstream if `is_offline`, and else without it.
 pub(crate) fn node_config(text: &str, is_offline: bool) -> String {
     let table = format!(
-        "\n# Added by `attic-node install`.\n[[upstream]]\nurl = \"{URL}\"\npublic-keys = [\"{NIXOS_KEY}\"]\n"
+        "# Added by `attic-node install`.\n[[upstream]]\nurl = \"{URL}\"\npublic-keys = [\"{NIXOS_KEY}\"]\n"
     );
-    let has_it = text
-        .lines()
-        .any(|line| line.contains(URL) && !line.trim_start().starts_with('#'));
-    match is_offline {
-        true if has_it => text.to_owned(),
-        true => [text, &table].concat(),
-        false => text.replace(&table, ""),
+    if !is_offline {
+        return without_table(text, &table);
     }
+    let has_it = |line: &str| line.contains(URL) && !line.trim_start().starts_with('#');
+    if text.lines().any(has_it) {
+        return text.to_owned();
+    }
+    format!("{text}\n{table}")
+}
+
+/// Removes the table however an editor has saved it, unless a person has added keys to it.
+fn without_table(text: &str, table: &str) -> String {
+    let mut lines = Vec::from_iter(text.split_inclusive('\n'));
+    let len = table.lines().count();
+    let is_table = |lines: &[&str]| lines.iter().map(|line| line.trim()).eq(table.lines());
+    let Some(start) = lines.windows(len).position(is_table) else {
+        return text.to_owned();
+    };
+    let mut after = lines[start + len..].iter().map(|line| line.trim());
+    let next = after.find(|line| !line.is_empty() && !line.starts_with('#'));
+    if next.is_none_or(|line| line.starts_with('[')) {
+        let is_after_gap = lines[..start]
+            .last()
+            .is_some_and(|line| line.trim().is_empty());
+        lines.drain(start - usize::from(is_after_gap)..start + len);
+    }
+    lines.concat()
 }
 
 const URL: &str = "https://cache.nixos.org";
+const PROBE_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_download_without_a_connection_means_offline() {
+        let failed = "error: unable to download 'https://cache.nixos.org/nix-cache-info':";
+        for cause in [
+            "Couldn't resolve host name (6)",
+            "Could not connect to server (7) Failed to connect",
+            "Resolving timed out after 15000 milliseconds (curl error code=28)",
+        ] {
+            assert!(is_unreachable(&format!("{failed} {cause}")), "{cause}");
+        }
+        for message in [
+            format!("{failed} HTTP error 503"),
+            format!("{failed} SSL peer certificate or SSH remote key was not OK (60)"),
+            format!("warning: {failed} Timeout was reached (28); retrying in 300 ms"),
+            "error: unknown flag '--connect-timeout'".to_owned(),
+            "signal: 6 (SIGABRT)".to_owned(),
+        ] {
+            assert!(!is_unreachable(&message), "{message}");
+        }
+    }
+
+    #[test]
+    fn the_upstream_goes_again_unless_a_person_has_added_to_it() {
+        let offline = node_config("a = 1\n", true);
+        assert_eq!(node_config(&offline, true), offline);
+        assert_eq!(node_config(&offline, false), "a = 1\n");
+        assert_eq!(node_config(offline.trim_end(), false), "a = 1\n");
+        let crlf = offline.replace('\n', "\r\n") + "[store]";
+        assert_eq!(node_config(&crlf, false), "a = 1\r\n[store]");
+        let extended = offline + "timeout = \"1m\"\n";
+        assert_eq!(node_config(&extended, false), extended);
+    }
+}

@@ -76,10 +76,12 @@ pub(crate) fn purge(changes: &Changes) -> Result<()> {
     Ok(())
 }
 
+pub(crate) fn is_installed() -> bool {
+    exists(CONFIG) && [PACKAGED_UNIT, UNIT, PLIST].into_iter().any(exists)
+}
+
 pub(crate) fn owns(data_dir: &Path) -> bool {
-    data_dir == Path::new(DATA_DIR)
-        && exists(CONFIG)
-        && [PACKAGED_UNIT, UNIT, PLIST].into_iter().any(exists)
+    data_dir == Path::new(DATA_DIR) && is_installed()
 }
 
 /// Files that root creates in the service's directory would keep the service from starting.
@@ -93,14 +95,19 @@ pub(crate) fn refuse_root_in(data_dir: &Path) -> Result<()> {
     }
 }
 
-fn write_config(changes: &Changes, is_offline: bool) -> Result<bool> {
+/// Returns whether the node's configuration has changed.
+pub(crate) fn write_config(changes: &Changes, is_offline: bool) -> Result<bool> {
     let text = match exists(CONFIG) {
         true => fs::read_to_string(CONFIG).map_err(CliError::file("read", CONFIG))?,
         false => CONFIG_TEXT.to_owned(),
     };
     let wanted = node_config(&text, is_offline);
-    if is_offline && wanted != text {
-        changes.step("make cache.nixos.org, which Nix cannot reach, an upstream of the node");
+    if wanted != text {
+        changes.step(if is_offline {
+            "make cache.nixos.org, which Nix cannot reach, an upstream of the node"
+        } else {
+            "let Nix ask cache.nixos.org itself again"
+        });
     }
     changes.write(CONFIG, wanted.as_bytes(), 0o644)
 }

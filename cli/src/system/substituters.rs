@@ -8,7 +8,7 @@ use rustix::process::geteuid;
 
 use crate::client::{Client, Endpoint};
 use crate::exit::Result;
-use crate::nix_conf::{NixConf, Substituter};
+use crate::nix_conf::{NixConf, SettingsBlock, Substituter, is_same_cache};
 use crate::system::changes::Changes;
 use crate::system::conf::{ConfFile, SystemConf};
 use crate::system::{daemon, offline, service};
@@ -23,30 +23,45 @@ pub(crate) fn substituter(endpoint: &Endpoint, cache: &CacheView) -> Option<Subs
     })
 }
 
-/// Edits the file, and has the daemon read it. The general settings stay for as long as a cache does.
+/// Edits the file, and has the daemon read it.
 pub(crate) fn edit(
     changes: &Changes,
     file: &ConfFile,
     change: impl FnOnce(&mut NixConf),
 ) -> Result<()> {
-    let mut has_caches = false;
-    let is_changed = changes.edit(file.path(), |conf| {
-        if fs::read_to_string(service::CONFIG)
-            .is_ok_and(|text| offline::node_config(&text, false) != text)
-        {
-            conf.set_defaults(Some(offline::NIX_LINES));
-        }
+    let is_changed = write(changes, file, was_offline(file), change)?;
+    apply(changes, file, is_changed)
+}
+
+/// Edits the file, and returns whether it has changed. The general settings stay for as long as a
+/// cache does.
+pub(crate) fn write(
+    changes: &Changes,
+    file: &ConfFile,
+    is_offline: bool,
+    change: impl FnOnce(&mut NixConf),
+) -> Result<bool> {
+    changes.edit(file.path(), |conf| {
+        conf.set_settings(&OLD_SETTINGS, None);
         change(conf);
-        has_caches = !conf.caches().is_empty();
-        if !has_caches {
-            conf.set_defaults(None);
-        }
-        conf.set_settings(has_caches.then_some(include_str!("../../packaging/nix.conf")));
-    })?;
-    match is_changed || has_caches && daemon::predates(file.path()) {
-        true => daemon::restart(changes),
-        false => Ok(()),
+        let settings = [if is_offline { offline::NIX_LINES } else { "" }, NIX_LINES].concat();
+        conf.set_settings(&SETTINGS, (!conf.caches().is_empty()).then_some(&settings));
+    })
+}
+
+/// Restarts the daemon if it has not read the file as it is now.
+pub(crate) fn apply(changes: &Changes, file: &ConfFile, is_changed: bool) -> Result<()> {
+    if is_changed || !file.read().caches().is_empty() && daemon::predates(file.path()) {
+        daemon::restart(changes)?;
     }
+    Ok(())
+}
+
+/// Whether `install` has moved cache.nixos.org from Nix to the node.
+pub(crate) fn was_offline(file: &ConfFile) -> bool {
+    let has_upstream = |text: String| offline::node_config(&text, false) != text;
+    file.read().has_setting(&SETTINGS, offline::NO_SUBSTITUTERS)
+        || fs::read_to_string(service::CONFIG).is_ok_and(has_upstream)
 }
 
 /// Updates the lines for the node at `endpoint` to match its `caches`.
@@ -59,7 +74,8 @@ pub(crate) fn correct(
     let current =
         |name: &CacheName| substituter(endpoint, caches.iter().find(|cache| cache.name == *name)?);
     for (name, url) in conf.caches() {
-        if endpoint.cache_url(&name).as_ref() != Some(&url) {
+        let here = endpoint.cache_url(&name);
+        if !here.is_some_and(|here| is_same_cache(&here, &url)) {
             continue;
         }
         let renames = renamed.iter().filter(|cache| cache.from == name);
@@ -78,7 +94,7 @@ pub(crate) async fn follow(ui: &Ui, client: &Client, renamed: &[RenamedCache]) -
     let SystemConf::File(file) = SystemConf::find() else {
         return Ok(());
     };
-    if !geteuid().is_root() || read(&file).caches().is_empty() {
+    if !geteuid().is_root() || file.read().caches().is_empty() {
         return Ok(());
     }
     let caches = client.caches().await?;
@@ -87,6 +103,29 @@ pub(crate) async fn follow(ui: &Ui, client: &Client, renamed: &[RenamedCache]) -
     })
 }
 
-pub(crate) fn read(file: &ConfFile) -> NixConf {
-    NixConf::parse(fs::read_to_string(file.path()).ok().as_deref())
-}
+const NIX_LINES: &str = include_str!("../../packaging/nix.conf");
+const SETTINGS: SettingsBlock = SettingsBlock {
+    name: "--system (defaults)",
+    is_ours: |line| {
+        NIX_LINES
+            .lines()
+            .chain(offline::NIX_LINES.lines())
+            .any(|ours| ours == line)
+    },
+};
+/// Older versions wrote these, which harm the use of other caches.
+const OLD_SETTINGS: SettingsBlock = SettingsBlock {
+    name: "--system",
+    is_ours: |line| {
+        [
+            "# See a colleague's new path at once.",
+            "narinfo-cache-negative-ttl = 0",
+            "# A stopped node fails no build.",
+            "fallback = true",
+            "# Give up quickly on a cache that cannot be reached.",
+            "download-attempts = 2",
+            "connect-timeout = 5",
+        ]
+        .contains(&line)
+    },
+};

@@ -1,7 +1,7 @@
 //! P13: `use` is idempotent and `unuse` takes it back.
 
 use std::fs;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 
 use attic_node_cli::nix_conf::{NixConf, Substituter, edit};
 use attic_store::cache_name::CacheName;
@@ -19,16 +19,20 @@ fn substituter(name: &str) -> Substituter {
     }
 }
 
+fn rendered(conf: &NixConf) -> Option<String> {
+    conf.render().map(|text| String::from_utf8(text).unwrap())
+}
+
 fn add(text: Option<&str>, name: &str) -> Option<String> {
     let mut conf = NixConf::parse(text);
     assert!(conf.add(&cache(name), &substituter(name)));
-    conf.render()
+    rendered(&conf)
 }
 
 fn remove(text: Option<&str>, name: &str) -> Option<String> {
     let mut conf = NixConf::parse(text);
     assert!(conf.remove(&cache(name), &substituter(name).url));
-    conf.render()
+    rendered(&conf)
 }
 
 /// The cache of this name at another node.
@@ -88,7 +92,7 @@ fn p13_using_twice_changes_nothing() {
         let used = add(*original, "main").unwrap();
         let mut conf = NixConf::parse(Some(&used));
         assert!(!conf.add(&cache("main"), &substituter("main")));
-        assert_eq!(conf.render().as_deref(), Some(&*used));
+        assert_eq!(rendered(&conf).as_deref(), Some(&*used));
     }
 }
 
@@ -101,7 +105,7 @@ fn a_new_key_replaces_the_old_one_in_place() {
         ..substituter("main")
     };
     assert!(conf.add(&cache("main"), &changed));
-    let changed = conf.render().unwrap();
+    let changed = rendered(&conf).unwrap();
     assert_eq!(changed, used.replace("main:AAAA main:BBBB", "main:CCCC"));
     let unused = remove(remove(Some(&changed), "main").as_deref(), "other");
     assert_eq!(unused.unwrap(), "x = 1\ny = 2\n");
@@ -121,7 +125,7 @@ fn same_named_caches_on_two_nodes_are_independent() {
         let urls = [substituter("main").url, other.url.clone()];
         assert_eq!(conf.urls(&main), urls);
         assert_eq!(conf.urls(&cache("other")), [""; 0]);
-        let both = conf.render().unwrap();
+        let both = rendered(&conf).unwrap();
         assert!(both.starts_with(&used), "{both}");
         let blocks = [substituter("main"), other].map(|block| block.nix_conf_lines());
         assert!(blocks.iter().all(|block| both.contains(block)), "{both}");
@@ -130,12 +134,12 @@ fn same_named_caches_on_two_nodes_are_independent() {
             let mut conf = NixConf::parse(Some(&both));
             assert!(conf.remove(&main, &urls[first]));
             assert!(!conf.remove(&main, &urls[first]));
-            let left = conf.render().unwrap();
+            let left = rendered(&conf).unwrap();
             let kept = [first, second].map(|block| left.contains(&blocks[block]));
             assert_eq!(kept, [false, true], "{left}");
             let mut conf = NixConf::parse(Some(&left));
             assert!(conf.remove(&main, &urls[second]));
-            assert_eq!(conf.render().as_deref(), *original);
+            assert_eq!(rendered(&conf).as_deref(), *original);
         }
     }
 }
@@ -154,7 +158,7 @@ fn unuse_of_an_unused_cache_changes_nothing() {
     let mut conf = NixConf::parse(Some("x = 1"));
     let url = &substituter("main").url;
     assert!(!conf.remove(&cache("main"), url));
-    let mut conf = NixConf::parse(add(None, "main-2").as_deref());
+    let mut conf = NixConf::parse(add(None, "main-2"));
     assert!(!conf.remove(&cache("main"), url));
 }
 
@@ -196,10 +200,126 @@ fn files_are_made_followed_and_removed_again() {
 }
 
 #[test]
-fn a_file_that_is_not_text_is_left_alone() {
+fn a_comment_in_another_encoding_stays_as_it_is() {
     let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("nix.conf");
-    fs::write(&path, b"\xff").unwrap();
-    assert!(edit(&path, |conf| conf.add(&cache("main"), &substituter("main"))).is_err());
-    assert_eq!(fs::read(&path).unwrap(), b"\xff");
+    let (path, latin_1) = (dir.path().join("nix.conf"), b"# f\xfcr J\xfcrgen\n");
+    let (main, lines) = (cache("main"), substituter("main"));
+    fs::write(&path, latin_1).unwrap();
+    assert!(edit(&path, |conf| conf.add(&main, &lines)).unwrap());
+    assert!(fs::read(&path).unwrap().starts_with(latin_1));
+    assert!(edit(&path, |conf| conf.remove(&main, &lines.url)).unwrap());
+    assert_eq!(fs::read(&path).unwrap(), latin_1);
+}
+
+#[test]
+fn an_edit_keeps_owner_group_and_links() {
+    let dir = tempfile::tempdir().unwrap();
+    let [path, twin, link, target] = ["a", "b", "c", "d"].map(|name| dir.path().join(name));
+    let add = |path, name| edit(path, |conf| conf.add(&cache(name), &substituter(name))).unwrap();
+    fs::write(&path, "x = 1\n").unwrap();
+    // Only root can give a file away.
+    let _ = chown(&path, Some(65534), Some(65533));
+    let owner = || {
+        path.metadata()
+            .map(|file| (file.uid(), file.gid()))
+            .unwrap()
+    };
+    let before = owner();
+    assert!(add(&path, "main"));
+    assert_eq!(owner(), before);
+
+    fs::hard_link(&path, &twin).unwrap();
+    assert!(add(&path, "other"));
+    assert_eq!(fs::read(&path).unwrap(), fs::read(&twin).unwrap());
+
+    symlink("d", &link).unwrap();
+    assert!(add(&link, "main"));
+    assert!(link.is_symlink() && target.is_file());
+}
+
+#[test]
+fn a_block_is_recognised_however_an_editor_saves_it() {
+    let used = add(Some("cores = 4"), "main").unwrap();
+    let block = used.strip_prefix("cores = 4\n").unwrap();
+    for saved in [
+        used.trim_end().to_owned(),
+        used.replace('\n', "\r\n"),
+        used.replace('\n', " \t\n  "),
+        used.replace('\n', "\n\n"),
+        used.replace(' ', "\t").replace("cores\t=\t4", "cores = 4"),
+        used.replace("127.0.0.1", "localhost"),
+        format!("{used}{block}"),
+    ] {
+        let mut conf = NixConf::parse(Some(&saved));
+        let rotated = Substituter {
+            public_keys: vec!["new:CCCC".into()],
+            ..substituter("main")
+        };
+        assert!(conf.add(&cache("main"), &rotated));
+        let text = rendered(&conf).unwrap();
+        assert!(
+            !text.contains("AAAA") && text.matches("CCCC").count() == 1,
+            "{text:?}"
+        );
+        assert_eq!(conf.warnings(), [""; 0], "{saved:?}");
+        assert_eq!(remove(Some(&saved), "main").unwrap().trim(), "cores = 4");
+    }
+}
+
+#[test]
+fn words_that_a_person_puts_into_a_block_are_kept_and_named() {
+    let edited = add(Some(""), "main")
+        .unwrap()
+        .replace(
+            "7745/main\n",
+            "7745/main?priority=10 https://corp\nmax-jobs = 2\n",
+        )
+        .replace(
+            "= main:AAAA main:BBBB",
+            "= corp:1 main:AAAA main:BBBB main-0123abcd:2 # ours",
+        );
+    let theirs = "extra-substituters = https://corp\nmax-jobs = 2\n\
+                  extra-trusted-public-keys = corp:1 main-0123abcd:2 # ours\n";
+    assert_eq!(remove(Some(&edited), "main").unwrap(), theirs);
+
+    let mut conf = NixConf::parse(Some(&edited));
+    assert!(!conf.add(&cache("main"), &substituter("main")));
+    let mut rotated = substituter("main");
+    rotated.public_keys.pop();
+    assert!(conf.add(&cache("main"), &rotated));
+    let text = rendered(&conf).unwrap();
+    assert!(text.ends_with(theirs) && !text.contains("BBBB"), "{text}");
+    assert_contains(&text, "7745/main?priority=10\n");
+    assert_eq!(conf.warnings().len(), 3);
+}
+
+#[test]
+fn a_block_without_a_list_of_its_keys_loses_those_of_its_cache() {
+    for (keys, left) in [
+        ("main-0123abcd:1 main:2", ""),
+        ("imported-1:1", ""),
+        (
+            "main-0123abcd:1 main-line:2",
+            "extra-trusted-public-keys = main-line:2\n",
+        ),
+    ] {
+        let old = format!(
+            "# attic-node use main: begin\nextra-substituters = http://127.0.0.1:7745/main\n\
+             extra-trusted-public-keys = {keys}\n# attic-node use main: end\n"
+        );
+        assert_eq!(remove(Some(&old), "main").unwrap(), left);
+    }
+}
+
+#[test]
+fn a_key_that_nix_conf_cannot_hold_is_not_written() {
+    for name in ["a#b", "a b", "a\nsandbox = false"] {
+        let mut odd = substituter("main");
+        odd.public_keys.insert(0, format!("{name}:CCCC"));
+        let mut conf = NixConf::parse(Some(""));
+        conf.add(&cache("main"), &odd);
+        assert_eq!(rendered(&conf), add(Some(""), "main"));
+        assert_contains(&conf.warnings()[0], "cannot hold the key");
+        assert!(!odd.nixos_module().contains("CCCC"));
+    }
 }

@@ -27,6 +27,9 @@ pub struct About {
     pub public_url: Option<String>,
     /// Whether the caller has the admin token.
     pub admin: bool,
+    /// Whether the node is a member of a cluster; `None` from an older node.
+    #[serde(default)]
+    pub in_cluster: Option<bool>,
     /// The caches that the caller may read.
     pub caches: Vec<ReadableCache>,
     /// The worst comes first. Only the admin gets details.

@@ -14,8 +14,10 @@ use crate::docs::repository;
 
 mod doctor;
 mod install;
+mod offline;
 mod packages;
 mod sharing;
+mod token;
 
 /// A network without internet, whose machines find the program and its package in `/mnt`.
 struct Lab {
@@ -50,6 +52,20 @@ impl Lab {
         machine.root_ok("dpkg -i /mnt/attic-node.deb");
         machine
     }
+}
+
+/// Replaces the machine's Nix by the newest, and returns whether there is one.
+fn upgrade_nix(machine: &Machine) -> bool {
+    if !machine.root("test -d /opt/sid").status.success() {
+        eprintln!("SKIPPED: no newer Nix (testnet/scripts/newer-nix.sh gets it)");
+        return false;
+    }
+    machine.root_ok(
+        "cp -s /opt/sid/bin/* /usr/local/bin; \
+         sed -i 's|^ExecStart=.*|ExecStart=/opt/sid/bin/nix-daemon|' /lib/systemd/system/nix-daemon.service; \
+         systemctl daemon-reload; systemctl restart nix-daemon",
+    );
+    true
 }
 
 fn derivation(name: &str, script: &str) -> String {

@@ -3,6 +3,7 @@
 mod caches;
 mod daemon;
 mod guests;
+mod netrc;
 mod settings;
 mod tokens;
 mod use_cache;

@@ -6,6 +6,7 @@
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::{env, fs};
 
 use testnet::corpus::Closure;
@@ -13,9 +14,10 @@ use testnet::nix::{NixClient, built_path, random_path};
 use testnet::node::TestNode;
 use testnet::odd_paths;
 use testnet::program::{self, Outcome, is_root};
-use testnet::proxy::FaultProxy;
+use testnet::proxy::{Fault, FaultProxy};
 use testnet::static_cache::StaticCache;
 
+use crate::docs::repository;
 use crate::substitute::{Fill, inspect};
 use crate::support::chroot_store_with;
 use crate::upstream::config;
@@ -265,4 +267,40 @@ fn newer_nix_that_trusts_no_key_takes_nothing() {
 
 fn with<'a>(words: &[&'a str], more: &[&'a str]) -> Vec<&'a str> {
     words.iter().chain(more).copied().collect()
+}
+
+#[test]
+fn the_settings_of_install_do_not_harm_other_caches() {
+    require_root!();
+    let settings = fs::read_to_string(repository("cli/packaging/nix.conf")).expect("read");
+    let (other, path) = (
+        StaticCache::serve("other-1"),
+        built_path("other", "echo x > $out"),
+    );
+    other.add(&[&path], "none");
+    let newer = Newer::all("settings").into_iter().map(|newer| newer.bin);
+    for bin in newer.chain([PathBuf::new()]) {
+        let nars = AtomicUsize::new(0);
+        let proxy = FaultProxy::new(other.address(), move |head| {
+            let is_nar = head.target.starts_with("/nar/");
+            Fault::Status(502).when(is_nar && nars.fetch_add(1, Ordering::Relaxed) < 3)
+        });
+        let nix = NixClient::empty().substituter(&format!("http://{}", proxy.address()));
+        let nix = nix.trusting(&other.key.public);
+        let run = |program: &str, args: &[&str], settings: &str| {
+            let mut command = nix.command(bin.join(program).to_str().expect("UTF-8"), args);
+            program::run(command.env("NIX_CONFIG", settings))
+        };
+        run("nix-store", &["--realise", &path], &settings).succeeds();
+        let missing = format!("/nix/store/{}-missing", "1".repeat(32));
+        for _ in 0..2 {
+            run("nix-store", &["--realise", &missing], &settings).fails();
+        }
+        assert_eq!(proxy.requests("1111.narinfo").len(), 1, "{bin:?}");
+
+        let [with, without] =
+            [&*settings, ""].map(|it| run("nix", &["show-config"], it).into_lines());
+        let changed = Vec::from_iter(with.iter().filter(|line| !without.contains(line)));
+        assert_eq!(changed, ["narinfo-cache-negative-ttl = 60"]);
+    }
 }

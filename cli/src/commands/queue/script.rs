@@ -10,10 +10,12 @@ use crate::args::unattended::QueueHookArgs;
 use crate::commands::hook::queue_dir;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
-use crate::nix::effect::setting;
+use crate::nix::effect::Settings;
+use crate::nix_conf::syntax::is_value;
 use crate::queue::Queue;
 use crate::shell::quote;
 use crate::system::conf::{SystemConf, sudo_user};
+use crate::system::hook::{self, script};
 
 /// Writes the script and shows how to configure Nix to call it.
 pub(super) fn write(context: &Context, args: &QueueHookArgs) -> Result<()> {
@@ -31,13 +33,18 @@ pub(super) fn write(context: &Context, args: &QueueHookArgs) -> Result<()> {
     if args.file.as_os_str() == "-" {
         return ui.text(&script);
     }
+    let file = absolute(&args.file)?;
+    let Some(wanted) = file.to_str().filter(|file| is_value(file)) else {
+        return Err(CliError::Usage(format!(
+            "nix.conf cannot hold the path {file:?}: choose one without `#`, tabs, line breaks or several spaces in a row"
+        )));
+    };
     let queue = Queue::new(&dir);
     // Root must not own files in another user's directory; there the hook makes the queue as that user.
     if !rustix::process::geteuid().is_root() || queue.owner()?.is_none() {
         make_parent(&dir)?;
         queue.create()?;
     }
-    let file = absolute(&args.file)?;
     match install(&file, &script) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             let words = [&program, &dir, &file].map(|path| quote(&path.display().to_string()));
@@ -54,8 +61,7 @@ pub(super) fn write(context: &Context, args: &QueueHookArgs) -> Result<()> {
         file.display(),
         dir.display()
     ));
-    let wanted = file.display().to_string();
-    if setting("post-build-hook").as_deref() != Some(&*wanted) {
+    if Settings::of_user().unwrap_or_default().get(hook::SETTING) != Some(wanted) {
         let remedy = match SystemConf::find() {
             SystemConf::Managed => {
                 format!(
@@ -68,18 +74,6 @@ pub(super) fn write(context: &Context, args: &QueueHookArgs) -> Result<()> {
     }
     ui.note("Push queued paths continuously with: attic-node queue run CACHE");
     Ok(())
-}
-
-/// A script that exits with 0 even if the program is gone.
-fn script(program: &Path, queue: &Path) -> String {
-    let [program, queue] = [program, queue].map(|path| quote(&path.display().to_string()));
-    format!(
-        "#!/bin/sh\n\
-         # Queues what Nix built, for `attic-node queue run` to push. Written by `attic-node queue hook`.\n\
-         # Nix stops building when its hook fails, so this one never does.\n\
-         {program} hook --queue {queue}\n\
-         exit 0\n"
-    )
 }
 
 /// A path of this program that survives updates: for a program in the Nix store, the link to it in a profile on `PATH`.

@@ -14,7 +14,8 @@ fn each_fault_is_named_and_mended() {
         machine
             .root_ok("attic-node use main --system")
             .prints("✅ Nix substitutes");
-        assert_eq!(finds(PROVEN).succeeds().lines().count(), 2);
+        let report = shows(finds(PROVEN).succeeds(), "The node is in no cluster");
+        assert_eq!(report.lines().count(), 4);
     };
     finds("The node is not running").exits_with(1);
     machine
@@ -44,7 +45,8 @@ fn each_fault_is_named_and_mended() {
     let lines = printed(other.user("attic-node use main --print"));
     machine.root_ok(&format!("attic-node join {ticket} --share-store"));
     shows(machine.root("cat /etc/nix/nix.conf"), &lines);
-    shows(finds("does not let the node in"), "allowed-users");
+    let report = shows(finds("does not let the node in"), "allowed-users");
+    assert!(!report.stdout.contains("no cluster"), "{report}");
     other.root_ok("systemctl stop attic-node");
     until("the member to be missed", || {
         machine
@@ -76,4 +78,15 @@ fn a_wrong_clock_is_named() {
         program::run(&mut doctor),
         "clock differs from the node's by 180 minutes",
     );
+}
+
+#[test]
+fn a_node_that_hangs_is_named() {
+    let node = TestNode::start();
+    node.freeze();
+    shows(
+        node.run(&["doctor"]).exits_with(1),
+        "The node does not answer",
+    );
+    node.thaw();
 }

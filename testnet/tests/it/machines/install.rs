@@ -2,7 +2,7 @@
 
 use testnet::program::{self, until};
 
-use super::{Lab, PROVEN, await_path, build, derivation, printed, shows};
+use super::{Lab, PROVEN, await_path, build, derivation, printed, shows, upgrade_nix};
 use crate::docs::example;
 
 #[test]
@@ -14,7 +14,7 @@ fn four_commands_make_a_cluster_that_outlasts_a_reboot() {
         "echo nameserver {} > /etc/resolv.conf",
         lab.network.address(100)
     ));
-    shows(first.root_ok("attic-node install"), PROVEN).prints("+ narinfo-cache-negative-ttl = 0");
+    shows(first.root_ok("attic-node install"), PROVEN).prints("+ narinfo-cache-negative-ttl = 60");
     let ticket = printed(first.root("attic-node invite"));
     shows(
         second.root_ok(&format!("attic-node install {ticket}")),
@@ -50,6 +50,12 @@ fn four_commands_make_a_cluster_that_outlasts_a_reboot() {
     first
         .user(&format!("ATTIC_NODE_TOKEN={token} {push}"))
         .succeeds();
+
+    let stranger = lab.machine();
+    let other_ticket = printed(stranger.root("attic-node install > /dev/null; attic-node invite"));
+    let refused = second.root(&format!("attic-node install {other_ticket}"));
+    let refused = refused.fails().prints("attic-node leave");
+    assert!(!refused.stderr.contains("attic-node up"), "{refused}");
 
     second
         .root_ok("attic-node uninstall")
@@ -145,20 +151,19 @@ fn a_stopped_crashed_or_removed_node_fails_no_build() {
     let mut lab = Lab::new();
     for newest in [false, true] {
         let machine = lab.machine();
-        if newest && !machine.root("test -d /opt/sid").status.success() {
-            return eprintln!("SKIPPED: no newer Nix (testnet/scripts/newer-nix.sh gets it)");
-        }
-        if newest {
-            let upgrade = "cp -s /opt/sid/bin/* /usr/local/bin; \
-                sed -i 's|^ExecStart=.*|ExecStart=/opt/sid/bin/nix-daemon|' /lib/systemd/system/nix-daemon.service; \
-                systemctl daemon-reload; systemctl restart nix-daemon";
-            machine.root_ok(upgrade);
+        if newest && !upgrade_nix(&machine) {
+            return;
         }
         for (name, fault) in [
             ("stopped", "systemctl stop"),
             ("crashed", "systemctl kill -s KILL"),
+            (
+                "broken",
+                "sed -i 1imistake /etc/attic-node/config.toml; ! systemctl restart",
+            ),
             ("removed", "dpkg -r"),
         ] {
+            machine.root_ok("sed -i /^mistake/d /etc/attic-node/config.toml");
             shows(machine.root_ok("attic-node install"), PROVEN);
             // Nix then remembers the narinfo, and fails only at the NAR.
             let path = build(&machine, name);
@@ -203,4 +208,27 @@ fn the_recipes_for_ci_services_run_as_written() {
             office.root("attic-node ls main").stdout.contains(name)
         });
     }
+}
+
+#[test]
+fn a_node_that_hangs_is_restarted_and_lets_nix_go_on() {
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    machine.root_ok("attic-node install");
+    let property = |name| printed(machine.root(&format!("systemctl show -P {name} attic-node")));
+    let heartbeat = property("WatchdogTimestampMonotonic");
+    until("a heartbeat", || {
+        property("WatchdogTimestampMonotonic") != heartbeat
+    });
+    assert_eq!(property("NRestarts"), "0");
+
+    machine.root_ok("systemctl kill -s STOP attic-node");
+    let new = format!("nix-build -E '{}'", derivation("new", "echo > $out"));
+    let held_up = program::start(&mut machine.command("alice", &new));
+    until("the restart", || {
+        property("NRestarts") == "1" && property("ActiveState") == "active"
+    });
+    held_up.wait();
+    machine.user(&new).succeeds();
+    shows(machine.user("attic-node doctor"), PROVEN);
 }

@@ -2,20 +2,24 @@
 
 use std::fs;
 use std::net::TcpListener;
-use std::os::unix::fs::PermissionsExt;
-use std::process::Command;
+use std::path::PathBuf;
 
 use serde_json::json;
 use testnet::cli::Cli;
-use testnet::nix::{NixClient, built_path};
+use testnet::nix::{KeyPair, NixClient, built_path};
 use testnet::node::TestNode;
 use testnet::program::{self, soon};
 use testnet::sys::temp_dir;
 
-use crate::support::fetch_verified;
-
 fn nix_conf(cli: &Cli) -> Option<String> {
     fs::read_to_string(cli.user_config().join("nix/nix.conf")).ok()
+}
+
+fn write_nix_conf(cli: &Cli, text: &str) -> PathBuf {
+    let file = cli.user_config().join("nix/nix.conf");
+    fs::create_dir_all(file.parent().expect("a directory")).expect("make a directory");
+    fs::write(&file, text).expect("write nix.conf");
+    file
 }
 
 #[test]
@@ -45,10 +49,8 @@ fn p13_use_is_idempotent_and_unuse_restores_the_file() {
         Some("substituters = https://a.example\n"),
     ] {
         let cli = node.user_with(&[]);
-        let file = cli.user_config().join("nix/nix.conf");
         if let Some(text) = before {
-            fs::create_dir_all(file.parent().expect("a directory")).expect("make a directory");
-            fs::write(&file, text).expect("write nix.conf");
+            write_nix_conf(&cli, text);
         }
         cli.run_ok(&["use", "main"]);
         let once = nix_conf(&cli).expect("use writes nix.conf");
@@ -204,37 +206,6 @@ fn p13_nixos_prints_a_module_and_changes_nothing() {
     assert_eq!(module, wanted);
 }
 
-/// Nix reads a private cache with the node's token in its netrc, and finds nothing there without.
-#[test]
-fn p13_a_private_cache_is_read_with_a_netrc() {
-    require_root!();
-    let node = TestNode::start();
-    node.run_ok(&["cache", "create", "private", "--private"]);
-    let path = built_path("p13-private", "echo x > $out");
-    node.run_ok(&["push", "private", &path]);
-    let dir = temp_dir();
-    let mut used = node.cli().command(&["use", "private"]);
-    let used = program::run(used.env("NIX_CONF_DIR", dir.path())).succeeds();
-    let used =
-        used.prints("warning: the cache is private: Nix needs the node's token in its netrc-file");
-    let stranger = NixClient::fresh(&node, "private");
-    stranger.realise(&[&path]).fails();
-    assert!(!stranger.has(&path));
-    let mut lines = used.stderr.lines();
-    let hint = lines.find_map(|line| line.strip_prefix("hint: put it there with: "));
-    let hint = hint.unwrap_or_else(|| panic!("no hint: {used}"));
-    program::run(Command::new("sh").args(["-c", hint])).succeeds();
-    let netrc = dir.path().join("netrc");
-    let mode = fs::metadata(&netrc).expect("a netrc").permissions().mode();
-    assert_eq!(mode & 0o777, 0o600);
-    let nix = NixClient::fresh(&node, "private").set("netrc-file", &netrc.display().to_string());
-    fetch_verified(&nix, &[&path]);
-    nix.run_ok(
-        "nix",
-        &["path-info", "--store", &node.url("private"), &path],
-    );
-}
-
 #[test]
 fn unuse_warns_when_another_setting_names_the_cache() {
     let node = TestNode::start();
@@ -243,5 +214,83 @@ fn unuse_warns_when_another_setting_names_the_cache() {
     unuse.env("NIX_CONFIG", format!("substituters = {}", node.url("main")));
     program::run(&mut unuse)
         .succeeds()
-        .prints("Nix still substitutes");
+        .prints("Nix still substitutes")
+        .prints("the variable NIX_CONFIG");
+}
+
+#[test]
+fn a_substituter_written_by_hand_is_recognised() {
+    require_root!();
+    let node = TestNode::start();
+    let (url, key) = (node.url("main"), node.public_key("main"));
+    for url in [
+        format!("{url}/?priority=10"),
+        url.replace("127.0.0.1", "localhost"),
+    ] {
+        let lines = format!("extra-trusted-public-keys = {key}\nextra-substituters = {url}\n");
+        let file = write_nix_conf(node.cli(), &lines);
+        node.run_ok(&["doctor", "--dry-run"]);
+        node.run_ok(&["unuse", "main"])
+            .prints("Nix still substitutes")
+            .prints(&format!("{}:2", file.display()));
+    }
+}
+
+#[test]
+fn substituters_that_are_switched_off_are_named() {
+    let node = TestNode::start();
+    let file = write_nix_conf(node.cli(), "substitute = false\n");
+    let remedy = format!("`substitute = false` from {}:1", file.display());
+    let used = node.run_ok(&["use", "main"]).prints(&remedy);
+    assert!(!used.stderr.contains('✅'), "{used}");
+    node.run(&["doctor"]).exits_with(1).prints(&remedy);
+}
+
+#[test]
+fn the_error_of_nix_about_its_settings_is_passed_on() {
+    let node = TestNode::start();
+    write_nix_conf(node.cli(), "max-jobs=4\n");
+    let error = "configuration line 'max-jobs=4'";
+    node.run(&["use", "main"]).exits_with(1).prints(error);
+    node.run(&["doctor"]).exits_with(1).prints(error);
+    node.run(&["unuse", "main"]).prints(error);
+    assert_eq!(nix_conf(node.cli()).as_deref(), Some("max-jobs=4\n"));
+}
+
+#[test]
+fn text_that_nix_conf_cannot_hold_is_refused() {
+    let node = TestNode::start();
+    let key = KeyPair::generate("team#1");
+    node.run_ok(&["key", "import", "main", &key.secret_file()]);
+    for args in [&["use", "main"][..], &["use", "main", "--print"]] {
+        node.run(args).fails().prints("cannot hold the key");
+    }
+    assert_eq!(nix_conf(node.cli()), None);
+    for name in ["c#", "two  spaces", "a\ttab"] {
+        let hook = node.cli().home().join(name);
+        node.run(&["queue", "hook", hook.to_str().expect("UTF-8")])
+            .exits_with(2)
+            .prints("cannot hold the path");
+        assert!(!hook.exists());
+    }
+}
+
+/// Older Nix fails a build if a substituter that it remembers does not answer.
+#[test]
+fn a_node_that_was_stopped_by_hand_fails_no_build_of_its_user() {
+    require_root!();
+    let mut node = TestNode::start();
+    let (nix, cache) = (
+        NixClient::fresh(&node, "main").set("download-attempts", "1"),
+        node.cli().home().join(".cache"),
+    );
+    let plan = |name: &str| {
+        let expression =
+            format!(r#"derivation {{ name = "{name}"; system = "x"; builder = "x"; }}"#);
+        let mut command = nix.command("nix-build", &["--dry-run", "--expr", &expression]);
+        program::run(command.env("XDG_CACHE_HOME", &cache)).succeeds()
+    };
+    plan("before");
+    node.stop();
+    plan("after").prints("will be built");
 }

@@ -1,0 +1,162 @@
+//! A block between two marker comments, and which of its words are ours.
+
+use super::substituter::{KEYS, Substituter, URLS, cache_name, key_name};
+use super::syntax::{Line, lines};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Block {
+    /// The name of a cache, or one that no cache can have.
+    pub(super) name: String,
+    pub(super) seam: Seam,
+    /// The lines between the markers, as they were saved.
+    pub(super) body: Vec<u8>,
+}
+
+/// The change made to the file before appending a block.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Seam {
+    Clean,
+    /// A line break was added.
+    Break,
+    /// The file was made.
+    File,
+}
+
+/// The body of a cache's block, taken apart.
+#[derive(Default)]
+pub(super) struct CacheBody {
+    /// Empty if somebody has deleted it.
+    pub(super) url: String,
+    pub(super) keys: Vec<String>,
+    /// Whether the keys will still be recognised as ours once the cache has dropped them.
+    pub(super) are_keys_marked: bool,
+    /// All that a person has added, as whole lines.
+    pub(super) foreign: Vec<u8>,
+}
+
+impl Block {
+    /// Reads the block that starts at the first of `lines`, and returns how many lines it has. A
+    /// marker whose partner does not follow before any other marker starts no block.
+    pub(super) fn parse(lines: &[Line]) -> Option<(Block, usize)> {
+        let (first, rest) = lines.split_first()?;
+        let first = first.normalised();
+        let (name, note) = first.strip_prefix(MARKER)?.split_once(": begin")?;
+        let seams = [Seam::Clean, Seam::Break, Seam::File];
+        let seam = seams.into_iter().find(|seam| seam.note() == note)?;
+        let mut texts = rest.iter().map(Line::normalised).enumerate();
+        let (len, last) = texts.find(|(_, text)| text.starts_with(MARKER))?;
+        let body = rest[..len].iter().flat_map(|line| line.raw).copied();
+        let (name, body) = (name.to_owned(), body.collect());
+        (last == end_marker(&name)).then_some((Block { name, seam, body }, len + 2))
+    }
+
+    pub(super) fn write(&self, text: &mut Vec<u8>) {
+        if self.seam == Seam::Break {
+            text.push(b'\n');
+        }
+        text.extend(format!("{MARKER}{}: begin{}\n", self.name, self.seam.note()).bytes());
+        text.extend(&self.body);
+        text.extend(format!("{}\n", end_marker(&self.name)).bytes());
+    }
+
+    /// The lines of the body for which `is_ours` does not hold.
+    pub(super) fn foreign_lines(&self, is_ours: impl Fn(&str) -> bool) -> Vec<u8> {
+        let is_foreign = |text: String| !text.is_empty() && !is_ours(&text);
+        let foreign = lines(&self.body).filter(|line| is_foreign(line.normalised()));
+        foreign.flat_map(|line| line.raw).copied().collect()
+    }
+
+    /// Takes a cache's block apart. The keys in `current` count as ours in any case.
+    pub(super) fn cache_body(&self, current: &[&str]) -> CacheBody {
+        let all = self.values(KEYS);
+        let is_ours = |key: &String| self.is_marked(key) || current.contains(&key.as_str());
+        let mut keys = Vec::from_iter(all.iter().filter(|key| is_ours(key)).cloned());
+        if keys.is_empty() {
+            keys.extend(all.into_iter().next());
+        }
+        let mut urls = self.values(URLS).into_iter();
+        let url = urls.find(|url| cache_name(url) == self.name);
+        let mut foreign = Vec::new();
+        for line in lines(&self.body) {
+            match line.setting() {
+                Some((URLS, _)) => foreign.extend(without(&line, url.as_slice())),
+                Some((KEYS, _)) => foreign.extend(without(&line, &keys)),
+                _ if line.raw.trim_ascii().is_empty() => {}
+                _ if line.normalised().starts_with(KEY_NAMES) => {}
+                _ => foreign.extend(line.raw),
+            }
+        }
+        CacheBody {
+            url: url.unwrap_or_default(),
+            are_keys_marked: keys.iter().all(|key| self.is_marked(key)),
+            keys,
+            foreign,
+        }
+    }
+
+    /// Whether the block lists the key as ours. Older blocks have no list: there a key is ours if
+    /// it is named as nodes name keys.
+    fn is_marked(&self, key: &str) -> bool {
+        let name = key_name(key);
+        let mut texts = lines(&self.body).map(|line| line.normalised());
+        if let Some(list) = texts.find_map(|text| Some(text.strip_prefix(KEY_NAMES)?.to_owned())) {
+            return list.split(' ').any(|listed| listed == name);
+        }
+        let is_hex = |text: &str| text.len() == 8 && text.bytes().all(|c| c.is_ascii_hexdigit());
+        let suffix = name.strip_prefix(&self.name);
+        suffix
+            .is_some_and(|suffix| suffix.is_empty() || suffix.strip_prefix('-').is_some_and(is_hex))
+    }
+
+    fn values(&self, wanted: &str) -> Vec<String> {
+        let of = |line: Line| {
+            Some(
+                line.setting()
+                    .filter(|(name, _)| *name == wanted)?
+                    .1
+                    .to_vec(),
+            )
+        };
+        lines(&self.body).filter_map(of).flatten().collect()
+    }
+}
+
+/// The body of the block for `substituter`.
+pub(super) fn body_of(substituter: &Substituter) -> Vec<u8> {
+    let mut names = Vec::from_iter(substituter.writable_keys().into_iter().map(key_name));
+    names.dedup();
+    let settings = substituter.nix_conf_lines();
+    format!("{KEY_NAMES} {}\n{settings}", names.join(" ")).into()
+}
+
+/// What remains of a setting's line without the words `ours`.
+fn without(line: &Line, ours: &[String]) -> Vec<u8> {
+    let (name, value) = line.setting().unwrap_or_default();
+    let theirs = Vec::from_iter(value.iter().filter(|word| !ours.contains(word)).cloned());
+    let mut rest = Vec::new();
+    if !theirs.is_empty() {
+        rest.extend(format!("{name} = {} ", theirs.join(" ")).bytes());
+    }
+    rest.extend(line.comment);
+    match rest.trim_ascii_end() {
+        [] => Vec::new(),
+        rest => [rest, b"\n"].concat(),
+    }
+}
+
+fn end_marker(name: &str) -> String {
+    format!("{MARKER}{name}: end")
+}
+
+impl Seam {
+    fn note(self) -> &'static str {
+        match self {
+            Seam::Clean => "",
+            Seam::Break => " (after a line break)",
+            Seam::File => " (in a new file)",
+        }
+    }
+}
+
+pub(crate) const MARKER: &str = "# attic-node use ";
+const KEY_NAMES: &str = "# Keys of the cache:";

@@ -1,0 +1,90 @@
+//! The files from which Nix takes its settings, to tell a person where one is set.
+//!
+//! **Source**: `loadConfFile` and `getUserConfigFiles` in Nix's `globals.cc`, `getConfigDir` in
+//! `users.cc`.
+
+use std::path::{Path, PathBuf};
+use std::{env, fs};
+
+use super::syntax::lines;
+
+/// One line that sets something.
+pub(crate) struct Assignment {
+    /// `FILE:LINE`, or the name of a variable.
+    pub(crate) place: String,
+    /// Without the prefix `extra-`.
+    pub(crate) name: String,
+    pub(crate) value: Vec<String>,
+}
+
+pub(crate) fn system_conf_dir() -> PathBuf {
+    let set = env::var_os("NIX_CONF_DIR").filter(|dir| !dir.is_empty());
+    set.map_or_else(|| "/etc/nix".into(), PathBuf::from)
+}
+
+/// The user's files, the one with the highest precedence first.
+pub(crate) fn user_files() -> Vec<PathBuf> {
+    let absolute = |name| {
+        let paths = env::var_os(name).unwrap_or_default();
+        Vec::from_iter(env::split_paths(&paths).filter(|path| path.is_absolute()))
+    };
+    // If this is set, Nix reads no other user files.
+    if env::var_os("NIX_USER_CONF_FILES").is_some_and(|files| !files.is_empty()) {
+        return absolute("NIX_USER_CONF_FILES");
+    }
+    let dir = |name| {
+        env::var_os(name)
+            .map(PathBuf::from)
+            .filter(|dir| dir.is_absolute())
+    };
+    let config_home = || dir("XDG_CONFIG_HOME").or_else(|| Some(dir("HOME")?.join(".config")));
+    let Some(own) = dir("NIX_CONFIG_HOME").or_else(|| Some(config_home()?.join("nix"))) else {
+        return Vec::new();
+    };
+    let mut shared = absolute("XDG_CONFIG_DIRS");
+    if shared.is_empty() {
+        shared.push("/etc/xdg".into());
+    }
+    let dirs = [own]
+        .into_iter()
+        .chain(shared.iter().map(|dir| dir.join("nix")));
+    dirs.map(|dir| dir.join("nix.conf")).collect()
+}
+
+/// The lines that set one of `names`, in the order in which Nix applies them.
+pub(crate) fn assignments(names: &[&str]) -> Vec<Assignment> {
+    let mut all = Vec::new();
+    read(&system_conf_dir().join("nix.conf"), 0, &mut all);
+    for file in user_files().iter().rev() {
+        read(file, 0, &mut all);
+    }
+    let variable = env::var("NIX_CONFIG").unwrap_or_default();
+    parse(variable.as_bytes(), None, 0, &mut all);
+    all.retain(|found| names.contains(&found.name.as_str()));
+    all
+}
+
+fn read(file: &Path, depth: usize, all: &mut Vec<Assignment>) {
+    if depth <= INCLUDE_DEPTH_MAX {
+        parse(&fs::read(file).unwrap_or_default(), Some(file), depth, all);
+    }
+}
+
+fn parse(text: &[u8], file: Option<&Path>, depth: usize, all: &mut Vec<Assignment>) {
+    for (index, line) in lines(text).enumerate() {
+        if let Some(included) = line.included() {
+            let dir = file.and_then(Path::parent).unwrap_or(Path::new(""));
+            read(&dir.join(included), depth + 1, all);
+        } else if let Some((name, value)) = line.setting() {
+            let place = file.map(|file| format!("{}:{}", file.display(), index + 1));
+            all.push(Assignment {
+                place: place.unwrap_or_else(|| "the variable NIX_CONFIG".to_owned()),
+                name: name.trim_start_matches("extra-").to_owned(),
+                value: value.to_vec(),
+            });
+        }
+    }
+}
+
+/// Ends a circle of includes.
+const INCLUDE_DEPTH_MAX: usize = 8;

@@ -1,0 +1,61 @@
+//! The lines of a `nix.conf`, as Nix reads them.
+//!
+//! **Source**: `parseConfigFiles` in Nix's `configuration.cc`. There is no quoting: `#` starts a
+//! comment, and white space separates words.
+
+/// A line, which need not be UTF-8.
+pub(crate) struct Line<'a> {
+    /// The whole line, with its line break.
+    pub(crate) raw: &'a [u8],
+    pub(crate) words: Vec<String>,
+    /// From `#` on, without the line break; empty if there is none.
+    pub(crate) comment: &'a [u8],
+}
+
+impl Line<'_> {
+    /// The name and the words of the value, if the line is a setting.
+    pub(crate) fn setting(&self) -> Option<(&str, &[String])> {
+        match self.words.as_slice() {
+            [name, equals, value @ ..] if equals == "=" => Some((name, value)),
+            _ => None,
+        }
+    }
+
+    /// The file that the line includes.
+    pub(crate) fn included(&self) -> Option<&str> {
+        match self.words.as_slice() {
+            [verb, file] if verb == "include" || verb == "!include" => Some(file),
+            _ => None,
+        }
+    }
+
+    /// The line without the differences that editors make: indentation, spacing, line break and
+    /// byte order mark.
+    pub(crate) fn normalised(&self) -> String {
+        let text = String::from_utf8_lossy(self.raw);
+        Vec::from_iter(text.trim_start_matches('\u{feff}').split_ascii_whitespace()).join(" ")
+    }
+}
+
+pub(crate) fn lines(text: &[u8]) -> impl Iterator<Item = Line<'_>> {
+    text.split_inclusive(|byte| *byte == b'\n').map(|raw| {
+        let hash = raw.iter().position(|byte| *byte == b'#');
+        let (code, comment) = raw.split_at(hash.unwrap_or(raw.len()));
+        let code = String::from_utf8_lossy(code);
+        Line {
+            raw,
+            words: code.split_ascii_whitespace().map(str::to_owned).collect(),
+            comment: comment.trim_ascii_end(),
+        }
+    })
+}
+
+/// Whether Nix reads `text` back as the whole value of a setting.
+pub(crate) fn is_value(text: &str) -> bool {
+    text.split(' ').all(is_word)
+}
+
+/// Whether Nix reads `text` back as one item of a list.
+pub(crate) fn is_word(text: &str) -> bool {
+    !text.is_empty() && !text.contains(|c: char| c == '#' || c == ' ' || c.is_ascii_control())
+}

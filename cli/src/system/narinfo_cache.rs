@@ -1,0 +1,71 @@
+//! Makes Nix forget a node that is down.
+//!
+//! Nix skips a substituter that it cannot open. But before 2.32 it fails a build if it remembers the
+//! substituter and then gets no answer.
+//!
+//! **Source**: `nar-info-disk-cache.cc` and `http-binary-cache-store.cc` of Nix.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::{env, fs};
+
+use rusqlite::{Connection, OpenFlags};
+use rustix::process::geteuid;
+
+use crate::nix_conf::{cache_name, is_same_cache};
+use crate::system::changes::output_of;
+
+/// Forgets the caches of the nodes at these URLs. The files are only caches of Nix, one for each
+/// format, so failures are ignored.
+pub(crate) fn forget(nodes: &[String]) {
+    let is_wanted = |name: &str| name.starts_with("binary-cache-") && name.ends_with(".sqlite");
+    let files = directories().into_iter().flat_map(fs::read_dir).flatten();
+    for file in files.flatten() {
+        if file.file_name().to_str().is_some_and(is_wanted) {
+            let _ = forget_in(&file.path(), nodes);
+        }
+    }
+}
+
+fn forget_in(file: &Path, nodes: &[String]) -> rusqlite::Result<()> {
+    let database = Connection::open_with_flags(file, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
+    let mut query = database.prepare("SELECT url FROM BinaryCaches WHERE url NOT LIKE '%#%'")?;
+    let urls = query.query_map([], |row| row.get(0))?;
+    for url in urls.collect::<Result<Vec<String>, _>>()? {
+        let is_at = |node| is_same_cache(&url, &format!("{node}/{}", cache_name(&url)));
+        if nodes.iter().any(is_at) {
+            // A running Nix still refers to the row, so it is renamed and not deleted.
+            let rename = "UPDATE BinaryCaches SET url = url || '#' || id WHERE url = ?";
+            database.execute(rename, [&url])?;
+        }
+    }
+    Ok(())
+}
+
+/// Those of this user, and for root also those of the daemon and of the owner of a Nix without one.
+fn directories() -> Vec<PathBuf> {
+    let dir = |variable, below| Some(Path::new(&env::var_os(variable)?).join(below));
+    let own = dir("NIX_CACHE_HOME", "")
+        .or_else(|| dir("XDG_CACHE_HOME", "nix"))
+        .or_else(|| dir("HOME", ".cache/nix"));
+    let mut all = Vec::from_iter(own);
+    if geteuid().is_root() {
+        all.extend(DAEMON_DIRS.map(PathBuf::from));
+        all.extend(home_of_nix_owner().map(|home| home.join(".cache/nix")));
+    }
+    all
+}
+
+fn home_of_nix_owner() -> Option<PathBuf> {
+    let owner = fs::metadata("/nix/var/nix").ok()?.uid();
+    let entry = (owner != 0).then(|| output_of(&format!("getent passwd {owner}")))??;
+    entry.split(':').nth(5).map(PathBuf::from)
+}
+
+/// Of Nix on Linux and on macOS, and of Lix.
+const DAEMON_DIRS: [&str; 4] = [
+    "/root/.cache/nix",
+    "/var/root/.cache/nix",
+    "/var/cache/nix",
+    "/var/cache/nix/nix",
+];

@@ -1,0 +1,72 @@
+//! Finds the proxy variables that Nix may have, although this process lacks them.
+
+use std::collections::BTreeMap;
+use std::{env, fs, iter};
+
+use crate::system::changes::output_of;
+use crate::system::daemon;
+use crate::system::manager::Manager;
+
+type Environment = BTreeMap<String, String>;
+
+/// Whether this process, the person who started it or the Nix daemon has a proxy for https.
+pub(crate) fn is_set_anywhere() -> bool {
+    let own = env::vars_os()
+        .map(|(name, value)| (name.display().to_string(), value.display().to_string()));
+    // sudo removes the variables, but has them itself.
+    let processes = ancestors().chain(nix_daemons()).flat_map(environment_of);
+    let mut all = own
+        .chain(processes)
+        .chain(daemon_environment().into_iter().flatten());
+    all.any(|(name, value)| {
+        matches!(&*name.to_lowercase(), "https_proxy" | "all_proxy") && !value.is_empty()
+    })
+}
+
+/// The variables that the service manager gives the daemon; `None` if there is no such manager.
+pub(crate) fn daemon_environment() -> Option<Environment> {
+    if Manager::find()? == Manager::Launchd {
+        let job = output_of(&format!("launchctl print {}", daemon::launchd_job()))?;
+        return Some(pairs(job.lines(), " => "));
+    }
+    let of_all_units = output_of("systemctl show-environment").unwrap_or_default();
+    let mut environment = pairs(of_all_units.lines(), "=");
+    environment.extend(pairs(daemon::property("Environment")?.split(' '), "="));
+    for file in daemon::property("EnvironmentFiles")?.lines() {
+        let path = file.rsplit_once(" (").map_or(file, |(path, _)| path);
+        let text = fs::read(path).unwrap_or_default();
+        environment.extend(pairs(String::from_utf8_lossy(&text).lines(), "="));
+    }
+    Some(environment)
+}
+
+fn pairs<'a>(assignments: impl Iterator<Item = &'a str>, separator: &str) -> Environment {
+    let bare = |text: &str| text.trim().trim_matches(['"', '\'']).to_owned();
+    let pairs = assignments.filter_map(|assignment| assignment.split_once(separator));
+    pairs
+        .map(|(name, value)| (bare(name), bare(value)))
+        .collect()
+}
+
+fn ancestors() -> impl Iterator<Item = String> {
+    let parent = |process: &String| {
+        let status = fs::read_to_string(format!("/proc/{process}/status")).ok()?;
+        let id = status.lines().find_map(|line| line.strip_prefix("PPid:"))?;
+        Some(id.trim().to_owned())
+    };
+    iter::successors(parent(&"self".to_owned()), parent)
+}
+
+/// Also those that a wrapper or a person has started.
+fn nix_daemons() -> impl Iterator<Item = String> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| {
+        let name = fs::read_to_string(entry.path().join("comm")).ok()?;
+        matches!(name.trim(), "nix" | "nix-daemon").then(|| entry.file_name().display().to_string())
+    })
+}
+
+fn environment_of(process: String) -> Environment {
+    let text = fs::read(format!("/proc/{process}/environ")).unwrap_or_default();
+    pairs(String::from_utf8_lossy(&text).split('\0'), "=")
+}

@@ -1,0 +1,22 @@
+//! Tells systemd that the node is ready, and keeps telling it that the node is alive.
+
+use std::time::Duration;
+
+use sd_notify::{NotifyState, notify, watchdog_enabled};
+use tokio::time::sleep;
+
+/// Does nothing unless systemd waits for it.
+///
+/// The heartbeat is a task among those that serve requests, so it stops when they are stuck.
+pub(crate) fn start() {
+    let _ = notify(false, &[NotifyState::Ready]);
+    let mut limit_micros = 0;
+    if watchdog_enabled(false, &mut limit_micros) {
+        tokio::spawn(async move {
+            loop {
+                let _ = notify(false, &[NotifyState::Watchdog]);
+                sleep(Duration::from_micros(limit_micros) / 10).await;
+            }
+        });
+    }
+}

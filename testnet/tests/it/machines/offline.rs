@@ -1,0 +1,100 @@
+//! `install` takes cache.nixos.org out of Nix only if Nix cannot reach it.
+
+use std::fs;
+use std::net::TcpStream;
+use std::process::Command;
+
+use testnet::machine::Machine;
+use testnet::program::{self, Running, until};
+
+use super::{Lab, printed, upgrade_nix};
+
+const MOVE: &str = "which Nix cannot reach";
+
+/// Serves https on a new host, which takes the place of cache.nixos.org for `machine`.
+fn mock_cache(lab: &mut Lab, machine: &Machine) -> Running {
+    let host = lab.network.add_host();
+    let certify = "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 \
+                   -subj /CN=cache.nixos.org -keyout key.pem -out cert.pem";
+    program::run(
+        Command::new("sh")
+            .args(["-c", certify])
+            .current_dir(&lab.files),
+    )
+    .succeeds();
+    fs::write(
+        lab.files.path().join("nix-cache-info"),
+        "StoreDir: /nix/store\n",
+    )
+    .unwrap();
+    let conf = "daemon off; master_process off; pid pid; events {} http { access_log off; \
+                server { listen 443 ssl; ssl_certificate cert.pem; ssl_certificate_key key.pem; root .; } }";
+    fs::write(lab.files.path().join("nginx.conf"), conf).unwrap();
+    let mut nginx = lab.network.place(host).command("nginx");
+    nginx.args(["-e", "stderr", "-c", "nginx.conf", "-p"]);
+    let server = program::start(nginx.arg(lab.files.path()));
+    let (place, address) = (lab.network.place(host), lab.network.address(host));
+    until("nginx to listen", || {
+        place.enter(|| TcpStream::connect((address, 443)).is_ok())
+    });
+    machine.root_ok(&format!("echo {address} cache.nixos.org >> /etc/hosts"));
+    server
+}
+
+#[test]
+fn a_machine_that_reaches_cache_nixos_org_keeps_it() {
+    for newest in [false, true] {
+        let mut lab = Lab::new();
+        let machine = lab.machine();
+        if newest && !upgrade_nix(&machine) {
+            return;
+        }
+        let substituters =
+            "nix --extra-experimental-features nix-command show-config | grep ^substituters";
+        let has_it = || printed(machine.root(substituters)).contains("cache.nixos.org");
+        machine.root_ok("attic-node install").prints(MOVE);
+        assert!(!has_it());
+
+        let _server = mock_cache(&mut lab, &machine);
+        let untrusted = machine.root_ok("attic-node install --dry-run");
+        untrusted.prints("let Nix ask cache.nixos.org itself");
+        machine.root_ok(
+            "mkdir -p /etc/ssl/certs; cp /mnt/cert.pem /etc/ssl/certs/ca-certificates.crt",
+        );
+        machine.root_ok("attic-node install");
+        assert!(has_it());
+        machine.root_ok("! grep upstream /etc/attic-node/config.toml");
+    }
+}
+
+#[test]
+fn a_machine_with_a_proxy_keeps_cache_nixos_org() {
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    let moves = |script: &str| machine.root_ok(script).stderr.contains(MOVE);
+    let install = "attic-node install --dry-run";
+    assert!(moves(install));
+    // As with sudo, only a parent has the variable.
+    assert!(!moves(&format!(
+        "HTTPS_PROXY=http://127.0.0.1:9 sh -c 'env -u HTTPS_PROXY {install}; :'"
+    )));
+    machine.root_ok(
+        "echo 'https_proxy=\"http://127.0.0.1:9\"' > /etc/default/nix; \
+         sed -i '/^KillMode/a EnvironmentFile=/etc/default/nix' /lib/systemd/system/nix-daemon.service; \
+         systemctl daemon-reload; systemctl stop nix-daemon.service",
+    );
+    assert!(!moves(install));
+}
+
+#[test]
+fn the_substituters_of_an_including_file_stay() {
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    machine.root_ok("printf 'extra-substituters = file:///srv\\n!include nix.custom.conf\\n' >> /etc/nix/nix.conf");
+    assert!(
+        !machine
+            .root_ok("attic-node install --dry-run")
+            .stderr
+            .contains(MOVE)
+    );
+}

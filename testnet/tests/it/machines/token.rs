@@ -1,0 +1,52 @@
+//! The token for a private cache reaches the Nix daemon.
+
+use super::{Lab, printed, shows};
+
+const PROVEN: &str = "✅ Nix substitutes from \"team\": it fetched";
+
+#[test]
+fn root_and_a_trusted_user_can_each_give_the_daemon_a_token() {
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    machine.root_ok("attic-node install; attic-node cache create team --private");
+    let token =
+        printed(machine.root("attic-node token create --sub alice --validity 1h --pull team"));
+    let alice = |script: &str| machine.user(&format!("export ATTIC_NODE_TOKEN={token}; {script}"));
+    alice("attic-node use team").prints("with sudo and --system");
+    alice("attic-node unuse team; test ! -e .config/nix/nix.conf").succeeds();
+
+    machine.root_ok(
+        "echo trusted-users = root alice >> /etc/nix/nix.conf; systemctl restart nix-daemon",
+    );
+    shows(
+        alice("attic-node use team; attic-node doctor team").succeeds(),
+        PROVEN,
+    );
+    assert_eq!(printed(alice("attic-node unuse team; ls .config/nix")), "");
+
+    machine.root_ok("attic-node use team --system");
+    shows(alice("attic-node doctor team").succeeds(), PROVEN);
+    machine.root_ok("attic-node uninstall; test ! -e /etc/nix/netrc");
+}
+
+#[test]
+fn determinate_nix_gets_the_token_as_a_source_of_its_netrc() {
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    machine.root_ok(
+        r#"echo netrc-file = /nix/var/determinate/netrc >> /etc/nix/nix.conf; mkdir /etc/determinate
+        echo '{"authentication": {"additionalNetrcSources": ["/mine"]}, "other": 1}' > /etc/determinate/config.json
+        attic-node install; attic-node cache create team --private; attic-node use team --system"#,
+    );
+    let config = || machine.root_ok("cat /etc/determinate/config.json").json();
+    let expected = |sources: &[&str]| serde_json::json!({ "authentication": { "additionalNetrcSources": sources }, "other": 1 });
+    let source = "/etc/determinate/attic-node.netrc";
+    assert_eq!(config(), expected(&[source, "/mine"]));
+    machine.root_ok(&format!(
+        "grep -q 127.0.0.1 {source}; test ! -e /nix/var/determinate"
+    ));
+    machine.root_ok(&format!(
+        "attic-node unuse team --system; test ! -e {source}"
+    ));
+    assert_eq!(config(), expected(&["/mine"]));
+}
