@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::directory::LogTip;
 use crate::directory::parts::Parts;
-use crate::ids::{CacheId, ClusterId, Dot, NodeId};
+use crate::directory::spot::Spot;
+use crate::ids::{CacheId, ClusterId, NodeId};
 use crate::membership::time::UnixTime;
 use crate::record::{Del, Record, kind};
 use crate::segment::{Segment, SegmentHead, SegmentId, SegmentKind};
@@ -18,23 +19,6 @@ impl LogTip {
     fn of(segment: &Segment) -> LogTip {
         let (&SegmentHead { node, seq, .. }, id) = (segment.head(), segment.id());
         LogTip { node, seq, id }
-    }
-}
-
-/// Place of a record in its author's log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Spot {
-    /// 0 for a checkpoint's own records.
-    pub(crate) seq: u32,
-    pub(crate) index: u16,
-}
-
-impl Spot {
-    /// `None` if no segment has this number.
-    pub(crate) fn of(dot: &Dot) -> Option<Spot> {
-        let seq = u32::try_from(dot.seq).ok()?;
-        let index = dot.index;
-        Some(Spot { seq, index })
     }
 }
 

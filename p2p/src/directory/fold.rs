@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use attic_store::StorePathHash;
 
-use crate::directory::author::{Author, Derived, Seal, Spot, Step};
+use crate::directory::author::{Author, Derived, Seal, Step};
+use crate::directory::spot::Spot;
 use crate::directory::{Change, Directory, Durable, PathRow, Refused, Removal, Unseal, reversed};
 use crate::ids::{CacheId, Dot, NodeId};
 use crate::log::{Log, LogError};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::directory::Directory;
-use crate::directory::author::Spot;
+use crate::directory::spot::Spot;
 use crate::ids::{CacheId, Dot, NodeId};
 use crate::log::{Log, LogError};
 use crate::record::raw::RawRecord;

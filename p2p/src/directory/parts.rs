@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::directory::Directory;
-use crate::directory::author::Spot;
+use crate::directory::spot::Spot;
 use crate::ids::{CacheId, Dot};
 use crate::log::{Log, LogError};
 use crate::record::{PathPart, PathRecord, Record};

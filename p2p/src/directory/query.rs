@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use attic_store::{CacheName, NarHash, StorePathHash};
 
 use crate::collector::Life;
-use crate::directory::author::Spot;
 use crate::directory::fold::Opened;
+use crate::directory::spot::Spot;
 use crate::directory::{Directory, Durable, NarRow, PathRow};
 use crate::ids::{CacheId, Dot, NodeId};
 use crate::log::{Log, LogError};

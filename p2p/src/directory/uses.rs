@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 
 use attic_store::{CacheName, StorePathHash};
 
-use crate::directory::author::{Seal, Spot};
+use crate::directory::author::Seal;
+use crate::directory::spot::Spot;
 use crate::directory::{Directory, Removal};
 use crate::ids::{CacheId, Dot, NodeId};
 use crate::log::{Log, LogError};

@@ -1,0 +1,20 @@
+//! The place of a record in its author's log.
+
+use crate::ids::Dot;
+
+/// Place of a record in its author's log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Spot {
+    /// 0 for a checkpoint's own records.
+    pub(crate) seq: u32,
+    pub(crate) index: u16,
+}
+
+impl Spot {
+    /// `None` if no segment has this number.
+    pub(crate) fn of(dot: &Dot) -> Option<Spot> {
+        let seq = u32::try_from(dot.seq).ok()?;
+        let index = dot.index;
+        Some(Spot { seq, index })
+    }
+}
