@@ -3,6 +3,7 @@
 use attic_node_core::api::CacheView;
 use attic_node_core::api::insight::Severity::{Error, Notice, Warning};
 use attic_node_core::api::insight::{About, Problem};
+use attic_store::clock_offset::ClockOffset;
 
 use crate::client::{Client, ClientError};
 use crate::exit::CliError;
@@ -17,7 +18,7 @@ mod nix;
 /// The problems of the node and this machine, and those of `caches` in Nix's settings.
 pub(crate) fn examine(client: &Client, about: &About, caches: &[&CacheView]) -> Vec<Problem> {
     let mut problems = about.problems.clone();
-    problems.extend(clock(about));
+    problems.extend(clock(about.now));
     problems.extend(version(about));
     problems.extend(machine::proxy(client.endpoint()));
     problems.extend(machine::store_disk());
@@ -106,12 +107,11 @@ pub(crate) fn describe(problem: &Problem) -> String {
     format!("{mark} {title}{colon}{detail}\n   {remedy}")
 }
 
-fn clock(about: &About) -> Option<Problem> {
-    let minutes = about.now.abs_diff(unix_now()) / 60;
-    let remedy =
-        "Tokens and certificates need the right time: run `sudo timedatectl set-ntp true`.";
-    let title = format!("This machine's clock differs from the node's by {minutes} minutes");
-    (minutes >= 2).then(|| Warning.of(title, "", remedy))
+pub(crate) fn clock(node_now: u64) -> Option<Problem> {
+    let ahead = node_now.cast_signed().saturating_sub_unsigned(unix_now());
+    let title = format!("The node's clock is {} this machine's", ClockOffset(ahead));
+    let remedy = "Run `sudo timedatectl set-ntp true` on the machine that is wrong.";
+    (ahead.unsigned_abs() >= 120).then(|| Warning.of(title, "", remedy))
 }
 
 fn version(about: &About) -> Option<Problem> {

@@ -17,6 +17,7 @@ in
       serviceConfig = {
         UserName = "daemon";
         KeepAlive = true;
+        ExitTimeOut = 90;
         StandardErrorPath = "${dataDir}/log";
       };
     };

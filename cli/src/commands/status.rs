@@ -4,9 +4,8 @@ use std::io::{IsTerminal, stdout};
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::bucket::BucketView;
-use attic_node_core::api::insight::{Problem, Severity};
+use attic_node_core::api::insight::Severity;
 use attic_node_core::api::{ClusterStatus, GcReply, Status, UpstreamStatus};
-use attic_store::clock_offset::ClockOffset;
 use serde::Serialize;
 use tokio::time::{sleep, timeout};
 
@@ -15,6 +14,7 @@ use crate::commands::cluster::bucket_line;
 use crate::commands::signals::Signals;
 use crate::commands::{du, share};
 use crate::context::Context;
+use crate::doctor;
 use crate::doctor::describe;
 use crate::exit::{CliError, Result};
 use crate::ui::{Ui, standing, unix_now};
@@ -62,7 +62,7 @@ impl Snapshot {
             Some(_) => client.recent_status().await?,
             None => client.status().await?,
         };
-        status.problems.extend(status.now.and_then(clock));
+        status.problems.extend(status.now.and_then(doctor::clock));
         status.problems.sort_by_key(|problem| problem.severity);
         // A dry run reads the whole index, so it is not repeated each time.
         if let Some(before) = before.filter(|before| {
@@ -102,13 +102,6 @@ impl Snapshot {
         );
         ui.data(format_args!("Next collection: in {due}; {effect}"))
     }
-}
-
-fn clock(node_now: u64) -> Option<Problem> {
-    let ahead = node_now.cast_signed().saturating_sub_unsigned(unix_now());
-    let title = format!("The node's clock is {} this machine's", ClockOffset(ahead));
-    let remedy = "Run `sudo timedatectl set-ntp true` on the machine that is wrong.";
-    (ahead.unsigned_abs() >= 120).then(|| Severity::Warning.of(title, "", remedy))
 }
 
 fn removal(next: &GcReply) -> String {

@@ -6,6 +6,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 use std::{env, io, thread};
 
+use attic_node_core::sys::redact::redact;
 use rustix::process::{Pid, Signal, kill_process};
 use thiserror::Error;
 
@@ -76,7 +77,7 @@ fn messages(output: &Output) -> String {
     let is_message = |line: &&str| line.starts_with("error") || line.starts_with("warning");
     let lines = text.lines().skip_while(|line| !is_message(line));
     let lines = lines.filter(|line| !line.starts_with("Try '") && !line.trim().is_empty());
-    Vec::from_iter(lines).join("\n     ")
+    redact(&Vec::from_iter(lines).join("\n     "))
 }
 
 /// For a question that needs no network.

@@ -76,7 +76,7 @@ fn a_wrong_clock_is_named() {
         .arg(node.data_dir());
     shows(
         program::run(&mut doctor),
-        "clock differs from the node's by 180 minutes",
+        "clock is 3 hours behind this machine's",
     );
 }
 
