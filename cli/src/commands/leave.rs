@@ -41,7 +41,7 @@ pub(super) fn show(ui: &Ui, name: &str, reply: &LeaveReply) {
     ));
     if reply.only_here > 0 {
         ui.warn(format_args!(
-            "{} on no other node: no longer available to the cluster",
+            "{} on no other node that is connected: not available to the cluster now",
             count(reply.only_here, "NAR")
         ));
     }

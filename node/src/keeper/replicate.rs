@@ -31,9 +31,20 @@ pub(crate) async fn replicate(mesh: Arc<Mesh>) {
             let _ = timeout(LOOK_EVERY, mesh.replicas.news.notified()).await;
             continue;
         }
-        let lacking = request_copies(&mesh, due, wanted).await.lacking;
+        let lacking = request_copies(&mesh, due, Wanted::Copies(wanted))
+            .await
+            .lacking;
         mesh.replicas.put_back(lacking);
     }
+}
+
+/// When a path needs no more copies.
+#[derive(Clone, Copy)]
+enum Wanted {
+    /// This many members hold it, this node included.
+    Copies(usize),
+    /// A connected member holds it. One that is away may never come back.
+    ConnectedHolder,
 }
 
 /// The outcome of asking for copies. The directory shows later whether they were made.
@@ -44,9 +55,9 @@ struct Requested {
     is_accepted: bool,
 }
 
-/// Asks peers to fetch the paths that have fewer than `wanted` holders. If a peer takes none of its
+/// Asks peers to fetch the paths that have too few holders. If a peer takes none of its
 /// share, because it is full, asleep or of an older version, the next in rank is asked.
-async fn request_copies(mesh: &Arc<Mesh>, mut due: Vec<Key>, wanted: usize) -> Requested {
+async fn request_copies(mesh: &Arc<Mesh>, mut due: Vec<Key>, wanted: Wanted) -> Requested {
     let mut declined = BTreeSet::new();
     loop {
         let without = declined.clone();
@@ -89,14 +100,14 @@ async fn ask_to_hold(
 pub(crate) struct HandOver {
     /// NARs that another member now holds.
     pub(crate) handed_off: u64,
-    /// NARs with no other announced holder.
+    /// NARs that no connected member holds.
     pub(crate) left: u64,
 }
 
 fn plan(
     mesh: &Mesh,
     due: Vec<Key>,
-    wanted: usize,
+    wanted: Wanted,
     declined: &BTreeSet<(NodeId, CacheId)>,
 ) -> (Questions, Vec<Key>) {
     let (mut plan, mut lacking) = (Questions::new(), BTreeSet::new());
@@ -110,7 +121,12 @@ fn plan(
             continue;
         };
         let holders = mesh.view.holders(&record.info.nar_hash);
-        let missing = wanted.saturating_sub(1 + holders.len());
+        let missing = match wanted {
+            Wanted::Copies(count) => count.saturating_sub(1 + holders.len()),
+            Wanted::ConnectedHolder => {
+                usize::from(!holders.iter().any(|node| connected.contains(node)))
+            }
+        };
         if missing == 0 {
             continue;
         }
@@ -128,9 +144,9 @@ fn plan(
     (plan, lacking.into_iter().collect())
 }
 
-/// Replicates the NARs that only this node holds, within a time limit.
+/// Replicates the NARs that no connected member holds, within a time limit.
 pub(crate) async fn hand_over(mesh: &Arc<Mesh>) -> HandOver {
-    let sole = mesh.blocking(|mesh| mesh.announcer.sole_holdings());
+    let sole = mesh.blocking(|mesh| mesh.announcer.sole_holdings(&mesh.finder.connected()));
     let sole = sole.await.unwrap_or_else(|error| {
         tracing::error!(
             cause = chain(&error),
@@ -146,8 +162,9 @@ pub(crate) async fn hand_over(mesh: &Arc<Mesh>) -> HandOver {
         let view = mesh.view.clone();
         let is_announced = move |(cache, hash): &Key| view.path(*cache, hash).is_some();
         let (announced, unannounced) = blocking(|| left.into_iter().partition(is_announced)).await;
-        // Two holders: this one, which leaves, and another.
-        left = request_copies(mesh, announced, 2).await.lacking;
+        left = request_copies(mesh, announced, Wanted::ConnectedHolder)
+            .await
+            .lacking;
         let nothing_moves = left.is_empty() && is_all_announced;
         left.extend(unannounced);
         if nothing_moves || mesh.network.peers().is_empty() {
@@ -192,7 +209,9 @@ pub(crate) async fn hand_over_pushes(mesh: &Arc<Mesh>) {
 async fn copy_sole_pushes(mesh: &Arc<Mesh>) {
     let find = || mesh.blocking(sole_pushes);
     while !mesh.network.peers().is_empty()
-        && request_copies(mesh, find().await, 2).await.is_accepted
+        && request_copies(mesh, find().await, Wanted::Copies(2))
+            .await
+            .is_accepted
     {
         sleep(STOP_PAUSE).await;
     }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use attic_p2p::ids::CacheId;
+use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::{NarTag, Record};
 use attic_store::{NarHash, StoreError, StorePathHash};
 
@@ -16,11 +16,15 @@ impl Announcer {
         self.append_for(local, cache, vec![Record::Hold(vec![NarTag::of(nar)])]);
     }
 
-    /// Paths of shared caches whose NAR has no other announced holder.
-    pub(crate) fn sole_holdings(&self) -> Result<Vec<(CacheId, StorePathHash)>, StoreError> {
+    /// Paths of shared caches whose NAR is held by none of `peers`.
+    pub(crate) fn sole_holdings(
+        &self,
+        peers: &[NodeId],
+    ) -> Result<Vec<(CacheId, StorePathHash)>, StoreError> {
         let mut sole = Vec::new();
         each_shared(&self.local, |id, _, row| {
-            if self.view.holders(&row.info.nar_hash).is_empty() {
+            let holders = self.view.holders(&row.info.nar_hash);
+            if !holders.iter().any(|holder| peers.contains(holder)) {
                 sole.push((id, *row.info.path.hash()));
             }
             Ok(())

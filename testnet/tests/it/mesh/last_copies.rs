@@ -122,3 +122,23 @@ fn g7_a_leaving_node_hands_over_its_promises() {
         assert_serves(&cluster[0], upload);
     }
 }
+
+#[test]
+fn a_leaving_node_does_not_rely_on_a_holder_that_is_away() {
+    let mut cluster = Cluster::on_loopback(3, "").join_all();
+    let upload = Upload::random(&mut Seed::for_test("away"), "pushed", 100_000);
+    cluster[0].stop();
+    cluster[1].publish("main", &upload);
+    wait_stored(&cluster[2], 1);
+    // A stop sends the announcement of the copy.
+    cluster[2].stop();
+    cluster[0].start_again();
+    until("one member to be back, and the other away", || {
+        cluster[0].view().paths == 1 && cluster[1].mesh_metric("peers") == 1.0
+    });
+    assert_eq!(
+        cluster[1].cli().json(&["leave", "--no-confirm"])["only_here"],
+        0
+    );
+    assert_serves(&cluster[0], &upload);
+}
