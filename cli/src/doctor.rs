@@ -8,6 +8,7 @@ use attic_store::clock_offset::ClockOffset;
 use crate::client::{Client, ClientError};
 use crate::exit::CliError;
 use crate::nix::effect::Settings;
+use crate::nix_conf::{cache_name, is_same_cache};
 use crate::system::substituters::substituter;
 use crate::ui::{Ui, unix_now};
 use crate::words::{chain, span};
@@ -60,6 +61,22 @@ pub(crate) fn in_use<'a>(client: &Client, about: &'a About) -> Vec<&'a CacheView
     };
     let caches = about.caches.iter().map(|cache| &cache.view);
     caches.filter(is_named).collect()
+}
+
+/// The caches of this node that Nix is set to use, and that the caller cannot see.
+pub(crate) fn unchecked(client: &Client, about: &About) -> Vec<Problem> {
+    let settings = Settings::of_user().unwrap_or_default();
+    let notice = |url: &str| {
+        let name = cache_name(url).parse().ok()?;
+        let is_here = is_same_cache(&client.endpoint().cache_url(&name)?, url);
+        let is_hidden = about.caches.iter().all(|cache| cache.view.name != name);
+        let title =
+            format!("Nix uses \"{name}\", which is private or does not exist, and was not checked");
+        let remedy =
+            "Run `doctor` with a token for it, or as the node's user (with sudo for the service).";
+        (is_here && is_hidden).then(|| Notice.of(title, "", remedy))
+    };
+    settings.substituters().filter_map(notice).collect()
 }
 
 /// The short form, with which other commands end. It prints nothing if all is well.

@@ -9,8 +9,9 @@ use crate::args::setup::DoctorArgs;
 use crate::client::Client;
 use crate::commands::share;
 use crate::context::Context;
-use crate::doctor::{describe, examine, in_use, prove, remembered_misses, unreachable};
+use crate::doctor::{describe, examine, in_use, prove, remembered_misses, unchecked, unreachable};
 use crate::exit::{Result, fail_with};
+use crate::system::service;
 use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
@@ -67,6 +68,9 @@ impl Report {
         if !dry_run && report.outcome().is_ok() {
             report.prove(client, &caches).await;
         }
+        if name.is_none() {
+            report.problems.extend(unchecked(client, &about));
+        }
         report.problems.extend(remembered_misses());
         report
     }
@@ -85,11 +89,17 @@ impl Report {
 
     pub(super) fn print(&self, ui: &Ui) -> Result<()> {
         ui.lines(self.passed.iter().map(|line| format!("✅ {line}")))?;
-        ui.lines(self.problems.iter().map(describe))?;
+        // First, since joining changes the caches that the problems below are about.
+        let join = if service::is_installed() {
+            "sudo attic-node install"
+        } else {
+            "attic-node join"
+        };
         let remedy =
-            "Join one with `attic-node join TICKET`, or start one with `attic-node invite`.";
+            format!("Join one with `{join} TICKET`, or start one with `attic-node invite`.");
         let alone = Severity::Notice.of("The node is in no cluster", "", remedy);
-        ui.lines((self.in_cluster == Some(false)).then(|| describe(&alone)))
+        ui.lines((self.in_cluster == Some(false)).then(|| describe(&alone)))?;
+        ui.lines(self.problems.iter().map(describe))
     }
 
     pub(super) fn outcome(&self) -> Result<()> {

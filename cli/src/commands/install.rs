@@ -54,7 +54,9 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     if let Some((ticket, cluster)) = ticket.zip(cluster)
         && changes.step(format_args!("join cluster {cluster}"))
     {
-        join::enter(ui, &client, &JoinRequest { ticket }).await?;
+        let joined = join::enter(ui, &client, &JoinRequest { ticket }).await;
+        joined
+            .inspect_err(|_| ui.note("The service runs, but Nix's settings were not changed."))?;
     }
     let caches = match client.about().await {
         Err(_) if changes.dry_run => None,

@@ -35,8 +35,8 @@ pub(super) struct CacheBody {
 }
 
 impl Block {
-    /// Reads the block that starts at the first of `lines`, and returns how many lines it has. A
-    /// marker whose partner does not follow before any other marker starts no block.
+    /// Reads the block that starts at the first of `lines`, and returns how many lines it has.
+    /// Without its end marker, a block consists of the lines for a cache that follow directly.
     pub(super) fn parse(lines: &[Line]) -> Option<(Block, usize)> {
         let (first, rest) = lines.split_first()?;
         let first = first.normalised();
@@ -44,10 +44,25 @@ impl Block {
         let seams = [Seam::Clean, Seam::Break, Seam::File];
         let seam = seams.into_iter().find(|seam| seam.note() == note)?;
         let mut texts = rest.iter().map(Line::normalised).enumerate();
-        let (len, last) = texts.find(|(_, text)| text.starts_with(MARKER))?;
-        let body = rest[..len].iter().flat_map(|line| line.raw).copied();
-        let (name, body) = (name.to_owned(), body.collect());
-        (last == end_marker(&name)).then_some((Block { name, seam, body }, len + 2))
+        let marker = texts.find(|(_, text)| text.starts_with(MARKER));
+        let end = marker
+            .filter(|(_, text)| *text == end_marker(name))
+            .map(|(at, _)| at);
+        let is_of_cache = |line: &&Line| {
+            matches!(line.setting(), Some((URLS | KEYS, _)))
+                || line.normalised().starts_with(KEY_NAMES)
+        };
+        let len =
+            end.or(Some(rest.iter().take_while(is_of_cache).count()).filter(|len| *len > 0))?;
+        let mut body = Vec::from_iter(rest[..len].iter().flat_map(|line| line.raw).copied());
+        if body.last().is_some_and(|last| *last != b'\n') {
+            body.push(b'\n');
+        }
+        let name = name.to_owned();
+        Some((
+            Block { name, seam, body },
+            1 + len + usize::from(end.is_some()),
+        ))
     }
 
     pub(super) fn write(&self, text: &mut Vec<u8>) {

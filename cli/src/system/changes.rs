@@ -78,6 +78,11 @@ impl Changes<'_> {
             let new = conf.render().unwrap_or_default();
             differs = old != new;
             let lines = only_in('-', &old, &new) + &only_in('+', &new, &old);
+            let lines = if lines.is_empty() {
+                " (only spacing, order or markers)"
+            } else {
+                &lines
+            };
             let is_taken = differs && self.step(format_args!("edit {}{lines}", file.display()));
             warn_of_edit(self.ui, file, conf);
             is_taken

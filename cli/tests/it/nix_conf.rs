@@ -249,6 +249,7 @@ fn a_block_is_recognised_however_an_editor_saves_it() {
         used.replace(' ', "\t").replace("cores\t=\t4", "cores = 4"),
         used.replace("127.0.0.1", "localhost"),
         format!("{used}{block}"),
+        used.replace("\n# attic-node use main: end\n", ""),
     ] {
         let mut conf = NixConf::parse(Some(&saved));
         let rotated = Substituter {

@@ -40,7 +40,7 @@ type Fetched<T> = Result<T, FetchError>;
 /// Why a request failed.
 #[derive(Debug, Error)]
 pub(crate) enum FetchError {
-    #[error("no answer for {0:?}")]
+    #[error("no answer for {0:.1?}")]
     Silent(Duration),
     #[error("connect")]
     Connect(#[source] hyper_util::client::legacy::Error),

@@ -26,6 +26,10 @@ fn root_and_a_trusted_user_can_each_give_the_daemon_a_token() {
 
     machine.root_ok("attic-node use team --system");
     shows(alice("attic-node doctor team").succeeds(), PROVEN);
+    shows(
+        machine.user("attic-node doctor"),
+        "\"team\", which is private",
+    );
     machine.root_ok("attic-node uninstall; test ! -e /etc/nix/netrc");
 }
 
