@@ -44,7 +44,7 @@ pub struct NixConf {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Part {
-    /// Text that is not ours, never empty.
+    /// One line that is not ours, never empty.
     Other(Vec<u8>),
     Block(Block),
 }
@@ -176,7 +176,7 @@ impl NixConf {
             .collect()
     }
 
-    /// What a person should know about the changes so far.
+    /// Warnings from the changes so far: a person's lines that were kept, and keys that were left out.
     pub fn warnings(&self) -> &[String] {
         &self.warnings
     }

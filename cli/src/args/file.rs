@@ -23,8 +23,8 @@ pub(super) fn location(text: &str) -> Result<String, String> {
     Ok(expand_unless_url(text)?.display().to_string())
 }
 
-/// Replaces a leading `~/`. Refuses other text that wants a shell, like `$HOME/x`, unless there is
-/// such a file.
+/// Replaces a leading `~/`. Refuses other text that wants a shell, like `$HOME/x`, unless a file
+/// has that literal name.
 pub(super) fn expand(text: &str) -> Result<PathBuf, String> {
     let home = env::var_os("HOME").map(PathBuf::from);
     match path(text, home.as_deref().filter(|home| home.is_absolute())) {

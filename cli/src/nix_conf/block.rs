@@ -144,7 +144,7 @@ pub(super) fn body_of(substituter: &Substituter) -> Vec<u8> {
     format!("{KEY_NAMES} {}\n{settings}", names.join(" ")).into()
 }
 
-/// What remains of a setting's line without the words `ours`.
+/// A setting's line without the words `ours`; empty if neither a value nor a comment is left.
 fn without(line: &Line, ours: &[String]) -> Vec<u8> {
     let (name, value) = line.setting().unwrap_or_default();
     let theirs = Vec::from_iter(value.iter().filter(|word| !ours.contains(word)).cloned());

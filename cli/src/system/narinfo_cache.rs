@@ -42,7 +42,8 @@ fn forget_in(file: &Path, nodes: &[String]) -> rusqlite::Result<()> {
     Ok(())
 }
 
-/// Those of this user, and for root also those of the daemon and of the owner of a Nix without one.
+/// Nix's cache directories: this user's, and for root also the daemon's and that of the owner of a
+/// single-user installation.
 fn directories() -> Vec<PathBuf> {
     let dir = |variable, below| Some(Path::new(&env::var_os(variable)?).join(below));
     let own = dir("NIX_CACHE_HOME", "")

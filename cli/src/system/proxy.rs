@@ -57,7 +57,7 @@ fn ancestors() -> impl Iterator<Item = String> {
     iter::successors(parent(&"self".to_owned()), parent)
 }
 
-/// Also those that a wrapper or a person has started.
+/// The ids of running Nix processes, which include a daemon that a wrapper or a person has started.
 fn nix_daemons() -> impl Iterator<Item = String> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     entries.filter_map(|entry| {

@@ -250,7 +250,7 @@ struct AtticClaim {
     caches: CacheRights,
 }
 
-/// What the token says of itself, which needs no node. `None` for the admin token.
+/// The token's claims, unverified, so that no node is needed. `None` for the admin token.
 fn claims(token: &str) -> Option<Claims> {
     let payload = BASE64URL_NOPAD.decode(token.split('.').nth(1)?.as_bytes());
     serde_json::from_slice(&payload.ok()?).ok()

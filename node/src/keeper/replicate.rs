@@ -264,7 +264,7 @@ pub(crate) async fn fetch_copies(mesh: &Arc<Mesh>, id: CacheId, hashes: &[StoreP
 /// How long a node that leaves waits for others to take over.
 const HAND_OVER_MAX: Duration = Duration::from_secs(30);
 const HAND_OVER_PAUSE: Duration = Duration::from_millis(250);
-/// How long a node that stops waits for copies. launchd kills a service after 20 s.
+/// How long a node that stops waits for copies. By default, launchd kills a service after 20 s.
 const STOP_MAX: Duration = Duration::from_secs(10);
 const STOP_PAUSE: Duration = Duration::from_millis(100);
 /// Poll interval of the queue.

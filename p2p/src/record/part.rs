@@ -1,8 +1,8 @@
 //! Paths that are too long for one record, like a profile with a thousand references.
 //!
-//! Such a path is written as its *parts*, which hold the encoded [`PathRecord`], followed by its
+//! A long path is written as its *parts*, which hold the encoded [`PathRecord`], followed by its
 //! *head*: an ordinary path record without references and signatures. The head's dot identifies the
-//! path. Versions that do not know parts fold the head to the same state, so they can remove the path
+//! path. Versions that do not know parts fold the head to the same state, so they apply its removal
 //! and they keep its data in the bucket. They do not serve it, because the head is not signed.
 
 use attic_store::{NarInfo, PathInfo};
