@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fs;
 use std::path::Path;
 
+use crate::atomic_file::{self, DEFAULT_MODE};
 use crate::cache_name::CacheName;
 use crate::lock::Mutex;
 use crate::store_path::StorePathHash;
@@ -55,11 +56,9 @@ impl Evicted {
         let rows: Vec<_> = state.order.iter().filter(is_current).collect();
         let bytes = postcard::to_stdvec(&rows).expect("plain data always encodes");
         drop(state);
-        let (draft, file) = (dir.join(DRAFT), dir.join(FILE));
-        let written = fs::write(&draft, bytes).and_then(|()| fs::rename(&draft, &file));
-        if let Err(error) = written {
+        let file = dir.join(FILE);
+        if let Err(error) = atomic_file::replace_unsynced(&file, bytes, DEFAULT_MODE) {
             tracing::warn!(%error, file = %file.display(), "cannot save the list of evicted paths");
-            let _ = fs::remove_file(&draft);
         }
     }
 
@@ -117,7 +116,6 @@ fn is_recent(at: u64, now: u64) -> bool {
 
 /// The file in the store directory, and its temporary name.
 const FILE: &str = "evicted";
-const DRAFT: &str = "evicted.draft";
 /// Maximum paths tracked (about 10 MB of memory). The oldest are dropped first.
 const EVICTED_MAX: usize = 1 << 16;
 /// Retention in seconds: longer than copying a closure takes, including a retry.

@@ -2,7 +2,7 @@
 //!
 //! The *core* is pure: it parses, prints, hashes and chunks without touching the disk, network,
 //! clock or environment. The *backends* (feature `backends`) store data on disk and access object
-//! stores (`bucket`).
+//! stores (`bucket`). [`atomic_file`] needs no feature, as every crate writes files with it.
 //!
 //! Five words to know:
 //!
@@ -55,6 +55,7 @@
 //! - *zstd 2*. Level 3 stores 2.7 % less for 60 % more CPU. Attic's default (level 8, 64 KiB chunks)
 //!   stores L1 in 669 MB.
 
+pub mod atomic_file;
 #[cfg(feature = "backends")]
 pub mod bucket;
 pub mod cache_info;

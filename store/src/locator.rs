@@ -39,10 +39,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, Rw
 
 use thiserror::Error;
 
+use crate::atomic_file::TEMPORARY_EXTENSION;
 use crate::hash::ChunkId;
 use crate::locator::merge::{MergeError, Merged, RunLen, merge, plan};
 use crate::locator::run::Run;
-use crate::locator::run_writer::{RunWriter, TEMPORARY_EXTENSION};
+use crate::locator::run_writer::RunWriter;
 use crate::locator::state::{Batch, State};
 use crate::pack_id::PackId;
 

@@ -8,11 +8,11 @@
 
 use std::collections::HashSet;
 use std::fs::{self, File, TryLockError};
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use crate::atomic_file::{self, DEFAULT_MODE};
 use crate::cache_name::CacheName;
 use crate::error::{Context, Result, StoreError};
 use crate::evicted::Evicted;
@@ -373,20 +373,7 @@ fn check_format(dir: &Path) -> Result<()> {
     if !found.is_empty() {
         tracing::warn!(file = %path.display(), "format file is damaged; rewriting it");
     }
-    write_durably(&path, FORMAT)
-}
-
-/// Replaces a small file atomically and durably.
-pub(crate) fn write_durably(path: &Path, text: &str) -> Result<()> {
-    let staged = path.with_extension("new");
-    let write = || -> std::io::Result<()> {
-        let mut file = File::create(&staged)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&staged, path)?;
-        File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()
-    };
-    write().context("write", path)
+    atomic_file::replace(&path, FORMAT, DEFAULT_MODE).context("write", &path)
 }
 
 /// Copies of a chunk tried before it counts as lost.

@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use attic_p2p::identity::keeps_modes;
 use attic_store::CacheName;
+use attic_store::atomic_file::{AtomicFile, sync_parent};
 use rustix::fs::StatVfsMountFlags;
 use thiserror::Error;
 
@@ -52,7 +53,8 @@ impl DataDir {
     /// Retries for up to 0.1 s, in case another process is only probing ([`DataDir::is_in_use`]).
     pub fn lock(&self) -> Result<Lock, FileError> {
         let path = self.lock_file();
-        let open = for_writing(0o600).open(&path);
+        let mut options = OpenOptions::new();
+        let open = options.write(true).create(true).mode(0o600).open(&path);
         let file = open.map_err(|source| FileError::new("open", &path, source))?;
         for _ in 0..LOOKS_MAX {
             match file.try_lock() {
@@ -262,15 +264,12 @@ pub(crate) fn make_dir(dir: &Path) -> Result<(), FileError> {
 /// The temporary file's name is fixed, so this relies on the data directory's lock.
 pub(crate) fn replace_file(path: &Path, text: &str, secrecy: Secrecy) -> Result<(), FileError> {
     let write = || {
-        let mut draft = path.as_os_str().to_owned();
-        draft.push(".tmp");
         let mode = secrecy as u32;
-        let mut file = for_writing(mode).truncate(true).open(&draft)?;
-        file.set_permissions(Permissions::from_mode(mode))?;
+        let mut file = AtomicFile::create(path, mode)?;
+        // The umask has no say.
+        file.file().set_permissions(Permissions::from_mode(mode))?;
         file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(&draft, path)?;
-        sync_parent(path)
+        file.commit().map(drop)
     };
     write().map_err(|source| FileError::new("write", path, source))
 }
@@ -345,16 +344,6 @@ fn read_text(path: &Path, file: File, len_max: u64) -> Result<String, FileError>
         io::ErrorKind::FileTooLarge => FileError::Long(path.to_owned(), len_max),
         _ => FileError::new("read", path, source),
     })
-}
-
-fn for_writing(mode: u32) -> OpenOptions {
-    let mut options = OpenOptions::new();
-    options.write(true).create(true).mode(mode);
-    options
-}
-
-fn sync_parent(path: &Path) -> io::Result<()> {
-    File::open(path.parent().unwrap_or(Path::new("/")))?.sync_all()
 }
 
 /// Attempts to take the lock, in case its holder is only probing.

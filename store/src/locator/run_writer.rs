@@ -1,12 +1,12 @@
 //! Writes a run entry by entry. Memory is bounded, except for the filter and fence.
 
-use std::fs::{self, File};
 use std::hash::Hasher;
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
 use twox_hash::XxHash3_64;
 
+use crate::atomic_file::{AtomicFile, DEFAULT_MODE};
 use crate::locator::filter::{Filter, lane};
 use crate::locator::page::{self, ENTRIES_PER_PAGE, Entry};
 use crate::locator::run::{Run, RunPack, Span, Tail, Trailer};
@@ -14,9 +14,8 @@ use crate::pack_id::PackId;
 
 /// Writes a run to a temporary file, which is removed on drop.
 pub(super) struct RunWriter {
-    temporary: Temporary,
     path: PathBuf,
-    out: BufWriter<File>,
+    out: BufWriter<AtomicFile>,
     tail: Tail,
     /// Entries of the current page.
     page: Vec<Entry>,
@@ -31,13 +30,7 @@ impl RunWriter {
         entries_max: u64,
     ) -> io::Result<RunWriter> {
         let path = dir.join(span.file_name());
-        let temporary = Temporary(path.with_extension(TEMPORARY_EXTENSION));
-        let file = File::options()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .open(&temporary.0)?;
+        let file = AtomicFile::create(&path, DEFAULT_MODE)?;
         let tail = Tail {
             entries: 0,
             span,
@@ -50,7 +43,6 @@ impl RunWriter {
         };
         let out = BufWriter::with_capacity(BUFFER_LEN, file);
         Ok(RunWriter {
-            temporary,
             path,
             out,
             tail,
@@ -92,9 +84,8 @@ impl RunWriter {
         };
         self.out.write_all(&trailer.encode())?;
         let file = self.out.into_inner().map_err(|error| error.into_error())?;
-        file.sync_data()?;
-        fs::rename(&self.temporary.0, &self.path)?;
-        Ok(Run::new(self.path, file, self.tail))
+        file.file().sync_data()?;
+        Ok(Run::new(self.path, file.commit_unsynced()?, self.tail))
     }
 
     fn end_page(&mut self) -> io::Result<()> {
@@ -122,16 +113,4 @@ impl RunWriter {
     }
 }
 
-/// A file that is deleted on drop unless it was renamed.
-struct Temporary(PathBuf);
-
-impl Drop for Temporary {
-    fn drop(&mut self) {
-        // Absent after a rename; if it stays, the next open removes it.
-        let _ = fs::remove_file(&self.0);
-    }
-}
-
-/// Extension of unfinished runs.
-pub(super) const TEMPORARY_EXTENSION: &str = "tmp";
 const BUFFER_LEN: usize = 256 << 10;

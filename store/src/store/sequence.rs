@@ -3,9 +3,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::error::{Result, StoreError};
+use crate::atomic_file::{self, DEFAULT_MODE};
+use crate::error::{Context, Result, StoreError};
 use crate::lock::Mutex;
-use crate::store::write_durably;
 
 /// Issues numbers that are never reused, even after a crash.
 ///
@@ -59,7 +59,8 @@ impl Sequence {
         let mut state = self.state.lock();
         if state.next >= state.limit {
             let limit = state.next.saturating_add(BLOCK);
-            write_durably(&self.path, &format!("{limit}\n"))?;
+            let written = atomic_file::replace(&self.path, format!("{limit}\n"), DEFAULT_MODE);
+            written.context("write", &self.path)?;
             state.limit = limit;
         }
         let number = state.next;

@@ -16,8 +16,9 @@ use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
+use crate::atomic_file::{self, DEFAULT_MODE};
 use crate::lock::Mutex;
-use crate::store::{now, write_durably};
+use crate::store::now;
 
 /// The history of the clock since the store was made.
 pub(crate) struct Timeline {
@@ -130,7 +131,7 @@ impl Timeline {
     fn write(&self, state: &mut State, now: Moment) {
         state.boot.clone_from(&self.boot);
         (state.uptime, state.passed) = (uptime(), now.passed);
-        if let Err(error) = write_durably(&self.file, &encode(state)) {
+        if let Err(error) = atomic_file::replace(&self.file, encode(state), DEFAULT_MODE) {
             tracing::debug!(%error, "cannot save the clock timeline");
         }
     }
