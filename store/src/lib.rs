@@ -56,6 +56,7 @@
 //!   stores L1 in 669 MB.
 
 pub mod atomic_file;
+pub mod breaker;
 #[cfg(feature = "backends")]
 pub mod bucket;
 pub mod cache_info;

@@ -1,4 +1,4 @@
-//! A circuit breaker for an upstream. Pure: time is an argument.
+//! The health of an upstream. Pure: time is an argument.
 //!
 //! A timeout opens the breaker for [`OPEN_MAX`]. Immediate failures cost no time, so they open it
 //! only after several in a row, initially for a second. After the pause one probe is allowed, and a
@@ -9,17 +9,16 @@
 
 use std::time::{Duration, Instant};
 
+use attic_store::breaker::{Breaker, BreakerPolicy};
+
 use crate::sys::http_client::Trouble;
 
 /// Breaker state and statistics of an upstream.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(crate) struct Health {
     /// Exponentially weighted mean of how long answers to narinfo requests took.
     pub(super) latency: Option<Duration>,
-    /// Consecutive failures.
-    failures: u32,
-    /// Requests are blocked until this time, when one probe is allowed.
-    open_until: Option<Instant>,
+    breaker: Breaker,
     /// Whether a late response arrived since the last failure.
     slow: bool,
     /// Whether the last response did not look like a binary cache's.
@@ -33,23 +32,31 @@ pub(crate) struct Health {
     pub(super) last_error: Option<String>,
 }
 
+impl Default for Health {
+    fn default() -> Health {
+        Health {
+            latency: None,
+            breaker: Breaker::new(BREAKER),
+            slow: false,
+            strange: false,
+            forbids_all: false,
+            access_checked_at: None,
+            failing_since: None,
+            last_error: None,
+        }
+    }
+}
+
 impl Health {
     /// Whether a request may be sent now. An open breaker admits at most one probe per
     /// [`OPEN_MAX`], even if the probe never completes.
     pub(crate) fn admits(&mut self, now: Instant) -> bool {
-        match self.open_until {
-            None => true,
-            Some(until) if now < until => false,
-            Some(_) => {
-                self.open_until = Some(now + OPEN_MAX);
-                true
-            }
-        }
+        self.breaker.admits(now)
     }
 
     /// Whether requests are blocked.
     pub(crate) fn is_open(&self) -> bool {
-        self.open_until.is_some()
+        self.breaker.open_until().is_some()
     }
 
     pub(crate) fn is_well(&self) -> bool {
@@ -78,16 +85,16 @@ impl Health {
     /// Records a response, hit or miss. One slower than `patience` does not close the breaker.
     pub(crate) fn answered(&mut self, took: Duration, patience: Duration) {
         self.latency = Some(self.latency.map_or(took, |mean| (mean * 7 + took) / 8));
-        match took <= patience {
-            true => self.recovered(),
-            false => self.slow = true,
+        if took <= patience {
+            self.recovered();
+        } else {
+            self.slow = true;
         }
     }
 
     /// Closes the breaker.
     pub(crate) fn recovered(&mut self) {
-        self.failures = 0;
-        self.open_until = None;
+        self.breaker.close();
         self.slow = false;
         self.strange = false;
         self.forbids_all = false;
@@ -103,26 +110,23 @@ impl Health {
     }
 
     pub(crate) fn failed(&mut self, now: Instant, trouble: Trouble, error: String) {
-        self.failures = self.failures.saturating_add(1);
         self.slow = false;
         self.failing_since.get_or_insert(now);
         self.last_error = Some(error);
-        let pause = match trouble {
-            Trouble::Silent => OPEN_MAX,
-            Trouble::Broken if self.failures < FAILURES_MAX => return,
-            Trouble::Broken => {
-                let doublings = (self.failures - FAILURES_MAX).min(16);
-                Duration::from_secs(1 << doublings).min(OPEN_MAX)
-            }
-        };
-        self.open_until = self.open_until.max(Some(now + pause));
+        match trouble {
+            Trouble::Silent => self.breaker.trip(now),
+            Trouble::Broken => self.breaker.failed(now),
+        }
     }
 }
 
 /// How long a timeout opens the breaker.
 pub(crate) const OPEN_MAX: Duration = Duration::from_secs(60);
-/// Consecutive immediate failures that open the breaker.
-const FAILURES_MAX: u32 = 3;
+const BREAKER: BreakerPolicy = BreakerPolicy {
+    failures_max: 3,
+    pause_min: Duration::from_secs(1),
+    pause_max: OPEN_MAX,
+};
 
 #[cfg(test)]
 mod tests {
@@ -135,9 +139,9 @@ mod tests {
         health.failed(now, trouble, "x".to_owned());
     }
 
-    /// S8: a dead upstream costs at most one timeout per 60 s.
+    /// A dead upstream costs at most one timeout per 60 s.
     #[test]
-    fn s8_a_timeout_allows_one_probe_per_minute() {
+    fn a_timeout_allows_one_probe_per_minute() {
         let (mut health, start) = (Health::default(), Instant::now());
         assert!(health.admits(start) && health.admits(start));
         fails(&mut health, start, Trouble::Silent);

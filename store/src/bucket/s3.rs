@@ -14,7 +14,6 @@
 //! than was requested.
 
 mod answer;
-mod breaker;
 mod clock;
 mod credentials;
 mod failure;
@@ -37,9 +36,9 @@ use bytes::Bytes;
 use tokio::time::{sleep, timeout, timeout_at};
 
 use super::{Answer, Bucket, BucketError, Counters, Health, Object, Operation, Page};
+use crate::breaker::{Breaker, BreakerPolicy};
 use crate::lock::Mutex;
 use answer::{beyond, check_range, collect, content_length, declared_len};
-use breaker::Breaker;
 use clock::ServerClock;
 use failure::{Asked, Failure, lied};
 use limiter::{Limiter, Place};
@@ -64,7 +63,7 @@ pub struct S3Bucket {
     state: Mutex<State>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct State {
     breaker: Breaker,
     uplink: Uplink,
@@ -92,7 +91,13 @@ impl S3Bucket {
             policy: options.policy,
             limiter: Limiter::new(),
             clock,
-            state: Mutex::default(),
+            state: Mutex::new(State {
+                breaker: Breaker::new(BREAKER),
+                uplink: Uplink::default(),
+                outage: String::new(),
+                counters: Counters::default(),
+                health: Health::default(),
+            }),
         })
     }
 
@@ -217,12 +222,14 @@ impl S3Bucket {
         if let Some(reason) = failure.and_then(Failure::outage) {
             let now = Instant::now();
             // Every timeout counts; other concurrent failures count as one.
-            let is_late = matches!(failure, Some(Failure::TooLate(_)));
-            state.breaker.failed(now, if is_late { now } else { began });
+            match failure {
+                Some(Failure::TooLate(_)) => state.breaker.failed(now),
+                _ => state.breaker.failed_concurrently(now, began),
+            }
             state.outage = reason.to_owned();
             return;
         }
-        state.breaker.answered();
+        state.breaker.close();
         if let Some(Failure::Busy { .. }) = failure {
             state.counters.of_mut(operation).throttled += 1;
             place.throttled();
@@ -456,6 +463,11 @@ impl fmt::Debug for S3Bucket {
     }
 }
 
+const BREAKER: BreakerPolicy = BreakerPolicy {
+    failures_max: 5,
+    pause_min: Duration::from_secs(5),
+    pause_max: Duration::from_secs(5),
+};
 const CONTENT_TYPE: &str = "application/octet-stream";
 /// At 1000 deleted keys per page, this covers ten million keys.
 const PAGES_WITHOUT_KEYS_MAX: usize = 10_000;

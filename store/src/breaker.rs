@@ -1,0 +1,173 @@
+//! A circuit breaker. Pure: time is an argument.
+//!
+//! Consecutive failures open the breaker for a pause, which doubles with each further failure.
+//! After the pause one probe is admitted. The caller decides which outcomes close it again.
+
+use std::time::{Duration, Instant};
+
+/// Keeps requests from a server that fails, except for periodic probes.
+#[derive(Clone, Debug)]
+pub struct Breaker {
+    policy: BreakerPolicy,
+    /// Consecutive failures.
+    failures: u32,
+    last_failure: Option<Instant>,
+    open_until: Option<Instant>,
+}
+
+/// When a [`Breaker`] opens, and for how long.
+#[derive(Clone, Copy, Debug)]
+pub struct BreakerPolicy {
+    /// Consecutive failures that open the breaker.
+    pub failures_max: u32,
+    /// The first pause.
+    pub pause_min: Duration,
+    /// The longest pause, and the time that a probe has before the next is admitted.
+    pub pause_max: Duration,
+}
+
+impl Breaker {
+    /// A closed breaker.
+    pub fn new(policy: BreakerPolicy) -> Breaker {
+        Breaker {
+            policy,
+            failures: 0,
+            last_failure: None,
+            open_until: None,
+        }
+    }
+
+    /// Whether a request may be sent now. If the breaker is open, that request is the probe, and
+    /// counts even if it never completes.
+    pub fn admits(&mut self, now: Instant) -> bool {
+        match self.open_until {
+            None => true,
+            Some(until) if now < until => false,
+            Some(_) => {
+                self.open_until = Some(now + self.policy.pause_max);
+                true
+            }
+        }
+    }
+
+    /// When the next probe is due; `None` while the breaker is closed.
+    pub fn open_until(&self) -> Option<Instant> {
+        self.open_until
+    }
+
+    /// Closes the breaker and forgets the failures.
+    pub fn close(&mut self) {
+        *self = Breaker::new(self.policy);
+    }
+
+    /// Counts a failure.
+    pub fn failed(&mut self, now: Instant) {
+        self.count(now);
+        if let Some(doublings) = self.failures.checked_sub(self.policy.failures_max) {
+            let factor = 2_u32.saturating_pow(doublings);
+            self.open(now, self.policy.pause_min.saturating_mul(factor));
+        }
+    }
+
+    /// Counts the failure of a request unless another has failed since it `began`. When a server
+    /// stops, all requests in flight fail together, which is one failure.
+    pub fn failed_concurrently(&mut self, now: Instant, began: Instant) {
+        if self.last_failure.is_none_or(|last| last <= began) {
+            self.failed(now);
+        }
+    }
+
+    /// Counts a failure that opens the breaker at once, for the longest pause.
+    pub fn trip(&mut self, now: Instant) {
+        self.count(now);
+        self.open(now, self.policy.pause_max);
+    }
+
+    fn count(&mut self, now: Instant) {
+        self.failures = self.failures.saturating_add(1);
+        self.last_failure = Some(now);
+    }
+
+    fn open(&mut self, now: Instant, pause: Duration) {
+        let until = now + pause.min(self.policy.pause_max);
+        self.open_until = self.open_until.max(Some(until));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+    const POLICY: BreakerPolicy = BreakerPolicy {
+        failures_max: 5,
+        pause_min: Duration::from_secs(5),
+        pause_max: Duration::from_secs(5),
+    };
+
+    #[test]
+    fn opens_after_five_failures_in_a_row() {
+        let (mut breaker, start) = (Breaker::new(POLICY), Instant::now());
+        for _ in 0..4 {
+            breaker.failed(start);
+        }
+        breaker.close();
+        for _ in 0..4 {
+            breaker.failed(start);
+        }
+        assert!(breaker.admits(start));
+        breaker.failed(start);
+        assert!(!breaker.admits(start));
+        assert_eq!(breaker.open_until(), Some(start + SECOND * 5));
+        breaker.close();
+        assert!(breaker.admits(start) && breaker.admits(start));
+    }
+
+    #[test]
+    fn open_breaker_admits_one_probe_every_five_seconds() {
+        let (mut breaker, start) = (Breaker::new(POLICY), Instant::now());
+        (0..5).for_each(|_| breaker.failed(start));
+        let mut admitted = Vec::new();
+        for second in 0..16 {
+            let now = start + SECOND * second;
+            for _ in 0..3 {
+                if breaker.admits(now) {
+                    admitted.push(second);
+                    // Every second probe never completes.
+                    if second % 2 == 0 {
+                        breaker.failed(now);
+                    }
+                }
+            }
+        }
+        assert_eq!(admitted, [5, 10, 15]);
+    }
+
+    #[test]
+    fn pauses_double_up_to_the_longest() {
+        let pause_max = SECOND * 30;
+        let mut breaker = Breaker::new(BreakerPolicy {
+            pause_max,
+            ..POLICY
+        });
+        let start = Instant::now();
+        let pauses = Vec::from_iter((0..100).filter_map(|_| {
+            breaker.failed(start);
+            Some((breaker.open_until()? - start).as_secs())
+        }));
+        assert_eq!(pauses[..3], [5, 10, 20]);
+        assert_eq!(pauses[3..], [30; 93]);
+    }
+
+    #[test]
+    fn requests_that_fail_together_count_once() {
+        let (mut breaker, start) = (Breaker::new(POLICY), Instant::now());
+        for round in 1..=4 {
+            let (began, ended) = (start + SECOND * round, start + SECOND * (round + 1));
+            (0..32).for_each(|_| breaker.failed_concurrently(ended, began));
+            assert_eq!(breaker.open_until(), None);
+        }
+        breaker.failed_concurrently(start + SECOND * 6, start + SECOND * 5);
+        assert!(breaker.open_until().is_some());
+    }
+}
