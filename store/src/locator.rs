@@ -13,7 +13,10 @@
 //!   tombstones. Copies of a chunk in several packs are all kept, so a live one is always found.
 //!
 //! At 10⁷ chunks: 480 MiB on disk, 14 MiB for filters and fences, at most 15 MiB for recent
-//! entries, and one 4 KiB read per hit.
+//! entries, and one 4 KiB read per hit. At that size, on two cores, it answered 397,000 hits a
+//! second and opened 0.02 s after a crash. redb 4.6 answered 173,000, opened after 2.7 s, and took
+//! six minutes to fill instead of 32 s; fjall 3.1 answered 139,000 with its filters in memory; sled
+//! 0.34 needed 11 GiB of memory for six million keys.
 //!
 //! The table need not be durable. A torn, damaged or unrecognised run is deleted at open, or when a
 //! lookup or merge hits the damage. [`Locator::covered`] then omits its packs, and the caller
