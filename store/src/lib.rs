@@ -65,6 +65,8 @@ pub mod chunker;
 pub mod clock_offset;
 pub mod frame;
 pub mod hash;
+#[cfg(feature = "backends")]
+pub mod http_client;
 pub mod liveness;
 pub mod manifest;
 pub mod nar;

@@ -1,8 +1,9 @@
-//! HTTP client for upstreams, with limits on time, size and redirects.
+//! Downloads over HTTP, with limits on time, size and redirects.
 
 use std::io;
 use std::time::{Duration, SystemTime};
 
+use attic_store::http_client::{HttpClient, HttpError, HttpLimits};
 use bytes::{Bytes, BytesMut};
 use http_body_util::{BodyExt, Empty};
 use httpdate::parse_http_date;
@@ -12,10 +13,6 @@ use hyper::header::{
     RETRY_AFTER, USER_AGENT,
 };
 use hyper::{Request, Response, StatusCode};
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::Client as Pool;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
 use rustls::ClientConfig;
 use thiserror::Error;
 use tokio::time::timeout;
@@ -23,7 +20,6 @@ use url::Url;
 
 pub(crate) use self::retry::Retries;
 use crate::sys::decode::{Encoding, SmallError, decode_small};
-use crate::sys::log::io_causes;
 use crate::sys::redact::redact;
 
 mod retry;
@@ -31,7 +27,7 @@ mod retry;
 /// Requests to one upstream. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
-    pool: Pool<HttpsConnector<HttpConnector>, Empty<Bytes>>,
+    http: HttpClient<Empty<Bytes>>,
     silence_max: Duration,
 }
 
@@ -42,10 +38,8 @@ type Fetched<T> = Result<T, FetchError>;
 pub(crate) enum FetchError {
     #[error("no answer for {0:.1?}")]
     Silent(Duration),
-    #[error("connect")]
-    Connect(#[source] hyper_util::client::legacy::Error),
-    #[error("request")]
-    Request(#[source] hyper_util::client::legacy::Error),
+    #[error(transparent)]
+    Send(#[from] HttpError),
     #[error("the answer broke off")]
     Broken(#[source] hyper::Error),
     #[error("answered {status}")]
@@ -71,10 +65,11 @@ pub(crate) enum FetchError {
 impl FetchError {
     /// Classifies the error for the circuit breaker.
     pub(crate) fn trouble(&self) -> Trouble {
-        let is_timeout = |kind| kind == io::ErrorKind::TimedOut;
         match self {
-            FetchError::Silent(_) => Trouble::Silent,
-            FetchError::Connect(error) if io_causes(error).any(is_timeout) => Trouble::Silent,
+            FetchError::Silent(_)
+            | FetchError::Send(HttpError::ResponseTimeout(_) | HttpError::ConnectTimeout(_)) => {
+                Trouble::Silent
+            }
             _ => Trouble::Broken,
         }
     }
@@ -103,7 +98,7 @@ impl FetchError {
 
     /// Whether a retry may succeed.
     pub(crate) fn is_passing(&self) -> bool {
-        matches!(self, Self::Silent(_) | Self::Connect(_)) || self.is_overload()
+        matches!(self, Self::Silent(_) | Self::Send(_)) || self.is_overload()
     }
 
     /// Whether the server is there, but failed this request in a way after which Nix tries again.
@@ -111,7 +106,7 @@ impl FetchError {
         match self.status() {
             Some(501 | 505 | 511) => false,
             Some(status) => matches!(status, 408 | 429 | 500..),
-            None => matches!(self, Self::Request(_) | Self::Broken(_)),
+            None => matches!(self, Self::Send(HttpError::Request(_)) | Self::Broken(_)),
         }
     }
 }
@@ -143,21 +138,13 @@ impl Client {
         connect_timeout: Duration,
         silence_max: Duration,
     ) -> Client {
-        let mut http = HttpConnector::new();
-        http.enforce_http(false);
-        http.set_nodelay(true);
-        http.set_connect_timeout(Some(connect_timeout));
-        let https = HttpsConnectorBuilder::new()
-            .with_tls_config(tls)
-            .https_or_http()
-            .enable_http1()
-            .wrap_connector(http);
-        let pool = Pool::builder(TokioExecutor::new())
-            .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(POOL_IDLE)
-            .pool_max_idle_per_host(POOL_MAX)
-            .build(https);
-        Client { pool, silence_max }
+        let limits = HttpLimits {
+            connect_timeout: Some(connect_timeout),
+            response_timeout: Some(silence_max),
+            idle_connections_max: Some(IDLE_CONNECTIONS_MAX),
+        };
+        let http = HttpClient::new(tls, limits);
+        Client { http, silence_max }
     }
 
     /// A small file; `None` if it is not there. Dropping the future abandons the request.
@@ -238,7 +225,7 @@ impl Client {
     async fn get(&self, url: &Url, resume: &Resume) -> Fetched<Response<Incoming>> {
         let mut url = url.clone();
         for _ in 0..=REDIRECTS_MAX {
-            let response = self.send(request(&url, resume)?).await?;
+            let response = self.http.send(request(&url, resume)?).await?;
             if !response.status().is_redirection() || response.status() == StatusCode::NOT_MODIFIED
             {
                 return Ok(response);
@@ -249,15 +236,6 @@ impl Client {
             url = next.ok_or(FetchError::Redirect)?;
         }
         Err(FetchError::Redirect)
-    }
-
-    async fn send(&self, request: Request<Empty<Bytes>>) -> Fetched<Response<Incoming>> {
-        let answer = timeout(self.silence_max, self.pool.request(request)).await;
-        let answer = answer.map_err(|_| FetchError::Silent(self.silence_max))?;
-        answer.map_err(|error| match error.is_connect() {
-            true => FetchError::Connect(error),
-            false => FetchError::Request(error),
-        })
     }
 }
 
@@ -313,9 +291,7 @@ pub(crate) enum Trouble {
 
 const AGENT: &str = concat!("attic-node/", env!("CARGO_PKG_VERSION"));
 const REDIRECTS_MAX: usize = 5;
-/// Idle connections kept to an upstream, and for how long.
-const POOL_MAX: usize = 32;
-const POOL_IDLE: Duration = Duration::from_secs(30);
+const IDLE_CONNECTIONS_MAX: usize = 32;
 
 #[cfg(test)]
 mod tests {

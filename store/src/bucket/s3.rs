@@ -15,9 +15,9 @@
 
 mod answer;
 mod clock;
+mod connector;
 mod credentials;
 mod failure;
-mod http_client;
 mod limiter;
 mod options;
 mod policy;

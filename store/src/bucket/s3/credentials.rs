@@ -9,7 +9,7 @@ use rustls::ClientConfig;
 use thiserror::Error;
 use tokio::sync::OnceCell;
 
-use super::http_client;
+use super::connector;
 
 /// A source of access keys. `Debug` omits secrets.
 #[derive(Clone, Debug)]
@@ -62,7 +62,7 @@ impl ProvideCredentials for Chain {
         Self: 'a,
     {
         let build = || {
-            let http = http_client::unpooled(self.tls.clone());
+            let http = connector::unpooled(self.tls.clone());
             let config = ProviderConfig::without_region().with_http_client(http);
             DefaultCredentialsChain::builder()
                 .region(self.region.clone())

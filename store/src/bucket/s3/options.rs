@@ -14,8 +14,8 @@ use thiserror::Error;
 
 use super::super::is_key_prefix;
 use super::clock::ServerClock;
+use super::connector;
 use super::credentials::Credentials;
-use super::http_client;
 use super::policy::Policy;
 
 /// A bucket's location and access settings.
@@ -96,7 +96,7 @@ fn is_endpoint(text: &str) -> bool {
 
 pub(super) fn client(options: &S3Options, clock: &ServerClock) -> Client {
     let region = options.region.clone().unwrap_or_else(|| REGION.to_owned());
-    let http = http_client::pooled(options.tls.clone(), options.policy.connect_time_max);
+    let http = connector::pooled(options.tls.clone(), options.policy.connect_time_max);
     let mut config = Builder::new()
         .behavior_version(BehaviorVersion::latest())
         .region(Region::new(region))

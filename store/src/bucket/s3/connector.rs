@@ -1,0 +1,60 @@
+//! Lets the SDK send its requests through [`HttpClient`].
+
+use std::time::Duration;
+
+use aws_smithy_runtime_api::client::http::{
+    HttpConnector, HttpConnectorFuture, SharedHttpClient, SharedHttpConnector, http_client_fn,
+};
+use aws_smithy_runtime_api::client::orchestrator::{HttpRequest, HttpResponse};
+use aws_smithy_runtime_api::client::result::ConnectorError;
+use aws_smithy_types::body::SdkBody;
+use rustls::ClientConfig;
+
+use crate::http_client::{HttpClient, HttpError, HttpLimits};
+
+/// A client that reuses its connections.
+pub(super) fn pooled(tls: ClientConfig, connect_timeout: Duration) -> SharedHttpClient {
+    let limits = HttpLimits {
+        connect_timeout: Some(connect_timeout),
+        ..HttpLimits::default()
+    };
+    let connector = SharedHttpConnector::new(Connector(HttpClient::new(tls, limits)));
+    http_client_fn(move |_, _| connector.clone())
+}
+
+/// A client for the rare requests of credential providers, each of which has its own timeouts.
+pub(super) fn unpooled(tls: ClientConfig) -> SharedHttpClient {
+    http_client_fn(move |settings, _| {
+        let limits = HttpLimits {
+            connect_timeout: settings.connect_timeout(),
+            response_timeout: settings.read_timeout(),
+            idle_connections_max: None,
+        };
+        SharedHttpConnector::new(Connector(HttpClient::new(tls.clone(), limits)))
+    })
+}
+
+#[derive(Debug)]
+struct Connector(HttpClient<SdkBody>);
+
+impl HttpConnector for Connector {
+    fn call(&self, request: HttpRequest) -> HttpConnectorFuture {
+        let client = self.0.clone();
+        HttpConnectorFuture::new(async move {
+            let request = request.try_into_http1x();
+            let request = request.map_err(|error| ConnectorError::user(error.into()))?;
+            let response = client.send(request).await.map_err(classify)?;
+            HttpResponse::try_from(response.map(SdkBody::from_body_1_x))
+                .map_err(|error| ConnectorError::other(error.into(), None))
+        })
+    }
+}
+
+fn classify(error: HttpError) -> ConnectorError {
+    match error {
+        HttpError::ResponseTimeout(_) | HttpError::ConnectTimeout(_) => {
+            ConnectorError::timeout(error.into())
+        }
+        HttpError::Connect(_) | HttpError::Request(_) => ConnectorError::io(error.into()),
+    }
+}

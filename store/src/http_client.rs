@@ -1,0 +1,115 @@
+//! The outgoing HTTP client, below the S3 SDK and below the node's downloads.
+//!
+//! It speaks HTTP/1.1, plain or over TLS, and reuses connections. It uses no proxy, follows no
+//! redirect and repeats no request that was sent.
+
+use std::error::Error;
+use std::io;
+use std::iter::successors;
+use std::time::Duration;
+
+use hyper::body::{Body, Incoming};
+use hyper::{Request, Response};
+use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::{Client, Error as HyperError};
+use hyper_util::rt::{TokioExecutor, TokioTimer};
+use rustls::ClientConfig;
+use thiserror::Error;
+use tokio::time::timeout;
+
+/// Sends requests with bodies of type `B`. Clones share connections.
+#[derive(Debug)]
+pub struct HttpClient<B> {
+    pool: Client<HttpsConnector<HttpConnector>, B>,
+    response_timeout: Duration,
+}
+
+/// Limits of an [`HttpClient`]. The default has none.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct HttpLimits {
+    /// Time to open a TCP connection.
+    pub connect_timeout: Option<Duration>,
+    /// Time from the start of a request to the head of its response.
+    pub response_timeout: Option<Duration>,
+    /// Idle connections kept to one host.
+    pub idle_connections_max: Option<usize>,
+}
+
+/// Why a request got no response.
+#[derive(Debug, Error)]
+pub enum HttpError {
+    /// The head of the response did not arrive in time.
+    #[error("no answer for {0:.1?}")]
+    ResponseTimeout(Duration),
+    /// No connection was made in time, so nothing was sent.
+    #[error("connect")]
+    ConnectTimeout(#[source] HyperError),
+    /// No connection was made, so nothing was sent.
+    #[error("connect")]
+    Connect(#[source] HyperError),
+    /// The connection failed; the server may have received the request.
+    #[error("request")]
+    Request(#[source] HyperError),
+}
+
+impl<B> HttpClient<B>
+where
+    B: Body<Data: Send, Error: Into<Box<dyn Error + Send + Sync>>> + Send + Unpin + 'static,
+{
+    /// A client that trusts the servers that `tls` trusts. Opens no connection.
+    pub fn new(tls: ClientConfig, limits: HttpLimits) -> HttpClient<B> {
+        let mut tcp = HttpConnector::new();
+        tcp.enforce_http(false);
+        tcp.set_nodelay(true);
+        tcp.set_connect_timeout(limits.connect_timeout);
+        let https = HttpsConnectorBuilder::new()
+            .with_tls_config(tls)
+            .https_or_http()
+            .enable_http1()
+            .wrap_connector(tcp);
+        let pool = Client::builder(TokioExecutor::new())
+            .pool_timer(TokioTimer::new())
+            .pool_idle_timeout(IDLE_TIMEOUT)
+            .pool_max_idle_per_host(limits.idle_connections_max.unwrap_or(usize::MAX))
+            .build(https);
+        HttpClient {
+            pool,
+            response_timeout: limits.response_timeout.unwrap_or(Duration::MAX),
+        }
+    }
+
+    /// Returns the response as soon as its head has arrived. Dropping the future abandons the
+    /// request.
+    pub async fn send(&self, request: Request<B>) -> Result<Response<Incoming>, HttpError> {
+        let response = timeout(self.response_timeout, self.pool.request(request)).await;
+        let response = response.map_err(|_| HttpError::ResponseTimeout(self.response_timeout))?;
+        response.map_err(classify)
+    }
+}
+
+// A derive would demand that bodies can be cloned.
+impl<B> Clone for HttpClient<B> {
+    fn clone(&self) -> HttpClient<B> {
+        HttpClient {
+            pool: self.pool.clone(),
+            response_timeout: self.response_timeout,
+        }
+    }
+}
+
+fn classify(error: HyperError) -> HttpError {
+    let is_timeout = successors(error.source(), |&cause| cause.source())
+        .filter_map(|cause| cause.downcast_ref::<io::Error>())
+        .any(|cause| cause.kind() == io::ErrorKind::TimedOut);
+    if !error.is_connect() {
+        HttpError::Request(error)
+    } else if is_timeout {
+        HttpError::ConnectTimeout(error)
+    } else {
+        HttpError::Connect(error)
+    }
+}
+
+/// Shorter than servers' keep-alive timeouts, so requests rarely meet a connection just closed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
