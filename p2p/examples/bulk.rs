@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 use std::{env, fs, process};
 
-use attic_p2p::gate::{Answer, Gate, Refusal};
+use attic_p2p::gate::{Gate, GateResponse, Refusal};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::network::{Inbox, Network, NetworkEvent, NetworkOptions};
@@ -21,9 +21,9 @@ impl Gate for Everybody {
         Vec::new()
     }
 
-    fn answer(&self, _: NodeId, _: &[u8]) -> BoxFuture<'_, Answer> {
+    fn respond(&self, _: NodeId, _: &[u8]) -> BoxFuture<'_, GateResponse> {
         let (reply, admit) = (Vec::new(), true);
-        ready(Answer { reply, admit }).boxed()
+        ready(GateResponse { reply, admit }).boxed()
     }
 
     fn accept(&self, _: NodeId, _: &[u8]) -> Result<(), Refusal> {

@@ -47,18 +47,18 @@ use std::collections::BTreeSet;
 
 use attic_store::PackId;
 
-use crate::collector::replaced::Found;
+use crate::collector::replaced::Review;
 use crate::ids::{Dot, NodeId};
 use crate::journal::{Condemnations, condemnations_key, read_condemnations_key};
 
 pub use crate::collector::reading::Unreadable;
 
 pub use crate::collector::plan::{
-    Blocked, Clocks, Fate, Limits, Listed, Plan, PlanInput, Repack, Stop, Totals,
+    AbortReason, Clocks, KeepReason, Limits, ListedPack, PackState, Plan, PlanInput, Repack, Totals,
 };
-pub use crate::collector::references::{Life, References, ReferencesFull};
-pub use crate::collector::replaced::{ListCondemnations, ReadCondemnations, SeekPacks};
-pub use crate::collector::writer::{Done, List, Read, Refer, Seek, Writer};
+pub use crate::collector::references::{Liveness, References, ReferencesFull};
+pub use crate::collector::replaced::{CheckReplacements, ListCondemnations, ReadCondemnations};
+pub use crate::collector::writer::{CheckPacks, Done, List, Read, WriteReferences, Writer};
 
 mod claims;
 mod plan;
@@ -78,13 +78,13 @@ pub enum Collector {
     /// Write a version.
     Write(Write),
     /// Read the journals for references to condemned packs.
-    Look(Look),
+    ReadJournals(ReadJournals),
     /// List all condemnation keys: records that need condemned packs may have another reference.
     List(ListCondemnations),
     /// Read the condemnations.
     Read(ReadCondemnations),
     /// Check that the replacement packs exist.
-    Seek(SeekPacks),
+    CheckPacks(CheckReplacements),
     /// Delete packs.
     Delete(Delete),
 }
@@ -106,7 +106,7 @@ pub struct Write {
 
 /// The next step is reading the journals for references to condemned packs.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Look {
+pub struct ReadJournals {
     version: u64,
     sets: Condemnations,
 }
@@ -180,7 +180,7 @@ impl Write {
         let Write { version, sets, .. } = self;
         match self.is_decided {
             false if sets.condemned.is_empty() => write_after(version, sets, true),
-            false => Collector::Look(Look { version, sets }),
+            false => Collector::ReadJournals(ReadJournals { version, sets }),
             true if sets.doomed.is_empty() => Collector::Idle(Idle { version }),
             true => Collector::Delete(Delete {
                 version,
@@ -191,7 +191,7 @@ impl Write {
     }
 }
 
-impl Look {
+impl ReadJournals {
     /// The packs to find references to.
     pub fn condemned(&self) -> &BTreeSet<PackId> {
         &self.sets.condemned
@@ -199,9 +199,13 @@ impl Look {
 
     /// Dooms unreferenced packs and looks for replacements of referenced packs. `references` must
     /// cover all journals, from listings started after the version was written.
-    pub fn looked(self, references: &References, life: impl FnMut(&Dot) -> Life) -> Collector {
-        let claims = references.claims(&self.sets, life);
-        Found { look: self, claims }.compare()
+    pub fn read(
+        self,
+        references: &References,
+        liveness: impl FnMut(&Dot) -> Liveness,
+    ) -> Collector {
+        let claims = references.claims(&self.sets, liveness);
+        Review { step: self, claims }.compare()
     }
 
     /// Saves all condemned packs, because an unreadable journal object may refer to them.
@@ -239,7 +243,7 @@ impl Delete {
 
     /// Continues with the packs that still exist. The check must start after the deletions
     /// returned. Once all packs are gone, the condemnations are cleared.
-    pub fn looked(mut self, is_there: impl Fn(&PackId) -> bool) -> Collector {
+    pub fn checked(mut self, is_there: impl Fn(&PackId) -> bool) -> Collector {
         self.left.retain(is_there);
         if !self.left.is_empty() {
             return Collector::Delete(self);

@@ -28,7 +28,7 @@ pub use crate::directory::digest::{SHARDS, TERMS};
 pub use crate::directory::fold::Folded;
 pub use crate::directory::live::{Live, LiveRecord};
 pub use crate::directory::query::{CacheView, PinView, fallback_names};
-pub use crate::directory::uses::{Outlived, PathUse};
+pub use crate::directory::uses::{PathUse, StaleRenewal};
 
 use crate::directory::author::Author;
 use crate::directory::fold::Changes;

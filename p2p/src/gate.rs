@@ -16,17 +16,17 @@ pub const GATE_MESSAGE_LEN_MAX: usize = 16 * 1024;
 
 /// Admits or refuses connections. Called from many connections at once.
 ///
-/// **Order**: the dialer's [`Gate::hello`], the listener's [`Gate::answer`], the dialer's
+/// **Order**: the dialer's [`Gate::hello`], the listener's [`Gate::respond`], the dialer's
 /// [`Gate::accept`]. All three must succeed within five seconds of the start of the handshake.
 ///
-/// **Cancellation**: the future of `answer` is dropped on disconnect or timeout, so its work must
+/// **Cancellation**: the future of `respond` is dropped on disconnect or timeout, so its work must
 /// be safe to repeat for the same remote. A panic in a gate closes only that connection.
 pub trait Gate: Send + Sync + 'static {
     /// The dialer's message to `remote`.
     fn hello(&self, remote: NodeId) -> Vec<u8>;
 
     /// Checks the dialer's message on the listener.
-    fn answer(&self, remote: NodeId, hello: &[u8]) -> BoxFuture<'_, Answer>;
+    fn respond(&self, remote: NodeId, hello: &[u8]) -> BoxFuture<'_, GateResponse>;
 
     /// Checks the listener's message on the dialer.
     ///
@@ -36,7 +36,7 @@ pub trait Gate: Send + Sync + 'static {
 
 /// A listener's response to a dialer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct GateResponse {
     /// Sent in any case, at most [`GATE_MESSAGE_LEN_MAX`] bytes.
     pub reply: Vec<u8>,
     /// Whether the connection stays open after the reply.

@@ -37,7 +37,7 @@ pub trait Log {
     /// Replaces the missing or unreadable segment `seq` of `node`, below other stored segments.
     ///
     /// **Errors**: everything is as it was, or the segments above are lost as well.
-    fn mend(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError>;
+    fn repair(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError>;
 
     /// Forgets segments of `node` below `seq`. May do so later, in part or never.
     ///
@@ -114,14 +114,14 @@ impl Log for MemoryLog {
             let source = io::Error::from(io::ErrorKind::AlreadyExists);
             return Err(LogError { node, seq, source });
         }
-        self.mend(node, seq, bytes)
+        self.repair(node, seq, bytes)
     }
 
     fn read(&self, node: NodeId, seq: u64) -> Result<Option<Bytes>, LogError> {
         Ok(self.segments.get(&(node, seq)).cloned())
     }
 
-    fn mend(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
+    fn repair(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
         self.remove(node, seq);
         *self.lens.entry(node).or_default() += bytes.len() as u64;
         self.segments.insert((node, seq), bytes);

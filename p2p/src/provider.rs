@@ -33,7 +33,7 @@ use crate::wire::{
 
 use asker::{Asker, Job, Piece};
 
-pub use event::{Action, Event, Holding, JobId, ProviderStats};
+pub use event::{Action, Event, JobId, LocalCopy, ProviderStats};
 
 /// The most peers served at a time.
 ///
@@ -121,7 +121,7 @@ impl Provider {
         match event {
             Event::Frame { peer, frame } => self.frame(now, peer, frame),
             Event::Gone { peer } => self.gone(peer),
-            Event::Found { job, holding } => self.found(now, job, holding),
+            Event::Found { job, copy } => self.found(now, job, copy),
             Event::Absent { job } => self.absent(job),
             Event::Forbidden { job } => self.forbidden(job),
             Event::Begun { object } => self.begun(&object),
@@ -295,12 +295,12 @@ impl Provider {
         Some(lookup)
     }
 
-    fn found(&mut self, now: Duration, job: JobId, holding: Holding) {
+    fn found(&mut self, now: Duration, job: JobId, copy: LocalCopy) {
         let Some(lookup) = self.take_lookup(job) else {
             return;
         };
         let (peer, req) = (lookup.peer, lookup.req);
-        let count = holding.layout.chunks();
+        let count = copy.layout.chunks();
         let in_bounds = |range: &ChunkRange| {
             let end = range.first.checked_add(range.count);
             end.is_some_and(|end| end <= count)
@@ -308,7 +308,7 @@ impl Provider {
         let mut job = Job {
             req,
             object: lookup.object,
-            layout: holding.layout,
+            layout: copy.layout,
             priority: Priority::Client,
             expires: now + UNHURRIED,
             manifest: Bytes::new(),
@@ -317,10 +317,10 @@ impl Provider {
             reading: 0,
         };
         match lookup.wanted {
-            Wanted::Have => return self.answer_watch(peer, req, holding.have),
-            Wanted::Manifest => job.manifest = holding.manifest,
+            Wanted::Have => return self.answer_watch(peer, req, copy.have),
+            Wanted::Manifest => job.manifest = copy.manifest,
             Wanted::Whole if job.layout.bytes() <= SMALL_LEN_MAX => {
-                job.manifest = holding.manifest;
+                job.manifest = copy.manifest;
                 job.ranges.push_back(ChunkRange { first: 0, count });
             }
             Wanted::Chunks(ranges, priority, expires) if ranges.iter().all(in_bounds) => {

@@ -3,13 +3,13 @@
 //! State is a union of gap-free logs, so the log tips describe it fully. A sync has three steps,
 //! each one request and one response of bounded length:
 //!
-//! 1. [`Ask::Hello`] with a hash of all its log ends. Equal: done. Otherwise the answer has one
+//! 1. [`SyncRequest::Hello`] with a hash of all its log ends. Equal: done. Otherwise the answer has one
 //!    hash for each of 64 buckets of nodes.
-//! 2. [`Ask::Tips`] for the buckets that differ: the ends of the logs in them.
-//! 3. [`Ask::Pull`] of the segments that are missing, as often as needed.
+//! 2. [`SyncRequest::Tips`] for the buckets that differ: the ends of the logs in them.
+//! 3. [`SyncRequest::Pull`] of the segments that are missing, as often as needed.
 //!
 //! Nodes with equal tips have equal logs and should have folded equal states. They occasionally
-//! verify this with [`Ask::Shards`]. The replica handles any mismatch.
+//! verify this with [`SyncRequest::Shards`]. The replica handles any mismatch.
 //!
 //! Data flows only to the requester, so a node that receives a differing hello starts its own sync.
 //! Tips include the hash of the last segment, which detects forks of equal length.
@@ -25,10 +25,10 @@ use crate::ids::NodeId;
 use crate::segment::SEGMENT_LEN_MAX;
 
 /// Longest request, in bytes.
-pub const ASK_LEN_MAX: usize = 64 * 1024;
+pub const REQUEST_LEN_MAX: usize = 64 * 1024;
 
 /// Longest response, in bytes.
-pub const ANSWER_LEN_MAX: usize = 512 * 1024;
+pub const RESPONSE_LEN_MAX: usize = 512 * 1024;
 
 /// Number of buckets nodes are put in.
 pub const BUCKETS: usize = 64;
@@ -38,13 +38,13 @@ pub const RANGES_MAX: usize = 1024;
 
 /// A request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Ask {
+pub enum SyncRequest {
     /// Compares summaries.
     Hello {
         /// The hash of the requester's log tips, see [`Summary`].
         summary: u64,
         /// Whether the other side may ask back.
-        ask_back: bool,
+        sync_back: bool,
     },
     /// The ends of the logs in these buckets: bit `n` for bucket `n`.
     Tips {
@@ -56,19 +56,19 @@ pub enum Ask {
         /// In order of urgency.
         ranges: Vec<Range>,
     },
-    /// Digests of the state, [`SHARDS_PER_ASK`] at a time.
+    /// Digests of the state, [`SHARDS_PER_REQUEST`] at a time.
     Shards {
         /// The hash of all log tips. States are comparable only if it matches.
         summary: u64,
         /// Must also match, see [`TERMS`](crate::directory::TERMS).
         terms: u64,
-        /// The first shard, a multiple of [`SHARDS_PER_ASK`].
+        /// The first shard, a multiple of [`SHARDS_PER_REQUEST`].
         first: u8,
     },
 }
 
 /// Shard digests per request.
-pub const SHARDS_PER_ASK: u8 = 8;
+pub const SHARDS_PER_REQUEST: u8 = 8;
 
 /// Segments of one log, both ends included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,25 +83,25 @@ pub struct Range {
 
 /// A response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
-    /// To [`Ask::Hello`].
+pub enum SyncResponse {
+    /// To [`SyncRequest::Hello`].
     Hello {
         /// The number of the last segment the answerer has of the asker's own log.
         yours: u64,
         /// A hash of each bucket; `None` if the summaries match.
         buckets: Option<Vec<u64>>,
     },
-    /// To [`Ask::Tips`].
+    /// To [`SyncRequest::Tips`].
     Tips {
         /// Ends of logs.
         tips: Vec<TipHint>,
         /// Buckets that did not fit any more: to be asked for again.
         left: u64,
     },
-    /// To [`Ask::Pull`]: segments in wire form. Fewer than asked for if they do not fit or are not
+    /// To [`SyncRequest::Pull`]: segments in wire form. Fewer than asked for if they do not fit or are not
     /// there.
     Segments(Vec<Bytes>),
-    /// To [`Ask::Shards`]: as many as one request asks for; `None` if the two states cannot be
+    /// To [`SyncRequest::Shards`]: as many as one request asks for; `None` if the two states cannot be
     /// compared now.
     Shards(Option<Vec<u64>>),
 }
@@ -157,7 +157,7 @@ impl Summary {
         Summary { all, buckets }
     }
 
-    /// The buckets that differ from `others`, as a mask for [`Ask::Tips`].
+    /// The buckets that differ from `others`, as a mask for [`SyncRequest::Tips`].
     pub fn differing(&self, others: &[u64]) -> u64 {
         let pairs = self.buckets.iter().zip(others).enumerate();
         let differing = pairs.filter(|(_, (mine, other))| mine != other);
@@ -183,7 +183,7 @@ pub(crate) fn tips_in(tips: &[LogTip], buckets: u64) -> (Vec<TipHint>, u64) {
     (hints, left)
 }
 
-/// The bucket of `node`, as a mask for [`Ask::Tips`].
+/// The bucket of `node`, as a mask for [`SyncRequest::Tips`].
 pub fn bucket_of(node: &NodeId) -> u64 {
     1 << bucket(node)
 }
@@ -199,7 +199,7 @@ fn first_u64(hasher: &blake3::Hasher) -> u64 {
     u64::from_le_bytes(*first)
 }
 
-impl Ask {
+impl SyncRequest {
     /// The wire form.
     pub fn encode(&self) -> Bytes {
         let out = postcard::to_extend(self, vec![VERSION]).expect("plain data");
@@ -207,39 +207,44 @@ impl Ask {
     }
 
     /// Reads a request.
-    pub fn decode(bytes: &[u8]) -> Result<Ask, MessageError> {
-        let (ask, _) = postcard::take_from_bytes(payload(bytes, ASK_LEN_MAX)?)?;
+    pub fn decode(bytes: &[u8]) -> Result<SyncRequest, MessageError> {
+        let (ask, _) = postcard::take_from_bytes(payload(bytes, REQUEST_LEN_MAX)?)?;
         match &ask {
-            Ask::Pull { ranges } if ranges.len() > RANGES_MAX => Err(MessageError::Length),
-            Ask::Shards { first, .. } if first % SHARDS_PER_ASK != 0 => {
+            SyncRequest::Pull { ranges } if ranges.len() > RANGES_MAX => Err(MessageError::Length),
+            SyncRequest::Shards { first, .. } if first % SHARDS_PER_REQUEST != 0 => {
                 Err(MessageError::Malformed)
             }
-            Ask::Pull { .. } | Ask::Hello { .. } | Ask::Tips { .. } | Ask::Shards { .. } => Ok(ask),
+            SyncRequest::Pull { .. }
+            | SyncRequest::Hello { .. }
+            | SyncRequest::Tips { .. }
+            | SyncRequest::Shards { .. } => Ok(ask),
         }
     }
 }
 
-/// [`Answer`] with the lengths of the segments, which follow it.
+/// [`SyncResponse`] with the lengths of the segments, which follow it.
 #[derive(Serialize, Deserialize)]
-enum AnswerHead {
+enum ResponseHead {
     Hello(u64, Option<Vec<u64>>),
     Tips(Vec<TipHint>, u64),
     Segments(Vec<u16>),
     Shards(Option<Vec<u64>>),
 }
 
-impl Answer {
+impl SyncResponse {
     /// The wire form.
     pub fn encode(&self) -> Bytes {
         let len = |segment: &Bytes| segment.len() as u16;
         let head = match self {
-            Answer::Hello { yours, buckets } => AnswerHead::Hello(*yours, buckets.clone()),
-            Answer::Tips { tips, left } => AnswerHead::Tips(tips.clone(), *left),
-            Answer::Segments(segments) => AnswerHead::Segments(segments.iter().map(len).collect()),
-            Answer::Shards(digests) => AnswerHead::Shards(digests.clone()),
+            SyncResponse::Hello { yours, buckets } => ResponseHead::Hello(*yours, buckets.clone()),
+            SyncResponse::Tips { tips, left } => ResponseHead::Tips(tips.clone(), *left),
+            SyncResponse::Segments(segments) => {
+                ResponseHead::Segments(segments.iter().map(len).collect())
+            }
+            SyncResponse::Shards(digests) => ResponseHead::Shards(digests.clone()),
         };
         let mut out = postcard::to_extend(&head, vec![VERSION]).expect("plain data");
-        if let Answer::Segments(segments) = self {
+        if let SyncResponse::Segments(segments) = self {
             for segment in segments {
                 out.extend_from_slice(segment);
             }
@@ -248,20 +253,24 @@ impl Answer {
     }
 
     /// Reads a response; segments are slices of it.
-    pub fn decode(bytes: &Bytes) -> Result<Answer, MessageError> {
-        let (head, rest) = postcard::take_from_bytes(payload(bytes, ANSWER_LEN_MAX)?)?;
+    pub fn decode(bytes: &Bytes) -> Result<SyncResponse, MessageError> {
+        let (head, rest) = postcard::take_from_bytes(payload(bytes, RESPONSE_LEN_MAX)?)?;
         let exactly = |len: usize, hashes: Option<Vec<u64>>| match hashes {
             Some(hashes) if hashes.len() != len => Err(MessageError::Malformed),
             hashes => Ok(hashes),
         };
         Ok(match head {
-            AnswerHead::Hello(yours, buckets) => Answer::Hello {
+            ResponseHead::Hello(yours, buckets) => SyncResponse::Hello {
                 yours,
                 buckets: exactly(BUCKETS, buckets)?,
             },
-            AnswerHead::Tips(tips, left) => Answer::Tips { tips, left },
-            AnswerHead::Shards(digests) => Answer::Shards(exactly(SHARDS_PER_ASK.into(), digests)?),
-            AnswerHead::Segments(lens) => Answer::Segments(slices(bytes.slice_ref(rest), &lens)?),
+            ResponseHead::Tips(tips, left) => SyncResponse::Tips { tips, left },
+            ResponseHead::Shards(digests) => {
+                SyncResponse::Shards(exactly(SHARDS_PER_REQUEST.into(), digests)?)
+            }
+            ResponseHead::Segments(lens) => {
+                SyncResponse::Segments(slices(bytes.slice_ref(rest), &lens)?)
+            }
         })
     }
 }
@@ -332,44 +341,44 @@ mod tests {
     fn messages_survive_the_wire() {
         let node = NodeId::from_bytes([1; 32]);
         for ask in [
-            Ask::Hello {
+            SyncRequest::Hello {
                 summary: 7,
-                ask_back: true,
+                sync_back: true,
             },
-            Ask::Tips { buckets: 5 },
-            Ask::Pull {
+            SyncRequest::Tips { buckets: 5 },
+            SyncRequest::Pull {
                 ranges: vec![Range {
                     node,
                     from: 1,
                     to: u64::MAX,
                 }],
             },
-            Ask::Shards {
+            SyncRequest::Shards {
                 summary: 1,
                 terms: 2,
                 first: 248,
             },
         ] {
-            assert_eq!(Ask::decode(&ask.encode()), Ok(ask));
+            assert_eq!(SyncRequest::decode(&ask.encode()), Ok(ask));
         }
         for answer in [
-            Answer::Hello {
+            SyncResponse::Hello {
                 yours: 3,
                 buckets: Some(vec![1; BUCKETS]),
             },
-            Answer::Hello {
+            SyncResponse::Hello {
                 yours: 3,
                 buckets: None,
             },
-            Answer::Tips {
+            SyncResponse::Tips {
                 tips: vec![TipHint::from(&tip(1, 2))],
                 left: 9,
             },
-            Answer::Segments(vec![Bytes::from_static(b"abc"), Bytes::new()]),
-            Answer::Shards(None),
-            Answer::Shards(Some(vec![u64::MAX; SHARDS_PER_ASK.into()])),
+            SyncResponse::Segments(vec![Bytes::from_static(b"abc"), Bytes::new()]),
+            SyncResponse::Shards(None),
+            SyncResponse::Shards(Some(vec![u64::MAX; SHARDS_PER_REQUEST.into()])),
         ] {
-            assert_eq!(Answer::decode(&answer.encode()), Ok(answer));
+            assert_eq!(SyncResponse::decode(&answer.encode()), Ok(answer));
         }
     }
 
@@ -394,16 +403,16 @@ mod tests {
         let mut other = tips.clone();
         other[7].seq += 1;
         let (mine, theirs) = (Summary::of(&tips), Summary::of(&other));
-        let hello = Ask::Hello {
+        let hello = SyncRequest::Hello {
             summary: mine.all,
-            ask_back: true,
+            sync_back: true,
         };
         let buckets = Some(theirs.buckets.to_vec());
-        let welcome = Answer::Hello { yours: 1, buckets };
+        let welcome = SyncResponse::Hello { yours: 1, buckets };
         let buckets = mine.differing(&theirs.buckets);
         let (tips, left) = tips_in(&other, buckets);
-        let answer = Answer::Tips { tips, left };
-        let asked = hello.encode().len() + Ask::Tips { buckets }.encode().len();
+        let answer = SyncResponse::Tips { tips, left };
+        let asked = hello.encode().len() + SyncRequest::Tips { buckets }.encode().len();
         let answered = welcome.encode().len() + answer.encode().len();
         assert!(asked + answered <= 2700, "{} bytes", asked + answered);
     }
@@ -416,8 +425,8 @@ mod tests {
             let (tips, left) = tips_in(&tips, buckets);
             seen += tips.len();
             assert!(left.count_ones() < buckets.count_ones());
-            let answer = Answer::Tips { tips, left };
-            assert!(answer.encode().len() <= ANSWER_LEN_MAX);
+            let answer = SyncResponse::Tips { tips, left };
+            assert!(answer.encode().len() <= RESPONSE_LEN_MAX);
             buckets = left;
         }
         assert_eq!(seen, tips.len());
@@ -427,8 +436,8 @@ mod tests {
         #[test]
         fn decode_never_panics(kind in 0u8..5, bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
             let bytes = Bytes::from([&[VERSION, kind][..], &bytes].concat());
-            let _ = Ask::decode(&bytes);
-            let _ = Answer::decode(&bytes);
+            let _ = SyncRequest::decode(&bytes);
+            let _ = SyncResponse::decode(&bytes);
         }
     }
 }

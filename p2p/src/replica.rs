@@ -128,7 +128,7 @@ pub enum Event {
     },
     /// Segments read from the cluster's bucket. Segments that do not fit are not blamed on any
     /// peer.
-    Found(Vec<Bytes>),
+    FromBucket(Vec<Bytes>),
     /// A member is connected.
     PeerUp(NodeId),
     /// A member disconnected.
@@ -152,14 +152,14 @@ pub enum Action {
         to: NodeId,
         /// Identifies the response.
         id: u64,
-        /// At most [`crate::reconcile::ASK_LEN_MAX`].
+        /// At most [`crate::reconcile::REQUEST_LEN_MAX`].
         bytes: Bytes,
     },
     /// Answer a request.
     Respond {
         /// The request's id.
         id: u64,
-        /// At most [`crate::reconcile::ANSWER_LEN_MAX`]; empty if there is no answer.
+        /// At most [`crate::reconcile::RESPONSE_LEN_MAX`]; empty if there is no answer.
         bytes: Bytes,
     },
     /// The directory may have changed.
@@ -272,7 +272,7 @@ impl<L: Log> Replica<L> {
             Event::Gossip { from, bytes } => self.receive_gossip(now, from, bytes),
             Event::Request { from, id, bytes } => self.answer(now, from, id, &bytes),
             Event::Response { from, id, bytes } => self.receive_response(now, from, id, bytes),
-            Event::Found(segments) => self.find(now, segments),
+            Event::FromBucket(segments) => self.find(now, segments),
             Event::PeerUp(node) => self.sync.peer_up(node),
             Event::PeerDown(node) => {
                 self.sync.peer_down(node);

@@ -130,7 +130,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> InboundConnectionUpgrad
             let (peer, mut channel) = self.noise.upgrade_inbound(socket, info).await?;
             let remote = node_of(&peer)?;
             let hello = receive(&mut channel).await?;
-            let answer = self.gate.answer(remote, &hello).await;
+            let answer = self.gate.respond(remote, &hello).await;
             send(&mut channel, &answer.reply).await?;
             if !answer.admit {
                 // The dialer reads the reply before it sees the end.

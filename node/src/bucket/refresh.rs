@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
-use attic_p2p::collector::Listed;
+use attic_p2p::collector::ListedPack;
 use attic_p2p::ids::NodeId;
 use attic_p2p::journal::{Entry, journal_prefix};
 use attic_store::PackId;
@@ -24,12 +24,12 @@ impl SharedBucket {
     }
 
     /// Lists all packs and records their lengths.
-    pub(crate) async fn list_packs(&self) -> Result<Vec<Listed>, BucketError> {
+    pub(crate) async fn list_packs(&self) -> Result<Vec<ListedPack>, BucketError> {
         let mut listed = Vec::new();
         let look = |object: Object| {
             if let Some(pack) = PackId::of_object_key(&object.key) {
                 self.note_len(pack, object.len);
-                listed.push(Listed {
+                listed.push(ListedPack {
                     pack,
                     len: object.len,
                     modified: unix_time(object.modified),

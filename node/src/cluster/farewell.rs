@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::ids::NodeId;
-use attic_p2p::reconcile::{Answer, Ask, bucket_of};
+use attic_p2p::reconcile::{SyncRequest, SyncResponse, bucket_of};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::{sleep, timeout};
@@ -80,9 +80,9 @@ impl Mesh {
     /// Waits until a peer has this node's log up to `seq`; false if it cannot be asked.
     pub(super) async fn log_reaches(&self, peer: NodeId, seq: u64) -> bool {
         let buckets = bucket_of(&self.me);
-        let query = Query::Sync(Ask::Tips { buckets }.encode());
+        let query = Query::Sync(SyncRequest::Tips { buckets }.encode());
         while let Some(Reply::Sync(bytes)) = query.send(&self.network, peer).await
-            && let Ok(Answer::Tips { tips, .. }) = Answer::decode(&bytes)
+            && let Ok(SyncResponse::Tips { tips, .. }) = SyncResponse::decode(&bytes)
         {
             if tips.iter().any(|tip| tip.node == self.me && tip.seq >= seq) {
                 return true;

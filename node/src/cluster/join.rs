@@ -10,7 +10,7 @@ use attic_p2p::Multiaddr;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::address::Address;
-use attic_p2p::membership::gate::{MemberGate, Standing};
+use attic_p2p::membership::gate::{MemberGate, Membership};
 use attic_p2p::membership::hello::Refusal;
 use attic_p2p::membership::sealing::OpeningKey;
 use attic_p2p::membership::ticket::{Ticket, TicketError};
@@ -45,9 +45,12 @@ pub(crate) async fn ask_in(
     ticket.check(now())?;
     let sealing_key = OpeningKey::of(identity).sealing_key();
     let own = ticket.certify(identity.node_id(), sealing_key, now(), random());
-    let standing = own.map_or_else(|| Standing::Joining(ticket.key().clone()), Standing::Member);
+    let membership = own.map_or_else(
+        || Membership::Joining(ticket.key().clone()),
+        Membership::Member,
+    );
     let (genesis, addresses) = (ticket.genesis().clone(), ticket.addresses());
-    let members = Members::new(identity, files.clone(), genesis.clone(), standing, None);
+    let members = Members::new(identity, files.clone(), genesis.clone(), membership, None);
     let members = Arc::new(members);
     let gate = MemberGate::new(Door(Arc::clone(&members)));
     let through_relays = |address: &Address| address.multiaddr().contains("/p2p-circuit");

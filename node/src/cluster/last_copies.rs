@@ -2,7 +2,7 @@
 //!
 //! The node that received a push keeps the path until the bucket has it, another node promises to
 //! keep it, or its signature shows that an upstream has it. A copy fetched for a client or for
-//! `mesh.replicas` may be evicted. This module applies the rules of [`attic_p2p::promise`] to the
+//! `mesh.replicas` may be evicted. This module applies the rules of [`attic_p2p::handover`] to the
 //! store, the logs and the peers:
 //!
 //! - Only holders with write access are asked, since they could remove the path anyway.
@@ -19,8 +19,8 @@ use std::io;
 use std::path::Path;
 use std::sync::atomic::AtomicUsize;
 
+use attic_p2p::handover::Handover;
 use attic_p2p::ids::{CacheId, NodeId};
-use attic_p2p::promise::Bond;
 use attic_store::{NarHash, StoreError, StorePathHash};
 use parking_lot::Mutex;
 
@@ -40,15 +40,15 @@ pub(crate) struct LastCopies {
 struct State {
     promised: Outbox,
     /// Paths being handed over.
-    leaving: BTreeMap<Key, Bond>,
+    leaving: BTreeMap<Key, Handover>,
     /// Promises given since the last sweep for obsolete ones began.
     renewed: BTreeSet<Key>,
 }
 
 impl State {
-    fn bond(&self, key: &Key) -> Bond {
+    fn handover(&self, key: &Key) -> Handover {
         let leaving = self.leaving.get(key).copied();
-        leaving.unwrap_or_else(|| Bond::restored(self.promised.contains(key.0, &key.1)))
+        leaving.unwrap_or_else(|| Handover::restored(self.promised.contains(key.0, &key.1)))
     }
 }
 
@@ -65,8 +65,8 @@ impl LastCopies {
         })
     }
 
-    fn bond(&self, key: &Key) -> Bond {
-        self.state.lock().bond(key)
+    fn handover(&self, key: &Key) -> Handover {
+        self.state.lock().handover(key)
     }
 
     /// How many promises bind this node.
@@ -76,7 +76,7 @@ impl LastCopies {
 
     /// Cancels the handover of paths that are being pushed here.
     pub(crate) fn stay(&self, cache: CacheId, hashes: &[StorePathHash]) {
-        self.change(hashes.iter().map(|hash| (cache, *hash)), Bond::stay);
+        self.change(hashes.iter().map(|hash| (cache, *hash)), Handover::cancel);
     }
 
     /// Promises the paths that are not being handed over, and returns them.
@@ -84,7 +84,7 @@ impl LastCopies {
     /// **Errors**: the file cannot be written; no promise is given.
     fn promise(&self, cache: CacheId, hashes: &[StorePathHash]) -> io::Result<Vec<StorePathHash>> {
         let mut state = self.state.lock();
-        let staying = |hash: &&StorePathHash| state.bond(&(cache, **hash)).promise();
+        let staying = |hash: &&StorePathHash| state.handover(&(cache, **hash)).promise();
         let staying: Vec<StorePathHash> = hashes.iter().filter(staying).copied().collect();
         if state.promised.len() + staying.len() > PROMISED_MAX {
             return Ok(Vec::new());
@@ -96,21 +96,21 @@ impl LastCopies {
     }
 
     pub(crate) fn ask(&self, keys: &[Key]) {
-        self.change(keys.iter().copied(), Bond::ask);
+        self.change(keys.iter().copied(), Handover::request);
     }
 
     /// Records which node promised. A path whose handover was cancelled stays bound.
     pub(crate) fn answered(&self, key: Key, keeper: Option<NodeId>) {
-        self.change([key], |bond| bond.answered(keeper));
+        self.change([key], |handover| handover.responded(keeper));
     }
 
-    fn change(&self, keys: impl IntoIterator<Item = Key>, change: impl Fn(&mut Bond)) {
+    fn change(&self, keys: impl IntoIterator<Item = Key>, change: impl Fn(&mut Handover)) {
         let mut state = self.state.lock();
         for key in keys {
-            let mut bond = state.bond(&key);
-            change(&mut bond);
-            match bond.is_leaving() {
-                true => state.leaving.insert(key, bond),
+            let mut handover = state.handover(&key);
+            change(&mut handover);
+            match handover.is_leaving() {
+                true => state.leaving.insert(key, handover),
                 false => state.leaving.remove(&key),
             };
         }
@@ -137,7 +137,7 @@ impl LastCopies {
         }
         for key in gone {
             // A request in flight is resolved by its sender.
-            if state.bond(&key).keeper().is_some() {
+            if state.handover(&key).successor().is_some() {
                 state.leaving.remove(&key);
             }
         }
@@ -151,8 +151,8 @@ impl Mesh {
         }
         let is_own =
             self.announcer.is_noted(cache, &hash) || self.announcer.is_announced_here(cache, &hash);
-        let bond = self.last_copies.bond(&key);
-        bond.binds(is_own, |keeper| self.does_keep(keeper, key))
+        let handover = self.last_copies.handover(&key);
+        handover.must_keep(is_own, |keeper| self.does_keep(keeper, key))
             && !self.view.is_durable(cache, hash)
     }
 
@@ -234,9 +234,9 @@ mod tests {
     }
 
     /// Whether this node promised the path, and which node took it over.
-    fn bond(copies: &LastCopies, key: Key) -> (bool, Option<NodeId>) {
-        let bond = copies.bond(&key);
-        (bond.is_promised(), bond.keeper())
+    fn handover(copies: &LastCopies, key: Key) -> (bool, Option<NodeId>) {
+        let handover = copies.handover(&key);
+        (handover.is_promised(), handover.successor())
     }
 
     /// Row G7
@@ -248,20 +248,24 @@ mod tests {
         copies.ask(&[key(1)]);
         assert!(!promise(&copies, key(1)));
         copies.answered(key(1), None);
-        assert_eq!(bond(&copies, key(1)), (false, None));
+        assert_eq!(handover(&copies, key(1)), (false, None));
         assert!(promise(&copies, key(1)));
-        assert_eq!(bond(&copies, key(1)), (true, None));
+        assert_eq!(handover(&copies, key(1)), (true, None));
         // Hand the path over.
         copies.ask(&[key(1)]);
-        assert_eq!(bond(&copies, key(1)), (true, None), "bound while it asks");
+        assert_eq!(
+            handover(&copies, key(1)),
+            (true, None),
+            "bound while it asks"
+        );
         copies.answered(key(1), Some(keeper));
-        assert_eq!(bond(&copies, key(1)), (true, Some(keeper)));
+        assert_eq!(handover(&copies, key(1)), (true, Some(keeper)));
         assert!(!promise(&copies, key(1)));
         // The keeper does not keep it after all.
         copies.ask(&[key(1)]);
-        assert_eq!(bond(&copies, key(1)), (true, None));
+        assert_eq!(handover(&copies, key(1)), (true, None));
         copies.answered(key(1), None);
-        assert_eq!(bond(&copies, key(1)), (true, None));
+        assert_eq!(handover(&copies, key(1)), (true, None));
     }
 
     #[test]
@@ -272,7 +276,7 @@ mod tests {
         copies.stay(key(1).0, &[key(1).1]);
         assert!(promise(&copies, key(1)), "another may rely on it now");
         copies.answered(key(1), Some(NodeId::from_bytes([7; 32])));
-        assert_eq!(bond(&copies, key(1)), (true, None));
+        assert_eq!(handover(&copies, key(1)), (true, None));
     }
 
     #[test]
@@ -283,8 +287,8 @@ mod tests {
         copies.ask(&[key(2)]);
         copies.answered(key(2), Some(NodeId::from_bytes([7; 32])));
         let copies = open(&dir);
-        assert_eq!(bond(&copies, key(1)), (true, None));
-        assert_eq!(bond(&copies, key(2)), (false, None));
+        assert_eq!(handover(&copies, key(1)), (true, None));
+        assert_eq!(handover(&copies, key(2)), (false, None));
         copies.forget(|key| *key == self::key(1), |_| true);
         assert_eq!(open(&dir).promised(), 0);
     }

@@ -113,7 +113,7 @@ impl Log for LogFiles {
     }
 
     /// Overwrites in place if the length matches, otherwise rewrites the file. Durable.
-    fn mend(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
+    fn repair(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
         self.mend_in(node, seq, &bytes).map_err(at(node, seq))
     }
 

@@ -10,7 +10,7 @@ use attic_p2p::membership::Role;
 use attic_p2p::membership::address::Address;
 use attic_p2p::membership::certificate::{Certificate, Delegation, DelegationUse, Holder, Issuer};
 use attic_p2p::membership::gate::{
-    GateState, GateView, RefusedBy, Standing, check_renewal, check_renewed,
+    GateState, GateView, Membership, RefusedBy, check_renewal, check_renewed,
 };
 use attic_p2p::membership::genesis::{ClusterKey, Genesis};
 use attic_p2p::membership::hello::Refusal;
@@ -63,8 +63,8 @@ impl Members {
         charter: Charter,
     ) -> Result<Members, ClusterFileError> {
         let invites = Mutex::new(files.invites()?);
-        let (standing, key) = (Standing::Member(charter.certificate), charter.cluster_key);
-        let members = Members::new(identity, files, charter.genesis, standing, key);
+        let (membership, key) = (Membership::Member(charter.certificate), charter.cluster_key);
+        let members = Members::new(identity, files, charter.genesis, membership, key);
         Ok(Members { invites, ..members })
     }
 
@@ -73,7 +73,7 @@ impl Members {
         identity: &Identity,
         files: ClusterFiles,
         genesis: Genesis,
-        standing: Standing,
+        membership: Membership,
         cluster_key: Option<ClusterKey>,
     ) -> Members {
         Members {
@@ -81,7 +81,7 @@ impl Members {
                 node: identity.node_id(),
                 sealing_key: OpeningKey::of(identity).sealing_key(),
                 genesis,
-                standing,
+                membership,
                 revocations: Revocations::default(),
                 issues: cluster_key.is_some(),
                 issuers: Vec::new(),
@@ -112,9 +112,9 @@ impl Members {
 
     /// This node's certificate; `None` while it is joining.
     pub(crate) fn certificate(&self) -> Option<Signed<Certificate>> {
-        match &self.view().standing {
-            Standing::Member(certificate) => Some(certificate.clone()),
-            Standing::Joining(_) => None,
+        match &self.view().membership {
+            Membership::Member(certificate) => Some(certificate.clone()),
+            Membership::Joining(_) => None,
         }
     }
 
@@ -311,8 +311,8 @@ impl Members {
 
     fn set_certificate(&self, certificate: Signed<Certificate>) {
         let mut view = self.view.write();
-        let was_member = matches!(view.standing, Standing::Member(_));
-        Arc::make_mut(&mut view).standing = Standing::Member(certificate);
+        let was_member = matches!(view.membership, Membership::Member(_));
+        Arc::make_mut(&mut view).membership = Membership::Member(certificate);
         if was_member {
             self.renewed.notify_one();
         }

@@ -151,7 +151,7 @@ impl Runtime {
                     None => return,
                 },
                 Some(Found { segments, folded }) = found.recv() => {
-                    self.handle(Event::Found(segments), None).await;
+                    self.handle(Event::FromBucket(segments), None).await;
                     // The caller may be gone.
                     let _ = folded.send(());
                 }
@@ -242,10 +242,10 @@ impl Runtime {
             let segments = repairs.damaged;
             tracing::warn!(segments, "parts of the cluster's logs are corrupt");
         }
-        if repairs.mended > before.mended {
+        if repairs.repaired > before.repaired {
             tracing::warn!(left = repairs.damaged, "restored a corrupt segment");
         }
-        if repairs.healed > before.healed {
+        if repairs.corrected > before.corrected {
             tracing::warn!("the directory did not match the logs and was rebuilt");
         }
         if repairs.contradicted > before.contradicted {

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Deref;
 use std::sync::Arc;
 
-use attic_p2p::collector::Life;
-use attic_p2p::directory::{Directory, Outlived, PathUse};
+use attic_p2p::collector::Liveness;
+use attic_p2p::directory::{Directory, PathUse, StaleRenewal};
 use attic_p2p::ids::{CacheId, Dot, NodeId};
 use attic_p2p::log::{Log, LogError};
 use attic_p2p::membership::certificate::Certificate;
@@ -103,7 +103,7 @@ impl DirectoryView {
 
     /// Why a path is not in a cache any more; `None` if it is, or never was.
     pub(crate) fn why_removed(&self, cache: CacheId, hash: &StorePathHash) -> Option<DelReason> {
-        self.directory().why_removed(cache, *hash)
+        self.directory().removal_reason(cache, *hash)
     }
 
     /// Visits each announced path of a cache with its last use.
@@ -200,8 +200,8 @@ impl DirectoryView {
     }
 
     /// Renewals of a path that outlived their originals; see [`Directory::outlived`].
-    pub(crate) fn outlived(&self, cache: CacheId, hash: &StorePathHash) -> Vec<Outlived> {
-        let found = self.read(|directory, log| directory.outlived(log, cache, *hash));
+    pub(crate) fn outlived(&self, cache: CacheId, hash: &StorePathHash) -> Vec<StaleRenewal> {
+        let found = self.read(|directory, log| directory.stale_renewals(log, cache, *hash));
         found.unwrap_or_else(|error| {
             tracing::error!(cause = chain(&error), "the directory cannot be read");
             Vec::new()
@@ -288,15 +288,15 @@ impl DirectoryView {
     }
 
     /// The liveness of a path record. `Unknown` on error.
-    pub(crate) fn life(&self, dot: Dot) -> Life {
-        let life = self.read(|directory, log| directory.life(log, dot));
-        logged(life.map(Some)).unwrap_or(Life::Unknown)
+    pub(crate) fn life(&self, dot: Dot) -> Liveness {
+        let life = self.read(|directory, log| directory.liveness(log, dot));
+        logged(life.map(Some)).unwrap_or(Liveness::Unknown)
     }
 
     /// All live path records and whether each is durable.
     pub(crate) fn living(&self) -> HashMap<Dot, bool> {
         let mut living = HashMap::new();
-        self.directory().each_living(|dot, is_durable| {
+        self.directory().each_live_path(|dot, is_durable| {
             living.insert(dot, is_durable);
         });
         living
@@ -394,7 +394,7 @@ impl DirectoryView {
     pub(crate) fn made_by(&self, node: NodeId) -> Vec<(CacheId, CacheName)> {
         let directory = self.directory();
         let caches = directory.caches().into_iter();
-        let made = caches.filter(|view| directory.makers(view.id).contains(&node));
+        let made = caches.filter(|view| directory.creators(view.id).contains(&node));
         made.map(|view| (view.id, view.name)).collect()
     }
 

@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::collector::{
-    Blocked, Clocks, Collector, Fate, Life, Limits, Plan, PlanInput, ReferencesFull, Repack, Stop,
-    outdated,
+    AbortReason, Clocks, Collector, KeepReason, Limits, Liveness, PackState, Plan, PlanInput,
+    ReferencesFull, Repack, outdated,
 };
 use attic_p2p::ids::{Dot, NodeId};
 use attic_p2p::journal::{
@@ -96,12 +96,12 @@ pub(crate) async fn collect(
     let (mut reply, mut lost) = (summary(&plan), Vec::new());
     let mut going = run.ripe(&plan, &mut reply)?;
     if !order.dry_run {
-        if plan.going().is_err() {
+        if plan.to_delete().is_err() {
             // Condemn nothing new, but finish earlier deletions: they were safe to start.
             going.clear();
         }
         run.drive(own, going, &plan, &mut known, &mut reply).await?;
-        if plan.stops.is_empty() {
+        if plan.abort_reasons.is_empty() {
             reply.rewritten = run.rewrite_sparse(&plan, &known).await?;
         } else if is_lost(&plan) {
             (reply.healed, lost) = run.heal(&plan).await?;
@@ -109,16 +109,16 @@ pub(crate) async fn collect(
         run.clear_away().await?;
     }
     reply.dry_run = order.dry_run;
-    reply.stops = Vec::from_iter(plan.stops.iter().map(|stop| explained(stop, &lost)));
+    reply.stops = Vec::from_iter(plan.abort_reasons.iter().map(|stop| explained(stop, &lost)));
     reply.keeps_versions = shared.remote.health().keeps_versions;
     Ok(reply)
 }
 
 /// Why nothing was condemned, with a remedy if the user has one.
-fn explained(stop: &Stop, lost: &[StorePath]) -> String {
+fn explained(stop: &AbortReason, lost: &[StorePath]) -> String {
     match stop {
-        Stop::TooMany { .. } => format!("{stop}: if that is right, `gc --force`"),
-        Stop::Lost { .. } if !lost.is_empty() => {
+        AbortReason::TooMany { .. } => format!("{stop}: if that is right, `gc --force`"),
+        AbortReason::Lost { .. } if !lost.is_empty() => {
             let named = lost.iter().take(LOST_NAMED_MAX).map(StorePath::to_string);
             let named = named.collect::<Vec<_>>().join(", ");
             let more = match lost.len().saturating_sub(LOST_NAMED_MAX) {
@@ -129,14 +129,16 @@ fn explained(stop: &Stop, lost: &[StorePath]) -> String {
                 "{stop}, and no node that answers has a copy of {named}{more}: push that again, or remove it"
             )
         }
-        Stop::Damaged { .. } | Stop::Clocks { .. } | Stop::Lost { .. } => stop.to_string(),
+        AbortReason::Damaged { .. } | AbortReason::Clocks { .. } | AbortReason::Lost { .. } => {
+            stop.to_string()
+        }
     }
 }
 
 /// Whether a durable record has lost packs.
 fn is_lost(plan: &Plan) -> bool {
-    let mut stops = plan.stops.iter();
-    stops.any(|stop| matches!(stop, Stop::Lost { .. }))
+    let mut stops = plan.abort_reasons.iter();
+    stops.any(|stop| matches!(stop, AbortReason::Lost { .. }))
 }
 
 struct Run<'a> {
@@ -238,7 +240,7 @@ impl Run<'_> {
             limits.share_max_percent = 100;
         }
         let lives = self.lives(known).await?;
-        let spoilt: Vec<PackId> = self.shared.damaged_packs().into_iter().collect();
+        let damaged_packs: Vec<PackId> = self.shared.damaged_packs().into_iter().collect();
         let damaged: Vec<String> = known.damaged.iter().cloned().collect();
         let noted = read_dead(&self.mesh.announcer.files).into_iter();
         let allowed = Vec::from_iter(noted.filter_map(|(pack, of)| of.is_allowed.then_some(pack)));
@@ -246,7 +248,7 @@ impl Run<'_> {
             listed: &listed,
             references: &known.references,
             damaged: &damaged,
-            spoilt: &spoilt,
+            damaged_packs: &damaged_packs,
             condemned,
             allowed: &allowed,
             now: Clocks { server, own: now() },
@@ -256,7 +258,7 @@ impl Run<'_> {
     }
 
     /// A snapshot of the life of each record, from a replica at least as current as the journals.
-    async fn lives(&self, known: &Known) -> Result<impl Fn(&Dot) -> Life, CollectError> {
+    async fn lives(&self, known: &Known) -> Result<impl Fn(&Dot) -> Liveness, CollectError> {
         let (view, mut carried) = (&self.mesh.view, known.carried.iter());
         if let Some((node, _)) = carried.find(|(node, seq)| view.lacks(**node, **seq)) {
             return Err(CollectError::Behind(*node));
@@ -264,12 +266,12 @@ impl Run<'_> {
         let living = self.mesh.blocking(|mesh| mesh.view.living()).await;
         let are_durable = living.values().all(|is_durable| *is_durable);
         Ok(move |dot: &Dot| match living.get(dot) {
-            _ if self.gone.contains(dot) => Life::Dead,
-            Some(true) => Life::Durable,
-            Some(false) => Life::Live,
+            _ if self.gone.contains(dot) => Liveness::Dead,
+            Some(true) => Liveness::Durable,
+            Some(false) => Liveness::Live,
             None => match view.life(*dot) {
                 // The superseding record is about to reference the same packs.
-                Life::Dead if !are_durable && view.is_reannounced(*dot) => Life::Lingering,
+                Liveness::Dead if !are_durable && view.is_reannounced(*dot) => Liveness::Lingering,
                 life => life,
             },
         })
@@ -282,12 +284,12 @@ impl Run<'_> {
         let grace = s3.as_ref().map_or(0, |s3| s3.grace.as_secs());
         let (before, now) = (read_dead(files), unix_now());
         let (mut all, mut ripe) = (BTreeMap::new(), BTreeSet::new());
-        let going = plan.packs.iter().filter(|(_, fate)| fate.goes());
-        for (listed, fate) in going {
+        let going = plan.packs.iter().filter(|(_, state)| state.is_garbage());
+        for (listed, state) in going {
             let known = before.get(&listed.pack);
             // Deleting a replaced pack loses nothing, even after the records naming both copies are
             // gone.
-            let is_allowed = self.order.force || *fate == Fate::Replaced;
+            let is_allowed = self.order.force || *state == PackState::Replaced;
             let dead = Dead {
                 since: known.map_or(now, |dead| now.min(dead.since)),
                 is_allowed: is_allowed || known.is_some_and(|dead| dead.is_allowed),
@@ -333,14 +335,14 @@ impl Run<'_> {
                     self.shared.remote.put(&key, bytes.into()).await?;
                     write.written()
                 }
-                Collector::Look(look) => {
+                Collector::ReadJournals(look) => {
                     self.read_journals(known).await?;
                     let lives = self.lives(known).await?;
                     asked.clone_from(look.condemned());
                     // Dead records must also be dead to a node that has only the bucket.
                     self.mesh.carry(self.shared).await?;
                     match known.damaged.is_empty() {
-                        true => block_in_place(|| look.looked(&known.references, lives)),
+                        true => block_in_place(|| look.read(&known.references, lives)),
                         false => look.unreadable(),
                     }
                 }
@@ -356,10 +358,10 @@ impl Run<'_> {
                         Err(error) => return Err(error.into()),
                     }
                 }
-                Collector::Seek(seek) => {
+                Collector::CheckPacks(seek) => {
                     let there = self.listed(seek.packs()).await?;
                     self.shared.read_marks().await?;
-                    seek.sought(&(&there - &self.shared.damaged_packs()))
+                    seek.checked(&(&there - &self.shared.damaged_packs()))
                 }
                 Collector::Delete(delete) => {
                     looks += 1;
@@ -378,7 +380,7 @@ impl Run<'_> {
                             self.shared.index().forget(*pack);
                         }
                     }
-                    delete.looked(|pack| there.contains(pack))
+                    delete.checked(|pack| there.contains(pack))
                 }
             };
         }
@@ -397,7 +399,7 @@ impl Run<'_> {
             return Ok(0);
         }
         let dots = Vec::from_iter(known.references.records_of(&without));
-        let paths = self.paths(dots, &[Life::Live, Life::Durable], usize::MAX);
+        let paths = self.paths(dots, &[Liveness::Live, Liveness::Durable], usize::MAX);
         let keys = paths.await.into_keys().collect();
         let written = rewrite(self.mesh, self.shared, &keys, &without).await?;
         if written == keys {
@@ -416,7 +418,7 @@ impl Run<'_> {
     /// and the paths still lost.
     async fn heal(&self, plan: &Plan) -> Result<(u64, Vec<StorePath>), CollectError> {
         let broken = Vec::from_iter(plan.broken.clone());
-        let mut left = self.paths(broken, &[Life::Durable], HEALED_MAX).await;
+        let mut left = self.paths(broken, &[Liveness::Durable], HEALED_MAX).await;
         let mut written = 0;
         // Each round avoids the packs found missing in the previous one.
         for _ in 0..HEAL_ROUNDS {
@@ -440,7 +442,7 @@ impl Run<'_> {
     async fn paths(
         &self,
         dots: Vec<Dot>,
-        lives: &'static [Life],
+        lives: &'static [Liveness],
         most: usize,
     ) -> BTreeMap<Key, StorePath> {
         let find = move |Mesh { view, .. }: &Mesh| {
@@ -483,10 +485,10 @@ fn summary(plan: &Plan) -> CollectReply {
     let count = |wanted| plan.packs.iter().filter(|(_, of)| *of == wanted).count() as u64;
     CollectReply {
         packs: packs(plan.totals.packs as u64, plan.totals.bytes),
-        going: packs(plan.totals.going as u64, plan.totals.freed),
+        going: packs(plan.totals.garbage as u64, plan.totals.freed),
         sparse: plan.repack().count() as u64,
-        unknown: count(Fate::Stays(Blocked::Unknown)),
-        young: count(Fate::Stays(Blocked::Young)),
+        unknown: count(PackState::Kept(KeepReason::Unknown)),
+        young: count(PackState::Kept(KeepReason::Young)),
         ..CollectReply::default()
     }
 }

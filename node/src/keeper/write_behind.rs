@@ -247,7 +247,7 @@ async fn conclude(
     let mut writer = Writer::new(references);
     loop {
         writer = match writer {
-            Writer::Refer(refer) => {
+            Writer::WriteReferences(refer) => {
                 let references = refer.references().to_vec();
                 journal.lock().await.write(mesh, shared, references).await?;
                 refer.written()
@@ -261,9 +261,9 @@ async fn conclude(
                 let condemnations = condemnations(shared, keeper, key).await?;
                 read.read(&condemnations)
             }
-            Writer::Seek(seek) => {
+            Writer::CheckPacks(seek) => {
                 let there = present(shared, seek.packs()).await?;
-                seek.sought(&there)
+                seek.checked(&there)
             }
             Writer::Done(done) => return Ok(done),
         };

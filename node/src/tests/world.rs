@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use attic_p2p::bulk::BulkStream;
 use attic_p2p::fetch::Tier;
-use attic_p2p::gate::{Answer, Gate, Refusal};
+use attic_p2p::gate::{Gate, GateResponse, Refusal};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, ClusterId, ManifestId, NodeId};
 use attic_p2p::network::{Network, NetworkOptions};
@@ -242,9 +242,9 @@ impl Gate for AllIn {
         Vec::new()
     }
 
-    fn answer(&self, _: NodeId, _: &[u8]) -> BoxFuture<'_, Answer> {
+    fn respond(&self, _: NodeId, _: &[u8]) -> BoxFuture<'_, GateResponse> {
         let (reply, admit) = (Vec::new(), true);
-        Box::pin(async move { Answer { reply, admit } })
+        Box::pin(async move { GateResponse { reply, admit } })
     }
 
     fn accept(&self, _: NodeId, _: &[u8]) -> Result<(), Refusal> {

@@ -288,7 +288,7 @@ impl Desk {
             Done::LookUp(job, object, Some(served)) => {
                 let holding = served.holding.clone();
                 self.keep(object, served);
-                self.step(Event::Found { job, holding });
+                self.step(Event::Found { job, copy: holding });
             }
             Done::LookUp(job, _, None) => self.step(Event::Absent { job }),
             Done::Refused(job) => self.step(Event::Forbidden { job }),

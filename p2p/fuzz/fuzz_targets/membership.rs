@@ -11,7 +11,7 @@ use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::Role;
 use attic_p2p::membership::certificate::{Certificate, Delegation, Holder, Issuer};
-use attic_p2p::membership::gate::{Decision, GateView, Standing, check_hello, check_reply};
+use attic_p2p::membership::gate::{Decision, GateView, Membership, check_hello, check_reply};
 use attic_p2p::membership::genesis::{ClusterKey, Genesis};
 use attic_p2p::membership::hello::{Hello, Reply};
 use attic_p2p::membership::revocation::{Revocation, Revocations};
@@ -79,7 +79,7 @@ fn view() -> GateView {
         node: identity.node_id(),
         sealing_key: OpeningKey::of(&identity).sealing_key(),
         genesis,
-        standing: Standing::Member(Signed::new(certificate, &key)),
+        membership: Membership::Member(Signed::new(certificate, &key)),
         revocations: Revocations::default(),
         issues: true,
         issuers: Vec::new(),

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::ids::NodeId;
-use attic_p2p::provider::{Action, Event, Holding, Provider};
+use attic_p2p::provider::{Action, Event, LocalCopy, Provider};
 use attic_p2p::wire::{Decoder, Frame, Have, Layout, Object};
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
@@ -84,8 +84,8 @@ impl Desk {
                 return;
             };
             let event = match action {
-                Action::LookUp { job, object, .. } => match self.holding(&object) {
-                    Some(holding) => Event::Found { job, holding },
+                Action::LookUp { job, object, .. } => match self.copy(&object) {
+                    Some(copy) => Event::Found { job, copy },
                     None => Event::Absent { job },
                 },
                 Action::Read { job, chunk, .. } => {
@@ -100,10 +100,10 @@ impl Desk {
     }
 
     /// Half of all objects exist.
-    fn holding(&self, object: &Object) -> Option<Holding> {
+    fn copy(&self, object: &Object) -> Option<LocalCopy> {
         let manifest = Bytes::from_static(&[1; 3000]);
         let is_there = object.nar.as_bytes()[0].is_multiple_of(2);
-        is_there.then(|| Holding {
+        is_there.then(|| LocalCopy {
             layout: Arc::clone(&self.layout),
             have: Have::Complete,
             manifest,

@@ -4,34 +4,36 @@
 
 #![no_main]
 
-use attic_p2p::reconcile::{Answer, Ask, BUCKETS, RANGES_MAX, SHARDS_PER_ASK, Summary};
+use attic_p2p::reconcile::{
+    BUCKETS, RANGES_MAX, SHARDS_PER_REQUEST, Summary, SyncRequest, SyncResponse,
+};
 use attic_p2p::segment::SEGMENT_LEN_MAX;
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
-    if let Ok(ask) = Ask::decode(bytes) {
-        if let Ask::Pull { ranges } = &ask {
+    if let Ok(ask) = SyncRequest::decode(bytes) {
+        if let SyncRequest::Pull { ranges } = &ask {
             assert!(ranges.len() <= RANGES_MAX);
         }
-        assert_eq!(Ask::decode(&ask.encode()), Ok(ask));
+        assert_eq!(SyncRequest::decode(&ask.encode()), Ok(ask));
     }
-    if let Ok(answer) = Answer::decode(&Bytes::copy_from_slice(bytes)) {
+    if let Ok(answer) = SyncResponse::decode(&Bytes::copy_from_slice(bytes)) {
         match &answer {
-            Answer::Hello { buckets, .. } => {
+            SyncResponse::Hello { buckets, .. } => {
                 let buckets = buckets.as_deref().unwrap_or(&[0; BUCKETS]);
                 assert_eq!(buckets.len(), BUCKETS);
                 let _ = Summary::of(&[]).differing(buckets);
             }
-            Answer::Tips { .. } => {}
-            Answer::Segments(segments) => {
+            SyncResponse::Tips { .. } => {}
+            SyncResponse::Segments(segments) => {
                 assert!(segments.iter().all(|one| one.len() <= SEGMENT_LEN_MAX));
             }
-            Answer::Shards(digests) => {
-                let whole = usize::from(SHARDS_PER_ASK);
+            SyncResponse::Shards(digests) => {
+                let whole = usize::from(SHARDS_PER_REQUEST);
                 assert!(digests.iter().all(|digests| digests.len() == whole));
             }
         }
-        assert_eq!(Answer::decode(&answer.encode()), Ok(answer));
+        assert_eq!(SyncResponse::decode(&answer.encode()), Ok(answer));
     }
 });

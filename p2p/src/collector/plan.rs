@@ -7,22 +7,22 @@ use std::time::Duration;
 use attic_store::PackId;
 use thiserror::Error;
 
-use crate::collector::references::{Life, Need, References};
+use crate::collector::references::{Liveness, Need, References};
 use crate::ids::Dot;
 use crate::membership::time::UnixTime;
 
-/// The state and fate of every pack in the bucket.
+/// The state of every pack in the bucket.
 ///
 /// A plan is an optimisation. Safety does not depend on it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// All packs with their fates, ascending.
-    pub packs: Vec<(Listed, Fate)>,
+    /// All packs with their states, ascending.
+    pub packs: Vec<(ListedPack, PackState)>,
     /// Live records without a complete reference, ascending. They are not in the bucket yet or, if
     /// they were declared durable, have lost data.
     pub broken: Vec<Dot>,
     /// Reasons to collect nothing.
-    pub stops: Vec<Stop>,
+    pub abort_reasons: Vec<AbortReason>,
     /// Sums.
     pub totals: Totals,
 }
@@ -31,13 +31,13 @@ pub struct Plan {
 #[derive(Clone, Copy, Debug)]
 pub struct PlanInput<'a> {
     /// The packs of the bucket, by a listing that began after the journals were read.
-    pub listed: &'a [Listed],
+    pub listed: &'a [ListedPack],
     /// The references from all journals.
     pub references: &'a References,
     /// Keys of objects among the journals that could not be read as entries.
     pub damaged: &'a [String],
     /// Packs known to be damaged. Records that need them have lost data.
-    pub spoilt: &'a [PackId],
+    pub damaged_packs: &'a [PackId],
     /// Packs condemned by other keepers. They cannot serve as replacements. They are still eligible
     /// for deletion, since their keeper may never return.
     pub condemned: &'a [PackId],
@@ -60,7 +60,7 @@ pub struct Clocks {
 
 /// A pack, as a listing shows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Listed {
+pub struct ListedPack {
     /// The pack's id.
     pub pack: PackId,
     /// Bytes of the object.
@@ -73,10 +73,10 @@ pub struct Listed {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Maximum percentage of packs deleted at once; 100 if the operator overrides it.
-    /// [Replaced](Fate::Replaced) packs do not count, since their data was seen in other packs.
+    /// [Replaced](PackState::Replaced) packs do not count, since their data was seen in other packs.
     pub share_max_percent: u8,
     /// Minimum age for deleting a pack that no journal references. A reference may be in flight.
-    pub unnamed_age: Duration,
+    pub unreferenced_age: Duration,
     /// How far the two clocks may be apart.
     pub clocks_apart_max: Duration,
 }
@@ -85,7 +85,7 @@ impl Default for Limits {
     fn default() -> Limits {
         Limits {
             share_max_percent: 20,
-            unnamed_age: Duration::from_secs(48 * 60 * 60),
+            unreferenced_age: Duration::from_secs(48 * 60 * 60),
             clocks_apart_max: Duration::from_secs(60 * 60),
         }
     }
@@ -93,27 +93,30 @@ impl Default for Limits {
 
 /// The decision for a pack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum PackState {
     /// Keep.
-    Stays(Blocked),
+    Kept(KeepReason),
     /// Delete: every record that needed the pack is dead.
     Dead,
     /// Delete: every record that needs the pack is dead or has another whole reference.
     Replaced,
     /// Delete: the pack is old and no journal ever referenced it.
-    Unnamed,
+    Unreferenced,
 }
 
-impl Fate {
+impl PackState {
     /// Whether the pack should be deleted.
-    pub fn goes(self) -> bool {
-        matches!(self, Fate::Dead | Fate::Replaced | Fate::Unnamed)
+    pub fn is_garbage(self) -> bool {
+        matches!(
+            self,
+            PackState::Dead | PackState::Replaced | PackState::Unreferenced
+        )
     }
 }
 
 /// Why a pack stays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Blocked {
+pub enum KeepReason {
     /// Live records need the pack.
     Live {
         /// Upper bound on the needed bytes. Shared bytes count once per record.
@@ -140,12 +143,12 @@ pub enum Repack {
 
 /// Why nothing is collected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum Stop {
+pub enum AbortReason {
     /// Implausibly many packs would be deleted.
-    #[error("{going} of {packs} packs would be deleted, more than {max_percent} %")]
+    #[error("{garbage} of {packs} packs would be deleted, more than {max_percent} %")]
     TooMany {
         /// Packs that would be deleted without the operator's approval.
-        going: usize,
+        garbage: usize,
         /// Packs of the bucket.
         packs: usize,
         /// The limit, in percent.
@@ -179,14 +182,14 @@ pub struct Totals {
     /// Their bytes.
     pub bytes: u64,
     /// Packs to delete.
-    pub going: usize,
+    pub garbage: usize,
     /// Their bytes.
     pub freed: u64,
 }
 
 impl Plan {
-    /// Builds a plan. Calls `life` once per referenced record.
-    pub fn new(input: PlanInput<'_>, mut life: impl FnMut(&Dot) -> Life) -> Plan {
+    /// Builds a plan. Calls `liveness` once per referenced record.
+    pub fn new(input: PlanInput<'_>, mut liveness: impl FnMut(&Dot) -> Liveness) -> Plan {
         let mut listed = input.listed.to_vec();
         listed.sort_unstable_by_key(|listed| listed.pack);
         listed.dedup_by_key(|listed| listed.pack);
@@ -195,19 +198,19 @@ impl Plan {
         let listing = Listing { listed, places };
 
         // The first pass counts all references, which shows the packs that are worth rewriting.
-        let mut unreliable: HashSet<PackId> = input.spoilt.iter().copied().collect();
-        let (mut usage, mut lives) = (listing.tallies(), Vec::new());
+        let mut unreliable: HashSet<PackId> = input.damaged_packs.iter().copied().collect();
+        let (mut usage, mut livenesses) = (listing.tallies(), Vec::new());
         let (mut broken, mut lost) = (Vec::new(), 0);
         input.references.each_record(|dot, all| {
-            let life = life(&dot);
-            lives.push(life);
+            let liveness = liveness(&dot);
+            livenesses.push(liveness);
             let is_whole = |needs: &&[Need]| listing.is_whole(needs, &unreliable);
-            if matches!(life, Life::Live | Life::Durable) && !all.iter().any(is_whole) {
+            if matches!(liveness, Liveness::Live | Liveness::Durable) && !all.iter().any(is_whole) {
                 broken.push(dot);
-                lost += usize::from(life == Life::Durable);
+                lost += usize::from(liveness == Liveness::Durable);
             }
-            if !life.is_over() {
-                listing.count(&mut usage, all.concat(), life);
+            if !liveness.is_dead() {
+                listing.count(&mut usage, all.concat(), liveness);
             }
         });
         broken.sort_unstable();
@@ -215,9 +218,9 @@ impl Plan {
         // The second counts only the best whole reference of each record, if there is one. All of
         // its packs are kept, so two packs never replace each other.
         unreliable.extend(input.condemned);
-        let (mut kept, mut lives) = (listing.tallies(), lives.into_iter());
+        let (mut kept, mut livenesses) = (listing.tallies(), livenesses.into_iter());
         input.references.each_record(|_, all| {
-            let Some(life) = lives.next().filter(|life| !life.is_over()) else {
+            let Some(liveness) = livenesses.next().filter(|liveness| !liveness.is_dead()) else {
                 return;
             };
             // An empty reference would imply that the record needs no packs.
@@ -225,17 +228,17 @@ impl Plan {
             let whole = whole.filter(|needs| listing.is_whole(needs, &unreliable));
             let best = whole.min_by_key(|needs| listing.rank(needs, &usage));
             let needs = best.map_or_else(|| all.concat(), |needs| needs.to_vec());
-            listing.count(&mut kept, needs, life);
+            listing.count(&mut kept, needs, liveness);
             for (_, place) in all.iter().flat_map(|needs| listing.find(needs)) {
                 kept[place].is_replaced = true;
             }
         });
 
-        let fates = listing.listed.iter().zip(&kept);
-        let fates = fates.map(|(listed, tally)| (*listed, fate(listed, tally, &input)));
-        let packs: Vec<(Listed, Fate)> = fates.collect();
+        let states = listing.listed.iter().zip(&kept);
+        let states = states.map(|(listed, tally)| (*listed, state(listed, tally, &input)));
+        let packs: Vec<(ListedPack, PackState)> = states.collect();
         Plan {
-            stops: stops(&input, &packs, lost),
+            abort_reasons: abort_reasons(&input, &packs, lost),
             totals: totals(&packs),
             packs,
             broken,
@@ -243,31 +246,33 @@ impl Plan {
     }
 
     /// The packs to condemn, ascending, or the first reason to collect nothing.
-    pub fn going(&self) -> Result<impl Iterator<Item = PackId>, &Stop> {
-        self.stops.first().map_or(Ok(self.would_go()), Err)
+    pub fn to_delete(&self) -> Result<impl Iterator<Item = PackId>, &AbortReason> {
+        self.abort_reasons.first().map_or(Ok(self.garbage()), Err)
     }
 
-    /// The packs to delete, ignoring stops, ascending.
-    pub fn would_go(&self) -> impl Iterator<Item = PackId> {
-        let going = self.packs.iter().filter(|(_, fate)| fate.goes());
-        going.map(|(listed, _)| listed.pack)
+    /// The packs to delete, ignoring the reasons to abort, ascending.
+    pub fn garbage(&self) -> impl Iterator<Item = PackId> {
+        let garbage = self.packs.iter().filter(|(_, state)| state.is_garbage());
+        garbage.map(|(listed, _)| listed.pack)
     }
 
     /// The packs worth rewriting, ascending. All records that need them are known to be live and
     /// have no better reference.
     pub fn repack(&self) -> impl Iterator<Item = (PackId, Repack)> {
-        self.packs.iter().filter_map(|(listed, fate)| match *fate {
-            Fate::Stays(Blocked::Live { len_max, mixed }) if !mixed => {
-                Some((listed.pack, Repack::of(listed, len_max)?))
-            }
-            _ => None,
-        })
+        self.packs
+            .iter()
+            .filter_map(|(listed, state)| match *state {
+                PackState::Kept(KeepReason::Live { len_max, mixed }) if !mixed => {
+                    Some((listed.pack, Repack::of(listed, len_max)?))
+                }
+                _ => None,
+            })
     }
 }
 
 impl Repack {
     /// The reason to rewrite a pack with at most `live_len` needed bytes, if any.
-    fn of(listed: &Listed, live_len: u64) -> Option<Repack> {
+    fn of(listed: &ListedPack, live_len: u64) -> Option<Repack> {
         // Exclude the framing, or a tiny pack would be rewritten forever.
         if live_len.saturating_mul(2) < listed.len.saturating_sub(FRAME_LEN) {
             return Some(Repack::Sparse);
@@ -280,7 +285,7 @@ impl Repack {
 #[derive(Clone, Copy, Debug, Default)]
 struct Tally {
     live_len: u64,
-    is_named: bool,
+    is_referenced: bool,
     is_live: bool,
     is_lingering: bool,
     is_unknown: bool,
@@ -290,17 +295,17 @@ struct Tally {
 
 /// The packs of the bucket, ascending.
 struct Listing {
-    listed: Vec<Listed>,
+    listed: Vec<ListedPack>,
     /// The index into `listed` of each referenced pack, by its number.
     places: Vec<Option<usize>>,
 }
 
 impl Listing {
-    /// A tally per listed pack, with only `is_named` set.
+    /// A tally per listed pack, with only `is_referenced` set.
     fn tallies(&self) -> Vec<Tally> {
         let mut tallies = vec![Tally::default(); self.listed.len()];
         for place in self.places.iter().flatten() {
-            tallies[*place].is_named = true;
+            tallies[*place].is_referenced = true;
         }
         tallies
     }
@@ -317,19 +322,19 @@ impl Listing {
     }
 
     /// Adds the needs of one record. Each pack counts once, with its largest need.
-    fn count(&self, tallies: &mut [Tally], mut needs: Vec<Need>, life: Life) {
+    fn count(&self, tallies: &mut [Tally], mut needs: Vec<Need>, liveness: Liveness) {
         needs.sort_unstable_by_key(|need| (need.pack, Reverse(need.len)));
         needs.dedup_by_key(|need| need.pack);
         for (need, place) in self.find(&needs) {
             let tally = &mut tallies[place];
-            match life {
-                Life::Live | Life::Durable => {
+            match liveness {
+                Liveness::Live | Liveness::Durable => {
                     tally.is_live = true;
                     tally.live_len += u64::from(need.len);
                 }
-                Life::Lingering => tally.is_lingering = true,
-                Life::Unknown => tally.is_unknown = true,
-                Life::Dead => {}
+                Liveness::Lingering => tally.is_lingering = true,
+                Liveness::Unknown => tally.is_unknown = true,
+                Liveness::Dead => {}
             }
         }
     }
@@ -352,64 +357,70 @@ impl Listing {
     }
 }
 
-fn fate(listed: &Listed, tally: &Tally, input: &PlanInput<'_>) -> Fate {
+fn state(listed: &ListedPack, tally: &Tally, input: &PlanInput<'_>) -> PackState {
     let age = input.now.server.since(listed.modified);
     match () {
-        () if tally.is_live => Fate::Stays(Blocked::Live {
+        () if tally.is_live => PackState::Kept(KeepReason::Live {
             len_max: tally.live_len.min(listed.len),
             mixed: tally.is_lingering || tally.is_unknown,
         }),
-        () if tally.is_unknown => Fate::Stays(Blocked::Unknown),
-        () if tally.is_lingering => Fate::Stays(Blocked::Lingering),
-        () if tally.is_replaced => Fate::Replaced,
-        () if tally.is_named => Fate::Dead,
-        () if age < input.limits.unnamed_age => Fate::Stays(Blocked::Young),
-        () => Fate::Unnamed,
+        () if tally.is_unknown => PackState::Kept(KeepReason::Unknown),
+        () if tally.is_lingering => PackState::Kept(KeepReason::Lingering),
+        () if tally.is_replaced => PackState::Replaced,
+        () if tally.is_referenced => PackState::Dead,
+        () if age < input.limits.unreferenced_age => PackState::Kept(KeepReason::Young),
+        () => PackState::Unreferenced,
     }
 }
 
 /// Upper bound on the framing bytes of a pack with few entries.
 const FRAME_LEN: u64 = 4096;
 
-fn totals(packs: &[(Listed, Fate)]) -> Totals {
+fn totals(packs: &[(ListedPack, PackState)]) -> Totals {
     let mut totals = Totals::default();
-    for (listed, fate) in packs {
+    for (listed, state) in packs {
         totals.packs += 1;
         totals.bytes = totals.bytes.saturating_add(listed.len);
-        if fate.goes() {
-            totals.going += 1;
+        if state.is_garbage() {
+            totals.garbage += 1;
             totals.freed = totals.freed.saturating_add(listed.len);
         }
     }
     totals
 }
 
-fn stops(input: &PlanInput<'_>, packs: &[(Listed, Fate)], lost: usize) -> Vec<Stop> {
+fn abort_reasons(
+    input: &PlanInput<'_>,
+    packs: &[(ListedPack, PackState)],
+    lost: usize,
+) -> Vec<AbortReason> {
     let damaged = input.damaged.iter().cloned();
-    let mut stops: Vec<Stop> = damaged.map(|key| Stop::Damaged { key }).collect();
+    let mut abort_reasons: Vec<AbortReason> =
+        damaged.map(|key| AbortReason::Damaged { key }).collect();
     let Clocks { server, own } = input.now;
     let apart = server.since(own).max(own.since(server));
     if apart > input.limits.clocks_apart_max {
-        stops.push(Stop::Clocks { apart });
+        abort_reasons.push(AbortReason::Clocks { apart });
     }
     if lost > 0 {
-        stops.push(Stop::Lost { records: lost });
+        abort_reasons.push(AbortReason::Lost { records: lost });
     }
     let allowed: HashSet<PackId> = input.allowed.iter().copied().collect();
-    let is_at_risk = |(listed, fate): &&(Listed, Fate)| {
-        matches!(fate, Fate::Dead | Fate::Unnamed) && !allowed.contains(&listed.pack)
+    let is_at_risk = |(listed, state): &&(ListedPack, PackState)| {
+        matches!(state, PackState::Dead | PackState::Unreferenced)
+            && !allowed.contains(&listed.pack)
     };
-    let going = packs.iter().filter(is_at_risk).count();
+    let garbage = packs.iter().filter(is_at_risk).count();
     let packs = packs.len();
     let max_percent = input.limits.share_max_percent;
-    if going * 100 > packs * usize::from(max_percent) {
-        stops.push(Stop::TooMany {
-            going,
+    if garbage * 100 > packs * usize::from(max_percent) {
+        abort_reasons.push(AbortReason::TooMany {
+            garbage,
             packs,
             max_percent,
         });
     }
-    stops
+    abort_reasons
 }
 
 /// Bytes below which a pack is small.

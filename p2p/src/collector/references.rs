@@ -51,7 +51,7 @@ pub(super) struct Need {
 
 /// The liveness of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Life {
+pub enum Liveness {
     /// Live, and declared durable by a keeper.
     Durable,
     /// Live.
@@ -64,10 +64,10 @@ pub enum Life {
     Dead,
 }
 
-impl Life {
+impl Liveness {
     /// Whether the record's data is certainly no longer needed.
-    pub fn is_over(self) -> bool {
-        self == Life::Dead
+    pub fn is_dead(self) -> bool {
+        self == Liveness::Dead
     }
 }
 
@@ -109,13 +109,13 @@ impl References {
     pub(super) fn claims(
         &self,
         sets: &Condemnations,
-        mut life: impl FnMut(&Dot) -> Life,
+        mut liveness: impl FnMut(&Dot) -> Liveness,
     ) -> Claims {
         let condemned = self.numbers(&sets.condemned);
         let doomed = self.numbers(&sets.doomed);
         let mut records: BTreeMap<_, Vec<Vec<u32>>> = BTreeMap::new();
         for row in self.rows_needing(&condemned) {
-            if !life(&self.dot(row)).is_over() {
+            if !liveness(&self.dot(row)).is_dead() {
                 records.entry(row.record()).or_default();
             }
         }

@@ -6,50 +6,50 @@ use attic_store::PackId;
 
 use crate::collector::claims::Claims;
 use crate::collector::reading::Reading;
-use crate::collector::{Collector, Look};
+use crate::collector::{Collector, ReadJournals};
 use crate::ids::NodeId;
 use crate::journal::Condemnations;
 
 /// The next step is listing all condemnation keys.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ListCondemnations {
-    found: Found,
+    review: Review,
 }
 
 /// The next step is reading condemnations.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ReadCondemnations {
-    found: Found,
+    review: Review,
     reading: Reading,
 }
 
 /// The next step is checking that the replacement packs exist.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct SeekPacks {
-    found: Found,
+pub struct CheckReplacements {
+    review: Review,
     packs: BTreeSet<PackId>,
 }
 
-/// The claims found in the journals on the condemned packs.
+/// The condemned packs under review, with the claims on them that the journals hold.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Found {
-    pub(super) look: Look,
+pub(super) struct Review {
+    pub(super) step: ReadJournals,
     pub(super) claims: Claims,
 }
 
-impl Found {
+impl Review {
     /// Goes on to check the alternatives, if there are any.
     pub(super) fn compare(self) -> Collector {
         match self.claims.alternatives().is_empty() {
             true => self.doom(),
-            false => Collector::List(ListCondemnations { found: self }),
+            false => Collector::List(ListCondemnations { review: self }),
         }
     }
 
     fn read(mut self, reading: Reading) -> Collector {
         if !reading.is_done() {
             return Collector::Read(ReadCondemnations {
-                found: self,
+                review: self,
                 reading,
             });
         }
@@ -57,7 +57,10 @@ impl Found {
         let packs = self.claims.alternatives();
         match packs.is_empty() {
             true => self.doom(),
-            false => Collector::Seek(SeekPacks { found: self, packs }),
+            false => Collector::CheckPacks(CheckReplacements {
+                review: self,
+                packs,
+            }),
         }
     }
 
@@ -69,7 +72,7 @@ impl Found {
     }
 
     fn doom(self) -> Collector {
-        self.look.doom(&self.claims.saved)
+        self.step.doom(&self.claims.saved)
     }
 }
 
@@ -79,8 +82,8 @@ impl ListCondemnations {
     /// packs.
     pub fn listed<'a>(self, keys: impl IntoIterator<Item = &'a str>) -> Collector {
         match Reading::listed(keys.into_iter().collect()) {
-            Ok(reading) => self.found.read(reading),
-            Err(_) => self.found.without_alternatives(),
+            Ok(reading) => self.review.read(reading),
+            Err(_) => self.review.without_alternatives(),
         }
     }
 }
@@ -93,19 +96,19 @@ impl ReadCondemnations {
 
     /// Continues with the object's content.
     pub fn read(mut self, condemnations: &Condemnations) -> Collector {
-        let packs = self.found.claims.alternatives();
+        let packs = self.review.claims.alternatives();
         self.reading.read(condemnations, packs.into_iter());
-        self.found.read(self.reading)
+        self.review.read(self.reading)
     }
 
     /// Saves all referenced packs, because the object is damaged or was replaced by a newer
     /// version.
     pub fn unreadable(self) -> Collector {
-        self.found.without_alternatives()
+        self.review.without_alternatives()
     }
 }
 
-impl SeekPacks {
+impl CheckReplacements {
     /// The packs to check for existence.
     pub fn packs(&self) -> &BTreeSet<PackId> {
         &self.packs
@@ -113,9 +116,9 @@ impl SeekPacks {
 
     /// Continues with the packs that exist. All checks must start after the condemnations were
     /// read.
-    pub fn sought(mut self, there: &BTreeSet<PackId>) -> Collector {
+    pub fn checked(mut self, there: &BTreeSet<PackId>) -> Collector {
         let gone: BTreeSet<PackId> = self.packs.difference(there).copied().collect();
-        self.found.claims = self.found.claims.without(&gone);
-        self.found.doom()
+        self.review.claims = self.review.claims.without(&gone);
+        self.review.doom()
     }
 }

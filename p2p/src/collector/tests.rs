@@ -37,9 +37,9 @@ fn written(collector: Collector) -> (u64, Condemnations, Collector) {
 }
 
 /// A restarted collector that has restated `own`.
-fn looking(own: &Condemnations) -> Look {
+fn looking(own: &Condemnations) -> ReadJournals {
     match written(Collector::resume(1, [own])).2 {
-        Collector::Look(look) => look,
+        Collector::ReadJournals(look) => look,
         other => panic!("{other:?}"),
     }
 }
@@ -51,25 +51,25 @@ fn a_collection_condemns_looks_dooms_deletes_and_forgets() {
     };
     let (version, content, collector) = written(idle.condemn(packs([1, 2, 3])));
     assert_eq!((version, content), (7, sets([1, 2, 3], [])));
-    let Collector::Look(look) = collector else {
+    let Collector::ReadJournals(look) = collector else {
         panic!("{collector:?}");
     };
     assert_eq!(look.condemned(), &packs([1, 2, 3]));
     let references = journalled(&[reference(1, [2, 9]), reference(2, [3])]);
-    let (version, content, collector) = written(look.looked(&references, one_lives));
+    let (version, content, collector) = written(look.read(&references, one_lives));
     assert_eq!((version, content), (8, sets([], [1, 3])));
     let Collector::Delete(delete) = collector else {
         panic!("{collector:?}");
     };
     assert_eq!(delete.left(), &packs([1, 3]));
-    let Collector::Delete(delete) = delete.looked(|left| *left == pack(3)) else {
+    let Collector::Delete(delete) = delete.checked(|left| *left == pack(3)) else {
         panic!("one is still there");
     };
     assert_eq!(
         (delete.left(), delete.doomed()),
         (&packs([3]), &packs([1, 3]))
     );
-    let (version, content, collector) = written(delete.looked(|_| false));
+    let (version, content, collector) = written(delete.checked(|_| false));
     assert_eq!((version, content), (9, sets([], [])));
     assert!(matches!(collector, Collector::Idle(_)));
 }
@@ -78,7 +78,7 @@ fn a_collection_condemns_looks_dooms_deletes_and_forgets() {
 fn referenced_packs_are_no_longer_condemned() {
     let look = looking(&sets([1], []));
     let unreadable = look.clone().unreadable();
-    let looked = look.looked(&journalled(&[reference(1, [1])]), one_lives);
+    let looked = look.read(&journalled(&[reference(1, [1])]), one_lives);
     assert_eq!(looked, unreadable, "an unread entry may be a reference");
     let (version, content, collector) = written(looked);
     assert_eq!((version, content), (3, sets([], [])));
@@ -94,10 +94,10 @@ fn journalled(all: &[Reference]) -> References {
 }
 
 /// Only the first record may be live.
-fn one_lives(dot: &Dot) -> Life {
+fn one_lives(dot: &Dot) -> Liveness {
     match dot.seq {
-        1 => Life::Unknown,
-        _ => Life::Dead,
+        1 => Liveness::Unknown,
+        _ => Liveness::Dead,
     }
 }
 
@@ -108,7 +108,7 @@ fn released(
     others: &[Condemnations],
     there: &BTreeSet<PackId>,
 ) -> (BTreeSet<PackId>, [usize; 3]) {
-    let mut collector = looking(own).looked(&journalled(content), one_lives);
+    let mut collector = looking(own).read(&journalled(content), one_lives);
     let keys = (0..others.len()).map(|n| condemnations_key(&keeper(n as u8 + 1), 1, 7));
     let keys: Vec<String> = keys.collect();
     let mut asked = [0; 3];
@@ -124,10 +124,10 @@ fn released(
                 assert_eq!(read.next().0, &keeper(at as u8 + 1));
                 read.read(&others[at])
             }
-            Collector::Seek(seek) => {
+            Collector::CheckPacks(seek) => {
                 asked[2] += seek.packs().len();
                 let found = there.intersection(seek.packs()).copied().collect();
-                seek.sought(&found)
+                seek.checked(&found)
             }
             Collector::Write(write) => return (write.condemnations().doomed.clone(), asked),
             other => panic!("{other:?}"),
@@ -185,7 +185,7 @@ fn record_with_another_whole_reference_saves_no_packs() {
 fn unreadable_condemnations_prevent_replacement() {
     let look = looking(&sets([1, 2], []));
     let references = journalled(&[reference(1, [1]), reference(1, [6])]);
-    let Collector::List(list) = look.looked(&references, one_lives) else {
+    let Collector::List(list) = look.read(&references, one_lives) else {
         panic!("there is another reference");
     };
     let key = condemnations_key(&keeper(1), 1, 7);
@@ -279,7 +279,7 @@ fn reference<const N: usize>(seq: u64, packs: [u8; N]) -> Reference {
 
 /// A writer that has written `references`.
 fn listing(references: Vec<Reference>) -> List {
-    let Writer::Refer(refer) = Writer::new(references.clone()) else {
+    let Writer::WriteReferences(refer) = Writer::new(references.clone()) else {
         panic!("references come first");
     };
     assert_eq!(refer.references(), references);
@@ -318,7 +318,7 @@ fn record_is_durable_if_its_packs_exist_uncondemned() {
                 };
                 read.read(&sets)
             }
-            Writer::Seek(seek) => break seek,
+            Writer::CheckPacks(seek) => break seek,
             other => panic!("{other:?}"),
         };
     };
@@ -331,7 +331,7 @@ fn record_is_durable_if_its_packs_exist_uncondemned() {
     asked.sort();
     assert_eq!(asked, newest, "all of the highest number");
     assert_eq!(seek.packs(), &packs([1, 2, 4, 5]), "3 is doomed");
-    let Writer::Done(done) = seek.sought(&packs([1, 2, 4])) else {
+    let Writer::Done(done) = seek.checked(&packs([1, 2, 4])) else {
         panic!("nothing is left to do");
     };
     assert_eq!(done.durable, [dot(1), dot(3)]);

@@ -16,20 +16,20 @@ use crate::journal::{Condemnations, Reference};
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Writer {
     /// Write the references.
-    Refer(Refer),
+    WriteReferences(WriteReferences),
     /// List all condemnation keys.
     List(List),
     /// Read the condemnations.
     Read(Read),
     /// Check that the packs exist.
-    Seek(Seek),
+    CheckPacks(CheckPacks),
     /// Finished.
     Done(Done),
 }
 
 /// The next step is writing the references.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Refer {
+pub struct WriteReferences {
     references: Vec<Reference>,
 }
 
@@ -48,7 +48,7 @@ pub struct Read {
 
 /// The next step is checking that the packs exist.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Seek {
+pub struct CheckPacks {
     references: Vec<Reference>,
     packs: BTreeSet<PackId>,
     condemned: BTreeSet<PackId>,
@@ -66,11 +66,11 @@ pub struct Done {
 impl Writer {
     /// Starts with the records' references. The bucket must have acknowledged all new packs.
     pub fn new(references: Vec<Reference>) -> Writer {
-        Writer::Refer(Refer { references })
+        Writer::WriteReferences(WriteReferences { references })
     }
 }
 
-impl Refer {
+impl WriteReferences {
     /// The references to write to the journal.
     pub fn references(&self) -> &[Reference] {
         &self.references
@@ -116,14 +116,14 @@ fn read(references: Vec<Reference>, reading: Reading) -> Writer {
     }
     let condemned = reading.condemned;
     let unchecked = packs(&references).filter(|pack| !condemned.contains(pack));
-    Writer::Seek(Seek {
+    Writer::CheckPacks(CheckPacks {
         packs: unchecked.collect(),
         references,
         condemned,
     })
 }
 
-impl Seek {
+impl CheckPacks {
     /// The packs to check for existence.
     pub fn packs(&self) -> &BTreeSet<PackId> {
         &self.packs
@@ -131,7 +131,7 @@ impl Seek {
 
     /// Continues with the packs that exist. All checks must start after the condemnations were
     /// read.
-    pub fn sought(self, there: &BTreeSet<PackId>) -> Writer {
+    pub fn checked(self, there: &BTreeSet<PackId>) -> Writer {
         let mut unreliable = self.condemned;
         unreliable.extend(self.packs.difference(there));
         let holds = |reference: &&Reference| {

@@ -98,13 +98,13 @@ fn c9_lost_peers_are_found_soon_after_a_partition_heals() {
     // A node that was never connected.
     dialer.add(now, &named(1, node(5)), Origin::Remembered);
     fail_for(&mut dialer, now, Duration::from_secs(600));
-    let healed = now + Duration::from_secs(600);
+    let corrected = now + Duration::from_secs(600);
     for seed in 1..=4 {
         let entry = &dialer.targets[&Target::Node(node(seed))];
-        assert!(entry.next_dial().unwrap() <= healed + PAUSE_LOST_MAX.mul_f64(1.5));
+        assert!(entry.next_dial().unwrap() <= corrected + PAUSE_LOST_MAX.mul_f64(1.5));
     }
-    dialer.connected(healed, node(1), None);
-    assert_eq!(dialer.due(healed + SPREAD, 100).len(), 4);
+    dialer.connected(corrected, node(1), None);
+    assert_eq!(dialer.due(corrected + SPREAD, 100).len(), 4);
 }
 
 #[test]

@@ -159,7 +159,7 @@ impl Directory {
         if last >= seq && self.unfolded.contains(&node) {
             return match log.read(node, seq)? {
                 Some(bytes) if bytes == *segment.bytes() => Ok(()),
-                Some(_) | None => log.mend(node, seq, segment.bytes().clone()),
+                Some(_) | None => log.repair(node, seq, segment.bytes().clone()),
             };
         }
         // Remove the parts of a checkpoint that is overtaken by `segment`, or was void.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use attic_store::{CacheName, NarHash, StorePathHash};
 
-use crate::collector::Life;
+use crate::collector::Liveness;
 use crate::directory::fold::Opened;
 use crate::directory::spot::Spot;
 use crate::directory::{Directory, Durable, NarRow, PathRow};
@@ -298,56 +298,56 @@ impl Directory {
     }
 
     /// The liveness of a path record.
-    pub fn life<L: Log>(&self, log: &L, dot: Dot) -> Result<Life, LogError> {
+    pub fn liveness<L: Log>(&self, log: &L, dot: Dot) -> Result<Liveness, LogError> {
         // A record past the cut never counts, whether it was received earlier or is only in a
         // journal.
         if self.cut(dot.node).is_some_and(|last| last < dot.seq) {
-            return Ok(Life::Dead);
+            return Ok(Liveness::Dead);
         }
         let Some(((author, spot), known)) = self.place(&dot).zip(self.author(dot.node)) else {
-            return Ok(Life::Unknown);
+            return Ok(Liveness::Unknown);
         };
         if dot.seq > known.head.seq || self.is_quarantined(dot.node) {
-            return Ok(Life::Unknown);
+            return Ok(Liveness::Unknown);
         }
         let Some(seq) = known.segment_of(spot) else {
-            return Ok(Life::Dead);
+            return Ok(Liveness::Dead);
         };
         // A damaged record may still be live.
         let Some(segment) = log.segment(dot.node, seq)? else {
-            return Ok(Life::Unknown);
+            return Ok(Liveness::Unknown);
         };
         let Some(raw) = segment.record(&dot) else {
             // A checkpoint replaced the segment and dropped the record.
-            return Ok(Life::Dead);
+            return Ok(Liveness::Dead);
         };
         // An unreadable record may still be live.
         let Some(Record::Path(path)) = self.open(author, &raw).record else {
-            return Ok(Life::Unknown);
+            return Ok(Liveness::Unknown);
         };
         if self.cache(path.cache).is_none() {
-            return Ok(Life::Unknown);
+            return Ok(Liveness::Unknown);
         }
         let Some((number, config)) = self.living(path.cache) else {
-            return Ok(Life::Dead);
+            return Ok(Liveness::Dead);
         };
         if self.member(dot.node).is_none() && !self.is_revoked(dot.node) {
-            return Ok(Life::Unknown);
+            return Ok(Liveness::Unknown);
         }
         let hash = *path.info.path.hash();
         let mut rows = self.rows_of(number, hash);
         let row = rows.find(|row| (row.author, row.spot) == (author, spot));
         let is_published = row.is_some_and(|row| self.is_published(row, &config.genesis.name));
         Ok(match (is_published, self.is_spot_durable(author, spot)) {
-            (true, true) => Life::Durable,
-            (true, false) => Life::Live,
-            (false, _) => Life::Dead,
+            (true, true) => Liveness::Durable,
+            (true, false) => Liveness::Live,
+            (false, _) => Liveness::Dead,
         })
     }
 
     /// Visits every live path record and whether it is durable. Faster than calling
-    /// [`life`](Directory::life) for each.
-    pub fn each_living(&self, mut look: impl FnMut(Dot, bool)) {
+    /// [`liveness`](Directory::liveness) for each.
+    pub fn each_live_path(&self, mut look: impl FnMut(Dot, bool)) {
         for view in self.caches() {
             for row in self.published(view.id, None) {
                 let is_durable = self.is_spot_durable(row.author, row.spot);

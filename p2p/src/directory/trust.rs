@@ -107,7 +107,7 @@ impl Directory {
     }
 
     /// The nodes that published a cache's configuration, and so have or had its owner key.
-    pub fn makers(&self, cache: CacheId) -> BTreeSet<NodeId> {
+    pub fn creators(&self, cache: CacheId) -> BTreeSet<NodeId> {
         let carriers = self.caches.of(&cache).flat_map(|carried| &carried.carriers);
         carriers.map(|number| self.nodes.name(*number)).collect()
     }

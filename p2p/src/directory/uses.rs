@@ -39,7 +39,7 @@ pub struct PathUse {
 
 /// A record that must be removed because the records it renews were removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Outlived {
+pub struct StaleRenewal {
     /// The renewing record.
     pub dot: Dot,
     /// Why the renewed records were removed.
@@ -110,7 +110,7 @@ impl Directory {
     /// counts. Across records the mildest counts, since the author of a more severe removal did not
     /// mean or know the other record. `None` if the path is present or no removed record of it
     /// remains.
-    pub fn why_removed(&self, cache: CacheId, hash: StorePathHash) -> Option<DelReason> {
+    pub fn removal_reason(&self, cache: CacheId, hash: StorePathHash) -> Option<DelReason> {
         let (number, config) = self.living(cache)?;
         let name = &config.genesis.name;
         let mut why = None;
@@ -127,25 +127,25 @@ impl Directory {
 
     /// A path's records that [renew](crate::record::PathRecord::renews) only validly removed
     /// records. Their authors had not received the removals yet.
-    pub fn outlived<L: Log>(
+    pub fn stale_renewals<L: Log>(
         &self,
         log: &L,
         cache: CacheId,
         hash: StorePathHash,
-    ) -> Result<Vec<Outlived>, LogError> {
+    ) -> Result<Vec<StaleRenewal>, LogError> {
         let living = self.living(cache).filter(|_| self.removals.len() > 0);
         let Some((number, config)) = living else {
             return Ok(Vec::new());
         };
         let name = &config.genesis.name;
-        let mut outlived = Vec::new();
+        let mut stale_renewals = Vec::new();
         let rows = self.rows_of(number, hash);
         for row in rows.filter(|row| self.is_published(row, name)) {
             let dot = self.dot(row.author, row.spot);
             let Some(Record::Path(path)) = self.record(log, dot)? else {
                 continue;
             };
-            let mut found = Outlived {
+            let mut found = StaleRenewal {
                 dot,
                 reason: DelReason::Quarantine,
                 removed_by: BTreeSet::new(),
@@ -163,10 +163,10 @@ impl Directory {
                 gravest.is_some()
             });
             if all && !path.renews.is_empty() {
-                outlived.push(found);
+                stale_renewals.push(found);
             }
         }
-        Ok(outlived)
+        Ok(stale_renewals)
     }
 
     /// Whether a pin of this name and path was set once, and was withdrawn.

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 
-use crate::gate::{self, Answer, Gate};
+use crate::gate::{self, Gate, GateResponse};
 use crate::ids::NodeId;
 use crate::membership::address::Address;
 use crate::membership::certificate::{Certificate, DelegationUse, Holder, Issuer};
@@ -45,7 +45,7 @@ pub struct GateView {
     /// The cluster that this node belongs to or is joining.
     pub genesis: Genesis,
     /// Whether this node is a member or joining.
-    pub standing: Standing,
+    pub membership: Membership,
     /// The known revocations.
     pub revocations: Revocations,
     /// Whether this node redeems tickets and renews certificates.
@@ -56,7 +56,7 @@ pub struct GateView {
 
 /// A node's membership state.
 #[derive(Clone, Debug)]
-pub enum Standing {
+pub enum Membership {
     /// The node holds a counted ticket with this key.
     Joining(InviteKey),
     /// The node holds this certificate, which may have expired.
@@ -198,7 +198,7 @@ pub fn check_reply(
     }
     match &admission.granted {
         Some(granted) if revoked(require_for_us(view, now, granted)?) => Err(Refusal::Revoked),
-        None if matches!(view.standing, Standing::Joining(_)) => Err(Refusal::Malformed),
+        None if matches!(view.membership, Membership::Joining(_)) => Err(Refusal::Malformed),
         _ => Ok(admission),
     }
 }
@@ -281,7 +281,7 @@ impl<S: GateState> MemberGate<S> {
 
     async fn admit(&self, remote: NodeId, hello: &Hello) -> Result<Admission, Refusal> {
         let view = self.state.view();
-        let Standing::Member(certificate) = &view.standing else {
+        let Membership::Member(certificate) = &view.membership else {
             return Err(Refusal::NotJoined);
         };
         let shown = match &hello.credential {
@@ -336,9 +336,9 @@ impl<S: GateState> MemberGate<S> {
 impl<S: GateState> Gate for MemberGate<S> {
     fn hello(&self, remote: NodeId) -> Vec<u8> {
         let view = self.state.view();
-        let credential = match &view.standing {
-            Standing::Member(certificate) => Credential::Member(certificate.clone()),
-            Standing::Joining(key) => {
+        let credential = match &view.membership {
+            Membership::Member(certificate) => Credential::Member(certificate.clone()),
+            Membership::Joining(key) => {
                 let cluster = view.genesis.cluster_id();
                 let join = Join::new(key, cluster, view.node, remote, view.sealing_key);
                 Credential::Join(join)
@@ -352,7 +352,7 @@ impl<S: GateState> Gate for MemberGate<S> {
         .encode()
     }
 
-    fn answer(&self, remote: NodeId, hello: &[u8]) -> BoxFuture<'_, Answer> {
+    fn respond(&self, remote: NodeId, hello: &[u8]) -> BoxFuture<'_, GateResponse> {
         let hello = Hello::decode(hello);
         Box::pin(async move {
             let admitted = match &hello {
@@ -369,7 +369,7 @@ impl<S: GateState> Gate for MemberGate<S> {
                 (Err(_), Some(revocation)) => Reply::encode_revoked(&revocation),
                 (Err(refusal), None) => Reply::Refused(refusal).encode(),
             };
-            Answer { reply, admit }
+            GateResponse { reply, admit }
         })
     }
 

@@ -13,7 +13,7 @@ pub struct JobId(pub(super) u64);
 
 /// This node's copy of an object.
 #[derive(Clone, Debug)]
-pub struct Holding {
+pub struct LocalCopy {
     /// The object's chunk layout.
     pub layout: Arc<Layout>,
     /// The held segments. Use [`Event::Absent`] instead of [`Have::Nothing`].
@@ -42,7 +42,7 @@ pub enum Event {
         /// The lookup.
         job: JobId,
         /// The local copy.
-        holding: Holding,
+        copy: LocalCopy,
     },
     /// Result of [`Action::LookUp`]: the object is not held.
     Absent {

@@ -68,12 +68,12 @@ impl Served {
             for action in self.provider.handle(self.now, event) {
                 match action {
                     Action::LookUp { job, .. } => {
-                        let holding = Holding {
+                        let copy = LocalCopy {
                             layout: self.layout.clone(),
                             have: Have::Partial(SegmentSet::empty(self.layout.segments())),
                             manifest: Bytes::from(vec![7; 600_000]),
                         };
-                        events.push_back(Event::Found { job, holding });
+                        events.push_back(Event::Found { job, copy });
                     }
                     Action::Read { job, chunk, .. } => {
                         let held = self.missing != Some(chunk);
@@ -296,12 +296,12 @@ impl Asked {
 
     /// Completes a lookup and returns the sent frames.
     fn find(&mut self, job: JobId, have: Have) -> Vec<Frame> {
-        let holding = Holding {
+        let copy = LocalCopy {
             layout: Arc::new(Layout::new(vec![CHUNK_LEN; 3]).unwrap()),
             have,
             manifest: Bytes::from_static(b"m"),
         };
-        sent(self.feed(Event::Found { job, holding }))
+        sent(self.feed(Event::Found { job, copy }))
     }
 }
 

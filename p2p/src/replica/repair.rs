@@ -29,7 +29,7 @@ use super::{Action, Replica};
 use crate::directory::LogTip;
 use crate::ids::NodeId;
 use crate::log::Log;
-use crate::reconcile::{Ask, Range};
+use crate::reconcile::{Range, SyncRequest};
 use crate::segment::{Segment, SegmentId};
 use crate::time::Millis;
 
@@ -41,13 +41,13 @@ pub struct Repairs {
     /// Segments that are known to be damaged now.
     pub damaged: usize,
     /// Segments repaired.
-    pub mended: u64,
+    pub repaired: u64,
     /// Times the whole log was verified.
     pub verified: u64,
     /// Refolds triggered by a mismatch.
     pub refolded: u64,
     /// Refolds that corrected the local state.
-    pub healed: u64,
+    pub corrected: u64,
     /// Refolds that showed the peer to be wrong.
     pub contradicted: u64,
 }
@@ -67,7 +67,7 @@ pub(super) struct Repair {
     /// Whether `damaged` overflowed.
     more_damaged: bool,
     /// When damaged segments are next requested.
-    mend_at: Millis,
+    request_at: Millis,
     /// The mismatch under investigation.
     suspicion: Option<Suspicion>,
     /// No new investigation starts before this time.
@@ -123,8 +123,8 @@ impl Repair {
     pub(super) fn next_wake(&self, has_peers: bool) -> Option<Millis> {
         let step = self.verification.as_ref().map(|walk| walk.next_step);
         let verify = self.verify_at.filter(|_| self.verification.is_none());
-        let mend = (has_peers && !self.damaged.is_empty()).then_some(self.mend_at);
-        [step, verify, mend].into_iter().flatten().min()
+        let repair = (has_peers && !self.damaged.is_empty()).then_some(self.request_at);
+        [step, verify, repair].into_iter().flatten().min()
     }
 
     /// Whether one more request for digests is answered.
@@ -232,22 +232,22 @@ impl<L: Log> Replica<L> {
     }
 
     /// Requests damaged segments from a peer, if that is due and a session is free.
-    pub(super) fn start_mending(&mut self, now: Millis) {
+    pub(super) fn request_damaged(&mut self, now: Millis) {
         let directory = &self.directory;
         // Segments past the folded tip are fetched by the normal sync.
         self.repair.damaged.retain(|(node, seq)| {
             (directory.first_needed(*node)..=directory.seq(*node)).contains(seq)
         });
-        if self.repair.damaged.is_empty() || self.repair.mend_at > now {
+        if self.repair.damaged.is_empty() || self.repair.request_at > now {
             return;
         }
         let has_room = self.sync.sessions.len() < SESSIONS_MAX;
         let peer = has_room.then(|| self.sync.free_peer()).flatten();
         let Some(peer) = peer else {
-            self.repair.mend_at = now.plus(BUSY_PAUSE);
+            self.repair.request_at = now.plus(BUSY_PAUSE);
             return;
         };
-        self.repair.mend_at = now.plus(MEND_PAUSE);
+        self.repair.request_at = now.plus(REQUEST_PAUSE);
         // Last first, since each segment's id comes from its successor.
         let ranges = self.repair.damaged.iter().rev();
         let ranges = ranges.map(|(node, seq)| Range {
@@ -256,11 +256,16 @@ impl<L: Log> Replica<L> {
             to: *seq,
         });
         let ranges = ranges.collect();
-        self.ask(now, Session::with(peer), Step::Mend, Ask::Pull { ranges });
+        self.ask(
+            now,
+            Session::with(peer),
+            Step::Repair,
+            SyncRequest::Pull { ranges },
+        );
     }
 
     /// Replaces damaged segments with a peer's copies.
-    pub(super) fn receive_mended(&mut self, from: NodeId, segments: Vec<Bytes>) {
+    pub(super) fn receive_repairs(&mut self, from: NodeId, segments: Vec<Bytes>) {
         for bytes in segments {
             let segment = match Segment::verified(bytes) {
                 Ok(segment) => segment,
@@ -271,12 +276,12 @@ impl<L: Log> Replica<L> {
             if !wanted || self.id_at(place) != Some(segment.id()) {
                 continue;
             }
-            match self.log.mend(place.0, place.1, segment.bytes().clone()) {
+            match self.log.repair(place.0, place.1, segment.bytes().clone()) {
                 Ok(()) => {
                     self.repair.damaged.remove(&place);
-                    self.repair.done.mended += 1;
+                    self.repair.done.repaired += 1;
                     // Request any remaining segments immediately.
-                    self.repair.mend_at = Millis(0);
+                    self.repair.request_at = Millis(0);
                 }
                 Err(error) => self.actions.push(Action::LogFailed(error)),
             }
@@ -311,7 +316,7 @@ const SEGMENTS_PER_STEP: usize = 64;
 const STEP_PAUSE: Duration = Duration::from_millis(20);
 
 /// Delay before requesting damaged segments from another peer.
-const MEND_PAUSE: Duration = Duration::from_secs(10);
+const REQUEST_PAUSE: Duration = Duration::from_secs(10);
 
 /// Retry delay when no peer is free.
 const BUSY_PAUSE: Duration = Duration::from_secs(1);

@@ -10,7 +10,9 @@ use super::lag::Known;
 use super::{Action, Replica};
 use crate::ids::NodeId;
 use crate::log::Log;
-use crate::reconcile::{ANSWER_LEN_MAX, Answer, Ask, RANGES_MAX, Range, Summary, TipHint, tips_in};
+use crate::reconcile::{
+    RANGES_MAX, RESPONSE_LEN_MAX, Range, Summary, SyncRequest, SyncResponse, TipHint, tips_in,
+};
 use crate::time::Millis;
 
 /// Connected peers and their sync sessions.
@@ -80,7 +82,7 @@ pub(super) enum Step {
         first: u8,
     },
     /// Segments that are damaged here.
-    Mend,
+    Repair,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -150,7 +152,7 @@ impl Sync {
     }
 
     /// Schedules a sync that the peer will not reciprocate.
-    fn ask_back(&mut self, node: NodeId) {
+    fn sync_back(&mut self, node: NodeId) {
         if self.peers.contains(&node) && !self.sessions.contains_key(&node) {
             self.due.entry(node).or_insert(false);
         }
@@ -230,15 +232,15 @@ impl<L: Log> Replica<L> {
     /// Starts due sessions, up to the limit.
     pub(super) fn start_sessions(&mut self, now: Millis) {
         self.sync.tick(now);
-        self.start_mending(now);
+        self.request_damaged(now);
         while self.sync.sessions.len() < SESSIONS_MAX {
             let is_free = |peer: &&NodeId| !self.sync.sessions.contains_key(peer);
             let Some(&peer) = self.sync.due.keys().find(is_free) else {
                 return;
             };
-            let ask_back = self.sync.due.remove(&peer).unwrap_or(false);
+            let sync_back = self.sync.due.remove(&peer).unwrap_or(false);
             let summary = self.summary().all;
-            let hello = Ask::Hello { summary, ask_back };
+            let hello = SyncRequest::Hello { summary, sync_back };
             self.ask(now, Session::with(peer), Step::Hello, hello);
         }
     }
@@ -247,7 +249,7 @@ impl<L: Log> Replica<L> {
         Summary::of(&self.directory.tips())
     }
 
-    pub(super) fn ask(&mut self, now: Millis, mut session: Session, step: Step, ask: Ask) {
+    pub(super) fn ask(&mut self, now: Millis, mut session: Session, step: Step, ask: SyncRequest) {
         self.sync.next_id += 1;
         let (to, id) = (session.peer, self.sync.next_id);
         session.id = id;
@@ -259,26 +261,28 @@ impl<L: Log> Replica<L> {
     }
 
     pub(super) fn answer(&mut self, now: Millis, from: NodeId, id: u64, bytes: &[u8]) {
-        let answer = match Ask::decode(bytes) {
-            Ok(Ask::Hello { summary, ask_back }) => self.answer_hello(from, summary, ask_back),
-            Ok(Ask::Tips { buckets }) => {
-                let (tips, left) = tips_in(&self.directory.tips(), buckets);
-                Answer::Tips { tips, left }
+        let answer = match SyncRequest::decode(bytes) {
+            Ok(SyncRequest::Hello { summary, sync_back }) => {
+                self.answer_hello(from, summary, sync_back)
             }
-            Ok(Ask::Pull { ranges }) => {
+            Ok(SyncRequest::Tips { buckets }) => {
+                let (tips, left) = tips_in(&self.directory.tips(), buckets);
+                SyncResponse::Tips { tips, left }
+            }
+            Ok(SyncRequest::Pull { ranges }) => {
                 let segments = self.read_ranges(&ranges);
                 if let Some(known) = self.lags.get_mut(&from) {
                     known.lacks = known.lacks.saturating_sub(segments.len() as u64);
                 }
-                Answer::Segments(segments)
+                SyncResponse::Segments(segments)
             }
-            Ok(Ask::Shards {
+            Ok(SyncRequest::Shards {
                 summary,
                 terms,
                 first,
             }) => {
                 let may = self.may_compare(now, summary, terms);
-                Answer::Shards(may.then(|| self.digests_from(first)))
+                SyncResponse::Shards(may.then(|| self.digests_from(first)))
             }
             Err(error) => {
                 self.blame(from, format!("request: {error}"));
@@ -290,17 +294,17 @@ impl<L: Log> Replica<L> {
         self.actions.push(Action::Respond { id, bytes });
     }
 
-    fn answer_hello(&mut self, from: NodeId, summary: u64, ask_back: bool) -> Answer {
+    fn answer_hello(&mut self, from: NodeId, summary: u64, sync_back: bool) -> SyncResponse {
         let mine = self.summary();
         let differs = mine.all != summary;
-        if differs && ask_back {
-            self.sync.ask_back(from);
+        if differs && sync_back {
+            self.sync.sync_back(from);
         }
         if !differs {
             self.lags.insert(from, Known::default());
             self.sync.has_caught_up = true;
         }
-        Answer::Hello {
+        SyncResponse::Hello {
             yours: self.directory.seq(from),
             buckets: differs.then(|| mine.buckets.to_vec()),
         }
@@ -309,7 +313,7 @@ impl<L: Log> Replica<L> {
     /// The requested segments, as many as fit a response.
     fn read_ranges(&mut self, ranges: &[Range]) -> Vec<Bytes> {
         let mut segments = Vec::new();
-        let mut room = ANSWER_LEN_MAX - ANSWER_HEAD_MAX;
+        let mut room = RESPONSE_LEN_MAX - ANSWER_HEAD_MAX;
         for range in ranges {
             let from = range.from.max(self.directory.first_needed(range.node));
             let to = range.to.min(self.directory.seq(range.node));
@@ -349,8 +353,8 @@ impl<L: Log> Replica<L> {
             self.sync.ask_another(now);
             return;
         };
-        match (session.step, Answer::decode(&bytes)) {
-            (Step::Hello, Ok(Answer::Hello { yours, buckets })) => {
+        match (session.step, SyncResponse::decode(&bytes)) {
+            (Step::Hello, Ok(SyncResponse::Hello { yours, buckets })) => {
                 self.receive_own_log(now, yours);
                 self.sync.has_asked = true;
                 self.lags.insert(from, Known::default());
@@ -363,7 +367,7 @@ impl<L: Log> Replica<L> {
                     Some(buckets) => self.ask_tips(now, session, buckets),
                 }
             }
-            (Step::Tips { buckets }, Ok(Answer::Tips { tips, left })) => {
+            (Step::Tips { buckets }, Ok(SyncResponse::Tips { tips, left })) => {
                 // Only buckets that were requested and not deferred are complete.
                 let (complete, deferred) = (buckets & !left, buckets & left);
                 self.note_tips(from, &tips, complete);
@@ -375,22 +379,29 @@ impl<L: Log> Replica<L> {
                     false => self.pull(now, session),
                 }
             }
-            (Step::Pull { first_next }, Ok(Answer::Segments(segments))) => {
+            (Step::Pull { first_next }, Ok(SyncResponse::Segments(segments))) => {
                 self.receive_pulled(now, session, first_next, segments);
             }
-            (Step::Shards { summary, first }, Ok(Answer::Shards(theirs))) => {
+            (Step::Shards { summary, first }, Ok(SyncResponse::Shards(theirs))) => {
                 if let Some(theirs) = theirs.filter(|_| self.summary().all == summary) {
                     self.receive_shards(now, session, first, theirs);
                 }
             }
-            (Step::Mend, Ok(Answer::Segments(segments))) => self.receive_mended(from, segments),
+            (Step::Repair, Ok(SyncResponse::Segments(segments))) => {
+                self.receive_repairs(from, segments)
+            }
             (_, Ok(_)) => self.blame(from, "answer to another question".to_owned()),
             (_, Err(error)) => self.blame(from, format!("answer: {error}")),
         }
     }
 
     fn ask_tips(&mut self, now: Millis, session: Session, buckets: u64) {
-        self.ask(now, session, Step::Tips { buckets }, Ask::Tips { buckets });
+        self.ask(
+            now,
+            session,
+            Step::Tips { buckets },
+            SyncRequest::Tips { buckets },
+        );
     }
 
     /// The segments to fetch, given a peer's tip.
@@ -420,7 +431,7 @@ impl<L: Log> Replica<L> {
         let Some(first) = wants.first() else {
             self.sync.has_caught_up |= !session.left_over;
             if session.has_received {
-                self.sync.ask_back(session.peer);
+                self.sync.sync_back(session.peer);
             }
             return;
         };
@@ -428,7 +439,7 @@ impl<L: Log> Replica<L> {
         let ranges = session.wants.iter().take(RANGES_MAX);
         let ranges = ranges.map(|want| self.range(want)).collect();
         let step = Step::Pull { first_next };
-        self.ask(now, session, step, Ask::Pull { ranges });
+        self.ask(now, session, step, SyncRequest::Pull { ranges });
     }
 
     fn range(&self, want: &Want) -> Range {

@@ -7,7 +7,7 @@ use libp2p::core::Endpoint;
 use libp2p::core::transport::{DialOpts, PortUse};
 
 use super::*;
-use crate::gate::Answer;
+use crate::gate::GateResponse;
 
 /// A gate that admits everybody.
 pub(crate) struct Everybody;
@@ -17,10 +17,10 @@ impl Gate for Everybody {
         Vec::new()
     }
 
-    fn answer(&self, _: NodeId, _: &[u8]) -> BoxFuture<'_, Answer> {
+    fn respond(&self, _: NodeId, _: &[u8]) -> BoxFuture<'_, GateResponse> {
         let reply = Vec::new();
         let admit = true;
-        ready(Answer { reply, admit }).boxed()
+        ready(GateResponse { reply, admit }).boxed()
     }
 
     fn accept(&self, _: NodeId, _: &[u8]) -> Result<(), Refusal> {

@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use attic_p2p::collector::{Collector, Life, References, Writer, outdated};
+use attic_p2p::collector::{Collector, Liveness, References, Writer, outdated};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{Dot, NodeId};
 use attic_p2p::journal::{Condemnations, Reference, condemnations_key, newest_condemnations};
@@ -230,10 +230,10 @@ impl State {
         self.dead >> record & 1 == 1
     }
 
-    fn life(&self, dot: &Dot) -> Life {
+    fn liveness(&self, dot: &Dot) -> Liveness {
         match self.is_dead(dot.seq as u8 - 1) {
-            true => Life::Dead,
-            false => Life::Live,
+            true => Liveness::Dead,
+            false => Liveness::Live,
         }
     }
 
@@ -331,12 +331,12 @@ impl Bucket {
         let (record, packs) = writing.entry;
         let is_written = !state.late.contains(&Request::PutEntry(record, packs));
         let mut machine = match writing.machine {
-            Writer::Refer(_) if !is_written && !self.is(Mutant::NoAnswer) => return None,
-            Writer::Refer(_) if self.is(Mutant::NoLook) => {
+            Writer::WriteReferences(_) if !is_written && !self.is(Mutant::NoAnswer) => return None,
+            Writer::WriteReferences(_) if self.is(Mutant::NoLook) => {
                 state.call_durable(record);
                 return Some(());
             }
-            Writer::Refer(refer) => refer.written(),
+            Writer::WriteReferences(refer) => refer.written(),
             Writer::List(list) => {
                 let left = packs & !writing.asked;
                 let keys = self.keys(&state.versions);
@@ -349,10 +349,10 @@ impl Bucket {
                     list.listed(keys.keys().copied()).unwrap()
                 }
             }
-            Writer::Seek(seek) => {
+            Writer::CheckPacks(seek) => {
                 let left = set(seek.packs()) & !writing.asked;
                 ask(state.packs, &mut writing.asked, &mut writing.there, left);
-                Writer::Seek(seek)
+                Writer::CheckPacks(seek)
             }
             Writer::Read(_) | Writer::Done(_) => unreachable!("it does not stay there"),
         };
@@ -360,15 +360,15 @@ impl Bucket {
             let key = self.keys(&state.versions)[read.next().1];
             machine = read.read(&state.versions[&key]);
         }
-        if let Writer::Seek(seek) = machine {
-            let sought = match self.is(Mutant::NoSeek) {
+        if let Writer::CheckPacks(seek) = machine {
+            let present = match self.is(Mutant::NoSeek) {
                 true => seek.packs().clone(),
                 false => ids(writing.there),
             };
-            let is_sought = sought == *seek.packs() || set(seek.packs()) & !writing.asked == 0;
+            let is_sought = present == *seek.packs() || set(seek.packs()) & !writing.asked == 0;
             machine = match is_sought {
-                true => seek.sought(&sought),
-                false => Writer::Seek(seek),
+                true => seek.checked(&present),
+                false => Writer::CheckPacks(seek),
             };
         }
         if let Writer::Done(done) = machine {
@@ -392,7 +392,7 @@ impl Bucket {
                 self.clear_away(state, number);
                 write.written()
             }
-            Collector::Look(look) => {
+            Collector::ReadJournals(look) => {
                 let entries = match (self.mutant, &state.collectors[number].early) {
                     (Some(Mutant::IgnoreReferences), _) => BTreeSet::new(),
                     (Some(Mutant::LookBeforeCondemn), Some((entries, _))) => entries.clone(),
@@ -400,9 +400,9 @@ impl Bucket {
                 };
                 if self.is(Mutant::CompareBeforeLook) && state.collectors[number].early.is_none() {
                     self.note_early(state, number);
-                    Collector::Look(look)
+                    Collector::ReadJournals(look)
                 } else {
-                    look.looked(&references(&entries), |dot| state.life(dot))
+                    look.read(&references(&entries), |dot| state.liveness(dot))
                 }
             }
             Collector::List(list) => {
@@ -434,7 +434,7 @@ impl Bucket {
                 machine
             }
             Collector::Read(_) => unreachable!("it does not stay there"),
-            Collector::Seek(seek) => {
+            Collector::CheckPacks(seek) => {
                 let wanted = set(seek.packs());
                 let Collecting { asked, there, .. } = &mut state.collectors[number];
                 ask(state.packs, asked, there, wanted & !*asked);
@@ -443,8 +443,8 @@ impl Bucket {
                     false => *there,
                 };
                 match wanted & !*asked {
-                    0 => seek.sought(&ids(wanted & there)),
-                    _ => Collector::Seek(seek),
+                    0 => seek.checked(&ids(wanted & there)),
+                    _ => Collector::CheckPacks(seek),
                 }
             }
             Collector::Delete(delete) => {
@@ -452,7 +452,7 @@ impl Bucket {
                     true => BTreeSet::new(),
                     false => ids(state.packs),
                 };
-                delete.looked(|pack| there.contains(pack))
+                delete.checked(|pack| there.contains(pack))
             }
         };
         self.send(state, number, machine);
@@ -574,7 +574,7 @@ impl Model for Bucket {
                 Some(writing) => {
                     actions.push(Action::Writer(number));
                     // Aborting later is equivalent, since the remaining steps only read.
-                    if matches!(writing.machine, Writer::Refer(_)) {
+                    if matches!(writing.machine, Writer::WriteReferences(_)) {
                         actions.push(Action::GiveUp(number));
                     }
                 }
@@ -614,7 +614,7 @@ impl Model for Bucket {
                     // A crash while reading is equivalent to a crash just before.
                     let only_reads = matches!(
                         machine,
-                        Collector::Look(_) | Collector::List(_) | Collector::Seek(_)
+                        Collector::ReadJournals(_) | Collector::List(_) | Collector::CheckPacks(_)
                     );
                     if !only_reads && collecting.crashes < self.size.crashes {
                         actions.push(Action::Crash(number));
@@ -722,7 +722,7 @@ impl Model for Bucket {
             Property::sometimes(SAVED, |_, state: &State| {
                 let machines = state.collectors.iter().flat_map(|one| &one.machine);
                 machines.into_iter().any(|machine| match machine {
-                    Collector::Look(look) => {
+                    Collector::ReadJournals(look) => {
                         let condemned = set(look.condemned());
                         let mut entries = state.entries.iter();
                         entries.any(|(record, packs)| {
@@ -740,7 +740,7 @@ impl Model for Bucket {
             properties.push(Property::sometimes(REFUSED, |_, state: &State| {
                 let mut writers = state.writers.iter().flatten();
                 writers.any(|writing| match &writing.machine {
-                    Writer::Seek(seek) => set(seek.packs()) != writing.entry.1,
+                    Writer::CheckPacks(seek) => set(seek.packs()) != writing.entry.1,
                     _ => false,
                 })
             }));
@@ -777,10 +777,10 @@ fn only_deaths(actions: &[Action]) -> bool {
 /// A sort key for writers.
 fn key(writing: &Writing) -> (u8, Set, u8, Set, Set) {
     let step = match &writing.machine {
-        Writer::Refer(_) => 0,
+        Writer::WriteReferences(_) => 0,
         Writer::List(_) => 1,
         Writer::Read(_) => 2,
-        Writer::Seek(_) => 3,
+        Writer::CheckPacks(_) => 3,
         Writer::Done(_) => 4,
     };
     let (record, packs) = writing.entry;
@@ -958,7 +958,7 @@ mutants! {
 mod walks {
     use std::time::Duration;
 
-    use attic_p2p::collector::{Clocks, Limits, Listed, Plan, PlanInput};
+    use attic_p2p::collector::{Clocks, Limits, ListedPack, Plan, PlanInput};
     use attic_p2p::membership::time::UnixTime;
 
     use super::*;
@@ -1110,12 +1110,12 @@ mod walks {
 
         /// The packs that a collector's plan would condemn.
         fn plan(&self, state: &State, number: usize) -> Set {
-            let packs = members(state.packs).map(|name| Listed {
+            let packs = members(state.packs).map(|name| ListedPack {
                 pack: pack(name),
                 len: 16 << 20,
                 modified: UnixTime(u64::from(name)),
             });
-            let packs: Vec<Listed> = packs.collect();
+            let packs: Vec<ListedPack> = packs.collect();
             let others = (0..self.size.collectors).filter(|other| *other != number);
             let others = Vec::from_iter(others.flat_map(|other| self.newest(state, other).1));
             let condemned: Vec<PackId> = others.iter().flat_map(Condemnations::packs).collect();
@@ -1125,7 +1125,7 @@ mod walks {
                     listed: &packs,
                     references: &references(&state.entries),
                     damaged: &[],
-                    spoilt: &[],
+                    damaged_packs: &[],
                     condemned: &condemned,
                     allowed: &[],
                     now: Clocks {
@@ -1134,16 +1134,16 @@ mod walks {
                     },
                     limits: Limits {
                         share_max_percent: 100,
-                        unnamed_age: Duration::ZERO,
+                        unreferenced_age: Duration::ZERO,
                         ..Limits::default()
                     },
                 },
-                |dot| match state.life(dot) {
-                    Life::Live if state.durable >> (dot.seq - 1) & 1 == 1 => Life::Durable,
-                    life => life,
+                |dot| match state.liveness(dot) {
+                    Liveness::Live if state.durable >> (dot.seq - 1) & 1 == 1 => Liveness::Durable,
+                    liveness => liveness,
                 },
             );
-            set(&plan.would_go().collect::<Vec<_>>())
+            set(&plan.garbage().collect::<Vec<_>>())
         }
 
         /// Checks that no condemnations remain and that one reference per record accounts for all

@@ -5,8 +5,8 @@ use std::slice;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-use attic_p2p::collector::Life;
-use attic_p2p::directory::{Change, Directory, LiveRecord, Outlived, Refused, fallback_names};
+use attic_p2p::collector::Liveness;
+use attic_p2p::directory::{Change, Directory, LiveRecord, Refused, StaleRenewal, fallback_names};
 use attic_p2p::ids::{Dot, NodeId};
 use attic_p2p::log::{Log, MemoryLog};
 use attic_p2p::membership::Role;
@@ -95,9 +95,9 @@ fn live_touches(writer: &Writer) -> Vec<Record> {
     Vec::from_iter(records.filter(|record| matches!(record, Record::Touch(_))))
 }
 
-fn why_removed(writers: &[&Writer], number: u32) -> Option<DelReason> {
+fn removal_reason(writers: &[&Writer], number: u32) -> Option<DelReason> {
     let directory = fold(writers).directory;
-    directory.why_removed(CLUSTER.cache(), path_hash(number))
+    directory.removal_reason(CLUSTER.cache(), path_hash(number))
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn path_counts_as_removed_until_republished() {
     writer.append(&[CLUSTER.config(1)]);
     let dot = writer.next_dot();
     writer.append(&[Record::Path(CLUSTER.path(7))]);
-    let is_removed = |writers: &[&Writer], number| why_removed(writers, number).is_some();
+    let is_removed = |writers: &[&Writer], number| removal_reason(writers, number).is_some();
     assert!(!is_removed(&[&writer, &other], 7), "published");
     assert!(!is_removed(&[&writer, &other], 8), "never published");
     other.append(&[del(vec![dot])]);
@@ -194,30 +194,34 @@ fn p15_renewals_of_removed_records_are_found() {
         renews,
         ..CLUSTER.path(7)
     })]);
-    let outlived = |writers: &[&Writer]| {
+    let stale_renewals = |writers: &[&Writer]| {
         let Fold { directory, log } = fold(writers);
-        let found = directory.outlived(&log, CLUSTER.cache(), path_hash(7));
+        let found = directory.stale_renewals(&log, CLUSTER.cache(), path_hash(7));
         found.unwrap()
     };
     let del = |dot, reason| del_for(&[dot], reason);
     let mut other = CLUSTER.writer(3);
-    assert_eq!(outlived(&[&one, &two, &other]), []);
+    assert_eq!(stale_renewals(&[&one, &two, &other]), []);
     other.append(&[del(pushed[0], DelReason::Quarantine)]);
-    assert_eq!(outlived(&[&one, &two, &other]), [], "a second push is live");
+    assert_eq!(
+        stale_renewals(&[&one, &two, &other]),
+        [],
+        "a second push is live"
+    );
     other.append(&[del(pushed[1], DelReason::Removed)]);
-    let found = Outlived {
+    let found = StaleRenewal {
         dot: renewing,
         reason: DelReason::Removed,
         removed_by: BTreeSet::from([other.node()]),
     };
     for order in [[&one, &two, &other], [&other, &one, &two]] {
-        assert_eq!(outlived(&order), slice::from_ref(&found));
+        assert_eq!(stale_renewals(&order), slice::from_ref(&found));
     }
     two.append(&[Record::Path(CLUSTER.path(7))]);
-    let after_push = outlived(&[&one, &two, &other]);
+    let after_push = stale_renewals(&[&one, &two, &other]);
     assert_eq!(after_push, slice::from_ref(&found), "a push of its own");
     other.append(&[del(renewing, found.reason)]);
-    assert_eq!(outlived(&[&one, &two, &other]), []);
+    assert_eq!(stale_renewals(&[&one, &two, &other]), []);
 }
 
 /// G3: access times are merged as a maximum.
@@ -269,7 +273,7 @@ fn most_severe_removal_reason_wins() {
     let dot = one.next_dot();
     one.append(&[Record::Path(CLUSTER.path(7)), CLUSTER.config(1)]);
     let del = |reason| del_for(&[dot], reason);
-    let why = |writers: &[&Writer]| why_removed(writers, 7);
+    let why = |writers: &[&Writer]| removal_reason(writers, 7);
     assert_eq!(why(&[&one, &two]), None);
     one.append(&[del(DelReason::Expired)]);
     assert_eq!(why(&[&one, &two]), Some(DelReason::Expired));
@@ -463,29 +467,32 @@ fn g5_a_record_is_dead_only_when_that_is_certain() {
     let second = Dot { index: 1, ..first };
     let unreceived = one.next_dot();
     let mut fold = fold(&[&one, &two]);
-    let life = |fold: &Fold, dot| fold.directory.life(&fold.log, dot).unwrap();
-    assert_eq!(life(&fold, first), Life::Live);
-    assert_eq!(life(&fold, second), Life::Live);
-    assert_eq!(life(&fold, unreceived), Life::Unknown);
+    let life = |fold: &Fold, dot| fold.directory.liveness(&fold.log, dot).unwrap();
+    assert_eq!(life(&fold, first), Liveness::Live);
+    assert_eq!(life(&fold, second), Liveness::Live);
+    assert_eq!(life(&fold, unreceived), Liveness::Unknown);
     let stranger = Dot {
         node: node(9),
         ..first
     };
-    assert_eq!(life(&fold, stranger), Life::Unknown);
+    assert_eq!(life(&fold, stranger), Liveness::Unknown);
     fold.append(&mut two, del(vec![second]));
-    assert_eq!(life(&fold, first), Life::Live);
-    assert_eq!(life(&fold, second), Life::Dead);
+    assert_eq!(life(&fold, first), Liveness::Live);
+    assert_eq!(life(&fold, second), Liveness::Dead);
     let mut living = Vec::new();
     fold.directory
-        .each_living(|dot, is_durable| living.push((dot, is_durable)));
+        .each_live_path(|dot, is_durable| living.push((dot, is_durable)));
     assert_eq!(living, [(first, false)]);
     // A lost segment does not make the record dead.
     let damaged = MemoryLog::default();
-    assert_eq!(fold.directory.life(&damaged, first).unwrap(), Life::Unknown);
+    assert_eq!(
+        fold.directory.liveness(&damaged, first).unwrap(),
+        Liveness::Unknown
+    );
     // After the revocation, the unreceived rest of the log never counts.
     fold.append(&mut two, CLUSTER.revocation(one.node(), first.seq));
-    assert_eq!(life(&fold, first), Life::Live);
-    assert_eq!(life(&fold, unreceived), Life::Dead);
+    assert_eq!(life(&fold, first), Liveness::Live);
+    assert_eq!(life(&fold, unreceived), Liveness::Dead);
 }
 
 /// A record dropped by a checkpoint is dead, whether or not the node had received it.
@@ -501,10 +508,18 @@ fn g5_records_dropped_by_a_checkpoint_are_dead() {
         let life = |seq| {
             let (node, index) = (writer.node(), 0);
             let dot = Dot { node, seq, index };
-            fold.directory.life(&fold.log, dot).unwrap()
+            fold.directory.liveness(&fold.log, dot).unwrap()
         };
         let lives = [3, 4, 5, 6].map(life);
-        assert_eq!(lives, [Life::Dead, Life::Live, Life::Dead, Life::Dead]);
+        assert_eq!(
+            lives,
+            [
+                Liveness::Dead,
+                Liveness::Live,
+                Liveness::Dead,
+                Liveness::Dead
+            ]
+        );
     }
 }
 
@@ -630,8 +645,8 @@ fn the_cluster_key_ends_a_cache_for_good() {
     let before = fold(&[&owner, &admin]);
     assert!(before.has(7));
     assert!(!before.directory.is_ended(CLUSTER.cache()));
-    let makers = before.directory.makers(CLUSTER.cache());
-    assert!(makers.into_iter().eq([owner.node()]));
+    let creators = before.directory.creators(CLUSTER.cache());
+    assert!(creators.into_iter().eq([owner.node()]));
 
     admin.append(&[CLUSTER.end_of_cache(&CLUSTER.key)]);
     owner.append(&[CLUSTER.config(9), Record::Path(CLUSTER.path(8))]);

@@ -26,7 +26,9 @@ use attic_p2p::membership::sealing::{OpeningKey, RecordContext, ScopeKey, Secret
 use attic_p2p::membership::ticket::{Ticket, TicketKind};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::private::{open_escrow, put_into_escrow};
-use attic_p2p::reconcile::{Answer, Ask, BUCKETS, Range, SHARDS_PER_ASK, TipHint};
+use attic_p2p::reconcile::{
+    BUCKETS, Range, SHARDS_PER_REQUEST, SyncRequest, SyncResponse, TipHint,
+};
 use attic_p2p::record::{
     CacheConfig, CacheGenesis, DelReason, Frontier, Grant, Left, NarTag, PathTag, Pin, Record,
     Right, SealedRecord, Touch,
@@ -437,41 +439,41 @@ fn golden_logs() {
         from: 1,
         to: 300,
     }];
-    let (summary, ask_back) = (7, true);
-    let shards = Ask::Shards {
+    let (summary, sync_back) = (7, true);
+    let shards = SyncRequest::Shards {
         summary: 0x0102_0304_0506_0708,
         terms: 1,
         first: 248,
     };
     for (name, ask) in [
-        ("hello", Ask::Hello { summary, ask_back }),
-        ("tips", Ask::Tips { buckets: 5 }),
-        ("pull", Ask::Pull { ranges }),
+        ("hello", SyncRequest::Hello { summary, sync_back }),
+        ("tips", SyncRequest::Tips { buckets: 5 }),
+        ("pull", SyncRequest::Pull { ranges }),
         ("shards", shards),
     ] {
-        let encode = |ask: &Ask| ask.encode().to_vec();
-        golden.check(&format!("ask-{name}"), ask, encode, Ask::decode);
+        let encode = |ask: &SyncRequest| ask.encode().to_vec();
+        golden.check(&format!("ask-{name}"), ask, encode, SyncRequest::decode);
     }
     let tips = vec![TipHint {
         node: node(3),
         seq: 300,
         id: [8; 8],
     }];
-    let hello = |buckets| Answer::Hello { yours: 3, buckets };
+    let hello = |buckets| SyncResponse::Hello { yours: 3, buckets };
     let segments = vec![segment(1, 1).bytes().clone(), Bytes::from_static(b"abc")];
-    let digests = (0..u64::from(SHARDS_PER_ASK))
+    let digests = (0..u64::from(SHARDS_PER_REQUEST))
         .map(|shard| u64::MAX >> (8 * shard))
         .collect();
     for (name, answer) in [
         ("equal", hello(None)),
         ("differs", hello(Some((0..BUCKETS as u64).collect()))),
-        ("tips", Answer::Tips { tips, left: 9 }),
-        ("segments", Answer::Segments(segments)),
-        ("shards", Answer::Shards(Some(digests))),
-        ("shards-incomparable", Answer::Shards(None)),
+        ("tips", SyncResponse::Tips { tips, left: 9 }),
+        ("segments", SyncResponse::Segments(segments)),
+        ("shards", SyncResponse::Shards(Some(digests))),
+        ("shards-incomparable", SyncResponse::Shards(None)),
     ] {
-        let encode = |answer: &Answer| answer.encode().to_vec();
-        let decode = |bytes: &[u8]| Answer::decode(&Bytes::copy_from_slice(bytes));
+        let encode = |answer: &SyncResponse| answer.encode().to_vec();
+        let decode = |bytes: &[u8]| SyncResponse::decode(&Bytes::copy_from_slice(bytes));
         golden.check(&format!("answer-{name}"), answer, encode, decode);
     }
     golden.finish("logs");

@@ -2,13 +2,13 @@
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use attic_p2p::gate::{Answer, Gate};
+use attic_p2p::gate::{Gate, GateResponse};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::address::Address;
 use attic_p2p::membership::certificate::{Certificate, Delegation, DelegationUse, Holder, Issuer};
 use attic_p2p::membership::gate::{
-    GateState, GateView, MemberGate, RENEWAL_GRACE, RefusedBy, Standing, check_renewal,
+    GateState, GateView, MemberGate, Membership, RENEWAL_GRACE, RefusedBy, check_renewal,
     check_renewed,
 };
 use attic_p2p::membership::genesis::{ClusterKey, Genesis};
@@ -90,7 +90,7 @@ impl GateState for Handle {
     }
 
     fn adopt(&self, certificate: Signed<Certificate>) {
-        self.lock().view.standing = Standing::Member(certificate);
+        self.lock().view.membership = Membership::Member(certificate);
     }
 
     fn met(&self, certificate: &Certificate) {
@@ -104,12 +104,12 @@ impl GateState for Handle {
 }
 
 impl Handle {
-    fn new(number: u8, standing: Standing) -> Handle {
+    fn new(number: u8, membership: Membership) -> Handle {
         let view = GateView {
             node: node(number),
             sealing_key: sealing_key(number),
             genesis: genesis(),
-            standing,
+            membership,
             revocations: Revocations::default(),
             issues: number == ISSUER,
             issuers: Vec::new(),
@@ -131,11 +131,11 @@ impl Handle {
 
     fn member(number: u8) -> Handle {
         let certificate = by_cluster(holder(number), NOW);
-        Handle::new(number, Standing::Member(certificate))
+        Handle::new(number, Membership::Member(certificate))
     }
 
     fn newcomer(number: u8) -> Handle {
-        Handle::new(number, Standing::Joining(invite_key()))
+        Handle::new(number, Membership::Joining(invite_key()))
     }
 
     /// An issuer that handed out a ticket with [`invite_key`].
@@ -152,9 +152,9 @@ impl Handle {
     }
 
     fn certificate(&self) -> Option<Certificate> {
-        match &self.lock().view.standing {
-            Standing::Member(certificate) => Some(certificate.value().clone()),
-            Standing::Joining(_) => None,
+        match &self.lock().view.membership {
+            Membership::Member(certificate) => Some(certificate.value().clone()),
+            Membership::Joining(_) => None,
         }
     }
 
@@ -227,12 +227,12 @@ fn by_ticket(number: u8) -> Signed<Certificate> {
 }
 
 fn with_open_ticket(number: u8) -> Handle {
-    Handle::new(number, Standing::Member(by_ticket(number)))
+    Handle::new(number, Membership::Member(by_ticket(number)))
 }
 
-fn answer(listener: &Handle, remote: NodeId, hello: &[u8]) -> Answer {
+fn answer(listener: &Handle, remote: NodeId, hello: &[u8]) -> GateResponse {
     let gate = MemberGate::new(listener.clone());
-    gate.answer(remote, hello)
+    gate.respond(remote, hello)
         .now_or_never()
         .expect("nodes in memory never wait")
 }
@@ -380,7 +380,7 @@ fn members_of_another_cluster_are_named() {
     let outcome = reply_of(&member, NEWCOMER, &showing(certificate.clone()));
     assert_eq!(outcome, Err(Refusal::OtherCluster));
     // The refusal applies in both directions.
-    let stranger = Handle::new(NEWCOMER, Standing::Member(certificate));
+    let stranger = Handle::new(NEWCOMER, Membership::Member(certificate));
     stranger.lock().view.genesis = foreign;
     assert_eq!(meet(&stranger, &member), Err(Refusal::OtherCluster));
     assert_eq!(meet(&member, &stranger), Err(Refusal::OtherCluster));
@@ -494,7 +494,7 @@ fn an_expired_member_is_refused_by_members_and_renewed_by_issuers() {
     let laptop = Handle::member(NEWCOMER).at(late);
     let fresh = |number| {
         let certificate = by_cluster(holder(number), late);
-        Handle::new(number, Standing::Member(certificate)).at(late)
+        Handle::new(number, Membership::Member(certificate)).at(late)
     };
     let (member, issuer) = (fresh(MEMBER), fresh(ISSUER));
     assert_eq!(meet(&laptop, &member), Err(Refusal::Expired { not_after }));

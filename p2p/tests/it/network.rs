@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use attic_p2p::bulk::{BulkStream, FRAME_LEN_MAX, OpenError, STREAMS_OUT_MAX};
 use attic_p2p::control::{REQUEST_LEN_MAX, RESPONSE_LEN_MAX};
-use attic_p2p::gate::{Answer, Gate, Refusal};
+use attic_p2p::gate::{Gate, GateResponse, Refusal};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::network::{
@@ -36,11 +36,11 @@ impl Gate for Word {
         self.0.into()
     }
 
-    fn answer(&self, _: NodeId, hello: &[u8]) -> BoxFuture<'_, Answer> {
+    fn respond(&self, _: NodeId, hello: &[u8]) -> BoxFuture<'_, GateResponse> {
         let admit = hello == self.0.as_bytes();
         let reply = if admit { self.0 } else { "no" };
         let reply = reply.into();
-        ready(Answer { reply, admit }).boxed()
+        ready(GateResponse { reply, admit }).boxed()
     }
 
     fn accept(&self, _: NodeId, reply: &[u8]) -> Result<(), Refusal> {
@@ -60,7 +60,7 @@ impl Gate for Picky {
         b"word".into()
     }
 
-    fn answer(&self, _: NodeId, _: &[u8]) -> BoxFuture<'_, Answer> {
+    fn respond(&self, _: NodeId, _: &[u8]) -> BoxFuture<'_, GateResponse> {
         panic!("a gate that panics")
     }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use attic_p2p::bulk::OpenError;
 use attic_p2p::control::RESPONSE_LEN_MAX;
-use attic_p2p::gate::{Answer, Gate, Refusal};
+use attic_p2p::gate::{Gate, GateResponse, Refusal};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::network::{DialError, NetworkEvent, NetworkOptions};
@@ -23,9 +23,9 @@ impl Gate for Flatterer {
         b"word".into()
     }
 
-    fn answer(&self, _: NodeId, hello: &[u8]) -> BoxFuture<'_, Answer> {
+    fn respond(&self, _: NodeId, hello: &[u8]) -> BoxFuture<'_, GateResponse> {
         let reply = hello.into();
-        ready(Answer { reply, admit: true }).boxed()
+        ready(GateResponse { reply, admit: true }).boxed()
     }
 
     fn accept(&self, _: NodeId, _: &[u8]) -> Result<(), Refusal> {

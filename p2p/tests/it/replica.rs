@@ -7,7 +7,7 @@ use attic_p2p::directory::NoKeys;
 use attic_p2p::ids::{Dot, NodeId};
 use attic_p2p::log::{Log, MemoryLog};
 use attic_p2p::membership::scopes::Scopes;
-use attic_p2p::reconcile::Ask;
+use attic_p2p::reconcile::SyncRequest;
 use attic_p2p::record::Record;
 use attic_p2p::replica::{Action, Event, Lag, Replica, Setup, Verdict};
 use attic_p2p::time::Millis;
@@ -168,7 +168,7 @@ impl World {
                 }
             }
             Action::Request { to, id, bytes } => {
-                let is_hello = matches!(Ask::decode(&bytes), Ok(Ask::Hello { .. }));
+                let is_hello = matches!(SyncRequest::decode(&bytes), Ok(SyncRequest::Hello { .. }));
                 self.hellos += u32::from(is_hello);
                 let other = self.names[&to];
                 let fails = self.failing > 0;
@@ -467,7 +467,7 @@ fn bucket_segments_are_folded_in_any_order_and_replicated() {
     let garbage = Bytes::from_static(b"garbage");
     let found = segments.chain([garbage]).collect();
     assert!(!world.knows(2, 1));
-    world.event(2, Event::Found(found));
+    world.event(2, Event::FromBucket(found));
     assert!(world.knows(2, 1) && world.knows(2, 5));
     world.run(120_000);
     assert!(world.knows(3, 5));

@@ -24,10 +24,10 @@ use attic_p2p::record::{Del, DelReason, Record};
 
 use crate::agenda::Agenda;
 use crate::batch::in_parallel;
-use crate::charter::{Charter, EPOCH};
 use crate::collection::bucket::{Bucket, Request};
 use crate::collection::member::{Member, State};
 use crate::collection::oracle::Truth;
+use crate::credentials::{Credentials, EPOCH};
 use crate::seed::Seed;
 
 pub use crate::collection::oracle::Violation;
@@ -149,7 +149,7 @@ struct World {
     mutant: Option<Mutant>,
     random: Seed,
     agenda: Agenda<Happening>,
-    charter: Charter,
+    credentials: Credentials,
     members: Vec<Member>,
     things: Vec<Thing>,
     bucket: Bucket,
@@ -185,18 +185,18 @@ enum Happening {
 
 impl World {
     fn new(setting: &Setting, seed: u64, mutant: Option<Mutant>) -> World {
-        let charter = Charter::new(seed);
+        let credentials = Credentials::new(seed);
         let count = setting.keepers + setting.members;
         let members: Vec<Member> = (0..count)
-            .map(|number| Member::new(&charter, setting, number))
+            .map(|number| Member::new(&credentials, setting, number))
             .collect();
         let mut world = World {
             setting: *setting,
             mutant,
             random: Seed::new(seed),
             agenda: Agenda::default(),
-            truth: Truth::new(&charter),
-            charter,
+            truth: Truth::new(&credentials),
+            credentials,
             members,
             things: Vec::new(),
             bucket: Bucket::default(),
@@ -208,7 +208,7 @@ impl World {
         for who in 0..count {
             world.introduce(who);
         }
-        world.publish(0, world.charter.config());
+        world.publish(0, world.credentials.config());
         // Sync membership before any fault.
         world.exchange_all();
         for who in 0..count {
@@ -342,7 +342,7 @@ impl World {
                 self.truth.chunks += 1;
             }
         }
-        let record = self.charter.path(number, 1 << 20);
+        let record = self.credentials.path(number, 1 << 20);
         self.things.push(Thing { record, chunks });
         number
     }
@@ -372,7 +372,7 @@ impl World {
             self.remove(who, thing);
         }
         let number = self.random.below(1000) as usize;
-        self.publish(who, Record::Path(self.charter.forged_path(number)));
+        self.publish(who, Record::Path(self.credentials.forged_path(number)));
     }
 
     /// Appends a record to a member's log and to the oracle.
@@ -462,7 +462,7 @@ impl World {
         let keys = self.bucket.keys(JOURNALS);
         let entries = keys.iter().filter_map(|key| self.bucket.entry(key));
         let segments = entries.flat_map(|entry| entry.segments.clone());
-        let member = Member::restored(&self.charter, who, segments);
+        let member = Member::restored(&self.credentials, who, segments);
         self.members.push(member);
         self.counts.restored += 1;
         self.introduce(who);

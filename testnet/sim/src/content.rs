@@ -8,7 +8,7 @@ use attic_p2p::record::{NarTag, PathRecord};
 use attic_p2p::wire::{Layout, Object};
 use attic_store::StorePathHash;
 
-use crate::charter::Charter;
+use crate::credentials::Credentials;
 use crate::seed::Seed;
 
 /// An index into [`Content`].
@@ -34,9 +34,14 @@ pub(crate) struct Content {
 
 impl Content {
     /// Creates a path whose NAR is `len` bytes on the wire.
-    pub(crate) fn make(&mut self, charter: &Charter, random: &mut Seed, len: u64) -> ThingIndex {
+    pub(crate) fn make(
+        &mut self,
+        credentials: &Credentials,
+        random: &mut Seed,
+        len: u64,
+    ) -> ThingIndex {
         let index = self.things.len();
-        let path = charter.path(index, len);
+        let path = credentials.path(index, len);
         let layout = Layout::new(chunk_lens(random, len)).expect("chunks are not empty");
         let object = Object {
             nar: path.info.nar_hash,

@@ -71,9 +71,9 @@ impl Log for Disk {
         self.log.read(node, seq)
     }
 
-    fn mend(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
+    fn repair(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
         self.check_room(node, seq)?;
-        self.log.mend(node, seq, bytes)
+        self.log.repair(node, seq, bytes)
     }
 
     fn forget_before(&mut self, node: NodeId, seq: u64) -> Result<(), LogError> {

@@ -9,7 +9,7 @@ use attic_p2p::gate::Gate;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::certificate::{Certificate, Holder};
-use attic_p2p::membership::gate::{GateState, GateView, MemberGate, RefusedBy, Standing};
+use attic_p2p::membership::gate::{GateState, GateView, MemberGate, Membership, RefusedBy};
 use attic_p2p::membership::genesis::Genesis;
 use attic_p2p::membership::hello::Refusal;
 use attic_p2p::membership::revocation::{Revocation, Revocations, Subject};
@@ -43,7 +43,7 @@ impl Door {
             node: identity.node_id(),
             sealing_key: OpeningKey::of(identity).sealing_key(),
             genesis: genesis.clone(),
-            standing: Standing::Member(certificate.clone()),
+            membership: Membership::Member(certificate.clone()),
             revocations: Revocations::default(),
             issues: false,
             issuers: Vec::new(),
@@ -75,7 +75,7 @@ impl Door {
     pub(crate) fn open(&self, listener: &Door) -> bool {
         let [from, to] = [self, listener].map(|door| door.room.view().node);
         let hello = self.gate.hello(to);
-        let answer = listener.gate.answer(from, &hello).now_or_never();
+        let answer = listener.gate.respond(from, &hello).now_or_never();
         let answer = answer.expect("nothing in a simulated gate waits");
         let accepted = self.gate.accept(to, &answer.reply);
         answer.admit && accepted.is_ok()

@@ -16,8 +16,8 @@ use attic_p2p::signed::Signed;
 use attic_p2p::time::Millis;
 use attic_store::StorePathHash;
 
-use crate::charter::{Charter, EPOCH};
 use crate::content::ThingIndex;
+use crate::credentials::{Credentials, EPOCH};
 use crate::disk::Disk;
 use crate::door::Door;
 use crate::flight::Flight;
@@ -146,18 +146,18 @@ impl Clock {
 
 impl Host {
     pub(crate) fn new(
-        charter: &Charter,
+        credentials: &Credentials,
         cluster: &Cluster,
         number: Index,
         manner: Manner,
         log: MemoryLog,
     ) -> Host {
-        let identity = charter.identity(number);
-        let certificate = charter.certificate(&identity, manner.scopes());
+        let identity = credentials.identity(number);
+        let certificate = credentials.certificate(&identity, manner.scopes());
         let bucket_up = cluster.bucket_up.filter(|_| manner == Manner::Bucket);
         Host {
             node: identity.node_id(),
-            door: Door::new(&identity, &charter.genesis, &certificate),
+            door: Door::new(&identity, &credentials.genesis, &certificate),
             certificate,
             manner,
             state: State::Down,
@@ -191,7 +191,7 @@ impl Host {
     }
 
     /// Starts the program on the disk as it is.
-    pub(crate) fn boot(&mut self, charter: &Charter, seed: u64) {
+    pub(crate) fn boot(&mut self, credentials: &Credentials, seed: u64) {
         let disk = self.disk.take().expect("only a stopped host is started");
         self.clock = Clock {
             skew: self.clock.skew,
@@ -200,7 +200,7 @@ impl Host {
         };
         let replica = Replica::new(Setup {
             identity: self.identity.clone(),
-            genesis: charter.genesis.clone(),
+            genesis: credentials.genesis.clone(),
             certificate: self.certificate.clone(),
             unseal: Arc::new(NoKeys),
             log: disk,

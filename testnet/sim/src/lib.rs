@@ -26,8 +26,8 @@ use attic_p2p::record::Record;
 use attic_p2p::segment::{Place, Segment, SegmentId};
 
 use crate::agenda::{Agenda, Trace};
-use crate::charter::{Charter, EPOCH};
 use crate::content::{Content, Ledger};
+use crate::credentials::{Credentials, EPOCH};
 use crate::host::Host;
 use crate::index::Index;
 use crate::link::Links;
@@ -46,9 +46,9 @@ pub use crate::world::oracle::Violation;
 
 mod agenda;
 mod batch;
-pub mod charter;
 pub mod collection;
 mod content;
+pub mod credentials;
 mod disk;
 mod door;
 mod flight;
@@ -77,7 +77,7 @@ pub fn run(scenario: &Scenario, options: &Options) -> Outcome {
 fn found(scenario: &Scenario, options: &Options) -> World {
     let count = options.nodes.unwrap_or(scenario.nodes(options.scale));
     let mut random = Seed::new(options.seed ^ SALT);
-    let charter = Charter::new(options.seed);
+    let credentials = Credentials::new(options.seed);
     let absent = scenario.cluster.absent.among(count, &mut random);
     let mut manners = vec![Manner::Honest; count];
     for (hosts, manner) in &scenario.cluster.manners {
@@ -85,13 +85,13 @@ fn found(scenario: &Scenario, options: &Options) -> World {
             manners[at] = *manner;
         }
     }
-    let log = first_logs(&charter, count, &absent, &manners);
+    let log = first_logs(&credentials, count, &absent, &manners);
     let hosts = manners.iter().enumerate().map(|(at, manner)| {
         let log = match absent.contains(&at) {
             true => MemoryLog::default(),
             false => log.clone(),
         };
-        Host::new(&charter, &scenario.cluster, at, *manner, log)
+        Host::new(&credentials, &scenario.cluster, at, *manner, log)
     });
     let hosts: Vec<Host> = hosts.collect();
     let by_node = hosts.iter().enumerate().map(|(at, host)| (host.node, at));
@@ -119,7 +119,7 @@ fn found(scenario: &Scenario, options: &Options) -> World {
         next_session: 0,
         parted_until: Duration::ZERO,
         cluster: scenario.cluster.clone(),
-        charter,
+        credentials,
     };
     for at in (0..count).filter(|at| !absent.contains(at)) {
         world.start(at);
@@ -128,15 +128,20 @@ fn found(scenario: &Scenario, options: &Options) -> World {
 }
 
 /// The initial logs: a certificate in each, and the cache configuration in the first.
-fn first_logs(charter: &Charter, count: usize, absent: &[Index], manners: &[Manner]) -> MemoryLog {
+fn first_logs(
+    credentials: &Credentials,
+    count: usize,
+    absent: &[Index],
+    manners: &[Manner],
+) -> MemoryLog {
     let mut log = MemoryLog::default();
-    let cluster = charter.genesis.cluster_id();
+    let cluster = credentials.genesis.cluster_id();
     for at in (0..count).filter(|at| !absent.contains(at)) {
-        let identity = charter.identity(at);
-        let certificate = charter.certificate(&identity, manners[at].scopes());
+        let identity = credentials.identity(at);
+        let certificate = credentials.certificate(&identity, manners[at].scopes());
         let mut records = vec![Record::Member(certificate)];
         if at == 0 {
-            records.push(charter.config());
+            records.push(credentials.config());
         }
         let encode = |record: &Record| record.encode().expect("short records");
         let body: Vec<u8> = records.iter().flat_map(encode).collect();

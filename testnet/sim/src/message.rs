@@ -29,12 +29,12 @@ pub(crate) enum Message {
     /// Requests gossip messages.
     IWant(Vec<MessageId>),
     /// A request of a replica.
-    Ask {
+    SyncRequest {
         id: u64,
         bytes: Bytes,
     },
     /// A replica's response.
-    Answer {
+    SyncResponse {
         id: u64,
         bytes: Bytes,
     },
@@ -60,7 +60,7 @@ impl Message {
         let len = match self {
             Message::Gossip { bytes, .. } => bytes.len(),
             Message::IHave(ids) | Message::IWant(ids) => ids.len() * size_of::<MessageId>(),
-            Message::Ask { bytes, .. } | Message::Answer { bytes, .. } => bytes.len(),
+            Message::SyncRequest { bytes, .. } | Message::SyncResponse { bytes, .. } => bytes.len(),
             Message::Frame { frame, .. } => match frame {
                 Frame::Data { bytes, .. } => bytes.len() + DATA_HEAD_LEN,
                 small => small.encode().len(),
@@ -74,7 +74,7 @@ impl Message {
     pub(super) fn is_large(&self) -> bool {
         match self {
             Message::Frame { frame, .. } => matches!(frame, Frame::Data { .. }),
-            Message::Answer { bytes, .. } => bytes.len() > SMALL_LEN_MAX,
+            Message::SyncResponse { bytes, .. } => bytes.len() > SMALL_LEN_MAX,
             _ => false,
         }
     }

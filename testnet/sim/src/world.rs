@@ -8,8 +8,8 @@ use attic_p2p::provider;
 use attic_p2p::wire::Frame;
 
 use crate::agenda::{Agenda, Note, Trace};
-use crate::charter::Charter;
 use crate::content::{Content, Ledger, ThingIndex};
+use crate::credentials::Credentials;
 use crate::host::{Host, State};
 use crate::index::Index;
 use crate::link::Links;
@@ -34,7 +34,7 @@ pub(crate) mod sources;
 pub(crate) struct World {
     pub(crate) agenda: Agenda<Happening>,
     pub(crate) random: Seed,
-    pub(crate) charter: Charter,
+    pub(crate) credentials: Credentials,
     pub(crate) links: Links,
     pub(crate) hosts: Vec<Host>,
     pub(crate) by_node: BTreeMap<NodeId, Index>,
@@ -193,7 +193,7 @@ impl World {
     fn count(&mut self, from: Index, message: &Message, len: u64) {
         let traffic = &mut self.hosts[from].traffic;
         match message {
-            Message::Ask { .. } | Message::Answer { .. } => traffic.sync += len,
+            Message::SyncRequest { .. } | Message::SyncResponse { .. } => traffic.sync += len,
             Message::Frame { frame, .. } => {
                 traffic.bulk += len;
                 if let Frame::Data { bytes, .. } = frame {
@@ -247,8 +247,8 @@ impl World {
             Message::Gossip { id, bytes } => self.gossip_arrived(from, to, id, bytes),
             Message::IHave(ids) => self.offered(from, to, ids),
             Message::IWant(ids) => self.wanted(from, to, &ids),
-            Message::Ask { id, bytes } => self.asked(from, to, id, bytes),
-            Message::Answer { id, bytes } => self.answered(from, to, id, Some(bytes)),
+            Message::SyncRequest { id, bytes } => self.asked(from, to, id, bytes),
+            Message::SyncResponse { id, bytes } => self.answered(from, to, id, Some(bytes)),
             Message::Frame { frame, truth } => self.frame_arrived(from, to, frame, truth),
             Message::Fetching { thing, begun } => self.peer_fetches(from, to, thing, begun),
             Message::Keep { thing } => self.asked_to_keep(to, thing),

@@ -5,7 +5,7 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Instant;
 
-use attic_p2p::collector::{Clocks, Life, Limits, Listed, Plan, PlanInput, References};
+use attic_p2p::collector::{Clocks, Limits, ListedPack, Liveness, Plan, PlanInput, References};
 use attic_p2p::directory::{Directory, NoKeys};
 use attic_p2p::ids::Dot;
 use attic_p2p::journal::Reference;
@@ -16,7 +16,7 @@ use attic_p2p::record::Record;
 use attic_p2p::segment::{Place, Segment, SegmentId};
 use attic_store::PackId;
 use attic_store::liveness::{Reach, Uses};
-use testnet_sim::charter::Charter;
+use testnet_sim::credentials::Credentials;
 
 use super::{Row, mib, progress};
 use crate::program;
@@ -31,11 +31,11 @@ const RECORDS: usize = 24;
 /// Plans expiry and pack deletion for a million paths with twenty million pack references.
 pub(super) fn plan() -> Vec<Row> {
     progress("make the log of a million paths");
-    let charter = Charter::new(6);
-    let identity = charter.identity(1);
-    let cluster = charter.genesis.cluster_id();
+    let credentials = Credentials::new(6);
+    let identity = credentials.identity(1);
+    let cluster = credentials.genesis.cluster_id();
     let mut log = MemoryLog::default();
-    let mut directory = Directory::new(charter.genesis.clone(), Arc::new(NoKeys));
+    let mut directory = Directory::new(credentials.genesis.clone(), Arc::new(NoKeys));
     let mut place = Place {
         cluster,
         seq: 1,
@@ -59,11 +59,11 @@ pub(super) fn plan() -> Vec<Row> {
         (place.seq, place.prev, place.hlc) = (place.seq + 1, segment.id(), place.hlc + 1);
         directory.take(&segment, &mut log).expect("a segment");
     };
-    let certificate = charter.certificate(&identity, Scopes::all());
-    append(&[Record::Member(certificate), charter.config()]);
+    let certificate = credentials.certificate(&identity, Scopes::all());
+    append(&[Record::Member(certificate), credentials.config()]);
     for first in (0..PATHS).step_by(RECORDS) {
         let records = (first..PATHS.min(first + RECORDS)).map(|number| {
-            let mut path = charter.path(number, 100_000);
+            let mut path = credentials.path(number, 100_000);
             path.used_at = UnixTime(number as u64);
             Record::Path(path)
         });
@@ -75,7 +75,7 @@ pub(super) fn plan() -> Vec<Row> {
     let mut uses = Uses::default();
     let mut after = None;
     loop {
-        let page = directory.uses(&log, charter.cache(), after, 4096);
+        let page = directory.uses(&log, credentials.cache(), after, 4096);
         let page = page.expect("the log");
         let Some(last) = page.last() else {
             break;
@@ -105,11 +105,11 @@ pub(super) fn plan() -> Vec<Row> {
         references.add(&reference).expect("room");
     }
     let mut living = HashMap::new();
-    directory.each_living(|dot, is_durable| {
+    directory.each_live_path(|dot, is_durable| {
         living.insert(dot, is_durable);
     });
-    let listed: Vec<Listed> = (0..PACKS * 11 / 10)
-        .map(|number| Listed {
+    let listed: Vec<ListedPack> = (0..PACKS * 11 / 10)
+        .map(|number| ListedPack {
             pack: pack(number),
             len: 16 << 20,
             modified: UnixTime(1),
@@ -121,7 +121,7 @@ pub(super) fn plan() -> Vec<Row> {
             listed: &listed,
             references: &references,
             damaged: &[],
-            spoilt: &[],
+            damaged_packs: &[],
             condemned: &[],
             allowed: &[],
             now: Clocks {
@@ -131,12 +131,12 @@ pub(super) fn plan() -> Vec<Row> {
             limits: Limits::default(),
         },
         |dot| match living.contains_key(dot) {
-            true => Life::Live,
-            false => Life::Dead,
+            true => Liveness::Live,
+            false => Liveness::Dead,
         },
     );
     let collection = finish();
-    assert_eq!(plan.would_go().count() as u128, PACKS / 10);
+    assert_eq!(plan.garbage().count() as u128, PACKS / 10);
     [expiry, collection].concat()
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::certificate::{Certificate, Holder};
-use attic_p2p::membership::gate::{GateState, GateView, RefusedBy, Standing};
+use attic_p2p::membership::gate::{GateState, GateView, Membership, RefusedBy};
 use attic_p2p::membership::hello::Refusal;
 use attic_p2p::membership::revocation::{Revocation, Revocations};
 use attic_p2p::membership::sealing::{OpeningKey, SealingKey};
@@ -27,7 +27,7 @@ impl Door {
             node: identity.node_id(),
             sealing_key: OpeningKey::of(identity).sealing_key(),
             genesis: ticket.genesis().clone(),
-            standing: Standing::Joining(ticket.key().clone()),
+            membership: Membership::Joining(ticket.key().clone()),
             revocations: Revocations::default(),
             issues: false,
             issuers: Vec::new(),
@@ -39,7 +39,7 @@ impl Door {
     pub(super) async fn certificate(&self) -> Signed<Certificate> {
         let mut views = self.0.subscribe();
         loop {
-            if let Standing::Member(certificate) = &self.view().standing {
+            if let Membership::Member(certificate) = &self.view().membership {
                 return certificate.clone();
             }
             views.changed().await.expect("`self` is a sender");
@@ -72,9 +72,9 @@ impl GateState for Door {
     fn add_revocations(&self, _: Vec<Signed<Revocation>>) {}
 
     fn adopt(&self, certificate: Signed<Certificate>) {
-        let standing = Standing::Member(certificate);
+        let membership = Membership::Member(certificate);
         self.0
-            .send_modify(|view| Arc::make_mut(view).standing = standing);
+            .send_modify(|view| Arc::make_mut(view).membership = membership);
     }
 
     fn met(&self, _: &Certificate) {}

@@ -2,7 +2,7 @@
 
 use attic_p2p::identity::Identity;
 use attic_p2p::log::{Log, MemoryLog};
-use attic_p2p::reconcile::{Answer, Ask, BUCKETS, TipHint};
+use attic_p2p::reconcile::{BUCKETS, SyncRequest, SyncResponse, TipHint};
 use bytes::Bytes;
 
 use super::Mode;
@@ -26,28 +26,28 @@ pub(super) fn unwrap(bytes: &[u8]) -> Option<Bytes> {
 
 /// Prompts the receiver to send a sync request back.
 pub(super) fn hello() -> Bytes {
-    let (summary, ask_back) = (0x0bad, true);
-    Ask::Hello { summary, ask_back }.encode()
+    let (summary, sync_back) = (0x0bad, true);
+    SyncRequest::Hello { summary, sync_back }.encode()
 }
 
 /// A false response, if `mode` calls for it.
 pub(super) fn lie(mode: Mode, ask: &Bytes, log: &MemoryLog, me: &Identity) -> Option<Bytes> {
-    let ask = Ask::decode(ask).ok()?;
+    let ask = SyncRequest::decode(ask).ok()?;
     match (mode, ask) {
         (Mode::GarbageSync, _) => Some(Bytes::from(vec![0xa5; 200_000])),
-        (Mode::OversizedSync | Mode::ReplaySync, Ask::Hello { .. }) => Some(differs()),
-        (Mode::OversizedSync | Mode::ReplaySync, Ask::Tips { .. }) => Some(boast(log, me)),
-        (Mode::OversizedSync, Ask::Pull { .. }) => {
+        (Mode::OversizedSync | Mode::ReplaySync, SyncRequest::Hello { .. }) => Some(differs()),
+        (Mode::OversizedSync | Mode::ReplaySync, SyncRequest::Tips { .. }) => Some(boast(log, me)),
+        (Mode::OversizedSync, SyncRequest::Pull { .. }) => {
             // An invalid segment of the maximum encodable length.
             let long = Bytes::from(vec![7; usize::from(u16::MAX)]);
-            Some(Answer::Segments(vec![long]).encode())
+            Some(SyncResponse::Segments(vec![long]).encode())
         }
-        (Mode::ReplaySync, Ask::Pull { .. }) => {
+        (Mode::ReplaySync, SyncRequest::Pull { .. }) => {
             let oldest = log.nodes().into_iter().filter_map(|node| {
                 let (first, _) = log.range(node)?;
                 log.read(node, first).ok().flatten()
             });
-            Some(Answer::Segments(oldest.collect()).encode())
+            Some(SyncResponse::Segments(oldest.collect()).encode())
         }
         _ => None,
     }
@@ -55,7 +55,7 @@ pub(super) fn lie(mode: Mode, ask: &Bytes, log: &MemoryLog, me: &Identity) -> Op
 
 fn differs() -> Bytes {
     let buckets = Some(vec![0x0bad; BUCKETS]);
-    Answer::Hello { yours: 0, buckets }.encode()
+    SyncResponse::Hello { yours: 0, buckets }.encode()
 }
 
 /// Advertises tips beyond the real end of other nodes' logs.
@@ -67,5 +67,5 @@ fn boast(log: &MemoryLog, me: &Identity) -> Bytes {
         id: [0xbd; 8],
     });
     let tips = tips.collect();
-    Answer::Tips { tips, left: 0 }.encode()
+    SyncResponse::Tips { tips, left: 0 }.encode()
 }

@@ -99,7 +99,7 @@ impl Announcer {
 
     /// Whether all creators of the cache are revoked, so that no member can change it.
     fn is_orphaned(&self, id: CacheId) -> bool {
-        let makers = self.view.directory().makers(id);
+        let makers = self.view.directory().creators(id);
         // Local revocations may not be in the log yet.
         let revocations = &self.members.view().revocations;
         let is_out = |node: &NodeId| {

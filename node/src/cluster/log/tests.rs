@@ -172,7 +172,7 @@ fn bit_rot_costs_one_segment_at_most_and_leaves_its_number() {
         put(&mut log, 2, 4, "fourth");
         for lost in lost {
             let sound_one = segment(2, lost, texts[lost as usize - 1]);
-            log.mend(node(2), lost, sound_one).unwrap();
+            log.repair(node(2), lost, sound_one).unwrap();
         }
         for log in [log, open(dir.path())] {
             assert_eq!([1, 2, 3].map(|seq| get(&log, 2, seq).unwrap()), texts);
@@ -198,7 +198,7 @@ fn unreadable_entries_keep_their_numbers_in_a_rewrite() {
         assert_eq!(again.range(node(1)), Some((5, 9)), "before {seq} is mended");
         assert_eq!(get(&again, 1, seq), None);
         let text = seq.to_string().repeat(40);
-        again.mend(node(1), seq, segment(1, seq, text)).unwrap();
+        again.repair(node(1), seq, segment(1, seq, text)).unwrap();
     }
     let log = open(dir.path());
     (5..=9).for_each(|seq| assert!(get(&log, 1, seq).is_some(), "{seq}"));

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use attic_p2p::ids::NodeId;
-use attic_p2p::provider::Holding;
+use attic_p2p::provider::LocalCopy;
 use attic_p2p::wire::{Have, Priority, SegmentSet};
 use attic_store::manifest::ManifestEntry;
 use attic_store::{Imported, Lease, Store, StoreError};
@@ -256,8 +256,8 @@ impl FlightView {
         Some(FlightView { flight, plan })
     }
 
-    pub(crate) fn holding(&self) -> Holding {
-        Holding {
+    pub(crate) fn holding(&self) -> LocalCopy {
+        LocalCopy {
             layout: Arc::clone(&self.plan.layout),
             manifest: self.plan.encoded.clone(),
             have: self.have(),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::ManifestId;
-use attic_p2p::provider::{Holding, JobId};
+use attic_p2p::provider::{JobId, LocalCopy};
 use attic_p2p::wire::{Have, Layout, Object};
 use attic_store::{BLOCK_LEN, NarReader, Store, StoreError};
 use bytes::Bytes;
@@ -17,7 +17,7 @@ use crate::transfer::flight::FlightView;
 /// A NAR opened for peers.
 #[derive(Clone)]
 pub(super) struct Served {
-    pub(super) holding: Holding,
+    pub(super) holding: LocalCopy,
     source: Source,
 }
 
@@ -44,7 +44,7 @@ pub(super) fn look_up(store: &Store, object: &Object, known: Option<Served>) -> 
         tracing::error!(nar = %object.nar, cause = chain(&error), "look up NAR for a peer");
         None
     })?;
-    let holding = Holding {
+    let holding = LocalCopy {
         layout: Arc::new(Layout::of(reader.manifest()).ok()?),
         have: Have::Complete,
         manifest: reader.manifest().encode().into(),

@@ -23,8 +23,8 @@ fn dot(n: u64) -> Dot {
     }
 }
 
-fn listed(n: u8, len: u64, age: u64) -> Listed {
-    Listed {
+fn listed(n: u8, len: u64, age: u64) -> ListedPack {
+    ListedPack {
         pack: pack(n),
         len,
         modified: UnixTime(NOW.0 - age),
@@ -43,12 +43,12 @@ fn references(entries: &[(u64, &[(u8, u32)])]) -> References {
     references
 }
 
-fn input<'a>(listed: &'a [Listed], references: &'a References) -> PlanInput<'a> {
+fn input<'a>(listed: &'a [ListedPack], references: &'a References) -> PlanInput<'a> {
     PlanInput {
         listed,
         references,
         damaged: &[],
-        spoilt: &[],
+        damaged_packs: &[],
         condemned: &[],
         allowed: &[],
         now: Clocks {
@@ -63,13 +63,13 @@ fn input<'a>(listed: &'a [Listed], references: &'a References) -> PlanInput<'a> 
 }
 
 /// Records 1 to 9 are durable, 11 to 19 live, 21 to 29 linger, 31 to 39 are not known, others are dead.
-fn life(dot: &Dot) -> Life {
+fn liveness(dot: &Dot) -> Liveness {
     match dot.seq {
-        1..=9 => Life::Durable,
-        11..=19 => Life::Live,
-        21..=29 => Life::Lingering,
-        31..=39 => Life::Unknown,
-        _ => Life::Dead,
+        1..=9 => Liveness::Durable,
+        11..=19 => Liveness::Live,
+        21..=29 => Liveness::Lingering,
+        31..=39 => Liveness::Unknown,
+        _ => Liveness::Dead,
     }
 }
 
@@ -92,31 +92,31 @@ fn each_pack_stays_or_goes_for_a_reason() {
     let (packs, condemned) = (Vec::from_iter(packs), [pack(7), pack(1)]);
     let mut input = input(&packs, &entries);
     input.condemned = &condemned;
-    let plan = Plan::new(input, life);
-    let fates: Vec<Fate> = plan.packs.iter().map(|(_, fate)| *fate).collect();
-    let live = |len_max, mixed| Fate::Stays(Blocked::Live { len_max, mixed });
+    let plan = Plan::new(input, liveness);
+    let states: Vec<PackState> = plan.packs.iter().map(|(_, state)| *state).collect();
+    let live = |len_max, mixed| PackState::Kept(KeepReason::Live { len_max, mixed });
     assert_eq!(
-        fates,
+        states,
         [
             live(170, false),
             live(7, true),
-            Fate::Stays(Blocked::Unknown),
-            Fate::Stays(Blocked::Unknown),
-            Fate::Stays(Blocked::Lingering),
-            Fate::Dead,
+            PackState::Kept(KeepReason::Unknown),
+            PackState::Kept(KeepReason::Unknown),
+            PackState::Kept(KeepReason::Lingering),
+            PackState::Dead,
             // The keeper that condemned this pack may never return.
-            Fate::Dead,
-            Fate::Stays(Blocked::Young),
-            Fate::Unnamed,
-            Fate::Dead,
+            PackState::Dead,
+            PackState::Kept(KeepReason::Young),
+            PackState::Unreferenced,
+            PackState::Dead,
         ]
     );
-    let going: Vec<PackId> = plan.going().unwrap().collect();
-    assert_eq!(going, [pack(6), pack(7), pack(9), pack(10)]);
+    let garbage: Vec<PackId> = plan.to_delete().unwrap().collect();
+    assert_eq!(garbage, [pack(6), pack(7), pack(9), pack(10)]);
     let expected = Totals {
         packs: 10,
         bytes: 160 * MIB,
-        going: 4,
+        garbage: 4,
         freed: 64 * MIB,
     };
     assert_eq!(plan.totals, expected);
@@ -136,7 +136,7 @@ fn sparse_and_small_packs_are_rewritten() {
         listed(3, 4 * MIB - 1, 0),
         listed(4, 4 * MIB, 0),
     ];
-    let plan = Plan::new(input(&packs, &entries), life);
+    let plan = Plan::new(input(&packs, &entries), liveness);
     let rewritten: Vec<_> = plan.repack().collect();
     assert_eq!(
         rewritten,
@@ -149,9 +149,9 @@ fn replaced(
     entries: &[(u64, &[(u8, u32)])],
     condemned_elsewhere: &[u8],
     numbers: &[u8],
-) -> (Vec<Fate>, Vec<PackId>) {
+) -> (Vec<PackState>, Vec<PackId>) {
     let entries = references(entries);
-    let packs: Vec<Listed> = { numbers.iter() }
+    let packs: Vec<ListedPack> = { numbers.iter() }
         .map(|n| listed(*n, 16 * MIB, 100 - u64::from(*n)))
         .collect();
     let condemned: Vec<PackId> = condemned_elsewhere.iter().map(|n| pack(*n)).collect();
@@ -159,51 +159,53 @@ fn replaced(
         condemned: &condemned,
         ..input(&packs, &entries)
     };
-    let plan = Plan::new(input, life);
-    let fates = plan.packs.iter().map(|(_, fate)| *fate).collect();
-    (fates, plan.repack().map(|(pack, _)| pack).collect())
+    let plan = Plan::new(input, liveness);
+    let states = plan.packs.iter().map(|(_, state)| *state).collect();
+    (states, plan.repack().map(|(pack, _)| pack).collect())
 }
 
 #[test]
 fn pack_is_deleted_once_all_its_records_are_rewritten() {
     let live = |len_max| {
-        Fate::Stays(Blocked::Live {
+        PackState::Kept(KeepReason::Live {
             len_max: u64::from(len_max),
             mixed: false,
         })
     };
     let (much, little) = (9 << 20, 1 << 20);
-    let check =
-        |entries: &[(u64, &[(u8, u32)])], elsewhere: &[u8], fates: &[Fate], rewritten: &[u8]| {
-            let numbers: Vec<u8> = (1..=fates.len() as u8).collect();
-            let rewritten: Vec<PackId> = rewritten.iter().map(|n| pack(*n)).collect();
-            assert_eq!(
-                replaced(entries, elsewhere, &numbers),
-                (fates.to_vec(), rewritten)
-            );
-        };
+    let check = |entries: &[(u64, &[(u8, u32)])],
+                 elsewhere: &[u8],
+                 states: &[PackState],
+                 rewritten: &[u8]| {
+        let numbers: Vec<u8> = (1..=states.len() as u8).collect();
+        let rewritten: Vec<PackId> = rewritten.iter().map(|n| pack(*n)).collect();
+        assert_eq!(
+            replaced(entries, elsewhere, &numbers),
+            (states.to_vec(), rewritten)
+        );
+    };
     // The full pack stays, regardless of age and reference order.
     let (sparse, full): (&[_], &[_]) = (&[(1, little)], &[(2, little)]);
     let rest: &[_] = &[(2, much)];
-    let fates = [Fate::Replaced, live(much + little)];
-    check(&[(1, sparse), (1, full), (2, rest)], &[], &fates, &[]);
-    check(&[(1, full), (1, sparse), (2, rest)], &[], &fates, &[]);
+    let states = [PackState::Replaced, live(much + little)];
+    check(&[(1, sparse), (1, full), (2, rest)], &[], &states, &[]);
+    check(&[(1, full), (1, sparse), (2, rest)], &[], &states, &[]);
     let (sparse, full): (&[_], &[_]) = (&[(2, little)], &[(1, little)]);
     let rest: &[_] = &[(1, much)];
-    let fates = [live(much + little), Fate::Replaced];
-    check(&[(1, sparse), (1, full), (2, rest)], &[], &fates, &[]);
+    let states = [live(much + little), PackState::Replaced];
+    check(&[(1, sparse), (1, full), (2, rest)], &[], &states, &[]);
     // On a tie, the newer pack stays.
     let two: &[(u64, &[_])] = &[(1, &[(1, much)]), (1, &[(2, much)])];
-    check(two, &[], &[Fate::Replaced, live(much)], &[]);
+    check(two, &[], &[PackState::Replaced, live(much)], &[]);
     let lingering: &[(u64, &[_])] = &[(21, &[(1, much)]), (21, &[(2, much)])];
-    let fates = [Fate::Replaced, Fate::Stays(Blocked::Lingering)];
-    check(lingering, &[], &fates, &[]);
+    let states = [PackState::Replaced, PackState::Kept(KeepReason::Lingering)];
+    check(lingering, &[], &states, &[]);
     // A reference is unreliable if a pack is missing or condemned by another keeper.
-    let fates = [live(much), Fate::Replaced];
-    check(two, &[2], &fates, &[]);
+    let states = [live(much), PackState::Replaced];
+    check(two, &[2], &states, &[]);
     let gone: &[(u64, &[_])] = &[(1, &[(1, much)]), (1, &[(2, much), (3, 1)])];
-    let fates = [live(much), Fate::Replaced];
-    check(gone, &[], &fates, &[]);
+    let states = [live(much), PackState::Replaced];
+    check(gone, &[], &states, &[]);
     let empty: &[(u64, &[_])] = &[(1, &[(1, much)]), (1, &[])];
     check(empty, &[], &[live(much)], &[]);
     // If no reference is whole, all count.
@@ -230,9 +232,13 @@ fn records_without_a_whole_reference_are_reported() {
         (41, &[(8, 1)]),
     ]);
     let packs = [listed(1, MIB, 0)];
-    let plan = Plan::new(input(&packs, &entries), life);
+    let plan = Plan::new(input(&packs, &entries), liveness);
     assert_eq!(plan.broken, [dot(2), dot(11)]);
-    assert_eq!(plan.stops, [Stop::Lost { records: 1 }], "one is durable");
+    assert_eq!(
+        plan.abort_reasons,
+        [AbortReason::Lost { records: 1 }],
+        "one is durable"
+    );
 }
 
 /// A damaged pack counts as lost until its records are rewritten. Then it is deleted.
@@ -242,19 +248,22 @@ fn record_in_damaged_pack_is_lost_until_rewritten() {
     let plan = |entries: &[(u64, &[(u8, u32)])]| {
         let entries = references(entries);
         let input = PlanInput {
-            spoilt: &[pack(1)],
+            damaged_packs: &[pack(1)],
             ..input(&packs, &entries)
         };
-        Plan::new(input, life)
+        Plan::new(input, liveness)
     };
     let much = 9 << 20;
     let lost = plan(&[(1, &[(1, much)]), (2, &[(2, much)])]);
     assert_eq!(lost.broken, [dot(1)]);
-    assert_eq!(lost.stops, [Stop::Lost { records: 1 }]);
-    assert_eq!(lost.would_go().count(), 0, "some of it may be good");
+    assert_eq!(lost.abort_reasons, [AbortReason::Lost { records: 1 }]);
+    assert_eq!(lost.garbage().count(), 0, "some of it may be good");
     let rewritten = plan(&[(1, &[(1, much)]), (1, &[(2, much)]), (2, &[(2, much)])]);
-    assert_eq!((rewritten.broken, rewritten.stops), (vec![], vec![]));
-    assert_eq!(rewritten.packs[0].1, Fate::Replaced);
+    assert_eq!(
+        (rewritten.broken, rewritten.abort_reasons),
+        (vec![], vec![])
+    );
+    assert_eq!(rewritten.packs[0].1, PackState::Replaced);
 }
 
 /// Rewriting small packs replaces nearly all of a young bucket without risking data.
@@ -266,19 +275,24 @@ fn share_limit_exempts_replaced_and_allowed_packs() {
     let entries: Vec<(u64, &[(u8, u32)])> =
         entries.iter().map(|(n, needs)| (*n, &needs[..])).collect();
     let entries = references(&entries);
-    let packs: Vec<Listed> = (1..=10)
+    let packs: Vec<ListedPack> = (1..=10)
         .map(|n| listed(n, 16 * MIB, 100 - u64::from(n)))
         .collect();
     let input = PlanInput {
         limits: Limits::default(),
         ..input(&packs, &entries)
     };
-    let replaced = Plan::new(input, life);
-    assert_eq!((replaced.would_go().count(), replaced.stops), (9, vec![]));
+    let replaced = Plan::new(input, liveness);
+    assert_eq!(
+        (replaced.garbage().count(), replaced.abort_reasons),
+        (9, vec![])
+    );
 
-    let dead = |allowed: &[PackId]| Plan::new(PlanInput { allowed, ..input }, |_| Life::Dead).stops;
-    let too_many = |going| Stop::TooMany {
-        going,
+    let dead = |allowed: &[PackId]| {
+        Plan::new(PlanInput { allowed, ..input }, |_| Liveness::Dead).abort_reasons
+    };
+    let too_many = |garbage| AbortReason::TooMany {
+        garbage,
         packs: 10,
         max_percent: 20,
     };
@@ -291,24 +305,27 @@ fn share_limit_exempts_replaced_and_allowed_packs() {
 #[test]
 fn safety_checks_stop_collection() {
     let entries = References::default();
-    let packs: Vec<Listed> = (0..10).map(|n| listed(n, MIB, 3 * DAY)).collect();
+    let packs: Vec<ListedPack> = (0..10).map(|n| listed(n, MIB, 3 * DAY)).collect();
     let few = input(&packs, &entries);
-    let check = |input: PlanInput<'_>, expected: Option<Stop>| {
-        let plan = Plan::new(input, |_| Life::Dead);
-        assert_eq!(plan.stops.first(), expected.as_ref());
-        assert_eq!(plan.going().is_err(), expected.is_some());
-        assert_eq!(plan.would_go().count(), 10, "a dry run shows them");
+    let check = |input: PlanInput<'_>, expected: Option<AbortReason>| {
+        let plan = Plan::new(input, |_| Liveness::Dead);
+        assert_eq!(plan.abort_reasons.first(), expected.as_ref());
+        assert_eq!(plan.to_delete().is_err(), expected.is_some());
+        assert_eq!(plan.garbage().count(), 10, "a dry run shows them");
     };
     check(few, None);
-    let too_many = Stop::TooMany {
-        going: 10,
+    let too_many = AbortReason::TooMany {
+        garbage: 10,
         packs: 10,
         max_percent: 20,
     };
     let limits = Limits::default();
     check(PlanInput { limits, ..few }, Some(too_many));
     let (damaged, key) = (&["log/x".to_owned()], "log/x".to_owned());
-    check(PlanInput { damaged, ..few }, Some(Stop::Damaged { key }));
+    check(
+        PlanInput { damaged, ..few },
+        Some(AbortReason::Damaged { key }),
+    );
     let hour = 60 * 60;
     for (own, is_wrong) in [
         (NOW.0 - hour, false),
@@ -322,30 +339,30 @@ fn safety_checks_stop_collection() {
         let apart = Duration::from_secs(hour + 1);
         check(
             PlanInput { now, ..few },
-            is_wrong.then_some(Stop::Clocks { apart }),
+            is_wrong.then_some(AbortReason::Clocks { apart }),
         );
     }
-    let fifth = |going: u8| {
-        let packs: Vec<Listed> = (0..10)
-            .map(|n| listed(n, MIB, if n < going { 3 * DAY } else { 0 }))
+    let fifth = |garbage: u8| {
+        let packs: Vec<ListedPack> = (0..10)
+            .map(|n| listed(n, MIB, if n < garbage { 3 * DAY } else { 0 }))
             .collect();
         let input = PlanInput {
             limits: Limits::default(),
             ..input(&packs, &entries)
         };
-        Plan::new(input, |_| Life::Dead).stops.len()
+        Plan::new(input, |_| Liveness::Dead).abort_reasons.len()
     };
     assert_eq!((fifth(2), fifth(3)), (0, 1), "a fifth may go");
 }
 
-fn any_life() -> impl Strategy<Value = Life> {
+fn any_life() -> impl Strategy<Value = Liveness> {
     prop_oneof![
-        Just(Life::Durable),
-        Just(Life::Live),
-        Just(Life::Lingering),
-        Just(Life::Unknown),
-        Just(Life::Dead),
-        Just(Life::Dead),
+        Just(Liveness::Durable),
+        Just(Liveness::Live),
+        Just(Liveness::Lingering),
+        Just(Liveness::Unknown),
+        Just(Liveness::Dead),
+        Just(Liveness::Dead),
     ]
 }
 
@@ -360,58 +377,58 @@ proptest! {
     #[test]
     fn needed_packs_are_never_deleted(
         entries in any_entries(),
-        lives in prop::collection::vec(any_life(), 12),
+        livenesses in prop::collection::vec(any_life(), 12),
         ages in prop::collection::vec((0..24_u8, 0..5 * DAY), 0..30),
         others in prop::collection::btree_set((0..24_u8).prop_map(pack), 0..6),
     ) {
         let borrowed: Vec<(u64, &[(u8, u32)])> =
             entries.iter().map(|(record, needs)| (*record, &needs[..])).collect();
         let references = references(&borrowed);
-        let packs: Vec<Listed> = ages.iter().map(|(n, age)| listed(*n, 5 * MIB, *age)).collect();
+        let packs: Vec<ListedPack> = ages.iter().map(|(n, age)| listed(*n, 5 * MIB, *age)).collect();
         let condemned: Vec<PackId> = others.iter().copied().collect();
         let others = Condemnations { condemned: others, doomed: BTreeSet::new() };
-        let life = |dot: &Dot| lives[dot.seq as usize];
-        let plan = Plan::new(PlanInput { condemned: &condemned, ..input(&packs, &references) }, life);
+        let liveness = |dot: &Dot| livenesses[dot.seq as usize];
+        let plan = Plan::new(PlanInput { condemned: &condemned, ..input(&packs, &references) }, liveness);
 
-        let going: BTreeSet<PackId> = plan.would_go().collect();
+        let garbage: BTreeSet<PackId> = plan.garbage().collect();
         let there: BTreeSet<PackId> = packs.iter().map(|listed| listed.pack).collect();
         let is_condemned = |pack: &PackId| others.names(pack);
         // References of records that are not dead, and whether all their packs are there and reliable.
         let mut living: BTreeMap<u64, Vec<(BTreeSet<PackId>, bool)>> = BTreeMap::new();
-        for (record, needs) in entries.iter().filter(|(record, _)| !life(&dot(*record)).is_over()) {
+        for (record, needs) in entries.iter().filter(|(record, _)| !liveness(&dot(*record)).is_dead()) {
             let needs: BTreeSet<PackId> = needs.iter().map(|(n, _)| pack(*n)).collect();
             let is_reliable = |pack: &PackId| there.contains(pack) && !is_condemned(pack);
             let is_whole = !needs.is_empty() && needs.iter().all(is_reliable);
             living.entry(*record).or_default().push((needs, is_whole));
         }
         for (record, all) in &living {
-            let stays = |needs: &BTreeSet<PackId>| needs.is_disjoint(&going);
+            let stays = |needs: &BTreeSet<PackId>| needs.is_disjoint(&garbage);
             let is_kept = match all.iter().any(|(_, is_whole)| *is_whole) {
                 true => all.iter().any(|(needs, is_whole)| *is_whole && stays(needs)),
                 false => all.iter().all(|(needs, _)| stays(needs)),
             };
-            prop_assert!(is_kept, "record {}: {:?}, going {:?}", record, all, going);
+            prop_assert!(is_kept, "record {}: {:?}, garbage {:?}", record, all, garbage);
         }
         let is_in = |pack: &PackId, all: &[(BTreeSet<PackId>, bool)]| {
             all.iter().any(|(needs, _)| needs.contains(pack))
         };
-        for (listed, fate) in &plan.packs {
+        for (listed, state) in &plan.packs {
             let is_needed = living.values().any(|all| is_in(&listed.pack, all));
-            let is_named = entries.iter().any(|(_, needs)| needs.iter().any(|(n, _)| pack(*n) == listed.pack));
-            let is_old = NOW.since(listed.modified) >= Limits::default().unnamed_age;
-            match (is_needed, is_named) {
-                (true, _) => prop_assert!(matches!(fate, Fate::Replaced | Fate::Stays(_))),
-                (false, true) => prop_assert_eq!(*fate, Fate::Dead),
-                (false, false) => prop_assert_eq!(*fate == Fate::Unnamed, is_old),
+            let is_referenced = entries.iter().any(|(_, needs)| needs.iter().any(|(n, _)| pack(*n) == listed.pack));
+            let is_old = NOW.since(listed.modified) >= Limits::default().unreferenced_age;
+            match (is_needed, is_referenced) {
+                (true, _) => prop_assert!(matches!(state, PackState::Replaced | PackState::Kept(_))),
+                (false, true) => prop_assert_eq!(*state, PackState::Dead),
+                (false, false) => prop_assert_eq!(*state == PackState::Unreferenced, is_old),
             }
         }
         // The collector's own check agrees with the plan. If all packs are condemned, there are no
         // replacements.
-        prop_assert_eq!(doomed(&going, &references, life, &others, &there), going);
+        prop_assert_eq!(doomed(&garbage, &references, liveness, &others, &there), garbage);
         let all: BTreeSet<PackId> = (0..24).map(pack).collect();
         let kept: BTreeSet<PackId> = living.values().flatten().flat_map(|(needs, _)| needs).copied().collect();
         let expected: BTreeSet<PackId> = all.difference(&kept).copied().collect();
-        prop_assert_eq!(doomed(&all, &references, life, &others, &there), expected);
+        prop_assert_eq!(doomed(&all, &references, liveness, &others, &there), expected);
     }
 }
 
@@ -419,7 +436,7 @@ proptest! {
 fn doomed(
     condemned: &BTreeSet<PackId>,
     references: &References,
-    life: impl Fn(&Dot) -> Life,
+    liveness: impl Fn(&Dot) -> Liveness,
     others: &Condemnations,
     there: &BTreeSet<PackId>,
 ) -> BTreeSet<PackId> {
@@ -437,12 +454,12 @@ fn doomed(
                 write.written()
             }
             Collector::Write(write) => return write.condemnations().doomed.clone(),
-            Collector::Look(look) => look.looked(references, &life),
+            Collector::ReadJournals(look) => look.read(references, &liveness),
             Collector::List(list) => list.listed([key.as_str()]),
             Collector::Read(read) => read.read(others),
-            Collector::Seek(seek) => {
+            Collector::CheckPacks(seek) => {
                 let found = there.intersection(seek.packs()).copied().collect();
-                seek.sought(&found)
+                seek.checked(&found)
             }
             Collector::Idle(_) | Collector::Delete(_) => return BTreeSet::new(),
         };

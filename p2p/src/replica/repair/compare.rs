@@ -6,7 +6,7 @@ use super::{COMPARE_EVERY, PATIENCE, Suspicion};
 use crate::directory::{Change, TERMS};
 use crate::ids::NodeId;
 use crate::log::Log;
-use crate::reconcile::{Ask, SHARDS_PER_ASK};
+use crate::reconcile::{SHARDS_PER_REQUEST, SyncRequest};
 use crate::time::Millis;
 
 impl<L: Log> Replica<L> {
@@ -16,7 +16,7 @@ impl<L: Log> Replica<L> {
             return;
         }
         let (summary, first) = (self.summary().all, self.repair.shard);
-        let ask = Ask::Shards {
+        let ask = SyncRequest::Shards {
             summary,
             terms: TERMS,
             first,
@@ -30,7 +30,7 @@ impl<L: Log> Replica<L> {
     }
 
     pub(in crate::replica) fn digests_from(&self, first: u8) -> Vec<u64> {
-        let shards = first..=first + (SHARDS_PER_ASK - 1);
+        let shards = first..=first + (SHARDS_PER_REQUEST - 1);
         shards.map(|shard| self.digest(shard)).collect()
     }
 
@@ -59,7 +59,7 @@ impl<L: Log> Replica<L> {
             self.disagree(now, from, shard);
         }
         // Advance after a mismatch too, so that it is investigated only once.
-        self.repair.shard = first.wrapping_add(SHARDS_PER_ASK);
+        self.repair.shard = first.wrapping_add(SHARDS_PER_REQUEST);
         match self.repair.shard {
             0 => self.repair.compare_at = Some(now.plus(COMPARE_EVERY)),
             _ if differing.is_none() => self.compare_on(now, session),
@@ -103,7 +103,7 @@ impl<L: Log> Replica<L> {
         if self.digest(shard) == before {
             self.repair.contradict(now, Suspicion { peer, shard });
         } else {
-            self.repair.done.healed += 1;
+            self.repair.done.corrected += 1;
             self.actions.push(Action::Changed(vec![Change::Everything]));
         }
     }

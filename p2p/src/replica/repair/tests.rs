@@ -11,7 +11,7 @@ use crate::membership::genesis::{ClusterKey, Genesis};
 use crate::membership::scopes::Scopes;
 use crate::membership::sealing::OpeningKey;
 use crate::membership::time::UnixTime;
-use crate::reconcile::{Answer, SHARDS_PER_ASK};
+use crate::reconcile::{SHARDS_PER_REQUEST, SyncResponse};
 use crate::record::{NarTag, Record};
 use crate::replica::{Event, Setup};
 use crate::signed::Signed;
@@ -145,17 +145,18 @@ impl World {
             }
             Action::Request { to, id, bytes } => {
                 let other = (0..self.nodes.len()).find(|other| self.name(*other) == to);
-                let is_shards = matches!(Ask::decode(&bytes), Ok(Ask::Shards { .. }));
+                let is_shards =
+                    matches!(SyncRequest::decode(&bytes), Ok(SyncRequest::Shards { .. }));
                 self.asked_digests += usize::from(is_shards);
                 let id = id << 8 | index as u64;
                 events.push_back((other.unwrap(), Event::Request { from, id, bytes }));
             }
             Action::Respond { id, mut bytes } => {
                 if self.liar == Some(index)
-                    && let Ok(Answer::Shards(Some(digests))) = Answer::decode(&bytes)
+                    && let Ok(SyncResponse::Shards(Some(digests))) = SyncResponse::decode(&bytes)
                 {
                     let wrong = digests.iter().map(|digest| digest ^ 1).collect();
-                    bytes = Answer::Shards(Some(wrong)).encode();
+                    bytes = SyncResponse::Shards(Some(wrong)).encode();
                 }
                 let (asker, id) = ((id & 0xff) as usize, id >> 8);
                 let bytes = Some(bytes);
@@ -214,11 +215,11 @@ fn a_table_that_is_damaged_in_many_shards_converges_again() {
             .for_each(|tag| world.nodes[1].directory.bend(*tag, node(3)));
         world.run(3 * HOUR);
         world.assert_equal();
-        assert_eq!(world.nodes[1].repairs().healed, 1, "{damaged} shards");
+        assert_eq!(world.nodes[1].repairs().corrected, 1, "{damaged} shards");
         // The other nodes may have seen the mismatch first, but kept their state.
         for index in [0, 2] {
             let repairs = world.nodes[index].repairs();
-            assert_eq!(repairs.healed, 0, "{repairs:?}");
+            assert_eq!(repairs.corrected, 0, "{repairs:?}");
             assert!(repairs.refolded <= 1, "{repairs:?}");
         }
     }
@@ -229,18 +230,19 @@ fn equal_nodes_compare_cheaply_and_never_refold() {
     let mut world = World::filled(2);
     world.asked_digests = 0;
     world.run(10 * HOUR);
-    let rounds = world.asked_digests / (SHARDS / usize::from(SHARDS_PER_ASK));
+    let rounds = world.asked_digests / (SHARDS / usize::from(SHARDS_PER_REQUEST));
     assert!((18..=22).contains(&rounds), "{rounds} rounds of two nodes");
     for node in &world.nodes {
         assert_eq!(node.repairs(), Repairs::default());
     }
-    let ask = Ask::Shards {
+    let ask = SyncRequest::Shards {
         summary: u64::MAX,
         terms: u64::MAX,
         first: 248,
     };
-    let answer = Answer::Shards(Some(vec![u64::MAX; SHARDS_PER_ASK.into()]));
-    let bytes = (ask.encode().len() + answer.encode().len()) * SHARDS / usize::from(SHARDS_PER_ASK);
+    let answer = SyncResponse::Shards(Some(vec![u64::MAX; SHARDS_PER_REQUEST.into()]));
+    let bytes =
+        (ask.encode().len() + answer.encode().len()) * SHARDS / usize::from(SHARDS_PER_REQUEST);
     assert!(bytes <= 4096, "{bytes} bytes an hour");
 }
 
@@ -261,13 +263,13 @@ fn a_log_that_decays_under_a_running_node_is_mended() {
         for seq in seqs {
             let log = &mut world.nodes[1].log;
             let bytes = log.read(node(author), seq).unwrap().unwrap();
-            log.mend(node(author), seq, rotten(seq, &bytes)).unwrap();
+            log.repair(node(author), seq, rotten(seq, &bytes)).unwrap();
         }
     }
     world.run(25 * HOUR);
     assert_eq!(world.logs(), sound);
     let repairs = world.nodes[1].repairs();
-    assert_eq!((repairs.damaged, repairs.mended), (0, 13), "{repairs:?}");
+    assert_eq!((repairs.damaged, repairs.repaired), (0, 13), "{repairs:?}");
     world.assert_equal();
     assert!(world.nodes.iter().all(|node| node.repairs().refolded == 0));
 }
@@ -278,10 +280,10 @@ fn repair_accepts_only_the_original_segment() {
     let mut world = World::filled(2);
     let other = world.nodes[0].log.read(node(1), 5).unwrap().unwrap();
     let replica = &mut world.nodes[1];
-    replica.log.mend(node(1), 4, ROTTEN).unwrap();
+    replica.log.repair(node(1), 4, ROTTEN).unwrap();
     replica.repair.suspect(node(1), 4);
     for bytes in [other, ROTTEN] {
-        replica.receive_mended(node(1), vec![bytes]);
+        replica.receive_repairs(node(1), vec![bytes]);
         assert_eq!(replica.log.read(node(1), 4).unwrap(), Some(ROTTEN));
     }
     assert!(matches!(replica.actions[..], [Action::Misbehaved { .. }]));
@@ -300,7 +302,7 @@ fn a_log_that_decayed_while_a_node_was_stopped_is_whole_again() {
         let sound = world.logs();
         world.restart(1, |log| {
             lost.iter()
-                .for_each(|seq| log.mend(node(author), *seq, ROTTEN).unwrap());
+                .for_each(|seq| log.repair(node(author), *seq, ROTTEN).unwrap());
         });
         world.run(2 * MINUTE);
         assert_eq!(world.logs(), sound, "{lost:?} of {author}");
@@ -318,7 +320,7 @@ fn node_does_not_publish_until_its_log_is_repaired() {
     let world = World::filled(2);
     for lost in [1, 5, 8] {
         let mut log = world.nodes[1].log.clone();
-        log.mend(node(2), lost, ROTTEN).unwrap();
+        log.repair(node(2), lost, ROTTEN).unwrap();
         let mut alone = replica(2, log);
         let publish = Event::Local(vec![Record::Hold(vec![tag(9_999)])]);
         let mut now = Millis(world.now.0);
@@ -337,7 +339,7 @@ fn a_peer_that_lies_about_its_state_costs_one_fold_and_is_scored() {
     world.run(24 * HOUR);
     for index in [0, 1] {
         let repairs = world.nodes[index].repairs();
-        assert_eq!((repairs.refolded, repairs.healed), (1, 0), "{repairs:?}");
+        assert_eq!((repairs.refolded, repairs.corrected), (1, 0), "{repairs:?}");
         assert!(repairs.verified <= 2, "{repairs:?}");
     }
     let digest = world.nodes[0].directory().digest();
@@ -358,7 +360,7 @@ fn a_peer_that_agrees_again_is_trusted_again() {
     world.nodes[0].directory.bend(tag(1), node(2));
     world.run(3 * HOUR);
     world.assert_equal();
-    assert_eq!(world.nodes[0].repairs().healed, 1);
+    assert_eq!(world.nodes[0].repairs().corrected, 1);
 }
 
 /// More segments are damaged than fit in one request, and their successors are damaged too.
@@ -373,7 +375,7 @@ fn a_long_log_that_decayed_from_end_to_end_is_mended() {
     let (first, last) = world.nodes[1].log.range(node(1)).unwrap();
     assert!(last - first > DAMAGED_MAX as u64);
     for seq in first..=last {
-        world.nodes[1].log.mend(node(1), seq, ROTTEN).unwrap();
+        world.nodes[1].log.repair(node(1), seq, ROTTEN).unwrap();
     }
     world.run(25 * HOUR);
     assert!(world.logs() == sound);
@@ -406,7 +408,7 @@ fn refolding_a_damaged_log_loses_no_state() {
     let mut world = World::filled(2);
     let replica = &mut world.nodes[1];
     let digest = replica.directory.digest();
-    replica.log.mend(node(2), 3, ROTTEN).unwrap();
+    replica.log.repair(node(2), 3, ROTTEN).unwrap();
     assert!(!replica.directory.refold(&mut replica.log).unwrap());
     assert_eq!(replica.directory.digest(), digest);
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::collector::Listed;
+use attic_p2p::collector::ListedPack;
 use attic_p2p::journal::{Condemnations, Entry};
 use attic_p2p::membership::time::UnixTime;
 use attic_store::PackId;
@@ -76,9 +76,9 @@ impl Bucket {
         })
     }
 
-    pub(super) fn listed(&self) -> Vec<Listed> {
+    pub(super) fn listed(&self) -> Vec<ListedPack> {
         let packs = self.packs();
-        let listed = packs.map(|(pack, chunks, modified)| Listed {
+        let listed = packs.map(|(pack, chunks, modified)| ListedPack {
             pack,
             len: chunks.len() as u64 * u64::from(CHUNK_LEN),
             modified: UnixTime(modified),

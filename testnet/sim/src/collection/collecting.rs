@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::collector::{Clocks, Collector, Life, Limits, Plan, PlanInput, Repack, outdated};
+use attic_p2p::collector::{
+    Clocks, Collector, Limits, Liveness, Plan, PlanInput, Repack, outdated,
+};
 use attic_p2p::ids::Dot;
 use attic_p2p::journal::{
     CONDEMNATIONS, Condemnations, JOURNALS, newest_condemnations, read_entry_key,
@@ -87,7 +89,7 @@ impl World {
             Collecting::LookCarry(drive, look, living) => {
                 self.enter(who, keeper, Vec::new())?;
                 let references = &keeper.known.references;
-                let collector = look.looked(references, |dot| self.life(who, &living, dot));
+                let collector = look.read(references, |dot| self.life(who, &living, dot));
                 Some(Collecting::Drive(drive, collector))
             }
             Collecting::Rewrite(writing) => {
@@ -133,18 +135,18 @@ impl World {
         known.unfolded.is_empty().then_some(())
     }
 
-    fn life(&self, who: Index, living: &BTreeMap<Dot, bool>, dot: &Dot) -> Life {
+    fn life(&self, who: Index, living: &BTreeMap<Dot, bool>, dot: &Dot) -> Liveness {
         let member = &self.members[who];
         let life = match living.get(dot) {
-            Some(true) => Life::Durable,
-            Some(false) => Life::Live,
+            Some(true) => Liveness::Durable,
+            Some(false) => Liveness::Live,
             None => {
-                let life = member.directory.life(&member.log, *dot);
+                let life = member.directory.liveness(&member.log, *dot);
                 life.expect("memory does not fail")
             }
         };
         match life {
-            Life::Unknown if self.is(Mutant::TakesUnknownForDead) => Life::Dead,
+            Liveness::Unknown if self.is(Mutant::TakesUnknownForDead) => Liveness::Dead,
             life => life,
         }
     }
@@ -156,7 +158,7 @@ impl World {
             listed: &listed,
             references: &keeper.known.references,
             damaged: &[],
-            spoilt: &[],
+            damaged_packs: &[],
             condemned: others,
             allowed: &[],
             now: Clocks {
@@ -172,11 +174,11 @@ impl World {
         let now = self.own_time(who);
         let grace = self.setting.grace.as_secs();
         let since = |pack| keeper.dead.get(&pack).map_or(now, |since| now.min(*since));
-        keeper.dead = plan.would_go().map(|pack| (pack, since(pack))).collect();
+        keeper.dead = plan.garbage().map(|pack| (pack, since(pack))).collect();
         let mut drive = Drive::default();
-        if plan.stops.is_empty() {
+        if plan.abort_reasons.is_empty() {
             let is_ripe = |pack: &PackId| now - keeper.dead[pack] >= grace;
-            drive.going.extend(plan.would_go().filter(is_ripe));
+            drive.going.extend(plan.garbage().filter(is_ripe));
             let sparse = plan.repack().filter(|(_, why)| *why == Repack::Sparse);
             drive.sparse.extend(sparse.map(|(pack, _)| pack));
         }
@@ -207,7 +209,7 @@ impl World {
                 self.ask(Request::Put(key, object))?;
                 write.written()
             }
-            Collector::Look(look) => {
+            Collector::ReadJournals(look) => {
                 if !self.is(Mutant::LooksOnlyOnce) {
                     self.read_journals(who, keeper)?;
                 }
@@ -223,18 +225,18 @@ impl World {
                 let sets = self.bucket.condemnations(read.next().1)?;
                 read.read(&sets)
             }
-            Collector::Seek(seek) => {
+            Collector::CheckPacks(seek) => {
                 let there = match self.is(Mutant::TrustsOtherReferences) {
                     true => seek.packs().clone(),
                     false => self.bucket.existing(seek.packs()),
                 };
-                seek.sought(&there)
+                seek.checked(&there)
             }
             Collector::Delete(delete) => {
                 for pack in delete.left() {
                     self.ask(Request::Delete(pack.object_key()))?;
                 }
-                delete.looked(|pack| self.bucket.pack(pack).is_some())
+                delete.checked(|pack| self.bucket.pack(pack).is_some())
             }
         };
         Some(Collecting::Drive(drive, collector))
@@ -257,7 +259,7 @@ impl World {
         let items = dots.into_iter().filter_map(|dot| {
             let life = self.life(who, &living, &dot);
             let thing = self.thing_of(&dot)?;
-            matches!(life, Life::Live | Life::Durable).then_some((dot, thing))
+            matches!(life, Liveness::Live | Liveness::Durable).then_some((dot, thing))
         });
         let items: Vec<_> = items
             .filter(|(_, thing)| self.members[who].holds.contains(thing))

@@ -17,10 +17,10 @@ use attic_p2p::segment::{Place, Segment};
 use attic_p2p::signed::Signed;
 use attic_store::PackId;
 
-use crate::charter::Charter;
 use crate::collection::setting::Setting;
 use crate::collection::steps::{Collecting, Writing};
 use crate::collection::{Chunk, ThingIndex};
+use crate::credentials::Credentials;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
@@ -90,10 +90,10 @@ impl Keeper {
 
 impl Member {
     /// Keepers have the lowest numbers and misbehaving members the highest.
-    pub(super) fn new(charter: &Charter, setting: &Setting, number: usize) -> Member {
+    pub(super) fn new(credentials: &Credentials, setting: &Setting, number: usize) -> Member {
         let from_end = setting.keepers + setting.members - 1 - number;
         let is_liar = setting.has_liar && from_end == 0;
-        let mut member = Member::made(charter, number, number < setting.keepers, is_liar);
+        let mut member = Member::made(credentials, number, number < setting.keepers, is_liar);
         member.withholds = setting.has_withholder && from_end == 1;
         member.pretends = setting.has_pretender && from_end == 2;
         member
@@ -101,23 +101,23 @@ impl Member {
 
     /// A keeper restored from journalled segments alone.
     pub(super) fn restored(
-        charter: &Charter,
+        credentials: &Credentials,
         number: usize,
         segments: impl IntoIterator<Item = Vec<u8>>,
     ) -> Member {
-        let mut member = Member::made(charter, number, true, false);
-        let mut restore = Restore::new(charter.genesis.cluster_id());
+        let mut member = Member::made(credentials, number, true, false);
+        let mut restore = Restore::new(credentials.genesis.cluster_id());
         for segment in segments {
             restore.add(segment.into());
         }
         let written = restore.write(&mut member.log);
         written.expect("memory does not fail");
-        member.directory = load(charter, &mut member.log);
+        member.directory = load(credentials, &mut member.log);
         member
     }
 
-    fn made(charter: &Charter, number: usize, is_keeper: bool, is_liar: bool) -> Member {
-        let identity = charter.identity(number);
+    fn made(credentials: &Credentials, number: usize, is_keeper: bool, is_liar: bool) -> Member {
+        let identity = credentials.identity(number);
         let scopes = match is_liar {
             true => Scopes::read_all(),
             false => Scopes::all(),
@@ -128,7 +128,7 @@ impl Member {
         };
         Member {
             node: identity.node_id(),
-            certificate: charter.certificate_as(&identity, scopes, role),
+            certificate: credentials.certificate_as(&identity, scopes, role),
             identity,
             state: State::Up,
             life: 0,
@@ -137,7 +137,7 @@ impl Member {
             withholds: false,
             pretends: false,
             log: MemoryLog::default(),
-            directory: Directory::new(charter.genesis.clone(), Arc::new(NoKeys)),
+            directory: Directory::new(credentials.genesis.clone(), Arc::new(NoKeys)),
             holds: BTreeSet::new(),
             keeper: is_keeper.then(Keeper::default),
         }
@@ -182,14 +182,15 @@ impl Member {
     }
 }
 
-pub(super) fn load(charter: &Charter, log: &mut MemoryLog) -> Directory {
-    Directory::load(charter.genesis.clone(), Arc::new(NoKeys), log).expect("memory does not fail")
+pub(super) fn load(credentials: &Credentials, log: &mut MemoryLog) -> Directory {
+    Directory::load(credentials.genesis.clone(), Arc::new(NoKeys), log)
+        .expect("memory does not fail")
 }
 
 /// All live records, and whether they are durable.
 pub(super) fn living(directory: &Directory) -> BTreeMap<Dot, bool> {
     let mut living = BTreeMap::new();
-    directory.each_living(|dot, is_durable| _ = living.insert(dot, is_durable));
+    directory.each_live_path(|dot, is_durable| _ = living.insert(dot, is_durable));
     living
 }
 

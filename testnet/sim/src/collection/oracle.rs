@@ -12,7 +12,7 @@ use thiserror::Error;
 
 use super::member::{Member, State, living, load};
 use super::{Chunk, ThingIndex, World};
-use crate::charter::Charter;
+use crate::credentials::Credentials;
 
 /// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -41,9 +41,9 @@ pub(super) struct Truth {
 }
 
 impl Truth {
-    pub(super) fn new(charter: &Charter) -> Truth {
+    pub(super) fn new(credentials: &Credentials) -> Truth {
         Truth {
-            directory: Directory::new(charter.genesis.clone(), Arc::new(NoKeys)),
+            directory: Directory::new(credentials.genesis.clone(), Arc::new(NoKeys)),
             log: MemoryLog::default(),
             things: BTreeMap::new(),
             references: BTreeMap::new(),
@@ -81,7 +81,7 @@ impl World {
             let forgotten = self.truth.log.forget_after(node, seqs.max().unwrap_or(0));
             forgotten.expect("memory does not fail");
         }
-        self.truth.directory = load(&self.charter, &mut self.truth.log);
+        self.truth.directory = load(&self.credentials, &mut self.truth.log);
     }
 
     /// Checks that the bucket has all chunks of the durable records.

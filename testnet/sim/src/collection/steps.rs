@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use attic_p2p::collector::{Collector, Look, Writer};
+use attic_p2p::collector::{Collector, ReadJournals, Writer};
 use attic_p2p::ids::Dot;
 use attic_store::PackId;
 
@@ -34,7 +34,7 @@ pub(super) enum Collecting {
     Carry(Drive, Collector),
     Drive(Drive, Collector),
     /// Journal the log segments that the recheck of condemned packs is based on.
-    LookCarry(Drive, Look, BTreeMap<Dot, bool>),
+    LookCarry(Drive, ReadJournals, BTreeMap<Dot, bool>),
     /// Rewrite sparse packs.
     Rewrite(Writing),
 }

@@ -64,7 +64,7 @@ impl World {
         let member = &self.members[who];
         let waiting = member
             .directory
-            .not_durable(self.charter.cache(), None, WAITING_MAX);
+            .not_durable(self.credentials.cache(), None, WAITING_MAX);
         let dots = waiting.into_iter().flat_map(|(_, dots)| dots);
         let items = dots.filter_map(|dot| {
             let thing = self.thing_of(&dot)?;
@@ -135,7 +135,7 @@ impl World {
                     return None;
                 }
                 match Writer::new(references) {
-                    Writer::Refer(refer) => Some(Writing::Machine(refer.written())),
+                    Writer::WriteReferences(refer) => Some(Writing::Machine(refer.written())),
                     _ => None,
                 }
             }
@@ -174,7 +174,7 @@ impl World {
         }
         let segments = beyond.iter().map(|segment| segment.bytes().to_vec());
         let entry = Entry {
-            cluster: self.charter.genesis.cluster_id(),
+            cluster: self.credentials.genesis.cluster_id(),
             keeper: node,
             references,
             segments: segments.collect(),
@@ -192,7 +192,7 @@ impl World {
     fn step_machine(&mut self, who: Index, keeper: &mut Keeper, machine: Writer) -> Option<Writer> {
         self.answered()?;
         match machine {
-            Writer::Refer(refer) => Some(refer.written()),
+            Writer::WriteReferences(refer) => Some(refer.written()),
             Writer::List(list) => {
                 let keys = self.bucket.keys(CONDEMNATIONS);
                 list.listed(keys.iter().map(String::as_str)).ok()
@@ -201,9 +201,9 @@ impl World {
                 let sets = self.bucket.condemnations(read.next().1)?;
                 Some(read.read(&sets))
             }
-            Writer::Seek(seek) => {
+            Writer::CheckPacks(seek) => {
                 let there = self.bucket.existing(seek.packs());
-                Some(seek.sought(&there))
+                Some(seek.checked(&there))
             }
             Writer::Done(done) => {
                 let unreliable = &done.unreliable;

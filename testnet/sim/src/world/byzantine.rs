@@ -68,7 +68,7 @@ impl World {
         match self.random.below(10) {
             // A forged path from a member without write access.
             0..=2 => {
-                let path = Record::Path(self.charter.forged_path(number));
+                let path = Record::Path(self.credentials.forged_path(number));
                 self.drive_replica(at, Event::Local(vec![path]));
             }
             // An unauthorised removal.
@@ -101,7 +101,7 @@ impl World {
                 let garbage = self.random.bytes(64);
                 if let Some(to) = self.some_peer(at) {
                     let (id, bytes) = (1 << 40, garbage.into());
-                    self.send(at, to, Message::Ask { id, bytes });
+                    self.send(at, to, Message::SyncRequest { id, bytes });
                 }
             }
         }
@@ -132,7 +132,7 @@ impl World {
 
     fn segment(&self, at: Index, (seq, prev): (u64, SegmentId), tag: u8) -> Segment {
         let place = Place {
-            cluster: self.charter.genesis.cluster_id(),
+            cluster: self.credentials.genesis.cluster_id(),
             seq,
             prev,
             hlc: self.hosts[at].clock.millis(self.now()).0,
@@ -166,12 +166,12 @@ impl World {
                 let object = Object {
                     nar: attic_store::NarHash::of(&self.random.bytes(8)),
                     manifest: attic_p2p::ids::ManifestId::of(&[]),
-                    cache: Some(self.charter.cache()),
+                    cache: Some(self.credentials.cache()),
                 };
                 let req = self.random.bits() as u32;
                 self.send_frame(at, to, Frame::HaveQuery { req, object }, Truth::Junk);
-                let bytes = attic_p2p::reconcile::Ask::Tips { buckets: u64::MAX }.encode();
-                self.send(at, to, Message::Ask { id: 1 << 41, bytes });
+                let bytes = attic_p2p::reconcile::SyncRequest::Tips { buckets: u64::MAX }.encode();
+                self.send(at, to, Message::SyncRequest { id: 1 << 41, bytes });
             }
         }
     }
@@ -207,7 +207,7 @@ impl World {
             return Vec::new();
         }
         let thing = self.random.below(self.content.things.len() as u64) as usize;
-        let (cache, hash) = (self.charter.cache(), self.content.things[thing].hash);
+        let (cache, hash) = (self.credentials.cache(), self.content.things[thing].hash);
         let directory = self.hosts[at].directory();
         directory.map_or(Vec::new(), |directory| directory.dots(cache, hash))
     }

@@ -47,7 +47,7 @@ impl World {
             Action::Request { to, id, bytes } => self.ask(at, to, id, bytes),
             Action::Respond { id, bytes } => {
                 if let Some((asker, id)) = self.hosts[at].asked.remove(&id) {
-                    self.send(at, asker, Message::Answer { id, bytes });
+                    self.send(at, asker, Message::SyncResponse { id, bytes });
                 }
             }
             Action::Changed(changes) => self.changed(at, &changes),
@@ -107,7 +107,7 @@ impl World {
             && let Some(to) = self.index(to)
             && self.hosts[at].links.contains_key(&to)
         {
-            self.send(at, to, Message::Ask { id, bytes });
+            self.send(at, to, Message::SyncRequest { id, bytes });
             self.set_timer(at, REQUEST_DEADLINE, Timer::Unanswered { to, id });
         }
     }
@@ -175,7 +175,7 @@ impl World {
     }
 
     pub(crate) fn look_at_everything(&mut self, at: Index) {
-        let cache = self.charter.cache();
+        let cache = self.credentials.cache();
         let Some(directory) = self.hosts[at].directory() else {
             return;
         };
@@ -222,7 +222,7 @@ impl World {
         let Some(replica) = &self.hosts[at].replica else {
             return false;
         };
-        let (directory, cache) = (replica.directory(), self.charter.cache());
+        let (directory, cache) = (replica.directory(), self.credentials.cache());
         if self.is(Mutant::BelievesAnyRecord) {
             return has_any_record(replica.log(), hash);
         }
@@ -236,7 +236,7 @@ impl World {
             return;
         }
         let hash = self.content.things[thing].hash;
-        let cache = self.charter.cache();
+        let cache = self.credentials.cache();
         let host = &mut self.hosts[at];
         let dots = host.directory().map(|view| view.dots(cache, hash));
         if dots.unwrap_or_default().is_empty() && !host.store.unannounced.contains(&thing) {
@@ -289,7 +289,7 @@ impl World {
         let Some(directory) = self.hosts[at].directory() else {
             return;
         };
-        let dots = directory.dots(self.charter.cache(), hash);
+        let dots = directory.dots(self.credentials.cache(), hash);
         if dots.is_empty() || !self.hosts[at].shown.contains(&hash) {
             return;
         }
@@ -307,7 +307,7 @@ impl World {
     pub(crate) fn revoke(&mut self, at: Index, who: Index) {
         let node = self.hosts[who].node;
         let upto = self.hosts[at].last_seq(node);
-        let revocation = self.charter.revocation(node, upto);
+        let revocation = self.credentials.revocation(node, upto);
         self.oracle.revoked.insert(who, upto);
         self.drive_replica(at, Event::Local(vec![Record::Revoke(revocation)]));
     }

@@ -115,7 +115,7 @@ impl World {
         };
         let found = replica
             .directory()
-            .path(replica.log(), self.charter.cache(), hash);
+            .path(replica.log(), self.credentials.cache(), hash);
         if let Ok(Some((_, path))) = found
             && path != self.content.things[thing].path
         {

@@ -65,7 +65,7 @@ impl World {
                 self.act_out_step(*step);
             }
             Act::Push { by, size } => {
-                let thing = self.content.make(&self.charter, &mut self.random, size);
+                let thing = self.content.make(&self.credentials, &mut self.random, size);
                 if self.hosts[by].is_running() {
                     self.push(by, thing);
                     if self.cluster.copies > 1 {
@@ -215,7 +215,7 @@ impl World {
             store.rows.extend(store.held.iter().copied());
         }
         let seed = self.random.bits();
-        self.hosts[who].boot(&self.charter, seed);
+        self.hosts[who].boot(&self.credentials, seed);
         let life = self.hosts[who].life;
         self.note(Note::Boot, [who as u64, life, 0]);
         self.oracle_view(who);

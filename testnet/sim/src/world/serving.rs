@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use attic_p2p::ids::NodeId;
-use attic_p2p::provider::{self, Holding, JobId};
+use attic_p2p::provider::{self, JobId, LocalCopy};
 use attic_p2p::wire::{Frame, Have, Object};
 use bytes::Bytes;
 
@@ -52,12 +52,12 @@ impl World {
             Some(flight) => Have::Partial(flight.fetch.held().clone()),
             None => return provider::Event::Absent { job },
         };
-        let holding = Holding {
+        let copy = LocalCopy {
             layout: self.content.things[thing].layout.clone(),
             have,
             manifest: Bytes::new(),
         };
-        provider::Event::Found { job, holding }
+        provider::Event::Found { job, copy }
     }
 
     fn read(&self, at: Index, job: JobId, object: Object, chunk: u32) -> provider::Event {

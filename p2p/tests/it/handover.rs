@@ -1,13 +1,13 @@
 //! Model checks promises to keep a last copy.
 //!
-//! The bonds are real. The model has three nodes and one path that is not durable. Nodes request,
+//! The handovers are real. The model has three nodes and one path that is not durable. Nodes request,
 //! respond, crash, evict, fetch copies, receive new pushes and leave. Responses can be lost or
 //! late. To validate the checker, each [`Mutant`] must be caught.
 
 use std::collections::BTreeSet;
 
+use attic_p2p::handover::Handover;
 use attic_p2p::ids::NodeId;
-use attic_p2p::promise::Bond;
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
 const NODES: usize = 3;
@@ -34,7 +34,7 @@ struct Node {
     holds: bool,
     /// The node pushed the path.
     is_own: bool,
-    bond: Bond,
+    handover: Handover,
     has_left: bool,
     /// The pending request, until it is answered or times out.
     asks: Option<u8>,
@@ -62,13 +62,13 @@ struct State {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Action {
-    Ask(usize, usize),
+    SyncRequest(usize, usize),
     Arrive(Question),
     Answer(Answer),
     /// A request times out.
     GiveUp(usize),
     Evict(usize),
-    /// Drops the bond of an evicted path.
+    /// Drops the handover of an evicted path.
     Forget(usize),
     Fetch(usize),
     Push(usize),
@@ -94,13 +94,13 @@ impl Office {
     /// Whether a node must keep the path.
     fn is_bound(&self, state: &State, node: usize) -> bool {
         let own = &state.nodes[node];
-        if self.is(Mutant::LetsGoWhenItAsks) && own.bond.is_leaving() {
+        if self.is(Mutant::LetsGoWhenItAsks) && own.handover.is_leaving() {
             return false;
         }
         if self.is(Mutant::CountsOnHolders) && holders(state).any(|other| other != node) {
             return false;
         }
-        own.bond.binds(own.is_own, |keeper| {
+        own.handover.must_keep(own.is_own, |keeper| {
             // All nodes see departures and evictions immediately.
             holders(state).any(|other| id(other) == keeper)
         })
@@ -143,7 +143,7 @@ impl Model for Office {
                 Some(_) => actions.push(Action::GiveUp(number)),
                 None if node.holds && state.asks > 0 => {
                     let others = holders(state).filter(|other| *other != number);
-                    actions.extend(others.map(|other| Action::Ask(number, other)));
+                    actions.extend(others.map(|other| Action::SyncRequest(number, other)));
                 }
                 None => {}
             }
@@ -166,11 +166,11 @@ impl Model for Office {
     fn next_state(&self, last: &State, action: Action) -> Option<State> {
         let mut state = last.clone();
         match action {
-            Action::Ask(node, _) if !self.is_bound(last, node) => return None,
-            Action::Ask(node, other) => {
+            Action::SyncRequest(node, _) if !self.is_bound(last, node) => return None,
+            Action::SyncRequest(node, other) => {
                 state.questions.insert((state.asks, node, other));
                 let asker = &mut state.nodes[node];
-                asker.bond.ask();
+                asker.handover.request();
                 asker.asks = Some(state.asks);
                 asker.is_late = false;
                 state.asks -= 1;
@@ -184,17 +184,17 @@ impl Model for Office {
                 let promises = asked.holds
                     && match self.is(Mutant::PromisesWhatLeaves) {
                         true => {
-                            let keeper = asked.bond.keeper();
-                            let is_leaving = asked.bond.is_leaving();
-                            asked.bond.stay();
-                            let promises = asked.bond.promise();
+                            let keeper = asked.handover.successor();
+                            let is_leaving = asked.handover.is_leaving();
+                            asked.handover.cancel();
+                            let promises = asked.handover.promise();
                             if is_leaving {
-                                asked.bond.ask();
-                                asked.bond.answered(keeper);
+                                asked.handover.request();
+                                asked.handover.responded(keeper);
                             }
                             promises
                         }
-                        false => asked.bond.promise(),
+                        false => asked.handover.promise(),
                     };
                 state.answers.insert((question, other, node, promises));
             }
@@ -207,24 +207,24 @@ impl Model for Office {
                 }
                 asker.asks = None;
                 if self.is(Mutant::TakesLateAnswers) && asker.is_late {
-                    asker.bond.ask();
+                    asker.handover.request();
                 }
-                asker.bond.answered(promises.then(|| id(other)));
+                asker.handover.responded(promises.then(|| id(other)));
             }
             Action::GiveUp(node) => {
                 let node = &mut state.nodes[node];
                 node.asks = None;
-                node.bond.answered(None);
+                node.handover.responded(None);
             }
             Action::Evict(node) if self.is_bound(last, node) => return None,
             Action::Evict(node) => state.nodes[node].holds = false,
             Action::Forget(node) => {
                 let node = &mut state.nodes[node];
-                // A pending request still needs the bond.
-                if node.asks.is_some() || node.bond == Bond::default() {
+                // A pending request still needs the handover.
+                if node.asks.is_some() || node.handover == Handover::default() {
                     return None;
                 }
-                node.bond = Bond::default();
+                node.handover = Handover::default();
             }
             Action::Fetch(node) => {
                 state.fetches -= 1;
@@ -234,15 +234,15 @@ impl Model for Office {
                 state.pushes -= 1;
                 let node = &mut state.nodes[node];
                 node.is_late = node.asks.is_some();
-                node.bond.stay();
+                node.handover.cancel();
                 node.is_own = true;
                 node.holds = true;
             }
             Action::Crash(node) => {
                 state.crashes -= 1;
                 let node = &mut state.nodes[node];
-                let is_promised = node.bond.is_promised() && !self.is(Mutant::ForgetsPromises);
-                node.bond = Bond::restored(is_promised);
+                let is_promised = node.handover.is_promised() && !self.is(Mutant::ForgetsPromises);
+                node.handover = Handover::restored(is_promised);
                 node.asks = None;
             }
             Action::Leave(node) => {

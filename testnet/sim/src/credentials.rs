@@ -17,7 +17,7 @@ use attic_store::{FileHash, NarHash, PathInfo, SecretKey, StoreDir, StorePath, S
 pub(crate) const EPOCH: u64 = 1_800_000_000;
 
 /// The keys of a cluster and of its one cache.
-pub struct Charter {
+pub struct Credentials {
     seed: u64,
     key: ClusterKey,
     /// The record that founds the cluster.
@@ -28,9 +28,9 @@ pub struct Charter {
     other_key: SecretKey,
 }
 
-impl Charter {
+impl Credentials {
     /// The same seed gives the same keys.
-    pub fn new(seed: u64) -> Charter {
+    pub fn new(seed: u64) -> Credentials {
         let key = ClusterKey::from_seed(derive(seed, "cluster", 0));
         let name = "office".parse().expect("a cluster's name");
         let nonce = *derive(seed, "nonce", 0).first_chunk().expect("16 of 32");
@@ -38,7 +38,7 @@ impl Charter {
             let key = SecretKey::generate("office-1", derive(seed, what, 0));
             key.expect("a key's name")
         };
-        Charter {
+        Credentials {
             seed,
             genesis: key.found(name, nonce),
             key,

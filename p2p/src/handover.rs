@@ -1,4 +1,4 @@
-//! One node's obligation to keep a path that is not durable yet.
+//! Hands the duty to keep a path that is not durable yet from one node to another.
 //!
 //! A node that pushed or promised a path must keep it until it is durable or another node promises
 //! to keep it. These rules ensure that some holder is always bound:
@@ -14,23 +14,23 @@ use crate::ids::NodeId;
 
 /// A node's promise and hand-over state for one path.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Bond {
+pub struct Handover {
     is_promised: bool,
-    leaving: Option<Leaving>,
+    leaving: Option<State>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Leaving {
+enum State {
     /// A promise request is in flight.
-    Asking,
+    Requested,
     /// The given node promised.
-    Kept(NodeId),
+    Accepted(NodeId),
 }
 
-impl Bond {
+impl Handover {
     /// The state after a restart, which preserves only this node's promise.
-    pub fn restored(is_promised: bool) -> Bond {
-        Bond {
+    pub fn restored(is_promised: bool) -> Handover {
+        Handover {
             is_promised,
             leaving: None,
         }
@@ -47,21 +47,21 @@ impl Bond {
     }
 
     /// The node that promised to keep the path instead of this node.
-    pub fn keeper(&self) -> Option<NodeId> {
+    pub fn successor(&self) -> Option<NodeId> {
         match self.leaving {
-            Some(Leaving::Kept(keeper)) => Some(keeper),
-            Some(Leaving::Asking) | None => None,
+            Some(State::Accepted(successor)) => Some(successor),
+            Some(State::Requested) | None => None,
         }
     }
 
     /// Whether this node must keep the path. `is_own` is whether it pushed the path. `does_keep`
     /// checks that another node's promise still counts: it is a member and announces the path.
-    pub fn binds(&self, is_own: bool, does_keep: impl FnOnce(NodeId) -> bool) -> bool {
-        (is_own || self.is_promised) && !self.keeper().is_some_and(does_keep)
+    pub fn must_keep(&self, is_own: bool, does_keep: impl FnOnce(NodeId) -> bool) -> bool {
+        (is_own || self.is_promised) && !self.successor().is_some_and(does_keep)
     }
 
     /// Clears the leaving mark because the path was pushed here.
-    pub fn stay(&mut self) {
+    pub fn cancel(&mut self) {
         self.leaving = None;
     }
 
@@ -76,14 +76,14 @@ impl Bond {
     }
 
     /// Another node is about to be asked for its promise.
-    pub fn ask(&mut self) {
-        self.leaving = Some(Leaving::Asking);
+    pub fn request(&mut self) {
+        self.leaving = Some(State::Requested);
     }
 
     /// Records the response, with the promising node if any. Ignored if the mark was cleared.
-    pub fn answered(&mut self, keeper: Option<NodeId>) {
-        if self.leaving == Some(Leaving::Asking) {
-            self.leaving = keeper.map(Leaving::Kept);
+    pub fn responded(&mut self, successor: Option<NodeId>) {
+        if self.leaving == Some(State::Requested) {
+            self.leaving = successor.map(State::Accepted);
         }
     }
 }
