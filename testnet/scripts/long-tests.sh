@@ -6,5 +6,5 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
-testnet/scripts/test.sh --ignore-default-filter --filterset 'not default()' "$@"
+testnet/scripts/test.sh --profile long "$@"
 [ $# -gt 0 ] || cargo test --workspace --doc --quiet

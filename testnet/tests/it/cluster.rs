@@ -1,243 +1,88 @@
-//! Tests of the test network itself, using ordinary programs.
+//! Clusters of real nodes, each on a host of its own, and real Nix beside them.
 
-use std::fs;
-use std::net::{IpAddr, SocketAddr, TcpStream};
-use std::process::Command;
+mod addresses;
+mod damage;
+mod join;
+mod keys;
+mod names;
+mod partition;
+mod revoke;
+mod stop;
+mod tickets;
+mod visible;
+
+mod long {
+    mod adversary;
+    mod crowd;
+    mod discovery;
+    mod last_copies;
+    mod losses;
+    mod private;
+    mod remove;
+    mod renewal;
+    mod retention;
+    mod sites;
+    mod substitute;
+}
+
 use std::time::{Duration, Instant};
 
-use testnet::cluster::{Cluster, Network};
-use testnet::netns::{Namespace, remove_leftovers, start_time};
-use testnet::nix::built_path;
-use testnet::program::{self, Running, soon, until};
-use testnet::seed::Seed;
-use testnet::served::Served;
-use testnet::sys::{in_parallel, temp_dir};
+use testnet::cluster::Cluster;
+use testnet::nix::random_path;
+use testnet::program::until;
 
-/// Web servers that each serve their host's number.
-struct Web {
-    servers: Vec<Running>,
-    network: Network,
-    dir: tempfile::TempDir,
-}
+use crate::support::{fetch_verified, narinfo_status};
 
-impl Web {
-    fn new(hosts: usize) -> Web {
-        let mut network = Network::new();
-        let dir = temp_dir();
-        let mut servers = Vec::new();
-        for host in 0..hosts {
-            network.add_host();
-            let root = dir.path().join(host.to_string());
-            fs::create_dir(&root).expect("make a directory");
-            fs::write(root.join("number"), host.to_string()).expect("write a file");
-            let mut server = network.place(host).command("python3");
-            let args = ["-m", "http.server", "80", "--bind", "::", "--directory"];
-            servers.push(program::start(server.args(args).arg(&root)));
-        }
-        for host in 0..hosts {
-            let address = network.address(host);
-            soon("a server", || get(&network, host, address, "number", LONG));
-        }
-        Web {
-            servers,
-            network,
-            dir,
-        }
-    }
-}
-
-impl Drop for Web {
-    fn drop(&mut self) {
-        for server in self.servers.drain(..) {
-            server.kill();
-        }
-    }
-}
-
-/// Whether `from` can read what `to` serves; `None` when that depends on the address.
-fn can(network: &Network, from: usize, to: usize) -> Option<bool> {
-    let number = to.to_string().into_bytes();
-    let reads = |address| get(network, from, address, "number", SHORT).as_ref() == Some(&number);
-    let read: Vec<bool> = network.addresses(to).into_iter().map(reads).collect();
-    let same = read.iter().all(|one| *one == read[0]);
-    same.then_some(read[0])
-}
-
-fn get(
-    network: &Network,
-    from: usize,
-    address: IpAddr,
-    file: &str,
-    max: Duration,
-) -> Option<Vec<u8>> {
-    let host = SocketAddr::new(address, 80);
-    let output = network
-        .place(from)
-        .command("curl")
-        .args(["--silent", "--fail", "--globoff", "--max-time"])
-        .arg(max.as_secs_f64().to_string())
-        .arg(format!("http://{host}/{file}"))
-        .output()
-        .expect("run curl");
-    output.status.success().then_some(output.stdout)
-}
-
-/// The pairs of different hosts that reach each other; `None` when that depends on the direction
-/// or the address.
-fn reachable(network: &Network) -> Option<Vec<(usize, usize)>> {
-    let hosts = network.size();
-    let pairs = Vec::from_iter((0..hosts).flat_map(|a| (a + 1..hosts).map(move |b| (a, b))));
-    let probe = |(a, b)| {
-        let there = can(network, a, b)?;
-        (can(network, b, a)? == there).then_some(there.then_some((a, b)))
-    };
-    // Failed probes wait for a timeout, so run them in parallel.
-    let probed = in_parallel(0..pairs.len(), |number| probe(pairs[number]));
-    let probed: Option<Vec<_>> = probed.into_iter().collect();
-    Some(probed?.into_iter().flatten().collect())
-}
-
-/// Polls, because the kernel takes up to a second to propagate a link change.
+/// Waits until each of `nodes` answers `wanted` for a path.
 #[track_caller]
-fn becomes_reachable(network: &Network, pairs: &[(usize, usize)]) {
-    soon(&format!("only {pairs:?} to be reachable"), || {
-        (reachable(network)? == pairs).then_some(())
-    });
-}
-
-#[test]
-fn hosts_can_be_cut_parted_and_healed() {
-    require_root!();
-    let mut web = Web::new(4);
-    let all = [(0, 1), (0, 2), (0, 3), (1, 2), (1, 3), (2, 3)];
-    becomes_reachable(&web.network, &all);
-
-    web.network.cut(1);
-    let itself = || can(&web.network, 1, 1)?.then_some(());
-    soon("a host that is cut off to reach itself", itself);
-    becomes_reachable(&web.network, &[(0, 2), (0, 3), (2, 3)]);
-    web.network.heal(1);
-    becomes_reachable(&web.network, &all);
-
-    web.network.partition(&[&[0, 3]]);
-    becomes_reachable(&web.network, &[(0, 3), (1, 2)]);
-    web.network.partition(&[&[0], &[1, 3]]);
-    becomes_reachable(&web.network, &[(1, 3)]);
-    web.network.heal(0);
-    becomes_reachable(&web.network, &[(0, 2), (1, 3)]);
-    web.network.cut(1);
-    web.network.heal_all();
-    becomes_reachable(&web.network, &all);
-}
-
-#[test]
-fn a_host_sends_no_faster_than_it_may() {
-    require_root!();
-    let web = Web::new(3);
-    let len = 2 << 20;
-    for host in 0..2 {
-        let file = web.dir.path().join(host.to_string()).join("large");
-        fs::write(file, Seed::new(0).bytes(len)).expect("write a file");
+fn all_answer(cluster: &Cluster, nodes: &[usize], path: &str, wanted: u16) {
+    for node in nodes {
+        let what = format!("node {node} to answer {wanted} for {path}");
+        until(&what, || narinfo_status(&cluster[*node], path) == wanted);
     }
-    let seconds = |from: usize, to: usize| {
-        let started = Instant::now();
-        let address = web.network.address(to);
-        let read = get(&web.network, from, address, "large", LONG).expect("an answer");
-        assert_eq!(read.len(), len);
-        started.elapsed().as_secs_f64()
-    };
-    web.network.limit(0, Some(1 << 20));
-    let slow = [seconds(1, 0), seconds(0, 1)];
-    for slow in slow {
-        assert!((FAST..60.0).contains(&slow), "2 MiB at 1 MiB/s in {slow} s");
+}
+
+/// Asserts that each of `nodes` keeps returning `wanted` for a path for `LASTING`.
+#[track_caller]
+fn all_keep_answering(cluster: &Cluster, nodes: &[usize], path: &str, wanted: u16) {
+    let start = Instant::now();
+    while start.elapsed() < LASTING {
+        for node in nodes {
+            assert_eq!(
+                narinfo_status(&cluster[*node], path),
+                wanted,
+                "node {node}, {path}"
+            );
+        }
     }
-    // A busy machine can slow any single transfer down.
-    until("other hosts to be fast", || seconds(2, 1) < FAST);
-    web.network.limit(0, None);
-    until("the limit to be lifted", || seconds(1, 0) < FAST);
 }
 
-/// Two networks share addresses but are isolated, with no route out. Test threads can enter a
-/// network.
-#[test]
-fn a_network_is_isolated() {
-    require_root!();
-    let (web, other) = (Web::new(1), Web::new(1));
-    fs::write(other.dir.path().join("0/number"), "other").expect("write a file");
-    let address = web.network.address(0);
-    let number = |web: &Web| get(&web.network, 0, address, "number", LONG);
-    assert_eq!(number(&web), Some("0".into()));
-    assert_eq!(number(&other), Some("other".into()));
-
-    let connect = || TcpStream::connect_timeout(&(address, 80).into(), LONG);
-    web.network.place(0).enter(connect).expect("connect");
-    let mut routes = web.network.place(0).command("ip");
-    let routes = program::run(routes.args(["-4", "route"])).succeeds();
-    assert!(!routes.stdout.contains("default"), "{routes}");
+/// Fetches paths from a node into an empty Nix store on its host, and verifies them.
+#[track_caller]
+fn realise(cluster: &Cluster, node: usize, paths: &[&str]) {
+    let nix = cluster.nix(node, "main");
+    fetch_verified(&nix, paths);
+    assert!(paths.iter().all(|path| nix.has(path)), "node {node}");
 }
 
-/// The next test removes the namespaces that a killed test left behind.
-#[test]
-fn namespaces_of_dead_processes_are_removed() {
-    require_root!();
-    let kept = Namespace::new("kept");
-    // The owner lives during the set-up, or a concurrent test would remove the namespace too early.
-    let owner = program::start(Command::new("sleep").arg("300"));
-    let pid = owner.pid().to_string();
-    let dead = format!("attic-{pid}-{}-0-dead", start_time(&pid).expect("it runs"));
-    let netns = |args: &[&str]| program::start(Command::new("ip").arg("netns").args(args));
-    netns(&["add", &dead]).wait().succeeds();
-    let sleeper = netns(&["exec", &dead, "sleep", "300"]);
-    until("the program to enter the namespace", || {
-        let pids = netns(&["pids", &dead]).wait().succeeds();
-        pids.stdout.contains(&sleeper.pid().to_string())
-    });
-    owner.kill();
-    // A dead process whose id was reused: our pid with a different start time.
-    let reused = format!("attic-{}-1-0-dead", std::process::id());
-    netns(&["add", &reused]).wait();
-    remove_leftovers();
-    let ended = sleeper.wait();
-    assert!(!ended.status.success(), "{ended}");
-    let left = netns(&["list"]).wait().succeeds();
-    assert!(!left.stdout.contains(&reused), "{left}");
-    assert!(!left.stdout.contains(&dead), "{left}");
-    assert!(left.stdout.contains(kept.name()), "{left}");
+/// Pushes a new path of `len` bytes to one node, and waits until each of `others` serves it.
+#[track_caller]
+fn spread(cluster: &Cluster, node: usize, others: &[usize], name: &str, len: usize) -> String {
+    let path = random_path(name, len);
+    cluster[node].push(&[&path]).succeeds();
+    all_answer(cluster, others, &path, 200);
+    path
 }
 
-/// A node stays reachable from its own host, even when the host is cut off.
-#[test]
-fn a_node_serves_clients_on_its_host() {
-    require_root!();
-    let mut cluster = Cluster::new(2);
-    assert_ne!(cluster[0].id(), cluster[1].id());
-    assert_eq!(cluster[0].address(), cluster[1].address());
-    let path = built_path("beside", "echo x > $out");
-    cluster.network().cut(0);
-    cluster[0].push(&[&path]).succeeds();
-    let nix = cluster.nix(0, "main");
-    nix.realise(&[&path]).succeeds();
-    assert!(nix.has(&path));
-    cluster.network().heal(0);
-    let nix = cluster.nix(1, "main");
-    nix.realise(&[&path]).fails();
-
-    let answers = |max: &str| {
-        let url = format!("http://{}/readyz", cluster[0].address());
-        let mut curl = cluster[0].place().command("curl");
-        curl.args(["--silent", "--fail", "--max-time", max, &url]);
-        program::run(&mut curl).status.success()
-    };
-    cluster[0].freeze();
-    assert!(!answers("1"));
-    cluster[0].thaw();
-    assert!(answers("60"));
-    cluster[0].crash_and_restart();
-    assert!(cluster[0].read(&path) != Served::Absent);
+/// Chunk bytes that a node sent to and received from peers.
+#[track_caller]
+fn moved(cluster: &Cluster, node: usize) -> (u64, u64) {
+    let bytes = |name| cluster[node].mesh_metric(name) as u64;
+    (bytes("bulk_sent_bytes"), bytes("bulk_received_bytes"))
 }
 
-/// Timeout after which a link counts as down. Probes are retried in case the machine is busy.
-const SHORT: Duration = Duration::from_secs(1);
-const LONG: Duration = Duration::from_secs(60);
-/// Lower bound on a rate-limited transfer's duration, in seconds.
-const FAST: f64 = 1.7;
+/// Timeout for a change to reach a node. Speed here depends on machine load, so the simulator
+/// checks it instead.
+const SPREAD_MAX: Duration = Duration::from_secs(60);
+/// Several gossip rounds: long enough to catch a change being wrongly reverted.
+const LASTING: Duration = Duration::from_secs(3);

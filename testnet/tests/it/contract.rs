@@ -2,8 +2,11 @@
 //! send.
 
 mod connections;
-mod limits;
 mod reading;
 mod resume;
 mod telemetry;
 mod uploads;
+
+mod long {
+    mod limits;
+}

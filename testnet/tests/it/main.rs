@@ -13,7 +13,6 @@ macro_rules! require_root {
     };
 }
 
-mod agreement;
 mod attic;
 mod cluster;
 mod contract;
@@ -26,21 +25,24 @@ mod floors;
 mod gc;
 mod https;
 mod import;
-mod machines;
 mod manage;
-mod mesh;
-mod narinfo;
-mod newer_nix;
+mod network;
 mod next_substituter;
-mod outages;
-mod page;
 mod push;
-mod s3;
-mod s3_server;
 mod sharing;
-mod sim;
 mod substitute;
 mod support;
 mod temp_dir;
 mod unattended;
 mod upstream;
+
+mod long {
+    mod machines;
+    mod narinfo;
+    mod outages;
+    mod s3_client;
+    mod sim;
+    mod with_chromium;
+    mod with_newer_nix;
+    mod with_s3;
+}

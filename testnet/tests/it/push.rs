@@ -1,13 +1,16 @@
 //! `attic-node push`: traffic, fault tolerance and output.
 
-mod economy;
 mod faults;
-mod full;
 mod logs;
 mod policy;
 mod possession;
 mod stores;
 mod words;
+
+mod long {
+    mod economy;
+    mod full;
+}
 
 use testnet::nix::NixClient;
 use testnet::seed::Seed;

@@ -3,8 +3,11 @@
 use testnet::seed::Seed;
 
 mod choice;
-mod stores;
 mod transfer;
+
+mod long {
+    mod stores;
+}
 
 /// On a busy machine a member must not be taken for asleep.
 pub(crate) const PATIENT: &str = "[mesh]\ndeadline = \"20s\"\nreplicas = 1\n";

@@ -71,31 +71,6 @@ fn pushed_paths_are_copied_from_the_node() {
 }
 
 #[test]
-fn s15_paths_uploaded_as_zstd_are_copied_from_the_node() {
-    check(Fill::Copy("zstd"));
-}
-
-#[test]
-fn s15_paths_uploaded_as_xz_are_copied_from_the_node() {
-    check(Fill::Copy("xz"));
-}
-
-#[test]
-fn s15_paths_uploaded_as_bzip2_are_copied_from_the_node() {
-    check(Fill::Copy("bzip2"));
-}
-
-#[test]
-fn s15_paths_uploaded_as_gzip_are_copied_from_the_node() {
-    check(Fill::Copy("gzip"));
-}
-
-#[test]
-fn s15_paths_uploaded_uncompressed_are_copied_from_the_node() {
-    check(Fill::Copy("none"));
-}
-
-#[test]
 fn nix_store_realises_from_a_pushed_node() {
     require_root!();
     realise(Fill::Push);
@@ -326,4 +301,33 @@ fn reading_uses_only_get_and_head() {
         assert_eq!(exchange.status, Some(200), "{exchange:?}");
     }
     assert_eq!(proxy.requests("/nar/").len(), closure.all().count());
+}
+
+mod long {
+    use super::{Fill, check};
+
+    #[test]
+    fn s15_paths_uploaded_as_zstd_are_copied_from_the_node() {
+        check(Fill::Copy("zstd"));
+    }
+
+    #[test]
+    fn s15_paths_uploaded_as_xz_are_copied_from_the_node() {
+        check(Fill::Copy("xz"));
+    }
+
+    #[test]
+    fn s15_paths_uploaded_as_bzip2_are_copied_from_the_node() {
+        check(Fill::Copy("bzip2"));
+    }
+
+    #[test]
+    fn s15_paths_uploaded_as_gzip_are_copied_from_the_node() {
+        check(Fill::Copy("gzip"));
+    }
+
+    #[test]
+    fn s15_paths_uploaded_uncompressed_are_copied_from_the_node() {
+        check(Fill::Copy("none"));
+    }
 }

@@ -10,7 +10,7 @@ use testnet::node::TestNode;
 use testnet::seed::Seed;
 use testnet::upload::Upload;
 
-use crate::support::{assert_memory_below, assert_within};
+use crate::support::assert_within;
 
 /// Sends `bytes`, and gives the status of the answer, or `None` when the connection is closed
 /// without one.
@@ -261,31 +261,6 @@ fn a_trickling_header_is_cut_off() {
     }
 }
 
-/// Ten thousand idle clients: others are still served, memory stays bounded.
-#[test]
-fn ten_thousand_keep_alive_connections_do_not_stop_the_node() {
-    raise_open_files();
-    let node = &TestNode::start();
-    let mut connections = Vec::with_capacity(10_000);
-    for number in 0..10_000 {
-        let mut connection = Connection::open(node.address())
-            .unwrap_or_else(|error| panic!("connection {number}: {error}"));
-        let response = connection.send(&Request::get("/main/nix-cache-info"));
-        let response = response.unwrap_or_else(|error| panic!("connection {number}: {error}"));
-        assert_eq!(response.status, 200, "connection {number}");
-        connections.push(connection);
-    }
-    let started = Instant::now();
-    still_serves(node, "10,000 connections");
-    assert_within(started, Duration::from_secs(5), "the request");
-    // The newest connections still work: idle ones are closed first.
-    for connection in connections.iter_mut().rev().take(100) {
-        let response = connection.send(&Request::get("/main/nix-cache-info"));
-        assert_eq!(response.expect("an answer").status, 200);
-    }
-    assert_memory_below(node, 256 << 20);
-}
-
 #[test]
 fn pipelined_requests_are_answered_in_order() {
     let node = &TestNode::start();
@@ -343,4 +318,39 @@ fn raise_open_files() {
     setrlimit(Resource::Nofile, wanted).expect("raise the limit of open files");
     let enough = wanted.current.is_none_or(|current| current > 10_100);
     assert!(enough, "too few open files allowed: {wanted:?}");
+}
+
+mod long {
+    use std::time::{Duration, Instant};
+
+    use testnet::http::{Connection, Request};
+    use testnet::node::TestNode;
+
+    use super::{raise_open_files, still_serves};
+    use crate::support::{assert_memory_below, assert_within};
+
+    /// Ten thousand idle clients: others are still served, memory stays bounded.
+    #[test]
+    fn ten_thousand_keep_alive_connections_do_not_stop_the_node() {
+        raise_open_files();
+        let node = &TestNode::start();
+        let mut connections = Vec::with_capacity(10_000);
+        for number in 0..10_000 {
+            let mut connection = Connection::open(node.address())
+                .unwrap_or_else(|error| panic!("connection {number}: {error}"));
+            let response = connection.send(&Request::get("/main/nix-cache-info"));
+            let response = response.unwrap_or_else(|error| panic!("connection {number}: {error}"));
+            assert_eq!(response.status, 200, "connection {number}");
+            connections.push(connection);
+        }
+        let started = Instant::now();
+        still_serves(node, "10,000 connections");
+        assert_within(started, Duration::from_secs(5), "the request");
+        // The newest connections still work: idle ones are closed first.
+        for connection in connections.iter_mut().rev().take(100) {
+            let response = connection.send(&Request::get("/main/nix-cache-info"));
+            assert_eq!(response.expect("an answer").status, 200);
+        }
+        assert_memory_below(node, 256 << 20);
+    }
 }

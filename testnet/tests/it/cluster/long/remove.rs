@@ -5,7 +5,7 @@ use testnet::nix::{NixClient, random_path};
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::until;
 
-use super::{all_answer, all_keep_answering, realise};
+use crate::cluster::{all_answer, all_keep_answering, realise};
 use crate::support::narinfo_status;
 
 const ALL: [usize; 4] = [0, 1, 2, 3];

@@ -8,7 +8,7 @@ use testnet::program::until;
 use testnet::seed::Seed;
 use testnet::upload::Upload;
 
-use super::{all_answer, all_keep_answering, realise};
+use crate::cluster::{all_answer, all_keep_answering, realise};
 use crate::support::narinfo_status;
 
 const ALL: [usize; 3] = [0, 1, 2];

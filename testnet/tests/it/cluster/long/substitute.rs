@@ -8,7 +8,7 @@ use testnet::corpus::Closure;
 use testnet::nix::random_path;
 use testnet::program::until;
 
-use super::{all_answer, realise, spread};
+use crate::cluster::{all_answer, realise, spread};
 use crate::support::{flip_bits, narinfo_status};
 
 /// A closure is pushed to A, and Nix fetches it through B, C and D. After A dies, they also serve a

@@ -34,8 +34,10 @@ use testnet::sys::in_parallel;
 use crate::support::{fetch_verified, narinfo_status};
 use crate::upstream;
 
+mod agreement;
+
 /// Garage or, where it is not installed, moto.
-pub(crate) enum Server {
+enum Server {
     Garage(Garage),
     Moto(Moto),
 }
@@ -53,12 +55,12 @@ impl Server {
 
     /// Starts a server on this host and address.
     #[track_caller]
-    pub(crate) fn start_on(place: &Place, address: IpAddr, what: &str) -> Option<Server> {
+    fn start_on(place: &Place, address: IpAddr, what: &str) -> Option<Server> {
         let garage = Garage::start_on(place.clone(), address, what).map(Server::Garage);
         garage.or_else(|| Moto::start_on(place, address, what).map(Server::Moto))
     }
 
-    pub(crate) fn access(&self) -> &S3Access {
+    fn access(&self) -> &S3Access {
         match self {
             Server::Garage(garage) => garage.access(),
             Server::Moto(moto) => moto.access(),
@@ -101,7 +103,7 @@ fn connected_peers(node: &TestNode) -> usize {
 }
 
 /// The packs of a cluster in the bucket, and those that its journals name.
-pub(crate) fn packs(access: &S3Access, cluster: ClusterId) -> (BTreeSet<PackId>, BTreeSet<PackId>) {
+fn packs(access: &S3Access, cluster: ClusterId) -> (BTreeSet<PackId>, BTreeSet<PackId>) {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let client = access.client();
     runtime.block_on(async {
@@ -139,7 +141,7 @@ async fn list(client: &S3Bucket, prefix: &str) -> Vec<String> {
 }
 
 /// The chunk and manifest ids in each of a cluster's packs in the bucket.
-pub(crate) fn contents(access: &S3Access, cluster: ClusterId) -> Vec<BTreeSet<[u8; 32]>> {
+fn contents(access: &S3Access, cluster: ClusterId) -> Vec<BTreeSet<[u8; 32]>> {
     let client = access.client();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(async {
@@ -285,7 +287,7 @@ fn c7_c10_a_private_cache_outlives_every_node() {
 
 /// Copies a path's closure from a node into an empty Nix store, verifies it, and returns that Nix.
 #[track_caller]
-pub(crate) fn copy(node: &TestNode, cache: &str, path: &str) -> NixClient {
+fn copy(node: &TestNode, cache: &str, path: &str) -> NixClient {
     let nix = NixClient::fresh(node, cache);
     nix.copy_from(&node.url(cache), &[path]).succeeds();
     nix.verify_store();

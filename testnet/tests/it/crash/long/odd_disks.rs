@@ -9,7 +9,7 @@ use testnet::seed::Seed;
 use testnet::served::Served;
 use testnet::upload::Upload;
 
-use super::full::fill_to_the_last_byte;
+use crate::crash::full::fill_to_the_last_byte;
 use crate::support::{assert_serves, offer};
 
 /// Row S1: btrfs is copy-on-write, so reserved space does not protect the index from a full disk.

@@ -9,7 +9,7 @@ use testnet::proxy::{Exchange, Fault, FaultProxy, Head};
 use testnet::seed::Seed;
 use testnet::served::Served;
 
-use super::directory;
+use crate::push::directory;
 
 /// Largest request body that hosting services let pass.
 const PROXY_LIMIT: u64 = 32 << 20;

@@ -8,7 +8,7 @@ use testnet::cluster::Cluster;
 use testnet::nix::random_path;
 use testnet::program::{soon, until};
 
-use super::realise;
+use crate::cluster::realise;
 use crate::support::narinfo_status;
 
 /// A public relay, and a node in each of two sites that can reach only the relay. Replication is

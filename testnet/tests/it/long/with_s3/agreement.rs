@@ -13,7 +13,7 @@ use testnet::program::{soon, until};
 use testnet::seed::Seed;
 use testnet::sys::in_parallel;
 
-use crate::s3::{Server, contents, copy};
+use super::{Server, contents, copy};
 
 const SIZE_CAP: u64 = 24 << 20;
 

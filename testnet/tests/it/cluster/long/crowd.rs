@@ -8,7 +8,7 @@ use testnet::nix::random_path;
 use testnet::program::until;
 use testnet::sys::in_parallel;
 
-use super::{all_answer, moved, realise};
+use crate::cluster::{all_answer, moved, realise};
 
 /// S10: five nodes fetch a path from a single holder at once, one for real Nix. They discover each
 /// other through the holder and exchange chunks, so it sends at most three copies.

@@ -8,7 +8,7 @@ use testnet::nix::random_path;
 use testnet::program::until;
 use testnet::seed::Seed;
 
-use super::{all_answer, moved, realise, spread};
+use crate::cluster::{all_answer, moved, realise, spread};
 use crate::support::flip_bits;
 
 /// S3: in each round, one of two holders is killed at a random byte. The response completes

@@ -14,8 +14,8 @@ use testnet::node::{ISOLATED, TestNode};
 use testnet::program::{self, soon, until};
 use testnet::sys::temp_dir;
 
+use super::with_chromium::picture;
 use crate::docs::repository;
-use crate::page::picture;
 
 #[test]
 fn the_loss_of_a_member_the_bucket_and_the_disk_is_shown_everywhere() {

@@ -12,7 +12,7 @@ use testnet::office::Office;
 use testnet::program::{self, Running, until, user_cache};
 use testnet::sys::temp_dir;
 
-use super::PATIENT;
+use crate::sharing::PATIENT;
 
 #[test]
 fn half_a_million_paths_take_ten_bits_each() {

@@ -17,11 +17,11 @@ use testnet::static_cache::StaticCache;
 use testnet::sys::hash_part;
 use testnet::villain::{self, Mode};
 
-use super::{SPREAD_MAX, realise, spread};
+use crate::cluster::{SPREAD_MAX, realise, spread};
 use crate::sharing::PATIENT;
 use crate::support::narinfo_status;
 use crate::upstream;
-use crate::upstream::shared::ranked;
+use crate::upstream::long::ranked;
 
 /// A member that misbehaves, on a host of its own. Killed when dropped.
 struct Villain {

@@ -10,7 +10,7 @@ use testnet::cluster::{Cluster, Family, Network};
 use testnet::nix::random_path;
 use testnet::program::{eventually, soon, until};
 
-use super::{LASTING, SPREAD_MAX, all_answer, all_keep_answering, spread};
+use crate::cluster::{LASTING, SPREAD_MAX, all_answer, all_keep_answering, spread};
 use crate::support::narinfo_status;
 
 /// A cluster of three in which nodes 1 and 2 have met only node 0, which is down.
