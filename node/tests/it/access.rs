@@ -13,9 +13,9 @@ async fn node_with_private(sample: &Sample) -> TestNode {
     node
 }
 
-/// P12: a private cache looks like one that does not exist, whatever is asked of it.
+/// A private cache looks like one that does not exist, whatever is asked of it.
 #[tokio::test]
-async fn p12_denials_are_identical() {
+async fn denials_are_identical() {
     let sample = Sample::file("sample", b"contents");
     let node = node_with_private(&sample).await;
     let absent = store_path("absent");
@@ -49,9 +49,9 @@ async fn p12_denials_are_identical() {
     }
 }
 
-/// P1: responses from a public cache carry attic's visibility header.
+/// Responses from a public cache carry attic's visibility header.
 #[tokio::test]
-async fn p1_responses_show_that_a_cache_is_public() {
+async fn responses_show_that_a_cache_is_public() {
     let sample = Sample::file("sample", b"contents");
     let node = node_with_private(&sample).await;
     node.publish("main", &sample).await;
@@ -68,9 +68,9 @@ async fn p1_responses_show_that_a_cache_is_public() {
     }
 }
 
-/// P12: the hash of a private cache's NAR does not open it through a public cache.
+/// The hash of a private cache's NAR does not open it through a public cache.
 #[tokio::test]
-async fn p12_a_hash_is_no_key_to_another_caches_nar() {
+async fn a_hash_is_no_key_to_another_caches_nar() {
     let secret = Sample::noise("secret", 300_000);
     let shared = Sample::noise("shared", 300_000);
     let node = node_with_private(&secret).await;
@@ -89,10 +89,10 @@ async fn p12_a_hash_is_no_key_to_another_caches_nar() {
     assert_eq!(put.status, 400, "nor does it put it into one");
 }
 
-/// P12: a NAR can be read through a cache as long as a path there has it, and no longer, though its
+/// A NAR can be read through a cache as long as a path there has it, and no longer, though its
 /// bytes stay until they are collected.
 #[tokio::test]
-async fn p12_a_nar_is_shown_only_while_a_path_of_the_cache_has_it() {
+async fn a_nar_is_shown_only_while_a_path_of_the_cache_has_it() {
     let secret = Sample::noise("secret", 300_000);
     let mut node = node_with_private(&secret).await;
     let gone = Sample::noise("gone", 300_000);
@@ -127,9 +127,9 @@ async fn statuses(node: &TestNode, sample: &Sample) -> [u16; 5] {
     replies.map(|reply| reply.status.as_u16())
 }
 
-/// S1: a wrong, stale or malformed token reads a public cache like an anonymous client.
+/// A wrong, stale or malformed token reads a public cache like an anonymous client.
 #[tokio::test]
-async fn s1_a_bad_token_does_not_spoil_reading_a_public_cache() {
+async fn a_bad_token_does_not_spoil_reading_a_public_cache() {
     let sample = Sample::file("sample", b"contents");
     let node = TestNode::holding(&sample).await;
     let absent = format!("/main/{}.narinfo", store_path("absent").hash());
@@ -148,9 +148,9 @@ async fn s1_a_bad_token_does_not_spoil_reading_a_public_cache() {
     }
 }
 
-/// P12: writing is refused before anything is looked up.
+/// Writing is refused before anything is looked up.
 #[tokio::test]
-async fn p12_writes_are_refused_alike_for_present_and_absent() {
+async fn writes_are_refused_alike_for_present_and_absent() {
     let sample = Sample::file("sample", b"contents");
     let node = node_with_private(&sample).await;
     let targets = [

@@ -9,9 +9,9 @@ use serde_json::json;
 
 use crate::harness::{Sample, TestNode, store_path};
 
-/// G11: probes need no token, and every series is there from the start.
+/// Probes need no token, and every series is there from the start.
 #[tokio::test]
-async fn g11_probes_and_metrics() {
+async fn probes_and_metrics() {
     let node = TestNode::start().await;
     assert_eq!(node.get("/healthz").await.text(), "ok\n");
     assert_eq!(node.get("/readyz").await.text(), "ready\n");
@@ -100,9 +100,9 @@ async fn route_names_are_refused_as_cache_names() {
     let _: CacheView = node.post("caches", &create).await;
 }
 
-/// G16: a patch changes what it names, and an unknown field is refused.
+/// A patch changes what it names, and an unknown field is refused.
 #[tokio::test]
-async fn g16_patch_changes_only_what_is_sent() {
+async fn patch_changes_only_what_is_sent() {
     let node = TestNode::start().await;
     let mut wanted: CacheView = node.api(Method::GET, "caches/main").ok().await;
     wanted.priority = 10;
@@ -145,9 +145,9 @@ async fn a_rotated_key_signs_everything_beside_the_old_one() {
     assert!(!reply.text().contains("xyz"), "secrets are not repeated");
 }
 
-/// P15: list, remove, and pins that keep their closure.
+/// List, remove, and pins that keep their closure.
 #[tokio::test]
-async fn p15_paths_are_listed_and_removed_unless_pinned() {
+async fn paths_are_listed_and_removed_unless_pinned() {
     let node = TestNode::start().await;
     let library = Sample::file("library", b"library");
     let program = Sample::file("program", b"program").referring_to(&[&library]);
@@ -204,7 +204,7 @@ async fn p15_paths_are_listed_and_removed_unless_pinned() {
     }
 }
 
-/// G6, P15: a removed path's NAR URLs return 404 and its space is freed.
+/// A removed path's NAR URLs return 404 and its space is freed.
 #[tokio::test]
 async fn gc_frees_the_space_of_removed_paths() {
     let mut node = TestNode::start().await;

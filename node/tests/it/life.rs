@@ -15,9 +15,9 @@ use tokio::time::timeout;
 
 use crate::harness::{PATIENCE, Sample, TestNode, closed, send_over};
 
-/// P13: a first start makes everything a user needs.
+/// A first start makes everything a user needs.
 #[tokio::test]
-async fn p13_a_first_start_makes_everything_once() {
+async fn a_first_start_makes_everything_once() {
     let mut node = TestNode::start().await;
     let first = node.node.as_ref().unwrap().first_start().cloned().unwrap();
     assert_eq!(first.cache.as_str(), "main");
@@ -73,10 +73,10 @@ async fn a_taken_port_is_named() {
     assert_eq!(error.to_string(), format!("listen on {address}"));
 }
 
-/// P13 regression: a start that failed to bind had created the cache, so no later start reported
+/// Regression test: a start that failed to bind had created the cache, so no later start reported
 /// it.
 #[tokio::test]
-async fn p13_a_start_that_never_served_is_not_the_first() {
+async fn a_start_that_never_served_is_not_the_first() {
     let dir = tempfile::tempdir().unwrap();
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let mut config = TestNode::start().await.config();

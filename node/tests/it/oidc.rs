@@ -1,4 +1,4 @@
-//! Row P10: OIDC tokens from a build service are exchanged for rights based on their claims.
+//! OIDC tokens from a build service are exchanged for rights based on their claims.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -113,7 +113,7 @@ async fn exchange(node: &TestNode, token: &str) -> Reply {
 }
 
 #[tokio::test]
-async fn p10_oidc_claims_are_exchanged_for_rights() {
+async fn oidc_claims_are_exchanged_for_rights() {
     let issuer = Issuer::start().await;
     issuer.publish(&[1]);
     let file = format!(
@@ -150,7 +150,7 @@ async fn p10_oidc_claims_are_exchanged_for_rights() {
 
 /// A new key is fetched on the first token it signed.
 #[tokio::test]
-async fn p10_keys_of_a_provider_may_change() {
+async fn keys_of_a_provider_may_change() {
     let issuer = Issuer::start().await;
     issuer.publish(&[2, 3]);
     let file = format!(
@@ -175,7 +175,7 @@ async fn p10_keys_of_a_provider_may_change() {
 
 /// Regression: repeated exchanges filled the token list and left no room for the admin's tokens.
 #[tokio::test]
-async fn p10_exchanged_tokens_are_not_stored() {
+async fn exchanged_tokens_are_not_stored() {
     let issuer = Issuer::start().await;
     issuer.publish(&[1]);
     let node = TestNode::with_file(&push_to_main(&issuer), &[]).await;
@@ -190,7 +190,7 @@ async fn p10_exchanged_tokens_are_not_stored() {
 /// Regression: any member could revoke any OIDC subject cluster-wide. As for other tokens, this
 /// needs write access to the cache.
 #[tokio::test(flavor = "multi_thread")]
-async fn c12_a_reader_cannot_revoke_oidc_subjects_on_other_nodes() {
+async fn a_reader_cannot_revoke_oidc_subjects_on_other_nodes() {
     let issuer = Issuer::start().await;
     issuer.publish(&[1]);
     let mesh = [("mesh.listen", "127.0.0.1:0"), ("mesh.mdns", "false")];

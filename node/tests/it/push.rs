@@ -151,10 +151,10 @@ fn is_rejected(outcome: &CommitOutcome, because: &str) -> bool {
     matches!(outcome, CommitOutcome::Rejected { message } if message.contains(because))
 }
 
-/// P2, P11: only missing chunks are sent, paths are readable once the commit returns, and a repeat
+/// Only missing chunks are sent, paths are readable once the commit returns, and a repeat
 /// push takes one request.
 #[tokio::test]
-async fn p2_only_missing_chunks_are_sent_and_p11_paths_are_readable_at_once() {
+async fn only_missing_chunks_are_sent_and_p11_paths_are_readable_at_once() {
     let node = TestNode::start().await;
     let first = Sample::noise("first", 3_000_000);
     let cut = chunks(&first.nar);
@@ -191,9 +191,9 @@ async fn p2_only_missing_chunks_are_sent_and_p11_paths_are_readable_at_once() {
     node.assert_serves(&changed).await;
 }
 
-/// P12: chunk ids and a NAR hash do not prove possession.
+/// Chunk ids and a NAR hash do not prove possession.
 #[tokio::test]
-async fn p12_chunks_that_were_not_sent_need_a_proof() {
+async fn chunks_that_were_not_sent_need_a_proof() {
     let sample = Sample::noise("secret", 1_000_000);
     let node = TestNode::holding(&sample).await;
     let twin = sample.twin();
@@ -221,9 +221,9 @@ async fn p12_chunks_that_were_not_sent_need_a_proof() {
     assert!(node.has(&twin).await);
 }
 
-/// P3: a new session reuses uploaded chunks, and requests are idempotent.
+/// A new session reuses uploaded chunks, and requests are idempotent.
 #[tokio::test]
-async fn p3_an_interrupted_push_resumes() {
+async fn an_interrupted_push_resumes() {
     let node = TestNode::start().await;
     let sample = Sample::noise("sample", 2_000_000);
     let cut = chunks(&sample.nar);
@@ -249,9 +249,9 @@ async fn p3_an_interrupted_push_resumes() {
     second.send(&cut).await.expect(404);
 }
 
-/// P3: a proxy loses the answer to a commit whose chunks were listed ahead, and the client asks again.
+/// A proxy loses the answer to a commit whose chunks were listed ahead, and the client asks again.
 #[tokio::test]
-async fn p3_a_commit_can_be_repeated() {
+async fn a_commit_can_be_repeated() {
     let node = TestNode::start().await;
     let sample = Sample::noise("sample", 1_000_000);
     let cut = chunks(&sample.nar);
@@ -269,9 +269,9 @@ async fn p3_a_commit_can_be_repeated() {
     assert!(node.has(&sample).await);
 }
 
-/// P3: no body beyond the limit is taken.
+/// No body beyond the limit is taken.
 #[tokio::test]
-async fn p3_bodies_are_bounded() {
+async fn bodies_are_bounded() {
     let node = TestNode::with(&[("push.body-max", "1 MiB")]).await;
     let sample = Sample::noise("sample", 2_000_000);
     let session = plan(&node, "main", &[&sample]).await;
@@ -283,9 +283,9 @@ async fn p3_bodies_are_bounded() {
     assert_eq!(reply.status, 413);
 }
 
-/// P3, G10: the limit of a body limits neither the closure nor the NAR that is pushed.
+/// The limit of a body limits neither the closure nor the NAR that is pushed.
 #[tokio::test]
-async fn p3_large_closures_and_chunk_lists_travel_in_parts() {
+async fn large_closures_and_chunk_lists_travel_in_parts() {
     let node = TestNode::with(&[("push.body-max", "1 MiB")]).await;
     let sample = Sample::noise("sample", 300_000);
     let hash = |n: u32| FileHash::of(&n.to_le_bytes());
@@ -337,9 +337,9 @@ async fn p3_large_closures_and_chunk_lists_travel_in_parts() {
     reply.expect(409);
 }
 
-/// G8: a push with `recheck` detects and repairs silent corruption.
+/// A push with `recheck` detects and repairs silent corruption.
 #[tokio::test]
-async fn g8_recheck_repairs_undetected_corruption() {
+async fn recheck_repairs_undetected_corruption() {
     let sample = Sample::noise("sample", 600_000);
     let mut node = TestNode::holding(&sample).await;
     node.damage_pack().await;
@@ -375,9 +375,9 @@ pub(crate) async fn ready_to_commit(node: &TestNode, sample: &Sample) -> (String
     (format!("/_node/v1/push/{}/commit", push.grant.id), body)
 }
 
-/// G9: five hundred pushes at once, each in a session of its own, and none fails.
+/// Five hundred pushes at once, each in a session of its own, and none fails.
 #[tokio::test]
-async fn g9_five_hundred_concurrent_pushes() {
+async fn five_hundred_concurrent_pushes() {
     let node = TestNode::start().await;
     let samples = Vec::from_iter((0..500).map(|n| Sample::noise(&format!("sample-{n}"), 2000)));
     let begin = async |sample| (Push::begin(&node, &[sample]).await, sample);
@@ -496,9 +496,9 @@ async fn oversized_bodies_are_refused() {
     node.get("/healthz").await.expect(200);
 }
 
-/// P5: each path has its own outcome.
+/// Each path has its own outcome.
 #[tokio::test]
-async fn p5_one_bad_path_does_not_spoil_the_others() {
+async fn one_bad_path_does_not_spoil_the_others() {
     let node = TestNode::start().await;
     let good = Sample::noise("good", 300_000);
     let lying = Sample::noise("lying", 300_000);
@@ -530,9 +530,9 @@ async fn p5_one_bad_path_does_not_spoil_the_others() {
     assert!(!node.has(&lying).await && !node.has(&absent).await);
 }
 
-/// P5: no path becomes visible whose reference the same commit refuses.
+/// No path becomes visible whose reference the same commit refuses.
 #[tokio::test]
-async fn p5_referrers_of_a_refused_path_are_refused() {
+async fn referrers_of_a_refused_path_are_refused() {
     let node = TestNode::start().await;
     let lying = Sample::noise("lying", 300_000);
     let referrer = Sample::file("referrer", b"1").referring_to(&[&lying]);
@@ -558,10 +558,10 @@ async fn p5_referrers_of_a_refused_path_are_refused() {
     }
 }
 
-/// G7: the plan reports the remaining quota and the commit enforces it. Replacing a path frees its
+/// The plan reports the remaining quota and the commit enforces it. Replacing a path frees its
 /// old size.
 #[tokio::test]
-async fn g7_a_push_beyond_the_quota_is_foreseen_and_refused() {
+async fn a_push_beyond_the_quota_is_foreseen_and_refused() {
     let node = TestNode::start().await;
     let old = Sample::noise("sample", 300_000);
     let more = Sample::noise("more", 100_000);
@@ -591,9 +591,9 @@ async fn g7_a_push_beyond_the_quota_is_foreseen_and_refused() {
     assert_ok(&push.commit(&[(&new, &cuts[0], None)]).await[0]);
 }
 
-/// P5: chunks sent before the size cap was reached can still be committed.
+/// Chunks sent before the size cap was reached can still be committed.
 #[tokio::test]
-async fn p5_a_session_without_space_commits_what_it_has() {
+async fn a_session_without_space_commits_what_it_has() {
     let node = TestNode::with(&[("store.size-cap", "16 MiB")]).await;
     let small = Sample::noise("small", 300_000);
     let large = Sample::noise("large", 30_000_000);
@@ -661,7 +661,7 @@ async fn sessions_end_by_themselves() {
 
 /// Pushing different contents replaces the path.
 #[tokio::test]
-async fn s5_a_push_of_other_contents_leaves_the_old_url_honest() {
+async fn a_push_of_other_contents_leaves_the_old_url_honest() {
     let old = Sample::noise("sample", 300_000);
     let node = TestNode::holding(&old).await;
     let old_url = node.narinfo("main", &old).await.url;
@@ -683,9 +683,9 @@ async fn s5_a_push_of_other_contents_leaves_the_old_url_honest() {
     }
 }
 
-/// P7: the policy comes with the plan, so that the client can explain what it leaves out.
+/// The policy comes with the plan, so that the client can explain what it leaves out.
 #[tokio::test]
-async fn p7_the_plan_carries_the_policy() {
+async fn the_plan_carries_the_policy() {
     let node = TestNode::start().await;
     let sample = Sample::file("sample", b"x");
     let session = plan(&node, "main", &[&sample]).await;

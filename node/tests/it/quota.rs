@@ -1,4 +1,4 @@
-//! Row G7: cache quotas are enforced, and a refused upload evicts nothing.
+//! Cache quotas are enforced, and a refused upload evicts nothing.
 
 use attic_node_core::api::{CacheView, UsageReply};
 use attic_store::narinfo::Compression;
@@ -13,7 +13,7 @@ async fn set_quota(node: &TestNode, bytes: usize) -> Option<u64> {
 
 /// Uploads as `nix copy` makes them.
 #[tokio::test]
-async fn g7_uploads_beyond_the_quota_are_answered_507_until_there_is_room() {
+async fn uploads_beyond_the_quota_are_answered_507_until_there_is_room() {
     let mut node = TestNode::start().await;
     let held = Sample::noise("held", 100_000);
     let [first, second] = ["first", "second"].map(|name| Sample::noise(name, 30_000));
@@ -59,7 +59,7 @@ async fn g7_uploads_beyond_the_quota_are_answered_507_until_there_is_room() {
 
 /// Other caches are neither limited by the quota nor counted against it.
 #[tokio::test]
-async fn g7_a_quota_bounds_one_cache() {
+async fn a_quota_bounds_one_cache() {
     let node = TestNode::start().await;
     let create = json!({ "name": "other" });
     let other: CacheView = node.post("caches", &create).await;

@@ -22,9 +22,9 @@ async fn cache_info_has_the_required_fields() {
     node.get("/main/nix-cache-info?x=1").await.expect(200);
 }
 
-/// S6: a narinfo has everything, and a signature of the cache.
+/// A narinfo has everything, and a signature of the cache.
 #[tokio::test]
-async fn s6_narinfo_is_complete_and_signed() {
+async fn narinfo_is_complete_and_signed() {
     let other = Sample::file("other", b"x");
     let sample = Sample::file("sample", b"contents").referring_to(&[&other]);
     let node = TestNode::holding(&sample).await;
@@ -44,9 +44,9 @@ async fn s6_narinfo_is_complete_and_signed() {
     assert!(key.verify(fingerprint.as_ref(), &narinfo.info.signatures[0]));
 }
 
-/// S6: each pushed field is returned once, in a form the strictest parser accepts.
+/// Each pushed field is returned once, in a form the strictest parser accepts.
 #[tokio::test]
-async fn s6_every_field_comes_back_as_it_was_pushed() {
+async fn every_field_comes_back_as_it_was_pushed() {
     let (other, third) = (Sample::file("other", b"x"), Sample::file("third", b"y"));
     let mut sample = Sample::file("sample", b"contents").referring_to(&[&other, &third]);
     sample.references.insert(sample.path.clone());
@@ -75,9 +75,9 @@ async fn s6_every_field_comes_back_as_it_was_pushed() {
     assert_eq!(value("References"), references.join(" "));
 }
 
-/// S5: the URL of a NAR is keyed by its hash.
+/// The URL of a NAR is keyed by its hash.
 #[tokio::test]
-async fn s5_nar_url_is_keyed_by_content() {
+async fn nar_url_is_keyed_by_content() {
     let sample = Sample::file("sample", b"contents");
     let twin = sample.twin();
     let node = TestNode::holding(&sample).await;
@@ -103,9 +103,9 @@ async fn the_plain_nar_is_offered_too() {
     assert_eq!(part.body, sample.nar[100..3_000_000]);
 }
 
-/// S4: length, tag and ranges over the concatenated frames.
+/// Length, tag and ranges over the concatenated frames.
 #[tokio::test]
-async fn s4_ranges_have_exact_bodies_and_headers() {
+async fn ranges_have_exact_bodies_and_headers() {
     let sample = Sample::noise("sample", 5_000_000);
     let node = TestNode::holding(&sample).await;
     let target = sample.nar_target(".zst");
@@ -141,9 +141,9 @@ async fn s4_ranges_have_exact_bodies_and_headers() {
     }
 }
 
-/// S4: invalid or multiple ranges return the whole body. A range past the end returns 416.
+/// Invalid or multiple ranges return the whole body. A range past the end returns 416.
 #[tokio::test]
-async fn s4_odd_ranges_are_harmless() {
+async fn odd_ranges_are_harmless() {
     let sample = Sample::noise("sample", 10_000);
     let node = TestNode::holding(&sample).await;
     let target = sample.nar_target(".zst");
@@ -171,9 +171,9 @@ async fn s4_odd_ranges_are_harmless() {
     assert_eq!(beyond.header("accept-ranges"), "bytes");
 }
 
-/// S4: the same bytes after a restart, so that a download resumes.
+/// The same bytes after a restart, so that a download resumes.
 #[tokio::test]
-async fn s4_bytes_and_tag_survive_a_restart() {
+async fn bytes_and_tag_survive_a_restart() {
     let sample = Sample::noise("sample", 3_000_000);
     let mut node = TestNode::holding(&sample).await;
     let target = sample.nar_target(".zst");
@@ -184,9 +184,9 @@ async fn s4_bytes_and_tag_survive_a_restart() {
     assert_eq!(after.header("etag"), before.header("etag"));
 }
 
-/// S14: NARs are immutable for a year, everything else is revalidated, and misses are not kept.
+/// NARs are immutable for a year, everything else is revalidated, and misses are not kept.
 #[tokio::test]
-async fn s14_cache_headers_and_revalidation() {
+async fn cache_headers_and_revalidation() {
     let sample = Sample::file("sample", b"contents");
     let node = TestNode::holding(&sample).await;
     let narinfo = sample.narinfo_target();
@@ -251,9 +251,9 @@ async fn head_is_get_without_the_body() {
     }
 }
 
-/// S12: a listing with the offsets of the plain NAR.
+/// A listing with the offsets of the plain NAR.
 #[tokio::test]
-async fn s12_listings_are_derived_from_the_nar() {
+async fn listings_are_derived_from_the_nar() {
     let sample = Sample::file("sample", b"0123456789");
     let node = TestNode::holding(&sample).await;
     let reply = node.get(&format!("/main/{}.ls", sample.hash())).await;
@@ -263,9 +263,9 @@ async fn s12_listings_are_derived_from_the_nar() {
     assert_eq!(&sample.nar[offset..offset + 10], b"0123456789");
 }
 
-/// S12: logs, build traces and debug information come back as they were sent.
+/// Logs, build traces and debug information come back as they were sent.
 #[tokio::test]
-async fn s12_small_objects_round_trip() {
+async fn small_objects_round_trip() {
     let node = TestNode::start().await;
     let drv = store_path("a?b=c.drv").to_string();
     let id = "0f".repeat(20);
@@ -306,9 +306,9 @@ async fn s12_small_objects_round_trip() {
     node.get(&escaped).await.expect(200);
 }
 
-/// S1: damage is answered 404, before the first byte, and a new upload heals it.
+/// Damage is answered 404, before the first byte, and a new upload heals it.
 #[tokio::test]
-async fn s1_damaged_bytes_are_never_served_and_a_new_push_heals() {
+async fn damaged_bytes_are_never_served_and_a_new_push_heals() {
     let sample = Sample::noise("sample", 600_000);
     let mut node = TestNode::holding(&sample).await;
     node.damage_pack().await;
@@ -322,10 +322,10 @@ async fn s1_damaged_bytes_are_never_served_and_a_new_push_heals() {
     node.assert_serves(&sample).await;
 }
 
-/// S3: any pack deleted or truncated at runtime is detected before the status line, and a new
+/// Any pack deleted or truncated at runtime is detected before the status line, and a new
 /// upload restores its data.
 #[tokio::test]
-async fn s3_a_pack_lost_under_a_running_node_is_a_404_before_the_first_byte() {
+async fn a_pack_lost_under_a_running_node_is_a_404_before_the_first_byte() {
     let sample = Sample::noise("sample", 6_000_000);
     let node = TestNode::with(&[("store.pack-size", "1 MiB")]).await;
     for step in 0..6 {
@@ -350,9 +350,9 @@ async fn s3_a_pack_lost_under_a_running_node_is_a_404_before_the_first_byte() {
     }
 }
 
-/// S1: every miss is a plain 404, whatever was asked.
+/// Every miss is a plain 404, whatever was asked.
 #[tokio::test]
-async fn s1_misses_are_404() {
+async fn misses_are_404() {
     let node = TestNode::start().await;
     let absent = store_path("absent");
     for target in [
@@ -374,9 +374,9 @@ async fn s1_misses_are_404() {
     assert!(node.metric("narinfo_misses_total").await >= 1.0);
 }
 
-/// S9: concurrent clients get the same bytes, even if some disconnect.
+/// Concurrent clients get the same bytes, even if some disconnect.
 #[tokio::test]
-async fn s9_many_clients_at_once() {
+async fn many_clients_at_once() {
     let sample = Sample::noise("sample", 4_000_000);
     let node = TestNode::holding(&sample).await;
     let target = sample.nar_target(".zst");

@@ -1,4 +1,4 @@
-//! Scoped tokens (row G13), and unauthorized requests to attic's API.
+//! Scoped tokens, and unauthorized requests to attic's API.
 
 use attic_node_core::api::PushSession;
 use attic_node_core::api::token::{TokenCreated, TokenView};
@@ -33,7 +33,7 @@ impl TestNode {
 }
 
 #[tokio::test]
-async fn g13_a_token_opens_what_it_names_until_it_is_revoked() {
+async fn a_token_opens_what_it_names_until_it_is_revoked() {
     let sample = Sample::file("sample", b"contents");
     let mut node = TestNode::start().await;
     for cache in ["one", "two"] {
@@ -71,7 +71,7 @@ async fn g13_a_token_opens_what_it_names_until_it_is_revoked() {
 }
 
 #[tokio::test]
-async fn g13_a_token_lets_push_to_its_cache_alone() {
+async fn a_token_lets_push_to_its_cache_alone() {
     let node = TestNode::start().await;
     node.create_cache("one", false).await;
     let created = node.issue(json!({"one": {"w": 1}})).await;
@@ -96,7 +96,7 @@ async fn g13_a_token_lets_push_to_its_cache_alone() {
 
 /// Regression: one token could take all push sessions and lock out even the admin.
 #[tokio::test]
-async fn g13_a_token_holder_cannot_take_all_push_sessions() {
+async fn a_token_holder_cannot_take_all_push_sessions() {
     let node = TestNode::with(&[("push.sessions-max", "8")]).await;
     let sample = Sample::file("sample", b"contents");
     let mut opened = 0;
@@ -114,7 +114,7 @@ async fn g13_a_token_holder_cannot_take_all_push_sessions() {
 /// Regression: wrong proofs took time only for stored chunks, so repeating them in one request
 /// revealed whether a chunk existed.
 #[tokio::test]
-async fn p12_a_request_checks_each_chunk_once() {
+async fn a_request_checks_each_chunk_once() {
     let sample = Sample::file("sample", b"contents");
     let node = TestNode::holding(&sample).await;
     let created = node.issue(json!({"main": {"w": 1}})).await;
@@ -139,9 +139,9 @@ async fn p12_a_request_checks_each_chunk_once() {
     }
 }
 
-/// Row P1, wire format: an uploaded path is stored and reported as present.
+/// In attic's wire format, an uploaded path is stored and reported as present.
 #[tokio::test]
-async fn p1_a_path_is_uploaded_as_attic_does() {
+async fn a_path_is_uploaded_as_attic_does() {
     let node = TestNode::start().await;
     let created = node.issue(json!({"main": {"r": 1, "w": 1}})).await;
     let bearer = format!("Bearer {}", created.token);
@@ -194,7 +194,7 @@ async fn p1_a_path_is_uploaded_as_attic_does() {
 
 /// Anyone can generate a node key and issue tokens. These are refused before the body is read.
 #[tokio::test]
-async fn g13_tokens_from_non_members_are_refused() {
+async fn tokens_from_non_members_are_refused() {
     let (node, other) = (TestNode::start().await, TestNode::start().await);
     let token = other.issue(json!({"*": {"r": 1, "w": 1}})).await.token;
     let rows = [
@@ -216,7 +216,7 @@ async fn g13_tokens_from_non_members_are_refused() {
 
 /// Regression: a client stalled in the preamble held an upload permit.
 #[tokio::test]
-async fn p1_a_slow_preamble_does_not_block_other_uploads() {
+async fn a_slow_preamble_does_not_block_other_uploads() {
     let node = TestNode::with(&[("push.uploads-max", "1")]).await;
     let token = node.issue(json!({"main": {"w": 1}})).await.token;
     let head = format!(
@@ -233,9 +233,9 @@ async fn p1_a_slow_preamble_does_not_block_other_uploads() {
     published.expect("the other one is not waited for");
 }
 
-/// Row P12: an unauthorized caller cannot detect whether a cache exists.
+/// An unauthorized caller cannot detect whether a cache exists.
 #[tokio::test]
-async fn p12_attics_api_hides_private_caches() {
+async fn attics_api_hides_private_caches() {
     let node = TestNode::start().await;
     node.create_cache("private", false).await;
     let created = node.issue(json!({"other": {"r": 1}})).await;

@@ -33,9 +33,9 @@ pub(crate) fn suffix(compression: Compression) -> &'static str {
     }
 }
 
-/// S15: HEAD, PUT of the NAR, HEAD again, PUT of the narinfo, in every compression Nix may use.
+/// HEAD, PUT of the NAR, HEAD again, PUT of the narinfo, in every compression Nix may use.
 #[tokio::test]
-async fn s15_every_compression_is_taken_and_served_as_zstd() {
+async fn every_compression_is_taken_and_served_as_zstd() {
     let node = TestNode::start().await;
     for compression in Compression::ALL {
         let sample = Sample::file(compression.as_str(), &b"some text, again. ".repeat(20_000));
@@ -51,14 +51,14 @@ async fn s15_every_compression_is_taken_and_served_as_zstd() {
         let narinfo = sample.narinfo_for(&file, suffix(compression), compression);
         let put = node.put_printed(&narinfo).await;
         assert_eq!(put.status, 201, "{compression}: {}", put.text());
-        // P11: the path is readable immediately.
+        // The path is readable immediately.
         node.assert_serves(&sample).await;
     }
 }
 
-/// S15: uploading again changes nothing and is no error.
+/// Uploading again changes nothing and is no error.
 #[tokio::test]
-async fn s15_a_second_upload_is_idempotent() {
+async fn a_second_upload_is_idempotent() {
     let sample = Sample::noise("sample", 500_000);
     let node = TestNode::holding(&sample).await;
     let before = node.get(&sample.narinfo_target()).await;
@@ -70,9 +70,9 @@ async fn s15_a_second_upload_is_idempotent() {
     put.expect(201);
 }
 
-/// S15: an existing path keeps its contents; only signatures are added.
+/// An existing path keeps its contents; only signatures are added.
 #[tokio::test]
-async fn s15_a_narinfo_adds_signatures_and_changes_nothing_else() {
+async fn a_narinfo_adds_signatures_and_changes_nothing_else() {
     let sample = Sample::file("sample", b"one");
     let node = TestNode::holding(&sample).await;
     let key = SecretKey::generate("me-1", [7; 32]).unwrap();
@@ -86,9 +86,9 @@ async fn s15_a_narinfo_adds_signatures_and_changes_nothing_else() {
     assert_eq!(served.info.nar_hash, sample.nar_hash());
 }
 
-/// S15: an inconsistent narinfo is refused and not published.
+/// An inconsistent narinfo is refused and not published.
 #[tokio::test]
-async fn s15_a_narinfo_that_lies_is_refused() {
+async fn a_narinfo_that_lies_is_refused() {
     let node = TestNode::start().await;
     let sample = Sample::file("sample", b"contents");
     let target = sample.narinfo_target();
@@ -136,9 +136,9 @@ async fn s15_a_narinfo_that_lies_is_refused() {
     node.put(&target, right).await.expect(201);
 }
 
-/// S15: a signature in the name of a known key must be good; unknown ones are kept.
+/// A signature in the name of a known key must be good; unknown ones are kept.
 #[tokio::test]
-async fn s15_forged_signatures_are_not_laundered() {
+async fn forged_signatures_are_not_laundered() {
     let node = TestNode::start().await;
     let sample = Sample::file("sample", b"contents");
     node.put_nar(&sample).await.expect(201);
@@ -154,9 +154,9 @@ async fn s15_forged_signatures_are_not_laundered() {
     assert_eq!(node.narinfo("main", &sample).await.info.signatures.len(), 2);
 }
 
-/// S15: a cache may demand a signature.
+/// A cache may demand a signature.
 #[tokio::test]
-async fn s15_required_signatures() {
+async fn required_signatures() {
     let node = TestNode::start().await;
     let key = SecretKey::generate("trusted-1", [1; 32]).unwrap();
     let patch = json!({ "require_signed_by": [key.public().to_string()] });
@@ -412,10 +412,10 @@ async fn a_full_store_is_answered_507_and_reads_go_on() {
     node.assert_serves(&small).await;
 }
 
-/// G7: a path is refused if a reference was evicted. References that were never stored are ignored.
+/// A path is refused if a reference was evicted. References that were never stored are ignored.
 /// `nix copy --to` of a closure larger than the cap used to succeed.
 #[tokio::test]
-async fn g7_a_path_is_not_taken_whose_references_were_evicted() {
+async fn a_path_is_not_taken_whose_references_were_evicted() {
     let node = TestNode::with(&[("store.size-cap", "16 MiB")]).await;
     let leaf = Sample::noise("leaf", 1000);
     let mut base = Sample::noise("base", 100_000).referring_to(&[&leaf]);
@@ -457,9 +457,9 @@ async fn g7_a_path_is_not_taken_whose_references_were_evicted() {
     assert!(node.has(&later).await && node.has(&base).await);
 }
 
-/// G9: many at once, and none fails.
+/// Many at once, and none fails.
 #[tokio::test]
-async fn g9_five_hundred_concurrent_uploads() {
+async fn five_hundred_concurrent_uploads() {
     let node = TestNode::start().await;
     let samples = Vec::from_iter((0..500).map(|n| Sample::noise(&format!("sample-{n}"), 2000)));
     join_all(samples.iter().map(|sample| node.publish("main", sample))).await;

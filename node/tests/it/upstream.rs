@@ -1,4 +1,4 @@
-//! Rows S1, S7, S8 and S9: paths missing from the cluster are fetched from upstreams.
+//! Paths missing from the cluster are fetched from upstreams.
 
 pub(crate) mod server;
 
@@ -48,9 +48,9 @@ async fn kept(node: &TestNode, sample: &Sample) -> NarInfo {
     }
 }
 
-/// S7: verified, passed through, streamed, kept; in every compression that Nix knows.
+/// Verified, passed through, streamed, kept; in every compression that Nix knows.
 #[tokio::test]
-async fn s7_a_path_of_an_upstream_is_served_and_kept_in_every_compression() {
+async fn a_path_of_an_upstream_is_served_and_kept_in_every_compression() {
     let upstream = Server::start("up-1").await;
     let node = node_behind(&[&upstream]).await;
     for compression in Compression::ALL {
@@ -98,9 +98,9 @@ async fn s7_a_path_of_an_upstream_is_served_and_kept_in_every_compression() {
     assert_eq!((seen.priority, seen.narinfo_hits, seen.errors), (1, 6, 0));
 }
 
-/// S7: a path not signed by a configured key counts as missing.
+/// A path not signed by a configured key counts as missing.
 #[tokio::test]
-async fn s7_an_untrusted_signature_falls_back_to_the_next_upstream() {
+async fn an_untrusted_signature_falls_back_to_the_next_upstream() {
     let (first, second) = (Server::start("up-1").await, Server::start("up-2").await);
     let (stranger, sample) = (Server::start("up-1x").await, Sample::noise("a", 1 << 20));
     let (forged, only) = (Sample::file("b", b"b"), Sample::file("c", b"c"));
@@ -125,9 +125,9 @@ async fn s7_an_untrusted_signature_falls_back_to_the_next_upstream() {
     assert_eq!(status.upstreams[0].narinfo_hits, 0);
 }
 
-/// S9: clients share one streamed download, even if some disconnect.
+/// Clients share one streamed download, even if some disconnect.
 #[tokio::test]
-async fn s9_a_shared_download_survives_a_client_disconnect() {
+async fn a_shared_download_survives_a_client_disconnect() {
     let (upstream, sample) = upstream_with(6 << 20, Compression::None).await;
     upstream.conduct("nar/", &[Conduct::DripAfter(3 << 20)]);
     let node = node_behind(&[&upstream]).await;
@@ -152,9 +152,9 @@ async fn s9_a_shared_download_survives_a_client_disconnect() {
     kept(&node, &sample).await;
 }
 
-/// S9: even a single chunk from a slow upstream is forwarded.
+/// Even a single chunk from a slow upstream is forwarded.
 #[tokio::test]
-async fn s9_the_first_chunk_of_a_slow_download_is_not_held_back() {
+async fn the_first_chunk_of_a_slow_download_is_not_held_back() {
     let (upstream, sample) = upstream_with(4 << 20, Compression::None).await;
     // A chunk is half a MiB at most.
     upstream.conduct("nar/", &[Conduct::DripAfter(600 << 10)]);
@@ -182,9 +182,9 @@ async fn a_range_is_read_from_a_download_under_way() {
     assert_eq!(upstream.asked("nar/").len(), 1);
 }
 
-/// S1: a cut is not seen by the client.
+/// A cut is not seen by the client.
 #[tokio::test]
-async fn s1_a_download_that_is_cut_is_resumed_where_it_was() {
+async fn a_download_that_is_cut_is_resumed_where_it_was() {
     for compression in [Compression::None, Compression::Xz] {
         let (upstream, sample) = upstream_with(4 << 20, compression).await;
         let cuts = [
@@ -202,9 +202,9 @@ async fn s1_a_download_that_is_cut_is_resumed_where_it_was() {
     }
 }
 
-/// S1: the client also sees no interruption when the download cannot be resumed by range.
+/// The client also sees no interruption when the download cannot be resumed by range.
 #[tokio::test]
-async fn s1_a_server_without_ranges_and_another_upstream_can_finish_a_download() {
+async fn a_server_without_ranges_and_another_upstream_can_finish_a_download() {
     let (first, second) = (Server::start("up-1").await, Server::start("up-2").await);
     let sample = Sample::noise("a", 4 << 20);
     first.add(&sample, Compression::Xz);
@@ -225,9 +225,9 @@ async fn s1_a_server_without_ranges_and_another_upstream_can_finish_a_download()
     kept(&node, &sample).await;
 }
 
-/// S1: wrong bytes never form a complete response, and the NAR is not refetched from that upstream.
+/// Wrong bytes never form a complete response, and the NAR is not refetched from that upstream.
 #[tokio::test]
-async fn s1_a_wrong_nar_is_aborted_and_another_upstream_can_serve_it() {
+async fn a_wrong_nar_is_aborted_and_another_upstream_can_serve_it() {
     let (first, second) = (Server::start("up-1").await, Server::start("up-2").await);
     let sample = Sample::noise("a", 4 << 20);
     let mut wrong = sample.nar.clone();
@@ -246,9 +246,9 @@ async fn s1_a_wrong_nar_is_aborted_and_another_upstream_can_serve_it() {
     assert!(status.upstreams[0].last_error.is_some(), "{status:?}");
 }
 
-/// S1: if two upstreams each supplied part of a corrupt NAR, the correct upstream stays usable.
+/// If two upstreams each supplied part of a corrupt NAR, the correct upstream stays usable.
 #[tokio::test]
-async fn s1_an_upstream_that_went_on_after_wrong_bytes_is_not_blamed_for_them() {
+async fn an_upstream_that_went_on_after_wrong_bytes_is_not_blamed_for_them() {
     let (first, second) = (Server::start("up-1").await, Server::start("up-2").await);
     let sample = Sample::noise("a", 4 << 20);
     let mut wrong = sample.nar.clone();
@@ -265,9 +265,9 @@ async fn s1_an_upstream_that_went_on_after_wrong_bytes_is_not_blamed_for_them() 
     assert_eq!(second.asked("nar/").len(), 2);
 }
 
-/// S1: undecodable, short, long, wrong or empty files count as missing.
+/// Undecodable, short, long, wrong or empty files count as missing.
 #[tokio::test]
-async fn s1_broken_files_are_not_there() {
+async fn broken_files_are_not_there() {
     let good = Sample::noise("good", 2 << 20);
     let packed = compress(&good.nar, Compression::Zstd);
     let long = [&good.nar[..], b"more"].concat();
@@ -289,9 +289,9 @@ async fn s1_broken_files_are_not_there() {
     }
 }
 
-/// S1: whatever an upstream does instead of answering, the answer is 404 and nothing else.
+/// Whatever an upstream does instead of answering, the answer is 404 and nothing else.
 #[tokio::test]
-async fn s1_an_upstream_that_fails_is_a_404() {
+async fn an_upstream_that_fails_is_a_404() {
     let rows = [
         Conduct::Status(500),
         Conduct::Status(401),
@@ -316,9 +316,9 @@ async fn s1_an_upstream_that_fails_is_a_404() {
     join_all(rows.map(check)).await;
 }
 
-/// S1: an upstream changes its mind between narinfo and NAR.
+/// An upstream changes its mind between narinfo and NAR.
 #[tokio::test]
-async fn s1_a_nar_that_goes_or_changes_after_its_narinfo_is_a_404() {
+async fn a_nar_that_goes_or_changes_after_its_narinfo_is_a_404() {
     let upstream = Server::start("up-1").await;
     let (gone, changed) = (Sample::file("a", b"a"), Sample::file("b", b"b"));
     upstream.add(&gone, Compression::None);
@@ -334,9 +334,9 @@ async fn s1_a_nar_that_goes_or_changes_after_its_narinfo_is_a_404() {
     assert_eq!(node.download(&other).await, other.nar);
 }
 
-/// S8: a dead upstream costs one timeout, and not the paths of the others.
+/// A dead upstream costs one timeout, and not the paths of the others.
 #[tokio::test]
-async fn s8_a_dead_upstream_is_asked_once_and_the_next_one_answers() {
+async fn a_dead_upstream_is_asked_once_and_the_next_one_answers() {
     let (dead, second) = (Server::start("up-1").await, Server::start("up-2").await);
     dead.conduct("", &[Conduct::Hang]);
     let node = node_behind(&[&dead, &second]).await;
@@ -359,9 +359,9 @@ async fn s8_a_dead_upstream_is_asked_once_and_the_next_one_answers() {
     assert_eq!(dead.asked("").len(), 1);
 }
 
-/// S2: the client gets 404 at the deadline, and a late upstream response serves the next request.
+/// The client gets 404 at the deadline, and a late upstream response serves the next request.
 #[tokio::test]
-async fn s2_a_late_response_serves_the_next_request() {
+async fn a_late_response_serves_the_next_request() {
     let (upstream, sample) = upstream_with(1 << 20, Compression::Xz).await;
     upstream.conduct("narinfo", &[Conduct::DripAfter(0)]);
     let file = "[pull-through]\ndeadline = \"300ms\"\n".to_owned() + &upstream.config("");
@@ -383,7 +383,7 @@ fn series(upstream: &Server, name: &str) -> String {
 
 /// A miss on all upstreams is cached until the path is pushed. Errors are not cached.
 #[tokio::test]
-async fn s7_a_miss_is_cached_until_the_path_is_pushed() {
+async fn a_miss_is_cached_until_the_path_is_pushed() {
     let (first, second) = (Server::start("up-1").await, Server::start("up-2").await);
     let node = node_behind(&[&first, &second]).await;
     let sample = Sample::noise("a", 1 << 20);
@@ -405,7 +405,7 @@ async fn s7_a_miss_is_cached_until_the_path_is_pushed() {
 
 /// Upstreams of equal priority are asked at once, others only when these do not have it.
 #[tokio::test]
-async fn s8_a_lower_priority_is_asked_first_and_equal_ones_race() {
+async fn a_lower_priority_is_asked_first_and_equal_ones_race() {
     let servers = join_all(["up-1", "up-2", "up-3"].map(Server::start)).await;
     let sample = Sample::file("a", b"x");
     servers
@@ -442,7 +442,7 @@ async fn s8_a_lower_priority_is_asked_first_and_equal_ones_race() {
 
 /// The file hash is checked, but only the signed NAR hash is decisive.
 #[tokio::test]
-async fn s7_a_wrong_file_hash_is_noted_and_the_right_nar_taken() {
+async fn a_wrong_file_hash_is_noted_and_the_right_nar_taken() {
     let (upstream, sample) = upstream_with(1 << 20, Compression::Zstd).await;
     let file = compress(&sample.nar, Compression::Zstd);
     let mut narinfo = upstream.narinfo(&sample, &file, Compression::Zstd);
@@ -457,7 +457,7 @@ async fn s7_a_wrong_file_hash_is_noted_and_the_right_nar_taken() {
 
 /// A NAR that is here is not fetched for another cache: its path is published there.
 #[tokio::test]
-async fn s7_a_nar_that_another_cache_has_is_not_fetched_again() {
+async fn a_nar_that_another_cache_has_is_not_fetched_again() {
     let (upstream, sample) = upstream_with(1 << 20, Compression::Xz).await;
     let node = node_behind(&[&upstream]).await;
     node.create_cache("second", true).await;
@@ -518,7 +518,7 @@ async fn a_private_cache_is_not_asked_about_unless_it_is_named() {
 
 /// A NAR that does not fit is relayed. A NAR over `store.nar-size-max` is a 404.
 #[tokio::test]
-async fn s1_a_nar_that_does_not_fit_is_relayed() {
+async fn a_nar_that_does_not_fit_is_relayed() {
     let (upstream, sample) = upstream_with(3 << 20, Compression::None).await;
     let file = upstream.config("");
     let small = [("store.size-cap", "2 MiB"), ("store.pack-size", "1 MiB")];

@@ -1,4 +1,4 @@
-//! Row G6: one collection deletes five million unreferenced chunks.
+//! One collection deletes five million unreferenced chunks.
 //!
 //! The chunks are small so setup takes only minutes; the work per chunk does not depend on its
 //! length.

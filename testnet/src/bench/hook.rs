@@ -1,4 +1,4 @@
-//! Row P9: how long a build waits for the post-build hook.
+//! How long a build waits for the post-build hook.
 
 use std::fs;
 use std::process::{Command, Stdio};

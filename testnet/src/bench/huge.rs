@@ -1,4 +1,4 @@
-//! Rows G10 and G6: upload, download and collect a NAR larger than memory and disk cache.
+//! Upload, download and collect a NAR larger than memory and disk cache.
 //!
 //! Its contents compress to about an eighth and repeat nothing, so that it has as many chunks as a NAR
 //! of that size has, on an eighth of the disk.

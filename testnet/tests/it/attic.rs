@@ -1,4 +1,4 @@
-//! Rows P1, P12, C10 and G13: users of attic's client, and the tokens that they have.
+//! Users of attic's client, and the tokens that they have.
 
 mod cluster;
 mod lies;

@@ -16,13 +16,13 @@ mod long;
 
 /// Removing a path frees its own chunks and leaves those that another path needs.
 #[test]
-fn g6_only_unshared_chunks_are_reclaimed() {
+fn only_unshared_chunks_are_reclaimed() {
     for config in ["", "[store]\npack-size = \"1 MiB\"\n"] {
-        only_unshared_chunks_are_reclaimed(&TestNode::with_config(config));
+        check_reclaiming(&TestNode::with_config(config));
     }
 }
 
-fn only_unshared_chunks_are_reclaimed(node: &TestNode) {
+fn check_reclaiming(node: &TestNode) {
     let mut seed = Seed::for_test("g6");
     let [shared, own, other] = [6 << 20; 3].map(|len| seed.bytes(len));
     let doomed = Upload::file(&mut seed, "doomed", [shared.as_slice(), &own].concat());
@@ -58,7 +58,7 @@ fn only_unshared_chunks_are_reclaimed(node: &TestNode) {
 }
 
 #[test]
-fn g6_a_collection_survives_files_that_are_gone() {
+fn a_collection_survives_files_that_are_gone() {
     let node = &TestNode::with_config("[store]\npack-size = \"1 MiB\"\n");
     let mut seed = Seed::for_test("g6_gone");
     let uploads = Upload::many(&mut seed, "gone", 30, 400_000);
@@ -77,7 +77,7 @@ fn g6_a_collection_survives_files_that_are_gone() {
 
 /// Collections and uploads of the same chunks at once: nothing that is acknowledged is lost.
 #[test]
-fn g6_gc_spares_uploads_in_flight() {
+fn gc_spares_uploads_in_flight() {
     let node = &TestNode::with_config("[store]\npack-size = \"1 MiB\"\n");
     let mut seed = Seed::for_test("g6_race");
     let shared = seed.bytes(2 << 20);
@@ -133,10 +133,10 @@ fn a_pin_protects_its_closure_from_removal_and_eviction() {
     assert_eq!(node.read(&root), Served::Absent);
 }
 
-/// Rows G3 and G4: a path not pushed or read within the retention period expires, unless a pin or a
+/// A path not pushed or read within the retention period expires, unless a pin or a
 /// recently used path needs it.
 #[test]
-fn g3_unused_paths_expire() {
+fn unused_paths_expire() {
     require_root!();
     let expression = "let dep = name: run name ''head -c 9000 /dev/urandom > $out''; \
                           use = name: dep: run name ''echo ${dep} > $out''; in \
@@ -194,9 +194,9 @@ fn g3_unused_paths_expire() {
     assert_eq!(output["expired"], serde_json::json!([]));
 }
 
-/// Row G4: the references of a used path are kept unless `--keep-references=false` is set.
+/// The references of a used path are kept unless `--keep-references=false` is set.
 #[test]
-fn g4_references_expire_independently_if_configured() {
+fn references_expire_independently_if_configured() {
     let node = &TestNode::start();
     let cli = node.cli();
     let mut seed = Seed::for_test("g4-alone");
@@ -218,9 +218,9 @@ fn g4_references_expire_independently_if_configured() {
     node.read_whole(&root.path());
 }
 
-/// Row G3: GC runs automatically. The default retention period applies unless a cache overrides it.
+/// GC runs automatically. The default retention period applies unless a cache overrides it.
 #[test]
-fn g3_a_node_collects_by_itself() {
+fn a_node_collects_by_itself() {
     let node =
         &TestNode::with_config("[gc]\ninterval = \"1s\"\ndefault-retention-period = \"2s\"\n");
     let cli = node.cli();

@@ -1,4 +1,4 @@
-//! Row G14: importing other caches preserves the signatures that clients trust.
+//! Importing other caches preserves the signatures that clients trust.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -97,7 +97,7 @@ fn check_signed(node: &TestNode, cache: &str, path: &str, key: &KeyPair, count: 
 /// A full migration: a public and a private cache, every compression that attic writes, and a
 /// missing chunk. Clients that trust attic's key see no difference.
 #[test]
-fn g14_caches_of_attic_are_served_with_the_same_signatures() {
+fn caches_of_attic_are_served_with_the_same_signatures() {
     require_root!();
     let attic = AtticServer::start();
     let (key, private_key) = (KeyPair::generate("g14"), KeyPair::generate("g14-private"));
@@ -196,7 +196,7 @@ fn g14_caches_of_attic_are_served_with_the_same_signatures() {
 /// A stopped atticd leaves no WAL, and the import creates no files. Data that attic stored twice is
 /// read from the intact copy.
 #[test]
-fn g14_a_stopped_attic_is_read_without_a_trace() {
+fn a_stopped_attic_is_read_without_a_trace() {
     require_root!();
     let attic = AtticServer::start();
     let key = KeyPair::generate("g14-stopped");
@@ -237,7 +237,7 @@ fn g14_a_stopped_attic_is_read_without_a_trace() {
 /// An existing cache with paths keeps its key, and imported paths get both signatures. An empty
 /// cache, like a new node's, takes attic's key and settings.
 #[test]
-fn g14_an_existing_cache_keeps_its_key_unless_it_is_empty() {
+fn an_existing_cache_keeps_its_key_unless_it_is_empty() {
     require_root!();
     let attic = AtticServer::start();
     let (main_key, used_key) = (KeyPair::generate("main"), KeyPair::generate("used"));
@@ -266,7 +266,7 @@ fn g14_an_existing_cache_keeps_its_key_unless_it_is_empty() {
 
 /// Large objects are read in parts.
 #[test]
-fn g14_an_attic_with_a_bucket_is_read_in_place() {
+fn an_attic_with_a_bucket_is_read_in_place() {
     require_root!();
     let Some(moto) = Moto::start("g14 an attic with a bucket") else {
         return;
@@ -303,7 +303,7 @@ fn g14_an_attic_with_a_bucket_is_read_in_place() {
 
 /// Tables copied from PostgreSQL through CSV have only text columns.
 #[test]
-fn g14_tables_copied_from_postgres_are_read() {
+fn tables_copied_from_postgres_are_read() {
     require_root!();
     let attic = AtticServer::start();
     let key = KeyPair::generate("g14-postgres");
@@ -348,7 +348,7 @@ fn g14_tables_copied_from_postgres_are_read() {
 
 /// Covers every compression format.
 #[test]
-fn g14_a_directory_of_narinfos_is_imported_whole() {
+fn a_directory_of_narinfos_is_imported_whole() {
     require_root!();
     let cache = StaticCache::serve("g14-static-1");
     let paths = chain("g14-static", 6);
@@ -410,7 +410,7 @@ fn a_directory_is_found_by_its_url_and_must_be_a_cache() {
 
 /// An HTTP import fetches the closures of the named paths.
 #[test]
-fn g14_closures_are_imported_from_the_web() {
+fn closures_are_imported_from_the_web() {
     require_root!();
     let cache = StaticCache::serve("g14-web-1");
     let (paths, others) = (chain("g14-web", 3), chain("g14-web-other", 1));

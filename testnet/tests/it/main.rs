@@ -1,8 +1,4 @@
 //! End-to-end tests: a real `attic-node`, real Nix, real faults.
-//!
-//! A name prefix like `s4_…` is the row of the project's feature list that the test covers. Tests
-//! that need root fail without it unless explicitly skipped; see `README.md` for how to run
-//! everything.
 
 /// Fails the test without root, or ends it early if `ATTIC_NODE_TEST_SKIP_ROOT=1`.
 macro_rules! require_root {

@@ -1,4 +1,4 @@
-//! Row S1 with real Nix: corruption inside a large NAR is detected only after the status line is
+//! Corruption inside a large NAR is detected only after the status line is
 //! sent. The build still succeeds.
 
 use std::fs;
@@ -26,7 +26,7 @@ fn rotten(path: &str) -> TestNode {
 }
 
 #[test]
-fn s1_a_build_goes_on_when_a_download_breaks_at_a_flipped_bit() {
+fn a_build_goes_on_when_a_download_breaks_at_a_flipped_bit() {
     require_root!();
     let host = NixClient::host();
     let path = host.add_file("s1-flipped", &Seed::new(1).bytes(24 << 20));
@@ -55,7 +55,7 @@ fn s1_a_build_goes_on_when_a_download_breaks_at_a_flipped_bit() {
 
 /// Nix fails promptly and stores no wrong bytes.
 #[test]
-fn s1_a_flipped_bit_fails_cleanly_when_there_is_no_other_substituter() {
+fn a_flipped_bit_fails_cleanly_when_there_is_no_other_substituter() {
     require_root!();
     let path = NixClient::host().add_file("s1-alone", &Seed::new(2).bytes(24 << 20));
     let node = rotten(&path);

@@ -93,9 +93,9 @@ fn realise(fill: Fill) {
     assert!(closure.all().all(|path| nix.physical(path).exists()));
 }
 
-/// S12: `nix path-info`, `nix store verify`, `ls` and `cat` with the node as their store.
+/// `nix path-info`, `nix store verify`, `ls` and `cat` with the node as their store.
 #[test]
-fn s12_nix_looks_into_the_node_without_downloading_all_of_it() {
+fn nix_looks_into_the_node_without_downloading_all_of_it() {
     require_root!();
     let closure = Closure::load("S");
     let node = filled(Fill::Push, &[&closure.root]);
@@ -121,9 +121,9 @@ pub(crate) fn inspect(node: &TestNode, closure: &Closure, nix: impl Fn(&[&str]) 
     assert_eq!(shown.stdout.as_bytes(), NixClient::host().read(&manifest));
 }
 
-/// S12: build logs, listings and debug information travel with `nix copy` and come back.
+/// Build logs, listings and debug information travel with `nix copy` and come back.
 #[test]
-fn s12_logs_listings_and_debug_info_come_back() {
+fn logs_listings_and_debug_info_come_back() {
     require_root!();
     let node = TestNode::start();
     let host = NixClient::host().authorised(&node);
@@ -164,7 +164,7 @@ fn s12_logs_listings_and_debug_info_come_back() {
 
 /// The listing that the node makes is the one that Nix would have made, byte for byte.
 #[test]
-fn s12_a_listing_is_what_nix_writes() {
+fn a_listing_is_what_nix_writes() {
     require_root!();
     let node = TestNode::start();
     let host = NixClient::host();
@@ -184,9 +184,9 @@ fn s12_a_listing_is_what_nix_writes() {
     }
 }
 
-/// The existing signatures of a path are kept beside the node's own (S6).
+/// The existing signatures of a path are kept beside the node's own.
 #[test]
-fn s6_upstream_signatures_are_kept() {
+fn upstream_signatures_are_kept() {
     require_root!();
     let node = TestNode::start();
     let upstream = KeyPair::generate("upstream-1");
@@ -233,10 +233,10 @@ fn content_addressed_paths_need_no_key() {
     }
 }
 
-/// S1: a build goes on with the next substituter, without `--fallback`, when the node has nothing
+/// A build goes on with the next substituter, without `--fallback`, when the node has nothing
 /// or lost what it had.
 #[test]
-fn s1_a_build_goes_on_with_the_next_substituter() {
+fn a_build_goes_on_with_the_next_substituter() {
     require_root!();
     let path = built_path("s1-next", "echo x > $out");
     let next = NextSubstituter::holding(&path);
@@ -307,27 +307,27 @@ mod long {
     use super::{Fill, check};
 
     #[test]
-    fn s15_paths_uploaded_as_zstd_are_copied_from_the_node() {
+    fn paths_uploaded_as_zstd_are_copied_from_the_node() {
         check(Fill::Copy("zstd"));
     }
 
     #[test]
-    fn s15_paths_uploaded_as_xz_are_copied_from_the_node() {
+    fn paths_uploaded_as_xz_are_copied_from_the_node() {
         check(Fill::Copy("xz"));
     }
 
     #[test]
-    fn s15_paths_uploaded_as_bzip2_are_copied_from_the_node() {
+    fn paths_uploaded_as_bzip2_are_copied_from_the_node() {
         check(Fill::Copy("bzip2"));
     }
 
     #[test]
-    fn s15_paths_uploaded_as_gzip_are_copied_from_the_node() {
+    fn paths_uploaded_as_gzip_are_copied_from_the_node() {
         check(Fill::Copy("gzip"));
     }
 
     #[test]
-    fn s15_paths_uploaded_uncompressed_are_copied_from_the_node() {
+    fn paths_uploaded_uncompressed_are_copied_from_the_node() {
         check(Fill::Copy("none"));
     }
 }

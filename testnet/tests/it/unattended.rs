@@ -1,4 +1,4 @@
-//! Rows P8 and P9: unattended pushing of the host's builds.
+//! Unattended pushing of the host's builds.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
@@ -31,7 +31,7 @@ fn hooked(dir: &Path, queue: &Path) -> NixClient {
 }
 
 #[test]
-fn p9_built_paths_are_queued_and_flushed() {
+fn built_paths_are_queued_and_flushed() {
     require_root!();
     let (node, dir) = (TestNode::start(), temp_dir());
     let queue: PathBuf = node.data_dir().join("queue");
@@ -45,9 +45,9 @@ fn p9_built_paths_are_queued_and_flushed() {
     assert_eq!(narinfo_status(&node, &path), 200);
 }
 
-/// Row P16: runs the recipe in `docs/build-machines.md` verbatim on a fresh host.
+/// Runs the recipe in `docs/build-machines.md` verbatim on a fresh host.
 #[test]
-fn p16_a_build_machine_joins_builds_pushes_and_leaves() {
+fn a_build_machine_joins_builds_pushes_and_leaves() {
     require_root!();
     let page = include_str!("../../../docs/build-machines.md");
     let recipe = example("build-machines.md", "Without root");
@@ -91,7 +91,7 @@ fn p16_a_build_machine_joins_builds_pushes_and_leaves() {
 
 /// A hook run by root leaves no root-owned files in the node user's directory.
 #[test]
-fn p9_the_hook_acts_as_the_owner_of_the_queue() {
+fn the_hook_acts_as_the_owner_of_the_queue() {
     require_root!();
     let dir = temp_dir();
     let queue = dir_of_nobody(dir.path(), "data").join("queue");
@@ -113,7 +113,7 @@ fn p9_the_hook_acts_as_the_owner_of_the_queue() {
 /// A directory's owner controls its symlinks, so root's hook must not follow them to a place that
 /// only root may write.
 #[test]
-fn p9_the_hook_is_not_led_astray_by_links() {
+fn the_hook_is_not_led_astray_by_links() {
     require_root!();
     let dir = temp_dir();
     let at = |name: &str| dir.path().join(name);
@@ -137,7 +137,7 @@ fn p9_the_hook_is_not_led_astray_by_links() {
 }
 
 #[test]
-fn p8_new_store_paths_are_pushed_automatically() {
+fn new_store_paths_are_pushed_automatically() {
     let (node, nix) = (TestNode::start(), NixClient::empty());
     nix.add_file("p8-before", b"before");
     let root = nix.physical("/").display().to_string();
@@ -185,7 +185,7 @@ fn a_second_signal_stops_a_watcher_at_once() {
 
 /// While the node is down, the watcher's metrics show that it is alive and how many paths wait.
 #[test]
-fn p8_a_watcher_reports_liveness_and_backlog() {
+fn a_watcher_reports_liveness_and_backlog() {
     let (mut node, nix) = (TestNode::start(), NixClient::empty());
     // Create the store to watch.
     nix.add_file("p8-earlier", b"earlier");

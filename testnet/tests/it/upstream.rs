@@ -1,4 +1,4 @@
-//! Rows S1, S7, S8, S9 and S10 with real Nix: one substituter on localhost in front of binary caches on
+//! One substituter on localhost in front of binary caches on
 //! the web, as `nix copy --to file://` writes them.
 
 use std::io::{Read, Write};
@@ -70,7 +70,7 @@ fn is_nar(head: &Head) -> bool {
 /// Two upstreams, every compression that Nix writes: each path is fetched once, by whichever Nix
 /// asks first, and the next Nix has it from the node.
 #[test]
-fn s7_paths_of_two_upstreams_come_through_the_node_once() {
+fn paths_of_two_upstreams_come_through_the_node_once() {
     require_root!();
     let first = StaticCache::serve("first-1");
     let second = StaticCache::serve("second-1");
@@ -104,7 +104,7 @@ fn s7_paths_of_two_upstreams_come_through_the_node_once() {
 
 /// A path without a trusted signature is a miss.
 #[test]
-fn s7_a_path_signed_with_an_unknown_key_is_refused() {
+fn a_path_signed_with_an_unknown_key_is_refused() {
     require_root!();
     let (upstream, path) = upstream_with("s7-unknown-key", 1 << 20, "xz");
     let other = KeyPair::generate("upstream-1");
@@ -118,7 +118,7 @@ fn s7_a_path_signed_with_an_unknown_key_is_refused() {
 }
 
 #[test]
-fn g11_status_counts_upstream_hits() {
+fn status_counts_upstream_hits() {
     require_root!();
     let (upstream, path) = upstream_with("g11-hits", 1000, "xz");
     let proxy = FaultProxy::clean(upstream.address());
@@ -135,7 +135,7 @@ fn g11_status_counts_upstream_hits() {
 /// An upstream for a nonexistent cache is never used and may be a typo. `status`, `config check`
 /// and the log report it.
 #[test]
-fn g16_an_upstream_for_a_missing_cache_is_reported() {
+fn an_upstream_for_a_missing_cache_is_reported() {
     let key = KeyPair::generate("upstream-1").public;
     let node = TestNode::with_config(&format!(
         "[[upstream]]\nurl = \"http://127.0.0.1:9\"\npublic-keys = [\"{key}\"]\n\
@@ -160,7 +160,7 @@ fn g16_an_upstream_for_a_missing_cache_is_reported() {
 }
 
 #[test]
-fn s7_the_second_node_of_a_cluster_asks_the_upstream_for_no_nar() {
+fn the_second_node_of_a_cluster_asks_the_upstream_for_no_nar() {
     require_root!();
     let (upstream, path) = upstream_with("s7-second-node", 5 << 20, "xz");
     let proxy = FaultProxy::clean(upstream.address());
@@ -182,7 +182,7 @@ fn s7_the_second_node_of_a_cluster_asks_the_upstream_for_no_nar() {
 
 /// Nix caches NAR URLs for a month. A restarted node must look them up again.
 #[test]
-fn s7_a_nar_url_survives_a_restart() {
+fn a_nar_url_survives_a_restart() {
     require_root!();
     let (upstream, path) = upstream_with("s7-restart", 3 << 20, "xz");
     for copies in [false, true] {
@@ -211,7 +211,7 @@ fn s7_a_nar_url_survives_a_restart() {
 /// Between the narinfo and NAR requests, an upstream gets a different build and the node restarts.
 /// A client with the old narinfo gets the old NAR from another upstream, or nothing.
 #[test]
-fn s5_an_upstream_rebuild_does_not_change_an_old_url() {
+fn an_upstream_rebuild_does_not_change_an_old_url() {
     require_root!();
     let (old, new) = (StaticCache::serve("old-1"), StaticCache::serve("new-1"));
     let path = random_path("s5-changed-mind", 2 << 20);
@@ -255,7 +255,7 @@ fn s5_an_upstream_rebuild_does_not_change_an_old_url() {
 
 /// A dead upstream gets one request, however many paths are looked up.
 #[test]
-fn s8_a_dead_upstream_is_asked_once() {
+fn a_dead_upstream_is_asked_once() {
     let upstream = StaticCache::serve("upstream-1");
     let dead = FaultProxy::new(upstream.address(), |_| Fault::Hold);
     let config = config(&[(&dead, &*upstream.key.public)]);
@@ -273,7 +273,7 @@ fn s8_a_dead_upstream_is_asked_once() {
 /// A lookup continues past its deadline in case the upstream responds. Further requests for the
 /// path miss immediately.
 #[test]
-fn s8_a_late_look_up_is_not_waited_for_again() {
+fn a_late_look_up_is_not_waited_for_again() {
     let upstream = StaticCache::serve("upstream-1");
     let dead = FaultProxy::new(upstream.address(), |_| Fault::Hold);
     let measure = FaultProxy::new(upstream.address(), |_| Fault::Hold);
@@ -350,7 +350,7 @@ fn a_node_that_stops_does_not_wait_for_an_upstream_that_hangs() {
 /// After a corrupt or missing NAR, the upstream is skipped for that path until the negative TTL
 /// ends. Upstreams with another build are still used.
 #[test]
-fn s7_one_bad_download_hides_a_path_no_longer_than_a_miss() {
+fn one_bad_download_hides_a_path_no_longer_than_a_miss() {
     require_root!();
     let (bad, good) = (StaticCache::serve("bad-1"), StaticCache::serve("good-1"));
     let path = random_path("s7-bad-download", 2 << 20);
@@ -390,7 +390,7 @@ fn s7_one_bad_download_hides_a_path_no_longer_than_a_miss() {
 
 /// A client that disconnects does not affect the others.
 #[test]
-fn s9_many_clients_at_once_are_one_download() {
+fn many_clients_at_once_are_one_download() {
     require_root!();
     let (upstream, path) = upstream_with("s9-one-download", 8 << 20, "none");
     let proxy = FaultProxy::new(upstream.address(), |head| Fault::Hold.when(is_nar(head)));
@@ -424,7 +424,7 @@ fn s9_many_clients_at_once_are_one_download() {
 /// A build falls back to its next substituter on any upstream fault. Recoverable faults need no
 /// fallback.
 #[test]
-fn s1_no_failure_of_an_upstream_fails_a_build_whose_next_substituter_works() {
+fn no_failure_of_an_upstream_fails_a_build_whose_next_substituter_works() {
     require_root!();
     type Decide = fn(&Head) -> Fault;
     let rows: [(&str, Decide); 9] = [
@@ -458,7 +458,7 @@ fn s1_no_failure_of_an_upstream_fails_a_build_whose_next_substituter_works() {
 
 /// There is no other substituter, so success proves that the node resumed.
 #[test]
-fn s1_a_cut_download_is_resumed_and_the_build_does_not_see_it() {
+fn a_cut_download_is_resumed_and_the_build_does_not_see_it() {
     require_root!();
     for compression in ["none", "xz"] {
         let (upstream, path) = upstream_with("s1-resumed", 6 << 20, compression);
@@ -481,7 +481,7 @@ fn s1_a_cut_download_is_resumed_and_the_build_does_not_see_it() {
 /// With a bit flipped in a plain or compressed NAR, Nix stores no wrong bytes and uses the next
 /// substituter.
 #[test]
-fn s1_a_corrupt_or_changed_nar_never_gets_into_a_store() {
+fn a_corrupt_or_changed_nar_never_gets_into_a_store() {
     require_root!();
     for compression in ["none", "xz", "zstd"] {
         let (upstream, path) = upstream_with("s1-corrupt", 4 << 20, compression);

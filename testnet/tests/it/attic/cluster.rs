@@ -11,7 +11,7 @@ use super::{fetches, path, realise, refused, taking, use_cache, user};
 /// Nix reads a path pushed with attic's protocol from another node with the same token. Another
 /// tenant's token is refused.
 #[test]
-fn c10_a_private_path_is_read_from_another_node_with_the_same_token() {
+fn a_private_path_is_read_from_another_node_with_the_same_token() {
     require_root!();
     let key = TokenKey::rs256(RsaFile::Private);
     let cluster = Cluster::joined_with_config(2, &taking(&[&key]));
@@ -58,7 +58,7 @@ fn c10_a_private_path_is_read_from_another_node_with_the_same_token() {
 /// Only the node that created a cluster cache can change or destroy it, for all nodes. Its
 /// visibility is fixed.
 #[test]
-fn p1_a_cluster_cache_is_managed_by_its_creator() {
+fn a_cluster_cache_is_managed_by_its_creator() {
     require_root!();
     let key = TokenKey::rs256(RsaFile::Private);
     let cluster = Cluster::joined_with_config(2, &taking(&[&key]));

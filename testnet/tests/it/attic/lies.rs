@@ -55,7 +55,7 @@ impl Read for Broken<'_> {
 }
 
 #[test]
-fn p1_a_nar_that_contradicts_its_metadata_is_refused() {
+fn a_nar_that_contradicts_its_metadata_is_refused() {
     let server = &Server::start();
     server.create(&["test"]);
     let mut seed = Seed::for_test("p1_lies");
@@ -101,7 +101,7 @@ fn p1_a_nar_that_contradicts_its_metadata_is_refused() {
 
 /// An aborted upload leaves nothing visible and does not block a retry.
 #[test]
-fn p1_an_upload_that_breaks_off_leaves_nothing() {
+fn an_upload_that_breaks_off_leaves_nothing() {
     let server = Server::start();
     server.create(&["test"]);
     let upload = Upload::random(&mut Seed::for_test("p1_cut"), "cut", 2_000_000);
@@ -121,7 +121,7 @@ fn p1_an_upload_that_breaks_off_leaves_nothing() {
 
 /// The narinfo has the uploaded references and the cache's signature.
 #[test]
-fn p1_a_narinfo_matches_the_upload() {
+fn a_narinfo_matches_the_upload() {
     let server = Server::start();
     server.create(&["test"]);
     let mut seed = Seed::for_test("p1_narinfo");

@@ -1,4 +1,4 @@
-//! Row P1: attic's own integration test, and other behaviour visible to its users.
+//! Attic's own integration test, and other behaviour visible to its users.
 
 use testnet::attic::{
     CacheConfig, CreateCache, KeypairConfig, Push, Pushed, RetentionPeriod, UploadedKind,
@@ -16,7 +16,7 @@ fn kinds(pushed: &Pushed) -> Vec<UploadedKind> {
 
 /// The subtests of attic's `integration-tests/basic`, one after the other.
 #[test]
-fn p1_attics_own_script_passes() {
+fn attics_own_script_passes() {
     require_root!();
     let server = &Server::start();
     let node = &server.node;
@@ -84,7 +84,7 @@ fn p1_attics_own_script_passes() {
 
 /// A cached path is not sent again. A path in another cache is sent, but stored once.
 #[test]
-fn p1_a_push_sends_what_the_cache_lacks() {
+fn a_push_sends_what_the_cache_lacks() {
     let server = Server::start();
     server.create(&["one", "other"]);
     let (attic, path) = (server.root(), path("p1-again"));
@@ -100,9 +100,9 @@ fn p1_a_push_sends_what_the_cache_lacks() {
     assert_eq!(kinds(&elsewhere), [UploadedKind::Deduplicated]);
 }
 
-/// Row G7: attic's client can display the quota error.
+/// Attic's client can display the quota error.
 #[test]
-fn g7_a_push_beyond_the_quota_is_refused() {
+fn a_push_beyond_the_quota_is_refused() {
     let server = Server::start();
     server.create(&["test"]);
     server
@@ -114,7 +114,7 @@ fn g7_a_push_beyond_the_quota_is_refused() {
 
 /// Clients send a closure in any order, and put long reference lists in a preamble before the NAR.
 #[test]
-fn p1_paths_may_arrive_before_their_references() {
+fn paths_may_arrive_before_their_references() {
     require_root!();
     let server = Server::start();
     server.create(&["test"]);
@@ -139,7 +139,7 @@ fn p1_paths_may_arrive_before_their_references() {
 
 /// Clients skip paths signed with one of the cache's upstream key names.
 #[test]
-fn p1_paths_signed_upstream_are_skipped() {
+fn paths_signed_upstream_are_skipped() {
     let server = Server::start();
     let (attic, path) = (server.root(), path("p1-upstream"));
     let key = KeyPair::generate("upstream-7");
@@ -165,7 +165,7 @@ fn p1_paths_signed_upstream_are_skipped() {
 /// After a migration, a signature by the old server's key of the same name is ignored. Attic's NAR
 /// URLs, named after the store path, still work because Nix caches narinfos.
 #[test]
-fn p1_old_signatures_and_urls_are_harmless_after_migration() {
+fn old_signatures_and_urls_are_harmless_after_migration() {
     let server = Server::start();
     let node = &server.node;
     let public_key = node.public_key("main");
@@ -188,7 +188,7 @@ fn p1_old_signatures_and_urls_are_harmless_after_migration() {
 
 /// `attic cache info` shows the requested settings; other settings are preserved.
 #[test]
-fn p1_caches_are_configured() {
+fn caches_are_configured() {
     let server = Server::start();
     let (node, attic) = (&server.node, server.root());
     attic.create("test", &CreateCache::default()).expect("made");
@@ -249,7 +249,7 @@ fn p1_caches_are_configured() {
 
 /// Nix and attic have priorities below zero.
 #[test]
-fn p1_a_negative_priority_is_valid() {
+fn a_negative_priority_is_valid() {
     require_root!();
     let server = Server::start();
     let (node, attic) = (&server.node, server.root());
@@ -267,7 +267,7 @@ fn p1_a_negative_priority_is_valid() {
 
 /// A new key signs both existing and new paths.
 #[test]
-fn p1_a_regenerated_key_is_used() {
+fn a_regenerated_key_is_used() {
     require_root!();
     let server = Server::start();
     server.create(&["test"]);

@@ -38,7 +38,7 @@ fn copy(node: &TestNode, token: &str, path: &str) -> program::Outcome {
 /// With attic's client, our own and Nix itself: the path is signed when the push is acknowledged, and both
 /// nodes have it.
 #[test]
-fn c11_a_push_to_a_keyless_node_is_signed_by_a_key_holder() {
+fn a_push_to_a_keyless_node_is_signed_by_a_key_holder() {
     require_root!();
     let cluster = cluster();
     let token = cluster[0].issue_token("ci", &["--pull", "*", "--push", "main"]);
@@ -62,7 +62,7 @@ fn c11_a_push_to_a_keyless_node_is_signed_by_a_key_holder() {
 /// The key holder checks the token itself. Full access to the other node is not enough to get a
 /// signature.
 #[test]
-fn c11_signing_requires_push_permission() {
+fn signing_requires_push_permission() {
     require_root!();
     let cluster = cluster();
     let path = path("c11-refused");
@@ -86,7 +86,7 @@ fn c11_signing_requires_push_permission() {
 /// A subject's pushes are removed on all nodes, whichever received them. Paths that another subject
 /// pushed first stay.
 #[test]
-fn c12_a_subjects_pushes_are_quarantined_everywhere() {
+fn a_subjects_pushes_are_quarantined_everywhere() {
     require_root!();
     let cluster = Cluster::joined(2);
     let [ci, ops] = ["ci", "ops"].map(|name| cluster[0].issue_token(name, &["--push", "main"]));

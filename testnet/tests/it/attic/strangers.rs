@@ -1,4 +1,4 @@
-//! Rows P12 and C10: responses to unauthorized clients reveal nothing about a private cache, not
+//! Responses to unauthorized clients reveal nothing about a private cache, not
 //! even its existence.
 
 use serde_json::json;
@@ -90,7 +90,7 @@ impl Vault {
 }
 
 #[test]
-fn p12_a_private_cache_answers_strangers_as_if_it_were_not_there() {
+fn a_private_cache_answers_strangers_as_if_it_were_not_there() {
     let vault = Vault::new("p12_read");
     let Vault { path, absent, .. } = &vault;
     let hashes = [path, absent].map(|upload| upload.nar_hash().nix32());
@@ -110,7 +110,7 @@ fn p12_a_private_cache_answers_strangers_as_if_it_were_not_there() {
 }
 
 #[test]
-fn p12_the_attic_api_reveals_nothing_to_strangers() {
+fn the_attic_api_reveals_nothing_to_strangers() {
     let vault = Vault::new("p12_api");
     let (present, absent) = (vault.path.hash.as_str(), vault.absent.hash.as_str());
     let caches = ["vault", "nowhere"];
@@ -149,7 +149,7 @@ fn p12_the_attic_api_reveals_nothing_to_strangers() {
 
 /// A path's name and NAR hash are not enough to add it to another cache.
 #[test]
-fn p12_a_hash_is_no_proof_of_possession() {
+fn a_hash_is_no_proof_of_possession() {
     let vault = Vault::new("p12_possession");
     vault.server.create(&["other"]);
     let Vault { server, path, .. } = &vault;

@@ -1,4 +1,4 @@
-//! Row G13: token validity and permissions.
+//! Token validity and permissions.
 
 use std::fs;
 
@@ -20,7 +20,7 @@ fn token_status(node: &TestNode, token: &str) -> u16 {
 
 /// Only one entry applies: the exact name, or else the token's first matching pattern.
 #[test]
-fn g13_one_entry_of_a_token_decides() {
+fn one_entry_of_a_token_decides() {
     let server = Server::start();
     server.create(&["team-x", "team-ci-x", "teams"]);
     // The entries of a token, a cache, and the statuses of a pull and a push.
@@ -69,7 +69,7 @@ fn g13_one_entry_of_a_token_decides() {
 }
 
 #[test]
-fn g13_rights_are_separate() {
+fn rights_are_separate() {
     let server = Server::start();
     server.create(&["test"]);
     let config = "/_api/v1/cache-config/test";
@@ -100,7 +100,7 @@ fn g13_rights_are_separate() {
 }
 
 #[test]
-fn g13_token_validity_period_is_enforced() {
+fn token_validity_period_is_enforced() {
     let server = Server::start();
     let claims = |nbf: Option<u64>, exp: Option<u64>| Claims {
         nbf,
@@ -124,7 +124,7 @@ fn g13_token_validity_period_is_enforced() {
 }
 
 #[test]
-fn g13_token_issuer_and_audience_are_enforced() {
+fn token_issuer_and_audience_are_enforced() {
     let key = TokenKey::hs256(&mut Seed::for_test("g13_iss"));
     let free = TestNode::with_config(&taking(&[&key]));
     let bound = "token-issuer = \"https://id.example\"\ntoken-audiences = [\"cache\", \"ci\"]\n";
@@ -156,7 +156,7 @@ fn g13_token_issuer_and_audience_are_enforced() {
 /// Both key types, in every format that attic supports, are accepted together, which allows
 /// rotation.
 #[test]
-fn g13_several_keys_are_accepted_at_once() {
+fn several_keys_are_accepted_at_once() {
     let seed = &mut Seed::for_test("g13_keys");
     let keys = [
         TokenKey::hs256(seed),
@@ -177,7 +177,7 @@ fn g13_several_keys_are_accepted_at_once() {
 
 /// Unsigned tokens and tokens that use the public key as an HMAC secret are refused.
 #[test]
-fn g13_a_token_cannot_choose_how_it_is_verified() {
+fn a_token_cannot_choose_how_it_is_verified() {
     let rsa = TokenKey::rs256(RsaFile::PublicPem);
     let hmac = TokenKey::hs256(&mut Seed::for_test("g13_confused"));
     let node = TestNode::with_config(&taking(&[&rsa, &hmac]));
@@ -222,7 +222,7 @@ fn g13_a_token_cannot_choose_how_it_is_verified() {
 
 /// Nix sends one token per host regardless of its scope, so a public cache must stay readable.
 #[test]
-fn g13_a_bad_token_does_not_close_a_public_cache() {
+fn a_bad_token_does_not_close_a_public_cache() {
     let server = Server::start();
     let expired = Claims {
         exp: Some(unix_time().as_secs() - 3600),

@@ -98,9 +98,9 @@ fn bit_rot_that_is_older_than_the_last_start_costs_no_path() {
 /// Timeout for gossip and sync to converge.
 const EQUAL_MAX: Duration = Duration::from_secs(180);
 
-/// G8: damaged NARs are refetched from the cluster; verification fails while any remain.
+/// Damaged NARs are refetched from the cluster; verification fails while any remain.
 #[test]
-fn g8_verify_repair_fetches_what_is_damaged_from_peers() {
+fn verify_repair_fetches_what_is_damaged_from_peers() {
     require_root!();
     let cluster = Cluster::joined(2);
     let kept = random_path("g8-repair", 6 << 20);

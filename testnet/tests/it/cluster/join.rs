@@ -1,4 +1,4 @@
-//! Row C1: joining and leaving.
+//! Joining and leaving.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ use super::{all_answer, realise, spread};
 use crate::support::narinfo_status;
 
 #[test]
-fn c1_a_late_node_serves_what_the_cluster_has() {
+fn a_late_node_serves_what_the_cluster_has() {
     require_root!();
     let mut cluster = Cluster::joined(3);
     let paths: Vec<String> = (0..20)
@@ -48,7 +48,7 @@ fn c1_a_late_node_serves_what_the_cluster_has() {
 
 /// Nodes killed right after connecting remember the address and reconnect without mDNS.
 #[test]
-fn c1_nodes_that_were_killed_soon_meet_again() {
+fn nodes_that_were_killed_soon_meet_again() {
     require_root!();
     let mut cluster = Cluster::with_config(2, "[mesh]\nmdns = false\n");
     cluster.admit(1, &[]);
@@ -69,7 +69,7 @@ fn c1_nodes_that_were_killed_soon_meet_again() {
 
 /// The node that `join` starts keeps running only if it is admitted.
 #[test]
-fn c1_join_starts_a_node_where_none_runs() {
+fn join_starts_a_node_where_none_runs() {
     require_root!();
     let mut cluster = Cluster::new(2);
     let ticket = cluster.invite(0, &[]);
@@ -99,7 +99,7 @@ fn c1_join_starts_a_node_where_none_runs() {
 
 /// A cluster cache replaces an empty local cache of the same name. A non-empty one is renamed.
 #[test]
-fn c1_joining_keeps_the_paths_that_a_node_has() {
+fn joining_keeps_the_paths_that_a_node_has() {
     require_root!();
     let cluster = Cluster::new(3);
     let own = random_path("c1-own", 1000);
@@ -124,7 +124,7 @@ fn c1_joining_keeps_the_paths_that_a_node_has() {
 }
 
 #[test]
-fn c1_a_node_that_leaves_keeps_what_it_has() {
+fn a_node_that_leaves_keeps_what_it_has() {
     require_root!();
     let cluster = Cluster::joined(3);
     let had = random_path("c1-had", 1 << 20);
@@ -156,7 +156,7 @@ fn c1_a_node_that_leaves_keeps_what_it_has() {
 /// A node announces that it leaves. It is listed as left until its certificate expires, and counts
 /// as a member again if it rejoins.
 #[test]
-fn c1_a_departed_node_is_listed_as_left_and_not_counted() {
+fn a_departed_node_is_listed_as_left_and_not_counted() {
     require_root!();
     let mut cluster = Cluster::joined(3);
     let id = cluster[2].id();
@@ -206,7 +206,7 @@ fn c1_a_departed_node_is_listed_as_left_and_not_counted() {
 /// Leaving with the only cluster key needs an explicit flag. NARs that no peer takes over are
 /// reported.
 #[test]
-fn c1_the_cluster_key_holder_needs_a_flag_to_leave() {
+fn the_cluster_key_holder_needs_a_flag_to_leave() {
     require_root!();
     let cluster = Cluster::joined(2);
     let alone = random_path("c1-alone", 1 << 20);

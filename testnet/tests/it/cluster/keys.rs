@@ -1,4 +1,4 @@
-//! Row C11: signing and key distribution.
+//! Signing and key distribution.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -68,7 +68,7 @@ fn secret_of(node: &TestNode) -> Secrets {
 }
 
 #[test]
-fn c11_signers_sign_once_and_others_serve_what_they_signed() {
+fn signers_sign_once_and_others_serve_what_they_signed() {
     require_root!();
     let cluster = cluster();
     let by_founder = random_path("c11-one", 100_000);
@@ -99,7 +99,7 @@ fn c11_signers_sign_once_and_others_serve_what_they_signed() {
 }
 
 #[test]
-fn c11_an_imported_key_signs_old_and_new_paths_on_all_signers() {
+fn an_imported_key_signs_old_and_new_paths_on_all_signers() {
     require_root!();
     let cluster = cluster();
     let old_one = random_path("c11-old-one", 1000);
@@ -136,7 +136,7 @@ fn c11_an_imported_key_signs_old_and_new_paths_on_all_signers() {
 }
 
 #[test]
-fn c11_a_rotation_keeps_old_signatures_for_the_given_period() {
+fn a_rotation_keeps_old_signatures_for_the_given_period() {
     require_root!();
     let cluster = cluster();
     let paths = [
@@ -185,7 +185,7 @@ fn c11_a_rotation_keeps_old_signatures_for_the_given_period() {
 
 /// `join` and `use` print exactly the valid keys, newest first, even right after a rotation.
 #[test]
-fn c11_join_prints_the_keys_in_force() {
+fn join_prints_the_keys_in_force() {
     require_root!();
     let mut cluster = Cluster::new(1);
     let ticket = cluster.invite(0, &["--write", "*", "--uses", "9"]);
@@ -238,7 +238,7 @@ fn trusted(lines: &str) -> Vec<String> {
 
 /// A member re-signs paths that it pushed during a partition if the key was retired meanwhile.
 #[test]
-fn c11_a_push_during_a_partition_survives_key_rotation() {
+fn a_push_during_a_partition_survives_key_rotation() {
     require_root!();
     let mut cluster = Cluster::joined(3);
     let first = cluster[0].public_key("main");
@@ -264,7 +264,7 @@ fn c11_a_push_during_a_partition_survives_key_rotation() {
 
 /// A former writer that rejoins as a reader cannot sign, although it once had the key.
 #[test]
-fn c11_a_writer_that_rejoins_as_reader_does_not_sign() {
+fn a_writer_that_rejoins_as_reader_does_not_sign() {
     require_root!();
     let cluster = Cluster::joined(2);
     let before = random_path("c11-as-writer", 1000);

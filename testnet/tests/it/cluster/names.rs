@@ -26,7 +26,7 @@ fn called(cluster: &Cluster, node: usize, name: &str) -> BTreeMap<String, String
 
 /// Both halves of a partition make a cache `bar`: afterwards all nodes serve and write both.
 #[test]
-fn c9_caches_of_one_name_from_both_sides_of_a_partition_are_both_served() {
+fn caches_of_one_name_from_both_sides_of_a_partition_are_both_served() {
     require_root!();
     let mut cluster = Cluster::joined(3);
     cluster.network().partition(&[&[2]]);
@@ -103,7 +103,7 @@ fn c9_caches_of_one_name_from_both_sides_of_a_partition_are_both_served() {
 
 /// After each rejoin, the caches keep their names and have both old and new paths.
 #[test]
-fn c1_a_rejoining_node_has_the_same_caches() {
+fn a_rejoining_node_has_the_same_caches() {
     require_root!();
     let mut cluster = Cluster::joined(3);
     let view = cluster[0].cli().json(&["cluster", "info"]);
@@ -166,7 +166,7 @@ fn c1_a_rejoining_node_has_the_same_caches() {
 }
 
 #[test]
-fn c1_the_founder_counts_as_a_member_at_once() {
+fn the_founder_counts_as_a_member_at_once() {
     let cluster = Cluster::new(1);
     cluster[0].run_ok(&["cluster", "init"]);
     assert_eq!(cluster[0].view().members, 1);

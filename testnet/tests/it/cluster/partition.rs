@@ -9,9 +9,9 @@ use testnet::program::until;
 use super::{all_answer, all_keep_answering, realise, spread};
 use crate::support::{assert_within, narinfo_status};
 
-/// Row C9: both sides of a partition read and write; afterwards both have everything.
+/// Both sides of a partition read and write; afterwards both have everything.
 #[test]
-fn c9_both_sides_of_a_partition_go_on_and_agree_afterwards() {
+fn both_sides_of_a_partition_go_on_and_agree_afterwards() {
     require_root!();
     let mut cluster = Cluster::joined(4);
     let before = spread(&cluster, 0, &[0, 1, 2, 3], "c9-before", 1 << 20);
@@ -50,10 +50,10 @@ fn c9_both_sides_of_a_partition_go_on_and_agree_afterwards() {
     });
 }
 
-/// Row P15: a path removed on one side of a partition stays removed, although the other side
+/// A path removed on one side of a partition stays removed, although the other side
 /// re-signed it.
 #[test]
-fn p15_a_new_key_restores_no_removed_path() {
+fn a_new_key_restores_no_removed_path() {
     require_root!();
     let mut cluster = Cluster::joined(4);
     let [kept, removed, wrong] =
@@ -88,10 +88,10 @@ fn p15_a_new_key_restores_no_removed_path() {
     all_answer(&cluster, &[0, 1, 2, 3], &removed, 200);
 }
 
-/// Row P15: a path uploaded by `nix copy` keeps its references, even if they were concurrently
+/// A path uploaded by `nix copy` keeps its references, even if they were concurrently
 /// removed across a partition.
 #[test]
-fn p15_a_path_from_nix_copy_keeps_its_references() {
+fn a_path_from_nix_copy_keeps_its_references() {
     require_root!();
     let mut cluster = Cluster::joined(2);
     let built = NixClient::host().build(

@@ -1,4 +1,4 @@
-//! Row C1: a bad ticket is refused with a specific error.
+//! A bad ticket is refused with a specific error.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ fn refused(cluster: &Cluster, ticket: &str, hint: &str) -> String {
 }
 
 #[test]
-fn c1_each_kind_of_bad_ticket_has_its_own_message() {
+fn each_kind_of_bad_ticket_has_its_own_message() {
     require_root!();
     let mut cluster = Cluster::new(4);
     let good = cluster.invite(0, &[]);
@@ -67,7 +67,7 @@ fn c1_each_kind_of_bad_ticket_has_its_own_message() {
 
 /// A node may reuse its ticket, because the first response may have been lost.
 #[test]
-fn c1_a_ticket_is_not_used_up_by_the_same_node_twice() {
+fn a_ticket_is_not_used_up_by_the_same_node_twice() {
     require_root!();
     let cluster = Cluster::new(2);
     let ticket = cluster.invite(0, &["--uses", "1"]);
@@ -78,7 +78,7 @@ fn c1_a_ticket_is_not_used_up_by_the_same_node_twice() {
 }
 
 #[test]
-fn c1_open_tickets_are_taken_by_every_member_counted_ones_by_issuers() {
+fn open_tickets_are_taken_by_every_member_counted_ones_by_issuers() {
     require_root!();
     let mut cluster = Cluster::joined(2);
     let (counted, open) = (cluster.invite(0, &[]), cluster.invite(0, &["--open"]));

@@ -1,4 +1,4 @@
-//! Row P11: a pushed path is visible on all nodes.
+//! A pushed path is visible on all nodes.
 
 use testnet::cluster::Cluster;
 use testnet::nix::random_path;
@@ -7,7 +7,7 @@ use super::all_answer;
 use crate::support::narinfo_status;
 
 #[test]
-fn p11_a_push_is_visible_here_at_once_and_on_every_connected_node_soon() {
+fn a_push_is_visible_here_at_once_and_on_every_connected_node_soon() {
     require_root!();
     let cluster = Cluster::joined(5);
     for round in 0..10 {

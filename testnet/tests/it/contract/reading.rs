@@ -43,9 +43,9 @@ impl Filled {
     }
 }
 
-/// S6: a complete narinfo, which names a NAR by its contents (S5).
+/// A complete narinfo, which names a NAR by its contents.
 #[test]
-fn s6_a_narinfo_has_every_field_and_a_signature() {
+fn a_narinfo_has_every_field_and_a_signature() {
     let Filled { node, upload } = &Filled::new("s6");
     let response = node.get(&upload.narinfo_target("main"));
     assert_eq!(response.header("content-type"), Some("text/x-nix-narinfo"));
@@ -64,9 +64,9 @@ fn s6_a_narinfo_has_every_field_and_a_signature() {
     assert!(!response.text().contains('\r') && response.text().ends_with('\n'));
 }
 
-/// S14: clients and proxies may keep a NAR for ever and must ask again about a narinfo.
+/// Clients and proxies may keep a NAR for ever and must ask again about a narinfo.
 #[test]
-fn s14_nars_are_immutable_and_narinfos_are_revalidated() {
+fn nars_are_immutable_and_narinfos_are_revalidated() {
     let filled = &Filled::new("s14");
     let nar = filled.head(&filled.nar_target());
     let cache_control = nar.header("cache-control").expect("cache-control on a NAR");
@@ -145,9 +145,9 @@ fn nix_cache_info_is_what_every_nix_version_can_read() {
     );
 }
 
-/// S4: every form of range that clients send, on the frame stream and on the plain NAR.
+/// Every form of range that clients send, on the frame stream and on the plain NAR.
 #[test]
-fn s4_ranges_are_exact_and_resumable() {
+fn ranges_are_exact_and_resumable() {
     let filled = &Filled::new("s4_ranges");
     let frames = filled.nar_target();
     for target in [frames.as_str(), frames.trim_end_matches(".zst")] {
@@ -188,9 +188,9 @@ fn s4_ranges_are_exact_and_resumable() {
     }
 }
 
-/// S4: ranges that cannot be answered, and those that a server may ignore.
+/// Ranges that cannot be answered, and those that a server may ignore.
 #[test]
-fn s4_impossible_ranges_get_416_and_senseless_ones_the_whole() {
+fn impossible_ranges_get_416_and_senseless_ones_the_whole() {
     let filled = &Filled::new("s4_odd_ranges");
     let target = filled.nar_target();
     let whole = filled.get(&target);
@@ -242,9 +242,9 @@ fn s4_impossible_ranges_get_416_and_senseless_ones_the_whole() {
     }
 }
 
-/// S4 and G2: a partial download can be resumed after a restart.
+/// A partial download can be resumed after a restart.
 #[test]
-fn g2_nar_bytes_are_the_same_after_a_restart_and_on_another_node() {
+fn nar_bytes_are_the_same_after_a_restart_and_on_another_node() {
     let mut filled = Filled::new("g2");
     let target = filled.nar_target();
     let before = filled.get(&target);
@@ -264,9 +264,9 @@ fn g2_nar_bytes_are_the_same_after_a_restart_and_on_another_node() {
     );
 }
 
-/// S5: a narinfo cached by a client never leads to different bytes.
+/// A narinfo cached by a client never leads to different bytes.
 #[test]
-fn s5_replacing_a_path_never_changes_what_an_old_url_gives() {
+fn replacing_a_path_never_changes_what_an_old_url_gives() {
     let filled = &Filled::new("s5");
     let (node, old) = (&filled.node, &filled.upload);
     let old_target = filled.nar_target();
@@ -285,11 +285,11 @@ fn s5_replacing_a_path_never_changes_what_an_old_url_gives() {
         "the old URL gives other bytes"
     );
     node.run_ok(&["gc", "--full"]);
-    assert_eq!(filled.get(&old_target).status, 404, "P15: gone");
+    assert_eq!(filled.get(&old_target).status, 404, "it is removed");
 }
 
 #[test]
-fn s1_reads_are_answered_200_or_404_at_once() {
+fn reads_are_answered_200_or_404_at_once() {
     let filled = &Filled::new("s1");
     let hash = &filled.upload.hash;
     let absent = "0".repeat(32);
@@ -331,9 +331,9 @@ fn s1_reads_are_answered_200_or_404_at_once() {
     }
 }
 
-/// S1: covers hits and misses during uploads, GC and verification.
+/// Covers hits and misses during uploads, GC and verification.
 #[test]
-fn s1_narinfo_p99_is_below_500_ms_while_the_node_works() {
+fn narinfo_p99_is_below_500_ms_while_the_node_works() {
     let filled = &Filled::new("s1_p99");
     let hit = &filled.upload.narinfo_target("main");
     let done = &AtomicBool::new(false);
@@ -377,9 +377,9 @@ fn timed_narinfos(filled: &Filled, hit: &str, seed: &mut Seed) -> Vec<Duration> 
     (0..500).map(ask).collect()
 }
 
-/// S1: a node that lost its packs behaves like an empty cache.
+/// A node that lost its packs behaves like an empty cache.
 #[test]
-fn s1_and_s3_a_lost_pack_is_a_404_before_the_first_byte() {
+fn and_s3_a_lost_pack_is_a_404_before_the_first_byte() {
     let mut filled = Filled::new("s3");
     let nar = filled.nar_target();
     filled.node.kill();
@@ -393,9 +393,9 @@ fn s1_and_s3_a_lost_pack_is_a_404_before_the_first_byte() {
     assert_serves(&filled.node, &filled.upload);
 }
 
-/// S9 on one node: aborted downloads do not affect concurrent ones.
+/// Aborted downloads do not affect concurrent ones.
 #[test]
-fn s9_readers_do_not_disturb_each_other() {
+fn readers_do_not_disturb_each_other() {
     let filled = &Filled::new("s9");
     let target = filled.nar_target();
     let whole = filled.get(&target).body;
@@ -408,9 +408,9 @@ fn s9_readers_do_not_disturb_each_other() {
     });
 }
 
-/// S12: a listing is what Nix would have uploaded, and its offsets are right.
+/// A listing is what Nix would have uploaded, and its offsets are right.
 #[test]
-fn s12_a_listing_has_correct_file_offsets() {
+fn a_listing_has_correct_file_offsets() {
     let filled = &Filled::new("s12");
     let response = filled.get(&format!("/main/{}.ls", filled.upload.hash));
     assert_eq!(response.status, 200);
@@ -431,9 +431,9 @@ fn s12_a_listing_has_correct_file_offsets() {
     assert_eq!(&plain[offset - 8..offset], 3_000_000u64.to_le_bytes());
 }
 
-/// G11: every counter is exported from startup.
+/// Every counter is exported from startup.
 #[test]
-fn g11_metrics_are_there_before_anything_happened() {
+fn metrics_are_there_before_anything_happened() {
     let node = TestNode::start();
     for target in ["/healthz", "/readyz"] {
         assert_eq!(node.get(target).status, 200, "{target}");
@@ -454,7 +454,7 @@ fn g11_metrics_are_there_before_anything_happened() {
 }
 
 #[test]
-fn g11_metrics_count_what_happened() {
+fn metrics_count_what_happened() {
     let filled = &Filled::new("g11");
     let Filled { node, upload } = filled;
     node.read_whole(&upload.path());

@@ -1,4 +1,4 @@
-//! S4 with real Nix: interrupted downloads resume.
+//! Interrupted downloads resume.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
@@ -53,18 +53,18 @@ fn check(test: &str, cuts: usize, after: u64) {
 }
 
 #[test]
-fn s4_a_download_cut_once_is_resumed() {
+fn a_download_cut_once_is_resumed() {
     check("s4-cut-once", 1, 10_000_001);
 }
 
 #[test]
-fn s4_a_download_cut_three_times_is_resumed() {
+fn a_download_cut_three_times_is_resumed() {
     check("s4-cut-thrice", 3, 5_000_011);
 }
 
 /// A node that is killed in mid-download and started again serves the rest.
 #[test]
-fn s4_a_download_outlives_a_crash_of_the_node() {
+fn a_download_outlives_a_crash_of_the_node() {
     require_root!();
     let mut node = TestNode::start();
     let contents = Seed::new(44).bytes(24 << 20);

@@ -1,4 +1,4 @@
-//! Row G11: telemetry export.
+//! Telemetry export.
 
 use serde_json::Value;
 use testnet::collector::SpanCollector;
@@ -8,7 +8,7 @@ use testnet::upload::Upload;
 
 /// Each request has a span with its status. Spans contain no requested names.
 #[test]
-fn g11_spans_of_requests_reach_a_collector() {
+fn spans_of_requests_reach_a_collector() {
     let collector = SpanCollector::serve();
     let config = format!("[log]\notlp-endpoint = {:?}\n", collector.url());
     let mut node = TestNode::with_config(&config);

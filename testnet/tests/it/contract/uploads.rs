@@ -58,9 +58,9 @@ fn assert_unpublishable_as(
     assert_eq!(node.get(&nar).status, 404, "NAR of {what}");
 }
 
-/// S15: HEAD finds a NAR once uploaded; the path is served once its narinfo is too.
+/// HEAD finds a NAR once uploaded; the path is served once its narinfo is too.
 #[test]
-fn s15_an_upload_becomes_visible_with_its_narinfo() {
+fn an_upload_becomes_visible_with_its_narinfo() {
     let node = &TestNode::start();
     let mut seed = Seed::for_test("s15");
     for upload in [
@@ -91,9 +91,9 @@ fn s15_an_upload_becomes_visible_with_its_narinfo() {
     }
 }
 
-/// S15: writes need the token, as Basic auth (netrc) or as a bearer token.
+/// Writes need the token, as Basic auth (netrc) or as a bearer token.
 #[test]
-fn s15_without_the_token_nothing_is_written() {
+fn without_the_token_nothing_is_written() {
     let node = &TestNode::start();
     let upload = Upload::file(&mut Seed::for_test("token"), "token", "token");
     let target = format!("/main/{}", upload.url());
@@ -442,9 +442,9 @@ fn content_encoding_on_a_narinfo_is_decoded_or_refused() {
     }
 }
 
-/// G9: no client has to retry.
+/// No client has to retry.
 #[test]
-fn g9_five_hundred_concurrent_uploads_all_succeed() {
+fn five_hundred_concurrent_uploads_all_succeed() {
     let node = &TestNode::start();
     let mut seed = Seed::for_test("g9");
     let uploads = Upload::many(&mut seed, "small", 500, 9000);

@@ -24,9 +24,9 @@ const IRREPLACEABLE: [&str; 8] = [
 
 const WAYS: [&str; 5] = ["empty", "half", "zeros", "noise", "flipped"];
 
-/// Row G8. Regression test: 22 of 60 damaged data directories permanently prevented startup.
+/// Regression test: 22 of 60 damaged data directories permanently prevented startup.
 #[test]
-fn g8_damaged_rebuildable_files_do_not_prevent_startup() {
+fn damaged_rebuildable_files_do_not_prevent_startup() {
     let mut seed = Seed::for_test("g8 derived");
     let mut node = TestNode::founding(ISOLATED);
     node.issue_token("somebody", &["--pull", "main"]);

@@ -58,7 +58,7 @@ fn a_full_disk_refuses_writes_and_goes_on_reading() {
 /// that the paths are still wanted, so that a removal in flight spares them, and fails if it
 /// cannot.
 #[test]
-fn p5_a_repeated_push_fails_on_a_full_disk_only_in_a_cluster() {
+fn a_repeated_push_fails_on_a_full_disk_only_in_a_cluster() {
     require_root!();
     let (disk, node) = on_small_disk(ISOLATED);
     // Enough paths to overflow the rest of a file's last page.
@@ -90,7 +90,7 @@ fn p5_a_repeated_push_fails_on_a_full_disk_only_in_a_cluster() {
 /// Another process fills the disk during uploads. Reads return 200 or 404, writes 507, and nothing
 /// acknowledged is lost. Writes resume without a restart once there is space.
 #[test]
-fn s1_a_disk_that_others_fill_costs_writes_and_nothing_else() {
+fn a_disk_that_others_fill_costs_writes_and_nothing_else() {
     require_root!();
     let (disk, mut node) = on_small_disk("");
     let mut seed = Seed::for_test("foreign_full");

@@ -15,9 +15,9 @@ use testnet::upload::Upload;
 
 use crate::support::assert_serves;
 
-/// Row G7: the cap holds during concurrent uploads and collection of evicted paths.
+/// The cap holds during concurrent uploads and collection of evicted paths.
 #[test]
-fn g7_the_size_cap_holds_at_every_moment_under_concurrent_uploads() {
+fn the_size_cap_holds_at_every_moment_under_concurrent_uploads() {
     const CAP: u64 = 64 << 20;
     let node = &TestNode::with_config("[store]\nsize-cap = \"64 MiB\"\npack-size = \"4 MiB\"\n");
     let (address, token) = (node.address(), &node.token());
@@ -60,9 +60,9 @@ fn g7_the_size_cap_holds_at_every_moment_under_concurrent_uploads() {
     );
 }
 
-/// Row G7: the cap always holds, and the least recently used paths are evicted first.
+/// The cap always holds, and the least recently used paths are evicted first.
 #[test]
-fn g7_the_size_cap_is_never_exceeded_by_more_than_one_percent() {
+fn the_size_cap_is_never_exceeded_by_more_than_one_percent() {
     const CAP: u64 = 64 << 20;
     let node = &TestNode::with_config("[store]\nsize-cap = \"64 MiB\"\npack-size = \"4 MiB\"\n");
     let mut seed = Seed::for_test("g7");
@@ -90,7 +90,7 @@ fn g7_the_size_cap_is_never_exceeded_by_more_than_one_percent() {
 /// A path larger than the cap is refused without evicting anything. If its size was not announced,
 /// its session is aborted and the space released.
 #[test]
-fn g7_a_path_larger_than_the_cap_leaves_the_cache_as_it_was() {
+fn a_path_larger_than_the_cap_leaves_the_cache_as_it_was() {
     const CAP: u64 = 40 << 20;
     let node = TestNode::with_config("[store]\nsize-cap = \"40 MiB\"\n");
     let (address, token) = (node.address(), &node.token());
@@ -123,7 +123,7 @@ fn g7_a_path_larger_than_the_cap_leaves_the_cache_as_it_was() {
 /// `nix copy --to` sends one path at a time. A closure that fits is accepted; a larger one fails,
 /// even on retry, and no served path lacks a reference.
 #[test]
-fn g7_nix_copy_of_a_closure_larger_than_the_cap_fails() {
+fn nix_copy_of_a_closure_larger_than_the_cap_fails() {
     require_root!();
     let node = &TestNode::with_config("[store]\nsize-cap = \"32 MiB\"\npack-size = \"1 MiB\"\n");
     let host = NixClient::host();

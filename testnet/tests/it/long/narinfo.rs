@@ -1,4 +1,4 @@
-//! Row S6: a narinfo has all of Nix's metadata for a path, in a form that strict parsers accept.
+//! A narinfo has all of Nix's metadata for a path, in a form that strict parsers accept.
 
 use std::collections::BTreeMap;
 
@@ -100,7 +100,7 @@ fn compare(node: &TestNode, known: &Value) {
 }
 
 #[test]
-fn s6_every_field_of_every_path_is_the_one_that_nix_knows() {
+fn every_field_of_every_path_is_the_one_that_nix_knows() {
     require_root!();
     let host = NixClient::host();
     let closure = Closure::load("S");

@@ -197,9 +197,9 @@ fn newer_nix_publishes_twice_without_complaint() {
     }
 }
 
-/// `nix path-info`, `nix store verify`, `ls` and `cat` with the node as their store (S12).
+/// `nix path-info`, `nix store verify`, `ls` and `cat` with the node as their store.
 #[test]
-fn s12_newer_nix_looks_into_the_node_without_downloading_all_of_it() {
+fn newer_nix_looks_into_the_node_without_downloading_all_of_it() {
     for newer in Newer::all("newer Nix s12") {
         eprintln!("Nix {}", newer.version);
         let closure = Closure::load("S");
@@ -212,7 +212,7 @@ fn s12_newer_nix_looks_into_the_node_without_downloading_all_of_it() {
 
 /// An upstream NAR URL cached by a newer Nix still works after the node restarts.
 #[test]
-fn s7_newer_nix_comes_back_for_a_nar_after_a_restart() {
+fn newer_nix_comes_back_for_a_nar_after_a_restart() {
     for newer in Newer::all("newer Nix s7") {
         eprintln!("Nix {}", newer.version);
         let upstream = StaticCache::serve("upstream-1");

@@ -1,4 +1,4 @@
-//! Rows C7, C8, P11 and S1 with a real S3 server and real Nix: durable paths outlive every node.
+//! Durable paths outlive every node.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -191,7 +191,7 @@ fn assert_secret(access: &S3Access, cluster: ClusterId, key_file: &str) {
 /// Pushes with `--wait=durable`, destroys all nodes, rebuilds from the bucket, and verifies every
 /// path with Nix.
 #[test]
-fn c7_a_closure_outlives_every_node() {
+fn a_closure_outlives_every_node() {
     let Some(server) = Server::start("c7 closure") else {
         return;
     };
@@ -205,7 +205,6 @@ fn c7_a_closure_outlives_every_node() {
     let puts = status.requests.put;
     assert!(puts <= 40, "{puts} PUTs for 54 MB of NARs");
     let signing = fs::read_to_string(keeper.data_dir().join("keys/main.key"));
-    // Row C11.
     assert_secret(
         access,
         keeper.view().cluster,
@@ -221,7 +220,7 @@ fn c7_a_closure_outlives_every_node() {
 /// The cluster key restores a private cache, and its readers keep access. The bucket reveals
 /// neither names nor keys.
 #[test]
-fn c7_c10_a_private_cache_outlives_every_node() {
+fn a_private_cache_outlives_every_node() {
     const VAULT: &str = "geheimfach-7q";
     let Some(server) = Server::start("c7 private") else {
         return;
@@ -297,7 +296,7 @@ fn copy(node: &TestNode, cache: &str, path: &str) -> NixClient {
 /// `kill -9` at each S3 request of a push, both before delivery and after a lost response. After a
 /// restart the path becomes durable, and no pack is lost or leaked.
 #[test]
-fn c7_killed_at_any_request_it_loses_and_leaks_nothing() {
+fn killed_at_any_request_it_loses_and_leaks_nothing() {
     let Some(server) = Server::start("c7 kills") else {
         return;
     };
@@ -339,7 +338,7 @@ fn c7_killed_at_any_request_it_loses_and_leaks_nothing() {
 
 /// Pushes and reads continue during an S3 outage. `--wait durable` fails with the reason.
 #[test]
-fn c7_s1_an_outage_delays_and_breaks_nothing() {
+fn an_outage_delays_and_breaks_nothing() {
     require_root!();
     let Some(mut garage) = Garage::start("c7 outage") else {
         return;
@@ -374,7 +373,7 @@ fn c7_s1_an_outage_delays_and_breaks_nothing() {
 
 /// A non-keeper reads from the bucket but never writes to it.
 #[test]
-fn c7_a_member_reads_from_the_bucket_when_no_node_has_a_path() {
+fn a_member_reads_from_the_bucket_when_no_node_has_a_path() {
     let Some(server) = Server::start("c7 member") else {
         return;
     };
@@ -398,10 +397,10 @@ fn c7_a_member_reads_from_the_bucket_when_no_node_has_a_path() {
     assert_eq!(client.counters().of(Operation::Put).requests, 0);
 }
 
-/// Row S2: the lookup order is local, peers, bucket, upstreams. Each source here also has the paths
+/// The lookup order is local, peers, bucket, upstreams. Each source here also has the paths
 /// of the earlier ones.
 #[test]
-fn s2_a_path_comes_from_the_nearest_that_has_it() {
+fn a_path_comes_from_the_nearest_that_has_it() {
     let Some(server) = Server::start("s2 order") else {
         return;
     };
@@ -446,9 +445,9 @@ fn s2_a_path_comes_from_the_nearest_that_has_it() {
     assert_eq!(node.get(absent).status, 404);
 }
 
-/// Row C7: error reporting for bad credentials and a missing bucket.
+/// Error reporting for bad credentials and a missing bucket.
 #[test]
-fn c7_bucket_refusals_are_reported() {
+fn bucket_refusals_are_reported() {
     require_root!();
     let Some(garage) = Garage::start("c7 refusal") else {
         return;
@@ -476,9 +475,9 @@ fn c7_bucket_refusals_are_reported() {
     assert!(!check.stdout.contains('❌'), "{}", check.stdout);
 }
 
-/// Row G8: without peers, damaged NARs are repaired from the bucket.
+/// Without peers, damaged NARs are repaired from the bucket.
 #[test]
-fn g8_verify_repair_reads_from_the_bucket() {
+fn verify_repair_reads_from_the_bucket() {
     let Some(server) = Server::start("g8 bucket") else {
         return;
     };
@@ -500,10 +499,10 @@ fn g8_verify_repair_reads_from_the_bucket() {
     keeper.read_whole(&path);
 }
 
-/// Row S10: nodes that fetch the same cold path at once split the bucket reads. In large tests, the
+/// Nodes that fetch the same cold path at once split the bucket reads. In large tests, the
 /// path is 1 GiB.
 #[test]
-fn s10_six_nodes_share_the_reading_of_the_bucket() {
+fn six_nodes_share_the_reading_of_the_bucket() {
     let Some(server) = Server::start("s10 bucket") else {
         return;
     };
@@ -539,10 +538,10 @@ fn s10_six_nodes_share_the_reading_of_the_bucket() {
     assert!(ratio <= 3.0, "{ratio:.2}");
 }
 
-/// Row G5: GC deletes only unneeded packs. A path pushed again can be restored from the bucket
+/// GC deletes only unneeded packs. A path pushed again can be restored from the bucket
 /// alone.
 #[test]
-fn g5_bucket_gc_deletes_only_unneeded_packs() {
+fn bucket_gc_deletes_only_unneeded_packs() {
     let Some(server) = Server::start("g5 bucket") else {
         return;
     };
@@ -583,9 +582,9 @@ fn g5_bucket_gc_deletes_only_unneeded_packs() {
     }
 }
 
-/// Row G6: whichever request or response of a GC run is lost, the next run finishes the job.
+/// Whichever request or response of a GC run is lost, the next run finishes the job.
 #[test]
-fn g6_an_interrupted_gc_is_finished_by_the_next_run() {
+fn an_interrupted_gc_is_finished_by_the_next_run() {
     let Some(server) = Server::start("g6 bucket") else {
         return;
     };
@@ -638,9 +637,9 @@ fn g6_an_interrupted_gc_is_finished_by_the_next_run() {
     cli.run_ok(&["s3", "gc"]);
 }
 
-/// Row G5: one keeper runs GC just as another starts to reference a previously unneeded pack.
+/// One keeper runs GC just as another starts to reference a previously unneeded pack.
 #[test]
-fn g5_a_pack_on_which_another_keeper_begins_to_rely_is_not_lost() {
+fn a_pack_on_which_another_keeper_begins_to_rely_is_not_lost() {
     let Some(server) = Server::start("g5 race") else {
         return;
     };
@@ -688,10 +687,10 @@ fn g5_a_pack_on_which_another_keeper_begins_to_rely_is_not_lost() {
     copy(&rebuild(one, &hasty(access), "main"), "main", &path);
 }
 
-/// Row G5: a sparse pack's live data is rewritten and the pack deleted. The path stays readable
+/// A sparse pack's live data is rewritten and the pack deleted. The path stays readable
 /// throughout.
 #[test]
-fn g5_a_sparse_pack_is_repacked() {
+fn a_sparse_pack_is_repacked() {
     let Some(server) = Server::start("g5 sparse") else {
         return;
     };
@@ -732,9 +731,9 @@ fn g5_a_sparse_pack_is_repacked() {
     copy(&rebuilt, "main", &little);
 }
 
-/// Row G8: a keeper reports lost packs, stops deleting, and rewrites them from the nodes' copies.
+/// A keeper reports lost packs, stops deleting, and rewrites them from the nodes' copies.
 #[test]
-fn g8_packs_that_the_bucket_has_lost_are_written_again() {
+fn packs_that_the_bucket_has_lost_are_written_again() {
     let Some(server) = Server::start("g8 lost") else {
         return;
     };
@@ -771,10 +770,10 @@ fn g8_packs_that_the_bucket_has_lost_are_written_again() {
     }
 }
 
-/// Row G8: scrubbing finds and rewrites corrupt data in the bucket. A rebuild is complete even
+/// Scrubbing finds and rewrites corrupt data in the bucket. A rebuild is complete even
 /// while the damaged pack still exists.
 #[test]
-fn g8_corrupt_packs_in_the_bucket_are_rewritten() {
+fn corrupt_packs_in_the_bucket_are_rewritten() {
     let Some(server) = Server::start("g8 decay") else {
         return;
     };

@@ -16,7 +16,7 @@ use testnet::upload::Upload;
 use crate::support::{assert_serves, fresh_path, root_and_leaf};
 
 #[test]
-fn p15_paths_are_listed_measured_and_removed() {
+fn paths_are_listed_measured_and_removed() {
     let node = &TestNode::start();
     let mut seed = Seed::for_test("p15");
     let uploads = Upload::many(&mut seed, "listed", 5, 50_000);
@@ -44,7 +44,7 @@ fn p15_paths_are_listed_measured_and_removed() {
 }
 
 #[test]
-fn p15_changes_are_reported_in_json() {
+fn changes_are_reported_in_json() {
     let node = &TestNode::start();
     let cli = node.cli();
     let made = cli.json(&["cache", "create", "other", "--priority", "30"]);
@@ -123,9 +123,9 @@ fn members(outcome: &Outcome) -> Vec<&str> {
     names
 }
 
-/// P15: `rm --closure` spares shared references, and pinned closures unless forced.
+/// `rm --closure` spares shared references, and pinned closures unless forced.
 #[test]
-fn p15_rm_takes_the_closure_and_forces_pins() {
+fn rm_takes_the_closure_and_forces_pins() {
     let node = &TestNode::start();
     let [root, leaf, shared, other] = family(node);
     let cli = node.cli();
@@ -156,9 +156,9 @@ fn p15_rm_takes_the_closure_and_forces_pins() {
     }
 }
 
-/// P15: `ls` with named paths, `--long` and `--json`.
+/// `ls` with named paths, `--long` and `--json`.
 #[test]
-fn p15_ls_shows_sizes_and_times() {
+fn ls_shows_sizes_and_times() {
     let node = &TestNode::start();
     let uploads = family(node);
     let cli = node.cli();
@@ -197,7 +197,7 @@ fn p15_ls_shows_sizes_and_times() {
 }
 
 #[test]
-fn p15_ls_follows_references() {
+fn ls_follows_references() {
     require_root!();
     let node = TestNode::start();
     let (root, _) = root_and_leaf("ls");
@@ -245,9 +245,9 @@ fn caches_are_created_configured_and_destroyed() {
     assert!(!listed.stdout.contains("second"), "{listed}");
 }
 
-/// G16: a change of one setting leaves the others as they are.
+/// A change of one setting leaves the others as they are.
 #[test]
-fn g16_configuring_one_thing_changes_one_thing() {
+fn configuring_one_thing_changes_one_thing() {
     let node = &TestNode::start();
     let cli = node.cli();
     cli.run_ok(&["cache", "configure", "main", "--priority", "7", "--private"]);

@@ -41,7 +41,7 @@ fn guest<'a>(node: &'a TestNode, rights: &[&str]) -> Guest<'a> {
 }
 
 #[test]
-fn p13_a_guest_uses_a_public_cache_without_a_token_and_a_private_one_with_it() {
+fn a_guest_uses_a_public_cache_without_a_token_and_a_private_one_with_it() {
     let node = TestNode::start();
     let private = ["cache", "create", "secret", "--private"];
     node.run(&private).succeeds();
@@ -67,7 +67,7 @@ fn p13_a_guest_uses_a_public_cache_without_a_token_and_a_private_one_with_it() {
 
 /// Each `token create` option grants only its own operation.
 #[test]
-fn g13_a_guest_does_what_the_token_allows() {
+fn a_guest_does_what_the_token_allows() {
     require_root!();
     let node = TestNode::start();
     let built = "run \"g13-guest\" ''echo x > $out''";
@@ -124,9 +124,9 @@ fn g13_a_guest_does_what_the_token_allows() {
         .prints("the token does not allow");
 }
 
-/// Row C12: a token issued after its subject was revoked is valid, even within the same second.
+/// A token issued after its subject was revoked is valid, even within the same second.
 #[test]
-fn c12_a_subject_gets_another_token_at_once() {
+fn a_subject_gets_another_token_at_once() {
     let node = TestNode::start();
     let old = guest(&node, &["--pull", "*"]);
     old.run(&["ls", "main"]).succeeds();

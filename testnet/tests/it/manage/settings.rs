@@ -1,4 +1,4 @@
-//! Row G16: configuration validation. Row G11: status reporting.
+//! Validation of the configuration, and status reports.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -11,7 +11,7 @@ use testnet::seed::Seed;
 use testnet::sys::temp_dir;
 
 #[test]
-fn g16_config_check_reports_errors_by_exit_code() {
+fn config_check_reports_errors_by_exit_code() {
     let node = TestNode::start();
     let dir = temp_dir();
     let file = dir.path().join("config.toml");
@@ -33,7 +33,7 @@ fn g16_config_check_reports_errors_by_exit_code() {
 }
 
 #[test]
-fn g16_a_node_with_a_wrong_configuration_does_not_start() {
+fn a_node_with_a_wrong_configuration_does_not_start() {
     let node = TestNode::start();
     let mut up = node.up_command();
     up.env("ATTIC_NODE_HTTP_LISTN", "127.0.0.1:0");
@@ -51,7 +51,7 @@ fn a_second_node_on_the_same_data_directory_does_not_start() {
 }
 
 #[test]
-fn g11_status_has_json_and_text_output() {
+fn status_has_json_and_text_output() {
     let node = TestNode::start();
     let status = node.cli().json(&["status"]);
     assert_eq!(status["ready"], true, "{status}");

@@ -1,4 +1,4 @@
-//! Row P13: `use` configures Nix to substitute from the node.
+//! `use` configures Nix to substitute from the node.
 
 use std::fs;
 use std::net::TcpListener;
@@ -23,7 +23,7 @@ fn write_nix_conf(cli: &Cli, text: &str) -> PathBuf {
 }
 
 #[test]
-fn p13_use_makes_nix_substitute_from_the_node() {
+fn use_makes_nix_substitute_from_the_node() {
     require_root!();
     let node = TestNode::start();
     let path = built_path("p13", "echo x > $out");
@@ -41,7 +41,7 @@ fn p13_use_makes_nix_substitute_from_the_node() {
 }
 
 #[test]
-fn p13_use_is_idempotent_and_unuse_restores_the_file() {
+fn use_is_idempotent_and_unuse_restores_the_file() {
     let node = TestNode::start();
     for before in [
         None,
@@ -80,7 +80,7 @@ fn p13_use_is_idempotent_and_unuse_restores_the_file() {
 /// `use` and `unuse` handle each node's `main` separately, whether the node is selected by endpoint
 /// or data directory.
 #[test]
-fn p13_caches_of_one_name_at_two_nodes_are_both_used() {
+fn caches_of_one_name_at_two_nodes_are_both_used() {
     let (node, other) = (TestNode::start(), TestNode::start());
     let cli = node.user_with(&[]);
     let [here, there] = [&node, &other].map(|node| node.url("main"));
@@ -121,7 +121,7 @@ fn p13_caches_of_one_name_at_two_nodes_are_both_used() {
 
 /// With `NIX_USER_CONF_FILES` Nix reads no other file of the user.
 #[test]
-fn p13_the_file_that_nix_reads_is_edited() {
+fn the_file_that_nix_reads_is_edited() {
     let node = TestNode::start();
     let cli = node.user_with(&[]);
     let dir = temp_dir();
@@ -139,7 +139,7 @@ fn p13_the_file_that_nix_reads_is_edited() {
 }
 
 #[test]
-fn p13_print_changes_nothing() {
+fn print_changes_nothing() {
     let node = TestNode::start();
     let cli = node.user_with(&[]);
     let printed = cli.run_ok(&["use", "main", "--print"]);
@@ -152,7 +152,7 @@ fn p13_print_changes_nothing() {
 
 /// The first start prints the two lines that a `nix.conf` needs.
 #[test]
-fn p13_the_first_start_prints_nix_conf_lines() {
+fn the_first_start_prints_nix_conf_lines() {
     let node = TestNode::start();
     // The node starts serving just before it logs that.
     let log = soon("the node to log that it serves", || {
@@ -168,7 +168,7 @@ fn p13_the_first_start_prints_nix_conf_lines() {
 
 /// A start that fails on a taken port does not count as the first.
 #[test]
-fn p13_the_first_successful_start_prints_nix_conf_lines() {
+fn the_first_successful_start_prints_nix_conf_lines() {
     let node = TestNode::start();
     let cli = node.user_with(&[]);
     let taken = TcpListener::bind("127.0.0.1:0").expect("bind a port");
@@ -191,7 +191,7 @@ fn p13_the_first_successful_start_prints_nix_conf_lines() {
 
 /// The module that `--nixos` prints is a Nix expression with the same two settings.
 #[test]
-fn p13_nixos_prints_a_module_and_changes_nothing() {
+fn nixos_prints_a_module_and_changes_nothing() {
     let node = TestNode::start();
     let cli = node.user_with(&[]);
     let printed = cli.run_ok(&["use", "main", "--nixos"]);

@@ -1,4 +1,4 @@
-//! Row P5: a push completes over a bad network and reports its failures. Row P11: acknowledged
+//! A push completes over a bad network and reports its failures. Acknowledged
 //! paths are readable.
 
 use std::fs;
@@ -17,7 +17,7 @@ use testnet::sys::base_name;
 use crate::support::{chroot_store_with, json_lines, root_and_leaf};
 
 #[test]
-fn p5_a_push_finishes_although_every_third_request_fails() {
+fn a_push_finishes_although_every_third_request_fails() {
     require_root!();
     let node = TestNode::with_config("[push]\nbody-max = \"1 MiB\"\n");
     let closure = Closure::load("S");
@@ -34,7 +34,7 @@ fn p5_a_push_finishes_although_every_third_request_fails() {
 
 /// Every other response is lost after the node has acted. Retries must be safe.
 #[test]
-fn p5_lost_answers_do_no_harm() {
+fn lost_answers_do_no_harm() {
     require_root!();
     let node = TestNode::start();
     let proxy = FaultProxy::new(node.address(), |head| match head.number % 2 {
@@ -48,7 +48,7 @@ fn p5_lost_answers_do_no_harm() {
 }
 
 #[test]
-fn p5_a_push_to_a_stopped_node_fails_with_a_hint() {
+fn a_push_to_a_stopped_node_fails_with_a_hint() {
     require_root!();
     let mut node = TestNode::start();
     let path = NixClient::host().add_file("p5-nobody", b"x");
@@ -57,7 +57,7 @@ fn p5_a_push_to_a_stopped_node_fails_with_a_hint() {
 }
 
 #[test]
-fn p5_exit_codes_distinguish_success_failure_and_misuse() {
+fn exit_codes_distinguish_success_failure_and_misuse() {
     require_root!();
     let node = TestNode::with_config("[store]\nnar-size-max = \"1 MiB\"\n");
     let host = NixClient::host();
@@ -95,7 +95,7 @@ fn p5_exit_codes_distinguish_success_failure_and_misuse() {
 
 /// Unknown paths and non-store paths are each reported with a reason.
 #[test]
-fn p5_invalid_arguments_do_not_block_other_paths() {
+fn invalid_arguments_do_not_block_other_paths() {
     require_root!();
     let node = TestNode::start();
     let root = root_and_leaf("p5-known").0;
@@ -156,7 +156,7 @@ fn p5_invalid_arguments_do_not_block_other_paths() {
 
 /// A registered path whose files are missing fails only itself and its referrers.
 #[test]
-fn p5_a_closure_with_a_hole_costs_only_its_root() {
+fn a_closure_with_a_hole_costs_only_its_root() {
     require_root!();
     let node = TestNode::start();
     let host = NixClient::host();
@@ -181,7 +181,7 @@ fn p5_a_closure_with_a_hole_costs_only_its_root() {
 
 /// One path that cannot be pushed does not keep the others from being pushed.
 #[test]
-fn p5_the_other_paths_of_a_push_become_visible() {
+fn the_other_paths_of_a_push_become_visible() {
     require_root!();
     let node = TestNode::with_config("[store]\nnar-size-max = \"1 MiB\"\n");
     let host = NixClient::host();
@@ -204,7 +204,7 @@ fn p5_the_other_paths_of_a_push_become_visible() {
 }
 
 #[test]
-fn p11_a_pushed_path_can_be_read_at_once() {
+fn a_pushed_path_can_be_read_at_once() {
     require_root!();
     let node = TestNode::start();
     let nix = NixClient::fresh(&node, "main").set("narinfo-cache-negative-ttl", "0");

@@ -1,4 +1,4 @@
-//! Row S12: a push includes build logs and the debug info index.
+//! A push includes build logs and the debug info index.
 
 use std::fs;
 use std::process::Command;
@@ -29,7 +29,7 @@ fn log(node: &TestNode, derivation: &str) -> (u16, String) {
 }
 
 #[test]
-fn s12_nix_log_shows_the_log_of_a_pushed_path() {
+fn nix_log_shows_the_log_of_a_pushed_path() {
     require_root!();
     for (name, compress) in [("s12-bzip2", "true"), ("s12-plain", "false")] {
         let (path, derivation) = built(name, "a line of the log", compress);
@@ -60,7 +60,7 @@ fn a_log_from_another_member_counts_as_bytes_from_a_peer() {
 }
 
 #[test]
-fn s12_logs_are_skipped_when_disabled_or_not_found() {
+fn logs_are_skipped_when_disabled_or_not_found() {
     require_root!();
     let (path, derivation) = built("s12-quiet", "a secret", "true");
     let elsewhere = temp_dir();
@@ -81,7 +81,7 @@ fn s12_logs_are_skipped_when_disabled_or_not_found() {
 
 /// An unreadable log causes a warning, and the path is still pushed.
 #[test]
-fn s12_an_unreadable_log_costs_no_path() {
+fn an_unreadable_log_costs_no_path() {
     require_root!();
     let (path, derivation) = built("s12-unreadable", "lost", "true");
     let base = base_name(&derivation);
@@ -101,7 +101,7 @@ fn s12_an_unreadable_log_costs_no_path() {
 
 /// The logs of a chroot store are its own.
 #[test]
-fn s12_a_push_from_a_chroot_store_takes_its_paths_and_its_logs() {
+fn a_push_from_a_chroot_store_takes_its_paths_and_its_logs() {
     require_root!();
     let (path, derivation) = built("s12-chroot", "logged outside", "true");
     let nix = chroot_store_with(&[&path]);
@@ -125,7 +125,7 @@ fn s12_a_push_from_a_chroot_store_takes_its_paths_and_its_logs() {
 
 /// The lookup that dwarffs uses: build id to NAR and member file.
 #[test]
-fn s12_debug_information_of_a_pushed_path_is_found_by_its_build_id() {
+fn debug_information_of_a_pushed_path_is_found_by_its_build_id() {
     require_root!();
     let id = "89abcdef0123456789abcdef0123456789abcdef";
     let member = format!("lib/debug/.build-id/{}/{}.debug", &id[..2], &id[2..]);

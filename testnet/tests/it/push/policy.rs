@@ -1,4 +1,4 @@
-//! Row P7: paths with a valid upstream signature are skipped.
+//! Paths with a valid upstream signature are skipped.
 
 use testnet::nix::{KeyPair, NixClient};
 use testnet::node::TestNode;
@@ -23,7 +23,7 @@ fn skipping() -> (TestNode, KeyPair) {
 }
 
 #[test]
-fn p7_only_a_valid_signature_counts_as_upstream() {
+fn only_a_valid_signature_counts_as_upstream() {
     require_root!();
     let (node, upstream) = skipping();
     let (cli, impostor) = (node.cli(), KeyPair::generate("upstream-1"));
@@ -47,7 +47,7 @@ fn p7_only_a_valid_signature_counts_as_upstream() {
 }
 
 #[test]
-fn p7_a_dry_run_explains_why_a_path_is_left_out() {
+fn a_dry_run_explains_why_a_path_is_left_out() {
     require_root!();
     let (node, upstream) = skipping();
     let path = signed("p7-dry", &upstream);
@@ -56,7 +56,7 @@ fn p7_a_dry_run_explains_why_a_path_is_left_out() {
 }
 
 #[test]
-fn p7_the_filter_belongs_to_a_cache_and_can_be_ignored() {
+fn the_filter_belongs_to_a_cache_and_can_be_ignored() {
     require_root!();
     let (node, upstream) = skipping();
     let cli = node.cli();

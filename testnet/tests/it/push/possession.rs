@@ -1,4 +1,4 @@
-//! Row P12: knowing a hash grants nothing.
+//! Knowing a hash grants nothing.
 
 use attic_node_core::api::token::TokenCreated;
 use attic_node_core::api::wire::{
@@ -100,7 +100,7 @@ fn prove(grant: &SessionGrant, chunks: &[Vec<u8>]) -> String {
 
 /// A client with all hashes of a private path, but not its bytes, cannot add it to another cache.
 #[test]
-fn p12_knowing_every_hash_is_not_possession() {
+fn knowing_every_hash_is_not_possession() {
     let node = &TestNode::start();
     node.run_ok(&["cache", "create", "private", "--private"]);
     let pusher = Pusher::admin(node);
@@ -153,7 +153,7 @@ fn p12_knowing_every_hash_is_not_possession() {
 /// A private path's chunks are reported as missing to a client with a token for another cache,
 /// until it proves possession.
 #[test]
-fn p12_a_token_reveals_no_chunk_that_its_holder_lacks() {
+fn a_token_reveals_no_chunk_that_its_holder_lacks() {
     let node = &TestNode::start();
     node.run_ok(&["cache", "create", "private", "--private"]);
     let upload = Upload::random(&mut Seed::for_test("p12_token"), "secret", 2_000_000);
@@ -209,7 +209,7 @@ fn p12_a_token_reveals_no_chunk_that_its_holder_lacks() {
 
 /// Possession proofs do not defeat deduplication.
 #[test]
-fn p12_a_push_with_a_token_sends_only_what_is_missing() {
+fn a_push_with_a_token_sends_only_what_is_missing() {
     require_root!();
     let node = TestNode::start();
     let before = directory("p12-before", 16, 1 << 20, false);
@@ -252,7 +252,7 @@ fn a_commit_that_lies_about_its_nar_is_rejected() {
 
 /// A session is of no use without the token, and an unknown one is not found.
 #[test]
-fn p12_the_push_api_needs_the_token() {
+fn the_push_api_needs_the_token() {
     let node = &TestNode::start();
     let upload = Upload::file(&mut Seed::for_test("push_token"), "x", "x");
     let pusher = Pusher::admin(node);
@@ -280,7 +280,7 @@ fn p12_the_push_api_needs_the_token() {
 /// A private cache looks the same whether it has what a stranger asks for or not, and the same as
 /// a cache that does not exist.
 #[test]
-fn p12_a_stranger_cannot_distinguish_present_from_absent() {
+fn a_stranger_cannot_distinguish_present_from_absent() {
     let node = &TestNode::start();
     node.run_ok(&["cache", "create", "private", "--private"]);
     let mut seed = Seed::for_test("p12_stranger");

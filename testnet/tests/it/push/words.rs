@@ -1,4 +1,4 @@
-//! Row P6: text and JSON output of `push`.
+//! Text and JSON output of `push`.
 
 use std::fs::File;
 use std::process::{Command, Stdio};
@@ -20,7 +20,7 @@ fn two_paths(name: &str) -> Vec<String> {
 }
 
 #[test]
-fn p6_without_a_terminal_output_is_plain_and_matches_attic() {
+fn without_a_terminal_output_is_plain_and_matches_attic() {
     require_root!();
     let node = TestNode::start();
     let paths = two_paths("p6-words");
@@ -42,7 +42,7 @@ fn p6_without_a_terminal_output_is_plain_and_matches_attic() {
 }
 
 #[test]
-fn p6_json_events_name_every_path() {
+fn json_events_name_every_path() {
     require_root!();
     let node = TestNode::start();
     let paths = two_paths("p6-json");
@@ -90,7 +90,7 @@ fn p6_json_events_name_every_path() {
 }
 
 #[test]
-fn p6_the_deduplicated_share_is_reported() {
+fn the_deduplicated_share_is_reported() {
     require_root!();
     let node = TestNode::start();
     let (shared, own) = (Seed::new(67).bytes(6 << 20), Seed::new(68).bytes(2 << 20));
@@ -112,7 +112,7 @@ fn p6_the_deduplicated_share_is_reported() {
 
 /// On a terminal, progress bars are drawn in addition to the messages.
 #[test]
-fn p6_on_a_terminal_bars_are_drawn() {
+fn on_a_terminal_bars_are_drawn() {
     require_root!();
     let node = TestNode::start();
     let large = NixClient::host().add_file("p6-terminal", &Seed::new(69).bytes(64 << 20));
@@ -152,7 +152,7 @@ fn p6_on_a_terminal_bars_are_drawn() {
 
 /// Every skip has its reason, and the node keeps nothing open for a dry run.
 #[test]
-fn p6_a_dry_run_explains_every_path() {
+fn a_dry_run_explains_every_path() {
     require_root!();
     let node = TestNode::with_config("[store]\nnar-size-max = \"1 MiB\"\n");
     let paths = two_paths("p6-reasons");
@@ -200,7 +200,7 @@ fn p6_a_dry_run_explains_every_path() {
 }
 
 #[test]
-fn p6_a_dry_run_sends_nothing() {
+fn a_dry_run_sends_nothing() {
     require_root!();
     let node = TestNode::start();
     let paths = two_paths("p6-dry");
@@ -213,7 +213,7 @@ fn p6_a_dry_run_sends_nothing() {
 }
 
 #[test]
-fn p6_paths_may_come_on_standard_input() {
+fn paths_may_come_on_standard_input() {
     require_root!();
     let node = TestNode::start();
     let paths = two_paths("p6-stdin");
@@ -230,7 +230,7 @@ fn p6_paths_may_come_on_standard_input() {
 }
 
 #[test]
-fn p6_without_closure_only_what_is_named_is_pushed() {
+fn without_closure_only_what_is_named_is_pushed() {
     require_root!();
     let node = TestNode::start();
     let (root, _) = root_and_leaf("p6");

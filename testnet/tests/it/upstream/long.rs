@@ -1,4 +1,4 @@
-//! Row S10: a cluster fetches an upstream NAR once, however many nodes request it concurrently.
+//! A cluster fetches an upstream NAR once, however many nodes request it concurrently.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -56,7 +56,7 @@ pub(crate) fn ranked(nodes: &[String], path: &str) -> Vec<usize> {
 }
 
 #[test]
-fn s10_twenty_nodes_share_one_upstream_fetch() {
+fn twenty_nodes_share_one_upstream_fetch() {
     require_root!();
     let (upstream, path) = upstream_with("s10-twenty-nodes", 24 << 20, "none");
     let proxy = holding_the_first(&upstream);
@@ -79,7 +79,7 @@ fn s10_twenty_nodes_share_one_upstream_fetch() {
 
 /// If the fetching node dies, a waiting node fetches from the upstream without the client noticing.
 #[test]
-fn s10_when_the_node_that_fetches_dies_another_one_does() {
+fn when_the_node_that_fetches_dies_another_one_does() {
     require_root!();
     let (upstream, path) = upstream_with("s10-death", 6 << 20, "xz");
     let proxy = holding_the_first(&upstream);
@@ -103,7 +103,7 @@ fn s10_when_the_node_that_fetches_dies_another_one_does() {
 
 /// Waiting nodes do not duplicate a download when the upstream itself is slow.
 #[test]
-fn s10_a_slow_upstream_fetch_is_not_repeated() {
+fn a_slow_upstream_fetch_is_not_repeated() {
     require_root!();
     const PER_SECOND: u64 = 100_000;
     let (upstream, path) = upstream_with("s10-slow", 24 << 20, "none");

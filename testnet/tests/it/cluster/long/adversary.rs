@@ -1,4 +1,4 @@
-//! C6: misbehaving members, as real processes with real certificates. Clients get correct bytes or
+//! Misbehaving members, as real processes with real certificates. Clients get correct bytes or
 //! none, their node stays responsive, and the offender is reported.
 
 use std::collections::BTreeMap;
@@ -144,7 +144,7 @@ fn a_lying_nix_store_harms_no_download() {
 /// A member fetching upstream NARs for peers sends wrong data. The peer detects that before any
 /// client does, and fetches from the upstream itself.
 #[test]
-fn c6_bytes_of_a_member_that_lies_about_upstreams_reach_no_client() {
+fn bytes_of_a_member_that_lies_about_upstreams_reach_no_client() {
     require_root!();
     let upstream = StaticCache::serve("upstream-1");
     let proxy = FaultProxy::clean(upstream.address());
@@ -172,7 +172,7 @@ fn c6_bytes_of_a_member_that_lies_about_upstreams_reach_no_client() {
 /// One honest holder, and seven members that claim to hold everything. They send wrong bytes, wrong
 /// lengths, an endless chunk, garbage frames, a fake manifest, "not found", or nothing.
 #[test]
-fn c6_bytes_of_lying_members_reach_no_client() {
+fn bytes_of_lying_members_reach_no_client() {
     require_root!();
     let mut cluster = Cluster::joined_with_config(2, ONE_COPY);
     let liars = [
@@ -219,7 +219,7 @@ fn c6_bytes_of_lying_members_reach_no_client() {
 
 /// Two members claim a NAR, are asked for its manifest before the real holder, and never answer.
 #[test]
-fn c6_members_that_withhold_a_manifest_hide_no_holder() {
+fn members_that_withhold_a_manifest_hide_no_holder() {
     require_root!();
     let mut cluster = Cluster::joined_with_config(2, ONE_COPY);
     // The lowest ids are asked first.
@@ -243,7 +243,7 @@ fn c6_members_that_withhold_a_manifest_hide_no_holder() {
 /// Forged, foreign, replayed, rolled-back and oversized segments, in gossip and in responses, have
 /// no visible effect. Forgers are banned.
 #[test]
-fn c6_forged_records_change_nothing_and_are_seen() {
+fn forged_records_change_nothing_and_are_seen() {
     require_root!();
     let mut cluster = Cluster::joined(2);
     let before = spread(&cluster, 0, &[0, 1], "c6-forgers-before", 2 << 20);
@@ -299,7 +299,7 @@ fn c6_forged_records_change_nothing_and_are_seen() {
 
 /// Floods of gossip, requests, streams and partial frames only slow clients down a little.
 #[test]
-fn c6_floods_are_cut_off_and_localhost_is_served() {
+fn floods_are_cut_off_and_localhost_is_served() {
     require_root!();
     let mut cluster = Cluster::joined(2);
     let known = spread(&cluster, 0, &[0, 1], "c6-floods-known", 2 << 20);
@@ -340,7 +340,7 @@ fn c6_floods_are_cut_off_and_localhost_is_served() {
 /// A member that publishes valid records endlessly is cut off at its log limit, without affecting
 /// others.
 #[test]
-fn c6_a_member_that_publishes_endlessly_fills_no_disk() {
+fn a_member_that_publishes_endlessly_fills_no_disk() {
     require_root!();
     let mut cluster = Cluster::joined_with_config(2, "[mesh]\nlog-max = \"2 MiB\"\n");
     let villains = Villain::unleash_all(&mut cluster, &[Mode::Chatter]);

@@ -10,10 +10,10 @@ use testnet::sys::in_parallel;
 
 use crate::cluster::{all_answer, moved, realise};
 
-/// S10: five nodes fetch a path from a single holder at once, one for real Nix. They discover each
+/// Five nodes fetch a path from a single holder at once, one for real Nix. They discover each
 /// other through the holder and exchange chunks, so it sends at most three copies.
 #[test]
-fn s10_five_concurrent_fetchers_exchange_chunks() {
+fn five_concurrent_fetchers_exchange_chunks() {
     require_root!();
     let mut cluster = Cluster::joined(6);
     let path = random_path("s10-crowd", LEN as usize);
@@ -35,9 +35,9 @@ fn s10_five_concurrent_fetchers_exchange_chunks() {
     assert!(traded >= 2 * LEN, "the others sent {traded}");
 }
 
-/// S9: a client that disconnects does not affect the others.
+/// A client that disconnects does not affect the others.
 #[test]
-fn s9_clients_of_a_node_share_one_download() {
+fn clients_of_a_node_share_one_download() {
     require_root!();
     let mut cluster = Cluster::joined_with_config(2, ONE_COPY);
     let path = random_path("s9-clients", LEN as usize / 2);
@@ -68,7 +68,7 @@ fn s9_clients_of_a_node_share_one_download() {
 
 /// A range request for a NAR that is still being fetched returns the holder's bytes.
 #[test]
-fn s9_a_range_of_a_nar_in_flight_is_correct() {
+fn a_range_of_a_nar_in_flight_is_correct() {
     require_root!();
     let mut cluster = Cluster::joined_with_config(2, ONE_COPY);
     let path = random_path("s9-ranges", LEN as usize / 4);

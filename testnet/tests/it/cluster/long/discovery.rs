@@ -1,4 +1,4 @@
-//! Rows C2 and C9: peer discovery, and isolation from non-members.
+//! Peer discovery, and isolation from non-members.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -55,7 +55,7 @@ fn listens_to_mdns(cluster: &Cluster, node: usize) -> bool {
 }
 
 #[test]
-fn c2_nodes_find_each_other_by_mdns_over_ipv4() {
+fn nodes_find_each_other_by_mdns_over_ipv4() {
     require_root!();
     let cluster = acquaintances(Some(Family::Six), "");
     cluster.wait_connected(&[1, 2]);
@@ -64,7 +64,7 @@ fn c2_nodes_find_each_other_by_mdns_over_ipv4() {
 }
 
 #[test]
-fn c2_nodes_find_each_other_by_mdns_over_ipv6() {
+fn nodes_find_each_other_by_mdns_over_ipv6() {
     require_root!();
     let cluster = acquaintances(Some(Family::Four), "");
     cluster.wait_connected(&[1, 2]);
@@ -73,7 +73,7 @@ fn c2_nodes_find_each_other_by_mdns_over_ipv6() {
 
 /// An offline peer keeps its last known name.
 #[test]
-fn c2_peer_names_survive_disconnect_and_restart() {
+fn peer_names_survive_disconnect_and_restart() {
     require_root!();
     let mut cluster = Cluster::with_config(2, "[mesh]\nname = \"desk 4\"\n").join_all();
     let id = cluster[1].id();
@@ -92,7 +92,7 @@ fn c2_peer_names_survive_disconnect_and_restart() {
 
 /// The node sends no mDNS queries or responses, and finds only peers whose addresses it is given.
 #[test]
-fn c2_mdns_can_be_switched_off() {
+fn mdns_can_be_switched_off() {
     require_root!();
     let cluster = acquaintances(None, "[mesh]\nmdns = false");
     let alone = |node: usize| cluster.connected(node).is_empty();
@@ -111,7 +111,7 @@ fn c2_mdns_can_be_switched_off() {
 /// Configured addresses suffice, and a working address is remembered after it leaves the
 /// configuration.
 #[test]
-fn c2_static_peers_are_connected_and_remembered() {
+fn static_peers_are_connected_and_remembered() {
     require_root!();
     let mut cluster = acquaintances(None, "[mesh]\nmdns = false");
     let other = cluster.network().address(2);
@@ -132,7 +132,7 @@ fn c2_static_peers_are_connected_and_remembered() {
 
 /// Without mDNS, nodes discover each other through a common peer, which may then go down.
 #[test]
-fn c2_members_exchange_addresses() {
+fn members_exchange_addresses() {
     let mut cluster = Cluster::with_config(4, "[mesh]\nmdns = false\n");
     let ticket = cluster.invite(0, &["--write", "*", "--uses", "3"]);
     for node in [1, 2, 3] {
@@ -148,7 +148,7 @@ fn c2_members_exchange_addresses() {
 /// Without mDNS, a ticket works even if its first address is unreachable. The working address is
 /// remembered.
 #[test]
-fn c2_the_addresses_in_a_ticket_are_enough() {
+fn the_addresses_in_a_ticket_are_enough() {
     require_root!();
     let nowhere = "announce = [\"/ip4/10.77.0.250/tcp/7746\"]";
     let mut cluster = Cluster::with_config(2, &format!("[mesh]\nmdns = false\n{nowhere}\n"));
@@ -161,7 +161,7 @@ fn c2_the_addresses_in_a_ticket_are_enough() {
 /// Two clusters on one switch with mDNS neither connect nor exchange data. A client speaking
 /// another protocol gets at most some protocol names.
 #[test]
-fn c2_strangers_on_the_same_lan_get_a_handshake_and_nothing_else() {
+fn strangers_on_the_same_lan_get_a_handshake_and_nothing_else() {
     require_root!();
     // Hosts 0 and 1 make one cluster, 2 and 3 the other.
     let mut cluster = Cluster::on_network(Network::new(), 4, "");
@@ -205,7 +205,7 @@ fn c2_strangers_on_the_same_lan_get_a_handshake_and_nothing_else() {
 
 /// A node of another cluster dials a member directly.
 #[test]
-fn c2_a_stranger_is_refused_and_given_nothing() {
+fn a_stranger_is_refused_and_given_nothing() {
     require_root!();
     let mut cluster = Cluster::joined(2);
     let pushed = spread(&cluster, 0, &[0, 1], "c2-stranger", 1 << 20);
@@ -230,7 +230,7 @@ fn c2_a_stranger_is_refused_and_given_nothing() {
 
 /// A node that gets other addresses is found there.
 #[test]
-fn c2_a_node_is_found_at_its_new_address() {
+fn a_node_is_found_at_its_new_address() {
     require_root!();
     let mut cluster = Cluster::joined(3);
     cluster.network().move_host(1);
@@ -247,7 +247,7 @@ fn c2_a_node_is_found_at_its_new_address() {
 
 /// Like a suspended laptop: peers drop the node and reconnect when it wakes.
 #[test]
-fn c9_a_node_that_slept_for_long_comes_back_by_itself() {
+fn a_node_that_slept_for_long_comes_back_by_itself() {
     require_root!();
     let cluster = Cluster::joined(3);
     cluster[2].freeze();
@@ -264,7 +264,7 @@ fn c9_a_node_that_slept_for_long_comes_back_by_itself() {
 
 /// Dials to a dead node back off, and the node reconnects when it returns.
 #[test]
-fn c9_dials_to_a_dead_node_back_off() {
+fn dials_to_a_dead_node_back_off() {
     require_root!();
     let mut cluster = Cluster::joined(2);
     cluster[1].kill();

@@ -1,4 +1,4 @@
-//! Row G7 in a cluster: a path is evicted only if another node is obliged to keep it.
+//! A path is evicted only if another node is obliged to keep it.
 
 use testnet::cluster::Cluster;
 use testnet::node::TestNode;
@@ -40,7 +40,7 @@ fn evicted(node: &TestNode) -> f64 {
 /// Fetched copies are evicted first, even if recently read. The only copy of a pushed path stays,
 /// even if that fills the disk.
 #[test]
-fn g7_the_last_copy_is_never_evicted() {
+fn the_last_copy_is_never_evicted() {
     let mut cluster = one_small_of(2, 1);
     let mut seed = Seed::for_test("g7-last-copy");
     let precious = Upload::random(&mut seed, "precious", LEN);
@@ -76,7 +76,7 @@ fn g7_the_last_copy_is_never_evicted() {
 
 /// A full node evicts paths that a peer promised to keep, and the peer keeps them.
 #[test]
-fn g7_a_copy_promised_by_a_peer_is_evicted() {
+fn a_copy_promised_by_a_peer_is_evicted() {
     let mut cluster = one_small_of(2, 2);
     let mut seed = Seed::for_test("g7-promise");
     let own = Upload::many(&mut seed, "own", 20, LEN);
@@ -102,7 +102,7 @@ fn g7_a_copy_promised_by_a_peer_is_evicted() {
 }
 
 #[test]
-fn g7_a_leaving_node_hands_over_its_promises() {
+fn a_leaving_node_hands_over_its_promises() {
     let cluster = one_small_of(3, 3);
     let mut seed = Seed::for_test("g7-leave");
     let own = Upload::many(&mut seed, "own", 16, LEN);

@@ -11,10 +11,10 @@ use testnet::seed::Seed;
 use crate::cluster::{all_answer, moved, realise, spread};
 use crate::support::flip_bits;
 
-/// S3: in each round, one of two holders is killed at a random byte. The response completes
+/// In each round, one of two holders is killed at a random byte. The response completes
 /// correctly from the other.
 #[test]
-fn s3_a_holder_killed_in_the_middle_of_a_response_is_replaced() {
+fn a_holder_killed_in_the_middle_of_a_response_is_replaced() {
     require_root!();
     let mut seed = Seed::for_test("s3_killed");
     let mut cluster = Cluster::joined_with_config(3, ONE_COPY);
@@ -46,10 +46,10 @@ fn s3_a_holder_killed_in_the_middle_of_a_response_is_replaced() {
     }
 }
 
-/// S3, G8: corrupt local data is refetched from a peer and stored, even mid-response, without the
+/// Corrupt local data is refetched from a peer and stored, even mid-response, without the
 /// client noticing.
 #[test]
-fn s3_corrupt_local_data_is_fetched_from_a_peer() {
+fn corrupt_local_data_is_fetched_from_a_peer() {
     require_root!();
     let mut cluster = Cluster::joined_with_config(2, ONE_COPY);
     let path = spread(&cluster, 0, &[1], "s3-decay", LEN as usize);
@@ -76,9 +76,9 @@ fn s3_corrupt_local_data_is_fetched_from_a_peer() {
     assert!(cluster[1].read_whole(&path) == whole);
 }
 
-/// C4: a stale holder announcement causes no error if another holder has the data.
+/// A stale holder announcement causes no error if another holder has the data.
 #[test]
-fn c4_a_holder_that_lost_its_data_fails_no_read() {
+fn a_holder_that_lost_its_data_fails_no_read() {
     require_root!();
     let mut cluster = Cluster::joined_with_config(3, ONE_COPY);
     let path = spread(&cluster, 0, &[1, 2], "c4-lost", LEN as usize);
@@ -94,9 +94,9 @@ fn c4_a_holder_that_lost_its_data_fails_no_read() {
     assert_eq!(moved(&cluster, 1).0, 0, "it has nothing to send");
 }
 
-/// C5: half of the holders are behind a dead switch, their connections open.
+/// Half of the holders are behind a dead switch, their connections open.
 #[test]
-fn c5_holders_behind_a_dead_switch_fail_no_read() {
+fn holders_behind_a_dead_switch_fail_no_read() {
     require_root!();
     let mut cluster = Cluster::joined_with_config(5, ONE_COPY);
     let path = spread(&cluster, 0, &[1, 2, 3, 4], "c5-black-holes", LEN as usize);
@@ -110,9 +110,9 @@ fn c5_holders_behind_a_dead_switch_fail_no_read() {
     cluster.wait_connected(&[0, 2, 4]);
 }
 
-/// Row S3: a NAR that does not fit is streamed through without storing or evicting anything.
+/// A NAR that does not fit is streamed through without storing or evicting anything.
 #[test]
-fn s3_a_nar_that_does_not_fit_is_streamed_through() {
+fn a_nar_that_does_not_fit_is_streamed_through() {
     require_root!();
     let mut cluster = Cluster::joined_with_config(2, ONE_COPY);
     cluster[1].configure(&format!("{ONE_COPY}[store]\nsize-cap = \"24 MiB\"\n"));

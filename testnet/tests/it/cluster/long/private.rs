@@ -1,4 +1,4 @@
-//! Row C10: private caches that only some members may read.
+//! Private caches that only some members may read.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -83,7 +83,7 @@ fn all_secrets(cluster: &Cluster, path: &str) -> Secrets {
 }
 
 #[test]
-fn c10_a_private_cache_leaks_nothing_to_an_outsider() {
+fn a_private_cache_leaks_nothing_to_an_outsider() {
     require_root!();
     let cluster = parted();
     create(&cluster, &[1]);
@@ -188,7 +188,7 @@ fn same_answers(outsider: &TestNode, present: &str, absent: &str) {
 
 /// A revoked reader cannot decrypt later records, even with a copy of the logs.
 #[test]
-fn c10_a_former_reader_cannot_decrypt_later_records() {
+fn a_former_reader_cannot_decrypt_later_records() {
     require_root!();
     let mut cluster = Cluster::new(3);
     let ticket = cluster.invite(0, &["--write", "*", "--uses", "2"]);
@@ -248,7 +248,7 @@ fn copy(from: &Path, to: &Path) {
 
 /// Readers that come late, and readers that were away, are given the key and see everything.
 #[test]
-fn c10_late_readers_see_what_was_there_before() {
+fn late_readers_see_what_was_there_before() {
     require_root!();
     let mut cluster = Cluster::new(2);
     let ticket = cluster.invite(0, &["--read", "*", "--uses", "2"]);
@@ -274,7 +274,7 @@ fn c10_late_readers_see_what_was_there_before() {
 
 /// Neither creating nor joining a cluster shares a private cache.
 #[test]
-fn c10_private_caches_stay_on_their_node_until_they_are_shared() {
+fn private_caches_stay_on_their_node_until_they_are_shared() {
     require_root!();
     let cluster = Cluster::new(2);
     for (node, name) in [(0, CACHE), (1, "vorratskammer")] {
@@ -323,7 +323,7 @@ fn c10_private_caches_stay_on_their_node_until_they_are_shared() {
 
 /// A node with a narrow invitation shares what it may write, and reads nothing else that is private.
 #[test]
-fn c10_scopes_decide_who_reads() {
+fn scopes_decide_who_reads() {
     require_root!();
     let cluster = Cluster::new(3);
     let team = ["--read", "team-*", "--write", "team-*"];

@@ -1,4 +1,4 @@
-//! Row P15: a removed path stays removed on all nodes.
+//! A removed path stays removed on all nodes.
 
 use testnet::cluster::{Cluster, ONE_COPY};
 use testnet::nix::{NixClient, random_path};
@@ -29,7 +29,7 @@ fn remove(cluster: &Cluster, node: usize, path: &str) {
 }
 
 #[test]
-fn p15_a_removed_path_is_gone_on_all_nodes() {
+fn a_removed_path_is_gone_on_all_nodes() {
     require_root!();
     let path = random_path("p15-all", 1 << 20);
     let cluster = holding(&path);
@@ -43,7 +43,7 @@ fn p15_a_removed_path_is_gone_on_all_nodes() {
 /// The removing node holds only part of the cache, so paths that need the closure may be on other
 /// nodes.
 #[test]
-fn p15_a_closure_is_removed_as_far_as_no_node_needs_it() {
+fn a_closure_is_removed_as_far_as_no_node_needs_it() {
     require_root!();
     let built = "let dep = run \"p15-dep\" ''head -c 1000 /dev/urandom > $out'';
         own = run \"p15-own\" ''head -c 1000 /dev/urandom > $out'';
@@ -73,7 +73,7 @@ fn p15_a_closure_is_removed_as_far_as_no_node_needs_it() {
 }
 
 #[test]
-fn p15_a_node_that_was_cut_off_does_not_restore_a_removed_path() {
+fn a_node_that_was_cut_off_does_not_restore_a_removed_path() {
     require_root!();
     let path = random_path("p15-cut-off", 1 << 20);
     let mut cluster = holding(&path);
@@ -88,7 +88,7 @@ fn p15_a_node_that_was_cut_off_does_not_restore_a_removed_path() {
 }
 
 #[test]
-fn p15_a_node_that_was_down_does_not_restore_a_removed_path() {
+fn a_node_that_was_down_does_not_restore_a_removed_path() {
     require_root!();
     let path = random_path("p15-down", 1 << 20);
     let mut cluster = holding(&path);
@@ -108,7 +108,7 @@ fn p15_a_node_that_was_down_does_not_restore_a_removed_path() {
 /// A removal was once acknowledged before the log had it, and a stop right after it restored the
 /// path.
 #[test]
-fn p15_an_acknowledged_removal_survives_a_crash() {
+fn an_acknowledged_removal_survives_a_crash() {
     let mut node = TestNode::founding(ISOLATED);
     let path = random_path("p15-crash", 1000);
     node.push(&[&path]).succeeds();
@@ -121,7 +121,7 @@ fn p15_an_acknowledged_removal_survives_a_crash() {
 
 /// Peers would ignore a removal by a non-writer, so the node refuses it up front.
 #[test]
-fn p15_a_reader_cannot_remove_paths() {
+fn a_reader_cannot_remove_paths() {
     require_root!();
     let path = random_path("p15-reader", 1 << 20);
     let cluster = Cluster::new(2);
@@ -148,7 +148,7 @@ fn both_know_the_same(cluster: &Cluster) {
 /// Pushing a cached path counts as a new push, even on the node that first published it. A
 /// concurrent removal across a partition does not remove the path.
 #[test]
-fn p15_a_path_that_was_pushed_again_survives_a_removal_that_crosses_it() {
+fn a_path_that_was_pushed_again_survives_a_removal_that_crosses_it() {
     require_root!();
     let path = random_path("p15-crossing", 1 << 20);
     let mut cluster = Cluster::joined(2);
@@ -183,7 +183,7 @@ fn p15_a_path_that_was_pushed_again_survives_a_removal_that_crosses_it() {
 
 /// This includes a push on a node that has not received the removal yet.
 #[test]
-fn p15_a_removed_path_can_be_pushed_again() {
+fn a_removed_path_can_be_pushed_again() {
     require_root!();
     let path = random_path("p15-again", 1 << 20);
     let mut cluster = holding(&path);

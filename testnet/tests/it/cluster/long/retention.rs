@@ -1,4 +1,4 @@
-//! Rows G3 and G4: how long paths stay in a cluster, and what keeps them.
+//! How long paths stay in a cluster, and what keeps them.
 
 use std::time::{Duration, Instant};
 
@@ -52,9 +52,9 @@ fn age(cluster: &Cluster, node: usize, paths: u64) {
     });
 }
 
-/// Row G3: a read on any node counts, and unread paths expire on all nodes.
+/// A read on any node counts, and unread paths expire on all nodes.
 #[test]
-fn g3_a_read_on_any_node_keeps_a_path() {
+fn a_read_on_any_node_keeps_a_path() {
     require_root!();
     let [read, unused] = ["g3-read", "g3-unused"].map(|name| random_path(name, 100_000));
     let cluster = knowing(&[&read, &unused], 2);
@@ -73,9 +73,9 @@ fn g3_a_read_on_any_node_keeps_a_path() {
     all_keep_answering(&cluster, &ALL, &unused, 404);
 }
 
-/// Row G3: a read-only member publishes its reads automatically.
+/// A read-only member publishes its reads automatically.
 #[test]
-fn g3_a_read_of_a_member_that_may_not_write_keeps_a_path() {
+fn a_read_of_a_member_that_may_not_write_keeps_a_path() {
     require_root!();
     let [read, unused] = ["g3-reader", "g3-nobody"].map(|name| random_path(name, 100_000));
     let cluster = Cluster::with_config(3, ONE_COPY);
@@ -103,10 +103,10 @@ fn g3_a_read_of_a_member_that_may_not_write_keeps_a_path() {
     all_keep_answering(&cluster, &ALL, &unused, 404);
 }
 
-/// Row G4: a pin set on one node protects the closure from removal and expiry on all nodes, until
+/// A pin set on one node protects the closure from removal and expiry on all nodes, until
 /// any node removes the pin.
 #[test]
-fn g4_a_pin_holds_on_all_nodes() {
+fn a_pin_holds_on_all_nodes() {
     require_root!();
     let built = "let dep = run \"g4-dep\" ''head -c 1000 /dev/urandom > $out''; in \
                  run \"g4-root\" ''echo ${dep} > $out''";
@@ -145,10 +145,10 @@ fn g4_a_pin_holds_on_all_nodes() {
     }
 }
 
-/// Row G4: a pin set during a partition overrides its path's expiry. Unpinned, unread paths stay
+/// A pin set during a partition overrides its path's expiry. Unpinned, unread paths stay
 /// expired.
 #[test]
-fn g4_a_path_pinned_during_a_partition_is_restored() {
+fn a_path_pinned_during_a_partition_is_restored() {
     require_root!();
     let [pinned, unused] = ["g4-pinned", "g4-unused"].map(|name| random_path(name, 100_000));
     let mut cluster = knowing(&[&pinned, &unused], 2);
@@ -177,7 +177,7 @@ fn g4_a_path_pinned_during_a_partition_is_restored() {
 /// Existing pins become cluster pins when a cache is shared. A leaving node keeps them as local
 /// pins.
 #[test]
-fn g4_pins_come_along_when_a_cache_is_shared() {
+fn pins_come_along_when_a_cache_is_shared() {
     let cluster = Cluster::on_loopback(2, "");
     let upload = Upload::random(&mut Seed::for_test("g4-shared"), "early", 9000);
     cluster[0].publish("main", &upload);
@@ -197,9 +197,9 @@ fn g4_pins_come_along_when_a_cache_is_shared() {
     assert!(lists(1));
 }
 
-/// Row G4: pinning a remote path requires a holder that receives the pin.
+/// Pinning a remote path requires a holder that receives the pin.
 #[test]
-fn g4_a_path_without_a_reachable_holder_cannot_be_pinned() {
+fn a_path_without_a_reachable_holder_cannot_be_pinned() {
     let mut cluster = Cluster::on_loopback(2, ONE_COPY).join_all();
     let upload = Upload::random(&mut Seed::for_test("g4-reach"), "elsewhere", 9000);
     cluster[0].publish("main", &upload);

@@ -14,7 +14,7 @@ use crate::support::{flip_bits, narinfo_status};
 /// A closure is pushed to A, and Nix fetches it through B, C and D. After A dies, they also serve a
 /// path that only B had fetched.
 #[test]
-fn s2_peers_serve_a_push_before_and_after_its_node_dies() {
+fn peers_serve_a_push_before_and_after_its_node_dies() {
     require_root!();
     let mut cluster = Cluster::joined(4);
     let closure = Closure::load("S");
@@ -34,9 +34,9 @@ fn s2_peers_serve_a_push_before_and_after_its_node_dies() {
     }
 }
 
-/// Row S2: an unresponsive peer delays a miss only until the deadline, and a later retry hits.
+/// An unresponsive peer delays a miss only until the deadline, and a later retry hits.
 #[test]
-fn s2_an_unresponsive_peer_costs_the_deadline_and_a_retry_hits() {
+fn an_unresponsive_peer_costs_the_deadline_and_a_retry_hits() {
     require_root!();
     let config = "[mesh]\nreplicas = 1\ndeadline = \"500ms\"\n";
     let mut cluster = Cluster::joined_with_config(2, config);
@@ -78,9 +78,9 @@ fn a_pushed_path_outlives_its_node() {
     }
 }
 
-/// C5: the peer stops responding but keeps its connections open.
+/// The peer stops responding but keeps its connections open.
 #[test]
-fn c5_a_frozen_peer_fails_no_build() {
+fn a_frozen_peer_fails_no_build() {
     require_root!();
     let cluster = Cluster::joined(4);
     let path = spread(&cluster, 0, &[1, 2, 3], "c5-frozen", 20 << 20);
@@ -94,10 +94,10 @@ fn c5_a_frozen_peer_fails_no_build() {
     cluster[1].thaw();
 }
 
-/// S1: the first request waits for the frozen holder. The path is then a miss until the holder
+/// The first request waits for the frozen holder. The path is then a miss until the holder
 /// responds again.
 #[test]
-fn s1_a_frozen_sole_holder_is_waited_for_once() {
+fn a_frozen_sole_holder_is_waited_for_once() {
     require_root!();
     let cluster = Cluster::joined_with_config(2, ONE_COPY);
     let path = spread(&cluster, 0, &[1], "s1-frozen", 1 << 20);
@@ -110,9 +110,9 @@ fn s1_a_frozen_sole_holder_is_waited_for_once() {
     realise(&cluster, 1, &[&path]);
 }
 
-/// S3: a source that is killed in the middle of a transfer is replaced before the client notices.
+/// A source that is killed in the middle of a transfer is replaced before the client notices.
 #[test]
-fn s3_a_source_killed_in_mid_transfer_is_replaced() {
+fn a_source_killed_in_mid_transfer_is_replaced() {
     require_root!();
     let mut cluster = Cluster::joined_with_config(3, ONE_COPY);
     let path = spread(&cluster, 0, &[1, 2], "s3-killed", 24 << 20);
@@ -139,10 +139,10 @@ fn s3_a_source_killed_in_mid_transfer_is_replaced() {
     });
 }
 
-/// C6: data from peers is verified. Neither a peer with a corrupt disk nor the nodes that fetch
+/// Data from peers is verified. Neither a peer with a corrupt disk nor the nodes that fetch
 /// from it serve wrong bytes.
 #[test]
-fn c6_damaged_bytes_of_a_peer_reach_no_client() {
+fn damaged_bytes_of_a_peer_reach_no_client() {
     require_root!();
     let mut cluster = Cluster::joined_with_config(2, ONE_COPY);
     let path = spread(&cluster, 0, &[1], "c6-damaged", 4 << 20);

@@ -10,9 +10,9 @@ use testnet::upload::Upload;
 
 use crate::support::assert_memory_below;
 
-/// G10: client and server handle a NAR well above their memory limit.
+/// Client and server handle a NAR well above their memory limit.
 #[test]
-fn g10_pushing_a_large_nar_needs_little_memory() {
+fn pushing_a_large_nar_needs_little_memory() {
     require_root!();
     let node = TestNode::start();
     // The same bytes for every run, so that a store holds them once.
@@ -30,9 +30,9 @@ fn g10_pushing_a_large_nar_needs_little_memory() {
     assert!(size > 512 << 20);
 }
 
-/// G10: 200 clients at once, each reading slowly.
+/// 200 clients at once, each reading slowly.
 #[test]
-fn g10_two_hundred_downloads_need_little_memory() {
+fn two_hundred_downloads_need_little_memory() {
     let node = &TestNode::start();
     let mut seed = Seed::for_test("g10_downloads");
     let upload = Upload::random(&mut seed, "download", 32 << 20);
@@ -51,7 +51,7 @@ fn g10_two_hundred_downloads_need_little_memory() {
 
 /// Clients that request a NAR without reading it use little memory.
 #[test]
-fn g10_a_thousand_clients_that_stall_need_little_memory() {
+fn a_thousand_clients_that_stall_need_little_memory() {
     let node = &TestNode::start();
     let mut seed = Seed::for_test("g10_stalled");
     let upload = Upload::random(&mut seed, "stalled", 32 << 20);

@@ -1,4 +1,4 @@
-//! Row G8: flipped bytes are found, never served, and healed by the next push.
+//! Flipped bytes are found, never served, and healed by the next push.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -78,17 +78,17 @@ fn flipped_bytes_are_never_served(test: &str, restart: bool) {
 }
 
 #[test]
-fn g8_bytes_flipped_under_a_running_node_are_never_served() {
+fn bytes_flipped_under_a_running_node_are_never_served() {
     flipped_bytes_are_never_served("g8_running", false);
 }
 
 #[test]
-fn g8_bytes_flipped_under_a_stopped_node_are_never_served() {
+fn bytes_flipped_under_a_stopped_node_are_never_served() {
     flipped_bytes_are_never_served("g8_stopped", true);
 }
 
 #[test]
-fn g8_verify_finds_what_is_damaged_and_what_was_healed() {
+fn verify_finds_what_is_damaged_and_what_was_healed() {
     let mut seed = Seed::for_test("g8_verify");
     let rotten = Rotten::new(&mut seed);
     let cli = rotten.node.cli();
@@ -113,9 +113,9 @@ fn g8_verify_finds_what_is_damaged_and_what_was_healed() {
     cli.run_ok(&["verify"]);
 }
 
-/// Row G8: `push --recheck` finds and heals damage that no read has detected.
+/// `push --recheck` finds and heals damage that no read has detected.
 #[test]
-fn g8_a_native_push_heals_undiscovered_damage() {
+fn a_native_push_heals_undiscovered_damage() {
     require_root!();
     let mut node = TestNode::start();
     let contents = Seed::new(81).bytes(6 << 20);
@@ -141,7 +141,7 @@ fn g8_a_native_push_heals_undiscovered_damage() {
 /// After the push, the superseded corrupt copies no longer count as damage, and `--repair` drops
 /// them.
 #[test]
-fn g8_a_plain_push_heals_what_verify_found() {
+fn a_plain_push_heals_what_verify_found() {
     require_root!();
     let node = TestNode::start();
     let path = NixClient::host().add_file("g8-verify-push", &Seed::new(82).bytes(6 << 20));
@@ -165,13 +165,13 @@ fn g8_a_plain_push_heals_what_verify_found() {
     }
 }
 
-/// Row S3: whatever happens to a pack, a NAR is whole or 404. A pack that is deleted or cut is
+/// Whatever happens to a pack, a NAR is whole or 404. A pack that is deleted or cut is
 /// noticed before the status line. Only bytes that rot in place can cut a body short, once: after
 /// that the NAR is 404 until it is pushed again.
 ///
 /// `ATTIC_NODE_TEST_DAMAGES` sets the number of rounds (default 30).
 #[test]
-fn s3_a_large_nar_is_whole_or_404_and_cut_at_most_once() {
+fn a_large_nar_is_whole_or_404_and_cut_at_most_once() {
     let damages = env_number("ATTIC_NODE_TEST_DAMAGES", 30);
     let mut seed = Seed::for_test("s3_large");
     let mut node = TestNode::with_config("[store]\npack-size = \"1 MiB\"\n");

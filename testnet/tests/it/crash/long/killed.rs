@@ -1,4 +1,4 @@
-//! `kill -9` in a loop, at random moments, during everything that writes (row G9).
+//! `kill -9` in a loop, at random moments, during everything that writes.
 //!
 //! `ATTIC_NODE_TEST_KILLS` sets the number of kills per loop (default 20).
 
@@ -208,7 +208,7 @@ fn kill_repeatedly(test: &str, round: impl Fn(&mut Witness)) {
 }
 
 #[test]
-fn g9_kills_during_uploads_lose_nothing_acknowledged() {
+fn kills_during_uploads_lose_nothing_acknowledged() {
     kill_repeatedly("g9_uploads", |witness| {
         let uploads = witness.more_uploads();
         let mut published = 0;
@@ -221,7 +221,7 @@ fn g9_kills_during_uploads_lose_nothing_acknowledged() {
 
 /// Sessions, chunks and commits of the node's own push, several at once.
 #[test]
-fn g9_kills_during_native_pushes_lose_nothing_acknowledged() {
+fn kills_during_native_pushes_lose_nothing_acknowledged() {
     kill_repeatedly("g9_native", |witness| {
         let uploads = witness.more_uploads();
         let mut published = Vec::new();
@@ -236,7 +236,7 @@ fn g9_kills_during_native_pushes_lose_nothing_acknowledged() {
 }
 
 #[test]
-fn g9_kills_during_removal_restore_nothing() {
+fn kills_during_removal_restore_nothing() {
     kill_repeatedly("g9_removal", |witness| {
         let uploads = witness.more_uploads();
         let wire = witness.wire();
@@ -252,7 +252,7 @@ fn g9_kills_during_removal_restore_nothing() {
 }
 
 #[test]
-fn g9_kills_during_compaction_lose_nothing() {
+fn kills_during_compaction_lose_nothing() {
     kill_repeatedly("g9_compaction", |witness| {
         let uploads = witness.more_uploads();
         let (kept, doomed) = uploads.split_at(ROUND / 2);
@@ -269,7 +269,7 @@ fn g9_kills_during_compaction_lose_nothing() {
 
 /// Uploads, removals and collections at once, as on a busy node.
 #[test]
-fn g9_kills_during_everything_at_once_lose_nothing() {
+fn kills_during_everything_at_once_lose_nothing() {
     kill_repeatedly("g9_everything", |witness| {
         let (uploads, doomed) = (witness.more_uploads(), witness.more_uploads());
         let wire = witness.wire();

@@ -12,10 +12,10 @@ use testnet::upload::Upload;
 use crate::crash::full::fill_to_the_last_byte;
 use crate::support::{assert_serves, offer};
 
-/// Row S1: btrfs is copy-on-write, so reserved space does not protect the index from a full disk.
+/// btrfs is copy-on-write, so reserved space does not protect the index from a full disk.
 /// Regression test: one failed write blocked all writes until a restart.
 #[test]
-fn s1_on_btrfs_writes_go_on_when_there_is_space_again() {
+fn on_btrfs_writes_go_on_when_there_is_space_again() {
     require_root!();
     let Some(disk) = Disk::btrfs(200 << 20) else {
         return;

@@ -1,4 +1,4 @@
-//! Rows C4, C5 and G5: keepers collecting one bucket under faults lose no live data and leave no
+//! Keepers collecting one bucket under faults lose no live data and leave no
 //! garbage. For a longer run, use `testnet collection --seeds 800` (12,800 schedules).
 
 use clap::ValueEnum;
@@ -6,7 +6,7 @@ use testnet_sim::collection::{Counts, Mutant, SETTINGS, Setting, Violation, run,
 use testnet_sim::threads;
 
 #[test]
-fn g5_keepers_lose_and_leak_nothing_whatever_goes_wrong() {
+fn keepers_lose_and_leak_nothing_whatever_goes_wrong() {
     for setting in &SETTINGS {
         let outcomes = run_seeds(setting, 1, SEEDS, None, threads());
         assert_eq!(outcomes.len() as u64, SEEDS);
@@ -25,7 +25,7 @@ fn g5_keepers_lose_and_leak_nothing_whatever_goes_wrong() {
 }
 
 #[test]
-fn g5_one_seed_is_one_schedule() {
+fn one_seed_is_one_schedule() {
     let everything = Setting::named("everything").expect("a setting");
     let [one, again, other] = [7, 7, 8].map(|seed| run(&everything, seed, None));
     assert_eq!((one.trace, one.counts), (again.trace, again.counts));
@@ -34,7 +34,7 @@ fn g5_one_seed_is_one_schedule() {
 
 /// An oracle that catches no mutant would prove nothing.
 #[test]
-fn g5_every_broken_keeper_is_caught() {
+fn every_broken_keeper_is_caught() {
     let is_loss = |violation: &Violation| matches!(violation, Violation::Lost(_));
     let is_leak = |violation: &Violation| matches!(violation, Violation::Leaked(_));
     for (mutant, setting, seed) in CAUGHT {

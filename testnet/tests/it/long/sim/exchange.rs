@@ -58,25 +58,25 @@ fn one_to_one(up: &str, latency: &str, size: &str) -> Scenario {
 }
 
 #[test]
-fn g7_four_uplinks_add_up() {
+fn four_uplinks_add_up() {
     let outcomes = all_good(&four_to_one(""), 5);
     assert!(1.0 / most(&outcomes, "completion_max") >= 0.9);
 }
 
 #[test]
-fn g7_a_small_read_ahead_still_streams() {
+fn a_small_read_ahead_still_streams() {
     let outcomes = all_good(&four_to_one("read_ahead = \"16MiB\""), 5);
     assert!(1.0 / most(&outcomes, "completion_max") >= 0.9);
 }
 
 #[test]
-fn g5_fifty_milliseconds_away_one_source_fills_the_line() {
+fn fifty_milliseconds_away_one_source_fills_the_line() {
     let outcomes = all_good(&one_to_one("1Gbit/s", "25ms", "1GiB"), 1);
     assert!(1.0 / most(&outcomes, "completion_max") >= 0.67);
 }
 
 #[test]
-fn s10_a_bucket_behind_a_slow_line_is_read_about_once() {
+fn a_bucket_behind_a_slow_line_is_read_about_once() {
     for rate in ["100Mbit/s", "20Mbit/s"] {
         let line = format!("[cluster]\nbucket_up = \"{rate}\"");
         let outcomes = all_good(&altered("cold-bucket", "[cluster]", &line), 3);
@@ -92,7 +92,7 @@ fn a_lone_slow_source_is_kept() {
 }
 
 #[test]
-fn g8_a_source_that_stops_costs_the_reader_little() {
+fn a_source_that_stops_costs_the_reader_little() {
     let silent = all_good(&Scenario::load("stalled-peer").expect("a scenario"), 50);
     let crashed = altered(
         "stalled-peer",
@@ -113,7 +113,7 @@ fn g8_a_source_that_stops_costs_the_reader_little() {
 }
 
 #[test]
-fn c5_half_of_the_peers_black_holed_costs_less_than_twice() {
+fn half_of_the_peers_black_holed_costs_less_than_twice() {
     let holed = all_good(&Scenario::load("black-hole").expect("a scenario"), 50);
     let healthy = altered("black-hole", "sleep = { who = \"4..8\" }", "heal = {}");
     let healthy = all_good(&healthy, 50);
@@ -127,7 +127,7 @@ fn c5_half_of_the_peers_black_holed_costs_less_than_twice() {
 }
 
 #[test]
-fn c6_liars_alone_deliver_nothing() {
+fn liars_alone_deliver_nothing() {
     let text = r#"
         about = "No holder is honest, and the publisher is gone."
         [cluster]

@@ -5,113 +5,113 @@ use testnet_sim::{Scale, Scenario};
 use super::{holds, options};
 
 #[test]
-fn p11_a_push_is_visible_everywhere_within_two_seconds() {
+fn a_push_is_visible_everywhere_within_two_seconds() {
     let outcomes = holds("convergence");
     assert!(super::most(&outcomes, "visible_max_ms") <= 2_000.0);
 }
 
 #[test]
-fn p15_a_removed_path_is_gone_within_five_seconds() {
+fn a_removed_path_is_gone_within_five_seconds() {
     holds("removal");
 }
 
 #[test]
-fn p15_a_removal_survives_a_partition() {
+fn a_removal_survives_a_partition() {
     holds("removal-vs-partition");
 }
 
 #[test]
-fn c1_a_late_joiner_catches_up() {
+fn a_late_joiner_catches_up() {
     holds("late-joiner");
 }
 
 #[test]
-fn c1_a_revoked_node_gets_nothing_and_is_ignored() {
+fn a_revoked_node_gets_nothing_and_is_ignored() {
     holds("revoked");
 }
 
 #[test]
-fn c3_an_office_that_comes_and_goes_agrees_within_thirty_seconds() {
+fn an_office_that_comes_and_goes_agrees_within_thirty_seconds() {
     holds("office-churn");
 }
 
 #[test]
-fn c3_crashes_and_lost_power_lose_nothing_for_long() {
+fn crashes_and_lost_power_lose_nothing_for_long() {
     holds("crash-restart");
 }
 
 #[test]
-fn c3_a_full_disk_causes_no_false_announcements() {
+fn a_full_disk_causes_no_false_announcements() {
     holds("disk-full");
 }
 
 #[test]
-fn c3_a_laptop_that_was_closed_catches_up() {
+fn a_laptop_that_was_closed_catches_up() {
     holds("sleeping-laptop");
 }
 
 #[test]
-fn c3_wrong_clocks_decide_nothing_but_who_may_connect() {
+fn wrong_clocks_decide_nothing_but_who_may_connect() {
     holds("clock-skew");
 }
 
 #[test]
-fn c3_nodes_converge_without_gossip() {
+fn nodes_converge_without_gossip() {
     holds("gossip-silent");
 }
 
 #[test]
-fn c4_a_crowd_serves_itself() {
+fn a_crowd_serves_itself() {
     holds("flash-crowd");
 }
 
 #[test]
-fn s10_nodes_read_from_the_bucket_once_and_trade() {
+fn nodes_read_from_the_bucket_once_and_trade() {
     holds("cold-bucket");
 }
 
 #[test]
-fn c4_stale_holdings_fail_no_download() {
+fn stale_holdings_fail_no_download() {
     holds("stale-holdings");
 }
 
 #[test]
-fn c6_wrong_bytes_are_never_accepted() {
+fn wrong_bytes_are_never_accepted() {
     holds("byzantine-bytes");
 }
 
 #[test]
-fn c6_forged_replayed_and_contradicting_records_change_nothing() {
+fn forged_replayed_and_contradicting_records_change_nothing() {
     holds("byzantine-records");
 }
 
 #[test]
-fn c9_halves_of_an_office_go_on_and_agree_within_ten_seconds_of_their_reunion() {
+fn halves_of_an_office_go_on_and_agree_within_ten_seconds_of_their_reunion() {
     holds("partition");
 }
 
 #[test]
-fn c9_a_one_way_partition_blocks_no_node_permanently() {
+fn a_one_way_partition_blocks_no_node_permanently() {
     holds("one-way");
 }
 
 #[test]
-fn c9_replicas_outlive_the_publisher() {
+fn replicas_outlive_the_publisher() {
     holds("replicas");
 }
 
 #[test]
-fn i5_a_restored_disk_is_not_treated_as_forgery() {
+fn a_restored_disk_is_not_treated_as_forgery() {
     holds("restored-disk");
 }
 
 #[test]
-fn g13_an_idle_office_is_quiet() {
+fn an_idle_office_is_quiet() {
     holds("idle");
 }
 
 #[test]
-fn c13_one_seed_is_one_run_to_the_last_message() {
+fn one_seed_is_one_run_to_the_last_message() {
     for scenario in Scenario::all().expect("all scenarios can be read") {
         let run = |seed| testnet_sim::run(&scenario, &options(seed));
         let first = run(7);
@@ -122,7 +122,7 @@ fn c13_one_seed_is_one_run_to_the_last_message() {
 }
 
 #[test]
-fn c13_p11_sixty_four_nodes_show_what_is_pushed_within_two_seconds() {
+fn sixty_four_nodes_show_what_is_pushed_within_two_seconds() {
     let scenario = Scenario::load("convergence").expect("the scenario can be read");
     let options = testnet_sim::Options {
         nodes: Some(64),

@@ -1,4 +1,4 @@
-//! Rows G3 to G7 and P15 together: nodes agree on garbage and delete only that, from their disks
+//! Nodes agree on garbage and delete only that, from their disks
 //! and their shared bucket.
 
 use std::collections::BTreeSet;
@@ -50,7 +50,7 @@ fn collect_all(node: &TestNode) -> GcReply {
 /// fourth pushes while partitioned. Nix verifies the live paths on every node, and again after a
 /// rebuild from the bucket, which must hold no unneeded pack.
 #[test]
-fn g5_four_nodes_and_a_bucket_agree_on_what_is_garbage() {
+fn four_nodes_and_a_bucket_agree_on_what_is_garbage() {
     require_root!();
     let mut network = Network::new();
     let host = network.add_host();

@@ -1,4 +1,4 @@
-//! Rows P2 to P4: nothing is sent twice, in one piece, or uncompressed.
+//! Nothing is sent twice, in one piece, or uncompressed.
 
 use attic_node_cli::push::{BATCH_UNANSWERED_LEN_MAX, UNANSWERED_LEN_MAX};
 use testnet::corpus::Closure;
@@ -15,7 +15,7 @@ use crate::push::directory;
 const PROXY_LIMIT: u64 = 32 << 20;
 
 #[test]
-fn p2_pushing_a_closure_again_is_one_plan_request() {
+fn pushing_a_closure_again_is_one_plan_request() {
     require_root!();
     let node = TestNode::start();
     let closure = Closure::load("S");
@@ -40,7 +40,7 @@ fn p2_pushing_a_closure_again_is_one_plan_request() {
 }
 
 #[test]
-fn p2_one_changed_file_sends_two_percent_at_most() {
+fn one_changed_file_sends_two_percent_at_most() {
     require_root!();
     // A file of 1 MiB in 128 MiB is 0.8 %; in 1 GiB, a tenth of that.
     let files = if program::large() { 1024 } else { 128 };
@@ -68,7 +68,7 @@ fn p2_one_changed_file_sends_two_percent_at_most() {
 }
 
 #[test]
-fn p3_no_request_is_longer_than_what_proxies_let_pass() {
+fn no_request_is_longer_than_what_proxies_let_pass() {
     require_root!();
     let path = directory("p3-limit", 48, 1 << 20, false);
     for (config, limit) in [
@@ -161,14 +161,14 @@ fn large_paths(name: &str, count: u64) -> Vec<String> {
 
 /// One path: one batch.
 #[test]
-fn p3_a_killed_client_sends_a_batch_of_requests_twice_at_most() {
+fn a_killed_client_sends_a_batch_of_requests_twice_at_most() {
     require_root!();
     let path = directory("p3-client", 48, 1 << 20, false);
     dies("", Death::Client, &[path], BATCH_UNANSWERED_LEN_MAX);
 }
 
 #[test]
-fn p3_a_killed_server_costs_a_batch_of_requests_at_most() {
+fn a_killed_server_costs_a_batch_of_requests_at_most() {
     require_root!();
     let path = directory("p3-server", 48, 1 << 20, false);
     dies("", Death::Server, &[path], BATCH_UNANSWERED_LEN_MAX);
@@ -176,14 +176,14 @@ fn p3_a_killed_server_costs_a_batch_of_requests_at_most() {
 
 /// Many paths: as many batches at once as there are jobs, in the memory that all of them share.
 #[test]
-fn p3_a_killed_client_with_many_paths_sends_little_twice() {
+fn a_killed_client_with_many_paths_sends_little_twice() {
     require_root!();
     let paths = large_paths("p3-client-many", 8);
     dies("", Death::Client, &paths, UNANSWERED_LEN_MAX);
 }
 
 #[test]
-fn p3_a_killed_server_with_many_paths_costs_little() {
+fn a_killed_server_with_many_paths_costs_little() {
     require_root!();
     let paths = large_paths("p3-server-many", 8);
     dies("", Death::Server, &paths, UNANSWERED_LEN_MAX);
@@ -191,7 +191,7 @@ fn p3_a_killed_server_with_many_paths_costs_little() {
 
 /// At most one request is resent, however small the body limit.
 #[test]
-fn p3_a_death_costs_one_request_at_most() {
+fn a_death_costs_one_request_at_most() {
     require_root!();
     const BODY_MAX: usize = 2 << 20;
     let config = format!("[push]\nbody-max = \"{} MiB\"\n", BODY_MAX >> 20);
@@ -238,7 +238,7 @@ fn jobs_sets_the_number_of_paths_in_flight() {
 }
 
 #[test]
-fn p4_compressible_data_is_sent_compressed() {
+fn compressible_data_is_sent_compressed() {
     require_root!();
     let text: Vec<u8> = (0..2_000_000)
         .flat_map(|n: u32| format!("line {n}\n").into_bytes())

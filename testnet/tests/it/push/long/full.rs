@@ -1,4 +1,4 @@
-//! Row P5: a push that hits a full disk or the size cap keeps the paths already received.
+//! A push that hits a full disk or the size cap keeps the paths already received.
 
 use std::collections::BTreeSet;
 
@@ -60,7 +60,7 @@ fn push_too_much(node: &TestNode, reason: &str) -> (usize, usize) {
 }
 
 #[test]
-fn p5_a_push_that_meets_the_size_cap_keeps_what_arrived() {
+fn a_push_that_meets_the_size_cap_keeps_what_arrived() {
     require_root!();
     let node = TestNode::with_config("[store]\nsize-cap = \"64 MiB\"\npack-size = \"4 MiB\"\n");
     // Pushed paths are evictable at once, like any unpinned path.
@@ -73,7 +73,7 @@ fn p5_a_push_that_meets_the_size_cap_keeps_what_arrived() {
 }
 
 #[test]
-fn p5_a_push_that_meets_a_full_disk_keeps_what_arrived() {
+fn a_push_that_meets_a_full_disk_keeps_what_arrived() {
     require_root!();
     let disk = Disk::tmpfs(96 << 20);
     let config = "[store]\npack-size = \"8 MiB\"\n";
@@ -84,7 +84,7 @@ fn p5_a_push_that_meets_a_full_disk_keeps_what_arrived() {
 
 /// A push does not evict the paths it found cached. Other evicted paths stop being served at once.
 #[test]
-fn g7_a_push_does_not_evict_its_cached_paths() {
+fn a_push_does_not_evict_its_cached_paths() {
     require_root!();
     let node = TestNode::with_config("[store]\nsize-cap = \"40 MiB\"\npack-size = \"4 MiB\"\n");
     let found = random_path("g7-found", 10 << 20);
@@ -107,7 +107,7 @@ fn g7_a_push_does_not_evict_its_cached_paths() {
 /// Closures that fit one at a time are pushed in turn, evicting only as much as needed. Regression
 /// test: the push held their shared packs, so everything was evicted and no space freed.
 #[test]
-fn g7_closures_that_fit_in_turn_are_pushed_in_turn() {
+fn closures_that_fit_in_turn_are_pushed_in_turn() {
     require_root!();
     let node = TestNode::with_config("[store]\nsize-cap = \"50 MiB\"\n");
     let host = NixClient::host();
@@ -129,7 +129,7 @@ fn g7_closures_that_fit_in_turn_are_pushed_in_turn() {
 
 /// Many small paths in packs that they share, below a cap that is smaller than a pack would be.
 #[test]
-fn g7_small_paths_are_pushed_in_turn_below_a_small_cap() {
+fn small_paths_are_pushed_in_turn_below_a_small_cap() {
     require_root!();
     const CAP: u64 = 16 << 20;
     let node = TestNode::with_config("[store]\nsize-cap = \"16 MiB\"\n");
@@ -153,7 +153,7 @@ fn g7_small_paths_are_pushed_in_turn_below_a_small_cap() {
 }
 
 #[test]
-fn g7_a_push_beyond_the_quota_sends_nothing() {
+fn a_push_beyond_the_quota_sends_nothing() {
     require_root!();
     let node = TestNode::start();
     let cli = node.cli();
@@ -181,7 +181,7 @@ fn g7_a_push_beyond_the_quota_sends_nothing() {
 }
 
 #[test]
-fn p5_a_path_larger_than_the_cap_fails_alone() {
+fn a_path_larger_than_the_cap_fails_alone() {
     require_root!();
     let node = TestNode::with_config("[store]\nsize-cap = \"40 MiB\"\n");
     let host = NixClient::host();
