@@ -29,7 +29,6 @@ use crate::sys::random::random;
 
 pub(crate) mod announce;
 pub(crate) mod content_path;
-pub(crate) mod local;
 pub(crate) mod nar_file;
 pub(crate) mod narinfo_memory;
 mod old_secrets;
@@ -37,9 +36,7 @@ pub(crate) mod path_locks;
 pub(crate) mod publish;
 pub(crate) mod publish_error;
 pub(crate) mod quota;
-pub(crate) mod rows;
 pub(crate) mod samples;
-mod seed;
 pub(crate) mod settings;
 mod settings_files;
 mod sharing;

@@ -6,7 +6,6 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use crate::caches::local::Local;
 use crate::cluster::Mesh;
 use crate::cluster::slot::MeshSlot;
 use crate::keeper::bucket_index::tend;
@@ -18,6 +17,7 @@ use crate::keeper::renewal::renew;
 use crate::keeper::resign::Resigner;
 use crate::keeper::retention::note_use;
 use crate::keeper::retire::KeyRetirer;
+use crate::local::Local;
 use crate::sys::worker::Workers;
 
 pub(crate) mod bucket_gc;

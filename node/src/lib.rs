@@ -43,6 +43,7 @@ pub mod config;
 pub mod fuzz;
 mod http;
 mod keeper;
+mod local;
 mod metrics;
 pub mod nix_store;
 pub mod node;

@@ -20,9 +20,9 @@ use tokio::time::timeout;
 
 use crate::api::sharing::SharingStatus;
 use crate::caches::Cache;
-use crate::caches::local::Local;
 use crate::cluster::Mesh;
 use crate::cluster::store_query::{StoreQuery, StoreReply};
+use crate::local::Local;
 use crate::metrics::Source;
 use crate::sharing::download::MEMORY_MAX;
 use crate::sharing::offer::{Announcements, Grants};

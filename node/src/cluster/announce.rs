@@ -37,8 +37,6 @@ use crate::api::token::TokenId;
 use crate::auth::book::TokenBook;
 use crate::bucket::backlog::Key;
 use crate::caches::announce::GROUP;
-use crate::caches::local::Local;
-use crate::caches::rows::{PAGE, each_page, each_row};
 use crate::caches::{Cache, CacheError};
 use crate::cluster::announce::uses::{Needed, Snapshot};
 use crate::cluster::files::{ClusterFileError, ClusterFiles};
@@ -48,6 +46,8 @@ use crate::cluster::outbox::Outbox;
 use crate::cluster::private::{PrivateKeyError, PrivateKeys};
 use crate::cluster::replicas::Replicas;
 use crate::cluster::view::DirectoryView;
+use crate::local::Local;
+use crate::local::rows::{PAGE, each_page, each_row};
 use crate::sys::log::chain;
 
 mod adopt;

@@ -16,8 +16,8 @@ use attic_store::StorePathHash;
 
 use crate::bucket::backlog::Key;
 use crate::caches::Cache;
-use crate::caches::local::Local;
 use crate::cluster::view::DirectoryView;
+use crate::local::Local;
 
 #[derive(Clone)]
 pub(crate) struct Audience {

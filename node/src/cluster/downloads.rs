@@ -13,11 +13,11 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::watch;
 
 use crate::caches::Cache;
-use crate::caches::local::Local;
 use crate::caches::publish_error::PublishError;
 use crate::cluster::Mesh;
 use crate::cluster::provenance::Provenance;
 use crate::cluster::substitute::Finder;
+use crate::local::Local;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 use crate::transfer::bucket_source::BUCKET;

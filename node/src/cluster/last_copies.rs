@@ -25,9 +25,9 @@ use attic_store::{NarHash, StoreError, StorePathHash};
 use parking_lot::Mutex;
 
 use crate::bucket::backlog::Key;
-use crate::caches::local::Local;
 use crate::cluster::Mesh;
 use crate::cluster::outbox::Outbox;
+use crate::local::Local;
 use crate::sys::log::chain;
 
 /// This node's promises and the paths it is handing over.

@@ -28,8 +28,8 @@ use parking_lot::Mutex;
 
 use crate::bucket::recent;
 use crate::caches::Cache;
-use crate::caches::local::Local;
 use crate::cluster::view::DirectoryView;
+use crate::local::Local;
 use crate::sys::recent::Recent;
 use crate::transfer::flight::Wanted;
 use crate::transfer::offer::{Access, Permission};

@@ -18,7 +18,6 @@ use tokio::sync::{Notify, OnceCell, mpsc, watch};
 
 use crate::bucket::SharedBucket;
 use crate::bucket::backlog::Backlog;
-use crate::caches::local::Local;
 use crate::cluster::addresses::parse_all;
 use crate::cluster::announce::Announcer;
 use crate::cluster::audience::Audience;
@@ -36,6 +35,7 @@ use crate::cluster::signings::Signings;
 use crate::cluster::substitute::Finder;
 use crate::cluster::view::DirectoryView;
 use crate::cluster::{Mesh, MeshError};
+use crate::local::Local;
 use crate::sys::random::random;
 use crate::sys::task::blocking;
 use crate::transfer::exchange::Exchange;

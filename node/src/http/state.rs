@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use attic_store::{BLOCK_LEN, Store, StoreError};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use crate::caches::local::Local;
 use crate::http::host::AllowedHosts;
 use crate::http::refused::RecentRefusals;
+use crate::local::Local;
 use crate::metrics::Source;
 use crate::service::Services;
 use crate::sys::task::blocking;

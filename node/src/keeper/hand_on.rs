@@ -11,11 +11,11 @@ use tokio::time::sleep;
 
 use crate::bucket::backlog::Key;
 use crate::caches::Cache;
-use crate::caches::local::Local;
-use crate::caches::rows::each_shared;
 use crate::cluster::Mesh;
 use crate::cluster::last_copies::fill_percent;
 use crate::cluster::query::{HASHES_MAX, Query, Reply};
+use crate::local::Local;
+use crate::local::rows::each_shared;
 use crate::sys::log::chain;
 use crate::transfer::offer::bytes_above;
 

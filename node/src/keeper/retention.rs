@@ -28,10 +28,10 @@ use attic_store::{CacheName, StoreError, StorePath, StorePathHash};
 
 use crate::api::{EXPIRED_LISTED_MAX, ExpiredPaths, HeldBack};
 use crate::caches::Cache;
-use crate::caches::local::period;
 use crate::cluster::Mesh;
 use crate::cluster::announce::uses::{ExpireError, HOUR, announce_after};
 use crate::keeper::Upkeep;
+use crate::local::period;
 use crate::sys::clock::unix_now;
 
 /// Expires unused paths. With `by_turn`, skips shared caches unless it is this node's turn. Blocks.

@@ -7,7 +7,7 @@ use url::Url;
 use crate::api::failure::Failure;
 use crate::api::insight::{About, ReadableCache};
 use crate::auth::Caller;
-use crate::caches::local::period;
+use crate::local::period;
 use crate::service::probes::Freshness;
 use crate::service::{Services, overview};
 use crate::sys::clock::unix_now;

@@ -15,7 +15,7 @@ use crate::api::wire::{CHUNK_HEADER_LEN, ChunkHeader, ChunkProof};
 use crate::api::{PlanPath, PushPlan, PushSession, SessionGrant};
 use crate::auth::Caller;
 use crate::caches::Cache;
-use crate::caches::local::Local;
+use crate::local::Local;
 use crate::service::Services;
 use crate::service::sessions::Session;
 use crate::sys::clock::unix_now;

@@ -9,7 +9,7 @@ use attic_store::{StoreError, StorePath, StorePathHash};
 
 use crate::api::{PinnedPath, RemoveReply, RemoveRequest};
 use crate::caches::Cache;
-use crate::caches::rows::each_row;
+use crate::local::rows::each_row;
 use crate::service::Services;
 
 pub(crate) fn remove_paths(

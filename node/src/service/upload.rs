@@ -9,9 +9,9 @@ use attic_store::{FileHash, ImportError, Sha256, StorePathHash};
 
 use crate::api::failure::{Failure, Kind};
 use crate::caches::Cache;
-use crate::caches::local::Local;
 use crate::caches::nar_file::{NarFile, NarSuffix};
 use crate::caches::publish_error::PublishError;
+use crate::local::Local;
 use crate::service::Services;
 use crate::sys::decode::{Decoder, Encoding, MAGIC_LEN};
 use crate::sys::pipe::BodyReader;

@@ -9,8 +9,8 @@ use tokio::sync::mpsc::Sender;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::caches::Cache;
-use crate::caches::local::Local;
 use crate::caches::publish::Arrival;
+use crate::local::Local;
 use crate::sys::log::chain;
 use crate::sys::pipe::{BodyReader, Piece};
 

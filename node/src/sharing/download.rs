@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::caches::Cache;
-use crate::caches::local::Local;
+use crate::local::Local;
 use crate::nix_store::archive::PIECE_LEN;
 use crate::sharing::copy::KeptCopy;
 use crate::sharing::pieces::{AHEAD, Pieces};

@@ -12,9 +12,9 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use crate::bucket::recent;
-use crate::caches::local::Local;
 use crate::cluster::Mesh;
 use crate::cluster::store_query::{StoreQuery, StoreReply};
+use crate::local::Local;
 use crate::nix_store::archive::piece_range;
 use crate::nix_store::checked::Outcome;
 use crate::nix_store::filter::{PathSet, Summary};

@@ -10,9 +10,9 @@ use attic_store::{CacheName, StorePath, StorePathHash};
 use serde_json::json;
 
 use crate::api::{CachePatch, RetentionPeriod};
-use crate::caches::local::Local;
 use crate::cluster::announce::uses::Needed;
 use crate::keeper::retention::{Order, expire, note_use};
+use crate::local::Local;
 use crate::service::caches::patch_cache;
 use crate::tests::private::Member;
 use crate::tests::world::{noise, until};

@@ -8,13 +8,13 @@ use attic_p2p::ids::CacheId;
 use attic_p2p::record::CacheConfig;
 use attic_store::{CacheName, SecretKey};
 
-use crate::caches::rows::each_page;
 use crate::caches::settings::Settings;
 use crate::caches::signatures::is_signed;
 use crate::caches::{Cache, CacheError};
 use crate::cluster::announce::{Announcer, ShareError};
 use crate::cluster::files::ClusterFileError;
 use crate::cluster::view::may_know;
+use crate::local::rows::each_page;
 
 /// An existing local cache before and after an update from the directory.
 type Adopted = (CacheId, Arc<Cache>, Arc<Cache>);

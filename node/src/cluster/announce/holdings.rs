@@ -7,8 +7,8 @@ use attic_p2p::record::{NarTag, Record};
 use attic_store::{NarHash, StoreError, StorePathHash};
 
 use crate::caches::Cache;
-use crate::caches::rows::each_shared;
 use crate::cluster::announce::{Announcer, TAGS_MAX};
+use crate::local::rows::each_shared;
 
 impl Announcer {
     /// Announces to the cache's readers that this node holds a NAR.

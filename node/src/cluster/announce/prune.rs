@@ -5,10 +5,10 @@ use attic_p2p::record::DelReason;
 use attic_store::{StoreError, StorePathHash};
 
 use crate::caches::Cache;
-use crate::caches::rows::{each_row, each_shared};
 use crate::cluster::announce::Announcer;
 use crate::cluster::announce::adopt::is_coming_back;
 use crate::cluster::announce::uses::Needed;
+use crate::local::rows::{each_row, each_shared};
 use crate::sys::log::chain;
 
 impl Announcer {

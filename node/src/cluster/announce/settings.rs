@@ -8,9 +8,9 @@ use attic_p2p::signed::Signed;
 use attic_store::CacheName;
 
 use crate::caches::Cache;
-use crate::caches::local::period;
 use crate::cluster::announce::{Announcer, ShareError, WRITE_PATIENCE};
 use crate::cluster::files::ClusterFileError;
+use crate::local::period;
 use crate::sys::random::random;
 
 impl Announcer {

@@ -12,9 +12,9 @@ use thiserror::Error;
 
 use crate::bucket::backlog::Key;
 use crate::caches::Cache;
-use crate::caches::local::period;
-use crate::caches::rows::{each_page, each_row};
 use crate::cluster::announce::{Announcer, ShareError};
+use crate::local::period;
+use crate::local::rows::{each_page, each_row};
 use crate::sys::clock::unix_now;
 
 impl Announcer {

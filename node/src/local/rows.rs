@@ -5,7 +5,7 @@ use attic_store::StoreError;
 use attic_store::record::PathRow;
 
 use crate::caches::Cache;
-use crate::caches::local::Local;
+use crate::local::Local;
 
 /// Runs `work` for every row of every shared cache.
 pub(crate) fn each_shared(

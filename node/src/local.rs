@@ -21,6 +21,9 @@ use crate::nix_store::NixStore;
 use crate::sys::data_dir::DataDir;
 use crate::sys::log::chain;
 
+pub(crate) mod rows;
+mod seed;
+
 /// The state that a node has whether or not it is in a cluster.
 pub(crate) struct Local {
     pub(crate) config: Config,

@@ -6,7 +6,7 @@ use attic_store::frame::FrameEncoder;
 use attic_store::{ChunkId, Lease, StorePath};
 
 use crate::caches::Cache;
-use crate::caches::local::Local;
+use crate::local::Local;
 
 impl Local {
     /// Stores those chunks of `path` that the node lacks and the Nix store has. Stops at the first
