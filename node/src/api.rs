@@ -45,7 +45,7 @@ use attic_store::{CacheName, NarHash, PathInfo, StorePath, StorePathHash};
 use serde::{Deserialize, Serialize};
 
 pub use self::cluster::{
-    ClusterCache, ClusterId, ClusterInit, ClusterMade, ClusterStatus, ClusterView, Direction,
+    ClusterCache, ClusterCreated, ClusterId, ClusterInit, ClusterStatus, ClusterView, Direction,
     InviteReply, InviteRequest, JoinReply, JoinRequest, JoinedCache, LeaveReply, LeaveRequest,
     LogUsage, NodeId, Nothing, PATTERNS_MAX, PeerState, PeerView, RenamedCache, Reporter,
     RevokeReply, Revoked, Role, ticket_cluster,

@@ -13,13 +13,13 @@ use crate::auth::token::{Token, TokenError, TokenKeys};
 use crate::sys::data_dir::{FileError, Secrecy, read_secret, replace_file};
 use crate::sys::random::random;
 
-pub(crate) mod book;
 pub(crate) mod oidc;
 pub(crate) mod pushers;
 pub(crate) mod token;
+pub(crate) mod token_store;
 
 /// Authenticates callers.
-pub(crate) struct Doorkeeper {
+pub(crate) struct Authenticator {
     pub(crate) admin: AdminToken,
     pub(crate) keys: TokenKeys,
 }
@@ -35,14 +35,14 @@ pub(crate) enum Caller {
     /// The admin token.
     Admin,
     /// A token with rights, possibly revoked.
-    Holder(Box<Token>),
+    Token(Box<Token>),
     /// No credentials.
     Anonymous,
     /// Invalid credentials.
-    Stranger(TokenError),
+    Invalid(TokenError),
 }
 
-impl Doorkeeper {
+impl Authenticator {
     /// Authenticates an `Authorization` header: `Bearer <token>`, or `Basic` with the token as
     /// password.
     pub(crate) fn authenticate(&self, authorization: Option<&[u8]>) -> Caller {
@@ -50,15 +50,15 @@ impl Doorkeeper {
             return Caller::Anonymous;
         };
         match scheme(value, b"bearer") {
-            Some(token) => self.know(token),
-            None => self.know(&basic_password(value).unwrap_or_default()),
+            Some(token) => self.identify(token),
+            None => self.identify(&basic_password(value).unwrap_or_default()),
         }
     }
 
     /// Identifies the caller presenting `token`.
-    pub(crate) fn know(&self, token: &[u8]) -> Caller {
+    pub(crate) fn identify(&self, token: &[u8]) -> Caller {
         if token.is_empty() {
-            return Caller::Stranger(TokenError::Malformed);
+            return Caller::Invalid(TokenError::Malformed);
         }
         if self.admin.is(token) {
             return Caller::Admin;
@@ -66,8 +66,8 @@ impl Doorkeeper {
         let text = std::str::from_utf8(token);
         let token = text.map_err(|_| TokenError::Malformed);
         match token.and_then(|text| self.keys.verify(text)) {
-            Ok(token) => Caller::Holder(Box::new(token)),
-            Err(error) => Caller::Stranger(error),
+            Ok(token) => Caller::Token(Box::new(token)),
+            Err(error) => Caller::Invalid(error),
         }
     }
 }
@@ -135,8 +135,8 @@ fn scheme<'a>(value: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
 mod tests {
     use super::*;
 
-    fn doorkeeper(token: &str) -> Doorkeeper {
-        Doorkeeper {
+    fn authenticator(token: &str) -> Authenticator {
+        Authenticator {
             admin: AdminToken::new(token),
             keys: TokenKeys::default(),
         }
@@ -170,9 +170,9 @@ mod tests {
 
     #[test]
     fn authorization_forms() {
-        let doorkeeper = doorkeeper("secret");
+        let authenticator = authenticator("secret");
         let basic = |pair: &str| format!("Basic {}", BASE64.encode(pair.as_bytes()));
-        let stranger = Caller::Stranger(TokenError::Malformed);
+        let stranger = Caller::Invalid(TokenError::Malformed);
         let rows = [
             ("Bearer secret".to_owned(), Caller::Admin),
             ("bearer  secret ".to_owned(), Caller::Admin),
@@ -189,18 +189,18 @@ mod tests {
             (String::new(), stranger),
         ];
         for (value, caller) in rows {
-            let found = doorkeeper.authenticate(Some(value.as_bytes()));
+            let found = authenticator.authenticate(Some(value.as_bytes()));
             assert_eq!(found, caller, "{value}");
         }
-        assert_eq!(doorkeeper.authenticate(None), Caller::Anonymous);
+        assert_eq!(authenticator.authenticate(None), Caller::Anonymous);
     }
 
     #[test]
     fn an_empty_admin_token_never_matches() {
-        let doorkeeper = doorkeeper("");
+        let authenticator = authenticator("");
         for value in ["Bearer ", "Basic Og==", ""] {
-            let caller = doorkeeper.authenticate(Some(value.as_bytes()));
-            assert_eq!(caller, Caller::Stranger(TokenError::Malformed));
+            let caller = authenticator.authenticate(Some(value.as_bytes()));
+            assert_eq!(caller, Caller::Invalid(TokenError::Malformed));
         }
     }
 }

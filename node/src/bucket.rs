@@ -222,7 +222,7 @@ impl SharedBucket {
             Err(BucketError::Truncated { .. } | BucketError::Archived { .. }) => Ok(None),
             Err(error) => {
                 // A server aborts the response when it reaches data that it cannot read.
-                if matches!(error, BucketError::Lied { .. }) {
+                if matches!(error, BucketError::InvalidResponse { .. }) {
                     self.suspect(*pack);
                 }
                 Err(error)

@@ -82,12 +82,12 @@ pub(crate) struct Cache {
     pub(crate) own_keys: TrustedKeys,
     /// When not empty, a path needs a signature of one of these.
     pub(crate) required_keys: TrustedKeys,
-    pub(crate) life: Arc<Life>,
+    pub(crate) lifecycle: Arc<Lifecycle>,
 }
 
 /// State shared by all versions of a cache, from creation to destruction.
 #[derive(Default)]
-pub(crate) struct Life {
+pub(crate) struct Lifecycle {
     /// Read-locked to publish, write-locked to destroy the cache, after which no row can appear.
     ended: RwLock<bool>,
     /// Serialise reading, merging and writing of one path.
@@ -96,7 +96,7 @@ pub(crate) struct Life {
     pub(crate) arrivals: Arrivals,
 }
 
-impl Life {
+impl Lifecycle {
     /// Runs `publish` unless the cache has ended; it does not end before `publish` returns.
     pub(crate) fn while_alive<T>(&self, publish: impl FnOnce() -> T) -> Option<T> {
         let ended = self.ended.read();
@@ -109,7 +109,13 @@ impl Life {
 }
 
 impl Cache {
-    fn new(id: u32, name: CacheName, settings: Settings, keys: Secrets, life: Arc<Life>) -> Cache {
+    fn new(
+        id: u32,
+        name: CacheName,
+        settings: Settings,
+        keys: Secrets,
+        lifecycle: Arc<Lifecycle>,
+    ) -> Cache {
         let (secret, old_secrets) = keys;
         let info = CacheInfo {
             store_dir: settings.store_dir.clone(),
@@ -130,7 +136,7 @@ impl Cache {
             old_secrets: old_secrets::in_force(old_secrets, &settings, secret.as_ref()),
             settings,
             secret,
-            life,
+            lifecycle,
         }
     }
 
@@ -331,7 +337,7 @@ impl Caches {
         let (writer, old, settings) = self.begin(name)?;
         let elsewhere = old.settings.left.filter(|left| left.cluster != joined);
         let to = self.free_name(name, elsewhere.map(|left| left.cache))?;
-        old.life.end();
+        old.lifecycle.end();
         if let Some(secret) = &old.secret {
             self.write_key(&to, secret)?;
         }
@@ -364,7 +370,7 @@ impl Caches {
     /// second attempt finishes the work.
     pub(crate) fn destroy(&self, name: &CacheName, store: &Store) -> Changed {
         let (_writer, cache, _) = self.begin(name)?;
-        cache.life.end();
+        cache.lifecycle.end();
         store.purge_cache(name)?;
         self.remove_settings(name)?;
         remove_file(&self.dir.cache_old_keys(name))?;
@@ -460,8 +466,8 @@ impl Caches {
 
 fn successor(old: &Cache, settings: Settings, secret: Option<SecretKey>) -> Cache {
     let old_secrets = old_secrets::before(old, secret.as_ref());
-    let (name, life) = (old.name.clone(), Arc::clone(&old.life));
-    Cache::new(old.id, name, settings, (secret, old_secrets), life)
+    let (name, lifecycle) = (old.name.clone(), Arc::clone(&old.lifecycle));
+    Cache::new(old.id, name, settings, (secret, old_secrets), lifecycle)
 }
 
 fn retiring_view(old: &Retiring) -> RetiringKey {
@@ -750,11 +756,11 @@ mod tests {
         let first = create(&caches);
         caches.destroy(&main(), &fixture.store).unwrap();
         assert!(caches.find("main").is_none());
-        assert_eq!(first.life.while_alive(|| ()), None);
+        assert_eq!(first.lifecycle.while_alive(|| ()), None);
         let second = create(&caches);
         assert_ne!(first.id, second.id);
         assert_ne!(first.public_key(), second.public_key());
-        assert!(second.life.while_alive(|| ()).is_some());
+        assert!(second.lifecycle.while_alive(|| ()).is_some());
     }
 
     #[test]

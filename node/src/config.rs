@@ -22,7 +22,7 @@ use crate::config::table::{Setting, Table};
 use crate::sys::redact::redact_url;
 
 pub use self::keys::{
-    AuthConfig, GcConfig, HttpConfig, LogConfig, MeshConfig, NixStoreConfig, OidcConfig,
+    AuthConfig, ClusterConfig, GcConfig, HttpConfig, LogConfig, NixStoreConfig, OidcConfig,
     PullThroughConfig, PushConfig, S3Config, StoreConfig, UpstreamConfig,
 };
 pub use self::value::{duration, path, size};
@@ -45,7 +45,7 @@ pub struct Config {
     pub(crate) push: PushConfig,
     pub(crate) auth: AuthConfig,
     pub(crate) gc: GcConfig,
-    pub(crate) mesh: MeshConfig,
+    pub(crate) cluster: ClusterConfig,
     /// `[nix-store]`
     pub nix_store: NixStoreConfig,
     /// A pattern of `nix-store.exclude` that matches no name. The node then offers no path, since
@@ -217,8 +217,8 @@ impl Layers {
     /// Checks every value, and that the values agree with each other.
     pub fn config(&self) -> Result<Config, ConfigError> {
         let (mut config, top) = (self.each_value()?, &self.top);
-        let (mesh, client) = (&config.mesh, "mesh.relay-client");
-        if !mesh.relays.is_empty() && !mesh.relay_client && top.set.contains_key(client) {
+        let (cluster, client) = (&config.cluster, "mesh.relay-client");
+        if !cluster.relays.is_empty() && !cluster.relay_client && top.set.contains_key(client) {
             return Err(top.bad_value(client, "false", "true where mesh.relays names some"));
         }
         self.check_pair("s3.access-key-id-file", "s3.secret-access-key-file")?;
@@ -265,7 +265,7 @@ impl Layers {
             push: PushConfig::read(top)?,
             auth: AuthConfig::read(top)?,
             gc: GcConfig::read(top)?,
-            mesh: MeshConfig::read(top)?,
+            cluster: ClusterConfig::read(top)?,
             exclude_fault: exclude_fault(top, &nix_store.exclude),
             nix_store,
             s3: bucket(top)?,
@@ -339,7 +339,7 @@ fn oidc(table: &Table) -> Result<OidcConfig, ConfigError> {
         &mut rights.configure_retention
     });
     grant(&config.destroy_cache, |rights| &mut rights.destroy);
-    let caches = CacheRights::adding_up(entries);
+    let caches = CacheRights::cumulative(entries);
     config.caches = caches.ok_or_else(|| table.missing("oidc.pull", "fewer caches"))?;
     Ok(config)
 }

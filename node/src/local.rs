@@ -94,7 +94,7 @@ impl Local {
     }
 
     /// The cached narinfo response, if any.
-    pub(crate) fn remembered(&self, key: &Key) -> Option<Arc<Rendered>> {
+    pub(crate) fn cached_narinfo(&self, key: &Key) -> Option<Arc<Rendered>> {
         self.narinfos.follow(self.store.evicted_paths());
         self.narinfos.find(key)
     }

@@ -11,12 +11,12 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 
-use crate::metrics::mesh::MeshMetrics;
+use crate::metrics::cluster::ClusterMetrics;
 use crate::metrics::table::{
     BucketMetrics, GcMetrics, Level, NixStoreMetrics, PushMetrics, StoreMetrics, registered,
 };
 
-pub(crate) mod mesh;
+pub(crate) mod cluster;
 mod table;
 
 /// All counters and gauges of a node.
@@ -32,7 +32,7 @@ pub(crate) struct Metrics {
     pub(crate) gc: GcMetrics,
     pub(crate) store: StoreMetrics,
     pub(crate) bucket: BucketMetrics,
-    pub(crate) mesh: MeshMetrics,
+    pub(crate) cluster: ClusterMetrics,
     pub(crate) nix_store: NixStoreMetrics,
     pub(crate) connections: Gauge,
     /// Set on scrape.
@@ -123,7 +123,7 @@ impl Metrics {
             gc: GcMetrics::new(registry),
             store: StoreMetrics::new(registry),
             bucket: BucketMetrics::new(registry),
-            mesh: MeshMetrics::new(registry),
+            cluster: ClusterMetrics::new(registry),
             connections: registered(registry, "connections", "Open client connections"),
             connections_refused: registered(
                 registry,
@@ -190,7 +190,7 @@ impl Metrics {
     }
 
     /// All metrics as OpenMetrics. There a counter `x_total` also claims the name `x`, which the older
-    /// gauges of the mesh have, so those counters go without a type.
+    /// gauges of the cluster have, so those counters go without a type.
     pub(crate) fn open_metrics(&self) -> String {
         with_full_names(&self.encoded(), "attic_node_mesh_", "unknown")
     }
@@ -244,7 +244,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::metrics::mesh::{MESH_NUMBERS, Number};
+    use crate::metrics::cluster::{CLUSTER_METRICS, Kind};
 
     /// G11: `/metrics` is primed at 0.
     #[test]
@@ -279,19 +279,21 @@ mod tests {
         assert!(text.contains("attic_node_process_resident_memory_bytes "));
     }
 
-    /// Mesh counters are also exported under their legacy gauge names.
+    /// Cluster counters are also exported under their legacy gauge names.
     #[test]
-    fn mesh_counters_keep_their_legacy_gauges() {
+    fn cluster_counters_keep_their_legacy_gauges() {
         let metrics = Metrics::new();
-        metrics.mesh.set(std::array::from_fn(|place| place as u64));
+        metrics
+            .cluster
+            .set(std::array::from_fn(|place| place as u64));
         let text = metrics.text();
         let has = |line: &str| text.lines().any(|there| there == line);
-        for (value, (number, name, _)) in MESH_NUMBERS.iter().enumerate() {
+        for (value, (kind, name, _)) in CLUSTER_METRICS.iter().enumerate() {
             let name = format!("attic_node_mesh_{name}");
             assert!(has(&format!("# TYPE {name} gauge")), "{name}\n{text}");
             assert!(has(&format!("{name} {value}")), "{name}\n{text}");
             let is_counter = has(&format!("# TYPE {name}_total counter"));
-            assert_eq!(is_counter, *number == Number::Count, "{name}");
+            assert_eq!(is_counter, *kind == Kind::Total, "{name}");
             assert_eq!(has(&format!("{name}_total {value}")), is_counter, "{name}");
         }
     }

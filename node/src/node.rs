@@ -19,9 +19,9 @@ use tokio::sync::watch;
 use zeroize::Zeroizing;
 
 use crate::api::CachePatch;
-use crate::auth::book::{BookError, TokenBook};
 use crate::auth::token::{KeyError, TokenKeys};
-use crate::auth::{AdminToken, Doorkeeper};
+use crate::auth::token_store::{TokenStore, TokenStoreError};
+use crate::auth::{AdminToken, Authenticator};
 use crate::bucket::s3::S3Error;
 use crate::caches::{CacheError, Caches};
 use crate::cluster::MeshError;
@@ -247,11 +247,11 @@ fn prepare(config: Config) -> Result<(Lock, Arc<Services>, Option<FirstStart>), 
         );
     }
     let is_new = !data.identity().exists();
-    let doorkeeper = Doorkeeper {
+    let authenticator = Authenticator {
         admin: AdminToken::load_or_create(&data.admin_token())?,
         keys: token_keys(&config.auth)?,
     };
-    let tokens = TokenBook::open(data.tokens())?;
+    let tokens = TokenStore::open(data.tokens())?;
     let caches = Caches::load(data.clone())?;
     let store = Store::open(&data.store(), store_options(&config.store))?;
     // An interrupted first start, or the owner, may have made a cache already.
@@ -267,7 +267,7 @@ fn prepare(config: Config) -> Result<(Lock, Arc<Services>, Option<FirstStart>), 
     // Created last, so its presence means that first-start setup is complete.
     let identity = Identity::load_or_create(&data.identity())?;
 
-    let services = Services::new(config, identity, store, caches, doorkeeper, tokens);
+    let services = Services::new(config, identity, store, caches, authenticator, tokens);
     Ok((lock, Arc::new(services), first_start))
 }
 
@@ -405,9 +405,9 @@ pub enum StartError {
         /// The cause.
         source: KeyError,
     },
-    /// The token book cannot be read.
+    /// The token store cannot be read.
     #[error("read which tokens were revoked")]
-    Tokens(#[from] BookError),
+    Tokens(#[from] TokenStoreError),
     /// A cache cannot be used.
     #[error(transparent)]
     Cache(#[from] CacheError),

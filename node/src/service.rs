@@ -13,10 +13,10 @@ use parking_lot::Mutex;
 
 use crate::api::GcReply;
 use crate::api::sharing::SharingStatus;
-use crate::auth::Doorkeeper;
-use crate::auth::book::TokenBook;
+use crate::auth::Authenticator;
 use crate::auth::oidc::Providers;
 use crate::auth::pushers::Pushers;
+use crate::auth::token_store::TokenStore;
 use crate::caches::samples::Samples;
 use crate::caches::{Cache, Caches};
 use crate::cluster::Mesh;
@@ -87,9 +87,9 @@ pub(crate) struct Services {
     /// Paths to prefetch from upstreams.
     prefetches: Prefetches,
     pub(crate) sessions: Sessions,
-    pub(crate) doorkeeper: Doorkeeper,
+    pub(crate) authenticator: Authenticator,
     /// Tokens issued or revoked on this node.
-    pub(crate) tokens: TokenBook,
+    pub(crate) tokens: TokenStore,
     pub(crate) providers: Providers,
     /// Records the paths pushed by each token subject.
     pub(crate) pushers: Pushers,
@@ -109,8 +109,8 @@ impl Services {
         identity: Identity,
         store: Store,
         caches: Caches,
-        doorkeeper: Doorkeeper,
-        tokens: TokenBook,
+        authenticator: Authenticator,
+        tokens: TokenStore,
     ) -> Services {
         let mut metrics = Metrics::new();
         let urls = Vec::from_iter(config.upstreams.iter().map(|it| it.url.to_string()));
@@ -134,7 +134,7 @@ impl Services {
             foreseeing: Arc::default(),
             sharing: Arc::new(Sharing::new()),
             sessions: Sessions::new(config.push.sessions_max, config.push.session_idle),
-            doorkeeper,
+            authenticator,
             tokens,
             providers: Providers::new(&config.oidc),
             pushers: Pushers::new(local.data.pushers()),

@@ -41,7 +41,7 @@ use crate::cluster::slot::MeshSlot;
 use crate::config::{Config, PullThroughConfig, UpstreamConfig};
 use crate::metrics::UpstreamMetrics;
 use crate::sys::clock::unix_now;
-use crate::sys::http_client::{Client, FetchError, Trouble};
+use crate::sys::http_client::{Client, FailureKind, FetchError};
 use crate::sys::log::{TRACED, chain};
 use crate::sys::recent::{Bounds, Recent};
 use crate::sys::task::{blocking, spawn};
@@ -346,7 +346,7 @@ impl Upstreams {
     pub(crate) fn measure(&self) {
         for upstream in &self.inner.upstreams {
             let (health, metrics) = (upstream.health(), &upstream.metrics);
-            metrics.unavailable.set(u64::from(!health.is_well()));
+            metrics.unavailable.set(u64::from(!health.is_healthy()));
             let latency = health.latency.unwrap_or_default();
             metrics.latency.set(latency.as_secs_f64());
         }
@@ -555,7 +555,7 @@ impl Inner {
         let upstream = &self.upstreams[found.upstream];
         let (url, path) = (&upstream.config.url, &found.info.path);
         tracing::warn!(%url, %path, fault, "upstream gives wrong bytes");
-        upstream.note(Trouble::Broken, fault.to_owned());
+        upstream.note(FailureKind::Immediate, fault.to_owned());
         self.skip_nar(found);
     }
 
@@ -644,9 +644,9 @@ impl Upstream {
     /// Records a good response, and logs the end of an outage.
     fn answered(&self, note: impl FnOnce(&mut Health)) {
         let mut health = self.health();
-        let failing_since = health.failing_since.filter(|_| !health.is_well());
+        let failing_since = health.failing_since.filter(|_| !health.is_healthy());
         note(&mut health);
-        let is_well = health.is_well();
+        let is_well = health.is_healthy();
         drop(health);
         if let Some(since) = failing_since.filter(|_| is_well) {
             let (url, seconds) = (&self.config.url, since.elapsed().as_secs());
@@ -655,10 +655,10 @@ impl Upstream {
     }
 
     fn failed(&self, error: &FetchError) {
-        self.note(error.trouble(), chain(error));
+        self.note(error.kind(), chain(error));
     }
 
-    fn note(&self, trouble: Trouble, cause: String) {
+    fn note(&self, trouble: FailureKind, cause: String) {
         self.metrics.errors.inc();
         let mut health = self.health();
         let was_open = health.is_open();
@@ -675,8 +675,8 @@ impl Upstream {
     fn strange(&self, fault: &str) {
         self.metrics.errors.inc();
         let mut health = self.health();
-        let was_well = health.is_well();
-        health.answered_strangely(Instant::now(), fault.to_owned());
+        let was_well = health.is_healthy();
+        health.answered_invalid(Instant::now(), fault.to_owned());
         drop(health);
         if was_well {
             let url = &self.config.url;
@@ -713,7 +713,7 @@ impl Upstream {
         UpstreamStatus {
             url: self.config.url.to_string(),
             priority: self.priority.load(Ordering::Relaxed),
-            healthy: health.is_well(),
+            healthy: health.is_healthy(),
             failing_since: health.failing_since.map(unix),
             last_error: health.last_error.clone(),
             latency_ms: health.latency.map(millis),

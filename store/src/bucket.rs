@@ -28,7 +28,7 @@ mod index;
 pub use index::BucketIndex;
 
 /// The future returned by a bucket operation.
-pub type Answer<'a, T> = Pin<Box<dyn Future<Output = Result<T, BucketError>> + Send + 'a>>;
+pub type BucketFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, BucketError>> + Send + 'a>>;
 
 /// Objects under one prefix of one bucket.
 ///
@@ -46,35 +46,35 @@ pub trait Bucket: Send + Sync {
     /// **Errors**: [`Unclear`](BucketError::Unclear) if the object may have been written, or may
     /// still be: the key must not be reused. [`Unreachable`](BucketError::Unreachable) if nothing
     /// was sent. Any other error means the write was rejected.
-    fn put<'a>(&'a self, key: &'a str, body: Bytes) -> Answer<'a, ()>;
+    fn put<'a>(&'a self, key: &'a str, body: Bytes) -> BucketFuture<'a, ()>;
 
     /// Reads exactly this range of an object, with retries. An empty range sends no request.
     ///
     /// **Errors**: [`Truncated`](BucketError::Truncated) when the object ends before the range does.
-    fn get_range<'a>(&'a self, key: &'a str, range: Range<u64>) -> Answer<'a, Bytes>;
+    fn get_range<'a>(&'a self, key: &'a str, range: Range<u64>) -> BucketFuture<'a, Bytes>;
 
     /// Reads a whole object of at most `len_max` bytes, with retries.
     ///
     /// **Errors**: [`TooLong`](BucketError::TooLong) if the object is longer; the body is not read.
-    fn get<'a>(&'a self, key: &'a str, len_max: u64) -> Answer<'a, Bytes>;
+    fn get<'a>(&'a self, key: &'a str, len_max: u64) -> BucketFuture<'a, Bytes>;
 
     /// Fetches an object's length in bytes, with retries. `None` if the object does not exist.
     ///
     /// May also return `None` if the bucket does not exist.
-    fn head<'a>(&'a self, key: &'a str) -> Answer<'a, Option<u64>>;
+    fn head<'a>(&'a self, key: &'a str) -> BucketFuture<'a, Option<u64>>;
 
     /// Lists one page of objects whose keys start with `prefix` and sort after `after`, in
     /// ascending byte order, with retries.
     ///
     /// `prefix` need not end at a slash, and may be empty. `after` may be any string, because a
     /// page can end with a key written by another program.
-    fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> Answer<'a, Page>;
+    fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> BucketFuture<'a, Page>;
 
     /// Deletes an object, with retries. Succeeds if the object does not exist.
     ///
     /// **Errors**: [`Unclear`](BucketError::Unclear) if the object may have been deleted, or may
     /// still be.
-    fn delete<'a>(&'a self, key: &'a str) -> Answer<'a, ()>;
+    fn delete<'a>(&'a self, key: &'a str) -> BucketFuture<'a, ()>;
 
     /// Request counters since startup.
     fn counters(&self) -> Counters;
@@ -332,7 +332,7 @@ pub enum BucketError {
     },
     /// The server's response is inconsistent.
     #[error("bucket answers {operation} {key} with a contradiction: {reason}")]
-    Lied {
+    InvalidResponse {
         /// The operation.
         operation: Operation,
         /// The key or prefix.
@@ -381,7 +381,7 @@ impl BucketError {
     }
 
     /// Whether the error is transient, so a later retry may succeed.
-    pub fn is_passing(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         matches!(
             self,
             BucketError::Busy { .. }

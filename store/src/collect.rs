@@ -116,7 +116,7 @@ impl Store {
     }
 
     /// Predicts a collection as if the paths in `without` were removed. Changes nothing.
-    pub fn foresee(
+    pub fn collect_dry_run(
         &self,
         options: &CollectOptions,
         without: &HashSet<(CacheName, StorePathHash)>,

@@ -90,7 +90,7 @@ impl TokenCreateArgs {
             &mut may.configure_retention
         });
         grant(&self.destroy_cache, |may| &mut may.destroy);
-        CacheRights::adding_up(granted)
+        CacheRights::cumulative(granted)
     }
 }
 

@@ -14,7 +14,7 @@ use attic_node_core::api::token::{
 };
 use attic_node_core::api::wire::{CHUNK_PROOF_LEN, commit_body, ids_body, parse_bitmap};
 use attic_node_core::api::{
-    AtticNars, CacheCreate, CachePatch, CacheView, ChunksReply, ClusterInit, ClusterMade,
+    AtticNars, CacheCreate, CachePatch, CacheView, ChunksReply, ClusterCreated, ClusterInit,
     ClusterView, CommitOutcome, CommitReply, CommitRequest, GcReply, GcRequest, GcStatus,
     InviteReply, InviteRequest, JoinReply, JoinRequest, KeyImport, KeyRotate, LeaveReply,
     LeaveRequest, NodeId, Nothing, PathPage, PeerView, PinPut, PinView, PushPlan, PushSession,
@@ -216,7 +216,7 @@ impl Client {
         self.get("cluster").await?.json()
     }
 
-    pub(crate) async fn init_cluster(&self, init: &ClusterInit) -> Result<ClusterMade> {
+    pub(crate) async fn init_cluster(&self, init: &ClusterInit) -> Result<ClusterCreated> {
         let call = Call::post("cluster/init", init).once();
         self.call(call).await?.json()
     }

@@ -138,7 +138,7 @@ async fn issue(
     let patterns = caches
         .iter()
         .filter_map(|cache| cache.as_str().parse().ok());
-    let rights = CacheRights::adding_up(patterns.map(|pattern| (pattern, PULL)));
+    let rights = CacheRights::cumulative(patterns.map(|pattern| (pattern, PULL)));
     let too_many = || {
         CliError::Usage(format!(
             "a token is for at most {} caches",

@@ -3,7 +3,7 @@
 //! Invite requests are recorded. The text of a ticket selects the outcome of a join.
 
 use attic_node_core::api::{
-    ClusterCache, ClusterInit, ClusterMade, ClusterView, Direction, InviteReply, InviteRequest,
+    ClusterCache, ClusterCreated, ClusterInit, ClusterView, Direction, InviteReply, InviteRequest,
     JoinReply, JoinRequest, JoinedCache, LeaveReply, LeaveRequest, LogUsage, NodeId, Nothing,
     PeerState, PeerView, RenamedCache, Reporter, RevokeReply, Revoked, Role,
 };
@@ -84,7 +84,7 @@ impl Cluster {
         let name = init.name.clone().unwrap_or_else(|| "host".into());
         self.name = Some(name.clone());
         let cluster = cluster_id();
-        json(&ClusterMade { cluster, name })
+        json(&ClusterCreated { cluster, name })
     }
 
     fn join(&mut self, request: &JoinRequest) -> Answer {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! GET    cluster                          -> ClusterView    404 in none
-//! POST   cluster/init      ClusterInit    -> ClusterMade    201
+//! POST   cluster/init      ClusterInit    -> ClusterCreated    201
 //! POST   cluster/invites   InviteRequest  -> InviteReply    201
 //! POST   cluster/join      JoinRequest    -> JoinReply
 //! POST   cluster/leave     LeaveRequest   -> LeaveReply
@@ -54,9 +54,9 @@ pub struct ClusterInit {
     pub name: Option<String>,
 }
 
-/// The cluster that [`ClusterInit`] made.
+/// The cluster that [`ClusterInit`] created.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClusterMade {
+pub struct ClusterCreated {
     /// The cluster's permanent id.
     #[serde(with = "text")]
     pub cluster: ClusterId,
@@ -556,11 +556,11 @@ mod tests {
     #[test]
     fn ids_are_text_and_must_be_ids() {
         let made = json!({ "cluster": "0f".repeat(16), "name": "office" });
-        let parsed: ClusterMade = from_value(made.clone()).unwrap();
+        let parsed: ClusterCreated = from_value(made.clone()).unwrap();
         assert_eq!(to_value(parsed).unwrap(), made);
         for bad in [json!("0f"), json!([1, 2]), json!(null)] {
             let made = json!({ "cluster": bad, "name": "office" });
-            assert!(from_value::<ClusterMade>(made).is_err());
+            assert!(from_value::<ClusterCreated>(made).is_err());
         }
     }
 

@@ -100,7 +100,7 @@ impl CacheRights {
 
     /// Builds cumulative rights: each pattern also gets the rights of the patterns that contain it.
     /// `None` for too many entries.
-    pub fn adding_up(entries: impl IntoIterator<Item = (Pattern, Rights)>) -> Option<CacheRights> {
+    pub fn cumulative(entries: impl IntoIterator<Item = (Pattern, Rights)>) -> Option<CacheRights> {
         let entries: Vec<_> = entries.into_iter().collect();
         let total = |pattern: &Pattern| {
             let wider = entries.iter().filter(|(wide, _)| pattern.within(wide));
@@ -263,7 +263,7 @@ mod tests {
         let mut reversed = asked.clone();
         reversed.reverse();
         for entries in [asked, reversed] {
-            let claim = CacheRights::adding_up(entries).unwrap();
+            let claim = CacheRights::cumulative(entries).unwrap();
             assert_eq!(of(&claim, "team-a"), r#"{"r":1,"w":1,"d":1}"#);
             assert_eq!(of(&claim, "team-b"), r#"{"r":1,"w":1}"#);
             assert_eq!(of(&claim, "other"), pull);

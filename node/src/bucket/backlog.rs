@@ -143,7 +143,7 @@ impl Backlog {
         let cause = chain(error);
         let before = self.state.lock().progress.trouble.replace(cause.clone());
         match error {
-            WriteError::Bucket(error) if error.is_passing() => {
+            WriteError::Bucket(error) if error.is_transient() => {
                 shared.outage.goes_on(&shared.name, Asked::ToWrite, error);
                 // The index task polls the bucket until it recovers.
                 shared.news.notify_one();

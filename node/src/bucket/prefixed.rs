@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use attic_store::bucket::{Answer, Bucket, Counters, Health, Page};
+use attic_store::bucket::{Bucket, BucketFuture, Counters, Health, Page};
 use bytes::Bytes;
 
 pub(crate) struct Prefixed {
@@ -22,23 +22,23 @@ impl Prefixed {
 }
 
 impl Bucket for Prefixed {
-    fn put<'a>(&'a self, key: &'a str, body: Bytes) -> Answer<'a, ()> {
+    fn put<'a>(&'a self, key: &'a str, body: Bytes) -> BucketFuture<'a, ()> {
         Box::pin(async move { self.whole.put(&self.key(key), body).await })
     }
 
-    fn get_range<'a>(&'a self, key: &'a str, range: Range<u64>) -> Answer<'a, Bytes> {
+    fn get_range<'a>(&'a self, key: &'a str, range: Range<u64>) -> BucketFuture<'a, Bytes> {
         Box::pin(async move { self.whole.get_range(&self.key(key), range).await })
     }
 
-    fn get<'a>(&'a self, key: &'a str, len_max: u64) -> Answer<'a, Bytes> {
+    fn get<'a>(&'a self, key: &'a str, len_max: u64) -> BucketFuture<'a, Bytes> {
         Box::pin(async move { self.whole.get(&self.key(key), len_max).await })
     }
 
-    fn head<'a>(&'a self, key: &'a str) -> Answer<'a, Option<u64>> {
+    fn head<'a>(&'a self, key: &'a str) -> BucketFuture<'a, Option<u64>> {
         Box::pin(async move { self.whole.head(&self.key(key)).await })
     }
 
-    fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> Answer<'a, Page> {
+    fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> BucketFuture<'a, Page> {
         let (prefix, after) = (self.key(prefix), after.map(|after| self.key(after)));
         Box::pin(async move {
             let mut page = self.whole.list(&prefix, after.as_deref()).await?;
@@ -51,7 +51,7 @@ impl Bucket for Prefixed {
         })
     }
 
-    fn delete<'a>(&'a self, key: &'a str) -> Answer<'a, ()> {
+    fn delete<'a>(&'a self, key: &'a str) -> BucketFuture<'a, ()> {
         Box::pin(async move { self.whole.delete(&self.key(key)).await })
     }
 

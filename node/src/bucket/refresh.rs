@@ -164,7 +164,7 @@ impl SharedBucket {
                 PackEnd::Damaged => break,
             }
         }
-        Err(BucketError::Lied {
+        Err(BucketError::InvalidResponse {
             operation: Operation::Get,
             key,
             reason: "not a complete pack".to_owned(),

@@ -15,7 +15,7 @@ pub(crate) trait Announce: Send + Sync {
     fn is_accepted(&self, id: CacheId) -> bool;
 
     /// The reason why the cluster ignores this node, if it does.
-    fn why_out(&self) -> Option<&'static str>;
+    fn exclusion_reason(&self) -> Option<&'static str>;
 
     /// Whether another member holds the path.
     fn is_elsewhere(&self, id: CacheId, hash: &StorePathHash) -> bool;

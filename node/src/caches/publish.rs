@@ -60,8 +60,8 @@ impl Publisher {
             true => self.checked_row(cache, info, arrival),
             false => Err(PublishError::Duplicate),
         };
-        let outcome = cache.life.while_alive(|| {
-            let _locks = cache.life.paths.lock(&hashes);
+        let outcome = cache.lifecycle.while_alive(|| {
+            let _locks = cache.lifecycle.paths.lock(&hashes);
             let mut batch: Batch = infos.into_iter().map(check).collect();
             // Refused paths replace nothing, so they free no quota.
             let _room = match self.room(cache, to_write(&batch).map(|row| &row.info)) {
@@ -106,7 +106,7 @@ impl Publisher {
             return Ok(None);
         }
         let held = || self.store.nar_bytes(&cache.name);
-        let room = cache.life.arrivals.admit(bytes, quota, held)?;
+        let room = cache.lifecycle.arrivals.admit(bytes, quota, held)?;
         room.map(Some)
             .ok_or_else(|| PublishError::Quota(cache.name.clone(), quota))
     }
@@ -132,7 +132,7 @@ impl Publisher {
             return Ok(());
         };
         self.check_standing(cache)?;
-        let outcome = cache.life.while_alive(|| {
+        let outcome = cache.lifecycle.while_alive(|| {
             let noted = cluster.note(id, hashes);
             let noted = noted.map_err(|error| PublishError::Outbox(Arc::new(error)))?;
             for group in noted.chunks(GROUP) {
@@ -145,7 +145,7 @@ impl Publisher {
                     self.change_page(cache, group, vouch)?;
                 }
                 // Ensures a path's records are announced in the order of its rows.
-                let _locks = cache.life.paths.lock(group);
+                let _locks = cache.lifecycle.paths.lock(group);
                 cluster.announce(cache, id, group);
             }
             Ok(())
@@ -157,8 +157,8 @@ impl Publisher {
     /// on the node pushed to. True if the path is new here.
     pub(crate) fn keep(&self, cache: &Cache, info: PathInfo) -> Result<bool, PublishError> {
         let hash = *info.path.hash();
-        let outcome = cache.life.while_alive(|| {
-            let _locks = cache.life.paths.lock(&[hash]);
+        let outcome = cache.lifecycle.while_alive(|| {
+            let _locks = cache.lifecycle.paths.lock(&[hash]);
             let Checked { row, needs_write } = self.checked_row(cache, info, Arrival::Pushed)?;
             if needs_write {
                 self.commit(cache, vec![row], Arrival::Pushed)?;
@@ -187,7 +187,11 @@ impl Publisher {
             }
         };
         let change = || self.change_page(cache, &[*announced.path.hash()], follow);
-        cache.life.while_alive(change).unwrap_or(Ok(0)).map(|_| ())
+        cache
+            .lifecycle
+            .while_alive(change)
+            .unwrap_or(Ok(0))
+            .map(|_| ())
     }
 
     /// Adds the cache's signature to all its paths, a page at a time. Returns how many it signed.
@@ -207,7 +211,7 @@ impl Publisher {
         change: &dyn Fn(&Cache, &mut PathInfo),
     ) -> Result<u64, StoreError> {
         // A path that is being signed with earlier keys must be stored before the pages are read.
-        cache.life.paths.wait_for_holders();
+        cache.lifecycle.paths.wait_for_holders();
         let (mut changed, mut after) = (0, None);
         loop {
             let page = self.store.paths(&cache.name, after, SIGN_PAGE)?;
@@ -217,7 +221,7 @@ impl Publisher {
             after = Some(*last.info.path.hash());
             let hashes: Vec<_> = page.iter().map(|row| *row.info.path.hash()).collect();
             let change_page = || self.change_page(cache, &hashes, change);
-            changed += cache.life.while_alive(change_page).unwrap_or(Ok(0))?;
+            changed += cache.lifecycle.while_alive(change_page).unwrap_or(Ok(0))?;
         }
     }
 
@@ -246,7 +250,7 @@ impl Publisher {
         hashes: &[StorePathHash],
         change: impl Fn(&Cache, &mut PathInfo),
     ) -> Result<u64, StoreError> {
-        let _locks = cache.life.paths.lock(hashes);
+        let _locks = cache.lifecycle.paths.lock(hashes);
         let Some(cache) = &self.latest(cache) else {
             return Ok(0);
         };
@@ -324,8 +328,11 @@ impl Publisher {
 
     /// Refuses writes to a shared cache if the cluster would ignore this node's records.
     fn check_standing(&self, cache: &Cache) -> Outcome {
-        let why = self.cluster.of(cache).and_then(|(_, it)| it.why_out());
-        why.map_or(Ok(()), |why| Err(PublishError::Out(why)))
+        let why = self
+            .cluster
+            .of(cache)
+            .and_then(|(_, it)| it.exclusion_reason());
+        why.map_or(Ok(()), |why| Err(PublishError::Excluded(why)))
     }
 
     /// Commits and announces the rows that passed.

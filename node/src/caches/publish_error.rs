@@ -26,13 +26,13 @@ pub(crate) enum PublishError {
     NoKey(CacheName),
     /// This node is out of the cluster that has the cache.
     #[error("{0}")]
-    Out(&'static str),
+    Excluded(&'static str),
     /// This node lacks the cache's key, and a key holder refused to sign.
     #[error("{0}")]
     NotSigned(String),
     /// This node lacks the cache's key, and no key holder can sign right now.
     #[error("{0}")]
-    NotNow(String),
+    SignerUnavailable(String),
     #[error("{0} signatures are too many")]
     TooManySignatures(usize),
     #[error("the cache holds this path with other contents")]
@@ -58,10 +58,10 @@ pub(crate) enum PublishError {
 
 impl PublishError {
     /// Whether the error is transient, so a retry may succeed.
-    pub(crate) fn is_passing(&self) -> bool {
+    pub(crate) fn is_transient(&self) -> bool {
         matches!(
             self,
-            PublishError::Store(_) | PublishError::Commit(_) | PublishError::NotNow(_)
+            PublishError::Store(_) | PublishError::Commit(_) | PublishError::SignerUnavailable(_)
         )
     }
 }

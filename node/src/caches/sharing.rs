@@ -48,10 +48,10 @@ impl Caches {
     }
 
     /// Re-shares a cache with the cluster this node had left, under its local name. The `left`
-    /// marker stays until [`Caches::finish_coming_back`].
+    /// marker stays until [`Caches::finish_resharing`].
     ///
     /// **Errors**: file errors; the cache then stays local.
-    pub(crate) fn come_back(
+    pub(crate) fn reshare(
         &self,
         name: &CacheName,
         change: impl FnOnce(&CacheName, &mut Settings),
@@ -65,7 +65,7 @@ impl Caches {
     /// Clears a re-shared cache's `left` marker, unless the node has left again.
     ///
     /// **Errors**: file errors; the marker then stays.
-    pub(crate) fn finish_coming_back(&self, name: &CacheName) -> Result<(), CacheError> {
+    pub(crate) fn finish_resharing(&self, name: &CacheName) -> Result<(), CacheError> {
         let (_writer, old, mut settings) = self.begin(name)?;
         if old.settings.shared_as.is_none() {
             return Ok(());

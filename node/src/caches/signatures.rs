@@ -34,7 +34,7 @@ pub(crate) fn is_signed(cache: &Cache, info: &PathInfo) -> bool {
 
 /// Adds this node's signatures to a cluster path, whose original signer may have been offline since
 /// a key rotation. Paths without a valid cache signature are unchanged.
-pub(crate) fn vouched(cache: &Cache, mut info: PathInfo) -> PathInfo {
+pub(crate) fn countersigned(cache: &Cache, mut info: PathInfo) -> PathInfo {
     let own = cache.secret.as_ref().map(SecretKey::public);
     // If the cache has a newer key that has not arrived yet, the local key may be retired.
     let is_in_force = own.is_some() && own == cache.public_key();
@@ -55,7 +55,7 @@ pub(crate) fn may_show(cache: &Cache, info: &PathInfo) -> bool {
 ///
 /// Attic names keys after caches, so another server's `ci` cache has a different key of the same
 /// name.
-pub(crate) fn drop_namesakes(cache: &Cache, info: &mut PathInfo) {
+pub(crate) fn drop_invalid_signatures(cache: &Cache, info: &mut PathInfo) {
     let fingerprint = info.fingerprint(&cache.settings.store_dir);
     let is_namesake = |signature: &Signature| is_namesake(cache, &fingerprint, signature);
     info.signatures.retain(|signature| !is_namesake(signature));

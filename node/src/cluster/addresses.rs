@@ -9,13 +9,13 @@ use attic_p2p::network::{Direction, PeerInfo};
 
 use crate::cluster::Mesh;
 use crate::cluster::query::with_peer_id;
-use crate::config::MeshConfig;
+use crate::config::ClusterConfig;
 use crate::sys::interfaces::{self, Rank};
 
 impl Mesh {
     /// This node's addresses, best first: the configured ones, then those that other machines most
     /// likely reach. A ticket has room for only a few.
-    pub(crate) fn addresses(&self, config: &MeshConfig) -> Vec<Multiaddr> {
+    pub(crate) fn addresses(&self, config: &ClusterConfig) -> Vec<Multiaddr> {
         let announced = parse_all(&config.announce);
         // The network's list includes the announced addresses.
         let mut others = self.network.listen_addresses();
@@ -31,7 +31,7 @@ impl Mesh {
 
     /// This node's best address, a direct and a relayed address of each peer, and this node's other
     /// addresses. Any of these nodes can admit the holder of an open ticket.
-    pub(crate) fn addresses_of_all(&self, config: &MeshConfig) -> Vec<(NodeId, Multiaddr)> {
+    pub(crate) fn addresses_of_all(&self, config: &ClusterConfig) -> Vec<(NodeId, Multiaddr)> {
         let own = self.addresses(config).into_iter();
         let mut own = own.map(|address| (self.me, address));
         let mut all = Vec::from_iter(own.next());

@@ -34,7 +34,7 @@ use thiserror::Error;
 use tokio::sync::mpsc;
 
 use crate::api::token::TokenId;
-use crate::auth::book::TokenBook;
+use crate::auth::token_store::TokenStore;
 use crate::bucket::backlog::Key;
 use crate::caches::announce::GROUP;
 use crate::caches::{Cache, CacheError};
@@ -355,7 +355,7 @@ impl Announcer {
     }
 
     /// Announces local token revocations that this node has not announced yet.
-    pub(crate) fn announce_revoked_tokens(&self, tokens: &TokenBook) {
+    pub(crate) fn announce_revoked_tokens(&self, tokens: &TokenStore) {
         let is_announced = |mark: &TokenId, at: u64| {
             let mut revokers = self.view.token_revokers(mark).into_iter();
             revokers.any(|(node, since)| node == self.me && since.0 >= at)

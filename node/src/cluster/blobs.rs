@@ -25,7 +25,9 @@ impl Mesh {
             _ => None,
         };
         let first = Query::Blob { cache, key }.race(&self.network, writers.await, accept);
-        timeout(self.local.config.mesh.deadline, first).await.ok()?
+        timeout(self.local.config.cluster.deadline, first)
+            .await
+            .ok()?
     }
 
     /// A local blob, if the peer may read its cache. Blocks on the disk.

@@ -3,13 +3,13 @@
 use attic_p2p::network::Status as NetworkStatus;
 
 use crate::cluster::Mesh;
-use crate::metrics::mesh::MESH_NUMBERS;
+use crate::metrics::cluster::CLUSTER_METRICS;
 use crate::transfer::exchange::BanCause;
 use crate::transfer::offer::Offer;
 
 impl Mesh {
-    /// Metric values, in the order of [`MESH_NUMBERS`].
-    pub(crate) fn numbers(&self) -> [u64; MESH_NUMBERS.len()] {
+    /// Metric values, in the order of [`CLUSTER_METRICS`].
+    pub(crate) fn numbers(&self) -> [u64; CLUSTER_METRICS.len()] {
         let (stats, segments, bytes) = self.view.sizes();
         let counters = *self.counters.borrow();
         let status = self.network.status();

@@ -81,7 +81,7 @@ impl Announce for Mesh {
         self.announcer.is_accepted(id)
     }
 
-    fn why_out(&self) -> Option<&'static str> {
+    fn exclusion_reason(&self) -> Option<&'static str> {
         let forked = self.view.is_quarantined(self.me).then_some(FORKED);
         forked.or_else(|| self.members.own_revocation().map(|_| REVOKED))
     }

@@ -72,7 +72,7 @@ impl Mesh {
         if newcomer.is_none() {
             announcer.settle();
         }
-        let (config, view) = (&local.config.mesh, announcer.view.clone());
+        let (config, view) = (&local.config.cluster, announcer.view.clone());
 
         let topic = Topic::new(format!("attic-node/{cluster}/log"));
         let options = NetworkOptions {
@@ -201,7 +201,7 @@ fn load(
         certificate: charter.certificate.clone(),
         unseal: keyring.clone(),
         log,
-        log_len_max: local.config.mesh.log_max,
+        log_len_max: local.config.cluster.log_max,
         seed: u64::from_le_bytes(random()),
     });
     let replica = replica.map_err(|error| MeshError::Log(error.source))?;

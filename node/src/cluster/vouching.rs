@@ -14,7 +14,7 @@ use attic_store::{PathInfo, StorePathHash, TrustedKeys};
 use tokio::time::timeout;
 
 use crate::caches::Cache;
-use crate::caches::signatures::vouched;
+use crate::caches::signatures::countersigned;
 use crate::cluster::Mesh;
 use crate::cluster::query::{Query, Reply};
 use crate::sys::task::blocking;
@@ -25,7 +25,7 @@ impl Mesh {
         let fingerprint = record.info.fingerprint(&cache.settings.store_dir);
         let newest = TrustedKeys::new(cache.public_key());
         let is_current = |info: &PathInfo| newest.verify(&fingerprint, &info.signatures).is_some();
-        let info = vouched(cache, record.info.clone());
+        let info = countersigned(cache, record.info.clone());
         if is_current(&info) {
             return info;
         }
@@ -66,7 +66,7 @@ impl Mesh {
         let local = local.filter(|local| local.secret.is_some() && self.view.may_read(from, cache));
         let vouch = |hash: &StorePathHash| {
             let (local, record) = (local.as_ref()?, self.view.path(cache, hash)?);
-            let info = vouched(local, record.info.clone());
+            let info = countersigned(local, record.info.clone());
             Some(PathRecord { info, ..record })
         };
         Reply::paths(hashes.iter().map(vouch))

@@ -153,7 +153,7 @@ sections! {
         compact_below: f64 = Text("50%") => one(value::percent);
     }
 
-    struct MeshConfig in "mesh" {
+    struct ClusterConfig in "mesh" {
         /// Name of this node as shown on other nodes: 1 to 64 of [0-9A-Za-z ._-]. Unset means the
         /// name of the machine.
         name: Option<String> = Unset("build-1") => optional(value::node_name);

@@ -87,7 +87,7 @@ fn may_ask(server: &Server, caller: &Caller, method: &Method, path: &str) -> boo
     }
     if path == "/caches" {
         // The cache's name is in the body, so the handler checks the right.
-        return method == Method::POST && matches!(caller, Caller::Holder(_));
+        return method == Method::POST && matches!(caller, Caller::Token(_));
     }
     let Some(below) = path.strip_prefix("/caches/") else {
         return false;

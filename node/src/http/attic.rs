@@ -28,7 +28,7 @@ use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::caches::publish::Arrival;
 use crate::caches::settings::Settings as CacheSettings;
-use crate::caches::signatures::{drop_namesakes, is_signed};
+use crate::caches::signatures::{drop_invalid_signatures, is_signed};
 use crate::http::ingest::announced_len;
 use crate::http::request::{Shared, caller, parse_name};
 use crate::http::state::{Server, acquire};
@@ -98,8 +98,8 @@ fn denial(rights: &Rights) -> Failure {
 /// The authenticated caller. Others are refused before their body is read.
 fn known(server: &Server, headers: &HeaderMap) -> Result<Caller, Failure> {
     match caller(server, headers) {
-        caller @ (Caller::Admin | Caller::Holder(_)) => Ok(caller),
-        Caller::Anonymous | Caller::Stranger(_) => Err(denial(&Rights::NONE)),
+        caller @ (Caller::Admin | Caller::Token(_)) => Ok(caller),
+        Caller::Anonymous | Caller::Invalid(_) => Err(denial(&Rights::NONE)),
     }
 }
 
@@ -247,7 +247,7 @@ fn store_path(
     body: &mut dyn Read,
 ) -> Result<(Imported, Publication), Failure> {
     let mut info = path_info(&path, &cache.settings.store_dir)?;
-    drop_namesakes(cache, &mut info);
+    drop_invalid_signatures(cache, &mut info);
     if nar_len.is_some_and(|len| len != info.nar_size) {
         return Err(Failure::bad_request("the NAR's length is not nar_size"));
     }

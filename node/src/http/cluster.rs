@@ -8,7 +8,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 
 use crate::api::cluster::{
-    ClusterInit, ClusterMade, ClusterView, InviteReply, JoinReply, JoinRequest, LeaveReply,
+    ClusterCreated, ClusterInit, ClusterView, InviteReply, JoinReply, JoinRequest, LeaveReply,
     LeaveRequest, PeerView, RevokeReply,
 };
 use crate::http::request::{Created, Reply, Shared};
@@ -28,7 +28,7 @@ pub(crate) fn routes() -> Router<Arc<Server>> {
         .route("/peers/{node}/revoke", post(revoke))
 }
 
-async fn init(server: Shared, request: Request) -> Created<ClusterMade> {
+async fn init(server: Shared, request: Request) -> Created<ClusterCreated> {
     let ClusterInit { name } = server.json(request).await?;
     let reply = membership::init(&server.services, name);
     Ok((StatusCode::CREATED, Json(reply.await?)))

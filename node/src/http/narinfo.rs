@@ -48,7 +48,7 @@ pub(crate) fn remembered<B>(
     }
     let cache = server.local.caches.find(target.cache);
     let cache = cache.filter(|cache| cache.settings.public)?;
-    let rendered = server.local.remembered(&(cache.id, hash))?;
+    let rendered = server.local.cached_narinfo(&(cache.id, hash))?;
     let response = found(server, &cache, &hash, &rendered, headers);
     let status = response.status().as_u16();
     server.local.metrics.answered(Route::Narinfo, status);
@@ -63,7 +63,10 @@ pub(crate) async fn get(
     head: &Parts,
 ) -> Response<Body> {
     let zstd = reads_zstd(&head.headers);
-    let mut rendered = server.local.remembered(&(cache.id, hash)).filter(|_| zstd);
+    let mut rendered = server
+        .local
+        .cached_narinfo(&(cache.id, hash))
+        .filter(|_| zstd);
     if rendered.is_none() {
         let (reading, cache) = (Arc::clone(server), Arc::clone(&cache));
         let read = server.read("narinfo", move |_| render(&reading, &cache, &hash, zstd));

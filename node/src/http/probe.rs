@@ -12,7 +12,7 @@ use prometheus_client::metrics::counter::Counter;
 
 use crate::http::request::Shared;
 use crate::http::state::Server;
-use crate::metrics::mesh::MESH_NUMBERS;
+use crate::metrics::cluster::CLUSTER_METRICS;
 use crate::service::overview::{brief, current};
 
 /// The routes, without a prefix.
@@ -67,8 +67,8 @@ async fn metrics(server: Shared, headers: HeaderMap) -> impl IntoResponse {
         .map(|cluster| cluster.members.saturating_sub(cluster.connected + 1));
     server.local.metrics.members_away.set(away.unwrap_or(0));
     let mesh = server.services.mesh.get();
-    let numbers = mesh.map_or([0; MESH_NUMBERS.len()], |mesh| mesh.numbers());
-    server.local.metrics.mesh.set(numbers);
+    let numbers = mesh.map_or([0; CLUSTER_METRICS.len()], |mesh| mesh.numbers());
+    server.local.metrics.cluster.set(numbers);
     server.services.upstreams.measure();
     let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
     match accepted.is_some_and(prefers_open_metrics) {
@@ -116,9 +116,9 @@ mod tests {
     use axum::extract::State;
 
     use super::*;
-    use crate::auth::book::TokenBook;
     use crate::auth::token::TokenKeys;
-    use crate::auth::{AdminToken, Doorkeeper};
+    use crate::auth::token_store::TokenStore;
+    use crate::auth::{AdminToken, Authenticator};
     use crate::caches::Caches;
     use crate::config::{Config, Sources};
     use crate::service::Services;
@@ -136,11 +136,11 @@ mod tests {
             attic_p2p::identity::Identity::from_seed([1; 32]),
             Store::open(&data.store(), Options::default()).unwrap(),
             Caches::load(data.clone()).unwrap(),
-            Doorkeeper {
+            Authenticator {
                 admin: AdminToken::load_or_create(&data.admin_token()).unwrap(),
                 keys: TokenKeys::default(),
             },
-            TokenBook::open(data.tokens()).unwrap(),
+            TokenStore::open(data.tokens()).unwrap(),
         ));
         let status = async || ready(State(Server::new(&services))).await.0;
         assert_eq!(status().await, StatusCode::SERVICE_UNAVAILABLE);

@@ -110,7 +110,10 @@ pub(super) async fn note_attic_nars(
             });
         }
         let note = || server.local.store.set_upload_names(names);
-        Ok(cache.life.while_alive(note).ok_or_else(no_such_cache)??)
+        Ok(cache
+            .lifecycle
+            .while_alive(note)
+            .ok_or_else(no_such_cache)??)
     };
     try_blocking(note).await?;
     Ok(StatusCode::NO_CONTENT)

@@ -47,7 +47,7 @@ pub(crate) fn routes(server: &Arc<Server>) -> Router<Arc<Server>> {
 /// Refuses unauthenticated callers. A token's rights are checked later, once the cache is known.
 async fn admit(server: Shared, mut request: Request, next: Next) -> Response {
     let caller = caller(&server, request.headers());
-    if !matches!(caller, Caller::Holder(_))
+    if !matches!(caller, Caller::Token(_))
         && let Err(failure) = server.services.admitted(&caller)
     {
         return failure.into_response();
@@ -89,7 +89,7 @@ fn check(server: &Server, caller: &Caller, name: &CacheName) -> Result<(), Failu
         return Ok(());
     }
     let message = match caller {
-        Caller::Holder(token) if server.services.seems_revoked(token) => "the token was revoked",
+        Caller::Token(token) if server.services.seems_revoked(token) => "the token was revoked",
         _ => "the token does not allow pushing to this cache",
     };
     Err(Failure::new(Kind::Forbidden, message))

@@ -66,7 +66,7 @@ pub(crate) fn parse_name(name: &str) -> Result<CacheName, Failure> {
 /// Authenticates a request.
 pub(crate) fn caller(server: &Server, headers: &HeaderMap) -> Caller {
     let presented = headers.get(AUTHORIZATION).map(HeaderValue::as_bytes);
-    let caller = server.services.doorkeeper.authenticate(presented);
+    let caller = server.services.authenticator.authenticate(presented);
     server.services.vouched(caller)
 }
 

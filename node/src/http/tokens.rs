@@ -108,16 +108,16 @@ async fn inspect(server: Shared, request: Request) -> Reply<TokenReport> {
         expires_at: None,
         caches: Default::default(),
     };
-    let caller = server.services.doorkeeper.know(text.as_bytes());
+    let caller = server.services.authenticator.identify(text.as_bytes());
     match server.services.vouched(caller) {
         Caller::Admin => report.subject = Some("admin of this node".to_owned()),
-        Caller::Holder(token) => {
+        Caller::Token(token) => {
             report.refused_because = server.services.why_revoked(&token).map(str::to_owned);
             report.subject = token.subject;
             report.expires_at = token.expires_at;
             report.caches = token.caches;
         }
-        Caller::Stranger(error) => report.refused_because = Some(error.to_string()),
+        Caller::Invalid(error) => report.refused_because = Some(error.to_string()),
         Caller::Anonymous => {}
     }
     Ok(Json(report))

@@ -225,7 +225,10 @@ fn check_listing(text: &[u8]) -> Result<(), Failure> {
 fn put_blob(store: &Store, cache: &Cache, key: &BlobKey, bytes: &Bytes) -> Result<(), Failure> {
     key.check(bytes).map_err(Failure::bad_request)?;
     let put = || store.put_blob(&cache.name, &key.stored(), bytes);
-    Ok(cache.life.while_alive(put).ok_or_else(no_such_cache)??)
+    Ok(cache
+        .lifecycle
+        .while_alive(put)
+        .ok_or_else(no_such_cache)??)
 }
 
 const LOG_LEN_MAX: u64 = 64 << 20;

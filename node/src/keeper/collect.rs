@@ -81,7 +81,9 @@ async fn run_steps(
     let done = blocking(move || {
         // Collect garbage even if expiry failed.
         let report = match &expired {
-            Ok(expired) if order.dry_run => upkeep.local.store.foresee(&options, &expired.gone),
+            Ok(expired) if order.dry_run => {
+                upkeep.local.store.collect_dry_run(&options, &expired.gone)
+            }
             Ok(_) | Err(_) => upkeep.local.store.collect(&options),
         };
         // Even a failed run may have evicted paths.

@@ -24,7 +24,7 @@ use crate::sys::task::{blocking, spawn};
 
 /// Replicates queued paths until the mesh stops.
 pub(crate) async fn replicate(mesh: Arc<Mesh>) {
-    let wanted = mesh.local.config.mesh.replicas;
+    let wanted = mesh.local.config.cluster.replicas;
     loop {
         let due = mesh.replicas.take_due();
         if due.is_empty() {
@@ -219,7 +219,7 @@ async fn copy_sole_pushes(mesh: &Arc<Mesh>) {
 
 /// The paths pushed here that should have a copy, and have none on a peer or in the bucket.
 fn sole_pushes(mesh: &Mesh) -> Vec<Key> {
-    if mesh.local.config.mesh.replicas < 2 || mesh.view.is_only_member() {
+    if mesh.local.config.cluster.replicas < 2 || mesh.view.is_only_member() {
         return Vec::new();
     }
     let mut pending = mesh.replicas.pending();

@@ -166,12 +166,12 @@ pub(crate) fn sign_page(
         noted.map_err(|error| PublishError::Outbox(Arc::new(error)))?;
         for group in own.chunks(GROUP) {
             publisher.change_page(cache, group, sign_own)?;
-            let _locks = cache.life.paths.lock(group);
+            let _locks = cache.lifecycle.paths.lock(group);
             mesh.announcer.announce(cache, id, group);
         }
         Ok(())
     };
-    cache.life.while_alive(work).unwrap_or(Ok(()))
+    cache.lifecycle.while_alive(work).unwrap_or(Ok(()))
 }
 
 /// Poll interval for new keys and undecided paths.

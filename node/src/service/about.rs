@@ -19,7 +19,7 @@ pub(crate) async fn about(
 ) -> Result<About, Failure> {
     match caller {
         Caller::Anonymous => {}
-        Caller::Holder(token) if services.why_revoked(token).is_none() => {}
+        Caller::Token(token) if services.why_revoked(token).is_none() => {}
         _ => services.admitted(caller)?,
     }
     let (local, admin) = (&services.local, *caller == Caller::Admin);

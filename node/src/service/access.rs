@@ -8,8 +8,8 @@ use attic_store::CacheName;
 use crate::api::failure::{Failure, Kind};
 use crate::api::rights::Rights;
 use crate::auth::Caller;
-use crate::auth::book::{counts_for, mark_of_subject, marks_of};
 use crate::auth::token::{Issuer, Token, TokenError};
+use crate::auth::token_store::{revocation_covers, revocation_ids, subject_id};
 use crate::cluster::Mesh;
 use crate::service::Services;
 use crate::sys::clock::unix_now;
@@ -26,8 +26,8 @@ impl Services {
     pub(crate) fn rights(&self, caller: &Caller, name: &str) -> Rights {
         let token = match caller {
             Caller::Admin => return Rights::ALL,
-            Caller::Anonymous | Caller::Stranger(_) => return Rights::default(),
-            Caller::Holder(token) => token,
+            Caller::Anonymous | Caller::Invalid(_) => return Rights::default(),
+            Caller::Token(token) => token,
         };
         let Ok(name) = name.parse::<CacheName>() else {
             return Rights::default();
@@ -74,7 +74,7 @@ impl Services {
     pub(crate) fn issue_time(&self, subject: &str, now: u64) -> u64 {
         let here = self.tokens.subject_revoked_at(subject);
         let mesh = self.mesh.get();
-        let elsewhere = mesh.map(|mesh| mesh.view.token_revokers(&mark_of_subject(subject)));
+        let elsewhere = mesh.map(|mesh| mesh.view.token_revokers(&subject_id(subject)));
         let elsewhere = elsewhere.into_iter().flatten().map(|(_, at)| at.0);
         let revoked = here.into_iter().chain(elsewhere).max();
         revoked.map_or(now, |at| now.max(at.saturating_add(1)))
@@ -83,12 +83,12 @@ impl Services {
     /// Downgrades the caller to a stranger if a non-member issued its token: anyone can generate a
     /// node key.
     pub(crate) fn vouched(&self, caller: Caller) -> Caller {
-        if let Caller::Holder(token) = &caller
+        if let Caller::Token(token) = &caller
             && let Issuer::Node(issuer) = token.issuer
             && issuer != self.local.identity().node_id()
             && !self.mesh.get().is_some_and(|mesh| is_member(issuer, &mesh))
         {
-            return Caller::Stranger(TokenError::UnknownKey);
+            return Caller::Invalid(TokenError::UnknownKey);
         }
         caller
     }
@@ -98,11 +98,11 @@ impl Services {
         let (kind, message) = match caller {
             Caller::Admin => return Ok(()),
             Caller::Anonymous => (Kind::Unauthorized, "this needs a token that allows it"),
-            Caller::Holder(token) if self.seems_revoked(token) => {
+            Caller::Token(token) if self.seems_revoked(token) => {
                 (Kind::Forbidden, "the token was revoked")
             }
-            Caller::Holder(_) => (Kind::Forbidden, "the token does not allow this"),
-            Caller::Stranger(error) => {
+            Caller::Token(_) => (Kind::Forbidden, "the token does not allow this"),
+            Caller::Invalid(error) => {
                 let why = format!("this is not the admin token or any other valid token: {error}");
                 return Err(Failure::new(Kind::WrongToken, why));
             }
@@ -144,9 +144,9 @@ fn is_revoked(token: &Token, mesh: &Mesh, shared: Option<CacheId>, name: &CacheN
 
 /// Members, authorized or not, that revoked the token, or its subject after it was issued.
 fn revokers(token: &Token, mesh: &Mesh) -> impl Iterator<Item = NodeId> {
-    marks_of(token).flat_map(move |mark| {
+    revocation_ids(token).flat_map(move |mark| {
         let revokers = mesh.view.token_revokers(&mark).into_iter();
-        let revokers = revokers.filter(move |(_, at)| counts_for(token, mark, at.0));
+        let revokers = revokers.filter(move |(_, at)| revocation_covers(token, mark, at.0));
         revokers.map(|(node, _)| node)
     })
 }

@@ -93,7 +93,7 @@ impl Committer {
         for (checked, published) in valid.zip(published) {
             match published {
                 Ok(()) => {}
-                Err(error) if error.is_passing() => return Err(error.into()),
+                Err(error) if error.is_transient() => return Err(error.into()),
                 Err(error) => checked.verdict = rejected(error.to_string()),
             }
         }

@@ -3,7 +3,7 @@
 use attic_store::StoreError;
 
 use crate::api::failure::{Failure, Kind};
-use crate::auth::book::BookError;
+use crate::auth::token_store::TokenStoreError;
 use crate::caches::CacheError;
 use crate::caches::publish_error::PublishError;
 use crate::cluster::announce::ShareError;
@@ -64,10 +64,10 @@ impl From<PublishError> for Failure {
             },
             PublishError::Differs => Failure::new(Kind::Conflict, error),
             PublishError::Quota(..) => Failure::new(Kind::QuotaReached, error),
-            PublishError::NoKey(_) | PublishError::NotSigned(_) | PublishError::Out(_) => {
+            PublishError::NoKey(_) | PublishError::NotSigned(_) | PublishError::Excluded(_) => {
                 Failure::new(Kind::Forbidden, error)
             }
-            PublishError::NotNow(_) => Failure::new(Kind::Busy, error),
+            PublishError::SignerUnavailable(_) => Failure::new(Kind::Busy, error),
             PublishError::Outbox(_) | PublishError::Pushers(_) => Failure::internal(error),
             PublishError::CacheGone => Failure::new(Kind::NoSuchCache, error),
             PublishError::NarAbsent
@@ -91,11 +91,11 @@ impl From<SessionError> for Failure {
     }
 }
 
-impl From<BookError> for Failure {
-    fn from(error: BookError) -> Failure {
+impl From<TokenStoreError> for Failure {
+    fn from(error: TokenStoreError) -> Failure {
         match error {
-            BookError::Full(_) => Failure::new(Kind::Conflict, error),
-            BookError::File(_) | BookError::Damaged { .. } => Failure::internal(error),
+            TokenStoreError::Full(_) => Failure::new(Kind::Conflict, error),
+            TokenStoreError::File(_) | TokenStoreError::Damaged { .. } => Failure::internal(error),
         }
     }
 }

@@ -9,7 +9,7 @@ use attic_p2p::membership::genesis::ClusterKey;
 use attic_p2p::membership::revocation::Subject;
 use attic_p2p::record::Record;
 
-use crate::api::cluster::{ClusterMade, LeaveReply, LeaveRequest, RevokeReply};
+use crate::api::cluster::{ClusterCreated, LeaveReply, LeaveRequest, RevokeReply};
 use crate::api::failure::{Failure, Kind};
 use crate::cluster::announce::ShareError;
 use crate::cluster::files::{Charter, ClusterFiles};
@@ -29,10 +29,10 @@ use crate::sys::task::blocking;
 pub(crate) async fn init(
     services: &Arc<Services>,
     name: Option<String>,
-) -> Result<ClusterMade, Failure> {
+) -> Result<ClusterCreated, Failure> {
     let _membership = services.membership.lock().await;
     let mesh = found(services, name).await?;
-    Ok(ClusterMade {
+    Ok(ClusterCreated {
         cluster: mesh.cluster,
         name: mesh.name.clone(),
     })

@@ -95,7 +95,7 @@ pub(crate) async fn cluster(services: &Arc<Services>) -> Result<ClusterView, Fai
         writable: cache.secret.is_some(),
         readers: mesh.view.readers(id).max(1),
     });
-    let addresses = mesh.addresses(&services.local.config.mesh);
+    let addresses = mesh.addresses(&services.local.config.cluster);
     Ok(ClusterView {
         cluster: mesh.cluster,
         name: mesh.name.clone(),

@@ -30,7 +30,7 @@ impl Services {
         cache: &Cache,
         infos: &[PathInfo],
     ) -> Result<(), PublishError> {
-        let Caller::Holder(token) = caller else {
+        let Caller::Token(token) = caller else {
             return Ok(());
         };
         let store_dir = &cache.settings.store_dir;

@@ -180,8 +180,8 @@ impl Open {
     /// The caller's share. `all` is the total over all clients.
     fn share_of(&mut self, caller: &Caller, all: &Arc<AtomicUsize>) -> Arc<Share> {
         let client = match caller {
-            Caller::Holder(token) => Some((token.issuer, token.subject.clone())),
-            Caller::Admin | Caller::Anonymous | Caller::Stranger(_) => None,
+            Caller::Token(token) => Some((token.issuer, token.subject.clone())),
+            Caller::Admin | Caller::Anonymous | Caller::Invalid(_) => None,
         };
         self.shares.retain(|_, share| share.strong_count() > 0);
         if let Some(share) = self.shares.get(&client).and_then(Weak::upgrade) {

@@ -82,12 +82,12 @@ fn sign(
     let cache = local.caches.find_shared(&id);
     let cache = cache.filter(|cache| cache.secret.is_some() && mesh.view.may_read(from, id));
     let cache = cache.ok_or(SignReply::NotHere)?;
-    let caller = services.doorkeeper.know(request.token.as_bytes());
-    if caller == Caller::Stranger(TokenError::UnknownKey) {
+    let caller = services.authenticator.identify(request.token.as_bytes());
+    if caller == Caller::Invalid(TokenError::UnknownKey) {
         // Another signer may know the token's key.
         return Err(SignReply::NotHere);
     }
-    let is_token = matches!(caller, Caller::Holder(_));
+    let is_token = matches!(caller, Caller::Token(_));
     if !is_token || !services.rights(&caller, cache.name.as_str()).push {
         return Err(refused("the node with the key does not take the token"));
     }

@@ -84,7 +84,7 @@ impl Services {
             self.recent_pushes.note(cache, *info.path.hash());
         }
         match (caller, self.shared(cache)) {
-            (Caller::Holder(token), Some((id, mesh))) if cache.secret.is_none() => {
+            (Caller::Token(token), Some((id, mesh))) if cache.secret.is_none() => {
                 let (store, lease) = (&self.local.store, self.local.store.lease());
                 store.hold(&lease, infos.iter().map(|info| info.nar_hash));
                 // Use the stored sizes, not the claimed ones.
@@ -126,7 +126,7 @@ impl Asking {
     /// Signs in a mesh task, so that a client that times out and retries keeps the progress.
     async fn results(self, infos: Vec<PathInfo>) -> Vec<Result<(), PublishError>> {
         let (mesh, count) = (Arc::clone(&self.mesh), infos.len());
-        let not_now = |why: &str| vec![Err(PublishError::NotNow(why.to_owned())); count];
+        let not_now = |why: &str| vec![Err(PublishError::SignerUnavailable(why.to_owned())); count];
         let Ok(permit) = Arc::clone(&mesh.signings.requests).try_acquire_owned() else {
             return not_now("too many pushes wait for nodes with the key of their cache");
         };
@@ -160,7 +160,7 @@ impl Asking {
                 for ((place, info), result) in group.into_iter().zip(signed) {
                     if let Err(error) = &result {
                         refused.insert(info.path);
-                        outage = outage.or(error.is_passing().then(|| error.clone()));
+                        outage = outage.or(error.is_transient().then(|| error.clone()));
                     }
                     results[place] = result;
                 }
@@ -200,7 +200,7 @@ impl Asking {
                 Some(SignReply::Refused(why)) => refusal = refusal.or(Some(why)),
                 Some(SignReply::Failed(why)) => {
                     let why = format!("the signing node failed: {why}");
-                    outage = Some(PublishError::NotNow(why));
+                    outage = Some(PublishError::SignerUnavailable(why));
                 }
                 Some(SignReply::NotHere) => {}
                 Some(SignReply::Working) | None => outage = outage.or(Some(self.unanswered())),
@@ -299,7 +299,7 @@ impl Asking {
     /// The temporary error for when no signer replied.
     fn unanswered(&self) -> PublishError {
         let (name, hint) = (&self.cache.name, self.hint());
-        PublishError::NotNow(format!(
+        PublishError::SignerUnavailable(format!(
             "no node with the key of cache {name} answered{hint}"
         ))
     }

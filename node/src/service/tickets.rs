@@ -50,13 +50,13 @@ pub(crate) async fn invite(
         scopes,
         not_after: now().plus(Duration::from_secs(request.expires_seconds).min(TICKET_AGE_MAX)),
     };
-    wait_for_addresses(&mesh, services.local.config.mesh.listen).await;
-    let own = mesh.addresses(&services.local.config.mesh).into_iter();
+    wait_for_addresses(&mesh, services.local.config.cluster.listen).await;
+    let own = mesh.addresses(&services.local.config.cluster).into_iter();
     let mut addresses: Vec<_> = match request.uses {
         Some(_) => own.map(|address| (mesh.me, address)).collect(),
         None => {
             wait_for_introductions(&mesh).await;
-            mesh.addresses_of_all(&services.local.config.mesh)
+            mesh.addresses_of_all(&services.local.config.cluster)
         }
     };
     if let Some(named) = public_address(services, &mesh) {

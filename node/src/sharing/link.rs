@@ -40,7 +40,7 @@ impl Link {
             node,
             network: mesh.network.clone(),
             exchange: mesh.exchange.clone(),
-            patience: mesh.local.config.mesh.deadline.max(PATIENCE_MIN),
+            patience: mesh.local.config.cluster.deadline.max(PATIENCE_MIN),
             turns: Arc::new(Semaphore::new(1)),
             state: Mutex::new(State {
                 window: 1,

@@ -37,7 +37,7 @@ type Fetched<T> = Result<T, FetchError>;
 #[derive(Debug, Error)]
 pub(crate) enum FetchError {
     #[error("no answer for {0:.1?}")]
-    Silent(Duration),
+    Timeout(Duration),
     #[error(transparent)]
     Send(#[from] HttpError),
     #[error("the answer broke off")]
@@ -64,13 +64,13 @@ pub(crate) enum FetchError {
 
 impl FetchError {
     /// Classifies the error for the circuit breaker.
-    pub(crate) fn trouble(&self) -> Trouble {
+    pub(crate) fn kind(&self) -> FailureKind {
         match self {
-            FetchError::Silent(_)
+            FetchError::Timeout(_)
             | FetchError::Send(HttpError::ResponseTimeout(_) | HttpError::ConnectTimeout(_)) => {
-                Trouble::Silent
+                FailureKind::Timeout
             }
-            _ => Trouble::Broken,
+            _ => FailureKind::Immediate,
         }
     }
 
@@ -92,13 +92,13 @@ impl FetchError {
 
     /// Whether the file does not exist. Object stores return 403 for missing objects, and Nix
     /// treats it as a miss.
-    pub(crate) fn is_absence(&self) -> bool {
+    pub(crate) fn is_not_found(&self) -> bool {
         matches!(self.status(), Some(403 | 404 | 410))
     }
 
     /// Whether a retry may succeed.
-    pub(crate) fn is_passing(&self) -> bool {
-        matches!(self, Self::Silent(_) | Self::Send(_)) || self.is_overload()
+    pub(crate) fn is_transient(&self) -> bool {
+        matches!(self, Self::Timeout(_) | Self::Send(_)) || self.is_overload()
     }
 
     /// Whether the server is there, but failed this request in a way after which Nix tries again.
@@ -150,7 +150,7 @@ impl Client {
     /// A small file; `None` if it is not there. Dropping the future abandons the request.
     pub(crate) async fn small(&self, url: &Url, len_max: usize) -> Fetched<Option<Bytes>> {
         match self.required(url, len_max).await {
-            Err(error) if error.is_absence() => Ok(None),
+            Err(error) if error.is_not_found() => Ok(None),
             fetched => fetched.map(Some),
         }
     }
@@ -212,7 +212,7 @@ impl Client {
     pub(crate) async fn next_piece(&self, body: &mut Incoming) -> Fetched<Option<Bytes>> {
         loop {
             let frame = timeout(self.silence_max, body.frame()).await;
-            let frame = frame.map_err(|_| FetchError::Silent(self.silence_max))?;
+            let frame = frame.map_err(|_| FetchError::Timeout(self.silence_max))?;
             let Some(frame) = frame else { return Ok(None) };
             let data = frame.map_err(FetchError::Broken)?.into_data();
             if let Some(data) = data.ok().filter(|data| !data.is_empty()) {
@@ -282,11 +282,11 @@ fn content_range(value: &HeaderValue) -> Option<(u64, Option<u64>)> {
 
 /// How a request failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Trouble {
+pub(crate) enum FailureKind {
     /// The request timed out.
-    Silent,
+    Timeout,
     /// The request failed immediately.
-    Broken,
+    Immediate,
 }
 
 const AGENT: &str = concat!("attic-node/", env!("CARGO_PKG_VERSION"));

@@ -15,7 +15,7 @@ use attic_p2p::signed::Signed;
 use attic_p2p::wire::Priority;
 use attic_store::bucket::memory::{Fault, MemoryBucket};
 use attic_store::bucket::pack::PACKS;
-use attic_store::bucket::{Answer, Bucket, Counters, Health, Operation, Page};
+use attic_store::bucket::{Bucket, BucketFuture, Counters, Health, Operation, Page};
 use attic_store::{PackId, StorePathHash};
 use bytes::Bytes;
 use http_body_util::BodyExt;
@@ -840,7 +840,7 @@ impl Late {
         Late { bucket, answers }
     }
 
-    fn answer<'a, T: Send + 'a>(&'a self, answer: Answer<'a, T>) -> Answer<'a, T> {
+    fn answer<'a, T: Send + 'a>(&'a self, answer: BucketFuture<'a, T>) -> BucketFuture<'a, T> {
         let mut answers = self.answers.subscribe();
         Box::pin(async move {
             // The sender lives as long as `self`.
@@ -851,27 +851,27 @@ impl Late {
 }
 
 impl Bucket for Late {
-    fn put<'a>(&'a self, key: &'a str, body: Bytes) -> Answer<'a, ()> {
+    fn put<'a>(&'a self, key: &'a str, body: Bytes) -> BucketFuture<'a, ()> {
         self.answer(self.bucket.put(key, body))
     }
 
-    fn get_range<'a>(&'a self, key: &'a str, range: Range<u64>) -> Answer<'a, Bytes> {
+    fn get_range<'a>(&'a self, key: &'a str, range: Range<u64>) -> BucketFuture<'a, Bytes> {
         self.answer(self.bucket.get_range(key, range))
     }
 
-    fn get<'a>(&'a self, key: &'a str, len_max: u64) -> Answer<'a, Bytes> {
+    fn get<'a>(&'a self, key: &'a str, len_max: u64) -> BucketFuture<'a, Bytes> {
         self.answer(self.bucket.get(key, len_max))
     }
 
-    fn head<'a>(&'a self, key: &'a str) -> Answer<'a, Option<u64>> {
+    fn head<'a>(&'a self, key: &'a str) -> BucketFuture<'a, Option<u64>> {
         self.answer(self.bucket.head(key))
     }
 
-    fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> Answer<'a, Page> {
+    fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> BucketFuture<'a, Page> {
         self.answer(self.bucket.list(prefix, after))
     }
 
-    fn delete<'a>(&'a self, key: &'a str) -> Answer<'a, ()> {
+    fn delete<'a>(&'a self, key: &'a str) -> BucketFuture<'a, ()> {
         self.answer(self.bucket.delete(key))
     }
 

@@ -27,7 +27,7 @@ async fn cluster() -> (Member, Member, Caller) {
     let create = json!({"subject": "ci", "validity_seconds": 600, "caches": rights});
     let created: Value = signer.post("/tokens", create).await;
     let token = created["token"].as_str().unwrap();
-    let caller = reader.services.doorkeeper.know(token.as_bytes());
+    let caller = reader.services.authenticator.identify(token.as_bytes());
     until("the reader accepts the token", || {
         reader.services.rights(&caller, "main").push
     })

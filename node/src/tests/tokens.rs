@@ -116,7 +116,7 @@ async fn c12_tokens_of_a_node_that_left_count_no_more() {
     leaver.post("/cluster/leave", json!({})).await;
     until("it has left", || !rights(&owner, &token, "main").is_any()).await;
     let stranger = holder(&owner, &token);
-    assert!(matches!(stranger, Caller::Stranger(_)), "{stranger:?}");
+    assert!(matches!(stranger, Caller::Invalid(_)), "{stranger:?}");
     assert_eq!(rights(&leaver, &token, "main"), Rights::ALL, "at home");
 }
 
@@ -131,7 +131,7 @@ async fn c12_pushed_by_queries_the_readers_of_a_cache() {
     let note = move || {
         let nar = NarHash::from_bytes([1; 32]);
         let infos = (0..count).map(|number| path_info(numbered_hash(number), nar, 1));
-        let caller = services.doorkeeper.know(token.as_bytes());
+        let caller = services.authenticator.identify(token.as_bytes());
         let vault = services.local.caches.find("vault").unwrap();
         let noted = services.note_pusher(&caller, &vault, &infos.collect::<Vec<_>>());
         noted.unwrap();

@@ -383,7 +383,7 @@ pub(super) fn publish(inner: &Inner, cache: &Cache, info: PathInfo) {
     for error in outcome.into_iter().filter_map(Result::err) {
         // The NAR is still served, and refetched after collection.
         match &error {
-            PublishError::NoKey(_) | PublishError::Out(_) | PublishError::Quota(..) => {
+            PublishError::NoKey(_) | PublishError::Excluded(_) | PublishError::Quota(..) => {
                 tracing::debug!(%path, cache = %cache.name, cause = chain(&error), "path not kept");
             }
             error => {

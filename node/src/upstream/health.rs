@@ -1,6 +1,6 @@
 //! The health of an upstream. Pure: time is an argument.
 //!
-//! A timeout opens the breaker for [`OPEN_MAX`]. Immediate failures cost no time, so they open it
+//! A timeout opens the breaker for [`PAUSE_MAX`]. Immediate failures cost no time, so they open it
 //! only after several in a row, initially for a second. After the pause one probe is allowed, and a
 //! timely response closes the breaker.
 //!
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use attic_store::breaker::{Breaker, BreakerPolicy};
 
-use crate::sys::http_client::Trouble;
+use crate::sys::http_client::FailureKind;
 
 /// Breaker state and statistics of an upstream.
 #[derive(Clone, Debug)]
@@ -22,7 +22,7 @@ pub(crate) struct Health {
     /// Whether a late response arrived since the last failure.
     slow: bool,
     /// Whether the last response did not look like a binary cache's.
-    strange: bool,
+    invalid: bool,
     /// Whether `nix-cache-info` was forbidden, so that a 403 does not mean a missing path.
     pub(super) forbids_all: bool,
     access_checked_at: Option<Instant>,
@@ -38,7 +38,7 @@ impl Default for Health {
             latency: None,
             breaker: Breaker::new(BREAKER),
             slow: false,
-            strange: false,
+            invalid: false,
             forbids_all: false,
             access_checked_at: None,
             failing_since: None,
@@ -49,7 +49,7 @@ impl Default for Health {
 
 impl Health {
     /// Whether a request may be sent now. An open breaker admits at most one probe per
-    /// [`OPEN_MAX`], even if the probe never completes.
+    /// [`PAUSE_MAX`], even if the probe never completes.
     pub(crate) fn admits(&mut self, now: Instant) -> bool {
         self.breaker.admits(now)
     }
@@ -59,8 +59,8 @@ impl Health {
         self.breaker.open_until().is_some()
     }
 
-    pub(crate) fn is_well(&self) -> bool {
-        !self.is_open() && !self.strange
+    pub(crate) fn is_healthy(&self) -> bool {
+        !self.is_open() && !self.invalid
     }
 
     /// Whether the last request failed.
@@ -68,9 +68,11 @@ impl Health {
         self.failing_since.is_some()
     }
 
-    /// Whether to find out now what a 403 means. True at most once per [`OPEN_MAX`].
+    /// Whether to find out now what a 403 means. True at most once per [`PAUSE_MAX`].
     pub(super) fn admits_access_check(&mut self, now: Instant) -> bool {
-        let is_due = self.access_checked_at.is_none_or(|at| now >= at + OPEN_MAX);
+        let is_due = self
+            .access_checked_at
+            .is_none_or(|at| now >= at + PAUSE_MAX);
         if is_due {
             self.access_checked_at = Some(now);
         }
@@ -82,10 +84,10 @@ impl Health {
         self.is_open() && !self.slow
     }
 
-    /// Records a response, hit or miss. One slower than `patience` does not close the breaker.
-    pub(crate) fn answered(&mut self, took: Duration, patience: Duration) {
+    /// Records a response, hit or miss. One slower than `timeout` does not close the breaker.
+    pub(crate) fn answered(&mut self, took: Duration, timeout: Duration) {
         self.latency = Some(self.latency.map_or(took, |mean| (mean * 7 + took) / 8));
-        if took <= patience {
+        if took <= timeout {
             self.recovered();
         } else {
             self.slow = true;
@@ -96,36 +98,36 @@ impl Health {
     pub(crate) fn recovered(&mut self) {
         self.breaker.close();
         self.slow = false;
-        self.strange = false;
+        self.invalid = false;
         self.forbids_all = false;
         self.failing_since = None;
     }
 
     /// Records a response that does not look like a binary cache's, as from a captive portal. That
     /// costs no time, so it does not open the breaker.
-    pub(crate) fn answered_strangely(&mut self, now: Instant, error: String) {
-        self.strange = true;
+    pub(crate) fn answered_invalid(&mut self, now: Instant, error: String) {
+        self.invalid = true;
         self.failing_since.get_or_insert(now);
         self.last_error = Some(error);
     }
 
-    pub(crate) fn failed(&mut self, now: Instant, trouble: Trouble, error: String) {
+    pub(crate) fn failed(&mut self, now: Instant, kind: FailureKind, error: String) {
         self.slow = false;
         self.failing_since.get_or_insert(now);
         self.last_error = Some(error);
-        match trouble {
-            Trouble::Silent => self.breaker.trip(now),
-            Trouble::Broken => self.breaker.failed(now),
+        match kind {
+            FailureKind::Timeout => self.breaker.trip(now),
+            FailureKind::Immediate => self.breaker.failed(now),
         }
     }
 }
 
 /// How long a timeout opens the breaker.
-pub(crate) const OPEN_MAX: Duration = Duration::from_secs(60);
+pub(crate) const PAUSE_MAX: Duration = Duration::from_secs(60);
 const BREAKER: BreakerPolicy = BreakerPolicy {
     failures_max: 3,
     pause_min: Duration::from_secs(1),
-    pause_max: OPEN_MAX,
+    pause_max: PAUSE_MAX,
 };
 
 #[cfg(test)]
@@ -133,10 +135,10 @@ mod tests {
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
-    const PATIENCE: Duration = Duration::from_secs(2);
+    const TIMEOUT: Duration = Duration::from_secs(2);
 
-    fn fails(health: &mut Health, now: Instant, trouble: Trouble) {
-        health.failed(now, trouble, "x".to_owned());
+    fn fails(health: &mut Health, now: Instant, kind: FailureKind) {
+        health.failed(now, kind, "x".to_owned());
     }
 
     /// A dead upstream costs at most one timeout per 60 s.
@@ -144,14 +146,14 @@ mod tests {
     fn a_timeout_allows_one_probe_per_minute() {
         let (mut health, start) = (Health::default(), Instant::now());
         assert!(health.admits(start) && health.admits(start));
-        fails(&mut health, start, Trouble::Silent);
+        fails(&mut health, start, FailureKind::Timeout);
         let mut admitted = Vec::new();
         for second in 0..600 {
             let now = start + SECOND * second;
             for _ in 0..3 {
                 if health.admits(now) {
                     admitted.push(second);
-                    fails(&mut health, now + PATIENCE, Trouble::Silent);
+                    fails(&mut health, now + TIMEOUT, FailureKind::Timeout);
                 }
             }
         }
@@ -162,22 +164,22 @@ mod tests {
     #[test]
     fn an_unfinished_probe_still_counts() {
         let (mut health, start) = (Health::default(), Instant::now());
-        fails(&mut health, start, Trouble::Silent);
-        assert!(health.admits(start + OPEN_MAX));
-        assert!(!health.admits(start + OPEN_MAX * 2 - SECOND));
-        assert!(health.admits(start + OPEN_MAX * 2));
+        fails(&mut health, start, FailureKind::Timeout);
+        assert!(health.admits(start + PAUSE_MAX));
+        assert!(!health.admits(start + PAUSE_MAX * 2 - SECOND));
+        assert!(health.admits(start + PAUSE_MAX * 2));
     }
 
     #[test]
     fn an_answer_in_time_closes_and_a_late_one_does_not() {
         let (mut health, start) = (Health::default(), Instant::now());
-        fails(&mut health, start, Trouble::Silent);
-        health.answered(PATIENCE + SECOND, PATIENCE);
+        fails(&mut health, start, FailureKind::Timeout);
+        health.answered(TIMEOUT + SECOND, TIMEOUT);
         assert!(health.is_open() && !health.admits(start + SECOND));
         assert!(!health.is_dead() && health.failing_since.is_some());
-        fails(&mut health, start, Trouble::Broken);
+        fails(&mut health, start, FailureKind::Immediate);
         assert!(health.is_dead(), "it was slow, and failed then");
-        health.answered(SECOND, PATIENCE);
+        health.answered(SECOND, TIMEOUT);
         assert!(!health.is_open() && health.admits(start + SECOND));
         assert_eq!(health.failing_since, None);
         assert_eq!(health.last_error.as_deref(), Some("x"), "still reported");
@@ -187,13 +189,13 @@ mod tests {
     fn consecutive_fast_failures_back_off_exponentially() {
         let (mut health, start) = (Health::default(), Instant::now());
         for _ in 0..10 {
-            fails(&mut health, start, Trouble::Broken);
-            fails(&mut health, start, Trouble::Broken);
+            fails(&mut health, start, FailureKind::Immediate);
+            fails(&mut health, start, FailureKind::Immediate);
             assert!(health.admits(start));
-            health.answered(SECOND, PATIENCE);
+            health.answered(SECOND, TIMEOUT);
         }
         let pauses = (0..12).map(|_| {
-            fails(&mut health, start, Trouble::Broken);
+            fails(&mut health, start, FailureKind::Immediate);
             let seconds = 0..=60;
             let opens = |second: &u32| health.clone().admits(start + SECOND * *second);
             seconds.into_iter().find(opens).unwrap()
@@ -203,26 +205,26 @@ mod tests {
     }
 
     #[test]
-    fn strange_responses_are_unhealthy_but_keep_the_breaker_closed() {
+    fn invalid_responses_are_unhealthy_but_keep_the_breaker_closed() {
         let (mut health, start) = (Health::default(), Instant::now());
         for _ in 0..10 {
-            health.answered_strangely(start, "a web page".to_owned());
+            health.answered_invalid(start, "a web page".to_owned());
         }
-        assert!(health.admits(start) && !health.is_well());
+        assert!(health.admits(start) && !health.is_healthy());
         assert_eq!(health.failing_since, Some(start));
-        health.answered(SECOND, PATIENCE);
-        assert!(health.is_well() && health.failing_since.is_none());
+        health.answered(SECOND, TIMEOUT);
+        assert!(health.is_healthy() && health.failing_since.is_none());
     }
 
     #[test]
     fn latency_is_a_moving_average() {
         let mut health = Health::default();
         assert_eq!(health.latency, None);
-        health.answered(Duration::from_millis(800), PATIENCE);
+        health.answered(Duration::from_millis(800), TIMEOUT);
         assert_eq!(health.latency, Some(Duration::from_millis(800)));
-        health.answered(Duration::ZERO, PATIENCE);
+        health.answered(Duration::ZERO, TIMEOUT);
         assert_eq!(health.latency, Some(Duration::from_millis(700)));
-        (0..100).for_each(|_| health.answered(Duration::from_millis(40), PATIENCE));
+        (0..100).for_each(|_| health.answered(Duration::from_millis(40), TIMEOUT));
         let latency = health.latency.unwrap();
         assert!((40..42).contains(&latency.as_millis()), "{latency:?}");
     }

@@ -38,7 +38,7 @@ impl Upstream {
                 self.strange(FORBIDDEN);
                 return None;
             }
-            if error.is_absence() {
+            if error.is_not_found() {
                 return Some((None, took));
             }
             let may_retry = error.is_overload() && !was_failing && took <= patience;
@@ -58,7 +58,7 @@ impl Upstream {
         if let Ok(text) = timeout(patience, &mut reply).await {
             return text;
         }
-        self.failed(&FetchError::Silent(patience));
+        self.failed(&FetchError::Timeout(patience));
         reply.await
     }
 

@@ -185,7 +185,7 @@ impl NarSource {
         self.fault = Some(match download.broken.get() {
             Some(Broken::Peer(why)) => (*why).to_owned(),
             Some(Broken::Upstream(error)) => {
-                if let (Origin::Upstream(found), true) = (&download.origin, error.is_absence()) {
+                if let (Origin::Upstream(found), true) = (&download.origin, error.is_not_found()) {
                     self.inner.skip_nar(found);
                 }
                 chain(error)

@@ -181,7 +181,7 @@ impl From<BucketError> for Verdict {
         let reason = error.to_string();
         match error {
             // An inconsistent response still counts as a response.
-            BucketError::Lied { .. }
+            BucketError::InvalidResponse { .. }
             | BucketError::NotFound { .. }
             | BucketError::TooLong { .. }
             | BucketError::Truncated { .. } => Verdict::Violated { reason },

@@ -15,7 +15,7 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 
-use super::{Answer, Bucket, BucketError, Counters, Health, Object, Operation, Page, is_key};
+use super::{Bucket, BucketError, BucketFuture, Counters, Health, Object, Operation, Page, is_key};
 use crate::lock::Mutex;
 
 /// A client of an in-memory bucket.
@@ -230,7 +230,7 @@ impl MemoryBucket {
         };
         let outcome = received.and_then(|()| read(&server));
         let error = outcome.as_ref().err();
-        if !error.is_some_and(BucketError::is_passing) {
+        if !error.is_some_and(BucketError::is_transient) {
             client.health.clock_ahead_seconds = Some(0);
         }
         let has_failed = client.health.record(error, server.now);
@@ -246,7 +246,7 @@ impl MemoryBucket {
         &self,
         key: &str,
         part: impl FnOnce(&Bytes) -> Result<Bytes, BucketError>,
-    ) -> Answer<'_, Bytes> {
+    ) -> BucketFuture<'_, Bytes> {
         let read = |server: &Server| part(server.stored(key)?);
         let outcome = self.request(Operation::Get, key, None, read);
         self.client.lock().counters.get.bytes += outcome.as_ref().map_or(0, Bytes::len) as u64;
@@ -255,7 +255,7 @@ impl MemoryBucket {
 }
 
 impl Bucket for MemoryBucket {
-    fn put<'a>(&'a self, key: &'a str, body: Bytes) -> Answer<'a, ()> {
+    fn put<'a>(&'a self, key: &'a str, body: Bytes) -> BucketFuture<'a, ()> {
         let len = body.len() as u64;
         let effect = Effect::Put(key.to_owned(), body);
         let outcome = self.request(Operation::Put, key, Some(effect), |_| Ok(()));
@@ -263,7 +263,7 @@ impl Bucket for MemoryBucket {
         Box::pin(ready(outcome))
     }
 
-    fn get_range<'a>(&'a self, key: &'a str, range: Range<u64>) -> Answer<'a, Bytes> {
+    fn get_range<'a>(&'a self, key: &'a str, range: Range<u64>) -> BucketFuture<'a, Bytes> {
         if range.is_empty() && is_key(key) {
             return Box::pin(ready(Ok(Bytes::new())));
         }
@@ -276,7 +276,7 @@ impl Bucket for MemoryBucket {
         })
     }
 
-    fn get<'a>(&'a self, key: &'a str, len_max: u64) -> Answer<'a, Bytes> {
+    fn get<'a>(&'a self, key: &'a str, len_max: u64) -> BucketFuture<'a, Bytes> {
         self.read(key, |body| {
             let (key, len) = (key.to_owned(), body.len() as u64);
             match len <= len_max {
@@ -286,18 +286,18 @@ impl Bucket for MemoryBucket {
         })
     }
 
-    fn head<'a>(&'a self, key: &'a str) -> Answer<'a, Option<u64>> {
+    fn head<'a>(&'a self, key: &'a str) -> BucketFuture<'a, Option<u64>> {
         let len = |stored: &Stored| stored.body.len() as u64;
         let read = |server: &Server| Ok(server.objects.get(key).map(len));
         Box::pin(ready(self.request(Operation::Head, key, None, read)))
     }
 
-    fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> Answer<'a, Page> {
+    fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> BucketFuture<'a, Page> {
         let page = |server: &Server| Ok(server.page(prefix, after));
         Box::pin(ready(self.request(Operation::List, prefix, None, page)))
     }
 
-    fn delete<'a>(&'a self, key: &'a str) -> Answer<'a, ()> {
+    fn delete<'a>(&'a self, key: &'a str) -> BucketFuture<'a, ()> {
         let effect = Effect::Delete(key.to_owned());
         let outcome = self.request(Operation::Delete, key, Some(effect), |_| Ok(()));
         Box::pin(ready(outcome))

@@ -35,7 +35,7 @@ use aws_sdk_s3::operation::list_objects_v2::ListObjectsV2Output;
 use bytes::Bytes;
 use tokio::time::{sleep, timeout, timeout_at};
 
-use super::{Answer, Bucket, BucketError, Counters, Health, Object, Operation, Page};
+use super::{Bucket, BucketError, BucketFuture, Counters, Health, Object, Operation, Page};
 use crate::breaker::{Breaker, BreakerPolicy};
 use crate::lock::Mutex;
 use answer::{beyond, check_range, collect, content_length, declared_len};
@@ -374,7 +374,7 @@ enum Listed {
 }
 
 impl Bucket for S3Bucket {
-    fn put<'a>(&'a self, key: &'a str, body: Bytes) -> Answer<'a, ()> {
+    fn put<'a>(&'a self, key: &'a str, body: Bytes) -> BucketFuture<'a, ()> {
         Box::pin(async move {
             let (asked, len) = (self.asked(Operation::Put, key)?, body.len());
             let request = || self.put_once(asked, body.clone());
@@ -387,7 +387,7 @@ impl Bucket for S3Bucket {
         })
     }
 
-    fn get_range<'a>(&'a self, key: &'a str, range: Range<u64>) -> Answer<'a, Bytes> {
+    fn get_range<'a>(&'a self, key: &'a str, range: Range<u64>) -> BucketFuture<'a, Bytes> {
         Box::pin(async move {
             let asked = self.asked(Operation::Get, key)?;
             if range.is_empty() {
@@ -399,7 +399,7 @@ impl Bucket for S3Bucket {
         })
     }
 
-    fn get<'a>(&'a self, key: &'a str, len_max: u64) -> Answer<'a, Bytes> {
+    fn get<'a>(&'a self, key: &'a str, len_max: u64) -> BucketFuture<'a, Bytes> {
         Box::pin(async move {
             let asked = self.asked(Operation::Get, key)?;
             self.repeated(asked, len_max, || self.read(asked, None, len_max))
@@ -407,14 +407,14 @@ impl Bucket for S3Bucket {
         })
     }
 
-    fn head<'a>(&'a self, key: &'a str) -> Answer<'a, Option<u64>> {
+    fn head<'a>(&'a self, key: &'a str) -> BucketFuture<'a, Option<u64>> {
         Box::pin(async move {
             let asked = self.asked(Operation::Head, key)?;
             self.repeated(asked, 0, || self.read_len(asked)).await
         })
     }
 
-    fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> Answer<'a, Page> {
+    fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> BucketFuture<'a, Page> {
         Box::pin(async move {
             let asked = self.asked(Operation::List, prefix)?;
             let mut next = None;
@@ -430,7 +430,7 @@ impl Bucket for S3Bucket {
         })
     }
 
-    fn delete<'a>(&'a self, key: &'a str) -> Answer<'a, ()> {
+    fn delete<'a>(&'a self, key: &'a str) -> BucketFuture<'a, ()> {
         Box::pin(async move {
             let asked = self.asked(Operation::Delete, key)?;
             self.repeated(asked, 0, || self.delete_once(asked)).await

@@ -121,7 +121,7 @@ async fn an_outage_is_reported_and_affects_only_its_client() {
     bucket.down(true);
     let put = bucket.put("new", body("x")).await.expect_err("down");
     assert!(
-        matches!(put, BucketError::Unreachable { .. }) && put.is_passing(),
+        matches!(put, BucketError::Unreachable { .. }) && put.is_transient(),
         "{put:?}"
     );
     let health = bucket.health();

@@ -250,7 +250,7 @@ async fn a_range_is_exactly_what_was_asked_for_or_an_error() {
     for lie in lies {
         let (got, requests) = range_read(vec![lie.clone()]).await;
         assert!(
-            matches!(got, Err(BucketError::Lied { .. })),
+            matches!(got, Err(BucketError::InvalidResponse { .. })),
             "{got:?} for {lie:?}"
         );
         assert_eq!(requests, 1);
@@ -266,7 +266,10 @@ async fn a_truncated_body_is_retried_and_then_an_error() {
     assert_eq!((got, requests), (Ok(Bytes::from_static(b"cdef")), 2));
     let (got, requests) = range_read(vec![cut]).await;
     let error = got.expect_err("never whole");
-    assert!(matches!(error, BucketError::Lied { .. }), "{error:?}");
+    assert!(
+        matches!(error, BucketError::InvalidResponse { .. }),
+        "{error:?}"
+    );
     let text = error.to_string();
     assert!(text.contains("announced 4 bytes and sent 2"), "{text}");
     assert_eq!(requests, 3);
@@ -288,7 +291,7 @@ async fn no_more_of_an_object_is_read_than_was_asked_for() {
     let unknown =
         raw("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n");
     let script = Script::new(vec![unknown]).await;
-    assert_fails!(script.bucket().get("k", 1 << 20).await, Lied);
+    assert_fails!(script.bucket().get("k", 1 << 20).await, InvalidResponse);
 }
 
 #[tokio::test]
@@ -402,7 +405,7 @@ async fn breaker_opens_after_five_connection_failures() {
     let bucket = bucket_at(&address.to_string(), Policy::default().attempt_time_max);
     assert_fails!(bucket.put("k", Bytes::new()).await, Unreachable);
     assert_eq!(
-        bucket.head("k").await.map_err(|error| error.is_passing()),
+        bucket.head("k").await.map_err(|error| error.is_transient()),
         Err(true)
     );
     assert_eq!(bucket.health().breaker_open_until, None);
@@ -450,7 +453,7 @@ async fn listing_order_is_validated() {
         let script = Script::new(vec![lie.clone()]).await;
         let got = script.bucket().list("", Some("1")).await;
         assert!(
-            matches!(got, Err(BucketError::Lied { .. })),
+            matches!(got, Err(BucketError::InvalidResponse { .. })),
             "{got:?} for {lie:?}"
         );
     }

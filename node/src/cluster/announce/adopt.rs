@@ -168,7 +168,7 @@ impl Announcer {
     fn reattach(&self, left: &Cache, config: &CacheConfig) -> Result<Arc<Cache>, ShareError> {
         let owns = self.owns(&config.genesis.cache_id())?;
         let founded = &config.genesis.name;
-        let cache = self.local.caches.come_back(&left.name, |here, settings| {
+        let cache = self.local.caches.reshare(&left.name, |here, settings| {
             if !owns {
                 follow_config(settings, config);
             }
@@ -202,7 +202,7 @@ impl Announcer {
             if is_changed {
                 self.announce_again(cache)?;
             }
-            self.local.caches.finish_coming_back(&cache.name)?;
+            self.local.caches.finish_resharing(&cache.name)?;
         }
         Ok(self.announce_holdings()?)
     }

@@ -130,7 +130,7 @@ fn lists_grow_in_parts_and_are_bounded() {
 /// A fresh token for `subject`.
 fn holder(subject: &str) -> Caller {
     let text = HEXLOWER.encode(&random::<8>());
-    Caller::Holder(Box::new(Token {
+    Caller::Token(Box::new(Token {
         id: TokenId::of(&text),
         text: text.as_str().into(),
         subject: Some(subject.to_owned()),

@@ -32,7 +32,7 @@ impl Retries {
     fn pause(&mut self, error: &FetchError, now: Instant, share: f64) -> Option<Duration> {
         let spent = now - *self.first_failure.get_or_insert(now);
         let left = self.time_max.saturating_sub(spent);
-        if self.made == RETRIES_MAX || left.is_zero() || !error.is_passing() {
+        if self.made == RETRIES_MAX || left.is_zero() || !error.is_transient() {
             return None;
         }
         let backoff = PAUSE_FIRST * (1 << self.made);

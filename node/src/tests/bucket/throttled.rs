@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use attic_store::bucket::memory::{Fault, MemoryBucket};
 use attic_store::bucket::pack::PACKS;
-use attic_store::bucket::{Answer, Bucket, Counters, Health, Operation, Page};
+use attic_store::bucket::{Bucket, BucketFuture, Counters, Health, Operation, Page};
 use bytes::Bytes;
 use serde_json::json;
 
@@ -38,30 +38,30 @@ struct Throttling {
 }
 
 impl Bucket for Throttling {
-    fn put<'a>(&'a self, key: &'a str, body: Bytes) -> Answer<'a, ()> {
+    fn put<'a>(&'a self, key: &'a str, body: Bytes) -> BucketFuture<'a, ()> {
         if key.contains(PACKS) && self.packs.fetch_add(1, Ordering::Relaxed) % 2 == 1 {
             self.bucket.script_next(Operation::Put, Fault::Busy);
         }
         self.bucket.put(key, body)
     }
 
-    fn get_range<'a>(&'a self, key: &'a str, range: Range<u64>) -> Answer<'a, Bytes> {
+    fn get_range<'a>(&'a self, key: &'a str, range: Range<u64>) -> BucketFuture<'a, Bytes> {
         self.bucket.get_range(key, range)
     }
 
-    fn get<'a>(&'a self, key: &'a str, len_max: u64) -> Answer<'a, Bytes> {
+    fn get<'a>(&'a self, key: &'a str, len_max: u64) -> BucketFuture<'a, Bytes> {
         self.bucket.get(key, len_max)
     }
 
-    fn head<'a>(&'a self, key: &'a str) -> Answer<'a, Option<u64>> {
+    fn head<'a>(&'a self, key: &'a str) -> BucketFuture<'a, Option<u64>> {
         self.bucket.head(key)
     }
 
-    fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> Answer<'a, Page> {
+    fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> BucketFuture<'a, Page> {
         self.bucket.list(prefix, after)
     }
 
-    fn delete<'a>(&'a self, key: &'a str) -> Answer<'a, ()> {
+    fn delete<'a>(&'a self, key: &'a str) -> BucketFuture<'a, ()> {
         self.bucket.delete(key)
     }
 

@@ -234,7 +234,7 @@ pub(super) fn too_late(time: Duration) -> Failure {
 }
 
 pub(super) fn lied(asked: Asked<'_>, reason: &str) -> BucketError {
-    BucketError::Lied {
+    BucketError::InvalidResponse {
         operation: asked.operation,
         key: asked.key.to_owned(),
         reason: reason.to_owned(),
