@@ -14,6 +14,7 @@ use serde::Serialize;
 use crate::program;
 
 mod chunking;
+mod cluster;
 mod collection;
 mod copy;
 mod cpu;
@@ -22,7 +23,6 @@ mod hook;
 mod huge;
 pub mod locators;
 mod memory;
-mod mesh;
 mod plan;
 mod push;
 mod s3;
@@ -145,13 +145,13 @@ pub fn run(subjects: &[Subject], repeat: u32) -> Vec<Row> {
         (Subject::Hook, true, |_| hook::hook()),
         (Subject::Memory, true, |_| memory::memory()),
         (Subject::Locators, true, |_| locators::locators()),
-        (Subject::Mesh, true, mesh::mesh),
+        (Subject::Mesh, true, cluster::cluster),
         (Subject::Huge, false, |_| huge::huge()),
         (Subject::Dead, false, |_| dead::dead()),
         (Subject::Collection, false, |_| collection::collection()),
         (Subject::Plan, false, |_| plan::plan()),
         (Subject::S3, false, |_| s3::s3()),
-        (Subject::Sharing, false, mesh::sharing::sharing),
+        (Subject::Sharing, false, cluster::sharing::sharing),
         (Subject::Upstream, false, upstream::upstream),
         (Subject::Versions, false, versions::versions),
     ];

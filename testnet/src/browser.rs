@@ -48,20 +48,20 @@ impl Browser {
             args.push("--no-sandbox");
         }
         let wanted = json!({ "goog:chromeOptions": { "args": args } });
-        let session = browser.must("", json!({ "capabilities": { "alwaysMatch": wanted } }));
+        let session = browser.command("", json!({ "capabilities": { "alwaysMatch": wanted } }));
         browser.session = format!("/session/{}", session["sessionId"].as_str().expect("an id"));
         browser
     }
 
     /// Loads a page.
     pub fn open(&self, url: &str) {
-        self.must("/url", json!({ "url": url }));
+        self.command("/url", json!({ "url": url }));
     }
 
     /// The value of a JavaScript expression.
     pub fn value(&self, expression: &str) -> Value {
         let script = json!({ "script": format!("return {expression}"), "args": [] });
-        self.must("/execute/sync", script)
+        self.command("/execute/sync", script)
     }
 
     /// Waits until the page shows `text`, and returns all its text.
@@ -91,7 +91,7 @@ impl Browser {
     #[track_caller]
     pub fn pictures(&self, dir: &Path, name: &str) {
         let devtools = |cmd: &str, params| {
-            self.must("/goog/cdp/execute", json!({ "cmd": cmd, "params": params }))
+            self.command("/goog/cdp/execute", json!({ "cmd": cmd, "params": params }))
         };
         fs::create_dir_all(dir).expect("make a directory");
         for (width, scheme) in [(375, "dark"), (1200, "light")] {
@@ -116,19 +116,19 @@ impl Browser {
         // The element may not be there yet, or be replaced between the two requests.
         soon(xpath, || {
             let query = json!({ "using": "xpath", "value": xpath });
-            let found = self.ask("/element", query).ok()?;
+            let found = self.try_command("/element", query).ok()?;
             let id = found.as_object()?.values().next()?.as_str()?;
             let keys = json!({ "text": format!("{text}{ENTER}") });
-            self.ask(&format!("/element/{id}/value"), keys).ok()
+            self.try_command(&format!("/element/{id}/value"), keys).ok()
         });
     }
 
     #[track_caller]
-    fn must(&self, route: &str, body: Value) -> Value {
-        self.ask(route, body).expect(route)
+    fn command(&self, route: &str, body: Value) -> Value {
+        self.try_command(route, body).expect(route)
     }
 
-    fn ask(&self, route: &str, body: Value) -> Result<Value, Box<dyn std::error::Error>> {
+    fn try_command(&self, route: &str, body: Value) -> Result<Value, Box<dyn std::error::Error>> {
         let request = Request::post(&format!("{}{route}", self.session), body.to_string());
         let response = self.place.enter(|| request.send(self.address))?;
         match response.status {
@@ -142,7 +142,10 @@ impl Drop for Browser {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let text = json!({ "script": "return document.body.innerText", "args": [] });
-            eprintln!("the page shows {:?}", self.ask("/execute/sync", text));
+            eprintln!(
+                "the page shows {:?}",
+                self.try_command("/execute/sync", text)
+            );
         }
         let (request, address) = (Request::new("DELETE", &self.session), self.address);
         let _ = self.place.enter(|| request.send(address));

@@ -49,7 +49,7 @@ impl Cluster {
         let hosts = if geteuid().is_root() {
             Hosts::Namespaces(Network::new())
         } else {
-            Hosts::Loopback(free_loopback(1, &[MESH_PORT]))
+            Hosts::Loopback(free_loopback(1, &[PEER_PORT]))
         };
         Cluster::on(hosts, count, config)
     }
@@ -70,7 +70,7 @@ impl Cluster {
     /// `count` nodes on loopback addresses, even as root.
     #[track_caller]
     pub fn on_loopback(count: usize, config: &str) -> Cluster {
-        let hosts = Hosts::Loopback(free_loopback(1, &[MESH_PORT]));
+        let hosts = Hosts::Loopback(free_loopback(1, &[PEER_PORT]));
         Cluster::on(hosts, count, config)
     }
 
@@ -129,7 +129,7 @@ impl Cluster {
             }
             Hosts::Loopback([a, b, c]) => {
                 let part = u8::try_from(number + 1).expect("at most 255 nodes on loopback");
-                let listen = format!("{a}.{b}.{c}.{part}:{MESH_PORT}");
+                let listen = format!("{a}.{b}.{c}.{part}:{PEER_PORT}");
                 let env = [
                     ("ATTIC_NODE_MESH_LISTEN", &*listen),
                     // The machine's interfaces do not belong to this node.
@@ -170,7 +170,7 @@ impl Cluster {
     /// A node's peer list.
     #[track_caller]
     pub fn peers(&self, node: usize) -> Vec<PeerView> {
-        self[node].ask("peers")
+        self[node].api_get("peers")
     }
 
     /// A node's view of the peer with this id.
@@ -306,4 +306,4 @@ impl IndexMut<usize> for Cluster {
 /// A configuration without replication: data moves only on request.
 pub const ONE_COPY: &str = "[mesh]\nreplicas = 1\n";
 /// Port for other nodes, unless configured otherwise.
-const MESH_PORT: u16 = 7746;
+const PEER_PORT: u16 = 7746;

@@ -18,7 +18,7 @@
 //!   send;
 //! - an [`Attic`](attic::Attic) is a user of attic's client, whose tokens a
 //!   [`TokenKey`](jwt::TokenKey) signs;
-//! - [`Secrets`](knowledge::Secrets) are values that must not appear in a node's files or memory;
+//! - [`Secrets`](secrets::Secrets) are values that must not appear in a node's files or memory;
 //! - a [`Closure`](corpus::Closure) is a set of real store paths, made from Debian packages.
 //!
 //! ```no_run
@@ -38,17 +38,16 @@
 
 pub use testnet_sim::seed;
 
+pub mod adversary;
 pub mod attic;
 pub mod bench;
 pub mod browser;
 pub mod cli;
 pub mod cluster;
-pub mod collector;
 pub mod corpus;
 pub mod garage;
 pub mod http;
 pub mod jwt;
-pub mod knowledge;
 pub mod machine;
 pub mod moto;
 pub mod mount;
@@ -59,12 +58,13 @@ pub mod nginx;
 pub mod nix;
 pub mod node;
 pub mod odd_paths;
-pub mod office;
 pub mod program;
 pub mod proxy;
 pub mod s3;
+pub mod secrets;
 pub mod served;
+pub mod sharing;
+pub mod span_collector;
 pub mod static_cache;
 pub mod sys;
 pub mod upload;
-pub mod villain;

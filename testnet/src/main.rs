@@ -9,9 +9,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand, ValueEnum};
+use testnet::adversary::{self, AdversaryArgs};
 use testnet::bench::{self, Subject, locators};
 use testnet::cluster::Cluster;
-use testnet::villain::{self, VillainArgs};
 use testnet_sim::collection::{self, Counts, Setting};
 use testnet_sim::{Mutant, Options, Scale, Scenario, report};
 use tokio::runtime::Runtime;
@@ -63,7 +63,7 @@ enum Verb {
     },
     /// Join a cluster and misbehave, until killed
     #[command(hide = true)]
-    Villain(VillainArgs),
+    Adversary(AdversaryArgs),
     /// A step of `bench locators`, in a process of its own
     #[command(hide = true)]
     Locators {
@@ -155,7 +155,7 @@ fn run(verb: Verb) -> Result<bool, Box<dyn Error>> {
             let written = fs::write(&json, serde_json::to_string_pretty(&rows)? + "\n");
             written.map_err(|error| format!("write {}: {error}", json.display()))?;
         }
-        Verb::Villain(args) => Runtime::new()?.block_on(villain::run(args))?,
+        Verb::Adversary(args) => Runtime::new()?.block_on(adversary::run(args))?,
         Verb::Locators { step, dir } => match step {
             Step::Fill => locators::fill(&dir),
             Step::Read => print(locators::read(&dir)),

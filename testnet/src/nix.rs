@@ -111,11 +111,11 @@ impl NixClient {
 
     /// With the admin token of `node` in its netrc, so that it may upload.
     pub fn authorised(self, node: &TestNode) -> NixClient {
-        self.showing(&node.token())
+        self.with_token(&node.token())
     }
 
     /// With this token in its netrc.
-    pub fn showing(self, token: &str) -> NixClient {
+    pub fn with_token(self, token: &str) -> NixClient {
         let netrc = self.dir.path().join("netrc");
         let entry = format!("machine 127.0.0.1\nlogin token\npassword {token}\n");
         write_private(&netrc, &entry);

@@ -20,7 +20,7 @@ use crate::served::{self, Served};
 use crate::sys::{files_below, read_trimmed, temp_dir, write_private};
 use crate::upload::Upload;
 
-/// A configuration whose mesh takes a free port and discovers no other test's nodes.
+/// A configuration that listens for peers on a free port and discovers no other test's nodes.
 pub const ISOLATED: &str = "[mesh]\nlisten = \"127.0.0.1:0\"\nmdns = false\n";
 
 /// A node with a data directory of its own, killed when dropped.
@@ -304,7 +304,7 @@ impl TestNode {
 
     /// Parses the response to an admin API `GET`. Panics unless the status is 200.
     #[track_caller]
-    pub fn ask<T: serde::de::DeserializeOwned>(&self, target: &str) -> T {
+    pub fn api_get<T: serde::de::DeserializeOwned>(&self, target: &str) -> T {
         let response = self.api(target, None);
         let text = response.text();
         assert_eq!(response.status, 200, "{text}");
@@ -346,19 +346,20 @@ impl TestNode {
     /// The node's status.
     #[track_caller]
     pub fn status(&self) -> Status {
-        self.ask("status")
+        self.api_get("status")
     }
 
     /// The node's storage usage.
     #[track_caller]
     pub fn usage(&self) -> UsageReply {
-        self.ask("usage")
+        self.api_get("usage")
     }
 
     /// Public key of one of its caches.
     #[track_caller]
     pub fn public_key(&self, cache: &str) -> String {
-        self.ask::<CacheView>(&format!("caches/{cache}")).public_key
+        self.api_get::<CacheView>(&format!("caches/{cache}"))
+            .public_key
     }
 
     /// Reads a path (or its hash part) from its cache `main` as Nix would, and checks every byte.
@@ -384,7 +385,7 @@ impl TestNode {
 
     /// The value of `attic_node_mesh_<name>`, which must exist.
     #[track_caller]
-    pub fn mesh_metric(&self, name: &str) -> f64 {
+    pub fn cluster_metric(&self, name: &str) -> f64 {
         self.metric(&format!("attic_node_mesh_{name}")).expect(name)
     }
 

@@ -291,19 +291,19 @@ impl TestNode {
 /// Reads until the node closes the connection; panics when it does not.
 pub(crate) async fn closed(stream: &mut TcpStream) -> String {
     let mut answer = Vec::new();
-    let read = timeout(PATIENCE, stream.read_to_end(&mut answer)).await;
+    let read = timeout(TIMEOUT, stream.read_to_end(&mut answer)).await;
     // A reset is as good as an end.
     let _ = read.expect("the node closes the connection");
     String::from_utf8_lossy(&answer).into_owned()
 }
 
 /// Shorter than the node's body idle timeout, so a node that waits for a body fails the test.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) async fn until(event: &str, has_happened: impl AsyncFn() -> bool) {
     let begun = Instant::now();
     while !has_happened().await {
-        assert!(begun.elapsed() < 3 * PATIENCE, "timed out before {event}");
+        assert!(begun.elapsed() < 3 * TIMEOUT, "timed out before {event}");
         sleep(Duration::from_millis(20)).await;
     }
 }

@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::harness::{PATIENCE, Sample, TestNode, closed, store_path, until};
+use crate::harness::{Sample, TIMEOUT, TestNode, closed, store_path, until};
 
 #[tokio::test]
 async fn a_slow_head_is_cut_off_however_it_drips() {
@@ -24,7 +24,7 @@ async fn a_slow_head_is_cut_off_however_it_drips() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    timeout(PATIENCE, drip).await.expect("the node closes");
+    timeout(TIMEOUT, drip).await.expect("the node closes");
     assert_eq!(closed(&mut silent).await, "");
     node.get("/main/nix-cache-info").await.expect(200);
 }
@@ -63,7 +63,7 @@ async fn a_client_that_takes_no_bytes_is_dropped() {
     // The metrics request itself uses one connection.
     let is_dropped = async || node.metric("connections").await <= 1.0;
     until("the node drops the client", is_dropped).await;
-    let rest = timeout(PATIENCE, stream.read_to_end(&mut Vec::new())).await;
+    let rest = timeout(TIMEOUT, stream.read_to_end(&mut Vec::new())).await;
     let received = rest.expect("the node closes the connection");
     assert!(received.is_err() || received.unwrap() < 40_000_000);
 }

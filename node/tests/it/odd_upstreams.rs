@@ -12,7 +12,7 @@ use hyper::Method;
 use tokio::task::spawn_blocking;
 
 use crate::harness::{Sample, TestNode, until};
-use crate::upstream::server::{Conduct, Server, compress};
+use crate::upstream::server::{Behaviour, Server, compress};
 
 #[tokio::test]
 async fn narinfos_with_a_content_encoding_are_read() {
@@ -70,7 +70,7 @@ async fn nars_with_a_content_encoding_are_read_and_resumed() {
         upstream.add(&sample, inner);
         let file = compress(&compress(&sample.nar, inner), outer);
         upstream.put_encoded(&format!("nar/{}.file", sample.hash()), file, coding);
-        upstream.conduct("nar/", &[Conduct::CutAfter(300_000), Conduct::Serve]);
+        upstream.behaviour("nar/", &[Behaviour::CutAfter(300_000), Behaviour::Serve]);
         assert!(node.download(&sample).await == sample.nar, "{coding}");
     }
 }
@@ -80,33 +80,33 @@ async fn nars_with_a_content_encoding_are_read_and_resumed() {
 async fn requests_that_an_upstream_refuses_for_now_are_repeated() {
     let (upstream, sample) = (Server::start("up-1").await, Sample::file("a", b"x"));
     upstream.add(&sample, Compression::Xz);
-    let (busy, serve) = (Conduct::Status(503), Conduct::Serve);
-    upstream.conduct("narinfo", &[busy, Conduct::Throttle(3), serve]);
-    upstream.conduct("nar/", &[Conduct::Throttle(1), busy, serve]);
+    let (busy, serve) = (Behaviour::Status(503), Behaviour::Serve);
+    upstream.behaviour("narinfo", &[busy, Behaviour::Throttle(3), serve]);
+    upstream.behaviour("nar/", &[Behaviour::Throttle(1), busy, serve]);
     let node = TestNode::with_file(&upstream.config(""), &[]).await;
     let begun = Instant::now();
     assert_eq!(node.download(&sample).await, sample.nar);
     assert!(begun.elapsed() >= Duration::from_secs(4), "as it asked");
-    assert_eq!(upstream.asked(&sample.hash().to_string()).len(), 6);
+    assert_eq!(upstream.requests(&sample.hash().to_string()).len(), 6);
 }
 
 #[tokio::test]
 async fn an_upstream_that_keeps_refusing_is_retried_for_one_path_only() {
     let upstream = Server::start("up-1").await;
-    upstream.conduct("narinfo", &[Conduct::Status(503)]);
+    upstream.behaviour("narinfo", &[Behaviour::Status(503)]);
     let node = TestNode::with_file(&upstream.config(""), &[]).await;
     let [first, second] = ["a", "b"].map(|name| Sample::file(name, b"x"));
     assert!(!node.has(&first).await && !node.has(&second).await);
-    assert!(upstream.asked(&first.hash().to_string()).len() > 1);
-    assert_eq!(upstream.asked(&second.hash().to_string()).len(), 1);
+    assert!(upstream.requests(&first.hash().to_string()).len() > 1);
+    assert_eq!(upstream.requests(&second.hash().to_string()).len(), 1);
 }
 
 /// An object store answers 403 for a missing file, but not for `nix-cache-info`.
 #[tokio::test]
 async fn an_upstream_that_forbids_everything_is_unhealthy() {
     let (private, store) = (Server::start("up-1").await, Server::start("up-2").await);
-    private.conduct("", &[Conduct::Status(403)]);
-    store.conduct("narinfo", &[Conduct::Status(403)]);
+    private.behaviour("", &[Behaviour::Status(403)]);
+    store.behaviour("narinfo", &[Behaviour::Status(403)]);
     store.put("nix-cache-info", b"StoreDir: /nix/store\n".to_vec());
     let file = private.config("priority = 1") + &store.config("priority = 1");
     let node = TestNode::with_file(&file, &[]).await;
@@ -117,7 +117,7 @@ async fn an_upstream_that_forbids_everything_is_unhealthy() {
     assert!(!status.upstreams[0].healthy && status.upstreams[1].healthy);
     let mut problems = status.problems.iter();
     assert!(problems.any(|it| it.detail.contains("403") && it.remedy.contains("credentials")));
-    assert_eq!(store.asked("nix-cache-info").len(), 1);
+    assert_eq!(store.requests("nix-cache-info").len(), 1);
 
     let node = TestNode::with_file(&private.config(""), &[]).await;
     until("it shows without a lookup", async || {
@@ -131,8 +131,12 @@ async fn an_upstream_that_forbids_everything_is_unhealthy() {
 async fn an_import_undoes_content_encodings_and_outlasts_refusals() {
     let (server, plain) = (Server::start("up-1").await, Sample::noise("a", 1 << 20).nar);
     server.put_encoded("file", compress(&plain, Compression::Gzip), "gzip");
-    let conduct = [Conduct::Status(429), Conduct::CutAfter(9), Conduct::Serve];
-    server.conduct("file", &conduct);
+    let behaviour = [
+        Behaviour::Status(429),
+        Behaviour::CutAfter(9),
+        Behaviour::Serve,
+    ];
+    server.behaviour("file", &behaviour);
     let web = Web::new(client_config(Vec::new()));
     let file = web.open(&(server.url() + "file").parse().unwrap());
     let read = spawn_blocking(move || {

@@ -94,12 +94,11 @@ async fn answer(mut client: TcpStream, url: &str, keys: &Mutex<Vec<Jwk>>) {
     while let Some(line) = lines.next_line().await.unwrap()
         && !line.is_empty()
     {}
-    let body = match target.contains("/.well-known/openid-configuration") {
-        true => json!({"issuer": url, "jwks_uri": format!("{url}/keys")}).to_string(),
-        false => {
-            let keys = keys.lock().unwrap().clone();
-            serde_json::to_string(&JwkSet { keys }).unwrap()
-        }
+    let body = if target.contains("/.well-known/openid-configuration") {
+        json!({"issuer": url, "jwks_uri": format!("{url}/keys")}).to_string()
+    } else {
+        let keys = keys.lock().unwrap().clone();
+        serde_json::to_string(&JwkSet { keys }).unwrap()
     };
     let len = body.len();
     let answer =
@@ -179,9 +178,9 @@ async fn exchanged_tokens_are_not_stored() {
     let issuer = Issuer::start().await;
     issuer.publish(&[1]);
     let node = TestNode::with_file(&push_to_main(&issuer), &[]).await;
-    let vouched = issuer.token(1, json!({}));
+    let id_token = issuer.token(1, json!({}));
     for _ in 0..3 {
-        exchange(&node, &vouched).await.expect(200);
+        exchange(&node, &id_token).await.expect(200);
     }
     let tokens: Vec<TokenView> = node.api(Method::GET, "tokens").ok().await;
     assert!(tokens.is_empty(), "{tokens:?}");
@@ -193,18 +192,18 @@ async fn exchanged_tokens_are_not_stored() {
 async fn a_reader_cannot_revoke_oidc_subjects_on_other_nodes() {
     let issuer = Issuer::start().await;
     issuer.publish(&[1]);
-    let mesh = [("mesh.listen", "127.0.0.1:0"), ("mesh.mdns", "false")];
-    let owner = TestNode::with_file(&push_to_main(&issuer), &mesh).await;
-    let reader = TestNode::with(&mesh).await;
+    let cluster = [("mesh.listen", "127.0.0.1:0"), ("mesh.mdns", "false")];
+    let owner = TestNode::with_file(&push_to_main(&issuer), &cluster).await;
+    let reader = TestNode::with(&cluster).await;
     let terms = json!({
         "role": "member", "read": ["*"], "write": [], "expires_seconds": 600, "uses": 1,
     });
     let ticket: Value = owner.post("cluster/invites", &terms).await;
     let _: Value = reader.post("cluster/join", &ticket).await;
 
-    let vouched = issuer.token(1, json!({}));
+    let id_token = issuer.token(1, json!({}));
     let exchanged = async || {
-        let reply = exchange(&owner, &vouched).await.expect(200);
+        let reply = exchange(&owner, &id_token).await.expect(200);
         let created: TokenCreated = reply.json();
         created.token
     };
@@ -223,10 +222,10 @@ async fn a_reader_cannot_revoke_oidc_subjects_on_other_nodes() {
     until_answered(&owner, &of_reader.token, 401).await;
 
     let token = exchanged().await;
-    assert_eq!(ask_missing(&owner, &token).await, 200);
+    assert_eq!(missing_paths_status(&owner, &token).await, 200);
     revoke(&owner).await;
     for token in [token, exchanged().await] {
-        assert_eq!(ask_missing(&owner, &token).await, 401);
+        assert_eq!(missing_paths_status(&owner, &token).await, 401);
     }
 }
 
@@ -240,13 +239,13 @@ fn push_to_main(issuer: &Issuer) -> String {
 
 /// The status of `get-missing-paths` for `main`: 200 if the token may push, 403 if it has only
 /// other rights.
-async fn ask_missing(node: &TestNode, token: &str) -> u16 {
+async fn missing_paths_status(node: &TestNode, token: &str) -> u16 {
     let call = node.request(Method::POST, "/_api/v1/get-missing-paths");
     let asked = json!({"cache": "main", "store_path_hashes": []});
     call.token(token).json(&asked).send().await.status.as_u16()
 }
 
 async fn until_answered(node: &TestNode, token: &str, status: u16) {
-    let is_answered = async || ask_missing(node, token).await == status;
+    let is_answered = async || missing_paths_status(node, token).await == status;
     until(&format!("the status is {status}"), is_answered).await;
 }

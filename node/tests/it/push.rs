@@ -561,7 +561,7 @@ async fn referrers_of_a_refused_path_are_refused() {
 /// The plan reports the remaining quota and the commit enforces it. Replacing a path frees its
 /// old size.
 #[tokio::test]
-async fn a_push_beyond_the_quota_is_foreseen_and_refused() {
+async fn a_push_beyond_the_quota_is_predicted_and_refused() {
     let node = TestNode::start().await;
     let old = Sample::noise("sample", 300_000);
     let more = Sample::noise("more", 100_000);

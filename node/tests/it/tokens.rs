@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
 use tokio::time::timeout;
 
-use crate::harness::{PATIENCE, Reply, Sample, TestNode, nar, store_path};
+use crate::harness::{Reply, Sample, TIMEOUT, TestNode, nar, store_path};
 use crate::push::plan_of;
 
 impl TestNode {
@@ -229,7 +229,7 @@ async fn a_slow_preamble_does_not_block_other_uploads() {
     slow.read_exact(&mut answer).await.unwrap();
     assert_eq!(&answer, b"HTTP/1.1 100", "its body is being read");
     let sample = Sample::file("sample", b"contents");
-    let published = timeout(PATIENCE, node.publish("main", &sample)).await;
+    let published = timeout(TIMEOUT, node.publish("main", &sample)).await;
     published.expect("the other one is not waited for");
 }
 

@@ -11,7 +11,7 @@ use futures::future::join_all;
 use hyper::Method;
 use tokio::time::timeout;
 
-use self::server::{Conduct, Server, compress};
+use self::server::{Behaviour, Server, compress};
 use crate::harness::{Sample, TestNode, until};
 
 /// Long enough for an answer of a process on a busy machine, short enough to wait for.
@@ -87,7 +87,7 @@ async fn a_path_of_an_upstream_is_served_and_kept_in_every_compression() {
         assert_eq!(narinfo.info.deriver, sample.deriver);
         node.assert_serves(&sample).await;
         let name = sample.hash().to_string();
-        assert_eq!(upstream.asked(&name).len(), 2, "a narinfo and a NAR");
+        assert_eq!(upstream.requests(&name).len(), 2, "a narinfo and a NAR");
     }
     assert!(node.metric("sent_bytes_total{source=\"upstream\"}").await > 0.0);
     let hits = "narinfo_hits_total{source=\"upstream\"}";
@@ -119,7 +119,7 @@ async fn an_untrusted_signature_falls_back_to_the_next_upstream() {
     assert_eq!(node.download(&sample).await, sample.nar);
     assert!(!node.has(&forged).await);
     node.get(&forged.nar_target("")).await.expect(404);
-    assert_eq!(first.asked("nar/"), []);
+    assert_eq!(first.requests("nar/"), []);
     let status: Status = node.api(Method::GET, "status").ok().await;
     assert_eq!(status.upstreams[0].errors, 2);
     assert_eq!(status.upstreams[0].narinfo_hits, 0);
@@ -129,11 +129,11 @@ async fn an_untrusted_signature_falls_back_to_the_next_upstream() {
 #[tokio::test]
 async fn a_shared_download_survives_a_client_disconnect() {
     let (upstream, sample) = upstream_with(6 << 20, Compression::None).await;
-    upstream.conduct("nar/", &[Conduct::DripAfter(3 << 20)]);
+    upstream.behaviour("nar/", &[Behaviour::DripAfter(3 << 20)]);
     let node = node_behind(&[&upstream]).await;
     let narinfos = join_all((0..8).map(|_| node.narinfo("main", &sample))).await;
     assert!(narinfos.iter().all(|narinfo| narinfo == &narinfos[0]));
-    assert_eq!(upstream.asked("narinfo").len(), 1);
+    assert_eq!(upstream.requests("narinfo").len(), 1);
 
     let nar = sample.nar_target("");
     // The client receives data while the upstream is only halfway.
@@ -148,7 +148,7 @@ async fn a_shared_download_survives_a_client_disconnect() {
     let (joined, whole) = tokio::join!(opening, whole);
     assert!(whole.iter().all(|it| it.complete && it.body == sample.nar));
     drop(joined);
-    assert_eq!(upstream.asked("nar/").len(), 1);
+    assert_eq!(upstream.requests("nar/").len(), 1);
     kept(&node, &sample).await;
 }
 
@@ -157,7 +157,7 @@ async fn a_shared_download_survives_a_client_disconnect() {
 async fn the_first_chunk_of_a_slow_download_is_not_held_back() {
     let (upstream, sample) = upstream_with(4 << 20, Compression::None).await;
     // A chunk is half a MiB at most.
-    upstream.conduct("nar/", &[Conduct::DripAfter(600 << 10)]);
+    upstream.behaviour("nar/", &[Behaviour::DripAfter(600 << 10)]);
     let node = node_behind(&[&upstream]).await;
     node.narinfo("main", &sample).await;
     let nar = sample.nar_target("");
@@ -170,7 +170,7 @@ async fn the_first_chunk_of_a_slow_download_is_not_held_back() {
 #[tokio::test]
 async fn a_range_is_read_from_a_download_under_way() {
     let (upstream, sample) = upstream_with(4 << 20, Compression::Zstd).await;
-    upstream.conduct("nar/", &[Conduct::DripAfter(2 << 20)]);
+    upstream.behaviour("nar/", &[Behaviour::DripAfter(2 << 20)]);
     let node = node_behind(&[&upstream]).await;
     node.narinfo("main", &sample).await;
     let (nar, open) = (sample.nar_target(""), async { upstream.open() });
@@ -179,7 +179,7 @@ async fn a_range_is_read_from_a_download_under_way() {
     let (rest, ()) = tokio::join!(node.get_with(&nar, "range", "bytes=3000001-"), open);
     assert_eq!(rest.header("accept-ranges"), "bytes");
     assert_eq!(rest.expect(206).body, sample.nar[3_000_001..]);
-    assert_eq!(upstream.asked("nar/").len(), 1);
+    assert_eq!(upstream.requests("nar/").len(), 1);
 }
 
 /// A cut is not seen by the client.
@@ -188,15 +188,20 @@ async fn a_download_that_is_cut_is_resumed_where_it_was() {
     for compression in [Compression::None, Compression::Xz] {
         let (upstream, sample) = upstream_with(4 << 20, compression).await;
         let cuts = [
-            Conduct::CutAfter(1 << 20),
-            Conduct::CutAfter(1),
-            Conduct::Status(503),
-            Conduct::Serve,
+            Behaviour::CutAfter(1 << 20),
+            Behaviour::CutAfter(1),
+            Behaviour::Status(503),
+            Behaviour::Serve,
         ];
-        upstream.conduct("nar/", &cuts);
+        upstream.behaviour("nar/", &cuts);
         let node = node_behind(&[&upstream]).await;
         assert_eq!(node.download(&sample).await, sample.nar);
-        let ranges = Vec::from_iter(upstream.asked("nar/").into_iter().map(|asked| asked.range));
+        let ranges = Vec::from_iter(
+            upstream
+                .requests("nar/")
+                .into_iter()
+                .map(|asked| asked.range),
+        );
         let from = |offset: u32| Some(format!("bytes={}-", (1 << 20) + offset));
         assert_eq!(ranges, [None, from(0), from(1), from(1)]);
     }
@@ -209,19 +214,25 @@ async fn a_server_without_ranges_and_another_upstream_can_finish_a_download() {
     let sample = Sample::noise("a", 4 << 20);
     first.add(&sample, Compression::Xz);
     second.add(&sample, Compression::Gzip);
-    first.conduct("nar/", &[Conduct::CutAfter(2 << 20), Conduct::IgnoreRange]);
+    first.behaviour(
+        "nar/",
+        &[Behaviour::CutAfter(2 << 20), Behaviour::IgnoreRange],
+    );
     let node = node_behind(&[&first, &second]).await;
     assert_eq!(node.download(&sample).await, sample.nar);
-    assert_eq!(first.asked("nar/").len(), 2);
-    assert_eq!(second.asked("nar/").len(), 0);
+    assert_eq!(first.requests("nar/").len(), 2);
+    assert_eq!(second.requests("nar/").len(), 0);
 
     let sample = Sample::noise("b", 4 << 20);
     first.add(&sample, Compression::Xz);
     second.add(&sample, Compression::Gzip);
-    first.conduct("nar/", &[Conduct::CutAfter(2 << 20), Conduct::Status(404)]);
+    first.behaviour(
+        "nar/",
+        &[Behaviour::CutAfter(2 << 20), Behaviour::Status(404)],
+    );
     let node = node_behind(&[&first, &second]).await;
     assert_eq!(node.download(&sample).await, sample.nar);
-    assert_eq!(second.asked("nar/").len(), 1);
+    assert_eq!(second.requests("nar/").len(), 1);
     kept(&node, &sample).await;
 }
 
@@ -238,7 +249,7 @@ async fn a_wrong_nar_is_aborted_and_another_upstream_can_serve_it() {
     assert!(download_fails(&node, &sample).await);
     assert!(!node.has(&sample).await);
     node.get(&sample.nar_target("")).await.expect(404);
-    assert_eq!(first.asked("nar/").len(), 1);
+    assert_eq!(first.requests("nar/").len(), 1);
 
     second.add(&sample, Compression::Br);
     assert_eq!(node.download(&sample).await, sample.nar);
@@ -254,15 +265,18 @@ async fn an_upstream_that_went_on_after_wrong_bytes_is_not_blamed_for_them() {
     let mut wrong = sample.nar.clone();
     wrong[1 << 20] ^= 1;
     first.add_as(&sample, &wrong, Compression::None);
-    first.conduct("nar/", &[Conduct::CutAfter(2 << 20), Conduct::Status(404)]);
+    first.behaviour(
+        "nar/",
+        &[Behaviour::CutAfter(2 << 20), Behaviour::Status(404)],
+    );
     second.add(&sample, Compression::Xz);
     let node = node_behind(&[&first, &second]).await;
     node.narinfo("main", &sample).await;
     let nar = node.get(&sample.nar_target("")).await;
     assert!(nar.status == 404 || nar.body == sample.nar || !nar.complete);
     assert_eq!(node.download(&sample).await, sample.nar);
-    assert_eq!(first.asked("nar/").len(), 2);
-    assert_eq!(second.asked("nar/").len(), 2);
+    assert_eq!(first.requests("nar/").len(), 2);
+    assert_eq!(second.requests("nar/").len(), 2);
 }
 
 /// Undecodable, short, long, wrong or empty files count as missing.
@@ -293,25 +307,25 @@ async fn broken_files_are_not_there() {
 #[tokio::test]
 async fn an_upstream_that_fails_is_a_404() {
     let rows = [
-        Conduct::Status(500),
-        Conduct::Status(401),
-        Conduct::Status(429),
-        Conduct::Status(302),
-        Conduct::Hang,
-        Conduct::CutAfter(10),
+        Behaviour::Status(500),
+        Behaviour::Status(401),
+        Behaviour::Status(429),
+        Behaviour::Status(302),
+        Behaviour::Hang,
+        Behaviour::CutAfter(10),
     ];
-    let check = async |conduct| {
+    let check = async |behaviour| {
         let (upstream, sample) = upstream_with(1 << 20, Compression::None).await;
-        upstream.conduct("narinfo", &[conduct]);
+        upstream.behaviour("narinfo", &[behaviour]);
         let node = node_behind(&[&upstream]).await;
-        assert!(!node.has(&sample).await, "{conduct:?}");
+        assert!(!node.has(&sample).await, "{behaviour:?}");
         // The same fault on the NAR, with a node that has not seen the upstream fail.
-        upstream.conduct("narinfo", &[Conduct::Serve]);
-        upstream.conduct("nar/", &[conduct]);
+        upstream.behaviour("narinfo", &[Behaviour::Serve]);
+        upstream.behaviour("nar/", &[behaviour]);
         let other = Sample::noise("b", 1 << 20);
         upstream.add(&other, Compression::None);
         let node = node_behind(&[&upstream]).await;
-        assert!(download_fails(&node, &other).await, "{conduct:?}");
+        assert!(download_fails(&node, &other).await, "{behaviour:?}");
     };
     join_all(rows.map(check)).await;
 }
@@ -326,7 +340,7 @@ async fn a_nar_that_goes_or_changes_after_its_narinfo_is_a_404() {
     let node = node_behind(&[&upstream]).await;
     node.narinfo("main", &gone).await;
     node.narinfo("main", &changed).await;
-    upstream.conduct("nar/", &[Conduct::Status(404), Conduct::Serve]);
+    upstream.behaviour("nar/", &[Behaviour::Status(404), Behaviour::Serve]);
     node.get(&gone.nar_target("")).await.expect(404);
     let other = Sample::file("b", b"other contents, signed as well");
     upstream.add(&other, Compression::None);
@@ -338,7 +352,7 @@ async fn a_nar_that_goes_or_changes_after_its_narinfo_is_a_404() {
 #[tokio::test]
 async fn a_dead_upstream_is_asked_once_and_the_next_one_answers() {
     let (dead, second) = (Server::start("up-1").await, Server::start("up-2").await);
-    dead.conduct("", &[Conduct::Hang]);
+    dead.behaviour("", &[Behaviour::Hang]);
     let node = node_behind(&[&dead, &second]).await;
     for index in 0..5 {
         let sample = Sample::file(&format!("a-{index}"), b"x");
@@ -348,7 +362,7 @@ async fn a_dead_upstream_is_asked_once_and_the_next_one_answers() {
         // The first request runs to completion in the background.
         while node.metric(&series(&dead, "errors_total")).await == 0.0 {}
     }
-    assert_eq!(dead.asked("").len(), 1);
+    assert_eq!(dead.requests("").len(), 1);
     assert_eq!(node.metric(&series(&dead, "unavailable")).await, 1.0);
     assert_eq!(node.metric(&series(&second, "unavailable")).await, 0.0);
     let status: Status = node.api(Method::GET, "status").ok().await;
@@ -356,14 +370,14 @@ async fn a_dead_upstream_is_asked_once_and_the_next_one_answers() {
     assert!(status.upstreams[0].failing_since.is_some());
     let missing = Sample::file("missing", b"x");
     assert!(!node.has(&missing).await);
-    assert_eq!(dead.asked("").len(), 1);
+    assert_eq!(dead.requests("").len(), 1);
 }
 
 /// The client gets 404 at the deadline, and a late upstream response serves the next request.
 #[tokio::test]
 async fn a_late_response_serves_the_next_request() {
     let (upstream, sample) = upstream_with(1 << 20, Compression::Xz).await;
-    upstream.conduct("narinfo", &[Conduct::DripAfter(0)]);
+    upstream.behaviour("narinfo", &[Behaviour::DripAfter(0)]);
     let file = "[pull-through]\ndeadline = \"300ms\"\n".to_owned() + &upstream.config("");
     let node = TestNode::with_file(&file, &[]).await;
     assert!(!node.has(&sample).await);
@@ -373,7 +387,7 @@ async fn a_late_response_serves_the_next_request() {
     })
     .await;
     assert_eq!(node.download(&sample).await, sample.nar);
-    assert_eq!(upstream.asked("narinfo").len(), 1);
+    assert_eq!(upstream.requests("narinfo").len(), 1);
 }
 
 fn series(upstream: &Server, name: &str) -> String {
@@ -390,17 +404,17 @@ async fn a_miss_is_cached_until_the_path_is_pushed() {
     for _ in 0..3 {
         assert!(!node.has(&sample).await);
     }
-    assert_eq!(first.asked("narinfo").len(), 1);
-    assert_eq!(second.asked("narinfo").len(), 1);
+    assert_eq!(first.requests("narinfo").len(), 1);
+    assert_eq!(second.requests("narinfo").len(), 1);
     node.publish("main", &sample).await;
     assert!(node.has(&sample).await);
 
     let unsure = Sample::noise("b", 1 << 20);
-    first.conduct("narinfo", &[Conduct::Status(400)]);
+    first.behaviour("narinfo", &[Behaviour::Status(400)]);
     for _ in 0..2 {
         assert!(!node.has(&unsure).await);
     }
-    assert_eq!(first.asked(&unsure.hash().to_string()).len(), 2);
+    assert_eq!(first.requests(&unsure.hash().to_string()).len(), 2);
 }
 
 /// Upstreams of equal priority are asked at once, others only when these do not have it.
@@ -411,7 +425,7 @@ async fn a_lower_priority_is_asked_first_and_equal_ones_race() {
     servers
         .iter()
         .for_each(|server| server.add(&sample, Compression::None));
-    servers[1].conduct("narinfo", &[Conduct::Hang]);
+    servers[1].behaviour("narinfo", &[Behaviour::Hang]);
     servers[2].put(
         "nix-cache-info",
         b"StoreDir: /nix/store\nPriority: 7\n".to_vec(),
@@ -429,7 +443,7 @@ async fn a_lower_priority_is_asked_first_and_equal_ones_race() {
     }
     assert!(node.has(&sample).await);
     // The slower upstreams were queried too.
-    let are_asked = async || servers.iter().all(|it| it.asked("narinfo").len() == 1);
+    let are_asked = async || servers.iter().all(|it| it.requests("narinfo").len() == 1);
     until("all upstreams are queried", are_asked).await;
 
     let (preferred, other) = (Server::start("up-1").await, Server::start("up-2").await);
@@ -437,7 +451,7 @@ async fn a_lower_priority_is_asked_first_and_equal_ones_race() {
     other.add(&sample, Compression::None);
     let node = node_behind(&[&preferred, &other]).await;
     assert!(node.has(&sample).await);
-    assert_eq!(other.asked("narinfo"), []);
+    assert_eq!(other.requests("narinfo"), []);
 }
 
 /// The file hash is checked, but only the signed NAR hash is decisive.
@@ -465,7 +479,7 @@ async fn a_nar_that_another_cache_has_is_not_fetched_again() {
     let narinfo = node.narinfo("second", &sample).await;
     let nar = node.get(&format!("/second/{}", narinfo.url)).await;
     assert_eq!(nar.body, sample.nar);
-    assert_eq!(upstream.asked("nar/").len(), 1);
+    assert_eq!(upstream.requests("nar/").len(), 1);
     let narinfo = node.narinfo("second", &sample).await;
     assert_eq!(narinfo.compression, Compression::Zstd);
 }
@@ -474,18 +488,18 @@ async fn a_nar_that_another_cache_has_is_not_fetched_again() {
 #[tokio::test]
 async fn redirects_are_followed_and_bounded() {
     let (upstream, sample) = upstream_with(1 << 20, Compression::Xz).await;
-    upstream.conduct("narinfo", &[Conduct::Redirect, Conduct::Serve]);
-    upstream.conduct(
+    upstream.behaviour("narinfo", &[Behaviour::Redirect, Behaviour::Serve]);
+    upstream.behaviour(
         "nar/",
-        &[Conduct::Redirect, Conduct::Redirect, Conduct::Serve],
+        &[Behaviour::Redirect, Behaviour::Redirect, Behaviour::Serve],
     );
     let node = node_behind(&[&upstream]).await;
     assert_eq!(node.download(&sample).await, sample.nar);
     let other = Sample::noise("b", 1 << 20);
     upstream.add(&other, Compression::Xz);
-    upstream.conduct("narinfo", &[Conduct::Redirect]);
+    upstream.behaviour("narinfo", &[Behaviour::Redirect]);
     assert!(!node.has(&other).await);
-    assert_eq!(upstream.asked(&other.hash().to_string()).len(), 6);
+    assert_eq!(upstream.requests(&other.hash().to_string()).len(), 6);
 }
 
 /// Lookups in a private cache go upstream only if configured explicitly.
@@ -500,7 +514,7 @@ async fn a_private_cache_is_not_asked_about_unless_it_is_named() {
     let target = format!("/secret/{}", sample.narinfo_name());
     let reply = node.request(Method::GET, &target).admin().send().await;
     assert_eq!(reply.status, 404);
-    assert_eq!(public.asked("narinfo"), []);
+    assert_eq!(public.requests("narinfo"), []);
 
     named.add(&sample, Compression::None);
     let file = named.config("caches = [\"secret\"]");
@@ -528,7 +542,7 @@ async fn a_nar_that_does_not_fit_is_relayed() {
     let request = node.request(Method::GET, &sample.nar_target(""));
     let rest = request.header("Range", "bytes=1000000-").send().await;
     assert!(rest.status == 206 && rest.body == sample.nar[1_000_000..]);
-    assert!(upstream.asked("nar/").len() > 1, "nothing is stored");
+    assert!(upstream.requests("nar/").len() > 1, "nothing is stored");
     let large = [("store.nar-size-max", "2 MiB")];
     let node = TestNode::with_file(&file, &large).await;
     assert!(!node.has(&sample).await);
@@ -537,7 +551,7 @@ async fn a_nar_that_does_not_fit_is_relayed() {
 #[tokio::test]
 async fn a_stop_ends_downloads() {
     let (upstream, sample) = upstream_with(4 << 20, Compression::None).await;
-    upstream.conduct("nar/", &[Conduct::DripAfter(2 << 20)]);
+    upstream.behaviour("nar/", &[Behaviour::DripAfter(2 << 20)]);
     let flags = [("http.shutdown-timeout", "0s")];
     let mut node = TestNode::with_file(&upstream.config(""), &flags).await;
     node.narinfo("main", &sample).await;

@@ -240,7 +240,7 @@ impl Api {
     ) -> Result<Uploaded> {
         let (target, address) = self.locate("_api/v1/upload-path")?;
         let info = serde_json::to_string(info).expect("JSON");
-        let request = self.dress(Request::new("PUT", &target));
+        let request = self.with_headers(Request::new("PUT", &target));
         let is_long = info.len() >= PREAMBLE_THRESHOLD;
         let (request, preamble) = if force_preamble || is_long {
             let len = info.len().to_string();
@@ -256,7 +256,7 @@ impl Api {
     /// Builds a request for `path` with `make` and sends it.
     fn send(&self, path: &str, make: impl Fn(&str) -> Request) -> Result<Response> {
         let (target, address) = self.locate(path)?;
-        accept(self.dress(make(&target)).send(address)?)
+        accept(self.with_headers(make(&target)).send(address)?)
     }
 
     /// Target and address of a path below the endpoint.
@@ -268,7 +268,7 @@ impl Api {
     }
 
     /// Adds the common headers.
-    fn dress(&self, request: Request) -> Request {
+    fn with_headers(&self, request: Request) -> Request {
         let request = request
             .header("accept", "*/*")
             .header("user-agent", "Attic/attic-client (nixpkgs)");

@@ -130,9 +130,12 @@ pub(super) fn plan() -> Vec<Row> {
             },
             limits: Limits::default(),
         },
-        |dot| match living.contains_key(dot) {
-            true => Liveness::Live,
-            false => Liveness::Dead,
+        |dot| {
+            if living.contains_key(dot) {
+                Liveness::Live
+            } else {
+                Liveness::Dead
+            }
         },
     );
     let collection = finish();

@@ -74,7 +74,7 @@ pub(super) fn narinfo_hits(repeat: u32) -> Vec<Row> {
         write(root.path(), target, &node.get(target).body);
     }
     let nginx = Nginx::serve(root.path());
-    let wrk = Wrk::asking_for(&targets);
+    let wrk = Wrk::requesting(&targets);
 
     progress("ask for narinfos, in turns");
     let servers = [node.address(), nginx.address()];

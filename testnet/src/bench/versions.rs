@@ -21,7 +21,7 @@ pub(super) fn versions(repeat: u32) -> Vec<Row> {
     let programs = [program::attic_node(), PathBuf::from(other)];
     let (large, small) = (Closure::load("L1"), Closure::load("S"));
     let gigabytes_per_path = nar_bytes(&large) as f64 / 1e9 / large.all().count() as f64;
-    let wrk = Wrk::asking_for(&narinfo_targets(&small));
+    let wrk = Wrk::requesting(&narinfo_targets(&small));
     let (mut pushes, mut serving) = (Turns(Vec::new()), Turns(Vec::new()));
     for round in 1..=repeat {
         progress(&format!("both builds in turns, {round} of {repeat}"));

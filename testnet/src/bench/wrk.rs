@@ -14,7 +14,7 @@ pub(super) struct Wrk {
 }
 
 impl Wrk {
-    pub(super) fn asking_for(targets: &[String]) -> Wrk {
+    pub(super) fn requesting(targets: &[String]) -> Wrk {
         let list = targets.join("\",\"");
         let text = format!(
             "local targets = {{\"{list}\"}}\nlocal next = 0\n\

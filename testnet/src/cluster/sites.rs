@@ -66,7 +66,7 @@ impl Sites {
         Place::inside(&self.hosts[host])
     }
 
-    /// Forwards the mesh port on a host's router.
+    /// Forwards the port for peers on a host's router.
     #[track_caller]
     pub fn forward(&self, host: usize) {
         set_rules(&self.routers[host - 1], FORWARDING);

@@ -27,7 +27,7 @@ impl Server {
     #[track_caller]
     fn start() -> Server {
         let key = TokenKey::rs256(RsaFile::Private);
-        let node = TestNode::with_config(&taking(&[&key]));
+        let node = TestNode::with_config(&accepting(&[&key]));
         Server { node, key }
     }
 
@@ -61,7 +61,7 @@ impl Server {
 }
 
 /// Node configuration that accepts tokens signed with these keys.
-fn taking(keys: &[&TokenKey]) -> String {
+fn accepting(keys: &[&TokenKey]) -> String {
     let files: Vec<String> = keys.iter().map(|key| format!("{:?}", key.file())).collect();
     format!("[auth]\ntoken-keys = [{}]\n", files.join(", "))
 }
@@ -86,12 +86,12 @@ fn refused<T: std::fmt::Debug>(result: Result<T, AtticError>, code: u16, name: &
 }
 
 /// A request for a cache's settings. Needs pull permission.
-fn ask_config(cache: &str) -> Request {
+fn config_request(cache: &str) -> Request {
     Request::get(&format!("/_api/v1/cache-config/{cache}"))
 }
 
 /// A request for the paths that a cache lacks. Needs push permission.
-fn ask_missing(cache: &str, hashes: &[&str]) -> Request {
+fn missing_paths_request(cache: &str, hashes: &[&str]) -> Request {
     let body = serde_json::json!({ "cache": cache, "store_path_hashes": hashes });
     Request::json("POST", "/_api/v1/get-missing-paths", &body)
 }

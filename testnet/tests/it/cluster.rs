@@ -77,7 +77,7 @@ fn spread(cluster: &Cluster, node: usize, others: &[usize], name: &str, len: usi
 /// Chunk bytes that a node sent to and received from peers.
 #[track_caller]
 fn moved(cluster: &Cluster, node: usize) -> (u64, u64) {
-    let bytes = |name| cluster[node].mesh_metric(name) as u64;
+    let bytes = |name| cluster[node].cluster_metric(name) as u64;
     (bytes("bulk_sent_bytes"), bytes("bulk_received_bytes"))
 }
 

@@ -40,8 +40,9 @@ fn check_reclaiming(node: &TestNode) {
 
     let done = node.cli().json(&["gc", "--full"]);
     let freed = before - node.pack_bytes();
-    let [foreseen, reported] = [&dry, &done].map(|run| run["freed_bytes"].as_u64().expect("bytes"));
-    assert!(foreseen.abs_diff(reported) < reported / 10, "{dry} {done}");
+    let [predicted, reported] =
+        [&dry, &done].map(|run| run["freed_bytes"].as_u64().expect("bytes"));
+    assert!(predicted.abs_diff(reported) < reported / 10, "{dry} {done}");
     assert_eq!(dry["dropped_nars"], done["dropped_nars"]);
     let counters = ["runs", "dropped_nars", "freed_bytes", "evicted_paths"]
         .map(|name| node.metric(&format!("attic_node_gc_{name}_total")));

@@ -156,7 +156,7 @@ fn caches_of_attic_are_served_with_the_same_signatures() {
     check_signed(&node, "g14-private", &paths[5], &private_key, 1);
     assert_eq!(node.narinfo("g14-private", &paths[5]).status, 404);
 
-    let view: Value = node.ask("caches/g14");
+    let view: Value = node.api_get("caches/g14");
     let nixos = "cache.nixos.org-1:6NCHdD59X431o0gWypbMrAURkbJ16ZPMQFGspcDShjY=";
     assert_eq!(view["public_key"], json!(key.public));
     assert_eq!(view["priority"], 41);
@@ -164,7 +164,7 @@ fn caches_of_attic_are_served_with_the_same_signatures() {
     assert_eq!(view["retention_period"], json!({ "Period": 86_400 }));
     assert_eq!(view["skip_signed_by"], json!([nixos, private_key.public]));
     assert_eq!(view["upstream_key_names"], json!(["nobody-1"]));
-    assert_eq!(node.ask::<Value>("caches/g14-private")["public"], false);
+    assert_eq!(node.api_get::<Value>("caches/g14-private")["public"], false);
     assert_eq!(node.api("caches/g14-gone", None).status, 404);
 
     // Restore the chunk: only the path that lacked it is imported.
@@ -254,7 +254,7 @@ fn an_existing_cache_keeps_its_key_unless_it_is_empty() {
     let outcome = import(&node, &attic, &[]).succeeds();
     outcome.prints("cache used has paths here and a key of its own");
     assert_eq!(node.public_key("main"), main_key.public);
-    assert_eq!(node.ask::<Value>("caches/main")["priority"], 41);
+    assert_eq!(node.api_get::<Value>("caches/main")["priority"], 41);
     assert_eq!(node.public_key("used"), own_key);
     check_signed(&node, "used", &paths[1], &used_key, 2);
 
@@ -337,7 +337,7 @@ fn tables_copied_from_postgres_are_read() {
     }
     let node = TestNode::start();
     import(&node, &attic, &[]).succeeds().prints("2 imported");
-    let view: Value = node.ask("caches/g14-postgres");
+    let view: Value = node.api_get("caches/g14-postgres");
     assert_eq!(view["public"], false);
     assert_eq!(view["priority"], 41);
     assert_eq!(view["retention_period"], "Global");

@@ -13,15 +13,15 @@ use testnet::seed::Seed;
 use testnet::served::Served;
 use testnet::sys::{in_parallel, temp_dir};
 
-/// Web servers that each serve their host's number.
-struct Web {
+/// WebServers servers that each serve their host's number.
+struct WebServers {
     servers: Vec<Running>,
     network: Network,
     dir: tempfile::TempDir,
 }
 
-impl Web {
-    fn new(hosts: usize) -> Web {
+impl WebServers {
+    fn new(hosts: usize) -> WebServers {
         let mut network = Network::new();
         let dir = temp_dir();
         let mut servers = Vec::new();
@@ -38,7 +38,7 @@ impl Web {
             let address = network.address(host);
             soon("a server", || get(&network, host, address, "number", LONG));
         }
-        Web {
+        WebServers {
             servers,
             network,
             dir,
@@ -46,7 +46,7 @@ impl Web {
     }
 }
 
-impl Drop for Web {
+impl Drop for WebServers {
     fn drop(&mut self) {
         for server in self.servers.drain(..) {
             server.kill();
@@ -108,7 +108,7 @@ fn becomes_reachable(network: &Network, pairs: &[(usize, usize)]) {
 #[test]
 fn hosts_can_be_cut_parted_and_healed() {
     require_root!();
-    let mut web = Web::new(4);
+    let mut web = WebServers::new(4);
     let all = [(0, 1), (0, 2), (0, 3), (1, 2), (1, 3), (2, 3)];
     becomes_reachable(&web.network, &all);
 
@@ -133,7 +133,7 @@ fn hosts_can_be_cut_parted_and_healed() {
 #[test]
 fn a_host_sends_no_faster_than_it_may() {
     require_root!();
-    let web = Web::new(3);
+    let web = WebServers::new(3);
     let len = 2 << 20;
     for host in 0..2 {
         let file = web.dir.path().join(host.to_string()).join("large");
@@ -162,10 +162,10 @@ fn a_host_sends_no_faster_than_it_may() {
 #[test]
 fn a_network_is_isolated() {
     require_root!();
-    let (web, other) = (Web::new(1), Web::new(1));
+    let (web, other) = (WebServers::new(1), WebServers::new(1));
     fs::write(other.dir.path().join("0/number"), "other").expect("write a file");
     let address = web.network.address(0);
-    let number = |web: &Web| get(&web.network, 0, address, "number", LONG);
+    let number = |web: &WebServers| get(&web.network, 0, address, "number", LONG);
     assert_eq!(number(&web), Some("0".into()));
     assert_eq!(number(&other), Some("other".into()));
 

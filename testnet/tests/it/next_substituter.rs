@@ -14,7 +14,7 @@ use crate::support::{NextSubstituter, assert_within, fetch_verified, flip_bits};
 
 /// A node with a bit flipped in the middle of a 24 MiB path. It stays running, because the startup
 /// scan of open packs would find the damage.
-fn rotten(path: &str) -> TestNode {
+fn node_with_corrupt(path: &str) -> TestNode {
     let node = TestNode::start();
     node.push(&[path]).succeeds();
     // Requests at the same time may fill two packs; the middle of the larger one is far from the
@@ -32,7 +32,7 @@ fn a_build_goes_on_when_a_download_breaks_at_a_flipped_bit() {
     let path = host.add_file("s1-flipped", &Seed::new(1).bytes(24 << 20));
     let next = NextSubstituter::holding(&path);
 
-    let node = rotten(&path);
+    let node = node_with_corrupt(&path);
     let proxy = FaultProxy::clean(node.address());
     let nix = next.behind(&proxy.url("main"), &node.public_key("main"));
     nix.run_ok("nix", &["build", "--no-link", &path]);
@@ -58,7 +58,7 @@ fn a_build_goes_on_when_a_download_breaks_at_a_flipped_bit() {
 fn a_flipped_bit_fails_cleanly_when_there_is_no_other_substituter() {
     require_root!();
     let path = NixClient::host().add_file("s1-alone", &Seed::new(2).bytes(24 << 20));
-    let node = rotten(&path);
+    let node = node_with_corrupt(&path);
     let nix = NixClient::fresh(&node, "main");
     let begun = Instant::now();
     nix.realise(&[&path]).fails();

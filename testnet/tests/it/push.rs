@@ -2,10 +2,10 @@
 
 mod faults;
 mod logs;
+mod output;
 mod policy;
 mod possession;
 mod stores;
-mod words;
 
 mod long {
     mod economy;

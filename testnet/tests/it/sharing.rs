@@ -10,7 +10,7 @@ mod long {
 }
 
 /// On a busy machine a member must not be taken for asleep.
-pub(crate) const PATIENT: &str = "[mesh]\ndeadline = \"20s\"\nreplicas = 1\n";
+pub(crate) const LONG_DEADLINE: &str = "[mesh]\ndeadline = \"20s\"\nreplicas = 1\n";
 
 fn noise(len: usize) -> Vec<u8> {
     Seed::new(len as u64).bytes(len)

@@ -17,7 +17,7 @@ use crate::docs::example;
 use crate::support::{fresh_path, narinfo_status};
 
 /// The host's Nix with a hook that adds to `queue`. Uses a script, because hooks take no arguments.
-fn hooked(dir: &Path, queue: &Path) -> NixClient {
+fn nix_with_hook(dir: &Path, queue: &Path) -> NixClient {
     let script = dir.join("hook");
     let program = attic_node();
     let line = format!(
@@ -35,7 +35,7 @@ fn built_paths_are_queued_and_flushed() {
     require_root!();
     let (node, dir) = (TestNode::start(), temp_dir());
     let queue: PathBuf = node.data_dir().join("queue");
-    let path = fresh_path(&hooked(dir.path(), &queue), "p9-flushed");
+    let path = fresh_path(&nix_with_hook(dir.path(), &queue), "p9-flushed");
     assert_eq!(narinfo_status(&node, &path), 404);
     let cli = node.cli();
     let name = base_name(&path);
@@ -95,7 +95,7 @@ fn the_hook_acts_as_the_owner_of_the_queue() {
     require_root!();
     let dir = temp_dir();
     let queue = dir_of_nobody(dir.path(), "data").join("queue");
-    let path = fresh_path(&hooked(dir.path(), &queue), "p9-owner");
+    let path = fresh_path(&nix_with_hook(dir.path(), &queue), "p9-owner");
     let incoming = queue.join("incoming");
     for made in [&queue, &incoming] {
         let metadata = fs::metadata(made).expect("the hook has made it");

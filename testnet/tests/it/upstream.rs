@@ -197,10 +197,11 @@ fn a_nar_url_survives_a_restart() {
         node.start_again();
         front.set_upstream(node.address());
         front.clear_log();
-        match copies {
-            false => nix.realise(&[&path]).succeeds(),
-            true => nix.copy_from(&url, &[&path]).succeeds(),
-        };
+        if copies {
+            nix.copy_from(&url, &[&path]).succeeds();
+        } else {
+            nix.realise(&[&path]).succeeds();
+        }
         nix.verify_store();
         // Nix did not ask for the narinfo again.
         assert_eq!(front.requests(".narinfo"), []);

@@ -17,7 +17,7 @@ use crate::harness::{Sample, signed};
 
 /// How the server handles a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Conduct {
+pub(crate) enum Behaviour {
     Serve,
     Status(u16),
     /// Answers 429 with this `Retry-After`.
@@ -47,14 +47,14 @@ struct Shared {
     /// `Content-Encoding` by file.
     codings: Mutex<BTreeMap<String, String>>,
     /// Scripted behaviour by target substring, one entry per request. The last entry repeats.
-    conduct: Mutex<HashMap<&'static str, Vec<Conduct>>>,
-    log: Mutex<Vec<Asked>>,
+    behaviour: Mutex<HashMap<&'static str, Vec<Behaviour>>>,
+    log: Mutex<Vec<LoggedRequest>>,
     open: watch::Sender<bool>,
 }
 
 /// A logged request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Asked {
+pub(crate) struct LoggedRequest {
     pub(crate) target: String,
     pub(crate) range: Option<String>,
 }
@@ -132,9 +132,9 @@ impl Server {
     }
 
     /// Scripts successive requests whose target contains `text`.
-    pub(crate) fn conduct(&self, text: &'static str, conduct: &[Conduct]) {
-        let mut all = self.shared.conduct.lock().unwrap();
-        all.insert(text, conduct.iter().rev().copied().collect());
+    pub(crate) fn behaviour(&self, text: &'static str, behaviour: &[Behaviour]) {
+        let mut all = self.shared.behaviour.lock().unwrap();
+        all.insert(text, behaviour.iter().rev().copied().collect());
     }
 
     /// Lets trickling responses finish at full speed.
@@ -143,7 +143,7 @@ impl Server {
     }
 
     /// The requests so far whose target contains a text.
-    pub(crate) fn asked(&self, text: &str) -> Vec<Asked> {
+    pub(crate) fn requests(&self, text: &str) -> Vec<LoggedRequest> {
         let log = self.shared.log.lock().unwrap();
         let of = log.iter().filter(|asked| asked.target.contains(text));
         of.cloned().collect()
@@ -172,24 +172,24 @@ async fn answer(mut stream: TcpStream, shared: &Shared) -> std::io::Result<()> {
         found.map(|(_, value)| value.to_owned())
     };
     let range = header("range");
-    shared.log.lock().unwrap().push(Asked {
+    shared.log.lock().unwrap().push(LoggedRequest {
         target: target.clone(),
         range: range.clone(),
     });
-    let conduct = shared.next_conduct(&target);
+    let behaviour = shared.next_behaviour(&target);
     let name = target.split('?').next().unwrap();
     let file = shared.files.lock().unwrap().get(name).cloned();
-    let (status, whole) = match (conduct, file) {
-        (Conduct::Redirect, _) => (302, Vec::new()),
-        (Conduct::Hang, _) => std::future::pending().await,
-        (Conduct::Status(status), _) => (status, Vec::new()),
-        (Conduct::Throttle(_), _) => (429, Vec::new()),
+    let (status, whole) = match (behaviour, file) {
+        (Behaviour::Redirect, _) => (302, Vec::new()),
+        (Behaviour::Hang, _) => std::future::pending().await,
+        (Behaviour::Status(status), _) => (status, Vec::new()),
+        (Behaviour::Throttle(_), _) => (429, Vec::new()),
         (_, Some(file)) => (200, file),
         (_, None) => (404, Vec::new()),
     };
     let etag = format!("\"{}\"", blake3::hash(&whole).to_hex());
     let begin: Option<usize> = range
-        .filter(|_| conduct != Conduct::IgnoreRange)
+        .filter(|_| behaviour != Behaviour::IgnoreRange)
         .filter(|_| header("if-range").is_none_or(|tag| tag == etag))
         .map(|range| range["bytes=".len()..range.len() - 1].parse().unwrap());
     let (status, mut extra) = match begin {
@@ -197,10 +197,12 @@ async fn answer(mut stream: TcpStream, shared: &Shared) -> std::io::Result<()> {
             let range = format!("{begin}-{}/{}", whole.len() - 1, whole.len());
             (206, format!("Content-Range: bytes {range}\r\n"))
         }
-        None if conduct == Conduct::Redirect => (status, format!("Location: {target}?moved\r\n")),
+        None if behaviour == Behaviour::Redirect => {
+            (status, format!("Location: {target}?moved\r\n"))
+        }
         None => (status, String::new()),
     };
-    if let Conduct::Throttle(seconds) = conduct {
+    if let Behaviour::Throttle(seconds) = behaviour {
         extra += &format!("Retry-After: {seconds}\r\n");
     }
     if let Some(coding) = shared.codings.lock().unwrap().get(name) {
@@ -212,9 +214,9 @@ async fn answer(mut stream: TcpStream, shared: &Shared) -> std::io::Result<()> {
         "HTTP/1.1 {status} x\r\nContent-Length: {len}\r\nETag: {etag}\r\nConnection: close\r\n{extra}\r\n"
     );
     stream.write_all(head.as_bytes()).await?;
-    match conduct {
-        Conduct::CutAfter(bytes) => stream.write_all(&body[..bytes.min(len)]).await?,
-        Conduct::DripAfter(bytes) => drip(&mut stream, body, bytes, &shared.open).await?,
+    match behaviour {
+        Behaviour::CutAfter(bytes) => stream.write_all(&body[..bytes.min(len)]).await?,
+        Behaviour::DripAfter(bytes) => drip(&mut stream, body, bytes, &shared.open).await?,
         _ => stream.write_all(body).await?,
     }
     stream.shutdown().await
@@ -242,12 +244,12 @@ async fn drip(
 }
 
 impl Shared {
-    fn next_conduct(&self, target: &str) -> Conduct {
-        let mut all = self.conduct.lock().unwrap();
+    fn next_behaviour(&self, target: &str) -> Behaviour {
+        let mut all = self.behaviour.lock().unwrap();
         match all.iter_mut().find(|(text, _)| target.contains(**text)) {
             Some((_, left)) if left.len() > 1 => left.pop().unwrap(),
             Some((_, left)) => left[0],
-            None => Conduct::Serve,
+            None => Behaviour::Serve,
         }
     }
 }

@@ -6,7 +6,7 @@ use testnet::http::Request;
 use testnet::jwt::{Claims, RsaFile, TokenKey};
 use testnet::program::until;
 
-use super::{fetches, path, realise, refused, taking, use_cache, user};
+use super::{accepting, fetches, path, realise, refused, use_cache, user};
 
 /// Nix reads a path pushed with attic's protocol from another node with the same token. Another
 /// tenant's token is refused.
@@ -14,7 +14,7 @@ use super::{fetches, path, realise, refused, taking, use_cache, user};
 fn a_private_path_is_read_from_another_node_with_the_same_token() {
     require_root!();
     let key = TokenKey::rs256(RsaFile::Private);
-    let cluster = Cluster::joined_with_config(2, &taking(&[&key]));
+    let cluster = Cluster::joined_with_config(2, &accepting(&[&key]));
     let rights = "r w cc cr cq cd";
     let [token, neighbour] = ["customer-a", "customer-b"]
         .map(|name| key.sign(&Claims::new(name).allow(&format!("{name}-*"), rights)));
@@ -61,7 +61,7 @@ fn a_private_path_is_read_from_another_node_with_the_same_token() {
 fn a_cluster_cache_is_managed_by_its_creator() {
     require_root!();
     let key = TokenKey::rs256(RsaFile::Private);
-    let cluster = Cluster::joined_with_config(2, &taking(&[&key]));
+    let cluster = Cluster::joined_with_config(2, &accepting(&[&key]));
     let token = key.sign(&Claims::all("root"));
     let [here, there] = [0, 1].map(|node| user(&cluster[node], Some(&token)));
     let visible = |is_public| CacheConfig {

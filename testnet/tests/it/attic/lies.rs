@@ -43,9 +43,9 @@ fn status(server: &Server, path: &str) -> u16 {
 }
 
 /// A reader that fails midway, like a killed client.
-struct Broken<'a>(&'a [u8]);
+struct FailingReader<'a>(&'a [u8]);
 
-impl Read for Broken<'_> {
+impl Read for FailingReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match self.0.read(buffer)? {
             0 => Err(io::ErrorKind::BrokenPipe.into()),
@@ -108,7 +108,7 @@ fn an_upload_that_breaks_off_leaves_nothing() {
     let (api, info) = (api(&server), info_of(&upload, "test"));
     for len in [0, 100_000, upload.nar.len()] {
         for force_preamble in [false, true] {
-            let nar = Broken(&upload.nar[..len]);
+            let nar = FailingReader(&upload.nar[..len]);
             let broken = api.upload_path(&info, nar, force_preamble);
             assert!(matches!(broken, Err(AtticError::Io(_))), "{broken:?}");
             assert_eq!(status(&server, &upload.path()), 404, "{len} bytes");

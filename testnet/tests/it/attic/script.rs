@@ -8,7 +8,7 @@ use testnet::nix::{KeyPair, NixClient, built_path};
 use testnet::program::{soon, until};
 use testnet::sys::hash_part;
 
-use super::{Server, ask_config, fetches, path, realise, refused, use_cache};
+use super::{Server, config_request, fetches, path, realise, refused, use_cache};
 
 fn kinds(pushed: &Pushed) -> Vec<UploadedKind> {
     pushed.uploaded.values().map(|path| path.kind).collect()
@@ -227,7 +227,7 @@ fn caches_are_configured() {
     assert_eq!(info(), changed);
     assert_eq!(node.get("/test/nix-cache-info").fields()["Priority"], "30");
     // A public cache's settings are public too.
-    assert_eq!(server.node.send(ask_config("test")).status, 200);
+    assert_eq!(server.node.send(config_request("test")).status, 200);
 
     // Attic's client sends the retention period with every change. It applies only when nothing
     // else changes.

@@ -30,7 +30,7 @@ fn push(node: &TestNode, token: &str, path: &str) -> program::Outcome {
 
 /// `nix copy --to` a node with a token.
 fn copy(node: &TestNode, token: &str, path: &str) -> program::Outcome {
-    let nix = NixClient::host().on_host_of(node).showing(token);
+    let nix = NixClient::host().on_host_of(node).with_token(token);
     let url = format!("{}?compression=none", node.url("main"));
     nix.copy_to(&url, &[path])
 }

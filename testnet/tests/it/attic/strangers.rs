@@ -11,7 +11,7 @@ use testnet::sys::unix_time;
 use testnet::upload::Upload;
 
 use super::lies::{info_of, put};
-use super::{Server, ask_config, ask_missing, refused};
+use super::{Server, config_request, missing_paths_request, refused};
 use crate::support::undated;
 
 /// A private cache with one path, and the hash part of another.
@@ -114,11 +114,11 @@ fn the_attic_api_reveals_nothing_to_strangers() {
     let vault = Vault::new("p12_api");
     let (present, absent) = (vault.path.hash.as_str(), vault.absent.hash.as_str());
     let caches = ["vault", "nowhere"];
-    vault.answers_alike("settings", 401, &caches.map(ask_config));
+    vault.answers_alike("settings", 401, &caches.map(config_request));
     let missing = [
-        ask_missing("vault", &[present]),
-        ask_missing("vault", &[absent]),
-        ask_missing("nowhere", &[present]),
+        missing_paths_request("vault", &[present]),
+        missing_paths_request("vault", &[absent]),
+        missing_paths_request("nowhere", &[present]),
     ];
     vault.answers_alike("missing paths", 401, &missing);
     let config = |cache: &str| format!("/_api/v1/cache-config/{cache}");

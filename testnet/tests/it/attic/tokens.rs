@@ -11,11 +11,11 @@ use testnet::node::TestNode;
 use testnet::seed::Seed;
 use testnet::sys::unix_time;
 
-use super::{Server, ask_config, ask_missing, refused, taking, user};
+use super::{Server, accepting, config_request, missing_paths_request, refused, user};
 
 /// Status of a request for the settings of `nowhere`: 404 if the token is valid.
 fn token_status(node: &TestNode, token: &str) -> u16 {
-    node.send(ask_config("nowhere").token(token)).status
+    node.send(config_request("nowhere").token(token)).status
 }
 
 /// Only one entry applies: the exact name, or else the token's first matching pattern.
@@ -62,7 +62,7 @@ fn one_entry_of_a_token_decides() {
         for (pattern, rights) in &entries {
             claims = claims.allow(pattern, rights);
         }
-        let requests = [ask_config(cache), ask_missing(cache, &[])];
+        let requests = [config_request(cache), missing_paths_request(cache, &[])];
         let statuses = requests.map(|request| server.status(request, &claims));
         assert_eq!(statuses, [pull, push], "{cache}: {entries:?}");
     }
@@ -77,8 +77,8 @@ fn rights_are_separate() {
     let patch = |body| Request::json("PATCH", config, &body);
     let retention = json!({ "retention_period": { "Period": 0 } });
     let requests = [
-        ("r", ask_config("test"), 200),
-        ("w", ask_missing("test", &[]), 200),
+        ("r", config_request("test"), 200),
+        ("w", missing_paths_request("test", &[]), 200),
         // The cache already exists.
         ("cc", create, 400),
         ("cr", patch(json!({ "priority": 40 })), 200),
@@ -126,9 +126,9 @@ fn token_validity_period_is_enforced() {
 #[test]
 fn token_issuer_and_audience_are_enforced() {
     let key = TokenKey::hs256(&mut Seed::for_test("g13_iss"));
-    let free = TestNode::with_config(&taking(&[&key]));
+    let free = TestNode::with_config(&accepting(&[&key]));
     let bound = "token-issuer = \"https://id.example\"\ntoken-audiences = [\"cache\", \"ci\"]\n";
-    let bound = TestNode::with_config(&(taking(&[&key]) + bound));
+    let bound = TestNode::with_config(&(accepting(&[&key]) + bound));
     let claims = |iss: Option<&str>, aud| Claims {
         iss: iss.map(str::to_owned),
         aud,
@@ -167,7 +167,7 @@ fn several_keys_are_accepted_at_once() {
         TokenKey::rs256(RsaFile::PublicPem),
     ];
     let others = [TokenKey::hs256(seed), TokenKey::rs256(RsaFile::Private)];
-    let node = TestNode::with_config(&taking(&keys.each_ref()));
+    let node = TestNode::with_config(&accepting(&keys.each_ref()));
     let token_status = |key: &TokenKey| token_status(&node, &key.sign(&Claims::all("g13")));
     assert_eq!(keys.each_ref().map(token_status), [404; 6]);
     assert_eq!(others.each_ref().map(token_status), [401; 2]);
@@ -180,7 +180,7 @@ fn several_keys_are_accepted_at_once() {
 fn a_token_cannot_choose_how_it_is_verified() {
     let rsa = TokenKey::rs256(RsaFile::PublicPem);
     let hmac = TokenKey::hs256(&mut Seed::for_test("g13_confused"));
-    let node = TestNode::with_config(&taking(&[&rsa, &hmac]));
+    let node = TestNode::with_config(&accepting(&[&rsa, &hmac]));
     let claims = Claims::all("g13");
     let good = rsa.sign(&claims);
     assert_eq!(token_status(&node, &good), 404);
@@ -230,7 +230,7 @@ fn a_bad_token_does_not_close_a_public_cache() {
         ..Claims::all("g13")
     };
     for claims in [expired, Claims::new("g13").allow("else", "r")] {
-        for request in [Request::get("/main/nix-cache-info"), ask_config("main")] {
+        for request in [Request::get("/main/nix-cache-info"), config_request("main")] {
             assert_eq!(server.status(request, &claims), 200, "{claims:?}");
         }
     }

@@ -18,7 +18,7 @@ fn logs(node: &TestNode) -> Vec<PathBuf> {
 }
 
 /// Flips a bit in every part of a file.
-fn rot(file: &PathBuf) {
+fn corrupt(file: &PathBuf) {
     let mut bytes = fs::read(file).expect("read a log");
     let len = bytes.len();
     (1..8).for_each(|part| bytes[len * part / 8] ^= 0x10);
@@ -46,7 +46,7 @@ fn bit_rot_in_the_logs_of_a_stopped_node_is_healed_by_its_peers() {
     cluster[1].stop();
     let files = logs(&cluster[1]);
     assert_eq!(files.len(), 3);
-    files.iter().for_each(rot);
+    files.iter().for_each(corrupt);
     cluster[1].start_again();
     cluster.wait_connected(&[0, 1, 2]);
     for path in &paths {
@@ -61,7 +61,7 @@ fn bit_rot_in_the_logs_of_a_stopped_node_is_healed_by_its_peers() {
     });
     for node in 0..3 {
         until("the repair to be counted", || {
-            cluster[node].mesh_metric("log_damaged") == 0.0
+            cluster[node].cluster_metric("log_damaged") == 0.0
         });
         let log = cluster[node].log();
         assert!(
@@ -81,7 +81,7 @@ fn bit_rot_that_is_older_than_the_last_start_costs_no_path() {
     // While isolated with its own log damaged, the node appends nothing, even across restarts.
     cluster[1].kill();
     cluster.network().cut(1);
-    logs(&cluster[1]).iter().for_each(rot);
+    logs(&cluster[1]).iter().for_each(corrupt);
     for _ in 0..2 {
         cluster[1].start_again();
         let own = random_path("rot-alone", 1000);
@@ -113,7 +113,7 @@ fn verify_repair_fetches_what_is_damaged_from_peers() {
     cluster[1].run_ok(&["cache", "create", "alone", "--private", "--local"]);
     cluster[1].run_ok(&["push", "alone", &lost]);
     for pack in cluster[1].packs() {
-        rot(&pack);
+        corrupt(&pack);
     }
     let verify = |args: &[&str]| cluster[1].run(&[&["verify", "--json"], args].concat());
     let found = verify(&[]).exits_with(1).json();

@@ -5,10 +5,10 @@ use std::fs;
 
 use attic_store::SecretKey;
 use testnet::cluster::Cluster;
-use testnet::knowledge::Secrets;
 use testnet::nix::{KeyPair, random_path};
 use testnet::node::TestNode;
 use testnet::program::{soon, until};
+use testnet::secrets::Secrets;
 
 use super::{all_answer, realise, spread};
 use crate::support::narinfo_status;

@@ -13,7 +13,7 @@ use crate::support::fetch_verified;
 
 /// The caches of a node that are called `name` in the cluster: public key to name on the node.
 #[track_caller]
-fn called(cluster: &Cluster, node: usize, name: &str) -> BTreeMap<String, String> {
+fn caches_named(cluster: &Cluster, node: usize, name: &str) -> BTreeMap<String, String> {
     let caches = cluster[node].view().caches.into_iter();
     let called = caches.filter(|cache| {
         let founded = cache.founded_as.as_ref().unwrap_or(&cache.name);
@@ -43,7 +43,7 @@ fn caches_of_one_name_from_both_sides_of_a_partition_are_both_served() {
         wanted.sort();
         let known = |node| {
             soon("both caches to be served", || {
-                let found = called(cluster, node, "bar");
+                let found = caches_named(cluster, node, "bar");
                 found.keys().eq(wanted.iter().copied()).then_some(found)
             })
         };
@@ -114,7 +114,7 @@ fn a_rejoining_node_has_the_same_caches() {
     cluster.wait_writable(1, "foo");
     cluster.wait_writable(0, "mine");
     let names = |cluster: &Cluster| -> Vec<(String, String)> {
-        let caches: Vec<CacheView> = cluster[1].ask("caches");
+        let caches: Vec<CacheView> = cluster[1].api_get("caches");
         let named = caches.into_iter();
         named
             .map(|cache| (cache.name.to_string(), cache.public_key))

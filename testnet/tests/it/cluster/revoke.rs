@@ -257,9 +257,10 @@ fn a_node_forked_by_a_restore_rejoins_under_a_new_id() {
     cluster[2].stop();
     for entry in fs::read_dir(&data).expect("the data directory") {
         let entry = entry.expect("an entry").path();
-        match entry.is_dir() {
-            true => fs::remove_dir_all(entry).expect("remove a directory"),
-            false => fs::remove_file(entry).expect("remove a file"),
+        if entry.is_dir() {
+            fs::remove_dir_all(entry).expect("remove a directory");
+        } else {
+            fs::remove_file(entry).expect("remove a file");
         }
     }
     copy(backup.path(), &data);

@@ -72,10 +72,14 @@ fn a_download_outlives_a_crash_of_the_node() {
     node.push(&[&path]).succeeds();
     // The proxy outlives the node, so that the client sees one address.
     let first = AtomicBool::new(true);
-    let proxy = FaultProxy::new(node.address(), move |head| match is_nar(head) {
-        false => Fault::None,
-        true if first.swap(false, Ordering::Relaxed) => Fault::CutAnswer(5_000_000),
-        true => Fault::Hold,
+    let proxy = FaultProxy::new(node.address(), move |head| {
+        if !is_nar(head) {
+            Fault::None
+        } else if first.swap(false, Ordering::Relaxed) {
+            Fault::CutAnswer(5_000_000)
+        } else {
+            Fault::Hold
+        }
     });
     let nix = NixClient::fresh(&node, "main");
     let mut copy = nix.command("nix", &["copy", "--from", &proxy.url("main"), &path]);

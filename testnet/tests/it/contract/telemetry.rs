@@ -1,9 +1,9 @@
 //! Telemetry export.
 
 use serde_json::Value;
-use testnet::collector::SpanCollector;
 use testnet::node::TestNode;
 use testnet::seed::Seed;
+use testnet::span_collector::SpanCollector;
 use testnet::upload::Upload;
 
 /// Each request has a span with its status. Spans contain no requested names.

@@ -155,7 +155,7 @@ fn the_routes_of_the_page_show_a_private_cache_only_to_its_readers() {
             403
         );
     }
-    let by_file: Value = node.ask(&format!("caches/hidden/search?q={path}/bin/x"));
+    let by_file: Value = node.api_get(&format!("caches/hidden/search?q={path}/bin/x"));
     assert_eq!(by_file["paths"].as_array().unwrap().len(), 1);
     assert_eq!(node.get("/main").text(), "not found\n");
 }

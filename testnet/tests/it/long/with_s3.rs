@@ -20,7 +20,6 @@ use testnet::cluster::ONE_COPY;
 use testnet::corpus::Closure;
 use testnet::garage::Garage;
 use testnet::http::Request;
-use testnet::knowledge::Secrets;
 use testnet::moto::Moto;
 use testnet::netns::Place;
 use testnet::nix::{NixClient, random_path};
@@ -28,6 +27,7 @@ use testnet::node::TestNode;
 use testnet::program::{self, Outcome, is_root, large, soon, until};
 use testnet::proxy::{Fault, FaultProxy};
 use testnet::s3::S3Access;
+use testnet::secrets::Secrets;
 use testnet::static_cache::StaticCache;
 use testnet::sys::in_parallel;
 
@@ -69,7 +69,7 @@ impl Server {
 }
 
 /// A configuration with no GC grace period.
-fn hasty(access: &S3Access) -> String {
+fn no_grace(access: &S3Access) -> String {
     access.config() + "grace = \"0s\"\n"
 }
 
@@ -97,7 +97,7 @@ fn push_within(node: &TestNode, timeout: &str, path: &str) -> Outcome {
 }
 
 fn connected_peers(node: &TestNode) -> usize {
-    let mut peers: Vec<PeerView> = node.ask("peers");
+    let mut peers: Vec<PeerView> = node.api_get("peers");
     peers.retain(|peer| peer.state == PeerState::Connected);
     peers.len()
 }
@@ -257,7 +257,7 @@ fn a_private_cache_outlives_every_node() {
     }
     let trusted = keeper.public_key(VAULT);
 
-    let node = rebuild(keeper, &hasty(access), VAULT);
+    let node = rebuild(keeper, &no_grace(access), VAULT);
     let after = narinfo(&node).expect("it is there again");
     assert_eq!(after["Sig"], before["Sig"]);
     assert_eq!(node.narinfo(VAULT, &path).status, 404);
@@ -546,7 +546,7 @@ fn bucket_gc_deletes_only_unneeded_packs() {
         return;
     };
     let access = server.access();
-    let node = TestNode::founding(&hasty(access));
+    let node = TestNode::founding(&no_grace(access));
     let cluster = node.view().cluster;
     let cli = node.cli();
     // Use different lengths, or the two single-file listings would be identical and deduplicated.
@@ -576,7 +576,7 @@ fn bucket_gc_deletes_only_unneeded_packs() {
     // The deleted chunks must be uploaded again.
     push(&gone);
     assert_eq!(packs(access, cluster).0.len(), 2);
-    let rebuilt = rebuild(node, &hasty(access), "main");
+    let rebuilt = rebuild(node, &no_grace(access), "main");
     for path in [&gone, &kept] {
         copy(&rebuilt, "main", path);
     }
@@ -604,7 +604,7 @@ fn an_interrupted_gc_is_finished_by_the_next_run() {
             Ok(_) | Err(_) => Fault::None,
         }
     });
-    let node = TestNode::founding(&hasty(&access.through(&proxy)));
+    let node = TestNode::founding(&no_grace(&access.through(&proxy)));
     let cli = node.cli();
     let view = node.view();
     let kept = random_path("g6-kept", 200_000);
@@ -651,8 +651,8 @@ fn a_pack_on_which_another_keeper_begins_to_rely_is_not_lost() {
         let is_entry = head.method == "PUT" && head.target.contains(JOURNALS);
         Fault::Hold.when(is_entry && armed.swap(0, Ordering::SeqCst) == 1)
     });
-    let one = TestNode::founding(&hasty(access));
-    let two = TestNode::with_config(&hasty(&access.through(&proxy)));
+    let one = TestNode::founding(&no_grace(access));
+    let two = TestNode::with_config(&no_grace(&access.through(&proxy)));
     let ticket = ["invite", "--role", "keeper", "--write", "*"];
     let ticket = one.run_ok(&ticket).stdout;
     two.run_ok(&["join", ticket.trim()]);
@@ -684,7 +684,7 @@ fn a_pack_on_which_another_keeper_begins_to_rely_is_not_lost() {
     let now = packs(access, view.cluster).0;
     assert_eq!(now.len(), 1, "{now:?}, before {first:?}");
     drop(two);
-    copy(&rebuild(one, &hasty(access), "main"), "main", &path);
+    copy(&rebuild(one, &no_grace(access), "main"), "main", &path);
 }
 
 /// A sparse pack's live data is rewritten and the pack deleted. The path stays readable
@@ -695,7 +695,7 @@ fn a_sparse_pack_is_repacked() {
         return;
     };
     let access = server.access();
-    let node = TestNode::founding(&hasty(access));
+    let node = TestNode::founding(&no_grace(access));
     let cluster = node.view().cluster;
     let cli = node.cli();
     let built = "let shared = run \"g5-shared\" ''head -c 900000 /dev/urandom > $out''; \
@@ -727,7 +727,7 @@ fn a_sparse_pack_is_repacked() {
     });
     let (_, _, bytes) = would();
     assert!(bytes < 2_000_000, "{bytes} bytes are left");
-    let rebuilt = rebuild(node, &hasty(access), "main");
+    let rebuilt = rebuild(node, &no_grace(access), "main");
     copy(&rebuilt, "main", &little);
 }
 
@@ -738,7 +738,7 @@ fn packs_that_the_bucket_has_lost_are_written_again() {
         return;
     };
     let access = server.access();
-    let node = TestNode::founding(&hasty(access));
+    let node = TestNode::founding(&no_grace(access));
     let cluster = node.view().cluster;
     let cli = node.cli();
     let build = |name| random_path(name, 2_000_000);
@@ -764,7 +764,7 @@ fn packs_that_the_bucket_has_lost_are_written_again() {
     assert!(there.is_superset(&before), "nothing was deleted meanwhile");
     let output = cli.run_ok(&["s3", "gc", "--force"]);
     assert!(!output.stdout.contains("Written again"), "{output}");
-    let rebuilt = rebuild(node, &hasty(access), "main");
+    let rebuilt = rebuild(node, &no_grace(access), "main");
     for path in [&kept, &lost] {
         copy(&rebuilt, "main", path);
     }
@@ -799,5 +799,5 @@ fn corrupt_packs_in_the_bucket_are_rewritten() {
         there.len() > before.len() && there == named
     });
     keeper.run_ok(&["status"]).prints("1 damaged pack found");
-    copy(&rebuild(keeper, &hasty(access), "main"), "main", &path);
+    copy(&rebuild(keeper, &no_grace(access), "main"), "main", &path);
 }

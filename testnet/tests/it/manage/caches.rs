@@ -28,7 +28,7 @@ fn paths_are_listed_measured_and_removed() {
     for upload in &uploads {
         assert!(listed.stdout.contains(&upload.path()), "{listed}");
     }
-    measured(node, &uploads);
+    assert_usage(node, &uploads);
 
     let doomed = uploads[2].path();
     cli.run_ok(&["rm", "--dry-run", "main", &doomed])
@@ -73,7 +73,7 @@ fn changes_are_reported_in_json() {
 
 /// `du` counts what was uploaded, byte for byte.
 #[track_caller]
-fn measured(node: &TestNode, uploads: &[Upload]) {
+fn assert_usage(node: &TestNode, uploads: &[Upload]) {
     let cli = node.cli();
     let file_bytes: u64 = uploads.iter().map(|up| node.file_size(&up.hash)).sum();
     let nar_bytes: usize = uploads.iter().map(|upload| upload.nar.len()).sum();

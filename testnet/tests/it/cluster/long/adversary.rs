@@ -7,84 +7,84 @@ use std::time::{Duration, Instant};
 
 use attic_node_core::api::{PeerState, PeerView};
 use serde_json::Value;
+use testnet::adversary::{self, Mode};
 use testnet::cluster::{Cluster, ONE_COPY};
 use testnet::nix::random_path;
-use testnet::office::Office;
 use testnet::program::{self, Running, eventually, soon, until};
 use testnet::proxy::FaultProxy;
 use testnet::seed::Seed;
+use testnet::sharing::SharingCluster;
 use testnet::static_cache::StaticCache;
 use testnet::sys::hash_part;
-use testnet::villain::{self, Mode};
 
 use crate::cluster::{SPREAD_MAX, realise, spread};
-use crate::sharing::PATIENT;
+use crate::sharing::LONG_DEADLINE;
 use crate::support::narinfo_status;
 use crate::upstream;
 use crate::upstream::long::ranked;
 
 /// A member that misbehaves, on a host of its own. Killed when dropped.
-struct Villain {
+struct Adversary {
     mode: Mode,
     id: String,
     process: Option<Running>,
 }
 
-impl Villain {
+impl Adversary {
     fn seed(mode: Mode) -> u8 {
         100 + mode as u8
     }
 
-    /// Starts a villain on a new host, invited by node 0.
-    fn unleash(cluster: &mut Cluster, mode: Mode) -> Villain {
-        Villain::with_seed(cluster, mode, Villain::seed(mode))
+    /// Starts an adversary on a new host, invited by node 0.
+    fn join(cluster: &mut Cluster, mode: Mode) -> Adversary {
+        Adversary::with_seed(cluster, mode, Adversary::seed(mode))
     }
 
-    fn with_seed(cluster: &mut Cluster, mode: Mode, seed: u8) -> Villain {
+    fn with_seed(cluster: &mut Cluster, mode: Mode, seed: u8) -> Adversary {
         let ticket = cluster.invite(0, &["--write", "*"]);
         let network = cluster.network();
         let host = network.add_host();
         let mut command = network.place(host).command(env!("CARGO_BIN_EXE_testnet"));
-        command.arg("villain");
-        Villain::start(command, mode, seed, &ticket)
+        command.arg("adversary");
+        Adversary::start(command, mode, seed, &ticket)
     }
 
-    /// Starts a villain on loopback.
-    fn beside(cluster: &Cluster, mode: Mode) -> Villain {
+    /// Starts an adversary on loopback.
+    fn beside(cluster: &Cluster, mode: Mode) -> Adversary {
         let ticket = cluster.invite(0, &["--write", "*"]);
         let mut command = Command::new(env!("CARGO_BIN_EXE_testnet"));
-        command.args(["villain", "--listen", "/ip4/127.0.0.1/tcp/0"]);
-        Villain::start(command, mode, Villain::seed(mode), &ticket)
+        command.args(["adversary", "--listen", "/ip4/127.0.0.1/tcp/0"]);
+        Adversary::start(command, mode, Adversary::seed(mode), &ticket)
     }
 
-    fn start(mut command: Command, mode: Mode, seed: u8, ticket: &str) -> Villain {
-        command.args([&*mode.word(), "--ticket", ticket]);
+    fn start(mut command: Command, mode: Mode, seed: u8, ticket: &str) -> Adversary {
+        command.args([&*mode.name(), "--ticket", ticket]);
         command.args(["--seed", &seed.to_string()]);
-        Villain {
+        Adversary {
             mode,
-            id: villain::identity(seed).node_id().to_string(),
+            id: adversary::identity(seed).node_id().to_string(),
             process: Some(program::start(&mut command)),
         }
     }
 
-    fn unleash_all(cluster: &mut Cluster, modes: &[Mode]) -> Vec<Villain> {
-        let villains: Vec<Villain> = modes
+    fn join_all(cluster: &mut Cluster, modes: &[Mode]) -> Vec<Adversary> {
+        let adversaries: Vec<Adversary> = modes
             .iter()
-            .map(|mode| Villain::unleash(cluster, *mode))
+            .map(|mode| Adversary::join(cluster, *mode))
             .collect();
-        for villain in &villains {
-            let met = format!("{:?} to be let in", villain.mode);
-            soon(&met, || villain.seen_by(cluster, 0));
+        for adversary in &adversaries {
+            let met = format!("{:?} to be let in", adversary.mode);
+            soon(&met, || adversary.seen_by(cluster, 0));
         }
-        villains
+        adversaries
     }
 
-    /// A node's view of this villain.
+    /// A node's view of this adversary.
     fn seen_by(&self, cluster: &Cluster, node: usize) -> Option<PeerView> {
         cluster.peer(node, &self.id)
     }
 
-    /// The reason for which a node banned this villain, if it did.
+    /// The reason for which a node banned this adversary, if it did.
     fn banned_by(&self, cluster: &Cluster, node: usize) -> Option<String> {
         match self.seen_by(cluster, node)?.state {
             PeerState::Banned { reason, .. } => Some(reason),
@@ -93,7 +93,7 @@ impl Villain {
     }
 
     /// Asserts that the ban shows in the API and in both output formats of `peers`.
-    fn is_shown_as_banned(&self, cluster: &Cluster, node: usize) {
+    fn assert_shown_as_banned(&self, cluster: &Cluster, node: usize) {
         let reason = self.banned_by(cluster, node).expect("banned");
         let seen = self.seen_by(cluster, node).expect("seen");
         assert!(seen.strikes >= 1, "{:?}", self.mode);
@@ -109,7 +109,7 @@ impl Villain {
     }
 }
 
-impl Drop for Villain {
+impl Drop for Adversary {
     fn drop(&mut self) {
         if let Some(process) = self.process.take() {
             let outcome = process.kill();
@@ -123,19 +123,19 @@ impl Drop for Villain {
 #[test]
 fn a_lying_nix_store_harms_no_download() {
     for mode in [Mode::WrongStore, Mode::EmptyStore] {
-        let mut office = Office::new(&[PATIENT; 2]);
-        let _villain = Villain::unleash(&mut office.nodes, mode);
+        let mut sharing = SharingCluster::new(&[LONG_DEADLINE; 2]);
+        let _adversary = Adversary::join(&mut sharing.nodes, mode);
         let mut number = 0;
         // The order of sources differs from path to path.
         until("the liar to be used", || {
             number += 1;
-            let path = office.install(&[0], "tool", &Seed::new(number).bytes(2 << 20));
-            office.await_offer(1, 2, &path);
-            office.nodes[1].read_whole(&path);
-            mode == Mode::EmptyStore || office.status(1).sources == 1
+            let path = sharing.install(&[0], "tool", &Seed::new(number).bytes(2 << 20));
+            sharing.await_offer(1, 2, &path);
+            sharing.nodes[1].read_whole(&path);
+            mode == Mode::EmptyStore || sharing.status(1).sources == 1
         });
         assert_eq!(
-            office.nodes[1].log().contains("sent a wrong NAR"),
+            sharing.nodes[1].log().contains("sent a wrong NAR"),
             mode == Mode::WrongStore
         );
     }
@@ -150,10 +150,10 @@ fn bytes_of_a_member_that_lies_about_upstreams_reach_no_client() {
     let proxy = FaultProxy::clean(upstream.address());
     let config = upstream::config(&[(&proxy, &*upstream.key.public)]);
     let cluster = Cluster::on_loopback(2, &config).join_all();
-    let villain = Villain::beside(&cluster, Mode::WrongPulls);
-    soon("the liar to be met", || villain.seen_by(&cluster, 1));
-    // Find a path for which the villain ranks first.
-    let nodes = [cluster[0].id(), cluster[1].id(), villain.id.clone()];
+    let adversary = Adversary::beside(&cluster, Mode::WrongPulls);
+    soon("the liar to be met", || adversary.seen_by(&cluster, 1));
+    // Find a path for which the adversary ranks first.
+    let nodes = [cluster[0].id(), cluster[1].id(), adversary.id.clone()];
     let mut paths = (0..).map(|number| random_path(&format!("c6-upstream-{number}"), 3 << 20));
     let is_asked = |path: &String| ranked(&nodes, path)[0] == 2;
     let path = paths.find(is_asked).expect("there are many");
@@ -166,7 +166,7 @@ fn bytes_of_a_member_that_lies_about_upstreams_reach_no_client() {
     nix.verify_store();
     assert_eq!(proxy.requests("/nar/").len(), 1);
     // No ban: the member may have received wrong bytes itself.
-    assert_eq!(villain.banned_by(&cluster, 1), None);
+    assert_eq!(adversary.banned_by(&cluster, 1), None);
 }
 
 /// One honest holder, and seven members that claim to hold everything. They send wrong bytes, wrong
@@ -183,10 +183,10 @@ fn bytes_of_lying_members_reach_no_client() {
         Mode::WrongManifest,
     ];
     let useless = [Mode::NotFound, Mode::Silent];
-    let villains = Villain::unleash_all(&mut cluster, &[&liars[..], &useless].concat());
-    for villain in &villains {
-        let met = format!("{:?} to be met", villain.mode);
-        soon(&met, || villain.seen_by(&cluster, 1));
+    let adversaries = Adversary::join_all(&mut cluster, &[&liars[..], &useless].concat());
+    for adversary in &adversaries {
+        let met = format!("{:?} to be met", adversary.mode);
+        soon(&met, || adversary.seen_by(&cluster, 1));
     }
     let mut rounds = 0;
     let mut caught = BTreeMap::new();
@@ -195,24 +195,30 @@ fn bytes_of_lying_members_reach_no_client() {
         assert!(rounds <= ROUNDS_MAX, "caught only {caught:#?}");
         let path = spread(&cluster, 0, &[1], &format!("c6-liars-{rounds}"), 12 << 20);
         realise(&cluster, 1, &[&path]);
-        for villain in villains.iter().filter(|v| liars.contains(&v.mode)) {
-            if let Some(reason) = villain.banned_by(&cluster, 1) {
-                caught.insert(villain.mode.word(), reason);
+        for adversary in adversaries.iter().filter(|v| liars.contains(&v.mode)) {
+            if let Some(reason) = adversary.banned_by(&cluster, 1) {
+                caught.insert(adversary.mode.name(), reason);
             }
         }
     }
     println!("=> all liars caught after {rounds} paths: {caught:#?}");
-    for villain in &villains {
-        match liars.contains(&villain.mode) {
-            true => villain.is_shown_as_banned(&cluster, 1),
+    for adversary in &adversaries {
+        if liars.contains(&adversary.mode) {
+            adversary.assert_shown_as_banned(&cluster, 1);
+        } else {
             // Stale announcements and slowness are not grounds for a ban.
-            false => assert_eq!(villain.banned_by(&cluster, 1), None, "{:?}", villain.mode),
+            assert_eq!(
+                adversary.banned_by(&cluster, 1),
+                None,
+                "{:?}",
+                adversary.mode
+            );
         }
     }
-    assert!(cluster[1].mesh_metric("bans_wrong_bytes") >= 3.0);
-    assert!(cluster[1].mesh_metric("bans_protocol") >= 1.0);
-    assert!(cluster[1].mesh_metric("banned") >= 5.0);
-    assert_eq!(cluster[1].mesh_metric("flights_failed"), 0.0);
+    assert!(cluster[1].cluster_metric("bans_wrong_bytes") >= 3.0);
+    assert!(cluster[1].cluster_metric("bans_protocol") >= 1.0);
+    assert!(cluster[1].cluster_metric("banned") >= 5.0);
+    assert_eq!(cluster[1].cluster_metric("flights_failed"), 0.0);
     cluster[1].run_ok(&["status"]).prints("kept out");
     cluster.wait_among(&[0, 1]);
 }
@@ -224,10 +230,11 @@ fn members_that_withhold_a_manifest_hide_no_holder() {
     let mut cluster = Cluster::joined_with_config(2, ONE_COPY);
     // The lowest ids are asked first.
     let mut seeds: Vec<u8> = (0..=u8::MAX).collect();
-    seeds.sort_by_cached_key(|seed| villain::identity(*seed).node_id());
-    let villains = [0, 1].map(|at| Villain::with_seed(&mut cluster, Mode::NoManifest, seeds[at]));
-    for villain in &villains {
-        soon("a villain to be met", || villain.seen_by(&cluster, 1));
+    seeds.sort_by_cached_key(|seed| adversary::identity(*seed).node_id());
+    let adversaries =
+        [0, 1].map(|at| Adversary::with_seed(&mut cluster, Mode::NoManifest, seeds[at]));
+    for adversary in &adversaries {
+        soon("an adversary to be met", || adversary.seen_by(&cluster, 1));
     }
     let path = spread(&cluster, 0, &[1], "c6-no-manifest", 1 << 20);
     let report = format!("caches/main/paths/{}", hash_part(&path));
@@ -237,7 +244,7 @@ fn members_that_withhold_a_manifest_hide_no_holder() {
         report.expect("JSON")["holders"][2].is_string()
     });
     cluster[1].read_whole(&path);
-    assert_eq!(cluster[1].mesh_metric("flights_failed"), 0.0);
+    assert_eq!(cluster[1].cluster_metric("flights_failed"), 0.0);
 }
 
 /// Forged, foreign, replayed, rolled-back and oversized segments, in gossip and in responses, have
@@ -256,23 +263,23 @@ fn forged_records_change_nothing_and_are_seen() {
     ];
     // These records could be sent in good faith, or harm only their sender.
     let others = [Mode::Rollback, Mode::ForgedPath, Mode::ReplaySync];
-    let villains = Villain::unleash_all(&mut cluster, &[&forgers[..], &others].concat());
-    for villain in &villains {
-        let mode = villain.mode;
+    let adversaries = Adversary::join_all(&mut cluster, &[&forgers[..], &others].concat());
+    for adversary in &adversaries {
+        let mode = adversary.mode;
         if forgers.contains(&mode) {
-            // The first receiver bans the villain; the other node may receive nothing more from it.
+            // The first receiver bans the adversary; the other node may receive nothing more from it.
             soon(&format!("{mode:?} to be kept out"), || {
-                let by = |node| villain.banned_by(&cluster, node);
+                let by = |node| adversary.banned_by(&cluster, node);
                 by(0).or_else(|| by(1))
             });
-            let by = (0..2).find(|node| villain.banned_by(&cluster, *node).is_some());
-            villain.is_shown_as_banned(&cluster, by.expect("just seen"));
+            let by = (0..2).find(|node| adversary.banned_by(&cluster, *node).is_some());
+            adversary.assert_shown_as_banned(&cluster, by.expect("just seen"));
         }
         if mode == Mode::Rollback {
             for node in 0..2 {
-                // The villains together keep both nodes busy.
+                // The adversaries together keep both nodes busy.
                 eventually("a second log to be noticed", SPREAD_MAX * 2, || {
-                    villain
+                    adversary
                         .seen_by(&cluster, node)
                         .filter(|peer| peer.quarantined)
                 });
@@ -281,11 +288,11 @@ fn forged_records_change_nothing_and_are_seen() {
         }
     }
     let bans: f64 = (0..2)
-        .map(|node| cluster[node].mesh_metric("bans_records"))
+        .map(|node| cluster[node].cluster_metric("bans_records"))
         .sum();
     assert!(bans >= forgers.len() as f64, "{bans}");
     let rejected: f64 = (0..2)
-        .map(|node| cluster[node].mesh_metric("gossip_rejected"))
+        .map(|node| cluster[node].cluster_metric("gossip_rejected"))
         .sum();
     assert!(rejected >= 3.0, "{rejected}");
 
@@ -305,34 +312,37 @@ fn floods_are_cut_off_and_localhost_is_served() {
     let known = spread(&cluster, 0, &[0, 1], "c6-floods-known", 2 << 20);
     let quiet = latencies(&cluster, &known);
     // Start this flood first: on a small machine the others would starve it of CPU.
-    let _gossiper = Villain::unleash_all(&mut cluster, &[Mode::FloodGossip]);
+    let _gossiper = Adversary::join_all(&mut cluster, &[Mode::FloodGossip]);
     until("a flood of gossip", || {
         // A node that cannot keep up drops most messages.
         let counts = ["gossip_received", "gossip_limited", "gossip_dropped"];
-        let arrived: f64 = counts.iter().map(|name| cluster[0].mesh_metric(name)).sum();
+        let arrived: f64 = counts
+            .iter()
+            .map(|name| cluster[0].cluster_metric(name))
+            .sum();
         arrived > FLOOD_MIN
     });
     let modes = [Mode::FloodRequests, Mode::Streams, Mode::SlowLoris];
-    let villains = Villain::unleash_all(&mut cluster, &modes);
-    let streams = { &villains }.iter().find(|v| v.mode == Mode::Streams);
-    let streams = streams.expect("unleashed");
+    let adversaries = Adversary::join_all(&mut cluster, &modes);
+    let streams = { &adversaries }.iter().find(|v| v.mode == Mode::Streams);
+    let streams = streams.expect("started");
     soon("the one with the streams to be kept out", || {
         streams.banned_by(&cluster, 0)
     });
-    streams.is_shown_as_banned(&cluster, 0);
-    assert!(cluster[0].mesh_metric("bans_flood") >= 1.0);
-    assert!(cluster[0].mesh_metric("streams_dropped") >= 1.0);
+    streams.assert_shown_as_banned(&cluster, 0);
+    assert!(cluster[0].cluster_metric("bans_flood") >= 1.0);
+    assert!(cluster[0].cluster_metric("streams_dropped") >= 1.0);
 
     let flooded = latencies(&cluster, &known);
     let counts = ["gossip_limited", "requests_limited", "streams_dropped"];
-    let counts = counts.map(|name| (name, cluster[0].mesh_metric(name)));
+    let counts = counts.map(|name| (name, cluster[0].cluster_metric(name)));
     println!("=> narinfo p50, p99 in ms: quiet {quiet:?}, flooded {flooded:?}; {counts:?}");
     // Honest peers still receive records and data.
     let fresh = spread(&cluster, 0, &[1], "c6-floods-fresh", 6 << 20);
     realise(&cluster, 1, &[&known, &fresh]);
-    assert_eq!(cluster[0].mesh_metric("network_restarts"), 0.0);
-    for villain in villains.iter().filter(|v| v.mode == Mode::SlowLoris) {
-        assert_eq!(villain.banned_by(&cluster, 0), None, "slow is no crime");
+    assert_eq!(cluster[0].cluster_metric("network_restarts"), 0.0);
+    for adversary in adversaries.iter().filter(|v| v.mode == Mode::SlowLoris) {
+        assert_eq!(adversary.banned_by(&cluster, 0), None, "slow is no crime");
     }
     cluster.wait_among(&[0, 1]);
 }
@@ -343,21 +353,21 @@ fn floods_are_cut_off_and_localhost_is_served() {
 fn a_member_that_publishes_endlessly_fills_no_disk() {
     require_root!();
     let mut cluster = Cluster::joined_with_config(2, "[mesh]\nlog-max = \"2 MiB\"\n");
-    let villains = Villain::unleash_all(&mut cluster, &[Mode::Chatter]);
+    let adversaries = Adversary::join_all(&mut cluster, &[Mode::Chatter]);
     for node in [0, 1] {
         eventually("the log to be too long", CHATTER_MAX, || {
-            let seen = villains[0].seen_by(&cluster, node)?;
+            let seen = adversaries[0].seen_by(&cluster, node)?;
             seen.log_too_long.then_some(())
         });
-        assert_eq!(cluster[node].mesh_metric("logs_too_long"), 1.0);
-        let kept = cluster[node].mesh_metric("log_size_bytes");
+        assert_eq!(cluster[node].cluster_metric("logs_too_long"), 1.0);
+        let kept = cluster[node].cluster_metric("log_size_bytes");
         assert!(kept < f64::from(9 << 18), "{kept} bytes");
         let peers = cluster[node].run(&["peers"]);
         peers.succeeds().prints("more than is kept");
     }
     let fresh = spread(&cluster, 0, &[1], "c6-chatter", 2 << 20);
     realise(&cluster, 1, &[&fresh]);
-    let kept = cluster[0].mesh_metric("log_size_bytes");
+    let kept = cluster[0].cluster_metric("log_size_bytes");
     assert!(kept < f64::from(9 << 18), "{kept} bytes");
 }
 

@@ -62,7 +62,7 @@ fn clients_of_a_node_share_one_download() {
     let (_, received) = moved(cluster, 1);
     assert!(received < size + size / 10, "{received} of {size}");
     until("exactly one download to be stored", || {
-        cluster[1].mesh_metric("flights_landed") == 1.0
+        cluster[1].cluster_metric("flights_landed") == 1.0
     });
 }
 

@@ -14,7 +14,7 @@ use crate::cluster::{LASTING, SPREAD_MAX, all_answer, all_keep_answering, spread
 use crate::support::narinfo_status;
 
 /// A cluster of three in which nodes 1 and 2 have met only node 0, which is down.
-fn acquaintances(family: Option<Family>, config: &str) -> Cluster {
+fn introduced_by_a_dead_node(family: Option<Family>, config: &str) -> Cluster {
     let mut cluster = Cluster::with_config(3, config);
     if let Some(gone) = family {
         (0..3).for_each(|host| cluster.network().take_addresses(host, gone));
@@ -57,7 +57,7 @@ fn listens_to_mdns(cluster: &Cluster, node: usize) -> bool {
 #[test]
 fn nodes_find_each_other_by_mdns_over_ipv4() {
     require_root!();
-    let cluster = acquaintances(Some(Family::Six), "");
+    let cluster = introduced_by_a_dead_node(Some(Family::Six), "");
     cluster.wait_connected(&[1, 2]);
     assert!(listens_to_mdns(&cluster, 1));
     assert!(address_of(&cluster, 1, 2).starts_with("/ip4/10.77.0."));
@@ -66,7 +66,7 @@ fn nodes_find_each_other_by_mdns_over_ipv4() {
 #[test]
 fn nodes_find_each_other_by_mdns_over_ipv6() {
     require_root!();
-    let cluster = acquaintances(Some(Family::Four), "");
+    let cluster = introduced_by_a_dead_node(Some(Family::Four), "");
     cluster.wait_connected(&[1, 2]);
     assert!(address_of(&cluster, 1, 2).starts_with("/ip6/"));
 }
@@ -94,7 +94,7 @@ fn peer_names_survive_disconnect_and_restart() {
 #[test]
 fn mdns_can_be_switched_off() {
     require_root!();
-    let cluster = acquaintances(None, "[mesh]\nmdns = false");
+    let cluster = introduced_by_a_dead_node(None, "[mesh]\nmdns = false");
     let alone = |node: usize| cluster.connected(node).is_empty();
     eventually("both to notice that node 0 is gone", NOTICED_MAX, || {
         (alone(1) && alone(2)).then_some(())
@@ -113,7 +113,7 @@ fn mdns_can_be_switched_off() {
 #[test]
 fn static_peers_are_connected_and_remembered() {
     require_root!();
-    let mut cluster = acquaintances(None, "[mesh]\nmdns = false");
+    let mut cluster = introduced_by_a_dead_node(None, "[mesh]\nmdns = false");
     let other = cluster.network().address(2);
     let known = format!("[mesh]\nmdns = false\nbootstrap = [\"/ip4/{other}/tcp/7746\"]");
     cluster[1].configure(&known);

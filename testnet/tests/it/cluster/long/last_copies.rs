@@ -13,7 +13,7 @@ const CAP: u64 = 24 << 20;
 const LEN: usize = 2 << 20;
 
 /// Nodes of one cluster, the second of which has a small disk.
-fn one_small_of(nodes: usize, replicas: usize) -> Cluster {
+fn cluster_with_a_small_disk(nodes: usize, replicas: usize) -> Cluster {
     let config = format!("[mesh]\nreplicas = {replicas}\n");
     let mut cluster = Cluster::on_loopback(nodes, &config);
     let store = format!("[store]\nsize-cap = \"{CAP} B\"\npack-size = \"1 MiB\"\n");
@@ -41,7 +41,7 @@ fn evicted(node: &TestNode) -> f64 {
 /// even if that fills the disk.
 #[test]
 fn the_last_copy_is_never_evicted() {
-    let mut cluster = one_small_of(2, 1);
+    let mut cluster = cluster_with_a_small_disk(2, 1);
     let mut seed = Seed::for_test("g7-last-copy");
     let precious = Upload::random(&mut seed, "precious", LEN);
     cluster[1].publish("main", &precious);
@@ -77,7 +77,7 @@ fn the_last_copy_is_never_evicted() {
 /// A full node evicts paths that a peer promised to keep, and the peer keeps them.
 #[test]
 fn a_copy_promised_by_a_peer_is_evicted() {
-    let mut cluster = one_small_of(2, 2);
+    let mut cluster = cluster_with_a_small_disk(2, 2);
     let mut seed = Seed::for_test("g7-promise");
     let own = Upload::many(&mut seed, "own", 20, LEN);
     for upload in &own {
@@ -103,7 +103,7 @@ fn a_copy_promised_by_a_peer_is_evicted() {
 
 #[test]
 fn a_leaving_node_hands_over_its_promises() {
-    let cluster = one_small_of(3, 3);
+    let cluster = cluster_with_a_small_disk(3, 3);
     let mut seed = Seed::for_test("g7-leave");
     let own = Upload::many(&mut seed, "own", 16, LEN);
     for upload in &own {
@@ -111,7 +111,7 @@ fn a_leaving_node_hands_over_its_promises() {
     }
     let evicted = evicted(&cluster[1]);
     assert!(evicted > 0.0);
-    let promised = |node: usize| cluster[node].mesh_metric("promised_paths");
+    let promised = |node: usize| cluster[node].cluster_metric("promised_paths");
     assert!(promised(0) + promised(2) >= evicted);
     for node in [0, 2] {
         wait_stored(&cluster[node], own.len());
@@ -134,7 +134,7 @@ fn a_leaving_node_does_not_rely_on_a_holder_that_is_away() {
     cluster[2].stop();
     cluster[0].start_again();
     until("one member to be back, and the other away", || {
-        cluster[0].view().paths == 1 && cluster[1].mesh_metric("peers") == 1.0
+        cluster[0].view().paths == 1 && cluster[1].cluster_metric("peers") == 1.0
     });
     assert_eq!(
         cluster[1].cli().json(&["leave", "--no-confirm"])["only_here"],

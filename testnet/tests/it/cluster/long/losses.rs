@@ -60,10 +60,10 @@ fn corrupt_local_data_is_fetched_from_a_peer() {
     // Skip the first block, which is checked before the response begins.
     flip(&cluster, 1, 2 << 20, 3 << 20);
     assert!(cluster[1].read_whole(&path) == whole);
-    let mended = moved(&cluster, 1).1 - fetched;
+    let refetched = moved(&cluster, 1).1 - fetched;
     assert!(
-        0 < mended && mended < LEN / 2,
-        "{mended} bytes were fetched again"
+        0 < refetched && refetched < LEN / 2,
+        "{refetched} bytes were fetched again"
     );
     let found = cluster[1].metric("attic_node_store_read_errors_total");
     assert!(found > Some(0.0), "no damage was met");

@@ -8,10 +8,10 @@ use std::path::Path;
 use attic_store::{NarHash, PublicKey};
 use testnet::cluster::Cluster;
 use testnet::http::Request;
-use testnet::knowledge::Secrets;
 use testnet::nix::{NixClient, random_path};
 use testnet::node::TestNode;
 use testnet::program::until;
+use testnet::secrets::Secrets;
 use testnet::sys::hash_part;
 
 use crate::support::{fetch_verified, narinfo_status, undated};
@@ -20,7 +20,7 @@ use crate::support::{fetch_verified, narinfo_status, undated};
 const CACHE: &str = "geheimfach-7q";
 
 /// A founder, a node that may read and write everything, and one that may read `main`.
-fn parted() -> Cluster {
+fn cluster_with_outsider() -> Cluster {
     let cluster = Cluster::new(3);
     cluster.admit(1, &["--write", "*"]);
     cluster.admit(2, &["--read", "main"]);
@@ -85,7 +85,7 @@ fn all_secrets(cluster: &Cluster, path: &str) -> Secrets {
 #[test]
 fn a_private_cache_leaks_nothing_to_an_outsider() {
     require_root!();
-    let cluster = parted();
+    let cluster = cluster_with_outsider();
     create(&cluster, &[1]);
     let path = random_path("c10-geheim", 300_000);
     let absent = random_path("c10-nowhere", 1000);

@@ -16,7 +16,7 @@ const ALL: [usize; 3] = [0, 1, 2];
 const PERIOD: Duration = Duration::from_secs(10);
 
 /// Three nodes that each list `count` paths after `paths` are pushed to node 0.
-fn knowing(paths: &[&str], count: u64) -> Cluster {
+fn cluster_listing(paths: &[&str], count: u64) -> Cluster {
     let cluster = Cluster::joined_with_config(3, ONE_COPY);
     cluster[0].push(paths).succeeds();
     for path in paths {
@@ -57,7 +57,7 @@ fn age(cluster: &Cluster, node: usize, paths: u64) {
 fn a_read_on_any_node_keeps_a_path() {
     require_root!();
     let [read, unused] = ["g3-read", "g3-unused"].map(|name| random_path(name, 100_000));
-    let cluster = knowing(&[&read, &unused], 2);
+    let cluster = cluster_listing(&[&read, &unused], 2);
     age(&cluster, 2, 2);
     realise(&cluster, 2, &[&read]);
     // GC publishes the node's reads and the expired paths.
@@ -114,7 +114,7 @@ fn a_pin_holds_on_all_nodes() {
     let root = host.build(built).remove(0);
     let closure = host.query("--requisites", &[&root]);
     assert_eq!(closure.len(), 2);
-    let cluster = knowing(&[&root], 2);
+    let cluster = cluster_listing(&[&root], 2);
     cluster[1].run_ok(&["pin", "add", "main", "release", &root]);
     for node in ALL {
         until("the pin to be known", || {
@@ -151,7 +151,7 @@ fn a_pin_holds_on_all_nodes() {
 fn a_path_pinned_during_a_partition_is_restored() {
     require_root!();
     let [pinned, unused] = ["g4-pinned", "g4-unused"].map(|name| random_path(name, 100_000));
-    let mut cluster = knowing(&[&pinned, &unused], 2);
+    let mut cluster = cluster_listing(&[&pinned, &unused], 2);
     realise(&cluster, 2, &[&pinned, &unused]);
     cluster.wait_held(2, 200_000);
     let read = Instant::now();

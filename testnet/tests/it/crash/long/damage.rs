@@ -13,18 +13,18 @@ use testnet::upload::Upload;
 use crate::support::{assert_serves, flip_bits};
 
 /// A node with forty paths in several packs.
-struct Rotten {
+struct FilledNode {
     node: TestNode,
     uploads: Vec<Upload>,
 }
 
-impl Rotten {
-    fn new(seed: &mut Seed) -> Rotten {
+impl FilledNode {
+    fn new(seed: &mut Seed) -> FilledNode {
         let node = TestNode::with_config("[store]\npack-size = \"2 MiB\"\n");
-        let uploads = Upload::many(seed, "rotten", 40, 300_000);
-        let rotten = Rotten { node, uploads };
-        rotten.push_all();
-        rotten
+        let uploads = Upload::many(seed, "filled", 40, 300_000);
+        let filled = FilledNode { node, uploads };
+        filled.push_all();
+        filled
     }
 
     fn push_all(&self) {
@@ -45,7 +45,7 @@ impl Rotten {
 }
 
 /// Flips `count` random bits in every pack.
-fn rot(node: &TestNode, count: u64, seed: &mut Seed) {
+fn corrupt(node: &TestNode, count: u64, seed: &mut Seed) {
     node.packs().iter().for_each(|pack| flip(pack, count, seed));
 }
 
@@ -59,22 +59,22 @@ fn flip(file: &Path, count: u64, seed: &mut Seed) {
 
 fn flipped_bytes_are_never_served(test: &str, restart: bool) {
     let mut seed = Seed::for_test(test);
-    let mut rotten = Rotten::new(&mut seed);
+    let mut filled = FilledNode::new(&mut seed);
     if restart {
-        rotten.node.kill();
-        rot(&rotten.node, 3, &mut seed);
-        rotten.node.start_again();
+        filled.node.kill();
+        corrupt(&filled.node, 3, &mut seed);
+        filled.node.start_again();
     } else {
-        rot(&rotten.node, 3, &mut seed);
+        corrupt(&filled.node, 3, &mut seed);
     }
-    assert!(rotten.missing() > 0, "three flips in each pack hit nobody");
+    assert!(filled.missing() > 0, "three flips in each pack hit nobody");
     // Once damage is detected, the response is a 404 rather than a cut body.
-    for upload in &rotten.uploads {
-        let served = rotten.node.read(&upload.path());
+    for upload in &filled.uploads {
+        let served = filled.node.read(&upload.path());
         assert_ne!(served, Served::Cut, "{}", upload.name);
     }
-    rotten.push_all();
-    assert_eq!(rotten.missing(), 0, "a push heals everything");
+    filled.push_all();
+    assert_eq!(filled.missing(), 0, "a push heals everything");
 }
 
 #[test]
@@ -90,10 +90,10 @@ fn bytes_flipped_under_a_stopped_node_are_never_served() {
 #[test]
 fn verify_finds_what_is_damaged_and_what_was_healed() {
     let mut seed = Seed::for_test("g8_verify");
-    let rotten = Rotten::new(&mut seed);
-    let cli = rotten.node.cli();
+    let filled = FilledNode::new(&mut seed);
+    let cli = filled.node.cli();
     cli.run_ok(&["verify"]);
-    rot(&rotten.node, 3, &mut seed);
+    corrupt(&filled.node, 3, &mut seed);
     let found = cli
         .run(&["verify", "--repair", "--json"])
         .exits_with(1)
@@ -102,12 +102,12 @@ fn verify_finds_what_is_damaged_and_what_was_healed() {
     let listed = found["damaged"].as_array().expect("a list");
     assert!(damaged > 0 && listed.len() as u64 == damaged, "{found}");
     assert_eq!(
-        rotten.missing() as u64,
+        filled.missing() as u64,
         damaged,
         "exactly these are not served"
     );
-    rotten.push_all();
-    assert_eq!(rotten.missing(), 0, "a push heals everything");
+    filled.push_all();
+    assert_eq!(filled.missing(), 0, "a push heals everything");
     // The damaged copies are garbage now.
     cli.run_ok(&["gc", "--full"]);
     cli.run_ok(&["verify"]);
@@ -124,13 +124,13 @@ fn a_native_push_heals_undiscovered_damage() {
     for round in 0..3 {
         node.kill();
         let mut seed = Seed::new(round);
-        rot(&node, 2, &mut seed);
+        corrupt(&node, 2, &mut seed);
         node.start_again();
         node.run_ok(&["push", "main", &path, "--recheck"]);
         node.read_whole(&path);
         // After a read detects the damage, a plain push heals it.
         node.kill();
-        rot(&node, 2, &mut seed);
+        corrupt(&node, 2, &mut seed);
         node.start_again();
         let _ = node.read(&path);
         node.push(&[&path]).succeeds();
@@ -148,7 +148,7 @@ fn a_plain_push_heals_what_verify_found() {
     node.push(&[&path]).succeeds();
     for round in 0..3 {
         let mut seed = Seed::new(100 + round);
-        rot(&node, 3, &mut seed);
+        corrupt(&node, 3, &mut seed);
         let found = node.run(&["verify", "--json"]).exits_with(1).json();
         assert_eq!(found["damaged_nars"], 1, "{found}");
         assert_eq!(node.read(&path), Served::Absent, "round {round}");
@@ -230,26 +230,26 @@ fn a_large_nar_is_whole_or_404_and_cut_at_most_once() {
 /// Packs are the source of truth; the rest of the store can be rebuilt.
 #[test]
 fn a_lost_index_is_rebuilt_from_packs() {
-    let mut rotten = Rotten::new(&mut Seed::for_test("rebuild"));
-    assert!(rotten.node.stop().success());
-    rotten.node.run_ok(&["verify", "--rebuild-index"]);
-    rotten.node.start_again();
-    assert_eq!(rotten.missing(), 0);
+    let mut filled = FilledNode::new(&mut Seed::for_test("rebuild"));
+    assert!(filled.node.stop().success());
+    filled.node.run_ok(&["verify", "--rebuild-index"]);
+    filled.node.start_again();
+    assert_eq!(filled.missing(), 0);
 
-    rotten.node.kill();
-    delete_all_but_packs(&rotten.node);
-    rotten.node.run_ok(&["verify", "--rebuild-index"]);
-    rotten.node.start_again();
-    assert_eq!(rotten.missing(), 0);
+    filled.node.kill();
+    delete_all_but_packs(&filled.node);
+    filled.node.run_ok(&["verify", "--rebuild-index"]);
+    filled.node.start_again();
+    assert_eq!(filled.missing(), 0);
 }
 
 /// A pack that ends in the middle of a record, as after a power failure.
 #[test]
 fn a_torn_pack_loses_only_what_is_torn() {
     let mut seed = Seed::for_test("torn");
-    let mut rotten = Rotten::new(&mut seed);
-    rotten.node.kill();
-    let packs = rotten.node.packs();
+    let mut filled = FilledNode::new(&mut seed);
+    filled.node.kill();
+    let packs = filled.node.packs();
     let torn = usize::try_from(seed.below(packs.len() as u64)).expect("an index");
     let len = fs::metadata(&packs[torn]).expect("a pack").len();
     let file = File::options()
@@ -257,14 +257,14 @@ fn a_torn_pack_loses_only_what_is_torn() {
         .open(&packs[torn])
         .expect("open a pack");
     file.set_len(len / 2).expect("cut it");
-    rotten.node.start_again();
-    let missing = rotten.missing();
+    filled.node.start_again();
+    let missing = filled.missing();
     assert!(
-        (1..rotten.uploads.len()).contains(&missing),
+        (1..filled.uploads.len()).contains(&missing),
         "{missing} are missing"
     );
-    rotten.push_all();
-    assert_eq!(rotten.missing(), 0, "a push heals everything");
+    filled.push_all();
+    assert_eq!(filled.missing(), 0, "a push heals everything");
 }
 
 /// Removes every store directory except the packs, including the index.

@@ -26,33 +26,33 @@ const PATHS_MAX: usize = 40 * ROUND;
 
 /// The acknowledged state of a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Promise {
+enum Expected {
     /// Published.
-    There,
+    Present,
     /// Removed.
-    Gone,
+    Absent,
     /// The node was killed before responding; either state is valid.
     Either,
 }
 
 /// A node, and everything that it acknowledged.
-struct Witness {
+struct Checker {
     node: TestNode,
     uploads: Vec<Upload>,
     /// By hash part.
-    promises: BTreeMap<String, Promise>,
+    expected: BTreeMap<String, Expected>,
     seed: Seed,
 }
 
-impl Witness {
-    fn new(test: &str) -> Witness {
+impl Checker {
+    fn new(test: &str) -> Checker {
         let seed = Seed::for_test(test);
         // Small packs, so that sealing and compaction happen often.
         let node = TestNode::with_config("[store]\npack-size = \"1 MiB\"\n");
-        Witness {
+        Checker {
             node,
             uploads: Vec::new(),
-            promises: BTreeMap::new(),
+            expected: BTreeMap::new(),
             seed,
         }
     }
@@ -70,31 +70,31 @@ impl Witness {
         uploads
     }
 
-    fn wire(&self) -> Wire {
-        Wire {
+    fn client(&self) -> Client {
+        Client {
             address: self.node.address(),
             token: self.node.token(),
         }
     }
 
-    fn promise<'a>(&mut self, promise: Promise, uploads: impl IntoIterator<Item = &'a Upload>) {
-        let promises = uploads
+    fn expect<'a>(&mut self, state: Expected, uploads: impl IntoIterator<Item = &'a Upload>) {
+        let expected = uploads
             .into_iter()
-            .map(|upload| (upload.hash.clone(), promise));
-        self.promises.extend(promises);
+            .map(|upload| (upload.hash.clone(), state));
+        self.expected.extend(expected);
     }
 
     /// Does `work` while the node is killed after a random time below `time_max`, then starts the
     /// node again.
-    fn kill_during(&mut self, time_max: Duration, work: impl FnOnce(&Wire) + Send) {
+    fn kill_during(&mut self, time_max: Duration, work: impl FnOnce(&Client) + Send) {
         let micros = u64::try_from(time_max.as_micros()).expect("short");
         let after = Duration::from_micros(self.seed.below(micros));
-        let wire = self.wire();
+        let client = self.client();
         let started = &AtomicBool::new(false);
         thread::scope(|scope| {
             scope.spawn(move || {
                 started.store(true, Ordering::Release);
-                work(&wire);
+                work(&client);
             });
             while !started.load(Ordering::Acquire) {
                 thread::yield_now();
@@ -106,17 +106,17 @@ impl Witness {
         self.node.start_again();
     }
 
-    /// Checks every promise, verifies the store, then trims to `PATHS_MAX` paths.
+    /// Checks the state of every path, verifies the store, then trims to `PATHS_MAX` paths.
     #[track_caller]
     fn check(&mut self) {
         for upload in &self.uploads {
-            let promise = *self.promises.get(&upload.hash).unwrap_or(&Promise::Either);
+            let state = *self.expected.get(&upload.hash).unwrap_or(&Expected::Either);
             let (right, found) = match self.node.read(&upload.path()) {
-                Served::Whole(nar) => (promise != Promise::Gone && nar == upload.nar, "there"),
-                Served::Absent => (promise != Promise::There, "absent"),
+                Served::Whole(nar) => (state != Expected::Absent && nar == upload.nar, "there"),
+                Served::Absent => (state != Expected::Present, "absent"),
                 Served::Cut => (false, "cut"),
             };
-            assert!(right, "{} is {found}, promised: {promise:?}", upload.hash);
+            assert!(right, "{} is {found}, expected: {state:?}", upload.hash);
         }
         let verify = self.node.cli().json(&["verify"]);
         assert_eq!(verify["damaged_records"], 0);
@@ -126,7 +126,7 @@ impl Witness {
         self.remove_all(&old);
         for upload in &old {
             assert_eq!(self.node.read(&upload.path()), Served::Absent);
-            self.promises.remove(&upload.hash);
+            self.expected.remove(&upload.hash);
         }
     }
 
@@ -135,7 +135,7 @@ impl Witness {
     fn remove_all(&self, uploads: &[Upload]) {
         let hashes: Vec<&str> = uploads.iter().map(|upload| upload.hash.as_str()).collect();
         let body = serde_json::json!({ "paths": hashes }).to_string();
-        assert!(self.wire().post("caches/main/remove", &body));
+        assert!(self.client().post("caches/main/remove", &body));
     }
 
     /// Removes everything and checks that no byte leaked.
@@ -153,12 +153,12 @@ impl Witness {
 }
 
 /// A client handle that can outlive the node.
-struct Wire {
+struct Client {
     address: SocketAddr,
     token: String,
 }
 
-impl Wire {
+impl Client {
     /// Whether the node acknowledged the upload.
     fn publish(&self, upload: &Upload) -> bool {
         let mut requests = upload.requests("main").into_iter();
@@ -192,101 +192,101 @@ impl Wire {
     }
 
     /// Applies `action` to one upload after the other, and counts the acknowledgements.
-    fn count(&self, uploads: &[Upload], action: fn(&Wire, &Upload) -> bool) -> usize {
+    fn count(&self, uploads: &[Upload], action: fn(&Client, &Upload) -> bool) -> usize {
         uploads.iter().take_while(|up| action(self, up)).count()
     }
 }
 
-/// Repeats a round that kills the node, and checks all promises after each.
-fn kill_repeatedly(test: &str, round: impl Fn(&mut Witness)) {
-    let mut witness = Witness::new(test);
+/// Repeats a round that kills the node, and checks all paths after each.
+fn kill_repeatedly(test: &str, round: impl Fn(&mut Checker)) {
+    let mut checker = Checker::new(test);
     for _ in 0..env_number("ATTIC_NODE_TEST_KILLS", 20) {
-        round(&mut witness);
-        witness.check();
+        round(&mut checker);
+        checker.check();
     }
-    witness.check_that_nothing_leaked();
+    checker.check_that_nothing_leaked();
 }
 
 #[test]
 fn kills_during_uploads_lose_nothing_acknowledged() {
-    kill_repeatedly("g9_uploads", |witness| {
-        let uploads = witness.more_uploads();
+    kill_repeatedly("g9_uploads", |checker| {
+        let uploads = checker.more_uploads();
         let mut published = 0;
-        witness.kill_during(Duration::from_millis(400), |wire| {
-            published = wire.count(&uploads, Wire::publish);
+        checker.kill_during(Duration::from_millis(400), |client| {
+            published = client.count(&uploads, Client::publish);
         });
-        witness.promise(Promise::There, &uploads[..published]);
+        checker.expect(Expected::Present, &uploads[..published]);
     });
 }
 
 /// Sessions, chunks and commits of the node's own push, several at once.
 #[test]
 fn kills_during_native_pushes_lose_nothing_acknowledged() {
-    kill_repeatedly("g9_native", |witness| {
-        let uploads = witness.more_uploads();
+    kill_repeatedly("g9_native", |checker| {
+        let uploads = checker.more_uploads();
         let mut published = Vec::new();
-        witness.kill_during(Duration::from_millis(400), |wire| {
+        checker.kill_during(Duration::from_millis(400), |client| {
             published = in_parallel(0..3, |worker| {
                 let share = &uploads[worker * ROUND / 3..][..ROUND / 3];
-                &share[..wire.count(share, Wire::push)]
+                &share[..client.count(share, Client::push)]
             });
         });
-        witness.promise(Promise::There, published.into_iter().flatten());
+        checker.expect(Expected::Present, published.into_iter().flatten());
     });
 }
 
 #[test]
 fn kills_during_removal_restore_nothing() {
-    kill_repeatedly("g9_removal", |witness| {
-        let uploads = witness.more_uploads();
-        let wire = witness.wire();
-        assert!(uploads.iter().all(|upload| wire.publish(upload)));
+    kill_repeatedly("g9_removal", |checker| {
+        let uploads = checker.more_uploads();
+        let client = checker.client();
+        assert!(uploads.iter().all(|upload| client.publish(upload)));
         let mut removed = 0;
-        witness.kill_during(Duration::from_millis(100), |wire| {
-            removed = wire.count(&uploads, Wire::remove);
+        checker.kill_during(Duration::from_millis(100), |client| {
+            removed = client.count(&uploads, Client::remove);
         });
-        witness.promise(Promise::Gone, &uploads[..removed]);
+        checker.expect(Expected::Absent, &uploads[..removed]);
         // The removal in flight at the kill may or may not have been applied.
-        witness.promise(Promise::There, uploads.iter().skip(removed + 1));
+        checker.expect(Expected::Present, uploads.iter().skip(removed + 1));
     });
 }
 
 #[test]
 fn kills_during_compaction_lose_nothing() {
-    kill_repeatedly("g9_compaction", |witness| {
-        let uploads = witness.more_uploads();
+    kill_repeatedly("g9_compaction", |checker| {
+        let uploads = checker.more_uploads();
         let (kept, doomed) = uploads.split_at(ROUND / 2);
-        let wire = witness.wire();
+        let client = checker.client();
         // Interleave, so that every pack mixes garbage and live data.
         for (kept, doomed) in kept.iter().zip(doomed) {
-            assert!(wire.publish(kept) && wire.publish(doomed) && wire.remove(doomed));
+            assert!(client.publish(kept) && client.publish(doomed) && client.remove(doomed));
         }
-        witness.promise(Promise::There, kept);
-        witness.promise(Promise::Gone, doomed);
-        witness.kill_during(Duration::from_millis(100), Wire::collect_until_the_end);
+        checker.expect(Expected::Present, kept);
+        checker.expect(Expected::Absent, doomed);
+        checker.kill_during(Duration::from_millis(100), Client::collect_until_the_end);
     });
 }
 
 /// Uploads, removals and collections at once, as on a busy node.
 #[test]
 fn kills_during_everything_at_once_lose_nothing() {
-    kill_repeatedly("g9_everything", |witness| {
-        let (uploads, doomed) = (witness.more_uploads(), witness.more_uploads());
-        let wire = witness.wire();
-        assert!(doomed.iter().all(|upload| wire.publish(upload)));
+    kill_repeatedly("g9_everything", |checker| {
+        let (uploads, doomed) = (checker.more_uploads(), checker.more_uploads());
+        let client = checker.client();
+        assert!(doomed.iter().all(|upload| client.publish(upload)));
         let (mut published, mut removed) = (0, 0);
-        witness.kill_during(Duration::from_millis(400), |wire| {
+        checker.kill_during(Duration::from_millis(400), |client| {
             thread::scope(|scope| {
-                scope.spawn(|| wire.collect_until_the_end());
+                scope.spawn(|| client.collect_until_the_end());
                 scope.spawn(|| {
-                    removed = wire.count(&doomed, Wire::remove);
+                    removed = client.count(&doomed, Client::remove);
                 });
-                published = wire.count(&uploads, Wire::publish);
+                published = client.count(&uploads, Client::publish);
             });
         });
-        witness.promise(Promise::There, &uploads[..published]);
-        witness.promise(Promise::Gone, &doomed[..removed]);
-        witness.promise(Promise::There, doomed.iter().skip(removed + 1));
+        checker.expect(Expected::Present, &uploads[..published]);
+        checker.expect(Expected::Absent, &doomed[..removed]);
+        checker.expect(Expected::Present, doomed.iter().skip(removed + 1));
     });
 }
 

@@ -6,11 +6,11 @@ use testnet::program::{self, until};
 use super::{Lab, PROVEN, printed, shows};
 
 #[test]
-fn each_fault_is_named_and_mended() {
+fn each_fault_is_named_and_repaired() {
     let mut lab = Lab::new();
     let [machine, other] = [lab.machine(), lab.machine()];
     let finds = |text| shows(machine.user("attic-node doctor"), text);
-    let mend = || {
+    let repair = || {
         machine
             .root_ok("attic-node use main --system")
             .prints("✅ Nix substitutes");
@@ -33,10 +33,10 @@ fn each_fault_is_named_and_mended() {
     machine.root_ok("attic-node use main --print >> /etc/nix/nix.conf");
     finds("was not restarted").exits_with(1);
     machine.root_ok("sed -i /^extra-/d /etc/nix/nix.conf");
-    mend();
+    repair();
     machine.root_ok("attic-node key rotate main --no-confirm");
     finds("has changed");
-    mend();
+    repair();
 
     shows(machine.user("faked=$(mktemp -d); echo 'echo nix-store Nix 2.3.17' | sed '1i#!/bin/sh' > $faked/nix-store; chmod +x $faked/*; PATH=$faked:$PATH attic-node doctor"), "Nix 2.3.17 is too old");
 

@@ -32,7 +32,7 @@ fn three_machines_install_a_closure_from_each_other_without_a_push() {
     for machine in &machines {
         let config = format!(
             "[nix-store]\npublic-keys = [{public:?}]\nshare-local-builds = true\n{}",
-            crate::sharing::PATIENT
+            crate::sharing::LONG_DEADLINE
         );
         machine.root_ok(&format!("echo '{config}' >> /etc/attic-node/config.toml; echo 'trusted-public-keys = {public}' >> /etc/nix/nix.conf"));
         machine.root_ok(&format!("attic-node install --share-store {ticket}"));

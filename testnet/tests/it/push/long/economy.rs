@@ -91,9 +91,9 @@ fn no_request_is_longer_than_what_proxies_let_pass() {
     }
 }
 
-/// How a push dies.
+/// The side of a push that is killed.
 #[derive(Clone, Copy, Debug)]
-enum Death {
+enum Victim {
     /// The client is killed, and run again.
     Client,
     /// The server is killed, and started again.
@@ -102,8 +102,8 @@ enum Death {
 
 /// Pushes `paths` with a kill at a random moment in each round. Acknowledged data is not resent:
 /// the overhead over a clean push is at most `unanswered` bytes.
-fn dies(config: &str, death: Death, paths: &[String], unanswered: usize) {
-    let test = &format!("death of the {death:?}");
+fn dies(config: &str, victim: Victim, paths: &[String], unanswered: usize) {
+    let test = &format!("death of the {victim:?}");
     let mut seed = Seed::for_test(test);
     let undisturbed = TestNode::with_config(config);
     let proxy = FaultProxy::clean(undisturbed.address());
@@ -120,9 +120,9 @@ fn dies(config: &str, death: Death, paths: &[String], unanswered: usize) {
         let running = program::start(&mut cli.push_command(paths));
         let moment = seed.below(once);
         until("the moment of death", || proxy.request_bytes() >= moment);
-        match death {
-            Death::Client => drop(running.kill()),
-            Death::Server => {
+        match victim {
+            Victim::Client => drop(running.kill()),
+            Victim::Server => {
                 node.crash_and_restart();
                 proxy.set_upstream(node.address());
                 // The client may survive the restart; otherwise the next push finishes the job.
@@ -164,14 +164,14 @@ fn large_paths(name: &str, count: u64) -> Vec<String> {
 fn a_killed_client_sends_a_batch_of_requests_twice_at_most() {
     require_root!();
     let path = directory("p3-client", 48, 1 << 20, false);
-    dies("", Death::Client, &[path], BATCH_UNANSWERED_LEN_MAX);
+    dies("", Victim::Client, &[path], BATCH_UNANSWERED_LEN_MAX);
 }
 
 #[test]
 fn a_killed_server_costs_a_batch_of_requests_at_most() {
     require_root!();
     let path = directory("p3-server", 48, 1 << 20, false);
-    dies("", Death::Server, &[path], BATCH_UNANSWERED_LEN_MAX);
+    dies("", Victim::Server, &[path], BATCH_UNANSWERED_LEN_MAX);
 }
 
 /// Many paths: as many batches at once as there are jobs, in the memory that all of them share.
@@ -179,14 +179,14 @@ fn a_killed_server_costs_a_batch_of_requests_at_most() {
 fn a_killed_client_with_many_paths_sends_little_twice() {
     require_root!();
     let paths = large_paths("p3-client-many", 8);
-    dies("", Death::Client, &paths, UNANSWERED_LEN_MAX);
+    dies("", Victim::Client, &paths, UNANSWERED_LEN_MAX);
 }
 
 #[test]
 fn a_killed_server_with_many_paths_costs_little() {
     require_root!();
     let paths = large_paths("p3-server-many", 8);
-    dies("", Death::Server, &paths, UNANSWERED_LEN_MAX);
+    dies("", Victim::Server, &paths, UNANSWERED_LEN_MAX);
 }
 
 /// At most one request is resent, however small the body limit.
@@ -196,8 +196,8 @@ fn a_death_costs_one_request_at_most() {
     const BODY_MAX: usize = 2 << 20;
     let config = format!("[push]\nbody-max = \"{} MiB\"\n", BODY_MAX >> 20);
     let paths = large_paths("p3-one-request", 8);
-    for death in [Death::Client, Death::Server] {
-        dies(&config, death, &paths, BODY_MAX);
+    for victim in [Victim::Client, Victim::Server] {
+        dies(&config, victim, &paths, BODY_MAX);
     }
 }
 

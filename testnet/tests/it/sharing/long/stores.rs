@@ -8,33 +8,34 @@ use std::thread;
 use tempfile::TempDir;
 use testnet::nix::{NixClient, dump};
 use testnet::node::TestNode;
-use testnet::office::Office;
 use testnet::program::{self, Running, until, user_cache};
+use testnet::sharing::SharingCluster;
 use testnet::sys::temp_dir;
 
-use crate::sharing::PATIENT;
+use crate::sharing::LONG_DEADLINE;
 
 #[test]
 fn half_a_million_paths_take_ten_bits_each() {
-    let office = Office::new(&[PATIENT; 2]);
-    let path = office.install(&[0], "tool", b"x");
+    let sharing = SharingCluster::new(&[LONG_DEADLINE; 2]);
+    let path = sharing.install(&[0], "tool", b"x");
     let database =
-        rusqlite::Connection::open(office.stores[0].physical("/nix/var/nix/db/db.sqlite")).unwrap();
+        rusqlite::Connection::open(sharing.stores[0].physical("/nix/var/nix/db/db.sqlite"))
+            .unwrap();
     let fill = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 500000) \
         INSERT INTO ValidPaths (path, hash, registrationTime, sigs) \
         SELECT printf('/nix/store/%032d-tool-%d', i, i), hash, 1, sigs FROM n, ValidPaths";
     database.execute(fill, []).unwrap();
-    office.await_status(1, |status| {
+    sharing.await_status(1, |status| {
         (500_000..625_000).contains(&status.filter_bytes)
     });
-    assert_eq!(office.status(0).offer.paths, 500_001);
-    office.nodes[1].read_whole(&path);
-    assert!(office.nodes[0].rss_peak() < 200 << 20);
+    assert_eq!(sharing.status(0).offer.paths, 500_001);
+    sharing.nodes[1].read_whole(&path);
+    assert!(sharing.nodes[0].rss_peak() < 200 << 20);
 }
 
 /// Two members. The first can only ask the daemon of its store, as if it may not read the database.
 struct BehindDaemon {
-    office: Office,
+    sharing: SharingCluster,
     daemon: Option<Running>,
     _root: TempDir,
 }
@@ -42,9 +43,9 @@ struct BehindDaemon {
 impl BehindDaemon {
     /// `bin` is the directory of Nix's programs. Also returns a path that is offered.
     fn start(bin: &str) -> (BehindDaemon, String) {
-        let mut office = Office::new(&[PATIENT; 2]);
-        let path = office.install(&[0], "tool", b"x");
-        let (root, store) = (temp_dir(), &office.stores[0]);
+        let mut sharing = SharingCluster::new(&[LONG_DEADLINE; 2]);
+        let path = sharing.install(&[0], "tool", b"x");
+        let (root, store) = (temp_dir(), &sharing.stores[0]);
         let socket = root.path().join("nix/var/nix/daemon-socket/socket");
         fs::create_dir_all(socket.parent().unwrap()).unwrap();
         symlink(store.physical("/nix/store"), root.path().join("nix/store")).unwrap();
@@ -54,19 +55,19 @@ impl BehindDaemon {
                 .env("NIX_DAEMON_SOCKET_PATH", &socket),
         );
         until("the daemon to listen", || socket.exists());
-        office.nodes[0].stop();
-        office.nodes[0].configure(&format!(
+        sharing.nodes[0].stop();
+        sharing.nodes[0].configure(&format!(
             "[nix-store]\nroot = {:?}\npublic-keys = [{:?}]",
             root.path(),
-            office.key.public
+            sharing.key.public
         ));
-        office.nodes[0].start_again();
-        office.await_status(0, |status| status.offer.paths == 1);
-        office.await_offer(1, 1, &path);
+        sharing.nodes[0].start_again();
+        sharing.await_status(0, |status| status.offer.paths == 1);
+        sharing.await_offer(1, 1, &path);
         let (daemon, _root) = (Some(daemon), root);
         (
             BehindDaemon {
-                office,
+                sharing,
                 daemon,
                 _root,
             },
@@ -76,11 +77,11 @@ impl BehindDaemon {
 
     /// Runs `work` while the second member fetches `path` again and again.
     fn while_sending(&self, path: &str, work: impl FnOnce() + Send) {
-        self.office.nodes[1].read_whole(path);
+        self.sharing.nodes[1].read_whole(path);
         thread::scope(|scope| {
             let working = scope.spawn(work);
             until("the work to end", || {
-                self.office.nodes[1].read_whole(path);
+                self.sharing.nodes[1].read_whole(path);
                 working.is_finished()
             });
         });
@@ -90,7 +91,7 @@ impl BehindDaemon {
 impl Drop for BehindDaemon {
     fn drop(&mut self) {
         // The daemon's workers keep its output open until the node is gone.
-        self.office.nodes[0].kill();
+        self.sharing.nodes[0].kill();
         self.daemon.take().map(Running::kill);
     }
 }
@@ -113,9 +114,9 @@ fn versions() -> Vec<String> {
 fn the_daemon_lists_paths_when_the_database_is_closed_and_protects_them() {
     for bin in versions() {
         let (shared, path) = BehindDaemon::start(&bin);
-        let store = &shared.office.stores[0];
+        let store = &shared.sharing.stores[0];
         let delete = || store.run(&format!("{bin}nix-store"), &["--delete", &path]);
-        shared.office.nodes[1].read_whole(&path);
+        shared.sharing.nodes[1].read_whole(&path);
         delete().fails();
         until("the idle path to be released", || delete().status.success());
     }
@@ -125,10 +126,10 @@ fn the_daemon_lists_paths_when_the_database_is_closed_and_protects_them() {
 fn nix_gets_its_store_alone_whether_the_node_is_idle_busy_or_not_sharing() {
     for bin in versions() {
         let (shared, path) = BehindDaemon::start(&bin);
-        let store = &shared.office.stores[0];
+        let store = &shared.sharing.stores[0];
         lock_alone(store);
         shared.while_sending(&path, || lock_alone(store));
-        shared.office.nodes[0].run_ok(&["share", "off"]);
+        shared.sharing.nodes[0].run_ok(&["share", "off"]);
         lock_alone(store);
     }
 }
@@ -137,19 +138,19 @@ fn nix_gets_its_store_alone_whether_the_node_is_idle_busy_or_not_sharing() {
 fn a_path_that_is_signed_later_is_offered_through_the_daemon() {
     for bin in versions() {
         let (shared, _) = BehindDaemon::start(&bin);
-        let office = &shared.office;
-        let late = office.stores[0].add_file("late", b"y");
-        office.install(&[0], "after", b"z");
-        office.await_status(0, |status| status.offer.paths == 2);
-        office.stores[0].sign(&late, &office.key);
-        office.await_offer(1, 1, &late);
+        let sharing = &shared.sharing;
+        let late = sharing.stores[0].add_file("late", b"y");
+        sharing.install(&[0], "after", b"z");
+        sharing.await_status(0, |status| status.offer.paths == 2);
+        sharing.stores[0].sign(&late, &sharing.key);
+        sharing.await_offer(1, 1, &late);
     }
 }
 
 #[test]
 fn a_path_with_the_case_hack_is_shared_and_pushed() {
-    let mut office = Office::new(&[PATIENT; 2]);
-    let owner = office.stores.remove(0).set("use-case-hack", "true");
+    let mut sharing = SharingCluster::new(&[LONG_DEADLINE; 2]);
+    let owner = sharing.stores.remove(0).set("use-case-hack", "true");
     let (dir, plain) = (temp_dir(), NixClient::empty());
     let tree = dir.path().join("tree");
     fs::create_dir(&tree).unwrap();
@@ -160,10 +161,10 @@ fn a_path_with_the_case_hack_is_shared_and_pushed() {
     let from = plain.physical("/").display().to_string();
     owner.run_ok("nix", &["copy", "--no-check-sigs", "--from", &from, &path]);
     assert!(owner.physical(&path).join("tool~nix~case~hack~1").exists());
-    owner.sign(&path, &office.key);
-    office.await_offer(1, 1, &path);
+    owner.sign(&path, &sharing.key);
+    sharing.await_offer(1, 1, &path);
     let nar = dump(&tree.display().to_string());
-    assert!(office.nodes[1].read_whole(&path) == nar);
+    assert!(sharing.nodes[1].read_whole(&path) == nar);
 
     let (node, root) = (TestNode::start(), owner.physical("/").display().to_string());
     node.push(&[&path, "--store", &root]).succeeds();

@@ -41,9 +41,9 @@ impl Holders {
     fn fetch(&mut self, midway: impl FnOnce() + Send) -> (f64, f64) {
         let path = self.paths.next().expect("enough paths");
         let nar = nar(&self.cluster, 4, &path);
-        let before = self.cluster[4].mesh_metric("hedged_bytes");
+        let before = self.cluster[4].cluster_metric("hedged_bytes");
         let took = download(&self.cluster, 4, &nar, midway);
-        let hedged = self.cluster[4].mesh_metric("hedged_bytes") - before;
+        let hedged = self.cluster[4].cluster_metric("hedged_bytes") - before;
         (took, hedged / nar.len as f64)
     }
 }
@@ -89,7 +89,7 @@ pub(super) fn black_holed(repeat: u32) -> Vec<Row> {
     // Limit the receiver, so losing peers costs responses but no bandwidth.
     holders.cluster.network().limit(4, Some(QUARTER_GIGABIT));
     let mut seed = Seed::new(1);
-    let (mut healthy, mut parted, mut misses) = (vec![], vec![], vec![]);
+    let (mut healthy, mut partitioned, mut misses) = (vec![], vec![], vec![]);
     for round in 0..rounds {
         holders.refresh();
         healthy.push(holders.fetch(|| ()).0);
@@ -99,12 +99,12 @@ pub(super) fn black_holed(repeat: u32) -> Vec<Row> {
         let (took, _) = holders.fetch(|| ());
         let usual = healthy[round];
         progress(&format!("{usual:.3} s, {took:.3} s from half of them"));
-        parted.push(took);
+        partitioned.push(took);
         holders.cluster.network().heal_all();
     }
-    let [usual, parted, miss] = [healthy, parted, misses].map(percentile_99);
+    let [usual, partitioned, miss] = [healthy, partitioned, misses].map(percentile_99);
     let what = "NAR while half of the peers are black holes (p99)";
-    let slowed = Row::new(what, parted, "s");
+    let slowed = Row::new(what, partitioned, "s");
     vec![
         slowed.against("all of them (p99)", usual).at_most(2.0),
         Row::new("… narinfo that nobody has (p99)", miss, "ms").at_most(DEADLINE_MS),

@@ -1,4 +1,4 @@
-//! A member of a cluster that misbehaves: `testnet villain`.
+//! A member of a cluster that misbehaves: `testnet adversary`.
 //!
 //! It joins with a real ticket, gets a real certificate, follows the logs, and claims to hold every
 //! NAR. It then acts out its [`Mode`] until killed. It runs as a separate process and shares only
@@ -13,11 +13,11 @@ use attic_p2p::membership::ticket::Ticket;
 use attic_p2p::network::{Network, NetworkOptions, Topic};
 use clap::{Args, ValueEnum};
 
-use crate::villain::door::Door;
-use crate::villain::member::Member;
+use crate::adversary::admission::Admission;
+use crate::adversary::member::Member;
 
+mod admission;
 mod bulk;
-mod door;
 mod forge;
 mod member;
 mod pull;
@@ -25,9 +25,9 @@ mod raw;
 mod store;
 mod sync;
 
-/// Arguments of `testnet villain`.
+/// Arguments of `testnet adversary`.
 #[derive(Args, Clone, Debug)]
-pub struct VillainArgs {
+pub struct AdversaryArgs {
     /// Ticket to join with
     #[arg(long)]
     pub ticket: String,
@@ -97,24 +97,24 @@ pub enum Mode {
 
 impl Mode {
     /// Its name on the command line.
-    pub fn word(self) -> String {
+    pub fn name(self) -> String {
         let value = self.to_possible_value().expect("no mode is skipped");
         value.get_name().to_owned()
     }
 }
 
-/// The key of the villain with this seed.
+/// The key of the adversary with this seed.
 pub fn identity(seed: u8) -> Identity {
     Identity::from_seed([seed; 32])
 }
 
 /// Joins and misbehaves. Ends only when it cannot join, or its network ends.
-pub async fn run(args: VillainArgs) -> Result<(), Box<dyn Error>> {
+pub async fn run(args: AdversaryArgs) -> Result<(), Box<dyn Error>> {
     let ticket: Ticket = args.ticket.trim().parse()?;
     let identity = identity(args.seed);
     let cluster = ticket.genesis().cluster_id();
     let topic = Topic::new(format!("attic-node/{cluster}/log"));
-    let door = Door::new(&identity, &ticket);
+    let admission = Admission::new(&identity, &ticket);
     let addresses: Vec<libp2p::Multiaddr> = { ticket.addresses() }
         .iter()
         .filter_map(|address| address.multiaddr().parse().ok())
@@ -124,13 +124,13 @@ pub async fn run(args: VillainArgs) -> Result<(), Box<dyn Error>> {
         peers: addresses.clone(),
         mdns: true,
         topics: vec![topic.clone()],
-        agent: format!("attic-node/6.6.6 villain-{}", args.mode.word()),
+        agent: format!("attic-node/6.6.6 adversary-{}", args.mode.name()),
         seed: args.seed.into(),
         ..NetworkOptions::default()
     };
-    let gate = Arc::new(MemberGate::new(door.clone()));
+    let gate = Arc::new(MemberGate::new(admission.clone()));
     let (network, inbox) = Network::start(options, gate.clone(), identity.clone())?;
-    let certificate = door.certificate().await;
+    let certificate = admission.certificate().await;
     println!("joined as {}", identity.node_id());
     let mut member = Member::new(
         &identity,

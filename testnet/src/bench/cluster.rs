@@ -17,7 +17,7 @@ pub(super) mod sharing;
 mod speed;
 mod spread;
 
-pub(super) fn mesh(repeat: u32) -> Vec<Row> {
+pub(super) fn cluster(repeat: u32) -> Vec<Row> {
     let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     progress(&format!("load of the machine: {}", load.trim()));
     [
@@ -86,7 +86,7 @@ fn spread_to(cluster: &Cluster, nodes: &[usize], paths: &[String]) {
     }
 }
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Bytes per second of a link.
 const GIGABIT: u64 = 125_000_000;
 const QUARTER_GIGABIT: u64 = GIGABIT / 4;

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use super::{EIGHTH_GIGABIT, PATIENCE, Row, download, median, nar, paths, percentile_99, progress};
+use super::{EIGHTH_GIGABIT, Row, TIMEOUT, download, median, nar, paths, percentile_99, progress};
 use crate::bench::medians;
 use crate::cluster::{Cluster, ONE_COPY};
 use crate::http::{Connection, Request, Response};
@@ -21,11 +21,11 @@ pub(super) fn flash_crowd(repeat: u32) -> Vec<Row> {
     let mut rounds = Vec::new();
     for path in &paths {
         let nars: Vec<_> = (1..NODES).map(|node| nar(&cluster, node, path)).collect();
-        let before = cluster[0].mesh_metric("bulk_sent_bytes");
+        let before = cluster[0].cluster_metric("bulk_sent_bytes");
         let times = in_parallel(1..NODES, |node| {
             download(&cluster, node, &nars[node - 1], || ())
         });
-        let sent = cluster[0].mesh_metric("bulk_sent_bytes") - before;
+        let sent = cluster[0].cluster_metric("bulk_sent_bytes") - before;
         let ideal = nars[0].len as f64 / EIGHTH_GIGABIT as f64;
         let (copies, slowest) = (sent / nars[0].len as f64, percentile_99(times.clone()));
         progress(&format!(
@@ -75,7 +75,7 @@ pub(super) fn convergence(repeat: u32) -> Vec<Row> {
 fn poll(client: &mut Connection, request: &Request, wanted: impl Fn(Response) -> bool) {
     let started = Instant::now();
     while !wanted(client.send(request).expect("an answer")) {
-        assert!(started.elapsed() < PATIENCE, "timed out: {request:?}");
+        assert!(started.elapsed() < TIMEOUT, "timed out: {request:?}");
         thread::sleep(LOOK_EVERY);
     }
 }

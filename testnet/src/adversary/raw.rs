@@ -33,11 +33,11 @@ pub(super) async fn run(
     // Also hold anonymous half-open connections.
     let silent = if mode == Mode::SlowLoris { SILENT } else { 0 };
     let strangers = join_all((0..silent).map(|_| stranger(address.clone())));
-    let (result, _) = join(assault(mode, identity, gate, address), strangers).await;
+    let (result, _) = join(attack(mode, identity, gate, address), strangers).await;
     result
 }
 
-async fn assault(
+async fn attack(
     mode: Mode,
     identity: &Identity,
     gate: Arc<dyn Gate>,

@@ -5,8 +5,8 @@ use crate::bench::timed;
 use crate::http::Request;
 use crate::nginx::Nginx;
 use crate::nix::NixClient;
-use crate::office::Office;
 use crate::seed::Seed;
+use crate::sharing::SharingCluster;
 use crate::sys::temp_dir;
 
 pub(in crate::bench) fn sharing(repeat: u32) -> Vec<Row> {
@@ -15,12 +15,12 @@ pub(in crate::bench) fn sharing(repeat: u32) -> Vec<Row> {
 
 fn copy(repeat: u32) -> Row {
     progress("a path of 1 GB that does not compress");
-    let mut office = Office::new(&["", ""]);
-    let path = office.install(&[0], "large", &Seed::new(1).bytes(1_000_000_000));
+    let mut sharing = SharingCluster::new(&["", ""]);
+    let path = sharing.install(&[0], "large", &Seed::new(1).bytes(1_000_000_000));
     let files = temp_dir();
     let to = format!("file://{}?compression=none", files.path().display());
-    office.stores[0].copy_to(&to, &[&path]).succeeds();
-    let network = office.nodes.network();
+    sharing.stores[0].copy_to(&to, &[&path]).succeeds();
+    let network = sharing.nodes.network();
     (0..2).for_each(|host| network.limit(host, Some(GIGABIT)));
     let address = network.address(0);
     let nginx = network
@@ -29,14 +29,14 @@ fn copy(repeat: u32) -> Row {
     let (mut ours, mut theirs) = (Vec::new(), Vec::new());
     for _ in 0..repeat {
         // The owner's check of the NAR is part of each run.
-        office.nodes[0].stop();
-        office.nodes[0].start_again();
-        office.await_offer(1, 1, &path);
+        sharing.nodes[0].stop();
+        sharing.nodes[0].start_again();
+        sharing.await_offer(1, 1, &path);
         for (times, url) in [
-            (&mut ours, office.nodes[1].url("main")),
+            (&mut ours, sharing.nodes[1].url("main")),
             (&mut theirs, nginx.url()),
         ] {
-            let nix = NixClient::empty().on_host_of(&office.nodes[1]);
+            let nix = NixClient::empty().on_host_of(&sharing.nodes[1]);
             times.push(timed(|| nix.copy_from(&url, &[&path]).succeeds()));
         }
     }
@@ -47,14 +47,14 @@ fn copy(repeat: u32) -> Row {
 
 fn sleep(repeat: u32) -> Row {
     const LEN: usize = 128 << 20;
-    let mut office = Office::new(&["", "", ""]);
-    let path = office.install(&[0, 1], "large", &Seed::new(2).bytes(LEN));
-    office.nodes.network().limit(2, Some(GIGABIT));
+    let mut sharing = SharingCluster::new(&["", "", ""]);
+    let path = sharing.install(&[0, 1], "large", &Seed::new(2).bytes(LEN));
+    sharing.nodes.network().limit(2, Some(GIGABIT));
     let nar = Nar {
-        target: office.await_offer(2, 2, &path),
+        target: sharing.await_offer(2, 2, &path),
         len: LEN as u64,
     };
-    let nodes = &office.nodes;
+    let nodes = &sharing.nodes;
     download(nodes, 2, &nar, || ());
     let cost = |_| {
         let asleep = download(nodes, 2, &nar, || nodes[0].freeze());
@@ -67,9 +67,9 @@ fn sleep(repeat: u32) -> Row {
 
 /// Two nodes of one cluster take turns, of which only the first uses filters.
 fn miss(repeat: u32) -> Row {
-    let office = Office::new(&["", "", "take = false"]);
-    office.await_offer(1, 1, &office.install(&[0], "small", b"small"));
-    let mut clients = [1, 2].map(|node| (office.nodes[node].connect(), Vec::new()));
+    let sharing = SharingCluster::new(&["", "", "take = false"]);
+    sharing.await_offer(1, 1, &sharing.install(&[0], "small", b"small"));
+    let mut clients = [1, 2].map(|node| (sharing.nodes[node].connect(), Vec::new()));
     for number in 0..400 * repeat {
         for (client, times) in &mut clients {
             let request = Request::get(&format!("/main/{number:032}.narinfo"));

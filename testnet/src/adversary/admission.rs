@@ -1,4 +1,4 @@
-//! The villain joins through normal admission.
+//! The adversary joins through normal admission.
 
 use std::sync::Arc;
 
@@ -17,12 +17,12 @@ use tokio::sync::watch;
 
 use crate::sys::unix_time;
 
-/// Gate state that tracks only the villain's certificate.
+/// Gate state that tracks only the adversary's certificate.
 #[derive(Clone)]
-pub(super) struct Door(watch::Sender<Arc<GateView>>);
+pub(super) struct Admission(watch::Sender<Arc<GateView>>);
 
-impl Door {
-    pub(super) fn new(identity: &Identity, ticket: &Ticket) -> Door {
+impl Admission {
+    pub(super) fn new(identity: &Identity, ticket: &Ticket) -> Admission {
         let view = GateView {
             node: identity.node_id(),
             sealing_key: OpeningKey::of(identity).sealing_key(),
@@ -32,7 +32,7 @@ impl Door {
             issues: false,
             issuers: Vec::new(),
         };
-        Door(watch::Sender::new(Arc::new(view)))
+        Admission(watch::Sender::new(Arc::new(view)))
     }
 
     /// Its certificate, once it has one.
@@ -47,7 +47,7 @@ impl Door {
     }
 }
 
-impl GateState for Door {
+impl GateState for Admission {
     fn now(&self) -> UnixTime {
         UnixTime(unix_time().as_secs())
     }

@@ -13,7 +13,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 
-use crate::harness::{PATIENCE, Sample, TestNode, closed, send_over};
+use crate::harness::{Sample, TIMEOUT, TestNode, closed, send_over};
 
 /// A first start makes everything a user needs.
 #[tokio::test]
@@ -166,7 +166,7 @@ async fn a_shutdown_is_bounded() {
     let sample = Sample::noise("sample", 30_000_000);
     node.publish("main", &sample).await;
     let _stalled = node.begin_get(&sample.nar_target(""), 12).await;
-    timeout(PATIENCE, node.stop()).await.unwrap();
+    timeout(TIMEOUT, node.stop()).await.unwrap();
 }
 
 #[tokio::test]

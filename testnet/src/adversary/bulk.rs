@@ -1,4 +1,4 @@
-//! The villain's side of bulk streams.
+//! The adversary's side of bulk streams.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
@@ -39,16 +39,16 @@ impl Server {
     pub(super) async fn serve(&self, stream: BulkStream) {
         let asker = stream.node();
         // The requester may have closed the stream.
-        let _ = self.converse(&mut Wire::new(stream), asker).await;
+        let _ = self.respond(&mut FrameStream::new(stream), asker).await;
     }
 
-    async fn converse(&self, wire: &mut Wire, asker: NodeId) -> Result<(), BulkError> {
-        wire.send(self.greeting()).await?;
-        while let Some(frame) = wire.next().await? {
+    async fn respond(&self, frames: &mut FrameStream, asker: NodeId) -> Result<(), BulkError> {
+        frames.send(self.greeting()).await?;
+        while let Some(frame) = frames.next().await? {
             match frame {
                 Frame::HaveQuery { req, .. } => {
                     let have = Have::Complete;
-                    wire.send(Frame::Have { req, have }).await?;
+                    frames.send(Frame::Have { req, have }).await?;
                 }
                 Frame::ManifestQuery { req, object } => {
                     let manifest = match self.mode {
@@ -56,14 +56,14 @@ impl Server {
                         Mode::NoManifest => continue,
                         _ => self.manifest(object, asker).await,
                     };
-                    wire.send_manifest(req, manifest).await?;
+                    frames.send_manifest(req, manifest).await?;
                 }
                 Frame::Get {
                     req,
                     object,
                     ranges,
                     ..
-                } => self.send_chunks(wire, req, object, &ranges).await?,
+                } => self.send_chunks(frames, req, object, &ranges).await?,
                 _ => {}
             }
         }
@@ -72,15 +72,15 @@ impl Server {
 
     async fn send_chunks(
         &self,
-        wire: &mut Wire,
+        frames: &mut FrameStream,
         req: u32,
         object: Object,
         ranges: &[ChunkRange],
     ) -> Result<(), BulkError> {
         match self.mode {
             Mode::Silent => return Ok(()),
-            Mode::NotFound => return wire.send(Frame::NotFound { req, chunk: None }).await,
-            Mode::GarbageFrames => return wire.sender.send(&[0xee; 4096], &[]).await,
+            Mode::NotFound => return frames.send(Frame::NotFound { req, chunk: None }).await,
+            Mode::GarbageFrames => return frames.sender.send(&[0xee; 4096], &[]).await,
             _ => {}
         }
         let layout = self.layout(&object);
@@ -102,7 +102,7 @@ impl Server {
                     last: false,
                     bytes: bytes.clone(),
                 };
-                wire.send(frame).await?;
+                frames.send(frame).await?;
                 if self.mode != Mode::Endless {
                     break;
                 }
@@ -137,12 +137,15 @@ impl Server {
     }
 
     async fn fetch(&self, from: NodeId, object: Object) -> Option<Bytes> {
-        let mut wire = Wire::new(self.network.open_bulk(from).await.ok()?);
-        wire.send(self.greeting()).await.ok()?;
+        let mut frames = FrameStream::new(self.network.open_bulk(from).await.ok()?);
+        frames.send(self.greeting()).await.ok()?;
         let req = 1;
-        wire.send(Frame::ManifestQuery { req, object }).await.ok()?;
+        frames
+            .send(Frame::ManifestQuery { req, object })
+            .await
+            .ok()?;
         let mut whole = BytesMut::new();
-        while let Some(frame) = wire.next().await.ok()? {
+        while let Some(frame) = frames.next().await.ok()? {
             match frame {
                 Frame::Manifest { total, bytes, .. } => {
                     whole.extend_from_slice(&bytes);
@@ -169,16 +172,16 @@ impl Server {
 }
 
 /// Frames in both directions.
-struct Wire {
+struct FrameStream {
     sender: BulkSender,
     receiver: BulkReceiver,
     decoder: Decoder,
 }
 
-impl Wire {
-    fn new(stream: BulkStream) -> Wire {
+impl FrameStream {
+    fn new(stream: BulkStream) -> FrameStream {
         let (sender, receiver) = stream.split();
-        Wire {
+        FrameStream {
             sender,
             receiver,
             decoder: Decoder::new(),

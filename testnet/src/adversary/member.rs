@@ -1,4 +1,4 @@
-//! The villain's normal member behaviour.
+//! The adversary's normal member behaviour.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -157,7 +157,7 @@ impl Member {
     async fn request(&mut self, from: NodeId, bytes: &Bytes, reply: oneshot::Sender<Bytes>) {
         // Most requests other than log sync are ignored.
         let Some(ask) = sync::unwrap(bytes) else {
-            if self.mode == Mode::WrongPulls && pull::is_question(bytes) {
+            if self.mode == Mode::WrongPulls && pull::is_request(bytes) {
                 let _ = reply.send(pull::lie());
             } else if matches!(self.mode, Mode::WrongStore | Mode::EmptyStore) {
                 let relayed = store::relay(self.network.clone(), self.mode, from, bytes.clone());

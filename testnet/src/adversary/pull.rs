@@ -6,7 +6,7 @@ use bytes::Bytes;
 /// Whether a request is an upstream pull.
 ///
 /// **Shape**: postcard of an enum's sixth variant.
-pub(super) fn is_question(bytes: &[u8]) -> bool {
+pub(super) fn is_request(bytes: &[u8]) -> bool {
     bytes.first() == Some(&PULL)
 }
 

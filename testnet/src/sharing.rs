@@ -8,7 +8,7 @@ use crate::nix::{KeyPair, NixClient};
 use crate::program::{soon, until};
 
 /// Nodes and their stores, by number.
-pub struct Office {
+pub struct SharingCluster {
     /// The nodes.
     pub nodes: Cluster,
     /// Each substitutes from its node.
@@ -17,16 +17,16 @@ pub struct Office {
     pub key: KeyPair,
 }
 
-impl Office {
+impl SharingCluster {
     /// One member for each of `configs`, which continue the section `[nix-store]`.
-    pub fn new(configs: &[&str]) -> Office {
-        let mut office = Office::apart(configs);
-        office.nodes = office.nodes.join_all();
-        office
+    pub fn new(configs: &[&str]) -> SharingCluster {
+        let mut sharing = SharingCluster::apart(configs);
+        sharing.nodes = sharing.nodes.join_all();
+        sharing
     }
 
-    /// Like [`Office::new`], before the nodes have joined.
-    pub fn apart(configs: &[&str]) -> Office {
+    /// Like [`SharingCluster::new`], before the nodes have joined.
+    pub fn apart(configs: &[&str]) -> SharingCluster {
         let (mut nodes, key) = (Cluster::new(configs.len()), KeyPair::generate("public-1"));
         let mut stores = Vec::new();
         for (number, config) in configs.iter().enumerate() {
@@ -43,7 +43,7 @@ impl Office {
             let store = store.substituter(&node.url("main")).trusting(&key.public);
             stores.push(store.on_host_of(node));
         }
-        Office { nodes, stores, key }
+        SharingCluster { nodes, stores, key }
     }
 
     /// Puts a signed path into the stores of `owners`.
@@ -79,6 +79,6 @@ impl Office {
 
     /// The sharing status of a node.
     pub fn status(&self, node: usize) -> SharingStatus {
-        self.nodes[node].ask("nix-store")
+        self.nodes[node].api_get("nix-store")
     }
 }

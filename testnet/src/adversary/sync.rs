@@ -36,7 +36,9 @@ pub(super) fn lie(mode: Mode, ask: &Bytes, log: &MemoryLog, me: &Identity) -> Op
     match (mode, ask) {
         (Mode::GarbageSync, _) => Some(Bytes::from(vec![0xa5; 200_000])),
         (Mode::OversizedSync | Mode::ReplaySync, SyncRequest::Hello { .. }) => Some(differs()),
-        (Mode::OversizedSync | Mode::ReplaySync, SyncRequest::Tips { .. }) => Some(boast(log, me)),
+        (Mode::OversizedSync | Mode::ReplaySync, SyncRequest::Tips { .. }) => {
+            Some(inflated_tips(log, me))
+        }
         (Mode::OversizedSync, SyncRequest::Pull { .. }) => {
             // An invalid segment of the maximum encodable length.
             let long = Bytes::from(vec![7; usize::from(u16::MAX)]);
@@ -59,7 +61,7 @@ fn differs() -> Bytes {
 }
 
 /// Advertises tips beyond the real end of other nodes' logs.
-fn boast(log: &MemoryLog, me: &Identity) -> Bytes {
+fn inflated_tips(log: &MemoryLog, me: &Identity) -> Bytes {
     let others = log.nodes().into_iter().filter(|node| *node != me.node_id());
     let tips = others.map(|node| TipHint {
         node,
