@@ -4,7 +4,7 @@
 #   cli -> node -> p2p -> store core,  node -> store backends,  nothing -> testnet
 #
 # A build of the whole workspace unifies features and would hide a leak, so the dependencies of each
-# crate are searched by name, and the core is compiled alone. floors.py checks the
+# crate are searched by name, and the core is compiled alone. layers.py checks the
 # imports inside each crate.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -41,7 +41,7 @@ if [ "$(cargo tree --quiet --workspace --edges normal,build,dev --invert testnet
   failed=1
 fi
 
-testnet/scripts/floors.py || failed=1
+testnet/scripts/layers.py || failed=1
 
 cargo check --quiet --package attic-store --no-default-features
 [ "$failed" = 0 ] && echo "import rule: holds"

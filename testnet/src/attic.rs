@@ -11,6 +11,7 @@ use std::path::PathBuf;
 
 use tempfile::TempDir;
 
+use self::api::Result;
 pub use self::api::{
     Api, AtticError, CacheConfig, CreateCache, KeypairConfig, NarInfo, Refusal, RetentionPeriod,
     Uploaded, UploadedKind,
@@ -121,5 +122,3 @@ impl Attic {
         Ok((Api::new(&server.endpoint, server.token.as_deref())?, cache))
     }
 }
-
-type Result<T> = std::result::Result<T, AtticError>;

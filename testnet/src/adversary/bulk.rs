@@ -14,7 +14,7 @@ use attic_store::manifest::Manifest;
 use bytes::{Bytes, BytesMut};
 use tokio::time::timeout;
 
-use super::Mode;
+use super::mode::Mode;
 
 /// Answers streams.
 pub(super) struct Server {

@@ -10,7 +10,7 @@ use attic_p2p::signed::Signed;
 use attic_store::NarHash;
 use bytes::Bytes;
 
-use super::Mode;
+use super::mode::Mode;
 
 /// Generates distinct forged segments.
 pub(super) struct Forger {

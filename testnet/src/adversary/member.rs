@@ -22,7 +22,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 
 use super::bulk::Server;
 use super::forge::Forger;
-use super::{Mode, pull, store, sync};
+use super::mode::Mode;
+use super::{pull, store, sync};
 use crate::sys::unix_time;
 
 pub(super) struct Member {

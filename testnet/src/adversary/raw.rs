@@ -20,7 +20,7 @@ use libp2p::multiaddr::Protocol;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Mode;
+use super::mode::Mode;
 
 /// Runs `mode` against the first of `addresses` until killed.
 pub(super) async fn run(

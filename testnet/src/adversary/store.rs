@@ -4,7 +4,7 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::network::Network;
 use bytes::Bytes;
 
-use super::Mode;
+use super::mode::Mode;
 
 /// The query that has a member fetch the sender's filters.
 pub(super) const CHANGED: [u8; 2] = [STORE, 0];

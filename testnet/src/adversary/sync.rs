@@ -5,7 +5,7 @@ use attic_p2p::log::{Log, MemoryLog};
 use attic_p2p::reconcile::{BUCKETS, SyncRequest, SyncResponse, TipHint};
 use bytes::Bytes;
 
-use super::Mode;
+use super::mode::Mode;
 
 /// Wraps a sync message in the nodes' message envelope.
 ///

@@ -10,8 +10,9 @@ use serde_json::json;
 use thiserror::Error;
 use url::Url;
 
-use super::Result;
 use crate::http::{Connection, Request, Response};
+
+pub(super) type Result<T> = std::result::Result<T, AtticError>;
 
 /// Why a command of attic's client failed.
 #[derive(Debug, Error)]

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::{AtticError, Result};
+use super::api::{AtticError, Result};
 use crate::sys::write_private;
 
 #[derive(Debug, Default, PartialEq, Deserialize, Serialize)]

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use url::{Host, Url};
 
-use super::{AtticError, Result};
+use super::api::{AtticError, Result};
 use crate::sys::write_private;
 
 /// Adds a substituter, and its token if given.

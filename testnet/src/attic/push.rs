@@ -8,8 +8,7 @@ use std::sync::Mutex;
 use attic_store::{NarHash, StorePathHash};
 use serde::Deserialize;
 
-use super::api::{Api, NarInfo, Uploaded};
-use super::{AtticError, Result};
+use super::api::{Api, AtticError, NarInfo, Result, Uploaded};
 use crate::nix::NixClient;
 use crate::sys::{base_name, hash_part, in_parallel};
 

@@ -1,23 +1,25 @@
 #!/usr/bin/env python3
-"""Checks that imports in node/ point down, and that no files of a crate import each other in a circle.
+"""Checks that imports in node/ point down, and that no crate has a circle of imports.
 
-    testnet/scripts/floors.py [WORKSPACE]
+    testnet/scripts/layers.py [WORKSPACE]
 
-A module and its own submodules may import each other. Tests may import anything.
+Circles count between files, a parent and its children included, and between folders.
+Tests may import anything.
 """
 
 import re
 import sys
 from collections.abc import Iterator
 from graphlib import CycleError, TopologicalSorter
+from itertools import pairwise
 from pathlib import Path
 
 Module = tuple[str, ...]
 Graph = dict[Module, set[Module]]
 
 CRATES = ["store", "p2p", "node", "cli", "testnet", "testnet/sim"]
-# The top-level modules of node/, from the ground up.
-FLOORS = [
+# The top-level modules of node/, lowest first.
+LAYERS = [
     ["sys"],
     ["api", "config", "metrics"],
     ["auth", "bucket", "caches", "nix_store"],
@@ -47,24 +49,46 @@ def main(workspace: Path) -> int:
 
 
 def upward_imports(graph: Graph) -> Iterator[str]:
-    floor = {name: number for number, names in enumerate(FLOORS) for name in names}
+    layer = {name: number for number, names in enumerate(LAYERS) for name in names}
     for module, used in graph.items():
-        if module and module[0] not in floor:
-            yield f"{module[0]} is on no floor: add it to FLOORS in {Path(__file__).name}"
+        if module and module[0] not in layer:
+            yield f"{module[0]} is in no layer: add it to LAYERS in {Path(__file__).name}"
         elif module:
-            above = (other for other in used if other and floor.get(other[0], 0) > floor[module[0]])
+            above = (other for other in used if other and layer.get(other[0], 0) > layer[module[0]])
             yield from (f"{name(module)} imports {name(other)} from above" for other in above)
 
 
 def circles(graph: Graph) -> Iterator[str]:
-    """A circle is allowed only if it leads both into a submodule and back to a parent."""
-    no_parents = {m: {o for o in used if not contains(o, m)} for m, used in graph.items()}
-    no_children = {m: {o for o in used if not contains(m, o)} for m, used in graph.items()}
-    for edges in (no_parents, no_children):
+    for cycle in cycles(graph):
+        yield "circle: " + " -> ".join(map(name, cycle))
+    for cycle in cycles(folders(graph)):
+        if not all(other in graph.get(module, ()) for module, other in pairwise(cycle)):
+            yield "circle of folders: " + " -> ".join("/".join(module) for module in cycle)
+
+
+def cycles(graph: Graph) -> Iterator[list[Module]]:
+    """Finds a cycle and cuts it, until none is left."""
+    edges = {module: sorted(graph[module] - {module}) for module in sorted(graph)}
+    while True:
         try:
             TopologicalSorter(edges).prepare()
+            return
         except CycleError as error:
-            yield "circle: " + " -> ".join(map(name, reversed(error.args[1])))
+            cycle = error.args[1][::-1]
+            edges[cycle[0]].remove(cycle[1])
+            yield cycle
+
+
+def folders(graph: Graph) -> Graph:
+    """Lifts each import to the siblings that hold its ends: a/x -> b/y becomes a -> b."""
+    lifted: Graph = {}
+    for module, used in graph.items():
+        for other in used:
+            for depth, (ours, theirs) in enumerate(zip(module, other), start=1):
+                if ours != theirs:
+                    lifted.setdefault(module[:depth], set()).add(other[:depth])
+                    break
+    return lifted
 
 
 def imports(source: Path) -> Graph:
@@ -121,10 +145,6 @@ def absolute(module: Module, path: Module) -> Module:
             return module + path[1:]
         case _:
             return module + path
-
-
-def contains(outer: Module, inner: Module) -> bool:
-    return inner[: len(outer)] == outer
 
 
 def name(module: Module) -> str:
