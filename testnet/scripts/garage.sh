@@ -9,11 +9,7 @@
 #                                                                  else built from source, about 25 minutes
 #                                                                  on two processors (not with --no-build)
 #   ${XDG_CACHE_HOME:-$HOME/.cache}/attic-node-moto/bin/moto_server   a second implementation, from PyPI
-# Installed servers are reused. Then
-#
-#   ATTIC_NODE_TEST_S3=1 testnet/scripts/long-tests.sh s3
-#
-# runs the S3 tests, and fails if a server is missing; without the variable they print a notice.
+# Installed servers are reused.
 set -euo pipefail
 export LC_ALL=C
 

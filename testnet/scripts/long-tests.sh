@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Runs the tests that test.sh leaves out: simulations, crash loops, S3 servers, clusters under faults,
-# and the examples in the documentation.
+# Runs the examples in the documentation, and the tests in modules named `long`: simulations, crash
+# loops, S3 servers, clusters under faults.
 #
 #   testnet/scripts/long-tests.sh [arguments for cargo nextest run]
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
-testnet/scripts/test.sh --profile long "$@"
 [ $# -gt 0 ] || cargo test --workspace --doc --quiet
+exec testnet/scripts/test.sh --profile long "$@"

@@ -1,17 +1,24 @@
 #!/usr/bin/env bash
-# Installs test dependencies, builds the tests, and runs all but the long scenarios (long-tests.sh).
+# Installs test dependencies, builds the tests, and runs all but the long ones (long-tests.sh).
 #
 #   testnet/scripts/test.sh [arguments for cargo nextest run]
 #
 # Run as root, or as a user who may use sudo: then the end-to-end tests (real Nix writing to
-# /nix/store, a small tmpfs) run as root, and nothing else does.
+# /nix/store, a small tmpfs) run as root, and nothing else does. Tests that lack root or another
+# tool are skipped, and the last line names what is missing.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
-testnet/scripts/prepare.sh
-# Tests print a notice if their client or server could not be installed.
-testnet/scripts/newer-nix.sh
-testnet/scripts/garage.sh --no-build || echo "an S3 server is missing: tests that need it are skipped"
+if [ "$(id -u)" = 0 ] || sudo true; then
+  testnet/scripts/prepare.sh
+  testnet/scripts/newer-nix.sh
+  # A server that cannot be installed is named at the end.
+  testnet/scripts/garage.sh --no-build || true
+  if [ "$(id -u)" != 0 ]; then
+    host=$(rustc -vV | sed -n 's/^host: //p' | tr 'a-z-' 'A-Z_')
+    export "CARGO_TARGET_${host}_RUNNER=$PWD/testnet/scripts/as-root.sh"
+  fi
+fi
 # nextest runs the tests of all crates side by side, each in a process of its own.
 cargo nextest --version >/dev/null 2>&1 || cargo install --locked --debug cargo-nextest
 
@@ -33,10 +40,34 @@ if [ -z "${TMPDIR:-}${ATTIC_NODE_TEST_LARGE:-}" ] && shm_fits; then
   export TMPDIR=/dev/shm
 fi
 
-if [ "$(id -u)" != 0 ]; then
-  host=$(rustc -vV | sed -n 's/^host: //p' | tr 'a-z-' 'A-Z_')
-  export "CARGO_TARGET_${host}_RUNNER=$PWD/testnet/scripts/as-root.sh"
+# sudo has another PATH.
+if attic=$(command -v "${ATTIC_NODE_TEST_ATTIC:-attic}"); then
+  export ATTIC_NODE_TEST_ATTIC=$attic
 fi
 
+# nextest runs the union of its filtersets, so those of the caller become part of ours.
+wanted='' args=()
+while [ $# -gt 0 ]; do
+  case $1 in
+    -E | --filterset) wanted+="($2) or " && shift ;;
+    --filterset=*) wanted+="(${1#*=}) or " ;;
+    *) args+=("$1") ;;
+  esac
+  shift
+done
+filter="(${wanted:-all() or }none())" left_out=''
+missing=$(testnet/scripts/missing-tools.sh)
+while IFS=$'\t' read -r tests tool && [ -n "$tool" ]; do
+  filter+=" - ($tests)"
+  left_out+="${left_out:+; }$tool"
+done <<<"$missing"
+
 # Always the whole workspace: a part has other features, and every dependency would be compiled again.
-exec testnet/scripts/with-temp-dir.sh cargo nextest run --workspace "$@"
+status=0
+testnet/scripts/with-temp-dir.sh cargo nextest run --workspace --filterset "$filter" "${args[@]}" || status=$?
+if [ -n "$left_out" ]; then
+  echo "SKIPPED: the tests that need $left_out"
+else
+  echo "No test was skipped for lack of a tool."
+fi
+exit "$status"

@@ -12,6 +12,7 @@ use crate::http::Request;
 use crate::netns::Place;
 use crate::program::{Daemon, soon};
 use crate::sys::temp_dir;
+use crate::tools;
 
 /// One tab. Chromium ends when this is dropped.
 pub struct Browser {
@@ -27,7 +28,7 @@ impl Browser {
     pub fn start(place: &Place) -> Browser {
         let home = temp_dir();
         let log = home.path().join("log");
-        let mut command = place.command("chromedriver");
+        let mut command = place.command(tools::chromedriver());
         command.envs([("HOME", home.path()), ("TMPDIR", home.path())]);
         let driver = Daemon::start(command.arg("--port=0"), &log);
         let port: u16 = driver.wait_for_logged("successfully on port ", '.');

@@ -11,9 +11,10 @@ use tempfile::TempDir;
 use crate::http::Request;
 use crate::netns::Place;
 use crate::program::{self, Daemon};
-use crate::s3::{S3Access, program_in_cache};
+use crate::s3::S3Access;
 use crate::seed::Seed;
 use crate::sys::{free_loopback, temp_dir};
+use crate::tools;
 
 /// A Garage of one node with a bucket and a key, killed when dropped.
 #[derive(Debug)]
@@ -26,21 +27,19 @@ pub struct Garage {
 }
 
 impl Garage {
-    /// Starts Garage on a free loopback address and waits until it is ready. If Garage is not
-    /// installed, reports `what` as skipped and returns `None`, or panics, depending on
-    /// [`WANTED`](crate::s3::WANTED).
+    /// Starts Garage on a free loopback address and waits until it is ready.
     #[track_caller]
-    pub fn start(what: &str) -> Option<Garage> {
+    pub fn start() -> Garage {
         let [a, b, c] = free_loopback(200, &[S3_PORT, RPC_PORT, ADMIN_PORT]);
-        Garage::start_on(Place::machine(), [a, b, c, 200].into(), what)
+        Garage::start_on(Place::machine(), [a, b, c, 200].into())
     }
 
     /// As [`start`](Garage::start), on a host and at an address of it that has no Garage yet.
     #[track_caller]
-    pub fn start_on(place: Place, address: IpAddr, what: &str) -> Option<Garage> {
-        let program = program_in_cache("attic-node-garage", "bin/garage", what)?;
+    pub fn start_on(place: Place, address: IpAddr) -> Garage {
+        let program = tools::garage();
         let dir = temp_dir();
-        let mut random = Seed::for_test(what);
+        let mut random = Seed::for_test("garage");
         let access = S3Access {
             endpoint: format!("http://{}", SocketAddr::new(address, S3_PORT)),
             region: REGION.to_owned(),
@@ -61,7 +60,7 @@ impl Garage {
         garage.spawn();
         garage.set_up();
         garage.wait_until_it_answers();
-        Some(garage)
+        garage
     }
 
     /// The bucket's endpoint and credentials.

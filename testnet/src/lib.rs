@@ -12,8 +12,8 @@
 //!   unless it is the machine's own, a store of its own;
 //! - a [`FaultProxy`](proxy::FaultProxy) sits in front of a node, counts traffic and injects
 //!   faults;
-//! - a [`Garage`](garage::Garage) is a real S3 server, and [`Moto`](moto::Moto) another, where the
-//!   machine has them;
+//! - a [`Garage`](garage::Garage) is a real S3 server, and [`Moto`](moto::Moto) another. A machine
+//!   may lack them, and other [`tools`];
 //! - an [`Upload`](upload::Upload) is a store path made of bytes, for requests that no Nix would
 //!   send;
 //! - an [`Attic`](attic::Attic) is a user of attic's client, whose tokens a
@@ -67,4 +67,5 @@ pub mod sharing;
 pub mod span_collector;
 pub mod static_cache;
 pub mod sys;
+pub mod tools;
 pub mod upload;

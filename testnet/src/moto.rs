@@ -6,8 +6,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use crate::http::Request;
 use crate::netns::Place;
 use crate::program::Daemon;
-use crate::s3::{S3Access, program_in_cache};
+use crate::s3::S3Access;
 use crate::sys::temp_dir;
+use crate::tools;
 
 /// A moto with a bucket, killed when dropped.
 #[derive(Debug)]
@@ -17,18 +18,16 @@ pub struct Moto {
 }
 
 impl Moto {
-    /// Starts moto on a free port and waits until it is ready. If moto is not installed, reports
-    /// `what` as skipped and returns `None`, or panics, depending on [`WANTED`](crate::s3::WANTED).
+    /// Starts moto on a free port and waits until it is ready.
     #[track_caller]
-    pub fn start(what: &str) -> Option<Moto> {
-        Moto::start_on(&Place::machine(), Ipv4Addr::LOCALHOST.into(), what)
+    pub fn start() -> Moto {
+        Moto::start_on(&Place::machine(), Ipv4Addr::LOCALHOST.into())
     }
 
     /// As [`start`](Moto::start), on a host and at an address of it.
     #[track_caller]
-    pub fn start_on(place: &Place, address: IpAddr, what: &str) -> Option<Moto> {
-        let program = program_in_cache("attic-node-moto", "bin/moto_server", what)?;
-        let mut command = place.command(program);
+    pub fn start_on(place: &Place, address: IpAddr) -> Moto {
+        let mut command = place.command(tools::moto());
         command.args(["-H", &address.to_string(), "-p", "0"]);
         let dir = temp_dir();
         let _process = Daemon::start(&mut command, &dir.path().join("log"));
@@ -43,7 +42,7 @@ impl Moto {
             secret: "any".to_owned(),
             key_dir: dir.into(),
         };
-        Some(Moto { _process, access })
+        Moto { _process, access }
     }
 
     /// The bucket's endpoint and credentials.

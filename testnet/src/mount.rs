@@ -1,13 +1,12 @@
 //! File systems with limited size or features.
 
-use std::io::ErrorKind;
 use std::path::Path;
 use std::process::Command;
 
 use tempfile::{NamedTempFile, TempDir};
 
-use crate::program::{self, Outcome};
-use crate::sys::temp_dir;
+use crate::program;
+use crate::sys::{require_root, temp_dir};
 
 /// A mounted file system, unmounted when dropped. Making one needs root.
 #[derive(Debug)]
@@ -21,46 +20,41 @@ impl Disk {
     #[track_caller]
     pub fn tmpfs(size_bytes: u64) -> Disk {
         let size = format!("size={size_bytes}");
-        let disk = Disk::mount(&["-t", "tmpfs", "-o", &size, "attic-node-test"], None);
-        disk.unwrap_or_else(|failure| panic!("{failure}"))
+        Disk::mount(&["-t", "tmpfs", "-o", &size, "attic-node-test"], None)
     }
 
-    /// A btrfs (copy-on-write) image. `None` as for [`Disk::exfat`].
+    /// A btrfs (copy-on-write) image.
     #[track_caller]
-    pub fn btrfs(size_bytes: u64) -> Option<Disk> {
+    pub fn btrfs(size_bytes: u64) -> Disk {
         Disk::image(size_bytes, "btrfs", "mkfs.btrfs", &["--quiet", "--mixed"])
     }
 
-    /// An exFAT image: no permissions, links or sockets. If the tools are missing or mounting
-    /// fails, reports a skip and returns `None`.
+    /// An exFAT image: no permissions, links or sockets.
     #[track_caller]
-    pub fn exfat(size_bytes: u64) -> Option<Disk> {
+    pub fn exfat(size_bytes: u64) -> Disk {
         Disk::image(size_bytes, "exfat-fuse", "mkfs.exfat", &[])
     }
 
     #[track_caller]
-    fn image(size_bytes: u64, kind: &str, mkfs: &str, options: &[&str]) -> Option<Disk> {
+    fn image(size_bytes: u64, kind: &str, mkfs: &str, options: &[&str]) -> Disk {
         let image = NamedTempFile::new().expect("make an image");
         image.as_file().set_len(size_bytes).expect("make it long");
         let source = image.path().display().to_string();
-        match Command::new(mkfs).args(options).arg(&source).output() {
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                eprintln!("SKIPPED {kind}: no {mkfs}; testnet/scripts/prepare.sh installs it");
-                return None;
-            }
-            made => assert!(made.expect("run it").status.success(), "{mkfs}"),
-        }
-        let disk = Disk::mount(&["-t", kind, "-o", "loop", &source], Some(image));
-        disk.map_err(|why| eprintln!("SKIPPED {kind}: {why}")).ok()
+        let made = Command::new(mkfs).args(options).arg(&source).output();
+        let hint = "hint: testnet/scripts/prepare.sh installs it";
+        let made = made.unwrap_or_else(|error| panic!("run {mkfs}: {error}\n{hint}"));
+        assert!(made.status.success(), "{mkfs}: {made:?}");
+        Disk::mount(&["-t", kind, "-o", "loop", &source], Some(image))
     }
 
-    fn mount(args: &[&str], image: Option<NamedTempFile>) -> Result<Disk, Outcome> {
+    #[track_caller]
+    fn mount(args: &[&str], image: Option<NamedTempFile>) -> Disk {
+        require_root();
         let dir = temp_dir();
-        let outcome = program::run(Command::new("mount").args(args).arg(dir.path()));
-        match outcome.status.success() {
-            true => Ok(Disk { dir, _image: image }),
-            false => Err(outcome),
-        }
+        let mounted = program::run(Command::new("mount").args(args).arg(dir.path()));
+        let hint = "hint: the kernel must have this file system, and loop devices";
+        assert!(mounted.status.success(), "{mounted}\n{hint}");
+        Disk { dir, _image: image }
     }
 
     /// The mount point.

@@ -13,7 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::program;
-use crate::sys::process_stat;
+use crate::sys::{process_stat, require_root};
 
 /// A network namespace with its loopback interface up, removed when dropped. Making one needs root.
 #[derive(Debug)]
@@ -26,6 +26,7 @@ impl Namespace {
     #[track_caller]
     pub fn new(role: &str) -> Namespace {
         static MADE: AtomicU64 = AtomicU64::new(0);
+        require_root();
         let number = MADE.fetch_add(1, Ordering::Relaxed);
         let (pid, start) = (std::process::id(), start_time("self").expect("a process"));
         let name = format!("{PREFIX}{pid}-{start}-{number}-{role}");

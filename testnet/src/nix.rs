@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use crate::netns::Place;
 use crate::node::TestNode;
 use crate::program::{self, Outcome};
-use crate::sys::{read_trimmed, temp_dir, write_private};
+use crate::sys::{read_trimmed, require_root, temp_dir, write_private};
 
 /// A Nix with its own configuration, narinfo cache and, except for the host's Nix, store.
 #[derive(Debug)]
@@ -21,8 +21,10 @@ pub struct NixClient {
 }
 
 impl NixClient {
-    /// The Nix of this machine: reads and writes `/nix/store`, has no substituters.
+    /// The Nix of this machine: reads and writes `/nix/store`, has no substituters. Needs root.
+    #[track_caller]
     pub fn host() -> NixClient {
+        require_root();
         NixClient::new(temp_dir(), None)
     }
 

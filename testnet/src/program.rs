@@ -176,14 +176,15 @@ impl Drop for Running {
 
 /// A server that appends its output to a log file, killed when dropped.
 #[derive(Debug)]
-pub(crate) struct Daemon {
+pub struct Daemon {
     child: Child,
     log: PathBuf,
 }
 
 impl Daemon {
+    /// Starts `command` without input.
     #[track_caller]
-    pub(crate) fn start(command: &mut Command, log: &Path) -> Daemon {
+    pub fn start(command: &mut Command, log: &Path) -> Daemon {
         let file = File::options().create(true).append(true).open(log);
         let (file, log) = (file.expect("open a log"), log.to_owned());
         command.stdout(file.try_clone().expect("log")).stderr(file);
@@ -333,26 +334,6 @@ pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
 pub fn user_cache() -> PathBuf {
     let home = || PathBuf::from(env::var_os("HOME").expect("HOME is set")).join(".cache");
     env::var_os("XDG_CACHE_HOME").map_or_else(home, PathBuf::from)
-}
-
-/// The environment variable that, set to `1`, lets tests pass which cannot run without root.
-pub const SKIP_ROOT: &str = "ATTIC_NODE_TEST_SKIP_ROOT";
-
-/// True when running as root. Otherwise panics, so that a test cannot pass without running, or
-/// reports the test as skipped if [`SKIP_ROOT`] is `1`.
-#[track_caller]
-pub fn is_root() -> bool {
-    let root = rustix::process::geteuid().is_root();
-    if !root {
-        let what = thread::current().name().unwrap_or("this test").to_owned();
-        assert!(
-            env_flag(SKIP_ROOT),
-            "{what} needs root\nhint: testnet/scripts/test.sh runs it with sudo; {SKIP_ROOT}=1 \
-             leaves it out"
-        );
-        eprintln!("SKIPPED {what}: needs root");
-    }
-    root
 }
 
 /// Most memory the process ever had resident, in bytes; `None` once it has ended.

@@ -2,7 +2,6 @@
 //! [`Moto`](crate::moto::Moto), put into cache folders by `testnet/scripts/garage.sh`.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use attic_node_core::sys::tls::client_config;
@@ -10,9 +9,8 @@ use attic_store::bucket::s3::{Credentials, Policy, S3Bucket, S3Options};
 use tempfile::TempDir;
 
 use crate::node::ISOLATED;
-use crate::program::user_cache;
 use crate::proxy::FaultProxy;
-use crate::sys::{env_flag, write_private};
+use crate::sys::write_private;
 
 /// A bucket's endpoint and credentials.
 #[derive(Clone, Debug)]
@@ -80,21 +78,4 @@ impl S3Access {
     pub fn client(&self) -> S3Bucket {
         S3Bucket::new(self.options()).expect("right options")
     }
-}
-
-/// The environment variable that, set to `1`, lets tests fail for which an S3 server is missing.
-pub const WANTED: &str = "ATTIC_NODE_TEST_S3";
-
-/// Finds the program `path` in the cache folder `folder`. If it is missing, reports `what` as
-/// skipped, or panics if [`WANTED`] is `1`.
-#[track_caller]
-pub(crate) fn program_in_cache(folder: &str, path: &str, what: &str) -> Option<PathBuf> {
-    let program = user_cache().join(folder).join(path);
-    if program.is_file() {
-        return Some(program);
-    }
-    let hint = "testnet/scripts/garage.sh puts it there";
-    assert!(!env_flag(WANTED), "{what} needs {program:?}\nhint: {hint}");
-    eprintln!("SKIPPED {what}: no {} ({hint})", program.display());
-    None
 }

@@ -14,6 +14,16 @@ use tempfile::TempDir;
 /// The user that owns nothing else.
 pub const NOBODY: u32 = 65_534;
 
+/// Panics unless this process runs as root.
+#[track_caller]
+pub fn require_root() {
+    let hint = "hint: testnet/scripts/test.sh runs the end-to-end tests with sudo";
+    assert!(
+        rustix::process::geteuid().is_root(),
+        "this needs root\n{hint}"
+    );
+}
+
 /// A new directory, deleted when dropped.
 pub fn temp_dir() -> TempDir {
     TempDir::new().expect("make a directory")
@@ -21,6 +31,7 @@ pub fn temp_dir() -> TempDir {
 
 /// Makes a directory that belongs to [`NOBODY`], in a `parent` that all users may enter.
 pub fn dir_of_nobody(parent: &Path, name: &str) -> PathBuf {
+    require_root();
     let dir = parent.join(name);
     fs::set_permissions(parent, Permissions::from_mode(0o755)).expect("open the directory");
     fs::create_dir(&dir).expect("make a directory");

@@ -17,11 +17,9 @@ use crate::proxy::FaultProxy;
 use crate::s3::S3Access;
 use crate::seed::Seed;
 
-/// L1 to the bucket and back to another node. Returns no rows if Garage is not installed.
+/// L1 to the bucket and back to another node.
 pub(super) fn s3() -> Vec<Row> {
-    let Some(garage) = Garage::start("bench s3") else {
-        return Vec::new();
-    };
+    let garage = Garage::start();
     let access = garage.access();
     let closure = Closure::load("L1");
     let nar_mib = mib(nar_bytes(&closure));

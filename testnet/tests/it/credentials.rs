@@ -11,10 +11,8 @@ use testnet::node::{ISOLATED, TestNode};
 use testnet::program::{self, soon};
 
 #[test]
-fn a_key_from_the_container_endpoint_is_renewed() {
-    let Some(garage) = Garage::start("credentials") else {
-        return;
-    };
+fn a_key_from_the_container_endpoint_is_renewed_with_garage() {
+    let garage = Garage::start();
     let access = garage.access();
     let key = |secret: &str, end: &str| {
         json!({ "AccessKeyId": access.key_id, "SecretAccessKey": secret, "Token": "t", "Expiration": end }).to_string()

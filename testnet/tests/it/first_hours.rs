@@ -13,7 +13,6 @@ use testnet::program;
 /// replaced too.
 #[test]
 fn a_cache_that_is_in_use_gets_the_keys_of_the_cluster() {
-    require_root!();
     let cluster = Cluster::new(2);
     let nix_conf = cluster[1].cli().user_config().join("nix/nix.conf");
     cluster[1].run_ok(&["use", "main"]);
@@ -29,7 +28,6 @@ fn a_cache_that_is_in_use_gets_the_keys_of_the_cluster() {
 /// The next morning the same command is typed again.
 #[test]
 fn join_starts_a_node_that_is_a_member_already() {
-    require_root!();
     let mut cluster = Cluster::new(2);
     let ticket = cluster.invite(0, &[]);
     // The ticket as copied from a quoted email.
@@ -77,7 +75,6 @@ fn use_reports_the_effective_configuration() {
 /// The script uses absolute paths for the program and the queue, and succeeds if either is missing.
 #[test]
 fn the_generated_hook_queues_built_paths_and_never_fails() {
-    require_root!();
     let node = TestNode::start();
     let cli = node.cli();
     let hook = cli.home().join("hook").display().to_string();
@@ -120,7 +117,6 @@ fn a_taken_port_is_named_with_its_setting() {
 /// A new member cannot change a cluster cache for a few seconds; these commands wait until it can.
 #[test]
 fn pins_are_set_and_paths_removed_right_after_a_cluster_was_made() {
-    require_root!();
     let node = TestNode::with_config("[mesh]\nlisten = \"127.0.0.1:0\"\nmdns = \"false\"\n");
     let path = NixClient::host().add_file("first-hours-pinned", b"pinned");
     node.push(&[&path]).succeeds();

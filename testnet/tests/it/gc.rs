@@ -103,7 +103,6 @@ fn gc_spares_uploads_in_flight() {
 
 #[test]
 fn a_pin_protects_its_closure_from_removal_and_eviction() {
-    require_root!();
     let node = &TestNode::with_config("[store]\nsize-cap = \"24 MiB\"\npack-size = \"1 MiB\"\n");
     let expression = "let leaf = run \"pin-leaf\" ''head -c 1000000 /dev/urandom > $out''; \
                       middle = run \"pin-middle\" ''echo ${leaf} > $out''; in \
@@ -138,7 +137,6 @@ fn a_pin_protects_its_closure_from_removal_and_eviction() {
 /// recently used path needs it.
 #[test]
 fn unused_paths_expire() {
-    require_root!();
     let expression = "let dep = name: run name ''head -c 9000 /dev/urandom > $out''; \
                           use = name: dep: run name ''echo ${dep} > $out''; in \
                       [ (use \"g3-read\" (dep \"g3-read-dep\")) \

@@ -8,29 +8,81 @@ use tempfile::TempDir;
 use testnet::cluster::Network;
 use testnet::nix::NixClient;
 use testnet::node::{ISOLATED, TestNode};
-use testnet::program::{self, Outcome, until};
+use testnet::program::{self, Daemon, Outcome, until};
 use testnet::seed::Seed;
 use testnet::sys::temp_dir;
+use testnet::tools;
 
-use crate::docs::{example, repository};
+use crate::docs::example;
 
 struct Site {
+    url: &'static str,
+    proxy: Option<Daemon>,
     node: TestNode,
     dir: TempDir,
     _network: Network,
 }
 
 impl Site {
-    fn new(config: &str) -> Site {
+    fn new(url: &'static str, config: &str) -> Site {
         let (mut network, dir) = (Network::new(), temp_dir());
         let host = network.add_host();
         certify(&dir);
         let node = TestNode::on_host(network.place(host), &localised(config, &dir), &[]);
         Site {
+            url,
+            proxy: None,
             node,
             dir,
             _network: network,
         }
+    }
+
+    fn without_proxy() -> Site {
+        Site::new(
+            "https://localhost:7747",
+            &example("https.md", "In the node"),
+        )
+    }
+
+    fn behind_nginx() -> Site {
+        let site = Site::new("https://localhost", &example("https.md", "Behind a proxy"));
+        site.start_nginx(&example("https.md", "nginx"))
+    }
+
+    fn below_a_path() -> Site {
+        let url = "https://localhost/nix";
+        let server = example("https.md", "nginx")
+            .replace("location / ", "location /nix/ ")
+            .replace(":7745;", ":7745/;");
+        Site::new(url, &format!("[http]\npublic-url = '{url}'")).start_nginx(&server)
+    }
+
+    fn behind_caddy() -> Site {
+        let site = Site::new("https://localhost", &example("https.md", "Behind a proxy"));
+        let config = format!(
+            "{{\nskip_install_trust\n}}\n{}",
+            example("https.md", "Caddy")
+        );
+        site.start_proxy(
+            &config,
+            "exec caddy run --adapter caddyfile --config proxy.conf",
+        )
+    }
+
+    fn start_nginx(self, server: &str) -> Site {
+        let config = format!(
+            "daemon off; master_process off; pid pid; events {{}} http {{ access_log off; {server} }}"
+        );
+        self.start_proxy(&config, "exec nginx -p . -e stderr -c proxy.conf")
+    }
+
+    fn start_proxy(mut self, config: &str, script: &str) -> Site {
+        let config = localised(config, &self.dir);
+        fs::write(self.dir.path().join("proxy.conf"), config).unwrap();
+        let log = self.dir.path().join("proxy.log");
+        self.proxy = Some(Daemon::start(&mut self.shell(script), &log));
+        self
     }
 
     fn shell(&self, script: &str) -> Command {
@@ -48,52 +100,29 @@ impl Site {
         program::run(command.arg(self.dir.path().join(authority)))
     }
 
-    fn serves_all_clients(&self, url: &str) {
+    /// Adds a path to the host's store, has `push` send it, and fetches it with Nix.
+    fn round_trip(&self, push: impl FnOnce(&str) -> Outcome) {
+        let url = self.url;
         until("https to answer", || {
             self.cli(url, "ca.pem", &["du"]).status.success()
         });
         // Larger than the body that nginx takes by default.
-        let path = |seed| NixClient::host().add_file("over-https", &Seed::new(seed).bytes(2 << 20));
-        let mut paths = vec![path(1)];
-        self.cli(url, "ca.pem", &["push", "main", &paths[0]])
-            .succeeds();
-        let attic = repository("../shared/attic/attic.zst");
-        if let Ok(packed) = fs::File::open(attic) {
-            let program = zstd::decode_all(packed).unwrap();
-            fs::write(self.dir.path().join("attic"), program).unwrap();
-            paths.push(path(2));
-            let push = format!(
-                "chmod +x attic; ./attic login node {url} {}; ./attic push main {}",
-                self.node.token(),
-                paths[1]
-            );
-            program::run(self.shell(&push).env("SSL_CERT_FILE", "ca.pem")).succeeds();
-        }
+        let path = NixClient::host().add_file("over-https", &Seed::new(1).bytes(2 << 20));
+        push(&path).succeeds();
         let nix = NixClient::fresh(&self.node, "main").set("substituters", &format!("{url}/main"));
         let mut fetch = nix.command("nix-store", &["-r"]);
         fetch.env("NIX_SSL_CERT_FILE", self.dir.path().join("ca.pem"));
-        program::run(fetch.args(paths)).succeeds().prints(url);
+        program::run(fetch.arg(path)).succeeds().prints(url);
     }
 
-    fn behind(&self, config: &str, proxy: &str, url: &str) {
-        let config = localised(config, &self.dir);
-        fs::write(self.dir.path().join("proxy.conf"), config).unwrap();
-        let proxy = program::start(&mut self.shell(proxy));
-        self.serves_all_clients(url);
-        proxy.kill();
-    }
-
-    fn behind_nginx(&self, server: &str, url: &str) {
-        let config = format!(
-            "daemon off; master_process off; pid pid; events {{}} http {{ access_log off; {server} }}"
-        );
-        self.behind(&config, "exec nginx -p . -e stderr -c proxy.conf", url);
+    fn assert_serves_nix_and_the_cli(&self) {
+        self.round_trip(|path| self.cli(self.url, "ca.pem", &["push", "main", path]));
     }
 
     /// Gives the node a certificate that `script` writes to `cert.pem`, and that is its own
     /// authority.
     fn self_signed(script: &str) -> Site {
-        let site = Site::new(&example("https.md", "In the node"));
+        let site = Site::without_proxy();
         let script = format!("{script}; cp cert.pem ca.pem");
         program::run(&mut site.shell(&script)).succeeds();
         site
@@ -119,9 +148,9 @@ fn certify(dir: &TempDir) {
 
 #[test]
 fn the_node_serves_https_and_follows_a_renewal() {
-    let site = Site::new(&example("https.md", "In the node"));
-    let url = "https://localhost:7747";
-    site.serves_all_clients(url);
+    let site = Site::without_proxy();
+    let url = site.url;
+    site.assert_serves_nix_and_the_cli();
     let mut untrusting = site.node.cli().command(&["du", "--endpoint", url]);
     program::run(&mut untrusting).fails().prints("--ca-file");
     program::run(untrusting.env("SSL_CERT_FILE", site.dir.path().join("ca.pem"))).succeeds();
@@ -141,8 +170,8 @@ fn the_node_serves_https_and_follows_a_renewal() {
 
 #[test]
 fn clients_work_through_nginx_and_the_public_url_is_named() {
-    let site = Site::new(&example("https.md", "Behind a proxy"));
-    site.behind_nginx(&example("https.md", "nginx"), "https://localhost");
+    let site = Site::behind_nginx();
+    site.assert_serves_nix_and_the_cli();
     let cli = site.node.cli();
     let lines = cli.run(&["use", "main", "--print"]).stdout;
     assert!(lines.contains("= https://localhost/main\n"));
@@ -153,27 +182,37 @@ fn clients_work_through_nginx_and_the_public_url_is_named() {
 
 #[test]
 fn clients_work_through_caddy() {
-    let site = Site::new(&example("https.md", "Behind a proxy"));
-    site.behind(
-        &format!(
-            "{{\nskip_install_trust\n}}\n{}",
-            example("https.md", "Caddy")
-        ),
-        "exec caddy run --adapter caddyfile --config proxy.conf",
-        "https://localhost",
-    );
+    Site::behind_caddy().assert_serves_nix_and_the_cli();
 }
 
 #[test]
 fn clients_work_with_a_node_below_a_path() {
-    let url = "https://localhost/nix";
-    let site = Site::new(&format!("[http]\npublic-url = '{url}'"));
-    let server = example("https.md", "nginx")
-        .replace("location / ", "location /nix/ ")
-        .replace(":7745;", ":7745/;");
-    site.behind_nginx(&server, url);
+    let site = Site::below_a_path();
+    site.assert_serves_nix_and_the_cli();
     let of_cache = site.cli("http://127.0.0.1:7745/main/", "ca.pem", &["du"]);
     of_cache.fails().prints("leave out a cache's name");
+}
+
+#[test]
+fn every_set_up_takes_a_push_with_attic_client() {
+    let attic = tools::attic_client();
+    for start in [
+        Site::without_proxy,
+        Site::behind_nginx,
+        Site::behind_caddy,
+        Site::below_a_path,
+    ] {
+        let site = start();
+        let (url, token) = (site.url, site.node.token());
+        site.round_trip(|path| {
+            let script = format!("{attic:?} login node {url} {token}; {attic:?} push main {path}");
+            let mut push = site.shell(&script);
+            program::run(
+                push.env_remove("XDG_CONFIG_HOME")
+                    .env("SSL_CERT_FILE", "ca.pem"),
+            )
+        });
+    }
 }
 
 const SELF_SIGNED: &str = "openssl req -x509 -nodes -newkey rsa:2048 -subj /CN=localhost \

@@ -98,7 +98,6 @@ fn check_signed(node: &TestNode, cache: &str, path: &str, key: &KeyPair, count: 
 /// missing chunk. Clients that trust attic's key see no difference.
 #[test]
 fn caches_of_attic_are_served_with_the_same_signatures() {
-    require_root!();
     let attic = AtticServer::start();
     let (key, private_key) = (KeyPair::generate("g14"), KeyPair::generate("g14-private"));
     let paths = chain("g14-attic", 6);
@@ -197,7 +196,6 @@ fn caches_of_attic_are_served_with_the_same_signatures() {
 /// read from the intact copy.
 #[test]
 fn a_stopped_attic_is_read_without_a_trace() {
-    require_root!();
     let attic = AtticServer::start();
     let key = KeyPair::generate("g14-stopped");
     let cache = attic.add_cache("g14-stopped", &key, &settings(true));
@@ -238,7 +236,6 @@ fn a_stopped_attic_is_read_without_a_trace() {
 /// cache, like a new node's, takes attic's key and settings.
 #[test]
 fn an_existing_cache_keeps_its_key_unless_it_is_empty() {
-    require_root!();
     let attic = AtticServer::start();
     let (main_key, used_key) = (KeyPair::generate("main"), KeyPair::generate("used"));
     let paths = chain("g14-there", 3);
@@ -266,11 +263,8 @@ fn an_existing_cache_keeps_its_key_unless_it_is_empty() {
 
 /// Large objects are read in parts.
 #[test]
-fn an_attic_with_a_bucket_is_read_in_place() {
-    require_root!();
-    let Some(moto) = Moto::start("g14 an attic with a bucket") else {
-        return;
-    };
+fn the_bucket_of_an_attic_is_read_in_place_with_moto() {
+    let moto = Moto::start();
     let attic = AtticServer::start();
     let key = KeyPair::generate("g14-bucket");
     let cache = attic.add_cache("g14-bucket", &key, &settings(true));
@@ -304,7 +298,6 @@ fn an_attic_with_a_bucket_is_read_in_place() {
 /// Tables copied from PostgreSQL through CSV have only text columns.
 #[test]
 fn tables_copied_from_postgres_are_read() {
-    require_root!();
     let attic = AtticServer::start();
     let key = KeyPair::generate("g14-postgres");
     let cache = attic.add_cache("g14-postgres", &key, &settings(false));
@@ -349,7 +342,6 @@ fn tables_copied_from_postgres_are_read() {
 /// Covers every compression format.
 #[test]
 fn a_directory_of_narinfos_is_imported_whole() {
-    require_root!();
     let cache = StaticCache::serve("g14-static-1");
     let paths = chain("g14-static", 6);
     // Dependencies first, so that each path gets its own compression.
@@ -411,7 +403,6 @@ fn a_directory_is_found_by_its_url_and_must_be_a_cache() {
 /// An HTTP import fetches the closures of the named paths.
 #[test]
 fn closures_are_imported_from_the_web() {
-    require_root!();
     let cache = StaticCache::serve("g14-web-1");
     let (paths, others) = (chain("g14-web", 3), chain("g14-web-other", 1));
     cache.add(&[&paths[2], &others[0]], "xz");

@@ -1,14 +1,5 @@
 //! End-to-end tests: a real `attic-node`, real Nix, real faults.
 
-/// Fails the test without root, or ends it early if `ATTIC_NODE_TEST_SKIP_ROOT=1`.
-macro_rules! require_root {
-    () => {
-        if !testnet::program::is_root() {
-            return;
-        }
-    };
-}
-
 mod attic;
 mod cluster;
 mod contract;
@@ -35,6 +26,7 @@ mod upstream;
 mod long {
     mod machines;
     mod narinfo;
+    mod nix_settings;
     mod outages;
     mod s3_client;
     mod sim;

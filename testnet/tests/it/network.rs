@@ -107,7 +107,6 @@ fn becomes_reachable(network: &Network, pairs: &[(usize, usize)]) {
 
 #[test]
 fn hosts_can_be_cut_parted_and_healed() {
-    require_root!();
     let mut web = WebServers::new(4);
     let all = [(0, 1), (0, 2), (0, 3), (1, 2), (1, 3), (2, 3)];
     becomes_reachable(&web.network, &all);
@@ -132,7 +131,6 @@ fn hosts_can_be_cut_parted_and_healed() {
 
 #[test]
 fn a_host_sends_no_faster_than_it_may() {
-    require_root!();
     let web = WebServers::new(3);
     let len = 2 << 20;
     for host in 0..2 {
@@ -161,7 +159,6 @@ fn a_host_sends_no_faster_than_it_may() {
 /// network.
 #[test]
 fn a_network_is_isolated() {
-    require_root!();
     let (web, other) = (WebServers::new(1), WebServers::new(1));
     fs::write(other.dir.path().join("0/number"), "other").expect("write a file");
     let address = web.network.address(0);
@@ -179,7 +176,6 @@ fn a_network_is_isolated() {
 /// The next test removes the namespaces that a killed test left behind.
 #[test]
 fn namespaces_of_dead_processes_are_removed() {
-    require_root!();
     let kept = Namespace::new("kept");
     // The owner lives during the set-up, or a concurrent test would remove the namespace too early.
     let owner = program::start(Command::new("sleep").arg("300"));
@@ -208,7 +204,6 @@ fn namespaces_of_dead_processes_are_removed() {
 /// A node stays reachable from its own host, even when the host is cut off.
 #[test]
 fn a_node_serves_clients_on_its_host() {
-    require_root!();
     let mut cluster = Cluster::new(2);
     assert_ne!(cluster[0].id(), cluster[1].id());
     assert_eq!(cluster[0].address(), cluster[1].address());

@@ -27,7 +27,6 @@ fn node_with_corrupt(path: &str) -> TestNode {
 
 #[test]
 fn a_build_goes_on_when_a_download_breaks_at_a_flipped_bit() {
-    require_root!();
     let host = NixClient::host();
     let path = host.add_file("s1-flipped", &Seed::new(1).bytes(24 << 20));
     let next = NextSubstituter::holding(&path);
@@ -56,7 +55,6 @@ fn a_build_goes_on_when_a_download_breaks_at_a_flipped_bit() {
 /// Nix fails promptly and stores no wrong bytes.
 #[test]
 fn a_flipped_bit_fails_cleanly_when_there_is_no_other_substituter() {
-    require_root!();
     let path = NixClient::host().add_file("s1-alone", &Seed::new(2).bytes(24 << 20));
     let node = node_with_corrupt(&path);
     let nix = NixClient::fresh(&node, "main");

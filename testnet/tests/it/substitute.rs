@@ -38,7 +38,6 @@ fn filled(fill: Fill, roots: &[&str]) -> TestNode {
 
 /// Fills a node, copies everything from it into an empty store, and compares every hash.
 fn check(fill: Fill) {
-    require_root!();
     let host = NixClient::host();
     let closure = Closure::load("S");
     let odd = odd_paths::add(&host);
@@ -72,13 +71,11 @@ fn pushed_paths_are_copied_from_the_node() {
 
 #[test]
 fn nix_store_realises_from_a_pushed_node() {
-    require_root!();
     realise(Fill::Push);
 }
 
 #[test]
 fn nix_store_realises_from_an_uploaded_node() {
-    require_root!();
     realise(Fill::Copy("zstd"));
 }
 
@@ -96,7 +93,6 @@ fn realise(fill: Fill) {
 /// `nix path-info`, `nix store verify`, `ls` and `cat` with the node as their store.
 #[test]
 fn nix_looks_into_the_node_without_downloading_all_of_it() {
-    require_root!();
     let closure = Closure::load("S");
     let node = filled(Fill::Push, &[&closure.root]);
     let nix = NixClient::fresh(&node, "main");
@@ -124,7 +120,6 @@ pub(crate) fn inspect(node: &TestNode, closure: &Closure, nix: impl Fn(&[&str]) 
 /// Build logs, listings and debug information travel with `nix copy` and come back.
 #[test]
 fn logs_listings_and_debug_info_come_back() {
-    require_root!();
     let node = TestNode::start();
     let host = NixClient::host().authorised(&node);
     let url = node.url("main");
@@ -165,7 +160,6 @@ fn logs_listings_and_debug_info_come_back() {
 /// The listing that the node makes is the one that Nix would have made, byte for byte.
 #[test]
 fn a_listing_is_what_nix_writes() {
-    require_root!();
     let node = TestNode::start();
     let host = NixClient::host();
     let closure = Closure::load("S");
@@ -187,7 +181,6 @@ fn a_listing_is_what_nix_writes() {
 /// The existing signatures of a path are kept beside the node's own.
 #[test]
 fn upstream_signatures_are_kept() {
-    require_root!();
     let node = TestNode::start();
     let upstream = KeyPair::generate("upstream-1");
     let host = NixClient::host();
@@ -204,7 +197,6 @@ fn upstream_signatures_are_kept() {
 /// Without a key that it trusts, Nix takes nothing from the node.
 #[test]
 fn a_client_that_trusts_another_key_takes_nothing() {
-    require_root!();
     let path = built_path("untrusted", "echo x > $out");
     let node = filled(Fill::Push, &[&path]);
     let other = KeyPair::generate("main-1");
@@ -223,7 +215,6 @@ fn a_client_that_trusts_another_key_takes_nothing() {
 /// Content-addressed paths keep their `CA` field.
 #[test]
 fn content_addressed_paths_need_no_key() {
-    require_root!();
     let path = NixClient::host().add_file("content-addressed", b"x");
     for fill in [Fill::Push, Fill::Copy("xz")] {
         let node = filled(fill, &[&path]);
@@ -237,7 +228,6 @@ fn content_addressed_paths_need_no_key() {
 /// or lost what it had.
 #[test]
 fn a_build_goes_on_with_the_next_substituter() {
-    require_root!();
     let path = built_path("s1-next", "echo x > $out");
     let next = NextSubstituter::holding(&path);
     let asked = |node: &TestNode| {
@@ -265,7 +255,6 @@ fn a_build_goes_on_with_the_next_substituter() {
 /// Sixteen builds at once, four of them into one store.
 #[test]
 fn many_clients_substitute_at_once() {
-    require_root!();
     let host = NixClient::host();
     let paths = host.build(
         "builtins.genList (n: run \"many-${toString n}\" ''head -c 300000 /dev/urandom > $out'') 8",
@@ -289,7 +278,6 @@ fn many_clients_substitute_at_once() {
 /// Reading a closure changes nothing: only GET and HEAD are ever sent, and no retries are needed.
 #[test]
 fn reading_uses_only_get_and_head() {
-    require_root!();
     let closure = Closure::load("S");
     let node = filled(Fill::Push, &[&closure.root]);
     let proxy = FaultProxy::clean(node.address());

@@ -6,7 +6,6 @@ use testnet::sys::temp_dir;
 
 #[test]
 fn a_run_leaves_no_files_and_no_roots_of_its_own() {
-    require_root!();
     let (temp, nix) = (temp_dir(), NixClient::empty());
     let (path, state) = (nix.add_file("file", b"x"), nix.physical("/nix/var/nix"));
     let others = nix.physical("/result").display().to_string();

@@ -32,7 +32,6 @@ fn nix_with_hook(dir: &Path, queue: &Path) -> NixClient {
 
 #[test]
 fn built_paths_are_queued_and_flushed() {
-    require_root!();
     let (node, dir) = (TestNode::start(), temp_dir());
     let queue: PathBuf = node.data_dir().join("queue");
     let path = fresh_path(&nix_with_hook(dir.path(), &queue), "p9-flushed");
@@ -48,7 +47,6 @@ fn built_paths_are_queued_and_flushed() {
 /// Runs the recipe in `docs/build-machines.md` verbatim on a fresh host.
 #[test]
 fn a_build_machine_joins_builds_pushes_and_leaves() {
-    require_root!();
     let page = include_str!("../../../docs/build-machines.md");
     let recipe = example("build-machines.md", "Without root");
     let script = format!("{recipe}kill $!; wait\n");
@@ -92,7 +90,6 @@ fn a_build_machine_joins_builds_pushes_and_leaves() {
 /// A hook run by root leaves no root-owned files in the node user's directory.
 #[test]
 fn the_hook_acts_as_the_owner_of_the_queue() {
-    require_root!();
     let dir = temp_dir();
     let queue = dir_of_nobody(dir.path(), "data").join("queue");
     let path = fresh_path(&nix_with_hook(dir.path(), &queue), "p9-owner");
@@ -114,7 +111,6 @@ fn the_hook_acts_as_the_owner_of_the_queue() {
 /// only root may write.
 #[test]
 fn the_hook_is_not_led_astray_by_links() {
-    require_root!();
     let dir = temp_dir();
     let at = |name: &str| dir.path().join(name);
     dir_of_nobody(dir.path(), "theirs");

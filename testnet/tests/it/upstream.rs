@@ -71,7 +71,6 @@ fn is_nar(head: &Head) -> bool {
 /// asks first, and the next Nix has it from the node.
 #[test]
 fn paths_of_two_upstreams_come_through_the_node_once() {
-    require_root!();
     let first = StaticCache::serve("first-1");
     let second = StaticCache::serve("second-1");
     let compressions = ["xz", "zstd", "bzip2", "gzip", "br", "none"];
@@ -105,7 +104,6 @@ fn paths_of_two_upstreams_come_through_the_node_once() {
 /// A path without a trusted signature is a miss.
 #[test]
 fn a_path_signed_with_an_unknown_key_is_refused() {
-    require_root!();
     let (upstream, path) = upstream_with("s7-unknown-key", 1 << 20, "xz");
     let other = KeyPair::generate("upstream-1");
     let proxy = FaultProxy::clean(upstream.address());
@@ -119,7 +117,6 @@ fn a_path_signed_with_an_unknown_key_is_refused() {
 
 #[test]
 fn status_counts_upstream_hits() {
-    require_root!();
     let (upstream, path) = upstream_with("g11-hits", 1000, "xz");
     let proxy = FaultProxy::clean(upstream.address());
     let node = TestNode::with_config(&config(&[(&proxy, &*upstream.key.public)]));
@@ -161,7 +158,6 @@ fn an_upstream_for_a_missing_cache_is_reported() {
 
 #[test]
 fn the_second_node_of_a_cluster_asks_the_upstream_for_no_nar() {
-    require_root!();
     let (upstream, path) = upstream_with("s7-second-node", 5 << 20, "xz");
     let proxy = FaultProxy::clean(upstream.address());
     let config = config(&[(&proxy, &*upstream.key.public)]);
@@ -183,7 +179,6 @@ fn the_second_node_of_a_cluster_asks_the_upstream_for_no_nar() {
 /// Nix caches NAR URLs for a month. A restarted node must look them up again.
 #[test]
 fn a_nar_url_survives_a_restart() {
-    require_root!();
     let (upstream, path) = upstream_with("s7-restart", 3 << 20, "xz");
     for copies in [false, true] {
         let proxy = FaultProxy::clean(upstream.address());
@@ -213,7 +208,6 @@ fn a_nar_url_survives_a_restart() {
 /// A client with the old narinfo gets the old NAR from another upstream, or nothing.
 #[test]
 fn an_upstream_rebuild_does_not_change_an_old_url() {
-    require_root!();
     let (old, new) = (StaticCache::serve("old-1"), StaticCache::serve("new-1"));
     let path = random_path("s5-changed-mind", 2 << 20);
     let hashes = NixClient::host().nar_hashes(&[&path]);
@@ -313,7 +307,6 @@ fn a_late_look_up_is_not_waited_for_again() {
 /// the node exits before its shutdown timeout.
 #[test]
 fn a_node_that_stops_does_not_wait_for_an_upstream_that_hangs() {
-    require_root!();
     const LEN: usize = 24 << 20;
     let upstream = StaticCache::serve("upstream-1");
     let [moving, hanging] = ["stop-moving", "stop-hanging"].map(|name| random_path(name, LEN));
@@ -352,7 +345,6 @@ fn a_node_that_stops_does_not_wait_for_an_upstream_that_hangs() {
 /// ends. Upstreams with another build are still used.
 #[test]
 fn one_bad_download_hides_a_path_no_longer_than_a_miss() {
-    require_root!();
     let (bad, good) = (StaticCache::serve("bad-1"), StaticCache::serve("good-1"));
     let path = random_path("s7-bad-download", 2 << 20);
     bad.add(&[&path], "none");
@@ -392,7 +384,6 @@ fn one_bad_download_hides_a_path_no_longer_than_a_miss() {
 /// A client that disconnects does not affect the others.
 #[test]
 fn many_clients_at_once_are_one_download() {
-    require_root!();
     let (upstream, path) = upstream_with("s9-one-download", 8 << 20, "none");
     let proxy = FaultProxy::new(upstream.address(), |head| Fault::Hold.when(is_nar(head)));
     let node = TestNode::with_config(&config(&[(&proxy, &*upstream.key.public)]));
@@ -426,7 +417,6 @@ fn many_clients_at_once_are_one_download() {
 /// fallback.
 #[test]
 fn no_failure_of_an_upstream_fails_a_build_whose_next_substituter_works() {
-    require_root!();
     type Decide = fn(&Head) -> Fault;
     let rows: [(&str, Decide); 9] = [
         ("500", |_| Fault::Status(500)),
@@ -460,7 +450,6 @@ fn no_failure_of_an_upstream_fails_a_build_whose_next_substituter_works() {
 /// There is no other substituter, so success proves that the node resumed.
 #[test]
 fn a_cut_download_is_resumed_and_the_build_does_not_see_it() {
-    require_root!();
     for compression in ["none", "xz"] {
         let (upstream, path) = upstream_with("s1-resumed", 6 << 20, compression);
         let proxy = FaultProxy::new(upstream.address(), |head| {
@@ -483,7 +472,6 @@ fn a_cut_download_is_resumed_and_the_build_does_not_see_it() {
 /// substituter.
 #[test]
 fn a_corrupt_or_changed_nar_never_gets_into_a_store() {
-    require_root!();
     for compression in ["none", "xz", "zstd"] {
         let (upstream, path) = upstream_with("s1-corrupt", 4 << 20, compression);
         let next = NextSubstituter::holding(&path);

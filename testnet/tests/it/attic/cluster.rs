@@ -12,7 +12,6 @@ use super::{accepting, fetches, path, realise, refused, use_cache, user};
 /// tenant's token is refused.
 #[test]
 fn a_private_path_is_read_from_another_node_with_the_same_token() {
-    require_root!();
     let key = TokenKey::rs256(RsaFile::Private);
     let cluster = Cluster::joined_with_config(2, &accepting(&[&key]));
     let rights = "r w cc cr cq cd";
@@ -59,7 +58,6 @@ fn a_private_path_is_read_from_another_node_with_the_same_token() {
 /// visibility is fixed.
 #[test]
 fn a_cluster_cache_is_managed_by_its_creator() {
-    require_root!();
     let key = TokenKey::rs256(RsaFile::Private);
     let cluster = Cluster::joined_with_config(2, &accepting(&[&key]));
     let token = key.sign(&Claims::all("root"));

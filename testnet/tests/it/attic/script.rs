@@ -17,7 +17,6 @@ fn kinds(pushed: &Pushed) -> Vec<UploadedKind> {
 /// The subtests of attic's `integration-tests/basic`, one after the other.
 #[test]
 fn attics_own_script_passes() {
-    require_root!();
     let server = &Server::start();
     let node = &server.node;
     let attic = server.root();
@@ -115,7 +114,6 @@ fn a_push_beyond_the_quota_is_refused() {
 /// Clients send a closure in any order, and put long reference lists in a preamble before the NAR.
 #[test]
 fn paths_may_arrive_before_their_references() {
-    require_root!();
     let server = Server::start();
     server.create(&["test"]);
     let attic = server.root();
@@ -250,7 +248,6 @@ fn caches_are_configured() {
 /// Nix and attic have priorities below zero.
 #[test]
 fn a_negative_priority_is_valid() {
-    require_root!();
     let server = Server::start();
     let (node, attic) = (&server.node, server.root());
     let first = CreateCache {
@@ -268,7 +265,6 @@ fn a_negative_priority_is_valid() {
 /// A new key signs both existing and new paths.
 #[test]
 fn a_regenerated_key_is_used() {
-    require_root!();
     let server = Server::start();
     server.create(&["test"]);
     let (node, attic) = (&server.node, server.root());

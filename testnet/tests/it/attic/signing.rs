@@ -39,7 +39,6 @@ fn copy(node: &TestNode, token: &str, path: &str) -> program::Outcome {
 /// nodes have it.
 #[test]
 fn a_push_to_a_keyless_node_is_signed_by_a_key_holder() {
-    require_root!();
     let cluster = cluster();
     let token = cluster[0].issue_token("ci", &["--pull", "*", "--push", "main"]);
     let paths = ["c11-attic", "c11-push", "c11-copy"].map(path);
@@ -63,7 +62,6 @@ fn a_push_to_a_keyless_node_is_signed_by_a_key_holder() {
 /// signature.
 #[test]
 fn signing_requires_push_permission() {
-    require_root!();
     let cluster = cluster();
     let path = path("c11-refused");
     let reader = cluster[0].issue_token("ci", &["--pull", "*"]);
@@ -87,7 +85,6 @@ fn signing_requires_push_permission() {
 /// pushed first stay.
 #[test]
 fn a_subjects_pushes_are_quarantined_everywhere() {
-    require_root!();
     let cluster = Cluster::joined(2);
     let [ci, ops] = ["ci", "ops"].map(|name| cluster[0].issue_token(name, &["--push", "main"]));
     let paths = ["c12-here", "c12-there", "c12-of-others"].map(path);

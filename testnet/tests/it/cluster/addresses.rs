@@ -27,7 +27,6 @@ fn add_interface(cluster: &Cluster, node: usize, name: &str, address: &str) {
 
 #[test]
 fn a_ticket_names_the_reachable_address_among_many_bridges() {
-    require_root!();
     let mut cluster = Cluster::with_config(3, "[mesh]\nmdns = false");
     for (number, name) in ["docker0", "virbr0", "br-1", "one", "two", "three"]
         .iter()
@@ -48,7 +47,6 @@ fn a_ticket_names_the_reachable_address_among_many_bridges() {
 
 #[test]
 fn a_failed_join_names_each_address_with_its_error() {
-    require_root!();
     let mut cluster = Cluster::new(2);
     add_interface(&cluster, 0, "docker0", "172.17.0.1/16");
     let ticket = cluster.invite(0, &[]);
@@ -62,7 +60,6 @@ fn a_failed_join_names_each_address_with_its_error() {
 /// mDNS sends its first query at once, while IPv6 still checks that the link's address is unique.
 #[test]
 fn a_link_that_comes_up_logs_no_error() {
-    require_root!();
     let cluster = Cluster::new(1);
     ip(&cluster, 0, "-6 addr flush dev eth0");
     let check_addresses = || fs::write("/proc/sys/net/ipv6/conf/default/accept_dad", "1");

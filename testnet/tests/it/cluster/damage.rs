@@ -29,7 +29,6 @@ fn corrupt(file: &PathBuf) {
 /// publishes without being treated as a forger.
 #[test]
 fn bit_rot_in_the_logs_of_a_stopped_node_is_healed_by_its_peers() {
-    require_root!();
     let mut cluster = Cluster::joined(3);
     let mut paths = Vec::new();
     for round in 0..6 {
@@ -74,7 +73,6 @@ fn bit_rot_in_the_logs_of_a_stopped_node_is_healed_by_its_peers() {
 /// Bytes flipped under a running node are not served, and the next start finds them.
 #[test]
 fn bit_rot_that_is_older_than_the_last_start_costs_no_path() {
-    require_root!();
     let mut cluster = Cluster::joined(2);
     let pushed = spread(&cluster, 0, &[1], "rot-first", 20_000);
     cluster.wait_listed(1);
@@ -101,7 +99,6 @@ const EQUAL_MAX: Duration = Duration::from_secs(180);
 /// Damaged NARs are refetched from the cluster; verification fails while any remain.
 #[test]
 fn verify_repair_fetches_what_is_damaged_from_peers() {
-    require_root!();
     let cluster = Cluster::joined(2);
     let kept = random_path("g8-repair", 6 << 20);
     let lost = random_path("g8-repair-lost", 6 << 20);

@@ -12,7 +12,6 @@ use crate::support::narinfo_status;
 
 #[test]
 fn a_late_node_serves_what_the_cluster_has() {
-    require_root!();
     let mut cluster = Cluster::joined(3);
     let paths: Vec<String> = (0..20)
         .map(|number| random_path(&format!("c1-late-{number}"), 200_000))
@@ -49,7 +48,6 @@ fn a_late_node_serves_what_the_cluster_has() {
 /// Nodes killed right after connecting remember the address and reconnect without mDNS.
 #[test]
 fn nodes_that_were_killed_soon_meet_again() {
-    require_root!();
     let mut cluster = Cluster::with_config(2, "[mesh]\nmdns = false\n");
     cluster.admit(1, &[]);
     let peers = cluster[1].data_dir().join("cluster/peers");
@@ -70,7 +68,6 @@ fn nodes_that_were_killed_soon_meet_again() {
 /// The node that `join` starts keeps running only if it is admitted.
 #[test]
 fn join_starts_a_node_where_none_runs() {
-    require_root!();
     let mut cluster = Cluster::new(2);
     let ticket = cluster.invite(0, &[]);
     let brief = cluster.invite(0, &["--expires", "1s"]);
@@ -100,7 +97,6 @@ fn join_starts_a_node_where_none_runs() {
 /// A cluster cache replaces an empty local cache of the same name. A non-empty one is renamed.
 #[test]
 fn joining_keeps_the_paths_that_a_node_has() {
-    require_root!();
     let cluster = Cluster::new(3);
     let own = random_path("c1-own", 1000);
     cluster[2].push(&[&own]).succeeds();
@@ -125,7 +121,6 @@ fn joining_keeps_the_paths_that_a_node_has() {
 
 #[test]
 fn a_node_that_leaves_keeps_what_it_has() {
-    require_root!();
     let cluster = Cluster::joined(3);
     let had = random_path("c1-had", 1 << 20);
     let only_here = random_path("c1-only-here", 1 << 20);
@@ -157,7 +152,6 @@ fn a_node_that_leaves_keeps_what_it_has() {
 /// as a member again if it rejoins.
 #[test]
 fn a_departed_node_is_listed_as_left_and_not_counted() {
-    require_root!();
     let mut cluster = Cluster::joined(3);
     let id = cluster[2].id();
     let is_left = |cluster: &Cluster, node: usize| {
@@ -207,7 +201,6 @@ fn a_departed_node_is_listed_as_left_and_not_counted() {
 /// reported.
 #[test]
 fn the_cluster_key_holder_needs_a_flag_to_leave() {
-    require_root!();
     let cluster = Cluster::joined(2);
     let alone = random_path("c1-alone", 1 << 20);
     let founder = cluster[0].cli();

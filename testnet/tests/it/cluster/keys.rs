@@ -69,7 +69,6 @@ fn secret_of(node: &TestNode) -> Secrets {
 
 #[test]
 fn signers_sign_once_and_others_serve_what_they_signed() {
-    require_root!();
     let cluster = cluster();
     let by_founder = random_path("c11-one", 100_000);
     let by_writer = random_path("c11-two", 100_000);
@@ -100,7 +99,6 @@ fn signers_sign_once_and_others_serve_what_they_signed() {
 
 #[test]
 fn an_imported_key_signs_old_and_new_paths_on_all_signers() {
-    require_root!();
     let cluster = cluster();
     let old_one = random_path("c11-old-one", 1000);
     let old_two = random_path("c11-old-two", 1000);
@@ -137,7 +135,6 @@ fn an_imported_key_signs_old_and_new_paths_on_all_signers() {
 
 #[test]
 fn a_rotation_keeps_old_signatures_for_the_given_period() {
-    require_root!();
     let cluster = cluster();
     let paths = [
         random_path("c11-rotate-one", 1000),
@@ -186,7 +183,6 @@ fn a_rotation_keeps_old_signatures_for_the_given_period() {
 /// `join` and `use` print exactly the valid keys, newest first, even right after a rotation.
 #[test]
 fn join_prints_the_keys_in_force() {
-    require_root!();
     let mut cluster = Cluster::new(1);
     let ticket = cluster.invite(0, &["--write", "*", "--uses", "9"]);
     // A founder publishes no records for a moment after creating the cluster.
@@ -239,7 +235,6 @@ fn trusted(lines: &str) -> Vec<String> {
 /// A member re-signs paths that it pushed during a partition if the key was retired meanwhile.
 #[test]
 fn a_push_during_a_partition_survives_key_rotation() {
-    require_root!();
     let mut cluster = Cluster::joined(3);
     let first = cluster[0].public_key("main");
     let before = spread(&cluster, 1, &[0, 1, 2], "c11-before-partition", 1000);
@@ -265,7 +260,6 @@ fn a_push_during_a_partition_survives_key_rotation() {
 /// A former writer that rejoins as a reader cannot sign, although it once had the key.
 #[test]
 fn a_writer_that_rejoins_as_reader_does_not_sign() {
-    require_root!();
     let cluster = Cluster::joined(2);
     let before = random_path("c11-as-writer", 1000);
     let after = random_path("c11-as-reader", 1000);

@@ -27,7 +27,6 @@ fn caches_named(cluster: &Cluster, node: usize, name: &str) -> BTreeMap<String, 
 /// Both halves of a partition make a cache `bar`: afterwards all nodes serve and write both.
 #[test]
 fn caches_of_one_name_from_both_sides_of_a_partition_are_both_served() {
-    require_root!();
     let mut cluster = Cluster::joined(3);
     cluster.network().partition(&[&[2]]);
     let paths = [random_path("c9-bar-0", 1000), random_path("c9-bar-2", 1000)];
@@ -104,7 +103,6 @@ fn caches_of_one_name_from_both_sides_of_a_partition_are_both_served() {
 /// After each rejoin, the caches keep their names and have both old and new paths.
 #[test]
 fn a_rejoining_node_has_the_same_caches() {
-    require_root!();
     let mut cluster = Cluster::joined(3);
     let view = cluster[0].cli().json(&["cluster", "info"]);
     assert_eq!(view["members"], 3, "{view}");

@@ -12,7 +12,6 @@ use crate::support::{assert_within, narinfo_status};
 /// Both sides of a partition read and write; afterwards both have everything.
 #[test]
 fn both_sides_of_a_partition_go_on_and_agree_afterwards() {
-    require_root!();
     let mut cluster = Cluster::joined(4);
     let before = spread(&cluster, 0, &[0, 1, 2, 3], "c9-before", 1 << 20);
     realise(&cluster, 3, &[&before]);
@@ -54,7 +53,6 @@ fn both_sides_of_a_partition_go_on_and_agree_afterwards() {
 /// re-signed it.
 #[test]
 fn a_new_key_restores_no_removed_path() {
-    require_root!();
     let mut cluster = Cluster::joined(4);
     let [kept, removed, wrong] =
         ["p15-kept", "p15-removed", "p15-wrong"].map(|name| random_path(name, 1000));
@@ -92,7 +90,6 @@ fn a_new_key_restores_no_removed_path() {
 /// removed across a partition.
 #[test]
 fn a_path_from_nix_copy_keeps_its_references() {
-    require_root!();
     let mut cluster = Cluster::joined(2);
     let built = NixClient::host().build(
         "let needed = run \"p15-needed\" ''echo needed > $out''; in \
@@ -124,7 +121,6 @@ fn a_path_from_nix_copy_keeps_its_references() {
 /// A laptop whose cable is out works as if it had no peers, and finds them again.
 #[test]
 fn a_node_without_a_link_serves_what_it_has_and_comes_back() {
-    require_root!();
     let mut cluster = Cluster::joined(3);
     let had = random_path("link-had", 1 << 20);
     let lacked = random_path("link-lacked", 1 << 20);

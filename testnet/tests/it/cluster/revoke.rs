@@ -16,7 +16,6 @@ use crate::support::narinfo_status;
 /// A revoked node gets no connections, records or data, and its own records are ignored.
 #[test]
 fn a_revoked_node_gets_nothing_and_is_ignored() {
-    require_root!();
     // A replica of `known` on node 3 would let it serve that path.
     let mut cluster = Cluster::with_config(4, ONE_COPY);
     let ticket = cluster.invite(0, &["--write", "*", "--uses", "10"]);
@@ -80,7 +79,6 @@ fn shut_out(cluster: &Cluster, node: usize, refusers: &[usize]) -> Value {
 /// Regression test: a revoked node reported its certificate as valid and could never rejoin.
 #[test]
 fn a_revoked_node_reports_it_and_can_rejoin_under_a_new_id() {
-    require_root!();
     let mut cluster = Cluster::joined(3);
     assert!(cluster[2].cli().json(&["status"])["cluster"]["revoked"].is_null());
     until("the others to be known by name", || {
@@ -153,7 +151,6 @@ fn a_revoked_node_reports_it_and_can_rejoin_under_a_new_id() {
 /// If the founder revoked itself, no node could admit members again.
 #[test]
 fn a_node_cannot_revoke_itself() {
-    require_root!();
     let cluster = Cluster::joined(2);
     let revoke = ["revoke", &cluster[0].id(), "--no-confirm"];
     let revoked = cluster[0].run(&revoke);
@@ -164,7 +161,6 @@ fn a_node_cannot_revoke_itself() {
 /// Only the node that made the cluster can revoke.
 #[test]
 fn a_member_cannot_revoke() {
-    require_root!();
     let cluster = Cluster::joined(3);
     let revoke = ["revoke", &cluster[2].id(), "--no-confirm"];
     let revoked = cluster[1].run(&revoke);
@@ -178,7 +174,6 @@ fn a_member_cannot_revoke() {
 /// cache on all nodes, which frees the name.
 #[test]
 fn the_cluster_key_holder_can_destroy_a_revoked_nodes_cache() {
-    require_root!();
     let mut cluster = Cluster::joined(4);
     cluster[3].run_ok(&["cache", "create", "tools"]);
     let made = random_path("orphaned", 1000);
@@ -231,7 +226,6 @@ fn the_cluster_key_holder_can_destroy_a_revoked_nodes_cache() {
 /// reports the fork, refuses cluster pushes, and can rejoin under a new id with its data.
 #[test]
 fn a_node_forked_by_a_restore_rejoins_under_a_new_id() {
-    require_root!();
     let mut cluster = Cluster::joined(3);
     let [before, lost, forked, more, after] = ["before", "lost", "forked", "more", "after"]
         .map(|name| random_path(&format!("copy-{name}"), 1000));

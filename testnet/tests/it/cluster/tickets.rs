@@ -21,7 +21,6 @@ fn refused(cluster: &Cluster, ticket: &str, hint: &str) -> String {
 
 #[test]
 fn each_kind_of_bad_ticket_has_its_own_message() {
-    require_root!();
     let mut cluster = Cluster::new(4);
     let good = cluster.invite(0, &[]);
     let mut messages = BTreeSet::new();
@@ -68,7 +67,6 @@ fn each_kind_of_bad_ticket_has_its_own_message() {
 /// A node may reuse its ticket, because the first response may have been lost.
 #[test]
 fn a_ticket_is_not_used_up_by_the_same_node_twice() {
-    require_root!();
     let cluster = Cluster::new(2);
     let ticket = cluster.invite(0, &["--uses", "1"]);
     cluster.join(1, &ticket).succeeds();
@@ -79,7 +77,6 @@ fn a_ticket_is_not_used_up_by_the_same_node_twice() {
 
 #[test]
 fn open_tickets_are_taken_by_every_member_counted_ones_by_issuers() {
-    require_root!();
     let mut cluster = Cluster::joined(2);
     let (counted, open) = (cluster.invite(0, &[]), cluster.invite(0, &["--open"]));
     let refused = cluster[1].run(&["invite"]).exits_with(1);

@@ -8,7 +8,6 @@ use crate::support::narinfo_status;
 
 #[test]
 fn a_push_is_visible_here_at_once_and_on_every_connected_node_soon() {
-    require_root!();
     let cluster = Cluster::joined(5);
     for round in 0..10 {
         let node = round % cluster.size();

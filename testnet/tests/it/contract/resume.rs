@@ -37,7 +37,6 @@ fn is_nar(head: &Head) -> bool {
 }
 
 fn check(test: &str, cuts: usize, after: u64) {
-    require_root!();
     let (requests, file_size) = download(test, cuts, after);
     assert_eq!(requests.len(), cuts + 1, "{requests:#?}");
     // Each request starts exactly where the previous one ended.
@@ -65,7 +64,6 @@ fn a_download_cut_three_times_is_resumed() {
 /// A node that is killed in mid-download and started again serves the rest.
 #[test]
 fn a_download_outlives_a_crash_of_the_node() {
-    require_root!();
     let mut node = TestNode::start();
     let contents = Seed::new(44).bytes(24 << 20);
     let path = NixClient::host().add_file("s4-crash", &contents);

@@ -25,7 +25,6 @@ fn on_small_disk(config: &str) -> (Disk, TestNode) {
 
 #[test]
 fn a_full_disk_refuses_writes_and_goes_on_reading() {
-    require_root!();
     let (_disk, mut node) = on_small_disk("");
     let mut seed = Seed::for_test("full_disk");
     let kept = Upload::random(&mut seed, "kept", 4 << 20);
@@ -59,7 +58,6 @@ fn a_full_disk_refuses_writes_and_goes_on_reading() {
 /// cannot.
 #[test]
 fn a_repeated_push_fails_on_a_full_disk_only_in_a_cluster() {
-    require_root!();
     let (disk, node) = on_small_disk(ISOLATED);
     // Enough paths to overflow the rest of a file's last page.
     let file = |n: u64| (format!("full-again-{n}"), Seed::new(8000 + n).bytes(1000));
@@ -91,7 +89,6 @@ fn a_repeated_push_fails_on_a_full_disk_only_in_a_cluster() {
 /// acknowledged is lost. Writes resume without a restart once there is space.
 #[test]
 fn a_disk_that_others_fill_costs_writes_and_nothing_else() {
-    require_root!();
     let (disk, mut node) = on_small_disk("");
     let mut seed = Seed::for_test("foreign_full");
     let kept = Upload::random(&mut seed, "kept", 4 << 20);

@@ -124,7 +124,6 @@ fn a_path_larger_than_the_cap_leaves_the_cache_as_it_was() {
 /// even on retry, and no served path lacks a reference.
 #[test]
 fn nix_copy_of_a_closure_larger_than_the_cap_fails() {
-    require_root!();
     let node = &TestNode::with_config("[store]\nsize-cap = \"32 MiB\"\npack-size = \"1 MiB\"\n");
     let host = NixClient::host();
     let nix = NixClient::host().authorised(node);

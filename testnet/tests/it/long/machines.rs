@@ -9,6 +9,7 @@ use testnet::cluster::Network;
 use testnet::machine::Machine;
 use testnet::program::{self, Outcome, until};
 use testnet::sys::temp_dir;
+use testnet::tools;
 
 use crate::docs::repository;
 
@@ -52,20 +53,18 @@ impl Lab {
         machine.root_ok("dpkg -i /mnt/attic-node.deb");
         machine
     }
-}
 
-/// Replaces the machine's Nix by the newest, and returns whether there is one.
-fn upgrade_nix(machine: &Machine) -> bool {
-    if !machine.root("test -d /opt/sid").status.success() {
-        eprintln!("SKIPPED: no newer Nix (testnet/scripts/newer-nix.sh gets it)");
-        return false;
+    /// A machine whose Nix is replaced by the newest that is installed.
+    fn machine_with_newer_nix(&mut self) -> Machine {
+        let version = tools::newer_nix().pop().expect("at least one").version;
+        let machine = self.machine();
+        machine.root_ok(&format!(
+            "cp -s /opt/{version}/bin/* /usr/local/bin; \
+             sed -i 's|^ExecStart=.*|ExecStart=/opt/{version}/bin/nix-daemon|' /lib/systemd/system/nix-daemon.service; \
+             systemctl daemon-reload; systemctl restart nix-daemon"
+        ));
+        machine
     }
-    machine.root_ok(
-        "cp -s /opt/sid/bin/* /usr/local/bin; \
-         sed -i 's|^ExecStart=.*|ExecStart=/opt/sid/bin/nix-daemon|' /lib/systemd/system/nix-daemon.service; \
-         systemctl daemon-reload; systemctl restart nix-daemon",
-    );
-    true
 }
 
 fn derivation(name: &str, script: &str) -> String {

@@ -101,7 +101,6 @@ fn compare(node: &TestNode, known: &Value) {
 
 #[test]
 fn every_field_of_every_path_is_the_one_that_nix_knows() {
-    require_root!();
     let host = NixClient::host();
     let closure = Closure::load("S");
     let signed = host.build("run \"s6-fields\" ''echo x > $out''").remove(0);

@@ -1,7 +1,4 @@
 //! The node's S3 client against real servers.
-//!
-//! `testnet/scripts/garage.sh` installs the servers in cache directories. If one is missing, its
-//! tests report a skip, or fail if `ATTIC_NODE_TEST_S3=1` is set.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -43,7 +40,7 @@ fn impatient(access: &S3Access) -> S3Options {
 }
 
 /// Runs the conformance suite, with and without a prefix, and the bucket check.
-fn does_what_every_bucket_does(access: &S3Access) {
+fn assert_conforms(access: &S3Access) {
     block_on(async {
         let found = violations(&access.client(), "suite").await;
         assert_eq!(found, Vec::<String>::new());
@@ -65,25 +62,19 @@ fn does_what_every_bucket_does(access: &S3Access) {
 }
 
 #[test]
-fn garage_does_what_every_bucket_does() {
-    if let Some(garage) = Garage::start("garage_does_what_every_bucket_does") {
-        does_what_every_bucket_does(garage.access());
-    }
+fn the_client_conforms_with_garage() {
+    assert_conforms(Garage::start().access());
 }
 
 #[test]
-fn moto_does_what_every_bucket_does() {
-    if let Some(moto) = Moto::start("moto_does_what_every_bucket_does") {
-        does_what_every_bucket_does(moto.access());
-    }
+fn the_client_conforms_with_moto() {
+    assert_conforms(Moto::start().access());
 }
 
 /// Moto supports S3's optional versioning.
 #[test]
-fn a_bucket_that_keeps_old_versions_is_found_out() {
-    let Some(moto) = Moto::start("a_bucket_that_keeps_old_versions_is_found_out") else {
-        return;
-    };
+fn a_bucket_that_keeps_old_versions_is_found_out_with_moto() {
+    let moto = Moto::start();
     let access = moto.access();
     let keeps_versions = || {
         let clients = [Arc::new(access.client()) as Arc<dyn Bucket>];
@@ -101,10 +92,8 @@ fn a_bucket_that_keeps_old_versions_is_found_out() {
 }
 
 #[test]
-fn refusals_of_garage_name_their_cause() {
-    let Some(garage) = Garage::start("refusals_of_garage_name_their_cause") else {
-        return;
-    };
+fn refusals_name_their_cause_with_garage() {
+    let garage = Garage::start();
     let with = |change: fn(&mut S3Access)| {
         let mut access = garage.access().clone();
         change(&mut access);
@@ -136,11 +125,8 @@ fn refusals_of_garage_name_their_cause() {
 }
 
 #[test]
-fn a_write_whose_answer_is_lost_was_sent_once_and_is_there() {
-    let Some(garage) = Garage::start("a_write_whose_answer_is_lost_was_sent_once_and_is_there")
-    else {
-        return;
-    };
+fn a_write_whose_answer_is_lost_was_sent_once_and_is_there_with_garage() {
+    let garage = Garage::start();
     let proxy = FaultProxy::new(garage.access().address(), |head| {
         match head.method.as_str() {
             "PUT" => Fault::LoseAnswer,
@@ -166,12 +152,8 @@ fn a_write_whose_answer_is_lost_was_sent_once_and_is_there() {
 }
 
 #[test]
-fn a_server_that_hangs_or_dies_is_unreachable_and_comes_back() {
-    let Some(mut garage) =
-        Garage::start("a_server_that_hangs_or_dies_is_unreachable_and_comes_back")
-    else {
-        return;
-    };
+fn a_server_that_hangs_or_dies_is_unreachable_and_comes_back_with_garage() {
+    let mut garage = Garage::start();
     let access = garage.access().clone();
     let body = Bytes::from_static(b"kept");
     block_on(async {

@@ -1,23 +1,21 @@
 //! Compatibility with Nix versions newer than the host's.
 //!
-//! `testnet/scripts/newer-nix.sh` installs them in a cache directory; without any, the tests report
-//! a skip. A newer Nix adds tables to every store database it opens, so it gets a copy or its own
-//! store, never the host's.
+//! `testnet/scripts/newer-nix.sh` installs them in a cache directory. A newer Nix adds tables to
+//! every store database it opens, so it gets a copy or its own store, never the host's.
 
+use std::env;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::{env, fs};
 
 use testnet::corpus::Closure;
 use testnet::nix::{NixClient, built_path, random_path};
 use testnet::node::TestNode;
 use testnet::odd_paths;
-use testnet::program::{self, Outcome, is_root};
-use testnet::proxy::{Fault, FaultProxy};
+use testnet::program::{self, Outcome};
+use testnet::proxy::FaultProxy;
 use testnet::static_cache::StaticCache;
+use testnet::tools::{self, NewerNix};
 
-use crate::docs::repository;
 use crate::substitute::{Fill, inspect};
 use crate::support::chroot_store_with;
 use crate::upstream::config;
@@ -25,35 +23,17 @@ use crate::upstream::config;
 /// A Nix that `newer-nix.sh` unpacked.
 #[derive(Debug)]
 struct Newer {
-    version: String,
     bin: PathBuf,
 }
 
 impl Newer {
-    /// All installed versions, sorted by name. Reports `what` as skipped if there are none.
-    fn all(what: &str) -> Vec<Newer> {
-        if !is_root() {
-            return Vec::new();
-        }
-        let folder = program::user_cache().join("attic-node-nix");
-        let entries = fs::read_dir(&folder).into_iter().flatten().flatten();
-        let mut found: Vec<Newer> = entries
-            .filter_map(|entry| entry.file_name().into_string().ok())
-            .filter(|name| name.starts_with(|first: char| first.is_ascii_digit()))
-            .map(|version| Newer {
-                bin: folder.join(&version).join("bin"),
-                version,
-            })
-            .filter(|newer| newer.bin.join("nix").is_file())
-            .collect();
-        found.sort_by(|a, b| a.version.cmp(&b.version));
-        if found.is_empty() {
-            eprintln!(
-                "SKIPPED {what}: no newer Nix in {} (testnet/scripts/newer-nix.sh gets it)",
-                folder.display()
-            );
-        }
-        found
+    #[track_caller]
+    fn all() -> impl Iterator<Item = Newer> {
+        let announce = |NewerNix { version, bin }| {
+            eprintln!("Nix {version}");
+            Newer { bin }
+        };
+        tools::newer_nix().into_iter().map(announce)
     }
 
     /// Runs one of its programs with the configuration, the caches and the store of `nix`.
@@ -123,8 +103,7 @@ fn filled(newer: &Newer, fill: Fill, roots: &[&str]) -> TestNode {
 /// Fills a node with closure S and the odd paths. Then copies everything from it into an empty
 /// store, and substitutes everything into another; compares every hash and every byte.
 fn check(fill: Fill) {
-    for newer in Newer::all(&format!("newer Nix {fill:?}")) {
-        eprintln!("Nix {}", newer.version);
+    for newer in Newer::all() {
         let host = NixClient::host();
         let closure = Closure::load("S");
         let odd = odd_paths::add(&host);
@@ -148,29 +127,29 @@ fn check(fill: Fill) {
 }
 
 #[test]
-fn newer_nix_reads_what_is_pushed_from_its_store() {
+fn nix_reads_what_is_pushed_from_its_store() {
     check(Fill::Push);
 }
 
 #[test]
-fn newer_nix_reads_what_it_uploads_as_zstd() {
+fn nix_reads_what_it_uploads_as_zstd() {
     check(Fill::Copy("zstd"));
 }
 
 #[test]
-fn newer_nix_reads_what_it_uploads_uncompressed() {
+fn nix_reads_what_it_uploads_uncompressed() {
     check(Fill::Copy("none"));
 }
 
 /// The slow compressions, on paths that are small.
 #[test]
-fn newer_nix_reads_what_it_uploads_in_older_compressions() {
-    for newer in Newer::all("newer Nix, older compressions") {
+fn nix_reads_what_it_uploads_in_older_compressions() {
+    for newer in Newer::all() {
         let host = NixClient::host();
         let odd = odd_paths::add(&host);
         let odd: Vec<&str> = odd.iter().map(String::as_str).collect();
         for compression in ["xz", "bzip2", "gzip"] {
-            eprintln!("Nix {} {compression}", newer.version);
+            eprintln!("{compression}");
             let node = filled(&newer, Fill::Copy(compression), &odd);
             let nix = NixClient::fresh(&node, "main");
             newer.run_ok(&nix, "nix-store", &with(&["--realise"], &odd));
@@ -182,9 +161,8 @@ fn newer_nix_reads_what_it_uploads_in_older_compressions() {
 
 /// A second push and a second upload find everything there.
 #[test]
-fn newer_nix_publishes_twice_without_complaint() {
-    for newer in Newer::all("newer Nix twice") {
-        eprintln!("Nix {}", newer.version);
+fn nix_publishes_twice_without_complaint() {
+    for newer in Newer::all() {
         let closure = Closure::load("S");
         let roots = [closure.root.as_str()];
         let node = filled(&newer, Fill::Push, &roots);
@@ -199,9 +177,8 @@ fn newer_nix_publishes_twice_without_complaint() {
 
 /// `nix path-info`, `nix store verify`, `ls` and `cat` with the node as their store.
 #[test]
-fn newer_nix_looks_into_the_node_without_downloading_all_of_it() {
-    for newer in Newer::all("newer Nix s12") {
-        eprintln!("Nix {}", newer.version);
+fn nix_looks_into_the_node_without_downloading_all_of_it() {
+    for newer in Newer::all() {
         let closure = Closure::load("S");
         let root = closure.root.as_str();
         let node = filled(&newer, Fill::Push, &[root]);
@@ -212,9 +189,8 @@ fn newer_nix_looks_into_the_node_without_downloading_all_of_it() {
 
 /// An upstream NAR URL cached by a newer Nix still works after the node restarts.
 #[test]
-fn newer_nix_comes_back_for_a_nar_after_a_restart() {
-    for newer in Newer::all("newer Nix s7") {
-        eprintln!("Nix {}", newer.version);
+fn nix_comes_back_for_a_nar_after_a_restart() {
+    for newer in Newer::all() {
         let upstream = StaticCache::serve("upstream-1");
         let path = &random_path("s7-newer", 1_000_000);
         upstream.add(&[path], "xz");
@@ -247,9 +223,8 @@ fn newer_nix_comes_back_for_a_nar_after_a_restart() {
 }
 
 #[test]
-fn newer_nix_that_trusts_no_key_takes_nothing() {
-    for newer in Newer::all("newer Nix, no key") {
-        eprintln!("Nix {}", newer.version);
+fn a_nix_that_trusts_no_key_takes_nothing() {
+    for newer in Newer::all() {
         let path = built_path("untrusted", "echo x > $out");
         let node = filled(&newer, Fill::Push, &[&path]);
         let nix = NixClient::fresh(&node, "main").trusting("");
@@ -267,40 +242,4 @@ fn newer_nix_that_trusts_no_key_takes_nothing() {
 
 fn with<'a>(words: &[&'a str], more: &[&'a str]) -> Vec<&'a str> {
     words.iter().chain(more).copied().collect()
-}
-
-#[test]
-fn the_settings_of_install_do_not_harm_other_caches() {
-    require_root!();
-    let settings = fs::read_to_string(repository("cli/packaging/nix.conf")).expect("read");
-    let (other, path) = (
-        StaticCache::serve("other-1"),
-        built_path("other", "echo x > $out"),
-    );
-    other.add(&[&path], "none");
-    let newer = Newer::all("settings").into_iter().map(|newer| newer.bin);
-    for bin in newer.chain([PathBuf::new()]) {
-        let nars = AtomicUsize::new(0);
-        let proxy = FaultProxy::new(other.address(), move |head| {
-            let is_nar = head.target.starts_with("/nar/");
-            Fault::Status(502).when(is_nar && nars.fetch_add(1, Ordering::Relaxed) < 3)
-        });
-        let nix = NixClient::empty().substituter(&format!("http://{}", proxy.address()));
-        let nix = nix.trusting(&other.key.public);
-        let run = |program: &str, args: &[&str], settings: &str| {
-            let mut command = nix.command(bin.join(program).to_str().expect("UTF-8"), args);
-            program::run(command.env("NIX_CONFIG", settings))
-        };
-        run("nix-store", &["--realise", &path], &settings).succeeds();
-        let missing = format!("/nix/store/{}-missing", "1".repeat(32));
-        for _ in 0..2 {
-            run("nix-store", &["--realise", &missing], &settings).fails();
-        }
-        assert_eq!(proxy.requests("1111.narinfo").len(), 1, "{bin:?}");
-
-        let [with, without] =
-            [&*settings, ""].map(|it| run("nix", &["show-config"], it).into_lines());
-        let changed = Vec::from_iter(with.iter().filter(|line| !without.contains(line)));
-        assert_eq!(changed, ["narinfo-cache-negative-ttl = 60"]);
-    }
 }

@@ -1,4 +1,4 @@
-//! Durable paths outlive every node.
+//! Durable paths outlive every node, with a real S3 server and real Nix.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -24,12 +24,13 @@ use testnet::moto::Moto;
 use testnet::netns::Place;
 use testnet::nix::{NixClient, random_path};
 use testnet::node::TestNode;
-use testnet::program::{self, Outcome, is_root, large, soon, until};
+use testnet::program::{self, Outcome, large, soon, until};
 use testnet::proxy::{Fault, FaultProxy};
 use testnet::s3::S3Access;
 use testnet::secrets::Secrets;
 use testnet::static_cache::StaticCache;
 use testnet::sys::in_parallel;
+use testnet::tools::has_garage;
 
 use crate::support::{fetch_verified, narinfo_status};
 use crate::upstream;
@@ -43,21 +44,23 @@ enum Server {
 }
 
 impl Server {
-    /// `None` if the test is skipped, for lack of root or of a server.
     #[track_caller]
-    fn start(what: &str) -> Option<Server> {
-        if !is_root() {
-            return None;
+    fn start() -> Server {
+        if has_garage() {
+            Server::Garage(Garage::start())
+        } else {
+            Server::Moto(Moto::start())
         }
-        let garage = Garage::start(what).map(Server::Garage);
-        garage.or_else(|| Moto::start(what).map(Server::Moto))
     }
 
     /// Starts a server on this host and address.
     #[track_caller]
-    fn start_on(place: &Place, address: IpAddr, what: &str) -> Option<Server> {
-        let garage = Garage::start_on(place.clone(), address, what).map(Server::Garage);
-        garage.or_else(|| Moto::start_on(place, address, what).map(Server::Moto))
+    fn start_on(place: &Place, address: IpAddr) -> Server {
+        if has_garage() {
+            Server::Garage(Garage::start_on(place.clone(), address))
+        } else {
+            Server::Moto(Moto::start_on(place, address))
+        }
     }
 
     fn access(&self) -> &S3Access {
@@ -192,9 +195,7 @@ fn assert_secret(access: &S3Access, cluster: ClusterId, key_file: &str) {
 /// path with Nix.
 #[test]
 fn a_closure_outlives_every_node() {
-    let Some(server) = Server::start("c7 closure") else {
-        return;
-    };
+    let server = Server::start();
     let access = server.access();
     let closure = Closure::load("S");
     let keeper = TestNode::founding(&access.config());
@@ -222,9 +223,7 @@ fn a_closure_outlives_every_node() {
 #[test]
 fn a_private_cache_outlives_every_node() {
     const VAULT: &str = "geheimfach-7q";
-    let Some(server) = Server::start("c7 private") else {
-        return;
-    };
+    let server = Server::start();
     let access = server.access();
     let keeper = TestNode::founding(&access.config());
     keeper.run_ok(&["cache", "create", VAULT, "--private"]);
@@ -297,9 +296,7 @@ fn copy(node: &TestNode, cache: &str, path: &str) -> NixClient {
 /// restart the path becomes durable, and no pack is lost or leaked.
 #[test]
 fn killed_at_any_request_it_loses_and_leaks_nothing() {
-    let Some(server) = Server::start("c7 kills") else {
-        return;
-    };
+    let server = Server::start();
     let path = random_path("c7-kill", 300_000);
     for fault in [Fault::Hold, Fault::LoseAnswer] {
         for at in 0.. {
@@ -338,11 +335,8 @@ fn killed_at_any_request_it_loses_and_leaks_nothing() {
 
 /// Pushes and reads continue during an S3 outage. `--wait durable` fails with the reason.
 #[test]
-fn an_outage_delays_and_breaks_nothing() {
-    require_root!();
-    let Some(mut garage) = Garage::start("c7 outage") else {
-        return;
-    };
+fn an_outage_delays_and_breaks_nothing_with_garage() {
+    let mut garage = Garage::start();
     let access = garage.access().clone();
     let keeper = TestNode::founding(&access.config());
     let path = random_path("c7-outage", 300_000);
@@ -374,9 +368,7 @@ fn an_outage_delays_and_breaks_nothing() {
 /// A non-keeper reads from the bucket but never writes to it.
 #[test]
 fn a_member_reads_from_the_bucket_when_no_node_has_a_path() {
-    let Some(server) = Server::start("c7 member") else {
-        return;
-    };
+    let server = Server::start();
     let access = server.access();
     let mut keeper = TestNode::founding(&access.config());
     let member = TestNode::with_config(&access.config());
@@ -401,9 +393,7 @@ fn a_member_reads_from_the_bucket_when_no_node_has_a_path() {
 /// of the earlier ones.
 #[test]
 fn a_path_comes_from_the_nearest_that_has_it() {
-    let Some(server) = Server::start("s2 order") else {
-        return;
-    };
+    let server = Server::start();
     let access = server.access();
     let upstream = StaticCache::serve("s2-1");
     let proxy = FaultProxy::clean(upstream.address());
@@ -447,11 +437,8 @@ fn a_path_comes_from_the_nearest_that_has_it() {
 
 /// Error reporting for bad credentials and a missing bucket.
 #[test]
-fn bucket_refusals_are_reported() {
-    require_root!();
-    let Some(garage) = Garage::start("c7 refusal") else {
-        return;
-    };
+fn bucket_refusals_are_reported_with_garage() {
+    let garage = Garage::start();
     let good = garage.access();
     let wrong_secret = S3Access {
         secret: "0".repeat(64),
@@ -478,9 +465,7 @@ fn bucket_refusals_are_reported() {
 /// Without peers, damaged NARs are repaired from the bucket.
 #[test]
 fn verify_repair_reads_from_the_bucket() {
-    let Some(server) = Server::start("g8 bucket") else {
-        return;
-    };
+    let server = Server::start();
     let access = server.access();
     let keeper = TestNode::founding(&access.config());
     let path = random_path("g8-bucket", 6_000_000);
@@ -503,9 +488,7 @@ fn verify_repair_reads_from_the_bucket() {
 /// path is 1 GiB.
 #[test]
 fn six_nodes_share_the_reading_of_the_bucket() {
-    let Some(server) = Server::start("s10 bucket") else {
-        return;
-    };
+    let server = Server::start();
     let access = server.access();
     let proxy = FaultProxy::clean(server.access().address());
     let config = one_copy(&access.through(&proxy));
@@ -542,9 +525,7 @@ fn six_nodes_share_the_reading_of_the_bucket() {
 /// alone.
 #[test]
 fn bucket_gc_deletes_only_unneeded_packs() {
-    let Some(server) = Server::start("g5 bucket") else {
-        return;
-    };
+    let server = Server::start();
     let access = server.access();
     let node = TestNode::founding(&no_grace(access));
     let cluster = node.view().cluster;
@@ -585,9 +566,7 @@ fn bucket_gc_deletes_only_unneeded_packs() {
 /// Whichever request or response of a GC run is lost, the next run finishes the job.
 #[test]
 fn an_interrupted_gc_is_finished_by_the_next_run() {
-    let Some(server) = Server::start("g6 bucket") else {
-        return;
-    };
+    let server = Server::start();
     let access = server.access();
     // Counts down to the faulty request. The response and the request itself are lost alternately.
     let fuse = Arc::new(AtomicUsize::new(usize::MAX));
@@ -640,9 +619,7 @@ fn an_interrupted_gc_is_finished_by_the_next_run() {
 /// One keeper runs GC just as another starts to reference a previously unneeded pack.
 #[test]
 fn a_pack_on_which_another_keeper_begins_to_rely_is_not_lost() {
-    let Some(server) = Server::start("g5 race") else {
-        return;
-    };
+    let server = Server::start();
     let access = server.access();
     let is_armed = Arc::new(AtomicUsize::new(0));
     let armed = Arc::clone(&is_armed);
@@ -691,9 +668,7 @@ fn a_pack_on_which_another_keeper_begins_to_rely_is_not_lost() {
 /// throughout.
 #[test]
 fn a_sparse_pack_is_repacked() {
-    let Some(server) = Server::start("g5 sparse") else {
-        return;
-    };
+    let server = Server::start();
     let access = server.access();
     let node = TestNode::founding(&no_grace(access));
     let cluster = node.view().cluster;
@@ -734,9 +709,7 @@ fn a_sparse_pack_is_repacked() {
 /// A keeper reports lost packs, stops deleting, and rewrites them from the nodes' copies.
 #[test]
 fn packs_that_the_bucket_has_lost_are_written_again() {
-    let Some(server) = Server::start("g8 lost") else {
-        return;
-    };
+    let server = Server::start();
     let access = server.access();
     let node = TestNode::founding(&no_grace(access));
     let cluster = node.view().cluster;
@@ -774,9 +747,7 @@ fn packs_that_the_bucket_has_lost_are_written_again() {
 /// while the damaged pack still exists.
 #[test]
 fn corrupt_packs_in_the_bucket_are_rewritten() {
-    let Some(server) = Server::start("g8 decay") else {
-        return;
-    };
+    let server = Server::start();
     let access = server.access();
     let keeper = TestNode::founding(&(access.config() + "scrub-period = \"2s\"\n"));
     let path = random_path("g8-decay", 3_000_000);

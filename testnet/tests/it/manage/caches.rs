@@ -198,7 +198,6 @@ fn ls_shows_sizes_and_times() {
 
 #[test]
 fn ls_follows_references() {
-    require_root!();
     let node = TestNode::start();
     let (root, _) = root_and_leaf("ls");
     let other = NixClient::host().add_file("ls-other", b"x");
@@ -314,7 +313,6 @@ fn keys_are_shown_imported_and_rotated() {
 /// Covers the options of `cache create`.
 #[test]
 fn a_cache_is_created_with_a_key_and_rules_of_its_own() {
-    require_root!();
     let node = TestNode::start();
     let cli = node.cli();
     let (own, required) = (KeyPair::generate("own-1"), KeyPair::generate("required-1"));

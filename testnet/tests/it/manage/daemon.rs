@@ -62,7 +62,6 @@ impl Drop for Daemon {
 /// Following each hint in turn ends with Nix substituting from the cache.
 #[test]
 fn use_reports_whether_the_daemon_applies_the_setting() {
-    require_root!();
     let (node, mut daemon) = (TestNode::start(), Daemon::start());
     let use_main = |daemon: &Daemon| -> Outcome {
         program::run(daemon.reach(&mut node.cli().command(&["use", "main"]))).succeeds()

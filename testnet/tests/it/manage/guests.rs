@@ -68,7 +68,6 @@ fn a_guest_uses_a_public_cache_without_a_token_and_a_private_one_with_it() {
 /// Each `token create` option grants only its own operation.
 #[test]
 fn a_guest_does_what_the_token_allows() {
-    require_root!();
     let node = TestNode::start();
     let built = "run \"g13-guest\" ''echo x > $out''";
     let path = NixClient::host().build(built).remove(0);

@@ -61,7 +61,6 @@ impl Setup {
 
 #[test]
 fn nix_reads_a_private_cache_whatever_its_netrc_held() {
-    require_root!();
     let setup = Setup::new();
     for before in [
         None,
@@ -89,7 +88,6 @@ fn nix_reads_a_private_cache_whatever_its_netrc_held() {
 
 #[test]
 fn the_token_may_only_pull_the_caches_in_use() {
-    require_root!();
     let mut setup = Setup::new();
     let rights = |setup: &Setup| {
         setup.node.cli().json(&["token", "inspect", &setup.token()])["caches"].clone()
@@ -116,7 +114,6 @@ fn the_token_may_only_pull_the_caches_in_use() {
 
 #[test]
 fn a_given_token_is_stored_only_if_it_can_do_nothing_but_pull() {
-    require_root!();
     let setup = Setup::new();
     let writer = setup
         .node

@@ -6,7 +6,7 @@ use std::net::TcpListener;
 
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
-use testnet::program::{self, is_root};
+use testnet::program;
 use testnet::seed::Seed;
 use testnet::sys::temp_dir;
 
@@ -76,14 +76,12 @@ fn the_command_line_speaks_over_the_unix_socket() {
     over(&["use", "main"])
         .exits_with(2)
         .prints("Nix cannot substitute over unix:");
-    if is_root() {
-        let contents = Seed::new(71).bytes(20 << 20);
-        let path = NixClient::host().add_file("unix-socket", &contents);
-        over(&["push", "main", &path])
-            .succeeds()
-            .prints("on \"local\"");
-        node.read_whole(&path);
-    }
+    let contents = Seed::new(71).bytes(20 << 20);
+    let path = NixClient::host().add_file("unix-socket", &contents);
+    over(&["push", "main", &path])
+        .succeeds()
+        .prints("on \"local\"");
+    node.read_whole(&path);
     fs::remove_file(&socket).expect("remove the socket");
     over(&["status"])
         .exits_with(1)

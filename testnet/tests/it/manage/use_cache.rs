@@ -24,7 +24,6 @@ fn write_nix_conf(cli: &Cli, text: &str) -> PathBuf {
 
 #[test]
 fn use_makes_nix_substitute_from_the_node() {
-    require_root!();
     let node = TestNode::start();
     let path = built_path("p13", "echo x > $out");
     node.push(&[&path]).succeeds();
@@ -220,7 +219,6 @@ fn unuse_warns_when_another_setting_names_the_cache() {
 
 #[test]
 fn a_substituter_written_by_hand_is_recognised() {
-    require_root!();
     let node = TestNode::start();
     let (url, key) = (node.url("main"), node.public_key("main"));
     for url in [
@@ -278,7 +276,6 @@ fn text_that_nix_conf_cannot_hold_is_refused() {
 /// Older Nix fails a build if a substituter that it remembers does not answer.
 #[test]
 fn a_node_that_was_stopped_by_hand_fails_no_build_of_its_user() {
-    require_root!();
     let mut node = TestNode::start();
     let (nix, cache) = (
         NixClient::fresh(&node, "main").set("download-attempts", "1"),

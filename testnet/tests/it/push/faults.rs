@@ -18,7 +18,6 @@ use crate::support::{chroot_store_with, json_lines, root_and_leaf};
 
 #[test]
 fn a_push_finishes_although_every_third_request_fails() {
-    require_root!();
     let node = TestNode::with_config("[push]\nbody-max = \"1 MiB\"\n");
     let closure = Closure::load("S");
     let proxy = FaultProxy::seeded(node.address(), Seed::for_test("p5"), 0.3);
@@ -35,7 +34,6 @@ fn a_push_finishes_although_every_third_request_fails() {
 /// Every other response is lost after the node has acted. Retries must be safe.
 #[test]
 fn lost_answers_do_no_harm() {
-    require_root!();
     let node = TestNode::start();
     let proxy = FaultProxy::new(node.address(), |head| match head.number % 2 {
         0 => Fault::LoseAnswer,
@@ -49,7 +47,6 @@ fn lost_answers_do_no_harm() {
 
 #[test]
 fn a_push_to_a_stopped_node_fails_with_a_hint() {
-    require_root!();
     let mut node = TestNode::start();
     let path = NixClient::host().add_file("p5-nobody", b"x");
     assert!(node.stop().success());
@@ -58,7 +55,6 @@ fn a_push_to_a_stopped_node_fails_with_a_hint() {
 
 #[test]
 fn exit_codes_distinguish_success_failure_and_misuse() {
-    require_root!();
     let node = TestNode::with_config("[store]\nnar-size-max = \"1 MiB\"\n");
     let host = NixClient::host();
     let small = host.add_file("p5-small", b"small");
@@ -96,7 +92,6 @@ fn exit_codes_distinguish_success_failure_and_misuse() {
 /// Unknown paths and non-store paths are each reported with a reason.
 #[test]
 fn invalid_arguments_do_not_block_other_paths() {
-    require_root!();
     let node = TestNode::start();
     let root = root_and_leaf("p5-known").0;
     let absent = "00000000000000000000000000000000-p5-absent";
@@ -157,7 +152,6 @@ fn invalid_arguments_do_not_block_other_paths() {
 /// A registered path whose files are missing fails only itself and its referrers.
 #[test]
 fn a_closure_with_a_hole_costs_only_its_root() {
-    require_root!();
     let node = TestNode::start();
     let host = NixClient::host();
     let (root, leaf) = root_and_leaf("p5-hole");
@@ -182,7 +176,6 @@ fn a_closure_with_a_hole_costs_only_its_root() {
 /// One path that cannot be pushed does not keep the others from being pushed.
 #[test]
 fn the_other_paths_of_a_push_become_visible() {
-    require_root!();
     let node = TestNode::with_config("[store]\nnar-size-max = \"1 MiB\"\n");
     let host = NixClient::host();
     let len = |n| if n == 7 { 2 << 20 } else { 9000 };
@@ -205,7 +198,6 @@ fn the_other_paths_of_a_push_become_visible() {
 
 #[test]
 fn a_pushed_path_can_be_read_at_once() {
-    require_root!();
     let node = TestNode::start();
     let nix = NixClient::fresh(&node, "main").set("narinfo-cache-negative-ttl", "0");
     for number in 0..10 {
@@ -220,7 +212,6 @@ fn a_pushed_path_can_be_read_at_once() {
 
 #[test]
 fn a_removal_whose_answer_is_lost_succeeds() {
-    require_root!();
     let node = TestNode::start();
     let path = NixClient::host().add_file("lost-removal", b"removed once");
     node.push(&[&path]).succeeds();

@@ -30,7 +30,6 @@ fn log(node: &TestNode, derivation: &str) -> (u16, String) {
 
 #[test]
 fn nix_log_shows_the_log_of_a_pushed_path() {
-    require_root!();
     for (name, compress) in [("s12-bzip2", "true"), ("s12-plain", "false")] {
         let (path, derivation) = built(name, "a line of the log", compress);
         let node = TestNode::start();
@@ -61,7 +60,6 @@ fn a_log_from_another_member_counts_as_bytes_from_a_peer() {
 
 #[test]
 fn logs_are_skipped_when_disabled_or_not_found() {
-    require_root!();
     let (path, derivation) = built("s12-quiet", "a secret", "true");
     let elsewhere = temp_dir();
     let check = |change: &dyn Fn(&mut Command)| {
@@ -82,7 +80,6 @@ fn logs_are_skipped_when_disabled_or_not_found() {
 /// An unreadable log causes a warning, and the path is still pushed.
 #[test]
 fn an_unreadable_log_costs_no_path() {
-    require_root!();
     let (path, derivation) = built("s12-unreadable", "lost", "true");
     let base = base_name(&derivation);
     let dir = temp_dir();
@@ -102,7 +99,6 @@ fn an_unreadable_log_costs_no_path() {
 /// The logs of a chroot store are its own.
 #[test]
 fn a_push_from_a_chroot_store_takes_its_paths_and_its_logs() {
-    require_root!();
     let (path, derivation) = built("s12-chroot", "logged outside", "true");
     let nix = chroot_store_with(&[&path]);
     let root = nix.physical("/");
@@ -126,7 +122,6 @@ fn a_push_from_a_chroot_store_takes_its_paths_and_its_logs() {
 /// The lookup that dwarffs uses: build id to NAR and member file.
 #[test]
 fn debug_information_of_a_pushed_path_is_found_by_its_build_id() {
-    require_root!();
     let id = "89abcdef0123456789abcdef0123456789abcdef";
     let member = format!("lib/debug/.build-id/{}/{}.debug", &id[..2], &id[2..]);
     let folder = format!("$out/lib/debug/.build-id/{}", &id[..2]);

@@ -21,7 +21,6 @@ fn two_paths(name: &str) -> Vec<String> {
 
 #[test]
 fn without_a_terminal_output_is_plain_and_matches_attic() {
-    require_root!();
     let node = TestNode::start();
     let paths = two_paths("p6-words");
     let first = node.push(&paths).succeeds();
@@ -43,7 +42,6 @@ fn without_a_terminal_output_is_plain_and_matches_attic() {
 
 #[test]
 fn json_events_name_every_path() {
-    require_root!();
     let node = TestNode::start();
     let paths = two_paths("p6-json");
     let outcome = node.run_ok(&["push", "--json", "main", &paths[0], &paths[1]]);
@@ -91,7 +89,6 @@ fn json_events_name_every_path() {
 
 #[test]
 fn the_deduplicated_share_is_reported() {
-    require_root!();
     let node = TestNode::start();
     let (shared, own) = (Seed::new(67).bytes(6 << 20), Seed::new(68).bytes(2 << 20));
     let host = NixClient::host();
@@ -113,7 +110,6 @@ fn the_deduplicated_share_is_reported() {
 /// On a terminal, progress bars are drawn in addition to the messages.
 #[test]
 fn on_a_terminal_bars_are_drawn() {
-    require_root!();
     let node = TestNode::start();
     let large = NixClient::host().add_file("p6-terminal", &Seed::new(69).bytes(64 << 20));
     let push = node.cli().push_command(&[&large]);
@@ -153,7 +149,6 @@ fn on_a_terminal_bars_are_drawn() {
 /// Every skip has its reason, and the node keeps nothing open for a dry run.
 #[test]
 fn a_dry_run_explains_every_path() {
-    require_root!();
     let node = TestNode::with_config("[store]\nnar-size-max = \"1 MiB\"\n");
     let paths = two_paths("p6-reasons");
     let large = NixClient::host().add_file("p6-reasons-large", &Seed::new(70).bytes(2 << 20));
@@ -201,7 +196,6 @@ fn a_dry_run_explains_every_path() {
 
 #[test]
 fn a_dry_run_sends_nothing() {
-    require_root!();
     let node = TestNode::start();
     let paths = two_paths("p6-dry");
     let dry = node.run_ok(&["push", "--dry-run", "main", &paths[0], &paths[1]]);
@@ -214,7 +208,6 @@ fn a_dry_run_sends_nothing() {
 
 #[test]
 fn paths_may_come_on_standard_input() {
-    require_root!();
     let node = TestNode::start();
     let paths = two_paths("p6-stdin");
     let dir = temp_dir();
@@ -231,7 +224,6 @@ fn paths_may_come_on_standard_input() {
 
 #[test]
 fn without_closure_only_what_is_named_is_pushed() {
-    require_root!();
     let node = TestNode::start();
     let (root, _) = root_and_leaf("p6");
     node.run_ok(&["push", "--no-closure", "main", &root]);

@@ -24,7 +24,6 @@ fn skipping() -> (TestNode, KeyPair) {
 
 #[test]
 fn only_a_valid_signature_counts_as_upstream() {
-    require_root!();
     let (node, upstream) = skipping();
     let (cli, impostor) = (node.cli(), KeyPair::generate("upstream-1"));
     let genuine = signed("p7-genuine", &upstream);
@@ -48,7 +47,6 @@ fn only_a_valid_signature_counts_as_upstream() {
 
 #[test]
 fn a_dry_run_explains_why_a_path_is_left_out() {
-    require_root!();
     let (node, upstream) = skipping();
     let path = signed("p7-dry", &upstream);
     node.run_ok(&["push", "--dry-run", "main", &path])
@@ -57,7 +55,6 @@ fn a_dry_run_explains_why_a_path_is_left_out() {
 
 #[test]
 fn the_filter_belongs_to_a_cache_and_can_be_ignored() {
-    require_root!();
     let (node, upstream) = skipping();
     let cli = node.cli();
     cli.run_ok(&["cache", "create", "everything"]);

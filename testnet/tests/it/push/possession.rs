@@ -210,7 +210,6 @@ fn a_token_reveals_no_chunk_that_its_holder_lacks() {
 /// Possession proofs do not defeat deduplication.
 #[test]
 fn a_push_with_a_token_sends_only_what_is_missing() {
-    require_root!();
     let node = TestNode::start();
     let before = directory("p12-before", 16, 1 << 20, false);
     let after = directory("p12-after", 16, 1 << 20, true);

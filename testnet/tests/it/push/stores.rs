@@ -17,7 +17,6 @@ use testnet::sys::{base_name, temp_dir};
 /// A Nix that never saw the output finds it by its realisation: another build of it would give another path.
 #[test]
 fn outputs_of_content_addressed_derivations_are_not_built_again() {
-    require_root!();
     let cluster = Cluster::joined_with_config(2, "[mesh]\ndeadline = \"5s\"\n");
     let node = &cluster[0];
     let expression = "derivation { name = \"ca\"; system = builtins.currentSystem; builder = \"/bin/sh\"; \
@@ -130,7 +129,6 @@ fn the_store_in_the_settings_of_nix_is_pushed_from_and_watched() {
 /// Two builds of one derivation have the same path.
 #[test]
 fn a_path_that_is_also_in_the_usual_store_is_read_from_the_store_in_the_settings() {
-    require_root!();
     let (node, own) = (TestNode::start(), NixClient::empty());
     let (path, root) = (random_path("twice", 1000), own.physical("/"));
     let root = root.display().to_string();
@@ -164,7 +162,6 @@ fn a_store_without_a_directory_is_not_watched() {
 /// A second start of Nix adds noticeably to the cost of a small push.
 #[test]
 fn a_push_starts_nix_once() {
-    require_root!();
     let dir = temp_dir();
     let (log, search_path) = (dir.path().join("log"), env::var("PATH").expect("a PATH"));
     for name in ["nix", "nix-instantiate", "nix-store"] {
@@ -183,7 +180,6 @@ fn a_push_starts_nix_once() {
 /// `push` takes the same arguments as `nix path-info`.
 #[test]
 fn an_output_of_a_flake_is_pushed_by_its_name() {
-    require_root!();
     let (node, flake) = (TestNode::start(), temp_dir());
     let text = "{ outputs = _: { packages.x86_64-linux.default = derivation { name = \"named\"; \
                 system = \"x86_64-linux\"; builder = \"/bin/sh\"; args = [ \"-c\" \"echo named > $out\" ]; }; }; }";
@@ -199,7 +195,6 @@ fn an_output_of_a_flake_is_pushed_by_its_name() {
 
 #[test]
 fn a_push_warns_of_a_path_that_newer_versions_of_nix_cannot_fetch() {
-    require_root!();
     let (node, dir) = (TestNode::start(), temp_dir());
     let [deep, flat] = [70, 5].map(|levels| {
         let root = dir.path().join(format!("{levels}-levels"));

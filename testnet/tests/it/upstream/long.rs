@@ -57,7 +57,6 @@ pub(crate) fn ranked(nodes: &[String], path: &str) -> Vec<usize> {
 
 #[test]
 fn twenty_nodes_share_one_upstream_fetch() {
-    require_root!();
     let (upstream, path) = upstream_with("s10-twenty-nodes", 24 << 20, "none");
     let proxy = holding_the_first(&upstream);
     let config = config(&[(&proxy, &*upstream.key.public)]);
@@ -80,7 +79,6 @@ fn twenty_nodes_share_one_upstream_fetch() {
 /// If the fetching node dies, a waiting node fetches from the upstream without the client noticing.
 #[test]
 fn when_the_node_that_fetches_dies_another_one_does() {
-    require_root!();
     let (upstream, path) = upstream_with("s10-death", 6 << 20, "xz");
     let proxy = holding_the_first(&upstream);
     let config = config(&[(&proxy, &*upstream.key.public)]);
@@ -104,7 +102,6 @@ fn when_the_node_that_fetches_dies_another_one_does() {
 /// Waiting nodes do not duplicate a download when the upstream itself is slow.
 #[test]
 fn a_slow_upstream_fetch_is_not_repeated() {
-    require_root!();
     const PER_SECOND: u64 = 100_000;
     let (upstream, path) = upstream_with("s10-slow", 24 << 20, "none");
     let proxy = FaultProxy::new(upstream.address(), |head| {

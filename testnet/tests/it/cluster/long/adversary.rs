@@ -145,7 +145,6 @@ fn a_lying_nix_store_harms_no_download() {
 /// client does, and fetches from the upstream itself.
 #[test]
 fn bytes_of_a_member_that_lies_about_upstreams_reach_no_client() {
-    require_root!();
     let upstream = StaticCache::serve("upstream-1");
     let proxy = FaultProxy::clean(upstream.address());
     let config = upstream::config(&[(&proxy, &*upstream.key.public)]);
@@ -173,7 +172,6 @@ fn bytes_of_a_member_that_lies_about_upstreams_reach_no_client() {
 /// lengths, an endless chunk, garbage frames, a fake manifest, "not found", or nothing.
 #[test]
 fn bytes_of_lying_members_reach_no_client() {
-    require_root!();
     let mut cluster = Cluster::joined_with_config(2, ONE_COPY);
     let liars = [
         Mode::WrongBytes,
@@ -226,7 +224,6 @@ fn bytes_of_lying_members_reach_no_client() {
 /// Two members claim a NAR, are asked for its manifest before the real holder, and never answer.
 #[test]
 fn members_that_withhold_a_manifest_hide_no_holder() {
-    require_root!();
     let mut cluster = Cluster::joined_with_config(2, ONE_COPY);
     // The lowest ids are asked first.
     let mut seeds: Vec<u8> = (0..=u8::MAX).collect();
@@ -251,7 +248,6 @@ fn members_that_withhold_a_manifest_hide_no_holder() {
 /// no visible effect. Forgers are banned.
 #[test]
 fn forged_records_change_nothing_and_are_seen() {
-    require_root!();
     let mut cluster = Cluster::joined(2);
     let before = spread(&cluster, 0, &[0, 1], "c6-forgers-before", 2 << 20);
     let forgers = [
@@ -307,7 +303,6 @@ fn forged_records_change_nothing_and_are_seen() {
 /// Floods of gossip, requests, streams and partial frames only slow clients down a little.
 #[test]
 fn floods_are_cut_off_and_localhost_is_served() {
-    require_root!();
     let mut cluster = Cluster::joined(2);
     let known = spread(&cluster, 0, &[0, 1], "c6-floods-known", 2 << 20);
     let quiet = latencies(&cluster, &known);
@@ -351,7 +346,6 @@ fn floods_are_cut_off_and_localhost_is_served() {
 /// others.
 #[test]
 fn a_member_that_publishes_endlessly_fills_no_disk() {
-    require_root!();
     let mut cluster = Cluster::joined_with_config(2, "[mesh]\nlog-max = \"2 MiB\"\n");
     let adversaries = Adversary::join_all(&mut cluster, &[Mode::Chatter]);
     for node in [0, 1] {

@@ -14,7 +14,6 @@ use crate::cluster::{all_answer, moved, realise};
 /// other through the holder and exchange chunks, so it sends at most three copies.
 #[test]
 fn five_concurrent_fetchers_exchange_chunks() {
-    require_root!();
     let mut cluster = Cluster::joined(6);
     let path = random_path("s10-crowd", LEN as usize);
     // Make the network the bottleneck, not this machine.
@@ -38,7 +37,6 @@ fn five_concurrent_fetchers_exchange_chunks() {
 /// A client that disconnects does not affect the others.
 #[test]
 fn clients_of_a_node_share_one_download() {
-    require_root!();
     let mut cluster = Cluster::joined_with_config(2, ONE_COPY);
     let path = random_path("s9-clients", LEN as usize / 2);
     cluster.network().limit(0, Some(UPLINK));
@@ -69,7 +67,6 @@ fn clients_of_a_node_share_one_download() {
 /// A range request for a NAR that is still being fetched returns the holder's bytes.
 #[test]
 fn a_range_of_a_nar_in_flight_is_correct() {
-    require_root!();
     let mut cluster = Cluster::joined_with_config(2, ONE_COPY);
     let path = random_path("s9-ranges", LEN as usize / 4);
     cluster.network().limit(0, Some(UPLINK));

@@ -56,7 +56,6 @@ fn listens_to_mdns(cluster: &Cluster, node: usize) -> bool {
 
 #[test]
 fn nodes_find_each_other_by_mdns_over_ipv4() {
-    require_root!();
     let cluster = introduced_by_a_dead_node(Some(Family::Six), "");
     cluster.wait_connected(&[1, 2]);
     assert!(listens_to_mdns(&cluster, 1));
@@ -65,7 +64,6 @@ fn nodes_find_each_other_by_mdns_over_ipv4() {
 
 #[test]
 fn nodes_find_each_other_by_mdns_over_ipv6() {
-    require_root!();
     let cluster = introduced_by_a_dead_node(Some(Family::Four), "");
     cluster.wait_connected(&[1, 2]);
     assert!(address_of(&cluster, 1, 2).starts_with("/ip6/"));
@@ -74,7 +72,6 @@ fn nodes_find_each_other_by_mdns_over_ipv6() {
 /// An offline peer keeps its last known name.
 #[test]
 fn peer_names_survive_disconnect_and_restart() {
-    require_root!();
     let mut cluster = Cluster::with_config(2, "[mesh]\nname = \"desk 4\"\n").join_all();
     let id = cluster[1].id();
     let names_file = cluster[0].data_dir().join("cluster/names");
@@ -93,7 +90,6 @@ fn peer_names_survive_disconnect_and_restart() {
 /// The node sends no mDNS queries or responses, and finds only peers whose addresses it is given.
 #[test]
 fn mdns_can_be_switched_off() {
-    require_root!();
     let cluster = introduced_by_a_dead_node(None, "[mesh]\nmdns = false");
     let alone = |node: usize| cluster.connected(node).is_empty();
     eventually("both to notice that node 0 is gone", NOTICED_MAX, || {
@@ -112,7 +108,6 @@ fn mdns_can_be_switched_off() {
 /// configuration.
 #[test]
 fn static_peers_are_connected_and_remembered() {
-    require_root!();
     let mut cluster = introduced_by_a_dead_node(None, "[mesh]\nmdns = false");
     let other = cluster.network().address(2);
     let known = format!("[mesh]\nmdns = false\nbootstrap = [\"/ip4/{other}/tcp/7746\"]");
@@ -149,7 +144,6 @@ fn members_exchange_addresses() {
 /// remembered.
 #[test]
 fn the_addresses_in_a_ticket_are_enough() {
-    require_root!();
     let nowhere = "announce = [\"/ip4/10.77.0.250/tcp/7746\"]";
     let mut cluster = Cluster::with_config(2, &format!("[mesh]\nmdns = false\n{nowhere}\n"));
     cluster.admit(1, &["--write", "*"]);
@@ -162,7 +156,6 @@ fn the_addresses_in_a_ticket_are_enough() {
 /// another protocol gets at most some protocol names.
 #[test]
 fn strangers_on_the_same_lan_get_a_handshake_and_nothing_else() {
-    require_root!();
     // Hosts 0 and 1 make one cluster, 2 and 3 the other.
     let mut cluster = Cluster::on_network(Network::new(), 4, "");
     for (founder, member) in [(0, 1), (2, 3)] {
@@ -206,7 +199,6 @@ fn strangers_on_the_same_lan_get_a_handshake_and_nothing_else() {
 /// A node of another cluster dials a member directly.
 #[test]
 fn a_stranger_is_refused_and_given_nothing() {
-    require_root!();
     let mut cluster = Cluster::joined(2);
     let pushed = spread(&cluster, 0, &[0, 1], "c2-stranger", 1 << 20);
 
@@ -231,7 +223,6 @@ fn a_stranger_is_refused_and_given_nothing() {
 /// A node that gets other addresses is found there.
 #[test]
 fn a_node_is_found_at_its_new_address() {
-    require_root!();
     let mut cluster = Cluster::joined(3);
     cluster.network().move_host(1);
     eventually("the others to see the new address", NOTICED_MAX, || {
@@ -248,7 +239,6 @@ fn a_node_is_found_at_its_new_address() {
 /// Like a suspended laptop: peers drop the node and reconnect when it wakes.
 #[test]
 fn a_node_that_slept_for_long_comes_back_by_itself() {
-    require_root!();
     let cluster = Cluster::joined(3);
     cluster[2].freeze();
     eventually("the sleeping node to be dropped", NOTICED_MAX, || {
@@ -265,7 +255,6 @@ fn a_node_that_slept_for_long_comes_back_by_itself() {
 /// Dials to a dead node back off, and the node reconnects when it returns.
 #[test]
 fn dials_to_a_dead_node_back_off() {
-    require_root!();
     let mut cluster = Cluster::joined(2);
     cluster[1].kill();
     let alone = || cluster.connected(0).is_empty();

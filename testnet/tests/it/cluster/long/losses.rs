@@ -15,7 +15,6 @@ use crate::support::flip_bits;
 /// correctly from the other.
 #[test]
 fn a_holder_killed_in_the_middle_of_a_response_is_replaced() {
-    require_root!();
     let mut seed = Seed::for_test("s3_killed");
     let mut cluster = Cluster::joined_with_config(3, ONE_COPY);
     let paths: Vec<String> = (0..ROUNDS)
@@ -50,7 +49,6 @@ fn a_holder_killed_in_the_middle_of_a_response_is_replaced() {
 /// client noticing.
 #[test]
 fn corrupt_local_data_is_fetched_from_a_peer() {
-    require_root!();
     let mut cluster = Cluster::joined_with_config(2, ONE_COPY);
     let path = spread(&cluster, 0, &[1], "s3-decay", LEN as usize);
     let whole = cluster[1].read_whole(&path);
@@ -79,7 +77,6 @@ fn corrupt_local_data_is_fetched_from_a_peer() {
 /// A stale holder announcement causes no error if another holder has the data.
 #[test]
 fn a_holder_that_lost_its_data_fails_no_read() {
-    require_root!();
     let mut cluster = Cluster::joined_with_config(3, ONE_COPY);
     let path = spread(&cluster, 0, &[1, 2], "c4-lost", LEN as usize);
     cluster[1].read_whole(&path);
@@ -97,7 +94,6 @@ fn a_holder_that_lost_its_data_fails_no_read() {
 /// Half of the holders are behind a dead switch, their connections open.
 #[test]
 fn holders_behind_a_dead_switch_fail_no_read() {
-    require_root!();
     let mut cluster = Cluster::joined_with_config(5, ONE_COPY);
     let path = spread(&cluster, 0, &[1, 2, 3, 4], "c5-black-holes", LEN as usize);
     for node in 1..4 {
@@ -113,7 +109,6 @@ fn holders_behind_a_dead_switch_fail_no_read() {
 /// A NAR that does not fit is streamed through without storing or evicting anything.
 #[test]
 fn a_nar_that_does_not_fit_is_streamed_through() {
-    require_root!();
     let mut cluster = Cluster::joined_with_config(2, ONE_COPY);
     cluster[1].configure(&format!("{ONE_COPY}[store]\nsize-cap = \"24 MiB\"\n"));
     cluster[1].stop();

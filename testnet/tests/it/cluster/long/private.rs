@@ -84,7 +84,6 @@ fn all_secrets(cluster: &Cluster, path: &str) -> Secrets {
 
 #[test]
 fn a_private_cache_leaks_nothing_to_an_outsider() {
-    require_root!();
     let cluster = cluster_with_outsider();
     create(&cluster, &[1]);
     let path = random_path("c10-geheim", 300_000);
@@ -189,7 +188,6 @@ fn same_answers(outsider: &TestNode, present: &str, absent: &str) {
 /// A revoked reader cannot decrypt later records, even with a copy of the logs.
 #[test]
 fn a_former_reader_cannot_decrypt_later_records() {
-    require_root!();
     let mut cluster = Cluster::new(3);
     let ticket = cluster.invite(0, &["--write", "*", "--uses", "2"]);
     cluster.join(1, &ticket).succeeds();
@@ -249,7 +247,6 @@ fn copy(from: &Path, to: &Path) {
 /// Readers that come late, and readers that were away, are given the key and see everything.
 #[test]
 fn late_readers_see_what_was_there_before() {
-    require_root!();
     let mut cluster = Cluster::new(2);
     let ticket = cluster.invite(0, &["--read", "*", "--uses", "2"]);
     create(&cluster, &[]);
@@ -275,7 +272,6 @@ fn late_readers_see_what_was_there_before() {
 /// Neither creating nor joining a cluster shares a private cache.
 #[test]
 fn private_caches_stay_on_their_node_until_they_are_shared() {
-    require_root!();
     let cluster = Cluster::new(2);
     for (node, name) in [(0, CACHE), (1, "vorratskammer")] {
         let create = ["cache", "create", name, "--private"];
@@ -324,7 +320,6 @@ fn private_caches_stay_on_their_node_until_they_are_shared() {
 /// A node with a narrow invitation shares what it may write, and reads nothing else that is private.
 #[test]
 fn scopes_decide_who_reads() {
-    require_root!();
     let cluster = Cluster::new(3);
     let team = ["--read", "team-*", "--write", "team-*"];
     let other = ["--read", "other-*", "--write", "other-*"];

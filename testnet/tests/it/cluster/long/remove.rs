@@ -30,7 +30,6 @@ fn remove(cluster: &Cluster, node: usize, path: &str) {
 
 #[test]
 fn a_removed_path_is_gone_on_all_nodes() {
-    require_root!();
     let path = random_path("p15-all", 1 << 20);
     let cluster = holding(&path);
     // Any writer may remove a path, not just the node it was pushed to.
@@ -44,7 +43,6 @@ fn a_removed_path_is_gone_on_all_nodes() {
 /// nodes.
 #[test]
 fn a_closure_is_removed_as_far_as_no_node_needs_it() {
-    require_root!();
     let built = "let dep = run \"p15-dep\" ''head -c 1000 /dev/urandom > $out'';
         own = run \"p15-own\" ''head -c 1000 /dev/urandom > $out'';
         in [ dep own (run \"p15-a\" ''echo ${dep} ${own} > $out'') (run \"p15-b\" ''echo ${dep} > $out'') ]";
@@ -74,7 +72,6 @@ fn a_closure_is_removed_as_far_as_no_node_needs_it() {
 
 #[test]
 fn a_node_that_was_cut_off_does_not_restore_a_removed_path() {
-    require_root!();
     let path = random_path("p15-cut-off", 1 << 20);
     let mut cluster = holding(&path);
     cluster.network().partition(&[&[3]]);
@@ -89,7 +86,6 @@ fn a_node_that_was_cut_off_does_not_restore_a_removed_path() {
 
 #[test]
 fn a_node_that_was_down_does_not_restore_a_removed_path() {
-    require_root!();
     let path = random_path("p15-down", 1 << 20);
     let mut cluster = holding(&path);
     cluster[3].kill();
@@ -122,7 +118,6 @@ fn an_acknowledged_removal_survives_a_crash() {
 /// Peers would ignore a removal by a non-writer, so the node refuses it up front.
 #[test]
 fn a_reader_cannot_remove_paths() {
-    require_root!();
     let path = random_path("p15-reader", 1 << 20);
     let cluster = Cluster::new(2);
     cluster.admit(1, &[]);
@@ -149,7 +144,6 @@ fn both_know_the_same(cluster: &Cluster) {
 /// concurrent removal across a partition does not remove the path.
 #[test]
 fn a_path_that_was_pushed_again_survives_a_removal_that_crosses_it() {
-    require_root!();
     let path = random_path("p15-crossing", 1 << 20);
     let mut cluster = Cluster::joined(2);
     cluster[0].push(&[&path]).succeeds();
@@ -184,7 +178,6 @@ fn a_path_that_was_pushed_again_survives_a_removal_that_crosses_it() {
 /// This includes a push on a node that has not received the removal yet.
 #[test]
 fn a_removed_path_can_be_pushed_again() {
-    require_root!();
     let path = random_path("p15-again", 1 << 20);
     let mut cluster = holding(&path);
     remove(&cluster, 0, &path);

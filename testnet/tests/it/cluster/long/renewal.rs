@@ -11,7 +11,6 @@ use testnet::sys::unix_time;
 /// Renewal needs neither a restart nor a reconnect.
 #[test]
 fn a_running_node_is_given_its_next_certificate_in_time() {
-    require_root!();
     let cluster = Cluster::new(2);
     cluster.admit(1, &["--open", "--expires", &format!("{BRIEF}s")]);
     cluster.wait_connected(&[0, 1]);
@@ -35,7 +34,6 @@ fn a_running_node_is_given_its_next_certificate_in_time() {
 /// and recover automatically when the issuer returns.
 #[test]
 fn an_expired_node_reports_it_and_recovers_with_the_issuer() {
-    require_root!();
     let mut cluster = Cluster::new(3);
     let ticket = cluster.invite(0, &["--open", "--expires", &format!("{BRIEF}s")]);
     cluster.join(1, &ticket).succeeds();

@@ -55,7 +55,6 @@ fn age(cluster: &Cluster, node: usize, paths: u64) {
 /// A read on any node counts, and unread paths expire on all nodes.
 #[test]
 fn a_read_on_any_node_keeps_a_path() {
-    require_root!();
     let [read, unused] = ["g3-read", "g3-unused"].map(|name| random_path(name, 100_000));
     let cluster = cluster_listing(&[&read, &unused], 2);
     age(&cluster, 2, 2);
@@ -76,7 +75,6 @@ fn a_read_on_any_node_keeps_a_path() {
 /// A read-only member publishes its reads automatically.
 #[test]
 fn a_read_of_a_member_that_may_not_write_keeps_a_path() {
-    require_root!();
     let [read, unused] = ["g3-reader", "g3-nobody"].map(|name| random_path(name, 100_000));
     let cluster = Cluster::with_config(3, ONE_COPY);
     cluster.admit(1, &["--write", "*"]);
@@ -107,7 +105,6 @@ fn a_read_of_a_member_that_may_not_write_keeps_a_path() {
 /// any node removes the pin.
 #[test]
 fn a_pin_holds_on_all_nodes() {
-    require_root!();
     let built = "let dep = run \"g4-dep\" ''head -c 1000 /dev/urandom > $out''; in \
                  run \"g4-root\" ''echo ${dep} > $out''";
     let host = NixClient::host();
@@ -149,7 +146,6 @@ fn a_pin_holds_on_all_nodes() {
 /// expired.
 #[test]
 fn a_path_pinned_during_a_partition_is_restored() {
-    require_root!();
     let [pinned, unused] = ["g4-pinned", "g4-unused"].map(|name| random_path(name, 100_000));
     let mut cluster = cluster_listing(&[&pinned, &unused], 2);
     realise(&cluster, 2, &[&pinned, &unused]);

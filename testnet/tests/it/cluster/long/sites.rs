@@ -61,7 +61,6 @@ fn is_relayed(cluster: &Cluster) -> bool {
 
 #[test]
 fn nat_two_sites_meet_through_a_relay_and_bytes_take_the_way_round() {
-    require_root!();
     let cluster = sites("");
     assert!(is_relayed(&cluster), "{:?}", cluster.peers(2));
     until("the box to count what it carries", || {
@@ -88,7 +87,6 @@ fn nat_two_sites_meet_through_a_relay_and_bytes_take_the_way_round() {
 /// the outcome is printed.
 #[test]
 fn nat_sites_that_may_punch_holes_exchange_what_they_have() {
-    require_root!();
     let cluster = sites("hole-punching = true");
     let pushed = random_path("nat-punch", 8 << 20);
     cluster[1].push(&[&pushed]).succeeds();
@@ -117,7 +115,6 @@ fn nat_sites_that_may_punch_holes_exchange_what_they_have() {
 /// site's node.
 #[test]
 fn nat_a_forwarded_port_is_found_by_asking_others() {
-    require_root!();
     let cluster = Cluster::in_sites(3, "[mesh]\nmdns = false\nautonat = true\n");
     cluster.sites().forward(1);
     let ticket = cluster.invite(0, &["--write", "*", "--uses", "2"]);

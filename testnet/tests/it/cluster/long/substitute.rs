@@ -15,7 +15,6 @@ use crate::support::{flip_bits, narinfo_status};
 /// path that only B had fetched.
 #[test]
 fn peers_serve_a_push_before_and_after_its_node_dies() {
-    require_root!();
     let mut cluster = Cluster::joined(4);
     let closure = Closure::load("S");
     let known_to_b = random_path("s2-known-to-b", 3 << 20);
@@ -37,7 +36,6 @@ fn peers_serve_a_push_before_and_after_its_node_dies() {
 /// An unresponsive peer delays a miss only until the deadline, and a later retry hits.
 #[test]
 fn an_unresponsive_peer_costs_the_deadline_and_a_retry_hits() {
-    require_root!();
     let config = "[mesh]\nreplicas = 1\ndeadline = \"500ms\"\n";
     let mut cluster = Cluster::joined_with_config(2, config);
     let late = random_path("s2-late", 1 << 20);
@@ -63,7 +61,6 @@ fn an_unresponsive_peer_costs_the_deadline_and_a_retry_hits() {
 /// A pushed path is replicated to a second holder without being requested.
 #[test]
 fn a_pushed_path_outlives_its_node() {
-    require_root!();
     let mut cluster = Cluster::joined(4);
     let path = random_path("outlives-its-node", 5 << 20);
     cluster[0].push(&[&path]).succeeds();
@@ -81,7 +78,6 @@ fn a_pushed_path_outlives_its_node() {
 /// The peer stops responding but keeps its connections open.
 #[test]
 fn a_frozen_peer_fails_no_build() {
-    require_root!();
     let cluster = Cluster::joined(4);
     let path = spread(&cluster, 0, &[1, 2, 3], "c5-frozen", 20 << 20);
     realise(&cluster, 1, &[&path]);
@@ -98,7 +94,6 @@ fn a_frozen_peer_fails_no_build() {
 /// responds again.
 #[test]
 fn a_frozen_sole_holder_is_waited_for_once() {
-    require_root!();
     let cluster = Cluster::joined_with_config(2, ONE_COPY);
     let path = spread(&cluster, 0, &[1], "s1-frozen", 1 << 20);
     let url = cluster[1].nar_target(&path);
@@ -113,7 +108,6 @@ fn a_frozen_sole_holder_is_waited_for_once() {
 /// A source that is killed in the middle of a transfer is replaced before the client notices.
 #[test]
 fn a_source_killed_in_mid_transfer_is_replaced() {
-    require_root!();
     let mut cluster = Cluster::joined_with_config(3, ONE_COPY);
     let path = spread(&cluster, 0, &[1, 2], "s3-killed", 24 << 20);
     realise(&cluster, 1, &[&path]);
@@ -143,7 +137,6 @@ fn a_source_killed_in_mid_transfer_is_replaced() {
 /// from it serve wrong bytes.
 #[test]
 fn damaged_bytes_of_a_peer_reach_no_client() {
-    require_root!();
     let mut cluster = Cluster::joined_with_config(2, ONE_COPY);
     let path = spread(&cluster, 0, &[1], "c6-damaged", 4 << 20);
     cluster[0].kill();

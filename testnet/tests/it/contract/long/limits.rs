@@ -13,7 +13,6 @@ use crate::support::assert_memory_below;
 /// Client and server handle a NAR well above their memory limit.
 #[test]
 fn pushing_a_large_nar_needs_little_memory() {
-    require_root!();
     let node = TestNode::start();
     // The same bytes for every run, so that a store holds them once.
     let contents = Seed::new(10).bytes(512 << 20);

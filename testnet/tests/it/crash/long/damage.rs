@@ -116,7 +116,6 @@ fn verify_finds_what_is_damaged_and_what_was_healed() {
 /// `push --recheck` finds and heals damage that no read has detected.
 #[test]
 fn a_native_push_heals_undiscovered_damage() {
-    require_root!();
     let mut node = TestNode::start();
     let contents = Seed::new(81).bytes(6 << 20);
     let path = NixClient::host().add_file("g8-native", &contents);
@@ -142,7 +141,6 @@ fn a_native_push_heals_undiscovered_damage() {
 /// them.
 #[test]
 fn a_plain_push_heals_what_verify_found() {
-    require_root!();
     let node = TestNode::start();
     let path = NixClient::host().add_file("g8-verify-push", &Seed::new(82).bytes(6 << 20));
     node.push(&[&path]).succeeds();

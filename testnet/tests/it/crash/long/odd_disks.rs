@@ -15,11 +15,8 @@ use crate::support::{assert_serves, offer};
 /// btrfs is copy-on-write, so reserved space does not protect the index from a full disk.
 /// Regression test: one failed write blocked all writes until a restart.
 #[test]
-fn on_btrfs_writes_go_on_when_there_is_space_again() {
-    require_root!();
-    let Some(disk) = Disk::btrfs(200 << 20) else {
-        return;
-    };
+fn with_btrfs_writes_go_on_when_there_is_space_again() {
+    let disk = Disk::btrfs(200 << 20);
     let config = "[store]\npack-size = \"8 MiB\"\n";
     let node = TestNode::at(&disk.path().join("data"), config);
     let mut seed = Seed::for_test("btrfs");
@@ -49,11 +46,8 @@ fn on_btrfs_writes_go_on_when_there_is_space_again() {
 /// USB sticks and many network shares behave like exFAT. Regression test: the node exited at
 /// startup.
 #[test]
-fn a_node_on_exfat_works_and_logs_missing_features() {
-    require_root!();
-    let Some(disk) = Disk::exfat(400 << 20) else {
-        return;
-    };
+fn with_exfat_a_node_works_and_logs_missing_features() {
+    let disk = Disk::exfat(400 << 20);
     let config = ISOLATED;
     let mut node = TestNode::at(&disk.path().join("data"), config);
     node.run_ok(&["cluster", "init"]);

@@ -1,8 +1,9 @@
 //! From a fresh machine to a working cache, and back.
 
+use testnet::machine::Machine;
 use testnet::program::{self, until};
 
-use super::{Lab, PROVEN, await_path, build, derivation, printed, shows, upgrade_nix};
+use super::{Lab, PROVEN, await_path, build, derivation, printed, shows};
 use crate::docs::example;
 
 #[test]
@@ -148,34 +149,36 @@ fn a_running_build_is_never_killed() {
 
 #[test]
 fn a_stopped_crashed_or_removed_node_fails_no_build() {
-    let mut lab = Lab::new();
-    for newest in [false, true] {
-        let machine = lab.machine();
-        if newest && !upgrade_nix(&machine) {
-            return;
-        }
-        for (name, fault) in [
-            ("stopped", "systemctl stop"),
-            ("crashed", "systemctl kill -s KILL"),
-            (
-                "broken",
-                "sed -i 1imistake /etc/attic-node/config.toml; ! systemctl restart",
-            ),
-            ("removed", "dpkg -r"),
-        ] {
-            machine.root_ok("sed -i /^mistake/d /etc/attic-node/config.toml");
-            shows(machine.root_ok("attic-node install"), PROVEN);
-            // Nix then remembers the narinfo, and fails only at the NAR.
-            let path = build(&machine, name);
-            let delete = format!("nix-store --delete {path}");
-            let fetched = machine.root_ok(&format!("attic-node push main {path}; rm /home/alice/result; {delete}; nix-store -r {path}; {delete}"));
-            assert!(!fetched.stderr.contains("cache.nixos.org"), "{fetched}");
-            machine.root_ok(&format!("{fault} attic-node"));
-            for script in ["echo > $out", "echo new > $out"] {
-                machine
-                    .user(&format!("nix-build -E '{}'", derivation(name, script)))
-                    .succeeds();
-            }
+    assert_no_fault_fails_a_build(&Lab::new().machine());
+}
+
+#[test]
+fn a_stopped_crashed_or_removed_node_fails_no_build_with_newer_nix() {
+    assert_no_fault_fails_a_build(&Lab::new().machine_with_newer_nix());
+}
+
+fn assert_no_fault_fails_a_build(machine: &Machine) {
+    for (name, fault) in [
+        ("stopped", "systemctl stop"),
+        ("crashed", "systemctl kill -s KILL"),
+        (
+            "broken",
+            "sed -i 1imistake /etc/attic-node/config.toml; ! systemctl restart",
+        ),
+        ("removed", "dpkg -r"),
+    ] {
+        machine.root_ok("sed -i /^mistake/d /etc/attic-node/config.toml");
+        shows(machine.root_ok("attic-node install"), PROVEN);
+        // Nix then remembers the narinfo, and fails only at the NAR.
+        let path = build(machine, name);
+        let delete = format!("nix-store --delete {path}");
+        let fetched = machine.root_ok(&format!("attic-node push main {path}; rm /home/alice/result; {delete}; nix-store -r {path}; {delete}"));
+        assert!(!fetched.stderr.contains("cache.nixos.org"), "{fetched}");
+        machine.root_ok(&format!("{fault} attic-node"));
+        for script in ["echo > $out", "echo new > $out"] {
+            machine
+                .user(&format!("nix-build -E '{}'", derivation(name, script)))
+                .succeeds();
         }
     }
 }

@@ -7,7 +7,7 @@ use std::process::Command;
 use testnet::machine::Machine;
 use testnet::program::{self, Running, until};
 
-use super::{Lab, printed, upgrade_nix};
+use super::{Lab, printed};
 
 const MOVE: &str = "which Nix cannot reach";
 
@@ -43,28 +43,32 @@ fn mock_cache(lab: &mut Lab, machine: &Machine) -> Running {
 
 #[test]
 fn a_machine_that_reaches_cache_nixos_org_keeps_it() {
-    for newest in [false, true] {
-        let mut lab = Lab::new();
-        let machine = lab.machine();
-        if newest && !upgrade_nix(&machine) {
-            return;
-        }
-        let substituters =
-            "nix --extra-experimental-features nix-command show-config | grep ^substituters";
-        let has_it = || printed(machine.root(substituters)).contains("cache.nixos.org");
-        machine.root_ok("attic-node install").prints(MOVE);
-        assert!(!has_it());
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    assert_kept_if_reachable(&mut lab, &machine);
+}
 
-        let _server = mock_cache(&mut lab, &machine);
-        let untrusted = machine.root_ok("attic-node install --dry-run");
-        untrusted.prints("let Nix ask cache.nixos.org itself");
-        machine.root_ok(
-            "mkdir -p /etc/ssl/certs; cp /mnt/cert.pem /etc/ssl/certs/ca-certificates.crt",
-        );
-        machine.root_ok("attic-node install");
-        assert!(has_it());
-        machine.root_ok("! grep upstream /etc/attic-node/config.toml");
-    }
+#[test]
+fn a_machine_that_reaches_cache_nixos_org_keeps_it_with_newer_nix() {
+    let mut lab = Lab::new();
+    let machine = lab.machine_with_newer_nix();
+    assert_kept_if_reachable(&mut lab, &machine);
+}
+
+fn assert_kept_if_reachable(lab: &mut Lab, machine: &Machine) {
+    let substituters =
+        "nix --extra-experimental-features nix-command show-config | grep ^substituters";
+    let has_it = || printed(machine.root(substituters)).contains("cache.nixos.org");
+    machine.root_ok("attic-node install").prints(MOVE);
+    assert!(!has_it());
+
+    let _server = mock_cache(lab, machine);
+    let untrusted = machine.root_ok("attic-node install --dry-run");
+    untrusted.prints("let Nix ask cache.nixos.org itself");
+    machine.root_ok("mkdir -p /etc/ssl/certs; cp /mnt/cert.pem /etc/ssl/certs/ca-certificates.crt");
+    machine.root_ok("attic-node install");
+    assert!(has_it());
+    machine.root_ok("! grep upstream /etc/attic-node/config.toml");
 }
 
 #[test]

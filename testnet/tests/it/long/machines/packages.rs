@@ -1,8 +1,7 @@
 //! The life of the Debian package, and the modules of the flake.
 
-use std::env;
-
 use testnet::nix::NixClient;
+use testnet::tools;
 
 use super::{Lab, PROVEN, build, derivation, printed, shows};
 use crate::docs::repository;
@@ -80,16 +79,9 @@ fn a_purge_takes_the_post_build_hook_out_of_nix() {
 }
 
 #[test]
-fn the_nixos_and_darwin_modules_evaluate() {
-    let beside = Some(repository("../shared/nixpkgs-lib")).filter(|dir| dir.exists());
-    let Some(nixpkgs) = env::var_os("ATTIC_NODE_TEST_NIXPKGS")
-        .map(Into::into)
-        .or(beside)
-    else {
-        return eprintln!("SKIPPED: set ATTIC_NODE_TEST_NIXPKGS to a copy of nixpkgs");
-    };
+fn the_nixos_and_darwin_modules_evaluate_with_nixpkgs() {
     let tests = repository("cli/packaging/nix/test.nix");
-    let lib = format!("import {:?}", nixpkgs.join("lib"));
+    let lib = format!("import {:?}", tools::nixpkgs_lib());
     let failed = NixClient::host().run(
         "nix-instantiate",
         &[

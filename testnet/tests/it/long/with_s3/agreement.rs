@@ -51,13 +51,10 @@ fn collect_all(node: &TestNode) -> GcReply {
 /// rebuild from the bucket, which must hold no unneeded pack.
 #[test]
 fn four_nodes_and_a_bucket_agree_on_what_is_garbage() {
-    require_root!();
     let mut network = Network::new();
     let host = network.add_host();
     let (place, address) = (network.place(host), network.address(host));
-    let Some(server) = Server::start_on(&place, address, "g5 agreement") else {
-        return;
-    };
+    let server = Server::start_on(&place, address);
     let access = server.access();
     let isolated = access.config();
     let (_, s3) = isolated.split_once("[s3]").expect("a section");

@@ -16,7 +16,6 @@ const PROXY_LIMIT: u64 = 32 << 20;
 
 #[test]
 fn pushing_a_closure_again_is_one_plan_request() {
-    require_root!();
     let node = TestNode::start();
     let closure = Closure::load("S");
     let proxy = FaultProxy::clean(node.address());
@@ -41,7 +40,6 @@ fn pushing_a_closure_again_is_one_plan_request() {
 
 #[test]
 fn one_changed_file_sends_two_percent_at_most() {
-    require_root!();
     // A file of 1 MiB in 128 MiB is 0.8 %; in 1 GiB, a tenth of that.
     let files = if program::large() { 1024 } else { 128 };
     let node = TestNode::start();
@@ -69,7 +67,6 @@ fn one_changed_file_sends_two_percent_at_most() {
 
 #[test]
 fn no_request_is_longer_than_what_proxies_let_pass() {
-    require_root!();
     let path = directory("p3-limit", 48, 1 << 20, false);
     for (config, limit) in [
         ("", PROXY_LIMIT),
@@ -162,14 +159,12 @@ fn large_paths(name: &str, count: u64) -> Vec<String> {
 /// One path: one batch.
 #[test]
 fn a_killed_client_sends_a_batch_of_requests_twice_at_most() {
-    require_root!();
     let path = directory("p3-client", 48, 1 << 20, false);
     dies("", Victim::Client, &[path], BATCH_UNANSWERED_LEN_MAX);
 }
 
 #[test]
 fn a_killed_server_costs_a_batch_of_requests_at_most() {
-    require_root!();
     let path = directory("p3-server", 48, 1 << 20, false);
     dies("", Victim::Server, &[path], BATCH_UNANSWERED_LEN_MAX);
 }
@@ -177,14 +172,12 @@ fn a_killed_server_costs_a_batch_of_requests_at_most() {
 /// Many paths: as many batches at once as there are jobs, in the memory that all of them share.
 #[test]
 fn a_killed_client_with_many_paths_sends_little_twice() {
-    require_root!();
     let paths = large_paths("p3-client-many", 8);
     dies("", Victim::Client, &paths, UNANSWERED_LEN_MAX);
 }
 
 #[test]
 fn a_killed_server_with_many_paths_costs_little() {
-    require_root!();
     let paths = large_paths("p3-server-many", 8);
     dies("", Victim::Server, &paths, UNANSWERED_LEN_MAX);
 }
@@ -192,7 +185,6 @@ fn a_killed_server_with_many_paths_costs_little() {
 /// At most one request is resent, however small the body limit.
 #[test]
 fn a_death_costs_one_request_at_most() {
-    require_root!();
     const BODY_MAX: usize = 2 << 20;
     let config = format!("[push]\nbody-max = \"{} MiB\"\n", BODY_MAX >> 20);
     let paths = large_paths("p3-one-request", 8);
@@ -204,7 +196,6 @@ fn a_death_costs_one_request_at_most() {
 /// With one job, each path is committed before the next begins.
 #[test]
 fn jobs_sets_the_number_of_paths_in_flight() {
-    require_root!();
     let paths = large_paths("jobs", 4);
     let is_commit = |head: &Head| head.target.ends_with("/commit");
     let push = |node: &TestNode, proxy: &FaultProxy, jobs: &str| {
@@ -239,7 +230,6 @@ fn jobs_sets_the_number_of_paths_in_flight() {
 
 #[test]
 fn compressible_data_is_sent_compressed() {
-    require_root!();
     let text: Vec<u8> = (0..2_000_000)
         .flat_map(|n: u32| format!("line {n}\n").into_bytes())
         .collect();

@@ -61,7 +61,6 @@ fn push_too_much(node: &TestNode, reason: &str) -> (usize, usize) {
 
 #[test]
 fn a_push_that_meets_the_size_cap_keeps_what_arrived() {
-    require_root!();
     let node = TestNode::with_config("[store]\nsize-cap = \"64 MiB\"\npack-size = \"4 MiB\"\n");
     // Pushed paths are evictable at once, like any unpinned path.
     let (_, kept) = push_too_much(&node, "size cap of 67108864 bytes");
@@ -74,7 +73,6 @@ fn a_push_that_meets_the_size_cap_keeps_what_arrived() {
 
 #[test]
 fn a_push_that_meets_a_full_disk_keeps_what_arrived() {
-    require_root!();
     let disk = Disk::tmpfs(96 << 20);
     let config = "[store]\npack-size = \"8 MiB\"\n";
     let node = TestNode::at(&disk.path().join("data"), config);
@@ -85,7 +83,6 @@ fn a_push_that_meets_a_full_disk_keeps_what_arrived() {
 /// A push does not evict the paths it found cached. Other evicted paths stop being served at once.
 #[test]
 fn a_push_does_not_evict_its_cached_paths() {
-    require_root!();
     let node = TestNode::with_config("[store]\nsize-cap = \"40 MiB\"\npack-size = \"4 MiB\"\n");
     let found = random_path("g7-found", 10 << 20);
     let other = random_path("g7-other", 20 << 20);
@@ -108,7 +105,6 @@ fn a_push_does_not_evict_its_cached_paths() {
 /// test: the push held their shared packs, so everything was evicted and no space freed.
 #[test]
 fn closures_that_fit_in_turn_are_pushed_in_turn() {
-    require_root!();
     let node = TestNode::with_config("[store]\nsize-cap = \"50 MiB\"\n");
     let host = NixClient::host();
     let large = host.add_file("g7-turn-large", &Seed::new(6000).bytes(25 << 20));
@@ -130,7 +126,6 @@ fn closures_that_fit_in_turn_are_pushed_in_turn() {
 /// Many small paths in packs that they share, below a cap that is smaller than a pack would be.
 #[test]
 fn small_paths_are_pushed_in_turn_below_a_small_cap() {
-    require_root!();
     const CAP: u64 = 16 << 20;
     let node = TestNode::with_config("[store]\nsize-cap = \"16 MiB\"\n");
     let host = NixClient::host();
@@ -154,7 +149,6 @@ fn small_paths_are_pushed_in_turn_below_a_small_cap() {
 
 #[test]
 fn a_push_beyond_the_quota_sends_nothing() {
-    require_root!();
     let node = TestNode::start();
     let cli = node.cli();
     let configure = |quota: &str| cli.run(&["cache", "configure", "main", "--quota", quota]);
@@ -182,7 +176,6 @@ fn a_push_beyond_the_quota_sends_nothing() {
 
 #[test]
 fn a_path_larger_than_the_cap_fails_alone() {
-    require_root!();
     let node = TestNode::with_config("[store]\nsize-cap = \"40 MiB\"\n");
     let host = NixClient::host();
     let small = host.add_file("p5-cap-small", b"small");
@@ -200,7 +193,6 @@ fn a_path_larger_than_the_cap_fails_alone() {
 /// The size cap applies to bytes on disk, not to NAR size.
 #[test]
 fn a_path_fits_below_the_size_cap_if_it_does_once_compressed() {
-    require_root!();
     let node = TestNode::with_config("[store]\nsize-cap = \"24 MiB\"\npack-size = \"4 MiB\"\n");
     let host = NixClient::host();
     // Distinct lines prevent chunk deduplication.
