@@ -8,6 +8,7 @@ mod names;
 mod partition;
 mod revoke;
 mod stop;
+mod substitute;
 mod tickets;
 mod visible;
 
