@@ -99,19 +99,26 @@ fn check_signed(node: &TestNode, cache: &str, path: &str, key: &KeyPair, count: 
 #[test]
 fn caches_of_attic_are_served_with_the_same_signatures() {
     let attic = AtticServer::start();
-    let (key, private_key) = (KeyPair::generate("g14"), KeyPair::generate("g14-private"));
-    let paths = chain("g14-attic", 6);
+    let (key, private_key) = (
+        KeyPair::generate("migrated"),
+        KeyPair::generate("migrated-private"),
+    );
+    let paths = chain("migrated-attic", 6);
     let public = attic.add_cache(
-        "g14",
+        "migrated",
         &key,
         &Settings {
-            upstream_key_names: "[\"cache.nixos.org-1\", \"g14-private\", \"nobody-1\"]",
+            upstream_key_names: "[\"cache.nixos.org-1\", \"migrated-private\", \"nobody-1\"]",
             retention_period: Some(86_400),
             ..settings(true)
         },
     );
-    let private = attic.add_cache("g14-private", &private_key, &settings(false));
-    let gone = attic.add_cache("g14-gone", &KeyPair::generate("g14-gone"), &settings(true));
+    let private = attic.add_cache("migrated-private", &private_key, &settings(false));
+    let gone = attic.add_cache(
+        "migrated-gone",
+        &KeyPair::generate("migrated-gone"),
+        &settings(true),
+    );
     let deleted = "UPDATE cache SET deleted_at = created_at WHERE id = ?1";
     attic.database.execute(deleted, [gone]).expect("delete it");
     let small = 64 << 10;
@@ -134,7 +141,7 @@ fn caches_of_attic_are_served_with_the_same_signatures() {
         "{dry}"
     );
     assert_eq!(
-        node.api("caches/g14", None).status,
+        node.api("caches/migrated", None).status,
         404,
         "a dry run changes nothing"
     );
@@ -150,12 +157,12 @@ fn caches_of_attic_are_served_with_the_same_signatures() {
         assert_eq!(found[base_name(path)], wanted, "{outcome}");
     }
     for path in [0, 1, 2, 4].map(|number| &paths[number]) {
-        check_signed(&node, "g14", path, &key, 1);
+        check_signed(&node, "migrated", path, &key, 1);
     }
-    check_signed(&node, "g14-private", &paths[5], &private_key, 1);
-    assert_eq!(node.narinfo("g14-private", &paths[5]).status, 404);
+    check_signed(&node, "migrated-private", &paths[5], &private_key, 1);
+    assert_eq!(node.narinfo("migrated-private", &paths[5]).status, 404);
 
-    let view: Value = node.api_get("caches/g14");
+    let view: Value = node.api_get("caches/migrated");
     let nixos = "cache.nixos.org-1:6NCHdD59X431o0gWypbMrAURkbJ16ZPMQFGspcDShjY=";
     assert_eq!(view["public_key"], json!(key.public));
     assert_eq!(view["priority"], 41);
@@ -163,12 +170,15 @@ fn caches_of_attic_are_served_with_the_same_signatures() {
     assert_eq!(view["retention_period"], json!({ "Period": 86_400 }));
     assert_eq!(view["skip_signed_by"], json!([nixos, private_key.public]));
     assert_eq!(view["upstream_key_names"], json!(["nobody-1"]));
-    assert_eq!(node.api_get::<Value>("caches/g14-private")["public"], false);
-    assert_eq!(node.api("caches/g14-gone", None).status, 404);
+    assert_eq!(
+        node.api_get::<Value>("caches/migrated-private")["public"],
+        false
+    );
+    assert_eq!(node.api("caches/migrated-gone", None).status, 404);
 
     // Restore the chunk: only the path that lacked it is imported.
     fs::write(&lacking[2], lost).expect("write a chunk");
-    let again = import(&node, &attic, &["--json", "--cache", "g14"]).succeeds();
+    let again = import(&node, &attic, &["--json", "--cache", "migrated"]).succeeds();
     let found = statuses(&again);
     assert_eq!(found.len(), 5, "{again}");
     for (number, path) in paths[..5].iter().enumerate() {
@@ -181,7 +191,7 @@ fn caches_of_attic_are_served_with_the_same_signatures() {
 
     // Attic's clients need to change only the URL.
     let nix = NixClient::empty()
-        .substituter(&node.url("g14"))
+        .substituter(&node.url("migrated"))
         .trusting(&key.public);
     fetch_verified(&nix, &[&paths[4]]);
 
@@ -197,9 +207,9 @@ fn caches_of_attic_are_served_with_the_same_signatures() {
 #[test]
 fn a_stopped_attic_is_read_without_a_trace() {
     let attic = AtticServer::start();
-    let key = KeyPair::generate("g14-stopped");
-    let cache = attic.add_cache("g14-stopped", &key, &settings(true));
-    let paths = chain("g14-stopped", 2);
+    let key = KeyPair::generate("migrated-stopped");
+    let cache = attic.add_cache("migrated-stopped", &key, &settings(true));
+    let paths = chain("migrated-stopped", 2);
     // Two clients uploaded the same NAR concurrently; one copy later lost a chunk.
     let broken = attic.add_path(cache, &paths[0], "zstd", 100_000);
     fs::remove_file(&broken[1]).expect("lose a chunk");
@@ -223,7 +233,7 @@ fn a_stopped_attic_is_read_without_a_trace() {
         .succeeds()
         .prints("2 imported, 0 already there");
     let nix = NixClient::empty()
-        .substituter(&node.url("g14-stopped"))
+        .substituter(&node.url("migrated-stopped"))
         .trusting(&key.public);
     nix.realise(&[&paths[1]]).succeeds();
     assert!(
@@ -238,7 +248,7 @@ fn a_stopped_attic_is_read_without_a_trace() {
 fn an_existing_cache_keeps_its_key_unless_it_is_empty() {
     let attic = AtticServer::start();
     let (main_key, used_key) = (KeyPair::generate("main"), KeyPair::generate("used"));
-    let paths = chain("g14-there", 3);
+    let paths = chain("migrated-there", 3);
     let main = attic.add_cache("main", &main_key, &settings(true));
     let used = attic.add_cache("used", &used_key, &settings(true));
     attic.add_path(main, &paths[0], "zstd", usize::MAX);
@@ -266,10 +276,10 @@ fn an_existing_cache_keeps_its_key_unless_it_is_empty() {
 fn the_bucket_of_an_attic_is_read_in_place_with_moto() {
     let moto = Moto::start();
     let attic = AtticServer::start();
-    let key = KeyPair::generate("g14-bucket");
-    let cache = attic.add_cache("g14-bucket", &key, &settings(true));
-    let large = random_path("g14-bucket-large", 9_000_000);
-    let mut paths = chain("g14-bucket", 2);
+    let key = KeyPair::generate("migrated-bucket");
+    let cache = attic.add_cache("migrated-bucket", &key, &settings(true));
+    let large = random_path("migrated-bucket-large", 9_000_000);
+    let mut paths = chain("migrated-bucket", 2);
     attic.add_path(cache, &paths[0], "zstd", 20_000);
     let lacking = attic.add_path(cache, &paths[1], "br", 50_000);
     attic.add_path(cache, &large, "none", usize::MAX);
@@ -291,7 +301,7 @@ fn the_bucket_of_an_attic_is_read_in_place_with_moto() {
         .prints("1 of 3 not imported");
     paths[1] = large;
     for path in &paths {
-        check_signed(&node, "g14-bucket", path, &key, 1);
+        check_signed(&node, "migrated-bucket", path, &key, 1);
     }
 }
 
@@ -299,9 +309,9 @@ fn the_bucket_of_an_attic_is_read_in_place_with_moto() {
 #[test]
 fn tables_copied_from_postgres_are_read() {
     let attic = AtticServer::start();
-    let key = KeyPair::generate("g14-postgres");
-    let cache = attic.add_cache("g14-postgres", &key, &settings(false));
-    let paths = chain("g14-postgres", 2);
+    let key = KeyPair::generate("migrated-postgres");
+    let cache = attic.add_cache("migrated-postgres", &key, &settings(false));
+    let paths = chain("migrated-postgres", 2);
     // More than ten chunks, so that text order differs from numeric order.
     attic.add_path(cache, &paths[0], "zstd", 20_000);
     attic.add_path(cache, &paths[1], "zstd", 20_000);
@@ -330,20 +340,20 @@ fn tables_copied_from_postgres_are_read() {
     }
     let node = TestNode::start();
     import(&node, &attic, &[]).succeeds().prints("2 imported");
-    let view: Value = node.api_get("caches/g14-postgres");
+    let view: Value = node.api_get("caches/migrated-postgres");
     assert_eq!(view["public"], false);
     assert_eq!(view["priority"], 41);
     assert_eq!(view["retention_period"], "Global");
     for path in &paths {
-        check_signed(&node, "g14-postgres", path, &key, 1);
+        check_signed(&node, "migrated-postgres", path, &key, 1);
     }
 }
 
 /// Covers every compression format.
 #[test]
 fn a_directory_of_narinfos_is_imported_whole() {
-    let cache = StaticCache::serve("g14-static-1");
-    let paths = chain("g14-static", 6);
+    let cache = StaticCache::serve("migrated-static-1");
+    let paths = chain("migrated-static", 6);
     // Dependencies first, so that each path gets its own compression.
     for (path, compression) in paths
         .iter()
@@ -403,14 +413,14 @@ fn a_directory_is_found_by_its_url_and_must_be_a_cache() {
 /// An HTTP import fetches the closures of the named paths.
 #[test]
 fn closures_are_imported_from_the_web() {
-    let cache = StaticCache::serve("g14-web-1");
-    let (paths, others) = (chain("g14-web", 3), chain("g14-web-other", 1));
+    let cache = StaticCache::serve("migrated-web-1");
+    let (paths, others) = (chain("migrated-web", 3), chain("migrated-web-other", 1));
     cache.add(&[&paths[2], &others[0]], "xz");
     let node = TestNode::start();
     let url = format!("http://{}", cache.address());
     let import = |args: &[&str]| node.run(&[&["import", "nix-cache", &url], args].concat());
     import(&[]).exits_with(2).prints("name the paths to import");
-    let stranger = KeyPair::generate("g14-web-1").public;
+    let stranger = KeyPair::generate("migrated-web-1").public;
     let refused = import(&[&paths[2], "--signed-by", &stranger]).exits_with(1);
     refused.prints("no key that was named signed it");
     let trusted = ["--signed-by", &cache.key.public];

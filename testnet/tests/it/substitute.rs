@@ -123,7 +123,7 @@ fn logs_listings_and_debug_info_come_back() {
     let node = TestNode::start();
     let host = NixClient::host().authorised(&node);
     let url = node.url("main");
-    let drv = host.instantiate("run \"s12-logged\" ''echo a line of the log; echo x > $out''");
+    let drv = host.instantiate("run \"extras-logged\" ''echo a line of the log; echo x > $out''");
     host.realise(&[&drv]).succeeds();
     host.run_ok("nix", &["store", "copy-log", "--to", &url, &drv]);
     // Nix shows a log only of a derivation that the store has.
@@ -139,7 +139,7 @@ fn logs_listings_and_debug_info_come_back() {
         &id[..2],
         &id[2..]
     );
-    let path = built_path("s12-debug", &script);
+    let path = built_path("extras-debug", &script);
     let to = format!("{url}?compression=zstd&write-nar-listing=1&index-debug-info=1");
     host.copy_to(&to, &[&path]).succeeds();
     let get = |target: String| {
@@ -184,7 +184,9 @@ fn upstream_signatures_are_kept() {
     let node = TestNode::start();
     let upstream = KeyPair::generate("upstream-1");
     let host = NixClient::host();
-    let path = host.build("run \"s6-signed\" ''echo x > $out''").remove(0);
+    let path = host
+        .build("run \"metadata-signed\" ''echo x > $out''")
+        .remove(0);
     host.sign(&path, &upstream);
     node.push(&[&path]).succeeds();
     for key in [upstream.public, node.public_key("main")] {
@@ -228,7 +230,7 @@ fn content_addressed_paths_need_no_key() {
 /// or lost what it had.
 #[test]
 fn a_build_goes_on_with_the_next_substituter() {
-    let path = built_path("s1-next", "echo x > $out");
+    let path = built_path("fallback-next", "echo x > $out");
     let next = NextSubstituter::holding(&path);
     let asked = |node: &TestNode| {
         let status = node.status();

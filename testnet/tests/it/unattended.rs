@@ -34,7 +34,7 @@ fn nix_with_hook(dir: &Path, queue: &Path) -> NixClient {
 fn built_paths_are_queued_and_flushed() {
     let (node, dir) = (TestNode::start(), temp_dir());
     let queue: PathBuf = node.data_dir().join("queue");
-    let path = fresh_path(&nix_with_hook(dir.path(), &queue), "p9-flushed");
+    let path = fresh_path(&nix_with_hook(dir.path(), &queue), "hooked-flushed");
     assert_eq!(narinfo_status(&node, &path), 404);
     let cli = node.cli();
     let name = base_name(&path);
@@ -92,7 +92,7 @@ fn a_build_machine_joins_builds_pushes_and_leaves() {
 fn the_hook_acts_as_the_owner_of_the_queue() {
     let dir = temp_dir();
     let queue = dir_of_nobody(dir.path(), "data").join("queue");
-    let path = fresh_path(&nix_with_hook(dir.path(), &queue), "p9-owner");
+    let path = fresh_path(&nix_with_hook(dir.path(), &queue), "hooked-owner");
     let incoming = queue.join("incoming");
     for made in [&queue, &incoming] {
         let metadata = fs::metadata(made).expect("the hook has made it");
@@ -135,11 +135,11 @@ fn the_hook_is_not_led_astray_by_links() {
 #[test]
 fn new_store_paths_are_pushed_automatically() {
     let (node, nix) = (TestNode::start(), NixClient::empty());
-    nix.add_file("p8-before", b"before");
+    nix.add_file("watching-before", b"before");
     let root = nix.physical("/").display().to_string();
     let watch = node.cli().start(&["watch-store", "main", "--store", &root]);
     watch.wait_for_stderr("Pushing new store paths");
-    let path = nix.add_file("p8-new", b"new");
+    let path = nix.add_file("watching-new", b"new");
     until("it to be pushed", || narinfo_status(&node, &path) == 200);
     watch.terminate().succeeds();
 }
@@ -184,7 +184,7 @@ fn a_second_signal_stops_a_watcher_at_once() {
 fn a_watcher_reports_liveness_and_backlog() {
     let (mut node, nix) = (TestNode::start(), NixClient::empty());
     // Create the store to watch.
-    nix.add_file("p8-earlier", b"earlier");
+    nix.add_file("watching-earlier", b"earlier");
     let dir = temp_dir();
     let file = dir.path().join("watcher.prom");
     let [root, metrics] = [&nix.physical("/"), &file].map(|path| path.display().to_string());
@@ -214,7 +214,7 @@ fn a_watcher_reports_liveness_and_backlog() {
         waiting == 0 && pushed_until == seen
     });
     node.kill();
-    let path = nix.add_file("p8-waits", b"waits");
+    let path = nix.add_file("watching-waits", b"waits");
     let later = wait("a path to wait", &|[seen, pushed_until, waiting]| {
         waiting == 1 && pushed_until < seen
     });

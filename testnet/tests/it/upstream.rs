@@ -76,7 +76,7 @@ fn paths_of_two_upstreams_come_through_the_node_once() {
     let compressions = ["xz", "zstd", "bzip2", "gzip", "br", "none"];
     let mut paths = Vec::new();
     for (number, compression) in compressions.into_iter().enumerate() {
-        let path = random_path(&format!("s7-{compression}"), 2 << 20);
+        let path = random_path(&format!("mirror-{compression}"), 2 << 20);
         let upstream = if number % 2 == 0 { &first } else { &second };
         upstream.add(&[&path], compression);
         paths.push(path);
@@ -104,7 +104,7 @@ fn paths_of_two_upstreams_come_through_the_node_once() {
 /// A path without a trusted signature is a miss.
 #[test]
 fn a_path_signed_with_an_unknown_key_is_refused() {
-    let (upstream, path) = upstream_with("s7-unknown-key", 1 << 20, "xz");
+    let (upstream, path) = upstream_with("mirror-unknown-key", 1 << 20, "xz");
     let other = KeyPair::generate("upstream-1");
     let proxy = FaultProxy::clean(upstream.address());
     let node = TestNode::with_config(&config(&[(&proxy, &*other.public)]));
@@ -117,7 +117,7 @@ fn a_path_signed_with_an_unknown_key_is_refused() {
 
 #[test]
 fn status_counts_upstream_hits() {
-    let (upstream, path) = upstream_with("g11-hits", 1000, "xz");
+    let (upstream, path) = upstream_with("metrics-hits", 1000, "xz");
     let proxy = FaultProxy::clean(upstream.address());
     let node = TestNode::with_config(&config(&[(&proxy, &*upstream.key.public)]));
     assert_eq!(narinfo_status(&node, &path), 200);
@@ -158,7 +158,7 @@ fn an_upstream_for_a_missing_cache_is_reported() {
 
 #[test]
 fn the_second_node_of_a_cluster_asks_the_upstream_for_no_nar() {
-    let (upstream, path) = upstream_with("s7-second-node", 5 << 20, "xz");
+    let (upstream, path) = upstream_with("mirror-second-node", 5 << 20, "xz");
     let proxy = FaultProxy::clean(upstream.address());
     let config = config(&[(&proxy, &*upstream.key.public)]);
     let cluster = Cluster::on_loopback(2, &config).join_all();
@@ -179,7 +179,7 @@ fn the_second_node_of_a_cluster_asks_the_upstream_for_no_nar() {
 /// Nix caches NAR URLs for a month. A restarted node must look them up again.
 #[test]
 fn a_nar_url_survives_a_restart() {
-    let (upstream, path) = upstream_with("s7-restart", 3 << 20, "xz");
+    let (upstream, path) = upstream_with("mirror-restart", 3 << 20, "xz");
     for copies in [false, true] {
         let proxy = FaultProxy::clean(upstream.address());
         let mut node = TestNode::with_config(&config(&[(&proxy, &*upstream.key.public)]));
@@ -209,7 +209,7 @@ fn a_nar_url_survives_a_restart() {
 #[test]
 fn an_upstream_rebuild_does_not_change_an_old_url() {
     let (old, new) = (StaticCache::serve("old-1"), StaticCache::serve("new-1"));
-    let path = random_path("s5-changed-mind", 2 << 20);
+    let path = random_path("naming-changed-mind", 2 << 20);
     let hashes = NixClient::host().nar_hashes(&[&path]);
     old.add(&[&path], "xz");
     let changed = FaultProxy::clean(new.address());
@@ -223,7 +223,7 @@ fn an_upstream_rebuild_does_not_change_an_old_url() {
         nix.run_ok("nix", &["path-info", "--store", &front.url("main"), &path]);
         clients.push((node, front, nix));
     }
-    rebuilt("s5-changed-mind", 2 << 20);
+    rebuilt("naming-changed-mind", 2 << 20);
     new.add(&[&path], "xz");
     let (mut node, front, nix) = clients.remove(0);
     assert!(node.stop().success());
@@ -346,9 +346,9 @@ fn a_node_that_stops_does_not_wait_for_an_upstream_that_hangs() {
 #[test]
 fn one_bad_download_hides_a_path_no_longer_than_a_miss() {
     let (bad, good) = (StaticCache::serve("bad-1"), StaticCache::serve("good-1"));
-    let path = random_path("s7-bad-download", 2 << 20);
+    let path = random_path("mirror-bad-download", 2 << 20);
     bad.add(&[&path], "none");
-    rebuilt("s7-bad-download", 2 << 20);
+    rebuilt("mirror-bad-download", 2 << 20);
     good.add(&[&path], "none");
     let file = bad.nar_file(&path);
     let whole = fs::read(&file).expect("read a NAR");
@@ -384,7 +384,7 @@ fn one_bad_download_hides_a_path_no_longer_than_a_miss() {
 /// A client that disconnects does not affect the others.
 #[test]
 fn many_clients_at_once_are_one_download() {
-    let (upstream, path) = upstream_with("s9-one-download", 8 << 20, "none");
+    let (upstream, path) = upstream_with("clients-one-download", 8 << 20, "none");
     let proxy = FaultProxy::new(upstream.address(), |head| Fault::Hold.when(is_nar(head)));
     let node = TestNode::with_config(&config(&[(&proxy, &*upstream.key.public)]));
     assert_eq!(narinfo_status(&node, &path), 200);
@@ -431,7 +431,7 @@ fn no_failure_of_an_upstream_fails_a_build_whose_next_substituter_works() {
             Fault::CutAnswer(70_000).when(is_nar(head))
         }),
     ];
-    let (upstream, path) = upstream_with("s1-upstream-faults", 3 << 20, "xz");
+    let (upstream, path) = upstream_with("fallback-upstream-faults", 3 << 20, "xz");
     let next = NextSubstituter::holding(&path);
     for (name, decide) in rows {
         let proxy = FaultProxy::new(upstream.address(), decide);
@@ -451,7 +451,7 @@ fn no_failure_of_an_upstream_fails_a_build_whose_next_substituter_works() {
 #[test]
 fn a_cut_download_is_resumed_and_the_build_does_not_see_it() {
     for compression in ["none", "xz"] {
-        let (upstream, path) = upstream_with("s1-resumed", 6 << 20, compression);
+        let (upstream, path) = upstream_with("fallback-resumed", 6 << 20, compression);
         let proxy = FaultProxy::new(upstream.address(), |head| {
             let cuts = is_nar(head) && head.number < 4;
             Fault::CutAnswer(1 << 20).when(cuts)
@@ -473,7 +473,7 @@ fn a_cut_download_is_resumed_and_the_build_does_not_see_it() {
 #[test]
 fn a_corrupt_or_changed_nar_never_gets_into_a_store() {
     for compression in ["none", "xz", "zstd"] {
-        let (upstream, path) = upstream_with("s1-corrupt", 4 << 20, compression);
+        let (upstream, path) = upstream_with("fallback-corrupt", 4 << 20, compression);
         let next = NextSubstituter::holding(&path);
         let file = upstream.nar_file(&path);
         let mut bytes = fs::read(&file).expect("read a NAR");

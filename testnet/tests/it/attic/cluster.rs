@@ -21,7 +21,7 @@ fn a_private_path_is_read_from_another_node_with_the_same_token() {
     here.create("customer-a-1", &CreateCache::default())
         .expect("made");
     cluster.wait_writable(1, "customer-a-1");
-    let path = path("c10-attic");
+    let path = path("privacy-attic");
     here.push("customer-a-1", &[&path]).expect("pushed");
     let status = |cache: &str, token: &str| {
         let request = Request::narinfo(cache, &path).token(token);

@@ -27,7 +27,7 @@ fn attics_own_script_passes() {
     attic.login("anon", node, None).expect("logged in");
 
     attic.create("test", &CreateCache::default()).expect("made");
-    let one = path("p1-one");
+    let one = path("compat-one");
     attic.push("test", &[&one]).expect("pushed");
     use_cache(&attic, node, "readonly:test");
     fetches(&attic, node, &[&one]);
@@ -36,7 +36,7 @@ fn attics_own_script_passes() {
     refused(attic.push("anon:test", &[&one]), 401, "Unauthorized");
 
     let many: Vec<String> = (0..10)
-        .map(|number| path(&format!("p1-{number}")))
+        .map(|number| path(&format!("compat-{number}")))
         .collect();
     attic.push("test", &many).expect("pushed");
     fetches(&attic, node, &many);
@@ -67,7 +67,7 @@ fn attics_own_script_passes() {
         .configure("test", CacheConfig::default())
         .expect("configured");
 
-    let other = path("p1-preamble");
+    let other = path("compat-preamble");
     let push = Push {
         force_preamble: true,
         ..Push::default()
@@ -86,7 +86,7 @@ fn attics_own_script_passes() {
 fn a_push_sends_what_the_cache_lacks() {
     let server = Server::start();
     server.create(&["one", "other"]);
-    let (attic, path) = (server.root(), path("p1-again"));
+    let (attic, path) = (server.root(), path("compat-again"));
     let first = attic.push("one", &[&path]).expect("pushed");
     assert_eq!(kinds(&first), [UploadedKind::Uploaded]);
     let again = attic.push("one", &[&path]).expect("pushed");
@@ -107,7 +107,7 @@ fn a_push_beyond_the_quota_is_refused() {
     server
         .node
         .run_ok(&["cache", "configure", "test", "--quota", "100KB"]);
-    let path = path("g7-quota");
+    let path = path("capacity-quota");
     refused(server.root().push("test", &[&path]), 507, "QuotaReached");
 }
 
@@ -117,13 +117,13 @@ fn paths_may_arrive_before_their_references() {
     let server = Server::start();
     server.create(&["test"]);
     let attic = server.root();
-    let names = (0..70).map(|number| format!("p1-a-name-that-takes-some-room-{number}"));
+    let names = (0..70).map(|number| format!("compat-a-name-that-takes-some-room-{number}"));
     let files = NixClient::host().add_files(names.map(|name| (name.clone(), name)));
     let all: Vec<String> = files
         .iter()
         .map(|file| format!("${{builtins.storePath {file}}}"))
         .collect();
-    let top = built_path("p1-top", &format!("echo {} > $out", all.join(" ")));
+    let top = built_path("compat-top", &format!("echo {} > $out", all.join(" ")));
     let alone = Push {
         no_closure: true,
         ..Push::default()
@@ -139,7 +139,7 @@ fn paths_may_arrive_before_their_references() {
 #[test]
 fn paths_signed_upstream_are_skipped() {
     let server = Server::start();
-    let (attic, path) = (server.root(), path("p1-upstream"));
+    let (attic, path) = (server.root(), path("compat-upstream"));
     let key = KeyPair::generate("upstream-7");
     NixClient::host().sign(&path, &key);
     let cache = CreateCache {
@@ -169,7 +169,7 @@ fn old_signatures_and_urls_are_harmless_after_migration() {
     let public_key = node.public_key("main");
     let (key_name, _) = public_key.split_once(':').expect("a name and a key");
     // Unique per run: the host store keeps signatures from earlier runs.
-    let path = path(&format!("p1-moved-{key_name}"));
+    let path = path(&format!("compat-moved-{key_name}"));
     let old = KeyPair::generate(key_name);
     NixClient::host().sign(&path, &old);
     server.root().push("main", &[&path]).expect("pushed");
@@ -256,7 +256,7 @@ fn a_negative_priority_is_valid() {
     };
     attic.create("test", &first).expect("made");
     assert_eq!(attic.info("test").expect("it is there").priority, Some(-1));
-    let path = path("p1-priority");
+    let path = path("compat-priority");
     attic.push("test", &[&path]).expect("pushed");
     use_cache(&attic, node, "test");
     fetches(&attic, node, &[&path]);
@@ -268,7 +268,7 @@ fn a_regenerated_key_is_used() {
     let server = Server::start();
     server.create(&["test"]);
     let (node, attic) = (&server.node, server.root());
-    let (old, new) = (path("p1-old"), path("p1-new"));
+    let (old, new) = (path("compat-old"), path("compat-new"));
     attic.push("test", &[&old]).expect("pushed");
     let before = attic.info("test").expect("it is there").public_key;
     let regenerate = CacheConfig {

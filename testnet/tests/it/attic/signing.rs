@@ -41,7 +41,7 @@ fn copy(node: &TestNode, token: &str, path: &str) -> program::Outcome {
 fn a_push_to_a_keyless_node_is_signed_by_a_key_holder() {
     let cluster = cluster();
     let token = cluster[0].issue_token("ci", &["--pull", "*", "--push", "main"]);
-    let paths = ["c11-attic", "c11-push", "c11-copy"].map(path);
+    let paths = ["signing-attic", "signing-push", "signing-copy"].map(path);
     let attic = user(&cluster[1], Some(&token));
     attic.push("main", &[&paths[0]]).expect("pushed");
     push(&cluster[1], &token, &paths[1]).succeeds();
@@ -63,7 +63,7 @@ fn a_push_to_a_keyless_node_is_signed_by_a_key_holder() {
 #[test]
 fn signing_requires_push_permission() {
     let cluster = cluster();
-    let path = path("c11-refused");
+    let path = path("signing-refused");
     let reader = cluster[0].issue_token("ci", &["--pull", "*"]);
     // Node 1 may not write the cache, so its tokens do not allow it either.
     let own = cluster[1].issue_token("ci", &["--pull", "*", "--push", "main"]);
@@ -87,7 +87,7 @@ fn signing_requires_push_permission() {
 fn a_subjects_pushes_are_quarantined_everywhere() {
     let cluster = Cluster::joined(2);
     let [ci, ops] = ["ci", "ops"].map(|name| cluster[0].issue_token(name, &["--push", "main"]));
-    let paths = ["c12-here", "c12-there", "c12-of-others"].map(path);
+    let paths = ["revoking-here", "revoking-there", "revoking-of-others"].map(path);
     let [here, there, of_others] = &paths;
     push(&cluster[0], &ci, here).succeeds();
     push(&cluster[1], &ci, there).succeeds();

@@ -91,7 +91,7 @@ impl Vault {
 
 #[test]
 fn a_private_cache_answers_strangers_as_if_it_were_not_there() {
-    let vault = Vault::new("p12_read");
+    let vault = Vault::new("secrecy_read");
     let Vault { path, absent, .. } = &vault;
     let hashes = [path, absent].map(|upload| upload.nar_hash().nix32());
     let other_nar = vault.url.replace(&hashes[0], &hashes[1]);
@@ -111,7 +111,7 @@ fn a_private_cache_answers_strangers_as_if_it_were_not_there() {
 
 #[test]
 fn the_attic_api_reveals_nothing_to_strangers() {
-    let vault = Vault::new("p12_api");
+    let vault = Vault::new("secrecy_api");
     let (present, absent) = (vault.path.hash.as_str(), vault.absent.hash.as_str());
     let caches = ["vault", "nowhere"];
     vault.answers_alike("settings", 401, &caches.map(config_request));
@@ -150,7 +150,7 @@ fn the_attic_api_reveals_nothing_to_strangers() {
 /// A path's name and NAR hash are not enough to add it to another cache.
 #[test]
 fn a_hash_is_no_proof_of_possession() {
-    let vault = Vault::new("p12_possession");
+    let vault = Vault::new("secrecy_possession");
     vault.server.create(&["other"]);
     let Vault { server, path, .. } = &vault;
     let token = server.key.sign(&Claims::new("thief").allow("other", "r w"));

@@ -58,7 +58,7 @@ fn one_entry_of_a_token_decides() {
         (vec![("*", "r w"), ("team-x", "")], "team-x", 401, 401),
     ];
     for (entries, cache, pull, push) in rows {
-        let mut claims = Claims::new("g13");
+        let mut claims = Claims::new("tester");
         for (pattern, rights) in &entries {
             claims = claims.allow(pattern, rights);
         }
@@ -88,13 +88,13 @@ fn rights_are_separate() {
     for (right, request, _) in &requests {
         let others = ["r", "w", "d", "cc", "cr", "cq", "cd"];
         for other in others.into_iter().filter(|other| other != right) {
-            let claims = Claims::new("g13").allow("test", other);
+            let claims = Claims::new("tester").allow("test", other);
             let status = server.status(request.clone(), &claims);
             assert_eq!(status, 403, "{other} for what takes {right}");
         }
     }
     for (right, request, status) in requests {
-        let claims = Claims::new("g13").allow("test", right);
+        let claims = Claims::new("tester").allow("test", right);
         assert_eq!(server.status(request, &claims), status, "{right}");
     }
 }
@@ -105,7 +105,7 @@ fn token_validity_period_is_enforced() {
     let claims = |nbf: Option<u64>, exp: Option<u64>| Claims {
         nbf,
         exp,
-        ..Claims::all("g13")
+        ..Claims::all("tester")
     };
     let (now, hour) = (unix_time().as_secs(), 3600);
     let rows = [
@@ -125,14 +125,14 @@ fn token_validity_period_is_enforced() {
 
 #[test]
 fn token_issuer_and_audience_are_enforced() {
-    let key = TokenKey::hs256(&mut Seed::for_test("g13_iss"));
+    let key = TokenKey::hs256(&mut Seed::for_test("tester_iss"));
     let free = TestNode::with_config(&accepting(&[&key]));
     let bound = "token-issuer = \"https://id.example\"\ntoken-audiences = [\"cache\", \"ci\"]\n";
     let bound = TestNode::with_config(&(accepting(&[&key]) + bound));
     let claims = |iss: Option<&str>, aud| Claims {
         iss: iss.map(str::to_owned),
         aud,
-        ..Claims::all("g13")
+        ..Claims::all("tester")
     };
     let issuer = Some("https://id.example");
     let rows = [
@@ -157,7 +157,7 @@ fn token_issuer_and_audience_are_enforced() {
 /// rotation.
 #[test]
 fn several_keys_are_accepted_at_once() {
-    let seed = &mut Seed::for_test("g13_keys");
+    let seed = &mut Seed::for_test("tester_keys");
     let keys = [
         TokenKey::hs256(seed),
         TokenKey::hs256(seed),
@@ -168,10 +168,10 @@ fn several_keys_are_accepted_at_once() {
     ];
     let others = [TokenKey::hs256(seed), TokenKey::rs256(RsaFile::Private)];
     let node = TestNode::with_config(&accepting(&keys.each_ref()));
-    let token_status = |key: &TokenKey| token_status(&node, &key.sign(&Claims::all("g13")));
+    let token_status = |key: &TokenKey| token_status(&node, &key.sign(&Claims::all("tester")));
     assert_eq!(keys.each_ref().map(token_status), [404; 6]);
     assert_eq!(others.each_ref().map(token_status), [401; 2]);
-    let attic = user(&node, Some(&keys[4].sign(&Claims::all("g13"))));
+    let attic = user(&node, Some(&keys[4].sign(&Claims::all("tester"))));
     refused(attic.info("nowhere"), 404, "NoSuchCache");
 }
 
@@ -179,9 +179,9 @@ fn several_keys_are_accepted_at_once() {
 #[test]
 fn a_token_cannot_choose_how_it_is_verified() {
     let rsa = TokenKey::rs256(RsaFile::PublicPem);
-    let hmac = TokenKey::hs256(&mut Seed::for_test("g13_confused"));
+    let hmac = TokenKey::hs256(&mut Seed::for_test("tester_confused"));
     let node = TestNode::with_config(&accepting(&[&rsa, &hmac]));
-    let claims = Claims::all("g13");
+    let claims = Claims::all("tester");
     let good = rsa.sign(&claims);
     assert_eq!(token_status(&node, &good), 404);
 
@@ -227,9 +227,9 @@ fn a_bad_token_does_not_close_a_public_cache() {
     let expired = Claims {
         exp: Some(unix_time().as_secs() - 3600),
         nbf: None,
-        ..Claims::all("g13")
+        ..Claims::all("tester")
     };
-    for claims in [expired, Claims::new("g13").allow("else", "r")] {
+    for claims in [expired, Claims::new("tester").allow("else", "r")] {
         for request in [Request::get("/main/nix-cache-info"), config_request("main")] {
             assert_eq!(server.status(request, &claims), 200, "{claims:?}");
         }

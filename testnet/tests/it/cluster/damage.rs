@@ -100,8 +100,8 @@ const EQUAL_MAX: Duration = Duration::from_secs(180);
 #[test]
 fn verify_repair_fetches_what_is_damaged_from_peers() {
     let cluster = Cluster::joined(2);
-    let kept = random_path("g8-repair", 6 << 20);
-    let lost = random_path("g8-repair-lost", 6 << 20);
+    let kept = random_path("repairing-repair", 6 << 20);
+    let lost = random_path("repairing-repair-lost", 6 << 20);
     cluster[0].push(&[&kept]).succeeds();
     all_answer(&cluster, &[1], &kept, 200);
     super::realise(&cluster, 1, &[&kept]);

@@ -14,7 +14,7 @@ use crate::support::narinfo_status;
 fn a_late_node_serves_what_the_cluster_has() {
     let mut cluster = Cluster::joined(3);
     let paths: Vec<String> = (0..20)
-        .map(|number| random_path(&format!("c1-late-{number}"), 200_000))
+        .map(|number| random_path(&format!("joining-late-{number}"), 200_000))
         .collect();
     cluster[0].push(&paths).succeeds();
     // The node that received the push will be down, so another member admits the late node.
@@ -40,7 +40,7 @@ fn a_late_node_serves_what_the_cluster_has() {
     cluster[late].crash_and_restart();
     cluster.wait_connected(&[1, 2, late]);
     // The ticket grants read access only.
-    let own = random_path("c1-late-own", 1000);
+    let own = random_path("joining-late-own", 1000);
     cluster[late].push(&[&own]).fails();
     assert_eq!(narinfo_status(&cluster[1], &own), 404);
 }
@@ -98,7 +98,7 @@ fn join_starts_a_node_where_none_runs() {
 #[test]
 fn joining_keeps_the_paths_that_a_node_has() {
     let cluster = Cluster::new(3);
-    let own = random_path("c1-own", 1000);
+    let own = random_path("joining-own", 1000);
     cluster[2].push(&[&own]).succeeds();
     let (key, own_key) = (cluster[0].public_key("main"), cluster[2].public_key("main"));
     let ticket = cluster.invite(0, &["--uses", "2"]);
@@ -122,15 +122,15 @@ fn joining_keeps_the_paths_that_a_node_has() {
 #[test]
 fn a_node_that_leaves_keeps_what_it_has() {
     let cluster = Cluster::joined(3);
-    let had = random_path("c1-had", 1 << 20);
-    let only_here = random_path("c1-only-here", 1 << 20);
+    let had = random_path("joining-had", 1 << 20);
+    let only_here = random_path("joining-only-here", 1 << 20);
     cluster[0].push(&[&had]).succeeds();
     cluster[2].push(&[&only_here]).succeeds();
     all_answer(&cluster, &[2], &had, 200);
     realise(&cluster, 2, &[&had]);
     cluster.wait_held(2, 2 << 20);
     // A path pushed just before leaving is handed over too.
-    let just_now = random_path("c1-just-now", 1 << 20);
+    let just_now = random_path("joining-just-now", 1 << 20);
     cluster[2].push(&[&just_now]).succeeds();
     let reply = cluster[2].cli().json(&["leave", "--no-confirm"]);
     assert_eq!(reply["only_here"], 0, "{reply}");
@@ -140,10 +140,10 @@ fn a_node_that_leaves_keeps_what_it_has() {
     realise(&cluster, 2, &[&had]);
     // Paths held only by node 2 were handed over before it left.
     realise(&cluster, 1, &[&only_here, &just_now]);
-    let after = spread(&cluster, 0, &[1], "c1-after", 1 << 20);
+    let after = spread(&cluster, 0, &[1], "joining-after", 1 << 20);
     assert_eq!(narinfo_status(&cluster[2], &after), 404);
     // The node no longer has the cluster cache's key.
-    let pushed = cluster[2].push(&[&random_path("c1-without-key", 1000)]);
+    let pushed = cluster[2].push(&[&random_path("joining-without-key", 1000)]);
     let wanted = "this node does not have the key of cache main";
     pushed.exits_with(1).prints(wanted);
 }
@@ -202,7 +202,7 @@ fn a_departed_node_is_listed_as_left_and_not_counted() {
 #[test]
 fn the_cluster_key_holder_needs_a_flag_to_leave() {
     let cluster = Cluster::joined(2);
-    let alone = random_path("c1-alone", 1 << 20);
+    let alone = random_path("joining-alone", 1 << 20);
     let founder = cluster[0].cli();
     let refused = founder.run(&["leave", "--no-confirm"]);
     refused.exits_with(1).prints("--delete-cluster-key");

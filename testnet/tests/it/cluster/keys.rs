@@ -70,8 +70,8 @@ fn secret_of(node: &TestNode) -> Secrets {
 #[test]
 fn signers_sign_once_and_others_serve_what_they_signed() {
     let cluster = cluster();
-    let by_founder = random_path("c11-one", 100_000);
-    let by_writer = random_path("c11-two", 100_000);
+    let by_founder = random_path("signing-one", 100_000);
+    let by_writer = random_path("signing-two", 100_000);
     cluster[0].push(&[&by_founder]).succeeds();
     cluster[1].push(&[&by_writer]).succeeds();
     let key = cluster[0].public_key("main");
@@ -82,7 +82,7 @@ fn signers_sign_once_and_others_serve_what_they_signed() {
     // The reader's Nix takes both, signed by a key that its node does not have.
     realise(&cluster, 2, &[&by_founder, &by_writer]);
     assert!(!cluster[2].data_dir().join("keys/main.key").exists());
-    let own = random_path("c11-own", 1000);
+    let own = random_path("signing-own", 1000);
     cluster[2].push(&[&own]).fails();
 
     let secret = secret_of(&cluster[0]);
@@ -100,8 +100,8 @@ fn signers_sign_once_and_others_serve_what_they_signed() {
 #[test]
 fn an_imported_key_signs_old_and_new_paths_on_all_signers() {
     let cluster = cluster();
-    let old_one = random_path("c11-old-one", 1000);
-    let old_two = random_path("c11-old-two", 1000);
+    let old_one = random_path("signing-old-one", 1000);
+    let old_two = random_path("signing-old-two", 1000);
     cluster[0].push(&[&old_one]).succeeds();
     cluster[1].push(&[&old_two]).succeeds();
     all_answer(&cluster, &[0, 1, 2], &old_two, 200);
@@ -121,7 +121,7 @@ fn an_imported_key_signs_old_and_new_paths_on_all_signers() {
         let secret = fs::read_to_string(cluster[1].data_dir().join("keys/main.key")).ok()?;
         (secret.trim() == imported.secret()).then_some(())
     });
-    let new = random_path("c11-new", 1000);
+    let new = random_path("signing-new", 1000);
     cluster[1].push(&[&new]).succeeds();
     wait_signers(&cluster, &new, &[&before, &imported.public]);
     // The reader has neither secret key, yet serves clients that trust either.
@@ -137,8 +137,8 @@ fn an_imported_key_signs_old_and_new_paths_on_all_signers() {
 fn a_rotation_keeps_old_signatures_for_the_given_period() {
     let cluster = cluster();
     let paths = [
-        random_path("c11-rotate-one", 1000),
-        random_path("c11-rotate-two", 1000),
+        random_path("signing-rotate-one", 1000),
+        random_path("signing-rotate-two", 1000),
     ];
     cluster[0].push(&[&paths[0]]).succeeds();
     cluster[1].push(&[&paths[1]]).succeeds();
@@ -170,7 +170,7 @@ fn a_rotation_keeps_old_signatures_for_the_given_period() {
     // Members receive each new key, even after earlier ones expired.
     cluster[0].run_ok(&rotate);
     let fourth = key_name(&cluster[0].public_key("main"));
-    let third_path = random_path("c11-rotate-three", 1000);
+    let third_path = random_path("signing-rotate-three", 1000);
     cluster[1].push(&[&third_path]).succeeds();
     for node in 0..3 {
         let what = format!("node {node} to serve what a member signed with the fourth key");
@@ -237,9 +237,9 @@ fn trusted(lines: &str) -> Vec<String> {
 fn a_push_during_a_partition_survives_key_rotation() {
     let mut cluster = Cluster::joined(3);
     let first = cluster[0].public_key("main");
-    let before = spread(&cluster, 1, &[0, 1, 2], "c11-before-partition", 1000);
+    let before = spread(&cluster, 1, &[0, 1, 2], "signing-before-partition", 1000);
     cluster.network().cut(1);
-    let behind = random_path("c11-behind-partition", 1000);
+    let behind = random_path("signing-behind-partition", 1000);
     cluster[1].push(&[&behind]).succeeds();
     cluster[0].run_ok(&["key", "rotate", "main", "--no-confirm", "--keep-old", "1s"]);
     let second = cluster[0].public_key("main");
@@ -261,8 +261,8 @@ fn a_push_during_a_partition_survives_key_rotation() {
 #[test]
 fn a_writer_that_rejoins_as_reader_does_not_sign() {
     let cluster = Cluster::joined(2);
-    let before = random_path("c11-as-writer", 1000);
-    let after = random_path("c11-as-reader", 1000);
+    let before = random_path("signing-as-writer", 1000);
+    let after = random_path("signing-as-reader", 1000);
     cluster[1].push(&[&before]).succeeds();
     all_answer(&cluster, &[0], &before, 200);
     cluster[1].run_ok(&["leave", "--no-confirm"]);

@@ -29,7 +29,10 @@ fn caches_named(cluster: &Cluster, node: usize, name: &str) -> BTreeMap<String, 
 fn caches_of_one_name_from_both_sides_of_a_partition_are_both_served() {
     let mut cluster = Cluster::joined(3);
     cluster.network().partition(&[&[2]]);
-    let paths = [random_path("c9-bar-0", 1000), random_path("c9-bar-2", 1000)];
+    let paths = [
+        random_path("partition-bar-0", 1000),
+        random_path("partition-bar-2", 1000),
+    ];
     for (node, path) in [0, 2].into_iter().zip(&paths) {
         cluster[node].run_ok(&["cache", "create", "bar"]);
         cluster[node].run_ok(&["push", "bar", path]);
@@ -81,7 +84,7 @@ fn caches_of_one_name_from_both_sides_of_a_partition_are_both_served() {
     for (key, writer) in [(&keys[0], 2), (&keys[1], 0), (&keys[0], 1), (&keys[1], 1)] {
         let name = &names[writer][key];
         cluster.wait_writable(writer, name);
-        let pushed = random_path(&format!("c9-bar-{writer}-{name}"), 1000);
+        let pushed = random_path(&format!("partition-bar-{writer}-{name}"), 1000);
         cluster[writer].run_ok(&["push", name, &pushed]);
         for (node, names) in names.iter().enumerate() {
             for (other, name) in names {
@@ -120,7 +123,7 @@ fn a_rejoining_node_has_the_same_caches() {
     };
     let before = names(&cluster);
     assert_eq!(before.len(), 3, "{before:?}");
-    let had = random_path("c1-back-had", 1000);
+    let had = random_path("joining-back-had", 1000);
     for cache in ["foo", "main", "mine"] {
         cluster[1].run_ok(&["push", cache, &had]);
     }
@@ -128,7 +131,10 @@ fn a_rejoining_node_has_the_same_caches() {
     for round in 0..3 {
         let leave = cluster[1].cli().json(&["leave", "--no-confirm"]);
         assert_eq!(leave["only_here"], 0, "{leave}");
-        let (own, theirs) = (format!("c1-back-own-{round}"), format!("c1-back-{round}"));
+        let (own, theirs) = (
+            format!("joining-back-own-{round}"),
+            format!("joining-back-{round}"),
+        );
         let own = random_path(&own, 1000);
         let theirs = random_path(&theirs, 1000);
         cluster[1].run_ok(&["push", "mine", &own]);

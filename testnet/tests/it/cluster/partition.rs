@@ -13,14 +13,14 @@ use crate::support::{assert_within, narinfo_status};
 #[test]
 fn both_sides_of_a_partition_go_on_and_agree_afterwards() {
     let mut cluster = Cluster::joined(4);
-    let before = spread(&cluster, 0, &[0, 1, 2, 3], "c9-before", 1 << 20);
+    let before = spread(&cluster, 0, &[0, 1, 2, 3], "partition-before", 1 << 20);
     realise(&cluster, 3, &[&before]);
     cluster.wait_listed(1);
     cluster.wait_held(3, 1 << 20);
 
     cluster.network().partition(&[&[2, 3]]);
-    let left = random_path("c9-left", 1 << 20);
-    let right = random_path("c9-right", 1 << 20);
+    let left = random_path("partition-left", 1 << 20);
+    let right = random_path("partition-right", 1 << 20);
     cluster[0].push(&[&left]).succeeds();
     cluster[2].push(&[&right]).succeeds();
     all_answer(&cluster, &[0, 1], &left, 200);
@@ -55,7 +55,7 @@ fn both_sides_of_a_partition_go_on_and_agree_afterwards() {
 fn a_new_key_restores_no_removed_path() {
     let mut cluster = Cluster::joined(4);
     let [kept, removed, wrong] =
-        ["p15-kept", "p15-removed", "p15-wrong"].map(|name| random_path(name, 1000));
+        ["removal-kept", "removal-removed", "removal-wrong"].map(|name| random_path(name, 1000));
     cluster[0].push(&[&kept, &removed]).succeeds();
     cluster[3].push(&[&wrong]).succeeds();
     for path in [&kept, &removed, &wrong] {
@@ -92,8 +92,8 @@ fn a_new_key_restores_no_removed_path() {
 fn a_path_from_nix_copy_keeps_its_references() {
     let mut cluster = Cluster::joined(2);
     let built = NixClient::host().build(
-        "let needed = run \"p15-needed\" ''echo needed > $out''; in \
-         [ needed (run \"p15-needing\" ''echo ${needed} > $out'') ]",
+        "let needed = run \"removal-needed\" ''echo needed > $out''; in \
+         [ needed (run \"removal-needing\" ''echo ${needed} > $out'') ]",
     );
     let [needed, needing] = &built[..] else {
         panic!("{built:?}");

@@ -11,7 +11,7 @@ fn a_push_is_visible_here_at_once_and_on_every_connected_node_soon() {
     let cluster = Cluster::joined(5);
     for round in 0..10 {
         let node = round % cluster.size();
-        let path = random_path(&format!("p11-{round}"), 100_000);
+        let path = random_path(&format!("visible-{round}"), 100_000);
         cluster[node].push(&[&path]).succeeds();
         assert_eq!(
             narinfo_status(&cluster[node], &path),

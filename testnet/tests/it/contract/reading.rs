@@ -46,7 +46,7 @@ impl Filled {
 /// A complete narinfo, which names a NAR by its contents.
 #[test]
 fn a_narinfo_has_every_field_and_a_signature() {
-    let Filled { node, upload } = &Filled::new("s6");
+    let Filled { node, upload } = &Filled::new("metadata");
     let response = node.get(&upload.narinfo_target("main"));
     assert_eq!(response.header("content-type"), Some("text/x-nix-narinfo"));
     let fields = response.fields();
@@ -67,7 +67,7 @@ fn a_narinfo_has_every_field_and_a_signature() {
 /// Clients and proxies may keep a NAR for ever and must ask again about a narinfo.
 #[test]
 fn nars_are_immutable_and_narinfos_are_revalidated() {
-    let filled = &Filled::new("s14");
+    let filled = &Filled::new("caching");
     let nar = filled.head(&filled.nar_target());
     let cache_control = nar.header("cache-control").expect("cache-control on a NAR");
     assert!(
@@ -148,7 +148,7 @@ fn nix_cache_info_is_what_every_nix_version_can_read() {
 /// Every form of range that clients send, on the frame stream and on the plain NAR.
 #[test]
 fn ranges_are_exact_and_resumable() {
-    let filled = &Filled::new("s4_ranges");
+    let filled = &Filled::new("ranged_ranges");
     let frames = filled.nar_target();
     for target in [frames.as_str(), frames.trim_end_matches(".zst")] {
         let whole = filled.get(target);
@@ -191,7 +191,7 @@ fn ranges_are_exact_and_resumable() {
 /// Ranges that cannot be answered, and those that a server may ignore.
 #[test]
 fn impossible_ranges_get_416_and_senseless_ones_the_whole() {
-    let filled = &Filled::new("s4_odd_ranges");
+    let filled = &Filled::new("ranged_odd_ranges");
     let target = filled.nar_target();
     let whole = filled.get(&target);
     let len = whole.body.len();
@@ -245,7 +245,7 @@ fn impossible_ranges_get_416_and_senseless_ones_the_whole() {
 /// A partial download can be resumed after a restart.
 #[test]
 fn nar_bytes_are_the_same_after_a_restart_and_on_another_node() {
-    let mut filled = Filled::new("g2");
+    let mut filled = Filled::new("restart");
     let target = filled.nar_target();
     let before = filled.get(&target);
     filled.node.crash_and_restart();
@@ -267,7 +267,7 @@ fn nar_bytes_are_the_same_after_a_restart_and_on_another_node() {
 /// A narinfo cached by a client never leads to different bytes.
 #[test]
 fn replacing_a_path_never_changes_what_an_old_url_gives() {
-    let filled = &Filled::new("s5");
+    let filled = &Filled::new("naming");
     let (node, old) = (&filled.node, &filled.upload);
     let old_target = filled.nar_target();
     let old_body = filled.get(&old_target).body;
@@ -290,7 +290,7 @@ fn replacing_a_path_never_changes_what_an_old_url_gives() {
 
 #[test]
 fn reads_are_answered_200_or_404_at_once() {
-    let filled = &Filled::new("s1");
+    let filled = &Filled::new("fallback");
     let hash = &filled.upload.hash;
     let absent = "0".repeat(32);
     let targets = [
@@ -334,7 +334,7 @@ fn reads_are_answered_200_or_404_at_once() {
 /// Covers hits and misses during uploads, GC and verification.
 #[test]
 fn narinfo_p99_is_below_500_ms_while_the_node_works() {
-    let filled = &Filled::new("s1_p99");
+    let filled = &Filled::new("fallback_p99");
     let hit = &filled.upload.narinfo_target("main");
     let done = &AtomicBool::new(false);
     let working = || !done.load(Ordering::Relaxed);
@@ -396,7 +396,7 @@ fn and_s3_a_lost_pack_is_a_404_before_the_first_byte() {
 /// Aborted downloads do not affect concurrent ones.
 #[test]
 fn readers_do_not_disturb_each_other() {
-    let filled = &Filled::new("s9");
+    let filled = &Filled::new("clients");
     let target = filled.nar_target();
     let whole = filled.get(&target).body;
     in_parallel(0..24, |number| {
@@ -411,7 +411,7 @@ fn readers_do_not_disturb_each_other() {
 /// A listing is what Nix would have uploaded, and its offsets are right.
 #[test]
 fn a_listing_has_correct_file_offsets() {
-    let filled = &Filled::new("s12");
+    let filled = &Filled::new("extras");
     let response = filled.get(&format!("/main/{}.ls", filled.upload.hash));
     assert_eq!(response.status, 200);
     assert_eq!(response.header("content-type"), Some("application/json"));
@@ -455,7 +455,7 @@ fn metrics_are_there_before_anything_happened() {
 
 #[test]
 fn metrics_count_what_happened() {
-    let filled = &Filled::new("g11");
+    let filled = &Filled::new("metrics");
     let Filled { node, upload } = filled;
     node.read_whole(&upload.path());
     assert_eq!(node.read(&"0".repeat(32)), Served::Absent);

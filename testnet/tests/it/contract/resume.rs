@@ -53,12 +53,12 @@ fn check(test: &str, cuts: usize, after: u64) {
 
 #[test]
 fn a_download_cut_once_is_resumed() {
-    check("s4-cut-once", 1, 10_000_001);
+    check("ranged-cut-once", 1, 10_000_001);
 }
 
 #[test]
 fn a_download_cut_three_times_is_resumed() {
-    check("s4-cut-thrice", 3, 5_000_011);
+    check("ranged-cut-thrice", 3, 5_000_011);
 }
 
 /// A node that is killed in mid-download and started again serves the rest.
@@ -66,7 +66,7 @@ fn a_download_cut_three_times_is_resumed() {
 fn a_download_outlives_a_crash_of_the_node() {
     let mut node = TestNode::start();
     let contents = Seed::new(44).bytes(24 << 20);
-    let path = NixClient::host().add_file("s4-crash", &contents);
+    let path = NixClient::host().add_file("ranged-crash", &contents);
     node.push(&[&path]).succeeds();
     // The proxy outlives the node, so that the client sees one address.
     let first = AtomicBool::new(true);

@@ -62,7 +62,7 @@ fn assert_unpublishable_as(
 #[test]
 fn an_upload_becomes_visible_with_its_narinfo() {
     let node = &TestNode::start();
-    let mut seed = Seed::for_test("s15");
+    let mut seed = Seed::for_test("copying");
     for upload in [
         Upload::file(&mut seed, "plain", "plain"),
         Upload::file(&mut seed, "empty", "").zstd(),
@@ -446,7 +446,7 @@ fn content_encoding_on_a_narinfo_is_decoded_or_refused() {
 #[test]
 fn five_hundred_concurrent_uploads_all_succeed() {
     let node = &TestNode::start();
-    let mut seed = Seed::for_test("g9");
+    let mut seed = Seed::for_test("crash");
     let uploads = Upload::many(&mut seed, "small", 500, 9000);
     in_parallel(0..uploads.len(), |n| node.publish("main", &uploads[n]));
     for upload in &uploads {

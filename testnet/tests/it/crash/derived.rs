@@ -27,7 +27,7 @@ const WAYS: [&str; 5] = ["empty", "half", "zeros", "noise", "flipped"];
 /// Regression test: 22 of 60 damaged data directories permanently prevented startup.
 #[test]
 fn damaged_rebuildable_files_do_not_prevent_startup() {
-    let mut seed = Seed::for_test("g8 derived");
+    let mut seed = Seed::for_test("repairing derived");
     let mut node = TestNode::founding(ISOLATED);
     node.issue_token("somebody", &["--pull", "main"]);
     node.run_ok(&["invite"]);

@@ -65,7 +65,7 @@ fn the_size_cap_holds_at_every_moment_under_concurrent_uploads() {
 fn the_size_cap_is_never_exceeded_by_more_than_one_percent() {
     const CAP: u64 = 64 << 20;
     let node = &TestNode::with_config("[store]\nsize-cap = \"64 MiB\"\npack-size = \"4 MiB\"\n");
-    let mut seed = Seed::for_test("g7");
+    let mut seed = Seed::for_test("capacity");
     let mut highest = 0;
     let mut uploads = Vec::new();
     for number in 0..200 {
@@ -94,7 +94,7 @@ fn a_path_larger_than_the_cap_leaves_the_cache_as_it_was() {
     const CAP: u64 = 40 << 20;
     let node = TestNode::with_config("[store]\nsize-cap = \"40 MiB\"\n");
     let (address, token) = (node.address(), &node.token());
-    let mut seed = Seed::for_test("g7_larger");
+    let mut seed = Seed::for_test("capacity_larger");
     let small = Upload::many(&mut seed, "small", 8, 1 << 20);
     for upload in &small {
         native::push(address, token, upload).expect("it fits");
@@ -137,7 +137,7 @@ fn nix_copy_of_a_closure_larger_than_the_cap_fails() {
         let mut expression = "builtins.storeDir".to_owned();
         for number in 0..paths {
             expression = format!(
-                "run \"g7-copy-{name}-{number}\" ''echo ${{{expression}}} > $out; \
+                "run \"capacity-copy-{name}-{number}\" ''echo ${{{expression}}} > $out; \
                  head -c 4000000 /dev/urandom >> $out''"
             );
         }

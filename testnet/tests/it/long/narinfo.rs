@@ -103,8 +103,10 @@ fn compare(node: &TestNode, known: &Value) {
 fn every_field_of_every_path_is_the_one_that_nix_knows() {
     let host = NixClient::host();
     let closure = Closure::load("S");
-    let signed = host.build("run \"s6-fields\" ''echo x > $out''").remove(0);
-    let key = KeyPair::generate("s6-upstream-1");
+    let signed = host
+        .build("run \"metadata-fields\" ''echo x > $out''")
+        .remove(0);
+    let key = KeyPair::generate("metadata-upstream-1");
     host.sign(&signed, &key);
     let odd = odd_paths::add(&host);
     let mut roots: Vec<&str> = odd.iter().map(String::as_str).collect();

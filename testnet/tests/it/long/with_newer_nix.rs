@@ -192,7 +192,7 @@ fn nix_looks_into_the_node_without_downloading_all_of_it() {
 fn nix_comes_back_for_a_nar_after_a_restart() {
     for newer in Newer::all() {
         let upstream = StaticCache::serve("upstream-1");
-        let path = &random_path("s7-newer", 1_000_000);
+        let path = &random_path("mirror-newer", 1_000_000);
         upstream.add(&[path], "xz");
         let proxy = FaultProxy::clean(upstream.address());
         let mut node = TestNode::with_config(&config(&[(&proxy, &*upstream.key.public)]));

@@ -227,7 +227,7 @@ fn a_private_cache_outlives_every_node() {
     let access = server.access();
     let keeper = TestNode::founding(&access.config());
     keeper.run_ok(&["cache", "create", VAULT, "--private"]);
-    let path = random_path("c7-geheim", 300_000);
+    let path = random_path("durability-geheim", 300_000);
     keeper.push_durably(VAULT, &path);
     let narinfo = |node: &TestNode| {
         let answer = node.send_as_admin(Request::narinfo(VAULT, &path));
@@ -278,7 +278,7 @@ fn a_private_cache_outlives_every_node() {
     assert_eq!(secrets.known_to(&outsider), BTreeSet::new());
     assert_eq!(narinfo(&outsider), None);
     // New pushes are signed with the same key.
-    let later = random_path("c7-later", 1_000);
+    let later = random_path("durability-later", 1_000);
     node.push_durably(VAULT, &later);
     assert_eq!(node.public_key(VAULT), trusted);
 }
@@ -297,7 +297,7 @@ fn copy(node: &TestNode, cache: &str, path: &str) -> NixClient {
 #[test]
 fn killed_at_any_request_it_loses_and_leaks_nothing() {
     let server = Server::start();
-    let path = random_path("c7-kill", 300_000);
+    let path = random_path("durability-kill", 300_000);
     for fault in [Fault::Hold, Fault::LoseAnswer] {
         for at in 0.. {
             let seen = Arc::new(AtomicUsize::new(0));
@@ -339,7 +339,7 @@ fn an_outage_delays_and_breaks_nothing_with_garage() {
     let mut garage = Garage::start();
     let access = garage.access().clone();
     let keeper = TestNode::founding(&access.config());
-    let path = random_path("c7-outage", 300_000);
+    let path = random_path("durability-outage", 300_000);
     garage.kill();
     let waited = push_within(&keeper, "3s", &path).exits_with(1);
     assert!(waited.stderr.contains("not durable: "), "{}", waited.stderr);
@@ -374,7 +374,7 @@ fn a_member_reads_from_the_bucket_when_no_node_has_a_path() {
     let member = TestNode::with_config(&access.config());
     let ticket = keeper.run_ok(&["invite"]).stdout;
     member.run_ok(&["join", ticket.trim()]);
-    let path = random_path("c7-member", 3_000_000);
+    let path = random_path("durability-member", 3_000_000);
     keeper.push_durably("main", &path);
     until("the member to receive the record", || {
         member.view().paths == 1
@@ -395,7 +395,7 @@ fn a_member_reads_from_the_bucket_when_no_node_has_a_path() {
 fn a_path_comes_from_the_nearest_that_has_it() {
     let server = Server::start();
     let access = server.access();
-    let upstream = StaticCache::serve("s2-1");
+    let upstream = StaticCache::serve("lookup-1");
     let proxy = FaultProxy::clean(upstream.address());
     let upstreams = upstream::config(&[(&proxy, &*upstream.key.public)]);
     let config = one_copy(access) + &upstreams;
@@ -406,7 +406,12 @@ fn a_path_comes_from_the_nearest_that_has_it() {
     for member in [&other, &node] {
         member.run_ok(&["join", ticket.trim()]);
     }
-    let paths = ["s2-local", "s2-peer", "s2-bucket", "s2-upstream"];
+    let paths = [
+        "lookup-local",
+        "lookup-peer",
+        "lookup-bucket",
+        "lookup-upstream",
+    ];
     let paths = paths.map(|name| random_path(name, 100_000));
     upstream.add(&paths.each_ref().map(String::as_str), "xz");
     for (pushed_to, path) in [&node, &other, &keeper].into_iter().zip(&paths) {
@@ -450,7 +455,7 @@ fn bucket_refusals_are_reported_with_garage() {
     };
     for (access, word) in [(wrong_secret, "refuses access"), (no_bucket, "nowhere")] {
         let keeper = TestNode::founding(&access.config());
-        let path = random_path("c7-refusal", 3_000);
+        let path = random_path("durability-refusal", 3_000);
         push_within(&keeper, "2s", &path).exits_with(1);
         let status = keeper.run_ok(&["status"]);
         assert!(status.stdout.contains(word), "{}", status.stdout);
@@ -468,7 +473,7 @@ fn verify_repair_reads_from_the_bucket() {
     let server = Server::start();
     let access = server.access();
     let keeper = TestNode::founding(&access.config());
-    let path = random_path("g8-bucket", 6_000_000);
+    let path = random_path("repairing-bucket", 6_000_000);
     let cli = keeper.cli();
     keeper.push_durably("main", &path);
     for pack in keeper.packs() {
@@ -499,7 +504,7 @@ fn six_nodes_share_the_reading_of_the_bucket() {
         member.run_ok(&["join", ticket.stdout.trim()]);
     }
     let len = if large() { 1 << 30 } else { 64 << 20 };
-    let path = random_path("s10-bucket", len);
+    let path = random_path("crowd-bucket", len);
     keeper.push_durably("main", &path);
     let objects = keeper.status().bucket.expect("a bucket").objects;
     for member in &members {
@@ -531,8 +536,8 @@ fn bucket_gc_deletes_only_unneeded_packs() {
     let cluster = node.view().cluster;
     let cli = node.cli();
     // Use different lengths, or the two single-file listings would be identical and deduplicated.
-    let gone = random_path("g5-gone", 3_000_000);
-    let kept = random_path("g5-kept", 3_100_000);
+    let gone = random_path("sweep-gone", 3_000_000);
+    let kept = random_path("sweep-kept", 3_100_000);
     let push = |path: &str| node.push_durably("main", path);
     push(&gone);
     push(&kept);
@@ -586,12 +591,12 @@ fn an_interrupted_gc_is_finished_by_the_next_run() {
     let node = TestNode::founding(&no_grace(&access.through(&proxy)));
     let cli = node.cli();
     let view = node.view();
-    let kept = random_path("g6-kept", 200_000);
+    let kept = random_path("collecting-kept", 200_000);
     node.push_durably("main", &kept);
     let live = packs(access, view.cluster).0;
     let mut broken = 0;
     for round in 0..24 {
-        let path = random_path(&format!("g6-{round}"), 200_000);
+        let path = random_path(&format!("collecting-{round}"), 200_000);
         node.push_durably("main", &path);
         cli.run_ok(&["rm", "main", &path]);
         fuse.store(round, Ordering::SeqCst);
@@ -634,7 +639,7 @@ fn a_pack_on_which_another_keeper_begins_to_rely_is_not_lost() {
     let ticket = one.run_ok(&ticket).stdout;
     two.run_ok(&["join", ticket.trim()]);
     let view = one.view();
-    let path = random_path("g5-race", 900_000);
+    let path = random_path("sweep-race", 900_000);
     let durable = ["push", "--wait", "durable", "main", &path];
     one.run_ok(&durable);
     let first = packs(access, view.cluster).0;
@@ -673,9 +678,9 @@ fn a_sparse_pack_is_repacked() {
     let node = TestNode::founding(&no_grace(access));
     let cluster = node.view().cluster;
     let cli = node.cli();
-    let built = "let shared = run \"g5-shared\" ''head -c 900000 /dev/urandom > $out''; \
-        in [ (run \"g5-big\" ''mkdir $out; head -c 3000000 /dev/urandom > $out/a; cat ${shared} > $out/b'') \
-             (run \"g5-little\" ''mkdir $out; cat ${shared} > $out/b'') ]";
+    let built = "let shared = run \"sweep-shared\" ''head -c 900000 /dev/urandom > $out''; \
+        in [ (run \"sweep-big\" ''mkdir $out; head -c 3000000 /dev/urandom > $out/a; cat ${shared} > $out/b'') \
+             (run \"sweep-little\" ''mkdir $out; cat ${shared} > $out/b'') ]";
     let [big, little]: [String; 2] = { NixClient::host().build(built) }
         .try_into()
         .expect("two paths");
@@ -715,7 +720,8 @@ fn packs_that_the_bucket_has_lost_are_written_again() {
     let cluster = node.view().cluster;
     let cli = node.cli();
     let build = |name| random_path(name, 2_000_000);
-    let [kept, lost, rubbish] = ["g8-kept", "g8-lost", "g8-rubbish"].map(build);
+    let [kept, lost, rubbish] =
+        ["repairing-kept", "repairing-lost", "repairing-rubbish"].map(build);
     let mut before = BTreeSet::new();
     for path in [&kept, &rubbish, &lost] {
         before = packs(access, cluster).0;
@@ -750,7 +756,7 @@ fn corrupt_packs_in_the_bucket_are_rewritten() {
     let server = Server::start();
     let access = server.access();
     let keeper = TestNode::founding(&(access.config() + "scrub-period = \"2s\"\n"));
-    let path = random_path("g8-decay", 3_000_000);
+    let path = random_path("repairing-decay", 3_000_000);
     keeper.push_durably("main", &path);
     let cluster = keeper.view().cluster;
     let before = packs(access, cluster).0;

@@ -18,7 +18,7 @@ use crate::support::{assert_serves, fresh_path, root_and_leaf};
 #[test]
 fn paths_are_listed_measured_and_removed() {
     let node = &TestNode::start();
-    let mut seed = Seed::for_test("p15");
+    let mut seed = Seed::for_test("removal");
     let uploads = Upload::many(&mut seed, "listed", 5, 50_000);
     for upload in &uploads {
         node.publish("main", upload);
@@ -56,7 +56,7 @@ fn changes_are_reported_in_json() {
     assert_eq!(key["public_key"], made["public_key"]);
     let key = cli.json(&["key", "rotate", "other", "--no-confirm"]);
     assert_eq!(key["old_public_keys"][0], made["public_key"]);
-    let upload = Upload::random(&mut Seed::for_test("p15_json"), "pinned", 5_000);
+    let upload = Upload::random(&mut Seed::for_test("removal_json"), "pinned", 5_000);
     node.publish("main", &upload);
     let pin = cli.json(&["pin", "add", "main", "keep", &upload.path()]);
     let pinned = pin["path"].as_str().expect("a path");

@@ -69,7 +69,7 @@ fn a_guest_uses_a_public_cache_without_a_token_and_a_private_one_with_it() {
 #[test]
 fn a_guest_does_what_the_token_allows() {
     let node = TestNode::start();
-    let built = "run \"g13-guest\" ''echo x > $out''";
+    let built = "run \"tester-guest\" ''echo x > $out''";
     let path = NixClient::host().build(built).remove(0);
     node.push(&[&path]).succeeds();
     let all = [

@@ -25,7 +25,7 @@ fn write_nix_conf(cli: &Cli, text: &str) -> PathBuf {
 #[test]
 fn use_makes_nix_substitute_from_the_node() {
     let node = TestNode::start();
-    let path = built_path("p13", "echo x > $out");
+    let path = built_path("using", "echo x > $out");
     node.push(&[&path]).succeeds();
     node.run_ok(&["use", "main"]);
 

@@ -20,7 +20,7 @@ use crate::support::{chroot_store_with, json_lines, root_and_leaf};
 fn a_push_finishes_although_every_third_request_fails() {
     let node = TestNode::with_config("[push]\nbody-max = \"1 MiB\"\n");
     let closure = Closure::load("S");
-    let proxy = FaultProxy::seeded(node.address(), Seed::for_test("p5"), 0.3);
+    let proxy = FaultProxy::seeded(node.address(), Seed::for_test("faulty"), 0.3);
     node.cli_through(&proxy).push(&[&closure.root]).succeeds();
     let all = proxy.log().len();
     let faults = all - proxy.count(Fault::None);
@@ -40,7 +40,7 @@ fn lost_answers_do_no_harm() {
         _ => Fault::None,
     });
     let contents = Seed::new(55).bytes(3 << 20);
-    let path = NixClient::host().add_file("p5-lost-answers", &contents);
+    let path = NixClient::host().add_file("faulty-lost-answers", &contents);
     node.cli_through(&proxy).push(&[&path]).succeeds();
     node.read_whole(&path);
 }
@@ -48,7 +48,7 @@ fn lost_answers_do_no_harm() {
 #[test]
 fn a_push_to_a_stopped_node_fails_with_a_hint() {
     let mut node = TestNode::start();
-    let path = NixClient::host().add_file("p5-nobody", b"x");
+    let path = NixClient::host().add_file("faulty-nobody", b"x");
     assert!(node.stop().success());
     node.push(&[&path]).fails().prints("hint:");
 }
@@ -57,8 +57,8 @@ fn a_push_to_a_stopped_node_fails_with_a_hint() {
 fn exit_codes_distinguish_success_failure_and_misuse() {
     let node = TestNode::with_config("[store]\nnar-size-max = \"1 MiB\"\n");
     let host = NixClient::host();
-    let small = host.add_file("p5-small", b"small");
-    let large = host.add_file("p5-large", &Seed::new(5).bytes(2 << 20));
+    let small = host.add_file("faulty-small", b"small");
+    let large = host.add_file("faulty-large", &Seed::new(5).bytes(2 << 20));
     node.push(&[&small]).exits_with(0);
     let large_name = base_name(&large);
     let reason = "NAR of 2.00 MiB; the node takes at most 1.00 MiB";
@@ -93,8 +93,8 @@ fn exit_codes_distinguish_success_failure_and_misuse() {
 #[test]
 fn invalid_arguments_do_not_block_other_paths() {
     let node = TestNode::start();
-    let root = root_and_leaf("p5-known").0;
-    let absent = "00000000000000000000000000000000-p5-absent";
+    let root = root_and_leaf("faulty-known").0;
+    let absent = "00000000000000000000000000000000-faulty-absent";
     let absent_path = format!("/nix/store/{absent}");
     let arguments = [root.as_str(), &absent_path, "/dev/null"];
     let unusable = [
@@ -154,8 +154,8 @@ fn invalid_arguments_do_not_block_other_paths() {
 fn a_closure_with_a_hole_costs_only_its_root() {
     let node = TestNode::start();
     let host = NixClient::host();
-    let (root, leaf) = root_and_leaf("p5-hole");
-    let other = host.add_file("p5-hole-other", b"other");
+    let (root, leaf) = root_and_leaf("faulty-hole");
+    let other = host.add_file("faulty-hole-other", b"other");
     let holed = chroot_store_with(&[&root, &other]);
     let store = holed.physical("/").display().to_string();
     fs::remove_file(holed.physical(&leaf)).expect("remove a path's file");
@@ -179,20 +179,20 @@ fn the_other_paths_of_a_push_become_visible() {
     let node = TestNode::with_config("[store]\nnar-size-max = \"1 MiB\"\n");
     let host = NixClient::host();
     let len = |n| if n == 7 { 2 << 20 } else { 9000 };
-    let file = |n: u64| (format!("p5-partial-{n}"), Seed::new(n).bytes(len(n)));
+    let file = |n: u64| (format!("faulty-partial-{n}"), Seed::new(n).bytes(len(n)));
     let paths = host.add_files((0..20).map(file));
     let failed = node.push(&paths).exits_with(1);
     let listed = |line: &&str| line.starts_with("not pushed: ");
     let listed: Vec<&str> = failed.stderr.lines().filter(listed).collect();
     assert_eq!(listed.len(), 1, "{failed}");
     assert!(
-        listed[0].contains("-p5-partial-7: NAR of 2.00 MiB; "),
+        listed[0].contains("-faulty-partial-7: NAR of 2.00 MiB; "),
         "{failed}"
     );
     failed.prints("error: 1 of 20 paths not pushed");
     for path in &paths {
         let whole = matches!(node.read(path), Served::Whole(_));
-        assert_eq!(whole, !path.ends_with("p5-partial-7"), "{path}");
+        assert_eq!(whole, !path.ends_with("faulty-partial-7"), "{path}");
     }
 }
 
@@ -201,7 +201,10 @@ fn a_pushed_path_can_be_read_at_once() {
     let node = TestNode::start();
     let nix = NixClient::fresh(&node, "main").set("narinfo-cache-negative-ttl", "0");
     for number in 0..10 {
-        let path = built_path(&format!("p11-{number}"), &format!("echo {number} > $out"));
+        let path = built_path(
+            &format!("visible-{number}"),
+            &format!("echo {number} > $out"),
+        );
         // Request the path too early: the node must not cache the miss.
         nix.realise(&[&path]).fails();
         node.push(&[&path]).succeeds();

@@ -30,7 +30,7 @@ fn log(node: &TestNode, derivation: &str) -> (u16, String) {
 
 #[test]
 fn nix_log_shows_the_log_of_a_pushed_path() {
-    for (name, compress) in [("s12-bzip2", "true"), ("s12-plain", "false")] {
+    for (name, compress) in [("extras-bzip2", "true"), ("extras-plain", "false")] {
         let (path, derivation) = built(name, "a line of the log", compress);
         let node = TestNode::start();
         node.push(&[&path]).succeeds();
@@ -60,7 +60,7 @@ fn a_log_from_another_member_counts_as_bytes_from_a_peer() {
 
 #[test]
 fn logs_are_skipped_when_disabled_or_not_found() {
-    let (path, derivation) = built("s12-quiet", "a secret", "true");
+    let (path, derivation) = built("extras-quiet", "a secret", "true");
     let elsewhere = temp_dir();
     let check = |change: &dyn Fn(&mut Command)| {
         let node = TestNode::start();
@@ -80,7 +80,7 @@ fn logs_are_skipped_when_disabled_or_not_found() {
 /// An unreadable log causes a warning, and the path is still pushed.
 #[test]
 fn an_unreadable_log_costs_no_path() {
-    let (path, derivation) = built("s12-unreadable", "lost", "true");
+    let (path, derivation) = built("extras-unreadable", "lost", "true");
     let base = base_name(&derivation);
     let dir = temp_dir();
     let folder = dir.path().join("drvs").join(&base[..2]);
@@ -99,7 +99,7 @@ fn an_unreadable_log_costs_no_path() {
 /// The logs of a chroot store are its own.
 #[test]
 fn a_push_from_a_chroot_store_takes_its_paths_and_its_logs() {
-    let (path, derivation) = built("s12-chroot", "logged outside", "true");
+    let (path, derivation) = built("extras-chroot", "logged outside", "true");
     let nix = chroot_store_with(&[&path]);
     let root = nix.physical("/");
     let root = root.to_str().expect("UTF-8").trim_end_matches('/');
@@ -107,7 +107,7 @@ fn a_push_from_a_chroot_store_takes_its_paths_and_its_logs() {
     let folder = format!("{root}/nix/var/log/nix/drvs/{}", &base[..2]);
     fs::create_dir_all(&folder).expect("make a directory");
     fs::write(format!("{folder}/{}", &base[2..]), "logged inside\n").expect("write a log");
-    let only_there = nix.add_file("s12-only-there", b"only there");
+    let only_there = nix.add_file("extras-only-there", b"only there");
 
     let node = TestNode::start();
     node.run_ok(&["push", "main", "--store", root, &path, &only_there]);
@@ -126,7 +126,7 @@ fn debug_information_of_a_pushed_path_is_found_by_its_build_id() {
     let member = format!("lib/debug/.build-id/{}/{}.debug", &id[..2], &id[2..]);
     let folder = format!("$out/lib/debug/.build-id/{}", &id[..2]);
     let script = format!("mkdir -p {folder}; echo symbols > $out/{member}");
-    let path = built_path("s12-separate-debug", &script);
+    let path = built_path("extras-separate-debug", &script);
     let node = TestNode::start();
     node.push(&[&path]).succeeds();
     for ending in ["", ".debug"] {

@@ -22,7 +22,7 @@ fn two_paths(name: &str) -> Vec<String> {
 #[test]
 fn without_a_terminal_output_is_plain_and_matches_attic() {
     let node = TestNode::start();
-    let paths = two_paths("p6-words");
+    let paths = two_paths("output-words");
     let first = node.push(&paths).succeeds();
     assert!(
         !first.stderr.contains('\x1b') && !first.stderr.contains('\r'),
@@ -43,7 +43,7 @@ fn without_a_terminal_output_is_plain_and_matches_attic() {
 #[test]
 fn json_events_name_every_path() {
     let node = TestNode::start();
-    let paths = two_paths("p6-json");
+    let paths = two_paths("output-json");
     let outcome = node.run_ok(&["push", "--json", "main", &paths[0], &paths[1]]);
     let events = json_lines(&outcome);
     let [plan, ends @ .., done] = events.as_slice() else {
@@ -92,16 +92,16 @@ fn the_deduplicated_share_is_reported() {
     let node = TestNode::start();
     let (shared, own) = (Seed::new(67).bytes(6 << 20), Seed::new(68).bytes(2 << 20));
     let host = NixClient::host();
-    let whole = host.add_file("p6-share-all", &shared);
-    let same = host.build(&format!("run \"p6-share-same\" ''cp {whole} $out''"));
-    let part = host.add_file("p6-share-part", &[shared.as_slice(), &own].concat());
+    let whole = host.add_file("output-share-all", &shared);
+    let same = host.build(&format!("run \"output-share-same\" ''cp {whole} $out''"));
+    let part = host.add_file("output-share-part", &[shared.as_slice(), &own].concat());
     node.push(&[&whole]).succeeds();
     let name = base_name(&same[0]);
     node.run_ok(&["push", "main", "--no-closure", &same[0]])
         .prints(&format!("✅ {name} (deduplicated)"));
     let outcome = node.push(&[&part]).succeeds();
     let mut lines = outcome.stderr.lines();
-    let line = lines.find(|line| line.contains("p6-share-part"));
+    let line = lines.find(|line| line.contains("output-share-part"));
     let share = line.and_then(|line| line.strip_suffix("% deduplicated)")?.rsplit(' ').next());
     let share = share.and_then(|share| share.parse().ok()).unwrap_or(0.0);
     assert!((65.0..75.1f64).contains(&share), "{outcome}");
@@ -111,7 +111,7 @@ fn the_deduplicated_share_is_reported() {
 #[test]
 fn on_a_terminal_bars_are_drawn() {
     let node = TestNode::start();
-    let large = NixClient::host().add_file("p6-terminal", &Seed::new(69).bytes(64 << 20));
+    let large = NixClient::host().add_file("output-terminal", &Seed::new(69).bytes(64 << 20));
     let push = node.cli().push_command(&[&large]);
     let words: Vec<String> = [push.get_program()]
         .into_iter()
@@ -139,7 +139,7 @@ fn on_a_terminal_bars_are_drawn() {
         "{outcome}"
     );
     // The bar names the path without its hash, before the line that ends it.
-    let bar = drawn.find("p6-terminal").expect("the path is named");
+    let bar = drawn.find("output-terminal").expect("the path is named");
     let done = drawn.find(&format!("✅ {}", base_name(&large)));
     assert!(done.is_some_and(|done| bar < done), "no bar: {outcome}");
     let outcome = outcome.prints("All done!");
@@ -150,8 +150,8 @@ fn on_a_terminal_bars_are_drawn() {
 #[test]
 fn a_dry_run_explains_every_path() {
     let node = TestNode::with_config("[store]\nnar-size-max = \"1 MiB\"\n");
-    let paths = two_paths("p6-reasons");
-    let large = NixClient::host().add_file("p6-reasons-large", &Seed::new(70).bytes(2 << 20));
+    let paths = two_paths("output-reasons");
+    let large = NixClient::host().add_file("output-reasons-large", &Seed::new(70).bytes(2 << 20));
     node.push(&paths[..1]).succeeds();
     let names = [&paths[0], &paths[1], &large].map(|path| base_name(path));
     let push = ["push", "main", "--dry-run", &paths[0], &paths[1], &large];
@@ -197,7 +197,7 @@ fn a_dry_run_explains_every_path() {
 #[test]
 fn a_dry_run_sends_nothing() {
     let node = TestNode::start();
-    let paths = two_paths("p6-dry");
+    let paths = two_paths("output-dry");
     let dry = node.run_ok(&["push", "--dry-run", "main", &paths[0], &paths[1]]);
     for path in &paths {
         assert!(dry.stdout.contains(base_name(path)), "{path}: {dry}");
@@ -209,7 +209,7 @@ fn a_dry_run_sends_nothing() {
 #[test]
 fn paths_may_come_on_standard_input() {
     let node = TestNode::start();
-    let paths = two_paths("p6-stdin");
+    let paths = two_paths("output-stdin");
     let dir = temp_dir();
     let list = dir.path().join("list");
     let lines = format!("  {}\r\n\n{}", paths[0], paths[1]);
@@ -225,7 +225,7 @@ fn paths_may_come_on_standard_input() {
 #[test]
 fn without_closure_only_what_is_named_is_pushed() {
     let node = TestNode::start();
-    let (root, _) = root_and_leaf("p6");
+    let (root, _) = root_and_leaf("output");
     node.run_ok(&["push", "--no-closure", "main", &root]);
     assert_eq!(node.usage().caches[0].paths, 1);
     node.push(&[&root]).succeeds();

@@ -26,8 +26,8 @@ fn skipping() -> (TestNode, KeyPair) {
 fn only_a_valid_signature_counts_as_upstream() {
     let (node, upstream) = skipping();
     let (cli, impostor) = (node.cli(), KeyPair::generate("upstream-1"));
-    let genuine = signed("p7-genuine", &upstream);
-    let forged = signed("p7-forged", &impostor);
+    let genuine = signed("policy-genuine", &upstream);
+    let forged = signed("policy-forged", &impostor);
 
     let push = node.push(&[&genuine, &forged]).succeeds();
     push.prints("1 in upstream")
@@ -48,7 +48,7 @@ fn only_a_valid_signature_counts_as_upstream() {
 #[test]
 fn a_dry_run_explains_why_a_path_is_left_out() {
     let (node, upstream) = skipping();
-    let path = signed("p7-dry", &upstream);
+    let path = signed("policy-dry", &upstream);
     node.run_ok(&["push", "--dry-run", "main", &path])
         .prints("upstream-1");
 }
@@ -58,7 +58,7 @@ fn the_filter_belongs_to_a_cache_and_can_be_ignored() {
     let (node, upstream) = skipping();
     let cli = node.cli();
     cli.run_ok(&["cache", "create", "everything"]);
-    let path = signed("p7-ignored", &upstream);
+    let path = signed("policy-ignored", &upstream);
     let paths = || {
         node.usage()
             .caches

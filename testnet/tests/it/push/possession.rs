@@ -104,7 +104,7 @@ fn knowing_every_hash_is_not_possession() {
     let node = &TestNode::start();
     node.run_ok(&["cache", "create", "private", "--private"]);
     let pusher = Pusher::admin(node);
-    let mut seed = Seed::for_test("p12");
+    let mut seed = Seed::for_test("secrecy");
     let upload = Upload::random(&mut seed, "secret", 2_000_000);
     node.publish("private", &upload);
     let chunks = chunks(&upload.nar);
@@ -156,7 +156,7 @@ fn knowing_every_hash_is_not_possession() {
 fn a_token_reveals_no_chunk_that_its_holder_lacks() {
     let node = &TestNode::start();
     node.run_ok(&["cache", "create", "private", "--private"]);
-    let upload = Upload::random(&mut Seed::for_test("p12_token"), "secret", 2_000_000);
+    let upload = Upload::random(&mut Seed::for_test("secrecy_token"), "secret", 2_000_000);
     node.publish("private", &upload);
     let chunks = chunks(&upload.nar);
     let ids: Vec<ChunkId> = chunks.iter().map(|chunk| ChunkId::of(chunk)).collect();
@@ -211,8 +211,8 @@ fn a_token_reveals_no_chunk_that_its_holder_lacks() {
 #[test]
 fn a_push_with_a_token_sends_only_what_is_missing() {
     let node = TestNode::start();
-    let before = directory("p12-before", 16, 1 << 20, false);
-    let after = directory("p12-after", 16, 1 << 20, true);
+    let before = directory("secrecy-before", 16, 1 << 20, false);
+    let after = directory("secrecy-after", 16, 1 << 20, true);
     node.push(&[&before]).succeeds();
     let proxy = FaultProxy::clean(node.address());
     let mut push = node.cli_through(&proxy).push_command(&[&after]);
@@ -282,7 +282,7 @@ fn the_push_api_needs_the_token() {
 fn a_stranger_cannot_distinguish_present_from_absent() {
     let node = &TestNode::start();
     node.run_ok(&["cache", "create", "private", "--private"]);
-    let mut seed = Seed::for_test("p12_stranger");
+    let mut seed = Seed::for_test("secrecy_stranger");
     let present = Upload::random(&mut seed, "present", 90_000);
     let absent = Upload::random(&mut seed, "absent", 90_000);
     node.publish("private", &present);

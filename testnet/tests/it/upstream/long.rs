@@ -57,7 +57,7 @@ pub(crate) fn ranked(nodes: &[String], path: &str) -> Vec<usize> {
 
 #[test]
 fn twenty_nodes_share_one_upstream_fetch() {
-    let (upstream, path) = upstream_with("s10-twenty-nodes", 24 << 20, "none");
+    let (upstream, path) = upstream_with("crowd-twenty-nodes", 24 << 20, "none");
     let proxy = holding_the_first(&upstream);
     let config = config(&[(&proxy, &*upstream.key.public)]);
     let cluster = Cluster::on_loopback(NODES, &config).join_all();
@@ -79,7 +79,7 @@ fn twenty_nodes_share_one_upstream_fetch() {
 /// If the fetching node dies, a waiting node fetches from the upstream without the client noticing.
 #[test]
 fn when_the_node_that_fetches_dies_another_one_does() {
-    let (upstream, path) = upstream_with("s10-death", 6 << 20, "xz");
+    let (upstream, path) = upstream_with("crowd-death", 6 << 20, "xz");
     let proxy = holding_the_first(&upstream);
     let config = config(&[(&proxy, &*upstream.key.public)]);
     let mut cluster = Cluster::on_loopback(2, &config).join_all();
@@ -103,7 +103,7 @@ fn when_the_node_that_fetches_dies_another_one_does() {
 #[test]
 fn a_slow_upstream_fetch_is_not_repeated() {
     const PER_SECOND: u64 = 100_000;
-    let (upstream, path) = upstream_with("s10-slow", 24 << 20, "none");
+    let (upstream, path) = upstream_with("crowd-slow", 24 << 20, "none");
     let proxy = FaultProxy::new(upstream.address(), |head| {
         Fault::Slow(PER_SECOND).when(is_nar(head))
     });

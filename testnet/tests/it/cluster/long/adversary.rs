@@ -153,7 +153,8 @@ fn bytes_of_a_member_that_lies_about_upstreams_reach_no_client() {
     soon("the liar to be met", || adversary.seen_by(&cluster, 1));
     // Find a path for which the adversary ranks first.
     let nodes = [cluster[0].id(), cluster[1].id(), adversary.id.clone()];
-    let mut paths = (0..).map(|number| random_path(&format!("c6-upstream-{number}"), 3 << 20));
+    let mut paths =
+        (0..).map(|number| random_path(&format!("adversary-upstream-{number}"), 3 << 20));
     let is_asked = |path: &String| ranked(&nodes, path)[0] == 2;
     let path = paths.find(is_asked).expect("there are many");
     upstream.add(&[&path], "xz");
@@ -191,7 +192,13 @@ fn bytes_of_lying_members_reach_no_client() {
     while caught.len() < liars.len() {
         rounds += 1;
         assert!(rounds <= ROUNDS_MAX, "caught only {caught:#?}");
-        let path = spread(&cluster, 0, &[1], &format!("c6-liars-{rounds}"), 12 << 20);
+        let path = spread(
+            &cluster,
+            0,
+            &[1],
+            &format!("adversary-liars-{rounds}"),
+            12 << 20,
+        );
         realise(&cluster, 1, &[&path]);
         for adversary in adversaries.iter().filter(|v| liars.contains(&v.mode)) {
             if let Some(reason) = adversary.banned_by(&cluster, 1) {
@@ -233,7 +240,7 @@ fn members_that_withhold_a_manifest_hide_no_holder() {
     for adversary in &adversaries {
         soon("an adversary to be met", || adversary.seen_by(&cluster, 1));
     }
-    let path = spread(&cluster, 0, &[1], "c6-no-manifest", 1 << 20);
+    let path = spread(&cluster, 0, &[1], "adversary-no-manifest", 1 << 20);
     let report = format!("caches/main/paths/{}", hash_part(&path));
     until("all three to claim the NAR", || {
         // A 404 until the path's record arrives.
@@ -249,7 +256,7 @@ fn members_that_withhold_a_manifest_hide_no_holder() {
 #[test]
 fn forged_records_change_nothing_and_are_seen() {
     let mut cluster = Cluster::joined(2);
-    let before = spread(&cluster, 0, &[0, 1], "c6-forgers-before", 2 << 20);
+    let before = spread(&cluster, 0, &[0, 1], "adversary-forgers-before", 2 << 20);
     let forgers = [
         Mode::GarbageGossip,
         Mode::ForgedGossip,
@@ -293,7 +300,7 @@ fn forged_records_change_nothing_and_are_seen() {
     assert!(rejected >= 3.0, "{rejected}");
 
     // The cluster still works normally.
-    let after = spread(&cluster, 1, &[0, 1], "c6-forgers-after", 2 << 20);
+    let after = spread(&cluster, 1, &[0, 1], "adversary-forgers-after", 2 << 20);
     for node in 0..2 {
         realise(&cluster, node, &[&before, &after]);
     }
@@ -304,7 +311,7 @@ fn forged_records_change_nothing_and_are_seen() {
 #[test]
 fn floods_are_cut_off_and_localhost_is_served() {
     let mut cluster = Cluster::joined(2);
-    let known = spread(&cluster, 0, &[0, 1], "c6-floods-known", 2 << 20);
+    let known = spread(&cluster, 0, &[0, 1], "adversary-floods-known", 2 << 20);
     let quiet = latencies(&cluster, &known);
     // Start this flood first: on a small machine the others would starve it of CPU.
     let _gossiper = Adversary::join_all(&mut cluster, &[Mode::FloodGossip]);
@@ -333,7 +340,7 @@ fn floods_are_cut_off_and_localhost_is_served() {
     let counts = counts.map(|name| (name, cluster[0].cluster_metric(name)));
     println!("=> narinfo p50, p99 in ms: quiet {quiet:?}, flooded {flooded:?}; {counts:?}");
     // Honest peers still receive records and data.
-    let fresh = spread(&cluster, 0, &[1], "c6-floods-fresh", 6 << 20);
+    let fresh = spread(&cluster, 0, &[1], "adversary-floods-fresh", 6 << 20);
     realise(&cluster, 1, &[&known, &fresh]);
     assert_eq!(cluster[0].cluster_metric("network_restarts"), 0.0);
     for adversary in adversaries.iter().filter(|v| v.mode == Mode::SlowLoris) {
@@ -359,7 +366,7 @@ fn a_member_that_publishes_endlessly_fills_no_disk() {
         let peers = cluster[node].run(&["peers"]);
         peers.succeeds().prints("more than is kept");
     }
-    let fresh = spread(&cluster, 0, &[1], "c6-chatter", 2 << 20);
+    let fresh = spread(&cluster, 0, &[1], "adversary-chatter", 2 << 20);
     realise(&cluster, 1, &[&fresh]);
     let kept = cluster[0].cluster_metric("log_size_bytes");
     assert!(kept < f64::from(9 << 18), "{kept} bytes");

@@ -15,7 +15,7 @@ use crate::cluster::{all_answer, moved, realise};
 #[test]
 fn five_concurrent_fetchers_exchange_chunks() {
     let mut cluster = Cluster::joined(6);
-    let path = random_path("s10-crowd", LEN as usize);
+    let path = random_path("crowd", LEN as usize);
     // Make the network the bottleneck, not this machine.
     (0..6).for_each(|host| cluster.network().limit(host, Some(UPLINK)));
     cluster[0].push(&[&path]).succeeds();
@@ -38,7 +38,7 @@ fn five_concurrent_fetchers_exchange_chunks() {
 #[test]
 fn clients_of_a_node_share_one_download() {
     let mut cluster = Cluster::joined_with_config(2, ONE_COPY);
-    let path = random_path("s9-clients", LEN as usize / 2);
+    let path = random_path("clients", LEN as usize / 2);
     cluster.network().limit(0, Some(UPLINK));
     cluster[0].push(&[&path]).succeeds();
     all_answer(&cluster, &[1], &path, 200);
@@ -68,7 +68,7 @@ fn clients_of_a_node_share_one_download() {
 #[test]
 fn a_range_of_a_nar_in_flight_is_correct() {
     let mut cluster = Cluster::joined_with_config(2, ONE_COPY);
-    let path = random_path("s9-ranges", LEN as usize / 4);
+    let path = random_path("clients-ranges", LEN as usize / 4);
     cluster.network().limit(0, Some(UPLINK));
     cluster[0].push(&[&path]).succeeds();
     all_answer(&cluster, &[1], &path, 200);

@@ -137,7 +137,7 @@ fn members_exchange_addresses() {
     cluster.wait_writable(1, "main");
     cluster[0].kill();
     cluster.wait_connected(&[1, 2, 3]);
-    spread(&cluster, 1, &[2, 3], "c2-exchanged", 20_000);
+    spread(&cluster, 1, &[2, 3], "discovery-exchanged", 20_000);
 }
 
 /// Without mDNS, a ticket works even if its first address is unreachable. The working address is
@@ -164,7 +164,7 @@ fn strangers_on_the_same_lan_get_a_handshake_and_nothing_else() {
     }
     cluster.wait_connected(&[0, 1]);
     cluster.wait_connected(&[2, 3]);
-    let secret = spread(&cluster, 0, &[1], "c2-secret", 20_000);
+    let secret = spread(&cluster, 0, &[1], "discovery-secret", 20_000);
     let start = Instant::now();
     while start.elapsed() < LASTING {
         for (node, other) in [(0, 1), (1, 0), (2, 3), (3, 2)] {
@@ -200,7 +200,7 @@ fn strangers_on_the_same_lan_get_a_handshake_and_nothing_else() {
 #[test]
 fn a_stranger_is_refused_and_given_nothing() {
     let mut cluster = Cluster::joined(2);
-    let pushed = spread(&cluster, 0, &[0, 1], "c2-stranger", 1 << 20);
+    let pushed = spread(&cluster, 0, &[0, 1], "discovery-stranger", 1 << 20);
 
     let stranger = cluster.add();
     cluster[stranger].run_ok(&["cluster", "init", "--name", "elsewhere"]);
@@ -233,7 +233,7 @@ fn a_node_is_found_at_its_new_address() {
         moved.then_some(())
     });
     cluster.wait_connected(&[0, 1, 2]);
-    spread(&cluster, 1, &[0, 2], "c2-moved", 20_000);
+    spread(&cluster, 1, &[0, 2], "discovery-moved", 20_000);
 }
 
 /// Like a suspended laptop: peers drop the node and reconnect when it wakes.
@@ -245,7 +245,7 @@ fn a_node_that_slept_for_long_comes_back_by_itself() {
         let (a, b) = (cluster.connected(0), cluster.connected(1));
         (a.len() == 1 && b.len() == 1).then_some(())
     });
-    let missed = random_path("c9-missed", 20_000);
+    let missed = random_path("partition-missed", 20_000);
     cluster[0].push(&[&missed]).succeeds();
     cluster[2].thaw();
     cluster.wait_connected(&[0, 1, 2]);

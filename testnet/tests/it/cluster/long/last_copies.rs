@@ -42,7 +42,7 @@ fn evicted(node: &TestNode) -> f64 {
 #[test]
 fn the_last_copy_is_never_evicted() {
     let mut cluster = cluster_with_a_small_disk(2, 1);
-    let mut seed = Seed::for_test("g7-last-copy");
+    let mut seed = Seed::for_test("capacity-last-copy");
     let precious = Upload::random(&mut seed, "precious", LEN);
     cluster[1].publish("main", &precious);
     let others = Upload::many(&mut seed, "other", 16, LEN);
@@ -78,7 +78,7 @@ fn the_last_copy_is_never_evicted() {
 #[test]
 fn a_copy_promised_by_a_peer_is_evicted() {
     let mut cluster = cluster_with_a_small_disk(2, 2);
-    let mut seed = Seed::for_test("g7-promise");
+    let mut seed = Seed::for_test("capacity-promise");
     let own = Upload::many(&mut seed, "own", 20, LEN);
     for upload in &own {
         until("room for the next path", || offer(&cluster[1], upload));
@@ -104,7 +104,7 @@ fn a_copy_promised_by_a_peer_is_evicted() {
 #[test]
 fn a_leaving_node_hands_over_its_promises() {
     let cluster = cluster_with_a_small_disk(3, 3);
-    let mut seed = Seed::for_test("g7-leave");
+    let mut seed = Seed::for_test("capacity-leave");
     let own = Upload::many(&mut seed, "own", 16, LEN);
     for upload in &own {
         until("room for the next path", || offer(&cluster[1], upload));

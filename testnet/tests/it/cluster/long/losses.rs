@@ -15,10 +15,10 @@ use crate::support::flip_bits;
 /// correctly from the other.
 #[test]
 fn a_holder_killed_in_the_middle_of_a_response_is_replaced() {
-    let mut seed = Seed::for_test("s3_killed");
+    let mut seed = Seed::for_test("failure_killed");
     let mut cluster = Cluster::joined_with_config(3, ONE_COPY);
     let paths: Vec<String> = (0..ROUNDS)
-        .map(|round| random_path(&format!("s3-killed-{round}"), LEN as usize))
+        .map(|round| random_path(&format!("failure-killed-{round}"), LEN as usize))
         .collect();
     cluster[0].push(&paths).succeeds();
     for path in &paths {
@@ -50,7 +50,7 @@ fn a_holder_killed_in_the_middle_of_a_response_is_replaced() {
 #[test]
 fn corrupt_local_data_is_fetched_from_a_peer() {
     let mut cluster = Cluster::joined_with_config(2, ONE_COPY);
-    let path = spread(&cluster, 0, &[1], "s3-decay", LEN as usize);
+    let path = spread(&cluster, 0, &[1], "failure-decay", LEN as usize);
     let whole = cluster[1].read_whole(&path);
     cluster.wait_held(1, LEN);
     let fetched = moved(&cluster, 1).1;
@@ -78,7 +78,7 @@ fn corrupt_local_data_is_fetched_from_a_peer() {
 #[test]
 fn a_holder_that_lost_its_data_fails_no_read() {
     let mut cluster = Cluster::joined_with_config(3, ONE_COPY);
-    let path = spread(&cluster, 0, &[1, 2], "c4-lost", LEN as usize);
+    let path = spread(&cluster, 0, &[1, 2], "holder-lost", LEN as usize);
     cluster[1].read_whole(&path);
     cluster.wait_held(1, LEN);
     cluster[1].kill();
@@ -95,7 +95,13 @@ fn a_holder_that_lost_its_data_fails_no_read() {
 #[test]
 fn holders_behind_a_dead_switch_fail_no_read() {
     let mut cluster = Cluster::joined_with_config(5, ONE_COPY);
-    let path = spread(&cluster, 0, &[1, 2, 3, 4], "c5-black-holes", LEN as usize);
+    let path = spread(
+        &cluster,
+        0,
+        &[1, 2, 3, 4],
+        "failover-black-holes",
+        LEN as usize,
+    );
     for node in 1..4 {
         cluster[node].read_whole(&path);
         cluster.wait_held(node, LEN);
@@ -114,9 +120,9 @@ fn a_nar_that_does_not_fit_is_streamed_through() {
     cluster[1].stop();
     cluster[1].start_again();
     cluster.wait_connected(&[0, 1]);
-    let large = random_path("s3-no-room", 40 << 20);
+    let large = random_path("failure-no-room", 40 << 20);
     let fitting: Vec<String> = (0..4)
-        .map(|number| random_path(&format!("s3-room-{number}"), 8 << 20))
+        .map(|number| random_path(&format!("failure-room-{number}"), 8 << 20))
         .collect();
     let paths: Vec<&str> = fitting.iter().chain([&large]).map(String::as_str).collect();
     cluster[0].push(&paths).succeeds();

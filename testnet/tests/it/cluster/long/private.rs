@@ -86,8 +86,8 @@ fn all_secrets(cluster: &Cluster, path: &str) -> Secrets {
 fn a_private_cache_leaks_nothing_to_an_outsider() {
     let cluster = cluster_with_outsider();
     create(&cluster, &[1]);
-    let path = random_path("c10-geheim", 300_000);
-    let absent = random_path("c10-nowhere", 1000);
+    let path = random_path("privacy-geheim", 300_000);
+    let absent = random_path("privacy-nowhere", 1000);
     push(&cluster[0], &path);
     wait_own_status(&cluster, 1, &path, 200);
     let secrets = all_secrets(&cluster, &path);
@@ -194,8 +194,8 @@ fn a_former_reader_cannot_decrypt_later_records() {
     cluster.join(2, &ticket).succeeds();
     cluster.wait_connected(&[0, 1, 2]);
     create(&cluster, &[1, 2]);
-    let before = random_path("c10-before", 200_000);
-    let after = random_path("c10-after", 200_000);
+    let before = random_path("privacy-before", 200_000);
+    let after = random_path("privacy-after", 200_000);
     push(&cluster[0], &before);
     wait_own_status(&cluster, 2, &before, 200);
 
@@ -250,7 +250,7 @@ fn late_readers_see_what_was_there_before() {
     let mut cluster = Cluster::new(2);
     let ticket = cluster.invite(0, &["--read", "*", "--uses", "2"]);
     create(&cluster, &[]);
-    let path = random_path("c10-late", 200_000);
+    let path = random_path("privacy-late", 200_000);
     push(&cluster[0], &path);
     cluster.join(1, &ticket).succeeds();
     wait_own_status(&cluster, 1, &path, 200);
@@ -265,7 +265,7 @@ fn late_readers_see_what_was_there_before() {
     cluster[0].kill();
     realise(&cluster, late, &path);
     // The ticket grants read access only.
-    let own = random_path("c10-late-own", 1000);
+    let own = random_path("privacy-late-own", 1000);
     cluster[late].run(&["push", CACHE, &own]).fails();
 }
 
@@ -278,7 +278,7 @@ fn private_caches_stay_on_their_node_until_they_are_shared() {
         let created = cluster[node].run_ok(&create);
         created.prints("no, on this node alone");
     }
-    let path = random_path("c10-share", 100_000);
+    let path = random_path("privacy-share", 100_000);
     push(&cluster[0], &path);
     cluster.admit(1, &["--write", "*"]);
     cluster.wait_connected(&[0, 1]);
@@ -363,7 +363,7 @@ fn scopes_decide_who_reads() {
     });
     assert_eq!(names(1), ["team-x", "team-y"]);
     assert_eq!(names(2), ["other-y"]);
-    let path = random_path("c10-team", 100_000);
+    let path = random_path("privacy-team", 100_000);
     cluster.wait_writable(0, "team-x");
     cluster[0].run_ok(&["push", "team-x", &path]);
     let narinfo = Request::narinfo("team-x", &path);

@@ -30,7 +30,7 @@ fn remove(cluster: &Cluster, node: usize, path: &str) {
 
 #[test]
 fn a_removed_path_is_gone_on_all_nodes() {
-    let path = random_path("p15-all", 1 << 20);
+    let path = random_path("removal-all", 1 << 20);
     let cluster = holding(&path);
     // Any writer may remove a path, not just the node it was pushed to.
     remove(&cluster, 2, &path);
@@ -43,9 +43,9 @@ fn a_removed_path_is_gone_on_all_nodes() {
 /// nodes.
 #[test]
 fn a_closure_is_removed_as_far_as_no_node_needs_it() {
-    let built = "let dep = run \"p15-dep\" ''head -c 1000 /dev/urandom > $out'';
-        own = run \"p15-own\" ''head -c 1000 /dev/urandom > $out'';
-        in [ dep own (run \"p15-a\" ''echo ${dep} ${own} > $out'') (run \"p15-b\" ''echo ${dep} > $out'') ]";
+    let built = "let dep = run \"removal-dep\" ''head -c 1000 /dev/urandom > $out'';
+        own = run \"removal-own\" ''head -c 1000 /dev/urandom > $out'';
+        in [ dep own (run \"removal-a\" ''echo ${dep} ${own} > $out'') (run \"removal-b\" ''echo ${dep} > $out'') ]";
     let [dep, own, a, b]: [String; 4] = { NixClient::host().build(built) }
         .try_into()
         .expect("four paths");
@@ -72,7 +72,7 @@ fn a_closure_is_removed_as_far_as_no_node_needs_it() {
 
 #[test]
 fn a_node_that_was_cut_off_does_not_restore_a_removed_path() {
-    let path = random_path("p15-cut-off", 1 << 20);
+    let path = random_path("removal-cut-off", 1 << 20);
     let mut cluster = holding(&path);
     cluster.network().partition(&[&[3]]);
     remove(&cluster, 0, &path);
@@ -86,7 +86,7 @@ fn a_node_that_was_cut_off_does_not_restore_a_removed_path() {
 
 #[test]
 fn a_node_that_was_down_does_not_restore_a_removed_path() {
-    let path = random_path("p15-down", 1 << 20);
+    let path = random_path("removal-down", 1 << 20);
     let mut cluster = holding(&path);
     cluster[3].kill();
     remove(&cluster, 1, &path);
@@ -106,7 +106,7 @@ fn a_node_that_was_down_does_not_restore_a_removed_path() {
 #[test]
 fn an_acknowledged_removal_survives_a_crash() {
     let mut node = TestNode::founding(ISOLATED);
-    let path = random_path("p15-crash", 1000);
+    let path = random_path("removal-crash", 1000);
     node.push(&[&path]).succeeds();
     until("the log to have the path", || node.view().paths == 1);
     node.run_ok(&["rm", "main", &path]);
@@ -118,7 +118,7 @@ fn an_acknowledged_removal_survives_a_crash() {
 /// Peers would ignore a removal by a non-writer, so the node refuses it up front.
 #[test]
 fn a_reader_cannot_remove_paths() {
-    let path = random_path("p15-reader", 1 << 20);
+    let path = random_path("removal-reader", 1 << 20);
     let cluster = Cluster::new(2);
     cluster.admit(1, &[]);
     cluster.wait_connected(&[0, 1]);
@@ -144,7 +144,7 @@ fn both_know_the_same(cluster: &Cluster) {
 /// concurrent removal across a partition does not remove the path.
 #[test]
 fn a_path_that_was_pushed_again_survives_a_removal_that_crosses_it() {
-    let path = random_path("p15-crossing", 1 << 20);
+    let path = random_path("removal-crossing", 1 << 20);
     let mut cluster = Cluster::joined(2);
     cluster[0].push(&[&path]).succeeds();
     all_answer(&cluster, &[0, 1], &path, 200);
@@ -178,7 +178,7 @@ fn a_path_that_was_pushed_again_survives_a_removal_that_crosses_it() {
 /// This includes a push on a node that has not received the removal yet.
 #[test]
 fn a_removed_path_can_be_pushed_again() {
-    let path = random_path("p15-again", 1 << 20);
+    let path = random_path("removal-again", 1 << 20);
     let mut cluster = holding(&path);
     remove(&cluster, 0, &path);
     all_answer(&cluster, &ALL, &path, 404);

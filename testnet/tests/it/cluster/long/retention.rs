@@ -55,7 +55,7 @@ fn age(cluster: &Cluster, node: usize, paths: u64) {
 /// A read on any node counts, and unread paths expire on all nodes.
 #[test]
 fn a_read_on_any_node_keeps_a_path() {
-    let [read, unused] = ["g3-read", "g3-unused"].map(|name| random_path(name, 100_000));
+    let [read, unused] = ["expiry-read", "expiry-unused"].map(|name| random_path(name, 100_000));
     let cluster = cluster_listing(&[&read, &unused], 2);
     age(&cluster, 2, 2);
     realise(&cluster, 2, &[&read]);
@@ -75,7 +75,7 @@ fn a_read_on_any_node_keeps_a_path() {
 /// A read-only member publishes its reads automatically.
 #[test]
 fn a_read_of_a_member_that_may_not_write_keeps_a_path() {
-    let [read, unused] = ["g3-reader", "g3-nobody"].map(|name| random_path(name, 100_000));
+    let [read, unused] = ["expiry-reader", "expiry-nobody"].map(|name| random_path(name, 100_000));
     let cluster = Cluster::with_config(3, ONE_COPY);
     cluster.admit(1, &["--write", "*"]);
     cluster.admit(2, &["--read", "*"]);
@@ -105,8 +105,8 @@ fn a_read_of_a_member_that_may_not_write_keeps_a_path() {
 /// any node removes the pin.
 #[test]
 fn a_pin_holds_on_all_nodes() {
-    let built = "let dep = run \"g4-dep\" ''head -c 1000 /dev/urandom > $out''; in \
-                 run \"g4-root\" ''echo ${dep} > $out''";
+    let built = "let dep = run \"pinning-dep\" ''head -c 1000 /dev/urandom > $out''; in \
+                 run \"pinning-root\" ''echo ${dep} > $out''";
     let host = NixClient::host();
     let root = host.build(built).remove(0);
     let closure = host.query("--requisites", &[&root]);
@@ -123,7 +123,7 @@ fn a_pin_holds_on_all_nodes() {
             removed.fails().prints("release");
         }
     }
-    let unpinned = random_path("g4-unpinned", 1000);
+    let unpinned = random_path("pinning-unpinned", 1000);
     cluster[0].push(&[&unpinned]).succeeds();
     age(&cluster, 0, 1);
     cluster[0].run_ok(&["gc"]).prints("Expired: 1 path ");
@@ -146,7 +146,8 @@ fn a_pin_holds_on_all_nodes() {
 /// expired.
 #[test]
 fn a_path_pinned_during_a_partition_is_restored() {
-    let [pinned, unused] = ["g4-pinned", "g4-unused"].map(|name| random_path(name, 100_000));
+    let [pinned, unused] =
+        ["pinning-pinned", "pinning-unused"].map(|name| random_path(name, 100_000));
     let mut cluster = cluster_listing(&[&pinned, &unused], 2);
     realise(&cluster, 2, &[&pinned, &unused]);
     cluster.wait_held(2, 200_000);
@@ -175,7 +176,7 @@ fn a_path_pinned_during_a_partition_is_restored() {
 #[test]
 fn pins_come_along_when_a_cache_is_shared() {
     let cluster = Cluster::on_loopback(2, "");
-    let upload = Upload::random(&mut Seed::for_test("g4-shared"), "early", 9000);
+    let upload = Upload::random(&mut Seed::for_test("pinning-shared"), "early", 9000);
     cluster[0].publish("main", &upload);
     let cli = cluster[0].cli();
     cli.run_ok(&["pin", "add", "main", "early", &upload.path()]);
@@ -197,7 +198,7 @@ fn pins_come_along_when_a_cache_is_shared() {
 #[test]
 fn a_path_without_a_reachable_holder_cannot_be_pinned() {
     let mut cluster = Cluster::on_loopback(2, ONE_COPY).join_all();
-    let upload = Upload::random(&mut Seed::for_test("g4-reach"), "elsewhere", 9000);
+    let upload = Upload::random(&mut Seed::for_test("pinning-reach"), "elsewhere", 9000);
     cluster[0].publish("main", &upload);
     wait_paths(&cluster, &[0, 1], 1);
     let path = upload.path();

@@ -17,7 +17,7 @@ use crate::support::{flip_bits, narinfo_status};
 fn peers_serve_a_push_before_and_after_its_node_dies() {
     let mut cluster = Cluster::joined(4);
     let closure = Closure::load("S");
-    let known_to_b = random_path("s2-known-to-b", 3 << 20);
+    let known_to_b = random_path("lookup-known-to-b", 3 << 20);
     cluster[0].push(&[&closure.root, &known_to_b]).succeeds();
     all_answer(&cluster, &[0, 1, 2, 3], &closure.root, 200);
 
@@ -38,7 +38,7 @@ fn peers_serve_a_push_before_and_after_its_node_dies() {
 fn an_unresponsive_peer_costs_the_deadline_and_a_retry_hits() {
     let config = "[mesh]\nreplicas = 1\ndeadline = \"500ms\"\n";
     let mut cluster = Cluster::joined_with_config(2, config);
-    let late = random_path("s2-late", 1 << 20);
+    let late = random_path("lookup-late", 1 << 20);
     // Node 1 misses the announcement, then the only node with the path freezes.
     cluster.network().partition(&[&[1]]);
     cluster[0].push(&[&late]).succeeds();
@@ -79,7 +79,7 @@ fn a_pushed_path_outlives_its_node() {
 #[test]
 fn a_frozen_peer_fails_no_build() {
     let cluster = Cluster::joined(4);
-    let path = spread(&cluster, 0, &[1, 2, 3], "c5-frozen", 20 << 20);
+    let path = spread(&cluster, 0, &[1, 2, 3], "failover-frozen", 20 << 20);
     realise(&cluster, 1, &[&path]);
     cluster.wait_held(1, 20 << 20);
     cluster[0].freeze();
@@ -95,7 +95,7 @@ fn a_frozen_peer_fails_no_build() {
 #[test]
 fn a_frozen_sole_holder_is_waited_for_once() {
     let cluster = Cluster::joined_with_config(2, ONE_COPY);
-    let path = spread(&cluster, 0, &[1], "s1-frozen", 1 << 20);
+    let path = spread(&cluster, 0, &[1], "fallback-frozen", 1 << 20);
     let url = cluster[1].nar_target(&path);
     cluster[0].freeze();
     assert_eq!(cluster[1].get(&url).status, 404);
@@ -109,7 +109,7 @@ fn a_frozen_sole_holder_is_waited_for_once() {
 #[test]
 fn a_source_killed_in_mid_transfer_is_replaced() {
     let mut cluster = Cluster::joined_with_config(3, ONE_COPY);
-    let path = spread(&cluster, 0, &[1, 2], "s3-killed", 24 << 20);
+    let path = spread(&cluster, 0, &[1, 2], "failure-killed", 24 << 20);
     realise(&cluster, 1, &[&path]);
     cluster.wait_held(1, 24 << 20);
     for source in [0, 1] {
@@ -138,7 +138,7 @@ fn a_source_killed_in_mid_transfer_is_replaced() {
 #[test]
 fn damaged_bytes_of_a_peer_reach_no_client() {
     let mut cluster = Cluster::joined_with_config(2, ONE_COPY);
-    let path = spread(&cluster, 0, &[1], "c6-damaged", 4 << 20);
+    let path = spread(&cluster, 0, &[1], "adversary-damaged", 4 << 20);
     cluster[0].kill();
     for pack in cluster[0].packs() {
         flip_bits(&pack, pack.metadata().expect("a pack").len() / 2, 1);

@@ -79,17 +79,17 @@ fn flipped_bytes_are_never_served(test: &str, restart: bool) {
 
 #[test]
 fn bytes_flipped_under_a_running_node_are_never_served() {
-    flipped_bytes_are_never_served("g8_running", false);
+    flipped_bytes_are_never_served("repairing_running", false);
 }
 
 #[test]
 fn bytes_flipped_under_a_stopped_node_are_never_served() {
-    flipped_bytes_are_never_served("g8_stopped", true);
+    flipped_bytes_are_never_served("repairing_stopped", true);
 }
 
 #[test]
 fn verify_finds_what_is_damaged_and_what_was_healed() {
-    let mut seed = Seed::for_test("g8_verify");
+    let mut seed = Seed::for_test("repairing_verify");
     let filled = FilledNode::new(&mut seed);
     let cli = filled.node.cli();
     cli.run_ok(&["verify"]);
@@ -118,7 +118,7 @@ fn verify_finds_what_is_damaged_and_what_was_healed() {
 fn a_native_push_heals_undiscovered_damage() {
     let mut node = TestNode::start();
     let contents = Seed::new(81).bytes(6 << 20);
-    let path = NixClient::host().add_file("g8-native", &contents);
+    let path = NixClient::host().add_file("repairing-native", &contents);
     node.push(&[&path]).succeeds();
     for round in 0..3 {
         node.kill();
@@ -142,7 +142,7 @@ fn a_native_push_heals_undiscovered_damage() {
 #[test]
 fn a_plain_push_heals_what_verify_found() {
     let node = TestNode::start();
-    let path = NixClient::host().add_file("g8-verify-push", &Seed::new(82).bytes(6 << 20));
+    let path = NixClient::host().add_file("repairing-verify-push", &Seed::new(82).bytes(6 << 20));
     node.push(&[&path]).succeeds();
     for round in 0..3 {
         let mut seed = Seed::new(100 + round);
@@ -171,7 +171,7 @@ fn a_plain_push_heals_what_verify_found() {
 #[test]
 fn a_large_nar_is_whole_or_404_and_cut_at_most_once() {
     let damages = env_number("ATTIC_NODE_TEST_DAMAGES", 30);
-    let mut seed = Seed::for_test("s3_large");
+    let mut seed = Seed::for_test("failure_large");
     let mut node = TestNode::with_config("[store]\npack-size = \"1 MiB\"\n");
     let uploads = Upload::many(&mut seed, "large", 3, 4 << 20);
     let (mut reads, mut cuts, mut absent) = (0, 0, 0);

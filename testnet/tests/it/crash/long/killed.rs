@@ -209,7 +209,7 @@ fn kill_repeatedly(test: &str, round: impl Fn(&mut Checker)) {
 
 #[test]
 fn kills_during_uploads_lose_nothing_acknowledged() {
-    kill_repeatedly("g9_uploads", |checker| {
+    kill_repeatedly("crash_uploads", |checker| {
         let uploads = checker.more_uploads();
         let mut published = 0;
         checker.kill_during(Duration::from_millis(400), |client| {
@@ -222,7 +222,7 @@ fn kills_during_uploads_lose_nothing_acknowledged() {
 /// Sessions, chunks and commits of the node's own push, several at once.
 #[test]
 fn kills_during_native_pushes_lose_nothing_acknowledged() {
-    kill_repeatedly("g9_native", |checker| {
+    kill_repeatedly("crash_native", |checker| {
         let uploads = checker.more_uploads();
         let mut published = Vec::new();
         checker.kill_during(Duration::from_millis(400), |client| {
@@ -237,7 +237,7 @@ fn kills_during_native_pushes_lose_nothing_acknowledged() {
 
 #[test]
 fn kills_during_removal_restore_nothing() {
-    kill_repeatedly("g9_removal", |checker| {
+    kill_repeatedly("crash_removal", |checker| {
         let uploads = checker.more_uploads();
         let client = checker.client();
         assert!(uploads.iter().all(|upload| client.publish(upload)));
@@ -253,7 +253,7 @@ fn kills_during_removal_restore_nothing() {
 
 #[test]
 fn kills_during_compaction_lose_nothing() {
-    kill_repeatedly("g9_compaction", |checker| {
+    kill_repeatedly("crash_compaction", |checker| {
         let uploads = checker.more_uploads();
         let (kept, doomed) = uploads.split_at(ROUND / 2);
         let client = checker.client();
@@ -270,7 +270,7 @@ fn kills_during_compaction_lose_nothing() {
 /// Uploads, removals and collections at once, as on a busy node.
 #[test]
 fn kills_during_everything_at_once_lose_nothing() {
-    kill_repeatedly("g9_everything", |checker| {
+    kill_repeatedly("crash_everything", |checker| {
         let (uploads, doomed) = (checker.more_uploads(), checker.more_uploads());
         let client = checker.client();
         assert!(doomed.iter().all(|upload| client.publish(upload)));

@@ -45,8 +45,8 @@ fn one_changed_file_sends_two_percent_at_most() {
     let node = TestNode::start();
     let proxy = FaultProxy::clean(node.address());
     let cli = node.cli_through(&proxy);
-    let first = directory("p2-first", files, 1 << 20, false);
-    let second = directory("p2-second", files, 1 << 20, true);
+    let first = directory("dedup-first", files, 1 << 20, false);
+    let second = directory("dedup-second", files, 1 << 20, true);
     cli.push(&[&first]).succeeds();
     let sent_first = proxy.request_bytes();
     assert!(
@@ -67,7 +67,7 @@ fn one_changed_file_sends_two_percent_at_most() {
 
 #[test]
 fn no_request_is_longer_than_what_proxies_let_pass() {
-    let path = directory("p3-limit", 48, 1 << 20, false);
+    let path = directory("resuming-limit", 48, 1 << 20, false);
     for (config, limit) in [
         ("", PROXY_LIMIT),
         ("[push]\nbody-max = \"4 MiB\"\n", 4 << 20),
@@ -159,26 +159,26 @@ fn large_paths(name: &str, count: u64) -> Vec<String> {
 /// One path: one batch.
 #[test]
 fn a_killed_client_sends_a_batch_of_requests_twice_at_most() {
-    let path = directory("p3-client", 48, 1 << 20, false);
+    let path = directory("resuming-client", 48, 1 << 20, false);
     dies("", Victim::Client, &[path], BATCH_UNANSWERED_LEN_MAX);
 }
 
 #[test]
 fn a_killed_server_costs_a_batch_of_requests_at_most() {
-    let path = directory("p3-server", 48, 1 << 20, false);
+    let path = directory("resuming-server", 48, 1 << 20, false);
     dies("", Victim::Server, &[path], BATCH_UNANSWERED_LEN_MAX);
 }
 
 /// Many paths: as many batches at once as there are jobs, in the memory that all of them share.
 #[test]
 fn a_killed_client_with_many_paths_sends_little_twice() {
-    let paths = large_paths("p3-client-many", 8);
+    let paths = large_paths("resuming-client-many", 8);
     dies("", Victim::Client, &paths, UNANSWERED_LEN_MAX);
 }
 
 #[test]
 fn a_killed_server_with_many_paths_costs_little() {
-    let paths = large_paths("p3-server-many", 8);
+    let paths = large_paths("resuming-server-many", 8);
     dies("", Victim::Server, &paths, UNANSWERED_LEN_MAX);
 }
 
@@ -187,7 +187,7 @@ fn a_killed_server_with_many_paths_costs_little() {
 fn a_death_costs_one_request_at_most() {
     const BODY_MAX: usize = 2 << 20;
     let config = format!("[push]\nbody-max = \"{} MiB\"\n", BODY_MAX >> 20);
-    let paths = large_paths("p3-one-request", 8);
+    let paths = large_paths("resuming-one-request", 8);
     for victim in [Victim::Client, Victim::Server] {
         dies(&config, victim, &paths, BODY_MAX);
     }
@@ -233,7 +233,7 @@ fn compressible_data_is_sent_compressed() {
     let text: Vec<u8> = (0..2_000_000)
         .flat_map(|n: u32| format!("line {n}\n").into_bytes())
         .collect();
-    let path = NixClient::host().add_file("p4-text", &text);
+    let path = NixClient::host().add_file("packing-text", &text);
     let node = TestNode::start();
     let proxy = FaultProxy::clean(node.address());
     node.cli_through(&proxy).push(&[&path]).succeeds();

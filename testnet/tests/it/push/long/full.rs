@@ -13,7 +13,12 @@ use crate::support::{json_lines, narinfo_status};
 
 /// Paths of one MiB each that share nothing, the same each time.
 fn paths() -> Vec<String> {
-    let file = |n: u64| (format!("p5-full-{n}"), Seed::new(5000 + n).bytes(1 << 20));
+    let file = |n: u64| {
+        (
+            format!("faulty-full-{n}"),
+            Seed::new(5000 + n).bytes(1 << 20),
+        )
+    };
     NixClient::host().add_files((0..120).map(file))
 }
 
@@ -65,7 +70,7 @@ fn a_push_that_meets_the_size_cap_keeps_what_arrived() {
     // Pushed paths are evictable at once, like any unpinned path.
     let (_, kept) = push_too_much(&node, "size cap of 67108864 bytes");
     assert!(kept >= 24, "{kept}");
-    let more = NixClient::host().add_file("p5-full-more", &Seed::new(5999).bytes(16 << 20));
+    let more = NixClient::host().add_file("faulty-full-more", &Seed::new(5999).bytes(16 << 20));
     // Recent reads may still hold their data.
     until("room for more", || node.push(&[&more]).status.success());
     node.read_whole(&more);
@@ -84,9 +89,9 @@ fn a_push_that_meets_a_full_disk_keeps_what_arrived() {
 #[test]
 fn a_push_does_not_evict_its_cached_paths() {
     let node = TestNode::with_config("[store]\nsize-cap = \"40 MiB\"\npack-size = \"4 MiB\"\n");
-    let found = random_path("g7-found", 10 << 20);
-    let other = random_path("g7-other", 20 << 20);
-    let refers = referrer("g7-refers", &found, 12 << 20);
+    let found = random_path("capacity-found", 10 << 20);
+    let other = random_path("capacity-other", 20 << 20);
+    let refers = referrer("capacity-refers", &found, 12 << 20);
     for path in [&found, &other] {
         node.push(&[path]).succeeds();
         // Warm the response cache.
@@ -107,9 +112,9 @@ fn a_push_does_not_evict_its_cached_paths() {
 fn closures_that_fit_in_turn_are_pushed_in_turn() {
     let node = TestNode::with_config("[store]\nsize-cap = \"50 MiB\"\n");
     let host = NixClient::host();
-    let large = host.add_file("g7-turn-large", &Seed::new(6000).bytes(25 << 20));
-    let leaf = host.add_file("g7-turn-leaf", &Seed::new(6001).bytes(10 << 20));
-    let root = referrer("g7-turn-root", &leaf, 15 << 20);
+    let large = host.add_file("capacity-turn-large", &Seed::new(6000).bytes(25 << 20));
+    let leaf = host.add_file("capacity-turn-leaf", &Seed::new(6001).bytes(10 << 20));
+    let root = referrer("capacity-turn-root", &leaf, 15 << 20);
     let closures: [&[&String]; 2] = [&[&large], &[&root, &leaf]];
     for turn in 0..4 {
         let closure = closures[turn % 2];
@@ -132,7 +137,7 @@ fn small_paths_are_pushed_in_turn_below_a_small_cap() {
     let sets = [0, 1, 2].map(|set| {
         host.add_files((0..24).map(|n| {
             let contents = Seed::new(6100 + 100 * set + n).bytes(250_000);
-            (format!("g7-small-{set}-{n}"), contents)
+            (format!("capacity-small-{set}-{n}"), contents)
         }))
     });
     for turn in 0..9 {
@@ -156,7 +161,7 @@ fn a_push_beyond_the_quota_sends_nothing() {
     let host = NixClient::host();
     let [small, large] = [1, 3].map(|mib: u64| {
         let contents = Seed::new(6300 + mib).bytes((mib as usize) << 20);
-        host.add_file(&format!("g7-quota-{mib}"), &contents)
+        host.add_file(&format!("capacity-quota-{mib}"), &contents)
     });
     node.push(&[&small, &large])
         .exits_with(1)
@@ -178,11 +183,11 @@ fn a_push_beyond_the_quota_sends_nothing() {
 fn a_path_larger_than_the_cap_fails_alone() {
     let node = TestNode::with_config("[store]\nsize-cap = \"40 MiB\"\n");
     let host = NixClient::host();
-    let small = host.add_file("p5-cap-small", b"small");
-    let large = host.add_file("p5-cap-large", &Seed::new(5998).bytes(48 << 20));
+    let small = host.add_file("faulty-cap-small", b"small");
+    let large = host.add_file("faulty-cap-large", &Seed::new(5998).bytes(48 << 20));
     let pushed = node.push(&[&small, &large]).exits_with(1);
     pushed
-        .prints("-p5-cap-large: NAR of 48.00 MiB; at most ")
+        .prints("-faulty-cap-large: NAR of 48.00 MiB; at most ")
         .prints(" fit below the size cap of the node (store.size-cap)")
         .prints("error: 1 of 2 paths not pushed");
     node.read_whole(&small);
