@@ -50,9 +50,11 @@ pub use self::cluster::{
     LogUsage, NodeId, Nothing, PATTERNS_MAX, PeerState, PeerView, RenamedCache, Reporter,
     RevokeReply, Revoked, Role, ticket_cluster,
 };
+use self::defaults::{is_default, one, yes};
 
 pub mod bucket;
 pub mod cluster;
+mod defaults;
 pub(crate) mod failure;
 pub mod insight;
 pub(crate) mod report;
@@ -848,15 +850,3 @@ pub const COMMIT_PATHS_MAX: usize = 4096;
 pub const DAMAGED_LISTED_MAX: usize = 1000;
 /// Most expired paths that a dry run lists per cache.
 pub const EXPIRED_LISTED_MAX: usize = 1000;
-
-fn one() -> u32 {
-    1
-}
-
-fn yes() -> bool {
-    true
-}
-
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
-}

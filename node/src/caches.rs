@@ -12,26 +12,26 @@ use std::{fs, io};
 
 use attic_p2p::directory::fallback_names;
 use attic_p2p::ids::{CacheId, ClusterId};
-use attic_store::signature::KeyError;
-use attic_store::store_path::StorePathError;
-use attic_store::{CacheInfo, CacheName, PublicKey, SecretKey, Store, StoreError, TrustedKeys};
-use bytes::Bytes;
+use attic_store::{CacheName, PublicKey, SecretKey, Store};
 use data_encoding::HEXLOWER;
 use parking_lot::{Mutex, MutexGuard, RwLock};
-use thiserror::Error;
 
-use crate::api::{CachePatch, CacheView, RetentionPeriod, RetiringKey};
-use crate::caches::path_locks::PathLocks;
-use crate::caches::quota::Arrivals;
+use crate::api::CachePatch;
+use crate::caches::cache::{Secrets, successor};
 use crate::caches::settings::{KEYS_MAX, Left, Retiring, Settings};
 use crate::sys::data_dir::{DataDir, FileError, Secrecy, read_secret, remove_file, replace_file};
 use crate::sys::random::random;
 
+pub(crate) use self::cache::Cache;
+pub use self::error::CacheError;
 pub(crate) mod announce;
+mod cache;
 pub(crate) mod content_path;
+mod error;
 pub(crate) mod nar_file;
 pub(crate) mod narinfo_memory;
 mod old_secrets;
+mod patch;
 pub(crate) mod path_locks;
 pub(crate) mod publish;
 pub(crate) mod publish_error;
@@ -57,130 +57,8 @@ pub(crate) type Snapshot = BTreeMap<Box<str>, Arc<Cache>>;
 
 /// The writer's lock, a cache, and a copy of its settings to edit.
 type Change<'a> = (MutexGuard<'a, ()>, Arc<Cache>, Settings);
-/// The current secret key and the old ones.
-type Secrets = (Option<SecretKey>, Vec<SecretKey>);
 /// A cache after a change.
 type Changed = Result<Arc<Cache>, CacheError>;
-
-/// One cache as of one moment. A change makes a new value.
-pub(crate) struct Cache {
-    /// Distinguishes a recreated cache from a destroyed one of the same name.
-    pub(crate) id: u32,
-    pub(crate) name: CacheName,
-    pub(crate) settings: Settings,
-    /// Absent if this node never received the key, or deleted it on leaving the cluster. The node
-    /// then serves the cache but signs nothing.
-    pub(crate) secret: Option<SecretKey>,
-    /// See [`Cache::secrets`].
-    old_secrets: Vec<SecretKey>,
-    /// The body of `nix-cache-info`.
-    pub(crate) info_text: Bytes,
-    /// The cache's current and old keys, plus the keys in its settings. A signature under one of
-    /// these names must verify.
-    pub(crate) known_keys: TrustedKeys,
-    /// The cache's current and old keys.
-    pub(crate) own_keys: TrustedKeys,
-    /// When not empty, a path needs a signature of one of these.
-    pub(crate) required_keys: TrustedKeys,
-    pub(crate) lifecycle: Arc<Lifecycle>,
-}
-
-/// State shared by all versions of a cache, from creation to destruction.
-#[derive(Default)]
-pub(crate) struct Lifecycle {
-    /// Read-locked to publish, write-locked to destroy the cache, after which no row can appear.
-    ended: RwLock<bool>,
-    /// Serialise reading, merging and writing of one path.
-    pub(crate) paths: PathLocks,
-    /// In-flight publications counted against the quota.
-    pub(crate) arrivals: Arrivals,
-}
-
-impl Lifecycle {
-    /// Runs `publish` unless the cache has ended; it does not end before `publish` returns.
-    pub(crate) fn while_alive<T>(&self, publish: impl FnOnce() -> T) -> Option<T> {
-        let ended = self.ended.read();
-        (!*ended).then(publish)
-    }
-
-    fn end(&self) {
-        *self.ended.write() = true;
-    }
-}
-
-impl Cache {
-    fn new(
-        id: u32,
-        name: CacheName,
-        settings: Settings,
-        keys: Secrets,
-        lifecycle: Arc<Lifecycle>,
-    ) -> Cache {
-        let (secret, old_secrets) = keys;
-        let info = CacheInfo {
-            store_dir: settings.store_dir.clone(),
-            want_mass_query: true,
-            priority: settings.priority,
-        };
-        let public_key = secret.as_ref().map(SecretKey::public);
-        let current = public_key.iter().chain(&settings.public_key);
-        let own = current.chain(&settings.old_public_keys);
-        let known = own.clone().chain(&settings.skip_signed_by);
-        Cache {
-            id,
-            name,
-            info_text: info.to_string().into(),
-            known_keys: known.chain(&settings.require_signed_by).cloned().collect(),
-            own_keys: own.cloned().collect(),
-            required_keys: TrustedKeys::new(settings.require_signed_by.clone()),
-            old_secrets: old_secrets::in_force(old_secrets, &settings, secret.as_ref()),
-            settings,
-            secret,
-            lifecycle,
-        }
-    }
-
-    /// The key its paths are signed with now.
-    ///
-    /// If another node manages the key, this may not match the local secret: the new secret may
-    /// still be in transit, and the old key already retired.
-    pub(crate) fn public_key(&self) -> Option<PublicKey> {
-        let named = self.settings.public_key.clone();
-        named.or_else(|| self.secret.as_ref().map(SecretKey::public))
-    }
-
-    /// The API representation.
-    pub(crate) fn view(&self) -> CacheView {
-        let texts = |keys: &[PublicKey]| keys.iter().map(PublicKey::to_string).collect();
-        let settings = &self.settings;
-        let old_keys = settings.old_public_keys.iter().rev();
-        let retiring = settings.retiring.iter();
-        let retiring = retiring.filter(|old| settings.old_public_keys.contains(&old.key));
-        CacheView {
-            name: self.name.clone(),
-            public: settings.public,
-            priority: settings.priority,
-            store_dir: settings.store_dir.to_string(),
-            public_key: self
-                .public_key()
-                .map_or_else(String::new, |key| key.to_string()),
-            old_public_keys: old_keys.map(PublicKey::to_string).collect(),
-            skip_signed_by: texts(&settings.skip_signed_by),
-            upstream_key_names: settings.upstream_key_names.clone(),
-            cache_everything: settings.cache_everything,
-            require_signed_by: texts(&settings.require_signed_by),
-            shared: settings.shared_as.is_some(),
-            founded_as: settings.founded_as.clone(),
-            unshared_because: None,
-            retention_period: settings
-                .retention_period
-                .map_or(RetentionPeriod::Global, RetentionPeriod::Period),
-            retiring_keys: retiring.map(retiring_view).collect(),
-            keep_references: settings.keep_references,
-            quota: settings.quota,
-        }
-    }
-}
 
 impl Caches {
     /// Reads all settings and keys below `dir`.
@@ -464,19 +342,6 @@ impl Caches {
     }
 }
 
-fn successor(old: &Cache, settings: Settings, secret: Option<SecretKey>) -> Cache {
-    let old_secrets = old_secrets::before(old, secret.as_ref());
-    let (name, lifecycle) = (old.name.clone(), Arc::clone(&old.lifecycle));
-    Cache::new(old.id, name, settings, (secret, old_secrets), lifecycle)
-}
-
-fn retiring_view(old: &Retiring) -> RetiringKey {
-    RetiringKey {
-        key: old.key.to_string(),
-        until: old.until,
-    }
-}
-
 fn parse_key(name: &CacheName, text: &str) -> Result<SecretKey, CacheError> {
     let (cache, parsed) = (name.clone(), text.trim().parse());
     parsed.map_err(|source| CacheError::KeyFile { cache, source })
@@ -492,65 +357,6 @@ fn fresh_key(name: &CacheName) -> Result<SecretKey, CacheError> {
 ///
 /// An existing cache with one of these names is still served, as all its URLs are below that path.
 pub(crate) const RESERVED: [&str; 3] = ["healthz", "metrics", "readyz"];
-
-/// A cache could not be read or changed.
-#[derive(Debug, Error)]
-pub enum CacheError {
-    /// No cache of this name.
-    #[error("cache {0} does not exist")]
-    Absent(CacheName),
-    /// The name is taken.
-    #[error("cache {0} exists already")]
-    Exists(CacheName),
-    /// The node answers at that URL itself.
-    #[error("no cache can be called {0}: /{0} is an address of the node itself")]
-    Reserved(CacheName),
-    /// The store directory of a cache with paths does not change.
-    #[error("cache {0} holds paths of its store directory")]
-    NotEmpty(CacheName),
-    /// A key given by the user is malformed.
-    #[error(transparent)]
-    Key(#[from] KeyError),
-    /// A key list is too long.
-    #[error("{0} keys in one list, at most {KEYS_MAX} are allowed")]
-    TooManyKeys(usize),
-    /// A store directory given by the user is malformed.
-    #[error(transparent)]
-    StoreDir(#[from] StorePathError),
-    /// A settings file is malformed.
-    #[error(
-        "{} holds no settings of a cache: restore it from a backup, or delete it and recreate \
-         the cache with `attic-node cache create`, which keeps its key and its paths",
-        path.display()
-    )]
-    Settings {
-        /// The file.
-        path: std::path::PathBuf,
-        /// Line and reason.
-        source: Box<toml::de::Error>,
-    },
-    /// A key file is malformed.
-    #[error(
-        "the secret key of cache {cache} is damaged: restore keys/{cache}.key from a backup, or \
-         delete it and caches/{cache}.toml and run `attic-node cache create` to recreate the \
-         cache with another key"
-    )]
-    KeyFile {
-        /// The cache.
-        cache: CacheName,
-        /// The parse error; does not contain the key.
-        source: KeyError,
-    },
-    /// A settings file whose name is not a valid cache name.
-    #[error("{} is not named after a cache: move it out of that folder", .0.display())]
-    StrayFile(std::path::PathBuf),
-    /// A file could not be used.
-    #[error(transparent)]
-    File(#[from] FileError),
-    /// The store failed.
-    #[error(transparent)]
-    Store(#[from] StoreError),
-}
 
 #[cfg(test)]
 mod tests {

@@ -8,25 +8,25 @@
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
-use std::fmt::{Display, Formatter, Result as FmtResult};
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use attic_store::CacheName;
 use attic_store::bucket::s3::Credentials;
-use thiserror::Error;
 use url::Url;
 
 use crate::api::token::{CachePattern, CacheRights, Rights};
+use crate::config::error::Origin;
 use crate::config::table::{Setting, Table};
-use crate::sys::redact::redact_url;
 
+pub use self::error::ConfigError;
+pub(crate) use self::keys::TlsConfig;
 pub use self::keys::{
     AuthConfig, ClusterConfig, GcConfig, HttpConfig, LogConfig, NixStoreConfig, OidcConfig,
     PullThroughConfig, PushConfig, S3Config, StoreConfig, UpstreamConfig,
 };
-pub use self::value::{duration, path, size};
+pub use self::value::{UnixSocket, duration, path, size};
 
+mod error;
 pub mod keys;
 mod read;
 pub(crate) mod s3;
@@ -85,25 +85,6 @@ impl HttpConfig {
         let own = own.map(str::to_owned);
         self.allowed_hosts.iter().cloned().chain(own).collect()
     }
-}
-
-/// The `tls-` keys of section `[http]`, if they name a certificate.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct TlsConfig {
-    pub(crate) listen: SocketAddr,
-    pub(crate) certificate: PathBuf,
-    pub(crate) key: PathBuf,
-}
-
-/// Whether and where a unix socket is served.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum UnixSocket {
-    /// `node.sock` in the data directory; left out when that path is too long for a socket.
-    InDataDir,
-    /// This path, or the node does not start.
-    At(PathBuf),
-    /// No socket.
-    Off,
 }
 
 impl UpstreamConfig {
@@ -347,52 +328,6 @@ fn oidc(table: &Table) -> Result<OidcConfig, ConfigError> {
 /// All keys with their docs and defaults, as a configuration file that changes nothing.
 pub fn defaults_text() -> String {
     Layers::default().text()
-}
-
-/// The source of a value.
-#[derive(Clone, Debug, Default)]
-enum Origin {
-    #[default]
-    Default,
-    /// Counted from 1.
-    Line(PathBuf, usize),
-    Variable(String),
-    Flag(&'static str),
-}
-
-impl Display for Origin {
-    fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
-        match self {
-            Origin::Default => f.write_str("default"),
-            Origin::Line(file, line) => write!(f, "{}:{line}", file.display()),
-            Origin::Variable(name) => f.write_str(name),
-            Origin::Flag(name) => write!(f, "command line ({name})"),
-        }
-    }
-}
-
-impl Origin {
-    fn error(&self, message: &str) -> ConfigError {
-        let line = match self {
-            Origin::Line(_, line) => Some(*line),
-            _ => None,
-        };
-        let message = format!("{self}: {message}");
-        ConfigError { line, message }
-    }
-
-    fn refuse(&self, name: &str, value: &str, wanted: &str) -> ConfigError {
-        let value = redact_url(value);
-        self.error(&format!("`{name}` is `{value}`, wanted {wanted}"))
-    }
-}
-
-/// A configuration that cannot be used. The message names file and line, variable or flag.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("{message}")]
-pub struct ConfigError {
-    line: Option<usize>,
-    message: String,
 }
 
 const NO_DATA_DIR: &str = "no data directory: neither `data-dir` nor XDG_DATA_HOME nor HOME is set";

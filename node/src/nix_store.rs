@@ -31,6 +31,7 @@ pub mod dump;
 mod entry;
 pub(crate) mod filter;
 mod inventory;
+mod refresh;
 pub(crate) mod rules;
 mod scan;
 mod session;

@@ -21,8 +21,10 @@ use crate::hash::NarHash;
 use crate::index::{Index, NarRow};
 use crate::liveness::{Candidate, Candidates, LastUse, eviction_order};
 use crate::record::Change;
+use crate::store::Store;
+use crate::store::inner::Inner;
 use crate::store::progress::CollectProgress;
-use crate::store::{Inner, Store, now};
+use crate::store::timeline::now;
 use crate::store_path::StorePathHash;
 
 mod live;
@@ -161,7 +163,7 @@ impl Inner {
     /// bytes fit.
     pub(crate) fn relieve(&self, pressure: Pressure, len: u64) -> Result<()> {
         let _turn = self.housekeeping.lock();
-        self.size.measure(self);
+        self.measure_size();
         if self.size.total() <= pressure.target {
             return Ok(());
         }
@@ -225,7 +227,7 @@ impl Inner {
 
     fn collect(&self, options: &CollectOptions) -> Result<CollectReport> {
         self.flush_touches(0)?;
-        self.size.measure(self);
+        self.measure_size();
         let bytes_before = self.packs.size_bytes();
         let mut report = CollectReport {
             bytes_before,
@@ -239,7 +241,7 @@ impl Inner {
         {
             self.make_way(pressure, 0, &mut report)?;
         }
-        self.size.measure(self);
+        self.measure_size();
         self.count_freed(&report);
         report.bytes_after = self.packs.size_bytes();
         Ok(report)
@@ -312,7 +314,7 @@ impl Inner {
             full: true,
         };
         let held_back = self.rewrite_packs(&options, &dropped, Some(pressure), report)?;
-        self.size.measure(self);
+        self.measure_size();
         Ok(Cleared {
             held_back,
             freed: before.saturating_sub(self.size.total()),

@@ -25,7 +25,9 @@ use crate::manifest::{CHUNKS_MAX, Manifest, ManifestEntry, ManifestError};
 use crate::nar::{NarLimits, NarParser};
 use crate::pool::Scratch;
 use crate::sha256::Sha256;
-use crate::store::{Appender, COPIES_MAX, Cap, Inner, Store, Stored};
+use crate::store::Store;
+use crate::store::append::{Appender, Cap, Stored};
+use crate::store::inner::{COPIES_MAX, Inner};
 
 /// A NAR that is in the store.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -124,7 +124,7 @@ pub use text_form::ParseError;
 
 #[cfg(feature = "backends")]
 #[doc(hidden)]
-pub use crate::locator::LocatorProbe;
+pub use crate::locator::probe::LocatorProbe;
 #[cfg(feature = "backends")]
 pub use crate::{
     collect::{CollectOptions, CollectReport},
@@ -134,6 +134,6 @@ pub use crate::{
     lease::Lease,
     locator::LocatorError,
     reader::{BLOCK_LEN, BlockReader, NarReader},
-    store::{Options, Store, Usage, progress::CollectProgress},
+    store::{Store, cap::Usage, options::Options, progress::CollectProgress},
     verify::{DamagedNar, VerifyOptions, VerifyProgress, VerifyReport},
 };

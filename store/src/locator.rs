@@ -23,10 +23,12 @@
 //! reinserts them immediately or after the next open. A page that fails its checksum is an error,
 //! never a miss.
 
+mod error;
 mod filter;
+mod location;
 mod merge;
 mod page;
-mod probe;
+pub(crate) mod probe;
 mod run;
 mod run_writer;
 mod state;
@@ -40,8 +42,6 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use thiserror::Error;
-
 use crate::atomic_file::TEMPORARY_EXTENSION;
 use crate::hash::ChunkId;
 use crate::locator::merge::{MergeError, Merged, RunLen, merge, plan};
@@ -50,48 +50,8 @@ use crate::locator::run_writer::RunWriter;
 use crate::locator::state::{Batch, State};
 use crate::pack_id::PackId;
 
-pub use crate::locator::probe::LocatorProbe;
-
-/// The location of one copy of a chunk.
-///
-/// **Units** `offset` and lengths in bytes; `raw_len` is that of the plain chunk, `frame_len` that
-/// of its compressed frame.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Location {
-    pub(crate) pack: PackId,
-    pub(crate) offset: u32,
-    pub(crate) raw_len: u32,
-    pub(crate) frame_len: u32,
-}
-
-/// The locator table failed. Packs are unaffected.
-#[derive(Debug, Error)]
-pub enum LocatorError {
-    /// A run is damaged. The caller must reinsert the packs that are no longer covered.
-    #[error("locator run {path} is damaged in page {page}")]
-    Damaged {
-        /// The file of the run.
-        path: PathBuf,
-        /// The zero-based index of the 4096-byte page.
-        page: usize,
-    },
-    /// A run cannot be read and is treated as damaged.
-    #[error("read locator run {path}")]
-    Read {
-        /// The file of the run.
-        path: PathBuf,
-        /// The cause.
-        source: io::Error,
-    },
-    /// A file could not be written or listed; nothing is lost and it can be tried again.
-    #[error("write locator table {path}")]
-    Write {
-        /// The directory of the table.
-        path: PathBuf,
-        /// The cause.
-        source: io::Error,
-    },
-}
+pub use crate::locator::error::LocatorError;
+pub(crate) use crate::locator::location::Location;
 
 /// The chunk location table. All methods are thread-safe.
 ///

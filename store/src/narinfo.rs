@@ -293,21 +293,6 @@ pub enum NarInfoError {
 /// Why the value of a known field is wrong.
 type FieldFault = Box<dyn Error>;
 
-/// The fields that [`Draft::field`] reads.
-const FIELDS: [&str; 11] = [
-    "StorePath",
-    "URL",
-    "Compression",
-    "FileHash",
-    "FileSize",
-    "NarHash",
-    "NarSize",
-    "References",
-    "Deriver",
-    "Sig",
-    "CA",
-];
-
 /// A partially parsed narinfo.
 #[derive(Default)]
 struct Draft {

@@ -10,10 +10,12 @@
 //!
 //! Names are random and never reused, so a name always refers to the same file.
 
-mod scan;
-mod writer;
+pub(crate) mod scan;
+pub(crate) mod writer;
 
 use std::fs::File;
+use std::io;
+use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,16 +24,13 @@ use rustix::buffer::spare_capacity;
 use rustix::io::{Errno, pread};
 use twox_hash::XxHash3_64;
 
-use crate::error::{Context, Result};
-use crate::fields::{array_at, u32_at};
+use crate::error::{Context, Result, StoreError};
+use crate::fields::{array_at, u32_at, u64_at};
 use crate::frame;
 use crate::locator::Location;
 use crate::lock::Mutex;
 use crate::pack_id::PackId;
 use crate::record::{HEADER_LEN, PackSalt, RecordHeader, RecordKind, Row};
-
-pub(crate) use scan::{Contents, decode_footer, footer_place, read_contents, recover};
-pub(crate) use writer::PackWriter;
 
 /// A record's location in a pack, as listed in the footer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,7 +109,7 @@ impl PackFile {
     pub(crate) fn open(root: &Path, id: PackId) -> Result<PackFile> {
         let path = pack_path(root, id);
         let file = File::open(&path).context("open pack", &path)?;
-        let salt = scan::read_salt(&file).context("read pack", &path)?;
+        let salt = read_salt(&file).context("read pack", &path)?;
         Ok(PackFile::new(id, path, file, salt))
     }
 
@@ -178,7 +177,7 @@ impl PackFile {
             return Ok(());
         }
         if *has_failed {
-            scan::write_again(self, synced..written)?;
+            write_again(self, synced..written)?;
         }
         let outcome = self.file.sync_data();
         *has_failed = outcome.is_err();
@@ -220,6 +219,76 @@ pub(crate) fn footer(entries: &[FooterEntry], at: u64, salt: &PackSalt) -> Vec<u
     let tail = [at.to_le_bytes(), *salt.as_bytes()].concat();
     let check = XxHash3_64::oneshot(&tail).to_le_bytes();
     [&header.encode(salt)[..], &body, &tail, &check, TAIL_MAGIC].concat()
+}
+
+/// The footer's offset and the salt, from an undamaged tail.
+fn read_tail(tail: &[u8; TAIL_LEN]) -> Option<(u64, PackSalt)> {
+    let (offset, salt) = (u64_at(tail, 0), PackSalt::from_bytes(array_at(tail, 8)));
+    let check = XxHash3_64::oneshot(&tail[..16]).to_le_bytes();
+    (tail[16..24] == check && tail[24..] == *TAIL_MAGIC).then_some((offset, salt))
+}
+
+/// The salt of a pack: from its tail if it is sealed, else from its head.
+fn read_salt(file: &File) -> io::Result<PackSalt> {
+    let len = file.metadata()?.len();
+    let mut tail = [0; TAIL_LEN];
+    if let Some(at) = len.checked_sub(TAIL_LEN as u64) {
+        file.read_exact_at(&mut tail, at)?;
+        if let Some((_, salt)) = read_tail(&tail) {
+            return Ok(salt);
+        }
+    }
+    let mut head = [0; HEAD_LEN as usize];
+    if len >= HEAD_LEN {
+        file.read_exact_at(&mut head, 0)?;
+    }
+    Ok(PackSalt::from_bytes(array_at(&head, 24)))
+}
+
+/// Rewrites `part` in place. Both ends must be record boundaries or ends of the pack.
+///
+/// **Errors**: [`StoreError::NoSpace`], or [`StoreError::Io`] if the data is no longer intact,
+/// which only a restart recovers from.
+fn write_again(pack: &PackFile, part: Range<u64>) -> Result<()> {
+    let write = |bytes: &[u8], at: u64| {
+        let written = pack.file.write_all_at(bytes, at);
+        written.context("write again to", &pack.path)
+    };
+    let lost = || {
+        let error = io::Error::other("an earlier sync failed; restart the node");
+        StoreError::io("sync pack", &pack.path, error)
+    };
+    let mut at = part.start;
+    if at < HEAD_LEN {
+        write(&head(pack.id, pack.salt), 0)?;
+        at = HEAD_LEN;
+    }
+    while at < part.end {
+        let entry = header_at(pack, at, part.end)?.ok_or_else(lost)?;
+        let (header, body) = pack.read_record(&entry)?.ok_or_else(lost)?;
+        write(&[&header.encode(&pack.salt)[..], &body].concat(), at)?;
+        at += entry.record_len();
+        if entry.kind == RecordKind::Footer {
+            let mut tail = [0; TAIL_LEN];
+            pack.read_exact_at(&mut tail, at)?;
+            read_tail(&tail).ok_or_else(lost)?;
+            write(&tail, at)?;
+            at += TAIL_LEN as u64;
+        }
+    }
+    Ok(())
+}
+
+/// The record at `offset`, if its header is undamaged and the file holds all of it.
+fn header_at(pack: &PackFile, offset: u64, file_len: u64) -> Result<Option<FooterEntry>> {
+    let mut head = [0; HEADER_LEN];
+    if file_len.saturating_sub(offset) < HEADER_LEN as u64 {
+        return Ok(None);
+    }
+    pack.read_exact_at(&mut head, offset)?;
+    let header = RecordHeader::decode(&head, &pack.salt);
+    let header = header.filter(|header| offset + header.record_len() <= file_len);
+    Ok(header.and_then(|header| Some(FooterEntry::new(&header, offset.try_into().ok()?))))
 }
 
 /// The file of a pack below the packs' folder: `<first 2 hex digits>/<id>.pack`.

@@ -10,7 +10,8 @@ use crate::error::{Context, Result, StoreError};
 use crate::hash::ChunkId;
 use crate::index::SeqRange;
 use crate::lock::Mutex;
-use crate::pack::{FooterEntry, PackFile, PackWriter, pack_path};
+use crate::pack::writer::PackWriter;
+use crate::pack::{FooterEntry, PackFile, pack_path};
 use crate::pack_id::PackId;
 use crate::record::PackSalt;
 

@@ -23,8 +23,9 @@ use crate::locator::Location;
 use crate::manifest::{Manifest, ManifestEntry};
 use crate::pack::FooterEntry;
 use crate::record::{HEADER_LEN, ImportedManifest, PackSalt, RecordHeader, RecordKind};
+use crate::store::Store;
+use crate::store::inner::{COPIES_MAX, Inner};
 use crate::store::located::{Located, record_end};
-use crate::store::{COPIES_MAX, Inner, Store};
 
 /// Target block size in bytes.
 pub const BLOCK_LEN: usize = 1 << 20;

@@ -11,10 +11,12 @@ use crate::error::{Result, StoreError};
 use crate::frame::FrameDecoder;
 use crate::hash::{ChunkId, NarHash};
 use crate::index::NarRow;
-use crate::pack::{FooterEntry, PackFile, read_contents};
+use crate::pack::scan::read_contents;
+use crate::pack::{FooterEntry, PackFile};
 use crate::record::{ImportedManifest, PathRow, RecordKind, Row};
 use crate::sha256::Sha256;
-use crate::store::{Inner, Store, footer_entry};
+use crate::store::Store;
+use crate::store::inner::{Inner, footer_entry};
 
 /// How to verify.
 #[derive(Clone, Copy, Debug, Default)]

@@ -34,7 +34,8 @@ use attic_p2p::membership::ticket::Ticket;
 use attic_store::CacheName;
 use serde::{Deserialize, Serialize};
 
-use crate::api::{is_default, text};
+use crate::api::defaults::is_default;
+use crate::api::text;
 
 /// Ids in this API are text: a node is its libp2p peer id, a cluster 32 hexadecimal digits.
 pub use attic_p2p::ids::{ClusterId, NodeId};
@@ -474,7 +475,7 @@ pub struct RebuildReply {
     pub unopened: u64,
     /// Local caches that were renamed.
     #[serde(default)]
-    pub renamed: Vec<super::RenamedCache>,
+    pub renamed: Vec<RenamedCache>,
     /// Empty local caches that were replaced.
     #[serde(default)]
     pub dropped: Vec<CacheName>,

@@ -7,7 +7,7 @@ use attic_store::CacheName;
 use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::api::is_default;
+use crate::api::defaults::is_default;
 
 /// Rights on one cache. No right implies another.
 ///

@@ -8,42 +8,9 @@
 
 use attic_store::{CacheName, SecretKey};
 
-use crate::caches::settings::Settings;
 use crate::caches::{Cache, Caches};
 use crate::sys::data_dir::{FileError, Secrecy, read_secret, remove_file, replace_file};
 use crate::sys::log::chain;
-
-impl Cache {
-    /// The keys that its new paths are signed with here.
-    pub(crate) fn secrets(&self) -> impl Iterator<Item = &SecretKey> {
-        self.secret.iter().chain(&self.old_secrets)
-    }
-}
-
-/// The old secrets that are still valid; empty if this node cannot sign for the cache.
-pub(super) fn in_force(
-    mut old: Vec<SecretKey>,
-    settings: &Settings,
-    secret: Option<&SecretKey>,
-) -> Vec<SecretKey> {
-    let is_in_force = |old: &SecretKey| settings.old_public_keys.contains(&old.public());
-    old.retain(|old| secret.is_some() && is_in_force(old));
-    let surplus = old.len().saturating_sub(OLD_SECRETS_MAX);
-    old.drain(..surplus);
-    old
-}
-
-/// The old secrets after switching to `next`, which may be the current key.
-pub(super) fn before(cache: &Cache, next: Option<&SecretKey>) -> Vec<SecretKey> {
-    let mut old = cache.old_secrets.clone();
-    let replaced = cache.secret.as_ref();
-    let replaced = replaced.filter(|secret| next.map(SecretKey::public) != Some(secret.public()));
-    if let Some(replaced) = replaced {
-        old.retain(|old| old.public() != replaced.public());
-        old.push(replaced.clone());
-    }
-    old
-}
 
 impl Caches {
     /// Reads a cache's old secrets. Unreadable keys are skipped, which only means fewer signatures.
@@ -78,9 +45,6 @@ impl Caches {
         replace_file(&path, &lines.collect::<String>(), Secrecy::Secret)
     }
 }
-
-/// Each key adds a signature to every narinfo.
-const OLD_SECRETS_MAX: usize = 7;
 
 #[cfg(test)]
 mod tests {

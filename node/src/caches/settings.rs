@@ -5,10 +5,9 @@ use std::time::Duration;
 use attic_p2p::ids::{CacheId, ClusterId};
 use attic_store::liveness::Reach;
 use attic_store::{CacheName, PublicKey, StoreDir};
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::api::{CachePatch, RetentionPeriod, text};
-use crate::caches::CacheError;
+use crate::api::text;
 use crate::config::keys::NIXOS_KEY;
 
 /// Settings as they are in `caches/<name>.toml`, which omits the fields that are `None`.
@@ -96,7 +95,10 @@ fn read_priority<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i32, D::E
 }
 
 mod optional_text {
-    use super::{CacheId, Deserializer, Serialize, Serializer, text};
+    use attic_p2p::ids::CacheId;
+    use serde::{Deserializer, Serialize, Serializer};
+
+    use crate::api::text;
 
     pub(super) fn serialize<S: Serializer>(id: &Option<CacheId>, to: S) -> Result<S::Ok, S::Error> {
         id.map(|id| id.to_string()).serialize(to)
@@ -169,42 +171,4 @@ impl Settings {
             false => Reach::Path,
         }
     }
-
-    pub(super) fn patched(mut self, patch: &CachePatch) -> Result<Settings, CacheError> {
-        self.public = patch.public.unwrap_or(self.public);
-        self.priority = patch.priority.unwrap_or(self.priority);
-        if let Some(store_dir) = &patch.store_dir {
-            self.store_dir = store_dir.parse()?;
-        }
-        if let Some(keys) = &patch.skip_signed_by {
-            self.skip_signed_by = parse_keys(keys)?;
-        }
-        if let Some(names) = &patch.upstream_key_names {
-            self.upstream_key_names = bounded(names)?.to_vec();
-        }
-        self.cache_everything = patch.cache_everything.unwrap_or(self.cache_everything);
-        if let Some(keys) = &patch.require_signed_by {
-            self.require_signed_by = parse_keys(keys)?;
-        }
-        match patch.retention_period {
-            Some(RetentionPeriod::Global) => self.retention_period = None,
-            Some(RetentionPeriod::Period(seconds)) => self.retention_period = Some(seconds),
-            None => {}
-        }
-        self.keep_references = patch.keep_references.unwrap_or(self.keep_references);
-        if let Some(quota) = patch.quota {
-            self.quota = (quota > 0).then_some(quota);
-        }
-        Ok(self)
-    }
-}
-
-fn parse_keys(texts: &[String]) -> Result<Vec<PublicKey>, CacheError> {
-    let parse = |text: &String| Ok(text.trim().parse()?);
-    bounded(texts)?.iter().map(parse).collect()
-}
-
-fn bounded(keys: &[String]) -> Result<&[String], CacheError> {
-    let fits = (keys.len() <= KEYS_MAX).then_some(keys);
-    fits.ok_or(CacheError::TooManyKeys(keys.len()))
 }

@@ -3,8 +3,9 @@
 use attic_p2p::ids::{CacheId, ClusterId};
 use attic_store::{CacheName, PublicKey, SecretKey};
 
+use crate::caches::cache::successor;
 use crate::caches::settings::{KEYS_MAX, PeriodSeen, Settings};
-use crate::caches::{CacheError, Caches, Changed, successor};
+use crate::caches::{CacheError, Caches, Changed};
 use crate::sys::data_dir::remove_file;
 
 impl Caches {

@@ -12,9 +12,10 @@ use attic_store::{CacheName, PublicKey};
 use url::Url;
 
 use crate::api::rights::CacheRights;
+use crate::config::error::ConfigError;
 use crate::config::table::Preset::{EmptyList, ListOf, Text, Unset};
 use crate::config::table::{Key, Table};
-use crate::config::{ConfigError, TlsConfig, UnixSocket, value};
+use crate::config::value::{self, UnixSocket};
 
 /// Declares a struct for each section, and all keys in the order in which they are shown.
 ///
@@ -327,6 +328,14 @@ sections! {
         /// Caches that may be destroyed; names may hold "*".
         destroy_cache: Vec<Pattern> = EmptyList => list(value::cache_pattern);
     } derives caches: CacheRights;
+}
+
+/// The `tls-` keys of section `[http]`, if they name a certificate.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct TlsConfig {
+    pub(crate) listen: SocketAddr,
+    pub(crate) certificate: PathBuf,
+    pub(crate) key: PathBuf,
 }
 
 /// Sections that repeat, as `[[name]]`. Variables and flags cannot set their keys.

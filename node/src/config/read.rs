@@ -7,9 +7,10 @@ use std::path::Path;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
+use crate::config::error::{ConfigError, Origin};
 use crate::config::keys::{KEYS, LISTS, single_keys};
 use crate::config::table::{ENV_PREFIX, Key, Preset, Setting, Table, full_name};
-use crate::config::{ConfigError, Layers, Origin, Sources};
+use crate::config::{Layers, Sources};
 use crate::sys::text::decode;
 
 /// Finds the line of a span of the file.

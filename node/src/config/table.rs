@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use crate::config::value::{self, Parsed};
-use crate::config::{ConfigError, Origin, UnixSocket};
+use crate::config::error::{ConfigError, Origin};
+use crate::config::value::{self, Parsed, UnixSocket};
 
 pub(super) const ENV_PREFIX: &str = "ATTIC_NODE_";
 

@@ -10,8 +10,6 @@ use attic_p2p::network::is_node_address;
 use attic_store::{CacheName, PublicKey, StorePath, StorePathHash};
 use url::{Host, Url};
 
-use crate::config::UnixSocket;
-
 /// A value, or a phrase that describes the accepted ones.
 pub(super) type Parsed<T> = Result<T, String>;
 
@@ -170,6 +168,17 @@ pub fn path(text: &str, home: Option<&Path>) -> Parsed<PathBuf> {
         Some(_) => return Ok(PathBuf::from(text)),
     };
     Err(wanted.to_owned())
+}
+
+/// Whether and where a unix socket is served.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum UnixSocket {
+    /// `node.sock` in the data directory; left out when that path is too long for a socket.
+    InDataDir,
+    /// This path, or the node does not start.
+    At(PathBuf),
+    /// No socket.
+    Off,
 }
 
 pub(crate) fn socket(text: &str, home: Option<&Path>) -> Parsed<UnixSocket> {

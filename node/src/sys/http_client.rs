@@ -1,27 +1,26 @@
 //! Downloads over HTTP, with limits on time, size and redirects.
 
-use std::io;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use attic_store::http_client::{HttpClient, HttpError, HttpLimits};
+use attic_store::http_client::{HttpClient, HttpLimits};
 use bytes::{Bytes, BytesMut};
 use http_body_util::{BodyExt, Empty};
-use httpdate::parse_http_date;
 use hyper::body::Incoming;
 use hyper::header::{
     CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, ETAG, HeaderValue, IF_RANGE, LOCATION, RANGE,
-    RETRY_AFTER, USER_AGENT,
+    USER_AGENT,
 };
 use hyper::{Request, Response, StatusCode};
 use rustls::ClientConfig;
-use thiserror::Error;
 use tokio::time::timeout;
 use url::Url;
 
-pub(crate) use self::retry::Retries;
 use crate::sys::decode::{Encoding, SmallError, decode_small};
 use crate::sys::redact::redact;
 
+pub(crate) use self::error::{FailureKind, FetchError};
+pub(crate) use self::retry::Retries;
+mod error;
 mod retry;
 
 /// Requests to one upstream. Cheap to clone.
@@ -32,84 +31,6 @@ pub(crate) struct Client {
 }
 
 type Fetched<T> = Result<T, FetchError>;
-
-/// Why a request failed.
-#[derive(Debug, Error)]
-pub(crate) enum FetchError {
-    #[error("no answer for {0:.1?}")]
-    Timeout(Duration),
-    #[error(transparent)]
-    Send(#[from] HttpError),
-    #[error("the answer broke off")]
-    Broken(#[source] hyper::Error),
-    #[error("answered {status}")]
-    Status {
-        status: StatusCode,
-        retry_after: Option<Duration>,
-    },
-    #[error("the answer is longer than {0} bytes")]
-    TooLong(u64),
-    #[error("the answer has a content encoding that is not read here")]
-    Encoded,
-    #[error("the answer does not match its declared encoding")]
-    Damaged(#[source] io::Error),
-    #[error("redirected too often or to an invalid location")]
-    Redirect,
-    #[error("{0} cannot be requested")]
-    Url(Box<str>),
-    /// The file changed before the download was resumed.
-    #[error("it changed while it was read")]
-    Changed,
-}
-
-impl FetchError {
-    /// Classifies the error for the circuit breaker.
-    pub(crate) fn kind(&self) -> FailureKind {
-        match self {
-            FetchError::Timeout(_)
-            | FetchError::Send(HttpError::ResponseTimeout(_) | HttpError::ConnectTimeout(_)) => {
-                FailureKind::Timeout
-            }
-            _ => FailureKind::Immediate,
-        }
-    }
-
-    /// The error for a response that does not carry the file.
-    fn of(response: &Response<Incoming>) -> FetchError {
-        let header = response.headers().get(RETRY_AFTER);
-        FetchError::Status {
-            status: response.status(),
-            retry_after: header.and_then(|value| retry_after(value, SystemTime::now())),
-        }
-    }
-
-    pub(crate) fn status(&self) -> Option<u16> {
-        match self {
-            FetchError::Status { status, .. } => Some(status.as_u16()),
-            _ => None,
-        }
-    }
-
-    /// Whether the file does not exist. Object stores return 403 for missing objects, and Nix
-    /// treats it as a miss.
-    pub(crate) fn is_not_found(&self) -> bool {
-        matches!(self.status(), Some(403 | 404 | 410))
-    }
-
-    /// Whether a retry may succeed.
-    pub(crate) fn is_transient(&self) -> bool {
-        matches!(self, Self::Timeout(_) | Self::Send(_)) || self.is_overload()
-    }
-
-    /// Whether the server is there, but failed this request in a way after which Nix tries again.
-    pub(crate) fn is_overload(&self) -> bool {
-        match self.status() {
-            Some(501 | 505 | 511) => false,
-            Some(status) => matches!(status, 408 | 429 | 500..),
-            None => matches!(self, Self::Send(HttpError::Request(_)) | Self::Broken(_)),
-        }
-    }
-}
 
 /// State for resuming a download.
 #[derive(Clone, Debug, Default)]
@@ -263,30 +184,12 @@ fn encoding(response: &Response<Incoming>) -> Option<Encoding> {
     }
 }
 
-/// Parses a `Retry-After`, which is a number of seconds or a date.
-fn retry_after(value: &HeaderValue, now: SystemTime) -> Option<Duration> {
-    let text = value.to_str().ok()?.trim();
-    match text.parse() {
-        Ok(seconds) => Some(Duration::from_secs(seconds)),
-        Err(_) => parse_http_date(text).ok()?.duration_since(now).ok(),
-    }
-}
-
 /// Parses `bytes 5-9/10` into the start offset and the total length, if given.
 fn content_range(value: &HeaderValue) -> Option<(u64, Option<u64>)> {
     let range = value.to_str().ok()?.strip_prefix("bytes ")?;
     let (range, len) = range.split_once('/')?;
     let (begin, _) = range.split_once('-')?;
     Some((begin.parse().ok()?, len.parse().ok()))
-}
-
-/// How a request failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum FailureKind {
-    /// The request timed out.
-    Timeout,
-    /// The request failed immediately.
-    Immediate,
 }
 
 const AGENT: &str = concat!("attic-node/", env!("CARGO_PKG_VERSION"));
@@ -296,20 +199,6 @@ const IDLE_CONNECTIONS_MAX: usize = 32;
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn retry_after_is_seconds_or_a_date() {
-        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(10);
-        for (text, seconds) in [
-            ("3", Some(3)),
-            ("Thu, 01 Jan 1970 00:00:12 GMT", Some(2)),
-            ("Thu, 01 Jan 1970 00:00:09 GMT", None),
-            ("soon", None),
-        ] {
-            let pause = retry_after(&HeaderValue::from_static(text), now);
-            assert_eq!(pause, seconds.map(Duration::from_secs), "{text}");
-        }
-    }
 
     #[test]
     fn content_ranges() {

@@ -10,6 +10,7 @@ use bytes::Bytes;
 
 use crate::frame;
 use crate::hash::ChunkId;
+use crate::pack::scan::{decode_footer, footer_place};
 use crate::pack::{self, FooterEntry, TAIL_LEN};
 use crate::pack_id::PackId;
 use crate::record::{HEADER_LEN, PackSalt, RecordHeader, RecordKind};
@@ -173,14 +174,14 @@ pub fn read_pack_end(len: u64, end: &[u8]) -> PackEnd {
     let Some(start) = len.checked_sub(end.len() as u64) else {
         return PackEnd::Damaged;
     };
-    let Some((footer_at, salt)) = pack::footer_place(end, len) else {
+    let Some((footer_at, salt)) = footer_place(end, len) else {
         return PackEnd::Damaged;
     };
     let Some(from) = footer_at.checked_sub(start) else {
         return PackEnd::Longer(footer_at);
     };
     let record = &end[from as usize..end.len() - TAIL_LEN];
-    let whole = pack::decode_footer(record, footer_at, &salt);
+    let whole = decode_footer(record, footer_at, &salt);
     let known =
         |entry: &FooterEntry| matches!(entry.kind, RecordKind::Chunk | RecordKind::Manifest);
     match whole {

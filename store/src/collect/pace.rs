@@ -8,7 +8,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use crate::error::Result;
-use crate::store::Inner;
+use crate::store::inner::Inner;
 
 /// Progress of the current step.
 pub(super) struct Pace {

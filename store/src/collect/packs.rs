@@ -9,11 +9,13 @@ use crate::error::Result;
 use crate::hash::{ChunkId, NarHash};
 use crate::index::{NarRow, SeqRange};
 use crate::locator::Location;
-use crate::pack::{FooterEntry, PackFile, read_contents};
+use crate::pack::scan::read_contents;
+use crate::pack::{FooterEntry, PackFile};
 use crate::pack_id::PackId;
 use crate::record::{ImportedManifest, RecordKind, Row};
+use crate::store::append::Appender;
+use crate::store::inner::Inner;
 use crate::store::progress::CollectProgress;
-use crate::store::{Appender, Inner};
 
 /// A sealed pack with its live and dead byte counts.
 struct Tally {
@@ -167,7 +169,7 @@ impl Inner {
                 continue;
             }
             let copied = self.rewrite(victim, &live, &mut out)?;
-            self.size.measure(self);
+            self.measure_size();
             report.count(victim, copied);
         }
         Ok(())

@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::locator::LocatorError;
+use crate::locator::error::LocatorError;
 use crate::locator::page::{ENTRIES_PER_PAGE, Entry, PAGE_LEN};
 use crate::locator::run::{Run, Span};
 use crate::locator::run_writer::RunWriter;

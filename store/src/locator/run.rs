@@ -29,9 +29,10 @@ use twox_hash::XxHash3_64;
 
 use crate::fields::{array_at, u32_at, u64_at};
 use crate::hash::ChunkId;
+use crate::locator::error::LocatorError;
 use crate::locator::filter::{BLOCK_WORDS, Filter, lane};
+use crate::locator::location::Location;
 use crate::locator::page::{ENTRIES_PER_PAGE, Entry, PAGE_LEN, Page};
-use crate::locator::{Location, LocatorError};
 use crate::pack_id::PackId;
 
 /// An open run.

@@ -8,7 +8,7 @@ use std::mem::take;
 use std::sync::Arc;
 
 use crate::hash::ChunkId;
-use crate::locator::Location;
+use crate::locator::location::Location;
 use crate::locator::page::Entry;
 use crate::locator::run::{Run, Span};
 use crate::pack_id::PackId;

@@ -1,6 +1,6 @@
 //! The NAR writer.
 
-use crate::nar::{MAGIC, is_name, is_target, padding_len};
+use crate::nar::grammar::{MAGIC, is_name, is_target, padding_len};
 
 /// Streams a NAR to `sink` as the caller walks a tree.
 ///

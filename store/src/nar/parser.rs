@@ -3,10 +3,10 @@
 use std::mem;
 
 use crate::fields::u64_at;
-use crate::nar::listing::{Listing, ListingBuilder};
-use crate::nar::{
+use crate::nar::grammar::{
     LISTING_LEN_MAX, MAGIC, NAME_LEN_MAX, TARGET_LEN_MAX, is_name, is_target, padding_len,
 };
+use crate::nar::listing::{Listing, ListingBuilder};
 
 /// Reads a NAR in pieces of any size, without any I/O of its own.
 ///

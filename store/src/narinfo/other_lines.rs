@@ -6,7 +6,6 @@ use std::fmt;
 use serde::de::{SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::narinfo::FIELDS;
 use crate::signature::Signature;
 
 /// Unrecognised narinfo lines: fields from other Nix versions, such as `Provenance`, and
@@ -133,5 +132,20 @@ fn is_passed_on(line: &str) -> bool {
 fn name(line: &str) -> &str {
     line.split(':').next().unwrap_or(line)
 }
+
+/// The fields that [`NarInfo::parse`](super::NarInfo::parse) reads.
+const FIELDS: [&str; 11] = [
+    "StorePath",
+    "URL",
+    "Compression",
+    "FileHash",
+    "FileSize",
+    "NarHash",
+    "NarSize",
+    "References",
+    "Deriver",
+    "Sig",
+    "CA",
+];
 
 const SIGNATURE: &str = "Sig";

@@ -1,21 +1,16 @@
 //! Reading a pack's list of records: from its footer, or by walking it.
 
-use std::fs::{File, OpenOptions};
+use std::fs::OpenOptions;
 use std::io;
-use std::ops::Range;
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use twox_hash::XxHash3_64;
-
-use crate::error::{Context, Result, StoreError};
-use crate::fields::{array_at, u64_at};
+use crate::error::{Context, Result};
 use crate::pack::{
-    FOOTER_ENTRY_LEN, FooterEntry, HEAD_LEN, PackFile, TAIL_LEN, TAIL_MAGIC, head, intact,
-    pack_path,
+    FOOTER_ENTRY_LEN, FooterEntry, HEAD_LEN, PackFile, TAIL_LEN, header_at, intact, pack_path,
+    read_tail,
 };
 use crate::pack_id::PackId;
-use crate::record::{HEADER_LEN, MAGIC as RECORD_MAGIC, PackSalt, RecordHeader, RecordKind};
+use crate::record::{HEADER_LEN, MAGIC as RECORD_MAGIC, PackSalt, RecordKind};
 
 pub(crate) struct Contents {
     /// The pack's records in file order, excluding the footer.
@@ -77,30 +72,6 @@ fn read_footer(pack: &PackFile) -> Result<Option<Contents>> {
         len,
         sealed: true,
     }))
-}
-
-/// The footer's offset and the salt, from an undamaged tail.
-fn read_tail(tail: &[u8; TAIL_LEN]) -> Option<(u64, PackSalt)> {
-    let (offset, salt) = (u64_at(tail, 0), PackSalt::from_bytes(array_at(tail, 8)));
-    let check = XxHash3_64::oneshot(&tail[..16]).to_le_bytes();
-    (tail[16..24] == check && tail[24..] == *TAIL_MAGIC).then_some((offset, salt))
-}
-
-/// The salt of a pack: from its tail if it is sealed, else from its head.
-pub(super) fn read_salt(file: &File) -> io::Result<PackSalt> {
-    let len = file.metadata()?.len();
-    let mut tail = [0; TAIL_LEN];
-    if let Some(at) = len.checked_sub(TAIL_LEN as u64) {
-        file.read_exact_at(&mut tail, at)?;
-        if let Some((_, salt)) = read_tail(&tail) {
-            return Ok(salt);
-        }
-    }
-    let mut head = [0; HEAD_LEN as usize];
-    if len >= HEAD_LEN {
-        file.read_exact_at(&mut head, 0)?;
-    }
-    Ok(PackSalt::from_bytes(array_at(&head, 24)))
 }
 
 /// Parses the last bytes of a `len`-byte pack into the footer offset and the salt.
@@ -180,52 +151,6 @@ fn next_record(pack: &PackFile, at: u64, file_len: u64) -> Result<Option<FooterE
         from += (len - RECORD_MAGIC.len() + 1) as u64;
     }
     Ok(None)
-}
-
-/// Rewrites `part` in place. Both ends must be record boundaries or ends of the pack.
-///
-/// **Errors**: [`StoreError::NoSpace`], or [`StoreError::Io`] if the data is no longer intact,
-/// which only a restart recovers from.
-pub(super) fn write_again(pack: &PackFile, part: Range<u64>) -> Result<()> {
-    let write = |bytes: &[u8], at: u64| {
-        let written = pack.file.write_all_at(bytes, at);
-        written.context("write again to", &pack.path)
-    };
-    let lost = || {
-        let error = io::Error::other("an earlier sync failed; restart the node");
-        StoreError::io("sync pack", &pack.path, error)
-    };
-    let mut at = part.start;
-    if at < HEAD_LEN {
-        write(&head(pack.id, pack.salt), 0)?;
-        at = HEAD_LEN;
-    }
-    while at < part.end {
-        let entry = header_at(pack, at, part.end)?.ok_or_else(lost)?;
-        let (header, body) = pack.read_record(&entry)?.ok_or_else(lost)?;
-        write(&[&header.encode(&pack.salt)[..], &body].concat(), at)?;
-        at += entry.record_len();
-        if entry.kind == RecordKind::Footer {
-            let mut tail = [0; TAIL_LEN];
-            pack.read_exact_at(&mut tail, at)?;
-            read_tail(&tail).ok_or_else(lost)?;
-            write(&tail, at)?;
-            at += TAIL_LEN as u64;
-        }
-    }
-    Ok(())
-}
-
-/// The record at `offset`, if its header is undamaged and the file holds all of it.
-fn header_at(pack: &PackFile, offset: u64, file_len: u64) -> Result<Option<FooterEntry>> {
-    let mut head = [0; HEADER_LEN];
-    if file_len.saturating_sub(offset) < HEADER_LEN as u64 {
-        return Ok(None);
-    }
-    pack.read_exact_at(&mut head, offset)?;
-    let header = RecordHeader::decode(&head, &pack.salt);
-    let header = header.filter(|header| offset + header.record_len() <= file_len);
-    Ok(header.and_then(|header| Some(FooterEntry::new(&header, offset.try_into().ok()?))))
 }
 
 const SEARCH_LEN: usize = 1 << 20;

@@ -10,8 +10,9 @@ use std::sync::atomic::Ordering;
 use rustix::io::{pwritev, retry_on_intr};
 
 use crate::error::{Context, Result, StoreError};
-use crate::pack::scan::read_salt;
-use crate::pack::{Contents, FooterEntry, HEAD_LEN, PackFile, footer, head, pack_path};
+use crate::pack::read_salt;
+use crate::pack::scan::Contents;
+use crate::pack::{FooterEntry, HEAD_LEN, PackFile, footer, head, pack_path};
 use crate::pack_id::PackId;
 use crate::record::{PackSalt, RecordHeader};
 

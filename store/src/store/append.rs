@@ -6,10 +6,12 @@ use crate::index::NarRow;
 use crate::lease::Lease;
 use crate::locator::Location;
 use crate::manifest::{Manifest, ManifestEntry};
-use crate::pack::{FooterEntry, PackWriter};
+use crate::pack::FooterEntry;
+use crate::pack::writer::PackWriter;
 use crate::pack_id::PackId;
 use crate::record::{HEADER_LEN, ImportedManifest, RecordHeader, RecordKind, Row};
-use crate::store::{Inner, now};
+use crate::store::inner::Inner;
+use crate::store::timeline::now;
 
 /// A checked-out pack writer, returned to the set on drop.
 pub(crate) struct Appender<'a> {

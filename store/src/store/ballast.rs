@@ -11,7 +11,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::error::{Result, StoreError};
-use crate::store::open_or_create;
 
 /// A ballast file of up to `len` bytes.
 pub(crate) struct Ballast {
@@ -44,7 +43,13 @@ impl Ballast {
         if !self.short.load(Ordering::Relaxed) {
             return;
         }
-        let Ok(file) = open_or_create(&self.path) else {
+        let mut options = fs::File::options();
+        let Ok(file) = options
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .open(&self.path)
+        else {
             return;
         };
         let mut len = self.len;

@@ -1,26 +1,12 @@
 //! Group commit: rows of concurrent callers become durable together.
 
-use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::mpsc::sync_channel;
 
 use crate::error::{Result, StoreError};
-use crate::lock::Mutex;
 use crate::record::{Change, Row};
-use crate::store::{Appender, Inner};
-
-/// Rows waiting for the next commit.
-///
-/// The caller that gets the `turn` commits everything queued so far; the others find their result
-/// when they get the lock. Concurrent callers thus share the cost of syncing, without a timer.
-#[derive(Default)]
-pub(super) struct Queue {
-    waiting: Mutex<Vec<Batch>>,
-    turn: Mutex<()>,
-}
-
-struct Batch {
-    changes: Vec<Change>,
-    done: SyncSender<Result<()>>,
-}
+use crate::store::append::Appender;
+use crate::store::commit_queue::Batch;
+use crate::store::inner::Inner;
 
 impl Inner {
     /// Numbers, stores and applies rows, in order. They are durable when this returns.
@@ -31,13 +17,13 @@ impl Inner {
         }
         let (done, outcome) = sync_channel(1);
         self.commits.waiting.lock().push(Batch { changes, done });
-        let turn = self.commits.turn.lock();
+        let committing = self.commits.committing.lock();
         if let Ok(outcome) = outcome.try_recv() {
             return outcome;
         }
         let batches = std::mem::take(&mut *self.commits.waiting.lock());
         self.commit_together(batches);
-        drop(turn);
+        drop(committing);
         outcome
             .recv()
             .expect("the batch was in the queue, and every batch taken is answered")
@@ -45,7 +31,7 @@ impl Inner {
 
     /// Commits the changes that `read` takes from the index, with no other commit in between.
     pub(crate) fn commit_alone(&self, read: impl FnOnce() -> Result<Vec<Change>>) -> Result<()> {
-        let _turn = self.commits.turn.lock();
+        let _committing = self.commits.committing.lock();
         let changes = read()?;
         if changes.is_empty() {
             return Ok(());

@@ -4,17 +4,16 @@
 //! can happen on copy-on-write file systems, where preallocation does not protect against a full
 //! disk.
 
-use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, RwLockWriteGuard};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use crate::error::{Context, Result, StoreError};
 use crate::index::{Index, is_in_use};
 use crate::lock::RwLock;
-use crate::store::{Inner, recover};
+use crate::store::ballast::Ballast;
 
 /// An index that can be reopened.
 pub(crate) struct OpenIndex {
@@ -36,6 +35,33 @@ impl OpenIndex {
         })
     }
 
+    /// `None` after reopening failed.
+    pub(super) fn current(&self) -> Option<Arc<Index>> {
+        self.current.read().clone()
+    }
+
+    /// Reopens the index, and has `catch_up` replay the rows that it lost.
+    pub(super) fn reopen(
+        &self,
+        ballast: &Ballast,
+        catch_up: impl FnOnce(&Index) -> Result<()>,
+    ) -> Result<Arc<Index>> {
+        let Some(mut current) = self.unused() else {
+            let busy = ErrorKind::ResourceBusy.into();
+            return Err(StoreError::io("open again", &self.dir, busy));
+        };
+        if let Some(index) = current.as_ref().filter(|index| index.takes_writes()) {
+            return Ok(Arc::clone(index));
+        }
+        // Close the database first: it allows only one user.
+        drop(current.take());
+        let reopen = || open(&self.dir, self.reserve);
+        let index = ballast.or_drop(reopen)?;
+        catch_up(&index)?;
+        tracing::info!("the index is writable again");
+        Ok(Arc::clone(current.insert(Arc::new(index))))
+    }
+
     /// Locks the index slot once the index has no other users. `None` on timeout.
     fn unused(&self) -> Option<RwLockWriteGuard<'_, Option<Arc<Index>>>> {
         let until = Instant::now() + PATIENCE;
@@ -51,47 +77,6 @@ impl OpenIndex {
             }
             thread::sleep(PAUSE);
         }
-    }
-}
-
-impl Inner {
-    /// The index.
-    ///
-    /// **Errors**: [`StoreError`] if it was closed after a write failed, and cannot be opened
-    /// again.
-    pub(crate) fn index(&self) -> Result<Arc<Index>> {
-        let current = self.index.current.read().clone();
-        current.map_or_else(|| self.reopen_index(), Ok)
-    }
-
-    /// Like [`Inner::index`], for writers. The caller must not already hold the index, because it
-    /// may have to be closed and reopened.
-    pub(crate) fn writable_index(&self) -> Result<Arc<Index>> {
-        let index = self.index()?;
-        // While the disk is full, keep the index open for reads.
-        if index.takes_writes() || self.check_free_space(0).is_err() {
-            return Ok(index);
-        }
-        drop(index);
-        self.reopen_index()
-    }
-
-    /// Reopens the index and replays the rows it lost.
-    fn reopen_index(&self) -> Result<Arc<Index>> {
-        let Some(mut current) = self.index.unused() else {
-            let busy = ErrorKind::ResourceBusy.into();
-            return Err(StoreError::io("open again", &self.index.dir, busy));
-        };
-        if let Some(index) = current.as_ref().filter(|index| index.takes_writes()) {
-            return Ok(Arc::clone(index));
-        }
-        // Close the database first: it allows only one user.
-        drop(current.take());
-        let reopen = || open(&self.index.dir, self.index.reserve);
-        let index = self.ballast.or_drop(reopen)?;
-        recover::catch_up(self, &index)?;
-        tracing::info!("the index is writable again");
-        Ok(Arc::clone(current.insert(Arc::new(index))))
     }
 }
 
@@ -144,7 +129,8 @@ mod tests {
     use super::*;
     use crate::cache_name::CacheName;
     use crate::record::{Change, Pin, Row};
-    use crate::store::{Options, Store};
+    use crate::store::Store;
+    use crate::store::options::Options;
 
     fn cache() -> CacheName {
         "main".parse().expect("a name")

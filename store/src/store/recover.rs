@@ -4,11 +4,15 @@ use std::collections::BTreeSet;
 
 use crate::error::{Result, StoreError};
 use crate::hash::{ChunkId, NarHash};
-use crate::index::{Index, NarRow, SeqRange};
-use crate::pack::{Contents, HEAD_LEN, PackFile, PackWriter, read_contents, recover};
+use crate::index::SeqRange;
+use crate::pack::scan::{Contents, recover};
+use crate::pack::writer::PackWriter;
+use crate::pack::{HEAD_LEN, PackFile};
 use crate::pack_id::PackId;
-use crate::record::{ImportedManifest, RecordKind, Row};
-use crate::store::{Inner, now};
+use crate::record::RecordKind;
+use crate::store::inner::Inner;
+use crate::store::replay::{applied_of, apply_rows, forget_unconfirmed, locate};
+use crate::store::timeline::now;
 
 /// Applies every pack missing from the index or locator, and seals unsealed packs.
 pub(super) fn run(store: &Inner) -> Result<()> {
@@ -33,55 +37,6 @@ pub(super) fn run(store: &Inner) -> Result<()> {
         store.locator.forget(&id, &at);
     }
     *store.damaged.write() = index.damaged()?.into_iter().collect();
-    Ok(())
-}
-
-/// Replays lost rows into a reopened index while the store is in use.
-pub(super) fn catch_up(store: &Inner, index: &Index) -> Result<()> {
-    let on_disk = store.packs.ids();
-    if index.is_new() {
-        index.set_rebuilt_at(now())?;
-    }
-    let (applied, _) = applied_of(index, &on_disk)?;
-    forget_unconfirmed(index, &applied)?;
-    for pack in on_disk.difference(&applied) {
-        let Some(file) = store.packs.file(*pack)? else {
-            continue;
-        };
-        let contents = read_contents(&file)?;
-        let range = apply_rows(index, &file, &contents)?;
-        if contents.sealed {
-            index.mark_applied(*pack, range)?;
-        }
-    }
-    let damaged = store.damaged.read();
-    damaged
-        .iter()
-        .try_for_each(|nar| index.set_damaged(nar, true))
-}
-
-/// Returns the applied packs on disk and their highest sequence number. Removes deleted packs from
-/// the index.
-fn applied_of(index: &Index, on_disk: &BTreeSet<PackId>) -> Result<(BTreeSet<PackId>, u64)> {
-    let (mut applied, mut highest) = (BTreeSet::new(), 0);
-    for (pack, range) in index.applied()? {
-        if on_disk.contains(&pack) {
-            highest = highest.max(range.max);
-            applied.insert(pack);
-        } else {
-            index.remove_pack(pack)?;
-        }
-    }
-    Ok((applied, highest))
-}
-
-/// Forgets NARs whose manifests are in unapplied or deleted packs, since the index may have
-/// outlived unsynced records. Replay restores the surviving NARs.
-fn forget_unconfirmed(index: &Index, applied: &BTreeSet<PackId>) -> Result<()> {
-    let nars: Vec<_> = index.nars().collect::<Result<_, _>>()?;
-    for (hash, _) in nars.iter().filter(|(_, row)| !applied.contains(&row.pack)) {
-        index.forget_nar(hash)?;
-    }
     Ok(())
 }
 
@@ -121,7 +76,7 @@ fn take_in(
         store.packs.delete(pack)?;
         return Ok(0);
     }
-    locate(store, pack, &contents)?;
+    locate(&store.locator, pack, &contents)?;
     if rows_applied {
         return Ok(0);
     }
@@ -131,33 +86,6 @@ fn take_in(
     let range = apply_rows(&*store.index()?, &file, &contents)?;
     seal(store, pack, contents, range)?;
     Ok(range.max)
-}
-
-/// Inserts the chunks of every sealed pack that the locator lost with a damaged run.
-pub(super) fn locate_again(store: &Inner) -> Result<()> {
-    let covered = store.locator.covered();
-    for pack in store.packs.sealed().into_keys() {
-        if !covered.contains(&pack)
-            && let Some(file) = store.packs.file(pack)?
-        {
-            locate(store, pack, &read_contents(&file)?)?;
-        }
-    }
-    Ok(())
-}
-
-/// Inserts the chunks of a pack that does not change any more.
-fn locate(store: &Inner, pack: PackId, contents: &Contents) -> Result<()> {
-    for entry in contents.of_kind(RecordKind::Chunk) {
-        let id = ChunkId::from_bytes(entry.key);
-        store.locator.insert(id, entry.location(pack));
-    }
-    store.locator.pack_complete(pack);
-    // Bounds memory while many packs are read. A full disk must not keep the store from opening.
-    if let Err(error) = store.locator.maintain() {
-        tracing::warn!(%error, "chunk locator table not written; it is tried again");
-    }
-    Ok(())
 }
 
 fn seal(store: &Inner, pack: PackId, contents: Contents, range: SeqRange) -> Result<()> {
@@ -178,29 +106,4 @@ fn seal(store: &Inner, pack: PackId, contents: Contents, range: SeqRange) -> Res
         }
         outcome => outcome,
     }
-}
-
-/// Applies manifests and rows; damaged ones are skipped, as a re-push heals them.
-fn apply_rows(index: &Index, pack: &PackFile, contents: &Contents) -> Result<SeqRange> {
-    let mut range = SeqRange::EMPTY;
-    for entry in &contents.entries {
-        if entry.kind == RecordKind::Chunk {
-            continue;
-        }
-        let Some((_, body)) = pack.read_record(entry)? else {
-            tracing::error!(pack = %pack.id, offset = entry.offset, "damaged record skipped");
-            continue;
-        };
-        if entry.kind == RecordKind::Row {
-            if let Some(row) = Row::decode(&body) {
-                index.apply(&row)?;
-                range = range.with(row.seq);
-            }
-        } else if let Some((imported, manifest)) = ImportedManifest::decode_whole(&body) {
-            let row = NarRow::new(&manifest, &imported, pack.id, entry);
-            index.put_nar(manifest.nar_hash(), row)?;
-            range = range.with(imported.seq);
-        }
-    }
-    Ok(range)
 }

@@ -2,7 +2,6 @@
 //!
 //! Every write here may be retried after an error.
 
-use std::collections::HashMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,20 +11,17 @@ use crate::error::{ImportError, Result, StoreError};
 use crate::hash::NarHash;
 use crate::index::{Index, NarRow};
 use crate::liveness::{Reach, Uses};
-use crate::lock::Mutex;
 use crate::record::{BlobRow, Change, PathRow, Pin, UploadName};
-use crate::store::{Cap, Inner, Store, now};
+use crate::store::Store;
+use crate::store::append::Cap;
+use crate::store::inner::Inner;
+use crate::store::timeline::now;
 use crate::store_path::StorePathHash;
-
-/// Paths served since access times were last written, and when.
-pub(super) type Touches = Mutex<HashMap<(CacheName, StorePathHash), u64>>;
 
 /// Maximum access times buffered between flushes. Further accesses are ignored.
 const TOUCHES_MAX: usize = 100_000;
 /// Paths renamed per commit.
 const RENAME_PAGE: usize = 512;
-/// Minimum seconds between persisted access times of a path.
-pub(super) const TOUCH_GRAIN: u64 = 600;
 /// Paths removed per commit.
 const EXPIRED_AT_ONCE: usize = 1024;
 

@@ -10,7 +10,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::MutexGuard;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
@@ -18,7 +18,6 @@ use twox_hash::XxHash3_64;
 
 use crate::atomic_file::{self, DEFAULT_MODE};
 use crate::lock::Mutex;
-use crate::store::now;
 
 /// The history of the clock since the store was made.
 pub(crate) struct Timeline {
@@ -219,6 +218,13 @@ impl Spans {
         let is_late = |span: &Span| now.passed - span.begun.passed < period.as_secs();
         self.0.len() > 1 && self.0.last().is_some_and(is_late)
     }
+}
+
+/// Wall-clock seconds since 1970. For display and LRU only, never for safety.
+pub(crate) fn now() -> u64 {
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .map_or(0, |since| since.as_secs())
 }
 
 /// Seconds since boot, including suspend. Cannot be set.

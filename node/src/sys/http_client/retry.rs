@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::sys::http_client::FetchError;
+use crate::sys::http_client::error::FetchError;
 use crate::sys::random::random;
 
 /// The retries of one request: as many as Nix makes by default, after the same pauses.

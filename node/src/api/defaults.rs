@@ -1,0 +1,13 @@
+//! Functions for serde's `default` and `skip_serializing_if`.
+
+pub(super) fn one() -> u32 {
+    1
+}
+
+pub(super) fn yes() -> bool {
+    true
+}
+
+pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}

@@ -1,0 +1,182 @@
+//! One cache: a snapshot of its settings and keys, and the state that its versions share.
+
+use std::sync::Arc;
+
+use attic_store::{CacheInfo, CacheName, PublicKey, SecretKey, TrustedKeys};
+use bytes::Bytes;
+use parking_lot::RwLock;
+
+use crate::api::{CacheView, RetentionPeriod, RetiringKey};
+use crate::caches::path_locks::PathLocks;
+use crate::caches::quota::Arrivals;
+use crate::caches::settings::{Retiring, Settings};
+
+/// One cache as of one moment. A change makes a new value.
+pub(crate) struct Cache {
+    /// Distinguishes a recreated cache from a destroyed one of the same name.
+    pub(crate) id: u32,
+    pub(crate) name: CacheName,
+    pub(crate) settings: Settings,
+    /// Absent if this node never received the key, or deleted it on leaving the cluster. The node
+    /// then serves the cache but signs nothing.
+    pub(crate) secret: Option<SecretKey>,
+    /// See [`Cache::secrets`].
+    pub(super) old_secrets: Vec<SecretKey>,
+    /// The body of `nix-cache-info`.
+    pub(crate) info_text: Bytes,
+    /// The cache's current and old keys, plus the keys in its settings. A signature under one of
+    /// these names must verify.
+    pub(crate) known_keys: TrustedKeys,
+    /// The cache's current and old keys.
+    pub(crate) own_keys: TrustedKeys,
+    /// When not empty, a path needs a signature of one of these.
+    pub(crate) required_keys: TrustedKeys,
+    pub(crate) lifecycle: Arc<Lifecycle>,
+}
+
+/// The current secret key and the old ones.
+pub(super) type Secrets = (Option<SecretKey>, Vec<SecretKey>);
+
+impl Cache {
+    pub(super) fn new(
+        id: u32,
+        name: CacheName,
+        settings: Settings,
+        keys: Secrets,
+        lifecycle: Arc<Lifecycle>,
+    ) -> Cache {
+        let (secret, old_secrets) = keys;
+        let info = CacheInfo {
+            store_dir: settings.store_dir.clone(),
+            want_mass_query: true,
+            priority: settings.priority,
+        };
+        let public_key = secret.as_ref().map(SecretKey::public);
+        let current = public_key.iter().chain(&settings.public_key);
+        let own = current.chain(&settings.old_public_keys);
+        let known = own.clone().chain(&settings.skip_signed_by);
+        Cache {
+            id,
+            name,
+            info_text: info.to_string().into(),
+            known_keys: known.chain(&settings.require_signed_by).cloned().collect(),
+            own_keys: own.cloned().collect(),
+            required_keys: TrustedKeys::new(settings.require_signed_by.clone()),
+            old_secrets: in_force(old_secrets, &settings, secret.as_ref()),
+            settings,
+            secret,
+            lifecycle,
+        }
+    }
+
+    /// The key its paths are signed with now.
+    ///
+    /// If another node manages the key, this may not match the local secret: the new secret may
+    /// still be in transit, and the old key already retired.
+    pub(crate) fn public_key(&self) -> Option<PublicKey> {
+        let named = self.settings.public_key.clone();
+        named.or_else(|| self.secret.as_ref().map(SecretKey::public))
+    }
+
+    /// The keys that its new paths are signed with here.
+    pub(crate) fn secrets(&self) -> impl Iterator<Item = &SecretKey> {
+        self.secret.iter().chain(&self.old_secrets)
+    }
+
+    /// The API representation.
+    pub(crate) fn view(&self) -> CacheView {
+        let texts = |keys: &[PublicKey]| keys.iter().map(PublicKey::to_string).collect();
+        let settings = &self.settings;
+        let old_keys = settings.old_public_keys.iter().rev();
+        let retiring = settings.retiring.iter();
+        let retiring = retiring.filter(|old| settings.old_public_keys.contains(&old.key));
+        CacheView {
+            name: self.name.clone(),
+            public: settings.public,
+            priority: settings.priority,
+            store_dir: settings.store_dir.to_string(),
+            public_key: self
+                .public_key()
+                .map_or_else(String::new, |key| key.to_string()),
+            old_public_keys: old_keys.map(PublicKey::to_string).collect(),
+            skip_signed_by: texts(&settings.skip_signed_by),
+            upstream_key_names: settings.upstream_key_names.clone(),
+            cache_everything: settings.cache_everything,
+            require_signed_by: texts(&settings.require_signed_by),
+            shared: settings.shared_as.is_some(),
+            founded_as: settings.founded_as.clone(),
+            unshared_because: None,
+            retention_period: settings
+                .retention_period
+                .map_or(RetentionPeriod::Global, RetentionPeriod::Period),
+            retiring_keys: retiring.map(retiring_view).collect(),
+            keep_references: settings.keep_references,
+            quota: settings.quota,
+        }
+    }
+}
+
+/// State shared by all versions of a cache, from creation to destruction.
+#[derive(Default)]
+pub(crate) struct Lifecycle {
+    /// Read-locked to publish, write-locked to destroy the cache, after which no row can appear.
+    ended: RwLock<bool>,
+    /// Serialise reading, merging and writing of one path.
+    pub(crate) paths: PathLocks,
+    /// In-flight publications counted against the quota.
+    pub(crate) arrivals: Arrivals,
+}
+
+impl Lifecycle {
+    /// Runs `publish` unless the cache has ended; it does not end before `publish` returns.
+    pub(crate) fn while_alive<T>(&self, publish: impl FnOnce() -> T) -> Option<T> {
+        let ended = self.ended.read();
+        (!*ended).then(publish)
+    }
+
+    pub(super) fn end(&self) {
+        *self.ended.write() = true;
+    }
+}
+
+/// The next version of a cache.
+pub(super) fn successor(old: &Cache, settings: Settings, secret: Option<SecretKey>) -> Cache {
+    let old_secrets = old_secrets_after(old, secret.as_ref());
+    let (name, lifecycle) = (old.name.clone(), Arc::clone(&old.lifecycle));
+    Cache::new(old.id, name, settings, (secret, old_secrets), lifecycle)
+}
+
+fn retiring_view(old: &Retiring) -> RetiringKey {
+    RetiringKey {
+        key: old.key.to_string(),
+        until: old.until,
+    }
+}
+
+/// The old secrets that are still valid; empty if this node cannot sign for the cache.
+fn in_force(
+    mut old: Vec<SecretKey>,
+    settings: &Settings,
+    secret: Option<&SecretKey>,
+) -> Vec<SecretKey> {
+    let is_in_force = |old: &SecretKey| settings.old_public_keys.contains(&old.public());
+    old.retain(|old| secret.is_some() && is_in_force(old));
+    let surplus = old.len().saturating_sub(OLD_SECRETS_MAX);
+    old.drain(..surplus);
+    old
+}
+
+/// The old secrets after switching to `next`, which may be the current key.
+fn old_secrets_after(cache: &Cache, next: Option<&SecretKey>) -> Vec<SecretKey> {
+    let mut old = cache.old_secrets.clone();
+    let replaced = cache.secret.as_ref();
+    let replaced = replaced.filter(|secret| next.map(SecretKey::public) != Some(secret.public()));
+    if let Some(replaced) = replaced {
+        old.retain(|old| old.public() != replaced.public());
+        old.push(replaced.clone());
+    }
+    old
+}
+
+/// Each key adds a signature to every narinfo.
+const OLD_SECRETS_MAX: usize = 7;

@@ -1,0 +1,68 @@
+//! Why a cache cannot be read or changed.
+
+use attic_store::signature::KeyError;
+use attic_store::store_path::StorePathError;
+use attic_store::{CacheName, StoreError};
+use thiserror::Error;
+
+use crate::caches::settings::KEYS_MAX;
+use crate::sys::data_dir::FileError;
+
+/// A cache could not be read or changed.
+#[derive(Debug, Error)]
+pub enum CacheError {
+    /// No cache of this name.
+    #[error("cache {0} does not exist")]
+    Absent(CacheName),
+    /// The name is taken.
+    #[error("cache {0} exists already")]
+    Exists(CacheName),
+    /// The node answers at that URL itself.
+    #[error("no cache can be called {0}: /{0} is an address of the node itself")]
+    Reserved(CacheName),
+    /// The store directory of a cache with paths does not change.
+    #[error("cache {0} holds paths of its store directory")]
+    NotEmpty(CacheName),
+    /// A key given by the user is malformed.
+    #[error(transparent)]
+    Key(#[from] KeyError),
+    /// A key list is too long.
+    #[error("{0} keys in one list, at most {KEYS_MAX} are allowed")]
+    TooManyKeys(usize),
+    /// A store directory given by the user is malformed.
+    #[error(transparent)]
+    StoreDir(#[from] StorePathError),
+    /// A settings file is malformed.
+    #[error(
+        "{} holds no settings of a cache: restore it from a backup, or delete it and recreate \
+         the cache with `attic-node cache create`, which keeps its key and its paths",
+        path.display()
+    )]
+    Settings {
+        /// The file.
+        path: std::path::PathBuf,
+        /// Line and reason.
+        source: Box<toml::de::Error>,
+    },
+    /// A key file is malformed.
+    #[error(
+        "the secret key of cache {cache} is damaged: restore keys/{cache}.key from a backup, or \
+         delete it and caches/{cache}.toml and run `attic-node cache create` to recreate the \
+         cache with another key"
+    )]
+    KeyFile {
+        /// The cache.
+        cache: CacheName,
+        /// The parse error; does not contain the key.
+        source: KeyError,
+    },
+    /// A settings file whose name is not a valid cache name.
+    #[error("{} is not named after a cache: move it out of that folder", .0.display())]
+    StrayFile(std::path::PathBuf),
+    /// A file could not be used.
+    #[error(transparent)]
+    File(#[from] FileError),
+    /// The store failed.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}

@@ -1,0 +1,54 @@
+//! Errors of a configuration, and the origins of values that they name.
+
+use std::fmt::{Display, Formatter, Result as FmtResult};
+use std::path::PathBuf;
+
+use thiserror::Error;
+
+use crate::sys::redact::redact_url;
+
+/// A configuration that cannot be used. The message names file and line, variable or flag.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[error("{message}")]
+pub struct ConfigError {
+    pub(super) line: Option<usize>,
+    pub(super) message: String,
+}
+
+/// The source of a value.
+#[derive(Clone, Debug, Default)]
+pub(super) enum Origin {
+    #[default]
+    Default,
+    /// Counted from 1.
+    Line(PathBuf, usize),
+    Variable(String),
+    Flag(&'static str),
+}
+
+impl Display for Origin {
+    fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
+        match self {
+            Origin::Default => f.write_str("default"),
+            Origin::Line(file, line) => write!(f, "{}:{line}", file.display()),
+            Origin::Variable(name) => f.write_str(name),
+            Origin::Flag(name) => write!(f, "command line ({name})"),
+        }
+    }
+}
+
+impl Origin {
+    pub(super) fn error(&self, message: &str) -> ConfigError {
+        let line = match self {
+            Origin::Line(_, line) => Some(*line),
+            _ => None,
+        };
+        let message = format!("{self}: {message}");
+        ConfigError { line, message }
+    }
+
+    pub(super) fn refuse(&self, name: &str, value: &str, wanted: &str) -> ConfigError {
+        let value = redact_url(value);
+        self.error(&format!("`{name}` is `{value}`, wanted {wanted}"))
+    }
+}

@@ -1,0 +1,126 @@
+//! Why a download failed, and whether it is worth another attempt.
+
+use std::io;
+use std::time::{Duration, SystemTime};
+
+use attic_store::http_client::HttpError;
+use httpdate::parse_http_date;
+use hyper::body::Incoming;
+use hyper::header::{HeaderValue, RETRY_AFTER};
+use hyper::{Response, StatusCode};
+use thiserror::Error;
+
+/// Why a request failed.
+#[derive(Debug, Error)]
+pub(crate) enum FetchError {
+    #[error("no answer for {0:.1?}")]
+    Timeout(Duration),
+    #[error(transparent)]
+    Send(#[from] HttpError),
+    #[error("the answer broke off")]
+    Broken(#[source] hyper::Error),
+    #[error("answered {status}")]
+    Status {
+        status: StatusCode,
+        retry_after: Option<Duration>,
+    },
+    #[error("the answer is longer than {0} bytes")]
+    TooLong(u64),
+    #[error("the answer has a content encoding that is not read here")]
+    Encoded,
+    #[error("the answer does not match its declared encoding")]
+    Damaged(#[source] io::Error),
+    #[error("redirected too often or to an invalid location")]
+    Redirect,
+    #[error("{0} cannot be requested")]
+    Url(Box<str>),
+    /// The file changed before the download was resumed.
+    #[error("it changed while it was read")]
+    Changed,
+}
+
+impl FetchError {
+    /// Classifies the error for the circuit breaker.
+    pub(crate) fn kind(&self) -> FailureKind {
+        match self {
+            FetchError::Timeout(_)
+            | FetchError::Send(HttpError::ResponseTimeout(_) | HttpError::ConnectTimeout(_)) => {
+                FailureKind::Timeout
+            }
+            _ => FailureKind::Immediate,
+        }
+    }
+
+    /// The error for a response that does not carry the file.
+    pub(super) fn of(response: &Response<Incoming>) -> FetchError {
+        let header = response.headers().get(RETRY_AFTER);
+        FetchError::Status {
+            status: response.status(),
+            retry_after: header.and_then(|value| retry_after(value, SystemTime::now())),
+        }
+    }
+
+    pub(crate) fn status(&self) -> Option<u16> {
+        match self {
+            FetchError::Status { status, .. } => Some(status.as_u16()),
+            _ => None,
+        }
+    }
+
+    /// Whether the file does not exist. Object stores return 403 for missing objects, and Nix
+    /// treats it as a miss.
+    pub(crate) fn is_not_found(&self) -> bool {
+        matches!(self.status(), Some(403 | 404 | 410))
+    }
+
+    /// Whether a retry may succeed.
+    pub(crate) fn is_transient(&self) -> bool {
+        matches!(self, Self::Timeout(_) | Self::Send(_)) || self.is_overload()
+    }
+
+    /// Whether the server is there, but failed this request in a way after which Nix tries again.
+    pub(crate) fn is_overload(&self) -> bool {
+        match self.status() {
+            Some(501 | 505 | 511) => false,
+            Some(status) => matches!(status, 408 | 429 | 500..),
+            None => matches!(self, Self::Send(HttpError::Request(_)) | Self::Broken(_)),
+        }
+    }
+}
+
+/// How a request failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FailureKind {
+    /// The request timed out.
+    Timeout,
+    /// The request failed immediately.
+    Immediate,
+}
+
+/// Parses a `Retry-After`, which is a number of seconds or a date.
+fn retry_after(value: &HeaderValue, now: SystemTime) -> Option<Duration> {
+    let text = value.to_str().ok()?.trim();
+    match text.parse() {
+        Ok(seconds) => Some(Duration::from_secs(seconds)),
+        Err(_) => parse_http_date(text).ok()?.duration_since(now).ok(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_after_is_seconds_or_a_date() {
+        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(10);
+        for (text, seconds) in [
+            ("3", Some(3)),
+            ("Thu, 01 Jan 1970 00:00:12 GMT", Some(2)),
+            ("Thu, 01 Jan 1970 00:00:09 GMT", None),
+            ("soon", None),
+        ] {
+            let pause = retry_after(&HeaderValue::from_static(text), now);
+            assert_eq!(pause, seconds.map(Duration::from_secs), "{text}");
+        }
+    }
+}

@@ -1,0 +1,35 @@
+//! Errors of the locator table.
+
+use std::io;
+use std::path::PathBuf;
+
+use thiserror::Error;
+
+/// The locator table failed. Packs are unaffected.
+#[derive(Debug, Error)]
+pub enum LocatorError {
+    /// A run is damaged. The caller must reinsert the packs that are no longer covered.
+    #[error("locator run {path} is damaged in page {page}")]
+    Damaged {
+        /// The file of the run.
+        path: PathBuf,
+        /// The zero-based index of the 4096-byte page.
+        page: usize,
+    },
+    /// A run cannot be read and is treated as damaged.
+    #[error("read locator run {path}")]
+    Read {
+        /// The file of the run.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
+    /// A file could not be written or listed; nothing is lost and it can be tried again.
+    #[error("write locator table {path}")]
+    Write {
+        /// The directory of the table.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
+}

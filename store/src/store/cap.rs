@@ -1,0 +1,178 @@
+//! Measures disk usage and enforces the size cap.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::atomic::Ordering;
+
+use rustix::fs::statvfs;
+
+use crate::error::{Context, Result, StoreError};
+use crate::store::Store;
+use crate::store::inner::Inner;
+
+/// Storage statistics.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Usage {
+    /// Bytes of all packs.
+    pub pack_bytes: u64,
+    /// Number of packs.
+    pub packs: u64,
+    /// Bytes of index and locator table, as of the last maintenance.
+    pub derived_bytes: u64,
+    /// Chunks, counting copies.
+    pub chunks: u64,
+    /// NARs that are not servable until they are pushed again.
+    pub damaged_nars: u64,
+    /// The cap, if there is one.
+    pub size_cap: Option<u64>,
+}
+
+impl Store {
+    /// Paths evicted by collections or writes since the store was opened. Incremented after the
+    /// paths are removed.
+    pub fn evicted_paths(&self) -> u64 {
+        self.inner.size.evicted_paths.load(Ordering::Acquire)
+    }
+
+    /// Pack bytes freed since the store was opened.
+    pub fn freed_bytes(&self) -> u64 {
+        self.inner.size.freed_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Fails if `len` bytes cannot fit under the cap even after evicting everything evictable.
+    pub fn check_fits(&self, len: u64) -> Result<()> {
+        let room = self.room_for(len)?;
+        if len <= room {
+            return Ok(());
+        }
+        let what = format!("{len} bytes can never fit under the size cap, which leaves {room}");
+        Err(StoreError::no_space(what, self.inner.options.size_cap))
+    }
+
+    /// Bytes available under the cap after evicting everything evictable. An upper bound: pins are
+    /// scanned only for a large `len`.
+    pub fn room_for(&self, len: u64) -> Result<u64> {
+        let Some(pressure) = self.inner.pressure() else {
+            return Ok(u64::MAX);
+        };
+        let derived = self.inner.size.derived.load(Ordering::Relaxed);
+        let room = pressure.start.saturating_sub(derived);
+        match len > room / 8 {
+            true => Ok(room.saturating_sub(self.inner.pinned_bytes()?)),
+            false => Ok(room),
+        }
+    }
+
+    /// Whether `len` more bytes can be stored, evicting if necessary.
+    pub fn admits(&self, len: u64) -> Result<bool> {
+        match self.inner.check_free_space(len) {
+            Ok(()) => Ok(self.room_for(len)? >= len),
+            Err(StoreError::NoSpace { .. }) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Current storage statistics. Cheap.
+    pub fn usage(&self) -> Usage {
+        let damaged = self.inner.damaged.read().len();
+        Usage {
+            pack_bytes: self.inner.packs.size_bytes(),
+            packs: self.inner.packs.ids().len() as u64,
+            derived_bytes: self.inner.size.derived.load(Ordering::Relaxed),
+            chunks: self.inner.locator.len_estimate(),
+            damaged_nars: damaged as u64,
+            size_cap: self.inner.options.size_cap,
+        }
+    }
+}
+
+impl Inner {
+    /// Remeasures the whole store.
+    pub(crate) fn measure_size(&self) {
+        self.size
+            .packs
+            .store(self.packs.size_bytes(), Ordering::Relaxed);
+        self.measure_derived();
+    }
+
+    /// Remeasures the index, locator table and ballast.
+    fn measure_derived(&self) {
+        let derived = ["index", "locator"].map(|name| dir_bytes(&self.dir.join(name)));
+        let derived = derived.iter().sum::<u64>() + self.ballast.bytes();
+        self.size.derived.store(derived, Ordering::Relaxed);
+    }
+
+    /// Whether `len` more bytes fit without a collection.
+    ///
+    /// **Errors**: [`StoreError::NoSpace`] if the disk itself is nearly full.
+    pub(crate) fn has_room(&self, len: u64) -> Result<bool> {
+        self.check_free_space(len)?;
+        let Some(pressure) = self.pressure() else {
+            return Ok(true);
+        };
+        if self.size.total() + len > pressure.start {
+            // Near the cap, index growth matters.
+            self.measure_derived();
+        }
+        let retry_at = self.size.retry_at.load(Ordering::Relaxed);
+        Ok(self.size.total() + len <= pressure.start.max(retry_at.min(pressure.cap)))
+    }
+
+    /// Makes sure that `len` more bytes fit under the cap, evicting if they do not.
+    ///
+    /// Chunks never take disk usage past the cap: if garbage is stuck in packs in use, the chunk is
+    /// refused. Writes that must not be refused (rows, manifests, listings, footers) and index
+    /// growth can exceed it until the next measurement, by less than 1 % in total.
+    /// [`Inner::pressure`] leaves a margin for them.
+    pub(crate) fn make_room(&self, len: u64) -> Result<()> {
+        let Some(pressure) = self.pressure() else {
+            return Ok(());
+        };
+        let cap = pressure.cap;
+        self.relieve(pressure, len)?;
+        let size = self.size.total() + len;
+        let retry_at = if size <= pressure.start {
+            0
+        } else {
+            size + (cap - pressure.start) / 8
+        };
+        self.size.retry_at.store(retry_at, Ordering::Relaxed);
+        if size <= cap {
+            return Ok(());
+        }
+        let what = format!("size cap of {cap} bytes reached, and nothing may be evicted");
+        Err(StoreError::no_space(what, self.options.size_cap))
+    }
+
+    /// Refuses chunks before the disk is completely full, leaving room for rows and removals.
+    pub(crate) fn check_free_space(&self, len: u64) -> Result<()> {
+        let root = self.packs.root();
+        let disk = statvfs(root).context("stat", root)?;
+        let reserve = RESERVE_MAX.min(disk.f_blocks * disk.f_frsize / 8);
+        if len.saturating_add(reserve) <= disk.f_bavail * disk.f_frsize {
+            self.ballast.make_whole();
+            return Ok(());
+        }
+        Err(StoreError::disk_full(root, reserve))
+    }
+}
+
+/// Disk left free for index and rows: 64 MiB, on a small disk an eighth.
+const RESERVE_MAX: u64 = 64 << 20;
+
+/// Bytes of the files in a folder; files that vanish meanwhile count as nothing.
+fn dir_bytes(dir: &Path) -> u64 {
+    let Ok(entries) = fs::read_dir(dir) else {
+        return 0;
+    };
+    entries
+        .flatten()
+        .map(|entry| match entry.metadata() {
+            Ok(metadata) if metadata.is_dir() => dir_bytes(&entry.path()),
+            // Space may be preallocated past the end of a file.
+            Ok(metadata) => metadata.len().max(metadata.blocks() * 512),
+            Err(_) => 0,
+        })
+        .sum()
+}

@@ -1,0 +1,22 @@
+//! The queue of the group commit.
+
+use std::sync::mpsc::SyncSender;
+
+use crate::error::Result;
+use crate::lock::Mutex;
+use crate::record::Change;
+
+/// Rows waiting for the next commit.
+///
+/// The caller that gets the lock commits everything queued so far; the others find their result
+/// when they get it. Concurrent callers thus share the cost of syncing, without a timer.
+#[derive(Default)]
+pub(super) struct CommitQueue {
+    pub(super) waiting: Mutex<Vec<Batch>>,
+    pub(super) committing: Mutex<()>,
+}
+
+pub(super) struct Batch {
+    pub(super) changes: Vec<Change>,
+    pub(super) done: SyncSender<Result<()>>,
+}

@@ -1,0 +1,189 @@
+//! The parts of an open store, and the look-ups that its operations have in common.
+
+use std::collections::{HashMap, HashSet};
+use std::fs::File;
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
+
+use crate::cache_name::CacheName;
+use crate::error::Result;
+use crate::evicted::Evicted;
+use crate::hash::{ChunkId, NarHash};
+use crate::index::Index;
+use crate::lease::{Lease, LeaseTable};
+use crate::locator::{Location, Locator, LocatorError};
+use crate::lock::{Mutex, RwLock};
+use crate::pack::FooterEntry;
+use crate::pack_set::PackSet;
+use crate::pool::Pool;
+use crate::record::RecordKind;
+use crate::store::ballast::Ballast;
+use crate::store::commit_queue::CommitQueue;
+use crate::store::located::NarCache;
+use crate::store::open_index::OpenIndex;
+use crate::store::options::Options;
+use crate::store::progress::CollectProgress;
+use crate::store::replay;
+use crate::store::sequence::Sequence;
+use crate::store::size::Size;
+use crate::store::timeline::Timeline;
+use crate::store_path::StorePathHash;
+
+/// The state that all handles of a [`Store`](super::Store) share.
+pub(crate) struct Inner {
+    pub(crate) dir: PathBuf,
+    pub(crate) options: Options,
+    pub(crate) packs: PackSet,
+    pub(crate) index: OpenIndex,
+    pub(crate) locator: Locator,
+    pub(crate) leases: Arc<LeaseTable>,
+    pub(crate) pool: Pool,
+    pub(crate) nars: NarCache,
+    /// In-memory copy of the index's set of damaged NARs.
+    pub(crate) damaged: RwLock<HashSet<NarHash>>,
+    pub(super) seq: Sequence,
+    pub(crate) timeline: Timeline,
+    pub(super) commits: CommitQueue,
+    pub(crate) guard: OnceLock<Guard>,
+    pub(super) touches: Touches,
+    /// Held shared while rows are published, exclusively while unreferenced NARs are dropped.
+    pub(crate) publishing: RwLock<()>,
+    /// One collection or verification at a time.
+    pub(crate) housekeeping: Mutex<()>,
+    pub(crate) collect_progress: Mutex<CollectProgress>,
+    pub(crate) size: Size,
+    pub(crate) evicted: Evicted,
+    pub(crate) ballast: Ballast,
+    /// Keeps other processes out until the store is dropped.
+    pub(super) _lock: File,
+}
+
+/// Returns true for paths that must not be evicted.
+pub(super) type Guard = Box<dyn Fn(&CacheName, &StorePathHash) -> bool + Send + Sync>;
+
+/// Paths served since access times were last written, and when.
+pub(super) type Touches = Mutex<HashMap<(CacheName, StorePathHash), u64>>;
+
+impl Inner {
+    /// The index.
+    ///
+    /// Fails if it was closed after a write failed, and cannot be opened
+    /// again.
+    pub(crate) fn index(&self) -> Result<Arc<Index>> {
+        self.index.current().map_or_else(|| self.reopen_index(), Ok)
+    }
+
+    /// Like [`Inner::index`], for writers. The caller must not already hold the index, because it
+    /// may have to be closed and reopened.
+    pub(crate) fn writable_index(&self) -> Result<Arc<Index>> {
+        let index = self.index()?;
+        // While the disk is full, keep the index open for reads.
+        if index.takes_writes() || self.check_free_space(0).is_err() {
+            return Ok(index);
+        }
+        drop(index);
+        self.reopen_index()
+    }
+
+    fn reopen_index(&self) -> Result<Arc<Index>> {
+        let catch_up = |index: &Index| replay::catch_up(&self.packs, &self.damaged, index);
+        self.index.reopen(&self.ballast, catch_up)
+    }
+
+    pub(crate) fn lease(&self) -> Lease {
+        Lease::new(&self.leases)
+    }
+
+    pub(crate) fn lookup(&self, id: &ChunkId) -> Result<Option<Location>> {
+        Ok(self.lookup_many(std::slice::from_ref(id))?.pop().flatten())
+    }
+
+    /// The chunks' locations, in input order.
+    pub(crate) fn lookup_many(&self, ids: &[ChunkId]) -> Result<Vec<Option<Location>>> {
+        match self.locator.lookup_many(ids) {
+            Err(error @ (LocatorError::Damaged { .. } | LocatorError::Read { .. })) => {
+                tracing::warn!(%error, "locator run set aside; reading its packs again");
+                replay::locate_again(&self.packs, &self.locator)?;
+                Ok(self.locator.lookup_many(ids)?)
+            }
+            outcome => Ok(outcome?),
+        }
+    }
+
+    /// Locates a chunk and holds it under the lease. `None` if it must be stored (again).
+    pub(crate) fn locate(&self, lease: &Lease, id: &ChunkId) -> Result<Option<Location>> {
+        Ok(self.lookup(id)?.filter(|at| self.hold(lease, id, at)))
+    }
+
+    /// Holds the chunk found at `at`. Returns `false` if the caller must not rely on that copy.
+    pub(crate) fn hold(&self, lease: &Lease, id: &ChunkId, at: &Location) -> bool {
+        lease.hold_chunk(id, at.pack, || self.packs.contains(at.pack))
+    }
+
+    /// Reads a chunk's frame. `None` if this copy is missing or damaged.
+    ///
+    /// A damaged copy is quarantined.
+    pub(crate) fn read_frame(&self, id: &ChunkId, at: &Location) -> Result<Option<(Vec<u8>, u64)>> {
+        let Some(pack) = self.packs.file(at.pack)? else {
+            self.locator.forget(id, at);
+            return Ok(None);
+        };
+        match pack.read_record(&footer_entry(id, at))? {
+            Some((header, frame)) => Ok(Some((frame, header.body_check))),
+            None => self.quarantine(id, at).map(|()| None),
+        }
+    }
+
+    /// Permanently retires a damaged copy of a chunk.
+    pub(crate) fn quarantine(&self, id: &ChunkId, at: &Location) -> Result<()> {
+        tracing::error!(chunk = %id, pack = %at.pack, offset = at.offset, "damaged chunk quarantined");
+        self.locator.forget(id, at);
+        self.index()?.add_bad_copy(id, at)?;
+        self.keep_findings();
+        Ok(())
+    }
+
+    /// Persists damage marks, so damaged data is not offered again after a crash. Its replacement
+    /// may be gone by then, which would cut a download short.
+    ///
+    /// If the flush fails, that download detects the damage again.
+    pub(crate) fn keep_findings(&self) {
+        let flushed = self.index().and_then(|index| index.flush());
+        if let Err(error) = flushed {
+            tracing::warn!(%error, "cannot persist damage marks");
+        }
+    }
+
+    /// Marks a NAR as not servable, or clears the mark.
+    pub(crate) fn set_damaged(&self, nar: &NarHash, damaged: bool) -> Result<()> {
+        let mut set = self.damaged.write();
+        let changed = if damaged {
+            set.insert(*nar)
+        } else {
+            set.remove(nar)
+        };
+        if changed {
+            self.index()?.set_damaged(nar, damaged)?;
+            self.nars.forget(nar);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn is_damaged(&self, nar: &NarHash) -> bool {
+        self.damaged.read().contains(nar)
+    }
+}
+
+/// The footer entry a chunk's record must have.
+pub(crate) fn footer_entry(id: &ChunkId, at: &Location) -> FooterEntry {
+    FooterEntry {
+        kind: RecordKind::Chunk,
+        key: *id.as_bytes(),
+        offset: at.offset,
+        raw_len: at.raw_len,
+        body_len: at.frame_len,
+    }
+}
+
+/// Copies of a chunk tried before it counts as lost.
+pub(crate) const COPIES_MAX: usize = 4;

@@ -1,0 +1,123 @@
+//! Reads packs into the index and the locator table, where those lack them.
+
+use std::collections::{BTreeSet, HashSet};
+
+use crate::error::Result;
+use crate::hash::{ChunkId, NarHash};
+use crate::index::{Index, NarRow, SeqRange};
+use crate::locator::Locator;
+use crate::lock::RwLock;
+use crate::pack::PackFile;
+use crate::pack::scan::{Contents, read_contents};
+use crate::pack_id::PackId;
+use crate::pack_set::PackSet;
+use crate::record::{ImportedManifest, RecordKind, Row};
+use crate::store::timeline::now;
+
+/// Replays lost rows into a reopened index while the store is in use.
+pub(super) fn catch_up(
+    packs: &PackSet,
+    damaged: &RwLock<HashSet<NarHash>>,
+    index: &Index,
+) -> Result<()> {
+    let on_disk = packs.ids();
+    if index.is_new() {
+        index.set_rebuilt_at(now())?;
+    }
+    let (applied, _) = applied_of(index, &on_disk)?;
+    forget_unconfirmed(index, &applied)?;
+    for pack in on_disk.difference(&applied) {
+        let Some(file) = packs.file(*pack)? else {
+            continue;
+        };
+        let contents = read_contents(&file)?;
+        let range = apply_rows(index, &file, &contents)?;
+        if contents.sealed {
+            index.mark_applied(*pack, range)?;
+        }
+    }
+    let damaged = damaged.read();
+    damaged
+        .iter()
+        .try_for_each(|nar| index.set_damaged(nar, true))
+}
+
+/// Returns the applied packs on disk and their highest sequence number. Removes deleted packs from
+/// the index.
+pub(super) fn applied_of(
+    index: &Index,
+    on_disk: &BTreeSet<PackId>,
+) -> Result<(BTreeSet<PackId>, u64)> {
+    let (mut applied, mut highest) = (BTreeSet::new(), 0);
+    for (pack, range) in index.applied()? {
+        if on_disk.contains(&pack) {
+            highest = highest.max(range.max);
+            applied.insert(pack);
+        } else {
+            index.remove_pack(pack)?;
+        }
+    }
+    Ok((applied, highest))
+}
+
+/// Forgets NARs whose manifests are in unapplied or deleted packs, since the index may have
+/// outlived unsynced records. Replay restores the surviving NARs.
+pub(super) fn forget_unconfirmed(index: &Index, applied: &BTreeSet<PackId>) -> Result<()> {
+    let nars: Vec<_> = index.nars().collect::<Result<_, _>>()?;
+    for (hash, _) in nars.iter().filter(|(_, row)| !applied.contains(&row.pack)) {
+        index.forget_nar(hash)?;
+    }
+    Ok(())
+}
+
+/// Inserts the chunks of every sealed pack that the locator lost with a damaged run.
+pub(super) fn locate_again(packs: &PackSet, locator: &Locator) -> Result<()> {
+    let covered = locator.covered();
+    for pack in packs.sealed().into_keys() {
+        if !covered.contains(&pack)
+            && let Some(file) = packs.file(pack)?
+        {
+            locate(locator, pack, &read_contents(&file)?)?;
+        }
+    }
+    Ok(())
+}
+
+/// Inserts the chunks of a pack that does not change any more.
+pub(super) fn locate(locator: &Locator, pack: PackId, contents: &Contents) -> Result<()> {
+    for entry in contents.of_kind(RecordKind::Chunk) {
+        let id = ChunkId::from_bytes(entry.key);
+        locator.insert(id, entry.location(pack));
+    }
+    locator.pack_complete(pack);
+    // Bounds memory while many packs are read. A full disk must not keep the store from opening.
+    if let Err(error) = locator.maintain() {
+        tracing::warn!(%error, "chunk locator table not written; it is tried again");
+    }
+    Ok(())
+}
+
+/// Applies manifests and rows; damaged ones are skipped, as a re-push heals them.
+pub(super) fn apply_rows(index: &Index, pack: &PackFile, contents: &Contents) -> Result<SeqRange> {
+    let mut range = SeqRange::EMPTY;
+    for entry in &contents.entries {
+        if entry.kind == RecordKind::Chunk {
+            continue;
+        }
+        let Some((_, body)) = pack.read_record(entry)? else {
+            tracing::error!(pack = %pack.id, offset = entry.offset, "damaged record skipped");
+            continue;
+        };
+        if entry.kind == RecordKind::Row {
+            if let Some(row) = Row::decode(&body) {
+                index.apply(&row)?;
+                range = range.with(row.seq);
+            }
+        } else if let Some((imported, manifest)) = ImportedManifest::decode_whole(&body) {
+            let row = NarRow::new(&manifest, &imported, pack.id, entry);
+            index.put_nar(manifest.nar_hash(), row)?;
+            range = range.with(imported.seq);
+        }
+    }
+    Ok(range)
+}
