@@ -435,9 +435,9 @@ mod tests {
         assert_eq!(cache.settings.priority, i32::MAX);
     }
 
-    /// G16: a patch changes only the fields that it names.
+    /// A patch changes only the fields that it names.
     #[test]
-    fn g16_a_patch_changes_only_the_named_fields() {
+    fn a_patch_changes_only_the_named_fields() {
         let fixture = Fixture::new();
         let caches = fixture.caches();
         let mut expected = create(&caches).view();
@@ -482,7 +482,7 @@ mod tests {
 
     /// Re-signing must resume after a restart.
     #[test]
-    fn c11_pending_re_signing_persists_until_done() {
+    fn pending_re_signing_persists_until_done() {
         let fixture = Fixture::new();
         let caches = fixture.caches();
         let first = create(&caches);
@@ -503,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn c11_an_old_key_is_retired_on_expiry() {
+    fn an_old_key_is_retired_on_expiry() {
         let fixture = Fixture::new();
         let caches = fixture.caches();
         let first = create(&caches);

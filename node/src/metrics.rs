@@ -149,7 +149,7 @@ impl Metrics {
         let help = "NAR bytes received from the upstream";
         let bytes = counters("upstream_received_bytes", help);
         let errors = counters("upstream_errors", "Failed requests and rejected answers");
-        let help = "1 while the upstream is left alone because it failed";
+        let help = "1 while the upstream is paused because it failed";
         let unavailable: ByUrl<Level> = registered(registry, "upstream_unavailable", help);
         let latency = ByUrl::<Gauge<f64, AtomicU64>>::default();
         let help = "Mean latency of narinfo requests";
@@ -246,9 +246,9 @@ mod tests {
     use super::*;
     use crate::metrics::cluster::{CLUSTER_METRICS, Kind};
 
-    /// G11: `/metrics` is primed at 0.
+    /// `/metrics` is primed at 0.
     #[test]
-    fn g11_every_series_exists_at_zero() {
+    fn every_series_exists_at_zero() {
         let text = Metrics::new().text();
         for series in [
             "attic_node_http_requests_total{route=\"narinfo\",status=\"2xx\"} 0",
@@ -317,9 +317,9 @@ mod tests {
         }
     }
 
-    /// G11, S8: upstream series are primed at 0.
+    /// Upstream series are primed at 0.
     #[test]
-    fn g11_the_series_of_upstreams_exist_at_zero() {
+    fn the_series_of_upstreams_exist_at_zero() {
         let mut metrics = Metrics::new();
         let urls = [
             "https://a.example/".to_owned(),

@@ -46,7 +46,7 @@ pub(crate) struct NixStore {
     inventory: RwLock<Arc<Inventory>>,
     scan: Mutex<Scan>,
     /// Only `unreadable` and `shut_out` are set.
-    trouble: Mutex<OfferStatus>,
+    errors: Mutex<OfferStatus>,
 }
 
 impl NixStore {
@@ -59,7 +59,7 @@ impl NixStore {
             checks: Checks::default(),
             inventory: RwLock::default(),
             scan: Mutex::default(),
-            trouble: Mutex::default(),
+            errors: Mutex::default(),
             config,
         }
     }
@@ -70,9 +70,10 @@ impl NixStore {
 
     /// Empty unless the store is shared now.
     pub(crate) fn inventory(&self) -> Arc<Inventory> {
-        match self.is_on() {
-            true => Arc::clone(&self.inventory.read()),
-            false => Arc::default(),
+        if self.is_on() {
+            Arc::clone(&self.inventory.read())
+        } else {
+            Arc::default()
         }
     }
 
@@ -137,12 +138,12 @@ impl NixStore {
     }
 
     pub(crate) fn status(&self) -> OfferStatus {
-        let trouble = self.is_on().then(|| self.trouble.lock().clone());
+        let errors = self.is_on().then(|| self.errors.lock().clone());
         OfferStatus {
             state: self.switch.state(),
             paths: self.inventory().len() as u64,
             damaged: self.checks.damaged(),
-            ..trouble.unwrap_or_default()
+            ..errors.unwrap_or_default()
         }
     }
 

@@ -90,12 +90,12 @@ pub async fn each_object(
     bucket: &dyn Bucket,
     prefix: &str,
     mut after: Option<String>,
-    mut look: impl FnMut(Object),
+    mut visit: impl FnMut(Object),
 ) -> Result<(), BucketError> {
     loop {
         let page = bucket.list(prefix, after.as_deref()).await?;
         let last = page.objects.last().map(|object| object.key.clone());
-        page.objects.into_iter().for_each(&mut look);
+        page.objects.into_iter().for_each(&mut visit);
         if page.is_last || last.is_none() {
             return Ok(());
         }
@@ -149,9 +149,10 @@ impl Operation {
 
     /// Checks the key of a request, or the prefix of a listing.
     fn check_key(self, key: &str) -> Result<(), BucketError> {
-        match is_key(key) || (self == Operation::List && is_key_prefix(key)) {
-            true => Ok(()),
-            false => Err(BucketError::Key { key: key.into() }),
+        if is_key(key) || (self == Operation::List && is_key_prefix(key)) {
+            Ok(())
+        } else {
+            Err(BucketError::Key { key: key.into() })
         }
     }
 }

@@ -189,9 +189,9 @@ mod tests {
         assert!(fresh <= 3, "{fresh} of {} chunks changed", before.len());
     }
 
-    /// G1: the same input gives the same chunk ids on every node and architecture.
+    /// The same input gives the same chunk ids on every node and architecture.
     #[test]
-    fn g1_same_input_gives_the_same_chunk_ids_everywhere() {
+    fn same_input_gives_the_same_chunk_ids_everywhere() {
         let chunks = cut(&[&noise(3, 3_000_000)]);
         let lens: Vec<usize> = chunks.iter().map(Vec::len).collect();
         assert_eq!(lens, GOLDEN_LENS);
@@ -202,9 +202,9 @@ mod tests {
         assert_eq!(ids.finalize().to_hex().as_str(), GOLDEN_IDS);
     }
 
-    /// S9: complete chunks from a slow source are emitted without waiting for more input.
+    /// Complete chunks from a slow source are emitted without waiting for more input.
     #[test]
-    fn s9_a_chunk_is_passed_on_once_its_end_is_certain() {
+    fn a_chunk_is_passed_on_once_its_end_is_certain() {
         let ends = GOLDEN_LENS.iter().scan(0, |end, len| {
             *end += len;
             Some(*end)

@@ -74,7 +74,7 @@ pub(crate) struct Pressure {
     pub(crate) start: u64,
     /// Up to this size, eviction waits for garbage that cannot be freed yet. Above it there may
     /// soon be no room to rewrite a pack, and only fully dead packs could be freed.
-    brink: u64,
+    critical: u64,
     /// Collection stops below this size.
     target: u64,
 }
@@ -87,7 +87,7 @@ impl Pressure {
         Pressure {
             cap,
             start,
-            brink: start + (cap - start) / 4,
+            critical: start + (cap - start) / 4,
             target: start - start / 10,
         }
     }
@@ -95,12 +95,13 @@ impl Pressure {
     /// Bytes to evict from a store of `total` bytes before writing `len` more.
     ///
     /// `held_back` is the garbage in packs currently in use. It will be freed later, so below the
-    /// brink nothing is evicted in its place.
+    /// critical size nothing is evicted in its place.
     fn wanted(&self, total: u64, len: u64, held_back: u64) -> u64 {
         let excess = total.saturating_sub(self.target);
-        let beyond = match total + len > self.brink {
-            true => total + len - self.start,
-            false => 0,
+        let beyond = if total + len > self.critical {
+            total + len - self.start
+        } else {
+            0
         };
         excess.saturating_sub(held_back).max(beyond)
     }
@@ -110,11 +111,13 @@ impl Store {
     /// Collects garbage, concurrently with uploads, publishes and downloads.
     /// Work completed before an error remains valid.
     pub fn collect(&self, options: &CollectOptions) -> Result<CollectReport> {
-        let _turn = self.inner.housekeeping.lock();
+        let _housekeeping = self.inner.housekeeping.lock();
         if options.dry_run {
-            return self.inner.foresee(options, &HashSet::new());
+            return self.inner.dry_run(options, &HashSet::new());
         }
-        self.inner.ballast.or_drop(|| self.inner.collect(options))
+        self.inner
+            .ballast
+            .with_release(|| self.inner.collect(options))
     }
 
     /// Predicts a collection as if the paths in `without` were removed. Changes nothing.
@@ -123,8 +126,8 @@ impl Store {
         options: &CollectOptions,
         without: &HashSet<(CacheName, StorePathHash)>,
     ) -> Result<CollectReport> {
-        let _turn = self.inner.housekeeping.lock();
-        self.inner.foresee(options, without)
+        let _housekeeping = self.inner.housekeeping.lock();
+        self.inner.dry_run(options, without)
     }
 
     /// Progress of the running or most recent collection. Does not wait for it.
@@ -161,14 +164,14 @@ impl Store {
 impl Inner {
     /// Shrinks the store below the pressure's target, as far as pins and leases allow, so that `len`
     /// bytes fit.
-    pub(crate) fn relieve(&self, pressure: Pressure, len: u64) -> Result<()> {
-        let _turn = self.housekeeping.lock();
+    pub(crate) fn shrink(&self, pressure: Pressure, len: u64) -> Result<()> {
+        let _housekeeping = self.housekeeping.lock();
         self.measure_size();
         if self.size.total() <= pressure.target {
             return Ok(());
         }
         let mut report = CollectReport::default();
-        let outcome = self.make_way(pressure, len, &mut report);
+        let outcome = self.free_space(pressure, len, &mut report);
         self.count_freed(&report);
         if report.evicted_paths > 0 {
             tracing::info!(
@@ -186,7 +189,7 @@ impl Inner {
     }
 
     /// Predicts [`Inner::collect`] without these paths. Estimates only the first eviction round.
-    fn foresee(&self, options: &CollectOptions, without: &Doomed) -> Result<CollectReport> {
+    fn dry_run(&self, options: &CollectOptions, without: &PathSet) -> Result<CollectReport> {
         let bytes_before = self.packs.size_bytes();
         let new_report = |dropped: &BTreeSet<NarHash>| CollectReport {
             bytes_before,
@@ -195,20 +198,20 @@ impl Inner {
         };
         let dropped = self.unreferenced_nars(without)?;
         let mut report = new_report(&dropped);
-        let held_back = self.foresee_packs(options, &dropped, &mut report)?;
+        let held_back = self.dry_run_packs(options, &dropped, &mut report)?;
         if let Some(pressure) = self.pressure() {
             let left = self.size.total().saturating_sub(report.freed_bytes);
             let wanted = pressure.wanted(left, 0, held_back);
             if left > pressure.start && wanted > 0 {
-                let doomed = &self.eviction_plan(wanted)? | without;
-                let dropped = self.unreferenced_nars(&doomed)?;
+                let removed = &self.eviction_plan(wanted)? | without;
+                let dropped = self.unreferenced_nars(&removed)?;
                 report = new_report(&dropped);
-                report.evicted_paths = (doomed.len() - without.len()) as u64;
+                report.evicted_paths = (removed.len() - without.len()) as u64;
                 let full = CollectOptions {
                     full: true,
                     ..*options
                 };
-                self.foresee_packs(&full, &dropped, &mut report)?;
+                self.dry_run_packs(&full, &dropped, &mut report)?;
             }
         }
         report.bytes_after = bytes_before.saturating_sub(report.freed_bytes);
@@ -239,7 +242,7 @@ impl Inner {
         if let Some(pressure) = self.pressure()
             && self.size.total() > pressure.start
         {
-            self.make_way(pressure, 0, &mut report)?;
+            self.free_space(pressure, 0, &mut report)?;
         }
         self.measure_size();
         self.count_freed(&report);
@@ -286,15 +289,15 @@ impl Inner {
     /// Garbage in packs being written or read counts as freed, so the store may temporarily exceed
     /// the target by that much. This applies only up to a quarter of the way from `start` to the
     /// cap; disk usage never exceeds the cap.
-    fn make_way(&self, pressure: Pressure, len: u64, report: &mut CollectReport) -> Result<()> {
-        let mut cleared = self.clear_away(pressure, report)?;
+    fn free_space(&self, pressure: Pressure, len: u64, report: &mut CollectReport) -> Result<()> {
+        let mut cleared = self.clear_garbage(pressure, report)?;
         for _ in 0..EVICTION_ROUNDS_MAX {
             let wanted = pressure.wanted(self.size.total(), len, cleared.held_back);
             if wanted == 0 {
                 return Ok(());
             }
             report.evicted_paths += self.evict(wanted)?;
-            cleared = self.clear_away(pressure, report)?;
+            cleared = self.clear_garbage(pressure, report)?;
             // Evicting more would free nothing either.
             if cleared.freed == 0 {
                 return Ok(());
@@ -304,7 +307,7 @@ impl Inner {
     }
 
     /// Drops and rewrites until the target is reached or no garbage is left that can be freed now.
-    fn clear_away(&self, pressure: Pressure, report: &mut CollectReport) -> Result<Cleared> {
+    fn clear_garbage(&self, pressure: Pressure, report: &mut CollectReport) -> Result<Cleared> {
         let dropped = self.drop_nars()?;
         report.dropped_nars += dropped.len() as u64;
         self.seal_for_collection()?;
@@ -349,7 +352,7 @@ impl Inner {
     }
 
     /// The least recently used unprotected paths whose files add up to `excess` bytes.
-    fn eviction_plan(&self, excess: u64) -> Result<Doomed> {
+    fn eviction_plan(&self, excess: u64) -> Result<PathSet> {
         let order = self.evictable(excess, |cache, hash, _| !self.must_keep(cache, hash))?;
         let paths = order.into_iter().map(|(cache, hash, _)| (cache, hash));
         Ok(paths.collect())
@@ -430,7 +433,7 @@ impl Inner {
     pub(crate) fn pinned_bytes(&self) -> Result<u64> {
         let evictable = self.eviction_order(|_| false)?.into_iter();
         let evictable = evictable.filter(|(cache, hash, _)| !self.must_keep(cache, hash));
-        let evictable: Doomed = evictable.map(|(cache, hash, _)| (cache, hash)).collect();
+        let evictable: PathSet = evictable.map(|(cache, hash, _)| (cache, hash)).collect();
         let index = self.index()?;
         let pinned = referenced_nars(&index, &evictable)?;
         pinned.iter().try_fold(0, |sum, nar| {
@@ -438,10 +441,10 @@ impl Inner {
         })
     }
 
-    /// Unleased NARs past their grace period that no path outside `doomed` refers to.
-    fn unreferenced_nars(&self, doomed: &Doomed) -> Result<BTreeSet<NarHash>> {
+    /// Unleased NARs past their grace period that no path outside `removed` refers to.
+    fn unreferenced_nars(&self, removed: &PathSet) -> Result<BTreeSet<NarHash>> {
         let index = self.index()?;
-        let referenced = referenced_nars(&index, doomed)?;
+        let referenced = referenced_nars(&index, removed)?;
         let over_since = self.timeline.time_before(self.options.upload_grace);
         let over = |row: &NarRow| row.published || row.imported_at <= over_since;
         let mut unreferenced = BTreeSet::new();
@@ -499,12 +502,12 @@ impl Inner {
     }
 }
 
-/// The NARs of all paths outside `doomed`.
-fn referenced_nars(index: &Index, doomed: &Doomed) -> Result<HashSet<NarHash>> {
+/// The NARs of all paths outside `removed`.
+fn referenced_nars(index: &Index, removed: &PathSet) -> Result<HashSet<NarHash>> {
     let mut nars = HashSet::new();
     for row in index.all_paths() {
         let row = row?;
-        if !doomed.contains(&(row.cache, *row.info.path.hash())) {
+        if !removed.contains(&(row.cache, *row.info.path.hash())) {
             nars.insert(row.info.nar_hash);
         }
     }
@@ -518,8 +521,7 @@ struct Cleared {
     freed: u64,
 }
 
-/// Paths to be evicted.
-type Doomed = HashSet<(CacheName, StorePathHash)>;
+type PathSet = HashSet<(CacheName, StorePathHash)>;
 
 /// NARs dropped between index space checks, and the index space they may need.
 const DROPPED_AT_ONCE: usize = 256;

@@ -114,7 +114,6 @@ fn is_recent(at: u64, now: u64) -> bool {
     now.saturating_sub(at) < KEPT_FOR
 }
 
-/// The file in the store directory, and its temporary name.
 const FILE: &str = "evicted";
 /// Maximum paths tracked (about 10 MB of memory). The oldest are dropped first.
 const EVICTED_MAX: usize = 1 << 16;

@@ -64,7 +64,7 @@ impl Store {
         self.import_watched(lease, nar, &mut |_| {})
     }
 
-    /// Like [`Store::import`], but calls `landed` for each chunk, in order, once it is stored and
+    /// Like [`Store::import`], but calls `on_stored` for each chunk, in order, once it is stored and
     /// readable under the lease.
     ///
     /// These chunks belong to no NAR until the import succeeds.
@@ -72,20 +72,20 @@ impl Store {
         &self,
         lease: &Lease,
         nar: &mut dyn Read,
-        landed: &mut dyn FnMut(&ManifestEntry),
+        on_stored: &mut dyn FnMut(&ManifestEntry),
     ) -> Result<Imported, ImportError> {
         let mut import = Import {
-            flying: Jobs(VecDeque::new()),
+            jobs: Jobs(VecDeque::new()),
             appender: Appender::new(&self.inner),
             store: &self.inner,
             lease,
-            whole: Whole::new(self.inner.options.nar_size_max),
-            landed,
+            state: NarState::new(self.inner.options.nar_size_max),
+            on_stored,
         };
         import.read(nar)?;
         // Return the writer, so that the manifest follows its chunks in the pack.
         drop(import.appender);
-        import.whole.finish(&self.inner, lease)
+        import.state.finish(&self.inner, lease)
     }
 
     /// Verifies a frame against `id` and stores its chunk. Idempotent.
@@ -110,20 +110,20 @@ impl Store {
         frames: &[(ChunkId, u32, &[u8])],
     ) -> Result<(), ImportError> {
         let mut appender = Appender::new(&self.inner);
-        let mut flying = Jobs(VecDeque::new());
+        let mut jobs = Jobs(VecDeque::new());
         let mut frames = frames.iter();
         let mut outcome = Ok(());
         loop {
             while outcome.is_ok()
-                && flying.0.len() < WINDOW
+                && jobs.0.len() < WINDOW
                 && let Some(&(id, raw_len, frame)) = frames.next()
             {
                 let frame = frame.to_vec();
-                flying.submit(&self.inner, lease, move |store, lease, scratch| {
+                jobs.submit(&self.inner, lease, move |store, lease, scratch| {
                     check_frame(store, lease, id, raw_len, &frame, scratch)
                 });
             }
-            let Some(checked) = flying.wait()? else {
+            let Some(checked) = jobs.wait()? else {
                 return outcome;
             };
             outcome = outcome.and(checked.and_then(|checked| {
@@ -158,19 +158,19 @@ impl Store {
             return Ok(Assembled::Missing(missing));
         }
         let mut located = chunks.iter().zip(found.into_iter().flatten());
-        let mut whole = Whole::new(self.inner.options.nar_size_max);
-        let mut flying = Jobs(VecDeque::new());
+        let mut state = NarState::new(self.inner.options.nar_size_max);
+        let mut jobs = Jobs(VecDeque::new());
         for index in 0.. {
-            for (&id, at) in located.by_ref().take(WINDOW - flying.0.len()) {
-                flying.submit(&self.inner, lease, move |store, lease, scratch| {
+            for (&id, at) in located.by_ref().take(WINDOW - jobs.0.len()) {
+                jobs.submit(&self.inner, lease, move |store, lease, scratch| {
                     store.read_chunk(lease, &id, at, scratch)
                 });
             }
-            let Some(decoded) = flying.wait()? else { break };
+            let Some(decoded) = jobs.wait()? else { break };
             match decoded? {
                 Some((framed, chunk)) if missing.is_empty() => {
-                    whole.nar_bytes(&chunk)?;
-                    whole.add(&framed, Stored::Before)?;
+                    state.nar_bytes(&chunk)?;
+                    state.add(&framed, Stored::Before)?;
                     seen(&framed.entry.id, &chunk);
                 }
                 // Once a chunk is missing, only further missing positions matter.
@@ -178,15 +178,16 @@ impl Store {
                 None => missing.push(index),
             }
         }
-        match missing.is_empty() {
-            true => whole.finish(&self.inner, lease).map(Assembled::Done),
-            false => Ok(Assembled::Missing(missing)),
+        if missing.is_empty() {
+            state.finish(&self.inner, lease).map(Assembled::Done)
+        } else {
+            Ok(Assembled::Missing(missing))
         }
     }
 }
 
 /// Whole-NAR state of an import: hashes, parser and chunk list.
-struct Whole {
+struct NarState {
     nar_size_max: u64,
     nar_size: u64,
     nar_hash: Sha256,
@@ -197,9 +198,9 @@ struct Whole {
     new_bytes: u64,
 }
 
-impl Whole {
-    fn new(nar_size_max: u64) -> Whole {
-        Whole {
+impl NarState {
+    fn new(nar_size_max: u64) -> NarState {
+        NarState {
             nar_size_max,
             nar_size: 0,
             nar_hash: Sha256::default(),
@@ -325,13 +326,13 @@ impl<T> Drop for Jobs<T> {
 
 /// A streaming import: chunks are hashed and compressed on the pool, and written in order.
 struct Import<'a> {
-    flying: Jobs<Result<Prepared>>,
+    jobs: Jobs<Result<Prepared>>,
     appender: Appender<'a>,
     store: &'a Arc<Inner>,
     lease: &'a Lease,
-    whole: Whole,
+    state: NarState,
     /// Called for each chunk written.
-    landed: &'a mut dyn FnMut(&ManifestEntry),
+    on_stored: &'a mut dyn FnMut(&ManifestEntry),
 }
 
 /// A chunk's frame and the location it was read from; `None` if it was newly encoded.
@@ -350,9 +351,9 @@ impl Import<'_> {
                 Err(error) if error.kind() == std::io::ErrorKind::Interrupted => continue,
                 Err(error) => return Err(ImportError::Source(error)),
             };
-            self.whole.nar_bytes(bytes)?;
+            self.state.nar_bytes(bytes)?;
             // Write finished chunks now, so a slow source does not delay them.
-            while let Some(prepared) = self.flying.poll()? {
+            while let Some(prepared) = self.jobs.poll()? {
                 self.write(prepared?)?;
             }
             chunker.push(bytes, &mut |chunk| chunks.push(chunk.to_vec()));
@@ -365,7 +366,7 @@ impl Import<'_> {
 
     fn push(&mut self, chunk: Vec<u8>) -> Result<(), ImportError> {
         self.drain(WINDOW - 1)?;
-        self.flying
+        self.jobs
             .submit(self.store, self.lease, move |store, lease, scratch| {
                 prepare(store, lease, &chunk, scratch)
             });
@@ -374,8 +375,8 @@ impl Import<'_> {
 
     /// Writes chunks until at most `len` are in flight.
     fn drain(&mut self, len: usize) -> Result<(), ImportError> {
-        while self.flying.0.len() > len
-            && let Some(prepared) = self.flying.wait()?
+        while self.jobs.0.len() > len
+            && let Some(prepared) = self.jobs.wait()?
         {
             self.write(prepared?)?;
         }
@@ -394,8 +395,8 @@ impl Import<'_> {
         {
             framed = Framed::new(id, raw_len, there);
         }
-        self.whole.add(&framed, stored)?;
-        (self.landed)(&framed.entry);
+        self.state.add(&framed, stored)?;
+        (self.on_stored)(&framed.entry);
         Ok(())
     }
 }

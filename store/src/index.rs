@@ -6,8 +6,8 @@
 //! sled keeps a prefix of its history over a crash. Rows are applied before their pack is marked
 //! as [applied](Index::mark_applied), so a marked pack never needs to be read again.
 
-mod caught;
 mod keys;
+mod panics;
 mod reserve;
 mod seal;
 
@@ -32,7 +32,7 @@ use crate::pack_id::PackId;
 use crate::record::{BlobRow, Change, ImportedManifest, PathRow, Pin, Row, UploadName};
 use crate::store_path::StorePathHash;
 
-use caught::caught;
+use panics::catch_panic;
 use reserve::Reserve;
 use seal::{Seal, Sealed};
 
@@ -157,12 +157,12 @@ impl Index {
     /// **Errors**: [`StoreError::IndexDamaged`], [`StoreError::IndexRow`] or [`StoreError::Index`];
     /// unless it [is in use](is_in_use), the caller may delete `dir` and rebuild.
     pub(crate) fn open(dir: &Path, reserve: u64) -> Result<Index> {
-        let sealed = Seal::take_off(dir);
+        let sealed = Seal::check_and_remove(dir);
         if sealed == Sealed::Changed {
             let why = "its files changed since they were closed";
             return Err(StoreError::IndexDamaged(why.to_owned()));
         }
-        caught(|| {
+        catch_panic(|| {
             let index = Index::open_files(dir, reserve)?;
             if sealed == Sealed::Absent {
                 index.read_all()?;
@@ -676,9 +676,10 @@ impl Index {
 
     /// Marks or clears a NAR as not servable.
     pub(crate) fn set_damaged(&self, hash: &NarHash, damaged: bool) -> Result<()> {
-        match damaged {
-            true => self.damaged.insert(hash.as_bytes(), &[])?,
-            false => self.damaged.remove(hash.as_bytes())?,
+        if damaged {
+            self.damaged.insert(hash.as_bytes(), &[])?
+        } else {
+            self.damaged.remove(hash.as_bytes())?
         };
         Ok(())
     }
@@ -796,7 +797,7 @@ fn open_when_free(dir: &Path) -> sled::Result<Db> {
         .path(dir)
         .cache_capacity(CACHE_BYTES)
         .flush_every_ms(Some(FLUSH_EVERY_MS));
-    let until = Instant::now() + IN_USE_PATIENCE;
+    let until = Instant::now() + IN_USE_TIMEOUT;
     loop {
         match config.open() {
             Err(error) if is_in_use(&error) && Instant::now() < until => {
@@ -814,7 +815,7 @@ pub(crate) fn is_in_use(error: &sled::Error) -> bool {
 }
 
 /// How long to wait for an index that is in use.
-const IN_USE_PATIENCE: Duration = Duration::from_secs(5);
+const IN_USE_TIMEOUT: Duration = Duration::from_secs(5);
 const IN_USE_PAUSE: Duration = Duration::from_millis(10);
 /// sled's page cache size, excluding per-key overhead.
 const CACHE_BYTES: u64 = 32 << 20;

@@ -171,7 +171,7 @@ impl LeaseTable {
     }
 
     /// Clears the condemned mark of packs that were deleted or kept.
-    pub(crate) fn acquit<'a>(&self, packs: impl IntoIterator<Item = &'a PackId>) {
+    pub(crate) fn release_condemned<'a>(&self, packs: impl IntoIterator<Item = &'a PackId>) {
         let mut state = self.state.lock();
         for pack in packs {
             state.condemned.remove(pack);
@@ -210,12 +210,12 @@ mod tests {
     }
 
     #[test]
-    fn a_condemned_pack_is_not_pinned_until_it_is_acquitted() {
+    fn a_condemned_pack_is_not_pinned_until_it_is_released() {
         let table = Arc::default();
         let lease = Lease::new(&table);
         table.condemn([pack(1)]);
         assert!(!lease.pin(pack(1)));
-        table.acquit(&[pack(1)]);
+        table.release_condemned(&[pack(1)]);
         assert!(lease.pin(pack(1)));
     }
 

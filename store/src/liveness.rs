@@ -265,9 +265,8 @@ mod tests {
         unused.iter().map(|hash| hash.as_bytes()[0]).collect()
     }
 
-    /// G3, G4
     #[test]
-    fn g4_unused_paths_expire_with_their_unshared_references() {
+    fn unused_paths_expire_with_their_unshared_references() {
         let rows: [(u8, &[u8], u64); 6] = [
             (1, &[2, 9], 50),
             (2, &[3], 99),
@@ -290,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn g4_reach_limits_uses_but_not_pins() {
+    fn reach_limits_uses_but_not_pins() {
         let rows: [(u8, &[u8], u64); 4] =
             [(1, &[2], 100), (2, &[3], 99), (3, &[], 100), (4, &[2], 1)];
         let unused = |pinned: &[u8]| unused_beyond(Reach::Path, &rows, pinned);
@@ -330,7 +329,7 @@ mod tests {
     }
 
     proptest! {
-        /// G6, G7: however many paths are evicted, no remaining path loses a reference.
+        /// However many paths are evicted, no remaining path loses a reference.
         #[test]
         fn no_prefix_of_the_order_breaks_a_closure(
             edges in proptest::collection::vec((0u8..20, 0u8..20), 0..60),

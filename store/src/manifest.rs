@@ -260,9 +260,9 @@ mod tests {
         assert_eq!(Manifest::decode(&manifest.encode()), Ok(manifest));
     }
 
-    /// G1: the encoding is an on-disk format; changing it needs a new magic.
+    /// The encoding is an on-disk format; changing it needs a new magic.
     #[test]
-    fn g1_encoded_manifests_never_change() {
+    fn encoded_manifests_never_change() {
         let digest = blake3::hash(&sample().encode());
         assert_eq!(digest.to_hex().as_str(), GOLDEN);
     }

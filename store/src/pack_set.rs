@@ -1,11 +1,12 @@
 //! Tracks a store's packs, their writers and their open file handles.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crate::atomic_file::sync_parent;
 use crate::error::{Context, Result, StoreError};
 use crate::hash::ChunkId;
 use crate::index::SeqRange;
@@ -240,9 +241,7 @@ impl PackSet {
     /// Makes the deletion of a pack durable.
     pub(crate) fn sync_removal(&self, id: PackId) -> Result<()> {
         let path = pack_path(&self.root, id);
-        let folder = path.parent().expect("a pack lies in a folder");
-        let synced = File::open(folder).and_then(|folder| folder.sync_all());
-        synced.context("sync folder", folder)
+        sync_parent(&path).context("sync the folder of", &path)
     }
 
     fn cached(&self, id: PackId) -> Option<Arc<PackFile>> {

@@ -266,7 +266,7 @@ impl BlockReader {
         let row = self.nar.store.index()?.nar(hash)?;
         if row.is_some_and(|row| row.seq == self.nar.row.seq) {
             self.nar.store.set_damaged(hash, true)?;
-            self.nar.store.keep_findings();
+            self.nar.store.flush_damage_marks();
         }
         Ok(StoreError::Chunk(id))
     }

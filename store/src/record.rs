@@ -285,9 +285,10 @@ impl Serialize for PathRow {
         row.serialize_field("cache", &self.cache)?;
         row.serialize_field("info", &self.info)?;
         row.serialize_field("published_at", &self.published_at)?;
-        match other_lines.is_empty() {
-            true => row.skip_field("other_lines")?,
-            false => row.serialize_field("other_lines", &other_lines)?,
+        if other_lines.is_empty() {
+            row.skip_field("other_lines")?
+        } else {
+            row.serialize_field("other_lines", &other_lines)?
         }
         row.end()
     }
@@ -396,7 +397,7 @@ mod tests {
         assert_eq!(Row::decode(&row.encode()), Some(row));
     }
 
-    /// A row as commit 19f7ac5 reads and writes it.
+    /// A row as format version 1 has it.
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct OlderPath {
         cache: CacheName,

@@ -98,9 +98,9 @@ mod tests {
         check(&[4, 5, 9], &[2, 3, 4, 5]);
     }
 
-    /// P15: removing a closure leaves no other closure with a hole.
+    /// Removing a closure leaves no other closure with a hole.
     #[test]
-    fn p15_shared_references_are_not_removable() {
+    fn shared_references_are_not_removable() {
         let check = |roots: &[u8], wanted: &[u8]| {
             let removable = references(GRAPH).removable(&set(roots));
             assert_eq!(removable, set(wanted), "{roots:?}");

@@ -71,7 +71,7 @@ impl Store {
             None => INDEX_RESERVE,
         };
         let ballast = Ballast::new(dir, reserve / 2);
-        let index = ballast.or_drop(|| OpenIndex::new(dir.join("index"), reserve))?;
+        let index = ballast.with_release(|| OpenIndex::new(dir.join("index"), reserve))?;
         let locator = Locator::open(&dir.join("locator"))?;
         let inner = Inner {
             dir: dir.to_owned(),
@@ -101,7 +101,7 @@ impl Store {
         recover::run(&inner)?;
         // Ignore a full disk; space may free up later.
         let _ = inner.index()?.make_room(0);
-        inner.ballast.take_on();
+        inner.ballast.grow();
         inner.measure_size();
         Ok(Store {
             inner: Arc::new(inner),
@@ -147,9 +147,9 @@ impl Store {
     /// Merges locator runs, writes out access times, measures the size.
     /// After an error, the next step does the rest.
     pub fn maintain(&self) -> Result<bool> {
-        self.inner.timeline.look();
+        self.inner.timeline.check();
         self.inner.writable_index()?.make_room(0)?;
-        self.inner.ballast.take_on();
+        self.inner.ballast.grow();
         self.inner.flush_touches(TOUCH_GRAIN)?;
         self.inner.measure_size();
         replay::locate_again(&self.inner.packs, &self.inner.locator)?;

@@ -80,7 +80,7 @@ impl Store {
         progress: &mut dyn FnMut(VerifyProgress),
     ) -> Result<VerifyReport> {
         let store = &self.inner;
-        let _turn = store.housekeeping.lock();
+        let _housekeeping = store.housekeeping.lock();
         store.seal_idle()?;
         let packs = store.packs.sealed();
         let nars: Vec<(NarHash, NarRow)> = store.index()?.nars().collect::<Result<_, _>>()?;
@@ -89,10 +89,10 @@ impl Store {
             total: (packs.len() + nars.len()) as u64,
         };
         let mut report = VerifyReport::default();
-        let mut found = Found::default();
+        let mut scan = PackScan::default();
         for pack in packs.keys() {
             if let Some(file) = store.packs.file(*pack)? {
-                store.verify_pack(&file, &mut found, &mut report)?;
+                store.verify_pack(&file, &mut scan, &mut report)?;
             }
             at.done += 1;
             progress(at);
@@ -106,9 +106,9 @@ impl Store {
             progress(at);
         }
         report.damaged_nars = store.name_damage(&bad)?;
-        store.assess_damage(&found, &mut report)?;
+        store.assess_damage(&scan, &mut report)?;
         if options.repair {
-            store.drop_damage(&found)?;
+            store.drop_damage(&scan)?;
         }
         Ok(report)
     }
@@ -154,7 +154,7 @@ impl Inner {
     fn verify_pack(
         &self,
         pack: &Arc<PackFile>,
-        found: &mut Found,
+        scan: &mut PackScan,
         report: &mut VerifyReport,
     ) -> Result<()> {
         let mut decoder = FrameDecoder::new();
@@ -164,14 +164,14 @@ impl Inner {
         for entry in &contents.entries {
             report.records += 1;
             if record_holds(pack, entry, &mut decoder)? {
-                found.rows.extend(pack.read_row(entry)?.map(|row| row.seq));
+                scan.rows.extend(pack.read_row(entry)?.map(|row| row.seq));
                 continue;
             }
             tracing::error!(pack = %pack.id, offset = entry.offset, kind = ?entry.kind, "damaged record");
             if entry.kind == RecordKind::Chunk {
                 self.quarantine(&ChunkId::from_bytes(entry.key), &entry.location(pack.id))?;
             }
-            found.damaged.push((Arc::clone(pack), *entry));
+            scan.damaged.push((Arc::clone(pack), *entry));
         }
         Ok(())
     }
@@ -180,13 +180,13 @@ impl Inner {
     ///
     /// A damaged row cannot be identified, so all damaged rows count as needed while the index has
     /// a row that no pack holds.
-    fn assess_damage(&self, found: &Found, report: &mut VerifyReport) -> Result<()> {
-        if found.damaged.is_empty() {
+    fn assess_damage(&self, scan: &PackScan, report: &mut VerifyReport) -> Result<()> {
+        if scan.damaged.is_empty() {
             return Ok(());
         }
         let live = self.live_chunks(&BTreeSet::new())?;
-        let row_lost = self.index()?.is_row_outside(&found.rows)?;
-        for (pack, entry) in &found.damaged {
+        let row_lost = self.index()?.is_row_outside(&scan.rows)?;
+        for (pack, entry) in &scan.damaged {
             let needed = match entry.kind {
                 RecordKind::Row => row_lost,
                 RecordKind::Chunk | RecordKind::Manifest | RecordKind::Footer => {
@@ -201,16 +201,16 @@ impl Inner {
 
     /// Rewrites the rows that only the index has, then rewrites the damaged packs without their bad
     /// records. Skips packs pinned by a lease.
-    fn drop_damage(&self, found: &Found) -> Result<()> {
-        if found.damaged.is_empty() {
+    fn drop_damage(&self, scan: &PackScan) -> Result<()> {
+        if scan.damaged.is_empty() {
             return Ok(());
         }
         let is_row = |(_, entry): &(_, FooterEntry)| entry.kind == RecordKind::Row;
-        if found.damaged.iter().any(is_row) {
+        if scan.damaged.iter().any(is_row) {
             // A path that was removed between the two steps would come back.
-            self.commit_alone(|| self.index()?.rows_outside(&found.rows))?;
+            self.commit_alone(|| self.index()?.rows_outside(&scan.rows))?;
         }
-        let packs = found.damaged.iter().map(|(pack, _)| pack.id).collect();
+        let packs = scan.damaged.iter().map(|(pack, _)| pack.id).collect();
         self.rewrite_damaged(&packs)
     }
 
@@ -267,7 +267,7 @@ impl Inner {
 
 /// The results of scanning the packs.
 #[derive(Default)]
-struct Found {
+struct PackScan {
     damaged: Vec<(Arc<PackFile>, FooterEntry)>,
     /// Sequence numbers of the intact rows.
     rows: HashSet<u64>,

@@ -204,9 +204,9 @@ mod tests {
         json.unwrap()
     }
 
-    /// Row G13: attic's order.
+    /// Attic's order.
     #[test]
-    fn g13_the_exact_name_counts_then_the_first_pattern_and_nothing_adds_up() {
+    fn the_exact_name_counts_then_the_first_pattern_and_nothing_adds_up() {
         let claim = r#"{"team-*":{"r":1},"*":{"w":1},"team-secret":{"d":1},"t*":{"cc":1}}"#;
         let claim = rights(claim);
         let rows = [

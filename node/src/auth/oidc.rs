@@ -44,7 +44,7 @@ struct Keys {
 
 /// The identity and rights a provider's token grants.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Standing {
+pub(crate) struct Grant {
     pub(crate) subject: String,
     /// Seconds since 1970; 0 if the token has no `iat`.
     pub(crate) issued_at: u64,
@@ -63,7 +63,7 @@ pub(crate) enum OidcError {
     #[error("fetch provider keys")]
     Fetch(#[from] FetchError),
     #[error("invalid discovery document or key set")]
-    Published,
+    InvalidDocument,
 }
 
 impl Providers {
@@ -74,7 +74,7 @@ impl Providers {
         };
         Providers {
             providers: providers.iter().map(provider).collect(),
-            client: Client::new(client_config(Vec::new()), PATIENCE, PATIENCE),
+            client: Client::new(client_config(Vec::new()), FETCH_TIMEOUT, FETCH_TIMEOUT),
         }
     }
 
@@ -82,7 +82,7 @@ impl Providers {
     /// cancels the check.
     ///
     /// **Errors**: the refusal from the last table tried.
-    pub(crate) async fn verify(&self, token: &str) -> Result<Standing, OidcError> {
+    pub(crate) async fn verify(&self, token: &str) -> Result<Grant, OidcError> {
         let issuer = issuer_of(token).ok_or(TokenError::Malformed)?;
         let mut refused = OidcError::Issuer;
         for provider in &self.providers {
@@ -90,7 +90,7 @@ impl Providers {
                 continue;
             }
             match provider.verify(token, &self.client).await {
-                Ok(standing) => return Ok(standing),
+                Ok(grant) => return Ok(grant),
                 Err(error) => refused = error,
             }
         }
@@ -99,14 +99,14 @@ impl Providers {
 }
 
 impl Provider {
-    async fn verify(&self, token: &str, client: &Client) -> Result<Standing, OidcError> {
+    async fn verify(&self, token: &str, client: &Client) -> Result<Grant, OidcError> {
         let header = decode_header(token).map_err(|_| TokenError::Malformed)?;
         let algorithm = header.alg;
         if !ALGORITHMS.contains(&algorithm) {
             return Err(TokenError::UnknownKey.into());
         }
         let key = self.key(header.kid.as_deref(), client).await?;
-        let key = DecodingKey::from_jwk(&key).map_err(|_| OidcError::Published)?;
+        let key = DecodingKey::from_jwk(&key).map_err(|_| OidcError::InvalidDocument)?;
         let mut validation = times_validated(algorithm);
         validation.set_issuer(&[&self.config.issuer]);
         validation.set_audience(&[&self.config.audience]);
@@ -114,11 +114,13 @@ impl Provider {
         let claims = decode::<Map<String, Value>>(token, &key, &validation);
         let claims = claims.map_err(|error| reason_of(error.kind()))?.claims;
         let mut wanted = self.config.claims.iter();
-        if let Some((name, _)) = wanted.find(|(name, like)| !has(&claims, name, like)) {
+        if let Some((name, _)) =
+            wanted.find(|(name, pattern)| !claim_matches(&claims, name, pattern))
+        {
             return Err(OidcError::Claim(name.clone()));
         }
         let subject = claims.get("sub").and_then(Value::as_str);
-        Ok(Standing {
+        Ok(Grant {
             subject: subject.ok_or(TokenError::Malformed)?.to_owned(),
             issued_at: claims.get("iat").and_then(Value::as_u64).unwrap_or(0),
             caches: self.config.caches.clone(),
@@ -150,16 +152,16 @@ impl Provider {
             jwks_uri: String,
         }
         let issuer = &self.config.issuer;
-        let parse = |url: &str| Url::parse(url).or(Err(OidcError::Published));
+        let parse = |url: &str| Url::parse(url).or(Err(OidcError::InvalidDocument));
         let base = issuer.trim_end_matches('/');
         let url = parse(&format!("{base}/.well-known/openid-configuration"))?;
-        let discovery: Discovery = published(client, &url).await?;
+        let discovery: Discovery = fetch_json(client, &url).await?;
         let keys = parse(&discovery.jwks_uri)?;
         let is_safe = keys.scheme() == "https" || url.scheme() == "http";
         if discovery.issuer != *issuer || !is_safe {
-            return Err(OidcError::Published);
+            return Err(OidcError::InvalidDocument);
         }
-        let set: JwkSet = published(client, &keys).await?;
+        let set: JwkSet = fetch_json(client, &keys).await?;
         Ok(set.keys)
     }
 }
@@ -175,17 +177,17 @@ impl Keys {
     }
 }
 
-async fn published<T: DeserializeOwned>(client: &Client, url: &Url) -> Result<T, OidcError> {
-    let text = client.small(url, PUBLISHED_LEN_MAX).await?;
-    let text = text.ok_or(OidcError::Published)?;
-    serde_json::from_slice(&text).map_err(|_| OidcError::Published)
+async fn fetch_json<T: DeserializeOwned>(client: &Client, url: &Url) -> Result<T, OidcError> {
+    let text = client.small(url, DOCUMENT_LEN_MAX).await?;
+    let text = text.ok_or(OidcError::InvalidDocument)?;
+    serde_json::from_slice(&text).map_err(|_| OidcError::InvalidDocument)
 }
 
-/// Whether a claim matches the glob `like`; for a list, whether any item does.
-fn has(claims: &Map<String, Value>, name: &str, like: &str) -> bool {
+/// Whether a claim matches the glob `pattern`; for a list, whether any item does.
+fn claim_matches(claims: &Map<String, Value>, name: &str, pattern: &str) -> bool {
     let fits = |value: &Value| match value {
-        Value::String(text) => glob(like.as_bytes(), text.as_bytes()),
-        Value::Bool(_) | Value::Number(_) => glob(like.as_bytes(), value.to_string().as_bytes()),
+        Value::String(text) => glob(pattern.as_bytes(), text.as_bytes()),
+        Value::Bool(_) | Value::Number(_) => glob(pattern.as_bytes(), value.to_string().as_bytes()),
         Value::Null | Value::Array(_) | Value::Object(_) => false,
     };
     match claims.get(name) {
@@ -208,5 +210,5 @@ const ALGORITHMS: &[Algorithm] = &[
 const KEYS_AGE_MAX: Duration = Duration::from_secs(300);
 /// Minimum time between fetches of a provider's keys.
 const FETCH_PAUSE: Duration = Duration::from_secs(10);
-const PATIENCE: Duration = Duration::from_secs(10);
-const PUBLISHED_LEN_MAX: usize = 1 << 20;
+const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
+const DOCUMENT_LEN_MAX: usize = 1 << 20;

@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn c12_pushes_are_recorded_for_any_subject_name() {
+    fn pushes_are_recorded_for_any_subject_name() {
         let (_dir, pushers, main) = empty();
         let other = "other".parse().unwrap();
         let odd = "a\n\"by\":\"ci\"\u{0}\n\"cut\"\n";
@@ -169,7 +169,7 @@ mod tests {
 
     /// Earlier versions wrote all in one file.
     #[test]
-    fn c12_old_files_are_read() {
+    fn old_files_are_read() {
         let (dir, pushers, main) = empty();
         for (name, number) in [("pushers.jsonl", 1), ("pushers.earlier.jsonl", 2)] {
             let path = path(number);
@@ -182,7 +182,7 @@ mod tests {
 
     /// A heavy pusher must not silently erase its own history, or that of all others.
     #[test]
-    fn c12_rotation_is_reported_and_spares_other_shards() {
+    fn rotation_is_reported_and_spares_other_shards() {
         let (_dir, pushers, main) = empty();
         let file = pushers.file_of("ci");
         let mut names = (0..).map(|number: u32| number.to_string());
@@ -204,7 +204,7 @@ mod tests {
 
     /// An entry appended after a crash or full disk must not be lost with the torn line.
     #[test]
-    fn c12_a_torn_line_does_not_affect_others() {
+    fn a_torn_line_does_not_affect_others() {
         let (_dir, pushers, main) = empty();
         pushers.note("ci", &main, vec![path(1), path(2)]).unwrap();
         let file = File::options().append(true).open(pushers.file_of("ci"));

@@ -234,11 +234,12 @@ fn read_key(text: &str) -> Result<DecodingKey, KeyError> {
 
 /// The public half of an RSA key in PEM.
 fn read_rsa(pem: &[u8]) -> Result<DecodingKey, KeyError> {
-    let key = match pem.windows(PRIVATE.len()).any(|part| part == PRIVATE) {
-        false => DecodingKey::from_rsa_pem(pem),
-        true => EncodingKey::from_rsa_pem(pem)
+    let key = if pem.windows(PRIVATE.len()).any(|part| part == PRIVATE) {
+        EncodingKey::from_rsa_pem(pem)
             .and_then(|key| Jwk::from_encoding_key(&key, Algorithm::RS256))
-            .and_then(|public| DecodingKey::from_jwk(&public)),
+            .and_then(|public| DecodingKey::from_jwk(&public))
+    } else {
+        DecodingKey::from_rsa_pem(pem)
     };
     key.map_err(|_| KeyError::Rsa)
 }
@@ -277,9 +278,9 @@ pub(crate) fn times_validated(algorithm: Algorithm) -> Validation {
 pub(crate) fn reason_of(error: &ErrorKind) -> TokenError {
     match error {
         ErrorKind::ExpiredSignature => TokenError::Expired,
-        ErrorKind::ImmatureSignature => TokenError::NotYet,
-        ErrorKind::InvalidIssuer | ErrorKind::InvalidAudience => TokenError::NotForUs,
-        ErrorKind::MissingRequiredClaim(_) => TokenError::NotForUs,
+        ErrorKind::ImmatureSignature => TokenError::NotYetValid,
+        ErrorKind::InvalidIssuer | ErrorKind::InvalidAudience => TokenError::WrongAudience,
+        ErrorKind::MissingRequiredClaim(_) => TokenError::WrongAudience,
         ErrorKind::InvalidSignature => TokenError::UnknownKey,
         _ => TokenError::Malformed,
     }
@@ -297,10 +298,10 @@ pub(crate) enum TokenError {
     #[error("it has expired")]
     Expired,
     #[error("it is not valid yet")]
-    NotYet,
+    NotYetValid,
     /// The issuer or audience is wrong, or a required claim is missing.
     #[error("it is from another issuer or for another audience")]
-    NotForUs,
+    WrongAudience,
 }
 
 /// Why a token key file is invalid.

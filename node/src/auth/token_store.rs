@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn c12_revocations_persist_and_spare_later_tokens_of_a_subject() {
+    fn revocations_persist_and_spare_later_tokens_of_a_subject() {
         let dir = tempfile::tempdir().unwrap();
         let open = || TokenStore::open(dir.path().join("tokens.json")).unwrap();
         let store = open();
@@ -233,14 +233,14 @@ mod tests {
 
     /// Issuing and revoking block on the disk, which must not delay token checks.
     #[test]
-    fn c12_token_checks_do_not_wait_for_writes() {
+    fn token_checks_do_not_wait_for_writes() {
         let dir = tempfile::tempdir().unwrap();
         let store = Arc::new(TokenStore::open(dir.path().join("tokens.json")).unwrap());
-        let asked = Arc::clone(&store);
+        let reader = Arc::clone(&store);
         let (sender, receiver) = mpsc::channel();
         let mut answer = None;
         let change = store.change(|_| {
-            thread::spawn(move || sender.send(asked.has_revoked(&token("a", "ci", 5))));
+            thread::spawn(move || sender.send(reader.has_revoked(&token("a", "ci", 5))));
             answer = receiver.recv_timeout(Duration::from_secs(10)).ok();
             Ok(())
         });

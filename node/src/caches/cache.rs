@@ -8,7 +8,7 @@ use parking_lot::RwLock;
 
 use crate::api::{CacheView, RetentionPeriod, RetiringKey};
 use crate::caches::path_locks::PathLocks;
-use crate::caches::quota::Arrivals;
+use crate::caches::quota::Reservations;
 use crate::caches::settings::{Retiring, Settings};
 
 /// One cache as of one moment. A change makes a new value.
@@ -124,7 +124,7 @@ pub(crate) struct Lifecycle {
     /// Serialise reading, merging and writing of one path.
     pub(crate) paths: PathLocks,
     /// In-flight publications counted against the quota.
-    pub(crate) arrivals: Arrivals,
+    pub(crate) reservations: Reservations,
 }
 
 impl Lifecycle {

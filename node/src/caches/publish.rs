@@ -15,7 +15,7 @@ use attic_store::{PathInfo, PublicKey, Store, StoreError, StorePathHash};
 use crate::caches::announce::{AnnounceSlot, GROUP};
 use crate::caches::narinfo_memory::NarinfoMemory;
 use crate::caches::publish_error::PublishError;
-use crate::caches::quota::Room;
+use crate::caches::quota::Reservation;
 use crate::caches::signatures::{check_signatures, is_signed, sign, sorted, without_signatures};
 use crate::caches::{Cache, Caches, content_path};
 use crate::sys::clock::unix_now;
@@ -56,25 +56,32 @@ impl Publisher {
     ) -> Vec<Outcome> {
         let hashes: Vec<_> = infos.iter().map(|info| *info.path.hash()).collect();
         let mut seen = BTreeSet::new();
-        let check = |info: PathInfo| match seen.insert(*info.path.hash()) {
-            true => self.checked_row(cache, info, arrival),
-            false => Err(PublishError::Duplicate),
+        let check = |info: PathInfo| {
+            if seen.insert(*info.path.hash()) {
+                self.checked_row(cache, info, arrival)
+            } else {
+                Err(PublishError::Duplicate)
+            }
         };
         let outcome = cache.lifecycle.while_alive(|| {
             let _locks = cache.lifecycle.paths.lock(&hashes);
             let mut batch: Batch = infos.into_iter().map(check).collect();
             // Refused paths replace nothing, so they free no quota.
-            let _room = match self.room(cache, to_write(&batch).map(|row| &row.info)) {
-                Ok(room) => room,
+            let _reservation = match self.reservation(cache, to_write(&batch).map(|row| &row.info))
+            {
+                Ok(reservation) => reservation,
                 Err(error) => {
                     let refused = batch.into_iter().map(|path| path.and(Err(error.clone())));
                     return refused.collect();
                 }
             };
             let written = self.commit_and_announce(cache, &mut batch, arrival);
-            let outcomes = batch.into_iter().map(|path| match path?.needs_write {
-                true => written.clone(),
-                false => Ok(()),
+            let outcomes = batch.into_iter().map(|path| {
+                if path?.needs_write {
+                    written.clone()
+                } else {
+                    Ok(())
+                }
             });
             outcomes.collect()
         });
@@ -83,15 +90,15 @@ impl Publisher {
 
     /// Refuses paths that do not all fit below the quota of a cache.
     pub(crate) fn check_quota(&self, cache: &Cache, infos: &[PathInfo]) -> Outcome {
-        self.room(cache, infos).map(drop)
+        self.reservation(cache, infos).map(drop)
     }
 
     /// Reserves quota for paths, net of the paths they replace; `None` if no reservation is needed.
-    fn room<'a, 'b>(
+    fn reservation<'a, 'b>(
         &self,
         cache: &'a Cache,
         infos: impl IntoIterator<Item = &'b PathInfo>,
-    ) -> Result<Option<Room<'a>>, PublishError> {
+    ) -> Result<Option<Reservation<'a>>, PublishError> {
         let Some(quota) = cache.settings.quota else {
             return Ok(None);
         };
@@ -106,8 +113,9 @@ impl Publisher {
             return Ok(None);
         }
         let held = || self.store.nar_bytes(&cache.name);
-        let room = cache.lifecycle.arrivals.admit(bytes, quota, held)?;
-        room.map(Some)
+        let reservation = cache.lifecycle.reservations.admit(bytes, quota, held)?;
+        reservation
+            .map(Some)
             .ok_or_else(|| PublishError::Quota(cache.name.clone(), quota))
     }
 
@@ -124,25 +132,24 @@ impl Publisher {
     /// Recorded durably on return. Call this before checking that the paths exist: removed paths
     /// are skipped.
     ///
-    /// Paths without a valid cache signature are signed again, since the pusher now vouches for
-    /// them.
+    /// Paths without a valid cache signature are signed again, since they were pushed anew.
     pub(crate) fn reannounce(&self, cache: &Cache, hashes: &[StorePathHash]) -> Outcome {
         let cluster = self.cluster.of(cache);
         let Some((id, cluster)) = cluster.filter(|(id, cluster)| cluster.is_accepted(*id)) else {
             return Ok(());
         };
-        self.check_standing(cache)?;
+        self.check_not_excluded(cache)?;
         let outcome = cache.lifecycle.while_alive(|| {
             let noted = cluster.note(id, hashes);
             let noted = noted.map_err(|error| PublishError::Outbox(Arc::new(error)))?;
             for group in noted.chunks(GROUP) {
                 if cache.secret.is_some() {
-                    let vouch = |cache: &Cache, info: &mut PathInfo| {
+                    let sign_if_unsigned = |cache: &Cache, info: &mut PathInfo| {
                         if !is_signed(cache, info) {
                             sign(cache, info);
                         }
                     };
-                    self.change_page(cache, group, vouch)?;
+                    self.change_page(cache, group, sign_if_unsigned)?;
                 }
                 // Ensures a path's records are announced in the order of its rows.
                 let _locks = cache.lifecycle.paths.lock(group);
@@ -306,7 +313,7 @@ impl Publisher {
             Some(row) => merge(cache, &row.info, info, arrival)?,
             None => info,
         };
-        self.check_standing(cache)?;
+        self.check_not_excluded(cache)?;
         match &cache.secret {
             Some(_) => sign(cache, &mut merged),
             // Without the key, the path must already be signed by a node that has it.
@@ -327,7 +334,7 @@ impl Publisher {
     }
 
     /// Refuses writes to a shared cache if the cluster would ignore this node's records.
-    fn check_standing(&self, cache: &Cache) -> Outcome {
+    fn check_not_excluded(&self, cache: &Cache) -> Outcome {
         let why = self
             .cluster
             .of(cache)

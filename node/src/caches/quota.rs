@@ -9,18 +9,18 @@ use parking_lot::{Condvar, Mutex};
 /// Bytes being published into one cache. They count before reaching the store, so concurrent pushes
 /// cannot exceed the quota together.
 #[derive(Default)]
-pub(crate) struct Arrivals {
+pub(crate) struct Reservations {
     bytes: Mutex<u64>,
-    landed: Condvar,
+    released: Condvar,
 }
 
 /// A quota reservation, released on drop.
-pub(crate) struct Room<'a> {
-    arrivals: &'a Arrivals,
+pub(crate) struct Reservation<'a> {
+    reservations: &'a Reservations,
     bytes: u64,
 }
 
-impl Arrivals {
+impl Reservations {
     /// Reserves `bytes` under `quota`, on top of the stored bytes that `held` reports. Waits for
     /// concurrent publications if the outcome depends on them.
     ///
@@ -30,28 +30,31 @@ impl Arrivals {
         bytes: u64,
         quota: u64,
         held: impl Fn() -> Result<u64, StoreError>,
-    ) -> Result<Option<Room<'_>>, StoreError> {
-        let mut arriving = self.bytes.lock();
+    ) -> Result<Option<Reservation<'_>>, StoreError> {
+        let mut reserved = self.bytes.lock();
         loop {
             let wanted = held()?.saturating_add(bytes);
             if wanted > quota {
                 return Ok(None);
             }
             // A just-stored path may count twice until its reservation is released.
-            if wanted.saturating_add(*arriving) <= quota {
-                *arriving += bytes;
-                let arrivals = self;
-                return Ok(Some(Room { arrivals, bytes }));
+            if wanted.saturating_add(*reserved) <= quota {
+                *reserved += bytes;
+                let reservations = self;
+                return Ok(Some(Reservation {
+                    reservations,
+                    bytes,
+                }));
             }
-            self.landed.wait(&mut arriving);
+            self.released.wait(&mut reserved);
         }
     }
 }
 
-impl Drop for Room<'_> {
+impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        *self.arrivals.bytes.lock() -= self.bytes;
-        self.arrivals.landed.notify_all();
+        *self.reservations.bytes.lock() -= self.bytes;
+        self.reservations.released.notify_all();
     }
 }
 
@@ -63,32 +66,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn g7_a_contended_reservation_waits_for_the_others() {
+    fn a_contended_reservation_waits_for_the_others() {
         // How many of the six reserved bytes are stored, and whether five more then fit.
-        for (landed, fits) in [(0, true), (5, true), (6, false)] {
-            let (arrivals, held) = (Arrivals::default(), AtomicU64::new(0));
+        for (stored_bytes, fits) in [(0, true), (5, true), (6, false)] {
+            let (reservations, held) = (Reservations::default(), AtomicU64::new(0));
             let admit = |bytes| {
                 let held = || Ok(held.load(Ordering::SeqCst));
-                arrivals.admit(bytes, 10, held).expect("counted")
+                reservations.admit(bytes, 10, held).expect("counted")
             };
             let first = admit(6).expect("it fits");
             assert!(admit(11).is_none() && admit(4).is_some());
             thread::scope(|scope| {
                 let second = scope.spawn(|| admit(5).is_some());
-                held.store(landed, Ordering::SeqCst);
+                held.store(stored_bytes, Ordering::SeqCst);
                 drop(first);
-                assert_eq!(second.join().expect("no panic"), fits, "{landed}");
+                assert_eq!(second.join().expect("no panic"), fits, "{stored_bytes}");
             });
         }
     }
 
     #[test]
-    fn g7_concurrent_pushes_do_not_exceed_the_quota() {
-        let (arrivals, held) = (Arrivals::default(), AtomicU64::new(0));
+    fn concurrent_pushes_do_not_exceed_the_quota() {
+        let (reservations, held) = (Reservations::default(), AtomicU64::new(0));
         let publish = || {
             let count = || Ok(held.load(Ordering::SeqCst));
-            let room = arrivals.admit(3, 20, count).expect("counted");
-            room.is_some_and(|_room| {
+            let reservation = reservations.admit(3, 20, count).expect("counted");
+            reservation.is_some_and(|_reservation| {
                 held.fetch_add(3, Ordering::SeqCst);
                 true
             })

@@ -166,9 +166,10 @@ impl Settings {
 
     /// Whether using a path retains its closure or only the path.
     pub(crate) fn reach(&self) -> Reach {
-        match self.keep_references {
-            true => Reach::Closure,
-            false => Reach::Path,
+        if self.keep_references {
+            Reach::Closure
+        } else {
+            Reach::Path
         }
     }
 }

@@ -16,7 +16,7 @@ pub(crate) fn sign(cache: &Cache, info: &mut PathInfo) {
 /// Refuses forged signatures, and a path without one that the cache demands.
 pub(super) fn check_signatures(cache: &Cache, info: &PathInfo) -> Result<(), PublishError> {
     let fingerprint = info.fingerprint(&cache.settings.store_dir);
-    if let Some(wrong) = (info.signatures.iter()).find(|it| is_namesake(cache, &fingerprint, it)) {
+    if let Some(wrong) = (info.signatures.iter()).find(|it| is_invalid(cache, &fingerprint, it)) {
         return Err(PublishError::BadSignature(wrong.key_name().to_owned()));
     }
     let required = &cache.required_keys;
@@ -26,7 +26,7 @@ pub(super) fn check_signatures(cache: &Cache, info: &PathInfo) -> Result<(), Pub
     Ok(())
 }
 
-/// Whether a key of the cache itself, old or new, vouches for a path.
+/// Whether a key of the cache itself, old or new, has signed a path.
 pub(crate) fn is_signed(cache: &Cache, info: &PathInfo) -> bool {
     let (keys, fingerprint) = (&cache.own_keys, info.fingerprint(&cache.settings.store_dir));
     keys.verify(&fingerprint, &info.signatures).is_some()
@@ -57,12 +57,12 @@ pub(crate) fn may_show(cache: &Cache, info: &PathInfo) -> bool {
 /// name.
 pub(crate) fn drop_invalid_signatures(cache: &Cache, info: &mut PathInfo) {
     let fingerprint = info.fingerprint(&cache.settings.store_dir);
-    let is_namesake = |signature: &Signature| is_namesake(cache, &fingerprint, signature);
-    info.signatures.retain(|signature| !is_namesake(signature));
+    let is_invalid = |signature: &Signature| is_invalid(cache, &fingerprint, signature);
+    info.signatures.retain(|signature| !is_invalid(signature));
 }
 
 /// Whether a signature has the name of a known key, but no key of that name verifies it.
-fn is_namesake(cache: &Cache, fingerprint: &Fingerprint, signature: &Signature) -> bool {
+fn is_invalid(cache: &Cache, fingerprint: &Fingerprint, signature: &Signature) -> bool {
     let keys = cache.known_keys.keys().iter();
     let mut named = keys
         .filter(|key| key.name() == signature.key_name())

@@ -128,9 +128,9 @@ fn later_layers_win() {
     assert_eq!(config.data_dir, Path::new("/data/attic-node"));
 }
 
-/// G16: unknown keys are refused with a suggestion.
+/// Unknown keys are refused with a suggestion.
 #[test]
-fn g16_unknown_keys_are_refused_with_file_line_and_suggestion() {
+fn unknown_keys_are_refused_with_file_line_and_suggestion() {
     let files = [
         ("[x]\n", "1: unknown key `x`"),
         (
@@ -180,7 +180,7 @@ fn g16_unknown_keys_are_refused_with_file_line_and_suggestion() {
 
 /// `config check` must report a bad value in the file even if a variable overrides it.
 #[test]
-fn g16_faults_in_overridden_values_are_reported() {
+fn faults_in_overridden_values_are_reported() {
     let file = "[http]\nlisten = 'here'\nconnections-max = 0\n[gc]\ncolour = 1\ninterval = []\n";
     let env = [
         ("ATTIC_NODE_HTTP_LISTEN", "127.0.0.1:2"),
@@ -203,9 +203,9 @@ fn g16_faults_in_overridden_values_are_reported() {
     assert!(Layers::faults(&Sources::only(Vec::new())).is_empty());
 }
 
-/// G16: free-text keys require quotes.
+/// Free-text keys require quotes.
 #[test]
-fn g16_names_and_paths_must_be_quoted() {
+fn names_and_paths_must_be_quoted() {
     for (text, key) in [
         ("data-dir = 3", "data-dir"),
         ("[http]\nunix-socket = true", "unix-socket"),
@@ -221,9 +221,9 @@ fn g16_names_and_paths_must_be_quoted() {
     load("[http]\nconnections-max = 7\n[mesh]\nmdns = false", &[]).unwrap();
 }
 
-/// G16: `data-dir = "~/cache"` must not create a folder called `~`.
+/// `data-dir = "~/cache"` must not create a folder called `~`.
 #[test]
-fn g16_tilde_is_expanded_and_implausible_paths_are_refused() {
+fn tilde_is_expanded_and_implausible_paths_are_refused() {
     let file = "data-dir = '~/cache'\nhttp.unix-socket = '~/s'\nauth.token-keys = ['~/k']\n";
     let config = load(file, &[]).unwrap();
     assert_eq!(config.data_dir, Path::new("/home/somebody/cache"));
@@ -352,9 +352,9 @@ fn upstreams_are_tables_with_a_url_and_keys() {
     assert!(load("", &[]).unwrap().upstreams.is_empty());
 }
 
-/// G16: invalid upstreams are refused.
+/// Invalid upstreams are refused.
 #[test]
-fn g16_upstream_errors_name_file_and_line() {
+fn upstream_errors_name_file_and_line() {
     let url = "url = 'https://h'\n";
     let keys = format!("public-keys = ['{KEY}']\n");
     let many: String = (0..17)

@@ -94,20 +94,20 @@ pub(crate) const CLUSTER_METRICS: [(Kind, &str, &str); 44] = [
     (
         Total,
         "bans_wrong_bytes",
-        "Peers kept out because of wrong bytes",
+        "Peers banned because of wrong bytes",
     ),
     (
         Total,
         "bans_protocol",
-        "Peers kept out because of the protocol",
+        "Peers banned for breaking the protocol",
     ),
     (
         Total,
         "bans_records",
-        "Peers kept out because of invalid records or claims about logs",
+        "Peers banned because of invalid records or claims about logs",
     ),
-    (Total, "bans_flood", "Peers kept out because of flooding"),
-    (Current, "banned", "Peers that are kept out now"),
+    (Total, "bans_flood", "Peers banned because of flooding"),
+    (Current, "banned", "Peers that are banned now"),
     (
         Total,
         "gossip_limited",

@@ -25,7 +25,7 @@ pub(super) struct Catalog {
     reading: Mutex<()>,
     pub(super) session: Mutex<Session>,
     /// The daemon's earlier answers that are final, since it takes a request for each path.
-    answered: Mutex<HashMap<String, Entry>>,
+    final_entries: Mutex<HashMap<String, Entry>>,
 }
 
 /// Differs after paths were added or deleted. After they were signed, too, if
@@ -43,7 +43,7 @@ pub(super) struct Version {
 #[derive(PartialEq)]
 pub(super) enum Visited {
     Final,
-    AskAgain,
+    Revisit,
 }
 
 impl Catalog {
@@ -52,7 +52,7 @@ impl Catalog {
             root: root.to_owned(),
             reading: Mutex::default(),
             session: Mutex::new(Session::new(root.join(SOCKET))),
-            answered: Mutex::default(),
+            final_entries: Mutex::default(),
         }
     }
 
@@ -77,7 +77,7 @@ impl Catalog {
 
     pub(super) fn find(&self, hash: &StorePathHash) -> io::Result<Option<Details>> {
         self.read(|database| database::find(database, hash))
-            .or_else(|error| self.ask(|daemon| daemon.find(hash)).map_err(|_| error))
+            .or_else(|error| self.request(|daemon| daemon.find(hash)).map_err(|_| error))
     }
 
     /// Visits every path at least once. Look-ups go on meanwhile.
@@ -100,20 +100,20 @@ impl Catalog {
     fn each_from_daemon(&self, visit: &mut dyn FnMut(&Entry) -> Visited) -> io::Result<()> {
         // The daemon repeats its answers for as long as a connection lasts.
         self.session.lock().close();
-        let mut answered = self.answered.lock();
-        let paths = self.ask(Daemon::all_paths)?.into_iter();
-        let mut before = std::mem::take(&mut *answered);
+        let mut final_entries = self.final_entries.lock();
+        let paths = self.request(Daemon::all_paths)?.into_iter();
+        let mut before = std::mem::take(&mut *final_entries);
         for path in paths.filter(|path| !path.ends_with(".drv")) {
             let entry = match before.remove(&path) {
                 None => self
-                    .ask(|daemon| daemon.details(path))?
+                    .request(|daemon| daemon.details(path))?
                     .map(|details| details.entry),
                 known => known,
             };
             if let Some(entry) = entry
                 && visit(&entry) == Visited::Final
             {
-                answered.insert(entry.path.clone(), entry);
+                final_entries.insert(entry.path.clone(), entry);
             }
         }
         Ok(())
@@ -133,8 +133,8 @@ impl Catalog {
         read.map_err(|cause| io::Error::other(format!("read {}: {cause}", file.display())))
     }
 
-    fn ask<T>(&self, request: impl FnOnce(&mut Daemon) -> io::Result<T>) -> io::Result<T> {
-        self.session.lock().ask(request)
+    fn request<T>(&self, request: impl FnOnce(&mut Daemon) -> io::Result<T>) -> io::Result<T> {
+        self.session.lock().request(request)
     }
 }
 

@@ -19,8 +19,8 @@ pub(super) struct Daemon(BufReader<UnixStream>);
 impl Daemon {
     pub(super) fn connect(socket: &Path) -> io::Result<Daemon> {
         let stream = UnixStream::connect(socket)?;
-        stream.set_read_timeout(Some(SILENCE_MAX))?;
-        stream.set_write_timeout(Some(SILENCE_MAX))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.set_write_timeout(Some(TIMEOUT))?;
         let mut daemon = Daemon(BufReader::new(stream));
         daemon.send(&[CLIENT_MAGIC], "")?;
         if daemon.number()? != DAEMON_MAGIC {
@@ -143,4 +143,4 @@ const ADD_TEMP_ROOT: u64 = 11;
 const QUERY_ALL_VALID_PATHS: u64 = 23;
 const QUERY_PATH_INFO: u64 = 26;
 const QUERY_PATH_FROM_HASH_PART: u64 = 29;
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);

@@ -69,13 +69,13 @@ pub(super) fn each_offered(
 ) -> io::Result<()> {
     catalog.each(&mut |entry| {
         let Some((path, scope)) = rules.apply(entry) else {
-            return Visited::AskAgain;
+            return Visited::Revisit;
         };
         visit(path, scope);
         // Another signature may offer a path to more members.
         match scope {
             Scope::AllMembers => Visited::Final,
-            Scope::ReadersOf(_) => Visited::AskAgain,
+            Scope::ReadersOf(_) => Visited::Revisit,
         }
     })
 }

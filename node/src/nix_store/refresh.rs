@@ -22,7 +22,10 @@ impl NixStore {
         if !self.is_on() {
             return self.catalog.session.lock().release();
         }
-        if scan.rests_until.is_none_or(|until| until <= Instant::now()) {
+        if scan
+            .paused_until
+            .is_none_or(|until| until <= Instant::now())
+        {
             self.renew_inventory(&mut scan, caches);
         }
         self.catalog.session.lock().tidy();
@@ -33,7 +36,7 @@ impl NixStore {
             self.switch.run_hook(command);
         }
         let shut_out = self.is_on() && self.catalog.session.lock().is_shut_out();
-        self.trouble.lock().shut_out = shut_out;
+        self.errors.lock().shut_out = shut_out;
     }
 
     fn renew_inventory(&self, scan: &mut Scan, caches: &Caches) {
@@ -46,14 +49,14 @@ impl NixStore {
         };
         let before = Arc::clone(&self.inventory.read());
         let renewed = before.renewed(&self.catalog, &state.1);
-        self.trouble.lock().unreadable = renewed.as_ref().err().map(ToString::to_string);
+        self.errors.lock().unreadable = renewed.as_ref().err().map(ToString::to_string);
         if let Ok(renewed) = renewed {
             *self.inventory.write() = Arc::new(renewed);
             let last = started;
             scan.seen = Some(Seen { state, first, last });
         }
         // A huge store that keeps changing takes at most a tenth of a processor.
-        scan.rests_until = Some(started + started.elapsed() * 10);
+        scan.paused_until = Some(started + started.elapsed() * 10);
     }
 }
 

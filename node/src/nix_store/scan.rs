@@ -8,7 +8,7 @@ use crate::nix_store::rules::Rules;
 #[derive(Default)]
 pub(super) struct Scan {
     pub(super) seen: Option<Seen>,
-    pub(super) rests_until: Option<Instant>,
+    pub(super) paused_until: Option<Instant>,
     pub(super) probed_at: Option<Instant>,
 }
 

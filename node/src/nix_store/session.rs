@@ -33,7 +33,7 @@ impl Session {
     }
 
     /// Connects if necessary. The connection stays open until [`Session::tidy`], or an error.
-    pub(super) fn ask<T>(
+    pub(super) fn request<T>(
         &mut self,
         request: impl FnOnce(&mut Daemon) -> io::Result<T>,
     ) -> io::Result<T> {
@@ -51,13 +51,13 @@ impl Session {
     pub(super) fn is_shut_out(&mut self) -> bool {
         let is_refusal =
             |error: io::Error| ![NotFound, ConnectionRefused, InvalidInput].contains(&error.kind());
-        !self.is_admitted && self.ask(|_| Ok(())).is_err_and(is_refusal)
+        !self.is_admitted && self.request(|_| Ok(())).is_err_and(is_refusal)
     }
 
     /// Keeps Nix from collecting `path` for the next seconds, if there is a daemon.
     pub(super) fn protect(&mut self, path: String) {
         if self.roots.insert(path.clone(), Instant::now()).is_none() {
-            let _ = self.ask(|daemon| daemon.add_temp_root(&path));
+            let _ = self.request(|daemon| daemon.add_temp_root(&path));
         }
     }
 
@@ -68,7 +68,7 @@ impl Session {
         if self.roots.is_empty() {
             self.close();
         } else if self.is_old() {
-            let _ = self.ask(|_| Ok(()));
+            let _ = self.request(|_| Ok(()));
         }
     }
 

@@ -56,13 +56,13 @@ impl DataDir {
         let mut options = OpenOptions::new();
         let open = options.write(true).create(true).mode(0o600).open(&path);
         let file = open.map_err(|source| FileError::new("open", &path, source))?;
-        for _ in 0..LOOKS_MAX {
+        for _ in 0..LOCK_ATTEMPTS_MAX {
             match file.try_lock() {
                 Ok(()) => {
                     blank_file(&self.address())?;
                     return Ok(Lock { _file: file });
                 }
-                Err(TryLockError::WouldBlock) => thread::sleep(LOOK_TIME_MAX),
+                Err(TryLockError::WouldBlock) => thread::sleep(LOCK_PAUSE),
                 Err(TryLockError::Error(source)) => {
                     return Err(FileError::new("lock", &path, source));
                 }
@@ -347,8 +347,8 @@ fn read_text(path: &Path, file: File, len_max: u64) -> Result<String, FileError>
 }
 
 /// Attempts to take the lock, in case its holder is only probing.
-const LOOKS_MAX: u32 = 10;
-const LOOK_TIME_MAX: Duration = Duration::from_millis(10);
+const LOCK_ATTEMPTS_MAX: u32 = 10;
+const LOCK_PAUSE: Duration = Duration::from_millis(10);
 /// Settings hold lists of keys; a thousand of them fit.
 const SMALL_FILE_MAX: u64 = 128 << 10;
 /// Room for twenty million dead packs.
@@ -388,15 +388,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let data = DataDir::new(dir.path());
         data.lock().unwrap();
-        let look = File::open(data.lock_file()).unwrap();
-        look.lock_shared().unwrap();
+        let probe = File::open(data.lock_file()).unwrap();
+        probe.lock_shared().unwrap();
         assert!(!data.is_in_use().unwrap());
-        let looked = thread::spawn(move || {
+        let probed = thread::spawn(move || {
             thread::yield_now();
-            drop(look);
+            drop(probe);
         });
         data.lock().unwrap();
-        looked.join().unwrap();
+        probed.join().unwrap();
     }
 
     #[test]

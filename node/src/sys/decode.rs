@@ -88,9 +88,10 @@ pub(crate) async fn decode_small(
         let decoder = Decoder::new(encoding, encoded.reader()).map_err(SmallError::Damaged)?;
         let read = decoder.take(len_max + 1).read_to_end(&mut plain);
         read.map_err(SmallError::Damaged)?;
-        match plain.len() as u64 > len_max {
-            true => Err(SmallError::TooLong),
-            false => Ok(plain.into()),
+        if plain.len() as u64 > len_max {
+            Err(SmallError::TooLong)
+        } else {
+            Ok(plain.into())
         }
     };
     blocking(decode).await

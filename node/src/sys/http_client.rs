@@ -27,7 +27,7 @@ mod retry;
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
     http: HttpClient<Empty<Bytes>>,
-    silence_max: Duration,
+    read_timeout: Duration,
 }
 
 type Fetched<T> = Result<T, FetchError>;
@@ -57,15 +57,15 @@ impl Client {
     pub(crate) fn new(
         tls: ClientConfig,
         connect_timeout: Duration,
-        silence_max: Duration,
+        read_timeout: Duration,
     ) -> Client {
         let limits = HttpLimits {
             connect_timeout: Some(connect_timeout),
-            response_timeout: Some(silence_max),
+            response_timeout: Some(read_timeout),
             idle_connections_max: Some(IDLE_CONNECTIONS_MAX),
         };
         let http = HttpClient::new(tls, limits);
-        Client { http, silence_max }
+        Client { http, read_timeout }
     }
 
     /// A small file; `None` if it is not there. Dropping the future abandons the request.
@@ -132,8 +132,8 @@ impl Client {
     /// The next bytes of a body, never empty; `None` at its end.
     pub(crate) async fn next_piece(&self, body: &mut Incoming) -> Fetched<Option<Bytes>> {
         loop {
-            let frame = timeout(self.silence_max, body.frame()).await;
-            let frame = frame.map_err(|_| FetchError::Timeout(self.silence_max))?;
+            let frame = timeout(self.read_timeout, body.frame()).await;
+            let frame = frame.map_err(|_| FetchError::Timeout(self.read_timeout))?;
             let Some(frame) = frame else { return Ok(None) };
             let data = frame.map_err(FetchError::Broken)?.into_data();
             if let Some(data) = data.ok().filter(|data| !data.is_empty()) {

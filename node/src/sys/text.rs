@@ -27,9 +27,10 @@ pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
         [0, 1..=0xFF, ..] => utf16(bytes, u16::from_be_bytes)?,
         _ => utf8(bytes)?,
     };
-    match text.contains('\r') && !text.contains('\n') {
-        true => Ok(text.replace('\r', "\n")),
-        false => Ok(text),
+    if text.contains('\r') && !text.contains('\n') {
+        Ok(text.replace('\r', "\n"))
+    } else {
+        Ok(text)
     }
 }
 

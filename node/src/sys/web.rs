@@ -44,7 +44,7 @@ pub struct WebError(#[from] FetchError);
 impl Web {
     /// A client with these TLS settings.
     pub fn new(tls: ClientConfig) -> Web {
-        Web(Client::new(tls, SILENCE_MAX, SILENCE_MAX))
+        Web(Client::new(tls, TIMEOUT, TIMEOUT))
     }
 
     /// Fetches a file of at most `len_max` bytes; `None` if it is missing. Retries server and
@@ -53,7 +53,7 @@ impl Web {
         let mut retries = Retries::within(RETRY_TIME_MAX);
         loop {
             match self.0.small(url, len_max).await {
-                Err(error) if again(&error, &mut retries).await => {}
+                Err(error) if wait_to_retry(&error, &mut retries).await => {}
                 answer => return Ok(answer?),
             }
         }
@@ -139,7 +139,7 @@ impl Transfer {
         let mut retries = Retries::within(RETRY_TIME_MAX);
         loop {
             match self.attempt().await {
-                Err(error) if again(&error, &mut retries).await => self.body = None,
+                Err(error) if wait_to_retry(&error, &mut retries).await => self.body = None,
                 answer => return answer,
             }
         }
@@ -169,7 +169,7 @@ impl Transfer {
 }
 
 /// Whether to retry after a failure. Backs off before returning true.
-async fn again(error: &FetchError, retries: &mut Retries) -> bool {
+async fn wait_to_retry(error: &FetchError, retries: &mut Retries) -> bool {
     let Some(pause) = retries.pause_after(error) else {
         return false;
     };
@@ -178,5 +178,5 @@ async fn again(error: &FetchError, retries: &mut Retries) -> bool {
 }
 
 /// Connect and read timeout.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_TIME_MAX: Duration = Duration::from_secs(120);

@@ -46,9 +46,9 @@ impl Workers {
         self.tasks.spawn(run(worker, self.stop.clone()));
     }
 
-    /// Waits up to `patience` for running steps.
-    pub(crate) async fn finish(mut self, patience: Duration) {
-        if timeout(patience, self.tasks.wait()).await.is_err() {
+    /// Waits up to `time_max` for running steps.
+    pub(crate) async fn finish(mut self, time_max: Duration) {
+        if timeout(time_max, self.tasks.wait()).await.is_err() {
             tracing::warn!("background work did not finish in time");
         }
         self.tasks.shutdown().await;

@@ -219,13 +219,13 @@ async fn try_round(
         if let Err(error) = client(round).put(&key, body_of(&key)).await {
             findings.add(Guarantee::PutThenGet, Err(error.into()));
             // Stop early, or each object would wait on a server that is down or refusing.
-            match present.is_empty() {
-                true => return false,
-                false => continue,
+            if present.is_empty() {
+                return false;
             }
+            continue;
         }
         present.insert(key.clone());
-        look(clients, folder, &key, &present, findings).await;
+        check_key(clients, folder, &key, &present, findings).await;
     }
     page_through(clients, folder, &present, findings).await;
     for key in present.clone() {
@@ -234,13 +234,13 @@ async fn try_round(
             return true;
         }
         present.remove(&key);
-        look(clients, folder, &key, &present, findings).await;
+        check_key(clients, folder, &key, &present, findings).await;
     }
     true
 }
 
 /// Checks from all clients concurrently that `key` exists exactly when it is in `present`.
-async fn look(
+async fn check_key(
     clients: &[Arc<dyn Bucket>],
     folder: &str,
     key: &str,
@@ -251,28 +251,29 @@ async fn look(
         DeleteThenGet, DeleteThenHead, DeleteThenList, PutThenGet, PutThenHead, PutThenList,
     };
     let is_there = present.contains(key);
-    let (get, head, list) = match is_there {
-        true => (PutThenGet, PutThenHead, PutThenList),
-        false => (DeleteThenGet, DeleteThenHead, DeleteThenList),
+    let (get, head, list) = if is_there {
+        (PutThenGet, PutThenHead, PutThenList)
+    } else {
+        (DeleteThenGet, DeleteThenHead, DeleteThenList)
     };
-    let looks = clients.iter().map(|client| {
+    let checks = clients.iter().map(|client| {
         let (client, key, folder) = (Arc::clone(client), key.to_owned(), format!("{folder}/"));
         async move {
             (
-                look_by_get(client.as_ref(), &key, is_there).await,
-                look_by_head(client.as_ref(), &key, is_there).await,
-                look_by_list(client.as_ref(), &folder, &key, is_there).await,
+                check_get(client.as_ref(), &key, is_there).await,
+                check_head(client.as_ref(), &key, is_there).await,
+                check_list(client.as_ref(), &folder, &key, is_there).await,
             )
         }
     });
-    for (by_get, by_head, by_list) in all(looks).await {
+    for (by_get, by_head, by_list) in all(checks).await {
         findings.add(get, by_get);
         findings.add(head, by_head);
         findings.add(list, by_list);
     }
 }
 
-async fn look_by_get(client: &dyn Bucket, key: &str, is_there: bool) -> Result<(), Verdict> {
+async fn check_get(client: &dyn Bucket, key: &str, is_there: bool) -> Result<(), Verdict> {
     let expected = body_of(key);
     let len = expected.len() as u64;
     if !is_there {
@@ -288,13 +289,14 @@ async fn look_by_get(client: &dyn Bucket, key: &str, is_there: bool) -> Result<(
         client.get_range(key, len / 2..len)
     );
     let (first, last) = (first?, last?);
-    match whole == expected && [first, last].concat() == expected {
-        true => Ok(()),
-        false => Err(violation(key, "is not read as it was written")),
+    if whole == expected && [first, last].concat() == expected {
+        Ok(())
+    } else {
+        Err(violation(key, "is not read as it was written"))
     }
 }
 
-async fn look_by_head(client: &dyn Bucket, key: &str, is_there: bool) -> Result<(), Verdict> {
+async fn check_head(client: &dyn Bucket, key: &str, is_there: bool) -> Result<(), Verdict> {
     let expected = is_there.then(|| body_of(key).len() as u64);
     match client.head(key).await? {
         found if found == expected => Ok(()),
@@ -304,7 +306,7 @@ async fn look_by_head(client: &dyn Bucket, key: &str, is_there: bool) -> Result<
     }
 }
 
-async fn look_by_list(
+async fn check_list(
     client: &dyn Bucket,
     folder: &str,
     key: &str,

@@ -224,9 +224,10 @@ impl MemoryBucket {
         operation.check_key(key)?;
         let (mut client, mut server) = (self.client.lock(), self.server.lock());
         let fault = client.fault(operation);
-        let received = match client.is_down {
-            true => Err(unreachable("it is down")),
-            false => server.receive(operation, key, effect, fault),
+        let received = if client.is_down {
+            Err(unreachable("it is down"))
+        } else {
+            server.receive(operation, key, effect, fault)
         };
         let outcome = received.and_then(|()| read(&server));
         let error = outcome.as_ref().err();
@@ -269,9 +270,10 @@ impl Bucket for MemoryBucket {
         }
         self.read(key, |body| {
             let (key, len, wanted) = (key.to_owned(), body.len() as u64, range.end);
-            match wanted <= len {
-                true => Ok(body.slice(range.start as usize..wanted as usize)),
-                false => Err(BucketError::Truncated { key, len, wanted }),
+            if wanted <= len {
+                Ok(body.slice(range.start as usize..wanted as usize))
+            } else {
+                Err(BucketError::Truncated { key, len, wanted })
             }
         })
     }
@@ -279,9 +281,10 @@ impl Bucket for MemoryBucket {
     fn get<'a>(&'a self, key: &'a str, len_max: u64) -> BucketFuture<'a, Bytes> {
         self.read(key, |body| {
             let (key, len) = (key.to_owned(), body.len() as u64);
-            match len <= len_max {
-                true => Ok(body.clone()),
-                false => Err(BucketError::TooLong { key, len, len_max }),
+            if len <= len_max {
+                Ok(body.clone())
+            } else {
+                Err(BucketError::TooLong { key, len, len_max })
             }
         })
     }

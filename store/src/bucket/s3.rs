@@ -13,7 +13,6 @@
 //! Lengths, ranges and listing order are validated in each response. No more of a body is buffered
 //! than was requested.
 
-mod answer;
 mod clock;
 mod connector;
 mod credentials;
@@ -21,6 +20,7 @@ mod failure;
 mod limiter;
 mod options;
 mod policy;
+mod response;
 mod uplink;
 
 use std::error::Error;
@@ -38,11 +38,11 @@ use tokio::time::{sleep, timeout, timeout_at};
 use super::{Bucket, BucketError, BucketFuture, Counters, Health, Object, Operation, Page};
 use crate::breaker::{Breaker, BreakerPolicy};
 use crate::lock::Mutex;
-use answer::{beyond, check_range, collect, content_length, declared_len};
 use clock::ServerClock;
-use failure::{Asked, Failure, lied};
-use limiter::{Limiter, Place};
+use failure::{Failure, Target, invalid_response};
+use limiter::{Limiter, Permit};
 use options::client;
+use response::{check_range, collect, content_length, declared_len, with_range};
 use uplink::Uplink;
 
 pub use credentials::{Credentials, CredentialsError};
@@ -101,32 +101,32 @@ impl S3Bucket {
         })
     }
 
-    fn asked<'a>(&'a self, operation: Operation, key: &'a str) -> Result<Asked<'a>, BucketError> {
+    fn target<'a>(&'a self, operation: Operation, key: &'a str) -> Result<Target<'a>, BucketError> {
         operation.check_key(key)?;
-        Ok(Asked {
+        Ok(Target {
             operation,
             key,
             bucket: &self.name,
         })
     }
 
-    fn full(&self, key: &str) -> String {
+    fn full_key(&self, key: &str) -> String {
         format!("{}{key}", self.prefix)
     }
 
     /// Classifies an SDK error.
-    fn failure<E>(&self, asked: Asked<'_>, error: SdkError<E, HttpResponse>) -> Failure
+    fn failure<E>(&self, target: Target<'_>, error: SdkError<E, HttpResponse>) -> Failure
     where
         E: Error + ProvideErrorMetadata + 'static,
     {
-        failure::read(asked, self.clock.ahead_seconds(), error)
+        failure::read(target, self.clock.ahead_seconds(), error)
     }
 
     /// Sends a request, retrying as the policy allows. A put is repeated only after it was
     /// throttled, since any other attempt may have used its key.
-    async fn repeated<T, F>(
+    async fn with_retries<T, F>(
         &self,
-        asked: Asked<'_>,
+        target: Target<'_>,
         bytes: u64,
         request: impl Fn() -> F,
     ) -> Result<T, BucketError>
@@ -134,10 +134,10 @@ impl S3Bucket {
         F: Future<Output = Result<T, Failure>>,
     {
         let deadline = Instant::now() + self.policy.operation_time(bytes);
-        let mut may_be_done = false;
+        let mut may_be_applied = false;
         let mut attempt = 1;
         loop {
-            let outcome = self.attempt(asked.operation, bytes, deadline, request());
+            let outcome = self.attempt(target.operation, bytes, deadline, request());
             let failure = match outcome.await {
                 Ok(value) => {
                     self.state.lock().health.record(None, SystemTime::now());
@@ -145,24 +145,24 @@ impl S3Bucket {
                 }
                 Err(failure) => failure,
             };
-            may_be_done |= failure.may_be_done();
+            may_be_applied |= failure.may_be_applied();
             let random = getrandom::u32().expect("the system's random source works");
             let share = f64::from(random) / f64::from(u32::MAX);
             let pause = self.policy.pause(attempt, share, failure.pause());
             let is_last = attempt >= self.policy.tries_max
-                || (asked.operation == Operation::Put && !failure.is_throttled())
-                || !failure.is_worth_repeating()
+                || (target.operation == Operation::Put && !failure.is_throttled())
+                || !failure.is_retryable()
                 || Instant::now() + pause >= deadline;
             if is_last {
-                return Err(self.failed(asked, failure.error(asked, may_be_done)));
+                return Err(self.failed(target, failure.error(target, may_be_applied)));
             }
             sleep(pause).await;
-            self.state.lock().counters.of_mut(asked.operation).retries += 1;
+            self.state.lock().counters.of_mut(target.operation).retries += 1;
             attempt += 1;
         }
     }
 
-    /// Makes one attempt, holding a limiter slot.
+    /// Makes one attempt, holding a permit of the limiter.
     async fn attempt<T>(
         &self,
         operation: Operation,
@@ -171,8 +171,8 @@ impl S3Bucket {
         request: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
         self.refuse_while_open()?;
-        let Ok(place) = timeout_at(deadline.into(), self.limiter.place()).await else {
-            // Slow requests hold all slots.
+        let Ok(permit) = timeout_at(deadline.into(), self.limiter.acquire()).await else {
+            // Slow requests hold all permits.
             let (pause, is_certain) = (None, true);
             return Err(Failure::Busy { pause, is_certain });
         };
@@ -184,8 +184,8 @@ impl S3Bucket {
         };
         let time = self.policy.attempt_time(bytes, speed).min(left);
         let outcome = timeout(time, request).await;
-        let outcome = outcome.unwrap_or_else(|_| Err(failure::too_late(time)));
-        self.note(operation, began, &place, outcome.as_ref().err());
+        let outcome = outcome.unwrap_or_else(|_| Err(failure::timed_out(time)));
+        self.record_attempt(operation, began, &permit, outcome.as_ref().err());
         outcome
     }
 
@@ -211,11 +211,11 @@ impl S3Bucket {
     }
 
     /// Reports an attempt's outcome to the limiter and the breaker.
-    fn note(
+    fn record_attempt(
         &self,
         operation: Operation,
         began: Instant,
-        place: &Place<'_>,
+        permit: &Permit<'_>,
         failure: Option<&Failure>,
     ) {
         let mut state = self.state.lock();
@@ -223,7 +223,7 @@ impl S3Bucket {
             let now = Instant::now();
             // Every timeout counts; other concurrent failures count as one.
             match failure {
-                Some(Failure::TooLate(_)) => state.breaker.failed(now),
+                Some(Failure::Timeout(_)) => state.breaker.failed(now),
                 _ => state.breaker.failed_concurrently(now, began),
             }
             state.outage = reason.to_owned();
@@ -232,66 +232,68 @@ impl S3Bucket {
         state.breaker.close();
         if let Some(Failure::Busy { .. }) = failure {
             state.counters.of_mut(operation).throttled += 1;
-            place.throttled();
+            permit.throttled();
         } else {
-            place.answered();
+            permit.answered();
         }
     }
 
     /// Records the final error of an operation.
-    fn failed(&self, asked: Asked<'_>, error: BucketError) -> BucketError {
+    fn failed(&self, target: Target<'_>, error: BucketError) -> BucketError {
         let mut state = self.state.lock();
         if state.health.record(Some(&error), SystemTime::now()) {
-            state.counters.of_mut(asked.operation).failures += 1;
+            state.counters.of_mut(target.operation).failures += 1;
         }
         error
     }
 
     /// Returns how long the upload took.
-    async fn put_once(&self, asked: Asked<'_>, body: Bytes) -> Result<Duration, Failure> {
+    async fn put_once(&self, target: Target<'_>, body: Bytes) -> Result<Duration, Failure> {
         let began = Instant::now();
         let put = self.client.put_object().bucket(&self.bucket);
-        let put = put.key(self.full(asked.key)).content_type(CONTENT_TYPE);
+        let put = put
+            .key(self.full_key(target.key))
+            .content_type(CONTENT_TYPE);
         let sent = put.body(body.into()).send().await;
-        sent.map_err(|error| self.failure(asked, error))?;
+        sent.map_err(|error| self.failure(target, error))?;
         Ok(began.elapsed())
     }
 
     /// Reads `range` of an object, or else all of it if it has at most `len_max` bytes.
     async fn read(
         &self,
-        asked: Asked<'_>,
+        target: Target<'_>,
         range: Option<&Range<u64>>,
         len_max: u64,
     ) -> Result<Bytes, Failure> {
         let header = range.map(|range| format!("bytes={}-{}", range.start, range.end - 1));
         let get = self.client.get_object().bucket(&self.bucket);
-        let get = get.key(self.full(asked.key)).set_range(header);
+        let get = get.key(self.full_key(target.key)).set_range(header);
         // The headers must arrive within the timeout of a bodyless request.
         let time = self.policy.attempt_time_max;
         let output = timeout(time, get.send())
             .await
-            .map_err(|_| failure::too_late(time))?
-            .map_err(|error| beyond(self.failure(asked, error), range))?;
+            .map_err(|_| failure::timed_out(time))?
+            .map_err(|error| with_range(self.failure(target, error), range))?;
         let len = match range {
-            Some(range) => check_range(asked, range, &output).map(|()| range.end - range.start)?,
-            None => declared_len(asked, output.content_length())?,
+            Some(range) => check_range(target, range, &output).map(|()| range.end - range.start)?,
+            None => declared_len(target, output.content_length())?,
         };
         if len > len_max {
-            let key = asked.key.to_owned();
+            let key = target.key.to_owned();
             return Err(BucketError::TooLong { key, len, len_max }.into());
         }
-        let body = collect(asked, output.body, len, time).await?;
+        let body = collect(target, output.body, len, time).await?;
         self.state.lock().counters.get.bytes += len;
         Ok(body)
     }
 
-    async fn read_len(&self, asked: Asked<'_>) -> Result<Option<u64>, Failure> {
+    async fn read_len(&self, target: Target<'_>) -> Result<Option<u64>, Failure> {
         let head = self.client.head_object().bucket(&self.bucket);
-        let sent = head.key(self.full(asked.key)).send().await;
-        match sent.map_err(|error| self.failure(asked, error)) {
-            Ok(output) => Ok(Some(declared_len(asked, output.content_length())?)),
-            Err(Failure::Answered(BucketError::NotFound { .. })) => Ok(None),
+        let sent = head.key(self.full_key(target.key)).send().await;
+        match sent.map_err(|error| self.failure(target, error)) {
+            Ok(output) => Ok(Some(declared_len(target, output.content_length())?)),
+            Err(Failure::Permanent(BucketError::NotFound { .. })) => Ok(None),
             Err(failure) => Err(failure),
         }
     }
@@ -299,22 +301,22 @@ impl S3Bucket {
     /// Reads the page after a key, or from the continuation token of an empty page.
     async fn read_page(
         &self,
-        asked: Asked<'_>,
+        target: Target<'_>,
         after: Option<&str>,
         continuation: Option<String>,
     ) -> Result<Listed, Failure> {
-        let full = self.full(asked.key);
+        let full = self.full_key(target.key);
         let list = self.client.list_objects_v2().bucket(&self.bucket);
         let output = list
             .prefix(&full)
             .set_max_keys(self.page_len.map(i32::from))
-            .set_start_after(after.map(|after| self.full(after)))
+            .set_start_after(after.map(|after| self.full_key(after)))
             .set_continuation_token(continuation)
             .send()
             .await
-            .map_err(|error| self.failure(asked, error))?;
+            .map_err(|error| self.failure(target, error))?;
         let listed = self.page(output, &full, after);
-        Ok(listed.map_err(|reason| lied(asked, reason))?)
+        Ok(listed.map_err(|reason| invalid_response(target, reason))?)
     }
 
     /// Converts a list response. `full` is the prefix that its keys must have.
@@ -347,10 +349,10 @@ impl S3Bucket {
         }
     }
 
-    async fn delete_once(&self, asked: Asked<'_>) -> Result<(), Failure> {
+    async fn delete_once(&self, target: Target<'_>) -> Result<(), Failure> {
         let delete = self.client.delete_object().bucket(&self.bucket);
-        let sent = delete.key(self.full(asked.key)).send().await;
-        match sent.map_err(|error| self.failure(asked, error)) {
+        let sent = delete.key(self.full_key(target.key)).send().await;
+        match sent.map_err(|error| self.failure(target, error)) {
             Ok(output) => {
                 // With versioning suspended, the delete marker replaces the deleted object.
                 let is_marked = output.delete_marker() == Some(true);
@@ -358,7 +360,7 @@ impl S3Bucket {
                     is_marked && output.version_id() != Some("null");
                 Ok(())
             }
-            Err(Failure::Answered(BucketError::NotFound { .. })) => Ok(()),
+            Err(Failure::Permanent(BucketError::NotFound { .. })) => Ok(()),
             Err(failure) => Err(failure),
         }
     }
@@ -376,9 +378,9 @@ enum Listed {
 impl Bucket for S3Bucket {
     fn put<'a>(&'a self, key: &'a str, body: Bytes) -> BucketFuture<'a, ()> {
         Box::pin(async move {
-            let (asked, len) = (self.asked(Operation::Put, key)?, body.len());
-            let request = || self.put_once(asked, body.clone());
-            let sent = self.repeated(asked, len as u64, request).await;
+            let (target, len) = (self.target(Operation::Put, key)?, body.len());
+            let request = || self.put_once(target, body.clone());
+            let sent = self.with_retries(target, len as u64, request).await;
             let mut state = self.state.lock();
             let took = sent.inspect_err(|_| state.uplink.failed())?;
             state.uplink.sent(len, took);
@@ -389,51 +391,52 @@ impl Bucket for S3Bucket {
 
     fn get_range<'a>(&'a self, key: &'a str, range: Range<u64>) -> BucketFuture<'a, Bytes> {
         Box::pin(async move {
-            let asked = self.asked(Operation::Get, key)?;
+            let target = self.target(Operation::Get, key)?;
             if range.is_empty() {
                 return Ok(Bytes::new());
             }
             let len = range.end - range.start;
-            self.repeated(asked, len, || self.read(asked, Some(&range), len))
+            self.with_retries(target, len, || self.read(target, Some(&range), len))
                 .await
         })
     }
 
     fn get<'a>(&'a self, key: &'a str, len_max: u64) -> BucketFuture<'a, Bytes> {
         Box::pin(async move {
-            let asked = self.asked(Operation::Get, key)?;
-            self.repeated(asked, len_max, || self.read(asked, None, len_max))
+            let target = self.target(Operation::Get, key)?;
+            self.with_retries(target, len_max, || self.read(target, None, len_max))
                 .await
         })
     }
 
     fn head<'a>(&'a self, key: &'a str) -> BucketFuture<'a, Option<u64>> {
         Box::pin(async move {
-            let asked = self.asked(Operation::Head, key)?;
-            self.repeated(asked, 0, || self.read_len(asked)).await
+            let target = self.target(Operation::Head, key)?;
+            self.with_retries(target, 0, || self.read_len(target)).await
         })
     }
 
     fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> BucketFuture<'a, Page> {
         Box::pin(async move {
-            let asked = self.asked(Operation::List, prefix)?;
+            let target = self.target(Operation::List, prefix)?;
             let mut next = None;
             for _ in 0..PAGES_WITHOUT_KEYS_MAX {
-                let read = || self.read_page(asked, after, next.clone());
-                match self.repeated(asked, 0, read).await? {
+                let read = || self.read_page(target, after, next.clone());
+                match self.with_retries(target, 0, read).await? {
                     Listed::Page(page) => return Ok(page),
                     Listed::Nothing { continuation } => next = Some(continuation),
                 }
             }
             let reason = "the listing has too many empty pages";
-            Err(self.failed(asked, lied(asked, reason)))
+            Err(self.failed(target, invalid_response(target, reason)))
         })
     }
 
     fn delete<'a>(&'a self, key: &'a str) -> BucketFuture<'a, ()> {
         Box::pin(async move {
-            let asked = self.asked(Operation::Delete, key)?;
-            self.repeated(asked, 0, || self.delete_once(asked)).await
+            let target = self.target(Operation::Delete, key)?;
+            self.with_retries(target, 0, || self.delete_once(target))
+                .await
         })
     }
 

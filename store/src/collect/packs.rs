@@ -18,17 +18,17 @@ use crate::store::inner::Inner;
 use crate::store::progress::CollectProgress;
 
 /// A sealed pack with its live and dead byte counts.
-struct Tally {
+struct PackUsage {
     pack: PackId,
     len: u64,
     live_bytes: u64,
     dead_bytes: u64,
 }
 
-impl Tally {
+impl PackUsage {
     /// A pack with no records counted.
-    fn empty(pack: PackId, len: u64) -> Tally {
-        Tally {
+    fn empty(pack: PackId, len: u64) -> PackUsage {
+        PackUsage {
             pack,
             len,
             live_bytes: 0,
@@ -44,7 +44,7 @@ impl Tally {
 
 impl CollectReport {
     /// Counts a pack that is deleted after `copied` of its bytes were copied.
-    fn count(&mut self, victim: &Tally, copied: u64) {
+    fn count(&mut self, victim: &PackUsage, copied: u64) {
         self.copied_bytes += copied;
         self.freed_bytes += victim.len.saturating_sub(copied);
         match copied {
@@ -56,7 +56,7 @@ impl CollectReport {
 
 /// How a chunk record's liveness is decided.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Scrutiny {
+enum LiveBy {
     /// Live if its chunk is.
     Chunk,
     /// Live if its chunk is, and no other copy serves it.
@@ -83,34 +83,34 @@ impl Inner {
             .iter()
             .filter(|victim| !condemned.contains(&victim.pack));
         let dead = being_written.iter().filter(|(id, _)| !live.contains(id));
-        let held_back =
-            leased.clone().map(Tally::garbage).sum::<u64>() + dead.map(|(_, len)| len).sum::<u64>();
+        let held_back = leased.clone().map(PackUsage::garbage).sum::<u64>()
+            + dead.map(|(_, len)| len).sum::<u64>();
         report.leased_packs += leased.count() as u64;
-        self.rewrite_and_acquit(&victims, &condemned, pressure, report)?;
+        self.rewrite_and_release(&victims, &condemned, pressure, report)?;
         Ok(held_back)
     }
 
     /// Rewrites packs, omitting their damaged records.
     pub(crate) fn rewrite_damaged(&self, packs: &BTreeSet<PackId>) -> Result<()> {
         let sealed = self.packs.sealed();
-        let victims: Vec<Tally> = packs
+        let victims: Vec<PackUsage> = packs
             .iter()
-            .filter_map(|pack| Some(Tally::empty(*pack, *sealed.get(pack)?)))
+            .filter_map(|pack| Some(PackUsage::empty(*pack, *sealed.get(pack)?)))
             .collect();
         let condemned = self.leases.condemn(packs.iter().copied());
-        self.rewrite_and_acquit(&victims, &condemned, None, &mut CollectReport::default())
+        self.rewrite_and_release(&victims, &condemned, None, &mut CollectReport::default())
     }
 
-    fn rewrite_and_acquit(
+    fn rewrite_and_release(
         &self,
-        victims: &[Tally],
+        victims: &[PackUsage],
         condemned: &BTreeSet<PackId>,
         pressure: Option<Pressure>,
         report: &mut CollectReport,
     ) -> Result<()> {
         let outcome = self.rewrite_condemned(victims, condemned, pressure, report);
         self.note_progress(report, 0);
-        self.leases.acquit(condemned);
+        self.leases.release_condemned(condemned);
         self.nars.clear();
         outcome
     }
@@ -122,11 +122,11 @@ impl Inner {
         entry: &FooterEntry,
         live: &LiveSet,
     ) -> Result<bool> {
-        self.is_live(pack, entry, live, Scrutiny::Copy, 0)
+        self.is_live(pack, entry, live, LiveBy::Copy, 0)
     }
 
     /// Dry run of [`Inner::rewrite_packs`], assuming `dropped` is dropped and all packs are sealed.
-    pub(super) fn foresee_packs(
+    pub(super) fn dry_run_packs(
         &self,
         options: &CollectOptions,
         dropped: &BTreeSet<NarHash>,
@@ -146,7 +146,7 @@ impl Inner {
 
     fn rewrite_condemned(
         &self,
-        victims: &[Tally],
+        victims: &[PackUsage],
         condemned: &BTreeSet<PackId>,
         pressure: Option<Pressure>,
         report: &mut CollectReport,
@@ -189,7 +189,7 @@ impl Inner {
     /// An oversized pack predates the cap, and there may never be room for it. It is rewritten
     /// anyway, temporarily exceeding the cap; otherwise removing it would require evicting all its
     /// live data.
-    fn may_copy_from(&self, victim: &Tally) -> bool {
+    fn may_copy_from(&self, victim: &PackUsage) -> bool {
         let Some(pressure) = self.pressure().filter(|_| victim.live_bytes > 0) else {
             return true;
         };
@@ -199,61 +199,62 @@ impl Inner {
     }
 
     /// The sealed packs worth rewriting, those with the least to copy first.
-    fn choose(&self, options: &CollectOptions, live: &LiveSet) -> Result<Vec<Tally>> {
-        let scrutiny = if options.full {
-            Scrutiny::Copy
+    fn choose(&self, options: &CollectOptions, live: &LiveSet) -> Result<Vec<PackUsage>> {
+        let live_by = if options.full {
+            LiveBy::Copy
         } else {
-            Scrutiny::Chunk
+            LiveBy::Chunk
         };
-        let mut tallies = Vec::new();
+        let mut usages = Vec::new();
         for (pack, len) in self.packs.sealed() {
-            tallies.push(match self.packs.file(pack)? {
+            usages.push(match self.packs.file(pack)? {
                 Some(file) => {
                     let entries = read_contents(&file)?.entries;
-                    self.tally(&file, len, &entries, live, scrutiny)?
+                    self.usage(&file, len, &entries, live, live_by)?
                 }
-                None => Tally::empty(pack, len),
+                None => PackUsage::empty(pack, len),
             });
         }
         if options.dry_run {
             // A real collection would seal these first.
             for (file, entries) in self.packs.idle() {
-                tallies.push(self.tally(&file, file.len()?, &entries, live, scrutiny)?);
+                usages.push(self.usage(&file, file.len()?, &entries, live, live_by)?);
             }
         }
-        let small = tallies.iter().filter(|pack| self.is_small(pack)).count();
-        let worth = |pack: &Tally| {
+        let small = usages.iter().filter(|pack| self.is_small(pack)).count();
+        let worth = |pack: &PackUsage| {
             let share = pack.live_bytes as f64 / (pack.live_bytes + pack.dead_bytes).max(1) as f64;
             share < self.options.compact_below
                 || (options.full && pack.dead_bytes > 0)
                 || (small > SMALL_PACKS_MAX && self.is_small(pack))
         };
-        tallies.retain(worth);
-        tallies.sort_by_key(|pack| (pack.live_bytes, pack.pack));
-        Ok(tallies)
+        usages.retain(worth);
+        usages.sort_by_key(|pack| (pack.live_bytes, pack.pack));
+        Ok(usages)
     }
 
-    fn is_small(&self, pack: &Tally) -> bool {
+    fn is_small(&self, pack: &PackUsage) -> bool {
         pack.len < self.options.pack_len_target / 8
     }
 
-    fn tally(
+    fn usage(
         &self,
         file: &PackFile,
         len: u64,
         entries: &[FooterEntry],
         live: &LiveSet,
-        scrutiny: Scrutiny,
-    ) -> Result<Tally> {
-        let mut tally = Tally::empty(file.id, len);
+        live_by: LiveBy,
+    ) -> Result<PackUsage> {
+        let mut usage = PackUsage::empty(file.id, len);
         let oldest_elsewhere = self.oldest_seq_outside(file.id)?;
         for entry in entries {
-            match self.is_live(file, entry, live, scrutiny, oldest_elsewhere)? {
-                true => tally.live_bytes += entry.record_len(),
-                false => tally.dead_bytes += entry.record_len(),
+            if self.is_live(file, entry, live, live_by, oldest_elsewhere)? {
+                usage.live_bytes += entry.record_len()
+            } else {
+                usage.dead_bytes += entry.record_len()
             }
         }
-        Ok(tally)
+        Ok(usage)
     }
 
     fn is_live(
@@ -261,7 +262,7 @@ impl Inner {
         pack: &PackFile,
         entry: &FooterEntry,
         live: &LiveSet,
-        scrutiny: Scrutiny,
+        live_by: LiveBy,
         oldest_elsewhere: u64,
     ) -> Result<bool> {
         match entry.kind {
@@ -269,7 +270,7 @@ impl Inner {
                 let id = ChunkId::from_bytes(entry.key);
                 let here = entry.location(pack.id);
                 Ok(live.contains(&id)
-                    && (scrutiny == Scrutiny::Chunk || !self.has_other_copy(&id, &here)?))
+                    && (live_by == LiveBy::Chunk || !self.has_other_copy(&id, &here)?))
             }
             RecordKind::Manifest => {
                 let row = self.index()?.nar(&NarHash::from_bytes(entry.key))?;
@@ -299,7 +300,7 @@ impl Inner {
     }
 
     /// Copies a pack's live records, syncs them and deletes the pack. Returns the bytes copied.
-    fn rewrite(&self, victim: &Tally, live: &LiveSet, out: &mut Appender<'_>) -> Result<u64> {
+    fn rewrite(&self, victim: &PackUsage, live: &LiveSet, out: &mut Appender<'_>) -> Result<u64> {
         let Some(file) = self.packs.file(victim.pack)? else {
             return Ok(0);
         };
@@ -308,7 +309,7 @@ impl Inner {
         let mut moved = Vec::new();
         let mut pace = Pace::begin();
         for entry in read_contents(&file)?.entries {
-            if !self.is_live(&file, &entry, live, Scrutiny::Copy, oldest_elsewhere)? {
+            if !self.is_live(&file, &entry, live, LiveBy::Copy, oldest_elsewhere)? {
                 if let Some(row) = file.read_row(&entry)? {
                     self.index()?.forget(&row)?;
                 }

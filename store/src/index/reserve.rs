@@ -59,15 +59,15 @@ impl Reserve {
             Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => self.ensure_free(len + beyond),
             Err(_) if self.ahead()?.1 >= len + beyond => Ok(()),
             // Fall back to a smaller allocation.
-            Err(_) if self.take_on(end, len + beyond) => Ok(()),
+            Err(_) if self.allocate_less(end, len + beyond) => Ok(()),
             failed => failed.context("reserve space for", &self.path),
         }
     }
 
     /// Tries successively smaller allocations past `end`. Returns whether it got `enough`.
-    fn take_on(&self, end: u64, enough: u64) -> bool {
+    fn allocate_less(&self, end: u64, enough: u64) -> bool {
         let mut len = self.len / 2;
-        while len >= BEHIND_MIN {
+        while len >= ALLOCATION_MIN {
             if allocate(&self.file, end + len).is_ok() {
                 return len >= enough;
             }
@@ -107,7 +107,7 @@ fn allocate(_: &File, _: u64) -> Result<(), Errno> {
 }
 
 /// Smallest worthwhile allocation.
-const BEHIND_MIN: u64 = 16 << 10;
+const ALLOCATION_MIN: u64 = 16 << 10;
 /// The unit of `st_blocks`.
 const BLOCK_LEN: u64 = 512;
 

@@ -21,7 +21,7 @@ pub(super) struct Seal {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Sealed {
     /// The files are unchanged since closing.
-    Whole,
+    Intact,
     /// The files changed since closing.
     Changed,
     /// No seal: the index is new, or the last process was killed.
@@ -38,7 +38,7 @@ impl Seal {
     }
 
     /// Verifies and removes the seal of the index in `dir`. Reads all its files.
-    pub(super) fn take_off(dir: &Path) -> Sealed {
+    pub(super) fn check_and_remove(dir: &Path) -> Sealed {
         let file = dir.join(FILE);
         let written = fs::read(&file).unwrap_or_default();
         let _ = fs::remove_file(file);
@@ -46,15 +46,16 @@ impl Seal {
         let Ok(written) = <[u8; 8]>::try_from(written) else {
             return Sealed::Absent;
         };
-        match digest(dir).is_ok_and(|digest| digest == written) {
-            true => Sealed::Whole,
-            false => Sealed::Changed,
+        if digest(dir).is_ok_and(|digest| digest == written) {
+            Sealed::Intact
+        } else {
+            Sealed::Changed
         }
     }
 
     fn write(&self) -> io::Result<()> {
         let database = File::open(self.dir.join("db"))?;
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + CLOSE_TIMEOUT;
         // A sled thread may still be writing to the file.
         while database.try_lock().is_err() {
             if Instant::now() >= until {
@@ -97,10 +98,10 @@ fn digest(dir: &Path) -> io::Result<[u8; 8]> {
 fn list(dir: &Path, files: &mut Vec<PathBuf>) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
-        match path.is_dir() {
-            true => list(&path, files)?,
-            false if path.ends_with(FILE) => {}
-            false => files.push(path),
+        if path.is_dir() {
+            list(&path, files)?;
+        } else if !path.ends_with(FILE) {
+            files.push(path);
         }
     }
     Ok(())
@@ -109,5 +110,5 @@ fn list(dir: &Path, files: &mut Vec<PathBuf>) -> io::Result<()> {
 const FILE: &str = "seal";
 const PIECE_LEN: usize = 1 << 20;
 /// How long to wait until sled has closed its files.
-const PATIENCE: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(1);

@@ -109,7 +109,7 @@ fn older_index_rebuilds_nar_of() {
 
 /// Rows can change during the count. Paths after the cursor are counted later.
 #[test]
-fn g7_a_sum_that_is_half_counted_follows_changes() {
+fn a_sum_that_is_half_counted_follows_changes() {
     let dir = tempfile::tempdir().expect("temporary folder");
     let index = Index::open(dir.path(), 0).expect("opens");
     let mut seq = 0;

@@ -24,7 +24,7 @@ pub(super) struct State {
     /// Oldest first. Copy-on-write, so readers can keep a snapshot.
     runs: Arc<Vec<Arc<Run>>>,
     /// Every pack seen since opening, 40 bytes each.
-    packs: HashMap<PackId, Standing>,
+    packs: HashMap<PackId, PackStatus>,
     forgotten: HashSet<(ChunkId, PackId, u32)>,
     next_age: u32,
     /// Sequence number of the next flush.
@@ -46,7 +46,7 @@ struct Key {
 
 /// A pack's indexing status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Standing {
+enum PackStatus {
     /// Some or all of its entries are missing.
     Absent,
     /// Its entries are being inserted.
@@ -78,7 +78,7 @@ impl State {
     /// The state after opening these runs, oldest first.
     pub(super) fn new(runs: Vec<Arc<Run>>) -> State {
         let packs = runs.iter().flat_map(|run| &run.tail.packs);
-        let packs = packs.map(|pack| (pack.id, Standing::Covered)).collect();
+        let packs = packs.map(|pack| (pack.id, PackStatus::Covered)).collect();
         let last_flush = runs.iter().map(|run| run.tail.span.last).max();
         State {
             packs,
@@ -91,13 +91,13 @@ impl State {
     // Packs.
 
     pub(super) fn insert(&mut self, id: ChunkId, at: Location) {
-        let age = match self.packs.entry(at.pack).or_insert(Standing::Absent) {
-            Standing::Complete { .. } | Standing::Covered | Standing::Dead => return,
-            Standing::Filling { age } => *age,
-            absent @ Standing::Absent => {
+        let age = match self.packs.entry(at.pack).or_insert(PackStatus::Absent) {
+            PackStatus::Complete { .. } | PackStatus::Covered | PackStatus::Dead => return,
+            PackStatus::Filling { age } => *age,
+            absent @ PackStatus::Absent => {
                 let age = self.next_age;
                 self.next_age = age.saturating_add(1);
-                *absent = Standing::Filling { age };
+                *absent = PackStatus::Filling { age };
                 age
             }
         };
@@ -106,35 +106,35 @@ impl State {
     }
 
     pub(super) fn complete_pack(&mut self, pack: PackId) {
-        let standing = self.packs.entry(pack).or_insert(Standing::Absent);
-        if matches!(standing, Standing::Absent | Standing::Filling { .. }) {
+        let status = self.packs.entry(pack).or_insert(PackStatus::Absent);
+        if matches!(status, PackStatus::Absent | PackStatus::Filling { .. }) {
             let mut entries = 0;
             for (key, at) in self.filling.iter().filter(|(_, at)| at.pack == pack) {
                 self.complete.insert(*key, *at);
                 entries += 1;
             }
             self.filling.retain(|_, at| at.pack != pack);
-            *standing = Standing::Complete { entries };
+            *status = PackStatus::Complete { entries };
             self.release_damaged_runs();
         }
     }
 
     pub(super) fn drop_pack(&mut self, pack: PackId) {
-        self.packs.insert(pack, Standing::Dead);
+        self.packs.insert(pack, PackStatus::Dead);
         self.remove_dead();
     }
 
     pub(super) fn retain_packs(&mut self, live: &BTreeSet<PackId>) {
-        for (pack, standing) in &mut self.packs {
+        for (pack, status) in &mut self.packs {
             if !live.contains(pack) {
-                *standing = Standing::Dead;
+                *status = PackStatus::Dead;
             }
         }
         self.remove_dead();
     }
 
     fn remove_dead(&mut self) {
-        let live = |pack: &PackId| self.packs.get(pack) != Some(&Standing::Dead);
+        let live = |pack: &PackId| self.packs.get(pack) != Some(&PackStatus::Dead);
         self.filling.retain(|_, at| live(&at.pack));
         self.forgotten.retain(|(_, pack, _)| live(pack));
         self.removals += 1;
@@ -151,14 +151,15 @@ impl State {
     }
 
     pub(super) fn is_live(&self, pack: PackId) -> bool {
-        !matches!(self.packs.get(&pack), None | Some(Standing::Dead))
+        !matches!(self.packs.get(&pack), None | Some(PackStatus::Dead))
     }
 
     /// The fully indexed packs.
     pub(super) fn whole_packs(&self) -> BTreeSet<PackId> {
-        let whole =
-            |standing: &Standing| matches!(standing, Standing::Complete { .. } | Standing::Covered);
-        let packs = self.packs.iter().filter(|(_, standing)| whole(standing));
+        let whole = |status: &PackStatus| {
+            matches!(status, PackStatus::Complete { .. } | PackStatus::Covered)
+        };
+        let packs = self.packs.iter().filter(|(_, status)| whole(status));
         packs.map(|(pack, _)| *pack).collect()
     }
 
@@ -191,8 +192,8 @@ impl State {
     /// Number of entries in live packs, counting every copy of a chunk.
     pub(super) fn len(&self) -> u64 {
         // Count by pack, because entries of dead packs stay in memory until the next flush.
-        let complete = self.packs.values().map(|standing| match standing {
-            Standing::Complete { entries } => u64::from(*entries),
+        let complete = self.packs.values().map(|status| match status {
+            PackStatus::Complete { entries } => u64::from(*entries),
             _ => 0,
         });
         let in_runs = self.runs.iter().map(|run| self.live_entries(run));
@@ -220,7 +221,7 @@ impl State {
         let complete = self
             .packs
             .iter()
-            .filter(|(_, standing)| matches!(standing, Standing::Complete { .. }));
+            .filter(|(_, status)| matches!(status, PackStatus::Complete { .. }));
         let packs: BTreeSet<PackId> = complete.map(|(pack, _)| *pack).collect();
         let entries = take(&mut self.complete);
         if packs.is_empty() {
@@ -245,8 +246,8 @@ impl State {
         self.next_flush = batch.span.last + 1;
         Arc::make_mut(&mut self.runs).push(Arc::new(run));
         for pack in &batch.packs {
-            if let Some(standing @ Standing::Complete { .. }) = self.packs.get_mut(pack) {
-                *standing = Standing::Covered;
+            if let Some(status @ PackStatus::Complete { .. }) = self.packs.get_mut(pack) {
+                *status = PackStatus::Covered;
             }
         }
     }
@@ -279,10 +280,10 @@ impl State {
             let sound = self.sound_runs().flat_map(|run| &run.tail.packs);
             let sound: HashSet<PackId> = sound.map(|pack| pack.id).collect();
             for pack in &run.tail.packs {
-                if let Some(standing @ Standing::Covered) = self.packs.get_mut(&pack.id)
+                if let Some(status @ PackStatus::Covered) = self.packs.get_mut(&pack.id)
                     && !sound.contains(&pack.id)
                 {
-                    *standing = Standing::Absent;
+                    *status = PackStatus::Absent;
                 }
             }
             self.release_damaged_runs();
@@ -293,8 +294,11 @@ impl State {
     /// Whether there are packs whose entries may be in this damaged run only.
     fn needs(&self, run: &Run) -> bool {
         run.tail.packs.iter().any(|pack| {
-            let standing = self.packs.get(&pack.id);
-            matches!(standing, Some(Standing::Absent | Standing::Filling { .. }))
+            let status = self.packs.get(&pack.id);
+            matches!(
+                status,
+                Some(PackStatus::Absent | PackStatus::Filling { .. })
+            )
         })
     }
 

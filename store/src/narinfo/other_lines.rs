@@ -79,18 +79,20 @@ impl<T: AsRef<str>> FromIterator<T> for OtherLines {
 
 impl Serialize for OtherLines {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match serializer.is_human_readable() {
-            true => serializer.collect_seq(self.iter()),
-            false => serializer.serialize_unit(),
+        if serializer.is_human_readable() {
+            serializer.collect_seq(self.iter())
+        } else {
+            serializer.serialize_unit()
         }
     }
 }
 
 impl<'de> Deserialize<'de> for OtherLines {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        match deserializer.is_human_readable() {
-            true => deserializer.deserialize_seq(Lines),
-            false => <()>::deserialize(deserializer).map(|()| Self::default()),
+        if deserializer.is_human_readable() {
+            deserializer.deserialize_seq(Lines)
+        } else {
+            <()>::deserialize(deserializer).map(|()| Self::default())
         }
     }
 }

@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 
 use rustix::io::{pwritev, retry_on_intr};
 
+use crate::atomic_file::sync_parent;
 use crate::error::{Context, Result, StoreError};
 use crate::pack::read_salt;
 use crate::pack::scan::Contents;
@@ -35,8 +36,8 @@ impl PackWriter {
             fs::create_dir_all(folder)?;
             let file = File::create_new(&path)?;
             file.write_all_at(&head(id, salt), 0)?;
-            File::open(folder)?.sync_all()?;
-            File::open(root)?.sync_all()?;
+            sync_parent(&path)?;
+            sync_parent(folder)?;
             Ok(file)
         };
         let file = create().context("create pack", &path)?;

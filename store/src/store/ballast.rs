@@ -30,15 +30,15 @@ impl Ballast {
         }
     }
 
-    /// Calls [`Ballast::take_on`] if the file is missing or short. Cheap otherwise.
-    pub(super) fn make_whole(&self) {
+    /// Calls [`Ballast::grow`] if the file is missing or short. Cheap otherwise.
+    pub(super) fn grow_if_short(&self) {
         if self.short.load(Ordering::Relaxed) {
-            self.take_on();
+            self.grow();
         }
     }
 
     /// Grows the file as far as the disk allows. Ignores errors: the store works without ballast.
-    pub(super) fn take_on(&self) {
+    pub(super) fn grow(&self) {
         self.short.store(self.bytes() < self.len, Ordering::Relaxed);
         if !self.short.load(Ordering::Relaxed) {
             return;
@@ -66,14 +66,14 @@ impl Ballast {
 
     /// Runs `work`. If it runs out of space, deletes the ballast, retries, and restores as much
     /// ballast as fits.
-    pub(crate) fn or_drop<T>(&self, mut work: impl FnMut() -> Result<T>) -> Result<T> {
+    pub(crate) fn with_release<T>(&self, mut work: impl FnMut() -> Result<T>) -> Result<T> {
         let mut outcome = work();
         if let Err(StoreError::NoSpace { what, .. }) = &outcome
             && fs::remove_file(&self.path).is_ok()
         {
             tracing::warn!(what, "no space left; releasing the ballast");
             outcome = work();
-            self.take_on();
+            self.grow();
         }
         outcome
     }

@@ -58,9 +58,10 @@ impl Store {
         };
         let derived = self.inner.size.derived.load(Ordering::Relaxed);
         let room = pressure.start.saturating_sub(derived);
-        match len > room / 8 {
-            true => Ok(room.saturating_sub(self.inner.pinned_bytes()?)),
-            false => Ok(room),
+        if len > room / 8 {
+            Ok(room.saturating_sub(self.inner.pinned_bytes()?))
+        } else {
+            Ok(room)
         }
     }
 
@@ -130,7 +131,7 @@ impl Inner {
             return Ok(());
         };
         let cap = pressure.cap;
-        self.relieve(pressure, len)?;
+        self.shrink(pressure, len)?;
         let size = self.size.total() + len;
         let retry_at = if size <= pressure.start {
             0
@@ -151,7 +152,7 @@ impl Inner {
         let disk = statvfs(root).context("stat", root)?;
         let reserve = RESERVE_MAX.min(disk.f_blocks * disk.f_frsize / 8);
         if len.saturating_add(reserve) <= disk.f_bavail * disk.f_frsize {
-            self.ballast.make_whole();
+            self.ballast.grow_if_short();
             return Ok(());
         }
         Err(StoreError::disk_full(root, reserve))

@@ -70,9 +70,10 @@ impl Inner {
         let changes = || batches.iter().flat_map(|batch| &batch.changes);
         let len = changes().map(Change::len_estimate).sum();
         let index = self.writable_index()?;
-        match changes().all(Change::removes) {
-            true => index.make_room_to_remove(len),
-            false => index.make_room(len),
+        if changes().all(Change::removes) {
+            index.make_room_to_remove(len)
+        } else {
+            index.make_room(len)
         }
     }
 

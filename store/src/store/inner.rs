@@ -139,7 +139,7 @@ impl Inner {
         tracing::error!(chunk = %id, pack = %at.pack, offset = at.offset, "damaged chunk quarantined");
         self.locator.forget(id, at);
         self.index()?.add_bad_copy(id, at)?;
-        self.keep_findings();
+        self.flush_damage_marks();
         Ok(())
     }
 
@@ -147,7 +147,7 @@ impl Inner {
     /// may be gone by then, which would cut a download short.
     ///
     /// If the flush fails, that download detects the damage again.
-    pub(crate) fn keep_findings(&self) {
+    pub(crate) fn flush_damage_marks(&self) {
         let flushed = self.index().and_then(|index| index.flush());
         if let Err(error) = flushed {
             tracing::warn!(%error, "cannot persist damage marks");

@@ -56,7 +56,7 @@ impl OpenIndex {
         // Close the database first: it allows only one user.
         drop(current.take());
         let reopen = || open(&self.dir, self.reserve);
-        let index = ballast.or_drop(reopen)?;
+        let index = ballast.with_release(reopen)?;
         catch_up(&index)?;
         tracing::info!("the index is writable again");
         Ok(Arc::clone(current.insert(Arc::new(index))))
@@ -64,7 +64,7 @@ impl OpenIndex {
 
     /// Locks the index slot once the index has no other users. `None` on timeout.
     fn unused(&self) -> Option<RwLockWriteGuard<'_, Option<Arc<Index>>>> {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + READERS_TIMEOUT;
         loop {
             let current = self.current.write();
             let users = current.as_ref().map_or(1, Arc::strong_count);
@@ -116,7 +116,7 @@ pub(super) fn remove_dir(dir: &Path) -> Result<()> {
 /// ENFILE and EMFILE.
 const OUT_OF_FILES: [i32; 2] = [23, 24];
 /// How long to wait for readers to release the index.
-const PATIENCE: Duration = Duration::from_secs(5);
+const READERS_TIMEOUT: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(5);
 
 #[cfg(test)]
@@ -155,11 +155,11 @@ mod tests {
 
     /// sled refuses all writes after one fails, so on btrfs a full disk used to require a restart.
     #[test]
-    fn s1_after_a_write_of_the_index_failed_it_is_opened_again_without_a_restart() {
+    fn after_a_write_of_the_index_failed_it_is_opened_again_without_a_restart() {
         const INSIDE: &str = "ATTIC_NODE_TEST_FULL";
         if env::var_os(INSIDE).is_none() {
             // The limit is process-wide, so use a child process that ignores SIGXFSZ.
-            let name = "s1_after_a_write_of_the_index_failed_it_is_opened_again_without_a_restart";
+            let name = "after_a_write_of_the_index_failed_it_is_opened_again_without_a_restart";
             let mut alone = Command::new("sh");
             alone.args(["-c", "trap '' XFSZ; exec \"$0\" \"$1\""]);
             alone.arg(env::current_exe().expect("a program")).arg(name);

@@ -28,10 +28,15 @@ pub(super) fn run(store: &Inner) -> Result<()> {
     let mut nars = BTreeSet::new();
     for pack in &on_disk {
         if !(applied.contains(pack) && covered.contains(pack)) {
-            highest = highest.max(take_in(store, *pack, applied.contains(pack), &mut nars)?);
+            highest = highest.max(replay_pack(
+                store,
+                *pack,
+                applied.contains(pack),
+                &mut nars,
+            )?);
         }
     }
-    drop_remains(store, nars)?;
+    drop_incomplete_nars(store, nars)?;
     store.seq.raise_above(highest);
     for (id, at) in index.bad_copies()? {
         store.locator.forget(&id, &at);
@@ -42,7 +47,7 @@ pub(super) fn run(store: &Inner) -> Result<()> {
 
 /// Drops the unreferenced, incomplete NARs in `nars`: a manifest outlives its collected chunks
 /// until its pack is rewritten.
-fn drop_remains(store: &Inner, mut nars: BTreeSet<NarHash>) -> Result<()> {
+fn drop_incomplete_nars(store: &Inner, mut nars: BTreeSet<NarHash>) -> Result<()> {
     if nars.is_empty() {
         return Ok(());
     }
@@ -65,7 +70,7 @@ fn drop_remains(store: &Inner, mut nars: BTreeSet<NarHash>) -> Result<()> {
 /// Reads a pack into locator and index; returns its highest sequence number.
 ///
 /// Adds the NARs whose manifests it holds to `nars`.
-fn take_in(
+fn replay_pack(
     store: &Inner,
     pack: PackId,
     rows_applied: bool,

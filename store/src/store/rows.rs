@@ -126,7 +126,7 @@ impl Store {
     /// Commits even on a full disk.
     fn commit_removals(&self, changes: &[Change]) -> Result<()> {
         let commit = || self.inner.commit(changes.to_vec());
-        self.inner.ballast.or_drop(commit)
+        self.inner.ballast.with_release(commit)
     }
 
     /// Copies a cache's paths, small objects and pins to `to`, then purges `from`.
@@ -307,9 +307,10 @@ impl Store {
         let used_until = index.rebuilt_at()?;
         for row in index.paths(cache, None) {
             let row = row?;
-            let used_at = match self.inner.leases.holds(&row.info.nar_hash) {
-                true => u64::MAX,
-                false => self.inner.accessed_at(&index, &row)?.max(used_until),
+            let used_at = if self.inner.leases.holds(&row.info.nar_hash) {
+                u64::MAX
+            } else {
+                self.inner.accessed_at(&index, &row)?.max(used_until)
             };
             let references = row.info.references.iter().map(|path| *path.hash());
             uses.insert(*row.info.path.hash(), used_at, references);

@@ -78,7 +78,7 @@ impl Timeline {
             boot,
             state: Mutex::new(state),
         };
-        timeline.look();
+        timeline.check();
         timeline
     }
 
@@ -91,7 +91,7 @@ impl Timeline {
     }
 
     /// Records any clock jump since the last check. Jumps are detected only by checking.
-    pub(crate) fn look(&self) {
+    pub(crate) fn check(&self) {
         drop(self.compare());
     }
 
@@ -152,11 +152,13 @@ impl State {
 
     /// Seconds known to have elapsed, given the current boot id and uptime.
     fn passed_at(&self, boot: &str, uptime: u64) -> u64 {
-        let since = match self.boot == boot {
-            true => uptime.saturating_sub(self.uptime),
+        let since = if self.boot == boot {
+            uptime.saturating_sub(self.uptime)
+        } else if self.boot.is_empty() {
             // Nothing is written yet.
-            false if self.boot.is_empty() => 0,
-            false => uptime,
+            0
+        } else {
+            uptime
         };
         self.passed.saturating_add(since)
     }
@@ -239,10 +241,10 @@ fn uptime() -> u64 {
 
 fn boot_id() -> Option<String> {
     if cfg!(target_os = "macos") {
-        let asked = Command::new("/usr/sbin/sysctl")
+        let output = Command::new("/usr/sbin/sysctl")
             .args(["-n", "kern.bootsessionuuid"])
             .output();
-        return String::from_utf8(asked.ok()?.stdout).ok();
+        return String::from_utf8(output.ok()?.stdout).ok();
     }
     fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()
 }

@@ -1,13 +1,13 @@
 //! Tests of the store's public API on a real disk.
 
-mod adversary;
 mod cap;
 mod collect;
 mod crash;
 mod damage;
 mod format;
+mod hazards;
 mod index_damage;
-mod journey;
+mod round_trip;
 
 use std::fs;
 use std::path::{Path, PathBuf};

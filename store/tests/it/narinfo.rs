@@ -43,9 +43,9 @@ fn with(field: &str, line: &str) -> String {
     changed
 }
 
-/// S6: complete narinfos, byte for byte what Nix writes.
+/// Complete narinfos, byte for byte what Nix writes.
 #[test]
-fn s6_golden_files_print_back_byte_for_byte() {
+fn golden_files_print_back_byte_for_byte() {
     for name in golden::names("narinfo", ".narinfo") {
         let text = golden::text(&name);
         let info = parse(&text).unwrap_or_else(|error| panic!("{name}: {error}"));

@@ -1,7 +1,7 @@
 use jsonwebtoken::{Header, encode};
 use serde_json::{Value, json};
 
-use super::TokenError::{Expired, NotForUs, NotYet, UnknownKey};
+use super::TokenError::{Expired, NotYetValid, UnknownKey, WrongAudience};
 use super::*;
 
 /// The name of attic's claim.
@@ -46,27 +46,31 @@ fn claims(change: Value) -> Value {
 }
 
 #[test]
-fn g13_times_issuer_and_audience_are_checked() {
+fn times_issuer_and_audience_are_checked() {
     let (text, key) = secret(SECRET);
     let texts = [Zeroizing::new(text)];
     let any = TokenKeys::new(&texts, None, &[]).unwrap();
     let bound = TokenKeys::new(&texts, Some("us"), &["cache".to_owned()]).unwrap();
     let rows = [
-        (json!({}), Ok(()), Err(NotForUs)),
-        (json!({"exp": 1000}), Err(Expired), Err(NotForUs)),
+        (json!({}), Ok(()), Err(WrongAudience)),
+        (json!({"exp": 1000}), Err(Expired), Err(WrongAudience)),
         (
             json!({"nbf": 3_900_000_000_u64, "iss": "us", "aud": "cache"}),
-            Err(NotYet),
-            Err(NotYet),
+            Err(NotYetValid),
+            Err(NotYetValid),
         ),
         (json!({"iss": "us", "aud": ["x", "cache"]}), Ok(()), Ok(())),
-        (json!({"iss": "us"}), Ok(()), Err(NotForUs)),
+        (json!({"iss": "us"}), Ok(()), Err(WrongAudience)),
         (
             json!({"iss": "them", "aud": "cache"}),
             Ok(()),
-            Err(NotForUs),
+            Err(WrongAudience),
         ),
-        (json!({"iss": "us", "aud": "other"}), Ok(()), Err(NotForUs)),
+        (
+            json!({"iss": "us", "aud": "other"}),
+            Ok(()),
+            Err(WrongAudience),
+        ),
     ];
     for (change, wanted, wanted_bound) in rows {
         let token = signed(Algorithm::HS256, &key, &claims(change.clone()));
@@ -77,7 +81,7 @@ fn g13_times_issuer_and_audience_are_checked() {
 
 /// The issue time decides whether a subject revocation applies. Attic's tokens only have `nbf`.
 #[test]
-fn g13_issue_time_comes_from_iat_or_nbf() {
+fn issue_time_comes_from_iat_or_nbf() {
     let (text, key) = secret(SECRET);
     let keys = keys(&[&text]);
     for (change, wanted) in [
@@ -92,7 +96,7 @@ fn g13_issue_time_comes_from_iat_or_nbf() {
 }
 
 #[test]
-fn g13_only_configured_keys_are_accepted() {
+fn only_configured_keys_are_accepted() {
     let ((one, first), (two, second), (_, third)) =
         (secret(&[1; 32]), secret(&[2; 32]), secret(&[3; 32]));
     let keys = keys(&[&one, &two]);
@@ -111,7 +115,7 @@ fn g13_only_configured_keys_are_accepted() {
 
 /// A public key must not verify a token that used its text as an HMAC secret.
 #[test]
-fn g13_algorithm_confusion_and_unsigned_tokens_are_refused() {
+fn algorithm_confusion_and_unsigned_tokens_are_refused() {
     let forms = [PUBLIC_KEY.to_owned(), BASE64.encode(PUBLIC_KEY.as_bytes())];
     for form in &forms {
         let keys = keys(&[form]);
@@ -169,7 +173,7 @@ fn leeway_applies_to_nbf_but_not_exp() {
     assert_eq!(verify(json!({"exp": now})), Err(Expired));
     assert_eq!(verify(json!({"exp": now + 100})), Ok(()));
     assert_eq!(verify(json!({"nbf": now + 20, "exp": now + 100})), Ok(()));
-    assert_eq!(verify(json!({"nbf": now + 200})), Err(NotYet));
+    assert_eq!(verify(json!({"nbf": now + 200})), Err(NotYetValid));
     let (one, caches) = (Identity::from_seed([1; 32]), CacheRights::default());
     let issued = issue(&one, "ci", &caches, (now - 5, now)).unwrap();
     assert_eq!(keys(&[]).verify(&issued), Err(Expired));

@@ -37,13 +37,13 @@ impl Retries {
         }
         let backoff = PAUSE_FIRST * (1 << self.made);
         self.made += 1;
-        let asked = match error {
+        let retry_after = match error {
             FetchError::Status { retry_after, .. } => retry_after.unwrap_or_default(),
             _ => Duration::ZERO,
         };
         // Requests that were refused together must not come back together.
         let jitter = backoff.mul_f64(share * 0.4);
-        Some(backoff.max(asked).saturating_add(jitter).min(left))
+        Some(backoff.max(retry_after).saturating_add(jitter).min(left))
     }
 }
 

@@ -15,7 +15,7 @@ use crate::clock_offset::ClockOffset;
 
 /// Request context for errors.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Asked<'a> {
+pub(super) struct Target<'a> {
     pub(super) operation: Operation,
     /// Without the bucket's prefix.
     pub(super) key: &'a str,
@@ -33,7 +33,7 @@ pub(super) enum Failure {
     /// The request was at least partly sent; the connection closed or the server failed.
     Broken(String),
     /// The request was at least partly sent, and timed out.
-    TooLate(String),
+    Timeout(String),
     /// The server is throttling.
     Busy {
         /// The `Retry-After` delay.
@@ -42,32 +42,32 @@ pub(super) enum Failure {
         is_certain: bool,
     },
     /// The body was shorter than its declared length.
-    Cut(String),
+    ShortBody(String),
     /// An error that a retry cannot fix.
-    Answered(BucketError),
+    Permanent(BucketError),
 }
 
 impl From<BucketError> for Failure {
     fn from(error: BucketError) -> Failure {
-        Failure::Answered(error)
+        Failure::Permanent(error)
     }
 }
 
 impl Failure {
-    pub(super) fn is_worth_repeating(&self) -> bool {
-        !matches!(self, Failure::BreakerOpen(_) | Failure::Answered(_))
+    pub(super) fn is_retryable(&self) -> bool {
+        !matches!(self, Failure::BreakerOpen(_) | Failure::Permanent(_))
     }
 
     /// Whether the server refused the request for now, with no effect.
     pub(super) fn is_throttled(&self) -> bool {
-        matches!(self, Failure::Busy { .. }) && !self.may_be_done()
+        matches!(self, Failure::Busy { .. }) && !self.may_be_applied()
     }
 
     /// Whether the request may have been applied, or may still be.
-    pub(super) fn may_be_done(&self) -> bool {
+    pub(super) fn may_be_applied(&self) -> bool {
         match self {
             Failure::Busy { is_certain, .. } => !is_certain,
-            _ => matches!(self, Failure::TooLate(_) | Failure::Broken(_)),
+            _ => matches!(self, Failure::Timeout(_) | Failure::Broken(_)),
         }
     }
 
@@ -75,10 +75,10 @@ impl Failure {
     pub(super) fn outage(&self) -> Option<&str> {
         match self {
             Failure::NotSent(reason)
-            | Failure::TooLate(reason)
+            | Failure::Timeout(reason)
             | Failure::Broken(reason)
-            | Failure::Cut(reason) => Some(reason),
-            Failure::BreakerOpen(_) | Failure::Busy { .. } | Failure::Answered(_) => None,
+            | Failure::ShortBody(reason) => Some(reason),
+            Failure::BreakerOpen(_) | Failure::Busy { .. } | Failure::Permanent(_) => None,
         }
     }
 
@@ -90,25 +90,25 @@ impl Failure {
         }
     }
 
-    /// Converts the last attempt's failure to the caller's error. `may_be_done` covers all
+    /// Converts the last attempt's failure to the caller's error. `may_be_applied` covers all
     /// attempts.
-    pub(super) fn error(self, asked: Asked<'_>, may_be_done: bool) -> BucketError {
-        let is_unclear = asked.operation.writes() && may_be_done;
-        let bucket = asked.bucket.to_owned();
+    pub(super) fn error(self, target: Target<'_>, may_be_applied: bool) -> BucketError {
+        let is_unclear = target.operation.writes() && may_be_applied;
+        let bucket = target.bucket.to_owned();
         let reason = match self {
-            Failure::Answered(error) => return error,
-            Failure::Cut(reason) => return lied(asked, &reason),
+            Failure::Permanent(error) => return error,
+            Failure::ShortBody(reason) => return invalid_response(target, &reason),
             Failure::Busy { .. } if !is_unclear => return BucketError::Busy { bucket },
             Failure::Busy { .. } => "the server is busy".to_owned(),
             Failure::BreakerOpen(reason)
             | Failure::NotSent(reason)
-            | Failure::TooLate(reason)
+            | Failure::Timeout(reason)
             | Failure::Broken(reason) => reason,
         };
         if is_unclear {
             return BucketError::Unclear {
-                operation: asked.operation,
-                key: asked.key.to_owned(),
+                operation: target.operation,
+                key: target.key.to_owned(),
                 reason,
             };
         }
@@ -118,7 +118,7 @@ impl Failure {
 
 /// Classifies an SDK error. `ahead` is the server's clock offset in seconds.
 pub(super) fn read<E>(
-    asked: Asked<'_>,
+    target: Target<'_>,
     ahead: Option<i64>,
     error: SdkError<E, HttpResponse>,
 ) -> Failure
@@ -127,29 +127,29 @@ where
 {
     match &error {
         _ if causes(&error).any(|cause| cause.is::<CredentialsError>()) => {
-            Failure::NotSent(format!("{NO_CREDENTIALS}: {}", innermost(&error)))
+            Failure::NotSent(format!("{NO_CREDENTIALS}: {}", root_cause(&error)))
         }
-        SdkError::ConstructionFailure(_) => Failure::Answered(other(asked, innermost(&error))),
-        SdkError::TimeoutError(_) => Failure::TooLate("timed out".to_owned()),
+        SdkError::ConstructionFailure(_) => Failure::Permanent(other(target, root_cause(&error))),
+        SdkError::TimeoutError(_) => Failure::Timeout("timed out".to_owned()),
         SdkError::DispatchFailure(failure) if failure.is_timeout() => {
             // The connect timeout is the only one that the HTTP client has.
             Failure::NotSent("connect timed out".to_owned())
         }
-        SdkError::DispatchFailure(_) if was_refused(&error) => Failure::NotSent(innermost(&error)),
-        SdkError::DispatchFailure(_) => Failure::Broken(innermost(&error)),
+        SdkError::DispatchFailure(_) if was_refused(&error) => Failure::NotSent(root_cause(&error)),
+        SdkError::DispatchFailure(_) => Failure::Broken(root_cause(&error)),
         SdkError::ResponseError(response) if response.raw().status().is_success() => {
-            Failure::Broken(innermost(&error))
+            Failure::Broken(root_cause(&error))
         }
         _ => match error.raw_response() {
-            Some(response) => classify(asked, ahead, &Answered::of(response, &error)),
-            None => Failure::Broken(innermost(&error)),
+            Some(response) => classify(target, ahead, &ErrorResponse::of(response, &error)),
+            None => Failure::Broken(root_cause(&error)),
         },
     }
 }
 
 /// An error response.
 #[derive(Clone, Debug, Default)]
-struct Answered {
+struct ErrorResponse {
     status: u16,
     code: String,
     message: String,
@@ -157,14 +157,14 @@ struct Answered {
     content_range: Option<String>,
 }
 
-impl Answered {
-    fn of<E: ProvideErrorMetadata>(response: &HttpResponse, error: &E) -> Answered {
+impl ErrorResponse {
+    fn of<E: ProvideErrorMetadata>(response: &HttpResponse, error: &E) -> ErrorResponse {
         let header = |name| response.headers().get(name).map(str::to_owned);
         let seconds = header("retry-after").and_then(|text| text.trim().parse().ok());
-        Answered {
+        ErrorResponse {
             status: response.status().as_u16(),
-            code: plain(error.code().unwrap_or_default()),
-            message: plain(error.message().unwrap_or_default()),
+            code: sanitized(error.code().unwrap_or_default()),
+            message: sanitized(error.message().unwrap_or_default()),
             retry_after: seconds.map(Duration::from_secs),
             content_range: header("content-range"),
         }
@@ -180,42 +180,42 @@ impl Answered {
 }
 
 /// Classifies an error response.
-fn classify(asked: Asked<'_>, ahead: Option<i64>, answer: &Answered) -> Failure {
-    let (bucket, key) = (asked.bucket.to_owned(), asked.key.to_owned());
-    let is_object = !matches!(asked.operation, Operation::Put | Operation::List);
-    let is_one_of = |codes: &[&str]| codes.contains(&answer.code.as_str());
-    let pause = answer.retry_after;
-    let is_certain = answer.status == 429 || is_one_of(&CODES_OF_BUSY);
-    if is_certain || (answer.status == 503 && pause.is_some()) {
+fn classify(target: Target<'_>, ahead: Option<i64>, response: &ErrorResponse) -> Failure {
+    let (bucket, key) = (target.bucket.to_owned(), target.key.to_owned());
+    let is_object = !matches!(target.operation, Operation::Put | Operation::List);
+    let is_one_of = |codes: &[&str]| codes.contains(&response.code.as_str());
+    let pause = response.retry_after;
+    let is_certain = response.status == 429 || is_one_of(&THROTTLING_CODES);
+    if is_certain || (response.status == 503 && pause.is_some()) {
         return Failure::Busy { pause, is_certain };
     }
-    if answer.status >= 500 || answer.status == 408 || answer.code == "RequestTimeout" {
-        return Failure::Broken(answer.reason());
+    if response.status >= 500 || response.status == 408 || response.code == "RequestTimeout" {
+        return Failure::Broken(response.reason());
     }
     let is_skewed = ahead.is_some_and(|ahead| ahead.unsigned_abs() > SKEW_SECONDS_MAX);
-    let is_denied = matches!(answer.status, 401 | 403) || is_one_of(&CODES_OF_DENIED);
-    Failure::Answered(match answer.status {
-        _ if answer.code == "NoSuchBucket" => BucketError::NoBucket { bucket },
-        _ if answer.code == "InvalidObjectState" => BucketError::Archived { key },
-        _ if answer.code == "RequestTimeTooSkewed" || (is_denied && is_skewed) => {
+    let is_denied = matches!(response.status, 401 | 403) || is_one_of(&DENIAL_CODES);
+    Failure::Permanent(match response.status {
+        _ if response.code == "NoSuchBucket" => BucketError::NoBucket { bucket },
+        _ if response.code == "InvalidObjectState" => BucketError::Archived { key },
+        _ if response.code == "RequestTimeTooSkewed" || (is_denied && is_skewed) => {
             let ahead = skew(ahead);
             BucketError::ClockSkew { bucket, ahead }
         }
         _ if is_denied => {
-            let reason = answer.reason();
+            let reason = response.reason();
             BucketError::Denied { bucket, reason }
         }
         404 if is_object => BucketError::NotFound { key },
-        416 => truncated(asked, answer.content_range.as_deref()),
-        _ => other(asked, answer.reason()),
+        416 => truncated(target, response.content_range.as_deref()),
+        _ => other(target, response.reason()),
     })
 }
 
 /// The range starts past the end of the object. The caller fills in `wanted`.
-fn truncated(asked: Asked<'_>, content_range: Option<&str>) -> BucketError {
+fn truncated(target: Target<'_>, content_range: Option<&str>) -> BucketError {
     let total = content_range.and_then(|text| text.trim().strip_prefix("bytes */")?.parse().ok());
     BucketError::Truncated {
-        key: asked.key.to_owned(),
+        key: target.key.to_owned(),
         len: total.unwrap_or(u64::MAX),
         wanted: 0,
     }
@@ -229,22 +229,22 @@ fn skew(ahead: Option<i64>) -> String {
     }
 }
 
-pub(super) fn too_late(time: Duration) -> Failure {
-    Failure::TooLate(format!("no answer in {} ms", time.as_millis()))
+pub(super) fn timed_out(time: Duration) -> Failure {
+    Failure::Timeout(format!("no answer in {} ms", time.as_millis()))
 }
 
-pub(super) fn lied(asked: Asked<'_>, reason: &str) -> BucketError {
+pub(super) fn invalid_response(target: Target<'_>, reason: &str) -> BucketError {
     BucketError::InvalidResponse {
-        operation: asked.operation,
-        key: asked.key.to_owned(),
+        operation: target.operation,
+        key: target.key.to_owned(),
         reason: reason.to_owned(),
     }
 }
 
-fn other(asked: Asked<'_>, reason: String) -> BucketError {
+fn other(target: Target<'_>, reason: String) -> BucketError {
     BucketError::Other {
-        operation: asked.operation,
-        key: asked.key.to_owned(),
+        operation: target.operation,
+        key: target.key.to_owned(),
         reason,
     }
 }
@@ -258,9 +258,9 @@ fn was_refused(error: &(dyn Error + 'static)) -> bool {
 }
 
 /// The root cause's message.
-pub(super) fn innermost(error: &(dyn Error + 'static)) -> String {
+pub(super) fn root_cause(error: &(dyn Error + 'static)) -> String {
     let text = causes(error).last().map(ToString::to_string);
-    plain(&text.unwrap_or_default())
+    sanitized(&text.unwrap_or_default())
 }
 
 fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
@@ -268,13 +268,13 @@ fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn
 }
 
 /// Sanitizes untrusted text for a log line.
-fn plain(text: &str) -> String {
+fn sanitized(text: &str) -> String {
     let text: String = text.chars().take(TEXT_LEN_MAX).collect();
     text.replace(char::is_control, " ").trim().to_owned()
 }
 
 /// Error codes that mean throttling, regardless of status.
-const CODES_OF_BUSY: [&str; 7] = [
+const THROTTLING_CODES: [&str; 7] = [
     "SlowDown",
     "SlowDownRead",
     "SlowDownWrite",
@@ -285,7 +285,7 @@ const CODES_OF_BUSY: [&str; 7] = [
 ];
 
 /// Error codes that mean rejected credentials, even without status 401 or 403.
-const CODES_OF_DENIED: [&str; 6] = [
+const DENIAL_CODES: [&str; 6] = [
     "AccessDenied",
     "AuthorizationHeaderMalformed",
     "ExpiredToken",
@@ -304,8 +304,8 @@ const TEXT_LEN_MAX: usize = 300;
 mod tests {
     use super::*;
 
-    fn asked(operation: Operation) -> Asked<'static> {
-        Asked {
+    fn target(operation: Operation) -> Target<'static> {
+        Target {
             operation,
             key: "pack/1",
             bucket: "attic at http://s3",
@@ -314,21 +314,21 @@ mod tests {
 
     /// The caller's error when a single attempt gets this response.
     fn outcome(operation: Operation, status: u16, code: &str, retry_after: Option<u64>) -> String {
-        let answer = Answered {
+        let response = ErrorResponse {
             status,
             code: code.to_owned(),
             message: "the message".to_owned(),
             retry_after: retry_after.map(Duration::from_secs),
             content_range: None,
         };
-        let failure = classify(asked(operation), Some(3), &answer);
-        let repeats = if failure.is_worth_repeating() {
+        let failure = classify(target(operation), Some(3), &response);
+        let repeats = if failure.is_retryable() {
             "again, "
         } else {
             ""
         };
-        let may_be_done = failure.may_be_done();
-        let error = format!("{:?}", failure.error(asked(operation), may_be_done));
+        let may_be_applied = failure.may_be_applied();
+        let error = format!("{:?}", failure.error(target(operation), may_be_applied));
         let name = error.split([' ', '(']).next().unwrap_or_default();
         format!("{repeats}{name}")
     }
@@ -371,15 +371,15 @@ mod tests {
 
     #[test]
     fn denial_with_a_large_clock_offset_is_clock_skew() {
-        let answer = Answered {
+        let response = ErrorResponse {
             status: 403,
             code: "AccessDenied".to_owned(),
-            ..Answered::default()
+            ..ErrorResponse::default()
         };
-        let outcome = |ahead| classify(asked(Operation::Put), ahead, &answer);
+        let outcome = |ahead| classify(target(Operation::Put), ahead, &response);
         let text = |ahead| {
             outcome(ahead)
-                .error(asked(Operation::Put), false)
+                .error(target(Operation::Put), false)
                 .to_string()
         };
         assert!(text(Some(3600)).contains("which is 60 minutes behind the server's"));
@@ -390,10 +390,10 @@ mod tests {
 
     #[test]
     fn untrusted_text_is_sanitized() {
-        let answer = plain(&format!("  a\r\nb\u{1b}[31m{}", "x".repeat(1000)));
+        let text = sanitized(&format!("  a\r\nb\u{1b}[31m{}", "x".repeat(1000)));
         assert!(
-            answer.starts_with("a  b [31m") && answer.chars().count() <= TEXT_LEN_MAX,
-            "{answer}"
+            text.starts_with("a  b [31m") && text.chars().count() <= TEXT_LEN_MAX,
+            "{text}"
         );
     }
 }

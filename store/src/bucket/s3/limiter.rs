@@ -7,13 +7,13 @@ use crate::lock::Mutex;
 /// Limits the number of requests in flight.
 #[derive(Debug)]
 pub(super) struct Limiter {
-    places: Semaphore,
+    permits: Semaphore,
     window: Mutex<Window>,
 }
 
-/// A request's slot. Dropping it passes the slot to the next waiter.
+/// A request's permit. Dropping it passes the permit to the next waiter.
 #[derive(Debug)]
-pub(super) struct Place<'a> {
+pub(super) struct Permit<'a> {
     limiter: &'a Limiter,
     permit: Option<SemaphorePermit<'a>>,
     /// How often the window had been halved when the request began.
@@ -23,8 +23,8 @@ pub(super) struct Place<'a> {
 #[derive(Debug, Default)]
 struct Window {
     len: usize,
-    /// Responses counted towards the next slot.
-    answers: usize,
+    /// Responses counted towards the next permit.
+    responses: usize,
     /// Slots to remove as soon as they are released.
     debt: usize,
     halvings: u64,
@@ -33,7 +33,7 @@ struct Window {
 impl Limiter {
     pub(super) fn new() -> Limiter {
         Limiter {
-            places: Semaphore::new(WINDOW_START),
+            permits: Semaphore::new(WINDOW_START),
             window: Mutex::new(Window {
                 len: WINDOW_START,
                 ..Window::default()
@@ -41,11 +41,11 @@ impl Limiter {
         }
     }
 
-    /// Waits for a slot in FIFO order. Cancel-safe.
-    pub(super) async fn place(&self) -> Place<'_> {
-        let permit = self.places.acquire().await;
+    /// Waits for a permit in FIFO order. Cancel-safe.
+    pub(super) async fn acquire(&self) -> Permit<'_> {
+        let permit = self.permits.acquire().await;
         let halvings = self.window.lock().halvings;
-        Place {
+        Permit {
             limiter: self,
             permit: Some(permit.expect("it is never closed")),
             halvings,
@@ -53,19 +53,19 @@ impl Limiter {
     }
 }
 
-impl Place<'_> {
-    /// Records a response that was not throttled. A full window of them adds one slot.
+impl Permit<'_> {
+    /// Records a response that was not throttled. A full window of them adds one permit.
     pub(super) fn answered(&self) {
         let mut window = self.limiter.window.lock();
         if self.halvings != window.halvings || window.len >= WINDOW_MAX {
             return;
         }
-        window.answers += 1;
-        if window.answers >= window.len {
-            window.answers = 0;
+        window.responses += 1;
+        if window.responses >= window.len {
+            window.responses = 0;
             window.len += 1;
             match window.debt {
-                0 => self.limiter.places.add_permits(1),
+                0 => self.limiter.permits.add_permits(1),
                 _ => window.debt -= 1,
             }
         }
@@ -77,16 +77,16 @@ impl Place<'_> {
         let mut window = self.limiter.window.lock();
         if self.halvings == window.halvings {
             window.halvings += 1;
-            window.answers = 0;
+            window.responses = 0;
             let len = (window.len / 2).max(WINDOW_MIN);
             window.debt += window.len - len;
             window.len = len;
         }
-        window.debt -= self.limiter.places.forget_permits(window.debt);
+        window.debt -= self.limiter.permits.forget_permits(window.debt);
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for Permit<'_> {
     fn drop(&mut self) {
         let mut window = self.limiter.window.lock();
         if let Some(permit) = self.permit.take_if(|_| window.debt > 0) {
@@ -108,68 +108,68 @@ mod tests {
 
     use super::*;
 
-    /// Takes all free slots.
-    fn take_all(limiter: &Limiter) -> Vec<Place<'_>> {
+    /// Takes all free permits.
+    fn take_all(limiter: &Limiter) -> Vec<Permit<'_>> {
         let mut context = Context::from_waker(Waker::noop());
-        let mut places = Vec::new();
-        while let Poll::Ready(place) = pin!(limiter.place()).as_mut().poll(&mut context) {
-            places.push(place);
+        let mut permits = Vec::new();
+        while let Poll::Ready(permit) = pin!(limiter.acquire()).as_mut().poll(&mut context) {
+            permits.push(permit);
         }
-        places
+        permits
     }
 
     #[test]
     fn window_grows_by_one_per_round_up_to_the_maximum() {
         let limiter = Limiter::new();
         for expected in 16..WINDOW_MAX {
-            let places = take_all(&limiter);
-            assert_eq!(places.len(), expected);
-            places.iter().for_each(Place::answered);
+            let permits = take_all(&limiter);
+            assert_eq!(permits.len(), expected);
+            permits.iter().for_each(Permit::answered);
         }
         for _ in 0..3 {
-            let places = take_all(&limiter);
-            assert_eq!(places.len(), WINDOW_MAX);
-            places.iter().for_each(Place::answered);
+            let permits = take_all(&limiter);
+            assert_eq!(permits.len(), WINDOW_MAX);
+            permits.iter().for_each(Permit::answered);
         }
     }
 
     #[test]
     fn concurrent_throttles_halve_the_window_once() {
         let limiter = Limiter::new();
-        let places = take_all(&limiter);
-        places.iter().for_each(Place::throttled);
+        let permits = take_all(&limiter);
+        permits.iter().for_each(Permit::throttled);
         // Responses to earlier requests do not count for the new window.
-        places.iter().for_each(Place::answered);
-        drop(places);
+        permits.iter().for_each(Permit::answered);
+        drop(permits);
         for expected in [8, 4, 4, 4] {
-            let places = take_all(&limiter);
-            assert_eq!(places.len(), expected);
-            places[0].throttled();
+            let permits = take_all(&limiter);
+            assert_eq!(permits.len(), expected);
+            permits[0].throttled();
         }
     }
 
     #[test]
-    fn excess_slots_are_removed_on_release() {
+    fn excess_permits_are_removed_on_release() {
         let limiter = Limiter::new();
-        let mut places = take_all(&limiter);
-        places[0].throttled();
-        places.truncate(9);
+        let mut permits = take_all(&limiter);
+        permits[0].throttled();
+        permits.truncate(9);
         assert_eq!(take_all(&limiter).len(), 0);
-        places.truncate(7);
+        permits.truncate(7);
         assert_eq!(take_all(&limiter).len(), 1);
-        drop(places);
+        drop(permits);
         assert_eq!(take_all(&limiter).len(), 8);
     }
 
     #[test]
-    fn cancelled_wait_leaks_no_slot() {
+    fn cancelled_wait_leaks_no_permit() {
         let limiter = Limiter::new();
         let mut context = Context::from_waker(Waker::noop());
-        let places = take_all(&limiter);
+        let permits = take_all(&limiter);
         {
-            let mut waiting = pin!(limiter.place());
+            let mut waiting = pin!(limiter.acquire());
             assert!(waiting.as_mut().poll(&mut context).is_pending());
-            drop(places);
+            drop(permits);
         }
         assert_eq!(take_all(&limiter).len(), WINDOW_START);
     }

@@ -39,12 +39,19 @@ impl Default for Policy {
 impl Policy {
     /// The full-jitter backoff after `attempt` (1-based): `share` of its bound, plus any delay the
     /// server asked for, which is capped at `pause_max`.
-    pub(super) fn pause(&self, attempt: u32, share: f64, asked: Option<Duration>) -> Duration {
+    pub(super) fn pause(
+        &self,
+        attempt: u32,
+        share: f64,
+        retry_after: Option<Duration>,
+    ) -> Duration {
         let doublings = attempt.saturating_sub(1).min(16);
         let bound = (self.pause_first * (1 << doublings)).min(self.pause_max);
         let jitter = bound.mul_f64(share.clamp(0.0, 1.0));
         // Add jitter so that throttled requests do not all retry at once.
-        asked.map_or(jitter, |asked| asked.min(self.pause_max) + jitter)
+        retry_after.map_or(jitter, |retry_after| {
+            retry_after.min(self.pause_max) + jitter
+        })
     }
 
     /// Timeout for an attempt that transfers `bytes`. Allows for the link being much slower than
@@ -85,9 +92,9 @@ mod tests {
     #[test]
     fn retry_after_is_honoured_up_to_the_cap() {
         let policy = Policy::default();
-        let asked = |seconds| policy.pause(1, 0.5, Some(Duration::from_secs(seconds)));
-        assert_eq!(asked(2), Duration::from_millis(2100));
-        assert_eq!(asked(3600), Duration::from_millis(10_100));
+        let pause = |seconds| policy.pause(1, 0.5, Some(Duration::from_secs(seconds)));
+        assert_eq!(pause(2), Duration::from_millis(2100));
+        assert_eq!(pause(3600), Duration::from_millis(10_100));
     }
 
     #[test]

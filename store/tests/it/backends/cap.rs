@@ -24,11 +24,11 @@ fn push(fixture: &Fixture, closure: &[(u8, &[u8], &[u8])], time: u64) -> Result<
     Ok(())
 }
 
-/// G7: two closures that fit only one at a time are pushed alternately. Regression: the second
+/// Two closures that fit only one at a time are pushed alternately. Regression: the second
 /// shared a pack with the evicted data, so eviction freed nothing, removed every path, and the push
 /// failed.
 #[test]
-fn g7_closures_that_fit_in_turn_are_pushed_in_turn() {
+fn closures_that_fit_in_turn_are_pushed_in_turn() {
     for pack_len_target in [256 << 10, 1 << 20, 64 << 20] {
         let fixture = Fixture::with_packs(pack_len_target, Some(12 << 20));
         let large = nar_of(&noise(400, 8 << 20));
@@ -49,9 +49,9 @@ fn g7_closures_that_fit_in_turn_are_pushed_in_turn() {
     }
 }
 
-/// G7: many small closures that share packs, in turn and under one lease each.
+/// Many small closures that share packs, in turn and under one lease each.
 #[test]
-fn g7_small_closures_push_out_no_more_than_they_need() {
+fn small_closures_push_out_no_more_than_they_need() {
     let fixture = Fixture::with_packs(64 << 20, Some(8 << 20));
     let nars: Vec<Vec<u8>> = (0..120).map(|n| nar_of(&noise(500 + n, 200_000))).collect();
     for (turn, nar) in nars.iter().enumerate() {
@@ -81,9 +81,9 @@ fn fill(fixture: &Fixture, indices: &mut std::ops::Range<u8>, is_enough: impl Fn
     }
 }
 
-/// G7: a NAR evicted during a read is freed when the read ends; nothing is evicted in its place.
+/// A NAR evicted during a read is freed when the read ends; nothing is evicted in its place.
 #[test]
-fn g7_garbage_held_by_a_reader_causes_no_extra_eviction() {
+fn garbage_held_by_a_reader_causes_no_extra_eviction() {
     let (fixture, oldest) = nearly_full();
     let reader = fixture.store().open_nar(&hash_of(&oldest)).expect("opens");
     let indices = &mut (1..250);
@@ -106,19 +106,19 @@ fn g7_garbage_held_by_a_reader_causes_no_extra_eviction() {
     assert_eq!(fixture.store().evicted_paths(), 1);
 }
 
-/// G7: at the cap, a reader does not block writes; more paths are evicted instead.
+/// At the cap, a reader does not block writes; more paths are evicted instead.
 #[test]
-fn g7_a_reader_does_not_block_writes_at_the_cap() {
+fn a_reader_does_not_block_writes_at_the_cap() {
     let (fixture, oldest) = nearly_full();
     let reader = fixture.store().open_nar(&hash_of(&oldest)).expect("opens");
     fill(&fixture, &mut (1..250), |evicted| evicted > 10);
     drop(reader);
 }
 
-/// G7: setting a cap below current usage evicts only the excess, not the whole of the large packs
+/// Setting a cap below current usage evicts only the excess, not the whole of the large packs
 /// written before the cap.
 #[test]
-fn g7_a_cap_below_what_is_stored_evicts_no_more_than_it_must() {
+fn a_cap_below_what_is_stored_evicts_no_more_than_it_must() {
     let mut fixture = Fixture::with_packs(64 << 20, None);
     let nars: Vec<Vec<u8>> = (0..20).map(|n| nar_of(&noise(700 + n, 1 << 20))).collect();
     for (index, nar) in (0..).zip(&nars) {
@@ -145,9 +145,9 @@ fn g7_a_cap_below_what_is_stored_evicts_no_more_than_it_must() {
     fixture.verify_is_clean();
 }
 
-/// G6: with a pin as well.
+/// With a pin as well.
 #[test]
-fn g7_a_cap_below_what_is_stored_is_reached_around_a_pin() {
+fn a_cap_below_what_is_stored_is_reached_around_a_pin() {
     let mut fixture = Fixture::with_packs(64 << 20, None);
     let (kept, other) = (nar_of(&noise(800, 8 << 20)), nar_of(&noise(801, 8 << 20)));
     push(&fixture, &[(0, &kept, &[]), (1, &other, &[])], 10_000).expect("no cap");
@@ -162,19 +162,18 @@ fn g7_a_cap_below_what_is_stored_is_reached_around_a_pin() {
     push(&fixture, &[(2, &small, &[])], 20_000).expect("it fits");
 }
 
-/// G7: a path with an evicted reference is rejected, even after a restart or crash, unless the
+/// A path with an evicted reference is rejected, even after a restart or crash, unless the
 /// reference was republished or is available elsewhere.
 #[test]
-fn g7_path_with_an_evicted_reference_is_rejected() {
+fn path_with_an_evicted_reference_is_rejected() {
     for is_killed in [false, true] {
         let (mut fixture, oldest) = nearly_full();
         fill(&fixture, &mut (1..250), |evicted| evicted > 0);
-        match is_killed {
-            true => fixture.crash(),
-            false => {
-                fixture.store().close().unwrap();
-                fixture.reopen();
-            }
+        if is_killed {
+            fixture.crash();
+        } else {
+            fixture.store().close().unwrap();
+            fixture.reopen();
         }
         assert_missed_until_it_is_back(&fixture, &oldest);
     }

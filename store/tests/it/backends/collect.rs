@@ -38,7 +38,7 @@ fn removing_a_path_frees_only_what_it_did_not_share() {
         packs,
         freed_bytes: report.freed_bytes,
     };
-    assert_eq!(progress, all, "G6: a collection reports its progress");
+    assert_eq!(progress, all, "a collection reports its progress");
     assert!(fixture.read(&hash_of(&first)).is_none());
     fixture.assert_reads_back(&second);
     fixture.verify_is_clean();
@@ -120,7 +120,7 @@ fn a_reader_finishes_although_its_path_is_collected() {
     assert!([first.to_vec(), drain(blocks).expect("reads")].concat() == nar);
 }
 
-/// G6, G7 (cap): least recently used closures go first, pins stay, the cap holds.
+/// Least recently used closures go first, pins stay, the cap holds.
 #[test]
 fn the_size_cap_evicts_the_least_recently_used() {
     let cap = 6 << 20;
@@ -151,10 +151,10 @@ fn the_size_cap_evicts_the_least_recently_used() {
     fixture.verify_is_clean();
 }
 
-/// G7: access times have one-second resolution, and more than the cap can be published in a second.
+/// Access times have one-second resolution, and more than the cap can be published in a second.
 /// Breaking ties by hash could evict a path before its publisher had read it.
 #[test]
-fn g7_ties_are_evicted_in_publish_order() {
+fn ties_are_evicted_in_publish_order() {
     for hash_of_turn in [|turn: u8| turn, |turn: u8| 39 - turn] {
         let fixture = Fixture::with_packs(256 << 10, Some(6 << 20));
         let store = fixture.store();
@@ -172,9 +172,9 @@ fn g7_ties_are_evicted_in_publish_order() {
     }
 }
 
-/// G6: a dry run also predicts evictions.
+/// A dry run also predicts evictions.
 #[test]
-fn g6_a_dry_run_foresees_evictions() {
+fn a_dry_run_predicts_evictions() {
     let mut fixture = Fixture::new();
     fixture.publish_noise(20, 170, 300_000);
     fixture.options.size_cap = Some((4 << 20) + derived_allowance());
@@ -197,9 +197,9 @@ fn g6_a_dry_run_foresees_evictions() {
     );
 }
 
-/// G7: a recently used path and its closure are kept, however old they are.
+/// A recently used path and its closure are kept, however old they are.
 #[test]
-fn g7_a_path_in_use_outlives_younger_ones() {
+fn a_path_in_use_outlives_younger_ones() {
     let mut fixture = Fixture::with_packs(256 << 10, None);
     for index in 0..20u8 {
         // Path 2 refers to path 1.
@@ -217,7 +217,7 @@ fn g7_a_path_in_use_outlives_younger_ones() {
     assert!(!here(0) && !here(3) && here(19), "the others go by age");
 }
 
-/// G7: with everything pinned the cap refuses instead of evicting.
+/// With everything pinned the cap refuses instead of evicting.
 #[test]
 fn a_full_store_refuses_and_goes_on_serving() {
     let fixture = Fixture::with_packs(256 << 10, Some(1 << 20));
@@ -235,9 +235,9 @@ fn a_full_store_refuses_and_goes_on_serving() {
     fixture.assert_reads_back(&nar);
 }
 
-/// G7: paths published by a push in flight are kept while leased: evicting them would free nothing.
+/// Paths published by a push in flight are kept while leased: evicting them would free nothing.
 #[test]
-fn g7_paths_of_a_push_in_flight_are_not_evicted() {
+fn paths_of_a_push_in_flight_are_not_evicted() {
     let fixture = Fixture::with_packs(256 << 10, Some(6 << 20));
     let lease = fixture.store().lease();
     let mut published = Vec::new();
@@ -271,9 +271,9 @@ fn import_mixed(fixture: &Fixture, lease: &Lease, nars: [&[u8]; 2]) -> [Imported
     nars.map(|nar| fixture.import(lease, nar))
 }
 
-/// G7: a lease holds individual chunks, so the garbage between them is freed.
+/// A lease holds individual chunks, so the garbage between them is freed.
 #[test]
-fn g7_garbage_between_leased_chunks_is_freed() {
+fn garbage_between_leased_chunks_is_freed() {
     let fixture = Fixture::new();
     let (gone, wanted) = (nar_of(&noise(700, 2 << 20)), nar_of(&noise(701, 2 << 20)));
     import_mixed(&fixture, &fixture.store().lease(), [&gone, &wanted]);
@@ -364,7 +364,7 @@ fn contents(index: u8) -> Vec<u8> {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
-    /// G6 (local): after any history, every path reads back intact, chunks found by an upload
+    /// After any history, every path reads back intact, chunks found by an upload
     /// survive until it ends, and removing everything leaves nothing.
     #[test]
     fn any_history_keeps_live_data_and_leaks_nothing(steps in proptest::collection::vec(step(), 1..25)) {

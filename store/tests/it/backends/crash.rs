@@ -35,7 +35,7 @@ fn a_torn_tail_loses_only_what_was_last() {
     assert_eq!(visible_before, nars.len());
 }
 
-/// G9: an image of the folder taken at any moment of a busy store opens, verifies, and has every
+/// An image of the folder taken at any moment of a busy store opens, verifies, and has every
 /// path that was acknowledged before.
 #[test]
 fn an_image_taken_at_any_moment_has_all_that_was_acknowledged() {

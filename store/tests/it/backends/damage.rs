@@ -11,7 +11,7 @@ fn flip(path: &Path, at: u64) {
     fs::write(path, bytes).expect("write pack");
 }
 
-/// G8: whatever byte of a pack decays, a NAR reads back right or not at all, and pushing it again
+/// Whatever byte of a pack decays, a NAR reads back right or not at all, and pushing it again
 /// heals it.
 #[test]
 fn a_flipped_bit_is_never_served_and_a_re_push_heals() {
@@ -40,7 +40,7 @@ fn a_flipped_bit_is_never_served_and_a_re_push_heals() {
     }
 }
 
-/// G8: a damaged NAR disappears from its cache until it is healed.
+/// A damaged NAR disappears from its cache until it is healed.
 #[test]
 fn verify_finds_damage_and_repair_hides_it() {
     let mut fixture = Fixture::new();
@@ -69,7 +69,7 @@ fn verify_finds_damage_and_repair_hides_it() {
     fixture.assert_reads_back(&nar);
 }
 
-/// C7 (local part): packs are the only source of truth.
+/// Packs are the only source of truth.
 #[test]
 fn everything_is_rebuilt_from_packs() {
     let mut fixture = Fixture::new();

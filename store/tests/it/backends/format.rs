@@ -86,7 +86,7 @@ fn assert_holds_all(fixture: &Fixture) {
     assert_eq!(store.blob(&other, "log/y.drv").expect("reads"), None);
 }
 
-/// G1: a store that was written in this form opens, reads back and is whole.
+/// A store that was written in this form opens, reads back and is whole.
 #[test]
 fn packs_of_version_1_read_back() {
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/pack-v1");

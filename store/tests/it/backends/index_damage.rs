@@ -78,7 +78,7 @@ fn change(index: &Path, name: &str, seed: u64) {
 }
 
 #[test]
-fn g8_corrupt_closed_index_is_rebuilt() {
+fn corrupt_closed_index_is_rebuilt() {
     let copied = Copied::new(true);
     for seed in 0..TRIES {
         copied.check(|index| change(index, "db", seed));
@@ -90,7 +90,7 @@ fn g8_corrupt_closed_index_is_rebuilt() {
 
 /// After a power cut there is no seal, so sled must detect the damage.
 #[test]
-fn g8_corrupt_index_of_a_killed_node_is_rebuilt() {
+fn corrupt_index_of_a_killed_node_is_rebuilt() {
     let copied = Copied::new(false);
     for seed in 0..TRIES {
         copied.check(|index| change(index, "db", seed));
@@ -101,7 +101,7 @@ fn g8_corrupt_index_of_a_killed_node_is_rebuilt() {
 }
 
 #[test]
-fn g8_truncated_or_incomplete_index_is_rebuilt() {
+fn truncated_or_incomplete_index_is_rebuilt() {
     let copied = Copied::new(true);
     copied.check(|index| fs::remove_file(index.join("db")).expect("removes"));
     copied.check(|index| fs::remove_dir_all(index).expect("removes"));

@@ -30,9 +30,9 @@ fn imported_nars_read_back_in_both_forms() {
     fixture.verify_is_clean();
 }
 
-/// S9: an import reports each chunk in order as soon as it is stored, for streaming to a client.
+/// An import reports each chunk in order as soon as it is stored, for streaming to a client.
 #[test]
-fn s9_import_reports_chunks_once_readable() {
+fn import_reports_chunks_once_readable() {
     let fixture = Fixture::new();
     let nar = nar_of(&noise(5, 5_000_000));
     let (store, lease) = (fixture.store(), fixture.store().lease());
@@ -58,7 +58,7 @@ fn s9_import_reports_chunks_once_readable() {
     assert!(fixture.read(&hash_of(&cut)).is_none());
 }
 
-/// S4: every range of both forms is the same bytes as in the whole.
+/// Every range of both forms is the same bytes as in the whole.
 #[test]
 fn ranges_are_slices_of_the_whole() {
     let fixture = Fixture::new();
@@ -102,7 +102,7 @@ fn the_second_import_stores_nothing_new() {
     );
 }
 
-/// G1: an edit in the middle costs the chunks around it.
+/// An edit in the middle costs the chunks around it.
 #[test]
 fn versions_share_chunks() {
     let fixture = Fixture::new();
@@ -114,7 +114,7 @@ fn versions_share_chunks() {
     assert!(second.new_raw_bytes < 1_600_000, "{second:?}");
 }
 
-/// G1, G2: a store filled chunk by chunk serves the same bytes as one filled by stream.
+/// A store filled chunk by chunk serves the same bytes as one filled by stream.
 #[test]
 fn both_ways_in_give_the_same_frames() {
     let streamed = Fixture::new();
@@ -258,7 +258,7 @@ fn a_purged_cache_can_be_filled_again() {
     assert_eq!(fixture.paths(), [row]);
 }
 
-/// G9: each concurrent publish is durable when it returns.
+/// Each concurrent publish is durable when it returns.
 #[test]
 fn five_hundred_concurrent_publishes_all_hold() {
     let mut fixture = Fixture::new();

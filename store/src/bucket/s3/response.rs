@@ -9,14 +9,14 @@ use bytes::{Bytes, BytesMut};
 use tokio::time::timeout;
 
 use super::super::BucketError;
-use super::failure::{Asked, Failure, innermost, lied, too_late};
+use super::failure::{Failure, Target, invalid_response, root_cause, timed_out};
 
 /// Adds the requested range to the error for a read past the end of an object.
-pub(super) fn beyond(failure: Failure, range: Option<&Range<u64>>) -> Failure {
+pub(super) fn with_range(failure: Failure, range: Option<&Range<u64>>) -> Failure {
     match (failure, range) {
-        (Failure::Answered(BucketError::Truncated { key, len, .. }), Some(range)) => {
+        (Failure::Permanent(BucketError::Truncated { key, len, .. }), Some(range)) => {
             let (len, wanted) = (len.min(range.start), range.end);
-            Failure::Answered(BucketError::Truncated { key, len, wanted })
+            Failure::Permanent(BucketError::Truncated { key, len, wanted })
         }
         (failure, _) => failure,
     }
@@ -24,7 +24,7 @@ pub(super) fn beyond(failure: Failure, range: Option<&Range<u64>>) -> Failure {
 
 /// Checks that the response headers describe exactly `range`.
 pub(super) fn check_range(
-    asked: Asked<'_>,
+    target: Target<'_>,
     range: &Range<u64>,
     output: &GetObjectOutput,
 ) -> Result<(), BucketError> {
@@ -36,7 +36,7 @@ pub(super) fn check_range(
         Some(None) => "its Content-Range is invalid",
         Some(Some((sent, total))) if sent != *range => {
             if sent.start == range.start && sent.end < range.end && total == Some(sent.end) {
-                let (key, len, wanted) = (asked.key.to_owned(), sent.end, range.end);
+                let (key, len, wanted) = (target.key.to_owned(), sent.end, range.end);
                 return Err(BucketError::Truncated { key, len, wanted });
             }
             "its Content-Range is not the one asked for"
@@ -44,7 +44,7 @@ pub(super) fn check_range(
         _ if len.is_none_or(|len| len == range.end - range.start) => return Ok(()),
         _ => "its Content-Length does not fit its Content-Range",
     };
-    Err(lied(asked, reason))
+    Err(invalid_response(target, reason))
 }
 
 /// Range and total of `bytes 0-3/10`; the total may be `*`.
@@ -62,20 +62,20 @@ fn parse_content_range(text: &str) -> Option<(Range<u64>, Option<u64>)> {
 
 /// Reads a body of exactly `len` bytes. Each piece must arrive within `pause_max`.
 pub(super) async fn collect(
-    asked: Asked<'_>,
+    target: Target<'_>,
     mut body: ByteStream,
     len: u64,
     pause_max: Duration,
 ) -> Result<Bytes, Failure> {
     let cut = |read: usize, reason: &str| {
-        Failure::Cut(format!("it announced {len} bytes and sent {read}{reason}"))
+        Failure::ShortBody(format!("it announced {len} bytes and sent {read}{reason}"))
     };
     let mut read = BytesMut::new();
-    let stalled = |_| too_late(pause_max);
+    let stalled = |_| timed_out(pause_max);
     while let Some(piece) = timeout(pause_max, body.next()).await.map_err(stalled)? {
-        let piece = piece.map_err(|error| cut(read.len(), &format!(": {}", innermost(&error))))?;
+        let piece = piece.map_err(|error| cut(read.len(), &format!(": {}", root_cause(&error))))?;
         if (read.len() + piece.len()) as u64 > len {
-            return Err(lied(asked, "it sends more than it announced").into());
+            return Err(invalid_response(target, "it sends more than it announced").into());
         }
         if read.is_empty() {
             if piece.len() as u64 == len {
@@ -86,14 +86,16 @@ pub(super) async fn collect(
         }
         read.extend_from_slice(&piece);
     }
-    match read.len() as u64 == len {
-        true => Ok(read.freeze()),
-        false => Err(cut(read.len(), "")),
+    if read.len() as u64 == len {
+        Ok(read.freeze())
+    } else {
+        Err(cut(read.len(), ""))
     }
 }
 
-pub(super) fn declared_len(asked: Asked<'_>, len: Option<i64>) -> Result<u64, BucketError> {
-    content_length(len).ok_or_else(|| lied(asked, "the response has no content length"))
+pub(super) fn declared_len(target: Target<'_>, len: Option<i64>) -> Result<u64, BucketError> {
+    content_length(len)
+        .ok_or_else(|| invalid_response(target, "the response has no content length"))
 }
 
 pub(super) fn content_length(len: Option<i64>) -> Option<u64> {

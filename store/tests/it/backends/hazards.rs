@@ -138,7 +138,7 @@ fn a_publish_after_collection_and_kill_holds() {
     assert!(read_nar(&store, &hash_of(&nar)) == nar);
 }
 
-/// G2: the stored and served bytes do not depend on how an uploader framed a chunk.
+/// The stored and served bytes do not depend on how an uploader framed a chunk.
 #[test]
 fn foreign_frames_are_reencoded() {
     let theirs = Fixture::with(one_large_pack());
@@ -172,7 +172,7 @@ fn foreign_frames_are_reencoded() {
     );
 }
 
-/// G8: a download that began before the damage was healed does not hide the healed NAR.
+/// A download that began before the damage was healed does not hide the healed NAR.
 #[test]
 fn a_slow_reader_does_not_hide_a_healed_nar() {
     let mut fixture = Fixture::with(Options {

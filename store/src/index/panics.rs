@@ -8,12 +8,12 @@ use std::sync::Once;
 use crate::error::{Result, StoreError};
 
 thread_local! {
-    /// Whether a panic of this thread is reported by [`caught`].
+    /// Whether a panic of this thread is reported by [`catch_panic`].
     static IS_CAUGHT: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Runs `work`, turning a panic into an error instead of logging it.
-pub(super) fn caught<T>(work: impl FnOnce() -> Result<T>) -> Result<T> {
+pub(super) fn catch_panic<T>(work: impl FnOnce() -> Result<T>) -> Result<T> {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
         let report = panic::take_hook();
