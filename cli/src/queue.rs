@@ -325,9 +325,9 @@ mod tests {
         (dir, queue)
     }
 
-    /// P9: one worker at a time; paths added meanwhile appear in the next turn, without duplicates.
+    /// One worker at a time; paths added meanwhile appear in the next turn, without duplicates.
     #[test]
-    fn p9_a_turn_has_all_that_was_added_before_it() {
+    fn a_turn_has_all_that_was_added_before_it() {
         let (_dir, queue) = queue();
         queue.add(&batch(0..3)).unwrap();
         queue.add(&batch(2..5)).unwrap();
@@ -344,9 +344,9 @@ mod tests {
         assert_eq!(queue.read().unwrap().entries(), &left);
     }
 
-    /// P9: a worker that was killed leaves `taken` behind, and maybe `pending` written already.
+    /// A worker that was killed leaves `taken` behind, and maybe `pending` written already.
     #[test]
-    fn p9_a_turn_that_never_ended_is_taken_again() {
+    fn a_turn_that_never_ended_is_taken_again() {
         let (_dir, queue) = queue();
         queue.add(&batch(0..2)).unwrap();
         drop(queue.begin().unwrap());
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn p9_truncated_record_does_not_affect_others() {
+    fn truncated_record_does_not_affect_others() {
         let (_dir, queue) = queue();
         queue.add(&batch(0..1)).unwrap();
         let whole = fs::read(queue.incoming()).unwrap();
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn p9_full_queue_refuses_paths_until_a_worker_runs() {
+    fn full_queue_refuses_paths_until_a_worker_runs() {
         let (_dir, queue) = queue();
         queue.add(&batch(0..200_000)).unwrap();
         assert!(matches!(queue.add(&batch(0..1)), Err(QueueError::Full(_))));

@@ -122,9 +122,9 @@ mod tests {
         check("x.lock", None);
     }
 
-    /// P8: the inotify queue overflows, and a sweep finds the missed paths.
+    /// The inotify queue overflows, and a sweep finds the missed paths.
     #[tokio::test]
-    async fn p8_events_that_are_lost_are_noticed_and_the_paths_found() {
+    async fn events_that_are_lost_are_noticed_and_the_paths_found() {
         let dir = tempfile::tempdir().unwrap();
         let mut watch = DirWatch::new(dir.path(), Change::Removed).unwrap();
         unlock(dir.path(), "first");

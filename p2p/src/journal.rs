@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn c7_latest_escrow_epoch_is_found() {
+    fn latest_escrow_epoch_is_found() {
         let key = ClusterKey::from_seed([5; 32]);
         let cluster = key.found("office".parse().unwrap(), [0; 16]);
         let (seed, author) = ([7; 32], Identity::from_seed([1; 32]));

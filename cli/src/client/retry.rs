@@ -59,9 +59,9 @@ mod tests {
         check(1, 0.5, Some(Duration::from_secs(86_400)), ms(30_025));
     }
 
-    /// P5: 30 % of requests fail, and a push makes thousands.
+    /// 30 % of requests fail, and a push makes thousands.
     #[test]
-    fn p5_twelve_attempts_survive_thirty_percent_faults() {
+    fn twelve_attempts_survive_thirty_percent_faults() {
         let all_fail = 0.3f64.powi(Patience::STEADY.attempts_max as i32);
         assert!(all_fail * 10_000.0 < 0.01);
     }

@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn g6_progress_is_shown_while_packs_remain() {
+    fn progress_is_shown_while_packs_remain() {
         let shown = |packs_done, packs| {
             progress(&GcProgress {
                 packs_done,

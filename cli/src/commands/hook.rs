@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn p9_the_outputs_of_a_derivation_are_read_from_it() {
+    fn the_outputs_of_a_derivation_are_read_from_it() {
         let check = |text: &str, paths: &[&str]| assert_eq!(outputs(text), paths, "{text}");
         check(
             r#"Derive([("dev","/nix/store/a-x-dev","",""),("out","/nix/store/b-x","r:sha256","00")],[("/nix/store/c.drv",["out"])],[],"x86_64-linux","/bin/sh",[],[("out","/nix/store/b-x")])"#,

@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn s12_a_log_is_found_where_nix_puts_it() {
+    fn a_log_is_found_where_nix_puts_it() {
         let text = b"line\n".as_slice();
         let check = |name: &str, bytes: &[u8], wanted: Option<&[u8]>| {
             assert_eq!(read(name, bytes).unwrap().as_deref(), wanted, "{name}");

@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn s12_only_files_that_nix_would_index_are_found() {
+    fn only_files_that_nix_would_index_are_found() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("root");
         let ids = root.join("lib/debug/.build-id");

@@ -126,7 +126,7 @@ mod tests {
         fn event(&self, _: &Event<'_>) {}
     }
 
-    /// P4: an encoder is created only when none is idle, so their number is the peak concurrency.
+    /// An encoder is created only when none is idle, so their number is the peak concurrency.
     async fn encoders_used(threads: usize) -> usize {
         let dir = tempfile::tempdir().unwrap();
         let location = dir.path().join("text");
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn p4_no_more_threads_compress_than_are_allowed() {
+    async fn no_more_threads_compress_than_are_allowed() {
         assert_eq!(encoders_used(1).await, 1);
         assert!((1..=2).contains(&encoders_used(2).await));
         assert!((1..=3).contains(&encoders_used(3).await));

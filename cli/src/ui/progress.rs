@@ -191,9 +191,9 @@ const BARS_MAX: usize = 10;
 mod tests {
     use super::*;
 
-    /// P6: the wording matches attic's.
+    /// The wording matches attic's.
     #[test]
-    fn p6_lines_are_attics() {
+    fn lines_are_attics() {
         let path = crate::fixtures::path(0);
         let check = |nar_size, sent_bytes, ms, wanted: &str| {
             let line = pushed_line(&path, nar_size, sent_bytes, Duration::from_millis(ms));

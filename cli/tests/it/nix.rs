@@ -108,9 +108,9 @@ fn non_store_paths_are_refused() {
     }
 }
 
-/// P5: invalid paths are reported, are not fetched, and do not affect the rest of the query.
+/// Invalid paths are reported, are not fetched, and do not affect the rest of the query.
 #[test]
-fn p5_paths_that_are_not_valid_are_set_apart() {
+fn paths_that_are_not_valid_are_set_apart() {
     let fixture = Fixture::new();
     let absent = ["x", "x.drv"].map(|name| {
         let path = format!("00000000000000000000000000000000-{name}");

@@ -1,4 +1,4 @@
-//! P13: `use` is idempotent and `unuse` takes it back.
+//! `use` is idempotent and `unuse` takes it back.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
@@ -60,7 +60,7 @@ const ORIGINALS: &[Option<&str>] = &[
 ];
 
 #[test]
-fn p13_unuse_restores_the_file_byte_for_byte() {
+fn unuse_restores_the_file_byte_for_byte() {
     for original in ORIGINALS {
         let used = add(*original, "main").unwrap();
         assert!(used.starts_with(original.unwrap_or_default()));
@@ -71,7 +71,7 @@ fn p13_unuse_restores_the_file_byte_for_byte() {
 }
 
 #[test]
-fn p13_several_caches_come_and_go_in_any_order() {
+fn several_caches_come_and_go_in_any_order() {
     for original in ORIGINALS {
         for order in ["a b c", "c b a", "b a c", "b c a"] {
             let mut text = original.map(str::to_owned);
@@ -87,7 +87,7 @@ fn p13_several_caches_come_and_go_in_any_order() {
 }
 
 #[test]
-fn p13_using_twice_changes_nothing() {
+fn using_twice_changes_nothing() {
     for original in ORIGINALS {
         let used = add(*original, "main").unwrap();
         let mut conf = NixConf::parse(Some(&used));
@@ -163,7 +163,7 @@ fn unuse_of_an_unused_cache_changes_nothing() {
 }
 
 #[test]
-fn p13_nixos_module() {
+fn the_nixos_module_names_the_url_and_keys() {
     let module = substituter("main").nixos_module();
     let wanted = "{\n  nix.settings = {\n    \
                   extra-substituters = [ \"http://127.0.0.1:7745/main\" ];\n    \

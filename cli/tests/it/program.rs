@@ -94,7 +94,7 @@ fn wrong_usage_is_2() {
 }
 
 #[test]
-fn g16_config_check_refuses_unknown_keys_with_a_suggestion() {
+fn config_check_refuses_unknown_keys_with_a_suggestion() {
     let home = Home::new();
     home.check("config check", 0, "the defaults are valid");
     let file = home.path().join("config.toml");

@@ -163,10 +163,10 @@ fn assert_few_chunks_resent(node: &MemoryNode) {
     assert!(twice <= arrivals.len() / 4, "{twice} of {}", arrivals.len());
 }
 
-/// P2, P3: chunks that several paths share travel once, in bodies far below the limit; pushing again
+/// Chunks that several paths share travel once, in bodies far below the limit; pushing again
 /// is one request.
 #[tokio::test(flavor = "multi_thread")]
-async fn p2_p3_a_push_sends_each_chunk_once_and_a_repeat_sends_nothing() {
+async fn a_push_sends_each_chunk_once_and_a_repeat_sends_nothing() {
     let (node, paths) = (MemoryNode::start().await, Paths::mixed());
     push(&node, &paths).await;
     {
@@ -195,10 +195,10 @@ async fn disk_full_takes_precedence_over_a_lost_session() {
     assert_eq!(node.state().requests["push"], 1, "no other session");
 }
 
-/// P5: when the node fills up, complete paths are committed, references first, and the session is
+/// When the node fills up, complete paths are committed, references first, and the session is
 /// closed.
 #[tokio::test(flavor = "multi_thread")]
-async fn p5_complete_paths_are_committed_when_the_node_fills_up() {
+async fn complete_paths_are_committed_when_the_node_fills_up() {
     for count in [1, 5] {
         let mut paths = Paths::new();
         for n in 0..120 {
@@ -221,9 +221,9 @@ async fn p5_complete_paths_are_committed_when_the_node_fills_up() {
     }
 }
 
-/// G7: a push over the cache quota is refused entirely and leaves nothing on the node.
+/// A push over the cache quota is refused entirely and leaves nothing on the node.
 #[tokio::test(flavor = "multi_thread")]
-async fn g7_nothing_is_sent_of_a_push_beyond_the_quota() {
+async fn nothing_is_sent_of_a_push_beyond_the_quota() {
     let mut paths = Paths::new();
     for n in 0..2 {
         paths.add_file(&[], &noise(n, 300_000));
@@ -239,9 +239,9 @@ async fn g7_nothing_is_sent_of_a_push_beyond_the_quota() {
     push(&node, &paths).await;
 }
 
-/// P4: compressible chunks are sent compressed, optionally using a single thread.
+/// Compressible chunks are sent compressed, optionally using a single thread.
 #[tokio::test(flavor = "multi_thread")]
-async fn p4_chunks_travel_compressed() {
+async fn chunks_travel_compressed() {
     let node = MemoryNode::start().await;
     let text: String = (0..2_000_000).map(|n: u32| format!("line {n}\n")).collect();
     let paths = Paths::one_file(text.as_bytes());
@@ -253,9 +253,9 @@ async fn p4_chunks_travel_compressed() {
     assert!(sent < paths.nar_bytes() / 2, "{sent} bytes");
 }
 
-/// P2: one changed file among many.
+/// One changed file among many.
 #[tokio::test(flavor = "multi_thread")]
-async fn p2_a_changed_file_sends_little_and_possession_is_proven() {
+async fn a_changed_file_sends_little_and_possession_is_proven() {
     let node = MemoryNode::start().await;
     let tree = |changed: &'static [u8]| {
         move |root: &Path| {
@@ -273,9 +273,9 @@ async fn p2_a_changed_file_sends_little_and_possession_is_proven() {
     assert!(sent <= 1 << 20, "{sent} bytes sent");
 }
 
-/// P2, P12: the node already has every chunk, so the client only proves possession.
+/// The node already has every chunk, so the client only proves possession.
 #[tokio::test(flavor = "multi_thread")]
-async fn p2_p12_chunks_that_are_there_are_proven_instead_of_sent() {
+async fn chunks_that_are_there_are_proven_instead_of_sent() {
     let (node, paths) = (MemoryNode::start().await, Paths::mixed());
     push(&node, &paths).await;
     node.state().paths.clear();
@@ -284,9 +284,9 @@ async fn p2_p12_chunks_that_are_there_are_proven_instead_of_sent() {
     assert_eq!(node.state().requests.get("chunks"), None);
 }
 
-/// P3: a proxy that lets only small bodies pass.
+/// A proxy that lets only small bodies pass.
 #[tokio::test(flavor = "multi_thread")]
-async fn p3_bodies_keep_to_the_nodes_limit() {
+async fn bodies_keep_to_the_nodes_limit() {
     let node = MemoryNode::with(|faults| faults.body_max = Some(1 << 20)).await;
     push(&node, &Paths::mixed()).await;
     let state = node.state();
@@ -296,9 +296,9 @@ async fn p3_bodies_keep_to_the_nodes_limit() {
     assert!(unanswered <= 1 << 20, "{unanswered} bytes at once");
 }
 
-/// P5: requests are refused, cut off, or carried out and not answered.
+/// Requests are refused, cut off, or carried out and not answered.
 #[tokio::test(flavor = "multi_thread")]
-async fn p5_thirty_percent_faults_do_not_stop_a_push() {
+async fn thirty_percent_faults_do_not_stop_a_push() {
     for seed in 0..4 {
         println!("seed {seed}");
         let node = MemoryNode::with(|faults| (faults.percent, faults.random) = (30, seed)).await;
@@ -306,9 +306,9 @@ async fn p5_thirty_percent_faults_do_not_stop_a_push() {
     }
 }
 
-/// P3: chunks sent before the session was lost are not resent.
+/// Chunks sent before the session was lost are not resent.
 #[tokio::test(flavor = "multi_thread")]
-async fn p3_a_lost_session_is_resumed() {
+async fn a_lost_session_is_resumed() {
     for commits in [0, 1, 3] {
         let node = MemoryNode::with(|faults| faults.lose_sessions_at_commit = Some(commits)).await;
         push(&node, &Paths::mixed()).await;
@@ -316,7 +316,7 @@ async fn p3_a_lost_session_is_resumed() {
     }
 }
 
-/// G8: chunks that the node loses between upload and commit are sent again.
+/// Chunks that the node loses between upload and commit are sent again.
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_chunks_are_sent_again() {
     let node = MemoryNode::with(|faults| faults.lose_chunks = 3).await;
@@ -331,9 +331,9 @@ async fn a_node_that_keeps_losing_chunks_fails_the_path() {
     assert_eq!(seen.failed, [(path(0), reason)]);
 }
 
-/// P5: each path has its own result, and the referrers of a failed path are not published either.
+/// Each path has its own result, and the referrers of a failed path are not published either.
 #[tokio::test(flavor = "multi_thread")]
-async fn p5_failures_are_listed_and_leave_no_dangling_references() {
+async fn failures_are_listed_and_leave_no_dangling_references() {
     let mut paths = Paths::new();
     let good = paths.add_file(&[], b"good");
     let refused = paths.add_file(&[], &noise(1, 3 << 20));
@@ -370,7 +370,7 @@ async fn a_plan_that_is_abandoned_ends_its_session() {
 
 /// A push that is stopped midway leaves nothing running, and the next one goes on from there.
 #[tokio::test(flavor = "multi_thread")]
-async fn p3_a_stopped_push_is_resumed_by_the_next() {
+async fn a_stopped_push_is_resumed_by_the_next() {
     let (node, paths) = (MemoryNode::start().await, Paths::mixed());
     let (plan, options) = (plan(&node, &paths).await.unwrap(), jobs(1));
     let push_some = async {
@@ -386,10 +386,10 @@ async fn p3_a_stopped_push_is_resumed_by_the_next() {
     assert_few_chunks_resent(&node);
 }
 
-/// P3: a closure of more paths than one plan may have is planned in parts, in one session, and a
+/// A closure of more paths than one plan may have is planned in parts, in one session, and a
 /// chunk list that is longer than a body is sent in parts.
 #[tokio::test]
-async fn p3_neither_closure_nor_chunk_list_is_limited_by_a_body() {
+async fn neither_closure_nor_chunk_list_is_limited_by_a_body() {
     let node = MemoryNode::start().await;
     let mut paths = Paths::one_file(b"x");
     let one = paths.paths[0].clone();
@@ -451,9 +451,9 @@ async fn unannounceable_paths_are_reported_without_failing() {
     }
 }
 
-/// S12: a push includes one compressed log per derivation and a debug info index.
+/// A push includes one compressed log per derivation and a debug info index.
 #[tokio::test(flavor = "multi_thread")]
-async fn s12_logs_and_debug_info_are_pushed() {
+async fn logs_and_debug_info_are_pushed() {
     let dir = tempfile::tempdir().unwrap();
     let (paths, logs) = with_log_and_debug_info(dir.path());
     let debug_info = format!("/main/debuginfo/ab{}.debug", "0".repeat(38));
@@ -479,9 +479,9 @@ async fn s12_logs_and_debug_info_are_pushed() {
     }
 }
 
-/// S12: a refused log is reported once.
+/// A refused log is reported once.
 #[tokio::test(flavor = "multi_thread")]
-async fn s12_a_refused_log_fails_no_path() {
+async fn a_refused_log_fails_no_path() {
     let dir = tempfile::tempdir().unwrap();
     let (paths, logs) = with_log_and_debug_info(dir.path());
     let node = MemoryNode::with(|faults| faults.refuse_objects = true).await;

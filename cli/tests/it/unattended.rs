@@ -119,9 +119,9 @@ fn has<'a>(path: &'a StorePath) -> impl Fn(&MemoryNode) -> bool + 'a {
     |node| node.state().paths.contains_key(path.hash())
 }
 
-/// P8: failed paths are retried whatever the cause. Attic drops them (its defect A9).
+/// Failed paths are retried whatever the cause. Attic drops them.
 #[tokio::test(flavor = "multi_thread")]
-async fn p8_new_paths_are_pushed_and_failures_retried() {
+async fn new_paths_are_pushed_and_failures_retried() {
     let refused = numbered(2);
     let node = MemoryNode::with(|faults| faults.reject = [*refused.hash()].into()).await;
     let user = User::new(&node);
@@ -184,10 +184,10 @@ fn a_tilde_in_the_queue_variable_is_the_home_directory() {
     assert_eq!(elsewhere.path().read_dir().unwrap().count(), 0);
 }
 
-/// P8: a million paths a day grow the watcher by at most 50 MiB. Nothing depends on the clock, so a
+/// A million paths a day grow the watcher by at most 50 MiB. Nothing depends on the clock, so a
 /// day runs in a minute with `ATTIC_NODE_TEST_LARGE=1`. By default a fifth of a day runs.
 #[tokio::test(flavor = "multi_thread")]
-async fn p8_a_million_paths_leave_no_trace_in_memory() {
+async fn a_million_paths_leave_no_trace_in_memory() {
     let large = std::env::var("ATTIC_NODE_TEST_LARGE").is_ok_and(|value| value == "1");
     let bursts = if large { DAY / BURST } else { DAY / BURST / 5 };
     let known = NarHash::of(b"known");
@@ -225,9 +225,9 @@ const DAY: u64 = 1_000_000;
 /// Three bursts fit in the kernel's event queue.
 const BURST: u64 = 5_000;
 
-/// P8: the watcher's backlog overflows while the node is down.
+/// The watcher's backlog overflows while the node is down.
 #[tokio::test(flavor = "multi_thread")]
-async fn p8_a_rescan_finds_paths_lost_to_overflow() {
+async fn a_rescan_finds_paths_lost_to_overflow() {
     let known = NarHash::of(b"known");
     let node = MemoryNode::start().await;
     let user = User::new(&node);
@@ -240,9 +240,9 @@ async fn p8_a_rescan_finds_paths_lost_to_overflow() {
     until(&node, "it is found", has(&path)).await;
 }
 
-/// P9: whatever is wrong, Nix goes on building.
+/// Whatever is wrong, Nix goes on building.
 #[tokio::test(flavor = "multi_thread")]
-async fn p9_the_hook_reports_errors_but_always_exits_0() {
+async fn the_hook_reports_errors_but_always_exits_0() {
     let node = MemoryNode::start().await;
     let user = User::new(&node);
     let check = |mut command: Command, wanted: &str| check(&mut command, 0, &[wanted]);
@@ -279,9 +279,9 @@ async fn p9_the_hook_reports_errors_but_always_exits_0() {
     assert_eq!(mode & 0o777, 0o700, "it is its owner's alone");
 }
 
-/// P9: `queue flush --wait` is the last step of a CI job.
+/// `queue flush --wait` is the last step of a CI job.
 #[tokio::test(flavor = "multi_thread")]
-async fn p9_flush_pushes_the_queue_and_reports_failures() {
+async fn flush_pushes_the_queue_and_reports_failures() {
     let node = MemoryNode::start().await;
     let user = User::new(&node);
     let flush = |line, code, messages: &[&str]| check(&mut user.pushing(line), code, messages);
@@ -312,9 +312,9 @@ async fn p9_flush_pushes_the_queue_and_reports_failures() {
     assert!(user.queued().is_empty());
 }
 
-/// P9: whichever side is killed at whatever moment, a path whose hook ended is pushed.
+/// Whichever side is killed at whatever moment, a path whose hook ended is pushed.
 #[tokio::test(flavor = "multi_thread")]
-async fn p9_the_queue_survives_kills_of_hooks_and_workers() {
+async fn the_queue_survives_kills_of_hooks_and_workers() {
     let kills = std::env::var("ATTIC_NODE_TEST_KILLS").map_or(20, |text| text.parse().unwrap());
     let node = MemoryNode::start().await;
     let user = User::new(&node);
@@ -348,9 +348,9 @@ async fn p9_the_queue_survives_kills_of_hooks_and_workers() {
     assert!(user.queued().is_empty());
 }
 
-/// P9: an idle worker picks up new entries, and two workers do not conflict.
+/// An idle worker picks up new entries, and two workers do not conflict.
 #[tokio::test(flavor = "multi_thread")]
-async fn p9_a_worker_pushes_newly_queued_paths() {
+async fn a_worker_pushes_newly_queued_paths() {
     let node = MemoryNode::start().await;
     let user = User::new(&node);
     let workers = [user.start("queue run main"), user.start("queue run main")];

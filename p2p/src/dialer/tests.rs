@@ -93,7 +93,7 @@ fn a_lost_peer_is_dialed_again_within_a_second() {
 
 /// After a ten-minute partition, peers are retried within seconds, or immediately once one returns.
 #[test]
-fn c9_lost_peers_are_found_soon_after_a_partition_heals() {
+fn lost_peers_are_found_soon_after_a_partition_heals() {
     let (mut dialer, now) = having_lost(4);
     // A node that was never connected.
     dialer.add(now, &named(1, node(5)), Origin::Remembered);

@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn c7_only_the_cluster_key_opens_an_escrow() {
+    fn only_the_cluster_key_opens_an_escrow() {
         let (cluster, genesis) = (cluster(), genesis(SEED));
         let grant = put_into_escrow(&SEED, &genesis, 5, &cluster, [6; 32]).unwrap();
         let found = open_escrow(&grant, &key(), cluster.cluster_id()).unwrap();
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn c7_a_public_cache_has_no_key_to_be_read_with() {
+    fn a_public_cache_has_no_key_to_be_read_with() {
         let (cluster, genesis) = (cluster(), genesis(SEED));
         let grant = put_into_escrow(&SEED, &genesis, 0, &cluster, [6; 32]).unwrap();
         let found = open_escrow(&grant, &key(), cluster.cluster_id()).unwrap();
@@ -119,7 +119,7 @@ mod tests {
 
     /// Accepting a wrong owner key would lose the cache.
     #[test]
-    fn c7_escrow_with_a_wrong_owner_key_is_refused() {
+    fn escrow_with_a_wrong_owner_key_is_refused() {
         let (cluster, thief) = (cluster(), [5; 32]);
         let opens = |grant| open_escrow(grant, &key(), cluster.cluster_id()).is_some();
         let foreign = put_into_escrow(&thief, &genesis(SEED), 1, &cluster, [6; 32]).unwrap();

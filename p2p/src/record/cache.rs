@@ -122,9 +122,9 @@ mod tests {
     use super::*;
     use crate::identity::Identity;
 
-    /// G4: the encoding is compatible with older versions in both directions.
+    /// The encoding is compatible with older versions in both directions.
     #[test]
-    fn g4_keep_references_encoding_is_backward_compatible() {
+    fn keep_references_encoding_is_backward_compatible() {
         let owner = Identity::from_seed([1; 32]);
         let config = |keep_references: bool| CacheConfig {
             genesis: CacheGenesis {

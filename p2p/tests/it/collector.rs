@@ -1218,13 +1218,13 @@ mod walks {
     }
 
     #[test]
-    fn g5_a_thousand_random_schedules_lose_nothing_and_leak_nothing() {
+    fn a_thousand_random_schedules_lose_nothing_and_leak_nothing() {
         walk_all(1_000, 300);
     }
 
     #[test]
     #[ignore = "takes minutes"]
-    fn g5_ten_thousand_long_random_schedules_lose_nothing_and_leak_nothing() {
+    fn ten_thousand_long_random_schedules_lose_nothing_and_leak_nothing() {
         walk_all(10_000, 1_000);
     }
 

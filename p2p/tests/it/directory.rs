@@ -181,9 +181,9 @@ fn path_counts_as_removed_until_republished() {
     assert!(!is_removed(&[&writer, &other], 7), "published again");
 }
 
-/// P15: a key change on a node that missed a removal does not restore the path.
+/// A key change on a node that missed a removal does not restore the path.
 #[test]
-fn p15_renewals_of_removed_records_are_found() {
+fn renewals_of_removed_records_are_found() {
     let (mut one, mut two) = (CLUSTER.writer(1), CLUSTER.writer(2));
     let pushed = [one.next_dot(), two.next_dot()];
     one.append(&[Record::Path(CLUSTER.path(7)), CLUSTER.config(1)]);
@@ -224,9 +224,9 @@ fn p15_renewals_of_removed_records_are_found() {
     assert_eq!(stale_renewals(&[&one, &two, &other]), []);
 }
 
-/// G3: access times are merged as a maximum.
+/// Access times are merged as a maximum.
 #[test]
-fn g3_last_use_is_the_latest_report() {
+fn last_use_is_the_latest_report() {
     let (mut writer, mut other) = (CLUSTER.writer(1), CLUSTER.writer(2));
     let pushed = PathRecord {
         used_at: UnixTime(7_000),
@@ -308,9 +308,8 @@ fn a_checkpoint_drops_touches_whose_time_is_over() {
     assert_eq!(touches(Some(u64::MAX), over + 1), 1);
 }
 
-/// G4
 #[test]
-fn g4_a_pin_counts_until_it_is_withdrawn_and_that_is_remembered() {
+fn a_pin_counts_until_it_is_withdrawn_and_that_is_remembered() {
     let (mut one, mut two) = (CLUSTER.writer(1), CLUSTER.writer(2));
     one.append(&[CLUSTER.config(1)]);
     let pin = Pin {
@@ -457,9 +456,9 @@ fn only_a_keeper_declares_a_record_durable() {
     assert_eq!(durable(&fold), [false, false], "taken out");
 }
 
-/// G5: an unreceived or unreadable record does not count as dead.
+/// An unreceived or unreadable record does not count as dead.
 #[test]
-fn g5_a_record_is_dead_only_when_that_is_certain() {
+fn a_record_is_dead_only_when_that_is_certain() {
     let (mut one, mut two) = (CLUSTER.writer(1), CLUSTER.writer(2));
     one.append(&[CLUSTER.config(1)]);
     let first = one.next_dot();
@@ -497,7 +496,7 @@ fn g5_a_record_is_dead_only_when_that_is_certain() {
 
 /// A record dropped by a checkpoint is dead, whether or not the node had received it.
 #[test]
-fn g5_records_dropped_by_a_checkpoint_are_dead() {
+fn records_dropped_by_a_checkpoint_are_dead() {
     let writer = checkpointed();
     let late = fold(&[&writer]);
     let mut early = fold(&[]);
@@ -700,7 +699,7 @@ fn node_has_left_until_its_next_certificate() {
 }
 
 #[test]
-fn c12_token_revokers_are_tracked_across_checkpoints() {
+fn token_revokers_are_tracked_across_checkpoints() {
     let (mut one, mut two) = (CLUSTER.writer(1), CLUSTER.writer(2));
     let revoked = |at| {
         let mark = [7; 16];

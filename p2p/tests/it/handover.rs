@@ -289,10 +289,10 @@ fn check(mutant: Option<Mutant>, asks: u8) -> (Option<String>, usize) {
     (failed, checker.unique_state_count())
 }
 
-/// G7: through any requests, responses, crashes and departures, some holder is bound to keep the
+/// Through any requests, responses, crashes and departures, some holder is bound to keep the
 /// path.
 #[test]
-fn g7_a_holder_is_always_bound_to_keep_the_last_copy() {
+fn a_holder_is_always_bound_to_keep_the_last_copy() {
     let (failed, states) = check(None, 3);
     println!("{states} states");
     assert_eq!(failed, None);
@@ -301,14 +301,14 @@ fn g7_a_holder_is_always_bound_to_keep_the_last_copy() {
 
 #[test]
 #[ignore = "half a minute"]
-fn g7_somebody_is_bound_however_often_it_is_asked() {
+fn somebody_is_bound_however_often_it_is_asked() {
     let (failed, states) = check(None, 4);
     println!("{states} states");
     assert_eq!(failed, None);
 }
 
 #[test]
-fn g7_every_broken_rule_of_promises_is_caught() {
+fn every_broken_rule_of_promises_is_caught() {
     for mutant in [
         Mutant::PromisesWhatLeaves,
         Mutant::LetsGoWhenItAsks,

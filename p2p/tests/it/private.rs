@@ -1,4 +1,4 @@
-//! C10: private caches on nodes that have the keys, lack them, or receive them later.
+//! Private caches on nodes that have the keys, lack them, or receive them later.
 
 use std::sync::Arc;
 
@@ -116,7 +116,7 @@ fn check_reader(node: &Node, cluster: &Cluster, writer: &Writer) {
 }
 
 #[test]
-fn c10_readers_see_a_private_cache_and_others_see_none() {
+fn readers_see_a_private_cache_and_others_see_none() {
     let cluster = Cluster::new();
     let writer = private_log(&cluster);
     let reader = Node::with_keys(&cluster, 1).take_all(&[&writer]);
@@ -136,7 +136,7 @@ fn c10_readers_see_a_private_cache_and_others_see_none() {
 /// A republished private path survives the removal of its earlier record. Nodes without the key get
 /// the same digest.
 #[test]
-fn c10_removal_spares_a_republished_sealed_path() {
+fn removal_spares_a_republished_sealed_path() {
     let cluster = Cluster::new();
     let (mut one, mut two) = (cluster.writer(1), cluster.writer(2));
     let (keyring, cache) = (cluster.keyring(1), cluster.cache());
@@ -160,7 +160,7 @@ fn c10_removal_spares_a_republished_sealed_path() {
 /// Sealed caches must not use up an author's quota of public caches, or nodes with and without keys
 /// would disagree.
 #[test]
-fn c10_many_private_caches_do_not_affect_public_state() {
+fn many_private_caches_do_not_affect_public_state() {
     let cluster = Cluster::new();
     let mut keyring = Keyring::new(cluster.genesis.cluster_id());
     let mut writer = cluster.writer(1);
@@ -184,7 +184,7 @@ fn c10_many_private_caches_do_not_affect_public_state() {
 }
 
 #[test]
-fn c10_an_outsiders_log_has_no_name_and_no_hash() {
+fn an_outsiders_log_has_no_name_and_no_hash() {
     let cluster = Cluster::new();
     let writer = private_log(&cluster);
     let path = cluster.path(7);
@@ -215,7 +215,7 @@ fn c10_an_outsiders_log_has_no_name_and_no_hash() {
 }
 
 #[test]
-fn c10_late_key_opens_earlier_records() {
+fn late_key_opens_earlier_records() {
     let cluster = Cluster::new();
     let writer = private_log(&cluster);
     let mut late = Node::new(&cluster).take_all(&[&writer]);
@@ -232,7 +232,7 @@ fn c10_late_key_opens_earlier_records() {
 }
 
 #[test]
-fn c10_later_epoch_opens_earlier_epochs() {
+fn later_epoch_opens_earlier_epochs() {
     let cluster = Cluster::new();
     let mut writer = private_log(&cluster);
     let (second, cache) = (cluster.keyring(2), cluster.cache());
@@ -250,7 +250,7 @@ fn c10_later_epoch_opens_earlier_epochs() {
 }
 
 #[test]
-fn c10_sealed_record_is_invalid_in_another_log() {
+fn sealed_record_is_invalid_in_another_log() {
     let cluster = Cluster::new();
     let writer = private_log(&cluster);
     let entries: Vec<Record> = writer.segments[1]
@@ -267,7 +267,7 @@ fn c10_sealed_record_is_invalid_in_another_log() {
 }
 
 #[test]
-fn c10_sealed_record_must_concern_its_private_cache() {
+fn sealed_record_must_concern_its_private_cache() {
     let cluster = Cluster::new();
     let mut writer = cluster.writer(1);
     let grant = cluster.read_grant(2, 1, cluster.owner());
@@ -281,7 +281,7 @@ fn c10_sealed_record_must_concern_its_private_cache() {
 }
 
 #[test]
-fn c10_reader_ignores_forged_grants() {
+fn reader_ignores_forged_grants() {
     let cluster = Cluster::new();
     let mut owner = private_log(&cluster);
     owner.append(&[cluster.read_grant(2, 1, cluster.owner())]);
@@ -316,7 +316,7 @@ fn c10_reader_ignores_forged_grants() {
 /// Only the owner's escrow record counts. It survives the loss of all nodes once a keeper declares
 /// it durable.
 #[test]
-fn c7_only_the_owner_can_escrow_a_cache() {
+fn only_the_owner_can_escrow_a_cache() {
     let cluster = Cluster::new();
     let mut owner = private_log(&cluster);
     let dot = owner.next_dot();
@@ -339,7 +339,7 @@ fn c7_only_the_owner_can_escrow_a_cache() {
 }
 
 #[test]
-fn c10_node_without_key_restates_removals_of_sealed_records() {
+fn node_without_key_restates_removals_of_sealed_records() {
     let cluster = Cluster::new();
     let writer = private_log(&cluster);
     let mut remover = cluster.writer(2);
@@ -406,7 +406,7 @@ proptest! {
 
     /// A checkpoint changes nothing, for readers and for others; and when a key comes does not matter.
     #[test]
-    fn c10_checkpoints_and_late_keys_change_nothing(
+    fn checkpoints_and_late_keys_change_nothing(
         deeds in proptest::collection::vec(deed(), 1..40),
     ) {
         let cluster = Cluster::new();

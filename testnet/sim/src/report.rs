@@ -63,9 +63,8 @@ pub fn html(scenario: &Scenario, outcomes: &[Outcome]) -> String {
     let name = escape(&scenario.name);
     let mut page = format!(
         "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\"><title>{name}</title>\
-         <style>{STYLE}</style></head><body>\n<h1>{name}</h1>\n<p>{}</p>\n<p>Shows: {}.</p>\n",
-        escape(&scenario.about),
-        escape(&scenario.shows.join(", "))
+         <style>{STYLE}</style></head><body>\n<h1>{name}</h1>\n<p>{}</p>\n",
+        escape(&scenario.about)
     );
     page.push_str(&runs(outcomes));
     page.push_str(&figure_rows(outcomes));

@@ -93,9 +93,6 @@ pub struct Scenario {
     pub name: String,
     /// A one-sentence description.
     pub about: String,
-    /// Rows and figures of the design that it shows.
-    #[serde(default)]
-    pub shows: Vec<String>,
     pub(crate) cluster: Cluster,
     #[serde(default)]
     pub(crate) network: Weather,

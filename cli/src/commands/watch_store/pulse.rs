@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn p8_metrics_use_the_textfile_format() {
+    fn metrics_use_the_textfile_format() {
         let standing = Standing {
             now: 1_789_000_015,
             pushed_until: 1_789_000_000,

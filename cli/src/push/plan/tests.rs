@@ -54,9 +54,9 @@ fn verdicts(paths: &[LocalPath], session: &PushSession, ignore_upstream: bool) -
 
 const SEND: Verdict = Verdict::Send { unproven: None };
 
-/// P7: a signature counts when the key made it, not when it bears the key's name.
+/// A signature counts when the key made it, not when it bears the key's name.
 #[test]
-fn p7_only_a_signature_that_verifies_is_upstream() {
+fn only_a_signature_that_verifies_is_upstream() {
     let upstream = SecretKey::generate("cache.nixos.org-1", [1; 32]).unwrap();
     let impostor = SecretKey::generate("cache.nixos.org-1", [2; 32]).unwrap();
     let stranger = SecretKey::generate("stranger", [3; 32]).unwrap();
@@ -84,7 +84,7 @@ fn p7_only_a_signature_that_verifies_is_upstream() {
 
 /// Attic knows upstream keys by their names alone.
 #[test]
-fn p7_upstream_key_names_match_without_a_public_key() {
+fn upstream_key_names_match_without_a_public_key() {
     let named = SecretKey::generate("named", [1; 32]).unwrap();
     let key = "named".to_owned();
     let mut session = session(&[1, 2], &[]);
@@ -96,7 +96,7 @@ fn p7_upstream_key_names_match_without_a_public_key() {
 }
 
 #[test]
-fn p7_cache_everything_overrules_the_keys() {
+fn cache_everything_overrules_the_keys() {
     let upstream = SecretKey::generate("up", [1; 32]).unwrap();
     let mut session = session(&[1], &[&upstream]);
     session.cache_everything = true;

@@ -85,6 +85,5 @@ fn every_scenario_parses_and_is_described() {
     assert!(all.len() >= 19, "{} scenarios", all.len());
     for scenario in all {
         assert!(!scenario.about.is_empty(), "{}", scenario.name);
-        assert!(!scenario.shows.is_empty(), "{}", scenario.name);
     }
 }

@@ -172,7 +172,7 @@ impl World {
         if !right {
             host.store.wrong.insert((thing, chunk));
             let what = format!("takes other bytes for chunk {chunk} of thing {thing}");
-            self.violated("I4", Some(at), what);
+            self.violated("verified", Some(at), what);
         }
         self.note(Note::Chunk, [at as u64, from as u64, chunk.into()]);
         let event = fetch::Event::Arrived {

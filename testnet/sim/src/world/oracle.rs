@@ -3,10 +3,10 @@
 //!
 //! | claim | |
 //! |---|---|
-//! | I3 | a path is served only with a signature of its cache |
-//! | I4 | no chunk is accepted with wrong contents |
-//! | I5 | removed paths do not reappear; no view of a log regresses |
-//! | L2 | hosts with the same logs have the same state |
+//! | signed | a path is served only with a signature of its cache |
+//! | verified | no chunk is accepted with wrong contents |
+//! | monotonic | removed paths do not reappear; no view of a log regresses |
+//! | convergent | hosts with the same logs have the same state |
 //! | revoked | no messages go to or from a node known to be revoked, and its later records are ignored |
 //! | honest | no honest node is blamed, quarantined or has its own records rejected |
 //! | bounds | everything that peers can fill has a bound |
@@ -76,7 +76,7 @@ impl World {
         self.hosts[at].manner.is_honest() && !self.oracle.revoked.contains_key(&at)
     }
 
-    /// I5: a host's logs never become shorter.
+    /// A host's logs never become shorter.
     pub(crate) fn oracle_view(&mut self, at: Index) {
         let host = &self.hosts[at];
         let Some(directory) = host.directory() else {
@@ -94,21 +94,25 @@ impl World {
             *floor = seq;
         }
         for what in shorter {
-            self.violated("I5", Some(at), what);
+            self.violated("monotonic", Some(at), what);
         }
     }
 
-    /// I3 and I5: a host serves only authentic paths that it does not know to be removed.
+    /// A host serves only authentic paths that it does not know to be removed.
     pub(crate) fn oracle_shown(&mut self, at: Index, hash: StorePathHash) {
         if !self.hosts[at].manner.is_honest() {
             return;
         }
         let Some(thing) = self.content.by_hash(&hash) else {
-            return self.violated("I3", Some(at), format!("shows {hash}, which nobody pushed"));
+            return self.violated(
+                "signed",
+                Some(at),
+                format!("shows {hash}, which nobody pushed"),
+            );
         };
         if self.is_gone_for(at, thing) {
             let what = format!("shows thing {thing}, which it knows removed");
-            self.violated("I5", Some(at), what);
+            self.violated("monotonic", Some(at), what);
         }
         let Some(replica) = &self.hosts[at].replica else {
             return;
@@ -120,7 +124,7 @@ impl World {
             && path != self.content.things[thing].path
         {
             let what = format!("shows thing {thing} with another content than was pushed");
-            self.violated("I3", Some(at), what);
+            self.violated("signed", Some(at), what);
         }
     }
 
@@ -251,7 +255,7 @@ impl World {
                     && self.is_gone_for(at, thing)
                 {
                     let what = format!("still shows thing {thing}, which it knows removed");
-                    self.violated("I5", Some(at), what);
+                    self.violated("monotonic", Some(at), what);
                 }
             }
         }
@@ -270,7 +274,7 @@ impl World {
         }
         for (at, other) in differing {
             let what = format!("has the logs of {other} and another state");
-            self.violated("L2", Some(at), what);
+            self.violated("convergent", Some(at), what);
         }
     }
 

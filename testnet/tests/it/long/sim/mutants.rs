@@ -27,17 +27,17 @@ fn is_caught(mutant: Mutant, scenario: &str, claims: &[&str]) {
 
 #[test]
 fn skipping_chunk_verification_is_caught() {
-    is_caught(Mutant::AcceptsWrongBytes, "byzantine-bytes", &["I4"]);
+    is_caught(Mutant::AcceptsWrongBytes, "byzantine-bytes", &["verified"]);
 }
 
 #[test]
 fn skipping_signature_checks_is_caught() {
-    is_caught(Mutant::BelievesAnyRecord, "byzantine-records", &["I3"]);
+    is_caught(Mutant::BelievesAnyRecord, "byzantine-records", &["signed"]);
 }
 
 #[test]
 fn forgetting_removals_is_caught() {
-    is_caught(Mutant::ForgetsRemovals, "crash-restart", &["I5"]);
+    is_caught(Mutant::ForgetsRemovals, "crash-restart", &["monotonic"]);
 }
 
 #[test]
@@ -57,7 +57,7 @@ fn writing_before_log_sync_is_caught() {
 
 #[test]
 fn starting_from_an_old_view_is_caught() {
-    is_caught(Mutant::StartsFromOldView, "crash-restart", &["I5"]);
+    is_caught(Mutant::StartsFromOldView, "crash-restart", &["monotonic"]);
 }
 
 #[test]
@@ -67,7 +67,7 @@ fn unbounded_gossip_memory_is_caught() {
 
 #[test]
 fn folding_by_arrival_order_is_caught() {
-    is_caught(Mutant::FoldsByArrival, "convergence", &["L2"]);
+    is_caught(Mutant::FoldsByArrival, "convergence", &["convergent"]);
 }
 
 #[test]
