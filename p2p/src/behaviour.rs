@@ -1,4 +1,4 @@
-//! The protocols of the mesh and their settings.
+//! The protocols of the cluster and their settings.
 
 use std::error::Error;
 use std::hash::{BuildHasher, RandomState};

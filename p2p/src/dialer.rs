@@ -26,31 +26,31 @@ pub const ADDRESS_LEN_MAX: usize = 128;
 const DIALS_MAX: usize = 16;
 
 /// The initial backoff. Doubles with each further failure.
-const PAUSE_FIRST: Duration = Duration::from_secs(1);
+const BACKOFF_FIRST: Duration = Duration::from_secs(1);
 /// Maximum backoff by time since the last connection closed. Partitions usually heal, and only a
-/// dial detects that. Other targets use `PAUSE_MAX`.
-const PAUSES_MAX: [(Duration, Duration); 2] = [
-    (Duration::from_secs(3600), PAUSE_LOST_MAX),
+/// dial detects that. Other targets use `BACKOFF_MAX`.
+const BACKOFF_CAPS: [(Duration, Duration); 2] = [
+    (Duration::from_secs(3600), BACKOFF_LOST_MAX),
     (Duration::from_secs(24 * 3600), Duration::from_secs(60)),
 ];
 /// Maximum backoff for a peer that was connected within the last hour. It is raised when many peers
 /// are unreachable, to leave room for other dials.
-pub const PAUSE_LOST_MAX: Duration = Duration::from_secs(6);
+pub const BACKOFF_LOST_MAX: Duration = Duration::from_secs(6);
 /// The backoff cap is at least this much per lost peer, to leave room for other dials.
-const LOST_PAUSE: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(5 * 60);
+const BACKOFF_PER_LOST_PEER: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(5 * 60);
 /// The backoff after a refusal, which only an operator can resolve.
-const PAUSE_REFUSED: Duration = Duration::from_secs(60);
+const BACKOFF_REFUSED: Duration = Duration::from_secs(60);
 /// A peer that returns after this many failures suggests that a partition healed.
 const FAILURES_LOST: u32 = 3;
 /// Maximum jitter of the first dials after a change, so that nodes do not all dial at once.
-const SPREAD: Duration = Duration::from_millis(250);
+const JITTER_MAX: Duration = Duration::from_millis(250);
 /// Extra delay for one of two nodes that discover each other, so that only the other dials.
-const COURTESY: Duration = Duration::from_millis(500);
+const TIE_BREAK_DELAY: Duration = Duration::from_millis(500);
 
 /// Burst size and interval for dialing unverified addresses.
-const STRANGERS_AT_ONCE: u32 = 32;
-const STRANGER_PAUSE: Duration = Duration::from_millis(100);
+const UNVERIFIED_AT_ONCE: u32 = 32;
+const UNVERIFIED_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How an address became known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,7 +97,7 @@ pub(crate) struct Dialer {
     seed: u64,
     targets: BTreeMap<Target, Entry>,
     /// The last time slot assigned to an unverified address.
-    strangers_until: Option<Instant>,
+    unverified_until: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -132,7 +132,7 @@ impl Dialer {
             me,
             seed,
             targets: BTreeMap::new(),
-            strangers_until: None,
+            unverified_until: None,
         }
     }
 
@@ -204,14 +204,15 @@ impl Dialer {
         }
         if was_lost {
             for (target, entry) in &mut self.targets {
-                entry.advance(now + jitter(self.seed, target, 0, SPREAD));
+                entry.advance(now + jitter(self.seed, target, 0, JITTER_MAX));
             }
         }
     }
 
     /// The last connection to `node` is gone.
     pub(crate) fn disconnected(&mut self, now: Instant, node: NodeId) {
-        let delay = PAUSE_FIRST.mul_f64(0.5) + jitter(self.seed, &Target::Node(node), 0, SPREAD);
+        let delay =
+            BACKOFF_FIRST.mul_f64(0.5) + jitter(self.seed, &Target::Node(node), 0, JITTER_MAX);
         for entry in self.targets.values_mut() {
             if entry.state == State::Connected(node) {
                 entry.state = State::Waiting(now + delay);
@@ -234,7 +235,7 @@ impl Dialer {
     pub(crate) fn network_changed(&mut self, now: Instant) {
         for (target, entry) in &mut self.targets {
             if let State::Waiting(at) = &mut entry.state {
-                *at = (now + jitter(self.seed, target, 0, SPREAD)).min(*at);
+                *at = (now + jitter(self.seed, target, 0, JITTER_MAX)).min(*at);
                 (entry.failures, entry.refused) = (0, false);
             }
         }
@@ -295,13 +296,13 @@ impl Dialer {
             (entry.failures, entry.refused) = (0, refused);
         }
         entry.failures = entry.failures.saturating_add(1);
-        let crowd = LOST_PAUSE * lost_count;
+        let for_lost_peers = BACKOFF_PER_LOST_PEER * lost_count;
         let ago = entry.lost.map(|lost| now.saturating_duration_since(lost));
-        let of_lost = |ago| PAUSES_MAX.iter().find(|(within, _)| ago < *within);
+        let of_lost = |ago| BACKOFF_CAPS.iter().find(|(within, _)| ago < *within);
         let (first, max) = match ago.and_then(of_lost) {
-            _ if refused => (PAUSE_REFUSED, PAUSE_MAX),
-            Some((_, max)) => (PAUSE_FIRST, crowd.clamp(*max, PAUSE_MAX)),
-            None => (PAUSE_FIRST, PAUSE_MAX),
+            _ if refused => (BACKOFF_REFUSED, BACKOFF_MAX),
+            Some((_, max)) => (BACKOFF_FIRST, for_lost_peers.clamp(*max, BACKOFF_MAX)),
+            None => (BACKOFF_FIRST, BACKOFF_MAX),
         };
         let doublings = (entry.failures - 1).min(DOUBLINGS_MAX);
         let pause = first.saturating_mul(1 << doublings).min(max);
@@ -325,28 +326,28 @@ impl Dialer {
         worst.is_some_and(|target| self.targets.remove(&target).is_some())
     }
 
-    /// The next time slot for an unverified address: [`STRANGERS_AT_ONCE`] now, then one per
-    /// [`STRANGER_PAUSE`]. Any host on the network can announce fake nodes.
-    fn turn_of_stranger(&mut self, now: Instant) -> Instant {
-        let earliest = now.checked_sub(STRANGER_PAUSE * STRANGERS_AT_ONCE);
-        let until = self.strangers_until.max(earliest).unwrap_or(now);
+    /// The next time slot for an unverified address: [`UNVERIFIED_AT_ONCE`] now, then one per
+    /// [`UNVERIFIED_INTERVAL`]. Any host on the network can announce fake nodes.
+    fn next_unverified_slot(&mut self, now: Instant) -> Instant {
+        let earliest = now.checked_sub(UNVERIFIED_INTERVAL * UNVERIFIED_AT_ONCE);
+        let until = self.unverified_until.max(earliest).unwrap_or(now);
         // At most `TARGETS_MAX` targets are waiting.
-        let latest = now + STRANGER_PAUSE * TARGETS_MAX as u32;
-        let turn = latest.min(until + STRANGER_PAUSE);
-        self.strangers_until = Some(turn);
+        let latest = now + UNVERIFIED_INTERVAL * TARGETS_MAX as u32;
+        let turn = latest.min(until + UNVERIFIED_INTERVAL);
+        self.unverified_until = Some(turn);
         turn
     }
 
     /// When to dial an address that has just been added or discovered again.
     fn first_dial(&mut self, now: Instant, target: &Target, origin: Origin) -> Instant {
-        let soon = now + jitter(self.seed, target, 0, SPREAD);
+        let soon = now + jitter(self.seed, target, 0, JITTER_MAX);
         match (origin, target) {
             (Origin::Configured, _) => now,
             (Origin::Remembered, _) => soon,
             (_, Target::Node(node)) if *node < self.me => {
-                self.turn_of_stranger(now).max(soon + COURTESY)
+                self.next_unverified_slot(now).max(soon + TIE_BREAK_DELAY)
             }
-            _ => self.turn_of_stranger(now).max(soon),
+            _ => self.next_unverified_slot(now).max(soon),
         }
     }
 }

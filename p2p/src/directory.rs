@@ -24,7 +24,7 @@ use std::sync::{Arc, Mutex};
 use attic_store::StorePathHash;
 
 pub use crate::directory::check::Refused;
-pub use crate::directory::digest::{SHARDS, TERMS};
+pub use crate::directory::digest::{FOLD_VERSION, SHARDS};
 pub use crate::directory::fold::Folded;
 pub use crate::directory::live::{Live, LiveRecord};
 pub use crate::directory::query::{CacheView, PinView, fallback_names};
@@ -33,8 +33,8 @@ pub use crate::directory::uses::{PathUse, StaleRenewal};
 use crate::directory::author::Author;
 use crate::directory::fold::Changes;
 use crate::directory::holders::Holders;
-use crate::directory::spot::Spot;
-use crate::directory::statements::{Sticky, Versions};
+use crate::directory::position::Position;
+use crate::directory::statements::{Permanent, Versions};
 use crate::directory::table::Table;
 use crate::directory::uses::TouchRow;
 use crate::ids::{CacheId, ClusterId, Dot, NodeId};
@@ -54,8 +54,8 @@ mod fold;
 mod holders;
 mod live;
 mod parts;
+mod position;
 mod query;
-mod spot;
 mod statements;
 mod table;
 mod tokens;
@@ -67,8 +67,8 @@ pub struct Directory {
     genesis: Genesis,
     cluster: ClusterId,
     unseal: Arc<dyn Unseal>,
-    nodes: Numbers<NodeId>,
-    cache_numbers: Numbers<CacheId>,
+    nodes: Interner<NodeId>,
+    cache_numbers: Interner<CacheId>,
     authors: BTreeMap<u16, Author>,
     paths: Table<PathRow>,
     by_nar: Table<NarRow>,
@@ -84,9 +84,9 @@ pub struct Directory {
     caches: Versions<CacheId, Signed<CacheConfig>>,
     /// Each grant with the dot of its record.
     grants: Versions<(CacheId, NodeId, Right), (Signed<Grant>, Dot)>,
-    pins: BTreeMap<(u16, Spot), Pin>,
-    forks: Sticky<NodeId, ForkProof>,
-    revocations: Sticky<(Subject, [u8; 32]), Signed<Revocation>>,
+    pins: BTreeMap<(u16, Position), Pin>,
+    forks: Permanent<NodeId, ForkProof>,
+    revocations: Permanent<(Subject, [u8; 32]), Signed<Revocation>>,
     /// Set when a new revocation or fork may require removing a log.
     has_new_cut: bool,
     /// Nodes whose checkpoint took effect since the last `settle`.
@@ -186,8 +186,8 @@ impl Directory {
             cluster: genesis.cluster_id(),
             genesis,
             unseal,
-            nodes: Numbers::default(),
-            cache_numbers: Numbers::default(),
+            nodes: Interner::default(),
+            cache_numbers: Interner::default(),
             authors: BTreeMap::new(),
             paths: Table::default(),
             by_nar: Table::default(),
@@ -201,8 +201,8 @@ impl Directory {
             caches: Versions::default(),
             grants: Versions::default(),
             pins: BTreeMap::new(),
-            forks: Sticky::default(),
-            revocations: Sticky::default(),
+            forks: Permanent::default(),
+            revocations: Permanent::default(),
             has_new_cut: false,
             enacted: BTreeSet::new(),
             changes: Changes::default(),
@@ -318,16 +318,16 @@ impl Directory {
             .min()
     }
 
-    /// The author's number and the spot of a record, if both can exist.
-    fn place(&self, dot: &Dot) -> Option<(u16, Spot)> {
-        self.nodes.number(&dot.node).zip(Spot::of(dot))
+    /// The author's number and the position of a record, if both can exist.
+    fn place(&self, dot: &Dot) -> Option<(u16, Position)> {
+        self.nodes.number(&dot.node).zip(Position::of(dot))
     }
 
-    fn dot(&self, author: u16, spot: Spot) -> Dot {
+    fn dot(&self, author: u16, position: Position) -> Dot {
         Dot {
             node: self.nodes.name(author),
-            seq: u64::from(spot.seq),
-            index: spot.index,
+            seq: u64::from(position.seq),
+            index: position.index,
         }
     }
 }
@@ -341,18 +341,18 @@ struct PathRow {
     /// Last byte first, see [`StorePathHash`].
     hash: [u8; 20],
     author: u16,
-    spot: Spot,
+    position: Position,
     tag: NarTag,
 }
 
 impl PathRow {
     fn first_of(cache: u16, hash: [u8; 20]) -> PathRow {
-        let spot = Spot { seq: 0, index: 0 };
+        let position = Position { seq: 0, index: 0 };
         PathRow {
             cache,
             hash,
             author: 0,
-            spot,
+            position,
             tag: NarTag::from_bytes([0; 8]),
         }
     }
@@ -386,41 +386,41 @@ struct NarRow {
     hash_prefix: [u8; 4],
 }
 
-/// A removal, by node `by`, of the record at `spot` of `author`. Unpins have no reason of their
+/// A removal, by node `by`, of the record at `position` of `author`. Unpins have no reason of their
 /// own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Removal {
     author: u16,
-    spot: Spot,
+    position: Position,
     by: u16,
     reason: DelReason,
 }
 
-/// A claim, by node `by`, that the data of the record at `spot` of `author` is in the bucket.
+/// A claim, by node `by`, that the data of the record at `position` of `author` is in the bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Durable {
     author: u16,
-    spot: Spot,
+    position: Position,
     by: u16,
 }
 
 /// Interns long names as small numbers, in first-seen order.
 #[derive(Clone, Debug)]
-struct Numbers<N> {
+struct Interner<N> {
     names: Vec<N>,
     numbers: BTreeMap<N, u16>,
 }
 
-impl<N> Default for Numbers<N> {
-    fn default() -> Numbers<N> {
-        Numbers {
+impl<N> Default for Interner<N> {
+    fn default() -> Interner<N> {
+        Interner {
             names: Vec::new(),
             numbers: BTreeMap::new(),
         }
     }
 }
 
-impl<N: Copy + Ord> Numbers<N> {
+impl<N: Copy + Ord> Interner<N> {
     fn number(&self, name: &N) -> Option<u16> {
         self.numbers.get(name).copied()
     }
@@ -434,7 +434,7 @@ impl<N: Copy + Ord> Numbers<N> {
     }
 
     /// Returns or assigns the number of `name`. `None` when numbers are exhausted.
-    fn give(&mut self, name: N) -> Option<u16> {
+    fn intern(&mut self, name: N) -> Option<u16> {
         if let Some(number) = self.number(&name) {
             return Some(number);
         }

@@ -13,20 +13,20 @@
 //! - A late request that the reader needs is repeated at a second source, within [`HEDGE_PERCENT`]
 //!   of the NAR's bytes. A stalled source loses its requests and is avoided for a while. A source of
 //!   wrong bytes is banned.
-//! - In a crowd (at least as many fetching peers as complete ones), rendezvous hashing picks one
+//! - In a flash crowd (at least as many fetching peers as complete ones), rendezvous hashing picks one
 //!   node to fetch each scarce segment. The others wait, and take over if nothing moves.
 //!
 //! Times are durations since any fixed moment. All state is bounded by the number of chunks,
 //! [`SOURCES_MAX`] and the bytes that may be under way.
 
 mod chunks;
-mod crowd;
 mod event;
+mod flash_crowd;
 mod random;
 mod requests;
 mod schedule;
 mod sources;
-mod watch;
+mod stalls;
 
 #[cfg(test)]
 mod tests;
@@ -41,7 +41,7 @@ use crate::peer_stats::PeerTable;
 use crate::wire::{Have, Layout, SegmentSet};
 
 use chunks::ChunkMap;
-use crowd::Crowd;
+use flash_crowd::Rendezvous;
 use random::Random;
 use requests::{Requests, Settled};
 use sources::Sources;
@@ -90,12 +90,12 @@ pub struct Fetch {
     chunks: ChunkMap,
     sources: Sources,
     requests: Requests,
-    crowd: Crowd,
+    rendezvous: Rendezvous,
     random: Random,
     reader: u32,
     hedge_left: u64,
     stats: FetchStats,
-    watched: Option<Duration>,
+    checked_at: Option<Duration>,
     progressed: Duration,
     starved_since: Option<Duration>,
     searched: Option<Duration>,
@@ -116,13 +116,13 @@ impl Fetch {
             chunks: ChunkMap::new(layout.clone()),
             sources: Sources::new(options.nar, layout.segments()),
             requests: Requests::default(),
-            crowd: Crowd::new(now),
+            rendezvous: Rendezvous::new(now),
             random: Random(options.seed),
             layout,
             reader: 0,
             hedge_left,
             stats: FetchStats::default(),
-            watched: None,
+            checked_at: None,
             progressed: now,
             starved_since: None,
             searched: None,
@@ -144,13 +144,13 @@ impl Fetch {
         if self.over {
             return Vec::new();
         }
-        let may_ask = self.apply(now, event, peers);
-        let watch = self.watched.is_none_or(|at| now >= at + WATCH_EVERY);
-        if watch {
-            self.watched = Some(now);
-            self.watch(now, peers);
+        let may_request = self.apply(now, event, peers);
+        let is_check_due = self.checked_at.is_none_or(|at| now >= at + CHECK_EVERY);
+        if is_check_due {
+            self.checked_at = Some(now);
+            self.check_stalls(now, peers);
         }
-        if may_ask || watch {
+        if may_request || is_check_due {
             self.schedule(now, peers);
         }
         self.conclude(now, peers);
@@ -159,10 +159,10 @@ impl Fetch {
 
     /// When to send [`Event::Tick`] if nothing else happens before; `None` once it is over.
     pub fn next_wake(&self) -> Option<Duration> {
-        let watched = self.watched.unwrap_or_default();
+        let checked_at = self.checked_at.unwrap_or_default();
         (!self.over).then(|| match self.requests.is_empty() {
-            true => watched + IDLE_WATCH_EVERY,
-            false => watched + WATCH_EVERY,
+            true => checked_at + IDLE_CHECK_EVERY,
+            false => checked_at + CHECK_EVERY,
         })
     }
 
@@ -186,11 +186,11 @@ impl Fetch {
     /// Applies an event. Returns whether new requests may be possible.
     fn apply(&mut self, now: Duration, event: Event, peers: &mut PeerTable) -> bool {
         match event {
-            Event::Source { node, .. } if node == self.me || peers.standing(now, &node).banned => {}
+            Event::Source { node, .. } if node == self.me || peers.snapshot(now, &node).banned => {}
             Event::Source { node, tier, have } => match self.segments(have) {
                 Some(have) => {
                     self.sources.set(node, tier, have);
-                    self.crowd.moved = now;
+                    self.rendezvous.moved = now;
                 }
                 None => {
                     self.withdraw(node, peers);
@@ -207,7 +207,7 @@ impl Fetch {
             Event::Present { chunk } => self.obtained(now, chunk, peers),
             Event::Bad { node } => {
                 // Chunks that were in flight at the ban do not count as a second offence.
-                if !peers.standing(now, &node).banned {
+                if !peers.snapshot(now, &node).banned {
                     let (time, why) = (peers.ban(now, node), BanReason::WrongBytes);
                     self.actions.push(Action::Ban { node, time, why });
                 }
@@ -238,7 +238,7 @@ impl Fetch {
             },
             Event::Error { node, request } => {
                 if self.drop_request(node, request, peers) {
-                    self.erred(now, node, peers);
+                    self.count_error(now, node, peers);
                 }
             }
             Event::Reader { chunk } => self.reader = chunk.min(self.layout.chunks()),
@@ -261,7 +261,7 @@ impl Fetch {
             let was_scarce = self.sources.is_scarce(segment);
             self.sources.gain(node, segment);
             if was_scarce && !self.sources.is_scarce(segment) && !self.held().contains(segment) {
-                self.crowd.moved = now;
+                self.rendezvous.moved = now;
             }
         }
     }
@@ -290,7 +290,7 @@ impl Fetch {
             if let (Settled::Request { issued }, Some(tier)) = (settled, tier) {
                 self.requests.took(tier, now.saturating_sub(issued));
             }
-            self.sources.owes_less(node, len);
+            self.sources.reduce_in_flight(node, len);
             self.chunks.release(chunk);
         }
         if self.chunks.is_held(chunk) {
@@ -299,7 +299,7 @@ impl Fetch {
             self.stats.arrived += len;
             self.obtained(now, chunk, peers);
         }
-        schedule::has_room(&peers.standing(now, &node))
+        schedule::has_room(&peers.snapshot(now, &node))
     }
 
     /// Marks a chunk as held and cancels other requests for it.
@@ -307,7 +307,7 @@ impl Fetch {
         if chunk >= self.layout.chunks() || self.chunks.is_held(chunk) {
             return;
         }
-        let twice = self.chunks.asks(chunk) > 0;
+        let twice = self.chunks.request_count(chunk) > 0;
         if let Some(segment) = self.chunks.hold(chunk) {
             self.actions.push(Action::Complete { segment });
         }
@@ -331,8 +331,8 @@ impl Fetch {
     }
 
     /// Backs off from a source after an error, and drops it after several.
-    fn erred(&mut self, now: Duration, node: NodeId, peers: &mut PeerTable) {
-        match self.sources.erred(node) {
+    fn count_error(&mut self, now: Duration, node: NodeId, peers: &mut PeerTable) {
+        match self.sources.count_error(node) {
             errors if errors >= ERRORS_MAX => self.lose(node, peers),
             errors => self.sources.avoid(node, now + RETRY_AFTER_ERROR * errors),
         }
@@ -365,7 +365,7 @@ impl Fetch {
         for &chunk in chunks {
             let len = self.layout.chunk_len(chunk);
             self.chunks.release(chunk);
-            self.sources.owes_less(node, len);
+            self.sources.reduce_in_flight(node, len);
             peers.abandoned(node, len);
         }
     }
@@ -390,7 +390,7 @@ impl Fetch {
             self.starved_since = None;
             return no_progress;
         }
-        if self.watched != Some(now) {
+        if self.checked_at != Some(now) {
             return None;
         }
         if self.needed().next().is_none() {
@@ -398,14 +398,14 @@ impl Fetch {
             (self.starved_since, self.progressed) = (None, now);
             return None;
         }
-        let hopeless = !self.needed().any(|segment| self.sources.offer(segment));
+        let has_no_source = !self.needed().any(|segment| self.sources.offer(segment));
         let since = *self.starved_since.get_or_insert(now);
         let may_search = self.searched.is_none_or(|at| now >= at + SEARCH_EVERY);
-        if may_search && (hopeless || now >= since + SEARCH_AFTER) {
+        if may_search && (has_no_source || now >= since + SEARCH_AFTER) {
             self.searched = Some(now);
             self.actions.push(Action::FindSources);
         }
-        if !hopeless {
+        if !has_no_source {
             return no_progress;
         }
         (now >= since + NO_SOURCE_AFTER).then_some(FetchError::NoSource)
@@ -413,9 +413,9 @@ impl Fetch {
 }
 
 /// How often requests are looked at while some are under way.
-const WATCH_EVERY: Duration = Duration::from_millis(20);
+const CHECK_EVERY: Duration = Duration::from_millis(20);
 /// How often, when none is.
-const IDLE_WATCH_EVERY: Duration = Duration::from_millis(100);
+const IDLE_CHECK_EVERY: Duration = Duration::from_millis(100);
 /// The least hedging budget of a NAR: a small one is worth a second request.
 const HEDGE_LEFT_MIN: u64 = 512 << 10;
 /// Bounds of the retry delay of a busy peer.

@@ -1,4 +1,4 @@
-//! The node's interface to the mesh: a command handle and an [`Inbox`].
+//! The node's interface to the cluster: a command handle and an [`Inbox`].
 //!
 //! One task owns all connections and never waits for the node. If the node is too slow, events are
 //! dropped as documented on [`NetworkEvent`], except connects and disconnects. The task restarts
@@ -21,7 +21,7 @@ use crate::identity::Identity;
 use crate::ids::NodeId;
 use crate::network::command::Command;
 use crate::supervisor::Supervisor;
-use crate::swarm::durable::Durable;
+use crate::swarm::state::NetworkState;
 
 pub use crate::network::error::{DialError, PublishError, RequestError, StartError};
 pub use crate::network::event::{Direction, GossipToken, Misbehaviour, NetworkEvent};
@@ -74,11 +74,11 @@ impl Network {
         let (happened, events) = mpsc::channel(EVENTS_MAX);
         let (opened, streams) = mpsc::channel(STREAMS_MAX);
         let (publisher, status) = watch::channel(Arc::default());
-        let durable = Durable::new(options, identity.node_id(), happened, opened, publisher);
+        let state = NetworkState::new(options, identity.node_id(), happened, opened, publisher);
         let supervisor = Supervisor {
             gate,
             identity,
-            durable,
+            state,
             inbox,
         };
         supervisor.start()?;
@@ -91,7 +91,7 @@ impl Network {
             return Err(PublishError::Length(bytes.len()));
         }
         let topic = topic.clone();
-        let published = self.ask(|reply| Command::Publish(topic, bytes, reply));
+        let published = self.call(|reply| Command::Publish(topic, bytes, reply));
         published.await.unwrap_or(Err(PublishError::Unavailable))
     }
 
@@ -108,13 +108,13 @@ impl Network {
         if bytes.len() > REQUEST_LEN_MAX {
             return Err(RequestError::Length(bytes.len()));
         }
-        let asked = self.ask(|reply| Command::Request(node, bytes, reply));
-        asked.await.unwrap_or(Err(RequestError::Unavailable))
+        let response = self.call(|reply| Command::Request(node, bytes, reply));
+        response.await.unwrap_or(Err(RequestError::Unavailable))
     }
 
     /// Opens a bulk stream to a node that is connected without a relay.
     pub async fn open_bulk(&self, node: NodeId) -> Result<BulkStream, OpenError> {
-        let opened = self.ask(|reply| Command::OpenBulk(node, reply));
+        let opened = self.call(|reply| Command::OpenBulk(node, reply));
         opened.await.unwrap_or(Err(OpenError::Unavailable))
     }
 
@@ -123,7 +123,7 @@ impl Network {
     /// Makes one attempt of up to about ten seconds; use [`NetworkOptions::peers`] for retries. With a
     /// trailing `/p2p/…`, only that node is accepted and an existing connection is reused.
     pub async fn dial(&self, address: Multiaddr) -> Result<NodeId, DialError> {
-        let dialed = self.ask(|reply| Command::Dial(address, reply));
+        let dialed = self.call(|reply| Command::Dial(address, reply));
         dialed.await.unwrap_or(Err(DialError::Unavailable))
     }
 
@@ -175,10 +175,10 @@ impl Network {
     }
 
     /// Sends a command with a reply; `None` if the network ended or restarted.
-    async fn ask<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Option<T> {
-        let (reply, answer) = oneshot::channel();
+    async fn call<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Option<T> {
+        let (reply, replied) = oneshot::channel();
         self.commands.send(command(reply)).await.ok()?;
-        answer.await.ok()
+        replied.await.ok()
     }
 }
 

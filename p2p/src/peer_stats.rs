@@ -32,7 +32,7 @@ pub struct PeerTable {
 
 /// A snapshot of a peer, for source selection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Standing {
+pub struct PeerSnapshot {
     /// Bytes in flight, over all downloads.
     pub(crate) outstanding: u64,
     /// The in-flight limit in bytes: twice the bandwidth-delay product.
@@ -105,7 +105,7 @@ impl PeerTable {
     /// Bans the peer and returns the duration, which grows with repeated strikes.
     pub fn ban(&mut self, now: Duration, node: NodeId) -> Duration {
         let peer = self.touch(node);
-        peer.strikes = peer.unforgiven(now).saturating_add(1);
+        peer.strikes = peer.active_strikes(now).saturating_add(1);
         peer.last_strike = now;
         let doubled = 1 << (peer.strikes - 1).min(10);
         let time = (BANNED_FOR * doubled).min(BANNED_FOR_MAX);
@@ -115,7 +115,9 @@ impl PeerTable {
 
     /// The peer's unexpired strikes.
     pub fn strikes(&self, now: Duration, node: &NodeId) -> u32 {
-        self.peers.get(node).map_or(0, |peer| peer.unforgiven(now))
+        self.peers
+            .get(node)
+            .map_or(0, |peer| peer.active_strikes(now))
     }
 
     /// When the peer's ban ends, if it is banned.
@@ -125,11 +127,11 @@ impl PeerTable {
     }
 
     /// A snapshot of the peer. Unknown peers get a decent score so that they are tried.
-    pub fn standing(&self, now: Duration, node: &NodeId) -> Standing {
+    pub fn snapshot(&self, now: Duration, node: &NodeId) -> PeerSnapshot {
         let unknown = Peer::default();
         let peer = self.peers.get(node).unwrap_or(&unknown);
         let filled = peer.bandwidth_delay();
-        Standing {
+        PeerSnapshot {
             outstanding: peer.outstanding,
             in_flight_max: (2 * filled).clamp(IN_FLIGHT_MIN, IN_FLIGHT_MAX),
             score: peer.score(),
@@ -140,8 +142,8 @@ impl PeerTable {
     }
 
     /// All peers, by id.
-    pub fn summaries(&self, now: Duration) -> impl Iterator<Item = Standing> + '_ {
-        self.peers.keys().map(move |node| self.standing(now, node))
+    pub fn summaries(&self, now: Duration) -> impl Iterator<Item = PeerSnapshot> + '_ {
+        self.peers.keys().map(move |node| self.snapshot(now, node))
     }
 
     fn touch(&mut self, node: NodeId) -> &mut Peer {
@@ -169,10 +171,10 @@ impl PeerTable {
 }
 
 impl Peer {
-    fn unforgiven(&self, now: Duration) -> u32 {
-        let forgiven = now.saturating_sub(self.last_strike).as_secs() / STRIKE_DECAY.as_secs();
-        let forgiven = u32::try_from(forgiven).unwrap_or(u32::MAX);
-        self.strikes.saturating_sub(forgiven)
+    fn active_strikes(&self, now: Duration) -> u32 {
+        let expired = now.saturating_sub(self.last_strike).as_secs() / STRIKE_DECAY.as_secs();
+        let expired = u32::try_from(expired).unwrap_or(u32::MAX);
+        self.strikes.saturating_sub(expired)
     }
 
     /// Goodput divided by bytes in flight, scaled so that less than a block hardly matters.
@@ -226,7 +228,7 @@ mod tests {
     }
 
     fn score(table: &PeerTable, number: u64) -> u64 {
-        table.standing(at(50), &node(number)).score
+        table.snapshot(at(50), &node(number)).score
     }
 
     fn at(millis: u64) -> Duration {
@@ -241,12 +243,12 @@ mod tests {
         table.observe_rtt(peer, rtt);
         let mut now = at(0);
         while now < at(2_000) {
-            let asked = table.standing(now, &peer).in_flight_max;
+            let asked = table.snapshot(now, &peer).in_flight_max;
             table.requested(now, peer, asked);
             now += rtt.max(Duration::from_micros(asked * 1_000_000 / rate));
             table.arrived(now, peer, asked);
         }
-        let in_flight = table.standing(now, &peer).in_flight_max;
+        let in_flight = table.snapshot(now, &peer).in_flight_max;
         assert!(in_flight >= 10 << 20, "{in_flight}");
     }
 
@@ -291,6 +293,6 @@ mod tests {
         table.arrived(at(50), node(1), 8 << 20);
         assert!(score(&table, 1) > score(&table, 2));
         table.abandoned(node(1), 1);
-        assert_eq!(table.standing(at(50), &node(1)).outstanding, 0);
+        assert_eq!(table.snapshot(at(50), &node(1)).outstanding, 0);
     }
 }

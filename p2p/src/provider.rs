@@ -14,8 +14,8 @@
 //!
 //! Times are durations since any fixed moment.
 
-mod asker;
 mod event;
+mod requester;
 mod watches;
 
 #[cfg(test)]
@@ -31,7 +31,7 @@ use crate::wire::{
     ChunkRange, ErrorCode, Frame, Have, MANIFEST_PART_LEN_MAX, Object, Priority, RequestNumber,
 };
 
-use asker::{Asker, Job, Piece};
+use requester::{Job, Piece, Requester};
 
 pub use event::{Action, Event, JobId, LocalCopy, ProviderStats};
 
@@ -60,7 +60,7 @@ pub const RETRY: Duration = Duration::from_millis(100);
 /// Serves all peers of a node.
 #[derive(Debug, Default)]
 pub struct Provider {
-    askers: BTreeMap<NodeId, Asker>,
+    requesters: BTreeMap<NodeId, Requester>,
     /// The round-robin queue. Holds each peer with requests once.
     turns: VecDeque<NodeId>,
     lookups: BTreeMap<JobId, Lookup>,
@@ -127,8 +127,8 @@ impl Provider {
             Event::Begun { object } => self.begun(&object),
             Event::Read { job, bytes } => self.read(job, bytes),
             Event::Sent { peer, bytes } => {
-                if let Some(asker) = self.askers.get_mut(&peer) {
-                    asker.unsent = asker.unsent.saturating_sub(bytes);
+                if let Some(requester) = self.requesters.get_mut(&peer) {
+                    requester.unsent = requester.unsent.saturating_sub(bytes);
                 }
             }
             Event::Gained { object, segments } => self.gained(object, &segments),
@@ -142,7 +142,7 @@ impl Provider {
     pub fn stats(&self) -> ProviderStats {
         ProviderStats {
             slots: self.slots(),
-            requests: self.askers.values().map(Asker::requests).sum(),
+            requests: self.requesters.values().map(Requester::requests).sum(),
             ..self.stats
         }
     }
@@ -170,14 +170,14 @@ impl Provider {
                 }
             }
             Frame::Cancel { req } => self.cancel(peer, req),
-            Frame::Credit { bytes } => self.asker(peer).credited(bytes),
+            Frame::Credit { bytes } => self.requester(peer).credited(bytes),
             // Greetings and responses.
             _ => {}
         }
     }
 
-    fn asker(&mut self, peer: NodeId) -> &mut Asker {
-        self.askers.entry(peer).or_default()
+    fn requester(&mut self, peer: NodeId) -> &mut Requester {
+        self.requesters.entry(peer).or_default()
     }
 
     fn send(&mut self, peer: NodeId, frame: Frame) {
@@ -191,8 +191,10 @@ impl Provider {
 
     /// Peers with requests under way.
     fn slots(&self) -> usize {
-        let askers = self.askers.values();
-        askers.filter(|asker| asker.requests() > 0).count()
+        let requesters = self.requesters.values();
+        requesters
+            .filter(|requester| requester.requests() > 0)
+            .count()
     }
 
     /// Looks a requested object up, or refuses.
@@ -203,7 +205,7 @@ impl Provider {
             self.stats.refused += 1;
             return self.send(peer, Frame::Busy { req, retry: RETRY });
         }
-        self.asker(peer).looked_up += 1;
+        self.requester(peer).looked_up += 1;
         self.look_up(lookup);
     }
 
@@ -211,12 +213,12 @@ impl Provider {
     fn has_slot(&mut self, now: Duration, peer: NodeId, background: bool) -> bool {
         let slots = self.slots();
         let contested = self.refused_at.is_some_and(|at| now < at + CONTESTED_FOR);
-        let asker = self.asker(peer);
-        if asker.requests() > 0 {
-            let turn_over = contested && asker.sent_in_turn >= TURN_LEN;
-            return !turn_over && asker.requests() < REQUESTS_MAX;
+        let requester = self.requester(peer);
+        if requester.requests() > 0 {
+            let turn_over = contested && requester.sent_in_turn >= TURN_LEN;
+            return !turn_over && requester.requests() < REQUESTS_MAX;
         }
-        asker.sent_in_turn = 0;
+        requester.sent_in_turn = 0;
         if background {
             return slots < BACKGROUND_SLOTS_MAX;
         }
@@ -238,11 +240,11 @@ impl Provider {
     }
 
     fn cancel(&mut self, peer: NodeId, req: RequestNumber) {
-        let Some(asker) = self.askers.get_mut(&peer) else {
+        let Some(requester) = self.requesters.get_mut(&peer) else {
             return;
         };
-        asker.jobs.retain(|job| job.req != req);
-        if let Some(watch) = asker.watches.remove(&req) {
+        requester.jobs.retain(|job| job.req != req);
+        if let Some(watch) = requester.watches.remove(&req) {
             self.unwatch(peer, req, &watch.object);
         }
         let cancelled = |lookup: &Lookup| lookup.peer == peer && lookup.req == req;
@@ -253,7 +255,7 @@ impl Provider {
     }
 
     fn gone(&mut self, peer: NodeId) {
-        for (req, watch) in self.askers.remove(&peer).unwrap_or_default().watches {
+        for (req, watch) in self.requesters.remove(&peer).unwrap_or_default().watches {
             self.unwatch(peer, req, &watch.object);
         }
         self.lookups.retain(|_, lookup| lookup.peer != peer);
@@ -268,7 +270,7 @@ impl Provider {
         let (peer, req) = (lookup.peer, lookup.req);
         match lookup.wanted {
             // More follows if this node begins to fetch it.
-            Wanted::Have => self.answer_watch(peer, req, Have::Nothing),
+            Wanted::Have => self.respond_to_watch(peer, req, Have::Nothing),
             Wanted::Manifest | Wanted::Whole | Wanted::Chunks(..) => self.not_found(peer, req),
         }
     }
@@ -280,7 +282,7 @@ impl Provider {
         };
         let (peer, req) = (lookup.peer, lookup.req);
         if let Wanted::Have = lookup.wanted {
-            self.asker(peer).watches.remove(&req);
+            self.requester(peer).watches.remove(&req);
             self.unwatch(peer, req, &lookup.object);
         }
         self.not_found(peer, req);
@@ -290,7 +292,7 @@ impl Provider {
         let lookup = self.lookups.remove(&job)?;
         // Only lookups that lead to a transfer count as requests.
         if !matches!(lookup.wanted, Wanted::Have) {
-            self.asker(lookup.peer).looked_up -= 1;
+            self.requester(lookup.peer).looked_up -= 1;
         }
         Some(lookup)
     }
@@ -310,14 +312,14 @@ impl Provider {
             object: lookup.object,
             layout: copy.layout,
             priority: Priority::Client,
-            expires: now + UNHURRIED,
+            expires: now + DEFAULT_DEADLINE,
             manifest: Bytes::new(),
             manifest_sent: 0,
             ranges: VecDeque::new(),
             reading: 0,
         };
         match lookup.wanted {
-            Wanted::Have => return self.answer_watch(peer, req, copy.have),
+            Wanted::Have => return self.respond_to_watch(peer, req, copy.have),
             Wanted::Manifest => job.manifest = copy.manifest,
             Wanted::Whole if job.layout.bytes() <= SMALL_LEN_MAX => {
                 job.manifest = copy.manifest;
@@ -331,7 +333,7 @@ impl Provider {
                 return self.send(peer, Frame::Error { req, code });
             }
         }
-        self.asker(peer).jobs.push_back(job);
+        self.requester(peer).jobs.push_back(job);
         if !self.turns.contains(&peer) {
             self.turns.push_back(peer);
         }
@@ -342,18 +344,18 @@ impl Provider {
             return;
         };
         let (peer, req, chunk) = (read.peer, read.req, read.chunk);
-        let asker = self.asker(peer);
-        let Some(last) = asker.read_done(req) else {
-            return asker.refund(read.len);
+        let requester = self.requester(peer);
+        let Some(last) = requester.read_done(req) else {
+            return requester.refund(read.len);
         };
         let Some(bytes) = bytes else {
-            asker.refund(read.len);
+            requester.refund(read.len);
             let chunk = Some(chunk);
             return self.send(peer, Frame::NotFound { req, chunk });
         };
         // Account for the actual length.
-        asker.unsent = (asker.unsent + bytes.len() as u64).saturating_sub(read.len);
-        asker.sent_in_turn += bytes.len() as u64;
+        requester.unsent = (requester.unsent + bytes.len() as u64).saturating_sub(read.len);
+        requester.sent_in_turn += bytes.len() as u64;
         self.stats.sent += bytes.len() as u64;
         let frame = Frame::Data {
             req,
@@ -365,15 +367,15 @@ impl Provider {
     }
 
     fn expire(&mut self, now: Duration) {
-        for (peer, asker) in &mut self.askers {
-            for job in asker.jobs.iter().filter(|job| job.expires <= now) {
+        for (peer, requester) in &mut self.requesters {
+            for job in requester.jobs.iter().filter(|job| job.expires <= now) {
                 let (req, code) = (job.req, ErrorCode::Expired);
                 let frame = Frame::Error { req, code };
                 self.actions.push(Action::Send { peer: *peer, frame });
             }
-            asker.jobs.retain(|job| job.expires > now);
+            requester.jobs.retain(|job| job.expires > now);
         }
-        let has_jobs = |peer: &NodeId| self.askers.get(peer).is_some_and(Asker::has_jobs);
+        let has_jobs = |peer: &NodeId| self.requesters.get(peer).is_some_and(Requester::has_jobs);
         self.turns.retain(has_jobs);
     }
 
@@ -388,7 +390,7 @@ impl Provider {
                     true => blocked = 0,
                     false => blocked += 1,
                 }
-                if self.askers.get(&peer).is_some_and(Asker::has_jobs) {
+                if self.requesters.get(&peer).is_some_and(Requester::has_jobs) {
                     self.turns.push_back(peer);
                 }
             }
@@ -399,8 +401,8 @@ impl Provider {
     fn serve_one(&mut self, now: Duration, peer: NodeId, priority: Priority) -> bool {
         let mut given = 0;
         while given < QUANTUM
-            && let Some(asker) = self.askers.get_mut(&peer)
-            && let Some((piece, len)) = asker.next(now, priority)
+            && let Some(requester) = self.requesters.get_mut(&peer)
+            && let Some((piece, len)) = requester.next(now, priority)
         {
             given += len;
             match piece {
@@ -427,6 +429,6 @@ const QUANTUM: u64 = 128 << 10;
 /// How long after a refusal slots count as contested.
 const CONTESTED_FOR: Duration = Duration::from_secs(1);
 /// Deadline of requests that state none.
-const UNHURRIED: Duration = Duration::from_secs(30);
+const DEFAULT_DEADLINE: Duration = Duration::from_secs(30);
 /// Longest piece of a manifest that is sent at a time.
 const PART_LEN: usize = MANIFEST_PART_LEN_MAX / 4;

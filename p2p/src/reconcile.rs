@@ -60,8 +60,8 @@ pub enum SyncRequest {
     Shards {
         /// The hash of all log tips. States are comparable only if it matches.
         summary: u64,
-        /// Must also match, see [`TERMS`](crate::directory::TERMS).
-        terms: u64,
+        /// Must also match, see [`FOLD_VERSION`](crate::directory::FOLD_VERSION).
+        fold_version: u64,
         /// The first shard, a multiple of [`SHARDS_PER_REQUEST`].
         first: u8,
     },
@@ -86,7 +86,7 @@ pub struct Range {
 pub enum SyncResponse {
     /// To [`SyncRequest::Hello`].
     Hello {
-        /// The number of the last segment the answerer has of the asker's own log.
+        /// The number of the last segment the responder has of the requester's own log.
         yours: u64,
         /// A hash of each bucket; `None` if the summaries match.
         buckets: Option<Vec<u64>>,
@@ -208,8 +208,8 @@ impl SyncRequest {
 
     /// Reads a request.
     pub fn decode(bytes: &[u8]) -> Result<SyncRequest, MessageError> {
-        let (ask, _) = postcard::take_from_bytes(payload(bytes, REQUEST_LEN_MAX)?)?;
-        match &ask {
+        let (request, _) = postcard::take_from_bytes(payload(bytes, REQUEST_LEN_MAX)?)?;
+        match &request {
             SyncRequest::Pull { ranges } if ranges.len() > RANGES_MAX => Err(MessageError::Length),
             SyncRequest::Shards { first, .. } if first % SHARDS_PER_REQUEST != 0 => {
                 Err(MessageError::Malformed)
@@ -217,7 +217,7 @@ impl SyncRequest {
             SyncRequest::Pull { .. }
             | SyncRequest::Hello { .. }
             | SyncRequest::Tips { .. }
-            | SyncRequest::Shards { .. } => Ok(ask),
+            | SyncRequest::Shards { .. } => Ok(request),
         }
     }
 }
@@ -340,7 +340,7 @@ mod tests {
     #[test]
     fn messages_survive_the_wire() {
         let node = NodeId::from_bytes([1; 32]);
-        for ask in [
+        for request in [
             SyncRequest::Hello {
                 summary: 7,
                 sync_back: true,
@@ -355,13 +355,13 @@ mod tests {
             },
             SyncRequest::Shards {
                 summary: 1,
-                terms: 2,
+                fold_version: 2,
                 first: 248,
             },
         ] {
-            assert_eq!(SyncRequest::decode(&ask.encode()), Ok(ask));
+            assert_eq!(SyncRequest::decode(&request.encode()), Ok(request));
         }
-        for answer in [
+        for response in [
             SyncResponse::Hello {
                 yours: 3,
                 buckets: Some(vec![1; BUCKETS]),
@@ -378,7 +378,7 @@ mod tests {
             SyncResponse::Shards(None),
             SyncResponse::Shards(Some(vec![u64::MAX; SHARDS_PER_REQUEST.into()])),
         ] {
-            assert_eq!(SyncResponse::decode(&answer.encode()), Ok(answer));
+            assert_eq!(SyncResponse::decode(&response.encode()), Ok(response));
         }
     }
 
@@ -411,9 +411,9 @@ mod tests {
         let welcome = SyncResponse::Hello { yours: 1, buckets };
         let buckets = mine.differing(&theirs.buckets);
         let (tips, left) = tips_in(&other, buckets);
-        let answer = SyncResponse::Tips { tips, left };
+        let response = SyncResponse::Tips { tips, left };
         let asked = hello.encode().len() + SyncRequest::Tips { buckets }.encode().len();
-        let answered = welcome.encode().len() + answer.encode().len();
+        let answered = welcome.encode().len() + response.encode().len();
         assert!(asked + answered <= 2700, "{} bytes", asked + answered);
     }
 
@@ -425,8 +425,8 @@ mod tests {
             let (tips, left) = tips_in(&tips, buckets);
             seen += tips.len();
             assert!(left.count_ones() < buckets.count_ones());
-            let answer = SyncResponse::Tips { tips, left };
-            assert!(answer.encode().len() <= RESPONSE_LEN_MAX);
+            let response = SyncResponse::Tips { tips, left };
+            assert!(response.encode().len() <= RESPONSE_LEN_MAX);
             buckets = left;
         }
         assert_eq!(seen, tips.len());

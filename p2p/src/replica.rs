@@ -219,7 +219,7 @@ enum Phase {
         /// When the wait began.
         since: Option<Millis>,
         /// The log's highest known segment, from the disk or from peers.
-        goes_to: u64,
+        known_end: u64,
         /// Whether the disk lost a part.
         damaged: bool,
     },
@@ -237,7 +237,7 @@ impl<L: Log> Replica<L> {
         let directory = Directory::load(setup.genesis, setup.unseal, &mut log)?;
         let phase = Phase::Starting {
             since: None,
-            goes_to: last,
+            known_end: last,
             damaged: directory.seq(me) < last,
         };
         Ok(Replica {
@@ -270,9 +270,9 @@ impl<L: Log> Replica<L> {
         match event {
             Event::Local(records) => self.publish(now, records),
             Event::Gossip { from, bytes } => self.receive_gossip(now, from, bytes),
-            Event::Request { from, id, bytes } => self.answer(now, from, id, &bytes),
+            Event::Request { from, id, bytes } => self.respond(now, from, id, &bytes),
             Event::Response { from, id, bytes } => self.receive_response(now, from, id, bytes),
-            Event::FromBucket(segments) => self.find(now, segments),
+            Event::FromBucket(segments) => self.receive_from_bucket(now, segments),
             Event::PeerUp(node) => self.sync.peer_up(node),
             Event::PeerDown(node) => {
                 self.sync.peer_down(node);
@@ -359,7 +359,7 @@ impl<L: Log> Replica<L> {
         self.start_sessions(now);
         let writing = match self.phase {
             Phase::Starting { since, damaged, .. } if !damaged => {
-                since.map(|since| since.plus(self.start_patience()))
+                since.map(|since| since.plus(self.start_timeout()))
             }
             Phase::Running => self.outbox.due_at(),
             Phase::Starting { .. } | Phase::Retired => None,
@@ -383,26 +383,26 @@ impl<L: Log> Replica<L> {
             // A refold stopped at a damaged segment, so the next number is already taken.
             self.phase = Phase::Starting {
                 since: None,
-                goes_to: last,
+                known_end: last,
                 damaged: true,
             };
         }
-        let patience = self.start_patience();
+        let timeout = self.start_timeout();
         if let Phase::Starting {
             since,
-            goes_to,
+            known_end,
             damaged,
         } = &mut self.phase
         {
-            let complete = self.directory.seq(self.me) >= *goes_to;
-            let waited = now >= since.get_or_insert(now).plus(patience);
-            if (complete && self.sync.has_asked) || (waited && !*damaged) {
+            let complete = self.directory.seq(self.me) >= *known_end;
+            let waited = now >= since.get_or_insert(now).plus(timeout);
+            if (complete && self.sync.knows_own_tip) || (waited && !*damaged) {
                 self.phase = Phase::Running;
             }
         }
     }
 
-    fn start_patience(&self) -> Duration {
+    fn start_timeout(&self) -> Duration {
         match self.sync.has_peers() {
             true => START_AMONG_PEERS,
             false => START_ALONE,
@@ -415,11 +415,11 @@ impl<L: Log> Replica<L> {
     fn receive_own_log(&mut self, now: Millis, seq: u64) {
         let is_news = seq > self.directory.seq(self.me);
         match &mut self.phase {
-            Phase::Starting { goes_to, .. } => *goes_to = seq.max(*goes_to),
+            Phase::Starting { known_end, .. } => *known_end = seq.max(*known_end),
             Phase::Running if is_news && !self.has_written => {
                 self.phase = Phase::Starting {
                     since: Some(now),
-                    goes_to: seq,
+                    known_end: seq,
                     damaged: false,
                 };
             }
@@ -481,7 +481,7 @@ impl<L: Log> Replica<L> {
     fn receive_gossip(&mut self, now: Millis, from: NodeId, bytes: Bytes) {
         let outcome = self.receive(now, from, bytes);
         if let Err(Refused::Gap { .. } | Refused::Waiting(_)) = outcome {
-            self.sync.ask_soon(from);
+            self.sync.sync_soon(from);
         }
         let verdict = match outcome {
             // The author's certificate is not known yet.
@@ -493,7 +493,7 @@ impl<L: Log> Replica<L> {
         self.actions.push(Action::Report(verdict));
     }
 
-    fn find(&mut self, now: Millis, segments: Vec<Bytes>) {
+    fn receive_from_bucket(&mut self, now: Millis, segments: Vec<Bytes>) {
         for bytes in segments {
             if self.receive_one(now, self.me, bytes).is_ok() {
                 self.retry_waiting();
@@ -570,7 +570,7 @@ impl<L: Log> Replica<L> {
         if !folded.changes.is_empty() {
             self.actions.push(Action::Changed(folded.changes));
         }
-        for (node, seq) in folded.needless_before {
+        for (node, seq) in folded.obsolete_before {
             let outcome = self.log.forget_before(node, seq);
             self.actions.extend(outcome.err().map(Action::LogFailed));
         }

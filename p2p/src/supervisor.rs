@@ -27,16 +27,16 @@ use crate::gate::Gate;
 use crate::identity::Identity;
 use crate::network::command::Command;
 use crate::network::error::StartError;
-use crate::swarm::durable::Durable;
+use crate::swarm::state::NetworkState;
 use crate::swarm::{End, Task};
 use crate::upgrade;
 
 /// Initial and maximum restart delay. The delay doubles with each panic.
-const REST_FIRST: Duration = Duration::from_millis(100);
-const REST_MAX: Duration = Duration::from_secs(30);
+const BACKOFF_FIRST: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 /// The restart delay resets after a swarm has run this long.
-const SOUND_AFTER: Duration = Duration::from_secs(60);
+const STABLE_AFTER: Duration = Duration::from_secs(60);
 
 /// Closes idle connections. Members' connections are kept alive.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -50,7 +50,7 @@ const NEGOTIATING_MAX: usize = 64;
 pub(crate) struct Supervisor {
     pub(crate) gate: Arc<dyn Gate>,
     pub(crate) identity: Identity,
-    pub(crate) durable: Durable,
+    pub(crate) state: NetworkState,
     pub(crate) inbox: mpsc::Receiver<Command>,
 }
 
@@ -75,23 +75,23 @@ impl Supervisor {
 
     async fn run(mut self, first: Generation) {
         let mut generation = Some(first);
-        let mut rest = REST_FIRST;
+        let mut backoff = BACKOFF_FIRST;
         loop {
             let begun = Instant::now();
             if let Some(generation) = generation.take() {
-                match self.live(generation).await {
+                match self.run_swarm(generation).await {
                     End::Shutdown => return,
                     End::Broken => {}
                 }
-                self.durable.on_restart();
+                self.state.on_restart();
             }
-            if begun.elapsed() > SOUND_AFTER {
-                rest = REST_FIRST;
+            if begun.elapsed() > STABLE_AFTER {
+                backoff = BACKOFF_FIRST;
             }
-            if self.rest(rest).await.is_break() {
+            if self.backoff(backoff).await.is_break() {
                 return;
             }
-            rest = (2 * rest).min(REST_MAX);
+            backoff = (2 * backoff).min(BACKOFF_MAX);
             match self.build() {
                 Ok(built) => generation = Some(built),
                 Err(error) => {
@@ -102,11 +102,11 @@ impl Supervisor {
     }
 
     /// One life of the swarm. All of its tasks have ended when this returns.
-    async fn live(&mut self, generation: Generation) -> End {
-        let task = Task::new(generation.swarm, &mut self.durable);
-        let life = AssertUnwindSafe(task.run(&mut self.inbox)).catch_unwind();
+    async fn run_swarm(&mut self, generation: Generation) -> End {
+        let task = Task::new(generation.swarm, &mut self.state);
+        let running = AssertUnwindSafe(task.run(&mut self.inbox)).catch_unwind();
         let end = tokio::select! {
-            outcome = life => outcome.unwrap_or(End::Broken),
+            outcome = running => outcome.unwrap_or(End::Broken),
             () = generation.failed.cancelled() => End::Broken,
         };
         generation.stop.cancel();
@@ -116,13 +116,13 @@ impl Supervisor {
     }
 
     /// Waits before a restart, refusing commands that need a swarm.
-    async fn rest(&mut self, time: Duration) -> ControlFlow<()> {
+    async fn backoff(&mut self, time: Duration) -> ControlFlow<()> {
         let until = Instant::now() + time;
         loop {
             match timeout_at(until, self.inbox.recv()).await {
                 Err(_) => return ControlFlow::Continue(()),
                 Ok(None | Some(Command::Shutdown)) => return ControlFlow::Break(()),
-                Ok(Some(command)) => self.durable.keep(command),
+                Ok(Some(command)) => self.state.handle_while_down(command),
             }
         }
     }
@@ -149,32 +149,32 @@ impl Supervisor {
             .with_per_connection_event_buffer_size(CONNECTION_BUFFER)
             .with_max_negotiating_inbound_streams(NEGOTIATING_MAX);
         let me = self.identity.peer_id();
-        let relays = self.durable.options.uses_relays();
+        let relays = self.state.options.uses_relays();
         let (circuits, client) = relays.then(|| relay::client::new(me)).unzip();
         let gate = Arc::clone(&self.gate);
         let transport = upgrade::with_streams(&self.identity, gate, circuits, upgrade::STREAMS_MAX)
             .map_err(|error| StartError::Identity(error.into()))?;
-        let behaviour = Behaviour::new(&self.identity, &self.durable.options, client)?;
+        let behaviour = Behaviour::new(&self.identity, &self.state.options, client)?;
         let mut swarm = Swarm::new(transport, behaviour, me, config);
-        for address in &self.durable.options.external {
+        for address in &self.state.options.external {
             swarm.add_external_address(address.clone());
         }
-        self.durable.listeners.clear();
+        self.state.listeners.clear();
         let refused = |address: &Multiaddr, source| StartError::Listen {
             address: address.clone(),
             source,
         };
         // Check all addresses before listening on any: an IPv6 socket may also claim the IPv4 port.
-        for address in &self.durable.options.listen {
+        for address in &self.state.options.listen {
             require_free(address).map_err(|source| refused(address, source))?;
         }
-        for (index, address) in self.durable.options.listen.iter().enumerate() {
+        for (index, address) in self.state.options.listen.iter().enumerate() {
             let listening = swarm.listen_on(address.clone());
             let listener = listening.map_err(|error| match error {
                 TransportError::Other(source) => refused(address, source),
                 _ => refused(address, io::ErrorKind::Unsupported.into()),
             })?;
-            self.durable.listeners.insert(listener, index);
+            self.state.listeners.insert(listener, index);
         }
         Ok(Generation {
             swarm,

@@ -30,24 +30,24 @@ use crate::network::error::{PublishError, RequestError};
 use crate::network::event::{Direction, GossipToken, NetworkEvent};
 use crate::network::options::Topic;
 use crate::replica::Verdict;
-use crate::swarm::conduct::{Act, Ruling};
 use crate::swarm::dialing::Attempt;
-use crate::swarm::durable::Durable;
 use crate::swarm::peers::{Connection, Peer};
+use crate::swarm::rate_limit::{Activity, Decision};
 use crate::swarm::relays::Reservation;
+use crate::swarm::state::NetworkState;
 
-pub(crate) mod conduct;
 mod dialing;
-pub(crate) mod durable;
 mod peers;
+pub(crate) mod rate_limit;
 mod relays;
 mod resolve;
+pub(crate) mod state;
 
 /// Housekeeping.
 const TICK: Duration = Duration::from_secs(1);
 
 /// A difference between the two clocks that means the machine slept.
-const SLEPT: Duration = Duration::from_secs(30);
+const SLEEP_THRESHOLD: Duration = Duration::from_secs(30);
 
 /// Maximum listen addresses accepted from a peer.
 const LISTEN_ADDRESSES_MAX: usize = 16;
@@ -62,7 +62,7 @@ pub(crate) enum End {
 /// The network's task.
 pub(crate) struct Task<'a> {
     swarm: Swarm<Behaviour>,
-    durable: &'a mut Durable,
+    state: &'a mut NetworkState,
     peers: BTreeMap<NodeId, Peer>,
     listen_addresses: Vec<Multiaddr>,
     /// Other addresses at which this node is reachable.
@@ -83,15 +83,15 @@ pub(crate) struct Task<'a> {
 }
 
 impl<'a> Task<'a> {
-    pub(crate) fn new(mut swarm: Swarm<Behaviour>, durable: &'a mut Durable) -> Task<'a> {
-        for peer in durable.bans.keys().filter_map(NodeId::peer_id) {
+    pub(crate) fn new(mut swarm: Swarm<Behaviour>, state: &'a mut NetworkState) -> Task<'a> {
+        for peer in state.bans.keys().filter_map(NodeId::peer_id) {
             swarm.behaviour_mut().blocked.block_peer(peer);
         }
         Task {
             swarm,
-            reservations: Reservation::of_all(&durable.options.relays),
-            external_addresses: durable.options.external.clone(),
-            durable,
+            reservations: Reservation::of_all(&state.options.relays),
+            external_addresses: state.options.external.clone(),
+            state,
             peers: BTreeMap::new(),
             listen_addresses: Vec::new(),
             attempts: HashMap::new(),
@@ -127,7 +127,7 @@ impl<'a> Task<'a> {
                     }
                 }
                 Some((attempt, addresses)) = self.lookups.next() => self.dial(attempt, addresses),
-                () = self.durable.outbox.flush() => {}
+                () = self.state.outbox.flush() => {}
                 () = sleep_until(wake.into()) => self.dial_due(),
                 _ = tick.tick() => self.on_tick(),
             }
@@ -150,7 +150,7 @@ impl<'a> Task<'a> {
             }
             Command::Dial(address, reply) => self.dial_for(&address, reply),
             Command::Suggest(addresses) => {
-                self.durable.suggest(&addresses);
+                self.state.suggest(&addresses);
                 self.dial_due();
             }
             Command::Retry => self.on_network_change(),
@@ -201,7 +201,7 @@ impl<'a> Task<'a> {
                 error,
                 ..
             } => {
-                self.durable.counters.inbound_failed += 1;
+                self.state.counters.inbound_failed += 1;
                 tracing::debug!(from = %send_back_addr, %error, "inbound connection");
             }
             SwarmEvent::NewListenAddr {
@@ -214,9 +214,9 @@ impl<'a> Task<'a> {
             } => {
                 tracing::debug!(%address, "listening");
                 self.announce_as_relay(&address);
-                self.durable.keep_port(listener_id, &address);
+                self.state.keep_port(listener_id, &address);
                 self.listen_addresses.push(address.clone());
-                self.durable.outbox.send(NetworkEvent::Listening(address));
+                self.state.outbox.send(NetworkEvent::Listening(address));
                 self.on_network_change();
             }
             SwarmEvent::ExpiredListenAddr { address, .. } => {
@@ -261,9 +261,9 @@ impl<'a> Task<'a> {
                 let node = NodeId::from_peer_id(&peer_id)?;
                 let messages = failed_messages.priority + failed_messages.non_priority;
                 tracing::info!(%node, messages, "gossip dropped: the peer is too slow");
-                self.durable.counters.gossip_unsent += messages as u64;
+                self.state.counters.gossip_unsent += messages as u64;
                 let unsent = NetworkEvent::GossipUnsent { node };
-                self.durable.outbox.offer(unsent);
+                self.state.outbox.offer(unsent);
             }
             BehaviourEvent::Identify(identify::Event::Received { peer_id, info, .. }) => {
                 self.on_identified(NodeId::from_peer_id(&peer_id)?, &info);
@@ -278,20 +278,20 @@ impl<'a> Task<'a> {
             }
             BehaviourEvent::Control(event) => self.on_control(event),
             BehaviourEvent::Bulk(bulk::Event::Opened(stream)) => {
-                let dropped = self.durable.streams.try_send(stream).is_err();
-                self.durable.counters.bulk_dropped += u64::from(dropped);
+                let dropped = self.state.streams.try_send(stream).is_err();
+                self.state.counters.bulk_dropped += u64::from(dropped);
             }
             BehaviourEvent::Bulk(bulk::Event::Surplus(node)) => {
                 tracing::debug!(%node, "surplus bulk stream reset");
-                self.durable.counters.bulk_dropped += 1;
-                self.durable.may(node, Act::Surplus);
+                self.state.counters.bulk_dropped += 1;
+                self.state.rate_limit(node, Activity::Surplus);
             }
             BehaviourEvent::Mdns4(mdns::Event::Discovered(found))
             | BehaviourEvent::Mdns6(mdns::Event::Discovered(found)) => {
                 let now = Instant::now();
                 for (peer, address) in found {
                     let address = bare(address).with(Protocol::P2p(peer));
-                    self.durable.dialer.add(now, &address, Origin::Discovered);
+                    self.state.dialer.add(now, &address, Origin::Discovered);
                 }
                 self.dial_due();
             }
@@ -312,27 +312,27 @@ impl<'a> Task<'a> {
         let target = attempt.as_ref().and_then(|attempt| attempt.target.as_ref());
         if direction == Direction::Outbound {
             let whole = join(Some(node), &address);
-            self.durable.dialer.add(now, &whole, Origin::Remembered);
+            self.state.dialer.add(now, &whole, Origin::Remembered);
         }
-        self.durable.dialer.connected(now, node, target);
+        self.state.dialer.connected(now, node, target);
         if direction == Direction::Inbound {
-            self.durable.may(node, Act::Connection);
+            self.state.rate_limit(node, Activity::Connection);
         }
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.connections.push(connection);
         } else {
             self.peers.insert(node, Peer::new(connection));
             tracing::debug!(%node, %address, "peer up");
-            self.durable.outbox.send(NetworkEvent::PeerUp {
+            self.state.outbox.send(NetworkEvent::PeerUp {
                 node,
                 address: address.clone(),
                 direction,
             });
-            self.show();
+            self.publish_status();
         }
         if direction == Direction::Outbound {
             let reached = NetworkEvent::Reached { node, address };
-            self.durable.outbox.offer(reached);
+            self.state.outbox.offer(reached);
         }
         if let Some(reply) = attempt.and_then(|attempt| attempt.reply) {
             let _ = reply.send(Ok(node));
@@ -340,7 +340,7 @@ impl<'a> Task<'a> {
         // After a simultaneous dial, the node with the lower id picks the connection to keep. A
         // second connection to an established peer is a reachability probe, whose result may need
         // the first.
-        if self.durable.me < node && self.peers[&node].is_fresh(now) {
+        if self.state.me < node && self.peers[&node].is_fresh(now) {
             for id in self.peers[&node].all_but_best() {
                 self.swarm.close_connection(id);
             }
@@ -350,9 +350,9 @@ impl<'a> Task<'a> {
     fn on_disconnected(&mut self, node: NodeId) {
         self.peers.remove(&node);
         tracing::debug!(%node, "peer down");
-        self.durable.outbox.send(NetworkEvent::PeerDown { node });
-        self.durable.dialer.disconnected(Instant::now(), node);
-        self.show();
+        self.state.outbox.send(NetworkEvent::PeerDown { node });
+        self.state.dialer.disconnected(Instant::now(), node);
+        self.publish_status();
         self.dial_due();
     }
 
@@ -369,7 +369,7 @@ impl<'a> Task<'a> {
             return;
         }
         let near = peer.is_on_this_host();
-        let uses_relays = self.durable.options.uses_relays();
+        let uses_relays = self.state.options.uses_relays();
         let listening = (info.listen_addrs.iter())
             .take(LISTEN_ADDRESSES_MAX)
             .filter_map(|address| match split(address)? {
@@ -382,14 +382,14 @@ impl<'a> Task<'a> {
         let listening: Vec<_> = listening.collect();
         for address in &listening {
             let whole = join(Some(node), address);
-            (self.durable.dialer).add(Instant::now(), &whole, Origin::Remembered);
+            (self.state.dialer).add(Instant::now(), &whole, Origin::Remembered);
         }
         peer.identified(&info.agent_version, listening);
     }
 
     fn on_gossip(&mut self, from: NodeId, id: MessageId, message: gossipsub::Message) {
-        let may = self.durable.may(from, Act::Gossip);
-        let topics = &self.durable.options.topics;
+        let decision = self.state.rate_limit(from, Activity::Gossip);
+        let topics = &self.state.options.topics;
         // Topic names are their own hashes.
         let topic = (topics.iter()).find(|topic| topic.as_str() == message.topic.as_str());
         let token = || GossipToken {
@@ -397,18 +397,18 @@ impl<'a> Task<'a> {
             from,
         };
         let taken = match topic {
-            Some(topic) if self.peers.contains_key(&from) && may == Ruling::Fine => {
-                let taken = self.durable.outbox.offer(NetworkEvent::Gossip {
+            Some(topic) if self.peers.contains_key(&from) && decision == Decision::Allow => {
+                let taken = self.state.outbox.offer(NetworkEvent::Gossip {
                     from,
                     topic: topic.clone(),
                     bytes: message.data.into(),
                     token: token(),
                 });
-                self.durable.counters.gossip_dropped += u64::from(!taken);
+                self.state.counters.gossip_dropped += u64::from(!taken);
                 taken
             }
             Some(_) => {
-                self.durable.counters.gossip_limited += 1;
+                self.state.counters.gossip_limited += 1;
                 false
             }
             // The subscription filter lets none of these in.
@@ -432,7 +432,7 @@ impl<'a> Task<'a> {
                 Message::Response {
                     request_id,
                     response,
-                } => self.answer(request_id, Ok(response)),
+                } => self.complete_request(request_id, Ok(response)),
             },
             control::Event::OutboundFailure {
                 request_id, error, ..
@@ -444,7 +444,7 @@ impl<'a> Task<'a> {
                     | OutboundFailure::UnsupportedProtocols
                     | OutboundFailure::Io(_) => RequestError::Failed,
                 };
-                self.answer(request_id, Err(error));
+                self.complete_request(request_id, Err(error));
             }
             control::Event::InboundFailure { peer, error, .. } => match error {
                 // The node chose not to answer.
@@ -456,17 +456,17 @@ impl<'a> Task<'a> {
     }
 
     fn on_request(&mut self, from: NodeId, bytes: Bytes, channel: ResponseChannel<Bytes>) {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let event = NetworkEvent::Request { from, bytes, reply };
-        if self.durable.may(from, Act::Request) != Ruling::Fine {
-            self.durable.counters.requests_limited += 1;
-        } else if self.durable.outbox.offer(event) {
+        if self.state.rate_limit(from, Activity::Request) != Decision::Allow {
+            self.state.counters.requests_limited += 1;
+        } else if self.state.outbox.offer(event) {
             self.replies.push(Box::pin(async move {
-                let answer = timeout(REQUEST_DEADLINE, answer).await;
-                (channel, answer.ok().and_then(Result::ok))
+                let response = timeout(REQUEST_DEADLINE, response).await;
+                (channel, response.ok().and_then(Result::ok))
             }));
         } else {
-            self.durable.counters.requests_dropped += 1;
+            self.state.counters.requests_dropped += 1;
         }
     }
 
@@ -475,11 +475,11 @@ impl<'a> Task<'a> {
         let ran = now.0.duration_since(self.clocks.0);
         let passed = now.1.duration_since(self.clocks.1).unwrap_or(ran);
         self.clocks = now;
-        if passed.saturating_sub(ran) > SLEPT {
+        if passed.saturating_sub(ran) > SLEEP_THRESHOLD {
             tracing::info!("the machine slept");
             self.on_network_change();
         }
-        for node in self.durable.ended_bans() {
+        for node in self.state.ended_bans() {
             self.lift_ban(node);
         }
         let settled = self.peers.values().filter(|peer| peer.is_settled(now.0));
@@ -490,13 +490,13 @@ impl<'a> Task<'a> {
         let me = *self.swarm.local_peer_id();
         let behaviour = self.swarm.behaviour_mut();
         behaviour.cap_discovery(me, &self.listen_addresses);
-        self.show();
+        self.publish_status();
     }
 
     fn on_network_change(&mut self) {
-        self.durable.dialer.network_changed(Instant::now());
+        self.state.dialer.network_changed(Instant::now());
         self.dial_due();
-        self.show();
+        self.publish_status();
     }
 
     fn publish(&mut self, topic: &Topic, bytes: Bytes) -> Result<(), PublishError> {
@@ -541,7 +541,7 @@ impl<'a> Task<'a> {
         self.requests.insert(id, (node, reply));
     }
 
-    fn answer(&mut self, id: OutboundRequestId, outcome: Result<Bytes, RequestError>) {
+    fn complete_request(&mut self, id: OutboundRequestId, outcome: Result<Bytes, RequestError>) {
         if let Some((node, reply)) = self.requests.remove(&id) {
             if let Some(peer) = self.peers.get_mut(&node) {
                 peer.requests = peer.requests.saturating_sub(1);
@@ -555,7 +555,7 @@ impl<'a> Task<'a> {
         if let Some(peer) = node.peer_id() {
             self.swarm.behaviour_mut().blocked.block_peer(peer);
         }
-        if let Some(other) = self.durable.ban(node, time, why) {
+        if let Some(other) = self.state.ban(node, time, why) {
             self.lift_ban(other);
         }
     }
@@ -566,12 +566,13 @@ impl<'a> Task<'a> {
         }
     }
 
-    fn show(&mut self) {
+    fn publish_status(&mut self) {
         let peers = self.peers.iter().map(|(node, peer)| peer.info(*node));
         let others = self.external_addresses.iter();
         let others = others.filter(|other| !self.listen_addresses.contains(other));
         let addresses = self.listen_addresses.iter().chain(others).cloned();
-        self.durable.show(peers.collect(), addresses.collect());
+        self.state
+            .publish_status(peers.collect(), addresses.collect());
     }
 }
 

@@ -1,8 +1,8 @@
 //! Frames of the bulk stream: how nodes ask one another for chunks.
 //!
-//! Two nodes share one long-lived stream. Either may ask; an asker numbers its own requests, and
+//! Two nodes share one long-lived stream. Either may ask; a requester numbers its own requests, and
 //! every answer repeats the number, so many requests are under way at once and answers mix freely.
-//! Whether a number is the asker's or the answerer's follows from the frame's type.
+//! Whether a number is the requester's or the responder's follows from the frame's type.
 //!
 //! **Shape** of a frame, big endian: type `u8`, flags `u8`, request `u32`, payload length `u32`,
 //! payload. A payload is at most [`PAYLOAD_LEN_MAX`] bytes, and each type has a narrower bound that
@@ -12,21 +12,21 @@
 //! | type | frame | sent by | payload |
 //! |---|---|---|---|
 //! | 1 | [`Hello`] | both, once, first | protocol `u16`, capabilities `u32`, window `u32`, cluster 16 |
-//! | 2 | [`Frame::HaveQuery`] | asker | object |
-//! | 3 | [`Frame::Have`] | answerer | [`Have`] |
-//! | 4 | [`Frame::HaveDelta`] | answerer | segments, `u32` each |
-//! | 5 | [`Frame::Get`] | asker | object, priority `u8`, deadline `u32` ms, ranges (`u32`, `u32`) |
-//! | 6 | [`Frame::GetMany`] | asker | objects |
-//! | 7 | [`Frame::Data`] | answerer | chunk `u32`, the chunk's frame; flag 1: last of the request |
-//! | 8 | [`Frame::Busy`] | answerer | retry `u32` ms |
-//! | 9 | [`Frame::NotFound`] | answerer | chunk `u32`, or nothing: the whole object |
-//! | 10 | [`Frame::Cancel`] | asker | – |
-//! | 11 | [`Frame::Error`] | answerer | code `u16` |
-//! | 12 | [`Frame::Credit`] | asker | bytes `u32` |
-//! | 13 | [`Frame::ManifestQuery`] | asker | object |
-//! | 14 | [`Frame::Manifest`] | answerer | offset `u32`, total `u32`, part |
-//! | 15 | [`Frame::Others`] | answerer | nodes, 32 bytes each |
-//! | 16 | – | asker | cache 16: the cache that the next frame refers to |
+//! | 2 | [`Frame::HaveQuery`] | requester | object |
+//! | 3 | [`Frame::Have`] | responder | [`Have`] |
+//! | 4 | [`Frame::HaveDelta`] | responder | segments, `u32` each |
+//! | 5 | [`Frame::Get`] | requester | object, priority `u8`, deadline `u32` ms, ranges (`u32`, `u32`) |
+//! | 6 | [`Frame::GetMany`] | requester | objects |
+//! | 7 | [`Frame::Data`] | responder | chunk `u32`, the chunk's frame; flag 1: last of the request |
+//! | 8 | [`Frame::Busy`] | responder | retry `u32` ms |
+//! | 9 | [`Frame::NotFound`] | responder | chunk `u32`, or nothing: the whole object |
+//! | 10 | [`Frame::Cancel`] | requester | – |
+//! | 11 | [`Frame::Error`] | responder | code `u16` |
+//! | 12 | [`Frame::Credit`] | requester | bytes `u32` |
+//! | 13 | [`Frame::ManifestQuery`] | requester | object |
+//! | 14 | [`Frame::Manifest`] | responder | offset `u32`, total `u32`, part |
+//! | 15 | [`Frame::Others`] | responder | nodes, 32 bytes each |
+//! | 16 | – | requester | cache 16: the cache that the next frame refers to |
 //!
 //! An object is a NarHash and a manifest id, 64 bytes. Its cache is sent in a separate frame before
 //! the request, which older versions skip.
@@ -72,7 +72,7 @@ pub const MANIFEST_PART_LEN_MAX: usize = 1 << 20;
 /// The longest manifest that is asked for or assembled.
 pub const MANIFEST_LEN_MAX: usize = 64 << 20;
 
-/// An asker's number of one of its requests on one stream.
+/// A requester's number of one of its requests on one stream.
 pub type RequestNumber = u32;
 
 /// The subject of a request: one NAR of a cache, with a specific chunking.
@@ -133,11 +133,11 @@ pub enum Priority {
 pub enum ErrorCode {
     /// Its deadline passed.
     Expired,
-    /// The asker may not read the object.
+    /// The requester may not read the object.
     Forbidden,
     /// The request is invalid, for example a range beyond the object.
     Malformed,
-    /// The answerer's own fault; another attempt may succeed.
+    /// The responder's own fault; another attempt may succeed.
     Internal,
     /// A reason of a newer version.
     Other(u16),

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|input: &[u8]| {
-    let mut desk = Desk::new();
+    let mut harness = Harness::new();
     for (number, piece) in input.chunks(PIECE_LEN).enumerate() {
         let Some((first, bytes)) = piece.split_first() else {
             continue;
@@ -26,28 +26,28 @@ fuzz_target!(|input: &[u8]| {
         let mut decoder = Decoder::new();
         decoder.feed(bytes);
         while let Ok(Some(frame)) = decoder.next() {
-            desk.step(number, Event::Frame { peer, frame });
+            harness.step(number, Event::Frame { peer, frame });
         }
         match first % 5 {
-            0 => desk.work(number),
-            1 => desk.step(number, Event::Gone { peer }),
-            _ => desk.step(number, Event::Tick),
+            0 => harness.work(number),
+            1 => harness.step(number, Event::Gone { peer }),
+            _ => harness.step(number, Event::Tick),
         }
     }
-    desk.work(input.len());
+    harness.work(input.len());
 });
 
 /// A provider and its pending actions.
-struct Desk {
+struct Harness {
     provider: Provider,
     layout: Arc<Layout>,
     waiting: Vec<Action>,
 }
 
-impl Desk {
-    fn new() -> Desk {
+impl Harness {
+    fn new() -> Harness {
         let layout = Layout::new([CHUNK_LEN; CHUNKS]).expect("the layout is valid");
-        Desk {
+        Harness {
             provider: Provider::new(),
             layout: Arc::new(layout),
             waiting: Vec::new(),
@@ -84,7 +84,7 @@ impl Desk {
                 return;
             };
             let event = match action {
-                Action::LookUp { job, object, .. } => match self.copy(&object) {
+                Action::LookUp { job, object, .. } => match self.local_copy(&object) {
                     Some(copy) => Event::Found { job, copy },
                     None => Event::Absent { job },
                 },
@@ -100,7 +100,7 @@ impl Desk {
     }
 
     /// Half of all objects exist.
-    fn copy(&self, object: &Object) -> Option<LocalCopy> {
+    fn local_copy(&self, object: &Object) -> Option<LocalCopy> {
         let manifest = Bytes::from_static(&[1; 3000]);
         let is_there = object.nar.as_bytes()[0].is_multiple_of(2);
         is_there.then(|| LocalCopy {

@@ -54,7 +54,7 @@ fn head(bytes: &[u8]) -> Option<(u8, usize, &[u8])> {
 struct World {
     replica: Replica<MemoryLog>,
     now: Millis,
-    villain: Identity,
+    adversary: Identity,
     /// The tip of the villain's log.
     tip: (u64, SegmentId),
     /// Pending requests by id.
@@ -77,7 +77,7 @@ impl World {
             let certificate = Certificate::new(cluster, holder, Issuer::Cluster, at, [4; 16]);
             Signed::new(certificate, &key)
         };
-        let (me, villain) = (Identity::from_seed([1; 32]), Identity::from_seed([9; 32]));
+        let (me, adversary) = (Identity::from_seed([1; 32]), Identity::from_seed([9; 32]));
         let replica = Replica::new(Setup {
             certificate: certificate(&me),
             identity: me,
@@ -92,10 +92,10 @@ impl World {
             now: Millis(1_800_000_000_000),
             tip: (0, SegmentId::before_first(&cluster)),
             asked: BTreeMap::new(),
-            villain,
+            adversary,
         };
-        world.handle(Event::PeerUp(world.villain.node_id()));
-        let introduction = Record::Member(certificate(&world.villain));
+        world.handle(Event::PeerUp(world.adversary.node_id()));
+        let introduction = Record::Member(certificate(&world.adversary));
         world.publish(&introduction.encode().expect("a certificate is short"));
         let tag = NarTag::from_bytes([7; 8]);
         world.handle(Event::Local(vec![Record::Hold(vec![tag])]));
@@ -103,7 +103,7 @@ impl World {
     }
 
     fn step(&mut self, kind: u8, bytes: Bytes) {
-        let from = self.villain.node_id();
+        let from = self.adversary.node_id();
         match kind % 6 {
             0 => self.handle(Event::Gossip { from, bytes }),
             1 => self.handle(Event::Request { from, id: 1, bytes }),
@@ -132,9 +132,9 @@ impl World {
             prev: self.tip.1,
             hlc: self.now.0,
         };
-        if let Ok(segment) = Segment::append(&self.villain, place, body) {
+        if let Ok(segment) = Segment::append(&self.adversary, place, body) {
             self.tip = (place.seq, segment.id());
-            let (from, bytes) = (self.villain.node_id(), segment.bytes().clone());
+            let (from, bytes) = (self.adversary.node_id(), segment.bytes().clone());
             self.handle(Event::Gossip { from, bytes });
         }
     }

@@ -75,9 +75,9 @@ fn refused_dial_is_not_retried_within_half_a_minute() {
     let (mut dialer, now) = knowing(1, Origin::Configured);
     let due = dialer.due(now, 1);
     dialer.refused(now, &due[0].target);
-    assert!(dialer.next_wake().unwrap() >= now + PAUSE_REFUSED / 2);
+    assert!(dialer.next_wake().unwrap() >= now + BACKOFF_REFUSED / 2);
     dialer.add(now, &named(2, node(1)), Origin::Discovered);
-    assert!(dialer.next_wake().unwrap() >= now + PAUSE_REFUSED / 2);
+    assert!(dialer.next_wake().unwrap() >= now + BACKOFF_REFUSED / 2);
 }
 
 #[test]
@@ -101,10 +101,10 @@ fn lost_peers_are_found_soon_after_a_partition_heals() {
     let corrected = now + Duration::from_secs(600);
     for seed in 1..=4 {
         let entry = &dialer.targets[&Target::Node(node(seed))];
-        assert!(entry.next_dial().unwrap() <= corrected + PAUSE_LOST_MAX.mul_f64(1.5));
+        assert!(entry.next_dial().unwrap() <= corrected + BACKOFF_LOST_MAX.mul_f64(1.5));
     }
     dialer.connected(corrected, node(1), None);
-    assert_eq!(dialer.due(corrected + SPREAD, 100).len(), 4);
+    assert_eq!(dialer.due(corrected + JITTER_MAX, 100).len(), 4);
 }
 
 #[test]
@@ -123,7 +123,7 @@ fn a_node_that_refuses_is_not_tried_again_because_another_one_is_back() {
         }
     }
     dialer.connected(at, node(1), None);
-    assert!(dialer.next_wake().unwrap() >= second + PAUSE_REFUSED / 2);
+    assert!(dialer.next_wake().unwrap() >= second + BACKOFF_REFUSED / 2);
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn a_changed_network_makes_everybody_due() {
     fail_for(&mut dialer, now, Duration::from_secs(3600));
     let later = now + Duration::from_secs(3600);
     dialer.network_changed(later);
-    assert_eq!(dialer.due(later + SPREAD, 100).len(), 8);
+    assert_eq!(dialer.due(later + JITTER_MAX, 100).len(), 8);
 }
 
 #[test]
@@ -144,8 +144,8 @@ fn of_two_nodes_that_discover_each_other_one_waits() {
         dialer.next_wake().unwrap() - now
     };
     let (one, two) = (first(1, 2), first(2, 1));
-    assert!(one.min(two) < SPREAD);
-    assert!(one.max(two) >= COURTESY);
+    assert!(one.min(two) < JITTER_MAX);
+    assert!(one.max(two) >= TIE_BREAK_DELAY);
 }
 
 #[test]
@@ -244,7 +244,7 @@ fn discovered_nodes_are_dialed_a_few_at_a_time() {
 #[test]
 fn made_up_nodes_delay_others_by_a_minute_at_most() {
     let (mut dialer, now) = dialer();
-    let turns = (0..100_000).map(|_| dialer.turn_of_stranger(now));
+    let turns = (0..100_000).map(|_| dialer.next_unverified_slot(now));
     assert!(turns.max() <= Some(now + Duration::from_secs(60)));
 }
 
@@ -262,7 +262,7 @@ fn reported_address_evicts_no_other() {
 #[test]
 fn reported_node_is_dialed() {
     let (mut dialer, now) = knowing(1, Origin::Reported);
-    let due = dialer.due(now + COURTESY + SPREAD, 10);
+    let due = dialer.due(now + TIE_BREAK_DELAY + JITTER_MAX, 10);
     assert_eq!(due.len(), 1);
     assert_eq!(due[0].target, Target::Node(node(1)));
     assert_eq!(due[0].addresses, [at(1)]);

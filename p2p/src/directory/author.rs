@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::directory::LogTip;
 use crate::directory::parts::Parts;
-use crate::directory::spot::Spot;
+use crate::directory::position::Position;
 use crate::ids::{CacheId, ClusterId, NodeId};
 use crate::membership::time::UnixTime;
 use crate::record::{Del, Record, kind};
@@ -34,13 +34,13 @@ pub(crate) struct Need {
 
 /// The parts of a checkpoint, some or all of them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Run {
+pub(crate) struct CheckpointParts {
     /// Number of the first part.
     pub(crate) start: u64,
     parts: u32,
-    /// The first spot of each received part. Spots ascend across all parts.
-    firsts: Vec<Spot>,
-    last: Option<Spot>,
+    /// The first position of each received part. Positions ascend across all parts.
+    firsts: Vec<Position>,
+    last: Option<Position>,
     /// The newest part.
     tip: Option<LogTip>,
     /// Whether segments before the first part were never seen here.
@@ -49,13 +49,13 @@ pub(crate) struct Run {
     pub(crate) needs: BTreeMap<NodeId, Need>,
 }
 
-impl Run {
-    fn begin(start: u64, parts: u32, jumped: bool) -> Run {
-        Run {
+impl CheckpointParts {
+    fn begin(start: u64, parts: u32, jumped: bool) -> CheckpointParts {
+        CheckpointParts {
             start,
             parts,
             jumped,
-            ..Run::default()
+            ..CheckpointParts::default()
         }
     }
 
@@ -82,12 +82,12 @@ impl Run {
         }
         let (mut first, mut last) = (None, self.last);
         for entry in segment.entries() {
-            let spot = Spot::of(&entry.dot(segment.head().node))?;
-            if last >= Some(spot) || entry.seq >= self.start {
+            let position = Position::of(&entry.dot(segment.head().node))?;
+            if last >= Some(position) || entry.seq >= self.start {
                 return None;
             }
-            first = first.or(Some(spot));
-            last = Some(spot);
+            first = first.or(Some(position));
+            last = Some(position);
         }
         let (first, last) = first.zip(last)?;
         let needs = needs(segment);
@@ -105,17 +105,17 @@ impl Run {
         self.start + u64::from(self.parts) - 1
     }
 
-    /// The segment that restates `spot` if any does.
-    fn segment_of(&self, spot: Spot) -> Option<u64> {
-        let part = self.firsts.partition_point(|first| *first <= spot);
+    /// The segment that restates `position` if any does.
+    fn segment_of(&self, position: Position) -> Option<u64> {
+        let part = self.firsts.partition_point(|first| *first <= position);
         Some(self.start + part.checked_sub(1)? as u64)
     }
 }
 
 /// A segment's contribution to a checkpoint.
 struct Fit {
-    first: Spot,
-    last: Spot,
+    first: Position,
+    last: Position,
     needs: BTreeMap<NodeId, Need>,
 }
 
@@ -125,12 +125,12 @@ pub(crate) struct Author {
     /// The last folded segment.
     pub(crate) head: LogTip,
     /// The checkpoint in force.
-    pub(crate) base: Option<Run>,
+    pub(crate) base: Option<CheckpointParts>,
     /// A checkpoint that is incomplete or waiting for other logs.
-    run: Option<Run>,
+    run: Option<CheckpointParts>,
     /// The last received segment, if it is past the head: part of a checkpoint that jumped, or a
     /// successor of a waiting checkpoint.
-    beyond: Option<LogTip>,
+    ahead: Option<LogTip>,
     pub(crate) hlc: u64,
     pub(crate) derived: Derived,
 }
@@ -147,7 +147,7 @@ pub(crate) struct Derived {
     /// Caches with sealed records, decrypted or not.
     pub(crate) sealed_caches: BTreeSet<CacheId>,
     /// Whether the key for any sealed record is missing.
-    pub(crate) has_shut: bool,
+    pub(crate) has_unopened: bool,
     /// When the node left, unless it has published a certificate since.
     pub(crate) left: Option<UnixTime>,
     /// How many tokens it revoked.
@@ -187,7 +187,7 @@ impl Author {
             head: LogTip::before_first(node, cluster),
             base: None,
             run: None,
-            beyond: None,
+            ahead: None,
             hlc: 0,
             derived: Derived::default(),
         }
@@ -196,16 +196,16 @@ impl Author {
     /// The last received segment. Past the head while a checkpoint is arriving without its
     /// predecessors or waiting for other logs.
     pub(crate) fn received(&self) -> LogTip {
-        self.beyond.unwrap_or(self.head)
+        self.ahead.unwrap_or(self.head)
     }
 
     /// Whether only the next part of a checkpoint may follow.
     pub(crate) fn is_jumping(&self) -> bool {
-        self.beyond.is_some() && self.pending().is_none()
+        self.ahead.is_some() && self.pending().is_none()
     }
 
     /// The checkpoint that is complete and not in force.
-    pub(crate) fn pending(&self) -> Option<&Run> {
+    pub(crate) fn pending(&self) -> Option<&CheckpointParts> {
         self.run.as_ref().filter(|run| run.is_complete())
     }
 
@@ -217,7 +217,7 @@ impl Author {
             run.needs.clear();
             self.head = tip;
             self.base = Some(run);
-            self.beyond = None;
+            self.ahead = None;
         }
     }
 
@@ -226,7 +226,7 @@ impl Author {
         match segment.head().kind {
             SegmentKind::Append => false,
             SegmentKind::Checkpoint { part: 0, parts } => {
-                let run = Run::begin(segment.head().seq, parts, true);
+                let run = CheckpointParts::begin(segment.head().seq, parts, true);
                 run.fit(segment, 0, parts).is_some()
             }
             SegmentKind::Checkpoint { part, parts } => {
@@ -236,11 +236,11 @@ impl Author {
         }
     }
 
-    /// The segment that holds the record at `spot`, if the record still counts.
-    pub(crate) fn segment_of(&self, spot: Spot) -> Option<u64> {
-        let seq = u64::from(spot.seq);
+    /// The segment that holds the record at `position`, if the record still counts.
+    pub(crate) fn segment_of(&self, position: Position) -> Option<u64> {
+        let seq = u64::from(position.seq);
         match &self.base {
-            Some(base) if seq < base.start => base.segment_of(spot),
+            Some(base) if seq < base.start => base.segment_of(position),
             Some(base) if seq <= base.end() => None,
             Some(_) | None => (seq > 0 && seq <= self.head.seq).then_some(seq),
         }
@@ -252,12 +252,12 @@ impl Author {
         self.hlc = self.hlc.max(head.hlc);
         match head.kind {
             SegmentKind::Append if self.pending().is_some() => {
-                self.beyond = Some(LogTip::of(segment));
+                self.ahead = Some(LogTip::of(segment));
                 Step::Nothing
             }
             SegmentKind::Append => {
                 self.run = None;
-                self.beyond = None;
+                self.ahead = None;
                 self.head = LogTip::of(segment);
                 Step::Append
             }
@@ -269,18 +269,18 @@ impl Author {
         let seq = segment.head().seq;
         if part == 0 {
             let jumped = seq != self.head.seq + 1;
-            self.run = Some(Run::begin(seq, parts, jumped));
+            self.run = Some(CheckpointParts::begin(seq, parts, jumped));
         }
         let mut run = self.run.take();
         let jumped = run.as_ref().is_some_and(|run| run.jumped);
-        let add = |run: &mut Run| run.add(segment, part, parts);
+        let add = |run: &mut CheckpointParts| run.add(segment, part, parts);
         self.run = run.take_if(add);
         let complete = self.pending().is_some();
         if !jumped && !complete {
             self.head = LogTip::of(segment);
         }
-        let is_beyond = complete || jumped && self.run.is_some();
-        self.beyond = is_beyond.then(|| LogTip::of(segment));
+        let is_ahead = complete || jumped && self.run.is_some();
+        self.ahead = is_ahead.then(|| LogTip::of(segment));
         match complete {
             true => Step::Complete,
             false => Step::Nothing,

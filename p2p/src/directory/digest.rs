@@ -14,9 +14,9 @@ use crate::ids::CacheId;
 /// Number of parts that are compared one by one.
 pub const SHARDS: usize = 256;
 
-/// The version of the fold rules. Digests are comparable only with equal terms and log tips.
+/// The version of the fold rules. Digests are comparable only with equal versions and log tips.
 /// Increase it whenever the same logs fold to different rows.
-pub const TERMS: u64 = 3;
+pub const FOLD_VERSION: u64 = 3;
 
 impl Directory {
     /// A digest that is equal on nodes that folded the same logs. Scans all rows.
@@ -44,7 +44,7 @@ impl Directory {
             let rows = self.paths.from(&PathRow::first_of(cache, first));
             let rows = rows.take_while(|row| row.cache == cache && row.hash[0] == shard);
             for row in rows.filter(|row| !self.is_sealed(row.author, name)) {
-                let dot = self.dot(row.author, row.spot);
+                let dot = self.dot(row.author, row.position);
                 sum = sum.wrapping_add(of("path", (name, row.hash, dot, row.tag)));
             }
         }
@@ -68,11 +68,11 @@ impl Directory {
         let mut sum = 0u128;
         let mut add = |hash: u128| sum = sum.wrapping_add(hash);
         for removal in self.removals.iter() {
-            let dot = self.dot(removal.author, removal.spot);
+            let dot = self.dot(removal.author, removal.position);
             add(of("removal", (dot, name(&removal.by), removal.reason)));
         }
         for durable in self.durable.iter() {
-            let dot = self.dot(durable.author, durable.spot);
+            let dot = self.dot(durable.author, durable.position);
             add(of("durable", (dot, name(&durable.by))));
         }
         for touch in self.touches.iter() {
@@ -98,9 +98,9 @@ impl Directory {
         for (subject, rank, _) in self.grants.iter() {
             add(of("grant", (subject, rank)));
         }
-        for ((author, spot), pin) in &self.pins {
+        for ((author, position), pin) in &self.pins {
             if !self.is_sealed(*author, &pin.cache) {
-                add(of("pin", (self.dot(*author, *spot), pin)));
+                add(of("pin", (self.dot(*author, *position), pin)));
             }
         }
         // Nodes may hold different proofs against the same node.
@@ -115,7 +115,7 @@ impl Directory {
 
     /// Simulates memory corruption in the shard of `tag`.
     #[cfg(test)]
-    pub(crate) fn bend(&mut self, tag: crate::record::NarTag, node: crate::ids::NodeId) {
+    pub(crate) fn corrupt(&mut self, tag: crate::record::NarTag, node: crate::ids::NodeId) {
         let number = self.nodes.number(&node).expect("a node that wrote");
         if !self.holders.set(tag, number, false) {
             self.holders.set(tag, number, true);

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use attic_store::StorePathHash;
 
 use crate::directory::author::{Author, Derived, Seal, Step};
-use crate::directory::spot::Spot;
+use crate::directory::position::Position;
 use crate::directory::{Change, Directory, Durable, PathRow, Refused, Removal, Unseal, reversed};
 use crate::ids::{CacheId, Dot, NodeId};
 use crate::log::{Log, LogError};
@@ -29,7 +29,7 @@ pub struct Folded {
     /// Possible changes, in no particular order.
     pub changes: Vec<Change>,
     /// For each node whose checkpoint took effect, the first segment that is still needed.
-    pub needless_before: Vec<(NodeId, u64)>,
+    pub obsolete_before: Vec<(NodeId, u64)>,
 }
 
 impl Directory {
@@ -39,7 +39,10 @@ impl Directory {
     pub fn take<L: Log>(&mut self, segment: &Segment, log: &mut L) -> Result<Folded, Refused> {
         self.check(segment, log)?;
         self.put(segment, log)?;
-        let number = self.nodes.give(segment.head().node).ok_or(Refused::Full)?;
+        let number = self
+            .nodes
+            .intern(segment.head().node)
+            .ok_or(Refused::Full)?;
         self.advance(number, segment, log)?;
         Ok(self.settle(log)?)
     }
@@ -82,8 +85,8 @@ impl Directory {
     ) -> Result<Vec<Change>, LogError> {
         self.unseal = unseal;
         let authors = self.authors.iter();
-        let shut = authors.filter(|(_, author)| author.derived.has_shut);
-        for number in shut.map(|(number, _)| *number).collect::<Vec<_>>() {
+        let unopened = authors.filter(|(_, author)| author.derived.has_unopened);
+        for number in unopened.map(|(number, _)| *number).collect::<Vec<_>>() {
             self.clear(number);
             self.authors.remove(&number);
             self.resume(self.nodes.name(number), log)?;
@@ -144,7 +147,7 @@ impl Directory {
                 Err(Refused::Log(error)) => return Err(error),
                 Err(_) => return Ok(()),
             }
-            let Some(number) = self.nodes.give(node) else {
+            let Some(number) = self.nodes.intern(node) else {
                 return Ok(());
             };
             self.advance(number, &segment, log)?;
@@ -163,8 +166,8 @@ impl Directory {
             };
         }
         // Remove the parts of a checkpoint that is overtaken by `segment`, or was void.
-        let is_beyond = self.next_wanted(node) > head + 1;
-        if last > head && (segment.head().kind.begins_checkpoint() || last >= seq || !is_beyond) {
+        let is_ahead = self.next_wanted(node) > head + 1;
+        if last > head && (segment.head().kind.begins_checkpoint() || last >= seq || !is_ahead) {
             log.forget_after(node, head)?;
         }
         log.append(node, seq, segment.bytes().clone())
@@ -183,7 +186,7 @@ impl Directory {
 
     fn fold_segment(&mut self, by: u16, segment: &Segment, log: &dyn Log) -> Result<(), LogError> {
         for entry in segment.entries() {
-            let Some(spot) = Spot::of(&entry.dot(segment.head().node)) else {
+            let Some(position) = Position::of(&entry.dot(segment.head().node)) else {
                 continue;
             };
             let opened = self.open(by, &entry.record);
@@ -194,7 +197,8 @@ impl Directory {
                     self.fold_removals(by, DelReason::Removed, &dots, log)?
                 }
                 other => {
-                    let folded = other.and_then(|other| self.fold(by, spot, opened.seal, other));
+                    let folded =
+                        other.and_then(|other| self.fold(by, position, opened.seal, other));
                     self.ignored += u64::from(folded.is_none());
                 }
             }
@@ -208,7 +212,7 @@ impl Directory {
             return Some(());
         };
         let derived = self.derived(author)?;
-        derived.has_shut |= opened.is_shut;
+        derived.has_unopened |= opened.is_unopened;
         if derived.sealed_caches.len() < CACHES_PER_AUTHOR_MAX {
             derived.sealed_caches.insert(cache);
         }
@@ -223,7 +227,7 @@ impl Directory {
             Record::Sealed(sealed) => {
                 let plain = self.unseal.unseal(self.nodes.name(author), &sealed);
                 opened.seal = Some(sealed.cache);
-                opened.is_shut = plain.is_none();
+                opened.is_unopened = plain.is_none();
                 let record = plain.and_then(|plain| Record::decode(&plain).ok());
                 opened.record = record.filter(|record| fits_seal(record, sealed.cache));
             }
@@ -233,10 +237,10 @@ impl Directory {
     }
 
     /// Folds a record other than a removal. `None` if it is invalid or over a limit.
-    fn fold(&mut self, author: u16, spot: Spot, seal: Seal, record: Record) -> Option<()> {
+    fn fold(&mut self, author: u16, position: Position, seal: Seal, record: Record) -> Option<()> {
         match record {
-            Record::Path(path) => self.fold_path(author, spot, &path)?,
-            Record::PathPart(part) => self.derived(author)?.parts.add(spot, &part)?,
+            Record::Path(path) => self.fold_path(author, position, &path)?,
+            Record::PathPart(part) => self.derived(author)?.parts.add(position, &part)?,
             Record::Hold(tags) => self.fold_holds(author, seal, tags, true),
             Record::Release(tags) => self.fold_holds(author, seal, tags, false),
             Record::Member(signed) => self.fold_member(author, signed)?,
@@ -258,7 +262,7 @@ impl Directory {
             }
             Record::Grant(signed) => {
                 self.take_room(author, None)?;
-                let (grant, dot) = (signed.value(), self.dot(author, spot));
+                let (grant, dot) = (signed.value(), self.dot(author, position));
                 let subject = (grant.cache, grant.node, grant.right);
                 let rank = (u64::from(grant.epoch), hash(&signed.encode()));
                 self.changes.add(Change::Grant(grant.node));
@@ -267,7 +271,7 @@ impl Directory {
             Record::Pin(pin) => {
                 self.take_room(author, seal)?;
                 self.changes.add(Change::Pins(pin.cache));
-                self.pins.insert((author, spot), pin);
+                self.pins.insert((author, position), pin);
             }
             Record::Fork(proof) => {
                 if self.take_room(author, None).is_some() {
@@ -283,20 +287,20 @@ impl Directory {
         Some(())
     }
 
-    fn fold_path(&mut self, author: u16, spot: Spot, path: &PathRecord) -> Option<()> {
+    fn fold_path(&mut self, author: u16, position: Position, path: &PathRecord) -> Option<()> {
         let cache = self.cache_number(author, path.cache)?;
         let hash = *path.info.path.hash();
         let row = PathRow {
             cache,
             hash: reversed(hash.as_bytes()),
             author,
-            spot,
+            position,
             tag: NarTag::of(&path.info.nar_hash),
         };
         let older = self.rows_of(cache, hash).find(|row| row.author == author);
         let older = older.copied();
         let parts = &mut self.derived(author)?.parts;
-        parts.add_path(spot, path, older.map(|older| older.spot));
+        parts.add_path(position, path, older.map(|older| older.position));
         if let Some(older) = older {
             self.paths.remove(&older);
             self.unlink(&older);
@@ -308,7 +312,7 @@ impl Directory {
             place.is_some_and(|place| self.all_removals(place).next().is_some())
         };
         if !path.renews.is_empty() && path.renews.iter().all(is_removed) {
-            self.changes.insist(change_of(path));
+            self.changes.add_always(change_of(path));
         }
         self.changes.add(change_of(path));
         Some(())
@@ -364,15 +368,17 @@ impl Directory {
         log: &dyn Log,
     ) -> Result<(), LogError> {
         for dot in dots {
-            let spot = Spot::of(dot).filter(|_| !self.never_counts(dot.node, dot.seq));
-            let Some((author, spot)) = spot.and_then(|_| self.nodes.give(dot.node)).zip(spot)
+            let position = Position::of(dot).filter(|_| !self.never_counts(dot.node, dot.seq));
+            let Some((author, position)) = position
+                .and_then(|_| self.nodes.intern(dot.node))
+                .zip(position)
             else {
                 self.ignored += 1;
                 continue;
             };
             self.removals.insert(Removal {
                 author,
-                spot,
+                position,
                 by,
                 reason,
             });
@@ -392,8 +398,14 @@ impl Directory {
     /// no effect.
     fn fold_durable(&mut self, by: u16, dots: &[Dot]) {
         for dot in dots {
-            match Spot::of(dot).zip(self.nodes.give(dot.node)) {
-                Some((spot, author)) => _ = self.durable.insert(Durable { author, spot, by }),
+            match Position::of(dot).zip(self.nodes.intern(dot.node)) {
+                Some((position, author)) => {
+                    _ = self.durable.insert(Durable {
+                        author,
+                        position,
+                        by,
+                    })
+                }
                 None => self.ignored += 1,
             }
         }
@@ -453,7 +465,7 @@ impl Directory {
         let author = &mut self.authors.get_mut(&author)?.derived;
         // Sealed caches were counted separately, since not every node can read their records.
         if author.sealed_caches.contains(&cache) {
-            return self.cache_numbers.give(cache);
+            return self.cache_numbers.intern(cache);
         }
         let known = self.cache_numbers.number(&cache);
         let of_author = &mut author.caches;
@@ -463,7 +475,7 @@ impl Directory {
         if of_author.len() >= CACHES_PER_AUTHOR_MAX {
             return None;
         }
-        let number = self.cache_numbers.give(cache)?;
+        let number = self.cache_numbers.intern(cache)?;
         of_author.insert(number);
         Some(number)
     }
@@ -555,7 +567,7 @@ impl Directory {
             let node = self.nodes.name(author);
             if let Some(cut) = self.forks.contains(&node).then_some(0).or(self.cut(node)) {
                 let counts = |removal: &Removal| {
-                    removal.author != author || u64::from(removal.spot.seq) <= cut
+                    removal.author != author || u64::from(removal.position.seq) <= cut
                 };
                 self.removals.retain(counts);
             }
@@ -570,7 +582,7 @@ pub(super) struct Opened {
     pub(super) record: Option<Record>,
     pub(super) seal: Seal,
     /// Whether the key of the seal is missing.
-    is_shut: bool,
+    is_unopened: bool,
 }
 
 fn change_of(path: &PathRecord) -> Change {
@@ -604,7 +616,7 @@ pub(super) struct Changes {
     list: Vec<Change>,
     everything: bool,
     /// Listed even after a collapse, because a caller's scan of its own paths would miss them.
-    insisted: Vec<Change>,
+    always: Vec<Change>,
 }
 
 impl Changes {
@@ -617,9 +629,9 @@ impl Changes {
         }
     }
 
-    fn insist(&mut self, change: Change) {
-        if self.insisted.len() < INSISTED_MAX {
-            self.insisted.push(change);
+    fn add_always(&mut self, change: Change) {
+        if self.always.len() < ALWAYS_MAX {
+            self.always.push(change);
         }
     }
 
@@ -630,7 +642,7 @@ impl Changes {
 
     fn list(self) -> Vec<Change> {
         match self.everything {
-            true => [vec![Change::Everything], self.insisted].concat(),
+            true => [vec![Change::Everything], self.always].concat(),
             false => self.list,
         }
     }
@@ -639,7 +651,7 @@ impl Changes {
 /// Most changes that are listed one by one.
 const CHANGES_MAX: usize = 4096;
 
-const INSISTED_MAX: usize = 1 << 16;
+const ALWAYS_MAX: usize = 1 << 16;
 
 /// Maximum in-memory records per author: certificates, configurations, grants, pins and proofs.
 /// Every node ignores the same excess records.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::directory::Directory;
-use crate::directory::spot::Spot;
+use crate::directory::position::Position;
 use crate::ids::{CacheId, Dot, NodeId};
 use crate::log::{Log, LogError};
 use crate::record::raw::RawRecord;
@@ -99,9 +99,9 @@ impl Directory {
             walk.live.log_bytes += segment.bytes().len();
             for entry in segment.entries() {
                 // Ignore parts of an unfinished checkpoint.
-                if let Some(spot) = Spot::of(&entry.dot(node))
-                    && author.segment_of(spot) == Some(seq)
-                    && let Some(encoded) = walk.restate(spot, entry.record)?
+                if let Some(position) = Position::of(&entry.dot(node))
+                    && author.segment_of(position) == Some(seq)
+                    && let Some(encoded) = walk.restate(position, entry.record)?
                 {
                     walk.live.records.push(LiveRecord {
                         seq: entry.seq,
@@ -115,20 +115,20 @@ impl Directory {
     }
 
     /// Whether a record that can only be restated as a whole is live.
-    fn is_worth_keeping(&self, author: u16, spot: Spot, record: &Record) -> bool {
-        let is_removed = |spot, cache| {
+    fn is_worth_keeping(&self, author: u16, position: Position, record: &Record) -> bool {
+        let is_removed = |position, cache| {
             let config = self.cache(cache);
-            config.is_some_and(|config| self.is_removed(author, spot, &config.genesis.name))
+            config.is_some_and(|config| self.is_removed(author, position, &config.genesis.name))
         };
         match record {
             Record::Path(path) => self.cache_numbers.number(&path.cache).is_none_or(|cache| {
                 let mut rows = self.rows_of(cache, *path.info.path.hash());
-                rows.any(|row| row.author == author && row.spot == spot)
-                    && !is_removed(spot, path.cache)
+                rows.any(|row| row.author == author && row.position == position)
+                    && !is_removed(position, path.cache)
             }),
             Record::PathPart(_) => {
                 let author = self.authors.get(&author);
-                author.is_some_and(|author| author.derived.parts.is_live(spot, is_removed))
+                author.is_some_and(|author| author.derived.parts.is_live(position, is_removed))
             }
             Record::Cache(signed) => {
                 let newest = self.caches.of(&signed.value().genesis.cache_id()).next();
@@ -140,7 +140,7 @@ impl Directory {
                 let verified = self.grants(grant.cache, grant.node, grant.right);
                 verified.first().is_none_or(|newest| *newest == signed)
             }
-            Record::Pin(pin) => !is_removed(spot, pin.cache),
+            Record::Pin(pin) => !is_removed(position, pin.cache),
             Record::Touch(touch) => !self.live_touches(author, touch).is_empty(),
             Record::Left(_) => self.left_at(self.nodes.name(author)).is_some(),
             // A checkpoint has its own certificate, and restates no hold that was released.
@@ -152,7 +152,11 @@ impl Directory {
 
 impl Walk<'_> {
     /// The live part of a record, in wire form.
-    fn restate(&mut self, spot: Spot, raw: RawRecord<'_>) -> Result<Option<Vec<u8>>, LogError> {
+    fn restate(
+        &mut self,
+        position: Position,
+        raw: RawRecord<'_>,
+    ) -> Result<Option<Vec<u8>>, LogError> {
         let mut record = raw.read();
         let left = match &mut record {
             Record::After(frontiers) => {
@@ -184,11 +188,14 @@ impl Walk<'_> {
             Record::Sealed(sealed) => {
                 // A record that cannot be read may come from a newer version.
                 let inside = self.directory.open(self.author, &raw).record;
-                let is_live = inside.is_none_or(|inside| self.is_live(sealed.cache, spot, inside));
+                let is_live =
+                    inside.is_none_or(|inside| self.is_live(sealed.cache, position, inside));
                 return Ok(is_live.then(|| raw.encode()));
             }
             whole => {
-                let is_live = self.directory.is_worth_keeping(self.author, spot, whole);
+                let is_live = self
+                    .directory
+                    .is_worth_keeping(self.author, position, whole);
                 return Ok(is_live.then(|| raw.encode()));
             }
         };
@@ -196,7 +203,7 @@ impl Walk<'_> {
     }
 
     /// Whether the content of a record sealed for `cache` is live.
-    fn is_live(&mut self, cache: CacheId, spot: Spot, inside: Record) -> bool {
+    fn is_live(&mut self, cache: CacheId, position: Position, inside: Record) -> bool {
         let holds = self.sealed.entry(cache).or_default();
         match inside {
             Record::Hold(tags) if tags.iter().any(|tag| holds.held.contains(tag)) => {
@@ -214,7 +221,9 @@ impl Walk<'_> {
                 true
             }
             Record::Hold(_) | Record::Release(_) => false,
-            other => self.directory.is_worth_keeping(self.author, spot, &other),
+            other => self
+                .directory
+                .is_worth_keeping(self.author, position, &other),
         }
     }
 

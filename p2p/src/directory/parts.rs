@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::directory::Directory;
-use crate::directory::spot::Spot;
+use crate::directory::position::Position;
 use crate::ids::{CacheId, Dot};
 use crate::log::{Log, LogError};
 use crate::record::{PathPart, PathRecord, Record};
@@ -12,37 +12,46 @@ use crate::record::{PathPart, PathRecord, Record};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Parts {
     /// Parts whose head has not followed yet.
-    pending: Vec<Spot>,
+    pending: Vec<Position>,
     /// The cache and the parts of each head that is not superseded.
-    by_head: BTreeMap<Spot, (CacheId, Vec<Spot>)>,
+    by_head: BTreeMap<Position, (CacheId, Vec<Position>)>,
 }
 
 impl Parts {
     /// Adds a part. `None` if it is out of order or over the limit.
-    pub(super) fn add(&mut self, spot: Spot, part: &PathPart) -> Option<()> {
+    pub(super) fn add(&mut self, position: Position, part: &PathPart) -> Option<()> {
         let index = usize::from(part.index);
         if index == 0 {
             // The author may have crashed before it wrote the previous head.
             self.pending.clear();
         }
         let is_next = index == self.pending.len() && index < PathPart::COUNT_MAX;
-        is_next.then(|| self.pending.push(spot))
+        is_next.then(|| self.pending.push(position))
     }
 
     /// Assigns the pending parts to a path if it is a head, and drops those of the record it
     /// supersedes.
-    pub(super) fn add_path(&mut self, spot: Spot, path: &PathRecord, supersedes: Option<Spot>) {
+    pub(super) fn add_path(
+        &mut self,
+        position: Position,
+        path: &PathRecord,
+        supersedes: Option<Position>,
+    ) {
         if let Some(older) = supersedes {
             self.by_head.remove(&older);
         }
         let parts = std::mem::take(&mut self.pending);
         if !parts.is_empty() && path.info.signatures.is_empty() {
-            self.by_head.insert(spot, (path.cache, parts));
+            self.by_head.insert(position, (path.cache, parts));
         }
     }
 
     /// Whether a checkpoint must restate a part. It may be written between a part and its head.
-    pub(super) fn is_live(&self, part: Spot, is_removed: impl Fn(Spot, CacheId) -> bool) -> bool {
+    pub(super) fn is_live(
+        &self,
+        part: Position,
+        is_removed: impl Fn(Position, CacheId) -> bool,
+    ) -> bool {
         let next_head = self.by_head.range(part..).next();
         self.pending.contains(&part)
             || next_head.is_some_and(|(head, (cache, parts))| {
@@ -59,14 +68,14 @@ impl Directory {
         dot: Dot,
         path: PathRecord,
     ) -> Result<Option<PathRecord>, LogError> {
-        let locate = |(author, spot)| {
+        let locate = |(author, position)| {
             let (_, parts) = self
                 .authors
                 .get(&author)?
                 .derived
                 .parts
                 .by_head
-                .get(&spot)?;
+                .get(&position)?;
             Some(parts.iter().map(move |part| self.dot(author, *part)))
         };
         let Some(parts) = self.place(&dot).and_then(locate) else {

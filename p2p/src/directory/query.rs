@@ -6,7 +6,7 @@ use attic_store::{CacheName, NarHash, StorePathHash};
 
 use crate::collector::Liveness;
 use crate::directory::fold::Opened;
-use crate::directory::spot::Spot;
+use crate::directory::position::Position;
 use crate::directory::{Directory, Durable, NarRow, PathRow};
 use crate::ids::{CacheId, Dot, NodeId};
 use crate::log::{Log, LogError};
@@ -40,7 +40,7 @@ impl Directory {
         let mut views = BTreeMap::new();
         // Ids ascend, so the lowest id gets the name.
         for &id in self.caches.subjects() {
-            let Some((_, config)) = self.living(id) else {
+            let Some((_, config)) = self.live_cache(id) else {
                 continue;
             };
             let founded = &config.genesis.name;
@@ -65,7 +65,7 @@ impl Directory {
         cache: CacheId,
         hash: StorePathHash,
     ) -> Result<Option<(Dot, PathRecord)>, LogError> {
-        let Some((number, config)) = self.living(cache) else {
+        let Some((number, config)) = self.live_cache(cache) else {
             return Ok(None);
         };
         let rows: Vec<PathRow> = self.rows_of(number, hash).copied().collect();
@@ -79,7 +79,7 @@ impl Directory {
         cache: CacheId,
         nar: &NarHash,
     ) -> Result<Option<(Dot, PathRecord)>, LogError> {
-        let Some((number, config)) = self.living(cache) else {
+        let Some((number, config)) = self.live_cache(cache) else {
             return Ok(None);
         };
         let tag = NarTag::of(nar);
@@ -127,7 +127,7 @@ impl Directory {
         cache: CacheId,
         after: Option<StorePathHash>,
     ) -> impl Iterator<Item = &PathRow> {
-        self.living(cache)
+        self.live_cache(cache)
             .into_iter()
             .flat_map(move |(number, config)| {
                 let rows = self.rows_after(number, after);
@@ -175,19 +175,19 @@ impl Directory {
 
     /// The live dots of a path, trusted or not. A removal must name all of them.
     pub fn dots(&self, cache: CacheId, hash: StorePathHash) -> Vec<Dot> {
-        let Some((number, config)) = self.living(cache) else {
+        let Some((number, config)) = self.live_cache(cache) else {
             return Vec::new();
         };
         let rows = self.rows_of(number, hash);
-        let living =
-            rows.filter(|row| !self.is_removed(row.author, row.spot, &config.genesis.name));
-        living.map(|row| self.dot(row.author, row.spot)).collect()
+        let live =
+            rows.filter(|row| !self.is_removed(row.author, row.position, &config.genesis.name));
+        live.map(|row| self.dot(row.author, row.position)).collect()
     }
 
     /// Whether a keeper declared the record's data to be in the bucket.
     pub fn is_durable(&self, dot: Dot) -> bool {
         let place = self.place(&dot);
-        place.is_some_and(|(author, spot)| self.is_spot_durable(author, spot))
+        place.is_some_and(|(author, position)| self.is_durable_at(author, position))
     }
 
     /// Up to `limit` hash parts after `after`, in order, each with its live records that are not
@@ -198,16 +198,16 @@ impl Directory {
         after: Option<StorePathHash>,
         limit: usize,
     ) -> Vec<(StorePathHash, Vec<Dot>)> {
-        let Some((number, config)) = self.living(cache) else {
+        let Some((number, config)) = self.live_cache(cache) else {
             return Vec::new();
         };
         let name = &config.genesis.name;
         let wanted = self.rows_after(number, after).filter(|row| {
-            !self.is_spot_durable(row.author, row.spot) && self.is_published(row, name)
+            !self.is_durable_at(row.author, row.position) && self.is_published(row, name)
         });
         let mut found: Vec<(StorePathHash, Vec<Dot>)> = Vec::new();
         for row in wanted {
-            let (hash, dot) = (row.store_path_hash(), self.dot(row.author, row.spot));
+            let (hash, dot) = (row.store_path_hash(), self.dot(row.author, row.position));
             let is_full = found.len() >= limit;
             match found.last_mut().filter(|(last, _)| *last == hash) {
                 Some((_, dots)) => dots.push(dot),
@@ -218,15 +218,16 @@ impl Directory {
         found
     }
 
-    fn is_spot_durable(&self, author: u16, spot: Spot) -> bool {
+    fn is_durable_at(&self, author: u16, position: Position) -> bool {
         let first = Durable {
             author,
-            spot,
+            position,
             by: 0,
         };
-        let of_spot = self.durable.from(&first);
-        let mut of_spot = of_spot.take_while(|other| (other.author, other.spot) == (author, spot));
-        of_spot.any(|durable| self.is_keeper(self.nodes.name(durable.by)))
+        let of_record = self.durable.from(&first);
+        let mut of_record =
+            of_record.take_while(|other| (other.author, other.position) == (author, position));
+        of_record.any(|durable| self.is_keeper(self.nodes.name(durable.by)))
     }
 
     /// The segment in which `node` last published a path, even if it was removed since. `None` if
@@ -236,7 +237,7 @@ impl Directory {
         let cache = self.cache_numbers.number(&cache)?;
         let mut rows = self.rows_of(cache, hash);
         let row = rows.find(|row| row.author == author)?;
-        Some(u64::from(row.spot.seq))
+        Some(u64::from(row.position.seq))
     }
 
     /// The valid pins of a cache, sorted by dot.
@@ -246,9 +247,9 @@ impl Directory {
         };
         let name = &config.genesis.name;
         let mut views = Vec::new();
-        for (&(author, spot), pin) in self.pins.iter().filter(|(_, pin)| pin.cache == cache) {
-            let dot = self.dot(author, spot);
-            if self.may_write(dot.node, name) && !self.is_removed(author, spot, name) {
+        for (&(author, position), pin) in self.pins.iter().filter(|(_, pin)| pin.cache == cache) {
+            let dot = self.dot(author, position);
+            if self.may_write(dot.node, name) && !self.is_removed(author, position, name) {
                 views.push(PinView { dot, pin });
             }
         }
@@ -304,13 +305,13 @@ impl Directory {
         if self.cut(dot.node).is_some_and(|last| last < dot.seq) {
             return Ok(Liveness::Dead);
         }
-        let Some(((author, spot), known)) = self.place(&dot).zip(self.author(dot.node)) else {
+        let Some(((author, position), known)) = self.place(&dot).zip(self.author(dot.node)) else {
             return Ok(Liveness::Unknown);
         };
         if dot.seq > known.head.seq || self.is_quarantined(dot.node) {
             return Ok(Liveness::Unknown);
         }
-        let Some(seq) = known.segment_of(spot) else {
+        let Some(seq) = known.segment_of(position) else {
             return Ok(Liveness::Dead);
         };
         // A damaged record may still be live.
@@ -328,7 +329,7 @@ impl Directory {
         if self.cache(path.cache).is_none() {
             return Ok(Liveness::Unknown);
         }
-        let Some((number, config)) = self.living(path.cache) else {
+        let Some((number, config)) = self.live_cache(path.cache) else {
             return Ok(Liveness::Dead);
         };
         if self.member(dot.node).is_none() && !self.is_revoked(dot.node) {
@@ -336,9 +337,9 @@ impl Directory {
         }
         let hash = *path.info.path.hash();
         let mut rows = self.rows_of(number, hash);
-        let row = rows.find(|row| (row.author, row.spot) == (author, spot));
+        let row = rows.find(|row| (row.author, row.position) == (author, position));
         let is_published = row.is_some_and(|row| self.is_published(row, &config.genesis.name));
-        Ok(match (is_published, self.is_spot_durable(author, spot)) {
+        Ok(match (is_published, self.is_durable_at(author, position)) {
             (true, true) => Liveness::Durable,
             (true, false) => Liveness::Live,
             (false, _) => Liveness::Dead,
@@ -350,8 +351,8 @@ impl Directory {
     pub fn each_live_path(&self, mut look: impl FnMut(Dot, bool)) {
         for view in self.caches() {
             for row in self.published(view.id, None) {
-                let is_durable = self.is_spot_durable(row.author, row.spot);
-                look(self.dot(row.author, row.spot), is_durable);
+                let is_durable = self.is_durable_at(row.author, row.position);
+                look(self.dot(row.author, row.position), is_durable);
             }
         }
     }
@@ -366,7 +367,7 @@ impl Directory {
     }
 
     /// The number and configuration of a cache that is neither destroyed nor ended.
-    pub(super) fn living(&self, cache: CacheId) -> Option<(u16, &CacheConfig)> {
+    pub(super) fn live_cache(&self, cache: CacheId) -> Option<(u16, &CacheConfig)> {
         // A cache without paths has no number; then any number without rows will do.
         let number = self.cache_numbers.number(&cache).unwrap_or(u16::MAX);
         let config = self.cache(cache)?;
@@ -381,9 +382,9 @@ impl Directory {
         wanted: impl Fn(&PathRecord) -> bool,
     ) -> Result<Option<(Dot, PathRecord)>, LogError> {
         rows.retain(|row| self.is_published(row, &config.genesis.name));
-        rows.sort_by_key(|row| self.dot(row.author, row.spot));
+        rows.sort_by_key(|row| self.dot(row.author, row.position));
         for row in rows {
-            let dot = self.dot(row.author, row.spot);
+            let dot = self.dot(row.author, row.position);
             if let Some(Record::Path(path)) = self.record(log, dot)?
                 && wanted(&path)
                 && self.is_signed(&path, config)
@@ -397,17 +398,18 @@ impl Directory {
     /// Whether the row has an authorised author and no authorised removal.
     pub(super) fn is_published(&self, row: &PathRow, name: &CacheName) -> bool {
         self.may_write(self.nodes.name(row.author), name)
-            && !self.is_removed(row.author, row.spot, name)
+            && !self.is_removed(row.author, row.position, name)
     }
 
     /// Whether the record was removed by its author or by a writer of the cache `name`.
-    pub(super) fn is_removed(&self, author: u16, spot: Spot, name: &CacheName) -> bool {
-        self.removals_of(author, spot, name).next().is_some()
+    pub(super) fn is_removed(&self, author: u16, position: Position, name: &CacheName) -> bool {
+        self.removals_of(author, position, name).next().is_some()
     }
 
     /// The record at `dot`. `None` if it is no longer in its author's log, or is damaged.
     pub(super) fn open_dot(&self, dot: &Dot, log: &dyn Log) -> Result<Option<Opened>, LogError> {
-        let locate = |(author, spot)| Some((author, self.authors.get(&author)?.segment_of(spot)?));
+        let locate =
+            |(author, position)| Some((author, self.authors.get(&author)?.segment_of(position)?));
         let Some((author, seq)) = self.place(dot).and_then(locate) else {
             return Ok(None);
         };

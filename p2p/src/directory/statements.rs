@@ -72,15 +72,15 @@ impl<K: Copy + Ord, T> Versions<K, T> {
 
 /// Statements that are never dropped, because forgetting them would be unsafe.
 #[derive(Clone, Debug)]
-pub(crate) struct Sticky<K, T>(BTreeMap<K, Carried<T>>);
+pub(crate) struct Permanent<K, T>(BTreeMap<K, Carried<T>>);
 
-impl<K, T> Default for Sticky<K, T> {
-    fn default() -> Sticky<K, T> {
-        Sticky(BTreeMap::new())
+impl<K, T> Default for Permanent<K, T> {
+    fn default() -> Permanent<K, T> {
+        Permanent(BTreeMap::new())
     }
 }
 
-impl<K: Copy + Ord, T> Sticky<K, T> {
+impl<K: Copy + Ord, T> Permanent<K, T> {
     /// Adds a statement, without a `carrier` if it was detected locally. Returns whether it is new.
     pub(crate) fn insert(&mut self, key: K, value: T, carrier: Option<u16>) -> bool {
         let (is_new, carriers) = (!self.contains(&key), BTreeSet::new());

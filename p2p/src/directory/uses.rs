@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use attic_store::{CacheName, StorePathHash};
 
 use crate::directory::author::Seal;
-use crate::directory::spot::Spot;
+use crate::directory::position::Position;
 use crate::directory::{Directory, Removal};
 use crate::ids::{CacheId, Dot, NodeId};
 use crate::log::{Log, LogError};
@@ -111,16 +111,16 @@ impl Directory {
     /// mean or know the other record. `None` if the path is present or no removed record of it
     /// remains.
     pub fn removal_reason(&self, cache: CacheId, hash: StorePathHash) -> Option<DelReason> {
-        let (number, config) = self.living(cache)?;
+        let (number, config) = self.live_cache(cache)?;
         let name = &config.genesis.name;
         let mut why = None;
         for row in self.rows_of(number, hash) {
             if self.is_published(row, name) {
                 return None;
             }
-            let removals = self.removals_of(row.author, row.spot, name);
-            let gravest = removals.map(|removal| removal.reason).max();
-            why = why.into_iter().chain(gravest).min();
+            let removals = self.removals_of(row.author, row.position, name);
+            let most_severe = removals.map(|removal| removal.reason).max();
+            why = why.into_iter().chain(most_severe).min();
         }
         why
     }
@@ -133,15 +133,15 @@ impl Directory {
         cache: CacheId,
         hash: StorePathHash,
     ) -> Result<Vec<StaleRenewal>, LogError> {
-        let living = self.living(cache).filter(|_| self.removals.len() > 0);
-        let Some((number, config)) = living else {
+        let live_cache = self.live_cache(cache).filter(|_| self.removals.len() > 0);
+        let Some((number, config)) = live_cache else {
             return Ok(Vec::new());
         };
         let name = &config.genesis.name;
         let mut stale_renewals = Vec::new();
         let rows = self.rows_of(number, hash);
         for row in rows.filter(|row| self.is_published(row, name)) {
-            let dot = self.dot(row.author, row.spot);
+            let dot = self.dot(row.author, row.position);
             let Some(Record::Path(path)) = self.record(log, dot)? else {
                 continue;
             };
@@ -153,14 +153,14 @@ impl Directory {
             let all = path.renews.iter().all(|dot| {
                 let place = self.place(dot).into_iter();
                 let removals =
-                    place.flat_map(|(author, spot)| self.removals_of(author, spot, name));
-                let mut gravest = None;
+                    place.flat_map(|(author, position)| self.removals_of(author, position, name));
+                let mut most_severe = None;
                 for removal in removals {
-                    gravest = gravest.max(Some(removal.reason));
+                    most_severe = most_severe.max(Some(removal.reason));
                     found.removed_by.insert(self.nodes.name(removal.by));
                 }
-                found.reason = gravest.map_or(found.reason, |reason| reason.min(found.reason));
-                gravest.is_some()
+                found.reason = most_severe.map_or(found.reason, |reason| reason.min(found.reason));
+                most_severe.is_some()
             });
             if all && !path.renews.is_empty() {
                 stale_renewals.push(found);
@@ -174,9 +174,9 @@ impl Directory {
         let Some(config) = self.cache(cache) else {
             return false;
         };
-        self.pins.iter().any(|((author, spot), pin)| {
+        self.pins.iter().any(|((author, position), pin)| {
             (pin.cache, pin.name.as_str(), pin.path.hash()) == (cache, name, path)
-                && self.is_removed(*author, *spot, &config.genesis.name)
+                && self.is_removed(*author, *position, &config.genesis.name)
         })
     }
 
@@ -245,23 +245,24 @@ impl Directory {
     pub(super) fn removals_of(
         &self,
         author: u16,
-        spot: Spot,
+        position: Position,
         name: &CacheName,
     ) -> impl Iterator<Item = &Removal> {
-        self.all_removals((author, spot)).filter(move |removal| {
-            removal.by == author || self.may_write(self.nodes.name(removal.by), name)
-        })
+        self.all_removals((author, position))
+            .filter(move |removal| {
+                removal.by == author || self.may_write(self.nodes.name(removal.by), name)
+            })
     }
 
     /// The removals of a record, authorised or not.
-    pub(super) fn all_removals(&self, place: (u16, Spot)) -> impl Iterator<Item = &Removal> {
+    pub(super) fn all_removals(&self, place: (u16, Position)) -> impl Iterator<Item = &Removal> {
         let from = self.removals.from(&Removal {
             author: place.0,
-            spot: place.1,
+            position: place.1,
             by: 0,
             reason: DelReason::Expired,
         });
-        from.take_while(move |removal| (removal.author, removal.spot) == place)
+        from.take_while(move |removal| (removal.author, removal.position) == place)
     }
 }
 

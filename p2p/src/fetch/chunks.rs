@@ -11,7 +11,7 @@ use crate::wire::{ChunkRange, Layout, RANGES_MAX, SegmentSet};
 pub(super) struct ChunkMap {
     layout: Arc<Layout>,
     /// Number of requests for each chunk, or [`HELD`].
-    asked: Vec<u8>,
+    requested: Vec<u8>,
     /// Chunks of each segment that are not held.
     missing: Vec<u32>,
     /// Chunks of each segment that are open.
@@ -25,7 +25,7 @@ impl ChunkMap {
             .map(|segment| layout.chunks_of(segment).len() as u32)
             .collect();
         ChunkMap {
-            asked: vec![0; layout.chunks() as usize],
+            requested: vec![0; layout.chunks() as usize],
             missing: counts.clone(),
             open: counts,
             held: SegmentSet::empty(layout.segments()),
@@ -34,14 +34,14 @@ impl ChunkMap {
     }
 
     pub(super) fn is_held(&self, chunk: u32) -> bool {
-        self.asked[chunk as usize] == HELD
+        self.requested[chunk as usize] == HELD
     }
 
     /// Number of requests for the chunk.
-    pub(super) fn asks(&self, chunk: u32) -> u8 {
-        match self.asked[chunk as usize] {
+    pub(super) fn request_count(&self, chunk: u32) -> u8 {
+        match self.requested[chunk as usize] {
             HELD => 0,
-            asks => asks,
+            request_count => request_count,
         }
     }
 
@@ -57,35 +57,35 @@ impl ChunkMap {
 
     /// Marks a chunk as held, unless it is out of range. Returns the segment that this completes.
     pub(super) fn hold(&mut self, chunk: u32) -> Option<u32> {
-        let asks = std::mem::replace(self.asked.get_mut(chunk as usize)?, HELD);
-        if asks == HELD {
+        let request_count = std::mem::replace(self.requested.get_mut(chunk as usize)?, HELD);
+        if request_count == HELD {
             return None;
         }
         let segment = self.layout.segment_of(chunk);
-        self.open[segment as usize] -= u32::from(asks == 0);
+        self.open[segment as usize] -= u32::from(request_count == 0);
         self.missing[segment as usize] -= 1;
         (self.missing[segment as usize] == 0 && self.held.insert(segment)).then_some(segment)
     }
 
     /// Adds a request for the chunk, which must not be held.
-    pub(super) fn ask(&mut self, chunk: u32) {
-        let asked = &mut self.asked[chunk as usize];
-        if *asked == 0 {
+    pub(super) fn add_request(&mut self, chunk: u32) {
+        let requested = &mut self.requested[chunk as usize];
+        if *requested == 0 {
             self.open[self.layout.segment_of(chunk) as usize] -= 1;
         }
-        *asked = (*asked + 1).min(HELD - 1);
+        *requested = (*requested + 1).min(HELD - 1);
     }
 
     /// Removes a request for the chunk. Does nothing if it is held.
     pub(super) fn release(&mut self, chunk: u32) {
-        let asked = &mut self.asked[chunk as usize];
-        match *asked {
+        let requested = &mut self.requested[chunk as usize];
+        match *requested {
             0 | HELD => {}
             1 => {
-                *asked = 0;
+                *requested = 0;
                 self.open[self.layout.segment_of(chunk) as usize] += 1;
             }
-            _ => *asked -= 1,
+            _ => *requested -= 1,
         }
     }
 
@@ -95,7 +95,7 @@ impl ChunkMap {
         let mut block: Vec<u32> = Vec::new();
         let (mut len, mut runs) = (0, 0);
         for chunk in self.layout.chunks_of(segment) {
-            if self.asked[chunk as usize] != 0 {
+            if self.requested[chunk as usize] != 0 {
                 continue;
             }
             runs += usize::from(block.last().is_none_or(|last| last + 1 != chunk));

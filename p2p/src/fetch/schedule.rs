@@ -7,10 +7,10 @@ use super::requests::Request;
 use super::sources::Source;
 use super::{ACTIVE_MAX, Action, Fetch, Tier, WINDOW};
 use crate::ids::NodeId;
-use crate::peer_stats::{PeerTable, Standing};
+use crate::peer_stats::{PeerSnapshot, PeerTable};
 
 /// A source that can take another request.
-struct Open {
+struct Candidate {
     node: NodeId,
     score: u64,
     block: u64,
@@ -19,7 +19,7 @@ struct Open {
 impl Fetch {
     /// Sends requests until the sources are saturated.
     pub(super) fn schedule(&mut self, now: Duration, peers: &mut PeerTable) {
-        self.update_crowd(now, peers);
+        self.update_rendezvous(now, peers);
         loop {
             let open = self.open_sources(now, peers);
             if open.is_empty() {
@@ -55,10 +55,12 @@ impl Fetch {
             return;
         };
         let bytes = self.layout.len_of(&chunks);
-        chunks.iter().for_each(|chunk| self.chunks.ask(*chunk));
-        let measures_rtt = peers.standing(now, &node).outstanding == 0;
+        chunks
+            .iter()
+            .for_each(|chunk| self.chunks.add_request(*chunk));
+        let measures_rtt = peers.snapshot(now, &node).outstanding == 0;
         peers.requested(now, node, bytes);
-        self.sources.owes_more(now, node, bytes);
+        self.sources.add_in_flight(now, node, bytes);
         let ranges = ranges(&chunks);
         let request = self.requests.insert(Request {
             node,
@@ -91,9 +93,10 @@ impl Fetch {
     /// Sources that can take a request. At the limit of active sources, no idle source is added;
     /// silent sources do not count. One slot is reserved for a complete source while a crowd relies
     /// on this node to fetch from one.
-    fn open_sources(&self, now: Duration, peers: &PeerTable) -> Vec<Open> {
-        let reserved = usize::from(self.crowd.has_own);
-        let at_work = |source: &&Source| source.owed > 0 && now < source.active_at + SILENT_AFTER;
+    fn open_sources(&self, now: Duration, peers: &PeerTable) -> Vec<Candidate> {
+        let reserved = usize::from(self.rendezvous.has_own);
+        let at_work =
+            |source: &&Source| source.in_flight > 0 && now < source.active_at + SILENT_AFTER;
         let active = |complete: bool| {
             let sources = self.sources.iter().map(|(_, source)| source);
             let of_kind = sources.filter(|source| source.complete == complete);
@@ -103,30 +106,32 @@ impl Fetch {
         let candidates = self.sources.iter().filter(|(_, source)| {
             let place = source.complete && complete < reserved
                 || complete.max(reserved) + fetching < ACTIVE_MAX;
-            source.retry_at <= now && (source.owed > 0 || place)
+            source.retry_at <= now && (source.in_flight > 0 || place)
         });
-        let standings = candidates.map(|(node, _)| (*node, peers.standing(now, node)));
-        let open = standings.filter(|(_, standing)| !standing.banned && has_room(standing));
-        open.map(|(node, standing)| Open {
+        let snapshots = candidates.map(|(node, _)| (*node, peers.snapshot(now, node)));
+        let open = snapshots.filter(|(_, snapshot)| !snapshot.banned && has_room(snapshot));
+        open.map(|(node, snapshot)| Candidate {
             node,
-            score: standing.score,
-            block: block(&standing),
+            score: snapshot.score,
+            block: block(&snapshot),
         })
         .collect()
     }
 
     /// The most urgent segment with open chunks that a source in `open` can serve.
-    fn next_segment(&self, now: Duration, open: &[Open]) -> Option<u32> {
+    fn next_segment(&self, now: Duration, open: &[Candidate]) -> Option<u32> {
         let head = self.reader_segment();
         let window = head..head.saturating_add(WINDOW).min(self.layout.segments());
-        let askable = |&segment: &u32| {
+        let requestable = |&segment: &u32| {
             self.chunks.open_in(segment) > 0
                 && self.within_reach(segment)
-                && open.iter().any(|open| self.may_ask(now, open, segment))
+                && open.iter().any(|open| self.may_request(now, open, segment))
         };
-        window.clone().find(askable).or_else(|| {
+        window.clone().find(requestable).or_else(|| {
             let others = (0..window.start).chain(window.end..self.layout.segments());
-            others.filter(askable).min_by_key(|at| self.urgency(*at))
+            others
+                .filter(requestable)
+                .min_by_key(|at| self.urgency(*at))
         })
     }
 
@@ -139,23 +144,30 @@ impl Fetch {
     }
 
     /// The better of two randomly chosen sources.
-    fn choose<'a>(&mut self, now: Duration, segment: u32, open: &'a [Open]) -> Option<&'a Open> {
-        let fit = open.iter().filter(|open| self.may_ask(now, open, segment));
-        let mut fit: Vec<&Open> = fit.collect();
+    fn choose<'a>(
+        &mut self,
+        now: Duration,
+        segment: u32,
+        open: &'a [Candidate],
+    ) -> Option<&'a Candidate> {
+        let fit = open
+            .iter()
+            .filter(|open| self.may_request(now, open, segment));
+        let mut fit: Vec<&Candidate> = fit.collect();
         let mut draw = || (!fit.is_empty()).then(|| fit.swap_remove(self.random.below(fit.len())));
         let one = draw()?;
         draw().filter(|other| other.score > one.score).or(Some(one))
     }
 
     /// Whether a source holds a segment and is the kind of source to ask for it.
-    fn may_ask(&self, now: Duration, open: &Open, segment: u32) -> bool {
+    fn may_request(&self, now: Duration, open: &Candidate, segment: u32) -> bool {
         let Some(source) = self.sources.get(&open.node) else {
             return false;
         };
         let usable = !source.demoted || self.sources.usable_holders(segment) == 0;
         usable
             && source.have.contains(segment)
-            && self.crowd_allows(source, segment)
+            && self.rendezvous_allows(source, segment)
             && self.is_nearest(now, source, segment)
     }
 
@@ -170,16 +182,16 @@ impl Fetch {
 
 /// Whether a peer can take another request. An unproven peer gets one at a time, so that requests
 /// lost to unresponsive peers fit in the hedge budget.
-pub(super) fn has_room(standing: &Standing) -> bool {
-    let owes = standing.outstanding;
-    owes == 0 || standing.goodput > 0 && owes + block(standing) <= standing.in_flight_max
+pub(super) fn has_room(snapshot: &PeerSnapshot) -> bool {
+    let in_flight = snapshot.outstanding;
+    in_flight == 0 || snapshot.goodput > 0 && in_flight + block(snapshot) <= snapshot.in_flight_max
 }
 
 /// Bytes per request, sized so that two requests fill the pipe.
-fn block(standing: &Standing) -> u64 {
-    match standing.goodput {
+fn block(snapshot: &PeerSnapshot) -> u64 {
+    match snapshot.goodput {
         0 => BLOCK_MIN,
-        _ => (standing.in_flight_max / 2).min(BLOCK_MAX),
+        _ => (snapshot.in_flight_max / 2).min(BLOCK_MAX),
     }
 }
 

@@ -19,7 +19,7 @@ pub(super) struct Source {
     /// Holds the whole NAR and is not fetching.
     pub(super) complete: bool,
     /// Bytes that this download has in flight from the source.
-    pub(super) owed: u64,
+    pub(super) in_flight: u64,
     /// When the source last sent a chunk, or got a request while idle.
     pub(super) active_at: Duration,
     /// No requests are sent before this time.
@@ -40,7 +40,7 @@ impl Source {
 
     /// Whether the source owes chunks and has sent none for `time`.
     pub(super) fn is_silent(&self, now: Duration, time: Duration) -> bool {
-        self.owed > 0 && now >= self.active_at + time
+        self.in_flight > 0 && now >= self.active_at + time
     }
 }
 
@@ -77,7 +77,7 @@ impl Sources {
             tier,
             have: SegmentSet::empty(0),
             complete,
-            owed: 0,
+            in_flight: 0,
             active_at: Duration::ZERO,
             retry_at: Duration::ZERO,
             demoted: false,
@@ -155,18 +155,18 @@ impl Sources {
         Some(source.tier)
     }
 
-    pub(super) fn owes_more(&mut self, now: Duration, node: NodeId, bytes: u64) {
+    pub(super) fn add_in_flight(&mut self, now: Duration, node: NodeId, bytes: u64) {
         if let Some(source) = self.map.get_mut(&node) {
-            if source.owed == 0 {
+            if source.in_flight == 0 {
                 source.active_at = now;
             }
-            source.owed += bytes;
+            source.in_flight += bytes;
         }
     }
 
-    pub(super) fn owes_less(&mut self, node: NodeId, bytes: u64) {
+    pub(super) fn reduce_in_flight(&mut self, node: NodeId, bytes: u64) {
         if let Some(source) = self.map.get_mut(&node) {
-            source.owed = source.owed.saturating_sub(bytes);
+            source.in_flight = source.in_flight.saturating_sub(bytes);
         }
     }
 
@@ -178,7 +178,7 @@ impl Sources {
     }
 
     /// Counts an error; returns how many there were in a row.
-    pub(super) fn erred(&mut self, node: NodeId) -> u32 {
+    pub(super) fn count_error(&mut self, node: NodeId) -> u32 {
         self.map.get_mut(&node).map_or(0, |source| {
             source.errors += 1;
             source.errors
@@ -202,11 +202,11 @@ impl Sources {
 
     /// Counts the complete sources, and the fetching sources no farther away than the nearest of
     /// them.
-    pub(super) fn census(&self) -> (usize, usize) {
+    pub(super) fn count_by_kind(&self) -> (usize, usize) {
         // A demoted source that is the only complete one is still asked, so the crowd still shares it.
         let has_usable = usable(&self.map).any(|source| source.complete);
-        let is_asked = |source: &&Source| source.complete && !(source.demoted && has_usable);
-        let complete = self.map.values().filter(is_asked);
+        let is_requested = |source: &&Source| source.complete && !(source.demoted && has_usable);
+        let complete = self.map.values().filter(is_requested);
         let nearest = complete.clone().map(|source| source.tier).min();
         let near = |source: &&Source| !source.complete && Some(source.tier) <= nearest;
         (complete.count(), usable(&self.map).filter(near).count())

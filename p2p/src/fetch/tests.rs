@@ -34,8 +34,8 @@ fn source(number: u8, tier: Tier) -> Event {
 }
 
 /// The peer, id and chunks of each request.
-fn asked(actions: &[Action]) -> Vec<(NodeId, RequestId, Vec<u32>)> {
-    let asked = actions.iter().filter_map(|action| match action {
+fn requested(actions: &[Action]) -> Vec<(NodeId, RequestId, Vec<u32>)> {
+    let requested = actions.iter().filter_map(|action| match action {
         Action::Request {
             node,
             request,
@@ -49,7 +49,7 @@ fn asked(actions: &[Action]) -> Vec<(NodeId, RequestId, Vec<u32>)> {
         }
         _ => None,
     });
-    asked.collect()
+    requested.collect()
 }
 
 /// Answers every request at once until nothing is asked for; returns all chunks in order of asking.
@@ -62,7 +62,7 @@ fn answer_all(fetch: &mut Fetch, peers: &mut PeerTable, mut actions: Vec<Action>
 /// Like `answer_all`, for a download that need not complete. Appends the resulting actions.
 fn answer(fetch: &mut Fetch, peers: &mut PeerTable, actions: &mut Vec<Action>) -> Vec<u32> {
     let (mut order, mut answered) = (Vec::new(), 0);
-    while let Some((node, request, chunks)) = asked(actions).into_iter().nth(answered) {
+    while let Some((node, request, chunks)) = requested(actions).into_iter().nth(answered) {
         answered += 1;
         for chunk in chunks {
             order.push(chunk);
@@ -86,7 +86,7 @@ fn one_source_delivers_everything_once_and_the_window_first() {
     order.sort_unstable();
     assert_eq!(order, (0..200).collect::<Vec<_>>());
     assert!(fetch.held().is_full());
-    assert_eq!(peers.standing(at(0), &node(1)).outstanding, 0);
+    assert_eq!(peers.snapshot(at(0), &node(1)).outstanding, 0);
 }
 
 #[test]
@@ -97,7 +97,7 @@ fn nothing_beyond_the_read_ahead_is_asked_for() {
     let got = answer(&mut fetch, &mut peers, &mut actions);
     assert_eq!(got, segment.clone().collect::<Vec<_>>());
     let event = Event::Reader { chunk: segment.end };
-    assert!(!asked(&fetch.handle(at(10), event, &mut peers)).is_empty());
+    assert!(!requested(&fetch.handle(at(10), event, &mut peers)).is_empty());
 }
 
 #[test]
@@ -112,11 +112,11 @@ fn the_nearest_source_is_asked() {
     fetch.handle(at(0), nothing_yet, &mut peers);
     fetch.handle(at(0), source(1, Tier::Lan), &mut peers);
     let later = fetch.handle(at(1), source(2, Tier::Wan), &mut peers);
-    assert!(asked(&later).is_empty());
+    assert!(requested(&later).is_empty());
     // When the nearest source leaves, the next takes over.
     let gone = fetch.handle(at(2), Event::Gone { node: node(1) }, &mut peers);
-    assert!(asked(&gone).iter().all(|(whom, ..)| *whom == node(2)));
-    assert!(!asked(&gone).is_empty());
+    assert!(requested(&gone).iter().all(|(whom, ..)| *whom == node(2)));
+    assert!(!requested(&gone).is_empty());
 }
 
 #[test]
@@ -133,23 +133,23 @@ fn a_bad_source_is_banned_once_and_never_used_again() {
     assert!(fetch.handle(at(1), bad(), &mut peers).contains(&ban));
     assert!(!fetch.handle(at(2), bad(), &mut peers).contains(&ban));
     let again = fetch.handle(at(3), source(1, Tier::Lan), &mut peers);
-    assert!(asked(&again).is_empty());
-    assert_eq!(peers.standing(at(3), &node(1)).outstanding, 0);
+    assert!(requested(&again).is_empty());
+    assert_eq!(peers.snapshot(at(3), &node(1)).outstanding, 0);
 }
 
 #[test]
 fn a_busy_source_is_retried_after_its_delay() {
     let (mut fetch, mut peers) = fetch(20, u64::MAX);
     let actions = fetch.handle(at(0), source(1, Tier::Lan), &mut peers);
-    let (node, request, _) = asked(&actions).remove(0);
+    let (node, request, _) = requested(&actions).remove(0);
     let busy = Event::Busy {
         node,
         request,
         retry: at(100),
     };
-    assert!(asked(&fetch.handle(at(1), busy, &mut peers)).is_empty());
-    assert!(asked(&fetch.handle(at(60), Event::Tick, &mut peers)).is_empty());
-    assert!(!asked(&fetch.handle(at(102), Event::Tick, &mut peers)).is_empty());
+    assert!(requested(&fetch.handle(at(1), busy, &mut peers)).is_empty());
+    assert!(requested(&fetch.handle(at(60), Event::Tick, &mut peers)).is_empty());
+    assert!(!requested(&fetch.handle(at(102), Event::Tick, &mut peers)).is_empty());
 }
 
 #[test]
@@ -175,11 +175,11 @@ fn a_silent_source_is_retried_when_it_is_the_only_one_and_then_given_up() {
     let mut requests = 0;
     for now in (0..60_000).step_by(20) {
         let actions = fetch.handle(at(now), Event::Tick, &mut peers);
-        requests += asked(&actions).len();
+        requests += requested(&actions).len();
         if actions.contains(&Action::Failed(FetchError::NoProgress)) {
             assert_eq!(at(now), NO_PROGRESS_AFTER);
             assert!(requests > 10);
-            assert_eq!(peers.standing(at(now), &node(1)).outstanding, 0);
+            assert_eq!(peers.snapshot(at(now), &node(1)).outstanding, 0);
             return;
         }
     }
@@ -191,7 +191,7 @@ fn held_chunks_are_not_requested() {
     let (mut fetch, mut peers) = fetch(20, u64::MAX);
     fetch.hold(0..19);
     let actions = fetch.handle(at(0), source(1, Tier::Lan), &mut peers);
-    assert_eq!(asked(&actions)[0].2, [19]);
+    assert_eq!(requested(&actions)[0].2, [19]);
     let actions = fetch.handle(at(1), Event::Present { chunk: 19 }, &mut peers);
     let cancels = |action: &Action| matches!(action, Action::Cancel { .. });
     assert!(actions.iter().any(cancels));
@@ -238,18 +238,18 @@ proptest! {
         for (event, later) in events {
             now += later;
             let actions = fetch.handle(at(now), event, &mut peers);
-            for (_, _, chunks) in asked(&actions) {
+            for (_, _, chunks) in requested(&actions) {
                 prop_assert!(!chunks.is_empty());
             }
-            let mut owed = std::collections::BTreeMap::new();
+            let mut in_flight = std::collections::BTreeMap::new();
             for request in fetch.requests.live.values() {
                 let bytes = request.chunks.len() as u64 * u64::from(CHUNK_LEN);
-                *owed.entry(request.node).or_insert(0) += bytes;
+                *in_flight.entry(request.node).or_insert(0) += bytes;
             }
             for (node, source) in fetch.sources.iter() {
-                prop_assert_eq!(source.owed, owed.remove(node).unwrap_or(0));
+                prop_assert_eq!(source.in_flight, in_flight.remove(node).unwrap_or(0));
             }
-            prop_assert!(owed.is_empty());
+            prop_assert!(in_flight.is_empty());
         }
         if fetch.over {
             return Ok(());

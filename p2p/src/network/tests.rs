@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::*;
-use crate::upgrade::tests::{Everybody, connect};
+use crate::upgrade::tests::{OpenGate, connect};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -35,7 +35,7 @@ async fn start(seed: u8, peers: Vec<Multiaddr>) -> Node {
         peers,
         ..NetworkOptions::default()
     };
-    let (network, mut inbox) = Network::start(options, Arc::new(Everybody), identity).unwrap();
+    let (network, mut inbox) = Network::start(options, Arc::new(OpenGate), identity).unwrap();
     let address = match inbox.events.recv().await {
         Some(NetworkEvent::Listening(address)) => address,
         event => panic!("{event:?}"),

@@ -2,6 +2,7 @@ use std::sync::Arc;
 
 use attic_store::NarHash;
 
+use super::requester::PART_LEN;
 use super::*;
 use crate::ids::ManifestId;
 use crate::wire::{CREDIT_WINDOW, Have, Layout, OTHERS_MAX, SegmentSet};
@@ -39,7 +40,7 @@ fn gained(segment: u32) -> Event {
 }
 
 /// A provider with idle streams and a store that holds one object.
-struct Served {
+struct AutoProvider {
     provider: Provider,
     layout: Arc<Layout>,
     now: Duration,
@@ -50,9 +51,9 @@ struct Served {
     missing: Option<u32>,
 }
 
-impl Served {
-    fn new(chunks: usize) -> Served {
-        Served {
+impl AutoProvider {
+    fn new(chunks: usize) -> AutoProvider {
+        AutoProvider {
             provider: Provider::new(),
             layout: Arc::new(Layout::new(vec![CHUNK_LEN; chunks]).unwrap()),
             now: Duration::ZERO,
@@ -94,7 +95,7 @@ impl Served {
         }
     }
 
-    fn ask(&mut self, peer: u8, req: u32, first: u32, count: u32, priority: Priority) {
+    fn request(&mut self, peer: u8, req: u32, first: u32, count: u32, priority: Priority) {
         let frame = Frame::Get {
             req,
             object: object(),
@@ -126,17 +127,17 @@ impl Served {
 
 #[test]
 fn chunks_are_sent_in_order_and_the_last_is_flagged() {
-    let mut served = Served::new(10);
-    served.ask(1, 5, 2, 3, Priority::Client);
+    let mut served = AutoProvider::new(10);
+    served.request(1, 5, 2, 3, Priority::Client);
     assert_eq!(served.data(1), [(2, false), (3, false), (4, true)]);
     assert_eq!(served.provider.stats().slots, 0);
 }
 
 #[test]
 fn unsent_bytes_are_bounded() {
-    let mut served = Served::new(100);
+    let mut served = AutoProvider::new(100);
     served.leaves = false;
-    served.ask(1, 5, 0, 100, Priority::Client);
+    served.request(1, 5, 0, 100, Priority::Client);
     let bound = (UNSENT_MAX / u64::from(CHUNK_LEN) + 1) as usize;
     assert_eq!(served.data(1).len(), bound);
     let (peer, bytes) = (node(1), u64::from(CHUNK_LEN));
@@ -146,8 +147,8 @@ fn unsent_bytes_are_bounded() {
 
 #[test]
 fn credit_bounds_what_is_sent() {
-    let mut served = Served::new(1_000);
-    served.ask(1, 5, 0, 1_000, Priority::Client);
+    let mut served = AutoProvider::new(1_000);
+    served.request(1, 5, 0, 1_000, Priority::Client);
     let bound = (CREDIT_WINDOW / CHUNK_LEN) as usize;
     assert_eq!(served.data(1).len(), bound);
     let bytes = 2 * CHUNK_LEN;
@@ -157,51 +158,51 @@ fn credit_bounds_what_is_sent() {
 
 #[test]
 fn beyond_the_slots_peers_are_refused_and_later_served() {
-    let mut served = Served::new(100);
+    let mut served = AutoProvider::new(100);
     served.leaves = false;
     for peer in 0..SLOTS_MAX as u8 {
-        served.ask(peer, 1, 0, 50, Priority::Client);
+        served.request(peer, 1, 0, 50, Priority::Client);
     }
-    served.ask(99, 1, 0, 1, Priority::Client);
+    served.request(99, 1, 0, 1, Priority::Client);
     assert_eq!(served.last(), &BUSY);
     served.receive(0, Frame::Cancel { req: 1 });
-    served.ask(99, 2, 0, 1, Priority::Client);
+    served.request(99, 2, 0, 1, Priority::Client);
     assert_eq!(served.data(99), [(0, true)]);
 }
 
 #[test]
 fn replication_leaves_slots_to_clients() {
-    let mut served = Served::new(100);
+    let mut served = AutoProvider::new(100);
     served.leaves = false;
     for peer in 0..=BACKGROUND_SLOTS_MAX as u8 {
-        served.ask(peer, 1, 0, 50, Priority::Background);
+        served.request(peer, 1, 0, 50, Priority::Background);
     }
     assert_eq!(served.last(), &BUSY);
-    served.ask(99, 1, 0, 1, Priority::Client);
+    served.request(99, 1, 0, 1, Priority::Client);
     assert_eq!(served.data(99), [(0, true)]);
 }
 
 #[test]
 fn a_missing_chunk_leaves_the_rest_of_the_answer() {
-    let mut served = Served::new(10);
+    let mut served = AutoProvider::new(10);
     served.missing = Some(1);
-    served.ask(1, 5, 0, 3, Priority::Client);
+    served.request(1, 5, 0, 3, Priority::Client);
     assert_eq!(served.data(1), [(0, false), (2, true)]);
     let missing = Frame::NotFound {
         req: 5,
         chunk: Some(1),
     };
     assert!(served.sent.contains(&(node(1), missing)));
-    served.ask(1, 6, 8, 3, Priority::Client);
+    served.request(1, 6, 8, 3, Priority::Client);
     let code = ErrorCode::Malformed;
     assert_eq!(served.last(), &Frame::Error { req: 6, code });
 }
 
 #[test]
 fn an_expired_request_is_not_answered() {
-    let mut served = Served::new(100);
+    let mut served = AutoProvider::new(100);
     served.leaves = false;
-    served.ask(1, 5, 0, 100, Priority::Client);
+    served.request(1, 5, 0, 100, Priority::Client);
     let before = served.data(1).len();
     served.now = Duration::from_secs(6);
     served.feed(Event::Tick);
@@ -215,7 +216,7 @@ fn an_expired_request_is_not_answered() {
 
 #[test]
 fn small_nars_come_whole_and_large_ones_do_not() {
-    let mut served = Served::new(3);
+    let mut served = AutoProvider::new(3);
     let objects = vec![object(), object()];
     let request = Frame::GetMany { req: 10, objects };
     served.receive(1, request.clone());
@@ -223,14 +224,14 @@ fn small_nars_come_whole_and_large_ones_do_not() {
     let frames = served.sent.iter();
     let parts = frames.filter(|(_, frame)| matches!(frame, Frame::Manifest { .. }));
     assert_eq!(parts.count(), 2 * 600_000usize.div_ceil(PART_LEN));
-    let mut served = Served::new(100);
+    let mut served = AutoProvider::new(100);
     served.receive(1, request);
     assert!(served.data(1).is_empty());
 }
 
 #[test]
 fn watchers_receive_gains_until_they_cancel() {
-    let mut served = Served::new(100);
+    let mut served = AutoProvider::new(100);
     served.receive(1, query(9));
     served.feed(gained(3));
     let segments = vec![3];
@@ -244,45 +245,45 @@ fn watchers_receive_gains_until_they_cancel() {
 
 #[test]
 fn gains_before_the_answer_follow_it() {
-    let mut asked = Asked::default();
-    let job = asked.ask(1, 9);
-    assert!(asked.feed(gained(4)).is_empty());
+    let mut manual = ManualProvider::default();
+    let job = manual.request(1, 9);
+    assert!(manual.feed(gained(4)).is_empty());
     let (req, segments) = (9, vec![4]);
     let expected = [have(req, Have::Nothing), Frame::HaveDelta { req, segments }];
-    assert_eq!(sent(asked.feed(Event::Absent { job })), expected);
+    assert_eq!(sent(manual.feed(Event::Absent { job })), expected);
 }
 
 #[test]
 fn asking_again_before_the_answer_costs_nothing() {
-    let mut asked = Asked::default();
+    let mut manual = ManualProvider::default();
     for _ in 0..1_000 {
         let (peer, frame) = (node(1), query(9));
-        asked.feed(Event::Frame { peer, frame });
+        manual.feed(Event::Frame { peer, frame });
     }
-    assert_eq!(asked.provider.lookups.len(), 1);
+    assert_eq!(manual.provider.lookups.len(), 1);
 }
 
 #[test]
 fn disconnect_clears_peer_state() {
-    let mut served = Served::new(100);
+    let mut served = AutoProvider::new(100);
     served.leaves = false;
-    served.ask(1, 5, 0, 100, Priority::Client);
+    served.request(1, 5, 0, 100, Priority::Client);
     served.receive(1, query(9));
     served.feed(Event::Gone { peer: node(1) });
     let provider = &served.provider;
-    assert!(provider.askers.is_empty() && provider.watchers.is_empty());
+    assert!(provider.requesters.is_empty() && provider.watchers.is_empty());
     assert!(provider.turns.is_empty() && provider.lookups.is_empty() && provider.reads.is_empty());
 }
 
 /// A provider whose lookups the test answers by hand.
 #[derive(Default)]
-struct Asked {
+struct ManualProvider {
     provider: Provider,
 }
 
-impl Asked {
+impl ManualProvider {
     /// Sends a query and returns the resulting lookup.
-    fn ask(&mut self, peer: u8, req: u32) -> JobId {
+    fn request(&mut self, peer: u8, req: u32) -> JobId {
         let (peer, frame) = (node(peer), query(req));
         match self.feed(Event::Frame { peer, frame })[..] {
             [Action::LookUp { job, .. }] => job,
@@ -315,39 +316,42 @@ fn sent(actions: Vec<Action>) -> Vec<Frame> {
 
 #[test]
 fn query_response_lists_other_fetchers() {
-    let mut asked = Asked::default();
+    let mut manual = ManualProvider::default();
     let have = || have(1, Have::Complete);
     let others = |nodes: &[u8]| Frame::Others {
         req: 1,
         nodes: nodes.iter().copied().map(node).collect(),
     };
-    let first = asked.ask(5, 1);
-    let second = asked.ask(2, 1);
-    assert_eq!(asked.find(second, Have::Complete), [have()]);
-    let frames = asked.find(first, Have::Complete);
+    let first = manual.request(5, 1);
+    let second = manual.request(2, 1);
+    assert_eq!(manual.find(second, Have::Complete), [have()]);
+    let frames = manual.find(first, Have::Complete);
     assert_eq!(frames, [have(), others(&[2])]);
     // Peers are listed once each, in ring order after the requester.
-    let again = asked.ask(2, 7);
-    asked.find(again, Have::Complete);
-    let third = asked.ask(3, 1);
-    assert_eq!(asked.find(third, Have::Complete), [have(), others(&[5, 2])]);
+    let again = manual.request(2, 7);
+    manual.find(again, Have::Complete);
+    let third = manual.request(3, 1);
+    assert_eq!(
+        manual.find(third, Have::Complete),
+        [have(), others(&[5, 2])]
+    );
     // Peers that finished or left are no longer listed.
     let (peer, frame) = (node(5), Frame::Cancel { req: 1 });
-    asked.feed(Event::Frame { peer, frame });
-    asked.feed(Event::Gone { peer: node(3) });
-    let fourth = asked.ask(4, 1);
-    assert_eq!(asked.find(fourth, Have::Complete), [have(), others(&[2])]);
+    manual.feed(Event::Frame { peer, frame });
+    manual.feed(Event::Gone { peer: node(3) });
+    let fourth = manual.request(4, 1);
+    assert_eq!(manual.find(fourth, Have::Complete), [have(), others(&[2])]);
 }
 
 #[test]
 fn fetcher_list_fits_one_frame() {
-    let mut asked = Asked::default();
+    let mut manual = ManualProvider::default();
     for peer in 0..=OTHERS_MAX as u8 {
-        let job = asked.ask(peer, 1);
-        asked.find(job, Have::Complete);
+        let job = manual.request(peer, 1);
+        manual.find(job, Have::Complete);
     }
-    let job = asked.ask(200, 1);
-    let frames = asked.find(job, Have::Complete);
+    let job = manual.request(200, 1);
+    let frames = manual.find(job, Have::Complete);
     let [_, Frame::Others { nodes, .. }] = &frames[..] else {
         panic!("{frames:?}");
     };
@@ -356,36 +360,36 @@ fn fetcher_list_fits_one_frame() {
 
 #[test]
 fn forbidden_peer_gets_no_updates_and_is_not_listed() {
-    let mut asked = Asked::default();
-    let job = asked.ask(1, 9);
-    let frames = sent(asked.feed(Event::Forbidden { job }));
+    let mut manual = ManualProvider::default();
+    let job = manual.request(1, 9);
+    let frames = sent(manual.feed(Event::Forbidden { job }));
     let chunk = None;
     assert_eq!(frames, [Frame::NotFound { req: 9, chunk }]);
-    assert!(asked.feed(gained(1)).is_empty());
-    let job = asked.ask(2, 1);
-    assert_eq!(asked.find(job, Have::Complete).len(), 1);
+    assert!(manual.feed(gained(1)).is_empty());
+    let job = manual.request(2, 1);
+    assert_eq!(manual.find(job, Have::Complete).len(), 1);
 }
 
 #[test]
 fn watchers_are_notified_when_a_fetch_starts() {
-    let mut asked = Asked::default();
-    let job = asked.ask(1, 9);
+    let mut manual = ManualProvider::default();
+    let job = manual.request(1, 9);
     let nothing = have(9, Have::Nothing);
-    assert_eq!(sent(asked.feed(Event::Absent { job })), [nothing]);
+    assert_eq!(sent(manual.feed(Event::Absent { job })), [nothing]);
     let begun = || Event::Begun { object: object() };
-    let [Action::LookUp { job, .. }] = asked.feed(begun())[..] else {
+    let [Action::LookUp { job, .. }] = manual.feed(begun())[..] else {
         panic!("it is looked up again");
     };
     let partial = Have::Partial(SegmentSet::empty(1));
-    let frames = asked.find(job, partial.clone());
+    let frames = manual.find(job, partial.clone());
     let have = have(9, partial.clone());
     assert_eq!(frames, std::slice::from_ref(&have));
 
     // A lookup that started before the fetch is repeated.
-    let job = asked.ask(1, 9);
-    assert!(asked.feed(begun()).is_empty());
-    let [Action::LookUp { job, .. }] = asked.feed(Event::Absent { job })[..] else {
+    let job = manual.request(1, 9);
+    assert!(manual.feed(begun()).is_empty());
+    let [Action::LookUp { job, .. }] = manual.feed(Event::Absent { job })[..] else {
         panic!("it is looked up again");
     };
-    assert_eq!(asked.find(job, partial), [have]);
+    assert_eq!(manual.find(job, partial), [have]);
 }

@@ -2,7 +2,7 @@
 
 use std::ops::Bound::{Excluded, Unbounded};
 
-use super::asker::Watch;
+use super::requester::Watch;
 use super::{Lookup, Provider, WATCHES_MAX, Wanted};
 use crate::ids::NodeId;
 use crate::wire::{DELTA_MAX, Frame, Have, OTHERS_MAX, Object, RequestNumber};
@@ -10,7 +10,7 @@ use crate::wire::{DELTA_MAX, Frame, Have, OTHERS_MAX, Object, RequestNumber};
 impl Provider {
     /// Answers a query and subscribes the peer to the object's new segments.
     pub(super) fn watch(&mut self, peer: NodeId, req: RequestNumber, object: Object) {
-        let watches = &mut self.asker(peer).watches;
+        let watches = &mut self.requester(peer).watches;
         let answered = match watches.get(&req) {
             // Asked again before it was answered: one answer serves both.
             Some(watch) if watch.early.is_some() => return,
@@ -40,8 +40,8 @@ impl Provider {
 
     /// Sends the held segments, then the segments gained during the lookup, then the other
     /// watchers.
-    pub(super) fn answer_watch(&mut self, peer: NodeId, req: RequestNumber, have: Have) {
-        let Some(watch) = self.asker(peer).watches.get_mut(&req) else {
+    pub(super) fn respond_to_watch(&mut self, peer: NodeId, req: RequestNumber, have: Have) {
+        let Some(watch) = self.requester(peer).watches.get_mut(&req) else {
             return;
         };
         let object = watch.object;
@@ -61,7 +61,7 @@ impl Provider {
     /// Refreshes all watches of an object that this node started fetching.
     pub(super) fn begun(&mut self, object: &Object) {
         for (peer, req) in self.watchers.get(object).cloned().unwrap_or_default() {
-            if let Some(watch) = self.asker(peer).watches.get_mut(&req) {
+            if let Some(watch) = self.requester(peer).watches.get_mut(&req) {
                 watch.stale = watch.early.is_some();
                 if !watch.stale {
                     watch.early = Some(Vec::new());
@@ -80,7 +80,7 @@ impl Provider {
         let behind = (Excluded((peer, RequestNumber::MAX)), Unbounded);
         let circle = watchers.range(behind).chain(watchers.range(..(peer, 0)));
         let answered = circle.filter_map(|(node, req)| {
-            let watch = self.askers.get(node)?.watches.get(req)?;
+            let watch = self.requesters.get(node)?.watches.get(req)?;
             watch.answered.then_some(*node)
         });
         let mut last = None;
@@ -91,7 +91,7 @@ impl Provider {
     /// Announces an object's new segments to its watchers.
     pub(super) fn gained(&mut self, object: Object, segments: &[u32]) {
         for (peer, req) in self.watchers.get(&object).cloned().unwrap_or_default() {
-            let watch = self.asker(peer).watches.get_mut(&req);
+            let watch = self.requester(peer).watches.get_mut(&req);
             match watch.and_then(|watch| watch.early.as_mut()) {
                 Some(early) => early.extend_from_slice(segments),
                 None => self.send_delta(peer, req, segments),

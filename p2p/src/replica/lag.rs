@@ -20,10 +20,10 @@ pub struct Lag {
 }
 
 /// Lag state per peer. It is reset at the start of each comparison.
-pub(super) type Lags = BTreeMap<NodeId, Known>;
+pub(super) type Lags = BTreeMap<NodeId, PeerTips>;
 
 #[derive(Debug, Default)]
-pub(super) struct Known {
+pub(super) struct PeerTips {
     /// Ends of logs that were beyond this node's; at most [`ENDS_MAX`].
     ends: BTreeMap<NodeId, u64>,
     pub(super) lacks: u64,

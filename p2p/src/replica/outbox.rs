@@ -125,7 +125,7 @@ impl<L: Log> Replica<L> {
             Ok(()) => {
                 if !self.has_written {
                     self.has_written = true;
-                    self.sync.ask_all(now);
+                    self.sync.sync_with_all(now);
                 }
                 self.unexamined_bytes += segment.bytes().len();
                 return true;

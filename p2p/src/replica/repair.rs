@@ -69,11 +69,11 @@ pub(super) struct Repair {
     /// When damaged segments are next requested.
     request_at: Millis,
     /// The mismatch under investigation.
-    suspicion: Option<Suspicion>,
+    mismatch: Option<Mismatch>,
     /// No new investigation starts before this time.
-    rest_until: Millis,
+    cooldown_until: Millis,
     /// Peers that were wrong.
-    wrong: BTreeMap<NodeId, Wrong>,
+    wrong: BTreeMap<NodeId, WrongPeer>,
     /// The start of the rate limit window and its number of digest requests.
     answered: (Millis, u32),
     done: Repairs,
@@ -81,14 +81,14 @@ pub(super) struct Repair {
 
 /// A digest mismatch with a peer.
 #[derive(Clone, Copy, Debug)]
-struct Suspicion {
+struct Mismatch {
     peer: NodeId,
     shard: u8,
 }
 
 /// When and in which shard a peer was found wrong.
 #[derive(Clone, Copy, Debug)]
-struct Wrong {
+struct WrongPeer {
     since: Millis,
     shard: u8,
 }
@@ -97,12 +97,12 @@ struct Wrong {
 #[derive(Debug)]
 struct Verification {
     /// The logs left to verify. The last is in progress.
-    rest: Vec<Position>,
+    rest: Vec<Cursor>,
     next_step: Millis,
 }
 
 #[derive(Debug)]
-struct Position {
+struct Cursor {
     node: NodeId,
     seq: u64,
     /// The previous segment, if it is intact.
@@ -128,24 +128,24 @@ impl Repair {
     }
 
     /// Whether one more request for digests is answered.
-    fn may_answer(&mut self, now: Millis) -> bool {
+    fn may_respond(&mut self, now: Millis) -> bool {
         let (since, count) = self.answered;
-        if now >= since.plus(ANSWERS_PER) {
+        if now >= since.plus(RESPONSES_PER) {
             self.answered = (now, 1);
             return true;
         }
         self.answered.1 = count.saturating_add(1);
-        count < ANSWERS_MAX
+        count < RESPONSES_MAX
     }
 
-    fn contradict(&mut self, now: Millis, Suspicion { peer, shard }: Suspicion) {
+    fn contradict(&mut self, now: Millis, Mismatch { peer, shard }: Mismatch) {
         self.done.contradicted += 1;
         if self.wrong.len() >= WRONG_MAX {
             // Evicting a peer costs one more refold, at least an hour from now.
             self.wrong.pop_first();
         }
         let since = now;
-        self.wrong.insert(peer, Wrong { since, shard });
+        self.wrong.insert(peer, WrongPeer { since, shard });
     }
 }
 
@@ -169,13 +169,13 @@ impl<L: Log> Replica<L> {
             repair.more_damaged &= !more;
             self.begin_verification(now);
         }
-        self.verify_on(now);
-        self.look_into_suspicion(now);
+        self.continue_verification(now);
+        self.investigate_mismatch(now);
     }
 
     fn begin_verification(&mut self, now: Millis) {
         self.repair.verify_at = Some(now.plus(VERIFY_EVERY));
-        let start = |tip: &LogTip| Position {
+        let start = |tip: &LogTip| Cursor {
             node: tip.node,
             seq: 0,
             prev: None,
@@ -187,7 +187,7 @@ impl<L: Log> Replica<L> {
     }
 
     /// Verifies a few segments, if it is time.
-    fn verify_on(&mut self, now: Millis) {
+    fn continue_verification(&mut self, now: Millis) {
         let due = |walk: &mut Verification| walk.next_step <= now;
         let Some(mut walk) = self.repair.verification.take_if(due) else {
             return;
@@ -205,7 +205,7 @@ impl<L: Log> Replica<L> {
         self.repair.verification = Some(walk);
     }
 
-    fn verify_one(&mut self, at: &mut Position) {
+    fn verify_one(&mut self, at: &mut Cursor) {
         let first = self.directory.first_needed(at.node);
         if at.seq < first {
             // Before a checkpoint nothing counts.
@@ -256,7 +256,7 @@ impl<L: Log> Replica<L> {
             to: *seq,
         });
         let ranges = ranges.collect();
-        self.ask(
+        self.send_request(
             now,
             Session::with(peer),
             Step::Repair,
@@ -307,7 +307,7 @@ const COMPARE_FIRST: Duration = Duration::from_secs(60);
 const COMPARE_EVERY: Duration = Duration::from_secs(3600);
 
 /// How long a peer that is wrong may take to find out: its own comparisons are hourly too.
-const PATIENCE: Duration = Duration::from_secs(2 * 3600);
+const REPAIR_GRACE: Duration = Duration::from_secs(2 * 3600);
 
 const VERIFY_EVERY: Duration = Duration::from_secs(24 * 3600);
 
@@ -330,8 +330,8 @@ const WRONG_MAX: usize = 256;
 
 /// Rate limit for digest requests, enough for four full comparisons. Each request scans 1/32 of the
 /// state.
-const ANSWERS_MAX: u32 = 128;
-const ANSWERS_PER: Duration = Duration::from_secs(60);
+const RESPONSES_MAX: u32 = 128;
+const RESPONSES_PER: Duration = Duration::from_secs(60);
 
 #[cfg(test)]
 mod tests;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::lag::Known;
+use super::lag::PeerTips;
 use super::{Action, Replica};
 use crate::ids::NodeId;
 use crate::log::Log;
@@ -31,7 +31,7 @@ pub(super) struct Sync {
     next_round: Option<Millis>,
     random: u64,
     /// Whether a peer has reported its tip of this node's log.
-    pub(super) has_asked: bool,
+    pub(super) knows_own_tip: bool,
     /// Whether a comparison came to its end.
     pub(super) has_caught_up: bool,
 }
@@ -125,14 +125,14 @@ impl Sync {
 
     /// Syncs with all peers soon. Called on the first write, when peers may not have subscribed to
     /// gossip yet.
-    pub(super) fn ask_all(&mut self, now: Millis) {
+    pub(super) fn sync_with_all(&mut self, now: Millis) {
         let soon = now.plus(RETRY_AFTER);
         let peers = self.peers.iter().map(|peer| (*peer, soon));
         self.retries.extend(peers);
     }
 
     /// Asks `node` as soon as there is room.
-    pub(super) fn ask_soon(&mut self, node: NodeId) {
+    pub(super) fn sync_soon(&mut self, node: NodeId) {
         if self.peers.contains(&node) {
             self.due.entry(node).or_insert(true);
         }
@@ -188,7 +188,7 @@ impl Sync {
         let led = self.sessions.len();
         self.sessions.retain(|_, session| session.deadline > now);
         if self.sessions.len() < led {
-            self.ask_another(now);
+            self.sync_with_another(now);
         }
         for (peer, _) in self.retries.iter().filter(|(_, at)| **at <= now) {
             self.due.entry(*peer).or_insert(true);
@@ -207,7 +207,7 @@ impl Sync {
 
     /// Moves the next random round forward after a failure. A random choice avoids favouring the
     /// silent peer or the lowest id.
-    fn ask_another(&mut self, now: Millis) {
+    fn sync_with_another(&mut self, now: Millis) {
         let soon = now.plus(AFTER_FAILURE);
         self.next_round = self.next_round.map(|at| at.min(soon));
     }
@@ -241,7 +241,7 @@ impl<L: Log> Replica<L> {
             let sync_back = self.sync.due.remove(&peer).unwrap_or(false);
             let summary = self.summary().all;
             let hello = SyncRequest::Hello { summary, sync_back };
-            self.ask(now, Session::with(peer), Step::Hello, hello);
+            self.send_request(now, Session::with(peer), Step::Hello, hello);
         }
     }
 
@@ -249,21 +249,27 @@ impl<L: Log> Replica<L> {
         Summary::of(&self.directory.tips())
     }
 
-    pub(super) fn ask(&mut self, now: Millis, mut session: Session, step: Step, ask: SyncRequest) {
+    pub(super) fn send_request(
+        &mut self,
+        now: Millis,
+        mut session: Session,
+        step: Step,
+        request: SyncRequest,
+    ) {
         self.sync.next_id += 1;
         let (to, id) = (session.peer, self.sync.next_id);
         session.id = id;
         session.step = step;
-        session.deadline = now.plus(ANSWER_TIMEOUT);
+        session.deadline = now.plus(RESPONSE_TIMEOUT);
         self.sync.sessions.insert(to, session);
-        let bytes = ask.encode();
+        let bytes = request.encode();
         self.actions.push(Action::Request { to, id, bytes });
     }
 
-    pub(super) fn answer(&mut self, now: Millis, from: NodeId, id: u64, bytes: &[u8]) {
-        let answer = match SyncRequest::decode(bytes) {
+    pub(super) fn respond(&mut self, now: Millis, from: NodeId, id: u64, bytes: &[u8]) {
+        let response = match SyncRequest::decode(bytes) {
             Ok(SyncRequest::Hello { summary, sync_back }) => {
-                self.answer_hello(from, summary, sync_back)
+                self.respond_to_hello(from, summary, sync_back)
             }
             Ok(SyncRequest::Tips { buckets }) => {
                 let (tips, left) = tips_in(&self.directory.tips(), buckets);
@@ -278,10 +284,10 @@ impl<L: Log> Replica<L> {
             }
             Ok(SyncRequest::Shards {
                 summary,
-                terms,
+                fold_version,
                 first,
             }) => {
-                let may = self.may_compare(now, summary, terms);
+                let may = self.may_compare(now, summary, fold_version);
                 SyncResponse::Shards(may.then(|| self.digests_from(first)))
             }
             Err(error) => {
@@ -290,18 +296,18 @@ impl<L: Log> Replica<L> {
                 return self.actions.push(Action::Respond { id, bytes });
             }
         };
-        let bytes = answer.encode();
+        let bytes = response.encode();
         self.actions.push(Action::Respond { id, bytes });
     }
 
-    fn answer_hello(&mut self, from: NodeId, summary: u64, sync_back: bool) -> SyncResponse {
+    fn respond_to_hello(&mut self, from: NodeId, summary: u64, sync_back: bool) -> SyncResponse {
         let mine = self.summary();
         let differs = mine.all != summary;
         if differs && sync_back {
             self.sync.sync_back(from);
         }
         if !differs {
-            self.lags.insert(from, Known::default());
+            self.lags.insert(from, PeerTips::default());
             self.sync.has_caught_up = true;
         }
         SyncResponse::Hello {
@@ -313,7 +319,7 @@ impl<L: Log> Replica<L> {
     /// The requested segments, as many as fit a response.
     fn read_ranges(&mut self, ranges: &[Range]) -> Vec<Bytes> {
         let mut segments = Vec::new();
-        let mut room = RESPONSE_LEN_MAX - ANSWER_HEAD_MAX;
+        let mut room = RESPONSE_LEN_MAX - RESPONSE_HEAD_MAX;
         for range in ranges {
             let from = range.from.max(self.directory.first_needed(range.node));
             let to = range.to.min(self.directory.seq(range.node));
@@ -350,21 +356,21 @@ impl<L: Log> Replica<L> {
         };
         let Some(bytes) = bytes.filter(|bytes| !bytes.is_empty()) else {
             self.sync.failed(now, from);
-            self.sync.ask_another(now);
+            self.sync.sync_with_another(now);
             return;
         };
         match (session.step, SyncResponse::decode(&bytes)) {
             (Step::Hello, Ok(SyncResponse::Hello { yours, buckets })) => {
                 self.receive_own_log(now, yours);
-                self.sync.has_asked = true;
-                self.lags.insert(from, Known::default());
+                self.sync.knows_own_tip = true;
+                self.lags.insert(from, PeerTips::default());
                 match buckets.map(|theirs| self.summary().differing(&theirs)) {
                     None => {
                         self.sync.has_caught_up = true;
-                        self.compare_on(now, session);
+                        self.continue_comparison(now, session);
                     }
                     Some(0) => {}
-                    Some(buckets) => self.ask_tips(now, session, buckets),
+                    Some(buckets) => self.request_tips(now, session, buckets),
                 }
             }
             (Step::Tips { buckets }, Ok(SyncResponse::Tips { tips, left })) => {
@@ -375,7 +381,7 @@ impl<L: Log> Replica<L> {
                 session.wants.extend(wants);
                 // A peer that defers every bucket would hold the session for ever.
                 match complete != 0 && deferred != 0 && session.wants.len() < WANTS_MAX {
-                    true => self.ask_tips(now, session, deferred),
+                    true => self.request_tips(now, session, deferred),
                     false => self.pull(now, session),
                 }
             }
@@ -395,8 +401,8 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    fn ask_tips(&mut self, now: Millis, session: Session, buckets: u64) {
-        self.ask(
+    fn request_tips(&mut self, now: Millis, session: Session, buckets: u64) {
+        self.send_request(
             now,
             session,
             Step::Tips { buckets },
@@ -439,7 +445,7 @@ impl<L: Log> Replica<L> {
         let ranges = session.wants.iter().take(RANGES_MAX);
         let ranges = ranges.map(|want| self.range(want)).collect();
         let step = Step::Pull { first_next };
-        self.ask(now, session, step, SyncRequest::Pull { ranges });
+        self.send_request(now, session, step, SyncRequest::Pull { ranges });
     }
 
     fn range(&self, want: &Want) -> Range {
@@ -482,11 +488,11 @@ const AFTER_FAILURE: Duration = Duration::from_secs(5);
 /// Maximum concurrent sessions started by this node.
 pub(super) const SESSIONS_MAX: usize = 2;
 
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Maximum logs per session.
 const WANTS_MAX: usize = 1 << 16;
 
 /// Overhead in bytes, per response and per segment.
-const ANSWER_HEAD_MAX: usize = 16;
+const RESPONSE_HEAD_MAX: usize = 16;
 const SEGMENT_HEAD_MAX: usize = 3;

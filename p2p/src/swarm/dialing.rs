@@ -24,7 +24,7 @@ pub(super) struct Attempt {
     /// The expected node.
     node: Option<NodeId>,
     /// Fallback addresses.
-    rest: Vec<Multiaddr>,
+    fallbacks: Vec<Multiaddr>,
     /// Returns the result to the caller.
     pub(super) reply: Option<Reply<NodeId, DialError>>,
 }
@@ -35,17 +35,17 @@ impl Task<'_> {
         let now = Instant::now();
         let pending = self.attempts.len() + self.lookups.len();
         let room = (OUTBOUND_MAX as usize).saturating_sub(self.peers.len() + pending);
-        for dial in self.durable.dialer.due(now, room) {
+        for dial in self.state.dialer.due(now, room) {
             let attempt = Attempt {
                 node: dial.target.node(),
                 target: Some(dial.target),
-                rest: Vec::new(),
+                fallbacks: Vec::new(),
                 reply: None,
             };
             self.look_up(attempt, dial.addresses);
         }
         // Due targets that found no room wait one tick.
-        let wake = self.durable.dialer.next_wake();
+        let wake = self.state.dialer.next_wake();
         self.wake = wake.map(|at| if at <= now { now + TICK } else { at });
     }
 
@@ -54,14 +54,14 @@ impl Task<'_> {
         let pending = self.attempts.len() + self.lookups.len();
         let outcome = match split(address).filter(|(_, address)| is_dialable(address)) {
             None => Err(DialError::Address(address.clone())),
-            Some((Some(node), _)) if node == self.durable.me => Err(DialError::Myself),
+            Some((Some(node), _)) if node == self.state.me => Err(DialError::Myself),
             Some((Some(node), _)) if self.peers.contains_key(&node) => Ok(node),
             Some(_) if pending >= PENDING_MAX as usize => Err(DialError::Denied),
             Some((node, address)) => {
                 let attempt = Attempt {
                     target: None,
                     node,
-                    rest: Vec::new(),
+                    fallbacks: Vec::new(),
                     reply: Some(reply),
                 };
                 return self.look_up(attempt, vec![address]);
@@ -83,11 +83,11 @@ impl Task<'_> {
     pub(super) fn dial(&mut self, mut attempt: Attempt, mut addresses: Vec<Multiaddr>) {
         let peer = attempt.node.and_then(|node| node.peer_id());
         if peer.is_some() {
-            let uses_relays = self.durable.options.uses_relays();
+            let uses_relays = self.state.options.uses_relays();
             addresses.retain(|address| uses_relays || !is_circuit(address));
             // Relays are only a fallback.
             if !addresses.iter().all(is_circuit) {
-                (attempt.rest, addresses) = addresses.into_iter().partition(is_circuit);
+                (attempt.fallbacks, addresses) = addresses.into_iter().partition(is_circuit);
             }
         }
         if addresses.is_empty() {
@@ -98,8 +98,8 @@ impl Task<'_> {
             return self.on_dial_failed(attempt, &Failure::LocalPeerId { address });
         }
         // For hole punching, the relay must see our listen port.
-        let keep_port = self.durable.options.hole_punching
-            && (attempt.node).is_some_and(|node| self.durable.is_relay(node));
+        let keep_port = self.state.options.hole_punching
+            && (attempt.node).is_some_and(|node| self.state.is_relay(node));
         let opts = match peer {
             Some(peer) => {
                 let opts = DialOpts::peer_id(peer).condition(PeerCondition::Disconnected);
@@ -111,7 +111,7 @@ impl Task<'_> {
             // libp2p accepts only one address for an unknown peer.
             None => {
                 let opts = DialOpts::unknown_peer_id().address(addresses.remove(0));
-                attempt.rest = addresses;
+                attempt.fallbacks = addresses;
                 opts.allocate_new_port().build()
             }
         };
@@ -130,28 +130,28 @@ impl Task<'_> {
         tracing::debug!(target = ?attempt.target, %error, "dial");
         // Private addresses are not unique, so the dial may have reached another node or this node.
         if let DialError::Unreachable(_) | DialError::Other(_) | DialError::Myself = &error
-            && !attempt.rest.is_empty()
+            && !attempt.fallbacks.is_empty()
         {
-            let rest = std::mem::take(&mut attempt.rest);
-            return self.dial(attempt, rest);
+            let fallbacks = std::mem::take(&mut attempt.fallbacks);
+            return self.dial(attempt, fallbacks);
         }
         let wanted = matches!(error, DialError::Unreachable(_) | DialError::Denied);
         match (&attempt.target, wanted) {
-            (Some(target), true) => self.durable.dialer.failed(now, target),
-            (Some(target), false) => self.durable.dialer.refused(now, target),
+            (Some(target), true) => self.state.dialer.failed(now, target),
+            (Some(target), false) => self.state.dialer.refused(now, target),
             (None, _) => {}
         }
         if let Some(Target::Node(node)) = attempt.target
             && self.peers.contains_key(&node)
         {
-            self.durable.dialer.connected(now, node, None);
+            self.state.dialer.connected(now, node, None);
         }
-        self.durable.counters.dials_failed += u64::from(wanted);
+        self.state.counters.dials_failed += u64::from(wanted);
         if let Some(reply) = attempt.reply {
             let _ = reply.send(Err(error));
         }
-        if !self.durable.tried_all && self.durable.dialer.has_tried_all() {
-            self.show();
+        if !self.state.tried_all && self.state.dialer.has_tried_all() {
+            self.publish_status();
         }
         self.dial_due();
     }

@@ -40,7 +40,7 @@ impl Reservation {
         named.collect()
     }
 
-    fn rest(&mut self, now: Instant) {
+    fn back_off(&mut self, now: Instant) {
         let pause = PAUSE_FIRST.saturating_mul(1 << self.failures.min(6));
         self.failures = self.failures.saturating_add(1);
         (self.listener, self.retry_at) = (None, Some(now + pause.min(PAUSE_MAX)));
@@ -63,7 +63,7 @@ impl Task<'_> {
                 Ok(listener) => reservation.listener = Some(listener),
                 Err(error) => {
                     tracing::warn!(relay = %reservation.address, %error, "no reservation");
-                    reservation.rest(now);
+                    reservation.back_off(now);
                 }
             }
         }
@@ -72,7 +72,7 @@ impl Task<'_> {
     /// Announces a listen address of this relay. Clients cannot reserve with a relay that has no
     /// address.
     pub(super) fn announce_as_relay(&mut self, address: &Multiaddr) {
-        let options = &self.durable.options;
+        let options = &self.state.options;
         let only_here = options.listen.iter().all(is_loopback);
         let of_use = match address.iter().next() {
             Some(Protocol::Ip6(ip)) if ip.is_unicast_link_local() => false,
@@ -85,7 +85,7 @@ impl Task<'_> {
 
     /// Reverts [`Task::announce_as_relay`].
     pub(super) fn withdraw_as_relay(&mut self, address: &Multiaddr) {
-        let options = &self.durable.options;
+        let options = &self.state.options;
         if options.relay_server && !options.external.contains(address) {
             self.swarm.remove_external_address(address);
         }
@@ -107,8 +107,8 @@ impl Task<'_> {
         tracing::info!(address = %configured, reported = %address, "reachable through a relay");
         let address = configured;
         self.listen_addresses.push(address.clone());
-        self.durable.outbox.send(NetworkEvent::Listening(address));
-        self.show();
+        self.state.outbox.send(NetworkEvent::Listening(address));
+        self.publish_status();
     }
 
     /// Handles a closed listener. Returns whether it was a reservation, which is then retried.
@@ -118,14 +118,14 @@ impl Task<'_> {
             return false;
         };
         tracing::info!(relay = %reservation.address, "not reachable through a relay any more");
-        reservation.rest(Instant::now());
+        reservation.back_off(Instant::now());
         let relay = reservation.relay.peer_id();
         self.listen_addresses.retain(|address| {
             let mut parts = address.iter();
             !is_circuit(address)
                 || !parts.any(|part| matches!(part, Protocol::P2p(peer) if Some(peer) == relay))
         });
-        self.show();
+        self.publish_status();
         true
     }
 
@@ -136,13 +136,13 @@ impl Task<'_> {
         if is_circuit(&address) {
             return;
         }
-        self.durable.counters.confirmed += 1;
+        self.state.counters.confirmed += 1;
         if !self.external_addresses.contains(&address)
             && self.external_addresses.len() < EXTERNAL_MAX
         {
             tracing::debug!(%address, "reachable");
             self.external_addresses.push(address);
-            self.show();
+            self.publish_status();
         }
     }
 
@@ -153,7 +153,7 @@ impl Task<'_> {
                 dst_peer_id,
             } => {
                 tracing::info!(from = %src_peer_id, to = %dst_peer_id, "relaying a connection");
-                self.durable.counters.circuits_carried += 1;
+                self.state.counters.circuits_carried += 1;
             }
             event => tracing::debug!(?event, "relay"),
         }
@@ -164,7 +164,7 @@ impl Task<'_> {
         match event.result {
             Ok(_) => {
                 tracing::info!(%node, "connected without the relay");
-                self.durable.counters.punched += 1;
+                self.state.counters.punched += 1;
             }
             Err(error) => {
                 tracing::info!(%node, %error, "hole punching failed, staying on the relay");

@@ -10,9 +10,9 @@ use super::*;
 use crate::gate::GateResponse;
 
 /// A gate that admits everybody.
-pub(crate) struct Everybody;
+pub(crate) struct OpenGate;
 
-impl Gate for Everybody {
+impl Gate for OpenGate {
     fn hello(&self, _: NodeId) -> Vec<u8> {
         Vec::new()
     }
@@ -31,7 +31,7 @@ impl Gate for Everybody {
 /// A connection to `address` that keeps to no limit of ours.
 pub(crate) async fn connect(seed: u8, address: Multiaddr) -> StreamMuxerBox {
     let identity = Identity::from_seed([seed; 32]);
-    let mut transport = with_streams(&identity, Arc::new(Everybody), None, 2000).unwrap();
+    let mut transport = with_streams(&identity, Arc::new(OpenGate), None, 2000).unwrap();
     let opts = DialOpts {
         role: Endpoint::Dialer,
         port_use: PortUse::New,
@@ -74,7 +74,7 @@ impl AsyncWrite for Silent {
 async fn silent_peer_times_out() {
     let secured = Secured {
         noise: noise::Config::new(Identity::from_seed([1; 32]).keypair()).unwrap(),
-        gate: Arc::new(Everybody),
+        gate: Arc::new(OpenGate),
     };
     let begun = tokio::time::Instant::now();
     let listened = secured.clone().upgrade_inbound(Silent, PROTOCOL).await;

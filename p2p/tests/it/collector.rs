@@ -978,7 +978,7 @@ mod walks {
 
     /// Statistics of a walk.
     #[derive(Default)]
-    struct Walked {
+    struct WalkStats {
         steps: usize,
         /// Packs that were deleted.
         deleted: u32,
@@ -988,12 +988,12 @@ mod walks {
         living: usize,
     }
 
-    /// Xorshift.
-    struct Dice(u64);
+    /// Random numbers from a seed.
+    struct Xorshift(u64);
 
-    impl Dice {
-        fn of(seed: u64) -> Dice {
-            Dice(seed.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15))
+    impl Xorshift {
+        fn of(seed: u64) -> Xorshift {
+            Xorshift(seed.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15))
         }
 
         fn below(&mut self, bound: u64) -> u64 {
@@ -1016,7 +1016,7 @@ mod walks {
     }
 
     /// Chooses a kind first: there are many ways to condemn something, and one to go on.
-    fn choose(mut actions: Vec<Action>, dice: &mut Dice) -> Option<Action> {
+    fn choose(mut actions: Vec<Action>, random: &mut Xorshift) -> Option<Action> {
         let mut kinds: Vec<(std::mem::Discriminant<Action>, u64)> = Vec::new();
         for action in &actions {
             let kind = std::mem::discriminant(action);
@@ -1025,29 +1025,29 @@ mod walks {
             }
         }
         let sum: u64 = kinds.iter().map(|(_, weight)| weight).sum();
-        let mut at = dice.below(sum.max(1));
+        let mut at = random.below(sum.max(1));
         let (kind, _) = kinds.into_iter().find(|(_, weight)| {
             let is_it = at < *weight;
             at = at.saturating_sub(*weight);
             is_it
         })?;
         actions.retain(|action| std::mem::discriminant(action) == kind);
-        let at = dice.below(actions.len() as u64);
+        let at = random.below(actions.len() as u64);
         Some(actions.swap_remove(at as usize))
     }
 
     impl Bucket {
         /// Walks randomly, then runs until quiescent. Returns any violation as an error.
-        fn walk(&self, seed: u64, steps: usize) -> Result<Walked, String> {
-            let mut dice = Dice::of(seed);
-            let mut walked = Walked::default();
+        fn walk(&self, seed: u64, steps: usize) -> Result<WalkStats, String> {
+            let mut random = Xorshift::of(seed);
+            let mut walked = WalkStats::default();
             let mut state = self.init_states().remove(0);
             while walked.steps < steps {
                 let actions = self.possible(&state);
                 if only_deaths(&actions) {
                     break;
                 }
-                let Some(action) = choose(actions, &mut dice) else {
+                let Some(action) = choose(actions, &mut random) else {
                     break;
                 };
                 state = self.take(state, action, &mut walked)?;
@@ -1066,7 +1066,12 @@ mod walks {
         }
 
         /// One step, after which nothing may be lost.
-        fn take(&self, state: State, action: Action, walked: &mut Walked) -> Result<State, String> {
+        fn take(
+            &self,
+            state: State,
+            action: Action,
+            walked: &mut WalkStats,
+        ) -> Result<State, String> {
             walked.steps += 1;
             let next = self.next_state(&state, action.clone());
             let next = next.unwrap_or(state);
@@ -1081,7 +1086,7 @@ mod walks {
 
         /// Runs until quiescent: all requests complete, nothing crashes, and collectors follow
         /// their plans until these are empty.
-        fn rest(&self, mut state: State, walked: &mut Walked) -> Result<State, String> {
+        fn rest(&self, mut state: State, walked: &mut WalkStats) -> Result<State, String> {
             for _ in 0..REST_STEPS_MAX {
                 let actions = self.possible(&state);
                 let arrives =

@@ -31,7 +31,7 @@ struct Fold {
 impl Fold {
     fn take(&mut self, segment: &Segment) -> Result<Vec<Change>, Refused> {
         let folded = self.directory.take(segment, &mut self.log)?;
-        for (node, seq) in folded.needless_before {
+        for (node, seq) in folded.obsolete_before {
             self.log.forget_before(node, seq).unwrap();
         }
         Ok(folded.changes)
@@ -849,7 +849,7 @@ fn a_log_with_a_gap_of_billions_is_loaded_at_once() {
 
 /// A generated node's next action.
 #[derive(Clone, Debug)]
-enum Deed {
+enum Operation {
     Path(u32),
     Hold(u32),
     Release(u32),
@@ -859,35 +859,35 @@ enum Deed {
     Checkpoint,
 }
 
-fn deed() -> impl Strategy<Value = Deed> {
+fn operation() -> impl Strategy<Value = Operation> {
     prop_oneof![
-        4 => (0u32..8).prop_map(Deed::Path),
-        3 => (0u32..8).prop_map(Deed::Hold),
-        2 => (0u32..8).prop_map(Deed::Release),
-        3 => (0usize..3, 0u32..8).prop_map(|(of, number)| Deed::Remove { of, number }),
-        2 => (0u32..8, 1u32..4).prop_map(|(number, hour)| Deed::Touch { number, hour }),
-        1 => (1u64..4).prop_map(Deed::Config),
-        1 => Just(Deed::Checkpoint),
+        4 => (0u32..8).prop_map(Operation::Path),
+        3 => (0u32..8).prop_map(Operation::Hold),
+        2 => (0u32..8).prop_map(Operation::Release),
+        3 => (0usize..3, 0u32..8).prop_map(|(of, number)| Operation::Remove { of, number }),
+        2 => (0u32..8, 1u32..4).prop_map(|(number, hour)| Operation::Touch { number, hour }),
+        1 => (1u64..4).prop_map(Operation::Config),
+        1 => Just(Operation::Checkpoint),
     ]
 }
 
 /// Carries out deeds, each node seeing all that was done before; all segments in one causal order.
-fn history(deeds: &[(usize, Deed)]) -> (Vec<Writer>, Fold) {
+fn history(operations: &[(usize, Operation)]) -> (Vec<Writer>, Fold) {
     let mut writers: Vec<Writer> = (1..=3).map(|number| CLUSTER.writer(number)).collect();
     let mut fold = fold(&writers.iter().collect::<Vec<_>>());
-    for (who, deed) in deeds {
-        let record = match deed {
-            Deed::Path(number) => Record::Path(CLUSTER.path(*number)),
-            Deed::Hold(number) => Record::Hold(vec![tag(*number)]),
-            Deed::Release(number) => Record::Release(vec![tag(*number)]),
-            Deed::Remove { of, number } => {
+    for (who, operation) in operations {
+        let record = match operation {
+            Operation::Path(number) => Record::Path(CLUSTER.path(*number)),
+            Operation::Hold(number) => Record::Hold(vec![tag(*number)]),
+            Operation::Release(number) => Record::Release(vec![tag(*number)]),
+            Operation::Remove { of, number } => {
                 let node = writers[*of].node();
                 let dots = fold.directory.dots(CLUSTER.cache(), path_hash(*number));
                 del(dots.into_iter().filter(|dot| dot.node == node).collect())
             }
-            Deed::Touch { number, hour } => touch(*hour, &[*number]),
-            Deed::Config(version) => CLUSTER.config(*version),
-            Deed::Checkpoint => {
+            Operation::Touch { number, hour } => touch(*hour, &[*number]),
+            Operation::Config(version) => CLUSTER.config(*version),
+            Operation::Checkpoint => {
                 let node = writers[*who].node();
                 let live = fold.directory.live_records(node, &fold.log).unwrap();
                 let own = [CLUSTER.member(*who as u8 + 1)].into_iter();
@@ -917,21 +917,21 @@ fn history(deeds: &[(usize, Deed)]) -> (Vec<Writer>, Fold) {
 /// everywhere.
 #[test]
 fn checkpoints_that_name_each_other_come_into_force_together() {
-    let deeds = [
-        (1, Deed::Path(6)),
-        (0, Deed::Path(0)),
-        (0, Deed::Config(1)),
-        (1, Deed::Remove { of: 0, number: 0 }),
-        (0, Deed::Path(0)),
-        (0, Deed::Path(0)),
-        (0, Deed::Remove { of: 1, number: 6 }),
-        (0, Deed::Checkpoint),
-        (0, Deed::Path(3)),
-        (1, Deed::Remove { of: 0, number: 3 }),
-        (1, Deed::Checkpoint),
-        (0, Deed::Path(4)),
+    let operations = [
+        (1, Operation::Path(6)),
+        (0, Operation::Path(0)),
+        (0, Operation::Config(1)),
+        (1, Operation::Remove { of: 0, number: 0 }),
+        (0, Operation::Path(0)),
+        (0, Operation::Path(0)),
+        (0, Operation::Remove { of: 1, number: 6 }),
+        (0, Operation::Checkpoint),
+        (0, Operation::Path(3)),
+        (1, Operation::Remove { of: 0, number: 3 }),
+        (1, Operation::Checkpoint),
+        (0, Operation::Path(4)),
     ];
-    let (writers, whole) = history(&deeds);
+    let (writers, whole) = history(&operations);
     let is_needed = |segment: &&Segment| {
         segment.head().seq >= whole.directory.first_needed(segment.head().node)
     };
@@ -966,15 +966,15 @@ fn checkpoints_that_name_each_other_come_into_force_together() {
 /// log that dropped the removed record.
 #[test]
 fn a_checkpoint_waits_for_its_dependencies() {
-    let deeds = [
-        (0, Deed::Config(1)),
-        (0, Deed::Path(0)),
-        (1, Deed::Remove { of: 0, number: 0 }),
-        (0, Deed::Checkpoint),
-        (1, Deed::Checkpoint),
-        (1, Deed::Path(1)),
+    let operations = [
+        (0, Operation::Config(1)),
+        (0, Operation::Path(0)),
+        (1, Operation::Remove { of: 0, number: 0 }),
+        (0, Operation::Checkpoint),
+        (1, Operation::Checkpoint),
+        (1, Operation::Path(1)),
     ];
-    let (writers, whole) = history(&deeds);
+    let (writers, whole) = history(&operations);
     let mut behind = fold(&[]);
     // The first writer's segments before its checkpoint.
     behind.take_all(writers[0].segments.iter().take(3));
@@ -1000,10 +1000,10 @@ proptest! {
 
     #[test]
     fn any_order_and_repetition_of_the_same_logs_is_the_same_state(
-        deeds in proptest::collection::vec((0usize..3, deed()), 1..40),
+        operations in proptest::collection::vec((0usize..3, operation()), 1..40),
         order in proptest::collection::vec(any::<prop::sample::Index>(), 60),
     ) {
-        let (writers, causal) = history(&deeds);
+        let (writers, causal) = history(&operations);
         let all: Vec<&Segment> = writers.iter().flat_map(|writer| &writer.segments).collect();
         let mut shuffled = fold(&[]);
         for index in &order {

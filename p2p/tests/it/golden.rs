@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use attic_p2p::directory::TERMS;
+use attic_p2p::directory::FOLD_VERSION;
 use attic_p2p::ids::{CacheId, ClusterId, Dot, ManifestId, NodeId};
 use attic_p2p::log::MemoryLog;
 use attic_p2p::membership::Role;
@@ -442,7 +442,7 @@ fn golden_logs() {
     let (summary, sync_back) = (7, true);
     let shards = SyncRequest::Shards {
         summary: 0x0102_0304_0506_0708,
-        terms: 1,
+        fold_version: 1,
         first: 248,
     };
     for (name, ask) in [
@@ -670,7 +670,7 @@ fn golden_digests() {
             digests.extend(digest.to_le_bytes());
         }
     }
-    let name = format!("digests-on-terms-{TERMS}");
+    let name = format!("digests-on-terms-{FOLD_VERSION}");
     let read = |bytes: &[u8]| Ok::<_, ()>(bytes.to_vec());
     golden.check(&name, digests, Vec::clone, read);
     golden.finish("digests");

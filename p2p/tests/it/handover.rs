@@ -18,7 +18,7 @@ enum Mutant {
     /// A node promises a path that is leaving.
     PromisesWhatLeaves,
     /// A node releases the path as soon as it asks.
-    LetsGoWhenItAsks,
+    ReleasesOnRequest,
     /// A node accepts a response although the path was pushed again since the request.
     TakesLateAnswers,
     /// Promises are lost in a crash.
@@ -37,23 +37,23 @@ struct Node {
     handover: Handover,
     has_left: bool,
     /// The pending request, until it is answered or times out.
-    asks: Option<u8>,
+    pending: Option<u8>,
     /// The path was pushed again since the request.
     is_late: bool,
 }
 
 /// A request in flight: id, sender, recipient.
-type Question = (u8, usize, usize);
+type Request = (u8, usize, usize);
 /// A response in flight: request id, sender, recipient, and whether it is a promise.
-type Answer = (u8, usize, usize, bool);
+type Response = (u8, usize, usize, bool);
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct State {
     nodes: [Node; NODES],
-    questions: BTreeSet<Question>,
-    answers: BTreeSet<Answer>,
+    requests: BTreeSet<Request>,
+    responses: BTreeSet<Response>,
     /// The remaining budget for each kind of action.
-    asks: u8,
+    requests_left: u8,
     crashes: u8,
     fetches: u8,
     pushes: u8,
@@ -63,8 +63,8 @@ struct State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Action {
     SyncRequest(usize, usize),
-    Arrive(Question),
-    Answer(Answer),
+    Arrive(Request),
+    Response(Response),
     /// A request times out.
     GiveUp(usize),
     Evict(usize),
@@ -76,17 +76,17 @@ enum Action {
     Leave(usize),
 }
 
-struct Office {
+struct Cluster {
     mutant: Option<Mutant>,
     /// The request budget.
-    asks: u8,
+    requests_left: u8,
 }
 
 fn id(node: usize) -> NodeId {
     NodeId::from_bytes([node as u8 + 1; 32])
 }
 
-impl Office {
+impl Cluster {
     fn is(&self, mutant: Mutant) -> bool {
         self.mutant == Some(mutant)
     }
@@ -94,15 +94,15 @@ impl Office {
     /// Whether a node must keep the path.
     fn is_bound(&self, state: &State, node: usize) -> bool {
         let own = &state.nodes[node];
-        if self.is(Mutant::LetsGoWhenItAsks) && own.handover.is_leaving() {
+        if self.is(Mutant::ReleasesOnRequest) && own.handover.is_leaving() {
             return false;
         }
         if self.is(Mutant::CountsOnHolders) && holders(state).any(|other| other != node) {
             return false;
         }
-        own.handover.must_keep(own.is_own, |keeper| {
+        own.handover.must_keep(own.is_own, |successor| {
             // All nodes see departures and evictions immediately.
-            holders(state).any(|other| id(other) == keeper)
+            holders(state).any(|other| id(other) == successor)
         })
     }
 }
@@ -112,7 +112,7 @@ fn holders(state: &State) -> impl Iterator<Item = usize> {
     (0..NODES).filter(move |number| is_one(&state.nodes[*number]))
 }
 
-impl Model for Office {
+impl Model for Cluster {
     type State = State;
     type Action = Action;
 
@@ -124,9 +124,9 @@ impl Model for Office {
         nodes[1].holds = true;
         vec![State {
             nodes,
-            questions: BTreeSet::new(),
-            answers: BTreeSet::new(),
-            asks: self.asks,
+            requests: BTreeSet::new(),
+            responses: BTreeSet::new(),
+            requests_left: self.requests_left,
             crashes: 1,
             fetches: 1,
             pushes: 1,
@@ -139,9 +139,9 @@ impl Model for Office {
             if node.has_left {
                 continue;
             }
-            match node.asks {
+            match node.pending {
                 Some(_) => actions.push(Action::GiveUp(number)),
-                None if node.holds && state.asks > 0 => {
+                None if node.holds && state.requests_left > 0 => {
                     let others = holders(state).filter(|other| *other != number);
                     actions.extend(others.map(|other| Action::SyncRequest(number, other)));
                 }
@@ -159,8 +159,8 @@ impl Model for Office {
             actions.extend((state.crashes > 0).then_some(Action::Crash(number)));
             actions.extend((state.leaves > 0).then_some(Action::Leave(number)));
         }
-        actions.extend(state.questions.iter().copied().map(Action::Arrive));
-        actions.extend(state.answers.iter().copied().map(Action::Answer));
+        actions.extend(state.requests.iter().copied().map(Action::Arrive));
+        actions.extend(state.responses.iter().copied().map(Action::Response));
     }
 
     fn next_state(&self, last: &State, action: Action) -> Option<State> {
@@ -168,52 +168,52 @@ impl Model for Office {
         match action {
             Action::SyncRequest(node, _) if !self.is_bound(last, node) => return None,
             Action::SyncRequest(node, other) => {
-                state.questions.insert((state.asks, node, other));
-                let asker = &mut state.nodes[node];
-                asker.handover.request();
-                asker.asks = Some(state.asks);
-                asker.is_late = false;
-                state.asks -= 1;
+                state.requests.insert((state.requests_left, node, other));
+                let requester = &mut state.nodes[node];
+                requester.handover.request();
+                requester.pending = Some(state.requests_left);
+                requester.is_late = false;
+                state.requests_left -= 1;
             }
-            Action::Arrive((question, node, other)) => {
-                state.questions.remove(&(question, node, other));
-                let asked = &mut state.nodes[other];
-                if asked.has_left {
+            Action::Arrive((request, node, other)) => {
+                state.requests.remove(&(request, node, other));
+                let responder = &mut state.nodes[other];
+                if responder.has_left {
                     return Some(state);
                 }
-                let promises = asked.holds
+                let promises = responder.holds
                     && match self.is(Mutant::PromisesWhatLeaves) {
                         true => {
-                            let keeper = asked.handover.successor();
-                            let is_leaving = asked.handover.is_leaving();
-                            asked.handover.cancel();
-                            let promises = asked.handover.promise();
+                            let successor = responder.handover.successor();
+                            let is_leaving = responder.handover.is_leaving();
+                            responder.handover.cancel();
+                            let promises = responder.handover.promise();
                             if is_leaving {
-                                asked.handover.request();
-                                asked.handover.responded(keeper);
+                                responder.handover.request();
+                                responder.handover.responded(successor);
                             }
                             promises
                         }
-                        false => asked.handover.promise(),
+                        false => responder.handover.promise(),
                     };
-                state.answers.insert((question, other, node, promises));
+                state.responses.insert((request, other, node, promises));
             }
-            Action::Answer((question, other, node, promises)) => {
-                state.answers.remove(&(question, other, node, promises));
-                let asker = &mut state.nodes[node];
+            Action::Response((request, other, node, promises)) => {
+                state.responses.remove(&(request, other, node, promises));
+                let requester = &mut state.nodes[node];
                 // The request is no longer pending.
-                if asker.asks != Some(question) {
+                if requester.pending != Some(request) {
                     return Some(state);
                 }
-                asker.asks = None;
-                if self.is(Mutant::TakesLateAnswers) && asker.is_late {
-                    asker.handover.request();
+                requester.pending = None;
+                if self.is(Mutant::TakesLateAnswers) && requester.is_late {
+                    requester.handover.request();
                 }
-                asker.handover.responded(promises.then(|| id(other)));
+                requester.handover.responded(promises.then(|| id(other)));
             }
             Action::GiveUp(node) => {
                 let node = &mut state.nodes[node];
-                node.asks = None;
+                node.pending = None;
                 node.handover.responded(None);
             }
             Action::Evict(node) if self.is_bound(last, node) => return None,
@@ -221,7 +221,7 @@ impl Model for Office {
             Action::Forget(node) => {
                 let node = &mut state.nodes[node];
                 // A pending request still needs the handover.
-                if node.asks.is_some() || node.handover == Handover::default() {
+                if node.pending.is_some() || node.handover == Handover::default() {
                     return None;
                 }
                 node.handover = Handover::default();
@@ -233,7 +233,7 @@ impl Model for Office {
             Action::Push(node) => {
                 state.pushes -= 1;
                 let node = &mut state.nodes[node];
-                node.is_late = node.asks.is_some();
+                node.is_late = node.pending.is_some();
                 node.handover.cancel();
                 node.is_own = true;
                 node.holds = true;
@@ -243,7 +243,7 @@ impl Model for Office {
                 let node = &mut state.nodes[node];
                 let is_promised = node.handover.is_promised() && !self.is(Mutant::ForgetsPromises);
                 node.handover = Handover::restored(is_promised);
-                node.asks = None;
+                node.pending = None;
             }
             Action::Leave(node) => {
                 let must_stay = last.nodes[node].holds && self.is_bound(last, node);
@@ -252,17 +252,17 @@ impl Model for Office {
                 }
                 state.leaves -= 1;
                 state.nodes[node].has_left = true;
-                state.nodes[node].asks = None;
+                state.nodes[node].pending = None;
             }
         }
         Some(state)
     }
 
-    fn properties(&self) -> Vec<Property<Office>> {
-        let is_kept = |office: &Office, state: &State| {
+    fn properties(&self) -> Vec<Property<Cluster>> {
+        let is_kept = |office: &Cluster, state: &State| {
             holders(state).any(|node| office.is_bound(state, node))
         };
-        let somebody_else = |_: &Office, state: &State| {
+        let somebody_else = |_: &Cluster, state: &State| {
             let first = state.nodes[0];
             !first.holds && holders(state).count() == 1
         };
@@ -273,8 +273,12 @@ impl Model for Office {
     }
 }
 
-fn check(mutant: Option<Mutant>, asks: u8) -> (Option<String>, usize) {
-    let checker = Office { mutant, asks }.checker();
+fn check(mutant: Option<Mutant>, requests_left: u8) -> (Option<String>, usize) {
+    let checker = Cluster {
+        mutant,
+        requests_left,
+    }
+    .checker();
     let checker = match mutant {
         Some(_) => checker.finish_when(HasDiscoveries::AnyFailures),
         None => checker,
@@ -311,7 +315,7 @@ fn somebody_is_bound_however_often_it_is_asked() {
 fn every_broken_rule_of_promises_is_caught() {
     for mutant in [
         Mutant::PromisesWhatLeaves,
-        Mutant::LetsGoWhenItAsks,
+        Mutant::ReleasesOnRequest,
         Mutant::TakesLateAnswers,
         Mutant::ForgetsPromises,
         Mutant::CountsOnHolders,

@@ -346,7 +346,7 @@ fn a_member_sends_a_counted_ticket_to_the_issuers() {
 }
 
 #[test]
-fn an_open_ticket_is_good_at_every_member() {
+fn an_open_ticket_is_valid_at_every_member() {
     let newcomer = with_open_ticket(NEWCOMER);
     assert_eq!(meet(&newcomer, &Handle::member(MEMBER)), Ok(()));
     assert_eq!(meet(&Handle::member(MEMBER), &newcomer), Ok(()));
@@ -396,7 +396,7 @@ fn a_ticket_of_another_cluster_is_named() {
 }
 
 #[test]
-fn a_proof_is_good_for_its_two_ends_alone() {
+fn a_proof_is_valid_only_for_its_two_ends() {
     let issuer = Handle::issuer(5);
     let good = proving(&invite_key(), NEWCOMER, ISSUER);
     assert_eq!(reply_of(&issuer, NEWCOMER, &good), Ok(()));

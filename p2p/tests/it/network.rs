@@ -26,12 +26,12 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
 /// Far more than anything here takes.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Admits peers that present the same word.
-pub(crate) struct Word(pub(crate) &'static str);
+pub(crate) struct PasswordGate(pub(crate) &'static str);
 
-impl Gate for Word {
+impl Gate for PasswordGate {
     fn hello(&self, _: NodeId) -> Vec<u8> {
         self.0.into()
     }
@@ -53,9 +53,9 @@ impl Gate for Word {
 }
 
 /// A gate that panics as a listener and refuses every peer as a dialer.
-struct Picky;
+struct PanickingGate;
 
-impl Gate for Picky {
+impl Gate for PanickingGate {
     fn hello(&self, _: NodeId) -> Vec<u8> {
         b"word".into()
     }
@@ -91,7 +91,7 @@ pub(crate) fn options() -> NetworkOptions {
 
 impl Node {
     async fn start(seed: u8) -> Node {
-        Node::with(seed, options(), Arc::new(Word("word"))).await
+        Node::with(seed, options(), Arc::new(PasswordGate("word"))).await
     }
 
     pub(crate) async fn with(seed: u8, options: NetworkOptions, gate: Arc<dyn Gate>) -> Node {
@@ -185,7 +185,7 @@ impl Node {
     }
 
     pub(crate) async fn bulk(&mut self) -> BulkStream {
-        let waited = timeout(PATIENCE, self.streams.recv()).await;
+        let waited = timeout(TIMEOUT, self.streams.recv()).await;
         waited.expect("a stream in time").unwrap()
     }
 
@@ -250,7 +250,7 @@ impl Gossiper {
     async fn meet(seed: u8, other: &mut Node) -> Gossiper {
         let identity = Identity::from_seed([seed; 32]);
         let id = identity.node_id();
-        let transport = with_streams(&identity, Arc::new(Word("word")), None, 64).unwrap();
+        let transport = with_streams(&identity, Arc::new(PasswordGate("word")), None, 64).unwrap();
         let author = gossipsub::MessageAuthenticity::Signed(identity.keypair().clone());
         let config = gossipsub::Config::default();
         let mut gossip = gossipsub::Behaviour::new(author, config).unwrap();
@@ -258,7 +258,7 @@ impl Gossiper {
             .subscribe(&IdentTopic::new(topic().as_str()))
             .unwrap();
         let config = swarm::Config::with_tokio_executor();
-        let config = config.with_idle_connection_timeout(PATIENCE);
+        let config = config.with_idle_connection_timeout(TIMEOUT);
         let mut swarm = Swarm::new(transport, gossip, identity.peer_id(), config);
         swarm.dial(other.address.clone()).unwrap();
         let subscribed = async {
@@ -269,7 +269,7 @@ impl Gossiper {
                 }
             }
         };
-        timeout(PATIENCE, subscribed).await.expect("a subscription");
+        timeout(TIMEOUT, subscribed).await.expect("a subscription");
         other.up(id).await;
         Gossiper { id, swarm }
     }
@@ -290,7 +290,7 @@ impl Gossiper {
 }
 
 async fn next(events: &mut mpsc::Receiver<NetworkEvent>) -> NetworkEvent {
-    let event = timeout(PATIENCE, events.recv()).await;
+    let event = timeout(TIMEOUT, events.recv()).await;
     event.expect("an event in time").expect("a running network")
 }
 
@@ -301,7 +301,7 @@ pub(crate) async fn eventually(mut is_so: impl AsyncFnMut() -> bool) {
             sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(PATIENCE, asked).await.expect("so in time");
+    timeout(TIMEOUT, asked).await.expect("so in time");
 }
 
 #[tokio::test]
@@ -373,7 +373,7 @@ async fn gossip_resumes_after_an_unnoticed_restart() {
 
 #[tokio::test]
 async fn a_refused_dialer_gets_the_reason_and_is_not_a_peer() {
-    let mut a = Node::with(1, options(), Arc::new(Word("wort"))).await;
+    let mut a = Node::with(1, options(), Arc::new(PasswordGate("wort"))).await;
     let mut b = Node::start(2).await;
     let refusal = Refusal::new("they do not like our word");
     let dialed = a.network.dial(b.address.clone()).await;
@@ -385,7 +385,7 @@ async fn a_refused_dialer_gets_the_reason_and_is_not_a_peer() {
 
 #[tokio::test]
 async fn a_dialer_may_refuse_a_listener() {
-    let a = Node::with(1, options(), Arc::new(Picky)).await;
+    let a = Node::with(1, options(), Arc::new(PanickingGate)).await;
     let mut b = Node::start(2).await;
     let dialed = a.network.dial(b.address.clone()).await;
     let refusal = Refusal::new("we like nobody");
@@ -396,7 +396,7 @@ async fn a_dialer_may_refuse_a_listener() {
 
 #[tokio::test]
 async fn a_gate_that_panics_ends_one_connection_and_nothing_else() {
-    let a = Node::with(1, options(), Arc::new(Picky)).await;
+    let a = Node::with(1, options(), Arc::new(PanickingGate)).await;
     let b = Node::start(2).await;
     b.fails_to_reach(a.address.clone()).await;
     assert_eq!(a.network.status().counters.restarts, 0);
@@ -444,7 +444,7 @@ async fn an_address_in_use_fails_startup() {
         ..options()
     };
     let identity = Identity::from_seed([2; 32]);
-    let started = Network::start(taken, Arc::new(Word("word")), identity);
+    let started = Network::start(taken, Arc::new(PasswordGate("word")), identity);
     assert!(matches!(started, Err(StartError::Listen { .. })));
 }
 
@@ -662,7 +662,7 @@ async fn a_bulk_stream_ends_with_its_peer() {
     let (mut sender, mut receiver) = a.network.open_bulk(b.id).await.unwrap().split();
     let _theirs = b.bulk().await;
     b.network.shutdown().await;
-    let ended = timeout(PATIENCE, receiver.receive()).await.unwrap();
+    let ended = timeout(TIMEOUT, receiver.receive()).await.unwrap();
     assert!(!matches!(ended, Ok(Some(_))), "{ended:?}");
     a.down(b.id).await;
     assert!(sender.send(b"", b"anybody?").await.is_err());
@@ -675,7 +675,7 @@ async fn a_peer_that_restarts_is_found_again() {
         peers: vec![b.address.clone()],
         ..options()
     };
-    let mut a = Node::with(1, always, Arc::new(Word("word"))).await;
+    let mut a = Node::with(1, always, Arc::new(PasswordGate("word"))).await;
     a.up(b.id).await;
     b.up(a.id).await;
     b.network.shutdown().await;
@@ -686,7 +686,7 @@ async fn a_peer_that_restarts_is_found_again() {
         listen: vec![listen],
         ..options()
     };
-    let _again = Node::with(2, same, Arc::new(Word("word"))).await;
+    let _again = Node::with(2, same, Arc::new(PasswordGate("word"))).await;
     a.up(b.id).await;
 }
 

@@ -44,7 +44,7 @@ impl Node {
 
     fn take(&mut self, segment: &Segment) {
         let folded = self.directory.take(segment, &mut self.log).unwrap();
-        for (node, seq) in folded.needless_before {
+        for (node, seq) in folded.obsolete_before {
             self.log.forget_before(node, seq).unwrap();
         }
     }
@@ -355,7 +355,7 @@ fn node_without_key_restates_removals_of_sealed_records() {
 }
 
 #[derive(Clone, Debug)]
-enum Deed {
+enum Operation {
     Config,
     Path(u32),
     Hold(Vec<u32>),
@@ -367,17 +367,17 @@ enum Deed {
     Checkpoint,
 }
 
-fn deed() -> impl Strategy<Value = Deed> {
+fn operation() -> impl Strategy<Value = Operation> {
     let numbers = || proptest::collection::vec(0u32..6, 1..3);
     prop_oneof![
-        4 => (0u32..6).prop_map(Deed::Path),
-        3 => numbers().prop_map(Deed::Hold),
-        3 => numbers().prop_map(Deed::Release),
-        2 => (0u32..6).prop_map(Deed::Remove),
-        1 => (0u32..6).prop_map(Deed::OpenHold),
-        1 => (0u32..6).prop_map(Deed::OpenRelease),
-        1 => Just(Deed::Epoch),
-        1 => Just(Deed::Checkpoint),
+        4 => (0u32..6).prop_map(Operation::Path),
+        3 => numbers().prop_map(Operation::Hold),
+        3 => numbers().prop_map(Operation::Release),
+        2 => (0u32..6).prop_map(Operation::Remove),
+        1 => (0u32..6).prop_map(Operation::OpenHold),
+        1 => (0u32..6).prop_map(Operation::OpenRelease),
+        1 => Just(Operation::Epoch),
+        1 => Just(Operation::Checkpoint),
     ]
 }
 
@@ -407,7 +407,7 @@ proptest! {
     /// A checkpoint changes nothing, for readers and for others; and when a key comes does not matter.
     #[test]
     fn checkpoints_and_late_keys_change_nothing(
-        deeds in proptest::collection::vec(deed(), 1..40),
+        operations in proptest::collection::vec(operation(), 1..40),
     ) {
         let cluster = Cluster::new();
         let (mut writer, cache) = (cluster.writer(1), cluster.cache());
@@ -416,28 +416,28 @@ proptest! {
         author.take(&writer.segments[0]);
         let mut outsider = Node::new(&cluster);
         outsider.take(&writer.segments[0]);
-        for deed in [Deed::Config].into_iter().chain(deeds) {
+        for operation in [Operation::Config].into_iter().chain(operations) {
             let keyring = cluster.keyring(epoch);
             let tags = |numbers: Vec<u32>| numbers.into_iter().map(tag).collect();
             let first_new = writer.segments.len();
             let before = known(&author, &cluster, &writer);
-            let is_checkpoint = matches!(deed, Deed::Checkpoint);
+            let is_checkpoint = matches!(operation, Operation::Checkpoint);
             let mut seal = |record| drop(writer.append_sealed(&keyring, cache, &[record]));
-            match deed {
-                Deed::Config => seal(cluster.private_config(1)),
-                Deed::Path(number) => seal(Record::Path(cluster.path(number))),
-                Deed::Hold(numbers) => seal(Record::Hold(tags(numbers))),
-                Deed::Release(numbers) => seal(Record::Release(tags(numbers))),
-                Deed::Remove(number) => {
+            match operation {
+                Operation::Config => seal(cluster.private_config(1)),
+                Operation::Path(number) => seal(Record::Path(cluster.path(number))),
+                Operation::Hold(numbers) => seal(Record::Hold(tags(numbers))),
+                Operation::Release(numbers) => seal(Record::Release(tags(numbers))),
+                Operation::Remove(number) => {
                     writer.append(&[del(author.directory.dots(cache, path_hash(number)))]);
                 }
-                Deed::OpenHold(nar) => drop(writer.append(&[Record::Hold(vec![tag(nar)])])),
-                Deed::OpenRelease(nar) => drop(writer.append(&[Record::Release(vec![tag(nar)])])),
-                Deed::Epoch => {
+                Operation::OpenHold(nar) => drop(writer.append(&[Record::Hold(vec![tag(nar)])])),
+                Operation::OpenRelease(nar) => drop(writer.append(&[Record::Release(vec![tag(nar)])])),
+                Operation::Epoch => {
                     epoch += 1;
                     author.get_keys(cluster.keyring(epoch));
                 }
-                Deed::Checkpoint => {
+                Operation::Checkpoint => {
                     let node = writer.node();
                     let live = author.directory.live_records(node, &author.log).unwrap();
                     let certificate = Record::Member(cluster.certificate(1, Scopes::all()));

@@ -13,12 +13,12 @@ use futures::future::{BoxFuture, FutureExt, ready};
 use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
 
-use crate::network::{Node, Word, eventually, options};
+use crate::network::{Node, PasswordGate, eventually, options};
 
 /// Admits every peer and echoes its hello.
-struct Flatterer;
+struct EchoGate;
 
-impl Gate for Flatterer {
+impl Gate for EchoGate {
     fn hello(&self, _: NodeId) -> Vec<u8> {
         b"word".into()
     }
@@ -38,7 +38,7 @@ async fn relay() -> Node {
         relay_server: true,
         ..options()
     };
-    Node::with(1, options, Arc::new(Flatterer)).await
+    Node::with(1, options, Arc::new(EchoGate)).await
 }
 
 /// A node behind `relay`, and its circuit address.
@@ -58,8 +58,8 @@ async fn behind(relay: &Node, seed: u8, gate: impl Gate, punching: bool) -> (Nod
 /// A relay, and two nodes that met through it.
 async fn relayed_pair(punching: bool) -> (Node, Node, Node) {
     let relay = relay().await;
-    let (mut a, address) = behind(&relay, 2, Word("word"), punching).await;
-    let (b, _) = behind(&relay, 3, Word("word"), punching).await;
+    let (mut a, address) = behind(&relay, 2, PasswordGate("word"), punching).await;
+    let (b, _) = behind(&relay, 3, PasswordGate("word"), punching).await;
     assert_eq!(b.network.dial(address).await, Ok(a.id));
     a.up(b.id).await;
     (relay, a, b)
@@ -89,8 +89,8 @@ async fn nodes_meet_through_a_relay_and_bulk_stays_out() {
 #[tokio::test]
 async fn a_stranger_gets_no_further_through_a_relay_than_without() {
     let relay = relay().await;
-    let (mut a, address) = behind(&relay, 2, Word("word"), true).await;
-    let (stranger, _) = behind(&relay, 3, Word("wort"), true).await;
+    let (mut a, address) = behind(&relay, 2, PasswordGate("word"), true).await;
+    let (stranger, _) = behind(&relay, 3, PasswordGate("wort"), true).await;
     let dialed = stranger.network.dial(address).await;
     let refusal = Refusal::new("they do not like our word");
     assert_eq!(dialed, Err(DialError::Refused(refusal)));
@@ -120,8 +120,8 @@ async fn nodes_that_met_through_a_relay_do_without_it_when_they_can() {
 #[tokio::test]
 async fn circuits_are_off_unless_asked_for() {
     let relay = relay().await;
-    let (_a, address) = behind(&relay, 2, Word("word"), false).await;
-    let plain = Node::with(3, options(), Arc::new(Word("word"))).await;
+    let (_a, address) = behind(&relay, 2, PasswordGate("word"), false).await;
+    let plain = Node::with(3, options(), Arc::new(PasswordGate("word"))).await;
     plain.fails_to_reach(address).await;
     assert_eq!(relay.network.status().counters.circuits_carried, 0);
 }
@@ -134,14 +134,14 @@ async fn nodes_find_out_for_each_other_which_addresses_can_be_reached() {
         autonat: true,
         ..options()
     };
-    for [asker, asked] in [[1, 2], [2, 1]] {
-        let mut asker = Node::with(asker, options(), Arc::new(Word("word"))).await;
-        let asked = Node::with(asked, options(), Arc::new(Word("word"))).await;
-        let dialed = asker.network.dial(asked.address.clone()).await;
+    for [client, asked] in [[1, 2], [2, 1]] {
+        let mut client = Node::with(client, options(), Arc::new(PasswordGate("word"))).await;
+        let asked = Node::with(asked, options(), Arc::new(PasswordGate("word"))).await;
+        let dialed = client.network.dial(asked.address.clone()).await;
         assert_eq!(dialed, Ok(asked.id));
-        asker.up(asked.id).await;
-        eventually(async || asker.network.status().counters.confirmed > 0).await;
-        for (node, peer) in [(&asker, asked.id), (&asked, asker.id)] {
+        client.up(asked.id).await;
+        eventually(async || client.network.status().counters.confirmed > 0).await;
+        for (node, peer) in [(&client, asked.id), (&asked, client.id)] {
             eventually(async || {
                 let peers = node.network.peers();
                 let peer = peers.iter().find(|info| info.node == peer);
@@ -149,7 +149,7 @@ async fn nodes_find_out_for_each_other_which_addresses_can_be_reached() {
             })
             .await;
         }
-        while let Ok(event) = asker.events.try_recv() {
+        while let Ok(event) = client.events.try_recv() {
             let is_down = matches!(event, NetworkEvent::PeerDown { .. });
             assert!(!is_down, "{event:?}");
         }
@@ -161,8 +161,8 @@ async fn nodes_find_out_for_each_other_which_addresses_can_be_reached() {
 #[tokio::test]
 async fn dials_to_offline_nodes_do_not_exhaust_relay_limits() {
     let relay = relay().await;
-    let (a, address) = behind(&relay, 2, Word("word"), false).await;
-    let (b, _) = behind(&relay, 3, Word("word"), false).await;
+    let (a, address) = behind(&relay, 2, PasswordGate("word"), false).await;
+    let (b, _) = behind(&relay, 3, PasswordGate("word"), false).await;
     for seed in 100..170 {
         let off = Identity::from_seed([seed; 32]).peer_id();
         let circuit = relay.address.clone().with(Protocol::P2pCircuit);

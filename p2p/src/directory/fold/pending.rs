@@ -8,7 +8,7 @@ use std::mem::take;
 
 use super::Folded;
 use crate::directory::Directory;
-use crate::directory::author::Run;
+use crate::directory::author::CheckpointParts;
 use crate::ids::NodeId;
 use crate::log::{Log, LogError};
 
@@ -33,7 +33,7 @@ impl Directory {
         let start = |node: NodeId| Some((node, self.author(node)?.base.as_ref()?.start));
         Ok(Folded {
             changes: changes.list(),
-            needless_before: enacted.into_iter().filter_map(start).collect(),
+            obsolete_before: enacted.into_iter().filter_map(start).collect(),
         })
     }
 
@@ -83,7 +83,7 @@ impl Directory {
             run.needs.iter().all(|(node, need)| {
                 let other = self.nodes.number(node);
                 let other = other.filter(|other| with.binary_search(other).is_ok());
-                let end = other.and_then(pending).map(Run::end);
+                let end = other.and_then(pending).map(CheckpointParts::end);
                 self.has_received(*node, need.received)
                     && (self.has_folded(*node, need.folded) || end >= Some(need.folded))
             })

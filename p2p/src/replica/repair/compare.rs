@@ -2,8 +2,8 @@
 
 use super::super::sync::{Session, Step};
 use super::super::{Action, Replica};
-use super::{COMPARE_EVERY, PATIENCE, Suspicion};
-use crate::directory::{Change, TERMS};
+use super::{COMPARE_EVERY, Mismatch, REPAIR_GRACE};
+use crate::directory::{Change, FOLD_VERSION};
 use crate::ids::NodeId;
 use crate::log::Log;
 use crate::reconcile::{SHARDS_PER_REQUEST, SyncRequest};
@@ -11,22 +11,27 @@ use crate::time::Millis;
 
 impl<L: Log> Replica<L> {
     /// Goes on comparing with a peer whose log ends are equal, if it is time.
-    pub(in crate::replica) fn compare_on(&mut self, now: Millis, session: Session) {
+    pub(in crate::replica) fn continue_comparison(&mut self, now: Millis, session: Session) {
         if self.repair.compare_at.is_none_or(|at| at > now) {
             return;
         }
         let (summary, first) = (self.summary().all, self.repair.shard);
-        let ask = SyncRequest::Shards {
+        let request = SyncRequest::Shards {
             summary,
-            terms: TERMS,
+            fold_version: FOLD_VERSION,
             first,
         };
-        self.ask(now, session, Step::Shards { summary, first }, ask);
+        self.send_request(now, session, Step::Shards { summary, first }, request);
     }
 
     /// Whether to send digests: the states are comparable and the rate limit allows.
-    pub(in crate::replica) fn may_compare(&mut self, now: Millis, tips: u64, terms: u64) -> bool {
-        self.summary().all == tips && terms == TERMS && self.repair.may_answer(now)
+    pub(in crate::replica) fn may_compare(
+        &mut self,
+        now: Millis,
+        tips: u64,
+        fold_version: u64,
+    ) -> bool {
+        self.summary().all == tips && fold_version == FOLD_VERSION && self.repair.may_respond(now)
     }
 
     pub(in crate::replica) fn digests_from(&self, first: u8) -> Vec<u64> {
@@ -62,34 +67,34 @@ impl<L: Log> Replica<L> {
         self.repair.shard = first.wrapping_add(SHARDS_PER_REQUEST);
         match self.repair.shard {
             0 => self.repair.compare_at = Some(now.plus(COMPARE_EVERY)),
-            _ if differing.is_none() => self.compare_on(now, session),
+            _ if differing.is_none() => self.continue_comparison(now, session),
             _ => {}
         }
     }
 
     fn disagree(&mut self, now: Millis, peer: NodeId, shard: u8) {
         if let Some(wrong) = self.repair.wrong.get(&peer) {
-            if now >= wrong.since.plus(PATIENCE) {
+            if now >= wrong.since.plus(REPAIR_GRACE) {
                 self.blame(peer, "its state does not follow from the logs".to_owned());
             }
             return;
         }
-        if now < self.repair.rest_until || self.repair.suspicion.is_some() {
+        if now < self.repair.cooldown_until || self.repair.mismatch.is_some() {
             return;
         }
-        self.repair.rest_until = now.plus(COMPARE_EVERY);
-        self.repair.suspicion = Some(Suspicion { peer, shard });
+        self.repair.cooldown_until = now.plus(COMPARE_EVERY);
+        self.repair.mismatch = Some(Mismatch { peer, shard });
         self.repair.verification = None;
         self.begin_verification(now);
     }
 
     /// Refolds once the log is known to be intact.
-    pub(super) fn look_into_suspicion(&mut self, now: Millis) {
+    pub(super) fn investigate_mismatch(&mut self, now: Millis) {
         let repair = &self.repair;
         if repair.verification.is_some() || repair.more_damaged || !repair.damaged.is_empty() {
             return;
         }
-        let Some(Suspicion { peer, shard }) = self.repair.suspicion.take() else {
+        let Some(Mismatch { peer, shard }) = self.repair.mismatch.take() else {
             return;
         };
         let before = self.digest(shard);
@@ -101,7 +106,7 @@ impl<L: Log> Replica<L> {
         }
         self.repair.done.refolded += 1;
         if self.digest(shard) == before {
-            self.repair.contradict(now, Suspicion { peer, shard });
+            self.repair.contradict(now, Mismatch { peer, shard });
         } else {
             self.repair.done.corrected += 1;
             self.actions.push(Action::Changed(vec![Change::Everything]));

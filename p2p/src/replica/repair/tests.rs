@@ -2,7 +2,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::*;
-use crate::directory::{Directory, NoKeys, SHARDS, TERMS};
+use crate::directory::{Directory, FOLD_VERSION, NoKeys, SHARDS};
 use crate::identity::Identity;
 use crate::log::MemoryLog;
 use crate::membership::Role;
@@ -13,6 +13,7 @@ use crate::membership::sealing::OpeningKey;
 use crate::membership::time::UnixTime;
 use crate::reconcile::{SHARDS_PER_REQUEST, SyncResponse};
 use crate::record::{NarTag, Record};
+use crate::replica::repair_state::{DAMAGED_MAX, RESPONSES_MAX, RESPONSES_PER};
 use crate::replica::{Event, Setup};
 use crate::signed::Signed;
 
@@ -158,9 +159,9 @@ impl World {
                     let wrong = digests.iter().map(|digest| digest ^ 1).collect();
                     bytes = SyncResponse::Shards(Some(wrong)).encode();
                 }
-                let (asker, id) = ((id & 0xff) as usize, id >> 8);
+                let (requester, id) = ((id & 0xff) as usize, id >> 8);
                 let bytes = Some(bytes);
-                events.push_back((asker, Event::Response { from, id, bytes }));
+                events.push_back((requester, Event::Response { from, id, bytes }));
             }
             Action::Wake(at) => self.wakes[index] = Some(at),
             Action::Misbehaved { node, .. } => self.misbehaved.push(node),
@@ -212,7 +213,7 @@ fn a_table_that_is_damaged_in_many_shards_converges_again() {
         let mut world = World::filled(3);
         let tags: Vec<NarTag> = (0..damaged).map(tag).collect();
         tags.iter()
-            .for_each(|tag| world.nodes[1].directory.bend(*tag, node(3)));
+            .for_each(|tag| world.nodes[1].directory.corrupt(*tag, node(3)));
         world.run(3 * HOUR);
         world.assert_equal();
         assert_eq!(world.nodes[1].repairs().corrected, 1, "{damaged} shards");
@@ -235,20 +236,20 @@ fn equal_nodes_compare_cheaply_and_never_refold() {
     for node in &world.nodes {
         assert_eq!(node.repairs(), Repairs::default());
     }
-    let ask = SyncRequest::Shards {
+    let request = SyncRequest::Shards {
         summary: u64::MAX,
-        terms: u64::MAX,
+        fold_version: u64::MAX,
         first: 248,
     };
     let answer = SyncResponse::Shards(Some(vec![u64::MAX; SHARDS_PER_REQUEST.into()]));
     let bytes =
-        (ask.encode().len() + answer.encode().len()) * SHARDS / usize::from(SHARDS_PER_REQUEST);
+        (request.encode().len() + answer.encode().len()) * SHARDS / usize::from(SHARDS_PER_REQUEST);
     assert!(bytes <= 4096, "{bytes} bytes an hour");
 }
 
 /// Segments damaged at runtime are detected within a day and fetched from a peer.
 #[test]
-fn a_log_that_decays_under_a_running_node_is_mended() {
+fn a_log_that_decays_under_a_running_node_is_repaired() {
     let mut world = World::filled(3);
     let sound = world.logs();
     let rotten = |seq: u64, bytes: &Bytes| {
@@ -357,7 +358,7 @@ fn a_peer_that_agrees_again_is_trusted_again() {
     assert_eq!(world.nodes[0].repairs().contradicted, 1);
     world.liar = None;
     world.run(90 * MINUTE);
-    world.nodes[0].directory.bend(tag(1), node(2));
+    world.nodes[0].directory.corrupt(tag(1), node(2));
     world.run(3 * HOUR);
     world.assert_equal();
     assert_eq!(world.nodes[0].repairs().corrected, 1);
@@ -365,7 +366,7 @@ fn a_peer_that_agrees_again_is_trusted_again() {
 
 /// More segments are damaged than fit in one request, and their successors are damaged too.
 #[test]
-fn a_long_log_that_decayed_from_end_to_end_is_mended() {
+fn a_long_log_that_decayed_from_end_to_end_is_repaired() {
     let mut world = World::new(2);
     for number in 0..DAMAGED_MAX as u32 + 100 {
         world.event(0, Event::Local(vec![Record::Hold(vec![tag(number)])]));
@@ -384,7 +385,7 @@ fn a_long_log_that_decayed_from_end_to_end_is_mended() {
 
 /// Waiting for a response must not busy-loop.
 #[test]
-fn mending_waits_for_a_peer_that_is_silent() {
+fn repair_waits_for_a_peer_that_is_silent() {
     let mut world = World::filled(2);
     let replica = &mut world.nodes[1];
     replica.repair.suspect(node(1), 4);
@@ -431,9 +432,9 @@ fn digest_requests_are_rate_limited() {
     let mut world = World::filled(2);
     let (now, summary) = (world.now, world.nodes[0].summary().all);
     let mut answered = |now: Millis| {
-        let asks = (0..10_000).filter(|_| world.nodes[0].may_compare(now, summary, TERMS));
+        let asks = (0..10_000).filter(|_| world.nodes[0].may_compare(now, summary, FOLD_VERSION));
         asks.count()
     };
-    assert_eq!(answered(now), ANSWERS_MAX as usize);
-    assert_eq!(answered(now.plus(ANSWERS_PER)), ANSWERS_MAX as usize);
+    assert_eq!(answered(now), RESPONSES_MAX as usize);
+    assert_eq!(answered(now.plus(RESPONSES_PER)), RESPONSES_MAX as usize);
 }

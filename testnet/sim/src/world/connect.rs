@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use attic_p2p::dialer::PAUSE_LOST_MAX;
+use attic_p2p::dialer::BACKOFF_LOST_MAX;
 use attic_p2p::replica::Event;
 
 use crate::agenda::Note;
@@ -24,7 +24,7 @@ impl World {
     /// Reconnects after a partition heals: dialers notice on their next attempt, and one success
     /// makes them dial all peers.
     pub(crate) fn find_each_other(&mut self) {
-        let spread = PAUSE_LOST_MAX * 3 / 2;
+        let spread = BACKOFF_LOST_MAX * 3 / 2;
         self.parted_until = self.now() + spread;
         for at in 0..self.hosts.len() {
             for other in 0..at {

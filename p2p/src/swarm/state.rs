@@ -16,13 +16,13 @@ use crate::network::command::Command;
 use crate::network::event::NetworkEvent;
 use crate::network::options::NetworkOptions;
 use crate::network::status::{BanInfo, Counters, PeerInfo, Status};
-use crate::swarm::conduct::{Act, Conduct, Ruling};
+use crate::swarm::rate_limit::{Activity, Decision, RateLimiter};
 
 /// Maximum bans. On overflow, the ban that ends first is lifted.
 const BANS_MAX: usize = 1024;
 
 /// State of the network that does not belong to a swarm.
-pub(crate) struct Durable {
+pub(crate) struct NetworkState {
     /// With the ports that the system chose, once it has: a new swarm listens where the old did.
     pub(crate) options: NetworkOptions,
     /// Which of the options a listener of this swarm is for.
@@ -31,7 +31,7 @@ pub(crate) struct Durable {
     pub(crate) dialer: Dialer,
     pub(crate) bans: BTreeMap<NodeId, BanInfo>,
     pub(crate) counters: Counters,
-    conduct: Conduct,
+    rate_limiter: RateLimiter,
     pub(crate) outbox: Outbox,
     pub(crate) streams: mpsc::Sender<BulkStream>,
     /// See [`Status::tried_all`].
@@ -39,14 +39,14 @@ pub(crate) struct Durable {
     status: watch::Sender<Arc<Status>>,
 }
 
-impl Durable {
+impl NetworkState {
     pub(crate) fn new(
         options: NetworkOptions,
         me: NodeId,
         events: mpsc::Sender<NetworkEvent>,
         streams: mpsc::Sender<BulkStream>,
         status: watch::Sender<Arc<Status>>,
-    ) -> Durable {
+    ) -> NetworkState {
         let now = Instant::now();
         let mut dialer = Dialer::new(me, options.seed);
         for address in options.peers.iter().chain(&options.relays) {
@@ -55,14 +55,14 @@ impl Durable {
         for address in &options.remembered {
             dialer.add(now, address, Origin::Remembered);
         }
-        Durable {
+        NetworkState {
             options,
             listeners: HashMap::new(),
             me,
             dialer,
             bans: BTreeMap::new(),
             counters: Counters::default(),
-            conduct: Conduct::default(),
+            rate_limiter: RateLimiter::default(),
             outbox: Outbox {
                 events,
                 backlog: VecDeque::new(),
@@ -88,7 +88,7 @@ impl Durable {
             dialer.add(now, &address, origin);
         }
         self.dialer = dialer;
-        self.show(Vec::new(), Vec::new());
+        self.publish_status(Vec::new(), Vec::new());
     }
 
     /// Whether `node` is one of this node's configured relays.
@@ -98,7 +98,7 @@ impl Durable {
     }
 
     /// Handles a command while there is no swarm: stores its effect if possible, or refuses it.
-    pub(crate) fn keep(&mut self, command: Command) {
+    pub(crate) fn handle_while_down(&mut self, command: Command) {
         match command {
             Command::Suggest(addresses) => self.suggest(&addresses),
             Command::Ban(node, time, why) => {
@@ -145,14 +145,14 @@ impl Durable {
     }
 
     /// Rate-limits a peer's action and reports floods to the node.
-    pub(crate) fn may(&mut self, node: NodeId, act: Act) -> Ruling {
-        let ruling = self.conduct.charge(Instant::now(), node, act);
-        if let Ruling::Misbehaves(what) = ruling
+    pub(crate) fn rate_limit(&mut self, node: NodeId, activity: Activity) -> Decision {
+        let decision = self.rate_limiter.charge(Instant::now(), node, activity);
+        if let Decision::Flood(what) = decision
             && self.outbox.offer(NetworkEvent::Misbehaved { node, what })
         {
-            self.conduct.reported(node, act);
+            self.rate_limiter.reported(node, activity);
         }
-        ruling
+        decision
     }
 
     /// A listener got this address: its port is kept for the next swarm.
@@ -170,7 +170,11 @@ impl Durable {
     }
 
     /// Publishes the network status.
-    pub(crate) fn show(&mut self, peers: Vec<PeerInfo>, listen_addresses: Vec<Multiaddr>) {
+    pub(crate) fn publish_status(
+        &mut self,
+        peers: Vec<PeerInfo>,
+        listen_addresses: Vec<Multiaddr>,
+    ) {
         self.tried_all |= self.dialer.has_tried_all();
         self.status.send_replace(Arc::new(Status {
             tried_all: self.tried_all,

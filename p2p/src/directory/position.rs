@@ -4,17 +4,17 @@ use crate::ids::Dot;
 
 /// Place of a record in its author's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Spot {
+pub(crate) struct Position {
     /// 0 for a checkpoint's own records.
     pub(crate) seq: u32,
     pub(crate) index: u16,
 }
 
-impl Spot {
+impl Position {
     /// `None` if no segment has this number.
-    pub(crate) fn of(dot: &Dot) -> Option<Spot> {
+    pub(crate) fn of(dot: &Dot) -> Option<Position> {
         let seq = u32::try_from(dot.seq).ok()?;
         let index = dot.index;
-        Some(Spot { seq, index })
+        Some(Position { seq, index })
     }
 }

@@ -8,7 +8,7 @@ use crate::peer_stats::PeerTable;
 
 /// This node's place among the nodes that fetch the same NAR.
 #[derive(Debug)]
-pub(super) struct Crowd {
+pub(super) struct Rendezvous {
     /// When a scarce segment last came into circulation, or the crowd changed.
     pub(super) moved: Duration,
     /// Version of the sources the ranks are of.
@@ -22,9 +22,9 @@ pub(super) struct Crowd {
     pub(super) has_own: bool,
 }
 
-impl Crowd {
-    pub(super) fn new(now: Duration) -> Crowd {
-        Crowd {
+impl Rendezvous {
+    pub(super) fn new(now: Duration) -> Rendezvous {
+        Rendezvous {
             moved: now,
             version: u64::MAX,
             ranks: Vec::new(),
@@ -36,34 +36,35 @@ impl Crowd {
 
 impl Fetch {
     /// Sets the rule for complete sources. Called before every choice.
-    pub(super) fn update_crowd(&mut self, now: Duration, peers: &PeerTable) {
-        (self.crowd.rank_max, self.crowd.has_own) = (None, false);
-        let (complete, fetching) = self.sources.census();
+    pub(super) fn update_rendezvous(&mut self, now: Duration, peers: &PeerTable) {
+        (self.rendezvous.rank_max, self.rendezvous.has_own) = (None, false);
+        let (complete, fetching) = self.sources.count_by_kind();
         if complete == 0 || fetching < complete {
             return;
         }
-        if self.crowd.version != self.sources.version {
-            self.crowd.version = self.sources.version;
-            self.crowd.ranks = self.sources.ranks(&self.me);
+        if self.rendezvous.version != self.sources.version {
+            self.rendezvous.version = self.sources.version;
+            self.rendezvous.ranks = self.sources.ranks(&self.me);
         }
         // Behind a slow line the others are as slow as this node, and have not failed.
-        let turn = TURN.max(2 * self.segment_time(now, peers));
-        let idle = now.saturating_sub(self.crowd.moved);
+        let takeover_after = TAKEOVER_AFTER.max(2 * self.segment_time(now, peers));
+        let idle = now.saturating_sub(self.rendezvous.moved);
         if self.scarce().next().is_none() {
             return;
         }
         // A node finishes its own segments before it takes over those of others.
-        let is_own = |segment| self.crowd.ranks[segment as usize] == 0;
+        let is_own = |segment| self.rendezvous.ranks[segment as usize] == 0;
         let has_own = self.scarce().any(is_own);
         let rank_max = match has_own {
             true => 0,
-            false => idle.as_millis() / turn.as_millis(),
+            false => idle.as_millis() / takeover_after.as_millis(),
         };
-        self.crowd.has_own = has_own;
+        self.rendezvous.has_own = has_own;
         // A node that got nothing at all for so long is not served by its crowd.
-        let outcast = now.saturating_sub(self.progressed) >= OUTCAST_AFTER.max(2 * turn);
-        if !outcast {
-            self.crowd.rank_max = Some(u16::try_from(rank_max).unwrap_or(u16::MAX));
+        let is_left_out =
+            now.saturating_sub(self.progressed) >= LEFT_OUT_AFTER.max(2 * takeover_after);
+        if !is_left_out {
+            self.rendezvous.rank_max = Some(u16::try_from(rank_max).unwrap_or(u16::MAX));
         }
     }
 
@@ -71,7 +72,7 @@ impl Fetch {
     fn segment_time(&self, now: Duration, peers: &PeerTable) -> Duration {
         let complete = self.sources.iter().filter(|(_, source)| source.complete);
         let goodput = complete
-            .map(|(node, _)| peers.standing(now, node).goodput)
+            .map(|(node, _)| peers.snapshot(now, node).goodput)
             .max();
         let len = self.layout.bytes() / u64::from(self.layout.segments());
         let millis = goodput.and_then(|goodput| (len * 1000).checked_div(goodput));
@@ -79,10 +80,10 @@ impl Fetch {
     }
 
     /// Whether the crowd lets this node ask `source` for `segment`.
-    pub(super) fn crowd_allows(&self, source: &Source, segment: u32) -> bool {
-        let rank_max = self.crowd.rank_max.filter(|_| source.complete);
+    pub(super) fn rendezvous_allows(&self, source: &Source, segment: u32) -> bool {
+        let rank_max = self.rendezvous.rank_max.filter(|_| source.complete);
         rank_max.is_none_or(|max| {
-            self.sources.is_scarce(segment) && self.crowd.ranks[segment as usize] <= max
+            self.sources.is_scarce(segment) && self.rendezvous.ranks[segment as usize] <= max
         })
     }
 
@@ -94,8 +95,8 @@ impl Fetch {
 }
 
 /// How long the next in rank waits for progress, at least.
-const TURN: Duration = Duration::from_millis(150);
+const TAKEOVER_AFTER: Duration = Duration::from_millis(150);
 /// Without a chunk for so long, a node asks anyone for anything.
-const OUTCAST_AFTER: Duration = Duration::from_millis(1_500);
+const LEFT_OUT_AFTER: Duration = Duration::from_millis(1_500);
 /// Keeps all waits for the crowd below the time after which a download fails.
 const SEGMENT_TIME_MAX: Duration = Duration::from_secs(5);

@@ -12,7 +12,7 @@ use crate::network::event::Misbehaviour;
 
 /// An unsolicited action of a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Act {
+pub(crate) enum Activity {
     Gossip,
     Request,
     /// Opens a bulk stream beyond its share.
@@ -22,42 +22,42 @@ pub(crate) enum Act {
 
 /// The result of a rate limit check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ruling {
-    Fine,
+pub(crate) enum Decision {
+    Allow,
     /// Over the rate limit.
-    TooMany,
+    Drop,
     /// A flood that must be reported to the node.
-    Misbehaves(Misbehaviour),
+    Flood(Misbehaviour),
 }
 
 /// The peers' token buckets, at most [`ACCOUNTS_MAX`]. Refilled accounts are dropped, so roughly
 /// only busy peers are tracked.
 #[derive(Debug, Default)]
-pub(crate) struct Conduct {
-    accounts: BTreeMap<(NodeId, Act), Account>,
+pub(crate) struct RateLimiter {
+    accounts: BTreeMap<(NodeId, Activity), Account>,
 }
 
-impl Conduct {
-    /// Charges a peer for an act.
-    pub(crate) fn charge(&mut self, now: Instant, node: NodeId, act: Act) -> Ruling {
-        if self.accounts.len() >= ACCOUNTS_MAX && !self.accounts.contains_key(&(node, act)) {
+impl RateLimiter {
+    /// Charges a peer for an activity.
+    pub(crate) fn charge(&mut self, now: Instant, node: NodeId, activity: Activity) -> Decision {
+        if self.accounts.len() >= ACCOUNTS_MAX && !self.accounts.contains_key(&(node, activity)) {
             self.forget_full(now);
         }
-        let full = Account::full(act, now);
-        let account = self.accounts.entry((node, act)).or_insert(full);
+        let full = Account::full(activity, now);
+        let account = self.accounts.entry((node, activity)).or_insert(full);
         account.fill(now);
-        let fine = account.allowance.take();
-        match account.patience.take() {
-            false => Ruling::Misbehaves(account.offence),
-            true if fine => Ruling::Fine,
-            true => Ruling::TooMany,
+        let is_allowed = account.drop_limit.take();
+        match account.report_limit.take() {
+            false => Decision::Flood(account.offence),
+            true if is_allowed => Decision::Allow,
+            true => Decision::Drop,
         }
     }
 
     /// Refills the large bucket after a report, so that the next report takes another flood.
-    pub(crate) fn reported(&mut self, node: NodeId, act: Act) {
-        if let Some(account) = self.accounts.get_mut(&(node, act)) {
-            account.patience.level = account.patience.burst;
+    pub(crate) fn reported(&mut self, node: NodeId, activity: Activity) {
+        if let Some(account) = self.accounts.get_mut(&(node, activity)) {
+            account.report_limit.level = account.report_limit.burst;
         }
     }
 
@@ -65,7 +65,7 @@ impl Conduct {
     fn forget_full(&mut self, now: Instant) {
         self.accounts.retain(|_, account| {
             account.fill(now);
-            account.patience.level < account.patience.burst
+            account.report_limit.level < account.report_limit.burst
         });
         if self.accounts.len() >= ACCOUNTS_MAX {
             self.accounts.clear();
@@ -73,58 +73,58 @@ impl Conduct {
     }
 }
 
-/// Two buckets, as of `then`.
+/// Two buckets, as of `updated_at`.
 #[derive(Debug)]
 struct Account {
-    allowance: Bucket,
-    patience: Bucket,
+    drop_limit: TokenBucket,
+    report_limit: TokenBucket,
     offence: Misbehaviour,
-    then: Instant,
+    updated_at: Instant,
 }
 
 impl Account {
-    /// Limits are (burst, per second): acts beyond `allowance` are dropped, beyond `patience`
+    /// Limits are (burst, per second): acts beyond `drop_limit` are dropped, beyond `report_limit`
     /// reported. An honest peer forwards only the gossip it accepts from its eight neighbours,
     /// requests no more than a fast client does, and reconnects at most once a second.
-    fn full(act: Act, then: Instant) -> Account {
+    fn full(activity: Activity, updated_at: Instant) -> Account {
         use Misbehaviour::{ConnectionFlood, GossipFlood, RequestFlood, StreamFlood};
-        let (allowance, patience, offence) = match act {
-            Act::Gossip => ((1024.0, 256.0), (8192.0, 2048.0), GossipFlood),
-            Act::Request => ((2048.0, 1024.0), (65_536.0, 4096.0), RequestFlood),
+        let (drop_limit, report_limit, offence) = match activity {
+            Activity::Gossip => ((1024.0, 256.0), (8192.0, 2048.0), GossipFlood),
+            Activity::Request => ((2048.0, 1024.0), (65_536.0, 4096.0), RequestFlood),
             // The caller has refused it already.
-            Act::Surplus => ((0.0, 0.0), (256.0, 8.0), StreamFlood),
-            Act::Connection => ((f64::MAX, 0.0), (120.0, 1.0), ConnectionFlood),
+            Activity::Surplus => ((0.0, 0.0), (256.0, 8.0), StreamFlood),
+            Activity::Connection => ((f64::MAX, 0.0), (120.0, 1.0), ConnectionFlood),
         };
-        let full = |(burst, per_second)| Bucket {
+        let full = |(burst, per_second)| TokenBucket {
             level: burst,
             burst,
             per_second,
         };
         Account {
-            allowance: full(allowance),
-            patience: full(patience),
+            drop_limit: full(drop_limit),
+            report_limit: full(report_limit),
             offence,
-            then,
+            updated_at,
         }
     }
 
     fn fill(&mut self, now: Instant) {
-        let passed = now.saturating_duration_since(self.then).as_secs_f64();
-        for bucket in [&mut self.allowance, &mut self.patience] {
+        let passed = now.saturating_duration_since(self.updated_at).as_secs_f64();
+        for bucket in [&mut self.drop_limit, &mut self.report_limit] {
             bucket.level = (bucket.level + passed * bucket.per_second).min(bucket.burst);
         }
-        self.then = now;
+        self.updated_at = now;
     }
 }
 
 #[derive(Debug)]
-struct Bucket {
+struct TokenBucket {
     level: f64,
     burst: f64,
     per_second: f64,
 }
 
-impl Bucket {
+impl TokenBucket {
     fn take(&mut self) -> bool {
         let enough = self.level >= 1.0;
         if enough {
@@ -145,71 +145,76 @@ mod tests {
 
     const PEER: NodeId = NodeId::from_bytes([1; 32]);
 
-    fn count(conduct: &mut Conduct, now: Instant, act: Act, acts: usize) -> [usize; 3] {
+    fn count(
+        limiter: &mut RateLimiter,
+        now: Instant,
+        activity: Activity,
+        acts: usize,
+    ) -> [usize; 3] {
         let mut counts = [0; 3];
         for _ in 0..acts {
-            let ruling = match conduct.charge(now, PEER, act) {
-                Ruling::Fine => 0,
-                Ruling::TooMany => 1,
-                Ruling::Misbehaves(_) => 2,
+            let decision = match limiter.charge(now, PEER, activity) {
+                Decision::Allow => 0,
+                Decision::Drop => 1,
+                Decision::Flood(_) => 2,
             };
-            counts[ruling] += 1;
+            counts[decision] += 1;
         }
         counts
     }
 
     #[test]
     fn burst_passes_excess_is_dropped_and_flood_is_reported() {
-        let mut conduct = Conduct::default();
+        let mut limiter = RateLimiter::default();
         let start = Instant::now();
-        let counts = count(&mut conduct, start, Act::Gossip, 8193);
+        let counts = count(&mut limiter, start, Activity::Gossip, 8193);
         assert_eq!(counts, [1024, 7168, 1]);
-        conduct.reported(PEER, Act::Gossip);
-        let next = conduct.charge(start, PEER, Act::Gossip);
-        assert_eq!(next, Ruling::TooMany, "it is reported once");
+        limiter.reported(PEER, Activity::Gossip);
+        let next = limiter.charge(start, PEER, Activity::Gossip);
+        assert_eq!(next, Decision::Drop, "it is reported once");
         let later = start + Duration::from_secs(2);
-        let counts = count(&mut conduct, later, Act::Gossip, 600);
+        let counts = count(&mut limiter, later, Activity::Gossip, 600);
         assert_eq!(counts, [512, 88, 0]);
     }
 
     /// Two thirds of what every limit allows, for an hour.
     #[test]
     fn peer_below_the_limits_is_never_reported() {
-        for (act, per_second) in [
-            (Act::Gossip, 170),
-            (Act::Request, 680),
-            (Act::Connection, 1),
+        for (activity, per_second) in [
+            (Activity::Gossip, 170),
+            (Activity::Request, 680),
+            (Activity::Connection, 1),
         ] {
-            let mut conduct = Conduct::default();
+            let mut limiter = RateLimiter::default();
             let start = Instant::now();
             for second in 0..3600 {
                 let now = start + Duration::from_secs(second);
-                let counts = count(&mut conduct, now, act, per_second);
-                assert_eq!(counts, [per_second, 0, 0], "{act:?}");
+                let counts = count(&mut limiter, now, activity, per_second);
+                assert_eq!(counts, [per_second, 0, 0], "{activity:?}");
             }
         }
     }
 
     #[test]
     fn a_thousand_surplus_streams_are_misbehaviour() {
-        let mut conduct = Conduct::default();
-        let counts = count(&mut conduct, Instant::now(), Act::Surplus, 1000);
+        let mut limiter = RateLimiter::default();
+        let counts = count(&mut limiter, Instant::now(), Activity::Surplus, 1000);
         assert_eq!(counts, [0, 256, 744]);
     }
 
     #[test]
     fn the_accounts_are_bounded_and_busy_ones_are_kept() {
-        let mut conduct = Conduct::default();
+        let mut limiter = RateLimiter::default();
         let now = Instant::now();
-        count(&mut conduct, now, Act::Surplus, 256);
+        count(&mut limiter, now, Activity::Surplus, 256);
         let later = now + Duration::from_secs(1);
         for number in 0..3 * ACCOUNTS_MAX as u64 {
             let mut bytes = [2; 32];
             bytes[..8].copy_from_slice(&number.to_be_bytes());
             let now = later + Duration::from_millis(number);
-            conduct.charge(now, NodeId::from_bytes(bytes), Act::Connection);
-            assert!(conduct.accounts.len() <= ACCOUNTS_MAX);
+            limiter.charge(now, NodeId::from_bytes(bytes), Activity::Connection);
+            assert!(limiter.accounts.len() <= ACCOUNTS_MAX);
         }
-        assert!(conduct.accounts.contains_key(&(PEER, Act::Surplus)));
+        assert!(limiter.accounts.contains_key(&(PEER, Activity::Surplus)));
     }
 }

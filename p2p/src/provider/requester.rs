@@ -11,7 +11,7 @@ use crate::wire::{CREDIT_WINDOW, ChunkRange, Frame, Layout, Object, Priority, Re
 
 /// A peer's requests and flow control state.
 #[derive(Debug)]
-pub(super) struct Asker {
+pub(super) struct Requester {
     /// Requests in the order they came.
     pub(super) jobs: VecDeque<Job>,
     /// Requests whose object is being looked up.
@@ -58,9 +58,9 @@ pub(super) enum Piece {
     Chunk(RequestNumber, Object, u32),
 }
 
-impl Default for Asker {
-    fn default() -> Asker {
-        Asker {
+impl Default for Requester {
+    fn default() -> Requester {
+        Requester {
             jobs: VecDeque::new(),
             looked_up: 0,
             unsent: 0,
@@ -71,7 +71,7 @@ impl Default for Asker {
     }
 }
 
-impl Asker {
+impl Requester {
     /// Requests under way.
     pub(super) fn requests(&self) -> usize {
         self.looked_up + self.jobs.len()

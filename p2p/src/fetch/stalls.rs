@@ -12,16 +12,16 @@ use crate::peer_stats::PeerTable;
 
 impl Fetch {
     /// Checks all requests in flight.
-    pub(super) fn watch(&mut self, now: Duration, peers: &mut PeerTable) {
+    pub(super) fn check_stalls(&mut self, now: Duration, peers: &mut PeerTable) {
         self.sources
-            .refresh(|node| peers.standing(now, node).demoted);
+            .refresh(|node| peers.snapshot(now, node).demoted);
         for node in self.stalled(now, peers) {
             peers.demote(now, node);
             self.withdraw(node, peers);
         }
         for node in self.suspects(now, peers) {
             self.withdraw(node, peers);
-            match self.sources.erred(node) {
+            match self.sources.count_error(node) {
                 1 => self.sources.avoid(node, now + SUSPECTED_FOR),
                 _ => peers.demote(now, node),
             }
@@ -29,10 +29,10 @@ impl Fetch {
         for (id, node) in self.requests.matching(|sent| sent.issued + DEADLINE <= now) {
             self.actions.push(Action::Cancel { node, request: id });
             self.drop_request(node, id, peers);
-            self.erred(now, node, peers);
+            self.count_error(now, node, peers);
         }
         self.sources
-            .refresh(|node| peers.standing(now, node).demoted);
+            .refresh(|node| peers.snapshot(now, node).demoted);
         for (id, node) in self.late(now) {
             self.hedge(now, id, node, peers);
         }
@@ -42,17 +42,21 @@ impl Fetch {
     fn stalled(&mut self, now: Duration, peers: &PeerTable) -> Vec<NodeId> {
         let mut stalled = Vec::new();
         for node in self.sources.nodes() {
-            let goodput = peers.standing(now, &node).goodput;
+            let goodput = peers.snapshot(now, &node).goodput;
             let median = self.median_goodput(now, &node, peers);
-            let Some(source) = self.sources.get_mut(&node).filter(|source| source.owed > 0) else {
+            let Some(source) = self
+                .sources
+                .get_mut(&node)
+                .filter(|source| source.in_flight > 0)
+            else {
                 continue;
             };
             let slow = goodput > 0 && median.is_some_and(|median| goodput < median / SLOW_FRACTION);
             source.slow_since = slow.then(|| source.slow_since.unwrap_or(now));
             let slow = source.slow_since.is_some_and(|at| now >= at + SLOW_FOR);
             // A source that is known to be slow gets the time that its chunks take.
-            let patience = chunk_time(goodput).clamp(STALLED_AFTER, STALLED_AFTER_MAX);
-            if slow || source.is_silent(now, patience) {
+            let timeout = chunk_time(goodput).clamp(STALLED_AFTER, STALLED_AFTER_MAX);
+            if slow || source.is_silent(now, timeout) {
                 source.slow_since = None;
                 stalled.push(node);
             }
@@ -64,15 +68,15 @@ impl Fetch {
     /// waiting until they count as stalled: several that fall silent at once owe more than may be
     /// asked for twice.
     fn suspects(&self, now: Duration, peers: &PeerTable) -> Vec<NodeId> {
-        let lively = |(node, source): (&NodeId, &Source)| {
-            is_responsive(source, now) && peers.standing(now, node).goodput > 0
+        let is_delivering = |(node, source): (&NodeId, &Source)| {
+            is_responsive(source, now) && peers.snapshot(now, node).goodput > 0
         };
-        if !self.sources.iter().any(lively) {
+        if !self.sources.iter().any(is_delivering) {
             return Vec::new();
         }
         let silent = |(node, source): &(&NodeId, &Source)| {
             let usual = self.requests.usual(source.tier) * LATE_THOUGH_BUSY;
-            let chunk = chunk_time(peers.standing(now, node).goodput);
+            let chunk = chunk_time(peers.snapshot(now, node).goodput);
             // The origin is asked only for segments that no peer can send instead.
             source.tier != Tier::Origin
                 && source.is_silent(now, SUSPECTED_AFTER.max(usual).max(chunk))
@@ -85,11 +89,11 @@ impl Fetch {
     fn median_goodput(&self, now: Duration, node: &NodeId, peers: &PeerTable) -> Option<u64> {
         let tier = self.sources.get(node)?.tier;
         let like = |(other, source): &(&NodeId, &Source)| {
-            *other != node && source.tier == tier && source.owed > 0 && !source.demoted
+            *other != node && source.tier == tier && source.in_flight > 0 && !source.demoted
         };
         let likes = self.sources.iter().filter(like);
         let mut goodputs: Vec<u64> = likes
-            .map(|(other, _)| peers.standing(now, other).goodput)
+            .map(|(other, _)| peers.snapshot(now, other).goodput)
             .filter(|goodput| *goodput > 0)
             .collect();
         goodputs.sort_unstable();
@@ -125,7 +129,7 @@ impl Fetch {
             bytes <= self.hedge_left
         };
         let outstanding = request.chunks.iter().copied();
-        let single = outstanding.filter(|chunk| self.chunks.asks(*chunk) == 1);
+        let single = outstanding.filter(|chunk| self.chunks.request_count(*chunk) == 1);
         let chunks: Vec<u32> = single.take_while(affordable).collect();
         if !chunks.is_empty()
             && let Some(second) = self.second_source(now, request, peers)
@@ -145,10 +149,10 @@ impl Fetch {
             **node != late.node && is_responsive(source, now) && source.have.contains(late.segment)
         };
         let fit = self.sources.iter().filter(fit);
-        let standings = fit.map(|(node, source)| (source.tier, peers.standing(now, node), *node));
-        let standings = standings.filter(|(_, standing, _)| !standing.banned);
+        let snapshots = fit.map(|(node, source)| (source.tier, peers.snapshot(now, node), *node));
+        let snapshots = snapshots.filter(|(_, snapshot, _)| !snapshot.banned);
         let best =
-            standings.max_by_key(|(tier, peer, _)| (Reverse(*tier), peer.goodput > 0, peer.score));
+            snapshots.max_by_key(|(tier, peer, _)| (Reverse(*tier), peer.goodput > 0, peer.score));
         best.map(|(_, _, node)| node)
     }
 }
