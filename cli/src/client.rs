@@ -1,7 +1,7 @@
 //! Client for a node's admin and push API, with bounded retries, idle timeouts and typed responses.
 //!
 //! Transient failures (no connection, a reset, 408, 429, 500, 502, 503, 504) are retried after a
-//! random delay. There is no overall timeout; a request fails after being idle for its `silence_max`.
+//! random delay. There is no overall timeout; a request fails after being idle for its `idle_timeout`.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -14,19 +14,19 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::sleep;
 
+use self::activity::{Activity, TrackedBody};
 pub(crate) use self::address::TokenError;
 pub use self::address::{Endpoint, Token};
 pub(crate) use self::error::ClientError;
 use self::error::{PLAIN, Result, error_body, is_web_page, root_cause};
 pub(crate) use self::owner::{Owner, reachable};
-use self::pace::{Paced, Pulse};
-pub(crate) use self::retry::Patience;
+pub(crate) use self::retry::RetryPolicy;
 use self::tls::Authorities;
 
+mod activity;
 mod address;
 mod error;
 mod owner;
-mod pace;
 mod retry;
 mod routes;
 pub(crate) mod tls;
@@ -39,7 +39,7 @@ pub struct Client {
     token: Option<Token>,
     /// The only node that may receive the token; `None` allows any listener at the endpoint.
     owner: Option<Owner>,
-    patience: Patience,
+    retries: RetryPolicy,
 }
 
 impl Client {
@@ -69,7 +69,7 @@ impl Client {
             endpoint,
             token,
             owner: None,
-            patience: Patience::PROMPT,
+            retries: RetryPolicy::INTERACTIVE,
         })
     }
 
@@ -80,16 +80,16 @@ impl Client {
         self
     }
 
-    pub(crate) fn with_patience(&self, patience: Patience) -> Client {
+    pub(crate) fn with_retries(&self, retries: RetryPolicy) -> Client {
         Client {
-            patience,
+            retries,
             ..self.clone()
         }
     }
 
     /// Whether the node is known to run on this machine. A loopback address is not proof: it may be
     /// a tunnel.
-    pub(crate) fn stays_on_this_machine(&self) -> bool {
+    pub(crate) fn is_node_local(&self) -> bool {
         self.owner.is_some()
     }
 
@@ -112,11 +112,11 @@ impl Client {
     /// Dropping the future abandons the request; the node may or may not have executed it.
     fn call(&self, call: Call) -> Pending<'_> {
         Box::pin(async move {
-            let (body, answer_lost) = self.retry(&call).await?;
+            let (body, response_lost) = self.retry(&call).await?;
             Ok(Reply {
                 request: call.describe(),
                 body,
-                answer_lost,
+                response_lost,
             })
         })
     }
@@ -130,7 +130,7 @@ impl Client {
     }
 
     async fn retry(&self, call: &Call) -> Result<(Bytes, bool)> {
-        let (mut failed, mut answer_lost) = (0, false);
+        let (mut failed, mut response_lost) = (0, false);
         let deletes = call.method == Method::DELETE && call.repeatable;
         loop {
             let attempt = async {
@@ -140,15 +140,15 @@ impl Client {
                 self.attempt(call).await
             };
             let error = match attempt.await {
-                Ok(body) => return Ok((body, answer_lost)),
+                Ok(body) => return Ok((body, response_lost)),
                 // An earlier delete succeeded, but its response was lost.
-                Err(error) if answer_lost && deletes && error.is_unknown() => {
+                Err(error) if response_lost && deletes && error.is_unknown() => {
                     return Ok((Bytes::new(), true));
                 }
                 Err(error) => error,
             };
             failed += 1;
-            answer_lost |= error.may_have_run();
+            response_lost |= error.may_have_run();
             if failed >= self.attempts(call, &error) {
                 return Err(error);
             }
@@ -158,14 +158,16 @@ impl Client {
 
     /// Total attempts allowed, given the last error.
     fn attempts(&self, call: &Call, error: &ClientError) -> u32 {
-        let Patience {
+        let RetryPolicy {
             attempts_max,
             connects_max,
-        } = self.patience;
+        } = self.retries;
         match error {
             ClientError::Unreachable { .. } | ClientError::NotRunning(_) => connects_max,
             ClientError::NotServing(_) => connects_max.max(STARTING_MAX),
-            ClientError::Silent { .. } if call.repeatable => attempts_max.min(SILENCES_MAX),
+            ClientError::IdleTimeout { .. } if call.repeatable => {
+                attempts_max.min(IDLE_TIMEOUTS_MAX)
+            }
             _ if call.repeatable && error.may_have_run() => attempts_max,
             _ if matches!(error.status(), Some(429 | 503)) => attempts_max,
             _ => 1,
@@ -176,40 +178,52 @@ impl Client {
         if let Some(owner) = &self.owner {
             owner.check()?;
         }
-        let pulse = Pulse::new();
+        let activity = Activity::new();
         let url = format!("{}{}{}", self.endpoint.base_url(), call.prefix, call.path);
         let mut request = self.http.request(call.method.clone(), url);
         if let Some(token) = &self.token {
             request = request.header(AUTHORIZATION, token.0.clone());
         }
         if let Some((content_type, segments)) = &call.body {
-            let body = reqwest::Body::wrap(Paced::new(segments, pulse.clone()));
+            let body = reqwest::Body::wrap(TrackedBody::new(segments, activity.clone()));
             request = request.header(CONTENT_TYPE, *content_type).body(body);
         }
         if let Some(encoding) = call.content_encoding {
             request = request.header(CONTENT_ENCODING, encoding);
         }
         let exchange = async {
-            let response = request.send().await.map_err(|e| self.broken(call, e))?;
-            self.read(call, response, &pulse).await
+            let response = request
+                .send()
+                .await
+                .map_err(|e| self.transport_error(call, e))?;
+            self.read(call, response, &activity).await
         };
-        match call.silence_max {
+        match call.idle_timeout {
             None => exchange.await,
             Some(limit) => tokio::select! {
                 answer = exchange => answer,
-                () = pulse.silent_for(limit) => Err(ClientError::Silent { request: call.describe(), limit }),
+                () = activity.idle_for(limit) => Err(ClientError::IdleTimeout { request: call.describe(), limit }),
             },
         }
     }
 
-    async fn read(&self, call: &Call, mut response: Response, pulse: &Pulse) -> Result<Bytes> {
+    async fn read(
+        &self,
+        call: &Call,
+        mut response: Response,
+        activity: &Activity,
+    ) -> Result<Bytes> {
         let status = response.status();
         let retry_after = seconds(response.headers().get(RETRY_AFTER));
         let mut body = BytesMut::new();
-        while let Some(piece) = response.chunk().await.map_err(|e| self.broken(call, e))? {
-            pulse.beat();
-            if body.len() + piece.len() > ANSWER_LEN_MAX {
-                return Err(ClientError::Unintelligible(call.describe(), None));
+        while let Some(piece) = response
+            .chunk()
+            .await
+            .map_err(|e| self.transport_error(call, e))?
+        {
+            activity.record();
+            if body.len() + piece.len() > RESPONSE_LEN_MAX {
+                return Err(ClientError::BadResponse(call.describe(), None));
             }
             body.extend_from_slice(&piece);
         }
@@ -229,10 +243,10 @@ impl Client {
         })
     }
 
-    fn broken(&self, call: &Call, error: reqwest::Error) -> ClientError {
+    fn transport_error(&self, call: &Call, error: reqwest::Error) -> ClientError {
         match error.is_connect() {
             true => ClientError::Unreachable(self.endpoint.clone(), root_cause(&error)),
-            false => ClientError::Broken(call.describe(), root_cause(&error)),
+            false => ClientError::ConnectionLost(call.describe(), root_cause(&error)),
         }
     }
 }
@@ -244,12 +258,12 @@ struct Reply {
     request: String,
     body: Bytes,
     /// Whether an earlier attempt may have been executed.
-    answer_lost: bool,
+    response_lost: bool,
 }
 
 impl Reply {
     fn json<T: DeserializeOwned>(&self) -> Result<T> {
-        serde_json::from_slice(&self.body).map_err(ClientError::unintelligible(&self.request))
+        serde_json::from_slice(&self.body).map_err(ClientError::bad_response(&self.request))
     }
 }
 
@@ -263,7 +277,7 @@ struct Call {
     content_encoding: Option<&'static str>,
     /// Whether the request is idempotent.
     repeatable: bool,
-    silence_max: Option<Duration>,
+    idle_timeout: Option<Duration>,
     /// A small request sent before each retry. The large one is not resent while this fails.
     probe: Option<Box<Call>>,
 }
@@ -277,7 +291,7 @@ impl Call {
             body: None,
             content_encoding: None,
             repeatable: true,
-            silence_max: Some(SILENCE_MAX),
+            idle_timeout: Some(IDLE_TIMEOUT),
             probe: None,
         }
     }
@@ -304,14 +318,14 @@ impl Call {
     }
 
     /// Gives up soon, for a command that must also work when the node hangs.
-    fn prompt(mut self) -> Call {
-        self.silence_max = Some(PROMPT_SILENCE_MAX);
+    fn fail_fast(mut self) -> Call {
+        self.idle_timeout = Some(SHORT_IDLE_TIMEOUT);
         self.once()
     }
 
     /// Disables the idle timeout, for a node that responds only when long work is done.
-    fn slow(mut self) -> Call {
-        self.silence_max = None;
+    fn without_timeout(mut self) -> Call {
+        self.idle_timeout = None;
         self
     }
 
@@ -331,10 +345,10 @@ fn random() -> f64 {
 }
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-const SILENCE_MAX: Duration = Duration::from_secs(60);
-const PROMPT_SILENCE_MAX: Duration = Duration::from_secs(15);
-const SILENCES_MAX: u32 = 3;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const SHORT_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+const IDLE_TIMEOUTS_MAX: u32 = 3;
 /// Attempts while a node starts: about three seconds.
 const STARTING_MAX: u32 = 8;
 /// A page of 4096 paths with a thousand references each fits.
-const ANSWER_LEN_MAX: usize = 512 << 20;
+const RESPONSE_LEN_MAX: usize = 512 << 20;

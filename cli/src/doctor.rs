@@ -7,11 +7,11 @@ use attic_store::clock_offset::ClockOffset;
 
 use crate::client::{Client, ClientError};
 use crate::exit::CliError;
+use crate::format::{chain, span};
 use crate::nix::effect::Settings;
 use crate::nix_conf::{cache_name, is_same_cache};
 use crate::system::substituters::substituter;
 use crate::ui::{Ui, unix_now};
-use crate::words::{chain, span};
 
 mod machine;
 mod nix;
@@ -99,7 +99,7 @@ pub(crate) fn unreachable(client: &Client, error: ClientError) -> Problem {
         error,
         ClientError::NotRunning(_) | ClientError::Unreachable { .. }
     ) && !detail.contains("certificate");
-    if matches!(error, ClientError::Silent { .. }) {
+    if matches!(error, ClientError::IdleTimeout { .. }) {
         Error.of("The node does not answer, and Nix waits for it", detail, "Restart it: `sudo systemctl restart attic-node` for the service. Continue or kill a node that you run by hand.")
     } else if is_down && client.endpoint().is_loopback() {
         Error.of("The node is not running", detail, "Start the service with `sudo attic-node install`, or a node of your own with `attic-node up`.")

@@ -12,13 +12,13 @@ use thiserror::Error;
 use tokio::task::JoinError;
 
 use crate::client::{ClientError, TokenError};
+use crate::format::count;
 use crate::import::ImportError;
 use crate::nix::NixError;
 use crate::nix::program::RunError;
 use crate::push::PushError;
 use crate::queue::QueueError;
 use crate::shell::quote;
-use crate::words::count;
 
 pub(crate) type Result<T, E = CliError> = std::result::Result<T, E>;
 
@@ -187,8 +187,10 @@ fn client_hint(error: &ClientError) -> Option<String> {
         }
         ClientError::DataFile(error) => return data_file_hint(error),
         ClientError::Refused { status, error, .. } => refusal_hint(status.as_u16(), error)?,
-        ClientError::Unintelligible(..) => VERSION_HINT,
-        ClientError::Setup(_) | ClientError::Broken(..) | ClientError::Silent { .. } => {
+        ClientError::BadResponse(..) => VERSION_HINT,
+        ClientError::Setup(_)
+        | ClientError::ConnectionLost(..)
+        | ClientError::IdleTimeout { .. } => {
             return None;
         }
     };

@@ -1,6 +1,6 @@
 //! Readers for other binary caches. Never prints, and never writes to the source.
 //!
-//! Each source lists its paths and provides their NARs ([`Nars`](crate::push::Nars)). The rest is
+//! Each source lists its paths and provides their NARs ([`NarSource`](crate::push::NarSource)). The rest is
 //! an ordinary push, and the node checks every hash.
 //!
 //! | source | is |
@@ -18,8 +18,8 @@ use attic_store::narinfo::NarInfoError;
 use reqwest::Url;
 use thiserror::Error;
 
+use crate::format::suffix;
 use crate::nix::LocalPath;
-use crate::words::suffix;
 
 pub(crate) mod attic;
 pub(crate) mod static_cache;
@@ -31,7 +31,7 @@ type Result<T, E = ImportError> = std::result::Result<T, E>;
 
 /// The entries of a source, each once.
 #[derive(Debug, Default)]
-pub(crate) struct Found {
+pub(crate) struct Entries {
     pub(crate) paths: Vec<LocalPath>,
     pub(crate) unusable: Vec<Unusable>,
 }
@@ -105,7 +105,7 @@ fn unreadable(path: &Path) -> impl Fn(io::Error) -> ImportError + Copy {
 }
 
 /// Streams `reader` to `sink` until EOF or until `sink` breaks.
-fn pass(mut reader: impl Read, sink: &mut Sink<'_>) -> io::Result<ControlFlow<()>> {
+fn copy_to_sink(mut reader: impl Read, sink: &mut Sink<'_>) -> io::Result<ControlFlow<()>> {
     let mut buffer = vec![0; READ_LEN];
     loop {
         let len = match reader.read(&mut buffer) {

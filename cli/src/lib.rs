@@ -46,6 +46,7 @@ mod exit;
 mod files;
 #[cfg(test)]
 mod fixtures;
+mod format;
 mod import;
 mod netrc;
 pub mod nix;
@@ -57,7 +58,6 @@ mod shell;
 mod system;
 mod ui;
 mod watch;
-mod words;
 
 /// Parses the command line, runs the subcommand and prints any error.
 pub fn main() -> ExitCode {

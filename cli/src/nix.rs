@@ -13,7 +13,7 @@ use attic_store::narinfo::PathInfo;
 use attic_store::store_path::{StoreDir, StorePath, StorePathError};
 use thiserror::Error;
 
-use self::path_info::{Answer, PathInfoError};
+use self::path_info::{PathInfoError, PathInfos};
 use self::program::{nix, nix_command, stdout_of};
 
 pub(crate) mod argument;
@@ -100,7 +100,7 @@ pub enum NixError {
     Failed(String),
     /// The output of `nix` cannot be parsed.
     #[error(transparent)]
-    Answer(#[from] PathInfoError),
+    Output(#[from] PathInfoError),
 }
 
 impl LocalStore {
@@ -205,7 +205,7 @@ impl LocalStore {
         Some(invalid)
     }
 
-    fn path_info(&self, flags: &[&str], paths: &[String]) -> Result<Answer, NixError> {
+    fn path_info(&self, flags: &[&str], paths: &[String]) -> Result<PathInfos, NixError> {
         let run = |format: &[&str]| {
             let mut command = nix("nix-command");
             command.args(["path-info", "--json", "--option", "substitute", "false"]);
@@ -239,12 +239,15 @@ fn printed_by(command: &mut Command) -> Result<Vec<u8>, NixError> {
     let output = command.output().map_err(NixError::Run)?;
     match output.status.success() {
         true => Ok(output.stdout),
-        false => Err(NixError::Failed(complaint(&output.stderr, output.status))),
+        false => Err(NixError::Failed(error_message(
+            &output.stderr,
+            output.status,
+        ))),
     }
 }
 
 /// Nix's error message: the last non-empty line of stderr.
-fn complaint(stderr: &[u8], status: std::process::ExitStatus) -> String {
+fn error_message(stderr: &[u8], status: std::process::ExitStatus) -> String {
     let text = String::from_utf8_lossy(stderr);
     let last = text.lines().map(str::trim).rfind(|line| !line.is_empty());
     let line = last.map(|line| line.strip_prefix("error: ").unwrap_or(line));

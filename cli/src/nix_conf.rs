@@ -21,7 +21,7 @@ use std::path::Path;
 
 use attic_store::cache_name::CacheName;
 
-use self::block::{Block, Seam, body_of};
+use self::block::{Adjustment, Block, body_of};
 use self::syntax::{Line, lines};
 use crate::files;
 
@@ -130,14 +130,22 @@ impl NixConf {
             self.take(at, foreign);
         }
         let Some(settings) = settings else { return };
-        let seam = match self.parts.first_mut() {
-            Some(Part::Block(first)) => std::mem::replace(&mut first.seam, Seam::Clean),
-            None if !self.exists => Seam::File,
-            Some(Part::Other(_)) | None => Seam::Clean,
+        let adjustment = match self.parts.first_mut() {
+            Some(Part::Block(first)) => {
+                std::mem::replace(&mut first.adjustment, Adjustment::Nothing)
+            }
+            None if !self.exists => Adjustment::NewFile,
+            Some(Part::Other(_)) | None => Adjustment::Nothing,
         };
         let (name, body) = (kind.name.to_owned(), settings.into());
-        self.parts
-            .insert(0, Part::Block(Block { name, seam, body }));
+        self.parts.insert(
+            0,
+            Part::Block(Block {
+                name,
+                adjustment,
+                body,
+            }),
+        );
     }
 
     /// Whether the block has this line, given with single spaces.
@@ -193,29 +201,35 @@ impl NixConf {
         (self.exists || !text.is_empty()).then_some(text)
     }
 
-    /// Checks the block's seam against the text before it, and strips an added line break from
-    /// that text.
+    /// Checks the block's adjustment against the text before it, and strips an added line break
+    /// from that text.
     fn push_parsed(&mut self, mut block: Block) {
-        match (block.seam, self.parts.last_mut()) {
-            (Seam::Break, Some(Part::Other(text)))
+        match (block.adjustment, self.parts.last_mut()) {
+            (Adjustment::LineBreak, Some(Part::Other(text)))
                 if text.len() > 1 && !text.ends_with(b"\r\n") =>
             {
                 text.pop();
             }
-            (Seam::File, None) => {}
-            (Seam::Break | Seam::File | Seam::Clean, _) => block.seam = Seam::Clean,
+            (Adjustment::NewFile, None) => {}
+            (Adjustment::LineBreak | Adjustment::NewFile | Adjustment::Nothing, _) => {
+                block.adjustment = Adjustment::Nothing
+            }
         }
         self.parts.push(Part::Block(block));
     }
 
     fn append(&mut self, name: &str, body: Vec<u8>) {
-        let seam = match self.parts.last() {
-            None if !self.exists => Seam::File,
-            Some(Part::Other(text)) if !text.ends_with(b"\n") => Seam::Break,
-            None | Some(_) => Seam::Clean,
+        let adjustment = match self.parts.last() {
+            None if !self.exists => Adjustment::NewFile,
+            Some(Part::Other(text)) if !text.ends_with(b"\n") => Adjustment::LineBreak,
+            None | Some(_) => Adjustment::Nothing,
         };
         let name = name.to_owned();
-        self.parts.push(Part::Block(Block { name, seam, body }));
+        self.parts.push(Part::Block(Block {
+            name,
+            adjustment,
+            body,
+        }));
     }
 
     fn take_cache(&mut self, at: usize, current_keys: &[&str]) {
@@ -225,14 +239,14 @@ impl NixConf {
 
     /// Replaces the block at `at` by the lines that a person put into it.
     fn take(&mut self, at: usize, foreign: Vec<u8>) {
-        let removed = self.block(at).seam;
+        let removed = self.block(at).adjustment;
         self.keep(at, foreign);
         self.parts.remove(at);
         match self.parts.get_mut(at) {
-            Some(Part::Block(next)) => next.seam = removed,
-            Some(Part::Other(text)) if removed == Seam::Break => text.insert(0, b'\n'),
+            Some(Part::Block(next)) => next.adjustment = removed,
+            Some(Part::Other(text)) if removed == Adjustment::LineBreak => text.insert(0, b'\n'),
             Some(Part::Other(_)) => {}
-            None if removed == Seam::File => self.exists = !self.parts.is_empty(),
+            None if removed == Adjustment::NewFile => self.exists = !self.parts.is_empty(),
             None => {}
         }
     }

@@ -4,7 +4,7 @@
 //! [`Plan::push`] uploads them and reports progress to an [`Observer`]. A NAR is read once, in
 //! windows of a few MiB. Each window is chunked, hashed, checked against the node, compressed and
 //! sent while the next is read. The node verifies every hash; the client only proves possession of
-//! the chunks it does not send. `Nars` supplies the NARs when importing other caches.
+//! the chunks it does not send. `NarSource` supplies the NARs when importing other caches.
 //!
 //! | part | does |
 //! |---|---|
@@ -15,7 +15,7 @@
 //! | `session` | chunks that were sent, or must be proved |
 //! | `encode` | chunks into request bodies, on bounded threads |
 //! | `upload` | one batch: rounds, commits |
-//! | `board` | state shared between workers |
+//! | `state` | state shared between workers |
 //! | `objects` | build logs, realisations, and where debug information is (found by `debug_info`) |
 
 use std::collections::BTreeSet;
@@ -36,28 +36,28 @@ use thiserror::Error;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
-use crate::client::{Client, ClientError, Patience};
+use crate::client::{Client, ClientError, RetryPolicy};
+use crate::format::bytes;
 use crate::import::{ImportError, Sink};
 use crate::nix::build_log::BuildLogs;
 use crate::nix::{Closure, LocalPath, realisations};
-use crate::push::board::Board;
 use crate::push::encode::Encoders;
 use crate::push::measure::reconsider;
 use crate::push::objects::Source;
 use crate::push::plan::{Planned, Verdict, decide};
 use crate::push::session::{Session, Sessions};
-use crate::push::upload::{Unanswered, Upload};
+use crate::push::state::PushState;
+use crate::push::upload::{InFlightLimit, Upload};
 use crate::push::window::WindowPool;
-use crate::words::bytes;
 
 pub(crate) mod batch;
-mod board;
 mod debug_info;
 mod encode;
 mod measure;
 mod objects;
 pub(crate) mod plan;
 mod session;
+mod state;
 mod upload;
 mod window;
 
@@ -134,7 +134,7 @@ pub trait Observer: Send + Sync {
 }
 
 /// NARs that are not made from the local store.
-pub(crate) trait Nars: Debug + Send + Sync {
+pub(crate) trait NarSource: Debug + Send + Sync {
     /// Checks that the NAR of `path` exists, as far as possible without reading it. Blocks.
     fn look(&self, path: &LocalPath) -> Result<(), ImportError>;
 
@@ -186,12 +186,12 @@ pub struct Plan {
     client: Client,
     cache: CacheName,
     /// The node's answer.
-    terms: PushSession,
+    reply: PushSession,
     params: ChunkerParams,
     paths: Vec<Planned>,
     /// Replaces the local store as the source of NARs. An unreadable NAR then fails only its own
     /// path, and no logs or debug information are sent.
-    pub(crate) nars: Option<Arc<dyn Nars>>,
+    pub(crate) nars: Option<Arc<dyn NarSource>>,
 }
 
 impl Plan {
@@ -208,19 +208,19 @@ impl Plan {
         let mut request = request(cache, closure.paths.iter());
         request.recheck = options.recheck;
         request.dry_run = options.dry_run;
-        let terms = ask(&client, &request).await?;
-        if terms.store_dir != closure.store_dir.as_str() {
+        let reply = request_session(&client, &request).await?;
+        if reply.store_dir != closure.store_dir.as_str() {
             return Err(PushError::StoreDir {
                 cache: cache.clone(),
-                theirs: terms.store_dir,
+                theirs: reply.store_dir,
                 ours: closure.store_dir,
             });
         }
-        let version = u8::try_from(terms.chunker_version).ok();
+        let version = u8::try_from(reply.chunker_version).ok();
         let params = version
             .and_then(ChunkerParams::from_byte)
-            .ok_or(PushError::Chunker(terms.chunker_version))?;
-        let mut paths = decide(closure, &terms, options.ignore_upstream);
+            .ok_or(PushError::Chunker(reply.chunker_version))?;
+        let mut paths = decide(closure, &reply, options.ignore_upstream);
         let lacks_room = |planned: &Planned| matches!(planned.verdict, Verdict::NoRoom { .. });
         if paths.iter().any(lacks_room) {
             let reconsidered = spawn_blocking(move || {
@@ -232,13 +232,13 @@ impl Plan {
         let plan = Plan {
             client,
             cache: cache.clone(),
-            terms,
+            reply,
             params,
             paths,
             nars: None,
         };
         let wanted: u64 = plan.to_send().map(|path| path.info.nar_size).sum();
-        let Some(left) = plan.terms.quota_left.filter(|left| wanted > *left) else {
+        let Some(left) = plan.reply.quota_left.filter(|left| wanted > *left) else {
             return Ok(plan);
         };
         // If this fails, the session expires on its own.
@@ -266,7 +266,7 @@ impl Plan {
     ///
     /// **Errors**: the request failed; the session then expires on its own.
     pub async fn abandon(self) -> Result<(), PushError> {
-        match &self.terms.session {
+        match &self.reply.session {
             Some(session) => Ok(self.client.end_session(&session.id).await?),
             None => Ok(()),
         }
@@ -288,7 +288,7 @@ impl Plan {
                 outputs.insert(path.info.path.clone());
             }
         }
-        let client = self.client.with_patience(Patience::STEADY);
+        let client = self.client.with_retries(RetryPolicy::PERSISTENT);
         let cache = self.cache.clone();
         let failed = self.push_paths(options, Arc::clone(&observer)).await?;
         for (path, _) in &failed {
@@ -317,13 +317,13 @@ impl Plan {
                 Verdict::TooLarge { .. } | Verdict::NoRoom { .. } => {
                     lacking.insert(path.info.path);
                 }
-                Verdict::Cached if self.terms.untold.contains(path.info.path.hash()) => {
+                Verdict::Cached if self.reply.untold.contains(path.info.path.hash()) => {
                     observer.event(&Event::Unannounced(&path.info.path));
                 }
                 Verdict::Cached | Verdict::Upstream { .. } => {}
             }
         }
-        let Some(grant) = &self.terms.session else {
+        let Some(grant) = &self.reply.session else {
             return Ok(Vec::new());
         };
         if paths.is_empty() {
@@ -331,7 +331,7 @@ impl Plan {
             return Ok(Vec::new());
         }
         let first = Session::new(grant, 0)?;
-        let client = self.client.with_patience(Patience::STEADY);
+        let client = self.client.with_retries(RetryPolicy::PERSISTENT);
         if self.nars.is_none() {
             let sources = Source::of(&paths, options.logs.as_ref());
             objects::send(sources, &client, &self.cache, &*observer).await;
@@ -339,7 +339,7 @@ impl Plan {
         let plan = request(&self.cache, paths.iter().map(Arc::as_ref));
         let jobs = options.jobs.get().min(JOBS_MAX);
         let batches = batch::batches(&paths.iter().map(|path| &path.info).collect::<Vec<_>>());
-        let encoder = match client.stays_on_this_machine() {
+        let encoder = match client.is_node_local() {
             true => FrameEncoder::uncompressed,
             false => FrameEncoder::for_sending,
         };
@@ -353,18 +353,18 @@ impl Plan {
             nars: self.nars,
             batches,
             params: self.params,
-            body_max: self.terms.body_max.min(BODY_LEN_MAX) as usize,
+            body_max: self.reply.body_max.min(BODY_LEN_MAX) as usize,
             windows: WindowPool::new(jobs),
             encoders: Encoders::new(threads.map_or(1, usize::from), encoder),
-            unanswered: Unanswered::new(self.terms.body_max),
-            requests: Semaphore::new((self.terms.requests_max as usize).clamp(1, JOBS_MAX)),
+            in_flight: InFlightLimit::new(self.reply.body_max),
+            requests: Semaphore::new((self.reply.requests_max as usize).clamp(1, JOBS_MAX)),
             observer,
-            board: Board::without(lacking),
+            state: PushState::without(lacking),
         });
         let failed = upload.run(jobs).await;
         // After a failure, let the session expire so it keeps the uploaded chunks for a retry. On a
         // full node they would only waste space.
-        if failed.is_empty() || upload.board.starved() {
+        if failed.is_empty() || upload.state.is_node_full() {
             let _ = upload.sessions.end().await;
         }
         Ok(failed)
@@ -382,7 +382,7 @@ fn request<'a>(cache: &CacheName, paths: impl Iterator<Item = &'a LocalPath>) ->
 
 /// Asks the node about all paths of `plan`, in as many requests as that takes. They share one
 /// session.
-async fn ask(client: &Client, plan: &PushPlan) -> Result<PushSession, ClientError> {
+async fn request_session(client: &Client, plan: &PushPlan) -> Result<PushSession, ClientError> {
     let mut parts = plan.paths.chunks(PLAN_PATHS_MAX);
     let part = |paths: &[PlanPath], session: Option<&SessionGrant>| PushPlan {
         paths: paths.to_vec(),
@@ -392,18 +392,18 @@ async fn ask(client: &Client, plan: &PushPlan) -> Result<PushSession, ClientErro
         ..PushPlan::new(plan.cache.clone(), Vec::new())
     };
     let first = part(parts.next().unwrap_or_default(), None);
-    let mut terms = client.plan(&first).await?;
+    let mut reply = client.plan(&first).await?;
     for paths in parts {
-        let next = part(paths, terms.session.as_ref());
+        let next = part(paths, reply.session.as_ref());
         let more = client.plan(&next).await?;
-        terms.session = more.session.or(terms.session);
-        terms.missing.extend(more.missing);
-        terms.untold.extend(more.untold);
-        terms.room = terms.room.into_iter().chain(more.room).min();
+        reply.session = more.session.or(reply.session);
+        reply.missing.extend(more.missing);
+        reply.untold.extend(more.untold);
+        reply.room = reply.room.into_iter().chain(more.room).min();
         // Each response credits the space of the paths that its own part replaces.
-        terms.quota_left = terms.quota_left.max(more.quota_left);
+        reply.quota_left = reply.quota_left.max(more.quota_left);
     }
-    Ok(terms)
+    Ok(reply)
 }
 
 /// Maximum batches in flight.

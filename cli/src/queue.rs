@@ -35,8 +35,8 @@ pub(crate) struct Queue {
 
 /// A worker's exclusive access to a queue. Dropping it discards unsaved changes.
 #[derive(Debug)]
-pub(crate) struct Turn {
-    /// The queued paths. [`Turn::save`] writes them back.
+pub(crate) struct LockedQueue {
+    /// The queued paths. [`LockedQueue::save`] writes them back.
     pub(crate) backlog: Backlog,
     queue: Queue,
     _lock: File,
@@ -172,33 +172,33 @@ impl Queue {
     /// Locks and loads the queue; `None` while another worker holds the lock. Blocks on the disk.
     ///
     /// **Errors**: [`QueueError::Io`]; [`QueueError::Busy`] if a hook does not release its lock.
-    pub(crate) fn begin(&self) -> Result<Option<Turn>, QueueError> {
+    pub(crate) fn begin(&self) -> Result<Option<LockedQueue>, QueueError> {
         let path = self.dir.join("lock");
         let lock = private_file().open(&path).map_err(failed("open", &path))?;
         if !is_locked(lock.try_lock(), &path)? {
             return Ok(None);
         }
-        let mut turn = Turn {
+        let mut locked = LockedQueue {
             backlog: Backlog::default(),
             queue: self.clone(),
             _lock: lock,
         };
-        read_records(&self.pending(), &mut turn.backlog)?;
+        read_records(&self.pending(), &mut locked.backlog)?;
         if self.taken().exists() {
             // Left by an interrupted worker.
-            self.read_taken(&mut turn.backlog)?;
-            turn.write()?;
+            self.read_taken(&mut locked.backlog)?;
+            locked.write()?;
         }
-        if turn.backlog.len() < PENDING_MAX {
+        if locked.backlog.len() < PENDING_MAX {
             match fs::rename(self.incoming(), self.taken()) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 renamed => {
                     renamed.map_err(failed("rename", &self.incoming()))?;
-                    self.read_taken(&mut turn.backlog)?;
+                    self.read_taken(&mut locked.backlog)?;
                 }
             }
         }
-        Ok(Some(turn))
+        Ok(Some(locked))
     }
 
     fn read_taken(&self, backlog: &mut Backlog) -> Result<(), QueueError> {
@@ -227,7 +227,7 @@ impl Queue {
     }
 }
 
-impl Turn {
+impl LockedQueue {
     /// Durably writes the backlog and ends the turn.
     ///
     /// **Errors**: [`QueueError::Io`]; the queue is then in either its old or its new state.
@@ -331,16 +331,16 @@ mod tests {
         let (_dir, queue) = queue();
         queue.add(&batch(0..3)).unwrap();
         queue.add(&batch(2..5)).unwrap();
-        let mut turn = queue.begin().unwrap().unwrap();
+        let mut locked = queue.begin().unwrap().unwrap();
         assert!(queue.begin().unwrap().is_none());
-        assert_eq!(turn.backlog.entries(), &batch(0..5));
+        assert_eq!(locked.backlog.entries(), &batch(0..5));
         queue.add(&batch(7..8)).unwrap();
         assert_eq!(queue.read().unwrap().len(), 6);
-        turn.backlog.take(9, 3);
-        turn.save().unwrap();
-        let turn = queue.begin().unwrap().unwrap();
+        locked.backlog.take(9, 3);
+        locked.save().unwrap();
+        let locked = queue.begin().unwrap().unwrap();
         let left: Batch = batch(3..5).into_iter().chain(batch(7..8)).collect();
-        assert_eq!(turn.backlog.entries(), &left);
+        assert_eq!(locked.backlog.entries(), &left);
         assert_eq!(queue.read().unwrap().entries(), &left);
     }
 
@@ -351,14 +351,14 @@ mod tests {
         queue.add(&batch(0..2)).unwrap();
         drop(queue.begin().unwrap());
         queue.add(&batch(2..3)).unwrap();
-        let turn = queue.begin().unwrap().unwrap();
-        assert_eq!(turn.backlog.entries(), &batch(0..3));
+        let locked = queue.begin().unwrap().unwrap();
+        assert_eq!(locked.backlog.entries(), &batch(0..3));
         let taken = fs::read(queue.taken()).unwrap();
-        turn.save().unwrap();
+        locked.save().unwrap();
         fs::write(queue.taken(), taken).unwrap();
         queue.begin().unwrap().unwrap().save().unwrap();
-        let turn = queue.begin().unwrap().unwrap();
-        assert_eq!(turn.backlog.entries(), &batch(0..3));
+        let locked = queue.begin().unwrap().unwrap();
+        assert_eq!(locked.backlog.entries(), &batch(0..3));
     }
 
     #[test]
@@ -383,11 +383,11 @@ mod tests {
         queue.begin().unwrap().unwrap().save().unwrap();
         queue.add(&batch(300_000..300_001)).unwrap();
         // The backlog exceeds `PENDING_MAX`, so `incoming` is left alone.
-        let mut turn = queue.begin().unwrap().unwrap();
-        assert_eq!(turn.backlog.len(), 200_000);
-        turn.backlog.take(u64::MAX / 2, 150_000);
-        turn.save().unwrap();
-        let turn = queue.begin().unwrap().unwrap();
-        assert_eq!(turn.backlog.len(), 50_001);
+        let mut locked = queue.begin().unwrap().unwrap();
+        assert_eq!(locked.backlog.len(), 200_000);
+        locked.backlog.take(u64::MAX / 2, 150_000);
+        locked.save().unwrap();
+        let locked = queue.begin().unwrap().unwrap();
+        assert_eq!(locked.backlog.len(), 50_001);
     }
 }

@@ -16,7 +16,7 @@ use serde::Serialize;
 use self::escape::multiline;
 use crate::args::ConfirmArgs;
 use crate::exit::{CliError, Result};
-use crate::words::{chain, count, date};
+use crate::format::{chain, count, date};
 
 pub(crate) use self::escape::inline;
 pub(crate) use self::waiting::Waiting;
@@ -214,7 +214,11 @@ fn validity(not_after: u64) -> String {
 }
 
 /// Describes a node's certificate: its expiry, or the fork or revocation and its evidence.
-pub(crate) fn standing(not_after: u64, revoked: Option<&Revoked>, forked: bool) -> String {
+pub(crate) fn certificate_status(
+    not_after: u64,
+    revoked: Option<&Revoked>,
+    forked: bool,
+) -> String {
     if forked {
         return FORKED.to_owned();
     }
@@ -227,8 +231,8 @@ pub(crate) fn standing(not_after: u64, revoked: Option<&Revoked>, forked: bool) 
     });
     let names = Vec::from_iter(names).join(", ");
     match revoked.proven_at.map(date) {
-        Some(at) if names.is_empty() => format!("revoked at {at}: {REVOKED_WAY_BACK}"),
-        Some(at) => format!("revoked at {at}, also reported by {names}: {REVOKED_WAY_BACK}"),
+        Some(at) if names.is_empty() => format!("revoked at {at}: {REVOKED_REMEDY}"),
+        Some(at) => format!("revoked at {at}, also reported by {names}: {REVOKED_REMEDY}"),
         None => format!(
             "{}, but according to {names} this node is revoked; no revocation signed by the cluster's key is here",
             validity(not_after)
@@ -239,7 +243,7 @@ pub(crate) fn standing(not_after: u64, revoked: Option<&Revoked>, forked: bool) 
 const FORKED: &str = "invalid: the node's log forked, as happens when its data directory is \
                       copied; after `attic-node leave` a new ticket lets this node in under \
                       another id";
-const REVOKED_WAY_BACK: &str = "the cluster's key signed it; after `attic-node leave` a new ticket lets \
+const REVOKED_REMEDY: &str = "the cluster's key signed it; after `attic-node leave` a new ticket lets \
                                 this node in under another id";
 
 /// Seconds since 1970, by this machine's clock.

@@ -2,7 +2,7 @@
 //!
 //! Nix holds `<path>.lock` while creating a path and removes it once the path is valid. Inotify
 //! reports the removal, or an overflow beyond `fs.inotify.max_queued_events` unread events. A
-//! [`Sweep`] of the directory then finds the missed paths by their ctime.
+//! [`Rescan`] of the directory then finds the missed paths by their ctime.
 //!
 //! **Source**: `PathLocks` in Nix's `pathlocks.cc`; inotify(7).
 
@@ -32,7 +32,7 @@ pub(crate) enum Change {
 
 /// Events since the previous read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct News {
+pub(crate) struct Events {
     /// Names of the files, in the order of the events; at most some thousand. Names that are not UTF-8 are
     /// left out.
     pub(crate) names: Vec<String>,
@@ -54,16 +54,16 @@ fn wanted(name: &str) -> Option<StorePath> {
 /// Scans a store directory for recently changed paths, in pages to bound memory. The paths may not
 /// be valid.
 #[derive(Debug)]
-pub(crate) struct Sweep {
+pub(crate) struct Rescan {
     entries: ReadDir,
     since: i64,
 }
 
-impl Sweep {
+impl Rescan {
     /// Starts scanning `dir` for paths added after `since`, in Unix seconds.
-    pub(crate) fn new(dir: &Path, since: u64) -> io::Result<Sweep> {
+    pub(crate) fn new(dir: &Path, since: u64) -> io::Result<Rescan> {
         let since = since.saturating_sub(VALID_AFTER_MAX);
-        Ok(Sweep {
+        Ok(Rescan {
             entries: fs::read_dir(dir)?,
             since: i64::try_from(since).unwrap_or(i64::MAX),
         })
@@ -129,8 +129,8 @@ mod tests {
         let mut watch = DirWatch::new(dir.path(), Change::Removed).unwrap();
         unlock(dir.path(), "first");
         let first = format!("{HASH}-first.lock");
-        let news = watch.next().await.unwrap();
-        assert_eq!((news.names, news.missed_since), (vec![first], None));
+        let events = watch.next().await.unwrap();
+        assert_eq!((events.names, events.missed_since), (vec![first], None));
         let limit = fs::read_to_string("/proc/sys/fs/inotify/max_queued_events").unwrap();
         for number in 0..limit.trim().parse::<u64>().unwrap() + 10 {
             unlock(dir.path(), &number.to_string());
@@ -140,10 +140,12 @@ mod tests {
             fs::write(dir.path().join(format!("{HASH}-{number}")), "").unwrap();
         }
         let now = unix_now();
-        let mut sweep = Sweep::new(dir.path(), now).unwrap();
-        let pages: Vec<_> = (0..4).map(|_| sweep.next_page(10).unwrap().len()).collect();
+        let mut rescan = Rescan::new(dir.path(), now).unwrap();
+        let pages: Vec<_> = (0..4)
+            .map(|_| rescan.next_page(10).unwrap().len())
+            .collect();
         assert_eq!(pages, [10, 10, 5, 0]);
-        let mut later = Sweep::new(dir.path(), now + VALID_AFTER_MAX + 60).unwrap();
+        let mut later = Rescan::new(dir.path(), now + VALID_AFTER_MAX + 60).unwrap();
         assert_eq!(later.next_page(10).unwrap(), []);
     }
 

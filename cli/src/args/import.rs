@@ -38,7 +38,7 @@ pub(crate) struct ImportAtticArgs {
     #[arg(long = "cache", value_name = "NAME", num_args = 1..)]
     pub(crate) caches: Vec<CacheName>,
     #[command(flatten)]
-    pub(crate) how: ImportHow,
+    pub(crate) how: ImportOptions,
 }
 
 #[derive(Args, Debug)]
@@ -56,12 +56,12 @@ pub(crate) struct ImportNixCacheArgs {
     #[arg(long, value_name = "KEY", value_parser = public_key)]
     pub(crate) signed_by: Vec<PublicKey>,
     #[command(flatten)]
-    pub(crate) how: ImportHow,
+    pub(crate) how: ImportOptions,
 }
 
 /// Options shared by both import commands.
 #[derive(Args, Clone, Copy, Debug)]
-pub(crate) struct ImportHow {
+pub(crate) struct ImportOptions {
     /// How many uploads to run at once
     #[arg(short, long, value_name = "N", default_value = "5", value_parser = positive)]
     pub(crate) jobs: NonZeroUsize,

@@ -12,10 +12,10 @@ use thiserror::Error;
 
 /// A node's address: `http://host[:port][/path]`, without a trailing slash, or `unix:/path`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Endpoint(Place);
+pub struct Endpoint(Location);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Place {
+enum Location {
     Http(Url),
     /// Absolute path of a Unix socket.
     Unix(PathBuf),
@@ -30,28 +30,28 @@ impl Endpoint {
     /// Has no trailing slash.
     pub(super) fn base_url(&self) -> &str {
         match &self.0 {
-            Place::Http(url) => url.as_str().trim_end_matches('/'),
-            Place::Unix(_) => "http://localhost",
+            Location::Http(url) => url.as_str().trim_end_matches('/'),
+            Location::Unix(_) => "http://localhost",
         }
     }
 
     /// Whether the node is published below a path of its host.
     pub(super) fn has_path(&self) -> bool {
-        matches!(&self.0, Place::Http(url) if url.path() != "/")
+        matches!(&self.0, Location::Http(url) if url.path() != "/")
     }
 
     pub(super) fn unix_socket(&self) -> Option<&Path> {
         match &self.0 {
-            Place::Http(_) => None,
-            Place::Unix(path) => Some(path),
+            Location::Http(_) => None,
+            Location::Unix(path) => Some(path),
         }
     }
 
     /// The host name or IP address; `None` for a socket.
     pub(crate) fn host(&self) -> Option<&str> {
         match &self.0 {
-            Place::Http(url) => url.host_str().map(|host| host.trim_matches(['[', ']'])),
-            Place::Unix(_) => None,
+            Location::Http(url) => url.host_str().map(|host| host.trim_matches(['[', ']'])),
+            Location::Unix(_) => None,
         }
     }
 
@@ -67,8 +67,8 @@ impl Endpoint {
     /// The node's name in messages: `local` on this machine, otherwise its host.
     pub(crate) fn display_name(&self) -> &str {
         match &self.0 {
-            Place::Http(url) if !self.is_loopback() => url.host_str().unwrap_or("node"),
-            Place::Http(_) | Place::Unix(_) => "local",
+            Location::Http(url) if !self.is_loopback() => url.host_str().unwrap_or("node"),
+            Location::Http(_) | Location::Unix(_) => "local",
         }
     }
 }
@@ -78,23 +78,23 @@ impl FromStr for Endpoint {
 
     fn from_str(text: &str) -> Result<Endpoint, EndpointError> {
         if let Some(path) = text.strip_prefix("unix:") {
-            let absolute = path.starts_with('/').then(|| Place::Unix(path.into()));
+            let absolute = path.starts_with('/').then(|| Location::Unix(path.into()));
             return absolute.map(Endpoint).ok_or(EndpointError);
         }
         let url = Url::parse(text.trim_end_matches('/')).map_err(|_| EndpointError)?;
         let web = matches!(url.scheme(), "http" | "https") && url.has_host();
         let bare = url.username().is_empty() && url.password().is_none();
         let plain = url.query().is_none() && url.fragment().is_none();
-        let place = (web && bare && plain).then_some(Place::Http(url));
-        place.map(Endpoint).ok_or(EndpointError)
+        let location = (web && bare && plain).then_some(Location::Http(url));
+        location.map(Endpoint).ok_or(EndpointError)
     }
 }
 
 impl Display for Endpoint {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            Place::Http(_) => f.write_str(self.base_url()),
-            Place::Unix(path) => write!(f, "unix:{}", path.display()),
+            Location::Http(_) => f.write_str(self.base_url()),
+            Location::Unix(path) => write!(f, "unix:{}", path.display()),
         }
     }
 }

@@ -32,9 +32,9 @@ pub enum ClientError {
     #[error(transparent)]
     DataFile(#[from] FileError),
     #[error("{0}: connection broke")]
-    Broken(String, #[source] Cause),
+    ConnectionLost(String, #[source] Cause),
     #[error("{request}: no answer for {} s", limit.as_secs())]
-    Silent { request: String, limit: Duration },
+    IdleTimeout { request: String, limit: Duration },
     #[error("{}", error.message)]
     Refused {
         status: StatusCode,
@@ -43,12 +43,12 @@ pub enum ClientError {
     },
     /// The response is too long, or does not match this API version.
     #[error("{0}: answer not understood")]
-    Unintelligible(String, #[source] Option<Cause>),
+    BadResponse(String, #[source] Option<Cause>),
 }
 
 impl ClientError {
-    pub(super) fn unintelligible<E: Into<Cause>>(request: &str) -> impl Fn(E) -> ClientError {
-        move |error| ClientError::Unintelligible(request.to_owned(), Some(error.into()))
+    pub(super) fn bad_response<E: Into<Cause>>(request: &str) -> impl Fn(E) -> ClientError {
+        move |error| ClientError::BadResponse(request.to_owned(), Some(error.into()))
     }
 
     pub(crate) fn status(&self) -> Option<u16> {
@@ -69,8 +69,10 @@ impl ClientError {
     }
 
     pub(crate) fn may_have_run(&self) -> bool {
-        matches!(self, ClientError::Broken(..) | ClientError::Silent { .. })
-            || matches!(self.status(), Some(408 | 500 | 502 | 504))
+        matches!(
+            self,
+            ClientError::ConnectionLost(..) | ClientError::IdleTimeout { .. }
+        ) || matches!(self.status(), Some(408 | 500 | 502 | 504))
     }
 
     pub(super) fn retry_after(&self) -> Option<Duration> {

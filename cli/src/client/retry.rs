@@ -4,21 +4,21 @@ use std::time::Duration;
 
 /// How often a failed request is repeated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Patience {
+pub(crate) struct RetryPolicy {
     /// Total attempts while the node is reachable but requests fail.
     pub(crate) attempts_max: u32,
     /// Total attempts while the node is unreachable.
     pub(crate) connects_max: u32,
 }
 
-impl Patience {
+impl RetryPolicy {
     /// For interactive use: reports a stopped node immediately.
-    pub(crate) const PROMPT: Patience = Patience {
+    pub(crate) const INTERACTIVE: RetryPolicy = RetryPolicy {
         attempts_max: 12,
         connects_max: 2,
     };
     /// For work in progress: outlasts a node restart.
-    pub(crate) const STEADY: Patience = Patience {
+    pub(crate) const PERSISTENT: RetryPolicy = RetryPolicy {
         attempts_max: 12,
         connects_max: 14,
     };
@@ -62,7 +62,7 @@ mod tests {
     /// 30 % of requests fail, and a push makes thousands.
     #[test]
     fn twelve_attempts_survive_thirty_percent_faults() {
-        let all_fail = 0.3f64.powi(Patience::STEADY.attempts_max as i32);
+        let all_fail = 0.3f64.powi(RetryPolicy::PERSISTENT.attempts_max as i32);
         assert!(all_fail * 10_000.0 < 0.01);
     }
 }

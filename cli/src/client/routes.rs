@@ -43,19 +43,19 @@ impl Client {
 
     /// The node's health and caches, as far as this client may see them.
     pub(crate) async fn about(&self) -> Result<About> {
-        self.call(Call::new(Method::GET, "about").prompt())
+        self.call(Call::new(Method::GET, "about").fail_fast())
             .await?
             .json()
     }
 
     /// Like [`Client::about`], after the node has compared its clock with those of its peers.
     pub(crate) async fn about_with_clocks(&self) -> Result<About> {
-        let call = Call::new(Method::GET, "about?clock=true").prompt();
+        let call = Call::new(Method::GET, "about?clock=true").fail_fast();
         self.call(call).await?.json()
     }
 
     pub(crate) async fn usage(&self) -> Result<UsageReply> {
-        let call = Call::new(Method::GET, "usage").slow();
+        let call = Call::new(Method::GET, "usage").without_timeout();
         self.call(call).await?.json()
     }
 
@@ -65,12 +65,14 @@ impl Client {
     }
 
     pub(crate) async fn verify(&self, request: &VerifyRequest) -> Result<VerifyReply> {
-        let call = Call::post("verify", request).slow();
+        let call = Call::post("verify", request).without_timeout();
         self.call(call).await?.json()
     }
 
     pub(crate) async fn gc(&self, request: &GcRequest) -> Result<GcReply> {
-        self.call(Call::post("gc", request).slow()).await?.json()
+        self.call(Call::post("gc", request).without_timeout())
+            .await?
+            .json()
     }
 
     pub(crate) async fn gc_status(&self) -> Result<GcStatus> {
@@ -169,7 +171,7 @@ impl Client {
     ) -> Result<RemoveReply> {
         let reply = self.post(&format!("caches/{name}/remove"), request).await?;
         let mut removal: RemoveReply = reply.json()?;
-        if reply.answer_lost && !request.dry_run {
+        if reply.response_lost && !request.dry_run {
             // The attempt whose answer was lost may have removed them.
             removal.absent.clear();
         }
@@ -189,7 +191,7 @@ impl Client {
     /// Has the node make a tiny new path that Nix can substitute.
     pub(crate) async fn sample(&self, name: &CacheName) -> Result<StorePath> {
         let path = format!("caches/{name}/sample");
-        self.call(Call::post(&path, &Nothing {}).prompt())
+        self.call(Call::post(&path, &Nothing {}).fail_fast())
             .await?
             .json()
     }
@@ -222,7 +224,9 @@ impl Client {
     }
 
     pub(crate) async fn rebuild_cluster(&self, request: &RebuildRequest) -> Result<RebuildReply> {
-        let call = Call::post("cluster/rebuild", request).once().slow();
+        let call = Call::post("cluster/rebuild", request)
+            .once()
+            .without_timeout();
         self.call(call).await?.json()
     }
 
@@ -239,7 +243,7 @@ impl Client {
     /// Returns once data held only by this node has been handed off, or the handoff times out.
     pub(crate) async fn leave(&self, delete_cluster_key: bool) -> Result<LeaveReply> {
         let call = Call::post("cluster/leave", &LeaveRequest { delete_cluster_key });
-        self.call(call.once().slow()).await?.json()
+        self.call(call.once().without_timeout()).await?.json()
     }
 
     pub(crate) async fn peers(&self) -> Result<Vec<PeerView>> {
@@ -252,17 +256,19 @@ impl Client {
     }
 
     pub(crate) async fn check_bucket(&self) -> Result<BucketCheck> {
-        let call = Call::post("bucket/check", &Nothing {}).slow();
+        let call = Call::post("bucket/check", &Nothing {}).without_timeout();
         self.call(call).await?.json()
     }
 
     pub(crate) async fn collect_bucket(&self, request: &CollectRequest) -> Result<CollectReply> {
-        let call = Call::post("bucket/collect", request).once().slow();
+        let call = Call::post("bucket/collect", request)
+            .once()
+            .without_timeout();
         self.call(call).await?.json()
     }
 
     pub(crate) async fn await_durable(&self, request: &DurableRequest) -> Result<DurableReply> {
-        let call = Call::post("bucket/durable", request).slow();
+        let call = Call::post("bucket/durable", request).without_timeout();
         self.call(call).await?.json()
     }
 }
@@ -272,7 +278,11 @@ impl Client {
     /// Asks which paths are missing. With `recheck`, the node first reads all NARs.
     pub async fn plan(&self, plan: &PushPlan) -> Result<PushSession> {
         let call = Call::post("push", plan);
-        let call = if plan.recheck { call.slow() } else { call };
+        let call = if plan.recheck {
+            call.without_timeout()
+        } else {
+            call
+        };
         self.call(call).await?.json()
     }
 
@@ -302,7 +312,7 @@ impl Client {
         count: usize,
     ) -> Result<Vec<bool>> {
         let reply = self.call(missing(session, hint, body)).await?;
-        parse_bitmap(&reply.body, count).map_err(ClientError::unintelligible(&reply.request))
+        parse_bitmap(&reply.body, count).map_err(ClientError::bad_response(&reply.request))
     }
 
     /// `body` holds records in the [`attic_node_core::api::wire`] format.
@@ -324,15 +334,15 @@ impl Client {
     ) -> Result<Vec<CommitOutcome>> {
         let mut call = Call::new(Method::POST, &format!("push/{session}/commit"));
         let reading = Duration::from_secs(nar_bytes / COMMIT_SPEED_MIN);
-        call.silence_max = Some(COMMIT_WAIT_MAX + reading);
+        call.idle_timeout = Some(COMMIT_WAIT_MAX + reading);
         let body =
-            commit_body(request, ids).map_err(ClientError::unintelligible(&call.describe()))?;
+            commit_body(request, ids).map_err(ClientError::bad_response(&call.describe()))?;
         let reply = self.call(call.binary(vec![body.into()])).await?;
         let CommitReply { results } = reply.json()?;
         let answered = results.iter().map(|result| &result.path);
         match answered.eq(request.paths.iter().map(|path| path.info.path.hash())) {
             true => Ok(results.into_iter().map(|result| result.outcome).collect()),
-            false => Err(ClientError::Unintelligible(reply.request, None)),
+            false => Err(ClientError::BadResponse(reply.request, None)),
         }
     }
 

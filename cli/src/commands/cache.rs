@@ -10,8 +10,8 @@ use crate::args::{
 use crate::commands::key::read_secret_key;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
+use crate::format::{bytes, span};
 use crate::ui::Ui;
-use crate::words::{bytes, span};
 
 pub(super) async fn run(context: &Context, verb: CacheVerb) -> Result<()> {
     match verb {

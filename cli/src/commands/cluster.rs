@@ -11,9 +11,9 @@ use crate::args::cluster::{ClusterVerb, RebuildArgs};
 use crate::client::Client;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
+use crate::format::{bytes, count, suffix};
 use crate::pasted;
-use crate::ui::{Ui, standing};
-use crate::words::{bytes, count, suffix};
+use crate::ui::{Ui, certificate_status};
 
 pub(super) async fn run(context: &Context, verb: ClusterVerb) -> Result<()> {
     match verb {
@@ -123,7 +123,7 @@ async fn rebuild(context: &Context, args: RebuildArgs) -> Result<()> {
 fn print(ui: &Ui, cluster: &ClusterView) -> Result<()> {
     let issuer = suffix(cluster.issuer.then_some(", makes tickets"));
     let revoked = cluster.revoked.as_ref();
-    let certificate = standing(cluster.certificate_expires, revoked, cluster.forked);
+    let certificate = certificate_status(cluster.certificate_expires, revoked, cluster.forked);
     let members = format!("{} ({} connected)", cluster.members, cluster.connected);
     let mut lines = vec![
         ("Name", cluster.name.clone()),

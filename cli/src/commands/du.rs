@@ -5,8 +5,8 @@ use attic_node_core::api::{CacheUsage, StoreUsage};
 use crate::args::DuArgs;
 use crate::context::Context;
 use crate::exit::Result;
+use crate::format::{bytes, count, suffix};
 use crate::ui::Ui;
-use crate::words::{bytes, count, suffix};
 
 pub(super) async fn run(context: &Context, args: &DuArgs) -> Result<()> {
     let client = context.client()?;

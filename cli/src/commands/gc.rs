@@ -7,8 +7,8 @@ use crate::args::{GcArgs, GcVerb};
 use crate::commands::s3::print_collected;
 use crate::context::Context;
 use crate::exit::{Result, fail_with};
+use crate::format::{bytes, count, date, span};
 use crate::ui::Ui;
-use crate::words::{bytes, count, date, span};
 
 pub(super) async fn run(context: &Context, args: &GcArgs) -> Result<()> {
     match &args.verb {

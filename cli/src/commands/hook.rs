@@ -18,9 +18,9 @@ use crate::args::{Cli, GlobalArgs};
 use crate::backlog::{Batch, Entry};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
+use crate::format::chain;
 use crate::queue::{Queue, QueueError};
 use crate::ui::{Ui, unix_now};
-use crate::words::chain;
 
 /// Whether the first argument is `hook`, even if the others are invalid.
 pub(crate) fn is_called() -> bool {

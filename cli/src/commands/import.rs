@@ -9,20 +9,20 @@ use attic_store::store_path::{StoreDir, StorePath, StorePathHash};
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
-use crate::args::import::{ImportHow, ImportNixCacheArgs, ImportVerb};
+use crate::args::import::{ImportNixCacheArgs, ImportOptions, ImportVerb};
 use crate::client::Client;
 use crate::commands::sending::{explain_path, observer, report_skipped, report_too_large};
 use crate::commands::signals::interruptible;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
-use crate::import::Found;
+use crate::format::{chain, count};
+use crate::import::Entries;
 use crate::import::static_cache::StaticCache;
 use crate::nix::{Closure, LocalPath};
 use crate::push::plan::Tally;
-use crate::push::{Event, Nars, Observer, Options, Plan, PlanOptions};
+use crate::push::{Event, NarSource, Observer, Options, Plan, PlanOptions};
 use crate::ui::Ui;
-use crate::ui::progress::Counted;
-use crate::words::{chain, count};
+use crate::ui::progress::CountingObserver;
 
 mod attic;
 
@@ -80,7 +80,7 @@ async fn nix_cache(context: &Context, args: ImportNixCacheArgs) -> Result<()> {
 struct Import<'a> {
     ui: &'a Ui,
     client: Client,
-    how: ImportHow,
+    how: ImportOptions,
     observer: Arc<dyn Observer>,
     /// Paths imported, or that would be in a dry run.
     imported: u64,
@@ -96,11 +96,11 @@ struct Destination {
     /// False if the cache was not created because of `--dry-run`.
     exists: bool,
     store_dir: StoreDir,
-    nars: Arc<dyn Nars>,
+    nars: Arc<dyn NarSource>,
 }
 
 impl<'a> Import<'a> {
-    fn new(context: &'a Context, how: ImportHow) -> Result<Import<'a>> {
+    fn new(context: &'a Context, how: ImportOptions) -> Result<Import<'a>> {
         let ui = &context.ui;
         Ok(Import {
             ui,
@@ -139,7 +139,7 @@ impl<'a> Import<'a> {
     /// Imports the found paths, or lists them in a dry run.
     ///
     /// **Errors**: node errors that affect more than one path.
-    async fn paths(&mut self, to: &Destination, found: Found) -> Result<()> {
+    async fn paths(&mut self, to: &Destination, found: Entries) -> Result<()> {
         for (name, reason) in &found.unusable {
             self.unusable(name, reason);
         }
@@ -170,7 +170,7 @@ impl<'a> Import<'a> {
         plan.nars = Some(Arc::clone(&to.nars));
         let bar = self.ui.wait("Importing");
         bar.show("Importing", 0, tally.send);
-        let observer = Arc::new(Counted(Arc::clone(&self.observer), bar));
+        let observer = Arc::new(CountingObserver(Arc::clone(&self.observer), bar));
         let failed = plan.push(&Options::new(self.how.jobs), observer).await?;
         self.imported += tally.send - failed.len() as u64;
         self.failed.extend(failed.into_iter().map(named));
@@ -180,15 +180,15 @@ impl<'a> Import<'a> {
     /// Prints the `--dry-run` report for paths missing from the cache.
     async fn explain(&mut self, to: &Destination, paths: Vec<LocalPath>) -> Result<()> {
         let nars = Arc::clone(&to.nars);
-        let look = move |path: LocalPath| {
-            let looked = nars.look(&path).map_err(|error| chain(&error));
-            (path.info, looked.err())
+        let check = move |path: LocalPath| {
+            let checked = nars.check_exists(&path).map_err(|error| chain(&error));
+            (path.info, checked.err())
         };
-        let looked = spawn_blocking(|| Vec::from_iter(paths.into_iter().map(look)));
-        for (info, trouble) in looked.await? {
-            let status = if trouble.is_some() { "fail" } else { "import" };
-            explain_path(self.ui, self.how.json, &info, status, trouble.as_deref())?;
-            match trouble {
+        let checked = spawn_blocking(|| Vec::from_iter(paths.into_iter().map(check)));
+        for (info, failure) in checked.await? {
+            let status = if failure.is_some() { "fail" } else { "import" };
+            explain_path(self.ui, self.how.json, &info, status, failure.as_deref())?;
+            match failure {
                 Some(reason) => self.failed.push((info.path.to_string(), reason)),
                 None => self.imported += 1,
             }
@@ -213,12 +213,12 @@ impl<'a> Import<'a> {
             return Err(CliError::Incomplete(message));
         }
         match how {
-            ImportHow { json: true, .. } => {}
-            ImportHow { dry_run: true, .. } => ui.note(format_args!(
+            ImportOptions { json: true, .. } => {}
+            ImportOptions { dry_run: true, .. } => ui.note(format_args!(
                 "{} to import, {cached} already there; nothing was imported",
                 count(imported, "path")
             )),
-            ImportHow { .. } => ui.note(format_args!(
+            ImportOptions { .. } => ui.note(format_args!(
                 "✅ All done! ({imported} imported, {cached} already there)"
             )),
         }

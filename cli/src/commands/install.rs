@@ -4,7 +4,7 @@ use attic_node_core::api::cluster::ticket_cluster;
 use attic_node_core::api::{CacheView, JoinRequest};
 
 use crate::args::setup::InstallArgs;
-use crate::client::{Client, Patience};
+use crate::client::{Client, RetryPolicy};
 use crate::commands::doctor::Report;
 use crate::commands::{join, share};
 use crate::context::Context;
@@ -15,8 +15,8 @@ use crate::nix::{LocalStore, NixError};
 use crate::nix_conf::{NixConf, Substituter};
 use crate::system::changes::Changes;
 use crate::system::conf::SystemConf;
-use crate::system::manager::Manager;
 use crate::system::offline;
+use crate::system::service_manager::ServiceManager;
 use crate::system::substituters::{self, correct, substituter};
 use crate::ui::Ui;
 
@@ -32,7 +32,8 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     };
     let service = context.of_service()?;
     let changes = Changes::as_root(ui, args.share.dry_run)?;
-    let manager = Manager::find().ok_or_else(|| CliError::Incomplete(NO_MANAGER.to_owned()))?;
+    let manager =
+        ServiceManager::find().ok_or_else(|| CliError::Incomplete(NO_MANAGER.to_owned()))?;
     match Settings::of_system() {
         Ok(_) => {}
         Err(RunError::Start(error)) => return Err(NixError::Run(error).into()),
@@ -45,16 +46,16 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     let client = service.client()?;
     if !changes.dry_run {
         // launchd does not wait until the node is ready.
-        let patience = Patience {
+        let retries = RetryPolicy {
             attempts_max: 8,
             connects_max: 8,
         };
-        client.with_patience(patience).about().await?;
+        client.with_retries(retries).about().await?;
     }
     if let Some((ticket, cluster)) = ticket.zip(cluster)
         && changes.step(format_args!("join cluster {cluster}"))
     {
-        let joined = join::enter(ui, &client, &JoinRequest { ticket }).await;
+        let joined = join::for_install(ui, &client, &JoinRequest { ticket }).await;
         joined
             .inspect_err(|_| ui.note("The service runs, but Nix's settings were not changed."))?;
     }

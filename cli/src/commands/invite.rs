@@ -6,8 +6,8 @@ use crate::args::cluster::InviteArgs;
 use crate::commands::cluster::show_port;
 use crate::context::Context;
 use crate::exit::Result;
+use crate::format::{count, date};
 use crate::ui::{Ui, unix_now};
-use crate::words::{count, date};
 
 /// Prints a ticket as the only output on stdout.
 pub(super) async fn run(context: &Context, args: InviteArgs) -> Result<()> {

@@ -16,7 +16,7 @@ use crate::args::cluster::JoinArgs;
 use crate::client::{Client, ClientError};
 use crate::commands::cluster::show_port;
 use crate::commands::share;
-use crate::commands::up::Up;
+use crate::commands::up::RunningNode;
 use crate::commands::use_cache::renew;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
@@ -83,7 +83,7 @@ async fn start_and_join(context: &Context, request: &JoinRequest, args: &JoinArg
     ticket_cluster(&request.ticket).map_err(CliError::Ticket)?;
     // The key of the cache created on first start is only valid until the cluster's cache replaces
     // it.
-    let mut up = Up::start(context).await?;
+    let mut up = RunningNode::start(context).await?;
     up.print_addresses(ui);
     let client = context.client()?;
     let joined = tokio::select! {
@@ -141,7 +141,7 @@ async fn conclude(
 }
 
 /// Joins for `install`, which sets Nix up itself.
-pub(super) async fn enter(ui: &Ui, client: &Client, request: &JoinRequest) -> Result<()> {
+pub(super) async fn for_install(ui: &Ui, client: &Client, request: &JoinRequest) -> Result<()> {
     show_joined(ui, &join(client, request).await?);
     watch_peers(ui, client).await
 }
@@ -261,7 +261,7 @@ async fn watch_peers(ui: &Ui, client: &Client) -> Result<()> {
             if connected.insert(peer.node) {
                 newest = Instant::now();
                 let address = peer.address.as_deref().unwrap_or("unknown address");
-                ui.note(format_args!("🔗 {} at {address}", called(peer)));
+                ui.note(format_args!("🔗 {} at {address}", display_name(peer)));
             }
         }
         let all = !peers.is_empty() && peers.iter().all(is_connected);
@@ -284,7 +284,7 @@ fn is_connected(peer: &PeerView) -> bool {
     peer.state == PeerState::Connected
 }
 
-fn called(peer: &PeerView) -> String {
+fn display_name(peer: &PeerView) -> String {
     match &peer.name {
         Some(name) => format!("{name} ({})", peer.node),
         None => peer.node.to_string(),

@@ -8,8 +8,8 @@ use attic_node_core::api::{KeyImport, KeyRotate};
 use crate::args::{Expiry, KeyVerb};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
+use crate::format::date;
 use crate::pasted;
-use crate::words::date;
 
 pub(super) async fn run(context: &Context, verb: KeyVerb) -> Result<()> {
     let ui = &context.ui;

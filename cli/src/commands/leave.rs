@@ -5,10 +5,10 @@ use attic_node_core::api::LeaveReply;
 use crate::args::cluster::LeaveArgs;
 use crate::context::{Context, user_nix_conf};
 use crate::exit::Result;
+use crate::format::{chain, count};
 use crate::system::changes::Changes;
 use crate::system::substituters::{correct, follow};
 use crate::ui::Ui;
-use crate::words::{chain, count};
 
 pub(super) async fn run(context: &Context, args: &LeaveArgs) -> Result<()> {
     let (ui, client) = (&context.ui, context.client()?);

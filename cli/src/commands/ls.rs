@@ -11,8 +11,8 @@ use crate::args::{LsArgs, PathName};
 use crate::client::Client;
 use crate::context::Context;
 use crate::exit::{Result, fail_with};
+use crate::format::{bytes, date};
 use crate::ui::Ui;
-use crate::words::{bytes, date};
 
 pub(super) async fn run(context: &Context, args: &LsArgs) -> Result<()> {
     let client = context.client()?;

@@ -6,7 +6,7 @@ use crate::args::JsonArgs;
 use crate::client::Client;
 use crate::context::Context;
 use crate::exit::Result;
-use crate::words::{bytes, date};
+use crate::format::{bytes, date};
 
 pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
     let peers = peers_in_cluster(&context.client()?).await?;

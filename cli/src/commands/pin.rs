@@ -5,7 +5,7 @@ use attic_node_core::api::PinPut;
 use crate::args::PinVerb;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
-use crate::words::date;
+use crate::format::date;
 
 pub(super) async fn run(context: &Context, verb: PinVerb) -> Result<()> {
     let ui = &context.ui;

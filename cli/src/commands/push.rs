@@ -16,10 +16,10 @@ use crate::commands::sending::{
 };
 use crate::context::Context;
 use crate::exit::{CliError, Result, fail_with};
+use crate::format::{bytes, count, suffix};
 use crate::push::plan::{Planned, Tally, Verdict};
 use crate::push::{Event, Plan, PlanOptions};
 use crate::ui::Ui;
-use crate::words::{bytes, count, suffix};
 
 mod selection;
 

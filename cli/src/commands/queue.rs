@@ -12,14 +12,14 @@ use tokio::time::{sleep, timeout};
 use crate::args::unattended::{QueueDirArgs, QueueFlushArgs, QueueRunArgs, QueueVerb};
 use crate::backlog::{Backlog, Entry};
 use crate::commands::hook::queue_dir;
-use crate::commands::sending::{Courier, Outcome, observer};
+use crate::commands::sending::{BatchPusher, Outcome, observer};
 use crate::commands::signals::{Signals, interruptible};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
-use crate::queue::{INCOMING, Queue, Turn};
+use crate::format::{count, date, span};
+use crate::queue::{INCOMING, LockedQueue, Queue};
 use crate::ui::{Ui, unix_now};
 use crate::watch::{Change, DirWatch};
-use crate::words::{count, date, span};
 
 mod script;
 
@@ -38,30 +38,30 @@ async fn work(context: &Context, args: &QueueRunArgs) -> Result<()> {
     let watch = DirWatch::new(queue.dir(), Change::Written);
     let mut watch = watch.map_err(CliError::file("watch", queue.dir()))?;
     let observer = observer(&context.ui, args.json, false);
-    let mut courier = Courier::new(context, &args.cache, &args.send, observer)?;
-    courier.introduce_patiently().await?;
+    let mut pusher = BatchPusher::new(context, &args.cache, &args.send, observer)?;
+    pusher.check_cache_or_warn().await?;
     context.ui.note(format_args!(
         "👀 Pushing the paths queued in {} to \"{}\"",
         queue.dir().display(),
         args.cache
     ));
     loop {
-        let wait = match push_next(context, &queue, &mut courier).await {
+        let wait = match push_next(context, &queue, &mut pusher).await {
             // For example a full disk. The queue is left unchanged.
             Err(error @ CliError::Queue(_)) => {
-                courier.hold_up(&error);
+                pusher.back_off(&error);
                 None
             }
             wait => wait?,
         };
-        let rest = courier.pause();
+        let rest = pusher.pause();
         if !rest.is_zero() {
             // New paths do not cut the backoff short.
             sleep(rest).await;
             continue;
         }
         tokio::select! {
-            news = incoming(&mut watch) => news.map_err(CliError::file("watch", queue.dir()))?,
+            events = incoming(&mut watch) => events.map_err(CliError::file("watch", queue.dir()))?,
             () = sleep(wait.unwrap_or(Duration::MAX)) => {}
         }
     }
@@ -70,8 +70,8 @@ async fn work(context: &Context, args: &QueueRunArgs) -> Result<()> {
 /// Returns when a hook has queued paths. Cancel safe.
 async fn incoming(watch: &mut DirWatch) -> io::Result<()> {
     loop {
-        let news = watch.next().await?;
-        if news.missed_since.is_some() || news.names.iter().any(|name| name == INCOMING) {
+        let events = watch.next().await?;
+        if events.missed_since.is_some() || events.names.iter().any(|name| name == INCOMING) {
             return Ok(());
         }
     }
@@ -81,20 +81,20 @@ async fn incoming(watch: &mut DirWatch) -> io::Result<()> {
 async fn push_next(
     context: &Context,
     queue: &Queue,
-    courier: &mut Courier<'_>,
+    pusher: &mut BatchPusher<'_>,
 ) -> Result<Option<Duration>> {
-    let Some(mut turn) = begin(queue).await? else {
-        return Ok(Some(OTHERS_TURN));
+    let Some(mut locked) = begin(queue).await? else {
+        return Ok(Some(LOCK_POLL_INTERVAL));
     };
-    let batch = turn.backlog.take(unix_now(), courier.batch_max);
+    let batch = locked.backlog.take(unix_now(), pusher.batch_max);
     if !batch.is_empty() {
-        let outcome = courier.push(&batch).await;
+        let outcome = pusher.push(&batch).await;
         report_gone(&context.ui, &outcome);
-        courier.settle(&mut turn.backlog, batch, outcome);
+        pusher.settle(&mut locked.backlog, batch, outcome);
     }
     let now = unix_now();
-    let due = turn.backlog.next_due(now);
-    save(turn).await?;
+    let due = locked.backlog.next_due(now);
+    save(locked).await?;
     Ok(due.map(|due| Duration::from_secs(due.saturating_sub(now))))
 }
 
@@ -102,15 +102,15 @@ async fn push_next(
 async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<()> {
     let queue = open(context, &args.run.queue)?;
     let observer = observer(&context.ui, args.run.json, true);
-    let mut courier = Courier::new(context, &args.run.cache, &args.run.send, observer)?;
+    let mut pusher = BatchPusher::new(context, &args.run.cache, &args.run.send, observer)?;
     if !args.wait {
-        courier.introduce().await?;
-        return push_queued(context, args, &queue, &mut courier, 1).await;
+        pusher.check_cache().await?;
+        return push_queued(context, args, &queue, &mut pusher, 1).await;
     }
     let limit = args.wait_timeout.seconds();
     let pushed = async {
-        courier.introduce_patiently().await?;
-        push_queued(context, args, &queue, &mut courier, FAILURES_MAX).await
+        pusher.check_cache_or_warn().await?;
+        push_queued(context, args, &queue, &mut pusher, FAILURES_MAX).await
     };
     let pushed = timeout(Duration::from_secs(limit), pushed).await;
     let late = |limit| format!("not all pushed within {limit}; the rest stays queued");
@@ -122,48 +122,48 @@ async fn push_queued(
     context: &Context,
     args: &QueueFlushArgs,
     queue: &Queue,
-    courier: &mut Courier<'_>,
+    pusher: &mut BatchPusher<'_>,
     failures_max: u32,
 ) -> Result<()> {
     let ui = &context.ui;
-    let mut turn = next_turn(ui, queue).await?;
-    turn.backlog.reset_failures();
-    let mut wanted: BTreeSet<StorePath> = turn.backlog.entries().keys().cloned().collect();
+    let mut locked = wait_for_lock(ui, queue).await?;
+    locked.backlog.reset_failures();
+    let mut wanted: BTreeSet<StorePath> = locked.backlog.entries().keys().cloned().collect();
     let mut gone = 0;
     loop {
-        let (open, failed) = standing(&turn.backlog, &wanted, failures_max);
+        let (open, failed) = remaining(&locked.backlog, &wanted, failures_max);
         if !open {
-            save(turn).await?;
+            save(locked).await?;
             return conclude(ui, args, wanted.len() as u64, gone, &failed);
         }
-        let batch = turn.backlog.take(unix_now(), courier.batch_max);
+        let batch = locked.backlog.take(unix_now(), pusher.batch_max);
         if batch.is_empty() {
-            save(turn).await?;
-            sleep(OTHERS_TURN).await;
+            save(locked).await?;
+            sleep(LOCK_POLL_INTERVAL).await;
         } else {
-            let outcome = courier.push(&batch).await;
+            let outcome = pusher.push(&batch).await;
             gone += report_gone(ui, &outcome);
-            if let Outcome::Delivered { failed, .. } = &outcome {
+            if let Outcome::Pushed { failed, .. } = &outcome {
                 // References that failed are now queued too.
                 wanted.extend(failed.iter().map(|(path, _)| path.clone()));
             }
             match outcome {
-                Outcome::Away(error) if !args.wait => {
-                    turn.backlog.put_back(batch);
-                    save(turn).await?;
+                Outcome::Unavailable(error) if !args.wait => {
+                    locked.backlog.put_back(batch);
+                    save(locked).await?;
                     return Err(error);
                 }
-                outcome => courier.settle(&mut turn.backlog, batch, outcome),
+                outcome => pusher.settle(&mut locked.backlog, batch, outcome),
             }
-            save(turn).await?;
-            sleep(courier.pause()).await;
+            save(locked).await?;
+            sleep(pusher.pause()).await;
         }
-        turn = next_turn(ui, queue).await?;
+        locked = wait_for_lock(ui, queue).await?;
     }
 }
 
 /// Returns whether any `wanted` path has attempts left, and the paths that ran out, with reasons.
-fn standing(
+fn remaining(
     backlog: &Backlog,
     wanted: &BTreeSet<StorePath>,
     failures_max: u32,
@@ -209,7 +209,7 @@ fn conclude(
 
 /// Prints the dropped paths and returns their count.
 fn report_gone(ui: &Ui, outcome: &Outcome) -> u64 {
-    let Outcome::Delivered { gone, .. } = outcome else {
+    let Outcome::Pushed { gone, .. } = outcome else {
         return 0;
     };
     for path in gone {
@@ -255,28 +255,28 @@ fn open(context: &Context, args: &QueueDirArgs) -> Result<Queue> {
 }
 
 /// Waits until no other worker has its turn.
-async fn next_turn(ui: &Ui, queue: &Queue) -> Result<Turn> {
+async fn wait_for_lock(ui: &Ui, queue: &Queue) -> Result<LockedQueue> {
     let mut waiting = None;
     loop {
-        if let Some(turn) = begin(queue).await? {
-            return Ok(turn);
+        if let Some(locked) = begin(queue).await? {
+            return Ok(locked);
         }
         waiting.get_or_insert_with(|| ui.wait("Another worker is pushing the queue"));
-        sleep(OTHERS_TURN).await;
+        sleep(LOCK_POLL_INTERVAL).await;
     }
 }
 
-async fn begin(queue: &Queue) -> Result<Option<Turn>> {
+async fn begin(queue: &Queue) -> Result<Option<LockedQueue>> {
     let queue = queue.clone();
     Ok(spawn_blocking(move || queue.begin()).await??)
 }
 
-async fn save(turn: Turn) -> Result<()> {
-    Ok(spawn_blocking(move || turn.save()).await??)
+async fn save(locked: LockedQueue) -> Result<()> {
+    Ok(spawn_blocking(move || locked.save()).await??)
 }
 
 /// Polling interval while another worker holds the queue.
-const OTHERS_TURN: Duration = Duration::from_millis(200);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Consecutive failures, spanning several seconds, after which `flush --wait` stops retrying a
 /// path.
 const FAILURES_MAX: u32 = 5;

@@ -8,7 +8,7 @@ use crate::client::Client;
 use crate::commands::peers::peers_in_cluster;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
-use crate::words::count;
+use crate::format::count;
 
 pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
     let ui = &context.ui;

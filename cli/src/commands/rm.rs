@@ -11,7 +11,7 @@ use crate::client::Client;
 use crate::commands::ls::all_found;
 use crate::context::Context;
 use crate::exit::{CliError, Result, fail_with};
-use crate::words::count;
+use crate::format::count;
 
 pub(super) async fn run(context: &Context, args: &RmArgs) -> Result<()> {
     let removal = Removal {

@@ -8,8 +8,8 @@ use crate::args::JsonArgs;
 use crate::args::cluster::{S3GcArgs, S3Verb};
 use crate::context::Context;
 use crate::exit::{Result, fail_with};
+use crate::format::{bytes, count};
 use crate::ui::Ui;
-use crate::words::{bytes, count};
 
 pub(super) async fn run(context: &Context, verb: S3Verb) -> Result<()> {
     match verb {

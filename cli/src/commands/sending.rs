@@ -1,4 +1,4 @@
-//! Code shared by all commands that push, and a [`Courier`] for unattended pushing.
+//! Code shared by all commands that push, and a [`BatchPusher`] for unattended pushing.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,13 +14,13 @@ use crate::args::SendArgs;
 use crate::backlog::{Backlog, Batch, pause};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
+use crate::format::{bytes, chain, count};
 use crate::nix::build_log::BuildLogs;
 use crate::nix::{Closure, Extent, LocalStore};
 use crate::push::plan::{Planned, Verdict};
 use crate::push::{Event, Observer, Options, Plan, PlanOptions, PushError};
 use crate::ui::progress::{Bars, JsonLines};
 use crate::ui::{Ui, unix_now};
-use crate::words::{bytes, chain, count};
 
 impl SendArgs {
     pub(super) fn local_store(&self) -> Result<LocalStore> {
@@ -123,7 +123,7 @@ pub(super) fn left_out(plan: &[Planned]) -> Option<String> {
 
 /// Pushes batches sequentially. Resolves the node's address for every batch, and halves a failing
 /// batch to isolate the offending path.
-pub(super) struct Courier<'a> {
+pub(super) struct BatchPusher<'a> {
     context: &'a Context,
     cache: &'a CacheName,
     args: &'a SendArgs,
@@ -140,26 +140,26 @@ pub(super) struct Courier<'a> {
 
 pub(super) enum Outcome {
     /// The batch was pushed, except for the listed paths.
-    Delivered {
+    Pushed {
         /// Failed paths with reasons, including references of the batch.
         failed: Vec<(StorePath, String)>,
         /// Paths that are not valid in the local store, or no longer.
         gone: BTreeSet<StorePath>,
     },
     /// Some path fails the whole batch; retry with a smaller one.
-    TooMuch,
+    SplitBatch,
     /// The node is unavailable.
-    Away(CliError),
+    Unavailable(CliError),
 }
 
-impl<'a> Courier<'a> {
+impl<'a> BatchPusher<'a> {
     pub(super) fn new(
         context: &'a Context,
         cache: &'a CacheName,
         args: &'a SendArgs,
         observer: Arc<dyn Observer>,
-    ) -> Result<Courier<'a>> {
-        Ok(Courier {
+    ) -> Result<BatchPusher<'a>> {
+        Ok(BatchPusher {
             context,
             cache,
             args,
@@ -181,16 +181,16 @@ impl<'a> Courier<'a> {
     }
 
     /// Checks that the node would accept a push to the cache.
-    pub(super) async fn introduce(&self) -> Result<()> {
+    pub(super) async fn check_cache(&self) -> Result<()> {
         let nothing = Closure::new(self.store.store_dir.clone(), Vec::new());
         self.plan(nothing, true).await.map(drop)
     }
 
-    /// Like `introduce`, but only warns if the node is unavailable.
-    pub(super) async fn introduce_patiently(&mut self) -> Result<()> {
-        match self.introduce().await {
-            Err(error) if is_away(&error) => {
-                self.complain(&error);
+    /// Like `check_cache`, but only warns if the node is unavailable.
+    pub(super) async fn check_cache_or_warn(&mut self) -> Result<()> {
+        match self.check_cache().await {
+            Err(error) if is_unavailable(&error) => {
+                self.warn_once(&error);
                 Ok(())
             }
             answer => answer,
@@ -201,18 +201,18 @@ impl<'a> Courier<'a> {
     /// while.
     pub(super) async fn push(&mut self, batch: &Batch) -> Outcome {
         let error = match self.try_push(batch).await {
-            Ok(delivered) => {
+            Ok(pushed) => {
                 self.batch_max = BATCH_MAX;
                 self.failures = 0;
                 self.last_warning = None;
-                return delivered;
+                return pushed;
             }
             Err(error) => error,
         };
-        let concerns_paths = !is_away(&error) && !is_setup(&error);
+        let concerns_paths = !is_unavailable(&error) && !is_setup(&error);
         if concerns_paths && batch.len() > 1 {
             self.batch_max = batch.len() / 2;
-            return Outcome::TooMuch;
+            return Outcome::SplitBatch;
         }
         self.failures = self.failures.saturating_add(1);
         // Either the only path is at fault, or any path would fail.
@@ -222,22 +222,22 @@ impl<'a> Courier<'a> {
                 let gone = BTreeSet::new();
                 self.observer.event(&Event::Failed(path, &reason));
                 let failed = vec![(path.clone(), reason)];
-                Outcome::Delivered { failed, gone }
+                Outcome::Pushed { failed, gone }
             }
-            None => Outcome::Away(error),
+            None => Outcome::Unavailable(error),
         }
     }
 
     /// Backs off before the next batch and prints the error.
-    pub(super) fn hold_up(&mut self, error: &CliError) {
+    pub(super) fn back_off(&mut self, error: &CliError) {
         self.failures = self.failures.saturating_add(1);
-        self.complain(error);
+        self.warn_once(error);
     }
 
     /// Records the outcome of `batch` in the `backlog` it was taken from.
     pub(super) fn settle(&mut self, backlog: &mut Backlog, batch: Batch, outcome: Outcome) {
         match outcome {
-            Outcome::Delivered { failed, .. } => {
+            Outcome::Pushed { failed, .. } => {
                 for (path, reason) in backlog.settle(batch, failed, unix_now()) {
                     let ui = &self.context.ui;
                     ui.warn(format_args!(
@@ -245,9 +245,9 @@ impl<'a> Courier<'a> {
                     ));
                 }
             }
-            Outcome::TooMuch => backlog.put_back(batch),
-            Outcome::Away(error) => {
-                self.complain(&error);
+            Outcome::SplitBatch => backlog.put_back(batch),
+            Outcome::Unavailable(error) => {
+                self.warn_once(&error);
                 backlog.put_back(batch);
             }
         }
@@ -260,7 +260,7 @@ impl<'a> Courier<'a> {
         let gone = std::mem::take(&mut closure.invalid);
         if closure.paths.is_empty() {
             let failed = Vec::new();
-            return Ok(Outcome::Delivered { failed, gone });
+            return Ok(Outcome::Pushed { failed, gone });
         }
         let plan = self.plan(closure, false).await?;
         if let Some(left_out) = left_out(plan.paths()).filter(|_| !self.hinted_left_out) {
@@ -270,7 +270,7 @@ impl<'a> Courier<'a> {
         let mut failed = report_too_large(&*self.observer, plan.paths());
         let options = self.args.options(&self.store);
         failed.extend(plan.push(&options, Arc::clone(&self.observer)).await?);
-        Ok(Outcome::Delivered { failed, gone })
+        Ok(Outcome::Pushed { failed, gone })
     }
 
     async fn plan(&self, closure: Closure, dry_run: bool) -> Result<Plan> {
@@ -285,7 +285,7 @@ impl<'a> Courier<'a> {
     }
 
     /// Prints a warning unless it repeats the previous one.
-    fn complain(&mut self, error: &CliError) {
+    fn warn_once(&mut self, error: &CliError) {
         let text = chain(error);
         if self.last_warning.as_ref() != Some(&text) {
             self.context.ui.warn(format_args!("{text}; trying again"));
@@ -295,7 +295,7 @@ impl<'a> Courier<'a> {
 }
 
 /// Whether the node is unavailable, regardless of the request.
-fn is_away(error: &CliError) -> bool {
+fn is_unavailable(error: &CliError) -> bool {
     match error {
         CliError::Client(error) | CliError::Push(PushError::Client(error)) => {
             matches!(error.status(), None | Some(500..600))

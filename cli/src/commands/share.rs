@@ -10,8 +10,8 @@ use tokio::task::spawn_blocking;
 use crate::args::share::{ShareArgs, ShareVerb};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
+use crate::format::{bytes, count, date};
 use crate::ui::Ui;
-use crate::words::{bytes, count, date};
 
 pub(super) async fn run(context: &Context, verb: ShareVerb) -> Result<()> {
     let (ui, client) = (&context.ui, context.client()?);

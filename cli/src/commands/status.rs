@@ -17,8 +17,8 @@ use crate::context::Context;
 use crate::doctor;
 use crate::doctor::describe;
 use crate::exit::{CliError, Result};
-use crate::ui::{Ui, standing, unix_now};
-use crate::words::{bytes, count, suffix};
+use crate::format::{bytes, count, suffix};
+use crate::ui::{Ui, certificate_status, unix_now};
 
 pub(super) async fn run(context: &Context, args: StatusArgs) -> Result<()> {
     match args.watch {
@@ -52,7 +52,7 @@ struct Snapshot {
     /// `None` if the dry run took too long.
     next_collection: Option<GcReply>,
     #[serde(skip)]
-    foreseen_at: Instant,
+    dry_run_at: Instant,
 }
 
 impl Snapshot {
@@ -66,15 +66,15 @@ impl Snapshot {
         status.problems.sort_by_key(|problem| problem.severity);
         // A dry run reads the whole index, so it is not repeated each time.
         if let Some(before) = before.filter(|before| {
-            before.next_collection.is_some() && before.foreseen_at.elapsed() < 30 * WATCH_INTERVAL
+            before.next_collection.is_some() && before.dry_run_at.elapsed() < 30 * WATCH_INTERVAL
         }) {
             return Ok(Snapshot { status, ..before });
         }
-        let foreseen = timeout(WATCH_INTERVAL, client.next_collection()).await;
+        let dry_run = timeout(WATCH_INTERVAL, client.next_collection()).await;
         Ok(Snapshot {
             status,
-            next_collection: foreseen.ok().and_then(Result::ok),
-            foreseen_at: Instant::now(),
+            next_collection: dry_run.ok().and_then(Result::ok),
+            dry_run_at: Instant::now(),
         })
     }
 
@@ -173,8 +173,8 @@ fn print_cluster(ui: &Ui, cluster: &ClusterStatus) -> Result<()> {
         "Cluster: {name}, {members} members ({connected} connected{banned})"
     ))?;
     let revoked = cluster.revoked.as_ref();
-    let standing = standing(cluster.certificate_expires, revoked, cluster.forked);
-    ui.data(format_args!("Certificate: {standing}"))?;
+    let certificate = certificate_status(cluster.certificate_expires, revoked, cluster.forked);
+    ui.data(format_args!("Certificate: {certificate}"))?;
     cluster.renamed.iter().try_for_each(|cache| {
         let (from, to) = (&cache.from, &cache.to);
         ui.data(format_args!("Renamed: {to} is the cluster's \"{from}\""))

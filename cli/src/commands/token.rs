@@ -10,9 +10,9 @@ use attic_node_core::api::token::{
 use crate::args::token::{TokenCreateArgs, TokenRevokeArgs, TokenVerb};
 use crate::context::Context;
 use crate::exit::{CliError, Result, fail_with};
+use crate::format::date;
 use crate::pasted;
 use crate::ui::{Ui, inline};
-use crate::words::date;
 
 pub(super) async fn run(context: &Context, verb: TokenVerb) -> Result<()> {
     match verb {

@@ -8,8 +8,8 @@ use crate::context::Context;
 use crate::exit::Result;
 use crate::system::changes::Changes;
 use crate::system::conf::SystemConf;
-use crate::system::manager::Manager;
 use crate::system::service::{self, DATA_DIR};
+use crate::system::service_manager::ServiceManager;
 use crate::system::{hook, substituters, token};
 
 pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
@@ -44,7 +44,7 @@ pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
         return Ok(());
     }
     leave_cluster(&service, &changes, args.purge).await?;
-    if let Some(manager) = Manager::find() {
+    if let Some(manager) = ServiceManager::find() {
         manager.uninstall(&changes)?;
     }
     if args.purge {

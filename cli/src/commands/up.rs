@@ -22,7 +22,7 @@ pub(super) async fn run(mut context: Context, args: UpArgs) -> Result<()> {
     if args.share.dry_run {
         return share::preview(&context, args.share);
     }
-    let mut up = Up::start(&context).await?;
+    let mut up = RunningNode::start(&context).await?;
     up.welcome(&context.ui)?;
     up.print_addresses(&context.ui);
     tokio::select! {
@@ -36,15 +36,15 @@ pub(super) async fn run(mut context: Context, args: UpArgs) -> Result<()> {
 }
 
 /// A node that this process runs.
-pub(super) struct Up {
+pub(super) struct RunningNode {
     node: Node,
     data_dir: String,
     signals: Signals,
     logging: Logging,
 }
 
-impl Up {
-    pub(super) async fn start(context: &Context) -> Result<Up> {
+impl RunningNode {
+    pub(super) async fn start(context: &Context) -> Result<RunningNode> {
         let ui = &context.ui;
         let config = context.config()?;
         refuse_root_in(&config.data_dir)?;
@@ -53,7 +53,7 @@ impl Up {
         let data_dir = config.data_dir.display().to_string();
         let node = Node::start(config).await?;
         watchdog::start();
-        Ok(Up {
+        Ok(RunningNode {
             node,
             data_dir,
             signals,

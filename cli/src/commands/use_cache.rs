@@ -219,11 +219,11 @@ async fn check_effect(
             ));
             ui.hint(format_args!("remove `substitute = false` from {place}"));
         }
-        Effect::Overruled => {
+        Effect::Overridden => {
             ui.warn(format_args!(
                 "\"{cache}\" is in {path}, but Nix does not substitute from it: another setting takes its place"
             ));
-            ui.hint(overruling());
+            ui.hint(override_hint());
         }
         Effect::Untrusted => {
             ui.warn(format_args!(
@@ -249,7 +249,7 @@ fn is_for_all(path: &Path) -> bool {
 }
 
 /// A hint for finding the setting that overrides the user's file.
-fn overruling() -> &'static str {
+fn override_hint() -> &'static str {
     let is_set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
     if is_set("NIX_CONFIG") {
         "try it without the environment variable: unset NIX_CONFIG"

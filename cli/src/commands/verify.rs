@@ -9,9 +9,9 @@ use crate::args::VerifyArgs;
 use crate::client::ClientError;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
+use crate::format::{bytes, count};
 use crate::system::service::refuse_root_in;
 use crate::ui::Ui;
-use crate::words::{bytes, count};
 
 /// Verifies through the node, or on its data directory when none runs.
 pub(super) async fn run(context: &Context, args: &VerifyArgs) -> Result<()> {

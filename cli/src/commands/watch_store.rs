@@ -13,31 +13,31 @@ use tokio::time::sleep;
 
 use crate::args::unattended::WatchArgs;
 use crate::backlog::{Backlog, Batch, Entry};
-use crate::commands::sending::{Courier, Outcome, observer};
+use crate::commands::sending::{BatchPusher, Outcome, observer};
 use crate::commands::signals::Signals;
-use crate::commands::watch_store::pulse::{Pulse, Standing};
+use crate::commands::watch_store::heartbeat::{Heartbeat, WatcherStatus};
 use crate::context::Context;
 use crate::exit::{CliError, Result, fail_with};
+use crate::format::count;
 use crate::ui::{Ui, unix_now};
-use crate::watch::{Change, DirWatch, News, Sweep, unlocked_path};
-use crate::words::count;
+use crate::watch::{Change, DirWatch, Events, Rescan, unlocked_path};
 
-mod pulse;
+mod heartbeat;
 
 /// Pushes new paths until a signal comes, and then those that still wait. A second signal ends it
 /// at once.
 pub(super) async fn run(context: &Context, args: &WatchArgs) -> Result<()> {
     let (ui, mut signals) = (&context.ui, Signals::new());
     let observer = observer(ui, args.json, false);
-    let mut courier = Courier::new(context, &args.cache, &args.send, observer)?;
-    if !courier.store.is_local {
+    let mut pusher = BatchPusher::new(context, &args.cache, &args.send, observer)?;
+    if !pusher.store.is_local {
         return Err(CliError::Usage(NOT_LOCAL.to_owned()));
     }
     let (stop, stopped) = watch::channel(false);
     // Start watching first, so paths added during startup are seen.
-    let mut arrivals = Arrivals::new(courier.store.physical_dir.clone(), stopped)?;
-    let pulse = |file| Pulse::new(file, args.cache.clone(), ui.clone());
-    arrivals.pulse = args.metrics_file.clone().map(pulse);
+    let mut new_paths = NewPaths::new(pusher.store.physical_dir.clone(), stopped)?;
+    let heartbeat = |file| Heartbeat::new(file, args.cache.clone(), ui.clone());
+    new_paths.heartbeat = args.metrics_file.clone().map(heartbeat);
     let second_signal = async {
         signals.next().await;
         ui.note("Stopping when the waiting paths are pushed; another signal stops at once");
@@ -45,90 +45,90 @@ pub(super) async fn run(context: &Context, args: &WatchArgs) -> Result<()> {
         signals.next().await;
     };
     let ended = tokio::select! {
-        ended = push_all(ui, args, &mut courier, &mut arrivals) => ended,
+        ended = push_all(ui, args, &mut pusher, &mut new_paths) => ended,
         () = second_signal => Err(CliError::Interrupted),
     };
-    arrivals.beat();
-    for path in arrivals.unpushed().map(|(path, _)| path) {
+    new_paths.beat();
+    for path in new_paths.unpushed().map(|(path, _)| path) {
         ui.note(format_args!("not pushed: {path}"));
     }
-    if arrivals.missed_since.is_some() || arrivals.sweep.is_some() {
+    if new_paths.missed_since.is_some() || new_paths.rescan.is_some() {
         ui.warn("more new paths may not be pushed: there were too many to keep track of");
     }
     ended?;
-    let left = arrivals.unpushed().count() as u64;
+    let left = new_paths.unpushed().count() as u64;
     fail_with((left > 0).then(|| format!("{} not pushed", count(left, "path"))))
 }
 
 async fn push_all(
     ui: &Ui,
     args: &WatchArgs,
-    courier: &mut Courier<'_>,
-    arrivals: &mut Arrivals,
+    pusher: &mut BatchPusher<'_>,
+    new_paths: &mut NewPaths,
 ) -> Result<()> {
-    courier.introduce_patiently().await?;
+    pusher.check_cache_or_warn().await?;
     let cache = &args.cache;
     ui.note(format_args!("👀 Pushing new store paths to \"{cache}\""));
-    while let Some(batch) = arrivals.next_batch(courier).await? {
-        arrivals.under_way.clone_from(&batch);
+    while let Some(batch) = new_paths.next_batch(pusher).await? {
+        new_paths.in_flight.clone_from(&batch);
         let outcome = {
-            let push = courier.push(&batch);
+            let push = pusher.push(&batch);
             tokio::pin!(push);
             loop {
                 tokio::select! {
                     outcome = &mut push => break outcome,
-                    news = arrivals.watch.next() => arrivals.note(news)?,
-                    () = due(&mut arrivals.pulse) => arrivals.beat(),
+                    events = new_paths.watch.next() => new_paths.note(events)?,
+                    () = due(&mut new_paths.heartbeat) => new_paths.beat(),
                 }
             }
         };
-        courier.settle(&mut arrivals.backlog, batch, outcome);
-        arrivals.under_way.clear();
+        pusher.settle(&mut new_paths.backlog, batch, outcome);
+        new_paths.in_flight.clear();
     }
-    flush(courier, arrivals).await
+    flush(pusher, new_paths).await
 }
 
 /// Tries each path that has become valid until now once more.
-async fn flush(courier: &mut Courier<'_>, arrivals: &mut Arrivals) -> Result<()> {
-    while let Some(news) = arrivals.watch.try_next().transpose() {
-        arrivals.note(news)?;
+async fn flush(pusher: &mut BatchPusher<'_>, new_paths: &mut NewPaths) -> Result<()> {
+    while let Some(events) = new_paths.watch.try_next().transpose() {
+        new_paths.note(events)?;
     }
-    arrivals.backlog.reset_failures();
+    new_paths.backlog.reset_failures();
     loop {
-        arrivals.sweep().await?;
-        arrivals.under_way = arrivals.backlog.take(unix_now(), courier.batch_max);
-        if arrivals.under_way.is_empty() {
+        new_paths.rescan().await?;
+        new_paths.in_flight = new_paths.backlog.take(unix_now(), pusher.batch_max);
+        if new_paths.in_flight.is_empty() {
             return Ok(());
         }
-        let outcome = courier.push(&arrivals.under_way).await;
+        let outcome = pusher.push(&new_paths.in_flight).await;
         let settled = match outcome {
-            Outcome::Away(error) => return Err(error),
-            Outcome::TooMuch => &mut arrivals.backlog,
-            Outcome::Delivered { .. } => &mut arrivals.given_up,
+            Outcome::Unavailable(error) => return Err(error),
+            Outcome::SplitBatch => &mut new_paths.backlog,
+            Outcome::Pushed { .. } => &mut new_paths.given_up,
         };
-        courier.settle(settled, take(&mut arrivals.under_way), outcome);
+        pusher.settle(settled, take(&mut new_paths.in_flight), outcome);
     }
 }
 
 /// Tracks new paths of the local store until they are pushed.
-struct Arrivals {
+struct NewPaths {
     dir: PathBuf,
     watch: DirWatch,
     backlog: Backlog,
     /// Whether a signal has come.
     stopped: watch::Receiver<bool>,
     /// The paths in flight.
-    under_way: Batch,
+    in_flight: Batch,
     /// Paths whose last attempt, after the signal, has failed.
     given_up: Backlog,
-    /// Arrivals since the last batch.
+    /// New paths since the last batch.
     burst: Option<Burst>,
     /// Paths added since this time may be missing from the backlog.
     missed_since: Option<u64>,
     /// The running scan for missed paths.
-    sweep: Option<Sweep>,
+    rescan: Option<Rescan>,
     /// The metrics writer, if enabled.
-    pulse: Option<Pulse>,
+    heartbeat: Option<Heartbeat>,
 }
 
 /// Paths arriving in quick succession, pushed as one batch.
@@ -138,33 +138,33 @@ struct Burst {
     paths: usize,
 }
 
-impl Arrivals {
-    fn new(dir: PathBuf, stopped: watch::Receiver<bool>) -> Result<Arrivals> {
+impl NewPaths {
+    fn new(dir: PathBuf, stopped: watch::Receiver<bool>) -> Result<NewPaths> {
         let watch = DirWatch::new(&dir, Change::Removed);
-        Ok(Arrivals {
+        Ok(NewPaths {
             watch: watch.map_err(CliError::file("watch", &dir))?,
             dir,
             backlog: Backlog::default(),
             stopped,
-            under_way: Batch::new(),
+            in_flight: Batch::new(),
             given_up: Backlog::default(),
             burst: None,
             missed_since: None,
-            sweep: None,
-            pulse: None,
+            rescan: None,
+            heartbeat: None,
         })
     }
 
     /// Waits until a batch is due; `None` after a signal.
-    async fn next_batch(&mut self, courier: &Courier<'_>) -> Result<Option<Batch>> {
-        let rest = Instant::now() + courier.pause();
+    async fn next_batch(&mut self, pusher: &BatchPusher<'_>) -> Result<Option<Batch>> {
+        let rest = Instant::now() + pusher.pause();
         while !*self.stopped.borrow() {
-            self.sweep().await?;
+            self.rescan().await?;
             let now = Instant::now();
-            let wait = self.wait(now, courier.batch_max);
+            let wait = self.wait(now, pusher.batch_max);
             let wait = wait.map(|wait| wait.max(rest.saturating_duration_since(now)));
             if wait == Some(Duration::ZERO) {
-                let batch = self.backlog.take(unix_now(), courier.batch_max);
+                let batch = self.backlog.take(unix_now(), pusher.batch_max);
                 self.burst = None;
                 if !batch.is_empty() {
                     return Ok(Some(batch));
@@ -172,8 +172,8 @@ impl Arrivals {
                 continue;
             }
             tokio::select! {
-                news = self.watch.next() => self.note(news)?,
-                () = due(&mut self.pulse) => self.beat(),
+                events = self.watch.next() => self.note(events)?,
+                () = due(&mut self.heartbeat) => self.beat(),
                 () = sleep(wait.unwrap_or(Duration::MAX)) => {}
                 _ = self.stopped.changed() => {}
             }
@@ -198,11 +198,11 @@ impl Arrivals {
     }
 
     /// Records events from the store directory.
-    fn note(&mut self, news: io::Result<News>) -> Result<()> {
-        let news = news.map_err(CliError::file("watch", &self.dir))?;
-        self.miss(news.missed_since);
+    fn note(&mut self, events: io::Result<Events>) -> Result<()> {
+        let events = events.map_err(CliError::file("watch", &self.dir))?;
+        self.miss(events.missed_since);
         let (now, unix_now) = (Instant::now(), unix_now());
-        for path in news.names.iter().filter_map(|name| unlocked_path(name)) {
+        for path in events.names.iter().filter_map(|name| unlocked_path(name)) {
             if self.backlog.len() >= WAITING_MAX {
                 self.miss(Some(unix_now));
                 break;
@@ -221,19 +221,19 @@ impl Arrivals {
 
     fn unpushed(&self) -> impl Iterator<Item = (&StorePath, &Entry)> {
         let (waiting, given_up) = (self.backlog.entries(), self.given_up.entries());
-        [waiting, &self.under_way, given_up].into_iter().flatten()
+        [waiting, &self.in_flight, given_up].into_iter().flatten()
     }
 
     fn beat(&mut self) {
         let now = unix_now();
         let unpushed = self.unpushed().map(|(_, entry)| entry.since);
-        let standing = Standing {
+        let status = WatcherStatus {
             now,
             pushed_until: unpushed.chain(self.missed_since).fold(now, u64::min),
             waiting: self.unpushed().count(),
         };
-        if let Some(pulse) = &mut self.pulse {
-            pulse.beat(&standing);
+        if let Some(heartbeat) = &mut self.heartbeat {
+            heartbeat.beat(&status);
         }
     }
 
@@ -242,26 +242,26 @@ impl Arrivals {
     }
 
     /// Scans for missed paths while the backlog has room.
-    async fn sweep(&mut self) -> Result<()> {
+    async fn rescan(&mut self) -> Result<()> {
         while self.backlog.len() < WAITING_MAX / 2 {
-            let sweep = match (self.sweep.take(), self.missed_since) {
-                (Some(sweep), _) => Ok(sweep),
+            let rescan = match (self.rescan.take(), self.missed_since) {
+                (Some(rescan), _) => Ok(rescan),
                 (None, Some(since)) => {
                     self.missed_since = None;
-                    Sweep::new(&self.dir, since)
+                    Rescan::new(&self.dir, since)
                 }
                 (None, None) => return Ok(()),
             };
             let page = spawn_blocking(move || {
-                let mut sweep = sweep?;
-                let page = sweep.next_page(WAITING_MAX / 4)?;
-                Ok((sweep, page))
+                let mut rescan = rescan?;
+                let page = rescan.next_page(WAITING_MAX / 4)?;
+                Ok((rescan, page))
             });
-            let (sweep, paths) = page.await?.map_err(CliError::file("watch", &self.dir))?;
+            let (rescan, paths) = page.await?.map_err(CliError::file("watch", &self.dir))?;
             if paths.is_empty() {
                 continue;
             }
-            self.sweep = Some(sweep);
+            self.rescan = Some(rescan);
             let now = unix_now();
             for path in paths {
                 self.backlog.add(path, Entry::new(now));
@@ -272,9 +272,9 @@ impl Arrivals {
 }
 
 /// Returns when the metrics are due, or never if they are disabled. Cancel safe.
-async fn due(pulse: &mut Option<Pulse>) {
-    match pulse {
-        Some(pulse) => pulse.due().await,
+async fn due(heartbeat: &mut Option<Heartbeat>) {
+    match heartbeat {
+        Some(heartbeat) => heartbeat.due().await,
         None => pending().await,
     }
 }

@@ -6,8 +6,8 @@ use attic_node_core::api::insight::Problem;
 use attic_node_core::api::insight::Severity::Warning;
 
 use crate::client::Endpoint;
+use crate::format::bytes;
 use crate::system::{daemon, proxy};
-use crate::words::bytes;
 
 /// Nix downloads with curl, which sends even requests for localhost to a proxy.
 pub(super) fn proxy(endpoint: &Endpoint) -> Option<Problem> {

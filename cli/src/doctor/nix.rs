@@ -79,7 +79,7 @@ fn check(
             let remedy = format!("Remove `substitute = false` from {place}.");
             Some(Error.of("Nix is set to use no cache at all", "", remedy))
         }
-        Effect::Overruled => error(&format!("Nix is not set to use {}", substituter.url)),
+        Effect::Overridden => error(&format!("Nix is not set to use {}", substituter.url)),
         _ if trusted.public_keys.is_empty() => error(&format!(
             "Nix does not trust the key of \"{cache}\": it is missing, or has changed"
         )),

@@ -21,9 +21,9 @@ use attic_store::store_path::{StoreDir, StorePath, StorePathError};
 use self::database::{CacheRow, Database, ObjectRow};
 pub(crate) use self::storage::Storage;
 use self::storage::StoredChunk;
-use super::{Found, ImportError, Result, Sink, Unusable, pass, unreadable};
+use super::{Entries, ImportError, Result, Sink, Unusable, copy_to_sink, unreadable};
 use crate::nix::LocalPath;
-use crate::push::Nars;
+use crate::push::NarSource;
 
 mod database;
 mod storage;
@@ -97,8 +97,12 @@ impl Attic {
 
     /// Loads paths by object id, with the NAR compression given in attic's narinfos. Skips objects
     /// deleted in the meantime.
-    pub(crate) fn paths(&self, cache: &AtticCache, objects: &[i64]) -> Result<(Found, AtticNars)> {
-        let (mut found, mut nars) = (Found::default(), AtticNars::default());
+    pub(crate) fn paths(
+        &self,
+        cache: &AtticCache,
+        objects: &[i64],
+    ) -> Result<(Entries, AtticNars)> {
+        let (mut found, mut nars) = (Entries::default(), AtticNars::default());
         for row in self.database.paths(objects)? {
             match path(cache, &row) {
                 Ok(path) => {
@@ -154,8 +158,8 @@ impl Attic {
     }
 }
 
-impl Nars for Attic {
-    fn look(&self, path: &LocalPath) -> Result<()> {
+impl NarSource for Attic {
+    fn check_exists(&self, path: &LocalPath) -> Result<()> {
         self.chunks(&path.info.nar_hash).map(drop)
     }
 
@@ -173,7 +177,7 @@ impl Nars for Attic {
             };
             let broken = unreadable(Path::new(&chunk.name));
             let plain = Decoder::new(chunk.encoding, file).map_err(broken)?;
-            if pass(plain, sink).map_err(broken)?.is_break() {
+            if copy_to_sink(plain, sink).map_err(broken)?.is_break() {
                 return Ok(());
             }
         }

@@ -15,18 +15,18 @@ use reqwest::Url;
 use rustls::ClientConfig;
 use tokio::task::{JoinSet, spawn_blocking};
 
-use super::{Found, ImportError, Result, Sink, directory, pass, unreadable};
+use super::{Entries, ImportError, Result, Sink, copy_to_sink, directory, unreadable};
 use crate::nix::LocalPath;
-use crate::push::Nars;
+use crate::push::NarSource;
 
 #[derive(Clone, Debug)]
 pub(crate) struct StaticCache {
-    place: Place,
+    place: Location,
     pub(crate) store_dir: StoreDir,
 }
 
 #[derive(Clone, Debug)]
-enum Place {
+enum Location {
     Directory(PathBuf),
     /// Its URL ends in a slash.
     Web(Box<Web>, Url),
@@ -37,9 +37,9 @@ impl StaticCache {
     pub(crate) async fn open(location: &str, tls: ClientConfig) -> Result<StaticCache> {
         let place = match Url::parse(location) {
             Ok(url) if matches!(url.scheme(), "http" | "https") => {
-                Place::Web(Box::new(Web::new(tls)), with_slash(url))
+                Location::Web(Box::new(Web::new(tls)), with_slash(url))
             }
-            _ => Place::Directory(directory(location)?),
+            _ => Location::Directory(directory(location)?),
         };
         let store_dir = StoreDir::default();
         let mut cache = StaticCache { place, store_dir };
@@ -47,7 +47,7 @@ impl StaticCache {
             let info = CacheInfo::parse(&text, &cache.store_dir);
             let info = info.map_err(|error| ImportError::Malformed(error.to_string()))?;
             cache.store_dir = info.store_dir;
-        } else if let Place::Directory(dir) = &cache.place
+        } else if let Location::Directory(dir) = &cache.place
             && cache.all()?.is_empty()
         {
             return Err(no_cache(dir));
@@ -56,12 +56,12 @@ impl StaticCache {
     }
 
     pub(crate) fn is_listable(&self) -> bool {
-        matches!(self.place, Place::Directory(_))
+        matches!(self.place, Location::Directory(_))
     }
 
     /// The hash parts of all paths in a directory; empty for an HTTP cache.
     pub(crate) fn all(&self) -> Result<BTreeSet<StorePathHash>> {
-        let Place::Directory(dir) = &self.place else {
+        let Location::Directory(dir) = &self.place else {
             return Ok(BTreeSet::new());
         };
         let mut hashes = BTreeSet::new();
@@ -81,20 +81,20 @@ impl StaticCache {
         &self,
         roots: BTreeSet<StorePathHash>,
         trusted: &TrustedKeys,
-    ) -> Result<(Found, BTreeSet<StorePathHash>)> {
+    ) -> Result<(Entries, BTreeSet<StorePathHash>)> {
         let (mut found, mut absent) = (BTreeMap::new(), BTreeSet::new());
         let mut unusable = Vec::new();
         let mut todo: Vec<StorePathHash> = roots.iter().copied().collect();
         let mut seen = roots;
-        let mut asking = JoinSet::new();
+        let mut requests = JoinSet::new();
         loop {
-            while asking.len() < ASKING_MAX
+            while requests.len() < REQUESTS_MAX
                 && let Some(hash) = todo.pop()
             {
                 let cache = self.clone();
-                asking.spawn(async move { (hash, cache.narinfo(&hash).await) });
+                requests.spawn(async move { (hash, cache.narinfo(&hash).await) });
             }
-            let Some(answer) = asking.join_next().await else {
+            let Some(answer) = requests.join_next().await else {
                 break;
             };
             let (hash, answer) = answer.map_err(|_| stopping())?;
@@ -128,7 +128,7 @@ impl StaticCache {
             }
         }
         let paths = found.into_values().collect();
-        Ok((Found { paths, unusable }, absent))
+        Ok((Entries { paths, unusable }, absent))
     }
 
     async fn narinfo(&self, hash: &StorePathHash) -> Result<Option<NarInfo>> {
@@ -141,12 +141,12 @@ impl StaticCache {
     /// A file of the cache, if it is there.
     async fn small(&self, name: &str, len_max: usize) -> Result<Option<Vec<u8>>> {
         match &self.place {
-            Place::Directory(dir) => {
+            Location::Directory(dir) => {
                 let path = dir.join(name);
                 let read = spawn_blocking(move || read_small(&path, len_max)).await;
                 read.map_err(|_| stopping())?
             }
-            Place::Web(web, base) => {
+            Location::Web(web, base) => {
                 let url = join(base, name)?;
                 let answer = web.small(&url, len_max).await;
                 let answer = answer.map_err(|source| ImportError::Web(url.to_string(), source))?;
@@ -159,7 +159,7 @@ impl StaticCache {
     fn open_nar(&self, url: &Path) -> Result<Box<dyn Read>> {
         let url = url.to_str().unwrap_or_default();
         match &self.place {
-            Place::Directory(dir) => {
+            Location::Directory(dir) => {
                 let name = Path::new(url.split('?').next().unwrap_or(url));
                 let is_name = |part| matches!(part, Component::Normal(_));
                 if !name.components().all(is_name) {
@@ -169,17 +169,17 @@ impl StaticCache {
                 let path = dir.join(name);
                 Ok(Box::new(File::open(&path).map_err(unreadable(&path))?))
             }
-            Place::Web(web, base) => Ok(Box::new(web.open(&join(base, url)?))),
+            Location::Web(web, base) => Ok(Box::new(web.open(&join(base, url)?))),
         }
     }
 }
 
-impl Nars for StaticCache {
-    fn look(&self, path: &LocalPath) -> Result<()> {
+impl NarSource for StaticCache {
+    fn check_exists(&self, path: &LocalPath) -> Result<()> {
         // Over HTTP, existence is only checked on read.
         match &self.place {
-            Place::Directory(_) => self.open_nar(&path.location).map(drop),
-            Place::Web(..) => Ok(()),
+            Location::Directory(_) => self.open_nar(&path.location).map(drop),
+            Location::Web(..) => Ok(()),
         }
     }
 
@@ -189,16 +189,16 @@ impl Nars for StaticCache {
         let mut start = Vec::new();
         let begun = (&mut file).take(START_LEN as u64).read_to_end(&mut start);
         begun.map_err(broken)?;
-        let encoding = recognise(&start);
+        let encoding = detect_encoding(&start);
         let whole = BufReader::with_capacity(BUFFER_LEN, Cursor::new(start).chain(file));
         let plain = Decoder::new(encoding, whole).map_err(broken)?;
-        pass(plain, sink).map(drop).map_err(broken)
+        copy_to_sink(plain, sink).map(drop).map_err(broken)
     }
 }
 
 /// Detects a NAR's compression from its first bytes, which are more reliable than its narinfo. Only
 /// Brotli has no magic number.
-fn recognise(start: &[u8]) -> Encoding {
+fn detect_encoding(start: &[u8]) -> Encoding {
     let plain = [&13u64.to_le_bytes()[..], b"nix-archive-1"].concat();
     match Encoding::sniff(start) {
         Some(encoding) => encoding,
@@ -247,7 +247,7 @@ fn stopping() -> ImportError {
 
 const CACHE_INFO: &str = "nix-cache-info";
 /// Maximum narinfo requests in flight.
-const ASKING_MAX: usize = 16;
+const REQUESTS_MAX: usize = 16;
 const BUFFER_LEN: usize = 64 << 10;
 /// Enough bytes to distinguish a plain NAR from a compressed one.
 const START_LEN: usize = 21;

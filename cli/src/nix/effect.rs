@@ -12,7 +12,7 @@ use crate::nix_conf::{Substituter, is_same_cache};
 pub(crate) enum Effect {
     Used,
     /// Nix does not read the setting, or replaces it by another.
-    Overruled,
+    Overridden,
     /// Nix uses no substituter at all, because of `substitute = false` in this place.
     Disabled(String),
     /// The daemon does not trust the user, and follows only its own settings.
@@ -23,7 +23,7 @@ pub(crate) enum Effect {
 
 pub(crate) fn effect(ours: &Settings, substituter: &Substituter) -> Result<Effect, RunError> {
     if !ours.name(substituter) {
-        return Ok(Effect::Overruled);
+        return Ok(Effect::Overridden);
     }
     if let Some(place) = ours.disabled_at() {
         return Ok(Effect::Disabled(place));

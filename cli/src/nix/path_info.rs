@@ -24,7 +24,7 @@ mod tests;
 type Result<T, E = PathInfoError> = std::result::Result<T, E>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Answer {
+pub(crate) struct PathInfos {
     pub(crate) store_dir: StoreDir,
     /// The valid paths, ordered by path, each once.
     pub(crate) valid: Vec<PathInfo>,
@@ -50,7 +50,7 @@ pub enum PathInfoError {
 
 /// A malformed signature is left out, as Nix itself ignores it; everything else that is malformed
 /// is an error.
-pub(crate) fn parse(output: &[u8]) -> Result<Answer> {
+pub(crate) fn parse(output: &[u8]) -> Result<PathInfos> {
     let document: Value = serde_json::from_slice(output)?;
     let mut reader = Reader::default();
     reader.agree_on(document["storeDir"].as_str())?;
@@ -149,12 +149,12 @@ impl Reader {
         }
     }
 
-    fn finish(mut self) -> Answer {
+    fn finish(mut self) -> PathInfos {
         self.valid.sort_by(|a, b| a.path.cmp(&b.path));
         self.valid.dedup_by(|a, b| a.path == b.path);
         self.invalid.sort();
         self.invalid.dedup();
-        Answer {
+        PathInfos {
             store_dir: self.store_dir.unwrap_or_default(),
             valid: self.valid,
             invalid: self.invalid,

@@ -7,23 +7,22 @@ use super::syntax::{Line, lines};
 pub(super) struct Block {
     /// The name of a cache, or one that no cache can have.
     pub(super) name: String,
-    pub(super) seam: Seam,
+    pub(super) adjustment: Adjustment,
     /// The lines between the markers, as they were saved.
     pub(super) body: Vec<u8>,
 }
 
 /// The change made to the file before appending a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Seam {
-    Clean,
+pub(super) enum Adjustment {
+    Nothing,
     /// A line break was added.
-    Break,
+    LineBreak,
     /// The file was made.
-    File,
+    NewFile,
 }
 
 /// The body of a cache's block, taken apart.
-#[derive(Default)]
 pub(super) struct CacheBody {
     /// Empty if somebody has deleted it.
     pub(super) url: String,
@@ -41,8 +40,14 @@ impl Block {
         let (first, rest) = lines.split_first()?;
         let first = first.normalised();
         let (name, note) = first.strip_prefix(MARKER)?.split_once(": begin")?;
-        let seams = [Seam::Clean, Seam::Break, Seam::File];
-        let seam = seams.into_iter().find(|seam| seam.note() == note)?;
+        let adjustments = [
+            Adjustment::Nothing,
+            Adjustment::LineBreak,
+            Adjustment::NewFile,
+        ];
+        let adjustment = adjustments
+            .into_iter()
+            .find(|adjustment| adjustment.note() == note)?;
         let mut texts = rest.iter().map(Line::normalised).enumerate();
         let marker = texts.find(|(_, text)| text.starts_with(MARKER));
         let end = marker
@@ -60,16 +65,20 @@ impl Block {
         }
         let name = name.to_owned();
         Some((
-            Block { name, seam, body },
+            Block {
+                name,
+                adjustment,
+                body,
+            },
             1 + len + usize::from(end.is_some()),
         ))
     }
 
     pub(super) fn write(&self, text: &mut Vec<u8>) {
-        if self.seam == Seam::Break {
+        if self.adjustment == Adjustment::LineBreak {
             text.push(b'\n');
         }
-        text.extend(format!("{MARKER}{}: begin{}\n", self.name, self.seam.note()).bytes());
+        text.extend(format!("{MARKER}{}: begin{}\n", self.name, self.adjustment.note()).bytes());
         text.extend(&self.body);
         text.extend(format!("{}\n", end_marker(&self.name)).bytes());
     }
@@ -163,12 +172,12 @@ fn end_marker(name: &str) -> String {
     format!("{MARKER}{name}: end")
 }
 
-impl Seam {
+impl Adjustment {
     fn note(self) -> &'static str {
         match self {
-            Seam::Clean => "",
-            Seam::Break => " (after a line break)",
-            Seam::File => " (in a new file)",
+            Adjustment::Nothing => "",
+            Adjustment::LineBreak => " (after a line break)",
+            Adjustment::NewFile => " (in a new file)",
         }
     }
 }

@@ -21,8 +21,8 @@ pub(super) struct DebugFile {
 pub(super) fn debug_files(root: &Path) -> Vec<DebugFile> {
     let dir = root.join("lib/debug/.build-id");
     // A symlink could lead outside this NAR.
-    let mut way = dir.ancestors().take(4);
-    if !way.all(|dir| dir.symlink_metadata().is_ok_and(|meta| meta.is_dir())) {
+    let mut parents = dir.ancestors().take(4);
+    if !parents.all(|dir| dir.symlink_metadata().is_ok_and(|meta| meta.is_dir())) {
         return Vec::new();
     }
     let mut files = Vec::new();

@@ -13,12 +13,12 @@ use serde_json::json;
 use tokio::task::{JoinSet, spawn_blocking};
 
 use crate::client::{Client, ClientError};
+use crate::format::chain;
 use crate::nix::LocalPath;
 use crate::nix::build_log::{BuildLogError, BuildLogs};
 use crate::nix::realisations::Realisation;
 use crate::push::debug_info::debug_files;
 use crate::push::{Event, Observer};
-use crate::words::chain;
 
 /// A possible source of objects, inspected at send time.
 pub(super) enum Source {

@@ -1,7 +1,7 @@
 //! Push sessions and the client's record of the chunks sent in them.
 //!
 //! The node requires proof of possession for chunks not sent in the session, so both sides must
-//! agree on which were sent. [`Ledger`] is the client's record. Chunks of an interrupted request
+//! agree on which were sent. [`SentChunks`] is the client's record. Chunks of an interrupted request
 //! may or may not have arrived; they are marked *unsure* and resent, which restores agreement.
 
 use std::collections::{HashMap, HashSet};
@@ -26,14 +26,14 @@ pub(super) struct Session {
     /// Sequence number within the push.
     pub(super) generation: u64,
     /// Chunks sent in this session.
-    pub(super) ledger: Arc<Ledger>,
+    pub(super) sent_chunks: Arc<SentChunks>,
     /// Set when an upload finds that the node no longer has the session.
     pub(super) lost: AtomicBool,
 }
 
 impl Session {
     pub(super) fn new(grant: &SessionGrant, generation: u64) -> Result<Session, ClientError> {
-        let bad = || ClientError::Unintelligible("challenge of push session".to_owned(), None);
+        let bad = || ClientError::BadResponse("challenge of push session".to_owned(), None);
         let challenge = HEXLOWER.decode(grant.challenge.as_bytes());
         Ok(Session {
             id: grant.id.clone(),
@@ -43,14 +43,13 @@ impl Session {
                 .map_err(|_| bad())?,
             prove_chunks: grant.prove_chunks,
             generation,
-            ledger: Arc::default(),
+            sent_chunks: Arc::default(),
             lost: AtomicBool::new(false),
         })
     }
 }
 
-/// The sessions of a push: one at a time, replaced when the node has lost it or when its ledger has
-/// grown large.
+/// The sessions of a push: one at a time, replaced when the node has lost it or when its record of sent chunks has grown large.
 #[derive(Debug)]
 pub(super) struct Sessions {
     client: Client,
@@ -88,7 +87,7 @@ impl Sessions {
     /// **Errors**: when a new session is needed and cannot be opened. The next call tries again.
     pub(super) async fn current(&self) -> Result<Option<Arc<Session>>, ClientError> {
         match self.open().await? {
-            Some(session) if session.ledger.lock().len() >= LEDGER_LEN_MAX => {
+            Some(session) if session.sent_chunks.lock().len() >= SENT_CHUNKS_MAX => {
                 self.replace(session.generation);
                 self.open().await
             }
@@ -118,7 +117,9 @@ impl Sessions {
     async fn open(&self) -> Result<Option<Arc<Session>>, ClientError> {
         let slot = self.slot();
         let open = || async {
-            let grant = super::ask(&self.client, &self.plan).await?.session;
+            let grant = super::request_session(&self.client, &self.plan)
+                .await?
+                .session;
             let session = grant.map(|grant| Session::new(&grant, slot.generation));
             Ok(session.transpose()?.map(Arc::new))
         };
@@ -132,33 +133,33 @@ impl Sessions {
 
 /// The chunks of one session that have been sent, are being sent, or may have been.
 #[derive(Debug, Default)]
-pub(super) struct Ledger {
+pub(super) struct SentChunks {
     chunks: Mutex<HashMap<ChunkId, State>>,
     changed: Notify,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    Flying,
+    InFlight,
     /// The node has it from this session.
-    Landed,
+    Received,
     /// The node may have it from this session.
     Unsure,
 }
 
 /// The action for one occurrence of a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum ChunkAction {
     /// Send the chunk; no other task is sending it.
     Send,
     /// Another occurrence was sent or is in flight.
-    Lean,
+    AlreadySent,
     /// The node has the chunk from elsewhere; prove possession.
     Prove,
 }
 
-impl Ledger {
-    /// The distinct `ids` not in the ledger, which must be checked with the node.
+impl SentChunks {
+    /// The distinct `ids` that are not recorded, which must be checked with the node.
     pub(super) fn unknown<'a>(&self, ids: impl Iterator<Item = &'a ChunkId>) -> Vec<ChunkId> {
         let chunks = self.lock();
         let mut seen = HashSet::new();
@@ -167,38 +168,38 @@ impl Ledger {
             .collect()
     }
 
-    /// Assigns each of `ids` a fate, in order. `wanted` holds the chunks the node lacks. The caller
+    /// Assigns each of `ids` an action, in order. `wanted` holds the chunks the node lacks. The caller
     /// must send the claimed chunks.
     pub(super) fn decide<'a>(
         self: &Arc<Self>,
         ids: impl Iterator<Item = &'a ChunkId>,
         wanted: &HashSet<ChunkId>,
-    ) -> (Vec<Fate>, Claims) {
+    ) -> (Vec<ChunkAction>, Claims) {
         let mut chunks = self.lock();
         let mut claims = Claims {
             ids: Vec::new(),
-            ledger: Arc::clone(self),
+            sent_chunks: Arc::clone(self),
         };
         let decide = |id: &ChunkId| match chunks.get(id) {
-            Some(State::Flying | State::Landed) => Fate::Lean,
-            None if !wanted.contains(id) => Fate::Prove,
+            Some(State::InFlight | State::Received) => ChunkAction::AlreadySent,
+            None if !wanted.contains(id) => ChunkAction::Prove,
             None | Some(State::Unsure) => {
-                chunks.insert(*id, State::Flying);
+                chunks.insert(*id, State::InFlight);
                 claims.ids.push(*id);
-                Fate::Send
+                ChunkAction::Send
             }
         };
-        let fates = ids.map(decide).collect();
+        let actions = ids.map(decide).collect();
         drop(chunks);
-        (fates, claims)
+        (actions, claims)
     }
 
     /// Marks chunks that the node reported missing, so they are resent.
-    pub(super) fn doubt<'a>(&self, ids: impl Iterator<Item = &'a ChunkId>) {
+    pub(super) fn mark_missing<'a>(&self, ids: impl Iterator<Item = &'a ChunkId>) {
         let mut chunks = self.lock();
         for id in ids {
             let state = chunks.entry(*id).or_insert(State::Unsure);
-            if *state == State::Landed {
+            if *state == State::Received {
                 *state = State::Unsure;
             }
         }
@@ -207,11 +208,11 @@ impl Ledger {
     /// Waits for `ids` in flight and returns whether all arrived.
     ///
     /// Cancel safe. Always finishes, because claims are released on drop.
-    pub(super) async fn landed(&self, ids: &HashSet<ChunkId>) -> bool {
+    pub(super) async fn received(&self, ids: &HashSet<ChunkId>) -> bool {
         loop {
             let changed = self.changed.notified();
-            let (flying, unsure) = self.outstanding(ids);
-            if unsure || !flying {
+            let (in_flight, unsure) = self.outstanding(ids);
+            if unsure || !in_flight {
                 return !unsure;
             }
             changed.await;
@@ -222,8 +223,8 @@ impl Ledger {
     pub(super) async fn settled(&self, ids: &HashSet<ChunkId>) {
         loop {
             let changed = self.changed.notified();
-            let (flying, _) = self.outstanding(ids);
-            if !flying {
+            let (in_flight, _) = self.outstanding(ids);
+            if !in_flight {
                 return;
             }
             changed.await;
@@ -233,7 +234,7 @@ impl Ledger {
     fn outstanding(&self, ids: &HashSet<ChunkId>) -> (bool, bool) {
         let chunks = self.lock();
         let any = |state| ids.iter().any(|id| chunks.get(id) == Some(&state));
-        (any(State::Flying), any(State::Unsure))
+        (any(State::InFlight), any(State::Unsure))
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<ChunkId, State>> {
@@ -241,17 +242,17 @@ impl Ledger {
     }
 }
 
-/// Chunks the holder must send. Dropping this without [`Claims::landed`] marks them unsure.
+/// Chunks the holder must send. Dropping this without [`Claims::received`] marks them unsure.
 #[derive(Debug)]
 pub(super) struct Claims {
     ids: Vec<ChunkId>,
-    ledger: Arc<Ledger>,
+    sent_chunks: Arc<SentChunks>,
 }
 
 impl Claims {
     /// Marks all claimed chunks as received by the node.
-    pub(super) fn landed(mut self) {
-        self.settle(State::Landed);
+    pub(super) fn received(mut self) {
+        self.settle(State::Received);
     }
 
     fn settle(&mut self, state: State) {
@@ -259,8 +260,8 @@ impl Claims {
             return;
         }
         let settled = self.ids.drain(..).map(|id| (id, state));
-        self.ledger.lock().extend(settled);
-        self.ledger.changed.notify_waiters();
+        self.sent_chunks.lock().extend(settled);
+        self.sent_chunks.changed.notify_waiters();
     }
 }
 
@@ -272,62 +273,82 @@ impl Drop for Claims {
 
 /// Chunks after which a fresh session is opened: some 32 GiB of plain bytes, 16 MiB of memory. A
 /// single NAR may exceed it, as it may any bound on lists of its chunks.
-const LEDGER_LEN_MAX: usize = 1 << 18;
+const SENT_CHUNKS_MAX: usize = 1 << 18;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn ledger_and_ids() -> (Arc<Ledger>, ChunkId, ChunkId) {
+    fn ledger_and_ids() -> (Arc<SentChunks>, ChunkId, ChunkId) {
         (Arc::default(), ChunkId::of(&[0]), ChunkId::of(&[1]))
     }
 
-    fn decide(ledger: &Arc<Ledger>, ids: &[ChunkId], wanted: &[ChunkId]) -> (Vec<Fate>, Claims) {
-        ledger.decide(ids.iter(), &wanted.iter().copied().collect())
+    fn decide(
+        sent_chunks: &Arc<SentChunks>,
+        ids: &[ChunkId],
+        wanted: &[ChunkId],
+    ) -> (Vec<ChunkAction>, Claims) {
+        sent_chunks.decide(ids.iter(), &wanted.iter().copied().collect())
     }
 
     #[test]
     fn a_chunk_is_claimed_once_and_then_leaned_on() {
-        let (ledger, a, b) = ledger_and_ids();
-        let (fates, claims) = decide(&ledger, &[a, b, a], &[a]);
-        assert_eq!(fates, [Fate::Send, Fate::Prove, Fate::Lean]);
-        assert_eq!(decide(&ledger, &[a], &[a]).0, [Fate::Lean]);
-        assert_eq!(ledger.unknown([a, b, b].iter()), [b]);
-        claims.landed();
-        assert_eq!(decide(&ledger, &[a], &[a]).0, [Fate::Lean]);
+        let (sent_chunks, a, b) = ledger_and_ids();
+        let (actions, claims) = decide(&sent_chunks, &[a, b, a], &[a]);
+        assert_eq!(
+            actions,
+            [
+                ChunkAction::Send,
+                ChunkAction::Prove,
+                ChunkAction::AlreadySent
+            ]
+        );
+        assert_eq!(
+            decide(&sent_chunks, &[a], &[a]).0,
+            [ChunkAction::AlreadySent]
+        );
+        assert_eq!(sent_chunks.unknown([a, b, b].iter()), [b]);
+        claims.received();
+        assert_eq!(
+            decide(&sent_chunks, &[a], &[a]).0,
+            [ChunkAction::AlreadySent]
+        );
     }
 
     /// An interrupted request may have been executed, so including its chunks in a proof could be
     /// wrong.
     #[test]
     fn chunks_of_a_dropped_claim_are_resent() {
-        let (ledger, a, _) = ledger_and_ids();
-        drop(decide(&ledger, &[a], &[a]).1);
-        assert!(ledger.unknown([a].iter()).is_empty());
-        assert_eq!(decide(&ledger, &[a], &[]).0, [Fate::Send]);
+        let (sent_chunks, a, _) = ledger_and_ids();
+        drop(decide(&sent_chunks, &[a], &[a]).1);
+        assert!(sent_chunks.unknown([a].iter()).is_empty());
+        assert_eq!(decide(&sent_chunks, &[a], &[]).0, [ChunkAction::Send]);
     }
 
     #[test]
     fn chunks_lost_by_the_node_are_resent() {
-        let (ledger, a, b) = ledger_and_ids();
-        decide(&ledger, &[a], &[a]).1.landed();
-        ledger.doubt([a, b].iter());
-        assert_eq!(decide(&ledger, &[a, b], &[]).0, [Fate::Send, Fate::Send]);
+        let (sent_chunks, a, b) = ledger_and_ids();
+        decide(&sent_chunks, &[a], &[a]).1.received();
+        sent_chunks.mark_missing([a, b].iter());
+        assert_eq!(
+            decide(&sent_chunks, &[a, b], &[]).0,
+            [ChunkAction::Send, ChunkAction::Send]
+        );
     }
 
     #[tokio::test]
     async fn landed_waits_for_the_sender_and_reports_the_outcome() {
-        let (ledger, a, b) = ledger_and_ids();
+        let (sent_chunks, a, b) = ledger_and_ids();
         for (id, arrives) in [(a, true), (b, false)] {
-            let (_, claims) = decide(&ledger, &[id], &[id]);
+            let (_, claims) = decide(&sent_chunks, &[id], &[id]);
             let waiting = {
-                let ledger = Arc::clone(&ledger);
-                tokio::spawn(async move { ledger.landed(&HashSet::from([id])).await })
+                let sent_chunks = Arc::clone(&sent_chunks);
+                tokio::spawn(async move { sent_chunks.received(&HashSet::from([id])).await })
             };
             tokio::task::yield_now().await;
             assert!(!waiting.is_finished());
             if arrives {
-                claims.landed();
+                claims.received();
             } else {
                 drop(claims);
             }

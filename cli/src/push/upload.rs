@@ -23,14 +23,14 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
 
 use crate::client::{Client, ClientError};
+use crate::format::chain;
 use crate::nix::LocalPath;
 use crate::push::batch::Batch;
-use crate::push::board::Board;
 use crate::push::encode::Encoders;
-use crate::push::session::{Claims, Fate, Session, Sessions};
+use crate::push::session::{ChunkAction, Claims, Session, Sessions};
+use crate::push::state::PushState;
 use crate::push::window::{Piece, Unreadable, Window, WindowPool, read};
-use crate::push::{Event, Nars, Observer};
-use crate::words::chain;
+use crate::push::{Event, NarSource, Observer};
 
 /// A push in progress.
 pub(super) struct Upload {
@@ -38,16 +38,16 @@ pub(super) struct Upload {
     pub(super) sessions: Sessions,
     pub(super) paths: Vec<Arc<LocalPath>>,
     /// The NAR source; `None` for the local store.
-    pub(super) nars: Option<Arc<dyn Nars>>,
+    pub(super) nars: Option<Arc<dyn NarSource>>,
     pub(super) batches: Vec<Batch>,
     pub(super) params: ChunkerParams,
     pub(super) body_max: usize,
     pub(super) windows: Arc<WindowPool>,
     pub(super) encoders: Encoders,
-    pub(super) unanswered: Unanswered,
+    pub(super) in_flight: InFlightLimit,
     pub(super) requests: Semaphore,
     pub(super) observer: Arc<dyn Observer>,
-    pub(super) board: Board,
+    pub(super) state: PushState,
 }
 
 impl Upload {
@@ -60,13 +60,13 @@ impl Upload {
             workers.spawn(Arc::clone(self).work());
         }
         workers.join_all().await;
-        self.board.failures()
+        self.state.failures()
     }
 
     async fn work(self: Arc<Self>) {
-        while let Some(number) = self.board.next(self.batches.len()) {
+        while let Some(number) = self.state.next(self.batches.len()) {
             self.send_batch(&self.batches[number]).await;
-            self.board.finish(number);
+            self.state.finish(number);
         }
     }
 
@@ -74,42 +74,48 @@ impl Upload {
         let mut todo = batch.paths.clone();
         let mut rounds = 0;
         while !todo.is_empty() {
-            let trouble = match self.round(batch, &mut todo).await {
+            let failure = match self.round(batch, &mut todo).await {
                 Ok(()) => "the node keeps losing chunks".to_owned(),
-                Err(Trouble::Unreadable(Unreadable { path, source })) => {
+                Err(RoundError::Unreadable(Unreadable { path, source })) => {
                     self.fail(todo.remove(path), &chain(&source));
                     continue;
                 }
-                Err(Trouble::SessionLost) => "the node keeps losing the session".to_owned(),
-                Err(Trouble::Stale) => "chunks sent for another path did not arrive".to_owned(),
-                Err(Trouble::Stopped(reason)) => {
+                Err(RoundError::SessionLost) => "the node keeps losing the session".to_owned(),
+                Err(RoundError::Stale) => "chunks sent for another path did not arrive".to_owned(),
+                Err(RoundError::Stopped(reason)) => {
                     todo.drain(..).for_each(|at| self.fail(at, &reason));
                     return;
                 }
-                Err(Trouble::Client(error)) => {
-                    match reach(&error) {
-                        Reach::Round => {}
-                        Reach::Batch => rounds = ROUNDS_MAX,
-                        Reach::Push if is_full(&error) => self.board.starve(chain(&error)),
-                        Reach::Push => self.board.stop(chain(&error)),
+                Err(RoundError::Client(error)) => {
+                    match scope_of(&error) {
+                        ErrorScope::Round => {}
+                        ErrorScope::Batch => rounds = ROUNDS_MAX,
+                        ErrorScope::Push if is_full(&error) => {
+                            self.state.stop_as_full(chain(&error))
+                        }
+                        ErrorScope::Push => self.state.stop(chain(&error)),
                     }
                     chain(&error)
                 }
             };
             rounds += 1;
-            let stopped = self.board.stopped();
+            let stopped = self.state.stopped();
             if rounds >= ROUNDS_MAX || stopped.is_some() {
                 // Prefer the reason the push stopped over its effect on this batch.
-                let reason = stopped.unwrap_or(trouble);
+                let reason = stopped.unwrap_or(failure);
                 todo.drain(..).for_each(|at| self.fail(at, &reason));
             }
         }
     }
 
     /// Makes one attempt, removing from `todo` the paths that succeed or fail permanently.
-    async fn round(self: &Arc<Self>, batch: &Batch, todo: &mut Vec<usize>) -> Result<(), Trouble> {
-        if let Some(reason) = self.board.stopped() {
-            return Err(Trouble::Stopped(reason));
+    async fn round(
+        self: &Arc<Self>,
+        batch: &Batch,
+        todo: &mut Vec<usize>,
+    ) -> Result<(), RoundError> {
+        if let Some(reason) = self.state.stopped() {
+            return Err(RoundError::Stopped(reason));
         }
         let Some(session) = self.sessions.current().await? else {
             // Committed by an earlier round whose response was lost, or by another client.
@@ -118,7 +124,7 @@ impl Upload {
             return Ok(());
         };
         let result = self.round_in(&session, batch, todo).await;
-        if matches!(result, Err(Trouble::SessionLost)) {
+        if matches!(result, Err(RoundError::SessionLost)) {
             self.sessions.replace(session.generation);
         }
         result
@@ -129,38 +135,40 @@ impl Upload {
         session: &Arc<Session>,
         batch: &Batch,
         todo: &mut Vec<usize>,
-    ) -> Result<(), Trouble> {
-        let mut drafts = todo.iter().map(|_| Draft::new()).collect();
-        self.leave_out_dangling(todo, &mut drafts);
-        let transferred = self.transfer(session, todo, &mut drafts).await;
-        if let Err(trouble) = transferred {
-            self.salvage(trouble, session, todo, &mut drafts).await?;
+    ) -> Result<(), RoundError> {
+        let mut uploads = todo.iter().map(|_| PathUpload::new()).collect();
+        self.leave_out_dangling(todo, &mut uploads);
+        let transferred = self.transfer(session, todo, &mut uploads).await;
+        if let Err(failure) = transferred {
+            self.salvage(failure, session, todo, &mut uploads).await?;
         }
-        self.board.wait_for(&batch.after).await;
-        self.leave_out_dangling(todo, &mut drafts);
-        if drafts.is_empty() {
+        self.state.wait_for(&batch.after).await;
+        self.leave_out_dangling(todo, &mut uploads);
+        if uploads.is_empty() {
             return Ok(());
         }
-        let outcomes = self.commit(session, todo, &drafts).await?;
+        let outcomes = self.commit(session, todo, &uploads).await?;
         let sent = mem::take(todo);
-        for ((at, draft), outcome) in sent.into_iter().zip(&drafts).zip(outcomes) {
+        for ((at, upload), outcome) in sent.into_iter().zip(&uploads).zip(outcomes) {
             match outcome {
                 CommitOutcome::Ok { untold, .. } => {
-                    self.succeed(at, draft.sent_bytes, draft.took);
+                    self.succeed(at, upload.sent_bytes, upload.took);
                     if untold {
                         let path = &self.paths[at].info.path;
                         self.observer.event(&Event::Unannounced(path));
                     }
                 }
                 CommitOutcome::MissingChunks { missing } => {
-                    let chunk = |&at: &u32| draft.chunks.get(at as usize);
-                    session.ledger.doubt(missing.iter().filter_map(chunk));
+                    let chunk = |&at: &u32| upload.chunks.get(at as usize);
+                    session
+                        .sent_chunks
+                        .mark_missing(missing.iter().filter_map(chunk));
                     todo.push(at);
                 }
                 CommitOutcome::Rejected { message } => {
                     // A full node may have kept chunks of the last body without recording them.
-                    let starved = self.board.stopped().filter(|_| self.board.starved());
-                    self.fail(at, &starved.unwrap_or(message));
+                    let no_space = self.state.stopped().filter(|_| self.state.is_node_full());
+                    self.fail(at, &no_space.unwrap_or(message));
                 }
             }
         }
@@ -172,17 +180,17 @@ impl Upload {
         self: &Arc<Self>,
         session: &Arc<Session>,
         todo: &[usize],
-        drafts: &mut [Draft],
-    ) -> Result<(), Trouble> {
+        uploads: &mut [PathUpload],
+    ) -> Result<(), RoundError> {
         let mut sending = JoinSet::new();
-        let transferred = self.transfer_by(&mut sending, session, todo, drafts).await;
+        let transferred = self.transfer_by(&mut sending, session, todo, uploads).await;
         match transferred {
-            Err(Trouble::SessionLost) => Err(cause_of_loss(sending).await),
-            Err(Trouble::Client(error)) if is_full(&error) => {
-                self.board.starve(chain(&error));
+            Err(RoundError::SessionLost) => Err(cause_of_loss(sending).await),
+            Err(RoundError::Client(error)) if is_full(&error) => {
+                self.state.stop_as_full(chain(&error));
                 // Requests in flight may still fit.
                 sending.join_all().await;
-                Err(Trouble::Client(error))
+                Err(RoundError::Client(error))
             }
             transferred => transferred,
         }
@@ -191,29 +199,29 @@ impl Upload {
     /// Implements `transfer`. On failure, requests in flight remain in `sending`.
     async fn transfer_by(
         self: &Arc<Self>,
-        sending: &mut JoinSet<Result<(), Trouble>>,
+        sending: &mut JoinSet<Result<(), RoundError>>,
         session: &Arc<Session>,
         todo: &[usize],
-        drafts: &mut [Draft],
-    ) -> Result<(), Trouble> {
+        uploads: &mut [PathUpload],
+    ) -> Result<(), RoundError> {
         let paths: Vec<_> = todo.iter().map(|&at| Arc::clone(&self.paths[at])).collect();
         let (nars, observer) = (self.nars.clone(), Arc::clone(&self.observer));
         let mut windows = read(paths, nars, observer, self.params, self.windows.clone());
-        let mut leaning = HashSet::new();
+        let mut already_sent = HashSet::new();
         while let Some(window) = windows.recv().await {
-            let window = Arc::new(window.map_err(Trouble::Unreadable)?);
+            let window = Arc::new(window.map_err(RoundError::Unreadable)?);
             let middle = window.pieces.get(window.pieces.len() / 2);
             // Bytes to a node on this machine cost less than its search for them.
             let middle = middle.filter(|_| !self.client.endpoint().is_loopback());
             let hint = middle.map(|piece| &self.paths[todo[piece.path]].info.path);
-            let (fates, claims) = self.decide(session, hint, &window).await?;
-            self.enter(session, todo, &window, &fates, drafts, &mut leaning);
+            let (actions, claims) = self.decide(session, hint, &window).await?;
+            self.add_window(session, todo, &window, &actions, uploads, &mut already_sent);
             if sending.len() == SENDING_MAX {
                 join(sending).await?;
             }
-            if fates.contains(&Fate::Send) {
-                let pieces = window.pieces.iter().zip(&fates);
-                let pieces = pieces.filter(|(_, fate)| **fate == Fate::Send);
+            if actions.contains(&ChunkAction::Send) {
+                let pieces = window.pieces.iter().zip(&actions);
+                let pieces = pieces.filter(|(_, action)| **action == ChunkAction::Send);
                 let pieces = pieces.map(|(piece, _)| piece.clone()).collect();
                 let upload = Arc::clone(self);
                 sending.spawn(upload.send(Arc::clone(session), window, pieces, claims));
@@ -222,56 +230,56 @@ impl Upload {
         while !sending.is_empty() {
             join(sending).await?;
         }
-        drafts
+        uploads
             .iter_mut()
-            .for_each(|draft| draft.took = draft.begun.elapsed());
-        match session.ledger.landed(&leaning).await {
+            .for_each(|upload| upload.took = upload.begun.elapsed());
+        match session.sent_chunks.received(&already_sent).await {
             true => Ok(()),
-            false => Err(Trouble::Stale),
+            false => Err(RoundError::Stale),
         }
     }
 
     /// If the node is full, fails the partly read paths so the rest can be committed. The node may
     /// have kept the start of a refused body, so only it knows which paths are complete.
     ///
-    /// **Errors**: `trouble` itself, if it has another cause.
+    /// **Errors**: `failure` itself, if it has another cause.
     async fn salvage(
         &self,
-        trouble: Trouble,
+        failure: RoundError,
         session: &Session,
         todo: &mut Vec<usize>,
-        drafts: &mut Vec<Draft>,
-    ) -> Result<(), Trouble> {
-        let no_space =
-            self.board.starved() && matches!(trouble, Trouble::Client(_) | Trouble::Stale);
-        let Some(reason) = self.board.stopped().filter(|_| no_space) else {
-            return Err(trouble);
+        uploads: &mut Vec<PathUpload>,
+    ) -> Result<(), RoundError> {
+        let no_space = self.state.is_node_full()
+            && matches!(failure, RoundError::Client(_) | RoundError::Stale);
+        let Some(reason) = self.state.stopped().filter(|_| no_space) else {
+            return Err(failure);
         };
         let mut kept = Vec::new();
-        for (at, mut draft) in mem::take(todo).into_iter().zip(mem::take(drafts)) {
-            let chunks = draft.chunks.iter().copied().collect();
-            let whole = draft.read_bytes == self.paths[at].info.nar_size;
+        for (at, mut upload) in mem::take(todo).into_iter().zip(mem::take(uploads)) {
+            let chunks = upload.chunks.iter().copied().collect();
+            let whole = upload.read_bytes == self.paths[at].info.nar_size;
             if whole {
-                session.ledger.settled(&chunks).await;
-                draft.took = draft.begun.elapsed();
-                kept.push((at, draft));
+                session.sent_chunks.settled(&chunks).await;
+                upload.took = upload.begun.elapsed();
+                kept.push((at, upload));
             } else {
                 self.fail(at, &reason);
             }
         }
-        (*todo, *drafts) = kept.into_iter().unzip();
+        (*todo, *uploads) = kept.into_iter().unzip();
         Ok(())
     }
 
-    /// Queries the node for unknown chunks, then assigns every chunk a fate.
+    /// Queries the node for unknown chunks, then assigns every chunk an action.
     async fn decide(
         &self,
         session: &Session,
         hint: Option<&StorePath>,
         window: &Window,
-    ) -> Result<(Vec<Fate>, Claims), Trouble> {
+    ) -> Result<(Vec<ChunkAction>, Claims), RoundError> {
         let ids = || window.pieces.iter().map(|piece| &piece.id);
-        let unknown = session.ledger.unknown(ids());
+        let unknown = session.sent_chunks.unknown(ids());
         let mut wanted = HashSet::new();
         for unknown in unknown.chunks(IDS_MAX) {
             let _permit = self.permit().await;
@@ -283,44 +291,44 @@ impl Upload {
             let pairs = unknown.iter().zip(missing.await?);
             wanted.extend(pairs.filter(|(_, missing)| *missing).map(|(id, _)| *id));
         }
-        Ok(session.ledger.decide(ids(), &wanted))
+        Ok(session.sent_chunks.decide(ids(), &wanted))
     }
 
-    /// Writes the window's chunks into the drafts of their paths. Hashing for the proofs takes a
+    /// Writes the window's chunks into the uploads of their paths. Hashing for the proofs takes a
     /// few milliseconds at most, as a window is small.
-    fn enter(
+    fn add_window(
         &self,
         session: &Session,
         todo: &[usize],
         window: &Window,
-        fates: &[Fate],
-        drafts: &mut [Draft],
-        leaning: &mut HashSet<ChunkId>,
+        actions: &[ChunkAction],
+        uploads: &mut [PathUpload],
+        already_sent: &mut HashSet<ChunkId>,
     ) {
-        for (piece, fate) in window.pieces.iter().zip(fates) {
-            let draft = &mut drafts[piece.path];
+        for (piece, action) in window.pieces.iter().zip(actions) {
+            let upload = &mut uploads[piece.path];
             let info = &self.paths[todo[piece.path]].info;
-            if draft.chunks.is_empty() {
-                draft.begun = Instant::now();
+            if upload.chunks.is_empty() {
+                upload.begun = Instant::now();
                 self.observer.event(&Event::Started(info));
             }
-            draft.chunks.push(piece.id);
-            draft.read_bytes += piece.len();
-            match fate {
-                Fate::Send => draft.sent_bytes += piece.len(),
-                Fate::Lean => {
-                    leaning.insert(piece.id);
+            upload.chunks.push(piece.id);
+            upload.read_bytes += piece.len();
+            match action {
+                ChunkAction::Send => upload.sent_bytes += piece.len(),
+                ChunkAction::AlreadySent => {
+                    already_sent.insert(piece.id);
                 }
-                Fate::Prove => {
+                ChunkAction::Prove => {
                     let new = || Possession::new(&session.challenge);
-                    let proof = draft.proof.get_or_insert_with(new);
+                    let proof = upload.proof.get_or_insert_with(new);
                     proof.update(window.plain(piece));
                 }
             }
         }
         let seen: BTreeSet<_> = window.pieces.iter().map(|piece| piece.path).collect();
         for at in seen {
-            let (path, bytes) = (&self.paths[todo[at]].info.path, drafts[at].read_bytes);
+            let (path, bytes) = (&self.paths[todo[at]].info.path, uploads[at].read_bytes);
             self.observer.event(&Event::Advanced(path, bytes));
         }
     }
@@ -331,22 +339,23 @@ impl Upload {
         window: Arc<Window>,
         pieces: Vec<Piece>,
         claims: Claims,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), RoundError> {
         let encoded = self.encoders.encode(&window, pieces, self.body_max).await;
-        let bodies = encoded.map_err(|_| Trouble::Stopped("the program is stopping".to_owned()))?;
+        let bodies =
+            encoded.map_err(|_| RoundError::Stopped("the program is stopping".to_owned()))?;
         for body in bodies {
             self.put(&session, body).await?;
         }
-        claims.landed();
+        claims.received();
         Ok(())
     }
 
     /// Sends a body once the in-flight limit allows, unless the session was lost meanwhile.
-    async fn put(&self, session: &Session, body: Vec<Bytes>) -> Result<(), Trouble> {
-        let _room = self.unanswered.room_for(&body).await;
+    async fn put(&self, session: &Session, body: Vec<Bytes>) -> Result<(), RoundError> {
+        let _room = self.in_flight.room_for(&body).await;
         let _permit = self.permit().await;
         if session.lost.load(Ordering::Relaxed) {
-            return Err(Trouble::SessionLost);
+            return Err(RoundError::SessionLost);
         }
         let sent = self.client.put_chunks(&session.id, body).await;
         let lost = sent.as_ref().is_err_and(ClientError::is_unknown);
@@ -359,15 +368,15 @@ impl Upload {
         &self,
         session: &Session,
         todo: &[usize],
-        drafts: &[Draft],
-    ) -> Result<Vec<CommitOutcome>, Trouble> {
+        uploads: &[PathUpload],
+    ) -> Result<Vec<CommitOutcome>, RoundError> {
         let (mut paths, mut ids) = (Vec::new(), Vec::new());
-        for (&at, draft) in todo.iter().zip(drafts) {
+        for (&at, upload) in todo.iter().zip(uploads) {
             let info = self.paths[at].info.clone();
             // A chunk list that is too long for the commit is uploaded ahead of it.
-            let (listed, inline) = match draft.chunks.len() {
-                0..=INLINE_MAX => (&[][..], &draft.chunks[..]),
-                _ => (&draft.chunks[..], &[][..]),
+            let (listed, inline) = match upload.chunks.len() {
+                0..=INLINE_MAX => (&[][..], &upload.chunks[..]),
+                _ => (&upload.chunks[..], &[][..]),
             };
             if !listed.is_empty() {
                 let _permit = self.permit().await;
@@ -379,11 +388,11 @@ impl Upload {
                 info,
                 listed: listed.len() as u32,
                 chunks: inline.len() as u32,
-                proof: draft.proof.as_ref().map(Possession::finish),
+                proof: upload.proof.as_ref().map(Possession::finish),
             });
         }
         let request = CommitRequest { paths };
-        let nar_bytes = drafts.iter().map(|draft| draft.read_bytes).sum();
+        let nar_bytes = uploads.iter().map(|upload| upload.read_bytes).sum();
         let _permit = self.permit().await;
         let outcomes = self.client.commit(&session.id, &request, &ids, nar_bytes);
         Ok(outcomes.await?)
@@ -391,18 +400,18 @@ impl Upload {
 
     /// Fails paths that refer to a failed path. Imports are exempt: a path is worth keeping even if
     /// its source lacks a reference.
-    fn leave_out_dangling(&self, todo: &mut Vec<usize>, drafts: &mut Vec<Draft>) {
+    fn leave_out_dangling(&self, todo: &mut Vec<usize>, uploads: &mut Vec<PathUpload>) {
         if self.nars.is_some() {
             return;
         }
         let mut kept = Vec::new();
-        for (at, draft) in mem::take(todo).into_iter().zip(mem::take(drafts)) {
-            match self.board.first_failed(&self.paths[at].info.references) {
+        for (at, upload) in mem::take(todo).into_iter().zip(mem::take(uploads)) {
+            match self.state.first_failed(&self.paths[at].info.references) {
                 Some(path) => self.fail(at, &format!("it refers to {path}, which was not pushed")),
-                None => kept.push((at, draft)),
+                None => kept.push((at, upload)),
             }
         }
-        (*todo, *drafts) = kept.into_iter().unzip();
+        (*todo, *uploads) = kept.into_iter().unzip();
     }
 
     fn succeed(&self, at: usize, sent_bytes: u64, elapsed: Duration) {
@@ -413,7 +422,7 @@ impl Upload {
     fn fail(&self, at: usize, reason: &str) {
         let path = &self.paths[at].info.path;
         self.observer.event(&Event::Failed(path, reason));
-        self.board.fail(path.clone(), reason.to_owned());
+        self.state.fail(path.clone(), reason.to_owned());
     }
 
     async fn permit(&self) -> SemaphorePermit<'_> {
@@ -424,16 +433,16 @@ impl Upload {
 
 /// Limits unacknowledged bytes to the maximum body size, which bounds the data resent if either
 /// side crashes.
-pub(super) struct Unanswered {
+pub(super) struct InFlightLimit {
     len_max: u32,
     room: Semaphore,
 }
 
-impl Unanswered {
+impl InFlightLimit {
     /// For a node that takes bodies of `body_max` bytes.
-    pub(super) fn new(body_max: u64) -> Unanswered {
+    pub(super) fn new(body_max: u64) -> InFlightLimit {
         let len_max = u32::try_from(body_max).unwrap_or(u32::MAX);
-        Unanswered {
+        InFlightLimit {
             len_max,
             room: Semaphore::new(len_max as usize),
         }
@@ -456,7 +465,7 @@ fn prove(session: &Session, window: &Window, ids: &[ChunkId]) -> Vec<ChunkProof>
     ids.iter().map(prove).collect()
 }
 
-async fn join(sending: &mut JoinSet<Result<(), Trouble>>) -> Result<(), Trouble> {
+async fn join(sending: &mut JoinSet<Result<(), RoundError>>) -> Result<(), RoundError> {
     match sending.join_next().await {
         Some(sent) => sent.expect("senders do not panic"),
         None => Ok(()),
@@ -465,20 +474,20 @@ async fn join(sending: &mut JoinSet<Result<(), Trouble>>) -> Result<(), Trouble>
 
 /// Looks for the cause of a lost session among the requests in flight. The node may end the session
 /// when it permanently refuses a body; the other requests then only see a missing session.
-async fn cause_of_loss(mut sending: JoinSet<Result<(), Trouble>>) -> Trouble {
+async fn cause_of_loss(mut sending: JoinSet<Result<(), RoundError>>) -> RoundError {
     while let Some(sent) = sending.join_next().await {
         match sent.expect("senders do not panic") {
-            Err(Trouble::Client(error)) if !matches!(reach(&error), Reach::Round) => {
-                return Trouble::Client(error);
+            Err(RoundError::Client(error)) if !matches!(scope_of(&error), ErrorScope::Round) => {
+                return RoundError::Client(error);
             }
             Ok(()) | Err(_) => {}
         }
     }
-    Trouble::SessionLost
+    RoundError::SessionLost
 }
 
 /// State of one path in a round.
-struct Draft {
+struct PathUpload {
     chunks: Vec<ChunkId>,
     proof: Option<Possession>,
     read_bytes: u64,
@@ -489,9 +498,9 @@ struct Draft {
     took: Duration,
 }
 
-impl Draft {
-    fn new() -> Draft {
-        Draft {
+impl PathUpload {
+    fn new() -> PathUpload {
+        PathUpload {
             chunks: Vec::new(),
             proof: None,
             read_bytes: 0,
@@ -503,7 +512,7 @@ impl Draft {
 }
 
 /// Why a round ended early.
-enum Trouble {
+enum RoundError {
     /// A path cannot be read; the others can.
     Unreadable(Unreadable),
     /// The node does not know the session.
@@ -516,31 +525,31 @@ enum Trouble {
     Client(ClientError),
 }
 
-impl From<ClientError> for Trouble {
+impl From<ClientError> for RoundError {
     /// Every request but the plan names the session and nothing else that could be unknown.
-    fn from(error: ClientError) -> Trouble {
+    fn from(error: ClientError) -> RoundError {
         if error.is_unknown() {
-            Trouble::SessionLost
+            RoundError::SessionLost
         } else {
-            Trouble::Client(error)
+            RoundError::Client(error)
         }
     }
 }
 
 /// The scope that an error aborts.
-enum Reach {
+enum ErrorScope {
     Round,
     /// The batch, without retries.
     Batch,
     Push,
 }
 
-fn reach(error: &ClientError) -> Reach {
+fn scope_of(error: &ClientError) -> ErrorScope {
     match error.status() {
-        None if error.may_have_run() => Reach::Round,
-        None | Some(401 | 403 | 404 | 405 | 507) => Reach::Push,
-        Some(408 | 429 | 500..600) => Reach::Round,
-        Some(_) => Reach::Batch,
+        None if error.may_have_run() => ErrorScope::Round,
+        None | Some(401 | 403 | 404 | 405 | 507) => ErrorScope::Push,
+        Some(408 | 429 | 500..600) => ErrorScope::Round,
+        Some(_) => ErrorScope::Batch,
     }
 }
 

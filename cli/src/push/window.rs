@@ -16,7 +16,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc::{self, Receiver, Sender};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::{Event, Nars, Observer};
+use super::{Event, NarSource, Observer};
 use crate::import::ImportError;
 use crate::nix::LocalPath;
 
@@ -118,7 +118,7 @@ pub(crate) enum ReadError {
 /// for each path that Nix will refuse.
 pub(super) fn read(
     paths: Vec<Arc<LocalPath>>,
-    nars: Option<Arc<dyn Nars>>,
+    nars: Option<Arc<dyn NarSource>>,
     observer: Arc<dyn Observer>,
     params: ChunkerParams,
     pool: Arc<WindowPool>,
@@ -152,7 +152,7 @@ pub(super) fn read(
 fn read_path(
     at: usize,
     path: &LocalPath,
-    nars: Option<&dyn Nars>,
+    nars: Option<&dyn NarSource>,
     params: ChunkerParams,
     filler: &mut Filler,
 ) -> Result<Option<PathBuf>, ReadError> {

@@ -11,7 +11,7 @@ use crate::exit::Result;
 use crate::nix::effect::Settings;
 use crate::nix::program::RunError;
 use crate::system::changes::{Changes, output_of};
-use crate::system::manager::Manager;
+use crate::system::service_manager::ServiceManager;
 
 pub(crate) fn is_there() -> bool {
     let socket = env::var_os("NIX_DAEMON_SOCKET_PATH").filter(|path| !path.is_empty());
@@ -22,7 +22,7 @@ pub(crate) fn is_there() -> bool {
 
 /// A property of the daemon's systemd unit.
 pub(crate) fn property(name: &str) -> Option<String> {
-    Manager::find().filter(|manager| *manager == Manager::Systemd)?;
+    ServiceManager::find().filter(|manager| *manager == ServiceManager::Systemd)?;
     output_of(&format!(
         "systemctl show --value --property {name} nix-daemon.service"
     ))
@@ -50,9 +50,9 @@ pub(crate) fn launchd_job() -> &'static str {
 }
 
 pub(crate) fn restart_command() -> Option<String> {
-    Some(match Manager::find()? {
-        Manager::Systemd => "systemctl restart nix-daemon".to_owned(),
-        Manager::Launchd => format!("launchctl kickstart -k {}", launchd_job()),
+    Some(match ServiceManager::find()? {
+        ServiceManager::Systemd => "systemctl restart nix-daemon".to_owned(),
+        ServiceManager::Launchd => format!("launchctl kickstart -k {}", launchd_job()),
     })
 }
 
@@ -92,7 +92,7 @@ pub(crate) fn restart(changes: &Changes) -> Result<()> {
         }
     }
     // Past its limit of starts, systemd would stop the daemon and not start it again.
-    if Manager::find() == Some(Manager::Systemd) {
+    if ServiceManager::find() == Some(ServiceManager::Systemd) {
         changes.run("systemctl reset-failed nix-daemon")?;
     }
     changes.run(&command)

@@ -5,7 +5,7 @@ use std::{env, fs, iter};
 
 use crate::system::changes::output_of;
 use crate::system::daemon;
-use crate::system::manager::Manager;
+use crate::system::service_manager::ServiceManager;
 
 type Environment = BTreeMap<String, String>;
 
@@ -25,7 +25,7 @@ pub(crate) fn is_set_anywhere() -> bool {
 
 /// The variables that the service manager gives the daemon; `None` if there is no such manager.
 pub(crate) fn daemon_environment() -> Option<Environment> {
-    if Manager::find()? == Manager::Launchd {
+    if ServiceManager::find()? == ServiceManager::Launchd {
         let job = output_of(&format!("launchctl print {}", daemon::launchd_job()))?;
         return Some(pairs(job.lines(), " => "));
     }

@@ -8,13 +8,13 @@ use rustix::process::geteuid;
 
 use crate::exit::{CliError, Result};
 use crate::system::changes::{Changes, output_of};
-use crate::system::manager::Manager;
 use crate::system::offline::node_config;
+use crate::system::service_manager::ServiceManager;
 
 pub(crate) const CONFIG: &str = "/etc/attic-node/config.toml";
 pub(crate) const DATA_DIR: &str = "/var/lib/attic-node";
 
-impl Manager {
+impl ServiceManager {
     /// Sets up whatever the package has not, and starts the node.
     pub(crate) fn install(self, changes: &Changes, is_offline: bool) -> Result<()> {
         let mut is_changed = write_config(changes, is_offline)?;
@@ -26,33 +26,33 @@ impl Manager {
             is_changed |= changes.write(PROGRAM, &program, 0o755)?;
         }
         match self {
-            Manager::Systemd => install_unit(changes, is_changed),
-            Manager::Launchd => install_job(changes, is_changed),
+            ServiceManager::Systemd => install_unit(changes, is_changed),
+            ServiceManager::Launchd => install_job(changes, is_changed),
         }
     }
 
-    /// Stops the node, and removes the files that [`Manager::install`] wrote and nobody changed.
+    /// Stops the node, and removes the files that [`ServiceManager::install`] wrote and nobody changed.
     pub(crate) fn uninstall(self, changes: &Changes) -> Result<()> {
         match self {
-            Manager::Systemd if unit_is("is-enabled") || unit_is("is-active") => {
+            ServiceManager::Systemd if unit_is("is-enabled") || unit_is("is-active") => {
                 changes.run(&format!("systemctl disable --quiet --now {NAME}"))?
             }
-            Manager::Launchd if is_job_loaded() => {
+            ServiceManager::Launchd if is_job_loaded() => {
                 changes.run(&format!("launchctl bootout {JOB}"))?
             }
-            Manager::Systemd | Manager::Launchd => {}
+            ServiceManager::Systemd | ServiceManager::Launchd => {}
         }
         if is_nix_user() {
             changes.run(&format!("gpasswd --delete {NAME} {NIX_GROUP}"))?;
         }
         let (file, our_mark) = match self {
-            Manager::Systemd => (UNIT, HEADER),
-            Manager::Launchd => (PLIST, PROGRAM),
+            ServiceManager::Systemd => (UNIT, HEADER),
+            ServiceManager::Launchd => (PLIST, PROGRAM),
         };
         if fs::read_to_string(file).is_ok_and(|text| text.contains(our_mark)) {
             changes.remove(file)?;
             changes.remove(PROGRAM)?;
-            if self == Manager::Systemd {
+            if self == ServiceManager::Systemd {
                 changes.run("systemctl daemon-reload")?;
             }
         }

@@ -9,9 +9,9 @@ use attic_store::store_path::StorePath;
 use indicatif::{ProgressBar, ProgressState, ProgressStyle};
 use serde_json::json;
 
+use crate::format::bytes;
 use crate::push::{Event, Observer};
 use crate::ui::{Ui, Waiting};
-use crate::words::bytes;
 
 /// Lines on stderr, and bars above them on a terminal.
 #[derive(Debug)]
@@ -139,11 +139,11 @@ impl Observer for JsonLines {
 }
 
 /// Adds a bar that counts finished paths to another observer.
-pub(crate) struct Counted(pub Arc<dyn Observer>, pub Waiting);
+pub(crate) struct CountingObserver(pub Arc<dyn Observer>, pub Waiting);
 
-impl Observer for Counted {
+impl Observer for CountingObserver {
     fn event(&self, event: &Event<'_>) {
-        let Counted(inner, bar) = self;
+        let CountingObserver(inner, bar) = self;
         inner.event(event);
         if matches!(event, Event::Pushed { .. } | Event::Failed { .. }) {
             bar.advance();

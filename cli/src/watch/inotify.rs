@@ -9,7 +9,7 @@ use rustix::fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags};
 use rustix::io::Errno;
 use tokio::io::unix::AsyncFd;
 
-use super::{Change, News};
+use super::{Change, Events};
 use crate::ui::unix_now;
 
 #[derive(Debug)]
@@ -44,21 +44,21 @@ impl DirWatch {
     /// Waits for events. Cancel safe: no event is lost.
     ///
     /// **Errors**: [`io::ErrorKind::NotFound`] when the directory is gone.
-    pub(crate) async fn next(&mut self) -> io::Result<News> {
+    pub(crate) async fn next(&mut self) -> io::Result<Events> {
         loop {
             let mut ready = self.inotify.readable().await?;
             match ready.try_io(|inotify| read(inotify.get_ref(), self.quiet_at)) {
-                Ok(news) => return news,
+                Ok(events) => return events,
                 Err(_would_block) => self.quiet_at = unix_now(),
             }
         }
     }
 
     /// Events that have happened already, if any. Never waits.
-    pub(crate) fn try_next(&mut self) -> io::Result<Option<News>> {
+    pub(crate) fn try_next(&mut self) -> io::Result<Option<Events>> {
         match read(self.inotify.get_ref(), self.quiet_at) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
-            news => news.map(Some),
+            events => events.map(Some),
         }
     }
 }
@@ -66,10 +66,10 @@ impl DirWatch {
 /// Reads one buffer of events.
 ///
 /// **Errors**: [`io::ErrorKind::WouldBlock`] when there are none.
-fn read(inotify: &OwnedFd, quiet_at: u64) -> io::Result<News> {
+fn read(inotify: &OwnedFd, quiet_at: u64) -> io::Result<Events> {
     let mut buffer = vec![MaybeUninit::uninit(); EVENTS_LEN];
     let mut reader = Reader::new(inotify, &mut buffer);
-    let mut events = News::default();
+    let mut events = Events::default();
     loop {
         let event = match reader.next() {
             Err(Errno::INTR) => continue,

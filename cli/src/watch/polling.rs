@@ -8,7 +8,7 @@ use std::time::Duration;
 use attic_node_core::sys::stamp::Stamp;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
-use super::{Change, News};
+use super::{Change, Events};
 use crate::ui::unix_now;
 
 /// A watch that reports every change as missed events, so that the caller scans the directory.
@@ -36,20 +36,20 @@ impl DirWatch {
     }
 
     /// Waits for a change. Cancel safe.
-    pub(crate) async fn next(&mut self) -> io::Result<News> {
+    pub(crate) async fn next(&mut self) -> io::Result<Events> {
         loop {
             self.ticks.tick().await;
-            if let Some(news) = self.try_next()? {
-                return Ok(news);
+            if let Some(events) = self.try_next()? {
+                return Ok(events);
             }
         }
     }
 
     /// A change that has happened already, if any. Never waits.
-    pub(crate) fn try_next(&mut self) -> io::Result<Option<News>> {
+    pub(crate) fn try_next(&mut self) -> io::Result<Option<Events>> {
         let since = replace(&mut self.seen_at, unix_now());
         let before = replace(&mut self.seen, stamps(&self.dir, self.change)?);
-        Ok((self.seen != before).then(|| News {
+        Ok((self.seen != before).then(|| Events {
             names: Vec::new(),
             missed_since: Some(since),
         }))

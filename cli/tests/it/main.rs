@@ -3,12 +3,12 @@
 
 mod cluster;
 mod dump;
+mod fake_nix;
 mod foreign;
 mod memory_cluster;
 mod memory_node;
 mod nix;
 mod nix_conf;
-mod paper_nix;
 mod program;
 mod push;
 mod repeated;

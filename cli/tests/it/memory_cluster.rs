@@ -8,7 +8,7 @@ use attic_node_core::api::{
     PeerState, PeerView, RenamedCache, Reporter, RevokeReply, Revoked, Role,
 };
 
-use crate::memory_node::{Answer, json};
+use crate::memory_node::{Response, json};
 
 /// Three nodes: this one, and two that are its peers in a cluster.
 pub(crate) const NODES: [&str; 3] = [
@@ -44,7 +44,7 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn answer(&mut self, method: &str, segments: &[&str], body: &[u8]) -> Answer {
+    pub(crate) fn answer(&mut self, method: &str, segments: &[&str], body: &[u8]) -> Response {
         match (method, segments) {
             ("POST", ["cluster", "init"]) => self.init(&parse(body)?),
             ("POST", ["cluster", "join"]) => self.join(&parse(body)?),
@@ -77,7 +77,7 @@ impl Cluster {
         }
     }
 
-    fn init(&mut self, init: &ClusterInit) -> Answer {
+    fn init(&mut self, init: &ClusterInit) -> Response {
         if self.name.is_some() {
             return Err((409, "InCluster"));
         }
@@ -87,7 +87,7 @@ impl Cluster {
         json(&ClusterCreated { cluster, name })
     }
 
-    fn join(&mut self, request: &JoinRequest) -> Answer {
+    fn join(&mut self, request: &JoinRequest) -> Response {
         match &*request.ticket {
             "attic1good" | "attic1slow" => {}
             "attic1expired" => return Err((410, "TicketExpired")),
@@ -122,7 +122,7 @@ impl Cluster {
         })
     }
 
-    fn view(&self) -> Answer {
+    fn view(&self) -> Response {
         let cache = ClusterCache {
             name: "main".parse().unwrap(),
             founded_as: None,

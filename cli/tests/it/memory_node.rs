@@ -52,9 +52,9 @@ pub(crate) struct State {
     pub(crate) frame_bytes: u64,
     pub(crate) longest_body: usize,
     /// Bytes of chunk uploads in flight.
-    unanswered: usize,
-    /// Peak of `unanswered`.
-    pub(crate) unanswered_max: usize,
+    in_flight: usize,
+    /// Peak of `in_flight`.
+    pub(crate) in_flight_max: usize,
     /// Paths published before one of their references.
     pub(crate) dangling: Vec<StorePath>,
     /// Bodies of the objects beside paths, by the path of their URL.
@@ -168,14 +168,14 @@ struct Request {
 }
 
 /// A body, or a status and the name of an error, which is its message as well.
-pub(crate) type Answer = Result<Vec<u8>, (u16, &'static str)>;
+pub(crate) type Response = Result<Vec<u8>, (u16, &'static str)>;
 
 const BAD_REQUEST: (u16, &str) = (400, "BadRequest");
 
 async fn converse(stream: TcpStream, state: Arc<Mutex<State>>) {
     let mut stream = BufReader::new(stream);
     while let Some((head, len)) = read_head(&mut stream).await {
-        let unanswered = Unanswered::new(&state, &head.1, len);
+        let in_flight = InFlight::new(&state, &head.1, len);
         let fault = state.lock().unwrap().faults.draw();
         if fault == Some(0) {
             return;
@@ -217,7 +217,7 @@ async fn converse(stream: TcpStream, state: Arc<Mutex<State>>) {
                 (code, json(&error).unwrap())
             }
         };
-        drop(unanswered);
+        drop(in_flight);
         let len = body.len();
         let head = format!("HTTP/1.1 {status} X\r\ncontent-length: {len}\r\n\r\n");
         let response = [head.as_bytes(), &body].concat();
@@ -228,25 +228,25 @@ async fn converse(stream: TcpStream, state: Arc<Mutex<State>>) {
 }
 
 /// Counts a body with chunks until it is answered.
-struct Unanswered {
+struct InFlight {
     state: Arc<Mutex<State>>,
     len: usize,
 }
 
-impl Unanswered {
-    fn new(state: &Arc<Mutex<State>>, path: &str, len: usize) -> Unanswered {
+impl InFlight {
+    fn new(state: &Arc<Mutex<State>>, path: &str, len: usize) -> InFlight {
         let len = if path.ends_with("/chunks") { len } else { 0 };
         let mut counted = state.lock().unwrap();
-        counted.unanswered += len;
-        counted.unanswered_max = counted.unanswered_max.max(counted.unanswered);
+        counted.in_flight += len;
+        counted.in_flight_max = counted.in_flight_max.max(counted.in_flight);
         let state = Arc::clone(state);
-        Unanswered { state, len }
+        InFlight { state, len }
     }
 }
 
-impl Drop for Unanswered {
+impl Drop for InFlight {
     fn drop(&mut self) {
-        self.state.lock().unwrap().unanswered -= self.len;
+        self.state.lock().unwrap().in_flight -= self.len;
     }
 }
 
@@ -267,12 +267,12 @@ async fn read_head(stream: &mut BufReader<TcpStream>) -> Option<((String, String
     }
 }
 
-pub(crate) fn json(value: &impl Serialize) -> Answer {
+pub(crate) fn json(value: &impl Serialize) -> Response {
     Ok(serde_json::to_vec(value).unwrap())
 }
 
 impl State {
-    fn answer(&mut self, request: &Request) -> Answer {
+    fn answer(&mut self, request: &Request) -> Response {
         let Some(path) = request.path.strip_prefix(PREFIX) else {
             return self.take_object(request);
         };
@@ -312,7 +312,7 @@ impl State {
         }
     }
 
-    fn take_object(&mut self, request: &Request) -> Answer {
+    fn take_object(&mut self, request: &Request) -> Response {
         assert_eq!(request.method, "PUT");
         if self.faults.refuse_objects {
             return Err((507, "DiskFull"));
@@ -322,7 +322,7 @@ impl State {
         Ok(Vec::new())
     }
 
-    fn plan(&mut self, body: &[u8]) -> Answer {
+    fn plan(&mut self, body: &[u8]) -> Response {
         let plan: PushPlan = serde_json::from_slice(body).or(Err(BAD_REQUEST))?;
         self.asked += plan.paths.len() as u64;
         let has = |path: &&PlanPath| {
@@ -369,7 +369,7 @@ impl State {
     }
 
     /// Takes whole records only: a body may have been cut off.
-    fn take_chunks(&mut self, session: &str, body: &[u8]) -> Answer {
+    fn take_chunks(&mut self, session: &str, body: &[u8]) -> Response {
         let mut rest = body;
         let mut decoder = FrameDecoder::new();
         let mut reply = ChunksReply { chunks: 0 };
@@ -398,7 +398,7 @@ impl State {
     }
 
     /// `list` is `<hash>?from=<n>`.
-    fn list(&mut self, session: &str, list: &str, body: &[u8]) -> Answer {
+    fn list(&mut self, session: &str, list: &str, body: &[u8]) -> Response {
         let (path, from) = list.split_once("?from=").ok_or(BAD_REQUEST)?;
         let ids = parse_ids(body).or(Err(BAD_REQUEST))?;
         let session = self.sessions.get_mut(session).unwrap();
@@ -410,7 +410,7 @@ impl State {
         Ok(Vec::new())
     }
 
-    fn commit(&mut self, session: &str, body: &[u8]) -> Answer {
+    fn commit(&mut self, session: &str, body: &[u8]) -> Response {
         let left = self.faults.lose_sessions_at_commit;
         self.faults.lose_sessions_at_commit = left.and_then(|left| left.checked_sub(1));
         if left == Some(0) {

@@ -14,8 +14,8 @@ use attic_store::store_path::StoreDir;
 use attic_store::{ChunkId, NarHash, PathInfo, StorePath, StorePathHash};
 use tempfile::TempDir;
 
+use crate::fake_nix::numbered;
 use crate::memory_node::MemoryNode;
-use crate::paper_nix::numbered;
 use crate::tree::{dumped, file, noise, odd_tree};
 
 /// Store paths in a temporary directory, numbered from 0.
@@ -292,8 +292,8 @@ async fn bodies_keep_to_the_nodes_limit() {
     let state = node.state();
     assert!(state.longest_body <= 1 << 20);
     // If the client dies, data in flight must be resent: at most one body.
-    let unanswered = state.unanswered_max;
-    assert!(unanswered <= 1 << 20, "{unanswered} bytes at once");
+    let in_flight = state.in_flight_max;
+    assert!(in_flight <= 1 << 20, "{in_flight} bytes at once");
 }
 
 /// Requests are refused, cut off, or carried out and not answered.

@@ -14,13 +14,13 @@ use serde_json::Value;
 use tokio::net::TcpListener;
 use tokio::time::sleep;
 
+use crate::fake_nix::{FakeNix, full, numbered};
 use crate::memory_node::{Faults, MemoryNode};
-use crate::paper_nix::{PaperNix, full, numbered};
 use crate::program::{Home, check};
 
 struct User {
     home: Home,
-    nix: PaperNix,
+    nix: FakeNix,
     endpoint: String,
 }
 
@@ -31,7 +31,7 @@ impl User {
     fn new(node: &MemoryNode) -> User {
         User {
             home: Home::new(),
-            nix: PaperNix::new(),
+            nix: FakeNix::new(),
             endpoint: node.endpoint.clone(),
         }
     }

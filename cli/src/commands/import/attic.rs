@@ -13,8 +13,8 @@ use crate::client::ClientError;
 use crate::commands::import::{Destination, Import};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
+use crate::format::chain;
 use crate::import::attic::{Attic, AtticCache, Storage};
-use crate::words::chain;
 
 /// Imports each cache in turn. Failing to create one cache does not affect the others.
 pub(super) async fn run(context: &Context, args: ImportAtticArgs) -> Result<()> {
@@ -65,7 +65,7 @@ enum Target {
     /// Exists but has no paths; receives attic's key and settings.
     Empty,
     /// Exists; keeps its key and settings.
-    There,
+    Existing,
 }
 
 impl Target {
@@ -73,7 +73,7 @@ impl Target {
         match self {
             Target::New => "new",
             Target::Empty => "empty so far",
-            Target::There => "there",
+            Target::Existing => "there",
         }
     }
 }
@@ -122,7 +122,7 @@ impl Import<'_> {
             Err(error) if error.is("NoSuchCache") => Target::New,
             view => self.choose_target(cache, &view?).await?,
         };
-        if self.how.dry_run || target == Target::There {
+        if self.how.dry_run || target == Target::Existing {
             return Ok(target);
         }
         let settings = cache.settings(known);
@@ -162,7 +162,7 @@ impl Import<'_> {
     async fn choose_target(&self, cache: &AtticCache, view: &CacheView) -> Result<Target> {
         let ours = cache.key.public().to_string();
         if view.public_key == ours {
-            return Ok(Target::There);
+            return Ok(Target::Existing);
         }
         let page = self.client.paths(&cache.name, "?limit=1").await?;
         if page.paths.is_empty() {
@@ -180,7 +180,7 @@ impl Import<'_> {
                 cache.name
             ));
         }
-        Ok(Target::There)
+        Ok(Target::Existing)
     }
 }
 

@@ -11,9 +11,9 @@ use tokio::task::spawn_blocking;
 
 use crate::args::PushArgs;
 use crate::exit::{CliError, Result};
+use crate::format::chain;
 use crate::nix::{Closure, Extent, LocalStore};
 use crate::pasted;
-use crate::words::chain;
 
 pub(super) struct Selection {
     pub(super) store: LocalStore,

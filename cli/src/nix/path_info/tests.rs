@@ -3,7 +3,7 @@
 use attic_store::narinfo::PathInfo;
 use serde_json::{Value, json};
 
-use super::{Answer, PathInfoError, parse};
+use super::{PathInfoError, PathInfos, parse};
 
 const FOO: &str = "n5wkd9frr45pa74if5gpz9j7mifg27fh-foo";
 const BAR: &str = "g1w7hy3qg1w7hy3qg1w7hy3qg1w7hy3q-bar";
@@ -17,7 +17,7 @@ fn full(base_name: &str) -> String {
     format!("/nix/store/{base_name}")
 }
 
-fn read(document: &Value) -> Answer {
+fn read(document: &Value) -> PathInfos {
     parse(document.to_string().as_bytes()).unwrap()
 }
 

@@ -14,7 +14,7 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 use crate::ui::Ui;
 
 /// Writes the metrics file periodically.
-pub(super) struct Pulse {
+pub(super) struct Heartbeat {
     file: PathBuf,
     cache: CacheName,
     ui: Ui,
@@ -24,7 +24,7 @@ pub(super) struct Pulse {
 }
 
 /// A watcher's state. Times are Unix seconds.
-pub(super) struct Standing {
+pub(super) struct WatcherStatus {
     pub(super) now: u64,
     /// All paths added before this time have been pushed or dropped.
     pub(super) pushed_until: u64,
@@ -32,12 +32,12 @@ pub(super) struct Standing {
     pub(super) waiting: usize,
 }
 
-impl Pulse {
+impl Heartbeat {
     /// The first write is due immediately. Needs a runtime.
-    pub(super) fn new(file: PathBuf, cache: CacheName, ui: Ui) -> Pulse {
+    pub(super) fn new(file: PathBuf, cache: CacheName, ui: Ui) -> Heartbeat {
         let mut tick = interval(EVERY);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Pulse {
+        Heartbeat {
             file,
             cache,
             ui,
@@ -52,8 +52,8 @@ impl Pulse {
     }
 
     /// Writes the file. Consecutive failures warn only once, as a disk may be full for a while.
-    pub(super) fn beat(&mut self, standing: &Standing) {
-        let written = replace(&self.file, &text(&self.cache, standing));
+    pub(super) fn beat(&mut self, status: &WatcherStatus) {
+        let written = replace(&self.file, &text(&self.cache, status));
         if let Err(error) = &written
             && !self.failed
         {
@@ -73,22 +73,22 @@ fn replace(file: &Path, text: &str) -> io::Result<()> {
 }
 
 /// **Source**: Prometheus' text format 0.0.4, which is all that the collector reads.
-fn text(cache: &CacheName, standing: &Standing) -> String {
+fn text(cache: &CacheName, status: &WatcherStatus) -> String {
     let gauges = [
         (
             "last_seen_timestamp_seconds",
             "When the watcher wrote this",
-            standing.now,
+            status.now,
         ),
         (
             "pushed_until_timestamp_seconds",
             "Until when all new paths have been pushed",
-            standing.pushed_until,
+            status.pushed_until,
         ),
         (
             "waiting_paths",
             "New paths that are not pushed yet",
-            standing.waiting as u64,
+            status.waiting as u64,
         ),
     ];
     let lines = gauges.map(|(name, help, value)| {
@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn metrics_use_the_textfile_format() {
-        let standing = Standing {
+        let status = WatcherStatus {
             now: 1_789_000_015,
             pushed_until: 1_789_000_000,
             waiting: 2,
@@ -123,6 +123,6 @@ attic_node_watcher_pushed_until_timestamp_seconds{cache=\"main\"} 1789000000
 # TYPE attic_node_watcher_waiting_paths gauge
 attic_node_watcher_waiting_paths{cache=\"main\"} 2
 ";
-        assert_eq!(text(&"main".parse().unwrap(), &standing), wanted);
+        assert_eq!(text(&"main".parse().unwrap(), &status), wanted);
     }
 }

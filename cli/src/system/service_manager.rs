@@ -3,18 +3,18 @@
 use std::path::Path;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Manager {
+pub(crate) enum ServiceManager {
     Systemd,
     Launchd,
 }
 
-impl Manager {
-    pub(crate) fn find() -> Option<Manager> {
+impl ServiceManager {
+    pub(crate) fn find() -> Option<ServiceManager> {
         match cfg!(target_os = "macos") {
-            true => Some(Manager::Launchd),
+            true => Some(ServiceManager::Launchd),
             false => Path::new("/run/systemd/system")
                 .exists()
-                .then_some(Manager::Systemd),
+                .then_some(ServiceManager::Systemd),
         }
     }
 }

@@ -14,31 +14,31 @@ use tokio::time::sleep;
 
 /// Time of the last activity, shared between clones.
 #[derive(Clone, Debug)]
-pub(super) struct Pulse {
+pub(super) struct Activity {
     start: Instant,
     /// Milliseconds after `start`.
     last: Arc<AtomicU64>,
 }
 
-impl Pulse {
+impl Activity {
     /// Creation counts as activity.
-    pub(super) fn new() -> Pulse {
-        Pulse {
+    pub(super) fn new() -> Activity {
+        Activity {
             start: Instant::now(),
             last: Arc::default(),
         }
     }
 
-    pub(super) fn beat(&self) {
+    pub(super) fn record(&self) {
         self.last.store(self.elapsed_ms(), Ordering::Relaxed);
     }
 
     /// Returns after `limit` without activity. Cancel safe.
-    pub(super) async fn silent_for(&self, limit: Duration) {
+    pub(super) async fn idle_for(&self, limit: Duration) {
         loop {
             let last = self.last.load(Ordering::Relaxed);
-            let still = self.elapsed_ms().saturating_sub(last);
-            let left = limit.saturating_sub(Duration::from_millis(still));
+            let idle = self.elapsed_ms().saturating_sub(last);
+            let left = limit.saturating_sub(Duration::from_millis(idle));
             if left.is_zero() {
                 return;
             }
@@ -53,24 +53,24 @@ impl Pulse {
 
 /// A body of known length that records activity whenever the connection reads from it.
 #[derive(Debug)]
-pub(super) struct Paced {
+pub(super) struct TrackedBody {
     segments: VecDeque<Bytes>,
     len: u64,
-    pulse: Pulse,
+    activity: Activity,
 }
 
-impl Paced {
-    pub(super) fn new(segments: &[Bytes], pulse: Pulse) -> Paced {
+impl TrackedBody {
+    pub(super) fn new(segments: &[Bytes], activity: Activity) -> TrackedBody {
         let filled = segments.iter().filter(|segment| !segment.is_empty());
-        Paced {
+        TrackedBody {
             segments: filled.cloned().collect(),
             len: segments.iter().map(|segment| segment.len() as u64).sum(),
-            pulse,
+            activity,
         }
     }
 }
 
-impl Body for Paced {
+impl Body for TrackedBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -86,7 +86,7 @@ impl Body for Paced {
             self.segments.pop_front();
         }
         self.len -= piece.len() as u64;
-        self.pulse.beat();
+        self.activity.record();
         Poll::Ready(Some(Ok(Frame::data(piece))))
     }
 
@@ -111,7 +111,7 @@ mod tests {
     #[test]
     fn a_body_is_its_segments_in_pieces() {
         let segments = [vec![1; PIECE_LEN + 5], vec![], vec![2; 7]].map(Bytes::from);
-        let mut body = Paced::new(&segments, Pulse::new());
+        let mut body = TrackedBody::new(&segments, Activity::new());
         let (mut lens, mut left) = (Vec::new(), PIECE_LEN as u64 + 12);
         loop {
             assert_eq!(body.size_hint().exact(), Some(left));

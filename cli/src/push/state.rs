@@ -9,27 +9,27 @@ use attic_store::store_path::StorePath;
 use tokio::sync::Notify;
 
 #[derive(Default)]
-pub(super) struct Board {
+pub(super) struct PushState {
     next: AtomicUsize,
-    state: Mutex<BoardState>,
+    inner: Mutex<Inner>,
     finished: Notify,
 }
 
 #[derive(Default)]
-struct BoardState {
+struct Inner {
     finished: BTreeSet<usize>,
     failed: Vec<(StorePath, String)>,
     failed_names: BTreeSet<StorePath>,
     stopped: Option<String>,
-    starved: bool,
+    is_node_full: bool,
 }
 
-impl Board {
+impl PushState {
     /// Marks `lacking` as already failed, without listing them in `failures`.
-    pub(super) fn without(lacking: BTreeSet<StorePath>) -> Board {
-        let board = Board::default();
-        board.lock().failed_names = lacking;
-        board
+    pub(super) fn without(lacking: BTreeSet<StorePath>) -> PushState {
+        let state = PushState::default();
+        state.lock().failed_names = lacking;
+        state
     }
 
     /// Claims the next of `count` batches. A batch only waits for earlier, already claimed batches,
@@ -72,15 +72,15 @@ impl Board {
     }
 
     /// Stops the push because the node is full. Fully uploaded paths are still committed.
-    pub(super) fn starve(&self, reason: String) {
+    pub(super) fn stop_as_full(&self, reason: String) {
         let mut state = self.lock();
         state.stopped.get_or_insert(reason);
-        state.starved = true;
+        state.is_node_full = true;
     }
 
     /// Whether the node has no space left.
-    pub(super) fn starved(&self) -> bool {
-        self.lock().starved
+    pub(super) fn is_node_full(&self) -> bool {
+        self.lock().is_node_full
     }
 
     pub(super) fn stopped(&self) -> Option<String> {
@@ -93,7 +93,7 @@ impl Board {
         failed
     }
 
-    fn lock(&self) -> MutexGuard<'_, BoardState> {
-        self.state.lock().expect("no panic under this lock")
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().expect("no panic under this lock")
     }
 }

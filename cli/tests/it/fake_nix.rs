@@ -12,10 +12,10 @@ use tempfile::TempDir;
 use crate::tree::dumped;
 
 /// A chroot store, and a `nix` and a `nix-store` that know its paths.
-pub(crate) struct PaperNix(TempDir);
+pub(crate) struct FakeNix(TempDir);
 
-impl PaperNix {
-    pub(crate) fn new() -> PaperNix {
+impl FakeNix {
+    pub(crate) fn new() -> FakeNix {
         let dir = tempfile::tempdir().unwrap();
         for name in ["bin", "info", "root/nix/store"] {
             fs::create_dir_all(dir.path().join(name)).unwrap();
@@ -25,7 +25,7 @@ impl PaperNix {
             fs::write(&program, SCRIPT).unwrap();
             fs::set_permissions(&program, Permissions::from_mode(0o755)).unwrap();
         }
-        PaperNix(dir)
+        FakeNix(dir)
     }
 
     pub(crate) fn root(&self) -> PathBuf {
