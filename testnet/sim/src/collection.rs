@@ -22,12 +22,12 @@ use attic_p2p::ids::Dot;
 use attic_p2p::journal::JOURNALS;
 use attic_p2p::record::{Del, DelReason, Record};
 
-use crate::agenda::Agenda;
 use crate::batch::in_parallel;
 use crate::collection::bucket::{Bucket, Request};
 use crate::collection::member::{Member, State};
-use crate::collection::oracle::Truth;
+use crate::collection::oracle::Oracle;
 use crate::credentials::{Credentials, EPOCH};
+use crate::event_queue::EventQueue;
 use crate::seed::Seed;
 
 pub use crate::collection::oracle::Violation;
@@ -106,15 +106,15 @@ impl fmt::Display for Counts {
 /// Runs one schedule.
 pub fn run(setting: &Setting, seed: u64, mutant: Option<Mutant>) -> Outcome {
     let mut world = World::new(setting, seed, mutant);
-    world.make_trouble();
-    if world.truth.violations.is_empty() {
+    world.run_faults();
+    if world.oracle.violations.is_empty() {
         world.settle();
     }
     Outcome {
         seed,
         trace: *world.trace.finalize().as_bytes(),
         counts: world.counts,
-        violations: world.truth.violations,
+        violations: world.oracle.violations,
     }
 }
 
@@ -132,13 +132,13 @@ pub fn run_seeds(
 
 /// Index into `World::members`.
 type Index = usize;
-/// Index into `World::things`.
-type ThingIndex = usize;
+/// Index into `World::nars`.
+type NarIndex = usize;
 /// A chunk, by its number.
 type Chunk = u32;
 
 /// A path and the chunks that its NAR is cut into.
-struct Thing {
+struct Nar {
     record: attic_p2p::record::PathRecord,
     chunks: BTreeSet<Chunk>,
 }
@@ -148,14 +148,14 @@ struct World {
     setting: Setting,
     mutant: Option<Mutant>,
     random: Seed,
-    agenda: Agenda<Happening>,
+    events: EventQueue<WorldEvent>,
     credentials: Credentials,
     members: Vec<Member>,
-    things: Vec<Thing>,
+    nars: Vec<Nar>,
     bucket: Bucket,
-    truth: Truth,
+    oracle: Oracle,
     /// Members on one side of the partition.
-    wall: BTreeSet<Index>,
+    partition: BTreeSet<Index>,
     /// Whether fault injection has ended.
     is_quiet: bool,
     counts: Counts,
@@ -164,19 +164,19 @@ struct World {
 
 /// A scheduled event.
 #[derive(Debug)]
-enum Happening {
+enum WorldEvent {
     /// A member pushes or removes a path.
     Act,
     /// Random pairs of members exchange logs.
     Exchange,
     /// A fault is injected.
-    Trouble,
+    Fault,
     /// A keeper's next step in making paths durable.
-    Write { who: Index, life: u64 },
+    Write { who: Index, incarnation: u64 },
     /// A keeper's next collection step.
-    Collect { who: Index, life: u64 },
+    Collect { who: Index, incarnation: u64 },
     /// An unacknowledged request takes effect.
-    Land(Request),
+    Apply(Request),
     /// A sleeping or crashed member returns.
     Back { who: Index },
     /// The partition heals.
@@ -194,13 +194,13 @@ impl World {
             setting: *setting,
             mutant,
             random: Seed::new(seed),
-            agenda: Agenda::default(),
-            truth: Truth::new(&credentials),
+            events: EventQueue::default(),
+            oracle: Oracle::new(&credentials),
             credentials,
             members,
-            things: Vec::new(),
+            nars: Vec::new(),
             bucket: Bucket::default(),
-            wall: BTreeSet::new(),
+            partition: BTreeSet::new(),
             is_quiet: false,
             counts: Counts::default(),
             trace: blake3::Hasher::new(),
@@ -230,7 +230,7 @@ impl World {
 
     /// Time by the bucket's clock, in seconds since 1970.
     fn server_time(&self) -> u64 {
-        EPOCH + self.agenda.now().as_secs()
+        EPOCH + self.events.now().as_secs()
     }
 
     /// Time by a member's own clock.
@@ -250,58 +250,59 @@ impl World {
     }
 
     /// Runs the fault phase.
-    fn make_trouble(&mut self) {
-        self.agenda.after(ACT_EVERY, Happening::Act);
-        self.agenda.after(TROUBLE_EVERY, Happening::Trouble);
+    fn run_faults(&mut self) {
+        self.events.after(ACT_EVERY, WorldEvent::Act);
+        self.events.after(FAULT_EVERY, WorldEvent::Fault);
         if let Some(every) = self.setting.exchange_every {
-            self.agenda.after(every, Happening::Exchange);
+            self.events.after(every, WorldEvent::Exchange);
         }
-        self.happen_until(self.troubled());
+        self.run_until(self.fault_phase());
     }
 
     /// Length of the fault phase, extended so that it continues after an outage.
-    fn troubled(&self) -> Duration {
-        TROUBLED + self.setting.outage
+    fn fault_phase(&self) -> Duration {
+        FAULT_PHASE + self.setting.outage
     }
 
-    fn happen_until(&mut self, end: Duration) {
-        while self.truth.violations.is_empty()
-            && let Some(happening) = self.agenda.next(end)
+    fn run_until(&mut self, end: Duration) {
+        while self.oracle.violations.is_empty()
+            && let Some(event) = self.events.next(end)
         {
-            let now = self.agenda.now().as_nanos() as u64;
+            let now = self.events.now().as_nanos() as u64;
             self.trace.update(&now.to_le_bytes());
-            self.trace.update(format!("{happening:?}").as_bytes());
-            self.happen(happening);
+            self.trace.update(format!("{event:?}").as_bytes());
+            self.handle(event);
         }
     }
 
-    fn happen(&mut self, happening: Happening) {
-        match happening {
-            Happening::Act | Happening::Trouble if self.is_quiet => {}
-            Happening::Act => {
+    fn handle(&mut self, event: WorldEvent) {
+        match event {
+            WorldEvent::Act | WorldEvent::Fault if self.is_quiet => {}
+            WorldEvent::Act => {
                 self.act();
                 let pause = self.between(ACT_EVERY / 4, ACT_EVERY * 2);
-                self.agenda.after(pause, Happening::Act);
+                self.events.after(pause, WorldEvent::Act);
             }
-            Happening::Exchange => {
+            WorldEvent::Exchange => {
                 self.exchange_some();
                 let quiet = self.is_quiet.then_some(EXCHANGE_EVERY);
                 if let Some(every) = quiet.or(self.setting.exchange_every) {
-                    self.agenda.after(every, Happening::Exchange);
+                    self.events.after(every, WorldEvent::Exchange);
                 }
             }
-            Happening::Trouble => {
-                self.trouble();
-                let pause = self.between(TROUBLE_EVERY / 4, TROUBLE_EVERY * 2);
-                self.agenda.after(pause, Happening::Trouble);
+            WorldEvent::Fault => {
+                self.inject_fault();
+                let pause = self.between(FAULT_EVERY / 4, FAULT_EVERY * 2);
+                self.events.after(pause, WorldEvent::Fault);
             }
-            Happening::Write { who, life } | Happening::Collect { who, life }
-                if self.members[who].state != State::Up || self.members[who].life != life => {}
-            Happening::Write { who, .. } => self.go_on_writing(who),
-            Happening::Collect { who, .. } => self.go_on_collecting(who),
-            Happening::Land(request) => self.land(request),
-            Happening::Back { who } => self.come_back(who),
-            Happening::Heal => self.wall.clear(),
+            WorldEvent::Write { who, incarnation } | WorldEvent::Collect { who, incarnation }
+                if self.members[who].state != State::Up
+                    || self.members[who].incarnation != incarnation => {}
+            WorldEvent::Write { who, .. } => self.continue_writing(who),
+            WorldEvent::Collect { who, .. } => self.continue_collecting(who),
+            WorldEvent::Apply(request) => self.apply(request),
+            WorldEvent::Back { who } => self.come_back(who),
+            WorldEvent::Heal => self.partition.clear(),
         }
     }
 
@@ -316,47 +317,47 @@ impl World {
         }
         let is_removal = self.random.chance(self.setting.removals);
         let is_again = self.random.chance(self.setting.again);
-        if self.things.is_empty() || !(is_removal || is_again) {
-            let thing = self.make_thing();
-            self.push(who, thing);
+        if self.nars.is_empty() || !(is_removal || is_again) {
+            let nar = self.make_nar();
+            self.push(who, nar);
         } else {
-            let thing = self.random.below(self.things.len() as u64) as usize;
+            let nar = self.random.below(self.nars.len() as u64) as usize;
             match is_removal {
-                true => self.remove(who, thing),
-                false => self.push(who, thing),
+                true => self.remove(who, nar),
+                false => self.push(who, nar),
             }
         }
     }
 
     /// Creates a path that may share chunks with other paths.
-    fn make_thing(&mut self) -> ThingIndex {
-        let number = self.things.len();
-        let all = self.truth.chunks;
+    fn make_nar(&mut self) -> NarIndex {
+        let number = self.nars.len();
+        let all = self.oracle.chunks;
         let count = 1 + self.random.below(4);
         let mut chunks = BTreeSet::new();
         for _ in 0..count {
             if all > 0 && self.random.chance(self.setting.shared) {
                 chunks.insert(self.random.below(all.into()) as Chunk);
             } else {
-                chunks.insert(self.truth.chunks);
-                self.truth.chunks += 1;
+                chunks.insert(self.oracle.chunks);
+                self.oracle.chunks += 1;
             }
         }
         let record = self.credentials.path(number, 1 << 20);
-        self.things.push(Thing { record, chunks });
+        self.nars.push(Nar { record, chunks });
         number
     }
 
-    fn push(&mut self, who: Index, thing: ThingIndex) {
+    fn push(&mut self, who: Index, nar: NarIndex) {
         if !self.members[who].pretends {
-            self.members[who].holds.insert(thing);
+            self.members[who].holds.insert(nar);
         }
-        let dot = self.publish(who, Record::Path(self.things[thing].record.clone()));
-        self.truth.things.insert(dot, thing);
+        let dot = self.publish(who, Record::Path(self.nars[nar].record.clone()));
+        self.oracle.nars.insert(dot, nar);
     }
 
-    fn remove(&mut self, who: Index, thing: ThingIndex) {
-        let record = &self.things[thing].record;
+    fn remove(&mut self, who: Index, nar: NarIndex) {
+        let record = &self.nars[nar].record;
         let (cache, hash) = (record.cache, *record.info.path.hash());
         let dots = self.members[who].directory.dots(cache, hash);
         if !dots.is_empty() {
@@ -367,9 +368,9 @@ impl World {
 
     /// A member without write access removes others' paths and publishes forged paths.
     fn lie(&mut self, who: Index) {
-        if !self.things.is_empty() {
-            let thing = self.random.below(self.things.len() as u64) as usize;
-            self.remove(who, thing);
+        if !self.nars.is_empty() {
+            let nar = self.random.below(self.nars.len() as u64) as usize;
+            self.remove(who, nar);
         }
         let number = self.random.below(1000) as usize;
         self.publish(who, Record::Path(self.credentials.forged_path(number)));
@@ -379,7 +380,7 @@ impl World {
     fn publish(&mut self, who: Index, record: Record) -> Dot {
         let clock = self.own_time(who) * 1000;
         let segment = self.members[who].write(clock, &record);
-        let taken = self.truth.directory.take(&segment, &mut self.truth.log);
+        let taken = self.oracle.directory.take(&segment, &mut self.oracle.log);
         taken.expect("all dependencies were published");
         let entry = segment.entries().next().expect("one record");
         entry.dot(segment.head().node)
@@ -409,12 +410,13 @@ impl World {
     /// Replicates the logs of `from` to `to`, if they are connected.
     fn exchange(&mut self, from: Index, to: Index) {
         let are_up = [from, to].map(|who| self.members[who].state) == [State::Up; 2];
-        let is_parted = self.wall.contains(&from) != self.wall.contains(&to);
+        let is_partitioned = self.partition.contains(&from) != self.partition.contains(&to);
         let is_withheld = self.members[from].withholds && !self.is_quiet && to != 0;
-        if from == to || !are_up || is_parted || is_withheld {
+        if from == to || !are_up || is_partitioned || is_withheld {
             return;
         }
-        let segments = self.members[from].beyond(|node| self.members[to].directory.seq(node));
+        let segments =
+            self.members[from].segments_after(|node| self.members[to].directory.seq(node));
         self.members[to].take(&segments);
         // A keeper fetches the paths that it may have to make durable.
         if self.members[to].keeper.is_some() {
@@ -423,22 +425,22 @@ impl World {
         }
     }
 
-    fn trouble(&mut self) {
+    fn inject_fault(&mut self) {
         let who = self.random.below(self.members.len() as u64) as usize;
         let setting = self.setting;
         if setting.partitions && self.random.chance(0.5) {
             let count = self.members.len() as u64;
             let side = 1 + self.random.below(count - 1);
-            self.wall = (0..side)
+            self.partition = (0..side)
                 .map(|_| self.random.below(count) as usize)
                 .collect();
             let span = self.between(Duration::from_secs(10), Duration::from_secs(300));
-            self.agenda.after(span, Happening::Heal);
+            self.events.after(span, WorldEvent::Heal);
         }
         if setting.sleeps && self.members[who].state == State::Up {
             self.members[who].state = State::Asleep;
             let span = self.between(Duration::from_secs(20), 3 * setting.grace + SLEEP_LEAST);
-            self.agenda.after(span, Happening::Back { who });
+            self.events.after(span, WorldEvent::Back { who });
         }
         if setting.crashes > 0.0 && self.members[who].state == State::Up {
             self.crash(who);
@@ -474,19 +476,19 @@ impl World {
         self.counts.crashes += 1;
         let member = &mut self.members[who];
         member.state = State::Down;
-        member.life += 1;
+        member.incarnation += 1;
         if let Some(keeper) = &mut member.keeper {
             keeper.forget();
         }
         let span = self.between(Duration::from_millis(100), Duration::from_secs(60));
-        self.agenda.after(span, Happening::Back { who });
+        self.events.after(span, WorldEvent::Back { who });
     }
 
     fn come_back(&mut self, who: Index) {
         let member = &mut self.members[who];
         if matches!(member.state, State::Asleep | State::Down) {
             member.state = State::Up;
-            member.life += u64::from(member.keeper.is_some());
+            member.incarnation += u64::from(member.keeper.is_some());
             self.start(who);
         }
     }
@@ -495,43 +497,45 @@ impl World {
         if self.members[who].keeper.is_none() {
             return;
         }
-        let life = self.members[who].life;
+        let incarnation = self.members[who].incarnation;
         let soon = self.between(Duration::ZERO, Duration::from_secs(2));
-        self.agenda.after(soon, Happening::Write { who, life });
+        self.events
+            .after(soon, WorldEvent::Write { who, incarnation });
         let later = self.between(Duration::ZERO, COLLECT_EVERY);
-        self.agenda.after(later, Happening::Collect { who, life });
+        self.events
+            .after(later, WorldEvent::Collect { who, incarnation });
     }
 
     /// Stops all faults and lets keepers finish. Dead members are not revoked: collection must
     /// succeed regardless.
     fn settle(&mut self) {
         self.is_quiet = true;
-        self.wall.clear();
+        self.partition.clear();
         for who in 0..self.members.len() {
             self.members[who].skew_seconds = 0;
             self.come_back(who);
         }
         if self.setting.exchange_every.is_none() {
-            self.agenda.after(Duration::ZERO, Happening::Exchange);
+            self.events.after(Duration::ZERO, WorldEvent::Exchange);
         }
         // Long enough for even never-referenced packs to age out.
-        self.happen_until(self.troubled() + SETTLING);
-        if self.truth.violations.is_empty() {
+        self.run_until(self.fault_phase() + SETTLING);
+        if self.oracle.violations.is_empty() {
             self.forget_unreplicated();
-            self.look_for_leaks();
+            self.check_leaks();
         }
     }
 }
 
 const MEMBERS_MAX: usize = 12;
 /// Length of the fault phase, excluding an outage.
-const TROUBLED: Duration = Duration::from_secs(30 * 60);
+const FAULT_PHASE: Duration = Duration::from_secs(30 * 60);
 /// Upper bound on the time to finish all work.
 const SETTLING: Duration = Duration::from_secs(4 * 24 * 60 * 60);
 /// Log exchange interval after the fault phase.
 const EXCHANGE_EVERY: Duration = Duration::from_secs(10 * 60);
 const ACT_EVERY: Duration = Duration::from_secs(15);
-const TROUBLE_EVERY: Duration = Duration::from_secs(45);
+const FAULT_EVERY: Duration = Duration::from_secs(45);
 const SLEEP_LEAST: Duration = Duration::from_secs(120);
 /// Collection interval during the fault phase.
 const COLLECT_EVERY: Duration = Duration::from_secs(40);

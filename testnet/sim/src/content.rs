@@ -12,11 +12,11 @@ use crate::credentials::Credentials;
 use crate::seed::Seed;
 
 /// An index into [`Content`].
-pub(crate) type ThingIndex = usize;
+pub(crate) type NarIndex = usize;
 
 /// A path and its NAR's chunk layout.
 #[derive(Clone, Debug)]
-pub(crate) struct Thing {
+pub(crate) struct Nar {
     pub(crate) path: PathRecord,
     pub(crate) object: Object,
     pub(crate) layout: Arc<Layout>,
@@ -27,9 +27,9 @@ pub(crate) struct Thing {
 /// Every path ever pushed. Only the simulator has this view.
 #[derive(Debug, Default)]
 pub(crate) struct Content {
-    pub(crate) things: Vec<Thing>,
-    by_hash: BTreeMap<StorePathHash, ThingIndex>,
-    by_tag: BTreeMap<NarTag, ThingIndex>,
+    pub(crate) nars: Vec<Nar>,
+    by_hash: BTreeMap<StorePathHash, NarIndex>,
+    by_tag: BTreeMap<NarTag, NarIndex>,
 }
 
 impl Content {
@@ -39,8 +39,8 @@ impl Content {
         credentials: &Credentials,
         random: &mut Seed,
         len: u64,
-    ) -> ThingIndex {
-        let index = self.things.len();
+    ) -> NarIndex {
+        let index = self.nars.len();
         let path = credentials.path(index, len);
         let layout = Layout::new(chunk_lens(random, len)).expect("chunks are not empty");
         let object = Object {
@@ -48,30 +48,30 @@ impl Content {
             manifest: path.manifest,
             cache: Some(path.cache),
         };
-        let thing = Thing {
+        let nar = Nar {
             hash: *path.info.path.hash(),
             tag: NarTag::of(&object.nar),
             path,
             object,
             layout: Arc::new(layout),
         };
-        self.by_hash.insert(thing.hash, index);
-        self.by_tag.insert(thing.tag, index);
-        self.things.push(thing);
+        self.by_hash.insert(nar.hash, index);
+        self.by_tag.insert(nar.tag, index);
+        self.nars.push(nar);
         index
     }
 
-    pub(crate) fn by_hash(&self, hash: &StorePathHash) -> Option<ThingIndex> {
+    pub(crate) fn by_hash(&self, hash: &StorePathHash) -> Option<NarIndex> {
         self.by_hash.get(hash).copied()
     }
 
-    pub(crate) fn by_tag(&self, tag: &NarTag) -> Option<ThingIndex> {
+    pub(crate) fn by_tag(&self, tag: &NarTag) -> Option<NarIndex> {
         self.by_tag.get(tag).copied()
     }
 
-    pub(crate) fn by_object(&self, object: &Object) -> Option<ThingIndex> {
+    pub(crate) fn by_object(&self, object: &Object) -> Option<NarIndex> {
         let index = self.by_tag(&NarTag::of(&object.nar))?;
-        (self.things[index].object == *object).then_some(index)
+        (self.nars[index].object == *object).then_some(index)
     }
 }
 
@@ -89,9 +89,9 @@ fn chunk_lens(random: &mut Seed, len: u64) -> Vec<u32> {
 
 /// The true identity of bytes on the wire or on disk, regardless of their label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Truth {
-    /// A thing and a chunk number.
-    Chunk(ThingIndex, u32),
+pub(crate) enum ChunkIdentity {
+    /// A NAR and a chunk number.
+    Chunk(NarIndex, u32),
     /// Not a valid chunk.
     Junk,
 }

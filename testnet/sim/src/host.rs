@@ -16,16 +16,16 @@ use attic_p2p::signed::Signed;
 use attic_p2p::time::Millis;
 use attic_store::StorePathHash;
 
-use crate::content::ThingIndex;
+use crate::content::NarIndex;
 use crate::credentials::{Credentials, EPOCH};
 use crate::disk::Disk;
-use crate::door::Door;
-use crate::flight::Flight;
+use crate::download::Download;
+use crate::gate::HostGate;
 use crate::gossip::Gossip;
 use crate::index::Index;
 use crate::link::Pipe;
 use crate::message::Envelope;
-use crate::scenario::{Cluster, Manner};
+use crate::scenario::{Behaviour, Cluster};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum State {
@@ -40,11 +40,11 @@ pub(crate) struct Host {
     pub(crate) node: NodeId,
     pub(crate) identity: Identity,
     pub(crate) certificate: Signed<Certificate>,
-    pub(crate) door: Door,
-    pub(crate) manner: Manner,
+    pub(crate) gate: HostGate,
+    pub(crate) behaviour: Behaviour,
     pub(crate) state: State,
     /// Incarnation number. Events scheduled by an earlier incarnation are ignored.
-    pub(crate) life: u64,
+    pub(crate) incarnation: u64,
     pub(crate) clock: Clock,
     /// Present while running or asleep.
     pub(crate) replica: Option<Replica<Disk>>,
@@ -59,21 +59,21 @@ pub(crate) struct Host {
     pub(crate) bans: BTreeMap<Index, Duration>,
     pub(crate) gossip: Gossip,
     /// Requests awaiting the replica's response: the peer and its request id.
-    pub(crate) asked: BTreeMap<u64, (Index, u64)>,
-    pub(crate) next_asked: u64,
+    pub(crate) pending_requests: BTreeMap<u64, (Index, u64)>,
+    pub(crate) next_request_id: u64,
     /// The replica's most recently requested wake-up.
     pub(crate) wake: Option<Duration>,
     pub(crate) was_starting: bool,
     pub(crate) provider: Provider,
     pub(crate) sweeping: bool,
     pub(crate) peers: PeerTable,
-    pub(crate) flights: BTreeMap<ThingIndex, Flight>,
-    /// Things fetched in this incarnation. Request numbers encode an index into this list.
-    pub(crate) slots: Vec<ThingIndex>,
-    /// Peers known to be fetching each thing.
-    pub(crate) fetching: BTreeMap<ThingIndex, BTreeSet<Index>>,
-    /// Things to fetch as soon as their path is known.
-    pub(crate) wants: BTreeSet<ThingIndex>,
+    pub(crate) downloads: BTreeMap<NarIndex, Download>,
+    /// NARs fetched in this incarnation. Request numbers encode an index into this list.
+    pub(crate) slots: Vec<NarIndex>,
+    /// Peers known to be fetching each NAR.
+    pub(crate) fetching: BTreeMap<NarIndex, BTreeSet<Index>>,
+    /// NARs to fetch as soon as their path is known.
+    pub(crate) wants: BTreeSet<NarIndex>,
     /// Paths whose narinfo the host would serve.
     pub(crate) shown: BTreeSet<StorePathHash>,
     pub(crate) up: Pipe,
@@ -87,13 +87,13 @@ pub(crate) struct Host {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Store {
     /// Paths published locally, after a push or a fetch.
-    pub(crate) rows: BTreeSet<ThingIndex>,
+    pub(crate) rows: BTreeSet<NarIndex>,
     /// NARs that are complete.
-    pub(crate) held: BTreeSet<ThingIndex>,
+    pub(crate) held: BTreeSet<NarIndex>,
     /// Pushed locally but not yet known to be in the host's own log.
-    pub(crate) unannounced: BTreeSet<ThingIndex>,
+    pub(crate) unannounced: BTreeSet<NarIndex>,
     /// Chunks stored with wrong contents. Empty on honest nodes.
-    pub(crate) wrong: BTreeSet<(ThingIndex, u32)>,
+    pub(crate) wrong: BTreeSet<(NarIndex, u32)>,
 }
 
 /// Bytes sent, by kind.
@@ -149,19 +149,19 @@ impl Host {
         credentials: &Credentials,
         cluster: &Cluster,
         number: Index,
-        manner: Manner,
+        behaviour: Behaviour,
         log: MemoryLog,
     ) -> Host {
         let identity = credentials.identity(number);
-        let certificate = credentials.certificate(&identity, manner.scopes());
-        let bucket_up = cluster.bucket_up.filter(|_| manner == Manner::Bucket);
+        let certificate = credentials.certificate(&identity, behaviour.scopes());
+        let bucket_up = cluster.bucket_up.filter(|_| behaviour == Behaviour::Bucket);
         Host {
             node: identity.node_id(),
-            door: Door::new(&identity, &credentials.genesis, &certificate),
+            gate: HostGate::new(&identity, &credentials.genesis, &certificate),
             certificate,
-            manner,
+            behaviour,
             state: State::Down,
-            life: 0,
+            incarnation: 0,
             clock: Clock::default(),
             replica: None,
             disk: Some(Disk::new(identity.node_id(), log)),
@@ -171,14 +171,14 @@ impl Host {
             links: BTreeMap::new(),
             bans: BTreeMap::new(),
             gossip: Gossip::default(),
-            asked: BTreeMap::new(),
-            next_asked: 0,
+            pending_requests: BTreeMap::new(),
+            next_request_id: 0,
             wake: None,
             was_starting: true,
             provider: Provider::new(),
             sweeping: false,
             peers: PeerTable::new(),
-            flights: BTreeMap::new(),
+            downloads: BTreeMap::new(),
             slots: Vec::new(),
             fetching: BTreeMap::new(),
             wants: BTreeSet::new(),
@@ -208,10 +208,10 @@ impl Host {
             seed,
         });
         let replica = replica.expect("a simulated log can be read");
-        self.door.take_revocations(replica.directory());
+        self.gate.take_revocations(replica.directory());
         self.replica = Some(replica);
         self.state = State::Running;
-        self.life += 1;
+        self.incarnation += 1;
         self.was_starting = true;
     }
 
@@ -224,12 +224,12 @@ impl Host {
         self.links.clear();
         self.bans.clear();
         self.gossip = Gossip::default();
-        self.asked.clear();
+        self.pending_requests.clear();
         self.wake = None;
         self.provider = Provider::new();
         self.sweeping = false;
         self.peers = PeerTable::new();
-        let interrupted = std::mem::take(&mut self.flights).into_keys();
+        let interrupted = std::mem::take(&mut self.downloads).into_keys();
         self.wants.extend(interrupted);
         self.slots.clear();
         self.fetching.clear();

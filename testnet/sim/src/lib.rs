@@ -8,12 +8,12 @@
 //! real code, with real keys, certificates and signatures. Connections, gossipsub, disks, clocks
 //! and the local store are modelled. Chunks carry only their length and true identity.
 //!
-//! - `agenda` models time, `link` the network, `disk` storage;
+//! - `event_queue` models time, `link` the network, `disk` storage;
 //! - `host` holds a node's driver state; `connect`, `gossip`, `logs`, `exchange`, `sources` and
 //!   `serving` are the drivers;
 //! - `script` executes a scenario, `byzantine` implements misbehaviour, `mutant` lists deliberate
 //!   bugs;
-//! - `oracle` checks invariants; `tally` measures;
+//! - `oracle` checks invariants; `measurements` measures;
 //! - `batch` runs many seeds, `report` formats the results.
 //!
 //! [`collection`] is a second simulator, of keepers that collect garbage in one bucket.
@@ -25,15 +25,15 @@ use attic_p2p::log::{Log, MemoryLog};
 use attic_p2p::record::Record;
 use attic_p2p::segment::{Place, Segment, SegmentId};
 
-use crate::agenda::{Agenda, Trace};
 use crate::content::{Content, Ledger};
 use crate::credentials::{Credentials, EPOCH};
+use crate::event_queue::{EventQueue, Trace};
 use crate::host::Host;
 use crate::index::Index;
 use crate::link::Links;
-use crate::scenario::{Expect, Manner};
+use crate::measurements::{Measurements, Sums};
+use crate::scenario::{Behaviour, Expect};
 use crate::seed::Seed;
-use crate::tally::{Sums, Tally};
 use crate::world::World;
 use crate::world::oracle::Oracle;
 use crate::world::script::Script;
@@ -44,54 +44,54 @@ pub use crate::outcome::{Options, Outcome, Samples};
 pub use crate::scenario::{Scale, Scenario};
 pub use crate::world::oracle::Violation;
 
-mod agenda;
 mod batch;
 pub mod collection;
 mod content;
 pub mod credentials;
 mod disk;
-mod door;
-mod flight;
+mod download;
+mod event_queue;
+mod gate;
 mod gossip;
 mod host;
 mod index;
 mod link;
+mod measurements;
 mod message;
 mod mutant;
 mod outcome;
 pub mod report;
 pub mod scenario;
 pub mod seed;
-mod tally;
 mod world;
 
 /// Runs a scenario.
 pub fn run(scenario: &Scenario, options: &Options) -> Outcome {
-    let mut world = found(scenario, options);
+    let mut world = initial_world(scenario, options);
     world.plan(scenario);
     world.run();
     conclude(scenario, options, world)
 }
 
 /// The initial world: all present hosts have just started and know each other.
-fn found(scenario: &Scenario, options: &Options) -> World {
+fn initial_world(scenario: &Scenario, options: &Options) -> World {
     let count = options.nodes.unwrap_or(scenario.nodes(options.scale));
     let mut random = Seed::new(options.seed ^ SALT);
     let credentials = Credentials::new(options.seed);
     let absent = scenario.cluster.absent.among(count, &mut random);
-    let mut manners = vec![Manner::Honest; count];
-    for (hosts, manner) in &scenario.cluster.manners {
+    let mut behaviours = vec![Behaviour::Honest; count];
+    for (hosts, behaviour) in &scenario.cluster.behaviours {
         for at in hosts.among(count, &mut random) {
-            manners[at] = *manner;
+            behaviours[at] = *behaviour;
         }
     }
-    let log = first_logs(&credentials, count, &absent, &manners);
-    let hosts = manners.iter().enumerate().map(|(at, manner)| {
+    let log = first_logs(&credentials, count, &absent, &behaviours);
+    let hosts = behaviours.iter().enumerate().map(|(at, behaviour)| {
         let log = match absent.contains(&at) {
             true => MemoryLog::default(),
             false => log.clone(),
         };
-        Host::new(&credentials, &scenario.cluster, at, *manner, log)
+        Host::new(&credentials, &scenario.cluster, at, *behaviour, log)
     });
     let hosts: Vec<Host> = hosts.collect();
     let by_node = hosts.iter().enumerate().map(|(at, host)| (host.node, at));
@@ -99,11 +99,11 @@ fn found(scenario: &Scenario, options: &Options) -> World {
     let script = Script {
         scale: options.scale,
         last_act: Duration::ZERO,
-        patience: scenario.expect.settled.at(options.scale).0,
+        settle_timeout: scenario.expect.settled.at(options.scale).0,
         linger: scenario.expect.linger.0,
     };
     let mut world = World {
-        agenda: Agenda::default(),
+        events: EventQueue::default(),
         random,
         links: Links::new(count, scenario.network),
         hosts,
@@ -112,12 +112,12 @@ fn found(scenario: &Scenario, options: &Options) -> World {
         ledger: Ledger::default(),
         script,
         oracle: Oracle::default(),
-        tally: Tally::new(count),
+        measurements: Measurements::new(count),
         trace: Trace::default(),
         mutant: options.mutant,
-        seeking: BTreeSet::new(),
+        dials_pending: BTreeSet::new(),
         next_session: 0,
-        parted_until: Duration::ZERO,
+        reconnecting_until: Duration::ZERO,
         cluster: scenario.cluster.clone(),
         credentials,
     };
@@ -132,13 +132,13 @@ fn first_logs(
     credentials: &Credentials,
     count: usize,
     absent: &[Index],
-    manners: &[Manner],
+    behaviours: &[Behaviour],
 ) -> MemoryLog {
     let mut log = MemoryLog::default();
     let cluster = credentials.genesis.cluster_id();
     for at in (0..count).filter(|at| !absent.contains(at)) {
         let identity = credentials.identity(at);
-        let certificate = credentials.certificate(&identity, manners[at].scopes());
+        let certificate = credentials.certificate(&identity, behaviours[at].scopes());
         let mut records = vec![Record::Member(certificate)];
         if at == 0 {
             records.push(credentials.config());
@@ -161,11 +161,7 @@ fn first_logs(
 fn conclude(scenario: &Scenario, options: &Options, mut world: World) -> Outcome {
     let traffic: Vec<_> = world.hosts.iter().map(|host| host.traffic).collect();
     let links = world.hosts.iter().map(|host| host.links.len()).sum();
-    let lens = world
-        .content
-        .things
-        .iter()
-        .map(|thing| thing.layout.bytes());
+    let lens = world.content.nars.iter().map(|nar| nar.layout.bytes());
     let down = scenario.cluster.down.unwrap_or(scenario.cluster.up);
     let sums = Sums {
         now: world.now(),
@@ -174,10 +170,10 @@ fn conclude(scenario: &Scenario, options: &Options, mut world: World) -> Outcome
         lens: lens.collect(),
         rate: down.0,
     };
-    let figures = world.tally.figures(&sums);
+    let figures = world.measurements.figures(&sums);
     let samples = Samples {
-        completion: world.tally.completions(&sums),
-        visible_ms: thinned(world.tally.visible_millis()),
+        completion: world.measurements.completions(&sums),
+        visible_ms: thinned(world.measurements.visible_millis()),
         sent: traffic
             .iter()
             .map(|traffic| [traffic.gossip, traffic.sync, traffic.bulk])

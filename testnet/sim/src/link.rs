@@ -1,4 +1,4 @@
-//! The network model: latency, rates, loss and partitions (walls).
+//! The network model: latency, rates, loss and partitions.
 //!
 //! A *stream* (requests, frames) is reliable and ordered; packet loss delays it, as in TCP. A
 //! *gossiped* message may be lost, duplicated or reordered.
@@ -15,7 +15,7 @@ use crate::seed::Seed;
 /// Network conditions. Fractions range from 0 to 1.
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub(crate) struct Weather {
+pub(crate) struct NetworkConditions {
     /// One way.
     pub(crate) latency: Span,
     /// Latency variation, as a fraction of the latency.
@@ -28,10 +28,10 @@ pub(crate) struct Weather {
     pub(crate) twice: f64,
 }
 
-impl Default for Weather {
+impl Default for NetworkConditions {
     /// An office LAN.
-    fn default() -> Weather {
-        Weather {
+    fn default() -> NetworkConditions {
+        NetworkConditions {
             latency: Span(Duration::from_micros(200)),
             jitter: 0.5,
             loss: 0.0,
@@ -68,27 +68,27 @@ impl Pipe {
 /// The network between all hosts.
 #[derive(Debug)]
 pub(crate) struct Links {
-    pub(crate) weather: Weather,
+    pub(crate) conditions: NetworkConditions,
     hosts: usize,
     /// Whether traffic is blocked, by sender and receiver.
-    walls: Vec<bool>,
+    blocked: Vec<bool>,
     /// Arrival time of each stream's last small frame, to preserve order.
     last: BTreeMap<(Index, Index), Duration>,
 }
 
 impl Links {
-    pub(crate) fn new(hosts: usize, weather: Weather) -> Links {
+    pub(crate) fn new(hosts: usize, conditions: NetworkConditions) -> Links {
         Links {
-            weather,
+            conditions,
             hosts,
-            walls: vec![false; hosts * hosts],
+            blocked: vec![false; hosts * hosts],
             last: BTreeMap::new(),
         }
     }
 
     /// Whether traffic from `from` can reach `to`.
     pub(crate) fn reaches(&self, from: Index, to: Index) -> bool {
-        !self.walls[from * self.hosts + to]
+        !self.blocked[from * self.hosts + to]
     }
 
     /// Whether two hosts can have a connection.
@@ -96,19 +96,22 @@ impl Links {
         self.reaches(one, other) && self.reaches(other, one)
     }
 
-    pub(crate) fn set_wall(&mut self, from: Index, to: Index, stands: bool) {
-        self.walls[from * self.hosts + to] = stands;
+    pub(crate) fn set_blocked(&mut self, from: Index, to: Index, is_blocked: bool) {
+        self.blocked[from * self.hosts + to] = is_blocked;
     }
 
-    pub(crate) fn tear_down_walls(&mut self) {
-        self.walls.fill(false);
+    pub(crate) fn unblock_all(&mut self) {
+        self.blocked.fill(false);
     }
 
     /// Transit time of a large stream message, excluding queueing.
     pub(crate) fn transit(&self, random: &mut Seed) -> Duration {
         let mut transit = self.latency(random);
         let mut wait = RETRANSMIT;
-        while self.weather.loss > 0.0 && wait < RETRANSMIT_MAX && random.chance(self.weather.loss) {
+        while self.conditions.loss > 0.0
+            && wait < RETRANSMIT_MAX
+            && random.chance(self.conditions.loss)
+        {
             transit += wait;
             wait *= 2;
         }
@@ -130,18 +133,18 @@ impl Links {
 
     /// The delay of each copy of a gossip message; empty if it is lost.
     pub(crate) fn gossip(&self, random: &mut Seed) -> Vec<Duration> {
-        let weather = &self.weather;
+        let conditions = &self.conditions;
         let lost = |random: &mut Seed, share: f64| share > 0.0 && random.chance(share);
-        if lost(random, weather.loss) || lost(random, weather.gossip_loss) {
+        if lost(random, conditions.loss) || lost(random, conditions.gossip_loss) {
             return Vec::new();
         }
-        let copies = 1 + usize::from(lost(random, weather.twice));
+        let copies = 1 + usize::from(lost(random, conditions.twice));
         (0..copies).map(|_| self.latency(random)).collect()
     }
 
     fn latency(&self, random: &mut Seed) -> Duration {
-        let Span(latency) = self.weather.latency;
-        let spread = latency.mul_f64(self.weather.jitter).as_nanos() as u64;
+        let Span(latency) = self.conditions.latency;
+        let spread = latency.mul_f64(self.conditions.jitter).as_nanos() as u64;
         latency + Duration::from_nanos(random.below(spread + 1))
     }
 }
@@ -155,14 +158,14 @@ mod tests {
     use super::*;
 
     fn links(loss: f64) -> Links {
-        let weather = Weather {
+        let conditions = NetworkConditions {
             latency: Span(Duration::from_millis(1)),
             jitter: 0.5,
             loss,
             gossip_loss: 0.0,
             twice: 0.1,
         };
-        Links::new(3, weather)
+        Links::new(3, conditions)
     }
 
     #[test]
@@ -184,10 +187,10 @@ mod tests {
     #[test]
     fn partition_may_be_one_way() {
         let mut links = links(0.0);
-        links.set_wall(0, 1, true);
+        links.set_blocked(0, 1, true);
         assert!(!links.reaches(0, 1) && links.reaches(1, 0));
         assert!(!links.connects(0, 1) && links.connects(0, 2));
-        links.tear_down_walls();
+        links.unblock_all();
         assert!(links.connects(1, 0));
     }
 

@@ -3,7 +3,7 @@
 use attic_p2p::wire::Frame;
 use bytes::Bytes;
 
-use crate::content::{ThingIndex, Truth};
+use crate::content::{ChunkIdentity, NarIndex};
 use crate::gossip::MessageId;
 use crate::index::Index;
 
@@ -38,19 +38,19 @@ pub(crate) enum Message {
         id: u64,
         bytes: Bytes,
     },
-    /// A frame of the bulk stream. Chunk bytes are all zero; `truth` identifies them.
+    /// A frame of the bulk stream. Chunk bytes are all zero; `identity` identifies them.
     Frame {
         frame: Frame,
-        truth: Truth,
+        identity: ChunkIdentity,
     },
     /// The sender started or finished a fetch.
     Fetching {
-        thing: ThingIndex,
+        nar: NarIndex,
         begun: bool,
     },
     /// Asks for a copy to be kept.
     Keep {
-        thing: ThingIndex,
+        nar: NarIndex,
     },
 }
 

@@ -6,10 +6,10 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
+use crate::measurements::percentile;
 use crate::outcome::Outcome;
 use crate::report::plot::{bars, curves};
 use crate::scenario::Scenario;
-use crate::tally::percentile;
 
 mod plot;
 

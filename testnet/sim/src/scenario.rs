@@ -12,7 +12,7 @@ use attic_p2p::membership::scopes::Scopes;
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-use crate::link::Weather;
+use crate::link::NetworkConditions;
 use crate::scenario::units::Hosts;
 
 pub use crate::scenario::units::{Rate, Size, Span};
@@ -95,7 +95,7 @@ pub struct Scenario {
     pub about: String,
     pub(crate) cluster: Cluster,
     #[serde(default)]
-    pub(crate) network: Weather,
+    pub(crate) network: NetworkConditions,
     #[serde(rename = "step")]
     pub(crate) steps: Vec<Step>,
     #[serde(default)]
@@ -112,7 +112,7 @@ pub(crate) struct Cluster {
     pub(crate) absent: Hosts,
     /// Hosts with non-default behaviour.
     #[serde(default)]
-    pub(crate) manners: BTreeMap<Hosts, Manner>,
+    pub(crate) behaviours: BTreeMap<Hosts, Behaviour>,
     /// Bytes per second each host can send; and receive, if `down` is not given.
     #[serde(default = "gigabit")]
     pub(crate) up: Rate,
@@ -132,7 +132,7 @@ pub(crate) struct Cluster {
 /// How a host behaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Manner {
+pub(crate) enum Behaviour {
     Honest,
     /// An honest host that models the bucket: the source for data that no node has.
     Bucket,
@@ -149,15 +149,15 @@ pub(crate) enum Manner {
     Floods,
 }
 
-impl Manner {
+impl Behaviour {
     pub(crate) fn is_honest(self) -> bool {
-        matches!(self, Manner::Honest | Manner::Bucket)
+        matches!(self, Behaviour::Honest | Behaviour::Bucket)
     }
 
     /// Forgers get no write access; with it they would not need to forge.
     pub(crate) fn scopes(self) -> Scopes {
         match self {
-            Manner::Forges | Manner::Floods => Scopes::read_all(),
+            Behaviour::Forges | Behaviour::Floods => Scopes::read_all(),
             _ => Scopes::all(),
         }
     }

@@ -7,17 +7,17 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::provider;
 use attic_p2p::wire::Frame;
 
-use crate::agenda::{Agenda, Note, Trace};
-use crate::content::{Content, Ledger, ThingIndex};
+use crate::content::{Content, Ledger, NarIndex};
 use crate::credentials::Credentials;
+use crate::event_queue::{EventQueue, Note, Trace};
 use crate::host::{Host, State};
 use crate::index::Index;
 use crate::link::Links;
+use crate::measurements::Measurements;
 use crate::message::{Envelope, Message};
 use crate::mutant::Mutant;
 use crate::scenario::Cluster;
 use crate::seed::Seed;
-use crate::tally::Tally;
 use crate::world::oracle::Oracle;
 use crate::world::script::{Act, Script};
 
@@ -32,7 +32,7 @@ pub(crate) mod serving;
 pub(crate) mod sources;
 
 pub(crate) struct World {
-    pub(crate) agenda: Agenda<Happening>,
+    pub(crate) events: EventQueue<WorldEvent>,
     pub(crate) random: Seed,
     pub(crate) credentials: Credentials,
     pub(crate) links: Links,
@@ -42,19 +42,19 @@ pub(crate) struct World {
     pub(crate) ledger: Ledger,
     pub(crate) script: Script,
     pub(crate) oracle: Oracle,
-    pub(crate) tally: Tally,
+    pub(crate) measurements: Measurements,
     pub(crate) trace: Trace,
     pub(crate) mutant: Option<Mutant>,
     /// Pairs that are about to try to connect.
-    pub(crate) seeking: BTreeSet<(Index, Index)>,
+    pub(crate) dials_pending: BTreeSet<(Index, Index)>,
     pub(crate) next_session: u64,
     /// End of the reconnection phase after a partition heals.
-    pub(crate) parted_until: Duration,
+    pub(crate) reconnecting_until: Duration,
     pub(crate) cluster: Cluster,
 }
 
 /// A scheduled event.
-pub(crate) enum Happening {
+pub(crate) enum WorldEvent {
     Act(Act),
     Dial(Index, Index),
     Connected(Index, Index),
@@ -75,21 +75,21 @@ pub(crate) enum Happening {
 
 /// An event within one host.
 pub(crate) enum Timer {
-    Unanswered { to: Index, id: u64 },
+    RequestTimeout { to: Index, id: u64 },
     Replica,
-    Fetch(ThingIndex),
+    Fetch(NarIndex),
     Provider(provider::Event),
     Sweep,
     Retry,
     GossipRound,
-    Replicate(ThingIndex),
-    Mischief,
+    Replicate(NarIndex),
+    Misbehave,
 }
 
 impl World {
     /// Time since the start.
     pub(crate) fn now(&self) -> Duration {
-        self.agenda.now()
+        self.events.now()
     }
 
     /// Whether this mutant is active.
@@ -102,19 +102,19 @@ impl World {
     }
 
     pub(crate) fn note(&mut self, what: Note, numbers: [u64; 3]) {
-        self.trace.note(self.agenda.now(), what, numbers);
+        self.trace.note(self.events.now(), what, numbers);
     }
 
     /// Runs until the cluster has stayed settled, the deadline passes, or an invariant is violated.
     pub(crate) fn run(&mut self) {
-        self.agenda.after(Duration::ZERO, Happening::Inspect);
+        self.events.after(Duration::ZERO, WorldEvent::Inspect);
         while !self.is_over() {
             let end = self.script.deadline();
-            let Some(happening) = self.agenda.next(end) else {
+            let Some(event) = self.events.next(end) else {
                 self.oracle_deadline();
                 return;
             };
-            self.happen(happening);
+            self.handle(event);
         }
         self.oracle_end();
     }
@@ -125,19 +125,19 @@ impl World {
         stayed || !self.oracle.violations.is_empty()
     }
 
-    fn happen(&mut self, happening: Happening) {
-        match happening {
-            Happening::Act(act) => self.act_out(act),
-            Happening::Dial(one, other) => self.dial(one, other),
-            Happening::Connected(one, other) => self.connected(one, other),
-            Happening::Notice { at, other, session } => self.notice(at, other, session),
-            Happening::Left(envelope) => self.left(envelope),
-            Happening::Reached(envelope) => self.reached(envelope),
-            Happening::Arrived(envelope) => self.arrived(*envelope),
-            Happening::Inspect => self.inspect(),
-            Happening::Timer(at, life, timer) => {
+    fn handle(&mut self, event: WorldEvent) {
+        match event {
+            WorldEvent::Act(act) => self.perform(act),
+            WorldEvent::Dial(one, other) => self.dial(one, other),
+            WorldEvent::Connected(one, other) => self.connected(one, other),
+            WorldEvent::Notice { at, other, session } => self.notice(at, other, session),
+            WorldEvent::Left(envelope) => self.left(envelope),
+            WorldEvent::Reached(envelope) => self.reached(envelope),
+            WorldEvent::Arrived(envelope) => self.arrived(*envelope),
+            WorldEvent::Inspect => self.inspect(),
+            WorldEvent::Timer(at, incarnation, timer) => {
                 // A sleeping host rechecks everything on waking.
-                if self.hosts[at].life == life && self.hosts[at].is_running() {
+                if self.hosts[at].incarnation == incarnation && self.hosts[at].is_running() {
                     self.fire(at, timer);
                 }
             }
@@ -145,21 +145,22 @@ impl World {
     }
 
     fn set_timer(&mut self, at: Index, after: Duration, timer: Timer) {
-        let life = self.hosts[at].life;
-        self.agenda.after(after, Happening::Timer(at, life, timer));
+        let incarnation = self.hosts[at].incarnation;
+        self.events
+            .after(after, WorldEvent::Timer(at, incarnation, timer));
     }
 
     fn fire(&mut self, at: Index, timer: Timer) {
         match timer {
-            Timer::Unanswered { to, id } => self.answered(to, at, id, None),
+            Timer::RequestTimeout { to, id } => self.response_arrived(to, at, id, None),
             Timer::Replica => self.replica_wake(at),
-            Timer::Fetch(thing) => self.fetch_wake(at, thing),
+            Timer::Fetch(nar) => self.fetch_wake(at, nar),
             Timer::Provider(event) => self.drive_provider(at, event),
             Timer::Sweep => self.sweep(at),
             Timer::Retry => self.begin_more(at),
             Timer::GossipRound => self.gossip_round(at),
-            Timer::Replicate(thing) => self.replicate(at, thing, self.cluster.copies),
-            Timer::Mischief => self.mischief(at),
+            Timer::Replicate(nar) => self.replicate(at, nar, self.cluster.copies),
+            Timer::Misbehave => self.misbehave(at),
         }
     }
 
@@ -183,10 +184,10 @@ impl World {
         self.oracle_contact(from, "sends to", to);
         if envelope.message.is_large() {
             let at = self.hosts[from].up.pass(now, len);
-            self.agenda.at(at, Happening::Left(envelope));
+            self.events.at(at, WorldEvent::Left(envelope));
         } else if self.links.reaches(from, to) {
             let at = self.links.arrival(now, (from, to), &mut self.random);
-            self.agenda.at(at, Happening::Arrived(envelope));
+            self.events.at(at, WorldEvent::Arrived(envelope));
         }
     }
 
@@ -209,10 +210,10 @@ impl World {
 
     fn left(&mut self, envelope: Box<Envelope>) {
         let Envelope { from, to, .. } = *envelope;
-        let stands = self.hosts[from].links.get(&to) == Some(&envelope.session);
+        let is_open = self.hosts[from].links.get(&to) == Some(&envelope.session);
         if let Message::Frame { frame, .. } = &envelope.message
             && let Frame::Data { bytes, .. } = frame
-            && stands
+            && is_open
             && self.hosts[from].is_running()
         {
             let (peer, bytes) = (self.hosts[to].node, bytes.len() as u64);
@@ -220,7 +221,7 @@ impl World {
         }
         if self.links.reaches(from, to) {
             let transit = self.links.transit(&mut self.random);
-            self.agenda.after(transit, Happening::Reached(envelope));
+            self.events.after(transit, WorldEvent::Reached(envelope));
         }
     }
 
@@ -228,7 +229,7 @@ impl World {
         let len = envelope.message.len();
         let now = self.now();
         let at = self.hosts[envelope.to].down.pass(now, len);
-        self.agenda.at(at, Happening::Arrived(envelope));
+        self.events.at(at, WorldEvent::Arrived(envelope));
     }
 
     fn arrived(&mut self, envelope: Envelope) {
@@ -247,11 +248,11 @@ impl World {
             Message::Gossip { id, bytes } => self.gossip_arrived(from, to, id, bytes),
             Message::IHave(ids) => self.offered(from, to, ids),
             Message::IWant(ids) => self.wanted(from, to, &ids),
-            Message::SyncRequest { id, bytes } => self.asked(from, to, id, bytes),
-            Message::SyncResponse { id, bytes } => self.answered(from, to, id, Some(bytes)),
-            Message::Frame { frame, truth } => self.frame_arrived(from, to, frame, truth),
-            Message::Fetching { thing, begun } => self.peer_fetches(from, to, thing, begun),
-            Message::Keep { thing } => self.asked_to_keep(to, thing),
+            Message::SyncRequest { id, bytes } => self.request_arrived(from, to, id, bytes),
+            Message::SyncResponse { id, bytes } => self.response_arrived(from, to, id, Some(bytes)),
+            Message::Frame { frame, identity } => self.frame_arrived(from, to, frame, identity),
+            Message::Fetching { nar, begun } => self.peer_fetches(from, to, nar, begun),
+            Message::Keep { nar } => self.replication_requested(to, nar),
         }
     }
 }

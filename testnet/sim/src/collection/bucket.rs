@@ -9,7 +9,7 @@ use attic_p2p::journal::{Condemnations, Entry};
 use attic_p2p::membership::time::UnixTime;
 use attic_store::PackId;
 
-use super::{Chunk, Happening, World};
+use super::{Chunk, World, WorldEvent};
 
 #[derive(Clone, Debug)]
 pub(super) enum Object {
@@ -89,36 +89,36 @@ impl Bucket {
 
 impl World {
     /// Sends a request. `None` if no response arrives: it may have taken effect, or may later.
-    pub(super) fn ask(&mut self, request: Request) -> Option<()> {
-        self.answered()?;
+    pub(super) fn send(&mut self, request: Request) -> Option<()> {
+        self.reach_bucket()?;
         if !self.is_quiet && self.random.chance(self.setting.lost) {
             self.counts.lost += 1;
             match self.random.below(3) {
-                0 => self.land(request),
+                0 => self.apply(request),
                 1 => {
                     let late = self.between(Duration::from_millis(1), LATE_MAX);
-                    self.agenda.after(late, Happening::Land(request));
+                    self.events.after(late, WorldEvent::Apply(request));
                 }
                 _ => {}
             }
             return None;
         }
-        self.land(request);
+        self.apply(request);
         Some(())
     }
 
     /// `None` if a request fails, at random or during the outage.
-    pub(super) fn answered(&mut self) -> Option<()> {
-        let is_out = (OUT_AFTER..OUT_AFTER + self.setting.outage).contains(&self.agenda.now());
+    pub(super) fn reach_bucket(&mut self) -> Option<()> {
+        let is_out = (OUT_AFTER..OUT_AFTER + self.setting.outage).contains(&self.events.now());
         (self.is_quiet || !(is_out || self.random.chance(self.setting.refused))).then_some(())
     }
 
-    pub(super) fn land(&mut self, request: Request) {
+    pub(super) fn apply(&mut self, request: Request) {
         let now = self.server_time();
         match request {
             Request::Put(key, object) => {
                 if let Object::Entry(entry) = &object {
-                    self.truth.refer(&entry.references);
+                    self.oracle.refer(&entry.references);
                 }
                 self.bucket.objects.insert(key, (object, now));
             }
@@ -126,7 +126,7 @@ impl World {
                 let gone = self.bucket.objects.remove(&key);
                 if let Some((Object::Pack(_), _)) = gone {
                     self.counts.deleted += 1;
-                    self.look_for_losses("a pack was deleted");
+                    self.check_losses("a pack was deleted");
                 }
             }
         }

@@ -16,13 +16,13 @@ use attic_p2p::segment::Segment;
 use attic_store::PackId;
 
 use crate::collection::bucket::{Object, Request};
-use crate::collection::member::{Keeper, Member, living};
+use crate::collection::member::{Keeper, Member, live_records};
 use crate::collection::setting::Mutant;
 use crate::collection::steps::{Collecting, Drive, Others};
-use crate::collection::{COLLECT_EVERY, Happening, Index, World};
+use crate::collection::{COLLECT_EVERY, Index, World, WorldEvent};
 
 impl World {
-    pub(super) fn go_on_collecting(&mut self, who: Index) {
+    pub(super) fn continue_collecting(&mut self, who: Index) {
         let Some(mut keeper) = self.members[who].keeper.take() else {
             return;
         };
@@ -38,14 +38,15 @@ impl World {
             (true, false) => self.between(Duration::from_secs(1), 2 * COLLECT_EVERY),
             (false, _) => self.request_time(),
         };
-        let life = self.members[who].life;
-        self.agenda.after(pause, Happening::Collect { who, life });
+        let incarnation = self.members[who].incarnation;
+        self.events
+            .after(pause, WorldEvent::Collect { who, incarnation });
         self.may_crash(who);
     }
 
     /// Reads all condemnations.
     fn begin_collecting(&mut self, who: Index) -> Option<Collecting> {
-        self.answered()?;
+        self.reach_bucket()?;
         let member = &self.members[who];
         let keys = self.bucket.keys(CONDEMNATIONS);
         let (mut others, mut own) = (Vec::new(), Collector::resume(0, []));
@@ -71,7 +72,7 @@ impl World {
         keeper: &mut Keeper,
         collecting: Collecting,
     ) -> Option<Collecting> {
-        self.answered()?;
+        self.reach_bucket()?;
         match collecting {
             Collecting::Journals(others, own) => {
                 self.read_journals(who, keeper)?;
@@ -82,14 +83,14 @@ impl World {
                 Some(Collecting::Carry(planned, own))
             }
             Collecting::Carry(drive, own) => {
-                self.enter(who, keeper, Vec::new())?;
+                self.write_entry(who, keeper, Vec::new())?;
                 Some(Collecting::Drive(drive, own))
             }
             Collecting::Drive(drive, collector) => self.drive(who, keeper, drive, collector),
-            Collecting::LookCarry(drive, look, living) => {
-                self.enter(who, keeper, Vec::new())?;
+            Collecting::CarryRecheck(drive, look, live) => {
+                self.write_entry(who, keeper, Vec::new())?;
                 let references = &keeper.known.references;
-                let collector = look.read(references, |dot| self.life(who, &living, dot));
+                let collector = look.read(references, |dot| self.liveness(who, &live, dot));
                 Some(Collecting::Drive(drive, collector))
             }
             Collecting::Rewrite(writing) => {
@@ -135,24 +136,24 @@ impl World {
         known.unfolded.is_empty().then_some(())
     }
 
-    fn life(&self, who: Index, living: &BTreeMap<Dot, bool>, dot: &Dot) -> Liveness {
+    fn liveness(&self, who: Index, live: &BTreeMap<Dot, bool>, dot: &Dot) -> Liveness {
         let member = &self.members[who];
-        let life = match living.get(dot) {
+        let liveness = match live.get(dot) {
             Some(true) => Liveness::Durable,
             Some(false) => Liveness::Live,
             None => {
-                let life = member.directory.liveness(&member.log, *dot);
-                life.expect("memory does not fail")
+                let liveness = member.directory.liveness(&member.log, *dot);
+                liveness.expect("memory does not fail")
             }
         };
-        match life {
+        match liveness {
             Liveness::Unknown if self.is(Mutant::TakesUnknownForDead) => Liveness::Dead,
-            life => life,
+            other => other,
         }
     }
 
     fn plan(&mut self, who: Index, keeper: &mut Keeper, others: &Others) -> Drive {
-        let living = living(&self.members[who].directory);
+        let live = live_records(&self.members[who].directory);
         let listed = self.bucket.listed();
         let input = PlanInput {
             listed: &listed,
@@ -170,7 +171,7 @@ impl World {
                 ..Limits::default()
             },
         };
-        let plan = Plan::new(input, |dot| self.life(who, &living, dot));
+        let plan = Plan::new(input, |dot| self.liveness(who, &live, dot));
         let now = self.own_time(who);
         let grace = self.setting.grace.as_secs();
         let since = |pack| keeper.dead.get(&pack).map_or(now, |since| now.min(*since));
@@ -178,7 +179,7 @@ impl World {
         let mut drive = Drive::default();
         if plan.abort_reasons.is_empty() {
             let is_ripe = |pack: &PackId| now - keeper.dead[pack] >= grace;
-            drive.going.extend(plan.garbage().filter(is_ripe));
+            drive.garbage.extend(plan.garbage().filter(is_ripe));
             let sparse = plan.repack().filter(|(_, why)| *why == Repack::Sparse);
             drive.sparse.extend(sparse.map(|(pack, _)| pack));
         }
@@ -194,28 +195,28 @@ impl World {
     ) -> Option<Collecting> {
         let collector = match collector {
             Collector::Idle(idle) => {
-                if drive.going.is_empty() {
+                if drive.garbage.is_empty() {
                     return self.end_collecting(who, keeper, &drive.sparse);
                 }
-                idle.condemn(std::mem::take(&mut drive.going))
+                idle.condemn(std::mem::take(&mut drive.garbage))
             }
             Collector::Write(write) => {
                 let random = self.random.bits() as u32;
                 let key = write.key(&self.members[who].node, random);
                 let sets = write.condemnations().clone();
-                let asked = std::mem::take(&mut drive.asked);
-                self.counts.saved += asked.difference(&sets.doomed).count() as u64;
+                let rechecked = std::mem::take(&mut drive.rechecked);
+                self.counts.saved += rechecked.difference(&sets.doomed).count() as u64;
                 let object = Object::Condemnations(Arc::new(sets));
-                self.ask(Request::Put(key, object))?;
+                self.send(Request::Put(key, object))?;
                 write.written()
             }
             Collector::ReadJournals(look) => {
                 if !self.is(Mutant::LooksOnlyOnce) {
                     self.read_journals(who, keeper)?;
                 }
-                drive.asked.clone_from(look.condemned());
-                let living = living(&self.members[who].directory);
-                return Some(Collecting::LookCarry(drive, look, living));
+                drive.rechecked.clone_from(look.condemned());
+                let live = live_records(&self.members[who].directory);
+                return Some(Collecting::CarryRecheck(drive, look, live));
             }
             Collector::List(list) if self.is(Mutant::TrustsOtherReferences) => list.listed([]),
             Collector::List(list) => {
@@ -225,16 +226,16 @@ impl World {
                 let sets = self.bucket.condemnations(read.next().1)?;
                 read.read(&sets)
             }
-            Collector::CheckPacks(seek) => {
+            Collector::CheckPacks(schedule_dial) => {
                 let there = match self.is(Mutant::TrustsOtherReferences) {
-                    true => seek.packs().clone(),
-                    false => self.bucket.existing(seek.packs()),
+                    true => schedule_dial.packs().clone(),
+                    false => self.bucket.existing(schedule_dial.packs()),
                 };
-                seek.checked(&there)
+                schedule_dial.checked(&there)
             }
             Collector::Delete(delete) => {
                 for pack in delete.left() {
-                    self.ask(Request::Delete(pack.object_key()))?;
+                    self.send(Request::Delete(pack.object_key()))?;
                 }
                 delete.checked(|pack| self.bucket.pack(pack).is_some())
             }
@@ -252,17 +253,17 @@ impl World {
         let keys = self.bucket.keys(CONDEMNATIONS);
         let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
         for key in outdated(&self.members[who].node, &keys) {
-            self.ask(Request::Delete(key.to_owned()));
+            self.send(Request::Delete(key.to_owned()));
         }
         let dots = keeper.known.references.records_of(sparse);
-        let living = living(&self.members[who].directory);
+        let live = live_records(&self.members[who].directory);
         let items = dots.into_iter().filter_map(|dot| {
-            let life = self.life(who, &living, &dot);
-            let thing = self.thing_of(&dot)?;
-            matches!(life, Liveness::Live | Liveness::Durable).then_some((dot, thing))
+            let liveness = self.liveness(who, &live, &dot);
+            let nar = self.nar_of(&dot)?;
+            matches!(liveness, Liveness::Live | Liveness::Durable).then_some((dot, nar))
         });
         let items: Vec<_> = items
-            .filter(|(_, thing)| self.members[who].holds.contains(thing))
+            .filter(|(_, nar)| self.members[who].holds.contains(nar))
             .collect();
         self.counts.rewritten += items.len() as u64;
         let writing = self.write_batch(keeper, items, sparse)?;

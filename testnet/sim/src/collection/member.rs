@@ -19,7 +19,7 @@ use attic_store::PackId;
 
 use crate::collection::setting::Setting;
 use crate::collection::steps::{Collecting, Writing};
-use crate::collection::{Chunk, ThingIndex};
+use crate::collection::{Chunk, NarIndex};
 use crate::credentials::Credentials;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub(super) struct Member {
     pub(super) certificate: Signed<Certificate>,
     pub(super) state: State,
     /// Incarnation number. Events scheduled by an earlier incarnation are ignored.
-    pub(super) life: u64,
+    pub(super) incarnation: u64,
     pub(super) skew_seconds: i64,
     pub(super) is_liar: bool,
     pub(super) withholds: bool,
@@ -48,7 +48,7 @@ pub(super) struct Member {
     pub(super) log: MemoryLog,
     pub(super) directory: Directory,
     /// Paths whose data the member holds.
-    pub(super) holds: BTreeSet<ThingIndex>,
+    pub(super) holds: BTreeSet<NarIndex>,
     pub(super) keeper: Option<Keeper>,
 }
 
@@ -131,7 +131,7 @@ impl Member {
             certificate: credentials.certificate_as(&identity, scopes, role),
             identity,
             state: State::Up,
-            life: 0,
+            incarnation: 0,
             skew_seconds: 0,
             is_liar,
             withholds: false,
@@ -160,7 +160,7 @@ impl Member {
     }
 
     /// The folded segments of each log after its `last` number, grouped by log.
-    pub(super) fn beyond(&self, last: impl Fn(NodeId) -> u64) -> Vec<Segment> {
+    pub(super) fn segments_after(&self, last: impl Fn(NodeId) -> u64) -> Vec<Segment> {
         let mut segments = Vec::new();
         for node in self.log.nodes() {
             for seq in last(node) + 1..=self.directory.seq(node) {
@@ -188,10 +188,10 @@ pub(super) fn load(credentials: &Credentials, log: &mut MemoryLog) -> Directory 
 }
 
 /// All live records, and whether they are durable.
-pub(super) fn living(directory: &Directory) -> BTreeMap<Dot, bool> {
-    let mut living = BTreeMap::new();
-    directory.each_live_path(|dot, is_durable| _ = living.insert(dot, is_durable));
-    living
+pub(super) fn live_records(directory: &Directory) -> BTreeMap<Dot, bool> {
+    let mut live = BTreeMap::new();
+    directory.each_live_path(|dot, is_durable| _ = live.insert(dot, is_durable));
+    live
 }
 
 /// Logs depend on each other, so a deferred segment may apply in a later round.

@@ -10,8 +10,8 @@ use attic_p2p::log::{Log, MemoryLog};
 use attic_store::PackId;
 use thiserror::Error;
 
-use super::member::{Member, State, living, load};
-use super::{Chunk, ThingIndex, World};
+use super::member::{Member, State, live_records, load};
+use super::{Chunk, NarIndex, World};
 use crate::credentials::Credentials;
 
 /// A violated invariant.
@@ -29,10 +29,10 @@ pub enum Violation {
 }
 
 /// The oracle's global view, which no member has.
-pub(super) struct Truth {
+pub(super) struct Oracle {
     pub(super) directory: Directory,
     pub(super) log: MemoryLog,
-    pub(super) things: BTreeMap<Dot, ThingIndex>,
+    pub(super) nars: BTreeMap<Dot, NarIndex>,
     /// Every reference ever journalled.
     references: BTreeMap<Dot, BTreeSet<Vec<PackId>>>,
     /// Number of chunks created.
@@ -40,12 +40,12 @@ pub(super) struct Truth {
     pub(super) violations: Vec<Violation>,
 }
 
-impl Truth {
-    pub(super) fn new(credentials: &Credentials) -> Truth {
-        Truth {
+impl Oracle {
+    pub(super) fn new(credentials: &Credentials) -> Oracle {
+        Oracle {
             directory: Directory::new(credentials.genesis.clone(), Arc::new(NoKeys)),
             log: MemoryLog::default(),
-            things: BTreeMap::new(),
+            nars: BTreeMap::new(),
             references: BTreeMap::new(),
             chunks: 0,
             violations: Vec::new(),
@@ -67,8 +67,8 @@ impl Truth {
 
 impl World {
     /// The path that a record announces.
-    pub(super) fn thing_of(&self, dot: &Dot) -> Option<ThingIndex> {
-        self.truth.things.get(dot).copied()
+    pub(super) fn nar_of(&self, dot: &Dot) -> Option<NarIndex> {
+        self.oracle.nars.get(dot).copied()
     }
 
     /// Drops the segments of dead members that no survivor received, since no keeper can act on
@@ -78,59 +78,59 @@ impl World {
         let (gone, left): (Vec<_>, Vec<_>) = self.members.iter().partition(is_dead);
         for &Member { node, .. } in gone {
             let seqs = left.iter().map(|other| other.directory.seq(node));
-            let forgotten = self.truth.log.forget_after(node, seqs.max().unwrap_or(0));
+            let forgotten = self.oracle.log.forget_after(node, seqs.max().unwrap_or(0));
             forgotten.expect("memory does not fail");
         }
-        self.truth.directory = load(&self.credentials, &mut self.truth.log);
+        self.oracle.directory = load(&self.credentials, &mut self.oracle.log);
     }
 
     /// Checks that the bucket has all chunks of the durable records.
-    pub(super) fn look_for_losses(&mut self, why: &str) {
-        let durable = living(&self.truth.directory).into_iter();
+    pub(super) fn check_losses(&mut self, why: &str) {
+        let durable = live_records(&self.oracle.directory).into_iter();
         let durable = durable.filter(|(_, is_durable)| *is_durable);
         for (dot, _) in durable {
-            let Some(thing) = self.thing_of(&dot) else {
+            let Some(nar) = self.nar_of(&dot) else {
                 continue;
             };
-            let chunks = &self.things[thing].chunks;
+            let chunks = &self.nars[nar].chunks;
             let is_whole = |packs: &Vec<PackId>| {
                 let there = packs.iter().filter_map(|pack| self.bucket.pack(pack));
                 let there: Vec<_> = there.collect();
                 let has = |chunk: &Chunk| there.iter().any(|pack| pack.contains(chunk));
                 there.len() == packs.len() && chunks.iter().all(has)
             };
-            if !self.truth.references_of(&dot).any(is_whole) {
-                let at = self.agenda.now();
-                let lost = format!("record {dot:?} of path {thing}, when {why} at {at:?}");
-                self.truth.violations.push(Violation::Lost(lost));
+            if !self.oracle.references_of(&dot).any(is_whole) {
+                let at = self.events.now();
+                let lost = format!("record {dot:?} of path {nar}, when {why} at {at:?}");
+                self.oracle.violations.push(Violation::Lost(lost));
                 return;
             }
         }
     }
 
     /// After settling, checks for unreferenced packs and records that should be durable.
-    pub(super) fn look_for_leaks(&mut self) {
-        self.look_for_losses("all was settled");
-        let living = living(&self.truth.directory);
-        let needed: BTreeSet<PackId> = living
+    pub(super) fn check_leaks(&mut self) {
+        self.check_losses("all was settled");
+        let live = live_records(&self.oracle.directory);
+        let needed: BTreeSet<PackId> = live
             .keys()
-            .flat_map(|dot| self.truth.references_of(dot).flatten().copied())
+            .flat_map(|dot| self.oracle.references_of(dot).flatten().copied())
             .collect();
         let leaked = { self.bucket.packs() }.filter(|(pack, ..)| !needed.contains(pack));
         let leaked: Vec<PackId> = leaked.map(|(pack, ..)| pack).collect();
         if !leaked.is_empty() {
             let packs = format!("{} packs, {} among them", leaked.len(), leaked[0]);
-            self.truth.violations.push(Violation::Leaked(packs));
+            self.oracle.violations.push(Violation::Leaked(packs));
         }
-        let at_hand: BTreeSet<ThingIndex> = { self.members.iter() }
+        let available: BTreeSet<NarIndex> = { self.members.iter() }
             .filter(|member| member.state != State::Dead)
             .flat_map(|member| member.holds.iter().copied())
             .collect();
-        for (dot, is_durable) in living {
-            let thing = self.thing_of(&dot);
-            if !is_durable && thing.is_some_and(|thing| at_hand.contains(&thing)) {
-                let record = format!("record {dot:?} of path {thing:?}");
-                self.truth.violations.push(Violation::NotDurable(record));
+        for (dot, is_durable) in live {
+            let nar = self.nar_of(&dot);
+            if !is_durable && nar.is_some_and(|nar| available.contains(&nar)) {
+                let record = format!("record {dot:?} of path {nar:?}");
+                self.oracle.violations.push(Violation::NotDurable(record));
                 return;
             }
         }

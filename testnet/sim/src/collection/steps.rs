@@ -6,21 +6,21 @@ use attic_p2p::collector::{Collector, ReadJournals, Writer};
 use attic_p2p::ids::Dot;
 use attic_store::PackId;
 
-use crate::collection::{Chunk, ThingIndex};
+use crate::collection::{Chunk, NarIndex};
 
 /// State of a batch between two requests.
 pub(super) enum Writing {
     /// Upload the packs.
     Upload(Batch, Vec<(PackId, BTreeSet<Chunk>)>),
     /// Write the journal entry.
-    Enter(Batch),
+    WriteEntry(Batch),
     /// Run the remaining steps of the writer state machine.
     Machine(Writer),
 }
 
 /// Records, and the pack of each chunk that they need.
 pub(super) struct Batch {
-    pub(super) items: Vec<(Dot, ThingIndex)>,
+    pub(super) items: Vec<(Dot, NarIndex)>,
     pub(super) packs: BTreeMap<Chunk, PackId>,
 }
 
@@ -34,7 +34,7 @@ pub(super) enum Collecting {
     Carry(Drive, Collector),
     Drive(Drive, Collector),
     /// Journal the log segments that the recheck of condemned packs is based on.
-    LookCarry(Drive, ReadJournals, BTreeMap<Dot, bool>),
+    CarryRecheck(Drive, ReadJournals, BTreeMap<Dot, bool>),
     /// Rewrite sparse packs.
     Rewrite(Writing),
 }
@@ -45,8 +45,8 @@ pub(super) type Others = Vec<PackId>;
 /// The packs still to condemn, and then to rewrite.
 #[derive(Default)]
 pub(super) struct Drive {
-    pub(super) going: BTreeSet<PackId>,
+    pub(super) garbage: BTreeSet<PackId>,
     pub(super) sparse: BTreeSet<PackId>,
     /// Packs being rechecked, until the result is written.
-    pub(super) asked: BTreeSet<PackId>,
+    pub(super) rechecked: BTreeSet<PackId>,
 }

@@ -14,10 +14,10 @@ use crate::collection::bucket::{CHUNK_LEN, Object, Request};
 use crate::collection::member::Keeper;
 use crate::collection::setting::Mutant;
 use crate::collection::steps::{Batch, Writing};
-use crate::collection::{Chunk, Happening, Index, ThingIndex, World};
+use crate::collection::{Chunk, Index, NarIndex, World, WorldEvent};
 
 impl World {
-    pub(super) fn go_on_writing(&mut self, who: Index) {
+    pub(super) fn continue_writing(&mut self, who: Index) {
         let Some(mut keeper) = self.members[who].keeper.take() else {
             return;
         };
@@ -32,8 +32,9 @@ impl World {
             (true, false) => self.between(Duration::from_secs(1), Duration::from_secs(6)),
             (false, _) => self.request_time(),
         };
-        let life = self.members[who].life;
-        self.agenda.after(pause, Happening::Write { who, life });
+        let incarnation = self.members[who].incarnation;
+        self.events
+            .after(pause, WorldEvent::Write { who, incarnation });
         self.may_crash(who);
     }
 
@@ -54,7 +55,7 @@ impl World {
 
     fn begin_writing(&mut self, who: Index, keeper: &mut Keeper) -> Option<Writing> {
         if !keeper.has_listed {
-            self.answered()?;
+            self.reach_bucket()?;
             let packs = self.bucket.packs();
             keeper.index = packs
                 .flat_map(|(pack, chunks, _)| chunks.iter().map(move |chunk| (*chunk, pack)))
@@ -67,8 +68,8 @@ impl World {
             .not_durable(self.credentials.cache(), None, WAITING_MAX);
         let dots = waiting.into_iter().flat_map(|(_, dots)| dots);
         let items = dots.filter_map(|dot| {
-            let thing = self.thing_of(&dot)?;
-            member.holds.contains(&thing).then_some((dot, thing))
+            let nar = self.nar_of(&dot)?;
+            member.holds.contains(&nar).then_some((dot, nar))
         });
         let items: Vec<_> = items.take(BATCH_MAX).collect();
         self.write_batch(keeper, items, &BTreeSet::new())
@@ -78,15 +79,13 @@ impl World {
     pub(super) fn write_batch(
         &mut self,
         keeper: &Keeper,
-        items: Vec<(Dot, ThingIndex)>,
+        items: Vec<(Dot, NarIndex)>,
         without: &BTreeSet<PackId>,
     ) -> Option<Writing> {
         if items.is_empty() {
             return None;
         }
-        let needed = items
-            .iter()
-            .flat_map(|(_, thing)| &self.things[*thing].chunks);
+        let needed = items.iter().flat_map(|(_, nar)| &self.nars[*nar].chunks);
         let needed: BTreeSet<Chunk> = needed.copied().collect();
         let mut packs = BTreeMap::new();
         let mut new = Vec::new();
@@ -115,10 +114,10 @@ impl World {
         match writing {
             Writing::Upload(batch, mut left) => {
                 let Some((pack, chunks)) = left.pop() else {
-                    return Some(Writing::Enter(batch));
+                    return Some(Writing::WriteEntry(batch));
                 };
                 let object = Object::Pack(Arc::new(chunks.clone()));
-                if self.ask(Request::Put(pack.object_key(), object)).is_none() {
+                if self.send(Request::Put(pack.object_key(), object)).is_none() {
                     keeper.has_listed = false;
                     return None;
                 }
@@ -126,12 +125,12 @@ impl World {
                 keeper.index.extend(known);
                 Some(Writing::Upload(batch, left))
             }
-            Writing::Enter(batch) => {
+            Writing::WriteEntry(batch) => {
                 let references = self.references(&batch);
-                self.enter(who, keeper, references.clone())?;
+                self.write_entry(who, keeper, references.clone())?;
                 if self.is(Mutant::TrustsItsIndex) {
                     let dots = references.iter().map(|reference| reference.dot);
-                    self.call_durable(who, dots.collect());
+                    self.declare_durable(who, dots.collect());
                     return None;
                 }
                 match Writer::new(references) {
@@ -147,9 +146,9 @@ impl World {
     }
 
     fn references(&self, batch: &Batch) -> Vec<Reference> {
-        let of = |(dot, thing): &(Dot, ThingIndex)| {
+        let of = |(dot, nar): &(Dot, NarIndex)| {
             let mut packs = BTreeMap::new();
-            for chunk in &self.things[*thing].chunks {
+            for chunk in &self.nars[*nar].chunks {
                 *packs.entry(batch.packs[chunk]).or_insert(0) += CHUNK_LEN;
             }
             let packs = packs.into_iter().collect();
@@ -160,7 +159,7 @@ impl World {
 
     /// Writes a journal entry with the log segments added since the previous entry. `None` unless
     /// it was acknowledged.
-    pub(super) fn enter(
+    pub(super) fn write_entry(
         &mut self,
         who: Index,
         keeper: &mut Keeper,
@@ -168,11 +167,14 @@ impl World {
     ) -> Option<()> {
         let member = &self.members[who];
         let node = member.node;
-        let beyond = member.beyond(|node| keeper.carried.get(&node).copied().unwrap_or(0));
-        if beyond.is_empty() && references.is_empty() {
+        let segments_after =
+            member.segments_after(|node| keeper.carried.get(&node).copied().unwrap_or(0));
+        if segments_after.is_empty() && references.is_empty() {
             return Some(());
         }
-        let segments = beyond.iter().map(|segment| segment.bytes().to_vec());
+        let segments = segments_after
+            .iter()
+            .map(|segment| segment.bytes().to_vec());
         let entry = Entry {
             cluster: self.credentials.genesis.cluster_id(),
             keeper: node,
@@ -182,15 +184,15 @@ impl World {
         let random = self.random.bits() as u32;
         let key = entry_key(&node, keeper.entries, random);
         keeper.entries += 1;
-        self.ask(Request::Put(key, Object::Entry(Arc::new(entry))))?;
-        for head in beyond.iter().map(|segment| segment.head()) {
+        self.send(Request::Put(key, Object::Entry(Arc::new(entry))))?;
+        for head in segments_after.iter().map(|segment| segment.head()) {
             keeper.carried.insert(head.node, head.seq);
         }
         Some(())
     }
 
     fn step_machine(&mut self, who: Index, keeper: &mut Keeper, machine: Writer) -> Option<Writer> {
-        self.answered()?;
+        self.reach_bucket()?;
         match machine {
             Writer::WriteReferences(refer) => Some(refer.written()),
             Writer::List(list) => {
@@ -201,26 +203,26 @@ impl World {
                 let sets = self.bucket.condemnations(read.next().1)?;
                 Some(read.read(&sets))
             }
-            Writer::CheckPacks(seek) => {
-                let there = self.bucket.existing(seek.packs());
-                Some(seek.checked(&there))
+            Writer::CheckPacks(schedule_dial) => {
+                let there = self.bucket.existing(schedule_dial.packs());
+                Some(schedule_dial.checked(&there))
             }
             Writer::Done(done) => {
                 let unreliable = &done.unreliable;
                 keeper.index.retain(|_, pack| !unreliable.contains(pack));
-                self.call_durable(who, done.durable);
+                self.declare_durable(who, done.durable);
                 None
             }
         }
     }
 
-    fn call_durable(&mut self, who: Index, dots: Vec<Dot>) {
+    fn declare_durable(&mut self, who: Index, dots: Vec<Dot>) {
         if dots.is_empty() {
             return;
         }
         self.counts.durable += dots.len() as u64;
         self.publish(who, Record::Durable(dots));
-        self.look_for_losses("records were called durable");
+        self.check_losses("records were called durable");
     }
 }
 

@@ -3,7 +3,7 @@
 use serde::de::Error;
 use serde::{Deserialize, Deserializer};
 
-use crate::link::Weather;
+use crate::link::NetworkConditions;
 use crate::scenario::Scaled;
 use crate::scenario::units::{Hosts, Size, Span};
 
@@ -91,7 +91,7 @@ pub(crate) enum Verb {
         span: Scaled<Span>,
     },
     /// Changes the network conditions.
-    Network(Weather),
+    Network(NetworkConditions),
     /// Restarts measurement from this point.
     Measure {},
 }

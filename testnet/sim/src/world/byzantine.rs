@@ -10,52 +10,49 @@ use attic_p2p::segment::{Place, Segment, SegmentId};
 use attic_p2p::wire::{Frame, Object};
 use bytes::Bytes;
 
-use crate::content::Truth;
+use crate::content::ChunkIdentity;
 use crate::index::Index;
 use crate::message::Message;
-use crate::scenario::Manner;
+use crate::scenario::Behaviour;
 use crate::world::gossip::message_id;
 use crate::world::{Timer, World};
 
 impl World {
     /// Performs the host's misbehaviour and schedules the next.
-    pub(crate) fn mischief(&mut self, at: Index) {
-        let again = match self.hosts[at].manner {
-            Manner::Honest | Manner::Bucket => return,
-            Manner::Lies | Manner::Boasts => {
+    pub(crate) fn misbehave(&mut self, at: Index) {
+        let again = match self.hosts[at].behaviour {
+            Behaviour::Honest | Behaviour::Bucket => return,
+            Behaviour::Lies | Behaviour::Boasts => {
                 self.claim_everything(at);
                 Duration::from_secs(1)
             }
-            Manner::Forges => {
+            Behaviour::Forges => {
                 self.forge(at);
                 Duration::from_millis(100)
             }
-            Manner::Equivocates => match self.equivocate(at) {
+            Behaviour::Equivocates => match self.equivocate(at) {
                 true => return,
                 false => Duration::from_secs(1),
             },
-            Manner::Floods => {
+            Behaviour::Floods => {
                 self.flood(at);
                 Duration::from_millis(100)
             }
         };
-        self.set_timer(at, again, Timer::Mischief);
+        self.set_timer(at, again, Timer::Misbehave);
     }
 
     /// Announces that the host holds every NAR. A liar also has (wrong) bytes to send.
     fn claim_everything(&mut self, at: Index) {
         let claimed = self.hosts[at].directory().map(|directory| {
             let announced = directory.held_by(self.hosts[at].node);
-            let all = self.content.things.iter().map(|thing| thing.tag);
+            let all = self.content.nars.iter().map(|nar| nar.tag);
             all.filter(|tag| announced.binary_search(tag).is_err())
                 .collect()
         });
         let claimed: Vec<NarTag> = claimed.unwrap_or_default();
-        if self.hosts[at].manner == Manner::Lies {
-            self.hosts[at]
-                .store
-                .held
-                .extend(0..self.content.things.len());
+        if self.hosts[at].behaviour == Behaviour::Lies {
+            self.hosts[at].store.held.extend(0..self.content.nars.len());
         }
         if !claimed.is_empty() {
             let records = claimed.chunks(512).map(|tags| Record::Hold(tags.to_vec()));
@@ -169,7 +166,12 @@ impl World {
                     cache: Some(self.credentials.cache()),
                 };
                 let req = self.random.bits() as u32;
-                self.send_frame(at, to, Frame::HaveQuery { req, object }, Truth::Junk);
+                self.send_frame(
+                    at,
+                    to,
+                    Frame::HaveQuery { req, object },
+                    ChunkIdentity::Junk,
+                );
                 let bytes = attic_p2p::reconcile::SyncRequest::Tips { buckets: u64::MAX }.encode();
                 self.send(at, to, Message::SyncRequest { id: 1 << 41, bytes });
             }
@@ -203,11 +205,11 @@ impl World {
 
     /// The records of a random pushed path.
     fn some_dots(&mut self, at: Index) -> Vec<Dot> {
-        if self.content.things.is_empty() {
+        if self.content.nars.is_empty() {
             return Vec::new();
         }
-        let thing = self.random.below(self.content.things.len() as u64) as usize;
-        let (cache, hash) = (self.credentials.cache(), self.content.things[thing].hash);
+        let nar = self.random.below(self.content.nars.len() as u64) as usize;
+        let (cache, hash) = (self.credentials.cache(), self.content.nars[nar].hash);
         let directory = self.hosts[at].directory();
         directory.map_or(Vec::new(), |directory| directory.dots(cache, hash))
     }

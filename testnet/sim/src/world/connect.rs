@@ -5,69 +5,70 @@ use std::time::Duration;
 use attic_p2p::dialer::BACKOFF_LOST_MAX;
 use attic_p2p::replica::Event;
 
-use crate::agenda::Note;
+use crate::event_queue::Note;
 use crate::host::State;
 use crate::index::Index;
 use crate::mutant::Mutant;
-use crate::world::{Happening, World};
+use crate::world::{World, WorldEvent};
 
 impl World {
     /// Schedules dials from `at` to all other hosts.
-    pub(crate) fn seek_all(&mut self, at: Index) {
+    pub(crate) fn schedule_dials(&mut self, at: Index) {
         for other in 0..self.hosts.len() {
             if other != at {
-                self.seek(at, other, RECONNECT_MAX);
+                self.schedule_dial(at, other, RECONNECT_MAX);
             }
         }
     }
 
     /// Reconnects after a partition heals: dialers notice on their next attempt, and one success
     /// makes them dial all peers.
-    pub(crate) fn find_each_other(&mut self) {
+    pub(crate) fn reconnect_all(&mut self) {
         let spread = BACKOFF_LOST_MAX * 3 / 2;
-        self.parted_until = self.now() + spread;
+        self.reconnecting_until = self.now() + spread;
         for at in 0..self.hosts.len() {
             for other in 0..at {
-                self.seek(at, other, spread);
+                self.schedule_dial(at, other, spread);
             }
         }
     }
 
     /// Moves the pending dials of `at` forward.
-    fn hasten(&mut self, at: Index) {
+    fn advance_dials(&mut self, at: Index) {
         for other in (0..self.hosts.len()).filter(|other| *other != at) {
             let (one, other) = (at.min(other), at.max(other));
-            if self.seeking.contains(&(one, other)) && !self.are_linked(one, other) {
-                let after = Duration::from_nanos(self.random.below(HASTE.as_nanos() as u64 + 1));
-                self.agenda.after(after, Happening::Dial(one, other));
+            if self.dials_pending.contains(&(one, other)) && !self.are_linked(one, other) {
+                let after =
+                    Duration::from_nanos(self.random.below(REDIAL_MAX.as_nanos() as u64 + 1));
+                self.events.after(after, WorldEvent::Dial(one, other));
             }
         }
     }
 
     /// Schedules a dial within `spread`, unless one is pending.
-    pub(crate) fn seek(&mut self, one: Index, other: Index, spread: Duration) {
+    pub(crate) fn schedule_dial(&mut self, one: Index, other: Index, spread: Duration) {
         let (one, other) = (one.min(other), one.max(other));
         let alive = |at: Index| matches!(self.hosts[at].state, State::Running | State::Asleep);
-        if alive(one) && alive(other) && self.seeking.insert((one, other)) {
+        if alive(one) && alive(other) && self.dials_pending.insert((one, other)) {
             let after = Duration::from_nanos(self.random.below(spread.as_nanos() as u64 + 1));
-            self.agenda.after(after, Happening::Dial(one, other));
+            self.events.after(after, WorldEvent::Dial(one, other));
         }
     }
 
     pub(crate) fn dial(&mut self, one: Index, other: Index) {
-        self.seeking.remove(&(one, other));
+        self.dials_pending.remove(&(one, other));
         // If they cannot connect, a start, wake-up or heal schedules a new dial.
         if !self.can_connect(one, other) || self.are_linked(one, other) {
             return;
         }
         let refused = || (!self.admits(one, other)).then(|| self.now() + REFUSED_PAUSE);
         if let Some(again) = self.banned_until(one, other).or_else(refused) {
-            self.seeking.insert((one, other));
-            return self.agenda.at(again, Happening::Dial(one, other));
+            self.dials_pending.insert((one, other));
+            return self.events.at(again, WorldEvent::Dial(one, other));
         }
         let handshake = 3 * self.links.transit(&mut self.random);
-        self.agenda
-            .after(handshake, Happening::Connected(one, other));
+        self.events
+            .after(handshake, WorldEvent::Connected(one, other));
     }
 
     fn can_connect(&self, one: Index, other: Index) -> bool {
@@ -91,14 +92,14 @@ impl World {
     fn admits(&self, one: Index, other: Index) -> bool {
         let (dialer, listener) = (&self.hosts[one], &self.hosts[other]);
         for host in [dialer, listener] {
-            host.door.set_now(host.clock.wall(self.now()));
+            host.gate.set_now(host.clock.wall(self.now()));
         }
-        dialer.door.open(&listener.door) || self.is(Mutant::AdmitsAnybody)
+        dialer.gate.admits(&listener.gate) || self.is(Mutant::AdmitsAnybody)
     }
 
     pub(crate) fn connected(&mut self, one: Index, other: Index) {
         if !self.can_connect(one, other) {
-            return self.seek(one, other, RECONNECT_MAX);
+            return self.schedule_dial(one, other, RECONNECT_MAX);
         }
         if self.are_linked(one, other) {
             return;
@@ -106,22 +107,22 @@ impl World {
         // Drop any stale half of an old connection.
         self.drop_link(one, other);
         self.drop_link(other, one);
-        self.seeking.remove(&(one, other));
+        self.dials_pending.remove(&(one, other));
         self.next_session += 1;
         let session = self.next_session;
         self.note(Note::Connected, [one as u64, other as u64, session]);
         for (at, to) in [(one, other), (other, one)] {
             self.hosts[at].links.insert(to, session);
         }
-        if self.now() < self.parted_until {
-            self.hasten(one);
-            self.hasten(other);
+        if self.now() < self.reconnecting_until {
+            self.advance_dials(one);
+            self.advance_dials(other);
         }
         self.mesh_gained(one, other);
         for (at, to) in [(one, other), (other, one)] {
             let node = self.hosts[to].node;
             self.drive_replica(at, Event::PeerUp(node));
-            self.meet_again(at, to);
+            self.resume_downloads(at, to);
         }
     }
 
@@ -138,12 +139,12 @@ impl World {
         if self.hosts[other].links.get(&at) == Some(&session) {
             self.close(at, other, session, false);
         }
-        self.seek(at, other, RECONNECT_MAX);
+        self.schedule_dial(at, other, RECONNECT_MAX);
     }
 
     /// Schedules the peers of `at` to notice its loss: quickly if its OS closes the connections,
     /// otherwise after a ping timeout.
-    pub(crate) fn fall_away(&mut self, at: Index, silently: bool) {
+    pub(crate) fn disconnect_peers(&mut self, at: Index, silently: bool) {
         for other in 0..self.hosts.len() {
             if let Some(session) = self.hosts[other].links.get(&at).copied() {
                 self.close(at, other, session, silently);
@@ -154,13 +155,13 @@ impl World {
     fn close(&mut self, at: Index, other: Index, session: u64, silently: bool) {
         let after = match silently || !self.links.reaches(at, other) {
             true => self.ping_timeout(),
-            false => self.links.weather.latency.0,
+            false => self.links.conditions.latency.0,
         };
         self.plan_notice(other, at, session, after);
     }
 
     /// Schedules ping timeouts at both ends of connections cut by a new partition.
-    pub(crate) fn notice_walls(&mut self) {
+    pub(crate) fn notice_partition(&mut self) {
         for at in 0..self.hosts.len() {
             for (other, session) in self.hosts[at].links.clone() {
                 if !self.links.connects(at, other) {
@@ -172,16 +173,16 @@ impl World {
     }
 
     pub(crate) fn plan_notice(&mut self, at: Index, other: Index, session: u64, after: Duration) {
-        let notice = Happening::Notice { at, other, session };
-        self.agenda.after(after, notice);
+        let notice = WorldEvent::Notice { at, other, session };
+        self.events.after(after, notice);
     }
 
     /// Handles a ping timeout or close: drops the connection if the peer is still unreachable.
     pub(crate) fn notice(&mut self, at: Index, other: Index, session: u64) {
         let host = &self.hosts[at];
-        let stands = host.links.get(&other) == Some(&session);
+        let is_open = host.links.get(&other) == Some(&session);
         let answers = self.can_connect(at, other) && self.are_linked(at, other);
-        if stands && host.is_running() && !answers {
+        if is_open && host.is_running() && !answers {
             self.drop_link(at, other);
         }
     }
@@ -194,13 +195,13 @@ impl World {
     pub(crate) fn ban(&mut self, at: Index, other: Index, time: Duration) {
         let until = self.now() + time;
         self.hosts[at].bans.insert(other, until);
-        self.tally.bans += 1;
+        self.measurements.bans += 1;
         self.drop_link(at, other);
     }
 }
 
 /// Maximum delay before dialing all peers once a lost peer is back.
-const HASTE: Duration = Duration::from_millis(250);
+const REDIAL_MAX: Duration = Duration::from_millis(250);
 /// Maximum delay before dialing a newly discovered or just lost peer.
 const RECONNECT_MAX: Duration = Duration::from_secs(2);
 /// Redial delay after a refusal.

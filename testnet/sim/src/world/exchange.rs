@@ -10,49 +10,49 @@ use attic_p2p::record::Record;
 use attic_p2p::replica::Event as ReplicaEvent;
 use attic_p2p::wire::{Frame, Priority};
 
-use crate::agenda::Note;
-use crate::content::{Thing, ThingIndex, Truth};
-use crate::flight::Flight;
+use crate::content::{ChunkIdentity, Nar, NarIndex};
+use crate::download::Download;
+use crate::event_queue::Note;
 use crate::index::Index;
 use crate::message::Message;
 use crate::mutant::Mutant;
-use crate::scenario::Manner;
+use crate::scenario::Behaviour;
 use crate::world::{Timer, World};
 
 impl World {
     /// A client wants a path. It is fetched as soon as the host knows of it.
-    pub(crate) fn want(&mut self, at: Index, thing: ThingIndex) {
+    pub(crate) fn want(&mut self, at: Index, nar: NarIndex) {
         let now = self.now();
         let host = &mut self.hosts[at];
-        if host.store.held.contains(&thing) {
-            self.tally.has(now, at, thing);
-        } else if !host.flights.contains_key(&thing) {
-            host.wants.insert(thing);
-            self.may_begin(at, thing);
+        if host.store.held.contains(&nar) {
+            self.measurements.has(now, at, nar);
+        } else if !host.downloads.contains_key(&nar) {
+            host.wants.insert(nar);
+            self.may_begin(at, nar);
         }
     }
 
     /// Begins a download that is wanted, if its path is known and there is room for it.
-    pub(crate) fn may_begin(&mut self, at: Index, thing: ThingIndex) {
+    pub(crate) fn may_begin(&mut self, at: Index, nar: NarIndex) {
         let host = &self.hosts[at];
-        let hash = self.content.things[thing].hash;
-        let has_job = host.flights.len() < self.cluster.jobs;
+        let hash = self.content.nars[nar].hash;
+        let has_job = host.downloads.len() < self.cluster.jobs;
         let room = has_job && !host.disk_is_full() && host.is_running();
-        if room && host.wants.contains(&thing) && host.shown.contains(&hash) {
-            self.hosts[at].wants.remove(&thing);
-            self.begin(at, thing, Priority::Client);
+        if room && host.wants.contains(&nar) && host.shown.contains(&hash) {
+            self.hosts[at].wants.remove(&nar);
+            self.begin(at, nar, Priority::Client);
         }
     }
 
     pub(crate) fn begin_more(&mut self, at: Index) {
-        for thing in self.hosts[at].wants.clone() {
-            self.may_begin(at, thing);
+        for nar in self.hosts[at].wants.clone() {
+            self.may_begin(at, nar);
         }
     }
 
-    pub(crate) fn begin(&mut self, at: Index, thing: ThingIndex, priority: Priority) {
+    pub(crate) fn begin(&mut self, at: Index, nar: NarIndex, priority: Priority) {
         let seed = self.random.bits();
-        let (now, about) = (self.now(), &self.content.things[thing]);
+        let (now, about) = (self.now(), &self.content.nars[nar]);
         let host = &mut self.hosts[at];
         let options = FetchOptions {
             me: host.node,
@@ -62,8 +62,8 @@ impl World {
             seed,
         };
         let slot = host.slots.len() as u32;
-        host.slots.push(thing);
-        let flight = Flight {
+        host.slots.push(nar);
+        let download = Download {
             fetch: Fetch::new(host.clock.monotonic(now), options),
             chunks: vec![false; about.layout.chunks() as usize],
             slot,
@@ -74,18 +74,18 @@ impl World {
             reader_wait: Duration::ZERO,
             watched: BTreeSet::new(),
         };
-        host.flights.insert(thing, flight);
-        self.announce(at, thing, true);
-        self.find_sources(at, thing);
-        self.drive_fetch(at, thing, fetch::Event::Tick);
+        host.downloads.insert(nar, download);
+        self.announce(at, nar, true);
+        self.find_sources(at, nar);
+        self.drive_fetch(at, nar, fetch::Event::Tick);
         self.sweep_soon(at);
     }
 
     /// Clears the transfer state of a lost connection.
     pub(crate) fn lost_peer(&mut self, at: Index, other: Index) {
         let (node, peer) = (self.hosts[other].node, self.hosts[other].node);
-        for thing in self.hosts[at].flights.keys().copied().collect::<Vec<_>>() {
-            self.drive_fetch(at, thing, fetch::Event::Gone { node });
+        for nar in self.hosts[at].downloads.keys().copied().collect::<Vec<_>>() {
+            self.drive_fetch(at, nar, fetch::Event::Gone { node });
         }
         self.hosts[at].fetching.retain(|_, who| {
             who.remove(&other);
@@ -94,7 +94,13 @@ impl World {
         self.drive_provider(at, provider::Event::Gone { peer });
     }
 
-    pub(crate) fn frame_arrived(&mut self, from: Index, at: Index, frame: Frame, truth: Truth) {
+    pub(crate) fn frame_arrived(
+        &mut self,
+        from: Index,
+        at: Index,
+        frame: Frame,
+        identity: ChunkIdentity,
+    ) {
         let node = self.hosts[from].node;
         match frame {
             Frame::HaveQuery { .. } | Frame::Get { .. } | Frame::Cancel { .. } => {
@@ -105,21 +111,21 @@ impl World {
                 self.drive_provider(at, provider::Event::Frame { peer: node, frame });
             }
             Frame::Have { req, have } => {
-                let tier = match self.hosts[from].manner {
-                    Manner::Bucket => Tier::Origin,
+                let tier = match self.hosts[from].behaviour {
+                    Behaviour::Bucket => Tier::Origin,
                     _ => Tier::Lan,
                 };
-                self.drive_flight(at, req, fetch::Event::Source { node, tier, have });
+                self.drive_download(at, req, fetch::Event::Source { node, tier, have });
             }
             Frame::HaveDelta { req, segments } => {
-                self.drive_flight(at, req, fetch::Event::Gained { node, segments });
+                self.drive_download(at, req, fetch::Event::Gained { node, segments });
             }
             Frame::Data {
                 req, chunk, bytes, ..
             } => {
                 let bytes = bytes.len() as u32;
-                self.send_frame(at, from, Frame::Credit { bytes }, Truth::Junk);
-                self.chunk_arrived(at, from, (req, chunk), truth);
+                self.send_frame(at, from, Frame::Credit { bytes }, ChunkIdentity::Junk);
+                self.chunk_arrived(at, from, (req, chunk), identity);
             }
             Frame::Busy { req, retry } => {
                 let event = fetch::Event::Busy {
@@ -127,7 +133,7 @@ impl World {
                     request: request(req),
                     retry,
                 };
-                self.drive_flight(at, req, event);
+                self.drive_download(at, req, event);
             }
             Frame::NotFound { req, chunk } => {
                 let event = fetch::Event::NotFound {
@@ -135,11 +141,11 @@ impl World {
                     request: request(req),
                     chunk,
                 };
-                self.drive_flight(at, req, event);
+                self.drive_download(at, req, event);
             }
             Frame::Error { req, .. } => {
                 let request = request(req);
-                self.drive_flight(at, req, fetch::Event::Error { node, request });
+                self.drive_download(at, req, fetch::Event::Error { node, request });
             }
             // The simulator announces fetches to all connected peers instead.
             Frame::Others { .. }
@@ -151,27 +157,33 @@ impl World {
     }
 
     /// Verifies a received chunk before using it.
-    fn chunk_arrived(&mut self, at: Index, from: Index, (req, chunk): (u32, u32), truth: Truth) {
+    fn chunk_arrived(
+        &mut self,
+        at: Index,
+        from: Index,
+        (req, chunk): (u32, u32),
+        identity: ChunkIdentity,
+    ) {
         let (node, request) = (self.hosts[from].node, request(req));
-        let Some(thing) = self.hosts[at].slots.get(slot(req)).copied() else {
+        let Some(nar) = self.hosts[at].slots.get(slot(req)).copied() else {
             return;
         };
-        let right = truth == Truth::Chunk(thing, chunk);
+        let right = identity == ChunkIdentity::Chunk(nar, chunk);
         if !right && !self.is(Mutant::AcceptsWrongBytes) {
-            return self.drive_fetch(at, thing, fetch::Event::Bad { node });
+            return self.drive_fetch(at, nar, fetch::Event::Bad { node });
         }
         let now = self.now();
         let host = &mut self.hosts[at];
-        let Some(flight) = host.flights.get_mut(&thing) else {
+        let Some(download) = host.downloads.get_mut(&nar) else {
             return;
         };
-        let Some(place) = flight.chunks.get_mut(chunk as usize) else {
+        let Some(place) = download.chunks.get_mut(chunk as usize) else {
             return;
         };
         *place = true;
         if !right {
-            host.store.wrong.insert((thing, chunk));
-            let what = format!("takes other bytes for chunk {chunk} of thing {thing}");
+            host.store.wrong.insert((nar, chunk));
+            let what = format!("takes other bytes for chunk {chunk} of NAR {nar}");
             self.violated("verified", Some(at), what);
         }
         self.note(Note::Chunk, [at as u64, from as u64, chunk.into()]);
@@ -180,62 +192,62 @@ impl World {
             request,
             chunk,
         };
-        self.drive_fetch(at, thing, event);
-        self.read_on(now, at, thing, chunk);
+        self.drive_fetch(at, nar, event);
+        self.read_on(now, at, nar, chunk);
     }
 
     /// Lets the client read, if it waited for this chunk.
-    fn read_on(&mut self, now: Duration, at: Index, thing: ThingIndex, chunk: u32) {
-        let Some(flight) = self.hosts[at].flights.get_mut(&thing) else {
+    fn read_on(&mut self, now: Duration, at: Index, nar: NarIndex, chunk: u32) {
+        let Some(download) = self.hosts[at].downloads.get_mut(&nar) else {
             return;
         };
-        if flight.reader != chunk {
+        if download.reader != chunk {
             return;
         }
-        while flight.chunks.get(flight.reader as usize) == Some(&true) {
-            flight.reader += 1;
+        while download.chunks.get(download.reader as usize) == Some(&true) {
+            download.reader += 1;
         }
-        let waited = now - flight.reader_since;
-        flight.reader_wait = flight.reader_wait.max(waited);
-        flight.reader_since = now;
-        let chunk = flight.reader;
-        self.drive_fetch(at, thing, fetch::Event::Reader { chunk });
+        let waited = now - download.reader_since;
+        download.reader_wait = download.reader_wait.max(waited);
+        download.reader_since = now;
+        let chunk = download.reader;
+        self.drive_fetch(at, nar, fetch::Event::Reader { chunk });
     }
 
-    fn drive_flight(&mut self, at: Index, req: u32, event: fetch::Event) {
-        if let Some(thing) = self.hosts[at].slots.get(slot(req)).copied() {
-            self.drive_fetch(at, thing, event);
+    fn drive_download(&mut self, at: Index, req: u32, event: fetch::Event) {
+        if let Some(nar) = self.hosts[at].slots.get(slot(req)).copied() {
+            self.drive_fetch(at, nar, event);
         }
     }
 
     /// Passes an event to a download and performs the resulting actions.
-    pub(crate) fn drive_fetch(&mut self, at: Index, thing: ThingIndex, event: fetch::Event) {
+    pub(crate) fn drive_fetch(&mut self, at: Index, nar: NarIndex, event: fetch::Event) {
         let now = self.now();
         let host = &mut self.hosts[at];
-        let Some(flight) = host.flights.get_mut(&thing) else {
+        let Some(download) = host.downloads.get_mut(&nar) else {
             return;
         };
         let local = host.clock.monotonic(now);
-        let actions = flight.fetch.handle(local, event, &mut host.peers);
-        let wake = flight.fetch.next_wake();
+        let actions = download.fetch.handle(local, event, &mut host.peers);
+        let wake = download.fetch.next_wake();
         let wake = wake.map(|wake| now + wake.saturating_sub(local));
         if let Some(wake) = wake
-            && !flight.wake.is_some_and(|set| (now..=wake).contains(&set))
+            && !download.wake.is_some_and(|set| (now..=wake).contains(&set))
         {
-            flight.wake = Some(wake);
-            self.set_timer(at, wake - now, Timer::Fetch(thing));
+            download.wake = Some(wake);
+            self.set_timer(at, wake - now, Timer::Fetch(nar));
         }
         for action in actions {
-            self.do_fetch(at, thing, action);
+            self.do_fetch(at, nar, action);
         }
     }
 
-    fn do_fetch(&mut self, at: Index, thing: ThingIndex, action: fetch::Action) {
-        let Some(flight) = self.hosts[at].flights.get(&thing) else {
+    fn do_fetch(&mut self, at: Index, nar: NarIndex, action: fetch::Action) {
+        let Some(download) = self.hosts[at].downloads.get(&nar) else {
             return;
         };
-        let (slot, priority) = (flight.slot, flight.priority);
-        let object = self.content.things[thing].object;
+        let (slot, priority) = (download.slot, download.priority);
+        let object = self.content.nars[nar].object;
         match action {
             fetch::Action::Request {
                 node,
@@ -266,74 +278,80 @@ impl World {
                 let segments = vec![segment];
                 self.drive_provider(at, provider::Event::Gained { object, segments });
             }
-            fetch::Action::FindSources => self.find_sources(at, thing),
-            fetch::Action::Done => self.land(at, thing, true),
-            fetch::Action::Failed(_) => self.land(at, thing, false),
+            fetch::Action::FindSources => self.find_sources(at, nar),
+            fetch::Action::Done => self.finish_download(at, nar, true),
+            fetch::Action::Failed(_) => self.finish_download(at, nar, false),
         }
     }
 
     /// Finishes a download.
-    fn land(&mut self, at: Index, thing: ThingIndex, complete: bool) {
+    fn finish_download(&mut self, at: Index, nar: NarIndex, complete: bool) {
         let now = self.now();
-        let Some(flight) = self.hosts[at].flights.remove(&thing) else {
+        let Some(download) = self.hosts[at].downloads.remove(&nar) else {
             return;
         };
-        self.note(Note::Done, [at as u64, thing as u64, complete.into()]);
-        self.tally.landed(&flight, complete);
-        let req = number(flight.slot, HAVE);
-        for other in flight.watched {
-            self.send_frame(at, other, Frame::Cancel { req }, Truth::Junk);
+        self.note(Note::Done, [at as u64, nar as u64, complete.into()]);
+        self.measurements.download_ended(&download, complete);
+        let req = number(download.slot, HAVE);
+        for other in download.watched {
+            self.send_frame(at, other, Frame::Cancel { req }, ChunkIdentity::Junk);
         }
-        self.announce(at, thing, false);
+        self.announce(at, nar, false);
         if complete {
-            self.tally.has(now, at, thing);
-            let Thing { hash, tag, .. } = self.content.things[thing];
-            self.hosts[at].store.held.insert(thing);
+            self.measurements.has(now, at, nar);
+            let Nar { hash, tag, .. } = self.content.nars[nar];
+            self.hosts[at].store.held.insert(nar);
             if self.hosts[at].shown.contains(&hash) {
-                self.hosts[at].store.rows.insert(thing);
+                self.hosts[at].store.rows.insert(nar);
             }
             let hold = Record::Hold(vec![tag]);
             self.drive_replica(at, ReplicaEvent::Local(vec![hold]));
-        } else if flight.priority == Priority::Client {
-            self.hosts[at].wants.insert(thing);
+        } else if download.priority == Priority::Client {
+            self.hosts[at].wants.insert(nar);
             self.set_timer(at, RETRY_AFTER, Timer::Retry);
         }
         self.begin_more(at);
     }
 
     /// Aborts all downloads because the disk is full.
-    pub(crate) fn abandon_flights(&mut self, at: Index) {
-        for thing in self.hosts[at].flights.keys().copied().collect::<Vec<_>>() {
+    pub(crate) fn abandon_downloads(&mut self, at: Index) {
+        for nar in self.hosts[at].downloads.keys().copied().collect::<Vec<_>>() {
             let host = &mut self.hosts[at];
-            let Some(flight) = host.flights.get_mut(&thing) else {
+            let Some(download) = host.downloads.get_mut(&nar) else {
                 continue;
             };
-            let actions = flight.fetch.stop(&mut host.peers);
+            let actions = download.fetch.stop(&mut host.peers);
             for action in actions {
-                self.do_fetch(at, thing, action);
+                self.do_fetch(at, nar, action);
             }
-            self.land(at, thing, false);
+            self.finish_download(at, nar, false);
         }
     }
 
-    pub(crate) fn fetch_wake(&mut self, at: Index, thing: ThingIndex) {
+    pub(crate) fn fetch_wake(&mut self, at: Index, nar: NarIndex) {
         let now = self.now();
-        if let Some(flight) = self.hosts[at].flights.get_mut(&thing)
-            && flight.wake == Some(now)
+        if let Some(download) = self.hosts[at].downloads.get_mut(&nar)
+            && download.wake == Some(now)
         {
-            flight.wake = None;
-            self.drive_fetch(at, thing, fetch::Event::Tick);
+            download.wake = None;
+            self.drive_fetch(at, nar, fetch::Event::Tick);
         }
     }
 
     fn send_frame_to(&mut self, at: Index, node: NodeId, frame: Frame) {
         if let Some(to) = self.index(node) {
-            self.send_frame(at, to, frame, Truth::Junk);
+            self.send_frame(at, to, frame, ChunkIdentity::Junk);
         }
     }
 
-    pub(crate) fn send_frame(&mut self, at: Index, to: Index, frame: Frame, truth: Truth) {
-        self.send(at, to, Message::Frame { frame, truth });
+    pub(crate) fn send_frame(
+        &mut self,
+        at: Index,
+        to: Index,
+        frame: Frame,
+        identity: ChunkIdentity,
+    ) {
+        self.send(at, to, Message::Frame { frame, identity });
     }
 }
 

@@ -9,7 +9,7 @@ use crate::gossip::MessageId;
 use crate::index::Index;
 use crate::message::Message;
 use crate::mutant::Mutant;
-use crate::world::{Happening, Timer, World};
+use crate::world::{Timer, World, WorldEvent};
 
 impl World {
     pub(crate) fn publish(&mut self, at: Index, bytes: Bytes) {
@@ -25,10 +25,10 @@ impl World {
         let gossip = &mut self.hosts[at].gossip;
         let is_silenced = (gossip.rejected.get(&from)).is_some_and(|count| *count >= REJECTED_MAX);
         if is_silenced || !gossip.is_new(now, id, forgets) {
-            self.tally.duplicates += u64::from(!is_silenced);
+            self.measurements.duplicates += u64::from(!is_silenced);
             return;
         }
-        self.tally.gossiped += 1;
+        self.measurements.gossiped += 1;
         let node = self.hosts[from].node;
         let event = Event::Gossip {
             from: node,
@@ -116,7 +116,7 @@ impl World {
         }
         for after in self.links.gossip(&mut self.random) {
             let copy = envelope.clone();
-            self.agenda.after(after, Happening::Arrived(copy));
+            self.events.after(after, WorldEvent::Arrived(copy));
         }
     }
 

@@ -12,8 +12,8 @@ use attic_p2p::segment::Segment;
 use attic_store::StorePathHash;
 use bytes::Bytes;
 
-use crate::agenda::Note;
-use crate::content::{Thing, ThingIndex};
+use crate::content::{Nar, NarIndex};
+use crate::event_queue::Note;
 use crate::index::Index;
 use crate::message::Message;
 use crate::mutant::Mutant;
@@ -44,10 +44,10 @@ impl World {
     fn act(&mut self, at: Index, action: Action) {
         match action {
             Action::Publish(bytes) => self.written(at, bytes),
-            Action::Request { to, id, bytes } => self.ask(at, to, id, bytes),
+            Action::Request { to, id, bytes } => self.send_request(at, to, id, bytes),
             Action::Respond { id, bytes } => {
-                if let Some((asker, id)) = self.hosts[at].asked.remove(&id) {
-                    self.send(at, asker, Message::SyncResponse { id, bytes });
+                if let Some((requester, id)) = self.hosts[at].pending_requests.remove(&id) {
+                    self.send(at, requester, Message::SyncResponse { id, bytes });
                 }
             }
             Action::Changed(changes) => self.changed(at, &changes),
@@ -71,14 +71,14 @@ impl World {
     fn written(&mut self, at: Index, bytes: Bytes) {
         self.note(Note::Written, [at as u64, bytes.len() as u64, 0]);
         if let Ok(segment) = Segment::decode(bytes.clone()) {
-            self.enter(at, &segment);
+            self.record_in_ledger(at, &segment);
         }
         self.publish(at, bytes);
     }
 
     /// Adds an honest node's records to the ledger.
-    pub(crate) fn enter(&mut self, at: Index, segment: &Segment) {
-        if !self.hosts[at].manner.is_honest() {
+    pub(crate) fn record_in_ledger(&mut self, at: Index, segment: &Segment) {
+        if !self.hosts[at].behaviour.is_honest() {
             return;
         }
         let author = segment.head().node;
@@ -88,8 +88,8 @@ impl World {
                 Record::Path(path) => {
                     let hash = *path.info.path.hash();
                     self.ledger.announced.entry(hash).or_default().push(dot);
-                    if let Some(thing) = self.content.by_hash(&hash) {
-                        self.hosts[at].store.unannounced.remove(&thing);
+                    if let Some(nar) = self.content.by_hash(&hash) {
+                        self.hosts[at].store.unannounced.remove(&nar);
                     }
                 }
                 Record::Del(del) => {
@@ -102,29 +102,35 @@ impl World {
         }
     }
 
-    fn ask(&mut self, at: Index, to: NodeId, id: u64, bytes: Bytes) {
+    fn send_request(&mut self, at: Index, to: NodeId, id: u64, bytes: Bytes) {
         if !self.is(Mutant::NeverCompares)
             && let Some(to) = self.index(to)
             && self.hosts[at].links.contains_key(&to)
         {
             self.send(at, to, Message::SyncRequest { id, bytes });
-            self.set_timer(at, REQUEST_DEADLINE, Timer::Unanswered { to, id });
+            self.set_timer(at, REQUEST_DEADLINE, Timer::RequestTimeout { to, id });
         }
     }
 
-    pub(crate) fn asked(&mut self, from: Index, at: Index, their_id: u64, bytes: Bytes) {
+    pub(crate) fn request_arrived(&mut self, from: Index, at: Index, their_id: u64, bytes: Bytes) {
         let host = &mut self.hosts[at];
-        host.next_asked += 1;
-        let id = host.next_asked;
-        if host.asked.len() >= ASKED_MAX {
-            host.asked.pop_first();
+        host.next_request_id += 1;
+        let id = host.next_request_id;
+        if host.pending_requests.len() >= REQUESTS_PENDING_MAX {
+            host.pending_requests.pop_first();
         }
-        host.asked.insert(id, (from, their_id));
+        host.pending_requests.insert(id, (from, their_id));
         let from = self.hosts[from].node;
         self.drive_replica(at, Event::Request { from, id, bytes });
     }
 
-    pub(crate) fn answered(&mut self, from: Index, at: Index, id: u64, bytes: Option<Bytes>) {
+    pub(crate) fn response_arrived(
+        &mut self,
+        from: Index,
+        at: Index,
+        id: u64,
+        bytes: Option<Bytes>,
+    ) {
         let from = self.hosts[from].node;
         self.drive_replica(at, Event::Response { from, id, bytes });
     }
@@ -143,7 +149,7 @@ impl World {
         let mut members = false;
         for change in changes {
             match change {
-                Change::Path { hash, .. } => self.look_again(at, *hash),
+                Change::Path { hash, .. } => self.refresh_path(at, *hash),
                 Change::Holders(tag) => self.holders_changed(at, *tag),
                 Change::Member(_) => members = true,
                 Change::Cache(_) | Change::Everything => everything = true,
@@ -154,7 +160,7 @@ impl World {
             self.members_changed(at);
         }
         if everything {
-            self.look_at_everything(at);
+            self.refresh_paths(at);
         }
     }
 
@@ -162,19 +168,19 @@ impl World {
     fn members_changed(&mut self, at: Index) {
         let host = &self.hosts[at];
         if let Some(directory) = host.directory() {
-            host.door.take_revocations(directory);
+            host.gate.take_revocations(directory);
         }
         if self.is(Mutant::AdmitsAnybody) {
             return;
         }
         let linked = host.links.keys().copied();
-        let out = linked.filter(|other| host.door.is_revoked(self.hosts[*other].node));
+        let out = linked.filter(|other| host.gate.is_revoked(self.hosts[*other].node));
         for other in out.collect::<Vec<_>>() {
             self.ban(at, other, REVOKED_FOR);
         }
     }
 
-    pub(crate) fn look_at_everything(&mut self, at: Index) {
+    pub(crate) fn refresh_paths(&mut self, at: Index) {
         let cache = self.credentials.cache();
         let Some(directory) = self.hosts[at].directory() else {
             return;
@@ -182,21 +188,21 @@ impl World {
         let mut hashes = self.hosts[at].shown.clone();
         hashes.extend(directory.paths(cache, None, usize::MAX));
         let rows = self.hosts[at].store.rows.iter();
-        hashes.extend(rows.map(|thing| self.content.things[*thing].hash));
+        hashes.extend(rows.map(|nar| self.content.nars[*nar].hash));
         for hash in hashes {
-            self.look_again(at, hash);
+            self.refresh_path(at, hash);
         }
     }
 
     /// Recomputes whether the host serves a path.
-    pub(crate) fn look_again(&mut self, at: Index, hash: StorePathHash) {
-        let thing = self.content.by_hash(&hash);
+    pub(crate) fn refresh_path(&mut self, at: Index, hash: StorePathHash) {
+        let nar = self.content.by_hash(&hash);
         let announced = self.has_valid_record(at, hash);
-        if !announced && let Some(thing) = thing {
-            self.prune(at, thing);
+        if !announced && let Some(nar) = nar {
+            self.prune(at, nar);
         }
         let host = &mut self.hosts[at];
-        let row = thing.is_some_and(|thing| host.store.rows.contains(&thing));
+        let row = nar.is_some_and(|nar| host.store.rows.contains(&nar));
         let shows = announced || row;
         let changed = match shows {
             true => host.shown.insert(hash),
@@ -204,15 +210,15 @@ impl World {
         };
         if changed {
             let note = if shows { Note::Shown } else { Note::Hidden };
-            self.note(note, [at as u64, thing.unwrap_or(usize::MAX) as u64, 0]);
-            if let Some(thing) = thing {
-                self.tally.shown(self.agenda.now(), at, thing, shows);
+            self.note(note, [at as u64, nar.unwrap_or(usize::MAX) as u64, 0]);
+            if let Some(nar) = nar {
+                self.measurements.shown(self.events.now(), at, nar, shows);
             }
         }
         if shows {
             self.oracle_shown(at, hash);
-            if let Some(thing) = thing {
-                self.may_begin(at, thing);
+            if let Some(nar) = nar {
+                self.may_begin(at, nar);
             }
         }
     }
@@ -231,16 +237,16 @@ impl World {
     }
 
     /// Removes a local row once the path has no records left.
-    fn prune(&mut self, at: Index, thing: ThingIndex) {
-        if self.is(Mutant::ForgetsRemovals) && self.hosts[at].life > 1 {
+    fn prune(&mut self, at: Index, nar: NarIndex) {
+        if self.is(Mutant::ForgetsRemovals) && self.hosts[at].incarnation > 1 {
             return;
         }
-        let hash = self.content.things[thing].hash;
+        let hash = self.content.nars[nar].hash;
         let cache = self.credentials.cache();
         let host = &mut self.hosts[at];
         let dots = host.directory().map(|view| view.dots(cache, hash));
-        if dots.unwrap_or_default().is_empty() && !host.store.unannounced.contains(&thing) {
-            host.store.rows.remove(&thing);
+        if dots.unwrap_or_default().is_empty() && !host.store.unannounced.contains(&nar) {
+            host.store.rows.remove(&nar);
         }
     }
 
@@ -250,14 +256,14 @@ impl World {
             return;
         };
         let me = self.hosts[at].node;
-        let (store, things) = (&self.hosts[at].store, &self.content.things);
+        let (store, nars) = (&self.hosts[at].store, &self.content.nars);
         let announced = BTreeSet::from_iter(directory.held_by(me));
-        let held: BTreeSet<NarTag> = store.held.iter().map(|thing| things[*thing].tag).collect();
-        let paths = store.unannounced.iter().map(|thing| &things[*thing].path);
+        let held: BTreeSet<NarTag> = store.held.iter().map(|nar| nars[*nar].tag).collect();
+        let paths = store.unannounced.iter().map(|nar| &nars[*nar].path);
         let mut records: Vec<Record> = paths.cloned().map(Record::Path).collect();
         let new = Vec::from_iter(&held - &announced);
         records.extend(new.chunks(TAGS_MAX).map(Vec::from).map(Record::Hold));
-        if self.hosts[at].manner.is_honest() {
+        if self.hosts[at].behaviour.is_honest() {
             let gone = Vec::from_iter(&announced - &held);
             records.extend(gone.chunks(TAGS_MAX).map(Vec::from).map(Record::Release));
         }
@@ -270,22 +276,22 @@ impl World {
     }
 
     /// A path is pushed at a host: it is published there at once, and announced.
-    pub(crate) fn push(&mut self, at: Index, thing: ThingIndex) {
+    pub(crate) fn push(&mut self, at: Index, nar: NarIndex) {
         let store = &mut self.hosts[at].store;
-        store.held.insert(thing);
-        store.rows.insert(thing);
-        store.unannounced.insert(thing);
-        let Thing { hash, tag, .. } = self.content.things[thing];
-        self.tally.pushed(self.now(), thing);
-        self.look_again(at, hash);
-        let path = self.content.things[thing].path.clone();
+        store.held.insert(nar);
+        store.rows.insert(nar);
+        store.unannounced.insert(nar);
+        let Nar { hash, tag, .. } = self.content.nars[nar];
+        self.measurements.pushed(self.now(), nar);
+        self.refresh_path(at, hash);
+        let path = self.content.nars[nar].path.clone();
         let records = vec![Record::Path(path), Record::Hold(vec![tag])];
         self.drive_replica(at, Event::Local(records));
     }
 
     /// Removes all records of a path that the host knows.
-    pub(crate) fn remove(&mut self, at: Index, thing: ThingIndex) {
-        let hash = self.content.things[thing].hash;
+    pub(crate) fn remove(&mut self, at: Index, nar: NarIndex) {
+        let hash = self.content.nars[nar].hash;
         let Some(directory) = self.hosts[at].directory() else {
             return;
         };
@@ -294,10 +300,10 @@ impl World {
             return;
         }
         let now = self.now();
-        self.tally.removed(now, thing);
+        self.measurements.removed(now, nar);
         let store = &mut self.hosts[at].store;
-        store.rows.remove(&thing);
-        store.unannounced.remove(&thing);
+        store.rows.remove(&nar);
+        store.unannounced.remove(&nar);
         let reason = DelReason::Removed;
         let del = Record::Del(Del { dots, reason });
         self.drive_replica(at, Event::Local(vec![del]));
@@ -329,6 +335,6 @@ const REVOKED_FOR: Duration = Duration::from_secs(3600);
 /// Matches the node's control protocol.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
 /// Limit on peer requests awaiting the replica, which answers each immediately.
-pub(crate) const ASKED_MAX: usize = 64;
+pub(crate) const REQUESTS_PENDING_MAX: usize = 64;
 /// Tags in one record.
 const TAGS_MAX: usize = 1024;

@@ -23,14 +23,14 @@ use attic_p2p::replica::Backlog;
 use attic_store::StorePathHash;
 use serde::Serialize;
 
-use crate::content::ThingIndex;
+use crate::content::NarIndex;
 use crate::gossip::SEEN_FOR;
 use crate::host::Host;
 use crate::index::Index;
 use crate::mutant::Mutant;
-use crate::world::logs::ASKED_MAX;
+use crate::world::logs::REQUESTS_PENDING_MAX;
 use crate::world::sources::FETCHING_MAX;
-use crate::world::{Happening, World};
+use crate::world::{World, WorldEvent};
 
 mod settled;
 
@@ -73,7 +73,7 @@ impl World {
     }
 
     pub(crate) fn is_honest(&self, at: Index) -> bool {
-        self.hosts[at].manner.is_honest() && !self.oracle.revoked.contains_key(&at)
+        self.hosts[at].behaviour.is_honest() && !self.oracle.revoked.contains_key(&at)
     }
 
     /// A host's logs never become shorter.
@@ -100,18 +100,18 @@ impl World {
 
     /// A host serves only authentic paths that it does not know to be removed.
     pub(crate) fn oracle_shown(&mut self, at: Index, hash: StorePathHash) {
-        if !self.hosts[at].manner.is_honest() {
+        if !self.hosts[at].behaviour.is_honest() {
             return;
         }
-        let Some(thing) = self.content.by_hash(&hash) else {
+        let Some(nar) = self.content.by_hash(&hash) else {
             return self.violated(
                 "signed",
                 Some(at),
                 format!("shows {hash}, which nobody pushed"),
             );
         };
-        if self.is_gone_for(at, thing) {
-            let what = format!("shows thing {thing}, which it knows removed");
+        if self.is_gone_for(at, nar) {
+            let what = format!("shows NAR {nar}, which it knows removed");
             self.violated("monotonic", Some(at), what);
         }
         let Some(replica) = &self.hosts[at].replica else {
@@ -121,23 +121,23 @@ impl World {
             .directory()
             .path(replica.log(), self.credentials.cache(), hash);
         if let Ok(Some((_, path))) = found
-            && path != self.content.things[thing].path
+            && path != self.content.nars[nar].path
         {
-            let what = format!("shows thing {thing} with another content than was pushed");
+            let what = format!("shows NAR {nar} with another content than was pushed");
             self.violated("signed", Some(at), what);
         }
     }
 
-    /// Whether all records of a thing that a host knows are removed by records that it knows.
-    pub(crate) fn is_gone_for(&self, at: Index, thing: ThingIndex) -> bool {
+    /// Whether all records of a NAR that a host knows are removed by records that it knows.
+    pub(crate) fn is_gone_for(&self, at: Index, nar: NarIndex) -> bool {
         let host = &self.hosts[at];
         let Some(directory) = host.directory() else {
             return false;
         };
-        if host.store.unannounced.contains(&thing) {
+        if host.store.unannounced.contains(&nar) {
             return false;
         }
-        let hash = self.content.things[thing].hash;
+        let hash = self.content.nars[nar].hash;
         let announced = self.ledger.announced.get(&hash).into_iter().flatten();
         let mut newest = BTreeMap::<NodeId, Dot>::new();
         for dot in announced.filter(|dot| counts(directory, dot)) {
@@ -154,7 +154,7 @@ impl World {
     /// Nothing is sent to or accepted from a peer known to be revoked.
     pub(crate) fn oracle_contact(&mut self, at: Index, verb: &str, peer: Index) {
         let host = &self.hosts[at];
-        if host.manner.is_honest() && host.door.is_revoked(self.hosts[peer].node) {
+        if host.behaviour.is_honest() && host.gate.is_revoked(self.hosts[peer].node) {
             self.violated("revoked", Some(at), format!("{verb} revoked host {peer}"));
         }
     }
@@ -178,7 +178,7 @@ impl World {
         for at in 0..self.hosts.len() {
             if self.hosts[at].replica.is_some() {
                 self.inspect_bounds(at);
-                self.inspect_standing(at);
+                self.inspect_membership(at);
             }
         }
         let now = self.now();
@@ -191,10 +191,10 @@ impl World {
         }
         let ends = now >= self.script.last_act;
         if ends {
-            self.look_whether_settled();
+            self.check_settled();
         }
         let next = if ends { LOOK_EVERY } else { INSPECT_EVERY };
-        self.agenda.after(next, Happening::Inspect);
+        self.events.after(next, WorldEvent::Inspect);
     }
 
     fn inspect_bounds(&mut self, at: Index) {
@@ -208,7 +208,7 @@ impl World {
             ("slots", stats.slots, SLOTS_MAX),
             ("requests", stats.requests, SLOTS_MAX * REQUESTS_MAX),
             ("peers", host.peers.summaries(now).count(), PEERS_MAX),
-            ("asked", host.asked.len(), ASKED_MAX),
+            ("asked", host.pending_requests.len(), REQUESTS_PENDING_MAX),
             ("fetching", host.fetching.len(), FETCHING_MAX),
             ("outbox", backlog.outbox_bytes, Backlog::OUTBOX_BYTES_MAX),
             ("waiting", backlog.waiting_bytes, Backlog::WAITING_BYTES_MAX),
@@ -223,13 +223,13 @@ impl World {
     }
 
     /// Checks that no honest host is quarantined and no segment past a revocation is applied.
-    fn inspect_standing(&mut self, at: Index) {
+    fn inspect_membership(&mut self, at: Index) {
         let Some(directory) = self.hosts[at].directory() else {
             return;
         };
         let mut found = Vec::new();
         for (other, host) in self.hosts.iter().enumerate() {
-            if host.manner.is_honest() && directory.is_quarantined(host.node) {
+            if host.behaviour.is_honest() && directory.is_quarantined(host.node) {
                 found.push(("honest", format!("has {other} in quarantine")));
             }
         }
@@ -250,11 +250,11 @@ impl World {
     pub(crate) fn inspect_all(&mut self) {
         for at in 0..self.hosts.len() {
             for hash in self.hosts[at].shown.clone() {
-                if let Some(thing) = self.content.by_hash(&hash)
-                    && self.hosts[at].manner.is_honest()
-                    && self.is_gone_for(at, thing)
+                if let Some(nar) = self.content.by_hash(&hash)
+                    && self.hosts[at].behaviour.is_honest()
+                    && self.is_gone_for(at, nar)
                 {
-                    let what = format!("still shows thing {thing}, which it knows removed");
+                    let what = format!("still shows NAR {nar}, which it knows removed");
                     self.violated("monotonic", Some(at), what);
                 }
             }

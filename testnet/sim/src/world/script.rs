@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use attic_p2p::replica::Event;
 
-use crate::agenda::Note;
-use crate::content::ThingIndex;
+use crate::content::NarIndex;
+use crate::event_queue::Note;
 use crate::host::State;
 use crate::index::Index;
+use crate::measurements::Heal;
 use crate::mutant::Mutant;
 use crate::scenario::units::Hosts;
 use crate::scenario::{Scale, Scenario, Verb};
-use crate::tally::Heal;
-use crate::world::{Happening, Timer, World};
+use crate::world::{Timer, World, WorldEvent};
 
 /// Progress and deadlines of a scenario.
 #[derive(Debug)]
@@ -21,13 +21,13 @@ pub(crate) struct Script {
     /// Time of the last action scheduled so far.
     pub(crate) last_act: Duration,
     /// Time allowed to settle after `last_act`.
-    pub(crate) patience: Duration,
+    pub(crate) settle_timeout: Duration,
     pub(crate) linger: Duration,
 }
 
 impl Script {
     pub(crate) fn deadline(&self) -> Duration {
-        self.last_act + self.patience + self.linger
+        self.last_act + self.settle_timeout + self.linger
     }
 }
 
@@ -36,7 +36,7 @@ impl Script {
 pub(crate) enum Act {
     Step(Box<Verb>),
     Push { by: Index, size: u64 },
-    Want { by: Index, things: Vec<ThingIndex> },
+    Want { by: Index, nars: Vec<NarIndex> },
     Remove { by: Index },
     Start(Index),
     Crash { who: Index, power: bool },
@@ -54,28 +54,28 @@ impl World {
 
     fn act_at(&mut self, at: Duration, act: Act) {
         self.script.last_act = self.script.last_act.max(at);
-        self.agenda.at(at, Happening::Act(act));
+        self.events.at(at, WorldEvent::Act(act));
     }
 
-    pub(crate) fn act_out(&mut self, act: Act) {
+    pub(crate) fn perform(&mut self, act: Act) {
         self.oracle.settled_at = None;
         match act {
             Act::Step(step) => {
                 self.note(Note::Step, [0; 3]);
-                self.act_out_step(*step);
+                self.perform_step(*step);
             }
             Act::Push { by, size } => {
-                let thing = self.content.make(&self.credentials, &mut self.random, size);
+                let nar = self.content.make(&self.credentials, &mut self.random, size);
                 if self.hosts[by].is_running() {
-                    self.push(by, thing);
+                    self.push(by, nar);
                     if self.cluster.copies > 1 {
-                        self.set_timer(by, COPY_AFTER, Timer::Replicate(thing));
+                        self.set_timer(by, COPY_AFTER, Timer::Replicate(nar));
                     }
                 }
             }
-            Act::Want { by, things } => {
-                for thing in things {
-                    self.want(by, thing);
+            Act::Want { by, nars } => {
+                for nar in nars {
+                    self.want(by, nar);
                 }
             }
             Act::Remove { by } => self.remove_any(by),
@@ -85,7 +85,7 @@ impl World {
         }
     }
 
-    fn act_out_step(&mut self, verb: Verb) {
+    fn perform_step(&mut self, verb: Verb) {
         let (now, scale) = (self.now(), self.script.scale);
         match verb {
             Verb::Push {
@@ -102,16 +102,16 @@ impl World {
             Verb::Fetch { by, within } => self.each(by, |world, by| {
                 let nanos = world.random.below(within.0.as_nanos() as u64 + 1);
                 let at = now + Duration::from_nanos(nanos);
-                let things = Vec::from_iter(0..world.content.things.len());
-                world.tally.ordered(at, by, &things);
-                world.act_at(at, Act::Want { by, things });
+                let nars = Vec::from_iter(0..world.content.nars.len());
+                world.measurements.ordered(at, by, &nars);
+                world.act_at(at, Act::Want { by, nars });
             }),
             Verb::Remove { by, paths, within } => {
                 for (at, by) in self.turns(by, paths.at(scale), within.at(scale).0) {
                     self.act_at(at, Act::Remove { by });
                 }
             }
-            Verb::Partition { side, one_way } => self.put_up_walls(side, one_way),
+            Verb::Partition { side, one_way } => self.partition(side, one_way),
             Verb::Heal {} => self.heal(),
             Verb::Crash { who, power } => self.each(who, |world, who| world.crash(who, power)),
             Verb::Start { who } => self.each(who, World::start),
@@ -125,7 +125,7 @@ impl World {
             Verb::Clock { who, ahead, behind } => self.each(who, |world, who| {
                 let skew = ahead.0.as_millis() as i64 - behind.0.as_millis() as i64;
                 world.hosts[who].clock.skew = skew;
-                world.seek_all(who);
+                world.schedule_dials(who);
             }),
             Verb::Revoke { who, by } => {
                 if let Some(&by) = self.select(by).first() {
@@ -137,10 +137,10 @@ impl World {
                 per_minute,
                 span,
             } => self.plan_churn(who, per_minute, now + span.at(scale).0),
-            Verb::Network(weather) => self.links.weather = weather,
+            Verb::Network(conditions) => self.links.conditions = conditions,
             Verb::Measure {} => {
                 let traffic = self.hosts.iter().map(|host| host.traffic).collect();
-                self.tally.measure_from(now, traffic);
+                self.measurements.measure_from(now, traffic);
             }
         }
     }
@@ -176,30 +176,30 @@ impl World {
             disk.full.set(full);
         }
         match full {
-            true => self.abandon_flights(who),
+            true => self.abandon_downloads(who),
             false => self.begin_more(who),
         }
     }
 
-    fn put_up_walls(&mut self, side: Hosts, one_way: bool) {
+    fn partition(&mut self, side: Hosts, one_way: bool) {
         let side = self.select(side);
         for from in &side {
             for to in 0..self.hosts.len() {
                 if !side.contains(&to) {
-                    self.links.set_wall(*from, to, true);
-                    self.links.set_wall(to, *from, !one_way);
+                    self.links.set_blocked(*from, to, true);
+                    self.links.set_blocked(to, *from, !one_way);
                 }
             }
         }
-        self.notice_walls();
+        self.notice_partition();
     }
 
     fn heal(&mut self) {
-        self.links.tear_down_walls();
+        self.links.unblock_all();
         let (at, missing) = (self.now(), self.missing_bytes());
         let base = self.hosts.iter().map(|host| host.traffic).collect();
-        self.tally.heal = Some(Heal { at, missing, base });
-        self.find_each_other();
+        self.measurements.heal = Some(Heal { at, missing, base });
+        self.reconnect_all();
     }
 
     /// Starts a host, with its clock as it is.
@@ -207,7 +207,7 @@ impl World {
         if self.hosts[who].state != State::Down {
             return;
         }
-        if self.is(Mutant::StartsFromOldView) && self.hosts[who].life > 0 {
+        if self.is(Mutant::StartsFromOldView) && self.hosts[who].incarnation > 0 {
             self.hosts[who].restore_image();
         }
         if self.is(Mutant::ForgetsRemovals) {
@@ -216,14 +216,14 @@ impl World {
         }
         let seed = self.random.bits();
         self.hosts[who].boot(&self.credentials, seed);
-        let life = self.hosts[who].life;
-        self.note(Note::Boot, [who as u64, life, 0]);
+        let incarnation = self.hosts[who].incarnation;
+        self.note(Note::Boot, [who as u64, incarnation, 0]);
         self.oracle_view(who);
         self.drive_replica(who, Event::Tick);
-        self.look_at_everything(who);
-        self.seek_all(who);
-        if !self.hosts[who].manner.is_honest() {
-            self.set_timer(who, MISCHIEF_AFTER, Timer::Mischief);
+        self.refresh_paths(who);
+        self.schedule_dials(who);
+        if !self.hosts[who].behaviour.is_honest() {
+            self.set_timer(who, MISBEHAVE_AFTER, Timer::Misbehave);
         }
         self.begin_more(who);
     }
@@ -242,7 +242,7 @@ impl World {
             disk.lose_power(&mut self.random);
             self.oracle.floors.remove(&who);
         }
-        self.fall_away(who, power);
+        self.disconnect_peers(who, power);
     }
 
     fn fall_asleep(&mut self, who: Index, span: Option<Duration>) {
@@ -250,7 +250,7 @@ impl World {
             return;
         }
         self.hosts[who].state = State::Asleep;
-        self.fall_away(who, true);
+        self.disconnect_peers(who, true);
         if let Some(slept) = span {
             self.act_at(self.now() + slept, Act::Wake { who, slept });
         }
@@ -268,19 +268,24 @@ impl World {
         host.gossip.round_planned = false;
         host.sweeping = false;
         for envelope in host.inbox.drain(..) {
-            self.agenda.at(now, Happening::Arrived(Box::new(envelope)));
+            self.events.at(now, WorldEvent::Arrived(Box::new(envelope)));
         }
         self.drive_replica(who, Event::Tick);
-        for thing in self.hosts[who].flights.keys().copied().collect::<Vec<_>>() {
-            self.drive_fetch(who, thing, attic_p2p::fetch::Event::Tick);
+        for nar in self.hosts[who]
+            .downloads
+            .keys()
+            .copied()
+            .collect::<Vec<_>>()
+        {
+            self.drive_fetch(who, nar, attic_p2p::fetch::Event::Tick);
         }
         self.sweep(who);
         for (other, session) in self.hosts[who].links.clone() {
             self.plan_notice(who, other, session, NOTICE_AFTER_SLEEP);
         }
-        self.seek_all(who);
-        if !self.hosts[who].manner.is_honest() {
-            self.set_timer(who, MISCHIEF_AFTER, Timer::Mischief);
+        self.schedule_dials(who);
+        if !self.hosts[who].behaviour.is_honest() {
+            self.set_timer(who, MISBEHAVE_AFTER, Timer::Misbehave);
         }
     }
 
@@ -301,9 +306,9 @@ impl World {
     }
 
     fn remove_any(&mut self, by: Index) {
-        let (things, shown) = (&self.content.things, &self.hosts[by].shown);
-        let candidates = (0..things.len()).filter(|thing| shown.contains(&things[*thing].hash));
-        let candidates: Vec<ThingIndex> = candidates.collect();
+        let (nars, shown) = (&self.content.nars, &self.hosts[by].shown);
+        let candidates = (0..nars.len()).filter(|nar| shown.contains(&nars[*nar].hash));
+        let candidates: Vec<NarIndex> = candidates.collect();
         if !candidates.is_empty() && self.hosts[by].is_running() {
             let chosen = self.random.below(candidates.len() as u64) as usize;
             self.remove(by, candidates[chosen]);
@@ -312,7 +317,7 @@ impl World {
 }
 
 const COPY_AFTER: Duration = Duration::from_secs(1);
-const MISCHIEF_AFTER: Duration = Duration::from_millis(300);
+const MISBEHAVE_AFTER: Duration = Duration::from_millis(300);
 const NOTICE_AFTER_SLEEP: Duration = Duration::from_secs(5);
 /// Downtime of a host during churn.
 const CHURN_AWAY: Duration = Duration::from_secs(30);

@@ -7,10 +7,10 @@ use attic_p2p::provider::{self, JobId, LocalCopy};
 use attic_p2p::wire::{Frame, Have, Object};
 use bytes::Bytes;
 
-use crate::content::Truth;
+use crate::content::ChunkIdentity;
 use crate::index::Index;
 use crate::mutant::Mutant;
-use crate::scenario::Manner;
+use crate::scenario::Behaviour;
 use crate::world::exchange::slot;
 use crate::world::{Timer, World};
 
@@ -31,8 +31,8 @@ impl World {
                 }
                 provider::Action::Send { peer, frame } => {
                     if let Some(to) = self.index(peer) {
-                        let truth = self.truth(at, to, &frame);
-                        self.send_frame(at, to, frame, truth);
+                        let identity = self.identity(at, to, &frame);
+                        self.send_frame(at, to, frame, identity);
                     }
                 }
             }
@@ -41,19 +41,19 @@ impl World {
 
     fn look_up(&self, at: Index, job: JobId, peer: NodeId, object: Object) -> provider::Event {
         let host = &self.hosts[at];
-        let thing = self.content.by_object(&object);
-        let may = self.is(Mutant::AdmitsAnybody) || !host.door.is_revoked(peer);
-        let Some(thing) = thing.filter(|_| may) else {
+        let nar = self.content.by_object(&object);
+        let may = self.is(Mutant::AdmitsAnybody) || !host.gate.is_revoked(peer);
+        let Some(nar) = nar.filter(|_| may) else {
             return provider::Event::Absent { job };
         };
-        let whole = host.store.held.contains(&thing) || host.manner == Manner::Boasts;
-        let have = match host.flights.get(&thing) {
+        let whole = host.store.held.contains(&nar) || host.behaviour == Behaviour::Boasts;
+        let have = match host.downloads.get(&nar) {
             _ if whole => Have::Complete,
-            Some(flight) => Have::Partial(flight.fetch.held().clone()),
+            Some(download) => Have::Partial(download.fetch.held().clone()),
             None => return provider::Event::Absent { job },
         };
         let copy = LocalCopy {
-            layout: self.content.things[thing].layout.clone(),
+            layout: self.content.nars[nar].layout.clone(),
             have,
             manifest: Bytes::new(),
         };
@@ -62,27 +62,27 @@ impl World {
 
     fn read(&self, at: Index, job: JobId, object: Object, chunk: u32) -> provider::Event {
         let host = &self.hosts[at];
-        let bytes = self.content.by_object(&object).and_then(|thing| {
-            let flight = host.flights.get(&thing);
-            let landed = flight.is_some_and(|flight| flight.chunks[chunk as usize]);
-            let held = host.store.held.contains(&thing) || landed;
-            let len = self.content.things[thing].layout.chunk_len(chunk);
+        let bytes = self.content.by_object(&object).and_then(|nar| {
+            let download = host.downloads.get(&nar);
+            let has_arrived = download.is_some_and(|download| download.chunks[chunk as usize]);
+            let held = host.store.held.contains(&nar) || has_arrived;
+            let len = self.content.nars[nar].layout.chunk_len(chunk);
             held.then(|| zeros(len))
         });
         provider::Event::Read { job, bytes }
     }
 
     /// The true identity of the bytes in an outgoing frame.
-    fn truth(&self, at: Index, to: Index, frame: &Frame) -> Truth {
+    fn identity(&self, at: Index, to: Index, frame: &Frame) -> ChunkIdentity {
         let host = &self.hosts[at];
         if let Frame::Data { req, chunk, .. } = *frame
-            && let Some(&thing) = self.hosts[to].slots.get(slot(req))
-            && host.manner != Manner::Lies
-            && !host.store.wrong.contains(&(thing, chunk))
+            && let Some(&nar) = self.hosts[to].slots.get(slot(req))
+            && host.behaviour != Behaviour::Lies
+            && !host.store.wrong.contains(&(nar, chunk))
         {
-            return Truth::Chunk(thing, chunk);
+            return ChunkIdentity::Chunk(nar, chunk);
         }
-        Truth::Junk
+        ChunkIdentity::Junk
     }
 
     /// Schedules the provider's expiry sweep, which runs every second while it is busy.

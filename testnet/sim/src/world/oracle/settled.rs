@@ -7,19 +7,19 @@ use attic_p2p::directory::Directory;
 use attic_p2p::ids::NodeId;
 use attic_p2p::log::Log;
 
-use crate::content::ThingIndex;
+use crate::content::NarIndex;
 use crate::host::{Host, State};
 use crate::index::Index;
 use crate::world::World;
 use crate::world::oracle::counts;
 
 impl World {
-    pub(super) fn look_whether_settled(&mut self) {
+    pub(super) fn check_settled(&mut self) {
         if self.unsettled().is_some() {
             self.oracle.settled_at = None;
         } else if self.oracle.settled_at.is_none() {
             self.oracle.settled_at = Some(self.now());
-            self.tally.settled = Some((self.script.last_act, self.now()));
+            self.measurements.settled = Some((self.script.last_act, self.now()));
         }
     }
 
@@ -48,7 +48,7 @@ impl World {
             let tips = |at: Index| self.hosts[at].directory().map(Directory::tips);
             let first = tips(group[0]);
             if let Some(other) = group.iter().find(|at| tips(**at) != first) {
-                return Some(format!("{} and {other} know different things", group[0]));
+                return Some(format!("{} and {other} know different NARs", group[0]));
             }
         }
         None
@@ -56,18 +56,18 @@ impl World {
 
     /// Whether the host wants or is fetching a NAR that a reachable peer holds.
     fn lacks_available_nar(&self, at: Index) -> bool {
-        let held = |thing: &ThingIndex| {
+        let held = |nar: &NarIndex| {
             let others = (0..self.hosts.len()).filter(|other| self.takes_part(*other));
             let mut others = others.filter(|other| *other != at && self.links.connects(at, *other));
-            others.any(|other| self.hosts[other].store.held.contains(thing))
+            others.any(|other| self.hosts[other].store.held.contains(nar))
         };
-        let shown = |thing: &&ThingIndex| {
-            let hash = self.content.things[**thing].hash;
+        let shown = |nar: &&NarIndex| {
+            let hash = self.content.nars[**nar].hash;
             self.hosts[at].shown.contains(&hash)
         };
         let host = &self.hosts[at];
         let wanted = host.wants.iter().filter(shown);
-        !host.disk_is_full() && wanted.chain(host.flights.keys()).any(held)
+        !host.disk_is_full() && wanted.chain(host.downloads.keys()).any(held)
     }
 
     /// Whether a host must settle: honest, awake, not revoked, with free disk space, and with a
@@ -104,7 +104,10 @@ impl World {
         }
         let why = self.unsettled();
         let why = why.unwrap_or_else(|| "settled too late".to_owned());
-        let what = format!("{:?} after the last step, {why}", self.script.patience);
+        let what = format!(
+            "{:?} after the last step, {why}",
+            self.script.settle_timeout
+        );
         self.violated("settled", None, what);
         self.inspect_all();
     }
@@ -114,11 +117,11 @@ impl World {
         self.inspect_all();
         let taking_part = (0..self.hosts.len()).filter(|at| self.takes_part(*at));
         for at in taking_part.collect::<Vec<_>>() {
-            for thing in 0..self.content.things.len() {
-                let hash = self.content.things[thing].hash;
+            for nar in 0..self.content.nars.len() {
+                let hash = self.content.nars[nar].hash;
                 let shows = self.hosts[at].shown.contains(&hash);
-                let wrong = match self.must_show(at, thing) {
-                    Some(must) if must != shows => format!("must show thing {thing}: {must}"),
+                let wrong = match self.must_show(at, nar) {
+                    Some(must) if must != shows => format!("must show NAR {nar}: {must}"),
                     Some(_) | None => continue,
                 };
                 self.violated("settled", Some(at), wrong);
@@ -126,14 +129,14 @@ impl World {
         }
     }
 
-    /// Whether a host must serve a thing; `None` if the host has no record of it.
-    fn must_show(&self, at: Index, thing: ThingIndex) -> Option<bool> {
+    /// Whether a host must serve a NAR; `None` if the host has no record of it.
+    fn must_show(&self, at: Index, nar: NarIndex) -> Option<bool> {
         let directory = self.hosts[at].directory()?;
-        let hash = self.content.things[thing].hash;
+        let hash = self.content.nars[nar].hash;
         let announced = self.ledger.announced.get(&hash).into_iter().flatten();
         let mut known = announced.filter(|dot| counts(directory, dot)).peekable();
         known.peek()?;
-        Some(!self.is_gone_for(at, thing))
+        Some(!self.is_gone_for(at, nar))
     }
 
     /// Log bytes that a host lacks and another host has, summed over all hosts.

@@ -132,7 +132,7 @@ fn liars_alone_deliver_nothing() {
         about = "No holder is honest, and the publisher is gone."
         [cluster]
         nodes = 4
-        manners = { "1" = "lies", "2" = "boasts" }
+        behaviours = { "1" = "lies", "2" = "boasts" }
         [[step]]
         at = "5s"
         push = { by = "0", paths = 1, size = "8MB" }

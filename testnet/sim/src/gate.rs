@@ -20,25 +20,25 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 
 /// A host's gate and its state.
-pub(crate) struct Door {
-    room: Arc<Room>,
-    gate: MemberGate<Keeper>,
+pub(crate) struct HostGate {
+    data: Arc<GateData>,
+    gate: MemberGate<SharedState>,
 }
 
-struct Room {
+struct GateData {
     now: AtomicU64,
     view: Mutex<Arc<GateView>>,
 }
 
 /// Implements `GateState`.
-struct Keeper(Arc<Room>);
+struct SharedState(Arc<GateData>);
 
-impl Door {
+impl HostGate {
     pub(crate) fn new(
         identity: &Identity,
         genesis: &Genesis,
         certificate: &Signed<Certificate>,
-    ) -> Door {
+    ) -> HostGate {
         let view = GateView {
             node: identity.node_id(),
             sealing_key: OpeningKey::of(identity).sealing_key(),
@@ -48,41 +48,41 @@ impl Door {
             issues: false,
             issuers: Vec::new(),
         };
-        let room = Arc::new(Room {
+        let data = Arc::new(GateData {
             now: AtomicU64::new(0),
             view: Mutex::new(Arc::new(view)),
         });
-        let gate = MemberGate::new(Keeper(Arc::clone(&room)));
-        Door { room, gate }
+        let gate = MemberGate::new(SharedState(Arc::clone(&data)));
+        HostGate { data, gate }
     }
 
     /// Sets the host's clock, in seconds since 1970.
     pub(crate) fn set_now(&self, now: u64) {
-        self.room.now.store(now, Ordering::Relaxed);
+        self.data.now.store(now, Ordering::Relaxed);
     }
 
     /// Copies the directory's revocations into the gate.
     pub(crate) fn take_revocations(&self, directory: &Directory) {
-        self.room.revoke(directory.revocations().cloned());
+        self.data.revoke(directory.revocations().cloned());
     }
 
     pub(crate) fn is_revoked(&self, node: NodeId) -> bool {
-        let view = self.room.view();
+        let view = self.data.view();
         view.revocations.of(Subject::Node(node)).is_some()
     }
 
     /// Whether this gate, dialing, and `listener` admit each other.
-    pub(crate) fn open(&self, listener: &Door) -> bool {
-        let [from, to] = [self, listener].map(|door| door.room.view().node);
+    pub(crate) fn admits(&self, listener: &HostGate) -> bool {
+        let [from, to] = [self, listener].map(|gate| gate.data.view().node);
         let hello = self.gate.hello(to);
-        let answer = listener.gate.respond(from, &hello).now_or_never();
-        let answer = answer.expect("nothing in a simulated gate waits");
-        let accepted = self.gate.accept(to, &answer.reply);
-        answer.admit && accepted.is_ok()
+        let response = listener.gate.respond(from, &hello).now_or_never();
+        let response = response.expect("nothing in a simulated gate waits");
+        let accepted = self.gate.accept(to, &response.reply);
+        response.admit && accepted.is_ok()
     }
 }
 
-impl Room {
+impl GateData {
     fn view(&self) -> MutexGuard<'_, Arc<GateView>> {
         self.view.lock().expect("no panic under this lock")
     }
@@ -98,7 +98,7 @@ impl Room {
     }
 }
 
-impl GateState for Keeper {
+impl GateState for SharedState {
     fn now(&self) -> UnixTime {
         UnixTime(self.0.now.load(Ordering::Relaxed))
     }

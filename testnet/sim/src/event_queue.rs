@@ -5,15 +5,15 @@ use std::time::Duration;
 
 /// The event queue. Simultaneous events run in scheduling order, which keeps runs deterministic.
 #[derive(Debug)]
-pub(crate) struct Agenda<E> {
+pub(crate) struct EventQueue<E> {
     now: Duration,
     next: u64,
     entries: BTreeMap<(Duration, u64), E>,
 }
 
-impl<E> Default for Agenda<E> {
-    fn default() -> Agenda<E> {
-        Agenda {
+impl<E> Default for EventQueue<E> {
+    fn default() -> EventQueue<E> {
+        EventQueue {
             now: Duration::ZERO,
             next: 0,
             entries: BTreeMap::new(),
@@ -21,7 +21,7 @@ impl<E> Default for Agenda<E> {
     }
 }
 
-impl<E> Agenda<E> {
+impl<E> EventQueue<E> {
     /// Time since the start of the simulation.
     pub(crate) fn now(&self) -> Duration {
         self.now
@@ -93,16 +93,16 @@ mod tests {
 
     #[test]
     fn events_come_by_time_and_then_as_planned() {
-        let mut agenda = Agenda::default();
+        let mut events = EventQueue::default();
         let at = Duration::from_secs;
         for (time, name) in [(2, 'c'), (1, 'a'), (1, 'b'), (3, 'd')] {
-            agenda.at(at(time), name);
+            events.at(at(time), name);
         }
-        let order: String = std::iter::from_fn(|| agenda.next(at(2))).collect();
+        let order: String = std::iter::from_fn(|| events.next(at(2))).collect();
         assert_eq!(order, "abc");
-        assert_eq!(agenda.now(), at(2));
-        agenda.at(at(1), 'e');
-        assert_eq!(agenda.next(at(9)), Some('e'), "a late event runs now");
-        assert_eq!(agenda.now(), at(2));
+        assert_eq!(events.now(), at(2));
+        events.at(at(1), 'e');
+        assert_eq!(events.next(at(9)), Some('e'), "a late event runs now");
+        assert_eq!(events.now(), at(2));
     }
 }

@@ -9,7 +9,7 @@ use attic_p2p::wire::Priority;
 use crate::index::Index;
 
 /// The download of one NAR.
-pub(crate) struct Flight {
+pub(crate) struct Download {
     pub(crate) fetch: Fetch,
     /// Chunks that are in the store.
     pub(crate) chunks: Vec<bool>,

@@ -3,26 +3,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::content::ThingIndex;
-use crate::flight::Flight;
+use crate::content::NarIndex;
+use crate::download::Download;
 use crate::host::Traffic;
 use crate::index::Index;
 use crate::scenario::FIGURES;
 
 /// Counters and samples.
 #[derive(Debug, Default)]
-pub(crate) struct Tally {
+pub(crate) struct Measurements {
     hosts: usize,
     pub(crate) duplicates: u64,
     pub(crate) bans: u64,
     pub(crate) gossiped: u64,
-    pushed_at: BTreeMap<ThingIndex, Duration>,
-    removed_at: BTreeMap<ThingIndex, Duration>,
-    /// Which hosts have shown a thing.
-    shown: BTreeMap<ThingIndex, Vec<bool>>,
+    pushed_at: BTreeMap<NarIndex, Duration>,
+    removed_at: BTreeMap<NarIndex, Duration>,
+    /// Which hosts have shown a NAR.
+    shown: BTreeMap<NarIndex, Vec<bool>>,
     visible: Vec<Duration>,
     hidden: Vec<Duration>,
-    orders: BTreeMap<Index, Order>,
+    orders: BTreeMap<Index, FetchOrder>,
     downloads: Downloads,
     measured_from: Duration,
     /// Hosts' traffic when measuring began.
@@ -33,10 +33,10 @@ pub(crate) struct Tally {
 
 /// The fetches requested by one host's clients.
 #[derive(Debug)]
-struct Order {
+struct FetchOrder {
     since: Duration,
-    left: BTreeSet<ThingIndex>,
-    things: Vec<ThingIndex>,
+    left: BTreeSet<NarIndex>,
+    nars: Vec<NarIndex>,
     ended: Option<Duration>,
 }
 
@@ -58,24 +58,24 @@ pub(crate) struct Heal {
     pub(crate) base: Vec<Traffic>,
 }
 
-/// Inputs to the figures other than the tally.
+/// Inputs to the figures other than the measurements.
 pub(crate) struct Sums<'a> {
     pub(crate) now: Duration,
     pub(crate) traffic: &'a [Traffic],
     /// Connections of all hosts.
     pub(crate) links: usize,
-    /// Bytes of each thing.
+    /// Bytes of each NAR.
     pub(crate) lens: Vec<u64>,
     /// Bytes per second a host can receive.
     pub(crate) rate: u64,
 }
 
-impl Tally {
-    pub(crate) fn new(hosts: usize) -> Tally {
-        Tally {
+impl Measurements {
+    pub(crate) fn new(hosts: usize) -> Measurements {
+        Measurements {
             hosts,
             base: vec![Traffic::default(); hosts],
-            ..Tally::default()
+            ..Measurements::default()
         }
     }
 
@@ -88,48 +88,48 @@ impl Tally {
         self.downloads = Downloads::default();
     }
 
-    pub(crate) fn pushed(&mut self, now: Duration, thing: ThingIndex) {
-        self.pushed_at.insert(thing, now);
-        self.shown.insert(thing, vec![false; self.hosts]);
+    pub(crate) fn pushed(&mut self, now: Duration, nar: NarIndex) {
+        self.pushed_at.insert(nar, now);
+        self.shown.insert(nar, vec![false; self.hosts]);
     }
 
-    pub(crate) fn removed(&mut self, now: Duration, thing: ThingIndex) {
-        self.removed_at.entry(thing).or_insert(now);
+    pub(crate) fn removed(&mut self, now: Duration, nar: NarIndex) {
+        self.removed_at.entry(nar).or_insert(now);
     }
 
-    pub(crate) fn shown(&mut self, now: Duration, at: Index, thing: ThingIndex, shows: bool) {
+    pub(crate) fn shown(&mut self, now: Duration, at: Index, nar: NarIndex, shows: bool) {
         if !shows {
-            let removed = self.removed_at.get(&thing);
+            let removed = self.removed_at.get(&nar);
             self.hidden.extend(removed.map(|removed| now - *removed));
-        } else if let Some(shown) = self.shown.get_mut(&thing)
+        } else if let Some(shown) = self.shown.get_mut(&nar)
             && !std::mem::replace(&mut shown[at], true)
-            && self.pushed_at[&thing] >= self.measured_from
+            && self.pushed_at[&nar] >= self.measured_from
         {
-            self.visible.push(now - self.pushed_at[&thing]);
+            self.visible.push(now - self.pushed_at[&nar]);
         }
     }
 
-    pub(crate) fn ordered(&mut self, at: Duration, by: Index, things: &[ThingIndex]) {
-        let order = Order {
+    pub(crate) fn ordered(&mut self, at: Duration, by: Index, nars: &[NarIndex]) {
+        let order = FetchOrder {
             since: at,
-            left: things.iter().copied().collect(),
-            things: things.to_vec(),
+            left: nars.iter().copied().collect(),
+            nars: nars.to_vec(),
             ended: None,
         };
         self.orders.entry(by).or_insert(order);
     }
 
-    pub(crate) fn landed(&mut self, flight: &Flight, complete: bool) {
-        self.downloads.arrived += flight.fetch.stats().arrived;
-        self.downloads.hedged += flight.fetch.stats().hedged;
+    pub(crate) fn download_ended(&mut self, download: &Download, complete: bool) {
+        self.downloads.arrived += download.fetch.stats().arrived;
+        self.downloads.hedged += download.fetch.stats().hedged;
         self.downloads.failed += u64::from(!complete);
-        self.downloads.reader_waits.push(flight.reader_wait);
+        self.downloads.reader_waits.push(download.reader_wait);
     }
 
-    /// Marks a requested thing as present on a host.
-    pub(crate) fn has(&mut self, now: Duration, at: Index, thing: ThingIndex) {
+    /// Marks a requested NAR as present on a host.
+    pub(crate) fn has(&mut self, now: Duration, at: Index, nar: NarIndex) {
         if let Some(order) = self.orders.get_mut(&at) {
-            order.left.remove(&thing);
+            order.left.remove(&nar);
             if order.left.is_empty() {
                 order.ended.get_or_insert(now);
             }
@@ -145,7 +145,7 @@ impl Tally {
     pub(crate) fn completions(&self, sums: &Sums<'_>) -> Vec<f64> {
         let finished = self.orders.values().filter_map(|order| {
             let took = order.ended?.saturating_sub(order.since);
-            let bytes: u64 = order.things.iter().map(|thing| sums.lens[*thing]).sum();
+            let bytes: u64 = order.nars.iter().map(|nar| sums.lens[*nar]).sum();
             let ideal = bytes as f64 / sums.rate as f64;
             (ideal > 0.0).then(|| took.as_secs_f64() / ideal)
         });
