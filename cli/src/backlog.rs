@@ -45,9 +45,10 @@ impl Entry {
 
     /// A due time beyond the maximum delay came from a wrong clock and is treated as `now`.
     fn due_at(&self, now: u64) -> u64 {
-        match self.due > now + PAUSE_MAX {
-            true => now,
-            false => self.due,
+        if self.due > now + PAUSE_MAX {
+            now
+        } else {
+            self.due
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Client for a node's admin and push API, with bounded retries, idle timeouts and typed responses.
 //!
 //! Transient failures (no connection, a reset, 408, 429, 500, 502, 503, 504) are retried after a
-//! random delay. There is no overall timeout; a request fails after being idle for its `idle_timeout`.
+//! random delay. There is no overall timeout; a request fails after being idle for its
+//! `idle_timeout`.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -244,9 +245,10 @@ impl Client {
     }
 
     fn transport_error(&self, call: &Call, error: reqwest::Error) -> ClientError {
-        match error.is_connect() {
-            true => ClientError::Unreachable(self.endpoint.clone(), root_cause(&error)),
-            false => ClientError::ConnectionLost(call.describe(), root_cause(&error)),
+        if error.is_connect() {
+            ClientError::Unreachable(self.endpoint.clone(), root_cause(&error))
+        } else {
+            ClientError::ConnectionLost(call.describe(), root_cause(&error))
         }
     }
 }

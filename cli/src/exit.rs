@@ -97,9 +97,10 @@ impl From<JoinError> for CliError {
 /// Fails as [`CliError::Incomplete`] if there are any `reasons`.
 pub(crate) fn fail_with(reasons: impl IntoIterator<Item: Into<String>>) -> Result<()> {
     let reasons: Vec<String> = reasons.into_iter().map(Into::into).collect();
-    match reasons.is_empty() {
-        true => Ok(()),
-        false => Err(CliError::Incomplete(reasons.join("; "))),
+    if reasons.is_empty() {
+        Ok(())
+    } else {
+        Err(CliError::Incomplete(reasons.join("; ")))
     }
 }
 

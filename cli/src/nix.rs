@@ -237,12 +237,13 @@ fn parse_name(name: &str, argument: &Path) -> Result<StorePath, NixError> {
 
 fn printed_by(command: &mut Command) -> Result<Vec<u8>, NixError> {
     let output = command.output().map_err(NixError::Run)?;
-    match output.status.success() {
-        true => Ok(output.stdout),
-        false => Err(NixError::Failed(error_message(
+    if output.status.success() {
+        Ok(output.stdout)
+    } else {
+        Err(NixError::Failed(error_message(
             &output.stderr,
             output.status,
-        ))),
+        )))
     }
 }
 

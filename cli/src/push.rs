@@ -339,9 +339,10 @@ impl Plan {
         let plan = request(&self.cache, paths.iter().map(Arc::as_ref));
         let jobs = options.jobs.get().min(JOBS_MAX);
         let batches = batch::batches(&paths.iter().map(|path| &path.info).collect::<Vec<_>>());
-        let encoder = match client.is_node_local() {
-            true => FrameEncoder::uncompressed,
-            false => FrameEncoder::for_sending,
+        let encoder = if client.is_node_local() {
+            FrameEncoder::uncompressed
+        } else {
+            FrameEncoder::for_sending
         };
         let threads = options
             .compress_threads

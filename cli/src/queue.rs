@@ -126,9 +126,10 @@ impl Queue {
             made => made.map_err(failed("create", &self.dir))?,
         }
         let metadata = fs::metadata(&self.dir).map_err(failed("read", &self.dir))?;
-        match metadata.uid() == user.as_raw() {
-            true => Ok(()),
-            false => Err(others(metadata.uid())),
+        if metadata.uid() == user.as_raw() {
+            Ok(())
+        } else {
+            Err(others(metadata.uid()))
         }
     }
 

@@ -106,9 +106,10 @@ impl Ui {
         value: &T,
         print: fn(&Ui, &T) -> Result<()>,
     ) -> Result<()> {
-        match json {
-            true => self.json(value),
-            false => print(self, value),
+        if json {
+            self.json(value)
+        } else {
+            print(self, value)
         }
     }
 
@@ -127,9 +128,10 @@ impl Ui {
             let width = cells().map(|cell| cell.chars().count()).max().unwrap_or(0);
             for (line, cell) in lines.iter_mut().zip(cells()) {
                 let padding = " ".repeat(width - cell.chars().count());
-                match right.contains(&column) {
-                    true => line.extend([&padding, cell, "  "]),
-                    false => line.extend([cell, &padding, "  "]),
+                if right.contains(&column) {
+                    line.extend([&padding, cell, "  "])
+                } else {
+                    line.extend([cell, &padding, "  "])
                 }
             }
         }
@@ -165,9 +167,10 @@ impl Ui {
     ///
     /// **Errors**: [`CliError::NotConfirmed`], also without a terminal.
     pub(crate) fn confirm(&self, args: ConfirmArgs, question: impl Display) -> Result<()> {
-        match args.no_confirm || self.ask(question) {
-            true => Ok(()),
-            false => Err(CliError::NotConfirmed),
+        if args.no_confirm || self.ask(question) {
+            Ok(())
+        } else {
+            Err(CliError::NotConfirmed)
         }
     }
 
@@ -205,11 +208,12 @@ impl Ui {
 /// Describes a certificate's expiry, with the remedy if it has expired.
 fn validity(not_after: u64) -> String {
     let end = date(not_after);
-    match not_after < unix_now() {
-        false => format!("good until {end}"),
-        true => format!(
+    if not_after < unix_now() {
+        format!(
             "expired at {end}: only the node that made the cluster lets this one in, and renews it"
-        ),
+        )
+    } else {
+        format!("good until {end}")
     }
 }
 

@@ -275,9 +275,10 @@ impl Dialer {
     /// All known addresses, in the form that [`Dialer::add`] takes.
     pub(crate) fn known(&self) -> impl Iterator<Item = (Multiaddr, Origin)> {
         self.targets.iter().flat_map(|(target, entry)| {
-            let origin = match entry.configured {
-                true => Origin::Configured,
-                false => Origin::Remembered,
+            let origin = if entry.configured {
+                Origin::Configured
+            } else {
+                Origin::Remembered
             };
             (entry.addresses.iter()).map(move |address| (join(target.node(), address), origin))
         })

@@ -160,9 +160,12 @@ impl Fetch {
     /// When to send [`Event::Tick`] if nothing else happens before; `None` once it is over.
     pub fn next_wake(&self) -> Option<Duration> {
         let checked_at = self.checked_at.unwrap_or_default();
-        (!self.over).then(|| match self.requests.is_empty() {
-            true => checked_at + IDLE_CHECK_EVERY,
-            false => checked_at + CHECK_EVERY,
+        (!self.over).then(|| {
+            if self.requests.is_empty() {
+                checked_at + IDLE_CHECK_EVERY
+            } else {
+                checked_at + CHECK_EVERY
+            }
         })
     }
 

@@ -178,9 +178,10 @@ impl Signed<Entry> {
     /// The entry, if the keeper whose journal it is in wrote it.
     pub fn check(&self, cluster: &ClusterId, keeper: &NodeId) -> Result<&Entry, JournalError> {
         let entry = self.verify(keeper).map_err(|_| JournalError::Damaged)?;
-        match entry.cluster == *cluster && entry.keeper == *keeper {
-            true => Ok(entry),
-            false => Err(JournalError::Foreign),
+        if entry.cluster == *cluster && entry.keeper == *keeper {
+            Ok(entry)
+        } else {
+            Err(JournalError::Foreign)
         }
     }
 }

@@ -386,9 +386,10 @@ impl Provider {
             while blocked < self.turns.len()
                 && let Some(peer) = self.turns.pop_front()
             {
-                match self.serve_one(now, peer, priority) {
-                    true => blocked = 0,
-                    false => blocked += 1,
+                if self.serve_one(now, peer, priority) {
+                    blocked = 0;
+                } else {
+                    blocked += 1;
                 }
                 if self.requesters.get(&peer).is_some_and(Requester::has_jobs) {
                     self.turns.push_back(peer);

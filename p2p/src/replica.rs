@@ -403,9 +403,10 @@ impl<L: Log> Replica<L> {
     }
 
     fn start_timeout(&self) -> Duration {
-        match self.sync.has_peers() {
-            true => START_AMONG_PEERS,
-            false => START_ALONE,
+        if self.sync.has_peers() {
+            START_AMONG_PEERS
+        } else {
+            START_ALONE
         }
     }
 

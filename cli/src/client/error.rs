@@ -144,9 +144,10 @@ pub(super) fn is_web_page(headers: &HeaderMap) -> bool {
 fn sender(headers: &HeaderMap) -> String {
     let server = headers.get(SERVER).and_then(|server| server.to_str().ok());
     let server = server.unwrap_or_default().trim();
-    match server.is_empty() {
-        true => "another program".to_owned(),
-        false => server.chars().take(SENDER_LEN_MAX).collect(),
+    if server.is_empty() {
+        "another program".to_owned()
+    } else {
+        server.chars().take(SENDER_LEN_MAX).collect()
     }
 }
 

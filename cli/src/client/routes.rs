@@ -340,9 +340,10 @@ impl Client {
         let reply = self.call(call.binary(vec![body.into()])).await?;
         let CommitReply { results } = reply.json()?;
         let answered = results.iter().map(|result| &result.path);
-        match answered.eq(request.paths.iter().map(|path| path.info.path.hash())) {
-            true => Ok(results.into_iter().map(|result| result.outcome).collect()),
-            false => Err(ClientError::BadResponse(reply.request, None)),
+        if answered.eq(request.paths.iter().map(|path| path.info.path.hash())) {
+            Ok(results.into_iter().map(|result| result.outcome).collect())
+        } else {
+            Err(ClientError::BadResponse(reply.request, None))
         }
     }
 

@@ -167,9 +167,10 @@ pub(super) fn bucket_line(bucket: &BucketView) -> String {
 
 fn describe(cache: &ClusterCache) -> String {
     let write = suffix(cache.writable.then_some(" and write"));
-    let access = match cache.public {
-        true => format!("public, read{write}"),
-        false => format!("private, read{write}, {}", count(cache.readers, "reader")),
+    let access = if cache.public {
+        format!("public, read{write}")
+    } else {
+        format!("private, read{write}, {}", count(cache.readers, "reader"))
     };
     match &cache.founded_as {
         Some(founded) => format!("{} ({access}, the cluster's \"{founded}\")", cache.name),

@@ -50,9 +50,10 @@ fn progress(at: &GcProgress) -> Option<Progress> {
 }
 
 fn print(ui: &Ui, reply: &GcReply) -> Result<()> {
-    let (expire, free) = match reply.dry_run {
-        true => ("Would expire", "Would free"),
-        false => ("Expired", "Freed"),
+    let (expire, free) = if reply.dry_run {
+        ("Would expire", "Would free")
+    } else {
+        ("Expired", "Freed")
     };
     for expired in &reply.expired {
         ui.data(format_args!(

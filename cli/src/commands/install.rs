@@ -102,9 +102,10 @@ fn add_placeholder(conf: &mut NixConf, client: &Client) {
 
 fn print_module(ui: &Ui) -> Result<()> {
     ui.note("This system is built from a configuration, so nothing was changed. Add this module, and rebuild:");
-    let (system, firewall) = match cfg!(target_os = "macos") {
-        true => ("darwin", ""),
-        false => ("nixos", "\n    openFirewall = true;"),
+    let (system, firewall) = if cfg!(target_os = "macos") {
+        ("darwin", "")
+    } else {
+        ("nixos", "\n    openFirewall = true;")
     };
     ui.data(format_args!(
         r#"# In flake.nix: inputs.attic-node.url = "github:attic-node/attic-node";

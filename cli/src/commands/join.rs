@@ -46,9 +46,10 @@ pub(super) async fn run(context: &Context, args: &JoinArgs) -> Result<()> {
 /// Extracts the ticket from `given`, the file it names, or standard input for `-`.
 pub(super) fn read_ticket(given: &str) -> Result<String> {
     let file = Path::new(given);
-    let text = match given == "-" || file.is_file() {
-        true => pasted::read(file).map_err(CliError::file("read ticket", given))?,
-        false => given.to_owned(),
+    let text = if given == "-" || file.is_file() {
+        pasted::read(file).map_err(CliError::file("read ticket", given))?
+    } else {
+        given.to_owned()
     };
     let several = |count| CliError::Ticket(format!("{count} tickets, where one is wanted"));
     pasted::ticket(&text).map_err(several)

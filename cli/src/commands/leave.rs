@@ -13,16 +13,18 @@ use crate::ui::Ui;
 pub(super) async fn run(context: &Context, args: &LeaveArgs) -> Result<()> {
     let (ui, client) = (&context.ui, context.client()?);
     let name = client.cluster().await?.name;
-    let loss = match args.delete_cluster_key {
-        true => "The cluster key is deleted: nobody is let in, revoked or renewed any more.",
-        false => "Coming back takes a new ticket.",
+    let loss = if args.delete_cluster_key {
+        "The cluster key is deleted: nobody is let in, revoked or renewed any more."
+    } else {
+        "Coming back takes a new ticket."
     };
     let question = format_args!("Leave cluster \"{name}\"? {loss}");
     ui.confirm(args.confirm, question)?;
     let reply = client.leave(args.delete_cluster_key).await?;
-    match args.json.json {
-        true => ui.json(&reply)?,
-        false => show(ui, &name, &reply),
+    if args.json.json {
+        ui.json(&reply)?
+    } else {
+        show(ui, &name, &reply)
     }
     if let (Ok(file), Ok(caches)) = (user_nix_conf(), client.caches().await) {
         let changes = Changes { ui, dry_run: false };

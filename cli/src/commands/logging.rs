@@ -99,9 +99,10 @@ fn sender(endpoint: &str) -> Result<SdkTracerProvider> {
 /// The log filter. Targets in [`QUIET`] stay quiet unless `level` names them.
 fn filter(level: &str) -> Result<EnvFilter, ParseError> {
     // These libraries report routine work at the level `info`.
-    let routine = match level.split(',').any(|part| part.trim() == "info") {
-        true => "libp2p=warn,aws_=warn,",
-        false => "",
+    let routine = if level.split(',').any(|part| part.trim() == "info") {
+        "libp2p=warn,aws_=warn,"
+    } else {
+        ""
     };
     // The last directive for a target wins.
     EnvFilter::try_new(format!("{routine}{QUIET},{level}"))

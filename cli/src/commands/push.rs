@@ -42,9 +42,10 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
         recheck: args.recheck,
         dry_run: args.dry_run,
     };
-    let plan = match closure.paths.is_empty() {
-        true => None,
-        false => Some(Plan::make(&client, &args.cache, closure, options).await?),
+    let plan = if closure.paths.is_empty() {
+        None
+    } else {
+        Some(Plan::make(&client, &args.cache, closure, options).await?)
     };
     let planned = plan.as_ref().map_or(&[][..], Plan::paths);
     let tally = Tally::of(planned);

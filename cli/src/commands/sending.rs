@@ -31,9 +31,10 @@ impl SendArgs {
     }
 
     pub(super) fn extent(&self) -> Extent {
-        match self.no_closure {
-            true => Extent::Paths,
-            false => Extent::Closure,
+        if self.no_closure {
+            Extent::Paths
+        } else {
+            Extent::Closure
         }
     }
 
@@ -49,9 +50,10 @@ impl SendArgs {
 
 /// Bars leave failures out if the caller `lists_failures` at the end.
 pub(super) fn observer(ui: &Ui, json: bool, lists_failures: bool) -> Arc<dyn Observer> {
-    match json {
-        true => Arc::new(JsonLines(ui.clone())),
-        false => Arc::new(Bars::new(ui.clone(), lists_failures)),
+    if json {
+        Arc::new(JsonLines(ui.clone()))
+    } else {
+        Arc::new(Bars::new(ui.clone(), lists_failures))
     }
 }
 

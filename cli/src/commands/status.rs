@@ -21,9 +21,10 @@ use crate::format::{bytes, count, suffix};
 use crate::ui::{Ui, certificate_status, unix_now};
 
 pub(super) async fn run(context: &Context, args: StatusArgs) -> Result<()> {
-    match args.watch {
-        true => Signals::new().stop(watch(context, args)).await,
-        false => Snapshot::take(context, None).await?.show(&context.ui, args),
+    if args.watch {
+        Signals::new().stop(watch(context, args)).await
+    } else {
+        Snapshot::take(context, None).await?.show(&context.ui, args)
     }
 }
 

@@ -155,9 +155,10 @@ fn words(rights: Rights) -> String {
     ];
     let granted = all.into_iter().filter(|(granted, _)| *granted);
     let words: Vec<&str> = granted.map(|(_, word)| word).collect();
-    match words.is_empty() {
-        true => "nothing".to_owned(),
-        false => words.join(", "),
+    if words.is_empty() {
+        "nothing".to_owned()
+    } else {
+        words.join(", ")
     }
 }
 

@@ -51,9 +51,10 @@ async fn ask_node(context: &Context, args: &VerifyArgs) -> Result<Option<VerifyR
 fn verify_offline(config: &Config, ui: &Ui, args: VerifyArgs) -> Result<VerifyReply> {
     refuse_root_in(&config.data_dir)?;
     let waiting = ui.wait("Reading the packs into the index");
-    let offline = match args.rebuild_index {
-        true => Offline::rebuild_index(config)?,
-        false => Offline::open(config)?,
+    let offline = if args.rebuild_index {
+        Offline::rebuild_index(config)?
+    } else {
+        Offline::open(config)?
     };
     let reply = offline.verify(args.repair, &mut |at| {
         waiting.show("Checking packs and NARs", at.done, at.total)

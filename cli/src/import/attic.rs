@@ -247,9 +247,10 @@ fn json_list(json: &str) -> serde_json::Result<Vec<String>> {
 
 /// A store path that is written in full or by its base name.
 fn base_name(store_dir: &StoreDir, text: &str) -> Result<StorePath, StorePathError> {
-    match text.starts_with('/') {
-        true => StorePath::parse_full(store_dir, text),
-        false => text.parse(),
+    if text.starts_with('/') {
+        StorePath::parse_full(store_dir, text)
+    } else {
+        text.parse()
     }
 }
 

@@ -34,9 +34,12 @@ impl BuildLogs {
         let Some((path, bzip2)) = self.find(derivation) else {
             return Ok(None);
         };
-        let recompressed = File::open(&path).and_then(|file| match bzip2 {
-            true => recompress(MultiBzDecoder::new(BufReader::new(file))),
-            false => recompress(file),
+        let recompressed = File::open(&path).and_then(|file| {
+            if bzip2 {
+                recompress(MultiBzDecoder::new(BufReader::new(file)))
+            } else {
+                recompress(file)
+            }
         });
         match recompressed {
             Ok(Some(frame)) => Ok(Some(frame)),

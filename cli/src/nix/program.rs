@@ -26,9 +26,10 @@ pub(crate) enum RunError {
 pub(crate) fn nix_command(program: &str) -> Command {
     let search_path = env::var_os("PATH").unwrap_or_default();
     let is_on_path = env::split_paths(&search_path).any(|dir| dir.join(program).exists());
-    let mut command = match is_on_path {
-        true => Command::new(program),
-        false => Command::new(Path::new("/nix/var/nix/profiles/default/bin").join(program)),
+    let mut command = if is_on_path {
+        Command::new(program)
+    } else {
+        Command::new(Path::new("/nix/var/nix/profiles/default/bin").join(program))
     };
     command.stdin(Stdio::null());
     command

@@ -36,9 +36,10 @@ fn fits(path: &LocalPath, room: u64, params: ChunkerParams) -> bool {
     let read = dump(&path.location, Some(path.info.nar_size), |bytes| {
         let mut len = 0;
         chunker.push(bytes, &mut |chunk| len = add(chunk));
-        match len > room {
-            true => ControlFlow::Break(()),
-            false => ControlFlow::Continue(()),
+        if len > room {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
         }
     });
     chunker.finish(&mut |chunk| {

@@ -233,9 +233,10 @@ impl Upload {
         uploads
             .iter_mut()
             .for_each(|upload| upload.took = upload.begun.elapsed());
-        match session.sent_chunks.received(&already_sent).await {
-            true => Ok(()),
-            false => Err(RoundError::Stale),
+        if session.sent_chunks.received(&already_sent).await {
+            Ok(())
+        } else {
+            Err(RoundError::Stale)
         }
     }
 
@@ -283,9 +284,10 @@ impl Upload {
         let mut wanted = HashSet::new();
         for unknown in unknown.chunks(IDS_MAX) {
             let _permit = self.permit().await;
-            let body = match session.prove_chunks {
-                true => proofs_body(&prove(session, window, unknown)),
-                false => ids_body(unknown),
+            let body = if session.prove_chunks {
+                proofs_body(&prove(session, window, unknown))
+            } else {
+                ids_body(unknown)
             };
             let missing = self.client.missing(&session.id, hint, body, unknown.len());
             let pairs = unknown.iter().zip(missing.await?);

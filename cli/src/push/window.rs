@@ -165,9 +165,10 @@ fn read_path(
             return ControlFlow::Break(());
         }
         chunker.push(bytes, &mut |chunk| filler.add(at, chunk));
-        match filler.stopped {
-            true => ControlFlow::Break(()),
-            false => ControlFlow::Continue(()),
+        if filler.stopped {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
         }
     };
     let read = match nars {

@@ -42,9 +42,10 @@ impl SystemConf {
         if lines(&text).any(includes_custom) {
             file = dir.join(CUSTOM_FILE);
         }
-        match is_generated(&file) {
-            true => SystemConf::Managed,
-            false => SystemConf::File(ConfFile(file)),
+        if is_generated(&file) {
+            SystemConf::Managed
+        } else {
+            SystemConf::File(ConfFile(file))
         }
     }
 }

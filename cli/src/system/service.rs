@@ -31,7 +31,8 @@ impl ServiceManager {
         }
     }
 
-    /// Stops the node, and removes the files that [`ServiceManager::install`] wrote and nobody changed.
+    /// Stops the node, and removes the files that [`ServiceManager::install`] wrote and nobody
+    /// changed.
     pub(crate) fn uninstall(self, changes: &Changes) -> Result<()> {
         match self {
             ServiceManager::Systemd if unit_is("is-enabled") || unit_is("is-active") => {
@@ -87,19 +88,21 @@ pub(crate) fn owns(data_dir: &Path) -> bool {
 /// Files that root creates in the service's directory would keep the service from starting.
 pub(crate) fn refuse_root_in(data_dir: &Path) -> Result<()> {
     let is_roots = data_dir.metadata().is_ok_and(|dir| dir.uid() == 0);
-    match geteuid().is_root() && owns(data_dir) && !is_roots {
-        true => Err(CliError::Incomplete(format!(
+    if geteuid().is_root() && owns(data_dir) && !is_roots {
+        Err(CliError::Incomplete(format!(
             "{DATA_DIR} belongs to the service: start it with `attic-node install`, or use `sudo -u {NAME}`"
-        ))),
-        false => Ok(()),
+        )))
+    } else {
+        Ok(())
     }
 }
 
 /// Returns whether the node's configuration has changed.
 pub(crate) fn write_config(changes: &Changes, is_offline: bool) -> Result<bool> {
-    let text = match exists(CONFIG) {
-        true => fs::read_to_string(CONFIG).map_err(CliError::file("read", CONFIG))?,
-        false => CONFIG_TEXT.to_owned(),
+    let text = if exists(CONFIG) {
+        fs::read_to_string(CONFIG).map_err(CliError::file("read", CONFIG))?
+    } else {
+        CONFIG_TEXT.to_owned()
     };
     let wanted = node_config(&text, is_offline);
     if wanted != text {

@@ -10,11 +10,12 @@ pub(crate) enum ServiceManager {
 
 impl ServiceManager {
     pub(crate) fn find() -> Option<ServiceManager> {
-        match cfg!(target_os = "macos") {
-            true => Some(ServiceManager::Launchd),
-            false => Path::new("/run/systemd/system")
+        if cfg!(target_os = "macos") {
+            Some(ServiceManager::Launchd)
+        } else {
+            Path::new("/run/systemd/system")
                 .exists()
-                .then_some(ServiceManager::Systemd),
+                .then_some(ServiceManager::Systemd)
         }
     }
 }

@@ -93,9 +93,10 @@ impl FakeNix {
     /// Starts or ends a simulated daemon outage.
     pub(crate) fn set_away(&self, away: bool) {
         let sign = self.0.path().join("away");
-        match away {
-            true => fs::write(sign, "").unwrap(),
-            false => fs::remove_file(sign).unwrap(),
+        if away {
+            fs::write(sign, "").unwrap()
+        } else {
+            fs::remove_file(sign).unwrap()
         }
     }
 

@@ -56,9 +56,10 @@ impl Behaviour {
 fn handler(peer: PeerId, address: &Multiaddr) -> Result<Handler, ConnectionDenied> {
     // The transport already rejects other keys.
     let no_node = || ConnectionDenied::new("the peer's key is not a node key");
-    let inbound = match is_circuit(address) {
-        true => 0,
-        false => STREAMS_IN_MAX,
+    let inbound = if is_circuit(address) {
+        0
+    } else {
+        STREAMS_IN_MAX
     };
     Ok(Handler {
         node: NodeId::from_peer_id(&peer).ok_or_else(no_node)?,

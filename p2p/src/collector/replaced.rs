@@ -40,9 +40,10 @@ pub(super) struct Review {
 impl Review {
     /// Goes on to check the alternatives, if there are any.
     pub(super) fn compare(self) -> Collector {
-        match self.claims.alternatives().is_empty() {
-            true => self.doom(),
-            false => Collector::List(ListCondemnations { review: self }),
+        if self.claims.alternatives().is_empty() {
+            self.doom()
+        } else {
+            Collector::List(ListCondemnations { review: self })
         }
     }
 
@@ -55,12 +56,13 @@ impl Review {
         }
         self.claims = self.claims.without(&reading.condemned);
         let packs = self.claims.alternatives();
-        match packs.is_empty() {
-            true => self.doom(),
-            false => Collector::CheckPacks(CheckReplacements {
+        if packs.is_empty() {
+            self.doom()
+        } else {
+            Collector::CheckPacks(CheckReplacements {
                 review: self,
                 packs,
-            }),
+            })
         }
     }
 

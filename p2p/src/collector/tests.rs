@@ -162,9 +162,10 @@ fn record_with_another_whole_reference_saves_no_packs() {
     assert_eq!(check(&two, &[], &without), (saved.clone(), [1, 0, 2]));
     // The second reference is empty, or this keeper condemned or doomed one of its packs.
     for other in [reference(1, [2, 6]), reference(1, [3, 6]), reference(1, [])] {
-        let doomed = match other.packs.contains(&(pack(2), 10)) {
-            true => packs([3]),
-            false => saved.clone(),
+        let doomed = if other.packs.contains(&(pack(2), 10)) {
+            packs([3])
+        } else {
+            saved.clone()
         };
         assert_eq!(
             check(&[two[0].clone(), other], &[], &all),
@@ -312,9 +313,10 @@ fn record_is_durable_if_its_packs_exist_uncondemned() {
             Writer::Read(read) => {
                 let (keeper, key) = read.next();
                 asked.push((*keeper, key.to_owned()));
-                let sets = match key == keys[3] {
-                    true => sets([], [3]),
-                    false => sets([9], []),
+                let sets = if key == keys[3] {
+                    sets([], [3])
+                } else {
+                    sets([9], [])
                 };
                 read.read(&sets)
             }

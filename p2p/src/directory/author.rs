@@ -281,9 +281,10 @@ impl Author {
         }
         let is_ahead = complete || jumped && self.run.is_some();
         self.ahead = is_ahead.then(|| LogTip::of(segment));
-        match complete {
-            true => Step::Complete,
-            false => Step::Nothing,
+        if complete {
+            Step::Complete
+        } else {
+            Step::Nothing
         }
     }
 }

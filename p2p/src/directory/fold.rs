@@ -641,9 +641,10 @@ impl Changes {
     }
 
     fn list(self) -> Vec<Change> {
-        match self.everything {
-            true => [vec![Change::Everything], self.always].concat(),
-            false => self.list,
+        if self.everything {
+            [vec![Change::Everything], self.always].concat()
+        } else {
+            self.list
         }
     }
 }

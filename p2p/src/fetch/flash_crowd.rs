@@ -55,9 +55,10 @@ impl Fetch {
         // A node finishes its own segments before it takes over those of others.
         let is_own = |segment| self.rendezvous.ranks[segment as usize] == 0;
         let has_own = self.scarce().any(is_own);
-        let rank_max = match has_own {
-            true => 0,
-            false => idle.as_millis() / takeover_after.as_millis(),
+        let rank_max = if has_own {
+            0
+        } else {
+            idle.as_millis() / takeover_after.as_millis()
         };
         self.rendezvous.has_own = has_own;
         // A node that got nothing at all for so long is not served by its crowd.

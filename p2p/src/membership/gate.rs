@@ -101,9 +101,10 @@ fn check_member(
         return Err(Refusal::Revoked);
     }
     let not_after = certificate.not_after;
-    let otherwise = match now > not_after {
-        true => Err(Refusal::Expired { not_after }),
-        false => Ok(()),
+    let otherwise = if now > not_after {
+        Err(Refusal::Expired { not_after })
+    } else {
+        Ok(())
     };
     let due = certificate.renew_after() <= now && now <= not_after.plus(RENEWAL_GRACE);
     if view.issues && due {
@@ -299,9 +300,10 @@ impl<S: GateState> MemberGate<S> {
         if let Some(latest) = granted.as_ref().or(shown) {
             self.state.met(latest.value());
         }
-        let revocations = match hello.revocations_digest == view.revocations.digest() {
-            true => Vec::new(),
-            false => view.revocations.latest(Admission::REVOCATIONS_MAX),
+        let revocations = if hello.revocations_digest == view.revocations.digest() {
+            Vec::new()
+        } else {
+            view.revocations.latest(Admission::REVOCATIONS_MAX)
         };
         Ok(Admission {
             certificate: certificate.clone(),

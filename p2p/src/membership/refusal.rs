@@ -93,8 +93,9 @@ impl From<CertificateError> for Refusal {
 
 fn ask(issuers: &[Address]) -> String {
     let addresses: Vec<_> = issuers.iter().map(Address::to_string).collect();
-    match addresses.is_empty() {
-        true => String::new(),
-        false => format!(": ask {}", addresses.join(" or ")),
+    if addresses.is_empty() {
+        String::new()
+    } else {
+        format!(": ask {}", addresses.join(" or "))
     }
 }

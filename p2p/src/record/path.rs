@@ -107,9 +107,10 @@ const LEN_WITH_OTHER_LINES_MAX: usize = RECORD_LEN_MAX / 2;
 
 /// The next field and the remaining bytes. Uses `missing` if the input ends here.
 fn read_or<'a, T: Deserialize<'a>>(missing: T, bytes: &'a [u8]) -> Option<(T, &'a [u8])> {
-    match bytes.is_empty() {
-        true => Some((missing, bytes)),
-        false => postcard::take_from_bytes(bytes).ok(),
+    if bytes.is_empty() {
+        Some((missing, bytes))
+    } else {
+        postcard::take_from_bytes(bytes).ok()
     }
 }
 

@@ -27,9 +27,10 @@ impl<L: Log> Replica<L> {
         };
         let kept: usize = live.records.iter().map(|live| live.encoded.len()).sum();
         let all = live.log_bytes;
-        let is_worth_it = match all as u64 >= self.near_end() {
-            true => kept <= all / 8 * 7,
-            false => kept <= all / 2,
+        let is_worth_it = if all as u64 >= self.near_end() {
+            kept <= all / 8 * 7
+        } else {
+            kept <= all / 2
         };
         self.examine_after = self.growth_to_examine(all);
         if is_worth_it {

@@ -45,9 +45,10 @@ impl Outbox {
     /// record has waited long enough.
     pub(super) fn due_at(&self) -> Option<Millis> {
         let quiet = self.last_at.plus(QUIET);
-        let due = match self.bytes >= FLUSH_BYTES {
-            true => self.first_at,
-            false => quiet.min(self.first_at.plus(DELAY_MAX)),
+        let due = if self.bytes >= FLUSH_BYTES {
+            self.first_at
+        } else {
+            quiet.min(self.first_at.plus(DELAY_MAX))
         };
         (!self.records.is_empty()).then_some(due.max(self.paused_until))
     }

@@ -380,9 +380,10 @@ impl<L: Log> Replica<L> {
                 let wants = tips.iter().filter_map(|tip| self.want(now, tip));
                 session.wants.extend(wants);
                 // A peer that defers every bucket would hold the session for ever.
-                match complete != 0 && deferred != 0 && session.wants.len() < WANTS_MAX {
-                    true => self.request_tips(now, session, deferred),
-                    false => self.pull(now, session),
+                if complete != 0 && deferred != 0 && session.wants.len() < WANTS_MAX {
+                    self.request_tips(now, session, deferred)
+                } else {
+                    self.pull(now, session)
                 }
             }
             (Step::Pull { first_next }, Ok(SyncResponse::Segments(segments))) => {

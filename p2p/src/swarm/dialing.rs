@@ -103,9 +103,10 @@ impl Task<'_> {
         let opts = match peer {
             Some(peer) => {
                 let opts = DialOpts::peer_id(peer).condition(PeerCondition::Disconnected);
-                match keep_port {
-                    true => opts.addresses(addresses).build(),
-                    false => opts.addresses(addresses).allocate_new_port().build(),
+                if keep_port {
+                    opts.addresses(addresses).build()
+                } else {
+                    opts.addresses(addresses).allocate_new_port().build()
                 }
             }
             // libp2p accepts only one address for an unknown peer.

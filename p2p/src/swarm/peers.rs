@@ -36,9 +36,10 @@ pub(super) struct Connection {
 
 impl Connection {
     pub(super) fn new(id: ConnectionId, endpoint: &ConnectedPoint) -> Connection {
-        let direction = match endpoint.is_dialer() {
-            true => Direction::Outbound,
-            false => Direction::Inbound,
+        let direction = if endpoint.is_dialer() {
+            Direction::Outbound
+        } else {
+            Direction::Inbound
         };
         let address = match endpoint {
             // For a relayed peer, only the relay's address is known.

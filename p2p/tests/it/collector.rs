@@ -231,9 +231,10 @@ impl State {
     }
 
     fn liveness(&self, dot: &Dot) -> Liveness {
-        match self.is_dead(dot.seq as u8 - 1) {
-            true => Liveness::Dead,
-            false => Liveness::Live,
+        if self.is_dead(dot.seq as u8 - 1) {
+            Liveness::Dead
+        } else {
+            Liveness::Live
         }
     }
 
@@ -361,14 +362,16 @@ impl Bucket {
             machine = read.read(&state.versions[&key]);
         }
         if let Writer::CheckPacks(seek) = machine {
-            let present = match self.is(Mutant::NoSeek) {
-                true => seek.packs().clone(),
-                false => ids(writing.there),
+            let present = if self.is(Mutant::NoSeek) {
+                seek.packs().clone()
+            } else {
+                ids(writing.there)
             };
             let is_sought = present == *seek.packs() || set(seek.packs()) & !writing.asked == 0;
-            machine = match is_sought {
-                true => seek.checked(&present),
-                false => Writer::CheckPacks(seek),
+            machine = if is_sought {
+                seek.checked(&present)
+            } else {
+                Writer::CheckPacks(seek)
             };
         }
         if let Writer::Done(done) = machine {
@@ -422,9 +425,10 @@ impl Bucket {
                     _ => state.versions.clone(),
                 };
                 let keys = self.keys(&versions);
-                let mut machine = match self.is(Mutant::NoCompare) {
-                    true => list.listed([]),
-                    false => list.listed(keys.keys().copied()),
+                let mut machine = if self.is(Mutant::NoCompare) {
+                    list.listed([])
+                } else {
+                    list.listed(keys.keys().copied())
                 };
                 // As for writers, listing and reading are one step.
                 while let Collector::Read(read) = machine {
@@ -438,9 +442,10 @@ impl Bucket {
                 let wanted = set(seek.packs());
                 let Collecting { asked, there, .. } = &mut state.collectors[number];
                 ask(state.packs, asked, there, wanted & !*asked);
-                let there = match self.is(Mutant::NoSeekInstead) {
-                    true => wanted,
-                    false => *there,
+                let there = if self.is(Mutant::NoSeekInstead) {
+                    wanted
+                } else {
+                    *there
                 };
                 match wanted & !*asked {
                     0 => seek.checked(&ids(wanted & there)),
@@ -448,9 +453,10 @@ impl Bucket {
                 }
             }
             Collector::Delete(delete) => {
-                let there = match self.is(Mutant::ForgetBeforeGone) {
-                    true => BTreeSet::new(),
-                    false => ids(state.packs),
+                let there = if self.is(Mutant::ForgetBeforeGone) {
+                    BTreeSet::new()
+                } else {
+                    ids(state.packs)
                 };
                 delete.checked(|pack| there.contains(pack))
             }
@@ -466,9 +472,10 @@ impl Bucket {
         match &machine {
             Collector::Write(write) => {
                 (collecting.asked, collecting.there) = (0, 0);
-                let random = match self.is(Mutant::ReuseVersion) {
-                    true => 0,
-                    false => collecting.attempts,
+                let random = if self.is(Mutant::ReuseVersion) {
+                    0
+                } else {
+                    collecting.attempts
                 };
                 collecting.attempts += 1;
                 let key = (number as u8, write.version(), random);
@@ -601,9 +608,10 @@ impl Model for Bucket {
                         actions.push(Action::Start(number));
                     }
                     if collecting.collections < self.size.collections {
-                        let shown = match self.is(Mutant::CondemnUnseen) {
-                            true => Set::MAX,
-                            false => state.shown,
+                        let shown = if self.is(Mutant::CondemnUnseen) {
+                            Set::MAX
+                        } else {
+                            state.shown
                         };
                         let all = subsets(state.names).filter(|packs| packs & !shown == 0);
                         actions.extend(all.map(|packs| Action::Condemn(number, packs)));
@@ -1075,12 +1083,13 @@ mod walks {
             walked.steps += 1;
             let next = self.next_state(&state, action.clone());
             let next = next.unwrap_or(state);
-            match next.is_safe() {
-                true => Ok(next),
-                false => Err(format!(
+            if next.is_safe() {
+                Ok(next)
+            } else {
+                Err(format!(
                     "step {}: {action:?} loses something: {next:#?}",
                     walked.steps
-                )),
+                ))
             }
         }
 
@@ -1164,14 +1173,16 @@ mod walks {
                 let whole: Vec<Set> = { all.iter().copied() }
                     .filter(|packs| packs & !state.packs == 0)
                     .collect();
-                match whole.is_empty() {
-                    true => vec![all.iter().fold(0, |all, one| all | one) & state.packs],
-                    false => whole,
+                if whole.is_empty() {
+                    vec![all.iter().fold(0, |all, one| all | one) & state.packs]
+                } else {
+                    whole
                 }
             });
-            match is_all_needed(state.packs, &choices.collect::<Vec<_>>()) {
-                true => Ok(()),
-                false => Err(format!("something is left that nobody needs: {state:#?}")),
+            if is_all_needed(state.packs, &choices.collect::<Vec<_>>()) {
+                Ok(())
+            } else {
+                Err(format!("something is left that nobody needs: {state:#?}"))
             }
         }
     }

@@ -120,7 +120,7 @@ fn a_signed_path_of_a_writer_is_found_by_path_and_by_nar() {
 }
 
 #[test]
-fn a_path_without_a_good_signature_is_not_found() {
+fn a_path_without_a_valid_signature_is_not_found() {
     let mut writer = CLUSTER.writer(1);
     let mut forged = CLUSTER.path(8);
     forged.info.nar_size += 1;
@@ -441,10 +441,10 @@ fn only_a_keeper_declares_a_record_durable() {
     fold.append(&mut two, del(vec![second]));
     assert_eq!(lacking(&fold), [(path_hash(7), vec![again])], "removed");
 
-    let [spot] = fold.live(keeper.node()).try_into().expect("one record");
-    assert_eq!(spot.2, claim);
+    let [position] = fold.live(keeper.node()).try_into().expect("one record");
+    assert_eq!(position.2, claim);
     let before = keeper.segments.len();
-    keeper.checkpoint(&[(0, 0, Record::Member(certificate)), spot]);
+    keeper.checkpoint(&[(0, 0, Record::Member(certificate)), position]);
     for segment in &keeper.segments[before..] {
         fold.take(segment).unwrap();
     }
@@ -635,7 +635,7 @@ fn a_revocation_cuts_the_log_on_every_node_alike() {
 /// The cluster key ends a cache permanently on every node. The owner cannot revive it, and the same
 /// record signed by another key has no effect.
 #[test]
-fn the_cluster_key_ends_a_cache_for_good() {
+fn the_cluster_key_ends_a_cache_permanently() {
     let mut owner = CLUSTER.writer(2);
     owner.append(&[CLUSTER.config(1), Record::Path(CLUSTER.path(7))]);
     let foreign = ClusterKey::from_seed([99; 32]);
@@ -1062,11 +1062,12 @@ fn memory_for_a_path_is_bounded() {
     for start in (0..count).step_by(1000) {
         let run = start..(start + 1000).min(count);
         for number in 0..20u32 {
-            let holds = |path: &u32| match scattered {
-                true => {
+            let holds = |path: &u32| {
+                if scattered {
                     u64::from(*path).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (40 + number) & 1 == 1
+                } else {
+                    (start / 1000 + number) % 20 < 10
                 }
-                false => (start / 1000 + number) % 20 < 10,
             };
             let tags: Vec<_> = run.clone().filter(holds).map(tag).collect();
             let writer = &mut writers[number as usize];

@@ -147,9 +147,10 @@ impl Model for Cluster {
                 }
                 None => {}
             }
-            match node.holds {
-                true => actions.push(Action::Evict(number)),
-                false => actions.push(Action::Forget(number)),
+            if node.holds {
+                actions.push(Action::Evict(number))
+            } else {
+                actions.push(Action::Forget(number))
             }
             let is_had = holders(state).next().is_some();
             if !node.holds && is_had && state.fetches > 0 {
@@ -182,19 +183,18 @@ impl Model for Cluster {
                     return Some(state);
                 }
                 let promises = responder.holds
-                    && match self.is(Mutant::PromisesWhatLeaves) {
-                        true => {
-                            let successor = responder.handover.successor();
-                            let is_leaving = responder.handover.is_leaving();
-                            responder.handover.cancel();
-                            let promises = responder.handover.promise();
-                            if is_leaving {
-                                responder.handover.request();
-                                responder.handover.responded(successor);
-                            }
-                            promises
+                    && if self.is(Mutant::PromisesWhatLeaves) {
+                        let successor = responder.handover.successor();
+                        let is_leaving = responder.handover.is_leaving();
+                        responder.handover.cancel();
+                        let promises = responder.handover.promise();
+                        if is_leaving {
+                            responder.handover.request();
+                            responder.handover.responded(successor);
                         }
-                        false => responder.handover.promise(),
+                        promises
+                    } else {
+                        responder.handover.promise()
                     };
                 state.responses.insert((request, other, node, promises));
             }
@@ -305,7 +305,7 @@ fn a_holder_is_always_bound_to_keep_the_last_copy() {
 
 #[test]
 #[ignore = "half a minute"]
-fn somebody_is_bound_however_often_it_is_asked() {
+fn a_holder_is_bound_however_often_requests_repeat() {
     let (failed, states) = check(None, 4);
     println!("{states} states");
     assert_eq!(failed, None);

@@ -322,9 +322,10 @@ impl World {
             self.push(who, nar);
         } else {
             let nar = self.random.below(self.nars.len() as u64) as usize;
-            match is_removal {
-                true => self.remove(who, nar),
-                false => self.push(who, nar),
+            if is_removal {
+                self.remove(who, nar)
+            } else {
+                self.push(who, nar)
             }
         }
     }

@@ -35,9 +35,10 @@ impl Disk {
 
     fn check_room(&self, node: NodeId, seq: u64) -> Result<(), LogError> {
         let source = io::ErrorKind::StorageFull.into();
-        match self.full.get() {
-            true => Err(LogError { node, seq, source }),
-            false => Ok(()),
+        if self.full.get() {
+            Err(LogError { node, seq, source })
+        } else {
+            Ok(())
         }
     }
 

@@ -87,9 +87,10 @@ fn initial_world(scenario: &Scenario, options: &Options) -> World {
     }
     let log = first_logs(&credentials, count, &absent, &behaviours);
     let hosts = behaviours.iter().enumerate().map(|(at, behaviour)| {
-        let log = match absent.contains(&at) {
-            true => MemoryLog::default(),
-            false => log.clone(),
+        let log = if absent.contains(&at) {
+            MemoryLog::default()
+        } else {
+            log.clone()
         };
         Host::new(&credentials, &scenario.cluster, at, *behaviour, log)
     });

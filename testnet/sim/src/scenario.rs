@@ -190,9 +190,10 @@ impl Default for Expect {
 impl Scenario {
     /// The scenario of this name in `testnet/sim/scenarios`, or in the file of this name.
     pub fn load(name: &str) -> Result<Scenario, String> {
-        let file = match name.ends_with(".toml") {
-            true => PathBuf::from(name),
-            false => Scenario::dir().join(format!("{name}.toml")),
+        let file = if name.ends_with(".toml") {
+            PathBuf::from(name)
+        } else {
+            Scenario::dir().join(format!("{name}.toml"))
         };
         let text = fs::read_to_string(&file).map_err(|error| {
             let (file, dir) = (file.display(), Scenario::dir());

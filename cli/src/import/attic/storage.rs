@@ -96,9 +96,10 @@ fn file_name(json: &str) -> Result<String> {
         RemoteFile::Http { url } => return Err(malformed(format!("{url} is not a file"))),
     };
     let is_name = |part| matches!(part, Component::Normal(_));
-    match Path::new(&name).components().all(is_name) {
-        true => Ok(name),
-        false => Err(malformed(format!("{name:?} is not a file name"))),
+    if Path::new(&name).components().all(is_name) {
+        Ok(name)
+    } else {
+        Err(malformed(format!("{name:?} is not a file name")))
     }
 }
 

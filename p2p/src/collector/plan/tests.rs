@@ -403,10 +403,7 @@ proptest! {
         }
         for (record, all) in &living {
             let stays = |needs: &BTreeSet<PackId>| needs.is_disjoint(&garbage);
-            let is_kept = match all.iter().any(|(_, is_whole)| *is_whole) {
-                true => all.iter().any(|(needs, is_whole)| *is_whole && stays(needs)),
-                false => all.iter().all(|(needs, _)| stays(needs)),
-            };
+            let is_kept = if all.iter().any(|(_, is_whole)| *is_whole) { all.iter().any(|(needs, is_whole)| *is_whole && stays(needs)) } else { all.iter().all(|(needs, _)| stays(needs)) };
             prop_assert!(is_kept, "record {}: {:?}, garbage {:?}", record, all, garbage);
         }
         let is_in = |pack: &PackId, all: &[(BTreeSet<PackId>, bool)]| {

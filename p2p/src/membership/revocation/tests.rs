@@ -141,9 +141,10 @@ fn some_revocation() -> impl Strategy<Value = Signed<Revocation>> {
     let upto = prop::option::of(0u64..300);
     (0u8..4, any::<bool>(), upto, 0u64..3).prop_map(|(number, invite, upto, at)| {
         let key = NodeId::from_bytes([number; 32]);
-        let subject = match invite {
-            true => Subject::Invite(key),
-            false => Subject::Node(key),
+        let subject = if invite {
+            Subject::Invite(key)
+        } else {
+            Subject::Node(key)
         };
         cutting(subject, upto, at)
     })

@@ -54,9 +54,10 @@ impl World {
             let read = |key: &&str| self.bucket.condemnations(key).map(Arc::unwrap_or_clone);
             let sets: Vec<_> = newest.keys.iter().map(read).collect::<Option<_>>()?;
             if keeper == member.node {
-                own = match self.is(Mutant::ForgetsCondemnations) {
-                    true => Collector::resume(newest.version, []),
-                    false => Collector::resume(newest.version, &sets),
+                own = if self.is(Mutant::ForgetsCondemnations) {
+                    Collector::resume(newest.version, [])
+                } else {
+                    Collector::resume(newest.version, &sets)
                 };
             } else {
                 others.extend(sets.iter().flat_map(Condemnations::packs));
@@ -226,12 +227,13 @@ impl World {
                 let sets = self.bucket.condemnations(read.next().1)?;
                 read.read(&sets)
             }
-            Collector::CheckPacks(schedule_dial) => {
-                let there = match self.is(Mutant::TrustsOtherReferences) {
-                    true => schedule_dial.packs().clone(),
-                    false => self.bucket.existing(schedule_dial.packs()),
+            Collector::CheckPacks(check) => {
+                let there = if self.is(Mutant::TrustsOtherReferences) {
+                    check.packs().clone()
+                } else {
+                    self.bucket.existing(check.packs())
                 };
-                schedule_dial.checked(&there)
+                check.checked(&there)
             }
             Collector::Delete(delete) => {
                 for pack in delete.left() {

@@ -118,13 +118,15 @@ impl Member {
 
     fn made(credentials: &Credentials, number: usize, is_keeper: bool, is_liar: bool) -> Member {
         let identity = credentials.identity(number);
-        let scopes = match is_liar {
-            true => Scopes::read_all(),
-            false => Scopes::all(),
+        let scopes = if is_liar {
+            Scopes::read_all()
+        } else {
+            Scopes::all()
         };
-        let role = match is_keeper {
-            true => Role::Keeper,
-            false => Role::Member,
+        let role = if is_keeper {
+            Role::Keeper
+        } else {
+            Role::Member
         };
         Member {
             node: identity.node_id(),

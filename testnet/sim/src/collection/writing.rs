@@ -40,9 +40,10 @@ impl World {
 
     /// A random delay until the next request; occasionally very long.
     pub(super) fn request_time(&mut self) -> Duration {
-        let most = match self.random.chance(0.03) && !self.is_quiet {
-            true => Duration::from_secs(90),
-            false => Duration::from_millis(400),
+        let most = if self.random.chance(0.03) && !self.is_quiet {
+            Duration::from_secs(90)
+        } else {
+            Duration::from_millis(400)
         };
         self.between(Duration::from_millis(2), most)
     }

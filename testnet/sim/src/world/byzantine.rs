@@ -30,10 +30,12 @@ impl World {
                 self.forge(at);
                 Duration::from_millis(100)
             }
-            Behaviour::Equivocates => match self.equivocate(at) {
-                true => return,
-                false => Duration::from_secs(1),
-            },
+            Behaviour::Equivocates => {
+                if self.equivocate(at) {
+                    return;
+                }
+                Duration::from_secs(1)
+            }
             Behaviour::Floods => {
                 self.flood(at);
                 Duration::from_millis(100)

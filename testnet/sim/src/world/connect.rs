@@ -153,9 +153,10 @@ impl World {
     }
 
     fn close(&mut self, at: Index, other: Index, session: u64, silently: bool) {
-        let after = match silently || !self.links.reaches(at, other) {
-            true => self.ping_timeout(),
-            false => self.links.conditions.latency.0,
+        let after = if silently || !self.links.reaches(at, other) {
+            self.ping_timeout()
+        } else {
+            self.links.conditions.latency.0
         };
         self.plan_notice(other, at, session, after);
     }

@@ -204,9 +204,10 @@ impl World {
         let host = &mut self.hosts[at];
         let row = nar.is_some_and(|nar| host.store.rows.contains(&nar));
         let shows = announced || row;
-        let changed = match shows {
-            true => host.shown.insert(hash),
-            false => host.shown.remove(&hash),
+        let changed = if shows {
+            host.shown.insert(hash)
+        } else {
+            host.shown.remove(&hash)
         };
         if changed {
             let note = if shows { Note::Shown } else { Note::Hidden };

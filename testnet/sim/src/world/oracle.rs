@@ -279,9 +279,10 @@ impl World {
     }
 
     fn digest(&self, host: &Host, directory: &Directory) -> [u8; 32] {
-        match self.is(Mutant::FoldsByArrival) {
-            true => *blake3::hash(&host.traffic.gossip.to_le_bytes()).as_bytes(),
-            false => directory.digest(),
+        if self.is(Mutant::FoldsByArrival) {
+            *blake3::hash(&host.traffic.gossip.to_le_bytes()).as_bytes()
+        } else {
+            directory.digest()
         }
     }
 }

@@ -175,9 +175,10 @@ impl World {
         if let Some(disk) = self.hosts[who].log() {
             disk.full.set(full);
         }
-        match full {
-            true => self.abandon_downloads(who),
-            false => self.begin_more(who),
+        if full {
+            self.abandon_downloads(who)
+        } else {
+            self.begin_more(who)
         }
     }
 
