@@ -79,7 +79,7 @@ pub(crate) fn unchecked(client: &Client, about: &About) -> Vec<Problem> {
     settings.substituters().filter_map(notice).collect()
 }
 
-/// The short form, with which other commands end. It prints nothing if all is well.
+/// The short form, with which other commands end. It prints nothing without problems.
 pub(crate) async fn brief(ui: &Ui, client: &Client, is_reported: impl Fn(&CacheView) -> bool) {
     // A node of an older version has no such route.
     if let Ok(about) = client.about().await {

@@ -284,7 +284,7 @@ const TOKEN_HINT: &str = "on the node's machine, use sudo or name its data direc
 const TICKET_HINT: &str =
     "ask for a new ticket: attic-node invite, on the node that made the cluster";
 const REACH_HINT: &str =
-    "check that a node of the cluster is up and its mesh port reachable from here";
+    "check that a node of the cluster is up and its port (mesh.listen) is reachable from here";
 const BUCKET_HINT: &str =
     "name a bucket in the configuration: attic-node config show --defaults, section [s3]";
 const CLUSTER_HINT: &str =

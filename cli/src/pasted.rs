@@ -22,7 +22,7 @@ pub(crate) enum NoKey {
     Missing,
     #[error(transparent)]
     Malformed(#[from] KeyError),
-    #[error("{0} keys, where one is wanted")]
+    #[error("{0} keys, expected one")]
     Several(usize),
     #[error(
         "public key {0}, where the secret one is wanted: that is in the first of the two files which \

@@ -213,7 +213,7 @@ fn validity(not_after: u64) -> String {
             "expired at {end}: only the node that made the cluster lets this one in, and renews it"
         )
     } else {
-        format!("good until {end}")
+        format!("valid until {end}")
     }
 }
 

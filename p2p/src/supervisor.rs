@@ -95,7 +95,10 @@ impl Supervisor {
             match self.build() {
                 Ok(built) => generation = Some(built),
                 Err(error) => {
-                    tracing::error!(error = &error as &dyn std::error::Error, "network");
+                    tracing::error!(
+                        error = &error as &dyn std::error::Error,
+                        "network: rebuild the swarm"
+                    );
                 }
             }
         }

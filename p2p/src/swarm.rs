@@ -236,7 +236,7 @@ impl<'a> Task<'a> {
                 tracing::warn!(?addresses, ?reason, "listener closed");
                 return Some(End::Broken);
             }
-            SwarmEvent::ListenerError { error, .. } => tracing::warn!(%error, "listener"),
+            SwarmEvent::ListenerError { error, .. } => tracing::warn!(%error, "listener failed"),
             // Attempts under way, and addresses that may be ours.
             _ => {}
         }
@@ -272,7 +272,7 @@ impl<'a> Task<'a> {
                 let node = NodeId::from_peer_id(&ping.peer)?;
                 let peer = self.peers.get_mut(&node)?;
                 if peer.pinged(ping.connection, &ping.result) {
-                    tracing::info!(%node, "peer does not answer any more");
+                    tracing::info!(%node, "peer stopped responding to pings");
                     self.swarm.close_connection(ping.connection);
                 }
             }

@@ -31,7 +31,7 @@ pub enum ClientError {
     Moved { before: SocketAddr, now: SocketAddr },
     #[error(transparent)]
     DataFile(#[from] FileError),
-    #[error("{0}: connection broke")]
+    #[error("{0}: connection lost")]
     ConnectionLost(String, #[source] Cause),
     #[error("{request}: no answer for {} s", limit.as_secs())]
     IdleTimeout { request: String, limit: Duration },
@@ -42,7 +42,7 @@ pub enum ClientError {
         retry_after: Option<Duration>,
     },
     /// The response is too long, or does not match this API version.
-    #[error("{0}: answer not understood")]
+    #[error("{0}: invalid response")]
     BadResponse(String, #[source] Option<Cause>),
 }
 

@@ -33,7 +33,7 @@ async fn init(context: &Context, name: Option<String>, args: JsonArgs) -> Result
     if args.json {
         return ui.json(&made);
     }
-    ui.note(format_args!("✅ Made cluster \"{}\"", made.name));
+    ui.note(format_args!("✅ Created cluster \"{}\"", made.name));
     show_port(ui, &client).await;
     ui.note("Run `attic-node invite` to add other nodes");
     ui.data(made.cluster)
@@ -121,7 +121,7 @@ async fn rebuild(context: &Context, args: RebuildArgs) -> Result<()> {
 }
 
 fn print(ui: &Ui, cluster: &ClusterView) -> Result<()> {
-    let issuer = suffix(cluster.issuer.then_some(", makes tickets"));
+    let issuer = suffix(cluster.issuer.then_some(", issues tickets"));
     let revoked = cluster.revoked.as_ref();
     let certificate = certificate_status(cluster.certificate_expires, revoked, cluster.forked);
     let members = format!("{} ({} connected)", cluster.members, cluster.connected);
@@ -151,7 +151,7 @@ pub(super) fn bucket_line(bucket: &BucketView) -> String {
     let state = match (bucket.reachable, &bucket.trouble, &bucket.last_error) {
         (true, None, Some(why)) if bucket.failing_since.is_some() => format!("failing: {why}"),
         (true, None, _) => "reachable".to_owned(),
-        (_, Some(why), _) => format!("in trouble: {why}"),
+        (_, Some(why), _) => format!("error: {why}"),
         (false, None, Some(why)) => format!("not reachable: {why}"),
         (false, None, None) => "not reachable".to_owned(),
     };
@@ -160,7 +160,7 @@ pub(super) fn bucket_line(bucket: &BucketView) -> String {
         damaged => format!(", {} found", count(damaged, "damaged pack")),
     };
     let garbage = bucket.uncollected.as_ref();
-    let garbage = suffix(garbage.map(|why| format!("; garbage stays there: {why}")));
+    let garbage = suffix(garbage.map(|why| format!("; garbage is not collected: {why}")));
     let name = &bucket.name;
     format!("{name} ({role}, {waiting} waiting, {state}{damaged}){garbage}")
 }

@@ -46,7 +46,7 @@ fn warn_of_unknown_caches(ui: &Ui, config: &Config) {
         for cache in named.filter(|name| is_unknown(data.cache_settings(name))) {
             let url = &upstream.url;
             ui.warn(format_args!(
-                "upstream {url} is for cache {cache}, which is not there"
+                "upstream {url} is for cache {cache}, which does not exist"
             ));
         }
     }

@@ -57,7 +57,7 @@ fn print(ui: &Ui, reply: &GcReply) -> Result<()> {
     };
     for expired in &reply.expired {
         ui.data(format_args!(
-            "{expire}: {} of cache {}, which nobody used for {}",
+            "{expire}: {} of cache {}, unused for {}",
             count(expired.paths, "path"),
             expired.cache,
             span(expired.retention_seconds),
@@ -79,7 +79,7 @@ fn print(ui: &Ui, reply: &GcReply) -> Result<()> {
     let dropped = count(reply.dropped_nars, "NAR");
     ui.data(format_args!("Evicted: {evicted}; dropped: {dropped}"))?;
     ui.data(format_args!(
-        "Packs: {} deleted, {} rewritten, {} in use and left alone",
+        "Packs: {} deleted, {} rewritten, {} in use and skipped",
         reply.deleted_packs, reply.rewritten_packs, reply.leased_packs,
     ))?;
     ui.field("On disk", bytes(reply.bytes_after))?;

@@ -108,7 +108,7 @@ fn print_module(ui: &Ui) -> Result<()> {
         ("nixos", "\n    openFirewall = true;")
     };
     ui.data(format_args!(
-        r#"# In flake.nix: inputs.attic-node.url = "github:attic-node/attic-node";
+        r#"# In flake.nix: inputs.attic-node.url = "git+file:///PATH/TO/CLONE";
 {{ inputs, ... }}: {{
   imports = [ inputs.attic-node.{system}Modules.default ];
   services.attic-node = {{

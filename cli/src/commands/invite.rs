@@ -37,7 +37,7 @@ fn explain(ui: &Ui, request: &InviteRequest) {
     };
     let until = date(unix_now().saturating_add(request.expires_seconds));
     ui.note(format_args!(
-        "✅ Made a ticket for {whom}, good until {until}"
+        "✅ Created a ticket for {whom}, valid until {until}"
     ));
     let (read, write) = (patterns(&request.read), patterns(&request.write));
     ui.note(format_args!("Reads: {read}; writes: {write}"));

@@ -51,7 +51,7 @@ pub(super) fn read_ticket(given: &str) -> Result<String> {
     } else {
         given.to_owned()
     };
-    let several = |count| CliError::Ticket(format!("{count} tickets, where one is wanted"));
+    let several = |count| CliError::Ticket(format!("{count} tickets, expected one"));
     pasted::ticket(&text).map_err(several)
 }
 

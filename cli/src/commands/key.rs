@@ -56,7 +56,7 @@ pub(super) async fn run(context: &Context, verb: KeyVerb) -> Result<()> {
             Some(retiring) => format!("until {}", date(retiring.until)),
             None => "for ever, as it was replaced without --keep-old".to_owned(),
         };
-        ui.note(format_args!("{name} stays good {until}"));
+        ui.note(format_args!("{name} stays valid {until}"));
     }
     if changed {
         let cache = &view.name;
@@ -64,7 +64,7 @@ pub(super) async fn run(context: &Context, verb: KeyVerb) -> Result<()> {
             "✅ Paths in \"{cache}\" are signed with a new key"
         ));
         ui.note(format_args!(
-            "Let its users trust it: attic-node use {cache} (for a whole machine: with sudo and --system)"
+            "Its users must trust the key: attic-node use {cache} (for a whole machine: with sudo and --system)"
         ));
     }
     Ok(())

@@ -14,7 +14,7 @@ pub(super) async fn run(context: &Context, args: &LeaveArgs) -> Result<()> {
     let (ui, client) = (&context.ui, context.client()?);
     let name = client.cluster().await?.name;
     let loss = if args.delete_cluster_key {
-        "The cluster key is deleted: nobody is let in, revoked or renewed any more."
+        "The cluster key is deleted: members can no longer be admitted, revoked or renewed."
     } else {
         "Coming back takes a new ticket."
     };

@@ -14,8 +14,7 @@ pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
     let ui = &context.ui;
     let client = context.client()?;
     let node = find(&client, &args.peer).await?;
-    let question =
-        format_args!("Shut {node} out of the cluster? Under this id it can never come back.");
+    let question = format_args!("Revoke {node}? It can never rejoin the cluster under this id.");
     ui.confirm(args.confirm, question)?;
     let reply = client.revoke(&node).await?;
     if args.json.json {

@@ -93,16 +93,16 @@ async fn gc(context: &Context, args: S3GcArgs) -> Result<()> {
 pub(super) fn print_collected(ui: &Ui, reply: &CollectReply) -> Result<()> {
     let packs = |packs: Packs| format!("{}, {}", count(packs.count, "pack"), bytes(packs.bytes));
     ui.field("In the bucket", packs(reply.packs))?;
-    ui.field("Needed by nothing", packs(reply.going))?;
+    ui.field("Unreferenced", packs(reply.going))?;
     if reply.in_grace.count > 0 {
         let waiting = packs(reply.in_grace);
-        ui.field("… but not for long enough (s3.grace)", waiting)?;
+        ui.field("Of these, within s3.grace", waiting)?;
     }
     for (number, state) in [
-        (reply.unknown, "that may or may not be needed"),
+        (reply.unknown, "whose use is unknown"),
         (reply.young, "not yet referenced"),
-        (reply.saved, "that were about to go and are needed again"),
-        (reply.sparse, "that are small or needed in part only"),
+        (reply.saved, "condemned and then referenced again"),
+        (reply.sparse, "small or only partly used"),
     ] {
         if number > 0 {
             ui.data(format_args!("{} {state}", count(number, "pack")))?;

@@ -90,7 +90,7 @@ impl Snapshot {
         }
         let mut problems = status.problems.iter();
         if problems.all(|problem| problem.severity == Severity::Notice) {
-            ui.data("✅ This node is well")?;
+            ui.data("✅ This node is healthy")?;
         }
         ui.lines(status.problems.iter().map(describe))?;
         print(ui, status)?;
@@ -98,7 +98,7 @@ impl Snapshot {
         let now = status.now.unwrap_or_else(unix_now);
         let due = span(status.next_collection_at.saturating_sub(now));
         let effect = self.next_collection.as_ref().map_or_else(
-            || "its effect is being worked out: ask again".to_owned(),
+            || "its dry run has not finished: try again".to_owned(),
             removal,
         );
         ui.data(format_args!("Next collection: in {due}; {effect}"))
@@ -153,7 +153,7 @@ fn print(ui: &Ui, status: &Status) -> Result<()> {
     match (&status.bucket, &status.cluster) {
         (Some(bucket), Some(_)) => ui.field("Bucket", bucket_line(bucket))?,
         (Some(bucket), None) => ui.data(format_args!(
-            "Bucket: {}, used by clusters alone: attic-node cluster init",
+            "Bucket: {}, only used in a cluster: attic-node cluster init",
             bucket.name
         ))?,
         (None, _) => {}
@@ -168,7 +168,7 @@ fn print(ui: &Ui, status: &Status) -> Result<()> {
 }
 
 fn print_cluster(ui: &Ui, cluster: &ClusterStatus) -> Result<()> {
-    let banned = suffix((cluster.banned > 0).then(|| format!(", {} kept out", cluster.banned)));
+    let banned = suffix((cluster.banned > 0).then(|| format!(", {} banned", cluster.banned)));
     let (name, members, connected) = (&cluster.name, cluster.members, cluster.connected);
     ui.data(format_args!(
         "Cluster: {name}, {members} members ({connected} connected{banned})"
@@ -192,7 +192,7 @@ fn print_cluster(ui: &Ui, cluster: &ClusterStatus) -> Result<()> {
 fn upstream_line(upstream: &UpstreamStatus, now: u64) -> String {
     let UpstreamStatus { url, priority, .. } = upstream;
     let state = match (upstream.healthy, upstream.latency_ms) {
-        (false, _) => "left alone".to_owned(),
+        (false, _) => "paused".to_owned(),
         (true, Some(latency)) => format!("answers in {latency} ms"),
         (true, None) => "no answer yet".to_owned(),
     };

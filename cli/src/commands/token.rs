@@ -47,7 +47,7 @@ async fn create(context: &Context, args: &TokenCreateArgs) -> Result<()> {
 fn print(ui: &Ui, created: &TokenCreated) -> Result<()> {
     let view = &created.view;
     let (id, subject, until) = (&view.id, inline(&view.subject), date(view.expires_at));
-    ui.note(format!("✅ Token {id} for {subject}, good until {until}"));
+    ui.note(format!("✅ Token {id} for {subject}, valid until {until}"));
     ui.data(&created.token)
 }
 
@@ -124,7 +124,7 @@ async fn revoke(context: &Context, args: TokenRevokeArgs) -> Result<()> {
     if !is_listed {
         ui.warn(UNLISTED);
     }
-    ui.confirm(args.confirm, format_args!("Revoke {whom} for good?"))?;
+    ui.confirm(args.confirm, format_args!("Revoke {whom} permanently?"))?;
     for request in &requests {
         client.revoke_token(request).await?;
     }

@@ -72,7 +72,7 @@ impl RunningNode {
         };
         let public_keys = vec![first.public_key.clone()];
         let data_dir = &self.data_dir;
-        ui.note(format_args!("✅ Made a cache \"{cache}\" in {data_dir}"));
+        ui.note(format_args!("✅ Created a cache \"{cache}\" in {data_dir}"));
         ui.note(format_args!(
             "Nix uses it with these lines in its nix.conf; `attic-node use {cache}` adds them to yours:"
         ));

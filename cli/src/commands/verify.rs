@@ -76,7 +76,7 @@ fn print(ui: &Ui, reply: &VerifyReply) -> Result<()> {
             count(reply.spare_records, "record")
         ))?;
     }
-    ui.count_if_any("Healed", reply.healed_nars, "NAR")?;
+    ui.count_if_any("Repaired", reply.healed_nars, "NAR")?;
     let damaged = reply.damaged.iter();
     ui.lines(damaged.map(|nar| format!("  {} {}", nar.nar_hash, nar.paths.join(" "))))
 }

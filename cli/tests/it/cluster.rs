@@ -43,7 +43,7 @@ impl World {
 #[test]
 fn init_names_a_cluster_once() {
     let world = World::new(Cluster::default());
-    let message = "Made cluster \"office\"";
+    let message = "Created cluster \"office\"";
     let made = world.check("cluster init --name office", 0, &[message]);
     assert_eq!(made.trim(), "0f".repeat(16));
     let hint = "hint: see it with: attic-node cluster info";
@@ -72,7 +72,7 @@ fn info_shows_the_cluster_or_that_there_is_none() {
     for line in [
         "Name: office",
         &format!("Node: {}", NODES[0]),
-        "Role: keeper, makes tickets",
+        "Role: keeper, issues tickets",
         "Certificate: expired at 2000-02-29 12:00 UTC",
         "Members: 3 (1 connected)",
         "Cache: main (public, read)",

@@ -169,13 +169,13 @@ fn unused_paths_expire() {
         would = would.prints(&format!("  {path}"));
     }
     would
-        .prints("Would expire: 2 paths of cache main, which nobody used for 8 seconds")
+        .prints("Would expire: 2 paths of cache main, unused for 8 seconds")
         .prints("dropped: 2 NARs");
     // On a busy machine, the earlier read may be a whole period old by now.
     node.read_whole(&read);
     let output = cli.run_ok(&["gc"]);
     output
-        .prints("Expired: 2 paths of cache main, which nobody used for 8 seconds")
+        .prints("Expired: 2 paths of cache main, unused for 8 seconds")
         .prints("dropped: 2 NARs");
     for path in closure_of(&unused) {
         assert_eq!(node.read(&path), Served::Absent);

@@ -139,7 +139,7 @@ fn an_upstream_for_a_missing_cache_is_reported() {
          caches = [\"mian\", \"main\"]\n"
     ));
     let listed = "there is no cache mian";
-    let checked = "is for cache mian, which is not there";
+    let checked = "is for cache mian, which does not exist";
     node.run_ok(&["status"]).prints(listed);
     let check = node.run_ok(&["config", "check"]);
     let check = check.prints(checked);
@@ -260,7 +260,7 @@ fn a_dead_upstream_is_asked_once() {
         assert_eq!(narinfo_status(&node, &path), 404);
     }
     assert_eq!(dead.requests("narinfo").len(), 1, "{:#?}", dead.log());
-    node.run_ok(&["status"]).prints("left alone");
+    node.run_ok(&["status"]).prints("paused");
     let json = node.run_ok(&["status", "--json"]).stdout;
     assert!(json.contains("\"failing_since\""), "{json}");
 }

@@ -63,7 +63,7 @@ function signInView() {
 function showHealth(problems) {
   const isWell = problems.every(({ severity }) => severity === "notice");
   update(byId("health"),
-    isWell && banner("good", "This node is well."),
+    isWell && banner("good", "This node is healthy."),
     ...problems.map(({ severity, title, detail, remedy }) =>
       banner(severity, `${title}.`, detail && note(detail), prose(remedy))));
 }

@@ -153,7 +153,7 @@ fn a_rotation_keeps_old_signatures_for_the_given_period() {
         wait_signers(&cluster, path, &[&first, &second]);
     }
     let briefly = [&rotate[..], &["--keep-old", "1s"]].concat();
-    cluster[0].run_ok(&briefly).prints("stays good until");
+    cluster[0].run_ok(&briefly).prints("stays valid until");
     let third = cluster[0].public_key("main");
     for path in &paths {
         wait_signers(&cluster, path, &[&first, &third]);

@@ -76,7 +76,7 @@ fn the_loss_of_a_member_the_bucket_and_the_disk_is_shown_everywhere_with_garage_
         })
     };
     is_shown(
-        "This node is well",
+        "This node is healthy",
         "absent(ALERTS{alertname!='AtticNodeDiskFills'})",
     );
 
@@ -97,7 +97,10 @@ fn the_loss_of_a_member_the_bucket_and_the_disk_is_shown_everywhere_with_garage_
             .contains(&garage.access().endpoint)
     );
     garage.start_again();
-    is_shown("This node is well", "attic_node_bucket_waiting_paths == 0");
+    is_shown(
+        "This node is healthy",
+        "attic_node_bucket_waiting_paths == 0",
+    );
 
     member.kill();
     is_shown(
@@ -207,5 +210,5 @@ fn status_names_a_clock_that_differs() {
         let text = right.run_ok(&["status"]).stdout;
         Some(text).filter(|text| text.contains("clock is 10 minutes behind the members'"))
     });
-    assert!(!status.contains("is well"), "{status}");
+    assert!(!status.contains("is healthy"), "{status}");
 }

@@ -29,7 +29,7 @@ fn a_visitor_sets_nix_up_and_an_admin_runs_the_cluster() {
         let text = browser.shows(&format!("extra-substituters = {site}/main\n"));
         assert!(
             text.contains(&node.public_key("main"))
-                && text.contains("This node is well")
+                && text.contains("This node is healthy")
                 && !text.contains("hidden")
         );
     }

@@ -542,12 +542,11 @@ fn bucket_gc_deletes_only_unneeded_packs() {
     push(&gone);
     push(&kept);
     let before = packs(access, cluster).0;
-    cli.run_ok(&["s3", "gc"])
-        .prints("Needed by nothing: 0 packs");
+    cli.run_ok(&["s3", "gc"]).prints("Unreferenced: 0 packs");
     cli.run_ok(&["rm", "main", &gone]);
     until("the removal to take effect", || {
         let would = cli.run(&["s3", "gc", "--dry-run"]);
-        would.stdout.contains("Needed by nothing: 1 pack")
+        would.stdout.contains("Unreferenced: 1 pack")
     });
     // Deleting half of the bucket at once needs `--force`.
     let stopped = cli.run(&["s3", "gc"]).exits_with(1);

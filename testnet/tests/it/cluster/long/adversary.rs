@@ -224,7 +224,7 @@ fn bytes_of_lying_members_reach_no_client() {
     assert!(cluster[1].cluster_metric("bans_protocol") >= 1.0);
     assert!(cluster[1].cluster_metric("banned") >= 5.0);
     assert_eq!(cluster[1].cluster_metric("flights_failed"), 0.0);
-    cluster[1].run_ok(&["status"]).prints("kept out");
+    cluster[1].run_ok(&["status"]).prints("banned");
     cluster.wait_among(&[0, 1]);
 }
 
