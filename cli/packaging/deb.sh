@@ -33,13 +33,12 @@ put DEBIAN/control <<END
 Package: attic-node
 Version: $version
 Architecture: $architecture
-Maintainer: The attic-node project <attic-node@users.noreply.github.com>
+Maintainer: The attic-node project <maintainer@example.invalid>
 Installed-Size: $size
 Depends: libc6 (>= 2.28), passwd
 Recommends: ca-certificates
 Section: devel
 Priority: optional
-Homepage: https://github.com/attic-node/attic-node
 Description: peer-to-peer replicated Nix binary cache
  Build once; your other machines fetch it from each other, without a server.
 END

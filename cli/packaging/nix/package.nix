@@ -24,7 +24,6 @@ rustPlatform.buildRustPackage {
 
   meta = {
     description = "Peer-to-peer replicated Nix binary cache";
-    homepage = workspace.repository;
     license = lib.licenses.asl20;
     mainProgram = "attic-node";
     platforms = lib.platforms.linux ++ lib.platforms.darwin;
