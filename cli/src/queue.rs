@@ -376,19 +376,23 @@ mod tests {
         }
     }
 
-    #[test]
-    fn full_queue_refuses_paths_until_a_worker_runs() {
-        let (_dir, queue) = queue();
-        queue.add(&batch(0..200_000)).unwrap();
-        assert!(matches!(queue.add(&batch(0..1)), Err(QueueError::Full(_))));
-        queue.begin().unwrap().unwrap().save().unwrap();
-        queue.add(&batch(300_000..300_001)).unwrap();
-        // The backlog exceeds `PENDING_MAX`, so `incoming` is left alone.
-        let mut locked = queue.begin().unwrap().unwrap();
-        assert_eq!(locked.backlog.len(), 200_000);
-        locked.backlog.take(u64::MAX / 2, 150_000);
-        locked.save().unwrap();
-        let locked = queue.begin().unwrap().unwrap();
-        assert_eq!(locked.backlog.len(), 50_001);
+    mod long {
+        use super::*;
+
+        #[test]
+        fn full_queue_refuses_paths_until_a_worker_runs() {
+            let (_dir, queue) = queue();
+            queue.add(&batch(0..200_000)).unwrap();
+            assert!(matches!(queue.add(&batch(0..1)), Err(QueueError::Full(_))));
+            queue.begin().unwrap().unwrap().save().unwrap();
+            queue.add(&batch(300_000..300_001)).unwrap();
+            // The backlog exceeds `PENDING_MAX`, so `incoming` is left alone.
+            let mut locked = queue.begin().unwrap().unwrap();
+            assert_eq!(locked.backlog.len(), 200_000);
+            locked.backlog.take(u64::MAX / 2, 150_000);
+            locked.save().unwrap();
+            let locked = queue.begin().unwrap().unwrap();
+            assert_eq!(locked.backlog.len(), 50_001);
+        }
     }
 }

@@ -184,46 +184,50 @@ fn a_tilde_in_the_queue_variable_is_the_home_directory() {
     assert_eq!(elsewhere.path().read_dir().unwrap().count(), 0);
 }
 
-/// A million paths a day grow the watcher by at most 50 MiB. Nothing depends on the clock, so a
-/// day runs in a minute with `ATTIC_NODE_TEST_LARGE=1`. By default a fifth of a day runs.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_million_paths_leave_no_trace_in_memory() {
-    let large = std::env::var("ATTIC_NODE_TEST_LARGE").is_ok_and(|value| value == "1");
-    let bursts = if large { DAY / BURST } else { DAY / BURST / 5 };
-    let known = NarHash::of(b"known");
-    let node = MemoryNode::with(|faults| faults.claims = Some(known)).await;
-    let user = User::new(&node);
-    user.nix.know_all(&known);
-    let worker = user.start("watch-store main");
-    let mut resident = Vec::new();
-    for burst in 0..bursts {
-        let first = burst * BURST;
-        // With a larger backlog the kernel drops events, and a rescan would not find these fake
-        // paths.
-        let asked = first.saturating_sub(2 * BURST);
-        let is_asked = |node: &MemoryNode| node.state().asked >= asked;
-        until(&node, "paths are asked about", is_asked).await;
-        resident.push(worker.resident());
-        // One path per burst is actually pushed.
-        user.nix.build(first);
-        user.nix.unlock(first + 1..first + BURST);
-    }
-    let last = numbered((bursts - 1) * BURST);
-    until(&node, "the last is pushed", has(&last)).await;
-    resident.push(worker.resident());
-    assert_eq!(worker.terminate().code(), Some(0));
-    assert_eq!(node.state().paths.len() as u64, bursts);
-    let settled = bursts / 5;
-    let growth = resident[bursts as usize].saturating_sub(resident[settled as usize]);
-    let passed = (bursts - settled) * BURST;
-    println!("{growth} KiB more after {passed} paths: {resident:?}");
-    assert!(growth * DAY / passed <= 50 << 10);
-}
+mod long {
+    use super::*;
 
-/// Paths per day on a large builder.
-const DAY: u64 = 1_000_000;
-/// Three bursts fit in the kernel's event queue.
-const BURST: u64 = 5_000;
+    /// A million paths a day grow the watcher by at most 50 MiB. Nothing depends on the clock, so a
+    /// day runs in a minute with `ATTIC_NODE_TEST_LARGE=1`. By default a fifth of a day runs.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_million_paths_leave_no_trace_in_memory() {
+        let large = std::env::var("ATTIC_NODE_TEST_LARGE").is_ok_and(|value| value == "1");
+        let bursts = if large { DAY / BURST } else { DAY / BURST / 5 };
+        let known = NarHash::of(b"known");
+        let node = MemoryNode::with(|faults| faults.claims = Some(known)).await;
+        let user = User::new(&node);
+        user.nix.know_all(&known);
+        let worker = user.start("watch-store main");
+        let mut resident = Vec::new();
+        for burst in 0..bursts {
+            let first = burst * BURST;
+            // With a larger backlog the kernel drops events, and a rescan would not find these fake
+            // paths.
+            let asked = first.saturating_sub(2 * BURST);
+            let is_asked = |node: &MemoryNode| node.state().asked >= asked;
+            until(&node, "paths are asked about", is_asked).await;
+            resident.push(worker.resident());
+            // One path per burst is actually pushed.
+            user.nix.build(first);
+            user.nix.unlock(first + 1..first + BURST);
+        }
+        let last = numbered((bursts - 1) * BURST);
+        until(&node, "the last is pushed", has(&last)).await;
+        resident.push(worker.resident());
+        assert_eq!(worker.terminate().code(), Some(0));
+        assert_eq!(node.state().paths.len() as u64, bursts);
+        let settled = bursts / 5;
+        let growth = resident[bursts as usize].saturating_sub(resident[settled as usize]);
+        let passed = (bursts - settled) * BURST;
+        println!("{growth} KiB more after {passed} paths: {resident:?}");
+        assert!(growth * DAY / passed <= 50 << 10);
+    }
+
+    /// Paths per day on a large builder.
+    const DAY: u64 = 1_000_000;
+    /// Three bursts fit in the kernel's event queue.
+    const BURST: u64 = 5_000;
+}
 
 /// The watcher's backlog overflows while the node is down.
 #[tokio::test(flavor = "multi_thread")]
