@@ -9,15 +9,21 @@ use crate::client::{Client, ClientError};
 use crate::exit::CliError;
 use crate::format::{chain, span};
 use crate::nix::effect::Settings;
-use crate::nix_conf::{cache_name, is_same_cache};
-use crate::system::substituters::substituter;
+use crate::nix::program::RunError;
+use crate::nix_conf::cache_name;
+use crate::system::substituters::{in_use, substituter};
 use crate::ui::{Ui, unix_now};
 
 mod machine;
 mod nix;
 
 /// The problems of the node and this machine, and those of `caches` in Nix's settings.
-pub(crate) fn examine(client: &Client, about: &About, caches: &[&CacheView]) -> Vec<Problem> {
+pub(crate) fn examine(
+    client: &Client,
+    about: &About,
+    settings: &Result<Settings, RunError>,
+    caches: &[&CacheView],
+) -> Vec<Problem> {
     let mut problems = about.problems.clone();
     problems.extend(clock(about.now));
     problems.extend(version(about));
@@ -26,7 +32,10 @@ pub(crate) fn examine(client: &Client, about: &About, caches: &[&CacheView]) -> 
     let substituter_of =
         |cache: &&CacheView| Some((cache.name.clone(), substituter(client.endpoint(), cache)?));
     if !caches.is_empty() {
-        problems.extend(nix::examine(caches.iter().filter_map(substituter_of)));
+        problems.extend(nix::examine(
+            settings,
+            caches.iter().filter_map(substituter_of),
+        ));
     }
     problems.sort_by_key(|problem| problem.severity);
     problems
@@ -40,8 +49,7 @@ pub(crate) async fn prove(client: &Client, cache: &CacheView) -> Result<String, 
     nix::substitute(cache, &path).map(|()| path)
 }
 
-pub(crate) fn remembered_misses() -> Option<Problem> {
-    let settings = Settings::of_user().ok()?;
+pub(crate) fn remembered_misses(settings: &Settings) -> Option<Problem> {
     let seconds: u64 = settings.get("narinfo-cache-negative-ttl")?.parse().ok()?;
     let title = format!(
         "Nix remembers a miss for {}, and does not see a path that was pushed since",
@@ -52,23 +60,11 @@ pub(crate) fn remembered_misses() -> Option<Problem> {
     (seconds > 60).then(|| Notice.of(title, "", remedy))
 }
 
-/// The caches that Nix is set to use.
-pub(crate) fn in_use<'a>(client: &Client, about: &'a About) -> Vec<&'a CacheView> {
-    let settings = Settings::of_user().unwrap_or_default();
-    let is_named = |cache: &&CacheView| {
-        let url = client.endpoint().cache_url(&cache.name);
-        url.is_some_and(|url| settings.has_substituter(&url))
-    };
-    let caches = about.caches.iter().map(|cache| &cache.view);
-    caches.filter(is_named).collect()
-}
-
 /// The caches of this node that Nix is set to use, and that the caller cannot see.
-pub(crate) fn unchecked(client: &Client, about: &About) -> Vec<Problem> {
-    let settings = Settings::of_user().unwrap_or_default();
+pub(crate) fn unchecked(client: &Client, about: &About, settings: &Settings) -> Vec<Problem> {
     let notice = |url: &str| {
         let name = cache_name(url).parse().ok()?;
-        let is_here = is_same_cache(&client.endpoint().cache_url(&name)?, url);
+        let is_here = client.endpoint().is_url_of(&name, url);
         let is_hidden = about.caches.iter().all(|cache| cache.view.name != name);
         let title =
             format!("Nix uses \"{name}\", which is private or does not exist, and was not checked");
@@ -83,9 +79,12 @@ pub(crate) fn unchecked(client: &Client, about: &About) -> Vec<Problem> {
 pub(crate) async fn brief(ui: &Ui, client: &Client, is_reported: impl Fn(&CacheView) -> bool) {
     // A node of an older version has no such route.
     if let Ok(about) = client.about().await {
-        let mut caches = in_use(client, &about);
-        caches.retain(|cache| !is_reported(cache));
-        for problem in examine(client, &about, &caches) {
+        let settings = Settings::of_user();
+        let used = settings
+            .iter()
+            .flat_map(|settings| in_use(settings, client.endpoint(), &about));
+        let caches = Vec::from_iter(used.filter(|cache| !is_reported(cache)));
+        for problem in examine(client, &about, &settings, &caches) {
             if problem.severity != Notice {
                 ui.note(describe(&problem));
             }

@@ -21,7 +21,7 @@ pub mod build_log;
 mod database;
 pub(crate) mod effect;
 mod path_info;
-mod place;
+pub(crate) mod place;
 pub(crate) mod program;
 pub(crate) mod realisations;
 

@@ -10,6 +10,8 @@ use reqwest::Url;
 use reqwest::header::HeaderValue;
 use thiserror::Error;
 
+use crate::nix_conf::is_same_cache;
+
 /// A node's address: `http://host[:port][/path]`, without a trailing slash, or `unix:/path`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint(Location);
@@ -25,6 +27,11 @@ impl Endpoint {
     /// The substituter URL of `cache`; `None` for a Unix socket, which Nix cannot use.
     pub(crate) fn cache_url(&self, cache: &CacheName) -> Option<String> {
         self.host().map(|_| format!("{self}/{cache}"))
+    }
+    /// Whether `url` names `cache` on this node, however it is spelled.
+    pub(crate) fn is_url_of(&self, cache: &CacheName, url: &str) -> bool {
+        self.cache_url(cache)
+            .is_some_and(|own| is_same_cache(&own, url))
     }
 
     /// Has no trailing slash.

@@ -9,9 +9,11 @@ use crate::args::setup::DoctorArgs;
 use crate::client::Client;
 use crate::commands::share;
 use crate::context::Context;
-use crate::doctor::{describe, examine, in_use, prove, remembered_misses, unchecked, unreachable};
+use crate::doctor::{describe, examine, prove, remembered_misses, unchecked, unreachable};
 use crate::exit::{Result, fail_with};
+use crate::nix::effect::Settings;
 use crate::system::service;
+use crate::system::substituters::in_use;
 use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
@@ -52,14 +54,18 @@ impl Report {
                 return report;
             }
         };
-        let mut caches = in_use(client, &about);
+        let settings = Settings::of_user();
+        let used = settings
+            .iter()
+            .flat_map(|settings| in_use(settings, client.endpoint(), &about));
+        let mut caches = Vec::from_iter(used);
         if name.is_some() || caches.is_empty() {
             caches = about.caches.iter().map(|cache| &cache.view).collect();
             caches.retain(|cache| name.is_none_or(|name| *name == cache.name));
         }
         report.passed = vec![format!("The node answers at {}", client.endpoint())];
         report.in_cluster = about.in_cluster;
-        report.problems = examine(client, &about, &caches);
+        report.problems = examine(client, &about, &settings, &caches);
         if caches.is_empty() {
             let title = "The node has no such cache that you may read";
             let remedy = "See `attic-node cache list`. A private cache needs a token.";
@@ -68,10 +74,12 @@ impl Report {
         if !dry_run && report.outcome().is_ok() {
             report.prove(client, &caches).await;
         }
-        if name.is_none() {
-            report.problems.extend(unchecked(client, &about));
+        if let Ok(settings) = &settings {
+            if name.is_none() {
+                report.problems.extend(unchecked(client, &about, settings));
+            }
+            report.problems.extend(remembered_misses(settings));
         }
-        report.problems.extend(remembered_misses());
         report
     }
 

@@ -141,13 +141,8 @@ pub(super) async fn renew(
     let edited = edit(&path, |conf| {
         let mut changed = false;
         for (name, cache) in caches {
-            let here = client.endpoint().cache_url(name);
             for url in conf.urls(name) {
-                if here
-                    .iter()
-                    .chain([&cache.url])
-                    .any(|ours| is_same_cache(ours, &url))
-                {
+                if client.endpoint().is_url_of(name, &url) || is_same_cache(&cache.url, &url) {
                     let public_keys = cache.public_keys.clone();
                     let cache = Substituter { url, public_keys };
                     changed |= conf.add(name, &cache);

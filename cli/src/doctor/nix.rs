@@ -14,9 +14,12 @@ use crate::system::conf::SystemConf;
 use crate::system::daemon;
 
 /// The problems of Nix itself, and of its settings for each cache.
-pub(super) fn examine(caches: impl Iterator<Item = (CacheName, Substituter)>) -> Vec<Problem> {
+pub(super) fn examine(
+    settings: &Result<Settings, RunError>,
+    caches: impl Iterator<Item = (CacheName, Substituter)>,
+) -> Vec<Problem> {
     let mut problems = Vec::from_iter(version());
-    let settings = match Settings::of_user() {
+    let settings = match settings {
         Ok(settings) => settings,
         Err(RunError::Start(_)) => {
             return vec![Error.of(
@@ -33,7 +36,7 @@ pub(super) fn examine(caches: impl Iterator<Item = (CacheName, Substituter)>) ->
         }
     };
     for (cache, substituter) in caches {
-        match check(&settings, &cache, &substituter) {
+        match check(settings, &cache, &substituter) {
             Err(error @ RunError::TimedOut { .. }) => {
                 let title = "The Nix daemon does not answer";
                 problems.push(Error.of(title, error.to_string(), "Restart nix-daemon."));

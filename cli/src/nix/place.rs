@@ -91,16 +91,22 @@ fn url_of_environment() -> String {
 
 /// The chroot store that Nix makes for a user other than root on a machine without `/nix`.
 ///
-/// **Source**: `resolveStoreConfig` in Nix's `store-registration.cc`, `getDataDir` in `users.cc`.
+/// **Source**: `resolveStoreConfig` in Nix's `store-registration.cc`.
 fn fallback_root() -> Option<PathBuf> {
-    let dir = |variable, below| Some(Path::new(&env::var_os(variable)?).join(below));
     let is_located = ["NIX_STORE_DIR", "NIX_STATE_DIR"].map(env::var_os) != [None, None];
     if is_located || rustix::process::geteuid().is_root() {
         return None;
     }
-    dir("NIX_DATA_HOME", "root")
-        .or_else(|| dir("XDG_DATA_HOME", "nix/root"))
-        .or_else(|| dir("HOME", ".local/share/nix/root"))
+    Some(user_dir("DATA", ".local/share")?.join("root"))
+}
+
+/// Nix's directory for this user's `DATA` or `CACHE`. `in_home` is the default of the XDG variable.
+///
+/// **Source**: `getDataDir` and `getCacheDir` in Nix's `users.cc`.
+pub(crate) fn user_dir(kind: &str, in_home: &str) -> Option<PathBuf> {
+    let dir = |variable: &str| env::var_os(variable).map(PathBuf::from);
+    let xdg = || dir(&format!("XDG_{kind}_HOME")).or_else(|| Some(dir("HOME")?.join(in_home)));
+    dir(&format!("NIX_{kind}_HOME")).or_else(|| Some(xdg()?.join("nix")))
 }
 
 /// Whether the store keeps its paths as files on this machine.

@@ -5,13 +5,14 @@
 //!
 //! **Source**: `nar-info-disk-cache.cc` and `http-binary-cache-store.cc` of Nix.
 
+use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::{env, fs};
 
 use rusqlite::{Connection, OpenFlags};
 use rustix::process::geteuid;
 
+use crate::nix::place::user_dir;
 use crate::nix_conf::{cache_name, is_same_cache};
 use crate::system::changes::output_of;
 
@@ -45,11 +46,7 @@ fn forget_in(file: &Path, nodes: &[String]) -> rusqlite::Result<()> {
 /// Nix's cache directories: this user's, and for root also the daemon's and that of the owner of a
 /// single-user installation.
 fn directories() -> Vec<PathBuf> {
-    let dir = |variable, below| Some(Path::new(&env::var_os(variable)?).join(below));
-    let own = dir("NIX_CACHE_HOME", "")
-        .or_else(|| dir("XDG_CACHE_HOME", "nix"))
-        .or_else(|| dir("HOME", ".cache/nix"));
-    let mut all = Vec::from_iter(own);
+    let mut all = Vec::from_iter(user_dir("CACHE", ".cache"));
     if geteuid().is_root() {
         all.extend(DAEMON_DIRS.map(PathBuf::from));
         all.extend(home_of_nix_owner().map(|home| home.join(".cache/nix")));

@@ -2,13 +2,15 @@
 
 use std::fs;
 
+use attic_node_core::api::insight::About;
 use attic_node_core::api::{CacheView, RenamedCache};
 use attic_store::cache_name::CacheName;
 use rustix::process::geteuid;
 
 use crate::client::{Client, Endpoint};
 use crate::exit::Result;
-use crate::nix_conf::{NixConf, SettingsBlock, Substituter, is_same_cache};
+use crate::nix::effect::Settings;
+use crate::nix_conf::{NixConf, SettingsBlock, Substituter};
 use crate::system::changes::Changes;
 use crate::system::conf::{ConfFile, SystemConf};
 use crate::system::{daemon, offline, service};
@@ -21,6 +23,21 @@ pub(crate) fn substituter(endpoint: &Endpoint, cache: &CacheView) -> Option<Subs
         url: endpoint.cache_url(&cache.name)?,
         public_keys: keys.cloned().collect(),
     })
+}
+
+/// The caches of the node at `endpoint` that Nix is set to use.
+pub(crate) fn in_use<'a>(
+    settings: &Settings,
+    endpoint: &Endpoint,
+    about: &'a About,
+) -> Vec<&'a CacheView> {
+    let is_used = |cache: &&CacheView| {
+        settings
+            .substituters()
+            .any(|url| endpoint.is_url_of(&cache.name, url))
+    };
+    let caches = about.caches.iter().map(|cache| &cache.view);
+    caches.filter(is_used).collect()
 }
 
 /// Edits the file, and has the daemon read it.
@@ -74,8 +91,7 @@ pub(crate) fn correct(
     let current =
         |name: &CacheName| substituter(endpoint, caches.iter().find(|cache| cache.name == *name)?);
     for (name, url) in conf.caches() {
-        let here = endpoint.cache_url(&name);
-        if !here.is_some_and(|here| is_same_cache(&here, &url)) {
+        if !endpoint.is_url_of(&name, &url) {
             continue;
         }
         let renames = renamed.iter().filter(|cache| cache.from == name);

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use attic_node_core::api::insight::About;
+use self::file::NetrcFile;
 use attic_node_core::api::token::{CacheRights, Rights, TokenCreate, TokenId, TokenRevoke};
 use attic_store::cache_name::CacheName;
 use data_encoding::BASE64URL_NOPAD;
@@ -13,12 +13,12 @@ use reqwest::Url;
 use rustix::system::uname;
 use serde::Deserialize;
 
-use self::file::NetrcFile;
 use crate::client::Client;
 use crate::exit::{CliError, Result};
 use crate::nix::effect::{Effect, Settings, effect};
-use crate::nix_conf::{Substituter, cache_name, is_same_cache};
+use crate::nix_conf::{Substituter, cache_name};
 use crate::system::changes::Changes;
+use crate::system::substituters::in_use;
 
 mod file;
 
@@ -54,7 +54,10 @@ pub(crate) async fn store(
         return refuse(&cause, SUDO_HINT);
     };
     let about = client.about().await?;
-    let mut caches = private_in_use(client, &about);
+    let of_user = Settings::of_user().unwrap_or_default();
+    let used = in_use(&of_user, client.endpoint(), &about).into_iter();
+    let private = used.filter(|cache| !cache.public);
+    let mut caches = BTreeSet::from_iter(private.map(|cache| cache.name.clone()));
     caches.insert(cache.clone());
     if about.admin {
         return issue(changes, client, &file, host, &caches)
@@ -89,11 +92,7 @@ pub(crate) async fn withdraw(
     let (Some(host), Ok(cache)) = (host_of(url), cache_name(url).parse()) else {
         return Ok(());
     };
-    let is_its_node = |client: &&Client| {
-        let here = client.endpoint().cache_url(&cache);
-        here.is_some_and(|here| is_same_cache(&here, url))
-    };
-    let client = client.filter(is_its_node);
+    let client = client.filter(|client| client.endpoint().is_url_of(&cache, url));
     for file in NetrcFile::all() {
         let token = file.read().ok().and_then(|netrc| netrc.token(&host));
         let Some(token) = token.filter(|token| may_pull(token, &cache)) else {
@@ -193,20 +192,6 @@ async fn revoke(changes: &Changes<'_>, admin: Option<&Client>, token: &str) {
             .ui
             .warn(format_args!("Nix's old token was not revoked: {error}"));
     }
-}
-
-fn private_in_use(client: &Client, about: &About) -> BTreeSet<CacheName> {
-    let settings = Settings::of_user().unwrap_or_default();
-    let is_in_use = |name: &&CacheName| {
-        let url = client.endpoint().cache_url(name);
-        url.is_some_and(|url| settings.has_substituter(&url))
-    };
-    let private = about.caches.iter().filter(|cache| !cache.view.public);
-    private
-        .map(|cache| &cache.view.name)
-        .filter(is_in_use)
-        .cloned()
-        .collect()
 }
 
 /// The caches that Nix substitutes from at `host`, and that the token may read.
