@@ -5,7 +5,7 @@
 //!
 //! **Shape** on the wire: a big-endian `u32`, then that many bytes, at most [`FRAME_LEN_MAX`].
 
-mod behaviour;
+pub(crate) mod behaviour;
 
 use std::fmt::{Debug, Formatter, Result as FmtResult};
 use std::io;
@@ -20,7 +20,6 @@ use thiserror::Error;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
-pub(crate) use crate::bulk::behaviour::{Behaviour, Event};
 use crate::ids::NodeId;
 
 /// Longest frame, in bytes: a mebibyte and its header.

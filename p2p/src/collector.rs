@@ -47,7 +47,8 @@ use std::collections::BTreeSet;
 
 use attic_store::PackId;
 
-use crate::collector::replaced::Review;
+use crate::collector::claims::Claims;
+use crate::collector::reading::Reading;
 use crate::ids::{Dot, NodeId};
 use crate::journal::{Condemnations, condemnations_key, read_condemnations_key};
 
@@ -56,15 +57,14 @@ pub use crate::collector::reading::Unreadable;
 pub use crate::collector::plan::{
     AbortReason, Clocks, KeepReason, Limits, ListedPack, PackState, Plan, PlanInput, Repack, Totals,
 };
-pub use crate::collector::references::{Liveness, References, ReferencesFull};
-pub use crate::collector::replaced::{CheckReplacements, ListCondemnations, ReadCondemnations};
+pub use crate::collector::references::{References, ReferencesFull};
 pub use crate::collector::writer::{CheckPacks, Done, List, Read, WriteReferences, Writer};
+pub use crate::directory::Liveness;
 
 mod claims;
 mod plan;
 mod reading;
 mod references;
-mod replaced;
 mod writer;
 
 /// The state of a collecting keeper between two requests.
@@ -109,6 +109,33 @@ pub struct Write {
 pub struct ReadJournals {
     version: u64,
     sets: Condemnations,
+}
+
+/// The next step is listing all condemnation keys.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct ListCondemnations {
+    review: Review,
+}
+
+/// The next step is reading condemnations.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct ReadCondemnations {
+    review: Review,
+    reading: Reading,
+}
+
+/// The next step is checking that the replacement packs exist.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct CheckReplacements {
+    review: Review,
+    packs: BTreeSet<PackId>,
+}
+
+/// The condemned packs under review, with the claims on them that the journals hold.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Review {
+    step: ReadJournals,
+    claims: Claims,
 }
 
 /// The next step is deleting packs, which can no longer be saved.
@@ -228,6 +255,94 @@ fn write_after(version: u64, sets: Condemnations, is_decided: bool) -> Collector
         sets,
         is_decided,
     })
+}
+
+impl Review {
+    /// Goes on to check the alternatives, if there are any.
+    fn compare(self) -> Collector {
+        if self.claims.alternatives().is_empty() {
+            self.doom()
+        } else {
+            Collector::List(ListCondemnations { review: self })
+        }
+    }
+
+    fn read(mut self, reading: Reading) -> Collector {
+        if !reading.is_done() {
+            return Collector::Read(ReadCondemnations {
+                review: self,
+                reading,
+            });
+        }
+        self.claims = self.claims.without(&reading.condemned);
+        let packs = self.claims.alternatives();
+        if packs.is_empty() {
+            self.doom()
+        } else {
+            Collector::CheckPacks(CheckReplacements {
+                review: self,
+                packs,
+            })
+        }
+    }
+
+    /// Drops all alternatives, since an unreadable object may condemn any of them.
+    fn without_alternatives(mut self) -> Collector {
+        let all = self.claims.alternatives();
+        self.claims = self.claims.without(&all);
+        self.doom()
+    }
+
+    fn doom(self) -> Collector {
+        self.step.doom(&self.claims.saved)
+    }
+}
+
+impl ListCondemnations {
+    /// Continues with all keys below [`CONDEMNATIONS`](crate::journal::CONDEMNATIONS), from a
+    /// listing started after the journals were read. An unrecognised key saves all referenced
+    /// packs.
+    pub fn listed<'a>(self, keys: impl IntoIterator<Item = &'a str>) -> Collector {
+        match Reading::listed(keys.into_iter().collect()) {
+            Ok(reading) => self.review.read(reading),
+            Err(_) => self.review.without_alternatives(),
+        }
+    }
+}
+
+impl ReadCondemnations {
+    /// The keeper and key of the next object to read. Includes this keeper's own.
+    pub fn next(&self) -> (&NodeId, &str) {
+        self.reading.next()
+    }
+
+    /// Continues with the object's content.
+    pub fn read(mut self, condemnations: &Condemnations) -> Collector {
+        let packs = self.review.claims.alternatives();
+        self.reading.read(condemnations, packs.into_iter());
+        self.review.read(self.reading)
+    }
+
+    /// Saves all referenced packs, because the object is damaged or was replaced by a newer
+    /// version.
+    pub fn unreadable(self) -> Collector {
+        self.review.without_alternatives()
+    }
+}
+
+impl CheckReplacements {
+    /// The packs to check for existence.
+    pub fn packs(&self) -> &BTreeSet<PackId> {
+        &self.packs
+    }
+
+    /// Continues with the packs that exist. All checks must start after the condemnations were
+    /// read.
+    pub fn checked(mut self, there: &BTreeSet<PackId>) -> Collector {
+        let gone: BTreeSet<PackId> = self.packs.difference(there).copied().collect();
+        self.review.claims = self.review.claims.without(&gone);
+        self.review.doom()
+    }
 }
 
 impl Delete {

@@ -407,6 +407,11 @@ pub(crate) fn join(node: Option<NodeId>, address: &Multiaddr) -> Multiaddr {
     }
 }
 
+/// Strips the trailing peer id from an address.
+pub(crate) fn bare(address: Multiaddr) -> Multiaddr {
+    split(&address).map_or(address, |(_, bare)| bare)
+}
+
 /// Whether an address leads through a relay.
 pub(crate) fn is_circuit(address: &Multiaddr) -> bool {
     address.iter().any(|part| part == Protocol::P2pCircuit)

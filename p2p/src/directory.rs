@@ -23,32 +23,34 @@ use std::sync::{Arc, Mutex};
 
 use attic_store::StorePathHash;
 
-pub use crate::directory::check::Refused;
-pub use crate::directory::digest::{FOLD_VERSION, SHARDS};
-pub use crate::directory::fold::Folded;
-pub use crate::directory::live::{Live, LiveRecord};
-pub use crate::directory::query::{CacheView, PinView, fallback_names};
-pub use crate::directory::uses::{PathUse, StaleRenewal};
-
 use crate::directory::author::Author;
-use crate::directory::fold::Changes;
+use crate::directory::changes::Changes;
 use crate::directory::holders::Holders;
 use crate::directory::position::Position;
 use crate::directory::statements::{Permanent, Versions};
 use crate::directory::table::Table;
-use crate::directory::uses::TouchRow;
 use crate::ids::{CacheId, ClusterId, Dot, NodeId};
 use crate::log::{Log, LogError};
 use crate::membership::certificate::Certificate;
 use crate::membership::genesis::Genesis;
 use crate::membership::revocation::{Revocation, Subject};
 use crate::membership::time::UnixTime;
-use crate::record::{CacheConfig, DelReason, Grant, NarTag, Pin, Right, SealedRecord};
-use crate::segment::{ForkProof, SegmentId};
+use crate::record::{CacheConfig, DelReason, Grant, NarTag, PathTag, Pin, Right, SealedRecord};
+use crate::segment::ForkProof;
 use crate::signed::Signed;
 
+pub use crate::directory::author::LogTip;
+pub use crate::directory::changes::{Change, Folded};
+pub use crate::directory::checkpoint::{Live, LiveRecord};
+pub use crate::directory::refused::Refused;
+pub use crate::directory::views::{
+    CacheView, Liveness, PathUse, PinView, StaleRenewal, fallback_names,
+};
+
 mod author;
+mod changes;
 mod check;
+mod checkpoint;
 mod digest;
 mod fold;
 mod holders;
@@ -56,11 +58,19 @@ mod live;
 mod parts;
 mod position;
 mod query;
+mod refused;
 mod statements;
 mod table;
 mod tokens;
 mod trust;
 mod uses;
+mod views;
+
+/// Number of parts that are compared one by one.
+pub const SHARDS: usize = 256;
+/// The version of the fold rules. Digests are comparable only with equal versions and log tips.
+/// Increase it whenever the same logs fold to different rows.
+pub const FOLD_VERSION: u64 = 3;
 
 /// The state derived from all logs.
 pub struct Directory {
@@ -116,43 +126,6 @@ impl Unseal for NoKeys {
     fn unseal(&self, _author: NodeId, _sealed: &SealedRecord) -> Option<Vec<u8>> {
         None
     }
-}
-
-/// A possible change. Query the directory for the new state.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
-    /// A path of a cache appeared, changed or was removed.
-    Path {
-        /// The path's cache.
-        cache: CacheId,
-        /// Its hash part.
-        hash: StorePathHash,
-    },
-    /// The configuration of a cache.
-    Cache(CacheId),
-    /// A grant to this node.
-    Grant(NodeId),
-    /// This node's rights, revocation or quarantine.
-    Member(NodeId),
-    /// The holders of this NAR.
-    Holders(NarTag),
-    /// Pins of a cache.
-    Pins(CacheId),
-    /// This node declared records durable.
-    Durable(NodeId),
-    /// Too many changes to list. Query everything again.
-    Everything,
-}
-
-/// The last folded segment of a log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LogTip {
-    /// The log's author.
-    pub node: NodeId,
-    /// Number of its last segment.
-    pub seq: u64,
-    /// Its last segment.
-    pub id: SegmentId,
 }
 
 /// Sizes, for metrics.
@@ -402,6 +375,15 @@ struct Durable {
     author: u16,
     position: Position,
     by: u16,
+}
+
+/// The latest hour in which `author` reported a read of a path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct TouchRow {
+    cache: u16,
+    tag: PathTag,
+    author: u16,
+    hour: u32,
 }
 
 /// Interns long names as small numbers, in first-seen order.

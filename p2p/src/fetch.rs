@@ -13,8 +13,8 @@
 //! - A late request that the reader needs is repeated at a second source, within [`HEDGE_PERCENT`]
 //!   of the NAR's bytes. A stalled source loses its requests and is avoided for a while. A source of
 //!   wrong bytes is banned.
-//! - In a flash crowd (at least as many fetching peers as complete ones), rendezvous hashing picks one
-//!   node to fetch each scarce segment. The others wait, and take over if nothing moves.
+//! - In a flash crowd (at least as many fetching peers as complete ones), rendezvous hashing picks
+//!   one node to fetch each scarce segment. The others wait, and take over if nothing moves.
 //!
 //! Times are durations since any fixed moment. All state is bounded by the number of chunks,
 //! [`SOURCES_MAX`] and the bytes that may be under way.
@@ -23,6 +23,7 @@ mod chunks;
 mod event;
 mod flash_crowd;
 mod random;
+mod rendezvous;
 mod requests;
 mod schedule;
 mod sources;
@@ -36,22 +37,20 @@ use std::time::Duration;
 
 use attic_store::NarHash;
 
+use crate::fetch::chunks::ChunkMap;
+use crate::fetch::random::Random;
+use crate::fetch::rendezvous::Rendezvous;
+use crate::fetch::requests::{Requests, Settled};
+use crate::fetch::sources::Sources;
 use crate::ids::NodeId;
 use crate::peer_stats::PeerTable;
 use crate::wire::{Have, Layout, SegmentSet};
 
-use chunks::ChunkMap;
-use flash_crowd::Rendezvous;
-use random::Random;
-use requests::{Requests, Settled};
-use sources::Sources;
-
 pub use event::{Action, BanReason, Event, FetchError, FetchStats, RequestId, Tier};
+pub use sources::SOURCES_MAX;
 
 /// Segments at the reader that are fetched strictly in order.
 pub const WINDOW: u32 = 4;
-/// The most sources of one NAR that are kept; further ones are ignored until some are gone.
-pub const SOURCES_MAX: usize = 64;
 /// The most sources that are asked at a time for one NAR.
 pub const ACTIVE_MAX: usize = 6;
 /// How much of a NAR may be asked for twice.

@@ -31,7 +31,6 @@
 //! # }
 //! ```
 
-mod behaviour;
 pub mod bulk;
 pub mod collector;
 pub mod control;
@@ -52,13 +51,12 @@ pub mod placement;
 pub mod private;
 mod probe;
 pub mod provider;
+mod raw_record;
 pub mod reconcile;
 pub mod record;
 pub mod replica;
 pub mod segment;
 pub mod signed;
-mod supervisor;
-mod swarm;
 pub mod time;
 pub mod upgrade;
 pub mod wire;

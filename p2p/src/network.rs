@@ -20,19 +20,22 @@ use crate::gate::Gate;
 use crate::identity::Identity;
 use crate::ids::NodeId;
 use crate::network::command::Command;
-use crate::supervisor::Supervisor;
-use crate::swarm::state::NetworkState;
+use crate::network::supervisor::Supervisor;
+use crate::network::swarm::state::NetworkState;
 
 pub use crate::network::error::{DialError, PublishError, RequestError, StartError};
 pub use crate::network::event::{Direction, GossipToken, Misbehaviour, NetworkEvent};
 pub use crate::network::options::{GOSSIP_LEN_MAX, NetworkOptions, TOPICS_MAX, Topic};
 pub use crate::network::status::{BanInfo, Counters, PeerInfo, Status};
 pub use crate::replica::Verdict;
+mod behaviour;
 pub(crate) mod command;
 pub(crate) mod error;
 pub(crate) mod event;
 pub(crate) mod options;
 pub(crate) mod status;
+mod supervisor;
+mod swarm;
 
 pub use crate::dialer::is_node_address;
 

@@ -27,13 +27,11 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::ids::NodeId;
-use crate::wire::{
-    ChunkRange, ErrorCode, Frame, Have, MANIFEST_PART_LEN_MAX, Object, Priority, RequestNumber,
-};
-
-use requester::{Job, Piece, Requester};
+use crate::provider::requester::{Job, Piece, Requester};
+use crate::wire::{ChunkRange, ErrorCode, Frame, Have, Object, Priority, RequestNumber};
 
 pub use event::{Action, Event, JobId, LocalCopy, ProviderStats};
+pub use requester::UNSENT_MAX;
 
 /// The most peers served at a time.
 ///
@@ -48,8 +46,6 @@ pub const BACKGROUND_SLOTS_MAX: usize = 3;
 pub const REQUESTS_MAX: usize = 64 + crate::wire::OBJECTS_MAX;
 /// The most objects one peer may watch; more are answered as not found.
 pub const WATCHES_MAX: usize = 256;
-/// Maximum bytes read but not yet sent to one peer. May be exceeded by one chunk.
-pub const UNSENT_MAX: u64 = 512 << 10;
 /// Bytes after which a peer makes room for others that wait.
 pub const TURN_LEN: u64 = 64 << 20;
 /// The largest NAR that is sent whole for a [`Frame::GetMany`], in bytes of frames.
@@ -431,5 +427,3 @@ const QUANTUM: u64 = 128 << 10;
 const CONTESTED_FOR: Duration = Duration::from_secs(1);
 /// Deadline of requests that state none.
 const DEFAULT_DEADLINE: Duration = Duration::from_secs(30);
-/// Longest piece of a manifest that is sent at a time.
-const PART_LEN: usize = MANIFEST_PART_LEN_MAX / 4;

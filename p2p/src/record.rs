@@ -18,15 +18,13 @@ use crate::membership::time::UnixTime;
 use crate::segment::ForkProof;
 use crate::signed::Signed;
 
+pub use crate::raw_record::{RECORD_LEN_MAX, RawRecord, RecordError};
 pub use crate::record::cache::{CacheConfig, CacheGenesis, Grant, Right};
-pub use crate::record::part::PathPart;
 pub use crate::record::path::PathRecord;
-pub use crate::record::raw::{RECORD_LEN_MAX, RawRecord, RecordError};
 
 mod cache;
 mod part;
 mod path;
-pub(crate) mod raw;
 
 /// One entry of a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -124,6 +122,15 @@ impl PathTag {
         let prefix = hash.as_bytes().first_chunk().expect("8 of 20 bytes");
         PathTag(*prefix)
     }
+}
+
+/// A piece of an encoded [`PathRecord`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PathPart {
+    /// Its position among the parts of the path, from 0.
+    pub index: u8,
+    /// The piece.
+    pub bytes: Vec<u8>,
 }
 
 /// Revokes one token, or all tokens issued to a subject up to a given time.

@@ -31,25 +31,27 @@ use crate::log::{Log, LogError};
 use crate::membership::certificate::Certificate;
 use crate::membership::genesis::Genesis;
 use crate::record::Record;
-use crate::replica::lag::Lags;
 use crate::replica::outbox::Outbox;
-use crate::replica::repair::Repair;
-use crate::replica::sync::Sync;
+use crate::replica::peers::{Lags, Sync};
+use crate::replica::repair_state::Repair;
 use crate::replica::waiting::Waiting;
 use crate::segment::{ForkProof, Segment, SegmentKind};
 use crate::signed::Signed;
 use crate::time::Millis;
 
-pub use crate::replica::lag::Lag;
+pub use crate::replica::peers::Lag;
 
 mod checkpoint;
 mod lag;
 mod outbox;
+mod peers;
 mod repair;
+mod repair_state;
 mod sync;
 mod waiting;
+mod write;
 
-pub use crate::replica::repair::Repairs;
+pub use crate::replica::repair_state::Repairs;
 
 /// A node's copy of all logs.
 pub struct Replica<L> {
@@ -208,7 +210,7 @@ impl Backlog {
     /// Most bytes of segments that wait for others; when they are reached, all are dropped.
     pub const WAITING_BYTES_MAX: usize = waiting::BYTES_MAX;
     /// Maximum concurrent sync sessions.
-    pub const SESSIONS_MAX: usize = sync::SESSIONS_MAX;
+    pub const SESSIONS_MAX: usize = peers::SESSIONS_MAX;
 }
 
 /// Whether this node may write its log.
@@ -256,7 +258,7 @@ impl<L: Log> Replica<L> {
             repair: Repair::default(),
             has_written: false,
             unexamined_bytes: 0,
-            examine_after: checkpoint::EXAMINE_BYTES_MIN,
+            examine_after: EXAMINE_BYTES_MIN,
             wake: None,
             actions: Vec::new(),
         })
@@ -602,3 +604,6 @@ const START_ALONE: Duration = Duration::from_secs(3);
 
 /// How long to wait for a first answer when there are peers.
 const START_AMONG_PEERS: Duration = Duration::from_secs(30);
+
+/// Minimum growth between scans.
+const EXAMINE_BYTES_MIN: usize = 1 << 20;

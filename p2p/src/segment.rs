@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::ids::{ClusterId, Dot, NodeId};
-use crate::record::raw::{RawRecord, RecordError};
+use crate::raw_record::{RawRecord, RecordError};
 use crate::signed::{Signed, SignedError, Signer, Statement};
 
 /// Longest encoding of a segment, in bytes. Only a segment with one long record comes close.

@@ -7,7 +7,8 @@ use std::time::Duration;
 use attic_store::PackId;
 use thiserror::Error;
 
-use crate::collector::references::{Liveness, Need, References};
+use crate::collector::references::{Need, References};
+use crate::directory::Liveness;
 use crate::ids::Dot;
 use crate::membership::time::UnixTime;
 

@@ -7,6 +7,7 @@ use attic_store::PackId;
 use thiserror::Error;
 
 use crate::collector::claims::{Claim, Claims};
+use crate::directory::Liveness;
 use crate::ids::{Dot, NodeId};
 use crate::journal::{Condemnations, Reference};
 
@@ -47,28 +48,6 @@ pub(super) struct Need {
     pub(super) pack: u32,
     /// Bytes needed from the pack.
     pub(super) len: u32,
-}
-
-/// The liveness of a record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Liveness {
-    /// Live, and declared durable by a keeper.
-    Durable,
-    /// Live.
-    Live,
-    /// Removed or replaced so recently that a read may still be in flight.
-    Lingering,
-    /// Unknown: its log is not folded that far, or it is sealed and this node has no key.
-    Unknown,
-    /// Removed, replaced or invalid, and its author's log is folded past it.
-    Dead,
-}
-
-impl Liveness {
-    /// Whether the record's data is certainly no longer needed.
-    pub fn is_dead(self) -> bool {
-        self == Liveness::Dead
-    }
 }
 
 /// Too many nodes, packs or references to number. The partial set must not be used for collection.

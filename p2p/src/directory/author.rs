@@ -2,13 +2,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::directory::LogTip;
 use crate::directory::parts::Parts;
 use crate::directory::position::Position;
 use crate::ids::{CacheId, ClusterId, NodeId};
 use crate::membership::time::UnixTime;
 use crate::record::{Del, Record, kind};
 use crate::segment::{Segment, SegmentHead, SegmentId, SegmentKind};
+
+/// The last folded segment of a log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogTip {
+    /// The log's author.
+    pub node: NodeId,
+    /// Number of its last segment.
+    pub seq: u64,
+    /// Its last segment.
+    pub id: SegmentId,
+}
 
 impl LogTip {
     pub(super) fn before_first(node: NodeId, cluster: &ClusterId) -> LogTip {

@@ -11,13 +11,6 @@
 use crate::directory::{Directory, PathRow};
 use crate::ids::CacheId;
 
-/// Number of parts that are compared one by one.
-pub const SHARDS: usize = 256;
-
-/// The version of the fold rules. Digests are comparable only with equal versions and log tips.
-/// Increase it whenever the same logs fold to different rows.
-pub const FOLD_VERSION: u64 = 3;
-
 impl Directory {
     /// A digest that is equal on nodes that folded the same logs. Scans all rows.
     pub fn digest(&self) -> [u8; 32] {

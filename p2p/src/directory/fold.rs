@@ -10,8 +10,9 @@ use std::sync::Arc;
 use attic_store::StorePathHash;
 
 use crate::directory::author::{Author, Derived, Seal, Step};
+use crate::directory::changes::{Change, Folded};
 use crate::directory::position::Position;
-use crate::directory::{Change, Directory, Durable, PathRow, Refused, Removal, Unseal, reversed};
+use crate::directory::{Directory, Durable, PathRow, Refused, Removal, Unseal, reversed};
 use crate::ids::{CacheId, Dot, NodeId};
 use crate::log::{Log, LogError};
 use crate::membership::certificate::Certificate;
@@ -22,15 +23,6 @@ use crate::segment::{ForkProof, Segment};
 use crate::signed::Signed;
 
 mod pending;
-
-/// The result of folding a segment.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub struct Folded {
-    /// Possible changes, in no particular order.
-    pub changes: Vec<Change>,
-    /// For each node whose checkpoint took effect, the first segment that is still needed.
-    pub obsolete_before: Vec<(NodeId, u64)>,
-}
 
 impl Directory {
     /// Puts `segment`, whose signature was verified, into `log` and folds it.
@@ -609,50 +601,6 @@ fn fits_seal(inside: &Record, cache: CacheId) -> bool {
 fn hash(bytes: &[u8]) -> [u8; 32] {
     *blake3::hash(bytes).as_bytes()
 }
-
-/// A list of changes that collapses to `Everything` when it gets long.
-#[derive(Default)]
-pub(super) struct Changes {
-    list: Vec<Change>,
-    everything: bool,
-    /// Listed even after a collapse, because a caller's scan of its own paths would miss them.
-    always: Vec<Change>,
-}
-
-impl Changes {
-    fn add(&mut self, change: Change) {
-        if self.list.len() >= CHANGES_MAX {
-            self.everything();
-        }
-        if !self.everything && self.list.last() != Some(&change) {
-            self.list.push(change);
-        }
-    }
-
-    fn add_always(&mut self, change: Change) {
-        if self.always.len() < ALWAYS_MAX {
-            self.always.push(change);
-        }
-    }
-
-    fn everything(&mut self) {
-        self.everything = true;
-        self.list = Vec::new();
-    }
-
-    fn list(self) -> Vec<Change> {
-        if self.everything {
-            [vec![Change::Everything], self.always].concat()
-        } else {
-            self.list
-        }
-    }
-}
-
-/// Most changes that are listed one by one.
-const CHANGES_MAX: usize = 4096;
-
-const ALWAYS_MAX: usize = 1 << 16;
 
 /// Maximum in-memory records per author: certificates, configurations, grants, pins and proofs.
 /// Every node ignores the same excess records.

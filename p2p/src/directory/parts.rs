@@ -2,11 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::directory::Directory;
 use crate::directory::position::Position;
-use crate::ids::{CacheId, Dot};
-use crate::log::{Log, LogError};
-use crate::record::{PathPart, PathRecord, Record};
+use crate::ids::CacheId;
+use crate::record::{PathPart, PathRecord};
 
 /// The parts in one author's log.
 #[derive(Clone, Debug, Default)]
@@ -14,7 +12,7 @@ pub(crate) struct Parts {
     /// Parts whose head has not followed yet.
     pending: Vec<Position>,
     /// The cache and the parts of each head that is not superseded.
-    by_head: BTreeMap<Position, (CacheId, Vec<Position>)>,
+    pub(super) by_head: BTreeMap<Position, (CacheId, Vec<Position>)>,
 }
 
 impl Parts {
@@ -57,37 +55,5 @@ impl Parts {
             || next_head.is_some_and(|(head, (cache, parts))| {
                 parts.contains(&part) && !is_removed(*head, *cache)
             })
-    }
-}
-
-impl Directory {
-    /// Completes the path record at `dot` from its parts, if it has any. `None` if a part is damaged.
-    pub(super) fn with_parts(
-        &self,
-        log: &dyn Log,
-        dot: Dot,
-        path: PathRecord,
-    ) -> Result<Option<PathRecord>, LogError> {
-        let locate = |(author, position)| {
-            let (_, parts) = self
-                .authors
-                .get(&author)?
-                .derived
-                .parts
-                .by_head
-                .get(&position)?;
-            Some(parts.iter().map(move |part| self.dot(author, *part)))
-        };
-        let Some(parts) = self.place(&dot).and_then(locate) else {
-            return Ok(Some(path));
-        };
-        let mut bytes = Vec::new();
-        for part in parts {
-            match self.open_dot(&part, log)?.and_then(|opened| opened.record) {
-                Some(Record::PathPart(part)) => bytes.extend(part.bytes),
-                Some(_) | None => return Ok(None),
-            }
-        }
-        Ok(Some(path.joined(&bytes).unwrap_or(path)))
     }
 }

@@ -4,35 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use attic_store::{CacheName, NarHash, StorePathHash};
 
-use crate::collector::Liveness;
 use crate::directory::fold::Opened;
 use crate::directory::position::Position;
+use crate::directory::views::{CacheView, Liveness, PinView, fallback_names};
 use crate::directory::{Directory, Durable, NarRow, PathRow};
 use crate::ids::{CacheId, Dot, NodeId};
 use crate::log::{Log, LogError};
-use crate::record::{CacheConfig, Grant, NarTag, PathRecord, Pin, Record, Right};
+use crate::record::{CacheConfig, Grant, NarTag, PathRecord, Record, Right};
 use crate::signed::Signed;
-
-/// A cache and its effective name.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CacheView<'a> {
-    /// The cache's id.
-    pub id: CacheId,
-    /// Unique among live caches. If several were created with one name, the lowest id gets it and
-    /// the others are [`fallback_names`].
-    pub name: CacheName,
-    /// The cache's configuration.
-    pub config: &'a CacheConfig,
-}
-
-/// A valid pin.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PinView<'a> {
-    /// The pin's record, needed to remove it.
-    pub dot: Dot,
-    /// The pin.
-    pub pin: &'a Pin,
-}
 
 impl Directory {
     /// All living caches, by name: neither destroyed by their owner nor ended by the cluster key.
@@ -416,18 +395,35 @@ impl Directory {
         let segment = log.segment(dot.node, seq)?;
         Ok(segment.and_then(|segment| Some(self.open(author, &segment.record(dot)?))))
     }
-}
 
-/// Fallback names for a cache whose `name` is taken: `<name>-<8 hex digits of its id>`, then with
-/// 16 and 32 digits. `name` is truncated to fit. All nodes derive the same names.
-pub fn fallback_names(name: &CacheName, id: CacheId) -> impl Iterator<Item = CacheName> + use<> {
-    let (name, digits) = (name.clone(), id.to_string());
-    DIGITS.into_iter().filter_map(move |count| {
-        let kept = CacheName::LEN_MAX - count - 1;
-        let stem = &name.as_str()[..name.as_str().len().min(kept)];
-        format!("{stem}-{}", &digits[..count]).parse().ok()
-    })
+    /// Completes the path record at `dot` from its parts, if it has any. `None` if a part is
+    /// damaged.
+    fn with_parts(
+        &self,
+        log: &dyn Log,
+        dot: Dot,
+        path: PathRecord,
+    ) -> Result<Option<PathRecord>, LogError> {
+        let locate = |(author, position)| {
+            let (_, parts) = self
+                .authors
+                .get(&author)?
+                .derived
+                .parts
+                .by_head
+                .get(&position)?;
+            Some(parts.iter().map(move |part| self.dot(author, *part)))
+        };
+        let Some(parts) = self.place(&dot).and_then(locate) else {
+            return Ok(Some(path));
+        };
+        let mut bytes = Vec::new();
+        for part in parts {
+            match self.open_dot(&part, log)?.and_then(|opened| opened.record) {
+                Some(Record::PathPart(part)) => bytes.extend(part.bytes),
+                Some(_) | None => return Ok(None),
+            }
+        }
+        Ok(Some(path.joined(&bytes).unwrap_or(path)))
+    }
 }
-
-/// Lengths of the id suffix in fallback names.
-const DIGITS: [usize; 3] = [8, 16, 32];

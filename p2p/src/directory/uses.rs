@@ -9,44 +9,12 @@ use attic_store::{CacheName, StorePathHash};
 
 use crate::directory::author::Seal;
 use crate::directory::position::Position;
-use crate::directory::{Directory, Removal};
-use crate::ids::{CacheId, Dot, NodeId};
+use crate::directory::views::{PathUse, StaleRenewal};
+use crate::directory::{Directory, Removal, TouchRow};
+use crate::ids::CacheId;
 use crate::log::{Log, LogError};
 use crate::membership::time::UnixTime;
 use crate::record::{DelReason, PathTag, Record, Touch};
-
-/// The latest hour in which `author` reported a read of a path.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct TouchRow {
-    pub(super) cache: u16,
-    pub(super) tag: PathTag,
-    pub(super) author: u16,
-    pub(super) hour: u32,
-}
-
-/// A path of a cache and the data that determines its retention.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PathUse {
-    /// Its hash part.
-    pub hash: StorePathHash,
-    /// The path's live records, trusted or not. A removal must name all of them.
-    pub dots: Vec<Dot>,
-    /// The latest reported push or read.
-    pub used_at: UnixTime,
-    /// The references from all of these records.
-    pub references: Vec<StorePathHash>,
-}
-
-/// A record that must be removed because the records it renews were removed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StaleRenewal {
-    /// The renewing record.
-    pub dot: Dot,
-    /// Why the renewed records were removed.
-    pub reason: DelReason,
-    /// The nodes that removed them.
-    pub removed_by: BTreeSet<NodeId>,
-}
 
 impl Directory {
     /// Up to `limit` published, unremoved paths after `after`, in order. Signatures are not
@@ -133,8 +101,8 @@ impl Directory {
         cache: CacheId,
         hash: StorePathHash,
     ) -> Result<Vec<StaleRenewal>, LogError> {
-        let live_cache = self.live_cache(cache).filter(|_| self.removals.len() > 0);
-        let Some((number, config)) = live_cache else {
+        let live = self.live_cache(cache).filter(|_| self.removals.len() > 0);
+        let Some((number, config)) = live else {
             return Ok(Vec::new());
         };
         let name = &config.genesis.name;

@@ -2,37 +2,9 @@
 
 use std::time::Duration;
 
-use super::Fetch;
-use super::sources::Source;
+use crate::fetch::Fetch;
+use crate::fetch::sources::Source;
 use crate::peer_stats::PeerTable;
-
-/// This node's place among the nodes that fetch the same NAR.
-#[derive(Debug)]
-pub(super) struct Rendezvous {
-    /// When a scarce segment last came into circulation, or the crowd changed.
-    pub(super) moved: Duration,
-    /// Version of the sources the ranks are of.
-    version: u64,
-    /// How many fetching nodes come before this one for each segment.
-    ranks: Vec<u16>,
-    /// Limits requests at complete sources to scarce segments of at most this rank. `None` if there
-    /// is no crowd, or everything is in circulation.
-    rank_max: Option<u16>,
-    /// Whether this node comes first for some scarce segment, so that the crowd waits for it.
-    pub(super) has_own: bool,
-}
-
-impl Rendezvous {
-    pub(super) fn new(now: Duration) -> Rendezvous {
-        Rendezvous {
-            moved: now,
-            version: u64::MAX,
-            ranks: Vec::new(),
-            rank_max: None,
-            has_own: false,
-        }
-    }
-}
 
 impl Fetch {
     /// Sets the rule for complete sources. Called before every choice.

@@ -5,11 +5,14 @@ use std::time::Duration;
 
 use attic_store::NarHash;
 
-use super::random::mix;
-use super::{SOURCES_MAX, Tier};
+use crate::fetch::Tier;
+use crate::fetch::random::mix;
 use crate::ids::NodeId;
 use crate::placement;
 use crate::wire::SegmentSet;
+
+/// The most sources of one NAR that are kept; further ones are ignored until some are gone.
+pub const SOURCES_MAX: usize = 64;
 
 /// One peer that holds, or will hold, some of the NAR.
 #[derive(Debug)]

@@ -8,7 +8,7 @@ use crate::directory::Unseal;
 use crate::ids::{CacheId, ClusterId, NodeId};
 use crate::membership::sealing::{NONCE_LEN, RecordContext};
 use crate::private::EpochKey;
-use crate::record::raw::RecordError;
+use crate::raw_record::RecordError;
 use crate::record::{Record, SealedRecord};
 
 /// The newest key of every private cache that a node may read. A node that receives a key builds a

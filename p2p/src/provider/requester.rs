@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{PART_LEN, UNSENT_MAX};
-use crate::wire::{CREDIT_WINDOW, ChunkRange, Frame, Layout, Object, Priority, RequestNumber};
+use crate::wire::{
+    CREDIT_WINDOW, ChunkRange, Frame, Layout, MANIFEST_PART_LEN_MAX, Object, Priority,
+    RequestNumber,
+};
 
 /// A peer's requests and flow control state.
 #[derive(Debug)]
@@ -166,3 +168,8 @@ impl Job {
         Some((Piece::Chunk(self.req, self.object, chunk), len))
     }
 }
+
+/// Maximum bytes read but not yet sent to one peer. May be exceeded by one chunk.
+pub const UNSENT_MAX: u64 = 512 << 10;
+/// Longest piece of a manifest that is sent at a time.
+pub(super) const PART_LEN: usize = MANIFEST_PART_LEN_MAX / 4;

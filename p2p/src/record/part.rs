@@ -6,18 +6,8 @@
 //! and they keep its data in the bucket. They do not serve it, because the head is not signed.
 
 use attic_store::{NarInfo, PathInfo};
-use serde::{Deserialize, Serialize};
 
-use crate::record::{PathRecord, RECORD_LEN_MAX, RawRecord, Record, RecordError, kind};
-
-/// A piece of an encoded [`PathRecord`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PathPart {
-    /// Its position among the parts of the path, from 0.
-    pub index: u8,
-    /// The piece.
-    pub bytes: Vec<u8>,
-}
+use crate::record::{PathPart, PathRecord, RECORD_LEN_MAX, RawRecord, Record, RecordError, kind};
 
 impl PathPart {
     /// Most parts of one path.

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{CacheId, Dot, ManifestId};
 use crate::membership::time::UnixTime;
-use crate::record::raw::RECORD_LEN_MAX;
+use crate::raw_record::RECORD_LEN_MAX;
 
 /// Publishes a path in a cache.
 ///

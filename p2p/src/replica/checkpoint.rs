@@ -1,9 +1,9 @@
 //! Compacts this node's log when most of it is obsolete.
 
-use super::{Action, Replica};
 use crate::directory::Live;
 use crate::log::Log;
 use crate::record::Record;
+use crate::replica::{Action, EXAMINE_BYTES_MIN, Replica};
 use crate::segment::{PARTS_MAX, Segment};
 use crate::time::Millis;
 
@@ -97,5 +97,3 @@ impl<L: Log> Replica<L> {
 
 /// Bytes of records in a segment of a checkpoint, unless one record is longer.
 const PART_LEN: usize = 15 * 1024;
-/// Minimum growth between scans.
-pub(super) const EXAMINE_BYTES_MIN: usize = 1 << 20;

@@ -2,32 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use super::Replica;
 use crate::ids::NodeId;
 use crate::log::Log;
 use crate::reconcile::{TipHint, tips_in};
-
-/// The lag between this node and a peer, in segments over all logs.
-///
-/// Segments dropped by compaction still count, so the numbers do not indicate bytes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Lag {
-    /// Segments that this node lacks, according to the peer's last report.
-    pub behind: u64,
-    /// Segments that the peer lacked at the last comparison and has not fetched from this node
-    /// since.
-    pub lacks: u64,
-}
-
-/// Lag state per peer. It is reset at the start of each comparison.
-pub(super) type Lags = BTreeMap<NodeId, PeerTips>;
-
-#[derive(Debug, Default)]
-pub(super) struct PeerTips {
-    /// Ends of logs that were beyond this node's; at most [`ENDS_MAX`].
-    ends: BTreeMap<NodeId, u64>,
-    pub(super) lacks: u64,
-}
+use crate::replica::Replica;
+use crate::replica::peers::Lag;
 
 impl<L: Log> Replica<L> {
     /// How far apart this node and a connected peer are; `None` as long as they have not compared.

@@ -19,135 +19,21 @@
 //!
 //! [`SHARDS`]: crate::directory::SHARDS
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::sync::{SESSIONS_MAX, Session, Step};
-use super::{Action, Replica};
 use crate::directory::LogTip;
 use crate::ids::NodeId;
 use crate::log::Log;
 use crate::reconcile::{Range, SyncRequest};
+use crate::replica::peers::{SESSIONS_MAX, Session, Step};
+use crate::replica::repair_state::{Cursor, Repairs, Verification};
+use crate::replica::{Action, Replica};
 use crate::segment::{Segment, SegmentId};
 use crate::time::Millis;
 
 mod compare;
-
-/// Repair statistics since the replica was created.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Repairs {
-    /// Segments that are known to be damaged now.
-    pub damaged: usize,
-    /// Segments repaired.
-    pub repaired: u64,
-    /// Times the whole log was verified.
-    pub verified: u64,
-    /// Refolds triggered by a mismatch.
-    pub refolded: u64,
-    /// Refolds that corrected the local state.
-    pub corrected: u64,
-    /// Refolds that showed the peer to be wrong.
-    pub contradicted: u64,
-}
-
-/// Repair progress and findings.
-#[derive(Debug, Default)]
-pub(super) struct Repair {
-    /// When shards are compared next; `None` before the first event.
-    compare_at: Option<Millis>,
-    /// The shard to go on with.
-    shard: u8,
-    /// When the log is verified next.
-    verify_at: Option<Millis>,
-    verification: Option<Verification>,
-    /// Damaged segments in the folded part of a log.
-    damaged: BTreeSet<(NodeId, u64)>,
-    /// Whether `damaged` overflowed.
-    more_damaged: bool,
-    /// When damaged segments are next requested.
-    request_at: Millis,
-    /// The mismatch under investigation.
-    mismatch: Option<Mismatch>,
-    /// No new investigation starts before this time.
-    cooldown_until: Millis,
-    /// Peers that were wrong.
-    wrong: BTreeMap<NodeId, WrongPeer>,
-    /// The start of the rate limit window and its number of digest requests.
-    answered: (Millis, u32),
-    done: Repairs,
-}
-
-/// A digest mismatch with a peer.
-#[derive(Clone, Copy, Debug)]
-struct Mismatch {
-    peer: NodeId,
-    shard: u8,
-}
-
-/// When and in which shard a peer was found wrong.
-#[derive(Clone, Copy, Debug)]
-struct WrongPeer {
-    since: Millis,
-    shard: u8,
-}
-
-/// A walk through all logs.
-#[derive(Debug)]
-struct Verification {
-    /// The logs left to verify. The last is in progress.
-    rest: Vec<Cursor>,
-    next_step: Millis,
-}
-
-#[derive(Debug)]
-struct Cursor {
-    node: NodeId,
-    seq: u64,
-    /// The previous segment, if it is intact.
-    prev: Option<SegmentId>,
-}
-
-impl Repair {
-    /// Marks a segment as damaged. On overflow, later segments are kept, since repairing a segment
-    /// needs its successor.
-    pub(super) fn suspect(&mut self, node: NodeId, seq: u64) {
-        self.damaged.insert((node, seq));
-        if self.damaged.len() > DAMAGED_MAX {
-            self.damaged.pop_first();
-            self.more_damaged = true;
-        }
-    }
-
-    pub(super) fn next_wake(&self, has_peers: bool) -> Option<Millis> {
-        let step = self.verification.as_ref().map(|walk| walk.next_step);
-        let verify = self.verify_at.filter(|_| self.verification.is_none());
-        let repair = (has_peers && !self.damaged.is_empty()).then_some(self.request_at);
-        [step, verify, repair].into_iter().flatten().min()
-    }
-
-    /// Whether one more request for digests is answered.
-    fn may_respond(&mut self, now: Millis) -> bool {
-        let (since, count) = self.answered;
-        if now >= since.plus(RESPONSES_PER) {
-            self.answered = (now, 1);
-            return true;
-        }
-        self.answered.1 = count.saturating_add(1);
-        count < RESPONSES_MAX
-    }
-
-    fn contradict(&mut self, now: Millis, Mismatch { peer, shard }: Mismatch) {
-        self.done.contradicted += 1;
-        if self.wrong.len() >= WRONG_MAX {
-            // Evicting a peer costs one more refold, at least an hour from now.
-            self.wrong.pop_first();
-        }
-        let since = now;
-        self.wrong.insert(peer, WrongPeer { since, shard });
-    }
-}
 
 impl<L: Log> Replica<L> {
     /// Repair statistics since the replica was created.
@@ -320,18 +206,6 @@ const REQUEST_PAUSE: Duration = Duration::from_secs(10);
 
 /// Retry delay when no peer is free.
 const BUSY_PAUSE: Duration = Duration::from_secs(1);
-
-/// Maximum tracked damaged segments: one request's worth. Another verification finds the rest after
-/// these are repaired.
-const DAMAGED_MAX: usize = crate::reconcile::RANGES_MAX;
-
-/// Most peers that are remembered to be wrong.
-const WRONG_MAX: usize = 256;
-
-/// Rate limit for digest requests, enough for four full comparisons. Each request scans 1/32 of the
-/// state.
-const RESPONSES_MAX: u32 = 128;
-const RESPONSES_PER: Duration = Duration::from_secs(60);
 
 #[cfg(test)]
 mod tests;

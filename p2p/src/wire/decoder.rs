@@ -3,8 +3,8 @@
 use bytes::{Buf, BytesMut};
 
 use crate::ids::CacheId;
+use crate::wire::frame::{Frame, HEADER_LEN, WireError, kind};
 use crate::wire::payload::{len_max, read};
-use crate::wire::{Frame, HEADER_LEN, WireError, kind};
 
 /// Reads frames from a stream that arrives in pieces.
 ///

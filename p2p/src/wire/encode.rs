@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::{CACHE_LEN, FLAG_LAST, Frame, HEADER_LEN, Have, Header, Object, kind};
 use crate::ids::CacheId;
+use crate::wire::frame::{CACHE_LEN, FLAG_LAST, Frame, HEADER_LEN, Have, Header, Object, kind};
 
 /// A frame as it is sent: first `head`, then `body`, which is shared and not copied.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -9,12 +9,13 @@ use attic_store::manifest::CHUNKS_MAX;
 use bytes::{Buf, Bytes};
 
 use crate::ids::{CacheId, ClusterId, ManifestId, NodeId};
-use crate::wire::segments::bitmap_len;
-use crate::wire::{
+use crate::wire::SegmentSet;
+use crate::wire::frame::{
     CACHE_LEN, ChunkRange, DELTA_MAX, ErrorCode, FLAG_LAST, Frame, GET_HEAD_LEN, HAVE_HEAD_LEN,
     HELLO_LEN, Have, Header, Hello, MANIFEST_LEN_MAX, MANIFEST_PART_LEN_MAX, NODE_LEN, OBJECT_LEN,
-    OBJECTS_MAX, OTHERS_MAX, Object, Priority, RANGE_LEN, RANGES_MAX, SegmentSet, kind,
+    OBJECTS_MAX, OTHERS_MAX, Object, Priority, RANGE_LEN, RANGES_MAX, kind,
 };
+use crate::wire::segments::bitmap_len;
 
 /// The longest payload of a type; `None` if the type is unknown.
 pub(super) fn len_max(kind: u8) -> Option<usize> {

@@ -1,6 +1,12 @@
+use std::time::Duration;
+
+use attic_store::NarHash;
+use bytes::Bytes;
 use proptest::prelude::*;
 
+use super::frame::{CACHE_LEN, kind};
 use super::*;
+use crate::ids::{CacheId, ClusterId, ManifestId, NodeId};
 
 fn object(seed: u8) -> Object {
     Object {

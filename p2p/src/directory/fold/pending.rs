@@ -6,9 +6,9 @@
 
 use std::mem::take;
 
-use super::Folded;
 use crate::directory::Directory;
 use crate::directory::author::CheckpointParts;
+use crate::directory::changes::Folded;
 use crate::ids::NodeId;
 use crate::log::{Log, LogError};
 

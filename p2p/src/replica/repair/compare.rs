@@ -1,12 +1,13 @@
 //! Compares the folded state with a peer and determines which side is wrong.
 
-use super::super::sync::{Session, Step};
-use super::super::{Action, Replica};
-use super::{COMPARE_EVERY, Mismatch, REPAIR_GRACE};
 use crate::directory::{Change, FOLD_VERSION};
 use crate::ids::NodeId;
 use crate::log::Log;
 use crate::reconcile::{SHARDS_PER_REQUEST, SyncRequest};
+use crate::replica::peers::{Session, Step};
+use crate::replica::repair::{COMPARE_EVERY, REPAIR_GRACE};
+use crate::replica::repair_state::Mismatch;
+use crate::replica::{Action, Replica};
 use crate::time::Millis;
 
 impl<L: Log> Replica<L> {

@@ -22,13 +22,13 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::behaviour::Behaviour;
 use crate::gate::Gate;
 use crate::identity::Identity;
+use crate::network::behaviour::Behaviour;
 use crate::network::command::Command;
 use crate::network::error::StartError;
-use crate::swarm::state::NetworkState;
-use crate::swarm::{End, Task};
+use crate::network::swarm::state::NetworkState;
+use crate::network::swarm::{End, Task};
 use crate::upgrade;
 
 /// Initial and maximum restart delay. The delay doubles with each panic.

@@ -1,51 +1,15 @@
 //! Relay reservations, relaying for other nodes, and hole punching.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use libp2p::core::transport::ListenerId;
 use libp2p::multiaddr::Protocol;
 use libp2p::{Multiaddr, dcutr, relay};
 
-use crate::dialer::{is_circuit, split};
-use crate::ids::NodeId;
+use crate::dialer::{bare, is_circuit};
 use crate::network::event::NetworkEvent;
-use crate::swarm::peers::{Peer, is_loopback};
-use crate::swarm::{Task, bare};
-
-/// A reservation with a configured relay.
-#[derive(Debug)]
-pub(super) struct Reservation {
-    relay: NodeId,
-    /// The relay's address, including its peer id.
-    address: Multiaddr,
-    /// Set while the reservation is requested or granted.
-    listener: Option<ListenerId>,
-    retry_at: Option<Instant>,
-    failures: u32,
-}
-
-impl Reservation {
-    /// One reservation per relay. Skips addresses without a peer id.
-    pub(super) fn of_all(relays: &[Multiaddr]) -> Vec<Reservation> {
-        let named = relays.iter().filter_map(|address| {
-            let (relay, _) = split(address)?;
-            Some(Reservation {
-                relay: relay?,
-                address: address.clone(),
-                listener: None,
-                retry_at: None,
-                failures: 0,
-            })
-        });
-        named.collect()
-    }
-
-    fn back_off(&mut self, now: Instant) {
-        let pause = PAUSE_FIRST.saturating_mul(1 << self.failures.min(6));
-        self.failures = self.failures.saturating_add(1);
-        (self.listener, self.retry_at) = (None, Some(now + pause.min(PAUSE_MAX)));
-    }
-}
+use crate::network::swarm::Task;
+use crate::network::swarm::peers::{Peer, is_loopback};
 
 impl Task<'_> {
     /// Requests due reservations from connected relays.
@@ -172,10 +136,6 @@ impl Task<'_> {
         }
     }
 }
-
-/// Retry delay for a reservation. Doubles with each failure.
-const PAUSE_FIRST: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// Addresses of ours that peers found to be reachable.
 const EXTERNAL_MAX: usize = 16;

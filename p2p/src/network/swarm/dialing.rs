@@ -8,26 +8,14 @@ use libp2p::Multiaddr;
 use libp2p::swarm::DialError as Failure;
 use libp2p::swarm::dial_opts::{DialOpts, PeerCondition};
 
-use crate::behaviour::{OUTBOUND_MAX, PENDING_MAX};
 use crate::dialer::{Target, is_circuit, is_dialable, split};
 use crate::ids::NodeId;
+use crate::network::behaviour::{OUTBOUND_MAX, PENDING_MAX};
 use crate::network::command::Reply;
 use crate::network::error::DialError;
-use crate::swarm::resolve::{is_named, resolve};
-use crate::swarm::{TICK, Task};
+use crate::network::swarm::resolve::{is_named, resolve};
+use crate::network::swarm::{Attempt, TICK, Task};
 use crate::upgrade::UpgradeError;
-
-/// A connection that is being made.
-pub(super) struct Attempt {
-    /// Set if the dialer started the attempt.
-    pub(super) target: Option<Target>,
-    /// The expected node.
-    node: Option<NodeId>,
-    /// Fallback addresses.
-    fallbacks: Vec<Multiaddr>,
-    /// Returns the result to the caller.
-    pub(super) reply: Option<Reply<NodeId, DialError>>,
-}
 
 impl Task<'_> {
     /// Makes the attempts the dialer wants now.

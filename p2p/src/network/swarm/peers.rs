@@ -8,12 +8,11 @@ use libp2p::multiaddr::Protocol;
 use libp2p::ping::Failure;
 use libp2p::swarm::ConnectionId;
 
-use crate::dialer::is_circuit;
+use crate::dialer::{bare, is_circuit};
 use crate::ids::NodeId;
 use crate::network::event::Direction;
 use crate::network::status::PeerInfo;
 use crate::probe::SURPLUS_AFTER;
-use crate::swarm::bare;
 
 /// Pings in a row that must fail for a connection to count as dead.
 const PINGS_MISSED_MAX: u32 = 2;

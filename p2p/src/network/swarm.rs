@@ -20,26 +20,26 @@ use libp2p::{Multiaddr, identify, mdns};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{MissedTickBehavior, interval, sleep_until, timeout};
 
-use crate::behaviour::{Behaviour, BehaviourEvent};
 use crate::bulk::{self, OpenError};
 use crate::control::{self, REQUEST_DEADLINE, REQUESTS_PER_PEER_MAX};
-use crate::dialer::{Origin, is_circuit, is_dialable, join, split};
+use crate::dialer::{Origin, Target, bare, is_circuit, is_dialable, join, split};
 use crate::ids::NodeId;
+use crate::network::behaviour::{Behaviour, BehaviourEvent};
 use crate::network::command::{Command, Reply};
-use crate::network::error::{PublishError, RequestError};
+use crate::network::error::{DialError, PublishError, RequestError};
 use crate::network::event::{Direction, GossipToken, NetworkEvent};
 use crate::network::options::Topic;
+use crate::network::swarm::peers::{Connection, Peer};
+use crate::network::swarm::rate_limit::{Activity, Decision};
+use crate::network::swarm::reservation::Reservation;
+use crate::network::swarm::state::NetworkState;
 use crate::replica::Verdict;
-use crate::swarm::dialing::Attempt;
-use crate::swarm::peers::{Connection, Peer};
-use crate::swarm::rate_limit::{Activity, Decision};
-use crate::swarm::relays::Reservation;
-use crate::swarm::state::NetworkState;
 
 mod dialing;
 mod peers;
 pub(crate) mod rate_limit;
 mod relays;
+mod reservation;
 mod resolve;
 pub(crate) mod state;
 
@@ -80,6 +80,18 @@ pub(crate) struct Task<'a> {
     wake: Option<Instant>,
     /// Both clocks at the last tick.
     clocks: (Instant, SystemTime),
+}
+
+/// A connection that is being made.
+struct Attempt {
+    /// Set if the dialer started the attempt.
+    target: Option<Target>,
+    /// The expected node.
+    node: Option<NodeId>,
+    /// Fallback addresses.
+    fallbacks: Vec<Multiaddr>,
+    /// Returns the result to the caller.
+    reply: Option<Reply<NodeId, DialError>>,
 }
 
 impl<'a> Task<'a> {
@@ -277,11 +289,11 @@ impl<'a> Task<'a> {
                 }
             }
             BehaviourEvent::Control(event) => self.on_control(event),
-            BehaviourEvent::Bulk(bulk::Event::Opened(stream)) => {
+            BehaviourEvent::Bulk(bulk::behaviour::Event::Opened(stream)) => {
                 let dropped = self.state.streams.try_send(stream).is_err();
                 self.state.counters.bulk_dropped += u64::from(dropped);
             }
-            BehaviourEvent::Bulk(bulk::Event::Surplus(node)) => {
+            BehaviourEvent::Bulk(bulk::behaviour::Event::Surplus(node)) => {
                 tracing::debug!(%node, "surplus bulk stream reset");
                 self.state.counters.bulk_dropped += 1;
                 self.state.rate_limit(node, Activity::Surplus);
@@ -574,9 +586,4 @@ impl<'a> Task<'a> {
         self.state
             .publish_status(peers.collect(), addresses.collect());
     }
-}
-
-/// Strips the trailing peer id from an address.
-fn bare(address: Multiaddr) -> Multiaddr {
-    split(&address).map_or(address, |(_, bare)| bare)
 }

@@ -16,7 +16,7 @@ use crate::network::command::Command;
 use crate::network::event::NetworkEvent;
 use crate::network::options::NetworkOptions;
 use crate::network::status::{BanInfo, Counters, PeerInfo, Status};
-use crate::swarm::rate_limit::{Activity, Decision, RateLimiter};
+use crate::network::swarm::rate_limit::{Activity, Decision, RateLimiter};
 
 /// Maximum bans. On overflow, the ban that ends first is lifted.
 const BANS_MAX: usize = 1024;

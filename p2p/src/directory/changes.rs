@@ -1,0 +1,84 @@
+//! The changes that folding reports.
+
+use attic_store::StorePathHash;
+
+use crate::ids::{CacheId, NodeId};
+use crate::record::NarTag;
+
+/// A possible change. Query the directory for the new state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// A path of a cache appeared, changed or was removed.
+    Path {
+        /// The path's cache.
+        cache: CacheId,
+        /// Its hash part.
+        hash: StorePathHash,
+    },
+    /// The configuration of a cache.
+    Cache(CacheId),
+    /// A grant to this node.
+    Grant(NodeId),
+    /// This node's rights, revocation or quarantine.
+    Member(NodeId),
+    /// The holders of this NAR.
+    Holders(NarTag),
+    /// Pins of a cache.
+    Pins(CacheId),
+    /// This node declared records durable.
+    Durable(NodeId),
+    /// Too many changes to list. Query everything again.
+    Everything,
+}
+
+/// The result of folding a segment.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Folded {
+    /// Possible changes, in no particular order.
+    pub changes: Vec<Change>,
+    /// For each node whose checkpoint took effect, the first segment that is still needed.
+    pub obsolete_before: Vec<(NodeId, u64)>,
+}
+
+/// A list of changes that collapses to `Everything` when it gets long.
+#[derive(Default)]
+pub(super) struct Changes {
+    pub(super) list: Vec<Change>,
+    pub(super) everything: bool,
+    /// Listed even after a collapse, because a caller's scan of its own paths would miss them.
+    pub(super) always: Vec<Change>,
+}
+
+impl Changes {
+    pub(super) fn add(&mut self, change: Change) {
+        if self.list.len() >= CHANGES_MAX {
+            self.everything();
+        }
+        if !self.everything && self.list.last() != Some(&change) {
+            self.list.push(change);
+        }
+    }
+
+    pub(super) fn add_always(&mut self, change: Change) {
+        if self.always.len() < ALWAYS_MAX {
+            self.always.push(change);
+        }
+    }
+
+    pub(super) fn everything(&mut self) {
+        self.everything = true;
+        self.list = Vec::new();
+    }
+
+    pub(super) fn list(self) -> Vec<Change> {
+        if self.everything {
+            [vec![Change::Everything], self.always].concat()
+        } else {
+            self.list
+        }
+    }
+}
+
+/// Most changes that are listed one by one.
+const CHANGES_MAX: usize = 4096;
+const ALWAYS_MAX: usize = 1 << 16;

@@ -1,0 +1,64 @@
+//! Why the directory does not take a segment.
+
+use thiserror::Error;
+
+use crate::log::LogError;
+use crate::record::Frontier;
+use crate::segment::{ForkProof, SegmentError};
+
+/// Why a segment is not folded.
+#[derive(Debug, Error)]
+pub enum Refused {
+    /// The segment is already stored.
+    #[error("segment is known")]
+    Known,
+    /// Segments before it are missing.
+    #[error("segments from {next} on are missing")]
+    Gap {
+        /// The first missing segment.
+        next: u64,
+    },
+    /// The segment depends on a part of another log that is not received or folded yet.
+    #[error("waiting for segment {} of {}", .0.seq, .0.node)]
+    Waiting(Frontier),
+    /// The author forked its log, and is quarantined once the proof is folded.
+    #[error("author wrote two logs")]
+    Fork(Box<ForkProof>),
+    /// The author forked its log earlier.
+    #[error("author is in quarantine")]
+    Quarantined,
+    /// A revocation excludes the segment.
+    #[error("author was revoked")]
+    Revoked,
+    /// The author has published no certificate for this cluster.
+    #[error("author is not a member")]
+    NotMember,
+    /// The segment belongs to another cluster.
+    #[error("segment of another cluster")]
+    Cluster,
+    /// The segment does not fit its claimed position.
+    #[error("segment does not fit its position in the log")]
+    Misplaced,
+    /// The author's log has reached the size limit.
+    #[error("log of its author is too long")]
+    TooLong,
+    /// The limit on authors is reached.
+    #[error("too many authors")]
+    Full,
+    /// Not a segment, or not signed by its author.
+    #[error("not a segment: {0}")]
+    Form(#[from] SegmentError),
+    /// Log storage failed. The segment is not folded.
+    #[error(transparent)]
+    Log(#[from] LogError),
+}
+
+impl Refused {
+    /// Whether an honest node would have refused the segment instead of forwarding it.
+    pub(crate) fn is_misbehaviour(&self) -> bool {
+        matches!(
+            self,
+            Refused::NotMember | Refused::Cluster | Refused::Misplaced | Refused::Form(_)
+        )
+    }
+}

@@ -1,0 +1,90 @@
+//! The results of queries to the directory.
+
+use std::collections::BTreeSet;
+
+use attic_store::{CacheName, StorePathHash};
+
+use crate::ids::{CacheId, Dot, NodeId};
+use crate::membership::time::UnixTime;
+use crate::record::{CacheConfig, DelReason, Pin};
+
+/// The liveness of a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Liveness {
+    /// Live, and declared durable by a keeper.
+    Durable,
+    /// Live.
+    Live,
+    /// Removed or replaced so recently that a read may still be in flight.
+    Lingering,
+    /// Unknown: its log is not folded that far, or it is sealed and this node has no key.
+    Unknown,
+    /// Removed, replaced or invalid, and its author's log is folded past it.
+    Dead,
+}
+
+impl Liveness {
+    /// Whether the record's data is certainly no longer needed.
+    pub fn is_dead(self) -> bool {
+        self == Liveness::Dead
+    }
+}
+
+/// A cache and its effective name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CacheView<'a> {
+    /// The cache's id.
+    pub id: CacheId,
+    /// Unique among live caches. If several were created with one name, the lowest id gets it and
+    /// the others are [`fallback_names`].
+    pub name: CacheName,
+    /// The cache's configuration.
+    pub config: &'a CacheConfig,
+}
+
+/// A valid pin.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PinView<'a> {
+    /// The pin's record, needed to remove it.
+    pub dot: Dot,
+    /// The pin.
+    pub pin: &'a Pin,
+}
+
+/// A path of a cache and the data that determines its retention.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PathUse {
+    /// Its hash part.
+    pub hash: StorePathHash,
+    /// The path's live records, trusted or not. A removal must name all of them.
+    pub dots: Vec<Dot>,
+    /// The latest reported push or read.
+    pub used_at: UnixTime,
+    /// The references from all of these records.
+    pub references: Vec<StorePathHash>,
+}
+
+/// A record that must be removed because the records it renews were removed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StaleRenewal {
+    /// The renewing record.
+    pub dot: Dot,
+    /// Why the renewed records were removed.
+    pub reason: DelReason,
+    /// The nodes that removed them.
+    pub removed_by: BTreeSet<NodeId>,
+}
+
+/// Fallback names for a cache whose `name` is taken: `<name>-<8 hex digits of its id>`, then with
+/// 16 and 32 digits. `name` is truncated to fit. All nodes derive the same names.
+pub fn fallback_names(name: &CacheName, id: CacheId) -> impl Iterator<Item = CacheName> + use<> {
+    let (name, digits) = (name.clone(), id.to_string());
+    DIGITS.into_iter().filter_map(move |count| {
+        let kept = CacheName::LEN_MAX - count - 1;
+        let stem = &name.as_str()[..name.as_str().len().min(kept)];
+        format!("{stem}-{}", &digits[..count]).parse().ok()
+    })
+}
+
+/// Lengths of the id suffix in fallback names.
+const DIGITS: [usize; 3] = [8, 16, 32];

@@ -1,0 +1,31 @@
+//! This node's rank for each segment among the nodes that fetch the same NAR.
+
+use std::time::Duration;
+
+/// The result of rendezvous hashing over the sources that are still fetching.
+#[derive(Debug)]
+pub(super) struct Rendezvous {
+    /// When a scarce segment last came into circulation, or the crowd changed.
+    pub(super) moved: Duration,
+    /// Version of the sources the ranks are of.
+    pub(super) version: u64,
+    /// How many fetching nodes come before this one for each segment.
+    pub(super) ranks: Vec<u16>,
+    /// Limits requests at complete sources to scarce segments of at most this rank. `None` if there
+    /// is no crowd, or everything is in circulation.
+    pub(super) rank_max: Option<u16>,
+    /// Whether this node comes first for some scarce segment, so that the crowd waits for it.
+    pub(super) has_own: bool,
+}
+
+impl Rendezvous {
+    pub(super) fn new(now: Duration) -> Rendezvous {
+        Rendezvous {
+            moved: now,
+            version: u64::MAX,
+            ranks: Vec::new(),
+            rank_max: None,
+            has_own: false,
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! Reservations with relays, and their retries.
+
+use std::time::{Duration, Instant};
+
+use libp2p::Multiaddr;
+use libp2p::core::transport::ListenerId;
+
+use crate::dialer::split;
+use crate::ids::NodeId;
+
+/// A reservation with a configured relay.
+#[derive(Debug)]
+pub(super) struct Reservation {
+    pub(super) relay: NodeId,
+    /// The relay's address, including its peer id.
+    pub(super) address: Multiaddr,
+    /// Set while the reservation is requested or granted.
+    pub(super) listener: Option<ListenerId>,
+    pub(super) retry_at: Option<Instant>,
+    pub(super) failures: u32,
+}
+
+impl Reservation {
+    /// One reservation per relay. Skips addresses without a peer id.
+    pub(super) fn of_all(relays: &[Multiaddr]) -> Vec<Reservation> {
+        let named = relays.iter().filter_map(|address| {
+            let (relay, _) = split(address)?;
+            Some(Reservation {
+                relay: relay?,
+                address: address.clone(),
+                listener: None,
+                retry_at: None,
+                failures: 0,
+            })
+        });
+        named.collect()
+    }
+
+    pub(super) fn back_off(&mut self, now: Instant) {
+        let pause = PAUSE_FIRST.saturating_mul(1 << self.failures.min(6));
+        self.failures = self.failures.saturating_add(1);
+        (self.listener, self.retry_at) = (None, Some(now + pause.min(PAUSE_MAX)));
+    }
+}
+
+/// Retry delay for a reservation. Doubles with each failure.
+const PAUSE_FIRST: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(60);

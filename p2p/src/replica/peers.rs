@@ -1,0 +1,252 @@
+//! Connected peers: when to sync with each, its session, and how far it lags.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::ids::NodeId;
+use crate::time::Millis;
+
+/// Connected peers and their sync sessions.
+#[derive(Debug, Default)]
+pub(super) struct Sync {
+    pub(super) peers: BTreeSet<NodeId>,
+    /// Peers to be asked soon, and whether they may ask back.
+    pub(super) due: BTreeMap<NodeId, bool>,
+    /// Scheduled syncs, after a failed request or when this node has new segments.
+    pub(super) retries: BTreeMap<NodeId, Millis>,
+    /// Peers that missed gossip, with the earliest time of the next sync for that reason.
+    pub(super) unsent: BTreeMap<NodeId, Millis>,
+    pub(super) sessions: BTreeMap<NodeId, Session>,
+    pub(super) next_id: u64,
+    /// When a random peer is asked; `None` before the first event.
+    pub(super) next_round: Option<Millis>,
+    pub(super) random: u64,
+    /// Whether a peer has reported its tip of this node's log.
+    pub(super) knows_own_tip: bool,
+    /// Whether a comparison came to its end.
+    pub(super) has_caught_up: bool,
+}
+
+/// A sync with one peer, from hello to the last segment.
+#[derive(Debug)]
+pub(super) struct Session {
+    pub(super) peer: NodeId,
+    /// The id of the in-flight request.
+    pub(super) id: u64,
+    pub(super) deadline: Millis,
+    pub(super) step: Step,
+    /// The logs to fetch, each with the peer's last segment.
+    pub(super) wants: Vec<Want>,
+    pub(super) has_received: bool,
+    /// Whether some logs were left to another session.
+    pub(super) left_over: bool,
+}
+
+impl Session {
+    pub(super) fn with(peer: NodeId) -> Session {
+        Session {
+            peer,
+            id: 0,
+            deadline: Millis(0),
+            step: Step::Hello,
+            wants: Vec::new(),
+            has_received: false,
+            left_over: false,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    Hello,
+    Tips {
+        /// The buckets that were asked for.
+        buckets: u64,
+    },
+    Pull {
+        /// The number that must rise for the session to go on with its first want.
+        first_next: u64,
+    },
+    /// Digests of these shards, at this summary of log ends.
+    Shards {
+        summary: u64,
+        first: u8,
+    },
+    /// Segments that are damaged here.
+    Repair,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Want {
+    pub(super) node: NodeId,
+    pub(super) to: u64,
+    /// Whether the peer has another segment of this number: to be fetched as proof.
+    pub(super) contradicts: bool,
+}
+
+impl Sync {
+    pub(super) fn new(seed: u64) -> Sync {
+        Sync {
+            random: seed,
+            ..Sync::default()
+        }
+    }
+
+    pub(super) fn peer_up(&mut self, node: NodeId) {
+        if self.peers.insert(node) {
+            self.due.insert(node, true);
+        }
+    }
+
+    pub(super) fn peer_down(&mut self, node: NodeId) {
+        self.peers.remove(&node);
+        self.due.remove(&node);
+        self.retries.remove(&node);
+        self.unsent.remove(&node);
+        self.sessions.remove(&node);
+    }
+
+    /// Schedules a retry. The request may have been lost when a duplicate connection closed, and
+    /// waiting for the next round could leave this node a minute behind.
+    pub(super) fn failed(&mut self, now: Millis, node: NodeId) {
+        if self.peers.contains(&node) {
+            self.retries.insert(node, now.plus(RETRY_AFTER));
+        }
+    }
+
+    /// Syncs with all peers soon. Called on the first write, when peers may not have subscribed to
+    /// gossip yet.
+    pub(super) fn sync_with_all(&mut self, now: Millis) {
+        let soon = now.plus(RETRY_AFTER);
+        let peers = self.peers.iter().map(|peer| (*peer, soon));
+        self.retries.extend(peers);
+    }
+
+    /// Asks `node` as soon as there is room.
+    pub(super) fn sync_soon(&mut self, node: NodeId) {
+        if self.peers.contains(&node) {
+            self.due.entry(node).or_insert(true);
+        }
+    }
+
+    /// Syncs with a peer that missed gossip, so that it syncs back: immediately, then every
+    /// [`RETRY_AFTER`] while drops continue.
+    pub(super) fn unsent(&mut self, now: Millis, node: NodeId) {
+        if !self.peers.contains(&node) {
+            return;
+        }
+        let at = self.unsent.get(&node).map_or(now, |until| now.max(*until));
+        if let Entry::Vacant(retry) = self.retries.entry(node) {
+            retry.insert(at);
+            self.unsent.insert(node, at.plus(RETRY_AFTER));
+        }
+    }
+
+    /// Schedules a sync that the peer will not reciprocate.
+    pub(super) fn sync_back(&mut self, node: NodeId) {
+        if self.peers.contains(&node) && !self.sessions.contains_key(&node) {
+            self.due.entry(node).or_insert(false);
+        }
+    }
+
+    pub(super) fn has_peers(&self) -> bool {
+        !self.peers.is_empty()
+    }
+
+    /// A peer that no session is held with.
+    pub(super) fn free_peer(&mut self) -> Option<NodeId> {
+        let free = self.peers.iter();
+        let free = free.filter(|peer| !self.sessions.contains_key(peer));
+        let free: Vec<NodeId> = free.copied().collect();
+        let number = self.random().checked_rem(free.len() as u64)?;
+        free.get(number as usize).copied()
+    }
+
+    pub(super) fn next_wake(&self) -> Option<Millis> {
+        let deadlines = self.sessions.values().map(|session| session.deadline);
+        let retries = self.retries.values().copied();
+        deadlines.chain(retries).chain(self.next_round).min()
+    }
+
+    /// Whether a waiting session fetches the log of `node`.
+    pub(super) fn is_claimed(&self, node: NodeId) -> bool {
+        let mut wants = self.sessions.values().flat_map(|session| &session.wants);
+        wants.any(|want| want.node == node)
+    }
+
+    /// Drops sessions without an answer and chooses a peer when it is time.
+    pub(super) fn tick(&mut self, now: Millis) {
+        let led = self.sessions.len();
+        self.sessions.retain(|_, session| session.deadline > now);
+        if self.sessions.len() < led {
+            self.sync_with_another(now);
+        }
+        for (peer, _) in self.retries.iter().filter(|(_, at)| **at <= now) {
+            self.due.entry(*peer).or_insert(true);
+        }
+        self.retries.retain(|_, at| *at > now);
+        let due = self.next_round.is_some_and(|at| at <= now);
+        if due && let Some(peer) = self.random_peer() {
+            self.due.entry(peer).or_insert(true);
+        }
+        if due || self.next_round.is_none() {
+            let half = ROUND.as_millis() as u64 / 2;
+            let wait = half + self.random() % (2 * half + 1);
+            self.next_round = Some(now.plus(Duration::from_millis(wait)));
+        }
+    }
+
+    /// Moves the next random round forward after a failure. A random choice avoids favouring the
+    /// silent peer or the lowest id.
+    pub(super) fn sync_with_another(&mut self, now: Millis) {
+        let soon = now.plus(AFTER_FAILURE);
+        self.next_round = self.next_round.map(|at| at.min(soon));
+    }
+
+    pub(super) fn random_peer(&mut self) -> Option<NodeId> {
+        let count = self.peers.len() as u64;
+        let number = self.random().checked_rem(count)?;
+        self.peers.iter().nth(number as usize).copied()
+    }
+
+    /// SplitMix64.
+    pub(super) fn random(&mut self) -> u64 {
+        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut bits = self.random;
+        bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        bits ^ (bits >> 31)
+    }
+}
+
+/// The lag between this node and a peer, in segments over all logs.
+///
+/// Segments dropped by compaction still count, so the numbers do not indicate bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Lag {
+    /// Segments that this node lacks, according to the peer's last report.
+    pub behind: u64,
+    /// Segments that the peer lacked at the last comparison and has not fetched from this node
+    /// since.
+    pub lacks: u64,
+}
+
+/// Lag state per peer. It is reset at the start of each comparison.
+pub(super) type Lags = BTreeMap<NodeId, PeerTips>;
+
+#[derive(Debug, Default)]
+pub(super) struct PeerTips {
+    /// Ends of logs that were beyond this node's; bounded.
+    pub(super) ends: BTreeMap<NodeId, u64>,
+    pub(super) lacks: u64,
+}
+
+/// How often a random peer is asked, give or take a half.
+const ROUND: Duration = Duration::from_secs(20);
+/// Delay before retrying a connected peer.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// When a random peer is asked instead of one that did not answer.
+const AFTER_FAILURE: Duration = Duration::from_secs(5);
+/// Maximum concurrent sessions started by this node.
+pub(super) const SESSIONS_MAX: usize = 2;

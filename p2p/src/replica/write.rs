@@ -1,0 +1,75 @@
+//! Writes the records of the outbox to this node's log.
+
+use std::time::Duration;
+
+use crate::log::Log;
+use crate::record::Record;
+use crate::replica::{Action, Replica};
+use crate::segment::{Place, Segment};
+use crate::time::Millis;
+
+impl<L: Log> Replica<L> {
+    /// Writes the due records.
+    pub(super) fn flush(&mut self, now: Millis) {
+        while self.outbox.due_at().is_some_and(|at| at <= now) {
+            self.introduce(now);
+            let (body, count) = self.outbox.next_body();
+            if count == 0 {
+                return;
+            }
+            let segment = Segment::append(&self.identity, self.next_place(now), &body);
+            let segment = segment.expect("the body is of records and fits");
+            if !self.take_own(now, &segment) {
+                self.outbox.paused_until = now.plus(PAUSE);
+                return;
+            }
+            self.actions.push(Action::Publish(segment.bytes().clone()));
+            self.outbox.remove(count, now);
+        }
+    }
+
+    /// Puts this node's certificate at the start of its first segment.
+    fn introduce(&mut self, now: Millis) {
+        if self.directory.seq(self.me) > 0 {
+            return;
+        }
+        let certificate = Record::Member(self.certificate.clone());
+        let encoded = certificate.encode().expect("certificates are short");
+        if self.outbox.records.front() != Some(&encoded) {
+            self.outbox.bytes += encoded.len();
+            self.outbox.records.push_front(encoded);
+            self.outbox.first_at = now;
+        }
+    }
+
+    /// The position of this node's next segment.
+    pub(super) fn next_place(&self, now: Millis) -> Place {
+        let tip = self.directory.tip(self.me);
+        Place {
+            cluster: self.directory.cluster(),
+            seq: tip.seq + 1,
+            prev: tip.id,
+            hlc: now.0.max(self.directory.hlc(self.me) + 1),
+        }
+    }
+
+    /// Stores and folds a segment of this node. Returns false on failure.
+    pub(super) fn take_own(&mut self, now: Millis, segment: &Segment) -> bool {
+        match self.take(segment) {
+            Ok(()) => {
+                if !self.has_written {
+                    self.has_written = true;
+                    self.sync.sync_with_all(now);
+                }
+                self.unexamined_bytes += segment.bytes().len();
+                return true;
+            }
+            Err(super::Refused::Log(error)) => self.actions.push(Action::LogFailed(error)),
+            Err(refused) => self.blame(self.me, format!("own segment: {refused}")),
+        }
+        false
+    }
+}
+
+/// Retry delay after a log failure.
+const PAUSE: Duration = Duration::from_secs(1);

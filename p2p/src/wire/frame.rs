@@ -1,0 +1,284 @@
+//! The frames, their fields and their limits.
+
+use std::time::Duration;
+
+use attic_store::NarHash;
+use bytes::Bytes;
+use thiserror::Error;
+
+use crate::ids::{CacheId, ClusterId, ManifestId, NodeId};
+use crate::wire::segments::SegmentSet;
+
+/// The version of the stream that [`Hello`] states.
+pub const PROTOCOL: u16 = 1;
+/// Bytes of a frame before its payload.
+pub const HEADER_LEN: usize = 10;
+/// The longest payload of any frame, known or not.
+pub const PAYLOAD_LEN_MAX: usize = (1 << 20) + 64;
+/// The most ranges of one [`Frame::Get`].
+pub const RANGES_MAX: usize = 64;
+/// The most objects of one [`Frame::GetMany`].
+pub const OBJECTS_MAX: usize = 256;
+/// The most segments of one [`Frame::HaveDelta`].
+pub const DELTA_MAX: usize = 1024;
+/// The most nodes of one [`Frame::Others`].
+pub const OTHERS_MAX: usize = 64;
+/// The longest part of a manifest in one [`Frame::Manifest`].
+pub const MANIFEST_PART_LEN_MAX: usize = 1 << 20;
+/// The longest manifest that is asked for or assembled.
+pub const MANIFEST_LEN_MAX: usize = 64 << 20;
+/// A requester's number of one of its requests on one stream.
+pub type RequestNumber = u32;
+
+/// The subject of a request: one NAR of a cache, with a specific chunking.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Object {
+    /// The NAR.
+    pub nar: NarHash,
+    /// The NAR's chunking.
+    pub manifest: ManifestId,
+    /// The cache that the request is for. Older versions omit it.
+    pub cache: Option<CacheId>,
+}
+
+/// The first frame of either side.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Hello {
+    /// The sender's newest protocol; both sides speak the lower of the two.
+    pub protocol: u16,
+    /// Bits for optional features; unknown ones are ignored.
+    pub capabilities: u32,
+    /// Bytes of [`Frame::Data`] the sender is ready to take before it gives credit.
+    pub window: u32,
+    /// The cluster the sender is in.
+    pub cluster: ClusterId,
+}
+
+/// Which segments of an object a node holds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Have {
+    /// No segments, and the node is not fetching.
+    Nothing,
+    /// All segments.
+    Complete,
+    /// Some segments; more will follow.
+    Partial(SegmentSet),
+}
+
+/// A run of chunks of one object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ChunkRange {
+    /// Index of the first chunk.
+    pub first: u32,
+    /// Number of chunks. Not zero, and `first + count` does not overflow.
+    pub count: u32,
+}
+
+/// The priority of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Priority {
+    /// A client is waiting.
+    Client,
+    /// Replication.
+    Background,
+}
+
+/// Why a request was not answered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ErrorCode {
+    /// Its deadline passed.
+    Expired,
+    /// The requester may not read the object.
+    Forbidden,
+    /// The request is invalid, for example a range beyond the object.
+    Malformed,
+    /// The responder's own fault; another attempt may succeed.
+    Internal,
+    /// A reason of a newer version.
+    Other(u16),
+}
+
+/// One frame.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Frame {
+    /// The sender's version and window.
+    Hello(Hello),
+    /// Subscribes to the peer's segments of an object. Answered by [`Frame::Have`], then by deltas
+    /// until cancelled. Repeating it with the same number gets a fresh answer.
+    HaveQuery {
+        /// Number of the request.
+        req: RequestNumber,
+        /// The object.
+        object: Object,
+    },
+    /// Announces the held segments, replacing earlier announcements.
+    Have {
+        /// Number of the request.
+        req: RequestNumber,
+        /// The held segments.
+        have: Have,
+    },
+    /// Segments held in addition.
+    HaveDelta {
+        /// Number of the request.
+        req: RequestNumber,
+        /// At most [`DELTA_MAX`].
+        segments: Vec<u32>,
+    },
+    /// Other nodes that queried the object and so are fetching it. Only a hint.
+    Others {
+        /// Number of the request.
+        req: RequestNumber,
+        /// 1 to [`OTHERS_MAX`].
+        nodes: Vec<NodeId>,
+    },
+    /// Asks for chunks: one [`Frame::Data`] or [`Frame::NotFound`] each, or one answer for all of
+    /// [`Frame::Busy`] or [`Frame::Error`].
+    Get {
+        /// Number of the request.
+        req: RequestNumber,
+        /// The object.
+        object: Object,
+        /// 1 to [`RANGES_MAX`].
+        ranges: Vec<ChunkRange>,
+        /// The request's priority.
+        priority: Priority,
+        /// The timeout, in whole milliseconds.
+        deadline: Duration,
+    },
+    /// Asks for small NARs whole. Object `i` is answered under number `req + i` by its manifest and
+    /// all its chunks, or by [`Frame::NotFound`]; one missing object leaves the others alone.
+    GetMany {
+        /// The request number of the first object.
+        req: RequestNumber,
+        /// 1 to [`OBJECTS_MAX`], all of one cache.
+        objects: Vec<Object>,
+    },
+    /// One chunk, as its stored zstd frame. Untrusted until verified.
+    Data {
+        /// Number of the request.
+        req: RequestNumber,
+        /// Index of the chunk.
+        chunk: u32,
+        /// Whether this chunk completes the request.
+        last: bool,
+        /// The frame.
+        bytes: Bytes,
+    },
+    /// The other side has no free slot; nothing of the request will be answered.
+    Busy {
+        /// Number of the request.
+        req: RequestNumber,
+        /// When to ask again; whole milliseconds.
+        retry: Duration,
+    },
+    /// The data is not held, despite any earlier announcement.
+    NotFound {
+        /// Number of the request.
+        req: RequestNumber,
+        /// Which chunk; `None`: the object as a whole, and the request is over.
+        chunk: Option<u32>,
+    },
+    /// Ends a request or the deltas of a [`Frame::HaveQuery`]. Answers may still be on their way.
+    Cancel {
+        /// Number of the request.
+        req: RequestNumber,
+    },
+    /// The request is over, unanswered.
+    Error {
+        /// Number of the request.
+        req: RequestNumber,
+        /// The reason.
+        code: ErrorCode,
+    },
+    /// Allows more bytes of [`Frame::Data`] to be sent.
+    Credit {
+        /// The additional bytes.
+        bytes: u32,
+    },
+    /// Asks for an encoded manifest.
+    ManifestQuery {
+        /// Number of the request.
+        req: RequestNumber,
+        /// The object.
+        object: Object,
+    },
+    /// A part of an encoded manifest. Parts come in order.
+    Manifest {
+        /// Number of the request.
+        req: RequestNumber,
+        /// The part's byte offset.
+        offset: u32,
+        /// Bytes of the whole, at most [`MANIFEST_LEN_MAX`].
+        total: u32,
+        /// At most [`MANIFEST_PART_LEN_MAX`].
+        bytes: Bytes,
+    },
+}
+
+/// A frame decoding error. The stream is unusable afterwards.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+pub enum WireError {
+    /// A payload longer than its type allows.
+    #[error("frame of type {0} with {1} bytes of payload")]
+    Length(u8, u32),
+    /// A payload that is invalid for its type.
+    #[error("malformed frame of type {0}")]
+    Malformed(u8),
+}
+
+impl ErrorCode {
+    pub(super) fn from_number(number: u16) -> ErrorCode {
+        match number {
+            1 => ErrorCode::Expired,
+            2 => ErrorCode::Forbidden,
+            3 => ErrorCode::Malformed,
+            4 => ErrorCode::Internal,
+            other => ErrorCode::Other(other),
+        }
+    }
+
+    pub(super) fn number(self) -> u16 {
+        match self {
+            ErrorCode::Expired => 1,
+            ErrorCode::Forbidden => 2,
+            ErrorCode::Malformed => 3,
+            ErrorCode::Internal => 4,
+            ErrorCode::Other(number) => number,
+        }
+    }
+}
+
+/// The types of the table in [`crate::wire`].
+pub(super) mod kind {
+    pub(crate) const HELLO: u8 = 1;
+    pub(crate) const HAVE_QUERY: u8 = 2;
+    pub(crate) const HAVE: u8 = 3;
+    pub(crate) const HAVE_DELTA: u8 = 4;
+    pub(crate) const GET: u8 = 5;
+    pub(crate) const GET_MANY: u8 = 6;
+    pub(crate) const DATA: u8 = 7;
+    pub(crate) const BUSY: u8 = 8;
+    pub(crate) const NOT_FOUND: u8 = 9;
+    pub(crate) const CANCEL: u8 = 10;
+    pub(crate) const ERROR: u8 = 11;
+    pub(crate) const CREDIT: u8 = 12;
+    pub(crate) const MANIFEST_QUERY: u8 = 13;
+    pub(crate) const MANIFEST: u8 = 14;
+    pub(crate) const OTHERS: u8 = 15;
+    pub(crate) const CACHE: u8 = 16;
+}
+
+/// Type, flags and request number of a frame.
+pub(super) type Header = (u8, u8, RequestNumber);
+
+/// Flag of [`Frame::Data`].
+pub(super) const FLAG_LAST: u8 = 1;
+pub(super) const OBJECT_LEN: usize = 64;
+pub(super) const CACHE_LEN: usize = 16;
+pub(super) const NODE_LEN: usize = 32;
+pub(super) const HELLO_LEN: usize = 2 + 4 + 4 + 16;
+pub(super) const RANGE_LEN: usize = 8;
+pub(super) const GET_HEAD_LEN: usize = OBJECT_LEN + 1 + 4;
+/// State of a [`Have`] and its number of segments, before the bitmap.
+pub(super) const HAVE_HEAD_LEN: usize = 5;
