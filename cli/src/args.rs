@@ -1,6 +1,5 @@
 //! Command-line definitions. The doc comments are the `--help` text.
 
-use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -12,7 +11,8 @@ use clap::{ArgGroup, Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 
 use self::cluster::{ClusterVerb, InviteArgs, JoinArgs, LeaveArgs, RevokeArgs, S3Verb};
-use self::file::{file, file_or_url};
+use self::file::file;
+use self::flags::{ConfirmArgs, JsonArgs, SendArgs};
 use self::import::ImportVerb;
 use self::setup::{DoctorArgs, InstallArgs, UninstallArgs};
 use self::share::{ShareArgs, ShareVerb};
@@ -24,6 +24,7 @@ pub(crate) use self::names::{Expiry, PathName, PinName};
 
 pub(crate) mod cluster;
 mod file;
+pub(crate) mod flags;
 pub(crate) mod import;
 mod names;
 pub(crate) mod setup;
@@ -266,30 +267,6 @@ pub(crate) struct PushArgs {
     /// Print events as JSON, one object per line
     #[arg(long)]
     pub(crate) json: bool,
-}
-
-/// Options shared by all commands that push.
-#[derive(Args, Clone, Debug)]
-pub(crate) struct SendArgs {
-    /// Push only the paths themselves, not their closures
-    #[arg(long)]
-    pub(crate) no_closure: bool,
-    /// Also push paths signed by one of the cache's upstream caches
-    #[arg(long)]
-    pub(crate) ignore_upstream_cache_filter: bool,
-    /// How many uploads to run at once
-    #[arg(short, long, value_name = "N", default_value = "5", value_parser = positive)]
-    pub(crate) jobs: NonZeroUsize,
-    /// Compression threads; uploads to a node on this machine are not compressed [default: one per
-    /// processor]
-    #[arg(long, value_name = "N", value_parser = positive)]
-    pub(crate) compress_threads: Option<NonZeroUsize>,
-    /// Do not push the build logs of the paths
-    #[arg(long)]
-    pub(crate) no_logs: bool,
-    /// Push from a different Nix store: a chroot store directory or a URL, as for `nix --store`
-    #[arg(long, value_name = "ROOT", value_parser = file_or_url())]
-    pub(crate) store: Option<PathBuf>,
 }
 
 #[derive(Args, Debug)]
@@ -654,27 +631,8 @@ pub(crate) enum ConfigVerb {
     Check,
 }
 
-#[derive(Args, Clone, Copy, Debug)]
-pub(crate) struct JsonArgs {
-    /// Print JSON
-    #[arg(long)]
-    pub(crate) json: bool,
-}
-
-#[derive(Args, Clone, Copy, Debug)]
-pub(crate) struct ConfirmArgs {
-    /// Do not ask for confirmation
-    #[arg(long, alias = "yes")]
-    pub(crate) no_confirm: bool,
-}
-
 /// A key, or the empty argument that empties a list of keys.
 pub(crate) type OptionalKey = Option<Box<PublicKey>>;
-
-fn positive(text: &str) -> Result<NonZeroUsize, String> {
-    text.parse()
-        .map_err(|_| "wanted a whole number, 1 or more".to_owned())
-}
 
 fn key_or_empty(text: &str) -> Result<OptionalKey, NoKey> {
     if text.is_empty() {

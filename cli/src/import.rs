@@ -1,6 +1,6 @@
 //! Readers for other binary caches. Never prints, and never writes to the source.
 //!
-//! Each source lists its paths and provides their NARs ([`NarSource`](crate::push::NarSource)). The rest is
+//! Each source lists its paths and provides their NARs ([`NarSource`]). The rest is
 //! an ordinary push, and the node checks every hash.
 //!
 //! | source | is |
@@ -8,6 +8,7 @@
 //! | [`attic`] | the database and the storage of attic, with caches, keys and settings |
 //! | [`static_cache`] | a binary cache of narinfos and NARs, in a directory or on the web |
 
+use std::fmt::Debug;
 use std::io::{self, Read};
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -23,6 +24,18 @@ use crate::nix::LocalPath;
 
 pub(crate) mod attic;
 pub(crate) mod static_cache;
+
+/// NARs that are not made from the local store.
+pub(crate) trait NarSource: Debug + Send + Sync {
+    /// Checks that the NAR of `path` exists, as far as possible without reading it. Blocks.
+    fn check_exists(&self, path: &LocalPath) -> Result<(), ImportError>;
+
+    /// Streams the uncompressed NAR of `path` to `sink`, returning soon after `sink` breaks. Runs
+    /// on a runtime's blocking thread. The node verifies the data.
+    ///
+    /// **Errors**: `sink` has then received an incomplete NAR.
+    fn read(&self, path: &LocalPath, sink: &mut Sink<'_>) -> Result<(), ImportError>;
+}
 
 /// Receives a NAR in pieces, and breaks to stop the reading.
 pub(crate) type Sink<'a> = dyn FnMut(&[u8]) -> ControlFlow<()> + 'a;

@@ -56,6 +56,7 @@ pub mod push;
 mod queue;
 mod shell;
 mod system;
+mod topological;
 mod ui;
 mod watch;
 

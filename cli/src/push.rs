@@ -21,16 +21,14 @@
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::num::NonZeroUsize;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread::available_parallelism;
-use std::time::Duration;
 
-use attic_node_core::api::{PLAN_PATHS_MAX, PlanPath, PushPlan, PushSession, SessionGrant};
+use attic_node_core::api::{PlanPath, PushPlan, PushSession};
 use attic_store::cache_name::CacheName;
 use attic_store::chunker::ChunkerParams;
 use attic_store::frame::FrameEncoder;
-use attic_store::narinfo::PathInfo;
 use attic_store::store_path::{StoreDir, StorePath};
 use thiserror::Error;
 use tokio::sync::Semaphore;
@@ -38,21 +36,24 @@ use tokio::task::spawn_blocking;
 
 use crate::client::{Client, ClientError, RetryPolicy};
 use crate::format::bytes;
-use crate::import::{ImportError, Sink};
+use crate::import::NarSource;
 use crate::nix::build_log::BuildLogs;
 use crate::nix::{Closure, LocalPath, realisations};
 use crate::push::encode::Encoders;
 use crate::push::measure::reconsider;
 use crate::push::objects::Source;
 use crate::push::plan::{Planned, Verdict, decide};
-use crate::push::session::{Session, Sessions};
+use crate::push::session::{Session, Sessions, request_session};
 use crate::push::state::PushState;
 use crate::push::upload::{InFlightLimit, Upload};
 use crate::push::window::WindowPool;
 
-pub(crate) mod batch;
+pub use crate::push::event::{Event, Observer};
+
+mod batch;
 mod debug_info;
 mod encode;
+mod event;
 mod measure;
 mod objects;
 pub(crate) mod plan;
@@ -96,53 +97,6 @@ pub struct PlanOptions {
     pub(crate) recheck: bool,
     /// The plan is inspected, then abandoned.
     pub(crate) dry_run: bool,
-}
-
-/// A progress event. An uploaded path starts, advances and ends exactly once, but starts again on a
-/// retry. Other paths end immediately.
-#[derive(Debug)]
-pub enum Event<'a> {
-    /// Reading of the path's NAR has started.
-    Started(&'a PathInfo),
-    /// This many bytes of the NAR have been read so far.
-    Advanced(&'a StorePath, u64),
-    /// The path is now in the cache, after sending this many uncompressed bytes in this time.
-    Pushed(&'a PathInfo, u64, Duration),
-    /// The path was already in the cache.
-    Cached(&'a PathInfo),
-    /// The path is skipped because the upstream key of this name signed it.
-    Upstream(&'a PathInfo, &'a str),
-    /// The path is cached, but the node cannot announce it to the cluster. Emitted once, after the
-    /// path is pushed or found cached.
-    Unannounced(&'a StorePath),
-    /// Nix will refuse to unpack the path, because this file is nested too deeply or has too long a
-    /// name. Emitted each time the NAR is read.
-    Refused(&'a StorePath, &'a Path),
-    /// A path that could not be pushed, and the reason.
-    Failed(&'a StorePath, &'a str),
-    /// An argument that names no valid path, and the reason.
-    Unusable(&'a str, &'a str),
-    /// An object like `log/<derivation>` that could not be sent, and the reason. No path fails.
-    ObjectFailed(&'a str, &'a str),
-}
-
-/// Watches a push. Called from several tasks, in the order of events for each path; must not block
-/// for long.
-pub trait Observer: Send + Sync {
-    /// Handles an event.
-    fn event(&self, event: &Event<'_>);
-}
-
-/// NARs that are not made from the local store.
-pub(crate) trait NarSource: Debug + Send + Sync {
-    /// Checks that the NAR of `path` exists, as far as possible without reading it. Blocks.
-    fn look(&self, path: &LocalPath) -> Result<(), ImportError>;
-
-    /// Streams the uncompressed NAR of `path` to `sink`, returning soon after `sink` breaks. Runs
-    /// on a runtime's blocking thread. The node verifies the data.
-    ///
-    /// **Errors**: `sink` has then received an incomplete NAR.
-    fn read(&self, path: &LocalPath, sink: &mut Sink<'_>) -> Result<(), ImportError>;
 }
 
 /// Why a push cannot begin. Nothing has been sent.
@@ -379,32 +333,6 @@ fn request<'a>(cache: &CacheName, paths: impl Iterator<Item = &'a LocalPath>) ->
         nar_size: Some(path.info.nar_size),
     };
     PushPlan::new(cache.clone(), paths.map(path).collect())
-}
-
-/// Asks the node about all paths of `plan`, in as many requests as that takes. They share one
-/// session.
-async fn request_session(client: &Client, plan: &PushPlan) -> Result<PushSession, ClientError> {
-    let mut parts = plan.paths.chunks(PLAN_PATHS_MAX);
-    let part = |paths: &[PlanPath], session: Option<&SessionGrant>| PushPlan {
-        paths: paths.to_vec(),
-        session: session.map(|grant| grant.id.clone()),
-        recheck: plan.recheck,
-        dry_run: plan.dry_run,
-        ..PushPlan::new(plan.cache.clone(), Vec::new())
-    };
-    let first = part(parts.next().unwrap_or_default(), None);
-    let mut reply = client.plan(&first).await?;
-    for paths in parts {
-        let next = part(paths, reply.session.as_ref());
-        let more = client.plan(&next).await?;
-        reply.session = more.session.or(reply.session);
-        reply.missing.extend(more.missing);
-        reply.untold.extend(more.untold);
-        reply.room = reply.room.into_iter().chain(more.room).min();
-        // Each response credits the space of the paths that its own part replaces.
-        reply.quota_left = reply.quota_left.max(more.quota_left);
-    }
-    Ok(reply)
 }
 
 /// Maximum batches in flight.

@@ -8,13 +8,13 @@ use std::io::{self, BufRead, IsTerminal, Write};
 use std::ops::Range;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use self::escape::multiline;
 use attic_node_core::api::Revoked;
 use attic_node_core::sys::redact::redact;
 use indicatif::{MultiProgress, ProgressDrawTarget};
 use serde::Serialize;
 
-use self::escape::multiline;
-use crate::args::ConfirmArgs;
+use crate::args::flags::ConfirmArgs;
 use crate::exit::{CliError, Result};
 use crate::format::{chain, count, date};
 

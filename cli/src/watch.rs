@@ -13,32 +13,17 @@ use std::path::Path;
 
 use attic_store::store_path::StorePath;
 
+pub(crate) use self::event::{Change, Events};
 #[cfg(target_os = "linux")]
 pub(crate) use self::inotify::DirWatch;
 #[cfg(not(target_os = "linux"))]
 pub(crate) use self::polling::DirWatch;
 
+mod event;
 #[cfg(target_os = "linux")]
 mod inotify;
 #[cfg(any(test, not(target_os = "linux")))]
 mod polling;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Change {
-    /// A file that was written to has been closed.
-    Written,
-    Removed,
-}
-
-/// Events since the previous read.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Events {
-    /// Names of the files, in the order of the events; at most some thousand. Names that are not UTF-8 are
-    /// left out.
-    pub(crate) names: Vec<String>,
-    /// After an overflow, the Unix time in seconds since which events may be lost.
-    pub(crate) missed_since: Option<u64>,
-}
 
 /// The store path that may have become valid when the lock file `name` was removed. Skips
 /// derivations and sources, which are not worth caching.
@@ -122,7 +107,7 @@ mod tests {
         check("x.lock", None);
     }
 
-    /// The inotify queue overflows, and a sweep finds the missed paths.
+    /// The inotify queue overflows, and a rescan finds the missed paths.
     #[tokio::test]
     async fn events_that_are_lost_are_noticed_and_the_paths_found() {
         let dir = tempfile::tempdir().unwrap();

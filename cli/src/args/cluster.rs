@@ -5,9 +5,10 @@ use std::path::PathBuf;
 use attic_node_core::api::Role;
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::file::file;
-use super::share::ShareArgs;
-use super::{ConfirmArgs, Expiry, JsonArgs};
+use crate::args::Expiry;
+use crate::args::file::file;
+use crate::args::flags::{ConfirmArgs, JsonArgs};
+use crate::args::share::ShareArgs;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterVerb {

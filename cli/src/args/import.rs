@@ -7,8 +7,9 @@ use attic_store::cache_name::CacheName;
 use attic_store::signature::PublicKey;
 use clap::{Args, Subcommand};
 
-use super::file::{expand, location};
-use super::{PathName, positive};
+use crate::args::PathName;
+use crate::args::file::{expand, location};
+use crate::args::flags::positive;
 use crate::pasted::public_key;
 
 #[derive(Debug, Subcommand)]

@@ -3,8 +3,8 @@
 use attic_store::cache_name::CacheName;
 use clap::Args;
 
-use super::ConfirmArgs;
-use super::share::ShareArgs;
+use crate::args::flags::ConfirmArgs;
+use crate::args::share::ShareArgs;
 
 #[derive(Args, Debug)]
 pub(crate) struct InstallArgs {

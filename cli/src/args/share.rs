@@ -2,7 +2,8 @@
 
 use clap::{Args, Subcommand};
 
-use super::{Expiry, JsonArgs};
+use crate::args::Expiry;
+use crate::args::flags::JsonArgs;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ShareVerb {

@@ -3,7 +3,8 @@
 use attic_node_core::api::token::{CachePattern, CacheRights, Rights, TokenId};
 use clap::{ArgGroup, Args, Subcommand};
 
-use super::{ConfirmArgs, Expiry, JsonArgs};
+use crate::args::Expiry;
+use crate::args::flags::{ConfirmArgs, JsonArgs};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokenVerb {

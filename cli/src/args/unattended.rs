@@ -5,8 +5,9 @@ use std::path::PathBuf;
 use attic_store::cache_name::CacheName;
 use clap::{Args, Subcommand};
 
-use super::file::file;
-use super::{Expiry, JsonArgs, SendArgs};
+use crate::args::Expiry;
+use crate::args::file::file;
+use crate::args::flags::{JsonArgs, SendArgs};
 
 #[derive(Args, Debug)]
 pub(crate) struct WatchArgs {

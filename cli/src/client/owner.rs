@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use attic_node_core::sys::data_dir::DataDir;
 
-use super::{ClientError, Result};
+use crate::client::error::{ClientError, Result};
 
 /// The node that runs on a data directory of this machine.
 ///

@@ -3,10 +3,8 @@
 use attic_node_core::api::{CacheCreate, CachePatch, CacheView, RetentionPeriod};
 use attic_store::cache_name::CacheName;
 
-use crate::args::{
-    CacheConfigureArgs, CacheCreateArgs, CacheSettings, CacheVerb, ConfirmArgs, JsonArgs,
-    OptionalKey,
-};
+use crate::args::flags::{ConfirmArgs, JsonArgs};
+use crate::args::{CacheConfigureArgs, CacheCreateArgs, CacheSettings, CacheVerb, OptionalKey};
 use crate::commands::key::read_secret_key;
 use crate::context::Context;
 use crate::exit::{CliError, Result};

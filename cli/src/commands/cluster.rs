@@ -6,8 +6,8 @@ use attic_node_core::api::bucket::BucketView;
 use attic_node_core::api::cluster::RebuildRequest;
 use attic_node_core::api::{ClusterCache, ClusterInit, ClusterView, RenamedCache};
 
-use crate::args::JsonArgs;
 use crate::args::cluster::{ClusterVerb, RebuildArgs};
+use crate::args::flags::JsonArgs;
 use crate::client::Client;
 use crate::context::Context;
 use crate::exit::{CliError, Result};

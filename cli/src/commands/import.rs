@@ -16,11 +16,11 @@ use crate::commands::signals::interruptible;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{chain, count};
-use crate::import::Entries;
 use crate::import::static_cache::StaticCache;
+use crate::import::{Entries, NarSource};
 use crate::nix::{Closure, LocalPath};
 use crate::push::plan::Tally;
-use crate::push::{Event, NarSource, Observer, Options, Plan, PlanOptions};
+use crate::push::{Event, Observer, Options, Plan, PlanOptions};
 use crate::ui::Ui;
 use crate::ui::progress::CountingObserver;
 

@@ -2,7 +2,7 @@
 
 use attic_node_core::api::{PeerState, PeerView};
 
-use crate::args::JsonArgs;
+use crate::args::flags::JsonArgs;
 use crate::client::Client;
 use crate::context::Context;
 use crate::exit::Result;

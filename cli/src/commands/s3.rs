@@ -4,8 +4,8 @@ use attic_node_core::api::bucket::{
     BucketCheck, BucketCheckStep, CollectReply, CollectRequest, Packs,
 };
 
-use crate::args::JsonArgs;
 use crate::args::cluster::{S3GcArgs, S3Verb};
+use crate::args::flags::JsonArgs;
 use crate::context::Context;
 use crate::exit::{Result, fail_with};
 use crate::format::{bytes, count};

@@ -10,7 +10,7 @@ use attic_store::store_path::StorePath;
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
-use crate::args::SendArgs;
+use crate::args::flags::SendArgs;
 use crate::backlog::{Backlog, Batch, pause};
 use crate::context::Context;
 use crate::exit::{CliError, Result};

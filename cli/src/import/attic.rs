@@ -10,6 +10,8 @@
 use std::collections::VecDeque;
 use std::path::Path;
 
+use self::database::{CacheRow, Database, ObjectRow};
+use self::storage::StoredChunk;
 use attic_node_core::api::{AtticNars, CachePatch, RetentionPeriod};
 use attic_node_core::sys::decode::Decoder;
 use attic_store::cache_name::CacheName;
@@ -18,12 +20,12 @@ use attic_store::narinfo::PathInfo;
 use attic_store::signature::{PublicKey, SecretKey};
 use attic_store::store_path::{StoreDir, StorePath, StorePathError};
 
-use self::database::{CacheRow, Database, ObjectRow};
-pub(crate) use self::storage::Storage;
-use self::storage::StoredChunk;
-use super::{Entries, ImportError, Result, Sink, Unusable, copy_to_sink, unreadable};
+use crate::import::{
+    Entries, ImportError, NarSource, Result, Sink, Unusable, copy_to_sink, unreadable,
+};
 use crate::nix::LocalPath;
-use crate::push::NarSource;
+
+pub(crate) use self::storage::Storage;
 
 mod database;
 mod storage;

@@ -15,9 +15,10 @@ use reqwest::Url;
 use rustls::ClientConfig;
 use tokio::task::{JoinSet, spawn_blocking};
 
-use super::{Entries, ImportError, Result, Sink, copy_to_sink, directory, unreadable};
+use crate::import::{
+    Entries, ImportError, NarSource, Result, Sink, copy_to_sink, directory, unreadable,
+};
 use crate::nix::LocalPath;
-use crate::push::NarSource;
 
 #[derive(Clone, Debug)]
 pub(crate) struct StaticCache {

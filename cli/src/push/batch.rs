@@ -10,6 +10,8 @@ use std::mem;
 use attic_store::narinfo::PathInfo;
 use attic_store::store_path::StorePath;
 
+use crate::topological::references_first;
+
 /// Some paths that are read, sent and committed together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Batch {
@@ -87,35 +89,6 @@ impl<'a> Bundle<'a> {
         self.nar_bytes += info.nar_size;
         self.references += info.references.len();
     }
-}
-
-/// Sorts `0..len` topologically, references first and otherwise ascending. Cycles, which no Nix
-/// store has, are broken arbitrarily.
-pub(crate) fn references_first<R>(len: usize, references: impl Fn(usize) -> R) -> Vec<usize>
-where
-    R: Iterator<Item = usize>,
-{
-    let mut seen = vec![false; len];
-    let mut order = Vec::with_capacity(len);
-    for root in 0..len {
-        if mem::replace(&mut seen[root], true) {
-            continue;
-        }
-        let mut open = vec![(root, references(root))];
-        while let Some((at, rest)) = open.last_mut() {
-            match rest.next() {
-                Some(next) if !mem::replace(&mut seen[next], true) => {
-                    open.push((next, references(next)));
-                }
-                Some(_) => {}
-                None => {
-                    order.push(*at);
-                    open.pop();
-                }
-            }
-        }
-    }
-    order
 }
 
 /// A larger NAR fills requests by itself.

@@ -18,7 +18,7 @@ use crate::nix::LocalPath;
 use crate::nix::build_log::{BuildLogError, BuildLogs};
 use crate::nix::realisations::Realisation;
 use crate::push::debug_info::debug_files;
-use crate::push::{Event, Observer};
+use crate::push::event::{Event, Observer};
 
 /// A possible source of objects, inspected at send time.
 pub(super) enum Source {

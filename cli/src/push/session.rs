@@ -1,14 +1,15 @@
 //! Push sessions and the client's record of the chunks sent in them.
 //!
 //! The node requires proof of possession for chunks not sent in the session, so both sides must
-//! agree on which were sent. [`SentChunks`] is the client's record. Chunks of an interrupted request
-//! may or may not have arrived; they are marked *unsure* and resent, which restores agreement.
+//! agree on which were sent. [`SentChunks`] is the client's record. Chunks of an interrupted
+//! request may or may not have arrived; they are marked *unsure* and resent, which restores
+//! agreement.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use attic_node_core::api::{PushPlan, SessionGrant};
+use attic_node_core::api::{PLAN_PATHS_MAX, PlanPath, PushPlan, PushSession, SessionGrant};
 use attic_store::hash::ChunkId;
 use data_encoding::HEXLOWER;
 use tokio::sync::{Notify, OnceCell};
@@ -49,7 +50,8 @@ impl Session {
     }
 }
 
-/// The sessions of a push: one at a time, replaced when the node has lost it or when its record of sent chunks has grown large.
+/// The sessions of a push: one at a time, replaced when the node has lost it or when its record of
+/// sent chunks has grown large.
 #[derive(Debug)]
 pub(super) struct Sessions {
     client: Client,
@@ -117,9 +119,7 @@ impl Sessions {
     async fn open(&self) -> Result<Option<Arc<Session>>, ClientError> {
         let slot = self.slot();
         let open = || async {
-            let grant = super::request_session(&self.client, &self.plan)
-                .await?
-                .session;
+            let grant = request_session(&self.client, &self.plan).await?.session;
             let session = grant.map(|grant| Session::new(&grant, slot.generation));
             Ok(session.transpose()?.map(Arc::new))
         };
@@ -129,6 +129,35 @@ impl Sessions {
     fn slot(&self) -> Arc<Slot> {
         Arc::clone(&self.current.lock().expect("no panic under this lock"))
     }
+}
+
+/// Asks the node about all paths of `plan`, in as many requests as that takes. They share one
+/// session.
+pub(super) async fn request_session(
+    client: &Client,
+    plan: &PushPlan,
+) -> Result<PushSession, ClientError> {
+    let mut parts = plan.paths.chunks(PLAN_PATHS_MAX);
+    let part = |paths: &[PlanPath], session: Option<&SessionGrant>| PushPlan {
+        paths: paths.to_vec(),
+        session: session.map(|grant| grant.id.clone()),
+        recheck: plan.recheck,
+        dry_run: plan.dry_run,
+        ..PushPlan::new(plan.cache.clone(), Vec::new())
+    };
+    let first = part(parts.next().unwrap_or_default(), None);
+    let mut reply = client.plan(&first).await?;
+    for paths in parts {
+        let next = part(paths, reply.session.as_ref());
+        let more = client.plan(&next).await?;
+        reply.session = more.session.or(reply.session);
+        reply.missing.extend(more.missing);
+        reply.untold.extend(more.untold);
+        reply.room = reply.room.into_iter().chain(more.room).min();
+        // Each response credits the space of the paths that its own part replaces.
+        reply.quota_left = reply.quota_left.max(more.quota_left);
+    }
+    Ok(reply)
 }
 
 /// The chunks of one session that have been sent, are being sent, or may have been.
@@ -168,8 +197,8 @@ impl SentChunks {
             .collect()
     }
 
-    /// Assigns each of `ids` an action, in order. `wanted` holds the chunks the node lacks. The caller
-    /// must send the claimed chunks.
+    /// Assigns each of `ids` an action, in order. `wanted` holds the chunks the node lacks. The
+    /// caller must send the claimed chunks.
     pub(super) fn decide<'a>(
         self: &Arc<Self>,
         ids: impl Iterator<Item = &'a ChunkId>,
@@ -279,7 +308,7 @@ const SENT_CHUNKS_MAX: usize = 1 << 18;
 mod tests {
     use super::*;
 
-    fn ledger_and_ids() -> (Arc<SentChunks>, ChunkId, ChunkId) {
+    fn empty_and_two_ids() -> (Arc<SentChunks>, ChunkId, ChunkId) {
         (Arc::default(), ChunkId::of(&[0]), ChunkId::of(&[1]))
     }
 
@@ -293,7 +322,7 @@ mod tests {
 
     #[test]
     fn a_chunk_is_claimed_once_and_then_leaned_on() {
-        let (sent_chunks, a, b) = ledger_and_ids();
+        let (sent_chunks, a, b) = empty_and_two_ids();
         let (actions, claims) = decide(&sent_chunks, &[a, b, a], &[a]);
         assert_eq!(
             actions,
@@ -319,7 +348,7 @@ mod tests {
     /// wrong.
     #[test]
     fn chunks_of_a_dropped_claim_are_resent() {
-        let (sent_chunks, a, _) = ledger_and_ids();
+        let (sent_chunks, a, _) = empty_and_two_ids();
         drop(decide(&sent_chunks, &[a], &[a]).1);
         assert!(sent_chunks.unknown([a].iter()).is_empty());
         assert_eq!(decide(&sent_chunks, &[a], &[]).0, [ChunkAction::Send]);
@@ -327,7 +356,7 @@ mod tests {
 
     #[test]
     fn chunks_lost_by_the_node_are_resent() {
-        let (sent_chunks, a, b) = ledger_and_ids();
+        let (sent_chunks, a, b) = empty_and_two_ids();
         decide(&sent_chunks, &[a], &[a]).1.received();
         sent_chunks.mark_missing([a, b].iter());
         assert_eq!(
@@ -338,7 +367,7 @@ mod tests {
 
     #[tokio::test]
     async fn landed_waits_for_the_sender_and_reports_the_outcome() {
-        let (sent_chunks, a, b) = ledger_and_ids();
+        let (sent_chunks, a, b) = empty_and_two_ids();
         for (id, arrives) in [(a, true), (b, false)] {
             let (_, claims) = decide(&sent_chunks, &[id], &[id]);
             let waiting = {

@@ -24,13 +24,14 @@ use tokio::task::JoinSet;
 
 use crate::client::{Client, ClientError};
 use crate::format::chain;
+use crate::import::NarSource;
 use crate::nix::LocalPath;
 use crate::push::batch::Batch;
 use crate::push::encode::Encoders;
+use crate::push::event::{Event, Observer};
 use crate::push::session::{ChunkAction, Claims, Session, Sessions};
 use crate::push::state::PushState;
 use crate::push::window::{Piece, Unreadable, Window, WindowPool, read};
-use crate::push::{Event, NarSource, Observer};
 
 /// A push in progress.
 pub(super) struct Upload {

@@ -16,9 +16,9 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc::{self, Receiver, Sender};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::{Event, NarSource, Observer};
-use crate::import::ImportError;
+use crate::import::{ImportError, NarSource};
 use crate::nix::LocalPath;
+use crate::push::event::{Event, Observer};
 
 /// Some consecutive chunks of the NARs of a batch.
 #[derive(Debug)]

@@ -9,8 +9,8 @@ use rustix::fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags};
 use rustix::io::Errno;
 use tokio::io::unix::AsyncFd;
 
-use super::{Change, Events};
 use crate::ui::unix_now;
+use crate::watch::event::{Change, Events};
 
 #[derive(Debug)]
 pub(crate) struct DirWatch {

@@ -8,8 +8,8 @@ use std::time::Duration;
 use attic_node_core::sys::stamp::Stamp;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
-use super::{Change, Events};
 use crate::ui::unix_now;
+use crate::watch::event::{Change, Events};
 
 /// A watch that reports every change as missed events, so that the caller scans the directory.
 #[derive(Debug)]

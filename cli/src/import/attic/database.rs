@@ -15,7 +15,7 @@ use attic_store::store_path::StorePathHash;
 use rusqlite::{Connection, Row, ToSql};
 
 use crate::import::{ImportError, Result};
-use crate::push::batch::references_first;
+use crate::topological::references_first;
 
 /// A read-only connection.
 #[derive(Debug)]

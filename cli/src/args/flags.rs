@@ -1,0 +1,51 @@
+//! Options that several commands have in common.
+
+use std::num::NonZeroUsize;
+use std::path::PathBuf;
+
+use clap::Args;
+
+use crate::args::file::file_or_url;
+
+/// Options shared by all commands that push.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct SendArgs {
+    /// Push only the paths themselves, not their closures
+    #[arg(long)]
+    pub(crate) no_closure: bool,
+    /// Also push paths signed by one of the cache's upstream caches
+    #[arg(long)]
+    pub(crate) ignore_upstream_cache_filter: bool,
+    /// How many uploads to run at once
+    #[arg(short, long, value_name = "N", default_value = "5", value_parser = positive)]
+    pub(crate) jobs: NonZeroUsize,
+    /// Compression threads; uploads to a node on this machine are not compressed [default: one per
+    /// processor]
+    #[arg(long, value_name = "N", value_parser = positive)]
+    pub(crate) compress_threads: Option<NonZeroUsize>,
+    /// Do not push the build logs of the paths
+    #[arg(long)]
+    pub(crate) no_logs: bool,
+    /// Push from a different Nix store: a chroot store directory or a URL, as for `nix --store`
+    #[arg(long, value_name = "ROOT", value_parser = file_or_url())]
+    pub(crate) store: Option<PathBuf>,
+}
+
+#[derive(Args, Clone, Copy, Debug)]
+pub(crate) struct JsonArgs {
+    /// Print JSON
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+#[derive(Args, Clone, Copy, Debug)]
+pub(crate) struct ConfirmArgs {
+    /// Do not ask for confirmation
+    #[arg(long, alias = "yes")]
+    pub(crate) no_confirm: bool,
+}
+
+pub(super) fn positive(text: &str) -> Result<NonZeroUsize, String> {
+    text.parse()
+        .map_err(|_| "wanted a whole number, 1 or more".to_owned())
+}
