@@ -7,8 +7,8 @@ use std::sync::mpsc::channel;
 use std::thread;
 
 use crate::outcome::{Options, Outcome};
-use crate::run;
 use crate::scenario::Scenario;
+use crate::simulation::run;
 
 /// Runs `scenario` with `seeds` consecutive seeds from `options.seed`, on `threads` threads.
 ///

@@ -7,7 +7,7 @@
 //! `attic-p2p`. Their environment is modelled: a bucket that loses responses and applies requests
 //! late, log replication, and the request order of a node's drivers (`writing`, `collecting`).
 //!
-//! `oracle` checks two invariants:
+//! `checks` tests two invariants:
 //!
 //! - at all times, the bucket has all chunks of every live record marked durable, through one of
 //!   the references in its journals;
@@ -24,6 +24,7 @@ use attic_p2p::record::{Del, DelReason, Record};
 
 use crate::batch::in_parallel;
 use crate::collection::bucket::{Bucket, Request};
+use crate::collection::content::{Chunk, Nar, NarIndex};
 use crate::collection::member::{Member, State};
 use crate::collection::oracle::Oracle;
 use crate::credentials::{Credentials, EPOCH};
@@ -34,9 +35,12 @@ pub use crate::collection::oracle::Violation;
 pub use crate::collection::setting::{Mutant, SETTINGS, Setting};
 
 mod bucket;
+mod checks;
 mod collecting;
+mod content;
 mod member;
 mod oracle;
+mod requests;
 mod setting;
 mod steps;
 mod writing;
@@ -132,16 +136,6 @@ pub fn run_seeds(
 
 /// Index into `World::members`.
 type Index = usize;
-/// Index into `World::nars`.
-type NarIndex = usize;
-/// A chunk, by its number.
-type Chunk = u32;
-
-/// A path and the chunks that its NAR is cut into.
-struct Nar {
-    record: attic_p2p::record::PathRecord,
-    chunks: BTreeSet<Chunk>,
-}
 
 /// The whole simulation state.
 struct World {

@@ -18,31 +18,12 @@
 //!
 //! [`collection`] is a second simulator, of keepers that collect garbage in one bucket.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
-
-use attic_p2p::log::{Log, MemoryLog};
-use attic_p2p::record::Record;
-use attic_p2p::segment::{Place, Segment, SegmentId};
-
-use crate::content::{Content, Ledger};
-use crate::credentials::{Credentials, EPOCH};
-use crate::event_queue::{EventQueue, Trace};
-use crate::host::Host;
-use crate::index::Index;
-use crate::link::Links;
-use crate::measurements::{Measurements, Sums};
-use crate::scenario::{Behaviour, Expect};
-use crate::seed::Seed;
-use crate::world::World;
-use crate::world::oracle::Oracle;
-use crate::world::script::Script;
-
 pub use crate::batch::{run_seeds, threads};
 pub use crate::mutant::Mutant;
+pub use crate::oracle::Violation;
 pub use crate::outcome::{Options, Outcome, Samples};
 pub use crate::scenario::{Scale, Scenario};
-pub use crate::world::oracle::Violation;
+pub use crate::simulation::run;
 
 mod batch;
 pub mod collection;
@@ -59,162 +40,11 @@ mod link;
 mod measurements;
 mod message;
 mod mutant;
+mod oracle;
 mod outcome;
 pub mod report;
 pub mod scenario;
+mod script;
 pub mod seed;
+mod simulation;
 mod world;
-
-/// Runs a scenario.
-pub fn run(scenario: &Scenario, options: &Options) -> Outcome {
-    let mut world = initial_world(scenario, options);
-    world.plan(scenario);
-    world.run();
-    conclude(scenario, options, world)
-}
-
-/// The initial world: all present hosts have just started and know each other.
-fn initial_world(scenario: &Scenario, options: &Options) -> World {
-    let count = options.nodes.unwrap_or(scenario.nodes(options.scale));
-    let mut random = Seed::new(options.seed ^ SALT);
-    let credentials = Credentials::new(options.seed);
-    let absent = scenario.cluster.absent.among(count, &mut random);
-    let mut behaviours = vec![Behaviour::Honest; count];
-    for (hosts, behaviour) in &scenario.cluster.behaviours {
-        for at in hosts.among(count, &mut random) {
-            behaviours[at] = *behaviour;
-        }
-    }
-    let log = first_logs(&credentials, count, &absent, &behaviours);
-    let hosts = behaviours.iter().enumerate().map(|(at, behaviour)| {
-        let log = if absent.contains(&at) {
-            MemoryLog::default()
-        } else {
-            log.clone()
-        };
-        Host::new(&credentials, &scenario.cluster, at, *behaviour, log)
-    });
-    let hosts: Vec<Host> = hosts.collect();
-    let by_node = hosts.iter().enumerate().map(|(at, host)| (host.node, at));
-    let by_node: BTreeMap<_, _> = by_node.collect();
-    let script = Script {
-        scale: options.scale,
-        last_act: Duration::ZERO,
-        settle_timeout: scenario.expect.settled.at(options.scale).0,
-        linger: scenario.expect.linger.0,
-    };
-    let mut world = World {
-        events: EventQueue::default(),
-        random,
-        links: Links::new(count, scenario.network),
-        hosts,
-        by_node,
-        content: Content::default(),
-        ledger: Ledger::default(),
-        script,
-        oracle: Oracle::default(),
-        measurements: Measurements::new(count),
-        trace: Trace::default(),
-        mutant: options.mutant,
-        dials_pending: BTreeSet::new(),
-        next_session: 0,
-        reconnecting_until: Duration::ZERO,
-        cluster: scenario.cluster.clone(),
-        credentials,
-    };
-    for at in (0..count).filter(|at| !absent.contains(at)) {
-        world.start(at);
-    }
-    world
-}
-
-/// The initial logs: a certificate in each, and the cache configuration in the first.
-fn first_logs(
-    credentials: &Credentials,
-    count: usize,
-    absent: &[Index],
-    behaviours: &[Behaviour],
-) -> MemoryLog {
-    let mut log = MemoryLog::default();
-    let cluster = credentials.genesis.cluster_id();
-    for at in (0..count).filter(|at| !absent.contains(at)) {
-        let identity = credentials.identity(at);
-        let certificate = credentials.certificate(&identity, behaviours[at].scopes());
-        let mut records = vec![Record::Member(certificate)];
-        if at == 0 {
-            records.push(credentials.config());
-        }
-        let encode = |record: &Record| record.encode().expect("short records");
-        let body: Vec<u8> = records.iter().flat_map(encode).collect();
-        let place = Place {
-            cluster,
-            seq: 1,
-            prev: SegmentId::before_first(&cluster),
-            hlc: EPOCH * 1_000,
-        };
-        let segment = Segment::append(&identity, place, &body).expect("a short body");
-        let appended = log.append(identity.node_id(), 1, segment.bytes().clone());
-        appended.expect("memory does not fail");
-    }
-    log
-}
-
-fn conclude(scenario: &Scenario, options: &Options, mut world: World) -> Outcome {
-    let traffic: Vec<_> = world.hosts.iter().map(|host| host.traffic).collect();
-    let links = world.hosts.iter().map(|host| host.links.len()).sum();
-    let lens = world.content.nars.iter().map(|nar| nar.layout.bytes());
-    let down = scenario.cluster.down.unwrap_or(scenario.cluster.up);
-    let sums = Sums {
-        now: world.now(),
-        traffic: &traffic,
-        links,
-        lens: lens.collect(),
-        rate: down.0,
-    };
-    let figures = world.measurements.figures(&sums);
-    let samples = Samples {
-        completion: world.measurements.completions(&sums),
-        visible_ms: thinned(world.measurements.visible_millis()),
-        sent: traffic
-            .iter()
-            .map(|traffic| [traffic.gossip, traffic.sync, traffic.bulk])
-            .collect(),
-    };
-    // An unmeasured figure violates its bound.
-    let Expect {
-        at_most, at_least, ..
-    } = &scenario.expect;
-    for (bounds, sign, word) in [(at_most, 1.0, "more"), (at_least, -1.0, "less")] {
-        for (name, bound) in bounds {
-            let value = figures.get(name).copied().unwrap_or(sign * f64::INFINITY);
-            let bound = bound.at(options.scale);
-            let holds = sign * value <= sign * bound;
-            if !holds {
-                let what = format!("{name} is {value:.3}, {word} than {bound}");
-                world.violated("figure", None, what);
-            }
-        }
-    }
-    Outcome {
-        scenario: scenario.name.clone(),
-        seed: options.seed,
-        scale: options.scale,
-        nodes: world.hosts.len(),
-        mutant: options.mutant,
-        trace: world.trace.hash(),
-        events: world.trace.notes,
-        seconds: world.now().as_secs_f64(),
-        figures,
-        violations: std::mem::take(&mut world.oracle.violations),
-        samples,
-    }
-}
-
-/// Downsamples evenly to at most a thousand values.
-fn thinned(samples: Vec<f64>) -> Vec<f64> {
-    let step = samples.len().div_ceil(1_000).max(1);
-    samples.into_iter().step_by(step).collect()
-}
-
-/// Separates the world's randomness from key derivation.
-const SALT: u64 = 0x5eed_0f17_4e11_a3c5;

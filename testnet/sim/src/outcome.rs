@@ -6,8 +6,8 @@ use clap::ValueEnum;
 use serde::Serialize;
 
 use crate::mutant::Mutant;
+use crate::oracle::Violation;
 use crate::scenario::{Scale, Scenario};
-use crate::world::oracle::Violation;
 
 /// How to run a scenario.
 #[derive(Clone, Copy, Debug)]

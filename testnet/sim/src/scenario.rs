@@ -9,80 +9,20 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use attic_p2p::membership::scopes::Scopes;
-use clap::ValueEnum;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
-use crate::link::NetworkConditions;
+use crate::scenario::network::NetworkConditions;
 use crate::scenario::units::Hosts;
 
+pub use crate::scenario::scale::{Scale, Scaled, Scales};
 pub use crate::scenario::units::{Rate, Size, Span};
 
 pub(crate) use crate::scenario::step::{Step, Verb};
 
+pub(crate) mod network;
+mod scale;
 mod step;
 pub(crate) mod units;
-
-/// How large a run is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Scale {
-    /// For tests: fifty seeds run in seconds.
-    Small,
-    /// For published figures.
-    Full,
-    /// For overnight runs.
-    Long,
-}
-
-impl Scale {
-    /// As on the command line.
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Scale::Small => "small",
-            Scale::Full => "full",
-            Scale::Long => "long",
-        }
-    }
-}
-
-/// A value, or one for each [`Scale`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-#[serde(untagged)]
-pub enum Scaled<T> {
-    /// The same for all.
-    One(T),
-    /// An omitted scale uses the next smaller scale's value.
-    Each(Scales<T>),
-}
-
-/// One value for each [`Scale`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Scales<T> {
-    small: T,
-    full: Option<T>,
-    long: Option<T>,
-}
-
-impl Default for Scaled<Span> {
-    fn default() -> Self {
-        Scaled::One(Span::default())
-    }
-}
-
-impl<T: Copy> Scaled<T> {
-    /// The value at `scale`.
-    pub fn at(&self, scale: Scale) -> T {
-        match self {
-            Scaled::One(value) => *value,
-            Scaled::Each(each) => match scale {
-                Scale::Small => each.small,
-                Scale::Full => each.full.unwrap_or(each.small),
-                Scale::Long => each.long.or(each.full).unwrap_or(each.small),
-            },
-        }
-    }
-}
 
 /// A parsed scenario file.
 #[derive(Clone, Debug, PartialEq, Deserialize)]

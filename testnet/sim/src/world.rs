@@ -16,10 +16,10 @@ use crate::link::Links;
 use crate::measurements::Measurements;
 use crate::message::{Envelope, Message};
 use crate::mutant::Mutant;
+use crate::oracle::Oracle;
 use crate::scenario::Cluster;
+use crate::script::{Act, Script};
 use crate::seed::Seed;
-use crate::world::oracle::Oracle;
-use crate::world::script::{Act, Script};
 
 pub(crate) mod byzantine;
 pub(crate) mod connect;

@@ -2,14 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use attic_p2p::collector::ListedPack;
 use attic_p2p::journal::{Condemnations, Entry};
 use attic_p2p::membership::time::UnixTime;
 use attic_store::PackId;
 
-use super::{Chunk, World, WorldEvent};
+use crate::collection::content::Chunk;
 
 #[derive(Clone, Debug)]
 pub(super) enum Object {
@@ -21,7 +20,7 @@ pub(super) enum Object {
 /// Objects by key, with their modification times in Unix seconds.
 #[derive(Debug, Default)]
 pub(super) struct Bucket {
-    objects: BTreeMap<String, (Object, u64)>,
+    pub(super) objects: BTreeMap<String, (Object, u64)>,
 }
 
 /// A mutating request.
@@ -87,55 +86,5 @@ impl Bucket {
     }
 }
 
-impl World {
-    /// Sends a request. `None` if no response arrives: it may have taken effect, or may later.
-    pub(super) fn send(&mut self, request: Request) -> Option<()> {
-        self.reach_bucket()?;
-        if !self.is_quiet && self.random.chance(self.setting.lost) {
-            self.counts.lost += 1;
-            match self.random.below(3) {
-                0 => self.apply(request),
-                1 => {
-                    let late = self.between(Duration::from_millis(1), LATE_MAX);
-                    self.events.after(late, WorldEvent::Apply(request));
-                }
-                _ => {}
-            }
-            return None;
-        }
-        self.apply(request);
-        Some(())
-    }
-
-    /// `None` if a request fails, at random or during the outage.
-    pub(super) fn reach_bucket(&mut self) -> Option<()> {
-        let is_out = (OUT_AFTER..OUT_AFTER + self.setting.outage).contains(&self.events.now());
-        (self.is_quiet || !(is_out || self.random.chance(self.setting.refused))).then_some(())
-    }
-
-    pub(super) fn apply(&mut self, request: Request) {
-        let now = self.server_time();
-        match request {
-            Request::Put(key, object) => {
-                if let Object::Entry(entry) = &object {
-                    self.oracle.refer(&entry.references);
-                }
-                self.bucket.objects.insert(key, (object, now));
-            }
-            Request::Delete(key) => {
-                let gone = self.bucket.objects.remove(&key);
-                if let Some((Object::Pack(_), _)) = gone {
-                    self.counts.deleted += 1;
-                    self.check_losses("a pack was deleted");
-                }
-            }
-        }
-    }
-}
-
 /// Large enough that a one-chunk pack does not count as small.
 pub(super) const CHUNK_LEN: u32 = 40 << 20;
-/// Start of the outage, late enough that there is data to lose.
-const OUT_AFTER: Duration = Duration::from_secs(600);
-/// Maximum delay before an unanswered request takes effect.
-const LATE_MAX: Duration = Duration::from_secs(600);

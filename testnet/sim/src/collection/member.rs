@@ -17,9 +17,9 @@ use attic_p2p::segment::{Place, Segment};
 use attic_p2p::signed::Signed;
 use attic_store::PackId;
 
+use crate::collection::content::{Chunk, NarIndex};
 use crate::collection::setting::Setting;
 use crate::collection::steps::{Collecting, Writing};
-use crate::collection::{Chunk, NarIndex};
 use crate::credentials::Credentials;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! Checks the invariants against every record ever published.
+//! Every record and reference ever published, and the violations found.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -6,12 +6,11 @@ use std::sync::Arc;
 use attic_p2p::directory::{Directory, NoKeys};
 use attic_p2p::ids::Dot;
 use attic_p2p::journal::Reference;
-use attic_p2p::log::{Log, MemoryLog};
+use attic_p2p::log::MemoryLog;
 use attic_store::PackId;
 use thiserror::Error;
 
-use super::member::{Member, State, live_records, load};
-use super::{Chunk, NarIndex, World};
+use crate::collection::content::{Chunk, NarIndex};
 use crate::credentials::Credentials;
 
 /// A violated invariant.
@@ -60,79 +59,7 @@ impl Oracle {
         }
     }
 
-    fn references_of(&self, dot: &Dot) -> impl Iterator<Item = &Vec<PackId>> {
+    pub(super) fn references_of(&self, dot: &Dot) -> impl Iterator<Item = &Vec<PackId>> {
         self.references.get(dot).into_iter().flatten()
-    }
-}
-
-impl World {
-    /// The path that a record announces.
-    pub(super) fn nar_of(&self, dot: &Dot) -> Option<NarIndex> {
-        self.oracle.nars.get(dot).copied()
-    }
-
-    /// Drops the segments of dead members that no survivor received, since no keeper can act on
-    /// them.
-    pub(super) fn forget_unreplicated(&mut self) {
-        let is_dead = |member: &&Member| member.state == State::Dead;
-        let (gone, left): (Vec<_>, Vec<_>) = self.members.iter().partition(is_dead);
-        for &Member { node, .. } in gone {
-            let seqs = left.iter().map(|other| other.directory.seq(node));
-            let forgotten = self.oracle.log.forget_after(node, seqs.max().unwrap_or(0));
-            forgotten.expect("memory does not fail");
-        }
-        self.oracle.directory = load(&self.credentials, &mut self.oracle.log);
-    }
-
-    /// Checks that the bucket has all chunks of the durable records.
-    pub(super) fn check_losses(&mut self, why: &str) {
-        let durable = live_records(&self.oracle.directory).into_iter();
-        let durable = durable.filter(|(_, is_durable)| *is_durable);
-        for (dot, _) in durable {
-            let Some(nar) = self.nar_of(&dot) else {
-                continue;
-            };
-            let chunks = &self.nars[nar].chunks;
-            let is_whole = |packs: &Vec<PackId>| {
-                let there = packs.iter().filter_map(|pack| self.bucket.pack(pack));
-                let there: Vec<_> = there.collect();
-                let has = |chunk: &Chunk| there.iter().any(|pack| pack.contains(chunk));
-                there.len() == packs.len() && chunks.iter().all(has)
-            };
-            if !self.oracle.references_of(&dot).any(is_whole) {
-                let at = self.events.now();
-                let lost = format!("record {dot:?} of path {nar}, when {why} at {at:?}");
-                self.oracle.violations.push(Violation::Lost(lost));
-                return;
-            }
-        }
-    }
-
-    /// After settling, checks for unreferenced packs and records that should be durable.
-    pub(super) fn check_leaks(&mut self) {
-        self.check_losses("all was settled");
-        let live = live_records(&self.oracle.directory);
-        let needed: BTreeSet<PackId> = live
-            .keys()
-            .flat_map(|dot| self.oracle.references_of(dot).flatten().copied())
-            .collect();
-        let leaked = { self.bucket.packs() }.filter(|(pack, ..)| !needed.contains(pack));
-        let leaked: Vec<PackId> = leaked.map(|(pack, ..)| pack).collect();
-        if !leaked.is_empty() {
-            let packs = format!("{} packs, {} among them", leaked.len(), leaked[0]);
-            self.oracle.violations.push(Violation::Leaked(packs));
-        }
-        let available: BTreeSet<NarIndex> = { self.members.iter() }
-            .filter(|member| member.state != State::Dead)
-            .flat_map(|member| member.holds.iter().copied())
-            .collect();
-        for (dot, is_durable) in live {
-            let nar = self.nar_of(&dot);
-            if !is_durable && nar.is_some_and(|nar| available.contains(&nar)) {
-                let record = format!("record {dot:?} of path {nar:?}");
-                self.oracle.violations.push(Violation::NotDurable(record));
-                return;
-            }
-        }
     }
 }

@@ -6,7 +6,7 @@ use attic_p2p::collector::{Collector, ReadJournals, Writer};
 use attic_p2p::ids::Dot;
 use attic_store::PackId;
 
-use crate::collection::{Chunk, NarIndex};
+use crate::collection::content::{Chunk, NarIndex};
 
 /// State of a batch between two requests.
 pub(super) enum Writing {

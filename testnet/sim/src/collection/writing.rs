@@ -11,10 +11,11 @@ use attic_p2p::record::Record;
 use attic_store::PackId;
 
 use crate::collection::bucket::{CHUNK_LEN, Object, Request};
+use crate::collection::content::{Chunk, NarIndex};
 use crate::collection::member::Keeper;
 use crate::collection::setting::Mutant;
 use crate::collection::steps::{Batch, Writing};
-use crate::collection::{Chunk, Index, NarIndex, World, WorldEvent};
+use crate::collection::{Index, World, WorldEvent};
 
 impl World {
     pub(super) fn continue_writing(&mut self, who: Index) {
@@ -168,14 +169,12 @@ impl World {
     ) -> Option<()> {
         let member = &self.members[who];
         let node = member.node;
-        let segments_after =
+        let unwritten =
             member.segments_after(|node| keeper.carried.get(&node).copied().unwrap_or(0));
-        if segments_after.is_empty() && references.is_empty() {
+        if unwritten.is_empty() && references.is_empty() {
             return Some(());
         }
-        let segments = segments_after
-            .iter()
-            .map(|segment| segment.bytes().to_vec());
+        let segments = unwritten.iter().map(|segment| segment.bytes().to_vec());
         let entry = Entry {
             cluster: self.credentials.genesis.cluster_id(),
             keeper: node,
@@ -186,7 +185,7 @@ impl World {
         let key = entry_key(&node, keeper.entries, random);
         keeper.entries += 1;
         self.send(Request::Put(key, Object::Entry(Arc::new(entry))))?;
-        for head in segments_after.iter().map(|segment| segment.head()) {
+        for head in unwritten.iter().map(|segment| segment.head()) {
             keeper.carried.insert(head.node, head.seq);
         }
         Some(())
@@ -204,9 +203,9 @@ impl World {
                 let sets = self.bucket.condemnations(read.next().1)?;
                 Some(read.read(&sets))
             }
-            Writer::CheckPacks(schedule_dial) => {
-                let there = self.bucket.existing(schedule_dial.packs());
-                Some(schedule_dial.checked(&there))
+            Writer::CheckPacks(check) => {
+                let there = self.bucket.existing(check.packs());
+                Some(check.checked(&there))
             }
             Writer::Done(done) => {
                 let unreliable = &done.unreliable;

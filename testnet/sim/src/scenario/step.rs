@@ -3,8 +3,8 @@
 use serde::de::Error;
 use serde::{Deserialize, Deserializer};
 
-use crate::link::NetworkConditions;
-use crate::scenario::Scaled;
+use crate::scenario::network::NetworkConditions;
+use crate::scenario::scale::Scaled;
 use crate::scenario::units::{Hosts, Size, Span};
 
 #[derive(Clone, Debug, PartialEq, Deserialize)]

@@ -21,44 +21,18 @@ use attic_p2p::peer_stats::PEERS_MAX;
 use attic_p2p::provider::{REQUESTS_MAX, SLOTS_MAX};
 use attic_p2p::replica::Backlog;
 use attic_store::StorePathHash;
-use serde::Serialize;
 
 use crate::content::NarIndex;
 use crate::gossip::SEEN_FOR;
 use crate::host::Host;
 use crate::index::Index;
 use crate::mutant::Mutant;
+use crate::oracle::Violation;
 use crate::world::logs::REQUESTS_PENDING_MAX;
 use crate::world::sources::FETCHING_MAX;
 use crate::world::{World, WorldEvent};
 
 mod settled;
-
-/// A violated invariant.
-#[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Violation {
-    /// Which claim does not hold.
-    pub claim: &'static str,
-    /// Virtual seconds since the start.
-    pub at: f64,
-    /// The affected host; `None` if there are several.
-    pub host: Option<usize>,
-    /// Description of the violation.
-    pub what: String,
-}
-
-/// The oracle's observations so far.
-#[derive(Debug, Default)]
-pub(crate) struct Oracle {
-    pub(crate) violations: Vec<Violation>,
-    /// Revoked hosts and their last valid segment.
-    pub(crate) revoked: BTreeMap<Index, u64>,
-    /// Each host's last observed position in each log. Forgotten when the host loses data.
-    pub(crate) floors: BTreeMap<Index, BTreeMap<NodeId, u64>>,
-    /// The time since which the cluster has been settled.
-    pub(crate) settled_at: Option<Duration>,
-    whole_at: Duration,
-}
 
 impl World {
     pub(crate) fn violated(&mut self, claim: &'static str, host: Option<Index>, what: String) {

@@ -11,37 +11,9 @@ use crate::index::Index;
 use crate::measurements::Heal;
 use crate::mutant::Mutant;
 use crate::scenario::units::Hosts;
-use crate::scenario::{Scale, Scenario, Verb};
+use crate::scenario::{Scenario, Verb};
+use crate::script::Act;
 use crate::world::{Timer, World, WorldEvent};
-
-/// Progress and deadlines of a scenario.
-#[derive(Debug)]
-pub(crate) struct Script {
-    pub(crate) scale: Scale,
-    /// Time of the last action scheduled so far.
-    pub(crate) last_act: Duration,
-    /// Time allowed to settle after `last_act`.
-    pub(crate) settle_timeout: Duration,
-    pub(crate) linger: Duration,
-}
-
-impl Script {
-    pub(crate) fn deadline(&self) -> Duration {
-        self.last_act + self.settle_timeout + self.linger
-    }
-}
-
-/// A scripted action.
-#[derive(Clone, Debug)]
-pub(crate) enum Act {
-    Step(Box<Verb>),
-    Push { by: Index, size: u64 },
-    Want { by: Index, nars: Vec<NarIndex> },
-    Remove { by: Index },
-    Start(Index),
-    Crash { who: Index, power: bool },
-    Wake { who: Index, slept: Duration },
-}
 
 impl World {
     /// Schedules a scenario's steps.

@@ -1,0 +1,15 @@
+//! Paths, and the chunks of their NARs.
+
+use std::collections::BTreeSet;
+
+/// Index into `World::nars`.
+pub(super) type NarIndex = usize;
+
+/// A chunk, by its number.
+pub(super) type Chunk = u32;
+
+/// A path and the chunks that its NAR is cut into.
+pub(super) struct Nar {
+    pub(super) record: attic_p2p::record::PathRecord,
+    pub(super) chunks: BTreeSet<Chunk>,
+}

@@ -1,0 +1,57 @@
+//! Requests to the bucket, which may fail, get no response or take effect late.
+
+use std::time::Duration;
+
+use crate::collection::bucket::{Object, Request};
+use crate::collection::{World, WorldEvent};
+
+impl World {
+    /// Sends a request. `None` if no response arrives: it may have taken effect, or may later.
+    pub(super) fn send(&mut self, request: Request) -> Option<()> {
+        self.reach_bucket()?;
+        if !self.is_quiet && self.random.chance(self.setting.lost) {
+            self.counts.lost += 1;
+            match self.random.below(3) {
+                0 => self.apply(request),
+                1 => {
+                    let late = self.between(Duration::from_millis(1), LATE_MAX);
+                    self.events.after(late, WorldEvent::Apply(request));
+                }
+                _ => {}
+            }
+            return None;
+        }
+        self.apply(request);
+        Some(())
+    }
+
+    /// `None` if a request fails, at random or during the outage.
+    pub(super) fn reach_bucket(&mut self) -> Option<()> {
+        let is_out = (OUT_AFTER..OUT_AFTER + self.setting.outage).contains(&self.events.now());
+        (self.is_quiet || !(is_out || self.random.chance(self.setting.refused))).then_some(())
+    }
+
+    pub(super) fn apply(&mut self, request: Request) {
+        let now = self.server_time();
+        match request {
+            Request::Put(key, object) => {
+                if let Object::Entry(entry) = &object {
+                    self.oracle.refer(&entry.references);
+                }
+                self.bucket.objects.insert(key, (object, now));
+            }
+            Request::Delete(key) => {
+                let gone = self.bucket.objects.remove(&key);
+                if let Some((Object::Pack(_), _)) = gone {
+                    self.counts.deleted += 1;
+                    self.check_losses("a pack was deleted");
+                }
+            }
+        }
+    }
+}
+
+/// Start of the outage, late enough that there is data to lose.
+const OUT_AFTER: Duration = Duration::from_secs(600);
+/// Maximum delay before an unanswered request takes effect.
+const LATE_MAX: Duration = Duration::from_secs(600);

@@ -1,0 +1,36 @@
+//! The network of a scenario.
+
+use std::time::Duration;
+
+use serde::Deserialize;
+
+use crate::scenario::units::Span;
+
+/// Network conditions. Fractions range from 0 to 1.
+#[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(crate) struct NetworkConditions {
+    /// One way.
+    pub(crate) latency: Span,
+    /// Latency variation, as a fraction of the latency.
+    pub(crate) jitter: f64,
+    /// Packet loss, which delays streams and drops gossip.
+    pub(crate) loss: f64,
+    /// Additional loss of gossip messages.
+    pub(crate) gossip_loss: f64,
+    /// Fraction of gossip messages that are duplicated.
+    pub(crate) twice: f64,
+}
+
+impl Default for NetworkConditions {
+    /// An office LAN.
+    fn default() -> NetworkConditions {
+        NetworkConditions {
+            latency: Span(Duration::from_micros(200)),
+            jitter: 0.5,
+            loss: 0.0,
+            gossip_loss: 0.0,
+            twice: 0.0,
+        }
+    }
+}
