@@ -2,9 +2,10 @@
 
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
+use attic_store::atomic_file::{AtomicFile, PRIVATE_MODE};
 use rustix::fs::{Access, access};
 
 /// `None` if there is no such file.
@@ -68,26 +69,14 @@ fn writable_target(path: &Path) -> io::Result<PathBuf> {
 fn rename_over(path: &Path, contents: &[u8], mode: u32, old: Option<&Metadata>) -> io::Result<()> {
     let dir = directory_of(path);
     fs::create_dir_all(dir)?;
-    let draft = dir.join(format!(".attic-node.{}", std::process::id()));
-    // A process that had this id may have left one.
-    let _ = fs::remove_file(&draft);
-    let write = || {
-        let mut options = File::options();
-        let mut file = options
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(&draft)?;
-        if let Some(old) = old {
-            fchown(&file, Some(old.uid()), Some(old.gid()))?;
-        }
-        file.set_permissions(Permissions::from_mode(mode))?;
-        file.write_all(contents)?;
-        file.sync_all()?;
-        fs::rename(&draft, path)
-    };
-    write().inspect_err(|_| drop(fs::remove_file(&draft)))?;
-    File::open(dir)?.sync_all()
+    let temporary = dir.join(format!(".attic-node.{}", std::process::id()));
+    let mut next = AtomicFile::create_via(temporary, path, PRIVATE_MODE)?;
+    if let Some(old) = old {
+        fchown(next.file(), Some(old.uid()), Some(old.gid()))?;
+    }
+    next.file().set_permissions(Permissions::from_mode(mode))?;
+    next.write_all(contents)?;
+    next.commit().map(drop)
 }
 
 fn directory_of(path: &Path) -> &Path {

@@ -22,6 +22,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
+use attic_store::atomic_file::{AtomicFile, PRIVATE_MODE};
 use attic_store::store_path::StorePath;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -238,12 +239,10 @@ impl LockedQueue {
 
     fn write(&self) -> Result<(), QueueError> {
         let (pending, taken) = (self.queue.pending(), self.queue.taken());
-        let draft = self.queue.dir.join("pending.tmp");
         let write = || {
-            let mut file = BufWriter::new(private_file().truncate(true).open(&draft)?);
+            let mut file = BufWriter::new(AtomicFile::create(&pending, PRIVATE_MODE)?);
             write_records(&mut file, self.backlog.entries())?;
-            file.into_inner()?.sync_data()?;
-            fs::rename(&draft, &pending)
+            file.into_inner()?.commit()
         };
         write().map_err(failed("write", &pending))?;
         match fs::remove_file(&taken) {

@@ -4,13 +4,14 @@
 //! other libp2p programs call `PrivKey`). **Source**: libp2p specification, `peer-ids`.
 
 use std::fmt::{Debug, Formatter, Result as FmtResult};
-use std::fs::{self, File, OpenOptions};
+use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use attic_store::atomic_file::{AtomicFile, PRIVATE_MODE};
 use data_encoding::BASE64;
 use libp2p_identity::{DecodingError, KeyType, Keypair, PeerId};
 use thiserror::Error;
@@ -47,11 +48,7 @@ impl Identity {
     /// **Errors**: [`IdentityError::Io`]. The file is unchanged, unless only the directory sync
     /// failed.
     pub fn replace(&self, file: &Path) -> Result<(), IdentityError> {
-        let draft = draft_path(file);
-        let replaced = encode(&self.0)
-            .and_then(|text| write_new(&draft, &text))
-            .and_then(|()| fs::rename(&draft, file))
-            .and_then(|()| sync_dir_of(file));
+        let replaced = stage(file, &self.0).and_then(AtomicFile::commit).map(drop);
         replaced.map_err(|source| IdentityError::Io("replace", file.into(), source))
     }
 
@@ -163,26 +160,21 @@ fn encode(keypair: &Keypair) -> io::Result<String> {
 
 /// Atomically writes a new key to `file`. Also succeeds if another process created the file first.
 fn create(file: &Path) -> io::Result<()> {
-    let draft = draft_path(file);
-    let written =
-        write_new(&draft, &encode(&Keypair::generate_ed25519())?).and_then(|()| link(&draft, file));
-    written.and(remove_if_present(&draft))?;
-    sync_dir_of(file)
+    stage(file, &Keypair::generate_ed25519())?.commit_if_absent()
 }
 
-fn sync_dir_of(file: &Path) -> io::Result<()> {
-    let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty());
-    File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
+/// Writes `keypair` as the next version of `file`, to be committed.
+fn stage(file: &Path, keypair: &Keypair) -> io::Result<AtomicFile> {
+    let mut next = next_version(file)?;
+    next.write_all(encode(keypair)?.as_bytes())?;
+    Ok(next)
 }
 
-/// Linking, unlike renaming, fails when the name is taken.
-fn link(draft: &Path, file: &Path) -> io::Result<()> {
-    match fs::hard_link(draft, file) {
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-        // exFAT and many network shares have no links.
-        Err(_) if !file.exists() => fs::rename(draft, file),
-        linked => linked,
-    }
+/// The temporary name is unique among running processes, as no lock keeps others out.
+fn next_version(file: &Path) -> io::Result<AtomicFile> {
+    let mut temporary = file.as_os_str().to_owned();
+    temporary.push(format!(".{}.tmp", process::id()));
+    AtomicFile::create_via(temporary.into(), file, PRIVATE_MODE)
 }
 
 /// Whether the file system of `file` stores permissions. exFAT and many network shares report one
@@ -190,35 +182,9 @@ fn link(draft: &Path, file: &Path) -> io::Result<()> {
 pub fn keeps_modes(file: &Path) -> bool {
     static PROBES: AtomicU32 = AtomicU32::new(0);
     let number = PROBES.fetch_add(1, Ordering::Relaxed);
-    let probe = draft_path(&file.with_extension(number.to_string()));
-    let mode = write_new(&probe, "").and_then(|()| fs::metadata(&probe));
-    let _ = fs::remove_file(&probe);
+    let probe = next_version(&file.with_extension(number.to_string()));
+    let mode = probe.and_then(|probe| probe.file().metadata());
     mode.map_or(true, |probe| probe.permissions().mode() & 0o077 == 0)
-}
-
-fn remove_if_present(file: &Path) -> io::Result<()> {
-    match fs::remove_file(file) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
-    }
-}
-
-fn write_new(file: &Path, text: &str) -> io::Result<()> {
-    remove_if_present(file)?;
-    let mut new = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(file)?;
-    new.write_all(text.as_bytes())?;
-    new.sync_all()
-}
-
-/// A temporary name beside `file`, unique among running processes.
-fn draft_path(file: &Path) -> PathBuf {
-    let mut name = file.as_os_str().to_owned();
-    name.push(format!(".{}.tmp", process::id()));
-    name.into()
 }
 
 /// An ed25519 key takes 93 bytes; a file that is longer holds something else.
@@ -226,7 +192,7 @@ const FILE_LEN_MAX: u64 = 4096;
 
 #[cfg(test)]
 mod tests {
-    use std::thread;
+    use std::{fs, thread};
 
     use super::*;
 

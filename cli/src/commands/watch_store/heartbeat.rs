@@ -3,11 +3,10 @@
 //! The node's `/metrics` is unsuitable: it is public, so it must not name caches, and it is
 //! unavailable while the node is down.
 
-use std::fs;
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
+use attic_store::atomic_file::{DEFAULT_MODE, replace_unsynced};
 use attic_store::cache_name::CacheName;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
@@ -53,7 +52,7 @@ impl Heartbeat {
 
     /// Writes the file. Consecutive failures warn only once, as a disk may be full for a while.
     pub(super) fn beat(&mut self, status: &WatcherStatus) {
-        let written = replace(&self.file, &text(&self.cache, status));
+        let written = replace_unsynced(&self.file, text(&self.cache, status), DEFAULT_MODE);
         if let Err(error) = &written
             && !self.failed
         {
@@ -62,14 +61,6 @@ impl Heartbeat {
         }
         self.failed = written.is_err();
     }
-}
-
-/// Replaces the file atomically.
-fn replace(file: &Path, text: &str) -> io::Result<()> {
-    let mut draft = file.as_os_str().to_owned();
-    draft.push(".tmp");
-    fs::write(&draft, text)?;
-    fs::rename(&draft, file)
 }
 
 /// **Source**: Prometheus' text format 0.0.4, which is all that the collector reads.
