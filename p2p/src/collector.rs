@@ -205,16 +205,20 @@ impl Write {
     /// Advances after the bucket acknowledged the write.
     pub fn written(self) -> Collector {
         let Write { version, sets, .. } = self;
-        match self.is_decided {
-            false if sets.condemned.is_empty() => write_after(version, sets, true),
-            false => Collector::ReadJournals(ReadJournals { version, sets }),
-            true if sets.doomed.is_empty() => Collector::Idle(Idle { version }),
-            true => Collector::Delete(Delete {
-                version,
-                left: sets.doomed.clone(),
-                doomed: sets.doomed,
-            }),
+        if !self.is_decided {
+            if sets.condemned.is_empty() {
+                return write_after(version, sets, true);
+            }
+            return Collector::ReadJournals(ReadJournals { version, sets });
         }
+        if sets.doomed.is_empty() {
+            return Collector::Idle(Idle { version });
+        }
+        Collector::Delete(Delete {
+            version,
+            left: sets.doomed.clone(),
+            doomed: sets.doomed,
+        })
     }
 }
 

@@ -47,10 +47,12 @@ impl RateLimiter {
         let account = self.accounts.entry((node, activity)).or_insert(full);
         account.fill(now);
         let is_allowed = account.drop_limit.take();
-        match account.report_limit.take() {
-            false => Decision::Flood(account.offence),
-            true if is_allowed => Decision::Allow,
-            true => Decision::Drop,
+        if !account.report_limit.take() {
+            Decision::Flood(account.offence)
+        } else if is_allowed {
+            Decision::Allow
+        } else {
+            Decision::Drop
         }
     }
 

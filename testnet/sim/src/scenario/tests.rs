@@ -33,10 +33,12 @@ fn invalid_scenarios_are_refused() {
         ("[[step]]\nat = \"soon\"\nheal = {}", "soon"),
         ("[network]\nlatency = \"1 mile\"", "mile"),
     ] {
-        let whole = match text.starts_with("[cluster]") {
-            true => format!("about = \"x\"\n{text}\n[[step]]\nat = \"1s\"\nheal = {{}}"),
-            false if text.starts_with("colour") => format!("{text}\n{SMALLEST}"),
-            false => format!("{SMALLEST}\n{text}"),
+        let whole = if text.starts_with("[cluster]") {
+            format!("about = \"x\"\n{text}\n[[step]]\nat = \"1s\"\nheal = {{}}")
+        } else if text.starts_with("colour") {
+            format!("{text}\n{SMALLEST}")
+        } else {
+            format!("{SMALLEST}\n{text}")
         };
         let error = Scenario::parse("x", &whole).unwrap_err();
         assert!(error.contains(why), "{whole}: {error}");
