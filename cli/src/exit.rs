@@ -230,7 +230,7 @@ fn start_hint(error: &StartError) -> Option<String> {
         }
         StartError::File(error) | StartError::S3(S3Error::File(error)) => &data_file_hint(error)?,
         StartError::Listen { source, .. } if source.kind() == ErrorKind::AddrInUse => PORT_HINT,
-        StartError::Mesh(error) if error.is_port_taken() => MESH_PORT_HINT,
+        StartError::Cluster(error) if error.is_port_taken() => MESH_PORT_HINT,
         _ => return None,
     };
     Some(hint.to_owned())

@@ -4,8 +4,9 @@
 //! Packs are discovered by listing at startup and periodically, and in between from keepers'
 //! durability announcements. The index may be stale: data may be gone, and is verified before use.
 
+use crate::sys::recent::recent;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::hash::Hash;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,18 +28,18 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::bucket::damage::Damage;
 use crate::bucket::outage::Outage;
 use crate::sys::log::chain;
-use crate::sys::recent::{Bounds, Recent};
+use crate::sys::recent::Recent;
 use crate::sys::task::{blocking, joined, spawn};
 
-pub(crate) mod backlog;
+pub(crate) mod chunks;
 pub(crate) mod clock;
 pub(crate) mod damage;
+pub(crate) mod examine;
 pub mod objects;
 pub(crate) mod outage;
 pub(crate) mod prefixed;
 mod refresh;
 pub(crate) mod s3;
-pub(crate) mod survey;
 
 /// A bucket and its local index.
 pub(crate) struct SharedBucket {
@@ -288,15 +289,6 @@ impl SharedBucket {
 
 fn warn_unwritten(error: LocatorError) {
     tracing::warn!(cause = chain(&error), "cannot write the bucket index");
-}
-
-/// An expiring map whose entries all weigh 1.
-pub(crate) fn recent<K: Clone + Eq + Hash, V>(ttl: Duration, len_max: usize) -> Recent<K, V> {
-    Recent::new(Bounds {
-        ttl,
-        len_max,
-        weight_max: len_max,
-    })
 }
 
 /// Runs a task for each item, [`REQUESTS_MAX`] at a time, and yields the results as they come.

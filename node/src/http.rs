@@ -42,6 +42,7 @@ use crate::sys::log::TRACED;
 
 pub(crate) mod admin;
 pub(crate) mod attic;
+mod attic_nar;
 mod blob;
 pub(crate) mod body;
 pub(crate) mod bucket;
@@ -59,7 +60,7 @@ pub(crate) mod narinfo;
 mod object;
 mod page;
 mod probe;
-mod promised;
+
 mod push;
 mod recompress;
 mod refused;
@@ -67,6 +68,7 @@ pub(crate) mod request;
 pub(crate) mod serve;
 mod sharing;
 pub(crate) mod state;
+mod stored_nar;
 mod target;
 pub(crate) mod tls;
 mod tokens;
@@ -256,7 +258,7 @@ async fn read(server: &Arc<Server>, target: &str, head: &Parts) -> (Route, Respo
         Object::CacheInfo => object::cache_info(&cache, head),
         Object::NarInfo(hash) => narinfo::get(server, cache, hash, head).await,
         Object::Nar { file, path } => nar::get(server, cache, Wanted { file, path }, head).await,
-        Object::NarOf(hash) => promised::get_of_attic(server, cache, hash, head).await,
+        Object::NarOf(hash) => attic_nar::get_of_attic(server, cache, hash, head).await,
         Object::Listing(hash) => object::listing(server, cache, hash, head).await,
         Object::Blob(key) => object::blob(server, cache, key, head).await,
     };

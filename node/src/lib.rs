@@ -13,9 +13,21 @@
 //! - an **upstream** is an external binary cache queried for missing paths;
 //! - the **admin token**, created at the first start, authorizes every operation.
 //!
-//! The modules stand on floors, and import only from their own floor and those below it. From the
-//! ground up: `sys`; `api`, `config`, `metrics`; `auth`, `bucket`, `caches`, `nix_store`; `transfer`;
-//! `cluster`; `keeper`; `sharing`, `upstream`; `service`; `http`; `node`.
+//! A module imports only from its own layer and those below it. From the top:
+//!
+//! | layer | |
+//! |---|---|
+//! | `node` | starts and stops everything |
+//! | `http` | parses a request, calls one function, renders the answer |
+//! | `service` | the operations: push, join, leave, status |
+//! | `durable`, then `jobs` | background work for the bucket, and for the node and its cluster |
+//! | `resolve`, `provider` | order the sources of a missing path; serve NARs to other members |
+//! | `source` | peers, bucket, members' Nix stores, upstreams |
+//! | `download` | verifies, serves and keeps what a source sends |
+//! | `cluster` | the logs, the members and the lookups |
+//! | `local` | the node without a network: its store and its caches |
+//! | `auth`, `bucket`, `caches`, `exchange`, `nix_store` | one subject each |
+//! | `api`, `config`, `metrics`, then `sys` | what all others share |
 //!
 //! ```
 //! use attic_node_core::config::{Config, Sources};
@@ -39,26 +51,30 @@ mod bucket;
 mod caches;
 mod cluster;
 pub mod config;
+mod download;
+mod durable;
+mod exchange;
 #[doc(hidden)]
 pub mod fuzz;
 mod http;
-mod keeper;
+mod jobs;
 mod local;
 mod metrics;
 pub mod nix_store;
 pub mod node;
 pub mod offline;
+mod provider;
+mod resolve;
 mod service;
-mod sharing;
+mod source;
+
 pub mod sys;
 #[cfg(test)]
 mod tests;
-mod transfer;
-mod upstream;
 
 pub use bucket::objects;
 pub use bucket::s3::S3Error;
 pub use caches::CacheError;
-pub use cluster::MeshError;
+pub use cluster::error::ClusterError;
 pub use cluster::files::ClusterFileError;
 pub use http::tls::TlsError;

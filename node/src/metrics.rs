@@ -23,8 +23,8 @@ mod table;
 pub(crate) struct Metrics {
     registry: Registry,
     requests: [[Counter; STATUS_CLASSES.len()]; Route::NAMES.len()],
-    sent: [Counter; Source::NAMES.len()],
-    narinfo_hits: [Counter; Source::NAMES.len()],
+    sent: [Counter; Origin::NAMES.len()],
+    narinfo_hits: [Counter; Origin::NAMES.len()],
     pub(crate) narinfo_misses: Counter,
     /// Bytes of NARs sent, compressed as sent.
     pub(crate) nar_sent: Counter,
@@ -85,7 +85,7 @@ label! {
 
 label! {
     /// The origin of served bytes.
-    enum Source {
+    enum Origin {
         Local = "local",
         Peer = "peer",
         S3 = "s3",
@@ -171,7 +171,7 @@ impl Metrics {
         self.requests[route as usize][usize::from(status / 100).clamp(2, 5) - 2].inc();
     }
 
-    pub(crate) fn sent(&self, source: Source) -> &Counter {
+    pub(crate) fn sent(&self, source: Origin) -> &Counter {
         &self.sent[source as usize]
     }
 
@@ -180,7 +180,7 @@ impl Metrics {
         self.narinfo_hits.iter().map(Counter::get).sum()
     }
 
-    pub(crate) fn narinfo_hits(&self, source: Source) -> &Counter {
+    pub(crate) fn narinfo_hits(&self, source: Origin) -> &Counter {
         &self.narinfo_hits[source as usize]
     }
 
@@ -225,9 +225,9 @@ fn with_full_names(open_metrics: &str, prefix: &str, kind: &str) -> String {
 }
 
 /// One counter per source, each registered.
-fn sources(registry: &mut Registry, name: &str, help: &str) -> [Counter; Source::NAMES.len()] {
+fn sources(registry: &mut Registry, name: &str, help: &str) -> [Counter; Origin::NAMES.len()] {
     let family = registered(registry, name, help);
-    Source::NAMES.map(|source| counter(&family, &[("source", source)]))
+    Origin::NAMES.map(|source| counter(&family, &[("source", source)]))
 }
 
 fn counter<const N: usize>(family: &Family<Labels<N>, Counter>, labels: &Labels<N>) -> Counter {

@@ -24,17 +24,18 @@ use crate::auth::token_store::{TokenStore, TokenStoreError};
 use crate::auth::{AdminToken, Authenticator};
 use crate::bucket::s3::S3Error;
 use crate::caches::{CacheError, Caches};
-use crate::cluster::MeshError;
+use crate::cluster::error::ClusterError;
 use crate::config::{AuthConfig, Config, StoreConfig, UnixSocket};
 use crate::http::serve::serve;
 use crate::http::state::Server;
 use crate::http::tls::{self, TlsError};
 use crate::http::{Endpoint, Socket};
-use crate::keeper::replicate::hand_over_pushes;
+use crate::jobs;
+
+use crate::provider::nix_store::StoreWatcher;
 use crate::service::Services;
 use crate::service::membership::resume;
 use crate::service::session_reaper::SessionReaper;
-use crate::sharing::offer::StoreWatcher;
 use crate::sys::data_dir::{
     DataDir, FileError, Lock, Secrecy, overwrite_file, read_file, remove_file, replace_file,
 };
@@ -53,18 +54,19 @@ pub struct Node {
     stop: watch::Sender<bool>,
     servers: Tasks,
     workers: Workers,
-    _mesh: MeshGuard,
+    _tasks: TaskGuard,
     _lock: Lock,
 }
 
-/// Aborts the mesh on drop. Its tasks own their state and would outlive the node.
-struct MeshGuard(Arc<Services>);
+/// Aborts the cluster's tasks and the downloads on drop. They would outlive the node.
+struct TaskGuard(Arc<Services>);
 
-impl Drop for MeshGuard {
+impl Drop for TaskGuard {
     fn drop(&mut self) {
-        if let Some(mesh) = self.0.mesh.set(None) {
-            mesh.abort();
+        if let Some(cluster) = self.0.set_cluster(None) {
+            cluster.tasks.abort();
         }
+        self.0.resolver.downloads.cancel();
     }
 }
 
@@ -92,7 +94,7 @@ impl Node {
         let open_files = raise_open_files();
         let (lock, services, first_start) = blocking(move || prepare(config)).await?;
         let (http, data) = (&services.local.config.http, services.local.data.clone());
-        services.upkeep.guard_eviction();
+        jobs::guard_eviction(&services.jobs);
         if let Some(s3) = services.local.config.s3.clone() {
             let opened = crate::bucket::s3::open(&s3).await?;
             let _ = services.local.bucket.set(opened);
@@ -116,7 +118,7 @@ impl Node {
             stop,
             servers: Tasks::default(),
             workers: Workers::new(stopped),
-            _mesh: MeshGuard(Arc::clone(&services)),
+            _tasks: TaskGuard(Arc::clone(&services)),
             _lock: lock,
             services: Arc::clone(&services),
         };
@@ -127,7 +129,7 @@ impl Node {
             );
         }
         let connections_max = http.connections_max.min(connections_possible(open_files));
-        services.mesh.await_start();
+        services.set_starting();
         let server = Server::new(&services);
         let endpoint = |socket, tls| Endpoint::new(&server, socket, tls);
         node.serve(undelayed(tcp), endpoint(Socket::Tcp, None), connections_max);
@@ -139,8 +141,8 @@ impl Node {
             node.serve(unix, endpoint(Socket::Unix, None), connections_max);
         }
         services.addresses.get_or_init(|| node.addresses());
-        let (local, upstreams) = (&services.local, &services.upstreams);
-        services.upkeep.start_jobs(&mut node.workers);
+        let (local, upstreams) = (&services.local, &services.resolver.upstreams);
+        jobs::start(&services.jobs, &mut node.workers);
         node.workers.spawn(StoreWatcher(Arc::clone(local)));
         node.workers.spawn(SessionReaper(Arc::clone(&services)));
         upstreams.start();
@@ -186,18 +188,19 @@ impl Node {
         // Remove this first: once the port is closed, another process may take it.
         let address_removed = remove_file(&self.data.address());
         self.services.stop();
-        self.services.upstreams.close();
+        self.services.resolver.upstreams.close();
         // Fails only if all receivers have already stopped.
         let _ = self.stop.send(true);
         self.servers.wait().await;
-        if let Some(mesh) = self.services.mesh.get() {
-            hand_over_pushes(&mesh).await;
+        self.services.resolver.downloads.flush().await;
+        if let Some(cluster) = self.services.cluster.get() {
+            cluster.hand_over_pushes().await;
         }
-        if let Some(mesh) = self.services.mesh.set(None) {
-            mesh.stop().await;
+        if let Some(cluster) = self.services.set_cluster(None) {
+            cluster.stop().await;
         }
-        self.services.upstreams.shutdown().await;
-        self.workers.finish(WORK_PATIENCE).await;
+        self.services.resolver.downloads.shutdown().await;
+        self.workers.finish(WORK_WAIT_MAX).await;
         address_removed?;
         if let Some(path) = &self.unix {
             remove_file(path)?;
@@ -421,8 +424,8 @@ pub enum StartError {
     #[error("set up https")]
     Tls(#[from] TlsError),
     /// The node's part of its cluster cannot start.
-    #[error("start the mesh")]
-    Mesh(#[from] MeshError),
+    #[error("start the cluster")]
+    Cluster(#[from] ClusterError),
     /// An address cannot be listened on.
     #[error("listen on {address}")]
     Listen {
@@ -450,4 +453,4 @@ const FILES_OF_THE_STORE: usize = 512;
 /// `sun_path` without its NUL.
 const SOCKET_PATH_LEN_MAX: usize = if cfg!(target_os = "macos") { 103 } else { 107 };
 /// Time that background work gets to finish at shutdown.
-const WORK_PATIENCE: Duration = Duration::from_secs(60);
+const WORK_WAIT_MAX: Duration = Duration::from_secs(60);

@@ -1,6 +1,6 @@
 //! The operations that requests ask for, independent of HTTP.
 //!
-//! This is the only floor that combines caches, tokens, the cluster, background jobs and upstreams.
+//! This is the only layer that combines caches, tokens, the cluster, background jobs and sources.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -12,43 +12,49 @@ use attic_store::{CacheName, PathInfo, Store, StoreError, StorePathHash};
 use parking_lot::Mutex;
 
 use crate::api::GcReply;
+use crate::api::failure::Failure;
 use crate::api::sharing::SharingStatus;
 use crate::auth::Authenticator;
 use crate::auth::oidc::Providers;
 use crate::auth::pushers::Pushers;
 use crate::auth::token_store::TokenStore;
-use crate::caches::samples::Samples;
+use crate::caches::announce::Announce;
 use crate::caches::{Cache, Caches};
-use crate::cluster::Mesh;
-use crate::cluster::slot::MeshSlot;
+use crate::cluster::current::{Current, no_cluster};
 use crate::config::Config;
-use crate::keeper::Upkeep;
-use crate::keeper::history::Collections;
+use crate::download::Downloads;
+use crate::durable::check::BucketChecker;
+use crate::jobs::state::Jobs;
 use crate::local::Local;
-use crate::metrics::Metrics;
-use crate::service::browse::RecentPushes;
-use crate::service::fetch::Prefetches;
+use crate::metrics::{Metrics, Origin};
+use crate::resolve::Resolver;
+use crate::service::cluster::Cluster;
+use crate::service::prefetch::Prefetches;
 use crate::service::probes::Probes;
 use crate::service::progress::ProgressBoard;
+use crate::service::recent_pushes::RecentPushes;
 use crate::service::sessions::Sessions;
-use crate::sharing::Sharing;
+use crate::source::upstream::Upstreams;
 use crate::sys::clock::unix_now;
 use crate::sys::recent::{Bounds, Recent};
 use crate::sys::task::blocking;
-use crate::upstream::Upstreams;
 
 pub(crate) mod about;
 pub(crate) mod access;
-pub(crate) mod answers;
+
 pub(crate) mod browse;
 pub(crate) mod caches;
+pub(crate) mod cluster;
 pub(crate) mod commit;
-pub(crate) mod durability;
+pub(crate) mod peer_requests;
+pub(crate) mod prefetch;
+mod recent_pushes;
+
 pub(crate) mod errors;
-pub(crate) mod fetch;
+
 mod health;
 pub(crate) mod joining;
-pub(crate) mod lookup;
+
 pub(crate) mod maintenance;
 pub(crate) mod membership;
 pub(crate) mod overview;
@@ -56,13 +62,13 @@ pub(crate) mod peers;
 pub(crate) mod pinning;
 pub(crate) mod probes;
 mod progress;
-pub(crate) mod pull_for_peer;
+
 pub(crate) mod push;
 pub(crate) mod pushed_by;
 pub(crate) mod reactor;
 pub(crate) mod recovery;
 pub(crate) mod remove;
-pub(crate) mod repair;
+
 pub(crate) mod session_reaper;
 pub(crate) mod sessions;
 pub(crate) mod sign_for_peer;
@@ -73,19 +79,17 @@ pub(crate) mod upload;
 /// The parts that operations combine. Shared behind an `Arc`.
 pub(crate) struct Services {
     pub(crate) local: Arc<Local>,
-    pub(crate) upkeep: Arc<Upkeep>,
+    pub(crate) jobs: Arc<Jobs>,
     /// The cluster, while this node is in one.
-    pub(crate) mesh: Arc<MeshSlot>,
-    pub(crate) upstreams: Upstreams,
-    pub(crate) sharing: Arc<Sharing>,
-    pub(crate) samples: Samples,
+    pub(crate) cluster: Current<Arc<Cluster>>,
+    pub(crate) resolver: Arc<Resolver>,
+    pub(crate) bucket_checker: Arc<BucketChecker>,
     pub(crate) progress: ProgressBoard,
     recent_pushes: RecentPushes,
     probes: Probes,
     /// Held during a dry run for `status` or the web page; keeps a result until the given time.
-    foreseeing: Arc<tokio::sync::Mutex<Option<(Instant, GcReply)>>>,
-    /// Paths to prefetch from upstreams.
-    prefetches: Prefetches,
+    dry_run: Arc<tokio::sync::Mutex<Option<(Instant, GcReply)>>>,
+    pub(crate) prefetches: Arc<Prefetches>,
     pub(crate) sessions: Sessions,
     pub(crate) authenticator: Authenticator,
     /// Tokens issued or revoked on this node.
@@ -116,23 +120,24 @@ impl Services {
         let urls = Vec::from_iter(config.upstreams.iter().map(|it| it.url.to_string()));
         let upstream_metrics = metrics.add_upstreams(&urls);
         let local = Arc::new(Local::new(config, identity, store, caches, metrics));
-        let (config, publisher) = (&local.config, local.publisher.clone());
-        let mesh = Arc::new(MeshSlot::new(publisher.cluster.clone()));
+        let config = &local.config;
+        let resolver = Arc::new(Resolver {
+            downloads: Downloads::new(local.store.clone(), config.data_dir.clone()),
+            samples: Arc::default(),
+            upstreams: Arc::new(Upstreams::new(&local, upstream_metrics)),
+            cluster: Current::default(),
+        });
         Services {
-            upkeep: Arc::new(Upkeep {
-                local: Arc::clone(&local),
-                mesh: Arc::clone(&mesh),
-                collections: Collections::default(),
-                bucket_checked_at: Mutex::default(),
-            }),
-            upstreams: Upstreams::new(config, publisher, Arc::clone(&mesh), upstream_metrics),
-            prefetches: Prefetches::default(),
-            samples: Samples::default(),
+            jobs: Arc::new(Jobs::new(Arc::clone(&local))),
+            cluster: Current::default(),
+            prefetches: Arc::new(Prefetches::new(Arc::clone(&resolver))),
+            resolver,
+            bucket_checker: Arc::new(BucketChecker::new(Arc::clone(&local))),
             progress: ProgressBoard::default(),
             recent_pushes: RecentPushes::default(),
             probes: Probes::default(),
-            foreseeing: Arc::default(),
-            sharing: Arc::new(Sharing::new()),
+            dry_run: Arc::default(),
+
             sessions: Sessions::new(config.push.sessions_max, config.push.session_idle),
             authenticator,
             tokens,
@@ -147,19 +152,61 @@ impl Services {
             started_at: unix_now(),
             addresses: OnceLock::new(),
             stopping: AtomicBool::new(false),
-            mesh,
             local,
         }
     }
 
     /// Whether the node is listening, has contacted its cluster, and is not stopping.
     pub(crate) fn is_ready(&self) -> bool {
-        let is_up = self.addresses.get().is_some() && self.mesh.is_ready();
+        let has_synced = self.cluster.get().is_none_or(|it| it.finder.has_synced());
+        let is_up = self.addresses.get().is_some() && !self.cluster.is_starting() && has_synced;
         is_up && !self.stopping.load(Ordering::Relaxed)
     }
 
+    /// Makes requests wait until `set_cluster` is called, for a few seconds at most.
+    pub(crate) fn set_starting(&self) {
+        self.cluster.set_starting();
+        self.resolver.cluster.set_starting();
+    }
+
+    /// Hands the parts of a cluster to all that outlive a membership, and returns the previous one.
+    ///
+    /// The parts refer back to the store, so it stays open until they are taken away again.
+    pub(crate) fn set_cluster(&self, cluster: Option<Arc<Cluster>>) -> Option<Arc<Cluster>> {
+        let parts = cluster.as_deref();
+        let announcer = parts.map(|it| it.announcer.clone() as Arc<dyn Announce>);
+        self.local.publisher.cluster.set(announcer);
+        self.jobs
+            .cluster
+            .set(parts.map(|it| Arc::new(it.for_jobs())));
+        if parts.is_none() {
+            self.jobs.history.set_next_of_bucket(None);
+        }
+        let Resolver {
+            upstreams,
+            cluster: sources,
+            ..
+        } = &*self.resolver;
+        upstreams.set_delegates(parts.map(|it| Arc::new(it.delegates())));
+        sources.set(parts.map(|it| Arc::clone(&it.sources)));
+        self.cluster.set(cluster)
+    }
+
+    pub(crate) fn require_cluster(&self) -> Result<Arc<Cluster>, Failure> {
+        self.cluster.get().ok_or_else(no_cluster)
+    }
+
     pub(crate) fn sharing_status(&self) -> SharingStatus {
-        self.sharing.status(&self.local, self.mesh.get().as_deref())
+        let sizes = self.cluster.get().map(|it| it.sources.nix_stores.sizes());
+        let (metrics, (sources, filter_bytes)) = (&self.local.metrics, sizes.unwrap_or_default());
+        SharingStatus {
+            offer: self.local.nix_store.status(),
+            sources,
+            filter_bytes,
+            served_bytes: metrics.nix_store.served_bytes.get(),
+            taken_bytes: metrics.sent(Origin::NixStore).get(),
+            reused_bytes: metrics.nix_store.reused_bytes.get(),
+        }
     }
 
     /// Makes `/readyz` fail from now on.
@@ -176,20 +223,23 @@ impl Services {
         blocking(move || work(&services)).await
     }
 
-    /// The cache's id in the cluster, and the mesh; `None` for a local cache.
-    fn shared(&self, cache: &Cache) -> Option<(CacheId, Arc<Mesh>)> {
-        cache.settings.shared_as.zip(self.mesh.get())
+    /// The cache's id in the cluster, and the cluster; `None` for a local cache.
+    fn shared(&self, cache: &Cache) -> Option<(CacheId, Arc<Cluster>)> {
+        cache.settings.shared_as.zip(self.cluster.get())
     }
 
     /// Like `shared`, but during startup waits until membership is known.
-    pub(crate) async fn shared_once_started(&self, cache: &Cache) -> Option<(CacheId, Arc<Mesh>)> {
-        cache.settings.shared_as.zip(self.mesh.started().await)
+    pub(crate) async fn shared_once_started(
+        &self,
+        cache: &Cache,
+    ) -> Option<(CacheId, Arc<Cluster>)> {
+        cache.settings.shared_as.zip(self.cluster.started().await)
     }
 
     /// A path as the cluster's directory has it.
     fn announced(&self, cache: &Cache, hash: &StorePathHash) -> Option<PathInfo> {
-        let (id, mesh) = self.shared(cache)?;
-        Some(mesh.view.path(id, hash)?.info)
+        let (id, cluster) = self.shared(cache)?;
+        Some(cluster.view.path(id, hash)?.info)
     }
 
     /// A path from the store, or else from the cluster's directory.

@@ -4,44 +4,45 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use attic_p2p::bulk::BulkStream;
-use attic_p2p::fetch::FetchError;
 use attic_p2p::ids::ManifestId;
-use attic_p2p::wire::{Have, Priority};
+use attic_p2p::wire::Have;
 use attic_store::Store;
 use futures::future::{BoxFuture, join};
 use tokio::time::Instant;
 
-use crate::tests::world::{Peer, Serving, noise, read, soon, until};
-use crate::transfer::exchange::BanCause;
-use crate::transfer::flight::body::FlightReader;
-use crate::transfer::flight::{FlightError, Wanted};
+use crate::download::error::DownloadError;
+use crate::download::reader::Reader;
+use crate::download::spec::{Form, Purpose};
+use crate::exchange::BanCause;
+use crate::exchange::announced::AnnouncedNar;
+use crate::tests::world::{Peer, Serving, available, noise, read, soon, until};
 
+mod adversaries;
 mod again;
 mod bucket;
 mod escrow;
-mod liars;
 mod lifetimes;
 mod long_paths;
 mod names;
-mod passing;
 mod private;
 mod provenance;
 mod quota;
+mod relay;
 mod signing;
 mod start;
 mod tokens;
 mod world;
 
 /// A client, and peers that all hold the same NAR.
-async fn holders(contents: &[u8], serving: Vec<Serving>) -> (Peer, Vec<Peer>, Wanted) {
+async fn holders(contents: &[u8], serving: Vec<Serving>) -> (Peer, Vec<Peer>, AnnouncedNar) {
     let client = Peer::start(1, Serving::Honestly).await;
     let mut holders = Vec::new();
     let mut wanted = None;
     for (seed, serving) in (2..).zip(serving) {
         let holder = Peer::start(seed, serving).await;
         let here = holder.import(contents);
-        client.meet(&holder).await;
-        client.sources.add(&here, &holder);
+        client.connect(&holder).await;
+        client.holders.add(&here, &holder);
         wanted = Some(here);
         holders.push(holder);
     }
@@ -54,6 +55,7 @@ async fn a_nar_arrives_whole_and_is_the_same_bytes() {
         let (client, holders, wanted) = holders(&noise(name, len), vec![Serving::Honestly]).await;
         let fetched = client.fetch(&wanted).await.unwrap();
         assert!(fetched == holders[0].frames(&wanted), "{name}");
+        until("stored", || client.stats().running == 0).await;
         assert!(client.frames(&wanted) == fetched, "{name}: stored");
         let manifest = client.store.manifest(&wanted.nar).unwrap().unwrap();
         assert_eq!(
@@ -61,10 +63,13 @@ async fn a_nar_arrives_whole_and_is_the_same_bytes() {
             wanted.manifest,
             "{name}"
         );
-        until("over", || client.flights.stats().flying == 0).await;
-        let landed = client.flights.stats();
-        assert_eq!((landed.flying, landed.landed, landed.failed), (0, 1, 0));
-        assert_eq!(landed.arrived, wanted.file.unwrap().1, "{name}");
+        let stats = client.stats();
+        assert_eq!((stats.running, stats.completed, stats.failed), (0, 1, 0));
+        assert_eq!(
+            client.fetcher.chunks.totals().arrived,
+            wanted.file.1,
+            "{name}"
+        );
     }
 }
 
@@ -83,38 +88,37 @@ async fn local_chunks_are_not_fetched() {
     client.import(&old);
     let fetched = client.fetch(&wanted).await.unwrap();
     assert!(fetched == holders[0].frames(&wanted));
-    until("over", || client.flights.stats().flying == 0).await;
-    let arrived = client.flights.stats().arrived;
+    until("over", || client.stats().running == 0).await;
+    let arrived = client.fetcher.chunks.totals().arrived;
     assert!(arrived < 3 << 20, "{arrived}");
 }
 
 /// P12: if local chunks may not be reused, the whole NAR is fetched, and only chunks received from
 /// peers are served.
 #[tokio::test(flavor = "multi_thread")]
-async fn p12_chunks_that_may_not_be_reused_are_refetched() {
+async fn chunks_that_may_not_be_reused_are_refetched() {
     let contents = noise("others", 4 << 20);
-    let serving = vec![Serving::By(liars::withholds)];
+    let serving = vec![Serving::By(adversaries::withholds)];
     let (client, _holders, wanted) = holders(&contents, serving).await;
     client.import(&contents);
-    client.sources.is_strict.store(true, Ordering::Relaxed);
-    let flight = client.follow(&wanted);
-    flight.ready(soon()).await.unwrap();
-    let view = client.flights.view(&wanted.object()).unwrap();
-    let have = view.have();
+    client.holders.is_strict.store(true, Ordering::Relaxed);
+    let handle = client.download(&wanted);
+    available(&handle, soon()).await.unwrap();
+    let have = handle.have();
     assert!(
         matches!(&have, Have::Partial(have) if have.is_empty()),
         "{have:?}"
     );
-    assert_eq!(view.frame(0).unwrap(), None);
+    assert_eq!(handle.frame(0).unwrap(), None);
 
     let honest = Peer::start(9, Serving::Honestly).await;
     honest.import(&contents);
-    client.meet(&honest).await;
-    client.sources.add(&wanted, &honest);
-    flight.landed().await.unwrap();
-    until("over", || client.flights.stats().flying == 0).await;
-    let arrived = client.flights.stats().arrived;
-    assert_eq!(arrived, wanted.file.unwrap().1);
+    client.connect(&honest).await;
+    client.holders.add(&wanted, &honest);
+    handle.stored().await.unwrap();
+    until("over", || client.stats().running == 0).await;
+    let arrived = client.fetcher.chunks.totals().arrived;
+    assert_eq!(arrived, wanted.file.1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -147,7 +151,7 @@ async fn a_source_that_dies_is_replaced() {
 
 /// S3: the response continues correctly from another provider.
 #[tokio::test(flavor = "multi_thread")]
-async fn s3_a_provider_may_die_at_any_byte() {
+async fn a_provider_may_die_at_any_byte() {
     let deaths = std::env::var("ATTIC_NODE_TEST_KILLS");
     let deaths = deaths.map_or(24, |count| count.parse().expect("a number"));
     for seed in 0..deaths {
@@ -155,7 +159,7 @@ async fn s3_a_provider_may_die_at_any_byte() {
         let serving = vec![Serving::Slowly(16 << 20), Serving::Slowly(16 << 20)];
         let (client, holders, wanted) = holders(&contents, serving).await;
         let random = u64::from_le_bytes(noise(&format!("at {seed}"), 8).try_into().unwrap());
-        let (at, victim) = (random % wanted.file.unwrap().1, seed % 2);
+        let (at, victim) = (random % wanted.file.1, seed % 2);
         let dies = async {
             until("under way", || client.received() >= at).await;
             holders[victim].network.shutdown().await;
@@ -173,16 +177,16 @@ async fn s3_a_provider_may_die_at_any_byte() {
 async fn losing_the_last_source_aborts_after_a_correct_prefix() {
     let serving = vec![Serving::Slowly(8 << 20)];
     let (client, holders, wanted) = holders(&noise("last", 12 << 20), serving).await;
-    let flight = client.follow(&wanted);
-    flight.ready(soon()).await.unwrap();
-    let reader = FlightReader::frames(flight, 0..u64::MAX).unwrap();
+    let handle = client.download(&wanted);
+    available(&handle, soon()).await.unwrap();
+    let reader = Reader::new(handle, Form::Frames, 0..u64::MAX);
     let dies = async {
         until("under way", || client.received() > 2 << 20).await;
         holders[0].network.shutdown().await;
     };
     let ((sofar, outcome), ()) = join(read(reader), dies).await;
     assert!(
-        matches!(outcome, Err(FlightError::Fetch(FetchError::NoSource))),
+        matches!(outcome, Err(DownloadError::Unavailable(_))),
         "{outcome:?}"
     );
     assert!(holders[0].frames(&wanted).starts_with(&sofar));
@@ -190,23 +194,23 @@ async fn losing_the_last_source_aborts_after_a_correct_prefix() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dishonest_peers_are_banned_and_the_data_is_correct() {
-    type Lie = fn(BulkStream, Store) -> BoxFuture<'static, ()>;
-    let lies: [(&str, Lie, BanCause); 5] = [
-        ("flips", liars::flips, BanCause::WrongBytes),
-        ("swaps", liars::swaps, BanCause::WrongBytes),
-        ("cuts", liars::cuts, BanCause::WrongBytes),
-        ("floods", liars::floods, BanCause::Protocol),
-        ("invents", liars::invents, BanCause::WrongBytes),
+    type Adversary = fn(BulkStream, Store) -> BoxFuture<'static, ()>;
+    let lies: [(&str, Adversary, BanCause); 5] = [
+        ("flips", adversaries::flips, BanCause::WrongBytes),
+        ("swaps", adversaries::swaps, BanCause::WrongBytes),
+        ("cuts", adversaries::cuts, BanCause::WrongBytes),
+        ("floods", adversaries::floods, BanCause::Protocol),
+        ("invents", adversaries::invents, BanCause::WrongBytes),
     ];
     for (name, lie, cause) in lies {
         let (client, holders, wanted) =
             holders(&noise(name, 6 << 20), vec![Serving::By(lie)]).await;
         let honest = Peer::start(9, Serving::Honestly).await;
         honest.import(&noise(name, 6 << 20));
-        client.meet(&honest).await;
+        client.connect(&honest).await;
         let late = async {
             until(name, || client.exchange.bans(cause) > 0).await;
-            client.sources.add(&wanted, &honest);
+            client.holders.add(&wanted, &honest);
         };
         let (fetched, ()) = join(client.fetch(&wanted), late).await;
         assert!(fetched.unwrap() == honest.frames(&wanted), "{name}");
@@ -222,13 +226,13 @@ async fn dishonest_peers_are_banned_and_the_data_is_correct() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_that_never_completes_a_manifest_does_not_prolong_a_download() {
-    for lie in [liars::drips, liars::starts_over] {
+    for lie in [adversaries::drips, adversaries::starts_over] {
         let (client, _holders, mut wanted) = holders(b"small", vec![Serving::By(lie)]).await;
         // Large enough for a manifest of several parts.
         wanted.nar_size = 1 << 30;
-        let outcome = client.follow(&wanted).ready(soon()).await.map(|_| ());
+        let outcome = available(&client.download(&wanted), soon()).await;
         assert!(
-            matches!(outcome, Err(FlightError::Fetch(FetchError::NoSource))),
+            matches!(outcome, Err(DownloadError::Unavailable(_))),
             "{outcome:?}"
         );
     }
@@ -238,53 +242,56 @@ async fn a_peer_that_never_completes_a_manifest_does_not_prolong_a_download() {
 async fn a_peer_without_read_access_gets_nothing() {
     let (client, holders, wanted) =
         holders(&noise("secret", 1 << 20), vec![Serving::Honestly]).await;
-    holders[0].doors.closed.store(true, Ordering::Relaxed);
-    let flight = client.follow(&wanted);
+    holders[0].access.closed.store(true, Ordering::Relaxed);
+    let handle = client.download(&wanted);
     let shortly = Instant::now() + Duration::from_millis(700);
-    let outcome = flight.ready(shortly).await.map(|_| ());
-    assert!(matches!(outcome, Err(FlightError::Late)), "{outcome:?}");
-    assert!(flight.manifest().is_none());
+    let outcome = available(&handle, shortly).await;
+    assert!(
+        matches!(outcome, Err(DownloadError::Timeout)),
+        "{outcome:?}"
+    );
+    assert!(handle.chunk_map().is_none());
     assert_eq!(client.received(), 0);
-    let outcome = flight.landed().await;
-    assert!(matches!(outcome, Err(FlightError::Fetch(_))), "{outcome:?}");
+    let outcome = handle.stored().await;
+    assert!(
+        matches!(outcome, Err(DownloadError::Unavailable(_))),
+        "{outcome:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flight_without_followers_ends() {
+async fn a_download_without_handles_ends() {
     let serving = vec![Serving::Slowly(1 << 20)];
     let (client, _holders, wanted) = holders(&noise("left", 24 << 20), serving).await;
-    let flight = client.follow(&wanted);
-    flight.ready(soon()).await.unwrap();
-    let other = client
-        .flights
-        .follow(wanted.clone(), Priority::Background)
-        .unwrap();
-    drop(flight);
+    let handle = client.download(&wanted);
+    available(&handle, soon()).await.unwrap();
+    let other = client.fetcher.download(&wanted, Purpose::Copy);
+    drop(handle);
     until("goes on for the other", || client.received() > 1 << 20).await;
     drop(other);
-    until("over", || client.flights.stats().failed == 1).await;
-    assert_eq!(client.flights.stats().flying, 0);
-    let left = client.follow(&wanted);
-    assert!(left.manifest().is_none(), "a flight of its own");
+    until("over", || client.stats().running == 0).await;
+    assert_eq!(client.stats().failed, 1);
+    let left = client.download(&wanted);
+    assert!(left.chunk_map().is_none(), "a download of its own");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_readers_share_a_flight_and_one_may_leave() {
+async fn two_readers_share_a_download_and_one_may_leave() {
     let serving = vec![Serving::Slowly(8 << 20)];
     let (client, holders, wanted) = holders(&noise("two", 8 << 20), serving).await;
     let leaves = async {
-        let flight = client.follow(&wanted);
-        flight.ready(soon()).await.unwrap();
-        let mut reader = FlightReader::frames(flight, 0..u64::MAX).unwrap();
+        let handle = client.download(&wanted);
+        available(&handle, soon()).await.unwrap();
+        let mut reader = Reader::new(handle, Form::Frames, 0..u64::MAX);
         reader.next().await.unwrap().unwrap().1
     };
     let (first, fetched) = join(leaves, client.fetch(&wanted)).await;
     let expected = holders[0].frames(&wanted);
     assert!(fetched.unwrap() == expected);
     assert!(expected.starts_with(&first));
-    until("over", || client.flights.stats().flying == 0).await;
-    let stats = client.flights.stats();
-    assert_eq!((stats.started, stats.landed), (1, 1));
+    until("over", || client.stats().running == 0).await;
+    let stats = client.stats();
+    assert_eq!((stats.completed, stats.failed), (1, 0));
     assert_eq!(client.received(), expected.len() as u64);
 }
 
@@ -305,10 +312,10 @@ async fn ranges_are_slices_of_the_whole() {
         size..u64::MAX,
     ];
     for range in ranges {
-        // Joins the first flight or, once that is complete, starts a flight with all chunks local.
-        let flight = client.follow(&wanted);
-        flight.ready(soon()).await.unwrap();
-        let part = read(FlightReader::frames(flight, range.clone()).unwrap()).await;
+        // Joins the first download or, once that is stored, starts one with all chunks local.
+        let handle = client.download(&wanted);
+        available(&handle, soon()).await.unwrap();
+        let part = read(Reader::new(handle, Form::Frames, range.clone())).await;
         let clipped = range.start.min(size) as usize..range.end.min(size) as usize;
         assert!(part.1.unwrap() == expected[clipped], "{range:?}");
     }
@@ -320,9 +327,9 @@ async fn concurrent_fetchers_exchange_chunks() {
     let contents = noise("trade", 16 << 20);
     let (one, holders, wanted) = holders(&contents, vec![Serving::Slowly(4 << 20)]).await;
     let two = Peer::start(9, Serving::Honestly).await;
-    two.meet(&holders[0]).await;
-    two.meet(&one).await;
-    two.sources.add(&wanted, &holders[0]);
+    two.connect(&holders[0]).await;
+    two.connect(&one).await;
+    two.holders.add(&wanted, &holders[0]);
     // The fetchers discover each other only through the holder.
     let (first, second) = join(one.fetch(&wanted), two.fetch(&wanted)).await;
     let expected = holders[0].frames(&wanted);
@@ -336,15 +343,15 @@ async fn concurrent_fetchers_exchange_chunks() {
 async fn a_mismatch_with_the_announcement_fails_before_ready() {
     let (client, _holders, wanted) =
         holders(&noise("announced", 1 << 20), vec![Serving::Honestly]).await;
-    let (hash, size) = wanted.file.unwrap();
-    let wrong = Wanted {
-        file: Some((hash, size + 1)),
+    let (hash, size) = wanted.file;
+    let wrong = AnnouncedNar {
+        file: (hash, size + 1),
         ..wanted
     };
-    let flight = client.follow(&wrong);
-    let outcome = flight.ready(soon()).await.map(|_| ());
+    let handle = client.download(&wrong);
+    let outcome = available(&handle, soon()).await;
     assert!(
-        matches!(outcome, Err(FlightError::Announced)),
+        matches!(outcome, Err(DownloadError::WrongManifest)),
         "{outcome:?}"
     );
 }

@@ -1,20 +1,13 @@
 //! Tracks suspect packs, verifies them, and marks the damaged ones in the bucket.
 
+use crate::sys::recent::recent;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use attic_store::PackId;
-use attic_store::bucket::BucketError;
-use attic_store::bucket::pack::{Place, damaged_copies};
-use bytes::Bytes;
-use tokio::time::sleep;
 
-use crate::bucket::{SharedBucket, keys, recent};
-use crate::sys::log::chain;
-use crate::sys::random::random;
 use crate::sys::recent::Recent;
-use crate::sys::task::blocking;
 
 /// Known and suspected damage in a bucket.
 pub(crate) struct Damage {
@@ -23,13 +16,13 @@ pub(crate) struct Damage {
     /// Damaged packs not yet reported to a keeper.
     pub(crate) unreported: BTreeSet<PackId>,
     /// Damaged packs that are marked in the bucket.
-    marked: BTreeSet<PackId>,
+    pub(super) marked: BTreeSet<PackId>,
     /// Packs awaiting verification by a keeper, with their failure counts.
     pub(crate) suspects: BTreeMap<PackId, u32>,
     /// Packs with copies that are being avoided, and since when.
-    doubted: BTreeMap<PackId, Instant>,
+    pub(super) doubted: BTreeMap<PackId, Instant>,
     /// Recently verified packs.
-    examined: Recent<PackId, ()>,
+    pub(super) examined: Recent<PackId, ()>,
 }
 
 impl Damage {
@@ -51,7 +44,7 @@ impl Damage {
     }
 
     /// Queues a pack for verification. Returns whether the suspicion is new.
-    fn suspect(&mut self, pack: PackId) -> bool {
+    pub(super) fn suspect(&mut self, pack: PackId) -> bool {
         let is_new = !self.packs.contains(&pack) && !self.suspects.contains_key(&pack);
         if is_new && self.suspects.len() < SUSPECTS_MAX {
             self.suspects.insert(pack, 0);
@@ -67,14 +60,14 @@ impl Damage {
     }
 
     /// Counts a failed verification outside an outage. Returns the pack's total.
-    fn failed(&mut self, pack: PackId) -> u32 {
+    pub(super) fn failed(&mut self, pack: PackId) -> u32 {
         let failures = self.suspects.entry(pack).or_default();
         *failures += 1;
         *failures
     }
 
     /// Records that a pack was verified.
-    fn examined(&mut self, pack: PackId) {
+    pub(super) fn examined(&mut self, pack: PackId) {
         self.suspects.remove(&pack);
         self.examined.keep(pack, (), 1, Instant::now());
     }
@@ -88,7 +81,7 @@ impl Damage {
     }
 
     /// Applies all keepers' marks. A mark that disappeared was withdrawn.
-    fn take_marks(&mut self, marked: BTreeSet<PackId>) {
+    pub(super) fn take_marks(&mut self, marked: BTreeSet<PackId>) {
         let gone = &(&self.marked - &marked) - &self.unreported;
         gone.iter().for_each(|pack| self.forget(pack));
         self.packs.extend(&marked);
@@ -107,291 +100,15 @@ impl Damage {
     }
 }
 
-/// The outcome of a verification round.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Examined {
-    /// All suspects were read.
-    All,
-    /// Some suspects failed and need another read.
-    Again,
-    /// The bucket does not answer.
-    Unanswered,
-}
-
-impl SharedBucket {
-    /// Stops using a bad copy and queues its pack for verification by a keeper.
-    pub(crate) fn doubt(&self, key: &[u8; 32], at: &Place) {
-        // The pack may have been collected.
-        if !self.index.packs().contains(&at.pack) {
-            return;
-        }
-        self.index.forget_copy(key, at);
-        self.damage().doubted.insert(at.pack, Instant::now());
-        if self.suspect(at.pack) {
-            tracing::error!(pack = %at.pack, offset = at.offset, "unexpected bytes in the bucket");
-        }
-    }
-
-    /// Queues a pack for verification by a keeper. Returns whether the suspicion is new.
-    pub(crate) fn suspect(&self, pack: PackId) -> bool {
-        let is_new = self.damage().suspect(pack);
-        if is_new {
-            self.damage_news.notify_one();
-        }
-        is_new
-    }
-
-    /// Queues packs reported by a member, except recently verified or unindexed ones. Returns
-    /// `false` if not all fit. Blocks on the disk.
-    pub(crate) fn receive_suspects(&self, mut packs: Vec<PackId>) -> bool {
-        let known = self.index.packs();
-        let now = Instant::now();
-        let mut damage = self.damage();
-        packs.retain(|pack| known.contains(pack) && damage.examined.find(pack, now).is_none());
-        if packs.iter().filter(|pack| damage.suspect(**pack)).count() > 0 {
-            self.damage_news.notify_one();
-        }
-        let is_known = |pack| damage.packs.contains(pack) || damage.suspects.contains_key(pack);
-        packs.iter().all(is_known)
-    }
-
-    /// Verifies each suspect once. Ends a long round early so that confirmed damage gets repaired.
-    ///
-    /// Reads only a tenth of the time, because members could report the whole bucket.
-    pub(crate) async fn examine_suspects(self: &Arc<Self>) -> Examined {
-        let round: Vec<PackId> = self.damage().suspects.keys().copied().collect();
-        let until = Instant::now() + ROUND_MIN;
-        let mut examined = Examined::All;
-        for pack in round {
-            let began = Instant::now();
-            let found = match self.examine(pack).await {
-                Ok(found) => found,
-                // A server that cannot read its own disk aborts the response or returns an
-                // arbitrary error.
-                Err(error)
-                    if !matches!(error, BucketError::Busy { .. }) && self.gives_back().await =>
-                {
-                    Some(Vec::new())
-                }
-                Err(error) => {
-                    tracing::debug!(%pack, cause = chain(&error), "cannot read a pack to verify it");
-                    return Examined::Unanswered;
-                }
-            };
-            match found {
-                None => {
-                    self.damage().examined(pack);
-                    self.index.trust(pack);
-                }
-                Some(copies) if self.damage().failed(pack) >= FAILURES_MAX => {
-                    for (key, place) in copies {
-                        self.index.forget_copy(&key, &place);
-                    }
-                    self.note_damaged(pack);
-                }
-                Some(_) => examined = Examined::Again,
-            }
-            if Instant::now() > until && !self.unreported().is_empty() {
-                break;
-            }
-            sleep(began.elapsed() * 9).await;
-        }
-        examined
-    }
-
-    /// Verifies damaged packs again and clears the intact ones. Returns their number.
-    pub(crate) async fn acquit(self: &Arc<Self>) -> Result<usize, BucketError> {
-        let mut acquitted = 0;
-        for pack in self.damaged_packs().into_iter().take(ACQUITTED_MAX) {
-            if let Ok(None) = self.examine(pack).await {
-                self.remote.delete(&mark_key(&pack)).await?;
-                self.damage().forget(&pack);
-                self.index.trust(pack);
-                acquitted += 1;
-            }
-        }
-        Ok(acquitted)
-    }
-
-    /// Whether a probe object can be written and read back.
-    async fn gives_back(&self) -> bool {
-        if let Some(until) = self.remote.health().breaker_open_until {
-            let left = until.duration_since(SystemTime::now());
-            sleep(left.unwrap_or_default()).await;
-        }
-        let key = format!("check/read-{:016x}", u64::from_le_bytes(random()));
-        let given = Bytes::from_static(b"attic-node");
-        if self.remote.put(&key, given.clone()).await.is_err() {
-            return false;
-        }
-        let back = self.remote.get(&key, given.len() as u64).await;
-        // A leftover probe is harmless.
-        let _ = self.remote.delete(&key).await;
-        back.is_ok_and(|back| back == given)
-    }
-
-    /// Reads a whole pack and returns its damaged copies; an empty list if it is damaged as a whole.
-    /// `None` if it is intact or deleted.
-    async fn examine(&self, pack: PackId) -> Result<Option<Vec<([u8; 32], Place)>>, BucketError> {
-        let bytes = match self.remote.get(&pack.object_key(), EXAMINED_LEN_MAX).await {
-            // Missing packs are detected by listing.
-            Err(BucketError::NotFound { .. }) => return Ok(None),
-            // Includes a pack in cold storage: paths that rely on it cannot be restored.
-            Err(error) if error.is_of_object() => return Ok(Some(Vec::new())),
-            read => read?,
-        };
-        Ok(match blocking(move || damaged_copies(pack, &bytes)).await {
-            Some(copies) if copies.is_empty() => None,
-            copies => Some(copies.unwrap_or_default()),
-        })
-    }
-
-    pub(crate) async fn mark(&self, packs: &[PackId]) -> Result<(), BucketError> {
-        for pack in packs {
-            let mark = mark_key(pack);
-            if self.remote.head(&mark).await?.is_none() {
-                self.remote.put(&mark, Bytes::new()).await?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Reads all keepers' damage marks.
-    pub(crate) async fn read_marks(&self) -> Result<BTreeSet<PackId>, BucketError> {
-        let marks = keys(&*self.remote, DAMAGED).await?;
-        let pack = |key: &String| key.strip_prefix(DAMAGED)?.parse().ok();
-        let marked: BTreeSet<PackId> = marks.iter().filter_map(pack).collect();
-        self.damage().take_marks(marked.clone());
-        Ok(marked)
-    }
-
-    /// Clears the damage marks of deleted packs.
-    pub(crate) async fn clear_marks(&self) -> Result<(), BucketError> {
-        let marked = self.read_marks().await?;
-        for pack in self.damaged_packs() {
-            if self.remote.head(&pack.object_key()).await?.is_some() {
-                continue;
-            }
-            if marked.contains(&pack) {
-                self.remote.delete(&mark_key(&pack)).await?;
-            }
-            self.damage().forget(&pack);
-        }
-        Ok(())
-    }
-
-    /// The next batch of unreported damaged packs.
-    pub(crate) fn unreported(&self) -> Vec<PackId> {
-        let damage = self.damage();
-        damage.unreported.iter().copied().take(PACKS_MAX).collect()
-    }
-}
-
-fn mark_key(pack: &PackId) -> String {
-    format!("{DAMAGED}{pack}")
-}
-
 /// Key prefix of damage marks: one empty object per pack.
-const DAMAGED: &str = "damaged/";
-/// Maximum size of a verified object: a full pack plus one record.
-const EXAMINED_LEN_MAX: u64 = 160 << 20;
+pub(super) const DAMAGED: &str = "damaged/";
 /// Maximum suspects awaiting verification.
 const SUSPECTS_MAX: usize = 4096;
 /// How long a bad copy is avoided if no keeper confirms the damage.
 const DOUBTED_FOR: Duration = Duration::from_secs(5 * 60);
-/// Maximum damaged packs verified again by a collection that finds lost data.
-const ACQUITTED_MAX: usize = 64;
 /// How long members' reports about a verified pack are ignored.
 const EXAMINED_FOR: Duration = Duration::from_secs(24 * 60 * 60);
 /// Maximum packs tracked as recently verified.
 const EXAMINED_MAX: usize = 1 << 16;
-/// How long a round continues before confirmed damage is repaired.
-const ROUND_MIN: Duration = Duration::from_secs(60);
 /// Maximum packs per request.
 pub(crate) const PACKS_MAX: usize = 256;
-/// Failed verifications, outside an outage, after which a pack counts as damaged.
-pub(crate) const FAILURES_MAX: u32 = 2;
-
-#[cfg(test)]
-mod tests {
-    use attic_p2p::ids::ClusterId;
-    use attic_store::bucket::Operation;
-    use attic_store::bucket::memory::{Fault, MemoryBucket};
-    use attic_store::bucket::pack::PackBuilder;
-    use tempfile::TempDir;
-
-    use super::*;
-
-    /// A bucket with two healthy packs that are suspected.
-    async fn suspicious() -> (TempDir, Arc<MemoryBucket>, Arc<SharedBucket>, [PackId; 2]) {
-        let dir = TempDir::new().unwrap();
-        let remote = Arc::new(MemoryBucket::new());
-        let cluster = ClusterId::from_bytes([1; 16]);
-        let shared = SharedBucket::open(remote.clone(), "memory".to_owned(), cluster, dir.path());
-        let shared = Arc::new(shared.unwrap());
-        let packs = [1, 2].map(|number| {
-            let mut builder = PackBuilder::new([number; 24]);
-            builder.add_manifest(&[number; 100]);
-            let built = builder.finish();
-            remote.set(&built.id.object_key(), built.bytes);
-            shared.index().add(built.id, &built.contents);
-            shared.suspect(built.id);
-            built.id
-        });
-        (dir, remote, shared, packs)
-    }
-
-    /// A server that cannot read an object any more answers with an error, each time.
-    #[tokio::test]
-    async fn a_repeatedly_unreadable_pack_counts_as_damaged() {
-        let (_dir, remote, shared, [first, _]) = suspicious().await;
-        for round in 1..=FAILURES_MAX {
-            assert_eq!(shared.damaged_count(), 0);
-            remote.script_next(Operation::Get, Fault::AnswerLost);
-            let is_last = round == FAILURES_MAX;
-            let wanted = [Examined::Again, Examined::All][usize::from(is_last)];
-            assert_eq!(shared.examine_suspects().await, wanted, "{round}");
-        }
-        assert_eq!(shared.damaged_packs(), BTreeSet::from([first]));
-        assert_eq!(shared.acquit().await.unwrap(), 1, "it is readable again");
-        assert_eq!(shared.damaged_count(), 0);
-    }
-
-    /// Regression: an archived pack blocked verification of all later packs.
-    #[tokio::test]
-    async fn an_archived_pack_counts_as_damaged_and_does_not_block_others() {
-        let (_dir, remote, shared, [first, second]) = suspicious().await;
-        remote.archive(&first.object_key());
-        for _ in 0..FAILURES_MAX {
-            assert_eq!(shared.damaged_count(), 0);
-            shared.examine_suspects().await;
-        }
-        assert_eq!(shared.damaged_packs(), BTreeSet::from([first]));
-        assert!(!shared.damage().suspects.contains_key(&second));
-    }
-
-    #[tokio::test]
-    async fn an_outage_damages_nothing() {
-        let (_dir, remote, shared, _) = suspicious().await;
-        remote.down(true);
-        for _ in 0..=FAILURES_MAX {
-            assert_eq!(shared.examine_suspects().await, Examined::Unanswered);
-        }
-        remote.down(false);
-        assert_eq!(shared.examine_suspects().await, Examined::All);
-        assert_eq!(shared.damaged_count(), 0);
-    }
-
-    /// Reports cause at most one read per day of a healthy pack, and no read of an unknown one.
-    #[tokio::test]
-    async fn members_cannot_have_packs_read_again_and_again() {
-        let (_dir, _, shared, packs) = suspicious().await;
-        assert_eq!(shared.examine_suspects().await, Examined::All);
-        let invented = PackId::from_bytes([9; 16]);
-        let count = || shared.damage().suspects.len();
-        assert!(shared.receive_suspects(vec![packs[0], invented]));
-        assert_eq!(count(), 0);
-        shared.suspect(packs[0]);
-        assert_eq!(count(), 1, "a local read counts");
-    }
-}

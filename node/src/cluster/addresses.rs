@@ -1,61 +1,35 @@
 //! The addresses at which this node and its peers can be reached.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use attic_p2p::Multiaddr;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::ticket::Ticket;
 use attic_p2p::network::{Direction, PeerInfo};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
 
-use crate::cluster::Mesh;
+use crate::cluster::peers::Peers;
 use crate::cluster::query::with_peer_id;
-use crate::config::ClusterConfig;
 use crate::sys::interfaces::{self, Rank};
 
-impl Mesh {
-    /// This node's addresses, best first: the configured ones, then those that other machines most
-    /// likely reach. A ticket has room for only a few.
-    pub(crate) fn addresses(&self, config: &ClusterConfig) -> Vec<Multiaddr> {
-        let announced = parse_all(&config.announce);
-        // The network's list includes the announced addresses.
-        let mut others = self.network.listen_addresses();
-        others.retain(|address| !announced.contains(address));
-        let ranks = interfaces::ranks();
-        others.sort_by_cached_key(|address| {
-            // An address of no interface is on a relay or was confirmed by peers.
-            let rank = ip_of(address).and_then(|ip| ranks.get(&ip).copied());
-            (rank.unwrap_or(Rank::ELSEWHERE), is_circuit(address))
-        });
-        reachable(announced.into_iter().chain(others).collect())
-    }
+/// The address at which each node was last reached since startup.
+#[derive(Default)]
+pub(crate) struct AddressBook {
+    addresses: Mutex<BTreeMap<NodeId, Multiaddr>>,
+    pub(crate) added: Notify,
+}
 
-    /// This node's best address, a direct and a relayed address of each peer, and this node's other
-    /// addresses. Any of these nodes can admit the holder of an open ticket.
-    pub(crate) fn addresses_of_all(&self, config: &ClusterConfig) -> Vec<(NodeId, Multiaddr)> {
-        let own = self.addresses(config).into_iter();
-        let mut own = own.map(|address| (self.me, address));
-        let mut all = Vec::from_iter(own.next());
-        for peer in self.network.peers() {
-            let (circuits, direct): (Vec<_>, _) =
-                addresses_of(&peer).into_iter().partition(is_circuit);
-            let both = direct.first().into_iter().chain(circuits.first());
-            all.extend(both.map(|address| (peer.node, address.clone())));
-        }
-        // The second address may be the only one in the newcomer's network, so it gets a place.
-        let last = all.len().min(Ticket::ADDRESSES_MAX - 1);
-        all.splice(last..last, own);
-        all
-    }
-
+impl AddressBook {
     pub(crate) fn remember(&self, node: NodeId, address: Multiaddr) {
         let mut addresses = self.addresses.lock();
         let has_room = addresses.len() < ADDRESSES_MAX || addresses.contains_key(&node);
         if has_room && addresses.insert(node, address.clone()) != Some(address) {
-            self.address_added.notify_one();
+            self.added.notify_one();
         }
     }
 
-    /// The address at which `node` was last reached since startup.
     pub(crate) fn address_of(&self, node: &NodeId) -> Option<String> {
         self.addresses.lock().get(node).map(ToString::to_string)
     }
@@ -65,6 +39,43 @@ impl Mesh {
         let named = |(node, address)| with_peer_id(address, node);
         addresses.iter().filter_map(named).collect()
     }
+
+    pub(crate) fn forget(&self, node: &NodeId) {
+        self.addresses.lock().remove(node);
+    }
+}
+
+/// This node's addresses, best first: the configured ones, then those that other machines most
+/// likely reach. A ticket has room for only a few.
+pub(crate) fn own_addresses(peers: &Peers) -> Vec<Multiaddr> {
+    let announced = parse_all(&peers.local.config.cluster.announce);
+    // The network's list includes the announced addresses.
+    let mut others = peers.network.listen_addresses();
+    others.retain(|address| !announced.contains(address));
+    let ranks = interfaces::ranks();
+    others.sort_by_cached_key(|address| {
+        // An address of no interface is on a relay or was confirmed by peers.
+        let rank = ip_of(address).and_then(|ip| ranks.get(&ip).copied());
+        (rank.unwrap_or(Rank::ELSEWHERE), is_circuit(address))
+    });
+    reachable(announced.into_iter().chain(others).collect())
+}
+
+/// This node's best address, a direct and a relayed address of each peer, and this node's other
+/// addresses. Any of these nodes can admit the holder of an open ticket.
+pub(crate) fn addresses_of_all(peers: &Peers) -> Vec<(NodeId, Multiaddr)> {
+    let own = own_addresses(peers).into_iter();
+    let mut own = own.map(|address| (peers.me, address));
+    let mut all = Vec::from_iter(own.next());
+    for peer in peers.network.peers() {
+        let (circuits, direct): (Vec<_>, _) = addresses_of(&peer).into_iter().partition(is_circuit);
+        let both = direct.first().into_iter().chain(circuits.first());
+        all.extend(both.map(|address| (peer.node, address.clone())));
+    }
+    // The second address may be the only one in the newcomer's network, so it gets a place.
+    let last = all.len().min(Ticket::ADDRESSES_MAX - 1);
+    all.splice(last..last, own);
+    all
 }
 
 /// Skips invalid addresses.

@@ -29,35 +29,39 @@ use attic_p2p::ids::{CacheId, Dot, ManifestId, NodeId};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{Del, DelReason, Left, NarTag, PathRecord, Record, RevokedToken};
 use attic_store::{CacheName, StoreError, StorePathHash};
+use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use thiserror::Error;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 use crate::api::token::TokenId;
 use crate::auth::token_store::TokenStore;
-use crate::bucket::backlog::Key;
 use crate::caches::announce::GROUP;
 use crate::caches::{Cache, CacheError};
-use crate::cluster::announce::uses::{Needed, Snapshot};
+use crate::cluster::announce::needed::{Needed, Snapshot};
 use crate::cluster::files::{ClusterFileError, ClusterFiles};
 use crate::cluster::last_copies::LastCopies;
 use crate::cluster::members::{Members, now};
 use crate::cluster::outbox::Outbox;
 use crate::cluster::private::{PrivateKeyError, PrivateKeys};
 use crate::cluster::replicas::Replicas;
-use crate::cluster::view::DirectoryView;
+use crate::cluster::runtime::FoundSegments;
+use crate::cluster::view::{DirectoryView, PathKey};
 use crate::local::Local;
 use crate::local::rows::{PAGE, each_page, each_row};
 use crate::sys::log::chain;
+use crate::sys::task::blocking;
 
 mod adopt;
 mod holdings;
 mod keys;
+pub(crate) mod needed;
 mod prune;
+mod publishing;
 mod settings;
 pub(crate) mod uses;
 
-/// Announces local changes and applies remote ones. All methods block.
+/// Announces local changes and applies remote ones. Its methods block, unless async.
 pub(crate) struct Announcer {
     pub(crate) local: Arc<Local>,
     pub(crate) me: NodeId,
@@ -65,15 +69,18 @@ pub(crate) struct Announcer {
     pub(crate) view: DirectoryView,
     pub(crate) members: Arc<Members>,
     pub(crate) keys: PrivateKeys,
-    pub(super) replicas: Arc<Replicas>,
-    pub(super) last_copies: Arc<LastCopies>,
+    pub(crate) replicas: Arc<Replicas>,
+    pub(crate) last_copies: Arc<LastCopies>,
     records: mpsc::Sender<Vec<Record>>,
+    segments: mpsc::Sender<FoundSegments>,
+    /// Read-locked by each [`Announcer::blocking`], whose work outlives its cancelled task.
+    working: Arc<tokio::sync::RwLock<()>>,
     outbox: Mutex<Outbox>,
     /// Paths that were found longer than [`PathRecord::LEN_MAX`] since startup. They stay in the
     /// outbox so that they are not treated as removed.
-    oversized: Mutex<BTreeSet<Key>>,
+    oversized: Mutex<BTreeSet<PathKey>>,
     /// Paths that are in the outbox for a signature change rather than a push.
-    renewing: Mutex<BTreeSet<Key>>,
+    renewing: Mutex<BTreeSet<PathKey>>,
     /// Caches in which a path changed before the log had their configuration. This happens to a
     /// node's own caches after a crash.
     unpruned: Mutex<BTreeSet<CacheId>>,
@@ -97,17 +104,18 @@ pub(crate) struct Announcer {
     lifetimes: Mutex<()>,
     unused: Mutex<BTreeMap<(CacheId, Needed), Snapshot>>,
     /// Access times of paths that were evicted before the access was announced.
-    pub(crate) evicted: Mutex<BTreeMap<Key, u64>>,
+    pub(crate) evicted: Mutex<BTreeMap<PathKey, u64>>,
 }
 
 impl Announcer {
-    /// Loads the outbox and the promises. `records` leads to the replica.
+    /// Loads the outbox and the promises. `records` and `segments` lead to the replica.
     pub(super) fn open(
         local: Arc<Local>,
         view: DirectoryView,
         members: Arc<Members>,
         keys: PrivateKeys,
         records: mpsc::Sender<Vec<Record>>,
+        segments: mpsc::Sender<FoundSegments>,
     ) -> io::Result<Announcer> {
         let files = members.files.clone();
         Ok(Announcer {
@@ -120,6 +128,8 @@ impl Announcer {
             members,
             keys,
             records,
+            segments,
+            working: Arc::default(),
             replicas: Arc::default(),
             oversized: Mutex::default(),
             renewing: Mutex::default(),
@@ -135,6 +145,48 @@ impl Announcer {
             unused: Mutex::default(),
             evicted: Mutex::default(),
         })
+    }
+
+    /// Runs `work` on the blocking pool.
+    pub(crate) async fn blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Announcer) -> T + Send + 'static,
+    ) -> T {
+        let announcer = Arc::clone(self);
+        let working = Arc::clone(&self.working).read_owned().await;
+        let done = blocking(move || {
+            let _working = working;
+            work(&announcer)
+        });
+        done.await
+    }
+
+    /// Like `blocking`, and logs a failure.
+    pub(crate) async fn apply(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Announcer) -> Result<(), ShareError> + Send + 'static,
+    ) {
+        log_failure(self.blocking(work).await);
+    }
+
+    /// Whether the runtime has ended, so that no record is written any more.
+    pub(crate) fn has_stopped(&self) -> bool {
+        self.records.is_closed()
+    }
+
+    /// After the stop, waits until no change of the cluster can reach the local caches any more.
+    pub(crate) async fn drain(&self) {
+        drop(self.working.write().await);
+    }
+
+    /// Folds log segments from the bucket into the replica, as far as they fit.
+    pub(crate) async fn fold(&self, segments: Vec<Bytes>) {
+        let (folded, done) = oneshot::channel();
+        let found = FoundSegments { segments, folded };
+        // The channels close only when the runtime ends.
+        if self.segments.send(found).await.is_ok() {
+            let _ = done.await;
+        }
     }
 
     pub(crate) fn lifetimes(&self) -> MutexGuard<'_, ()> {
@@ -176,7 +228,7 @@ impl Announcer {
     }
 
     /// The paths that have an entry in the outbox.
-    pub(crate) fn noted_paths(&self) -> Vec<Key> {
+    pub(crate) fn noted_paths(&self) -> Vec<PathKey> {
         self.outbox.lock().paths()
     }
 
@@ -387,7 +439,7 @@ impl Announcer {
 
     pub(crate) fn append(&self, records: Vec<Record>) {
         if !records.is_empty() && self.records.blocking_send(records).is_err() {
-            tracing::debug!("the mesh has stopped");
+            tracing::debug!("the cluster has stopped");
         }
     }
 
@@ -502,7 +554,12 @@ impl Announcer {
     }
 }
 
-fn unmark(marked: &Mutex<BTreeSet<Key>>, cache: CacheId, hashes: &[StorePathHash]) {
+pub(crate) fn log_failure<T, E: std::error::Error + 'static>(outcome: Result<T, E>) -> Option<T> {
+    let log = |error: &E| tracing::error!(cause = chain(error), "apply a change from the cluster");
+    outcome.inspect_err(log).ok()
+}
+
+fn unmark(marked: &Mutex<BTreeSet<PathKey>>, cache: CacheId, hashes: &[StorePathHash]) {
     let mut marked = marked.lock();
     for hash in hashes {
         marked.remove(&(cache, *hash));

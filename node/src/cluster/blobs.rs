@@ -8,14 +8,15 @@ use attic_p2p::ids::{CacheId, NodeId};
 use bytes::Bytes;
 use tokio::time::timeout;
 
+use crate::cluster::announce::log_failure;
+use crate::cluster::peers::Peers;
 use crate::cluster::query::{Query, Reply};
-use crate::cluster::{Mesh, log_failure};
 use crate::sys::task::blocking;
 
-impl Mesh {
+impl Peers {
     /// The blob from the first writer that has it, within `mesh.deadline`.
     pub(crate) async fn find_blob(&self, cache: CacheId, key: String) -> Option<Bytes> {
-        let (view, mut peers) = (self.view.clone(), self.finder.connected());
+        let (view, mut peers) = (self.view.clone(), self.connected());
         let writers = blocking(move || {
             peers.retain(|node| view.may_write(*node, cache));
             peers

@@ -47,7 +47,7 @@ impl Announcer {
     }
 
     /// Announces the escrow records within the journaled log positions as durable.
-    pub(super) fn announce_escrows(&self, carried: &BTreeMap<NodeId, u64>) {
+    pub(crate) fn announce_escrows(&self, carried: &BTreeMap<NodeId, u64>) {
         let dots: Vec<Dot> = self.view.with_directory(|directory| {
             let caches = directory.caches().into_iter();
             let newest = caches.filter_map(|cache| Some(directory.escrows(cache.id).first()?.0));

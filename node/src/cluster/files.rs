@@ -53,7 +53,7 @@ pub(crate) struct ClusterFiles {
 
 /// A node's membership credentials.
 #[derive(Clone, Debug)]
-pub(crate) struct Charter {
+pub(crate) struct Credentials {
     pub(crate) genesis: Genesis,
     pub(crate) certificate: Signed<Certificate>,
     pub(crate) cluster_key: Option<ClusterKey>,
@@ -76,18 +76,18 @@ impl ClusterFiles {
         }
     }
 
-    /// Loads the charter. `None` if this node is not in a cluster.
+    /// Loads the credentials. `None` if this node is not in a cluster.
     ///
     /// **Errors**: a file is missing or damaged. The node must not start, as it would be mistaken
     /// for a different node.
-    pub(crate) fn load(&self) -> Result<Option<Charter>> {
+    pub(crate) fn load(&self) -> Result<Option<Credentials>> {
         let certificate = |text: &str| Signed::decode(&decode(text)?).ok();
         let Some(certificate) = self.read(CERTIFICATE, read_file, certificate)? else {
             return Ok(None);
         };
         let genesis = |text: &str| Genesis::decode(&decode(text)?).ok();
         let genesis = self.read(GENESIS, read_file, genesis)?;
-        Ok(Some(Charter {
+        Ok(Some(Credentials {
             genesis: genesis.ok_or_else(|| ClusterFileError::Damaged(self.path(GENESIS)))?,
             certificate,
             cluster_key: self.read(CLUSTER_KEY, read_secret, |text| text.trim().parse().ok())?,
@@ -95,17 +95,17 @@ impl ClusterFiles {
     }
 
     /// Makes this node a member.
-    pub(crate) fn found(&self, charter: &Charter) -> Result<()> {
+    pub(crate) fn found(&self, credentials: &Credentials) -> Result<()> {
         make_dir(&self.dir)?;
         for dir in [self.path(OWNERS), self.path(READERS), self.log()] {
             make_dir(&dir)?;
         }
-        self.write(GENESIS, &charter.genesis.encode(), Secrecy::Public)?;
-        if let Some(key) = &charter.cluster_key {
+        self.write(GENESIS, &credentials.genesis.encode(), Secrecy::Public)?;
+        if let Some(key) = &credentials.cluster_key {
             let text = key.to_text() + "\n";
             replace_file(&self.path(CLUSTER_KEY), &text, Secrecy::Secret)?;
         }
-        self.write_certificate(&charter.certificate)
+        self.write_certificate(&credentials.certificate)
     }
 
     pub(crate) fn write_certificate(&self, certificate: &Signed<Certificate>) -> Result<()> {
@@ -342,7 +342,7 @@ mod tests {
         (tmp, files)
     }
 
-    fn charter() -> Charter {
+    fn credentials() -> Credentials {
         let key = ClusterKey::from_seed([1; 32]);
         let genesis = key.found("office".parse().unwrap(), [2; 16]);
         crate::cluster::members::founder(&Identity::from_seed([3; 32]), genesis, key)
@@ -350,12 +350,12 @@ mod tests {
 
     #[test]
     fn membership_survives_a_restart_and_ends_on_leaving() {
-        let ((_tmp, files), charter) = (empty(), charter());
+        let ((_tmp, files), credentials) = (empty(), credentials());
         assert!(files.load().unwrap().is_none());
-        files.found(&charter).unwrap();
+        files.found(&credentials).unwrap();
         let read = files.load().unwrap().unwrap();
-        assert_eq!(read.genesis, charter.genesis);
-        assert_eq!(read.certificate, charter.certificate);
+        assert_eq!(read.genesis, credentials.genesis);
+        assert_eq!(read.certificate, credentials.certificate);
         assert!(read.cluster_key.is_some());
         assert_eq!(read.certificate.value().role, Role::Keeper);
         assert_eq!(read.certificate.value().scopes, Scopes::all());
@@ -428,7 +428,7 @@ mod tests {
         let (_tmp, files) = empty();
         for file in ["certificate", "genesis", "cluster.key"] {
             for damaged in [&b"x"[..], b"\xff"] {
-                files.found(&charter()).unwrap();
+                files.found(&credentials()).unwrap();
                 fs::write(files.dir.join(file), damaged).unwrap();
                 assert!(
                     matches!(files.load(), Err(ClusterFileError::Damaged(path)) if path.ends_with(file))

@@ -1,4 +1,4 @@
-//! Redeems a ticket for a charter at a member that admits this node.
+//! Redeems a ticket for a credentials at a member that admits this node.
 //!
 //! The newcomer dials the ticket's addresses from a temporary network with no listeners. Admission
 //! happens in the handshake, so a successful dial makes the node a member.
@@ -20,13 +20,13 @@ use futures::stream::FuturesUnordered;
 use thiserror::Error;
 use tokio::time::timeout;
 
-use crate::cluster::files::{Charter, ClusterFiles};
-use crate::cluster::members::{Door, Members, now};
+use crate::cluster::files::{ClusterFiles, Credentials};
+use crate::cluster::members::{Admission, Members, now};
 use crate::cluster::query::with_peer_id;
 use crate::sys::random::random;
 
 pub(crate) struct Admitted {
-    pub(crate) charter: Charter,
+    pub(crate) credentials: Credentials,
     /// The admitting member.
     pub(crate) by: NodeId,
     /// Addresses of members.
@@ -52,7 +52,7 @@ pub(crate) async fn ask_in(
     let (genesis, addresses) = (ticket.genesis().clone(), ticket.addresses());
     let members = Members::new(identity, files.clone(), genesis.clone(), membership, None);
     let members = Arc::new(members);
-    let gate = MemberGate::new(Door(Arc::clone(&members)));
+    let gate = MemberGate::new(Admission(Arc::clone(&members)));
     let through_relays = |address: &Address| address.multiaddr().contains("/p2p-circuit");
     let options = NetworkOptions {
         // A relay address in the ticket implies that the relay is needed.
@@ -67,7 +67,7 @@ pub(crate) async fn ask_in(
     let by = asked?;
     let malformed = JoinError::Refused(Refusal::Malformed);
     Ok(Admitted {
-        charter: Charter {
+        credentials: Credentials {
             genesis,
             certificate: members.certificate().ok_or(malformed)?,
             cluster_key: None,

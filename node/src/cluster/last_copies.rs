@@ -2,7 +2,7 @@
 //!
 //! The node that received a push keeps the path until the bucket has it, another node promises to
 //! keep it, or its signature shows that an upstream has it. A copy fetched for a client or for
-//! `mesh.replicas` may be evicted. This module applies the rules of [`attic_p2p::handover`] to the
+//! `mesh.replicas` may be evicted. [`eviction`](crate::cluster::eviction) applies the rules of [`attic_p2p::handover`] to the
 //! store, the logs and the peers:
 //!
 //! - Only holders with write access are asked, since they could remove the path anyway.
@@ -12,7 +12,7 @@
 //! - A promise is void if its node is no longer a member or an announced holder.
 //! - A departing node requests promises for every path that it is bound to keep.
 //!
-//! The job that requests promises is [`hand_on`](crate::keeper::hand_on).
+//! The job that requests promises is [`handover`](crate::jobs::handover).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -21,14 +21,11 @@ use std::sync::atomic::AtomicUsize;
 
 use attic_p2p::handover::Handover;
 use attic_p2p::ids::{CacheId, NodeId};
-use attic_store::{NarHash, StoreError, StorePathHash};
+use attic_store::StorePathHash;
 use parking_lot::Mutex;
 
-use crate::bucket::backlog::Key;
-use crate::cluster::Mesh;
 use crate::cluster::outbox::Outbox;
-use crate::local::Local;
-use crate::sys::log::chain;
+use crate::cluster::view::PathKey;
 
 /// This node's promises and the paths it is handing over.
 pub(crate) struct LastCopies {
@@ -40,13 +37,13 @@ pub(crate) struct LastCopies {
 struct State {
     promised: Outbox,
     /// Paths being handed over.
-    leaving: BTreeMap<Key, Handover>,
+    leaving: BTreeMap<PathKey, Handover>,
     /// Promises given since the last sweep for obsolete ones began.
-    renewed: BTreeSet<Key>,
+    renewed: BTreeSet<PathKey>,
 }
 
 impl State {
-    fn handover(&self, key: &Key) -> Handover {
+    fn handover(&self, key: &PathKey) -> Handover {
         let leaving = self.leaving.get(key).copied();
         leaving.unwrap_or_else(|| Handover::restored(self.promised.contains(key.0, &key.1)))
     }
@@ -65,7 +62,7 @@ impl LastCopies {
         })
     }
 
-    fn handover(&self, key: &Key) -> Handover {
+    pub(super) fn handover(&self, key: &PathKey) -> Handover {
         self.state.lock().handover(key)
     }
 
@@ -82,7 +79,11 @@ impl LastCopies {
     /// Promises the paths that are not being handed over, and returns them.
     ///
     /// **Errors**: the file cannot be written; no promise is given.
-    fn promise(&self, cache: CacheId, hashes: &[StorePathHash]) -> io::Result<Vec<StorePathHash>> {
+    pub(super) fn promise(
+        &self,
+        cache: CacheId,
+        hashes: &[StorePathHash],
+    ) -> io::Result<Vec<StorePathHash>> {
         let mut state = self.state.lock();
         let staying = |hash: &&StorePathHash| state.handover(&(cache, **hash)).promise();
         let staying: Vec<StorePathHash> = hashes.iter().filter(staying).copied().collect();
@@ -95,16 +96,16 @@ impl LastCopies {
         Ok(staying)
     }
 
-    pub(crate) fn ask(&self, keys: &[Key]) {
+    pub(crate) fn ask(&self, keys: &[PathKey]) {
         self.change(keys.iter().copied(), Handover::request);
     }
 
     /// Records which node promised. A path whose handover was cancelled stays bound.
-    pub(crate) fn answered(&self, key: Key, keeper: Option<NodeId>) {
-        self.change([key], |handover| handover.responded(keeper));
+    pub(crate) fn answered(&self, key: PathKey, holder: Option<NodeId>) {
+        self.change([key], |handover| handover.responded(holder));
     }
 
-    fn change(&self, keys: impl IntoIterator<Item = Key>, change: impl Fn(&mut Handover)) {
+    fn change(&self, keys: impl IntoIterator<Item = PathKey>, change: impl Fn(&mut Handover)) {
         let mut state = self.state.lock();
         for key in keys {
             let mut handover = state.handover(&key);
@@ -117,15 +118,19 @@ impl LastCopies {
     }
 
     /// Drops obsolete promises and handovers.
-    pub(crate) fn forget(&self, is_over: impl Fn(&Key) -> bool, is_gone: impl Fn(&Key) -> bool) {
+    pub(crate) fn forget(
+        &self,
+        is_over: impl Fn(&PathKey) -> bool,
+        is_gone: impl Fn(&PathKey) -> bool,
+    ) {
         let (promised, leaving) = {
             let mut state = self.state.lock();
             state.renewed.clear();
-            let leaving: Vec<Key> = state.leaving.keys().copied().collect();
+            let leaving: Vec<PathKey> = state.leaving.keys().copied().collect();
             (state.promised.paths(), leaving)
         };
-        let over: Vec<Key> = promised.into_iter().filter(|key| is_over(key)).collect();
-        let gone: Vec<Key> = leaving.into_iter().filter(|key| is_gone(key)).collect();
+        let over: Vec<PathKey> = promised.into_iter().filter(|key| is_over(key)).collect();
+        let gone: Vec<PathKey> = leaving.into_iter().filter(|key| is_gone(key)).collect();
         let mut state = self.state.lock();
         for key in over {
             // On failure the promise only binds longer than needed.
@@ -144,83 +149,13 @@ impl LastCopies {
     }
 }
 
-impl Mesh {
-    pub(crate) fn must_keep(&self, key @ (cache, hash): Key) -> bool {
-        if self.is_alone() {
-            return false;
-        }
-        let is_own =
-            self.announcer.is_noted(cache, &hash) || self.announcer.is_announced_here(cache, &hash);
-        let handover = self.last_copies.handover(&key);
-        handover.must_keep(is_own, |keeper| self.does_keep(keeper, key))
-            && !self.view.is_durable(cache, hash)
-    }
-
-    /// Whether the promise of a node to keep a path still counts.
-    fn does_keep(&self, keeper: NodeId, (cache, hash): Key) -> bool {
-        let record = self.view.path(cache, &hash);
-        let holds = |nar: &NarHash| self.view.holders(nar).contains(&keeper);
-        record.is_some_and(|record| holds(&record.info.nar_hash)) && self.may_keep(keeper, cache)
-    }
-
-    /// Whether the promise of a node to keep paths of a cache would count.
-    pub(crate) fn may_keep(&self, node: NodeId, cache: CacheId) -> bool {
-        let is_in = self.view.left_at(node).is_none() && !self.view.is_out(node);
-        is_in && self.view.may_write(node, cache) && self.view.may_read(node, cache)
-    }
-
-    /// With no bucket and no other member, the node evicts like a standalone one.
-    pub(crate) fn is_alone(&self) -> bool {
-        self.bucket.is_none() && self.view.is_only_member()
-    }
-
-    /// Promises to keep paths for a peer. Returns one result per hash.
-    pub(crate) fn promise(&self, from: NodeId, id: CacheId, hashes: &[StorePathHash]) -> Vec<bool> {
-        let may = self.view.may_write(from, id)
-            && self.may_keep(self.me, id)
-            && fill_percent(&self.local) < PROMISE_PERCENT;
-        let Some(cache) = self.local.caches.find_shared(&id).filter(|_| may) else {
-            return vec![false; hashes.len()];
-        };
-        // No path may be evicted between the check and the promise.
-        let promised = self.local.store.while_nothing_is_evicted(|| {
-            let mut whole = Vec::new();
-            for hash in hashes {
-                if let Some(row) = self.local.store.path(&cache.name, hash)?
-                    && let Some(record) = self.view.path(id, hash)
-                    && record.info.nar_hash == row.info.nar_hash
-                    && self.local.store.nar(&row.info.nar_hash)?.is_some()
-                {
-                    whole.push(*hash);
-                }
-            }
-            Ok::<_, StoreError>(self.last_copies.promise(id, &whole))
-        });
-        match promised {
-            Ok(Ok(promised)) => return hashes.iter().map(|hash| promised.contains(hash)).collect(),
-            Ok(Err(error)) => tracing::warn!(%error, "promises cannot be written"),
-            Err(error) => tracing::error!(cause = chain(&error), "paths cannot be promised"),
-        }
-        vec![false; hashes.len()]
-    }
-}
-
-/// How full the store is, in percent of its cap.
-pub(crate) fn fill_percent(local: &Local) -> u64 {
-    let usage = local.store.usage();
-    let bytes = usage.pack_bytes + usage.derived_bytes;
-    usage.size_cap.map_or(0, |cap| bytes / (cap / 100).max(1))
-}
-
-/// Store usage, in percent, at which a node stops giving promises.
-const PROMISE_PERCENT: u64 = 90;
 const PROMISED_MAX: usize = 1 << 20;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn key(number: u8) -> Key {
+    fn key(number: u8) -> PathKey {
         let hash = StorePathHash::from_bytes([number; 20]);
         (CacheId::from_bytes([1; 16]), hash)
     }
@@ -229,22 +164,22 @@ mod tests {
         LastCopies::open(&dir.path().join("promised")).unwrap()
     }
 
-    fn promise(copies: &LastCopies, key: Key) -> bool {
+    fn promise(copies: &LastCopies, key: PathKey) -> bool {
         copies.promise(key.0, &[key.1]).unwrap() == [key.1]
     }
 
     /// Whether this node promised the path, and which node took it over.
-    fn handover(copies: &LastCopies, key: Key) -> (bool, Option<NodeId>) {
+    fn handover(copies: &LastCopies, key: PathKey) -> (bool, Option<NodeId>) {
         let handover = copies.handover(&key);
         (handover.is_promised(), handover.successor())
     }
 
     /// Row G7
     #[test]
-    fn g7_a_path_being_handed_over_is_not_promised() {
+    fn a_path_being_handed_over_is_not_promised() {
         let dir = tempfile::tempdir().unwrap();
         let copies = open(&dir);
-        let keeper = NodeId::from_bytes([7; 32]);
+        let holder = NodeId::from_bytes([7; 32]);
         copies.ask(&[key(1)]);
         assert!(!promise(&copies, key(1)));
         copies.answered(key(1), None);
@@ -258,10 +193,10 @@ mod tests {
             (true, None),
             "bound while it asks"
         );
-        copies.answered(key(1), Some(keeper));
-        assert_eq!(handover(&copies, key(1)), (true, Some(keeper)));
+        copies.answered(key(1), Some(holder));
+        assert_eq!(handover(&copies, key(1)), (true, Some(holder)));
         assert!(!promise(&copies, key(1)));
-        // The keeper does not keep it after all.
+        // The holder does not keep it after all.
         copies.ask(&[key(1)]);
         assert_eq!(handover(&copies, key(1)), (true, None));
         copies.answered(key(1), None);
@@ -269,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn g7_an_answer_that_comes_too_late_frees_nothing() {
+    fn an_answer_that_comes_too_late_frees_nothing() {
         let dir = tempfile::tempdir().unwrap();
         let copies = open(&dir);
         copies.ask(&[key(1)]);
@@ -280,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn g7_promises_outlive_a_restart_and_marks_do_not() {
+    fn promises_outlive_a_restart_and_marks_do_not() {
         let dir = tempfile::tempdir().unwrap();
         let copies = open(&dir);
         assert!(promise(&copies, key(1)));
@@ -294,11 +229,11 @@ mod tests {
     }
 
     #[test]
-    fn g7_a_promise_renewed_during_a_sweep_stays() {
+    fn a_promise_renewed_during_a_sweep_stays() {
         let dir = tempfile::tempdir().unwrap();
         let copies = open(&dir);
         assert!(promise(&copies, key(1)));
-        let is_over = |key: &Key| {
+        let is_over = |key: &PathKey| {
             assert!(promise(&copies, *key));
             true
         };

@@ -26,7 +26,7 @@ use thiserror::Error;
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 
-use crate::cluster::files::{Charter, ClusterFileError, ClusterFiles};
+use crate::cluster::files::{ClusterFileError, ClusterFiles, Credentials};
 use crate::sys::clock::unix_now;
 use crate::sys::log::chain;
 use crate::sys::random::random;
@@ -60,11 +60,14 @@ impl Members {
     pub(crate) fn of_member(
         identity: &Identity,
         files: ClusterFiles,
-        charter: Charter,
+        credentials: Credentials,
     ) -> Result<Members, ClusterFileError> {
         let invites = Mutex::new(files.invites()?);
-        let (membership, key) = (Membership::Member(charter.certificate), charter.cluster_key);
-        let members = Members::new(identity, files, charter.genesis, membership, key);
+        let (membership, key) = (
+            Membership::Member(credentials.certificate),
+            credentials.cluster_key,
+        );
+        let members = Members::new(identity, files, credentials.genesis, membership, key);
         Ok(Members { invites, ..members })
     }
 
@@ -108,6 +111,12 @@ impl Members {
 
     pub(crate) fn view(&self) -> Arc<GateView> {
         Arc::clone(&self.view.read())
+    }
+
+    /// The end of this node's certificate, in seconds since 1970.
+    pub(crate) fn certificate_expires(&self) -> u64 {
+        let certificate = self.certificate();
+        certificate.map_or(0, |signed| signed.value().not_after.0)
     }
 
     /// This node's certificate; `None` while it is joining.
@@ -320,9 +329,9 @@ impl Members {
 }
 
 /// Exposes the membership state to the transport's gate.
-pub(crate) struct Door(pub(crate) Arc<Members>);
+pub(crate) struct Admission(pub(crate) Arc<Members>);
 
-impl GateState for Door {
+impl GateState for Admission {
     fn now(&self) -> UnixTime {
         now()
     }
@@ -394,15 +403,15 @@ fn certify(holder: Holder, cluster: ClusterId, key: &ClusterKey) -> Signed<Certi
     Signed::new(certificate, key)
 }
 
-/// The charter of a cluster's founder: a keeper with all scopes.
-pub(crate) fn founder(identity: &Identity, genesis: Genesis, key: ClusterKey) -> Charter {
+/// The credentials of a cluster's founder: a keeper with all scopes.
+pub(crate) fn founder(identity: &Identity, genesis: Genesis, key: ClusterKey) -> Credentials {
     let holder = Holder {
         node: identity.node_id(),
         sealing_key: OpeningKey::of(identity).sealing_key(),
         role: Role::Keeper,
         scopes: attic_p2p::membership::scopes::Scopes::all(),
     };
-    Charter {
+    Credentials {
         certificate: certify(holder, genesis.cluster_id(), &key),
         genesis,
         cluster_key: Some(key),
@@ -445,16 +454,16 @@ mod tests {
     }
 
     /// The gate state of a member that holds the cluster key.
-    fn founded() -> (tempfile::TempDir, Door, ClusterKey) {
+    fn founded() -> (tempfile::TempDir, Admission, ClusterKey) {
         let dir = tempfile::tempdir().unwrap();
         let key = ClusterKey::from_seed([1; 32]);
         let genesis = key.found("office".parse().unwrap(), [2; 16]);
         let identity = Identity::from_seed([3; 32]);
-        let charter = founder(&identity, genesis, key.clone());
+        let credentials = founder(&identity, genesis, key.clone());
         let files = ClusterFiles::new(&DataDir::new(dir.path()));
-        files.found(&charter).unwrap();
-        let members = Members::of_member(&identity, files, charter).unwrap();
-        (dir, Door(Arc::new(members)), key)
+        files.found(&credentials).unwrap();
+        let members = Members::of_member(&identity, files, credentials).unwrap();
+        (dir, Admission(Arc::new(members)), key)
     }
 
     #[test]

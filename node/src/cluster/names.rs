@@ -14,14 +14,14 @@ use crate::config::value::{NAME_LEN_MAX, is_name_char};
 /// Names of nodes, including offline ones.
 #[derive(Debug, Default)]
 pub(crate) struct Names {
-    cards: Mutex<BTreeMap<NodeId, Card>>,
+    labels: Mutex<BTreeMap<NodeId, NodeLabel>>,
     /// The current contents of the file.
     written: Mutex<String>,
 }
 
 /// A node's self-reported name and version.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Card {
+pub(crate) struct NodeLabel {
     /// At most [`NAME_LEN_MAX`] of `[0-9A-Za-z ._-]`.
     pub(crate) name: Option<String>,
     /// At most [`NAME_LEN_MAX`] of `[0-9A-Za-z._+-]`.
@@ -31,53 +31,54 @@ pub(crate) struct Card {
 impl Names {
     /// Parses the saved names, skipping invalid lines.
     pub(crate) fn read(text: &str) -> Names {
-        let cards = text.lines().filter_map(|line| {
+        let labels = text.lines().filter_map(|line| {
             let (node, name) = line.split_once(' ')?;
             let (name, version) = (name_of(name), None);
-            Some((node.parse().ok()?, Card { name, version }))
+            Some((node.parse().ok()?, NodeLabel { name, version }))
         });
         Names {
-            cards: Mutex::new(cards.take(NAMES_MAX).collect()),
+            labels: Mutex::new(labels.take(NAMES_MAX).collect()),
             written: Mutex::new(text.to_owned()),
         }
     }
 
     /// Returns the new file contents if they changed, and marks them as written.
     pub(crate) fn take_unwritten(&self) -> Option<String> {
-        let line = |(node, card): (_, &Card)| Some(format!("{node} {}\n", card.name.as_ref()?));
-        let text: String = self.cards.lock().iter().filter_map(line).collect();
+        let line =
+            |(node, label): (_, &NodeLabel)| Some(format!("{node} {}\n", label.name.as_ref()?));
+        let text: String = self.labels.lock().iter().filter_map(line).collect();
         let written = std::mem::replace(&mut *self.written.lock(), text.clone());
         (written != text).then_some(text)
     }
 
     /// Records the names of connected peers.
     pub(crate) fn note(&self, peers: &[PeerInfo]) {
-        let mut cards = self.cards.lock();
+        let mut labels = self.labels.lock();
         for peer in peers.iter().filter(|peer| !peer.agent.is_empty()) {
-            if cards.len() < NAMES_MAX || cards.contains_key(&peer.node) {
-                cards.insert(peer.node, Card::of(&peer.agent));
+            if labels.len() < NAMES_MAX || labels.contains_key(&peer.node) {
+                labels.insert(peer.node, NodeLabel::of(&peer.agent));
             }
         }
     }
 
-    /// A node's current or last known card.
-    pub(crate) fn of(&self, node: &NodeId, peer: Option<&PeerInfo>) -> Card {
+    /// A node's current or last known label.
+    pub(crate) fn of(&self, node: &NodeId, peer: Option<&PeerInfo>) -> NodeLabel {
         match peer.filter(|peer| !peer.agent.is_empty()) {
-            Some(peer) => Card::of(&peer.agent),
-            None => self.cards.lock().get(node).cloned().unwrap_or_default(),
+            Some(peer) => NodeLabel::of(&peer.agent),
+            None => self.labels.lock().get(node).cloned().unwrap_or_default(),
         }
     }
 }
 
-impl Card {
+impl NodeLabel {
     /// **Shape** of an agent: `attic-node/` version, a space, name.
-    fn of(agent: &str) -> Card {
+    fn of(agent: &str) -> NodeLabel {
         let (program, name) = agent.split_once(' ').unwrap_or((agent, ""));
         let version = program.strip_prefix(PROGRAM).map(|version| {
             let fits = |c: &char| c.is_ascii_alphanumeric() || "._+-".contains(*c);
             version.chars().filter(fits).take(NAME_LEN_MAX).collect()
         });
-        Card {
+        NodeLabel {
             name: name_of(name),
             version: version.filter(|version: &String| !version.is_empty()),
         }
@@ -130,18 +131,18 @@ mod tests {
             ),
             (&long, Some(&*"x".repeat(64)), Some("1")),
         ] {
-            let card = Card::of(agent);
-            assert_eq!(card.name.as_deref(), name, "{agent:?}");
-            assert_eq!(card.version.as_deref(), version, "{agent:?}");
+            let label = NodeLabel::of(agent);
+            assert_eq!(label.name.as_deref(), name, "{agent:?}");
+            assert_eq!(label.version.as_deref(), version, "{agent:?}");
         }
     }
 
     #[test]
     fn the_agent_string_round_trips() {
-        let card = Card::of(&agent(Some("build-1")));
-        assert_eq!(card.name.as_deref(), Some("build-1"));
-        assert_eq!(card.version.as_deref(), Some(env!("CARGO_PKG_VERSION")));
-        assert!(Card::of(&agent(None)).name.is_some());
+        let label = NodeLabel::of(&agent(Some("build-1")));
+        assert_eq!(label.name.as_deref(), Some("build-1"));
+        assert_eq!(label.version.as_deref(), Some(env!("CARGO_PKG_VERSION")));
+        assert!(NodeLabel::of(&agent(None)).name.is_some());
     }
 
     #[test]

@@ -19,14 +19,14 @@ use std::path::{Path, PathBuf};
 use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
 
-use crate::bucket::backlog::Key;
+use crate::cluster::view::PathKey;
 
 /// Pending announcements. Every call blocks on the disk.
 pub(crate) struct Outbox {
     path: PathBuf,
     file: File,
     /// Each path with the end of the log when it was added.
-    paths: BTreeMap<Key, u64>,
+    paths: BTreeMap<PathKey, u64>,
     caches: BTreeSet<CacheId>,
     /// Lines in the file.
     lines: usize,
@@ -126,7 +126,7 @@ impl Outbox {
         self.paths.len()
     }
 
-    pub(crate) fn paths(&self) -> Vec<Key> {
+    pub(crate) fn paths(&self) -> Vec<PathKey> {
         self.paths.keys().copied().collect()
     }
 

@@ -10,7 +10,6 @@
 //! failed handshake. It causes no ban, since addresses go stale.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::Multiaddr;
@@ -18,29 +17,33 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::network::PeerInfo;
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::Mesh;
 use crate::cluster::addresses::{Reach, addresses_of, is_circuit};
+use crate::cluster::events::ClusterEvent;
+use crate::cluster::peers::Peers;
 use crate::cluster::query::{PEER_ADDRESSES_MAX, PEERS_MAX, PeerAddresses, Query, Reply};
 use crate::sys::random::random;
+use crate::sys::task::blocking;
 
-/// Requests addresses from peers until the mesh stops.
-pub(crate) async fn exchange_peers(mesh: Arc<Mesh>) {
+/// Requests addresses from peers until the node leaves or stops.
+pub(crate) async fn exchange_peers(peers: Peers) {
+    let mut changes = peers.events.subscribe(ClusterEvent::PeersChanged);
     let (mut asked, mut received) = (BTreeMap::new(), Received::default());
     loop {
-        let changed = timeout(ASK_EVERY, mesh.peers_changed.notified()).await;
+        let changed = timeout(ASK_EVERY, changes.next()).await;
         if changed.is_ok() {
             sleep(SETTLE).await;
         }
-        for peer in to_ask(&mut asked, &mesh.network.peers(), lot()) {
-            let missing = mesh.blocking(missing).await;
+        for peer in to_ask(&mut asked, &peers.network.peers(), random_index()) {
+            let all = peers.clone();
+            let missing = blocking(move || missing(&all)).await;
             if missing.is_empty() {
                 break;
             }
             // A node of an earlier version does not answer.
-            if let Some(Reply::Peers(peers)) = Query::Peers.send(&mesh.network, peer.node).await {
-                let addresses = received.take(&peer, &peers, &missing);
+            if let Some(Reply::Peers(listed)) = Query::Peers.send(&peers.network, peer.node).await {
+                let addresses = received.take(&peer, &listed, &missing);
                 if !addresses.is_empty() {
-                    mesh.network.suggest(addresses).await;
+                    peers.network.suggest(addresses).await;
                 }
             }
         }
@@ -48,31 +51,35 @@ pub(crate) async fn exchange_peers(mesh: Arc<Mesh>) {
 }
 
 /// The members that this node is not connected to and should be.
-fn missing(mesh: &Mesh) -> BTreeSet<NodeId> {
-    let status = mesh.network.status();
-    let members = mesh.view.members().into_iter().map(|member| member.node);
+fn missing(peers: &Peers) -> BTreeSet<NodeId> {
+    let status = peers.network.status();
+    let members = peers.view.members().into_iter().map(|member| member.node);
     members
-        .filter(|node| *node != mesh.me && !mesh.view.is_quarantined(*node))
+        .filter(|node| *node != peers.me && !peers.view.is_quarantined(*node))
         .filter(|node| status.peers.iter().all(|peer| peer.node != *node))
         .filter(|node| status.bans.iter().all(|ban| ban.node != *node))
         .collect()
 }
 
-/// The peers to ask: all that connected since the last call, or else one chosen by `lot`.
-fn to_ask(asked: &mut BTreeMap<NodeId, Instant>, peers: &[PeerInfo], lot: usize) -> Vec<PeerInfo> {
+/// The peers to ask: all that connected since the last call, or else one chosen by `index`.
+fn to_ask(
+    asked: &mut BTreeMap<NodeId, Instant>,
+    peers: &[PeerInfo],
+    index: usize,
+) -> Vec<PeerInfo> {
     let is_new = |peer: &&PeerInfo| asked.get(&peer.node) != Some(&peer.since);
     let mut to_ask: Vec<_> = peers.iter().filter(is_new).cloned().collect();
     if to_ask.is_empty() && !peers.is_empty() {
-        to_ask.push(peers[lot % peers.len()].clone());
+        to_ask.push(peers[index % peers.len()].clone());
     }
     *asked = peers.iter().map(|peer| (peer.node, peer.since)).collect();
     to_ask
 }
 
 /// The reply for `asker`: other peers and their known listen addresses. If there are more than
-/// [`PEERS_MAX`], `lot` selects a subset.
-pub(crate) fn peers_for(asker: NodeId, peers: &[PeerInfo], lot: usize) -> Vec<PeerAddresses> {
-    let first = lot % peers.len().max(1);
+/// [`PEERS_MAX`], `index` selects a subset.
+pub(crate) fn peers_for(asker: NodeId, peers: &[PeerInfo], index: usize) -> Vec<PeerAddresses> {
+    let first = index % peers.len().max(1);
     let turned = peers[first..].iter().chain(&peers[..first]);
     let others = turned.filter(|peer| peer.node != asker);
     let listening = others.filter_map(|peer| {
@@ -91,7 +98,7 @@ fn best(addresses: Vec<Multiaddr>) -> Vec<Multiaddr> {
 }
 
 /// A random number.
-pub(crate) fn lot() -> usize {
+pub(crate) fn random_index() -> usize {
     usize::from(u16::from_le_bytes(random()))
 }
 
@@ -207,8 +214,8 @@ mod tests {
         let dialed = |seed| peer(seed, Direction::Outbound, &["/ip4/10.0.0.1/tcp/7746"]);
         let peers: Vec<_> = (0..200).map(dialed).collect();
         let mut received = BTreeSet::new();
-        for lot in [0, 50, 100, 150] {
-            let some = peers_for(node(250), &peers, lot);
+        for index in [0, 50, 100, 150] {
+            let some = peers_for(node(250), &peers, index);
             assert_eq!(some.len(), PEERS_MAX);
             received.extend(some.into_iter().map(|peer| peer.node));
         }
@@ -233,8 +240,8 @@ mod tests {
         let one = peer(1, Direction::Inbound, &[]);
         let two = peer(2, Direction::Inbound, &[]);
         let mut asked = BTreeMap::new();
-        let mut ask = |peers: &[PeerInfo], lot| -> Vec<NodeId> {
-            let to_ask = to_ask(&mut asked, peers, lot);
+        let mut ask = |peers: &[PeerInfo], index| -> Vec<NodeId> {
+            let to_ask = to_ask(&mut asked, peers, index);
             to_ask.into_iter().map(|peer| peer.node).collect()
         };
         let both = [one.clone(), two.clone()];

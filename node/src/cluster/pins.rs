@@ -1,11 +1,11 @@
 //! Pins of the cluster's caches.
 //!
 //! The logs are authoritative. Each node copies a cache's pins into its store, which honours them
-//! during eviction and removal even while the mesh is down. A pin is set once it is on disk in this
+//! during eviction and removal even while the cluster is down. A pin is set once it is on disk in this
 //! node's log.
 //!
 //! Another node may expire a pinned path before it receives the pin. A node with both the pin and
-//! the path then announces the path again ([`retention`](crate::keeper::retention)). So for a path that is
+//! the path then announces the path again ([`retention`](crate::jobs::retention)). So for a path that is
 //! not local, the pin must reach its connected holders, or the keepers if only the bucket has it.
 
 use std::cmp::Reverse;
@@ -17,13 +17,11 @@ use attic_p2p::ids::{CacheId, Dot, NodeId};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{Pin, Record};
 use attic_store::{CacheName, StoreError, StorePath, StorePathHash, record};
-use futures::future::join_all;
 use thiserror::Error;
-use tokio::time::timeout;
 
 use crate::caches::Cache;
-use crate::cluster::Mesh;
 use crate::cluster::announce::{Announcer, ShareError};
+use crate::cluster::peers::Peers;
 
 impl Announcer {
     /// Sets a pin cluster-wide and withdraws its surplus generations. Returns false if the pin is
@@ -47,7 +45,7 @@ impl Announcer {
         let gone: Vec<Dot> = surplus.chain(same).map(|(dot, _)| *dot).collect();
         self.append_for(local, id, vec![Record::Pin(pin.clone())]);
         let is_it = |(dot, other): &(Dot, Pin)| dot.node == self.me && *other == pin;
-        if !soon(|| self.view.pins(id).iter().any(is_it)) {
+        if !wait_until(|| self.view.pins(id).iter().any(is_it)) {
             return Ok(false);
         }
         self.withdraw(&gone);
@@ -63,7 +61,7 @@ impl Announcer {
         pins.retain(|(_, pin)| pin.name == name);
         let dots: Vec<Dot> = pins.iter().map(|(dot, _)| *dot).collect();
         self.withdraw(&dots);
-        if !soon(|| !self.view.pins(id).iter().any(|(dot, _)| dots.contains(dot))) {
+        if !wait_until(|| !self.view.pins(id).iter().any(|(dot, _)| dots.contains(dot))) {
             return Ok(None);
         }
         self.follow_pins(id)?;
@@ -132,61 +130,52 @@ impl Announcer {
             let is_shown = |pin| shown.iter().any(|(_, other)| *other == to_log(id, pin));
             unannounced.iter().all(is_shown)
         };
-        soon(is_shown).then_some(()).ok_or(ShareError::Pins)
+        wait_until(is_shown).then_some(()).ok_or(ShareError::Pins)
     }
 }
 
-impl Mesh {
-    /// The peers that must receive a pin of `root` before it is effective: holders of the closure's
-    /// non-local paths, and keepers for paths that only the bucket has.
-    pub(crate) fn members_needing_pin(
-        &self,
-        (id, local): (CacheId, &Cache),
-        root: &StorePathHash,
-    ) -> Result<BTreeSet<NodeId>, Unkept> {
-        let (connected, keepers) = (self.finder.connected(), self.connected_keepers());
-        let (mut todo, mut seen) = (vec![*root], BTreeSet::from([*root]));
-        let mut recipients = BTreeSet::new();
-        while let Some(hash) = todo.pop() {
-            let info = match self.local.store.path(&local.name, &hash)? {
-                Some(row) => row.info,
-                None => {
-                    // A cache need not have all that its paths refer to.
-                    let Some(record) = self.view.path(id, &hash) else {
-                        continue;
-                    };
-                    let holders = self.view.holders(&record.info.nar_hash).into_iter();
-                    let mut holders = holders.filter(|node| connected.contains(node)).peekable();
-                    if holders.peek().is_none() {
-                        if !self.view.is_durable(id, hash) {
-                            return Err(Unkept::OutOfReach(record.info.path));
-                        }
-                        if keepers.is_empty() && !self.is_writing_behind() {
-                            return Err(Unkept::NoKeeper(record.info.path));
-                        }
-                        recipients.extend(&keepers);
+/// The peers that must receive a pin of `root` before it is effective: holders of the closure's
+/// non-local paths, and keepers for paths that only the bucket has.
+pub(crate) fn members_needing_pin(
+    peers: &Peers,
+    (id, local): (CacheId, &Cache),
+    root: &StorePathHash,
+) -> Result<BTreeSet<NodeId>, PinError> {
+    let (connected, keepers) = (peers.connected(), peers.connected_keepers());
+    let (mut todo, mut seen) = (vec![*root], BTreeSet::from([*root]));
+    let mut recipients = BTreeSet::new();
+    while let Some(hash) = todo.pop() {
+        let info = match peers.local.store.path(&local.name, &hash)? {
+            Some(row) => row.info,
+            None => {
+                // A cache need not have all that its paths refer to.
+                let Some(record) = peers.view.path(id, &hash) else {
+                    continue;
+                };
+                let holders = peers.view.holders(&record.info.nar_hash).into_iter();
+                let mut holders = holders.filter(|node| connected.contains(node)).peekable();
+                if holders.peek().is_none() {
+                    if !peers.view.is_durable(id, hash) {
+                        return Err(PinError::OutOfReach(record.info.path));
                     }
-                    recipients.extend(holders);
-                    record.info
+                    if keepers.is_empty() && !peers.am_keeper() {
+                        return Err(PinError::NoKeeper(record.info.path));
+                    }
+                    recipients.extend(&keepers);
                 }
-            };
-            let references = info.references.iter().map(|path| *path.hash());
-            todo.extend(references.filter(|hash| seen.insert(*hash)));
-        }
-        Ok(recipients)
+                recipients.extend(holders);
+                record.info
+            }
+        };
+        let references = info.references.iter().map(|path| *path.hash());
+        todo.extend(references.filter(|hash| seen.insert(*hash)));
     }
-
-    /// Waits until `nodes` have this node's current log. Returns false on failure or timeout.
-    pub(crate) async fn log_reaches_all(&self, nodes: BTreeSet<NodeId>) -> bool {
-        let seq = self.view.log_end();
-        let all = join_all(nodes.into_iter().map(|node| self.log_reaches(node, seq)));
-        matches!(timeout(PATIENCE, all).await, Ok(reached) if !reached.contains(&false))
-    }
+    Ok(recipients)
 }
 
 /// The reason a pin is refused.
 #[derive(Debug, Error)]
-pub(crate) enum Unkept {
+pub(crate) enum PinError {
     /// The path's holders may already have deleted it.
     #[error("{0} is not here, and no node is connected that has it")]
     OutOfReach(StorePath),
@@ -218,10 +207,10 @@ fn to_store(cache: &CacheName, pin: Pin) -> record::Pin {
 }
 
 /// Polls a condition on the log. Returns false on timeout.
-fn soon(is_so: impl Fn() -> bool) -> bool {
+fn wait_until(condition: impl Fn() -> bool) -> bool {
     let started = Instant::now();
-    while !is_so() {
-        if started.elapsed() > PATIENCE {
+    while !condition() {
+        if started.elapsed() > LOG_WAIT_MAX {
             return false;
         }
         sleep(PAUSE);
@@ -229,7 +218,7 @@ fn soon(is_so: impl Fn() -> bool) -> bool {
     true
 }
 
-const PATIENCE: Duration = Duration::from_secs(5);
+const LOG_WAIT_MAX: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(10);
 /// Pins named in one record.
 const PINS_AT_ONCE: usize = 64;

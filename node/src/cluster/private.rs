@@ -172,7 +172,7 @@ pub(crate) enum PrivateKeyError {
     UsedUp(CacheId),
     #[error(transparent)]
     File(#[from] ClusterFileError),
-    /// The mesh must be restarted.
+    /// The cluster must be restarted.
     #[error("open sealed records")]
     Log(#[from] LogError),
 }

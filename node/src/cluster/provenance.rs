@@ -5,7 +5,7 @@
 //! from local chunks would leak it to that cache's readers. Two rules prevent this:
 //!
 //! - A NAR request names a cache. It is served only if a local path of that cache has the NAR, or
-//!   the NAR is in flight for that cache.
+//!   the NAR is being downloaded for that cache.
 //! - A path is stored only if its bytes were supplied for its cache, by a push or by peers asked
 //!   for that cache. Local chunks and the bucket qualify only if the announcer could read all their
 //!   contents, or if a keeper, which follows the same rule, announced the path as durable.
@@ -19,6 +19,8 @@
 //! collection only if the node has another private cache. Older versions name no cache in requests
 //! and serve from any cache that the requester may read, so they remain open to this attack.
 
+use crate::sys::recent::recent;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -26,57 +28,76 @@ use attic_p2p::ids::{CacheId, ManifestId, NodeId};
 use attic_p2p::wire::Object;
 use parking_lot::Mutex;
 
-use crate::bucket::recent;
 use crate::caches::Cache;
 use crate::cluster::view::DirectoryView;
+use crate::exchange::announced::AnnouncedNar;
 use crate::local::Local;
 use crate::sys::recent::Recent;
-use crate::transfer::flight::Wanted;
-use crate::transfer::offer::{Access, Permission};
+
+/// Access control for peers.
+pub(crate) trait Permission: Send + Sync + 'static {
+    /// Called on a blocking thread, for every request.
+    fn access(&self, peer: NodeId, object: &Object) -> Access;
+}
+
+/// A peer's access to an object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Access {
+    /// No access, not even to whether the object exists.
+    Nothing,
+    /// Only chunks being downloaded for the requested cache. Any stored copy supplied from other caches.
+    Downloading,
+    /// All local chunks.
+    Everything,
+}
 
 /// Decides which NARs may be read through which cache.
 pub(crate) struct Provenance {
     local: Arc<Local>,
     view: DirectoryView,
     /// NARs recently supplied for a cache. Their paths may not be stored yet.
-    came: Mutex<Recent<Object, ()>>,
+    supplied: Mutex<Recent<Object, ()>>,
 }
 
 impl Provenance {
     pub(crate) fn new(local: Arc<Local>, view: DirectoryView) -> Provenance {
-        let came = Mutex::new(recent(CAME_FOR, CAME_MAX));
-        Provenance { local, view, came }
+        let supplied = Mutex::new(recent(SUPPLIED_FOR, SUPPLIED_MAX));
+        Provenance {
+            local,
+            view,
+            supplied,
+        }
     }
 
     /// Records that a NAR was fetched for a cache, or written to the bucket for it by a keeper.
     pub(crate) fn note(&self, object: Object) {
-        self.came.lock().keep(object, (), 1, Instant::now());
+        self.supplied.lock().keep(object, (), 1, Instant::now());
     }
 
     /// Whether `note` was recently called for the object.
-    pub(crate) fn has_come(&self, object: &Object) -> bool {
-        self.came.lock().find(object, Instant::now()).is_some()
+    pub(crate) fn was_supplied(&self, object: &Object) -> bool {
+        self.supplied.lock().find(object, Instant::now()).is_some()
     }
 
-    /// Whether local and bucket chunks may be used to assemble the wanted NAR. Blocks.
-    pub(crate) fn may_reuse(&self, wanted: &Wanted) -> bool {
-        let (cache, object) = (wanted.cache, wanted.object());
+    /// Whether local and bucket chunks may be used to assemble the announced NAR. Blocks.
+    pub(crate) fn may_reuse(&self, announced: &AnnouncedNar) -> bool {
+        let (cache, object) = (announced.cache, announced.object());
 
-        self.has_come(&object)
-            || self.is_entrusted(cache, &object)
-            || self.is_of(cache, &object) && is_made_so(&self.local, &object)
+        self.was_supplied(&object)
+            || self.is_announcer_trusted(cache, &object)
+            || self.belongs_to(cache, &object) && has_manifest(&self.local, &object)
     }
 
-    /// Whether a locally stored NAR may be used for the wanted cache. Blocks.
-    pub(crate) fn may_take(&self, wanted: &Wanted) -> bool {
-        let (cache, object) = (wanted.cache, wanted.object());
+    /// Whether a locally stored NAR may be used for the announced cache. Blocks.
+    pub(crate) fn may_take(&self, announced: &AnnouncedNar) -> bool {
+        let (cache, object) = (announced.cache, announced.object());
 
-        self.is_entrusted(cache, &object) || self.is_of(cache, &object)
+        self.is_announcer_trusted(cache, &object) || self.belongs_to(cache, &object)
     }
 
     /// Whether an announcer of the object may read all data available to this node, or no data is
     /// private, or a keeper has checked the object.
-    fn is_entrusted(&self, cache: CacheId, object: &Object) -> bool {
+    fn is_announcer_trusted(&self, cache: CacheId, object: &Object) -> bool {
         let snapshot = self.local.caches.snapshot();
         let private = snapshot.values().filter(|local| !local.settings.public);
         let private: Vec<&Arc<Cache>> = private.collect();
@@ -95,7 +116,7 @@ impl Provenance {
 
     /// Whether a local NAR belongs to a cache: a local path of the cache has it, or its announcer
     /// can read it here through another cache. Blocks.
-    fn is_of(&self, cache: CacheId, object: &Object) -> bool {
+    fn belongs_to(&self, cache: CacheId, object: &Object) -> bool {
         let object = &Object {
             cache: Some(cache),
             ..*object
@@ -104,7 +125,7 @@ impl Provenance {
         let shows =
             |local: &Cache| matches!(self.local.store.shows_nar(&local.name, nar), Ok(true));
         let local = self.local.caches.find_shared(&cache);
-        if self.has_come(object) || local.is_some_and(|local| shows(&local)) {
+        if self.was_supplied(object) || local.is_some_and(|local| shows(&local)) {
             return true;
         }
         let snapshot = self.local.caches.snapshot();
@@ -131,21 +152,21 @@ impl Permission for Provenance {
         // Older versions name no cache in their requests.
         let asked = shared.filter(|id| object.cache.is_none_or(|cache| cache == *id));
         let readable: Vec<CacheId> = asked.filter(|id| self.view.may_read(peer, *id)).collect();
-        match readable.iter().any(|id| self.is_of(*id, object)) {
+        match readable.iter().any(|id| self.belongs_to(*id, object)) {
             true => Access::Everything,
             false if readable.is_empty() => Access::Nothing,
-            false => Access::Coming,
+            false => Access::Downloading,
         }
     }
 }
 
 /// Whether the local NAR has exactly the object's manifest. Another manifest could list arbitrary
 /// chunks, which would be served before the NAR hash is checked.
-fn is_made_so(local: &Local, object: &Object) -> bool {
+fn has_manifest(local: &Local, object: &Object) -> bool {
     let manifest = local.store.manifest(&object.nar).ok().flatten();
     manifest.is_some_and(|manifest| ManifestId::of(&manifest.encode()) == object.manifest)
 }
 
-/// Lifetime and maximum number of `came` entries. A NAR whose entry is dropped is fetched again.
-const CAME_FOR: Duration = Duration::from_secs(10 * 60);
-const CAME_MAX: usize = 1 << 14;
+/// Lifetime and maximum number of `supplied` entries. A NAR whose entry is dropped is fetched again.
+const SUPPLIED_FOR: Duration = Duration::from_secs(10 * 60);
+const SUPPLIED_MAX: usize = 1 << 14;

@@ -8,15 +8,15 @@ use attic_store::StorePathHash;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::bucket::backlog::Key;
 use crate::cluster::query::HASHES_MAX;
+use crate::cluster::view::PathKey;
 
 #[derive(Default)]
 pub(crate) struct Replicas {
     /// Each path with the earliest time of its next check.
-    queue: Mutex<VecDeque<(Key, Instant)>>,
+    queue: Mutex<VecDeque<(PathKey, Instant)>>,
     /// The batch that is being checked.
-    taken: Mutex<Vec<Key>>,
+    taken: Mutex<Vec<PathKey>>,
     pub(crate) news: Notify,
 }
 
@@ -36,14 +36,14 @@ impl Replicas {
     }
 
     /// All paths that may lack copies.
-    pub(crate) fn pending(&self) -> BTreeSet<Key> {
+    pub(crate) fn pending(&self) -> BTreeSet<PathKey> {
         let (queue, taken) = (self.queue.lock(), self.taken.lock());
         let queued = queue.iter().map(|(key, _)| key);
         queued.chain(&*taken).copied().collect()
     }
 
     /// Takes a batch of due paths.
-    pub(crate) fn take_due(&self) -> Vec<Key> {
+    pub(crate) fn take_due(&self) -> Vec<PathKey> {
         let (now, mut batch) = (Instant::now(), Vec::new());
         let mut queue = self.queue.lock();
         queue.retain(|(key, due)| {
@@ -56,7 +56,7 @@ impl Replicas {
     }
 
     /// Puts paths back that still lack copies.
-    pub(crate) fn put_back(&self, keys: Vec<Key>) {
+    pub(crate) fn put_back(&self, keys: Vec<PathKey>) {
         let due = Instant::now() + RETRY;
         let mut queue = self.queue.lock();
         queue.extend(keys.into_iter().map(|key| (key, due)));

@@ -19,17 +19,17 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep_until;
 
-use crate::cluster::Mesh;
+use crate::cluster::peers::Peers;
 use crate::cluster::query::{Query, Reply};
 use crate::cluster::view::DirectoryView;
+use crate::exchange::{BanCause, Exchange};
 use crate::sys::clock::unix_now_millis;
 use crate::sys::log::chain;
 use crate::sys::task::{blocking, joined};
-use crate::transfer::exchange::{BanCause, Exchange};
 
 /// An event for the reactor.
 #[derive(Debug)]
-pub(crate) enum News {
+pub(crate) enum RuntimeEvent {
     /// The directory changed.
     Changed(Vec<Change>),
     PeerUp(NodeId),
@@ -48,7 +48,7 @@ pub(crate) enum News {
 
 /// Log segments that are in the bucket but missing locally.
 #[derive(Debug)]
-pub(crate) struct Found {
+pub(crate) struct FoundSegments {
     pub(crate) segments: Vec<Bytes>,
     /// Signalled once the segments that fit are folded.
     pub(crate) folded: oneshot::Sender<()>,
@@ -62,10 +62,10 @@ pub(crate) struct Runtime {
     topic: Topic,
     pending: Pending,
     /// Reply channels of requests that the replica has not answered yet.
-    asked: BTreeMap<u64, oneshot::Sender<Bytes>>,
+    responders: BTreeMap<u64, oneshot::Sender<Bytes>>,
     next_id: u64,
     /// The replica's requests. Each ends with its response.
-    asking: JoinSet<Event>,
+    requests: JoinSet<Event>,
     wake: Option<Instant>,
     was_starting: bool,
     repairs: Repairs,
@@ -77,13 +77,13 @@ pub(crate) struct Runtime {
 ///
 /// The runtime never waits for the reactor, which may itself be waiting to submit records.
 #[derive(Default)]
-struct Pending(VecDeque<News>);
+struct Pending(VecDeque<RuntimeEvent>);
 
 impl Pending {
-    fn push(&mut self, news: News) {
+    fn push(&mut self, news: RuntimeEvent) {
         let is_full = self.0.len() >= PENDING_MAX;
         match (self.0.back_mut(), news) {
-            (Some(News::Changed(last)), News::Changed(next)) => {
+            (Some(RuntimeEvent::Changed(last)), RuntimeEvent::Changed(next)) => {
                 if last.len() + next.len() > CHANGES_MAX {
                     *last = vec![Change::Everything];
                 } else if *last != [Change::Everything] {
@@ -91,7 +91,7 @@ impl Pending {
                 }
             }
             // The peer sees its request fail.
-            (_, News::Asked { .. }) if is_full => {
+            (_, RuntimeEvent::Asked { .. }) if is_full => {
                 tracing::debug!("dropped a request: the queue is full");
             }
             (_, news) => self.0.push_back(news),
@@ -112,16 +112,21 @@ pub(crate) struct Counters {
 }
 
 impl Runtime {
-    pub(super) fn new(mesh: &Mesh, topic: Topic, counters: watch::Sender<Counters>) -> Runtime {
+    pub(super) fn new(
+        peers: &Peers,
+        exchange: Exchange,
+        topic: Topic,
+        counters: watch::Sender<Counters>,
+    ) -> Runtime {
         Runtime {
-            view: mesh.view.clone(),
-            network: mesh.network.clone(),
-            exchange: mesh.exchange.clone(),
+            view: peers.view.clone(),
+            network: peers.network.clone(),
+            exchange,
             topic,
             pending: Pending::default(),
-            asked: BTreeMap::new(),
+            responders: BTreeMap::new(),
             next_id: 0,
-            asking: JoinSet::new(),
+            requests: JoinSet::new(),
             wake: None,
             was_starting: true,
             repairs: Repairs::default(),
@@ -135,8 +140,8 @@ impl Runtime {
         mut self,
         mut events: mpsc::Receiver<NetworkEvent>,
         mut records: mpsc::Receiver<Vec<Record>>,
-        mut found: mpsc::Receiver<Found>,
-        news: mpsc::Sender<News>,
+        mut found: mpsc::Receiver<FoundSegments>,
+        news: mpsc::Sender<RuntimeEvent>,
     ) {
         self.handle(Event::Tick, None).await;
         loop {
@@ -150,15 +155,15 @@ impl Runtime {
                     Some(records) => self.handle(Event::Local(records), None).await,
                     None => return,
                 },
-                Some(Found { segments, folded }) = found.recv() => {
+                Some(FoundSegments { segments, folded }) = found.recv() => {
                     self.handle(Event::FromBucket(segments), None).await;
                     // The caller may be gone.
                     let _ = folded.send(());
                 }
-                Some(response) = self.asking.join_next() => self.handle(joined(response), None).await,
+                Some(response) = self.requests.join_next() => self.handle(joined(response), None).await,
                 room = news.reserve(), if !self.pending.0.is_empty() => match room {
                     Ok(room) => room.send(self.pending.0.pop_front().expect("it is not empty")),
-                    // The reactor is gone, so the mesh is stopping.
+                    // The reactor is gone, so the cluster is stopping.
                     Err(_) => return,
                 },
                 () = sleep_until(wake.into()) => {
@@ -173,14 +178,14 @@ impl Runtime {
         match event {
             NetworkEvent::PeerUp { node, .. } => {
                 self.handle(Event::PeerUp(node), None).await;
-                self.pending.push(News::PeerUp(node));
+                self.pending.push(RuntimeEvent::PeerUp(node));
             }
             NetworkEvent::PeerDown { node } => {
                 self.handle(Event::PeerDown(node), None).await;
-                self.pending.push(News::PeerDown(node));
+                self.pending.push(RuntimeEvent::PeerDown(node));
             }
             NetworkEvent::Reached { node, address } => {
-                self.pending.push(News::Reached(node, address))
+                self.pending.push(RuntimeEvent::Reached(node, address))
             }
             NetworkEvent::Gossip {
                 from, bytes, token, ..
@@ -202,13 +207,15 @@ impl Runtime {
     async fn request(&mut self, from: NodeId, bytes: Bytes, reply: oneshot::Sender<Bytes>) {
         match Query::decode(&bytes) {
             Some(Query::Sync(bytes)) => {
-                self.asked.retain(|_, waiting| !waiting.is_closed());
+                self.responders.retain(|_, waiting| !waiting.is_closed());
                 self.next_id += 1;
                 let id = self.next_id;
-                self.asked.insert(id, reply);
+                self.responders.insert(id, reply);
                 self.handle(Event::Request { from, id, bytes }, None).await;
             }
-            Some(query) => self.pending.push(News::Asked { from, query, reply }),
+            Some(query) => self
+                .pending
+                .push(RuntimeEvent::Asked { from, query, reply }),
             // Dropping `reply` fails the request.
             None => tracing::debug!(%from, "unknown request"),
         }
@@ -232,7 +239,7 @@ impl Runtime {
         }
         if self.was_starting && !is_starting {
             self.was_starting = false;
-            self.pending.push(News::Writable);
+            self.pending.push(RuntimeEvent::Writable);
         }
     }
 
@@ -269,15 +276,15 @@ impl Runtime {
                     self.network.report(token, verdict).await;
                 }
             }
-            Action::Request { to, id, bytes } => self.ask(to, id, bytes),
+            Action::Request { to, id, bytes } => self.send(to, id, bytes),
             Action::Respond { id, bytes } => {
-                if let Some(reply) = self.asked.remove(&id) {
+                if let Some(reply) = self.responders.remove(&id) {
                     self.count(|counters| counters.sync_sent_bytes += bytes.len() as u64);
                     // The requester may be gone.
                     let _ = reply.send(Reply::Sync(bytes).encode());
                 }
             }
-            Action::Changed(changes) => self.pending.push(News::Changed(changes)),
+            Action::Changed(changes) => self.pending.push(RuntimeEvent::Changed(changes)),
             Action::Misbehaved { node, why } => {
                 self.count(|counters| counters.misbehaved += 1);
                 self.exchange.ban(node, BanCause::Records, &why);
@@ -299,10 +306,10 @@ impl Runtime {
     }
 
     /// Sends a request of the replica; the answer comes back as an event.
-    fn ask(&mut self, to: NodeId, id: u64, bytes: Bytes) {
+    fn send(&mut self, to: NodeId, id: u64, bytes: Bytes) {
         self.count(|counters| counters.sync_sent_bytes += bytes.len() as u64);
         let (network, counters) = (self.network.clone(), self.counters.clone());
-        self.asking.spawn(async move {
+        self.requests.spawn(async move {
             let bytes = match Query::Sync(bytes).send(&network, to).await {
                 Some(Reply::Sync(bytes)) => Some(bytes),
                 _ => None,
@@ -368,14 +375,19 @@ mod tests {
         };
         let node = NodeId::from_bytes([7; 32]);
         let mut pending = Pending::default();
-        pending.push(News::Changed(vec![change(1)]));
-        pending.push(News::Changed(vec![change(2)]));
-        pending.push(News::PeerUp(node));
+        pending.push(RuntimeEvent::Changed(vec![change(1)]));
+        pending.push(RuntimeEvent::Changed(vec![change(2)]));
+        pending.push(RuntimeEvent::PeerUp(node));
         for _ in 0..2 * CHANGES_MAX {
-            pending.push(News::Changed(vec![change(3)]));
+            pending.push(RuntimeEvent::Changed(vec![change(3)]));
         }
         let queued = Vec::from(pending.0);
-        let [News::Changed(first), News::PeerUp(_), News::Changed(last)] = &queued[..] else {
+        let [
+            RuntimeEvent::Changed(first),
+            RuntimeEvent::PeerUp(_),
+            RuntimeEvent::Changed(last),
+        ] = &queued[..]
+        else {
             panic!("{queued:?}");
         };
         assert_eq!(first[..], [change(1), change(2)]);

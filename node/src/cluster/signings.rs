@@ -1,4 +1,4 @@
-//! The signing jobs that members run for each other, and the NARs lent for them.
+//! The signing jobs that members run for each other, and the NARs that signers may read.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -17,7 +17,7 @@ pub(crate) struct Signings {
     /// Running jobs for peers.
     jobs: Mutex<BTreeMap<JobKey, watch::Receiver<SignReply>>>,
     /// Reference counts of the NARs that each signer may read.
-    lent: Mutex<BTreeMap<(NodeId, NarHash), usize>>,
+    granted: Mutex<BTreeMap<(NodeId, NarHash), usize>>,
     /// Path records that are too long for a request, by their hash.
     long_paths: Mutex<BTreeMap<[u8; 32], Weak<Bytes>>>,
     /// One permit per client request that needs remote signing.
@@ -28,7 +28,7 @@ impl Default for Signings {
     fn default() -> Signings {
         Signings {
             jobs: Mutex::default(),
-            lent: Mutex::default(),
+            granted: Mutex::default(),
             long_paths: Mutex::default(),
             requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
         }
@@ -36,32 +36,32 @@ impl Default for Signings {
 }
 
 impl Signings {
-    /// Lets a node read a NAR for as long as the loan lives.
-    pub(crate) fn lend(&self, node: NodeId, nar: NarHash) -> Loan<'_> {
-        *self.lent().entry((node, nar)).or_default() += 1;
-        Loan(self, (node, nar))
+    /// Lets a node read a NAR for as long as the grant lives.
+    pub(crate) fn grant(&self, node: NodeId, nar: NarHash) -> ReadGrant<'_> {
+        *self.granted().entry((node, nar)).or_default() += 1;
+        ReadGrant(self, (node, nar))
     }
 
     /// Whether `node` may read the NAR in order to sign it.
-    pub(crate) fn is_lent(&self, node: NodeId, nar: &NarHash) -> bool {
-        self.lent().contains_key(&(node, *nar))
+    pub(crate) fn is_granted(&self, node: NodeId, nar: &NarHash) -> bool {
+        self.granted().contains_key(&(node, *nar))
     }
 
     /// Lets signers fetch a path record by its hash, for as long as the returned handle lives.
-    pub(crate) fn lend_long_path(&self, message: Bytes) -> ([u8; 32], Arc<Bytes>) {
+    pub(crate) fn offer_long_path(&self, message: Bytes) -> ([u8; 32], Arc<Bytes>) {
         let hash = *blake3::hash(&message).as_bytes();
         let mut paths = self.long_paths.lock();
         paths.retain(|_, path| path.strong_count() > 0);
-        let lent = paths.get(&hash).and_then(Weak::upgrade);
-        let lent = lent.unwrap_or_else(|| Arc::new(message));
-        paths.insert(hash, Arc::downgrade(&lent));
-        (hash, lent)
+        let granted = paths.get(&hash).and_then(Weak::upgrade);
+        let granted = granted.unwrap_or_else(|| Arc::new(message));
+        paths.insert(hash, Arc::downgrade(&granted));
+        (hash, granted)
     }
 
-    /// A lent path record. Only a signer, or a node that has the record already, knows the hash.
+    /// A granted path record. Only a signer, or a node that has the record already, knows the hash.
     pub(crate) fn long_path(&self, hash: &[u8; 32]) -> Option<Bytes> {
-        let lent = self.long_paths.lock().get(hash)?.upgrade()?;
-        Some(Bytes::clone(&lent))
+        let granted = self.long_paths.lock().get(hash)?.upgrade()?;
+        Some(Bytes::clone(&granted))
     }
 
     /// Runs a blocking job and publishes its reply. Always removes the entry, which would otherwise
@@ -79,8 +79,8 @@ impl Signings {
         self.jobs().remove(&key);
     }
 
-    pub(crate) fn lent(&self) -> MutexGuard<'_, BTreeMap<(NodeId, NarHash), usize>> {
-        self.lent.lock()
+    pub(crate) fn granted(&self) -> MutexGuard<'_, BTreeMap<(NodeId, NarHash), usize>> {
+        self.granted.lock()
     }
 
     pub(crate) fn jobs(&self) -> MutexGuard<'_, BTreeMap<JobKey, watch::Receiver<SignReply>>> {
@@ -92,14 +92,14 @@ impl Signings {
 type JobKey = (NodeId, [u8; 32]);
 
 /// A NAR that one node may read.
-pub(crate) struct Loan<'a>(&'a Signings, (NodeId, NarHash));
+pub(crate) struct ReadGrant<'a>(&'a Signings, (NodeId, NarHash));
 
-impl Drop for Loan<'_> {
+impl Drop for ReadGrant<'_> {
     fn drop(&mut self) {
-        let Loan(signings, key) = *self;
-        let mut lent = signings.lent();
-        if let Some(count @ 2..) = lent.remove(&key) {
-            lent.insert(key, count - 1);
+        let ReadGrant(signings, key) = *self;
+        let mut granted = signings.granted();
+        if let Some(count @ 2..) = granted.remove(&key) {
+            granted.insert(key, count - 1);
         }
     }
 }

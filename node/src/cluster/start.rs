@@ -1,4 +1,6 @@
-//! Builds a mesh from the files of a member.
+//! Loads the files of a member, and starts its network.
+
+use crate::config::ClusterConfig;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::num::NonZeroU64;
@@ -6,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use attic_p2p::Multiaddr;
-use attic_p2p::identity::Identity;
+use attic_p2p::bulk::BulkStream;
 use attic_p2p::membership::gate::MemberGate;
 use attic_p2p::membership::sealing::OpeningKey;
 use attic_p2p::network::{Inbox, Network, NetworkOptions, Topic};
@@ -14,198 +16,149 @@ use attic_p2p::private::Keyring;
 use attic_p2p::record::Record;
 use attic_p2p::replica::{Replica, Setup};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, OnceCell, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 
-use crate::bucket::SharedBucket;
-use crate::bucket::backlog::Backlog;
 use crate::cluster::addresses::parse_all;
 use crate::cluster::announce::Announcer;
-use crate::cluster::audience::Audience;
-use crate::cluster::downloads::{ClusterSources, land};
-use crate::cluster::files::{Charter, ClusterFiles, NAMES};
+use crate::cluster::error::ClusterError;
+use crate::cluster::events::Events;
+use crate::cluster::files::{ClusterFiles, Credentials};
+use crate::cluster::finder::Finder;
 use crate::cluster::log::LogFiles;
-use crate::cluster::meeting::{Meeting, meet};
-use crate::cluster::members::{Door, Members};
-use crate::cluster::names::{Names, agent};
+use crate::cluster::members::{Admission, Members};
+use crate::cluster::names::agent;
 use crate::cluster::peer_exchange::exchange_peers;
+use crate::cluster::peers::Peers;
 use crate::cluster::private::PrivateKeys;
-use crate::cluster::provenance::Provenance;
-use crate::cluster::runtime::{Counters, News, Runtime};
-use crate::cluster::signings::Signings;
-use crate::cluster::substitute::Finder;
+use crate::cluster::runtime::{Counters, FoundSegments, Runtime, RuntimeEvent};
+use crate::cluster::startup_sync::{StartupSync, sync};
+use crate::cluster::tasks::ClusterTasks;
 use crate::cluster::view::DirectoryView;
-use crate::cluster::{Mesh, MeshError};
+use crate::exchange::Exchange;
+use crate::exchange::rate_limit::RateLimit;
 use crate::local::Local;
 use crate::sys::random::random;
 use crate::sys::task::blocking;
-use crate::transfer::exchange::Exchange;
-use crate::transfer::flight::{self, Flights};
-use crate::transfer::offer::{Offer, OfferParts, Pace};
 
-impl Mesh {
-    /// Starts the mesh. For a node that has just joined, `newcomer` holds member addresses, and
-    /// caches whose name is taken locally wait for [`Announcer::settle`].
-    ///
-    /// **Errors**: [`MeshError`]; nothing is left running.
-    pub(crate) async fn start(
-        local: &Arc<Local>,
-        identity: &Identity,
-        files: ClusterFiles,
-        charter: Charter,
-        newcomer: Option<Vec<Multiaddr>>,
-    ) -> Result<(Arc<Mesh>, mpsc::Receiver<News>), MeshError> {
-        let (me, cluster) = (identity.node_id(), charter.genesis.cluster_id());
-        let name = charter.genesis.name.to_string();
-        let (records, to_append) = mpsc::channel(RECORDS_MAX);
-        let loading = {
-            let (local, identity) = (Arc::clone(local), identity.clone());
-            blocking(move || -> Result<_, MeshError> {
-                let announcer = load(Arc::clone(&local), &identity, &files, charter, records)?;
-                let open =
-                    |(remote, name)| SharedBucket::open(remote, name, cluster, &files.bucket());
-                let bucket = local.open_bucket(&format!("{cluster}/")).map(open);
-                let bucket = bucket.transpose()?.map(Arc::new);
-                Ok((announcer, bucket, files.peers(), files.list(NAMES)))
-            })
-        };
-        let (announcer, bucket, remembered, names) = loading.await?;
-        if newcomer.is_none() {
-            announcer.settle();
-        }
-        let (config, view) = (&local.config.cluster, announcer.view.clone());
+/// The parts that every other part of a member builds on.
+pub(crate) struct Started {
+    pub(crate) announcer: Arc<Announcer>,
+    pub(crate) peers: Peers,
+    pub(crate) finder: Arc<Finder>,
+    pub(crate) exchange: Exchange,
+    pub(crate) counters: watch::Receiver<Counters>,
+    /// The streams that peers open to request chunks.
+    pub(crate) streams: mpsc::Receiver<BulkStream>,
+    pub(crate) news: mpsc::Receiver<RuntimeEvent>,
+}
 
-        let topic = Topic::new(format!("attic-node/{cluster}/log"));
-        let options = NetworkOptions {
-            listen: config.listen.map(listen_addresses).unwrap_or_default(),
-            peers: [parse_all(&config.bootstrap), newcomer.unwrap_or_default()].concat(),
-            remembered,
-            mdns: config.mdns,
-            external: parse_all(&config.announce),
-            relay_server: config.relay_server,
-            relay_client: config.relay_client,
-            relays: parse_all(&config.relays),
-            hole_punching: config.hole_punching,
-            autonat: config.autonat,
-            topics: vec![topic.clone()],
-            agent: agent(config.name.as_deref()),
-            seed: u64::from_le_bytes(random()),
-        };
-        let gate = Arc::new(MemberGate::new(Door(Arc::clone(&announcer.members))));
-        let (network, Inbox { events, streams }) = Network::start(options, gate, identity.clone())?;
-        let (met, has_met) = watch::channel(false);
-        let finder = Arc::new(Finder {
-            view: view.clone(),
-            network: network.clone(),
-            meeting: Meeting(has_met),
-            audience: Audience {
-                local: Arc::clone(local),
-                view: view.clone(),
-            },
-            deadline: config.deadline,
-            bucket: bucket.clone(),
-            state: Arc::default(),
-        });
+/// Starts the network and the replica. For a node that has just joined, `newcomer` holds member
+/// addresses, and caches whose name is taken locally wait for [`Announcer::settle`].
+pub(crate) async fn start(
+    local: &Arc<Local>,
+    credentials: Credentials,
+    newcomer: Option<Vec<Multiaddr>>,
+    tasks: &ClusterTasks,
+) -> Result<Started, ClusterError> {
+    let (identity, cluster) = (local.identity(), credentials.genesis.cluster_id());
+    let (records, to_append) = mpsc::channel(RECORDS_MAX);
+    let (segments, to_fold) = mpsc::channel(1);
+    let loading = Arc::clone(local);
+    let loaded = blocking(move || {
+        let announcer = load(loading, credentials, records, segments)?;
+        Ok::<_, ClusterError>((announcer.files.peers(), Arc::new(announcer)))
+    });
+    let (remembered, announcer) = loaded.await?;
+    if newcomer.is_none() {
+        announcer.settle();
+    }
 
-        let exchange = Exchange::new(network.clone(), me, cluster);
-        if let Some(bucket) = &bucket {
-            exchange.add_bucket(Arc::clone(bucket));
-        }
-        let pace = Arc::new(Pace::new(config.upload_rate_max.and_then(NonZeroU64::new)));
-        let provenance = Arc::new(Provenance::new(Arc::clone(local), view.clone()));
-        let (sources_changed, changes) = watch::channel(());
-        let sources = Arc::new(ClusterSources {
-            local: Arc::clone(local),
-            finder: Arc::clone(&finder),
-            provenance: Arc::clone(&provenance),
-            changes,
-        });
-        let (gains, gained) = flight::gains();
-        let flights = Flights::new(local.store.clone(), exchange.clone(), sources, gains);
-        let offer = Offer::start(OfferParts {
-            cluster,
-            store: local.store.clone(),
-            flights: flights.clone(),
-            exchange: exchange.clone(),
-            permission: provenance.clone(),
-            pace: Arc::clone(&pace),
-            gained,
-            streams,
-        });
+    let (config, topic) = (
+        &local.config.cluster,
+        Topic::new(format!("attic-node/{cluster}/log")),
+    );
+    let mut options = network_options(config, &topic);
+    options.peers.extend(newcomer.unwrap_or_default());
+    options.remembered = remembered;
+    let gate = Arc::new(MemberGate::new(Admission(Arc::clone(&announcer.members))));
+    let (network, Inbox { events, streams }) = Network::start(options, gate, identity)?;
+    let peers = Peers {
+        me: announcer.me,
+        network: network.clone(),
+        view: announcer.view.clone(),
+        events: Events::default(),
+        local: Arc::clone(local),
+    };
+    let upload_limit = RateLimit::new(config.upload_rate_max.and_then(NonZeroU64::new));
+    let exchange = Exchange::new(network.clone(), peers.me, cluster, upload_limit);
 
-        let (found, to_fold) = mpsc::channel(1);
-        let (news, for_reactor) = mpsc::channel(NEWS_MAX);
-        let (counted, counters) = watch::channel(Counters::default());
-        let mesh = Arc::new(Mesh {
-            local: Arc::clone(local),
-            me,
-            cluster,
-            name,
-            members: Arc::clone(&announcer.members),
-            replicas: Arc::clone(&announcer.replicas),
-            last_copies: Arc::clone(&announcer.last_copies),
-            announcer: Arc::new(announcer),
-            names: Names::read(&names),
-            offer: Some(offer).into(),
-            network,
-            view,
-            finder,
-            flights,
-            provenance,
-            exchange,
-            pace,
-            bucket,
-            found,
-            counters,
-            sources_changed,
-            pulls: Mutex::default(),
-            signings: Signings::default(),
-            backlog: Backlog::default(),
-            journal: OnceCell::new(),
-            collection: Default::default(),
-            landing: Mutex::default(),
-            addresses: Mutex::default(),
-            tasks: Mutex::default(),
-            working: Arc::default(),
-            durable_changed: Notify::new(),
-            caches_changed: Notify::new(),
-            peer_came: Notify::new(),
-            name_due: Notify::new(),
-            peers_changed: Notify::new(),
-            address_added: Notify::new(),
-        });
-        mesh.spawn(Runtime::new(&mesh, topic, counted).run(events, to_append, to_fold, news));
-        mesh.spawn(meet(mesh.network.clone(), mesh.view.clone(), met));
-        mesh.spawn(land(Arc::clone(&mesh)));
-        mesh.spawn(exchange_peers(Arc::clone(&mesh)));
-        Ok((mesh, for_reactor))
+    let (news_sender, news) = mpsc::channel(NEWS_MAX);
+    let (counted, counters) = watch::channel(Counters::default());
+    let runtime = Runtime::new(&peers, exchange.clone(), topic, counted);
+    tasks.spawn(runtime.run(events, to_append, to_fold, news_sender));
+    let (synced, has_synced) = watch::channel(false);
+    tasks.spawn(sync(network, peers.view.clone(), synced));
+    tasks.spawn(exchange_peers(peers.clone()));
+    let finder = Arc::new(Finder {
+        peers: peers.clone(),
+        sync: StartupSync(has_synced),
+        deadline: config.deadline,
+        state: Arc::default(),
+    });
+    Ok(Started {
+        announcer,
+        peers,
+        finder,
+        exchange,
+        counters,
+        streams,
+        news,
+    })
+}
+
+fn network_options(config: &ClusterConfig, topic: &Topic) -> NetworkOptions {
+    NetworkOptions {
+        listen: config.listen.map(listen_addresses).unwrap_or_default(),
+        peers: parse_all(&config.bootstrap),
+        remembered: Vec::new(),
+        mdns: config.mdns,
+        external: parse_all(&config.announce),
+        relay_server: config.relay_server,
+        relay_client: config.relay_client,
+        relays: parse_all(&config.relays),
+        hole_punching: config.hole_punching,
+        autonat: config.autonat,
+        topics: vec![topic.clone()],
+        agent: agent(config.name.as_deref()),
+        seed: u64::from_le_bytes(random()),
     }
 }
 
 /// Loads the logs, the keys and the membership. Blocks on the disk.
 fn load(
     local: Arc<Local>,
-    identity: &Identity,
-    files: &ClusterFiles,
-    charter: Charter,
+    credentials: Credentials,
     records: mpsc::Sender<Vec<Record>>,
-) -> Result<Announcer, MeshError> {
-    let log = LogFiles::open(&files.log(), identity.node_id()).map_err(MeshError::Log)?;
-    let mut keyring = Keyring::new(charter.genesis.cluster_id());
+    segments: mpsc::Sender<FoundSegments>,
+) -> Result<Announcer, ClusterError> {
+    let (identity, files) = (&local.identity(), ClusterFiles::new(&local.data));
+    let log = LogFiles::open(&files.log(), identity.node_id()).map_err(ClusterError::Log)?;
+    let mut keyring = Keyring::new(credentials.genesis.cluster_id());
     for (cache, key) in files.epoch_keys()? {
         keyring.insert(cache, key);
     }
     let keyring = Arc::new(keyring);
     let replica = Replica::new(Setup {
         identity: identity.clone(),
-        genesis: charter.genesis.clone(),
-        certificate: charter.certificate.clone(),
+        genesis: credentials.genesis.clone(),
+        certificate: credentials.certificate.clone(),
         unseal: keyring.clone(),
         log,
         log_len_max: local.config.cluster.log_max,
         seed: u64::from_le_bytes(random()),
     });
-    let replica = replica.map_err(|error| MeshError::Log(error.source))?;
-    let members = Arc::new(Members::of_member(identity, files.clone(), charter)?);
+    let replica = replica.map_err(|error| ClusterError::Log(error.source))?;
+    let members = Arc::new(Members::of_member(identity, files.clone(), credentials)?);
     members.take_revocations(replica.directory());
     // Peers would refuse an issuer whose certificate expired while it was offline.
     members.renew_own()?;
@@ -217,7 +170,7 @@ fn load(
         keyring: Mutex::new(keyring),
         given: Mutex::default(),
     };
-    Announcer::open(local, view, members, keys, records).map_err(MeshError::Log)
+    Announcer::open(local, view, members, keys, records, segments).map_err(ClusterError::Log)
 }
 
 /// One socket per family: dual-stack behaviour differs between systems.

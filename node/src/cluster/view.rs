@@ -21,7 +21,6 @@ use attic_store::{CacheName, NarHash, StorePathHash};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::api::token::TokenId;
-use crate::bucket::backlog::Key;
 use crate::cluster::log::LogFiles;
 use crate::sys::log::chain;
 
@@ -49,7 +48,7 @@ impl DirectoryView {
         DirectoryView { replica, me }
     }
 
-    pub(super) fn replica(&self) -> MutexGuard<'_, Replica<LogFiles>> {
+    pub(crate) fn replica(&self) -> MutexGuard<'_, Replica<LogFiles>> {
         self.replica.lock()
     }
 
@@ -149,7 +148,7 @@ impl DirectoryView {
         self.directory().unopened_caches().len() as u64
     }
 
-    /// Whether this node has caught up with any peer since the mesh started.
+    /// Whether this node has caught up with any peer since the cluster started.
     pub(crate) fn has_caught_up(&self) -> bool {
         self.replica().has_caught_up()
     }
@@ -242,7 +241,7 @@ impl DirectoryView {
     }
 
     /// Visits all paths that have non-durable records, with those records. A full scan.
-    pub(crate) fn each_not_durable(&self, mut look: impl FnMut(Key, &[Dot])) {
+    pub(crate) fn each_not_durable(&self, mut look: impl FnMut(PathKey, &[Dot])) {
         for (cache, ..) in self.caches() {
             let mut page = self.not_durable(cache, None, PAGE);
             while let Some(&(last, _)) = page.last() {
@@ -547,7 +546,10 @@ impl DirectoryView {
     }
 }
 
-pub(crate) fn key_of(record: &PathRecord) -> Key {
+/// A path of a cache of the cluster.
+pub(crate) type PathKey = (CacheId, StorePathHash);
+
+pub(crate) fn key_of(record: &PathRecord) -> PathKey {
     (record.cache, *record.info.path.hash())
 }
 

@@ -3,6 +3,8 @@
 //! Except for pushes, every route needs the admin token or a token with a [right](may_ask) on the
 //! cache concerned. This is checked before routing.
 
+use crate::service::pushed_by;
+
 use std::sync::Arc;
 
 use attic_store::{SecretKey, StorePathHash};
@@ -27,7 +29,7 @@ use crate::caches::CacheError;
 use crate::http::ingest::has_body;
 use crate::http::request::{Created, Reply, Shared, caller, parse_name};
 use crate::http::state::Server;
-use crate::http::{bucket, cluster, insight, promised, push, sharing, tokens};
+use crate::http::{attic_nar, bucket, cluster, insight, push, sharing, tokens};
 use crate::service::caches::{
     create_cache, destroy_cache, patch_cache, replace_key, shared_to_write,
 };
@@ -35,7 +37,7 @@ use crate::service::errors::try_blocking;
 use crate::service::pinning::{self, pin_view};
 use crate::service::probes::Freshness;
 use crate::service::remove::remove_paths;
-use crate::service::{maintenance, overview, pushed_by};
+use crate::service::{maintenance, overview};
 use crate::sys::task::blocking;
 
 /// The routes, below the prefix of the API.
@@ -49,7 +51,10 @@ pub(crate) fn routes(server: &Arc<Server>) -> Router<Arc<Server>> {
         .route("/caches/{name}/paths", get(paths))
         .route("/caches/{name}/remove", post(remove))
         .route("/caches/{name}/pushed-by", post(pushed_by))
-        .route("/caches/{name}/attic-nars", post(promised::note_attic_nars))
+        .route(
+            "/caches/{name}/attic-nars",
+            post(attic_nar::note_attic_nars),
+        )
         .route("/caches/{name}/pins", get(pins))
         .route("/caches/{name}/pins/{pin}", put(pin).delete(unpin))
         .route("/usage", get(usage))
@@ -285,7 +290,7 @@ async fn gc(server: Shared, request: Request) -> Reply<GcReply> {
 }
 
 async fn gc_status(server: Shared) -> Json<GcStatus> {
-    let mut status = server.services.upkeep.collections.status();
+    let mut status = server.services.jobs.history.status();
     status.progress = gc_progress(server.local.store.collect_progress());
     Json(status)
 }

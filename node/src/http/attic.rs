@@ -34,7 +34,7 @@ use crate::http::request::{Shared, caller, parse_name};
 use crate::http::state::{Server, acquire};
 use crate::service::caches::{create_cache, destroy_cache, patch_cache, replace_key};
 use crate::service::errors::try_blocking;
-use crate::service::signing::Publication;
+use crate::service::signing::Publishing;
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
@@ -245,7 +245,7 @@ fn store_path(
     path: UploadedPath,
     nar_len: Option<u64>,
     body: &mut dyn Read,
-) -> Result<(Imported, Publication), Failure> {
+) -> Result<(Imported, Publishing), Failure> {
     let mut info = path_info(&path, &cache.settings.store_dir)?;
     drop_invalid_signatures(cache, &mut info);
     if nar_len.is_some_and(|len| len != info.nar_size) {

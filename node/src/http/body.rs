@@ -3,29 +3,21 @@
 use std::error::Error;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use attic_store::StoreError;
 use bytes::Bytes;
-use futures::future::{self, BoxFuture};
 use futures::stream::{self, BoxStream};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use thiserror::Error;
-use tokio::sync::OwnedSemaphorePermit;
 
+use crate::download::error::DownloadError;
+use crate::download::reader::Reader;
 use crate::http::connection::Busy;
 use crate::http::state::Server;
-use crate::metrics::Source;
-use crate::service::repair::{Block, Mender};
-use crate::sharing::download::{Download, PiecesError};
+use crate::http::stored_nar::StoreReader;
+use crate::metrics::Origin;
 use crate::sys::log::chain;
-use crate::sys::task::blocking;
-use crate::transfer::flight::FlightError;
-use crate::transfer::flight::body::FlightReader;
-use crate::upstream::PullError;
-use crate::upstream::body::PullReader;
-use crate::upstream::passing::Passing;
 
 /// Any body the node sends.
 pub(crate) struct Body {
@@ -58,13 +50,13 @@ impl Body {
     }
 
     /// Yields exactly `len` bytes, or an error that makes the server break the connection.
-    pub(crate) fn nar(server: &Arc<Server>, reader: Reader, len: u64) -> Body {
+    pub(crate) fn nar(server: &Arc<Server>, reader: NarBody, len: u64) -> Body {
         let start = (Arc::clone(server), reader, len);
         let blocks = stream::try_unfold(start, |(server, mut reader, left)| async move {
             let block = reader.next(left).await?;
             let block = block.filter(|(_, block)| block.len() as u64 <= left);
-            let (source, block) = block.ok_or(NarBodyError::Length)?;
-            server.count_sent(source, &block);
+            let (origin, block) = block.ok_or(NarBodyError::Length)?;
+            server.count_sent(origin, &block);
             let left = left - block.len() as u64;
             Ok(Some((block, (server, reader, left))))
         });
@@ -118,89 +110,20 @@ impl HttpBody for Body {
 }
 
 /// Reads a range of a NAR from the store, or while it is fetched.
-pub(crate) enum Reader {
+pub(crate) enum NarBody {
     Store(StoreReader),
-    Peers(FlightReader),
-    Upstream(PullReader),
-    Passing(Passing),
-    NixStores(Box<Download>),
+    Download(Reader),
 }
 
-impl Reader {
+impl NarBody {
     /// The next block and its source, with `left` bytes to go.
-    async fn next(&mut self, left: u64) -> Result<Option<(Source, Bytes)>, NarBodyError> {
-        let (source, block) = match self {
-            Reader::Store(reader) => (Source::Local, reader.next(left).await?),
-            Reader::Peers(reader) => return reader.next().await.map_err(logged),
-            Reader::Upstream(reader) => (Source::Upstream, reader.next().await.map_err(logged)?),
-            Reader::Passing(reader) => (Source::Upstream, reader.next().await.map_err(logged)?),
-            Reader::NixStores(reader) => (Source::NixStore, reader.next().await.map_err(logged)?),
-        };
-        Ok(block.map(|block| (source, block)))
-    }
-}
-
-fn logged(error: impl Into<NarBodyError>) -> NarBodyError {
-    let error = error.into();
-    tracing::warn!(cause = chain(&error), "NAR broke off");
-    error
-}
-
-/// Reads a stored NAR, one block ahead of the socket while few others do.
-pub(crate) struct StoreReader {
-    server: Arc<Server>,
-    next: BoxFuture<'static, Block>,
-    /// Permits reading ahead, so hundreds of slow clients cannot hold two blocks each.
-    permit: Option<OwnedSemaphorePermit>,
-    /// Repairs damage found while reading, at most once.
-    mender: Option<Mender>,
-}
-
-impl StoreReader {
-    pub(crate) fn new(server: &Arc<Server>, first: Block, mender: Option<Mender>) -> StoreReader {
-        server.nar_bodies.fetch_add(1, Ordering::Relaxed);
-        StoreReader {
-            server: Arc::clone(server),
-            next: Box::pin(future::ready(first)),
-            permit: None,
-            mender,
+    async fn next(&mut self, left: u64) -> Result<Option<(Origin, Bytes)>, NarBodyError> {
+        match self {
+            NarBody::Store(reader) => Ok(reader.next(left).await?.map(|it| (Origin::Local, it))),
+            NarBody::Download(reader) => Ok(reader.next().await.inspect_err(|error| {
+                tracing::warn!(cause = chain(error), "NAR broke off");
+            })?),
         }
-    }
-
-    /// Must not be called again after an error.
-    async fn next(&mut self, left: u64) -> Result<Option<Bytes>, StoreError> {
-        let (mut reader, block) = loop {
-            let (reader, error) = match self.next.as_mut().await {
-                (reader, Ok(Some(block))) => break (reader, block),
-                (_, Ok(None)) => return Ok(None),
-                (reader, Err(error)) => (reader, error),
-            };
-            self.server.local.read_failed("nar", &error);
-            let (StoreError::Chunk(_), Some(mender)) = (&error, self.mender.take()) else {
-                return Err(error);
-            };
-            self.next = Box::pin(mender.read_on(left, reader, error));
-        };
-        if self.permit.is_none() {
-            self.permit = Arc::clone(&self.server.read_ahead).try_acquire_owned().ok();
-        }
-        let server = Arc::clone(&self.server);
-        let read = move || {
-            let block = reader.next_block_within(server.block_len());
-            (reader, block)
-        };
-        self.next = match self.permit.is_some() && left > block.len() as u64 {
-            true => Box::pin(blocking(read)),
-            // Starts only when the socket asks for the block.
-            false => Box::pin(async { blocking(read).await }),
-        };
-        Ok(Some(block))
-    }
-}
-
-impl Drop for StoreReader {
-    fn drop(&mut self) {
-        self.server.nar_bodies.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -209,12 +132,8 @@ impl Drop for StoreReader {
 pub(crate) enum NarBodyError {
     #[error("read NAR")]
     Read(#[from] StoreError),
-    #[error("fetch NAR from peers")]
-    Flight(#[from] FlightError),
-    #[error("fetch NAR from upstream")]
-    Pull(#[from] PullError),
-    #[error(transparent)]
-    NixStores(#[from] PiecesError),
+    #[error("download NAR")]
+    Download(#[from] DownloadError),
     /// The store yielded more or fewer bytes than it announced.
     #[error("NAR is not of its announced length")]
     Length,

@@ -8,11 +8,12 @@ use axum::{Json, Router};
 
 use crate::api::bucket::{BucketCheck, BucketView, CollectReply, DurableReply};
 use crate::api::cluster::RebuildReply;
+use crate::durable::check::no_bucket;
 use crate::http::request::{Reply, Shared};
 use crate::http::state::Server;
-use crate::keeper::bucket_run::{checked, collect_bucket, no_bucket};
+use crate::service::maintenance::{collect_bucket, wait_for_bucket};
 use crate::service::overview::current;
-use crate::service::{durability, recovery};
+use crate::service::recovery;
 
 pub(crate) fn routes() -> Router<Arc<Server>> {
     Router::new()
@@ -28,16 +29,16 @@ async fn show(server: Shared) -> Reply<BucketView> {
 }
 
 async fn run_check(server: Shared) -> Reply<BucketCheck> {
-    Ok(Json(checked(&server.services.upkeep).await?))
+    Ok(Json(server.services.bucket_checker.run().await?))
 }
 
 async fn run_collect(server: Shared, request: Request) -> Reply<CollectReply> {
-    let reply = collect_bucket(&server.services.upkeep, server.json(request).await?);
+    let reply = collect_bucket(&server.services, server.json(request).await?);
     Ok(Json(reply.await?))
 }
 
 async fn durable(server: Shared, request: Request) -> Reply<DurableReply> {
-    let reply = durability::wait(&server.services, server.json(request).await?);
+    let reply = wait_for_bucket(&server.services, server.json(request).await?);
     Ok(Json(reply.await?))
 }
 

@@ -1,5 +1,7 @@
 //! The routes of [`crate::api::insight`].
 
+use crate::service::about;
+
 use std::sync::Arc;
 
 use attic_store::{StorePath, StorePathHash};
@@ -14,7 +16,7 @@ use crate::auth::Caller;
 use crate::http::request::{Reply, Shared};
 use crate::http::state::Server;
 use crate::service::probes::Freshness;
-use crate::service::{about, browse, maintenance};
+use crate::service::{browse, maintenance};
 use crate::sys::task::blocking;
 
 pub(super) fn routes() -> Router<Arc<Server>> {
@@ -47,7 +49,7 @@ async fn about(server: Shared, caller: Extension<Caller>, query: Query<Options>)
 
 async fn sample(server: Shared, name: Path<String>) -> Reply<StorePath> {
     let cache = server.cache(&name)?;
-    Ok(Json(server.services.samples.make(&cache)))
+    Ok(Json(server.services.resolver.samples.make(&cache)))
 }
 
 async fn search(server: Shared, name: Path<String>, query: Query<Options>) -> Reply<Matches> {
@@ -69,7 +71,7 @@ async fn pushes(server: Shared, caller: Extension<Caller>) -> Json<Vec<RecentPus
 }
 
 async fn next_collection(server: Shared) -> Reply<GcReply> {
-    maintenance::foresee(&server.services).await.map(Json)
+    maintenance::dry_run(&server.services).await.map(Json)
 }
 
 async fn progress(server: Shared) -> Json<Progress> {

@@ -5,13 +5,14 @@
 //!
 //! Before sending the status line, the node locates every chunk, checks that each pack exists and
 //! is long enough, and reads and verifies the first block. Corrupt chunks are refetched from the
-//! cluster, even mid-response ([`Mender`]). If no source has them, the connection is aborted
+//! cluster, even mid-response ([`Repair`]). If no source has them, the connection is aborted
 //! without sending wrong bytes, and the NAR is a 404 until pushed again. So corruption costs at
 //! most a truncated 200 for the requests in flight.
+//!
+//! A NAR that is not here comes from a source that the [`resolve`](crate::resolve) module chooses.
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
 use attic_store::narinfo::Compression;
 use attic_store::{FileHash, NarHash, Store, StoreError, StorePathHash};
@@ -20,29 +21,20 @@ use hyper::header::{
 };
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
-use tokio::time::{Instant, timeout_at};
-use tracing::instrument;
 
 use crate::caches::Cache;
 use crate::caches::nar_file::{NarFile, NarSuffix};
-use crate::http::body::{Body, Reader, StoreReader};
+use crate::download::spec::{Form, Spec};
+use crate::http::body::{Body, NarBody};
 use crate::http::condition::{Selection, select};
 use crate::http::error::not_found;
 use crate::http::headers::{NAR_TYPE, etag, is_known, object};
 use crate::http::recompress::recompressed;
 use crate::http::state::Server;
-use crate::service::fetch::{
-    PULL_READY_MAX, begin_pull, is_held_elsewhere, pull_whole, unavailable,
-};
-use crate::service::repair::{Mender, ServedForm};
-use crate::sharing::Ask;
+use crate::http::stored_nar::{Repair, StoreReader, read_stored};
+use crate::resolve::{NarQuery, Resolved};
 use crate::sys::clock::unix_now;
-use crate::sys::log::{TRACED, chain};
 use crate::sys::task::blocking;
-use crate::transfer::flight::Follower;
-use crate::transfer::flight::body::FlightReader;
-use crate::upstream::Found;
-use crate::upstream::body::PullReader;
 
 /// The requested NAR.
 #[derive(Clone, Copy)]
@@ -69,7 +61,7 @@ pub(crate) async fn get(
     request.answer().await.unwrap_or_else(not_found)
 }
 
-/// A request for a NAR. Each source answers `None` if it cannot serve the NAR.
+/// A request for a NAR. Its methods return `None` for a 404.
 struct NarRequest<'a> {
     server: &'a Arc<Server>,
     cache: &'a Arc<Cache>,
@@ -94,18 +86,18 @@ impl NarRequest<'_> {
             return self.fetch().await;
         };
         let nar = entry.nar_hash;
-        match entry.form {
-            Form::Served(form) => match self.serve(&entry, form).await {
-                None if is_held_elsewhere(&server.services, self.cache, &nar) => self.fetch().await,
+        match entry.content {
+            Content::Served(form) => match self.serve(&entry, form).await {
+                None => self.fetch().await,
                 response => response,
             },
-            Form::Recompressed(_) if !reads => Some(self.headers(&entry, entry.len)),
-            Form::Recompressed(to) => recompressed(server, self.cache, nar, to).await,
+            Content::Recompressed(_) if !reads => Some(self.headers(&entry, entry.len)),
+            Content::Recompressed(to) => recompressed(server, self.cache, nar, to).await,
         }
     }
 
     /// Serves a stored NAR; `None` if it turns out to be damaged.
-    async fn serve(&self, entry: &Entry, form: ServedForm) -> Option<Response<Body>> {
+    async fn serve(&self, entry: &Entry, form: Form) -> Option<Response<Body>> {
         let (response, range) = self.begin(entry);
         let hash = entry.nar_hash;
         let body = match range {
@@ -132,7 +124,7 @@ impl NarRequest<'_> {
     async fn open(
         &self,
         nar_hash: NarHash,
-        form: ServedForm,
+        form: Form,
         Range { start, end }: Range<u64>,
     ) -> Result<Option<Body>, StoreError> {
         let len_max = self.server.block_len();
@@ -140,142 +132,56 @@ impl NarRequest<'_> {
             let Some(nar) = store.open_nar(&nar_hash)? else {
                 return Ok(None);
             };
-            let mut blocks = form.read(&nar, start..end);
+            let mut blocks = read_stored(&nar, form, start..end);
             let first = blocks.next_block_within(len_max)?;
             Ok(first.map(|first| (first, blocks, nar.row().file_hash)))
         });
         Ok(first.await?.map(|(first, blocks, file_hash)| {
-            let mender = self.cache.settings.shared_as.map(|cache| Mender {
-                services: Arc::clone(&self.server.services),
-                cache,
-                nar_hash,
+            let repair = self.cache.settings.shared_as.map(|_| Repair {
+                query: NarQuery::frames(self.cache, nar_hash),
                 file_hash,
                 form,
                 end,
             });
-            let reader = StoreReader::new(self.server, (blocks, Ok(Some(first))), mender);
-            Body::nar(self.server, Reader::Store(reader), end - start)
+            let reader = StoreReader::new(self.server, (blocks, Ok(Some(first))), repair);
+            Body::nar(self.server, NarBody::Store(reader), end - start)
         }))
     }
 
-    /// Serves a missing NAR from the cluster or an upstream.
+    /// Serves a NAR that is missing or damaged here, if the file name is one that this node gives out.
+    /// Dropping the future, or the response, leaves the download.
     async fn fetch(&self) -> Option<Response<Body>> {
-        let nar = NarHash::from_bytes(self.file.hash);
-        let samples = &self.server.services.samples;
-        let sample = self.path.and_then(|path| samples.find(self.cache, &path));
-        if let Some((_, bytes)) = sample.filter(|(info, _)| info.nar_hash == nar) {
-            return Some(Response::new(Body::full(bytes)));
-        }
-        if let Some(response) = self.fetch_from_peers(nar).await {
-            return Some(response);
-        }
-        if let Some(response) = self.fetch_from_stores(nar, Ask::ByFilter).await {
-            return Some(response);
-        }
-        if let Some(response) = self.pull(nar).await {
-            return Some(response);
-        }
-        self.fetch_from_stores(nar, Ask::Everyone).await
-    }
-
-    async fn fetch_from_peers(&self, nar: NarHash) -> Option<Response<Body>> {
-        let (id, mesh) = self.server.services.shared_once_started(self.cache).await?;
-        match mesh.fetch_for_client(mesh.finder.nar(id, nar).await?).await {
-            Ok(flight) => self.serve_flight(flight).await,
-            Err(error) => {
-                tracing::warn!(cause = chain(&error), "NAR not fetched from peers");
-                None
+        let form = match self.file.suffix {
+            NarSuffix::Zstd => Form::Frames,
+            NarSuffix::Plain => Form::Plain,
+            NarSuffix::Xz | NarSuffix::Bzip2 | NarSuffix::Br => return None,
+        };
+        let (cache, nar) = (Arc::clone(self.cache), NarHash::from_bytes(self.file.hash));
+        let query = NarQuery {
+            cache,
+            nar,
+            path: self.path,
+            form,
+        };
+        let select = |spec: &Spec| {
+            let (response, range) = self.begin(&match (form, spec.file) {
+                (Form::Frames, Some((hash, len))) => frames_entry(nar, len, &hash),
+                _ => plain_entry(nar, spec.nar_size),
+            });
+            let len = range.as_ref().map_or(0, |range| range.end - range.start);
+            ((response, len), range)
+        };
+        match self.server.services.resolver.nar(&query, select).await? {
+            Resolved::Remote((response, _), None) => Some(response),
+            Resolved::Remote((response, len), Some(reader)) => {
+                Some(response.map(|_| Body::nar(self.server, NarBody::Download(reader), len)))
+            }
+            Resolved::Stored(_handle) => {
+                let (store, file) = (self.server.local.store.clone(), self.file);
+                let entry = blocking(move || find(&store, &query.cache, &file, true)).await;
+                self.serve(&entry.ok()??, form).await
             }
         }
-    }
-
-    /// The status line waits, up to [`READY_MAX`], until every chunk is local or has a connected
-    /// source, and the first block is verified. Dropping the future, or the response, leaves the
-    /// flight.
-    #[instrument(target = TRACED, level = "debug", name = "cluster fetch", skip_all)]
-    async fn serve_flight(&self, flight: Follower) -> Option<Response<Body>> {
-        let form = match self.file.suffix {
-            NarSuffix::Zstd => ServedForm::Frames,
-            NarSuffix::Plain => ServedForm::Plain,
-            NarSuffix::Xz | NarSuffix::Bzip2 | NarSuffix::Br => return None,
-        };
-        let (nar, deadline) = (flight.wanted().nar, Instant::now() + READY_MAX);
-        let failed = |error| unavailable(&self.server.services, &nar, &error);
-        let manifest = flight.ready(deadline).await.map_err(failed).ok()?;
-        let (response, range) = self.begin(&match form {
-            ServedForm::Frames => frames_entry(nar, manifest.file_size(), manifest.file_hash()),
-            ServedForm::Plain => plain_entry(nar, manifest.nar_size()),
-        });
-        let Some(Range { start, end }) = range else {
-            return Some(response);
-        };
-        let mut reader = match form {
-            ServedForm::Frames => FlightReader::frames(flight, start..end)?,
-            ServedForm::Plain => FlightReader::plain(flight, start..end)?,
-        };
-        if let Ok(begun) = timeout_at(deadline, reader.begun()).await {
-            begun.map_err(failed).ok()?;
-        }
-        Some(response.map(|_| Body::nar(self.server, Reader::Peers(reader), end - start)))
-    }
-
-    async fn fetch_from_stores(&self, nar: NarHash, ask: Ask) -> Option<Response<Body>> {
-        let NarRequest { server, cache, .. } = *self;
-        let path = self.path.filter(|_| self.file.suffix == NarSuffix::Plain)?;
-        let (mesh, sharing) = (server.services.mesh.get()?, &server.services.sharing);
-        let found = sharing.find(&mesh, cache, path, Some(nar), ask).await?;
-        let (response, range) = self.begin(&plain_entry(nar, found.info.nar_size));
-        let Some(range) = range else {
-            return Some(response);
-        };
-        let len = range.end - range.start;
-        let download = sharing.download(&server.local, cache, &found, range).await;
-        let download = download.inspect_err(|error| tracing::info!(%path, "{error}"));
-        let reader = Reader::NixStores(Box::new(download.ok()?));
-        Some(response.map(|_| Body::nar(server, reader, len)))
-    }
-
-    /// Serves a NAR from an upstream, if the file name is one this node generates.
-    ///
-    /// If the NAR is no longer remembered, the path in the URL is looked up upstream again.
-    async fn pull(&self, nar: NarHash) -> Option<Response<Body>> {
-        let NarRequest { server, cache, .. } = *self;
-        let upstreams = &server.services.upstreams;
-        let found = match upstreams.nar(cache, &nar) {
-            Some(found) => found,
-            None => upstreams.path_with_nar(cache, self.path?, &nar).await?,
-        };
-        match self.file.suffix {
-            NarSuffix::Plain => {}
-            NarSuffix::Zstd => return self.pull_frames(&found).await,
-            NarSuffix::Xz | NarSuffix::Bzip2 | NarSuffix::Br => return None,
-        }
-        let entry = plain_entry(nar, found.info.nar_size);
-        let (response, range) = self.begin(&entry);
-        let Some(range) = range else {
-            return Some(response);
-        };
-        if upstreams.adopt(cache, &found).await {
-            return self.serve(&entry, ServedForm::Plain).await;
-        }
-        let len = range.end - range.start;
-        let reader = if upstreams.has_room_for(&found).await {
-            let pull = begin_pull(&server.services, cache, &found, range.start).await?;
-            Reader::Upstream(PullReader::new(server.local.store.clone(), pull, range))
-        } else {
-            Reader::Passing(upstreams.pass(found, range, PULL_READY_MAX).await?)
-        };
-        Some(response.map(|_| Body::nar(server, reader, len)))
-    }
-
-    /// Fetches a whole NAR from an upstream, then serves its frames. For clients whose narinfo
-    /// predates the NAR's collection.
-    async fn pull_frames(&self, found: &Arc<Found>) -> Option<Response<Body>> {
-        let (store, cache) = (self.server.local.store.clone(), Arc::clone(self.cache));
-        let (lease, file) = (store.lease(), self.file);
-        pull_whole(&self.server.services, &cache, found, &lease).await?;
-        let entry = blocking(move || find(&store, &cache, &file, true)).await;
-        self.serve(&entry.ok()??, ServedForm::Frames).await
     }
 
     /// The response without its body, and the part of the file that belongs in the body, if any.
@@ -325,7 +231,7 @@ impl NarRequest<'_> {
 /// A resolved NAR file name.
 pub(super) struct Entry {
     pub(super) nar_hash: NarHash,
-    form: Form,
+    content: Content,
     /// Bytes of the file.
     len: u64,
     etag: HeaderValue,
@@ -333,9 +239,9 @@ pub(super) struct Entry {
 
 /// How a file's bytes are produced.
 #[derive(Clone, Copy)]
-enum Form {
+enum Content {
     /// From the store as it is.
-    Served(ServedForm),
+    Served(Form),
     /// Uploaded in a compression the store does not hold, so recompressed per request.
     Recompressed(Compression),
 }
@@ -374,7 +280,7 @@ pub(super) fn find(
     };
     let recompressed = |compression| Entry {
         nar_hash: upload.nar_hash,
-        form: Form::Recompressed(compression),
+        content: Content::Recompressed(compression),
         len: upload.body_len,
         etag: etag(&upload.body_hash.nix32()),
     };
@@ -392,7 +298,7 @@ pub(super) fn find(
 fn frames_entry(nar_hash: NarHash, len: u64, file_hash: &FileHash) -> Entry {
     Entry {
         nar_hash,
-        form: Form::Served(ServedForm::Frames),
+        content: Content::Served(Form::Frames),
         len,
         etag: etag(&file_hash.nix32()),
     }
@@ -401,11 +307,8 @@ fn frames_entry(nar_hash: NarHash, len: u64, file_hash: &FileHash) -> Entry {
 fn plain_entry(nar_hash: NarHash, len: u64) -> Entry {
     Entry {
         nar_hash,
-        form: Form::Served(ServedForm::Plain),
+        content: Content::Served(Form::Plain),
         len,
         etag: etag(&nar_hash.nix32()),
     }
 }
-
-/// How long a client waits for the status line of a NAR that peers have.
-const READY_MAX: Duration = Duration::from_secs(20);

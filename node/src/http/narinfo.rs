@@ -21,9 +21,7 @@ use crate::http::headers::revalidated;
 use crate::http::state::Server;
 use crate::http::target::{Object, Target};
 use crate::http::{Socket, check_request};
-use crate::metrics::{Route, Source};
-use crate::service::fetch::{is_held_elsewhere, prefetch};
-use crate::service::lookup::{Located, locate};
+use crate::metrics::{Origin, Route};
 use crate::sys::clock::unix_now;
 
 /// Fast path for a cached narinfo of a public cache; `None` otherwise.
@@ -78,48 +76,27 @@ pub(crate) async fn get(
     }
 }
 
-/// Serves a narinfo from a connected source in the cluster, or from an upstream.
-///
-/// The cluster is queried first, to avoid downloading over the internet a path that a peer has. If
-/// it is slow, upstreams are queried in parallel.
+/// Serves the narinfo of a path that a source has.
 async fn elsewhere(
     server: &Arc<Server>,
     cache: &Arc<Cache>,
     hash: &StorePathHash,
     head: &Parts,
 ) -> Response<Body> {
-    let (narinfo, source) = match locate(&server.services, cache, *hash).await {
-        Some(Located::Cluster(record)) => {
-            let source = match is_held_elsewhere(&server.services, cache, &record.info.nar_hash) {
-                true => Source::Peer,
-                false => Source::S3,
-            };
-            let info = match server.services.mesh.get() {
-                Some(mesh) => mesh.vouched(cache, &record).await,
-                None => record.info.clone(),
-            };
-            let narinfo = match reads_zstd(&head.headers) {
-                true => zstd_narinfo(server, cache, info, (record.file_hash, record.file_size)),
-                false => plain_narinfo(info),
-            };
-            (narinfo, source)
-        }
-        Some(Located::Sample(info)) => (plain_narinfo(*info), Source::Local),
-        Some(Located::NixStore(info)) => (plain_narinfo(*info), Source::NixStore),
-        Some(Located::Upstream(found)) => {
-            let narinfo = plain_narinfo(found.info.clone());
-            if server.rights(&head.headers, cache.name.as_str()).push {
-                prefetch(&server.services, cache, found);
-            }
-            (narinfo, Source::Upstream)
-        }
-        None => {
-            server.local.metrics.narinfo_misses.inc();
-            return not_found();
-        }
+    let Some(path) = server.services.resolver.path(cache, *hash).await else {
+        server.local.metrics.narinfo_misses.inc();
+        return not_found();
     };
+    let (info, origin) = (path.info.clone(), path.origin);
+    let narinfo = match path.nar.spec().file.filter(|_| reads_zstd(&head.headers)) {
+        Some(file) => zstd_narinfo(server, cache, info, file),
+        None => plain_narinfo(info),
+    };
+    if origin == Origin::Upstream && server.rights(&head.headers, cache.name.as_str()).push {
+        server.services.prefetches.start(cache, path);
+    }
     let rendered = Rendered::new(narinfo.print(&cache.settings.store_dir));
-    answered(server, cache, &rendered, &head.headers, source)
+    answered(server, cache, &rendered, &head.headers, origin)
 }
 
 /// The narinfo of a stored path. Clients without `zstd` are rare, so theirs is not cached.
@@ -168,7 +145,7 @@ fn zstd_narinfo(
 ) -> NarInfo {
     let file = NarFile::canonical(&info.nar_hash);
     NarInfo {
-        url: match server.services.upstreams.are_asked_for(cache) {
+        url: match server.services.resolver.needs_path_in_url(cache) {
             true => file.url_for(info.path.hash()),
             false => file.url(),
         },
@@ -205,7 +182,7 @@ fn found(
     if rendered.due_for_touch(now) {
         server.local.store.touch(&cache.name, hash, now);
     }
-    answered(server, cache, rendered, request, Source::Local)
+    answered(server, cache, rendered, request, Origin::Local)
 }
 
 fn answered(
@@ -213,14 +190,14 @@ fn answered(
     cache: &Cache,
     rendered: &Rendered,
     request: &HeaderMap,
-    source: Source,
+    origin: Origin,
 ) -> Response<Body> {
     let metrics = &server.local.metrics;
-    metrics.narinfo_hits(source).inc();
+    metrics.narinfo_hits(origin).inc();
     let tagged = (rendered.body.clone(), rendered.etag.clone());
     let response = revalidated(cache, NARINFO_TYPE, tagged, request);
     if response.status() == StatusCode::OK {
-        metrics.sent(source).inc_by(rendered.body.len() as u64);
+        metrics.sent(origin).inc_by(rendered.body.len() as u64);
     }
     response
 }

@@ -17,7 +17,7 @@ use crate::http::headers::{etag, revalidated};
 use crate::http::nar::find;
 use crate::http::state::Server;
 use crate::http::target::{BlobKey, BlobKind};
-use crate::metrics::Source;
+use crate::metrics::Origin;
 
 /// `nix-cache-info`.
 pub(crate) fn cache_info(cache: &Cache, head: &Parts) -> Response<Body> {
@@ -41,7 +41,7 @@ pub(crate) async fn listing(
     found_or_not(
         server,
         &cache,
-        (found, Source::Local),
+        (found, Origin::Local),
         "application/json",
         head,
     )
@@ -59,20 +59,20 @@ pub(crate) async fn blob(
         (None, BlobKind::DebugInfo) => store.blob(&of.name, &key.text),
         (text, _) => Ok(text),
     };
-    let (mut found, mut source) = (server.read("object", read).await, Source::Local);
+    let (mut found, mut origin) = (server.read("object", read).await, Origin::Local);
     // HEAD stays local: `nix copy` asks it to find out what to upload.
     if matches!(found, Ok(None))
         && head.method == Method::GET
         && kind != BlobKind::DebugInfo
-        && let Some((id, mesh)) = server.services.shared_once_started(&cache).await
+        && let Some((id, cluster)) = server.services.shared_once_started(&cache).await
     {
-        (found, source) = (Ok(mesh.find_blob(id, name).await), Source::Peer);
+        (found, origin) = (Ok(cluster.peers.find_blob(id, name).await), Origin::Peer);
     }
     let content_type = match kind {
         BlobKind::Log => "text/plain; charset=utf-8",
         BlobKind::Realisation | BlobKind::BuildTrace | BlobKind::DebugInfo => "application/json",
     };
-    found_or_not(server, &cache, (found, source), content_type, head)
+    found_or_not(server, &cache, (found, origin), content_type, head)
 }
 
 /// Points debug information at the plain NAR: dwarffs cannot read zstd, and nixseparatedebuginfod
@@ -95,7 +95,7 @@ fn with_plain_archive(store: &Store, cache: &Cache, text: Bytes) -> Result<Bytes
 fn found_or_not(
     server: &Server,
     cache: &Cache,
-    (found, source): (Result<Option<Bytes>, StoreError>, Source),
+    (found, origin): (Result<Option<Bytes>, StoreError>, Origin),
     content_type: &'static str,
     head: &Parts,
 ) -> Response<Body> {
@@ -103,7 +103,7 @@ fn found_or_not(
         return not_found();
     };
     let metrics = &server.local.metrics;
-    metrics.sent(source).inc_by(bytes.len() as u64);
+    metrics.sent(origin).inc_by(bytes.len() as u64);
     small(cache, bytes, content_type, head)
 }
 

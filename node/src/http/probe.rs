@@ -66,10 +66,10 @@ async fn metrics(server: Shared, headers: HeaderMap) -> impl IntoResponse {
     let away = brief(&server.services)
         .map(|cluster| cluster.members.saturating_sub(cluster.connected + 1));
     server.local.metrics.members_away.set(away.unwrap_or(0));
-    let mesh = server.services.mesh.get();
-    let numbers = mesh.map_or([0; CLUSTER_METRICS.len()], |mesh| mesh.numbers());
-    server.local.metrics.cluster.set(numbers);
-    server.services.upstreams.measure();
+    let cluster = server.services.cluster.get();
+    let values = cluster.map_or([0; CLUSTER_METRICS.len()], |cluster| cluster.metrics());
+    server.local.metrics.cluster.set(values);
+    server.services.resolver.upstreams.measure();
     let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
     match accepted.is_some_and(prefers_open_metrics) {
         true => ([(CONTENT_TYPE, OPEN_METRICS)], metrics.open_metrics()),
@@ -126,7 +126,7 @@ mod tests {
 
     /// G11: a node is ready while listening and not stopping.
     #[tokio::test]
-    async fn g11_readyz_fails_before_listening_and_while_stopping() {
+    async fn readyz_fails_before_listening_and_while_stopping() {
         let tmp = tempfile::tempdir().unwrap();
         let data = DataDir::new(tmp.path());
         data.create().unwrap();

@@ -13,7 +13,7 @@ use crate::caches::Cache;
 use crate::http::body::Body;
 use crate::http::headers::{NAR_TYPE, object};
 use crate::http::state::Server;
-use crate::metrics::Source;
+use crate::metrics::Origin;
 use crate::sys::encode::encoded;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
@@ -40,7 +40,7 @@ pub(super) async fn recompressed(
         // The body owns the permit.
         let _permit = &permit;
         match piece {
-            Ok(piece) => server.count_sent(Source::Local, piece),
+            Ok(piece) => server.count_sent(Origin::Local, piece),
             Err(error) => failed(error),
         }
     });

@@ -10,6 +10,7 @@ use axum::{Json, Router};
 
 use crate::api::failure::{Failure, Kind};
 use crate::api::sharing::SharingStatus;
+use crate::cluster::events::ClusterEvent;
 use crate::http::request::{Reply, Shared};
 use crate::http::state::Server;
 use crate::sys::task::blocking;
@@ -29,7 +30,9 @@ async fn change(server: Shared, request: Request) -> Reply<SharingStatus> {
     blocking(move || {
         server.local.nix_store.switch.change(change)?;
         server.local.nix_store.refresh(&server.local.caches);
-        server.services.sharing.changed.notify_one();
+        if let Some(cluster) = server.services.cluster.get() {
+            cluster.peers.events.send(ClusterEvent::OfferChanged);
+        }
         Ok(Json(server.services.sharing_status()))
     })
     .await

@@ -9,7 +9,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use crate::http::host::AllowedHosts;
 use crate::http::refused::RecentRefusals;
 use crate::local::Local;
-use crate::metrics::Source;
+use crate::metrics::Origin;
 use crate::service::Services;
 use crate::sys::task::blocking;
 
@@ -73,8 +73,8 @@ impl Server {
     }
 
     /// Counts a block of a NAR.
-    pub(super) fn count_sent(&self, source: Source, block: &[u8]) {
-        self.local.metrics.sent(source).inc_by(block.len() as u64);
+    pub(super) fn count_sent(&self, origin: Origin, block: &[u8]) {
+        self.local.metrics.sent(origin).inc_by(block.len() as u64);
         self.local.metrics.nar_sent.inc_by(block.len() as u64);
     }
 }

@@ -127,8 +127,9 @@ async fn revoke(server: Shared, request: Request) -> Result<StatusCode, Failure>
     let what: TokenRevoke = server.json(request).await?;
     try_blocking(move || {
         server.services.tokens.revoke(&what, unix_now())?;
-        if let Some(mesh) = server.services.mesh.get() {
-            mesh.announcer
+        if let Some(cluster) = server.services.cluster.get() {
+            cluster
+                .announcer
                 .announce_revoked_tokens(&server.services.tokens);
         }
         Ok(StatusCode::NO_CONTENT)

@@ -22,15 +22,16 @@ use crate::caches::Cache;
 use crate::caches::nar_file::{NarFile, unknown_ending};
 use crate::caches::publish::Arrival;
 use crate::caches::publish_error::PublishError;
+use crate::download::spec::Form;
 use crate::http::body::Body;
 use crate::http::ingest::{LimitedBody, announced_len, content_encoding};
 use crate::http::refused::PATIENCE;
 use crate::http::request::caller;
 use crate::http::state::{Server, acquire};
 use crate::http::target::{BlobKey, BlobKind, Object, Target};
+use crate::resolve::NarQuery;
 use crate::service::Services;
 use crate::service::errors::no_such_cache;
-use crate::service::fetch::fetch_nar;
 use crate::service::upload::{COMPRESSIONS, store_nar};
 use crate::sys::decode::Encoding;
 use crate::sys::task::blocking;
@@ -177,9 +178,16 @@ async fn put_narinfo(
             Ok(services.publish(&caller, &cache, vec![narinfo.info], Arrival::Put))
         })
     };
+    let query = NarQuery {
+        cache: Arc::clone(&cache),
+        nar,
+        path: Some(hash),
+        form: Form::Plain,
+    };
     let mut taken = publish(None).await;
+    // Nix sends no NAR for a narinfo that the cache has served, as in `nix store sign`.
     if matches!(taken, Err(PublishError::NarAbsent))
-        && let Some(_lease) = fetch_nar(services, &cache, hash, nar).await
+        && let Some(_handle) = services.resolver.keep_nar(&query).await
     {
         taken = publish(Some(nar)).await;
     }

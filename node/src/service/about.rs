@@ -39,7 +39,7 @@ pub(crate) async fn about(
         now: unix_now(),
         public_url: local.config.http.url_for_nix().map(Url::to_string),
         admin,
-        in_cluster: Some(services.mesh.started().await.is_some()),
+        in_cluster: Some(services.cluster.started().await.is_some()),
         caches: readable.collect(),
         problems,
     })

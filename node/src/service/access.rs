@@ -10,8 +10,8 @@ use crate::api::rights::Rights;
 use crate::auth::Caller;
 use crate::auth::token::{Issuer, Token, TokenError};
 use crate::auth::token_store::{revocation_covers, revocation_ids, subject_id};
-use crate::cluster::Mesh;
 use crate::service::Services;
+use crate::service::cluster::Cluster;
 use crate::sys::clock::unix_now;
 
 impl Services {
@@ -37,26 +37,28 @@ impl Services {
             return Rights::default();
         }
         let cache = self.local.caches.find(name.as_str());
-        let mesh = self.mesh.get();
+        let cluster = self.cluster.get();
         let shared = cache.as_ref().and_then(|cache| cache.settings.shared_as);
-        let is_revoked = |mesh: &Arc<Mesh>| is_revoked(token, mesh, shared, &name);
-        if mesh.as_ref().is_some_and(is_revoked) {
+        let is_revoked = |cluster: &Arc<Cluster>| is_revoked(token, cluster, shared, &name);
+        if cluster.as_ref().is_some_and(is_revoked) {
             return Rights::default();
         }
         let is_renamed = cache.is_some_and(|cache| cache.settings.founded_as.is_some());
-        match (token.issuer, shared.zip(mesh).filter(|_| !is_renamed)) {
+        match (token.issuer, shared.zip(cluster).filter(|_| !is_renamed)) {
             (Issuer::Configured, _) => claimed,
             (Issuer::Node(issuer), _) if issuer == self.local.identity().node_id() => claimed,
-            (Issuer::Node(issuer), Some((id, mesh))) => claimed.and(of_issuer(issuer, &mesh, id)),
+            (Issuer::Node(issuer), Some((id, cluster))) => {
+                claimed.and(of_issuer(issuer, &cluster, id))
+            }
             (Issuer::Node(_), None) => Rights::default(),
         }
     }
 
     /// Whether any node revoked the token. For error messages only, not for access decisions.
     pub(crate) fn seems_revoked(&self, token: &Token) -> bool {
-        let mesh = self.mesh.get();
-        let elsewhere = |mesh: Arc<Mesh>| revokers(token, &mesh).next().is_some();
-        self.tokens.has_revoked(token) || mesh.is_some_and(elsewhere)
+        let cluster = self.cluster.get();
+        let elsewhere = |cluster: Arc<Cluster>| revokers(token, &cluster).next().is_some();
+        self.tokens.has_revoked(token) || cluster.is_some_and(elsewhere)
     }
 
     /// The revocation that voids the token for every cache, if there is one.
@@ -64,8 +66,8 @@ impl Services {
         if self.tokens.has_revoked(token) {
             return Some("it was revoked here");
         }
-        let mesh = self.mesh.get()?;
-        let by_issuer = revokers(token, &mesh).any(|node| token.issuer == Issuer::Node(node));
+        let cluster = self.cluster.get()?;
+        let by_issuer = revokers(token, &cluster).any(|node| token.issuer == Issuer::Node(node));
         by_issuer.then_some("it was revoked by the node that issued it")
     }
 
@@ -73,8 +75,8 @@ impl Services {
     /// `subject`, so that revocation does not cover it.
     pub(crate) fn issue_time(&self, subject: &str, now: u64) -> u64 {
         let here = self.tokens.subject_revoked_at(subject);
-        let mesh = self.mesh.get();
-        let elsewhere = mesh.map(|mesh| mesh.view.token_revokers(&subject_id(subject)));
+        let cluster = self.cluster.get();
+        let elsewhere = cluster.map(|cluster| cluster.view.token_revokers(&subject_id(subject)));
         let elsewhere = elsewhere.into_iter().flatten().map(|(_, at)| at.0);
         let revoked = here.into_iter().chain(elsewhere).max();
         revoked.map_or(now, |at| now.max(at.saturating_add(1)))
@@ -86,7 +88,10 @@ impl Services {
         if let Caller::Token(token) = &caller
             && let Issuer::Node(issuer) = token.issuer
             && issuer != self.local.identity().node_id()
-            && !self.mesh.get().is_some_and(|mesh| is_member(issuer, &mesh))
+            && !self
+                .cluster
+                .get()
+                .is_some_and(|cluster| is_member(issuer, &cluster))
         {
             return Caller::Invalid(TokenError::UnknownKey);
         }
@@ -112,20 +117,20 @@ impl Services {
 }
 
 /// Whether a node is in the cluster with an unexpired certificate.
-fn is_member(node: NodeId, mesh: &Mesh) -> bool {
-    let certificate = mesh.view.member(node);
+fn is_member(node: NodeId, cluster: &Cluster) -> bool {
+    let certificate = cluster.view.member(node);
     let is_over = certificate.is_none_or(|certificate| certificate.not_after.0 <= unix_now());
-    !is_over && !mesh.view.is_out(node) && mesh.view.left_at(node).is_none()
+    !is_over && !cluster.view.is_out(node) && cluster.view.left_at(node).is_none()
 }
 
 /// The rights another member can delegate on a shared cache.
-fn of_issuer(issuer: NodeId, mesh: &Mesh, cache: CacheId) -> Rights {
-    if !is_member(issuer, mesh) {
+fn of_issuer(issuer: NodeId, cluster: &Cluster, cache: CacheId) -> Rights {
+    if !is_member(issuer, cluster) {
         return Rights::default();
     }
-    let writes = mesh.view.may_write(issuer, cache);
+    let writes = cluster.view.may_write(issuer, cache);
     Rights {
-        pull: mesh.view.may_read(issuer, cache),
+        pull: cluster.view.may_read(issuer, cache),
         push: writes,
         delete: writes,
         ..Rights::default()
@@ -134,18 +139,18 @@ fn of_issuer(issuer: NodeId, mesh: &Mesh, cache: CacheId) -> Rights {
 
 /// Whether an authorized member revoked the token: its issuer, or a member that may write the cache
 /// (or its name, if unshared) and so could delete the token's uploads anyway.
-fn is_revoked(token: &Token, mesh: &Mesh, shared: Option<CacheId>, name: &CacheName) -> bool {
+fn is_revoked(token: &Token, cluster: &Cluster, shared: Option<CacheId>, name: &CacheName) -> bool {
     let may_write = |node: NodeId| match shared {
-        Some(cache) => mesh.view.may_write(node, cache),
-        None => mesh.view.may_write_name(node, name),
+        Some(cache) => cluster.view.may_write(node, cache),
+        None => cluster.view.may_write_name(node, name),
     };
-    revokers(token, mesh).any(|node| token.issuer == Issuer::Node(node) || may_write(node))
+    revokers(token, cluster).any(|node| token.issuer == Issuer::Node(node) || may_write(node))
 }
 
 /// Members, authorized or not, that revoked the token, or its subject after it was issued.
-fn revokers(token: &Token, mesh: &Mesh) -> impl Iterator<Item = NodeId> {
+fn revokers(token: &Token, cluster: &Cluster) -> impl Iterator<Item = NodeId> {
     revocation_ids(token).flat_map(move |mark| {
-        let revokers = mesh.view.token_revokers(&mark).into_iter();
+        let revokers = cluster.view.token_revokers(&mark).into_iter();
         let revokers = revokers.filter(move |(_, at)| revocation_covers(token, mark, at.0));
         revokers.map(|(node, _)| node)
     })

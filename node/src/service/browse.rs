@@ -1,17 +1,16 @@
 //! Finds and describes the paths of a cache, on this node and in its cluster. Blocking.
 
 use std::cmp::Reverse;
-use std::collections::{HashSet, VecDeque};
+use std::collections::HashSet;
 
 use attic_store::{PathInfo, StoreError, StorePathHash};
-use parking_lot::Mutex;
 
 use crate::api::failure::{Failure, Kind};
 use crate::api::insight::{Matches, PathReport, RecentPush, SizedPath};
 use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::service::Services;
-use crate::sys::clock::unix_now;
+use crate::service::recent_pushes::LISTED_MAX;
 
 /// `query` is a store path, its hash, or words that the name must contain.
 pub(crate) fn search(
@@ -46,18 +45,18 @@ fn named(services: &Services, cache: &Cache, words: &str) -> Result<Vec<SizedPat
         let infos = rows.into_iter().map(|row| row.info);
         found.extend(infos.filter(matches).map(sized));
     }
-    let Some((id, mesh)) = services.shared(cache) else {
+    let Some((id, cluster)) = services.shared(cache) else {
         return Ok(found);
     };
     let mut after = None;
     while found.len() <= LISTED_MAX {
-        let hashes = mesh.view.with_directory(|it| it.paths(id, after, PAGE));
+        let hashes = cluster.view.with_directory(|it| it.paths(id, after, PAGE));
         let Some(last) = hashes.last() else { break };
         after = Some(*last);
         let records = hashes
             .iter()
-            .filter(|hash| !here.contains(hash) && !mesh.finder.is_hidden(id, hash))
-            .filter_map(|hash| mesh.view.path(id, hash));
+            .filter(|hash| !here.contains(hash) && !cluster.finder.is_hidden(id, hash))
+            .filter_map(|hash| cluster.view.path(id, hash));
         found.extend(records.map(|record| record.info).filter(matches).map(sized));
     }
     Ok(found)
@@ -80,9 +79,15 @@ pub(crate) fn report(
     }
     closure.sort_by_key(|path| Reverse(path.nar_size));
     let (store, shared) = (&services.local.store, services.shared(cache));
-    let holders = shared.iter().flat_map(|(_, mesh)| {
-        let name = |node| mesh.names.of(&node, None).name.unwrap_or(node.to_string());
-        mesh.view.holders(&root.nar_hash).into_iter().map(name)
+    let holders = shared.iter().flat_map(|(_, cluster)| {
+        let name = |node| {
+            cluster
+                .names
+                .of(&node, None)
+                .name
+                .unwrap_or(node.to_string())
+        };
+        cluster.view.holders(&root.nar_hash).into_iter().map(name)
     });
     let pins = store.pins(&cache.name)?.into_iter();
     let pins = pins.filter(|pin| pin.path == root.path);
@@ -94,23 +99,10 @@ pub(crate) fn report(
         closure: closure.into_iter().take(LISTED_MAX).collect(),
         here: store.path(&cache.name, &hash)?.is_some(),
         holders: holders.collect(),
-        durable: shared.is_some_and(|(id, mesh)| mesh.view.is_durable(id, hash)),
+        durable: shared.is_some_and(|(id, cluster)| cluster.view.is_durable(id, hash)),
         pins: pins.map(|pin| pin.name).collect(),
         path: sized(root),
     })
-}
-
-/// The paths that last arrived, newest first: cache id, path and time.
-#[derive(Default)]
-pub(crate) struct RecentPushes(Mutex<VecDeque<(u32, StorePathHash, u64)>>);
-
-impl RecentPushes {
-    pub(super) fn note(&self, cache: &Cache, hash: StorePathHash) {
-        let mut pushes = self.0.lock();
-        pushes.retain(|(id, known, _)| (*id, *known) != (cache.id, hash));
-        pushes.truncate(LISTED_MAX - 1);
-        pushes.push_front((cache.id, hash, unix_now()));
-    }
 }
 
 /// Leaves out the paths that were refused, or removed since.
@@ -137,5 +129,4 @@ fn sized(info: PathInfo) -> SizedPath {
     }
 }
 
-const LISTED_MAX: usize = 50;
 const PAGE: usize = 1024;

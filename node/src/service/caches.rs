@@ -8,9 +8,8 @@ use attic_store::{CacheName, PublicKey, SecretKey};
 use crate::api::failure::{Failure, Kind};
 use crate::api::{CachePatch, CacheView};
 use crate::caches::{Cache, CacheError};
-use crate::cluster::Mesh;
-use crate::cluster::slot::mesh_of;
 use crate::service::Services;
+use crate::service::cluster::Cluster;
 use crate::sys::clock::unix_now;
 
 pub(crate) fn find_cache(services: &Services, name: &CacheName) -> Result<Arc<Cache>, Failure> {
@@ -26,18 +25,18 @@ pub(crate) fn create_cache(
     secret: Option<SecretKey>,
 ) -> Result<CacheView, Failure> {
     let mut unshared_because = None;
-    let mesh = match (settings.shared, services.mesh.get()) {
+    let cluster = match (settings.shared, services.cluster.get()) {
         (Some(false), _) | (None, None) => None,
-        (Some(true), _) => Some(mesh_to_share(services, name)?),
-        (None, Some(mesh)) if mesh.announcer.may_found(name) => Some(mesh),
+        (Some(true), _) => Some(cluster_to_share(services, name)?),
+        (None, Some(cluster)) if cluster.announcer.may_found(name) => Some(cluster),
         (None, Some(_)) => {
             unshared_because = Some(no_right_to(name));
             None
         }
     };
     let mut cache = services.local.caches.create(name, settings, secret)?;
-    if let Some(mesh) = mesh {
-        cache = share(services, &mesh, &cache)?;
+    if let Some(cluster) = cluster {
+        cache = share(services, &cluster, &cache)?;
     }
     Ok(CacheView {
         unshared_because,
@@ -61,39 +60,39 @@ pub(crate) fn patch_cache(
         ..patch.clone()
     };
     // The quota is per node, not a cluster setting.
-    let mesh = match others == CachePatch::default() {
+    let cluster = match others == CachePatch::default() {
         true => None,
         false => own_or_alone(services, &current)?,
     };
     check_shared(&current, patch)?;
     let to_share = match (patch.shared, current.settings.shared_as) {
-        (Some(true), None) => Some(mesh_to_share(services, name)?),
+        (Some(true), None) => Some(cluster_to_share(services, name)?),
         (_, _) => None,
     };
     let cache = local.caches.patch(name, patch, &local.store)?;
-    if let Some(mesh) = mesh {
-        mesh.announcer.reconfigure(&cache, false)?;
+    if let Some(cluster) = cluster {
+        cluster.announcer.reconfigure(&cache, false)?;
     }
     // Narinfos depend on the store directory.
     services.local.narinfos.clear();
     match to_share {
-        Some(mesh) => share(services, &mesh, &cache),
+        Some(cluster) => share(services, &cluster, &cache),
         None => Ok(cache),
     }
 }
 
-/// The mesh, if this node may share a cache of this name.
-fn mesh_to_share(services: &Services, name: &CacheName) -> Result<Arc<Mesh>, Failure> {
-    let mesh = mesh_of(&services.mesh)?;
-    match mesh.announcer.may_found(name) {
-        true => Ok(mesh),
+/// The cluster, if this node may share a cache of this name.
+fn cluster_to_share(services: &Services, name: &CacheName) -> Result<Arc<Cluster>, Failure> {
+    let cluster = services.require_cluster()?;
+    match cluster.announcer.may_found(name) {
+        true => Ok(cluster),
         false => Err(Failure::new(Kind::Forbidden, no_right_to(name))),
     }
 }
 
 /// Shares a local cache and returns its updated state.
-fn share(services: &Services, mesh: &Mesh, cache: &Cache) -> Result<Arc<Cache>, Failure> {
-    mesh.announcer.share(cache)?;
+fn share(services: &Services, cluster: &Cluster, cache: &Cache) -> Result<Arc<Cache>, Failure> {
+    cluster.announcer.share(cache)?;
     find_cache(services, &cache.name)
 }
 
@@ -120,10 +119,10 @@ fn check_shared(cache: &Cache, patch: &CachePatch) -> Result<(), Failure> {
 pub(crate) fn destroy_cache(services: &Services, name: &CacheName) -> Result<Arc<Cache>, Failure> {
     let cache = find_cache(services, name)?;
     match services.shared(&cache) {
-        Some((id, mesh)) if !mesh.announcer.owns(&id)? => {
-            mesh.announcer.end_cache(id)?;
+        Some((id, cluster)) if !cluster.announcer.owns(&id)? => {
+            cluster.announcer.end_cache(id)?;
         }
-        Some((_, mesh)) => mesh.announcer.reconfigure(&cache, true)?,
+        Some((_, cluster)) => cluster.announcer.reconfigure(&cache, true)?,
         None => {}
     }
     match services.local.caches.destroy(name, &services.local.store) {
@@ -144,46 +143,46 @@ pub(crate) fn replace_key(
 ) -> Result<Arc<Cache>, Failure> {
     let old_until = keep_old_seconds.map(|seconds| unix_now().saturating_add(seconds));
     let current = find_cache(services, name)?;
-    let mesh = own_or_alone(services, &current)?;
+    let cluster = own_or_alone(services, &current)?;
     let cache = services.local.caches.replace_key(name, secret, old_until)?;
     let signed = services.local.publisher.sign_all(&cache)?;
-    if let Some(mesh) = mesh {
-        mesh.announcer.reconfigure(&cache, false)?;
-        mesh.announcer.announce_again(&cache)?;
+    if let Some(cluster) = cluster {
+        cluster.announcer.reconfigure(&cache, false)?;
+        cluster.announcer.announce_again(&cache)?;
     }
     tracing::info!(cache = %cache.name, key = cache.public_key().as_ref().map(PublicKey::name), signed, "key replaced");
     Ok(cache)
 }
 
-/// The mesh, if the cache is shared and owned by this node; `None` for a local cache.
+/// The cluster, if the cache is shared and owned by this node; `None` for a local cache.
 ///
 /// **Errors**: 403 for a cache that another node owns.
-fn own_or_alone(services: &Services, cache: &Cache) -> Result<Option<Arc<Mesh>>, Failure> {
-    let Some((id, mesh)) = services.shared(cache) else {
+fn own_or_alone(services: &Services, cache: &Cache) -> Result<Option<Arc<Cluster>>, Failure> {
+    let Some((id, cluster)) = services.shared(cache) else {
         return Ok(None);
     };
-    match mesh.announcer.owns(&id)? {
-        true => Ok(Some(mesh)),
-        false => Err(mesh.announcer.why_not(id).into()),
+    match cluster.announcer.owns(&id)? {
+        true => Ok(Some(cluster)),
+        false => Err(cluster.announcer.why_not(id).into()),
     }
 }
 
-/// The mesh, if the cache is shared; `None` for a local cache.
+/// The cluster, if the cache is shared; `None` for a local cache.
 ///
 /// **Errors**: 403 if this node may not write the cache; 503 for a few seconds after joining, until
 /// its log shows the permission.
 pub(crate) fn shared_to_write(
     services: &Services,
     cache: &Cache,
-) -> Result<Option<(CacheId, Arc<Mesh>)>, Failure> {
-    let Some((id, mesh)) = services.shared(cache) else {
+) -> Result<Option<(CacheId, Arc<Cluster>)>, Failure> {
+    let Some((id, cluster)) = services.shared(cache) else {
         return Ok(None);
     };
-    if mesh.view.may_write(mesh.me, id) {
-        return Ok(Some((id, mesh)));
+    if cluster.view.may_write(cluster.peers.me, id) {
+        return Ok(Some((id, cluster)));
     }
     let name = &cache.name;
-    if mesh.announcer.is_accepted(id) && !mesh.view.is_revoked(mesh.me) {
+    if cluster.announcer.is_accepted(id) && !cluster.view.is_revoked(cluster.peers.me) {
         let message = format!(
             "this node joined its cluster just now and cannot change {name} yet: try again"
         );

@@ -16,7 +16,7 @@ use crate::service::Services;
 use crate::service::push::{is_unannounceable, must_prove};
 use crate::service::sessions::Session;
 use crate::service::sessions::commits::Committed;
-use crate::service::signing::Publication;
+use crate::service::signing::Publishing;
 use crate::sys::log::chain;
 
 /// One commit of a push session.
@@ -45,7 +45,7 @@ impl Committer {
         &self,
         paths: Vec<CommitPath>,
         chunk_lists: &[Vec<ChunkId>],
-    ) -> Result<(Vec<Checked>, Publication), Failure> {
+    ) -> Result<(Vec<Checked>, Publishing), Failure> {
         let (mut checked, mut valid, mut refused) = (Vec::new(), Vec::new(), BTreeSet::new());
         for (path, chunks) in paths.into_iter().zip(chunk_lists) {
             let verdict = match path.info.references.intersection(&refused).next() {
@@ -64,7 +64,7 @@ impl Committer {
         }
         let (caller, cache) = (&self.caller, &self.cache);
         let publication = self.services.publish(caller, cache, valid, Arrival::Pushed);
-        if let Publication::Over(published) = &publication {
+        if let Publishing::Done(published) = &publication {
             self.note_committed(&checked, published);
         }
         Ok((checked, publication))

@@ -12,10 +12,11 @@ use tokio::time::timeout;
 
 use crate::api::cluster::{JoinReply, JoinedCache, RenamedCache};
 use crate::api::failure::{Failure, Kind};
-use crate::cluster::Mesh;
+use crate::cluster::events::ClusterEvent;
 use crate::cluster::files::ClusterFiles;
 use crate::cluster::join::{JoinError, ask_in};
 use crate::service::Services;
+use crate::service::cluster::Cluster;
 use crate::service::membership::start;
 use crate::sys::task::{joined, spawn};
 
@@ -23,8 +24,8 @@ use crate::sys::task::{joined, spawn};
 pub(crate) async fn join(services: &Arc<Services>, ticket: &str) -> Result<JoinReply, Failure> {
     let ticket: Ticket = ticket.trim().parse().map_err(ticket_failure)?;
     let _membership = services.membership.lock().await;
-    if let Some(mesh) = services.mesh.get() {
-        let message = match mesh.cluster == ticket.genesis().cluster_id() {
+    if let Some(cluster) = services.cluster.get() {
+        let message = match cluster.id == ticket.genesis().cluster_id() {
             true => "this node is in this cluster already",
             false => "this node is in another cluster: leave it first",
         };
@@ -40,28 +41,28 @@ pub(crate) async fn join(services: &Arc<Services>, ticket: &str) -> Result<JoinR
         admitted = ask_in(&identity, &files, &ticket).await;
     }
     let admitted = admitted.map_err(join_failure)?;
-    let charter = admitted.charter.clone();
+    let credentials = admitted.credentials.clone();
     let stored = services.blocking(move |services| -> Result<_, Failure> {
         if is_revoked {
             let replaced = services.local.replace_identity(identity);
             replaced.map_err(Failure::internal)?;
         }
-        files.found(&charter)?;
-        Ok(files.take_back_owned(charter.genesis.cluster_id())?)
+        files.found(&credentials)?;
+        Ok(files.take_back_owned(credentials.genesis.cluster_id())?)
     });
     stored.await?;
     let before = local_caches(services);
-    let mesh = start(services, admitted.charter, Some(admitted.addresses)).await?;
+    let cluster = start(services, admitted.credentials, Some(admitted.addresses)).await?;
     let services = Arc::clone(services);
     // Spawned, so it finishes even if the client disconnects.
     let settling = spawn(async move {
-        let caught_up = catch_up(&mesh).await;
-        let (renamed, dropped) = settle(&services, &mesh, before).await?;
+        let caught_up = catch_up(&cluster).await;
+        let (renamed, dropped) = settle(&services, &cluster, before).await?;
         Ok(JoinReply {
-            cluster: mesh.cluster,
-            name: mesh.name.clone(),
+            cluster: cluster.id,
+            name: cluster.name.clone(),
             admitted_by: admitted.by,
-            caches: joined_caches(&services, &mesh),
+            caches: joined_caches(&services, &cluster),
             renamed,
             dropped,
             new_identity: is_revoked,
@@ -82,46 +83,50 @@ pub(crate) fn local_caches(services: &Services) -> Vec<CacheName> {
 /// Waits until this node has synced with a member, including the latest cache settings and any
 /// private cache keys due to it ([`lacks_no_key`]). False if the sync is incomplete. Missing keys
 /// are tolerated, as their holder may be offline.
-async fn catch_up(mesh: &Mesh) -> bool {
+async fn catch_up(cluster: &Cluster) -> bool {
     let started = Instant::now();
+    let mut changes = cluster
+        .peers
+        .events
+        .subscribe(ClusterEvent::DirectoryApplied);
     loop {
-        let has_all = has_all_of_a_member(mesh);
+        let has_all = has_all_of_a_member(cluster);
         let patience = match has_all {
             true => CACHES_PATIENCE,
             false => CATCH_UP_PATIENCE,
         };
-        if (has_all && lacks_no_key(mesh)) || started.elapsed() >= patience {
+        if (has_all && lacks_no_key(cluster)) || started.elapsed() >= patience {
             return has_all;
         }
-        let _ = timeout(CATCH_UP_PAUSE, mesh.caches_changed.notified()).await;
+        let _ = timeout(CATCH_UP_PAUSE, changes.next()).await;
     }
 }
 
 /// Whether this node has caught up with a connected member.
-fn has_all_of_a_member(mesh: &Mesh) -> bool {
+fn has_all_of_a_member(cluster: &Cluster) -> bool {
     // A new cluster's log is briefly empty. Its cache records come first, then the author's
     // membership record.
-    let mut members = mesh.view.members().into_iter();
-    let knows_another = members.any(|member| member.node != mesh.me);
-    knows_another && mesh.view.has_caught_up() && mesh.view.has_all_of_a_peer()
+    let mut members = cluster.view.members().into_iter();
+    let knows_another = members.any(|member| member.node != cluster.peers.me);
+    knows_another && cluster.view.has_caught_up() && cluster.view.has_all_of_a_peer()
 }
 
 /// Adopts the cluster's known caches, freeing their names if local caches use them.
 pub(crate) async fn settle(
     services: &Arc<Services>,
-    mesh: &Arc<Mesh>,
+    cluster: &Arc<Cluster>,
     local: Vec<CacheName>,
 ) -> Result<(Vec<RenamedCache>, Vec<CacheName>), Failure> {
-    let mesh = Arc::clone(mesh);
+    let cluster = Arc::clone(cluster);
     let settled = services.blocking(move |services| {
-        let made = make_room(services, &mesh, &local);
+        let made = make_room(services, &cluster, &local);
         // From now on caches of this node keep their names.
-        mesh.announcer.settle();
-        let adopted = mesh
+        cluster.announcer.settle();
+        let adopted = cluster
             .announcer
             .adopt_caches()
-            .and_then(|()| mesh.announcer.finish_coming_back())
-            .and_then(|()| mesh.announcer.take_keys());
+            .and_then(|()| cluster.announcer.finish_coming_back())
+            .and_then(|()| cluster.announcer.take_keys());
         let made = made?;
         adopted.map_err(Failure::internal)?;
         Ok(made)
@@ -131,11 +136,11 @@ pub(crate) async fn settle(
 
 /// Whether no private cache in this node's scopes can still be awaiting its key. A private cache's
 /// name is unknown until the key arrives.
-fn lacks_no_key(mesh: &Mesh) -> bool {
-    let Some(certificate) = mesh.members.certificate() else {
+fn lacks_no_key(cluster: &Cluster) -> bool {
+    let Some(certificate) = cluster.members.certificate() else {
         return true;
     };
-    let known = mesh.view.caches();
+    let known = cluster.view.caches();
     let is_open = |pattern: &Pattern| match pattern.as_str().parse::<CacheName>() {
         Ok(name) => known.iter().all(|(.., config)| config.genesis.name != name),
         // A wildcard may match any unopened cache.
@@ -143,20 +148,20 @@ fn lacks_no_key(mesh: &Mesh) -> bool {
     };
     let scopes = &certificate.value().scopes;
     let mut patterns = scopes.read().iter().chain(scopes.write());
-    !(patterns.any(is_open) && mesh.view.unopened_caches() > 0)
+    !(patterns.any(is_open) && cluster.view.unopened_caches() > 0)
 }
 
 /// Frees the names of cluster caches: conflicting `local` caches are dropped if empty, else
 /// renamed. A cache left over from this cluster does not conflict.
 fn make_room(
     services: &Services,
-    mesh: &Mesh,
+    cluster: &Cluster,
     local: &[CacheName],
 ) -> Result<(Vec<RenamedCache>, Vec<CacheName>), Failure> {
     let (caches, store) = (&services.local.caches, &services.local.store);
     let (mut renamed, mut dropped) = (Vec::new(), Vec::new());
-    for (id, name, config) in mesh.announcer.readable_caches() {
-        let returns = mesh.announcer.left_behind(id, &config);
+    for (id, name, config) in cluster.announcer.readable_caches() {
+        let returns = cluster.announcer.left_behind(id, &config);
         let is_here =
             caches.find_shared(&id).is_some() || returns.map_err(Failure::internal)?.is_some();
         let taken = caches.find(name.as_str());
@@ -169,7 +174,7 @@ fn make_room(
             caches.destroy(&cache.name, store)?;
             dropped.push(name);
         } else {
-            let to = caches.rename(&cache.name, mesh.cluster, store)?;
+            let to = caches.rename(&cache.name, cluster.id, store)?;
             renamed.push(RenamedCache { from: name, to });
         }
         services.local.narinfos.clear();
@@ -177,8 +182,8 @@ fn make_room(
     Ok((renamed, dropped))
 }
 
-fn joined_caches(services: &Services, mesh: &Mesh) -> Vec<JoinedCache> {
-    let known = mesh.view.caches();
+fn joined_caches(services: &Services, cluster: &Cluster) -> Vec<JoinedCache> {
+    let known = cluster.view.caches();
     let snapshot = services.local.caches.snapshot();
     let shared = snapshot.values().filter(|cache| {
         let id = cache.settings.shared_as;

@@ -4,50 +4,57 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_store::{CollectOptions, NarHash, VerifyOptions, VerifyProgress};
+use futures::{StreamExt, stream};
 use tokio::time::timeout;
 
-use crate::api::bucket::CollectRequest;
+use crate::api::bucket::{
+    CollectReply, CollectRequest, DURABLE_PATHS_MAX, DurableReply, DurableRequest,
+};
 use crate::api::failure::{Failure, Kind};
 use crate::api::report::verify_reply;
 use crate::api::{GcReply, GcRequest, VerifyReply};
-use crate::keeper::bucket_run::{collect_bucket, does_collect_bucket, foresee_bucket};
-use crate::keeper::collect;
+use crate::download::spec::Purpose;
+use crate::durable::check::no_bucket;
+use crate::durable::wait::wait_until_durable;
+use crate::jobs::collect;
+use crate::resolve::NarQuery;
 use crate::service::Services;
-use crate::service::repair::fetch_all;
+use crate::service::errors::no_such_cache;
 use crate::sys::task::{joined, spawn};
 
 /// Collects the store, and on a keeper the bucket.
 pub(crate) async fn gc(services: &Arc<Services>, request: GcRequest) -> Result<GcReply, Failure> {
     let (dry_run, full, force) = (request.dry_run, request.full, request.force);
     let options = CollectOptions { dry_run, full };
-    let (mut reply, expired) = collect::run(&services.upkeep, options, false).await?;
-    if does_collect_bucket(&services.upkeep) {
+    let (mut reply, expired) = collect::run(&services.jobs, options, false).await?;
+    let cluster = services.cluster.get();
+    if let Some(keeper) = cluster.as_ref().and_then(|it| it.keeper()) {
         let outcome = match dry_run {
-            true => foresee_bucket(&services.upkeep, force, expired).await,
-            false => collect_bucket(&services.upkeep, CollectRequest { dry_run, force }).await,
+            true => keeper.dry_run(force, expired).await,
+            false => keeper.collect(CollectRequest { dry_run, force }).await,
         };
         match outcome {
             Ok(bucket) => reply.bucket = Some(bucket),
             Err(failure) => reply.bucket_failed = Some(failure.to_string()),
         }
     } else {
-        reply.bucket_is_keepers = services.mesh.get().is_some_and(|it| it.bucket.is_some());
+        reply.bucket_is_keepers = cluster.is_some_and(|it| it.bucket().is_some());
     }
     Ok(reply)
 }
 
 /// A dry run on this node's disk. Only one runs at a time, also when its client has given up.
-pub(crate) async fn foresee(services: &Arc<Services>) -> Result<GcReply, Failure> {
+pub(crate) async fn dry_run(services: &Arc<Services>) -> Result<GcReply, Failure> {
     let busy = |_| Failure::new(Kind::Busy, "the next collection is still being worked out");
-    let last = Arc::clone(&services.foreseeing).lock_owned();
-    let mut last = timeout(FORESEEN_WITHIN, last).await.map_err(busy)?;
+    let last = Arc::clone(&services.dry_run).lock_owned();
+    let mut last = timeout(DRY_RUN_WAIT_MAX, last).await.map_err(busy)?;
     if let Some((_, reply)) = last.as_ref().filter(|(until, _)| Instant::now() < *until) {
         return Ok(reply.clone());
     }
-    let upkeep = Arc::clone(&services.upkeep);
+    let jobs = Arc::clone(&services.jobs);
     let run = spawn(async move {
         let (dry_run, full) = (true, false);
-        let (reply, _) = collect::run(&upkeep, CollectOptions { dry_run, full }, false).await?;
+        let (reply, _) = collect::run(&jobs, CollectOptions { dry_run, full }, false).await?;
         // A slow run is reused, so that watchers take at most a thirtieth of a processor.
         let until = Instant::now() + 30 * Duration::from_millis(reply.millis);
         *last = (reply.millis >= 1000).then(|| (until, reply.clone()));
@@ -69,7 +76,7 @@ pub(crate) async fn verify(services: &Arc<Services>, repair: bool) -> Result<Ver
     let mut report = services.blocking(verify).await?;
     let damaged = report.damaged_nars.iter().map(|nar| nar.nar_hash);
     let damaged: Vec<NarHash> = damaged.filter(|_| repair).collect();
-    let fetched = fetch_all(services, damaged).await;
+    let fetched = repair_all(services, damaged).await;
     if fetched > 0 {
         let healed = report.healed_nars + fetched;
         report = services.blocking(verify).await?;
@@ -78,4 +85,60 @@ pub(crate) async fn verify(services: &Arc<Services>, repair: bool) -> Result<Ver
     Ok(verify_reply(&report, start.elapsed()))
 }
 
-const FORESEEN_WITHIN: Duration = Duration::from_secs(10);
+/// Downloads the damaged chunks of `nars` again. Returns the number of NARs repaired.
+async fn repair_all(services: &Services, nars: Vec<NarHash>) -> u64 {
+    let caches = &services.local.caches.snapshot();
+    let repairs = stream::iter(nars).map(|nar| async move {
+        for cache in caches.values() {
+            let query = NarQuery::frames(cache, nar);
+            if services
+                .resolver
+                .repair(&query, Purpose::Copy)
+                .await
+                .is_some()
+            {
+                return 1;
+            }
+        }
+        0
+    });
+    let repaired: Vec<u64> = repairs.buffer_unordered(REPAIRS_MAX).collect().await;
+    repaired.iter().sum()
+}
+
+/// Collects the bucket on request.
+pub(crate) async fn collect_bucket(
+    services: &Services,
+    request: CollectRequest,
+) -> Result<CollectReply, Failure> {
+    let cluster = services.require_cluster()?;
+    let collector = cluster.collector.as_ref().ok_or_else(no_bucket)?;
+    collector.collect(request).await
+}
+
+/// Waits until paths are in the bucket or the time is up, and returns those that are not.
+pub(crate) async fn wait_for_bucket(
+    services: &Services,
+    request: DurableRequest,
+) -> Result<DurableReply, Failure> {
+    if request.paths.len() > DURABLE_PATHS_MAX {
+        return Err(Failure::bad_request(format!(
+            "more than {DURABLE_PATHS_MAX} paths"
+        )));
+    }
+    let cluster = services.require_cluster()?;
+    let cache = services.local.caches.find(request.cache.as_str());
+    let cache = cache.ok_or_else(no_such_cache)?;
+    wait_until_durable(
+        &cluster.announcer,
+        &cluster.peers,
+        cluster.backlog(),
+        &cache,
+        request,
+    )
+    .await
+}
+
+/// Concurrent repairs after a verification.
+const REPAIRS_MAX: usize = 4;
+const DRY_RUN_WAIT_MAX: Duration = Duration::from_secs(10);

@@ -12,13 +12,14 @@ use attic_p2p::record::Record;
 use crate::api::cluster::{ClusterCreated, LeaveReply, LeaveRequest, RevokeReply};
 use crate::api::failure::{Failure, Kind};
 use crate::cluster::announce::ShareError;
-use crate::cluster::files::{Charter, ClusterFiles};
+use crate::cluster::error::ClusterError;
+use crate::cluster::files::{ClusterFiles, Credentials};
+use crate::cluster::flush::depart;
 use crate::cluster::members::{IssueError, founder};
 use crate::cluster::names::host_name;
-use crate::cluster::slot::mesh_of;
-use crate::cluster::{Mesh, MeshError, REVOKED_BAN};
-use crate::keeper::replicate::hand_over;
+
 use crate::service::Services;
+use crate::service::cluster::Cluster;
 use crate::service::errors::try_blocking;
 use crate::service::reactor::react;
 use crate::sys::log::chain;
@@ -31,10 +32,10 @@ pub(crate) async fn init(
     name: Option<String>,
 ) -> Result<ClusterCreated, Failure> {
     let _membership = services.membership.lock().await;
-    let mesh = found(services, name).await?;
+    let cluster = found(services, name).await?;
     Ok(ClusterCreated {
-        cluster: mesh.cluster,
-        name: mesh.name.clone(),
+        cluster: cluster.id,
+        name: cluster.name.clone(),
     })
 }
 
@@ -44,28 +45,29 @@ pub(crate) async fn leave(
     request: LeaveRequest,
 ) -> Result<LeaveReply, Failure> {
     let _membership = services.membership.lock().await;
-    let mesh = mesh_of(&services.mesh)?;
-    if mesh.members.issues() && !request.delete_cluster_key {
+    let cluster = services.require_cluster()?;
+    if cluster.members.issues() && !request.delete_cluster_key {
         let message = "this node holds the cluster key: without it nobody is let in, revoked or \
                        renewed any more";
         return Err(Failure::new(Kind::HoldsClusterKey, message));
     }
-    let is_forked = mesh.view.is_quarantined(mesh.me);
-    let handed_over = hand_over(&mesh).await;
-    mesh.depart().await;
-    services.mesh.set(None);
-    mesh.stop_and_drain().await;
+    let is_forked = cluster.view.is_quarantined(cluster.peers.me);
+    let handed_over = cluster.replicator().hand_over().await;
+    depart(&cluster.announcer, &cluster.peers).await;
+    services.set_cluster(None);
+    cluster.stop().await;
+    cluster.announcer.drain().await;
     let local = Arc::clone(&services.local);
     let done = try_blocking(move || {
         let (files, caches) = (ClusterFiles::new(&local.data), &local.caches);
-        files.keep_owned(mesh.cluster)?;
+        files.keep_owned(cluster.id)?;
         for cache in caches.snapshot().values() {
             let Some(id) = cache.settings.shared_as else {
                 continue;
             };
             match files.owner_seed(&id)? {
-                Some(_) => caches.unshare(&cache.name, mesh.cluster)?,
-                None => caches.unshare_without_key(&cache.name, mesh.cluster)?,
+                Some(_) => caches.unshare(&cache.name, cluster.id)?,
+                None => caches.unshare_without_key(&cache.name, cluster.id)?,
             };
         }
         local.narinfos.clear();
@@ -86,32 +88,32 @@ pub(crate) async fn leave(
 
 /// Revokes a member, and withdraws the tickets that it used.
 pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<RevokeReply, Failure> {
-    let mesh = mesh_of(&services.mesh)?;
+    let cluster = services.require_cluster()?;
     let node: NodeId = node
         .parse()
         .map_err(|_| Failure::new(Kind::NoSuchPeer, "not the id of a node"))?;
-    if node == mesh.me {
+    if node == cluster.peers.me {
         let message = "this is the node itself: use `attic-node leave`";
         return Err(Failure::new(Kind::BadRequest, message));
     }
-    if mesh.view.member(node).is_none() && !mesh.view.is_quarantined(node) {
+    if cluster.view.member(node).is_none() && !cluster.view.is_quarantined(node) {
         let message = "no member of the cluster has this id";
         return Err(Failure::new(Kind::NoSuchPeer, message));
     }
-    let revocation = mesh.members.sign_revocation(Subject::Node(node))?;
-    mesh.members.revoke_known(&revocation);
-    let members = Arc::clone(&mesh.members);
+    let revocation = cluster.members.sign_revocation(Subject::Node(node))?;
+    cluster.members.revoke_known(&revocation);
+    let members = Arc::clone(&cluster.members);
     // The revocation proceeds even if the tickets cannot be withdrawn.
     let withdrawn = blocking(move || members.withdraw_tickets_of(node)).await;
-    let announcer = Arc::clone(&mesh.announcer);
+    let announcer = Arc::clone(&cluster.announcer);
     blocking(move || {
         announcer.append(vec![Record::Revoke(revocation)]);
         // Seal future pushes under keys the revoked node does not receive.
         announcer.grant_to_all()
     })
     .await?;
-    mesh.network.ban(node, REVOKED_BAN, "revoked").await;
-    let caches = mesh.view.made_by(node).into_iter();
+    cluster.peers.ban_revoked(node).await;
+    let caches = cluster.view.made_by(node).into_iter();
     let caches = caches.map(|(id, name)| {
         let local = services.local.caches.find_shared(&id);
         local.map_or(name, |cache| cache.name.clone())
@@ -122,21 +124,21 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
     })
 }
 
-/// Starts the mesh if the node is in a cluster, and releases requests waiting for it.
+/// Starts the node's part in its cluster, if any, and releases requests waiting for it.
 ///
-/// **Errors**: [`MeshError`]; the node should then not run, as it would act as a standalone node.
-pub(crate) async fn resume(services: &Arc<Services>) -> Result<(), MeshError> {
+/// **Errors**: [`ClusterError`]; the node should then not run, as it would act as a standalone node.
+pub(crate) async fn resume(services: &Arc<Services>) -> Result<(), ClusterError> {
     let files = ClusterFiles::new(&services.local.data);
-    let mesh = match blocking(move || files.load()).await? {
-        Some(charter) => Some(launch(services, charter, None).await?),
+    let cluster = match blocking(move || files.load()).await? {
+        Some(credentials) => Some(launch(services, credentials, None).await?),
         None => None,
     };
-    services.mesh.set(mesh);
+    services.set_cluster(cluster);
     Ok(())
 }
 
 pub(super) fn check_alone(services: &Services) -> Result<(), Failure> {
-    if services.mesh.get().is_some() {
+    if services.cluster.get().is_some() {
         let message = "this node is in a cluster already";
         return Err(Failure::new(Kind::InCluster, message));
     }
@@ -148,17 +150,17 @@ pub(super) fn check_alone(services: &Services) -> Result<(), Failure> {
 pub(super) async fn found(
     services: &Arc<Services>,
     name: Option<String>,
-) -> Result<Arc<Mesh>, Failure> {
+) -> Result<Arc<Cluster>, Failure> {
     check_alone(services)?;
     let misnamed = |error| Failure::bad_request(format!("name of the cluster: {error}"));
     let name = name.unwrap_or_else(host_name).parse().map_err(misnamed)?;
     let key = ClusterKey::from_seed(random());
     let genesis = key.found(name, random());
-    let charter = founder(&services.local.identity(), genesis, key);
+    let credentials = founder(&services.local.identity(), genesis, key);
     let files = ClusterFiles::new(&services.local.data);
-    let charter = blocking(move || files.found(&charter).map(|()| charter)).await?;
-    let mesh = start(services, charter, None).await?;
-    let shared = Arc::clone(&mesh);
+    let credentials = blocking(move || files.found(&credentials).map(|()| credentials)).await?;
+    let cluster = start(services, credentials, None).await?;
+    let shared = Arc::clone(&cluster);
     let done = services.blocking(move |services| {
         for cache in services.local.caches.snapshot().values() {
             if cache.settings.public && cache.settings.shared_as.is_none() {
@@ -171,21 +173,21 @@ pub(super) async fn found(
         tracing::error!(cause = chain(&error), "a cache could not be shared");
         Failure::internal(error)
     })?;
-    Ok(mesh)
+    Ok(cluster)
 }
 
 pub(crate) async fn start(
     services: &Arc<Services>,
-    charter: Charter,
+    credentials: Credentials,
     newcomer: Option<Vec<Multiaddr>>,
-) -> Result<Arc<Mesh>, Failure> {
-    match launch(services, charter, newcomer).await {
-        Ok(mesh) => {
-            services.mesh.set(Some(Arc::clone(&mesh)));
-            Ok(mesh)
+) -> Result<Arc<Cluster>, Failure> {
+    match launch(services, credentials, newcomer).await {
+        Ok(cluster) => {
+            services.set_cluster(Some(Arc::clone(&cluster)));
+            Ok(cluster)
         }
         Err(error) => {
-            tracing::error!(cause = chain(&error), "the mesh does not start");
+            tracing::error!(cause = chain(&error), "start the cluster");
             let files = ClusterFiles::new(&services.local.data);
             if let Err(error) = blocking(move || files.leave()).await {
                 tracing::error!(cause = chain(&error), "the cluster's files remain");
@@ -200,18 +202,25 @@ pub(crate) async fn start(
     }
 }
 
-/// Starts a mesh with its reactor and jobs.
+/// Starts a cluster's parts and its reactor.
 async fn launch(
     services: &Arc<Services>,
-    charter: Charter,
+    credentials: Credentials,
     newcomer: Option<Vec<Multiaddr>>,
-) -> Result<Arc<Mesh>, MeshError> {
-    let (local, files) = (&services.local, ClusterFiles::new(&services.local.data));
-    let (mesh, news) = Mesh::start(local, &local.identity(), files, charter, newcomer).await?;
-    mesh.spawn(react(Arc::clone(services), Arc::clone(&mesh), news));
-    services.upkeep.start_member_jobs(&mesh);
-    mesh.spawn(Arc::clone(&services.sharing).run(Arc::clone(&mesh)));
-    Ok(mesh)
+) -> Result<Arc<Cluster>, ClusterError> {
+    let Services {
+        jobs,
+        resolver,
+        bucket_checker,
+        ..
+    } = &**services;
+    let (cluster, news) =
+        Cluster::start(jobs, resolver, bucket_checker, credentials, newcomer).await?;
+    let cluster = Arc::new(cluster);
+    cluster
+        .tasks
+        .spawn(react(Arc::clone(services), Arc::clone(&cluster), news));
+    Ok(cluster)
 }
 
 impl From<IssueError> for Failure {

@@ -15,11 +15,12 @@ use crate::api::failure::Failure;
 use crate::api::insight::SentBytes;
 use crate::api::{CacheUsage, Status, UsageReply};
 use crate::caches::Cache;
-use crate::cluster::Mesh;
-use crate::cluster::slot::mesh_of;
+use crate::cluster::addresses::own_addresses;
+use crate::durable::backlog::Backlog;
 use crate::local::Local;
 use crate::local::rows::each_row;
-use crate::metrics::{Source, rss_bytes};
+use crate::metrics::{Origin, rss_bytes};
+use crate::service::cluster::Cluster;
 use crate::service::peers::{role, views};
 use crate::service::probes::{BUCKET_TIMEOUT, Freshness};
 use crate::service::{Services, health};
@@ -30,7 +31,7 @@ use crate::sys::task::blocking;
 pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Status {
     let metrics = &services.local.metrics;
     let (cluster, peers) = services.blocking(|it| (brief(it), views(it))).await;
-    let gc = services.upkeep.collections.status();
+    let gc = services.jobs.history.status();
     let sent = |source| metrics.sent(source).get();
     let mut status = Status {
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -48,14 +49,14 @@ pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Stat
         store: services.local.usage(),
         cluster,
         bucket: bucket(services, freshness).await,
-        upstreams: services.upstreams.status(&services.local.caches),
+        upstreams: services.resolver.upstreams.status(&services.local.caches),
         problems: Vec::new(),
         sent: SentBytes {
-            local: sent(Source::Local),
-            peers: sent(Source::Peer),
-            nix_stores: sent(Source::NixStore),
-            bucket: sent(Source::S3),
-            upstreams: sent(Source::Upstream),
+            local: sent(Origin::Local),
+            peers: sent(Origin::Peer),
+            nix_stores: sent(Origin::NixStore),
+            bucket: sent(Origin::S3),
+            upstreams: sent(Origin::Upstream),
         },
         nix_store: services.sharing_status(),
         next_collection_at: gc.next_at,
@@ -64,8 +65,8 @@ pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Stat
     status.problems = health::problems(&status, &peers, &gc, unix_now());
     let exclude_fault = services.local.config.exclude_fault.as_ref();
     status.problems.extend(exclude_fault.map(health::exclude));
-    if let Some(mesh) = services.mesh.get() {
-        let ahead = services.probes.clock_ahead(&mesh, freshness).await;
+    if let Some(cluster) = services.cluster.get() {
+        let ahead = services.probes.clock_ahead(&cluster.peers, freshness).await;
         status.problems.extend(ahead.and_then(health::clock));
     }
     status.problems.sort_by_key(|problem| problem.severity);
@@ -74,17 +75,17 @@ pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Stat
 
 /// The cluster as this node sees it.
 pub(crate) async fn cluster(services: &Arc<Services>) -> Result<ClusterView, Failure> {
-    let mesh = mesh_of(&services.mesh)?;
-    let certified = mesh.members.certificate().map(|own| own.value().role);
-    let (_, segments, bytes) = mesh.view.sizes();
-    let known = mesh.view.caches();
+    let cluster = services.require_cluster()?;
+    let certified = cluster.members.certificate().map(|own| own.value().role);
+    let (_, segments, bytes) = cluster.view.sizes();
+    let known = cluster.view.caches();
     let snapshot = services.local.caches.snapshot();
     let shared = snapshot.values().filter_map(|cache| {
         let id = cache.settings.shared_as?;
         let (_, _, config) = known.iter().find(|(known, _, _)| *known == id)?;
         Some((id, cache, config))
     });
-    let view = mesh.view.clone();
+    let view = cluster.view.clone();
     let ids: Vec<CacheId> = shared.clone().map(|(id, _, _)| id).collect();
     let paths = blocking(move || ids.into_iter().map(|id| view.count_paths(id)).sum()).await;
     let caches = shared.map(|(id, cache, config)| ClusterCache {
@@ -93,21 +94,21 @@ pub(crate) async fn cluster(services: &Arc<Services>) -> Result<ClusterView, Fai
         public_keys: config.public_keys.iter().map(ToString::to_string).collect(),
         public: config.public,
         writable: cache.secret.is_some(),
-        readers: mesh.view.readers(id).max(1),
+        readers: cluster.view.readers(id).max(1),
     });
-    let addresses = mesh.addresses(&services.local.config.cluster);
+    let addresses = own_addresses(&cluster.peers);
     Ok(ClusterView {
-        cluster: mesh.cluster,
-        name: mesh.name.clone(),
-        node: mesh.me,
+        cluster: cluster.id,
+        name: cluster.name.clone(),
+        node: cluster.peers.me,
         role: role(certified),
-        certificate_expires: mesh.certificate_expires(),
-        revoked: revoked(&mesh),
-        forked: mesh.view.is_quarantined(mesh.me),
-        issuer: mesh.members.issues(),
+        certificate_expires: cluster.members.certificate_expires(),
+        revoked: revoked(&cluster),
+        forked: cluster.view.is_quarantined(cluster.peers.me),
+        issuer: cluster.members.issues(),
         keeper: certified == Some(MemberRole::Keeper),
-        members: members(&mesh),
-        connected: mesh.network.peers().len() as u64,
+        members: members(&cluster),
+        connected: cluster.peers.network.peers().len() as u64,
         addresses: addresses.iter().map(ToString::to_string).collect(),
         caches: caches.collect(),
         paths,
@@ -118,25 +119,26 @@ pub(crate) async fn cluster(services: &Arc<Services>) -> Result<ClusterView, Fai
 
 /// A cluster summary; `None` outside a cluster.
 pub(crate) fn brief(services: &Services) -> Option<ClusterStatus> {
-    let mesh = services.mesh.get()?;
-    let status = mesh.network.status();
+    let cluster = services.cluster.get()?;
+    let status = cluster.peers.network.status();
     Some(ClusterStatus {
-        name: mesh.name.clone(),
-        members: members(&mesh),
+        name: cluster.name.clone(),
+        members: members(&cluster),
         connected: status.peers.len() as u64,
-        banned: mesh.kept_out(&status),
+        banned: cluster.peers.banned(),
         renamed: renamed(services),
-        certificate_expires: mesh.certificate_expires(),
-        revoked: revoked(&mesh),
-        forked: mesh.view.is_quarantined(mesh.me),
-        untold_paths: mesh.announcer.unannounceable_paths(),
+        certificate_expires: cluster.members.certificate_expires(),
+        revoked: revoked(&cluster),
+        forked: cluster.view.is_quarantined(cluster.peers.me),
+        untold_paths: cluster.announcer.unannounceable_paths(),
     })
 }
 
 /// Number of members, including this node even if its log does not show that yet.
-fn members(mesh: &Mesh) -> u64 {
-    let known = mesh.view.members();
-    let is_counted = known.iter().any(|member| member.node == mesh.me) || mesh.view.is_out(mesh.me);
+fn members(cluster: &Cluster) -> u64 {
+    let known = cluster.view.members();
+    let is_counted = known.iter().any(|member| member.node == cluster.peers.me)
+        || cluster.view.is_out(cluster.peers.me);
     known.len() as u64 + u64::from(!is_counted)
 }
 
@@ -152,13 +154,13 @@ fn renamed(services: &Services) -> Vec<RenamedCache> {
 }
 
 /// Evidence of this node's revocation. Claims by non-members are ignored.
-fn revoked(mesh: &Mesh) -> Option<Revoked> {
-    let proven_at = mesh.members.own_revocation().map(|own| own.at.0);
-    let reporters = mesh.members.shut_out_by().into_iter();
-    let reporters = reporters.filter(|node| mesh.view.member(*node).is_some());
+fn revoked(cluster: &Cluster) -> Option<Revoked> {
+    let proven_at = cluster.members.own_revocation().map(|own| own.at.0);
+    let reporters = cluster.members.shut_out_by().into_iter();
+    let reporters = reporters.filter(|node| cluster.view.member(*node).is_some());
     let said_by = Vec::from_iter(reporters.map(|node| Reporter {
         node,
-        name: mesh.names.of(&node, None).name,
+        name: cluster.names.of(&node, None).name,
     }));
     (proven_at.is_some() || !said_by.is_empty()).then_some(Revoked { proven_at, said_by })
 }
@@ -169,8 +171,8 @@ pub(crate) async fn current(services: &Arc<Services>) -> Option<BucketView> {
 }
 
 async fn bucket(services: &Arc<Services>, freshness: Freshness) -> Option<BucketView> {
-    let is_silent = match services.mesh.get() {
-        Some(mesh) => services.probes.is_bucket_silent(&mesh, freshness).await,
+    let is_silent = match services.cluster.get().as_deref().and_then(Cluster::bucket) {
+        Some(bucket) => services.probes.is_bucket_silent(bucket, freshness).await,
         None => false,
     };
     let mut view = services.blocking(|services| known(services)).await?;
@@ -184,11 +186,14 @@ async fn bucket(services: &Arc<Services>, freshness: Freshness) -> Option<Bucket
 /// The bucket's last known status, without a request. Scans the directory.
 fn known(services: &Services) -> Option<BucketView> {
     let (remote, name) = services.local.open_bucket("")?;
-    let mesh = services.mesh.get();
-    let mesh = mesh.as_deref();
-    let shared = mesh.and_then(|mesh| mesh.bucket.as_ref());
+    let cluster = services.cluster.get();
+    let cluster = cluster.as_deref();
+    let shared = cluster.and_then(|cluster| cluster.bucket());
     let health = remote.health();
-    let progress = mesh.map(|mesh| mesh.backlog.progress()).unwrap_or_default();
+    let progress = cluster
+        .and_then(Cluster::backlog)
+        .map(Backlog::progress)
+        .unwrap_or_default();
     let seconds = |at: SystemTime| at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let counters = remote.counters();
     let all = [
@@ -200,18 +205,18 @@ fn known(services: &Services) -> Option<BucketView> {
     ];
     Some(BucketView {
         name: shared.map_or(name, |shared| shared.name.clone()),
-        writes: mesh.is_some_and(|mesh| mesh.is_writing_behind()),
+        writes: cluster.is_some_and(|cluster| cluster.peers.am_keeper()),
         reachable: shared.is_none_or(|shared| shared.is_reachable()),
         last_error: health.last_error,
         failing_since: health.failing_since.map(seconds),
         objects: shared.map_or(0, |shared| shared.index().len()),
         damaged: shared.map_or(0, |shared| shared.damaged_count() as u64),
-        waiting: mesh.map_or(0, |mesh| mesh.view.count_not_durable()),
+        waiting: cluster.map_or(0, |cluster| cluster.view.count_not_durable()),
         written: progress.written,
         uploaded: progress.packed,
         written_per_hour: progress.written_per_hour,
-        trouble: progress.trouble,
-        uncollected: services.upkeep.collections.why_uncollected(),
+        trouble: progress.error,
+        uncollected: services.jobs.history.uncollected_reason(),
         requests: BucketRequests {
             put: counters.put.requests,
             get: counters.get.requests,

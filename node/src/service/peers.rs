@@ -11,29 +11,29 @@ use attic_p2p::membership::time::UnixTime;
 use attic_p2p::network::{BanInfo, Direction as NetworkDirection, PeerInfo};
 
 use crate::api::cluster::{Direction, PeerState, PeerView, Role};
-use crate::cluster::Mesh;
 use crate::cluster::members::now;
-use crate::cluster::names::Card;
+use crate::cluster::names::NodeLabel;
 use crate::service::Services;
+use crate::service::cluster::Cluster;
 use crate::sys::clock::unix_now;
 
 /// The other nodes; empty in no cluster.
 pub(crate) fn views(services: &Services) -> Vec<PeerView> {
-    let Some(mesh) = services.mesh.get() else {
+    let Some(cluster) = services.cluster.get() else {
         return Vec::new();
     };
-    let status = mesh.network.status();
-    let mut nodes: BTreeMap<NodeId, Known> = BTreeMap::new();
+    let status = cluster.peers.network.status();
+    let mut nodes: BTreeMap<NodeId, Entries> = BTreeMap::new();
     // Members that left are listed until their certificates expire.
-    for (member, at) in mesh.view.members_left() {
+    for (member, at) in cluster.view.members_left() {
         if now() <= member.not_after {
-            let known = nodes.entry(member.node).or_default();
-            (known.member, known.left_at) = (Some(member), Some(at.0));
+            let entries = nodes.entry(member.node).or_default();
+            (entries.member, entries.left_at) = (Some(member), Some(at.0));
         }
     }
-    for member in mesh.view.members() {
-        let known = nodes.entry(member.node).or_default();
-        known.member = Some(member);
+    for member in cluster.view.members() {
+        let entries = nodes.entry(member.node).or_default();
+        entries.member = Some(member);
     }
     // Include admitted nodes that have not written to their log yet.
     for peer in &status.peers {
@@ -42,30 +42,34 @@ pub(crate) fn views(services: &Services) -> Vec<PeerView> {
     for ban in &status.bans {
         nodes.entry(ban.node).or_default().ban = Some(ban);
     }
-    nodes.retain(|node, _| *node != mesh.me && !mesh.view.is_revoked(*node));
-    let view = |(node, known)| view(&mesh, node, &known, services.started_at);
+    nodes.retain(|node, _| *node != cluster.peers.me && !cluster.view.is_revoked(*node));
+    let view = |(node, entries)| view(&cluster, node, &entries, services.started_at);
     nodes.into_iter().map(view).collect()
 }
 
 /// A node's entries in the logs and in the network.
 #[derive(Default)]
-struct Known<'a> {
+struct Entries<'a> {
     member: Option<Certificate>,
     left_at: Option<u64>,
     peer: Option<&'a PeerInfo>,
     ban: Option<&'a BanInfo>,
 }
 
-fn view(mesh: &Mesh, node: NodeId, known: &Known, started_at: u64) -> PeerView {
-    let (member, peer, met) = (known.member.as_ref(), known.peer, mesh.members.met(&node));
-    let Card { name, version } = mesh.names.of(&node, peer);
-    let (lag, moved) = (mesh.view.lag(node), mesh.exchange.traffic().of(&node));
+fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> PeerView {
+    let (member, peer, met) = (
+        entries.member.as_ref(),
+        entries.peer,
+        cluster.members.met(&node),
+    );
+    let NodeLabel { name, version } = cluster.names.of(&node, peer);
+    let (lag, moved) = (cluster.view.lag(node), cluster.exchange.traffic().of(&node));
     // The node may have presented a newer certificate than its log has.
     let end = met
         .map(|it| it.not_after)
         .max(member.map(|it| it.not_after));
     let end = end.unwrap_or(UnixTime(0));
-    let (state, since) = match (peer, known.ban, known.left_at) {
+    let (state, since) = match (peer, entries.ban, entries.left_at) {
         (Some(peer), _, _) => {
             let connected = peer.since.elapsed().as_secs();
             (PeerState::Connected, unix_now().saturating_sub(connected))
@@ -80,7 +84,7 @@ fn view(mesh: &Mesh, node: NodeId, known: &Known, started_at: u64) -> PeerView {
         }
         (None, None, Some(left_at)) => (PeerState::Left { left_at }, left_at),
         (None, None, None) => {
-            let reason = why_away(mesh, node, end);
+            let reason = away_reason(cluster, node, end);
             (PeerState::Away { reason }, started_at)
         }
     };
@@ -89,7 +93,7 @@ fn view(mesh: &Mesh, node: NodeId, known: &Known, started_at: u64) -> PeerView {
         node,
         name,
         version,
-        address: address.or_else(|| mesh.address_of(&node)),
+        address: address.or_else(|| cluster.addresses.address_of(&node)),
         direction: peer.map(|peer| match peer.direction {
             NetworkDirection::Inbound => Direction::Inbound,
             NetworkDirection::Outbound => Direction::Outbound,
@@ -101,18 +105,18 @@ fn view(mesh: &Mesh, node: NodeId, known: &Known, started_at: u64) -> PeerView {
         received_bytes: moved.received,
         behind: lag.map(|lag| lag.behind),
         lacks: lag.map(|lag| lag.lacks),
-        strikes: mesh.exchange.strikes(&node),
-        quarantined: mesh.view.is_quarantined(node),
-        log_too_long: mesh.view.is_too_long(node),
+        strikes: cluster.exchange.strikes(&node),
+        quarantined: cluster.view.is_quarantined(node),
+        log_too_long: cluster.view.is_too_long(node),
         state,
         certificate_expires: end.0,
     }
 }
 
 /// A refusal, or an expired certificate on either side.
-fn why_away(mesh: &Mesh, node: NodeId, certificate_end: UnixTime) -> Option<String> {
-    let own_end = UnixTime(mesh.certificate_expires());
-    let mut refusals = mesh.members.refusals().into_iter();
+fn away_reason(cluster: &Cluster, node: NodeId, certificate_end: UnixTime) -> Option<String> {
+    let own_end = UnixTime(cluster.members.certificate_expires());
+    let mut refusals = cluster.members.refusals().into_iter();
     let end = match refusals.find(|(by, _)| *by == node) {
         Some((_, Refusal::Expired { not_after })) => not_after,
         // Revoked peers are not listed, so this refusal is about this node.

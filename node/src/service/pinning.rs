@@ -7,7 +7,8 @@ use attic_store::record::Pin;
 use crate::api::failure::{Failure, Kind};
 use crate::api::{PinPut, PinView};
 use crate::caches::Cache;
-use crate::cluster::pins::Unkept;
+use crate::cluster::flush::log_reaches_all;
+use crate::cluster::pins::{PinError, members_needing_pin};
 use crate::service::Services;
 use crate::service::caches::shared_to_write;
 use crate::service::remove::elsewhere;
@@ -36,23 +37,23 @@ pub(crate) async fn pin(
             let message = format!("{} is not in cache {}", pin.path, cache.name);
             return Err(Failure::new(Kind::NotFound, message));
         }
-        let Some((id, mesh)) = shared_to_write(services, &cache)? else {
+        let Some((id, cluster)) = shared_to_write(services, &cache)? else {
             services.local.store.pin(pin.clone())?;
             return Ok((pin, None));
         };
-        let members = mesh.members_needing_pin((id, &cache), pin.path.hash());
+        let members = members_needing_pin(&cluster.peers, (id, &cache), pin.path.hash());
         let members = members.map_err(|error| match error {
-            Unkept::OutOfReach(_) | Unkept::NoKeeper(_) => Failure::new(Kind::Conflict, error),
-            Unkept::Store(error) => error.into(),
+            PinError::OutOfReach(_) | PinError::NoKeeper(_) => Failure::new(Kind::Conflict, error),
+            PinError::Store(error) => error.into(),
         })?;
-        match mesh.announcer.pin((id, &cache), &pin)? {
-            true => Ok((pin, Some((mesh, members)))),
+        match cluster.announcer.pin((id, &cache), &pin)? {
+            true => Ok((pin, Some((cluster, members)))),
             false => Err(log_does_not_take_it()),
         }
     });
     let (pin, shared) = set.await?;
-    if let Some((mesh, members)) = shared
-        && !mesh.log_reaches_all(members).await
+    if let Some((cluster, members)) = shared
+        && !log_reaches_all(&cluster.peers, members).await
     {
         let message = "the pin is set, but nodes that have or keep the path do not know of it yet: set it again";
         return Err(Failure::new(Kind::Busy, message));
@@ -67,8 +68,8 @@ pub(crate) async fn unpin(
     pin: String,
 ) -> Result<(), Failure> {
     let removed = services.blocking(move |services| match shared_to_write(services, &cache)? {
-        Some((id, mesh)) => {
-            let removed = mesh.announcer.unpin(id, &pin)?;
+        Some((id, cluster)) => {
+            let removed = cluster.announcer.unpin(id, &pin)?;
             removed.ok_or_else(log_does_not_take_it)
         }
         None => Ok(services.local.store.unpin(&cache.name, &pin)?),

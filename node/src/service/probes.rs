@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use crate::cluster::Mesh;
-use crate::keeper::witness::ahead_of_members;
+use crate::bucket::SharedBucket;
+use crate::cluster::peers::Peers;
+use crate::jobs::clock::ahead_of_members;
 
 /// The latest results.
 #[derive(Default)]
@@ -35,10 +36,11 @@ struct Clocks {
 impl Probes {
     /// Whether the bucket fails to answer within [`BUCKET_TIMEOUT`]. A node that only reads may not
     /// have noticed an outage otherwise.
-    pub(super) async fn is_bucket_silent(&self, mesh: &Mesh, freshness: Freshness) -> bool {
-        let Some(shared) = &mesh.bucket else {
-            return false;
-        };
+    pub(super) async fn is_bucket_silent(
+        &self,
+        shared: &SharedBucket,
+        freshness: Freshness,
+    ) -> bool {
         let last = *self.bucket.lock();
         if let Some((at, is_silent)) = last.filter(|_| freshness == Freshness::Recent) {
             let is_down = is_silent || !shared.is_reachable();
@@ -52,22 +54,22 @@ impl Probes {
     }
 
     /// Seconds by which this node's clock is ahead of that of at least half of the members asked.
-    pub(super) async fn clock_ahead(&self, mesh: &Mesh, freshness: Freshness) -> Option<i64> {
+    pub(super) async fn clock_ahead(&self, peers: &Peers, freshness: Freshness) -> Option<i64> {
         let age_max = match freshness {
             Freshness::Current => AGE_SHORT,
             Freshness::Recent => AGE_LONG,
         };
-        let (last, peers) = (*self.clocks.lock(), mesh.network.peers().len());
-        let last = last.filter(|it| it.peers == peers && it.compared_at.elapsed() < age_max);
+        let (last, connected) = (*self.clocks.lock(), peers.network.peers().len());
+        let last = last.filter(|it| it.peers == connected && it.compared_at.elapsed() < age_max);
         if let Some(last) = last {
             return last.ahead;
         }
-        let mut all = ahead_of_members(mesh, CLOCK_TIMEOUT).await;
+        let mut all = ahead_of_members(peers, CLOCK_TIMEOUT).await;
         all.sort_unstable_by_key(|ahead| ahead.unsigned_abs());
         let ahead = all.len().checked_sub(1).map(|last| all[last / 2]);
         *self.clocks.lock() = Some(Clocks {
             compared_at: Instant::now(),
-            peers,
+            peers: connected,
             ahead,
         });
         ahead

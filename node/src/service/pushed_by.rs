@@ -16,10 +16,11 @@ use crate::auth::Caller;
 use crate::auth::pushers::Pushed;
 use crate::caches::Cache;
 use crate::caches::publish_error::PublishError;
+use crate::cluster::announce::log_failure;
 use crate::cluster::query::{PushedBy, Query, Reply};
-use crate::cluster::{Mesh, log_failure};
 use crate::service::Services;
 use crate::service::caches::shared_to_write;
+use crate::service::cluster::Cluster;
 
 impl Services {
     /// Records the caller as pusher of the new or changed paths, before publishing. The admin is
@@ -39,8 +40,8 @@ impl Services {
             let hash = info.path.hash();
             let known = self.info(cache, hash)?.or_else(|| {
                 // A path a peer reported may not have reached the directory yet.
-                let (id, mesh) = self.shared(cache)?;
-                Some(mesh.finder.found_by_query(id, hash)?.info.clone())
+                let (id, cluster) = self.shared(cache)?;
+                Some(cluster.finder.found_by_query(id, hash)?.info.clone())
             });
             // Compare fingerprints, since the references may be the bad part.
             if known.is_none_or(|known| known.fingerprint(store_dir) != info.fingerprint(store_dir))
@@ -77,10 +78,12 @@ pub(crate) async fn find(
     let by = subject.clone();
     let here = services.blocking(move |services| services.pushed_by(&by, &cache.name));
     let mut replies = vec![(services.local.identity().node_id(), Some(here.await?))];
-    if let Some((id, mesh)) = shared {
-        let mut readers = Vec::from_iter(mesh.view.members().iter().map(|member| member.node));
-        readers.retain(|node| *node != mesh.me && mesh.view.may_read(*node, id));
-        let asked = readers.iter().map(|it| pushed_to(&mesh, *it, id, &subject));
+    if let Some((id, cluster)) = shared {
+        let mut readers = Vec::from_iter(cluster.view.members().iter().map(|member| member.node));
+        readers.retain(|node| *node != cluster.peers.me && cluster.view.may_read(*node, id));
+        let asked = readers
+            .iter()
+            .map(|it| pushed_to(&cluster, *it, id, &subject));
         let pushed = join_all(asked).await;
         replies.extend(readers.into_iter().zip(pushed));
     }
@@ -99,7 +102,12 @@ pub(crate) async fn find(
 }
 
 /// Fetches all pages from one node. `None` on failure.
-async fn pushed_to(mesh: &Mesh, node: NodeId, cache: CacheId, subject: &str) -> Option<Pushed> {
+async fn pushed_to(
+    cluster: &Cluster,
+    node: NodeId,
+    cache: CacheId,
+    subject: &str,
+) -> Option<Pushed> {
     let mut pushed = Pushed::default();
     let mut after = None;
     for _ in 0..PAGES_MAX {
@@ -108,7 +116,12 @@ async fn pushed_to(mesh: &Mesh, node: NodeId, cache: CacheId, subject: &str) -> 
             subject: subject.to_owned(),
             after,
         });
-        let answer = mesh.network.request(node, question.encode()).await.ok()?;
+        let answer = cluster
+            .peers
+            .network
+            .request(node, question.encode())
+            .await
+            .ok()?;
         let page = match Reply::decode(&answer)? {
             Reply::PushedBy(page) => page,
             Reply::PushedRecently(page) => {
@@ -131,14 +144,14 @@ async fn pushed_to(mesh: &Mesh, node: NodeId, cache: CacheId, subject: &str) -> 
 /// Returns a page of the paths that a subject pushed here. `None` if the peer is not
 /// authorized.
 pub(crate) async fn answer_pushed_by(
-    mesh: &Mesh,
+    cluster: &Cluster,
     services: &Arc<Services>,
     from: NodeId,
     question: PushedBy,
 ) -> Option<Reply> {
     let (cache, subject, after) = (question.cache, question.subject, question.after);
     // A member that may remove paths may also see who pushed them.
-    let may = mesh.view.may_write(from, cache);
+    let may = cluster.view.may_write(from, cache);
     let cache = services.local.caches.find_shared(&cache).filter(|_| may)?;
     // The requester stops waiting after this deadline.
     let turn = timeout(REQUEST_DEADLINE, services.pushers.last_reply.lock());

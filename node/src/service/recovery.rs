@@ -12,18 +12,18 @@ use crate::api::cluster::{RebuildReply, RebuildRequest, RebuiltCache};
 use crate::api::failure::{Failure, Kind};
 use crate::bucket::prefixed::Prefixed;
 use crate::bucket::{keys, read_entry};
-use crate::cluster::Mesh;
 use crate::cluster::files::ClusterFiles;
-use crate::cluster::journal::{GENESES, genesis_key};
 use crate::cluster::log::LogFiles;
 use crate::cluster::members::founder;
-use crate::keeper::bucket_run::{no_bucket, unanswered};
+use crate::durable::check::{no_bucket, unanswered};
+use crate::durable::journal::{GENESES, genesis_key};
+use crate::exchange::announced::AnnouncedNar;
 use crate::service::Services;
+use crate::service::cluster::Cluster;
 use crate::service::errors::try_blocking;
 use crate::service::joining::{local_caches, settle};
 use crate::service::membership::{check_alone, start};
 use crate::service::progress::Step;
-use crate::transfer::flight::Wanted;
 
 /// Makes this node the first member of the cluster that the bucket's journals describe.
 pub(crate) async fn rebuild(
@@ -43,7 +43,7 @@ pub(crate) async fn rebuild(
     let _step = progress.begin("Restoring the logs and indexing the packs");
     let files = ClusterFiles::new(&services.local.data);
     let identity = services.local.identity();
-    let charter = founder(&identity, genesis, key.clone());
+    let credentials = founder(&identity, genesis, key.clone());
     // The certificate comes last: until then the node is in no cluster, and this can be run again.
     let restored = try_blocking(move || {
         files.forget_logs()?;
@@ -52,19 +52,19 @@ pub(crate) async fn rebuild(
         let restored = restore.write(&mut log).map_err(Failure::internal)?;
         drop(log);
         files.take_over(&escrowed)?;
-        files.found(&charter)?;
+        files.found(&credentials)?;
         files.take_back_owned(id)?;
-        Ok((restored, charter))
+        Ok((restored, credentials))
     });
-    let (restored, charter) = restored.await?;
+    let (restored, credentials) = restored.await?;
     let before = local_caches(services);
-    let mesh = start(services, charter, Some(Vec::new())).await?;
+    let cluster = start(services, credentials, Some(Vec::new())).await?;
     // Local caches yield their names, as on joining. The logs are already complete.
-    let (renamed, dropped) = settle(services, &mesh, before).await?;
-    if let Some(shared) = &mesh.bucket {
+    let (renamed, dropped) = settle(services, &cluster, before).await?;
+    if let Some(shared) = cluster.bucket() {
         shared.index_all().await.map_err(|it| unanswered(&it))?;
     }
-    let looking = Arc::clone(&mesh);
+    let looking = Arc::clone(&cluster);
     let caches = services.blocking(move |services| {
         trust_written(&looking, &written);
         rebuilt_caches(services, &looking)
@@ -72,11 +72,11 @@ pub(crate) async fn rebuild(
     let caches = caches.await;
     Ok(RebuildReply {
         cluster: id,
-        name: mesh.name.clone(),
+        name: cluster.name.clone(),
         logs: restored.logs as u64,
         refused: restored.refused as u64 + damaged,
         left_out: restored.left_out as u64,
-        unopened: mesh.view.unopened_caches(),
+        unopened: cluster.view.unopened_caches(),
         renamed,
         dropped,
         caches,
@@ -148,24 +148,27 @@ async fn list(remote: &dyn Bucket, prefix: &str) -> Result<Vec<String>, Failure>
 
 /// Trusts paths that keepers wrote as if announced durable, since their last log records may be
 /// lost. Blocks.
-fn trust_written(mesh: &Mesh, written: &[Dot]) {
-    let living = mesh.view.living();
+fn trust_written(cluster: &Cluster, written: &[Dot]) {
+    let living = cluster.view.living();
     let is_unannounced = |dot: &&Dot| living.get(*dot) == Some(&false);
     for dot in written.iter().filter(is_unannounced) {
-        if let Some(path) = mesh.view.path_of(*dot) {
-            mesh.provenance.note(Wanted::of(&path).object());
+        if let Some(path) = cluster.view.path_of(*dot) {
+            cluster
+                .paths()
+                .provenance
+                .note(AnnouncedNar::of(&path).object());
         }
     }
 }
 
-fn rebuilt_caches(services: &Services, mesh: &Mesh) -> Vec<RebuiltCache> {
+fn rebuilt_caches(services: &Services, cluster: &Cluster) -> Vec<RebuiltCache> {
     let mut rebuilt = Vec::new();
     for cache in services.local.caches.snapshot().values() {
         let Some(id) = cache.settings.shared_as else {
             continue;
         };
         let (mut paths, mut lost) = (0, 0);
-        mesh.view.each_path(id, |record| match &mesh.bucket {
+        cluster.view.each_path(id, |record| match cluster.bucket() {
             Some(bucket) if bucket.has(&record.manifest) => paths += 1,
             _ => lost += 1,
         });

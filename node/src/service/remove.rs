@@ -45,13 +45,13 @@ pub(crate) fn remove_paths(
         doomed
             .iter()
             .for_each(|hash| services.local.narinfos.forget(&(cache.id, *hash)));
-        if let Some((id, mesh)) = services.shared(cache) {
-            mesh.finder.hide(id, &doomed);
+        if let Some((id, cluster)) = services.shared(cache) {
+            cluster.finder.hide(id, &doomed);
             let reason = match request.quarantine {
                 true => DelReason::Quarantine,
                 false => DelReason::Removed,
             };
-            mesh.announcer.removed(id, &doomed, reason);
+            cluster.announcer.removed(id, &doomed, reason);
         }
     }
     Ok(reply)
@@ -60,8 +60,9 @@ pub(crate) fn remove_paths(
 /// A cache's reference graph, across all nodes if it is shared.
 fn references(services: &Services, cache: &Cache) -> Result<References, StoreError> {
     let mut references = References::default();
-    if let Some((id, mesh)) = services.shared(cache) {
-        mesh.view
+    if let Some((id, cluster)) = services.shared(cache) {
+        cluster
+            .view
             .each_path(id, |record| references.insert(&record.info));
     }
     each_row(&services.local, cache, |row| {
@@ -77,15 +78,15 @@ pub(super) fn elsewhere(
     cache: &Cache,
     hash: &StorePathHash,
 ) -> Option<StorePath> {
-    let (id, mesh) = services.shared(cache)?;
+    let (id, cluster) = services.shared(cache)?;
     let started = Instant::now();
     loop {
-        if let Some(record) = mesh.view.path(id, hash) {
+        if let Some(record) = cluster.view.path(id, hash) {
             return Some(record.info.path);
         }
         // Only paths in the directory can be removed. A path that a peer reported will be there
         // soon.
-        mesh.finder.found_by_query(id, hash)?;
+        cluster.finder.found_by_query(id, hash)?;
         if started.elapsed() > GOSSIP_PATIENCE {
             return None;
         }

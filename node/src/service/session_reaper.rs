@@ -4,10 +4,10 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::keeper::collect::LOOK_INTERVAL;
+use crate::cluster::eviction::is_near_cap;
+use crate::jobs::collect::LOOK_INTERVAL;
 use crate::service::Services;
 use crate::sys::worker::Worker;
-use crate::transfer::offer::is_near_cap;
 
 pub(crate) struct SessionReaper(pub(crate) Arc<Services>);
 

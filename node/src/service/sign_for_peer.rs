@@ -17,10 +17,10 @@ use crate::api::failure::{Failure, Kind};
 use crate::auth::Caller;
 use crate::auth::token::TokenError;
 use crate::caches::publish::Arrival;
-use crate::cluster::Mesh;
-use crate::cluster::pull::Transfer;
+use crate::cluster::pull::PulledNar;
 use crate::cluster::query::{Pull, Query, Reply, SignReply, SignRequest};
 use crate::service::Services;
+use crate::service::cluster::Cluster;
 use crate::service::signing::{AT_ONCE, TOO_LONG};
 use crate::sys::decode::{Decoder, Encoding};
 use crate::sys::pipe::BodyReader;
@@ -28,12 +28,12 @@ use crate::sys::task::spawn;
 
 /// Signs and publishes a peer's path, if the forwarded token allows it on this node.
 pub(crate) async fn sign_for(
-    mesh: &Arc<Mesh>,
+    cluster: &Arc<Cluster>,
     services: &Arc<Services>,
     from: NodeId,
     request: SignRequest,
 ) -> SignReply {
-    let Some(mut job) = signing_job(mesh, services, from, request) else {
+    let Some(mut job) = signing_job(cluster, services, from, request) else {
         return SignReply::Working;
     };
     let done = job.wait_for(|reply| *reply != SignReply::Working);
@@ -45,14 +45,14 @@ pub(crate) async fn sign_for(
 
 /// Finds or starts the job for a request. `None` if the requester has too many jobs.
 fn signing_job(
-    mesh: &Arc<Mesh>,
+    cluster: &Arc<Cluster>,
     services: &Arc<Services>,
     from: NodeId,
     request: SignRequest,
 ) -> Option<watch::Receiver<SignReply>> {
     let question = Query::Sign(request.clone()).encode();
     let key = (from, *blake3::hash(&question).as_bytes());
-    let mut jobs = mesh.signings.jobs();
+    let mut jobs = cluster.signings.jobs();
     if let Some(job) = jobs.get(&key) {
         return Some(job.clone());
     }
@@ -62,8 +62,8 @@ fn signing_job(
     let (done, job) = watch::channel(SignReply::Working);
     jobs.insert(key, job.clone());
     drop(jobs);
-    let (services, running) = (Arc::clone(services), Arc::clone(mesh));
-    mesh.spawn(async move {
+    let (services, running) = (Arc::clone(services), Arc::clone(cluster));
+    cluster.tasks.spawn(async move {
         let working = Arc::clone(&running);
         let work = move || sign(&working, &services, from, &request).unwrap_or_else(|reply| reply);
         running.signings.run(key, done, work).await;
@@ -73,14 +73,14 @@ fn signing_job(
 
 /// Blocks until the path is published. An error is a reply too.
 fn sign(
-    mesh: &Arc<Mesh>,
+    cluster: &Arc<Cluster>,
     services: &Services,
     from: NodeId,
     request: &SignRequest,
 ) -> Result<SignReply, SignReply> {
     let (id, local) = (request.cache, &services.local);
     let cache = local.caches.find_shared(&id);
-    let cache = cache.filter(|cache| cache.secret.is_some() && mesh.view.may_read(from, id));
+    let cache = cache.filter(|cache| cache.secret.is_some() && cluster.view.may_read(from, id));
     let cache = cache.ok_or(SignReply::NotHere)?;
     let caller = services.authenticator.identify(request.token.as_bytes());
     if caller == Caller::Invalid(TokenError::UnknownKey) {
@@ -91,7 +91,7 @@ fn sign(
     if !is_token || !services.rights(&caller, cache.name.as_str()).push {
         return Err(refused("the node with the key does not take the token"));
     }
-    let info = path_of(mesh, from, request)?;
+    let info = path_of(cluster, from, request)?;
     let hash = *info.path.hash();
     let store_dir = &cache.settings.store_dir;
     let known = local.store.path(&cache.name, &hash)?;
@@ -101,7 +101,7 @@ fn sign(
     } else {
         local.publisher.check_quota(&cache, from_ref(&info))?;
         let lease = local.store.lease();
-        take_nar(mesh, &lease, from, (id, &info))?;
+        take_nar(cluster, &lease, from, (id, &info))?;
         let arrival = match request.replaces {
             true => Arrival::Pushed,
             false => Arrival::Put,
@@ -110,7 +110,7 @@ fn sign(
         let published = local.publisher.publish(&cache, vec![info], arrival);
         published.into_iter().collect::<Result<(), _>>()?;
     }
-    let record = mesh.announcer.path_record(&cache, id, &hash)?;
+    let record = cluster.announcer.path_record(&cache, id, &hash)?;
     let removed = || SignReply::Failed("it was removed meanwhile".to_owned());
     let record = record.ok_or_else(removed)?.to_message();
     // The signature may push the record over the length limit.
@@ -119,11 +119,11 @@ fn sign(
 }
 
 /// The path of a request. A long one is fetched from the requester, which blocks.
-fn path_of(mesh: &Mesh, from: NodeId, request: &SignRequest) -> Result<PathInfo, SignReply> {
+fn path_of(cluster: &Cluster, from: NodeId, request: &SignRequest) -> Result<PathInfo, SignReply> {
     let record = match request.path[..].try_into() {
         Ok(hash) => {
-            let reply =
-                Handle::current().block_on(Query::PathToSign(hash).send(&mesh.network, from));
+            let reply = Handle::current()
+                .block_on(Query::PathToSign(hash).send(&cluster.peers.network, from));
             let lost = || SignReply::Failed("the transfer of its references failed".to_owned());
             Some(reply.and_then(Reply::first_path).ok_or_else(lost)?)
         }
@@ -135,12 +135,12 @@ fn path_of(mesh: &Mesh, from: NodeId, request: &SignRequest) -> Result<PathInfo,
 
 /// Reads a path's NAR from the requester and verifies its hash and size.
 fn take_nar(
-    mesh: &Arc<Mesh>,
+    cluster: &Arc<Cluster>,
     lease: &Lease,
     from: NodeId,
     (cache, info): (CacheId, &PathInfo),
 ) -> Result<(), SignReply> {
-    let local = &mesh.local;
+    let local = &cluster.announcer.local;
     if info.nar_size > local.config.store.nar_size_max {
         let why = "its NAR is larger than the node with the key takes";
         return Err(refused(why));
@@ -153,9 +153,9 @@ fn take_nar(
         nar: info.nar_hash,
         from: 0,
     };
-    let (mesh, nar_size) = (Arc::clone(mesh), info.nar_size);
+    let (cluster, nar_size) = (Arc::clone(cluster), info.nar_size);
     spawn(async move {
-        let transfer = Transfer {
+        let transfer = PulledNar {
             node: from,
             pull,
             nar_size,
@@ -163,7 +163,7 @@ fn take_nar(
             received: &AtomicU64::new(0),
             time_max: None,
         };
-        if let Err(why) = mesh.transfer(transfer).await {
+        if let Err(why) = cluster.pulls.pull_nar(transfer).await {
             tracing::debug!(peer = %from, nar = %pull.nar, why, "the transfer of a NAR to be signed failed");
         }
     });

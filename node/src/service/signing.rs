@@ -2,7 +2,7 @@
 //!
 //! A client may push with its token to any member that reads the cache. A member without the key
 //! stores the NAR and forwards the path and token to a signer. The signer checks the token as if it
-//! were presented directly, reads the whole NAR from the requester ([`Mesh::transfer`]), verifies
+//! were presented directly, reads the whole NAR from the requester ([`pull`](crate::cluster::pull)), verifies
 //! it, then signs and publishes the path. So a signer signs only data it has read, and the
 //! requester must have every byte: knowing the hash of a NAR on the signer is not enough. The key
 //! never moves.
@@ -36,28 +36,28 @@ use crate::caches::Cache;
 use crate::caches::publish::Arrival;
 use crate::caches::publish_error::PublishError;
 use crate::caches::signatures::is_signed;
-use crate::cluster::Mesh;
 use crate::cluster::query::{Query, Reply, SignReply, SignRequest};
 use crate::service::Services;
+use crate::service::cluster::Cluster;
 use crate::sys::task::blocking;
 
 /// The outcome of publishing a client's paths.
 #[must_use = "paths that need remote signing are not published yet"]
-pub(crate) enum Publication {
+pub(crate) enum Publishing {
     /// The local results, in input order.
-    Over(Vec<Result<(), PublishError>>),
+    Done(Vec<Result<(), PublishError>>),
     /// Another node must sign the paths first.
-    Unsigned(Asking, Vec<PathInfo>),
+    Unsigned(RemoteSigning, Vec<PathInfo>),
 }
 
-impl Publication {
+impl Publishing {
     /// The result for each path, in input order. Waits for the signers, so the caller must hold
     /// nothing that other tasks wait for. Signing starts at the first poll and continues if the
     /// future is dropped.
     pub(crate) async fn results(self) -> Vec<Result<(), PublishError>> {
         match self {
-            Publication::Over(results) => results,
-            Publication::Unsigned(asking, infos) => asking.results(infos).await,
+            Publishing::Done(results) => results,
+            Publishing::Unsigned(signing, infos) => signing.results(infos).await,
         }
     }
 }
@@ -72,26 +72,26 @@ impl Services {
         cache: &Arc<Cache>,
         infos: Vec<PathInfo>,
         arrival: Arrival,
-    ) -> Publication {
+    ) -> Publishing {
         // Local publishing checks the quota again. Remotely signed pushes may exceed it together,
         // so that no request has to wait for a signer.
         let noted = self.local.publisher.check_quota(cache, &infos);
         let noted = noted.and_then(|()| self.note_pusher(caller, cache, &infos));
         if let Err(error) = noted {
-            return Publication::Over(vec![Err(error); infos.len()]);
+            return Publishing::Done(vec![Err(error); infos.len()]);
         }
         for info in &infos {
             self.recent_pushes.note(cache, *info.path.hash());
         }
         match (caller, self.shared(cache)) {
-            (Caller::Token(token), Some((id, mesh))) if cache.secret.is_none() => {
+            (Caller::Token(token), Some((id, cluster))) if cache.secret.is_none() => {
                 let (store, lease) = (&self.local.store, self.local.store.lease());
                 store.hold(&lease, infos.iter().map(|info| info.nar_hash));
                 // Use the stored sizes, not the claimed ones.
                 let stored = |info: &PathInfo| Some(store.nar(&info.nar_hash).ok()??.nar_size);
                 let nar_bytes: u64 = infos.iter().filter_map(stored).sum();
-                let asking = Asking {
-                    mesh,
+                let signing = RemoteSigning {
+                    cluster,
                     cache: Arc::clone(cache),
                     id,
                     token: token.clone(),
@@ -99,16 +99,16 @@ impl Services {
                     lease,
                     time_max: TIME_MIN + Duration::from_secs(nar_bytes / SPEED_MIN),
                 };
-                Publication::Unsigned(asking, infos)
+                Publishing::Unsigned(signing, infos)
             }
-            _ => Publication::Over(self.local.publisher.publish(cache, infos, arrival)),
+            _ => Publishing::Done(self.local.publisher.publish(cache, infos, arrival)),
         }
     }
 }
 
 /// One caller's request for remote signing.
-pub(crate) struct Asking {
-    mesh: Arc<Mesh>,
+pub(crate) struct RemoteSigning {
+    cluster: Arc<Cluster>,
     cache: Arc<Cache>,
     id: CacheId,
     token: Box<Token>,
@@ -122,19 +122,19 @@ pub(crate) struct Asking {
 /// A path and its index in the caller's list.
 type Placed = (usize, PathInfo);
 
-impl Asking {
-    /// Signs in a mesh task, so that a client that times out and retries keeps the progress.
+impl RemoteSigning {
+    /// Signs in a task of the cluster, so that a client that times out and retries keeps the progress.
     async fn results(self, infos: Vec<PathInfo>) -> Vec<Result<(), PublishError>> {
-        let (mesh, count) = (Arc::clone(&self.mesh), infos.len());
+        let (cluster, count) = (Arc::clone(&self.cluster), infos.len());
         let not_now = |why: &str| vec![Err(PublishError::SignerUnavailable(why.to_owned())); count];
-        let Ok(permit) = Arc::clone(&mesh.signings.requests).try_acquire_owned() else {
+        let Ok(permit) = Arc::clone(&cluster.signings.requests).try_acquire_owned() else {
             return not_now("too many pushes wait for nodes with the key of their cache");
         };
         let name = &self.cache.name;
         let late = format!("no node with the key of cache {name} signed it in time");
         let mut results = not_now(&late);
         let (done, outcome) = oneshot::channel();
-        mesh.spawn(async move {
+        cluster.tasks.spawn(async move {
             let _permit = permit;
             // Unfinished paths keep the timeout error.
             let _ = timeout(self.time_max, self.in_turn(infos, &mut results)).await;
@@ -180,13 +180,13 @@ impl Asking {
             let why = format!("it refers to {path}, which was not taken");
             return Err(PublishError::NotSigned(why));
         }
-        let (question, _long_path) = self.question(info).await?;
+        let (request, _long_path) = self.request(info).await?;
         let (signers, is_one_away) = self.signers().await?;
         let (mut outage, mut refusal) = (None, None);
         for signer in signers {
             let answer = {
-                let _loan = self.mesh.signings.lend(signer, info.nar_hash);
-                self.ask(signer, &question).await
+                let _grant = self.cluster.signings.grant(signer, info.nar_hash);
+                self.ask(signer, &request).await
             };
             match answer {
                 Some(SignReply::Signed(record)) => match signed(&self.cache, info, &record) {
@@ -216,8 +216,12 @@ impl Asking {
 
     /// Encodes the signing request for a path. A long path stays with the returned handle, and the
     /// signer fetches it.
-    async fn question(&self, info: &PathInfo) -> Result<(Bytes, Option<Arc<Bytes>>), PublishError> {
-        let (store, id, wanted) = (self.mesh.local.store.clone(), self.id, info.clone());
+    async fn request(&self, info: &PathInfo) -> Result<(Bytes, Option<Arc<Bytes>>), PublishError> {
+        let (store, id, wanted) = (
+            self.cluster.announcer.local.store.clone(),
+            self.id,
+            info.clone(),
+        );
         let record = blocking(move || record_of(&store, id, wanted)).await?;
         let too_long = |_| PublishError::NotSigned(TOO_LONG.to_owned());
         let path = Bytes::from(record.to_message().map_err(too_long)?);
@@ -230,12 +234,12 @@ impl Asking {
             };
             Query::Sign(request).encode()
         };
-        let question = encode(path.clone());
-        if question.len() <= REQUEST_LEN_MAX {
-            return Ok((question, None));
+        let request = encode(path.clone());
+        if request.len() <= REQUEST_LEN_MAX {
+            return Ok((request, None));
         }
-        let (hash, lent) = self.mesh.signings.lend_long_path(path);
-        Ok((encode(Bytes::copy_from_slice(&hash)), Some(lent)))
+        let (hash, offered) = self.cluster.signings.offer_long_path(path);
+        Ok((encode(Bytes::copy_from_slice(&hash)), Some(offered)))
     }
 
     /// Returns the members that may have the key and see the token, in request order, and whether
@@ -243,7 +247,7 @@ impl Asking {
     ///
     /// **Errors**: no member may both have the key and see the token.
     async fn signers(&self) -> Result<(Vec<NodeId>, bool), PublishError> {
-        let (view, me, cache) = (self.mesh.view.clone(), self.mesh.me, self.id);
+        let (view, me, cache) = (self.cluster.view.clone(), self.cluster.peers.me, self.id);
         let find = move || {
             let members = view.members().into_iter().map(|member| member.node);
             let writers = members.filter(|node| *node != me && view.may_write(*node, cache));
@@ -254,7 +258,7 @@ impl Asking {
         if shown.is_empty() {
             return Err(self.no_key());
         }
-        let peers = self.mesh.network.peers().into_iter();
+        let peers = self.cluster.peers.network.peers().into_iter();
         let direct = peers.filter(|peer| !peer.relayed).map(|peer| peer.node);
         let direct: BTreeSet<NodeId> = direct.collect();
         let (mut signers, away): (Vec<_>, Vec<_>) =
@@ -264,10 +268,15 @@ impl Asking {
     }
 
     /// Polls a signer for its final reply. `None` if it stops responding.
-    async fn ask(&self, signer: NodeId, question: &Bytes) -> Option<SignReply> {
+    async fn ask(&self, signer: NodeId, request: &Bytes) -> Option<SignReply> {
         let mut failures = 0;
         loop {
-            let answer = self.mesh.network.request(signer, question.clone()).await;
+            let answer = self
+                .cluster
+                .peers
+                .network
+                .request(signer, request.clone())
+                .await;
             match answer.map(|answer| Reply::decode(&answer)) {
                 Ok(Some(Reply::Sign(SignReply::Working))) | Err(RequestError::TooMany) => {
                     failures = 0;
@@ -282,14 +291,14 @@ impl Asking {
 
     /// Stores a path that another node signed and published.
     async fn store(&self, info: PathInfo) -> Result<(), PublishError> {
-        let mesh = Arc::clone(&self.mesh);
+        let cluster = Arc::clone(&self.cluster);
         let (cache, id, lease) = (Arc::clone(&self.cache), self.id, self.lease.clone());
         let keep = move || -> Result<(), PublishError> {
             // Keep the lease even if the caller is cancelled.
             let _lease = lease;
             let nar = info.nar_hash;
-            if mesh.local.publisher.keep(&cache, info)? {
-                mesh.announcer.hold(&cache, id, &nar);
+            if cluster.announcer.local.publisher.keep(&cache, info)? {
+                cluster.announcer.hold(&cache, id, &nar);
             }
             Ok(())
         };
@@ -312,7 +321,7 @@ impl Asking {
 
     /// An explanation to append if the token's scope restricts the choice of signers.
     fn hint(&self) -> &'static str {
-        match is_good_for_no_more(&self.token.caches, &self.cache.name) {
+        match grants_only_writing(&self.token.caches, &self.cache.name) {
             true => "",
             false => "; a token that is good for more is shown only to the node that issued it",
         }
@@ -346,7 +355,7 @@ fn part(left: Vec<Placed>) -> (Vec<Placed>, Vec<Placed>) {
 /// The writers that may see the token. Its issuer already knows it and comes first.
 fn shown_to(token: &Token, cache: &CacheName, mut writers: Vec<NodeId>) -> Vec<NodeId> {
     let is_issuer = |node: &NodeId| token.issuer == Issuer::Node(*node);
-    match is_good_for_no_more(&token.caches, cache) {
+    match grants_only_writing(&token.caches, cache) {
         true => writers.sort_by_key(|node| !is_issuer(node)),
         false => writers.retain(is_issuer),
     }
@@ -354,7 +363,7 @@ fn shown_to(token: &Token, cache: &CacheName, mut writers: Vec<NodeId>) -> Vec<N
 }
 
 /// Whether `rights` grant nothing beyond those of a writer of the cache.
-fn is_good_for_no_more(rights: &CacheRights, cache: &CacheName) -> bool {
+fn grants_only_writing(rights: &CacheRights, cache: &CacheName) -> bool {
     let of_writer = Rights {
         pull: true,
         push: true,

@@ -14,6 +14,15 @@ pub(crate) struct Recent<K, V> {
     next: u64,
 }
 
+/// An expiring map whose entries all weigh 1.
+pub(crate) fn recent<K: Clone + Eq + Hash, V>(ttl: Duration, len_max: usize) -> Recent<K, V> {
+    Recent::new(Bounds {
+        ttl,
+        len_max,
+        weight_max: len_max,
+    })
+}
+
 /// Limits of a [`Recent`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bounds {

@@ -38,7 +38,8 @@ impl Pair {
         let id = one.cache_id(name);
         until("both may write", || {
             [&one, &two].iter().all(|member| {
-                let writes = |of: &Member| member.mesh().view.may_write(of.mesh().me, id);
+                let writes =
+                    |of: &Member| member.cluster().view.may_write(of.cluster().peers.me, id);
                 let key = member.shared(&id);
                 writes(&one) && writes(&two) && key.is_some_and(|cache| cache.secret.is_some())
             })
@@ -62,7 +63,7 @@ impl Pair {
     }
 
     fn dots(&self, at: &Member) -> Vec<Dot> {
-        at.mesh().view.dots(self.id, &self.hash)
+        at.cluster().view.dots(self.id, &self.hash)
     }
 
     fn is_here(&self, at: &Member) -> bool {
@@ -85,7 +86,7 @@ impl Pair {
         let removal = Record::Del(Del { dots, reason });
         self.two.append(vec![removal]).await;
         for member in [&self.one, &self.two] {
-            let removals = || member.mesh().view.sizes().0.removals;
+            let removals = || member.cluster().view.sizes().0.removals;
             until("the removal arrives", || removals() == 1).await;
         }
     }
@@ -94,7 +95,7 @@ impl Pair {
     /// the path.
     async fn check_stays(&self, author: &Member) {
         let is_new = |dots: &[Dot]| match dots {
-            [dot] => dot.node == author.mesh().me && !self.first.contains(dot),
+            [dot] => dot.node == author.cluster().peers.me && !self.first.contains(dot),
             _ => false,
         };
         for member in [&self.one, &self.two] {
@@ -102,7 +103,7 @@ impl Pair {
             member.until_known(self.id, &self.hash).await;
         }
         assert!(self.is_here(author));
-        let announcer = || author.mesh().announcer.noted();
+        let announcer = || author.cluster().announcer.noted();
         until("nothing is left to announce", || announcer() == 0).await;
     }
 
@@ -150,7 +151,7 @@ async fn repush_of_a_peers_path_survives_a_concurrent_removal() {
 async fn a_push_survives_a_removal_before_its_announcement() {
     for name in ["main", "vault"] {
         let pair = Pair::holding(name).await;
-        let announcer = pair.one.mesh().announcer.clone();
+        let announcer = pair.one.cluster().announcer.clone();
         let (id, hash) = (pair.id, pair.hash);
         let note = move || {
             assert_eq!(announcer.note(id, &[hash]).unwrap(), [hash]);
@@ -159,7 +160,7 @@ async fn a_push_survives_a_removal_before_its_announcement() {
         };
         spawn_blocking(note).await.unwrap();
         pair.remove_first_at_two().await;
-        let announcer = pair.one.mesh().announcer.clone();
+        let announcer = pair.one.cluster().announcer.clone();
         let look = move || {
             announcer.path_changed(id, &hash);
             announcer.announce_noted().unwrap();
@@ -189,14 +190,14 @@ async fn a_removal_right_after_a_push_removes_the_new_record() {
         pair.plan(&pair.two, false).await;
     }
     pair.remove_for_good().await;
-    assert_eq!(pair.two.mesh().announcer.noted(), 0);
+    assert_eq!(pair.two.cluster().announcer.noted(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dry_runs_and_read_only_members_announce_nothing() {
     let pair = Pair::holding("main").await;
     pair.plan(&pair.one, true).await;
-    assert_eq!(pair.one.mesh().announcer.noted(), 0);
+    assert_eq!(pair.one.cluster().announcer.noted(), 0);
     assert_eq!(pair.dots(&pair.one), pair.first);
 
     let reader = Member::start().await;
@@ -207,7 +208,7 @@ async fn dry_runs_and_read_only_members_announce_nothing() {
     .await;
     reader.store_copy("main", 1, noise("main", 50_000)).await;
     pair.plan(&reader, false).await;
-    assert_eq!(reader.mesh().announcer.noted(), 0);
+    assert_eq!(reader.cluster().announcer.noted(), 0);
     assert_eq!(pair.dots(&reader), pair.first);
 }
 
@@ -221,7 +222,7 @@ async fn repush_signs_a_path_without_a_valid_signature() {
     pair.plan(&pair.two, false).await;
     assert_eq!(pair.row(&pair.two).info.signatures.len(), 1);
     until("it is announced with the signature", || {
-        let record = pair.one.mesh().view.path(pair.id, &pair.hash);
+        let record = pair.one.cluster().view.path(pair.id, &pair.hash);
         let is_new = pair.dots(&pair.one) != pair.first;
         is_new && record.is_some_and(|record| record.info.signatures.len() == 1)
     })
@@ -245,7 +246,7 @@ async fn an_unannounceable_path_stays_local_and_is_counted() {
     for name in ["main", "vault"] {
         let pair = Pair::holding(name).await;
         let (hash, _) = pair.one.publish_referring(name, 25_000).await;
-        let announcer = pair.one.mesh().announcer.clone();
+        let announcer = pair.one.cluster().announcer.clone();
         assert!(announcer.is_unannounceable(pair.id, &hash));
 
         let look = move || {
@@ -254,18 +255,18 @@ async fn an_unannounceable_path_stays_local_and_is_counted() {
             (announcer.unannounceable_paths(), announcer.noted())
         };
         until("the other path is announced", || {
-            pair.one.mesh().announcer.noted() == 0
+            pair.one.cluster().announcer.noted() == 0
         })
         .await;
         assert_eq!(spawn_blocking(look).await.unwrap(), (1, 0), "{name}");
         let answer = pair.one.plan(name, hash, false).await;
         assert_eq!((answer.missing, answer.untold), (vec![], vec![hash]));
-        assert!(pair.two.mesh().view.path(pair.id, &hash).is_none());
+        assert!(pair.two.cluster().view.path(pair.id, &hash).is_none());
 
         let remove = json!({ "paths": [hash], "force": false, "dry_run": false });
         let route = format!("/caches/{name}/remove");
         pair.one.post(&route, remove).await;
-        assert_eq!(pair.one.mesh().announcer.unannounceable_paths(), 0);
+        assert_eq!(pair.one.cluster().announcer.unannounceable_paths(), 0);
     }
 }
 
@@ -282,7 +283,15 @@ async fn only_local_pushes_are_signed_with_the_next_key() {
     let theirs = StorePathHash::from_bytes([9; 20]);
     let rotate = json!({ "keep_old_seconds": 0 });
     pair.one.post("/caches/main/key/rotate", rotate).await;
-    let keys_known = |member: &Member| member.mesh().view.cache(pair.id).unwrap().public_keys.len();
+    let keys_known = |member: &Member| {
+        member
+            .cluster()
+            .view
+            .cache(pair.id)
+            .unwrap()
+            .public_keys
+            .len()
+    };
     until("the old key is retired", || {
         let signing = &pair.two.cache("main").settings.signing;
         secret().public() != old.public() && keys_known(&pair.two) == 1 && signing.is_none()
@@ -301,7 +310,7 @@ async fn only_local_pushes_are_signed_with_the_next_key() {
         })
         .await;
     }
-    let announced_at = || pair.two.mesh().view.announced_at(pair.id, &own);
+    let announced_at = || pair.two.cluster().view.announced_at(pair.id, &own);
     let first_announced = announced_at();
     // Simulate these paths arriving under the old key, then the new key arriving.
     let (before, after) = (old.clone(), new.clone());

@@ -12,7 +12,6 @@ use attic_p2p::journal::{
 };
 use attic_p2p::record::{Del, DelReason, Record};
 use attic_p2p::signed::Signed;
-use attic_p2p::wire::Priority;
 use attic_store::bucket::memory::{Fault, MemoryBucket};
 use attic_store::bucket::pack::PACKS;
 use attic_store::bucket::{Bucket, BucketFuture, Counters, Health, Operation, Page};
@@ -25,12 +24,15 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::Mesh;
-use crate::cluster::pins::Unkept;
-use crate::metrics::Source;
+use crate::cluster::pins::{PinError, members_needing_pin};
+use crate::download::error::DownloadError;
+use crate::download::spec::Purpose;
+use crate::exchange::announced::AnnouncedNar;
+use crate::metrics::Origin;
+use crate::service::cluster::Cluster;
+use crate::source::RemotePath;
 use crate::tests::private::Member;
-use crate::tests::world::{noise, soon, until};
-use crate::transfer::flight::{FlightError, Wanted};
+use crate::tests::world::{Fetcher, noise, until};
 
 mod outage;
 mod rotated;
@@ -59,7 +61,7 @@ impl Keeper {
     }
 
     /// A founder with one durable path of about `len` bytes.
-    async fn with_path(len: usize) -> (Keeper, StorePathHash, Wanted) {
+    async fn with_path(len: usize) -> (Keeper, StorePathHash, AnnouncedNar) {
         let keeper = Keeper::founding(MemoryBucket::new()).await;
         let (path, wanted) = keeper.push_durable(1, noise("one", len)).await;
         (keeper, path, wanted)
@@ -71,20 +73,24 @@ impl Keeper {
     }
 
     fn object_of(&self, pack: &PackId) -> String {
-        format!("{}/{}", self.member.mesh().cluster, pack.object_key())
+        format!("{}/{}", self.member.cluster().id, pack.object_key())
     }
 
     /// Writes a condemnation in this keeper's name.
     fn condemn(&self, condemned: BTreeSet<PackId>) {
-        let (mesh, doomed) = (self.member.mesh(), BTreeSet::new());
+        let (cluster, doomed) = (self.member.cluster(), BTreeSet::new());
         let identity = self.member.services.local.identity();
         let signed = Signed::new(Condemnations { condemned, doomed }, &identity);
-        let key = format!("{}/{}", mesh.cluster, condemnations_key(&mesh.me, 1, 0));
+        let key = format!(
+            "{}/{}",
+            cluster.id,
+            condemnations_key(&cluster.peers.me, 1, 0)
+        );
         self.bucket.set(&key, signed.encode().into());
     }
 
     /// Makes a private cache with something in it.
-    async fn make_vault(&self) -> Wanted {
+    async fn make_vault(&self) -> AnnouncedNar {
         let create = json!({ "name": "vault", "settings": { "public": false } });
         let created = self.member.post("/caches", create).await;
         assert_eq!(created["shared"], true);
@@ -101,9 +107,9 @@ impl Keeper {
         let ticket = self.member.post("/cluster/invites", terms).await;
         other.member.post("/cluster/join", ticket).await;
         let cache = self.cache();
-        let (one, two) = (self.member.mesh(), other.member.mesh());
+        let (one, two) = (self.member.cluster(), other.member.cluster());
         until("both know that they are keepers, and the cache", || {
-            let knows = |mesh: &Mesh| mesh.view.keepers().len() == 2;
+            let knows = |cluster: &Cluster| cluster.view.keepers().len() == 2;
             knows(&one) && knows(&two) && two.view.cache(cache).is_some()
         })
         .await;
@@ -112,11 +118,14 @@ impl Keeper {
 
     /// Simulates a partition by banning `other`.
     async fn part_from(&self, other: &Keeper) {
-        let (one, two) = (self.member.mesh(), other.member.mesh());
+        let (one, two) = (self.member.cluster(), other.member.cluster());
         let long = Duration::from_secs(600);
-        one.network.ban(two.me, long, "a partition").await;
+        one.peers
+            .network
+            .ban(two.peers.me, long, "a partition")
+            .await;
         until("they are parted", || {
-            one.network.peers().is_empty() && two.network.peers().is_empty()
+            one.peers.network.peers().is_empty() && two.peers.network.peers().is_empty()
         })
         .await;
     }
@@ -173,7 +182,7 @@ impl Keeper {
         self.member.cache_id("main")
     }
 
-    async fn push(&self, number: u8, contents: Vec<u8>) -> (StorePathHash, Wanted) {
+    async fn push(&self, number: u8, contents: Vec<u8>) -> (StorePathHash, AnnouncedNar) {
         self.member.publish("main", number, contents).await
     }
 
@@ -189,7 +198,7 @@ impl Keeper {
         Ok(reply["left"].as_array().unwrap().is_empty())
     }
 
-    async fn push_durable(&self, number: u8, contents: Vec<u8>) -> (StorePathHash, Wanted) {
+    async fn push_durable(&self, number: u8, contents: Vec<u8>) -> (StorePathHash, AnnouncedNar) {
         let pushed = self.push(number, contents).await;
         self.until_durable(pushed.0).await;
         pushed
@@ -205,11 +214,14 @@ impl Keeper {
                 return;
             }
         }
-        panic!("not durable: {:?}", self.member.mesh().backlog.progress());
+        panic!(
+            "not durable: {:?}",
+            self.member.cluster().backlog().unwrap().progress()
+        );
     }
 
     fn dots(&self, path: &StorePathHash) -> Vec<Dot> {
-        self.member.mesh().view.dots(self.cache(), path)
+        self.member.cluster().view.dots(self.cache(), path)
     }
 
     /// The text of the cluster's key.
@@ -220,7 +232,7 @@ impl Keeper {
 
     /// This cluster's objects in the bucket.
     pub(super) fn objects(&self) -> BTreeMap<String, Vec<u8>> {
-        let prefix = format!("{}/", self.member.mesh().cluster);
+        let prefix = format!("{}/", self.member.cluster().id);
         let objects = self.bucket.objects().into_iter();
         objects
             .filter_map(|(key, body)| Some((key.strip_prefix(&prefix)?.to_owned(), body.to_vec())))
@@ -237,7 +249,7 @@ impl Keeper {
 
     /// The last reference to each record, in the order of the journal.
     fn references(&self) -> BTreeMap<Dot, BTreeSet<PackId>> {
-        let cluster = self.member.mesh().cluster;
+        let cluster = self.member.cluster().id;
         let mut references = BTreeMap::new();
         for (key, body) in self.objects() {
             if !key.starts_with(JOURNALS) {
@@ -283,14 +295,18 @@ impl Remains {
     }
 }
 
-/// Fetches a NAR and checks its hash.
-pub(super) async fn fetch(member: &Member, wanted: &Wanted) -> Result<(), FlightError> {
-    let mesh = member.mesh();
-    let flight = mesh.flights.follow(wanted.clone(), Priority::Client)?;
-    flight.ready(soon()).await?;
-    let imported = flight.landed().await?;
-    assert_eq!(imported.nar_hash, wanted.nar);
+/// Downloads and stores a NAR.
+pub(super) async fn fetch(member: &Member, wanted: &AnnouncedNar) -> Result<(), DownloadError> {
+    let handle = Fetcher::of(&member.cluster()).download(wanted, Purpose::Client);
+    handle.stored().await?;
+    assert!(member.services.local.store.nar(&wanted.nar)?.is_some());
     Ok(())
+}
+
+/// Looks a path of the cache `main` up as a narinfo request does.
+async fn find(member: &Member, path: StorePathHash) -> Option<RemotePath> {
+    let (resolver, cache) = (&member.services.resolver, member.cache("main"));
+    resolver.path(&cache, path).await
 }
 
 /// Damages one byte of an object.
@@ -308,7 +324,7 @@ async fn member_with(bucket: Arc<dyn Bucket>) -> Member {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn c7_a_cluster_is_rebuilt_from_its_bucket_alone() {
+async fn a_cluster_is_rebuilt_from_its_bucket_alone() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
     let shared = noise("shared", 2_000_000);
     let mut pushed = Vec::new();
@@ -334,8 +350,7 @@ async fn c7_a_cluster_is_rebuilt_from_its_bucket_alone() {
         (&json!("main"), &json!(3), &json!(0))
     );
     for (path, wanted) in &pushed {
-        let mesh = rebuilt.member.mesh();
-        let found = mesh.finder.path(rebuilt.cache(), *path).await;
+        let found = find(&rebuilt.member, *path).await;
         assert_eq!(found.map(|record| record.info.nar_hash), Some(wanted.nar));
         fetch(&rebuilt.member, wanted).await.unwrap();
     }
@@ -347,7 +362,7 @@ async fn c7_a_cluster_is_rebuilt_from_its_bucket_alone() {
 /// A path pushed by a member with partial read access is fetched from the bucket only if a keeper
 /// vouches for it. The keeper's latest records are lost with it, including the private cache's key.
 #[tokio::test(flavor = "multi_thread")]
-async fn c7_a_push_beside_a_private_cache_is_rebuilt_for_any_owner() {
+async fn a_push_beside_a_private_cache_is_rebuilt_for_any_owner() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
     keeper.make_vault().await;
     let pusher = Member::start().await;
@@ -363,7 +378,7 @@ async fn c7_a_push_beside_a_private_cache_is_rebuilt_for_any_owner() {
 
 /// Other members would trust the keeper and fetch the path from the bucket.
 #[tokio::test(flavor = "multi_thread")]
-async fn c10_a_forged_path_is_not_marked_durable() {
+async fn a_forged_path_is_not_marked_durable() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
     let secret = keeper.make_vault().await;
     let outsider = Member::start().await;
@@ -371,17 +386,17 @@ async fn c10_a_forged_path_is_not_marked_durable() {
     let den = outsider.make("den", &[&keeper.member]).await;
     let forged = outsider.forge("den", 7, &secret).await;
     let (own, _) = outsider.publish("den", 2, noise("own", 100_000)).await;
-    let mesh = keeper.member.mesh();
+    let cluster = keeper.member.cluster();
     until("the other one is durable", || {
-        mesh.view.is_durable(den, own)
+        cluster.view.is_durable(den, own)
     })
     .await;
-    assert!(mesh.view.path(den, &forged).is_some());
-    assert!(!mesh.view.is_durable(den, forged));
+    assert!(cluster.view.path(den, &forged).is_some());
+    assert!(!cluster.view.is_durable(den, forged));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn c7_another_key_finds_nothing_and_a_node_in_a_cluster_is_not_rebuilt() {
+async fn another_key_finds_nothing_and_a_node_in_a_cluster_is_not_rebuilt() {
     let (keeper, _, _) = Keeper::with_path(100_000).await;
     let other = Keeper::founding(MemoryBucket::new()).await;
     let newcomer = Keeper::start(keeper.bucket.beside()).await;
@@ -395,12 +410,12 @@ async fn c7_another_key_finds_nothing_and_a_node_in_a_cluster_is_not_rebuilt() {
             .await;
         assert!(refused.unwrap_err().contains(word), "{word}");
     }
-    assert!(newcomer.member.services.mesh.get().is_none());
+    assert!(newcomer.member.services.cluster.get().is_none());
 }
 
 /// Injects each fault into each early write. The paths still become durable and no pack is leaked.
 #[tokio::test(flavor = "multi_thread")]
-async fn c7_lost_requests_and_answers_lose_and_leak_nothing() {
+async fn lost_requests_and_answers_lose_and_leak_nothing() {
     let loss = [Fault::RequestLost, Fault::AnswerLost, Fault::Busy];
     let rounds = loss
         .into_iter()
@@ -428,7 +443,7 @@ async fn c7_lost_requests_and_answers_lose_and_leak_nothing() {
 
 /// Condemned or missing packs are not reused, even if they are indexed.
 #[tokio::test(flavor = "multi_thread")]
-async fn c7_a_record_is_not_durable_by_packs_that_are_condemned_or_gone() {
+async fn a_record_is_not_durable_by_packs_that_are_condemned_or_gone() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
     let shared = noise("shared", 1_000_000);
     keeper.push_durable(1, shared.clone()).await;
@@ -461,7 +476,7 @@ async fn c7_a_record_is_not_durable_by_packs_that_are_condemned_or_gone() {
 /// Regression: a keeper made a path durable during a partition and died. The other keeper stopped
 /// collecting because the bucket's log was ahead of its own.
 #[tokio::test(flavor = "multi_thread")]
-async fn g5_a_dead_keepers_records_are_read_from_the_bucket() {
+async fn a_dead_keepers_records_are_read_from_the_bucket() {
     let one = Keeper::founding(MemoryBucket::new()).await;
     let two = one.admit_keeper().await;
     two.part_from(&one).await;
@@ -471,12 +486,12 @@ async fn g5_a_dead_keepers_records_are_read_from_the_bucket() {
     let collected = two.collect(true).await;
     assert_eq!(collected["stops"], json!([]), "{collected}");
     assert_eq!(collected["unknown"], 0, "{collected}");
-    assert!(two.member.mesh().view.path(cache, &path).is_some());
+    assert!(two.member.cluster().view.path(cache, &path).is_some());
 }
 
 /// Regression: packs condemned by a keeper that never returned were never deleted.
 #[tokio::test(flavor = "multi_thread")]
-async fn g5_packs_condemned_by_a_dead_keeper_are_deleted() {
+async fn packs_condemned_by_a_dead_keeper_are_deleted() {
     let (one, path, _) = Keeper::with_path(100_000).await;
     let two = one.admit_keeper().await;
     two.condemn(one.packs());
@@ -490,48 +505,49 @@ async fn g5_packs_condemned_by_a_dead_keeper_are_deleted() {
 /// Regression: a bucket-only path could be pinned with no keeper reachable, so a keeper could
 /// delete it before receiving the pin.
 #[tokio::test(flavor = "multi_thread")]
-async fn g4_pinning_a_bucket_only_path_needs_a_reachable_keeper() {
+async fn pinning_a_bucket_only_path_needs_a_reachable_keeper() {
     let (one, path, _) = Keeper::with_path(100_000).await;
     let two = one.admit_keeper().await;
     let member = Member::start().await;
     one.member.admit(&member, "*", &["*"]).await;
-    let (id, mesh) = (one.cache(), member.mesh());
+    let (id, cluster) = (one.cache(), member.cluster());
     until(
         "the member is connected to both, and knows the path",
         || {
             let is_here = member.shared(&id).is_some();
-            let is_known = mesh.view.path(id, &path).is_some() && mesh.view.is_durable(id, path);
-            is_here && is_known && mesh.network.peers().len() == 2
+            let is_known =
+                cluster.view.path(id, &path).is_some() && cluster.view.is_durable(id, path);
+            is_here && is_known && cluster.peers.network.peers().len() == 2
         },
     )
     .await;
     let recipients = async || {
-        let (services, mesh) = (Arc::clone(&member.services), member.mesh());
+        let (services, cluster) = (Arc::clone(&member.services), member.cluster());
         let found = spawn_blocking(move || {
             let cache = services.local.caches.find_shared(&id).unwrap();
-            mesh.members_needing_pin((id, &cache), &path)
+            members_needing_pin(&cluster.peers, (id, &cache), &path)
         });
         found.await.unwrap()
     };
-    let keeper = two.member.mesh().me;
+    let keeper = two.member.cluster().peers.me;
     drop(one);
     until("only the second keeper is connected", || {
-        let peers = mesh.network.peers();
+        let peers = cluster.peers.network.peers();
         matches!(&peers[..], [peer] if peer.node == keeper)
     })
     .await;
     assert_eq!(recipients().await.unwrap(), BTreeSet::from([keeper]));
     drop(two);
-    until("nobody is", || mesh.network.peers().is_empty()).await;
+    until("nobody is", || cluster.peers.network.peers().is_empty()).await;
     let refused = recipients().await;
-    assert!(matches!(refused, Err(Unkept::NoKeeper(_))), "{refused:?}");
+    assert!(matches!(refused, Err(PinError::NoKeeper(_))), "{refused:?}");
 }
 
 /// A keeper with a copy rewrites a truncated or corrupt pack. The old pack is then deleted.
 #[tokio::test(flavor = "multi_thread")]
-async fn g5_damaged_packs_are_rewritten_and_deleted() {
+async fn damaged_packs_are_rewritten_and_deleted() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
-    let shared = keeper.member.mesh().bucket.clone().unwrap();
+    let shared = keeper.member.cluster().bucket().cloned().unwrap();
     let (path, _) = keeper.push_durable(1, noise("one", 500_000)).await;
     for is_cut in [true, false] {
         let damaged = keeper.packs();
@@ -561,11 +577,11 @@ async fn g5_damaged_packs_are_rewritten_and_deleted() {
 /// Row G8: a keeper rewrites a pack that a read-only member finds damaged. A later keeper does not
 /// prefer the damaged pack.
 #[tokio::test(flavor = "multi_thread")]
-async fn g8_a_keeper_repairs_damage_found_by_a_reader() {
+async fn a_keeper_repairs_damage_found_by_a_reader() {
     let (keeper, path, wanted) = Keeper::with_path(500_000).await;
     let reader = Keeper::start(keeper.bucket.beside()).await;
     keeper.member.admit(&reader.member, "*", &[]).await;
-    let shared = reader.member.mesh().bucket.clone().unwrap();
+    let shared = reader.member.cluster().bucket().cloned().unwrap();
     until("it knows the bucket", || shared.has(&wanted.manifest)).await;
     let place = shared.find(wanted.manifest.as_bytes()).unwrap().unwrap();
     let object = keeper.object_of(&place.pack);
@@ -586,7 +602,7 @@ async fn g8_a_keeper_repairs_damage_found_by_a_reader() {
 
 /// Row G8: corruption in transit hides an intact path only briefly and removes nothing.
 #[tokio::test(flavor = "multi_thread")]
-async fn g8_a_path_recovers_from_transient_corruption() {
+async fn a_path_recovers_from_transient_corruption() {
     let (keeper, _, wanted) = Keeper::with_path(700_000).await;
     let pack = *keeper.packs().first().unwrap();
     let object = keeper.object_of(&pack);
@@ -595,7 +611,7 @@ async fn g8_a_path_recovers_from_transient_corruption() {
     flip(&remains.bucket, &object, 200_000);
     let (rebuilt, _) = remains.rebuild().await;
     assert!(fetch(&rebuilt.member, &wanted).await.is_err());
-    let shared = rebuilt.member.mesh().bucket.clone().unwrap();
+    let shared = rebuilt.member.cluster().bucket().cloned().unwrap();
     assert!(!shared.has(&wanted.manifest));
     remains.bucket.set(&object, whole);
     until("it is there again", || shared.has(&wanted.manifest)).await;
@@ -615,7 +631,7 @@ async fn g8_a_path_recovers_from_transient_corruption() {
 
 /// Row G8: a path with no remaining copy is reported, and blocks collection until it is removed.
 #[tokio::test(flavor = "multi_thread")]
-async fn g8_permanently_lost_paths_are_reported() {
+async fn permanently_lost_paths_are_reported() {
     let (keeper, path, _) = Keeper::with_path(300_000).await;
     let pack = *keeper.packs().first().unwrap();
     let (kept, _) = keeper.push_durable(2, noise("two", 300_000)).await;
@@ -637,7 +653,7 @@ async fn g8_permanently_lost_paths_are_reported() {
 
 /// Pushes and local reads continue during an outage. The backlog is written afterwards.
 #[tokio::test(flavor = "multi_thread")]
-async fn c7_an_outage_of_the_bucket_queues_and_replays() {
+async fn an_outage_of_the_bucket_queues_and_replays() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
     let (before, _) = keeper.push_durable(1, noise("before", 100_000)).await;
     keeper.bucket.down(true);
@@ -646,7 +662,16 @@ async fn c7_an_outage_of_the_bucket_queues_and_replays() {
         let contents = noise(&number.to_string(), 50_000);
         during.push(keeper.push(number, contents).await.0);
     }
-    let has_trouble = || keeper.member.mesh().backlog.progress().trouble.is_some();
+    let has_trouble = || {
+        keeper
+            .member
+            .cluster()
+            .backlog()
+            .unwrap()
+            .progress()
+            .error
+            .is_some()
+    };
     until("the outage is reported", has_trouble).await;
     assert!(!keeper.is_durable("main", during[0], 0).await.unwrap());
     assert!(keeper.member.row("main", &during[3]).is_some());
@@ -662,7 +687,7 @@ async fn c7_an_outage_of_the_bucket_queues_and_replays() {
 /// Rows C8 and G5: small paths need few requests and at most 250 bytes of gossip each, in batches
 /// of 100.
 #[tokio::test(flavor = "multi_thread")]
-async fn c8_many_small_paths_take_few_requests() {
+async fn many_small_paths_take_few_requests() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
     keeper.bucket.down(true);
     let mut pushed = Vec::new();
@@ -670,12 +695,12 @@ async fn c8_many_small_paths_take_few_requests() {
         let contents = noise(&number.to_string(), 20_000);
         pushed.push(keeper.push(number, contents).await.0);
     }
-    let (mesh, cache) = (keeper.member.mesh(), keeper.cache());
+    let (cluster, cache) = (keeper.member.cluster(), keeper.cache());
     until("all of them are announced", || {
-        mesh.view.count_paths(cache) == 100
+        cluster.view.count_paths(cache) == 100
     })
     .await;
-    let before = BTreeMap::from([(mesh.me, mesh.view.log_end())]);
+    let before = BTreeMap::from([(cluster.peers.me, cluster.view.log_end())]);
     keeper.bucket.down(false);
     for path in &pushed {
         keeper.until_durable(*path).await;
@@ -683,14 +708,14 @@ async fn c8_many_small_paths_take_few_requests() {
     let counters = keeper.bucket.counters();
     let puts = keeper.objects().len();
     assert!(puts <= 12, "{puts} objects, {counters:?}");
-    let since = mesh.view.segments_beyond(&before, 1 << 20).segments;
+    let since = cluster.view.segments_beyond(&before, 1 << 20).segments;
     let len: usize = since.iter().map(Vec::len).sum();
     println!("=> {len} bytes announced for 100 paths");
     assert!((100..=100 * 250).contains(&len), "{len}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn c6_damaged_bytes_of_the_bucket_are_not_served() {
+async fn damaged_bytes_of_the_bucket_are_not_served() {
     let (keeper, _, wanted) = Keeper::with_path(700_000).await;
     let pack = *keeper.packs().first().unwrap();
     let object = keeper.object_of(&pack);
@@ -699,21 +724,21 @@ async fn c6_damaged_bytes_of_the_bucket_are_not_served() {
     let (rebuilt, _) = remains.rebuild().await;
     let outcome = fetch(&rebuilt.member, &wanted).await;
     assert!(outcome.is_err(), "{outcome:?}");
-    let shared = rebuilt.member.mesh().bucket.clone().unwrap();
+    let shared = rebuilt.member.cluster().bucket().cloned().unwrap();
     until("the damage is known", || shared.damaged_count() == 1).await;
 }
 
 /// The status line is not sent until the first chunk is verified.
 #[tokio::test(flavor = "multi_thread")]
-async fn s3_a_nar_that_begins_damaged_in_the_bucket_is_a_404() {
+async fn a_nar_that_begins_damaged_in_the_bucket_is_a_404() {
     let (keeper, path, wanted) = Keeper::with_path(3_000_000).await;
     let manifest = keeper.member.services.local.store.manifest(&wanted.nar);
     let first = manifest.unwrap().unwrap().chunks()[0].id;
-    let mesh = keeper.member.mesh();
-    let place = mesh.bucket.as_ref().unwrap().find(first.as_bytes());
+    let cluster = keeper.member.cluster();
+    let place = cluster.bucket().unwrap().find(first.as_bytes());
     let place = place.unwrap().unwrap();
     let object = keeper.object_of(&place.pack);
-    drop(mesh);
+    drop(cluster);
     let remains = keeper.lose();
     flip(&remains.bucket, &object, place.range().start as usize + 10);
     let (rebuilt, _) = remains.rebuild().await;
@@ -739,16 +764,16 @@ async fn bucket_hits_are_counted_as_s3() {
         sent += body.to_bytes().len() as u64;
     }
     assert!(sent > 3_000_000, "{sent}");
-    assert_eq!(services.local.metrics.narinfo_hits(Source::S3).get(), 1);
-    assert_eq!(services.local.metrics.sent(Source::S3).get(), sent);
+    assert_eq!(services.local.metrics.narinfo_hits(Origin::S3).get(), 1);
+    assert_eq!(services.local.metrics.sent(Origin::S3).get(), sent);
 }
 
 /// Row S10: nodes that fetch a bucket-only NAR concurrently read it about once and exchange chunks.
 #[tokio::test(flavor = "multi_thread")]
-async fn s10_nodes_share_the_reading_of_the_bucket() {
+async fn nodes_share_the_reading_of_the_bucket() {
     const NODES: usize = 5;
     let (keeper, path, wanted) = Keeper::with_path(24_000_000).await;
-    let stored = wanted.file.unwrap().1;
+    let stored = wanted.file.1;
     let mut others = Vec::new();
     for _ in 0..NODES {
         let other = Keeper::start(keeper.bucket.beside()).await;
@@ -758,31 +783,30 @@ async fn s10_nodes_share_the_reading_of_the_bucket() {
     let cache = keeper.cache();
     for other in &others {
         until("it is connected to all, and knows of the path", || {
-            let mesh = other.member.mesh();
-            mesh.network.peers().len() == NODES && mesh.view.path(cache, &path).is_some()
+            let cluster = other.member.cluster();
+            cluster.peers.network.peers().len() == NODES
+                && cluster.view.path(cache, &path).is_some()
         })
         .await;
-        let mesh = other.member.mesh();
+        let cluster = other.member.cluster();
         until("it knows the bucket", || {
-            mesh.bucket.as_ref().unwrap().has(&wanted.manifest)
+            cluster.bucket().unwrap().has(&wanted.manifest)
         })
         .await;
     }
     drop(keeper);
     for other in &others {
         until("the keeper is gone", || {
-            other.member.mesh().network.peers().len() == NODES - 1
+            other.member.cluster().peers.network.peers().len() == NODES - 1
         })
         .await;
     }
     let mut fetching = tokio::task::JoinSet::new();
     for other in others {
         fetching.spawn(async move {
-            let mesh = other.member.mesh();
-            let record = mesh.finder.path(cache, path).await;
-            let record = record.expect("it is in the bucket");
-            let flight = mesh.fetch(record, Priority::Client).unwrap();
-            flight.landed().await.unwrap();
+            let found = find(&other.member, path).await;
+            let found = found.expect("it is in the bucket");
+            assert!(other.member.services.resolver.keep(found).await.is_some());
             other
         });
     }
@@ -801,24 +825,27 @@ async fn s10_nodes_share_the_reading_of_the_bucket() {
 /// Row S2: with no holder left and a stalled bucket, a lookup ends at the narinfo deadline. The
 /// bucket read continues, so a retry hits.
 #[tokio::test(flavor = "multi_thread")]
-async fn s2_a_slow_bucket_costs_the_deadline_and_a_retry_hits() {
+async fn a_slow_bucket_costs_the_deadline_and_a_retry_hits() {
     let (keeper, path, wanted) = Keeper::with_path(100_000).await;
     let bucket = Arc::new(Late::new(keeper.bucket.beside()));
     let (member, cache) = (member_with(bucket.clone()).await, keeper.cache());
     keeper.member.admit(&member, "*", &[]).await;
-    let mesh = member.mesh();
+    let cluster = member.cluster();
     member.until_known(cache, &path).await;
     drop(keeper);
-    until("the keeper is gone", || mesh.network.peers().is_empty()).await;
+    until("the keeper is gone", || {
+        cluster.peers.network.peers().is_empty()
+    })
+    .await;
 
     let asked = Instant::now();
-    assert!(mesh.finder.path(cache, path).await.is_none());
+    assert!(find(&member, path).await.is_none());
     let took = asked.elapsed();
     assert!(took < Duration::from_secs(2), "a miss took {took:?}");
     bucket.answers.send_replace(true);
     let retried = async {
         loop {
-            if let Some(found) = mesh.finder.path(cache, path).await {
+            if let Some(found) = find(&member, path).await {
                 return found;
             }
         }

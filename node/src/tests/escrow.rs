@@ -19,19 +19,19 @@ use crate::tests::world::{noise, until};
 const VAULT: &str = "geheimfach-7q";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn c7_a_private_cache_comes_back_with_the_clusters_key() {
+async fn a_private_cache_comes_back_with_the_clusters_key() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
     let create = json!({ "name": VAULT, "settings": { "public": false } });
     keeper.member.post("/caches", create).await;
     let secret = noise("secret", 300_000);
     let (path, wanted) = keeper.member.publish(VAULT, 200, secret).await;
     keeper.until_durable_in(VAULT, path).await;
-    let (mesh, vault) = (keeper.member.mesh(), keeper.member.cache(VAULT));
+    let (cluster, vault) = (keeper.member.cluster(), keeper.member.cache(VAULT));
     let id = vault.settings.shared_as.unwrap();
-    let record = mesh.view.path(id, &path);
+    let record = cluster.view.path(id, &path);
     assert!(record.is_some());
 
-    let seed = mesh.announcer.files.owner_seed(&id).unwrap().unwrap();
+    let seed = cluster.announcer.files.owner_seed(&id).unwrap().unwrap();
     let reading = EpochKey::derive(&seed, 1).unwrap();
     let (hash, signing) = (path.to_string(), vault.secret.as_ref().unwrap().to_text());
     let (_, signing) = signing.split_once(':').unwrap();
@@ -52,11 +52,11 @@ async fn c7_a_private_cache_comes_back_with_the_clusters_key() {
     }
 
     let trusted = vault.public_key();
-    drop((mesh, vault));
+    drop((cluster, vault));
     let (rebuilt, reply) = keeper.lose().rebuild().await;
     assert_eq!(reply["unopened"], 0, "{reply}");
     let member = &rebuilt.member;
-    assert_eq!(member.mesh().view.path(id, &path), record);
+    assert_eq!(member.cluster().view.path(id, &path), record);
     fetch(member, &wanted).await.unwrap();
 
     // The cache keeps its key and its access control.
@@ -70,13 +70,13 @@ async fn c7_a_private_cache_comes_back_with_the_clusters_key() {
     reader.until_known(id, &path).await;
     reader.until_known(id, &later).await;
     assert!(outsider.shared(&id).is_none());
-    assert!(outsider.mesh().view.path(id, &path).is_none());
+    assert!(outsider.cluster().view.path(id, &path).is_none());
 }
 
 /// For a cache created by an older version, the bucket has the paths but no key to decrypt them.
 /// This is reported until the creating node is upgraded.
 #[tokio::test(flavor = "multi_thread")]
-async fn c7_a_path_without_an_escrowed_key_is_not_durable() {
+async fn a_path_without_an_escrowed_key_is_not_durable() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
     let (seed, caches) = ([7; 32], &keeper.member.services.local.caches);
     let (owner, name) = (Identity::from_seed(seed), VAULT.parse().unwrap());
@@ -96,8 +96,8 @@ async fn c7_a_path_without_an_escrowed_key_is_not_durable() {
         keep_references: true,
         destroyed: false,
     };
-    let (id, mesh) = (config.genesis.cache_id(), keeper.member.mesh());
-    let announcer = Arc::clone(&mesh.announcer);
+    let (id, cluster) = (config.genesis.cache_id(), keeper.member.cluster());
+    let announcer = Arc::clone(&cluster.announcer);
     let founded = spawn_blocking(move || {
         announcer.keys.found(id, &seed).unwrap();
         let config = Record::Cache(Signed::new(config, &owner));
@@ -109,11 +109,14 @@ async fn c7_a_path_without_an_escrowed_key_is_not_durable() {
     caches.give_key(&vault.name, signing).unwrap();
     let contents = noise("one", 100_000);
     let (path, _) = keeper.member.publish(VAULT, 1, contents).await;
-    until("the bucket has the path", || mesh.view.is_durable(id, path)).await;
+    until("the bucket has the path", || {
+        cluster.view.is_durable(id, path)
+    })
+    .await;
     let refused = keeper.is_durable(VAULT, path, 0).await.unwrap_err();
     assert!(refused.contains("`cluster rebuild`"), "{refused}");
 
-    let announcer = Arc::clone(&mesh.announcer);
+    let announcer = Arc::clone(&cluster.announcer);
     let started = spawn_blocking(move || {
         announcer.files.write_owner_seed(&id, &seed).unwrap();
         announcer.grant_to_all().unwrap();

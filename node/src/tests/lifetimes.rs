@@ -10,8 +10,8 @@ use attic_store::{CacheName, StorePath, StorePathHash};
 use serde_json::json;
 
 use crate::api::{CachePatch, RetentionPeriod};
-use crate::cluster::announce::uses::Needed;
-use crate::keeper::retention::{Order, expire, note_use};
+use crate::cluster::announce::needed::Needed;
+use crate::jobs::retention::{ExpireOptions, expire, note_use};
 use crate::local::Local;
 use crate::service::caches::patch_cache;
 use crate::tests::private::Member;
@@ -42,20 +42,20 @@ impl Member {
             };
             let Local { caches, store, .. } = &*services.local;
             let cache = caches.patch(&main_cache(), &patch, store).unwrap();
-            let mesh = services.mesh.get().unwrap();
-            mesh.announcer.reconfigure(&cache, false).unwrap();
+            let cluster = services.cluster.get().unwrap();
+            cluster.announcer.reconfigure(&cache, false).unwrap();
         })
         .await;
     }
 
     /// The reasons why expiry is suspended on this node, if any.
     async fn held_back(&self) -> Vec<String> {
-        let order = Order {
+        let order = ExpireOptions {
             dry_run: true,
             by_turn: false,
         };
         let expired =
-            self.work(move |services| expire(&services.upkeep, order, Some(Duration::ZERO)));
+            self.work(move |services| expire(&services.jobs, order, Some(Duration::ZERO)));
         let held_back = expired.await.unwrap().held_back.into_iter();
         held_back.map(|held| held.why).collect()
     }
@@ -63,10 +63,10 @@ impl Member {
 
 /// Row G4: simulates a node that was offline until the removal records were dropped.
 #[tokio::test(flavor = "multi_thread")]
-async fn g4_unannounced_paths_are_pruned_unless_pinned() {
+async fn unannounced_paths_are_pruned_unless_pinned() {
     let (one, two, id) = pair().await;
     let (hash, _) = two.publish("main", 1, noise("announced", 1000)).await;
-    let is_announced = |hash| one.mesh().view.is_announced(id, &hash);
+    let is_announced = |hash| one.cluster().view.is_announced(id, &hash);
     until("the other path is announced", || is_announced(hash)).await;
     let row = two.row("main", &hash).unwrap();
     let [pinned, unpinned] = [8, 9].map(|byte| StorePathHash::from_bytes([byte; 20]));
@@ -76,7 +76,7 @@ async fn g4_unannounced_paths_are_pruned_unless_pinned() {
             row.info.path = StorePath::new(hash, "file").unwrap();
             services.local.store.publish(vec![row]).unwrap();
         }
-        let mesh = services.mesh.get().unwrap();
+        let cluster = services.cluster.get().unwrap();
         let cache = services.local.caches.find("main").unwrap();
         let pin = Pin {
             cache: main_cache(),
@@ -85,8 +85,8 @@ async fn g4_unannounced_paths_are_pruned_unless_pinned() {
             keep: 1,
             created_at: 7,
         };
-        assert!(mesh.announcer.pin((id, &cache), &pin).unwrap());
-        mesh.announcer.prune_all().unwrap();
+        assert!(cluster.announcer.pin((id, &cache), &pin).unwrap());
+        cluster.announcer.prune_all().unwrap();
     })
     .await;
     assert!(two.is_here("main", &pinned) && !two.is_here("main", &unpinned));
@@ -96,7 +96,7 @@ async fn g4_unannounced_paths_are_pruned_unless_pinned() {
 
 /// Row G4: `keep_references` is a cluster setting that every node applies.
 #[tokio::test(flavor = "multi_thread")]
-async fn g4_references_are_kept_until_the_setting_is_disabled() {
+async fn references_are_kept_until_the_setting_is_disabled() {
     let (one, two, id) = pair().await;
     one.set_period(100 * HOUR).await;
     let (root, _) = two.publish("main", 1, noise("root", 1000)).await;
@@ -128,7 +128,7 @@ async fn g4_references_are_kept_until_the_setting_is_disabled() {
         })
         .await;
         let is_needed = two.work(move |services| {
-            let announcer = &services.mesh.get().unwrap().announcer;
+            let announcer = &services.cluster.get().unwrap().announcer;
             announcer.forget_unused();
             let cache = services.local.caches.find("main").unwrap();
             let needed = announcer.is_needed_here((id, &cache), &leaf, Needed::ByUse);
@@ -140,46 +140,46 @@ async fn g4_references_are_kept_until_the_setting_is_disabled() {
 
 /// Row G3: a read counts even if the copy is evicted before the read is announced.
 #[tokio::test(flavor = "multi_thread")]
-async fn g3_a_read_of_an_evicted_copy_is_announced() {
+async fn a_read_of_an_evicted_copy_is_announced() {
     let (one, two, id) = pair().await;
     let contents = noise("read", 1000);
     let (hash, _) = one.publish("main", 1, contents.clone()).await;
     two.until_known(id, &hash).await;
     one.set_period(100 * HOUR).await;
     // As if it had been pushed long ago.
-    let mut record = one.mesh().view.path(id, &hash).unwrap();
+    let mut record = one.cluster().view.path(id, &hash).unwrap();
     record.used_at = UnixTime(1000);
     one.append(vec![Record::Path(record)]).await;
     until("both know that", || {
-        let known = two.mesh().view.path(id, &hash);
+        let known = two.cluster().view.path(id, &hash);
         let cache = two.shared(&id).unwrap();
         known.is_some_and(|record| record.used_at == UnixTime(1000))
             && cache.settings.retention_period == Some(100 * HOUR)
     })
     .await;
     let read_at = crate::sys::clock::unix_now();
-    let (mesh, cache) = (two.mesh(), two.cache("main"));
+    let (cluster, cache) = (two.cluster(), two.cache("main"));
     two.store_copy("main", 1, contents).await;
     two.work(move |services| {
         // Evict the copy before the read is announced.
-        note_use(&services.upkeep, &cache.name, &hash);
+        note_use(&cluster.announcer, &cache.name, &hash);
         services.local.store.remove(&cache.name, &[hash]).unwrap();
-        assert_eq!(mesh.view.touched_at(id, &hash), UnixTime(0));
-        mesh.announcer.announce_touches(|_, _| true).unwrap();
+        assert_eq!(cluster.view.touched_at(id, &hash), UnixTime(0));
+        cluster.announcer.announce_touches(|_, _| true).unwrap();
     })
     .await;
     until("the other knows that it was read", || {
-        one.mesh().view.touched_at(id, &hash).0 > read_at
+        one.cluster().view.touched_at(id, &hash).0 > read_at
     })
     .await;
-    let evicted = two.mesh().announcer.evicted.lock().len();
+    let evicted = two.cluster().announcer.evicted.lock().len();
     assert_eq!(evicted, 0);
 }
 
 /// Row G3: reads are not announced without a retention period, so after setting one, expiry waits
 /// until they are.
 #[tokio::test(flavor = "multi_thread")]
-async fn g3_nothing_expires_by_a_period_that_is_new() {
+async fn nothing_expires_by_a_period_that_is_new() {
     let (one, two, id) = pair().await;
     one.set_period(100 * HOUR).await;
     let seen = |member: &Member| {
@@ -204,16 +204,16 @@ async fn g3_nothing_expires_by_a_period_that_is_new() {
 
 /// A huge period means forever.
 #[tokio::test(flavor = "multi_thread")]
-async fn g3_the_longest_period_there_is_keeps_everything() {
+async fn the_longest_period_there_is_keeps_everything() {
     let (one, _two, id) = pair().await;
     let (hash, _) = one.publish("main", 1, noise("kept", 1000)).await;
     until("it is announced", || {
-        one.mesh().view.is_announced(id, &hash)
+        one.cluster().view.is_announced(id, &hash)
     })
     .await;
     one.set_period(u64::MAX).await;
-    let order = Order::default();
-    let expired = one.work(move |services| expire(&services.upkeep, order, Some(Duration::ZERO)));
+    let order = ExpireOptions::default();
+    let expired = one.work(move |services| expire(&services.jobs, order, Some(Duration::ZERO)));
     assert_eq!(expired.await.unwrap().paths, []);
     assert!(one.is_here("main", &hash));
 }

@@ -9,11 +9,11 @@ use serde_json::json;
 use crate::caches::Cache;
 use crate::caches::publish::Arrival;
 use crate::cluster::query::{Query, Reply};
+use crate::exchange::announced::AnnouncedNar;
 use crate::service::Services;
 use crate::tests::bucket::{Keeper, fetch};
 use crate::tests::private::Member;
 use crate::tests::world::{noise, numbered_hash, until};
-use crate::transfer::flight::Wanted;
 
 pub(super) fn references(count: u32) -> BTreeSet<StorePath> {
     let name = "a-package-of-a-usual-name-1.2.3";
@@ -27,7 +27,7 @@ impl Member {
         &self,
         cache: &str,
         count: u32,
-    ) -> (StorePathHash, Wanted) {
+    ) -> (StorePathHash, AnnouncedNar) {
         let publish = move |services: &Services, cache: &Cache, info: PathInfo| {
             let references = references(count);
             let info = PathInfo { references, ..info };
@@ -80,7 +80,7 @@ async fn a_long_path_is_restored_from_the_bucket() {
     let (hash, wanted) = keeper.member.publish_referring("main", 1_500).await;
     keeper.until_durable_in("main", hash).await;
     let (rebuilt, _) = keeper.lose().rebuild().await;
-    let record = rebuilt.member.mesh().view.path(wanted.cache, &hash);
+    let record = rebuilt.member.cluster().view.path(wanted.cache, &hash);
     assert!(record.unwrap().info.references == references(1_500));
     fetch(&rebuilt.member, &wanted).await.unwrap();
 }

@@ -53,7 +53,7 @@ impl Member {
     }
 
     fn sees_path(&self, id: CacheId, hash: &StorePathHash) -> bool {
-        self.mesh().view.path(id, hash).is_some()
+        self.cluster().view.path(id, hash).is_some()
     }
 
     async fn may_sign(&self, id: CacheId) {
@@ -192,12 +192,12 @@ async fn a_rejoining_node_keeps_its_caches() {
                 late.is_none_or(|late| one.sees_path(id, &late))
             })
             .await;
-            let owns = two.mesh().announcer.owns(&id).unwrap();
+            let owns = two.cluster().announcer.owns(&id).unwrap();
             assert_eq!(owns, has_key);
             two.may_sign(id).await;
             until("nothing is left to compare", || {
                 let cache = two.services.local.caches.find(name).unwrap();
-                cache.settings.left.is_none() && two.mesh().announcer.noted() == 0
+                cache.settings.left.is_none() && two.cluster().announcer.noted() == 0
             })
             .await;
         }
@@ -206,7 +206,7 @@ async fn a_rejoining_node_keeps_its_caches() {
 
 /// C10: pushes to a cache that its owner made private in the meantime are not announced.
 #[tokio::test(flavor = "multi_thread")]
-async fn c10_a_cache_made_private_before_rejoining_stays_local() {
+async fn a_cache_made_private_before_rejoining_stays_local() {
     let (one, two) = (Member::start().await, Member::start().await);
     one.post("/cluster/init", json!({})).await;
     one.let_in(&two).await;
@@ -237,7 +237,7 @@ async fn c10_a_cache_made_private_before_rejoining_stays_local() {
     let (open, _) = two.publish("main", 2, noise("open", 1000)).await;
     let main = two.id("main");
     until("it is known", || one.sees_path(main, &open)).await;
-    assert!(!one.mesh().view.is_announced(id, &secret));
+    assert!(!one.cluster().view.is_announced(id, &secret));
     // A second return changes nothing more.
     let names = two.names();
     two.post("/cluster/leave", json!({})).await;

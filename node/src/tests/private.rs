@@ -8,14 +8,13 @@ use attic_p2p::fetch::Tier;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::Record;
 use attic_store::record::PathRow;
-use attic_store::{NarHash, PathInfo, StorePathHash};
+use attic_store::{PathInfo, StorePathHash};
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE};
 use hyper::{Request, Response};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use tower::ServiceExt;
@@ -23,16 +22,19 @@ use tower::ServiceExt;
 use crate::caches::Cache;
 use crate::caches::nar_file::NarFile;
 use crate::caches::publish::Arrival;
-use crate::cluster::Mesh;
+use crate::cluster::events::{ClusterEvent, Events, Subscription};
 use crate::cluster::query::{Query, Reply};
 use crate::config::{Config, Sources as ConfigSources};
+use crate::download::spec::Purpose;
+use crate::exchange::announced::AnnouncedNar;
 use crate::http::body::Body;
 use crate::http::state::Server;
 use crate::http::{admin, nar, narinfo};
 use crate::node::Node;
 use crate::service::Services;
-use crate::tests::world::{import, noise, path_info, soon, until};
-use crate::transfer::flight::{Flights, Sources, Wanted, gains};
+use crate::service::cluster::Cluster;
+use crate::source::chunks::holders::Holders;
+use crate::tests::world::{Fetcher, available, import, noise, path_info, soon, until};
 
 pub(super) struct Member {
     pub(super) services: Arc<Services>,
@@ -116,12 +118,17 @@ impl Member {
         });
         let ticket = self.post("/cluster/invites", terms).await;
         other.post("/cluster/join", ticket).await;
-        let is_known = || self.mesh().view.member(other.mesh().me).is_some();
+        let is_known = || {
+            self.cluster()
+                .view
+                .member(other.cluster().peers.me)
+                .is_some()
+        };
         until("the new member is known", is_known).await;
     }
 
-    pub(super) fn mesh(&self) -> Arc<Mesh> {
-        self.services.mesh.get().unwrap()
+    pub(super) fn cluster(&self) -> Arc<Cluster> {
+        self.services.cluster.get().unwrap()
     }
 
     pub(super) fn cache(&self, name: &str) -> Arc<Cache> {
@@ -142,7 +149,7 @@ impl Member {
     }
 
     pub(super) async fn until_known(&self, cache: CacheId, hash: &StorePathHash) {
-        let is_known = || self.mesh().view.path(cache, hash).is_some();
+        let is_known = || self.cluster().view.path(cache, hash).is_some();
         until("the path is known", is_known).await;
     }
 
@@ -161,8 +168,8 @@ impl Member {
     }
 
     pub(super) async fn append(&self, records: Vec<Record>) {
-        let mesh = self.mesh();
-        self.work(move |_| mesh.announcer.append(records)).await;
+        let cluster = self.cluster();
+        self.work(move |_| cluster.announcer.append(records)).await;
     }
 
     /// Requests a narinfo from `main`.
@@ -171,7 +178,7 @@ impl Member {
         narinfo::get(&server, self.cache("main"), hash, &head).await
     }
 
-    pub(super) async fn get_nar(&self, cache: &str, wanted: &Wanted) -> Response<Body> {
+    pub(super) async fn get_nar(&self, cache: &str, wanted: &AnnouncedNar) -> Response<Body> {
         let (server, head) = (Server::new(&self.services), Request::new(()).into_parts().0);
         let (file, path) = (NarFile::canonical(&wanted.nar), None);
         let wanted = nar::Wanted { file, path };
@@ -180,9 +187,9 @@ impl Member {
 
     /// Stores a known path as if fetched from a peer, without announcing it.
     pub(super) async fn store_copy(&self, cache: &str, number: u8, contents: Vec<u8>) {
-        let (mesh, id) = (self.mesh(), self.cache_id(cache));
+        let (cluster, id) = (self.cluster(), self.cache_id(cache));
         self.publish_by(cache, number, contents, move |services, cache, info| {
-            let record = mesh.view.path(id, info.path.hash()).unwrap();
+            let record = cluster.view.path(id, info.path.hash()).unwrap();
             assert!(services.local.publisher.keep(cache, record.info).unwrap());
         })
         .await;
@@ -194,7 +201,7 @@ impl Member {
         cache: &str,
         number: u8,
         contents: Vec<u8>,
-    ) -> (StorePathHash, Wanted) {
+    ) -> (StorePathHash, AnnouncedNar) {
         self.publish_by(cache, number, contents, |services, cache, info| {
             let publisher = &services.local.publisher;
             let outcomes = publisher.publish(cache, vec![info], Arrival::Put);
@@ -210,7 +217,7 @@ impl Member {
         number: u8,
         contents: Vec<u8>,
         publish: impl FnOnce(&Services, &Cache, PathInfo) + Send + 'static,
-    ) -> (StorePathHash, Wanted) {
+    ) -> (StorePathHash, AnnouncedNar) {
         let cache = self.cache(cache);
         let hash = StorePathHash::from_bytes([number; 20]);
         let published = self.work(move |services| {
@@ -225,35 +232,37 @@ impl Member {
     }
 
     pub(super) async fn ask(&self, other: &Member, query: Query) -> Bytes {
-        let (mesh, peer) = (self.mesh(), other.mesh().me);
-        mesh.network.request(peer, query.encode()).await.unwrap()
+        let (cluster, peer) = (self.cluster(), other.cluster().peers.me);
+        cluster
+            .peers
+            .network
+            .request(peer, query.encode())
+            .await
+            .unwrap()
     }
 
     /// Whether `other` withholds a NAR. A refusal is silent, so this waits only briefly.
-    pub(super) async fn is_refused(&self, other: &Member, wanted: &Wanted) -> bool {
+    pub(super) async fn is_refused(&self, other: &Member, wanted: &AnnouncedNar) -> bool {
         let shortly = Instant::now() + Duration::from_millis(500);
         !self.can_fetch(other, wanted, shortly).await
     }
 
     /// Tries to fetch a NAR directly from `other`, given all its metadata.
-    async fn can_fetch(&self, other: &Member, wanted: &Wanted, deadline: Instant) -> bool {
-        let mesh = self.mesh();
-        let before = mesh.exchange.traffic().all().received;
-        let (gains, _gained) = gains();
-        let sources = Arc::new(Only(other.mesh().me));
-        let store = self.services.local.store.clone();
-        let flights = Flights::new(store, mesh.exchange.clone(), sources, gains);
-        let flight = flights
-            .follow(wanted.clone(), attic_p2p::wire::Priority::Client)
-            .unwrap();
-        let fetched = match flight.ready(deadline).await {
-            Ok(_) => flight.landed().await.is_ok(),
-            Err(_) => false,
-        };
-        let received = mesh.exchange.traffic().all().received - before;
+    async fn can_fetch(&self, other: &Member, wanted: &AnnouncedNar, deadline: Instant) -> bool {
+        let cluster = self.cluster();
+        let before = cluster.exchange.traffic().all().received;
+        let (local, holders) = (
+            &self.services.local,
+            Arc::new(Only(other.cluster().peers.me)),
+        );
+        let (fetcher, _progress) =
+            Fetcher::new(&local.store, local.data.root(), &cluster.exchange, holders);
+        let handle = fetcher.download(wanted, Purpose::Client);
+        let fetched = available(&handle, deadline).await.is_ok() && handle.stored().await.is_ok();
+        let received = cluster.exchange.traffic().all().received - before;
         assert_eq!(received > 0, fetched, "{received} bytes");
-        assert_eq!(flight.manifest().is_some(), fetched);
-        flights.shutdown().await;
+        assert_eq!(handle.chunk_map().is_some(), fetched);
+        fetcher.downloads.shutdown().await;
         fetched
     }
 }
@@ -261,8 +270,8 @@ impl Member {
 /// Lists one node as the source of every NAR.
 struct Only(NodeId);
 
-impl Sources for Only {
-    fn of(&self, _: &NarHash) -> Vec<(NodeId, Tier)> {
+impl Holders for Only {
+    fn of(&self, _: &AnnouncedNar) -> Vec<(NodeId, Tier)> {
         vec![(self.0, Tier::Lan)]
     }
 
@@ -270,8 +279,8 @@ impl Sources for Only {
         (*node == self.0).then_some(Tier::Lan)
     }
 
-    fn changes(&self) -> watch::Receiver<()> {
-        watch::channel(()).1
+    fn changes(&self) -> Subscription {
+        Events::default().subscribe(ClusterEvent::HoldersChanged)
     }
 }
 
@@ -302,7 +311,7 @@ pub(super) async fn parted_from(write: &[&str]) -> ([Member; 3], CacheId) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn c10_private_paths_look_absent_to_outsiders() {
+async fn private_paths_look_absent_to_outsiders() {
     let ([founder, reader, outsider], cache) = parted().await;
     let (present, _) = founder.publish("vault", 1, noise("secret", 50_000)).await;
     let absent = StorePathHash::from_bytes([9; 20]);
@@ -330,18 +339,18 @@ async fn c10_private_paths_look_absent_to_outsiders() {
     };
     let of_no_cache = outsider.ask(&founder, elsewhere).await;
     assert_eq!(outsider.ask(&founder, paths(present)).await, of_no_cache);
-    let known = outsider.mesh().view.caches();
+    let known = outsider.cluster().view.caches();
     assert!(known.iter().all(|(id, ..)| *id != cache));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn c10_knowing_a_hash_opens_nothing() {
+async fn knowing_a_hash_opens_nothing() {
     let ([founder, reader, outsider], _) = parted().await;
     let (_, secret) = founder.publish("vault", 1, noise("secret", 3 << 20)).await;
     let (_, open) = founder.publish("main", 2, noise("open", 3 << 20)).await;
     assert!(outsider.can_fetch(&founder, &open, soon()).await);
     assert!(outsider.is_refused(&founder, &secret).await);
-    let as_if_open = Wanted {
+    let as_if_open = AnnouncedNar {
         cache: open.cache,
         ..secret.clone()
     };
@@ -358,23 +367,23 @@ async fn c10_knowing_a_hash_opens_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn c10_a_path_of_a_private_cache_is_asked_of_readers_only() {
+async fn a_path_of_a_private_cache_is_asked_of_readers_only() {
     let ([founder, reader, outsider], vault) = parted().await;
     let (secret, _) = founder.publish("vault", 1, noise("secret", 10_000)).await;
     let own = json!({ "name": "own", "settings": { "public": false, "shared": false } });
     reader.post("/caches", own).await;
     let (at_home, _) = reader.publish("own", 4, noise("at home", 10_000)).await;
     let main = reader.cache_id("main");
-    let mesh = reader.mesh();
+    let cluster = reader.cluster();
     until("the reader knows the path", || {
-        mesh.view.is_announced(vault, &secret)
+        cluster.view.is_announced(vault, &secret)
     })
     .await;
     let nowhere = StorePathHash::from_bytes([9; 20]);
-    let (one, other) = (founder.mesh().me, outsider.mesh().me);
-    let audience = mesh.finder.audience().clone();
+    let (one, other) = (founder.cluster().peers.me, outsider.cluster().peers.me);
+    let peers = cluster.peers.clone();
     let asked = spawn_blocking(move || {
-        let of = |cache, hash| audience.of((cache, hash), vec![one, other]);
+        let of = |cache, hash| peers.audience((cache, hash), vec![one, other]);
         [
             of(main, nowhere),
             of(vault, nowhere),

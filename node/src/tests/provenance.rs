@@ -9,16 +9,17 @@ use hyper::StatusCode;
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
+use crate::cluster::provenance::{Access, Permission};
 use crate::cluster::query::{Query, Reply};
-use crate::keeper::replicate::fetch_copies;
+use crate::exchange::announced::AnnouncedNar;
+use crate::jobs::replicate::fetch_copies;
+use crate::metrics::Origin;
 use crate::tests::private::{Member, parted_from};
 use crate::tests::world::{noise, path_info, until};
-use crate::transfer::flight::Wanted;
-use crate::transfer::offer::{Access, Permission};
 
 impl Member {
     fn node(&self) -> NodeId {
-        self.mesh().me
+        self.cluster().peers.me
     }
 
     /// Makes a public cache of the cluster, and waits until the others have it.
@@ -34,14 +35,14 @@ impl Member {
     }
 
     /// Announces a signed record for a NAR that this node never had.
-    pub(super) async fn forge(&self, name: &str, number: u8, nar: &Wanted) -> StorePathHash {
+    pub(super) async fn forge(&self, name: &str, number: u8, nar: &AnnouncedNar) -> StorePathHash {
         let hash = StorePathHash::from_bytes([number; 20]);
         let mut info = path_info(hash, nar.nar, nar.nar_size);
         let cache = self.cache(name);
         let fingerprint = info.fingerprint(&cache.settings.store_dir);
         let secret = cache.secret.as_ref().unwrap();
         info.add_signature(secret.sign(fingerprint.as_ref()));
-        let (file_hash, file_size) = nar.file.unwrap();
+        let (file_hash, file_size) = nar.file;
         let path = Record::Path(PathRecord {
             cache: cache.settings.shared_as.unwrap(),
             info,
@@ -56,16 +57,16 @@ impl Member {
         hash
     }
 
-    async fn access(&self, peer: &Member, wanted: &Wanted) -> Access {
-        let (mesh, peer, object) = (self.mesh(), peer.node(), wanted.object());
-        let access = spawn_blocking(move || mesh.provenance.access(peer, &object));
+    async fn access(&self, peer: &Member, wanted: &AnnouncedNar) -> Access {
+        let (cluster, peer, object) = (self.cluster(), peer.node(), wanted.object());
+        let access = spawn_blocking(move || cluster.paths().provenance.access(peer, &object));
         access.await.unwrap()
     }
 
     /// Whether local chunks may be reused for this NAR.
-    async fn may_reuse(&self, wanted: &Wanted) -> bool {
-        let (mesh, wanted) = (self.mesh(), wanted.clone());
-        let may_reuse = spawn_blocking(move || mesh.provenance.may_reuse(&wanted));
+    async fn may_reuse(&self, wanted: &AnnouncedNar) -> bool {
+        let (cluster, wanted) = (self.cluster(), wanted.clone());
+        let may_reuse = spawn_blocking(move || cluster.paths().provenance.may_reuse(&wanted));
         may_reuse.await.unwrap()
     }
 
@@ -76,7 +77,7 @@ impl Member {
 
     /// Replicates a path to this node, as if a pusher had requested it.
     async fn keep(&self, cache: CacheId, hash: StorePathHash) {
-        let accepted = fetch_copies(&self.mesh(), cache, &[hash]).await;
+        let accepted = fetch_copies(self.cluster().paths(), cache, &[hash]).await;
         assert_eq!(accepted, 1);
         until("the path is kept", || self.has_path(cache, &hash)).await;
     }
@@ -85,7 +86,7 @@ impl Member {
 /// A member with all the hashes of a private NAR announces it in its own cache. Holders must not
 /// serve it to that member or to that cache's clients, even after a request to replicate the path.
 #[tokio::test(flavor = "multi_thread")]
-async fn c10_a_forged_record_opens_no_private_nar() {
+async fn a_forged_record_opens_no_private_nar() {
     let ([founder, reader, outsider], vault) = parted_from(&["den"]).await;
     let (path, secret) = founder.publish("vault", 1, noise("secret", 3 << 20)).await;
     reader.until_known(vault, &path).await;
@@ -93,7 +94,7 @@ async fn c10_a_forged_record_opens_no_private_nar() {
 
     let den = outsider.make("den", &[&founder, &reader]).await;
     let forged = outsider.forge("den", 7, &secret).await;
-    let lie = Wanted {
+    let lie = AnnouncedNar {
         cache: den,
         ..secret.clone()
     };
@@ -109,8 +110,11 @@ async fn c10_a_forged_record_opens_no_private_nar() {
         assert!(outsider.is_refused(victim, &lie).await, "while it tries");
         let response = victim.get_nar("den", &lie).await;
         assert_eq!(response.status(), StatusCode::NOT_FOUND);
-        let mesh = victim.mesh();
-        until("the fetch has ended", || mesh.flights.stats().flying == 0).await;
+        let cluster = victim.cluster();
+        until("the fetch has ended", || {
+            cluster.paths().downloads.stats(Origin::Peer).running == 0
+        })
+        .await;
         assert!(!victim.has_path(den, &forged));
         assert!(outsider.is_refused(victim, &lie).await, "afterwards");
         let paths = Query::Paths {
@@ -128,17 +132,17 @@ async fn c10_a_forged_record_opens_no_private_nar() {
 /// If the member really has the bytes, they are fetched from it despite the local copy, and then
 /// belong to both caches.
 #[tokio::test(flavor = "multi_thread")]
-async fn p12_supplying_the_bytes_allows_a_nar_in_another_cache() {
+async fn supplying_the_bytes_allows_a_nar_in_another_cache() {
     let ([founder, _reader, outsider], _) = parted_from(&["den"]).await;
     founder.publish("vault", 1, noise("both", 3 << 20)).await;
     let den = outsider.make("den", &[&founder]).await;
     let (path, own) = outsider.publish("den", 2, noise("both", 3 << 20)).await;
     founder.until_known(den, &path).await;
     assert!(!founder.may_reuse(&own).await);
-    assert_eq!(founder.access(&outsider, &own).await, Access::Coming);
+    assert_eq!(founder.access(&outsider, &own).await, Access::Downloading);
     founder.keep(den, path).await;
-    let traffic = founder.mesh().exchange.traffic().of(&outsider.node());
-    assert_eq!(traffic.received, own.file.unwrap().1);
+    let traffic = founder.cluster().exchange.traffic().of(&outsider.node());
+    assert_eq!(traffic.received, own.file.1);
     assert_eq!(founder.access(&outsider, &own).await, Access::Everything);
     assert!(founder.may_reuse(&own).await, "to mend it");
 }
@@ -146,7 +150,7 @@ async fn p12_supplying_the_bytes_allows_a_nar_in_another_cache() {
 /// Local chunks are reused only if the record's author could read them, and only for the announced
 /// manifest: another manifest of the same NAR could name any chunks.
 #[tokio::test(flavor = "multi_thread")]
-async fn p12_chunk_reuse_across_caches_needs_read_access() {
+async fn chunk_reuse_across_caches_needs_read_access() {
     let ([founder, reader, outsider], _) = parted_from(&["den"]).await;
     let (_, secret) = founder.publish("vault", 1, noise("shared", 300_000)).await;
     let den = outsider.make("den", &[&founder, &reader]).await;
@@ -155,11 +159,11 @@ async fn p12_chunk_reuse_across_caches_needs_read_access() {
     let main = open.cache;
     reader.until_known(main, &public).await;
     reader.until_known(den, &path).await;
-    let other_chunks = Wanted {
+    let other_chunks = AnnouncedNar {
         manifest: own.manifest,
         ..open.clone()
     };
-    let unannounced = Wanted {
+    let unannounced = AnnouncedNar {
         cache: den,
         ..secret
     };

@@ -12,7 +12,7 @@ use crate::tests::world::noise;
 /// Row G7: each node sets its own quota, regardless of cache ownership. It limits pushes, not
 /// replicas.
 #[tokio::test(flavor = "multi_thread")]
-async fn g7_a_quota_is_the_nodes_own_and_bounds_no_copies() {
+async fn a_quota_is_the_nodes_own_and_bounds_no_copies() {
     let (one, two, id) = pair().await;
     let set = |quota: u64, priority: Option<i32>| {
         let patch = CachePatch {
@@ -34,7 +34,7 @@ async fn g7_a_quota_is_the_nodes_own_and_bounds_no_copies() {
     let (hash, _) = one.publish("main", 1, noise("copied", 10_000)).await;
     two.until_known(id, &hash).await;
     two.store_copy("main", 1, noise("copied", 10_000)).await;
-    let held = two.mesh().view.path(id, &hash).unwrap().info;
+    let held = two.cluster().view.path(id, &hash).unwrap().info;
     let contents = noise("pushed", 1000);
     two.publish_by("main", 2, contents, move |services, cache, info| {
         let publisher = &services.local.publisher;

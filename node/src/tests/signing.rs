@@ -12,9 +12,11 @@ use tokio::time::timeout;
 use crate::api::failure::{Failure, Kind};
 use crate::auth::Caller;
 use crate::caches::publish::Arrival;
-use crate::keeper::resign::{Walk, sign_page};
+use crate::cluster::countersign::with_newest_signature;
+use crate::jobs::resign::Scan;
+use crate::jobs::resign::sign_page;
 use crate::service::caches::replace_key;
-use crate::service::signing::Publication;
+use crate::service::signing::Publishing;
 use crate::tests::long_paths::references;
 use crate::tests::private::Member;
 use crate::tests::world::{noise, until};
@@ -36,12 +38,12 @@ async fn cluster() -> (Member, Member, Caller) {
 }
 
 /// Pushes a file to `main`.
-async fn push(to: &Member, caller: &Caller) -> (StorePathHash, Publication) {
+async fn push(to: &Member, caller: &Caller) -> (StorePathHash, Publishing) {
     push_referring(to, caller, 0).await
 }
 
 /// Pushes a file with `count` references to `main`.
-async fn push_referring(to: &Member, caller: &Caller, count: u32) -> (StorePathHash, Publication) {
+async fn push_referring(to: &Member, caller: &Caller, count: u32) -> (StorePathHash, Publishing) {
     let (services, caller) = (Arc::clone(&to.services), caller.clone());
     let (sender, receiver) = oneshot::channel();
     let publish = to.publish_by("main", 1, noise("c11", 50_000), move |_, _, mut info| {
@@ -55,7 +57,7 @@ async fn push_referring(to: &Member, caller: &Caller, count: u32) -> (StorePathH
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn c11_remote_signing_survives_a_client_disconnect() {
+async fn remote_signing_survives_a_client_disconnect() {
     let (_signer, reader, caller) = cluster().await;
     let (hash, publication) = push(&reader, &caller).await;
     // The client disconnects as soon as the signing request is sent.
@@ -76,12 +78,12 @@ async fn a_peer_signs_a_path_that_is_too_long_for_a_request() {
 
 /// Regression: this was reported as a missing push permission.
 #[tokio::test(flavor = "multi_thread")]
-async fn c11_a_push_without_a_reachable_signer_gets_busy() {
+async fn a_push_without_a_reachable_signer_gets_busy() {
     let (signer, reader, caller) = cluster().await;
-    let (here, there) = (reader.mesh(), signer.mesh().me);
+    let (here, there) = (reader.cluster(), signer.cluster().peers.me);
     let long = Duration::from_secs(600);
-    here.network.ban(there, long, "a partition").await;
-    until("they are parted", || here.network.peers().is_empty()).await;
+    here.peers.network.ban(there, long, "a partition").await;
+    until("they are parted", || here.peers.network.peers().is_empty()).await;
     let (_, publication) = push(&reader, &caller).await;
     let error = publication.results().await.remove(0).unwrap_err();
     let failure = Failure::from(error);
@@ -91,12 +93,12 @@ async fn c11_a_push_without_a_reachable_signer_gets_busy() {
 /// Regression: clients trusting only the newest key could not use paths signed by a node that had
 /// been offline since the rotation.
 #[tokio::test(flavor = "multi_thread")]
-async fn c11_the_original_signer_may_be_offline_after_rotation() {
+async fn the_original_signer_may_be_offline_after_rotation() {
     let (signer, reader, _) = cluster().await;
     let (hash, wanted) = signer.publish("main", 1, noise("c11", 50_000)).await;
     reader.until_known(wanted.cache, &hash).await;
     // The record without re-signing.
-    let old = reader.mesh().view.path(wanted.cache, &hash).unwrap();
+    let old = reader.cluster().view.path(wanted.cache, &hash).unwrap();
     assert_eq!(old.info.signatures.len(), 1);
     let services = Arc::clone(&signer.services);
     let main: CacheName = "main".parse().unwrap();
@@ -108,7 +110,7 @@ async fn c11_the_original_signer_may_be_offline_after_rotation() {
     })
     .await;
     for member in [&signer, &reader] {
-        let shown = member.mesh().vouched(&local(member), &old).await;
+        let shown = with_newest_signature(&member.cluster().peers, &local(member), &old).await;
         let signers = shown.signatures.iter().map(|it| it.key_name().to_owned());
         let signers: Vec<String> = signers.collect();
         assert_eq!(signers.len(), 2, "{signers:?}");
@@ -119,7 +121,7 @@ async fn c11_the_original_signer_may_be_offline_after_rotation() {
 
 /// Clients that trust the old key alone get new paths, too, as long as it is in force.
 #[tokio::test(flavor = "multi_thread")]
-async fn c11_pushes_after_rotation_get_both_signatures() {
+async fn pushes_after_rotation_get_both_signatures() {
     let member = Member::start().await;
     let services = Arc::clone(&member.services);
     let main: CacheName = "main".parse().unwrap();
@@ -137,13 +139,13 @@ async fn c11_pushes_after_rotation_get_both_signatures() {
 
 /// Regression: the scan signed with all keys of its start, and nothing dropped that signature again.
 #[tokio::test(flavor = "multi_thread")]
-async fn c11_a_key_that_is_retired_during_a_scan_does_not_sign() {
+async fn a_key_that_is_retired_during_a_scan_does_not_sign() {
     let (signer, _reader, _) = cluster().await;
     let (hash, wanted) = signer.publish("main", 1, noise("c11", 1000)).await;
     signer.until_known(wanted.cache, &hash).await;
-    let mesh = signer.mesh();
-    let scan = mesh.blocking(move |mesh| {
-        let (caches, main) = (&mesh.local.caches, "main".parse().unwrap());
+    let cluster = signer.cluster();
+    let scan = cluster.announcer.blocking(move |announcer| {
+        let (caches, main) = (&announcer.local.caches, "main".parse().unwrap());
         let rotate = |name: &str, seed, old_until| {
             let secret = SecretKey::generate(name, [seed; 32]).unwrap();
             caches.replace_key(&main, Some(secret), old_until).unwrap()
@@ -151,8 +153,8 @@ async fn c11_a_key_that_is_retired_during_a_scan_does_not_sign() {
         rotate("retired", 2, None);
         let at_start = rotate("newest", 3, Some(u64::from(u32::MAX)));
         caches.retire_keys(&main, u64::MAX).unwrap();
-        let mut walk = Walk::new(at_start.public_key().unwrap());
-        sign_page(mesh, wanted.cache, &at_start, &mut walk)
+        let mut position = Scan::new(at_start.public_key().unwrap());
+        sign_page(announcer, wanted.cache, &at_start, &mut position)
     });
     scan.await.unwrap();
     let info = signer.row("main", &hash).unwrap().info;
@@ -162,7 +164,7 @@ async fn c11_a_key_that_is_retired_during_a_scan_does_not_sign() {
 
 /// Regression: a push and the update of a replica signed with the keys that the cache had when they began.
 #[tokio::test(flavor = "multi_thread")]
-async fn c11_a_key_that_is_retired_during_a_push_does_not_sign() {
+async fn a_key_that_is_retired_during_a_push_does_not_sign() {
     let member = Member::start().await;
     let push = member.publish_by("main", 1, noise("c11", 1000), |services, at_start, info| {
         let (local, hash) = (&services.local, *info.path.hash());

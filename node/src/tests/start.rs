@@ -6,8 +6,7 @@ use attic_store::StorePathHash;
 use hyper::StatusCode;
 use tokio::time::timeout;
 
-use crate::caches::announce::AnnounceSlot;
-use crate::cluster::slot::MeshSlot;
+use crate::cluster::current::Current;
 use crate::tests::private::Member;
 use crate::tests::world::{noise, until};
 
@@ -19,7 +18,7 @@ async fn a_path_of_the_cluster_is_found_from_the_first_request_on() {
     one.admit(&two, "*", &[]).await;
     let (hash, _) = one.publish("main", 1, noise("start", 50_000)).await;
     until("it remembers where the other one is", || {
-        !two.mesh().announcer.files.peers().is_empty()
+        !two.cluster().announcer.files.peers().is_empty()
     })
     .await;
     let two = two.restart().await;
@@ -27,7 +26,11 @@ async fn a_path_of_the_cluster_is_found_from_the_first_request_on() {
 
     let two = two.restart().await;
     until("it is ready", || two.services.is_ready()).await;
-    assert_eq!(two.mesh().network.peers().len(), 1, "ready means connected");
+    assert_eq!(
+        two.cluster().peers.network.peers().len(),
+        1,
+        "ready means connected"
+    );
     assert_eq!(two.get_narinfo(hash).await.status(), StatusCode::OK);
     let absent = StorePathHash::from_bytes([9; 20]);
     assert_eq!(
@@ -36,28 +39,28 @@ async fn a_path_of_the_cluster_is_found_from_the_first_request_on() {
     );
 }
 
-/// A node serves local paths while its mesh starts.
+/// A node serves local paths while its cluster starts.
 #[tokio::test(start_paused = true)]
-async fn mesh_slot_waits_for_the_startup_outcome() {
-    let slot = MeshSlot::new(AnnounceSlot::default());
-    assert!(slot.is_ready() && slot.started().await.is_none());
-    slot.await_start();
-    assert!(!slot.is_ready());
-    let waited = timeout(Duration::from_secs(5), slot.started()).await;
+async fn requests_wait_for_the_startup_outcome() {
+    let current = Current::<()>::default();
+    assert!(!current.is_starting() && current.started().await.is_none());
+    current.set_starting();
+    assert!(current.is_starting());
+    let waited = timeout(Duration::from_secs(5), current.started()).await;
     assert!(waited.is_err());
-    slot.set(None);
-    assert!(slot.is_ready() && slot.started().await.is_none());
+    current.set(None);
+    assert!(!current.is_starting() && current.started().await.is_none());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_start_holds_requests_up_for_seconds_in_all() {
-    let slot = MeshSlot::new(AnnounceSlot::default());
-    slot.await_start();
+    let current = Current::<()>::default();
+    current.set_starting();
     let requests = async {
         for _ in 0..3 {
-            assert!(slot.started().await.is_none());
+            assert!(current.started().await.is_none());
         }
     };
     assert!(timeout(Duration::from_secs(10), requests).await.is_ok());
-    assert!(!slot.is_ready());
+    assert!(current.is_starting());
 }

@@ -30,8 +30,8 @@ impl Member {
         let subject = TokenRevoke::Subject(subject.to_owned());
         let revoke = move |services: &Services| {
             services.tokens.revoke(&subject, unix_now()).unwrap();
-            let mesh = services.mesh.get().unwrap();
-            mesh.announcer.announce_revoked_tokens(&services.tokens);
+            let cluster = services.cluster.get().unwrap();
+            cluster.announcer.announce_revoked_tokens(&services.tokens);
         };
         self.work(revoke).await;
     }
@@ -49,7 +49,7 @@ fn rights(at: &Member, token: &str, cache: &str) -> Rights {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn c12_tokens_work_everywhere_within_issuer_rights_until_revoked() {
+async fn tokens_work_everywhere_within_issuer_rights_until_revoked() {
     let (owner, writer) = (Member::start().await, Member::start().await);
     let reader = Member::start().await;
     owner.admit(&writer, "*", &["main"]).await;
@@ -105,7 +105,7 @@ async fn c12_tokens_work_everywhere_within_issuer_rights_until_revoked() {
 
 /// Tokens are valid on other nodes only while their issuer is a member.
 #[tokio::test(flavor = "multi_thread")]
-async fn c12_tokens_of_a_node_that_left_count_no_more() {
+async fn tokens_of_a_node_that_left_count_no_more() {
     let (owner, leaver) = (Member::start().await, Member::start().await);
     owner.admit(&leaver, "*", &["main"]).await;
     let token = leaver.issue("ci").await;
@@ -122,7 +122,7 @@ async fn c12_tokens_of_a_node_that_left_count_no_more() {
 
 /// Regression: a member without read access was listed as not responding.
 #[tokio::test(flavor = "multi_thread")]
-async fn c12_pushed_by_queries_the_readers_of_a_cache() {
+async fn pushed_by_queries_the_readers_of_a_cache() {
     let ([founder, reader, _outsider], _) = parted().await;
     let token = founder.issue("ci").await;
     // More than fit in one reply.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -12,33 +13,46 @@ use attic_p2p::gate::{Gate, GateResponse, Refusal};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, ClusterId, ManifestId, NodeId};
 use attic_p2p::network::{Network, NetworkOptions};
-use attic_p2p::wire::{Object, Priority};
+use attic_p2p::wire::Object;
 use attic_store::{Lease, NarHash, Options, PathInfo, Store, StorePath, StorePathHash};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tempfile::TempDir;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::caches::samples::nar_of_file;
-use crate::transfer::exchange::Exchange;
-use crate::transfer::flight::body::FlightReader;
-use crate::transfer::flight::{FlightError, Flights, Follower, Sources, Wanted, gains};
-use crate::transfer::offer::{Access, Offer, OfferParts, Pace, Permission};
+use crate::cluster::events::{ClusterEvent, Events, Subscription};
+use crate::cluster::provenance::{Access, Permission};
+use crate::download::Downloads;
+use crate::download::error::DownloadError;
+use crate::download::handle::Handle;
+use crate::download::reader::Reader;
+use crate::download::remote::{RemoteNar, Transfer};
+use crate::download::spec::{Form, Purpose, Spec};
+use crate::download::table::Stats;
+use crate::exchange::Exchange;
+use crate::exchange::announced::AnnouncedNar;
+use crate::exchange::rate_limit::RateLimit;
+use crate::metrics::Origin;
+use crate::provider::chunks::{ChunkProvider, ChunkProviderParts};
+use crate::service::cluster::Cluster;
+use crate::source::chunks::ChunkFetcher;
+use crate::source::chunks::holders::Holders;
 
 pub(super) const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 
-/// A node that fetches and offers.
+/// A node that fetches and provides chunks.
 pub(super) struct Peer {
     pub(super) node: NodeId,
     pub(super) network: Network,
     pub(super) store: Store,
     pub(super) exchange: Exchange,
-    pub(super) flights: Flights,
-    pub(super) sources: Arc<Listed>,
-    pub(super) doors: Arc<Doors>,
-    offer: Offer,
+    pub(super) fetcher: Fetcher,
+    pub(super) holders: Arc<ListedHolders>,
+    pub(super) access: Arc<Switch>,
+    provider: ChunkProvider,
     _tasks: JoinSet<()>,
     _dir: TempDir,
 }
@@ -66,14 +80,16 @@ impl Peer {
             ..NetworkOptions::default()
         };
         let (network, inbox) = Network::start(options, Arc::new(AllIn), identity).unwrap();
-        let exchange = Exchange::new(network.clone(), node, CLUSTER);
-        let (sources, doors) = (Arc::new(Listed::default()), Arc::new(Doors::default()));
-        let (gains, gained) = gains();
-        let flights = Flights::new(store.clone(), exchange.clone(), sources.clone(), gains);
         let rate = match serving {
             Serving::Slowly(rate) => NonZeroU64::new(rate),
             Serving::Honestly | Serving::By(_) => None,
         };
+        let exchange = Exchange::new(network.clone(), node, CLUSTER, RateLimit::new(rate));
+        let (holders, access) = (
+            Arc::new(ListedHolders::default()),
+            Arc::new(Switch::default()),
+        );
+        let (fetcher, gained) = Fetcher::new(&store, dir.path(), &exchange, holders.clone());
         let mut tasks = JoinSet::new();
         let streams = match serving {
             Serving::By(handler) => {
@@ -82,13 +98,13 @@ impl Peer {
             }
             Serving::Honestly | Serving::Slowly(_) => inbox.streams,
         };
-        let offer = Offer::start(OfferParts {
+        let provider = ChunkProvider::start(ChunkProviderParts {
             cluster: CLUSTER,
             store: store.clone(),
-            flights: flights.clone(),
+            downloads: Arc::clone(&fetcher.downloads),
             exchange: exchange.clone(),
-            permission: Arc::clone(&doors) as Arc<dyn Permission>,
-            pace: Arc::new(Pace::new(rate)),
+            permission: Arc::clone(&access) as Arc<dyn Permission>,
+
             gained,
             streams,
         });
@@ -97,30 +113,30 @@ impl Peer {
             network,
             store,
             exchange,
-            flights,
-            sources,
-            doors,
-            offer,
+            fetcher,
+            holders,
+            access,
+            provider,
             _tasks: tasks,
             _dir: dir,
         }
     }
 
     /// Connects to another peer.
-    pub(super) async fn meet(&self, other: &Peer) {
+    pub(super) async fn connect(&self, other: &Peer) {
         let addresses = || other.network.listen_addresses();
         until("the peer listens", || !addresses().is_empty()).await;
         self.network.dial(addresses().remove(0)).await.unwrap();
-        self.sources.near.lock().insert(other.node);
-        other.sources.near.lock().insert(self.node);
+        self.holders.near.lock().insert(other.node);
+        other.holders.near.lock().insert(self.node);
     }
 
-    pub(super) fn import(&self, contents: &[u8]) -> Wanted {
+    pub(super) fn import(&self, contents: &[u8]) -> AnnouncedNar {
         import(&self.store, &self.store.lease(), contents)
     }
 
     /// The `.nar.zst` of a NAR in its store.
-    pub(super) fn frames(&self, wanted: &Wanted) -> Vec<u8> {
+    pub(super) fn frames(&self, wanted: &AnnouncedNar) -> Vec<u8> {
         let nar = self.store.open_nar(&wanted.nar).unwrap().unwrap();
         let mut blocks = nar.frames(0..u64::MAX);
         let mut out = Vec::new();
@@ -130,19 +146,18 @@ impl Peer {
         out
     }
 
-    pub(super) fn follow(&self, wanted: &Wanted) -> Follower {
-        self.flights
-            .follow(wanted.clone(), Priority::Client)
-            .unwrap()
+    pub(super) fn download(&self, wanted: &AnnouncedNar) -> Handle {
+        self.fetcher.download(wanted, Purpose::Client)
     }
 
-    /// Reads a whole NAR through a flight.
-    pub(super) async fn fetch(&self, wanted: &Wanted) -> Result<Vec<u8>, FlightError> {
-        let flight = self.follow(wanted);
-        flight.ready(soon()).await?;
-        read(FlightReader::frames(flight, 0..u64::MAX).unwrap())
-            .await
-            .1
+    pub(super) fn stats(&self) -> Stats {
+        self.fetcher.downloads.stats(Origin::Peer)
+    }
+
+    /// Reads a whole NAR through a download.
+    pub(super) async fn fetch(&self, wanted: &AnnouncedNar) -> Result<Vec<u8>, DownloadError> {
+        let reader = Reader::new(self.download(wanted), Form::Frames, 0..u64::MAX);
+        read(reader).await.1
     }
 
     pub(super) fn received(&self) -> u64 {
@@ -151,21 +166,82 @@ impl Peer {
 
     /// Bytes of chunks it sent.
     pub(super) fn sent(&self) -> u64 {
-        self.offer.stats().sent
+        self.provider.stats().sent
+    }
+}
+
+/// Downloads announced NARs into a store, and publishes nothing.
+pub(super) struct Fetcher {
+    pub(super) downloads: Arc<Downloads>,
+    pub(super) chunks: Arc<ChunkFetcher>,
+}
+
+impl Fetcher {
+    pub(super) fn new(
+        store: &Store,
+        spool_dir: &Path,
+        exchange: &Exchange,
+        holders: Arc<dyn Holders>,
+    ) -> (Fetcher, mpsc::Receiver<attic_p2p::provider::Event>) {
+        let (chunks, progress) = ChunkFetcher::new(exchange.clone(), None, holders);
+        let downloads = Downloads::new(store.clone(), spool_dir.to_owned());
+        (Fetcher { downloads, chunks }, progress)
+    }
+
+    pub(super) fn of(cluster: &Cluster) -> Fetcher {
+        Fetcher {
+            downloads: Arc::clone(&cluster.paths().downloads),
+            chunks: Arc::clone(&cluster.paths().chunks),
+        }
+    }
+
+    pub(super) fn nar(&self, wanted: &AnnouncedNar) -> Arc<dyn RemoteNar> {
+        Arc::new(Unpublished(Arc::clone(&self.chunks), wanted.clone()))
+    }
+
+    pub(super) fn download(&self, wanted: &AnnouncedNar, purpose: Purpose) -> Handle {
+        self.downloads.keep(self.nar(wanted), purpose).unwrap()
+    }
+}
+
+struct Unpublished(Arc<ChunkFetcher>, AnnouncedNar);
+
+impl RemoteNar for Unpublished {
+    fn spec(&self) -> Spec {
+        ChunkFetcher::spec(&self.1, (0, numbered_hash(0)))
+    }
+
+    fn transfer(self: Arc<Self>) -> Box<dyn Transfer> {
+        self.0.transfer(self.1.clone())
+    }
+}
+
+/// Waits until every chunk of a download has a source.
+pub(super) async fn available(handle: &Handle, deadline: Instant) -> Result<(), DownloadError> {
+    let mut changes = handle.changes();
+    let is_available = async {
+        while !handle.is_available() {
+            changes.next().await;
+        }
+    };
+    tokio::select! {
+        () = is_available => Ok(()),
+        outcome = handle.verified() => outcome,
+        () = tokio::time::sleep_until(deadline) => Err(DownloadError::Timeout),
     }
 }
 
 /// Stores the NAR of a file and returns its fetch parameters, with a made-up cache.
-pub(super) fn import(store: &Store, lease: &Lease, contents: &[u8]) -> Wanted {
+pub(super) fn import(store: &Store, lease: &Lease, contents: &[u8]) -> AnnouncedNar {
     let nar = nar_of_file(contents);
     let imported = store.import(lease, &mut &nar[..]).unwrap();
     let manifest = store.manifest(&imported.nar_hash).unwrap().unwrap();
-    Wanted {
+    AnnouncedNar {
         cache: CacheId::from_bytes([1; 16]),
         nar: imported.nar_hash,
         manifest: ManifestId::of(&manifest.encode()),
         nar_size: imported.nar_size,
-        file: Some((imported.file_hash, imported.file_size)),
+        file: (imported.file_hash, imported.file_size),
     }
 }
 
@@ -190,7 +266,7 @@ pub(super) fn numbered_hash(number: u32) -> StorePathHash {
 }
 
 /// Drains a reader. Returns the bytes read before any error, and the overall result.
-pub(super) async fn read(mut reader: FlightReader) -> (Vec<u8>, Result<Vec<u8>, FlightError>) {
+pub(super) async fn read(mut reader: Reader) -> (Vec<u8>, Result<Vec<u8>, DownloadError>) {
     let mut out = Vec::new();
     loop {
         match reader.next().await {
@@ -212,7 +288,7 @@ pub(super) async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
             sleep(Duration::from_millis(2)).await;
         }
     };
-    // Records missed by gossip are requested within 30 s. A revocation may take a minute (row C12).
+    // Records missed by gossip are requested within 30 s. A revocation may take a minute .
     let waited = timeout(Duration::from_secs(60), waiting).await;
     assert!(waited.is_ok(), "{what}");
 }
@@ -254,51 +330,51 @@ impl Gate for AllIn {
 
 /// A manually populated directory.
 #[derive(Default)]
-pub(super) struct Listed {
+pub(super) struct ListedHolders {
     nodes: Mutex<BTreeMap<NarHash, Vec<(NodeId, Tier)>>>,
-    changes: watch::Sender<()>,
+    events: Events,
     near: Mutex<BTreeSet<NodeId>>,
     /// Forbids reuse of local chunks.
     pub(super) is_strict: AtomicBool,
 }
 
-impl Listed {
-    pub(super) fn add(&self, wanted: &Wanted, peer: &Peer) {
+impl ListedHolders {
+    pub(super) fn add(&self, wanted: &AnnouncedNar, peer: &Peer) {
         let mut nodes = self.nodes.lock();
         let of = nodes.entry(wanted.nar).or_default();
         of.push((peer.node, Tier::Lan));
         drop(nodes);
-        self.changes.send_replace(());
+        self.events.send(ClusterEvent::HoldersChanged);
     }
 }
 
-impl Sources for Listed {
+impl Holders for ListedHolders {
     fn tier(&self, node: &NodeId) -> Option<Tier> {
         let near = self.near.lock();
         near.contains(node).then_some(Tier::Lan)
     }
 
-    fn of(&self, nar: &NarHash) -> Vec<(NodeId, Tier)> {
+    fn of(&self, wanted: &AnnouncedNar) -> Vec<(NodeId, Tier)> {
         let nodes = self.nodes.lock();
-        nodes.get(nar).cloned().unwrap_or_default()
+        nodes.get(&wanted.nar).cloned().unwrap_or_default()
     }
 
-    fn may_reuse(&self, _: &Wanted) -> bool {
+    fn may_reuse(&self, _: &AnnouncedNar) -> bool {
         !self.is_strict.load(Ordering::Relaxed)
     }
 
-    fn changes(&self) -> watch::Receiver<()> {
-        self.changes.subscribe()
+    fn changes(&self) -> Subscription {
+        self.events.subscribe(ClusterEvent::HoldersChanged)
     }
 }
 
 /// Permission for all, or for none.
 #[derive(Default)]
-pub(super) struct Doors {
+pub(super) struct Switch {
     pub(super) closed: AtomicBool,
 }
 
-impl Permission for Doors {
+impl Permission for Switch {
     fn access(&self, _: NodeId, _: &Object) -> Access {
         match self.closed.load(Ordering::Relaxed) {
             true => Access::Nothing,

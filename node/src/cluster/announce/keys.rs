@@ -82,7 +82,7 @@ impl Announcer {
     }
 
     /// Installs the signing keys granted to this node. Existing paths are signed soon after: see
-    /// [`resign`](crate::keeper::resign).
+    /// [`resign`](crate::jobs::resign).
     pub(crate) fn take_keys(&self) -> Result<(), ShareError> {
         for (id, cache) in self.shared() {
             // The grant may date from an earlier membership with other rights.

@@ -7,7 +7,7 @@ use attic_store::{StoreError, StorePathHash};
 use crate::caches::Cache;
 use crate::cluster::announce::Announcer;
 use crate::cluster::announce::adopt::is_coming_back;
-use crate::cluster::announce::uses::Needed;
+use crate::cluster::announce::needed::Needed;
 use crate::local::rows::{each_row, each_shared};
 use crate::sys::log::chain;
 

@@ -10,9 +10,10 @@ use attic_store::liveness::Uses;
 use attic_store::{StoreError, StorePathHash};
 use thiserror::Error;
 
-use crate::bucket::backlog::Key;
 use crate::caches::Cache;
+use crate::cluster::announce::needed::Needed;
 use crate::cluster::announce::{Announcer, ShareError};
+use crate::cluster::view::PathKey;
 use crate::local::period;
 use crate::local::rows::{each_page, each_row};
 use crate::sys::clock::unix_now;
@@ -117,7 +118,7 @@ impl Announcer {
     }
 
     /// Takes the uses that `note_use` recorded for a cache.
-    fn take_evicted(&self, id: CacheId) -> BTreeMap<Key, u64> {
+    fn take_evicted(&self, id: CacheId) -> BTreeMap<PathKey, u64> {
         let mut evicted = self.evicted.lock();
         let all = std::mem::take(&mut *evicted).into_iter();
         let (own, others) = all.partition(|((cache, _), _)| *cache == id);
@@ -185,19 +186,6 @@ impl Announcer {
         self.unused.lock().clear();
     }
 }
-
-/// Why a path is needed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Needed {
-    /// Recently used, referenced by a recently used path, or pinned.
-    ByUse,
-    /// In the closure of a pin.
-    ByPins,
-}
-
-/// A cache's unused paths or, for [`Needed::ByPins`], its pinned ones. Cached briefly, since many
-/// paths expire at once.
-pub(super) type Snapshot = (Instant, HashSet<StorePathHash>);
 
 /// Minimum gap between published uses of a path: an hour to a day, to limit log growth, but at most
 /// half the period.

@@ -143,7 +143,7 @@ fn holder(subject: &str) -> Caller {
 
 /// One token must not be able to take all sessions.
 #[test]
-fn g13_there_are_sessions_left_for_others() {
+fn there_are_sessions_left_for_others() {
     let fixture = Fixture::new(100);
     let open = |caller: &Caller| fixture.open_as(caller, 0).is_ok();
     let take = |subject: &str| (0..100).filter(|_| open(&holder(subject))).count();
@@ -155,7 +155,7 @@ fn g13_there_are_sessions_left_for_others() {
 
 /// One token must not be able to fill memory with lists of nonexistent chunks.
 #[test]
-fn g10_sessions_hold_a_bounded_number_of_chunks_and_have_room_for_others() {
+fn sessions_hold_a_bounded_number_of_chunks_and_have_room_for_others() {
     let fixture @ Fixture { sessions, .. } = &Fixture::new(100);
     let open = |subject| fixture.open_as(&holder(subject), 0).unwrap();
     let (path, ids) = (StorePathHash::from_bytes([1; 20]), [ChunkId::of(b"x"); 10]);

@@ -46,15 +46,15 @@ fn a_nar_is_lent_to_one_node_for_as_long_as_any_path_needs_it() {
     let signings = Signings::default();
     let (one, two) = (node(1), node(2));
     let (nar, other) = (NarHash::from_bytes([3; 32]), NarHash::from_bytes([4; 32]));
-    let first = signings.lend(one, nar);
-    let second = signings.lend(one, nar);
-    assert!(signings.is_lent(one, &nar));
-    assert!(!signings.is_lent(two, &nar) && !signings.is_lent(one, &other));
+    let first = signings.grant(one, nar);
+    let second = signings.grant(one, nar);
+    assert!(signings.is_granted(one, &nar));
+    assert!(!signings.is_granted(two, &nar) && !signings.is_granted(one, &other));
     drop(first);
-    assert!(signings.is_lent(one, &nar));
+    assert!(signings.is_granted(one, &nar));
     drop(second);
-    assert!(!signings.is_lent(one, &nar));
-    assert!(signings.lent().is_empty());
+    assert!(!signings.is_granted(one, &nar));
+    assert!(signings.granted().is_empty());
 }
 
 /// Regression: the job's entry stayed and reported `Working` forever.
@@ -86,7 +86,7 @@ fn a_narrow_token_has_only_writer_rights_on_one_cache() {
     ];
     for (rights, wanted) in rows {
         let given = serde_json::from_str(rights).unwrap();
-        assert_eq!(is_good_for_no_more(&given, &main), wanted, "{rights}");
+        assert_eq!(grants_only_writing(&given, &main), wanted, "{rights}");
     }
 }
 

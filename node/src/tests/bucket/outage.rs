@@ -34,7 +34,7 @@ async fn until_both(nodes: [&Keeper; 2], is_so: impl Fn(&BucketView) -> bool) {
 /// Regression: during an outage a read-only node reported a reachable bucket and no backlog, and a
 /// keeper reported trouble long afterwards.
 #[tokio::test(flavor = "multi_thread")]
-async fn c7_all_nodes_report_the_current_bucket_state() {
+async fn all_nodes_report_the_current_bucket_state() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
     let reader = Keeper::start(keeper.bucket.beside()).await;
     keeper.member.admit(&reader.member, "*", &[]).await;

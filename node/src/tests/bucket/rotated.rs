@@ -32,11 +32,11 @@ async fn rotate(keeper: &Keeper, paths: &[StorePathHash]) -> Vec<Vec<Dot>> {
 
 /// Waits until durable new records have replaced `before`.
 async fn until_signed_again(keeper: &Keeper, paths: &[StorePathHash], before: &[Vec<Dot>]) {
-    let (mesh, cache) = (keeper.member.mesh(), keeper.cache());
+    let (cluster, cache) = (keeper.member.cluster(), keeper.cache());
     until("all are signed again, and durable", || {
         let mut both = paths.iter().zip(before);
         both.all(|(path, before)| keeper.dots(path) != *before)
-            && mesh.view.not_durable(cache, None, 1).is_empty()
+            && cluster.view.not_durable(cache, None, 1).is_empty()
     })
     .await;
 }
@@ -51,7 +51,7 @@ async fn collect(keeper: &Keeper) -> Value {
 /// Regression: the 20% deletion limit tripped because the records naming both the old packs and the
 /// merged pack were gone.
 #[tokio::test(flavor = "multi_thread")]
-async fn g5_merged_packs_are_deleted_after_key_rotation() {
+async fn merged_packs_are_deleted_after_key_rotation() {
     let (keeper, paths) = with_small_packs().await;
     assert_eq!(collect(&keeper).await["rewritten"], 8);
     let before = rotate(&keeper, &paths).await;
@@ -62,7 +62,7 @@ async fn g5_merged_packs_are_deleted_after_key_rotation() {
 
 /// Regression: all packs looked unreferenced until a keeper had processed the new records.
 #[tokio::test(flavor = "multi_thread")]
-async fn g5_nothing_is_deleted_while_paths_are_signed_again() {
+async fn nothing_is_deleted_while_paths_are_signed_again() {
     let (keeper, paths) = with_small_packs().await;
     let before = rotate(&keeper, &paths).await;
     let collected = collect(&keeper).await;

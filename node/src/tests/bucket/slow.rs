@@ -2,13 +2,14 @@
 
 use attic_store::bucket::memory::MemoryBucket;
 
+use crate::metrics::Origin;
 use crate::tests::bucket::Keeper;
 use crate::tests::private::Member;
 use crate::tests::world::{noise, until};
 
 /// Regression: a failed upload had to resend a whole 16 MiB pack.
 #[tokio::test(flavor = "multi_thread")]
-async fn c7_pack_size_follows_uplink_speed() {
+async fn pack_size_follows_uplink_speed() {
     let mut packs = Vec::new();
     for speed in [None, Some(100_000), Some(10_000_000)] {
         let keeper = Keeper::founding(MemoryBucket::new()).await;
@@ -26,9 +27,12 @@ async fn fetches_from_a_slow_member_delay_no_other_path() {
     keeper.member.admit(&slow, "*", &["*"]).await;
     slow.until_signer(keeper.cache()).await;
     let (large, _) = slow.publish("main", 1, noise("large", 32 << 20)).await;
-    let mesh = keeper.member.mesh();
-    until("it is fetched", || mesh.flights.stats().flying > 0).await;
+    let cluster = keeper.member.cluster();
+    until("it is fetched", || {
+        cluster.paths().downloads.stats(Origin::Peer).running > 0
+    })
+    .await;
     keeper.push_durable(2, noise("own", 1000)).await;
-    assert!(!mesh.view.is_durable(keeper.cache(), large));
-    assert_eq!(mesh.flights.stats().failed, 0);
+    assert!(!cluster.view.is_durable(keeper.cache(), large));
+    assert_eq!(cluster.paths().downloads.stats(Origin::Peer).failed, 0);
 }

@@ -8,7 +8,7 @@ use crate::tests::world::noise;
 
 /// Regression: one pack archived by a lifecycle rule hid the whole bucket from a new node.
 #[tokio::test(flavor = "multi_thread")]
-async fn c7_a_pack_in_cold_storage_hides_no_other() {
+async fn a_pack_in_cold_storage_hides_no_other() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
     keeper.push_durable(1, noise("cold", 300_000)).await;
     let pack = *keeper.packs().first().unwrap();

@@ -1,0 +1,317 @@
+//! Answers requests for chunks from the bucket, as a peer would.
+//!
+//! Frames are checked against the manifest before they are passed on, so damage causes a read of
+//! another copy rather than a ban. Nearby chunks in a pack are read with one request.
+
+use crate::sys::recent::recent;
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use attic_p2p::ids::NodeId;
+use attic_p2p::wire::{ChunkRange, Have, Layout, Object, SegmentSet};
+use attic_store::PackId;
+use attic_store::bucket::pack::Place;
+use attic_store::manifest::{Manifest, ManifestEntry};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+
+use crate::bucket::{ReadError, SharedBucket};
+use crate::exchange::link::Caller;
+use crate::exchange::link::{
+    Call, Listener, MEMORY_UNIT, ReceivedFrame, Request, ResponseBody, matches_entry,
+};
+use crate::sys::log::chain;
+use crate::sys::recent::Recent;
+use crate::sys::task::{joined, spawn};
+
+/// The bucket's pseudo node id. No node has this key.
+pub(crate) const BUCKET: NodeId = NodeId::from_bytes([0xff; 32]);
+
+/// Answers downloads from a bucket.
+pub(crate) struct BucketChunks {
+    shared: Arc<SharedBucket>,
+    /// Bytes of chunks in memory, shared with the links to peers.
+    memory: Arc<Semaphore>,
+    /// Limits chunk requests in flight.
+    reads: Semaphore,
+    located: Mutex<Recent<Object, Arc<Located>>>,
+}
+
+/// A NAR with the locations of its chunks.
+struct Located {
+    object: Object,
+    encoded: Bytes,
+    manifest: Manifest,
+    have: Have,
+    places: Vec<Option<Place>>,
+    at: Instant,
+}
+
+/// Nearby chunks that are read with one request.
+struct Run {
+    pack: PackId,
+    range: Range<u64>,
+    chunks: Vec<(u32, Place)>,
+}
+
+impl BucketChunks {
+    pub(crate) fn new(shared: Arc<SharedBucket>, memory: Arc<Semaphore>) -> BucketChunks {
+        BucketChunks {
+            shared,
+            memory,
+            reads: Semaphore::new(READS_MAX),
+            located: Mutex::new(recent(Duration::MAX, LOCATED_MAX)),
+        }
+    }
+
+    /// Starts a request. Answers go to `listener`.
+    pub(crate) fn send(self: &Arc<Self>, request: Request, listener: &Listener) -> Call {
+        let (source, caller) = (Arc::clone(self), Caller::new(BUCKET, listener));
+        let call = caller.call;
+        let task = spawn(async move {
+            if let Err(error) = source.answer(request, &caller).await {
+                tracing::debug!(cause = chain(&error), "the bucket does not answer");
+                source.shared.news.notify_one();
+                caller.send(ResponseBody::Busy(RETRY_AFTER)).await;
+            }
+        });
+        Call::of_task(call, task.abort_handle())
+    }
+
+    async fn answer(self: &Arc<Self>, request: Request, to: &Caller) -> Result<(), ReadError> {
+        let (Request::Have(object) | Request::Manifest(object) | Request::Chunks { object, .. }) =
+            request;
+        let answer = match (request, self.locate(object).await?) {
+            (Request::Have(_), None) => ResponseBody::Have(Have::Nothing),
+            (_, None) => ResponseBody::NotFound(None),
+            (Request::Have(_), Some(located)) => ResponseBody::Have(located.have.clone()),
+            (Request::Manifest(_), Some(located)) => ResponseBody::Manifest {
+                offset: 0,
+                total: located.encoded.len() as u32,
+                bytes: located.encoded.clone(),
+            },
+            (Request::Chunks { ranges, .. }, Some(located)) => {
+                return self.chunks(located, &ranges, to).await;
+            }
+        };
+        to.send(answer).await;
+        Ok(())
+    }
+
+    async fn chunks(
+        self: &Arc<Self>,
+        located: Arc<Located>,
+        ranges: &[ChunkRange],
+        reply: &Caller,
+    ) -> Result<(), ReadError> {
+        let wanted = ranges
+            .iter()
+            .flat_map(|range| range.first..range.first.saturating_add(range.count));
+        let mut found = Vec::new();
+        for chunk in wanted {
+            match located.places.get(chunk as usize) {
+                Some(Some(place)) => found.push((chunk, *place)),
+                Some(None) | None => reply.send(ResponseBody::NotFound(Some(chunk))).await,
+            }
+        }
+        let mut reading = JoinSet::new();
+        for run in runs(found) {
+            let (source, located, reply) = (self.clone(), Arc::clone(&located), reply.clone());
+            reading.spawn(async move { source.read(run, &located, &reply).await });
+        }
+        while let Some(read) = reading.join_next().await {
+            joined(read)?;
+        }
+        Ok(())
+    }
+
+    /// Reads one run and hands on its chunks.
+    async fn read(&self, run: Run, located: &Located, reply: &Caller) -> Result<(), ReadError> {
+        let Ok(_read) = self.reads.acquire().await else {
+            return Ok(());
+        };
+        let units =
+            ((run.range.end - run.range.start) as usize / MEMORY_UNIT + run.chunks.len()) as u32;
+        let Ok(mut memory) = Arc::clone(&self.memory).acquire_many_owned(units).await else {
+            return Ok(());
+        };
+        let bytes = self.shared.read(&run.pack, run.range.clone()).await?;
+        let mut missing = Vec::new();
+        for (chunk, place) in run.chunks {
+            let entry = &located.manifest.chunks()[chunk as usize];
+            let start = (u64::from(place.offset) - run.range.start) as usize;
+            let cut = |bytes: &Bytes| bytes.slice(start..start + place.len as usize);
+            let frame = bytes.as_ref().map(cut);
+            let Some(frame) = frame.filter(|frame| matches_entry(frame, entry)) else {
+                self.shared.doubt(entry.id.as_bytes(), &place);
+                missing.push(chunk);
+                continue;
+            };
+            let units = frame.len() / MEMORY_UNIT + 1;
+            let Some(memory) = memory.split(units.min(memory.num_permits())) else {
+                return Ok(());
+            };
+            let bytes = ReceivedFrame::of_bucket(frame, memory);
+            reply.send(ResponseBody::Chunk { chunk, bytes }).await;
+        }
+        if !missing.is_empty() {
+            self.located.lock().forget(&located.object);
+            // There may be other copies.
+            self.locate(located.object).await?;
+        }
+        for chunk in missing {
+            reply.send(ResponseBody::NotFound(Some(chunk))).await;
+        }
+        Ok(())
+    }
+
+    /// Locates a NAR's chunks. `None` if the bucket lacks its manifest.
+    async fn locate(&self, object: Object) -> Result<Option<Arc<Located>>, ReadError> {
+        // Incomplete entries expire, as missing chunks may appear.
+        if let Some(known) = self.located.lock().find(&object, Instant::now())
+            && (known.have == Have::Complete || known.at.elapsed() < INCOMPLETE_FOR)
+        {
+            return Ok(Some(Arc::clone(known)));
+        }
+        let Some(encoded) = self.shared.manifest(object.manifest).await? else {
+            return Ok(None);
+        };
+        let Ok(manifest) = Manifest::decode(&encoded) else {
+            return Ok(None);
+        };
+        let looked = self.shared.blocking(move |shared| {
+            let find = |entry: &ManifestEntry| shared.find(entry.id.as_bytes());
+            let places: Result<Vec<_>, _> = manifest.chunks().iter().map(find).collect();
+            places.map(|places| (manifest, places))
+        });
+        let (manifest, places) = looked.await?;
+        let Some(have) = have(&manifest, &places) else {
+            return Ok(None);
+        };
+        if let Some(missing) = places.iter().position(Option::is_none) {
+            let chunk = manifest.chunks()[missing].id;
+            self.shared.note_incomplete(object.manifest, chunk);
+        }
+        let at = Instant::now();
+        let located = Arc::new(Located {
+            object,
+            encoded,
+            manifest,
+            have,
+            places,
+            at,
+        });
+        self.located.lock().keep(object, located.clone(), 1, at);
+        Ok(Some(located))
+    }
+}
+
+/// The available segments of a NAR. `None` if it has no layout.
+fn have(manifest: &Manifest, places: &[Option<Place>]) -> Option<Have> {
+    if places.iter().all(Option::is_some) {
+        return Some(Have::Complete);
+    }
+    let layout = Layout::of(manifest).ok()?;
+    let mut segments = SegmentSet::empty(layout.segments());
+    for segment in 0..layout.segments() {
+        let mut chunks = layout.chunks_of(segment);
+        if chunks.all(|chunk| places[chunk as usize].is_some()) {
+            segments.insert(segment);
+        }
+    }
+    Some(match segments.is_empty() {
+        true => Have::Nothing,
+        false => Have::Partial(segments),
+    })
+}
+
+/// Groups nearby chunks into runs, ordered by each run's first chunk.
+fn runs(chunks: Vec<(u32, Place)>) -> Vec<Run> {
+    let mut runs: Vec<Run> = Vec::new();
+    for (chunk, place) in chunks {
+        let range = place.range();
+        let near = runs.iter_mut().rev().take(RUNS_LOOKED_AT).find(|run| {
+            run.pack == place.pack
+                && range.start >= run.range.end
+                && range.start - run.range.end <= GAP_MAX
+                && range.end - run.range.start <= RUN_LEN_MAX
+        });
+        match near {
+            Some(run) => {
+                run.range.end = range.end;
+                run.chunks.push((chunk, place));
+            }
+            None => runs.push(Run {
+                pack: place.pack,
+                range,
+                chunks: vec![(chunk, place)],
+            }),
+        }
+    }
+    runs
+}
+
+/// Maximum chunk requests in flight.
+const READS_MAX: usize = 48;
+/// Largest gap between chunks, in bytes, that one request spans.
+const GAP_MAX: u64 = 128 << 10;
+/// Bytes of one request.
+const RUN_LEN_MAX: u64 = 4 << 20;
+/// Runs that a chunk may continue: chunks of a few packs may alternate.
+const RUNS_LOOKED_AT: usize = 4;
+/// Maximum NARs with cached chunk locations.
+const LOCATED_MAX: usize = 64;
+/// How long an incomplete lookup is cached.
+const INCOMPLETE_FOR: Duration = Duration::from_secs(5);
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn place(pack: u8, offset: u32, len: u32) -> Place {
+        Place {
+            pack: PackId::from_bytes([pack; 16]),
+            offset,
+            len,
+            raw_len: len,
+        }
+    }
+
+    #[test]
+    fn nearby_chunks_share_a_request() {
+        let chunks = vec![
+            (0, place(1, 100, 50)),
+            (1, place(2, 0, 10)),
+            (2, place(1, 214, 50)),
+            (3, place(1, 20 << 20, 50)),
+            (4, place(1, 0, 50)),
+        ];
+        let found: Vec<(u8, Range<u64>, usize)> = runs(chunks)
+            .into_iter()
+            .map(|run| (run.pack.as_bytes()[0], run.range, run.chunks.len()))
+            .collect();
+        let far = 20 << 20;
+        let expected = [
+            (1, 100..264, 2),
+            (2, 0..10, 1),
+            (1, far..far + 50, 1),
+            (1, 0..50, 1),
+        ];
+        assert_eq!(found, expected);
+    }
+
+    #[test]
+    fn no_request_is_longer_than_the_bound() {
+        let chunk = |n| (n, place(1, n * 65_600, 65_536));
+        let runs = runs((0..400).map(chunk).collect());
+        let is_short = |run: &Run| run.range.end - run.range.start <= RUN_LEN_MAX;
+        assert!(runs.iter().all(is_short));
+        assert_eq!(runs.iter().map(|run| run.chunks.len()).sum::<usize>(), 400);
+        assert!(runs.len() <= 7, "{}", runs.len());
+    }
+}

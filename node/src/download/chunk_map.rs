@@ -1,0 +1,50 @@
+//! The chunks of a NAR whose manifest is known, and their division into segments.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use attic_p2p::wire::Layout;
+use attic_store::ChunkId;
+use attic_store::manifest::{Manifest, ManifestEntry};
+use bytes::Bytes;
+
+/// The manifest and the data derived from it.
+#[derive(Debug)]
+pub(crate) struct ChunkMap {
+    pub(crate) manifest: Manifest,
+    pub(crate) encoded: Bytes,
+    pub(crate) layout: Arc<Layout>,
+    /// All positions of chunks that occur more than once, and are fetched once.
+    pub(crate) duplicates: HashMap<ChunkId, Vec<u32>>,
+}
+
+impl ChunkMap {
+    pub(crate) fn new(manifest: Manifest, encoded: Bytes, layout: Layout) -> ChunkMap {
+        let mut duplicates: HashMap<ChunkId, Vec<u32>> = HashMap::new();
+        for (chunk, entry) in (0..).zip(manifest.chunks()) {
+            duplicates.entry(entry.id).or_default().push(chunk);
+        }
+        duplicates.retain(|_, places| places.len() > 1);
+        ChunkMap {
+            manifest,
+            encoded,
+            layout: Arc::new(layout),
+            duplicates,
+        }
+    }
+
+    pub(crate) fn entry(&self, chunk: u32) -> &ManifestEntry {
+        &self.manifest.chunks()[chunk as usize]
+    }
+
+    /// All positions of the chunk at `chunk`, including `chunk` itself.
+    pub(crate) fn places(&self, chunk: u32) -> Vec<u32> {
+        let duplicates = self.duplicates.get(&self.entry(chunk).id);
+        duplicates.cloned().unwrap_or_else(|| vec![chunk])
+    }
+
+    pub(crate) fn ids(&self) -> Vec<ChunkId> {
+        let entries = self.manifest.chunks().iter();
+        entries.map(|entry| entry.id).collect()
+    }
+}

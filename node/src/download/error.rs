@@ -1,0 +1,57 @@
+//! Why a download fails.
+
+use std::io;
+use std::sync::Arc;
+
+use attic_store::{ChunkId, ImportError, StoreError};
+use thiserror::Error;
+
+#[derive(Clone, Debug, Error)]
+pub(crate) enum DownloadError {
+    #[error("no source delivers the NAR: {0}")]
+    Unavailable(Arc<str>),
+    /// The download goes on.
+    #[error("the NAR did not begin to arrive in time")]
+    Timeout,
+    #[error("the manifest does not match the announcement")]
+    WrongManifest,
+    #[error("the NAR does not have the announced hash")]
+    WrongNar,
+    #[error("the NAR is being downloaded under another announcement")]
+    Conflict,
+    #[error("too many downloads")]
+    TooMany,
+    #[error("chunk {0} is no longer in the store")]
+    Lost(ChunkId),
+    /// The node stops or has left its cluster, or no handle is left.
+    #[error("the download was cancelled")]
+    Cancelled,
+    #[error("use the spool")]
+    Spool(#[source] Arc<io::Error>),
+    #[error("store")]
+    Store(#[source] Arc<ImportError>),
+}
+
+impl DownloadError {
+    pub(crate) fn unavailable(cause: impl ToString) -> DownloadError {
+        DownloadError::Unavailable(cause.to_string().into())
+    }
+}
+
+impl From<io::Error> for DownloadError {
+    fn from(error: io::Error) -> DownloadError {
+        DownloadError::Spool(Arc::new(error))
+    }
+}
+
+impl From<ImportError> for DownloadError {
+    fn from(error: ImportError) -> DownloadError {
+        DownloadError::Store(Arc::new(error))
+    }
+}
+
+impl From<StoreError> for DownloadError {
+    fn from(error: StoreError) -> DownloadError {
+        ImportError::from(error).into()
+    }
+}

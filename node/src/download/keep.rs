@@ -1,0 +1,193 @@
+//! Puts verified NARs into the store.
+//!
+//! Storing compresses every chunk again, which takes more processor time than the download itself.
+//! So it pauses while clients read downloads, unless somebody waits for it or the queue grows long.
+
+use std::collections::HashSet;
+use std::io::{self, Read};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use attic_store::{Assembled, ChunkId, Imported};
+use bytes::{Buf, Bytes};
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+
+use crate::download::chunk_map::ChunkMap;
+use crate::download::error::DownloadError;
+use crate::download::shared::Download;
+use crate::download::spec::Form;
+use crate::sys::task::blocking;
+
+pub(super) struct Storing {
+    /// One permit for each NAR that is stored although nobody waits for it.
+    permits: Semaphore,
+    is_queue_long: Arc<AtomicBool>,
+    stop: CancellationToken,
+}
+
+impl Storing {
+    pub(super) fn new(stop: CancellationToken) -> Storing {
+        Storing {
+            permits: Semaphore::new(UNHURRIED_MAX),
+            is_queue_long: Arc::default(),
+            stop,
+        }
+    }
+
+    pub(super) fn set_queue_len(&self, len: usize) {
+        (self.is_queue_long).store(len >= QUEUE_LONG, Ordering::Relaxed);
+    }
+
+    /// Must not be dropped: its thread would go on writing to the store.
+    pub(super) async fn store(&self, download: &Arc<Download>) -> Result<(), DownloadError> {
+        let job = self.job(download, Instant::now() + DEFERRED_MAX);
+        let _permit = tokio::select! {
+            permit = self.permits.acquire() => permit.ok(),
+            () = download.until(|state| state.is_urgent.then_some(())) => None,
+        };
+        blocking(move || job.store()).await
+    }
+
+    /// Stores the chunks of a failed download, so that the next attempt need not fetch them.
+    pub(super) async fn salvage(&self, download: &Arc<Download>) {
+        if let Some(map) = download.chunk_map().cloned()
+            && !download.is_relay()
+        {
+            let job = self.job(download, Instant::now());
+            // They can be fetched again.
+            let _ = blocking(move || job.store_chunks(&map)).await;
+        }
+    }
+
+    fn job(&self, download: &Arc<Download>, due: Instant) -> Job {
+        Job {
+            download: Arc::clone(download),
+            due,
+            is_queue_long: Arc::clone(&self.is_queue_long),
+            stop: self.stop.clone(),
+        }
+    }
+}
+
+/// Stores one NAR. Its methods block.
+struct Job {
+    download: Arc<Download>,
+    /// From then on it does not pause.
+    due: Instant,
+    is_queue_long: Arc<AtomicBool>,
+    stop: CancellationToken,
+}
+
+impl Job {
+    fn store(&self) -> Result<(), DownloadError> {
+        self.yield_to_clients()?;
+        let spec = &self.download.spec;
+        let imported = match self.download.chunk_map() {
+            Some(map) => self.store_chunks(map).and_then(|()| self.assemble(map))?,
+            None => self.import()?,
+        };
+        let file = (imported.file_hash, imported.file_size);
+        let is_announced = spec.file.is_none_or(|announced| announced == file);
+        let is_right = imported.nar_hash == spec.key.nar && is_announced;
+        is_right.then_some(()).ok_or(DownloadError::WrongNar)
+    }
+
+    fn store_chunks(&self, map: &ChunkMap) -> Result<(), DownloadError> {
+        let Download { buffers, lease, .. } = &*self.download;
+        let blocks = self.download.state.borrow().all_blocks();
+        let chunks = map.manifest.chunks().iter().zip(blocks);
+        let mut seen = HashSet::new();
+        let new = chunks.filter_map(|(entry, block)| {
+            let block = block.filter(|block| !block.is_stored() && seen.insert(entry.id))?;
+            Some((entry, block))
+        });
+        for batch in Vec::from_iter(new).chunks(BATCH_MAX) {
+            self.yield_to_clients()?;
+            let frames = batch.iter().map(|(_, it)| buffers.read(it, Form::Frames));
+            let frames: Vec<Bytes> = frames.collect::<Result<_, _>>()?;
+            let entries = batch.iter().zip(&frames);
+            let entries = entries.map(|((entry, _), frame)| (entry.id, entry.raw_len, &frame[..]));
+            buffers.store.put_frames(lease, &Vec::from_iter(entries))?;
+        }
+        Ok(())
+    }
+
+    fn assemble(&self, map: &ChunkMap) -> Result<Imported, DownloadError> {
+        let Download { buffers, lease, .. } = &*self.download;
+        // Assembling cannot be cancelled, only paused.
+        let mut pause = |_: &ChunkId, _: &[u8]| drop(self.yield_to_clients());
+        match buffers.store.assemble(lease, &map.ids(), &mut pause)? {
+            Assembled::Done(imported) => Ok(imported),
+            Assembled::Missing(lost) => {
+                let lost = lost.first().copied().unwrap_or_default();
+                Err(DownloadError::Lost(map.entry(lost).id))
+            }
+        }
+    }
+
+    fn import(&self) -> Result<Imported, DownloadError> {
+        let Download { buffers, lease, .. } = &*self.download;
+        let mut nar = PlainNar {
+            job: self,
+            next: 0,
+            current: Bytes::new(),
+        };
+        Ok(buffers.store.import(lease, &mut nar)?)
+    }
+
+    fn yield_to_clients(&self) -> Result<(), DownloadError> {
+        while !self.stop.is_cancelled() {
+            let read_at = *self.download.buffers.read_at.lock();
+            if read_at.is_none_or(|at| at.elapsed() >= IDLE_AFTER)
+                || self.download.state.borrow().is_urgent
+                || self.is_queue_long.load(Ordering::Relaxed)
+                || Instant::now() >= self.due
+            {
+                return Ok(());
+            }
+            std::thread::sleep(IDLE_AFTER / 4);
+        }
+        Err(DownloadError::Cancelled)
+    }
+}
+
+/// The blocks of a verified download as one stream.
+struct PlainNar<'a> {
+    job: &'a Job,
+    next: usize,
+    current: Bytes,
+}
+
+impl PlainNar<'_> {
+    /// Empty at the end.
+    fn next_block(&mut self) -> Result<Bytes, DownloadError> {
+        self.job.yield_to_clients()?;
+        let download = &self.job.download;
+        let block = download.state.borrow().block(self.next).cloned();
+        self.next += 1;
+        let read = |block| download.buffers.read(&block, Form::Plain);
+        block.map_or(Ok(Bytes::new()), read)
+    }
+}
+
+impl Read for PlainNar<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.current.is_empty() {
+            self.current = self.next_block().map_err(io::Error::other)?;
+        }
+        let len = self.current.len().min(buffer.len());
+        self.current.copy_to_slice(&mut buffer[..len]);
+        Ok(len)
+    }
+}
+
+const UNHURRIED_MAX: usize = 4;
+/// Longer than Nix takes between two NARs of a closure.
+const IDLE_AFTER: Duration = Duration::from_millis(100);
+/// Under steady load, a NAR is stored after this long.
+const DEFERRED_MAX: Duration = Duration::from_secs(60);
+const QUEUE_LONG: usize = 4096;
+/// Frames per call of the store: twice its parallelism.
+const BATCH_MAX: usize = 32;

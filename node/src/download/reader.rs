@@ -1,0 +1,166 @@
+//! Reads a NAR while it is downloaded.
+//!
+//! The end of a NAR is held back until its hash is verified. So whatever the source, a client that
+//! receives a whole response has the right bytes.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::time::{Instant, timeout_at};
+
+use crate::download::block::Block;
+use crate::download::error::DownloadError;
+use crate::download::handle::Handle;
+use crate::download::spec::{Form, Holdback, Purpose};
+use crate::download::state::State;
+use crate::metrics::Origin;
+use crate::sys::task::blocking;
+
+/// A range of a NAR. A slow reader's backlog stays in the spool, or slows a relay down.
+pub(crate) struct Reader {
+    handle: Handle,
+    id: u64,
+    form: Form,
+    /// The length of the NAR in this form.
+    len: u64,
+    /// The bytes that are not read yet.
+    range: Range<u64>,
+    ready: VecDeque<(Origin, Bytes)>,
+}
+
+impl Reader {
+    /// `range` is clipped to the NAR. It is empty if the source does not have the NAR in this form.
+    pub(crate) fn new(handle: Handle, form: Form, range: Range<u64>) -> Reader {
+        let len = handle.spec.len(form).unwrap_or(0);
+        let range = range.start.min(len)..range.end.min(len);
+        let id = handle.update(|state| {
+            state.readers_opened += 1;
+            (state.readers).insert(state.readers_opened, (form, range.start));
+            state.readers_opened
+        });
+        Reader {
+            handle,
+            id,
+            form,
+            len,
+            range,
+            ready: VecDeque::new(),
+        }
+    }
+
+    pub(crate) fn handle(&self) -> &Handle {
+        &self.handle
+    }
+
+    /// Waits for the first bytes, so that most failures come before a status line.
+    ///
+    /// At `deadline`, succeeds without them if the source has confirmed that it has the NAR.
+    pub(crate) async fn start(&mut self, deadline: Instant) -> Result<(), DownloadError> {
+        match timeout_at(deadline, self.fill()).await {
+            Ok(filled) => filled,
+            Err(_) if self.handle.is_available() => Ok(()),
+            Err(_) => Err(DownloadError::Timeout),
+        }
+    }
+
+    /// The next bytes and their origin; `None` at the end of the range. Cancel safe.
+    pub(crate) async fn next(&mut self) -> Result<Option<(Origin, Bytes)>, DownloadError> {
+        self.fill().await?;
+        Ok(self.ready.pop_front())
+    }
+
+    /// Whether `next` would have to wait for the source.
+    pub(crate) fn has_caught_up(&self) -> bool {
+        self.ready.is_empty() && self.readable(&self.handle.state.borrow()).next().is_none()
+    }
+
+    /// The blocks that may be read now, each with its range.
+    fn readable<'a>(&self, state: &'a State) -> impl Iterator<Item = (Range<u64>, &'a Block)> {
+        let end = match (&state.verified, state.holdback) {
+            (Some(Ok(())), _) => self.len,
+            (None, Holdback::NarEnd | Holdback::RangeEnd) if state.is_available => {
+                self.len.saturating_sub(1)
+            }
+            (None | Some(Err(_)), _) => 0,
+        };
+        let wanted = self.range.end.min(self.range.start + READ_LEN);
+        let blocks = state.run(state.index_at(self.form, self.range.start), self.form);
+        blocks.take_while(move |(block, _)| block.start < wanted && block.end <= end)
+    }
+
+    async fn fill(&mut self) -> Result<(), DownloadError> {
+        while self.ready.is_empty() && !self.range.is_empty() {
+            let blocks = self.take().await?;
+            for (range, origin, bytes) in self.read(blocks).await? {
+                let end = range.end.min(self.range.end);
+                let wanted =
+                    (self.range.start - range.start) as usize..(end - range.start) as usize;
+                self.ready.push_back((origin, bytes.slice(wanted)));
+                self.range.start = end;
+            }
+            self.report_position();
+        }
+        let is_last = self.range.is_empty() && self.ready.len() == 1;
+        if is_last && self.handle.spec.holdback == Holdback::RangeEnd {
+            self.handle.verified().await?;
+        }
+        Ok(())
+    }
+
+    /// Waits for readable blocks. Returns none if the download has just restarted.
+    async fn take(&self) -> Result<Vec<(Range<u64>, Block)>, DownloadError> {
+        let has_blocks = |state: &State| match &state.verified {
+            Some(Err(error)) => Some(Err(error.clone())),
+            _ => self.readable(state).next().map(|_| Ok(())),
+        };
+        self.handle.until(has_blocks).await?;
+        Ok(self.handle.update_silently(|state| {
+            let blocks = self.readable(state);
+            let blocks = Vec::from_iter(blocks.map(|(range, block)| (range, block.clone())));
+            state.was_read |= !blocks.is_empty();
+            blocks
+        }))
+    }
+
+    async fn read(
+        &self,
+        blocks: Vec<(Range<u64>, Block)>,
+    ) -> Result<Vec<(Range<u64>, Origin, Bytes)>, DownloadError> {
+        let (buffers, form) = (Arc::clone(&self.handle.buffers), self.form);
+        let is_in_memory = blocks.iter().all(|(_, it)| it.in_memory(form).is_some());
+        let read_all = move || {
+            let read =
+                |(range, block): (_, Block)| Ok((range, block.origin, buffers.read(&block, form)?));
+            blocks.into_iter().map(read).collect()
+        };
+        if is_in_memory {
+            read_all()
+        } else {
+            blocking(read_all).await
+        }
+    }
+
+    fn report_position(&self) {
+        if self.handle.purpose == Purpose::Client {
+            *self.handle.buffers.read_at.lock() = Some(std::time::Instant::now());
+        }
+        self.handle.update(|state| {
+            if self.range.is_empty() {
+                state.readers.remove(&self.id)
+            } else {
+                state.readers.insert(self.id, (self.form, self.range.start))
+            }
+        });
+    }
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        self.handle.update(|state| state.readers.remove(&self.id));
+    }
+}
+
+/// Bytes read at a time, rounded up to whole blocks.
+const READ_LEN: u64 = 1 << 20;

@@ -1,0 +1,45 @@
+//! What a source implements so that its NARs can be downloaded.
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+
+use crate::download::error::DownloadError;
+use crate::download::publish::Publication;
+use crate::download::shared::Download;
+use crate::download::spec::Spec;
+
+/// The NAR of a path at a source.
+pub(crate) trait RemoteNar: Send + Sync {
+    /// The same at every call.
+    fn spec(&self) -> Spec;
+
+    /// Called once, on the first of the NARs that share a download.
+    fn transfer(self: Arc<Self>) -> Box<dyn Transfer>;
+
+    /// How the path enters its cache. Called when the NAR is stored.
+    fn publication(&self) -> BoxFuture<'_, Option<Publication>> {
+        Box::pin(async { None })
+    }
+
+    /// Called when a client waited for the first bytes in vain.
+    fn report_unavailable(&self) {}
+}
+
+/// Brings the bytes of one NAR.
+pub(crate) trait Transfer: Send {
+    /// Hands all blocks to the download, which checks the NAR's hash. May be dropped at any time.
+    fn run<'a>(
+        &'a mut self,
+        download: &'a Arc<Download>,
+    ) -> BoxFuture<'a, Result<(), DownloadError>>;
+
+    /// Called when the hash was right.
+    fn verified(&mut self) {}
+
+    /// Called when `run` has failed or the hash was wrong. Returns whether another run could
+    /// succeed. There is one only if no reader has got any bytes.
+    fn failed(&mut self, _error: &DownloadError) -> bool {
+        false
+    }
+}

@@ -1,0 +1,276 @@
+//! One download, as its transfer, its handles and its task share it.
+
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, OnceLock};
+
+use attic_p2p::ids::NodeId;
+use attic_p2p::wire::{Have, Priority};
+use attic_store::{Lease, Store};
+use bytes::Bytes;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+
+use crate::download::block::{Block, Buffers, Received};
+use crate::download::chunk_map::ChunkMap;
+use crate::download::error::DownloadError;
+use crate::download::spec::{Form, Holdback, Purpose, Spec};
+use crate::download::state::State;
+
+pub(crate) struct Download {
+    pub(crate) spec: Spec,
+    /// Protects the chunks and the NAR from collection while the download is referenced.
+    pub(crate) lease: Lease,
+    /// Bytes that have arrived, as they were transferred.
+    pub(crate) received: Arc<AtomicU64>,
+    pub(super) buffers: Arc<Buffers>,
+    window: Option<Window>,
+    chunk_map: OnceLock<Arc<ChunkMap>>,
+    pub(super) state: watch::Sender<State>,
+}
+
+/// The memory of a relay: one permit for each byte.
+pub(super) struct Window(OwnedSemaphorePermit);
+
+impl Window {
+    pub(super) async fn reserve(memory: &Arc<Semaphore>, spec: &Spec) -> Window {
+        let len = match spec.holdback {
+            Holdback::Everything => spec.nar_size,
+            Holdback::NarEnd | Holdback::RangeEnd => spec.nar_size.min(WINDOW_LEN),
+        };
+        let permit = Arc::clone(memory).acquire_many_owned(len as u32).await;
+        Window(permit.expect("the semaphore stays open"))
+    }
+}
+
+/// Signals each change of a download.
+pub(crate) struct Changes(watch::Receiver<State>);
+
+impl Changes {
+    /// Cancel safe.
+    pub(crate) async fn next(&mut self) {
+        // The sender lives as long as the download, which the caller has.
+        let _ = self.0.changed().await;
+    }
+}
+
+/// For the source's transfer.
+impl Download {
+    pub(crate) fn store(&self) -> &Store {
+        &self.buffers.store
+    }
+
+    pub(crate) fn is_relay(&self) -> bool {
+        self.window.is_some()
+    }
+
+    /// Puts received bytes into the spool, or for a relay into memory. Blocks on the disk.
+    pub(crate) fn buffer(&self, received: Received<'_>) -> Result<Block, DownloadError> {
+        if self.is_relay() {
+            Ok(self.buffers.in_memory(received))
+        } else {
+            self.buffers.spooled(received)
+        }
+    }
+
+    /// Adds the next block of a NAR that arrives in order. Waits while a relay's window is full.
+    pub(crate) async fn append(&self, block: Block) {
+        if let Some(Window(permit)) = &self.window {
+            let len = permit.num_permits() as u64;
+            self.until(|state| (state.buffered() < len).then_some(()))
+                .await;
+        }
+        self.update(|state| state.append(block));
+    }
+
+    /// Prepares for chunks that arrive in any order. Called once.
+    pub(crate) fn set_chunk_map(&self, map: Arc<ChunkMap>) {
+        self.update(|state| state.lay_out(&map));
+        self.chunk_map.get_or_init(|| map);
+    }
+
+    pub(crate) fn put_chunks(
+        &self,
+        map: &ChunkMap,
+        blocks: impl IntoIterator<Item = (u32, Block)>,
+    ) {
+        self.update(|state| {
+            for (chunk, block) in blocks {
+                state.put(map, chunk, block);
+            }
+        });
+    }
+
+    /// Lets readers begin: every chunk has arrived or has a source.
+    pub(crate) fn set_available(&self) {
+        self.state
+            .send_if_modified(|state| !std::mem::replace(&mut state.is_available, true));
+    }
+
+    pub(crate) fn is_available(&self) -> bool {
+        self.state.borrow().is_available
+    }
+
+    /// Until a restart, gives readers nothing before the NAR is verified.
+    pub(crate) fn hold_back_everything(&self) {
+        self.update(|state| state.holdback = Holdback::Everything);
+    }
+
+    pub(crate) fn changes(&self) -> Changes {
+        Changes(self.state.subscribe())
+    }
+
+    /// The chunk to fetch first.
+    pub(crate) fn first_needed(&self) -> u32 {
+        self.state.borrow().first_needed() as u32
+    }
+
+    pub(crate) fn priority(&self) -> Priority {
+        if self.has_client() {
+            Priority::Client
+        } else {
+            Priority::Background
+        }
+    }
+
+    pub(crate) fn take_requesters(&self) -> Vec<NodeId> {
+        self.update_silently(|state| std::mem::take(&mut state.requesters))
+    }
+}
+
+/// For serving peers, before the NAR is stored.
+impl Download {
+    pub(crate) fn chunk_map(&self) -> Option<&Arc<ChunkMap>> {
+        self.chunk_map.get()
+    }
+
+    pub(crate) fn have(&self) -> Have {
+        match &self.state.borrow().segments {
+            Some(segments) if segments.is_full() => Have::Complete,
+            Some(segments) => Have::Partial(segments.clone()),
+            None => Have::Nothing,
+        }
+    }
+
+    /// The frame of a chunk, if it has arrived. Blocks on the disk.
+    pub(crate) fn frame(&self, chunk: u32) -> Result<Option<Bytes>, DownloadError> {
+        let block = self.state.borrow().block(chunk as usize).cloned();
+        let frame = block.map(|block| self.buffers.read(&block, Form::Frames));
+        frame.transpose()
+    }
+
+    /// Tells the transfer of a peer that may have chunks, as it downloads the same NAR.
+    pub(crate) fn add_requester(&self, node: NodeId) {
+        self.state.send_if_modified(|State { requesters, .. }| {
+            let is_new = requesters.len() < REQUESTERS_MAX && !requesters.contains(&node);
+            requesters.extend(is_new.then_some(node));
+            is_new
+        });
+    }
+
+    pub(crate) fn has_client(&self) -> bool {
+        self.state.borrow().handles.contains(&Purpose::Client)
+    }
+
+    /// Has the NAR stored as soon as it is verified, even while clients are busy.
+    pub(crate) fn hurry(&self) {
+        self.update(|state| state.is_urgent = true);
+    }
+
+    /// Waits until the NAR is stored and its paths are published. Cancel safe.
+    pub(crate) async fn stored(&self) -> Result<(), DownloadError> {
+        self.hurry();
+        self.verified().await?;
+        self.until(|state| state.stored.clone()).await
+    }
+}
+
+/// For the table, the task and readers.
+impl Download {
+    pub(super) fn new(spec: Spec, buffers: &Arc<Buffers>, window: Option<Window>) -> Download {
+        Download {
+            lease: buffers.store.lease(),
+            received: Arc::default(),
+            buffers: Arc::clone(buffers),
+            chunk_map: OnceLock::new(),
+            state: watch::Sender::new(State::new(spec.holdback, window.is_some())),
+            window,
+            spec,
+        }
+    }
+
+    pub(super) fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let result = self.update_silently(|state| {
+            let result = change(state);
+            state.release();
+            result
+        });
+        self.state.send_modify(|_| {});
+        result
+    }
+
+    pub(super) fn update_silently<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut result = None;
+        self.state.send_if_modified(|state| {
+            result = Some(change(state));
+            false
+        });
+        result.expect("the closure has run")
+    }
+
+    /// Waits until `result` gives one. Cancel safe.
+    pub(super) async fn until<T>(&self, mut result: impl FnMut(&State) -> Option<T>) -> T {
+        let mut changes = self.changes();
+        loop {
+            if let Some(result) = result(&changes.0.borrow_and_update()) {
+                return result;
+            }
+            changes.next().await;
+        }
+    }
+
+    /// Forgets all blocks, unless a reader has got some. Returns whether it did.
+    pub(super) fn restart(&self) -> bool {
+        self.update(|state| {
+            if !state.was_read {
+                state.restart(self.spec.holdback);
+            }
+            !state.was_read
+        })
+    }
+
+    pub(crate) async fn verified(&self) -> Result<(), DownloadError> {
+        self.until(|state| state.verified.clone()).await
+    }
+
+    pub(super) fn is_verified(&self) -> bool {
+        matches!(self.state.borrow().verified, Some(Ok(())))
+    }
+
+    /// The first outcome is final.
+    pub(super) fn set_verified(&self, outcome: Result<(), DownloadError>) {
+        self.update(|state| _ = state.verified.get_or_insert(outcome));
+    }
+
+    /// The first outcome is final.
+    pub(super) fn set_stored(&self, outcome: Result<(), DownloadError>) {
+        self.update(|state| _ = state.stored.get_or_insert(outcome));
+    }
+
+    pub(super) fn is_unused(&self) -> bool {
+        self.state.borrow().handles.is_empty()
+    }
+
+    pub(super) async fn unused(&self) {
+        self.until(|state| state.handles.is_empty().then_some(()))
+            .await;
+    }
+
+    pub(super) fn is_only_for_copies(&self) -> bool {
+        let handles = &self.state.borrow().handles;
+        handles.iter().all(|purpose| *purpose == Purpose::Copy)
+    }
+}
+
+/// Plain bytes that a relay receives ahead of its reader.
+const WINDOW_LEN: u64 = 4 << 20;
+/// A peer beyond this number asks again later.
+const REQUESTERS_MAX: usize = 64;

@@ -1,0 +1,104 @@
+//! Holds downloaded blocks on disk until their NAR is stored.
+//!
+//! Blocks of all downloads are appended to files without a name. A file disappears with its last
+//! block, or with the process, so nothing needs to be cleaned up.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+use std::sync::{Arc, Weak};
+
+use attic_store::frame::check;
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+pub(super) struct Spool {
+    dir: PathBuf,
+    /// The file that is appended to, and its length.
+    current: Mutex<(Weak<File>, u64)>,
+}
+
+/// Bytes in the spool.
+#[derive(Clone)]
+pub(super) struct Extent {
+    file: Arc<File>,
+    offset: u32,
+    len: u32,
+    check: u64,
+}
+
+impl Spool {
+    pub(super) fn new(dir: PathBuf) -> Spool {
+        let current = Mutex::default();
+        Spool { dir, current }
+    }
+
+    /// Blocks on the disk.
+    pub(super) fn write(&self, bytes: &[u8]) -> io::Result<Extent> {
+        let (file, offset) = self.reserve(bytes.len() as u64)?;
+        file.write_all_at(bytes, offset)?;
+        Ok(Extent {
+            file,
+            offset: offset as u32,
+            len: bytes.len() as u32,
+            check: check(bytes),
+        })
+    }
+
+    fn reserve(&self, len: u64) -> io::Result<(Arc<File>, u64)> {
+        let mut current = self.current.lock();
+        let (file, offset) = match current.0.upgrade() {
+            Some(file) if current.1 < FILE_LEN => (file, current.1),
+            _ => (Arc::new(tempfile::tempfile_in(&self.dir)?), 0),
+        };
+        *current = (Arc::downgrade(&file), offset + len);
+        Ok((file, offset))
+    }
+
+    pub(super) fn free_bytes(&self) -> u64 {
+        let disk = rustix::fs::statvfs(&self.dir);
+        disk.map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
+    }
+}
+
+impl Extent {
+    /// Blocks on the disk. Fails if the bytes have changed, since they may be verified already.
+    pub(super) fn read(&self) -> io::Result<Bytes> {
+        let mut bytes = vec![0; self.len as usize];
+        self.file.read_exact_at(&mut bytes, self.offset.into())?;
+        if check(&bytes) != self.check {
+            return Err(io::Error::other("the disk returned other bytes"));
+        }
+        Ok(bytes.into())
+    }
+}
+
+/// One block keeps its whole file, and each file takes a descriptor.
+const FILE_LEN: u64 = 64 << 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn changed_bytes_are_not_returned() {
+        let dir = tempfile::tempdir().unwrap();
+        let spool = Spool::new(dir.path().to_owned());
+        let (one, two) = (spool.write(b"one").unwrap(), spool.write(b"two").unwrap());
+        one.file.write_all_at(b"O", 0).unwrap();
+        assert!(one.read().is_err());
+        assert_eq!(two.read().unwrap(), &b"two"[..]);
+    }
+
+    #[test]
+    fn a_file_has_no_name_and_ends_with_its_last_block() {
+        let dir = tempfile::tempdir().unwrap();
+        let spool = Spool::new(dir.path().to_owned());
+        let extent = spool.write(b"one").unwrap();
+        assert_eq!(dir.path().read_dir().unwrap().count(), 0);
+        let file = Arc::downgrade(&extent.file);
+        drop(extent);
+        assert!(file.upgrade().is_none());
+    }
+}

@@ -1,0 +1,197 @@
+//! The progress of one download: its blocks, handles and readers. Pure.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use attic_p2p::ids::NodeId;
+use attic_p2p::wire::SegmentSet;
+
+use crate::download::block::Block;
+use crate::download::chunk_map::ChunkMap;
+use crate::download::error::DownloadError;
+use crate::download::spec::{Form, Holdback, Purpose};
+
+pub(super) struct State {
+    slots: Vec<Slot>,
+    /// The segments whose chunks have all arrived, once the manifest is known.
+    pub(super) segments: Option<SegmentSet>,
+    is_relay: bool,
+    pub(super) holdback: Holdback,
+    /// Whether every block has arrived or has a source.
+    pub(super) is_available: bool,
+    /// The number of blocks that are hashed.
+    pub(super) hashed: usize,
+    /// Set if a relay skips the chunks before its reader. They are checked only by the manifest.
+    pub(super) is_partial: bool,
+    /// The number of blocks that no longer take memory.
+    released: usize,
+    pub(super) handles: Vec<Purpose>,
+    /// The next byte of each reader.
+    pub(super) readers: BTreeMap<u64, (Form, u64)>,
+    pub(super) readers_opened: u64,
+    /// Whether a reader has taken a block, which cannot be undone.
+    pub(super) was_read: bool,
+    /// Peers that asked for this NAR, and so download it too.
+    pub(super) requesters: Vec<NodeId>,
+    /// Whether somebody waits for the NAR to be stored.
+    pub(super) is_urgent: bool,
+    pub(super) verified: Option<Result<(), DownloadError>>,
+    pub(super) stored: Option<Result<(), DownloadError>>,
+}
+
+/// The place of a block in the NAR.
+struct Slot {
+    plain_end: u64,
+    frames_end: u64,
+    block: Option<Block>,
+}
+
+impl Slot {
+    fn end(&self, form: Form) -> u64 {
+        match form {
+            Form::Plain => self.plain_end,
+            Form::Frames => self.frames_end,
+        }
+    }
+}
+
+impl State {
+    pub(super) fn new(holdback: Holdback, is_relay: bool) -> State {
+        State {
+            slots: Vec::new(),
+            segments: None,
+            is_relay,
+            holdback,
+            is_available: false,
+            hashed: 0,
+            is_partial: false,
+            released: 0,
+            handles: Vec::new(),
+            readers: BTreeMap::new(),
+            readers_opened: 0,
+            was_read: false,
+            requesters: Vec::new(),
+            is_urgent: false,
+            verified: None,
+            stored: None,
+        }
+    }
+
+    /// Makes an empty slot for each chunk.
+    pub(super) fn lay_out(&mut self, map: &ChunkMap) {
+        let (mut plain_end, mut frames_end) = (0, 0);
+        self.slots = Vec::from_iter(map.manifest.chunks().iter().map(|entry| {
+            plain_end += u64::from(entry.raw_len);
+            frames_end += u64::from(entry.frame_len);
+            Slot {
+                plain_end,
+                frames_end,
+                block: None,
+            }
+        }));
+        self.segments = Some(SegmentSet::empty(map.layout.segments()));
+    }
+
+    pub(super) fn put(&mut self, map: &ChunkMap, chunk: u32, block: Block) {
+        if (chunk as usize) < self.released {
+            return;
+        }
+        self.slots[chunk as usize].block.get_or_insert(block);
+        let segment = map.layout.segment_of(chunk);
+        let mut chunks = map.layout.chunks_of(segment).rev();
+        if chunks.all(|chunk| self.block(chunk as usize).is_some())
+            && let Some(segments) = &mut self.segments
+        {
+            segments.insert(segment);
+        }
+    }
+
+    pub(super) fn append(&mut self, block: Block) {
+        let start = self.start(self.slots.len(), Form::Plain);
+        self.slots.push(Slot {
+            plain_end: start + u64::from(block.plain_len),
+            frames_end: 0,
+            block: Some(block),
+        });
+        self.is_available = true;
+    }
+
+    /// Forgets all blocks.
+    pub(super) fn restart(&mut self, holdback: Holdback) {
+        self.slots.clear();
+        (self.hashed, self.released, self.holdback) = (0, 0, holdback);
+    }
+
+    pub(super) fn block(&self, index: usize) -> Option<&Block> {
+        self.slots.get(index)?.block.as_ref()
+    }
+
+    pub(super) fn all_blocks(&self) -> Vec<Option<Block>> {
+        self.slots.iter().map(|slot| slot.block.clone()).collect()
+    }
+
+    /// The blocks from `index` up to the first gap, each with its range in the NAR.
+    pub(super) fn run(
+        &self,
+        index: usize,
+        form: Form,
+    ) -> impl Iterator<Item = (Range<u64>, &Block)> {
+        (index..).map_while(move |index| {
+            let block = self.block(index)?;
+            Some((self.start(index, form)..self.slots[index].end(form), block))
+        })
+    }
+
+    /// The block that has a byte; the number of blocks if none has it yet.
+    pub(super) fn index_at(&self, form: Form, position: u64) -> usize {
+        self.slots
+            .partition_point(|slot| slot.end(form) <= position)
+    }
+
+    fn start(&self, index: usize, form: Form) -> u64 {
+        let before = index.checked_sub(1);
+        before.map_or(0, |before| self.slots[before].end(form))
+    }
+
+    /// The plain bytes that were appended and are not released.
+    pub(super) fn buffered(&self) -> u64 {
+        self.start(self.slots.len(), Form::Plain) - self.start(self.released, Form::Plain)
+    }
+
+    /// The first chunk that a reader waits for, or else the number of chunks. A relay goes at its
+    /// reader's pace, so there it is the first chunk that is still held.
+    pub(super) fn first_needed(&self) -> usize {
+        if self.is_relay {
+            return self.released;
+        }
+        let gap = |from: usize| (from.max(self.hashed)..).find(|at| self.block(*at).is_none());
+        let first = self.positions().filter_map(gap).min();
+        first.unwrap_or(self.slots.len())
+    }
+
+    fn positions(&self) -> impl Iterator<Item = usize> {
+        let readers = self.readers.values();
+        readers.map(|(form, position)| self.index_at(*form, *position))
+    }
+
+    /// Frees the memory of the blocks that are hashed and read.
+    pub(super) fn release(&mut self) {
+        let awaits_reader = self.readers_opened == 0 && self.handles.contains(&Purpose::Client);
+        let unread = if awaits_reader { 0 } else { self.slots.len() };
+        let read = self.positions().min().unwrap_or(unread);
+        let is_chunked_relay = self.is_relay && self.segments.is_some();
+        self.is_partial |= is_chunked_relay && !self.was_read && read > self.hashed;
+        let end = if self.is_partial {
+            read
+        } else {
+            read.min(self.hashed)
+        };
+        for slot in self.slots.iter_mut().take(end).skip(self.released) {
+            match &mut slot.block {
+                Some(block) if !self.is_relay => block.uncache(),
+                block => *block = None,
+            }
+        }
+        self.released = self.released.max(end);
+    }
+}

@@ -1,0 +1,145 @@
+//! The table of downloads, with its limits and totals.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+
+use crate::download::error::DownloadError;
+use crate::download::remote::RemoteNar;
+use crate::download::shared::Download;
+use crate::download::spec::{Key, Purpose};
+use crate::metrics::Origin;
+
+#[derive(Default)]
+pub(super) struct Table {
+    /// The downloads that will be kept, until they are published or have failed.
+    entries: HashMap<Key, Entry>,
+    unstored_bytes: u64,
+    /// The downloads whose transfer is running, relays included.
+    transfers: Vec<Arc<Download>>,
+    stats: HashMap<Origin, Stats>,
+}
+
+struct Entry {
+    download: Arc<Download>,
+    /// The paths to publish. Several may have the same NAR.
+    paths: VecDeque<Arc<dyn RemoteNar>>,
+}
+
+/// The downloads from one kind of source since startup.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Stats {
+    /// Not published or failed yet.
+    pub(crate) running: u64,
+    pub(crate) completed: u64,
+    pub(crate) failed: u64,
+}
+
+impl Table {
+    pub(super) fn find(&self, key: &Key) -> Option<Arc<Download>> {
+        Some(Arc::clone(&self.entries.get(key)?.download))
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    pub(super) fn unstored_bytes(&self) -> u64 {
+        self.unstored_bytes
+    }
+
+    pub(super) fn stats(&self, origin: Origin) -> Stats {
+        self.stats.get(&origin).copied().unwrap_or_default()
+    }
+
+    /// The downloads that only wait to be stored.
+    pub(super) fn verified(&self) -> Vec<Arc<Download>> {
+        let all = self.entries.values().map(|entry| &entry.download);
+        all.filter(|it| it.is_verified()).cloned().collect()
+    }
+
+    /// Each kind of source has its own limits, so that a stalled one does not block the others.
+    pub(super) fn insert(
+        &mut self,
+        download: &Arc<Download>,
+        purpose: Purpose,
+    ) -> Result<(), DownloadError> {
+        let key = download.spec.key;
+        let others = self.transfers.iter();
+        let others = others.filter(|other| other.spec.key.origin == key.origin);
+        let copies = others.clone().filter(|other| other.is_only_for_copies());
+        if others.count() >= TRANSFERS_MAX
+            || purpose == Purpose::Copy && copies.count() >= COPIES_MAX
+        {
+            return Err(DownloadError::TooMany);
+        }
+        self.transfers.push(Arc::clone(download));
+        self.stats.entry(key.origin).or_default().running += 1;
+        if !download.is_relay() {
+            self.unstored_bytes = self.unstored_bytes.wrapping_add(download.spec.stored_len());
+            let (download, paths) = (Arc::clone(download), VecDeque::new());
+            self.entries.insert(key, Entry { download, paths });
+        }
+        Ok(())
+    }
+
+    pub(super) fn add_path(&mut self, nar: Arc<dyn RemoteNar>) {
+        let spec = nar.spec();
+        if let Some(Entry { paths, .. }) = self.entries.get_mut(&spec.key)
+            && paths.len() < PATHS_MAX
+            && paths.iter().all(|it| it.spec().keep_as != spec.keep_as)
+        {
+            paths.push_back(nar);
+        }
+    }
+
+    /// Takes a path to publish. When none is left, the download leaves the table.
+    pub(super) fn next_path(&mut self, download: &Arc<Download>) -> Option<Arc<dyn RemoteNar>> {
+        let path = self.entry(download)?.paths.pop_front();
+        if path.is_none() {
+            self.remove(download);
+        }
+        path
+    }
+
+    pub(super) fn transfer_ended(
+        &mut self,
+        download: &Arc<Download>,
+        verified: &Result<(), DownloadError>,
+    ) {
+        self.transfers.retain(|it| !Arc::ptr_eq(it, download));
+        let stats = self.stats.entry(download.spec.key.origin).or_default();
+        if verified.is_ok() {
+            stats.completed += 1;
+        } else {
+            stats.failed += 1;
+            self.remove(download);
+        }
+    }
+
+    pub(super) fn task_ended(&mut self, download: &Arc<Download>) {
+        self.transfers.retain(|it| !Arc::ptr_eq(it, download));
+        self.remove(download);
+        let stats = self.stats.entry(download.spec.key.origin).or_default();
+        stats.running -= 1;
+    }
+
+    pub(super) fn remove(&mut self, download: &Arc<Download>) {
+        if self.entry(download).is_some() {
+            self.entries.remove(&download.spec.key);
+            self.unstored_bytes = self.unstored_bytes.wrapping_sub(download.spec.stored_len());
+        }
+    }
+
+    /// `None` also if a later download has the same key.
+    fn entry(&mut self, download: &Arc<Download>) -> Option<&mut Entry> {
+        let entry = self.entries.get_mut(&download.spec.key);
+        entry.filter(|entry| Arc::ptr_eq(&entry.download, download))
+    }
+}
+
+/// Running transfers from one kind of source. Further ones are refused.
+const TRANSFERS_MAX: usize = 256;
+/// Of these, the ones that no client or peer waits for.
+const COPIES_MAX: usize = 32;
+/// Paths that one download publishes. Further ones are served, and kept by a later request.
+const PATHS_MAX: usize = 1024;

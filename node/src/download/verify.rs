@@ -1,0 +1,66 @@
+//! Runs a transfer, and hashes its blocks as they arrive.
+
+use std::sync::Arc;
+
+use attic_store::Sha256;
+use futures::future::try_join;
+
+use crate::download::block::Block;
+use crate::download::error::DownloadError;
+use crate::download::remote::Transfer;
+use crate::download::shared::Download;
+use crate::download::spec::Form;
+use crate::download::state::State;
+use crate::sys::task::blocking;
+
+/// Succeeds when the whole NAR has arrived and has its hash.
+pub(super) async fn transfer_and_verify(
+    download: &Arc<Download>,
+    mut transfer: Box<dyn Transfer>,
+) -> Result<(), DownloadError> {
+    loop {
+        let error = match try_join(transfer.run(download), has_right_hash(download)).await {
+            Ok(((), true)) => {
+                transfer.verified();
+                return Ok(());
+            }
+            Ok(((), false)) => DownloadError::WrongNar,
+            Err(error) => error,
+        };
+        if !(transfer.failed(&error) && download.restart()) {
+            return Err(error);
+        }
+    }
+}
+
+async fn has_right_hash(download: &Download) -> Result<bool, DownloadError> {
+    let (mut digest, mut len) = (Sha256::default(), 0);
+    while len < download.spec.nar_size {
+        let Some(blocks) = download.until(unhashed).await else {
+            return Ok(true);
+        };
+        len += blocks.iter().map(|it| u64::from(it.plain_len)).sum::<u64>();
+        let (buffers, count) = (Arc::clone(&download.buffers), blocks.len());
+        let hash = move || -> Result<Sha256, DownloadError> {
+            for block in blocks {
+                digest.update(&buffers.read(&block, Form::Plain)?);
+            }
+            Ok(digest)
+        };
+        digest = blocking(hash).await?;
+        download.update(|state| state.hashed += count);
+    }
+    Ok(len == download.spec.nar_size && digest.finish() == *download.spec.key.nar.as_bytes())
+}
+
+/// The next blocks to hash, once there are any. `Some(None)` if the NAR cannot be hashed.
+fn unhashed(state: &State) -> Option<Option<Vec<Block>>> {
+    if state.is_partial {
+        return Some(None);
+    }
+    let blocks = state.run(state.hashed, Form::Plain).take(HASHED_AT_ONCE);
+    let blocks = Vec::from_iter(blocks.map(|(_, block)| block.clone()));
+    (!blocks.is_empty()).then_some(Some(blocks))
+}
+
+const HASHED_AT_ONCE: usize = 32;

@@ -1,0 +1,18 @@
+//! Keeps the cluster's paths in the bucket.
+//!
+//! A keeper [writes paths behind](write_behind) into [packs](packing), and records them and the
+//! cluster's logs in its [`journal`]. It [collects](collect) the packs that no path needs, and
+//! [`scrub`]s the others. Every member with a bucket keeps its [`index`].
+//! [`bucket`](crate::bucket) has the reads that all of these share.
+
+pub(crate) mod backlog;
+pub(crate) mod check;
+pub(crate) mod collect;
+pub(crate) mod index;
+pub(crate) mod journal;
+mod missing_nars;
+mod packing;
+pub(crate) mod scrub;
+mod upload_size;
+pub(crate) mod wait;
+pub(crate) mod write_behind;

@@ -1,0 +1,203 @@
+//! The paths that a keeper has not made durable yet, and the state of its writes.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use attic_p2p::collector::Unreadable;
+use attic_store::bucket::BucketError;
+use attic_store::{LocatorError, StoreError};
+use parking_lot::Mutex;
+use thiserror::Error;
+use tokio::sync::Notify;
+use tokio::time::timeout;
+
+use crate::bucket::SharedBucket;
+use crate::bucket::outage::Asked;
+use crate::cluster::view::PathKey;
+use crate::sys::log::chain;
+
+/// The queue of paths that may need to be made durable, and its progress.
+#[derive(Default)]
+pub(crate) struct Backlog {
+    state: Mutex<State>,
+    pub(crate) news: Notify,
+    /// Set when the node is shutting down.
+    pub(crate) ends: AtomicBool,
+    /// Notified after the final journal write.
+    pub(crate) ended: Notify,
+}
+
+impl Backlog {
+    /// Whether paths were missed since the last call, so that the directory must be scanned.
+    pub(crate) fn take_overflow(&self) -> bool {
+        std::mem::take(&mut self.state.lock().overflowed)
+    }
+
+    /// Queues a path as due now.
+    pub(crate) fn add(&self, key: PathKey) {
+        self.add_at(key, Instant::now());
+    }
+
+    pub(crate) fn add_at(&self, key: PathKey, due: Instant) {
+        let mut state = self.state.lock();
+        self.news.notify_one();
+        if state.waiting.len() >= WAITING_MAX && !state.waiting.contains_key(&key) {
+            state.overflowed = true;
+            return;
+        }
+        let new = Waiting { due, failures: 0 };
+        let waiting = state.waiting.entry(key).or_insert(new);
+        waiting.due = waiting.due.min(due);
+    }
+
+    /// Schedules a scan of the whole directory.
+    pub(crate) fn rescan(&self) {
+        self.state.lock().overflowed = true;
+        self.news.notify_one();
+    }
+
+    /// Journals the remaining log segments, waiting at most [`LAST_MAX`].
+    pub(crate) async fn finish(&self) {
+        self.ends.store(true, Ordering::Relaxed);
+        self.news.notify_one();
+        if timeout(LAST_MAX, self.ended.notified()).await.is_err() {
+            tracing::warn!("the latest records are not in the bucket's journal");
+        }
+    }
+
+    pub(crate) fn packed_one(&self) {
+        self.state.lock().progress.packed += 1;
+    }
+
+    pub(crate) fn progress(&self) -> Progress {
+        let state = self.state.lock();
+        let mut progress = state.progress.clone();
+        let mut batches = state.batches.iter();
+        if let Some((since, before)) = batches.rfind(|(at, _)| at.elapsed() < RATE_SPAN) {
+            let done = progress.written + progress.packed - before;
+            let rate = done * 3600 / since.elapsed().as_secs().max(1);
+            progress.written_per_hour = (rate > 0 && progress.error.is_none()).then_some(rate);
+        }
+        progress
+    }
+
+    /// Takes paths that are due, each with the number of its failed attempts.
+    pub(crate) fn take_due(&self, most: usize) -> BTreeMap<PathKey, u32> {
+        let now = Instant::now();
+        let mut state = self.state.lock();
+        let due = state.waiting.iter().filter(|(_, path)| path.due <= now);
+        let due = BTreeMap::from_iter(due.map(|(key, path)| (*key, path.failures)).take(most));
+        state.progress.packed = 0;
+        // An idle time is no part of the rate.
+        if due.is_empty() {
+            state.batches.clear();
+        } else {
+            let written = state.progress.written;
+            state.batches.truncate(BATCHES_MAX - 1);
+            state.batches.push_front((now, written));
+        }
+        for key in due.keys() {
+            state.waiting.remove(key);
+        }
+        due
+    }
+
+    /// Puts a path back whose attempt failed.
+    pub(crate) fn put_back(&self, key: PathKey, failures: u32) {
+        let pause = (RETRY_MIN * (1 << failures.min(8))).min(RETRY_MAX);
+        let (due, failures) = (Instant::now() + pause, failures.saturating_add(1));
+        let waiting = &mut self.state.lock().waiting;
+        waiting.entry(key).or_insert(Waiting { due, failures });
+    }
+
+    pub(crate) fn next_due(&self) -> Option<Instant> {
+        let waiting = &self.state.lock().waiting;
+        waiting.values().map(|path| path.due).min()
+    }
+
+    /// Makes all failed paths due now, so that they are retried together in few requests.
+    pub(crate) fn retry(&self) {
+        let now = Instant::now();
+        let waiting = &mut self.state.lock().waiting;
+        let failed = waiting.values_mut().filter(|path| path.failures > 0);
+        failed.for_each(|path| path.due = now);
+        self.news.notify_one();
+    }
+
+    /// Records a successful write.
+    pub(crate) fn record_success(&self, shared: &SharedBucket, written: usize) {
+        self.state.lock().progress.written += written as u64;
+        self.state.lock().progress.packed = 0;
+        if self.state.lock().progress.error.take().is_some() {
+            shared.outage.is_over(&shared.name, Asked::ToWrite);
+            self.retry();
+        }
+    }
+
+    /// Records a write failure and logs it once.
+    pub(crate) fn record_failure(&self, shared: &SharedBucket, error: &WriteError) {
+        let cause = chain(error);
+        let before = self.state.lock().progress.error.replace(cause.clone());
+        match error {
+            WriteError::Bucket(error) if error.is_transient() => {
+                shared.outage.goes_on(&shared.name, Asked::ToWrite, error);
+                // The index task polls the bucket until it recovers.
+                shared.news.notify_one();
+            }
+            _ if before.as_ref() == Some(&cause) => {}
+            _ => tracing::warn!(bucket = shared.name, cause, "paths are not durable yet"),
+        }
+    }
+}
+
+#[derive(Default)]
+struct State {
+    waiting: BTreeMap<PathKey, Waiting>,
+    /// Whether paths may be missing from `waiting`.
+    overflowed: bool,
+    /// The times of the last batches, each with `written` before it.
+    batches: VecDeque<(Instant, u64)>,
+    progress: Progress,
+}
+
+struct Waiting {
+    due: Instant,
+    failures: u32,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Progress {
+    /// Records made durable since startup.
+    pub(crate) written: u64,
+    /// Paths of the present batch that are uploaded, or about to be.
+    pub(crate) packed: u64,
+    pub(crate) written_per_hour: Option<u64>,
+    /// Why the last attempt failed.
+    pub(crate) error: Option<String>,
+}
+
+/// Why a batch was not written.
+#[derive(Debug, Error)]
+pub(crate) enum WriteError {
+    #[error(transparent)]
+    Bucket(#[from] BucketError),
+    #[error("read the bucket index")]
+    Index(#[from] LocatorError),
+    #[error("store")]
+    Store(#[from] StoreError),
+    #[error("condemnations {0} cannot be read")]
+    Condemnations(String),
+    #[error(transparent)]
+    Unreadable(#[from] Unreadable),
+}
+
+pub(crate) const RETRY_MIN: Duration = Duration::from_secs(1);
+pub(crate) const RETRY_MAX: Duration = Duration::from_secs(60);
+/// Maximum queued paths.
+const WAITING_MAX: usize = 200_000;
+/// How long shutdown waits for the journal.
+const LAST_MAX: Duration = Duration::from_secs(3);
+/// The rate is measured over this many batches, and over this time at most.
+const BATCHES_MAX: usize = 8;
+const RATE_SPAN: Duration = Duration::from_secs(600);

@@ -1,0 +1,74 @@
+//! Tests the server of the bucket for the guarantees that collection relies on.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use attic_store::bucket::check::{Verdict, check};
+use parking_lot::Mutex;
+
+use crate::api::bucket::{BucketCheck, BucketCheckStep};
+use crate::api::failure::{Failure, Kind};
+use crate::bucket::s3;
+use crate::local::Local;
+use crate::sys::log::chain;
+use crate::sys::task::blocking;
+
+pub(crate) struct BucketChecker {
+    local: Arc<Local>,
+    passed_at: Mutex<Option<Instant>>,
+}
+
+impl BucketChecker {
+    pub(crate) fn new(local: Arc<Local>) -> BucketChecker {
+        let passed_at = Mutex::default();
+        BucketChecker { local, passed_at }
+    }
+
+    pub(super) fn has_passed_recently(&self) -> bool {
+        let passed_at = *self.passed_at.lock();
+        passed_at.is_some_and(|at| at.elapsed() < CHECK_HOLDS_FOR)
+    }
+
+    pub(crate) async fn run(&self) -> Result<BucketCheck, Failure> {
+        let (remote, name) = self.local.open_bucket("").ok_or_else(no_bucket)?;
+        let mut clients = vec![remote];
+        if let Some(s3) = self.local.config.s3.clone() {
+            // Separate connections, with pages short enough to exercise pagination.
+            let open = move |_| s3::open_for_check(&s3);
+            let opened = blocking(|| (0..CHECK_CLIENTS).map(open).collect::<Result<_, _>>());
+            clients = opened.await.map_err(Failure::internal)?;
+        }
+        let report = check(&clients, CHECK_ROUNDS).await;
+        *self.passed_at.lock() = report.holds().then(Instant::now);
+        let steps = report.steps.iter().map(|step| BucketCheckStep {
+            guarantee: step.guarantee.to_string(),
+            tries: step.tries,
+            holds: step.verdict == Verdict::Holds,
+            found: step.verdict.to_string(),
+        });
+        Ok(BucketCheck {
+            name,
+            holds: report.holds(),
+            answered: { report.steps.iter() }
+                .all(|step| !matches!(step.verdict, Verdict::Unknown { .. })),
+            steps: steps.collect(),
+            left_behind: report.left_behind.clone(),
+            keeps_versions: report.keeps_versions,
+        })
+    }
+}
+
+pub(crate) fn no_bucket() -> Failure {
+    let message = "this node has no bucket configured: set s3.bucket";
+    Failure::new(Kind::NoBucket, message)
+}
+
+pub(crate) fn unanswered(error: &(dyn std::error::Error + 'static)) -> Failure {
+    Failure::new(Kind::NobodyReached, chain(error))
+}
+
+/// Connections a check uses, if the server keeps them separate.
+const CHECK_CLIENTS: usize = 3;
+const CHECK_ROUNDS: u32 = 5;
+/// A check takes hundreds of requests, so collections that follow each other share one.
+const CHECK_HOLDS_FOR: Duration = Duration::from_secs(60);

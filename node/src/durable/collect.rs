@@ -1,0 +1,184 @@
+//! Collects the garbage of the bucket, on request and every `gc.interval`.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use attic_p2p::ids::Dot;
+use attic_store::bucket::BucketError;
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+
+use crate::api::bucket::{CollectReply, CollectRequest};
+use crate::api::failure::{Failure, Kind};
+use crate::cluster::announce::Announcer;
+use crate::cluster::tasks::ClusterTasks;
+use crate::durable::check::{BucketChecker, unanswered};
+use crate::durable::collect::journals::Journals;
+use crate::durable::collect::run::CollectError;
+use crate::durable::write_behind::WriteBehind;
+use crate::jobs::collect::LOOK_INTERVAL;
+use crate::jobs::history::GcHistory;
+use crate::jobs::retention::Paths;
+
+mod dead_packs;
+mod journals;
+mod run;
+
+pub(crate) struct BucketCollector {
+    pub(crate) writer: Arc<WriteBehind>,
+    checker: Arc<BucketChecker>,
+    history: Arc<GcHistory>,
+    tasks: ClusterTasks,
+    /// Locked for the duration of a run.
+    journals: tokio::sync::Mutex<Journals>,
+}
+
+impl BucketCollector {
+    pub(crate) fn new(
+        writer: Arc<WriteBehind>,
+        checker: Arc<BucketChecker>,
+        history: Arc<GcHistory>,
+        tasks: ClusterTasks,
+    ) -> BucketCollector {
+        BucketCollector {
+            writer,
+            checker,
+            history,
+            tasks,
+            journals: Default::default(),
+        }
+    }
+
+    /// Collects every `gc.interval` while this node is a keeper.
+    pub(crate) async fn run_periodically(self: Arc<Self>) {
+        let interval = self.writer.announcer.local.config.gc.interval;
+        let mut due = Instant::now() + interval;
+        loop {
+            if !self.writer.peers.am_keeper() {
+                self.history.set_next_of_bucket(None);
+                sleep(ROLE_CHECK_EVERY).await;
+                continue;
+            }
+            if Instant::now() >= due {
+                log_outcome(self.collect(CollectRequest::default()).await);
+                due = Instant::now() + interval;
+            }
+            let pause = due.saturating_duration_since(Instant::now());
+            self.history.set_next_of_bucket(Some(pause));
+            sleep(pause.min(LOOK_INTERVAL)).await;
+        }
+    }
+
+    /// Deletes unreferenced data from the bucket and records the result.
+    pub(crate) async fn collect(
+        self: &Arc<Self>,
+        request: CollectRequest,
+    ) -> Result<CollectReply, Failure> {
+        let outcome = self.collect_once(request, HashSet::new()).await;
+        if request.dry_run {
+            return outcome;
+        }
+        self.history.note_bucket(outcome.as_ref());
+        let gc = &self.writer.announcer.local.metrics.gc;
+        match &outcome {
+            Ok(reply) if reply.stops.is_empty() => gc.bucket_runs.inc(),
+            _ => gc.bucket_failures.inc(),
+        };
+        if let Ok(reply) = &outcome {
+            gc.bucket_deleted_packs.inc_by(reply.deleted.count);
+            gc.bucket_freed_bytes.inc_by(reply.deleted.bytes);
+        }
+        outcome
+    }
+
+    /// A dry run of bucket collection, assuming the paths in `without` are gone.
+    pub(crate) async fn dry_run(
+        self: &Arc<Self>,
+        force: bool,
+        without: Paths,
+    ) -> Result<CollectReply, Failure> {
+        let gone = self
+            .writer
+            .announcer
+            .blocking(move |Announcer { local, view, .. }| {
+                let dots = without.iter().filter_map(|(cache, path)| {
+                    let id = local.caches.find(cache.as_str())?.settings.shared_as?;
+                    Some(view.dots(id, path))
+                });
+                dots.flatten().collect()
+            });
+        let dry_run = true;
+        let request = CollectRequest { dry_run, force };
+        self.collect_once(request, gone.await).await
+    }
+
+    async fn collect_once(
+        self: &Arc<Self>,
+        request: CollectRequest,
+        gone: HashSet<Dot>,
+    ) -> Result<CollectReply, Failure> {
+        let started = Instant::now();
+        let shared = &self.writer.bucket;
+        // Any answer will do.
+        let answer = timeout(ANSWER_MAX, shared.ask()).await;
+        if matches!(answer, Err(_) | Ok(Err(BucketError::Unreachable { .. }))) {
+            let message = format!("{} does not answer", shared.name);
+            return Err(Failure::new(Kind::NobodyReached, message));
+        }
+        // Without the server's guarantees, collection could delete live data.
+
+        if !request.dry_run && !self.checker.has_passed_recently() {
+            let check = self.checker.run().await?;
+            if let Some(step) = check.steps.iter().find(|step| !step.holds) {
+                if !check.answered {
+                    let message = format!("{} does not always answer: {}", shared.name, step.found);
+                    return Err(Failure::new(Kind::NobodyReached, message));
+                }
+                let message = format!(
+                    "the bucket does not keep a guarantee that collection relies on ({}: {}): see \
+                 `s3 check`",
+                    step.guarantee, step.found
+                );
+                return Err(Failure::new(Kind::Conflict, message));
+            }
+        }
+        let (done, collected) = oneshot::channel();
+        let collector = Arc::clone(self);
+        // The task outlives the request.
+        self.tasks.spawn(async move {
+            let journals = &mut collector.journals.lock().await;
+            drop(done.send(run::collect(&collector.writer, journals, request, gone).await));
+        });
+        let collected = collected.await;
+        let millis = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let conflict = match collected {
+            Ok(Ok(reply)) => return Ok(CollectReply { millis, ..reply }),
+            Ok(Err(error @ (CollectError::NotReady | CollectError::Behind(_)))) => {
+                error.to_string()
+            }
+            Ok(Err(error)) => return Err(unanswered(&error)),
+            Err(_) => "the node has left the cluster or is stopping".to_owned(),
+        };
+        Err(Failure::new(Kind::Conflict, conflict))
+    }
+}
+
+fn log_outcome(outcome: Result<CollectReply, Failure>) {
+    match outcome {
+        Ok(reply) if !reply.stops.is_empty() => {
+            tracing::warn!(stops = ?reply.stops, "garbage stays in the bucket");
+        }
+        Ok(reply) => tracing::info!(
+            packs = reply.packs.count,
+            deleted = reply.deleted.count,
+            freed_bytes = reply.deleted.bytes,
+            "collected the bucket"
+        ),
+        Err(failure) => tracing::warn!(%failure, "the bucket was not collected"),
+    }
+}
+
+const ROLE_CHECK_EVERY: Duration = Duration::from_secs(1);
+/// How long a collection waits for the bucket before it begins.
+const ANSWER_MAX: Duration = Duration::from_secs(10);

@@ -1,0 +1,64 @@
+//! The file that records when each pack in the bucket became garbage.
+
+use std::collections::BTreeMap;
+
+use attic_store::PackId;
+
+use crate::cluster::files::ClusterFiles;
+use crate::sys::data_dir::FileError;
+
+/// A pack that nothing needs any more.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct DeadPack {
+    /// In seconds since 1970.
+    pub(super) since: u64,
+    /// Exempt from the safety limit: the operator forced it, or other packs hold all its data.
+    pub(super) is_allowed: bool,
+}
+
+/// Reads the list of dead packs. If the file is lost, their grace periods restart.
+pub(super) fn read_dead(files: &ClusterFiles) -> BTreeMap<PackId, DeadPack> {
+    let text = files.list(DEAD);
+    let lines = text.lines().filter_map(|line| {
+        let mut words = line.split(' ');
+        let pack = words.next()?.parse().ok()?;
+        let since = words.next()?.parse().ok()?;
+        let is_allowed = words.next() == Some(ALLOWED);
+        Some((pack, DeadPack { since, is_allowed }))
+    });
+    lines.collect()
+}
+
+pub(super) fn write_dead(
+    files: &ClusterFiles,
+    dead: &BTreeMap<PackId, DeadPack>,
+) -> Result<(), FileError> {
+    let line = |(pack, dead): (&PackId, &DeadPack)| match dead.is_allowed {
+        true => format!("{pack} {} {ALLOWED}\n", dead.since),
+        false => format!("{pack} {}\n", dead.since),
+    };
+    files.write_list(DEAD, &dead.iter().map(line).collect::<String>())
+}
+
+const DEAD: &str = "bucket/dead";
+/// Marks a dead pack as exempt from the safety limit.
+const ALLOWED: &str = "allowed";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sys::data_dir::DataDir;
+
+    /// A list that cannot be read starts the grace period of every pack again.
+    #[test]
+    fn a_long_list_of_dead_packs_is_read_back() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = ClusterFiles::new(&DataDir::new(dir.path()));
+        std::fs::create_dir_all(files.bucket()).unwrap();
+        let (since, is_allowed) = (1_800_000_000, false);
+        let packs = (0..10_000_u128).map(|number| PackId::from_bytes(number.to_be_bytes()));
+        let dead = packs.map(|pack| (pack, DeadPack { since, is_allowed }));
+        write_dead(&files, &dead.collect()).unwrap();
+        assert_eq!(read_dead(&files).len(), 10_000);
+    }
+}

@@ -1,0 +1,24 @@
+//! The contents of the bucket's journals, kept from one collection to the next.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+
+use attic_p2p::collector::References;
+use attic_p2p::ids::NodeId;
+use bytes::Bytes;
+
+/// Journal state cached between runs. Locked for the duration of a run.
+#[derive(Default)]
+pub(super) struct Journals {
+    pub(super) references: References,
+    /// Entries that were read.
+    pub(super) read: HashSet<String>,
+    /// Journal objects that are not valid entries.
+    pub(super) damaged: BTreeSet<String>,
+    /// The highest sequence number of each log in the journals.
+    pub(super) carried: BTreeMap<NodeId, u64>,
+    /// Journal segments missing from the local replica, by author and sequence number. If the
+    /// author is offline or gone, the bucket may be their only source.
+    ///
+    /// **Memory**: as much as these segments will take on disk.
+    pub(super) missing: BTreeMap<(NodeId, u64), Bytes>,
+}

@@ -1,0 +1,523 @@
+//! One garbage collection of the bucket.
+//!
+//! The [`Collector`] orders the requests; this module performs them. Journal entries are immutable,
+//! so their contents are cached between runs.
+//!
+//! A pack whose last record died or was rewritten is condemned only after it has been seen
+//! unreferenced for `s3.grace` by the local clock, as reads may be in flight. Safety does not
+//! depend on this delay.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::mem::take;
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::collector::{
+    AbortReason, Clocks, Collector, KeepReason, Limits, Liveness, PackState, Plan, PlanInput,
+    ReferencesFull, Repack, outdated,
+};
+use attic_p2p::ids::{Dot, NodeId};
+use attic_p2p::journal::{
+    CONDEMNATIONS, Condemnations, Entry, JOURNALS, newest_condemnations, read_entry_key,
+};
+use attic_p2p::segment::Segment;
+use attic_p2p::signed::Signed;
+use attic_store::bucket::BucketError;
+use attic_store::{PackId, StorePath};
+use bytes::Bytes;
+use futures::StreamExt;
+use thiserror::Error;
+use tokio::task::block_in_place;
+use tokio::time::sleep;
+
+use crate::api::bucket::{CollectReply, CollectRequest, Packs};
+use crate::bucket::clock::server_time;
+use crate::bucket::{SharedBucket, at_once, keys};
+use crate::cluster::announce::Announcer;
+use crate::cluster::members::now;
+use crate::cluster::view::{PathKey, key_of};
+use crate::durable::backlog::WriteError;
+use crate::durable::collect::dead_packs::{DeadPack, read_dead, write_dead};
+use crate::durable::collect::journals::Journals;
+use crate::durable::write_behind::{WriteBehind, condemnations};
+use crate::sys::clock::unix_now;
+use crate::sys::data_dir::FileError;
+use crate::sys::random::random;
+
+/// An error that ended a run. The next run resumes the work.
+#[derive(Debug, Error)]
+pub(crate) enum CollectError {
+    #[error("this node is not a keeper of the bucket, or the bucket's contents are not known yet")]
+    NotReady,
+    /// The bucket has log segments that do not fit the local replica. Liveness is then unknown: a
+    /// removed path may have been added again.
+    #[error("the bucket has segments of the log of {0} that this node cannot apply")]
+    Behind(NodeId),
+    #[error(transparent)]
+    Bucket(#[from] BucketError),
+    #[error(transparent)]
+    Write(#[from] WriteError),
+    #[error(transparent)]
+    Full(#[from] ReferencesFull),
+    #[error("write the list of dead packs")]
+    Noted(#[from] FileError),
+    #[error("{0} packs are still there after they were deleted")]
+    Left(usize),
+}
+
+/// Runs a collection. Records in `gone` count as dead, for use in dry runs.
+pub(super) async fn collect(
+    writer: &Arc<WriteBehind>,
+    journals: &mut Journals,
+    request: CollectRequest,
+    gone: HashSet<Dot>,
+) -> Result<CollectReply, CollectError> {
+    let shared = &writer.bucket;
+    let is_ready = writer.peers.am_keeper() && (request.dry_run || writer.journal_logs().await?);
+    if !is_ready {
+        return Err(CollectError::NotReady);
+    }
+    let run = Run {
+        writer,
+        shared,
+        request,
+        gone,
+    };
+    let (others, own) = run.all_condemnations().await?;
+    run.read_journals(journals).await?;
+    let mut plan = run.plan(journals, &others).await?;
+    if !request.dry_run && is_lost(&plan) && shared.acquit().await? > 0 {
+        plan = run.plan(journals, &others).await?;
+    }
+    if !request.dry_run {
+        // The removals that the plan relies on must survive the loss of this node.
+        writer.journal_logs().await?;
+    }
+    let (mut reply, mut lost) = (summary(&plan), Vec::new());
+    let mut going = run.past_grace(&plan, &mut reply)?;
+    if !request.dry_run {
+        if plan.to_delete().is_err() {
+            // Condemn nothing new, but finish earlier deletions: they were safe to start.
+            going.clear();
+        }
+        run.drive(own, going, &plan, journals, &mut reply).await?;
+        if plan.abort_reasons.is_empty() {
+            reply.rewritten = run.rewrite_sparse(&plan, journals).await?;
+        } else if is_lost(&plan) {
+            (reply.healed, lost) = run.repair(&plan).await?;
+        }
+        run.delete_outdated().await?;
+    }
+    reply.dry_run = request.dry_run;
+    reply.stops = Vec::from_iter(plan.abort_reasons.iter().map(|stop| explained(stop, &lost)));
+    reply.keeps_versions = shared.remote.health().keeps_versions;
+    Ok(reply)
+}
+
+/// Why nothing was condemned, with a remedy if the user has one.
+fn explained(stop: &AbortReason, lost: &[StorePath]) -> String {
+    match stop {
+        AbortReason::TooMany { .. } => format!("{stop}: if that is right, `gc --force`"),
+        AbortReason::Lost { .. } if !lost.is_empty() => {
+            let named = lost.iter().take(LOST_NAMED_MAX).map(StorePath::to_string);
+            let named = named.collect::<Vec<_>>().join(", ");
+            let more = match lost.len().saturating_sub(LOST_NAMED_MAX) {
+                0 => String::new(),
+                more => format!(" and {more} more"),
+            };
+            format!(
+                "{stop}, and no node that answers has a copy of {named}{more}: push that again, or remove it"
+            )
+        }
+        AbortReason::Damaged { .. } | AbortReason::Clocks { .. } | AbortReason::Lost { .. } => {
+            stop.to_string()
+        }
+    }
+}
+
+/// Whether a durable record has lost packs.
+fn is_lost(plan: &Plan) -> bool {
+    let mut stops = plan.abort_reasons.iter();
+    stops.any(|stop| matches!(stop, AbortReason::Lost { .. }))
+}
+
+struct Run<'a> {
+    writer: &'a Arc<WriteBehind>,
+    shared: &'a Arc<SharedBucket>,
+    request: CollectRequest,
+    /// Records that count as dead.
+    gone: HashSet<Dot>,
+}
+
+impl Run<'_> {
+    /// Returns the packs condemned by other keepers and this keeper's resumed collector.
+    async fn all_condemnations(&self) -> Result<(Vec<PackId>, Collector), CollectError> {
+        let keys = keys(&*self.shared.remote, CONDEMNATIONS).await?;
+        let (mut others, mut own) = (Vec::new(), Collector::resume(0, []));
+        for (keeper, newest) in newest_condemnations(keys.iter().map(String::as_str)) {
+            let mut sets = Vec::new();
+            for key in newest.keys {
+                sets.push(condemnations(self.shared, &keeper, key).await?);
+            }
+            if keeper == self.writer.peers.me {
+                own = Collector::resume(newest.version, &sets);
+            } else {
+                others.extend(sets.iter().flat_map(Condemnations::packs));
+            }
+        }
+        Ok((others, own))
+    }
+
+    /// Lists the journals, reads new entries and folds their log segments.
+    async fn read_journals(&self, journals: &mut Journals) -> Result<(), CollectError> {
+        let mut keys = keys(&*self.shared.remote, JOURNALS).await?;
+        // Damaged entries may have been repaired.
+        journals.damaged.clear();
+        // Some tools create placeholder objects for directories.
+        keys.retain(|key| !journals.read.contains(key) && !key.ends_with('/'));
+        let mut entries = at_once(self.shared, keys, |shared, key| async move {
+            match read_entry_key(&key) {
+                Some((keeper, _)) => shared.entry(&keeper, &key).await,
+                None => Ok(None),
+            }
+        });
+        while let Some((key, entry)) = entries.next().await {
+            let Some(entry) = entry? else {
+                journals.damaged.insert(key);
+                continue;
+            };
+            for reference in &entry.references {
+                journals.references.add(reference)?;
+            }
+            self.note_logs(journals, entry);
+            journals.read.insert(key);
+        }
+        self.fold_missing(&mut journals.missing).await;
+        Ok(())
+    }
+
+    /// Records an entry's log positions and keeps the segments missing locally.
+    fn note_logs(&self, journals: &mut Journals, entry: Entry) {
+        // A non-keeper could forge logs to block collection.
+        let counts = self.writer.peers.view.is_keeper(entry.keeper);
+        let segments = entry.segments.into_iter();
+        for segment in segments.filter_map(|bytes| Segment::decode(bytes.into()).ok()) {
+            let (node, seq) = (segment.head().node, segment.head().seq);
+            if counts {
+                let carried = journals.carried.entry(node).or_default();
+                *carried = seq.max(*carried);
+            }
+            if self.writer.peers.view.lacks(node, seq) {
+                journals
+                    .missing
+                    .insert((node, seq), segment.bytes().clone());
+            }
+        }
+    }
+
+    /// Folds journal segments that peers have not delivered. Keeps any that do not fit yet.
+    async fn fold_missing(&self, missing: &mut BTreeMap<(NodeId, u64), Bytes>) {
+        let mut before = usize::MAX;
+        loop {
+            missing.retain(|(node, seq), _| self.writer.peers.view.lacks(*node, *seq));
+            // One log may have to wait for another.
+            if missing.is_empty() || missing.len() == before {
+                return;
+            }
+            before = missing.len();
+            let segments: Vec<Bytes> = missing.values().cloned().collect();
+            for some in segments.chunks(FOLDED_AT_ONCE) {
+                self.writer.announcer.fold(some.to_vec()).await;
+            }
+        }
+    }
+
+    async fn plan(&self, journals: &Journals, condemned: &[PackId]) -> Result<Plan, CollectError> {
+        let listed = self.shared.list_packs().await?;
+        // Read after listing: damage is marked before its replacement pack is written.
+        self.shared.read_marks().await?;
+        let server = server_time(self.shared).await?;
+        let mut limits = Limits::default();
+        if self.request.force {
+            limits.share_max_percent = 100;
+        }
+        let lives = self.lives(journals).await?;
+        let damaged_packs: Vec<PackId> = self.shared.damaged_packs().into_iter().collect();
+        let damaged: Vec<String> = journals.damaged.iter().cloned().collect();
+        let noted = read_dead(&self.writer.announcer.files).into_iter();
+        let allowed = Vec::from_iter(noted.filter_map(|(pack, of)| of.is_allowed.then_some(pack)));
+        let input = PlanInput {
+            listed: &listed,
+            references: &journals.references,
+            damaged: &damaged,
+            damaged_packs: &damaged_packs,
+            condemned,
+            allowed: &allowed,
+            now: Clocks { server, own: now() },
+            limits,
+        };
+        Ok(block_in_place(|| Plan::new(input, lives)))
+    }
+
+    /// A snapshot of the life of each record, from a replica at least as current as the journals.
+    async fn lives(&self, journals: &Journals) -> Result<impl Fn(&Dot) -> Liveness, CollectError> {
+        let (view, mut carried) = (&self.writer.peers.view, journals.carried.iter());
+        if let Some((node, _)) = carried.find(|(node, seq)| view.lacks(**node, **seq)) {
+            return Err(CollectError::Behind(*node));
+        }
+        let living = self.writer.announcer.blocking(|it| it.view.living()).await;
+        let are_durable = living.values().all(|is_durable| *is_durable);
+        Ok(move |dot: &Dot| match living.get(dot) {
+            _ if self.gone.contains(dot) => Liveness::Dead,
+            Some(true) => Liveness::Durable,
+            Some(false) => Liveness::Live,
+            None => match view.life(*dot) {
+                // The superseding record is about to reference the same packs.
+                Liveness::Dead if !are_durable && view.is_reannounced(*dot) => Liveness::Lingering,
+                life => life,
+            },
+        })
+    }
+
+    /// Returns the deletable packs whose grace period is over. Except in a dry run, persists when
+    /// each pack died and whether it is exempt from the safety limit.
+    fn past_grace(
+        &self,
+        plan: &Plan,
+        reply: &mut CollectReply,
+    ) -> Result<BTreeSet<PackId>, FileError> {
+        let (files, s3) = (
+            &self.writer.announcer.files,
+            &self.writer.announcer.local.config.s3,
+        );
+        let grace = s3.as_ref().map_or(0, |s3| s3.grace.as_secs());
+        let (before, now) = (read_dead(files), unix_now());
+        let (mut all, mut past_grace) = (BTreeMap::new(), BTreeSet::new());
+        let going = plan.packs.iter().filter(|(_, state)| state.is_garbage());
+        for (listed, state) in going {
+            let known = before.get(&listed.pack);
+            // Deleting a replaced pack loses nothing, even after the records naming both copies are
+            // gone.
+            let is_allowed = self.request.force || *state == PackState::Replaced;
+            let dead = DeadPack {
+                since: known.map_or(now, |dead| now.min(dead.since)),
+                is_allowed: is_allowed || known.is_some_and(|dead| dead.is_allowed),
+            };
+            all.insert(listed.pack, dead);
+            match now - dead.since >= grace {
+                true => drop(past_grace.insert(listed.pack)),
+                false => add(&mut reply.in_grace, listed.len),
+            }
+        }
+        if !self.request.dry_run && all != before {
+            write_dead(files, &all)?;
+        }
+        Ok(past_grace)
+    }
+
+    /// Runs the collector until it is idle with nothing left to condemn.
+    async fn drive(
+        &self,
+        mut collector: Collector,
+        going: BTreeSet<PackId>,
+        plan: &Plan,
+        journals: &mut Journals,
+        reply: &mut CollectReply,
+    ) -> Result<(), CollectError> {
+        let lens: HashMap<_, _> = plan.packs.iter().map(|(of, _)| (of.pack, of.len)).collect();
+        let mut going = going.into_iter().peekable();
+        let mut looks = 0;
+        // The packs under review, until the outcome is written.
+        let mut asked = BTreeSet::new();
+        loop {
+            collector = match collector {
+                Collector::Idle(_) if going.peek().is_none() => return Ok(()),
+                Collector::Idle(idle) => idle.condemn(&mut going),
+                Collector::Write(write) => {
+                    if !self.writer.peers.am_keeper() {
+                        return Err(CollectError::NotReady);
+                    }
+                    let key = write.key(&self.writer.peers.me, u32::from_le_bytes(random()));
+                    let sets = write.condemnations().clone();
+                    reply.saved += take(&mut asked).difference(&sets.doomed).count() as u64;
+                    let bytes = Signed::new(sets, &self.writer.announcer.local.identity()).encode();
+                    self.shared.remote.put(&key, bytes.into()).await?;
+                    write.written()
+                }
+                Collector::ReadJournals(look) => {
+                    self.read_journals(journals).await?;
+                    let lives = self.lives(journals).await?;
+                    asked.clone_from(look.condemned());
+                    // Dead records must also be dead to a node that has only the bucket.
+                    self.writer.journal_logs().await?;
+                    match journals.damaged.is_empty() {
+                        true => block_in_place(|| look.read(&journals.references, lives)),
+                        false => look.unreadable(),
+                    }
+                }
+                Collector::List(list) => {
+                    let keys = keys(&*self.shared.remote, CONDEMNATIONS).await?;
+                    list.listed(keys.iter().map(String::as_str))
+                }
+                Collector::Read(read) => {
+                    let (keeper, key) = read.next();
+                    match condemnations(self.shared, keeper, key).await {
+                        Ok(sets) => read.read(&sets),
+                        Err(WriteError::Condemnations(_)) => read.unreadable(),
+                        Err(error) => return Err(error.into()),
+                    }
+                }
+                Collector::CheckPacks(seek) => {
+                    let there = self.listed(seek.packs()).await?;
+                    self.shared.read_marks().await?;
+                    seek.checked(&(&there - &self.shared.damaged_packs()))
+                }
+                Collector::Delete(delete) => {
+                    looks += 1;
+                    if looks > LOOKS_MAX {
+                        return Err(CollectError::Left(delete.left().len()));
+                    }
+                    if looks > 1 {
+                        sleep(LOOK_AGAIN).await;
+                    }
+                    self.delete(delete.left()).await?;
+                    let there = self.listed(delete.left()).await?;
+                    if there.is_empty() {
+                        looks = 0;
+                        for pack in delete.doomed() {
+                            add(&mut reply.deleted, lens.get(pack).copied().unwrap_or(0));
+                            self.shared.index().forget(*pack);
+                        }
+                    }
+                    delete.checked(|pack| there.contains(pack))
+                }
+            };
+        }
+    }
+
+    /// Repacks the live data of sparse packs, and of small packs if there are many. A later run
+    /// deletes the old packs. Returns the number of paths written.
+    async fn rewrite_sparse(&self, plan: &Plan, journals: &Journals) -> Result<u64, CollectError> {
+        let small = plan.repack().filter(|(_, why)| *why == Repack::Small);
+        // Replacing one small pack with another would never end.
+        let are_small_many = small.count() >= SMALL_MIN;
+        let is_worth_it = |(_, why): &(PackId, Repack)| *why == Repack::Sparse || are_small_many;
+        let without = plan.repack().filter(is_worth_it);
+        let without: BTreeSet<PackId> = without.map(|(pack, _)| pack).take(REPACKED_MAX).collect();
+        if without.is_empty() {
+            return Ok(0);
+        }
+        let dots = Vec::from_iter(journals.references.records_of(&without));
+        let paths = self.paths(dots, &[Liveness::Live, Liveness::Durable], usize::MAX);
+        let keys = paths.await.into_keys().collect();
+        let written = self.writer.rewrite(&keys, &without).await?;
+        if written == keys {
+            // The next plan may not see that the packs are replaced, because re-signing a path
+            // kills the records that named them.
+            let mut noted = read_dead(&self.writer.announcer.files);
+            let (since, is_allowed) = (unix_now(), true);
+            let dead = DeadPack { since, is_allowed };
+            noted.extend(without.iter().map(|pack| (*pack, dead)));
+            write_dead(&self.writer.announcer.files, &noted)?;
+        }
+        Ok(written.len() as u64)
+    }
+
+    /// Uploads durable paths that lost data again, if any node has them. Returns the number written
+    /// and the paths still lost.
+    async fn repair(&self, plan: &Plan) -> Result<(u64, Vec<StorePath>), CollectError> {
+        let broken = Vec::from_iter(plan.broken.clone());
+        let mut left = self.paths(broken, &[Liveness::Durable], REPAIRED_MAX).await;
+        let mut written = 0;
+        // Each round avoids the packs found missing in the previous one.
+        for _ in 0..REPAIR_ROUNDS {
+            let keys = left.keys().copied().collect();
+            let done = self.writer.rewrite(&keys, &BTreeSet::new()).await?;
+            left.retain(|key, _| !done.contains(key));
+            written += done.len() as u64;
+            if left.is_empty() {
+                break;
+            }
+        }
+        tracing::warn!(
+            written,
+            left = left.len(),
+            "the bucket has lost data; paths were written again"
+        );
+        Ok((written, left.into_values().collect()))
+    }
+
+    /// The paths of the first `most` records that have one of these `lives`.
+    async fn paths(
+        &self,
+        dots: Vec<Dot>,
+        lives: &'static [Liveness],
+        most: usize,
+    ) -> BTreeMap<PathKey, StorePath> {
+        let find = move |Announcer { view, .. }: &Announcer| {
+            let dots = dots.iter().filter(|dot| lives.contains(&view.life(**dot)));
+            let paths = dots.filter_map(|dot| view.path_of(*dot)).take(most);
+            paths.map(|path| (key_of(&path), path.info.path)).collect()
+        };
+        self.writer.announcer.blocking(find).await
+    }
+
+    async fn delete(&self, packs: &BTreeSet<PackId>) -> Result<(), CollectError> {
+        let mut deleting = at_once(self.shared, packs.clone(), |shared, pack| async move {
+            shared.remote.delete(&pack.object_key()).await
+        });
+        while let Some((_, deleted)) = deleting.next().await {
+            deleted?;
+        }
+        Ok(())
+    }
+
+    /// The subset of `packs` that appears in a listing.
+    async fn listed(&self, packs: &BTreeSet<PackId>) -> Result<BTreeSet<PackId>, CollectError> {
+        let all = self.shared.list_packs().await?;
+        Ok(packs & &all.iter().map(|listed| listed.pack).collect())
+    }
+
+    /// Deletes outdated condemnations and damage marks.
+    async fn delete_outdated(&self) -> Result<(), CollectError> {
+        let keys = keys(&*self.shared.remote, CONDEMNATIONS).await?;
+        let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
+        for key in outdated(&self.writer.peers.me, &keys) {
+            self.shared.remote.delete(key).await?;
+        }
+        Ok(self.shared.clear_marks().await?)
+    }
+}
+
+fn summary(plan: &Plan) -> CollectReply {
+    let packs = |count, bytes| Packs { count, bytes };
+    let count = |wanted| plan.packs.iter().filter(|(_, of)| *of == wanted).count() as u64;
+    CollectReply {
+        packs: packs(plan.totals.packs as u64, plan.totals.bytes),
+        going: packs(plan.totals.garbage as u64, plan.totals.freed),
+        sparse: plan.repack().count() as u64,
+        unknown: count(PackState::Kept(KeepReason::Unknown)),
+        young: count(PackState::Kept(KeepReason::Young)),
+        ..CollectReply::default()
+    }
+}
+
+fn add(packs: &mut Packs, len: u64) {
+    packs.count += 1;
+    packs.bytes += len;
+}
+
+/// Segments folded per acquisition of the directory lock.
+const FOLDED_AT_ONCE: usize = 256;
+/// Most lost paths listed in a message.
+const LOST_NAMED_MAX: usize = 8;
+/// Minimum number of small packs worth merging.
+const SMALL_MIN: usize = 8;
+/// Maximum packs repacked per run.
+const REPACKED_MAX: usize = 64;
+/// Maximum paths repaired per run.
+const REPAIRED_MAX: usize = 1024;
+const REPAIR_ROUNDS: usize = 3;
+/// Maximum checks that doomed packs are gone.
+const LOOKS_MAX: u32 = 10;
+const LOOK_AGAIN: Duration = Duration::from_secs(1);

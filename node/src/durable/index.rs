@@ -1,0 +1,69 @@
+//! Keeps the index of the bucket up to date.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::time::{sleep, timeout};
+
+use crate::bucket::SharedBucket;
+use crate::bucket::outage::Asked;
+use crate::cluster::events::ClusterEvent;
+use crate::cluster::peers::Peers;
+use crate::durable::backlog::Backlog;
+
+pub(crate) async fn update_index(shared: Arc<SharedBucket>, peers: Peers, backlog: Arc<Backlog>) {
+    let mut pause = PAUSE_MIN;
+    while let Err(error) = shared.index_all().await {
+        shared.outage.goes_on(&shared.name, Asked::ToRead, &error);
+        sleep(pause).await;
+        pause = (pause * 2).min(PAUSE_MAX);
+    }
+    shared.outage.is_over(&shared.name, Asked::ToRead);
+    let objects = shared.index.len();
+    tracing::debug!(bucket = shared.name, objects, "indexed the bucket");
+    peers.events.send(ClusterEvent::HoldersChanged);
+    let mut listed = Instant::now();
+    let mut is_down = false;
+    loop {
+        // Fetches skip an unreachable bucket, so this task has to detect its recovery.
+        let every = match is_down {
+            false => REFRESH_EVERY,
+            true => LOOK_AFTER_FAILURE,
+        };
+        let _ = timeout(every, shared.news.notified()).await;
+        // Announcements come in bursts, so wait for more. An index miss ends the wait.
+        let _ = timeout(REFRESH_PAUSE, shared.missed.notified()).await;
+        let mut keepers = peers.view.keepers();
+        keepers.retain(|node| *node != peers.me);
+        let was_down = is_down;
+        let outcome = match listed.elapsed() < LIST_EVERY {
+            true => shared.index_new(keepers).await,
+            false => {
+                listed = Instant::now();
+                shared.index_all().await
+            }
+        };
+        is_down = outcome.is_err();
+        match outcome {
+            Ok(()) => {
+                shared.outage.is_over(&shared.name, Asked::ToRead);
+                if was_down {
+                    backlog.retry();
+                }
+                peers.events.send(ClusterEvent::HoldersChanged);
+            }
+            Err(error) => shared.outage.goes_on(&shared.name, Asked::ToRead, &error),
+        }
+    }
+}
+
+/// Backoff after a failed listing.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// Poll interval during an outage.
+const LOOK_AFTER_FAILURE: Duration = Duration::from_secs(5);
+/// Poll interval for journals when no announcement arrives.
+const REFRESH_EVERY: Duration = Duration::from_secs(5 * 60);
+const REFRESH_PAUSE: Duration = Duration::from_millis(300);
+/// How often all packs are listed.
+const LIST_EVERY: Duration = Duration::from_secs(60 * 60);

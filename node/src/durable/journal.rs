@@ -1,0 +1,152 @@
+//! This keeper's journal in the bucket.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use attic_p2p::identity::Identity;
+use attic_p2p::ids::{ClusterId, NodeId};
+use attic_p2p::journal::{Entry, Reference, entry_key, journal_prefix, read_entry_key};
+use attic_p2p::signed::Signed;
+use attic_store::bucket::{BucketError, Object, each_object};
+use tokio::time::sleep;
+
+use crate::bucket::SharedBucket;
+use crate::cluster::announce::Announcer;
+use crate::cluster::files::ClusterFiles;
+use crate::durable::backlog::{Backlog, RETRY_MAX, RETRY_MIN, WriteError};
+use crate::sys::log::chain;
+use crate::sys::random::random;
+use crate::sys::task::blocking;
+
+pub(crate) struct Journal {
+    announcer: Arc<Announcer>,
+    identity: Identity,
+    next: u64,
+    /// The last journaled sequence number of each log.
+    carried: BTreeMap<NodeId, u64>,
+}
+
+impl Journal {
+    /// Finds the end of the journal. Retries until the bucket responds.
+    pub(crate) async fn begin(
+        announcer: &Arc<Announcer>,
+        shared: &SharedBucket,
+        backlog: &Backlog,
+    ) -> Journal {
+        let mut pause = RETRY_MIN;
+        loop {
+            match Journal::open(announcer, shared).await {
+                Ok(journal) => return journal,
+                Err(error) => backlog.record_failure(shared, &error.into()),
+            }
+            sleep(pause).await;
+            pause = (pause * 2).min(RETRY_MAX);
+        }
+    }
+
+    async fn open(
+        announcer: &Arc<Announcer>,
+        shared: &SharedBucket,
+    ) -> Result<Journal, BucketError> {
+        let mut last = String::new();
+        let look = |object: Object| last = object.key;
+        each_object(&*shared.remote, &journal_prefix(&announcer.me), None, look).await?;
+        // A rebuild finds the cluster by its genesis. Other keepers write the same bytes.
+        let (key, genesis) = (genesis_key(&shared.cluster), announcer.members.genesis());
+        if let Some((whole, _)) = announcer.local.open_bucket("")
+            && whole.head(&key).await?.is_none()
+        {
+            whole.put(&key, genesis.encode().into()).await?;
+        }
+        let number = read_entry_key(&last).map(|(_, number)| number);
+        let saved = announcer.files.list(CARRIED);
+        let mut lines = saved.lines();
+        let is_current = number.is_some() && lines.next() == Some(&last);
+        let carried = lines.take_while(|_| is_current).filter_map(|line| {
+            let (node, seq) = line.split_once(' ')?;
+            Some((node.parse().ok()?, seq.parse().ok()?))
+        });
+        Ok(Journal {
+            announcer: Arc::clone(announcer),
+            identity: announcer.local.identity(),
+            next: number.unwrap_or(0) + 1,
+            carried: carried.collect(),
+        })
+    }
+
+    /// Journals all new log segments and `references`. Returns whether any entry was written.
+    pub(crate) async fn write(
+        &mut self,
+
+        shared: &SharedBucket,
+        mut references: Vec<Reference>,
+    ) -> Result<bool, WriteError> {
+        let (announcer, before) = (Arc::clone(&self.announcer), self.next);
+        loop {
+            let (view, carried) = (announcer.view.clone(), self.carried.clone());
+            let beyond = blocking(move || view.segments_beyond(&carried, SEGMENTS_LEN_MAX)).await;
+            // References come last, so that their records are already in the journal.
+            let batch = match beyond.is_all {
+                true => take_some(&mut references),
+                false => Vec::new(),
+            };
+            if batch.is_empty() && beyond.segments.is_empty() {
+                break;
+            }
+            let entry = Entry {
+                cluster: shared.cluster,
+                keeper: announcer.me,
+                references: batch,
+                segments: beyond.segments,
+            };
+            let key = entry_key(&announcer.me, self.next, u32::from_le_bytes(random()));
+            self.next += 1;
+            let bytes = Signed::new(entry, &self.identity).encode();
+            shared.remote.put(&key, bytes.into()).await?;
+            self.carried = beyond.carried;
+            self.save(&announcer.files, &key);
+            if beyond.is_all && references.is_empty() {
+                break;
+            }
+        }
+        let carried = self.carried.clone();
+        blocking(move || announcer.announce_escrows(&carried)).await;
+        Ok(self.next > before)
+    }
+
+    /// Saves the log positions. If they are lost, the logs are journaled again.
+    fn save(&self, files: &ClusterFiles, last: &str) {
+        let line = |(node, seq)| format!("{node} {seq}\n");
+        let lines: String = self.carried.iter().map(line).collect();
+        if let Err(error) = files.write_list(CARRIED, &format!("{last}\n{lines}")) {
+            tracing::warn!(cause = chain(&error), "cannot save the journal position");
+        }
+    }
+}
+
+/// Takes references off the end, as many as an entry has room for.
+fn take_some(references: &mut Vec<Reference>) -> Vec<Reference> {
+    let mut len = 0;
+    let taken = references.iter().rev().take_while(|reference| {
+        len += REFERENCE_LEN + NEED_LEN * reference.packs.len();
+        len <= REFERENCES_LEN_MAX
+    });
+    let count = taken.count().max(1).min(references.len());
+    references.split_off(references.len() - count)
+}
+
+/// Key prefix of genesis objects, below the configured prefix.
+pub(crate) const GENESES: &str = "cluster/";
+
+pub(crate) fn genesis_key(cluster: &ClusterId) -> String {
+    format!("{GENESES}{cluster}")
+}
+
+/// Bytes of segments in one entry.
+const SEGMENTS_LEN_MAX: usize = 8 << 20;
+/// Maximum bytes of references per entry, then per reference and per referenced pack.
+const REFERENCES_LEN_MAX: usize = 4 << 20;
+const REFERENCE_LEN: usize = 64;
+const NEED_LEN: usize = 24;
+/// The key of the last entry, then the log positions that are valid for it.
+const CARRIED: &str = "bucket/carried";

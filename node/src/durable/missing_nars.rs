@@ -1,0 +1,87 @@
+//! Downloads the NARs that a keeper lacks, in the background: a slow one delays no other path.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::record::PathRecord;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::cluster::view::PathKey;
+use crate::durable::backlog::Backlog;
+use crate::source::cluster_path::ClusterPaths;
+use crate::sys::task::joined;
+
+/// Downloads that run or wait for a permit. Dropping it cancels them.
+pub(super) struct MissingNars {
+    source: Arc<ClusterPaths>,
+    backlog: Arc<Backlog>,
+    tasks: JoinSet<()>,
+    paths: Arc<Mutex<BTreeSet<PathKey>>>,
+    permits: Arc<Semaphore>,
+}
+
+impl MissingNars {
+    pub(super) fn new(source: Arc<ClusterPaths>, backlog: Arc<Backlog>) -> MissingNars {
+        MissingNars {
+            source,
+            backlog,
+            tasks: JoinSet::new(),
+            paths: Arc::default(),
+            permits: Arc::new(Semaphore::new(RUNNING_MAX)),
+        }
+    }
+
+    /// Downloads the NAR of a path, unless that is under way, and then returns the path to the backlog.
+    pub(super) fn start(&mut self, key: PathKey, failures: u32) {
+        while let Some(done) = self.tasks.try_join_next() {
+            joined(done);
+        }
+        if self.tasks.len() >= TASKS_MAX {
+            return self.backlog.put_back(key, failures);
+        }
+        if !self.paths.lock().insert(key) {
+            return;
+        }
+        let (source, backlog) = (Arc::clone(&self.source), Arc::clone(&self.backlog));
+        let paths = Arc::clone(&self.paths);
+        let permits = Arc::clone(&self.permits);
+        self.tasks.spawn(async move {
+            let _permit = permits.acquire().await;
+            let record = source
+                .announcer
+                .blocking(move |it| it.view.path(key.0, &key.1));
+            let has_failed = match record.await {
+                Some(record) => !download(&source, Arc::new(record)).await,
+                None => false,
+            };
+            paths.lock().remove(&key);
+            if has_failed {
+                backlog.put_back(key, failures);
+            } else {
+                backlog.add(key);
+            }
+        });
+    }
+
+    /// Waits until no fetch is left. Dropping the future stops none.
+    pub(super) async fn finish(&mut self) {
+        while let Some(done) = self.tasks.join_next().await {
+            joined(done);
+        }
+    }
+}
+
+/// Returns whether the NAR is stored.
+pub(super) async fn download(source: &Arc<ClusterPaths>, record: Arc<PathRecord>) -> bool {
+    timeout(FETCH_MAX, source.copy(record)).await == Ok(true)
+}
+
+/// NARs that are fetched at once.
+const RUNNING_MAX: usize = 8;
+/// Downloads in all. Further paths stay in the backlog.
+const TASKS_MAX: usize = 10_000;
+const FETCH_MAX: Duration = Duration::from_secs(30 * 60);

@@ -1,0 +1,194 @@
+//! Builds and uploads packs.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+
+use attic_p2p::ids::Dot;
+use attic_store::bucket::BucketError;
+use attic_store::bucket::pack::{BuiltPack, PackBuilder, Place, holds_chunk};
+use attic_store::manifest::{Manifest, ManifestEntry};
+use attic_store::{PackId, Store, StoreError};
+use tokio::task::JoinSet;
+
+use crate::bucket::SharedBucket;
+use crate::cluster::view::PathKey;
+use crate::durable::backlog::WriteError;
+use crate::durable::upload_size::UploadSize;
+use crate::sys::random::random;
+use crate::sys::task::{blocking, joined};
+
+/// The packs of one batch.
+pub(crate) struct Packing {
+    store: Store,
+    shared: Arc<SharedBucket>,
+    /// Packs that must not be referenced because they will be deleted.
+    without: Arc<BTreeSet<PackId>>,
+    builder: PackBuilder,
+    /// The pack into which this batch puts each chunk and manifest.
+    placed: HashMap<[u8; 32], PackId>,
+    writing: JoinSet<Result<BuiltPack, BucketError>>,
+    /// Bytes of packs that were finished.
+    written: usize,
+}
+
+impl Packing {
+    pub(crate) fn new(
+        store: Store,
+        shared: Arc<SharedBucket>,
+        without: Arc<BTreeSet<PackId>>,
+    ) -> Packing {
+        Packing {
+            store,
+            shared,
+            without,
+            builder: PackBuilder::new(random()),
+            placed: HashMap::new(),
+            writing: JoinSet::new(),
+            written: 0,
+        }
+    }
+
+    /// Ensures that the whole NAR is in packs. Returns the bytes it uses in each.
+    pub(crate) async fn add(
+        &mut self,
+        path: &PendingPath,
+    ) -> Result<BTreeMap<PackId, u32>, WriteError> {
+        let mut needs = BTreeMap::new();
+        let mut need = |pack: PackId, len: u32| {
+            let used: &mut u32 = needs.entry(pack).or_default();
+            *used = used.saturating_add(len);
+        };
+        let entries: Vec<_> = path.manifest.all_chunks().copied().collect();
+        for group in entries.chunks(GROUP) {
+            for (entry, chunk) in group.iter().zip(self.read(group).await?) {
+                let pack = match (chunk, self.placed.get(entry.id.as_bytes())) {
+                    // A chunk may occur twice in a group.
+                    (Chunk::In(pack), _) | (Chunk::New(_), Some(&pack)) => pack,
+                    (Chunk::New(frame), None) => {
+                        self.builder.add_chunk(&entry.id, entry.raw_len, &frame);
+                        self.added(*entry.id.as_bytes()).await?
+                    }
+                    (Chunk::Lost, _) => return Err(StoreError::Chunk(entry.id).into()),
+                };
+                need(pack, entry.frame_len);
+            }
+        }
+        let key = *blake3::hash(&path.encoded).as_bytes();
+        let known = self.shared.blocking(move |shared| shared.find(&key));
+        let pack = match (known.await?, self.placed.get(&key)) {
+            (Some(place), _) if !self.without.contains(&place.pack) => place.pack,
+            (_, Some(pack)) => *pack,
+            (_, None) => {
+                self.builder.add_manifest(&path.encoded);
+                self.added(key).await?
+            }
+        };
+        need(pack, path.encoded.len() as u32);
+        Ok(needs)
+    }
+
+    /// Looks for each chunk in this batch, then in the bucket, then in the store.
+    async fn read(&self, group: &[ManifestEntry]) -> Result<Vec<Chunk>, WriteError> {
+        let placed =
+            |entry: &ManifestEntry| (*entry, self.placed.get(entry.id.as_bytes()).copied());
+        let group: Vec<_> = group.iter().map(placed).collect();
+        let (store, shared) = (self.store.clone(), Arc::clone(&self.shared));
+        let without = Arc::clone(&self.without);
+        let read = move |(entry, placed): (ManifestEntry, Option<PackId>)| {
+            if let Some(pack) = placed {
+                return Ok(Chunk::In(pack));
+            }
+            // Another version may have compressed the chunk differently.
+            let fits = |at: &Place| at.len == entry.frame_len && !without.contains(&at.pack);
+            if let Some(place) = shared.find(entry.id.as_bytes())?.filter(fits) {
+                return Ok(Chunk::In(place.pack));
+            }
+            // A pack that claims a chunk it does not hold would spoil every path that relies on it.
+            let good = store.frame(&entry.id)?.filter(|frame| {
+                frame.len() == entry.frame_len as usize
+                    && holds_chunk(&entry.id, entry.raw_len, frame)
+            });
+            Ok(good.map_or(Chunk::Lost, Chunk::New))
+        };
+        blocking(move || group.into_iter().map(read).collect()).await
+    }
+
+    fn upload_size(&self) -> UploadSize {
+        UploadSize::of(self.shared.remote.health().upload_bytes_per_second)
+    }
+
+    /// Whether enough is written to end the batch and announce its paths as durable.
+    pub(crate) fn is_batch(&self) -> bool {
+        self.written >= self.upload_size().batch_len()
+    }
+
+    /// Returns the pack to which `key` was just added, and uploads it if it is full.
+    async fn added(&mut self, key: [u8; 32]) -> Result<PackId, WriteError> {
+        let pack = self.builder.id();
+        self.placed.insert(key, pack);
+        if self.builder.len() >= self.upload_size().pack_len {
+            self.write_one().await?;
+        }
+        Ok(pack)
+    }
+
+    /// Starts uploading the current pack. Waits if too many uploads are in flight.
+    async fn write_one(&mut self) -> Result<(), WriteError> {
+        while self.writing.len() >= self.upload_size().uploads_max {
+            self.next_written().await?;
+        }
+        let builder = std::mem::replace(&mut self.builder, PackBuilder::new(random()));
+        let pack = builder.finish();
+        self.written += pack.bytes.len();
+        let (remote, key) = (Arc::clone(&self.shared.remote), pack.id.object_key());
+        let upload = async move { remote.put(&key, pack.bytes.clone()).await.map(|()| pack) };
+        self.writing.spawn(upload);
+        Ok(())
+    }
+
+    /// Waits for an upload. If it fails, also for the others, so that their work is not lost.
+    async fn next_written(&mut self) -> Result<(), WriteError> {
+        let mut failure = None;
+        while let Some(written) = self.writing.join_next().await.map(joined) {
+            match written {
+                Ok(pack) => self.shared.add_written(pack).await,
+                Err(error) => failure = failure.or(Some(error)),
+            }
+            if failure.is_none() {
+                break;
+            }
+        }
+        failure.map_or(Ok(()), |error| Err(error.into()))
+    }
+
+    /// Waits until everything is written.
+    pub(crate) async fn finish(mut self) -> Result<(), WriteError> {
+        if !self.builder.is_empty() {
+            self.write_one().await?;
+        }
+        while !self.writing.is_empty() {
+            self.next_written().await?;
+        }
+        Ok(())
+    }
+}
+
+enum Chunk {
+    /// In the bucket, or about to be.
+    In(PackId),
+    New(bytes::Bytes),
+    Lost,
+}
+
+/// A path with records to make durable.
+pub(crate) struct PendingPath {
+    pub(super) key: PathKey,
+    pub(super) dots: Vec<Dot>,
+    pub(crate) manifest: Manifest,
+    pub(crate) encoded: Vec<u8>,
+    /// Protects the chunks from local collection.
+    pub(super) _lease: attic_store::Lease,
+}
+
+/// Chunks read at a time.
+const GROUP: usize = 32;

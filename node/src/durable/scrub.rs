@@ -1,0 +1,217 @@
+//! Detects and repairs corruption in the bucket.
+//!
+//! A node that reads damaged bytes avoids that copy for a while and reports it to a keeper. The
+//! keeper reads the whole pack, and confirms the damage only after two bad reads in a row, because
+//! network and disk errors can be transient. Keepers also divide up all packs and read each once
+//! per `s3.scrub-period`. A pack whose length changed counts as damaged without a read.
+//!
+//! The keeper marks a damaged pack with an empty object, which stays until the pack is deleted or
+//! proves intact. No keeper relies on a marked pack or prefers it to a rewritten copy. A collection
+//! then rewrites its live data ([`super::collect`]).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::placement::rank;
+use attic_store::PackId;
+use tokio::time::{sleep, timeout};
+
+use crate::api::bucket::CollectRequest;
+use crate::bucket::SharedBucket;
+use crate::bucket::damage::PACKS_MAX;
+use crate::bucket::examine::Examined;
+use crate::cluster::files::ClusterFiles;
+use crate::cluster::peers::Peers;
+use crate::cluster::query::{Query, Reply};
+use crate::durable::collect::BucketCollector;
+use crate::durable::write_behind::WriteBehind;
+use crate::sys::log::chain;
+use crate::sys::task::blocking;
+
+/// Scrubs the bucket and repairs or reports damage.
+pub(crate) async fn scrub(collector: Arc<BucketCollector>) {
+    let WriteBehind {
+        bucket: shared,
+        announcer,
+        peers,
+        ..
+    } = &*collector.writer;
+    shared.known().await;
+    let period = announcer.local.config.s3.as_ref().map(|s3| s3.scrub_period);
+    let mut sweep = Sweep::resume(period.unwrap_or_default(), &announcer.files);
+    loop {
+        let pause = match peers.am_keeper() {
+            true => {
+                let due_packs = sweep.due_packs(peers, shared).await;
+                shared.damage().have_turns(due_packs);
+                let examined = shared.examine_suspects().await;
+                if shared.damage().suspects.is_empty() {
+                    sweep.save(&announcer.files);
+                }
+                match (repair(shared, &collector).await, examined) {
+                    (true, Examined::All) => sweep.pause(),
+                    (true, Examined::Again) => READ_AGAIN_AFTER,
+                    (false, _) | (_, Examined::Unanswered) => {
+                        // Do not wake for new reports: each attempt lists the whole bucket.
+                        sleep(TRY_AGAIN_AFTER).await;
+                        continue;
+                    }
+                }
+            }
+            false if report(shared, peers).await => sweep.pause(),
+            // No keeper is connected, or this node is about to be one.
+            false => REPORT_AGAIN_AFTER,
+        };
+        let _ = timeout(pause, shared.damage_news.notified()).await;
+        for pack in shared.damage().doubted_no_more() {
+            shared.index.trust(pack);
+        }
+    }
+}
+
+/// Visits all packs once per period in the order of their random ids. All keepers reach the same id
+/// at the same time.
+struct Sweep {
+    period: Duration,
+    /// The time up to which packs have been scheduled.
+    done: Duration,
+}
+
+impl Sweep {
+    fn resume(period: Duration, files: &ClusterFiles) -> Sweep {
+        let saved = files.list(SCRUBBED).trim().parse().ok();
+        let done = saved.map_or_else(since_1970, Duration::from_secs);
+        Sweep { period, done }
+    }
+
+    /// Records that all due packs have been verified.
+    fn save(&self, files: &ClusterFiles) {
+        if !self.period.is_zero()
+            && let Err(error) = files.write_list(SCRUBBED, &format!("{}\n", self.done.as_secs()))
+        {
+            tracing::debug!(
+                cause = chain(&error),
+                "cannot save the scrub's read position"
+            );
+        }
+    }
+
+    /// How long to wait for the next due_packs.
+    fn pause(&self) -> Duration {
+        match self.period.is_zero() {
+            true => LOOK_MAX,
+            false => (self.period / 1000).clamp(LOOK_MIN, LOOK_MAX),
+        }
+    }
+
+    /// This keeper's share of the packs that became due since the last call.
+    async fn due_packs(&mut self, peers: &Peers, shared: &Arc<SharedBucket>) -> Vec<PackId> {
+        let now = since_1970();
+        let since = std::mem::replace(&mut self.done, now);
+        let (shared, period) = (Arc::clone(shared), self.period);
+        let peers = peers.clone();
+        let due_packs = blocking(move || {
+            let keepers = [peers.connected_keepers(), vec![peers.me]].concat();
+            let is_own = |pack: &PackId| rank(pack.as_bytes(), keepers.clone())[0] == peers.me;
+            let packs = shared.index().packs().into_iter();
+            let packs = packs.filter(|pack| is_due(pack, period, since, now));
+            packs.filter(is_own).collect()
+        });
+        due_packs.await
+    }
+}
+
+/// Whether a pack becomes due between `since` and `now`.
+fn is_due(pack: &PackId, period: Duration, since: Duration, now: Duration) -> bool {
+    let period = period.as_millis();
+    let name = pack.as_bytes().first_chunk().expect("16 bytes");
+    let turn = (u128::from(u64::from_be_bytes(*name)) * period) >> 64;
+    // Turns up to `at`, counted from one period before 1970 to avoid underflow.
+    let due_packs = |at: Duration| (at.as_millis() + period - turn).checked_div(period);
+    due_packs(now) > due_packs(since)
+}
+
+fn since_1970() -> Duration {
+    std::time::UNIX_EPOCH.elapsed().unwrap_or_default()
+}
+
+/// Reports damaged and suspect packs to a keeper. Returns `false` if no keeper accepts them.
+async fn report(shared: &SharedBucket, peers: &Peers) -> bool {
+    let packs: Vec<PackId> = {
+        let damage = shared.damage();
+        let is_new = |pack: &&PackId| !damage.unreported.contains(pack);
+        let suspects = damage.suspects.keys().filter(is_new);
+        let all = damage.unreported.iter().chain(suspects);
+        all.copied().take(PACKS_MAX).collect()
+    };
+    if packs.is_empty() {
+        return true;
+    }
+    let query = Query::Damaged(packs.clone());
+    for keeper in peers.connected_keepers() {
+        if query.send(&peers.network, keeper).await == Some(Reply::Damaged) {
+            let mut damage = shared.damage();
+            damage.unreported.retain(|pack| !packs.contains(pack));
+            damage.suspects.retain(|pack, _| !packs.contains(pack));
+            return true;
+        }
+    }
+    false
+}
+
+/// Marks newly damaged packs and rewrites their live data. Returns whether this succeeded.
+async fn repair(shared: &Arc<SharedBucket>, collector: &Arc<BucketCollector>) -> bool {
+    let found = shared.unreported();
+    if found.is_empty() {
+        return true;
+    }
+    if let Err(error) = shared.mark(&found).await {
+        tracing::warn!(
+            cause = chain(&error),
+            "damage in the bucket is not marked yet"
+        );
+        return false;
+    }
+    match collector.collect(CollectRequest::default()).await {
+        Ok(reply) => {
+            tracing::info!(healed = reply.healed, "finished a repair run on the bucket");
+            shared
+                .damage()
+                .unreported
+                .retain(|pack| !found.contains(pack));
+            true
+        }
+        Err(failure) => {
+            tracing::warn!(%failure, "cannot repair the bucket yet");
+            false
+        }
+    }
+}
+
+/// Holds [`Sweep::done`] in Unix seconds, so that packs due during downtime are scrubbed later.
+const SCRUBBED: &str = "bucket/scrubbed";
+const READ_AGAIN_AFTER: Duration = Duration::from_secs(10);
+const TRY_AGAIN_AFTER: Duration = Duration::from_secs(5 * 60);
+const REPORT_AGAIN_AFTER: Duration = Duration::from_secs(5);
+const LOOK_MIN: Duration = Duration::from_secs(1);
+const LOOK_MAX: Duration = Duration::from_secs(10 * 60);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_pack_has_one_turn_in_a_period() {
+        let start = Duration::from_secs(1_800_000_123);
+        for period in [1, 60, 86_400 * 365].map(Duration::from_secs) {
+            for first in [0, 1, 100, 255] {
+                let pack = PackId::from_bytes([first; 16]);
+                let steps = (0..50).map(|step| start + period / 25 * step);
+                let due_packs = steps.filter(|at| is_due(&pack, period, *at, *at + period / 25));
+                assert_eq!(due_packs.count(), 2, "{period:?} {first}");
+            }
+        }
+        let pack = PackId::from_bytes([7; 16]);
+        assert!(!is_due(&pack, Duration::ZERO, Duration::ZERO, start));
+    }
+}

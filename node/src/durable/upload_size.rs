@@ -1,0 +1,56 @@
+//! Chooses pack size and upload concurrency from the link speed. Does no I/O.
+
+use attic_store::bucket::pack::PACK_LEN_TARGET;
+
+/// Upload settings. A slow link gets small, sequential packs, so that a failed upload wastes
+/// little.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct UploadSize {
+    /// Size in bytes at which a pack is uploaded.
+    pub(crate) pack_len: usize,
+    /// Maximum uploads in flight.
+    pub(crate) uploads_max: usize,
+}
+
+impl UploadSize {
+    /// An unknown speed is treated as slow.
+    pub(crate) fn of(bytes_per_second: Option<u64>) -> UploadSize {
+        let len = bytes_per_second.unwrap_or(0).saturating_mul(UPLOAD_SECONDS);
+        let len = usize::try_from(len).unwrap_or(usize::MAX);
+        let pack_len = len.clamp(PACK_LEN_MIN, PACK_LEN_TARGET);
+        UploadSize {
+            pack_len,
+            uploads_max: if pack_len < PACK_LEN_TARGET { 1 } else { 3 },
+        }
+    }
+
+    /// Bytes of new packs after which their paths are announced as durable.
+    pub(crate) fn batch_len(self) -> usize {
+        self.pack_len * BATCH_PACKS
+    }
+}
+
+/// Target duration of one upload.
+const UPLOAD_SECONDS: u64 = 16;
+/// Collection merges packs smaller than this.
+const PACK_LEN_MIN: usize = 4 << 20;
+const BATCH_PACKS: usize = 8;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pack_size_follows_link_speed() {
+        for (speed, pack_len, uploads_max) in [
+            (None, 4 << 20, 1),
+            (Some(8 << 10), 4 << 20, 1),
+            (Some(512 << 10), 8 << 20, 1),
+            (Some(1 << 20), 16 << 20, 3),
+            (Some(u64::MAX), 16 << 20, 3),
+        ] {
+            let size = UploadSize::of(speed);
+            assert_eq!((size.pack_len, size.uploads_max), (pack_len, uploads_max));
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! Waits until pushed paths are in the bucket.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use attic_p2p::ids::CacheId;
+use attic_store::StorePathHash;
+use tokio::time::timeout;
+
+use crate::api::bucket::{DurableReply, DurableRequest};
+use crate::api::failure::{Failure, Kind};
+use crate::caches::Cache;
+use crate::cluster::announce::Announcer;
+use crate::cluster::events::ClusterEvent;
+use crate::cluster::peers::Peers;
+use crate::durable::backlog::Backlog;
+
+/// Waits until the paths are durable or the time is up, and returns those that are not.
+pub(crate) async fn wait_until_durable(
+    announcer: &Arc<Announcer>,
+    peers: &Peers,
+    backlog: Option<&Backlog>,
+    local: &Cache,
+    request: DurableRequest,
+) -> Result<DurableReply, Failure> {
+    let (cache, mut left) = (request.cache, request.paths);
+    let id = local.settings.shared_as.ok_or_else(|| {
+        let why = "the bucket only stores shared caches";
+        let message = format!("cache {cache} is not the cluster's: {why}");
+        Failure::new(Kind::Conflict, message)
+    })?;
+    if !announcer.blocking(may_have_keeper).await {
+        let message = "nothing becomes durable: no node of this cluster has an [s3] table in its configuration";
+        return Err(Failure::new(Kind::Conflict, message));
+    }
+    let is_private = !local.settings.public;
+    if is_private && !is_in_escrow(announcer, peers, id).await {
+        let message = format!(
+            "nothing becomes durable: `cluster rebuild` could not open the private cache {cache}, whose keys the \
+             node that made it has not sealed to the cluster's key; it does so when it runs this version"
+        );
+        return Err(Failure::new(Kind::Conflict, message));
+    }
+    let deadline = Instant::now() + Duration::from_secs(request.timeout_seconds).min(WAIT_MAX);
+    let mut changes = peers.events.subscribe(ClusterEvent::DurableChanged);
+    loop {
+        let looked = announcer.blocking(move |announcer| {
+            let opens = !is_private || announcer.is_escrow_durable(id);
+            left.retain(|hash| !opens || !is_path_durable(announcer, id, *hash));
+            (left, opens)
+        });
+        let (waiting, opens) = looked.await;
+        left = waiting;
+        let now = Instant::now();
+        if left.is_empty() || now >= deadline {
+            let trouble = match backlog.and_then(|it| it.progress().error) {
+                None if !opens => Some(NO_KEYS.to_owned()),
+                None if !reaches_keeper(peers) => Some(NO_KEEPER.to_owned()),
+                trouble => trouble,
+            };
+            return Ok(DurableReply { left, trouble });
+        }
+        let _ = timeout((deadline - now).min(LOOK_EVERY), changes.next()).await;
+    }
+}
+
+/// Whether a private cache is in escrow. Waits briefly in case it was just created.
+async fn is_in_escrow(announcer: &Arc<Announcer>, peers: &Peers, cache: CacheId) -> bool {
+    let deadline = Instant::now() + ESCROW_WAIT_MAX;
+    let mut changes = peers.events.subscribe(ClusterEvent::DirectoryApplied);
+    loop {
+        if announcer.blocking(move |it| it.is_in_escrow(cache)).await {
+            return true;
+        }
+        let rest = deadline.saturating_duration_since(Instant::now());
+        if rest.is_zero() {
+            return false;
+        }
+        let _ = timeout(rest, changes.next()).await;
+    }
+}
+
+/// Whether this node writes to the bucket, or is connected to one that may.
+fn reaches_keeper(peers: &Peers) -> bool {
+    peers.am_keeper() || !peers.connected_keepers().is_empty()
+}
+
+/// Whether any node might write to a bucket. For peers, only the role is known.
+fn may_have_keeper(announcer: &Announcer) -> bool {
+    let mut keepers = announcer.view.keepers().into_iter();
+    announcer.local.bucket.get().is_some() || keepers.any(|node| node != announcer.me)
+}
+
+/// Whether a path is durable and has no newer announcement pending.
+fn is_path_durable(announcer: &Announcer, cache: CacheId, hash: StorePathHash) -> bool {
+    !announcer.is_noted(cache, &hash) && announcer.view.is_durable(cache, hash)
+}
+
+/// Longest wait per request; clients repeat the request to wait longer.
+const WAIT_MAX: Duration = Duration::from_secs(60);
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+const NO_KEEPER: &str = "no keeper of the bucket is connected";
+const NO_KEYS: &str = "no keeper has confirmed that the bucket has the keys of this private cache";
+/// How long to wait for a cache's escrow record to appear in the log.
+const ESCROW_WAIT_MAX: Duration = Duration::from_secs(3);

@@ -1,0 +1,440 @@
+//! The keeper task that makes paths durable.
+//!
+//! The work is derived from the logs: every path record that no keeper has announced as durable. So
+//! a crash needs no state beyond the bucket's, and a bucket outage costs no disk. An in-memory
+//! queue is filled from the directory at startup and periodically. A keeper immediately handles its
+//! own records and its share by rendezvous hashing, and takes over the rest after a delay.
+//!
+//! A batch follows the steps of [`attic_p2p::collector::Writer`]. Each starts only after the
+//! previous one is acknowledged:
+//!
+//! 1. Write chunks not known to be in the bucket to new, uniquely named packs.
+//! 2. Write an [entry](attic_p2p::journal) with the packs each record needs and the log segments
+//!    added since the previous entry.
+//! 3. Read all keepers' condemnations.
+//! 4. Check that every needed pack exists.
+//! 5. Announce the records as durable in this node's log.
+//!
+//! A pack that fails step 3 or 4 is dropped from the index, and its records start over with other
+//! packs. The name of an unacknowledged pack or entry is never reused; the contents are written
+//! under a new name. If the upload did succeed, a listing finds it and indexes its chunks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use attic_p2p::collector::{Done, Writer};
+use attic_p2p::ids::{Dot, ManifestId, NodeId};
+use attic_p2p::journal::{CONDEMNATIONS, Condemnations, Reference};
+use attic_p2p::placement::rank;
+use attic_p2p::record::PathRecord;
+use attic_p2p::signed::Signed;
+use attic_store::bucket::BucketError;
+use attic_store::{PackId, StoreError};
+use futures::StreamExt;
+use tokio::sync::{Mutex as AsyncMutex, OnceCell};
+use tokio::time::{sleep, timeout};
+
+use crate::bucket::{SharedBucket, at_once, keys};
+use crate::cluster::announce::Announcer;
+use crate::cluster::peers::Peers;
+use crate::cluster::view::PathKey;
+use crate::durable::backlog::{Backlog, RETRY_MIN, WriteError};
+use crate::durable::journal::Journal;
+use crate::durable::missing_nars::{MissingNars, download};
+use crate::durable::packing::{Packing, PendingPath};
+use crate::exchange::announced::AnnouncedNar;
+use crate::source::cluster_path::ClusterPaths;
+use crate::sys::log::chain;
+use crate::sys::task::blocking;
+
+/// Writes this keeper's packs and its journal.
+pub(crate) struct WriteBehind {
+    pub(crate) bucket: Arc<SharedBucket>,
+    pub(super) announcer: Arc<Announcer>,
+    pub(super) peers: Peers,
+    paths: Arc<ClusterPaths>,
+    pub(crate) backlog: Arc<Backlog>,
+    /// Set once the end of the journal has been found.
+    journal: OnceCell<AsyncMutex<Journal>>,
+}
+
+impl WriteBehind {
+    pub(crate) fn new(bucket: Arc<SharedBucket>, paths: Arc<ClusterPaths>) -> WriteBehind {
+        WriteBehind {
+            bucket,
+            announcer: Arc::clone(&paths.announcer),
+            peers: paths.peers.clone(),
+            paths,
+            backlog: Arc::default(),
+            journal: OnceCell::new(),
+        }
+    }
+
+    pub(crate) async fn run(self: Arc<Self>) {
+        let shared = &self.bucket;
+        while !self.peers.am_keeper() {
+            sleep(LOOK_EVERY).await;
+        }
+        let begin = || async {
+            AsyncMutex::new(Journal::begin(&self.announcer, shared, &self.backlog).await)
+        };
+        let journal = self.journal.get_or_init(begin).await;
+        self.backlog.record_success(shared, 0);
+        shared.known().await;
+        let mut missing = MissingNars::new(Arc::clone(&self.paths), Arc::clone(&self.backlog));
+        let mut scan_at = Instant::now();
+        let mut carry_at = Instant::now() + CARRY_EVERY;
+        loop {
+            if !self.peers.am_keeper() {
+                sleep(LOOK_EVERY).await;
+                continue;
+            }
+            if self.backlog.take_overflow() || scan_at <= Instant::now() {
+                self.blocking(Self::fill).await;
+                scan_at = Instant::now() + SCAN_EVERY;
+            }
+            let due = self.backlog.take_due(BATCH_PATHS_MAX);
+            if due.is_empty() {
+                let is_last = self.backlog.ends.load(Ordering::Relaxed);
+                if is_last || carry_at <= Instant::now() {
+                    carry_at = Instant::now() + CARRY_EVERY;
+                    match journal.lock().await.write(shared, Vec::new()).await {
+                        Ok(true) => self.backlog.record_success(shared, 0),
+                        Ok(false) => {}
+                        Err(error) => self.backlog.record_failure(shared, &error),
+                    }
+                }
+                if is_last {
+                    self.backlog.ended.notify_one();
+                    return;
+                }
+                let next = self.backlog.next_due();
+                let next = next.map_or(LOOK_EVERY, |at| at.duration_since(Instant::now()));
+                let next = next.clamp(Duration::from_millis(10), LOOK_EVERY);
+                let _ = timeout(next, self.backlog.news.notified()).await;
+                continue;
+            }
+            let items = self.gather(&due, &mut missing).await;
+            let wanted: Vec<PathKey> = items.iter().map(|item| item.key).collect();
+            let put_back = |key| self.backlog.put_back(key, due[&key]);
+            let packs_before = shared.packs_written();
+            match self.write(journal, items, &BTreeSet::new()).await {
+                Ok(conflicts) => conflicts.into_iter().for_each(put_back),
+                Err(error) => {
+                    self.backlog.record_failure(shared, &error);
+                    // The pause grows only while nothing gets into the bucket.
+                    let has_advanced = shared.packs_written() > packs_before;
+                    for key in wanted {
+                        let failures = if has_advanced { 0 } else { due[&key] };
+                        self.backlog.put_back(key, failures);
+                    }
+                    if matches!(&error, WriteError::Bucket(BucketError::Unclear { .. })) {
+                        // The upload may have succeeded. If so, indexing it avoids a second one.
+                        let _ = shared.index_all().await;
+                    }
+                    sleep(RETRY_MIN).await;
+                }
+            }
+        }
+    }
+
+    /// Queues all paths in the directory that are not durable.
+    fn fill(&self) {
+        self.peers
+            .view
+            .each_not_durable(|key, dots| self.enqueue(key, dots));
+    }
+
+    /// Returns the paths that are ready to write, and starts to fetch missing NARs.
+    async fn gather(
+        self: &Arc<Self>,
+        due: &BTreeMap<PathKey, u32>,
+        missing: &mut MissingNars,
+    ) -> Vec<PendingPath> {
+        let (mut items, mut is_fetching) = (Vec::new(), false);
+        for (&key, &failures) in due {
+            let find =
+                move |it: &Self| it.prepare(key, it.peers.view.dots_not_durable(key.0, key.1));
+            match self.blocking(find).await {
+                Ok(Prepared::Here(item)) => items.push(*item),
+                Ok(Prepared::Nothing) => {}
+                Ok(Prepared::Elsewhere(_)) => {
+                    missing.start(key, failures);
+                    is_fetching = true;
+                }
+                Err(error) => {
+                    tracing::error!(
+                        cause = chain(&error),
+                        "a path cannot be read to be made durable"
+                    );
+                    self.backlog.put_back(key, failures);
+                }
+            }
+        }
+        if items.is_empty() && is_fetching {
+            // Paths that arrive together share a batch, and so the requests to the bucket.
+            let _ = timeout(GATHER_MAX, missing.finish()).await;
+        }
+        items
+    }
+
+    /// Rewrites durable paths so that the packs in `without` can be deleted. MissingNars missing NARs and
+    /// skips unavailable ones. Returns the paths written. After an error they are as durable as before.
+    pub(crate) async fn rewrite(
+        self: &Arc<Self>,
+        keys: &BTreeSet<PathKey>,
+        without: &BTreeSet<PackId>,
+    ) -> Result<BTreeSet<PathKey>, WriteError> {
+        let Some(journal) = self.journal.get() else {
+            return Ok(BTreeSet::new());
+        };
+        let mut items = Vec::new();
+        for &key in keys {
+            let find = move |it: &Self| it.prepare(key, it.peers.view.dots(key.0, &key.1));
+            let mut found = self.blocking(find).await?;
+            if let Prepared::Elsewhere(record) = &found
+                && download(&self.paths, Arc::clone(record)).await
+            {
+                found = self.blocking(find).await?;
+            }
+            if let Prepared::Here(item) = found {
+                items.push(*item);
+            }
+        }
+        let mut written: BTreeSet<PathKey> = items.iter().map(|item| item.key).collect();
+        for left in self.write(journal, items, without).await? {
+            written.remove(&left);
+        }
+        Ok(written)
+    }
+
+    /// Makes paths durable, avoiding damaged packs and `without`. Returns the paths whose packs were
+    /// condemned or missing. No path of a failed batch is announced as durable.
+    async fn write(
+        self: &Arc<Self>,
+        journal: &AsyncMutex<Journal>,
+        items: Vec<PendingPath>,
+        without: &BTreeSet<PackId>,
+    ) -> Result<Vec<PathKey>, WriteError> {
+        let (shared, mut items) = (&self.bucket, items.into_iter().peekable());
+        let mut conflicts = Vec::new();
+        let without = Arc::new(without | &shared.damaged_packs());
+        while items.peek().is_some() {
+            let mut packing = Packing::new(
+                self.announcer.local.store.clone(),
+                shared.clone(),
+                without.clone(),
+            );
+            let mut batch: Vec<(PendingPath, BTreeMap<PackId, u32>)> = Vec::new();
+            for item in items.by_ref() {
+                match packing.add(&item).await {
+                    Ok(needs) => batch.push((item, needs)),
+                    // A local chunk is corrupt. The other paths need not wait for its repair.
+                    Err(WriteError::Store(StoreError::Chunk(_))) => conflicts.push(item.key),
+                    Err(error) => return Err(error),
+                }
+                self.backlog.packed_one();
+                if packing.is_batch() {
+                    break;
+                }
+            }
+            packing.finish().await?;
+            let references = batch.iter().flat_map(|(item, needs)| {
+                item.dots.iter().map(|&dot| {
+                    let packs = needs.clone().into_iter().collect();
+                    Reference { dot, packs }
+                })
+            });
+            let references = references.collect();
+            let done = self.conclude(journal, references).await?;
+            for pack in &done.unreliable {
+                // The pack was collected or is about to be.
+                tracing::debug!(%pack, "a pack is not relied on; its chunks are written again");
+                shared.index().forget(*pack);
+            }
+            batch.retain(|(_, needs)| needs.keys().any(|pack| done.unreliable.contains(pack)));
+            conflicts.extend(batch.into_iter().map(|(item, _)| item.key));
+            let (count, announcer) = (done.durable.len(), Arc::clone(&self.announcer));
+            blocking(move || announcer.announce_durable(&done.durable)).await;
+            self.backlog.record_success(shared, count);
+        }
+        Ok(conflicts)
+    }
+
+    /// Writes references and checks which are reliable. After an error none is.
+    async fn conclude(
+        self: &Arc<Self>,
+        journal: &AsyncMutex<Journal>,
+        references: Vec<Reference>,
+    ) -> Result<Done, WriteError> {
+        let (shared, mut writer) = (&self.bucket, Writer::new(references));
+        loop {
+            writer = match writer {
+                Writer::WriteReferences(refer) => {
+                    let references = refer.references().to_vec();
+                    journal.lock().await.write(shared, references).await?;
+                    refer.written()
+                }
+                Writer::List(list) => {
+                    let keys = keys(&*shared.remote, CONDEMNATIONS).await?;
+                    list.listed(keys.iter().map(String::as_str))?
+                }
+                Writer::Read(read) => {
+                    let (keeper, key) = read.next();
+                    let condemnations = condemnations(shared, keeper, key).await?;
+                    read.read(&condemnations)
+                }
+                Writer::CheckPacks(seek) => {
+                    let there = present(shared, seek.packs()).await?;
+                    seek.checked(&there)
+                }
+                Writer::Done(done) => return Ok(done),
+            };
+        }
+    }
+
+    /// Queues a path, with a delay if another keeper should go first.
+    pub(crate) fn enqueue(&self, key: PathKey, dots: &[Dot]) {
+        let own = dots.iter().any(|dot| dot.node == self.peers.me);
+        let due = match own || self.is_first_keeper(&key, dots) {
+            true => Instant::now(),
+            false => Instant::now() + OTHERS_FIRST,
+        };
+        self.backlog.add_at(key, due);
+    }
+
+    /// Whether this node ranks first among connected keepers for a path announced elsewhere. False
+    /// if a connected keeper announced it, since keepers handle their own paths.
+    fn is_first_keeper(&self, key: &PathKey, dots: &[Dot]) -> bool {
+        let keepers = self.peers.connected_keepers();
+        if dots.iter().any(|dot| keepers.contains(&dot.node)) {
+            return false;
+        }
+        let ranked = rank(key.1.as_bytes(), keepers.into_iter().chain([self.peers.me]));
+        ranked.first() == Some(&self.peers.me)
+    }
+
+    /// Prepares these records of a path for writing.
+    fn prepare(&self, key: PathKey, mut dots: Vec<Dot>) -> Result<Prepared, StoreError> {
+        let (cache, hash) = key;
+        if dots.is_empty() || self.announcer.local.caches.find_shared(&cache).is_none() {
+            return Ok(Prepared::Nothing);
+        }
+        // Untrusted records need not be durable.
+        let Some(record) = self.peers.view.path(cache, &hash) else {
+            return Ok(Prepared::Nothing);
+        };
+        // A path may have two NARs. Only the served one is made durable.
+        let is_served = |path: PathRecord| path.manifest == record.manifest;
+        dots.retain(|dot| self.peers.view.path_of(*dot).is_some_and(is_served));
+        if dots.is_empty() {
+            return Ok(Prepared::Nothing);
+        }
+        let lease = self.announcer.local.store.lease();
+        self.announcer
+            .local
+            .store
+            .hold(&lease, [record.info.nar_hash]);
+        // Peers trust keepers, and a NAR fetched for another cache may not belong to this one.
+        let here = self
+            .announcer
+            .local
+            .store
+            .nar(&record.info.nar_hash)?
+            .is_some()
+            && self.paths.provenance.may_take(&AnnouncedNar::of(&record));
+        let manifest = match here {
+            true => self.announcer.local.store.manifest(&record.info.nar_hash)?,
+            false => None,
+        };
+        let Some(manifest) = manifest else {
+            return Ok(Prepared::Elsewhere(Arc::new(record)));
+        };
+        let encoded = manifest.encode();
+        if ManifestId::of(&encoded) != record.manifest {
+            tracing::error!(%hash, "a path is stored with one manifest but announced with another");
+            return Ok(Prepared::Nothing);
+        }
+        Ok(Prepared::Here(Box::new(PendingPath {
+            key,
+            dots,
+            manifest,
+            encoded,
+            _lease: lease,
+        })))
+    }
+
+    /// Journals all new log segments. Returns false if the journal is not open yet.
+    pub(super) async fn journal_logs(&self) -> Result<bool, WriteError> {
+        let Some(journal) = self.journal.get() else {
+            return Ok(false);
+        };
+        journal.lock().await.write(&self.bucket, Vec::new()).await?;
+        Ok(true)
+    }
+
+    async fn blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> T {
+        let writer = Arc::clone(self);
+        blocking(move || work(&writer)).await
+    }
+}
+
+enum Prepared {
+    Here(Box<PendingPath>),
+    /// The NAR must be fetched first.
+    Elsewhere(Arc<PathRecord>),
+    /// The path is durable, removed, or not this node's responsibility.
+    Nothing,
+}
+
+/// Reads a keeper's condemnations from a listed object.
+pub(crate) async fn condemnations(
+    shared: &SharedBucket,
+    keeper: &NodeId,
+    key: &str,
+) -> Result<Condemnations, WriteError> {
+    let read = match shared.remote.get(key, CONDEMNATIONS_LEN_MAX).await {
+        // Superseded and deleted since the listing.
+        Err(BucketError::NotFound { .. }) => None,
+        bytes => Signed::<Condemnations>::decode(&bytes?).ok(),
+    };
+    let sets = read.and_then(|signed| signed.verify(keeper).cloned().ok());
+    sets.ok_or_else(|| WriteError::Condemnations(key.to_owned()))
+}
+
+/// The subset of `packs` that exists and that no keeper knows to be damaged.
+async fn present(
+    shared: &Arc<SharedBucket>,
+    packs: &BTreeSet<PackId>,
+) -> Result<BTreeSet<PackId>, WriteError> {
+    let mut heads = at_once(shared, packs.clone(), |shared, pack| async move {
+        shared.remote.head(&pack.object_key()).await
+    });
+    let mut present = BTreeSet::new();
+    while let Some((pack, len)) = heads.next().await {
+        if let Some(len) = len? {
+            shared.note_len(pack, len);
+            present.insert(pack);
+        }
+    }
+    shared.read_marks().await?;
+    Ok(&present - &shared.damaged_packs())
+}
+
+/// Paths that are made durable together.
+const BATCH_PATHS_MAX: usize = 1000;
+/// How long an empty batch waits for NARs that are being fetched.
+const GATHER_MAX: Duration = Duration::from_secs(2);
+const CONDEMNATIONS_LEN_MAX: u64 = 64 << 20;
+/// Delay before taking over another keeper's paths.
+const OTHERS_FIRST: Duration = Duration::from_secs(30);
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Interval between full directory scans.
+const SCAN_EVERY: Duration = Duration::from_secs(10 * 60);
+/// Interval for journaling records that trigger no batch: removals, keys, pins.
+const CARRY_EVERY: Duration = Duration::from_secs(30);

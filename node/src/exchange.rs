@@ -1,0 +1,245 @@
+//! The streams on which chunks travel between nodes, one for each peer.
+//!
+//! Streams open on demand and close when idle. Failures to open one back off exponentially. All
+//! downloads share one [`PeerTable`]. Who may read which NAR is decided above this module.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use attic_p2p::ids::{ClusterId, NodeId};
+use attic_p2p::network::Network;
+use attic_p2p::peer_stats::PeerTable;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use crate::exchange::link::{Call, Link, LinkParts, Listener, MEMORY_UNIT, Request};
+use crate::exchange::rate_limit::RateLimit;
+use crate::exchange::stream::LinkError;
+use crate::exchange::traffic::Traffic;
+use crate::sys::log::chain;
+use crate::sys::task::Tasks;
+
+pub(crate) mod announced;
+pub(crate) mod link;
+pub(crate) mod rate_limit;
+pub(crate) mod stream;
+pub(crate) mod traffic;
+
+/// Bytes of chunks that all downloads together hold in memory.
+pub(crate) const MEMORY_LEN_MAX: usize = 256 << 20;
+
+/// The exchange client. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Exchange(Arc<Inner>);
+
+struct Inner {
+    me: NodeId,
+    parts: Arc<LinkParts>,
+    epoch: Instant,
+    peers: Mutex<PeerTable>,
+    links: Mutex<BTreeMap<NodeId, PeerLink>>,
+    bans: [AtomicU64; BanCause::ALL.len()],
+    tasks: Mutex<Tasks>,
+    upload_limit: RateLimit,
+}
+
+/// A peer's link and backoff state.
+#[derive(Default)]
+struct PeerLink {
+    link: Option<Arc<Link>>,
+    failures: u32,
+    retry_at: Option<Instant>,
+}
+
+/// The reason for a ban, for metrics.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum BanCause {
+    /// The peer sent bytes that failed verification.
+    WrongBytes,
+    /// The peer violated the protocol.
+    Protocol,
+    /// The peer forwarded records that no honest node would store.
+    Records,
+    /// The peer caused excessive work.
+    Flood,
+}
+
+impl BanCause {
+    pub(crate) const ALL: [BanCause; 4] = [
+        BanCause::WrongBytes,
+        BanCause::Protocol,
+        BanCause::Records,
+        BanCause::Flood,
+    ];
+}
+
+impl Exchange {
+    /// Creates an exchange. Its tasks run in the caller's tokio runtime.
+    pub(crate) fn new(
+        network: Network,
+        me: NodeId,
+        cluster: ClusterId,
+        upload_limit: RateLimit,
+    ) -> Exchange {
+        Exchange(Arc::new(Inner {
+            me,
+            parts: Arc::new(LinkParts {
+                network,
+                cluster,
+                memory: Arc::new(Semaphore::new(MEMORY_LEN_MAX / MEMORY_UNIT)),
+                traffic: Traffic::default(),
+            }),
+            epoch: Instant::now(),
+            peers: Mutex::default(),
+            links: Mutex::default(),
+            bans: Default::default(),
+            tasks: Mutex::default(),
+            upload_limit,
+        }))
+    }
+
+    /// The budget for chunks in memory, in units of [`MEMORY_UNIT`].
+    pub(crate) fn memory(&self) -> Arc<Semaphore> {
+        Arc::clone(&self.0.parts.memory)
+    }
+
+    /// Covers all ways in which NARs are sent to peers.
+    pub(crate) fn upload_limit(&self) -> &RateLimit {
+        &self.0.upload_limit
+    }
+
+    pub(crate) fn me(&self) -> NodeId {
+        self.0.me
+    }
+
+    /// Sends a request without blocking. Answers go to `to`; the last may report a closed stream.
+    /// `None` during a ban or a backoff, and after the shutdown.
+    pub(crate) fn send(&self, node: NodeId, request: Request, to: &Listener) -> Option<Call> {
+        if self.0.parts.memory.is_closed() {
+            return None;
+        }
+        match self.with_peers(|now, peers| peers.banned_until(now, &node)) {
+            Some(_) => None,
+            None => self.link(node)?.request(request, to),
+        }
+    }
+
+    /// Calls `f` with the table's current time and the locked peer table. `f` must be quick.
+    pub(crate) fn with_peers<R>(&self, f: impl FnOnce(Duration, &mut PeerTable) -> R) -> R {
+        let mut peers = self.0.peers.lock();
+        f(self.0.epoch.elapsed(), &mut peers)
+    }
+
+    pub(crate) fn ban(&self, node: NodeId, cause: BanCause, why: &str) {
+        let time = self.with_peers(|now, peers| {
+            // Data in flight at the time of the ban is part of the same offence.
+            let is_new = peers.banned_until(now, &node).is_none();
+            is_new.then(|| peers.ban(now, node))
+        });
+        if let Some(time) = time {
+            self.enforce_ban(node, time, cause, why);
+        }
+    }
+
+    /// Enforces a ban already recorded in the peer table.
+    pub(crate) fn enforce_ban(&self, node: NodeId, time: Duration, cause: BanCause, why: &str) {
+        tracing::warn!(peer = %node, ?time, why, "peer banned");
+        self.0.bans[cause as usize].fetch_add(1, Ordering::Relaxed);
+        if let Some(peer) = self.0.links.lock().get(&node)
+            && let Some(link) = &peer.link
+        {
+            link.close();
+        }
+        let (network, why) = (self.0.parts.network.clone(), why.to_owned());
+        self.spawn(async move { network.ban(node, time, why).await });
+    }
+
+    pub(crate) fn traffic(&self) -> &Traffic {
+        &self.0.parts.traffic
+    }
+
+    /// Number of bans since startup.
+    pub(crate) fn bans(&self, cause: BanCause) -> u64 {
+        self.0.bans[cause as usize].load(Ordering::Relaxed)
+    }
+
+    /// A peer's unexpired strikes. Each lengthens its next ban.
+    pub(crate) fn strikes(&self, node: &NodeId) -> u32 {
+        self.with_peers(|now, peers| peers.strikes(now, node))
+    }
+
+    /// Closes all streams and waits for them. Later requests fail.
+    pub(crate) async fn shutdown(&self) {
+        self.0.parts.memory.close();
+        let tasks = std::mem::take(&mut *self.0.tasks.lock());
+        tasks.shutdown().await;
+        self.0.links.lock().clear();
+    }
+
+    /// Returns the link to a peer, opening it if needed.
+    fn link(&self, node: NodeId) -> Option<Arc<Link>> {
+        let mut links = self.0.links.lock();
+        if links.len() >= PEERS_MAX {
+            links.retain(|_, peer| peer.link.is_some() || peer.is_backing_off());
+        }
+        let peer = links.entry(node).or_default();
+        let open = peer.link.clone().filter(|link| !link.is_closed());
+        if open.is_some() || peer.is_backing_off() {
+            return open;
+        }
+        let (link, queue) = Link::new(node, Arc::clone(&self.0.parts));
+        peer.link = Some(Arc::clone(&link));
+        drop(links);
+        let (running, inner) = (Arc::clone(&link), Arc::downgrade(&self.0));
+        self.spawn(async move {
+            let outcome = running.run(queue).await;
+            if let Some(exchange) = inner.upgrade().map(Exchange) {
+                if let Some(peer) = exchange.0.links.lock().get_mut(&node) {
+                    peer.link.take_if(|link| Arc::ptr_eq(link, &running));
+                    peer.back_off(&outcome);
+                }
+                exchange.stream_ended(node, outcome);
+            }
+        });
+        Some(link)
+    }
+
+    /// Bans the peer if it violated the protocol on a stream, in either direction.
+    pub(crate) fn stream_ended(&self, peer: NodeId, outcome: Result<(), LinkError>) {
+        match outcome {
+            Ok(()) => {}
+            Err(LinkError::Violation(why)) => self.ban(peer, BanCause::Protocol, &why.to_string()),
+            Err(error) => tracing::debug!(%peer, cause = chain(&error), "stream ended"),
+        }
+    }
+
+    /// Spawns a task that is cancelled on shutdown. Bounded by the number of peers.
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.0.tasks.lock().spawn(task);
+    }
+}
+
+impl PeerLink {
+    /// Updates the backoff after a link ends. Only a failed open or a stuck stream backs off.
+    fn back_off(&mut self, outcome: &Result<(), LinkError>) {
+        (self.failures, self.retry_at) = match outcome {
+            Err(LinkError::Open(_) | LinkError::OpenDeadline | LinkError::Stuck) => {
+                let time = (RETRY_AFTER * (1 << self.failures.min(16))).min(RETRY_AFTER_MAX);
+                (self.failures.saturating_add(1), Some(Instant::now() + time))
+            }
+            _ => (0, None),
+        };
+    }
+
+    fn is_backing_off(&self) -> bool {
+        self.retry_at.is_some_and(|at| Instant::now() < at)
+    }
+}
+
+/// Table size at which idle peers are dropped.
+const PEERS_MAX: usize = 256;
+/// Initial backoff, doubled after each failure.
+const RETRY_AFTER: Duration = Duration::from_millis(200);
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(30);

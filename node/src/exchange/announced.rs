@@ -1,0 +1,38 @@
+//! Names a NAR in requests for its chunks.
+
+use attic_p2p::ids::{CacheId, ManifestId};
+use attic_p2p::record::PathRecord;
+use attic_p2p::wire::Object;
+use attic_store::{FileHash, NarHash};
+
+/// A NAR as a signed record announces it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct AnnouncedNar {
+    /// The cache in which it was announced.
+    pub(crate) cache: CacheId,
+    pub(crate) nar: NarHash,
+    pub(crate) manifest: ManifestId,
+    pub(crate) nar_size: u64,
+    /// Hash and length of its `.nar.zst`.
+    pub(crate) file: (FileHash, u64),
+}
+
+impl AnnouncedNar {
+    pub(crate) fn of(record: &PathRecord) -> AnnouncedNar {
+        AnnouncedNar {
+            cache: record.cache,
+            nar: record.info.nar_hash,
+            manifest: record.manifest,
+            nar_size: record.info.nar_size,
+            file: (record.file_hash, record.file_size),
+        }
+    }
+
+    pub(crate) fn object(&self) -> Object {
+        Object {
+            nar: self.nar,
+            manifest: self.manifest,
+            cache: Some(self.cache),
+        }
+    }
+}

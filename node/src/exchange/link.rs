@@ -1,0 +1,519 @@
+//! A bulk stream carrying this node's requests to one peer.
+//!
+//! A link numbers its requests and routes each answer to the caller. It never retries: when it
+//! ends, waiting callers receive [`ResponseBody::Gone`] and retry on another link or peer.
+//!
+//! A peer cannot make a link buffer more than was requested. Unsolicited answers, excess answers
+//! and bytes beyond its credit are [`Violation`]s and end the link. Credit is returned when a chunk's
+//! [`ReceivedFrame`] is dropped, which bounds memory whatever the peer does. A link stops reading when
+//! the memory budget shared by all links is exhausted.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use attic_p2p::bulk::{BulkReceiver, BulkSender};
+use attic_p2p::ids::{ClusterId, NodeId};
+use attic_p2p::network::Network;
+use attic_p2p::wire::{
+    CREDIT_WINDOW, ChunkRange, CreditMeter, Encoded, Frame, Have, MANIFEST_LEN_MAX, Object,
+    Priority, RequestNumber,
+};
+use attic_store::frame::check;
+use attic_store::manifest::ManifestEntry;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::task::AbortHandle;
+use tokio::time::{sleep, timeout};
+
+use crate::exchange::stream::{FrameReader, LinkError, OPEN_DEADLINE, Violation, greeting, send};
+use crate::exchange::traffic::Traffic;
+
+/// A request to a peer.
+#[derive(Clone, Debug)]
+pub(crate) enum Request {
+    /// The segments that the peer holds, with later updates.
+    Have(Object),
+    /// The encoded manifest.
+    Manifest(Object),
+    Chunks {
+        object: Object,
+        ranges: Vec<ChunkRange>,
+        priority: Priority,
+        deadline: Duration,
+    },
+}
+
+/// A request id, unique in this process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct CallId(u64);
+
+/// The destination of the answers to one request.
+#[derive(Clone)]
+pub(crate) struct Caller {
+    node: NodeId,
+    pub(crate) call: CallId,
+    listener: Listener,
+}
+
+impl Caller {
+    pub(crate) fn new(node: NodeId, listener: &Listener) -> Caller {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        Caller {
+            node,
+            call: CallId(NEXT.fetch_add(1, Ordering::Relaxed)),
+            listener: listener.clone(),
+        }
+    }
+
+    pub(crate) async fn send(&self, body: ResponseBody) {
+        let (node, call) = (self.node, self.call);
+        // A caller that stopped listening has dropped its `Call` or is about to.
+        let _ = self.listener.send(Response { node, call, body }).await;
+    }
+}
+
+/// A response, or a part of one.
+pub(crate) struct Response {
+    pub(crate) node: NodeId,
+    pub(crate) call: CallId,
+    pub(crate) body: ResponseBody,
+}
+
+pub(crate) enum ResponseBody {
+    Have(Have),
+    /// More segments.
+    Gained(Vec<u32>),
+    /// Other nodes fetching the object.
+    Others(Vec<NodeId>),
+    /// A requested frame, not yet verified.
+    Chunk {
+        chunk: u32,
+        bytes: ReceivedFrame,
+    },
+    /// A part of a manifest.
+    Manifest {
+        offset: u32,
+        total: u32,
+        bytes: Bytes,
+    },
+    Busy(Duration),
+    NotFound(Option<u32>),
+    /// The peer failed or refused.
+    Error,
+    /// The link ended; nothing more will come.
+    Gone,
+}
+
+/// A frame in memory. Dropping it gives the peer credit for the next one.
+pub(crate) struct ReceivedFrame {
+    pub(crate) bytes: Bytes,
+    consumed: Arc<Consumed>,
+    /// Reserved before the frame is passed to its caller.
+    memory: Option<OwnedSemaphorePermit>,
+}
+
+impl ReceivedFrame {
+    /// A frame read from the bucket, which needs no credit.
+    pub(crate) fn of_bucket(bytes: Bytes, memory: OwnedSemaphorePermit) -> ReceivedFrame {
+        ReceivedFrame {
+            bytes,
+            consumed: Arc::default(),
+            memory: Some(memory),
+        }
+    }
+}
+
+impl Drop for ReceivedFrame {
+    fn drop(&mut self) {
+        let len = self.bytes.len() as u64;
+        self.consumed.bytes.fetch_add(len, Ordering::Relaxed);
+        self.consumed.changed.notify_one();
+    }
+}
+
+/// Whether a frame matches its manifest entry.
+pub(crate) fn matches_entry(frame: &[u8], entry: &ManifestEntry) -> bool {
+    frame.len() == entry.frame_len as usize && check(frame) == entry.frame_check
+}
+
+/// Freed bytes whose credit has not been returned yet.
+#[derive(Debug, Default)]
+struct Consumed {
+    bytes: AtomicU64,
+    changed: Notify,
+}
+
+/// A request in flight. Dropping it cancels the request; queued answers remain readable.
+pub(crate) struct Call {
+    pub(crate) id: CallId,
+    of: Callee,
+}
+
+/// The source of the answers.
+enum Callee {
+    Link(Arc<Link>, RequestNumber),
+    Task(AbortHandle),
+}
+
+impl Call {
+    /// A request that a task answers.
+    pub(crate) fn of_task(id: CallId, task: AbortHandle) -> Call {
+        let of = Callee::Task(task);
+        Call { id, of }
+    }
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        match &self.of {
+            Callee::Link(link, number) => link.withdraw(*number),
+            Callee::Task(task) => task.abort(),
+        }
+    }
+}
+
+/// The channel for answers. Its receiver must be drained, or links block.
+pub(crate) type Listener = mpsc::Sender<Response>;
+
+/// A stream to one peer, open or being opened.
+pub(crate) struct Link {
+    node: NodeId,
+    parts: Arc<LinkParts>,
+    outbox: mpsc::Sender<Encoded>,
+    routes: Mutex<Routes>,
+    consumed: Arc<Consumed>,
+    /// Credit given since the stream opened.
+    granted: AtomicU64,
+    closing: Notify,
+}
+
+struct Routes {
+    open: BTreeMap<RequestNumber, Route>,
+    next: RequestNumber,
+    /// Answers still allowed for cancelled requests.
+    late: u64,
+    closed: bool,
+    used: Instant,
+}
+
+struct Route {
+    caller: Caller,
+    request: Request,
+    /// Answers that may still come.
+    left: u32,
+}
+
+/// The state that all links share.
+pub(crate) struct LinkParts {
+    pub(crate) network: Network,
+    pub(crate) cluster: ClusterId,
+    /// In units of [`MEMORY_UNIT`].
+    pub(crate) memory: Arc<Semaphore>,
+    pub(crate) traffic: Traffic,
+}
+
+impl Link {
+    /// Creates a link and the queue to pass to [`Link::run`].
+    pub(crate) fn new(node: NodeId, parts: Arc<LinkParts>) -> (Arc<Link>, mpsc::Receiver<Encoded>) {
+        let (outbox, queue) = mpsc::channel(OUTBOX_MAX);
+        let routes = Routes {
+            open: BTreeMap::new(),
+            next: 0,
+            late: 0,
+            closed: false,
+            used: Instant::now(),
+        };
+        let link = Link {
+            node,
+            parts,
+            outbox,
+            routes: Mutex::new(routes),
+            consumed: Arc::default(),
+            granted: AtomicU64::new(CREDIT_WINDOW.into()),
+            closing: Notify::new(),
+        };
+        (Arc::new(link), queue)
+    }
+
+    /// Sends a request without blocking. `None` if the link is closed, or closes now because its send
+    /// queue is full.
+    pub(crate) fn request(self: &Arc<Link>, request: Request, listener: &Listener) -> Option<Call> {
+        let mut routes = self.routes.lock();
+        if routes.closed {
+            return None;
+        }
+        let number = routes.free_number();
+        let frame = request.clone().into_frame(number).encode();
+        if self.outbox.try_send(frame).is_err() {
+            routes.closed = true;
+            self.close();
+            return None;
+        }
+        let route = Route {
+            caller: Caller::new(self.node, listener),
+            left: request.answers_max(),
+            request,
+        };
+        let (id, of) = (route.caller.call, Callee::Link(Arc::clone(self), number));
+        routes.open.insert(number, route);
+        routes.used = Instant::now();
+        Some(Call { id, of })
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.routes.lock().closed
+    }
+
+    /// Ends the link soon.
+    pub(crate) fn close(&self) {
+        self.closing.notify_one();
+    }
+
+    /// Opens the stream and serves it until it ends, then notifies all waiting callers.
+    ///
+    /// **Cancellation**: callers are not notified. Only a shutdown of the exchange cancels this.
+    pub(crate) async fn run(&self, queue: mpsc::Receiver<Encoded>) -> Result<(), LinkError> {
+        let outcome = tokio::select! {
+            outcome = self.serve(queue) => outcome,
+            () = self.idle() => Ok(()),
+            () = self.closing.notified() => Err(LinkError::Stuck),
+        };
+        self.routes.lock().closed = true;
+        let waiting = std::mem::take(&mut self.routes.lock().open);
+        for route in waiting.into_values() {
+            route.caller.send(ResponseBody::Gone).await;
+        }
+        outcome
+    }
+
+    async fn serve(&self, queue: mpsc::Receiver<Encoded>) -> Result<(), LinkError> {
+        let opening = timeout(OPEN_DEADLINE, self.parts.network.open_bulk(self.node));
+        let stream = opening.await.map_err(|_| LinkError::OpenDeadline)??;
+        let (sender, receiver) = stream.split();
+        tokio::select! {
+            outcome = self.write(sender, queue) => outcome,
+            outcome = self.read(receiver) => outcome,
+        }
+    }
+
+    /// Sends requests and credit until the stream fails.
+    async fn write(
+        &self,
+        mut sender: BulkSender,
+        mut queue: mpsc::Receiver<Encoded>,
+    ) -> Result<(), LinkError> {
+        send(&mut sender, greeting(self.parts.cluster).encode()).await?;
+        let mut meter = CreditMeter::default();
+        loop {
+            let frame = tokio::select! {
+                Some(frame) = queue.recv() => frame,
+                () = self.consumed.changed.notified() => {
+                    let bytes = self.consumed.bytes.swap(0, Ordering::Relaxed);
+                    let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
+                    let Some(bytes) = meter.consumed(bytes) else { continue };
+                    // Count the credit before the peer can use it.
+                    self.granted.fetch_add(bytes.into(), Ordering::Relaxed);
+                    Frame::Credit { bytes }.encode()
+                }
+            };
+            send(&mut sender, frame).await?;
+        }
+    }
+
+    /// Routes answers to their callers until the stream fails.
+    async fn read(&self, receiver: BulkReceiver) -> Result<(), LinkError> {
+        let parts = &self.parts;
+        let (mut frames, mut received) = (FrameReader::new(receiver, parts.cluster), 0);
+        while let Some(frame) = frames.next().await? {
+            if let Frame::Data { bytes, .. } = &frame {
+                received += bytes.len() as u64;
+                if received > self.granted.load(Ordering::Relaxed) {
+                    return Err(Violation::Overrun.into());
+                }
+                parts.traffic.received(self.node, bytes.len() as u64);
+            }
+            let Some((number, mut answer, over)) = split(frame, &self.consumed) else {
+                continue;
+            };
+            let Some(caller) = self.routes.lock().route(number, &answer, over)? else {
+                continue;
+            };
+            if let ResponseBody::Chunk { bytes: frame, .. } = &mut answer {
+                let units = (frame.bytes.len() / MEMORY_UNIT + 1) as u32;
+                let memory = Arc::clone(&parts.memory).acquire_many_owned(units).await;
+                frame.memory = Some(memory.map_err(|_| LinkError::Ended)?);
+            }
+            caller.send(answer).await;
+        }
+        Err(LinkError::Ended)
+    }
+
+    /// Waits until the link has been idle for a while, then marks it closed.
+    async fn idle(&self) {
+        loop {
+            sleep(IDLE_MAX / 4).await;
+            let mut routes = self.routes.lock();
+            if routes.open.is_empty() && routes.used.elapsed() >= IDLE_MAX {
+                routes.closed = true;
+                return;
+            }
+        }
+    }
+
+    fn withdraw(&self, number: RequestNumber) {
+        let mut routes = self.routes.lock();
+        let Some(route) = routes.open.remove(&number) else {
+            return;
+        };
+        let late = match route.request {
+            Request::Have(_) => DELTAS_LATE_MAX,
+            Request::Manifest(_) | Request::Chunks { .. } => route.left,
+        };
+        routes.late = (routes.late + u64::from(late)).min(LATE_MAX);
+        routes.used = Instant::now();
+        let cancel = Frame::Cancel { req: number }.encode();
+        if !routes.closed && self.outbox.try_send(cancel).is_err() {
+            self.closing.notify_one();
+        }
+    }
+}
+
+impl Routes {
+    fn free_number(&mut self) -> RequestNumber {
+        loop {
+            self.next = self.next.wrapping_add(1);
+            if !self.open.contains_key(&self.next) {
+                return self.next;
+            }
+        }
+    }
+
+    /// Finds the caller for an answer. `None` if the request was cancelled.
+    fn route(
+        &mut self,
+        number: RequestNumber,
+        answer: &ResponseBody,
+        over: bool,
+    ) -> Result<Option<Caller>, Violation> {
+        self.used = Instant::now();
+        let Some(route) = self.open.get_mut(&number) else {
+            self.late = self.late.checked_sub(1).ok_or(Violation::Unsolicited)?;
+            return Ok(None);
+        };
+        if !route.request.accepts(answer) || route.left == 0 {
+            return Err(Violation::Unsolicited);
+        }
+        route.left -= 1;
+        let to = route.caller.clone();
+        let all_chunks = matches!(route.request, Request::Chunks { .. }) && route.left == 0;
+        if over || all_chunks {
+            self.open.remove(&number);
+        }
+        Ok(Some(to))
+    }
+}
+
+/// Splits a response into request number, content and whether it is final. `None` for request
+/// frames, which are ignored.
+fn split(frame: Frame, consumed: &Arc<Consumed>) -> Option<(RequestNumber, ResponseBody, bool)> {
+    Some(match frame {
+        Frame::Have { req, have } => (req, ResponseBody::Have(have), false),
+        Frame::HaveDelta { req, segments } => (req, ResponseBody::Gained(segments), false),
+        Frame::Others { req, nodes } => (req, ResponseBody::Others(nodes), false),
+        Frame::Data {
+            req,
+            chunk,
+            last,
+            bytes,
+        } => {
+            let bytes = ReceivedFrame {
+                bytes,
+                consumed: Arc::clone(consumed),
+                memory: None,
+            };
+            (req, ResponseBody::Chunk { chunk, bytes }, last)
+        }
+        Frame::Busy { req, retry } => (req, ResponseBody::Busy(retry), true),
+        Frame::NotFound { req, chunk } => (req, ResponseBody::NotFound(chunk), chunk.is_none()),
+        Frame::Error { req, .. } => (req, ResponseBody::Error, true),
+        Frame::Manifest {
+            req,
+            offset,
+            total,
+            bytes,
+        } => {
+            let last = u64::from(offset) + bytes.len() as u64 >= u64::from(total);
+            let part = ResponseBody::Manifest {
+                offset,
+                total,
+                bytes,
+            };
+            (req, part, last)
+        }
+        _ => return None,
+    })
+}
+
+impl Request {
+    fn accepts(&self, answer: &ResponseBody) -> bool {
+        match *answer {
+            ResponseBody::Chunk { chunk, .. } | ResponseBody::NotFound(Some(chunk)) => {
+                let has = |of: &ChunkRange| chunk >= of.first && chunk - of.first < of.count;
+                matches!(self, Request::Chunks { ranges, .. } if ranges.iter().any(has))
+            }
+            ResponseBody::Have(_) | ResponseBody::Gained(_) | ResponseBody::Others(_) => {
+                matches!(self, Request::Have(_))
+            }
+            ResponseBody::Manifest { .. } => matches!(self, Request::Manifest(_)),
+            ResponseBody::Busy(_)
+            | ResponseBody::NotFound(None)
+            | ResponseBody::Error
+            | ResponseBody::Gone => true,
+        }
+    }
+
+    fn answers_max(&self) -> u32 {
+        match self {
+            Request::Have(_) => HAVES_MAX,
+            Request::Manifest(_) => MANIFEST_PARTS_MAX,
+            Request::Chunks { ranges, .. } => ranges.iter().map(|range| range.count).sum(),
+        }
+    }
+
+    fn into_frame(self, req: RequestNumber) -> Frame {
+        match self {
+            Request::Have(object) => Frame::HaveQuery { req, object },
+            Request::Manifest(object) => Frame::ManifestQuery { req, object },
+            Request::Chunks {
+                object,
+                ranges,
+                priority,
+                deadline,
+            } => Frame::Get {
+                req,
+                object,
+                ranges,
+                priority,
+                deadline,
+            },
+        }
+    }
+}
+
+/// Bytes that one permit of the shared memory stands for.
+pub(crate) const MEMORY_UNIT: usize = 1024;
+/// A stream without requests is closed after this long.
+const IDLE_MAX: Duration = Duration::from_secs(60);
+/// Maximum queued requests. Beyond this the peer counts as stuck.
+const OUTBOX_MAX: usize = 4096;
+/// Maximum answers to one `Have` query. Each segment is reported once.
+const HAVES_MAX: u32 = 1 << 16;
+/// The shortest part of a manifest, except for its last. Tiny parts would pass for progress.
+pub(crate) const MANIFEST_PART_LEN_MIN: usize = 64 << 10;
+const MANIFEST_PARTS_MAX: u32 = (MANIFEST_LEN_MAX / MANIFEST_PART_LEN_MIN) as u32;
+/// Late answers tolerated in total, and per cancelled `Have` query.
+const LATE_MAX: u64 = 1 << 20;
+const DELTAS_LATE_MAX: u32 = 1024;

@@ -1,0 +1,67 @@
+//! Limits the rate at which this node sends NARs to peers.
+
+use std::num::NonZeroU64;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep_until};
+
+/// Senders reserve time slices in arrival order. Unused time accumulates up to [`BURST`].
+pub(crate) struct RateLimit {
+    rate: Option<NonZeroU64>,
+    /// When the next bytes may leave.
+    free_at: Mutex<Instant>,
+}
+
+impl RateLimit {
+    /// Limits sending to `rate` bytes per second. `None` is unlimited.
+    pub(crate) fn new(rate: Option<NonZeroU64>) -> RateLimit {
+        let free_at = Mutex::new(Instant::now());
+        RateLimit { rate, free_at }
+    }
+
+    /// The limit in bytes per second.
+    pub(crate) fn per_second(&self) -> u64 {
+        self.rate.map_or(u64::MAX, NonZeroU64::get)
+    }
+
+    /// The time that the next call of [`RateLimit::wait`] would take.
+    pub(crate) fn backlog(&self) -> Duration {
+        self.free_at.lock().duration_since(Instant::now())
+    }
+
+    /// Waits until `bytes` may be sent. Cancelling wastes the slice.
+    pub(crate) async fn wait(&self, bytes: u64) {
+        if let Some(rate) = self.rate {
+            sleep_until(self.slice(Instant::now(), bytes, rate)).await;
+        }
+    }
+
+    fn slice(&self, now: Instant, bytes: u64, rate: NonZeroU64) -> Instant {
+        let micros = bytes.saturating_mul(1_000_000) / rate;
+        let mut free_at = self.free_at.lock();
+        let earliest = now.checked_sub(BURST).unwrap_or(now);
+        let begin = (*free_at).max(earliest);
+        *free_at = begin + Duration::from_micros(micros);
+        begin
+    }
+}
+
+/// Maximum accumulated idle time.
+const BURST: Duration = Duration::from_millis(50);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_limit_holds_on_average_and_allows_a_short_burst() {
+        let rate = NonZeroU64::new(1_000_000).unwrap();
+        let limit = RateLimit::new(Some(rate));
+        let now = Instant::now() + Duration::from_secs(1);
+        // 50 ms are saved up, and the next second takes a million bytes.
+        let last = (0..105).map(|_| limit.slice(now, 10_000, rate)).last();
+        let wait = last.unwrap() - now;
+        assert_eq!(wait.as_millis(), 990, "{wait:?}");
+    }
+}

@@ -1,0 +1,50 @@
+//! Counts the bytes of NARs that go to and come from each peer.
+
+use std::collections::BTreeMap;
+
+use attic_p2p::ids::NodeId;
+use parking_lot::Mutex;
+
+/// Bytes of chunks, by peer, since the start.
+#[derive(Default)]
+pub(crate) struct Traffic(Mutex<BTreeMap<NodeId, Transferred>>);
+
+/// Bytes of chunks sent to a peer and received from it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Transferred {
+    pub(crate) sent: u64,
+    pub(crate) received: u64,
+}
+
+impl Traffic {
+    pub(crate) fn sent(&self, node: NodeId, bytes: u64) {
+        self.count(node, |transferred| transferred.sent += bytes);
+    }
+
+    pub(crate) fn received(&self, node: NodeId, bytes: u64) {
+        self.count(node, |transferred| transferred.received += bytes);
+    }
+
+    pub(crate) fn of(&self, node: &NodeId) -> Transferred {
+        self.0.lock().get(node).copied().unwrap_or_default()
+    }
+
+    /// Totals over all peers.
+    pub(crate) fn all(&self) -> Transferred {
+        let add = |sum: Transferred, transferred: &Transferred| Transferred {
+            sent: sum.sent + transferred.sent,
+            received: sum.received + transferred.received,
+        };
+        self.0.lock().values().fold(Transferred::default(), add)
+    }
+
+    fn count(&self, node: NodeId, count: impl FnOnce(&mut Transferred)) {
+        let mut by_peer = self.0.lock();
+        if by_peer.len() < TRAFFIC_PEERS_MAX || by_peer.contains_key(&node) {
+            count(by_peer.entry(node).or_default());
+        }
+    }
+}
+
+/// Peers whose bytes are counted.
+const TRAFFIC_PEERS_MAX: usize = 4096;

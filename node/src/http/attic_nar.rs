@@ -1,0 +1,122 @@
+//! Serves NARs in a compression that a client expects but the store does not hold.
+//!
+//! Nix caches a narinfo for 30 days, including the NAR's URL and compression. These may come from a
+//! `nix copy` upload, or from an attic server previously at this address. The NAR is recompressed
+//! per request, so its length is unknown and downloads cannot resume.
+
+use std::sync::Arc;
+
+use attic_store::narinfo::Compression;
+use attic_store::record::UploadName;
+use attic_store::{FileHash, NarHash, StorePathHash};
+use axum::extract::{Path, Request};
+use hyper::http::request::Parts;
+use hyper::{Method, Response, StatusCode};
+
+use crate::api::AtticNars;
+use crate::api::failure::Failure;
+use crate::caches::Cache;
+use crate::caches::nar_file::{NarFile, NarSuffix};
+use crate::http::body::Body;
+use crate::http::error::not_found;
+use crate::http::headers::{NAR_TYPE, object};
+use crate::http::nar::{self, Wanted};
+use crate::http::recompress::recompressed;
+use crate::http::request::Shared;
+use crate::http::state::Server;
+use crate::service::errors::{no_such_cache, try_blocking};
+
+/// Serves a path's NAR under attic's URL for it.
+pub(super) async fn get_of_attic(
+    server: &Arc<Server>,
+    cache: Arc<Cache>,
+    path: StorePathHash,
+    head: &Parts,
+) -> Response<Body> {
+    let Some((nar, compression)) = find_of_attic(server, &cache, path).await else {
+        return not_found();
+    };
+    let suffix = match compression {
+        Compression::Xz | Compression::Br => {
+            let response = match head.method {
+                Method::HEAD => Some(object(&cache, NAR_TYPE, Body::empty())),
+                _ => recompressed(server, &cache, nar, compression).await,
+            };
+            return response.unwrap_or_else(not_found);
+        }
+        Compression::None => NarSuffix::Plain,
+        Compression::Zstd | Compression::Bzip2 | Compression::Gzip => NarSuffix::Zstd,
+    };
+    let (hash, path) = (*nar.as_bytes(), Some(path));
+    let file = NarFile { hash, suffix };
+    nar::get(server, cache, Wanted { file, path }, head).await
+}
+
+/// The NAR of a path, and how attic compressed it; zstd if that is not known.
+async fn find_of_attic(
+    server: &Server,
+    cache: &Arc<Cache>,
+    path: StorePathHash,
+) -> Option<(NarHash, Compression)> {
+    let name = cache.name.clone();
+    let here = server.read("nar", move |store| {
+        for compression in OF_ATTIC {
+            if let Some(upload) = store.shown_upload(&name, &name_at_attic(&path, compression))? {
+                return Ok(Some((upload.nar_hash, compression)));
+            }
+        }
+        let row = store.path(&name, &path)?;
+        Ok(row.map(|row| (row.info.nar_hash, Compression::Zstd)))
+    });
+    if let Some(found) = here.await.ok()? {
+        return Some(found);
+    }
+    let remote = server.services.resolver.published_path(cache, path).await?;
+    Some((remote.info.nar_hash, Compression::Zstd))
+}
+
+/// The upload name recorded for an imported NAR. Attic used `<path>.nar` for every compression.
+fn name_at_attic(path: &StorePathHash, compression: Compression) -> String {
+    format!("{path}.nar as {compression}")
+}
+
+/// Attic's compressions other than zstd.
+const OF_ATTIC: [Compression; 3] = [Compression::None, Compression::Xz, Compression::Br];
+
+/// Records attic's compression of imported NARs. Skips paths not in the cache.
+pub(super) async fn note_attic_nars(
+    server: Shared,
+    name: Path<String>,
+    request: Request,
+) -> Result<StatusCode, Failure> {
+    let nars: AtticNars = server.json_within(request, NARS_LEN_MAX).await?;
+    let cache = server.cache(&name)?;
+    let note = move || -> Result<(), Failure> {
+        let mut names = Vec::new();
+        for (path, compression) in &nars.compressions {
+            let row = server.local.store.path(&cache.name, path)?;
+            let Some(row) = row.filter(|_| OF_ATTIC.contains(compression)) else {
+                continue;
+            };
+            let nar_hash = row.info.nar_hash;
+            names.push(UploadName {
+                cache: cache.name.clone(),
+                file: name_at_attic(path, *compression),
+                nar_hash,
+                // Placeholders: attic's original file is never requested.
+                body_hash: FileHash::from_bytes(*nar_hash.as_bytes()),
+                body_len: row.info.nar_size,
+            });
+        }
+        let note = || server.local.store.set_upload_names(names);
+        Ok(cache
+            .lifecycle
+            .while_alive(note)
+            .ok_or_else(no_such_cache)??)
+    };
+    try_blocking(note).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// For a hundred thousand paths.
+const NARS_LEN_MAX: u64 = 8 << 20;

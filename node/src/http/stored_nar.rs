@@ -1,0 +1,129 @@
+//! Reads a stored NAR for a response, and repairs it on the way if it is damaged.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use attic_store::{BlockReader, FileHash, NarReader, StoreError};
+use bytes::Bytes;
+use futures::future::{self, BoxFuture};
+use tokio::sync::OwnedSemaphorePermit;
+
+use crate::download::spec::{Form, Purpose};
+use crate::http::state::Server;
+use crate::resolve::NarQuery;
+use crate::service::Services;
+use crate::sys::task::blocking;
+
+/// Reads a stored NAR, one block ahead of the socket while few others do.
+pub(crate) struct StoreReader {
+    server: Arc<Server>,
+    next: BoxFuture<'static, BlockRead>,
+    /// Permits reading ahead, so hundreds of slow clients cannot hold two blocks each.
+    permit: Option<OwnedSemaphorePermit>,
+    /// Repairs damage found while reading, at most once.
+    repair: Option<Repair>,
+}
+
+impl StoreReader {
+    pub(crate) fn new(
+        server: &Arc<Server>,
+        first: BlockRead,
+        repair: Option<Repair>,
+    ) -> StoreReader {
+        server.nar_bodies.fetch_add(1, Ordering::Relaxed);
+        StoreReader {
+            server: Arc::clone(server),
+            next: Box::pin(future::ready(first)),
+            permit: None,
+            repair,
+        }
+    }
+
+    /// Must not be called again after an error.
+    pub(super) async fn next(&mut self, left: u64) -> Result<Option<Bytes>, StoreError> {
+        let (mut reader, block) = loop {
+            let (reader, error) = match self.next.as_mut().await {
+                (reader, Ok(Some(block))) => break (reader, block),
+                (_, Ok(None)) => return Ok(None),
+                (reader, Err(error)) => (reader, error),
+            };
+            self.server.local.read_failed("nar", &error);
+            let (StoreError::Chunk(_), Some(repair)) = (&error, self.repair.take()) else {
+                return Err(error);
+            };
+            self.next =
+                Box::pin(repair.resume(Arc::clone(&self.server.services), left, reader, error));
+        };
+        if self.permit.is_none() {
+            self.permit = Arc::clone(&self.server.read_ahead).try_acquire_owned().ok();
+        }
+        let server = Arc::clone(&self.server);
+        let read = move || {
+            let block = reader.next_block_within(server.block_len());
+            (reader, block)
+        };
+        self.next = match self.permit.is_some() && left > block.len() as u64 {
+            true => Box::pin(blocking(read)),
+            // Starts only when the socket asks for the block.
+            false => Box::pin(async { blocking(read).await }),
+        };
+        Ok(Some(block))
+    }
+}
+
+impl Drop for StoreReader {
+    fn drop(&mut self) {
+        self.server.nar_bodies.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Resumes a response at a corrupt block after refetching its NAR.
+///
+/// Only damaged chunks are fetched. The client just sees a pause until the NAR is verified: its
+/// bytes are the same from every source.
+pub(crate) struct Repair {
+    pub(crate) query: NarQuery,
+    /// Hash of the frames already partly sent.
+    pub(crate) file_hash: FileHash,
+    pub(crate) form: Form,
+    /// File offset at which the response ends.
+    pub(crate) end: u64,
+}
+
+impl Repair {
+    /// The next block with `left` bytes to go; the old reader and its error, if no source helps.
+    pub(crate) async fn resume(
+        self,
+        services: Arc<Services>,
+        left: u64,
+        reader: BlockReader,
+        error: StoreError,
+    ) -> BlockRead {
+        let repaired = services.resolver.repair(&self.query, Purpose::Client).await;
+        let (store, hash) = (services.local.store.clone(), self.query.nar);
+        let nar = blocking(move || repaired.and_then(|_handle| store.open_nar(&hash).ok()?)).await;
+        // A NAR that is framed differently cannot continue the response.
+        let Some(nar) = nar.filter(|nar| nar.row().file_hash == self.file_hash) else {
+            return (reader, Err(error));
+        };
+        tracing::info!(nar = %hash, "repaired damaged NAR");
+        let range = self.end - left..self.end;
+        let read = blocking(move || {
+            let mut reader = read_stored(&nar, self.form, range);
+            let block = reader.next_block();
+            (reader, block)
+        });
+        read.await
+    }
+}
+
+pub(super) fn read_stored(nar: &NarReader, form: Form, range: Range<u64>) -> BlockReader {
+    match form {
+        Form::Frames => nar.frames(range),
+        Form::Plain => nar.plain(range),
+    }
+}
+
+/// The result of a read, with the reader handed back.
+pub(crate) type BlockRead = (BlockReader, Result<Option<Bytes>, StoreError>);

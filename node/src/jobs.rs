@@ -1,0 +1,57 @@
+//! Background jobs that keep paths available, and delete them when they are no longer needed:
+//! replication, expiry, collection, renewal and signing again.
+//!
+//! The jobs of the bucket are in [`durable`](crate::durable).
+
+use std::sync::Arc;
+
+use crate::jobs::collect::{Collector, Maintainer, Toucher};
+use crate::jobs::handover::must_stay;
+use crate::jobs::resign::Resigner;
+use crate::jobs::retention::note_use;
+use crate::jobs::retire::KeyRetirer;
+use crate::jobs::state::Jobs;
+use crate::sys::worker::Workers;
+
+pub(crate) mod clock;
+pub(crate) mod collect;
+pub(crate) mod handover;
+pub(crate) mod history;
+pub(crate) mod persist;
+pub(crate) mod renewal;
+pub(crate) mod replicate;
+pub(crate) mod resign;
+pub(crate) mod retention;
+pub(crate) mod retire;
+pub(crate) mod state;
+
+/// Starts the jobs that every node runs.
+pub(crate) fn start(jobs: &Arc<Jobs>, workers: &mut Workers) {
+    workers.spawn(Collector::new(Arc::clone(jobs)));
+    workers.spawn(Toucher {
+        jobs: Arc::clone(jobs),
+        schedule: Arc::default(),
+    });
+    workers.spawn(Maintainer(jobs.local.store.clone()));
+    workers.spawn(KeyRetirer(Arc::clone(jobs)));
+    workers.spawn(Resigner {
+        jobs: Arc::clone(jobs),
+        scans: Default::default(),
+    });
+}
+
+/// Keeps the store from evicting last copies, and remembers the use of the paths that it evicts.
+pub(crate) fn guard_eviction(jobs: &Arc<Jobs>) {
+    let weak = Arc::downgrade(jobs);
+    jobs.local.store.guard_eviction(move |cache, hash| {
+        let Some(jobs) = weak.upgrade() else {
+            return true;
+        };
+        let announcer = jobs.announcer();
+        let must_keep = must_stay(&jobs.local, announcer.as_deref(), cache, hash);
+        if let Some(announcer) = announcer.filter(|_| !must_keep) {
+            note_use(&announcer, cache, hash);
+        }
+        must_keep
+    });
+}

@@ -1,0 +1,61 @@
+//! The outcome of the last collections, and the time of the next.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use crate::api::bucket::CollectReply;
+use crate::api::failure::Failure;
+use crate::api::{BucketGcStatus, GcFailure, GcReply, GcRun, GcStatus};
+use crate::cluster::announce::uses::ExpireError;
+use crate::sys::clock::unix_now;
+use crate::sys::log::chain;
+
+/// Results of the last collections.
+#[derive(Default)]
+pub(crate) struct GcHistory(Mutex<GcStatus>);
+
+impl GcHistory {
+    pub(super) fn note(&self, outcome: Result<&GcReply, &ExpireError>) {
+        let GcStatus { last, failed, .. } = &mut *self.0.lock();
+        record(last, failed, outcome.cloned().map_err(|error| chain(error)));
+    }
+
+    pub(crate) fn note_bucket(&self, outcome: Result<&CollectReply, &Failure>) {
+        let mut status = self.0.lock();
+        let BucketGcStatus { last, failed, .. } = status.bucket.get_or_insert_default();
+        record(last, failed, outcome.cloned().map_err(Failure::to_string));
+    }
+
+    pub(super) fn set_next(&self, due: Duration) {
+        self.0.lock().next_at = unix_now() + due.as_secs();
+    }
+
+    pub(crate) fn set_next_of_bucket(&self, due: Option<Duration>) {
+        let mut status = self.0.lock();
+        match due {
+            Some(due) => status.bucket.get_or_insert_default().next_at = unix_now() + due.as_secs(),
+            None => status.bucket = None,
+        }
+    }
+
+    /// Why the last collection of the bucket left garbage there, if it did.
+    pub(crate) fn uncollected_reason(&self) -> Option<String> {
+        let bucket = self.status().bucket?;
+        let stops = bucket.last.map(|last| last.reply.stops.join("; "));
+        let failed = bucket.failed.map(|failed| failed.why);
+        failed.or(stops).filter(|why| !why.is_empty())
+    }
+
+    pub(crate) fn status(&self) -> GcStatus {
+        self.0.lock().clone()
+    }
+}
+
+fn record<T>(last: &mut Option<GcRun<T>>, failed: &mut Option<GcFailure>, run: Result<T, String>) {
+    let at = unix_now();
+    match run {
+        Ok(reply) => (*last, *failed) = (Some(GcRun { at, reply }), None),
+        Err(why) => *failed = Some(GcFailure { at, why }),
+    }
+}

@@ -1,0 +1,82 @@
+//! Certificate renewal for nodes that stay connected and so never dial an issuer.
+//!
+//! A node that dials an issuer is renewed in the handshake. Otherwise it asks every peer once its
+//! certificate is due, because issuers are not announced; non-issuers decline quickly. Only issuers
+//! accept an expired certificate, so the first peer of an expired node is an issuer.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::ids::NodeId;
+use attic_p2p::membership::certificate::Certificate;
+use attic_p2p::signed::Signed;
+use bytes::Bytes;
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::announce::Announcer;
+use crate::cluster::events::{ClusterEvent, Subscription};
+use crate::cluster::members::{Members, now};
+use crate::cluster::peers::Peers;
+use crate::cluster::query::{Query, Reply};
+use crate::sys::task::blocking;
+
+/// Keeps this node's certificate current.
+pub(crate) async fn renew(announcer: Arc<Announcer>, peers: Peers) {
+    let mut new_peers = peers.events.subscribe(ClusterEvent::PeerConnected);
+    loop {
+        tokio::select! {
+            () = announcer.members.renewed.notified() => {
+                announcer.blocking(Announcer::introduce).await;
+                // Some nodes may have refused the old certificate.
+                peers.network.retry().await;
+            }
+            () = request_when_due(&announcer.members, &peers, &mut new_peers) => {}
+        }
+    }
+}
+
+/// Requests a renewal if due, and sleeps unless it succeeded. Cancel safe.
+async fn request_when_due(members: &Arc<Members>, peers: &Peers, new_peers: &mut Subscription) {
+    match members.wants_renewal() {
+        None => sleep(until_due(members)).await,
+        Some(certificate) if request(members, peers, certificate.encode().into()).await => {}
+        // Wake early for a new peer, which may be an issuer.
+        Some(_) => drop(timeout(ASK_AGAIN_AFTER, new_peers.next()).await),
+    }
+}
+
+/// Time until the next check. Capped, because the clock may change.
+fn until_due(members: &Members) -> Duration {
+    let due = members.certificate().filter(|_| !members.issues());
+    let left = due.map(|certificate| certificate.value().renew_after().since(now()));
+    left.map_or(LOOK_EVERY, |left| left.clamp(LOOK_SOON, LOOK_EVERY))
+}
+
+/// Asks each peer in turn for a renewal. Returns whether one succeeded.
+async fn request(members: &Arc<Members>, peers: &Peers, certificate: Bytes) -> bool {
+    let query = Query::Renew { certificate };
+    for peer in peers.network.peers() {
+        if let Some(Reply::Renew(Some(bytes))) = query.send(&peers.network, peer.node).await
+            && let Ok(renewed) = Signed::decode(&bytes)
+            && take(members, peer.node, renewed).await
+        {
+            return true;
+        }
+    }
+    false
+}
+
+async fn take(members: &Arc<Members>, from: NodeId, renewed: Signed<Certificate>) -> bool {
+    let (members, not_after) = (Arc::clone(members), renewed.value().not_after);
+    if let Err(refusal) = blocking(move || members.take_renewed(renewed)).await {
+        tracing::warn!(%from, %refusal, "received a certificate that is not valid for this node");
+        return false;
+    }
+    tracing::info!(%from, %not_after, "certificate renewed");
+    true
+}
+
+const LOOK_EVERY: Duration = Duration::from_secs(3600);
+const LOOK_SOON: Duration = Duration::from_secs(1);
+/// Retry interval while no new peer connects.
+const ASK_AGAIN_AFTER: Duration = Duration::from_secs(60);

@@ -1,0 +1,293 @@
+//! Replicates locally pushed paths to other nodes.
+//!
+//! Each path announced here stays queued until its NAR has enough announced holders. Until then,
+//! members chosen by rendezvous hashing are asked to fetch it. The queue is in memory and is
+//! rebuilt from the announced paths at startup.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::placement::choose;
+use attic_store::StorePathHash;
+use futures::future::join_all;
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::announce::Announcer;
+use crate::cluster::flush::flush;
+use crate::cluster::peers::Peers;
+use crate::cluster::query::{HASHES_MAX, Query, Reply};
+use crate::cluster::view::PathKey;
+use crate::download::spec::Purpose;
+use crate::jobs::handover::{Requests, hand_over_all};
+use crate::source::cluster_path::ClusterPaths;
+use crate::sys::log::chain;
+use crate::sys::task::{blocking, spawn};
+
+/// Has other members copy paths of this node.
+#[derive(Clone)]
+pub(crate) struct Replicator {
+    pub(crate) announcer: Arc<Announcer>,
+    pub(crate) peers: Peers,
+}
+
+impl Replicator {
+    /// Replicates queued paths.
+    pub(crate) async fn run(self) {
+        let goal = self.announcer.local.config.cluster.replicas;
+        loop {
+            let due = self.announcer.replicas.take_due();
+            if due.is_empty() {
+                let _ = timeout(LOOK_EVERY, self.announcer.replicas.news.notified()).await;
+                continue;
+            }
+            let lacking = self.request_copies(due, Goal::Copies(goal)).await.lacking;
+            self.announcer.replicas.put_back(lacking);
+        }
+    }
+
+    /// Asks peers to fetch the paths that have too few holders. If a peer takes none of its
+    /// share, because it is full, asleep or of an older version, the next in rank is asked.
+    async fn request_copies(&self, mut due: Vec<PathKey>, goal: Goal) -> Requested {
+        let mut declined = BTreeSet::new();
+        loop {
+            let (connected, without) = (self.peers.connected(), declined.clone());
+            let planning = self
+                .announcer
+                .blocking(move |it| plan(it, &connected, due, goal, &without));
+            let (plan, lacking) = planning.await;
+            let ask = |(to, hashes)| async move { (to, self.request_hold(to, hashes).await) };
+            let mut answers = join_all(plan.into_iter().map(ask)).await;
+            let is_accepted = !answers.is_empty();
+            answers.retain(|(_, accepted)| *accepted == 0);
+            if answers.is_empty() {
+                return Requested {
+                    lacking,
+                    is_accepted,
+                };
+            }
+            declined.extend(answers.into_iter().map(|(to, _)| to));
+            due = lacking;
+        }
+    }
+
+    /// Returns how many of the paths the peer has or fetches.
+    async fn request_hold(
+        &self,
+        (node, cache): (NodeId, CacheId),
+        hashes: Vec<StorePathHash>,
+    ) -> u32 {
+        let mut total = 0;
+        for hashes in hashes.chunks(HASHES_MAX) {
+            let hashes = hashes.to_vec();
+            let query = Query::Hold { cache, hashes };
+            let Some(Reply::Hold { accepted }) = query.send(&self.peers.network, node).await else {
+                break;
+            };
+            tracing::debug!(%node, accepted, "asked for copies");
+            total = accepted.saturating_add(total);
+        }
+        total
+    }
+
+    /// Replicates the NARs that no connected member holds, within a time limit.
+    pub(crate) async fn hand_over(&self) -> HandOver {
+        let connected = self.peers.connected();
+        let sole = self
+            .announcer
+            .blocking(move |it| it.sole_holdings(&connected));
+        let sole = sole.await.unwrap_or_else(|error| {
+            tracing::error!(
+                cause = chain(&error),
+                "cannot list the paths that only this node holds"
+            );
+            Vec::new()
+        });
+        let mut left = sole.clone();
+        let started = Instant::now();
+        while !left.is_empty() && started.elapsed() < HAND_OVER_MAX {
+            // Read before the directory: a path that is announced in between leaves the outbox.
+            let is_all_announced = self.announcer.noted() == 0;
+            let view = self.announcer.view.clone();
+            let is_announced = move |(cache, hash): &PathKey| view.path(*cache, hash).is_some();
+            let (announced, unannounced) =
+                blocking(|| left.into_iter().partition(is_announced)).await;
+            left = self
+                .request_copies(announced, Goal::ConnectedHolder)
+                .await
+                .lacking;
+            let nothing_moves = left.is_empty() && is_all_announced;
+            left.extend(unannounced);
+            if nothing_moves || self.peers.network.peers().is_empty() {
+                break;
+            }
+            sleep(HAND_OVER_PAUSE).await;
+        }
+        let unpromised = hand_over_all(&self.announcer, &self.peers).await;
+        if unpromised > 0 {
+            tracing::warn!(
+                paths = unpromised,
+                "no member promised to keep paths that are not durable"
+            );
+        }
+        HandOver {
+            handed_off: (sole.len() - left.len()) as u64,
+            left: left.len() as u64,
+        }
+    }
+
+    /// Before a stop: sends pending announcements, and has peers copy the pushes that are nowhere else
+    /// yet.
+    pub(crate) async fn hand_over_pushes(&self) {
+        let _ = timeout(STOP_MAX, async {
+            flush(&self.announcer, &self.peers).await;
+            self.copy_sole_pushes().await;
+        })
+        .await;
+    }
+
+    /// Warns of the pushed paths that are neither on a peer nor in the bucket.
+    pub(crate) async fn warn_of_sole_pushes(&self) {
+        let paths = self.announcer.blocking(sole_pushes).await.len();
+        if paths > 0 {
+            tracing::warn!(
+                paths,
+                "pushed paths are stored only on this node: other members cannot fetch them until it is back"
+            );
+        }
+    }
+
+    /// Returns when the copies are made, or no peer takes the rest.
+    async fn copy_sole_pushes(&self) {
+        let find = || self.announcer.blocking(sole_pushes);
+        while !self.peers.network.peers().is_empty()
+            && self
+                .request_copies(find().await, Goal::Copies(2))
+                .await
+                .is_accepted
+        {
+            sleep(STOP_PAUSE).await;
+        }
+    }
+}
+
+/// When a path needs no more copies.
+#[derive(Clone, Copy)]
+enum Goal {
+    /// This many members hold it, this node included.
+    Copies(usize),
+    /// A connected member holds it. One that is away may never come back.
+    ConnectedHolder,
+}
+
+/// The outcome of asking for copies. The directory shows later whether they were made.
+struct Requested {
+    /// The paths that have too few holders.
+    lacking: Vec<PathKey>,
+    /// Whether a peer is fetching any of them.
+    is_accepted: bool,
+}
+
+pub(crate) struct HandOver {
+    /// NARs that another member now holds.
+    pub(crate) handed_off: u64,
+    /// NARs that no connected member holds.
+    pub(crate) left: u64,
+}
+
+fn plan(
+    announcer: &Announcer,
+    connected: &[NodeId],
+    due: Vec<PathKey>,
+    goal: Goal,
+    declined: &BTreeSet<(NodeId, CacheId)>,
+) -> (Requests, Vec<PathKey>) {
+    let (mut plan, mut lacking) = (Requests::new(), BTreeSet::new());
+
+    for (cache, hash) in due {
+        let Some(record) = announcer.view.path(cache, &hash) else {
+            // The path was removed, unless its record is still waiting for the log.
+            if announcer.is_noted_by_itself(cache, &hash) {
+                lacking.insert((cache, hash));
+            }
+            continue;
+        };
+        let holders = announcer.view.holders(&record.info.nar_hash);
+        let missing = match goal {
+            Goal::Copies(count) => count.saturating_sub(1 + holders.len()),
+            Goal::ConnectedHolder => {
+                usize::from(!holders.iter().any(|node| connected.contains(node)))
+            }
+        };
+        if missing == 0 {
+            continue;
+        }
+        let may = |node: &NodeId| {
+            !holders.contains(node)
+                && !declined.contains(&(*node, cache))
+                && announcer.view.may_read(*node, cache)
+        };
+        let candidates = connected.iter().copied().filter(may);
+        lacking.insert((cache, hash));
+        for node in choose(record.info.nar_hash.as_bytes(), candidates, missing) {
+            plan.entry((node, cache)).or_default().push(hash);
+        }
+    }
+    (plan, lacking.into_iter().collect())
+}
+
+/// The paths pushed here that should have a copy, and have none on a peer or in the bucket.
+fn sole_pushes(announcer: &Announcer) -> Vec<PathKey> {
+    if announcer.local.config.cluster.replicas < 2 || announcer.view.is_only_member() {
+        return Vec::new();
+    }
+    let mut pending = announcer.replicas.pending();
+    pending.extend(announcer.noted_paths());
+    // The local row is much quicker to read than a record, whose signature is checked.
+    let is_sole = |&(cache, hash): &PathKey| {
+        let local = announcer.local.caches.find_shared(&cache);
+        let row = local.and_then(|local| announcer.local.store.path(&local.name, &hash).ok()?);
+        row.is_some_and(|row| announcer.view.holders(&row.info.nar_hash).is_empty())
+            && !announcer.view.is_durable(cache, hash)
+    };
+    pending.into_iter().filter(is_sole).collect()
+}
+
+/// Begins to hold paths that another node pushed; returns how many.
+pub(crate) async fn fetch_copies(
+    paths: &Arc<ClusterPaths>,
+    id: CacheId,
+    hashes: &[StorePathHash],
+) -> u32 {
+    let local = &paths.announcer.local;
+    let Some(cache) = local.caches.find_shared(&id) else {
+        return 0;
+    };
+    let mut accepted = 0;
+    for hash in hashes {
+        if let Ok(Some(_)) = local.store.path(&cache.name, hash) {
+            accepted += 1;
+        } else if let Some(record) = paths.finder.path(id, *hash).await
+            && let nar = paths.nar(&cache, record)
+            && paths.downloads.can_keep(&nar.spec()).await
+        {
+            let Ok(handle) = paths.downloads.keep(nar, Purpose::Copy) else {
+                break;
+            };
+            accepted += 1;
+            // Ends with the download, which logs a failure. The table bounds their number.
+            spawn(async move { handle.stored().await });
+        }
+    }
+    accepted
+}
+
+/// How long a node that leaves waits for others to take over.
+const HAND_OVER_MAX: Duration = Duration::from_secs(30);
+const HAND_OVER_PAUSE: Duration = Duration::from_millis(250);
+/// How long a node that stops waits for copies. By default, launchd kills a service after 20 s.
+const STOP_MAX: Duration = Duration::from_secs(10);
+const STOP_PAUSE: Duration = Duration::from_millis(100);
+/// Poll interval of the queue.
+const LOOK_EVERY: Duration = Duration::from_secs(1);

@@ -1,0 +1,37 @@
+//! The state of the jobs that every node runs.
+
+use std::sync::Arc;
+
+use crate::bucket::SharedBucket;
+use crate::cluster::announce::Announcer;
+use crate::cluster::current::Current;
+use crate::cluster::peers::Peers;
+use crate::jobs::history::GcHistory;
+use crate::local::Local;
+
+pub(crate) struct Jobs {
+    pub(crate) local: Arc<Local>,
+    pub(crate) cluster: Current<Arc<JobsCluster>>,
+    pub(crate) history: Arc<GcHistory>,
+}
+
+/// The parts of the cluster that these jobs use.
+pub(crate) struct JobsCluster {
+    pub(crate) announcer: Arc<Announcer>,
+    pub(crate) peers: Peers,
+    pub(crate) bucket: Option<Arc<SharedBucket>>,
+}
+
+impl Jobs {
+    pub(crate) fn new(local: Arc<Local>) -> Jobs {
+        Jobs {
+            local,
+            cluster: Current::default(),
+            history: Arc::default(),
+        }
+    }
+
+    pub(super) fn announcer(&self) -> Option<Arc<Announcer>> {
+        Some(Arc::clone(&self.cluster.get()?.announcer))
+    }
+}

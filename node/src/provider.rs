@@ -1,0 +1,7 @@
+//! Serves NARs to the other members: the counterpart of [`source`](crate::source).
+//!
+//! All three ways share `mesh.upload-rate-max`.
+
+pub(crate) mod chunks;
+pub(crate) mod nix_store;
+pub(crate) mod upstream;

@@ -1,0 +1,296 @@
+//! Sends the chunks that peers request.
+//!
+//! One task owns the [`Provider`], which schedules the responses. Streams exchange frames with that
+//! task; lookups and reads run on blocking threads. Stored NARs are read ahead in large runs, and
+//! those that are being downloaded chunk by chunk.
+//!
+//! Memory per peer is limited to [`QUEUE_MAX`] short frames plus the provider's allowance of unsent
+//! data. A peer that does not read its answers loses its stream. No frames are accepted while
+//! [`JOBS_MAX`] lookups and reads are in flight.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use attic_p2p::bulk::BulkStream;
+use attic_p2p::ids::{ClusterId, NodeId};
+use attic_p2p::provider::{Action, Event, JobId, Provider, ProviderStats};
+use attic_p2p::wire::{Frame, Object};
+use attic_store::Store;
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{MissedTickBehavior, interval};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::cluster::eviction::is_near_cap;
+use crate::cluster::provenance::{Access, Permission};
+use crate::download::Downloads;
+use crate::download::spec::Key;
+use crate::exchange::Exchange;
+use crate::provider::chunks::reads::{Done, OpenNar, ReadAhead, look_up};
+use crate::provider::chunks::stream::{Incoming, StreamId, StreamParts};
+use crate::sys::task::{Tasks, blocking, joined, spawn};
+
+mod reads;
+mod stream;
+
+pub(crate) struct ChunkProviderParts {
+    pub(crate) cluster: ClusterId,
+    pub(crate) store: Store,
+    pub(crate) downloads: Arc<Downloads>,
+    /// Used to ban peers that violate the protocol.
+    pub(crate) exchange: Exchange,
+    pub(crate) permission: Arc<dyn Permission>,
+
+    /// The start of each download of chunks, and its new segments.
+    pub(crate) gained: mpsc::Receiver<Event>,
+    /// The streams that peers open. Each replaces any earlier stream of the same peer.
+    pub(crate) streams: mpsc::Receiver<BulkStream>,
+}
+
+/// The running chunk server. Stops when dropped.
+pub(crate) struct ChunkProvider {
+    stats: watch::Receiver<ProviderStats>,
+    task: Mutex<Tasks>,
+}
+
+impl ChunkProvider {
+    /// Starts the server in the current tokio runtime.
+    pub(crate) fn start(parts: ChunkProviderParts) -> ChunkProvider {
+        let (inbox, incoming) = mpsc::channel(INBOX_MAX);
+        let (report, stats) = watch::channel(ProviderStats::default());
+        let server = Server {
+            parts,
+            inbox,
+            report,
+            epoch: Instant::now(),
+            provider: Provider::new(),
+            clients: BTreeMap::new(),
+            next_stream: 0,
+            jobs: JoinSet::new(),
+            threads: Arc::new(Semaphore::new(THREADS)),
+            open_nars: BTreeMap::new(),
+            ready: VecDeque::new(),
+            ahead: ReadAhead::default(),
+        };
+        let mut task = Tasks::default();
+        task.spawn(server.run(incoming));
+        let task = Mutex::new(task);
+        ChunkProvider { stats, task }
+    }
+
+    /// Load statistics, at most a second old.
+    pub(crate) fn stats(&self) -> ProviderStats {
+        *self.stats.borrow()
+    }
+
+    /// Closes all streams and waits for the task.
+    pub(crate) async fn shutdown(&self) {
+        let task = std::mem::take(&mut *self.task.lock());
+        task.shutdown().await;
+    }
+}
+
+/// A peer's stream.
+struct Client {
+    id: StreamId,
+    queue: mpsc::Sender<Frame>,
+    _task: AbortOnDropHandle<()>,
+}
+
+/// The state of the server task.
+struct Server {
+    parts: ChunkProviderParts,
+    inbox: mpsc::Sender<Incoming>,
+    report: watch::Sender<ProviderStats>,
+    epoch: Instant,
+    provider: Provider,
+    clients: BTreeMap<NodeId, Client>,
+    next_stream: u64,
+    jobs: JoinSet<Done>,
+    /// Limits the jobs running on blocking threads.
+    threads: Arc<Semaphore>,
+    /// Recently opened objects and their last use.
+    open_nars: BTreeMap<Object, (OpenNar, Instant)>,
+    /// Jobs completed without a thread and not yet reported to the provider.
+    ready: VecDeque<Event>,
+    ahead: ReadAhead,
+}
+
+impl Server {
+    async fn run(mut self, mut incoming: mpsc::Receiver<Incoming>) {
+        let mut tick = interval(TICK);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                Some(stream) = self.parts.streams.recv() => self.open(stream),
+                Some(message) = incoming.recv(), if self.jobs.len() < JOBS_MAX => self.take(message),
+                Some(gained) = self.parts.gained.recv() => self.step(gained),
+                Some(done) = self.jobs.join_next() => self.done(joined(done)),
+                _ = tick.tick() => self.tick(),
+            }
+            while let Some(event) = self.ready.pop_front() {
+                self.step(event);
+            }
+        }
+    }
+
+    fn take(&mut self, incoming: Incoming) {
+        let is_open = |id: StreamId| self.clients.get(&id.peer).map(|client| client.id) == Some(id);
+        match incoming {
+            Incoming::Event(id, event) if is_open(id) => self.step(event),
+            Incoming::Over(id) if is_open(id) => self.close(id.peer),
+            Incoming::Event(..) | Incoming::Over(_) => {}
+        }
+    }
+
+    fn open(&mut self, stream: BulkStream) {
+        let (peer, number) = (stream.node(), self.next_stream);
+        self.close(peer);
+        self.next_stream += 1;
+        let id = StreamId { peer, number };
+        let (queue, frames) = mpsc::channel(QUEUE_MAX);
+        let parts = StreamParts {
+            id,
+            cluster: self.parts.cluster,
+            exchange: self.parts.exchange.clone(),
+
+            inbox: self.inbox.clone(),
+        };
+        let _task = AbortOnDropHandle::new(spawn(parts.serve(stream, frames)));
+        self.clients.insert(peer, Client { id, queue, _task });
+    }
+
+    /// Ends a peer's stream, if it has one.
+    fn close(&mut self, peer: NodeId) {
+        if self.clients.remove(&peer).is_some() {
+            self.step(Event::Gone { peer });
+        }
+    }
+
+    fn tick(&mut self) {
+        self.step(Event::Tick);
+        let kept_for = match is_near_cap(&self.parts.store) {
+            true => KEPT_FOR_NEAR_CAP,
+            false => KEPT_FOR,
+        };
+        self.open_nars
+            .retain(|_, (_, used)| used.elapsed() < kept_for);
+        self.ahead.forget_old();
+        self.report.send_replace(self.provider.stats());
+    }
+
+    /// Passes an event to the provider and performs the resulting actions.
+    fn step(&mut self, event: Event) {
+        for action in self.provider.handle(self.epoch.elapsed(), event) {
+            match action {
+                Action::LookUp { job, peer, object } => self.look_up(job, peer, object),
+                Action::Read { job, object, chunk } => self.read(job, object, chunk),
+                Action::Send { peer, frame } => self.send(peer, frame),
+            }
+        }
+    }
+
+    fn send(&mut self, peer: NodeId, frame: Frame) {
+        let client = self.clients.get(&peer);
+        if client.is_some_and(|client| client.queue.try_send(frame).is_err()) {
+            tracing::debug!(%peer, "stream ended: the peer does not read");
+            self.close(peer);
+        }
+    }
+
+    fn look_up(&mut self, job: JobId, peer: NodeId, object: Object) {
+        let known = self.open_nars.get(&object).map(|(nar, _)| nar.clone());
+        let store = self.parts.store.clone();
+        let downloads = Arc::clone(&self.parts.downloads);
+        let permission = Arc::clone(&self.parts.permission);
+        self.work(move || {
+            let found = match permission.access(peer, &object) {
+                Access::Nothing => return Done::Refused(job),
+                Access::Downloading => None,
+                Access::Everything => look_up(&store, &object, known),
+            };
+            let download = downloads.find(&Key::of_object(&object));
+            if let Some(download) = &download {
+                download.add_requester(peer);
+            }
+            let found = found.or_else(|| OpenNar::downloading(download?));
+            Done::LookUp(job, object, found)
+        });
+    }
+
+    /// Reads a chunk: it may have been read ahead, or be about to be.
+    fn read(&mut self, job: JobId, object: Object, chunk: u32) {
+        let Some((nar, used)) = self.open_nars.get_mut(&object) else {
+            return self.ready.push_back(Event::Read { job, bytes: None });
+        };
+        *used = Instant::now();
+        if let bytes @ Some(_) = self.ahead.take(&object, chunk) {
+            self.ready.push_back(Event::Read { job, bytes });
+        } else if let Some(run) = self.ahead.request(job, object, chunk, nar) {
+            let nar = nar.clone();
+            self.work(move || Done::Run(nar.read(run)));
+        }
+    }
+
+    /// Does something on a blocking thread, when one is free.
+    fn work(&mut self, work: impl FnOnce() -> Done + Send + 'static) {
+        let threads = Arc::clone(&self.threads);
+        self.jobs.spawn(async move {
+            // The semaphore is never closed.
+            let _thread = threads.acquire_owned().await;
+            blocking(work).await
+        });
+    }
+
+    /// Caches an open object for later reads, evicting the least recently used.
+    fn keep(&mut self, object: Object, nar: OpenNar) {
+        self.open_nars.insert(object, (nar, Instant::now()));
+        let len = |(nar, _): &(OpenNar, Instant)| nar.holding.manifest.len();
+        while self.open_nars.len() > SERVED_MAX
+            || self.open_nars.len() > 1
+                && self.open_nars.values().map(len).sum::<usize>() > SERVED_LEN_MAX
+        {
+            let oldest = self.open_nars.iter().min_by_key(|(_, (_, used))| *used);
+            let oldest = *oldest.expect("there are several").0;
+            self.open_nars.remove(&oldest);
+        }
+    }
+
+    fn done(&mut self, done: Done) {
+        match done {
+            Done::LookUp(job, object, Some(nar)) => {
+                let holding = nar.holding.clone();
+                self.keep(object, nar);
+                self.step(Event::Found { job, copy: holding });
+            }
+            Done::LookUp(job, _, None) => self.step(Event::Absent { job }),
+            Done::Refused(job) => self.step(Event::Forbidden { job }),
+            Done::Run(run) => {
+                for (job, bytes) in self.ahead.finish(run) {
+                    self.step(Event::Read { job, bytes });
+                }
+            }
+        }
+    }
+}
+
+/// Maximum messages queued for the task. Streams wait when the queue is full.
+const INBOX_MAX: usize = 256;
+/// Lookups and reads in flight at which input pauses.
+const JOBS_MAX: usize = 512;
+/// Maximum frames queued per stream, above the provider's allowance of unsent chunks. Overflow
+/// closes the stream.
+const QUEUE_MAX: usize = 64 << 10;
+/// Maximum open NARs and total manifest bytes. A read of an evicted NAR is answered as not found,
+/// and the peer retries.
+const SERVED_MAX: usize = 256;
+const SERVED_LEN_MAX: usize = 128 << 20;
+/// Idle time after which a NAR is closed. Open NARs cannot be collected.
+const KEPT_FOR: Duration = Duration::from_secs(30);
+/// The idle time near the size cap, when writers may be waiting for space.
+const KEPT_FOR_NEAR_CAP: Duration = Duration::from_secs(2);
+/// Blocking threads at work for peers.
+const THREADS: usize = 8;
+const TICK: Duration = Duration::from_millis(250);

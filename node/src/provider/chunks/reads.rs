@@ -1,0 +1,191 @@
+//! Looks up and reads NARs for peers. All reads block.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use attic_p2p::ids::ManifestId;
+use attic_p2p::provider::{JobId, LocalCopy};
+use attic_p2p::wire::{Have, Layout, Object};
+use attic_store::{BLOCK_LEN, NarReader, Store, StoreError};
+use bytes::Bytes;
+
+use crate::download::shared::Download;
+use crate::sys::log::chain;
+
+/// A NAR opened for peers.
+#[derive(Clone)]
+pub(super) struct OpenNar {
+    pub(super) holding: LocalCopy,
+    place: Place,
+}
+
+#[derive(Clone)]
+enum Place {
+    Store(Arc<NarReader>),
+    Download(Arc<Download>),
+}
+
+/// The result of a job.
+pub(super) enum Done {
+    LookUp(JobId, Object, Option<OpenNar>),
+    /// The peer may not read the object.
+    Refused(JobId),
+    Run(Run),
+}
+
+/// Opens a stored NAR if it is complete and its manifest matches the object.
+pub(super) fn look_up(store: &Store, object: &Object, known: Option<OpenNar>) -> Option<OpenNar> {
+    if let Some(known) = known.filter(|known| matches!(known.place, Place::Store(_))) {
+        return Some(known);
+    }
+    let reader = store.open_nar(&object.nar).unwrap_or_else(|error| {
+        tracing::error!(nar = %object.nar, cause = chain(&error), "look up NAR for a peer");
+        None
+    })?;
+    let holding = LocalCopy {
+        layout: Arc::new(Layout::of(reader.manifest()).ok()?),
+        have: Have::Complete,
+        manifest: reader.manifest().encode().into(),
+    };
+    let place = Place::Store(Arc::new(reader));
+    (ManifestId::of(&holding.manifest) == object.manifest).then_some(OpenNar { holding, place })
+}
+
+impl OpenNar {
+    /// `None` until the manifest is known.
+    pub(super) fn downloading(download: Arc<Download>) -> Option<OpenNar> {
+        let map = download.chunk_map()?;
+        let holding = LocalCopy {
+            layout: Arc::clone(&map.layout),
+            manifest: map.encoded.clone(),
+            have: download.have(),
+        };
+        let place = Place::Download(download);
+        Some(OpenNar { holding, place })
+    }
+
+    /// The run that begins at `first`: a block of a whole NAR, a single chunk of a download.
+    fn chunks_from(&self, first: u32) -> Range<u32> {
+        let layout = &self.holding.layout;
+        let limit = match self.place {
+            Place::Store(_) => layout.offset(first) + BLOCK_LEN as u64,
+            Place::Download(_) => return first..first + 1,
+        };
+        let end = (first + 1..layout.chunks()).find(|chunk| layout.offset(chunk + 1) > limit);
+        first..end.unwrap_or(layout.chunks())
+    }
+
+    /// Reads a run. A read error is logged and truncates the run.
+    pub(super) fn read(&self, mut run: Run) -> Run {
+        let read = |run: &mut Run| match &self.place {
+            Place::Store(reader) => Ok(run.read(reader, &self.holding.layout)?),
+            Place::Download(download) => download
+                .frame(run.chunks.start)
+                .map(|frame| run.frames.extend(frame)),
+        };
+        if let Err(error) = read(&mut run) {
+            tracing::error!(nar = %run.object.nar, cause = chain(&error), "read NAR for a peer");
+        }
+        run
+    }
+}
+
+/// Consecutive chunks that are read together.
+#[derive(Clone)]
+pub(super) struct Run {
+    object: Object,
+    chunks: Range<u32>,
+    /// The frames read, up to the first unreadable chunk.
+    frames: Vec<Bytes>,
+}
+
+impl Run {
+    fn read(&mut self, reader: &NarReader, layout: &Layout) -> Result<(), StoreError> {
+        let mut chunks = self.chunks.clone();
+        let mut blocks = reader.frames(layout.offset(chunks.start)..layout.offset(chunks.end));
+        while let Some(mut block) = blocks.next_block()? {
+            while !block.is_empty()
+                && let Some(chunk) = chunks.next()
+            {
+                let len = (layout.chunk_len(chunk) as usize).min(block.len());
+                self.frames.push(block.split_to(len));
+            }
+        }
+        Ok(())
+    }
+
+    fn has(&self, object: &Object, chunk: u32) -> bool {
+        self.object == *object && self.chunks.contains(&chunk)
+    }
+
+    fn frame(&self, chunk: u32) -> Option<Bytes> {
+        let index = (chunk - self.chunks.start) as usize;
+        self.frames.get(index).cloned()
+    }
+}
+
+/// The read-ahead cache.
+#[derive(Default)]
+pub(super) struct ReadAhead {
+    /// Runs being read, each with the jobs that wait for one of its chunks.
+    reading: Vec<(Run, Vec<(JobId, u32)>)>,
+    /// The most recently read last.
+    read: VecDeque<(Run, Instant)>,
+}
+
+impl ReadAhead {
+    /// A chunk that was read already.
+    pub(super) fn take(&self, object: &Object, chunk: u32) -> Option<Bytes> {
+        let (run, _) = self.read.iter().rfind(|(run, _)| run.has(object, chunk))?;
+        run.frame(chunk)
+    }
+
+    /// Makes a job wait for a chunk. Returns the run to read, unless it is being read.
+    pub(super) fn request(
+        &mut self,
+        job: JobId,
+        object: Object,
+        chunk: u32,
+        nar: &OpenNar,
+    ) -> Option<Run> {
+        let mut reading = self.reading.iter_mut();
+        if let Some((_, waiting)) = reading.find(|(run, _)| run.has(&object, chunk)) {
+            waiting.push((job, chunk));
+            return None;
+        }
+        let run = Run {
+            object,
+            chunks: nar.chunks_from(chunk),
+            frames: Vec::new(),
+        };
+        self.reading.push((run.clone(), vec![(job, chunk)]));
+        Some(run)
+    }
+
+    /// Takes a run that was read; returns the chunks that jobs wait for.
+    pub(super) fn finish(&mut self, run: Run) -> Vec<(JobId, Option<Bytes>)> {
+        let is_it = |(of, _): &mut (Run, _)| of.object == run.object && of.chunks == run.chunks;
+        let waiting = self
+            .reading
+            .extract_if(.., is_it)
+            .flat_map(|(_, jobs)| jobs);
+        let answers = Vec::from_iter(waiting.map(|(job, chunk)| (job, run.frame(chunk))));
+        if run.frames.len() > 1 {
+            self.read.push_back((run, Instant::now()));
+        }
+        if self.read.len() > RUNS_MAX {
+            self.read.pop_front();
+        }
+        answers
+    }
+
+    pub(super) fn forget_old(&mut self) {
+        self.read.retain(|(_, read)| read.elapsed() < AHEAD_FOR);
+    }
+}
+
+/// Runs kept, of a little more than a block each: 64 MiB.
+const RUNS_MAX: usize = 64;
+const AHEAD_FOR: Duration = Duration::from_secs(2);

@@ -1,0 +1,205 @@
+//! Offers this machine's Nix store to the members, and answers their queries.
+
+use crate::sys::recent::recent;
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_store::{NarHash, PathInfo, StorePathHash};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::time::timeout;
+
+use crate::cluster::events::ClusterEvent;
+use crate::cluster::peers::Peers;
+use crate::cluster::store_query::{StoreQuery, StoreReply};
+use crate::cluster::store_request::send_store_query;
+use crate::exchange::Exchange;
+use crate::local::Local;
+use crate::nix_store::archive::piece_range;
+use crate::nix_store::checked::Outcome;
+use crate::nix_store::filter::{PathSet, Summary};
+use crate::nix_store::rules::Scope;
+use crate::sys::recent::Recent;
+use crate::sys::task::{Tasks, blocking};
+use crate::sys::worker::Worker;
+
+/// Follows the changes of the Nix store.
+pub(crate) struct StoreWatcher(pub(crate) Arc<Local>);
+
+impl Worker for StoreWatcher {
+    const NAME: &'static str = "Nix store watcher";
+    type Error = Infallible;
+
+    async fn step(&mut self) -> Result<Duration, Infallible> {
+        let local = Arc::clone(&self.0);
+        blocking(move || local.nix_store.refresh(&local.caches)).await;
+        Ok(Duration::from_secs(1))
+    }
+}
+
+/// The owner's side of store sharing.
+pub(crate) struct NixStoreProvider {
+    local: Arc<Local>,
+    peers: Peers,
+    exchange: Exchange,
+    /// Paths that members were allowed a moment ago. Saves a query and a signature check per piece.
+    grants: Mutex<Recent<Grant, Arc<PathInfo>>>,
+}
+
+type Grant = (NodeId, CacheId, StorePathHash);
+/// The offer that each connected member was last notified of, and when.
+type Announced = BTreeMap<NodeId, (Vec<(Scope, Summary)>, Instant)>;
+
+impl NixStoreProvider {
+    pub(crate) fn new(local: Arc<Local>, peers: Peers, exchange: Exchange) -> NixStoreProvider {
+        NixStoreProvider {
+            local,
+            peers,
+            exchange,
+            grants: Mutex::new(recent(Duration::from_secs(1), 256)),
+        }
+    }
+
+    /// Notifies the members whenever their offer changes. A node that offers nothing sends nothing.
+    pub(crate) async fn announce(self: Arc<Self>) {
+        let mut changes = self.peers.events.subscribe(ClusterEvent::OfferChanged);
+        let (mut announced, mut requests) = (Announced::new(), Tasks::default());
+        loop {
+            if !announced.is_empty() || self.local.nix_store.is_on() {
+                announced = self.announce_changes(announced, &mut requests).await;
+            }
+            let _ = timeout(ANNOUNCE_EVERY, changes.next()).await;
+        }
+    }
+
+    async fn announce_changes(
+        self: &Arc<Self>,
+        mut before: Announced,
+        requests: &mut Tasks,
+    ) -> Announced {
+        let provider = Arc::clone(self);
+        let offers = blocking(move || {
+            let peers = provider.peers.network.peers().into_iter();
+            Vec::from_iter(peers.map(|peer| (provider.summaries(peer.node), peer)))
+        });
+        let mut announced = Announced::new();
+        for (offer, peer) in offers.await {
+            let is_fresh = |at: Instant| at > peer.since && at.elapsed() < REPEAT_AFTER;
+            let at = match before.remove(&peer.node) {
+                None if offer.is_empty() => continue,
+                Some((known, at)) if known == offer && is_fresh(at) => at,
+                Some(_) | None => {
+                    let network = self.peers.network.clone();
+                    requests.spawn(async move {
+                        drop(send_store_query(&network, peer.node, StoreQuery::Changed).await);
+                    });
+                    Instant::now()
+                }
+            };
+            announced.extend((!offer.is_empty()).then_some((peer.node, (offer, at))));
+        }
+        announced
+    }
+
+    pub(crate) async fn respond(self: &Arc<Self>, from: NodeId, query: StoreQuery) -> StoreReply {
+        let limit = self.exchange.upload_limit();
+        let is_nar = matches!(query, StoreQuery::Nar { .. });
+        if is_nar && limit.backlog() > ANSWER_WITHIN {
+            return StoreReply::Later;
+        }
+        let provider = Arc::clone(self);
+        let read = blocking(move || provider.read(from, query).unwrap_or(StoreReply::Nothing));
+        if !is_nar {
+            return read.await;
+        }
+        // A long check goes on in its thread, while the member sees that this node is awake.
+        let Ok(reply) = timeout(ANSWER_WITHIN, read).await else {
+            return StoreReply::Later;
+        };
+        if let StoreReply::Bytes(frame) = &reply {
+            if limit.backlog() > ANSWER_WITHIN {
+                return StoreReply::Later;
+            }
+            limit.wait(frame.len() as u64).await;
+            self.exchange.traffic().sent(from, frame.len() as u64);
+            if let Ok(Some(plain_len)) = zstd::zstd_safe::get_frame_content_size(frame) {
+                self.local.metrics.nix_store.served_bytes.inc_by(plain_len);
+            }
+        }
+        reply
+    }
+
+    fn read(&self, from: NodeId, query: StoreQuery) -> Option<StoreReply> {
+        Some(match query {
+            StoreQuery::Changed => StoreReply::Nothing,
+            StoreQuery::Offer => StoreReply::Offer(self.summaries(from)),
+            StoreQuery::Filter { name, piece } => {
+                let sets = self.sets_for(from);
+                let filter = sets.iter().find_map(|(_, set)| set.filter(&name))?;
+                let range = piece_range(piece, filter.len() as u64);
+                StoreReply::Bytes(filter.slice(range.start as usize..range.end as usize))
+            }
+            StoreQuery::Path { cache, hash } => {
+                let info = self.granted_path((from, cache, hash))?;
+                StoreReply::Bytes(serde_json::to_vec(&*info).ok()?.into())
+            }
+            StoreQuery::Nar {
+                cache,
+                hash,
+                nar,
+                piece,
+            } => {
+                let info = self.granted_path((from, cache, hash))?;
+                read_piece(&self.local, &info, nar, piece)?
+            }
+        })
+    }
+
+    fn granted_path(&self, grant @ (member, id, hash): Grant) -> Option<Arc<PathInfo>> {
+        let local = &self.local;
+        let now = local.nix_store.is_on().then(Instant::now)?;
+        if let Some(info) = self.grants.lock().find(&grant, now) {
+            return Some(Arc::clone(info));
+        }
+        // The member must be able to read this cache, and each private one that has the path.
+        self.peers.audience((id, hash), vec![member]).pop()?;
+        let cache = local.caches.find_shared(&id)?;
+        let info = Arc::new(local.nix_store.offered(&local.caches, &cache, &hash)?);
+        self.grants.lock().keep(grant, Arc::clone(&info), 1, now);
+        Some(info)
+    }
+
+    fn summaries(&self, member: NodeId) -> Vec<(Scope, Summary)> {
+        let summary = |(scope, set): (_, PathSet)| (scope, set.summary().clone());
+        self.sets_for(member).into_iter().map(summary).collect()
+    }
+
+    fn sets_for(&self, member: NodeId) -> Vec<(Scope, PathSet)> {
+        let inventory = self.local.nix_store.inventory();
+        let visible = inventory.sets().filter(|(scope, _)| match scope {
+            Scope::AllMembers => true,
+            Scope::ReadersOf(cache) => self.peers.view.may_read(member, *cache),
+        });
+        visible.map(|(scope, set)| (scope, set.clone())).collect()
+    }
+}
+
+fn read_piece(local: &Local, info: &PathInfo, nar: NarHash, piece: u64) -> Option<StoreReply> {
+    match (info.nar_hash == nar).then(|| local.nix_store.check(info))? {
+        Outcome::Unusable => None,
+        Outcome::Later => Some(StoreReply::Later),
+        Outcome::Good(checked) => {
+            let frame = zstd::bulk::compress(&local.nix_store.piece(&checked, piece)?, 1);
+            Some(StoreReply::Bytes(Bytes::from(frame.ok()?)))
+        }
+    }
+}
+
+const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);
+/// Makes up for a lost notification.
+const REPEAT_AFTER: Duration = Duration::from_secs(30);
+const ANSWER_WITHIN: Duration = Duration::from_millis(250);

@@ -1,0 +1,169 @@
+//! Sends a peer a NAR that this node gets from an upstream, or wants the peer to sign.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use attic_p2p::control::{REQUEST_DEADLINE, RESPONSE_LEN_MAX};
+use attic_p2p::ids::NodeId;
+use attic_store::chunker::CHUNK_LEN_MAX;
+use attic_store::frame::{FrameEncoder, frame_len_max};
+use attic_store::manifest::ManifestEntry;
+use attic_store::{Store, StoreError};
+use tokio::time::{Instant, timeout_at};
+
+use crate::cluster::query::{Pull, Pulled, PulledChunk};
+use crate::cluster::signings::Signings;
+use crate::cluster::view::DirectoryView;
+use crate::download::Downloads;
+use crate::download::block::decode_frame;
+use crate::download::handle::Handle;
+use crate::download::reader::Reader;
+use crate::download::spec::{Form, Purpose};
+use crate::exchange::Exchange;
+use crate::local::Local;
+use crate::source::NarQuery;
+use crate::source::upstream::Upstreams;
+use crate::sys::log::chain;
+use crate::sys::task::blocking;
+
+/// Answers [`Pull`] requests.
+pub(crate) struct UpstreamProvider {
+    pub(crate) local: Arc<Local>,
+    pub(crate) view: DirectoryView,
+    pub(crate) exchange: Exchange,
+    pub(crate) signings: Arc<Signings>,
+    pub(crate) upstreams: Arc<Upstreams>,
+    pub(crate) downloads: Arc<Downloads>,
+}
+
+impl UpstreamProvider {
+    /// The chunks that are stored or arrive within [`WAIT_MAX`]. Starts the download if needed.
+    pub(crate) async fn respond(&self, from: NodeId, pull: Pull) -> Pulled {
+        let pulled = self.chunks(from, pull).await.unwrap_or(Pulled::Nothing);
+        self.exchange.upload_limit().wait(pulled.bytes()).await;
+        self.exchange.traffic().sent(from, pulled.bytes());
+        pulled
+    }
+
+    async fn chunks(&self, from: NodeId, pull: Pull) -> Option<Pulled> {
+        let deadline = Instant::now() + WAIT_MAX;
+        let room = self.exchange.upload_limit().per_second();
+        let (store, room) = (self.local.store.clone(), room.min(CHUNKS_LEN_MAX as u64));
+        let stored = || blocking(move || from_store(&store, pull, room));
+        if self.signings.is_granted(from, &pull.nar) {
+            return logged(stored().await)?;
+        }
+        let cache = self.local.caches.find_shared(&pull.cache);
+        let query = NarQuery {
+            cache: cache.filter(|_| self.view.may_read(from, pull.cache))?,
+            nar: pull.nar,
+            path: Some(pull.hash),
+            form: Form::Plain,
+        };
+        // Knowing a NAR's hash grants no access: an upstream of the cache must have the NAR.
+        let Ok(found) = timeout_at(deadline, self.upstreams.path_with_nar(&query)).await else {
+            return Some(Pulled::Chunks(Vec::new()));
+        };
+        let nar = found?.nar;
+        let handle = match self.downloads.join(&nar.spec().key, Purpose::Peer) {
+            Some(handle) => handle,
+            None => match logged(stored().await)? {
+                Some(pulled) => return Some(pulled),
+                None if !self.downloads.can_keep(&nar.spec()).await => return None,
+                None => self.downloads.keep(nar, Purpose::Peer).ok()?,
+            },
+        };
+        from_download(handle, pull.from, room, deadline).await
+    }
+}
+
+/// The chunks of a download that arrive by `deadline`. `None` if it fails.
+async fn from_download(handle: Handle, from: u64, room: u64, deadline: Instant) -> Option<Pulled> {
+    let received = |handle: &Handle| handle.received.load(Ordering::Relaxed);
+    let received_before = received(&handle);
+    let mut reader = Reader::new(handle, Form::Plain, from..u64::MAX);
+    let (mut reply, mut has_all) = (Chunks::new(room), true);
+    while has_all && (reply.chunks.is_empty() || !reader.has_caught_up()) {
+        let Ok(next) = timeout_at(deadline, reader.next()).await else {
+            break;
+        };
+        let Some((_, plain)) = next.ok()? else { break };
+        has_all = reply.push(blocking(move || compressed(&plain)).await?);
+    }
+    let is_moving = !reply.chunks.is_empty() || received(reader.handle()) > received_before;
+    Some(if is_moving && has_all && reader.handle().has_client() {
+        Pulled::AllSoFar(reply.chunks)
+    } else {
+        Pulled::Chunks(reply.chunks)
+    })
+}
+
+/// `None` if the NAR is not stored. Blocks.
+fn from_store(store: &Store, pull: Pull, room: u64) -> Result<Option<Pulled>, StoreError> {
+    let Some(nar) = store.open_nar(&pull.nar)? else {
+        return Ok(None);
+    };
+    let (mut reply, mut end) = (Chunks::new(room), 0);
+    for &ManifestEntry { id, raw_len, .. } in nar.manifest().chunks() {
+        let skipped = pull.from.saturating_sub(end);
+        end += u64::from(raw_len);
+        if end <= pull.from {
+            continue;
+        }
+        let chunk = store.frame(&id)?.and_then(|frame| match skipped {
+            0 => Some(PulledChunk { raw_len, frame }),
+            // The peer began while the NAR was downloaded, in blocks that are no chunks.
+            _ => compressed(&decode_frame(&frame, raw_len).ok()?[skipped as usize..]),
+        });
+        let Some(chunk) = chunk else {
+            return Ok(Some(Pulled::Nothing));
+        };
+        if !reply.push(chunk) {
+            break;
+        }
+    }
+    Ok(Some(Pulled::Chunks(reply.chunks)))
+}
+
+fn compressed(plain: &[u8]) -> Option<PulledChunk> {
+    let frame = FrameEncoder::new().encode(plain).ok()?.into();
+    let raw_len = plain.len() as u32;
+    Some(PulledChunk { raw_len, frame })
+}
+
+fn logged<T>(outcome: Result<T, StoreError>) -> Option<T> {
+    let log = |error: &StoreError| tracing::error!(cause = chain(error), "read NAR for a peer");
+    outcome.inspect_err(log).ok()
+}
+
+/// The chunks of one reply.
+struct Chunks {
+    chunks: Vec<PulledChunk>,
+    room: u64,
+}
+
+impl Chunks {
+    fn new(room: u64) -> Chunks {
+        let chunks = Vec::new();
+        Chunks { chunks, room }
+    }
+
+    /// Returns whether the chunk fits. The first always does.
+    fn push(&mut self, chunk: PulledChunk) -> bool {
+        let left = self.room.checked_sub(chunk.frame.len() as u64);
+        let fits = self.chunks.is_empty() || left.is_some() && self.chunks.len() < CHUNKS_MAX;
+        self.room = left.unwrap_or(0);
+        self.chunks.extend(fits.then_some(chunk));
+        fits
+    }
+}
+
+/// How long a reply waits for chunks.
+const WAIT_MAX: Duration = Duration::from_secs(2);
+/// Maximum frame bytes and frames per reply. Any single frame fits.
+const CHUNKS_LEN_MAX: usize = frame_len_max(CHUNK_LEN_MAX);
+const CHUNKS_MAX: usize = 512;
+
+const _: () = assert!(WAIT_MAX.as_secs() * 2 < REQUEST_DEADLINE.as_secs());
+const _: () = assert!(CHUNKS_LEN_MAX + 16 * CHUNKS_MAX <= RESPONSE_LEN_MAX);

@@ -1,0 +1,246 @@
+//! Decides which [`Source`] supplies a path that this node lacks: for a narinfo, a NAR or a repair.
+//!
+//! The order is in [`Resolver::steps`]. A narinfo is looked up in several sources at once, as Nix
+//! waits for every miss. A NAR is tried in one after the other.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_store::StorePathHash;
+use futures::future::{Either, select};
+use tokio::time::{Instant, timeout};
+use tracing::instrument;
+
+use crate::caches::Cache;
+use crate::caches::samples::Samples;
+use crate::cluster::current::Current;
+use crate::download::Downloads;
+use crate::download::error::DownloadError;
+use crate::download::handle::Handle;
+use crate::download::reader::Reader;
+use crate::download::spec::{Form, Purpose, Spec};
+use crate::source::bucket::BucketSource;
+use crate::source::nix_stores::NixStores;
+use crate::source::peers::PeerSource;
+use crate::source::upstream::Upstreams;
+use crate::source::{Lookup, Search, Source};
+use crate::sys::log::{TRACED, chain};
+
+pub(crate) use crate::source::{NarQuery, RemotePath};
+
+pub(crate) struct Resolver {
+    pub(crate) downloads: Arc<Downloads>,
+    pub(crate) samples: Arc<Samples>,
+    pub(crate) upstreams: Arc<Upstreams>,
+    pub(crate) cluster: Current<Arc<ClusterSources>>,
+}
+
+/// The sources that a node has while it is in a cluster.
+pub(crate) struct ClusterSources {
+    pub(crate) peers: Arc<PeerSource>,
+    pub(crate) bucket: Option<Arc<BucketSource>>,
+    pub(crate) nix_stores: Arc<NixStores>,
+}
+
+/// A source and its place in the order.
+struct Step {
+    source: Arc<dyn Source>,
+    /// How long the earlier sources may look for a narinfo before this one is asked too.
+    head_start: Duration,
+    /// Whether it has the cache's own paths, with the frames that every member stores. Such
+    /// sources give the same answer, so the first counts. Any other waits for the earlier ones.
+    is_cache: bool,
+}
+
+/// How a NAR that was missing can be served.
+pub(crate) enum Resolved<T> {
+    /// The result of `select`, and a reader of the range that it chose.
+    Remote(T, Option<Reader>),
+    /// From the store, where the handle keeps it.
+    Stored(Handle),
+}
+
+impl Resolver {
+    /// The sources of a cache, best first.
+    async fn steps(&self, cache: &Cache) -> Vec<Step> {
+        let step = |source, head_start, is_cache| Step {
+            source,
+            head_start,
+            is_cache,
+        };
+        let mut steps = vec![step(
+            self.samples.clone() as Arc<dyn Source>,
+            NO_DELAY,
+            false,
+        )];
+        if cache.settings.shared_as.is_some()
+            && let Some(cluster) = self.cluster.started().await
+        {
+            steps.push(step(cluster.peers.clone(), NO_DELAY, true));
+            steps.extend(cluster.bucket.clone().map(|it| step(it, LAN_DELAY, true)));
+            steps.push(step(cluster.nix_stores.clone(), NO_DELAY, false));
+        }
+        steps.push(step(self.upstreams.clone(), LAN_DELAY, false));
+        steps
+    }
+
+    async fn cache_steps(&self, cache: &Cache) -> Vec<Step> {
+        let mut steps = self.steps(cache).await;
+        steps.retain(|step| step.is_cache);
+        steps
+    }
+
+    /// Finds a path for its narinfo.
+    pub(crate) async fn path(&self, cache: &Arc<Cache>, hash: StorePathHash) -> Option<RemotePath> {
+        find_path(&self.steps(cache).await, cache, hash).await
+    }
+
+    /// Like `path`, among the paths that were published in the cache.
+    pub(crate) async fn published_path(
+        &self,
+        cache: &Arc<Cache>,
+        hash: StorePathHash,
+    ) -> Option<RemotePath> {
+        find_path(&self.cache_steps(cache).await, cache, hash).await
+    }
+
+    /// Whether the URL of a stored NAR should name its path, so that a source can find it again
+    /// after the NAR was collected.
+    pub(crate) fn needs_path_in_url(&self, cache: &Cache) -> bool {
+        self.upstreams.serve(cache)
+    }
+
+    /// Finds a source that delivers a NAR, and waits for its first bytes.
+    ///
+    /// `select` gets the NAR's description, and returns the range to read, if any.
+    pub(crate) async fn nar<T>(
+        &self,
+        query: &NarQuery,
+        select: impl Fn(&Spec) -> (T, Option<Range<u64>>),
+    ) -> Option<Resolved<T>> {
+        let steps = self.steps(&query.cache).await;
+        let mut has_tried_cache = false;
+        for search in [Search::Likely, Search::LastResort] {
+            for step in &steps {
+                // One download asks both the peers and the bucket.
+                if step.is_cache && has_tried_cache {
+                    continue;
+                }
+                if let Some(path) = step.source.find_nar(query, search).await {
+                    has_tried_cache |= step.is_cache;
+                    if let Some(resolved) = self.open(path, query.form, &select).await {
+                        return Some(resolved);
+                    }
+                }
+            }
+        }
+        None
+    }
+
+    #[instrument(target = TRACED, level = "debug", name = "download", skip_all)]
+    async fn open<T>(
+        &self,
+        path: RemotePath,
+        form: Form,
+        select: &impl Fn(&Spec) -> (T, Option<Range<u64>>),
+    ) -> Option<Resolved<T>> {
+        let spec = path.nar.spec();
+        if spec.len(form).is_none() {
+            // The client's narinfo is from a time when the NAR was stored here.
+            return self.keep(path).await.map(Resolved::Stored);
+        }
+        let (selected, range) = select(&spec);
+        let Some(range) = range else {
+            return path.is_confirmed.then(|| Resolved::Remote(selected, None));
+        };
+        let open = async {
+            let handle = self.downloads.for_client(Arc::clone(&path.nar)).await?;
+            let mut reader = Reader::new(handle, form, range);
+            reader.start(Instant::now() + spec.timeout).await?;
+            Ok(reader)
+        };
+        let reader = open
+            .await
+            .inspect_err(|error| log_unavailable(&path, error));
+        Some(Resolved::Remote(selected, Some(reader.ok()?)))
+    }
+
+    /// Stores and publishes a path. The handle keeps its NAR from collection.
+    pub(crate) async fn keep(&self, path: RemotePath) -> Option<Handle> {
+        if !self.downloads.can_keep(&path.nar.spec()).await {
+            return None;
+        }
+        let stored = timeout(KEEP_MAX, self.store(&path, Purpose::Client)).await;
+        stored.ok()?
+    }
+
+    /// Like `keep`, for a path that a client takes to be here because its narinfo was served.
+    pub(crate) async fn keep_nar(&self, query: &NarQuery) -> Option<Handle> {
+        // Gossip may not have brought the record yet.
+        self.published_path(&query.cache, query.path?).await;
+        for step in self.steps(&query.cache).await {
+            if let Some(path) = step.source.find_nar(query, Search::Likely).await
+                && let Some(handle) = self.keep(path).await
+            {
+                return Some(handle);
+            }
+        }
+        None
+    }
+
+    /// Downloads the damaged chunks of a stored NAR again. Only the cache's own sources are asked:
+    /// a response that is under way needs the same frames.
+    pub(crate) async fn repair(&self, query: &NarQuery, purpose: Purpose) -> Option<Handle> {
+        for step in self.cache_steps(&query.cache).await {
+            if let Some(path) = step.source.find_nar(query, Search::Likely).await {
+                return self.store(&path, purpose).await;
+            }
+        }
+        None
+    }
+
+    async fn store(&self, path: &RemotePath, purpose: Purpose) -> Option<Handle> {
+        let store = async {
+            let handle = self.downloads.keep(Arc::clone(&path.nar), purpose)?;
+            handle.stored().await.map(|()| handle)
+        };
+        store
+            .await
+            .inspect_err(|error| log_unavailable(path, error))
+            .ok()
+    }
+}
+
+/// Asks the last step when the earlier ones have missed, or their head start is over.
+fn find_path<'a>(steps: &'a [Step], cache: &'a Arc<Cache>, hash: StorePathHash) -> Lookup<'a> {
+    Box::pin(async move {
+        let (last, earlier) = steps.split_last()?;
+        let mut earlier = find_path(earlier, cache, hash);
+        let find_last = || last.source.find_path(cache, hash);
+        match timeout(last.head_start, &mut earlier).await {
+            Ok(Some(path)) => Some(path),
+            Ok(None) => find_last().await,
+            Err(_) => match select(earlier, find_last()).await {
+                Either::Left((Some(path), _)) => Some(path),
+                Either::Left((None, last)) => last.await,
+                Either::Right((Some(path), _)) if last.is_cache => Some(path),
+                Either::Right((path, earlier)) => earlier.await.or(path),
+            },
+        }
+    })
+}
+
+fn log_unavailable(path: &RemotePath, error: &DownloadError) {
+    if let DownloadError::Timeout | DownloadError::Unavailable(_) = error {
+        path.nar.report_unavailable();
+    }
+    let (origin, path) = (path.origin, &path.info.path);
+    tracing::info!(%path, ?origin, cause = chain(error), "get NAR from a source");
+}
+
+const NO_DELAY: Duration = Duration::ZERO;
+/// Members answer within this time, so the bucket and upstreams are not asked for what they have.
+const LAN_DELAY: Duration = Duration::from_millis(20);
+/// Nix gives a request up after five minutes.
+const KEEP_MAX: Duration = Duration::from_secs(240);

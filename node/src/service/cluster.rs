@@ -1,0 +1,310 @@
+//! Puts the parts of a member together, and takes them apart when the node leaves or stops.
+
+use std::sync::Arc;
+
+use attic_p2p::Multiaddr;
+use attic_p2p::ids::ClusterId;
+use tokio::sync::{mpsc, watch};
+
+use crate::bucket::SharedBucket;
+use crate::cluster::addresses::AddressBook;
+use crate::cluster::announce::Announcer;
+use crate::cluster::error::ClusterError;
+use crate::cluster::files::{ClusterFiles, Credentials, NAMES};
+use crate::cluster::finder::Finder;
+use crate::cluster::members::Members;
+use crate::cluster::names::Names;
+use crate::cluster::peers::Peers;
+use crate::cluster::provenance::Provenance;
+use crate::cluster::pull::PullClient;
+use crate::cluster::runtime::{Counters, RuntimeEvent};
+use crate::cluster::signings::Signings;
+use crate::cluster::start::{Started, start};
+use crate::cluster::tasks::ClusterTasks;
+use crate::cluster::view::DirectoryView;
+use crate::download::Downloads;
+use crate::durable::backlog::Backlog;
+use crate::durable::check::BucketChecker;
+use crate::durable::collect::BucketCollector;
+use crate::durable::index::update_index;
+use crate::durable::scrub::scrub;
+use crate::durable::write_behind::WriteBehind;
+use crate::exchange::Exchange;
+use crate::jobs::handover::hand_over_when_full;
+use crate::jobs::persist::{persist, save_names};
+use crate::jobs::renewal::renew;
+use crate::jobs::replicate::Replicator;
+use crate::jobs::state::{Jobs, JobsCluster};
+use crate::local::Local;
+use crate::provider::chunks::{ChunkProvider, ChunkProviderParts};
+use crate::provider::nix_store::NixStoreProvider;
+use crate::provider::upstream::UpstreamProvider;
+use crate::resolve::{ClusterSources, Resolver};
+use crate::source::bucket::BucketSource;
+use crate::source::chunks::ChunkFetcher;
+use crate::source::chunks::holders::ClusterHolders;
+use crate::source::cluster_path::ClusterPaths;
+use crate::source::nix_stores::NixStores;
+use crate::source::peers::PeerSource;
+use crate::source::upstream::delegate::Delegates;
+use crate::sys::task::blocking;
+
+mod metrics;
+
+/// The parts of a member. Only operations see them together: each part is given those that it uses.
+pub(crate) struct Cluster {
+    pub(crate) id: ClusterId,
+    pub(crate) name: String,
+    pub(crate) view: DirectoryView,
+    pub(crate) members: Arc<Members>,
+    pub(crate) announcer: Arc<Announcer>,
+    pub(crate) peers: Peers,
+    pub(crate) finder: Arc<Finder>,
+    pub(crate) addresses: Arc<AddressBook>,
+    pub(crate) names: Arc<Names>,
+    pub(crate) exchange: Exchange,
+    pub(crate) pulls: Arc<PullClient>,
+    pub(crate) signings: Arc<Signings>,
+    pub(crate) sources: Arc<ClusterSources>,
+    pub(crate) providers: Providers,
+    /// With a bucket.
+    pub(crate) collector: Option<Arc<BucketCollector>>,
+    pub(crate) tasks: ClusterTasks,
+    counters: watch::Receiver<Counters>,
+}
+
+pub(crate) struct Providers {
+    chunks: ChunkProvider,
+    pub(crate) nix_store: Arc<NixStoreProvider>,
+    pub(crate) upstream: UpstreamProvider,
+}
+
+impl Cluster {
+    /// Starts all parts and their tasks. The caller handles the [`RuntimeEvent`].
+    ///
+    /// **Errors**: nothing is left running.
+    pub(super) async fn start(
+        jobs: &Jobs,
+        resolver: &Resolver,
+        checker: &Arc<BucketChecker>,
+        credentials: Credentials,
+        newcomer: Option<Vec<Multiaddr>>,
+    ) -> Result<(Cluster, mpsc::Receiver<RuntimeEvent>), ClusterError> {
+        let (local, tasks) = (&jobs.local, ClusterTasks::default());
+        let (id, name) = (
+            credentials.genesis.cluster_id(),
+            credentials.genesis.name.to_string(),
+        );
+        let opening = Arc::clone(local);
+        let (bucket, names) = blocking(move || open_files(&opening, id)).await?;
+        let started = start(local, credentials, newcomer, &tasks).await?;
+        let (sources, progress) = sources(&started, bucket.clone(), &resolver.downloads, &tasks);
+        let Started {
+            announcer,
+            peers,
+            exchange,
+            ..
+        } = started;
+        let (paths, signings) = (&sources.peers.paths, Arc::<Signings>::default());
+        let providers = Providers {
+            chunks: ChunkProvider::start(ChunkProviderParts {
+                cluster: id,
+                store: local.store.clone(),
+                downloads: Arc::clone(&resolver.downloads),
+                exchange: exchange.clone(),
+                permission: paths.provenance.clone(),
+                gained: progress,
+                streams: started.streams,
+            }),
+            nix_store: Arc::new(NixStoreProvider::new(
+                local.clone(),
+                peers.clone(),
+                exchange.clone(),
+            )),
+            upstream: UpstreamProvider {
+                local: Arc::clone(local),
+                view: peers.view.clone(),
+                exchange: exchange.clone(),
+                signings: Arc::clone(&signings),
+                upstreams: Arc::clone(&resolver.upstreams),
+                downloads: Arc::clone(&resolver.downloads),
+            },
+        };
+        let collector = bucket.map(|bucket| {
+            let writer = Arc::new(WriteBehind::new(bucket, Arc::clone(paths)));
+            let (checker, history) = (Arc::clone(checker), Arc::clone(&jobs.history));
+            Arc::new(BucketCollector::new(
+                writer,
+                checker,
+                history,
+                tasks.clone(),
+            ))
+        });
+        let cluster = Cluster {
+            view: peers.view.clone(),
+            members: Arc::clone(&announcer.members),
+            finder: started.finder,
+            addresses: Arc::default(),
+            names: Arc::new(names),
+            pulls: Arc::new(PullClient::new(peers.network.clone(), exchange.clone())),
+            counters: started.counters,
+            id,
+            name,
+            announcer,
+            peers,
+            exchange,
+            signings,
+            sources,
+            providers,
+            collector,
+            tasks,
+        };
+        cluster.start_jobs();
+        Ok((cluster, started.news))
+    }
+
+    fn start_jobs(&self) {
+        let (announcer, peers) = (|| self.announcer.clone(), || self.peers.clone());
+        let tasks = &self.tasks;
+        tasks.spawn(persist(announcer(), self.addresses.clone()));
+        tasks.spawn(save_names(announcer(), peers(), self.names.clone()));
+        tasks.spawn(renew(announcer(), peers()));
+        tasks.spawn(self.replicator().run());
+        tasks.spawn(hand_over_when_full(announcer(), peers()));
+        tasks.spawn(self.providers.nix_store.clone().announce());
+        tasks.spawn(self.sources.nix_stores.clone().watch_members());
+        if let Some(collector) = &self.collector {
+            let writer = &collector.writer;
+            tasks.spawn(update_index(
+                writer.bucket.clone(),
+                peers(),
+                writer.backlog.clone(),
+            ));
+            tasks.spawn(writer.clone().run());
+            tasks.spawn(scrub(collector.clone()));
+            tasks.spawn(collector.clone().run_periodically());
+        }
+    }
+
+    pub(crate) fn paths(&self) -> &Arc<ClusterPaths> {
+        &self.sources.peers.paths
+    }
+
+    pub(crate) fn bucket(&self) -> Option<&Arc<SharedBucket>> {
+        Some(&self.collector.as_ref()?.writer.bucket)
+    }
+
+    pub(crate) fn backlog(&self) -> Option<&Backlog> {
+        Some(&self.collector.as_ref()?.writer.backlog)
+    }
+
+    /// The collector, if this node is a keeper.
+    pub(crate) fn keeper(&self) -> Option<&Arc<BucketCollector>> {
+        self.collector.as_ref().filter(|_| self.peers.am_keeper())
+    }
+
+    pub(super) fn replicator(&self) -> Replicator {
+        Replicator {
+            announcer: Arc::clone(&self.announcer),
+            peers: self.peers.clone(),
+        }
+    }
+
+    pub(super) fn for_jobs(&self) -> JobsCluster {
+        JobsCluster {
+            announcer: Arc::clone(&self.announcer),
+            peers: self.peers.clone(),
+            bucket: self.bucket().cloned(),
+        }
+    }
+
+    pub(super) fn delegates(&self) -> Delegates {
+        let (peers, pulls) = (self.peers.clone(), Arc::clone(&self.pulls));
+        Delegates::new(peers, pulls, self.announcer.clone(), self.finder.clone())
+    }
+
+    /// Before a stop: hands new paths over to the peers and to the bucket's journal.
+    pub(crate) async fn hand_over_pushes(&self) {
+        self.replicator().hand_over_pushes().await;
+        if let Some(keeper) = self.keeper() {
+            keeper.writer.backlog.finish().await;
+        }
+        self.replicator().warn_of_sole_pushes().await;
+    }
+
+    /// Stops all tasks and waits for them.
+    pub(crate) async fn stop(&self) {
+        self.paths().chunks.stop();
+        self.providers.chunks.shutdown().await;
+        self.exchange.shutdown().await;
+        self.peers.network.shutdown().await;
+        self.tasks.shutdown().await;
+    }
+}
+
+/// The bucket's index and the saved names. Blocks on the disk.
+fn open_files(
+    local: &Local,
+    id: ClusterId,
+) -> Result<(Option<Arc<SharedBucket>>, Names), ClusterError> {
+    let files = ClusterFiles::new(&local.data);
+    let open = |(remote, name)| SharedBucket::open(remote, name, id, &files.bucket());
+    let bucket = local.open_bucket(&format!("{id}/")).map(open).transpose()?;
+    Ok((bucket.map(Arc::new), Names::read(&files.list(NAMES))))
+}
+
+/// The cluster's sources, and the progress of their downloads for the provider of chunks.
+fn sources(
+    started: &Started,
+    bucket: Option<Arc<SharedBucket>>,
+    downloads: &Arc<Downloads>,
+    tasks: &ClusterTasks,
+) -> (
+    Arc<ClusterSources>,
+    mpsc::Receiver<attic_p2p::provider::Event>,
+) {
+    let Started {
+        announcer,
+        peers,
+        finder,
+        exchange,
+        ..
+    } = started;
+    let local = &announcer.local;
+    let provenance = Arc::new(Provenance::new(Arc::clone(local), peers.view.clone()));
+    let holders = Arc::new(ClusterHolders {
+        local: Arc::clone(local),
+        peers: peers.clone(),
+        finder: Arc::clone(finder),
+        provenance: Arc::clone(&provenance),
+        bucket: bucket.clone(),
+    });
+    let (chunks, progress) = ChunkFetcher::new(exchange.clone(), bucket.clone(), holders);
+    let paths = Arc::new(ClusterPaths {
+        downloads: Arc::clone(downloads),
+        announcer: Arc::clone(announcer),
+        finder: Arc::clone(finder),
+        peers: peers.clone(),
+        chunks,
+        provenance,
+    });
+    let bucket = bucket.map(|bucket| BucketSource {
+        bucket,
+        finder: Arc::clone(finder),
+        paths: Arc::clone(&paths),
+        deadline: local.config.cluster.deadline,
+    });
+    let nix_stores = NixStores::new(
+        local.clone(),
+        peers.clone(),
+        exchange.clone(),
+        tasks.clone(),
+    );
+    let finder = Arc::clone(finder);
+    let sources = ClusterSources {
+        peers: Arc::new(PeerSource { finder, paths }),
+        bucket: bucket.map(Arc::new),
+        nix_stores: Arc::new(nix_stores),
+    };
+    (Arc::new(sources), progress)
+}

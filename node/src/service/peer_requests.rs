@@ -1,0 +1,97 @@
+//! Answers the queries of peers.
+
+use std::sync::Arc;
+
+use attic_p2p::ids::NodeId;
+use attic_p2p::signed::Signed;
+
+use crate::cluster::countersign::countersign;
+use crate::cluster::eviction::promise;
+use crate::cluster::peer_exchange::{self, peers_for};
+use crate::cluster::query::{Query, Reply};
+use crate::cluster::store_query::StoreQuery;
+use crate::jobs::replicate::fetch_copies;
+use crate::service::Services;
+use crate::service::cluster::Cluster;
+use crate::service::pushed_by::answer_pushed_by;
+use crate::service::sign_for_peer::sign_for;
+use crate::sys::clock::unix_now;
+use crate::sys::task::blocking;
+
+pub(super) async fn respond(
+    services: &Arc<Services>,
+    cluster: Arc<Cluster>,
+    from: NodeId,
+    query: Query,
+) -> Option<Reply> {
+    Some(match query {
+        Query::Hold { cache, .. } if !cluster.view.may_write(from, cache) => {
+            Reply::Hold { accepted: 0 }
+        }
+        Query::Hold { cache, hashes } => Reply::Hold {
+            accepted: fetch_copies(cluster.paths(), cache, &hashes).await,
+        },
+        Query::PushedBy(request) => answer_pushed_by(&cluster, services, from, request).await?,
+        Query::Store(query) => {
+            if query == StoreQuery::Changed {
+                cluster.sources.nix_stores.offer_changed(from);
+            }
+            Reply::Store(cluster.providers.nix_store.respond(from, query).await)
+        }
+        Query::Pull(pull) => Reply::Pull(cluster.providers.upstream.respond(from, pull).await),
+        Query::Sign(request) => Reply::Sign(sign_for(&cluster, services, from, request).await),
+        query => blocking(move || respond_blocking(&cluster, from, query)).await?,
+    })
+}
+
+fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: Query) -> Option<Reply> {
+    match query {
+        Query::Paths { cache, hashes } => {
+            let may = cluster.view.may_read(from, cache);
+            let found = hashes.iter().map(|hash| {
+                let local = cluster
+                    .announcer
+                    .local
+                    .caches
+                    .find_shared(&cache)
+                    .filter(|_| may)?;
+                cluster.announcer.path_record(&local, cache, hash).ok()?
+            });
+            Some(Reply::paths(found))
+        }
+        Query::PathToSign(hash) => Some(Reply::Paths(vec![cluster.signings.long_path(&hash)])),
+        Query::Renew { certificate } => {
+            let shown = Signed::decode(&certificate).ok();
+            let next = shown.and_then(|shown| cluster.members.renew(from, &shown));
+            Some(Reply::Renew(next.map(|next| next.encode().into())))
+        }
+        Query::Peers => {
+            let peers = peers_for(
+                from,
+                &cluster.peers.network.peers(),
+                peer_exchange::random_index(),
+            );
+            Some(Reply::Peers(peers))
+        }
+        Query::Promise { cache, hashes } => Some(Reply::Promise(promise(
+            &cluster.announcer,
+            from,
+            cache,
+            &hashes,
+        ))),
+        Query::Blob { cache, key } => Some(Reply::Blob(cluster.peers.blob_for(from, cache, &key))),
+        Query::Clock => Some(Reply::Clock(unix_now())),
+        Query::Vouch { cache, hashes } => Some(countersign(&cluster.peers, from, cache, &hashes)),
+        Query::Damaged(packs) => {
+            let shared = &cluster.keeper()?.writer.bucket;
+            shared.receive_suspects(packs).then_some(Reply::Damaged)
+        }
+        // Answered above or by the replica.
+        Query::Hold { .. }
+        | Query::PushedBy(_)
+        | Query::Pull(_)
+        | Query::Sign(_)
+        | Query::Store(_)
+        | Query::Sync(_) => None,
+    }
+}

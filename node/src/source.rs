@@ -1,0 +1,82 @@
+//! The places that may have a path that this node lacks.
+//!
+//! | source | finds a path | its bytes are trusted |
+//! |---|---|---|
+//! | [`samples`] | in memory | as this node made them |
+//! | [`peers`] | in the cluster's directory, or by a query | chunk by chunk, by a signed manifest |
+//! | [`bucket`] | in the directory and the bucket's index | like those of peers |
+//! | [`nix_stores`] | by the filters of the members' Nix stores | not before the NAR is verified |
+//! | [`upstream`] | by a request to each upstream cache | as far as the upstream's signature |
+//!
+//! Each states its rule and its limits. [`resolve`](crate::resolve) orders them, and
+//! [`download`](crate::download) verifies, serves and keeps their NARs.
+
+use std::sync::Arc;
+
+use attic_store::{NarHash, PathInfo, StorePathHash};
+use futures::future::BoxFuture;
+
+use crate::caches::Cache;
+use crate::download::remote::RemoteNar;
+use crate::download::spec::Form;
+use crate::metrics::Origin;
+
+pub(crate) mod bucket;
+pub(crate) mod chunks;
+pub(crate) mod cluster_path;
+pub(crate) mod nix_stores;
+pub(crate) mod peers;
+pub(crate) mod samples;
+pub(crate) mod upstream;
+
+/// Both methods return within the source's own deadline, take a failure for a miss, and may be
+/// dropped. Neither downloads a NAR.
+pub(crate) trait Source: Send + Sync {
+    /// Finds a path whose NAR this source can deliver now.
+    fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> Lookup<'a>;
+
+    /// Finds a path that has the NAR.
+    fn find_nar<'a>(&'a self, query: &'a NarQuery, search: Search) -> Lookup<'a>;
+}
+
+pub(crate) type Lookup<'a> = BoxFuture<'a, Option<RemotePath>>;
+
+/// A path at a source.
+pub(crate) struct RemotePath {
+    /// With a signature that the source's rule accepts.
+    pub(crate) info: PathInfo,
+    pub(crate) origin: Origin,
+    pub(crate) nar: Arc<dyn RemoteNar>,
+    /// False if only a download can show whether the NAR is there.
+    pub(crate) is_confirmed: bool,
+}
+
+/// A request for a NAR.
+pub(crate) struct NarQuery {
+    pub(crate) cache: Arc<Cache>,
+    pub(crate) nar: NarHash,
+    /// A path that has the NAR, if the request names one.
+    pub(crate) path: Option<StorePathHash>,
+    pub(crate) form: Form,
+}
+
+impl NarQuery {
+    /// For the frames of a NAR, whatever its path.
+    pub(crate) fn frames(cache: &Arc<Cache>, nar: NarHash) -> NarQuery {
+        NarQuery {
+            cache: Arc::clone(cache),
+            nar,
+            path: None,
+            form: Form::Frames,
+        }
+    }
+}
+
+/// How hard a source looks for a NAR.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Search {
+    /// Where it knows or expects the NAR to be.
+    Likely,
+    /// Everywhere else. Nix remembers a NAR's URL for a month, and a miss fails its substitution.
+    LastResort,
+}

@@ -1,0 +1,56 @@
+//! The cluster's bucket.
+//!
+//! **Trust**: as for [`peers`](crate::source::peers). The bucket is never banned: after a wrong
+//! chunk, another copy is read and the pack is checked.
+//!
+//! **Limits**: a lookup reads the local index, and after a miss waits `mesh.deadline` at most for a
+//! refresh. An unreachable bucket is not asked. Requests to it are billed, so a download takes from
+//! it only the chunks that no peer delivers ([`chunks`](crate::source::chunks)).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::record::PathRecord;
+use attic_store::StorePathHash;
+use tokio::time::timeout;
+
+use crate::bucket::SharedBucket;
+use crate::caches::Cache;
+use crate::cluster::finder::Finder;
+use crate::metrics::Origin;
+use crate::source::cluster_path::ClusterPaths;
+use crate::source::{Lookup, NarQuery, Search, Source};
+
+pub(crate) struct BucketSource {
+    pub(crate) bucket: Arc<SharedBucket>,
+    pub(crate) finder: Arc<Finder>,
+    pub(crate) paths: Arc<ClusterPaths>,
+    pub(crate) deadline: Duration,
+}
+
+impl Source for BucketSource {
+    fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> Lookup<'a> {
+        Box::pin(async move {
+            let record = self.finder.announced(cache.settings.shared_as?, hash);
+            let record = self.if_in_bucket(record.await?).await?;
+            Some(self.paths.remote(cache, record, Origin::S3).await)
+        })
+    }
+
+    fn find_nar<'a>(&'a self, query: &'a NarQuery, search: Search) -> Lookup<'a> {
+        Box::pin(async move {
+            let id = query.cache.settings.shared_as;
+            let id = id.filter(|_| search == Search::Likely)?;
+            let record = self.finder.nar(id, query.nar, query.path).await?;
+            let record = self.if_in_bucket(record).await?;
+            Some(self.paths.as_announced(&query.cache, record, Origin::S3))
+        })
+    }
+}
+
+impl BucketSource {
+    async fn if_in_bucket(&self, record: Arc<PathRecord>) -> Option<Arc<PathRecord>> {
+        let has = || timeout(self.deadline, self.bucket.has_by_now(record.manifest));
+        (self.bucket.is_reachable() && has().await == Ok(true)).then_some(record)
+    }
+}

@@ -1,0 +1,90 @@
+//! Fetches the chunks of an announced NAR from all peers that have some, and from the bucket.
+//!
+//! A transfer gets the manifest, takes the chunks that are here if the cache is entitled to them
+//! ([`provenance`](crate::cluster::provenance)), and has the [`scheduler`] request the others.
+//!
+//! Nodes that download the same NAR exchange chunks. They find each other through its holders: a
+//! holder's reply lists the other requesters, the node queries them, and they query it back. This
+//! needs no broadcast or expiry, and only a NAR's readers can see which nodes fetch it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::provider;
+use attic_store::StorePathHash;
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+
+use crate::bucket::SharedBucket;
+use crate::bucket::chunks::BucketChunks;
+use crate::download::remote::Transfer;
+use crate::download::spec::{Holdback, Key, Spec};
+use crate::exchange::Exchange;
+use crate::exchange::announced::AnnouncedNar;
+use crate::source::chunks::holders::Holders;
+use crate::source::chunks::routes::{ChunkTotals, Routes};
+use crate::source::chunks::transfer::ChunkTransfer;
+
+mod arrival;
+pub(crate) mod holders;
+mod manifest;
+mod manifest_requests;
+pub(crate) mod routes;
+mod scheduler;
+mod transfer;
+
+/// Starts transfers of chunks, and ends them when the node leaves its cluster.
+pub(crate) struct ChunkFetcher(Arc<Routes>);
+
+impl ChunkFetcher {
+    /// The receiver gets each transfer's start and its new segments, for the peers that wait for
+    /// them.
+    pub(crate) fn new(
+        exchange: Exchange,
+        bucket: Option<Arc<SharedBucket>>,
+        holders: Arc<dyn Holders>,
+    ) -> (Arc<ChunkFetcher>, mpsc::Receiver<provider::Event>) {
+        let (progress, receiver) = mpsc::channel(PROGRESS_MAX);
+        let bucket = bucket.map(|bucket| Arc::new(BucketChunks::new(bucket, exchange.memory())));
+        let routes = Routes {
+            exchange,
+            bucket,
+            holders,
+            progress,
+            totals: Mutex::default(),
+            stop: CancellationToken::new(),
+        };
+        (Arc::new(ChunkFetcher(Arc::new(routes))), receiver)
+    }
+
+    pub(crate) fn spec(nar: &AnnouncedNar, keep_as: (u32, StorePathHash)) -> Spec {
+        Spec {
+            key: Key::of_object(&nar.object()),
+            nar_size: nar.nar_size,
+            file: Some(nar.file),
+            keep_as: Some(keep_as),
+            holdback: Holdback::NarEnd,
+            timeout: FIRST_BYTES_MAX,
+            linger: LINGER,
+        }
+    }
+
+    pub(crate) fn transfer(&self, nar: AnnouncedNar) -> Box<dyn Transfer> {
+        let routes = Arc::clone(&self.0);
+        Box::new(ChunkTransfer { routes, nar })
+    }
+
+    pub(crate) fn totals(&self) -> ChunkTotals {
+        *self.0.totals.lock()
+    }
+
+    pub(crate) fn stop(&self) {
+        self.0.stop.cancel();
+    }
+}
+
+const FIRST_BYTES_MAX: Duration = Duration::from_secs(20);
+const LINGER: Duration = Duration::from_secs(2);
+/// Queued progress events. Further ones wait in their transfers.
+const PROGRESS_MAX: usize = 1024;

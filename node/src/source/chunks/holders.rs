@@ -1,0 +1,91 @@
+//! Tells a transfer where the chunks of a NAR may be.
+
+use std::sync::Arc;
+
+use attic_p2p::fetch::Tier;
+use attic_p2p::ids::NodeId;
+use attic_p2p::placement::rank;
+use attic_store::{ChunkId, Lease};
+
+use crate::bucket::SharedBucket;
+use crate::bucket::chunks::BUCKET;
+use crate::cluster::events::{ClusterEvent, Subscription};
+use crate::cluster::finder::Finder;
+use crate::cluster::peers::Peers;
+use crate::cluster::provenance::Provenance;
+use crate::exchange::announced::AnnouncedNar;
+use crate::local::Local;
+
+/// Methods are called often, and do not block unless they say so.
+pub(crate) trait Holders: Send + Sync + 'static {
+    /// The connected peers that hold the NAR or may be downloading it, and the bucket.
+    fn of(&self, nar: &AnnouncedNar) -> Vec<(NodeId, Tier)>;
+
+    /// How near a node is; `None` if it is not connected.
+    fn tier(&self, node: &NodeId) -> Option<Tier>;
+
+    /// Whether the NAR may use local chunks and those of the bucket. Blocks.
+    fn may_reuse(&self, _nar: &AnnouncedNar) -> bool {
+        true
+    }
+
+    /// Stores those of the chunks that this machine has outside the node. Blocks.
+    fn seed(&self, _nar: &AnnouncedNar, _lease: &Lease, _chunks: &[ChunkId]) {}
+
+    /// Signals when the result of `of` may have changed.
+    fn changes(&self) -> Subscription;
+}
+
+/// The holders according to the cluster's directory.
+pub(crate) struct ClusterHolders {
+    pub(crate) local: Arc<Local>,
+    pub(crate) peers: Peers,
+    pub(crate) finder: Arc<Finder>,
+    pub(crate) provenance: Arc<Provenance>,
+    pub(crate) bucket: Option<Arc<SharedBucket>>,
+}
+
+impl Holders for ClusterHolders {
+    fn of(&self, nar: &AnnouncedNar) -> Vec<(NodeId, Tier)> {
+        let near = |node| (node, Tier::Lan);
+        let mut nodes = Vec::from_iter(self.finder.holders(&nar.nar).into_iter().map(near));
+        if let Some(bucket) = &self.bucket {
+            nodes.extend(bucket.is_reachable().then_some((BUCKET, Tier::Origin)));
+            // A holder names the others that ask it, but the bucket cannot. So the nodes find each
+            // other by a ranking that all of them share.
+            let ranked = rank(nar.nar.as_bytes(), self.peers.connected()).into_iter();
+            let readers = ranked.filter(|node| self.peers.view.may_read(*node, nar.cache));
+            nodes.extend(readers.take(BUCKET_READERS_MAX).map(near));
+        }
+        nodes
+    }
+
+    fn tier(&self, node: &NodeId) -> Option<Tier> {
+        if *node == BUCKET {
+            return self.bucket.as_ref().map(|_| Tier::Origin);
+        }
+        self.peers.is_connected(node).then_some(Tier::Lan)
+    }
+
+    fn may_reuse(&self, nar: &AnnouncedNar) -> bool {
+        self.provenance.may_reuse(nar)
+    }
+
+    fn seed(&self, nar: &AnnouncedNar, lease: &Lease, chunks: &[ChunkId]) {
+        let announced = || self.peers.view.nar(nar.cache, &nar.nar);
+        if self.local.nix_store.is_on()
+            && let Some(cache) = self.local.caches.find_shared(&nar.cache)
+            && let replied = self.finder.nar_found_by_query(nar.cache, nar.nar)
+            && let Some(record) = replied.or_else(|| announced().map(Arc::new))
+        {
+            self.local.seed(&cache, &record.info.path, lease, chunks);
+        }
+    }
+
+    fn changes(&self) -> Subscription {
+        self.peers.events.subscribe(ClusterEvent::HoldersChanged)
+    }
+}
+
+/// Peers that are asked whether they read the same NAR from the bucket.
+const BUCKET_READERS_MAX: usize = 32;

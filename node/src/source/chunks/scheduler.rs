@@ -1,0 +1,257 @@
+//! Drives the [`Fetch`] that decides which chunk to request from whom, and sends its requests.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::fetch::{Action, BanReason, Event, Fetch, FetchError, FetchOptions, RequestId};
+use attic_p2p::wire::Object;
+
+use crate::download::block::Block;
+use crate::download::chunk_map::ChunkMap;
+use crate::download::shared::Download;
+use crate::exchange::BanCause;
+use crate::exchange::link::{Call, CallId, Listener, Request, Response, ResponseBody};
+use crate::source::chunks::arrival::Arrival;
+use crate::source::chunks::routes::Routes;
+use crate::sys::random::random;
+
+pub(super) struct Scheduler {
+    download: Arc<Download>,
+    object: Object,
+    pub(super) map: Arc<ChunkMap>,
+    routes: Arc<Routes>,
+    listener: Listener,
+    pub(super) fetch: Fetch,
+    /// Requests that were sent, each with the number of its unanswered chunks.
+    requests: BTreeMap<RequestId, (Call, u32)>,
+    /// Maps link answers to requests. An entry outlives its request so that late answers count.
+    calls: BTreeMap<CallId, RequestId>,
+    /// Frames to be verified. Bounded by the memory that all links share.
+    pub(super) arrivals: VecDeque<Arrival>,
+    /// Completed segments not yet reported.
+    pub(super) gained: Vec<u32>,
+    /// Whether the scheduler needs more sources.
+    pub(super) searching: bool,
+    /// Chunks before this index are no longer needed.
+    passed: u32,
+    pub(super) outcome: Option<Result<(), FetchError>>,
+}
+
+impl Scheduler {
+    pub(super) fn new(
+        download: Arc<Download>,
+        object: Object,
+        map: Arc<ChunkMap>,
+        routes: Arc<Routes>,
+        listener: Listener,
+    ) -> Scheduler {
+        let options = FetchOptions {
+            me: routes.exchange.me(),
+            nar: object.nar,
+            layout: Arc::clone(&map.layout),
+            // Chunks that go to disk cost no memory while a client is slow.
+            read_ahead: if download.is_relay() {
+                RELAY_AHEAD_MAX
+            } else {
+                u64::MAX
+            },
+            seed: u64::from_be_bytes(random()),
+        };
+        let fetch = Fetch::new(routes.exchange.with_peers(|now, _| now), options);
+        Scheduler {
+            download,
+            object,
+            map,
+            routes,
+            listener,
+            fetch,
+            requests: BTreeMap::new(),
+            calls: BTreeMap::new(),
+            arrivals: VecDeque::new(),
+            gained: Vec::new(),
+            searching: false,
+            passed: 0,
+            outcome: None,
+        }
+    }
+
+    /// Marks chunks that are already in the store as held.
+    pub(super) fn hold(&mut self, chunks: Vec<u32>) {
+        self.fetch.hold(chunks.iter().copied());
+        let stored = |chunk| (chunk, Block::stored(self.map.entry(chunk)));
+        self.download
+            .put_chunks(&self.map, chunks.into_iter().map(stored));
+        self.gained.extend(self.fetch.held().iter());
+
+        if self.fetch.held().is_full() {
+            self.outcome = Some(Ok(()));
+        }
+    }
+
+    /// How long until the next tick is due.
+    pub(super) fn until_tick(&self) -> Duration {
+        let now = self.routes.exchange.with_peers(|now, _| now);
+        let wake = self.fetch.next_wake().unwrap_or(now);
+        wake.saturating_sub(now)
+    }
+
+    pub(super) fn readers_moved(&mut self) {
+        let chunk = self.download.first_needed();
+        if self.download.is_relay() && chunk > self.passed {
+            // The only reader is past these chunks.
+            self.fetch.hold(self.passed..chunk);
+            self.passed = chunk;
+        }
+        self.step(Event::Reader { chunk });
+    }
+
+    /// Handles an answer to a chunk request. Ignores other answers.
+    pub(super) fn response(&mut self, Response { node, call, body }: Response) {
+        let Some(&request) = self.calls.get(&call) else {
+            return;
+        };
+        match body {
+            ResponseBody::Chunk { chunk, bytes } => {
+                self.answered(request);
+                self.arrivals.push_back(Arrival {
+                    node,
+                    request,
+                    chunk,
+                    frame: bytes,
+                });
+            }
+            ResponseBody::Busy(retry) => {
+                self.ended(request);
+                self.step(Event::Busy {
+                    node,
+                    request,
+                    retry,
+                });
+            }
+            ResponseBody::NotFound(chunk) => {
+                match chunk {
+                    Some(_) => self.answered(request),
+                    None => self.ended(request),
+                }
+                self.step(Event::NotFound {
+                    node,
+                    request,
+                    chunk,
+                });
+            }
+            ResponseBody::Error => {
+                self.ended(request);
+                self.step(Event::Error { node, request });
+            }
+            // The source's `Have` query reports the disconnect too.
+            ResponseBody::Gone => self.ended(request),
+            ResponseBody::Have(_)
+            | ResponseBody::Gained(_)
+            | ResponseBody::Others(_)
+            | ResponseBody::Manifest { .. } => {}
+        }
+    }
+
+    /// Takes the outcome of checking arrivals.
+    pub(super) fn checked(&mut self, events: Vec<Event>) {
+        for event in events {
+            self.step(event);
+        }
+        // The first chunk that a reader needs may have changed.
+        self.readers_moved();
+    }
+
+    /// Notes an answer for one chunk of a request.
+    fn answered(&mut self, request: RequestId) {
+        match self.requests.get_mut(&request) {
+            Some((_, left)) if *left > 1 => *left -= 1,
+            _ => self.ended(request),
+        }
+    }
+
+    /// Forgets a request that gets no more answers.
+    fn ended(&mut self, request: RequestId) {
+        if let Some((call, _)) = self.requests.remove(&request) {
+            self.calls.remove(&call.id);
+        }
+    }
+
+    /// Passes an event to the scheduler and performs the resulting actions.
+    pub(super) fn step(&mut self, event: Event) {
+        let mut events = VecDeque::from([event]);
+        while let Some(event) = events.pop_front() {
+            let handle = |now, peers: &mut _| self.fetch.handle(now, event, peers);
+            for action in self.routes.exchange.with_peers(handle) {
+                events.extend(self.act(action));
+            }
+        }
+    }
+
+    /// Performs an action. Returns an immediate failure as an event.
+    fn act(&mut self, action: Action) -> Option<Event> {
+        match action {
+            Action::Request {
+                node,
+                request,
+                ranges,
+                deadline,
+            } => {
+                let left = ranges.iter().map(|range| range.count).sum();
+                let chunks = Request::Chunks {
+                    object: self.object,
+                    ranges,
+                    priority: self.download.priority(),
+                    deadline,
+                };
+                let Some(call) = self.routes.send(node, chunks, &self.listener) else {
+                    return Some(Event::Gone { node });
+                };
+                self.calls.insert(call.id, request);
+                self.requests.insert(request, (call, left));
+            }
+            Action::Cancel { request, .. } => {
+                self.requests.remove(&request);
+                if self.calls.len() > self.requests.len() + LATE_CALLS_MAX
+                    && let Some((&oldest, _)) = self
+                        .calls
+                        .iter()
+                        .find(|(_, of)| !self.requests.contains_key(of))
+                {
+                    self.calls.remove(&oldest);
+                }
+            }
+            Action::Ban { node, time, why } => match why {
+                BanReason::WrongBytes => {
+                    let why = "sent bytes that do not match the request";
+                    self.routes
+                        .exchange
+                        .enforce_ban(node, time, BanCause::WrongBytes, why);
+                }
+            },
+            Action::Complete { segment } => self.gained.push(segment),
+            Action::FindSources => self.searching = true,
+            Action::Done => self.outcome = Some(Ok(())),
+            Action::Failed(error) => self.outcome = Some(Err(error)),
+        }
+        None
+    }
+}
+
+impl Drop for Scheduler {
+    /// Releases the in-flight counts in the peer table. Requests cancel themselves on drop.
+    fn drop(&mut self) {
+        let (stats, mut totals) = (self.fetch.stats(), self.routes.totals.lock());
+        totals.arrived += stats.arrived;
+        totals.hedged += stats.hedged;
+        drop(totals);
+        self.routes
+            .exchange
+            .with_peers(|_, peers| self.fetch.stop(peers));
+    }
+}
+
+/// Requests that are over and may still be answered.
+const LATE_CALLS_MAX: usize = 1024;
+/// Compressed bytes that a relay fetches ahead of its reader, plus up to one segment.
+const RELAY_AHEAD_MAX: u64 = 2 << 20;

@@ -1,0 +1,399 @@
+//! The transfer of one NAR: finds peers that have chunks, gets the manifest, and feeds the scheduler.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::fetch::{Event, FetchError, NO_SOURCE_AFTER, SOURCES_MAX, Tier};
+use attic_p2p::ids::NodeId;
+use attic_p2p::provider;
+use attic_p2p::wire::{Have, SegmentSet};
+use attic_store::StoreError;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::cluster::events::Subscription;
+use crate::download::chunk_map::ChunkMap;
+use crate::download::error::DownloadError;
+use crate::download::remote::Transfer;
+use crate::download::shared::{Changes, Download};
+use crate::exchange::BanCause;
+use crate::exchange::announced::AnnouncedNar;
+use crate::exchange::link::{Call, Listener, Request, Response, ResponseBody, matches_entry};
+use crate::source::chunks::arrival::accept;
+use crate::source::chunks::manifest::{Joined, Parts, chunk_map};
+use crate::source::chunks::manifest_requests::{ManifestRequests, NEXT_REQUEST_AFTER};
+use crate::source::chunks::routes::Routes;
+use crate::source::chunks::scheduler::Scheduler;
+use crate::sys::task::{blocking, joined};
+
+pub(super) struct ChunkTransfer {
+    pub(super) routes: Arc<Routes>,
+    pub(super) nar: AnnouncedNar,
+}
+
+impl Transfer for ChunkTransfer {
+    fn run<'a>(
+        &'a mut self,
+        download: &'a Arc<Download>,
+    ) -> BoxFuture<'a, Result<(), DownloadError>> {
+        let (listener, inbox) = mpsc::channel(INBOX_MAX);
+        let run = Run {
+            routes: Arc::clone(&self.routes),
+            nar: self.nar.clone(),
+            download: Arc::clone(download),
+            listener,
+            inbox,
+            holders_changed: self.routes.holders.changes(),
+            download_changed: download.changes(),
+            peers: BTreeMap::new(),
+            downloaders: BTreeSet::new(),
+            reuses: false,
+            is_reported: false,
+            batch: JoinSet::new(),
+        };
+        Box::pin(async {
+            let outcome = self.routes.stop.run_until_cancelled(run.run()).await;
+            outcome.unwrap_or(Err(DownloadError::Cancelled))
+        })
+    }
+}
+
+struct Run {
+    routes: Arc<Routes>,
+    nar: AnnouncedNar,
+    download: Arc<Download>,
+    listener: Listener,
+    inbox: mpsc::Receiver<Response>,
+    holders_changed: Subscription,
+    download_changed: Changes,
+    peers: BTreeMap<NodeId, Peer>,
+    /// Peers that download the same NAR, or did.
+    downloaders: BTreeSet<NodeId>,
+    /// Whether local chunks and the bucket may be used.
+    reuses: bool,
+    /// Whether the provider knows of this transfer.
+    is_reported: bool,
+    /// Checks frames, one batch at a time.
+    batch: JoinSet<Result<Vec<Event>, DownloadError>>,
+}
+
+/// A peer that may be a source.
+struct Peer {
+    tier: Tier,
+    query: Call,
+    have: Option<Have>,
+}
+
+impl Run {
+    async fn run(mut self) -> Result<(), DownloadError> {
+        let (holders, nar) = (Arc::clone(&self.routes.holders), self.nar.clone());
+        self.reuses = blocking(move || holders.may_reuse(&nar)).await;
+        let mut map = self.find_manifest().await?;
+        if self.download.is_relay() {
+            // A duplicate chunk may occur much later, and its frame would have to stay in memory.
+            map.duplicates.clear();
+        }
+        let map = Arc::new(map);
+        self.download.set_chunk_map(Arc::clone(&map));
+        let mut scheduler = Scheduler::new(
+            Arc::clone(&self.download),
+            self.nar.object(),
+            Arc::clone(&map),
+            Arc::clone(&self.routes),
+            self.listener.clone(),
+        );
+        scheduler.hold(self.find_local_chunks(map).await?);
+        self.fetch(&mut scheduler).await
+    }
+
+    /// Requests the manifest from one peer, and from more while those are slow.
+    async fn find_manifest(&mut self) -> Result<ChunkMap, DownloadError> {
+        let mut requests = ManifestRequests::default();
+        let mut progressed = Instant::now();
+        self.find_peers();
+        loop {
+            if requests.need_another() {
+                self.request_manifest(&mut requests);
+            }
+            tokio::select! {
+                Some(response) = self.inbox.recv() => {
+                    let (node, announced) = (response.node, &self.nar);
+                    let Some(parts) = requests.parts_for(&response) else {
+                        self.handle(response, None);
+                        continue;
+                    };
+                    match self.part(parts, response) {
+                        Ok(Some(whole)) => return chunk_map(announced, whole).ok_or(DownloadError::WrongManifest),
+                        Ok(None) if requests.has_advanced(node) => progressed = Instant::now(),
+                        Ok(None) => {}
+                        Err(retry) => requests.refuse(node, retry),
+                    }
+                }
+                () = self.holders_changed.next() => self.find_peers(),
+                () = self.download_changed.next() => {
+                    self.add_downloaders(self.download.take_requesters());
+                }
+                () = sleep(NEXT_REQUEST_AFTER) => self.find_peers(),
+            }
+            if progressed.elapsed() >= NO_SOURCE_AFTER {
+                return Err(DownloadError::unavailable(FetchError::NoSource));
+            }
+        }
+    }
+
+    /// Requests the manifest from one more peer, preferring near peers that report chunks.
+    fn request_manifest(&self, requests: &mut ManifestRequests) {
+        let silent = |peer: &Peer| !matches!(peer.have, Some(Have::Complete | Have::Partial(_)));
+        let ranked = (self.peers.iter()).map(|(node, peer)| (*node, (silent(peer), peer.tier)));
+        let request = Request::Manifest(self.nar.object());
+        if let Some(node) = requests.choose(ranked)
+            && let Some(call) = self.routes.send(node, request, &self.listener)
+        {
+            requests.add(node, call);
+        }
+    }
+
+    /// Handles an answer to a manifest request, and returns the manifest once it is whole. The error
+    /// is the time after which the peer may be asked again.
+    fn part(&self, parts: &mut Parts, response: Response) -> Result<Option<Bytes>, Duration> {
+        match response.body {
+            ResponseBody::Manifest {
+                offset,
+                total,
+                bytes,
+            } => match parts.join(&self.nar, offset, total, &bytes) {
+                Joined::More => Ok(None),
+                Joined::Whole(whole) => Ok(Some(whole)),
+                Joined::Bad => {
+                    let why = "sent a manifest that does not match the request";
+                    let exchange = &self.routes.exchange;
+                    exchange.ban(response.node, BanCause::WrongBytes, why);
+                    Err(RETRY_AFTER_NOTHING)
+                }
+            },
+            ResponseBody::Busy(retry) => Err(retry),
+            _ => Err(RETRY_AFTER_NOTHING),
+        }
+    }
+
+    /// Finds and leases the reusable chunks in the store. If the NAR is damaged, each chunk is
+    /// verified, since more than one may be corrupt.
+    async fn find_local_chunks(&self, map: Arc<ChunkMap>) -> Result<Vec<u32>, DownloadError> {
+        if !self.reuses {
+            return Ok(Vec::new());
+        }
+        let (download, nar) = (Arc::clone(&self.download), self.nar.clone());
+        let holders = Arc::clone(&self.routes.holders);
+        let find = move || -> Result<Vec<u32>, StoreError> {
+            let (store, ids) = (download.store(), map.ids());
+            if !download.is_relay() {
+                holders.seed(&nar, &download.lease, &ids);
+            }
+            let is_damaged = store.is_damaged(&nar.nar);
+            let mut local = Vec::new();
+            for (chunk, is_missing) in (0..).zip(store.missing(&download.lease, &ids)?) {
+                let entry = map.entry(chunk);
+                let is_intact = |frame: Bytes| matches_entry(&frame, entry);
+                if !is_missing && (!is_damaged || store.frame(&entry.id)?.is_some_and(is_intact)) {
+                    local.push(chunk);
+                }
+            }
+            Ok(local)
+        };
+        Ok(blocking(find).await?)
+    }
+
+    /// Fetches the missing chunks.
+    async fn fetch(&mut self, scheduler: &mut Scheduler) -> Result<(), DownloadError> {
+        for (&node, &Peer { tier, ref have, .. }) in &self.peers {
+            if let Some(have) = have.clone() {
+                scheduler.step(Event::Source { node, tier, have });
+            }
+        }
+        scheduler.readers_moved();
+        let mut search_at = Instant::now() + SEARCH_EVERY;
+        loop {
+            self.report_gained(scheduler);
+            self.report_available(scheduler);
+            if let Some(outcome) = scheduler.outcome {
+                return outcome.map_err(DownloadError::unavailable);
+            }
+            self.check_arrivals(scheduler);
+            if std::mem::take(&mut scheduler.searching) {
+                search_at = Instant::now();
+            }
+            let wake = Instant::now() + scheduler.until_tick();
+            tokio::select! {
+                Some(response) = self.inbox.recv() => self.handle(response, Some(scheduler)),
+                Some(checked) = self.batch.join_next() => scheduler.checked(joined(checked)?),
+                () = self.download_changed.next() => {
+                    self.add_downloaders(self.download.take_requesters());
+                    scheduler.readers_moved();
+                }
+                () = self.holders_changed.next() => self.find_peers(),
+                () = sleep_until(search_at) => {
+                    self.find_peers();
+                    search_at = Instant::now() + SEARCH_EVERY;
+                }
+                () = sleep_until(wake) => scheduler.step(Event::Tick),
+            }
+        }
+    }
+
+    /// Starts checking the next batch, unless one is running.
+    fn check_arrivals(&mut self, scheduler: &mut Scheduler) {
+        let len = scheduler.arrivals.len().min(BATCH_MAX);
+        if len > 0 && self.batch.is_empty() {
+            let arrivals = scheduler.arrivals.drain(..len).collect();
+            let (download, map) = (Arc::clone(&self.download), Arc::clone(&scheduler.map));
+            self.batch
+                .spawn_blocking(move || accept(&download, &map, arrivals));
+        }
+    }
+
+    /// Lets readers begin once every segment is local or has a source.
+    fn report_available(&self, scheduler: &Scheduler) {
+        if self.download.is_available() {
+            return;
+        }
+        let mut covered = scheduler.fetch.held().clone();
+        for peer in self.peers.values() {
+            match &peer.have {
+                Some(Have::Complete) => covered = SegmentSet::full(covered.len()),
+                Some(Have::Partial(have)) => insert_all(&mut covered, have.iter()),
+                Some(Have::Nothing) | None => {}
+            }
+        }
+        if covered.is_full() {
+            self.download.set_available();
+        }
+    }
+
+    /// Reports the start, then new segments, to the provider. If its queue is full, the next
+    /// call retries.
+    fn report_gained(&mut self, scheduler: &mut Scheduler) {
+        let has_news = !(self.is_reported && scheduler.gained.is_empty());
+        if has_news
+            && !self.download.is_relay()
+            && let Ok(slot) = self.routes.progress.try_reserve()
+        {
+            let object = self.nar.object();
+            let segments = std::mem::take(&mut scheduler.gained);
+            // On `Begun`, the receiver looks up the segments already present.
+            slot.send(match std::mem::replace(&mut self.is_reported, true) {
+                true => provider::Event::Gained { object, segments },
+                false => provider::Event::Begun { object },
+            });
+        }
+    }
+
+    /// Sends a `Have` query to each possible source.
+    fn find_peers(&mut self) {
+        for (node, tier) in self.routes.holders.of(&self.nar) {
+            self.query_have(node, tier);
+        }
+        self.add_downloaders(self.downloaders.clone());
+    }
+
+    /// Queries peers that fetch the same NAR, and keeps them for a retry after a disconnect.
+    fn add_downloaders(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
+        for node in nodes {
+            if self.downloaders.len() < PEERS_MAX {
+                self.downloaders.insert(node);
+            }
+            if let Some(tier) = self.routes.holders.tier(&node) {
+                self.query_have(node, tier);
+            }
+        }
+    }
+
+    /// Sends a `Have` query, unless one is open to this peer.
+    fn query_have(&mut self, node: NodeId, tier: Tier) {
+        let is_asked = node == self.routes.exchange.me() || self.peers.contains_key(&node);
+        let is_barred = tier == Tier::Origin && !self.reuses;
+        if is_asked || is_barred || self.peers.len() >= PEERS_MAX {
+            return;
+        }
+        let request = Request::Have(self.nar.object());
+        if let Some(query) = self.routes.send(node, request, &self.listener) {
+            let have = None;
+            self.peers.insert(node, Peer { tier, query, have });
+        }
+    }
+
+    /// Handles a peer's answer and passes it to the scheduler, if that has started.
+    fn handle(&mut self, response: Response, scheduler: Option<&mut Scheduler>) {
+        let node = response.node;
+        let known = self.peers.get_mut(&node);
+        let Some(peer) = known.filter(|peer| peer.query.id == response.call) else {
+            if let Some(scheduler) = scheduler {
+                scheduler.response(response);
+            }
+            return;
+        };
+        let tier = peer.tier;
+        let event = match (response.body, &mut peer.have) {
+            (ResponseBody::Have(have), known) => {
+                *known = Some(have.clone());
+                Event::Source { node, tier, have }
+            }
+            (ResponseBody::Gained(segments), Some(Have::Partial(have))) => {
+                insert_all(have, segments.iter().copied());
+                Event::Gained { node, segments }
+            }
+            // The peer has started fetching.
+            (ResponseBody::Gained(segments), known @ Some(Have::Nothing)) => {
+                let Some(map) = self.download.chunk_map() else {
+                    // The segment count is still unknown, so query the peer again later.
+                    self.peers.remove(&node);
+                    return;
+                };
+                let mut have = SegmentSet::empty(map.layout.segments());
+                insert_all(&mut have, segments);
+                let have = known.insert(Have::Partial(have)).clone();
+                Event::Source { node, tier, have }
+            }
+            (ResponseBody::Others(nodes), _) => return self.add_downloaders(nodes),
+            // The next search for sources queries this peer again.
+            (
+                ResponseBody::Gone
+                | ResponseBody::NotFound(_)
+                | ResponseBody::Error
+                | ResponseBody::Busy(_),
+                _,
+            ) => {
+                self.peers.remove(&node);
+                Event::Gone { node }
+            }
+            (
+                ResponseBody::Gained(_)
+                | ResponseBody::Chunk { .. }
+                | ResponseBody::Manifest { .. },
+                _,
+            ) => return,
+        };
+        if let Some(scheduler) = scheduler {
+            scheduler.step(event);
+        }
+    }
+}
+
+fn insert_all(set: &mut SegmentSet, segments: impl IntoIterator<Item = u32>) {
+    for segment in segments {
+        set.insert(segment);
+    }
+}
+
+/// Frames that are checked at a time.
+const BATCH_MAX: usize = 32;
+/// Maximum answers queued for a transfer. Links wait when the queue is full.
+const INBOX_MAX: usize = 256;
+/// Maximum peers queried per NAR.
+const PEERS_MAX: usize = SOURCES_MAX;
+const RETRY_AFTER_NOTHING: Duration = Duration::from_millis(500);
+/// Maximum interval between searches for sources, which also retry failed links.
+const SEARCH_EVERY: Duration = Duration::from_millis(500);

@@ -1,0 +1,123 @@
+//! A path of the cluster's caches, whether peers or the bucket have its NAR.
+
+use std::sync::Arc;
+
+use attic_p2p::record::PathRecord;
+use futures::future::BoxFuture;
+
+use crate::caches::Cache;
+use crate::cluster::announce::Announcer;
+use crate::cluster::countersign::with_newest_signature;
+use crate::cluster::finder::Finder;
+use crate::cluster::peers::Peers;
+use crate::cluster::provenance::Provenance;
+use crate::download::Downloads;
+use crate::download::publish::{Publication, PublicationKind};
+use crate::download::remote::{RemoteNar, Transfer};
+use crate::download::spec::{Purpose, Spec};
+use crate::exchange::announced::AnnouncedNar;
+use crate::metrics::Origin;
+use crate::source::RemotePath;
+use crate::source::chunks::ChunkFetcher;
+
+/// Downloads the paths that records announce.
+pub(crate) struct ClusterPaths {
+    pub(crate) downloads: Arc<Downloads>,
+    pub(crate) chunks: Arc<ChunkFetcher>,
+    pub(crate) announcer: Arc<Announcer>,
+    pub(crate) finder: Arc<Finder>,
+    pub(crate) provenance: Arc<Provenance>,
+    pub(crate) peers: Peers,
+}
+
+impl ClusterPaths {
+    /// The path as a narinfo shows it: with a signature of the cache's newest key, if possible.
+    pub(super) async fn remote(
+        self: &Arc<Self>,
+        cache: &Arc<Cache>,
+        record: Arc<PathRecord>,
+        origin: Origin,
+    ) -> RemotePath {
+        let info = with_newest_signature(&self.peers, cache, &record).await;
+        let announced = self.as_announced(cache, record, origin);
+        RemotePath { info, ..announced }
+    }
+
+    pub(super) fn as_announced(
+        self: &Arc<Self>,
+        cache: &Arc<Cache>,
+        record: Arc<PathRecord>,
+        origin: Origin,
+    ) -> RemotePath {
+        RemotePath {
+            info: record.info.clone(),
+            nar: self.nar(cache, record),
+            is_confirmed: true,
+            origin,
+        }
+    }
+
+    pub(crate) fn nar(
+        self: &Arc<Self>,
+        cache: &Arc<Cache>,
+        record: Arc<PathRecord>,
+    ) -> Arc<dyn RemoteNar> {
+        Arc::new(ClusterNar {
+            paths: Arc::clone(self),
+            cache: Arc::clone(cache),
+            record,
+        })
+    }
+
+    /// Makes this node a holder of a path, whether or not there seems to be room. Returns whether
+    /// the NAR is stored.
+    pub(crate) async fn copy(self: &Arc<Self>, record: Arc<PathRecord>) -> bool {
+        let Some(cache) = self.announcer.local.caches.find_shared(&record.cache) else {
+            return false;
+        };
+        match self.downloads.keep(self.nar(&cache, record), Purpose::Copy) {
+            Ok(handle) => handle.stored().await.is_ok(),
+            Err(_) => false,
+        }
+    }
+}
+
+struct ClusterNar {
+    paths: Arc<ClusterPaths>,
+    cache: Arc<Cache>,
+    record: Arc<PathRecord>,
+}
+
+impl RemoteNar for ClusterNar {
+    fn spec(&self) -> Spec {
+        let path = (self.cache.id, *self.record.info.path.hash());
+        ChunkFetcher::spec(&AnnouncedNar::of(&self.record), path)
+    }
+
+    fn transfer(self: Arc<Self>) -> Box<dyn Transfer> {
+        self.paths.chunks.transfer(AnnouncedNar::of(&self.record))
+    }
+
+    fn publication(&self) -> BoxFuture<'_, Option<Publication>> {
+        let ClusterNar { paths, record, .. } = self;
+        paths.provenance.note(AnnouncedNar::of(record).object());
+        Box::pin(async move {
+            // The cache's keys may have changed since the download began.
+            let cache = paths.announcer.local.caches.find_shared(&record.cache)?;
+            Some(Publication {
+                info: with_newest_signature(&paths.peers, &cache, record).await,
+                cache,
+                kind: PublicationKind::Replica {
+                    record: Arc::clone(record),
+                    announcer: Arc::clone(&paths.announcer),
+                    finder: Arc::clone(&paths.finder),
+                },
+            })
+        })
+    }
+
+    fn report_unavailable(&self) {
+        let nar = &self.record.info.nar_hash;
+        self.paths.finder.mark_holders_unresponsive(nar);
+    }
+}

@@ -1,0 +1,241 @@
+//! The Nix stores of the other members.
+//!
+//! **Trust**: a path must pass the rules of [`nix_store`](crate::nix_store) for signatures. Its bytes
+//! have no checksum but the NAR's hash, so a NAR of up to [`VERIFIED_FIRST_MAX`] is verified before
+//! its first byte is served. A member that sent a wrong NAR is not asked again.
+//!
+//! **Limits**: a member announces that its offer has changed, and the others fetch its filters. A
+//! lookup asks at most [`MEMBERS_MAX`] members whose filter has the path, and never this machine's
+//! own store: a repair would get its damaged copy back. NARs are kept only with
+//! `nix-store.keep-copies`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::placement::rank;
+use attic_p2p::record::DelReason;
+use attic_store::{NarHash, PathInfo, StorePathHash};
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use tokio::time::sleep;
+
+use crate::caches::Cache;
+use crate::cluster::peers::Peers;
+use crate::cluster::tasks::ClusterTasks;
+use crate::download::publish::{Publication, PublicationKind};
+use crate::download::remote::{RemoteNar, Transfer};
+use crate::download::spec::{Form, Holdback, Key, Spec};
+use crate::exchange::Exchange;
+use crate::local::Local;
+use crate::metrics::Origin;
+use crate::source::nix_stores::link::Link;
+use crate::source::nix_stores::member::MemberStore;
+use crate::source::nix_stores::transfer::PieceTransfer;
+use crate::source::{Lookup, NarQuery, RemotePath, Search, Source};
+use crate::sys::task::blocking;
+
+mod link;
+mod member;
+mod transfer;
+
+pub(crate) struct NixStores {
+    local: Arc<Local>,
+    peers: Peers,
+    exchange: Exchange,
+    tasks: ClusterTasks,
+    members: Mutex<BTreeMap<NodeId, Arc<MemberStore>>>,
+}
+
+impl Source for NixStores {
+    fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> Lookup<'a> {
+        Box::pin(self.find(cache, hash, None, Search::Likely))
+    }
+
+    /// As a last resort all members are asked: just after a start, no filter has arrived yet.
+    fn find_nar<'a>(&'a self, query: &'a NarQuery, search: Search) -> Lookup<'a> {
+        Box::pin(async move {
+            let hash = query.path.filter(|_| query.form == Form::Plain)?;
+            self.find(&query.cache, hash, Some(query.nar), search).await
+        })
+    }
+}
+
+impl NixStores {
+    pub(crate) fn new(
+        local: Arc<Local>,
+        peers: Peers,
+        exchange: Exchange,
+        tasks: ClusterTasks,
+    ) -> NixStores {
+        NixStores {
+            local,
+            peers,
+            exchange,
+            tasks,
+            members: Mutex::default(),
+        }
+    }
+
+    /// Forgets members that are gone, and finds out when a sleeping one is back.
+    pub(crate) async fn watch_members(self: Arc<Self>) {
+        loop {
+            self.members.lock().retain(|_, it| !it.is_forgettable());
+            for member in self.connected() {
+                if member.offers() && member.link.is_silent() {
+                    self.tasks.spawn(member.refresh());
+                }
+            }
+            sleep(WATCH_EVERY).await;
+        }
+    }
+
+    /// Fetches the filters of a member again.
+    pub(crate) fn offer_changed(&self, node: NodeId) {
+        if self.local.config.nix_store.take {
+            self.tasks.spawn(self.member(node).refresh());
+        }
+    }
+
+    /// The number of connected members that offer paths, and the bytes of all filters.
+    pub(crate) fn sizes(&self) -> (u64, u64) {
+        let members = self.connected();
+        let offering = members.iter().filter(|it| it.offers()).count() as u64;
+        (offering, members.iter().map(|it| it.filter_bytes()).sum())
+    }
+
+    async fn find(
+        &self,
+        cache: &Arc<Cache>,
+        hash: StorePathHash,
+        nar: Option<NarHash>,
+        search: Search,
+    ) -> Option<RemotePath> {
+        let takes = self.local.config.nix_store.take;
+        let id = cache.settings.shared_as.filter(|_| takes)?;
+        let members = self.candidates(id, hash, search).await;
+        let is_trusted =
+            |info: &PathInfo| *info.path.hash() == hash && self.local.nix_store.trusts(cache, info);
+        let queries = members.iter().map(|it| it.path(id, hash, &is_trusted));
+        let mut replies: FuturesUnordered<_> = queries.collect();
+        let info = loop {
+            let reply = replies.next().await?;
+            if let Some(info) = reply.filter(|info| nar.is_none_or(|nar| nar == info.nar_hash)) {
+                break info;
+            }
+        };
+        let nar = Arc::new(StoreNar {
+            local: Arc::clone(&self.local),
+            cache: Arc::clone(cache),
+            id,
+            info: info.clone(),
+            members: members.clone(),
+        });
+        Some(RemotePath {
+            origin: Origin::NixStore,
+            is_confirmed: true,
+            info,
+            nar,
+        })
+    }
+
+    /// In an order that differs from path to path, which spreads small NARs over the members.
+    async fn candidates(
+        &self,
+        cache: CacheId,
+        hash: StorePathHash,
+        search: Search,
+    ) -> Vec<Arc<MemberStore>> {
+        let (mut nodes, mut most) = (self.peers.direct(), usize::MAX);
+        if search == Search::Likely {
+            let members = self.members.lock();
+            let may_have = |member: &Arc<MemberStore>| member.may_have(cache, &hash);
+            nodes.retain(|node| members.get(node).is_some_and(may_have));
+            most = MEMBERS_MAX;
+        }
+        if nodes.is_empty() {
+            return Vec::new();
+        }
+        let peers = self.peers.clone();
+        let allowed = blocking(move || match peers.view.why_removed(cache, &hash) {
+            Some(DelReason::Removed | DelReason::Quarantine) => Vec::new(),
+            Some(DelReason::Expired) | None => {
+                peers.audience((cache, hash), rank(hash.as_bytes(), nodes))
+            }
+        });
+        let members = allowed.await.into_iter().map(|node| self.member(node));
+        let usable = members.filter(|it| it.is_trusted() && !it.link.is_silent());
+        usable.take(most).collect()
+    }
+
+    fn member(&self, node: NodeId) -> Arc<MemberStore> {
+        let new = || {
+            let (network, exchange) = (self.peers.network.clone(), self.exchange.clone());
+            let link = Link::new(node, network, exchange, self.local.config.cluster.deadline);
+            Arc::new(MemberStore::new(link))
+        };
+        Arc::clone(self.members.lock().entry(node).or_insert_with(new))
+    }
+
+    fn connected(&self) -> Vec<Arc<MemberStore>> {
+        let known = |node| self.members.lock().get(&node).cloned();
+        self.peers.direct().into_iter().filter_map(known).collect()
+    }
+}
+
+/// The NAR of a path whose signature is checked, and the members that may have it.
+struct StoreNar {
+    local: Arc<Local>,
+    cache: Arc<Cache>,
+    id: CacheId,
+    info: PathInfo,
+    members: Vec<Arc<MemberStore>>,
+}
+
+impl RemoteNar for StoreNar {
+    fn spec(&self) -> Spec {
+        let is_kept = self.local.config.nix_store.keep_copies;
+        Spec {
+            key: Key {
+                cache: Some(self.id),
+                ..Key::new(Origin::NixStore, self.info.nar_hash)
+            },
+            nar_size: self.info.nar_size,
+            file: None,
+            keep_as: is_kept.then_some((self.cache.id, *self.info.path.hash())),
+            holdback: match self.info.nar_size {
+                ..=VERIFIED_FIRST_MAX => Holdback::Everything,
+                _ => Holdback::RangeEnd,
+            },
+            timeout: FIRST_BYTES_MAX,
+            linger: LINGER,
+        }
+    }
+
+    fn transfer(self: Arc<Self>) -> Box<dyn Transfer> {
+        let (info, members) = (self.info.clone(), self.members.clone());
+        Box::new(PieceTransfer::new(self.id, info, members))
+    }
+
+    fn publication(&self) -> BoxFuture<'_, Option<Publication>> {
+        Box::pin(async {
+            Some(Publication {
+                cache: Arc::clone(&self.cache),
+                info: self.info.clone(),
+                kind: PublicationKind::New(self.local.publisher.clone()),
+            })
+        })
+    }
+}
+
+/// Up to this size, a wrong NAR is a clean miss, and another member can be tried.
+const VERIFIED_FIRST_MAX: u64 = 64 << 20;
+/// Each of them reads the whole NAR to check it.
+const MEMBERS_MAX: usize = 4;
+/// A member checks a large path before it sends it. Nix gives up after five minutes.
+const FIRST_BYTES_MAX: Duration = Duration::from_secs(240);
+const LINGER: Duration = Duration::from_secs(2);
+const WATCH_EVERY: Duration = Duration::from_secs(1);

@@ -1,0 +1,127 @@
+//! Requests to one member's Nix store: how many run at once, and whether the member is awake.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::ids::NodeId;
+use attic_p2p::network::Network;
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::store_query::{StoreQuery, StoreReply};
+use crate::cluster::store_request::send_store_query;
+use crate::exchange::Exchange;
+use crate::sys::task::spawn;
+
+pub(super) struct Link {
+    pub(super) node: NodeId,
+    network: Network,
+    exchange: Exchange,
+    timeout: Duration,
+    /// A permit for each piece that may be on its way.
+    permits: Arc<Semaphore>,
+    state: Mutex<State>,
+}
+
+struct State {
+    /// The number of permits, free or taken.
+    window: usize,
+    open: usize,
+    /// The time since which a request is open and no answer has come.
+    waiting_since: Option<Instant>,
+}
+
+impl Link {
+    pub(super) fn new(
+        node: NodeId,
+        network: Network,
+        exchange: Exchange,
+        deadline: Duration,
+    ) -> Link {
+        Link {
+            node,
+            network,
+            exchange,
+            timeout: deadline.max(TIMEOUT_MIN),
+            permits: Arc::new(Semaphore::new(1)),
+            state: Mutex::new(State {
+                window: 1,
+                open: 0,
+                waiting_since: None,
+            }),
+        }
+    }
+
+    /// Unlike a deadline for each request, this does not mistake a busy member for a sleeping one.
+    pub(super) fn is_silent(&self) -> bool {
+        let since = self.state.lock().waiting_since;
+        since.is_some_and(|since| since.elapsed() >= self.timeout)
+    }
+
+    pub(super) async fn fallen_silent(&self) {
+        while !self.is_silent() {
+            sleep(self.timeout / 16).await;
+        }
+    }
+
+    pub(super) async fn permit(&self) -> OwnedSemaphorePermit {
+        let permit = Arc::clone(&self.permits).acquire_owned().await;
+        permit.expect("the semaphore stays open")
+    }
+
+    /// If this is dropped the request goes on, so that a late answer still counts as a sign of life.
+    pub(super) async fn send(
+        self: &Arc<Self>,
+        query: StoreQuery,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> Option<StoreReply> {
+        let request = Arc::clone(self).exchange(query, permit);
+        spawn(request).await.ok()?
+    }
+
+    async fn exchange(
+        self: Arc<Self>,
+        query: StoreQuery,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> Option<StoreReply> {
+        let started = Instant::now();
+        {
+            let mut state = self.state.lock();
+            state.open += 1;
+            state.waiting_since.get_or_insert(started);
+        }
+        let reply = send_store_query(&self.network, self.node, query).await;
+        if reply == Some(StoreReply::Later) {
+            // Holding the permit keeps all waiting pieces from flooding the member.
+            sleep(DELAY_WANTED / 4).await;
+        }
+        let mut state = self.state.lock();
+        state.open -= 1;
+        if reply.is_some() {
+            state.waiting_since = (state.open > 0).then(Instant::now);
+        }
+        let Some(permit) = permit else { return reply };
+        // Enough pieces to fill the line, and so few that look-ups do not queue behind them.
+        if started.elapsed() > 2 * DELAY_WANTED && state.window > 1 {
+            state.window -= 1;
+            permit.forget();
+        }
+        if let Some(StoreReply::Bytes(bytes)) = &reply {
+            let len = bytes.len();
+            self.exchange.traffic().received(self.node, len as u64);
+            if started.elapsed() < DELAY_WANTED && len >= SAMPLE_LEN && state.window < WINDOW_MAX {
+                state.window += 1;
+                self.permits.add_permits(1);
+            }
+        }
+        reply
+    }
+}
+
+const TIMEOUT_MIN: Duration = Duration::from_millis(750);
+const DELAY_WANTED: Duration = Duration::from_millis(100);
+/// A shorter answer shows nothing about the speed of the line.
+const SAMPLE_LEN: usize = 64 << 10;
+/// Half of the requests that the network allows to one peer.
+const WINDOW_MAX: usize = 8;

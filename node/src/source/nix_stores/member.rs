@@ -1,0 +1,199 @@
+//! One member's Nix store as this node knows it: its filters, and how far it is trusted.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use attic_p2p::ids::CacheId;
+use attic_store::{NarHash, PathInfo, StorePathHash};
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use crate::cluster::store_query::{StoreQuery, StoreReply};
+use crate::nix_store::archive::PIECE_LEN;
+use crate::nix_store::filter::{PathSet, Summary, key};
+use crate::nix_store::rules::Scope;
+use crate::source::nix_stores::link::Link;
+
+pub(super) struct MemberStore {
+    pub(super) link: Arc<Link>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    sets: Vec<(Scope, PathSet)>,
+    refreshed_at: Option<Instant>,
+    is_refreshing: bool,
+    is_stale: bool,
+    penalty: MissPenalty,
+    /// A wrong NAR to which this member and others contributed.
+    suspected_of: Option<NarHash>,
+    sent_wrong_nar: bool,
+}
+
+/// Limits the cost of a filter that claims every path to one query in 16 lookups.
+#[derive(Default)]
+struct MissPenalty(u32);
+
+impl MissPenalty {
+    /// Called once for each look-up.
+    fn allows_query(&mut self) -> bool {
+        self.0 = self.0.saturating_sub(1);
+        self.0 < 64 * MISS_COST
+    }
+
+    fn answered(&mut self, had_path: bool) {
+        self.0 = match had_path {
+            true => self.0.saturating_sub(MISS_COST),
+            false => (self.0 + MISS_COST).min(128 * MISS_COST),
+        };
+    }
+}
+
+impl MemberStore {
+    pub(super) fn new(link: Link) -> MemberStore {
+        MemberStore {
+            link: Arc::new(link),
+            state: Mutex::default(),
+        }
+    }
+
+    pub(super) fn may_have(&self, cache: CacheId, hash: &StorePathHash) -> bool {
+        let State { penalty, sets, .. } = &mut *self.state.lock();
+        let mut sets = sets.iter().filter(|(scope, _)| scope.covers(Some(cache)));
+        penalty.allows_query() && sets.any(|(_, set)| set.may_contain(key(hash)))
+    }
+
+    pub(super) async fn path(
+        &self,
+        cache: CacheId,
+        hash: StorePathHash,
+        is_good: impl Fn(&PathInfo) -> bool,
+    ) -> Option<PathInfo> {
+        let reply = tokio::select! {
+            reply = self.link.send(StoreQuery::Path { cache, hash }, None) => reply,
+            () = self.link.fallen_silent() => None,
+        };
+        let info = match reply {
+            Some(StoreReply::Bytes(json)) => serde_json::from_slice(&json).ok().filter(is_good),
+            _ => None,
+        };
+        self.state.lock().penalty.answered(info.is_some());
+        info
+    }
+
+    /// Fetches the member's offer. A call during another one has that one fetch again.
+    pub(super) async fn refresh(self: Arc<Self>) {
+        {
+            let mut state = self.state.lock();
+            state.is_stale = std::mem::replace(&mut state.is_refreshing, true);
+            if state.is_stale {
+                return;
+            }
+        }
+        loop {
+            let fetched = self.fetch_sets().await;
+            let mut state = self.state.lock();
+            if let Some(sets) = fetched {
+                (state.sets, state.refreshed_at) = (sets, Some(Instant::now()));
+            }
+            state.is_refreshing = std::mem::take(&mut state.is_stale);
+            if !state.is_refreshing {
+                return;
+            }
+        }
+    }
+
+    async fn fetch_sets(&self) -> Option<Vec<(Scope, PathSet)>> {
+        let StoreReply::Offer(offer) = self.link.send(StoreQuery::Offer, None).await? else {
+            return None;
+        };
+        let (mut sets, mut room) = (Vec::new(), FILTERS_LEN_MAX);
+        for (scope, summary) in offer.into_iter().take(SETS_MAX) {
+            room = room.checked_sub(summary.filter_len)?;
+            let filter = self.filter(&summary).await?;
+            sets.push((scope, PathSet::checked(summary, filter)?));
+        }
+        Some(sets)
+    }
+
+    /// A filter that is known already, or else fetched.
+    async fn filter(&self, summary: &Summary) -> Option<Bytes> {
+        let name = summary.filter;
+        let known = |(_, set): &(_, PathSet)| set.filter(&name);
+        if let Some(filter) = self.state.lock().sets.iter().find_map(known) {
+            return Some(filter);
+        }
+        let mut filter = Vec::with_capacity(summary.filter_len as usize);
+        for piece in 0..u64::from(summary.filter_len).div_ceil(PIECE_LEN) {
+            let query = StoreQuery::Filter { name, piece };
+            let StoreReply::Bytes(bytes) = self.link.send(query, None).await? else {
+                return None;
+            };
+            filter.extend_from_slice(&bytes);
+        }
+        Some(filter.into())
+    }
+
+    pub(super) fn offers(&self) -> bool {
+        self.is_trusted() && self.filter_bytes() > 0
+    }
+
+    pub(super) fn filter_bytes(&self) -> u64 {
+        let len = |(_, set): &(_, PathSet)| u64::from(set.summary().filter_len);
+        self.state.lock().sets.iter().map(len).sum()
+    }
+
+    pub(super) fn is_trusted(&self) -> bool {
+        !self.state.lock().sent_wrong_nar
+    }
+
+    pub(super) fn distrust(&self) {
+        tracing::warn!(peer = %self.link.node, "a member sent a wrong NAR: its Nix store is not used again");
+        self.state.lock().sent_wrong_nar = true;
+    }
+
+    pub(super) fn suspect_of(&self, nar: NarHash) {
+        self.state.lock().suspected_of = Some(nar);
+    }
+
+    pub(super) fn is_suspected_of(&self, nar: NarHash) -> bool {
+        self.state.lock().suspected_of == Some(nar)
+    }
+
+    /// A member that offers paths repeats so while it is connected.
+    pub(super) fn is_forgettable(self: &Arc<Self>) -> bool {
+        let refreshed_at = self.state.lock().refreshed_at;
+        let is_old = refreshed_at.is_none_or(|at| at.elapsed() > FORGOTTEN_AFTER);
+        is_old && self.is_trusted() && Arc::strong_count(self) == 1
+    }
+}
+
+const MISS_COST: u32 = 16;
+/// About seven million paths.
+const FILTERS_LEN_MAX: u32 = 8 << 20;
+const SETS_MAX: usize = 64;
+const FORGOTTEN_AFTER: Duration = Duration::from_secs(600);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The queries that 25,600 misses cause, if a filter claims every `nth` of them.
+    fn queries(nth: u32) -> u32 {
+        let (mut penalty, mut asked) = (MissPenalty::default(), 0);
+        for miss in 0..25_600 {
+            if penalty.allows_query() && miss % nth == 0 {
+                penalty.answered(false);
+                asked += 1;
+            }
+        }
+        asked
+    }
+
+    #[test]
+    fn a_lying_filter_is_mostly_ignored_and_an_honest_one_never() {
+        assert!(queries(1) < 1700);
+        assert_eq!(queries(256), 100);
+    }
+}

@@ -1,0 +1,224 @@
+//! Fetches the pieces of one NAR from several members.
+//!
+//! Each piece goes to the first member with a free permit, so a faster one does more of the work.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_store::PathInfo;
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::stream::{self, FuturesUnordered};
+use parking_lot::Mutex;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::cluster::store_query::{StoreQuery, StoreReply};
+use crate::download::block::{Block, Received};
+use crate::download::error::DownloadError;
+use crate::download::remote::Transfer;
+use crate::download::shared::Download;
+use crate::metrics::Origin;
+use crate::nix_store::archive::{PIECE_LEN, piece_range};
+use crate::source::nix_stores::member::MemberStore;
+use crate::sys::task::{blocking, joined, spawn};
+
+pub(super) struct PieceTransfer {
+    cache: CacheId,
+    info: PathInfo,
+    members: Vec<Arc<MemberStore>>,
+    /// The members that sent pieces in the current run.
+    senders: BTreeMap<NodeId, Arc<MemberStore>>,
+    runs: usize,
+}
+
+impl PieceTransfer {
+    pub(super) fn new(cache: CacheId, info: PathInfo, members: Vec<Arc<MemberStore>>) -> Self {
+        PieceTransfer {
+            cache,
+            info,
+            members,
+            senders: BTreeMap::new(),
+            runs: 0,
+        }
+    }
+
+    async fn fetch(&mut self, download: &Arc<Download>) -> Result<(), DownloadError> {
+        let nar = self.info.nar_hash;
+        let is_suspect = self.members.iter().any(|it| it.is_suspected_of(nar));
+        let sources = Arc::new(Sources {
+            download: Arc::clone(download),
+            cache: self.cache,
+            info: self.info.clone(),
+            members: Mutex::new(self.members.clone()),
+            width: if is_suspect { 1 } else { self.members.len() },
+        });
+        // Tasks, so that a slow reader does not hold the permits of other downloads.
+        let fetch = |number| AbortOnDropHandle::new(spawn(Arc::clone(&sources).fetch(number)));
+        let numbers = 0..self.info.nar_size.div_ceil(PIECE_LEN);
+        let mut pieces = stream::iter(numbers).map(fetch).buffered(AHEAD);
+        let stalled = |_| DownloadError::unavailable("the members' Nix stores send nothing");
+        while let Some(piece) = timeout(STALL_MAX, pieces.next()).await.map_err(stalled)? {
+            let (sender, block) = joined(piece)?;
+            self.senders.insert(sender.link.node, sender);
+            download.append(block).await;
+        }
+        Ok(())
+    }
+}
+
+impl Transfer for PieceTransfer {
+    fn run<'a>(
+        &'a mut self,
+        download: &'a Arc<Download>,
+    ) -> BoxFuture<'a, Result<(), DownloadError>> {
+        self.runs += 1;
+        self.senders.clear();
+        Box::pin(self.fetch(download))
+    }
+
+    /// The first wrong NAR may have several senders. Each later one rules a member out.
+    fn failed(&mut self, error: &DownloadError) -> bool {
+        if !matches!(error, DownloadError::WrongNar) {
+            return false;
+        }
+        for sender in self.senders.values() {
+            match self.senders.len() {
+                1 => sender.distrust(),
+                _ => sender.suspect_of(self.info.nar_hash),
+            }
+        }
+        self.runs <= self.members.len()
+    }
+}
+
+/// The members from which one run takes pieces.
+struct Sources {
+    download: Arc<Download>,
+    cache: CacheId,
+    info: PathInfo,
+    /// The members that have not failed yet.
+    members: Mutex<Vec<Arc<MemberStore>>>,
+    /// After a wrong NAR from several members, they are used one at a time to find the culprit.
+    width: usize,
+}
+
+impl Sources {
+    /// Asks one more member whenever those that were asked take too long.
+    async fn fetch(
+        self: Arc<Self>,
+        number: u64,
+    ) -> Result<(Arc<MemberStore>, Block), DownloadError> {
+        let mut asked: Vec<NodeId> = Vec::new();
+        let mut answers = FuturesUnordered::new();
+        let mut delay = Duration::ZERO;
+        loop {
+            tokio::select! {
+                Some((peer, permit)) = self.next_permit(asked.clone(), delay) => {
+                    asked.push(peer.link.node);
+                    answers.push(self.ask(peer, permit, number));
+                    delay = HEDGE_AFTER;
+                }
+                Some((peer, reply)) = answers.next() => {
+                    let node = peer.link.node;
+                    asked.retain(|asked| *asked != node);
+                    delay = RETRY_AFTER;
+                    if reply == Some(StoreReply::Later) {
+                        self.put_last(node);
+                    } else if let Some(block) = self.unpack(reply, number).await {
+                        return Ok((peer, block?));
+                    } else {
+                        self.members.lock().retain(|source| source.link.node != node);
+                    }
+                }
+                else => return Err(DownloadError::unavailable("no member's Nix store has it")),
+            }
+        }
+    }
+
+    /// `None` if no source is left beside `asked`.
+    async fn next_permit(
+        &self,
+        asked: Vec<NodeId>,
+        delay: Duration,
+    ) -> Option<(Arc<MemberStore>, OwnedSemaphorePermit)> {
+        if !delay.is_zero() {
+            sleep(delay).await;
+        }
+        let mut sources = self.members.lock().clone();
+        sources.retain(|peer| peer.is_trusted());
+        sources.truncate(self.width);
+        sources.retain(|peer| !asked.contains(&peer.link.node));
+        let permits = sources.into_iter().map(|peer| async {
+            if peer.link.is_silent() {
+                sleep(HEDGE_AFTER).await;
+            }
+            let permit = peer.link.permit().await;
+            (peer, permit)
+        });
+        permits.collect::<FuturesUnordered<_>>().next().await
+    }
+
+    async fn ask(
+        &self,
+        peer: Arc<MemberStore>,
+        permit: OwnedSemaphorePermit,
+        piece: u64,
+    ) -> (Arc<MemberStore>, Option<StoreReply>) {
+        // The member may have failed another piece while this one waited for its permit.
+        let is_it = |source: &Arc<MemberStore>| Arc::ptr_eq(source, &peer);
+        if !self.members.lock().iter().any(is_it) {
+            return (peer, None);
+        }
+        let query = StoreQuery::Nar {
+            cache: self.cache,
+            hash: *self.info.path.hash(),
+            nar: self.info.nar_hash,
+            piece,
+        };
+        let reply = peer.link.send(query, Some(permit)).await;
+        (peer, reply)
+    }
+
+    fn put_last(&self, node: NodeId) {
+        if self.width > 1 {
+            let mut sources = self.members.lock();
+            sources.sort_by_key(|source| source.link.node == node);
+        }
+    }
+
+    /// `None` unless the reply is a frame of the piece's length.
+    async fn unpack(
+        &self,
+        reply: Option<StoreReply>,
+        number: u64,
+    ) -> Option<Result<Block, DownloadError>> {
+        let StoreReply::Bytes(frame) = reply? else {
+            return None;
+        };
+        let range = piece_range(number, self.info.nar_size);
+        let download = Arc::clone(&self.download);
+        let unpack = move || {
+            let len = (range.end - range.start) as usize;
+            let plain = zstd::bulk::decompress(&frame, len).ok()?;
+            (plain.len() == len).then(|| {
+                download.buffer(Received {
+                    origin: Origin::NixStore,
+                    plain,
+                    frame: None,
+                })
+            })
+        };
+        blocking(unpack).await
+    }
+}
+
+/// Pieces that are fetched ahead of the download.
+const AHEAD: usize = 16;
+const HEDGE_AFTER: Duration = Duration::from_millis(400);
+const RETRY_AFTER: Duration = Duration::from_millis(10);
+/// Below the five minutes after which Nix gives a download up.
+const STALL_MAX: Duration = Duration::from_secs(240);

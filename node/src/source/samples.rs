@@ -1,0 +1,79 @@
+//! The sample paths with which `doctor` proves that Nix uses this node.
+//!
+//! **Trust**: this node made them. **Limits**: a few hundred bytes each, never stored.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_store::{NarHash, StorePathHash};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+
+use crate::caches::Cache;
+use crate::caches::samples::Samples;
+use crate::download::block::Received;
+use crate::download::error::DownloadError;
+use crate::download::remote::{RemoteNar, Transfer};
+use crate::download::shared::Download;
+use crate::download::spec::{Holdback, Key, Spec};
+use crate::metrics::Origin;
+use crate::source::{Lookup, NarQuery, RemotePath, Search, Source};
+
+impl Source for Samples {
+    fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> Lookup<'a> {
+        Box::pin(async move {
+            let (info, bytes) = self.find(cache, &hash)?;
+            Some(RemotePath {
+                nar: Arc::new(SampleNar(info.nar_hash, bytes)),
+                origin: Origin::Local,
+                is_confirmed: true,
+                info,
+            })
+        })
+    }
+
+    fn find_nar<'a>(&'a self, query: &'a NarQuery, _: Search) -> Lookup<'a> {
+        Box::pin(async move {
+            let found = self.find_path(&query.cache, query.path?).await;
+            found.filter(|found| found.info.nar_hash == query.nar)
+        })
+    }
+}
+
+#[derive(Clone)]
+struct SampleNar(NarHash, Bytes);
+
+impl RemoteNar for SampleNar {
+    fn spec(&self) -> Spec {
+        Spec {
+            key: Key::new(Origin::Local, self.0),
+            nar_size: self.1.len() as u64,
+            file: None,
+            keep_as: None,
+            holdback: Holdback::Everything,
+            timeout: Duration::from_secs(20),
+            linger: Duration::ZERO,
+        }
+    }
+
+    fn transfer(self: Arc<Self>) -> Box<dyn Transfer> {
+        Box::new(Arc::unwrap_or_clone(self))
+    }
+}
+
+impl Transfer for SampleNar {
+    fn run<'a>(
+        &'a mut self,
+        download: &'a Arc<Download>,
+    ) -> BoxFuture<'a, Result<(), DownloadError>> {
+        Box::pin(async {
+            let received = Received {
+                origin: Origin::Local,
+                plain: self.1.to_vec(),
+                frame: None,
+            };
+            download.append(download.buffer(received)?).await;
+            Ok(())
+        })
+    }
+}

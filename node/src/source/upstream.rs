@@ -1,0 +1,148 @@
+//! External binary caches, such as cache.nixos.org.
+//!
+//! **Trust**: a narinfo must be signed by a key that is configured for its upstream, and is served
+//! with its original signatures. The upstream's bytes are served as they arrive. Those that come
+//! through another member ([`delegate`]) are held back until the NAR is verified.
+//!
+//! **Limits**: a [`lookup`] takes `pull-through.deadline` at most, and a failing upstream is paused
+//! ([`health`]). `pull-through.downloads-max` NARs are read at once, with [`failover`] between
+//! upstreams. Narinfos offer the plain NAR, as its frames are unknown until it is stored.
+
+use std::sync::Arc;
+
+use attic_store::StorePathHash;
+use tokio::sync::Semaphore;
+use tokio_util::sync::DropGuard;
+
+use crate::api::UpstreamStatus;
+use crate::caches::{Cache, Caches};
+use crate::cluster::current::Current;
+use crate::local::Local;
+use crate::metrics::{Origin, UpstreamMetrics};
+use crate::source::upstream::delegate::Delegates;
+use crate::source::upstream::lookup::Lookups;
+use crate::source::upstream::narinfo::Narinfo;
+use crate::source::upstream::server::{Upstream, fetch_priorities};
+use crate::source::upstream::transfer::{Transfers, UpstreamNar};
+use crate::source::{Lookup, NarQuery, RemotePath, Search, Source};
+use crate::sys::task::spawn;
+
+pub(crate) mod delegate;
+mod failover;
+mod health;
+mod lookup;
+mod narinfo;
+mod server;
+mod transfer;
+
+/// All upstreams of a node. Dropping this stops their lookups.
+pub(crate) struct Upstreams {
+    lookups: Arc<Lookups>,
+    transfers: Arc<Transfers>,
+    _stop: DropGuard,
+}
+
+impl Source for Upstreams {
+    fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> Lookup<'a> {
+        Box::pin(async move { Some(self.remote(cache, self.lookups.path(cache, hash).await?)) })
+    }
+
+    fn find_nar<'a>(&'a self, query: &'a NarQuery, search: Search) -> Lookup<'a> {
+        Box::pin(async move {
+            match (search, self.lookups.nar(&query.cache, &query.nar)) {
+                (Search::Likely, Some(narinfo)) => Some(self.remote(&query.cache, narinfo)),
+                (Search::Likely, None) => self.path_with_nar(query).await,
+                (Search::LastResort, _) => None,
+            }
+        })
+    }
+}
+
+impl Upstreams {
+    /// `metrics` are in the order of the configured upstreams. Sends no request before `start`.
+    pub(crate) fn new(local: &Local, metrics: Vec<UpstreamMetrics>) -> Upstreams {
+        let lookups = Arc::new(Lookups::new(&local.config, metrics));
+        let permits = || Arc::new(Semaphore::new(local.config.pull_through.downloads_max));
+        Upstreams {
+            transfers: Arc::new(Transfers {
+                lookups: Arc::clone(&lookups),
+                publisher: local.publisher.clone(),
+                delegates: Current::default(),
+                direct: permits(),
+                delegated: permits(),
+            }),
+            _stop: lookups.stop.clone().drop_guard(),
+            lookups,
+        }
+    }
+
+    /// Starts fetching the priorities that are not configured. Needs a tokio runtime.
+    pub(crate) fn start(&self) {
+        if self.lookups.upstreams.iter().any(Upstream::needs_priority) {
+            let lookups = Arc::clone(&self.lookups);
+            spawn(async move {
+                let fetch = fetch_priorities(&lookups.upstreams);
+                lookups.stop.run_until_cancelled(fetch).await
+            });
+        }
+    }
+
+    pub(crate) fn set_delegates(&self, delegates: Option<Arc<Delegates>>) {
+        self.transfers.delegates.set(delegates);
+    }
+
+    /// The very path that the query names, if an upstream has it with that NAR.
+    pub(crate) async fn path_with_nar(&self, query: &NarQuery) -> Option<RemotePath> {
+        let (cache, hash) = (&query.cache, query.path?);
+        let narinfo = match self.lookups.nar(cache, &query.nar) {
+            Some(known) if *known.info.path.hash() == hash => known,
+            _ => self.lookups.path_with_nar(cache, hash, &query.nar).await?,
+        };
+        Some(self.remote(cache, narinfo))
+    }
+
+    fn remote(&self, cache: &Arc<Cache>, narinfo: Arc<Narinfo>) -> RemotePath {
+        RemotePath {
+            info: narinfo.info.clone(),
+            origin: Origin::Upstream,
+            nar: Arc::new(UpstreamNar::new(&self.transfers, cache, narinfo)),
+            is_confirmed: true,
+        }
+    }
+
+    /// Whether the cache has any upstream.
+    pub(crate) fn serve(&self, cache: &Cache) -> bool {
+        !self.lookups.of(cache).is_empty()
+    }
+
+    /// The status of each upstream, in configuration order.
+    pub(crate) fn status(&self, caches: &Caches) -> Vec<UpstreamStatus> {
+        let status = |upstream: &Upstream| upstream.status(caches);
+        self.lookups.upstreams.iter().map(status).collect()
+    }
+
+    /// Logs configured caches that do not exist. They may be created later, or be typos.
+    pub(crate) fn warn_of_unknown_caches(&self, caches: &Caches) {
+        for upstream in &self.lookups.upstreams {
+            for cache in upstream.unknown_caches(caches) {
+                let url = &upstream.config.url;
+                tracing::warn!(%url, %cache, "upstream is for a cache that is not there");
+            }
+        }
+    }
+
+    /// Sets the gauges.
+    pub(crate) fn measure(&self) {
+        for upstream in &self.lookups.upstreams {
+            let (health, metrics) = (upstream.health(), &upstream.metrics);
+            metrics.unavailable.set(u64::from(!health.is_healthy()));
+            let latency = health.latency.unwrap_or_default();
+            metrics.latency.set(latency.as_secs_f64());
+        }
+    }
+
+    /// Begins shutdown: lookups stop waiting, and stalled downloads end soon.
+    pub(crate) fn close(&self) {
+        self.lookups.closing.cancel();
+    }
+}

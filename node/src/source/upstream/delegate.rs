@@ -1,0 +1,152 @@
+//! Reads an upstream's NAR through a member, so that the cluster downloads it once.
+//!
+//! Nodes that want the same NAR rank themselves for it. Each reads it from the highest-ranked node,
+//! its *delegate*, and the top node asks the upstream. Requests only go up in rank, so there are no
+//! cycles even if nodes see different peers. A node whose delegates fail asks the upstream itself.
+
+use crate::sys::recent::recent;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::{Duration, Instant};
+
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::placement::rank;
+use attic_store::PathInfo;
+use parking_lot::Mutex;
+use tokio::sync::mpsc::Sender;
+use tokio::time::timeout;
+
+use crate::caches::Cache;
+use crate::cluster::announce::Announcer;
+use crate::cluster::events::ClusterEvent;
+use crate::cluster::finder::Finder;
+use crate::cluster::peers::Peers;
+use crate::cluster::pull::{PullClient, PulledNar};
+use crate::cluster::query::Pull;
+use crate::download::publish::{Publication, PublicationKind};
+use crate::sys::pipe::Piece;
+use crate::sys::recent::Recent;
+
+/// The parts of the cluster through which members share downloads from upstreams.
+pub(crate) struct Delegates {
+    peers: Peers,
+    pulls: Arc<PullClient>,
+    announcer: Arc<Announcer>,
+    finder: Arc<Finder>,
+    /// Peers that are skipped for a cache, as they have no upstream for it or failed to deliver.
+    skipped: Mutex<Recent<(NodeId, CacheId), ()>>,
+}
+
+/// A peer to try before the upstreams.
+#[derive(Clone)]
+pub(super) struct Delegate {
+    delegates: Arc<Delegates>,
+    pub(super) node: NodeId,
+    cache: CacheId,
+}
+
+impl Delegates {
+    pub(crate) fn new(
+        peers: Peers,
+        pulls: Arc<PullClient>,
+        announcer: Arc<Announcer>,
+        finder: Arc<Finder>,
+    ) -> Delegates {
+        Delegates {
+            peers,
+            pulls,
+            announcer,
+            finder,
+            skipped: Mutex::new(recent(SKIPPED_FOR, SKIPPED_MAX)),
+        }
+    }
+
+    /// The peers to ask for a path, best first. Blocks.
+    pub(super) fn of(self: &Arc<Self>, cache: CacheId, info: &PathInfo) -> VecDeque<Delegate> {
+        let (peers, key) = (&self.peers, (cache, *info.path.hash()));
+        let mut nodes = peers.audience(key, peers.direct());
+        nodes.push(peers.me);
+        let ranked = rank(info.nar_hash.as_bytes(), nodes).into_iter();
+        let above = ranked.take_while(|node| *node != peers.me);
+        let (skipped, now) = (self.skipped.lock(), Instant::now());
+        let usable = { above.take(DELEGATES_MAX) }
+            .filter(|node| skipped.find(&(*node, cache), now).is_none());
+        let delegate = |node| Delegate {
+            delegates: Arc::clone(self),
+            node,
+            cache,
+        };
+        usable.map(delegate).collect()
+    }
+
+    /// Keeps a path that came through a delegate as a replica, so that not every node announces it.
+    /// The delegate stores the NAR at the same time, so its record may take a moment.
+    pub(super) async fn as_replica(
+        &self,
+        cache: &Arc<Cache>,
+        info: &PathInfo,
+    ) -> Option<Publication> {
+        let (id, hash) = (cache.settings.shared_as?, *info.path.hash());
+        let mut changes = self.peers.events.subscribe(ClusterEvent::DirectoryApplied);
+        let find = async {
+            loop {
+                if let Some(record) = self.finder.path(id, hash).await {
+                    return record;
+                }
+                changes.next().await;
+            }
+        };
+        let record = timeout(RECORD_WAIT_MAX, find).await.ok()?;
+        (record.info.nar_hash == info.nar_hash).then(|| Publication {
+            cache: Arc::clone(cache),
+            info: record.info.clone(),
+            kind: PublicationKind::Replica {
+                record,
+                announcer: Arc::clone(&self.announcer),
+                finder: Arc::clone(&self.finder),
+            },
+        })
+    }
+}
+
+impl Delegate {
+    /// Skips this peer for a while.
+    pub(super) fn skip(&self) {
+        let mut skipped = self.delegates.skipped.lock();
+        skipped.keep((self.node, self.cache), (), 1, Instant::now());
+    }
+
+    /// Sends the frames of a NAR into `pieces`.
+    pub(super) async fn pull(
+        &self,
+        info: &PathInfo,
+        pieces: &Sender<Piece>,
+        received: &AtomicU64,
+    ) -> Result<(), &'static str> {
+        let pull = Pull {
+            cache: self.cache,
+            hash: *info.path.hash(),
+            nar: info.nar_hash,
+            from: 0,
+        };
+        let nar = PulledNar {
+            node: self.node,
+            pull,
+            nar_size: info.nar_size,
+            pieces,
+            received,
+            time_max: Some(WHOLE_MAX),
+        };
+        self.delegates.pulls.pull_nar(nar).await
+    }
+}
+
+/// Peers that are asked, one after the other, before the upstream is.
+const DELEGATES_MAX: usize = 2;
+/// Time limit for a whole transfer. Less than clients wait for a first byte.
+const WHOLE_MAX: Duration = Duration::from_secs(150);
+const RECORD_WAIT_MAX: Duration = Duration::from_secs(2);
+const SKIPPED_FOR: Duration = Duration::from_secs(300);
+const SKIPPED_MAX: usize = 4096;

@@ -1,0 +1,443 @@
+//! Reads a path's plain NAR from its start, failing over between upstreams.
+//!
+//! Peers that have the NAR, or are designated to fetch it for the cluster, are tried first.
+//!
+//! An interrupted download is resumed. If that fails or the file is wrong, the same NAR is read
+//! from another upstream, skipping the bytes already read. The reader sees one stream, or an error
+//! when no source is left, and must verify the NAR's hash.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::io::{self, BufRead, BufReader, Read};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use attic_store::{FileHash, PathInfo, Sha256};
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc::Sender;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use crate::source::upstream::delegate::Delegate;
+use crate::source::upstream::health::Health;
+use crate::source::upstream::lookup::Lookups;
+use crate::source::upstream::narinfo::Narinfo;
+use crate::sys::decode::{Decoder, Encoding};
+use crate::sys::http_client::{FetchError, Resume, Retries};
+use crate::sys::log::chain;
+use crate::sys::pipe::{BodyReader, Piece};
+use crate::sys::task::spawn;
+
+/// Reads a NAR, each byte once. Must be used on a blocking thread.
+pub(super) struct FailoverReader {
+    lookups: Arc<Lookups>,
+    /// The first upstream to try.
+    first: Arc<Narinfo>,
+    progress: Arc<Progress>,
+    delegates: VecDeque<Delegate>,
+    /// Upstreams that were tried.
+    tried: BTreeSet<usize>,
+    current: Option<Attempt>,
+    /// Earlier sources that supplied part of the NAR.
+    earlier: Vec<Supplier>,
+    /// Bytes of the NAR that were read.
+    read: u64,
+    /// Whether a peer failed midway. The NAR is then read from the start, so it can be streamed to
+    /// clients.
+    peer_broke_off: bool,
+    /// Whether any byte came from a peer.
+    pub(super) used_peer: bool,
+    /// Why the last download failed.
+    fault: Option<String>,
+    /// Permit to download from upstreams.
+    permit: Option<OwnedSemaphorePermit>,
+}
+
+/// The state that a source shares with its pumps and its owner.
+pub(super) struct Progress {
+    /// Limits the downloads from upstreams.
+    pub(super) permits: Arc<Semaphore>,
+    pub(super) stop: CancellationToken,
+    /// Bytes received from all sources, as transferred.
+    pub(super) received: Arc<AtomicU64>,
+}
+
+impl Progress {
+    /// Waits for a permit; `None` if cancelled.
+    pub(super) async fn permit(&self, permits: &Arc<Semaphore>) -> Option<OwnedSemaphorePermit> {
+        let permit = Arc::clone(permits).acquire_owned();
+        self.stop.run_until_cancelled(permit).await?.ok()
+    }
+}
+
+/// The source of a download.
+#[derive(Clone)]
+enum Supplier {
+    Upstream(Arc<Narinfo>),
+    Peer(Delegate),
+}
+
+/// A download in flight and its decoder.
+struct Attempt {
+    supplier: Supplier,
+    /// NAR bytes supplied by earlier sources.
+    begun_at: u64,
+    decoder: Decoder<Hashed>,
+    /// Set before the pump's channel closes, which is when the reader checks.
+    interruption: Arc<OnceLock<Interruption>>,
+    hash: Arc<Mutex<Sha256>>,
+}
+
+/// Why a download broke off.
+enum Interruption {
+    Upstream(FetchError),
+    Peer(&'static str),
+}
+
+impl FailoverReader {
+    /// A source that tries `delegates` first. Without a `permit`, it acquires a download permit when
+    /// needed.
+    pub(super) fn new(
+        lookups: &Arc<Lookups>,
+        first: Arc<Narinfo>,
+        progress: &Arc<Progress>,
+        delegates: VecDeque<Delegate>,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> FailoverReader {
+        FailoverReader {
+            lookups: Arc::clone(lookups),
+            first,
+            progress: Arc::clone(progress),
+            delegates,
+            tried: BTreeSet::new(),
+            current: None,
+            earlier: Vec::new(),
+            read: 0,
+            peer_broke_off: false,
+            used_peer: false,
+            fault: None,
+            permit,
+        }
+    }
+
+    /// Begins again at the first byte, without the peers that were tried and the upstreams that
+    /// were blamed.
+    pub(super) fn restart(&mut self) {
+        (self.current, self.read) = (None, 0);
+        (self.peer_broke_off, self.used_peer) = (false, false);
+        self.tried.clear();
+        self.earlier.clear();
+    }
+
+    /// Whether the whole NAR came from a peer.
+    pub(super) fn came_from_peer(&self) -> bool {
+        let supplier = self.current.as_ref().map(|attempt| &attempt.supplier);
+        self.earlier.is_empty() && matches!(supplier, Some(Supplier::Peer(..)))
+    }
+
+    /// Records that the data read is not the expected NAR.
+    ///
+    /// If several sources contributed, all but the last are distrusted. Reading the NAR from the
+    /// last alone will show whether it is at fault.
+    pub(super) fn blame_suppliers(&mut self) {
+        let last = self.current.take().map(|attempt| attempt.supplier);
+        let blamed = match self.earlier.is_empty() {
+            true => last.into_iter().collect(),
+            false => std::mem::take(&mut self.earlier),
+        };
+        let fault = "the NAR's hash does not match its narinfo";
+        blamed
+            .iter()
+            .for_each(|supplier| self.blame(supplier, fault));
+        self.fault = Some(fault.to_owned());
+    }
+
+    fn blame(&self, supplier: &Supplier, fault: &str) {
+        match supplier {
+            Supplier::Upstream(found) => self.lookups.mark_wrong(found, fault),
+            // The peer may have combined two upstreams, one of them faulty.
+            Supplier::Peer(peer) => peer.skip(),
+        }
+    }
+
+    /// Checks the file hash after the NAR is verified. A mismatch is harmless, but indicates a
+    /// problem at the upstream.
+    pub(super) fn check_file(&self) {
+        if let Some(fault) = &self.fault {
+            tracing::info!(nar = %self.first.info.nar_hash, fault, "NAR taken from elsewhere");
+        }
+        if let Some(attempt) = &self.current
+            && let Supplier::Upstream(found) = &attempt.supplier
+            && let Some(expected) = found.file_hash
+            && expected != FileHash::from_bytes(attempt.hash.lock().finish())
+        {
+            let fault = "a file's hash does not match its narinfo, but its NAR is right";
+            self.lookups.upstreams[found.upstream].unexpected(fault);
+        }
+    }
+
+    /// Abandons the current download, if any, after a read error.
+    fn abandon(&mut self, error: &io::Error) {
+        let Some(attempt) = self.current.take() else {
+            return;
+        };
+        if self.read > attempt.begun_at {
+            self.peer_broke_off |= matches!(attempt.supplier, Supplier::Peer(..));
+            self.earlier.push(attempt.supplier.clone());
+        }
+        self.fault = Some(match attempt.interruption.get() {
+            Some(Interruption::Peer(why)) => (*why).to_owned(),
+            Some(Interruption::Upstream(error)) => {
+                if let (Supplier::Upstream(found), true) = (&attempt.supplier, error.is_not_found())
+                {
+                    self.lookups.skip_nar(found);
+                }
+                chain(error)
+            }
+            None if self.progress.stop.is_cancelled() => "not wanted any more".to_owned(),
+            None => {
+                let fault = format!("a NAR cannot be decompressed: {error}");
+                self.blame(&attempt.supplier, &fault);
+                fault
+            }
+        });
+    }
+
+    /// Switches to the next peer or upstream. Fails when no source is left.
+    fn switch(&mut self) -> io::Result<()> {
+        while let Some(supplier) = Handle::current().block_on(self.next_supplier()) {
+            let mut attempt = self.begin(supplier)?;
+            let mut known = attempt.decoder.by_ref().take(self.read);
+            let skipped = io::copy(&mut known, &mut io::sink());
+            self.current = Some(attempt);
+            match skipped {
+                Ok(skipped) if skipped == self.read => return Ok(()),
+                Ok(_) => self.abandon(&io::ErrorKind::UnexpectedEof.into()),
+                Err(error) => self.abandon(&error),
+            }
+        }
+        let fault = self.fault.clone().unwrap_or_default();
+        Err(io::Error::new(io::ErrorKind::UnexpectedEof, fault))
+    }
+
+    async fn next_supplier(&mut self) -> Option<Supplier> {
+        let (lookups, first, progress) = (&self.lookups, &self.first, &self.progress);
+        if self.peer_broke_off || progress.stop.is_cancelled() {
+            return None;
+        }
+        // Peers send NARs from the start only.
+        if self.read == 0 && !self.delegates.is_empty() {
+            return self.delegates.pop_front().map(Supplier::Peer);
+        }
+        let is_untried = self.tried.insert(first.upstream);
+        let upstream = &lookups.upstreams[first.upstream];
+        let found = if is_untried && lookups.is_usable(first) && upstream.admits_download() {
+            Arc::clone(first)
+        } else {
+            let wanted = (first.info.nar_hash, first.info.nar_size);
+            let is_it = |info: &PathInfo| (info.nar_hash, info.nar_size) == wanted;
+            let another = lookups.another(first, &self.tried, is_it);
+            progress.stop.run_until_cancelled(another).await??
+        };
+        self.tried.insert(found.upstream);
+        if self.permit.is_none() {
+            self.permit = progress.permit(&progress.permits).await;
+        }
+        Some(Supplier::Upstream(found))
+    }
+
+    fn begin(&self, supplier: Supplier) -> io::Result<Attempt> {
+        let (pieces, mut body) = BodyReader::channel();
+        let (hash, interruption) = (Arc::default(), Arc::default());
+        let content_encoding = Arc::new(OnceLock::new());
+        let (found, encoding) = match &supplier {
+            Supplier::Upstream(found) => (found, found.compression.into()),
+            Supplier::Peer(_) => (&self.first, Encoding::Zstd),
+        };
+        let pump = Pump {
+            lookups: Arc::clone(&self.lookups),
+            found: Arc::clone(found),
+            progress: Arc::clone(&self.progress),
+            pieces,
+            interruption: Arc::clone(&interruption),
+            content_encoding: Arc::clone(&content_encoding),
+        };
+        match &supplier {
+            Supplier::Upstream(_) => spawn(pump.read_upstream()),
+            Supplier::Peer(peer) => spawn(pump.read_peer(peer.clone())),
+        };
+        // Waits for the response. An error comes again at the first read.
+        let _ = body.fill_buf();
+        let input: Box<dyn BufRead + Send> = match content_encoding.get() {
+            None | Some(Encoding::Identity) => Box::new(body),
+            Some(outer) => Box::new(BufReader::new(Decoder::new(*outer, body)?)),
+        };
+        let file = Hashed {
+            input,
+            hash: Arc::clone(&hash),
+        };
+        Ok(Attempt {
+            decoder: Decoder::new(encoding, file)?,
+            begun_at: self.read,
+            supplier,
+            interruption,
+            hash,
+        })
+    }
+}
+
+impl Read for FailoverReader {
+    /// **Errors**: no upstream is left; the NAR is longer than was announced.
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        loop {
+            let Some(attempt) = &mut self.current else {
+                self.switch()?;
+                continue;
+            };
+            match attempt.decoder.read(buffer) {
+                Ok(0) if self.read < self.first.info.nar_size => {
+                    let short = io::Error::new(io::ErrorKind::UnexpectedEof, "it is too short");
+                    self.abandon(&short);
+                }
+                Ok(len) => {
+                    self.used_peer |= matches!(attempt.supplier, Supplier::Peer(..));
+                    self.read += len as u64;
+                    if self.read <= self.first.info.nar_size {
+                        return Ok(len);
+                    }
+                    let long = io::Error::new(io::ErrorKind::InvalidData, "it is too long");
+                    self.abandon(&long);
+                    return Err(long);
+                }
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => self.abandon(&error),
+            }
+        }
+    }
+}
+
+/// Streams a file to the reader, until it is complete, the reader is dropped, or it is cancelled.
+struct Pump {
+    lookups: Arc<Lookups>,
+    found: Arc<Narinfo>,
+    pieces: Sender<Piece>,
+    progress: Arc<Progress>,
+    interruption: Arc<OnceLock<Interruption>>,
+    /// Set before the first piece from an upstream. Nix undoes it before the narinfo's compression.
+    content_encoding: Arc<OnceLock<Encoding>>,
+}
+
+impl Pump {
+    async fn read_peer(self, peer: Delegate) {
+        let (info, received) = (&self.found.info, &self.progress.received);
+        let pull = peer.pull(info, &self.pieces, received);
+        let outcome = self.progress.stop.run_until_cancelled(pull).await;
+        // The cancellation may be due to this peer stalling.
+        if let Err(why) = outcome.unwrap_or(Err("it was not quick enough")) {
+            peer.skip();
+            tracing::debug!(peer = %peer.node, nar = %info.nar_hash, why, "fetch upstream NAR from a peer");
+            self.interruption.get_or_init(|| Interruption::Peer(why));
+        }
+    }
+
+    async fn read_upstream(self) {
+        let upstream = &self.lookups.upstreams[self.found.upstream];
+        match self.progress.stop.run_until_cancelled(self.all()).await {
+            Some(Ok(())) => upstream.answered(Health::recovered),
+            Some(Err(error)) => {
+                upstream.failed(&error);
+                self.interruption
+                    .get_or_init(|| Interruption::Upstream(error));
+            }
+            None => {}
+        }
+    }
+
+    /// The whole file, in as many requests as it takes.
+    ///
+    /// An upstream that seems dead before its first byte is not retried: a client is waiting, and
+    /// others may have the file.
+    async fn all(&self) -> Result<(), FetchError> {
+        let upstream = &self.lookups.upstreams[self.found.upstream];
+        let was_failing = upstream.health().is_failing();
+        let (mut resume, mut retries) = (Resume::default(), Retries::within(RETRY_TIME_MAX));
+        loop {
+            let before = resume.at;
+            let Err(error) = self.rest(&mut resume).await else {
+                return Ok(());
+            };
+            if resume.at - before >= PROGRESS_MIN {
+                retries = Retries::within(RETRY_TIME_MAX);
+            }
+            let seems_dead = resume.at == 0 && (was_failing || !error.is_overload());
+            let Some(pause) = retries.pause_after(&error).filter(|_| !seems_dead) else {
+                return Err(error);
+            };
+            upstream.unexpected(&format!("a download is tried again: {}", chain(&error)));
+            sleep(pause).await;
+        }
+    }
+
+    /// Downloads from [`Resume::at`] onward. A dropped reader is not an error.
+    async fn rest(&self, resume: &mut Resume) -> Result<(), FetchError> {
+        let upstream = &self.lookups.upstreams[self.found.upstream];
+        let client = &upstream.client;
+        let opened = client.open(&self.found.url, resume).await?;
+        let mut skip = opened.skip;
+        // A compressed NAR is hardly longer than a plain one.
+        let len_max = self.found.info.nar_size.saturating_mul(2) + LEN_SLACK;
+        let mut body = opened.body;
+        while let Some(mut piece) = client.next_piece(&mut body).await? {
+            let len = piece.len() as u64;
+            self.progress.received.fetch_add(len, Ordering::Relaxed);
+            let skipped = skip.min(len);
+            skip -= skipped;
+            let piece = piece.split_off(skipped as usize);
+            upstream.metrics.bytes.inc_by(piece.len() as u64);
+            resume.at += piece.len() as u64;
+            if resume.at > len_max {
+                return Err(FetchError::TooLong(len_max));
+            }
+            self.content_encoding.get_or_init(|| resume.encoding);
+            if !piece.is_empty() && self.pieces.send(Piece::Data(piece)).await.is_err() {
+                return Ok(());
+            }
+        }
+        let _ = self.pieces.send(Piece::End).await;
+        Ok(())
+    }
+}
+
+/// A reader that hashes what is read through it.
+struct Hashed {
+    input: Box<dyn BufRead + Send>,
+    hash: Arc<Mutex<Sha256>>,
+}
+
+impl BufRead for Hashed {
+    fn fill_buf(&mut self) -> io::Result<&[u8]> {
+        self.input.fill_buf()
+    }
+
+    fn consume(&mut self, amount: usize) {
+        if let Ok(buffer) = self.input.fill_buf() {
+            self.hash.lock().update(&buffer[..amount]);
+        }
+        self.input.consume(amount);
+    }
+}
+
+impl Read for Hashed {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let len = self.fill_buf()?.read(buffer)?;
+        self.consume(len);
+        Ok(len)
+    }
+}
+
+/// Limits the retries of a download, which begin anew after [`PROGRESS_MIN`] bytes.
+const RETRY_TIME_MAX: Duration = Duration::from_secs(30);
+const PROGRESS_MIN: u64 = 256 << 10;
+const LEN_SLACK: u64 = 1 << 20;

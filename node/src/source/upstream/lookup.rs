@@ -1,0 +1,472 @@
+//! Looks narinfos up at the upstreams of a cache, by priority.
+//!
+//! A request to an overloaded upstream is repeated for a few seconds. Every other failure is a miss.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use attic_store::narinfo::{NarInfoError, Unverified};
+use attic_store::{NarHash, NarInfo, PathInfo, StorePathHash};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout, timeout_at};
+use tokio_util::sync::CancellationToken;
+use tracing::instrument;
+
+use crate::caches::Cache;
+use crate::caches::signatures::may_show;
+use crate::config::{Config, PullThroughConfig};
+use crate::metrics::UpstreamMetrics;
+use crate::source::upstream::narinfo::{Narinfo, NarinfoQuery};
+use crate::source::upstream::server::Upstream;
+use crate::sys::http_client::{Client, FailureKind};
+use crate::sys::log::{TRACED, chain};
+use crate::sys::recent::{Bounds, Recent};
+use crate::sys::task::spawn;
+use crate::sys::tls::client_config;
+
+/// Finds narinfos at the upstreams, and remembers hits and misses.
+pub(super) struct Lookups {
+    pub(super) upstreams: Vec<Upstream>,
+    settings: PullThroughConfig,
+    nar_size_max: u64,
+    state: Mutex<State>,
+    /// One permit per lookup.
+    permits: Arc<Semaphore>,
+    /// Ends stalled work at shutdown.
+    pub(super) closing: CancellationToken,
+    /// Ends all work.
+    pub(super) stop: CancellationToken,
+}
+
+/// A path of a cache: [`Cache::id`] and hash part.
+type Key = (u32, StorePathHash);
+
+struct State {
+    /// Lookups in flight.
+    lookups: BTreeMap<Key, RunningLookup>,
+    /// Cached hits.
+    known: Recent<Key, Arc<Narinfo>>,
+    /// Cached hits by cache and NAR, retained longer because clients cache narinfos. After that,
+    /// the path in the NAR's URL is finished up again.
+    nars: Recent<(u32, NarHash), Arc<Narinfo>>,
+    /// Cached misses.
+    absent: Recent<Key, ()>,
+    /// NARs that an upstream advertised but did not deliver correctly.
+    skipped: Recent<(usize, NarHash), ()>,
+}
+
+/// A lookup in flight.
+#[derive(Clone)]
+struct RunningLookup {
+    query: Arc<NarinfoQuery>,
+    /// Changes once, when the lookup ends.
+    outcome: watch::Receiver<Option<Arc<Narinfo>>>,
+}
+
+/// An upstream's response to a query.
+enum Reply {
+    Found(Arc<Narinfo>),
+    Absent,
+    /// The query was skipped or failed, or the response is untrusted.
+    Unknown,
+}
+
+impl Lookups {
+    /// `metrics` are in the order of the configured upstreams.
+    pub(super) fn new(config: &Config, metrics: Vec<UpstreamMetrics>) -> Lookups {
+        let (configs, tls) = (config.upstreams.iter().cloned(), client_config(Vec::new()));
+        let upstreams = configs.zip(metrics).map(|(config, metrics)| {
+            let client = Client::new(tls.clone(), config.connect_timeout, config.timeout);
+            Upstream::new(config, client, metrics)
+        });
+        Lookups {
+            upstreams: upstreams.collect(),
+            nar_size_max: config.store.nar_size_max,
+            state: Mutex::new(State::new(config.pull_through.negative_ttl)),
+            permits: Arc::new(Semaphore::new(LOOKUPS_MAX)),
+            closing: CancellationToken::new(),
+            stop: CancellationToken::new(),
+            settings: config.pull_through.clone(),
+        }
+    }
+
+    /// The path, if an upstream of the cache has it.
+    ///
+    /// Concurrent callers share one lookup and its deadline, so an overdue lookup is not waited
+    /// for. A retry renews the deadline. Dropping the future does not stop the lookup, and its
+    /// result is cached.
+    #[instrument(target = TRACED, level = "debug", name = "upstream lookup", skip_all)]
+    pub(super) async fn path(
+        self: &Arc<Self>,
+        cache: &Arc<Cache>,
+        hash: StorePathHash,
+    ) -> Option<Arc<Narinfo>> {
+        let time_limit = self.settings.deadline;
+        self.look_up(cache, hash, |asked_at| asked_at + time_limit)
+            .await
+    }
+
+    /// Finds the path with this NAR on one of the cache's upstreams, using a cached result if
+    /// possible.
+    ///
+    /// Takes at most [`NAR_LOOKUP_MAX`], longer than a narinfo lookup, because the client was
+    /// already promised the NAR. Dropping the future is safe.
+    pub(super) async fn path_with_nar(
+        self: &Arc<Self>,
+        cache: &Arc<Cache>,
+        hash: StorePathHash,
+        nar: &NarHash,
+    ) -> Option<Arc<Narinfo>> {
+        let deadline = Instant::now() + NAR_LOOKUP_MAX;
+        let found = self.look_up(cache, hash, |_| deadline).await?;
+        if found.info.nar_hash == *nar {
+            return Some(found);
+        }
+        // Upstreams may have different builds of one path.
+        let is_it = |info: &PathInfo| info.nar_hash == *nar && may_show(cache, info);
+        let tried = BTreeSet::from([found.upstream]);
+        let other = self.another(&found, &tried, is_it);
+        let found = timeout_at(deadline.into(), other).await.ok()??;
+        self.state().found_nar(cache.id, &found);
+        Some(found)
+    }
+
+    /// Returns a cached hit, or waits for a lookup. `until` maps the time of its latest request
+    /// to a deadline.
+    async fn look_up(
+        self: &Arc<Self>,
+        cache: &Arc<Cache>,
+        hash: StorePathHash,
+        until: impl Fn(Instant) -> Instant,
+    ) -> Option<Arc<Narinfo>> {
+        let asked = self.of(cache);
+        if asked.is_empty() {
+            return None;
+        }
+        let key = (cache.id, hash);
+        if let Some(found) = self.known(cache, &key) {
+            return Some(found);
+        }
+        let RunningLookup { query, mut outcome } = self.start(cache, key, asked)?;
+        let deadline = || until(*query.asked_at.lock());
+        loop {
+            let over = timeout_at(deadline().into(), outcome.changed());
+            if self.closing.run_until_cancelled(over).await?.is_ok() {
+                return outcome.borrow().clone();
+            }
+            if Instant::now() >= deadline() {
+                return None;
+            }
+        }
+    }
+
+    /// A cached upstream hit with this NAR, if any.
+    pub(super) fn nar(&self, cache: &Cache, nar: &NarHash) -> Option<Arc<Narinfo>> {
+        if self.of(cache).is_empty() {
+            return None;
+        }
+        let (key, now) = ((cache.id, *nar), Instant::now());
+        let found = self.state().nars.find(&key, now).cloned();
+        found.filter(|found| may_show(cache, &found.info))
+    }
+
+    /// Indices of the cache's upstreams.
+    pub(super) fn of(&self, cache: &Cache) -> Vec<usize> {
+        let (name, public) = (&cache.name, cache.settings.public);
+        let serves = |index: &usize| self.upstreams[*index].config.serves(name, public);
+        (0..self.upstreams.len()).filter(serves).collect()
+    }
+
+    /// A cached hit, if still usable.
+    fn known(&self, cache: &Cache, key: &Key) -> Option<Arc<Narinfo>> {
+        let found = self.state().known.find(key, Instant::now()).cloned()?;
+        let is_good = self.is_usable(&found)
+            && !self.upstreams[found.upstream].health().is_dead()
+            && may_show(cache, &found.info);
+        is_good.then_some(found)
+    }
+
+    /// Whether this upstream's copy of the NAR is not marked bad.
+    pub(super) fn is_usable(&self, found: &Narinfo) -> bool {
+        let key = (found.upstream, found.info.nar_hash);
+        self.state().skipped.find(&key, Instant::now()).is_none()
+    }
+
+    /// Joins or starts a lookup; `None` for a cached miss, or if too many are in flight.
+    fn start(
+        self: &Arc<Self>,
+        cache: &Arc<Cache>,
+        key: Key,
+        asked: Vec<usize>,
+    ) -> Option<RunningLookup> {
+        let mut state = self.state();
+        if state.absent.find(&key, Instant::now()).is_some() {
+            return None;
+        }
+        if let Some(lookup) = state.lookups.get(&key) {
+            return Some(lookup.clone());
+        }
+        let permit = Arc::clone(&self.permits).try_acquire_owned().ok()?;
+        let (done, outcome) = watch::channel(None);
+        let query = Arc::new(NarinfoQuery {
+            hash: key.1,
+            store_dir: cache.settings.store_dir.clone(),
+            asked,
+            asked_at: Mutex::new(Instant::now()),
+        });
+        let lookup = RunningLookup {
+            query: Arc::clone(&query),
+            outcome,
+        };
+        state.lookups.insert(key, lookup.clone());
+        drop(state);
+        let (lookups, cache) = (Arc::clone(self), Arc::clone(cache));
+        spawn(async move {
+            let lookup = lookups.run(&cache, query, done);
+            lookups.stop.run_until_cancelled(lookup).await;
+            drop(permit);
+        });
+        Some(lookup)
+    }
+
+    /// Queries upstreams by priority; the first good response wins. Slower requests still finish,
+    /// to update their upstreams' health.
+    async fn run(
+        self: &Arc<Self>,
+        cache: &Cache,
+        query: Arc<NarinfoQuery>,
+        done: watch::Sender<Option<Arc<Narinfo>>>,
+    ) {
+        let priority = |index: usize| self.upstreams[index].priority.load(Ordering::Relaxed);
+        let mut groups = groups(&query.asked, priority);
+        let deadline = self.settings.deadline;
+        // Just before callers time out, so their next query sees the updated health.
+        let late_at = Instant::now() + deadline - deadline / 10;
+        let mut requests = JoinSet::new();
+        let (mut found, mut all_lack_it) = (None, true);
+        while found.is_none() && !(groups.is_empty() && requests.is_empty()) {
+            let head_start = deadline / HEAD_START;
+            let answer = tokio::select! {
+                Some(answer) = requests.join_next() => Some(answer.unwrap_or(Reply::Unknown)),
+                () = sleep(head_start), if !requests.is_empty() && !groups.is_empty() => None,
+                else => None,
+            };
+            let Some(answer) = answer else {
+                let left = late_at.saturating_duration_since(Instant::now());
+                // An upstream must not be marked slow just because it was queried late.
+                let time_limit = left.max(head_start);
+                for index in groups.pop_front().unwrap_or_default() {
+                    if self.upstreams[index].admits() {
+                        let (lookups, query) = (Arc::clone(self), Arc::clone(&query));
+                        requests
+                            .spawn(async move { lookups.request(index, &query, time_limit).await });
+                    } else {
+                        all_lack_it = false;
+                    }
+                }
+                continue;
+            };
+            match answer {
+                Reply::Found(answer) if may_show(cache, &answer.info) => found = Some(answer),
+                Reply::Absent => {}
+                Reply::Found(_) | Reply::Unknown => all_lack_it = false,
+            }
+        }
+        let key = (cache.id, query.hash);
+        self.state().finished(key, found.as_ref(), all_lack_it);
+        // If no caller is waiting, the result is still cached.
+        let _ = done.send(found);
+        while requests.join_next().await.is_some() {}
+    }
+
+    /// Queries one upstream, which counts as slow if it takes longer than `time_limit`.
+    async fn request(
+        &self,
+        index: usize,
+        query: &Arc<NarinfoQuery>,
+        time_limit: Duration,
+    ) -> Reply {
+        let upstream = &self.upstreams[index];
+        let name = format!("{}.narinfo", query.hash);
+        let Ok(url) = upstream.config.url.join(&name) else {
+            return Reply::Unknown;
+        };
+        let Some((text, took)) = upstream.narinfo(&url, query, time_limit).await else {
+            return Reply::Unknown;
+        };
+        let parsed = text.map(|text| NarInfo::parse(&text, &query.store_dir));
+        // A response with a malformed field is still a narinfo.
+        if let Some(Err(error)) = &parsed
+            && !matches!(error, NarInfoError::Field { .. })
+        {
+            upstream.not_a_cache(&format!("{name} is not a narinfo: {error}"));
+            return Reply::Unknown;
+        }
+        upstream.answered(|health| health.answered(took, time_limit));
+        let fault = match parsed {
+            None => return Reply::Absent,
+            Some(Ok(narinfo)) if *narinfo.info.path.hash() == query.hash => {
+                let found = self.verify(index, query, narinfo).map(Arc::new);
+                return found.map_or(Reply::Unknown, Reply::Found);
+            }
+            Some(Ok(_)) => "that of another path".to_owned(),
+            Some(Err(error)) => format!("malformed: {error}"),
+        };
+        upstream.unexpected(&format!("the narinfo of {} is {fault}", query.hash));
+        Reply::Unknown
+    }
+
+    /// Accepts a narinfo that is signed by one of the upstream's keys.
+    fn verify(&self, index: usize, query: &Arc<NarinfoQuery>, narinfo: NarInfo) -> Option<Narinfo> {
+        let upstream = &self.upstreams[index];
+        let narinfo = Unverified::new(narinfo).verify(&upstream.keys, &query.store_dir);
+        let narinfo = narinfo
+            .map_err(|why| upstream.untrusted(&chain(&why)))
+            .ok()?;
+        let found = Narinfo {
+            url: upstream.config.url.join(&narinfo.url).ok()?,
+            upstream: index,
+            compression: narinfo.compression,
+            file_hash: narinfo.file_hash,
+            info: narinfo.info,
+            query: Arc::clone(query),
+        };
+        let is_good = self.is_usable(&found) && found.info.nar_size <= self.nar_size_max;
+        upstream.metrics.hits.inc_by(u64::from(is_good));
+        is_good.then_some(found)
+    }
+
+    /// Queries untried upstreams for the same path, in turn, until a result satisfies `is_it`.
+    pub(super) async fn another(
+        &self,
+        first: &Narinfo,
+        tried: &BTreeSet<usize>,
+        is_it: impl Fn(&PathInfo) -> bool,
+    ) -> Option<Arc<Narinfo>> {
+        let priority = |index: usize| self.upstreams[index].priority.load(Ordering::Relaxed);
+        let (query, time_limit) = (&first.query, self.settings.deadline);
+        for index in groups(&query.asked, priority).into_iter().flatten() {
+            if tried.contains(&index) || !self.upstreams[index].admits() {
+                continue;
+            }
+            // A slow upstream is recorded as failing, then abandoned.
+            let answer = timeout(time_limit * 2, self.request(index, query, time_limit)).await;
+            if let Ok(Reply::Found(found)) = answer
+                && is_it(&found.info)
+            {
+                return Some(found);
+            }
+        }
+        None
+    }
+
+    /// Records that an upstream's NAR does not match its narinfo, and distrusts it for a while.
+    pub(super) fn mark_wrong(&self, found: &Narinfo, fault: &str) {
+        let upstream = &self.upstreams[found.upstream];
+        let (url, path) = (&upstream.config.url, &found.info.path);
+        tracing::warn!(%url, %path, fault, "upstream sent a wrong NAR");
+        upstream.note(FailureKind::Immediate, fault.to_owned());
+        self.skip_nar(found);
+    }
+
+    /// Temporarily skips this upstream for the NAR; others may have it.
+    pub(super) fn skip_nar(&self, found: &Narinfo) {
+        let key = (found.upstream, found.info.nar_hash);
+        self.state().skipped.keep(key, (), 1, Instant::now());
+    }
+
+    /// Drops the cached hit for a path whose NAR was unavailable, so the next lookup queries the
+    /// remaining trusted upstreams.
+    pub(super) fn forget(&self, cache: &Cache, info: &PathInfo) {
+        let mut state = self.state();
+        state.known.forget(&(cache.id, *info.path.hash()));
+        state.nars.forget(&(cache.id, info.nar_hash));
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock()
+    }
+}
+
+impl State {
+    fn new(negative_ttl: Duration) -> State {
+        let bounds = |ttl, len_max| Bounds {
+            ttl,
+            len_max,
+            weight_max: KNOWN_BYTES,
+        };
+        State {
+            lookups: BTreeMap::new(),
+            known: Recent::new(bounds(KNOWN_FOR, KNOWN_MAX)),
+            nars: Recent::new(bounds(NARS_KNOWN_FOR, KNOWN_MAX)),
+            absent: Recent::new(bounds(negative_ttl, ABSENT_MAX)),
+            skipped: Recent::new(bounds(negative_ttl.min(SKIPPED_FOR_MAX), SKIPPED_MAX)),
+        }
+    }
+
+    /// Notes the outcome of a look-up.
+    fn finished(&mut self, key: Key, found: Option<&Arc<Narinfo>>, all_lack_it: bool) {
+        self.lookups.remove(&key);
+        let now = Instant::now();
+        if let Some(found) = found {
+            self.known.keep(key, Arc::clone(found), found.weight(), now);
+            self.found_nar(key.0, found);
+        } else if all_lack_it {
+            self.absent.keep(key, (), 1, now);
+        }
+    }
+
+    fn found_nar(&mut self, cache: u32, found: &Arc<Narinfo>) {
+        let (nar, now) = ((cache, found.info.nar_hash), Instant::now());
+        self.nars.keep(nar, Arc::clone(found), found.weight(), now);
+    }
+}
+
+/// Groups upstreams by priority, in query order. Pure.
+fn groups(asked: &[usize], priority: impl Fn(usize) -> i32) -> VecDeque<Vec<usize>> {
+    let mut groups: BTreeMap<i32, Vec<usize>> = BTreeMap::new();
+    for &index in asked {
+        groups.entry(priority(index)).or_default().push(index);
+    }
+    groups.into_values().collect()
+}
+
+/// Each priority group gets a head start of the deadline divided by this.
+const HEAD_START: u32 = 4;
+/// Concurrent lookups; any more are treated as misses.
+const LOOKUPS_MAX: usize = 1024;
+/// Timeout of a lookup for a NAR request. Exceeds the default upstream timeout.
+const NAR_LOOKUP_MAX: Duration = Duration::from_secs(20);
+/// How long a hit is cached.
+const KNOWN_FOR: Duration = Duration::from_secs(600);
+const NARS_KNOWN_FOR: Duration = Duration::from_secs(24 * 3600);
+/// Limits on cached hits: count and approximate bytes.
+const KNOWN_MAX: usize = 16 << 10;
+const KNOWN_BYTES: usize = 32 << 20;
+const ABSENT_MAX: usize = 64 << 10;
+/// Cap on how long an upstream is skipped for a wrong or missing NAR; below it, the negative TTL
+/// applies.
+const SKIPPED_FOR_MAX: Duration = Duration::from_secs(600);
+const SKIPPED_MAX: usize = 4096;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// S8: upstreams are queried by priority, equal priorities in parallel.
+    #[test]
+    fn upstreams_are_asked_by_priority_and_equal_ones_at_once() {
+        let priorities = [40, 10, 40, -1, 50];
+        let asked = |asked: &[usize]| Vec::from(groups(asked, |index| priorities[index]));
+        assert_eq!(
+            asked(&[0, 1, 2, 3, 4]),
+            [vec![3], vec![1], vec![0, 2], vec![4]]
+        );
+        assert_eq!(asked(&[2, 0]), [vec![2, 0]]);
+        assert_eq!(asked(&[]), Vec::<Vec<usize>>::new());
+    }
+}

@@ -1,0 +1,261 @@
+//! One upstream cache: its health, and the requests for its narinfos and its `nix-cache-info`.
+
+use crate::config::UpstreamConfig;
+
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
+use std::time::{Duration, Instant};
+
+use attic_store::{CacheInfo, CacheName, NarInfo, StoreDir, TrustedKeys};
+use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::time::{sleep, timeout};
+use url::Url;
+
+use crate::api::UpstreamStatus;
+use crate::caches::Caches;
+use crate::metrics::UpstreamMetrics;
+use crate::source::upstream::health::Health;
+use crate::source::upstream::narinfo::NarinfoQuery;
+use crate::sys::clock::unix_now;
+use crate::sys::http_client::{Client, FailureKind, FetchError, Retries};
+use crate::sys::log::chain;
+
+pub(super) struct Upstream {
+    pub(super) config: UpstreamConfig,
+    pub(super) keys: TrustedKeys,
+    pub(super) client: Client,
+    /// As configured, or as advertised by the upstream.
+    pub(super) priority: AtomicI32,
+    pub(super) health: Mutex<Health>,
+    pub(super) metrics: UpstreamMetrics,
+    /// Whether an untrusted narinfo was already logged.
+    pub(super) logged_untrusted: AtomicBool,
+}
+
+impl Upstream {
+    pub(super) fn new(
+        config: UpstreamConfig,
+        client: Client,
+        metrics: UpstreamMetrics,
+    ) -> Upstream {
+        Upstream {
+            keys: TrustedKeys::new(config.public_keys.clone()),
+            priority: AtomicI32::new(config.priority.unwrap_or(PRIORITY_UNKNOWN)),
+            health: Mutex::default(),
+            logged_untrusted: AtomicBool::new(false),
+            config,
+            client,
+            metrics,
+        }
+    }
+
+    pub(super) fn needs_priority(&self) -> bool {
+        self.config.priority.is_none()
+    }
+
+    pub(super) fn health(&self) -> MutexGuard<'_, Health> {
+        self.health.lock()
+    }
+
+    /// Whether the breaker allows a query now.
+    pub(super) fn admits(&self) -> bool {
+        self.health().admits(Instant::now())
+    }
+
+    /// Whether the breaker allows downloading an advertised NAR now.
+    pub(super) fn admits_download(&self) -> bool {
+        let mut health = self.health();
+        !health.is_dead() || health.admits(Instant::now())
+    }
+
+    /// Records a good response, and logs the end of an outage.
+    pub(super) fn answered(&self, note: impl FnOnce(&mut Health)) {
+        let mut health = self.health();
+        let failing_since = health.failing_since.filter(|_| !health.is_healthy());
+        note(&mut health);
+        let is_well = health.is_healthy();
+        drop(health);
+        if let Some(since) = failing_since.filter(|_| is_well) {
+            let (url, seconds) = (&self.config.url, since.elapsed().as_secs());
+            tracing::warn!(%url, seconds, "upstream answers again");
+        }
+    }
+
+    pub(super) fn failed(&self, error: &FetchError) {
+        self.note(error.kind(), chain(error));
+    }
+
+    pub(super) fn note(&self, trouble: FailureKind, cause: String) {
+        self.metrics.errors.inc();
+        let mut health = self.health();
+        let was_open = health.is_open();
+        health.failed(Instant::now(), trouble, cause.clone());
+        let opens = !was_open && health.is_open();
+        drop(health);
+        if opens {
+            let url = &self.config.url;
+            tracing::warn!(%url, cause, "upstream is paused");
+        }
+    }
+
+    /// Records a response that does not look like a binary cache's.
+    pub(super) fn not_a_cache(&self, fault: &str) {
+        self.metrics.errors.inc();
+        let mut health = self.health();
+        let was_well = health.is_healthy();
+        health.answered_invalid(Instant::now(), fault.to_owned());
+        drop(health);
+        if was_well {
+            let url = &self.config.url;
+            tracing::warn!(%url, fault, "upstream does not answer as a binary cache");
+        }
+    }
+
+    /// Records an error without affecting the breaker.
+    pub(super) fn unexpected(&self, fault: &str) {
+        self.metrics.errors.inc();
+        tracing::info!(url = %self.config.url, fault, "unexpected upstream behaviour");
+    }
+
+    /// Records a path not signed by any of the upstream's keys.
+    pub(super) fn untrusted(&self, fault: &str) {
+        self.metrics.errors.inc();
+        if !self.logged_untrusted.swap(true, Ordering::Relaxed) {
+            let url = &self.config.url;
+            tracing::warn!(%url, fault, "upstream narinfo has no trusted signature: see its public-keys");
+        }
+    }
+
+    /// Caches configured for this upstream that do not exist.
+    pub(super) fn unknown_caches(&self, caches: &Caches) -> Vec<CacheName> {
+        let named = self.config.caches.iter();
+        let unknown = named.filter(|name| caches.find(name.as_str()).is_none());
+        unknown.cloned().collect()
+    }
+
+    pub(super) fn status(&self, caches: &Caches) -> UpstreamStatus {
+        let health = self.health();
+        let unix = |at: Instant| unix_now().saturating_sub(at.elapsed().as_secs());
+        let millis = |latency: Duration| u64::try_from(latency.as_millis()).unwrap_or(u64::MAX);
+        UpstreamStatus {
+            url: self.config.url.to_string(),
+            priority: self.priority.load(Ordering::Relaxed),
+            healthy: health.is_healthy(),
+            failing_since: health.failing_since.map(unix),
+            last_error: health.last_error.clone(),
+            latency_ms: health.latency.map(millis),
+            narinfo_hits: self.metrics.hits.get(),
+            received_bytes: self.metrics.bytes.get(),
+            errors: self.metrics.errors.get(),
+            unknown_caches: self.unknown_caches(caches),
+        }
+    }
+
+    /// The text of a narinfo, if the upstream has it, and the time of the last attempt. `None`
+    /// after a failure, which is recorded.
+    ///
+    /// An upstream that failed before gets one attempt, so a dead one delays Nix only once.
+    pub(super) async fn narinfo(
+        &self,
+        url: &Url,
+        query: &NarinfoQuery,
+        time_limit: Duration,
+    ) -> Option<(Option<Bytes>, Duration)> {
+        let was_failing = self.health().is_failing();
+        let mut retries = Retries::within(RETRY_TIME_MAX);
+        loop {
+            let begun = Instant::now();
+            let (text, took) = (self.attempt(url, time_limit).await, begun.elapsed());
+            let error = match text {
+                Ok(text) => return Some((Some(text), took)),
+                Err(error) => error,
+            };
+            if error.status() == Some(403) && self.forbids_all(time_limit).await {
+                self.not_a_cache(FORBIDDEN);
+                return None;
+            }
+            if error.is_not_found() {
+                return Some((None, took));
+            }
+            let may_retry = error.is_overload() && !was_failing && took <= time_limit;
+            let Some(pause) = retries.pause_after(&error).filter(|_| may_retry) else {
+                self.failed(&error);
+                return None;
+            };
+            self.unexpected(&format!("a lookup is tried again: {}", chain(&error)));
+            query.postpone(Instant::now() + pause);
+            sleep(pause).await;
+        }
+    }
+
+    /// After `time_limit`, records a timeout but still waits for the response.
+    async fn attempt(&self, url: &Url, time_limit: Duration) -> Result<Bytes, FetchError> {
+        let mut reply = pin!(self.client.required(url, NarInfo::LEN_MAX));
+        if let Ok(text) = timeout(time_limit, &mut reply).await {
+            return text;
+        }
+        self.failed(&FetchError::Timeout(time_limit));
+        reply.await
+    }
+
+    /// Tells a private cache from an object store, which answers 403 for missing files only.
+    async fn forbids_all(&self, time_limit: Duration) -> bool {
+        if self.health().admits_access_check(Instant::now()) {
+            let info = timeout(time_limit, self.cache_info()).await;
+            let is_forbidden = matches!(info, Ok(Err(error)) if error.status() == Some(403));
+            self.health().forbids_all = is_forbidden;
+        }
+        self.health().forbids_all
+    }
+
+    async fn cache_info(&self) -> Result<Bytes, FetchError> {
+        let url = self.config.url.join("nix-cache-info");
+        let url = url.expect("a name can be joined to an http URL");
+        self.client.required(&url, CacheInfo::LEN_MAX).await
+    }
+
+    async fn fetch_priority(&self) -> Option<i32> {
+        let text = self.cache_info().await;
+        if let Err(error) = &text
+            && matches!(error.status(), Some(401 | 403))
+        {
+            self.not_a_cache(&format!("{error} for nix-cache-info"));
+        }
+        let text = text.ok()?;
+        if text.trim_ascii_start().starts_with(b"<") {
+            self.not_a_cache("nix-cache-info is a web page");
+            return None;
+        }
+        let info = CacheInfo::parse(&text, &StoreDir::default()).ok()?;
+        let mut lines = text.split(|byte| *byte == b'\n');
+        let is_named = lines.any(|line| line.starts_with(b"Priority:"));
+        Some(if is_named {
+            info.priority
+        } else {
+            PRIORITY_UNKNOWN
+        })
+    }
+}
+
+/// Fetches unconfigured priorities, retrying until successful and then refreshing daily.
+pub(super) async fn fetch_priorities(upstreams: &[Upstream]) {
+    loop {
+        let mut pause = PRIORITIES_EVERY;
+        for upstream in upstreams.iter().filter(|up| up.needs_priority()) {
+            match upstream.fetch_priority().await {
+                Some(priority) => upstream.priority.store(priority, Ordering::Relaxed),
+                None => pause = PRIORITIES_AGAIN,
+            }
+        }
+        sleep(pause).await;
+    }
+}
+
+/// The priority of an upstream that has not advertised one.
+const PRIORITY_UNKNOWN: i32 = 40;
+const FORBIDDEN: &str = "answered 403 Forbidden for nix-cache-info";
+/// About the time for which Nix itself retries.
+const RETRY_TIME_MAX: Duration = Duration::from_secs(5);
+const PRIORITIES_EVERY: Duration = Duration::from_secs(24 * 3600);
+const PRIORITIES_AGAIN: Duration = Duration::from_secs(60);

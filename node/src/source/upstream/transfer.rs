@@ -1,0 +1,281 @@
+//! Downloads a NAR from the upstreams.
+
+use std::collections::VecDeque;
+use std::io::Read;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use attic_store::StoreError;
+use futures::future::BoxFuture;
+use tokio::runtime::Handle;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::sleep;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::caches::Cache;
+use crate::caches::publish::Publisher;
+use crate::cluster::current::Current;
+use crate::download::block::{Block, Received};
+use crate::download::error::DownloadError;
+use crate::download::publish::{Publication, PublicationKind};
+use crate::download::remote::{RemoteNar, Transfer};
+use crate::download::shared::Download;
+use crate::download::spec::{Holdback, Key, Spec};
+use crate::metrics::Origin;
+use crate::source::upstream::delegate::{Delegate, Delegates};
+use crate::source::upstream::failover::{FailoverReader, Progress};
+use crate::source::upstream::lookup::Lookups;
+use crate::source::upstream::narinfo::Narinfo;
+use crate::sys::task::blocking;
+
+/// What all downloads from upstreams share.
+pub(super) struct Transfers {
+    pub(super) lookups: Arc<Lookups>,
+    pub(super) publisher: Publisher,
+    pub(super) delegates: Current<Arc<Delegates>>,
+    /// One permit per NAR that is read from an upstream.
+    pub(super) direct: Arc<Semaphore>,
+    /// One permit per NAR that is requested from peers first. Its holder may wait on an upstream or
+    /// on peers that do, but those never wait for one of these permits.
+    pub(super) delegated: Arc<Semaphore>,
+}
+
+pub(super) struct UpstreamNar {
+    transfers: Arc<Transfers>,
+    cache: Arc<Cache>,
+    narinfo: Arc<Narinfo>,
+    came_from_peer: AtomicBool,
+}
+
+impl UpstreamNar {
+    pub(super) fn new(
+        transfers: &Arc<Transfers>,
+        cache: &Arc<Cache>,
+        narinfo: Arc<Narinfo>,
+    ) -> Self {
+        UpstreamNar {
+            transfers: Arc::clone(transfers),
+            cache: Arc::clone(cache),
+            narinfo,
+            came_from_peer: AtomicBool::new(false),
+        }
+    }
+
+    /// The chunks of the NAR, if another path has brought it here. Blocks.
+    fn stored_chunks(&self, download: &Download) -> Result<Option<Vec<Block>>, StoreError> {
+        let (store, info) = (download.store(), &self.narinfo.info);
+        store.hold(&download.lease, [info.nar_hash]);
+        let nar = store.open_nar(&info.nar_hash)?;
+        let nar = nar.filter(|nar| nar.row().nar_size == info.nar_size);
+        Ok(nar.map(|nar| nar.manifest().chunks().iter().map(Block::stored).collect()))
+    }
+
+    /// A relay has none: a delegate's bytes would all have to wait in memory. Blocks.
+    fn delegates(&self, download: &Download) -> VecDeque<Delegate> {
+        let shared = self
+            .cache
+            .settings
+            .shared_as
+            .filter(|_| !download.is_relay());
+        let shared = shared.zip(self.transfers.delegates.get());
+        shared.map_or_else(VecDeque::new, |(id, it)| it.of(id, &self.narinfo.info))
+    }
+}
+
+impl RemoteNar for UpstreamNar {
+    fn spec(&self) -> Spec {
+        let info = &self.narinfo.info;
+        Spec {
+            key: Key::new(Origin::Upstream, info.nar_hash),
+            nar_size: info.nar_size,
+            file: None,
+            keep_as: Some((self.cache.id, *info.path.hash())),
+            holdback: match info.nar_size {
+                ..=VERIFIED_FIRST_MAX => Holdback::Everything,
+                _ => Holdback::NarEnd,
+            },
+            timeout: FIRST_BYTES_MAX,
+            linger: LINGER,
+        }
+    }
+
+    fn transfer(self: Arc<Self>) -> Box<dyn Transfer> {
+        let stop = CancellationToken::new();
+        Box::new(UpstreamTransfer {
+            nar: self,
+            reader: None,
+            wrong_nars: 0,
+            _delegated: None,
+            _cancel: stop.clone().drop_guard(),
+            stop,
+        })
+    }
+
+    fn publication(&self) -> BoxFuture<'_, Option<Publication>> {
+        Box::pin(async {
+            if self.came_from_peer.load(Ordering::Relaxed)
+                && let Some(delegates) = self.transfers.delegates.get()
+                && let Some(replica) = delegates.as_replica(&self.cache, &self.narinfo.info).await
+            {
+                return Some(replica);
+            }
+            Some(Publication {
+                cache: Arc::clone(&self.cache),
+                info: self.narinfo.info.clone(),
+                kind: PublicationKind::New(self.transfers.publisher.clone()),
+            })
+        })
+    }
+}
+
+struct UpstreamTransfer {
+    nar: Arc<UpstreamNar>,
+    /// Kept between runs, as it knows whom to blame.
+    reader: Option<FailoverReader>,
+    wrong_nars: u32,
+    _delegated: Option<OwnedSemaphorePermit>,
+    /// Ends the reader's thread and requests.
+    stop: CancellationToken,
+    _cancel: DropGuard,
+}
+
+impl Transfer for UpstreamTransfer {
+    fn run<'a>(
+        &'a mut self,
+        download: &'a Arc<Download>,
+    ) -> BoxFuture<'a, Result<(), DownloadError>> {
+        let closing = self.nar.transfers.lookups.closing.clone();
+        Box::pin(async move {
+            tokio::select! {
+                outcome = self.fetch(download) => outcome,
+                () = stalled_at_shutdown(closing, &download.received) => Err(DownloadError::Cancelled),
+            }
+        })
+    }
+
+    fn verified(&mut self) {
+        if let Some(reader) = &self.reader {
+            reader.check_file();
+        }
+    }
+
+    fn failed(&mut self, error: &DownloadError) -> bool {
+        let Some(reader) = &mut self.reader else {
+            return false;
+        };
+        let is_wrong = matches!(error, DownloadError::WrongNar);
+        if is_wrong {
+            reader.blame_suppliers();
+        } else if !matches!(error, DownloadError::Unavailable(_)) {
+            return false;
+        }
+        let used_peer = reader.used_peer;
+        if !used_peer {
+            let UpstreamNar { cache, narinfo, .. } = &*self.nar;
+            self.nar.transfers.lookups.forget(cache, &narinfo.info);
+            self.wrong_nars += 1;
+        }
+        reader.restart();
+        used_peer || is_wrong && self.wrong_nars < WRONG_NARS_MAX
+    }
+}
+
+impl UpstreamTransfer {
+    async fn fetch(&mut self, download: &Arc<Download>) -> Result<(), DownloadError> {
+        let mut reader = match self.reader.take() {
+            Some(reader) => reader,
+            None => {
+                let (nar, shared) = (Arc::clone(&self.nar), Arc::clone(download));
+                let look = move || (nar.stored_chunks(&shared), nar.delegates(&shared));
+                let (stored, delegates) = blocking(look).await;
+                if let Some(blocks) = stored? {
+                    for block in blocks {
+                        download.append(block).await;
+                    }
+                    return Ok(());
+                }
+                self.open(download, delegates).await
+            }
+        };
+        let (download, stop) = (Arc::clone(download), self.stop.clone());
+        let read = move || (read_all(&mut reader, &download, &stop), reader);
+        let (outcome, reader) = blocking(read).await;
+        let came_from_peer = &self.nar.came_from_peer;
+        came_from_peer.store(reader.came_from_peer(), Ordering::Relaxed);
+        self.reader = Some(reader);
+        outcome
+    }
+
+    /// Waits for a permit.
+    async fn open(&mut self, download: &Download, delegates: VecDeque<Delegate>) -> FailoverReader {
+        let UpstreamNar {
+            transfers, narinfo, ..
+        } = &*self.nar;
+        let progress = Arc::new(Progress {
+            permits: Arc::clone(&transfers.direct),
+            stop: self.stop.clone(),
+            received: Arc::clone(&download.received),
+        });
+        let mut permit = None;
+        if delegates.is_empty() {
+            permit = progress.permit(&transfers.direct).await;
+        } else {
+            self._delegated = progress.permit(&transfers.delegated).await;
+        }
+        let (lookups, narinfo) = (&transfers.lookups, Arc::clone(narinfo));
+        FailoverReader::new(lookups, narinfo, &progress, delegates, permit)
+    }
+}
+
+/// Blocks until the whole NAR is in the download.
+fn read_all(
+    reader: &mut FailoverReader,
+    download: &Download,
+    stop: &CancellationToken,
+) -> Result<(), DownloadError> {
+    loop {
+        let mut plain = Vec::with_capacity(download.spec.nar_size.min(BLOCK_LEN) as usize);
+        let read = reader.take(BLOCK_LEN).read_to_end(&mut plain);
+        let len = read.map_err(DownloadError::unavailable)? as u64;
+        if reader.used_peer {
+            download.hold_back_everything();
+        }
+        if len > 0 {
+            let block = download.buffer(Received {
+                origin: Origin::Upstream,
+                plain,
+                frame: None,
+            })?;
+            let append = stop.run_until_cancelled(download.append(block));
+            Handle::current()
+                .block_on(append)
+                .ok_or(DownloadError::Cancelled)?;
+        }
+        if len < BLOCK_LEN {
+            return Ok(());
+        }
+    }
+}
+
+/// Waits until the node stops and then nothing is received for [`STALLED_MAX`], or up to twice that.
+async fn stalled_at_shutdown(closing: CancellationToken, received: &AtomicU64) {
+    closing.cancelled().await;
+    loop {
+        let before = received.load(Ordering::Relaxed);
+        sleep(STALLED_MAX).await;
+        if received.load(Ordering::Relaxed) == before {
+            return;
+        }
+    }
+}
+
+const BLOCK_LEN: u64 = 256 << 10;
+/// Up to this size, a wrong NAR is replaced by that of another upstream before a client sees it.
+const VERIFIED_FIRST_MAX: u64 = 1 << 20;
+const WRONG_NARS_MAX: u32 = 3;
+/// Long, because the requested range may be at the end of the NAR; a stalled upstream times out
+/// much earlier. Nix gives up after five minutes.
+const FIRST_BYTES_MAX: Duration = Duration::from_secs(240);
+const LINGER: Duration = Duration::from_secs(10);
+const STALLED_MAX: Duration = Duration::from_secs(2);

@@ -1,0 +1,194 @@
+//! Peers that answer, but not honestly.
+
+use std::time::Duration;
+
+use attic_p2p::bulk::{BulkReceiver, BulkSender, BulkStream};
+use attic_p2p::wire::{Decoder, Frame, Have, Object};
+use attic_store::Store;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use tokio::time::sleep;
+
+use crate::exchange::stream::greeting;
+use crate::tests::world::CLUSTER;
+
+/// One bit of every frame is wrong.
+pub(super) fn flips(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
+    Box::pin(lie(stream, store, |frames, chunk| {
+        let mut frame = frames[chunk].to_vec();
+        let middle = frame.len() / 2;
+        frame[middle] ^= 1;
+        vec![frame.into()]
+    }))
+}
+
+/// Sends a different chunk of the same NAR.
+pub(super) fn swaps(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
+    Box::pin(lie(stream, store, |frames, chunk| {
+        vec![frames[(chunk + 1) % frames.len()].clone()]
+    }))
+}
+
+/// Truncates every frame.
+pub(super) fn cuts(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
+    Box::pin(lie(stream, store, |frames, chunk| {
+        vec![frames[chunk].slice(..frames[chunk].len() - 1)]
+    }))
+}
+
+/// Sends every chunk 1,000 times.
+pub(super) fn floods(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
+    Box::pin(lie(stream, store, |frames, chunk| {
+        vec![frames[chunk].clone(); 1_000]
+    }))
+}
+
+/// Advertises chunks but never sends them.
+pub(super) fn withholds(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
+    Box::pin(lie(stream, store, |_, _| Vec::new()))
+}
+
+/// Sends the wrong manifest.
+pub(super) fn invents(stream: BulkStream, _: Store) -> BoxFuture<'static, ()> {
+    Box::pin(async {
+        let mut requester = Requester::greet(stream).await;
+        while let Some(frame) = requester.next().await {
+            let answer = match frame {
+                Frame::HaveQuery { req, .. } => Frame::Have {
+                    req,
+                    have: Have::Complete,
+                },
+                Frame::ManifestQuery { req, .. } => Frame::Manifest {
+                    req,
+                    offset: 0,
+                    total: 1_000,
+                    bytes: vec![1; 1_000].into(),
+                },
+                _ => continue,
+            };
+            requester.send(answer).await;
+        }
+    })
+}
+
+/// Sends a manifest one byte a second.
+pub(super) fn drips(stream: BulkStream, _: Store) -> BoxFuture<'static, ()> {
+    Box::pin(begin_manifests(stream, 1, 1_000))
+}
+
+/// Sends the first part of a manifest, and then asks to be asked again.
+pub(super) fn starts_over(stream: BulkStream, _: Store) -> BoxFuture<'static, ()> {
+    Box::pin(begin_manifests(stream, 64 << 10, 1))
+}
+
+/// Answers each request for a manifest with `count` parts of `len` bytes, and then with `Busy`.
+async fn begin_manifests(stream: BulkStream, len: u32, count: u32) {
+    let mut requester = Requester::greet(stream).await;
+    while let Some(frame) = requester.next().await {
+        let Frame::ManifestQuery { req, .. } = frame else {
+            continue;
+        };
+        for number in 0..count {
+            let part = Frame::Manifest {
+                req,
+                offset: number * len,
+                total: 1 << 20,
+                bytes: vec![1; len as usize].into(),
+            };
+            requester.send(part).await;
+            sleep(Duration::from_secs(1)).await;
+        }
+        let retry = Duration::from_millis(10);
+        requester.send(Frame::Busy { req, retry }).await;
+    }
+}
+
+/// Answers honestly but for the frames of chunks.
+async fn lie(stream: BulkStream, store: Store, answer: fn(&[Bytes], usize) -> Vec<Bytes>) {
+    let mut requester = Requester::greet(stream).await;
+    while let Some(frame) = requester.next().await {
+        match frame {
+            Frame::HaveQuery { req, .. } => {
+                let have = Have::Complete;
+                requester.send(Frame::Have { req, have }).await;
+            }
+            Frame::ManifestQuery { req, object } => {
+                let manifest = store.manifest(&object.nar).unwrap().unwrap().encode();
+                let answer = Frame::Manifest {
+                    req,
+                    offset: 0,
+                    total: manifest.len() as u32,
+                    bytes: manifest.into(),
+                };
+                requester.send(answer).await;
+            }
+            Frame::Get {
+                req,
+                object,
+                ranges,
+                ..
+            } => {
+                let frames = frames(&store, &object);
+                let chunks = ranges
+                    .iter()
+                    .flat_map(|range| range.first..range.first + range.count);
+                for chunk in chunks {
+                    for bytes in answer(&frames, chunk as usize) {
+                        let last = false;
+                        let data = Frame::Data {
+                            req,
+                            chunk,
+                            last,
+                            bytes,
+                        };
+                        requester.send(data).await;
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+fn frames(store: &Store, object: &Object) -> Vec<Bytes> {
+    let manifest = store.manifest(&object.nar).unwrap().unwrap();
+    let frame = |id| store.frame(id).unwrap().unwrap();
+    let entries = manifest.chunks().iter();
+    entries.map(|entry| frame(&entry.id)).collect()
+}
+
+/// The other end of a stream.
+struct Requester {
+    sender: BulkSender,
+    receiver: BulkReceiver,
+    decoder: Decoder,
+}
+
+impl Requester {
+    async fn greet(stream: BulkStream) -> Requester {
+        let (sender, receiver) = stream.split();
+        let decoder = Decoder::new();
+        let mut requester = Requester {
+            sender,
+            receiver,
+            decoder,
+        };
+        requester.send(greeting(CLUSTER)).await;
+        requester
+    }
+
+    async fn next(&mut self) -> Option<Frame> {
+        loop {
+            if let Some(frame) = self.decoder.next().unwrap() {
+                return Some(frame);
+            }
+            let bytes = self.receiver.receive().await.ok()??;
+            self.decoder.feed(&bytes);
+        }
+    }
+
+    async fn send(&mut self, frame: Frame) {
+        let frame = frame.encode();
+        let _ = self.sender.send(&frame.head, &frame.body).await;
+    }
+}

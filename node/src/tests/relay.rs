@@ -1,0 +1,135 @@
+//! NARs that are relayed without being stored, because there is no room for them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http_body_util::BodyExt;
+use hyper::header::RANGE;
+use hyper::{Request, Response, StatusCode};
+use tokio::time::sleep;
+
+use crate::caches::nar_file::{NarFile, NarSuffix};
+use crate::download::handle::Handle;
+use crate::download::reader::Reader;
+use crate::download::spec::Form;
+use crate::exchange::announced::AnnouncedNar;
+use crate::http::body::Body;
+use crate::http::nar;
+use crate::http::state::Server;
+use crate::tests::holders;
+use crate::tests::private::Member;
+use crate::tests::world::{Peer, Serving, noise, read};
+
+/// Two peers, the second of which has the NAR of a file.
+async fn parted(contents: &[u8]) -> (Peer, Peer, AnnouncedNar) {
+    let (client, mut holders, wanted) = holders(contents, vec![Serving::Honestly]).await;
+    (client, holders.remove(0), wanted)
+}
+
+async fn relay(client: &Peer, wanted: &AnnouncedNar) -> Handle {
+    let nar = client.fetcher.nar(wanted);
+    client.fetcher.downloads.relay(nar).await.unwrap()
+}
+
+fn plain(holder: &Peer, wanted: &AnnouncedNar) -> Vec<u8> {
+    let nar = holder.store.open_nar(&wanted.nar).unwrap().unwrap();
+    let mut blocks = nar.plain(0..u64::MAX);
+    let mut out = Vec::new();
+    while let Some(block) = blocks.next_block().unwrap() {
+        out.extend_from_slice(&block);
+    }
+    out
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn relayed_nars_are_correct_in_both_encodings_and_not_stored() {
+    let twice = noise("twice", 3 << 20).repeat(2);
+    for (name, contents) in [
+        ("small", noise("small", 10)),
+        ("large", noise("large", 12 << 20)),
+        ("equal chunks", vec![0; 6 << 20]),
+        ("twice the same", twice),
+    ] {
+        let (client, holder, wanted) = parted(&contents).await;
+        let (frames, plain) = (holder.frames(&wanted), plain(&holder, &wanted));
+        let reader = Reader::new(relay(&client, &wanted).await, Form::Frames, 0..u64::MAX);
+        assert!(read(reader).await.1.unwrap() == frames, "{name}");
+        let reader = Reader::new(relay(&client, &wanted).await, Form::Plain, 0..u64::MAX);
+        assert!(read(reader).await.1.unwrap() == plain, "{name}");
+        let size = frames.len() as u64;
+        for range in [size - 1..size, size / 2..size / 2 + 1, size / 3..size] {
+            let wanted_bytes = &frames[range.start as usize..range.end as usize];
+            let reader = Reader::new(relay(&client, &wanted).await, Form::Frames, range.clone());
+            let part = read(reader).await.1.unwrap();
+            assert!(part == wanted_bytes, "{name} {range:?}");
+        }
+        assert_eq!(client.store.usage().chunks, 0, "{name}");
+        assert_eq!(client.store.nar(&wanted.nar).unwrap(), None, "{name}");
+    }
+}
+
+/// A slow client must not cause unbounded buffering.
+#[tokio::test(flavor = "multi_thread")]
+async fn no_more_is_fetched_than_the_client_takes() {
+    let (client, _holder, wanted) = parted(&noise("slow", 32 << 20)).await;
+    let mut reader = Reader::new(relay(&client, &wanted).await, Form::Frames, 0..u64::MAX);
+    let mut taken = 0;
+    while let Some((_, block)) = reader.next().await.unwrap() {
+        taken += block.len() as u64;
+        if taken < 2 << 20 {
+            // Time enough for a peer on the same machine to send all of it.
+            sleep(Duration::from_millis(10)).await;
+        }
+        assert!(
+            client.received() <= taken + (12 << 20),
+            "{} {taken}",
+            client.received()
+        );
+    }
+    assert_eq!(taken, wanted.file.1);
+}
+
+impl Member {
+    async fn nar_of(
+        &self,
+        wanted: &AnnouncedNar,
+        suffix: NarSuffix,
+        range: &str,
+    ) -> Response<Body> {
+        let file = NarFile {
+            suffix,
+            ..NarFile::canonical(&wanted.nar)
+        };
+        let head = Request::get("/").header(RANGE, range).body(()).unwrap();
+        let cache = self.cache("main");
+        let wanted = nar::Wanted { file, path: None };
+        let server = Server::new(&self.services);
+        nar::get(&server, cache, wanted, &head.into_parts().0).await
+    }
+}
+
+/// Regression: a full node reported ready but returned 404 for paths that only peers held.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_node_relays_nars_from_peers() {
+    let small = [("store.size-cap", "2 MiB"), ("store.pack-size", "1 MiB")];
+    let (one, two) = (Member::start().await, Member::with(&small).await);
+    one.admit(&two, "*", &[]).await;
+    let (hash, wanted) = one.publish("main", 1, noise("room", 3 << 20)).await;
+    two.until_known(wanted.cache, &hash).await;
+    let record = Arc::new(two.cluster().view.path(wanted.cache, &hash).unwrap());
+    let paths = Arc::clone(two.cluster().paths());
+    let spec = paths.nar(&two.cache("main"), record).spec();
+    assert!(!paths.downloads.can_keep(&spec).await);
+    assert_eq!(two.get_narinfo(hash).await.status(), StatusCode::OK);
+    for (suffix, len) in [
+        (NarSuffix::Zstd, wanted.file.1),
+        (NarSuffix::Plain, wanted.nar_size),
+    ] {
+        let response = two.nar_of(&wanted, suffix, "bytes=100-").await;
+        assert_eq!(response.status(), StatusCode::PARTIAL_CONTENT);
+        let body = response.into_body().collect().await;
+        let body = body.map_err(|error| error.to_string()).unwrap().to_bytes();
+        assert_eq!(body.len() as u64, len - 100);
+    }
+    assert_eq!(two.services.local.store.nar(&wanted.nar).unwrap(), None);
+}
