@@ -53,20 +53,20 @@ pub(crate) struct SharedBucket {
     read: Mutex<BTreeMap<NodeId, String>>,
     damage: Mutex<Damage>,
     /// Notified when damage is found or suspected.
-    pub(crate) damage_news: Notify,
+    pub(crate) damage_found: Notify,
     /// Each pack's length when first seen since startup. Costs 24 bytes per pack.
     lens: Mutex<HashMap<PackId, u64>>,
     packs_written: AtomicU64,
     /// Notified on a durability announcement or an index miss.
-    pub(crate) news: Notify,
+    pub(crate) refresh_due: Notify,
     /// Notified on an index miss.
     pub(crate) missed: Notify,
     /// Recent index misses and when each first occurred.
-    sought: Mutex<Recent<ManifestId, Instant>>,
+    misses: Mutex<Recent<ManifestId, Instant>>,
     /// NARs with missing or damaged chunks, and one affected chunk of each.
     incomplete: Mutex<Recent<ManifestId, ChunkId>>,
     /// Start time of the last completed index refresh. `None` until the first listing.
-    looked: watch::Sender<Option<Instant>>,
+    refreshed: watch::Sender<Option<Instant>>,
 }
 
 #[derive(Debug, Error)]
@@ -99,14 +99,14 @@ impl SharedBucket {
             outage: Outage::default(),
             read: Mutex::default(),
             damage: Mutex::new(Damage::new()),
-            damage_news: Notify::new(),
+            damage_found: Notify::new(),
             lens: Mutex::default(),
             packs_written: AtomicU64::new(0),
-            news: Notify::new(),
+            refresh_due: Notify::new(),
             missed: Notify::new(),
-            sought: Mutex::new(recent(SOUGHT_FOR, SOUGHT_MAX)),
-            incomplete: Mutex::new(recent(INCOMPLETE_FOR, SOUGHT_MAX)),
-            looked: watch::Sender::new(None),
+            misses: Mutex::new(recent(MISS_TTL, MISSES_MAX)),
+            incomplete: Mutex::new(recent(INCOMPLETE_FOR, MISSES_MAX)),
+            refreshed: watch::Sender::new(None),
         })
     }
 
@@ -125,7 +125,7 @@ impl SharedBucket {
     }
 
     /// Probes the bucket with a cheap request.
-    pub(crate) async fn ask(&self) -> Result<(), BucketError> {
+    pub(crate) async fn probe(&self) -> Result<(), BucketError> {
         self.remote.head(NO_OBJECT).await.map(drop)
     }
 
@@ -159,32 +159,32 @@ impl SharedBucket {
     ///
     /// Has no timeout. Dropping the future does not cancel the refresh, so a later call sees its
     /// result.
-    pub(crate) async fn has_by_now(self: &Arc<Self>, manifest: ManifestId) -> bool {
-        let since = self.sought_since(manifest);
-        let mut looked = self.looked.subscribe();
+    pub(crate) async fn has_after_refresh(self: &Arc<Self>, manifest: ManifestId) -> bool {
+        let since = self.first_miss_at(manifest);
+        let mut refreshed = self.refreshed.subscribe();
         loop {
-            let is_over = looked.borrow_and_update().is_some_and(|at| at >= since);
+            let is_over = refreshed.borrow_and_update().is_some_and(|at| at >= since);
             if self.blocking(move |shared| shared.has(&manifest)).await {
                 return true;
             }
             if is_over {
                 return false;
             }
-            self.news.notify_one();
+            self.refresh_due.notify_one();
             self.missed.notify_one();
             // The sender lives as long as `self`.
-            let _ = looked.changed().await;
+            let _ = refreshed.changed().await;
         }
     }
 
     /// The time of the manifest's first miss. Any refresh started later is conclusive.
-    fn sought_since(&self, manifest: ManifestId) -> Instant {
+    fn first_miss_at(&self, manifest: ManifestId) -> Instant {
         let now = Instant::now();
-        let mut sought = self.sought.lock();
-        if let Some(since) = sought.find(&manifest, now) {
+        let mut misses = self.misses.lock();
+        if let Some(since) = misses.find(&manifest, now) {
             return *since;
         }
-        sought.keep(manifest, now, 1, now);
+        misses.keep(manifest, now, 1, now);
         now
     }
 
@@ -200,7 +200,7 @@ impl SharedBucket {
         let bytes = self.read(&place.pack, place.range()).await?;
         let bytes = bytes.filter(|bytes| is_manifest(id.as_bytes(), bytes));
         if bytes.is_none() {
-            self.doubt(id.as_bytes(), &place);
+            self.avoid_copy(id.as_bytes(), &place);
         }
         Ok(bytes)
     }
@@ -235,7 +235,7 @@ impl SharedBucket {
     pub(crate) fn note_damaged(&self, pack: PackId) {
         if self.damage().note(pack) {
             tracing::warn!(%pack, "a pack in the bucket is damaged");
-            self.damage_news.notify_one();
+            self.damage_found.notify_one();
         }
     }
 
@@ -257,7 +257,7 @@ impl SharedBucket {
     /// Waits for the first listing since startup, so that existing data is not uploaded again.
     pub(crate) async fn known(&self) {
         // The sender lives as long as `self`.
-        let _ = self.looked.subscribe().wait_for(Option::is_some).await;
+        let _ = self.refreshed.subscribe().wait_for(Option::is_some).await;
     }
 
     /// Indexes a pack that is in the bucket.
@@ -336,6 +336,6 @@ const NO_OBJECT: &str = "check/none";
 /// An entry with its signature.
 const ENTRY_OBJECT_LEN_MAX: u64 = ENTRY_LEN_MAX as u64 + 64;
 /// Lifetime and maximum number of cached index misses.
-const SOUGHT_FOR: Duration = Duration::from_secs(30);
-const SOUGHT_MAX: usize = 4096;
+const MISS_TTL: Duration = Duration::from_secs(30);
+const MISSES_MAX: usize = 4096;
 const INCOMPLETE_FOR: Duration = Duration::from_secs(24 * 60 * 60);

@@ -34,7 +34,7 @@ use crate::caches::RESERVED;
 use crate::http::body::Body;
 use crate::http::connection::Activity;
 use crate::http::error::not_found;
-use crate::http::nar::Wanted;
+use crate::http::nar::NarTarget;
 use crate::http::state::Server;
 use crate::http::target::{Object, Target};
 use crate::metrics::Route;
@@ -113,17 +113,17 @@ pub(crate) struct ConnectionService {
     activity: Arc<Activity>,
 }
 
-type Answer = Result<Response<Body>, Infallible>;
+type ResponseFuture = Result<Response<Body>, Infallible>;
 
 impl Service<Request<Incoming>> for ConnectionService {
     type Response = Response<Body>;
     type Error = Infallible;
     /// Dropping it abandons the request.
-    type Future = Either<Ready<Answer>, BoxFuture<'static, Answer>>;
+    type Future = Either<Ready<ResponseFuture>, BoxFuture<'static, ResponseFuture>>;
 
     fn call(&self, request: Request<Incoming>) -> Self::Future {
         let (endpoint, busy) = (&self.endpoint, self.activity.begin());
-        if let Some(response) = narinfo::remembered(&endpoint.server, &request, endpoint.socket) {
+        if let Some(response) = narinfo::from_memory(&endpoint.server, &request, endpoint.socket) {
             return Either::Left(ready(Ok(response.map(|body| body.held(busy)))));
         }
         let (endpoint, activity) = (endpoint.clone(), Arc::clone(&self.activity));
@@ -257,7 +257,7 @@ async fn read(server: &Arc<Server>, target: &str, head: &Parts) -> (Route, Respo
     let response = match object {
         Object::CacheInfo => object::cache_info(&cache, head),
         Object::NarInfo(hash) => narinfo::get(server, cache, hash, head).await,
-        Object::Nar { file, path } => nar::get(server, cache, Wanted { file, path }, head).await,
+        Object::Nar { file, path } => nar::get(server, cache, NarTarget { file, path }, head).await,
         Object::NarOf(hash) => attic_nar::get_of_attic(server, cache, hash, head).await,
         Object::Listing(hash) => object::listing(server, cache, hash, head).await,
         Object::Blob(key) => object::blob(server, cache, key, head).await,

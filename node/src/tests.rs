@@ -93,7 +93,7 @@ async fn local_chunks_are_not_fetched() {
     assert!(arrived < 3 << 20, "{arrived}");
 }
 
-/// P12: if local chunks may not be reused, the whole NAR is fetched, and only chunks received from
+/// If local chunks may not be reused, the whole NAR is fetched, and only chunks received from
 /// peers are served.
 #[tokio::test(flavor = "multi_thread")]
 async fn chunks_that_may_not_be_reused_are_refetched() {
@@ -149,7 +149,7 @@ async fn a_source_that_dies_is_replaced() {
     assert!(fetched.unwrap() == holders[1].frames(&wanted));
 }
 
-/// S3: the response continues correctly from another provider.
+/// The response continues correctly from another provider.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_provider_may_die_at_any_byte() {
     let deaths = std::env::var("ATTIC_NODE_TEST_KILLS");

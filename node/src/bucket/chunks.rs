@@ -75,7 +75,7 @@ impl BucketChunks {
         let task = spawn(async move {
             if let Err(error) = source.answer(request, &caller).await {
                 tracing::debug!(cause = chain(&error), "the bucket does not answer");
-                source.shared.news.notify_one();
+                source.shared.refresh_due.notify_one();
                 caller.send(ResponseBody::Busy(RETRY_AFTER)).await;
             }
         });
@@ -147,7 +147,7 @@ impl BucketChunks {
             let cut = |bytes: &Bytes| bytes.slice(start..start + place.len as usize);
             let frame = bytes.as_ref().map(cut);
             let Some(frame) = frame.filter(|frame| matches_entry(frame, entry)) else {
-                self.shared.doubt(entry.id.as_bytes(), &place);
+                self.shared.avoid_copy(entry.id.as_bytes(), &place);
                 missing.push(chunk);
                 continue;
             };
@@ -223,9 +223,10 @@ fn have(manifest: &Manifest, places: &[Option<Place>]) -> Option<Have> {
             segments.insert(segment);
         }
     }
-    Some(match segments.is_empty() {
-        true => Have::Nothing,
-        false => Have::Partial(segments),
+    Some(if segments.is_empty() {
+        Have::Nothing
+    } else {
+        Have::Partial(segments)
     })
 }
 

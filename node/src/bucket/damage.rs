@@ -53,7 +53,7 @@ impl Damage {
     }
 
     /// Queues packs for their scheduled scrub, ignoring the queue limit.
-    pub(crate) fn have_turns(&mut self, packs: Vec<PackId>) {
+    pub(crate) fn schedule(&mut self, packs: Vec<PackId>) {
         for pack in packs.into_iter().filter(|pack| !self.packs.contains(pack)) {
             self.suspects.entry(pack).or_default();
         }
@@ -89,9 +89,9 @@ impl Damage {
     }
 
     /// Removes and returns the packs whose doubt expired without confirmed damage.
-    pub(crate) fn doubted_no_more(&mut self) -> Vec<PackId> {
+    pub(crate) fn expired_suspicions(&mut self) -> Vec<PackId> {
         let is_over = |(pack, since): &(&PackId, &Instant)| {
-            !self.packs.contains(pack) && since.elapsed() >= DOUBTED_FOR
+            !self.packs.contains(pack) && since.elapsed() >= AVOIDED_FOR
         };
         let over = self.doubted.iter().filter(is_over);
         let over: Vec<PackId> = over.map(|(pack, _)| *pack).collect();
@@ -105,7 +105,7 @@ pub(super) const DAMAGED: &str = "damaged/";
 /// Maximum suspects awaiting verification.
 const SUSPECTS_MAX: usize = 4096;
 /// How long a bad copy is avoided if no keeper confirms the damage.
-const DOUBTED_FOR: Duration = Duration::from_secs(5 * 60);
+const AVOIDED_FOR: Duration = Duration::from_secs(5 * 60);
 /// How long members' reports about a verified pack are ignored.
 const EXAMINED_FOR: Duration = Duration::from_secs(24 * 60 * 60);
 /// Maximum packs tracked as recently verified.

@@ -29,7 +29,7 @@ pub(crate) enum Examined {
 
 impl SharedBucket {
     /// Stops using a bad copy and queues its pack for verification by a keeper.
-    pub(crate) fn doubt(&self, key: &[u8; 32], at: &Place) {
+    pub(crate) fn avoid_copy(&self, key: &[u8; 32], at: &Place) {
         // The pack may have been collected.
         if !self.index.packs().contains(&at.pack) {
             return;
@@ -45,7 +45,7 @@ impl SharedBucket {
     pub(crate) fn suspect(&self, pack: PackId) -> bool {
         let is_new = self.damage().suspect(pack);
         if is_new {
-            self.damage_news.notify_one();
+            self.damage_found.notify_one();
         }
         is_new
     }
@@ -58,7 +58,7 @@ impl SharedBucket {
         let mut damage = self.damage();
         packs.retain(|pack| known.contains(pack) && damage.examined.find(pack, now).is_none());
         if packs.iter().filter(|pack| damage.suspect(**pack)).count() > 0 {
-            self.damage_news.notify_one();
+            self.damage_found.notify_one();
         }
         let is_known = |pack| damage.packs.contains(pack) || damage.suspects.contains_key(pack);
         packs.iter().all(is_known)
@@ -78,7 +78,7 @@ impl SharedBucket {
                 // A server that cannot read its own disk aborts the response or returns an
                 // arbitrary error.
                 Err(error)
-                    if !matches!(error, BucketError::Busy { .. }) && self.gives_back().await =>
+                    if !matches!(error, BucketError::Busy { .. }) && self.reads_intact().await =>
                 {
                     Some(Vec::new())
                 }
@@ -109,7 +109,7 @@ impl SharedBucket {
     }
 
     /// Verifies damaged packs again and clears the intact ones. Returns their number.
-    pub(crate) async fn acquit(self: &Arc<Self>) -> Result<usize, BucketError> {
+    pub(crate) async fn clear_intact_packs(self: &Arc<Self>) -> Result<usize, BucketError> {
         let mut acquitted = 0;
         for pack in self.damaged_packs().into_iter().take(ACQUITTED_MAX) {
             if let Ok(None) = self.examine(pack).await {
@@ -123,7 +123,7 @@ impl SharedBucket {
     }
 
     /// Whether a probe object can be written and read back.
-    async fn gives_back(&self) -> bool {
+    async fn reads_intact(&self) -> bool {
         if let Some(until) = self.remote.health().breaker_open_until {
             let left = until.duration_since(SystemTime::now());
             sleep(left.unwrap_or_default()).await;
@@ -250,7 +250,11 @@ mod tests {
             assert_eq!(shared.examine_suspects().await, wanted, "{round}");
         }
         assert_eq!(shared.damaged_packs(), BTreeSet::from([first]));
-        assert_eq!(shared.acquit().await.unwrap(), 1, "it is readable again");
+        assert_eq!(
+            shared.clear_intact_packs().await.unwrap(),
+            1,
+            "it is readable again"
+        );
         assert_eq!(shared.damaged_count(), 0);
     }
 

@@ -9,16 +9,16 @@ use crate::sys::log::chain;
 
 /// The current outage, if any.
 #[derive(Default)]
-pub(crate) struct Outage(Mutex<Option<Began>>);
+pub(crate) struct Outage(Mutex<Option<Started>>);
 
 /// The kind of request that was made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Asked {
-    ToRead,
-    ToWrite,
+pub(crate) enum Access {
+    Read,
+    Write,
 }
 
-struct Began {
+struct Started {
     at: Instant,
     /// When the last line was logged.
     logged: Instant,
@@ -29,9 +29,14 @@ struct Began {
 
 impl Outage {
     /// Records a failed request.
-    pub(crate) fn goes_on(&self, bucket: &str, asked: Asked, cause: &(dyn Error + 'static)) {
+    pub(crate) fn record_failure(
+        &self,
+        bucket: &str,
+        access: Access,
+        cause: &(dyn Error + 'static),
+    ) {
         let cause = chain(cause);
-        match note(&mut self.0.lock(), asked, Instant::now()) {
+        match note(&mut self.0.lock(), access, Instant::now()) {
             Some(1) => tracing::warn!(bucket, cause, "the bucket does not answer"),
             Some(failures) => {
                 tracing::warn!(bucket, failures, cause, "the bucket still does not answer");
@@ -41,9 +46,9 @@ impl Outage {
     }
 
     /// Records a successful request.
-    pub(crate) fn is_over(&self, bucket: &str, asked: Asked) {
-        let ends = |began: &mut Began| asked == Asked::ToWrite || !began.writes_fail;
-        if let Some(Began { at, failures, .. }) = self.0.lock().take_if(ends) {
+    pub(crate) fn record_success(&self, bucket: &str, access: Access) {
+        let ends = |began: &mut Started| access == Access::Write || !began.writes_fail;
+        if let Some(Started { at, failures, .. }) = self.0.lock().take_if(ends) {
             let seconds = at.elapsed().as_secs();
             tracing::warn!(bucket, seconds, failures, "the bucket answers again");
         }
@@ -51,15 +56,15 @@ impl Outage {
 }
 
 /// Counts a failure. Returns the total if a log line is due.
-fn note(state: &mut Option<Began>, asked: Asked, now: Instant) -> Option<u64> {
-    let began = state.get_or_insert(Began {
+fn note(state: &mut Option<Started>, access: Access, now: Instant) -> Option<u64> {
+    let began = state.get_or_insert(Started {
         at: now,
         logged: now,
         failures: 0,
         writes_fail: false,
     });
     began.failures += 1;
-    began.writes_fail |= asked == Asked::ToWrite;
+    began.writes_fail |= access == Access::Write;
     let is_due = began.failures == 1 || now - began.logged >= SUMMARY_EVERY;
     is_due.then(|| {
         began.logged = now;
@@ -79,7 +84,7 @@ mod tests {
         let (mut state, start) = (None, Instant::now());
         let logged = (0..1500).filter_map(|second| {
             let now = start + Duration::from_secs(second);
-            Some((second, note(&mut state, Asked::ToWrite, now)?))
+            Some((second, note(&mut state, Access::Write, now)?))
         });
         let logged: Vec<(u64, u64)> = logged.collect();
         assert_eq!(logged, [(0, 1), (600, 601), (1200, 1201)]);
@@ -88,14 +93,18 @@ mod tests {
     #[test]
     fn an_outage_of_writes_ends_with_a_write() {
         let outage = Outage::default();
-        for (asked, answered, is_over) in [
-            (Asked::ToWrite, Asked::ToRead, false),
-            (Asked::ToRead, Asked::ToWrite, true),
-            (Asked::ToRead, Asked::ToRead, true),
+        for (access, answered, record_success) in [
+            (Access::Write, Access::Read, false),
+            (Access::Read, Access::Write, true),
+            (Access::Read, Access::Read, true),
         ] {
-            note(&mut outage.0.lock(), asked, Instant::now());
-            outage.is_over("memory", answered);
-            assert_eq!(outage.0.lock().is_none(), is_over, "{asked:?} {answered:?}");
+            note(&mut outage.0.lock(), access, Instant::now());
+            outage.record_success("memory", answered);
+            assert_eq!(
+                outage.0.lock().is_none(),
+                record_success,
+                "{access:?} {answered:?}"
+            );
         }
     }
 }

@@ -18,8 +18,8 @@ use crate::sys::log::chain;
 
 impl SharedBucket {
     /// Records the completion of a refresh started at `begun`.
-    fn has_looked(&self, begun: Instant) {
-        self.looked
+    fn mark_refreshed(&self, begun: Instant) {
+        self.refreshed
             .send_modify(|looked| *looked = (*looked).max(Some(begun)));
     }
 
@@ -62,7 +62,7 @@ impl SharedBucket {
         }
         let flushed = self.blocking(|shared| shared.index.flush());
         flushed.await.unwrap_or_else(warn_unwritten);
-        self.has_looked(begun);
+        self.mark_refreshed(begun);
         Ok(())
     }
 
@@ -72,7 +72,7 @@ impl SharedBucket {
         let known = self.blocking(|shared| shared.index.packs()).await;
         if keepers.is_empty() {
             // No other request follows, so probe to detect the start or end of an outage.
-            self.ask().await?;
+            self.probe().await?;
         }
         for keeper in keepers {
             let prefix = journal_prefix(&keeper);
@@ -99,7 +99,7 @@ impl SharedBucket {
                 }
             }
         }
-        self.has_looked(begun);
+        self.mark_refreshed(begun);
         Ok(())
     }
 

@@ -90,7 +90,7 @@ pub(crate) struct Announcer {
     /// cache may still free the name.
     is_settled: AtomicBool,
     /// Notified when outbox entries are cleared.
-    crossed_out: Condvar,
+    cleared: Condvar,
     /// Serializes updates of local caches from the directory, so that a stale update cannot undo a
     /// newer one.
     adopting: Mutex<()>,
@@ -136,7 +136,7 @@ impl Announcer {
             unpruned: Mutex::default(),
             is_leaving: AtomicBool::new(false),
             is_settled: AtomicBool::new(false),
-            crossed_out: Condvar::new(),
+            cleared: Condvar::new(),
             adopting: Mutex::new(()),
             versions: Mutex::default(),
             shown: Condvar::new(),
@@ -210,7 +210,7 @@ impl Announcer {
         hashes: &[StorePathHash],
     ) -> io::Result<Vec<StorePathHash>> {
         let end = self.view.log_end();
-        self.last_copies.stay(cache, hashes);
+        self.last_copies.cancel_handover(cache, hashes);
         self.outbox.lock().note(cache, hashes, end)
     }
 
@@ -313,7 +313,7 @@ impl Announcer {
                         }
                     }
                     // Already deleted: nothing to announce.
-                    Ok(None) => self.cross_out(cache, &[*hash]),
+                    Ok(None) => self.clear(cache, &[*hash]),
                     Err(error) => {
                         tracing::warn!(cause = chain(&error), "a path cannot be announced yet");
                     }
@@ -359,10 +359,10 @@ impl Announcer {
             let mut noted = hashes.iter().filter(is_noted);
             noted.any(|hash| !self.is_unannounceable(cache, hash))
         };
-        self.crossed_out
-            .wait_while_for(&mut self.outbox.lock(), is_noted, WRITE_PATIENCE);
+        self.cleared
+            .wait_while_for(&mut self.outbox.lock(), is_noted, WRITE_WAIT_MAX);
         // Announcements that are still pending must not be sent later.
-        self.cross_out(cache, hashes);
+        self.clear(cache, hashes);
         let (mut dots, mut last) = (Vec::new(), None);
         for hash in hashes {
             let of_path = self.view.to_remove(cache, hash);
@@ -373,16 +373,16 @@ impl Announcer {
         // Records are written in order, so the last path stands for all.
         if let Some((hash, removed)) = last {
             let is_live = |dot: &Dot| removed.contains(dot);
-            self.wait_until(REMOVAL_PATIENCE, &|| {
+            self.wait_until(REMOVAL_WAIT_MAX, &|| {
                 !self.view.dots(cache, hash).iter().any(is_live)
             });
         }
     }
 
-    /// Waits for a change to show in the directory, for at most `patience`.
-    fn wait_until(&self, patience: Duration, is_shown: &dyn Fn() -> bool) {
+    /// Waits for a change to show in the directory, for at most `time_limit`.
+    fn wait_until(&self, time_limit: Duration, is_shown: &dyn Fn() -> bool) {
         self.shown
-            .wait_while_for(&mut self.waiting.lock(), |()| !is_shown(), patience);
+            .wait_while_for(&mut self.waiting.lock(), |()| !is_shown(), time_limit);
     }
 
     /// Wakes the callers that wait for a change to show in the directory.
@@ -456,7 +456,7 @@ impl Announcer {
             self.renew(cache, id, &hashes).map_err(ShareError::Outbox)
         })?;
         self.announce_pins(id, cache)?;
-        Ok(self.outbox.lock().cross_out_all(id)?)
+        Ok(self.outbox.lock().clear_cache(id)?)
     }
 
     /// Announces pending outbox entries. Runs at startup and periodically, because the log is not
@@ -465,9 +465,10 @@ impl Announcer {
         let caches = self.outbox.lock().caches();
         for id in caches {
             if let Some(cache) = self.local.caches.find_shared(&id) {
-                match self.owns(&id)? {
-                    true => self.announce_all(id, &cache)?,
-                    false => self.announce_own(id, &cache)?,
+                if self.owns(&id)? {
+                    self.announce_all(id, &cache)?
+                } else {
+                    self.announce_own(id, &cache)?
                 }
             }
         }
@@ -476,11 +477,11 @@ impl Announcer {
             match self.local.caches.find_shared(&id) {
                 Some(cache) if self.is_unannounceable(id, &hash) => {
                     if self.local.store.path(&cache.name, &hash)?.is_none() {
-                        self.cross_out(id, &[hash]);
+                        self.clear(id, &[hash]);
                     }
                 }
                 Some(cache) if self.is_unannounced(id, &hash) => self.announce(&cache, id, &[hash]),
-                Some(_) | None => self.cross_out(id, &[hash]),
+                Some(_) | None => self.clear(id, &[hash]),
             }
         }
         Ok(())
@@ -503,13 +504,13 @@ impl Announcer {
         dots.iter().any(|dot| dot.node == self.me)
     }
 
-    fn cross_out(&self, cache: CacheId, hashes: &[StorePathHash]) {
+    fn clear(&self, cache: CacheId, hashes: &[StorePathHash]) {
         unmark(&self.oversized, cache, hashes);
         unmark(&self.renewing, cache, hashes);
-        if let Err(error) = self.outbox.lock().cross_out(cache, hashes) {
+        if let Err(error) = self.outbox.lock().clear(cache, hashes) {
             tracing::error!(%error, "the outbox cannot be written");
         }
-        self.crossed_out.notify_all();
+        self.cleared.notify_all();
     }
 
     /// Announces all paths of a cache with their new signatures. A restart resumes the work.
@@ -533,7 +534,7 @@ impl Announcer {
         for page in own.chunks(PAGE) {
             self.renew(cache, id, page)?;
         }
-        Ok(self.outbox.lock().cross_out_all(id)?)
+        Ok(self.outbox.lock().clear_cache(id)?)
     }
 
     /// Publishes this node's certificate if its log lacks it. Peers then count the node as a
@@ -585,7 +586,7 @@ pub(crate) enum ShareError {
     )]
     Orphaned,
     #[error("this cache is not in the log yet")]
-    Unshown,
+    NotInLog,
     #[error("earlier pins are not in the log yet")]
     Pins,
     #[error("write the outbox")]
@@ -601,10 +602,10 @@ pub(crate) enum ShareError {
 }
 
 /// How long a change waits for records to reach the log.
-const WRITE_PATIENCE: Duration = Duration::from_secs(2);
+const WRITE_WAIT_MAX: Duration = Duration::from_secs(2);
 /// How long a removal waits for its own records. After a start without peers, the log takes none
 /// for three seconds.
-const REMOVAL_PATIENCE: Duration = Duration::from_secs(5);
+const REMOVAL_WAIT_MAX: Duration = Duration::from_secs(5);
 /// Dots in one record of removals, and in one of durable records.
 const DOTS_MAX: usize = 64;
 const DURABLE_MAX: usize = 256;

@@ -47,12 +47,14 @@ impl Announcer {
     }
 
     /// Announces the escrow records within the journaled log positions as durable.
-    pub(crate) fn announce_escrows(&self, carried: &BTreeMap<NodeId, u64>) {
+    pub(crate) fn announce_escrows(&self, journaled: &BTreeMap<NodeId, u64>) {
         let dots: Vec<Dot> = self.view.with_directory(|directory| {
             let caches = directory.caches().into_iter();
             let newest = caches.filter_map(|cache| Some(directory.escrows(cache.id).first()?.0));
-            let carried = newest.filter(|dot| carried.get(&dot.node) >= Some(&dot.seq));
-            carried.filter(|dot| !directory.is_durable(*dot)).collect()
+            let journaled = newest.filter(|dot| journaled.get(&dot.node) >= Some(&dot.seq));
+            journaled
+                .filter(|dot| !directory.is_durable(*dot))
+                .collect()
         });
         self.announce_durable(&dots);
     }

@@ -28,7 +28,7 @@ fn promise_counts(announcer: &Announcer, holder: NodeId, (cache, hash): PathKey)
 
 /// Whether the promise of a node to keep paths of a cache would count.
 pub(crate) fn may_promise(announcer: &Announcer, node: NodeId, cache: CacheId) -> bool {
-    let is_in = announcer.view.left_at(node).is_none() && !announcer.view.is_out(node);
+    let is_in = announcer.view.left_at(node).is_none() && !announcer.view.is_excluded(node);
     is_in && announcer.view.may_write(node, cache) && announcer.view.may_read(node, cache)
 }
 

@@ -37,7 +37,7 @@ pub(crate) struct Admitted {
 ///
 /// Dropping the future leaves nothing behind but, maybe, a counted use of the ticket, which a
 /// second attempt does not count again.
-pub(crate) async fn ask_in(
+pub(crate) async fn request_admission(
     identity: &Identity,
     files: &ClusterFiles,
     ticket: &Ticket,
@@ -62,7 +62,7 @@ pub(crate) async fn ask_in(
     };
     // Events stay queued: this network serves no requests.
     let (network, _inbox) = Network::start(options, Arc::new(gate), identity.clone())?;
-    let asked = ask_all(&network, &members, addresses).await;
+    let asked = dial_all(&network, &members, addresses).await;
     network.shutdown().await;
     let by = asked?;
     let malformed = JoinError::Refused(Refusal::Malformed);
@@ -79,7 +79,7 @@ pub(crate) async fn ask_in(
 
 /// Dials until a member admits this node. Each address gets a head start on the next, so that a
 /// silent one delays the others only a little. Issuers named in refusals are tried last.
-async fn ask_all(
+async fn dial_all(
     network: &Network,
     members: &Members,
     addresses: &[Address],
@@ -120,7 +120,7 @@ async fn ask_all(
 async fn dial(network: &Network, address: Address) -> (Address, Result<NodeId, DialError>) {
     let unreachable = |why: &str| Err(DialError::Unreachable(why.to_owned()));
     let outcome = match dialable(&address) {
-        Some(target) => timeout(DIAL_PATIENCE, network.dial(target)).await,
+        Some(target) => timeout(DIAL_TIMEOUT, network.dial(target)).await,
         None => Ok(unreachable("not an address of a node")),
     };
     (
@@ -146,7 +146,7 @@ fn dialable(address: &Address) -> Option<Multiaddr> {
 const HEAD_START: Duration = Duration::from_secs(1);
 
 /// Timeout per address.
-const DIAL_PATIENCE: Duration = Duration::from_secs(6);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Most addresses that are tried for one ticket.
 const ADDRESSES_MAX: usize = 12;

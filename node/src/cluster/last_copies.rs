@@ -72,7 +72,7 @@ impl LastCopies {
     }
 
     /// Cancels the handover of paths that are being pushed here.
-    pub(crate) fn stay(&self, cache: CacheId, hashes: &[StorePathHash]) {
+    pub(crate) fn cancel_handover(&self, cache: CacheId, hashes: &[StorePathHash]) {
         self.change(hashes.iter().map(|hash| (cache, *hash)), Handover::cancel);
     }
 
@@ -96,12 +96,12 @@ impl LastCopies {
         Ok(staying)
     }
 
-    pub(crate) fn ask(&self, keys: &[PathKey]) {
+    pub(crate) fn requested(&self, keys: &[PathKey]) {
         self.change(keys.iter().copied(), Handover::request);
     }
 
     /// Records which node promised. A path whose handover was cancelled stays bound.
-    pub(crate) fn answered(&self, key: PathKey, holder: Option<NodeId>) {
+    pub(crate) fn responded(&self, key: PathKey, holder: Option<NodeId>) {
         self.change([key], |handover| handover.responded(holder));
     }
 
@@ -110,9 +110,10 @@ impl LastCopies {
         for key in keys {
             let mut handover = state.handover(&key);
             change(&mut handover);
-            match handover.is_leaving() {
-                true => state.leaving.insert(key, handover),
-                false => state.leaving.remove(&key),
+            if handover.is_leaving() {
+                state.leaving.insert(key, handover)
+            } else {
+                state.leaving.remove(&key)
             };
         }
     }
@@ -135,7 +136,7 @@ impl LastCopies {
         for key in over {
             // On failure the promise only binds longer than needed.
             if !state.renewed.contains(&key)
-                && let Err(error) = state.promised.cross_out(key.0, &[key.1])
+                && let Err(error) = state.promised.clear(key.0, &[key.1])
             {
                 tracing::warn!(%error, "promises cannot be written");
             }
@@ -174,32 +175,31 @@ mod tests {
         (handover.is_promised(), handover.successor())
     }
 
-    /// Row G7
     #[test]
     fn a_path_being_handed_over_is_not_promised() {
         let dir = tempfile::tempdir().unwrap();
         let copies = open(&dir);
         let holder = NodeId::from_bytes([7; 32]);
-        copies.ask(&[key(1)]);
+        copies.requested(&[key(1)]);
         assert!(!promise(&copies, key(1)));
-        copies.answered(key(1), None);
+        copies.responded(key(1), None);
         assert_eq!(handover(&copies, key(1)), (false, None));
         assert!(promise(&copies, key(1)));
         assert_eq!(handover(&copies, key(1)), (true, None));
         // Hand the path over.
-        copies.ask(&[key(1)]);
+        copies.requested(&[key(1)]);
         assert_eq!(
             handover(&copies, key(1)),
             (true, None),
             "bound while it asks"
         );
-        copies.answered(key(1), Some(holder));
+        copies.responded(key(1), Some(holder));
         assert_eq!(handover(&copies, key(1)), (true, Some(holder)));
         assert!(!promise(&copies, key(1)));
         // The holder does not keep it after all.
-        copies.ask(&[key(1)]);
+        copies.requested(&[key(1)]);
         assert_eq!(handover(&copies, key(1)), (true, None));
-        copies.answered(key(1), None);
+        copies.responded(key(1), None);
         assert_eq!(handover(&copies, key(1)), (true, None));
     }
 
@@ -207,10 +207,10 @@ mod tests {
     fn an_answer_that_comes_too_late_frees_nothing() {
         let dir = tempfile::tempdir().unwrap();
         let copies = open(&dir);
-        copies.ask(&[key(1)]);
-        copies.stay(key(1).0, &[key(1).1]);
+        copies.requested(&[key(1)]);
+        copies.cancel_handover(key(1).0, &[key(1).1]);
         assert!(promise(&copies, key(1)), "another may rely on it now");
-        copies.answered(key(1), Some(NodeId::from_bytes([7; 32])));
+        copies.responded(key(1), Some(NodeId::from_bytes([7; 32])));
         assert_eq!(handover(&copies, key(1)), (true, None));
     }
 
@@ -219,8 +219,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let copies = open(&dir);
         assert!(promise(&copies, key(1)));
-        copies.ask(&[key(2)]);
-        copies.answered(key(2), Some(NodeId::from_bytes([7; 32])));
+        copies.requested(&[key(2)]);
+        copies.responded(key(2), Some(NodeId::from_bytes([7; 32])));
         let copies = open(&dir);
         assert_eq!(handover(&copies, key(1)), (true, None));
         assert_eq!(handover(&copies, key(2)), (false, None));

@@ -68,24 +68,13 @@ impl LogFiles {
         Ok(self.logs.get_mut(&node).expect("it was just put there"))
     }
 
-    /// Atomically replaces a log with its rewritten version.
-    fn replace(&mut self, node: NodeId, mut log: LogFile) -> io::Result<()> {
-        let path = self.path(&node);
-        log.file.sync_all()?;
-        fs::rename(&log.path, &path)?;
-        File::open(&self.dir)?.sync_all()?;
-        log.path = path;
-        self.logs.insert(node, log);
-        Ok(())
-    }
-
     /// Restores a corrupt or lost segment.
-    fn mend_in(&mut self, node: NodeId, seq: u64, segment: &[u8]) -> io::Result<()> {
-        let log = self.logs.get(&node).ok_or(io::ErrorKind::NotFound)?;
+    fn repair_segment(&mut self, node: NodeId, seq: u64, segment: &[u8]) -> io::Result<()> {
+        let log = self.logs.get_mut(&node).ok_or(io::ErrorKind::NotFound)?;
         if log.overwrite(seq, segment)? {
             return Ok(());
         }
-        self.replace(node, log.rewritten(0, Some((seq, segment)))?)
+        log.rewrite(0, Some((seq, segment)))
     }
 
     fn path(&self, node: &NodeId) -> PathBuf {
@@ -114,20 +103,20 @@ impl Log for LogFiles {
 
     /// Overwrites in place if the length matches, otherwise rewrites the file. Durable.
     fn repair(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError> {
-        self.mend_in(node, seq, &bytes).map_err(at(node, seq))
+        self.repair_segment(node, seq, &bytes)
+            .map_err(at(node, seq))
     }
 
     /// Rewrites the file only if at least half of it is dropped.
     fn forget_before(&mut self, node: NodeId, seq: u64) -> Result<(), LogError> {
-        let Some(log) = self.logs.get(&node) else {
+        let Some(log) = self.logs.get_mut(&node) else {
             return Ok(());
         };
         let kept: u64 = log.entries.range(seq..).map(|(_, e)| e.whole_len()).sum();
         if kept > log.len / 2 || log.entries.range(..seq).next().is_none() {
             return Ok(());
         }
-        let kept = log.rewritten(seq, None).map_err(at(node, seq))?;
-        self.replace(node, kept).map_err(at(node, seq))
+        log.rewrite(seq, None).map_err(at(node, seq))
     }
 
     fn forget_after(&mut self, node: NodeId, seq: u64) -> Result<(), LogError> {

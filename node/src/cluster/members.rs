@@ -42,7 +42,7 @@ pub(crate) struct Members {
     /// Refusals of outgoing dials and the side that refused, newest last.
     refusals: Mutex<VecDeque<(NodeId, Refusal, RefusedBy)>>,
     /// Certificate details of the peers seen.
-    met: Mutex<BTreeMap<NodeId, Met>>,
+    met: Mutex<BTreeMap<NodeId, PresentedCertificate>>,
     /// Notified when this member's certificate is replaced.
     pub(crate) renewed: Notify,
     /// Notified when [`Members::take_new_revocations`] has revocations to return.
@@ -51,7 +51,7 @@ pub(crate) struct Members {
 
 /// Details of the certificate that a peer presented.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Met {
+pub(crate) struct PresentedCertificate {
     pub(crate) role: Role,
     pub(crate) not_after: UnixTime,
 }
@@ -151,7 +151,7 @@ impl Members {
 
     /// Nodes whose latest refusal claimed that this node is revoked. Their membership is not
     /// checked.
-    pub(crate) fn shut_out_by(&self) -> Vec<NodeId> {
+    pub(crate) fn revocation_reporters(&self) -> Vec<NodeId> {
         let mut refusals = self.refusals.lock().clone();
         refusals.retain(|(_, why, by)| *by == RefusedBy::Listener && *why == Refusal::Revoked);
         let nodes = refusals.into_iter().map(|(node, ..)| node);
@@ -166,7 +166,7 @@ impl Members {
     }
 
     /// Details of the last certificate that `node` presented since startup.
-    pub(crate) fn met(&self, node: &NodeId) -> Option<Met> {
+    pub(crate) fn met(&self, node: &NodeId) -> Option<PresentedCertificate> {
         self.met.lock().get(node).copied()
     }
 
@@ -382,7 +382,7 @@ impl GateState for Admission {
             met.pop_first();
         }
         let (role, not_after) = (certificate.role, certificate.not_after);
-        met.insert(certificate.node, Met { role, not_after });
+        met.insert(certificate.node, PresentedCertificate { role, not_after });
         drop(met);
         let mut refusals = self.0.refusals.lock();
         refusals.retain(|(node, ..)| *node != certificate.node);
@@ -476,14 +476,14 @@ mod tests {
         door.refused(node(9), &Refusal::Revoked, RefusedBy::Us);
         let mut wanted = [node(7), node(8)];
         wanted.sort();
-        assert_eq!(members.shut_out_by(), wanted);
+        assert_eq!(members.revocation_reporters(), wanted);
         assert_eq!(members.own_revocation(), None);
 
         door.refused(node(7), &Refusal::NotJoined, RefusedBy::Listener);
         let identity = Identity::from_seed([8; 32]);
         let other = founder(&identity, members.genesis(), key.clone());
         door.met(other.certificate.value());
-        assert_eq!(members.shut_out_by(), []);
+        assert_eq!(members.revocation_reporters(), []);
 
         let own = Revocation::new(members.cluster(), Subject::Node(node(3)), UnixTime(5));
         door.add_revocations(vec![Signed::new(own.clone(), &key)]);
@@ -496,7 +496,7 @@ mod tests {
         for seed in 10..200 {
             door.refused(node(seed), &Refusal::Revoked, RefusedBy::Listener);
         }
-        assert_eq!(door.0.shut_out_by().len(), REFUSALS_MAX);
+        assert_eq!(door.0.revocation_reporters().len(), REFUSALS_MAX);
     }
 
     #[test]

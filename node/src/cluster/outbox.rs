@@ -9,6 +9,9 @@
 //! **Shape** of `cluster/outbox`: lines, `+<cache id> <hash part> <end of the log>` and
 //! `-<cache id> <hash part>`; `*<cache id>` notes all paths of a cache. A torn last line is ignored.
 
+use attic_store::atomic_file::{AtomicFile, PRIVATE_MODE};
+use rustix::fs::{OFlags, fcntl_setfl};
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::fs::{File, OpenOptions};
@@ -88,7 +91,7 @@ impl Outbox {
     }
 
     /// Clears paths without syncing. After a crash they may be announced again.
-    pub(crate) fn cross_out(&mut self, cache: CacheId, hashes: &[StorePathHash]) -> io::Result<()> {
+    pub(crate) fn clear(&mut self, cache: CacheId, hashes: &[StorePathHash]) -> io::Result<()> {
         for hash in hashes {
             self.paths.remove(&(cache, *hash));
         }
@@ -106,7 +109,7 @@ impl Outbox {
     }
 
     /// Clears the whole-cache entry.
-    pub(crate) fn cross_out_all(&mut self, cache: CacheId) -> io::Result<()> {
+    pub(crate) fn clear_cache(&mut self, cache: CacheId) -> io::Result<()> {
         self.caches.remove(&cache);
         self.rewrite()
     }
@@ -165,18 +168,14 @@ impl Outbox {
     }
 
     fn rewrite(&mut self) -> io::Result<()> {
-        let draft = self.path.with_extension("tmp");
         let mut text = String::from_iter(self.caches.iter().map(|cache| format!("*{cache}\n")));
         for ((cache, hash), end) in &self.paths {
             let _ = writeln!(text, "+{cache} {hash} {end}");
         }
-        let mut file = open_to_append(&draft)?;
-        file.set_len(0)?;
+        let mut file = AtomicFile::create(&self.path, PRIVATE_MODE)?;
         file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        std::fs::rename(&draft, &self.path)?;
-        File::open(self.path.parent().unwrap_or(Path::new("/")))?.sync_all()?;
-        self.file = file;
+        fcntl_setfl(file.file(), OFlags::APPEND)?;
+        self.file = file.commit()?;
         self.lines = self.paths.len() + self.caches.len();
         Ok(())
     }
@@ -214,7 +213,7 @@ mod tests {
     fn pending_paths_survive_a_crash() {
         let (_dir, path, mut outbox) = empty();
         outbox.note(CACHE, &[hash(1), hash(2), hash(3)], 3).unwrap();
-        outbox.cross_out(CACHE, &[hash(2)]).unwrap();
+        outbox.clear(CACHE, &[hash(2)]).unwrap();
         outbox.file.write_all(b"-0707").unwrap();
         for _ in 0..2 {
             let outbox = Outbox::open(&path, END).unwrap();
@@ -252,11 +251,11 @@ mod tests {
         let (_dir, path, mut outbox) = empty();
         outbox.note_all(CACHE).unwrap();
         outbox.note(CACHE, &[hash(1)], 3).unwrap();
-        outbox.cross_out(CACHE, &[hash(1)]).unwrap();
+        outbox.clear(CACHE, &[hash(1)]).unwrap();
         let mut outbox = Outbox::open(&path, END).unwrap();
         assert!(outbox.contains(CACHE, &hash(9)));
         assert_eq!(outbox.caches(), [CACHE]);
-        outbox.cross_out_all(CACHE).unwrap();
+        outbox.clear_cache(CACHE).unwrap();
         assert!(!Outbox::open(&path, END).unwrap().contains(CACHE, &hash(9)));
     }
 
@@ -269,12 +268,12 @@ mod tests {
             bytes[..4].copy_from_slice(&round.to_le_bytes());
             let other = StorePathHash::from_bytes(bytes);
             outbox.note(CACHE, &[other], 3).unwrap();
-            outbox.cross_out(CACHE, &[other]).unwrap();
+            outbox.clear(CACHE, &[other]).unwrap();
         }
         assert!(std::fs::metadata(&path).unwrap().len() < 128 << 10);
         let reopened = Outbox::open(&path, END).unwrap();
         assert_eq!(reopened.paths(), [(CACHE, hash(0))]);
-        outbox.cross_out(CACHE, &[hash(0)]).unwrap();
+        outbox.clear(CACHE, &[hash(0)]).unwrap();
         assert_eq!(std::fs::metadata(&path).unwrap().len(), 0);
     }
 }

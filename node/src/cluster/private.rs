@@ -99,7 +99,7 @@ impl PrivateKeys {
             let has_key = node == self.view.me
                 || given.contains(&node)
                 || self.view.has_grant(cache, node, Right::Read, key.epoch());
-            if has_key || !may_know(&reader.scopes, name) || self.is_shut_out(node, name) {
+            if has_key || !may_know(&reader.scopes, name) || self.is_excluded(node, name) {
                 continue;
             }
             match grant_read(&owner, genesis, &key, &reader, random()) {
@@ -129,7 +129,7 @@ impl PrivateKeys {
         let in_log = granted.iter().filter(|grant| grant.value().epoch == epoch);
         let in_log = in_log.map(|grant| grant.value().node);
         let mut holders = in_log.chain(self.given(cache, epoch));
-        let lost = holders.any(|node| self.is_shut_out(node, &genesis.name));
+        let lost = holders.any(|node| self.is_excluded(node, &genesis.name));
         let next = EpochKey::derive(owner_seed, epoch + u32::from(lost));
         let key = next.ok_or(PrivateKeyError::UsedUp(cache))?;
         if lost {
@@ -157,10 +157,10 @@ impl PrivateKeys {
 
     /// Whether a node definitely may not read a cache. A missing certificate is not enough, since
     /// the node's log may not have arrived yet.
-    pub(crate) fn is_shut_out(&self, node: NodeId, name: &CacheName) -> bool {
+    pub(crate) fn is_excluded(&self, node: NodeId, name: &CacheName) -> bool {
         let revocations = &self.members.view().revocations;
         revocations.of(Subject::Node(node)).is_some()
-            || self.view.is_out(node)
+            || self.view.is_excluded(node)
             || matches!(self.view.member(node), Some(member) if !may_know(&member.scopes, name))
     }
 }

@@ -152,10 +152,12 @@ impl Permission for Provenance {
         // Older versions name no cache in their requests.
         let asked = shared.filter(|id| object.cache.is_none_or(|cache| cache == *id));
         let readable: Vec<CacheId> = asked.filter(|id| self.view.may_read(peer, *id)).collect();
-        match readable.iter().any(|id| self.belongs_to(*id, object)) {
-            true => Access::Everything,
-            false if readable.is_empty() => Access::Nothing,
-            false => Access::Downloading,
+        if readable.iter().any(|id| self.belongs_to(*id, object)) {
+            Access::Everything
+        } else if readable.is_empty() {
+            Access::Nothing
+        } else {
+            Access::Downloading
         }
     }
 }

@@ -207,7 +207,7 @@ mod tests {
         assert!(!is_too_slow(140, 990 * mib, 1000 * mib));
     }
 
-    /// Row S10: a download from a slow upstream is not made twice because it is slow.
+    /// A download from a slow upstream is not made twice because it is slow.
     #[test]
     fn a_peer_is_not_abandoned_over_a_slow_upstream() {
         let (size, max) = (24_000_000, Duration::from_secs(150));

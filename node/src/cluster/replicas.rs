@@ -17,7 +17,7 @@ pub(crate) struct Replicas {
     queue: Mutex<VecDeque<(PathKey, Instant)>>,
     /// The batch that is being checked.
     taken: Mutex<Vec<PathKey>>,
-    pub(crate) news: Notify,
+    pub(crate) added: Notify,
 }
 
 impl Replicas {
@@ -28,7 +28,7 @@ impl Replicas {
         queue.extend(hashes.iter().map(|hash| ((cache, *hash), due)));
         let surplus = queue.len().saturating_sub(QUEUE_MAX);
         queue.drain(..surplus);
-        self.news.notify_one();
+        self.added.notify_one();
     }
 
     pub(crate) fn waiting(&self) -> usize {

@@ -101,7 +101,7 @@ impl DirectoryView {
     }
 
     /// Why a path is not in a cache any more; `None` if it is, or never was.
-    pub(crate) fn why_removed(&self, cache: CacheId, hash: &StorePathHash) -> Option<DelReason> {
+    pub(crate) fn removal_reason(&self, cache: CacheId, hash: &StorePathHash) -> Option<DelReason> {
         self.directory().removal_reason(cache, *hash)
     }
 
@@ -180,9 +180,10 @@ impl DirectoryView {
                 Some(_) | None => drop(pushes.insert(dot)),
             }
         }
-        match pushes.len() <= PathRecord::RENEWS_MAX {
-            true => pushes.into_iter().collect(),
-            false => Vec::new(),
+        if pushes.len() <= PathRecord::RENEWS_MAX {
+            pushes.into_iter().collect()
+        } else {
+            Vec::new()
         }
     }
 
@@ -198,8 +199,8 @@ impl DirectoryView {
         dots
     }
 
-    /// Renewals of a path that outlived their originals; see [`Directory::outlived`].
-    pub(crate) fn outlived(&self, cache: CacheId, hash: &StorePathHash) -> Vec<StaleRenewal> {
+    /// Renewals of a path that outlived their originals; see [`Directory::stale_renewals`].
+    pub(crate) fn stale_renewals(&self, cache: CacheId, hash: &StorePathHash) -> Vec<StaleRenewal> {
         let found = self.read(|directory, log| directory.stale_renewals(log, cache, *hash));
         found.unwrap_or_else(|error| {
             tracing::error!(cause = chain(&error), "the directory cannot be read");
@@ -283,22 +284,22 @@ impl DirectoryView {
     /// Whether the local copy of a log ends before `seq`. False for revoked and quarantined nodes.
     pub(crate) fn lacks(&self, node: NodeId, seq: u64) -> bool {
         let end = self.directory().seq(node);
-        end < seq && !self.is_out(node)
+        end < seq && !self.is_excluded(node)
     }
 
     /// The liveness of a path record. `Unknown` on error.
-    pub(crate) fn life(&self, dot: Dot) -> Liveness {
+    pub(crate) fn liveness(&self, dot: Dot) -> Liveness {
         let life = self.read(|directory, log| directory.liveness(log, dot));
         logged(life.map(Some)).unwrap_or(Liveness::Unknown)
     }
 
     /// All live path records and whether each is durable.
-    pub(crate) fn living(&self) -> HashMap<Dot, bool> {
-        let mut living = HashMap::new();
+    pub(crate) fn live_records(&self) -> HashMap<Dot, bool> {
+        let mut live_records = HashMap::new();
         self.directory().each_live_path(|dot, is_durable| {
-            living.insert(dot, is_durable);
+            live_records.insert(dot, is_durable);
         });
-        living
+        live_records
     }
 
     /// Whether this node's records for a path are all durable or, if it has none, any record is.
@@ -313,17 +314,17 @@ impl DirectoryView {
         }
     }
 
-    /// Log segments after the positions in `carried`, up to about `len_max` bytes.
+    /// Log segments after the positions in `journaled`, up to about `len_max` bytes.
     pub(crate) fn segments_beyond(
         &self,
-        carried: &BTreeMap<NodeId, u64>,
+        journaled: &BTreeMap<NodeId, u64>,
         len_max: usize,
-    ) -> Beyond {
+    ) -> NewSegments {
         let replica = self.replica();
         let log = replica.log();
-        let mut beyond = Beyond {
+        let mut beyond = NewSegments {
             segments: Vec::new(),
-            carried: carried.clone(),
+            journaled: journaled.clone(),
             is_all: true,
         };
         let mut len = 0;
@@ -331,7 +332,7 @@ impl DirectoryView {
             let Some((first, last)) = log.range(node) else {
                 continue;
             };
-            let next = carried.get(&node).map_or(first, |seq| first.max(seq + 1));
+            let next = journaled.get(&node).map_or(first, |seq| first.max(seq + 1));
             for seq in next..=last {
                 if len >= len_max {
                     beyond.is_all = false;
@@ -343,7 +344,7 @@ impl DirectoryView {
                 };
                 len += bytes.len();
                 beyond.segments.push(bytes.to_vec());
-                beyond.carried.insert(node, seq);
+                beyond.journaled.insert(node, seq);
             }
         }
         beyond
@@ -497,7 +498,7 @@ impl DirectoryView {
     }
 
     /// Whether a node is revoked or has forked its log.
-    pub(crate) fn is_out(&self, node: NodeId) -> bool {
+    pub(crate) fn is_excluded(&self, node: NodeId) -> bool {
         let directory = self.directory();
         directory.is_revoked(node) || directory.is_quarantined(node)
     }
@@ -566,10 +567,10 @@ fn logged<T>(outcome: Result<Option<T>, LogError>) -> Option<T> {
 }
 
 /// Log segments that are not journaled yet.
-pub(crate) struct Beyond {
+pub(crate) struct NewSegments {
     pub(crate) segments: Vec<Vec<u8>>,
     /// The position of each log after these segments.
-    pub(crate) carried: BTreeMap<NodeId, u64>,
+    pub(crate) journaled: BTreeMap<NodeId, u64>,
     /// Whether no further segments remain.
     pub(crate) is_all: bool,
 }

@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use crate::bucket::SharedBucket;
-use crate::bucket::outage::Asked;
+use crate::bucket::outage::Access;
 use crate::cluster::view::PathKey;
 use crate::sys::log::chain;
 
@@ -21,7 +21,7 @@ use crate::sys::log::chain;
 #[derive(Default)]
 pub(crate) struct Backlog {
     state: Mutex<State>,
-    pub(crate) news: Notify,
+    pub(crate) added: Notify,
     /// Set when the node is shutting down.
     pub(crate) ends: AtomicBool,
     /// Notified after the final journal write.
@@ -41,7 +41,7 @@ impl Backlog {
 
     pub(crate) fn add_at(&self, key: PathKey, due: Instant) {
         let mut state = self.state.lock();
-        self.news.notify_one();
+        self.added.notify_one();
         if state.waiting.len() >= WAITING_MAX && !state.waiting.contains_key(&key) {
             state.overflowed = true;
             return;
@@ -54,13 +54,13 @@ impl Backlog {
     /// Schedules a scan of the whole directory.
     pub(crate) fn rescan(&self) {
         self.state.lock().overflowed = true;
-        self.news.notify_one();
+        self.added.notify_one();
     }
 
     /// Journals the remaining log segments, waiting at most [`LAST_MAX`].
     pub(crate) async fn finish(&self) {
         self.ends.store(true, Ordering::Relaxed);
-        self.news.notify_one();
+        self.added.notify_one();
         if timeout(LAST_MAX, self.ended.notified()).await.is_err() {
             tracing::warn!("the latest records are not in the bucket's journal");
         }
@@ -122,7 +122,7 @@ impl Backlog {
         let waiting = &mut self.state.lock().waiting;
         let failed = waiting.values_mut().filter(|path| path.failures > 0);
         failed.for_each(|path| path.due = now);
-        self.news.notify_one();
+        self.added.notify_one();
     }
 
     /// Records a successful write.
@@ -130,7 +130,7 @@ impl Backlog {
         self.state.lock().progress.written += written as u64;
         self.state.lock().progress.packed = 0;
         if self.state.lock().progress.error.take().is_some() {
-            shared.outage.is_over(&shared.name, Asked::ToWrite);
+            shared.outage.record_success(&shared.name, Access::Write);
             self.retry();
         }
     }
@@ -141,9 +141,11 @@ impl Backlog {
         let before = self.state.lock().progress.error.replace(cause.clone());
         match error {
             WriteError::Bucket(error) if error.is_transient() => {
-                shared.outage.goes_on(&shared.name, Asked::ToWrite, error);
+                shared
+                    .outage
+                    .record_failure(&shared.name, Access::Write, error);
                 // The index task polls the bucket until it recovers.
-                shared.news.notify_one();
+                shared.refresh_due.notify_one();
             }
             _ if before.as_ref() == Some(&cause) => {}
             _ => tracing::warn!(bucket = shared.name, cause, "paths are not durable yet"),

@@ -121,7 +121,7 @@ impl BucketCollector {
         let started = Instant::now();
         let shared = &self.writer.bucket;
         // Any answer will do.
-        let answer = timeout(ANSWER_MAX, shared.ask()).await;
+        let answer = timeout(ANSWER_MAX, shared.probe()).await;
         if matches!(answer, Err(_) | Ok(Err(BucketError::Unreachable { .. }))) {
             let message = format!("{} does not answer", shared.name);
             return Err(Failure::new(Kind::NobodyReached, message));

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
 
 use crate::bucket::SharedBucket;
-use crate::bucket::outage::Asked;
+use crate::bucket::outage::Access;
 use crate::cluster::events::ClusterEvent;
 use crate::cluster::peers::Peers;
 use crate::durable::backlog::Backlog;
@@ -14,11 +14,13 @@ use crate::durable::backlog::Backlog;
 pub(crate) async fn update_index(shared: Arc<SharedBucket>, peers: Peers, backlog: Arc<Backlog>) {
     let mut pause = PAUSE_MIN;
     while let Err(error) = shared.index_all().await {
-        shared.outage.goes_on(&shared.name, Asked::ToRead, &error);
+        shared
+            .outage
+            .record_failure(&shared.name, Access::Read, &error);
         sleep(pause).await;
         pause = (pause * 2).min(PAUSE_MAX);
     }
-    shared.outage.is_over(&shared.name, Asked::ToRead);
+    shared.outage.record_success(&shared.name, Access::Read);
     let objects = shared.index.len();
     tracing::debug!(bucket = shared.name, objects, "indexed the bucket");
     peers.events.send(ClusterEvent::HoldersChanged);
@@ -26,33 +28,35 @@ pub(crate) async fn update_index(shared: Arc<SharedBucket>, peers: Peers, backlo
     let mut is_down = false;
     loop {
         // Fetches skip an unreachable bucket, so this task has to detect its recovery.
-        let every = match is_down {
-            false => REFRESH_EVERY,
-            true => LOOK_AFTER_FAILURE,
+        let every = if is_down {
+            LOOK_AFTER_FAILURE
+        } else {
+            REFRESH_EVERY
         };
-        let _ = timeout(every, shared.news.notified()).await;
+        let _ = timeout(every, shared.refresh_due.notified()).await;
         // Announcements come in bursts, so wait for more. An index miss ends the wait.
         let _ = timeout(REFRESH_PAUSE, shared.missed.notified()).await;
         let mut keepers = peers.view.keepers();
         keepers.retain(|node| *node != peers.me);
         let was_down = is_down;
-        let outcome = match listed.elapsed() < LIST_EVERY {
-            true => shared.index_new(keepers).await,
-            false => {
-                listed = Instant::now();
-                shared.index_all().await
-            }
+        let outcome = if listed.elapsed() < LIST_EVERY {
+            shared.index_new(keepers).await
+        } else {
+            listed = Instant::now();
+            shared.index_all().await
         };
         is_down = outcome.is_err();
         match outcome {
             Ok(()) => {
-                shared.outage.is_over(&shared.name, Asked::ToRead);
+                shared.outage.record_success(&shared.name, Access::Read);
                 if was_down {
                     backlog.retry();
                 }
                 peers.events.send(ClusterEvent::HoldersChanged);
             }
-            Err(error) => shared.outage.goes_on(&shared.name, Asked::ToRead, &error),
+            Err(error) => shared
+                .outage
+                .record_failure(&shared.name, Access::Read, &error),
         }
     }
 }

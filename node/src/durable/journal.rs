@@ -23,7 +23,7 @@ pub(crate) struct Journal {
     identity: Identity,
     next: u64,
     /// The last journaled sequence number of each log.
-    carried: BTreeMap<NodeId, u64>,
+    journaled: BTreeMap<NodeId, u64>,
 }
 
 impl Journal {
@@ -59,10 +59,10 @@ impl Journal {
             whole.put(&key, genesis.encode().into()).await?;
         }
         let number = read_entry_key(&last).map(|(_, number)| number);
-        let saved = announcer.files.list(CARRIED);
+        let saved = announcer.files.list(JOURNALED);
         let mut lines = saved.lines();
         let is_current = number.is_some() && lines.next() == Some(&last);
-        let carried = lines.take_while(|_| is_current).filter_map(|line| {
+        let journaled = lines.take_while(|_| is_current).filter_map(|line| {
             let (node, seq) = line.split_once(' ')?;
             Some((node.parse().ok()?, seq.parse().ok()?))
         });
@@ -70,7 +70,7 @@ impl Journal {
             announcer: Arc::clone(announcer),
             identity: announcer.local.identity(),
             next: number.unwrap_or(0) + 1,
-            carried: carried.collect(),
+            journaled: journaled.collect(),
         })
     }
 
@@ -83,12 +83,13 @@ impl Journal {
     ) -> Result<bool, WriteError> {
         let (announcer, before) = (Arc::clone(&self.announcer), self.next);
         loop {
-            let (view, carried) = (announcer.view.clone(), self.carried.clone());
-            let beyond = blocking(move || view.segments_beyond(&carried, SEGMENTS_LEN_MAX)).await;
+            let (view, journaled) = (announcer.view.clone(), self.journaled.clone());
+            let beyond = blocking(move || view.segments_beyond(&journaled, SEGMENTS_LEN_MAX)).await;
             // References come last, so that their records are already in the journal.
-            let batch = match beyond.is_all {
-                true => take_some(&mut references),
-                false => Vec::new(),
+            let batch = if beyond.is_all {
+                take_some(&mut references)
+            } else {
+                Vec::new()
             };
             if batch.is_empty() && beyond.segments.is_empty() {
                 break;
@@ -103,22 +104,22 @@ impl Journal {
             self.next += 1;
             let bytes = Signed::new(entry, &self.identity).encode();
             shared.remote.put(&key, bytes.into()).await?;
-            self.carried = beyond.carried;
+            self.journaled = beyond.journaled;
             self.save(&announcer.files, &key);
             if beyond.is_all && references.is_empty() {
                 break;
             }
         }
-        let carried = self.carried.clone();
-        blocking(move || announcer.announce_escrows(&carried)).await;
+        let journaled = self.journaled.clone();
+        blocking(move || announcer.announce_escrows(&journaled)).await;
         Ok(self.next > before)
     }
 
     /// Saves the log positions. If they are lost, the logs are journaled again.
     fn save(&self, files: &ClusterFiles, last: &str) {
         let line = |(node, seq)| format!("{node} {seq}\n");
-        let lines: String = self.carried.iter().map(line).collect();
-        if let Err(error) = files.write_list(CARRIED, &format!("{last}\n{lines}")) {
+        let lines: String = self.journaled.iter().map(line).collect();
+        if let Err(error) = files.write_list(JOURNALED, &format!("{last}\n{lines}")) {
             tracing::warn!(cause = chain(&error), "cannot save the journal position");
         }
     }
@@ -149,4 +150,4 @@ const REFERENCES_LEN_MAX: usize = 4 << 20;
 const REFERENCE_LEN: usize = 64;
 const NEED_LEN: usize = 24;
 /// The key of the last entry, then the log positions that are valid for it.
-const CARRIED: &str = "bucket/carried";
+const JOURNALED: &str = "bucket/carried";

@@ -40,30 +40,30 @@ pub(crate) async fn scrub(collector: Arc<BucketCollector>) {
     let period = announcer.local.config.s3.as_ref().map(|s3| s3.scrub_period);
     let mut sweep = Sweep::resume(period.unwrap_or_default(), &announcer.files);
     loop {
-        let pause = match peers.am_keeper() {
-            true => {
-                let due_packs = sweep.due_packs(peers, shared).await;
-                shared.damage().have_turns(due_packs);
-                let examined = shared.examine_suspects().await;
-                if shared.damage().suspects.is_empty() {
-                    sweep.save(&announcer.files);
-                }
-                match (repair(shared, &collector).await, examined) {
-                    (true, Examined::All) => sweep.pause(),
-                    (true, Examined::Again) => READ_AGAIN_AFTER,
-                    (false, _) | (_, Examined::Unanswered) => {
-                        // Do not wake for new reports: each attempt lists the whole bucket.
-                        sleep(TRY_AGAIN_AFTER).await;
-                        continue;
-                    }
+        let pause = if peers.am_keeper() {
+            let due_packs = sweep.due_packs(peers, shared).await;
+            shared.damage().schedule(due_packs);
+            let examined = shared.examine_suspects().await;
+            if shared.damage().suspects.is_empty() {
+                sweep.save(&announcer.files);
+            }
+            match (repair(shared, &collector).await, examined) {
+                (true, Examined::All) => sweep.pause(),
+                (true, Examined::Again) => READ_AGAIN_AFTER,
+                (false, _) | (_, Examined::Unanswered) => {
+                    // Do not wake for new reports: each attempt lists the whole bucket.
+                    sleep(TRY_AGAIN_AFTER).await;
+                    continue;
                 }
             }
-            false if report(shared, peers).await => sweep.pause(),
+        } else if report(shared, peers).await {
+            sweep.pause()
+        } else {
             // No keeper is connected, or this node is about to be one.
-            false => REPORT_AGAIN_AFTER,
+            REPORT_AGAIN_AFTER
         };
-        let _ = timeout(pause, shared.damage_news.notified()).await;
-        for pack in shared.damage().doubted_no_more() {
+        let _ = timeout(pause, shared.damage_found.notified()).await;
+        for pack in shared.damage().expired_suspicions() {
             shared.index.trust(pack);
         }
     }
@@ -96,11 +96,12 @@ impl Sweep {
         }
     }
 
-    /// How long to wait for the next due_packs.
+    /// How long to wait for the next packs.
     fn pause(&self) -> Duration {
-        match self.period.is_zero() {
-            true => LOOK_MAX,
-            false => (self.period / 1000).clamp(LOOK_MIN, LOOK_MAX),
+        if self.period.is_zero() {
+            LOOK_MAX
+        } else {
+            (self.period / 1000).clamp(LOOK_MIN, LOOK_MAX)
         }
     }
 
@@ -125,10 +126,10 @@ impl Sweep {
 fn is_due(pack: &PackId, period: Duration, since: Duration, now: Duration) -> bool {
     let period = period.as_millis();
     let name = pack.as_bytes().first_chunk().expect("16 bytes");
-    let turn = (u128::from(u64::from_be_bytes(*name)) * period) >> 64;
-    // Turns up to `at`, counted from one period before 1970 to avoid underflow.
-    let due_packs = |at: Duration| (at.as_millis() + period - turn).checked_div(period);
-    due_packs(now) > due_packs(since)
+    let phase = (u128::from(u64::from_be_bytes(*name)) * period) >> 64;
+    // Visits up to `at`, counted from one period before 1970 to avoid underflow.
+    let visits = |at: Duration| (at.as_millis() + period - phase).checked_div(period);
+    visits(now) > visits(since)
 }
 
 fn since_1970() -> Duration {

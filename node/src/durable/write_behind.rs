@@ -113,7 +113,7 @@ impl WriteBehind {
                 let next = self.backlog.next_due();
                 let next = next.map_or(LOOK_EVERY, |at| at.duration_since(Instant::now()));
                 let next = next.clamp(Duration::from_millis(10), LOOK_EVERY);
-                let _ = timeout(next, self.backlog.news.notified()).await;
+                let _ = timeout(next, self.backlog.added.notified()).await;
                 continue;
             }
             let items = self.gather(&due, &mut missing).await;
@@ -298,9 +298,10 @@ impl WriteBehind {
     /// Queues a path, with a delay if another keeper should go first.
     pub(crate) fn enqueue(&self, key: PathKey, dots: &[Dot]) {
         let own = dots.iter().any(|dot| dot.node == self.peers.me);
-        let due = match own || self.is_first_keeper(&key, dots) {
-            true => Instant::now(),
-            false => Instant::now() + OTHERS_FIRST,
+        let due = if own || self.is_first_keeper(&key, dots) {
+            Instant::now()
+        } else {
+            Instant::now() + OTHERS_FIRST
         };
         self.backlog.add_at(key, due);
     }
@@ -345,9 +346,10 @@ impl WriteBehind {
             .nar(&record.info.nar_hash)?
             .is_some()
             && self.paths.provenance.may_take(&AnnouncedNar::of(&record));
-        let manifest = match here {
-            true => self.announcer.local.store.manifest(&record.info.nar_hash)?,
-            false => None,
+        let manifest = if here {
+            self.announcer.local.store.manifest(&record.info.nar_hash)?
+        } else {
+            None
         };
         let Some(manifest) = manifest else {
             return Ok(Prepared::Elsewhere(Arc::new(record)));

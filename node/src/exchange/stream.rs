@@ -51,11 +51,12 @@ impl FrameReader {
                 (Some(frame), true) => return Ok(Some(frame)),
                 (None, greeted) => {
                     let more = self.receiver.receive();
-                    let more = match greeted {
-                        true => more.await,
-                        false => timeout(HELLO_DEADLINE, more)
+                    let more = if greeted {
+                        more.await
+                    } else {
+                        timeout(HELLO_DEADLINE, more)
                             .await
-                            .map_err(|_| LinkError::Stuck)?,
+                            .map_err(|_| LinkError::Stuck)?
                     };
                     let Some(bytes) = more? else { return Ok(None) };
                     self.decoder.feed(&bytes);

@@ -200,10 +200,11 @@ async fn import_key(server: Shared, name: Path<String>, request: Request) -> Rep
 }
 
 async fn rotate_key(server: Shared, name: Path<String>, request: Request) -> Reply<CacheView> {
-    let rotate: KeyRotate = match has_body(request.headers()) {
-        true => server.json(request).await?,
+    let rotate: KeyRotate = if has_body(request.headers()) {
+        server.json(request).await?
+    } else {
         // The body is optional.
-        false => KeyRotate::default(),
+        KeyRotate::default()
     };
     let name = parse_name(&name)?;
     let replace = move || replace_key(&server.services, &name, None, rotate.keep_old_seconds);

@@ -89,9 +89,10 @@ fn check(server: &Server, caller: &Caller, name: &str, right: Right) -> Result<(
 type Right = fn(&Rights) -> bool;
 
 fn denial(rights: &Rights) -> Failure {
-    match rights.is_any() {
-        true => Failure::new(Kind::Forbidden, "the token does not allow this"),
-        false => Failure::new(Kind::Unauthorized, "Unauthorized."),
+    if rights.is_any() {
+        Failure::new(Kind::Forbidden, "the token does not allow this")
+    } else {
+        Failure::new(Kind::Unauthorized, "Unauthorized.")
     }
 }
 
@@ -270,9 +271,10 @@ fn path_info(path: &UploadedPath, store_dir: &StoreDir) -> Result<PathInfo, Fail
     };
     // Attic's client sends full paths in some fields and base names in others.
     let store_path = |field, text: &str| {
-        let parsed = match text.contains('/') {
-            true => StorePath::parse_full(store_dir, text),
-            false => text.parse(),
+        let parsed = if text.contains('/') {
+            StorePath::parse_full(store_dir, text)
+        } else {
+            text.parse()
         };
         parsed.map_err(|error| wrong(field, &error))
     };

@@ -20,7 +20,7 @@ use crate::caches::nar_file::{NarFile, NarSuffix};
 use crate::http::body::Body;
 use crate::http::error::not_found;
 use crate::http::headers::{NAR_TYPE, object};
-use crate::http::nar::{self, Wanted};
+use crate::http::nar::{self, NarTarget};
 use crate::http::recompress::recompressed;
 use crate::http::request::Shared;
 use crate::http::state::Server;
@@ -49,7 +49,7 @@ pub(super) async fn get_of_attic(
     };
     let (hash, path) = (*nar.as_bytes(), Some(path));
     let file = NarFile { hash, suffix };
-    nar::get(server, cache, Wanted { file, path }, head).await
+    nar::get(server, cache, NarTarget { file, path }, head).await
 }
 
 /// The NAR of a path, and how attic compressed it; zstd if that is not known.

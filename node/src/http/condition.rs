@@ -13,7 +13,7 @@ pub(crate) enum Selection {
     /// These bytes, not empty: 206.
     Part(Range<u64>),
     /// The range is unsatisfiable: 416.
-    Beyond,
+    Unsatisfiable,
 }
 
 /// Evaluates a `Range` header, honoured only if `If-Range`, when present, is exactly `etag`.
@@ -25,7 +25,7 @@ pub(crate) fn select(
 ) -> Selection {
     let changed = if_range.is_some_and(|tag| tag.trim_ascii() != etag);
     match range.and_then(|range| parse_range(range, size)) {
-        Some(range) if !changed && range.is_empty() => Selection::Beyond,
+        Some(range) if !changed && range.is_empty() => Selection::Unsatisfiable,
         Some(range) if !changed => Selection::Part(range),
         _ => Selection::Whole,
     }
@@ -81,10 +81,10 @@ mod tests {
             ("Bytes=0-99", Selection::Part(0..100)),
             ("bytes= 0-1 ", Selection::Part(0..2)),
             ("bytes=0-99999999999999999999999", Selection::Part(0..100)),
-            ("bytes=100-", Selection::Beyond),
-            ("bytes=100-200", Selection::Beyond),
-            ("bytes=-0", Selection::Beyond),
-            ("bytes=99999999999999999999999-", Selection::Beyond),
+            ("bytes=100-", Selection::Unsatisfiable),
+            ("bytes=100-200", Selection::Unsatisfiable),
+            ("bytes=-0", Selection::Unsatisfiable),
+            ("bytes=99999999999999999999999-", Selection::Unsatisfiable),
             ("bytes=5-4", Selection::Whole),
             ("bytes=0-1,3-4", Selection::Whole),
             ("bytes=,0-1", Selection::Whole),

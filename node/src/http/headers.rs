@@ -53,9 +53,10 @@ pub(crate) fn revalidated(
         *response.status_mut() = StatusCode::NOT_MODIFIED;
         *response.body_mut() = Body::empty();
     }
-    let freshness = match cache.settings.public {
-        true => PUBLIC_NO_CACHE,
-        false => PRIVATE_NO_CACHE,
+    let freshness = if cache.settings.public {
+        PUBLIC_NO_CACHE
+    } else {
+        PRIVATE_NO_CACHE
     };
     response.headers_mut().insert(CACHE_CONTROL, freshness);
     response.headers_mut().insert(ETAG, etag);

@@ -38,7 +38,7 @@ use crate::sys::task::blocking;
 
 /// The requested NAR.
 #[derive(Clone, Copy)]
-pub(crate) struct Wanted {
+pub(crate) struct NarTarget {
     pub(crate) file: NarFile,
     /// The store path named in the URL, if any.
     pub(crate) path: Option<StorePathHash>,
@@ -48,7 +48,7 @@ pub(crate) struct Wanted {
 pub(crate) async fn get(
     server: &Arc<Server>,
     cache: Arc<Cache>,
-    wanted: Wanted,
+    wanted: NarTarget,
     head: &Parts,
 ) -> Response<Body> {
     let request = NarRequest {
@@ -193,7 +193,7 @@ impl NarRequest<'_> {
         let (status, range, shown) = match select(range, header(IF_RANGE), etag, entry.len) {
             _ if is_known(&head.headers, etag) => (StatusCode::NOT_MODIFIED, 0..0, None),
             Selection::Whole => (StatusCode::OK, 0..entry.len, None),
-            Selection::Beyond => (StatusCode::RANGE_NOT_SATISFIABLE, 0..0, Some("*".into())),
+            Selection::Unsatisfiable => (StatusCode::RANGE_NOT_SATISFIABLE, 0..0, Some("*".into())),
             Selection::Part(range) => {
                 let shown = format!("{}-{}", range.start, range.end - 1);
                 (StatusCode::PARTIAL_CONTENT, range, Some(shown))
@@ -212,9 +212,10 @@ impl NarRequest<'_> {
 
     /// `Accept-Ranges` is on every response, partial ones too: Nix resumes only if the last had it.
     fn headers(&self, entry: &Entry, len: u64) -> Response<Body> {
-        let freshness = match self.cache.settings.public {
-            true => "public, max-age=31536000, immutable",
-            false => "private, max-age=31536000, immutable",
+        let freshness = if self.cache.settings.public {
+            "public, max-age=31536000, immutable"
+        } else {
+            "private, max-age=31536000, immutable"
         };
         let mut response = object(self.cache, NAR_TYPE, Body::empty());
         let headers = response.headers_mut();

@@ -1,7 +1,7 @@
 //! `<hash>.narinfo`, the most frequent request.
 //!
 //! Rendered responses are cached in memory. A hit is served without awaiting, allocating a task or
-//! parsing more than the target ([`remembered`]). Other requests take the slow path ([`get`]),
+//! parsing more than the target ([`from_memory`]). Other requests take the slow path ([`get`]),
 //! which gives the same response.
 
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use crate::metrics::{Origin, Route};
 use crate::sys::clock::unix_now;
 
 /// Fast path for a cached narinfo of a public cache; `None` otherwise.
-pub(crate) fn remembered<B>(
+pub(crate) fn from_memory<B>(
     server: &Server,
     request: &Request<B>,
     socket: Socket,
@@ -72,12 +72,12 @@ pub(crate) async fn get(
     }
     match rendered {
         Some(rendered) => found(server, &cache, &hash, &rendered, &head.headers),
-        None => elsewhere(server, &cache, &hash, head).await,
+        None => from_source(server, &cache, &hash, head).await,
     }
 }
 
 /// Serves the narinfo of a path that a source has.
-async fn elsewhere(
+async fn from_source(
     server: &Arc<Server>,
     cache: &Arc<Cache>,
     hash: &StorePathHash,
@@ -114,9 +114,10 @@ fn render(
     let Some(nar) = local.store.nar(&row.info.nar_hash)? else {
         return Ok(None);
     };
-    let narinfo = match zstd {
-        true => zstd_narinfo(server, cache, row.info, (nar.file_hash, nar.file_size)),
-        false => plain_narinfo(row.info),
+    let narinfo = if zstd {
+        zstd_narinfo(server, cache, row.info, (nar.file_hash, nar.file_size))
+    } else {
+        plain_narinfo(row.info)
     };
     let rendered = Arc::new(Rendered::new(narinfo.print(&cache.settings.store_dir)));
     if zstd {
@@ -145,9 +146,10 @@ fn zstd_narinfo(
 ) -> NarInfo {
     let file = NarFile::canonical(&info.nar_hash);
     NarInfo {
-        url: match server.services.resolver.needs_path_in_url(cache) {
-            true => file.url_for(info.path.hash()),
-            false => file.url(),
+        url: if server.services.resolver.needs_path_in_url(cache) {
+            file.url_for(info.path.hash())
+        } else {
+            file.url()
         },
         compression: Compression::Zstd,
         file_hash: Some(file_hash),

@@ -36,9 +36,10 @@ pub(super) fn answer<B>(server: &Server, request: &Request<B>) -> Option<Respons
         return moved.body(Body::empty()).ok();
     }
     // A private cache looks like one that does not exist.
-    let status = match path.is_empty() || server.is_public(parse_name(path).ok()?.as_str()) {
-        true => StatusCode::OK,
-        false => StatusCode::NOT_FOUND,
+    let status = if path.is_empty() || server.is_public(parse_name(path).ok()?.as_str()) {
+        StatusCode::OK
+    } else {
+        StatusCode::NOT_FOUND
     };
     file(status, "text/html", include_str!("page/index.html"))
 }

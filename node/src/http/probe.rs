@@ -26,10 +26,14 @@ pub(crate) fn routes() -> Router<Arc<Server>> {
 
 /// A node with a full disk is still ready: it can serve local and remote paths.
 async fn ready(server: Shared) -> (StatusCode, &'static str) {
-    match server.services.is_ready() {
-        true if server.local.is_full() => (StatusCode::OK, READY_BUT_FULL),
-        true => (StatusCode::OK, "ready\n"),
-        false => (StatusCode::SERVICE_UNAVAILABLE, "not ready\n"),
+    if server.services.is_ready() {
+        if server.local.is_full() {
+            (StatusCode::OK, READY_BUT_FULL)
+        } else {
+            (StatusCode::OK, "ready\n")
+        }
+    } else {
+        (StatusCode::SERVICE_UNAVAILABLE, "not ready\n")
     }
 }
 
@@ -71,9 +75,10 @@ async fn metrics(server: Shared, headers: HeaderMap) -> impl IntoResponse {
     server.local.metrics.cluster.set(values);
     server.services.resolver.upstreams.measure();
     let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
-    match accepted.is_some_and(prefers_open_metrics) {
-        true => ([(CONTENT_TYPE, OPEN_METRICS)], metrics.open_metrics()),
-        false => ([(CONTENT_TYPE, CONTENT_TYPE_TEXT)], metrics.text()),
+    if accepted.is_some_and(prefers_open_metrics) {
+        ([(CONTENT_TYPE, OPEN_METRICS)], metrics.open_metrics())
+    } else {
+        ([(CONTENT_TYPE, CONTENT_TYPE_TEXT)], metrics.text())
     }
 }
 
@@ -124,7 +129,7 @@ mod tests {
     use crate::service::Services;
     use crate::sys::data_dir::DataDir;
 
-    /// G11: a node is ready while listening and not stopping.
+    /// A node is ready while listening and not stopping.
     #[tokio::test]
     async fn readyz_fails_before_listening_and_while_stopping() {
         let tmp = tempfile::tempdir().unwrap();

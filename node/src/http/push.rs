@@ -27,7 +27,7 @@ use crate::http::request::{Reply, Shared, caller};
 use crate::http::state::{Server, acquire};
 use crate::service::caches::find_cache;
 use crate::service::commit::Committer;
-use crate::service::push::{self, missing_or_unproven, must_prove, starve_if_full, store_chunks};
+use crate::service::push::{self, flag_if_full, missing_or_unproven, must_prove, store_chunks};
 use crate::service::sessions::Session;
 use crate::sys::pipe::BodyReader;
 use crate::sys::task::blocking;
@@ -104,9 +104,10 @@ async fn plan(server: Shared, caller: Extension<Caller>, request: Request) -> Re
     check(&server, &caller, &plan.cache)?;
     let cache = find_cache(&server.services, &plan.cache)?;
     // A recheck costs as much as a commit.
-    let _permit = match plan.recheck {
-        true => Some(acquire(&server.commits).await),
-        false => None,
+    let _permit = if plan.recheck {
+        Some(acquire(&server.commits).await)
+    } else {
+        None
     };
     let services = Arc::clone(&server.services);
     blocking(move || push::plan(&services, &caller, &cache, &plan).map(Json)).await
@@ -192,7 +193,7 @@ async fn chunks(server: Shared, pushing: Pushing, request: Request) -> Reply<Chu
     let (services, session) = (Arc::clone(&server.services), Arc::clone(&pushing.session));
     let work = move |body: &mut BodyReader| store_chunks(&services, &session, body);
     let stored = body.ingest(work).await?;
-    let chunks = stored.inspect_err(|failure| starve_if_full(&pushing.session, failure))?;
+    let chunks = stored.inspect_err(|failure| flag_if_full(&pushing.session, failure))?;
     server.local.metrics.push.chunks.inc_by(u64::from(chunks));
     Ok(Json(ChunksReply { chunks }))
 }
@@ -213,17 +214,17 @@ async fn commit(server: Shared, pushing: Pushing, request: Request) -> Reply<Com
         caller: pushing.caller,
     };
     // Held until the work is done, even if the client disconnects.
-    let turn = match commit.paths.first() {
+    let lock = match commit.paths.first() {
         Some(first) => Some(session.commits.begin(*first.info.path.hash()).await),
         None => None,
     };
     let permit = acquire(&server.commits).await;
     let assembler = committer.clone();
     let assembled = blocking(move || {
-        let _turn = turn;
+        let _lock = lock;
         let assembled = assembler.assemble_all(commit.paths, &chunk_lists);
         assembler.session.used(Instant::now());
-        assembled.inspect_err(|failure| starve_if_full(&assembler.session, failure))
+        assembled.inspect_err(|failure| flag_if_full(&assembler.session, failure))
     });
     let (checked, publication) = assembled.await?;
     // Signing on a peer can take a long time.
@@ -231,6 +232,6 @@ async fn commit(server: Shared, pushing: Pushing, request: Request) -> Reply<Com
     let published = publication.results().await;
     session.used(Instant::now());
     let results = committer.conclude(checked, published);
-    let results = results.inspect_err(|failure| starve_if_full(&session, failure))?;
+    let results = results.inspect_err(|failure| flag_if_full(&session, failure))?;
     Ok(Json(CommitReply { results }))
 }

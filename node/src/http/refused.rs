@@ -2,7 +2,7 @@
 //!
 //! Nix retries an upload several times after a 507. It declares the full body but does not rewind
 //! it (seen with 2.8 and 2.26), so it sends either nothing, which stalls, or only the tail, which
-//! is not a NAR. Both errors would hide the real cause. A retry therefore gets only [`PATIENCE`] to
+//! is not a NAR. Both errors would hide the real cause. A retry therefore gets only [`WAIT_MAX`] to
 //! send data, and receives the original error unless it sends a valid NAR.
 
 use std::time::{Duration, Instant};
@@ -38,7 +38,7 @@ impl RecentRefusals {
 }
 
 /// Body idle timeout for a recently refused upload.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(2);
-/// Outlasts a client's retries: five attempts, each taking [`PATIENCE`] plus a pause.
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(2);
+/// Outlasts a client's retries: five attempts, each taking [`WAIT_MAX`] plus a pause.
 const REMEMBERED_FOR: Duration = Duration::from_secs(60);
 const REFUSALS_MAX: usize = 1024;

@@ -67,7 +67,7 @@ pub(crate) fn parse_name(name: &str) -> Result<CacheName, Failure> {
 pub(crate) fn caller(server: &Server, headers: &HeaderMap) -> Caller {
     let presented = headers.get(AUTHORIZATION).map(HeaderValue::as_bytes);
     let caller = server.services.authenticator.authenticate(presented);
-    server.services.vouched(caller)
+    server.services.issuer_rights(caller)
 }
 
 const JSON_LEN_MAX: u64 = 1 << 20;

@@ -171,8 +171,8 @@ impl Connections {
 
     /// Drains requests in flight until the timeout; idle connections close at once.
     async fn finish(mut self) {
-        let patience = self.endpoint.server.local.config.http.shutdown_timeout;
-        if timeout(patience, self.graceful.shutdown()).await.is_err() {
+        let time_limit = self.endpoint.server.local.config.http.shutdown_timeout;
+        if timeout(time_limit, self.graceful.shutdown()).await.is_err() {
             let connections = self.table.len();
             tracing::warn!(connections, "closing connections still in use");
         }

@@ -63,10 +63,11 @@ impl StoreReader {
             let block = reader.next_block_within(server.block_len());
             (reader, block)
         };
-        self.next = match self.permit.is_some() && left > block.len() as u64 {
-            true => Box::pin(blocking(read)),
+        self.next = if self.permit.is_some() && left > block.len() as u64 {
+            Box::pin(blocking(read))
+        } else {
             // Starts only when the socket asks for the block.
-            false => Box::pin(async { blocking(read).await }),
+            Box::pin(async { blocking(read).await })
         };
         Ok(Some(block))
     }

@@ -109,10 +109,10 @@ async fn inspect(server: Shared, request: Request) -> Reply<TokenReport> {
         caches: Default::default(),
     };
     let caller = server.services.authenticator.identify(text.as_bytes());
-    match server.services.vouched(caller) {
+    match server.services.issuer_rights(caller) {
         Caller::Admin => report.subject = Some("admin of this node".to_owned()),
         Caller::Token(token) => {
-            report.refused_because = server.services.why_revoked(&token).map(str::to_owned);
+            report.refused_because = server.services.revocation_reason(&token).map(str::to_owned);
             report.subject = token.subject;
             report.expires_at = token.expires_at;
             report.caches = token.caches;
@@ -140,7 +140,7 @@ async fn revoke(server: Shared, request: Request) -> Result<StatusCode, Failure>
 /// Providers put organisation, repository and branch names in subjects.
 const SUBJECT_LEN_MAX: usize = 512;
 const EXCHANGE_LEN_MAX: u64 = 64 << 10;
-/// An hour: row P10.
+/// An hour.
 const EXCHANGED_VALIDITY: u64 = 60 * 60;
 /// A hundred years.
 const VALIDITY_MAX: u64 = 100 * 365 * 24 * 60 * 60;

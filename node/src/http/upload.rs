@@ -25,7 +25,7 @@ use crate::caches::publish_error::PublishError;
 use crate::download::spec::Form;
 use crate::http::body::Body;
 use crate::http::ingest::{LimitedBody, announced_len, content_encoding};
-use crate::http::refused::PATIENCE;
+use crate::http::refused::WAIT_MAX;
 use crate::http::request::caller;
 use crate::http::state::{Server, acquire};
 use crate::http::target::{BlobKey, BlobKind, Object, Target};
@@ -71,7 +71,7 @@ pub(crate) async fn put(
     let mut body = server.body(head, axum::body::Body::new(body), len_max)?;
     let refused = server.recent_refusals.find(name);
     if refused.is_some() {
-        body.idle = body.idle.min(PATIENCE);
+        body.idle = body.idle.min(WAIT_MAX);
     }
     let taken = take(server, cache, object, head, body).await;
     match (taken, refused) {

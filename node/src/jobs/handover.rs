@@ -108,7 +108,7 @@ fn forget_obsolete(announcer: &Announcer) {
     let is_over = |key: &PathKey| {
         let (cache, hash) = *key;
         // A missing record is not enough: the end of a log may be missing.
-        let was_removed = || announcer.view.why_removed(cache, &hash).is_some();
+        let was_removed = || announcer.view.removal_reason(cache, &hash).is_some();
         is_gone(key) || announcer.view.is_durable(cache, hash) || was_removed()
     };
     announcer.last_copies.forget(is_over, is_gone);
@@ -178,7 +178,7 @@ async fn request_promises(last_copies: &LastCopies, peers: &Peers, requests: Req
     for ((node, cache), hashes) in requests {
         for hashes in hashes.chunks(HASHES_MAX) {
             let keys: Vec<PathKey> = hashes.iter().map(|hash| (cache, *hash)).collect();
-            last_copies.ask(&keys);
+            last_copies.requested(&keys);
             let hashes = hashes.to_vec();
             let query = Query::Promise { cache, hashes };
             let given = match query.send(&peers.network, node).await {
@@ -188,7 +188,7 @@ async fn request_promises(last_copies: &LastCopies, peers: &Peers, requests: Req
             let count = given.iter().filter(|given| **given).count();
             tracing::debug!(%node, asked = keys.len(), given = count, "asked for promises");
             for (key, given) in keys.into_iter().zip(given) {
-                last_copies.answered(key, given.then_some(node));
+                last_copies.responded(key, given.then_some(node));
             }
             total += count as u64;
         }

@@ -37,7 +37,7 @@ pub(crate) async fn persist(announcer: Arc<Announcer>, addresses: Arc<AddressBoo
                 announcer.introduce();
                 let received = announcer.members.take_new_revocations().into_iter();
                 announcer.append(received.map(Record::Revoke).collect());
-                announcer.finish_coming_back()?;
+                announcer.finish_rejoining()?;
                 announcer.announce_noted()
             })
             .await;

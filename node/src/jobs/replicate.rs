@@ -39,7 +39,7 @@ impl Replicator {
         loop {
             let due = self.announcer.replicas.take_due();
             if due.is_empty() {
-                let _ = timeout(LOOK_EVERY, self.announcer.replicas.news.notified()).await;
+                let _ = timeout(LOOK_EVERY, self.announcer.replicas.added.notified()).await;
                 continue;
             }
             let lacking = self.request_copies(due, Goal::Copies(goal)).await.lacking;

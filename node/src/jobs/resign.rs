@@ -136,9 +136,10 @@ pub(crate) fn sign_page(
             continue;
         }
         let Some(announced) = announcer.view.announced_here(id, &hash) else {
-            match is_trusted {
-                true => others.push(hash),
-                false => scan.again |= announcer.is_noted_by_itself(id, &hash),
+            if is_trusted {
+                others.push(hash)
+            } else {
+                scan.again |= announcer.is_noted_by_itself(id, &hash)
             }
             continue;
         };

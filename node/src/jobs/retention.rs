@@ -55,18 +55,20 @@ pub(crate) fn expire(
             (Some(_), None) => Outcome::HeldBack(NO_CLUSTER),
             (None, _) => {
                 let (before, reach) = (store.time_before(period), cache.settings.reach());
-                Outcome::Expired(match options.dry_run {
-                    true => store.unused_since(&cache.name, before, reach)?,
-                    false => store.expire(&cache.name, before, reach)?,
+                Outcome::Expired(if options.dry_run {
+                    store.unused_since(&cache.name, before, reach)?
+                } else {
+                    store.expire(&cache.name, before, reach)?
                 })
             }
         };
         match outcome {
             Outcome::Expired(paths) if paths.is_empty() => {}
             Outcome::Expired(paths) => {
-                let named = match options.dry_run {
-                    true => names(jobs, cache, &paths)?,
-                    false => Vec::new(),
+                let named = if options.dry_run {
+                    names(jobs, cache, &paths)?
+                } else {
+                    Vec::new()
                 };
                 expired.paths.push(ExpiredPaths {
                     cache: cache.name.clone(),

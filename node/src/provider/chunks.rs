@@ -171,9 +171,10 @@ impl Server {
 
     fn tick(&mut self) {
         self.step(Event::Tick);
-        let kept_for = match is_near_cap(&self.parts.store) {
-            true => KEPT_FOR_NEAR_CAP,
-            false => KEPT_FOR,
+        let kept_for = if is_near_cap(&self.parts.store) {
+            KEPT_FOR_NEAR_CAP
+        } else {
+            KEPT_FOR
         };
         self.open_nars
             .retain(|_, (_, used)| used.elapsed() < kept_for);

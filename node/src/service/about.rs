@@ -19,7 +19,7 @@ pub(crate) async fn about(
 ) -> Result<About, Failure> {
     match caller {
         Caller::Anonymous => {}
-        Caller::Token(token) if services.why_revoked(token).is_none() => {}
+        Caller::Token(token) if services.revocation_reason(token).is_none() => {}
         _ => services.admitted(caller)?,
     }
     let (local, admin) = (&services.local, *caller == Caller::Admin);

@@ -62,7 +62,7 @@ impl Services {
     }
 
     /// The revocation that voids the token for every cache, if there is one.
-    pub(crate) fn why_revoked(&self, token: &Token) -> Option<&'static str> {
+    pub(crate) fn revocation_reason(&self, token: &Token) -> Option<&'static str> {
         if self.tokens.has_revoked(token) {
             return Some("it was revoked here");
         }
@@ -84,7 +84,7 @@ impl Services {
 
     /// Downgrades the caller to a stranger if a non-member issued its token: anyone can generate a
     /// node key.
-    pub(crate) fn vouched(&self, caller: Caller) -> Caller {
+    pub(crate) fn issuer_rights(&self, caller: Caller) -> Caller {
         if let Caller::Token(token) = &caller
             && let Issuer::Node(issuer) = token.issuer
             && issuer != self.local.identity().node_id()
@@ -120,7 +120,7 @@ impl Services {
 fn is_member(node: NodeId, cluster: &Cluster) -> bool {
     let certificate = cluster.view.member(node);
     let is_over = certificate.is_none_or(|certificate| certificate.not_after.0 <= unix_now());
-    !is_over && !cluster.view.is_out(node) && cluster.view.left_at(node).is_none()
+    !is_over && !cluster.view.is_excluded(node) && cluster.view.left_at(node).is_none()
 }
 
 /// The rights another member can delegate on a shared cache.

@@ -60,9 +60,10 @@ pub(crate) fn patch_cache(
         ..patch.clone()
     };
     // The quota is per node, not a cluster setting.
-    let cluster = match others == CachePatch::default() {
-        true => None,
-        false => own_or_alone(services, &current)?,
+    let cluster = if others == CachePatch::default() {
+        None
+    } else {
+        own_or_alone(services, &current)?
     };
     check_shared(&current, patch)?;
     let to_share = match (patch.shared, current.settings.shared_as) {
@@ -84,9 +85,10 @@ pub(crate) fn patch_cache(
 /// The cluster, if this node may share a cache of this name.
 fn cluster_to_share(services: &Services, name: &CacheName) -> Result<Arc<Cluster>, Failure> {
     let cluster = services.require_cluster()?;
-    match cluster.announcer.may_found(name) {
-        true => Ok(cluster),
-        false => Err(Failure::new(Kind::Forbidden, no_right_to(name))),
+    if cluster.announcer.may_found(name) {
+        Ok(cluster)
+    } else {
+        Err(Failure::new(Kind::Forbidden, no_right_to(name)))
     }
 }
 
@@ -161,9 +163,10 @@ fn own_or_alone(services: &Services, cache: &Cache) -> Result<Option<Arc<Cluster
     let Some((id, cluster)) = services.shared(cache) else {
         return Ok(None);
     };
-    match cluster.announcer.owns(&id)? {
-        true => Ok(Some(cluster)),
-        false => Err(cluster.announcer.why_not(id).into()),
+    if cluster.announcer.owns(&id)? {
+        Ok(Some(cluster))
+    } else {
+        Err(cluster.announcer.not_owner_error(id).into())
     }
 }
 

@@ -34,7 +34,7 @@ impl From<ShareError> for Failure {
     fn from(error: ShareError) -> Failure {
         match error {
             ShareError::NotOwner | ShareError::Orphaned => Failure::new(Kind::Forbidden, error),
-            ShareError::Pins | ShareError::Unshown => Failure::new(Kind::Busy, error),
+            ShareError::Pins | ShareError::NotInLog => Failure::new(Kind::Busy, error),
             ShareError::Cache(error) => error.into(),
             ShareError::Store(error) => error.into(),
             ShareError::Outbox(_) | ShareError::File(_) | ShareError::Keys(_) => {

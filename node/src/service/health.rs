@@ -39,22 +39,26 @@ fn disk(store: &StoreUsage) -> Option<Problem> {
     let remedy = "Downloads go on. Free some space on the node's disk, or limit the cache with `store.size-cap`.";
     let below_cap = |cap: u64| cap.saturating_sub(store.disk_bytes);
     let is_capped = store.size_cap.is_some_and(|cap| below_cap(cap) < free);
-    Some(match store.full {
-        true if is_capped => Error.of(
-            "The cache is at its size cap, and pushes are refused",
-            "",
-            "Raise `store.size-cap`, or remove pins.",
-        ),
-        true => Error.of("The disk is full, and pushes are refused", detail, remedy),
-        false if !is_capped && free < PUSH_NEEDS => Error.of(
+    Some(if store.full {
+        if is_capped {
+            Error.of(
+                "The cache is at its size cap, and pushes are refused",
+                "",
+                "Raise `store.size-cap`, or remove pins.",
+            )
+        } else {
+            Error.of("The disk is full, and pushes are refused", detail, remedy)
+        }
+    } else if !is_capped && free < PUSH_NEEDS {
+        Error.of(
             "The disk is full, and larger pushes are refused",
             detail,
             remedy,
-        ),
-        false if !is_capped && free < FREE_MIN.max(store.disk_bytes / 20) => {
-            Warning.of("The disk is nearly full", detail, remedy)
-        }
-        false => return None,
+        )
+    } else if !is_capped && free < FREE_MIN.max(store.disk_bytes / 20) {
+        Warning.of("The disk is nearly full", detail, remedy)
+    } else {
+        return None;
     })
 }
 

@@ -14,7 +14,7 @@ use crate::api::cluster::{JoinReply, JoinedCache, RenamedCache};
 use crate::api::failure::{Failure, Kind};
 use crate::cluster::events::ClusterEvent;
 use crate::cluster::files::ClusterFiles;
-use crate::cluster::join::{JoinError, ask_in};
+use crate::cluster::join::{JoinError, request_admission};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::membership::start;
@@ -25,20 +25,21 @@ pub(crate) async fn join(services: &Arc<Services>, ticket: &str) -> Result<JoinR
     let ticket: Ticket = ticket.trim().parse().map_err(ticket_failure)?;
     let _membership = services.membership.lock().await;
     if let Some(cluster) = services.cluster.get() {
-        let message = match cluster.id == ticket.genesis().cluster_id() {
-            true => "this node is in this cluster already",
-            false => "this node is in another cluster: leave it first",
+        let message = if cluster.id == ticket.genesis().cluster_id() {
+            "this node is in this cluster already"
+        } else {
+            "this node is in another cluster: leave it first"
         };
         return Err(Failure::new(Kind::InCluster, message));
     }
     let files = ClusterFiles::new(&services.local.data);
     let mut identity = services.local.identity();
-    let mut admitted = ask_in(&identity, &files, &ticket).await;
+    let mut admitted = request_admission(&identity, &files, &ticket).await;
     let is_revoked = matches!(&admitted, Err(JoinError::Refused(Refusal::Revoked)));
     if is_revoked {
         // A key is revoked permanently, but the ticket can admit this node under a new one.
         identity = Identity::generate();
-        admitted = ask_in(&identity, &files, &ticket).await;
+        admitted = request_admission(&identity, &files, &ticket).await;
     }
     let admitted = admitted.map_err(join_failure)?;
     let credentials = admitted.credentials.clone();
@@ -81,7 +82,7 @@ pub(crate) fn local_caches(services: &Services) -> Vec<CacheName> {
 }
 
 /// Waits until this node has synced with a member, including the latest cache settings and any
-/// private cache keys due to it ([`lacks_no_key`]). False if the sync is incomplete. Missing keys
+/// private cache keys due to it ([`has_all_keys`]). False if the sync is incomplete. Missing keys
 /// are tolerated, as their holder may be offline.
 async fn catch_up(cluster: &Cluster) -> bool {
     let started = Instant::now();
@@ -91,11 +92,8 @@ async fn catch_up(cluster: &Cluster) -> bool {
         .subscribe(ClusterEvent::DirectoryApplied);
     loop {
         let has_all = has_all_of_a_member(cluster);
-        let patience = match has_all {
-            true => CACHES_PATIENCE,
-            false => CATCH_UP_PATIENCE,
-        };
-        if (has_all && lacks_no_key(cluster)) || started.elapsed() >= patience {
+        let time_limit = if has_all { KEYS_WAIT_MAX } else { CATCH_UP_MAX };
+        if (has_all && has_all_keys(cluster)) || started.elapsed() >= time_limit {
             return has_all;
         }
         let _ = timeout(CATCH_UP_PAUSE, changes.next()).await;
@@ -125,7 +123,7 @@ pub(crate) async fn settle(
         let adopted = cluster
             .announcer
             .adopt_caches()
-            .and_then(|()| cluster.announcer.finish_coming_back())
+            .and_then(|()| cluster.announcer.finish_rejoining())
             .and_then(|()| cluster.announcer.take_keys());
         let made = made?;
         adopted.map_err(Failure::internal)?;
@@ -136,7 +134,7 @@ pub(crate) async fn settle(
 
 /// Whether no private cache in this node's scopes can still be awaiting its key. A private cache's
 /// name is unknown until the key arrives.
-fn lacks_no_key(cluster: &Cluster) -> bool {
+fn has_all_keys(cluster: &Cluster) -> bool {
     let Some(certificate) = cluster.members.certificate() else {
         return true;
     };
@@ -225,7 +223,7 @@ fn join_failure(error: JoinError) -> Failure {
 }
 
 /// How long joining waits for the initial sync.
-const CATCH_UP_PATIENCE: Duration = Duration::from_secs(15);
+const CATCH_UP_MAX: Duration = Duration::from_secs(15);
 /// How long joining waits for private cache keys, which may not be meant for this node.
-const CACHES_PATIENCE: Duration = Duration::from_secs(10);
+const KEYS_WAIT_MAX: Duration = Duration::from_secs(10);
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(20);

@@ -29,9 +29,10 @@ pub(crate) async fn gc(services: &Arc<Services>, request: GcRequest) -> Result<G
     let (mut reply, expired) = collect::run(&services.jobs, options, false).await?;
     let cluster = services.cluster.get();
     if let Some(keeper) = cluster.as_ref().and_then(|it| it.keeper()) {
-        let outcome = match dry_run {
-            true => keeper.dry_run(force, expired).await,
-            false => keeper.collect(CollectRequest { dry_run, force }).await,
+        let outcome = if dry_run {
+            keeper.dry_run(force, expired).await
+        } else {
+            keeper.collect(CollectRequest { dry_run, force }).await
         };
         match outcome {
             Ok(bucket) => reply.bucket = Some(bucket),

@@ -192,9 +192,10 @@ pub(crate) async fn start(
             if let Err(error) = blocking(move || files.leave()).await {
                 tracing::error!(cause = chain(&error), "the cluster's files remain");
             }
-            let remedy = match error.is_port_taken() {
-                true => "; another node may run there: choose another port with mesh.listen",
-                false => "",
+            let remedy = if error.is_port_taken() {
+                "; another node may run there: choose another port with mesh.listen"
+            } else {
+                ""
             };
             let message = format!("{}{remedy}", chain(&error));
             Err(Failure::new(Kind::Internal, message))

@@ -138,7 +138,7 @@ pub(crate) fn brief(services: &Services) -> Option<ClusterStatus> {
 fn members(cluster: &Cluster) -> u64 {
     let known = cluster.view.members();
     let is_counted = known.iter().any(|member| member.node == cluster.peers.me)
-        || cluster.view.is_out(cluster.peers.me);
+        || cluster.view.is_excluded(cluster.peers.me);
     known.len() as u64 + u64::from(!is_counted)
 }
 
@@ -156,7 +156,7 @@ fn renamed(services: &Services) -> Vec<RenamedCache> {
 /// Evidence of this node's revocation. Claims by non-members are ignored.
 fn revoked(cluster: &Cluster) -> Option<Revoked> {
     let proven_at = cluster.members.own_revocation().map(|own| own.at.0);
-    let reporters = cluster.members.shut_out_by().into_iter();
+    let reporters = cluster.members.revocation_reporters().into_iter();
     let reporters = reporters.filter(|node| cluster.view.member(*node).is_some());
     let said_by = Vec::from_iter(reporters.map(|node| Reporter {
         node,

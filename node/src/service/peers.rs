@@ -127,9 +127,10 @@ fn away_reason(cluster: &Cluster, node: NodeId, certificate_end: UnixTime) -> Op
         None => return None,
     };
     let expired = format!("certificate expired at {end}: the node that made the cluster renews it");
-    Some(match end == own_end {
-        true => format!("this node's {expired} when it can be reached"),
-        false => format!("its {expired}"),
+    Some(if end == own_end {
+        format!("this node's {expired} when it can be reached")
+    } else {
+        format!("its {expired}")
     })
 }
 

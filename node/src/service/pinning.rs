@@ -46,9 +46,10 @@ pub(crate) async fn pin(
             PinError::OutOfReach(_) | PinError::NoKeeper(_) => Failure::new(Kind::Conflict, error),
             PinError::Store(error) => error.into(),
         })?;
-        match cluster.announcer.pin((id, &cache), &pin)? {
-            true => Ok((pin, Some((cluster, members)))),
-            false => Err(log_does_not_take_it()),
+        if cluster.announcer.pin((id, &cache), &pin)? {
+            Ok((pin, Some((cluster, members))))
+        } else {
+            Err(log_not_writable())
         }
     });
     let (pin, shared) = set.await?;
@@ -70,7 +71,7 @@ pub(crate) async fn unpin(
     let removed = services.blocking(move |services| match shared_to_write(services, &cache)? {
         Some((id, cluster)) => {
             let removed = cluster.announcer.unpin(id, &pin)?;
-            removed.ok_or_else(log_does_not_take_it)
+            removed.ok_or_else(log_not_writable)
         }
         None => Ok(services.local.store.unpin(&cache.name, &pin)?),
     });
@@ -103,7 +104,7 @@ fn check_pin(name: &str, keep: u32) -> Result<(), Failure> {
     Ok(())
 }
 
-fn log_does_not_take_it() -> Failure {
+fn log_not_writable() -> Failure {
     Failure::new(
         Kind::Busy,
         "this node's log is not accepting records: try again",

@@ -48,7 +48,7 @@ impl Probes {
                 return is_silent;
             }
         }
-        let is_silent = timeout(BUCKET_TIMEOUT, shared.ask()).await.is_err();
+        let is_silent = timeout(BUCKET_TIMEOUT, shared.probe()).await.is_err();
         *self.bucket.lock() = Some((Instant::now(), is_silent));
         is_silent
     }

@@ -254,7 +254,7 @@ impl Batch {
         match services.local.store.put_frames(&session.lease, &records) {
             // Abandoned and starved sessions may be holding space.
             Err(ImportError::Store(StoreError::NoSpace { .. }))
-                if services.sessions.make_way(Instant::now()) > 0 =>
+                if services.sessions.evict_idle(Instant::now()) > 0 =>
             {
                 services.local.store.put_frames(&session.lease, &records)?;
             }
@@ -276,7 +276,7 @@ fn broken(_: io::Error) -> Failure {
 }
 
 /// Marks a session that ran out of space, so its chunks can be reclaimed for other pushes.
-pub(crate) fn starve_if_full(session: &Session, failure: &Failure) {
+pub(crate) fn flag_if_full(session: &Session, failure: &Failure) {
     if failure.is_disk_full() {
         session.starve();
     }

@@ -154,8 +154,8 @@ pub(crate) async fn answer_pushed_by(
     let may = cluster.view.may_write(from, cache);
     let cache = services.local.caches.find_shared(&cache).filter(|_| may)?;
     // The requester stops waiting after this deadline.
-    let turn = timeout(REQUEST_DEADLINE, services.pushers.last_reply.lock());
-    let mut last = turn.await.ok()?;
+    let lock = timeout(REQUEST_DEADLINE, services.pushers.last_reply.lock());
+    let mut last = lock.await.ok()?;
     let pushed = match last.take() {
         Some((by, of, pushed)) if by == subject && of == cache.name && after.is_some() => pushed,
         _ => {
@@ -170,9 +170,10 @@ pub(crate) async fn answer_pushed_by(
     if !is_last {
         *last = Some((subject, cache.name.clone(), pushed));
     }
-    Some(match is_cut {
-        true => Reply::PushedRecently(page),
-        false => Reply::PushedBy(page),
+    Some(if is_cut {
+        Reply::PushedRecently(page)
+    } else {
+        Reply::PushedBy(page)
     })
 }
 

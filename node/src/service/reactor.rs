@@ -62,11 +62,11 @@ pub(super) async fn react(
                         announcer.introduce();
                         announcer.announce_revoked_tokens(&services.tokens);
                         announcer.take_reader_keys()?;
-                        announcer.found_again()?;
+                        announcer.reannounce_caches()?;
                         announcer.adopt_caches()?;
                         // An older version did not issue all grants.
                         log_failure(announcer.grant_to_all());
-                        announcer.finish_coming_back()?;
+                        announcer.finish_rejoining()?;
                         announcer.announce_noted()?;
                         announcer.follow_all_pins()?;
                         services.local.period_changed.notify_one();
@@ -135,7 +135,7 @@ fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
             Change::Durable(node) => {
                 events.send(ClusterEvent::DurableChanged);
                 if let Some(bucket) = cluster.bucket().filter(|_| node != cluster.peers.me) {
-                    bucket.news.notify_one();
+                    bucket.refresh_due.notify_one();
                 }
             }
             Change::Cache(cache) => {
@@ -148,7 +148,7 @@ fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
             | Change::Everything => {}
         }
     }
-    log_failure(announcer.finish_coming_back());
+    log_failure(announcer.finish_rejoining());
     if everything {
         log_failure(announcer.prune_all());
         if let Some(backlog) = cluster.backlog() {

@@ -149,8 +149,8 @@ async fn list(remote: &dyn Bucket, prefix: &str) -> Result<Vec<String>, Failure>
 /// Trusts paths that keepers wrote as if announced durable, since their last log records may be
 /// lost. Blocks.
 fn trust_written(cluster: &Cluster, written: &[Dot]) {
-    let living = cluster.view.living();
-    let is_unannounced = |dot: &&Dot| living.get(*dot) == Some(&false);
+    let live_records = cluster.view.live_records();
+    let is_unannounced = |dot: &&Dot| live_records.get(*dot) == Some(&false);
     for dot in written.iter().filter(is_unannounced) {
         if let Some(path) = cluster.view.path_of(*dot) {
             cluster

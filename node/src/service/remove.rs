@@ -17,9 +17,10 @@ pub(crate) fn remove_paths(
     cache: &Cache,
     request: &RemoveRequest,
 ) -> Result<RemoveReply, StoreError> {
-    let pinned = match request.force {
-        true => BTreeMap::new(),
-        false => pinned_paths(services, cache)?,
+    let pinned = if request.force {
+        BTreeMap::new()
+    } else {
+        pinned_paths(services, cache)?
     };
     let mut reply = RemoveReply::default();
     let mut doomed = Vec::new();
@@ -47,9 +48,10 @@ pub(crate) fn remove_paths(
             .for_each(|hash| services.local.narinfos.forget(&(cache.id, *hash)));
         if let Some((id, cluster)) = services.shared(cache) {
             cluster.finder.hide(id, &doomed);
-            let reason = match request.quarantine {
-                true => DelReason::Quarantine,
-                false => DelReason::Removed,
+            let reason = if request.quarantine {
+                DelReason::Quarantine
+            } else {
+                DelReason::Removed
             };
             cluster.announcer.removed(id, &doomed, reason);
         }
@@ -87,7 +89,7 @@ pub(super) fn elsewhere(
         // Only paths in the directory can be removed. A path that a peer reported will be there
         // soon.
         cluster.finder.found_by_query(id, hash)?;
-        if started.elapsed() > GOSSIP_PATIENCE {
+        if started.elapsed() > GOSSIP_WAIT_MAX {
             return None;
         }
         std::thread::sleep(GOSSIP_PAUSE);
@@ -118,5 +120,5 @@ fn pinned_paths(
 }
 
 /// How long a removal waits for a peer-reported path to reach the directory.
-const GOSSIP_PATIENCE: Duration = Duration::from_secs(2);
+const GOSSIP_WAIT_MAX: Duration = Duration::from_secs(2);
 const GOSSIP_PAUSE: Duration = Duration::from_millis(50);

@@ -17,9 +17,10 @@ impl Worker for SessionReaper {
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
         let (local, sessions) = (&self.0.local, &self.0.sessions);
-        let expired = match is_near_cap(&local.store) {
-            true => sessions.expire_abandoned(Instant::now()),
-            false => sessions.expire(Instant::now()),
+        let expired = if is_near_cap(&local.store) {
+            sessions.expire_abandoned(Instant::now())
+        } else {
+            sessions.expire(Instant::now())
         };
         local.metrics.push.sessions_expired.inc_by(expired as u64);
         let often = local.config.push.session_idle / 4;

@@ -64,7 +64,7 @@ pub(crate) struct Session {
     pub(crate) commits: Commits,
     used_at: Mutex<Instant>,
     /// The session ran out of space. It may commit chunks already stored, then yields to others.
-    starved: AtomicBool,
+    lacks_space: AtomicBool,
 }
 
 /// Chunk ids of paths to be committed that were sent ahead, since one body may not hold them all.
@@ -128,7 +128,7 @@ impl Sessions {
             lists: Mutex::default(),
             commits: Commits::default(),
             used_at: Mutex::new(now),
-            starved: AtomicBool::new(false),
+            lacks_space: AtomicBool::new(false),
         });
         open.sessions.insert(id.clone(), Arc::clone(&session));
         Ok((id, session))
@@ -150,25 +150,29 @@ impl Sessions {
 
     /// Ends idle sessions, sooner under memory pressure. Returns how many.
     pub(crate) fn expire(&self, now: Instant) -> usize {
-        match self.ids.load(Ordering::Relaxed) > IDS_MAX / 4 {
-            true => self.expire_abandoned(now),
-            false => self.open.lock().end_idle(|_| self.idle, now),
+        if self.ids.load(Ordering::Relaxed) > IDS_MAX / 4 {
+            self.expire_abandoned(now)
+        } else {
+            self.open.lock().end_idle(|_| self.idle, now)
         }
     }
 
     /// Ends sessions whose clients seem gone, because space is short; returns how many.
     pub(crate) fn expire_abandoned(&self, now: Instant) -> usize {
-        let patience = self.idle.min(ABANDONED_AFTER);
-        self.open.lock().end_idle(|_| patience, now)
+        let time_limit = self.idle.min(ABANDONED_AFTER);
+        self.open.lock().end_idle(|_| time_limit, now)
     }
 
     /// Ends abandoned and starved sessions to free space for another push. Returns how many.
-    pub(crate) fn make_way(&self, now: Instant) -> usize {
-        let patience = |session: &Session| match session.starved.load(Ordering::Relaxed) {
-            true => Duration::ZERO,
-            false => self.idle.min(ABANDONED_AFTER),
+    pub(crate) fn evict_idle(&self, now: Instant) -> usize {
+        let time_limit = |session: &Session| {
+            if session.lacks_space.load(Ordering::Relaxed) {
+                Duration::ZERO
+            } else {
+                self.idle.min(ABANDONED_AFTER)
+            }
         };
-        self.open.lock().end_idle(patience, now)
+        self.open.lock().end_idle(time_limit, now)
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -195,13 +199,13 @@ impl Open {
         share
     }
 
-    /// Ends sessions with no request in flight that were idle for `patience`. Returns how many.
-    fn end_idle(&mut self, patience: impl Fn(&Session) -> Duration, now: Instant) -> usize {
+    /// Ends sessions with no request in flight that were idle for `time_limit`. Returns how many.
+    fn end_idle(&mut self, time_limit: impl Fn(&Session) -> Duration, now: Instant) -> usize {
         let before = self.sessions.len();
         // A session in use by a request has a second owner.
         self.sessions.retain(|_, session| {
             Arc::strong_count(session) > 1
-                || now.saturating_duration_since(*session.used_at.lock()) < patience(session)
+                || now.saturating_duration_since(*session.used_at.lock()) < time_limit(session)
         });
         before - self.sessions.len()
     }
@@ -319,7 +323,7 @@ impl Session {
 
     /// Marks the session as having run out of space.
     pub(crate) fn starve(&self) {
-        self.starved.store(true, Ordering::Relaxed);
+        self.lacks_space.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn used(&self, now: Instant) {

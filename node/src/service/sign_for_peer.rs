@@ -37,7 +37,7 @@ pub(crate) async fn sign_for(
         return SignReply::Working;
     };
     let done = job.wait_for(|reply| *reply != SignReply::Working);
-    match timeout(PATIENCE, done).await {
+    match timeout(WAIT_MAX, done).await {
         Ok(Ok(reply)) => reply.clone(),
         _ => SignReply::Working,
     }
@@ -102,9 +102,10 @@ fn sign(
         local.publisher.check_quota(&cache, from_ref(&info))?;
         let lease = local.store.lease();
         take_nar(cluster, &lease, from, (id, &info))?;
-        let arrival = match request.replaces {
-            true => Arrival::Pushed,
-            false => Arrival::Put,
+        let arrival = if request.replaces {
+            Arrival::Pushed
+        } else {
+            Arrival::Put
         };
         services.note_pusher(&caller, &cache, from_ref(&info))?;
         let published = local.publisher.publish(&cache, vec![info], arrival);
@@ -175,9 +176,10 @@ fn take_nar(
         ImportError::Source(_) => SignReply::Failed("its NAR transfer was incomplete".to_owned()),
         error => error.into(),
     })?;
-    match (imported.nar_hash, imported.nar_size) == (info.nar_hash, nar_size) {
-        true => Ok(()),
-        false => Err(refused("its NAR has another hash or size than declared")),
+    if (imported.nar_hash, imported.nar_size) == (info.nar_hash, nar_size) {
+        Ok(())
+    } else {
+        Err(refused("its NAR has another hash or size than declared"))
     }
 }
 
@@ -197,9 +199,9 @@ impl<E: Into<Failure>> From<E> for SignReply {
     }
 }
 
-const _: () = assert!(PATIENCE.as_secs() * 2 < REQUEST_DEADLINE.as_secs());
+const _: () = assert!(WAIT_MAX.as_secs() * 2 < REQUEST_DEADLINE.as_secs());
 
 /// How long an answer waits for the work to be done.
-const PATIENCE: Duration = Duration::from_secs(2);
+const WAIT_MAX: Duration = Duration::from_secs(2);
 /// Paths that are signed for one node at a time.
 const JOBS_MAX: usize = 2 * AT_ONCE;

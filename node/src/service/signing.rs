@@ -137,7 +137,7 @@ impl RemoteSigning {
         cluster.tasks.spawn(async move {
             let _permit = permit;
             // Unfinished paths keep the timeout error.
-            let _ = timeout(self.time_max, self.in_turn(infos, &mut results)).await;
+            let _ = timeout(self.time_max, self.sign_in_order(infos, &mut results)).await;
             // The client may be gone.
             let _ = done.send(results);
         });
@@ -147,7 +147,7 @@ impl RemoteSigning {
 
     /// Has the paths signed, references first, and stores them. Stops at the first temporary
     /// failure; the remaining paths get the same error.
-    async fn in_turn(&self, infos: Vec<PathInfo>, results: &mut [Result<(), PublishError>]) {
+    async fn sign_in_order(&self, infos: Vec<PathInfo>, results: &mut [Result<(), PublishError>]) {
         let mut left: Vec<Placed> = infos.into_iter().enumerate().collect();
         let mut refused: BTreeSet<StorePath> = BTreeSet::new();
         while !left.is_empty() {
@@ -186,7 +186,7 @@ impl RemoteSigning {
         for signer in signers {
             let answer = {
                 let _grant = self.cluster.signings.grant(signer, info.nar_hash);
-                self.ask(signer, &request).await
+                self.poll(signer, &request).await
             };
             match answer {
                 Some(SignReply::Signed(record)) => match signed(&self.cache, info, &record) {
@@ -208,9 +208,12 @@ impl RemoteSigning {
         }
         // An unreachable signer might accept a path that another refused.
         let error = outage.or(refusal.map(PublishError::NotSigned));
-        Err(error.unwrap_or_else(|| match is_one_away {
-            true => self.unanswered(),
-            false => self.no_key(),
+        Err(error.unwrap_or_else(|| {
+            if is_one_away {
+                self.unanswered()
+            } else {
+                self.no_key()
+            }
         }))
     }
 
@@ -268,7 +271,7 @@ impl RemoteSigning {
     }
 
     /// Polls a signer for its final reply. `None` if it stops responding.
-    async fn ask(&self, signer: NodeId, request: &Bytes) -> Option<SignReply> {
+    async fn poll(&self, signer: NodeId, request: &Bytes) -> Option<SignReply> {
         let mut failures = 0;
         loop {
             let answer = self
@@ -321,9 +324,10 @@ impl RemoteSigning {
 
     /// An explanation to append if the token's scope restricts the choice of signers.
     fn hint(&self) -> &'static str {
-        match grants_only_writing(&self.token.caches, &self.cache.name) {
-            true => "",
-            false => "; a token that is good for more is shown only to the node that issued it",
+        if grants_only_writing(&self.token.caches, &self.cache.name) {
+            ""
+        } else {
+            "; a token that grants more rights is shown only to the node that issued it"
         }
     }
 }
@@ -345,19 +349,21 @@ fn part(left: Vec<Placed>) -> (Vec<Placed>, Vec<Placed>) {
         others.any(|path| waiting.contains(path))
     };
     let (later, now): (Vec<_>, Vec<_>) = left.into_iter().partition(|(_, info)| waits(info));
-    match now.is_empty() {
+    if now.is_empty() {
         // A reference cycle, which no real store has.
-        true => (later, now),
-        false => (now, later),
+        (later, now)
+    } else {
+        (now, later)
     }
 }
 
 /// The writers that may see the token. Its issuer already knows it and comes first.
 fn shown_to(token: &Token, cache: &CacheName, mut writers: Vec<NodeId>) -> Vec<NodeId> {
     let is_issuer = |node: &NodeId| token.issuer == Issuer::Node(*node);
-    match grants_only_writing(&token.caches, cache) {
-        true => writers.sort_by_key(|node| !is_issuer(node)),
-        false => writers.retain(is_issuer),
+    if grants_only_writing(&token.caches, cache) {
+        writers.sort_by_key(|node| !is_issuer(node))
+    } else {
+        writers.retain(is_issuer)
     }
     writers
 }

@@ -50,7 +50,12 @@ impl Source for BucketSource {
 
 impl BucketSource {
     async fn if_in_bucket(&self, record: Arc<PathRecord>) -> Option<Arc<PathRecord>> {
-        let has = || timeout(self.deadline, self.bucket.has_by_now(record.manifest));
+        let has = || {
+            timeout(
+                self.deadline,
+                self.bucket.has_after_refresh(record.manifest),
+            )
+        };
         (self.bucket.is_reachable() && has().await == Ok(true)).then_some(record)
     }
 }

@@ -160,7 +160,7 @@ impl NixStores {
             return Vec::new();
         }
         let peers = self.peers.clone();
-        let allowed = blocking(move || match peers.view.why_removed(cache, &hash) {
+        let allowed = blocking(move || match peers.view.removal_reason(cache, &hash) {
             Some(DelReason::Removed | DelReason::Quarantine) => Vec::new(),
             Some(DelReason::Expired) | None => {
                 peers.audience((cache, hash), rank(hash.as_bytes(), nodes))

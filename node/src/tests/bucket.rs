@@ -1,4 +1,4 @@
-//! Rows C7 and P11: pushed paths become durable and can be fetched after all nodes are lost. Uses
+//! Pushed paths become durable and can be fetched after all nodes are lost. Uses
 //! full nodes on loopback and an in-memory bucket with fault injection.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -554,18 +554,16 @@ async fn damaged_packs_are_rewritten_and_deleted() {
         assert_eq!(damaged.len(), 1);
         let pack = *damaged.first().unwrap();
         let object = keeper.object_of(&pack);
-        match is_cut {
-            true => {
-                let bytes = keeper.bucket.objects()[&object].clone();
-                keeper.bucket.set(&object, bytes.slice(..bytes.len() / 2));
-                let healed = keeper.collect(false).await;
-                assert_eq!(healed["healed"], 1, "{healed}");
-            }
+        if is_cut {
+            let bytes = keeper.bucket.objects()[&object].clone();
+            keeper.bucket.set(&object, bytes.slice(..bytes.len() / 2));
+            let healed = keeper.collect(false).await;
+            assert_eq!(healed["healed"], 1, "{healed}");
+        } else {
             // The repair starts automatically.
-            false => {
-                flip(&keeper.bucket, &object, 100_000);
-                shared.suspect(pack);
-            }
+
+            flip(&keeper.bucket, &object, 100_000);
+            shared.suspect(pack);
         }
         until("it was rewritten", || keeper.packs().len() > 1).await;
         keeper.until_gone(&pack).await;
@@ -574,7 +572,7 @@ async fn damaged_packs_are_rewritten_and_deleted() {
     }
 }
 
-/// Row G8: a keeper rewrites a pack that a read-only member finds damaged. A later keeper does not
+/// A keeper rewrites a pack that a read-only member finds damaged. A later keeper does not
 /// prefer the damaged pack.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_keeper_repairs_damage_found_by_a_reader() {
@@ -600,7 +598,7 @@ async fn a_keeper_repairs_damage_found_by_a_reader() {
     keeper.check_nothing_lost_or_leaked(&[path]);
 }
 
-/// Row G8: corruption in transit hides an intact path only briefly and removes nothing.
+/// Corruption in transit hides an intact path only briefly and removes nothing.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_path_recovers_from_transient_corruption() {
     let (keeper, _, wanted) = Keeper::with_path(700_000).await;
@@ -629,7 +627,7 @@ async fn a_path_recovers_from_transient_corruption() {
     assert_eq!(reply["stops"], json!([]), "{reply}");
 }
 
-/// Row G8: a path with no remaining copy is reported, and blocks collection until it is removed.
+/// A path with no remaining copy is reported, and blocks collection until it is removed.
 #[tokio::test(flavor = "multi_thread")]
 async fn permanently_lost_paths_are_reported() {
     let (keeper, path, _) = Keeper::with_path(300_000).await;
@@ -662,7 +660,7 @@ async fn an_outage_of_the_bucket_queues_and_replays() {
         let contents = noise(&number.to_string(), 50_000);
         during.push(keeper.push(number, contents).await.0);
     }
-    let has_trouble = || {
+    let has_error = || {
         keeper
             .member
             .cluster()
@@ -672,19 +670,19 @@ async fn an_outage_of_the_bucket_queues_and_replays() {
             .error
             .is_some()
     };
-    until("the outage is reported", has_trouble).await;
+    until("the outage is reported", has_error).await;
     assert!(!keeper.is_durable("main", during[0], 0).await.unwrap());
     assert!(keeper.member.row("main", &during[3]).is_some());
     keeper.bucket.down(false);
     for path in &during {
         keeper.until_durable(*path).await;
     }
-    until("the trouble is over", || !has_trouble()).await;
+    until("the trouble is over", || !has_error()).await;
     during.push(before);
     keeper.check_nothing_lost_or_leaked(&during);
 }
 
-/// Rows C8 and G5: small paths need few requests and at most 250 bytes of gossip each, in batches
+/// Small paths need few requests and at most 250 bytes of gossip each, in batches
 /// of 100.
 #[tokio::test(flavor = "multi_thread")]
 async fn many_small_paths_take_few_requests() {
@@ -768,7 +766,7 @@ async fn bucket_hits_are_counted_as_s3() {
     assert_eq!(services.local.metrics.sent(Origin::S3).get(), sent);
 }
 
-/// Row S10: nodes that fetch a bucket-only NAR concurrently read it about once and exchange chunks.
+/// Nodes that fetch a bucket-only NAR concurrently read it about once and exchange chunks.
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_share_the_reading_of_the_bucket() {
     const NODES: usize = 5;
@@ -822,7 +820,7 @@ async fn nodes_share_the_reading_of_the_bucket() {
     );
 }
 
-/// Row S2: with no holder left and a stalled bucket, a lookup ends at the narinfo deadline. The
+/// With no holder left and a stalled bucket, a lookup ends at the narinfo deadline. The
 /// bucket read continues, so a retry hits.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_bucket_costs_the_deadline_and_a_retry_hits() {

@@ -1,4 +1,4 @@
-//! Row C7: the cluster key recovers private caches after all nodes are lost, and paths are not
+//! The cluster key recovers private caches after all nodes are lost, and paths are not
 //! reported durable until that holds. Uses full nodes on loopback and an in-memory bucket.
 
 use std::sync::Arc;

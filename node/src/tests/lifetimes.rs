@@ -61,7 +61,7 @@ impl Member {
     }
 }
 
-/// Row G4: simulates a node that was offline until the removal records were dropped.
+/// Simulates a node that was offline until the removal records were dropped.
 #[tokio::test(flavor = "multi_thread")]
 async fn unannounced_paths_are_pruned_unless_pinned() {
     let (one, two, id) = pair().await;
@@ -94,7 +94,7 @@ async fn unannounced_paths_are_pruned_unless_pinned() {
     assert!(!is_announced(unpinned));
 }
 
-/// Row G4: `keep_references` is a cluster setting that every node applies.
+/// `keep_references` is a cluster setting that every node applies.
 #[tokio::test(flavor = "multi_thread")]
 async fn references_are_kept_until_the_setting_is_disabled() {
     let (one, two, id) = pair().await;
@@ -138,7 +138,7 @@ async fn references_are_kept_until_the_setting_is_disabled() {
     }
 }
 
-/// Row G3: a read counts even if the copy is evicted before the read is announced.
+/// A read counts even if the copy is evicted before the read is announced.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_of_an_evicted_copy_is_announced() {
     let (one, two, id) = pair().await;
@@ -176,7 +176,7 @@ async fn a_read_of_an_evicted_copy_is_announced() {
     assert_eq!(evicted, 0);
 }
 
-/// Row G3: reads are not announced without a retention period, so after setting one, expiry waits
+/// Reads are not announced without a retention period, so after setting one, expiry waits
 /// until they are.
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_expires_by_a_period_that_is_new() {

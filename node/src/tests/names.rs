@@ -174,9 +174,10 @@ async fn a_rejoining_node_keeps_its_caches() {
                 .secret
                 .is_some();
             assert_eq!(has_key, name != "main", "the key of a cache that it made");
-            let late = match has_key {
-                true => Some(two.publish(name, late, more).await.0),
-                false => None,
+            let late = if has_key {
+                Some(two.publish(name, late, more).await.0)
+            } else {
+                None
             };
             let reply = one.let_in(&two).await;
             assert!(
@@ -204,7 +205,7 @@ async fn a_rejoining_node_keeps_its_caches() {
     }
 }
 
-/// C10: pushes to a cache that its owner made private in the meantime are not announced.
+/// Pushes to a cache that its owner made private in the meantime are not announced.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cache_made_private_before_rejoining_stays_local() {
     let (one, two) = (Member::start().await, Member::start().await);

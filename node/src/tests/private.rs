@@ -1,4 +1,4 @@
-//! C10: requests from a member without read access. Uses full nodes on loopback.
+//! Requests from a member without read access. Uses full nodes on loopback.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -105,9 +105,10 @@ impl Member {
         let status = response.status();
         let body = response.into_body().collect().await.unwrap().to_bytes();
         let text = String::from_utf8_lossy(&body);
-        match status.is_success() {
-            true => Ok(serde_json::from_slice(&body).unwrap()),
-            false => Err(format!("{route}: {status} {text}")),
+        if status.is_success() {
+            Ok(serde_json::from_slice(&body).unwrap())
+        } else {
+            Err(format!("{route}: {status} {text}"))
         }
     }
 
@@ -181,7 +182,7 @@ impl Member {
     pub(super) async fn get_nar(&self, cache: &str, wanted: &AnnouncedNar) -> Response<Body> {
         let (server, head) = (Server::new(&self.services), Request::new(()).into_parts().0);
         let (file, path) = (NarFile::canonical(&wanted.nar), None);
-        let wanted = nar::Wanted { file, path };
+        let wanted = nar::NarTarget { file, path };
         nar::get(&server, self.cache(cache), wanted, &head).await
     }
 

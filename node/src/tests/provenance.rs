@@ -1,4 +1,4 @@
-//! C10, P12: a member announces a private cache's NAR in a cache it may write. Uses full nodes on
+//! A member announces a private cache's NAR in a cache it may write. Uses full nodes on
 //! loopback.
 
 use attic_p2p::ids::{CacheId, NodeId};

@@ -9,7 +9,7 @@ use crate::service::caches::patch_cache;
 use crate::tests::lifetimes::{main_cache, pair};
 use crate::tests::world::noise;
 
-/// Row G7: each node sets its own quota, regardless of cache ownership. It limits pushes, not
+/// Each node sets its own quota, regardless of cache ownership. It limits pushes, not
 /// replicas.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_quota_is_the_nodes_own_and_bounds_no_copies() {

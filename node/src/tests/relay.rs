@@ -102,7 +102,7 @@ impl Member {
         };
         let head = Request::get("/").header(RANGE, range).body(()).unwrap();
         let cache = self.cache("main");
-        let wanted = nar::Wanted { file, path: None };
+        let wanted = nar::NarTarget { file, path: None };
         let server = Server::new(&self.services);
         nar::get(&server, cache, wanted, &head.into_parts().0).await
     }

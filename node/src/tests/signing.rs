@@ -1,4 +1,4 @@
-//! C11: a peer signs paths pushed to a node without the cache key. Uses full nodes on loopback.
+//! A peer signs paths pushed to a node without the cache key. Uses full nodes on loopback.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -376,9 +376,10 @@ pub(super) struct Switch {
 
 impl Permission for Switch {
     fn access(&self, _: NodeId, _: &Object) -> Access {
-        match self.closed.load(Ordering::Relaxed) {
-            true => Access::Nothing,
-            false => Access::Everything,
+        if self.closed.load(Ordering::Relaxed) {
+            Access::Nothing
+        } else {
+            Access::Everything
         }
     }
 }

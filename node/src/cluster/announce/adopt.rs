@@ -148,23 +148,22 @@ impl Announcer {
         let current = config.public_keys.first();
         let fits = |cache: &Arc<Cache>| {
             let settings = &cache.settings;
-            let key_fits = match owns {
+            let key_fits = if owns {
                 // The secret key may be in another local cache that could not be reattached.
-                true => current.is_some_and(|key| {
+                current.is_some_and(|key| {
                     cache.public_key().as_ref() == Some(key)
                         || settings.old_public_keys.contains(key)
-                }),
-                false => {
-                    let own = cache.secret.as_ref().map(SecretKey::public);
-                    own.is_none() || own.as_ref() == current
-                }
+                })
+            } else {
+                let own = cache.secret.as_ref().map(SecretKey::public);
+                own.is_none() || own.as_ref() == current
             };
             key_fits && settings.public == config.public && settings.store_dir == config.store_dir
         };
         Ok(left.into_iter().find(fits))
     }
 
-    /// Reattaches a detached cache. [`Announcer::finish_coming_back`] reconciles its paths later.
+    /// Reattaches a detached cache. [`Announcer::finish_rejoining`] reconciles its paths later.
     fn reattach(&self, left: &Cache, config: &CacheConfig) -> Result<Arc<Cache>, ShareError> {
         let owns = self.owns(&config.genesis.cache_id())?;
         let founded = &config.genesis.name;
@@ -181,9 +180,9 @@ impl Announcer {
 
     /// Reconciles reattached caches once this node has caught up with a member: deletes removed
     /// paths and announces unknown ones. After an error the next attempt begins again.
-    pub(crate) fn finish_coming_back(&self) -> Result<(), ShareError> {
+    pub(crate) fn finish_rejoining(&self) -> Result<(), ShareError> {
         let mut back = self.shared();
-        back.retain(|(_, cache)| is_coming_back(cache));
+        back.retain(|(_, cache)| is_rejoining(cache));
         if back.is_empty() || !self.view.has_caught_up() {
             return Ok(());
         }
@@ -215,7 +214,8 @@ impl Announcer {
             let mut unannounced = Vec::new();
             for row in page {
                 let hash = row.info.path.hash();
-                if self.view.is_announced(id, hash) || self.view.why_removed(id, hash).is_some() {
+                if self.view.is_announced(id, hash) || self.view.removal_reason(id, hash).is_some()
+                {
                     removed += u64::from(self.prune_row(id, cache, hash)?);
                 } else if is_accepted && is_signed(cache, &row.info) {
                     unannounced.push(*hash);
@@ -234,7 +234,7 @@ impl Announcer {
 }
 
 /// Whether the cache is reattached but not yet reconciled.
-pub(super) fn is_coming_back(cache: &Cache) -> bool {
+pub(super) fn is_rejoining(cache: &Cache) -> bool {
     cache.settings.shared_as.is_some() && cache.settings.left.is_some()
 }
 

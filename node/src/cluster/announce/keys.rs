@@ -32,9 +32,10 @@ impl Announcer {
         seed: &[u8; 32],
     ) -> Result<(), ShareError> {
         let id = config.genesis.cache_id();
-        let grants = match cache.settings.public {
-            true => Vec::new(),
-            false => self.keys.grants(&config.genesis, seed)?,
+        let grants = if cache.settings.public {
+            Vec::new()
+        } else {
+            self.keys.grants(&config.genesis, seed)?
         };
         // Escrow comes first, so that a keeper with an epoch's key has also seen its escrow record.
         self.put_into_escrow(&config.genesis, seed);
@@ -48,7 +49,7 @@ impl Announcer {
         let name = &config.genesis.name;
         let writers = self.view.members().into_iter().filter(|member| {
             let may = member.scopes.may_write(name) && member.node != self.me;
-            may && !self.keys.is_shut_out(member.node, name)
+            may && !self.keys.is_excluded(member.node, name)
         });
         let writers = writers.map(|member| (member.node, Ok(member.sealing_key)));
         let heir = self.members.view().genesis.cluster_key;
@@ -137,7 +138,7 @@ impl Announcer {
         }
         self.outbox.lock().note_all(id)?;
         match self.local.publisher.drop_signatures(cache, &gone)? {
-            0 => Ok(self.outbox.lock().cross_out_all(id)?),
+            0 => Ok(self.outbox.lock().clear_cache(id)?),
             _ => self.announce_own(id, cache),
         }
     }

@@ -6,7 +6,7 @@ use attic_store::{StoreError, StorePathHash};
 
 use crate::caches::Cache;
 use crate::cluster::announce::Announcer;
-use crate::cluster::announce::adopt::is_coming_back;
+use crate::cluster::announce::adopt::is_rejoining;
 use crate::cluster::announce::needed::Needed;
 use crate::local::rows::{each_row, each_shared};
 use crate::sys::log::chain;
@@ -17,7 +17,7 @@ impl Announcer {
         self.follow_removal(id, hash);
         let is_noted = self.outbox.lock().noted_at(id, hash).is_some();
         if is_noted && !self.is_unannounced(id, hash) {
-            self.cross_out(id, &[*hash]);
+            self.clear(id, &[*hash]);
         }
         if !self.is_announced_here(id, hash)
             && let Err(error) = self.prune(id, hash)
@@ -34,12 +34,12 @@ impl Announcer {
     /// retained: until all removed records have left their authors' logs and the remover's log is
     /// compacted.
     fn follow_removal(&self, id: CacheId, hash: &StorePathHash) {
-        for outlived in self.view.outlived(id, hash) {
+        for stale_renewals in self.view.stale_renewals(id, hash) {
             // Removing another node's record requires write access.
             let is_remover =
-                outlived.removed_by.contains(&self.me) && self.view.may_write(self.me, id);
-            if outlived.dot.node == self.me || is_remover {
-                self.announce_removal(&[outlived.dot], outlived.reason);
+                stale_renewals.removed_by.contains(&self.me) && self.view.may_write(self.me, id);
+            if stale_renewals.dot.node == self.me || is_remover {
+                self.announce_removal(&[stale_renewals.dot], stale_renewals.reason);
             }
         }
     }
@@ -47,7 +47,7 @@ impl Announcer {
     fn prune(&self, id: CacheId, hash: &StorePathHash) -> Result<(), StoreError> {
         match self.local.caches.find_shared(&id) {
             // The directory may not have the cache's paths yet.
-            Some(cache) if is_coming_back(&cache) => Ok(()),
+            Some(cache) if is_rejoining(&cache) => Ok(()),
             // This node's records are void. It announces them again after rejoining with a new
             // identity.
             Some(_) if self.view.is_quarantined(self.me) => Ok(()),
@@ -127,7 +127,7 @@ impl Announcer {
         if self.view.is_announced(id, hash) {
             return None;
         }
-        match self.view.why_removed(id, hash) {
+        match self.view.removal_reason(id, hash) {
             Some(reason) => (reason == DelReason::Expired).then_some(Needed::ByUse),
             // The reason is no longer known, but no node removes a path that it knows to be pinned.
             None => Some(Needed::ByPins),

@@ -8,7 +8,7 @@ use attic_p2p::signed::Signed;
 use attic_store::CacheName;
 
 use crate::caches::Cache;
-use crate::cluster::announce::{Announcer, ShareError, WRITE_PATIENCE};
+use crate::cluster::announce::{Announcer, ShareError, WRITE_WAIT_MAX};
 use crate::cluster::files::ClusterFileError;
 use crate::local::period;
 use crate::sys::random::random;
@@ -46,7 +46,7 @@ impl Announcer {
 
     /// Announces again, with all their paths, caches that this node created but that a crash kept
     /// out of the log. After an error the next start resumes the work.
-    pub(crate) fn found_again(&self) -> Result<(), ShareError> {
+    pub(crate) fn reannounce_caches(&self) -> Result<(), ShareError> {
         for (id, cache) in self.shared() {
             let Some(seed) = self.files.owner_seed(&id)? else {
                 continue;
@@ -75,7 +75,7 @@ impl Announcer {
             return Ok(());
         };
         let version = self.announce_settings(id, cache, destroyed)?;
-        self.wait_until(WRITE_PATIENCE, &|| {
+        self.wait_until(WRITE_WAIT_MAX, &|| {
             self.view.cache(id).is_none_or(|now| now.version >= version)
         });
         Ok(())
@@ -93,7 +93,7 @@ impl Announcer {
         let revocation = self.members.sign_revocation(Subject::Cache(id));
         let revocation = revocation.map_err(|_| ShareError::Orphaned)?;
         self.append(vec![Record::Revoke(revocation)]);
-        self.wait_until(WRITE_PATIENCE, &|| self.view.is_gone(id));
+        self.wait_until(WRITE_WAIT_MAX, &|| self.view.is_gone(id));
         Ok(())
     }
 
@@ -102,17 +102,18 @@ impl Announcer {
         let makers = self.view.directory().creators(id);
         // Local revocations may not be in the log yet.
         let revocations = &self.members.view().revocations;
-        let is_out = |node: &NodeId| {
+        let is_excluded = |node: &NodeId| {
             revocations.of(Subject::Node(*node)).is_some() || self.view.is_revoked(*node)
         };
-        !makers.is_empty() && makers.iter().all(is_out)
+        !makers.is_empty() && makers.iter().all(is_excluded)
     }
 
     /// The error for changing a cache that this node does not own.
-    pub(crate) fn why_not(&self, id: CacheId) -> ShareError {
-        match self.is_orphaned(id) {
-            true => ShareError::Orphaned,
-            false => ShareError::NotOwner,
+    pub(crate) fn not_owner_error(&self, id: CacheId) -> ShareError {
+        if self.is_orphaned(id) {
+            ShareError::Orphaned
+        } else {
+            ShareError::NotOwner
         }
     }
 
@@ -125,8 +126,8 @@ impl Announcer {
     ) -> Result<u64, ShareError> {
         let seed = self.files.owner_seed(&id)?.ok_or(ShareError::NotOwner)?;
         // The cache may have been announced just now.
-        self.wait_until(WRITE_PATIENCE, &|| self.view.cache(id).is_some());
-        let current = self.view.cache(id).ok_or(ShareError::Unshown)?;
+        self.wait_until(WRITE_WAIT_MAX, &|| self.view.cache(id).is_some());
+        let current = self.view.cache(id).ok_or(ShareError::NotInLog)?;
         let (version, newest) = {
             let mut versions = self.versions.lock();
             let version = versions.entry(id).or_default();

@@ -10,8 +10,10 @@
 //! After a corrupt length field, the next entry must be found by scanning bytes that the author
 //! controls. A match counts only if it is a segment signed by the author.
 
+use attic_store::atomic_file::{AtomicFile, PRIVATE_MODE};
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File, OpenOptions};
+use std::fs::{File, OpenOptions};
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -81,14 +83,14 @@ impl LogFile {
                 continue;
             }
             match self.find_whole(at + 1, end)? {
-                Some((next, seq)) => self.note_decayed(at, next, seq)?,
+                Some((next, seq)) => self.note_corrupt(at, next, seq)?,
                 None if self.is_torn(at, end)? => {
                     let lost = end - at;
                     tracing::warn!(file = %self.path.display(), lost, "cut off the torn end of a log");
                     self.file.set_len(at)?;
                     return Ok(());
                 }
-                None => self.note_decayed_end(at, end)?,
+                None => self.note_corrupt_end(at, end)?,
             }
             let lost = self.len - at;
             tracing::warn!(file = %self.path.display(), at, lost, "a part of a log is corrupt");
@@ -170,23 +172,23 @@ impl LogFile {
 
     /// Records the unreadable entries between `at` and the intact entry `seq` at `next`, assuming
     /// consecutive numbers.
-    fn note_decayed(&mut self, at: u64, next: u64, seq: u64) -> io::Result<()> {
+    fn note_corrupt(&mut self, at: u64, next: u64, seq: u64) -> io::Result<()> {
         let room = (next - at) / HEAD_LEN as u64;
-        let first = match self.entries.is_empty() {
-            false => self.last() + 1,
+        let first = if self.entries.is_empty() {
             // The first header gives the log's first number, unless it is corrupt.
-            true => {
-                let head = self.head_at(at, next)?.map(|head| split(&head).1);
-                let first = head.filter(|first| *first < seq && seq - first <= room);
-                first.unwrap_or(seq.saturating_sub(1)).max(1)
-            }
+
+            let head = self.head_at(at, next)?.map(|head| split(&head).1);
+            let first = head.filter(|first| *first < seq && seq - first <= room);
+            first.unwrap_or(seq.saturating_sub(1)).max(1)
+        } else {
+            self.last() + 1
         };
         self.len = next;
         self.note_lost(at, next, first.max(seq.saturating_sub(room))..seq)
     }
 
-    /// Like [`LogFile::note_decayed`] when no intact entry follows. Records at least one entry.
-    fn note_decayed_end(&mut self, at: u64, end: u64) -> io::Result<()> {
+    /// Like [`LogFile::note_corrupt`] when no intact entry follows. Records at least one entry.
+    fn note_corrupt_end(&mut self, at: u64, end: u64) -> io::Result<()> {
         let first = self.last() + 1;
         let (mut after, mut offset) = (first + 1, at);
         while let Some(head) = self.head_at(offset, end)? {
@@ -232,12 +234,18 @@ impl LogFile {
         self.entries.keys().next_back().copied().unwrap_or(0)
     }
 
-    /// Copies this log from `first` on to a temporary file, optionally replacing or adding one
-    /// segment. Unreadable entries keep their numbers.
-    pub(super) fn rewritten(&self, first: u64, patch: Option<(u64, &[u8])>) -> io::Result<LogFile> {
-        let draft = self.path.with_extension("tmp");
-        let _ = fs::remove_file(&draft);
-        let mut log = LogFile::open(&draft, self.author)?;
+    /// Atomically replaces this log with its part from `first` on, optionally replacing or adding
+    /// one segment. Unreadable entries keep their numbers.
+    pub(super) fn rewrite(&mut self, first: u64, patch: Option<(u64, &[u8])>) -> io::Result<()> {
+        let next =
+            AtomicFile::create_via(self.path.with_extension("tmp"), &self.path, PRIVATE_MODE)?;
+        let mut log = LogFile {
+            author: self.author,
+            path: self.path.clone(),
+            entries: BTreeMap::new(),
+            len: 0,
+            file: next.file().try_clone()?,
+        };
         let mut seqs = BTreeSet::from_iter(self.entries.range(first..).map(|(seq, _)| *seq));
         seqs.extend(patch.map(|(seq, _)| seq));
         for seq in seqs {
@@ -250,7 +258,9 @@ impl LogFile {
                 None => log.append_with(seq, &[], NO_CHECK)?,
             }
         }
-        Ok(log)
+        next.commit()?;
+        *self = log;
+        Ok(())
     }
 
     /// Durably overwrites a segment in place. Returns false if the length differs.

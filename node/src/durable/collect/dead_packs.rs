@@ -33,9 +33,12 @@ pub(super) fn write_dead(
     files: &ClusterFiles,
     dead: &BTreeMap<PackId, DeadPack>,
 ) -> Result<(), FileError> {
-    let line = |(pack, dead): (&PackId, &DeadPack)| match dead.is_allowed {
-        true => format!("{pack} {} {ALLOWED}\n", dead.since),
-        false => format!("{pack} {}\n", dead.since),
+    let line = |(pack, dead): (&PackId, &DeadPack)| {
+        if dead.is_allowed {
+            format!("{pack} {} {ALLOWED}\n", dead.since)
+        } else {
+            format!("{pack} {}\n", dead.since)
+        }
     };
     files.write_list(DEAD, &dead.iter().map(line).collect::<String>())
 }

@@ -15,7 +15,7 @@ pub(super) struct Journals {
     /// Journal objects that are not valid entries.
     pub(super) damaged: BTreeSet<String>,
     /// The highest sequence number of each log in the journals.
-    pub(super) carried: BTreeMap<NodeId, u64>,
+    pub(super) journaled: BTreeMap<NodeId, u64>,
     /// Journal segments missing from the local replica, by author and sequence number. If the
     /// author is offline or gone, the bucket may be their only source.
     ///

@@ -86,7 +86,7 @@ pub(super) async fn collect(
     let (others, own) = run.all_condemnations().await?;
     run.read_journals(journals).await?;
     let mut plan = run.plan(journals, &others).await?;
-    if !request.dry_run && is_lost(&plan) && shared.acquit().await? > 0 {
+    if !request.dry_run && is_lost(&plan) && shared.clear_intact_packs().await? > 0 {
         plan = run.plan(journals, &others).await?;
     }
     if !request.dry_run {
@@ -109,13 +109,13 @@ pub(super) async fn collect(
         run.delete_outdated().await?;
     }
     reply.dry_run = request.dry_run;
-    reply.stops = Vec::from_iter(plan.abort_reasons.iter().map(|stop| explained(stop, &lost)));
+    reply.stops = Vec::from_iter(plan.abort_reasons.iter().map(|stop| describe(stop, &lost)));
     reply.keeps_versions = shared.remote.health().keeps_versions;
     Ok(reply)
 }
 
 /// Why nothing was condemned, with a remedy if the user has one.
-fn explained(stop: &AbortReason, lost: &[StorePath]) -> String {
+fn describe(stop: &AbortReason, lost: &[StorePath]) -> String {
     match stop {
         AbortReason::TooMany { .. } => format!("{stop}: if that is right, `gc --force`"),
         AbortReason::Lost { .. } if !lost.is_empty() => {
@@ -204,8 +204,8 @@ impl Run<'_> {
         for segment in segments.filter_map(|bytes| Segment::decode(bytes.into()).ok()) {
             let (node, seq) = (segment.head().node, segment.head().seq);
             if counts {
-                let carried = journals.carried.entry(node).or_default();
-                *carried = seq.max(*carried);
+                let journaled = journals.journaled.entry(node).or_default();
+                *journaled = seq.max(*journaled);
             }
             if self.writer.peers.view.lacks(node, seq) {
                 journals
@@ -241,7 +241,7 @@ impl Run<'_> {
         if self.request.force {
             limits.share_max_percent = 100;
         }
-        let lives = self.lives(journals).await?;
+        let liveness = self.liveness(journals).await?;
         let damaged_packs: Vec<PackId> = self.shared.damaged_packs().into_iter().collect();
         let damaged: Vec<String> = journals.damaged.iter().cloned().collect();
         let noted = read_dead(&self.writer.announcer.files).into_iter();
@@ -256,22 +256,29 @@ impl Run<'_> {
             now: Clocks { server, own: now() },
             limits,
         };
-        Ok(block_in_place(|| Plan::new(input, lives)))
+        Ok(block_in_place(|| Plan::new(input, liveness)))
     }
 
     /// A snapshot of the life of each record, from a replica at least as current as the journals.
-    async fn lives(&self, journals: &Journals) -> Result<impl Fn(&Dot) -> Liveness, CollectError> {
-        let (view, mut carried) = (&self.writer.peers.view, journals.carried.iter());
-        if let Some((node, _)) = carried.find(|(node, seq)| view.lacks(**node, **seq)) {
+    async fn liveness(
+        &self,
+        journals: &Journals,
+    ) -> Result<impl Fn(&Dot) -> Liveness, CollectError> {
+        let (view, mut journaled) = (&self.writer.peers.view, journals.journaled.iter());
+        if let Some((node, _)) = journaled.find(|(node, seq)| view.lacks(**node, **seq)) {
             return Err(CollectError::Behind(*node));
         }
-        let living = self.writer.announcer.blocking(|it| it.view.living()).await;
-        let are_durable = living.values().all(|is_durable| *is_durable);
-        Ok(move |dot: &Dot| match living.get(dot) {
+        let live_records = self
+            .writer
+            .announcer
+            .blocking(|it| it.view.live_records())
+            .await;
+        let are_durable = live_records.values().all(|is_durable| *is_durable);
+        Ok(move |dot: &Dot| match live_records.get(dot) {
             _ if self.gone.contains(dot) => Liveness::Dead,
             Some(true) => Liveness::Durable,
             Some(false) => Liveness::Live,
-            None => match view.life(*dot) {
+            None => match view.liveness(*dot) {
                 // The superseding record is about to reference the same packs.
                 Liveness::Dead if !are_durable && view.is_reannounced(*dot) => Liveness::Lingering,
                 life => life,
@@ -304,10 +311,10 @@ impl Run<'_> {
                 is_allowed: is_allowed || known.is_some_and(|dead| dead.is_allowed),
             };
             all.insert(listed.pack, dead);
-            match now - dead.since >= grace {
-                true => drop(past_grace.insert(listed.pack)),
-                false => add(&mut reply.in_grace, listed.len),
-            }
+            if now - dead.since >= grace {
+                past_grace.insert(listed.pack);
+            } else {
+                add(&mut reply.in_grace, listed.len); }
         }
         if !self.request.dry_run && all != before {
             write_dead(files, &all)?;
@@ -346,13 +353,14 @@ impl Run<'_> {
                 }
                 Collector::ReadJournals(look) => {
                     self.read_journals(journals).await?;
-                    let lives = self.lives(journals).await?;
+                    let liveness = self.liveness(journals).await?;
                     asked.clone_from(look.condemned());
                     // Dead records must also be dead to a node that has only the bucket.
                     self.writer.journal_logs().await?;
-                    match journals.damaged.is_empty() {
-                        true => block_in_place(|| look.read(&journals.references, lives)),
-                        false => look.unreadable(),
+                    if journals.damaged.is_empty() {
+                        block_in_place(|| look.read(&journals.references, liveness))
+                    } else {
+                        look.unreadable()
                     }
                 }
                 Collector::List(list) => {
@@ -447,15 +455,17 @@ impl Run<'_> {
         Ok((written, left.into_values().collect()))
     }
 
-    /// The paths of the first `most` records that have one of these `lives`.
+    /// The paths of the first `most` records that have one of these `liveness`.
     async fn paths(
         &self,
         dots: Vec<Dot>,
-        lives: &'static [Liveness],
+        liveness: &'static [Liveness],
         most: usize,
     ) -> BTreeMap<PathKey, StorePath> {
         let find = move |Announcer { view, .. }: &Announcer| {
-            let dots = dots.iter().filter(|dot| lives.contains(&view.life(**dot)));
+            let dots = dots
+                .iter()
+                .filter(|dot| liveness.contains(&view.liveness(**dot)));
             let paths = dots.filter_map(|dot| view.path_of(*dot)).take(most);
             paths.map(|path| (key_of(&path), path.info.path)).collect()
         };

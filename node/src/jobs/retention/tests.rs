@@ -9,7 +9,7 @@ use crate::caches::settings::Settings;
 use crate::config::{Config, Sources};
 use crate::node::Node;
 
-/// G3: unpublished reads never cause a path to expire early.
+/// Unpublished reads never cause a path to expire early.
 #[test]
 fn no_path_expires_before_its_period_is_over() {
     let now = 1_800_000_000;
@@ -97,7 +97,7 @@ impl Old {
     }
 }
 
-/// G3: Nix caches a narinfo for 30 days, so NAR downloads must count as uses.
+/// Nix caches a narinfo for 30 days, so NAR downloads must count as uses.
 #[tokio::test]
 async fn reading_a_nar_is_a_use_of_each_path_that_has_it() {
     let old = Old::new().await;

@@ -31,17 +31,17 @@ pub(crate) struct Committed {
 impl Commits {
     /// Serializes commits with the same first path, until the guard is dropped.
     pub(crate) async fn begin(&self, first: StorePathHash) -> OwnedMutexGuard<()> {
-        let turn = {
+        let lock = {
             let mut running = self.running.lock();
-            running.retain(|_, turn| turn.strong_count() > 0);
+            running.retain(|_, lock| lock.strong_count() > 0);
             let known = running.get(&first).and_then(Weak::upgrade);
             known.unwrap_or_else(|| {
-                let turn = Arc::default();
-                running.insert(first, Arc::downgrade(&turn));
-                turn
+                let lock = Arc::default();
+                running.insert(first, Arc::downgrade(&lock));
+                lock
             })
         };
-        turn.lock_owned().await
+        lock.lock_owned().await
     }
 
     /// The outcome for a path, if it was committed with this NAR.

@@ -73,14 +73,18 @@ fn at_the_limit_an_idle_session_ends() {
 #[test]
 fn a_starved_session_yields_when_idle() {
     let fixture @ Fixture { sessions, .. } = &Fixture::new(2);
-    let (starved, fed) = (fixture.open(0), fixture.open(0));
-    let held = fixture.find(&starved, 1).unwrap();
+    let (lacks_space, fed) = (fixture.open(0), fixture.open(0));
+    let held = fixture.find(&lacks_space, 1).unwrap();
     held.starve();
-    assert_eq!(sessions.make_way(fixture.at(1)), 0, "it may be committing");
+    assert_eq!(
+        sessions.evict_idle(fixture.at(1)),
+        0,
+        "it may be committing"
+    );
     drop(held);
     assert_eq!(sessions.expire(fixture.at(1)), 0, "nobody needs its space");
-    assert_eq!(sessions.make_way(fixture.at(1)), 1);
-    assert!(fixture.find(&starved, 1).is_err());
+    assert_eq!(sessions.evict_idle(fixture.at(1)), 1);
+    assert!(fixture.find(&lacks_space, 1).is_err());
     assert!(fixture.find(&fed, 1).is_ok());
 }
 

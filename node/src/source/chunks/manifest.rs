@@ -48,9 +48,10 @@ impl Parts {
             return Joined::More;
         }
         let whole = std::mem::take(&mut self.bytes).freeze();
-        match ManifestId::of(&whole) == announced.manifest {
-            true => Joined::Whole(whole),
-            false => Joined::Bad,
+        if ManifestId::of(&whole) == announced.manifest {
+            Joined::Whole(whole)
+        } else {
+            Joined::Bad
         }
     }
 

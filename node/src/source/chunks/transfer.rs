@@ -284,9 +284,10 @@ impl Run {
             let object = self.nar.object();
             let segments = std::mem::take(&mut scheduler.gained);
             // On `Begun`, the receiver looks up the segments already present.
-            slot.send(match std::mem::replace(&mut self.is_reported, true) {
-                true => provider::Event::Gained { object, segments },
-                false => provider::Event::Begun { object },
+            slot.send(if std::mem::replace(&mut self.is_reported, true) {
+                provider::Event::Gained { object, segments }
+            } else {
+                provider::Event::Begun { object }
             });
         }
     }

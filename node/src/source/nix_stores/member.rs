@@ -43,9 +43,10 @@ impl MissPenalty {
     }
 
     fn answered(&mut self, had_path: bool) {
-        self.0 = match had_path {
-            true => self.0.saturating_sub(MISS_COST),
-            false => (self.0 + MISS_COST).min(128 * MISS_COST),
+        self.0 = if had_path {
+            self.0.saturating_sub(MISS_COST)
+        } else {
+            (self.0 + MISS_COST).min(128 * MISS_COST)
         };
     }
 }

@@ -143,9 +143,10 @@ impl FailoverReader {
     /// last alone will show whether it is at fault.
     pub(super) fn blame_suppliers(&mut self) {
         let last = self.current.take().map(|attempt| attempt.supplier);
-        let blamed = match self.earlier.is_empty() {
-            true => last.into_iter().collect(),
-            false => std::mem::take(&mut self.earlier),
+        let blamed = if self.earlier.is_empty() {
+            last.into_iter().collect()
+        } else {
+            std::mem::take(&mut self.earlier)
         };
         let fault = "the NAR's hash does not match its narinfo";
         blamed

@@ -457,7 +457,7 @@ const SKIPPED_MAX: usize = 4096;
 mod tests {
     use super::*;
 
-    /// S8: upstreams are queried by priority, equal priorities in parallel.
+    /// Upstreams are queried by priority, equal priorities in parallel.
     #[test]
     fn upstreams_are_asked_by_priority_and_equal_ones_at_once() {
         let priorities = [40, 10, 40, -1, 50];

@@ -86,11 +86,11 @@ impl Upstream {
         self.note(error.kind(), chain(error));
     }
 
-    pub(super) fn note(&self, trouble: FailureKind, cause: String) {
+    pub(super) fn note(&self, kind: FailureKind, cause: String) {
         self.metrics.errors.inc();
         let mut health = self.health();
         let was_open = health.is_open();
-        health.failed(Instant::now(), trouble, cause.clone());
+        health.failed(Instant::now(), kind, cause.clone());
         let opens = !was_open && health.is_open();
         drop(health);
         if opens {
