@@ -314,7 +314,8 @@ impl Run<'_> {
             if now - dead.since >= grace {
                 past_grace.insert(listed.pack);
             } else {
-                add(&mut reply.in_grace, listed.len); }
+                add(&mut reply.in_grace, listed.len);
+            }
         }
         if !self.request.dry_run && all != before {
             write_dead(files, &all)?;
