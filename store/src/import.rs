@@ -61,26 +61,12 @@ impl Store {
     /// The thread must not be killed midway. Any error, including one from `nar`, leaves only
     /// garbage for the next collection.
     pub fn import(&self, lease: &Lease, nar: &mut dyn Read) -> Result<Imported, ImportError> {
-        self.import_watched(lease, nar, &mut |_| {})
-    }
-
-    /// Like [`Store::import`], but calls `on_stored` for each chunk, in order, once it is stored and
-    /// readable under the lease.
-    ///
-    /// These chunks belong to no NAR until the import succeeds.
-    pub fn import_watched(
-        &self,
-        lease: &Lease,
-        nar: &mut dyn Read,
-        on_stored: &mut dyn FnMut(&ManifestEntry),
-    ) -> Result<Imported, ImportError> {
         let mut import = Import {
             jobs: Jobs(VecDeque::new()),
             appender: Appender::new(&self.inner),
             store: &self.inner,
             lease,
             state: NarState::new(self.inner.options.nar_size_max),
-            on_stored,
         };
         import.read(nar)?;
         // Return the writer, so that the manifest follows its chunks in the pack.
@@ -331,8 +317,6 @@ struct Import<'a> {
     store: &'a Arc<Inner>,
     lease: &'a Lease,
     state: NarState,
-    /// Called for each chunk written.
-    on_stored: &'a mut dyn FnMut(&ManifestEntry),
 }
 
 /// A chunk's frame and the location it was read from; `None` if it was newly encoded.
@@ -396,7 +380,6 @@ impl Import<'_> {
             framed = Framed::new(id, raw_len, there);
         }
         self.state.add(&framed, stored)?;
-        (self.on_stored)(&framed.entry);
         Ok(())
     }
 }

@@ -1,7 +1,6 @@
 //! Import, assemble, publish, read.
 
-use attic_store::frame::{FrameDecoder, FrameEncoder};
-use attic_store::manifest::ManifestEntry;
+use attic_store::frame::FrameEncoder;
 use attic_store::{Assembled, ChunkId, ImportError, StoreError};
 use sha2::{Digest, Sha256};
 
@@ -30,32 +29,13 @@ fn imported_nars_read_back_in_both_forms() {
     fixture.verify_is_clean();
 }
 
-/// An import reports each chunk in order as soon as it is stored, for streaming to a client.
 #[test]
-fn import_reports_chunks_once_readable() {
+fn a_truncated_stream_stores_no_nar() {
     let fixture = Fixture::new();
-    let nar = nar_of(&noise(5, 5_000_000));
     let (store, lease) = (fixture.store(), fixture.store().lease());
-    let (mut decoder, mut seen) = (FrameDecoder::new(), Vec::new());
-    let mut landed = |entry: &ManifestEntry| {
-        let frame = store.frame(&entry.id).expect("reads").expect("is stored");
-        let chunk = decoder.decode(&frame, entry.raw_len as usize);
-        seen.extend(chunk.expect("decodes"));
-    };
-    let mut source = &nar[..];
-    let imported = store
-        .import_watched(&lease, &mut source, &mut landed)
-        .expect("imports");
-    assert!(seen == nar, "{} of {} bytes", seen.len(), nar.len());
-    assert_eq!(imported.nar_hash, hash_of(&nar));
-
-    // A truncated stream reports some chunks but stores no NAR.
-    let cut = nar_of(&noise(6, 5_000_000));
-    let mut reported = 0;
-    let mut source = &cut[..cut.len() - 100];
-    let outcome = store.import_watched(&lease, &mut source, &mut |_| reported += 1);
-    assert!(outcome.is_err() && reported > 0, "{reported} {outcome:?}");
-    assert!(fixture.read(&hash_of(&cut)).is_none());
+    let nar = nar_of(&noise(6, 5_000_000));
+    assert!(store.import(&lease, &mut &nar[..nar.len() - 100]).is_err());
+    assert!(fixture.read(&hash_of(&nar)).is_none());
 }
 
 /// Every range of both forms is the same bytes as in the whole.
