@@ -1,7 +1,7 @@
 //! The outgoing HTTP client, below the S3 SDK and below the node's downloads.
 //!
-//! It speaks HTTP/1.1, plain or over TLS, and reuses connections. It uses no proxy, follows no
-//! redirect and repeats no request that was sent.
+//! It speaks HTTP/1.1, plain or over TLS, and on request HTTP/2. It reuses connections, uses no proxy,
+//! follows no redirect and repeats no request that was sent.
 
 use std::error::Error;
 use std::io;
@@ -25,15 +25,17 @@ pub struct HttpClient<B> {
     response_timeout: Duration,
 }
 
-/// Limits of an [`HttpClient`]. The default has none.
+/// Options of an [`HttpClient`]. The default is HTTP/1.1 without limits.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct HttpLimits {
+pub struct HttpOptions {
     /// Time to open a TCP connection.
     pub connect_timeout: Option<Duration>,
     /// Time from the start of a request to the head of its response.
     pub response_timeout: Option<Duration>,
     /// Idle connections kept to one host.
     pub idle_connections_max: Option<usize>,
+    /// Whether HTTP/2 is offered over TLS, so that all requests to a host share one connection.
+    pub http2: bool,
 }
 
 /// Why a request got no response.
@@ -58,24 +60,33 @@ where
     B: Body<Data: Send, Error: Into<Box<dyn Error + Send + Sync>>> + Send + Unpin + 'static,
 {
     /// A client that trusts the servers that `tls` trusts. Opens no connection.
-    pub fn new(tls: ClientConfig, limits: HttpLimits) -> HttpClient<B> {
+    pub fn new(tls: ClientConfig, options: HttpOptions) -> HttpClient<B> {
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
-        tcp.set_connect_timeout(limits.connect_timeout);
+        tcp.set_connect_timeout(options.connect_timeout);
         let https = HttpsConnectorBuilder::new()
             .with_tls_config(tls)
             .https_or_http()
-            .enable_http1()
-            .wrap_connector(tcp);
+            .enable_http1();
+        let https = if options.http2 {
+            https.enable_http2().wrap_connector(tcp)
+        } else {
+            https.wrap_connector(tcp)
+        };
         let pool = Client::builder(TokioExecutor::new())
+            .timer(TokioTimer::new())
+            .http2_initial_stream_window_size(STREAM_WINDOW)
+            .http2_initial_connection_window_size(CONNECTION_WINDOW)
+            .http2_keep_alive_interval(PING_AFTER)
+            .http2_keep_alive_timeout(PING_TIMEOUT)
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_TIMEOUT)
-            .pool_max_idle_per_host(limits.idle_connections_max.unwrap_or(usize::MAX))
+            .pool_max_idle_per_host(options.idle_connections_max.unwrap_or(usize::MAX))
             .build(https);
         HttpClient {
             pool,
-            response_timeout: limits.response_timeout.unwrap_or(Duration::MAX),
+            response_timeout: options.response_timeout.unwrap_or(Duration::MAX),
         }
     }
 
@@ -113,3 +124,10 @@ fn classify(error: HyperError) -> HttpError {
 
 /// Shorter than servers' keep-alive timeouts, so requests rarely meet a connection just closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Bytes that a response may be ahead of its reader: about what the kernel allows a TCP connection.
+const STREAM_WINDOW: u32 = 4 << 20;
+/// So large that responses with slow readers never hold up the others.
+const CONNECTION_WINDOW: u32 = 1 << 30;
+/// A dead HTTP/2 connection would otherwise get every new request, as after a change of network.
+const PING_AFTER: Duration = Duration::from_secs(2);
+const PING_TIMEOUT: Duration = Duration::from_secs(10);

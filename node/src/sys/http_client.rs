@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use attic_store::http_client::{HttpClient, HttpLimits};
+use attic_store::http_client::{HttpClient, HttpOptions};
 use bytes::{Bytes, BytesMut};
 use http_body_util::{BodyExt, Empty};
 use hyper::body::Incoming;
@@ -59,12 +59,13 @@ impl Client {
         connect_timeout: Duration,
         read_timeout: Duration,
     ) -> Client {
-        let limits = HttpLimits {
+        let options = HttpOptions {
             connect_timeout: Some(connect_timeout),
             response_timeout: Some(read_timeout),
             idle_connections_max: Some(IDLE_CONNECTIONS_MAX),
+            http2: true,
         };
-        let http = HttpClient::new(tls, limits);
+        let http = HttpClient::new(tls, options);
         Client { http, read_timeout }
     }
 

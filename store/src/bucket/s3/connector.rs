@@ -10,27 +10,27 @@ use aws_smithy_runtime_api::client::result::ConnectorError;
 use aws_smithy_types::body::SdkBody;
 use rustls::ClientConfig;
 
-use crate::http_client::{HttpClient, HttpError, HttpLimits};
+use crate::http_client::{HttpClient, HttpError, HttpOptions};
 
 /// A client that reuses its connections.
 pub(super) fn pooled(tls: ClientConfig, connect_timeout: Duration) -> SharedHttpClient {
-    let limits = HttpLimits {
+    let options = HttpOptions {
         connect_timeout: Some(connect_timeout),
-        ..HttpLimits::default()
+        ..HttpOptions::default()
     };
-    let connector = SharedHttpConnector::new(Connector(HttpClient::new(tls, limits)));
+    let connector = SharedHttpConnector::new(Connector(HttpClient::new(tls, options)));
     http_client_fn(move |_, _| connector.clone())
 }
 
 /// A client for the rare requests of credential providers, each of which has its own timeouts.
 pub(super) fn unpooled(tls: ClientConfig) -> SharedHttpClient {
     http_client_fn(move |settings, _| {
-        let limits = HttpLimits {
+        let options = HttpOptions {
             connect_timeout: settings.connect_timeout(),
             response_timeout: settings.read_timeout(),
-            idle_connections_max: None,
+            ..HttpOptions::default()
         };
-        SharedHttpConnector::new(Connector(HttpClient::new(tls.clone(), limits)))
+        SharedHttpConnector::new(Connector(HttpClient::new(tls.clone(), options)))
     })
 }
 
