@@ -6,10 +6,12 @@
 //! 1. The source's [`Transfer`](remote::Transfer) hands over blocks, which wait in the [`spool`].
 //! 2. [`verify`] hashes them. Clients read meanwhile, but a [`Reader`](reader::Reader) holds the end
 //!    back until the hash matches.
-//! 3. [`keep`] stores the NAR and publishes its paths. No client waits for that.
+//! 3. If the NAR is to be kept, the [`store_queue`] stores it and its paths are published. No
+//!    client waits for that.
 //!
-//! A NAR that is not to be kept, or for which there is no room, is *relayed*: its blocks stay in
-//! memory until its one reader has taken them, and there is no third step.
+//! A *pass-through* does without the spool and the third step: its blocks stay in memory until its
+//! one reader has taken them. It serves NARs for which there is no room, and large ones that are
+//! not kept.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -23,41 +25,41 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::download::block::Buffers;
+use crate::download::active::{Download, PassThroughWindow};
+use crate::download::block::BlockStorage;
 use crate::download::error::DownloadError;
 use crate::download::handle::Handle;
-use crate::download::keep::Storing;
 use crate::download::remote::RemoteNar;
-use crate::download::shared::{Download, Window};
-use crate::download::spec::{Key, Purpose, Spec};
+use crate::download::spec::{DownloadSpec, Holdback, Key, Purpose};
+use crate::download::store_queue::StoreQueue;
 use crate::download::table::{Stats, Table};
 use crate::download::verify::transfer_and_verify;
 use crate::metrics::Origin;
 use crate::sys::log::chain;
 use crate::sys::task::{blocking, spawn};
 
+pub(crate) mod active;
 pub(crate) mod block;
 pub(crate) mod chunk_map;
 pub(crate) mod error;
 pub(crate) mod handle;
-mod keep;
 pub(crate) mod publish;
 pub(crate) mod reader;
 pub(crate) mod remote;
-pub(crate) mod shared;
 pub(crate) mod spec;
 mod spool;
 mod state;
+mod store_queue;
 pub(crate) mod table;
 mod verify;
 
 /// All downloads of a node.
 pub(crate) struct Downloads {
     table: Mutex<Table>,
-    buffers: Arc<Buffers>,
-    storing: Storing,
-    /// Bytes that relays may hold.
-    relay_memory: Arc<Semaphore>,
+    storage: Arc<BlockStorage>,
+    store_queue: StoreQueue,
+    /// Bytes that all pass-throughs together may hold.
+    pass_through_memory: Arc<Semaphore>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -65,54 +67,60 @@ pub(crate) struct Downloads {
 impl Downloads {
     /// `spool_dir` should be on the file system of the store.
     pub(crate) fn new(store: Store, spool_dir: PathBuf) -> Arc<Downloads> {
-        let (buffers, stop) = (Buffers::new(store, spool_dir), CancellationToken::new());
+        let (storage, stop) = (
+            BlockStorage::new(store, spool_dir),
+            CancellationToken::new(),
+        );
         Arc::new(Downloads {
             table: Mutex::default(),
-            buffers: Arc::new(buffers),
-            storing: Storing::new(stop.clone()),
-            relay_memory: Arc::new(Semaphore::new(RELAY_MEMORY_MAX)),
+            storage: Arc::new(storage),
+            store_queue: StoreQueue::new(stop.clone()),
+            pass_through_memory: Arc::new(Semaphore::new(PASS_THROUGH_MEMORY_MAX)),
             tasks: TaskTracker::new(),
             stop,
         })
     }
 
-    /// Starts or joins a download for a client. The NAR is kept if it can be, and else relayed.
+    /// Starts or joins a download for a client. May wait for memory.
     pub(crate) async fn for_client(
         self: &Arc<Self>,
         nar: Arc<dyn RemoteNar>,
     ) -> Result<Handle, DownloadError> {
-        if self.can_keep(&nar.spec()).await {
-            self.keep(nar, Purpose::Client)
+        let spec = nar.spec();
+        let needs_spool = spec.keep_as.is_some() || spec.holdback == Holdback::Everything;
+        if needs_spool && self.has_room(&spec).await {
+            self.start_spooled(nar, Purpose::Client)
         } else {
-            self.relay(nar).await
+            self.pass_through(nar).await
         }
     }
 
-    /// Whether a NAR is to be kept, and fits beside all others that are not stored yet.
-    pub(crate) async fn can_keep(&self, spec: &Spec) -> bool {
-        if spec.keep_as.is_none() {
-            return false;
-        }
+    pub(crate) async fn can_keep(&self, spec: &DownloadSpec) -> bool {
+        spec.keep_as.is_some() && self.has_room(spec).await
+    }
+
+    /// Whether a NAR fits beside all others that are in the spool.
+    pub(crate) async fn has_room(&self, spec: &DownloadSpec) -> bool {
         let len = {
             let table = self.table.lock();
             if table.find(&spec.key).is_some() {
                 return true;
             }
-            if table.len() >= UNSTORED_MAX {
+            if table.len() >= SPOOLED_MAX {
                 return false;
             }
-            table.unstored_bytes().saturating_add(spec.stored_len())
+            table.spooled_bytes().saturating_add(spec.stored_len())
         };
-        let (buffers, nar) = (Arc::clone(&self.buffers), spec.key.nar);
-        let has_room = blocking(move || buffers.has_room(&nar, len)).await;
+        let (storage, spec) = (Arc::clone(&self.storage), *spec);
+        let has_room = blocking(move || storage.has_room(&spec, len)).await;
         has_room.unwrap_or_else(|error| {
             tracing::error!(cause = chain(&error), "check the room for a NAR");
             false
         })
     }
 
-    /// Starts or joins a download that ends with the path published. The caller checks for room.
-    pub(crate) fn keep(
+    /// Starts or joins a download into the spool. The caller checks for room.
+    pub(crate) fn start_spooled(
         self: &Arc<Self>,
         nar: Arc<dyn RemoteNar>,
         purpose: Purpose,
@@ -126,16 +134,16 @@ impl Downloads {
             None => self.start(&mut table, &nar, purpose, None)?,
         };
         table.add_path(nar);
-        self.storing.set_queue_len(table.len());
+        self.store_queue.set_queue_len(table.len());
         Ok(handle)
     }
 
     /// Starts a download for one reader that is not stored. Waits for memory.
-    pub(crate) async fn relay(
+    pub(crate) async fn pass_through(
         self: &Arc<Self>,
         nar: Arc<dyn RemoteNar>,
     ) -> Result<Handle, DownloadError> {
-        let window = Window::reserve(&self.relay_memory, &nar.spec()).await;
+        let window = PassThroughWindow::reserve(&self.pass_through_memory, &nar.spec()).await;
         self.start(&mut self.table.lock(), &nar, Purpose::Client, Some(window))
     }
 
@@ -156,7 +164,7 @@ impl Downloads {
 
     /// Stores the verified NARs now, and waits for that, up to [`FLUSH_MAX`].
     pub(crate) async fn flush(&self) {
-        let verified = self.table.lock().verified();
+        let verified = self.table.lock().waiting_to_be_stored();
         verified.iter().for_each(|download| download.hurry());
         let stored = join_all(verified.iter().map(|download| download.stored()));
         // The NARs that are left can be downloaded again.
@@ -180,12 +188,12 @@ impl Downloads {
         table: &mut Table,
         nar: &Arc<dyn RemoteNar>,
         purpose: Purpose,
-        window: Option<Window>,
+        window: Option<PassThroughWindow>,
     ) -> Result<Handle, DownloadError> {
         if self.stop.is_cancelled() {
             return Err(DownloadError::Cancelled);
         }
-        let download = Download::new(nar.spec(), &self.buffers, window);
+        let download = Download::new(nar.spec(), &self.storage, window);
         let download = Arc::new(download);
         table.insert(&download, purpose)?;
         let handle = Handle::new(Arc::clone(&download), purpose);
@@ -210,13 +218,16 @@ impl Task {
         download.set_verified(verified.clone());
         let nar = download.spec.key.nar;
         match verified {
-            Ok(()) if download.is_relay() => {}
-            Ok(()) => download.set_stored(self.keep().await.inspect_err(|error| {
+            Ok(()) if download.is_pass_through() => {}
+            Ok(()) if download.spec.keep_as.is_none() => {
+                downloads.stop.run_until_cancelled(self.abandoned()).await;
+            }
+            Ok(()) => download.set_stored(self.store_and_publish().await.inspect_err(|error| {
                 tracing::info!(%nar, cause = chain(error), "store downloaded NAR");
             })),
             Err(error) => {
                 tracing::info!(%nar, cause = chain(&error), "download NAR");
-                downloads.storing.salvage(download).await;
+                downloads.store_queue.salvage(download).await;
             }
         }
     }
@@ -225,20 +236,20 @@ impl Task {
     async fn abandoned(&self) {
         let Task(downloads, download) = self;
         loop {
-            download.unused().await;
-            if !download.is_relay() {
+            let handles_opened = download.unused().await;
+            if download.awaits_reconnect() {
                 sleep(download.spec.linger).await;
             }
             let mut table = downloads.table.lock();
-            if download.is_unused() {
+            if download.handles_opened() == handles_opened {
                 return table.remove(download);
             }
         }
     }
 
-    async fn keep(&self) -> Result<(), DownloadError> {
+    async fn store_and_publish(&self) -> Result<(), DownloadError> {
         let Task(downloads, download) = self;
-        downloads.storing.store(download).await?;
+        downloads.store_queue.store(download).await?;
         // Requests may add paths until the download has left the table.
         loop {
             let Some(nar) = downloads.table.lock().next_path(download) else {
@@ -258,14 +269,14 @@ impl Drop for Task {
         let Task(downloads, download) = self;
         let mut table = downloads.table.lock();
         table.task_ended(download);
-        downloads.storing.set_queue_len(table.len());
+        downloads.store_queue.set_queue_len(table.len());
         download.set_verified(Err(DownloadError::Cancelled));
         download.set_stored(Err(DownloadError::Cancelled));
     }
 }
 
-/// With more downloads than this that are not stored yet, further NARs are relayed.
-const UNSTORED_MAX: usize = 8192;
-const RELAY_MEMORY_MAX: usize = 128 << 20;
+/// With more downloads than this in the spool, further NARs are passed through.
+const SPOOLED_MAX: usize = 8192;
+const PASS_THROUGH_MEMORY_MAX: usize = 128 << 20;
 /// A stop must end before the service manager kills the node.
 const FLUSH_MAX: Duration = Duration::from_secs(4);

@@ -113,13 +113,13 @@ pub(crate) struct ConnectionService {
     activity: Arc<Activity>,
 }
 
-type ResponseFuture = Result<Response<Body>, Infallible>;
+type Outcome = Result<Response<Body>, Infallible>;
 
 impl Service<Request<Incoming>> for ConnectionService {
     type Response = Response<Body>;
     type Error = Infallible;
     /// Dropping it abandons the request.
-    type Future = Either<Ready<ResponseFuture>, BoxFuture<'static, ResponseFuture>>;
+    type Future = Either<Ready<Outcome>, BoxFuture<'static, Outcome>>;
 
     fn call(&self, request: Request<Incoming>) -> Self::Future {
         let (endpoint, busy) = (&self.endpoint, self.activity.begin());

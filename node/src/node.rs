@@ -192,7 +192,7 @@ impl Node {
         // Fails only if all receivers have already stopped.
         let _ = self.stop.send(true);
         self.servers.wait().await;
-        self.services.resolver.downloads.flush().await;
+        self.services.store_downloads().await;
         if let Some(cluster) = self.services.cluster.get() {
             cluster.hand_over_pushes().await;
         }

@@ -1,6 +1,6 @@
 //! Decides which [`Source`] supplies a path that this node lacks: for a narinfo, a NAR or a repair.
 //!
-//! The order is in [`Resolver::steps`]. A narinfo is looked up in several sources at once, as Nix
+//! The order is in [`Resolver::sources`]. A narinfo is looked up in several sources at once, as Nix
 //! waits for every miss. A NAR is tried in one after the other.
 
 use std::ops::Range;
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use attic_store::StorePathHash;
 use futures::future::{Either, select};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 use tracing::instrument;
 
 use crate::caches::Cache;
@@ -19,12 +19,12 @@ use crate::download::Downloads;
 use crate::download::error::DownloadError;
 use crate::download::handle::Handle;
 use crate::download::reader::Reader;
-use crate::download::spec::{Form, Purpose, Spec};
+use crate::download::spec::{DownloadSpec, NarEncoding, Purpose};
 use crate::source::bucket::BucketSource;
 use crate::source::nix_stores::NixStores;
 use crate::source::peers::PeerSource;
 use crate::source::upstream::Upstreams;
-use crate::source::{Lookup, Search, Source};
+use crate::source::{Lookup, SearchScope, Source};
 use crate::sys::log::{TRACED, chain};
 
 pub(crate) use crate::source::{NarQuery, RemotePath};
@@ -44,7 +44,7 @@ pub(crate) struct ClusterSources {
 }
 
 /// A source and its place in the order.
-struct Step {
+struct RankedSource {
     source: Arc<dyn Source>,
     /// How long the earlier sources may look for a narinfo before this one is asked too.
     head_start: Duration,
@@ -63,13 +63,13 @@ pub(crate) enum Resolved<T> {
 
 impl Resolver {
     /// The sources of a cache, best first.
-    async fn steps(&self, cache: &Cache) -> Vec<Step> {
-        let step = |source, head_start, is_cache| Step {
+    async fn sources(&self, cache: &Cache) -> Vec<RankedSource> {
+        let ranked = |source, head_start, is_cache| RankedSource {
             source,
             head_start,
             is_cache,
         };
-        let mut steps = vec![step(
+        let mut sources = vec![ranked(
             self.samples.clone() as Arc<dyn Source>,
             NO_DELAY,
             false,
@@ -77,23 +77,23 @@ impl Resolver {
         if cache.settings.shared_as.is_some()
             && let Some(cluster) = self.cluster.started().await
         {
-            steps.push(step(cluster.peers.clone(), NO_DELAY, true));
-            steps.extend(cluster.bucket.clone().map(|it| step(it, LAN_DELAY, true)));
-            steps.push(step(cluster.nix_stores.clone(), NO_DELAY, false));
+            sources.push(ranked(cluster.peers.clone(), NO_DELAY, true));
+            sources.extend(cluster.bucket.clone().map(|it| ranked(it, LAN_DELAY, true)));
+            sources.push(ranked(cluster.nix_stores.clone(), NO_DELAY, false));
         }
-        steps.push(step(self.upstreams.clone(), LAN_DELAY, false));
-        steps
+        sources.push(ranked(self.upstreams.clone(), LAN_DELAY, false));
+        sources
     }
 
-    async fn cache_steps(&self, cache: &Cache) -> Vec<Step> {
-        let mut steps = self.steps(cache).await;
-        steps.retain(|step| step.is_cache);
-        steps
+    async fn cache_sources(&self, cache: &Cache) -> Vec<RankedSource> {
+        let mut sources = self.sources(cache).await;
+        sources.retain(|ranked| ranked.is_cache);
+        sources
     }
 
     /// Finds a path for its narinfo.
     pub(crate) async fn path(&self, cache: &Arc<Cache>, hash: StorePathHash) -> Option<RemotePath> {
-        find_path(&self.steps(cache).await, cache, hash).await
+        find_path(&self.sources(cache).await, cache, hash).await
     }
 
     /// Like `path`, among the paths that were published in the cache.
@@ -102,13 +102,13 @@ impl Resolver {
         cache: &Arc<Cache>,
         hash: StorePathHash,
     ) -> Option<RemotePath> {
-        find_path(&self.cache_steps(cache).await, cache, hash).await
+        find_path(&self.cache_sources(cache).await, cache, hash).await
     }
 
     /// Whether the URL of a stored NAR should name its path, so that a source can find it again
     /// after the NAR was collected.
     pub(crate) fn needs_path_in_url(&self, cache: &Cache) -> bool {
-        self.upstreams.serve(cache)
+        self.upstreams.has_any_for(cache)
     }
 
     /// Finds a source that delivers a NAR, and waits for its first bytes.
@@ -117,19 +117,19 @@ impl Resolver {
     pub(crate) async fn nar<T>(
         &self,
         query: &NarQuery,
-        select: impl Fn(&Spec) -> (T, Option<Range<u64>>),
+        select: impl Fn(&DownloadSpec) -> (T, Option<Range<u64>>),
     ) -> Option<Resolved<T>> {
-        let steps = self.steps(&query.cache).await;
+        let sources = self.sources(&query.cache).await;
         let mut has_tried_cache = false;
-        for search in [Search::Likely, Search::LastResort] {
-            for step in &steps {
+        for scope in [SearchScope::Likely, SearchScope::LastResort] {
+            for ranked in &sources {
                 // One download asks both the peers and the bucket.
-                if step.is_cache && has_tried_cache {
+                if ranked.is_cache && has_tried_cache {
                     continue;
                 }
-                if let Some(path) = step.source.find_nar(query, search).await {
-                    has_tried_cache |= step.is_cache;
-                    if let Some(resolved) = self.open(path, query.form, &select).await {
+                if let Some(path) = ranked.source.find_nar(query, scope).await {
+                    has_tried_cache |= ranked.is_cache;
+                    if let Some(resolved) = self.open(path, query.encoding, &select).await {
                         return Some(resolved);
                     }
                 }
@@ -142,22 +142,24 @@ impl Resolver {
     async fn open<T>(
         &self,
         path: RemotePath,
-        form: Form,
-        select: &impl Fn(&Spec) -> (T, Option<Range<u64>>),
+        encoding: NarEncoding,
+        select: &impl Fn(&DownloadSpec) -> (T, Option<Range<u64>>),
     ) -> Option<Resolved<T>> {
         let spec = path.nar.spec();
-        if spec.len(form).is_none() {
+        if spec.len(encoding).is_none() {
             // The client's narinfo is from a time when the NAR was stored here.
-            return self.keep(path).await.map(Resolved::Stored);
+            return self.store_path(path).await.map(Resolved::Stored);
         }
         let (selected, range) = select(&spec);
         let Some(range) = range else {
             return path.is_confirmed.then(|| Resolved::Remote(selected, None));
         };
         let open = async {
-            let handle = self.downloads.for_client(Arc::clone(&path.nar)).await?;
-            let mut reader = Reader::new(handle, form, range);
-            reader.start(Instant::now() + spec.timeout).await?;
+            let deadline = Instant::now() + spec.timeout;
+            let handle = timeout_at(deadline, self.downloads.for_client(Arc::clone(&path.nar)));
+            let handle = handle.await.map_err(|_| DownloadError::TooMany)??;
+            let mut reader = Reader::new(handle, encoding, range);
+            reader.start(deadline).await?;
             Ok(reader)
         };
         let reader = open
@@ -167,21 +169,21 @@ impl Resolver {
     }
 
     /// Stores and publishes a path. The handle keeps its NAR from collection.
-    pub(crate) async fn keep(&self, path: RemotePath) -> Option<Handle> {
+    pub(crate) async fn store_path(&self, path: RemotePath) -> Option<Handle> {
         if !self.downloads.can_keep(&path.nar.spec()).await {
             return None;
         }
-        let stored = timeout(KEEP_MAX, self.store(&path, Purpose::Client)).await;
+        let stored = timeout(STORE_WAIT_MAX, self.store(&path, Purpose::Client)).await;
         stored.ok()?
     }
 
-    /// Like `keep`, for a path that a client takes to be here because its narinfo was served.
-    pub(crate) async fn keep_nar(&self, query: &NarQuery) -> Option<Handle> {
+    /// Like `store_path`, for a path that a client takes to be here because its narinfo was served.
+    pub(crate) async fn store_nar(&self, query: &NarQuery) -> Option<Handle> {
         // Gossip may not have brought the record yet.
         self.published_path(&query.cache, query.path?).await;
-        for step in self.steps(&query.cache).await {
-            if let Some(path) = step.source.find_nar(query, Search::Likely).await
-                && let Some(handle) = self.keep(path).await
+        for ranked in self.sources(&query.cache).await {
+            if let Some(path) = ranked.source.find_nar(query, SearchScope::Likely).await
+                && let Some(handle) = self.store_path(path).await
             {
                 return Some(handle);
             }
@@ -192,8 +194,8 @@ impl Resolver {
     /// Downloads the damaged chunks of a stored NAR again. Only the cache's own sources are asked:
     /// a response that is under way needs the same frames.
     pub(crate) async fn repair(&self, query: &NarQuery, purpose: Purpose) -> Option<Handle> {
-        for step in self.cache_steps(&query.cache).await {
-            if let Some(path) = step.source.find_nar(query, Search::Likely).await {
+        for ranked in self.cache_sources(&query.cache).await {
+            if let Some(path) = ranked.source.find_nar(query, SearchScope::Likely).await {
                 return self.store(&path, purpose).await;
             }
         }
@@ -202,7 +204,9 @@ impl Resolver {
 
     async fn store(&self, path: &RemotePath, purpose: Purpose) -> Option<Handle> {
         let store = async {
-            let handle = self.downloads.keep(Arc::clone(&path.nar), purpose)?;
+            let handle = self
+                .downloads
+                .start_spooled(Arc::clone(&path.nar), purpose)?;
             handle.stored().await.map(|()| handle)
         };
         store
@@ -212,10 +216,14 @@ impl Resolver {
     }
 }
 
-/// Asks the last step when the earlier ones have missed, or their head start is over.
-fn find_path<'a>(steps: &'a [Step], cache: &'a Arc<Cache>, hash: StorePathHash) -> Lookup<'a> {
+/// Asks the last source when the earlier ones have missed, or their head start is over.
+fn find_path<'a>(
+    sources: &'a [RankedSource],
+    cache: &'a Arc<Cache>,
+    hash: StorePathHash,
+) -> Lookup<'a> {
     Box::pin(async move {
-        let (last, earlier) = steps.split_last()?;
+        let (last, earlier) = sources.split_last()?;
         let mut earlier = find_path(earlier, cache, hash);
         let find_last = || last.source.find_path(cache, hash);
         match timeout(last.head_start, &mut earlier).await {
@@ -243,4 +251,4 @@ const NO_DELAY: Duration = Duration::ZERO;
 /// Members answer within this time, so the bucket and upstreams are not asked for what they have.
 const LAN_DELAY: Duration = Duration::from_millis(20);
 /// Nix gives a request up after five minutes.
-const KEEP_MAX: Duration = Duration::from_secs(240);
+const STORE_WAIT_MAX: Duration = Duration::from_secs(240);

@@ -209,6 +209,11 @@ impl Services {
         }
     }
 
+    /// Stores the NARs that were served and still wait in the spool, so that a command sees them.
+    pub(crate) async fn store_downloads(&self) {
+        self.resolver.downloads.flush().await;
+    }
+
     /// Makes `/readyz` fail from now on.
     pub(crate) fn stop(&self) {
         self.stopping.store(true, Ordering::Relaxed);

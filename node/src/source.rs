@@ -18,7 +18,7 @@ use futures::future::BoxFuture;
 
 use crate::caches::Cache;
 use crate::download::remote::RemoteNar;
-use crate::download::spec::Form;
+use crate::download::spec::NarEncoding;
 use crate::metrics::Origin;
 
 pub(crate) mod bucket;
@@ -36,7 +36,7 @@ pub(crate) trait Source: Send + Sync {
     fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> Lookup<'a>;
 
     /// Finds a path that has the NAR.
-    fn find_nar<'a>(&'a self, query: &'a NarQuery, search: Search) -> Lookup<'a>;
+    fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> Lookup<'a>;
 }
 
 pub(crate) type Lookup<'a> = BoxFuture<'a, Option<RemotePath>>;
@@ -57,7 +57,7 @@ pub(crate) struct NarQuery {
     pub(crate) nar: NarHash,
     /// A path that has the NAR, if the request names one.
     pub(crate) path: Option<StorePathHash>,
-    pub(crate) form: Form,
+    pub(crate) encoding: NarEncoding,
 }
 
 impl NarQuery {
@@ -67,14 +67,14 @@ impl NarQuery {
             cache: Arc::clone(cache),
             nar,
             path: None,
-            form: Form::Frames,
+            encoding: NarEncoding::Frames,
         }
     }
 }
 
 /// How hard a source looks for a NAR.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Search {
+pub(crate) enum SearchScope {
     /// Where it knows or expects the NAR to be.
     Likely,
     /// Everywhere else. Nix remembers a NAR's URL for a month, and a miss fails its substitution.

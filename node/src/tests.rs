@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::download::error::DownloadError;
 use crate::download::reader::Reader;
-use crate::download::spec::{Form, Purpose};
+use crate::download::spec::{NarEncoding, Purpose};
 use crate::exchange::BanCause;
 use crate::exchange::announced::AnnouncedNar;
 use crate::tests::world::{Peer, Serving, available, noise, read, soon, until};
@@ -24,10 +24,10 @@ mod escrow;
 mod lifetimes;
 mod long_paths;
 mod names;
+mod pass_through;
 mod private;
 mod provenance;
 mod quota;
-mod relay;
 mod signing;
 mod start;
 mod tokens;
@@ -179,7 +179,7 @@ async fn losing_the_last_source_aborts_after_a_correct_prefix() {
     let (client, holders, wanted) = holders(&noise("last", 12 << 20), serving).await;
     let handle = client.download(&wanted);
     available(&handle, soon()).await.unwrap();
-    let reader = Reader::new(handle, Form::Frames, 0..u64::MAX);
+    let reader = Reader::new(handle, NarEncoding::Frames, 0..u64::MAX);
     let dies = async {
         until("under way", || client.received() > 2 << 20).await;
         holders[0].network.shutdown().await;
@@ -282,7 +282,7 @@ async fn two_readers_share_a_download_and_one_may_leave() {
     let leaves = async {
         let handle = client.download(&wanted);
         available(&handle, soon()).await.unwrap();
-        let mut reader = Reader::new(handle, Form::Frames, 0..u64::MAX);
+        let mut reader = Reader::new(handle, NarEncoding::Frames, 0..u64::MAX);
         reader.next().await.unwrap().unwrap().1
     };
     let (first, fetched) = join(leaves, client.fetch(&wanted)).await;
@@ -315,7 +315,7 @@ async fn ranges_are_slices_of_the_whole() {
         // Joins the first download or, once that is stored, starts one with all chunks local.
         let handle = client.download(&wanted);
         available(&handle, soon()).await.unwrap();
-        let part = read(Reader::new(handle, Form::Frames, range.clone())).await;
+        let part = read(Reader::new(handle, NarEncoding::Frames, range.clone())).await;
         let clipped = range.start.min(size) as usize..range.end.min(size) as usize;
         assert!(part.1.unwrap() == expected[clipped], "{range:?}");
     }

@@ -254,7 +254,7 @@ mod tests {
         check(&upstream, "answers in 12 ms, 0 found, 0 B received");
         upstream.healthy = false;
         upstream.failing_since = Some(910);
-        let wanted = "left alone, 0 found, 0 B received; failing for 1 min 30 s: answered 500";
+        let wanted = "paused, 0 found, 0 B received; failing for 1 min 30 s: answered 500";
         check(&upstream, wanted);
         upstream.unknown_caches = vec!["mian".parse().unwrap()];
         check(&upstream, &format!("{wanted}; there is no cache mian"));

@@ -1,4 +1,4 @@
-//! Redeems a ticket for a credentials at a member that admits this node.
+//! Redeems a ticket for credentials at a member that admits this node.
 //!
 //! The newcomer dials the ticket's addresses from a temporary network with no listeners. Admission
 //! happens in the handshake, so a successful dial makes the node a member.

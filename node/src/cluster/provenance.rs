@@ -45,7 +45,7 @@ pub(crate) trait Permission: Send + Sync + 'static {
 pub(crate) enum Access {
     /// No access, not even to whether the object exists.
     Nothing,
-    /// Only chunks being downloaded for the requested cache. Any stored copy supplied from other caches.
+    /// Only chunks being downloaded for the requested cache. A stored copy is from other caches.
     Downloading,
     /// All local chunks.
     Everything,

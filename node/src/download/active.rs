@@ -9,35 +9,37 @@ use attic_store::{Lease, Store};
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-use crate::download::block::{Block, Buffers, Received};
+use crate::download::block::{Block, BlockStorage, Received};
 use crate::download::chunk_map::ChunkMap;
 use crate::download::error::DownloadError;
-use crate::download::spec::{Form, Holdback, Purpose, Spec};
+use crate::download::spec::{DownloadSpec, Holdback, NarEncoding, Purpose};
+use crate::download::spool::Spool;
 use crate::download::state::State;
 
 pub(crate) struct Download {
-    pub(crate) spec: Spec,
+    pub(crate) spec: DownloadSpec,
     /// Protects the chunks and the NAR from collection while the download is referenced.
     pub(crate) lease: Lease,
     /// Bytes that have arrived, as they were transferred.
     pub(crate) received: Arc<AtomicU64>,
-    pub(super) buffers: Arc<Buffers>,
-    window: Option<Window>,
+    pub(super) storage: Arc<BlockStorage>,
+    spool: Arc<Spool>,
+    window: Option<PassThroughWindow>,
     chunk_map: OnceLock<Arc<ChunkMap>>,
     pub(super) state: watch::Sender<State>,
 }
 
-/// The memory of a relay: one permit for each byte.
-pub(super) struct Window(OwnedSemaphorePermit);
+/// The memory of a pass-through: one permit for each byte.
+pub(super) struct PassThroughWindow(OwnedSemaphorePermit);
 
-impl Window {
-    pub(super) async fn reserve(memory: &Arc<Semaphore>, spec: &Spec) -> Window {
+impl PassThroughWindow {
+    pub(super) async fn reserve(memory: &Arc<Semaphore>, spec: &DownloadSpec) -> PassThroughWindow {
         let len = match spec.holdback {
             Holdback::Everything => spec.nar_size,
             Holdback::NarEnd | Holdback::RangeEnd => spec.nar_size.min(WINDOW_LEN),
         };
         let permit = Arc::clone(memory).acquire_many_owned(len as u32).await;
-        Window(permit.expect("the semaphore stays open"))
+        PassThroughWindow(permit.expect("the semaphore stays open"))
     }
 }
 
@@ -55,25 +57,25 @@ impl Changes {
 /// For the source's transfer.
 impl Download {
     pub(crate) fn store(&self) -> &Store {
-        &self.buffers.store
+        &self.storage.store
     }
 
-    pub(crate) fn is_relay(&self) -> bool {
+    pub(crate) fn is_pass_through(&self) -> bool {
         self.window.is_some()
     }
 
-    /// Puts received bytes into the spool, or for a relay into memory. Blocks on the disk.
+    /// Puts received bytes into the spool, or for a pass-through into memory. Blocks on the disk.
     pub(crate) fn buffer(&self, received: Received<'_>) -> Result<Block, DownloadError> {
-        if self.is_relay() {
-            Ok(self.buffers.in_memory(received))
+        if self.is_pass_through() {
+            Ok(self.storage.in_memory(received))
         } else {
-            self.buffers.spooled(received)
+            self.storage.spooled(&self.spool, received)
         }
     }
 
-    /// Adds the next block of a NAR that arrives in order. Waits while a relay's window is full.
+    /// Adds the next block of a NAR that arrives in order. Waits while the window is full.
     pub(crate) async fn append(&self, block: Block) {
-        if let Some(Window(permit)) = &self.window {
+        if let Some(PassThroughWindow(permit)) = &self.window {
             let len = permit.num_permits() as u64;
             self.until(|state| (state.buffered() < len).then_some(()))
                 .await;
@@ -153,7 +155,7 @@ impl Download {
     /// The frame of a chunk, if it has arrived. Blocks on the disk.
     pub(crate) fn frame(&self, chunk: u32) -> Result<Option<Bytes>, DownloadError> {
         let block = self.state.borrow().block(chunk as usize).cloned();
-        let frame = block.map(|block| self.buffers.read(&block, Form::Frames));
+        let frame = block.map(|block| self.storage.read(&block, NarEncoding::Frames));
         frame.transpose()
     }
 
@@ -185,11 +187,16 @@ impl Download {
 
 /// For the table, the task and readers.
 impl Download {
-    pub(super) fn new(spec: Spec, buffers: &Arc<Buffers>, window: Option<Window>) -> Download {
+    pub(super) fn new(
+        spec: DownloadSpec,
+        storage: &Arc<BlockStorage>,
+        window: Option<PassThroughWindow>,
+    ) -> Download {
         Download {
-            lease: buffers.store.lease(),
+            lease: storage.store.lease(),
             received: Arc::default(),
-            buffers: Arc::clone(buffers),
+            storage: Arc::clone(storage),
+            spool: storage.spool_for(&spec),
             chunk_map: OnceLock::new(),
             state: watch::Sender::new(State::new(spec.holdback, window.is_some())),
             window,
@@ -255,13 +262,20 @@ impl Download {
         self.update(|state| _ = state.stored.get_or_insert(outcome));
     }
 
-    pub(super) fn is_unused(&self) -> bool {
-        self.state.borrow().handles.is_empty()
+    pub(super) fn handles_opened(&self) -> u64 {
+        self.state.borrow().handles_opened
     }
 
-    pub(super) async fn unused(&self) {
-        self.until(|state| state.handles.is_empty().then_some(()))
-            .await;
+    /// Waits until there is no handle, and returns how many there have been.
+    pub(super) async fn unused(&self) -> u64 {
+        self.until(|state| state.handles.is_empty().then_some(state.handles_opened))
+            .await
+    }
+
+    /// Whether a reader that has left may come back for the rest.
+    pub(super) fn awaits_reconnect(&self) -> bool {
+        let state = self.state.borrow();
+        !self.is_pass_through() && state.readers_opened > 0 && state.verified.is_none()
     }
 
     pub(super) fn is_only_for_copies(&self) -> bool {
@@ -270,7 +284,7 @@ impl Download {
     }
 }
 
-/// Plain bytes that a relay receives ahead of its reader.
+/// Plain bytes that a pass-through receives ahead of its reader.
 const WINDOW_LEN: u64 = 4 << 20;
 /// A peer beyond this number asks again later.
 const REQUESTERS_MAX: usize = 64;

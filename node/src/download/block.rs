@@ -1,7 +1,5 @@
 //! The parts of a NAR that have arrived, and the memory and disk that hold them.
 
-use attic_store::Store;
-
 use std::cell::RefCell;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,13 +7,13 @@ use std::time::Instant;
 
 use attic_store::frame::{FrameDecoder, FrameError};
 use attic_store::manifest::ManifestEntry;
-use attic_store::{NarHash, StoreError};
+use attic_store::{Store, StoreError};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::download::error::DownloadError;
-use crate::download::spec::Form;
+use crate::download::spec::{DownloadSpec, NarEncoding};
 use crate::download::spool::{Extent, Spool};
 use crate::exchange::link::matches_entry;
 use crate::metrics::Origin;
@@ -26,8 +24,8 @@ pub(crate) struct Block {
     pub(crate) origin: Origin,
     pub(super) plain_len: u32,
     place: Place,
-    /// The form of the bytes at `place`.
-    form: Form,
+    /// The encoding of the bytes at `place`.
+    encoding: NarEncoding,
     /// The plain bytes, while there is memory for them. Saves reading and decoding them again.
     cached: Option<Bytes>,
 }
@@ -46,7 +44,7 @@ impl Block {
             origin: Origin::Local,
             plain_len: entry.raw_len,
             place: Place::Store(*entry),
-            form: Form::Frames,
+            encoding: NarEncoding::Frames,
             cached: None,
         }
     }
@@ -60,45 +58,55 @@ impl Block {
     }
 
     /// The bytes, if they can be had without blocking.
-    pub(super) fn in_memory(&self, form: Form) -> Option<Bytes> {
-        match (&self.place, form) {
-            (Place::Memory(bytes), _) if form == self.form => Some(bytes.clone()),
-            (_, Form::Plain) => self.cached.clone(),
-            (_, Form::Frames) => None,
+    pub(super) fn in_memory(&self, encoding: NarEncoding) -> Option<Bytes> {
+        match (&self.place, encoding) {
+            (Place::Memory(bytes), _) if encoding == self.encoding => Some(bytes.clone()),
+            (_, NarEncoding::Plain) => self.cached.clone(),
+            (_, NarEncoding::Frames) => None,
         }
     }
 }
 
 /// The places for blocks, which all downloads share. Its methods block.
-pub(super) struct Buffers {
+pub(super) struct BlockStorage {
     pub(super) store: Store,
-    spool: Spool,
+    spool: Arc<Spool>,
     /// Bytes that blocks may cache.
     cache: Arc<Semaphore>,
     /// When a client last took bytes of any download.
     pub(super) read_at: Mutex<Option<Instant>>,
 }
 
-impl Buffers {
-    pub(super) fn new(store: Store, spool_dir: PathBuf) -> Buffers {
-        Buffers {
+impl BlockStorage {
+    pub(super) fn new(store: Store, spool_dir: PathBuf) -> BlockStorage {
+        BlockStorage {
             store,
-            spool: Spool::new(spool_dir),
+            spool: Arc::new(Spool::new(spool_dir)),
             cache: Arc::new(Semaphore::new(CACHE_MAX)),
             read_at: Mutex::default(),
         }
     }
 
-    /// Whether `nar` is stored, or `len` bytes fit into the spool and the store at the same time.
-    pub(super) fn has_room(&self, nar: &NarHash, len: u64) -> Result<bool, StoreError> {
-        Ok(self.store.nar(nar)?.is_some()
-            || self.store.admits(len)? && self.spool.free_bytes() / 2 >= len)
+    /// Whether `len` bytes fit into the spool and, if the NAR is kept, into the store as well.
+    pub(super) fn has_room(&self, spec: &DownloadSpec, len: u64) -> Result<bool, StoreError> {
+        let fits_twice = self.spool.free_bytes() / 2 >= len;
+        if spec.keep_as.is_none() {
+            return Ok(fits_twice);
+        }
+        Ok(self.store.nar(&spec.key.nar)?.is_some() || fits_twice && self.store.admits(len)?)
     }
 
-    pub(super) fn spooled(&self, received: Received<'_>) -> Result<Block, DownloadError> {
-        let extent = self
-            .spool
-            .write(received.frame.unwrap_or(&received.plain))?;
+    pub(super) fn spool_for(&self, spec: &DownloadSpec) -> Arc<Spool> {
+        let own = self.spool.own_for(spec.stored_len());
+        own.map_or_else(|| Arc::clone(&self.spool), Arc::new)
+    }
+
+    pub(super) fn spooled(
+        &self,
+        spool: &Spool,
+        received: Received<'_>,
+    ) -> Result<Block, DownloadError> {
+        let extent = spool.write(received.frame.unwrap_or(&received.plain))?;
         Ok(self.block(received, Place::Spool(extent)))
     }
 
@@ -110,7 +118,7 @@ impl Buffers {
                 origin: received.origin,
                 plain_len: received.plain.len() as u32,
                 place: Place::Memory(received.plain.into()),
-                form: Form::Plain,
+                encoding: NarEncoding::Plain,
                 cached: None,
             },
         }
@@ -124,14 +132,20 @@ impl Buffers {
             origin: received.origin,
             plain_len,
             place,
-            form: received.frame.map_or(Form::Plain, |_| Form::Frames),
+            encoding: received
+                .frame
+                .map_or(NarEncoding::Plain, |_| NarEncoding::Frames),
             cached: cached.map(Bytes::from_owner),
         }
     }
 
     /// Only a block that arrived as a frame can be read as one.
-    pub(super) fn read(&self, block: &Block, form: Form) -> Result<Bytes, DownloadError> {
-        if let Some(bytes) = block.in_memory(form) {
+    pub(super) fn read(
+        &self,
+        block: &Block,
+        encoding: NarEncoding,
+    ) -> Result<Bytes, DownloadError> {
+        if let Some(bytes) = block.in_memory(encoding) {
             return Ok(bytes);
         }
         let bytes = match &block.place {
@@ -143,7 +157,7 @@ impl Buffers {
                 frame.ok_or(DownloadError::Lost(entry.id))?
             }
         };
-        if block.form == form {
+        if block.encoding == encoding {
             return Ok(bytes);
         }
         let plain = decode_frame(&bytes, block.plain_len);

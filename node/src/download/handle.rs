@@ -3,7 +3,7 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
-use crate::download::shared::Download;
+use crate::download::active::Download;
 use crate::download::spec::Purpose;
 
 /// Keeps a download running. Dropping it does not affect the other handles.
@@ -17,6 +17,7 @@ impl Handle {
     pub(super) fn new(download: Arc<Download>, purpose: Purpose) -> Handle {
         download.update(|state| {
             state.handles.push(purpose);
+            state.handles_opened += 1;
             state.is_urgent |= purpose != Purpose::Client;
         });
         Handle { download, purpose }

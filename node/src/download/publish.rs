@@ -60,7 +60,7 @@ impl Publication {
     }
 }
 
-/// Does nothing if the path was removed meanwhile, or the node has left. Blocks on the disk.
+/// Does nothing if the path was removed or replaced meanwhile, or the node has left. Blocks on the disk.
 fn add_replica(
     announcer: &Announcer,
     finder: &Finder,
@@ -70,7 +70,11 @@ fn add_replica(
 ) -> Result<(), PublishError> {
     let (view, publisher) = (&announcer.view, &announcer.local.publisher);
     let (hash, nar) = (record.info.path.hash(), &record.info.nar_hash);
-    let exists = view.is_announced(record.cache, hash) || finder.was_found_by_query(record);
+    let current = || {
+        view.path(record.cache, hash)
+            .filter(|it| it.info.nar_hash == *nar)
+    };
+    let exists = current().is_some() || finder.was_found_by_query(record);
     if !exists || announcer.has_stopped() {
         return Ok(());
     }
@@ -78,7 +82,7 @@ fn add_replica(
         announcer.hold(cache, record.cache, nar);
     }
     // New signatures that arrived during the download found no row to update.
-    if let Some(newest) = view.path(record.cache, hash)
+    if let Some(newest) = current()
         && newest.info.signatures != record.info.signatures
     {
         publisher.follow(cache, &newest.info)?;

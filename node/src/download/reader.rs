@@ -13,17 +13,17 @@ use tokio::time::{Instant, timeout_at};
 use crate::download::block::Block;
 use crate::download::error::DownloadError;
 use crate::download::handle::Handle;
-use crate::download::spec::{Form, Holdback, Purpose};
+use crate::download::spec::{Holdback, NarEncoding, Purpose};
 use crate::download::state::State;
 use crate::metrics::Origin;
 use crate::sys::task::blocking;
 
-/// A range of a NAR. A slow reader's backlog stays in the spool, or slows a relay down.
+/// A range of a NAR. A slow reader's backlog stays in the spool, or slows a pass-through down.
 pub(crate) struct Reader {
     handle: Handle,
     id: u64,
-    form: Form,
-    /// The length of the NAR in this form.
+    encoding: NarEncoding,
+    /// The length of the NAR in this encoding.
     len: u64,
     /// The bytes that are not read yet.
     range: Range<u64>,
@@ -31,19 +31,19 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
-    /// `range` is clipped to the NAR. It is empty if the source does not have the NAR in this form.
-    pub(crate) fn new(handle: Handle, form: Form, range: Range<u64>) -> Reader {
-        let len = handle.spec.len(form).unwrap_or(0);
+    /// `range` is clipped to the NAR. It is empty if the source does not have the NAR in this encoding.
+    pub(crate) fn new(handle: Handle, encoding: NarEncoding, range: Range<u64>) -> Reader {
+        let len = handle.spec.len(encoding).unwrap_or(0);
         let range = range.start.min(len)..range.end.min(len);
         let id = handle.update(|state| {
             state.readers_opened += 1;
-            (state.readers).insert(state.readers_opened, (form, range.start));
+            (state.readers).insert(state.readers_opened, (encoding, range.start));
             state.readers_opened
         });
         Reader {
             handle,
             id,
-            form,
+            encoding,
             len,
             range,
             ready: VecDeque::new(),
@@ -56,11 +56,11 @@ impl Reader {
 
     /// Waits for the first bytes, so that most failures come before a status line.
     ///
-    /// At `deadline`, succeeds without them if the source has confirmed that it has the NAR.
+    /// At `deadline`, succeeds without them if every chunk of a known manifest has a source.
     pub(crate) async fn start(&mut self, deadline: Instant) -> Result<(), DownloadError> {
         match timeout_at(deadline, self.fill()).await {
             Ok(filled) => filled,
-            Err(_) if self.handle.is_available() => Ok(()),
+            Err(_) if self.handle.chunk_map().is_some() && self.handle.is_available() => Ok(()),
             Err(_) => Err(DownloadError::Timeout),
         }
     }
@@ -86,7 +86,10 @@ impl Reader {
             (None | Some(Err(_)), _) => 0,
         };
         let wanted = self.range.end.min(self.range.start + READ_LEN);
-        let blocks = state.run(state.index_at(self.form, self.range.start), self.form);
+        let blocks = state.run(
+            state.index_at(self.encoding, self.range.start),
+            self.encoding,
+        );
         blocks.take_while(move |(block, _)| block.start < wanted && block.end <= end)
     }
 
@@ -128,11 +131,14 @@ impl Reader {
         &self,
         blocks: Vec<(Range<u64>, Block)>,
     ) -> Result<Vec<(Range<u64>, Origin, Bytes)>, DownloadError> {
-        let (buffers, form) = (Arc::clone(&self.handle.buffers), self.form);
-        let is_in_memory = blocks.iter().all(|(_, it)| it.in_memory(form).is_some());
+        let (storage, encoding) = (Arc::clone(&self.handle.storage), self.encoding);
+        let is_in_memory = blocks
+            .iter()
+            .all(|(_, it)| it.in_memory(encoding).is_some());
         let read_all = move || {
-            let read =
-                |(range, block): (_, Block)| Ok((range, block.origin, buffers.read(&block, form)?));
+            let read = |(range, block): (_, Block)| {
+                Ok((range, block.origin, storage.read(&block, encoding)?))
+            };
             blocks.into_iter().map(read).collect()
         };
         if is_in_memory {
@@ -144,13 +150,15 @@ impl Reader {
 
     fn report_position(&self) {
         if self.handle.purpose == Purpose::Client {
-            *self.handle.buffers.read_at.lock() = Some(std::time::Instant::now());
+            *self.handle.storage.read_at.lock() = Some(std::time::Instant::now());
         }
         self.handle.update(|state| {
             if self.range.is_empty() {
                 state.readers.remove(&self.id)
             } else {
-                state.readers.insert(self.id, (self.form, self.range.start))
+                state
+                    .readers
+                    .insert(self.id, (self.encoding, self.range.start))
             }
         });
     }

@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 
+use crate::download::active::Download;
 use crate::download::error::DownloadError;
 use crate::download::publish::Publication;
-use crate::download::shared::Download;
-use crate::download::spec::Spec;
+use crate::download::spec::DownloadSpec;
 
 /// The NAR of a path at a source.
 pub(crate) trait RemoteNar: Send + Sync {
     /// The same at every call.
-    fn spec(&self) -> Spec;
+    fn spec(&self) -> DownloadSpec;
 
     /// Called once, on the first of the NARs that share a download.
     fn transfer(self: Arc<Self>) -> Box<dyn Transfer>;

@@ -9,12 +9,12 @@ use attic_store::{FileHash, NarHash, StorePathHash};
 use crate::metrics::Origin;
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Spec {
+pub(crate) struct DownloadSpec {
     pub(crate) key: Key,
     pub(crate) nar_size: u64,
     /// Hash and length of the `.nar.zst`, if the source sends the frames that stores hold.
     pub(crate) file: Option<(FileHash, u64)>,
-    /// The cache's local id and the path that the NAR is kept for. `None` if it is only relayed.
+    /// The cache's local id and the path that the NAR is kept for. `None` if it is only served.
     pub(crate) keep_as: Option<(u32, StorePathHash)>,
     pub(crate) holdback: Holdback,
     /// How long a client waits for the first bytes.
@@ -23,20 +23,20 @@ pub(crate) struct Spec {
     pub(crate) linger: Duration,
 }
 
-impl Spec {
-    pub(crate) fn len(&self, form: Form) -> Option<u64> {
-        match form {
-            Form::Plain => Some(self.nar_size),
-            Form::Frames => self.file.map(|(_, len)| len),
+impl DownloadSpec {
+    pub(crate) fn len(&self, encoding: NarEncoding) -> Option<u64> {
+        match encoding {
+            NarEncoding::Plain => Some(self.nar_size),
+            NarEncoding::Frames => self.file.map(|(_, len)| len),
         }
     }
 
     /// An upper bound of the bytes that the NAR takes in the store.
     pub(super) fn stored_len(&self) -> u64 {
-        self.len(Form::Frames).unwrap_or(self.nar_size)
+        self.len(NarEncoding::Frames).unwrap_or(self.nar_size)
     }
 
-    pub(super) fn contradicts(&self, other: &Spec) -> bool {
+    pub(super) fn contradicts(&self, other: &DownloadSpec) -> bool {
         (self.nar_size, self.file) != (other.nar_size, other.file)
     }
 }
@@ -95,7 +95,7 @@ pub(crate) enum Purpose {
 
 /// How the bytes of a NAR are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Form {
+pub(crate) enum NarEncoding {
     /// As `.nar.zst`: the frames of its chunks, one after the other.
     Frames,
     Plain,

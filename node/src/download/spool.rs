@@ -1,7 +1,7 @@
-//! Holds downloaded blocks on disk until their NAR is stored.
+//! Holds downloaded blocks on disk until their NAR is stored or served.
 //!
-//! Blocks of all downloads are appended to files without a name. A file disappears with its last
-//! block, or with the process, so nothing needs to be cleaned up.
+//! Blocks are appended to files without a name. A file disappears with its last block, or with the
+//! process, so nothing needs to be cleaned up. Small NARs share files.
 
 use std::fs::File;
 use std::io;
@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 
 pub(super) struct Spool {
     dir: PathBuf,
+    file_len: u64,
     /// The file that is appended to, and its length.
     current: Mutex<(Weak<File>, u64)>,
 }
@@ -30,8 +31,19 @@ pub(super) struct Extent {
 
 impl Spool {
     pub(super) fn new(dir: PathBuf) -> Spool {
-        let current = Mutex::default();
-        Spool { dir, current }
+        Spool {
+            dir,
+            file_len: SHARED_FILE_LEN,
+            current: Mutex::default(),
+        }
+    }
+
+    /// A spool for one large NAR, whose space is then free as soon as it is done with.
+    pub(super) fn own_for(&self, len: u64) -> Option<Spool> {
+        (len >= SHARED_FILE_LEN).then(|| Spool {
+            file_len: OWN_FILE_LEN,
+            ..Spool::new(self.dir.clone())
+        })
     }
 
     /// Blocks on the disk.
@@ -49,7 +61,7 @@ impl Spool {
     fn reserve(&self, len: u64) -> io::Result<(Arc<File>, u64)> {
         let mut current = self.current.lock();
         let (file, offset) = match current.0.upgrade() {
-            Some(file) if current.1 < FILE_LEN => (file, current.1),
+            Some(file) if current.1 < self.file_len => (file, current.1),
             _ => (Arc::new(tempfile::tempfile_in(&self.dir)?), 0),
         };
         *current = (Arc::downgrade(&file), offset + len);
@@ -75,7 +87,9 @@ impl Extent {
 }
 
 /// One block keeps its whole file, and each file takes a descriptor.
-const FILE_LEN: u64 = 64 << 20;
+const SHARED_FILE_LEN: u64 = 16 << 20;
+/// Offsets have 32 bits.
+const OWN_FILE_LEN: u64 = 1 << 30;
 
 #[cfg(test)]
 mod tests {

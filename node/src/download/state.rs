@@ -9,25 +9,27 @@ use attic_p2p::wire::SegmentSet;
 use crate::download::block::Block;
 use crate::download::chunk_map::ChunkMap;
 use crate::download::error::DownloadError;
-use crate::download::spec::{Form, Holdback, Purpose};
+use crate::download::spec::{Holdback, NarEncoding, Purpose};
 
 pub(super) struct State {
     slots: Vec<Slot>,
     /// The segments whose chunks have all arrived, once the manifest is known.
     pub(super) segments: Option<SegmentSet>,
-    is_relay: bool,
+    is_pass_through: bool,
     pub(super) holdback: Holdback,
     /// Whether every block has arrived or has a source.
     pub(super) is_available: bool,
     /// The number of blocks that are hashed.
     pub(super) hashed: usize,
-    /// Set if a relay skips the chunks before its reader. They are checked only by the manifest.
+    /// Set if a pass-through skips the chunks before its reader. The others are then checked only
+    /// against the manifest.
     pub(super) is_partial: bool,
     /// The number of blocks that no longer take memory.
     released: usize,
     pub(super) handles: Vec<Purpose>,
+    pub(super) handles_opened: u64,
     /// The next byte of each reader.
-    pub(super) readers: BTreeMap<u64, (Form, u64)>,
+    pub(super) readers: BTreeMap<u64, (NarEncoding, u64)>,
     pub(super) readers_opened: u64,
     /// Whether a reader has taken a block, which cannot be undone.
     pub(super) was_read: bool,
@@ -47,26 +49,27 @@ struct Slot {
 }
 
 impl Slot {
-    fn end(&self, form: Form) -> u64 {
-        match form {
-            Form::Plain => self.plain_end,
-            Form::Frames => self.frames_end,
+    fn end(&self, encoding: NarEncoding) -> u64 {
+        match encoding {
+            NarEncoding::Plain => self.plain_end,
+            NarEncoding::Frames => self.frames_end,
         }
     }
 }
 
 impl State {
-    pub(super) fn new(holdback: Holdback, is_relay: bool) -> State {
+    pub(super) fn new(holdback: Holdback, is_pass_through: bool) -> State {
         State {
             slots: Vec::new(),
             segments: None,
-            is_relay,
+            is_pass_through,
             holdback,
             is_available: false,
             hashed: 0,
             is_partial: false,
             released: 0,
             handles: Vec::new(),
+            handles_opened: 0,
             readers: BTreeMap::new(),
             readers_opened: 0,
             was_read: false,
@@ -107,7 +110,7 @@ impl State {
     }
 
     pub(super) fn append(&mut self, block: Block) {
-        let start = self.start(self.slots.len(), Form::Plain);
+        let start = self.start(self.slots.len(), NarEncoding::Plain);
         self.slots.push(Slot {
             plain_end: start + u64::from(block.plain_len),
             frames_end: 0,
@@ -134,34 +137,38 @@ impl State {
     pub(super) fn run(
         &self,
         index: usize,
-        form: Form,
+        encoding: NarEncoding,
     ) -> impl Iterator<Item = (Range<u64>, &Block)> {
         (index..).map_while(move |index| {
             let block = self.block(index)?;
-            Some((self.start(index, form)..self.slots[index].end(form), block))
+            Some((
+                self.start(index, encoding)..self.slots[index].end(encoding),
+                block,
+            ))
         })
     }
 
     /// The block that has a byte; the number of blocks if none has it yet.
-    pub(super) fn index_at(&self, form: Form, position: u64) -> usize {
+    pub(super) fn index_at(&self, encoding: NarEncoding, position: u64) -> usize {
         self.slots
-            .partition_point(|slot| slot.end(form) <= position)
+            .partition_point(|slot| slot.end(encoding) <= position)
     }
 
-    fn start(&self, index: usize, form: Form) -> u64 {
+    fn start(&self, index: usize, encoding: NarEncoding) -> u64 {
         let before = index.checked_sub(1);
-        before.map_or(0, |before| self.slots[before].end(form))
+        before.map_or(0, |before| self.slots[before].end(encoding))
     }
 
     /// The plain bytes that were appended and are not released.
     pub(super) fn buffered(&self) -> u64 {
-        self.start(self.slots.len(), Form::Plain) - self.start(self.released, Form::Plain)
+        self.start(self.slots.len(), NarEncoding::Plain)
+            - self.start(self.released, NarEncoding::Plain)
     }
 
-    /// The first chunk that a reader waits for, or else the number of chunks. A relay goes at its
-    /// reader's pace, so there it is the first chunk that is still held.
+    /// The first chunk that a reader waits for, or else the number of chunks. A pass-through goes
+    /// at its reader's pace, so there it is the first chunk that is still held.
     pub(super) fn first_needed(&self) -> usize {
-        if self.is_relay {
+        if self.is_pass_through {
             return self.released;
         }
         let gap = |from: usize| (from.max(self.hashed)..).find(|at| self.block(*at).is_none());
@@ -171,7 +178,7 @@ impl State {
 
     fn positions(&self) -> impl Iterator<Item = usize> {
         let readers = self.readers.values();
-        readers.map(|(form, position)| self.index_at(*form, *position))
+        readers.map(|(encoding, position)| self.index_at(*encoding, *position))
     }
 
     /// Frees the memory of the blocks that are hashed and read.
@@ -179,8 +186,8 @@ impl State {
         let awaits_reader = self.readers_opened == 0 && self.handles.contains(&Purpose::Client);
         let unread = if awaits_reader { 0 } else { self.slots.len() };
         let read = self.positions().min().unwrap_or(unread);
-        let is_chunked_relay = self.is_relay && self.segments.is_some();
-        self.is_partial |= is_chunked_relay && !self.was_read && read > self.hashed;
+        let is_chunked_pass_through = self.is_pass_through && self.segments.is_some();
+        self.is_partial |= is_chunked_pass_through && !self.was_read && read > self.hashed;
         let end = if self.is_partial {
             read
         } else {
@@ -188,7 +195,7 @@ impl State {
         };
         for slot in self.slots.iter_mut().take(end).skip(self.released) {
             match &mut slot.block {
-                Some(block) if !self.is_relay => block.uncache(),
+                Some(block) if !self.is_pass_through => block.uncache(),
                 block => *block = None,
             }
         }

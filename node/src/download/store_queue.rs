@@ -14,23 +14,26 @@ use bytes::{Buf, Bytes};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
+use crate::download::active::Download;
 use crate::download::chunk_map::ChunkMap;
 use crate::download::error::DownloadError;
-use crate::download::shared::Download;
-use crate::download::spec::Form;
+use crate::download::spec::NarEncoding;
 use crate::sys::task::blocking;
 
-pub(super) struct Storing {
+pub(super) struct StoreQueue {
     /// One permit for each NAR that is stored although nobody waits for it.
     permits: Semaphore,
+    /// One for each that somebody waits for.
+    urgent_permits: Semaphore,
     is_queue_long: Arc<AtomicBool>,
     stop: CancellationToken,
 }
 
-impl Storing {
-    pub(super) fn new(stop: CancellationToken) -> Storing {
-        Storing {
+impl StoreQueue {
+    pub(super) fn new(stop: CancellationToken) -> StoreQueue {
+        StoreQueue {
             permits: Semaphore::new(UNHURRIED_MAX),
+            urgent_permits: Semaphore::new(URGENT_MAX),
             is_queue_long: Arc::default(),
             stop,
         }
@@ -43,9 +46,13 @@ impl Storing {
     /// Must not be dropped: its thread would go on writing to the store.
     pub(super) async fn store(&self, download: &Arc<Download>) -> Result<(), DownloadError> {
         let job = self.job(download, Instant::now() + DEFERRED_MAX);
+        let urgent = async {
+            download.until(|state| state.is_urgent.then_some(())).await;
+            self.urgent_permits.acquire().await
+        };
         let _permit = tokio::select! {
-            permit = self.permits.acquire() => permit.ok(),
-            () = download.until(|state| state.is_urgent.then_some(())) => None,
+            permit = self.permits.acquire() => permit,
+            permit = urgent => permit,
         };
         blocking(move || job.store()).await
     }
@@ -53,7 +60,7 @@ impl Storing {
     /// Stores the chunks of a failed download, so that the next attempt need not fetch them.
     pub(super) async fn salvage(&self, download: &Arc<Download>) {
         if let Some(map) = download.chunk_map().cloned()
-            && !download.is_relay()
+            && !download.is_pass_through()
         {
             let job = self.job(download, Instant::now());
             // They can be fetched again.
@@ -95,7 +102,7 @@ impl Job {
     }
 
     fn store_chunks(&self, map: &ChunkMap) -> Result<(), DownloadError> {
-        let Download { buffers, lease, .. } = &*self.download;
+        let Download { storage, lease, .. } = &*self.download;
         let blocks = self.download.state.borrow().all_blocks();
         let chunks = map.manifest.chunks().iter().zip(blocks);
         let mut seen = HashSet::new();
@@ -105,20 +112,22 @@ impl Job {
         });
         for batch in Vec::from_iter(new).chunks(BATCH_MAX) {
             self.yield_to_clients()?;
-            let frames = batch.iter().map(|(_, it)| buffers.read(it, Form::Frames));
+            let frames = batch
+                .iter()
+                .map(|(_, it)| storage.read(it, NarEncoding::Frames));
             let frames: Vec<Bytes> = frames.collect::<Result<_, _>>()?;
             let entries = batch.iter().zip(&frames);
             let entries = entries.map(|((entry, _), frame)| (entry.id, entry.raw_len, &frame[..]));
-            buffers.store.put_frames(lease, &Vec::from_iter(entries))?;
+            storage.store.put_frames(lease, &Vec::from_iter(entries))?;
         }
         Ok(())
     }
 
     fn assemble(&self, map: &ChunkMap) -> Result<Imported, DownloadError> {
-        let Download { buffers, lease, .. } = &*self.download;
+        let Download { storage, lease, .. } = &*self.download;
         // Assembling cannot be cancelled, only paused.
         let mut pause = |_: &ChunkId, _: &[u8]| drop(self.yield_to_clients());
-        match buffers.store.assemble(lease, &map.ids(), &mut pause)? {
+        match storage.store.assemble(lease, &map.ids(), &mut pause)? {
             Assembled::Done(imported) => Ok(imported),
             Assembled::Missing(lost) => {
                 let lost = lost.first().copied().unwrap_or_default();
@@ -128,18 +137,18 @@ impl Job {
     }
 
     fn import(&self) -> Result<Imported, DownloadError> {
-        let Download { buffers, lease, .. } = &*self.download;
+        let Download { storage, lease, .. } = &*self.download;
         let mut nar = PlainNar {
             job: self,
             next: 0,
             current: Bytes::new(),
         };
-        Ok(buffers.store.import(lease, &mut nar)?)
+        Ok(storage.store.import(lease, &mut nar)?)
     }
 
     fn yield_to_clients(&self) -> Result<(), DownloadError> {
         while !self.stop.is_cancelled() {
-            let read_at = *self.download.buffers.read_at.lock();
+            let read_at = *self.download.storage.read_at.lock();
             if read_at.is_none_or(|at| at.elapsed() >= IDLE_AFTER)
                 || self.download.state.borrow().is_urgent
                 || self.is_queue_long.load(Ordering::Relaxed)
@@ -167,7 +176,7 @@ impl PlainNar<'_> {
         let download = &self.job.download;
         let block = download.state.borrow().block(self.next).cloned();
         self.next += 1;
-        let read = |block| download.buffers.read(&block, Form::Plain);
+        let read = |block| download.storage.read(&block, NarEncoding::Plain);
         block.map_or(Ok(Bytes::new()), read)
     }
 }
@@ -184,6 +193,7 @@ impl Read for PlainNar<'_> {
 }
 
 const UNHURRIED_MAX: usize = 4;
+const URGENT_MAX: usize = 16;
 /// Longer than Nix takes between two NARs of a closure.
 const IDLE_AFTER: Duration = Duration::from_millis(100);
 /// Under steady load, a NAR is stored after this long.

@@ -3,18 +3,18 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
+use crate::download::active::Download;
 use crate::download::error::DownloadError;
 use crate::download::remote::RemoteNar;
-use crate::download::shared::Download;
 use crate::download::spec::{Key, Purpose};
 use crate::metrics::Origin;
 
 #[derive(Default)]
 pub(super) struct Table {
-    /// The downloads that will be kept, until they are published or have failed.
+    /// The downloads in the spool, until they are published, have failed or are abandoned.
     entries: HashMap<Key, Entry>,
-    unstored_bytes: u64,
-    /// The downloads whose transfer is running, relays included.
+    spooled_bytes: u64,
+    /// The downloads whose transfer is running, pass-throughs included.
     transfers: Vec<Arc<Download>>,
     stats: HashMap<Origin, Stats>,
 }
@@ -43,18 +43,18 @@ impl Table {
         self.entries.len()
     }
 
-    pub(super) fn unstored_bytes(&self) -> u64 {
-        self.unstored_bytes
+    pub(super) fn spooled_bytes(&self) -> u64 {
+        self.spooled_bytes
     }
 
     pub(super) fn stats(&self, origin: Origin) -> Stats {
         self.stats.get(&origin).copied().unwrap_or_default()
     }
 
-    /// The downloads that only wait to be stored.
-    pub(super) fn verified(&self) -> Vec<Arc<Download>> {
+    pub(super) fn waiting_to_be_stored(&self) -> Vec<Arc<Download>> {
         let all = self.entries.values().map(|entry| &entry.download);
-        all.filter(|it| it.is_verified()).cloned().collect()
+        let kept = all.filter(|it| it.spec.keep_as.is_some());
+        kept.filter(|it| it.is_verified()).cloned().collect()
     }
 
     /// Each kind of source has its own limits, so that a stalled one does not block the others.
@@ -74,8 +74,8 @@ impl Table {
         }
         self.transfers.push(Arc::clone(download));
         self.stats.entry(key.origin).or_default().running += 1;
-        if !download.is_relay() {
-            self.unstored_bytes = self.unstored_bytes.wrapping_add(download.spec.stored_len());
+        if !download.is_pass_through() {
+            self.spooled_bytes = self.spooled_bytes.wrapping_add(download.spec.stored_len());
             let (download, paths) = (Arc::clone(download), VecDeque::new());
             self.entries.insert(key, Entry { download, paths });
         }
@@ -126,7 +126,7 @@ impl Table {
     pub(super) fn remove(&mut self, download: &Arc<Download>) {
         if self.entry(download).is_some() {
             self.entries.remove(&download.spec.key);
-            self.unstored_bytes = self.unstored_bytes.wrapping_sub(download.spec.stored_len());
+            self.spooled_bytes = self.spooled_bytes.wrapping_sub(download.spec.stored_len());
         }
     }
 

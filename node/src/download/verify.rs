@@ -5,11 +5,11 @@ use std::sync::Arc;
 use attic_store::Sha256;
 use futures::future::try_join;
 
+use crate::download::active::Download;
 use crate::download::block::Block;
 use crate::download::error::DownloadError;
 use crate::download::remote::Transfer;
-use crate::download::shared::Download;
-use crate::download::spec::Form;
+use crate::download::spec::NarEncoding;
 use crate::download::state::State;
 use crate::sys::task::blocking;
 
@@ -40,10 +40,10 @@ async fn has_right_hash(download: &Download) -> Result<bool, DownloadError> {
             return Ok(true);
         };
         len += blocks.iter().map(|it| u64::from(it.plain_len)).sum::<u64>();
-        let (buffers, count) = (Arc::clone(&download.buffers), blocks.len());
+        let (storage, count) = (Arc::clone(&download.storage), blocks.len());
         let hash = move || -> Result<Sha256, DownloadError> {
             for block in blocks {
-                digest.update(&buffers.read(&block, Form::Plain)?);
+                digest.update(&storage.read(&block, NarEncoding::Plain)?);
             }
             Ok(digest)
         };
@@ -58,7 +58,9 @@ fn unhashed(state: &State) -> Option<Option<Vec<Block>>> {
     if state.is_partial {
         return Some(None);
     }
-    let blocks = state.run(state.hashed, Form::Plain).take(HASHED_AT_ONCE);
+    let blocks = state
+        .run(state.hashed, NarEncoding::Plain)
+        .take(HASHED_AT_ONCE);
     let blocks = Vec::from_iter(blocks.map(|(_, block)| block.clone()));
     (!blocks.is_empty()).then_some(Some(blocks))
 }

@@ -53,12 +53,15 @@ pub(crate) async fn wait_until_durable(
         left = waiting;
         let now = Instant::now();
         if left.is_empty() || now >= deadline {
-            let trouble = match backlog.and_then(|it| it.progress().error) {
+            let error = match backlog.and_then(|it| it.progress().error) {
                 None if !opens => Some(NO_KEYS.to_owned()),
                 None if !reaches_keeper(peers) => Some(NO_KEEPER.to_owned()),
-                trouble => trouble,
+                error => error,
             };
-            return Ok(DurableReply { left, trouble });
+            return Ok(DurableReply {
+                left,
+                trouble: error,
+            });
         }
         let _ = timeout((deadline - now).min(LOOK_EVERY), changes.next()).await;
     }

@@ -3,8 +3,6 @@
 //! Except for pushes, every route needs the admin token or a token with a [right](may_ask) on the
 //! cache concerned. This is checked before routing.
 
-use crate::service::pushed_by;
-
 use std::sync::Arc;
 
 use attic_store::{SecretKey, StorePathHash};
@@ -37,7 +35,7 @@ use crate::service::errors::try_blocking;
 use crate::service::pinning::{self, pin_view};
 use crate::service::probes::Freshness;
 use crate::service::remove::remove_paths;
-use crate::service::{maintenance, overview};
+use crate::service::{maintenance, overview, pushed_by};
 use crate::sys::task::blocking;
 
 /// The routes, below the prefix of the API.
@@ -219,6 +217,7 @@ struct PageQuery {
 
 async fn paths(server: Shared, name: Path<String>, page: Query<PageQuery>) -> Reply<PathPage> {
     let cache = server.cache(&name)?;
+    server.services.store_downloads().await;
     let limit = page.limit.unwrap_or(usize::MAX).clamp(1, PATHS_PAGE_MAX);
     let page = try_blocking(move || {
         let store = &server.local.store;
@@ -245,6 +244,7 @@ async fn remove(server: Shared, name: Path<String>, request: Request) -> Reply<R
     }
     let cache = server.cache(&name)?;
     shared_to_write(&server.services, &cache)?;
+    server.services.store_downloads().await;
     let reply = blocking(move || remove_paths(&server.services, &cache, &request));
     Ok(Json(reply.await?))
 }
@@ -268,6 +268,7 @@ async fn pin(
     request: Request,
 ) -> Reply<PinView> {
     let put = server.json(request).await?;
+    server.services.store_downloads().await;
     let reply = pinning::pin(&server.services, server.cache(&name)?, pin, put);
     Ok(Json(reply.await?))
 }
@@ -281,6 +282,7 @@ async fn unpin(
 }
 
 async fn usage(server: Shared) -> Reply<UsageReply> {
+    server.services.store_downloads().await;
     let usage = blocking(move || overview::usage(&server.local));
     Ok(Json(usage.await?))
 }

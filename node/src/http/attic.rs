@@ -119,12 +119,12 @@ async fn missing_paths(server: Shared, request: Request) -> Result<Json<Value>, 
         let cache = server.cache(&wanted.cache)?;
         // The request has no NAR hashes, so it cannot vouch for a path without a valid signature.
         // The client must upload its own copy.
-        let may_vouch = cache.settings.shared_as.is_some() && cache.secret.is_some();
+        let may_sign = cache.settings.shared_as.is_some() && cache.secret.is_some();
         let (mut missing, mut present) = (Vec::new(), Vec::new());
         let now = unix_now();
         for hash in BTreeSet::from_iter(wanted.store_path_hashes) {
             let row = server.local.store.path(&cache.name, &hash)?;
-            if row.is_some_and(|row| !may_vouch || is_signed(&cache, &row.info)) {
+            if row.is_some_and(|row| !may_sign || is_signed(&cache, &row.info)) {
                 server.local.store.touch(&cache.name, &hash, now);
                 present.push(hash);
             } else {

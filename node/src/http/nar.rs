@@ -24,7 +24,7 @@ use hyper::{Method, Response, StatusCode};
 
 use crate::caches::Cache;
 use crate::caches::nar_file::{NarFile, NarSuffix};
-use crate::download::spec::{Form, Spec};
+use crate::download::spec::{DownloadSpec, NarEncoding};
 use crate::http::body::{Body, NarBody};
 use crate::http::condition::{Selection, select};
 use crate::http::error::not_found;
@@ -87,7 +87,7 @@ impl NarRequest<'_> {
         };
         let nar = entry.nar_hash;
         match entry.content {
-            Content::Served(form) => match self.serve(&entry, form).await {
+            Content::Served(encoding) => match self.serve(&entry, encoding).await {
                 None => self.fetch().await,
                 response => response,
             },
@@ -97,11 +97,11 @@ impl NarRequest<'_> {
     }
 
     /// Serves a stored NAR; `None` if it turns out to be damaged.
-    async fn serve(&self, entry: &Entry, form: Form) -> Option<Response<Body>> {
+    async fn serve(&self, entry: &Entry, encoding: NarEncoding) -> Option<Response<Body>> {
         let (response, range) = self.begin(entry);
         let hash = entry.nar_hash;
         let body = match range {
-            Some(range) => self.open(hash, form, range).await,
+            Some(range) => self.open(hash, encoding, range).await,
             None if response.status().is_success() => {
                 let nar = self.server.read("nar", move |store| store.open_nar(&hash));
                 nar.await.map(|nar| nar.map(|_| Body::empty()))
@@ -124,7 +124,7 @@ impl NarRequest<'_> {
     async fn open(
         &self,
         nar_hash: NarHash,
-        form: Form,
+        encoding: NarEncoding,
         Range { start, end }: Range<u64>,
     ) -> Result<Option<Body>, StoreError> {
         let len_max = self.server.block_len();
@@ -132,7 +132,7 @@ impl NarRequest<'_> {
             let Some(nar) = store.open_nar(&nar_hash)? else {
                 return Ok(None);
             };
-            let mut blocks = read_stored(&nar, form, start..end);
+            let mut blocks = read_stored(&nar, encoding, start..end);
             let first = blocks.next_block_within(len_max)?;
             Ok(first.map(|first| (first, blocks, nar.row().file_hash)))
         });
@@ -140,7 +140,7 @@ impl NarRequest<'_> {
             let repair = self.cache.settings.shared_as.map(|_| Repair {
                 query: NarQuery::frames(self.cache, nar_hash),
                 file_hash,
-                form,
+                encoding,
                 end,
             });
             let reader = StoreReader::new(self.server, (blocks, Ok(Some(first))), repair);
@@ -151,9 +151,9 @@ impl NarRequest<'_> {
     /// Serves a NAR that is missing or damaged here, if the file name is one that this node gives out.
     /// Dropping the future, or the response, leaves the download.
     async fn fetch(&self) -> Option<Response<Body>> {
-        let form = match self.file.suffix {
-            NarSuffix::Zstd => Form::Frames,
-            NarSuffix::Plain => Form::Plain,
+        let encoding = match self.file.suffix {
+            NarSuffix::Zstd => NarEncoding::Frames,
+            NarSuffix::Plain => NarEncoding::Plain,
             NarSuffix::Xz | NarSuffix::Bzip2 | NarSuffix::Br => return None,
         };
         let (cache, nar) = (Arc::clone(self.cache), NarHash::from_bytes(self.file.hash));
@@ -161,11 +161,11 @@ impl NarRequest<'_> {
             cache,
             nar,
             path: self.path,
-            form,
+            encoding,
         };
-        let select = |spec: &Spec| {
-            let (response, range) = self.begin(&match (form, spec.file) {
-                (Form::Frames, Some((hash, len))) => frames_entry(nar, len, &hash),
+        let select = |spec: &DownloadSpec| {
+            let (response, range) = self.begin(&match (encoding, spec.file) {
+                (NarEncoding::Frames, Some((hash, len))) => frames_entry(nar, len, &hash),
                 _ => plain_entry(nar, spec.nar_size),
             });
             let len = range.as_ref().map_or(0, |range| range.end - range.start);
@@ -179,7 +179,7 @@ impl NarRequest<'_> {
             Resolved::Stored(_handle) => {
                 let (store, file) = (self.server.local.store.clone(), self.file);
                 let entry = blocking(move || find(&store, &query.cache, &file, true)).await;
-                self.serve(&entry.ok()??, form).await
+                self.serve(&entry.ok()??, encoding).await
             }
         }
     }
@@ -242,7 +242,7 @@ pub(super) struct Entry {
 #[derive(Clone, Copy)]
 enum Content {
     /// From the store as it is.
-    Served(Form),
+    Served(NarEncoding),
     /// Uploaded in a compression the store does not hold, so recompressed per request.
     Recompressed(Compression),
 }
@@ -299,7 +299,7 @@ pub(super) fn find(
 fn frames_entry(nar_hash: NarHash, len: u64, file_hash: &FileHash) -> Entry {
     Entry {
         nar_hash,
-        content: Content::Served(Form::Frames),
+        content: Content::Served(NarEncoding::Frames),
         len,
         etag: etag(&file_hash.nix32()),
     }
@@ -308,7 +308,7 @@ fn frames_entry(nar_hash: NarHash, len: u64, file_hash: &FileHash) -> Entry {
 fn plain_entry(nar_hash: NarHash, len: u64) -> Entry {
     Entry {
         nar_hash,
-        content: Content::Served(Form::Plain),
+        content: Content::Served(NarEncoding::Plain),
         len,
         etag: etag(&nar_hash.nix32()),
     }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::future::{self, BoxFuture};
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::download::spec::{Form, Purpose};
+use crate::download::spec::{NarEncoding, Purpose};
 use crate::http::state::Server;
 use crate::resolve::NarQuery;
 use crate::service::Services;
@@ -87,7 +87,7 @@ pub(crate) struct Repair {
     pub(crate) query: NarQuery,
     /// Hash of the frames already partly sent.
     pub(crate) file_hash: FileHash,
-    pub(crate) form: Form,
+    pub(crate) encoding: NarEncoding,
     /// File offset at which the response ends.
     pub(crate) end: u64,
 }
@@ -111,7 +111,7 @@ impl Repair {
         tracing::info!(nar = %hash, "repaired damaged NAR");
         let range = self.end - left..self.end;
         let read = blocking(move || {
-            let mut reader = read_stored(&nar, self.form, range);
+            let mut reader = read_stored(&nar, self.encoding, range);
             let block = reader.next_block();
             (reader, block)
         });
@@ -119,10 +119,14 @@ impl Repair {
     }
 }
 
-pub(super) fn read_stored(nar: &NarReader, form: Form, range: Range<u64>) -> BlockReader {
-    match form {
-        Form::Frames => nar.frames(range),
-        Form::Plain => nar.plain(range),
+pub(super) fn read_stored(
+    nar: &NarReader,
+    encoding: NarEncoding,
+    range: Range<u64>,
+) -> BlockReader {
+    match encoding {
+        NarEncoding::Frames => nar.frames(range),
+        NarEncoding::Plain => nar.plain(range),
     }
 }
 

@@ -80,19 +80,22 @@ fn made(
 /// Exchanges an identity provider's token. A refusal does not disclose its reason.
 async fn exchange(server: Shared, request: Request) -> Reply<TokenCreated> {
     let TokenExchange { token } = server.json_within(request, EXCHANGE_LEN_MAX).await?;
-    let good_for_nothing = |cause: &str| {
+    let refused = |cause: &str| {
         tracing::info!(cause, "a token of an identity provider was refused");
-        Failure::new(Kind::Unauthorized, "this token is good for nothing here")
+        Failure::new(
+            Kind::Unauthorized,
+            "the token grants no rights on this node",
+        )
     };
-    let standing = server.services.providers.verify(token.trim()).await;
-    let standing = standing.map_err(|error| good_for_nothing(&chain(&error)))?;
-    if standing.subject.len() > SUBJECT_LEN_MAX {
-        return Err(good_for_nothing("its subject is too long"));
+    let verified = server.services.providers.verify(token.trim()).await;
+    let verified = verified.map_err(|error| refused(&chain(&error)))?;
+    if verified.subject.len() > SUBJECT_LEN_MAX {
+        return Err(refused("its subject is too long"));
     }
     let now = unix_now();
     // Inherit the issue time, so any later revocation of the subject covers this token.
-    let times = (standing.issued_at.min(now), now + EXCHANGED_VALIDITY);
-    let created = made(&server, standing.subject, standing.caches, times)?;
+    let times = (verified.issued_at.min(now), now + EXCHANGED_VALIDITY);
+    let created = made(&server, verified.subject, verified.caches, times)?;
     let TokenView { id, subject, .. } = &created.view;
     tracing::info!(%id, subject, "a token of an identity provider was exchanged");
     Ok(Json(created))

@@ -22,7 +22,7 @@ use crate::caches::Cache;
 use crate::caches::nar_file::{NarFile, unknown_ending};
 use crate::caches::publish::Arrival;
 use crate::caches::publish_error::PublishError;
-use crate::download::spec::Form;
+use crate::download::spec::NarEncoding;
 use crate::http::body::Body;
 use crate::http::ingest::{LimitedBody, announced_len, content_encoding};
 use crate::http::refused::WAIT_MAX;
@@ -182,12 +182,12 @@ async fn put_narinfo(
         cache: Arc::clone(&cache),
         nar,
         path: Some(hash),
-        form: Form::Plain,
+        encoding: NarEncoding::Plain,
     };
     let mut taken = publish(None).await;
     // Nix sends no NAR for a narinfo that the cache has served, as in `nix store sign`.
     if matches!(taken, Err(PublishError::NarAbsent))
-        && let Some(_handle) = services.resolver.keep_nar(&query).await
+        && let Some(_handle) = services.resolver.store_nar(&query).await
     {
         taken = publish(Some(nar)).await;
     }

@@ -272,7 +272,7 @@ pub(crate) async fn fetch_copies(
             && let nar = paths.nar(&cache, record)
             && paths.downloads.can_keep(&nar.spec()).await
         {
-            let Ok(handle) = paths.downloads.keep(nar, Purpose::Copy) else {
+            let Ok(handle) = paths.downloads.start_spooled(nar, Purpose::Copy) else {
                 break;
             };
             accepted += 1;

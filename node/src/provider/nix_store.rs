@@ -1,7 +1,5 @@
 //! Offers this machine's Nix store to the members, and answers their queries.
 
-use crate::sys::recent::recent;
-
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -23,7 +21,7 @@ use crate::nix_store::archive::piece_range;
 use crate::nix_store::checked::Outcome;
 use crate::nix_store::filter::{PathSet, Summary};
 use crate::nix_store::rules::Scope;
-use crate::sys::recent::Recent;
+use crate::sys::recent::{Recent, recent};
 use crate::sys::task::{Tasks, blocking};
 use crate::sys::worker::Worker;
 

@@ -19,7 +19,7 @@ use crate::download::Downloads;
 use crate::download::block::decode_frame;
 use crate::download::handle::Handle;
 use crate::download::reader::Reader;
-use crate::download::spec::{Form, Purpose};
+use crate::download::spec::{NarEncoding, Purpose};
 use crate::exchange::Exchange;
 use crate::local::Local;
 use crate::source::NarQuery;
@@ -59,7 +59,7 @@ impl UpstreamProvider {
             cache: cache.filter(|_| self.view.may_read(from, pull.cache))?,
             nar: pull.nar,
             path: Some(pull.hash),
-            form: Form::Plain,
+            encoding: NarEncoding::Plain,
         };
         // Knowing a NAR's hash grants no access: an upstream of the cache must have the NAR.
         let Ok(found) = timeout_at(deadline, self.upstreams.path_with_nar(&query)).await else {
@@ -71,7 +71,7 @@ impl UpstreamProvider {
             None => match logged(stored().await)? {
                 Some(pulled) => return Some(pulled),
                 None if !self.downloads.can_keep(&nar.spec()).await => return None,
-                None => self.downloads.keep(nar, Purpose::Peer).ok()?,
+                None => self.downloads.start_spooled(nar, Purpose::Peer).ok()?,
             },
         };
         from_download(handle, pull.from, room, deadline).await
@@ -82,7 +82,7 @@ impl UpstreamProvider {
 async fn from_download(handle: Handle, from: u64, room: u64, deadline: Instant) -> Option<Pulled> {
     let received = |handle: &Handle| handle.received.load(Ordering::Relaxed);
     let received_before = received(&handle);
-    let mut reader = Reader::new(handle, Form::Plain, from..u64::MAX);
+    let mut reader = Reader::new(handle, NarEncoding::Plain, from..u64::MAX);
     let (mut reply, mut has_all) = (Chunks::new(room), true);
     while has_all && (reply.chunks.is_empty() || !reader.has_caught_up()) {
         let Ok(next) = timeout_at(deadline, reader.next()).await else {

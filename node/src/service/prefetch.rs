@@ -42,7 +42,7 @@ impl Prefetches {
         spawn(async move {
             let _permit = prefetches.permits.acquire().await;
             let name = path.info.path.clone();
-            if prefetches.resolver.keep(path).await.is_none() {
+            if prefetches.resolver.store_path(path).await.is_none() {
                 tracing::info!(path = %name, %cache, "a path that a pusher asked for is not kept");
             }
             prefetches.open.lock().remove(&key);

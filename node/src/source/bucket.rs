@@ -19,7 +19,7 @@ use crate::caches::Cache;
 use crate::cluster::finder::Finder;
 use crate::metrics::Origin;
 use crate::source::cluster_path::ClusterPaths;
-use crate::source::{Lookup, NarQuery, Search, Source};
+use crate::source::{Lookup, NarQuery, SearchScope, Source};
 
 pub(crate) struct BucketSource {
     pub(crate) bucket: Arc<SharedBucket>,
@@ -37,10 +37,10 @@ impl Source for BucketSource {
         })
     }
 
-    fn find_nar<'a>(&'a self, query: &'a NarQuery, search: Search) -> Lookup<'a> {
+    fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> Lookup<'a> {
         Box::pin(async move {
             let id = query.cache.settings.shared_as;
-            let id = id.filter(|_| search == Search::Likely)?;
+            let id = id.filter(|_| scope == SearchScope::Likely)?;
             let record = self.finder.nar(id, query.nar, query.path).await?;
             let record = self.if_in_bucket(record).await?;
             Some(self.paths.as_announced(&query.cache, record, Origin::S3))

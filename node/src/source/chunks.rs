@@ -19,23 +19,23 @@ use tokio_util::sync::CancellationToken;
 use crate::bucket::SharedBucket;
 use crate::bucket::chunks::BucketChunks;
 use crate::download::remote::Transfer;
-use crate::download::spec::{Holdback, Key, Spec};
+use crate::download::spec::{DownloadSpec, Holdback, Key};
 use crate::exchange::Exchange;
 use crate::exchange::announced::AnnouncedNar;
+use crate::source::chunks::context::{ChunkContext, ChunkTotals};
 use crate::source::chunks::holders::Holders;
-use crate::source::chunks::routes::{ChunkTotals, Routes};
 use crate::source::chunks::transfer::ChunkTransfer;
 
 mod arrival;
+pub(crate) mod context;
 pub(crate) mod holders;
 mod manifest;
 mod manifest_requests;
-pub(crate) mod routes;
 mod scheduler;
 mod transfer;
 
 /// Starts transfers of chunks, and ends them when the node leaves its cluster.
-pub(crate) struct ChunkFetcher(Arc<Routes>);
+pub(crate) struct ChunkFetcher(Arc<ChunkContext>);
 
 impl ChunkFetcher {
     /// The receiver gets each transfer's start and its new segments, for the peers that wait for
@@ -47,7 +47,7 @@ impl ChunkFetcher {
     ) -> (Arc<ChunkFetcher>, mpsc::Receiver<provider::Event>) {
         let (progress, receiver) = mpsc::channel(PROGRESS_MAX);
         let bucket = bucket.map(|bucket| Arc::new(BucketChunks::new(bucket, exchange.memory())));
-        let routes = Routes {
+        let context = ChunkContext {
             exchange,
             bucket,
             holders,
@@ -55,11 +55,11 @@ impl ChunkFetcher {
             totals: Mutex::default(),
             stop: CancellationToken::new(),
         };
-        (Arc::new(ChunkFetcher(Arc::new(routes))), receiver)
+        (Arc::new(ChunkFetcher(Arc::new(context))), receiver)
     }
 
-    pub(crate) fn spec(nar: &AnnouncedNar, keep_as: (u32, StorePathHash)) -> Spec {
-        Spec {
+    pub(crate) fn spec(nar: &AnnouncedNar, keep_as: (u32, StorePathHash)) -> DownloadSpec {
+        DownloadSpec {
             key: Key::of_object(&nar.object()),
             nar_size: nar.nar_size,
             file: Some(nar.file),
@@ -71,8 +71,8 @@ impl ChunkFetcher {
     }
 
     pub(crate) fn transfer(&self, nar: AnnouncedNar) -> Box<dyn Transfer> {
-        let routes = Arc::clone(&self.0);
-        Box::new(ChunkTransfer { routes, nar })
+        let context = Arc::clone(&self.0);
+        Box::new(ChunkTransfer { context, nar })
     }
 
     pub(crate) fn totals(&self) -> ChunkTotals {

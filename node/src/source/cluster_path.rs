@@ -14,7 +14,7 @@ use crate::cluster::provenance::Provenance;
 use crate::download::Downloads;
 use crate::download::publish::{Publication, PublicationKind};
 use crate::download::remote::{RemoteNar, Transfer};
-use crate::download::spec::{Purpose, Spec};
+use crate::download::spec::{DownloadSpec, Purpose};
 use crate::exchange::announced::AnnouncedNar;
 use crate::metrics::Origin;
 use crate::source::RemotePath;
@@ -75,7 +75,10 @@ impl ClusterPaths {
         let Some(cache) = self.announcer.local.caches.find_shared(&record.cache) else {
             return false;
         };
-        match self.downloads.keep(self.nar(&cache, record), Purpose::Copy) {
+        match self
+            .downloads
+            .start_spooled(self.nar(&cache, record), Purpose::Copy)
+        {
             Ok(handle) => handle.stored().await.is_ok(),
             Err(_) => false,
         }
@@ -89,7 +92,7 @@ struct ClusterNar {
 }
 
 impl RemoteNar for ClusterNar {
-    fn spec(&self) -> Spec {
+    fn spec(&self) -> DownloadSpec {
         let path = (self.cache.id, *self.record.info.path.hash());
         ChunkFetcher::spec(&AnnouncedNar::of(&self.record), path)
     }

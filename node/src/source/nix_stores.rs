@@ -26,16 +26,17 @@ use tokio::time::sleep;
 use crate::caches::Cache;
 use crate::cluster::peers::Peers;
 use crate::cluster::tasks::ClusterTasks;
+use crate::cluster::view::DirectoryView;
 use crate::download::publish::{Publication, PublicationKind};
 use crate::download::remote::{RemoteNar, Transfer};
-use crate::download::spec::{Form, Holdback, Key, Spec};
+use crate::download::spec::{DownloadSpec, Holdback, Key, NarEncoding};
 use crate::exchange::Exchange;
 use crate::local::Local;
 use crate::metrics::Origin;
 use crate::source::nix_stores::link::Link;
 use crate::source::nix_stores::member::MemberStore;
 use crate::source::nix_stores::transfer::PieceTransfer;
-use crate::source::{Lookup, NarQuery, RemotePath, Search, Source};
+use crate::source::{Lookup, NarQuery, RemotePath, SearchScope, Source};
 use crate::sys::task::blocking;
 
 mod link;
@@ -52,14 +53,16 @@ pub(crate) struct NixStores {
 
 impl Source for NixStores {
     fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> Lookup<'a> {
-        Box::pin(self.find(cache, hash, None, Search::Likely))
+        Box::pin(self.find(cache, hash, None, SearchScope::Likely))
     }
 
     /// As a last resort all members are asked: just after a start, no filter has arrived yet.
-    fn find_nar<'a>(&'a self, query: &'a NarQuery, search: Search) -> Lookup<'a> {
+    fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> Lookup<'a> {
         Box::pin(async move {
-            let hash = query.path.filter(|_| query.form == Form::Plain)?;
-            self.find(&query.cache, hash, Some(query.nar), search).await
+            let hash = query
+                .path
+                .filter(|_| query.encoding == NarEncoding::Plain)?;
+            self.find(&query.cache, hash, Some(query.nar), scope).await
         })
     }
 }
@@ -112,11 +115,11 @@ impl NixStores {
         cache: &Arc<Cache>,
         hash: StorePathHash,
         nar: Option<NarHash>,
-        search: Search,
+        scope: SearchScope,
     ) -> Option<RemotePath> {
         let takes = self.local.config.nix_store.take;
         let id = cache.settings.shared_as.filter(|_| takes)?;
-        let members = self.candidates(id, hash, search).await;
+        let members = self.candidates(id, hash, scope).await;
         let is_trusted =
             |info: &PathInfo| *info.path.hash() == hash && self.local.nix_store.trusts(cache, info);
         let queries = members.iter().map(|it| it.path(id, hash, &is_trusted));
@@ -129,6 +132,7 @@ impl NixStores {
         };
         let nar = Arc::new(StoreNar {
             local: Arc::clone(&self.local),
+            view: self.peers.view.clone(),
             cache: Arc::clone(cache),
             id,
             info: info.clone(),
@@ -147,10 +151,10 @@ impl NixStores {
         &self,
         cache: CacheId,
         hash: StorePathHash,
-        search: Search,
+        scope: SearchScope,
     ) -> Vec<Arc<MemberStore>> {
         let (mut nodes, mut most) = (self.peers.direct(), usize::MAX);
-        if search == Search::Likely {
+        if scope == SearchScope::Likely {
             let members = self.members.lock();
             let may_have = |member: &Arc<MemberStore>| member.may_have(cache, &hash);
             nodes.retain(|node| members.get(node).is_some_and(may_have));
@@ -160,11 +164,11 @@ impl NixStores {
             return Vec::new();
         }
         let peers = self.peers.clone();
-        let allowed = blocking(move || match peers.view.removal_reason(cache, &hash) {
-            Some(DelReason::Removed | DelReason::Quarantine) => Vec::new(),
-            Some(DelReason::Expired) | None => {
-                peers.audience((cache, hash), rank(hash.as_bytes(), nodes))
+        let allowed = blocking(move || {
+            if is_removed(&peers.view, cache, &hash) {
+                return Vec::new();
             }
+            peers.audience((cache, hash), rank(hash.as_bytes(), nodes))
         });
         let members = allowed.await.into_iter().map(|node| self.member(node));
         let usable = members.filter(|it| it.is_trusted() && !it.link.is_silent());
@@ -186,9 +190,18 @@ impl NixStores {
     }
 }
 
+/// Whether somebody has taken the path out of the cache on purpose. Blocks.
+fn is_removed(view: &DirectoryView, cache: CacheId, hash: &StorePathHash) -> bool {
+    match view.removal_reason(cache, hash) {
+        Some(DelReason::Removed | DelReason::Quarantine) => true,
+        Some(DelReason::Expired) | None => false,
+    }
+}
+
 /// The NAR of a path whose signature is checked, and the members that may have it.
 struct StoreNar {
     local: Arc<Local>,
+    view: DirectoryView,
     cache: Arc<Cache>,
     id: CacheId,
     info: PathInfo,
@@ -196,9 +209,9 @@ struct StoreNar {
 }
 
 impl RemoteNar for StoreNar {
-    fn spec(&self) -> Spec {
+    fn spec(&self) -> DownloadSpec {
         let is_kept = self.local.config.nix_store.keep_copies;
-        Spec {
+        DownloadSpec {
             key: Key {
                 cache: Some(self.id),
                 ..Key::new(Origin::NixStore, self.info.nar_hash)
@@ -221,8 +234,10 @@ impl RemoteNar for StoreNar {
     }
 
     fn publication(&self) -> BoxFuture<'_, Option<Publication>> {
-        Box::pin(async {
-            Some(Publication {
+        let (view, id, hash) = (self.view.clone(), self.id, *self.info.path.hash());
+        Box::pin(async move {
+            let is_removed = blocking(move || is_removed(&view, id, &hash)).await;
+            (!is_removed).then(|| Publication {
                 cache: Arc::clone(&self.cache),
                 info: self.info.clone(),
                 kind: PublicationKind::New(self.local.publisher.clone()),

@@ -14,7 +14,7 @@ use crate::caches::Cache;
 use crate::cluster::finder::Finder;
 use crate::metrics::Origin;
 use crate::source::cluster_path::ClusterPaths;
-use crate::source::{Lookup, NarQuery, RemotePath, Search, Source};
+use crate::source::{Lookup, NarQuery, RemotePath, SearchScope, Source};
 
 pub(crate) struct PeerSource {
     pub(crate) finder: Arc<Finder>,
@@ -30,12 +30,12 @@ impl Source for PeerSource {
     }
 
     /// As a last resort the download waits a few seconds for a holder to connect.
-    fn find_nar<'a>(&'a self, query: &'a NarQuery, search: Search) -> Lookup<'a> {
+    fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> Lookup<'a> {
         Box::pin(async move {
             let id = query.cache.settings.shared_as?;
             let record = self.finder.nar(id, query.nar, query.path).await?;
             let is_confirmed = !self.finder.holders(&query.nar).is_empty();
-            (is_confirmed || search == Search::LastResort).then(|| RemotePath {
+            (is_confirmed || scope == SearchScope::LastResort).then(|| RemotePath {
                 is_confirmed,
                 ..self.paths.as_announced(&query.cache, record, Origin::Peer)
             })

@@ -11,13 +11,13 @@ use futures::future::BoxFuture;
 
 use crate::caches::Cache;
 use crate::caches::samples::Samples;
+use crate::download::active::Download;
 use crate::download::block::Received;
 use crate::download::error::DownloadError;
 use crate::download::remote::{RemoteNar, Transfer};
-use crate::download::shared::Download;
-use crate::download::spec::{Holdback, Key, Spec};
+use crate::download::spec::{DownloadSpec, Holdback, Key};
 use crate::metrics::Origin;
-use crate::source::{Lookup, NarQuery, RemotePath, Search, Source};
+use crate::source::{Lookup, NarQuery, RemotePath, SearchScope, Source};
 
 impl Source for Samples {
     fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> Lookup<'a> {
@@ -32,7 +32,7 @@ impl Source for Samples {
         })
     }
 
-    fn find_nar<'a>(&'a self, query: &'a NarQuery, _: Search) -> Lookup<'a> {
+    fn find_nar<'a>(&'a self, query: &'a NarQuery, _: SearchScope) -> Lookup<'a> {
         Box::pin(async move {
             let found = self.find_path(&query.cache, query.path?).await;
             found.filter(|found| found.info.nar_hash == query.nar)
@@ -44,8 +44,8 @@ impl Source for Samples {
 struct SampleNar(NarHash, Bytes);
 
 impl RemoteNar for SampleNar {
-    fn spec(&self) -> Spec {
-        Spec {
+    fn spec(&self) -> DownloadSpec {
+        DownloadSpec {
             key: Key::new(Origin::Local, self.0),
             nar_size: self.1.len() as u64,
             file: None,

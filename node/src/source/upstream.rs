@@ -23,8 +23,8 @@ use crate::source::upstream::delegate::Delegates;
 use crate::source::upstream::lookup::Lookups;
 use crate::source::upstream::narinfo::Narinfo;
 use crate::source::upstream::server::{Upstream, fetch_priorities};
-use crate::source::upstream::transfer::{Transfers, UpstreamNar};
-use crate::source::{Lookup, NarQuery, RemotePath, Search, Source};
+use crate::source::upstream::transfer::{UpstreamContext, UpstreamNar};
+use crate::source::{Lookup, NarQuery, RemotePath, SearchScope, Source};
 use crate::sys::task::spawn;
 
 pub(crate) mod delegate;
@@ -38,7 +38,7 @@ mod transfer;
 /// All upstreams of a node. Dropping this stops their lookups.
 pub(crate) struct Upstreams {
     lookups: Arc<Lookups>,
-    transfers: Arc<Transfers>,
+    context: Arc<UpstreamContext>,
     _stop: DropGuard,
 }
 
@@ -47,12 +47,12 @@ impl Source for Upstreams {
         Box::pin(async move { Some(self.remote(cache, self.lookups.path(cache, hash).await?)) })
     }
 
-    fn find_nar<'a>(&'a self, query: &'a NarQuery, search: Search) -> Lookup<'a> {
+    fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> Lookup<'a> {
         Box::pin(async move {
-            match (search, self.lookups.nar(&query.cache, &query.nar)) {
-                (Search::Likely, Some(narinfo)) => Some(self.remote(&query.cache, narinfo)),
-                (Search::Likely, None) => self.path_with_nar(query).await,
-                (Search::LastResort, _) => None,
+            match (scope, self.lookups.nar(&query.cache, &query.nar)) {
+                (SearchScope::Likely, Some(narinfo)) => Some(self.remote(&query.cache, narinfo)),
+                (SearchScope::Likely, None) => self.path_with_nar(query).await,
+                (SearchScope::LastResort, _) => None,
             }
         })
     }
@@ -64,7 +64,7 @@ impl Upstreams {
         let lookups = Arc::new(Lookups::new(&local.config, metrics));
         let permits = || Arc::new(Semaphore::new(local.config.pull_through.downloads_max));
         Upstreams {
-            transfers: Arc::new(Transfers {
+            context: Arc::new(UpstreamContext {
                 lookups: Arc::clone(&lookups),
                 publisher: local.publisher.clone(),
                 delegates: Current::default(),
@@ -88,7 +88,7 @@ impl Upstreams {
     }
 
     pub(crate) fn set_delegates(&self, delegates: Option<Arc<Delegates>>) {
-        self.transfers.delegates.set(delegates);
+        self.context.delegates.set(delegates);
     }
 
     /// The very path that the query names, if an upstream has it with that NAR.
@@ -105,13 +105,13 @@ impl Upstreams {
         RemotePath {
             info: narinfo.info.clone(),
             origin: Origin::Upstream,
-            nar: Arc::new(UpstreamNar::new(&self.transfers, cache, narinfo)),
+            nar: Arc::new(UpstreamNar::new(&self.context, cache, narinfo)),
             is_confirmed: true,
         }
     }
 
     /// Whether the cache has any upstream.
-    pub(crate) fn serve(&self, cache: &Cache) -> bool {
+    pub(crate) fn has_any_for(&self, cache: &Cache) -> bool {
         !self.lookups.of(cache).is_empty()
     }
 

@@ -804,7 +804,15 @@ async fn nodes_share_the_reading_of_the_bucket() {
         fetching.spawn(async move {
             let found = find(&other.member, path).await;
             let found = found.expect("it is in the bucket");
-            assert!(other.member.services.resolver.keep(found).await.is_some());
+            assert!(
+                other
+                    .member
+                    .services
+                    .resolver
+                    .store_path(found)
+                    .await
+                    .is_some()
+            );
             other
         });
     }

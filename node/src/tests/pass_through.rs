@@ -1,4 +1,4 @@
-//! NARs that are relayed without being stored, because there is no room for them.
+//! NARs that are passed through without being stored, because there is no room for them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use crate::caches::nar_file::{NarFile, NarSuffix};
 use crate::download::handle::Handle;
 use crate::download::reader::Reader;
-use crate::download::spec::Form;
+use crate::download::spec::NarEncoding;
 use crate::exchange::announced::AnnouncedNar;
 use crate::http::body::Body;
 use crate::http::nar;
@@ -26,9 +26,9 @@ async fn parted(contents: &[u8]) -> (Peer, Peer, AnnouncedNar) {
     (client, holders.remove(0), wanted)
 }
 
-async fn relay(client: &Peer, wanted: &AnnouncedNar) -> Handle {
+async fn pass_through(client: &Peer, wanted: &AnnouncedNar) -> Handle {
     let nar = client.fetcher.nar(wanted);
-    client.fetcher.downloads.relay(nar).await.unwrap()
+    client.fetcher.downloads.pass_through(nar).await.unwrap()
 }
 
 fn plain(holder: &Peer, wanted: &AnnouncedNar) -> Vec<u8> {
@@ -42,7 +42,7 @@ fn plain(holder: &Peer, wanted: &AnnouncedNar) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn relayed_nars_are_correct_in_both_encodings_and_not_stored() {
+async fn passed_through_nars_are_correct_in_both_encodings_and_not_stored() {
     let twice = noise("twice", 3 << 20).repeat(2);
     for (name, contents) in [
         ("small", noise("small", 10)),
@@ -52,14 +52,26 @@ async fn relayed_nars_are_correct_in_both_encodings_and_not_stored() {
     ] {
         let (client, holder, wanted) = parted(&contents).await;
         let (frames, plain) = (holder.frames(&wanted), plain(&holder, &wanted));
-        let reader = Reader::new(relay(&client, &wanted).await, Form::Frames, 0..u64::MAX);
+        let reader = Reader::new(
+            pass_through(&client, &wanted).await,
+            NarEncoding::Frames,
+            0..u64::MAX,
+        );
         assert!(read(reader).await.1.unwrap() == frames, "{name}");
-        let reader = Reader::new(relay(&client, &wanted).await, Form::Plain, 0..u64::MAX);
+        let reader = Reader::new(
+            pass_through(&client, &wanted).await,
+            NarEncoding::Plain,
+            0..u64::MAX,
+        );
         assert!(read(reader).await.1.unwrap() == plain, "{name}");
         let size = frames.len() as u64;
         for range in [size - 1..size, size / 2..size / 2 + 1, size / 3..size] {
             let wanted_bytes = &frames[range.start as usize..range.end as usize];
-            let reader = Reader::new(relay(&client, &wanted).await, Form::Frames, range.clone());
+            let reader = Reader::new(
+                pass_through(&client, &wanted).await,
+                NarEncoding::Frames,
+                range.clone(),
+            );
             let part = read(reader).await.1.unwrap();
             assert!(part == wanted_bytes, "{name} {range:?}");
         }
@@ -72,7 +84,11 @@ async fn relayed_nars_are_correct_in_both_encodings_and_not_stored() {
 #[tokio::test(flavor = "multi_thread")]
 async fn no_more_is_fetched_than_the_client_takes() {
     let (client, _holder, wanted) = parted(&noise("slow", 32 << 20)).await;
-    let mut reader = Reader::new(relay(&client, &wanted).await, Form::Frames, 0..u64::MAX);
+    let mut reader = Reader::new(
+        pass_through(&client, &wanted).await,
+        NarEncoding::Frames,
+        0..u64::MAX,
+    );
     let mut taken = 0;
     while let Some((_, block)) = reader.next().await.unwrap() {
         taken += block.len() as u64;
@@ -110,7 +126,7 @@ impl Member {
 
 /// Regression: a full node reported ready but returned 404 for paths that only peers held.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_node_relays_nars_from_peers() {
+async fn a_full_node_passes_nars_from_peers_through() {
     let small = [("store.size-cap", "2 MiB"), ("store.pack-size", "1 MiB")];
     let (one, two) = (Member::start().await, Member::with(&small).await);
     one.admit(&two, "*", &[]).await;

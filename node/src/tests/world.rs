@@ -30,7 +30,7 @@ use crate::download::error::DownloadError;
 use crate::download::handle::Handle;
 use crate::download::reader::Reader;
 use crate::download::remote::{RemoteNar, Transfer};
-use crate::download::spec::{Form, Purpose, Spec};
+use crate::download::spec::{DownloadSpec, NarEncoding, Purpose};
 use crate::download::table::Stats;
 use crate::exchange::Exchange;
 use crate::exchange::announced::AnnouncedNar;
@@ -156,7 +156,7 @@ impl Peer {
 
     /// Reads a whole NAR through a download.
     pub(super) async fn fetch(&self, wanted: &AnnouncedNar) -> Result<Vec<u8>, DownloadError> {
-        let reader = Reader::new(self.download(wanted), Form::Frames, 0..u64::MAX);
+        let reader = Reader::new(self.download(wanted), NarEncoding::Frames, 0..u64::MAX);
         read(reader).await.1
     }
 
@@ -200,14 +200,16 @@ impl Fetcher {
     }
 
     pub(super) fn download(&self, wanted: &AnnouncedNar, purpose: Purpose) -> Handle {
-        self.downloads.keep(self.nar(wanted), purpose).unwrap()
+        self.downloads
+            .start_spooled(self.nar(wanted), purpose)
+            .unwrap()
     }
 }
 
 struct Unpublished(Arc<ChunkFetcher>, AnnouncedNar);
 
 impl RemoteNar for Unpublished {
-    fn spec(&self) -> Spec {
+    fn spec(&self) -> DownloadSpec {
         ChunkFetcher::spec(&self.1, (0, numbered_hash(0)))
     }
 

@@ -141,7 +141,10 @@ async fn oidc_claims_are_exchanged_for_rights() {
         let reply = exchange(&node, &issuer.token(1, change.clone())).await;
         assert_eq!(reply.status, StatusCode::UNAUTHORIZED, "{change}");
         // The specific cause is only logged.
-        assert!(reply.text().contains("good for nothing here"), "{reply:?}");
+        assert!(
+            reply.text().contains("grants no rights on this node"),
+            "{reply:?}"
+        );
     }
     let forged = issuer.token(2, json!({}));
     assert_eq!(exchange(&node, &forged).await.status, 401, "an unknown key");

@@ -1,5 +1,7 @@
 //! Paths missing from the cluster are fetched from upstreams.
 
+use attic_node_core::api::PathPage;
+
 pub(crate) mod server;
 
 use std::time::Duration;
@@ -38,14 +40,18 @@ async fn download_fails(node: &TestNode, sample: &Sample) -> bool {
     nar.status == 404 || nar.status == 200 && !nar.complete
 }
 
-/// Waits until the node has stored the path.
+/// The narinfo of a path that was served. Listing the paths has the node store it first.
 async fn kept(node: &TestNode, sample: &Sample) -> NarInfo {
-    loop {
-        let narinfo = node.narinfo("main", sample).await;
-        if narinfo.compression == Compression::Zstd {
-            return narinfo;
-        }
-    }
+    kept_in(node, "main", sample).await
+}
+
+async fn kept_in(node: &TestNode, cache: &str, sample: &Sample) -> NarInfo {
+    let paths = format!("caches/{cache}/paths");
+    let is_listed = |page: PathPage| page.paths.iter().any(|it| it.info.path == sample.path);
+    while !is_listed(node.api(Method::GET, &paths).ok().await) {}
+    let narinfo = node.narinfo(cache, sample).await;
+    assert_eq!(narinfo.compression, Compression::Zstd);
+    narinfo
 }
 
 /// Verified, passed through, streamed, kept; in every compression that Nix knows.
@@ -476,12 +482,12 @@ async fn a_nar_that_another_cache_has_is_not_fetched_again() {
     let node = node_behind(&[&upstream]).await;
     node.create_cache("second", true).await;
     assert_eq!(node.download(&sample).await, sample.nar);
+    kept(&node, &sample).await;
     let narinfo = node.narinfo("second", &sample).await;
     let nar = node.get(&format!("/second/{}", narinfo.url)).await;
     assert_eq!(nar.body, sample.nar);
     assert_eq!(upstream.requests("nar/").len(), 1);
-    let narinfo = node.narinfo("second", &sample).await;
-    assert_eq!(narinfo.compression, Compression::Zstd);
+    kept_in(&node, "second", &sample).await;
 }
 
 /// Redirects are followed, and not for ever.
@@ -530,9 +536,9 @@ async fn a_private_cache_is_not_asked_about_unless_it_is_named() {
     assert_eq!(reply.body, sample.nar);
 }
 
-/// A NAR that does not fit is relayed. A NAR over `store.nar-size-max` is a 404.
+/// A NAR that does not fit is passed through. A NAR over `store.nar-size-max` is a 404.
 #[tokio::test]
-async fn a_nar_that_does_not_fit_is_relayed() {
+async fn a_nar_that_does_not_fit_is_passed_through() {
     let (upstream, sample) = upstream_with(3 << 20, Compression::None).await;
     let file = upstream.config("");
     let small = [("store.size-cap", "2 MiB"), ("store.pack-size", "1 MiB")];

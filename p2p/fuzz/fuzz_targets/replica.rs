@@ -55,7 +55,7 @@ struct World {
     replica: Replica<MemoryLog>,
     now: Millis,
     adversary: Identity,
-    /// The tip of the villain's log.
+    /// The tip of the adversary's log.
     tip: (u64, SegmentId),
     /// Pending requests by id.
     asked: BTreeMap<u64, NodeId>,
@@ -124,7 +124,7 @@ impl World {
         }
     }
 
-    /// Appends a validly signed segment with `body` to the villain's log.
+    /// Appends a validly signed segment with `body` to the adversary's log.
     fn publish(&mut self, body: &[u8]) {
         let place = Place {
             cluster: self.replica.directory().cluster(),

@@ -11,7 +11,7 @@ use attic_p2p::wire::{Have, Layout, Object};
 use attic_store::{BLOCK_LEN, NarReader, Store, StoreError};
 use bytes::Bytes;
 
-use crate::download::shared::Download;
+use crate::download::active::Download;
 use crate::sys::log::chain;
 
 /// A NAR opened for peers.

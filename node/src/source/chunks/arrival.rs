@@ -6,10 +6,10 @@ use attic_store::ChunkId;
 use attic_store::manifest::ManifestEntry;
 
 use crate::bucket::chunks::BUCKET;
+use crate::download::active::Download;
 use crate::download::block::{Received, decode_frame};
 use crate::download::chunk_map::ChunkMap;
 use crate::download::error::DownloadError;
-use crate::download::shared::Download;
 use crate::exchange::link::{ReceivedFrame, matches_entry};
 use crate::metrics::Origin;
 

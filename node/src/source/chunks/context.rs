@@ -13,7 +13,7 @@ use crate::exchange::Exchange;
 use crate::exchange::link::{Call, Listener, Request};
 use crate::source::chunks::holders::Holders;
 
-pub(super) struct Routes {
+pub(super) struct ChunkContext {
     pub(super) exchange: Exchange,
     pub(super) bucket: Option<Arc<BucketChunks>>,
     pub(super) holders: Arc<dyn Holders>,
@@ -31,7 +31,7 @@ pub(crate) struct ChunkTotals {
     pub(crate) hedged: u64,
 }
 
-impl Routes {
+impl ChunkContext {
     /// Never blocks. `None` if the node cannot be asked now.
     pub(super) fn send(&self, node: NodeId, request: Request, to: &Listener) -> Option<Call> {
         if node == BUCKET {

@@ -7,20 +7,20 @@ use std::time::Duration;
 use attic_p2p::fetch::{Action, BanReason, Event, Fetch, FetchError, FetchOptions, RequestId};
 use attic_p2p::wire::Object;
 
+use crate::download::active::Download;
 use crate::download::block::Block;
 use crate::download::chunk_map::ChunkMap;
-use crate::download::shared::Download;
 use crate::exchange::BanCause;
 use crate::exchange::link::{Call, CallId, Listener, Request, Response, ResponseBody};
 use crate::source::chunks::arrival::Arrival;
-use crate::source::chunks::routes::Routes;
+use crate::source::chunks::context::ChunkContext;
 use crate::sys::random::random;
 
 pub(super) struct Scheduler {
     download: Arc<Download>,
     object: Object,
     pub(super) map: Arc<ChunkMap>,
-    routes: Arc<Routes>,
+    context: Arc<ChunkContext>,
     listener: Listener,
     pub(super) fetch: Fetch,
     /// Requests that were sent, each with the number of its unanswered chunks.
@@ -43,27 +43,27 @@ impl Scheduler {
         download: Arc<Download>,
         object: Object,
         map: Arc<ChunkMap>,
-        routes: Arc<Routes>,
+        context: Arc<ChunkContext>,
         listener: Listener,
     ) -> Scheduler {
         let options = FetchOptions {
-            me: routes.exchange.me(),
+            me: context.exchange.me(),
             nar: object.nar,
             layout: Arc::clone(&map.layout),
             // Chunks that go to disk cost no memory while a client is slow.
-            read_ahead: if download.is_relay() {
-                RELAY_AHEAD_MAX
+            read_ahead: if download.is_pass_through() {
+                PASS_THROUGH_AHEAD_MAX
             } else {
                 u64::MAX
             },
             seed: u64::from_be_bytes(random()),
         };
-        let fetch = Fetch::new(routes.exchange.with_peers(|now, _| now), options);
+        let fetch = Fetch::new(context.exchange.with_peers(|now, _| now), options);
         Scheduler {
             download,
             object,
             map,
-            routes,
+            context,
             listener,
             fetch,
             requests: BTreeMap::new(),
@@ -91,14 +91,14 @@ impl Scheduler {
 
     /// How long until the next tick is due.
     pub(super) fn until_tick(&self) -> Duration {
-        let now = self.routes.exchange.with_peers(|now, _| now);
+        let now = self.context.exchange.with_peers(|now, _| now);
         let wake = self.fetch.next_wake().unwrap_or(now);
         wake.saturating_sub(now)
     }
 
     pub(super) fn readers_moved(&mut self) {
         let chunk = self.download.first_needed();
-        if self.download.is_relay() && chunk > self.passed {
+        if self.download.is_pass_through() && chunk > self.passed {
             // The only reader is past these chunks.
             self.fetch.hold(self.passed..chunk);
             self.passed = chunk;
@@ -182,7 +182,7 @@ impl Scheduler {
         let mut events = VecDeque::from([event]);
         while let Some(event) = events.pop_front() {
             let handle = |now, peers: &mut _| self.fetch.handle(now, event, peers);
-            for action in self.routes.exchange.with_peers(handle) {
+            for action in self.context.exchange.with_peers(handle) {
                 events.extend(self.act(action));
             }
         }
@@ -204,7 +204,7 @@ impl Scheduler {
                     priority: self.download.priority(),
                     deadline,
                 };
-                let Some(call) = self.routes.send(node, chunks, &self.listener) else {
+                let Some(call) = self.context.send(node, chunks, &self.listener) else {
                     return Some(Event::Gone { node });
                 };
                 self.calls.insert(call.id, request);
@@ -224,7 +224,7 @@ impl Scheduler {
             Action::Ban { node, time, why } => match why {
                 BanReason::WrongBytes => {
                     let why = "sent bytes that do not match the request";
-                    self.routes
+                    self.context
                         .exchange
                         .enforce_ban(node, time, BanCause::WrongBytes, why);
                 }
@@ -241,11 +241,11 @@ impl Scheduler {
 impl Drop for Scheduler {
     /// Releases the in-flight counts in the peer table. Requests cancel themselves on drop.
     fn drop(&mut self) {
-        let (stats, mut totals) = (self.fetch.stats(), self.routes.totals.lock());
+        let (stats, mut totals) = (self.fetch.stats(), self.context.totals.lock());
         totals.arrived += stats.arrived;
         totals.hedged += stats.hedged;
         drop(totals);
-        self.routes
+        self.context
             .exchange
             .with_peers(|_, peers| self.fetch.stop(peers));
     }
@@ -253,5 +253,5 @@ impl Drop for Scheduler {
 
 /// Requests that are over and may still be answered.
 const LATE_CALLS_MAX: usize = 1024;
-/// Compressed bytes that a relay fetches ahead of its reader, plus up to one segment.
-const RELAY_AHEAD_MAX: u64 = 2 << 20;
+/// Compressed bytes that a pass-through fetches ahead of its reader, plus up to one segment.
+const PASS_THROUGH_AHEAD_MAX: u64 = 2 << 20;

@@ -16,22 +16,22 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::cluster::events::Subscription;
+use crate::download::active::{Changes, Download};
 use crate::download::chunk_map::ChunkMap;
 use crate::download::error::DownloadError;
 use crate::download::remote::Transfer;
-use crate::download::shared::{Changes, Download};
 use crate::exchange::BanCause;
 use crate::exchange::announced::AnnouncedNar;
 use crate::exchange::link::{Call, Listener, Request, Response, ResponseBody, matches_entry};
 use crate::source::chunks::arrival::accept;
+use crate::source::chunks::context::ChunkContext;
 use crate::source::chunks::manifest::{Joined, Parts, chunk_map};
 use crate::source::chunks::manifest_requests::{ManifestRequests, NEXT_REQUEST_AFTER};
-use crate::source::chunks::routes::Routes;
 use crate::source::chunks::scheduler::Scheduler;
 use crate::sys::task::{blocking, joined};
 
 pub(super) struct ChunkTransfer {
-    pub(super) routes: Arc<Routes>,
+    pub(super) context: Arc<ChunkContext>,
     pub(super) nar: AnnouncedNar,
 }
 
@@ -41,13 +41,13 @@ impl Transfer for ChunkTransfer {
         download: &'a Arc<Download>,
     ) -> BoxFuture<'a, Result<(), DownloadError>> {
         let (listener, inbox) = mpsc::channel(INBOX_MAX);
-        let run = Run {
-            routes: Arc::clone(&self.routes),
+        let session = ChunkSession {
+            context: Arc::clone(&self.context),
             nar: self.nar.clone(),
             download: Arc::clone(download),
             listener,
             inbox,
-            holders_changed: self.routes.holders.changes(),
+            holders_changed: self.context.holders.changes(),
             download_changed: download.changes(),
             peers: BTreeMap::new(),
             downloaders: BTreeSet::new(),
@@ -56,14 +56,15 @@ impl Transfer for ChunkTransfer {
             batch: JoinSet::new(),
         };
         Box::pin(async {
-            let outcome = self.routes.stop.run_until_cancelled(run.run()).await;
+            let outcome = self.context.stop.run_until_cancelled(session.run()).await;
             outcome.unwrap_or(Err(DownloadError::Cancelled))
         })
     }
 }
 
-struct Run {
-    routes: Arc<Routes>,
+/// A running [`ChunkTransfer`].
+struct ChunkSession {
+    context: Arc<ChunkContext>,
     nar: AnnouncedNar,
     download: Arc<Download>,
     listener: Listener,
@@ -88,12 +89,12 @@ struct Peer {
     have: Option<Have>,
 }
 
-impl Run {
+impl ChunkSession {
     async fn run(mut self) -> Result<(), DownloadError> {
-        let (holders, nar) = (Arc::clone(&self.routes.holders), self.nar.clone());
+        let (holders, nar) = (Arc::clone(&self.context.holders), self.nar.clone());
         self.reuses = blocking(move || holders.may_reuse(&nar)).await;
         let mut map = self.find_manifest().await?;
-        if self.download.is_relay() {
+        if self.download.is_pass_through() {
             // A duplicate chunk may occur much later, and its frame would have to stay in memory.
             map.duplicates.clear();
         }
@@ -103,7 +104,7 @@ impl Run {
             Arc::clone(&self.download),
             self.nar.object(),
             Arc::clone(&map),
-            Arc::clone(&self.routes),
+            Arc::clone(&self.context),
             self.listener.clone(),
         );
         scheduler.hold(self.find_local_chunks(map).await?);
@@ -151,7 +152,7 @@ impl Run {
         let ranked = (self.peers.iter()).map(|(node, peer)| (*node, (silent(peer), peer.tier)));
         let request = Request::Manifest(self.nar.object());
         if let Some(node) = requests.choose(ranked)
-            && let Some(call) = self.routes.send(node, request, &self.listener)
+            && let Some(call) = self.context.send(node, request, &self.listener)
         {
             requests.add(node, call);
         }
@@ -170,7 +171,7 @@ impl Run {
                 Joined::Whole(whole) => Ok(Some(whole)),
                 Joined::Bad => {
                     let why = "sent a manifest that does not match the request";
-                    let exchange = &self.routes.exchange;
+                    let exchange = &self.context.exchange;
                     exchange.ban(response.node, BanCause::WrongBytes, why);
                     Err(RETRY_AFTER_NOTHING)
                 }
@@ -187,10 +188,10 @@ impl Run {
             return Ok(Vec::new());
         }
         let (download, nar) = (Arc::clone(&self.download), self.nar.clone());
-        let holders = Arc::clone(&self.routes.holders);
+        let holders = Arc::clone(&self.context.holders);
         let find = move || -> Result<Vec<u32>, StoreError> {
             let (store, ids) = (download.store(), map.ids());
-            if !download.is_relay() {
+            if !download.is_pass_through() {
                 holders.seed(&nar, &download.lease, &ids);
             }
             let is_damaged = store.is_damaged(&nar.nar);
@@ -278,8 +279,8 @@ impl Run {
     fn report_gained(&mut self, scheduler: &mut Scheduler) {
         let has_news = !(self.is_reported && scheduler.gained.is_empty());
         if has_news
-            && !self.download.is_relay()
-            && let Ok(slot) = self.routes.progress.try_reserve()
+            && !self.download.is_pass_through()
+            && let Ok(slot) = self.context.progress.try_reserve()
         {
             let object = self.nar.object();
             let segments = std::mem::take(&mut scheduler.gained);
@@ -294,7 +295,7 @@ impl Run {
 
     /// Sends a `Have` query to each possible source.
     fn find_peers(&mut self) {
-        for (node, tier) in self.routes.holders.of(&self.nar) {
+        for (node, tier) in self.context.holders.of(&self.nar) {
             self.query_have(node, tier);
         }
         self.add_downloaders(self.downloaders.clone());
@@ -306,7 +307,7 @@ impl Run {
             if self.downloaders.len() < PEERS_MAX {
                 self.downloaders.insert(node);
             }
-            if let Some(tier) = self.routes.holders.tier(&node) {
+            if let Some(tier) = self.context.holders.tier(&node) {
                 self.query_have(node, tier);
             }
         }
@@ -314,13 +315,13 @@ impl Run {
 
     /// Sends a `Have` query, unless one is open to this peer.
     fn query_have(&mut self, node: NodeId, tier: Tier) {
-        let is_asked = node == self.routes.exchange.me() || self.peers.contains_key(&node);
+        let is_asked = node == self.context.exchange.me() || self.peers.contains_key(&node);
         let is_barred = tier == Tier::Origin && !self.reuses;
         if is_asked || is_barred || self.peers.len() >= PEERS_MAX {
             return;
         }
         let request = Request::Have(self.nar.object());
-        if let Some(query) = self.routes.send(node, request, &self.listener) {
+        if let Some(query) = self.context.send(node, request, &self.listener) {
             let have = None;
             self.peers.insert(node, Peer { tier, query, have });
         }

@@ -17,10 +17,10 @@ use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::cluster::store_query::{StoreQuery, StoreReply};
+use crate::download::active::Download;
 use crate::download::block::{Block, Received};
 use crate::download::error::DownloadError;
 use crate::download::remote::Transfer;
-use crate::download::shared::Download;
 use crate::metrics::Origin;
 use crate::nix_store::archive::{PIECE_LEN, piece_range};
 use crate::source::nix_stores::member::MemberStore;
@@ -49,7 +49,7 @@ impl PieceTransfer {
     async fn fetch(&mut self, download: &Arc<Download>) -> Result<(), DownloadError> {
         let nar = self.info.nar_hash;
         let is_suspect = self.members.iter().any(|it| it.is_suspected_of(nar));
-        let sources = Arc::new(Sources {
+        let fetcher = Arc::new(PieceFetcher {
             download: Arc::clone(download),
             cache: self.cache,
             info: self.info.clone(),
@@ -57,7 +57,7 @@ impl PieceTransfer {
             width: if is_suspect { 1 } else { self.members.len() },
         });
         // Tasks, so that a slow reader does not hold the permits of other downloads.
-        let fetch = |number| AbortOnDropHandle::new(spawn(Arc::clone(&sources).fetch(number)));
+        let fetch = |number| AbortOnDropHandle::new(spawn(Arc::clone(&fetcher).fetch(number)));
         let numbers = 0..self.info.nar_size.div_ceil(PIECE_LEN);
         let mut pieces = stream::iter(numbers).map(fetch).buffered(AHEAD);
         let stalled = |_| DownloadError::unavailable("the members' Nix stores send nothing");
@@ -95,8 +95,8 @@ impl Transfer for PieceTransfer {
     }
 }
 
-/// The members from which one run takes pieces.
-struct Sources {
+/// Fetches the pieces of one run from the members that are left.
+struct PieceFetcher {
     download: Arc<Download>,
     cache: CacheId,
     info: PathInfo,
@@ -106,7 +106,7 @@ struct Sources {
     width: usize,
 }
 
-impl Sources {
+impl PieceFetcher {
     /// Asks one more member whenever those that were asked take too long.
     async fn fetch(
         self: Arc<Self>,

@@ -4,8 +4,6 @@
 //! its *delegate*, and the top node asks the upstream. Requests only go up in rank, so there are no
 //! cycles even if nodes see different peers. A node whose delegates fail asks the upstream itself.
 
-use crate::sys::recent::recent;
-
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -27,7 +25,7 @@ use crate::cluster::pull::{PullClient, PulledNar};
 use crate::cluster::query::Pull;
 use crate::download::publish::{Publication, PublicationKind};
 use crate::sys::pipe::Piece;
-use crate::sys::recent::Recent;
+use crate::sys::recent::{Recent, recent};
 
 /// The parts of the cluster through which members share downloads from upstreams.
 pub(crate) struct Delegates {

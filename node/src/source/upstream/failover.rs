@@ -35,7 +35,7 @@ pub(super) struct FailoverReader {
     lookups: Arc<Lookups>,
     /// The first upstream to try.
     first: Arc<Narinfo>,
-    progress: Arc<Progress>,
+    control: Arc<TransferControl>,
     delegates: VecDeque<Delegate>,
     /// Upstreams that were tried.
     tried: BTreeSet<usize>,
@@ -55,8 +55,8 @@ pub(super) struct FailoverReader {
     permit: Option<OwnedSemaphorePermit>,
 }
 
-/// The state that a source shares with its pumps and its owner.
-pub(super) struct Progress {
+/// Admits, counts and stops the requests of one transfer.
+pub(super) struct TransferControl {
     /// Limits the downloads from upstreams.
     pub(super) permits: Arc<Semaphore>,
     pub(super) stop: CancellationToken,
@@ -64,7 +64,7 @@ pub(super) struct Progress {
     pub(super) received: Arc<AtomicU64>,
 }
 
-impl Progress {
+impl TransferControl {
     /// Waits for a permit; `None` if cancelled.
     pub(super) async fn permit(&self, permits: &Arc<Semaphore>) -> Option<OwnedSemaphorePermit> {
         let permit = Arc::clone(permits).acquire_owned();
@@ -97,19 +97,19 @@ enum Interruption {
 }
 
 impl FailoverReader {
-    /// A source that tries `delegates` first. Without a `permit`, it acquires a download permit when
+    /// A reader that tries `delegates` first. Without a `permit`, it acquires a download permit when
     /// needed.
     pub(super) fn new(
         lookups: &Arc<Lookups>,
         first: Arc<Narinfo>,
-        progress: &Arc<Progress>,
+        control: &Arc<TransferControl>,
         delegates: VecDeque<Delegate>,
         permit: Option<OwnedSemaphorePermit>,
     ) -> FailoverReader {
         FailoverReader {
             lookups: Arc::clone(lookups),
             first,
-            progress: Arc::clone(progress),
+            control: Arc::clone(control),
             delegates,
             tried: BTreeSet::new(),
             current: None,
@@ -197,7 +197,7 @@ impl FailoverReader {
                 }
                 chain(error)
             }
-            None if self.progress.stop.is_cancelled() => "not wanted any more".to_owned(),
+            None if self.control.stop.is_cancelled() => "not wanted any more".to_owned(),
             None => {
                 let fault = format!("a NAR cannot be decompressed: {error}");
                 self.blame(&attempt.supplier, &fault);
@@ -224,8 +224,8 @@ impl FailoverReader {
     }
 
     async fn next_supplier(&mut self) -> Option<Supplier> {
-        let (lookups, first, progress) = (&self.lookups, &self.first, &self.progress);
-        if self.peer_broke_off || progress.stop.is_cancelled() {
+        let (lookups, first, control) = (&self.lookups, &self.first, &self.control);
+        if self.peer_broke_off || control.stop.is_cancelled() {
             return None;
         }
         // Peers send NARs from the start only.
@@ -240,11 +240,11 @@ impl FailoverReader {
             let wanted = (first.info.nar_hash, first.info.nar_size);
             let is_it = |info: &PathInfo| (info.nar_hash, info.nar_size) == wanted;
             let another = lookups.another(first, &self.tried, is_it);
-            progress.stop.run_until_cancelled(another).await??
+            control.stop.run_until_cancelled(another).await??
         };
         self.tried.insert(found.upstream);
         if self.permit.is_none() {
-            self.permit = progress.permit(&progress.permits).await;
+            self.permit = control.permit(&control.permits).await;
         }
         Some(Supplier::Upstream(found))
     }
@@ -260,7 +260,7 @@ impl FailoverReader {
         let pump = Pump {
             lookups: Arc::clone(&self.lookups),
             found: Arc::clone(found),
-            progress: Arc::clone(&self.progress),
+            control: Arc::clone(&self.control),
             pieces,
             interruption: Arc::clone(&interruption),
             content_encoding: Arc::clone(&content_encoding),
@@ -324,7 +324,7 @@ struct Pump {
     lookups: Arc<Lookups>,
     found: Arc<Narinfo>,
     pieces: Sender<Piece>,
-    progress: Arc<Progress>,
+    control: Arc<TransferControl>,
     interruption: Arc<OnceLock<Interruption>>,
     /// Set before the first piece from an upstream. Nix undoes it before the narinfo's compression.
     content_encoding: Arc<OnceLock<Encoding>>,
@@ -332,9 +332,9 @@ struct Pump {
 
 impl Pump {
     async fn read_peer(self, peer: Delegate) {
-        let (info, received) = (&self.found.info, &self.progress.received);
+        let (info, received) = (&self.found.info, &self.control.received);
         let pull = peer.pull(info, &self.pieces, received);
-        let outcome = self.progress.stop.run_until_cancelled(pull).await;
+        let outcome = self.control.stop.run_until_cancelled(pull).await;
         // The cancellation may be due to this peer stalling.
         if let Err(why) = outcome.unwrap_or(Err("it was not quick enough")) {
             peer.skip();
@@ -345,7 +345,7 @@ impl Pump {
 
     async fn read_upstream(self) {
         let upstream = &self.lookups.upstreams[self.found.upstream];
-        match self.progress.stop.run_until_cancelled(self.all()).await {
+        match self.control.stop.run_until_cancelled(self.all()).await {
             Some(Ok(())) => upstream.answered(Health::recovered),
             Some(Err(error)) => {
                 upstream.failed(&error);
@@ -392,7 +392,7 @@ impl Pump {
         let mut body = opened.body;
         while let Some(mut piece) = client.next_piece(&mut body).await? {
             let len = piece.len() as u64;
-            self.progress.received.fetch_add(len, Ordering::Relaxed);
+            self.control.received.fetch_add(len, Ordering::Relaxed);
             let skipped = skip.min(len);
             skip -= skipped;
             let piece = piece.split_off(skipped as usize);

@@ -16,21 +16,21 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::caches::Cache;
 use crate::caches::publish::Publisher;
 use crate::cluster::current::Current;
+use crate::download::active::Download;
 use crate::download::block::{Block, Received};
 use crate::download::error::DownloadError;
 use crate::download::publish::{Publication, PublicationKind};
 use crate::download::remote::{RemoteNar, Transfer};
-use crate::download::shared::Download;
-use crate::download::spec::{Holdback, Key, Spec};
+use crate::download::spec::{DownloadSpec, Holdback, Key};
 use crate::metrics::Origin;
 use crate::source::upstream::delegate::{Delegate, Delegates};
-use crate::source::upstream::failover::{FailoverReader, Progress};
+use crate::source::upstream::failover::{FailoverReader, TransferControl};
 use crate::source::upstream::lookup::Lookups;
 use crate::source::upstream::narinfo::Narinfo;
 use crate::sys::task::blocking;
 
 /// What all downloads from upstreams share.
-pub(super) struct Transfers {
+pub(super) struct UpstreamContext {
     pub(super) lookups: Arc<Lookups>,
     pub(super) publisher: Publisher,
     pub(super) delegates: Current<Arc<Delegates>>,
@@ -42,7 +42,7 @@ pub(super) struct Transfers {
 }
 
 pub(super) struct UpstreamNar {
-    transfers: Arc<Transfers>,
+    context: Arc<UpstreamContext>,
     cache: Arc<Cache>,
     narinfo: Arc<Narinfo>,
     came_from_peer: AtomicBool,
@@ -50,12 +50,12 @@ pub(super) struct UpstreamNar {
 
 impl UpstreamNar {
     pub(super) fn new(
-        transfers: &Arc<Transfers>,
+        context: &Arc<UpstreamContext>,
         cache: &Arc<Cache>,
         narinfo: Arc<Narinfo>,
     ) -> Self {
         UpstreamNar {
-            transfers: Arc::clone(transfers),
+            context: Arc::clone(context),
             cache: Arc::clone(cache),
             narinfo,
             came_from_peer: AtomicBool::new(false),
@@ -71,22 +71,22 @@ impl UpstreamNar {
         Ok(nar.map(|nar| nar.manifest().chunks().iter().map(Block::stored).collect()))
     }
 
-    /// A relay has none: a delegate's bytes would all have to wait in memory. Blocks.
+    /// A pass-through has none: a delegate's bytes would all have to wait in memory. Blocks.
     fn delegates(&self, download: &Download) -> VecDeque<Delegate> {
         let shared = self
             .cache
             .settings
             .shared_as
-            .filter(|_| !download.is_relay());
-        let shared = shared.zip(self.transfers.delegates.get());
+            .filter(|_| !download.is_pass_through());
+        let shared = shared.zip(self.context.delegates.get());
         shared.map_or_else(VecDeque::new, |(id, it)| it.of(id, &self.narinfo.info))
     }
 }
 
 impl RemoteNar for UpstreamNar {
-    fn spec(&self) -> Spec {
+    fn spec(&self) -> DownloadSpec {
         let info = &self.narinfo.info;
-        Spec {
+        DownloadSpec {
             key: Key::new(Origin::Upstream, info.nar_hash),
             nar_size: info.nar_size,
             file: None,
@@ -115,7 +115,7 @@ impl RemoteNar for UpstreamNar {
     fn publication(&self) -> BoxFuture<'_, Option<Publication>> {
         Box::pin(async {
             if self.came_from_peer.load(Ordering::Relaxed)
-                && let Some(delegates) = self.transfers.delegates.get()
+                && let Some(delegates) = self.context.delegates.get()
                 && let Some(replica) = delegates.as_replica(&self.cache, &self.narinfo.info).await
             {
                 return Some(replica);
@@ -123,7 +123,7 @@ impl RemoteNar for UpstreamNar {
             Some(Publication {
                 cache: Arc::clone(&self.cache),
                 info: self.narinfo.info.clone(),
-                kind: PublicationKind::New(self.transfers.publisher.clone()),
+                kind: PublicationKind::New(self.context.publisher.clone()),
             })
         })
     }
@@ -145,7 +145,7 @@ impl Transfer for UpstreamTransfer {
         &'a mut self,
         download: &'a Arc<Download>,
     ) -> BoxFuture<'a, Result<(), DownloadError>> {
-        let closing = self.nar.transfers.lookups.closing.clone();
+        let closing = self.nar.context.lookups.closing.clone();
         Box::pin(async move {
             tokio::select! {
                 outcome = self.fetch(download) => outcome,
@@ -173,7 +173,7 @@ impl Transfer for UpstreamTransfer {
         let used_peer = reader.used_peer;
         if !used_peer {
             let UpstreamNar { cache, narinfo, .. } = &*self.nar;
-            self.nar.transfers.lookups.forget(cache, &narinfo.info);
+            self.nar.context.lookups.forget(cache, &narinfo.info);
             self.wrong_nars += 1;
         }
         reader.restart();
@@ -210,21 +210,21 @@ impl UpstreamTransfer {
     /// Waits for a permit.
     async fn open(&mut self, download: &Download, delegates: VecDeque<Delegate>) -> FailoverReader {
         let UpstreamNar {
-            transfers, narinfo, ..
+            context, narinfo, ..
         } = &*self.nar;
-        let progress = Arc::new(Progress {
-            permits: Arc::clone(&transfers.direct),
+        let control = Arc::new(TransferControl {
+            permits: Arc::clone(&context.direct),
             stop: self.stop.clone(),
             received: Arc::clone(&download.received),
         });
         let mut permit = None;
         if delegates.is_empty() {
-            permit = progress.permit(&transfers.direct).await;
+            permit = control.permit(&context.direct).await;
         } else {
-            self._delegated = progress.permit(&transfers.delegated).await;
+            self._delegated = control.permit(&context.delegated).await;
         }
-        let (lookups, narinfo) = (&transfers.lookups, Arc::clone(narinfo));
-        FailoverReader::new(lookups, narinfo, &progress, delegates, permit)
+        let (lookups, narinfo) = (&context.lookups, Arc::clone(narinfo));
+        FailoverReader::new(lookups, narinfo, &control, delegates, permit)
     }
 }
 
@@ -234,10 +234,15 @@ fn read_all(
     download: &Download,
     stop: &CancellationToken,
 ) -> Result<(), DownloadError> {
+    let mut is_first = true;
     loop {
         let mut plain = Vec::with_capacity(download.spec.nar_size.min(BLOCK_LEN) as usize);
         let read = reader.take(BLOCK_LEN).read_to_end(&mut plain);
         let len = read.map_err(DownloadError::unavailable)? as u64;
+        // Such as an error page, which another upstream can replace before a client has got it.
+        if std::mem::take(&mut is_first) && !plain.starts_with(NAR_MAGIC) {
+            return Err(DownloadError::WrongNar);
+        }
         if reader.used_peer {
             download.hold_back_everything();
         }
@@ -270,6 +275,7 @@ async fn stalled_at_shutdown(closing: CancellationToken, received: &AtomicU64) {
     }
 }
 
+const NAR_MAGIC: &[u8] = b"\x0d\0\0\0\0\0\0\0nix-archive-1";
 const BLOCK_LEN: u64 = 256 << 10;
 /// Up to this size, a wrong NAR is replaced by that of another upstream before a client sees it.
 const VERIFIED_FIRST_MAX: u64 = 1 << 20;

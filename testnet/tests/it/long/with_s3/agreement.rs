@@ -143,7 +143,8 @@ fn four_nodes_and_a_bucket_agree_on_what_is_garbage() {
     }
     assert!(are_expired(&rebuilt));
 
-    // The rebuilt node and the bucket now hold only live data.
+    // The rebuilt node and the bucket now hold only live data. `du` stores what was served.
+    rebuilt.run_ok(&["du"]);
     rebuilt.kill();
     let living = keys(&rebuilt.data_dir().join("store"), &["main", "ci"]);
     let there = place.enter(|| contents(access, id));
