@@ -35,7 +35,7 @@ pub const STREAMS_OUT_MAX: usize = 4;
 /// stream before we notice that it closed the previous one.
 const STREAMS_IN_MAX: usize = 8;
 
-/// Bytes written together with the length prefix. Matches the multiplexer's send size.
+/// Bytes written together with the length prefix, which would otherwise travel in a packet of its own.
 const FIRST_WRITE_LEN: usize = 16 * 1024;
 
 /// An open bulk stream. Dropping it closes both directions and loses buffered frames. To ensure

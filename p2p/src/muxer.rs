@@ -34,6 +34,7 @@ impl Yamux {
     fn muxer<C: AsyncRead + AsyncWrite + Unpin>(self, socket: C, mode: Mode) -> Muxer<C> {
         let mut config = yamux::Config::default();
         config.set_max_num_streams(self.streams_max);
+        config.set_split_send_size(SEND_LEN_MAX);
         config.set_max_connection_receive_window(Some(self.buffered_max()));
         Muxer {
             connection: Connection::new(socket, config, mode),
@@ -132,6 +133,8 @@ type Polled<T> = Poll<Result<T, ConnectionError>>;
 /// Streams that wait to be accepted; further ones are reset. Yamux opens no more than this without
 /// an acknowledgement.
 const INBOUND_MAX: usize = 256;
+/// Nearly fills a message of noise. Each frame costs a switch of tasks and a system call.
+const SEND_LEN_MAX: usize = 60 << 10;
 
 #[cfg(test)]
 mod tests {

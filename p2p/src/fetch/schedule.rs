@@ -109,7 +109,12 @@ impl Fetch {
             source.retry_at <= now && (source.in_flight > 0 || place)
         });
         let snapshots = candidates.map(|(node, _)| (*node, peers.snapshot(now, node)));
-        let open = snapshots.filter(|(_, snapshot)| !snapshot.banned && has_room(snapshot));
+        // A download without any request goes first, or a large one would keep the peer to itself.
+        let may_begin = |peer: &PeerSnapshot| {
+            self.requests.is_empty() && peer.goodput > 0 && peer.outstanding < peer.in_flight_max
+        };
+        let open =
+            snapshots.filter(|(_, peer)| !peer.banned && (has_room(peer) || may_begin(peer)));
         open.map(|(node, snapshot)| Candidate {
             node,
             score: snapshot.score,

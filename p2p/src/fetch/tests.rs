@@ -90,6 +90,19 @@ fn one_source_delivers_everything_once_and_the_window_first() {
 }
 
 #[test]
+fn a_new_download_may_begin_while_another_keeps_the_peer_busy() {
+    let (mut small, mut peers) = fetch(1, u64::MAX);
+    peers.requested(at(0), node(1), 100_000);
+    peers.arrived(at(1), node(1), 100_000);
+    let limit = peers.snapshot(at(1), &node(1)).in_flight_max;
+    peers.requested(at(1), node(1), limit);
+    assert!(requested(&small.handle(at(1), source(1, Tier::Lan), &mut peers)).is_empty());
+    peers.abandoned(node(1), 1);
+    let actions = small.handle(at(2), Event::Reader { chunk: 0 }, &mut peers);
+    assert_eq!(requested(&actions).len(), 1);
+}
+
+#[test]
 fn nothing_beyond_the_read_ahead_is_asked_for() {
     let (mut fetch, mut peers) = fetch(200, 0);
     let mut actions = fetch.handle(at(0), source(1, Tier::Lan), &mut peers);
