@@ -32,6 +32,7 @@ use tracing::{Instrument, debug_span};
 use crate::api::failure::{Failure, Kind};
 use crate::caches::RESERVED;
 use crate::http::body::Body;
+use crate::http::client::Client;
 use crate::http::connection::Activity;
 use crate::http::error::not_found;
 use crate::http::nar::NarTarget;
@@ -46,6 +47,7 @@ mod attic_nar;
 mod blob;
 pub(crate) mod body;
 pub(crate) mod bucket;
+pub(crate) mod client;
 mod cluster;
 mod condition;
 mod connection;
@@ -111,6 +113,7 @@ impl Endpoint {
 pub(crate) struct ConnectionService {
     endpoint: Endpoint,
     activity: Arc<Activity>,
+    client: Arc<Client>,
 }
 
 type Outcome = Result<Response<Body>, Infallible>;
@@ -121,11 +124,12 @@ impl Service<Request<Incoming>> for ConnectionService {
     /// Dropping it abandons the request.
     type Future = Either<Ready<Outcome>, BoxFuture<'static, Outcome>>;
 
-    fn call(&self, request: Request<Incoming>) -> Self::Future {
+    fn call(&self, mut request: Request<Incoming>) -> Self::Future {
         let (endpoint, busy) = (&self.endpoint, self.activity.begin());
         if let Some(response) = narinfo::from_memory(&endpoint.server, &request, endpoint.socket) {
             return Either::Left(ready(Ok(response.map(|body| body.held(busy)))));
         }
+        request.extensions_mut().insert(Arc::clone(&self.client));
         let (endpoint, activity) = (endpoint.clone(), Arc::clone(&self.activity));
         Either::Right(Box::pin(async move {
             let has_body = ingest::has_body(request.headers());

@@ -21,6 +21,7 @@
 //! | `http` | parses a request, calls one function, renders the answer |
 //! | `service` | the operations: push, join, leave, status |
 //! | `durable`, then `jobs` | background work for the bucket, and for the node and its cluster |
+//! | `fetch_ahead` | downloads the NARs that Nix is about to ask for |
 //! | `resolve`, `provider` | order the sources of a missing path; serve NARs to other members |
 //! | `source` | peers, bucket, members' Nix stores, upstreams |
 //! | `download` | verifies, serves and keeps what a source sends |
@@ -54,6 +55,7 @@ pub mod config;
 mod download;
 mod durable;
 mod exchange;
+mod fetch_ahead;
 #[doc(hidden)]
 pub mod fuzz;
 mod http;

@@ -26,6 +26,7 @@ use crate::bucket::s3::S3Error;
 use crate::caches::{CacheError, Caches};
 use crate::cluster::error::ClusterError;
 use crate::config::{AuthConfig, Config, StoreConfig, UnixSocket};
+use crate::http::client::ClientAddress;
 use crate::http::serve::serve;
 use crate::http::state::Server;
 use crate::http::tls::{self, TlsError};
@@ -210,7 +211,12 @@ impl Node {
         Ok(())
     }
 
-    fn serve(&mut self, listener: impl Listener, endpoint: Endpoint, connections_max: usize) {
+    fn serve(
+        &mut self,
+        listener: impl Listener<Addr: ClientAddress>,
+        endpoint: Endpoint,
+        connections_max: usize,
+    ) {
         let server = serve(listener, endpoint, connections_max, self.stop.subscribe());
         self.servers.spawn(server);
     }
@@ -307,7 +313,7 @@ async fn bind_tcp(address: SocketAddr) -> Result<(TcpListener, SocketAddr), Star
 }
 
 /// Nagle's algorithm would hold small answers back.
-fn undelayed(tcp: TcpListener) -> impl Listener {
+fn undelayed(tcp: TcpListener) -> impl Listener<Addr = SocketAddr> {
     tcp.tap_io(|stream| {
         let _ = stream.set_nodelay(true);
     })

@@ -19,7 +19,8 @@ use crate::download::Downloads;
 use crate::download::error::DownloadError;
 use crate::download::handle::Handle;
 use crate::download::reader::Reader;
-use crate::download::spec::{DownloadSpec, NarEncoding, Purpose};
+use crate::download::remote::RemoteNar;
+use crate::download::spec::{DownloadSpec, Key, NarEncoding, Purpose};
 use crate::source::bucket::BucketSource;
 use crate::source::nix_stores::NixStores;
 use crate::source::peers::PeerSource;
@@ -59,6 +60,12 @@ pub(crate) enum Resolved<T> {
     Remote(T, Option<Reader>),
     /// From the store, where the handle keeps it.
     Stored(Handle),
+}
+
+/// A download that was started before its client asked.
+pub(crate) struct Started {
+    pub(crate) nar: Arc<dyn RemoteNar>,
+    pub(crate) handle: Handle,
 }
 
 impl Resolver {
@@ -117,8 +124,22 @@ impl Resolver {
     pub(crate) async fn nar<T>(
         &self,
         query: &NarQuery,
+        started: Option<Started>,
         select: impl Fn(&DownloadSpec) -> (T, Option<Range<u64>>),
     ) -> Option<Resolved<T>> {
+        let mut failed = None;
+        if let Some(Started { nar, handle }) = started
+            && handle.spec.len(query.encoding).is_some()
+        {
+            let (selected, range) = select(&handle.spec);
+            let Some(range) = range else {
+                return Some(Resolved::Remote(selected, None));
+            };
+            if let Some(reader) = read(&*nar, async { Ok(handle) }, query.encoding, range).await {
+                return Some(Resolved::Remote(selected, Some(reader)));
+            }
+            failed = Some(nar.spec().key);
+        }
         let sources = self.sources(&query.cache).await;
         let mut has_tried_cache = false;
         for scope in [SearchScope::Likely, SearchScope::LastResort] {
@@ -129,7 +150,9 @@ impl Resolver {
                 }
                 if let Some(path) = ranked.source.find_nar(query, scope).await {
                     has_tried_cache |= ranked.is_cache;
-                    if let Some(resolved) = self.open(path, query.encoding, &select).await {
+                    if failed != Some(path.nar.spec().key)
+                        && let Some(resolved) = self.open(path, query.encoding, &select).await
+                    {
                         return Some(resolved);
                     }
                 }
@@ -138,7 +161,6 @@ impl Resolver {
         None
     }
 
-    #[instrument(target = TRACED, level = "debug", name = "download", skip_all)]
     async fn open<T>(
         &self,
         path: RemotePath,
@@ -154,18 +176,9 @@ impl Resolver {
         let Some(range) = range else {
             return path.is_confirmed.then(|| Resolved::Remote(selected, None));
         };
-        let open = async {
-            let deadline = Instant::now() + spec.timeout;
-            let handle = timeout_at(deadline, self.downloads.for_client(Arc::clone(&path.nar)));
-            let handle = handle.await.map_err(|_| DownloadError::TooMany)??;
-            let mut reader = Reader::new(handle, encoding, range);
-            reader.start(deadline).await?;
-            Ok(reader)
-        };
-        let reader = open
-            .await
-            .inspect_err(|error| log_unavailable(&path, error));
-        Some(Resolved::Remote(selected, Some(reader.ok()?)))
+        let handle = self.downloads.for_client(Arc::clone(&path.nar));
+        let reader = read(&*path.nar, handle, encoding, range).await?;
+        Some(Resolved::Remote(selected, Some(reader)))
     }
 
     /// Stores and publishes a path. The handle keeps its NAR from collection.
@@ -211,7 +224,7 @@ impl Resolver {
         };
         store
             .await
-            .inspect_err(|error| log_unavailable(path, error))
+            .inspect_err(|error| log_unavailable(&*path.nar, error))
             .ok()
     }
 }
@@ -239,12 +252,33 @@ fn find_path<'a>(
     })
 }
 
-fn log_unavailable(path: &RemotePath, error: &DownloadError) {
+/// A reader whose first bytes have arrived.
+#[instrument(target = TRACED, level = "debug", name = "download", skip_all)]
+async fn read(
+    nar: &dyn RemoteNar,
+    handle: impl Future<Output = Result<Handle, DownloadError>>,
+    encoding: NarEncoding,
+    range: Range<u64>,
+) -> Option<Reader> {
+    let deadline = Instant::now() + nar.spec().timeout;
+    let start = async {
+        let handle = timeout_at(deadline, handle).await;
+        let handle = handle.map_err(|_| DownloadError::TooMany)??;
+        let mut reader = Reader::new(handle, encoding, range);
+        reader.start(deadline).await.map(|()| reader)
+    };
+    start
+        .await
+        .inspect_err(|error| log_unavailable(nar, error))
+        .ok()
+}
+
+fn log_unavailable(nar: &dyn RemoteNar, error: &DownloadError) {
     if let DownloadError::Timeout | DownloadError::Unavailable(_) = error {
-        path.nar.report_unavailable();
+        nar.report_unavailable();
     }
-    let (origin, path) = (path.origin, &path.info.path);
-    tracing::info!(%path, ?origin, cause = chain(error), "get NAR from a source");
+    let Key { origin, nar, .. } = nar.spec().key;
+    tracing::info!(%nar, ?origin, cause = chain(error), "get NAR from a source");
 }
 
 const NO_DELAY: Duration = Duration::ZERO;

@@ -24,6 +24,7 @@ use crate::cluster::current::{Current, no_cluster};
 use crate::config::Config;
 use crate::download::Downloads;
 use crate::durable::check::BucketChecker;
+use crate::fetch_ahead::FetchAhead;
 use crate::jobs::state::Jobs;
 use crate::local::Local;
 use crate::metrics::{Metrics, Origin};
@@ -83,6 +84,7 @@ pub(crate) struct Services {
     /// The cluster, while this node is in one.
     pub(crate) cluster: Current<Arc<Cluster>>,
     pub(crate) resolver: Arc<Resolver>,
+    pub(crate) fetch_ahead: FetchAhead,
     pub(crate) bucket_checker: Arc<BucketChecker>,
     pub(crate) progress: ProgressBoard,
     recent_pushes: RecentPushes,
@@ -130,6 +132,7 @@ impl Services {
         Services {
             jobs: Arc::new(Jobs::new(Arc::clone(&local))),
             cluster: Current::default(),
+            fetch_ahead: FetchAhead::new(Arc::clone(&resolver.downloads)),
             prefetches: Arc::new(Prefetches::new(Arc::clone(&resolver))),
             resolver,
             bucket_checker: Arc::new(BucketChecker::new(Arc::clone(&local))),

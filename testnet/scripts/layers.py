@@ -28,6 +28,7 @@ LAYERS = [
     ["download"],
     ["source"],
     ["provider", "resolve"],
+    ["fetch_ahead"],
     ["jobs"],
     ["durable"],
     ["service"],

@@ -2,9 +2,11 @@
 //!
 //! The directory covers all paths received by gossip. If it lacks a path or no holder is connected,
 //! peers are queried. Concurrent callers share one query per path. At the deadline the caller gets
-//! a miss, but the query continues so that a retry sees its result.
+//! a miss, but the query continues so that a retry sees its result. A peer that keeps answering
+//! late is still asked, but no miss waits for it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -16,7 +18,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::timeout_at;
+use tokio::time::{sleep, timeout_at};
 use tracing::instrument;
 
 use crate::cluster::peers::Peers;
@@ -47,6 +49,8 @@ pub(super) struct State {
     removed: BTreeMap<PathKey, Instant>,
     /// Peers that failed to deliver a NAR to a waiting client and have not answered a query since.
     unresponsive: BTreeMap<NodeId, Instant>,
+    /// How many queries in a row a peer has answered late, or not at all.
+    late: BTreeMap<NodeId, u8>,
 }
 
 /// A path record received from a peer.
@@ -232,47 +236,104 @@ impl Finder {
         peers.sort_by_key(|peer| (peer.rtt.unwrap_or(Duration::MAX), peer.node));
         let peers = peers.into_iter().map(|peer| peer.node).collect();
         let (state, all) = (Arc::clone(&self.state), self.peers.clone());
+        let (view, network) = (all.view.clone(), all.network.clone());
+        let late_after = self.deadline / 2;
         spawn(async move {
-            let (view, network) = (all.view.clone(), all.network.clone());
-            let peers = blocking(move || all.audience(key, peers)).await;
-            let found = query_all(&network, &view, peers, key).await;
-            let mut state = state.lock();
-            state.queries.remove(&key);
-            if let Some(reply) = found {
-                state.unresponsive.remove(&reply.from);
-                if state.results.len() == CACHED_MAX {
-                    state.results.pop_front();
-                }
-                done.send_replace(Some(Arc::clone(&reply.record)));
-                state.results.push_back(reply);
-            }
+            let mut peers = blocking(move || all.audience(key, peers)).await;
+            peers.truncate(ASKED_MAX);
+            let query = PathQuery {
+                state,
+                key,
+                done: Some(done),
+            };
+            query.run(&network, &view, peers, late_after).await;
         });
         Some(result)
     }
 }
 
-/// Asks peers at once; the first good answer counts.
-async fn query_all(
-    network: &Network,
-    view: &DirectoryView,
-    peers: Vec<NodeId>,
+/// A query to several peers at once. The first good answer counts.
+struct PathQuery {
+    state: Arc<Mutex<State>>,
     key: PathKey,
-) -> Option<QueryResult> {
-    let (cache, hashes) = (key.0, vec![key.1]);
-    let query = &Query::Paths { cache, hashes };
-    let ask = |node| async move { (node, query.send(network, node).await) };
-    let mut requests: FuturesUnordered<_> = peers.into_iter().take(ASKED_MAX).map(ask).collect();
-    while let Some((from, reply)) = requests.next().await {
-        let view = view.clone();
-        if let Some(record) = reply.and_then(Reply::first_path)
-            && key_of(&record) == key
-            && let Some(record) = blocking(move || verified(&view, record)).await
-        {
-            let at = Instant::now();
-            return Some(QueryResult { record, from, at });
+    /// Taken when the callers have their answer.
+    done: Option<watch::Sender<Option<Arc<PathRecord>>>>,
+}
+
+impl PathQuery {
+    async fn run(
+        mut self,
+        network: &Network,
+        view: &DirectoryView,
+        mut open: Vec<NodeId>,
+        late_after: Duration,
+    ) {
+        let (cache, hashes) = (self.key.0, vec![self.key.1]);
+        let query = &Query::Paths { cache, hashes };
+        let ask = |&node| async move { (node, query.send(network, node).await) };
+        let mut requests: FuturesUnordered<_> = open.iter().map(ask).collect();
+        let (mut timer, mut is_late) = (pin!(sleep(late_after)), false);
+        while !open.is_empty() {
+            if open.iter().all(|node| self.state.lock().is_slow(node)) {
+                self.answer(None);
+            }
+            let (from, reply) = tokio::select! {
+                Some(reply) = requests.next() => reply,
+                () = &mut timer, if !is_late => {
+                    is_late = true;
+                    self.state.lock().mark_late(&open);
+                    continue;
+                }
+            };
+            open.retain(|node| *node != from);
+            if reply.is_some() && !is_late {
+                self.state.lock().late.remove(&from);
+            }
+            let view = view.clone();
+            if let Some(record) = reply.and_then(Reply::first_path)
+                && key_of(&record) == self.key
+                && let Some(record) = blocking(move || verified(&view, record)).await
+            {
+                self.state.lock().remember(from, Arc::clone(&record));
+                return self.answer(Some(record));
+            }
+        }
+        self.answer(None);
+    }
+
+    fn answer(&mut self, record: Option<Arc<PathRecord>>) {
+        if let Some(done) = self.done.take() {
+            self.state.lock().queries.remove(&self.key);
+            done.send_replace(record);
         }
     }
-    None
+}
+
+impl State {
+    fn remember(&mut self, from: NodeId, record: Arc<PathRecord>) {
+        self.unresponsive.remove(&from);
+        if self.results.len() == CACHED_MAX {
+            self.results.pop_front();
+        }
+        let at = Instant::now();
+        self.results.push_back(QueryResult { record, from, at });
+    }
+
+    fn mark_late(&mut self, nodes: &[NodeId]) {
+        if self.late.len() >= CACHED_MAX {
+            self.late.clear();
+        }
+        for node in nodes {
+            let count = self.late.entry(*node).or_default();
+            *count = count.saturating_add(1);
+        }
+    }
+
+    fn is_slow(&self, node: &NodeId) -> bool {
+        self.late
+            .get(node)
+            .is_some_and(|count| *count >= SLOW_AFTER)
+    }
 }
 
 /// The record, if a key of its cache signed it.
@@ -286,6 +347,8 @@ fn verified(view: &DirectoryView, record: PathRecord) -> Option<Arc<PathRecord>>
 
 /// Peers asked about one path.
 const ASKED_MAX: usize = 8;
+/// Late answers in a row after which no miss waits for a peer.
+const SLOW_AFTER: u8 = 3;
 /// Maximum lookups in flight. Beyond this, a path missing from the directory is a miss.
 const QUERIES_MAX: usize = 1024;
 /// Lifetime of a cached reply. Exceeds the gossip delay.

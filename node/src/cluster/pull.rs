@@ -36,8 +36,16 @@ pub(crate) struct PulledNar<'a> {
     pub(crate) pieces: &'a Sender<Piece>,
     /// Counts frame bytes.
     pub(crate) received: &'a AtomicU64,
-    /// Optional time limit. Excludes time that the peer would spend waiting anyway.
-    pub(crate) time_max: Option<Duration>,
+    pub(crate) time_limit: Option<TimeLimit>,
+}
+
+/// When a peer is too slow to be worth waiting for.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TimeLimit {
+    /// For the transfer. It is given up once it is clear, after half of this, that it takes longer.
+    pub(crate) transfer: Duration,
+    /// For how long it does not count that the peer waits for the NAR too.
+    pub(crate) peer_download: Duration,
 }
 
 /// Sends [`Pull`] requests.
@@ -79,14 +87,15 @@ impl PullClient {
     /// Streams a NAR from a peer until it is complete or the reader is gone.
     pub(crate) async fn pull_nar(&self, nar: PulledNar<'_>) -> Result<(), &'static str> {
         let (mut pull, nar_size) = (nar.pull, nar.nar_size);
-        let mut progress = Progress::new(Instant::now(), pull.from, nar_size);
+        let mut progress = Progress::new(Instant::now(), pull.from, nar_size, nar.time_limit);
         let mut failures = 0;
         while pull.from < nar_size {
-            let is_late = |max| progress.is_too_slow(Instant::now(), max);
-            if nar.time_max.is_some_and(is_late) {
-                return Err("the transfer would take too long");
-            }
-            let (chunks, is_all) = match self.pull(nar.node, pull).await {
+            let reply = tokio::select! {
+                biased;
+                () = progress.too_slow() => return Err("the transfer would take too long"),
+                reply = self.pull(nar.node, pull) => reply,
+            };
+            let (chunks, is_all) = match reply {
                 None if failures == FAILURES_MAX => return Err("the peer does not answer"),
                 None => {
                     failures += 1;
@@ -133,7 +142,7 @@ impl PullClient {
     }
 }
 
-/// The progress of a transfer. Pure: time is an argument.
+/// The progress of a transfer.
 struct Progress {
     size: u64,
     /// Current offset in the NAR.
@@ -143,15 +152,19 @@ struct Progress {
     /// Time and offset at which this node last caught up with the peer. Progress since then
     /// measures the peer's speed.
     level: (Instant, u64),
+    begun: Instant,
+    limit: Option<TimeLimit>,
 }
 
 impl Progress {
-    fn new(now: Instant, from: u64, size: u64) -> Progress {
+    fn new(now: Instant, from: u64, size: u64, limit: Option<TimeLimit>) -> Progress {
         Progress {
             size,
             at: from,
             moved: now,
             level: (now, from),
+            begun: now,
+            limit,
         }
     }
 
@@ -160,7 +173,10 @@ impl Progress {
         if is_all || at > self.at {
             self.moved = now;
         }
-        if is_all {
+        let is_excused = self
+            .limit
+            .is_none_or(|it| now - self.begun < it.peer_download);
+        if is_all && is_excused {
             self.level = (now, at);
         }
         self.at = at;
@@ -170,19 +186,30 @@ impl Progress {
         now - self.moved > STALLED_MAX
     }
 
-    /// Whether the bytes outstanding at the last catch-up would take longer than `max`.
-    fn is_too_slow(&self, now: Instant, max: Duration) -> bool {
+    /// Whether the bytes outstanding at the last catch-up would take longer than the limit.
+    fn is_too_slow(&self, now: Instant) -> bool {
         let (since, from) = self.level;
-        is_too_slow(now - since, self.at - from, self.size - from, max)
+        let Some(limit) = self.limit else {
+            return false;
+        };
+        let mut grace = (limit.transfer / 2).min(STALLED_MAX);
+        if since > self.begun {
+            grace = grace.max(CAUGHT_UP_GRACE);
+        }
+        let (took, came) = (now - since, (self.at - from).max(1));
+        let needed = took.as_secs_f64() * (self.size - from) as f64 / came as f64;
+        took > grace && (self.at == from || needed > limit.transfer.as_secs_f64())
+    }
+
+    async fn too_slow(&self) {
+        while !self.is_too_slow(Instant::now()) {
+            sleep(PAUSE).await;
+        }
     }
 }
 
-/// Whether `size` bytes will take longer than `max`, given `came` bytes in `took`.
-fn is_too_slow(took: Duration, came: u64, size: u64, max: Duration) -> bool {
-    let needed = took.as_secs_f64() * size as f64 / (came.max(1)) as f64;
-    took > STALLED_MAX && needed > max.as_secs_f64()
-}
-
+/// A peer that has nothing new replies after two seconds.
+const CAUGHT_UP_GRACE: Duration = Duration::from_secs(3);
 /// Consecutive retries before a peer is abandoned.
 const FAILURES_MAX: u32 = 2;
 /// Delay after an empty or failed request.
@@ -196,29 +223,57 @@ const PULLS_PER_PEER: usize = REQUESTS_PER_PEER_MAX / 2;
 mod tests {
     use super::*;
 
+    fn limit(transfer: u64, peer_download: u64) -> Option<TimeLimit> {
+        Some(TimeLimit {
+            transfer: Duration::from_secs(transfer),
+            peer_download: Duration::from_secs(peer_download),
+        })
+    }
+
     #[test]
     fn a_slow_transfer_is_detected_after_a_grace_period() {
-        let (mib, seconds) = (1 << 20, Duration::from_secs);
-        let is_too_slow = |took, came, size| is_too_slow(seconds(took), came, size, seconds(150));
-        assert!(!is_too_slow(5, 0, mib), "it may yet come");
-        assert!(is_too_slow(21, 0, mib));
-        assert!(!is_too_slow(21, 200 * mib, 1000 * mib));
-        assert!(is_too_slow(21, 100 * mib, 1000 * mib));
-        assert!(!is_too_slow(140, 990 * mib, 1000 * mib));
+        let (mib, begun) = (1 << 20, Instant::now());
+        let is_too_slow = |max, took, came, size| {
+            let mut progress = Progress::new(begun, 0, size, limit(max, 0));
+            progress.answered(begun, came, false);
+            progress.is_too_slow(begun + Duration::from_secs(took))
+        };
+        assert!(!is_too_slow(150, 5, 0, mib), "it may yet come");
+        assert!(is_too_slow(150, 21, 0, mib));
+        assert!(!is_too_slow(150, 21, 200 * mib, 1000 * mib));
+        assert!(is_too_slow(150, 21, 100 * mib, 1000 * mib));
+        assert!(!is_too_slow(150, 140, 990 * mib, 1000 * mib));
+        assert!(
+            is_too_slow(3, 2, mib, 2 * mib),
+            "a short limit has a short grace"
+        );
+        assert!(!is_too_slow(3, 2, 3 * mib, 4 * mib));
+    }
+
+    #[test]
+    fn a_peer_on_a_slower_line_is_abandoned_although_it_downloads_for_itself() {
+        let begun = Instant::now();
+        let mut progress = Progress::new(begun, 0, 100_000, limit(2, 6));
+        let left_at = (1..100).find(|&second| {
+            let now = begun + Duration::from_secs(second);
+            progress.answered(now, second * 1000, true);
+            progress.is_too_slow(now)
+        });
+        assert_eq!(left_at, Some(9));
     }
 
     /// A download from a slow upstream is not made twice because it is slow.
     #[test]
     fn a_peer_is_not_abandoned_over_a_slow_upstream() {
-        let (size, max) = (24_000_000, Duration::from_secs(150));
+        let size = 24_000_000;
         let begun = Instant::now();
         let after = |seconds| begun + Duration::from_secs(seconds);
         let is_left = |progress: &Progress, seconds| {
             let now = after(seconds);
-            progress.is_stalled(now) || progress.is_too_slow(now, max)
+            progress.is_stalled(now) || progress.is_too_slow(now)
         };
         let slowly = |is_all| {
-            let mut progress = Progress::new(begun, 0, size);
+            let mut progress = Progress::new(begun, 0, size, limit(150, u64::MAX));
             // The peer sends nothing until it has 2 MB.
             let mut answers = (1..=200).map(|second: u64| {
                 let at = (second * 100_000).saturating_sub(2_000_000);

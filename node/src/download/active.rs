@@ -248,6 +248,10 @@ impl Download {
         self.until(|state| state.verified.clone()).await
     }
 
+    pub(crate) fn has_failed(&self) -> bool {
+        matches!(self.state.borrow().verified, Some(Err(_)))
+    }
+
     pub(super) fn is_verified(&self) -> bool {
         matches!(self.state.borrow().verified, Some(Ok(())))
     }

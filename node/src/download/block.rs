@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use attic_store::frame::{FrameDecoder, FrameError};
 use attic_store::manifest::ManifestEntry;
@@ -73,8 +73,8 @@ pub(super) struct BlockStorage {
     spool: Arc<Spool>,
     /// Bytes that blocks may cache.
     cache: Arc<Semaphore>,
-    /// When a client last took bytes of any download.
-    pub(super) read_at: Mutex<Option<Instant>>,
+    /// When a client last asked for a download, or took bytes of one.
+    client_active_at: Mutex<Option<Instant>>,
 }
 
 impl BlockStorage {
@@ -83,8 +83,23 @@ impl BlockStorage {
             store,
             spool: Arc::new(Spool::new(spool_dir)),
             cache: Arc::new(Semaphore::new(CACHE_MAX)),
-            read_at: Mutex::default(),
+            client_active_at: Mutex::default(),
         }
+    }
+
+    pub(super) fn note_client(&self) {
+        *self.client_active_at.lock() = Some(Instant::now());
+    }
+
+    pub(super) fn had_client_within(&self, time: Duration) -> bool {
+        self.client_active_at
+            .lock()
+            .is_some_and(|at| at.elapsed() < time)
+    }
+
+    /// Whether the rest of the cache should be left to blocks that are not hashed yet.
+    pub(super) fn is_cache_low(&self) -> bool {
+        self.cache.available_permits() < CACHE_MAX / 4
     }
 
     /// Whether `len` bytes fit into the spool and, if the NAR is kept, into the store as well.

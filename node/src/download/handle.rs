@@ -15,12 +15,20 @@ pub(crate) struct Handle {
 impl Handle {
     /// Call only under the lock of the table, which also guards the end of unused downloads.
     pub(super) fn new(download: Arc<Download>, purpose: Purpose) -> Handle {
+        if purpose == Purpose::Client {
+            download.storage.note_client();
+        }
         download.update(|state| {
             state.handles.push(purpose);
             state.handles_opened += 1;
             state.is_urgent |= purpose != Purpose::Client;
         });
         Handle { download, purpose }
+    }
+
+    /// The download, which this does not keep running.
+    pub(crate) fn download(&self) -> Arc<Download> {
+        Arc::clone(&self.download)
     }
 }
 

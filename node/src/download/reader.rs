@@ -150,7 +150,7 @@ impl Reader {
 
     fn report_position(&self) {
         if self.handle.purpose == Purpose::Client {
-            *self.handle.storage.read_at.lock() = Some(std::time::Instant::now());
+            self.handle.storage.note_client();
         }
         self.handle.update(|state| {
             if self.range.is_empty() {

@@ -119,6 +119,17 @@ impl State {
         self.is_available = true;
     }
 
+    /// The next `count` blocks are hashed.
+    pub(super) fn set_hashed(&mut self, count: usize, uncache: bool) {
+        if uncache {
+            let slots = self.slots.iter_mut().skip(self.hashed).take(count);
+            slots
+                .flat_map(|slot| &mut slot.block)
+                .for_each(Block::uncache);
+        }
+        self.hashed += count;
+    }
+
     /// Forgets all blocks.
     pub(super) fn restart(&mut self, holdback: Holdback) {
         self.slots.clear();
@@ -172,8 +183,13 @@ impl State {
             return self.released;
         }
         let gap = |from: usize| (from.max(self.hashed)..).find(|at| self.block(*at).is_none());
-        let first = self.positions().filter_map(gap).min();
+        let positions = self.positions().chain(self.awaits_reader().then_some(0));
+        let first = positions.filter_map(gap).min();
         first.unwrap_or(self.slots.len())
+    }
+
+    fn awaits_reader(&self) -> bool {
+        self.readers_opened == 0 && self.handles.contains(&Purpose::Client)
     }
 
     fn positions(&self) -> impl Iterator<Item = usize> {
@@ -183,8 +199,11 @@ impl State {
 
     /// Frees the memory of the blocks that are hashed and read.
     pub(super) fn release(&mut self) {
-        let awaits_reader = self.readers_opened == 0 && self.handles.contains(&Purpose::Client);
-        let unread = if awaits_reader { 0 } else { self.slots.len() };
+        let unread = if self.awaits_reader() {
+            0
+        } else {
+            self.slots.len()
+        };
         let read = self.positions().min().unwrap_or(unread);
         let is_chunked_pass_through = self.is_pass_through && self.segments.is_some();
         self.is_partial |= is_chunked_pass_through && !self.was_read && read > self.hashed;

@@ -148,15 +148,14 @@ impl Job {
 
     fn yield_to_clients(&self) -> Result<(), DownloadError> {
         while !self.stop.is_cancelled() {
-            let read_at = *self.download.storage.read_at.lock();
-            if read_at.is_none_or(|at| at.elapsed() >= IDLE_AFTER)
+            if !self.download.storage.had_client_within(IDLE_AFTER)
                 || self.download.state.borrow().is_urgent
                 || self.is_queue_long.load(Ordering::Relaxed)
                 || Instant::now() >= self.due
             {
                 return Ok(());
             }
-            std::thread::sleep(IDLE_AFTER / 4);
+            std::thread::sleep(POLL_EVERY);
         }
         Err(DownloadError::Cancelled)
     }
@@ -194,8 +193,9 @@ impl Read for PlainNar<'_> {
 
 const UNHURRIED_MAX: usize = 4;
 const URGENT_MAX: usize = 16;
-/// Longer than Nix takes between two NARs of a closure.
-const IDLE_AFTER: Duration = Duration::from_millis(100);
+/// Longer than Nix takes to finish one large NAR and ask for the next.
+const IDLE_AFTER: Duration = Duration::from_secs(1);
+const POLL_EVERY: Duration = Duration::from_millis(20);
 /// Under steady load, a NAR is stored after this long.
 const DEFERRED_MAX: Duration = Duration::from_secs(60);
 const QUEUE_LONG: usize = 4096;

@@ -48,7 +48,8 @@ async fn has_right_hash(download: &Download) -> Result<bool, DownloadError> {
             Ok(digest)
         };
         digest = blocking(hash).await?;
-        download.update(|state| state.hashed += count);
+        let uncache = download.storage.is_cache_low();
+        download.update(|state| state.set_hashed(count, uncache));
     }
     Ok(len == download.spec.nar_size && digest.finish() == *download.spec.key.nar.as_bytes())
 }

@@ -26,13 +26,14 @@ use crate::caches::Cache;
 use crate::caches::nar_file::{NarFile, NarSuffix};
 use crate::download::spec::{DownloadSpec, NarEncoding};
 use crate::http::body::{Body, NarBody};
+use crate::http::client::NixRequest;
 use crate::http::condition::{Selection, select};
 use crate::http::error::not_found;
 use crate::http::headers::{NAR_TYPE, etag, is_known, object};
 use crate::http::recompress::recompressed;
 use crate::http::state::Server;
 use crate::http::stored_nar::{Repair, StoreReader, read_stored};
-use crate::resolve::{NarQuery, Resolved};
+use crate::resolve::{NarQuery, Resolved, Started};
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
@@ -74,6 +75,7 @@ impl NarRequest<'_> {
     async fn answer(&self) -> Option<Response<Body>> {
         let (server, cache) = (self.server, Arc::clone(self.cache));
         let (file, reads) = (self.file, self.head.method != Method::HEAD);
+        let started = self.report_request();
         let entry = server.read("nar", move |store| {
             let entry = find(store, &cache, &file, reads)?;
             if let Some(entry) = &entry {
@@ -83,17 +85,24 @@ impl NarRequest<'_> {
             Ok(entry)
         });
         let Some(entry) = entry.await.ok()? else {
-            return self.fetch().await;
+            return self.fetch(started).await;
         };
         let nar = entry.nar_hash;
         match entry.content {
             Content::Served(encoding) => match self.serve(&entry, encoding).await {
-                None => self.fetch().await,
+                None => self.fetch(started).await,
                 response => response,
             },
             Content::Recompressed(_) if !reads => Some(self.headers(&entry, entry.len)),
             Content::Recompressed(to) => recompressed(server, self.cache, nar, to).await,
         }
+    }
+
+    /// Lets the client's session fetch further ahead. Returns its download of this NAR, if any.
+    fn report_request(&self) -> Option<Started> {
+        let nix = NixRequest::of(self.head).filter(|_| self.head.method == Method::GET)?;
+        let session = nix.session(&self.server.services.fetch_ahead, self.cache)?;
+        session.nar_requested(NarHash::from_bytes(self.file.hash), self.path)
     }
 
     /// Serves a stored NAR; `None` if it turns out to be damaged.
@@ -150,7 +159,7 @@ impl NarRequest<'_> {
 
     /// Serves a NAR that is missing or damaged here, if the file name is one that this node gives out.
     /// Dropping the future, or the response, leaves the download.
-    async fn fetch(&self) -> Option<Response<Body>> {
+    async fn fetch(&self, started: Option<Started>) -> Option<Response<Body>> {
         let encoding = match self.file.suffix {
             NarSuffix::Zstd => NarEncoding::Frames,
             NarSuffix::Plain => NarEncoding::Plain,
@@ -171,7 +180,13 @@ impl NarRequest<'_> {
             let len = range.as_ref().map_or(0, |range| range.end - range.start);
             ((response, len), range)
         };
-        match self.server.services.resolver.nar(&query, select).await? {
+        match self
+            .server
+            .services
+            .resolver
+            .nar(&query, started, select)
+            .await?
+        {
             Resolved::Remote((response, _), None) => Some(response),
             Resolved::Remote((response, len), Some(reader)) => {
                 Some(response.map(|_| Body::nar(self.server, NarBody::Download(reader), len)))

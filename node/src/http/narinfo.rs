@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use attic_store::narinfo::Compression;
 use attic_store::{FileHash, NarInfo, PathInfo, StoreError, StorePathHash};
-use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue, USER_AGENT};
+use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
 
@@ -16,6 +16,7 @@ use crate::caches::Cache;
 use crate::caches::nar_file::{NarFile, NarSuffix};
 use crate::caches::narinfo_memory::Rendered;
 use crate::http::body::Body;
+use crate::http::client::{NixRequest, reads_zstd};
 use crate::http::error::not_found;
 use crate::http::headers::revalidated;
 use crate::http::state::Server;
@@ -88,10 +89,17 @@ async fn from_source(
         return not_found();
     };
     let (info, origin) = (path.info.clone(), path.origin);
-    let narinfo = match path.nar.spec().file.filter(|_| reads_zstd(&head.headers)) {
+    let nix = NixRequest::of(head).filter(|_| head.method == Method::GET);
+    // The node decodes the NAR to verify it, so a Nix on this machine need not do so again.
+    let wants_zstd = reads_zstd(&head.headers) && !nix.as_ref().is_some_and(NixRequest::is_local);
+    let narinfo = match path.nar.spec().file.filter(|_| wants_zstd) {
         Some(file) => zstd_narinfo(server, cache, info, file),
         None => plain_narinfo(info),
     };
+    if let Some(session) = nix.and_then(|it| it.begin_session(&server.services.fetch_ahead, cache))
+    {
+        session.narinfo_served(&path);
+    }
     if origin == Origin::Upstream && server.rights(&head.headers, cache.name.as_str()).push {
         server.services.prefetches.start(cache, path);
     }
@@ -126,17 +134,6 @@ fn render(
     Ok(Some(rendered))
 }
 
-/// Whether the client supports zstd, going by its `User-Agent`. Nix does since 2.4.
-fn reads_zstd(headers: &HeaderMap) -> bool {
-    let version = || -> Option<(u32, u32)> {
-        let agent = headers.get(USER_AGENT)?.to_str().ok()?;
-        let (major, rest) = agent.split("Nix/").nth(1)?.split_once('.')?;
-        let minor = rest.split(|digit: char| !digit.is_ascii_digit()).next()?;
-        major.parse().ok().zip(minor.parse().ok())
-    };
-    version().is_none_or(|version| version >= (2, 4))
-}
-
 /// The narinfo that offers the stored frames: fewer bytes to send, and nothing to decompress here.
 fn zstd_narinfo(
     server: &Server,
@@ -158,7 +155,7 @@ fn zstd_narinfo(
     }
 }
 
-/// The narinfo that offers the plain NAR: the frames are not known yet, or the client cannot read them.
+/// The narinfo that offers the plain NAR.
 fn plain_narinfo(info: PathInfo) -> NarInfo {
     let file = NarFile {
         hash: *info.nar_hash.as_bytes(),
@@ -205,29 +202,3 @@ fn answered(
 }
 
 const NARINFO_TYPE: HeaderValue = HeaderValue::from_static("text/x-nix-narinfo");
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn nix_before_2_4_reads_no_zstd() {
-        let rows = [
-            ("curl/7.71.1 Nix/2.3.16", false),
-            ("curl/7.52.1 Nix/1.11.16", false),
-            ("curl/7.79.1 Nix/2.4pre20210601_5985b8b", true),
-            ("curl/7.88.1 Nix/2.8.0", true),
-            ("curl/8.4.0 Nix/2.18.1", true),
-            ("curl/8.9.1 Lix/2.91.0", true),
-            ("curl/8.0 Nix/", true),
-            ("Mozilla/5.0", true),
-            ("", true),
-        ];
-        for (agent, wanted) in rows {
-            let mut headers = HeaderMap::new();
-            headers.insert(USER_AGENT, agent.parse().unwrap());
-            assert_eq!(reads_zstd(&headers), wanted, "{agent}");
-        }
-        assert!(reads_zstd(&HeaderMap::new()));
-    }
-}

@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
+use crate::http::client::{Client, ClientAddress};
 use crate::http::connection::{Activity, Timeouts, Verdict, Watched};
 use crate::http::{ConnectionService, Endpoint};
 use crate::sys::log::chain;
@@ -24,7 +25,7 @@ use crate::sys::task::log_panic;
 /// Serves until `stop` turns true, then drains accepted connections.
 ///
 /// Dropping the future closes all connections at once.
-pub(crate) async fn serve<L: Listener>(
+pub(crate) async fn serve<L: Listener<Addr: ClientAddress>>(
     mut listener: L,
     endpoint: Endpoint,
     connections_max: usize,
@@ -36,7 +37,7 @@ pub(crate) async fn serve<L: Listener>(
     loop {
         tokio::select! {
             _ = stop.wait_for(|stop| *stop) => break,
-            (stream, _) = listener.accept() => connections.admit(stream),
+            (stream, from) = listener.accept() => connections.admit(stream, Client::new(&from)),
             Some(done) = connections.tasks.join_next_with_id() => connections.forget(done),
             _ = sweep.tick() => connections.sweep(),
         }
@@ -91,7 +92,11 @@ impl Connections {
     }
 
     /// Serves a new connection, or closes it if the limit is reached and all others are busy.
-    fn admit(&mut self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
+    fn admit(
+        &mut self,
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        client: Client,
+    ) {
         if self.table.len() >= self.max && !self.close_longest_waiting() {
             self.endpoint.server.local.metrics.connections_refused.inc();
             return;
@@ -100,6 +105,7 @@ impl Connections {
         let service = ConnectionService {
             endpoint: self.endpoint.clone(),
             activity: Arc::clone(&activity),
+            client: Arc::new(client),
         };
         // Beneath TLS, so that the time limit of a request's head covers the handshake.
         let stream = Watched::new(stream, Arc::clone(&activity));

@@ -81,6 +81,11 @@ impl Archive {
         piece.extend_from_slice(bytes);
     }
 
+    /// About the memory that it takes.
+    pub(super) fn weight(&self) -> usize {
+        self.parts.len() * PART_WEIGHT + size_of_val(&self.checks[..])
+    }
+
     pub(super) fn pieces(&self) -> Range<u64> {
         0..self.len.div_ceil(PIECE_LEN)
     }
@@ -111,6 +116,8 @@ impl Archive {
         Ok(bytes)
     }
 }
+
+const PART_WEIGHT: usize = 160;
 
 #[cfg(test)]
 mod tests {

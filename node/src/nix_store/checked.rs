@@ -1,4 +1,6 @@
-//! Checks store paths against their NarHash, and remembers the outcome while they are read. Blocking.
+//! Checks store paths against their NarHash, and remembers the outcome. Blocking.
+//!
+//! A path is hashed once. After that, the checksum of each piece shows that it has not changed.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::ErrorKind;
@@ -13,6 +15,7 @@ use parking_lot::Mutex;
 use crate::nix_store::archive::Archive;
 use crate::nix_store::catalog::Catalog;
 use crate::nix_store::dump::DumpError;
+use crate::sys::recent::{Bounds, Recent};
 use crate::sys::stamp::Stamp;
 
 /// A path whose files had the right hash.
@@ -28,6 +31,11 @@ impl Checked {
         let place = self.chunks.get_or_init(|| self.cut()).get(id)?;
         let bytes = self.archive.read(place.clone()).ok()?;
         (ChunkId::of(&bytes) == *id).then_some(bytes)
+    }
+
+    /// About its memory in bytes, with the places of its chunks.
+    fn weight(&self) -> usize {
+        1024 + self.archive.weight() + (self.info.nar_size >> 10) as usize
     }
 
     fn cut(&self) -> HashMap<ChunkId, Range<u64>> {
@@ -58,24 +66,43 @@ pub(crate) enum Outcome {
 #[derive(Default)]
 pub(super) struct Checks(Mutex<State>);
 
-#[derive(Default)]
 struct State {
     running: Vec<StorePathHash>,
-    /// With the time of the last use.
-    good: HashMap<StorePathHash, (Arc<Checked>, Instant)>,
+    good: Recent<StorePathHash, Arc<Checked>>,
     /// A repair replaces the path, which changes its stamp.
     damaged: BTreeMap<StorePath, Stamp>,
+}
+
+impl Default for State {
+    fn default() -> State {
+        State {
+            running: Vec::new(),
+            good: Recent::new(GOOD),
+            damaged: BTreeMap::new(),
+        }
+    }
+}
+
+impl State {
+    /// Also makes it the last to be forgotten.
+    fn keep(&mut self, checked: Arc<Checked>) -> Outcome {
+        // A huge path must stay while it is read, whatever it weighs.
+        let weight = checked.weight().min(GOOD.weight_max / 16);
+        let hash = *checked.info.path.hash();
+        self.good
+            .keep(hash, Arc::clone(&checked), weight, Instant::now());
+        Outcome::Good(checked)
+    }
 }
 
 impl Checks {
     pub(super) fn check(&self, catalog: &Catalog, info: &PathInfo) -> Outcome {
         let hash = *info.path.hash();
         let mut state = self.0.lock();
-        if let Some((checked, used)) = state.good.get_mut(&hash)
+        if let Some(checked) = state.good.find(&hash, Instant::now()).cloned()
             && checked.info.nar_hash == info.nar_hash
         {
-            *used = Instant::now();
-            return Outcome::Good(Arc::clone(checked));
+            return state.keep(checked);
         }
         if state.damaged.contains_key(&info.path) {
             return Outcome::Unusable;
@@ -89,15 +116,7 @@ impl Checks {
         let checked = self.scan(catalog, info).map(Arc::new);
         let mut state = self.0.lock();
         state.running.retain(|running| *running != hash);
-        if state.good.len() >= GOOD_MAX {
-            let oldest = state.good.values().map(|(_, used)| *used).min();
-            state.good.retain(|_, (_, used)| Some(*used) != oldest);
-        }
-        let Some(checked) = checked else {
-            return Outcome::Unusable;
-        };
-        state.good.insert(hash, (checked.clone(), Instant::now()));
-        Outcome::Good(checked)
+        checked.map_or(Outcome::Unusable, |checked| state.keep(checked))
     }
 
     fn scan(&self, catalog: &Catalog, info: &PathInfo) -> Option<Checked> {
@@ -135,7 +154,7 @@ impl Checks {
     ) -> Option<Vec<u8>> {
         let piece = checked.archive.piece(number);
         if piece.is_none() && checked.archive.pieces().contains(&number) {
-            self.0.lock().good.remove(checked.info.path.hash());
+            self.0.lock().good.forget(checked.info.path.hash());
             self.check(catalog, &checked.info);
         }
         piece
@@ -149,16 +168,18 @@ impl Checks {
         self.0.lock().damaged.keys().cloned().collect()
     }
 
-    /// Forgets idle paths, and damage that was repaired.
+    /// Forgets damage that was repaired.
     pub(super) fn tidy(&self, catalog: &Catalog) {
-        let mut state = self.0.lock();
-        state.good.retain(|_, (_, used)| used.elapsed() < IDLE_MAX);
-        state
+        self.0
+            .lock()
             .damaged
             .retain(|path, stamp| Stamp::of(&catalog.location(path)) == *stamp);
     }
 }
 
 const RUNNING_MAX: usize = 8;
-const GOOD_MAX: usize = 256;
-const IDLE_MAX: Duration = Duration::from_secs(30);
+const GOOD: Bounds = Bounds {
+    ttl: Duration::from_secs(24 * 3600),
+    len_max: 16 << 10,
+    weight_max: 32 << 20,
+};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::{CacheId, NodeId};
-use attic_store::{NarHash, PathInfo, StorePathHash};
+use attic_store::{PathInfo, StorePathHash};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::timeout;
@@ -21,9 +21,12 @@ use crate::nix_store::archive::piece_range;
 use crate::nix_store::checked::Outcome;
 use crate::nix_store::filter::{PathSet, Summary};
 use crate::nix_store::rules::Scope;
+use crate::provider::nix_store::compression::{LinkRate, compress};
 use crate::sys::recent::{Recent, recent};
 use crate::sys::task::{Tasks, blocking};
 use crate::sys::worker::Worker;
+
+mod compression;
 
 /// Follows the changes of the Nix store.
 pub(crate) struct StoreWatcher(pub(crate) Arc<Local>);
@@ -46,6 +49,7 @@ pub(crate) struct NixStoreProvider {
     exchange: Exchange,
     /// Paths that members were allowed a moment ago. Saves a query and a signature check per piece.
     grants: Mutex<Recent<Grant, Arc<PathInfo>>>,
+    links: Mutex<Recent<NodeId, LinkRate>>,
 }
 
 type Grant = (NodeId, CacheId, StorePathHash);
@@ -59,6 +63,7 @@ impl NixStoreProvider {
             peers,
             exchange,
             grants: Mutex::new(recent(Duration::from_secs(1), 256)),
+            links: Mutex::new(recent(Duration::from_secs(3600), 256)),
         }
     }
 
@@ -124,11 +129,36 @@ impl NixStoreProvider {
             }
             limit.wait(frame.len() as u64).await;
             self.exchange.traffic().sent(from, frame.len() as u64);
+            self.note_sent(from, frame.len() as u64);
             if let Ok(Some(plain_len)) = zstd::zstd_safe::get_frame_content_size(frame) {
                 self.local.metrics.nix_store.served_bytes.inc_by(plain_len);
             }
         }
         reply
+    }
+
+    fn note_sent(&self, member: NodeId, bytes: u64) {
+        let mut links = self.links.lock();
+        let now = Instant::now();
+        let mut link = links
+            .find(&member, now)
+            .copied()
+            .unwrap_or(LinkRate::new(now));
+        link.sent(bytes, now);
+        links.keep(member, link, 1, now);
+    }
+
+    fn level(&self, member: NodeId, info: &PathInfo) -> i32 {
+        let (links, now) = (self.links.lock(), Instant::now());
+        let level = links
+            .find(&member, now)
+            .unwrap_or(&LinkRate::new(now))
+            .level();
+        if info.nar_size > SMALL_LEN_MAX {
+            level
+        } else {
+            level.min(1)
+        }
     }
 
     fn read(&self, from: NodeId, query: StoreQuery) -> Option<StoreReply> {
@@ -152,7 +182,9 @@ impl NixStoreProvider {
                 piece,
             } => {
                 let info = self.granted_path((from, cache, hash))?;
-                read_piece(&self.local, &info, nar, piece)?
+                let is_same = info.nar_hash == nar;
+                let level = self.level(from, &info);
+                is_same.then(|| read_piece(&self.local, &info, piece, level))??
             }
         })
     }
@@ -186,12 +218,12 @@ impl NixStoreProvider {
     }
 }
 
-fn read_piece(local: &Local, info: &PathInfo, nar: NarHash, piece: u64) -> Option<StoreReply> {
-    match (info.nar_hash == nar).then(|| local.nix_store.check(info))? {
+fn read_piece(local: &Local, info: &PathInfo, piece: u64, level: i32) -> Option<StoreReply> {
+    match local.nix_store.check(info) {
         Outcome::Unusable => None,
         Outcome::Later => Some(StoreReply::Later),
         Outcome::Good(checked) => {
-            let frame = zstd::bulk::compress(&local.nix_store.piece(&checked, piece)?, 1);
+            let frame = compress(&local.nix_store.piece(&checked, piece)?, level);
             Some(StoreReply::Bytes(Bytes::from(frame.ok()?)))
         }
     }
@@ -201,3 +233,5 @@ const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);
 /// Makes up for a lost notification.
 const REPEAT_AFTER: Duration = Duration::from_secs(30);
 const ANSWER_WITHIN: Duration = Duration::from_millis(250);
+/// Small NARs wait for round trips rather than for the link, and say little about its rate.
+const SMALL_LEN_MAX: u64 = 2 << 20;

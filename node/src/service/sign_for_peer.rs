@@ -162,7 +162,7 @@ fn take_nar(
             nar_size,
             pieces: &pieces,
             received: &AtomicU64::new(0),
-            time_max: None,
+            time_limit: None,
         };
         if let Err(why) = cluster.pulls.pull_nar(transfer).await {
             tracing::debug!(peer = %from, nar = %pull.nar, why, "the transfer of a NAR to be signed failed");

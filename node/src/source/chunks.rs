@@ -13,7 +13,7 @@ use std::time::Duration;
 use attic_p2p::provider;
 use attic_store::StorePathHash;
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use crate::bucket::SharedBucket;
@@ -52,6 +52,7 @@ impl ChunkFetcher {
             bucket,
             holders,
             progress,
+            room: Notify::new(),
             totals: Mutex::default(),
             stop: CancellationToken::new(),
         };

@@ -11,7 +11,7 @@
 use std::sync::Arc;
 
 use attic_store::StorePathHash;
-use tokio::sync::Semaphore;
+
 use tokio_util::sync::DropGuard;
 
 use crate::api::UpstreamStatus;
@@ -20,6 +20,7 @@ use crate::cluster::current::Current;
 use crate::local::Local;
 use crate::metrics::{Origin, UpstreamMetrics};
 use crate::source::upstream::delegate::Delegates;
+use crate::source::upstream::failover::Permits;
 use crate::source::upstream::lookup::Lookups;
 use crate::source::upstream::narinfo::Narinfo;
 use crate::source::upstream::server::{Upstream, fetch_priorities};
@@ -62,7 +63,7 @@ impl Upstreams {
     /// `metrics` are in the order of the configured upstreams. Sends no request before `start`.
     pub(crate) fn new(local: &Local, metrics: Vec<UpstreamMetrics>) -> Upstreams {
         let lookups = Arc::new(Lookups::new(&local.config, metrics));
-        let permits = || Arc::new(Semaphore::new(local.config.pull_through.downloads_max));
+        let permits = || Permits::new(local.config.pull_through.downloads_max);
         Upstreams {
             context: Arc::new(UpstreamContext {
                 lookups: Arc::clone(&lookups),

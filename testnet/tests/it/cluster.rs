@@ -23,6 +23,7 @@ mod long {
     mod renewal;
     mod retention;
     mod sites;
+    mod sleep;
     mod substitute;
 }
 

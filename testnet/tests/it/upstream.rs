@@ -16,6 +16,7 @@ use testnet::sys::hash_part;
 
 use crate::support::{NextSubstituter, fetch_verified, narinfo_status};
 
+mod fetch_ahead;
 pub(crate) mod long;
 
 /// An upstream that holds one path of `len` random bytes, and that path.

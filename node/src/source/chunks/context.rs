@@ -5,7 +5,7 @@ use std::sync::Arc;
 use attic_p2p::ids::NodeId;
 use attic_p2p::provider;
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use crate::bucket::chunks::{BUCKET, BucketChunks};
@@ -18,6 +18,8 @@ pub(super) struct ChunkContext {
     pub(super) bucket: Option<Arc<BucketChunks>>,
     pub(super) holders: Arc<dyn Holders>,
     pub(super) progress: mpsc::Sender<provider::Event>,
+    /// Wakes a transfer that has no request open, when a peer may have room for one.
+    pub(super) room: Notify,
     pub(super) totals: Mutex<ChunkTotals>,
     pub(super) stop: CancellationToken,
 }

@@ -160,6 +160,19 @@ impl Scheduler {
         }
         // The first chunk that a reader needs may have changed.
         self.readers_moved();
+        self.context.room.notify_one();
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.requests.is_empty()
+    }
+
+    /// Tries to send a request, and if there was room, lets the next idle transfer try.
+    pub(super) fn room_freed(&mut self) {
+        self.readers_moved();
+        if !self.is_idle() {
+            self.context.room.notify_one();
+        }
     }
 
     /// Notes an answer for one chunk of a request.

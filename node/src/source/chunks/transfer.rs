@@ -228,6 +228,10 @@ impl ChunkSession {
                 search_at = Instant::now();
             }
             let wake = Instant::now() + scheduler.until_tick();
+            let (context, is_idle) = (
+                Arc::clone(&self.context),
+                scheduler.is_idle() && self.batch.is_empty(),
+            );
             tokio::select! {
                 Some(response) = self.inbox.recv() => self.handle(response, Some(scheduler)),
                 Some(checked) = self.batch.join_next() => scheduler.checked(joined(checked)?),
@@ -236,6 +240,7 @@ impl ChunkSession {
                     scheduler.readers_moved();
                 }
                 () = self.holders_changed.next() => self.find_peers(),
+                () = context.room.notified(), if is_idle => scheduler.room_freed(),
                 () = sleep_until(search_at) => {
                     self.find_peers();
                     search_at = Instant::now() + SEARCH_EVERY;

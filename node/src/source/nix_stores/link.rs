@@ -1,5 +1,7 @@
 //! Requests to one member's Nix store: how many run at once, and whether the member is awake.
 
+use attic_p2p::control::REQUEST_DEADLINE;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,6 +23,8 @@ pub(super) struct Link {
     timeout: Duration,
     /// A permit for each piece that may be on its way.
     permits: Arc<Semaphore>,
+    /// For pieces that are too short to fill the line, or to show its speed.
+    short_permits: Arc<Semaphore>,
     state: Mutex<State>,
 }
 
@@ -45,6 +49,7 @@ impl Link {
             exchange,
             timeout: deadline.max(TIMEOUT_MIN),
             permits: Arc::new(Semaphore::new(1)),
+            short_permits: Arc::new(Semaphore::new(SHORT_MAX)),
             state: Mutex::new(State {
                 window: 1,
                 open: 0,
@@ -55,8 +60,17 @@ impl Link {
 
     /// Unlike a deadline for each request, this does not mistake a busy member for a sleeping one.
     pub(super) fn is_silent(&self) -> bool {
+        self.is_silent_for(self.timeout)
+    }
+
+    /// Whether it has been silent for as long as a request may take.
+    pub(super) fn is_asleep(&self) -> bool {
+        self.is_silent_for(REQUEST_DEADLINE.max(self.timeout))
+    }
+
+    fn is_silent_for(&self, time: Duration) -> bool {
         let since = self.state.lock().waiting_since;
-        since.is_some_and(|since| since.elapsed() >= self.timeout)
+        since.is_some_and(|since| since.elapsed() >= time)
     }
 
     pub(super) async fn fallen_silent(&self) {
@@ -65,8 +79,14 @@ impl Link {
         }
     }
 
-    pub(super) async fn permit(&self) -> OwnedSemaphorePermit {
-        let permit = Arc::clone(&self.permits).acquire_owned().await;
+    pub(super) async fn permit(&self, piece_len: u64) -> OwnedSemaphorePermit {
+        let is_short = piece_len < SAMPLE_LEN as u64;
+        let permits = if is_short {
+            &self.short_permits
+        } else {
+            &self.permits
+        };
+        let permit = Arc::clone(permits).acquire_owned().await;
         permit.expect("the semaphore stays open")
     }
 
@@ -101,19 +121,24 @@ impl Link {
         if reply.is_some() {
             state.waiting_since = (state.open > 0).then(Instant::now);
         }
-        let Some(permit) = permit else { return reply };
+        let len = match &reply {
+            Some(StoreReply::Bytes(bytes)) if permit.is_some() => bytes.len(),
+            _ => 0,
+        };
+        if len > 0 {
+            self.exchange.traffic().received(self.node, len as u64);
+        }
+        let Some(permit) = permit.filter(|it| Arc::ptr_eq(it.semaphore(), &self.permits)) else {
+            return reply;
+        };
         // Enough pieces to fill the line, and so few that look-ups do not queue behind them.
         if started.elapsed() > 2 * DELAY_WANTED && state.window > 1 {
             state.window -= 1;
             permit.forget();
         }
-        if let Some(StoreReply::Bytes(bytes)) = &reply {
-            let len = bytes.len();
-            self.exchange.traffic().received(self.node, len as u64);
-            if started.elapsed() < DELAY_WANTED && len >= SAMPLE_LEN && state.window < WINDOW_MAX {
-                state.window += 1;
-                self.permits.add_permits(1);
-            }
+        if started.elapsed() < DELAY_WANTED && len >= SAMPLE_LEN && state.window < WINDOW_MAX {
+            state.window += 1;
+            self.permits.add_permits(1);
         }
         reply
     }
@@ -125,3 +150,4 @@ const DELAY_WANTED: Duration = Duration::from_millis(100);
 const SAMPLE_LEN: usize = 64 << 10;
 /// Half of the requests that the network allows to one peer.
 const WINDOW_MAX: usize = 8;
+const SHORT_MAX: usize = 4;

@@ -18,7 +18,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::cluster::store_query::{StoreQuery, StoreReply};
 use crate::download::active::Download;
-use crate::download::block::{Block, Received};
+use crate::download::block::{Block, Received, decode_frame};
 use crate::download::error::DownloadError;
 use crate::download::remote::Transfer;
 use crate::metrics::Origin;
@@ -107,17 +107,38 @@ struct PieceFetcher {
 }
 
 impl PieceFetcher {
-    /// Asks one more member whenever those that were asked take too long.
     async fn fetch(
         self: Arc<Self>,
         number: u64,
     ) -> Result<(Arc<MemberStore>, Block), DownloadError> {
+        tokio::select! {
+            piece = self.ask_until_answered(number) => piece,
+            () = self.all_asleep() => Err(DownloadError::unavailable("the members do not answer")),
+        }
+    }
+
+    /// Ends all pieces at one time-out, which they would otherwise wait for permit by permit.
+    async fn all_asleep(&self) {
+        let is_asleep = |member: &Arc<MemberStore>| member.link.is_asleep();
+        let are_asleep = |all: &[Arc<MemberStore>]| !all.is_empty() && all.iter().all(is_asleep);
+        while !are_asleep(&self.members.lock()) {
+            sleep(HEDGE_AFTER / 2).await;
+        }
+    }
+
+    /// Asks one more member whenever those that were asked take too long.
+    async fn ask_until_answered(
+        &self,
+        number: u64,
+    ) -> Result<(Arc<MemberStore>, Block), DownloadError> {
+        let range = piece_range(number, self.info.nar_size);
+        let len = range.end - range.start;
         let mut asked: Vec<NodeId> = Vec::new();
         let mut answers = FuturesUnordered::new();
         let mut delay = Duration::ZERO;
         loop {
             tokio::select! {
-                Some((peer, permit)) = self.next_permit(asked.clone(), delay) => {
+                Some((peer, permit)) = self.next_permit(asked.clone(), delay, len) => {
                     asked.push(peer.link.node);
                     answers.push(self.ask(peer, permit, number));
                     delay = HEDGE_AFTER;
@@ -128,7 +149,7 @@ impl PieceFetcher {
                     delay = RETRY_AFTER;
                     if reply == Some(StoreReply::Later) {
                         self.put_last(node);
-                    } else if let Some(block) = self.unpack(reply, number).await {
+                    } else if let Some(block) = self.unpack(reply, len).await {
                         return Ok((peer, block?));
                     } else {
                         self.members.lock().retain(|source| source.link.node != node);
@@ -144,6 +165,7 @@ impl PieceFetcher {
         &self,
         asked: Vec<NodeId>,
         delay: Duration,
+        piece_len: u64,
     ) -> Option<(Arc<MemberStore>, OwnedSemaphorePermit)> {
         if !delay.is_zero() {
             sleep(delay).await;
@@ -156,7 +178,7 @@ impl PieceFetcher {
             if peer.link.is_silent() {
                 sleep(HEDGE_AFTER).await;
             }
-            let permit = peer.link.permit().await;
+            let permit = peer.link.permit(piece_len).await;
             (peer, permit)
         });
         permits.collect::<FuturesUnordered<_>>().next().await
@@ -194,21 +216,25 @@ impl PieceFetcher {
     async fn unpack(
         &self,
         reply: Option<StoreReply>,
-        number: u64,
+        len: u64,
     ) -> Option<Result<Block, DownloadError>> {
         let StoreReply::Bytes(frame) = reply? else {
             return None;
         };
-        let range = piece_range(number, self.info.nar_size);
         let download = Arc::clone(&self.download);
         let unpack = move || {
-            let len = (range.end - range.start) as usize;
-            let plain = zstd::bulk::decompress(&frame, len).ok()?;
-            (plain.len() == len).then(|| {
+            // A frame that saves no space may be longer than that of a chunk may be.
+            let is_shorter = (frame.len() as u64) < len;
+            let plain = if is_shorter {
+                decode_frame(&frame, len as u32).ok()?
+            } else {
+                zstd::bulk::decompress(&frame, len as usize).ok()?
+            };
+            (plain.len() as u64 == len).then(|| {
                 download.buffer(Received {
                     origin: Origin::NixStore,
                     plain,
-                    frame: None,
+                    frame: (is_shorter && !download.is_pass_through()).then_some(&frame[..]),
                 })
             })
         };

@@ -2,7 +2,8 @@
 //!
 //! Nodes that want the same NAR rank themselves for it. Each reads it from the highest-ranked node,
 //! its *delegate*, and the top node asks the upstream. Requests only go up in rank, so there are no
-//! cycles even if nodes see different peers. A node whose delegates fail asks the upstream itself.
+//! cycles even if nodes see different peers. A node asks the upstream itself if its delegates fail,
+//! or take twice as long as that would.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use crate::cluster::announce::Announcer;
 use crate::cluster::events::ClusterEvent;
 use crate::cluster::finder::Finder;
 use crate::cluster::peers::Peers;
-use crate::cluster::pull::{PullClient, PulledNar};
+use crate::cluster::pull::{PullClient, PulledNar, TimeLimit};
 use crate::cluster::query::Pull;
 use crate::download::publish::{Publication, PublicationKind};
 use crate::sys::pipe::Piece;
@@ -43,6 +44,7 @@ pub(super) struct Delegate {
     delegates: Arc<Delegates>,
     pub(super) node: NodeId,
     cache: CacheId,
+    time_limit: TimeLimit,
 }
 
 impl Delegates {
@@ -61,11 +63,19 @@ impl Delegates {
         }
     }
 
-    /// The peers to ask for a path, best first. Blocks.
-    pub(super) fn of(self: &Arc<Self>, cache: CacheId, info: &PathInfo) -> VecDeque<Delegate> {
+    /// The peers to ask for a path, best first. `direct` is the time that the upstream would take,
+    /// if that is known, and `running` the number of downloads. Blocks.
+    pub(super) fn of(
+        self: &Arc<Self>,
+        cache: CacheId,
+        info: &PathInfo,
+        direct: Option<Duration>,
+        running: u32,
+    ) -> VecDeque<Delegate> {
         let (peers, key) = (&self.peers, (cache, *info.path.hash()));
         let mut nodes = peers.audience(key, peers.direct());
         nodes.push(peers.me);
+        let time_limit = time_limit(info.nar_size, direct, running, nodes.len() as u32);
         let ranked = rank(info.nar_hash.as_bytes(), nodes).into_iter();
         let above = ranked.take_while(|node| *node != peers.me);
         let (skipped, now) = (self.skipped.lock(), Instant::now());
@@ -75,6 +85,7 @@ impl Delegates {
             delegates: Arc::clone(self),
             node,
             cache,
+            time_limit,
         };
         usable.map(delegate).collect()
     }
@@ -135,12 +146,31 @@ impl Delegate {
             nar_size: info.nar_size,
             pieces,
             received,
-            time_max: Some(WHOLE_MAX),
+            time_limit: Some(self.time_limit),
         };
         self.delegates.pulls.pull_nar(nar).await
     }
 }
 
+fn time_limit(nar_size: u64, direct: Option<Duration>, running: u32, members: u32) -> TimeLimit {
+    let unknown = Duration::from_secs(nar_size / RATE_UNKNOWN).max(DIRECT_UNKNOWN);
+    let expected = direct
+        .unwrap_or(unknown)
+        .max(DIRECT_MIN + QUEUED_TIME * running);
+    let transfer = expected.saturating_mul(2).min(WHOLE_MAX);
+    TimeLimit {
+        transfer,
+        // The members may share one line, and then each gets only a part of it.
+        peer_download: direct.map_or(Duration::MAX, |_| transfer * members),
+    }
+}
+
+/// Before the first download from an upstream: bytes per second, and the least time.
+const RATE_UNKNOWN: u64 = 2 << 20;
+const DIRECT_UNKNOWN: Duration = Duration::from_millis(2500);
+/// A busy member may take this long, and more for each request that is ahead in its queue.
+const DIRECT_MIN: Duration = Duration::from_millis(400);
+const QUEUED_TIME: Duration = Duration::from_millis(60);
 /// Peers that are asked, one after the other, before the upstream is.
 const DELEGATES_MAX: usize = 2;
 /// Time limit for a whole transfer. Less than clients wait for a first byte.

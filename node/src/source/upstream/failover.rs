@@ -10,7 +10,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::io::{self, BufRead, BufReader, Read};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use attic_store::{FileHash, PathInfo, Sha256};
 use parking_lot::Mutex;
@@ -21,7 +21,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::source::upstream::delegate::Delegate;
-use crate::source::upstream::health::Health;
+
 use crate::source::upstream::lookup::Lookups;
 use crate::source::upstream::narinfo::Narinfo;
 use crate::sys::decode::{Decoder, Encoding};
@@ -58,16 +58,30 @@ pub(super) struct FailoverReader {
 /// Admits, counts and stops the requests of one transfer.
 pub(super) struct TransferControl {
     /// Limits the downloads from upstreams.
-    pub(super) permits: Arc<Semaphore>,
+    pub(super) permits: Permits,
     pub(super) stop: CancellationToken,
     /// Bytes received from all sources, as transferred.
     pub(super) received: Arc<AtomicU64>,
 }
 
+/// Limits a number of downloads.
+#[derive(Clone)]
+pub(super) struct Permits(Arc<Semaphore>, usize);
+
+impl Permits {
+    pub(super) fn new(count: usize) -> Permits {
+        Permits(Arc::new(Semaphore::new(count)), count)
+    }
+
+    pub(super) fn taken(&self) -> u32 {
+        (self.1 - self.0.available_permits()) as u32
+    }
+}
+
 impl TransferControl {
     /// Waits for a permit; `None` if cancelled.
-    pub(super) async fn permit(&self, permits: &Arc<Semaphore>) -> Option<OwnedSemaphorePermit> {
-        let permit = Arc::clone(permits).acquire_owned();
+    pub(super) async fn permit(&self, permits: &Permits) -> Option<OwnedSemaphorePermit> {
+        let permit = Arc::clone(&permits.0).acquire_owned();
         self.stop.run_until_cancelled(permit).await?.ok()
     }
 }
@@ -345,8 +359,12 @@ impl Pump {
 
     async fn read_upstream(self) {
         let upstream = &self.lookups.upstreams[self.found.upstream];
+        let (begun, running) = (Instant::now(), self.control.permits.taken());
         match self.control.stop.run_until_cancelled(self.all()).await {
-            Some(Ok(())) => upstream.answered(Health::recovered),
+            Some(Ok(())) => upstream.answered(|health| {
+                health.recovered();
+                health.downloaded(self.found.info.nar_size, running, begun.elapsed());
+            }),
             Some(Err(error)) => {
                 upstream.failed(&error);
                 self.interruption

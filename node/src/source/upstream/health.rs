@@ -18,6 +18,8 @@ use crate::sys::http_client::FailureKind;
 pub(crate) struct Health {
     /// Exponentially weighted mean of how long answers to narinfo requests took.
     pub(super) latency: Option<Duration>,
+    /// Plain bytes and seconds of the downloads, the older ones weighing less.
+    downloaded: (f64, f64),
     breaker: Breaker,
     /// Whether a late response arrived since the last failure.
     slow: bool,
@@ -36,6 +38,7 @@ impl Default for Health {
     fn default() -> Health {
         Health {
             latency: None,
+            downloaded: (0.0, 0.0),
             breaker: Breaker::new(BREAKER),
             slow: false,
             invalid: false,
@@ -94,6 +97,22 @@ impl Health {
         }
     }
 
+    /// Records a download that was one of `running`.
+    pub(super) fn downloaded(&mut self, nar_size: u64, running: u32, took: Duration) {
+        let (bytes, seconds) = &mut self.downloaded;
+        *bytes = *bytes * 0.9 + nar_size as f64 * f64::from(running);
+        *seconds = *seconds * 0.9 + took.as_secs_f64();
+    }
+
+    /// How long a download would take as one of `running`; `None` before the first.
+    pub(super) fn download_time(&self, nar_size: u64, running: u32) -> Option<Duration> {
+        let (bytes, seconds) = self.downloaded;
+        let transfer = nar_size as f64 * f64::from(running) * seconds / bytes;
+        // A new connection, a narinfo and the request itself.
+        let round_trips = self.latency? * 6;
+        Some(round_trips.saturating_add(Duration::try_from_secs_f64(transfer).ok()?))
+    }
+
     /// Closes the breaker.
     pub(crate) fn recovered(&mut self) {
         self.breaker.close();
@@ -139,6 +158,16 @@ mod tests {
 
     fn fails(health: &mut Health, now: Instant, kind: FailureKind) {
         health.failed(now, kind, "x".to_owned());
+    }
+
+    #[test]
+    fn the_time_of_a_download_follows_from_earlier_ones() {
+        let mut health = Health::default();
+        health.answered(SECOND / 2, TIMEOUT);
+        assert_eq!(health.download_time(1000, 1), None);
+        health.downloaded(1000, 4, 2 * SECOND);
+        assert_eq!(health.download_time(2000, 1), Some(4 * SECOND));
+        assert_eq!(health.download_time(2000, 3), Some(6 * SECOND));
     }
 
     /// A dead upstream costs at most one timeout per 60 s.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use attic_store::StoreError;
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -24,7 +24,7 @@ use crate::download::remote::{RemoteNar, Transfer};
 use crate::download::spec::{DownloadSpec, Holdback, Key};
 use crate::metrics::Origin;
 use crate::source::upstream::delegate::{Delegate, Delegates};
-use crate::source::upstream::failover::{FailoverReader, TransferControl};
+use crate::source::upstream::failover::{FailoverReader, Permits, TransferControl};
 use crate::source::upstream::lookup::Lookups;
 use crate::source::upstream::narinfo::Narinfo;
 use crate::sys::task::blocking;
@@ -35,10 +35,10 @@ pub(super) struct UpstreamContext {
     pub(super) publisher: Publisher,
     pub(super) delegates: Current<Arc<Delegates>>,
     /// One permit per NAR that is read from an upstream.
-    pub(super) direct: Arc<Semaphore>,
+    pub(super) direct: Permits,
     /// One permit per NAR that is requested from peers first. Its holder may wait on an upstream or
     /// on peers that do, but those never wait for one of these permits.
-    pub(super) delegated: Arc<Semaphore>,
+    pub(super) delegated: Permits,
 }
 
 pub(super) struct UpstreamNar {
@@ -79,7 +79,14 @@ impl UpstreamNar {
             .shared_as
             .filter(|_| !download.is_pass_through());
         let shared = shared.zip(self.context.delegates.get());
-        shared.map_or_else(VecDeque::new, |(id, it)| it.of(id, &self.narinfo.info))
+        let Some((id, delegates)) = shared else {
+            return VecDeque::new();
+        };
+        let (context, info) = (&self.context, &self.narinfo.info);
+        let running = context.direct.taken() + context.delegated.taken() + 1;
+        let upstream = &context.lookups.upstreams[self.narinfo.upstream];
+        let direct = upstream.health().download_time(info.nar_size, running);
+        delegates.of(id, info, direct, running)
     }
 }
 
@@ -213,7 +220,7 @@ impl UpstreamTransfer {
             context, narinfo, ..
         } = &*self.nar;
         let control = Arc::new(TransferControl {
-            permits: Arc::clone(&context.direct),
+            permits: context.direct.clone(),
             stop: self.stop.clone(),
             received: Arc::clone(&download.received),
         });

@@ -1,5 +1,8 @@
 //! The main job of a cluster: real Nix substitutes through its own node what another member has.
 
+use testnet::http::Request;
+use testnet::nix::random_path;
+
 use testnet::cluster::{Cluster, ONE_COPY};
 use testnet::seed::Seed;
 use testnet::sharing::SharingCluster;
@@ -33,4 +36,22 @@ fn nix_substitutes_a_path_from_the_nix_store_of_another_member() {
     assert!(!nix.has(&path));
     fetch_verified(nix, &[&path]);
     assert!(nix.read(&path) == contents, "wrong bytes");
+}
+
+#[test]
+fn nix_on_this_machine_is_offered_the_plain_nar_of_a_members_path() {
+    let cluster = Cluster::joined_with_config(2, ONE_COPY);
+    let path = random_path("plain-for-nix", 1000);
+    cluster[0].push(&[&path]).succeeds();
+    all_answer(&cluster, &[1], &path, 200);
+    let compression =
+        |node: usize, request| cluster[node].send(request).fields()["Compression"].clone();
+    let of_nix = || Request::narinfo("main", &path).header("User-Agent", "curl/8.4.0 Nix/2.18.1");
+    assert_eq!(compression(1, of_nix()), "none");
+    assert_eq!(
+        compression(1, of_nix().header("X-Forwarded-For", "10.0.0.1")),
+        "zstd"
+    );
+    assert_eq!(compression(1, Request::narinfo("main", &path)), "zstd");
+    assert_eq!(compression(0, of_nix()), "zstd");
 }

@@ -121,4 +121,20 @@ fn a_slow_upstream_fetch_is_not_repeated() {
     assert_downloads(&proxy, 1);
 }
 
+#[test]
+fn a_node_does_not_wait_for_a_member_on_a_slow_line() {
+    const LEN: usize = 400_000;
+    let (upstream, path) = upstream_with("crowd-slow-member", LEN, "none");
+    let is_first = AtomicBool::new(true);
+    let proxy = FaultProxy::new(upstream.address(), move |head| {
+        Fault::Slow(25_000).when(is_nar(head) && is_first.swap(false, Ordering::Relaxed))
+    });
+    let config = config(&[(&proxy, &*upstream.key.public)]);
+    let cluster = Cluster::on_loopback(2, &config).join_all();
+    let waits = ranked(&[cluster[0].id(), cluster[1].id()], &path)[1];
+    fetch_verified(&nix(&cluster[waits], &[&upstream]), &[&path]);
+    assert_downloads(&proxy, 2);
+    assert!(proxy.requests("/nar/")[0].answer_bytes < LEN as u64);
+}
+
 const NODES: usize = 20;

@@ -1,0 +1,258 @@
+//! Which NARs one client is expected to ask for, and in which order. Pure: time is an argument.
+
+use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use attic_store::{NarHash, PathInfo, StorePath, StorePathHash};
+
+/// The paths whose narinfo a client has got and whose NAR it has not asked for, each with a `T`.
+pub(super) struct Plan<T> {
+    paths: HashMap<StorePathHash, Expected<T>>,
+    by_nar: HashMap<NarHash, StorePathHash>,
+    /// Added since the last request for a NAR. They are not fetched before the next one.
+    unsorted: Vec<StorePathHash>,
+    /// May name paths that are gone.
+    queue: VecDeque<StorePathHash>,
+    /// Bytes of the NARs that are started and not asked for, and their limit.
+    ahead: u64,
+    ahead_max: u64,
+}
+
+struct Expected<T> {
+    path: StorePath,
+    nar: NarHash,
+    nar_size: u64,
+    references: Vec<StorePathHash>,
+    added_at: Instant,
+    is_started: bool,
+    value: T,
+}
+
+impl<T> Plan<T> {
+    pub(super) fn new() -> Plan<T> {
+        Plan {
+            paths: HashMap::new(),
+            by_nar: HashMap::new(),
+            unsorted: Vec::new(),
+            queue: VecDeque::new(),
+            ahead: 0,
+            ahead_max: AHEAD_AT_FIRST,
+        }
+    }
+
+    pub(super) fn add(&mut self, info: &PathInfo, value: T, now: Instant) {
+        let hash = *info.path.hash();
+        if self.paths.contains_key(&hash) {
+            return;
+        }
+        let references = info.references.iter().map(|it| *it.hash());
+        let expected = Expected {
+            path: info.path.clone(),
+            nar: info.nar_hash,
+            nar_size: info.nar_size,
+            references: references.filter(|it| *it != hash).collect(),
+            added_at: now,
+            is_started: false,
+            value,
+        };
+        self.paths.insert(hash, expected);
+        self.by_nar.entry(info.nar_hash).or_insert(hash);
+        self.unsorted.push(hash);
+    }
+
+    /// The client asks for a NAR, which ends its place in the plan. So does that of its references:
+    /// Nix has them by now, from wherever.
+    pub(super) fn requested(&mut self, nar: NarHash, path: Option<StorePathHash>) -> Option<T> {
+        let hash = path.or_else(|| self.by_nar.get(&nar).copied());
+        let hash = hash.filter(|hash| self.paths.get(hash).is_some_and(|it| it.nar == nar));
+        let requested = hash.and_then(|hash| self.remove(&hash));
+        let mut present = Vec::from_iter(requested.iter().flat_map(|it| it.references.clone()));
+        while let Some(hash) = present.pop() {
+            present.extend(self.remove(&hash).into_iter().flat_map(|it| it.references));
+        }
+        self.sort();
+        let requested = requested?;
+        let earned = requested.nar_size.saturating_mul(AHEAD_PER_BYTE);
+        self.ahead_max = self.ahead_max.saturating_add(earned).min(AHEAD_MAX);
+        Some(requested.value)
+    }
+
+    /// The path to fetch next, unless the plan is far enough ahead of the client.
+    pub(super) fn start_next(&mut self) -> Option<(StorePathHash, &T)> {
+        loop {
+            let hash = *self.queue.front()?;
+            let Some(next) = self.paths.get_mut(&hash).filter(|it| !it.is_started) else {
+                self.queue.pop_front();
+                continue;
+            };
+            let ahead = self.ahead.saturating_add(next.nar_size);
+            if ahead > self.ahead_max {
+                return None;
+            }
+            (self.ahead, next.is_started) = (ahead, true);
+            return Some((hash, &self.paths[&hash].value));
+        }
+    }
+
+    pub(super) fn find(&mut self, hash: &StorePathHash) -> Option<&mut T> {
+        Some(&mut self.paths.get_mut(hash)?.value)
+    }
+
+    /// Starts none of the paths that are queued now.
+    pub(super) fn cancel_queue(&mut self) {
+        self.queue.clear();
+    }
+
+    /// Clients of one machine share a plan, which may therefore outlive each of them.
+    pub(super) fn expire(&mut self, now: Instant) {
+        let all = self.paths.iter();
+        let expired = all.filter(|(_, it)| now.duration_since(it.added_at) >= EXPIRES_AFTER);
+        for hash in Vec::from_iter(expired.map(|(hash, _)| *hash)) {
+            self.remove(&hash);
+        }
+        self.unsorted.retain(|hash| self.paths.contains_key(hash));
+        self.queue.retain(|hash| self.paths.contains_key(hash));
+    }
+
+    fn remove(&mut self, hash: &StorePathHash) -> Option<Expected<T>> {
+        let removed = self.paths.remove(hash)?;
+        if self.by_nar.get(&removed.nar) == Some(hash) {
+            self.by_nar.remove(&removed.nar);
+        }
+        if removed.is_started {
+            self.ahead -= removed.nar_size;
+        }
+        Some(removed)
+    }
+
+    /// Queues the new paths as Nix fetches them: references first, and otherwise by name.
+    fn sort(&mut self) {
+        let paths = &self.paths;
+        let new = self.unsorted.drain(..).filter(|it| paths.contains_key(it));
+        let mut waits_for: HashMap<_, usize> = new.map(|hash| (hash, 0)).collect();
+        let mut referrers: HashMap<_, Vec<_>> = HashMap::new();
+        for hash in Vec::from_iter(waits_for.keys().copied()) {
+            for reference in &paths[&hash].references {
+                if waits_for.contains_key(reference) {
+                    referrers.entry(*reference).or_default().push(hash);
+                    *waits_for.entry(hash).or_default() += 1;
+                }
+            }
+        }
+        let named = |hash: StorePathHash| (paths[&hash].path.name(), hash);
+        let leaves = waits_for.iter().filter(|(_, count)| **count == 0);
+        let mut ready: BTreeSet<_> = leaves.map(|(hash, _)| named(*hash)).collect();
+        while let Some((_, hash)) = ready.pop_first() {
+            self.queue.push_back(hash);
+            for referrer in referrers.remove(&hash).unwrap_or_default() {
+                let count = waits_for.entry(referrer).or_default();
+                *count -= 1;
+                ready.extend((*count == 0).then(|| named(referrer)));
+            }
+        }
+    }
+}
+
+/// The limit grows with what the client has taken, so that a wrong guess wastes little.
+const AHEAD_AT_FIRST: u64 = 16 << 20;
+const AHEAD_PER_BYTE: u64 = 4;
+const AHEAD_MAX: u64 = 1 << 30;
+const EXPIRES_AFTER: Duration = Duration::from_secs(10 * 60);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A path is named by a letter.
+    fn path(name: char) -> StorePath {
+        let text = format!("{:032}-{name}", 200 - name as u32);
+        text.parse().unwrap()
+    }
+
+    fn nar(name: char) -> NarHash {
+        NarHash::of(&[name as u8])
+    }
+
+    /// Each path with its size in MiB and its references.
+    fn plan(paths: &[(char, u64, &str)], now: Instant) -> Plan<char> {
+        let mut plan = Plan::new();
+        for &(name, mib, references) in paths {
+            let info = PathInfo {
+                path: path(name),
+                nar_hash: nar(name),
+                nar_size: mib << 20,
+                references: references.chars().map(path).collect(),
+                deriver: None,
+                signatures: Default::default(),
+                ca: None,
+                other_lines: Default::default(),
+            };
+            plan.add(&info, name, now);
+        }
+        plan
+    }
+
+    fn started(plan: &mut Plan<char>) -> String {
+        std::iter::from_fn(|| plan.start_next().map(|(_, name)| *name)).collect()
+    }
+
+    #[test]
+    fn nothing_starts_before_a_nar_is_requested() {
+        let mut plan = plan(&[('a', 1, ""), ('b', 1, "")], Instant::now());
+        assert_eq!(started(&mut plan), "");
+        assert_eq!(plan.requested(nar('a'), None), Some('a'));
+        assert_eq!(started(&mut plan), "b");
+    }
+
+    #[test]
+    fn references_come_first_and_then_names() {
+        let paths = [
+            ('a', 1, "abd"),
+            ('b', 1, "e"),
+            ('e', 1, ""),
+            ('d', 1, "z"),
+            ('c', 1, ""),
+        ];
+        let mut plan = plan(&paths, Instant::now());
+        assert_eq!(plan.requested(nar('z'), None), None);
+        assert_eq!(started(&mut plan), "cdeba");
+    }
+
+    #[test]
+    fn the_references_of_a_requested_path_are_not_fetched() {
+        let paths = [('a', 1, "b"), ('b', 1, "c"), ('c', 1, "d"), ('d', 1, "")];
+        let mut plan = plan(&paths, Instant::now());
+        plan.requested(nar('b'), Some(*path('b').hash()));
+        assert_eq!(started(&mut plan), "a");
+    }
+
+    #[test]
+    fn a_path_with_another_nar_stays_in_the_plan() {
+        let mut plan = plan(&[('a', 1, "")], Instant::now());
+        assert_eq!(plan.requested(nar('b'), Some(*path('a').hash())), None);
+        assert_eq!(started(&mut plan), "a");
+    }
+
+    #[test]
+    fn the_plan_runs_further_ahead_as_the_client_takes_more() {
+        let paths = Vec::from_iter(('a'..='z').map(|name| (name, 4, "")));
+        let mut plan = plan(&paths, Instant::now());
+        plan.requested(nar('a'), None);
+        assert_eq!(started(&mut plan), "bcdefghi");
+        plan.requested(nar('b'), None);
+        assert_eq!(started(&mut plan), "jklmn");
+    }
+
+    #[test]
+    fn paths_that_nobody_asks_for_expire() {
+        let now = Instant::now();
+        let mut plan = plan(&[('a', 16, ""), ('b', 1, "")], now);
+        plan.requested(nar('z'), None);
+        assert_eq!(started(&mut plan), "a");
+        plan.expire(now + EXPIRES_AFTER / 2);
+        assert_eq!(plan.paths.len(), 2);
+        plan.expire(now + EXPIRES_AFTER);
+        assert!(plan.paths.is_empty() && plan.by_nar.is_empty() && plan.queue.is_empty());
+        assert_eq!(plan.ahead, 0);
+    }
+}

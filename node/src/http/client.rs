@@ -1,0 +1,176 @@
+//! Who is at the other end of a connection.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use hyper::Version;
+use hyper::header::{FORWARDED, HeaderMap, USER_AGENT, VIA};
+use hyper::http::request::Parts;
+use parking_lot::Mutex;
+
+use crate::caches::Cache;
+use crate::fetch_ahead::{FetchAhead, Session, SessionKey};
+
+/// The client of one connection. Its requests carry it as an extension.
+pub(super) struct Client {
+    ip: Option<IpAddr>,
+    /// The sessions that this connection keeps alive.
+    sessions: Mutex<Vec<Arc<Session>>>,
+}
+
+/// The address of an accepted connection.
+pub(crate) trait ClientAddress {
+    /// `None` for a unix socket.
+    fn ip(&self) -> Option<IpAddr>;
+}
+
+impl ClientAddress for SocketAddr {
+    fn ip(&self) -> Option<IpAddr> {
+        Some(SocketAddr::ip(self).to_canonical())
+    }
+}
+
+impl ClientAddress for tokio::net::unix::SocketAddr {
+    fn ip(&self) -> Option<IpAddr> {
+        None
+    }
+}
+
+impl Client {
+    pub(super) fn new(address: &impl ClientAddress) -> Client {
+        Client {
+            ip: address.ip(),
+            sessions: Mutex::default(),
+        }
+    }
+}
+
+/// A request of Nix or Lix.
+pub(super) struct NixRequest<'a> {
+    client: &'a Client,
+    user_agent: &'a str,
+    head: &'a Parts,
+}
+
+impl<'a> NixRequest<'a> {
+    pub(super) fn of(head: &'a Parts) -> Option<NixRequest<'a>> {
+        let is_nix = |agent: &&str| agent.contains("Nix/") || agent.contains("Lix/");
+        Some(NixRequest {
+            user_agent: user_agent(&head.headers).filter(is_nix)?,
+            client: head.extensions.get::<Arc<Client>>()?,
+            head,
+        })
+    }
+
+    /// Whether Nix runs on this machine. A proxy shows by its headers, or as nginx by HTTP/1.0.
+    pub(super) fn is_local(&self) -> bool {
+        let proxy_headers = [
+            "x-forwarded-for",
+            "x-real-ip",
+            FORWARDED.as_str(),
+            VIA.as_str(),
+        ];
+        let is_proxied = proxy_headers
+            .iter()
+            .any(|it| self.head.headers.contains_key(*it))
+            || self.head.version < Version::HTTP_11;
+        !is_proxied && self.client.ip.is_none_or(|ip| ip.is_loopback())
+    }
+
+    /// The client's session, if it has one.
+    pub(super) fn session(&self, all: &FetchAhead, cache: &Cache) -> Option<Arc<Session>> {
+        self.hold(all.find(&self.key(cache))?)
+    }
+
+    pub(super) fn begin_session(&self, all: &FetchAhead, cache: &Cache) -> Option<Arc<Session>> {
+        self.hold(all.find_or_begin(self.key(cache))?)
+    }
+
+    fn key(&self, cache: &Cache) -> SessionKey {
+        SessionKey {
+            cache: cache.id,
+            ip: self.client.ip,
+            user_agent: self.user_agent.chars().take(USER_AGENT_LEN_MAX).collect(),
+        }
+    }
+
+    fn hold(&self, session: Arc<Session>) -> Option<Arc<Session>> {
+        let mut held = self.client.sessions.lock();
+        if !held.iter().any(|it| Arc::ptr_eq(it, &session)) {
+            if held.len() == SESSIONS_MAX {
+                return None;
+            }
+            held.push(Arc::clone(&session));
+        }
+        Some(session)
+    }
+}
+
+/// Whether the client supports zstd, going by its `User-Agent`. Nix does since 2.4.
+pub(super) fn reads_zstd(headers: &HeaderMap) -> bool {
+    let version = || -> Option<(u32, u32)> {
+        let (major, rest) = user_agent(headers)?.split("Nix/").nth(1)?.split_once('.')?;
+        let minor = rest.split(|digit: char| !digit.is_ascii_digit()).next()?;
+        major.parse().ok().zip(minor.parse().ok())
+    };
+    version().is_none_or(|version| version >= (2, 4))
+}
+
+fn user_agent(headers: &HeaderMap) -> Option<&str> {
+    headers.get(USER_AGENT)?.to_str().ok()
+}
+
+/// For one connection. Nix uses the same one for all caches of a node.
+const SESSIONS_MAX: usize = 16;
+const USER_AGENT_LEN_MAX: usize = 128;
+
+#[cfg(test)]
+mod tests {
+    use hyper::Request;
+
+    use super::*;
+
+    #[test]
+    fn only_nix_on_loopback_without_a_proxy_is_local() {
+        let is_local = |address: &str, agent: &str, header: &str, version| {
+            let client = Arc::new(Client::new(&address.parse::<SocketAddr>().unwrap()));
+            let request = Request::get("/").version(version).extension(client);
+            let request = request.header(USER_AGENT, agent).header(header, "x");
+            let (head, ()) = request.body(()).unwrap().into_parts();
+            NixRequest::of(&head).is_some_and(|nix| nix.is_local())
+        };
+        let (nix, http) = ("curl/8.4.0 Nix/2.18.1", Version::HTTP_11);
+        assert!(is_local("127.0.0.1:1", nix, "accept", http));
+        assert!(is_local(
+            "[::ffff:127.0.0.1]:1",
+            "curl/8 Lix/2.91.0",
+            "accept",
+            http
+        ));
+        assert!(!is_local("10.0.0.1:1", nix, "accept", http));
+        assert!(!is_local("127.0.0.1:1", "curl/8.4.0", "accept", http));
+        assert!(!is_local("127.0.0.1:1", nix, "x-forwarded-for", http));
+        assert!(!is_local("127.0.0.1:1", nix, "accept", Version::HTTP_10));
+    }
+
+    #[test]
+    fn nix_before_2_4_reads_no_zstd() {
+        let rows = [
+            ("curl/7.71.1 Nix/2.3.16", false),
+            ("curl/7.52.1 Nix/1.11.16", false),
+            ("curl/7.79.1 Nix/2.4pre20210601_5985b8b", true),
+            ("curl/7.88.1 Nix/2.8.0", true),
+            ("curl/8.4.0 Nix/2.18.1", true),
+            ("curl/8.9.1 Lix/2.91.0", true),
+            ("curl/8.0 Nix/", true),
+            ("Mozilla/5.0", true),
+            ("", true),
+        ];
+        for (agent, wanted) in rows {
+            let mut headers = HeaderMap::new();
+            headers.insert(USER_AGENT, agent.parse().unwrap());
+            assert_eq!(reads_zstd(&headers), wanted, "{agent}");
+        }
+        assert!(reads_zstd(&HeaderMap::new()));
+    }
+}

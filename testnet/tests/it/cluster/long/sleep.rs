@@ -1,0 +1,46 @@
+//! A member that has fallen asleep costs one time-out, not one for each request.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use testnet::cluster::Cluster;
+use testnet::program::until;
+use testnet::seed::Seed;
+use testnet::sharing::SharingCluster;
+use testnet::sys::in_parallel;
+
+use crate::support::narinfo_status;
+
+#[test]
+fn misses_stop_waiting_for_a_member_that_answers_none() {
+    let cluster = Cluster::joined_with_config(2, "[mesh]\ndeadline = \"2s\"\n");
+    let miss = |number: usize| {
+        let (path, begun) = (format!("/nix/store/{number:032}-none"), Instant::now());
+        assert_eq!(narinfo_status(&cluster[1], &path), 404);
+        begun.elapsed()
+    };
+    cluster[0].freeze();
+    assert!(miss(0) >= Duration::from_secs(2));
+    in_parallel(1..4, miss);
+    assert!(miss(4) < Duration::from_secs(1));
+}
+
+#[test]
+fn all_downloads_from_a_nix_store_end_together() {
+    const PATHS: usize = 40;
+    let mut sharing = SharingCluster::new(&[""; 2]);
+    let mut seed = Seed::for_test("sleeping store");
+    let install = |number| sharing.install(&[0], &format!("p{number}"), &seed.bytes(1 << 20));
+    let paths = Vec::from_iter((0..PATHS).map(install));
+    let urls = Vec::from_iter(paths.iter().map(|path| sharing.await_offer(1, 1, path)));
+    sharing.nodes.network().limit(0, Some(2_500_000));
+    thread::scope(|scope| {
+        let get = |number: usize| sharing.nodes[1].get(&urls[number]).status;
+        let clients = scope.spawn(move || in_parallel(0..PATHS, get));
+        until("the transfer", || sharing.status(0).served_bytes > 4 << 20);
+        sharing.nodes[0].freeze();
+        let asleep = Instant::now();
+        assert!(clients.join().expect("no panic").contains(&404));
+        assert!(asleep.elapsed() < 3 * attic_p2p::control::REQUEST_DEADLINE);
+    });
+}
