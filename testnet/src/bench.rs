@@ -14,9 +14,9 @@ use serde::Serialize;
 use crate::program;
 
 mod chunking;
+mod closure;
 mod cluster;
 mod collection;
-mod copy;
 mod cpu;
 mod dead;
 mod hook;
@@ -27,7 +27,6 @@ mod plan;
 mod push;
 mod s3;
 mod serve;
-mod upstream;
 mod versions;
 mod wrk;
 
@@ -40,8 +39,14 @@ pub enum Subject {
     Nar,
     /// Narinfo hits on 16 connections, requests per second
     Narinfo,
-    /// `nix copy --from` of L1 into an empty store, wall clock
-    Copy,
+    /// Real Nix fetches a closure by each route, against nginx on the same link. Variables choose
+    /// other cases: `ATTIC_NODE_BENCH_ROUTES` (some of warm,cache,store,far,upstream; by default all
+    /// but warm), `ATTIC_NODE_BENCH_CORPUS` (S, L1), `ATTIC_NODE_BENCH_NIX` (system, newer) and
+    /// `ATTIC_NODE_BENCH_RTT_MS`
+    Closure,
+    /// Resident memory while Nix fetches 10,000 paths (`ATTIC_NODE_BENCH_PATHS`), then 10 GiB
+    /// (`ATTIC_NODE_BENCH_GIB`), from a member: needs 14 GB of disk; not among `all`
+    ClosureMemory,
     /// Push of L1, and push again: CPU time, stored size, requests
     Push,
     /// How long Nix waits for the post-build hook
@@ -66,8 +71,6 @@ pub enum Subject {
     Sharing,
     /// L1 to a bucket and back; needs Garage (`testnet/scripts/garage.sh`); not among `all`
     S3,
-    /// L1 from an upstream by way of a node, and without one; not among `all`
-    Upstream,
     /// Serving and pushing against the program `ATTIC_NODE_BENCH_AGAINST`, by the mean of many turns;
     /// not among `all`
     Versions,
@@ -80,7 +83,9 @@ pub enum Subject {
 pub struct Row {
     what: String,
     ours: Figure,
-    against: Option<Baseline>,
+    /// Further figures of the same measurement.
+    details: Vec<NamedFigure>,
+    against: Option<NamedFigure>,
     wanted: Option<Bound>,
 }
 
@@ -91,7 +96,7 @@ struct Figure {
 }
 
 #[derive(Clone, Debug, Serialize)]
-struct Baseline {
+struct NamedFigure {
     name: String,
     figure: Figure,
 }
@@ -108,15 +113,22 @@ impl Row {
         Row {
             what: what.into(),
             ours: Figure { value, unit },
+            details: Vec::new(),
             against: None,
             wanted: None,
         }
     }
 
+    fn detail(mut self, name: &str, value: f64, unit: &'static str) -> Row {
+        let (name, figure) = (name.to_owned(), Figure { value, unit });
+        self.details.push(NamedFigure { name, figure });
+        self
+    }
+
     /// With a baseline in the same unit.
     fn against(mut self, name: &str, value: f64) -> Row {
         let (name, figure) = (name.to_owned(), Figure { value, ..self.ours });
-        self.against = Some(Baseline { name, figure });
+        self.against = Some(NamedFigure { name, figure });
         self
     }
 
@@ -141,18 +153,18 @@ pub fn run(subjects: &[Subject], repeat: u32) -> Vec<Row> {
         (Subject::Nar, true, serve::warm_nar),
         (Subject::Narinfo, true, serve::narinfo_hits),
         (Subject::Push, true, push::push),
-        (Subject::Copy, true, copy::copy),
+        (Subject::Closure, true, closure::closure),
         (Subject::Hook, true, |_| hook::hook()),
         (Subject::Memory, true, |_| memory::memory()),
         (Subject::Locators, true, |_| locators::locators()),
         (Subject::Mesh, true, cluster::cluster),
+        (Subject::ClosureMemory, false, |_| closure::memory::memory()),
         (Subject::Huge, false, |_| huge::huge()),
         (Subject::Dead, false, |_| dead::dead()),
         (Subject::Collection, false, |_| collection::collection()),
         (Subject::Plan, false, |_| plan::plan()),
         (Subject::S3, false, |_| s3::s3()),
         (Subject::Sharing, false, cluster::sharing::sharing),
-        (Subject::Upstream, false, upstream::upstream),
         (Subject::Versions, false, versions::versions),
     ];
     let mut rows = Vec::new();
@@ -186,9 +198,13 @@ impl Display for Row {
     /// A line of a Markdown table.
     fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
         let Row { what, ours, .. } = self;
-        write!(f, "| {what} | {ours} | ")?;
+        write!(f, "| {what} | {ours}")?;
+        for NamedFigure { name, figure } in &self.details {
+            write!(f, "; {name} {figure}")?;
+        }
+        write!(f, " | ")?;
         let mut value = ours.value;
-        if let Some(Baseline { name, figure }) = &self.against {
+        if let Some(NamedFigure { name, figure }) = &self.against {
             value /= figure.value;
             write!(f, "{figure} {name} | {value:.2} | ")?;
         } else {

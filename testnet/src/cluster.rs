@@ -16,6 +16,7 @@ use crate::node::TestNode;
 use crate::program::{self, Outcome, soon, until};
 use crate::sys::free_loopback;
 
+mod delay;
 mod network;
 mod sites;
 

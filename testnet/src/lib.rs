@@ -42,6 +42,7 @@ pub mod adversary;
 pub mod attic;
 pub mod bench;
 pub mod browser;
+mod certificate;
 pub mod cli;
 pub mod cluster;
 pub mod corpus;

@@ -49,7 +49,8 @@ enum Verb {
     /// Measure, print a Markdown table, and write the figures as JSON
     ///
     /// Needs root, nginx, wrk, iperf3, Nix and corpus S and L1: `testnet/scripts/prepare.sh bench` gets
-    /// them. Each ratio is between two measurements of the same run, taken in turns.
+    /// them. `closure` also needs `testnet/scripts/newer-nix.sh`. Each ratio is between two
+    /// measurements of the same run, taken in turns.
     Bench {
         /// Benchmarks to run
         #[arg(value_enum, required = true)]

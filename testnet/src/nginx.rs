@@ -8,6 +8,7 @@ use std::process::{Child, Command, Stdio};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
+use crate::certificate::Certificate;
 use crate::http::Request;
 use crate::program::soon;
 use crate::sys::temp_dir;
@@ -16,6 +17,7 @@ use crate::sys::temp_dir;
 #[derive(Debug)]
 pub struct Nginx {
     process: Child,
+    scheme: &'static str,
     address: SocketAddr,
     _dir: TempDir,
 }
@@ -31,12 +33,24 @@ impl Nginx {
     /// Like [`Nginx::serve`], on an address of this thread's network.
     #[track_caller]
     pub fn serve_at(ip: IpAddr, root: &Path) -> Nginx {
+        Nginx::start(ip, root, None)
+    }
+
+    /// Like [`Nginx::serve_at`], with TLS 1.3 and HTTP/2.
+    #[track_caller]
+    pub(crate) fn serve_https_at(ip: IpAddr, root: &Path, certificate: &Certificate) -> Nginx {
+        Nginx::start(ip, root, Some(certificate))
+    }
+
+    #[track_caller]
+    fn start(ip: IpAddr, root: &Path, certificate: Option<&Certificate>) -> Nginx {
         let dir = temp_dir();
         // nginx does not report which port 0 became, so take one that was free a moment ago.
         let free = TcpListener::bind((ip, 0)).and_then(|listener| listener.local_addr());
         let address = free.expect("bind a free port");
         let config = dir.path().join("nginx.conf");
-        fs::write(&config, configuration(dir.path(), address, root)).expect("write nginx.conf");
+        let text = configuration(dir.path(), &listen(address, certificate), root);
+        fs::write(&config, text).expect("write nginx.conf");
         let process = Command::new("nginx")
             .arg("-c")
             .arg(&config)
@@ -45,9 +59,11 @@ impl Nginx {
             .stdin(Stdio::null())
             .spawn()
             .expect("start nginx\nhint: testnet/scripts/prepare.sh bench");
+        // A port for TLS answers too, with an error.
         soon("nginx to answer", || Request::get("/").send(address).ok());
         Nginx {
             process,
+            scheme: certificate.map_or("http", |_| "https"),
             address,
             _dir: dir,
         }
@@ -60,7 +76,7 @@ impl Nginx {
 
     /// URL of its root.
     pub fn url(&self) -> String {
-        format!("http://{}", self.address)
+        format!("{}://{}", self.scheme, self.address)
     }
 }
 
@@ -72,7 +88,17 @@ impl Drop for Nginx {
     }
 }
 
-fn configuration(dir: &Path, address: SocketAddr, root: &Path) -> String {
+fn listen(address: SocketAddr, certificate: Option<&Certificate>) -> String {
+    let Some(Certificate { file, key_file, .. }) = certificate else {
+        return format!("listen {address};");
+    };
+    format!(
+        "listen {address} ssl http2; ssl_protocols TLSv1.3;
+        ssl_certificate {file}; ssl_certificate_key {key_file};"
+    )
+}
+
+fn configuration(dir: &Path, listen: &str, root: &Path) -> String {
     let (dir, root) = (dir.display(), root.display());
     format!(
         "daemon off; user root; worker_processes auto; pid {dir}/pid;
@@ -85,7 +111,7 @@ fn configuration(dir: &Path, address: SocketAddr, root: &Path) -> String {
             uwsgi_temp_path {dir}; scgi_temp_path {dir};
             types {{ text/x-nix-narinfo narinfo; text/x-nix-cache-info nix-cache-info; }}
             default_type application/octet-stream;
-            server {{ listen {address}; location / {{ root {root}; }} }}
+            server {{ {listen} location / {{ root {root}; }} }}
         }}\n"
     )
 }

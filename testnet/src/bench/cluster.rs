@@ -88,6 +88,6 @@ fn spread_to(cluster: &Cluster, nodes: &[usize], paths: &[String]) {
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Bytes per second of a link.
-const GIGABIT: u64 = 125_000_000;
+pub(super) const GIGABIT: u64 = 125_000_000;
 const QUARTER_GIGABIT: u64 = GIGABIT / 4;
 const EIGHTH_GIGABIT: u64 = GIGABIT / 8;

@@ -1,9 +1,11 @@
-//! Hosts on one switch, which can be unplugged, partitioned and throttled.
+//! Hosts on one switch, which can be unplugged, partitioned, throttled and delayed.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
+use super::delay::DelayLine;
 use crate::netns::{Namespace, Place, remove_leftovers};
 
 /// A switch and its hosts: a namespace each, joined to nothing else. Needs root.
@@ -14,8 +16,9 @@ use crate::netns::{Namespace, Place, remove_leftovers};
 pub struct Network {
     hosts: Vec<Arc<Namespace>>,
     /// Holds the bridges and, for each host, the other end of its cable, `port<i>`.
-    switch: Namespace,
+    switch: Arc<Namespace>,
     bridges: usize,
+    lines: Vec<DelayLine>,
 }
 
 impl Network {
@@ -23,11 +26,12 @@ impl Network {
     #[track_caller]
     pub fn new() -> Network {
         remove_leftovers();
-        let switch = Namespace::new("switch");
+        let switch = Arc::new(Namespace::new("switch"));
         let mut network = Network {
             hosts: Vec::new(),
             switch,
             bridges: 0,
+            lines: Vec::new(),
         };
         network.ensure_bridges(1);
         network
@@ -130,9 +134,24 @@ impl Network {
             let burst = BURST_MIN.max(rate / BURSTS_PER_SECOND);
             format!("tbf rate {rate}bps burst {burst} latency 50ms")
         });
-        for (namespace, interface) in [(&*self.hosts[host], "eth0"), (&self.switch, &*port(host))] {
+        for (namespace, interface) in [(&*self.hosts[host], "eth0"), (&*self.switch, &*port(host))]
+        {
             namespace.run("tc", &format!("qdisc replace dev {interface} root {queue}"));
         }
+    }
+
+    /// Puts a long line between a host and the switch, once. [`heal`](Network::heal) and
+    /// [`partition`](Network::partition) bypass it again.
+    #[track_caller]
+    pub fn delay(&mut self, host: usize, round_trip: Duration) {
+        let [near, far, bridge] = ["near", "far", "line"].map(|name| format!("{name}{host}"));
+        let ends = [near.clone(), far.clone()];
+        let line = DelayLine::new(&self.switch, ends, round_trip / 2);
+        self.lines.push(line);
+        self.add_bridge(&bridge);
+        self.switch.ip(&format!("link set {near} master {COMMON}"));
+        self.switch.ip(&format!("link set {far} master {bridge}"));
+        self.set_port(host, &format!("master {bridge}"));
     }
 
     #[track_caller]
@@ -142,11 +161,15 @@ impl Network {
 
     fn ensure_bridges(&mut self, wanted: usize) {
         for number in self.bridges..wanted {
-            let options = "type bridge stp_state 0 forward_delay 0 mcast_snooping 0";
-            self.switch.ip(&format!("link add lan{number} {options}"));
-            self.switch.ip(&format!("link set lan{number} up"));
+            self.add_bridge(&format!("lan{number}"));
             self.bridges += 1;
         }
+    }
+
+    fn add_bridge(&self, name: &str) {
+        let options = "type bridge stp_state 0 forward_delay 0 mcast_snooping 0";
+        self.switch.ip(&format!("link add {name} {options}"));
+        self.switch.ip(&format!("link set {name} up"));
     }
 }
 

@@ -1,0 +1,118 @@
+//! How long a person waits for a closure: real Nix fetches it into an empty store, through a node
+//! and from nginx on the same link in turns.
+
+use std::collections::BTreeMap;
+
+use self::case::{Case, Route};
+use self::fetch::{Fetch, Usage};
+use self::link::Link;
+use self::origin::Origin;
+use super::{Row, progress};
+use crate::nginx::Nginx;
+use crate::node::TestNode;
+
+mod case;
+mod fetch;
+mod link;
+pub(super) mod memory;
+mod origin;
+
+/// One row for each case that the environment selects.
+pub(super) fn closure(repeat: u32) -> Vec<Row> {
+    let mut origins = BTreeMap::new();
+    let mut rows = Vec::new();
+    for case in Case::selected() {
+        let origin = origins.entry(case.corpus.clone());
+        let origin = origin.or_insert_with_key(|corpus| Origin::of(corpus));
+        rows.push(measure(&case, origin, repeat));
+    }
+    rows
+}
+
+/// A fetch from nginx, and the one through a node that followed it.
+struct Round {
+    nginx_seconds: f64,
+    seconds: f64,
+    /// The receiver's, then the member's if there is one.
+    nodes: Vec<Usage>,
+}
+
+impl Round {
+    fn ratio(&self) -> f64 {
+        self.seconds / self.nginx_seconds
+    }
+}
+
+/// All figures are those of the round with the median ratio.
+fn measure(case: &Case, origin: &Origin, repeat: u32) -> Row {
+    let link = match case.route {
+        Route::Warm | Route::Cache | Route::Store => Link::lan(),
+        Route::Far | Route::Upstream => Link::long(case.round_trip),
+    };
+    let nginx = match case.route {
+        Route::Warm => link.serve_locally(&origin.static_cache("none")),
+        Route::Cache | Route::Store => link.serve_http(&origin.static_cache("zstd")),
+        Route::Far | Route::Upstream => link.serve_https(&origin.static_cache("zstd")),
+    };
+    let fetch = Fetch {
+        nix: case.nix,
+        root: &origin.root,
+        link: &link,
+    };
+    let round = |number| {
+        let nginx_seconds = fetch.time(&nginx.url(), &origin.key.public);
+        let nodes = start_nodes(case.route, origin, &link, &nginx);
+        let (seconds, nodes) = fetch.through(&nodes, &origin.key.public);
+        let times = format!("{seconds:.2} s, nginx {nginx_seconds:.2} s");
+        progress(&format!("{case}, {number} of {repeat}: {times}"));
+        Round {
+            nginx_seconds,
+            seconds,
+            nodes,
+        }
+    };
+    let mut rounds: Vec<_> = (1..=repeat).map(round).collect();
+    rounds.sort_by(|a, b| a.ratio().total_cmp(&b.ratio()));
+    row(case, &rounds[rounds.len() / 2])
+}
+
+/// New nodes, the receiver first, ready for Nix to fetch by this route.
+fn start_nodes(route: Route, origin: &Origin, link: &Link, nginx: &Nginx) -> Vec<TestNode> {
+    let keys = format!("public-keys = [{:?}]\n", origin.key.public);
+    match route {
+        Route::Warm => {
+            let receiver = link.receiver("");
+            receiver.push(&[&origin.root]).succeeds();
+            vec![receiver]
+        }
+        Route::Cache | Route::Far => {
+            let member = link.member("");
+            member.push(&[&origin.root]).succeeds();
+            vec![link.receiver_of_cache(&member, origin.path_count), member]
+        }
+        Route::Store => {
+            let trust = format!("[nix-store]\n{keys}");
+            let root = origin.store.physical("/");
+            let member = link.member(&format!("{trust}share = true\nroot = {root:?}\n"));
+            vec![link.receiver_of_store(&member, &trust), member]
+        }
+        Route::Upstream => {
+            let url = nginx.url();
+            vec![link.receiver(&format!("[[upstream]]\nurl = {url:?}\n{keys}"))]
+        }
+    }
+}
+
+fn row(case: &Case, round: &Round) -> Row {
+    let mut row = Row::new(case.to_string(), round.seconds, "s");
+    for (name, usage) in ["receiver", "member"].into_iter().zip(&round.nodes) {
+        row = row
+            .detail(&format!("CPU of the {name}"), usage.cpu_seconds, "s")
+            .detail(&format!("peak of the {name}"), usage.peak_mib, "MiB");
+    }
+    let row = row.against("nginx", round.nginx_seconds);
+    match case.goal() {
+        Some(ratio) => row.at_most(ratio),
+        None => row,
+    }
+}

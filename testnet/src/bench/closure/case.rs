@@ -1,0 +1,117 @@
+//! What is measured: the table of goals, and the variables that select other cases.
+
+use std::env;
+use std::fmt::{Display, Formatter, Result as FmtResult};
+use std::time::Duration;
+
+use clap::ValueEnum;
+
+use super::fetch::Nix;
+use crate::sys::env_number;
+
+/// One row of the results.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Case {
+    pub(super) route: Route,
+    /// Of the long line. Zero for the routes without one.
+    pub(super) round_trip: Duration,
+    pub(super) corpus: String,
+    pub(super) nix: Nix,
+}
+
+/// Where the closure is when Nix asks the node beside it, the receiver.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(super) enum Route {
+    /// In the receiver's own cache.
+    Warm,
+    /// In the cache of a member in the LAN.
+    Cache,
+    /// In the Nix store of a member in the LAN.
+    Store,
+    /// In the cache of a member behind the long line.
+    Far,
+    /// At an upstream behind the long line.
+    Upstream,
+}
+
+/// Route, round trip in milliseconds, corpus, Nix, and the goal as a multiple of nginx's time.
+const GOALS: [(Route, u64, &str, Nix, f64); 12] = [
+    (Route::Cache, 0, "S", Nix::Newer, 1.3),
+    (Route::Cache, 0, "S", Nix::System, 1.2),
+    (Route::Cache, 0, "L1", Nix::Newer, 1.4),
+    (Route::Store, 0, "S", Nix::Newer, 1.5),
+    (Route::Store, 0, "S", Nix::System, 1.5),
+    (Route::Store, 0, "L1", Nix::Newer, 1.7),
+    (Route::Far, 30, "S", Nix::Newer, 1.0),
+    (Route::Far, 30, "S", Nix::System, 0.5),
+    (Route::Upstream, 30, "S", Nix::Newer, 1.0),
+    (Route::Upstream, 30, "S", Nix::System, 0.5),
+    (Route::Upstream, 100, "S", Nix::Newer, 0.8),
+    (Route::Warm, 0, "L1", Nix::System, 1.05),
+];
+
+impl Case {
+    /// The cases of the selected routes. Each other variable replaces its column of the table.
+    pub(super) fn selected() -> Vec<Case> {
+        let routes = Route::selected();
+        let mut cases = Vec::new();
+        for case in goals().map(|(case, _)| case.overridden()) {
+            if routes.contains(&case.route) && !cases.contains(&case) {
+                cases.push(case);
+            }
+        }
+        cases
+    }
+
+    /// The highest wanted ratio to nginx's time, if the table has this case.
+    pub(super) fn goal(&self) -> Option<f64> {
+        goals().find_map(|(case, goal)| (case == *self).then_some(goal))
+    }
+
+    fn overridden(mut self) -> Case {
+        self.corpus = env::var("ATTIC_NODE_BENCH_CORPUS").unwrap_or(self.corpus);
+        self.nix = Nix::selected().unwrap_or(self.nix);
+        if !self.round_trip.is_zero() {
+            let millis = self.round_trip.as_millis() as u64;
+            self.round_trip = Duration::from_millis(env_number("ATTIC_NODE_BENCH_RTT_MS", millis));
+        }
+        self
+    }
+}
+
+impl Display for Case {
+    fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
+        let far = self.round_trip.as_millis();
+        write!(f, "{} with Nix {} from ", self.corpus, self.nix.version())?;
+        match self.route {
+            Route::Warm => write!(f, "the node's own cache"),
+            Route::Cache => write!(f, "a member's cache, 1 Gbit/s"),
+            Route::Store => write!(f, "a member's /nix/store, 1 Gbit/s"),
+            Route::Far => write!(f, "a member {far} ms away, 200 Mbit/s"),
+            Route::Upstream => write!(f, "an upstream {far} ms away, 200 Mbit/s"),
+        }
+    }
+}
+
+impl Route {
+    fn selected() -> Vec<Route> {
+        let Ok(names) = env::var("ATTIC_NODE_BENCH_ROUTES") else {
+            return vec![Route::Cache, Route::Store, Route::Far, Route::Upstream];
+        };
+        let hint = "the routes are warm, cache, store, far and upstream";
+        let parse = |name| Route::from_str(name, false).expect(hint);
+        names.split(',').map(parse).collect()
+    }
+}
+
+fn goals() -> impl Iterator<Item = (Case, f64)> {
+    GOALS.into_iter().map(|(route, millis, corpus, nix, goal)| {
+        let case = Case {
+            route,
+            round_trip: Duration::from_millis(millis),
+            corpus: corpus.to_owned(),
+            nix,
+        };
+        (case, goal)
+    })
+}

@@ -1,0 +1,92 @@
+//! One run of real Nix: its time, and what it costs the nodes.
+
+use std::process::Command;
+use std::{env, fs};
+
+use clap::ValueEnum;
+
+use super::link::Link;
+use crate::bench::{cpu, mib, timed};
+use crate::nix::NixClient;
+use crate::node::TestNode;
+use crate::{program, tools};
+
+/// `nix-store --realise` of a closure into an empty store, at the near end of a link.
+pub(super) struct Fetch<'a> {
+    pub(super) nix: Nix,
+    pub(super) root: &'a str,
+    pub(super) link: &'a Link,
+}
+
+/// What a node used while Nix ran.
+pub(super) struct Usage {
+    pub(super) cpu_seconds: f64,
+    pub(super) peak_mib: f64,
+}
+
+impl Fetch<'_> {
+    /// The seconds that it takes from the substituter `url`, trusting `keys`.
+    pub(super) fn time(&self, url: &str, keys: &str) -> f64 {
+        let client = NixClient::empty().at(self.link.near());
+        let client = client.substituter(url).trusting(keys);
+        let mut realise = client.command(&self.nix.nix_store(), &["--realise", self.root]);
+        realise.envs(self.link.certificate.trusting_env());
+        // Earlier writes must not slow this run down.
+        let mut sync = Command::new("sync");
+        program::run(sync.arg("--file-system").arg(client.physical("/"))).succeeds();
+        timed(|| program::run(&mut realise).succeeds())
+    }
+
+    /// The seconds that it takes from the first of `nodes`, and the usage of each. Nix trusts
+    /// `other_keys` beside the key of the node's cache.
+    pub(super) fn through(&self, nodes: &[TestNode], other_keys: &str) -> (f64, Vec<Usage>) {
+        let keys = format!("{} {other_keys}", nodes[0].public_key("main"));
+        nodes.iter().for_each(reset_peak);
+        let cpu_before: Vec<_> = nodes.iter().map(|node| cpu::of(node.pid())).collect();
+        let seconds = self.time(&nodes[0].url("main"), &keys);
+        let usage = |(node, cpu_before): (&TestNode, f64)| Usage {
+            cpu_seconds: cpu::of(node.pid()) - cpu_before,
+            peak_mib: mib(node.rss_peak()),
+        };
+        (seconds, nodes.iter().zip(cpu_before).map(usage).collect())
+    }
+}
+
+/// The Nix that fetches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(super) enum Nix {
+    /// The machine's.
+    System,
+    /// The last of [`tools::newer_nix`].
+    Newer,
+}
+
+impl Nix {
+    /// The one that the environment names, if any.
+    pub(super) fn selected() -> Option<Nix> {
+        let name = env::var("ATTIC_NODE_BENCH_NIX").ok()?;
+        Some(Nix::from_str(&name, false).expect("Nix is `system` or `newer`"))
+    }
+
+    pub(super) fn version(self) -> String {
+        let printed = NixClient::empty().run_ok(&self.nix_store(), &["--version"]);
+        let version = printed.stdout.split_whitespace().next_back();
+        version.expect("Nix prints its version").to_owned()
+    }
+
+    fn nix_store(self) -> String {
+        match self {
+            Nix::System => "nix-store".to_owned(),
+            Nix::Newer => {
+                let newest = tools::newer_nix().pop().expect("at least one");
+                newest.bin.join("nix-store").display().to_string()
+            }
+        }
+    }
+}
+
+/// Makes the kernel forget the peak of an earlier push. See `proc_pid_clear_refs(5)`.
+fn reset_peak(node: &TestNode) {
+    let file = format!("/proc/{}/clear_refs", node.pid().as_raw_nonzero());
+    fs::write(file, "5").expect("reset the peak of resident memory");
+}

@@ -1,0 +1,118 @@
+//! Two hosts and the link between them. Nix and the receiver run on the near one.
+
+use std::net::TcpStream;
+use std::path::Path;
+use std::time::Duration;
+
+use attic_node_core::api::sharing::SharingStatus;
+
+use crate::bench::cluster::GIGABIT;
+use crate::certificate::Certificate;
+use crate::cluster::{Network, ONE_COPY};
+use crate::netns::Place;
+use crate::nginx::Nginx;
+use crate::node::TestNode;
+use crate::program::until;
+
+pub(super) struct Link {
+    network: Network,
+    /// Of the far host.
+    pub(super) certificate: Certificate,
+}
+
+impl Link {
+    /// 1 Gbit/s, without delay.
+    pub(super) fn lan() -> Link {
+        Link::new(GIGABIT)
+    }
+
+    /// 200 Mbit/s.
+    pub(super) fn long(round_trip: Duration) -> Link {
+        let mut link = Link::new(GIGABIT / 5);
+        link.network.delay(FAR, round_trip);
+        link
+    }
+
+    fn new(bytes_per_second: u64) -> Link {
+        let mut network = Network::new();
+        assert_eq!([network.add_host(), network.add_host()], [NEAR, FAR]);
+        network.limit(FAR, Some(bytes_per_second));
+        Link {
+            certificate: Certificate::generate(network.address(FAR)),
+            network,
+        }
+    }
+
+    pub(super) fn near(&self) -> Place {
+        self.network.place(NEAR)
+    }
+
+    /// nginx on the near host.
+    pub(super) fn serve_locally(&self, root: &Path) -> Nginx {
+        self.near().enter(|| Nginx::serve(root))
+    }
+
+    /// nginx on the far host.
+    pub(super) fn serve_http(&self, root: &Path) -> Nginx {
+        self.serve_far(|| Nginx::serve_at(self.network.address(FAR), root))
+    }
+
+    /// nginx on the far host, with TLS and HTTP/2.
+    pub(super) fn serve_https(&self, root: &Path) -> Nginx {
+        let ip = self.network.address(FAR);
+        self.serve_far(|| Nginx::serve_https_at(ip, root, &self.certificate))
+    }
+
+    fn serve_far(&self, start: impl FnOnce() -> Nginx + Send) -> Nginx {
+        let nginx = self.network.place(FAR).enter(start);
+        // Otherwise the first fetch alone would wait for ARP.
+        let connected = self.near().enter(|| TcpStream::connect(nginx.address()));
+        connected.expect("reach the far host");
+        nginx
+    }
+
+    /// A new node on the far host, with more sections in its configuration.
+    pub(super) fn member(&self, config: &str) -> TestNode {
+        self.node(FAR, config)
+    }
+
+    /// A new node on the near host, with more sections in its configuration.
+    pub(super) fn receiver(&self, config: &str) -> TestNode {
+        self.node(NEAR, config)
+    }
+
+    /// A receiver that has joined `member` and lists the paths of its cache. It has looked none up.
+    pub(super) fn receiver_of_cache(&self, member: &TestNode, path_count: usize) -> TestNode {
+        let receiver = self.joined_receiver(member, "");
+        until("the receiver to list the member's paths", || {
+            receiver.view().paths == path_count as u64
+        });
+        receiver
+    }
+
+    /// A receiver that has joined `member` and has the filter of its Nix store.
+    pub(super) fn receiver_of_store(&self, member: &TestNode, config: &str) -> TestNode {
+        let receiver = self.joined_receiver(member, config);
+        until("the receiver to have the member's filter", || {
+            receiver.api_get::<SharingStatus>("nix-store").sources == 1
+        });
+        receiver
+    }
+
+    fn joined_receiver(&self, member: &TestNode, config: &str) -> TestNode {
+        let receiver = self.receiver(config);
+        let ticket = member.run_ok(&["invite"]).stdout;
+        receiver.run_ok(&["join", ticket.trim()]);
+        until("the nodes to connect", || receiver.view().connected == 1);
+        receiver
+    }
+
+    fn node(&self, host: usize, config: &str) -> TestNode {
+        let config = format!("{ONE_COPY}mdns = false\n{config}");
+        let env = self.certificate.trusting_env();
+        TestNode::on_host(self.network.place(host), &config, &env)
+    }
+}
+
+const NEAR: usize = 0;
+const FAR: usize = 1;

@@ -1,0 +1,50 @@
+//! A corpus as others hold it: signed, in a Nix store and in static caches.
+
+use std::path::PathBuf;
+
+use tempfile::TempDir;
+
+use crate::bench::progress;
+use crate::corpus::Closure;
+use crate::nix::{KeyPair, NixClient};
+use crate::sys::temp_dir;
+
+/// Copies of a corpus, deleted when dropped.
+pub(super) struct Origin {
+    pub(super) root: String,
+    pub(super) path_count: usize,
+    /// Stands for the key of cache.nixos.org.
+    pub(super) key: KeyPair,
+    /// Holds the corpus and nothing else.
+    pub(super) store: NixClient,
+    caches: TempDir,
+}
+
+impl Origin {
+    pub(super) fn of(corpus: &str) -> Origin {
+        progress(&format!("copy and sign {corpus}"));
+        let root = Closure::load(corpus).root;
+        let (key, store) = (KeyPair::generate("public-1"), NixClient::empty());
+        let copy = ["copy", "--no-check-sigs", "--from", "local?root=/", &root];
+        store.run_ok("nix", &copy);
+        let secret = key.secret_file();
+        store.run_ok("nix", &["store", "sign", "-r", "-k", &secret, &root]);
+        Origin {
+            path_count: store.query("--requisites", &[&root]).len(),
+            root,
+            key,
+            store,
+            caches: temp_dir(),
+        }
+    }
+
+    /// The directory of a binary cache with this compression, which Nix writes on first use.
+    pub(super) fn static_cache(&self, compression: &str) -> PathBuf {
+        let dir = self.caches.path().join(compression);
+        if !dir.exists() {
+            let url = format!("file://{}?compression={compression}", dir.display());
+            self.store.copy_to(&url, &[&self.root]).succeeds();
+        }
+        dir
+    }
+}
