@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_store::Store;
+use attic_store::{Store, StorePathHash};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -162,9 +162,9 @@ impl Downloads {
         self.table.lock().stats(origin)
     }
 
-    /// Stores the verified NARs now, and waits for that, up to [`FLUSH_MAX`].
-    pub(crate) async fn flush(&self) {
-        let verified = self.table.lock().waiting_to_be_stored();
+    /// Stores the verified NARs of the wanted paths now, and waits for that, up to [`FLUSH_MAX`].
+    pub(crate) async fn flush(&self, is_wanted: impl Fn(&StorePathHash) -> bool) {
+        let verified = self.table.lock().waiting_to_be_stored(is_wanted);
         verified.iter().for_each(|download| download.hurry());
         let stored = join_all(verified.iter().map(|download| download.stored()));
         // The NARs that are left can be downloaded again.

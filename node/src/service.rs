@@ -2,6 +2,7 @@
 //!
 //! This is the only layer that combines caches, tokens, the cluster, background jobs and sources.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -214,7 +215,15 @@ impl Services {
 
     /// Stores the NARs that were served and still wait in the spool, so that a command sees them.
     pub(crate) async fn store_downloads(&self) {
-        self.resolver.downloads.flush().await;
+        self.resolver.downloads.flush(|_| true).await;
+    }
+
+    /// Like `store_downloads`, so that a push does not send these paths again.
+    pub(crate) async fn store_downloads_of(&self, paths: BTreeSet<StorePathHash>) {
+        self.resolver
+            .downloads
+            .flush(|path| paths.contains(path))
+            .await;
     }
 
     /// Makes `/readyz` fail from now on.

@@ -3,6 +3,8 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
+use attic_store::StorePathHash;
+
 use crate::download::active::Download;
 use crate::download::error::DownloadError;
 use crate::download::remote::RemoteNar;
@@ -51,9 +53,12 @@ impl Table {
         self.stats.get(&origin).copied().unwrap_or_default()
     }
 
-    pub(super) fn waiting_to_be_stored(&self) -> Vec<Arc<Download>> {
+    pub(super) fn waiting_to_be_stored(
+        &self,
+        is_wanted: impl Fn(&StorePathHash) -> bool,
+    ) -> Vec<Arc<Download>> {
         let all = self.entries.values().map(|entry| &entry.download);
-        let kept = all.filter(|it| it.spec.keep_as.is_some());
+        let kept = all.filter(|it| it.spec.keep_as.is_some_and(|(_, path)| is_wanted(&path)));
         kept.filter(|it| it.is_verified()).cloned().collect()
     }
 

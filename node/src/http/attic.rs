@@ -115,6 +115,8 @@ async fn missing_paths(server: Shared, request: Request) -> Result<Json<Value>, 
     let caller = known(&server, request.headers())?;
     let wanted: MissingPathsRequest = server.json_within(request, MISSING_LEN_MAX).await?;
     check(&server, &caller, &wanted.cache, |rights| rights.push)?;
+    let paths = wanted.store_path_hashes.iter().copied().collect();
+    server.services.store_downloads_of(paths).await;
     let look_up = move || {
         let cache = server.cache(&wanted.cache)?;
         // The request has no NAR hashes, so it cannot vouch for a path without a valid signature.

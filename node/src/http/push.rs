@@ -103,6 +103,8 @@ async fn plan(server: Shared, caller: Extension<Caller>, request: Request) -> Re
     }
     check(&server, &caller, &plan.cache)?;
     let cache = find_cache(&server.services, &plan.cache)?;
+    let paths = plan.paths.iter().map(|path| path.hash).collect();
+    server.services.store_downloads_of(paths).await;
     // A recheck costs as much as a commit.
     let _permit = if plan.recheck {
         Some(acquire(&server.commits).await)

@@ -26,6 +26,8 @@ use crate::sys::task::{joined, spawn};
 pub(crate) async fn gc(services: &Arc<Services>, request: GcRequest) -> Result<GcReply, Failure> {
     let (dry_run, full, force) = (request.dry_run, request.full, request.force);
     let options = CollectOptions { dry_run, full };
+    // A path that was just served has been used.
+    services.store_downloads().await;
     let (mut reply, expired) = collect::run(&services.jobs, options, false).await?;
     let cluster = services.cluster.get();
     if let Some(keeper) = cluster.as_ref().and_then(|it| it.keeper()) {

@@ -98,7 +98,9 @@ fn paths_of_two_upstreams_come_through_the_node_once() {
             assert_downloads(proxy, 3);
         }
     }
-    // Trusting only the cache's key works too: the node signs paths that an upstream signed.
+    // Trusting only the cache's key works too: the node signs paths that an upstream signed,
+    // when it stores them. `ls` has it do so now.
+    node.run_ok(&["ls", "main"]);
     NixClient::fresh(&node, "main").realise(&paths).succeeds();
 }
 

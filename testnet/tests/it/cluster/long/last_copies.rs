@@ -51,6 +51,8 @@ fn the_last_copy_is_never_evicted() {
         until("the other to know of it", || {
             cluster[1].read(&other.path()) == Served::Whole(other.nar.clone())
         });
+        // Has it store the copy.
+        cluster[1].usage();
         let bytes = cluster[1].disk_bytes();
         assert!(bytes <= CAP / 100 * 101, "{bytes}");
     }
