@@ -146,6 +146,8 @@ pub struct Plan {
     /// Replaces the local store as the source of NARs. An unreadable NAR then fails only its own
     /// path, and no logs or debug information are sent.
     pub(crate) nars: Option<Arc<dyn NarSource>>,
+    /// Paths that an earlier push could not send. Their referrers are not sent either.
+    pub(crate) lacking: BTreeSet<StorePath>,
 }
 
 impl Plan {
@@ -190,6 +192,7 @@ impl Plan {
             params,
             paths,
             nars: None,
+            lacking: BTreeSet::new(),
         };
         let wanted: u64 = plan.to_send().map(|path| path.info.nar_size).sum();
         let Some(left) = plan.reply.quota_left.filter(|left| wanted > *left) else {
@@ -264,7 +267,7 @@ impl Plan {
         options: &Options,
         observer: Arc<dyn Observer>,
     ) -> Result<Vec<(StorePath, String)>, PushError> {
-        let (mut paths, mut lacking) = (Vec::new(), BTreeSet::new());
+        let (mut paths, mut lacking) = (Vec::new(), self.lacking);
         for Planned { path, verdict } in self.paths {
             match verdict {
                 Verdict::Send { .. } => paths.push(Arc::new(path)),

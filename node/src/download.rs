@@ -58,6 +58,9 @@ pub(crate) struct Downloads {
     table: Mutex<Table>,
     storage: Arc<BlockStorage>,
     store_queue: StoreQueue,
+    /// One permit for each path that is being published. That takes a thread, which may wait for
+    /// the log, and the log needs a thread too.
+    publishing: Semaphore,
     /// Bytes that all pass-throughs together may hold.
     pass_through_memory: Arc<Semaphore>,
     tasks: TaskTracker,
@@ -75,6 +78,7 @@ impl Downloads {
             table: Mutex::default(),
             storage: Arc::new(storage),
             store_queue: StoreQueue::new(stop.clone()),
+            publishing: Semaphore::new(PUBLISHING_MAX),
             pass_through_memory: Arc::new(Semaphore::new(PASS_THROUGH_MEMORY_MAX)),
             tasks: TaskTracker::new(),
             stop,
@@ -197,18 +201,18 @@ impl Downloads {
         let download = Arc::new(download);
         table.insert(&download, purpose)?;
         let handle = Handle::new(Arc::clone(&download), purpose);
-        let task = Task(Arc::clone(self), download);
+        let task = DownloadTask(Arc::clone(self), download);
         spawn(self.tasks.track_future(task.run(Arc::clone(nar))));
         Ok(handle)
     }
 }
 
 /// Takes one download through its steps.
-struct Task(Arc<Downloads>, Arc<Download>);
+struct DownloadTask(Arc<Downloads>, Arc<Download>);
 
-impl Task {
+impl DownloadTask {
     async fn run(self, nar: Arc<dyn RemoteNar>) {
-        let Task(downloads, download) = &self;
+        let DownloadTask(downloads, download) = &self;
         let verified = tokio::select! {
             verified = transfer_and_verify(download, nar.transfer()) => verified,
             () = self.abandoned() => Err(DownloadError::Cancelled),
@@ -234,7 +238,7 @@ impl Task {
 
     /// Waits until the download has had no handle for a while, and closes it to new ones.
     async fn abandoned(&self) {
-        let Task(downloads, download) = self;
+        let DownloadTask(downloads, download) = self;
         loop {
             let handles_opened = download.unused().await;
             if download.awaits_reconnect() {
@@ -248,7 +252,7 @@ impl Task {
     }
 
     async fn store_and_publish(&self) -> Result<(), DownloadError> {
-        let Task(downloads, download) = self;
+        let DownloadTask(downloads, download) = self;
         downloads.store_queue.store(download).await?;
         // Requests may add paths until the download has left the table.
         loop {
@@ -257,16 +261,20 @@ impl Task {
             };
             let publication = downloads.stop.run_until_cancelled(nar.publication()).await;
             if let Some(publication) = publication.ok_or(DownloadError::Cancelled)? {
+                let permit = downloads
+                    .stop
+                    .run_until_cancelled(downloads.publishing.acquire());
+                let _permit = permit.await.ok_or(DownloadError::Cancelled)?;
                 publication.publish().await;
             }
         }
     }
 }
 
-impl Drop for Task {
+impl Drop for DownloadTask {
     /// Also after a panic, no handle may wait for a task that is gone.
     fn drop(&mut self) {
-        let Task(downloads, download) = self;
+        let DownloadTask(downloads, download) = self;
         let mut table = downloads.table.lock();
         table.task_ended(download);
         downloads.store_queue.set_queue_len(table.len());
@@ -277,6 +285,7 @@ impl Drop for Task {
 
 /// With more downloads than this in the spool, further NARs are passed through.
 const SPOOLED_MAX: usize = 8192;
+const PUBLISHING_MAX: usize = 32;
 const PASS_THROUGH_MEMORY_MAX: usize = 128 << 20;
 /// A stop must end before the service manager kills the node.
 const FLUSH_MAX: Duration = Duration::from_secs(4);

@@ -24,7 +24,7 @@ use crate::download::handle::Handle;
 use crate::download::remote::RemoteNar;
 use crate::download::spec::Purpose;
 use crate::fetch_ahead::plan::Plan;
-use crate::resolve::{RemotePath, Started};
+use crate::resolve::{RemotePath, StartedDownload};
 use crate::sys::task::spawn;
 
 mod plan;
@@ -49,13 +49,13 @@ pub(crate) struct SessionKey {
 
 /// What one client takes from one cache.
 pub(crate) struct Session {
-    fetcher: Arc<Fetcher>,
+    runner: Arc<PlanRunner>,
     memory: Arc<Semaphore>,
     _task: AbortOnDropHandle<()>,
 }
 
 /// Starts the downloads of a plan.
-struct Fetcher {
+struct PlanRunner {
     plan: Mutex<Plan<PlannedNar>>,
     requested: Notify,
     downloads: Arc<Downloads>,
@@ -92,16 +92,16 @@ impl FetchAhead {
         if sessions.len() >= SESSIONS_MAX {
             return None;
         }
-        let fetcher = Arc::new(Fetcher {
+        let runner = Arc::new(PlanRunner {
             plan: Mutex::new(Plan::new()),
             requested: Notify::new(),
             downloads: Arc::clone(&self.downloads),
             in_transfer: Arc::clone(&self.in_transfer),
         });
         let session = Arc::new(Session {
-            _task: AbortOnDropHandle::new(spawn(Arc::clone(&fetcher).run())),
+            _task: AbortOnDropHandle::new(spawn(Arc::clone(&runner).run())),
             memory: Arc::clone(&self.memory),
-            fetcher,
+            runner,
         });
         sessions.insert(key, Arc::downgrade(&session));
         Some(session)
@@ -121,7 +121,7 @@ impl Session {
             handle: None,
             _memory: memory,
         };
-        let mut plan = self.fetcher.plan.lock();
+        let mut plan = self.runner.plan.lock();
         plan.add(&path.info, planned, Instant::now());
     }
 
@@ -130,16 +130,16 @@ impl Session {
         &self,
         nar: NarHash,
         path: Option<StorePathHash>,
-    ) -> Option<Started> {
-        let planned = self.fetcher.plan.lock().requested(nar, path);
-        self.fetcher.requested.notify_one();
+    ) -> Option<StartedDownload> {
+        let planned = self.runner.plan.lock().requested(nar, path);
+        self.runner.requested.notify_one();
         let PlannedNar { nar, handle, .. } = planned?;
         let handle = handle.filter(|handle| !handle.has_failed())?;
-        Some(Started { nar, handle })
+        Some(StartedDownload { nar, handle })
     }
 }
 
-impl Fetcher {
+impl PlanRunner {
     async fn run(self: Arc<Self>) {
         let mut transfers = JoinSet::new();
         let mut expired_at = Instant::now();
@@ -158,7 +158,7 @@ impl Fetcher {
 
     fn next(&self) -> Option<(StorePathHash, Arc<dyn RemoteNar>)> {
         let mut plan = self.plan.lock();
-        let (hash, planned) = plan.start_next()?;
+        let (hash, planned) = plan.start_next(Instant::now())?;
         Some((hash, Arc::clone(&planned.nar)))
     }
 
@@ -181,12 +181,12 @@ impl Fetcher {
         let mut plan = self.plan.lock();
         let planned = plan.find(&hash)?;
         let handle = self.downloads.start_spooled(nar, Purpose::Client).ok()?;
-        let (fetcher, download) = (Arc::clone(self), handle.download());
+        let (runner, download) = (Arc::clone(self), handle.download());
         planned.handle = Some(handle);
         Some(async move {
             // The client would wait for each further download from a source that is gone.
             if let Err(DownloadError::Unavailable(_)) = download.verified().await {
-                fetcher.plan.lock().cancel_queue();
+                runner.plan.lock().cancel_queue();
             }
             drop(turn);
         })

@@ -13,6 +13,7 @@ use crate::jobs::retire::KeyRetirer;
 use crate::jobs::state::Jobs;
 use crate::sys::worker::Workers;
 
+pub(crate) mod announce;
 pub(crate) mod clock;
 pub(crate) mod collect;
 pub(crate) mod handover;
@@ -32,7 +33,7 @@ pub(crate) fn start(jobs: &Arc<Jobs>, workers: &mut Workers) {
         jobs: Arc::clone(jobs),
         schedule: Arc::default(),
     });
-    workers.spawn(Maintainer(jobs.local.store.clone()));
+    workers.spawn(Maintainer(Arc::clone(&jobs.local)));
     workers.spawn(KeyRetirer(Arc::clone(jobs)));
     workers.spawn(Resigner {
         jobs: Arc::clone(jobs),

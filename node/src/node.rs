@@ -144,7 +144,7 @@ impl Node {
         services.addresses.get_or_init(|| node.addresses());
         let (local, upstreams) = (&services.local, &services.resolver.upstreams);
         jobs::start(&services.jobs, &mut node.workers);
-        node.workers.spawn(StoreWatcher(Arc::clone(local)));
+        node.workers.spawn(StoreWatcher::new(Arc::clone(local)));
         node.workers.spawn(SessionReaper(Arc::clone(&services)));
         upstreams.start();
         resume(&services).await?;

@@ -51,11 +51,11 @@ struct RankedSource {
     head_start: Duration,
     /// Whether it has the cache's own paths, with the frames that every member stores. Such
     /// sources give the same answer, so the first counts. Any other waits for the earlier ones.
-    is_cache: bool,
+    has_own_paths: bool,
 }
 
 /// How a NAR that was missing can be served.
-pub(crate) enum Resolved<T> {
+pub(crate) enum ResolvedNar<T> {
     /// The result of `select`, and a reader of the range that it chose.
     Remote(T, Option<Reader>),
     /// From the store, where the handle keeps it.
@@ -63,7 +63,7 @@ pub(crate) enum Resolved<T> {
 }
 
 /// A download that was started before its client asked.
-pub(crate) struct Started {
+pub(crate) struct StartedDownload {
     pub(crate) nar: Arc<dyn RemoteNar>,
     pub(crate) handle: Handle,
 }
@@ -71,10 +71,10 @@ pub(crate) struct Started {
 impl Resolver {
     /// The sources of a cache, best first.
     async fn sources(&self, cache: &Cache) -> Vec<RankedSource> {
-        let ranked = |source, head_start, is_cache| RankedSource {
+        let ranked = |source, head_start, has_own_paths| RankedSource {
             source,
             head_start,
-            is_cache,
+            has_own_paths,
         };
         let mut sources = vec![ranked(
             self.samples.clone() as Arc<dyn Source>,
@@ -94,7 +94,7 @@ impl Resolver {
 
     async fn cache_sources(&self, cache: &Cache) -> Vec<RankedSource> {
         let mut sources = self.sources(cache).await;
-        sources.retain(|ranked| ranked.is_cache);
+        sources.retain(|ranked| ranked.has_own_paths);
         sources
     }
 
@@ -124,19 +124,19 @@ impl Resolver {
     pub(crate) async fn nar<T>(
         &self,
         query: &NarQuery,
-        started: Option<Started>,
+        started: Option<StartedDownload>,
         select: impl Fn(&DownloadSpec) -> (T, Option<Range<u64>>),
-    ) -> Option<Resolved<T>> {
+    ) -> Option<ResolvedNar<T>> {
         let mut failed = None;
-        if let Some(Started { nar, handle }) = started
+        if let Some(StartedDownload { nar, handle }) = started
             && handle.spec.len(query.encoding).is_some()
         {
             let (selected, range) = select(&handle.spec);
             let Some(range) = range else {
-                return Some(Resolved::Remote(selected, None));
+                return Some(ResolvedNar::Remote(selected, None));
             };
             if let Some(reader) = read(&*nar, async { Ok(handle) }, query.encoding, range).await {
-                return Some(Resolved::Remote(selected, Some(reader)));
+                return Some(ResolvedNar::Remote(selected, Some(reader)));
             }
             failed = Some(nar.spec().key);
         }
@@ -145,11 +145,11 @@ impl Resolver {
         for scope in [SearchScope::Likely, SearchScope::LastResort] {
             for ranked in &sources {
                 // One download asks both the peers and the bucket.
-                if ranked.is_cache && has_tried_cache {
+                if ranked.has_own_paths && has_tried_cache {
                     continue;
                 }
                 if let Some(path) = ranked.source.find_nar(query, scope).await {
-                    has_tried_cache |= ranked.is_cache;
+                    has_tried_cache |= ranked.has_own_paths;
                     if failed != Some(path.nar.spec().key)
                         && let Some(resolved) = self.open(path, query.encoding, &select).await
                     {
@@ -166,19 +166,21 @@ impl Resolver {
         path: RemotePath,
         encoding: NarEncoding,
         select: &impl Fn(&DownloadSpec) -> (T, Option<Range<u64>>),
-    ) -> Option<Resolved<T>> {
+    ) -> Option<ResolvedNar<T>> {
         let spec = path.nar.spec();
         if spec.len(encoding).is_none() {
             // The client's narinfo is from a time when the NAR was stored here.
-            return self.store_path(path).await.map(Resolved::Stored);
+            return self.store_path(path).await.map(ResolvedNar::Stored);
         }
         let (selected, range) = select(&spec);
         let Some(range) = range else {
-            return path.is_confirmed.then(|| Resolved::Remote(selected, None));
+            return path
+                .is_confirmed
+                .then(|| ResolvedNar::Remote(selected, None));
         };
         let handle = self.downloads.for_client(Arc::clone(&path.nar));
         let reader = read(&*path.nar, handle, encoding, range).await?;
-        Some(Resolved::Remote(selected, Some(reader)))
+        Some(ResolvedNar::Remote(selected, Some(reader)))
     }
 
     /// Stores and publishes a path. The handle keeps its NAR from collection.
@@ -245,7 +247,7 @@ fn find_path<'a>(
             Err(_) => match select(earlier, find_last()).await {
                 Either::Left((Some(path), _)) => Some(path),
                 Either::Left((None, last)) => last.await,
-                Either::Right((Some(path), _)) if last.is_cache => Some(path),
+                Either::Right((Some(path), _)) if last.has_own_paths => Some(path),
                 Either::Right((path, earlier)) => earlier.await.or(path),
             },
         }

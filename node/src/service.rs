@@ -5,14 +5,13 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::CacheId;
 use attic_store::{CacheName, PathInfo, Store, StoreError, StorePathHash};
 use parking_lot::Mutex;
 
-use crate::api::GcReply;
 use crate::api::failure::Failure;
 use crate::api::sharing::SharingStatus;
 use crate::auth::Authenticator;
@@ -31,9 +30,10 @@ use crate::local::Local;
 use crate::metrics::{Metrics, Origin};
 use crate::resolve::Resolver;
 use crate::service::cluster::Cluster;
-use crate::service::prefetch::Prefetches;
+use crate::service::next_collection::NextCollection;
 use crate::service::probes::Probes;
 use crate::service::progress::ProgressBoard;
+use crate::service::pusher_downloads::PusherDownloads;
 use crate::service::recent_pushes::RecentPushes;
 use crate::service::sessions::Sessions;
 use crate::source::upstream::Upstreams;
@@ -49,7 +49,7 @@ pub(crate) mod caches;
 pub(crate) mod cluster;
 pub(crate) mod commit;
 pub(crate) mod peer_requests;
-pub(crate) mod prefetch;
+pub(crate) mod pusher_downloads;
 mod recent_pushes;
 
 pub(crate) mod errors;
@@ -59,6 +59,7 @@ pub(crate) mod joining;
 
 pub(crate) mod maintenance;
 pub(crate) mod membership;
+mod next_collection;
 pub(crate) mod overview;
 pub(crate) mod peers;
 pub(crate) mod pinning;
@@ -90,9 +91,8 @@ pub(crate) struct Services {
     pub(crate) progress: ProgressBoard,
     recent_pushes: RecentPushes,
     probes: Probes,
-    /// Held during a dry run for `status` or the web page; keeps a result until the given time.
-    dry_run: Arc<tokio::sync::Mutex<Option<(Instant, GcReply)>>>,
-    pub(crate) prefetches: Arc<Prefetches>,
+    pub(crate) next_collection: Arc<NextCollection>,
+    pub(crate) pusher_downloads: Arc<PusherDownloads>,
     pub(crate) sessions: Sessions,
     pub(crate) authenticator: Authenticator,
     /// Tokens issued or revoked on this node.
@@ -130,17 +130,18 @@ impl Services {
             upstreams: Arc::new(Upstreams::new(&local, upstream_metrics)),
             cluster: Current::default(),
         });
+        let jobs = Arc::new(Jobs::new(Arc::clone(&local)));
         Services {
-            jobs: Arc::new(Jobs::new(Arc::clone(&local))),
+            next_collection: Arc::new(NextCollection::new(Arc::clone(&jobs))),
+            jobs,
             cluster: Current::default(),
             fetch_ahead: FetchAhead::new(Arc::clone(&resolver.downloads)),
-            prefetches: Arc::new(Prefetches::new(Arc::clone(&resolver))),
+            pusher_downloads: Arc::new(PusherDownloads::new(Arc::clone(&resolver))),
             resolver,
             bucket_checker: Arc::new(BucketChecker::new(Arc::clone(&local))),
             progress: ProgressBoard::default(),
             recent_pushes: RecentPushes::default(),
             probes: Probes::default(),
-            dry_run: Arc::default(),
 
             sessions: Sessions::new(config.push.sessions_max, config.push.session_idle),
             authenticator,

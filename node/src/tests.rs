@@ -19,6 +19,7 @@ use crate::tests::world::{Peer, Serving, available, noise, read, soon, until};
 
 mod adversaries;
 mod again;
+mod backlog;
 mod bucket;
 mod escrow;
 mod lifetimes;

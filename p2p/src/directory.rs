@@ -16,10 +16,10 @@
 //!   is kept separate, so digests and public holders are the same with and without keys.
 //!
 //! **Memory**: paths are only indexed, at a measured 70 to 125 bytes for a path with ten holders.
-//! The records are read back from the [`Log`].
+//! References add 16 bytes, and 4 for each. The records are read back from the [`Log`].
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use attic_store::StorePathHash;
 
@@ -43,6 +43,7 @@ pub use crate::directory::author::LogTip;
 pub use crate::directory::changes::{Change, Folded};
 pub use crate::directory::checkpoint::{Live, LiveRecord};
 pub use crate::directory::refused::Refused;
+pub use crate::directory::scans::ScanPage;
 pub use crate::directory::views::{
     CacheView, Liveness, PathUse, PinView, StaleRenewal, fallback_names,
 };
@@ -59,6 +60,7 @@ mod parts;
 mod position;
 mod query;
 mod refused;
+mod scans;
 mod statements;
 mod table;
 mod tokens;
@@ -107,9 +109,6 @@ pub struct Directory {
     /// Nodes with stored segments that cannot be folded yet, because an earlier segment is damaged
     /// or another log must be folded first.
     unfolded: BTreeSet<NodeId>,
-    /// Successful path signature checks. Each hash covers the path and the keys, so a key change
-    /// cannot make an entry stale.
-    verified: Mutex<BTreeSet<[u8; 16]>>,
 }
 
 /// Opens records of private caches.
@@ -181,7 +180,6 @@ impl Directory {
             changes: Changes::default(),
             ignored: 0,
             unfolded: BTreeSet::new(),
-            verified: Mutex::default(),
         }
     }
 

@@ -585,6 +585,9 @@ impl<L: Log> Replica<L> {
         while progress {
             progress = false;
             for segment in self.waiting.take_fitting(&self.directory) {
+                if segment.head().node != self.me && self.exceeds(&segment) {
+                    continue;
+                }
                 match self.take(&segment) {
                     Ok(()) => progress = true,
                     Err(Refused::Waiting(_)) => self.waiting.add(segment),

@@ -435,7 +435,8 @@ impl Inner {
         let evictable = evictable.filter(|(cache, hash, _)| !self.must_keep(cache, hash));
         let evictable: PathSet = evictable.map(|(cache, hash, _)| (cache, hash)).collect();
         let index = self.index()?;
-        let pinned = referenced_nars(&index, &evictable)?;
+        let mut pinned = HashSet::new();
+        each_referenced(&index, &evictable, |nar| _ = pinned.insert(nar))?;
         pinned.iter().try_fold(0, |sum, nar| {
             Ok(sum + index.nar(nar)?.map_or(0, |row| row.file_size))
         })
@@ -444,36 +445,50 @@ impl Inner {
     /// Unleased NARs past their grace period that no path outside `removed` refers to.
     fn unreferenced_nars(&self, removed: &PathSet) -> Result<BTreeSet<NarHash>> {
         let index = self.index()?;
-        let referenced = referenced_nars(&index, removed)?;
-        let over_since = self.timeline.time_before(self.options.upload_grace);
-        let over = |row: &NarRow| row.published || row.imported_at <= over_since;
+        let mut referenced = LiveSet::default();
+        each_referenced(&index, removed, |nar| referenced.insert(nar.as_bytes()))?;
+        let (referenced, is_unheld) = (referenced.seal(), self.is_unheld());
         let mut unreferenced = BTreeSet::new();
         for nar in index.nars() {
             let (hash, row) = nar?;
-            if over(&row) && !referenced.contains(&hash) && !self.leases.holds(&hash) {
+            if !referenced.contains(hash.as_bytes()) && is_unheld(&hash, &row) {
                 unreferenced.insert(hash);
             }
         }
         Ok(unreferenced)
     }
 
-    /// Drops unreferenced NARs. Publishing is blocked during the final scan.
+    /// Tells whether a NAR is unleased and past its grace period.
+    fn is_unheld(&self) -> impl Fn(&NarHash, &NarRow) -> bool {
+        let over_since = self.timeline.time_before(self.options.upload_grace);
+        move |hash, row| {
+            (row.published || row.imported_at <= over_since) && !self.leases.holds(hash)
+        }
+    }
+
+    /// Drops unreferenced NARs. Publishing is blocked only while a few are checked again and dropped.
     fn drop_nars(&self) -> Result<BTreeSet<NarHash>> {
-        if self.unreferenced_nars(&HashSet::new())?.is_empty() {
-            return Ok(BTreeSet::new());
-        }
-        let _alone = self.publishing.write();
-        let unreferenced = self.unreferenced_nars(&HashSet::new())?;
-        let index = self.writable_index()?;
-        for (number, hash) in unreferenced.iter().enumerate() {
-            if number % DROPPED_AT_ONCE == 0 {
-                index.make_room_to_remove(DROPPED_LEN)?;
+        let candidates = Vec::from_iter(self.unreferenced_nars(&HashSet::new())?);
+        let (mut dropped, is_unheld) = (BTreeSet::new(), self.is_unheld());
+        for candidates in candidates.chunks(DROPPED_AT_ONCE) {
+            let _alone = self.publishing.write();
+            let index = self.writable_index()?;
+            index.make_room_to_remove(DROPPED_LEN)?;
+            let caches = index.caches()?;
+            for hash in candidates {
+                let mut is_unused = index.nar(hash)?.is_some_and(|row| is_unheld(hash, &row));
+                for cache in &caches {
+                    is_unused = is_unused && !index.shows_nar(cache, hash)?;
+                }
+                if is_unused {
+                    index.remove_nar(hash)?;
+                    self.nars.forget(hash);
+                    self.damaged.write().remove(hash);
+                    dropped.insert(*hash);
+                }
             }
-            index.remove_nar(hash)?;
-            self.nars.forget(hash);
-            self.damaged.write().remove(hash);
         }
-        Ok(unreferenced)
+        Ok(dropped)
     }
 
     /// Every chunk that a lease holds or a NAR or a small object needs, except for the NARs in
@@ -481,7 +496,7 @@ impl Inner {
     pub(crate) fn live_chunks(&self, without: &BTreeSet<NarHash>) -> Result<LiveSet> {
         let mut live = LiveSet::default();
         // Read leases first. A lease that ends meanwhile leaves a NAR or object, found below.
-        self.leases.for_each_chunk(|id| live.insert(id));
+        self.leases.for_each_chunk(|id| live.insert(id.as_bytes()));
         for nar in self.index()?.nars() {
             let (hash, row) = nar?;
             if without.contains(&hash) {
@@ -490,28 +505,30 @@ impl Inner {
             match self.manifest_at(&hash, &row)? {
                 Some(manifest) => manifest
                     .all_chunks()
-                    .for_each(|entry| live.insert(&entry.id)),
+                    .for_each(|entry| live.insert(entry.id.as_bytes())),
                 // A NAR without a manifest keeps no chunks alive; a re-push restores both.
                 None => self.set_damaged(&hash, true)?,
             }
         }
         for blob in self.index()?.all_blobs() {
-            blob?.chunks.iter().for_each(|id| live.insert(id));
+            blob?
+                .chunks
+                .iter()
+                .for_each(|id| live.insert(id.as_bytes()));
         }
         Ok(live.seal())
     }
 }
 
-/// The NARs of all paths outside `removed`.
-fn referenced_nars(index: &Index, removed: &PathSet) -> Result<HashSet<NarHash>> {
-    let mut nars = HashSet::new();
+/// Visits the NARs of all paths outside `removed`.
+fn each_referenced(index: &Index, removed: &PathSet, mut visit: impl FnMut(NarHash)) -> Result<()> {
     for row in index.all_paths() {
         let row = row?;
         if !removed.contains(&(row.cache, *row.info.path.hash())) {
-            nars.insert(row.info.nar_hash);
+            visit(row.info.nar_hash);
         }
     }
-    Ok(nars)
+    Ok(())
 }
 
 struct Cleared {

@@ -10,8 +10,9 @@ mod keys;
 mod panics;
 mod reserve;
 mod seal;
+mod summary;
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeSet, HashSet};
 use std::ops::Bound;
 use std::path::Path;
 use std::thread;
@@ -35,6 +36,8 @@ use crate::store_path::StorePathHash;
 use panics::catch_panic;
 use reserve::Reserve;
 use seal::{Seal, Sealed};
+pub use summary::CacheTotals;
+use summary::{SizedPath, Summaries, Summary};
 
 /// A NAR the store holds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,22 +112,6 @@ struct Numbered<T> {
     row: T,
 }
 
-/// Total NAR bytes of a cache's paths, without deduplication.
-#[derive(Default)]
-struct NarBytes {
-    bytes: u64,
-    /// The last path counted so far.
-    counted: Option<StorePathHash>,
-    /// Whether all paths are counted.
-    is_whole: bool,
-}
-
-impl NarBytes {
-    fn counts(&self, hash: &StorePathHash) -> bool {
-        self.is_whole || self.counted.is_some_and(|last| *hash <= last)
-    }
-}
-
 /// The index of one store.
 pub(crate) struct Index {
     db: Db,
@@ -144,11 +131,21 @@ pub(crate) struct Index {
     bad_copies: Tree,
     /// Held to read and replace a row of `nars`.
     replacing_nar: Mutex<()>,
-    /// Totals for the caches queried so far. Locked while a path's row changes.
-    nar_bytes: Mutex<BTreeMap<CacheName, NarBytes>>,
+    /// Whether the files were unchanged since a clean close.
+    pub(crate) was_sealed: bool,
     reserve: Reserve,
-    /// Must be the last field, so the database is closed before it is sealed.
+    /// Must follow the database, so that it is closed before it is sealed.
     _seal: Seal,
+    summaries: Summaries,
+}
+
+impl Drop for Index {
+    fn drop(&mut self) {
+        // Summaries must not be ahead of the rows on disk.
+        if !self.takes_writes() || self.db.flush().is_err() {
+            self.summaries.by_cache.lock().clear();
+        }
+    }
 }
 
 impl Index {
@@ -157,13 +154,14 @@ impl Index {
     /// **Errors**: [`StoreError::IndexDamaged`], [`StoreError::IndexRow`] or [`StoreError::Index`];
     /// unless it [is in use](is_in_use), the caller may delete `dir` and rebuild.
     pub(crate) fn open(dir: &Path, reserve: u64) -> Result<Index> {
+        let seal = Seal::read(dir);
         let sealed = Seal::check_and_remove(dir);
         if sealed == Sealed::Changed {
             let why = "its files changed since they were closed";
             return Err(StoreError::IndexDamaged(why.to_owned()));
         }
         catch_panic(|| {
-            let index = Index::open_files(dir, reserve)?;
+            let index = Index::open_files(dir, reserve, seal)?;
             if sealed == Sealed::Absent {
                 index.read_all()?;
             }
@@ -172,7 +170,7 @@ impl Index {
         })
     }
 
-    fn open_files(dir: &Path, reserve: u64) -> Result<Index> {
+    fn open_files(dir: &Path, reserve: u64, seal: Option<[u8; 8]>) -> Result<Index> {
         let db = open_when_free(dir)?;
         let tree = |name: &str| db.open_tree(name);
         Ok(Index {
@@ -189,9 +187,10 @@ impl Index {
             bad_copies: tree("bad_copies")?,
             db,
             replacing_nar: Mutex::default(),
-            nar_bytes: Mutex::default(),
+            was_sealed: seal.is_some(),
             reserve: Reserve::open(dir.join("db"), reserve)?,
             _seal: Seal::new(dir),
+            summaries: Summaries::open(dir, seal),
         })
     }
 
@@ -281,12 +280,14 @@ impl Index {
             return Ok(());
         }
         let old = self.path(&path.cache, hash)?;
-        let old_size = old.as_ref().map_or(0, |old| old.info.nar_size);
-        if let Some(old) = old.filter(|old| old.info.nar_hash != path.info.nar_hash) {
-            self.nar_of.remove(keys::nar_of(&old))?;
+
+        if let Some(old) = old
+            .as_ref()
+            .filter(|old| old.info.nar_hash != path.info.nar_hash)
+        {
+            self.nar_of.remove(keys::nar_of(old))?;
         }
-        let sizes = (old_size, path.info.nar_size);
-        self.resize(&path.cache, hash, sizes, || {
+        self.replace_path(&path.cache, hash, old.as_ref(), Some(path), || {
             let row = encode(&Numbered { seq, row: path });
             self.paths.insert(key, row)?;
             Ok(())
@@ -297,58 +298,101 @@ impl Index {
 
     fn remove_path(&self, cache: &CacheName, hash: &StorePathHash, seq: u64) -> Result<()> {
         let key = keys::path(cache, hash);
-        let mut gone = 0;
+        let mut gone = None;
         if let Some(row) = self.path(cache, hash)? {
             self.mark_published(&row.info.nar_hash)?;
             if seq_at(&self.paths, &key)? <= Some(seq) {
                 self.nar_of.remove(keys::nar_of(&row))?;
-                gone = row.info.nar_size;
+                gone = Some(row);
             }
         }
-        self.resize(cache, hash, (gone, 0), || {
+        self.replace_path(cache, hash, gone.as_ref(), None, || {
             self.remove(&self.paths, PATHS, key.clone(), seq)
         })?;
         self.accessed.remove(key)?;
         Ok(())
     }
 
-    /// Runs `change` on a path's row and adjusts the cache's total from the `old` to the `new` NAR
-    /// size.
-    fn resize(
+    /// Runs `change` on a path's row, and has the cache's summary follow.
+    fn replace_path(
         &self,
         cache: &CacheName,
         hash: &StorePathHash,
-        (old, new): (u64, u64),
+        old: Option<&PathRow>,
+        new: Option<&PathRow>,
         change: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
-        let mut sums = self.nar_bytes.lock();
+        let mut summaries = self.summaries.by_cache.lock();
+        if !summaries.contains_key(cache) && new.is_some() {
+            let is_whole = self.paths(cache, None).next().is_none();
+            summaries.entry(cache.clone()).or_default().is_whole = is_whole;
+        }
+        let old = old.map(|row| self.sized(row)).transpose()?;
+        let new = new.map(|row| self.sized(row)).transpose()?;
         change()?;
-        if let Some(sum) = sums.get_mut(cache).filter(|sum| sum.counts(hash)) {
-            sum.bytes = sum.bytes.saturating_sub(old).saturating_add(new);
+        if let Some(summary) = summaries.get_mut(cache).filter(|it| it.covers(hash)) {
+            summary.replace(old, new);
+            if summary.is_bloated() {
+                *summary = Summary::default();
+            }
         }
         Ok(())
     }
 
-    /// Total NAR bytes of a cache's paths, without deduplication.
-    ///
-    /// The first call scans the cache's paths, a page at a time to avoid blocking writers for long.
-    /// The total is then maintained incrementally.
-    pub(crate) fn nar_bytes(&self, cache: &CacheName) -> Result<u64> {
+    fn sized<'a>(&self, row: &'a PathRow) -> Result<SizedPath<'a>> {
+        let nar = self.nar(&row.info.nar_hash)?;
+        Ok((&row.info, nar.map(|nar| nar.file_size)))
+    }
+
+    /// Counts the cache first if that was not done, a page at a time so that writers can go on.
+    fn with_summary<T>(&self, cache: &CacheName, read: impl FnOnce(&Summary) -> T) -> Result<T> {
         loop {
-            let mut sums = self.nar_bytes.lock();
-            let sum = sums.entry(cache.clone()).or_default();
-            if sum.is_whole {
-                return Ok(sum.bytes);
+            let mut summaries = self.summaries.by_cache.lock();
+            let summary = summaries.entry(cache.clone()).or_default();
+            if summary.is_whole {
+                return Ok(read(summary));
             }
-            let page = self
-                .paths(cache, sum.counted.as_ref())
-                .take(COUNTED_AT_ONCE);
-            let page: Vec<PathRow> = page.collect::<Result<_, _>>()?;
-            let sizes = page.iter().map(|row| row.info.nar_size);
-            sum.bytes = sizes.fold(sum.bytes, u64::saturating_add);
-            sum.is_whole = page.len() < COUNTED_AT_ONCE;
-            sum.counted = page.last().map(|row| *row.info.path.hash());
+            let (mut len, after) = (0, summary.counted);
+            for row in self.paths(cache, after.as_ref()).take(COUNTED_AT_ONCE) {
+                let row = row?;
+                summary.replace(None, Some(self.sized(&row)?));
+                summary.counted = Some(*row.info.path.hash());
+                len += 1;
+            }
+            summary.is_whole = len < COUNTED_AT_ONCE;
+            drop(summaries);
+            thread::yield_now();
         }
+    }
+
+    /// Includes damaged NARs.
+    pub(crate) fn totals(&self, cache: &CacheName) -> Result<CacheTotals> {
+        self.with_summary(cache, |summary| summary.totals)
+    }
+
+    /// Removes from `paths` those that a path of the cache outside of `ignored` refers to.
+    pub(crate) fn retain_unreferenced(
+        &self,
+        cache: &CacheName,
+        paths: &mut BTreeSet<StorePathHash>,
+        ignored: &BTreeSet<StorePathHash>,
+    ) -> Result<()> {
+        let look_up = |hash: &StorePathHash| {
+            let row = self.path(cache, hash)?.filter(|_| !ignored.contains(hash));
+            Ok(row.map(|row| row.info))
+        };
+        self.with_summary(cache, |it| it.referrers.retain_unreferenced(paths, look_up))?
+    }
+
+    /// The caches that have paths.
+    pub(crate) fn caches(&self) -> Result<Vec<CacheName>> {
+        let (mut caches, mut from) = (Vec::new(), Vec::new());
+        while let Some((_, row)) = self.paths.range(from..).next().transpose()? {
+            let PathRow { cache, .. } = decode_row(&row, "path")?;
+            from = keys::after_cache(&cache);
+            caches.push(cache);
+        }
+        Ok(caches)
     }
 
     /// Whether the index would change if the row were missing from the packs.
@@ -453,7 +497,7 @@ impl Index {
             }
         }
         // Recomputed on demand.
-        self.nar_bytes.lock().remove(cache);
+        self.summaries.by_cache.lock().remove(cache);
         for key in self.accessed.scan_prefix(&key).keys() {
             self.accessed.remove(key?)?;
         }
@@ -598,13 +642,17 @@ impl Index {
     /// Records a manifest, unless a later import of the NAR is already recorded.
     pub(crate) fn put_nar(&self, hash: &NarHash, mut row: NarRow) -> Result<()> {
         let _alone = self.replacing_nar.lock();
+        let mut is_resized = false;
         if let Some(known) = self.nar(hash)? {
             if known.seq > row.seq {
                 return Ok(());
             }
             row.published = known.seq == row.seq && known.published;
+            is_resized = known.file_size != row.file_size;
         }
         self.nars.insert(hash.as_bytes(), encode(&row))?;
+        let mut summaries = self.summaries.by_cache.lock();
+        summaries.retain(|_, summary| !is_resized && !summary.absent.contains(hash));
         Ok(())
     }
 
@@ -626,6 +674,7 @@ impl Index {
     pub(crate) fn forget_nar(&self, hash: &NarHash) -> Result<()> {
         let _alone = self.replacing_nar.lock();
         self.nars.remove(hash.as_bytes())?;
+        self.summaries.by_cache.lock().clear();
         Ok(())
     }
 
@@ -819,9 +868,10 @@ const IN_USE_TIMEOUT: Duration = Duration::from_secs(5);
 const IN_USE_PAUSE: Duration = Duration::from_millis(10);
 /// sled's page cache size, excluding per-key overhead.
 const CACHE_BYTES: u64 = 32 << 20;
-const FLUSH_EVERY_MS: u64 = 500;
+/// Rows that were not flushed are replayed from their pack, so this only bounds that work.
+const FLUSH_EVERY_MS: u64 = 5000;
 /// Paths counted per lock acquisition.
-const COUNTED_AT_ONCE: usize = 4096;
+const COUNTED_AT_ONCE: usize = 256;
 /// Log bytes per byte of rows, allowing for several trees and rewritten pages.
 const LOG_FACTOR: u64 = 4;
 

@@ -130,7 +130,7 @@ pub use crate::{
     collect::{CollectOptions, CollectReport},
     error::{ImportError, StoreError},
     import::{Assembled, Imported},
-    index::NarRow,
+    index::{CacheTotals, NarRow},
     lease::Lease,
     locator::LocatorError,
     reader::{BLOCK_LEN, BlockReader, NarReader},

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde::{Deserialize, Serialize};
+
 use crate::narinfo::PathInfo;
 use crate::store_path::StorePathHash;
 
@@ -20,11 +22,6 @@ impl References {
         self.of.insert(*own, others.collect());
     }
 
-    /// Whether the path is in the cache.
-    pub fn contains(&self, path: &StorePathHash) -> bool {
-        self.of.contains_key(path)
-    }
-
     /// The closure of `roots`, limited to paths in the cache.
     pub fn closure(&self, roots: &BTreeSet<StorePathHash>) -> BTreeSet<StorePathHash> {
         let mut open: Vec<_> = roots.iter().collect();
@@ -39,20 +36,98 @@ impl References {
         closure
     }
 
-    /// The closure of `roots`, minus the paths that other paths still need.
+    /// The closure of `roots`, minus the paths that are `needed` and their closures.
     ///
-    /// The roots are included even if other paths need them.
-    pub fn removable(&self, roots: &BTreeSet<StorePathHash>) -> BTreeSet<StorePathHash> {
-        let mut closure = self.closure(roots);
-        let others = self.of.keys().filter(|path| !closure.contains(path));
-        let needed = self.closure(&others.copied().collect());
+    /// The roots are included even if they are needed.
+    pub fn removable(
+        &self,
+        roots: &BTreeSet<StorePathHash>,
+        needed: &BTreeSet<StorePathHash>,
+    ) -> BTreeSet<StorePathHash> {
+        let (mut closure, needed) = (self.closure(roots), self.closure(needed));
         closure.retain(|path| roots.contains(path) || !needed.contains(path));
         closure
     }
 }
 
+/// Finds out whether anything refers to a path, without reading every path.
+///
+/// It holds four bytes for each reference and only grows, so it names candidates, which the caller
+/// looks up. A search through a million paths takes a few milliseconds.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ReferrerIndex<K> {
+    /// Each referrer with the number of its entries in `references`.
+    referrers: Vec<(K, u32)>,
+    references: Vec<[u8; 4]>,
+}
+
+impl<K> Default for ReferrerIndex<K> {
+    fn default() -> ReferrerIndex<K> {
+        ReferrerIndex {
+            referrers: Vec::new(),
+            references: Vec::new(),
+        }
+    }
+}
+
+impl<K> ReferrerIndex<K> {
+    /// Adds a path, which `referrer` names to the caller.
+    pub fn add(&mut self, referrer: K, info: &PathInfo) {
+        let before = self.references.len();
+        let others = info.references.iter().filter(|path| **path != info.path);
+        self.references
+            .extend(others.map(|path| prefix(path.hash())));
+        if let count @ 1.. = self.references.len() - before {
+            self.referrers.push((referrer, count as u32));
+        }
+    }
+
+    /// The number of paths with references that were ever added.
+    pub fn added(&self) -> u64 {
+        self.referrers.len() as u64
+    }
+
+    /// Removes from `paths` those that have a referrer. `look_up` returns a candidate, if it still
+    /// exists and counts.
+    pub fn retain_unreferenced<E>(
+        &self,
+        paths: &mut BTreeSet<StorePathHash>,
+        mut look_up: impl FnMut(&K) -> Result<Option<PathInfo>, E>,
+    ) -> Result<(), E> {
+        let mut open: BTreeMap<[u8; 4], u32> = BTreeMap::new();
+        // Spares most references the look-up in `open`.
+        let mut filter = vec![false; 1 << 16];
+        let slot = |prefix: &[u8; 4]| usize::from(u16::from_le_bytes([prefix[0], prefix[1]]));
+        for prefix in paths.iter().map(prefix) {
+            *open.entry(prefix).or_default() += 1;
+            filter[slot(&prefix)] = true;
+        }
+        let mut rest = &self.references[..];
+        for (referrer, count) in &self.referrers {
+            let references = rest.split_off(..*count as usize).unwrap_or_default();
+            let is_open = |it: &[u8; 4]| filter[slot(it)] && open.get(it) > Some(&0);
+            if references.iter().any(is_open)
+                && let Some(info) = look_up(referrer)?
+            {
+                let referenced = info.references.iter().map(|path| path.hash());
+                for hash in referenced.filter(|hash| paths.remove(hash)) {
+                    open.entry(prefix(hash)).and_modify(|count| *count -= 1);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn prefix(hash: &StorePathHash) -> [u8; 4] {
+    let [a, b, c, d, ..] = *hash.as_bytes();
+    [a, b, c, d]
+}
+
 #[cfg(test)]
 mod tests {
+    use std::convert::Infallible;
+
     use crate::hash::NarHash;
     use crate::store_path::StorePath;
 
@@ -62,22 +137,41 @@ mod tests {
         StorePathHash::from_bytes([number; 20])
     }
 
-    fn references(rows: &[(u8, &[u8])]) -> References {
+    fn info(&(number, others): &(u8, &[u8])) -> PathInfo {
         let path = |number| StorePath::new(hash(number), "x").unwrap();
-        let mut references = References::default();
-        for (number, others) in rows {
-            references.insert(&PathInfo {
-                path: path(*number),
-                nar_hash: NarHash::from_bytes([0; 32]),
-                nar_size: 1,
-                references: others.iter().copied().map(path).collect(),
-                deriver: None,
-                ca: None,
-                signatures: Vec::new(),
-                other_lines: Default::default(),
-            });
+        PathInfo {
+            path: path(number),
+            nar_hash: NarHash::from_bytes([0; 32]),
+            nar_size: 1,
+            references: others.iter().copied().map(path).collect(),
+            deriver: None,
+            ca: None,
+            signatures: Vec::new(),
+            other_lines: Default::default(),
         }
+    }
+
+    fn references(rows: &[(u8, &[u8])]) -> References {
+        let mut references = References::default();
+        rows.iter().for_each(|row| references.insert(&info(row)));
         references
+    }
+
+    fn index(rows: &[(u8, &[u8])]) -> ReferrerIndex<PathInfo> {
+        let mut index = ReferrerIndex::default();
+        rows.iter().for_each(|row| index.add(info(row), &info(row)));
+        index
+    }
+
+    #[test]
+    fn of_many_referrers_only_one_is_looked_up() {
+        let rows = Vec::from_iter((1..200).map(|number| (number, &[0][..])));
+        let (mut paths, mut looked_up) = (set(&[0, 1]), 0);
+        let Ok(()) = index(&rows).retain_unreferenced(&mut paths, |info| {
+            looked_up += 1;
+            Ok::<_, Infallible>(Some(info.clone()))
+        });
+        assert_eq!((paths, looked_up), (set(&[1]), 1));
     }
 
     fn set(numbers: &[u8]) -> BTreeSet<StorePathHash> {
@@ -102,7 +196,13 @@ mod tests {
     #[test]
     fn shared_references_are_not_removable() {
         let check = |roots: &[u8], wanted: &[u8]| {
-            let removable = references(GRAPH).removable(&set(roots));
+            let closure = references(GRAPH).closure(&set(roots));
+            let mut free = closure.clone();
+            let Ok(()) = index(GRAPH).retain_unreferenced(&mut free, |info| {
+                let is_outside = !closure.contains(info.path.hash());
+                Ok::<_, Infallible>(is_outside.then(|| info.clone()))
+            });
+            let removable = references(GRAPH).removable(&set(roots), &(&closure - &free));
             assert_eq!(removable, set(wanted), "{roots:?}");
         };
         check(&[1], &[1]);

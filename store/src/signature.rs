@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
+use std::sync::{Mutex, PoisonError};
 
 use data_encoding::BASE64;
 use ed25519_dalek::{Signer, SigningKey, VerifyingKey};
@@ -105,8 +106,30 @@ impl PublicKey {
     /// Names must be equal too, as Nix demands. Weak keys and malleable signatures are refused.
     pub fn verify(&self, message: &[u8], signature: &Signature) -> bool {
         let bytes = ed25519_dalek::Signature::from_bytes(&signature.bytes);
-        self.name == signature.key_name && self.key.verify_strict(message, &bytes).is_ok()
+        let parts = [self.key.as_bytes(), &signature.bytes[..], message];
+        let check = || self.key.verify_strict(message, &bytes).is_ok();
+        self.name == signature.key_name && verified_once(parts, check)
     }
+}
+
+/// Runs `check` unless it has lately succeeded for the same key, signature and message. A path is
+/// checked at several steps on its way through a node.
+fn verified_once(parts: [&[u8]; 3], check: impl FnOnce() -> bool) -> bool {
+    const VERIFIED_MAX: usize = 1 << 16;
+    static VERIFIED: Mutex<BTreeSet<[u8; 32]>> = Mutex::new(BTreeSet::new());
+    let lock = || VERIFIED.lock().unwrap_or_else(PoisonError::into_inner);
+    // Only the last part varies in length, so different inputs cannot run together.
+    let mark = *blake3::hash(&parts.concat()).as_bytes();
+    if lock().contains(&mark) {
+        return true;
+    }
+    let is_valid = check();
+    let mut verified = lock();
+    if verified.len() >= VERIFIED_MAX {
+        verified.clear();
+    }
+    verified.extend(is_valid.then_some(mark));
+    is_valid
 }
 
 impl fmt::Display for PublicKey {

@@ -17,6 +17,16 @@ use crate::text_form::{byte_accessors, debug_as_display, serde_as_text, serde_as
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct StorePathHash([u8; 20]);
 
+impl StorePathHash {
+    /// The hash that sorts right before this one, if there is any.
+    pub fn predecessor(mut self) -> Option<StorePathHash> {
+        let lowest = self.0.iter().position(|byte| *byte > 0)?;
+        self.0[..lowest].fill(u8::MAX);
+        self.0[lowest] -= 1;
+        Some(self)
+    }
+}
+
 impl Ord for StorePathHash {
     /// The text encodes a little-endian number, so the last byte is the most significant.
     fn cmp(&self, other: &Self) -> Ordering {

@@ -83,7 +83,9 @@ impl Store {
         let _housekeeping = store.housekeeping.lock();
         store.seal_idle()?;
         let packs = store.packs.sealed();
-        let nars: Vec<(NarHash, NarRow)> = store.index()?.nars().collect::<Result<_, _>>()?;
+        let index = store.index()?;
+        let nars: Vec<NarHash> = index.nars().map(|nar| Ok(nar?.0)).collect::<Result<_>>()?;
+        drop(index);
         let mut at = VerifyProgress {
             done: 0,
             total: (packs.len() + nars.len()) as u64,
@@ -98,8 +100,11 @@ impl Store {
             progress(at);
         }
         let mut bad = BTreeSet::new();
-        for (hash, row) in &nars {
-            if !self.verify_nar(hash, row, options, &mut report)? {
+        for hash in &nars {
+            let row = store.index()?.nar(hash)?;
+            if let Some(row) = row
+                && !self.verify_nar(hash, &row, options, &mut report)?
+            {
                 bad.insert(*hash);
             }
             at.done += 1;

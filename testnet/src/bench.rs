@@ -26,6 +26,7 @@ mod memory;
 mod plan;
 mod push;
 mod s3;
+mod scale;
 mod serve;
 mod versions;
 mod wrk;
@@ -61,6 +62,9 @@ pub enum Subject {
     Dead,
     /// Pushes and substitutions while 2 GiB of garbage among 2 GiB of paths is collected; not among `all`
     Collection,
+    /// Everyday commands, announcing and copying with a million paths (`ATTIC_NODE_BENCH_PATHS`),
+    /// against a tenth of them: needs 12 GB of disk and an hour; not among `all`
+    Scale,
     /// Expiry and bucket GC planning for a million paths; not among `all`
     Plan,
     /// The chunk locator table at 10 M chunks
@@ -149,7 +153,7 @@ impl Row {
 pub fn run(subjects: &[Subject], repeat: u32) -> Vec<Row> {
     build_release();
     // In run order, each with whether `all` includes it.
-    let benchmarks: [(Subject, bool, Measure); 16] = [
+    let benchmarks: [(Subject, bool, Measure); 17] = [
         (Subject::Nar, true, serve::warm_nar),
         (Subject::Narinfo, true, serve::narinfo_hits),
         (Subject::Push, true, push::push),
@@ -162,6 +166,7 @@ pub fn run(subjects: &[Subject], repeat: u32) -> Vec<Row> {
         (Subject::Huge, false, |_| huge::huge()),
         (Subject::Dead, false, |_| dead::dead()),
         (Subject::Collection, false, |_| collection::collection()),
+        (Subject::Scale, false, |_| scale::scale()),
         (Subject::Plan, false, |_| plan::plan()),
         (Subject::S3, false, |_| s3::s3()),
         (Subject::Sharing, false, cluster::sharing::sharing),

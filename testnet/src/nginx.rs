@@ -104,7 +104,7 @@ fn configuration(dir: &Path, listen: &str, root: &Path) -> String {
         "daemon off; user root; worker_processes auto; pid {dir}/pid;
         events {{ worker_connections 1024; }}
         http {{
-            access_log off; sendfile on; tcp_nopush on; tcp_nodelay on;
+            access_log off; sendfile on; tcp_nodelay on;
             keepalive_requests 1000000; keepalive_timeout 75s;
             open_file_cache max=10000 inactive=60s; open_file_cache_valid 60s;
             client_body_temp_path {dir}; proxy_temp_path {dir}; fastcgi_temp_path {dir};

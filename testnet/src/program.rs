@@ -6,6 +6,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStderr, Command, ExitStatus, Output, Stdio};
 use std::str::FromStr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -19,8 +20,16 @@ use crate::sys::env_flag;
 /// Longest a program may run before the test that started it fails. With NARs of 4 GiB, some
 /// programs compress one for a quarter of an hour.
 pub fn time_max() -> Duration {
-    Duration::from_secs(if large() { 3600 } else { 300 })
+    let is_patient = large() || IS_PATIENT.load(Ordering::Relaxed);
+    Duration::from_secs(if is_patient { 3600 } else { 300 })
 }
+
+/// Gives all later programs as much time as slow tests do.
+pub fn be_patient() {
+    IS_PATIENT.store(true, Ordering::Relaxed);
+}
+
+static IS_PATIENT: AtomicBool = AtomicBool::new(false);
 
 /// The result of running a program.
 #[derive(Debug)]

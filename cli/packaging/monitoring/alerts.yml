@@ -44,6 +44,13 @@ groups:
         annotations:
           summary: No other member can be reached
           description: Run `attic-node peers`, and check the firewall.
+      - alert: AtticNodeLacksCopies
+        expr: attic_node_mesh_paths_lacking_copies > 0 and delta(attic_node_mesh_paths_lacking_copies[30m]) >= 0
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: Paths lack their copies on other members
+          description: Check that another member is on and has room, or lower mesh.replicas.
       - alert: AtticNodeBucketUnreachable
         expr: attic_node_bucket_unreachable == 1
         for: 10m

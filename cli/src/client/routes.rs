@@ -17,9 +17,9 @@ use attic_node_core::api::{
     AtticNars, CacheCreate, CachePatch, CacheView, ChunksReply, ClusterCreated, ClusterInit,
     ClusterView, CommitOutcome, CommitReply, CommitRequest, GcReply, GcRequest, GcStatus,
     InviteReply, InviteRequest, JoinReply, JoinRequest, KeyImport, KeyRotate, LeaveReply,
-    LeaveRequest, NodeId, Nothing, PathPage, PeerView, PinPut, PinView, PushPlan, PushSession,
-    PushedByReply, PushedByRequest, RemoveReply, RemoveRequest, RevokeReply, Status, UsageReply,
-    VerifyReply, VerifyRequest,
+    LeaveRequest, NodeId, Nothing, PathPage, PathView, PeerView, PinPut, PinView, PushPlan,
+    PushSession, PushedByReply, PushedByRequest, RemoveReply, RemoveRequest, RevokeReply, Status,
+    UsageReply, VerifyReply, VerifyRequest,
 };
 use attic_store::cache_name::CacheName;
 use attic_store::hash::ChunkId;
@@ -162,6 +162,18 @@ impl Client {
     pub(crate) async fn paths(&self, name: &CacheName, query: &str) -> Result<PathPage> {
         let path = format!("caches/{name}/paths{query}");
         self.get(&path).await?.json()
+    }
+
+    /// Asks for the page that begins at the path, which nodes of every version can answer.
+    pub(crate) async fn path(
+        &self,
+        name: &CacheName,
+        hash: StorePathHash,
+    ) -> Result<Option<PathView>> {
+        let after = hash.predecessor().map(|it| format!("&after={it}"));
+        let query = format!("?limit=1{}", after.unwrap_or_default());
+        let first = self.paths(name, &query).await?.paths.pop();
+        Ok(first.filter(|view| *view.info.path.hash() == hash))
     }
 
     pub(crate) async fn remove(

@@ -40,32 +40,44 @@ async fn nix_cache(context: &Context, args: ImportNixCacheArgs) -> Result<()> {
     let mut import = Import::new(context, args.how)?;
     let tls = context.authorities()?.client_config();
     let source = StaticCache::open(&args.from, tls).await?;
-    let roots: BTreeSet<StorePathHash> = match (args.paths.is_empty(), source.is_listable()) {
+    let roots: Vec<StorePathHash> = match (args.paths.is_empty(), source.is_listable()) {
         (false, _) => args.paths.iter().map(|path| path.hash).collect(),
         (true, true) => {
             let source = source.clone();
-            spawn_blocking(move || source.all()).await??
+            Vec::from_iter(spawn_blocking(move || source.all()).await??)
         }
         (true, false) => return Err(CliError::Usage(UNLISTED.to_owned())),
     };
     let to = import.client.cache(&args.to).await?;
     let trusted = TrustedKeys::new(args.signed_by);
-    let (mut found, mut absent) = source.closure(roots, &trusted).await?;
-    for path in args.paths {
-        if absent.remove(&path.hash) {
-            let reason = format!("{} does not have it", args.from);
-            found.unusable.push((path.text, reason));
-        }
-    }
-    let paths = (found.paths.len() + found.unusable.len()) as u64;
-    import.announce(&to.name, "there", paths)?;
     let destination = Destination {
         cache: to.name,
         exists: true,
         store_dir: source.store_dir.clone(),
-        nars: Arc::new(source),
+        nars: Arc::new(source.clone()),
     };
-    import.paths(&destination, found).await?;
+    let (mut seen, mut absent) = (BTreeSet::new(), BTreeSet::new());
+    if args.paths.is_empty() {
+        import.announce(&destination.cache, "there", roots.len() as u64)?;
+        // Memory holds one group with those of its references that no earlier group had.
+        for group in roots.chunks(ROOTS_AT_ONCE) {
+            let (found, missing) = source.closure(group, &mut seen, &trusted).await?;
+            absent.extend(missing);
+            import.paths(&destination, found).await?;
+        }
+    } else {
+        let mut found;
+        (found, absent) = source.closure(&roots, &mut seen, &trusted).await?;
+        for path in args.paths {
+            if absent.remove(&path.hash) {
+                let reason = format!("{} does not have it", args.from);
+                found.unusable.push((path.text, reason));
+            }
+        }
+        let paths = (found.paths.len() + found.unusable.len()) as u64;
+        import.announce(&destination.cache, "there", paths)?;
+        import.paths(&destination, found).await?;
+    }
     if !absent.is_empty() {
         import.ui.warn(format_args!(
             "{} that these refer to is not in {}: Nix needs another substituter for that",
@@ -84,10 +96,14 @@ struct Import<'a> {
     observer: Arc<dyn Observer>,
     /// Paths imported, or that would be in a dry run.
     imported: u64,
+    /// Paths that the sources have, as far as they are announced.
+    announced: u64,
     /// Paths that were already cached.
     cached: u64,
     /// Name and reason of each failure.
     failed: Vec<(String, String)>,
+    /// The paths of the current cache whose upload failed. Their referrers fail too.
+    lacking: BTreeSet<StorePath>,
 }
 
 /// The target cache and the source of its NARs.
@@ -108,12 +124,17 @@ impl<'a> Import<'a> {
             how,
             observer: observer(ui, how.json, true),
             imported: 0,
+            announced: 0,
             cached: 0,
             failed: Vec::new(),
+            lacking: BTreeSet::new(),
         })
     }
 
-    fn announce(&self, cache: &CacheName, status: &str, paths: u64) -> Result<()> {
+    /// Begins the import into a cache.
+    fn announce(&mut self, cache: &CacheName, status: &str, paths: u64) -> Result<()> {
+        self.lacking.clear();
+        self.announced += paths;
         if self.how.json {
             return self.ui.json(&json!({
                 "event": "cache", "cache": cache, "status": status, "paths": paths,
@@ -161,6 +182,8 @@ impl<'a> Import<'a> {
         let refused = report_too_large(&*self.observer, plan.paths());
         let named = |(path, reason): (StorePath, String)| (path.to_string(), reason);
         self.cached += tally.cached;
+        self.lacking
+            .extend(refused.iter().map(|(path, _)| path.clone()));
         self.failed.extend(refused.into_iter().map(named));
         if self.how.dry_run {
             let missing = plan.to_send().cloned().collect();
@@ -168,11 +191,15 @@ impl<'a> Import<'a> {
             return self.explain(to, missing).await;
         }
         plan.nars = Some(Arc::clone(&to.nars));
+        plan.lacking = self.lacking.clone();
         let bar = self.ui.wait("Importing");
-        bar.show("Importing", 0, tally.send);
+        let (done, left) = (self.imported, self.announced.saturating_sub(self.cached));
+        bar.show("Importing", done, left.max(done + tally.send));
         let observer = Arc::new(CountingObserver(Arc::clone(&self.observer), bar));
         let failed = plan.push(&Options::new(self.how.jobs), observer).await?;
         self.imported += tally.send - failed.len() as u64;
+        self.lacking
+            .extend(failed.iter().map(|(path, _)| path.clone()));
         self.failed.extend(failed.into_iter().map(named));
         Ok(())
     }
@@ -227,3 +254,4 @@ impl<'a> Import<'a> {
 }
 
 const UNLISTED: &str = "an HTTP cache cannot be listed; name the paths to import";
+const ROOTS_AT_ONCE: usize = 1024;

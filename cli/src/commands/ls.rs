@@ -1,11 +1,12 @@
 //! `ls`
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use attic_node_core::api::PathView;
 use attic_store::cache_name::CacheName;
-use attic_store::references::References;
+
 use attic_store::store_path::{StoreDir, StorePathHash};
+use tokio::task::JoinSet;
 
 use crate::args::{LsArgs, PathName};
 use crate::client::Client;
@@ -18,41 +19,41 @@ pub(super) async fn run(context: &Context, args: &LsArgs) -> Result<()> {
     let client = context.client()?;
     let store_dir = client.cache(&args.cache).await?.store_dir;
     let store_dir: StoreDir = store_dir.parse().unwrap_or_default();
-    let mut wanted = BTreeSet::from_iter(args.paths.iter().map(|path| path.hash));
-    if args.closure {
-        let mut references = References::default();
-        let mut visit = |view: PathView| {
-            references.insert(&view.info);
-            Ok(())
-        };
-        for_each_path(&client, &args.cache, &mut visit).await?;
-        wanted = references.closure(&wanted);
-    }
-    let mut found = BTreeSet::new();
-    let mut visit = |view: PathView| {
-        let hash = *view.info.path.hash();
-        if args.paths.is_empty() || wanted.contains(&hash) {
-            found.insert(hash);
-            print(&context.ui, args, &store_dir, &view)?;
+    let print = |view: &PathView| print(&context.ui, args, &store_dir, view);
+    if args.paths.is_empty() {
+        let mut next = Some(String::new());
+        while let Some(query) = next {
+            let page = client.paths(&args.cache, &query).await?;
+            page.paths.iter().try_for_each(print)?;
+            next = page.next.map(|after| format!("?after={after}"));
         }
-        Ok(())
-    };
-    for_each_path(&client, &args.cache, &mut visit).await?;
-    all_found(&args.cache, &args.paths, |hash| found.contains(hash))
+        return Ok(());
+    }
+    let found = look_up(&client, args).await?;
+    found.values().try_for_each(print)?;
+    all_found(&args.cache, &args.paths, |hash| found.contains_key(hash))
 }
 
-async fn for_each_path(
-    client: &Client,
-    cache: &CacheName,
-    visit: &mut dyn FnMut(PathView) -> Result<()>,
-) -> Result<()> {
-    let mut next = Some(String::new());
-    while let Some(query) = next {
-        let page = client.paths(cache, &query).await?;
-        page.paths.into_iter().try_for_each(&mut *visit)?;
-        next = page.next.map(|after| format!("?after={after}"));
+/// The named paths that the cache has, with their closure if that is asked for.
+async fn look_up(client: &Client, args: &LsArgs) -> Result<BTreeMap<StorePathHash, PathView>> {
+    let mut seen = BTreeSet::from_iter(args.paths.iter().map(|path| path.hash));
+    let (mut found, mut todo) = (BTreeMap::new(), Vec::from_iter(seen.iter().copied()));
+    let mut requests = JoinSet::new();
+    loop {
+        while requests.len() < REQUESTS_MAX
+            && let Some(hash) = todo.pop()
+        {
+            let (client, cache) = (client.clone(), args.cache.clone());
+            requests.spawn(async move { client.path(&cache, hash).await });
+        }
+        let Some(answer) = requests.join_next().await else {
+            return Ok(found);
+        };
+        let Some(view) = answer?? else { continue };
+        let references = view.info.references.iter().map(|path| *path.hash());
+        todo.extend(references.filter(|hash| args.closure && seen.insert(*hash)));
+        found.insert(*view.info.path.hash(), view);
     }
-    Ok(())
 }
 
 pub(super) fn all_found(
@@ -80,3 +81,5 @@ fn print(ui: &Ui, args: &LsArgs, store_dir: &StoreDir, view: &PathView) -> Resul
         "{nar_size:>11} {file_size:>11}  {published}  {path}"
     ))
 }
+
+const REQUESTS_MAX: usize = 8;

@@ -180,6 +180,10 @@ fn print_cluster(ui: &Ui, cluster: &ClusterStatus) -> Result<()> {
         let (from, to) = (&cache.from, &cache.to);
         ui.data(format_args!("Renamed: {to} is the cluster's \"{from}\""))
     })?;
+    if cluster.paths_lacking_copies > 0 {
+        let paths = count(cluster.paths_lacking_copies, "path");
+        ui.data(format_args!("Too few copies: {paths}"))?;
+    }
     match cluster.untold_paths {
         0 => Ok(()),
         paths => ui.data(format_args!(

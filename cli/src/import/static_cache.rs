@@ -74,19 +74,19 @@ impl StaticCache {
         Ok(hashes)
     }
 
-    /// The closure of `roots` in this cache, and the hash parts of missing paths. Holds all
-    /// narinfos in memory, about a KiB each.
+    /// The closure of `roots` in this cache without the paths that are `seen`, and the hash parts
+    /// of missing paths. Holds these narinfos in memory, about a KiB each.
     ///
     /// **Errors**: the first narinfo that cannot be read, unless it is merely malformed.
     pub(crate) async fn closure(
         &self,
-        roots: BTreeSet<StorePathHash>,
+        roots: &[StorePathHash],
+        seen: &mut BTreeSet<StorePathHash>,
         trusted: &TrustedKeys,
     ) -> Result<(Entries, BTreeSet<StorePathHash>)> {
         let (mut found, mut absent) = (BTreeMap::new(), BTreeSet::new());
         let mut unusable = Vec::new();
-        let mut todo: Vec<StorePathHash> = roots.iter().copied().collect();
-        let mut seen = roots;
+        let mut todo = Vec::from_iter(roots.iter().copied().filter(|hash| seen.insert(*hash)));
         let mut requests = JoinSet::new();
         loop {
             while requests.len() < REQUESTS_MAX

@@ -287,6 +287,15 @@ pub struct ClusterStatus {
     /// node serves them.
     #[serde(default, skip_serializing_if = "is_default")]
     pub untold_paths: u64,
+    /// About how many paths of a newly shared or signed cache are still to be announced.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub paths_to_announce: u64,
+    /// Paths pushed here that fewer than `mesh.replicas` members hold.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub paths_lacking_copies: u64,
+    /// For how many seconds their number has not fallen.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub copies_stalled_seconds: u64,
 }
 
 /// Evidence that this node was revoked.

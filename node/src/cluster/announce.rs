@@ -32,7 +32,7 @@ use attic_store::{CacheName, StoreError, StorePathHash};
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use thiserror::Error;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 
 use crate::api::token::TokenId;
 use crate::auth::token_store::TokenStore;
@@ -45,10 +45,10 @@ use crate::cluster::members::{Members, now};
 use crate::cluster::outbox::Outbox;
 use crate::cluster::private::{PrivateKeyError, PrivateKeys};
 use crate::cluster::replicas::Replicas;
-use crate::cluster::runtime::FoundSegments;
+use crate::cluster::runtime::{FoundSegments, UNWRITTEN_MAX};
 use crate::cluster::view::{DirectoryView, PathKey};
 use crate::local::Local;
-use crate::local::rows::{PAGE, each_page, each_row};
+
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 
@@ -60,6 +60,7 @@ mod prune;
 mod publishing;
 mod settings;
 pub(crate) mod uses;
+mod whole_cache;
 
 /// Announces local changes and applies remote ones. Its methods block, unless async.
 pub(crate) struct Announcer {
@@ -76,6 +77,12 @@ pub(crate) struct Announcer {
     /// Read-locked by each [`Announcer::blocking`], whose work outlives its cancelled task.
     working: Arc<tokio::sync::RwLock<()>>,
     outbox: Mutex<Outbox>,
+    /// Held while a page of a whole cache is announced, or its cursor is reset.
+    paging: Mutex<()>,
+    /// Wake the jobs in [`jobs::announce`](crate::jobs::announce).
+    pub(crate) pages_due: Notify,
+    pub(crate) retry_due: Notify,
+    pub(crate) prune_due: Notify,
     /// Paths that were found longer than [`PathRecord::LEN_MAX`] since startup. They stay in the
     /// outbox so that they are not treated as removed.
     oversized: Mutex<BTreeSet<PathKey>>,
@@ -130,6 +137,10 @@ impl Announcer {
             records,
             segments,
             working: Arc::default(),
+            paging: Mutex::new(()),
+            pages_due: Notify::new(),
+            retry_due: Notify::new(),
+            prune_due: Notify::new(),
             replicas: Arc::default(),
             oversized: Mutex::default(),
             renewing: Mutex::default(),
@@ -252,11 +263,6 @@ impl Announcer {
         self.outbox.lock().contains(cache, hash)
     }
 
-    /// Whether all paths and pins of the cache are waiting to be announced.
-    pub(crate) fn is_all_noted(&self, cache: CacheId) -> bool {
-        self.outbox.lock().caches().contains(&cache)
-    }
-
     /// Queues and announces paths whose signatures changed. A path with an unannounced push is
     /// announced as a push.
     fn renew(&self, cache: &Cache, id: CacheId, hashes: &[StorePathHash]) -> io::Result<()> {
@@ -287,6 +293,9 @@ impl Announcer {
             return;
         }
         for group in hashes.chunks(GROUP) {
+            if self.is_log_stuck() {
+                return tracing::debug!(cache = %local.name, "paths wait for the log");
+            }
             let (mut records, mut announced) = (Vec::new(), Vec::new());
             for hash in group {
                 match self.path_record(local, cache, hash) {
@@ -320,8 +329,14 @@ impl Announcer {
                 }
             }
             self.append_for(local, cache, records);
-            self.replicas.add(cache, &announced);
+            self.replicas.add(cache, &announced, cause == Cause::Pushed);
         }
+    }
+
+    /// Whether `append` might wait for as long as the log cannot be written.
+    fn is_log_stuck(&self) -> bool {
+        self.records.capacity() < self.records.max_capacity() / 2
+            && self.view.replica().backlog().outbox_bytes >= UNWRITTEN_MAX
     }
 
     /// Builds the record of a path. `None` if the path is not stored locally.
@@ -449,29 +464,9 @@ impl Announcer {
         own.is_some_and(|own| own.value().scopes.may_write(name))
     }
 
-    /// Announces all paths of a cache and clears its outbox entry.
-    fn announce_all(&self, id: CacheId, cache: &Cache) -> Result<(), ShareError> {
-        each_page(&self.local, cache, |page| {
-            let hashes: Vec<_> = page.iter().map(|row| *row.info.path.hash()).collect();
-            self.renew(cache, id, &hashes).map_err(ShareError::Outbox)
-        })?;
-        self.announce_pins(id, cache)?;
-        Ok(self.outbox.lock().clear_cache(id)?)
-    }
-
-    /// Announces pending outbox entries. Runs at startup and periodically, because the log is not
-    /// always writable.
+    /// Announces the paths that have their own entry in the outbox. Runs at startup and
+    /// periodically, because the log is not always writable.
     pub(crate) fn announce_noted(&self) -> Result<(), ShareError> {
-        let caches = self.outbox.lock().caches();
-        for id in caches {
-            if let Some(cache) = self.local.caches.find_shared(&id) {
-                if self.owns(&id)? {
-                    self.announce_all(id, &cache)?
-                } else {
-                    self.announce_own(id, &cache)?
-                }
-            }
-        }
         let noted = self.outbox.lock().paths();
         for (id, hash) in noted {
             match self.local.caches.find_shared(&id) {
@@ -480,7 +475,15 @@ impl Announcer {
                         self.clear(id, &[hash]);
                     }
                 }
-                Some(cache) if self.is_unannounced(id, &hash) => self.announce(&cache, id, &[hash]),
+                Some(cache) if self.is_unannounced(id, &hash) => {
+                    let is_renewal = self.renewing.lock().contains(&(id, hash));
+                    let cause = if is_renewal {
+                        Cause::Renewed
+                    } else {
+                        Cause::Pushed
+                    };
+                    self.announce_as(&cache, id, &[hash], cause);
+                }
                 Some(_) | None => self.clear(id, &[hash]),
             }
         }
@@ -511,30 +514,6 @@ impl Announcer {
             tracing::error!(%error, "the outbox cannot be written");
         }
         self.cleared.notify_all();
-    }
-
-    /// Announces all paths of a cache with their new signatures. A restart resumes the work.
-    pub(crate) fn announce_again(&self, cache: &Cache) -> Result<(), ShareError> {
-        let Some(id) = cache.settings.shared_as else {
-            return Ok(());
-        };
-        self.outbox.lock().note_all(id)?;
-        self.announce_all(id, cache)
-    }
-
-    /// Renews this node's records in a cache and clears the cache's outbox entry. Paths pushed
-    /// elsewhere are skipped, because a record implies that its author received the push.
-    fn announce_own(&self, id: CacheId, cache: &Cache) -> Result<(), ShareError> {
-        let mut own = Vec::new();
-        each_row(&self.local, cache, |row| {
-            let hash = *row.info.path.hash();
-            own.extend(self.is_announced_here(id, &hash).then_some(hash));
-            Ok(())
-        })?;
-        for page in own.chunks(PAGE) {
-            self.renew(cache, id, page)?;
-        }
-        Ok(self.outbox.lock().clear_cache(id)?)
     }
 
     /// Publishes this node's certificate if its log lacks it. Peers then count the node as a

@@ -49,8 +49,9 @@ pub(super) struct State {
     removed: BTreeMap<PathKey, Instant>,
     /// Peers that failed to deliver a NAR to a waiting client and have not answered a query since.
     unresponsive: BTreeMap<NodeId, Instant>,
-    /// How many queries in a row a peer has answered late, or not at all.
-    late: BTreeMap<NodeId, u8>,
+    /// How many queries, one after the other, a peer has answered late or not at all, and when the
+    /// last was.
+    late: BTreeMap<NodeId, (u8, Instant)>,
 }
 
 /// A path record received from a peer.
@@ -157,7 +158,7 @@ impl Finder {
     }
 
     /// Marks a NAR's holders as unresponsive after a client received nothing. A frozen node stays
-    /// connected for up to a minute. Until it results, paths with no other holder are misses, so
+    /// connected for up to a minute. Until it answers, paths with no other holder are misses, so
     /// that more clients do not wait.
     pub(crate) fn mark_holders_unresponsive(&self, nar: &NarHash) {
         let holders = self.holders(nar);
@@ -281,7 +282,7 @@ impl PathQuery {
                 Some(reply) = requests.next() => reply,
                 () = &mut timer, if !is_late => {
                     is_late = true;
-                    self.state.lock().mark_late(&open);
+                    self.state.lock().mark_late(&open, late_after);
                     continue;
                 }
             };
@@ -319,20 +320,23 @@ impl State {
         self.results.push_back(QueryResult { record, from, at });
     }
 
-    fn mark_late(&mut self, nodes: &[NodeId]) {
+    /// Queries that overlap count once, so that one pause does not make a peer slow.
+    fn mark_late(&mut self, nodes: &[NodeId], late_after: Duration) {
         if self.late.len() >= CACHED_MAX {
             self.late.clear();
         }
         for node in nodes {
-            let count = self.late.entry(*node).or_default();
-            *count = count.saturating_add(1);
+            let (count, at) = self.late.entry(*node).or_insert((1, Instant::now()));
+            if at.elapsed() >= late_after {
+                (*count, *at) = (count.saturating_add(1), Instant::now());
+            }
         }
     }
 
     fn is_slow(&self, node: &NodeId) -> bool {
         self.late
             .get(node)
-            .is_some_and(|count| *count >= SLOW_AFTER)
+            .is_some_and(|(count, _)| *count >= SLOW_AFTER)
     }
 }
 

@@ -43,7 +43,7 @@ pub(crate) async fn flush(announcer: &Announcer, peers: &Peers) {
 }
 
 /// Waits until the log has all records that were appended so far.
-async fn written(announcer: &Announcer) {
+pub(crate) async fn written(announcer: &Announcer) {
     while !announcer.is_drained() {
         sleep(PAUSE).await;
     }

@@ -7,12 +7,13 @@
 //! because a removal in flight may cover the earlier ones.
 //!
 //! **Shape** of `cluster/outbox`: lines, `+<cache id> <hash part> <end of the log>` and
-//! `-<cache id> <hash part>`; `*<cache id>` notes all paths of a cache. A torn last line is ignored.
+//! `-<cache id> <hash part>`; `*<cache id>` notes all paths of a cache, and
+//! `*<cache id> <hash part>` only those after that one. A torn last line is ignored.
 
 use attic_store::atomic_file::{AtomicFile, PRIVATE_MODE};
 use rustix::fs::{OFlags, fcntl_setfl};
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -30,7 +31,8 @@ pub(crate) struct Outbox {
     file: File,
     /// Each path with the end of the log when it was added.
     paths: BTreeMap<PathKey, u64>,
-    caches: BTreeSet<CacheId>,
+    /// Caches whose paths are all pending, or all after the given one.
+    caches: BTreeMap<CacheId, Option<StorePathHash>>,
     /// Lines in the file.
     lines: usize,
 }
@@ -47,7 +49,7 @@ impl Outbox {
             path: path.to_owned(),
             file,
             paths: BTreeMap::new(),
-            caches: BTreeSet::new(),
+            caches: BTreeMap::new(),
             lines: 0,
         };
         let whole = text.rfind('\n').map_or(0, |end| end + 1);
@@ -86,7 +88,14 @@ impl Outbox {
     pub(crate) fn note_all(&mut self, cache: CacheId) -> io::Result<()> {
         self.write(&format!("*{cache}\n"), 1)?;
         self.file.sync_data()?;
-        self.caches.insert(cache);
+        self.caches.insert(cache, None);
+        Ok(())
+    }
+
+    /// Narrows a whole-cache entry to the paths after `last`, without syncing.
+    pub(crate) fn advance(&mut self, cache: CacheId, last: StorePathHash) -> io::Result<()> {
+        self.write(&format!("*{cache} {last}\n"), 1)?;
+        self.caches.insert(cache, Some(last));
         Ok(())
     }
 
@@ -116,7 +125,10 @@ impl Outbox {
 
     /// Whether a path is pending, individually or with its cache.
     pub(crate) fn contains(&self, cache: CacheId, hash: &StorePathHash) -> bool {
-        self.caches.contains(&cache) || self.noted_at(cache, hash).is_some()
+        self.caches
+            .get(&cache)
+            .is_some_and(|last| *last < Some(*hash))
+            || self.noted_at(cache, hash).is_some()
     }
 
     /// The log position of the path's own entry, if it has one.
@@ -133,19 +145,27 @@ impl Outbox {
         self.paths.keys().copied().collect()
     }
 
-    /// The caches with a whole-cache entry.
-    pub(crate) fn caches(&self) -> Vec<CacheId> {
-        self.caches.iter().copied().collect()
+    /// Number of individual entries of one cache.
+    pub(crate) fn len_of(&self, cache: CacheId) -> usize {
+        let key = |byte| (cache, StorePathHash::from_bytes([byte; 20]));
+        self.paths.range(key(0)..=key(u8::MAX)).count()
+    }
+
+    /// The caches with a whole-cache entry, each with the path after which it begins.
+    pub(crate) fn caches(&self) -> &BTreeMap<CacheId, Option<StorePathHash>> {
+        &self.caches
     }
 
     /// `None` for a corrupt line.
     fn apply(&mut self, line: &str, end_now: u64) -> Option<()> {
         let (sign, rest) = line.split_at_checked(1)?;
+        let mut words = rest.split(' ');
         if sign == "*" {
-            self.caches.insert(rest.parse().ok()?);
+            let cache = words.next()?.parse().ok()?;
+            self.caches
+                .insert(cache, words.next().and_then(|last| last.parse().ok()));
             return Some(());
         }
-        let mut words = rest.split(' ');
         let key = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
         let end = words.next().and_then(|end| end.parse().ok());
         match sign {
@@ -168,7 +188,12 @@ impl Outbox {
     }
 
     fn rewrite(&mut self) -> io::Result<()> {
-        let mut text = String::from_iter(self.caches.iter().map(|cache| format!("*{cache}\n")));
+        let mut text = String::new();
+        for (cache, last) in &self.caches {
+            // Earlier versions know only the first line.
+            let _ = writeln!(text, "*{cache}");
+            text.extend(last.map(|last| format!("*{cache} {last}\n")));
+        }
         for ((cache, hash), end) in &self.paths {
             let _ = writeln!(text, "+{cache} {hash} {end}");
         }
@@ -254,9 +279,14 @@ mod tests {
         outbox.clear(CACHE, &[hash(1)]).unwrap();
         let mut outbox = Outbox::open(&path, END).unwrap();
         assert!(outbox.contains(CACHE, &hash(9)));
-        assert_eq!(outbox.caches(), [CACHE]);
+        outbox.advance(CACHE, hash(9)).unwrap();
+        for _ in 0..2 {
+            outbox = Outbox::open(&path, END).unwrap();
+            assert!(!outbox.contains(CACHE, &hash(9)) && outbox.contains(CACHE, &hash(10)));
+            outbox.rewrite().unwrap();
+        }
         outbox.clear_cache(CACHE).unwrap();
-        assert!(!Outbox::open(&path, END).unwrap().contains(CACHE, &hash(9)));
+        assert!(!Outbox::open(&path, END).unwrap().contains(CACHE, &hash(10)));
     }
 
     #[test]

@@ -80,7 +80,8 @@ impl Announcer {
             return Ok(());
         };
         // The local pins may not be announced yet.
-        if local.settings.left.is_some() || self.is_all_noted(id) || self.view.cache(id).is_none() {
+        if local.settings.left.is_some() || self.are_pins_noted(id) || self.view.cache(id).is_none()
+        {
             return Ok(());
         }
         let mut pins = BTreeMap::new();

@@ -6,7 +6,7 @@
 //! [`provider::upstream`](crate::provider::upstream).
 //!
 //! The frames are not trusted: the caller hashes the whole NAR. A peer that is downloading for its
-//! own clients is not abandoned over a slow upstream, as a second download would be as slow.
+//! own clients gets more time ([`TimeLimit`]), as a second download may be as slow.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use crate::exchange::Exchange;
 use crate::sys::pipe::Piece;
 
 /// A NAR to read from one peer.
-pub(crate) struct PulledNar<'a> {
+pub(crate) struct NarPull<'a> {
     pub(crate) node: NodeId,
     /// The first request.
     pub(crate) pull: Pull,
@@ -85,7 +85,7 @@ impl PullClient {
     }
 
     /// Streams a NAR from a peer until it is complete or the reader is gone.
-    pub(crate) async fn pull_nar(&self, nar: PulledNar<'_>) -> Result<(), &'static str> {
+    pub(crate) async fn pull_nar(&self, nar: NarPull<'_>) -> Result<(), &'static str> {
         let (mut pull, nar_size) = (nar.pull, nar.nar_size);
         let mut progress = Progress::new(Instant::now(), pull.from, nar_size, nar.time_limit);
         let mut failures = 0;
@@ -151,7 +151,7 @@ struct Progress {
     moved: Instant,
     /// Time and offset at which this node last caught up with the peer. Progress since then
     /// measures the peer's speed.
-    level: (Instant, u64),
+    caught_up: (Instant, u64),
     begun: Instant,
     limit: Option<TimeLimit>,
 }
@@ -162,7 +162,7 @@ impl Progress {
             size,
             at: from,
             moved: now,
-            level: (now, from),
+            caught_up: (now, from),
             begun: now,
             limit,
         }
@@ -177,7 +177,7 @@ impl Progress {
             .limit
             .is_none_or(|it| now - self.begun < it.peer_download);
         if is_all && is_excused {
-            self.level = (now, at);
+            self.caught_up = (now, at);
         }
         self.at = at;
     }
@@ -188,7 +188,7 @@ impl Progress {
 
     /// Whether the bytes outstanding at the last catch-up would take longer than the limit.
     fn is_too_slow(&self, now: Instant) -> bool {
-        let (since, from) = self.level;
+        let (since, from) = self.caught_up;
         let Some(limit) = self.limit else {
             return false;
         };

@@ -1,33 +1,44 @@
-//! The queue of paths that need copies on other members.
+//! New paths that need copies on other members, and how many paths lack theirs.
+//!
+//! The queue only makes copies come sooner. [`jobs::replicate`](crate::jobs::replicate) also finds
+//! the paths that lack them in the directory, so nothing is lost when it is full or the node stops.
 
-use std::collections::{BTreeSet, VecDeque};
-use std::time::{Duration, Instant};
+use std::collections::VecDeque;
+use std::time::Duration;
 
 use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use crate::cluster::query::HASHES_MAX;
 use crate::cluster::view::PathKey;
+use crate::sys::clock::unix_now;
 
 #[derive(Default)]
 pub(crate) struct Replicas {
-    /// Each path with the earliest time of its next check.
+    /// Each path with the time when copies are requested.
     queue: Mutex<VecDeque<(PathKey, Instant)>>,
-    /// The batch that is being checked.
-    taken: Mutex<Vec<PathKey>>,
     pub(crate) added: Notify,
+    lacking: Mutex<Lacking>,
+}
+
+/// The paths pushed here that have too few holders, at the last count.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Lacking {
+    pub(crate) paths: u64,
+    /// When their number last fell, or left zero.
+    pub(crate) since: u64,
 }
 
 impl Replicas {
-    /// Puts paths into the queue. The oldest go when it is full: a restart finds them again.
-    pub(crate) fn add(&self, cache: CacheId, hashes: &[StorePathHash]) {
+    /// Paths that were not pushed just now come in bulk, and leave half of the queue free.
+    pub(crate) fn add(&self, cache: CacheId, hashes: &[StorePathHash], is_push: bool) {
         let mut queue = self.queue.lock();
-        let due = Instant::now() + SETTLE;
-        queue.extend(hashes.iter().map(|hash| ((cache, *hash), due)));
-        let surplus = queue.len().saturating_sub(QUEUE_MAX);
-        queue.drain(..surplus);
+        let len_max = if is_push { QUEUE_MAX } else { QUEUE_MAX / 2 };
+        let (room, due) = (len_max.saturating_sub(queue.len()), Instant::now() + SETTLE);
+        queue.extend(hashes.iter().take(room).map(|hash| ((cache, *hash), due)));
         self.added.notify_one();
     }
 
@@ -35,38 +46,37 @@ impl Replicas {
         self.queue.lock().len()
     }
 
-    /// All paths that may lack copies.
-    pub(crate) fn pending(&self) -> BTreeSet<PathKey> {
-        let (queue, taken) = (self.queue.lock(), self.taken.lock());
-        let queued = queue.iter().map(|(key, _)| key);
-        queued.chain(&*taken).copied().collect()
+    pub(crate) fn queued(&self) -> Vec<PathKey> {
+        self.queue.lock().iter().map(|(key, _)| *key).collect()
+    }
+
+    pub(crate) fn next_due(&self) -> Option<Instant> {
+        self.queue.lock().front().map(|(_, due)| *due)
     }
 
     /// Takes a batch of due paths.
     pub(crate) fn take_due(&self) -> Vec<PathKey> {
-        let (now, mut batch) = (Instant::now(), Vec::new());
-        let mut queue = self.queue.lock();
-        queue.retain(|(key, due)| {
-            let is_taken = *due <= now && batch.len() < HASHES_MAX;
-            batch.extend(is_taken.then_some(*key));
-            !is_taken
-        });
-        self.taken.lock().clone_from(&batch);
-        batch
+        let (mut queue, now) = (self.queue.lock(), Instant::now());
+        let len = queue
+            .partition_point(|(_, due)| *due <= now)
+            .min(HASHES_MAX);
+        queue.drain(..len).map(|(key, _)| key).collect()
     }
 
-    /// Puts paths back that still lack copies.
-    pub(crate) fn put_back(&self, keys: Vec<PathKey>) {
-        let due = Instant::now() + RETRY;
-        let mut queue = self.queue.lock();
-        queue.extend(keys.into_iter().map(|key| (key, due)));
-        queue.truncate(QUEUE_MAX);
+    pub(crate) fn lacking(&self) -> Lacking {
+        *self.lacking.lock()
+    }
+
+    pub(crate) fn set_lacking(&self, paths: u64) {
+        let mut lacking = self.lacking.lock();
+        if paths < lacking.paths || lacking.paths == 0 {
+            lacking.since = unix_now();
+        }
+        lacking.paths = paths;
     }
 }
 
-/// Maximum queued paths.
-const QUEUE_MAX: usize = 100_000;
+/// Short in tests, so that they fill it.
+const QUEUE_MAX: usize = if cfg!(test) { 8 } else { 4096 };
 /// Time for gossip to spread a path before copies are requested.
 const SETTLE: Duration = Duration::from_millis(300);
-/// Time allowed for a copy before the request is repeated.
-const RETRY: Duration = Duration::from_secs(10);

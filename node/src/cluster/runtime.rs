@@ -12,7 +12,7 @@ use attic_p2p::network::{
     GossipToken, Network, NetworkEvent, PublishError, Topic, Verdict as GossipVerdict,
 };
 use attic_p2p::record::Record;
-use attic_p2p::replica::{Action, Event, Repairs, Verdict};
+use attic_p2p::replica::{Action, Backlog, Event, Repairs, Verdict};
 use attic_p2p::time::Millis;
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -68,6 +68,8 @@ pub(crate) struct Runtime {
     requests: JoinSet<Event>,
     wake: Option<Instant>,
     was_starting: bool,
+    /// Bytes of records that wait in the replica.
+    unwritten: usize,
     repairs: Repairs,
     clock: Clock,
     counters: watch::Sender<Counters>,
@@ -129,6 +131,7 @@ impl Runtime {
             requests: JoinSet::new(),
             wake: None,
             was_starting: true,
+            unwritten: 0,
             repairs: Repairs::default(),
             clock: Clock::new(),
             counters,
@@ -151,8 +154,13 @@ impl Runtime {
                     Some(event) => self.network_event(event).await,
                     None => return,
                 },
-                records = records.recv() => match records {
-                    Some(records) => self.handle(Event::Local(records), None).await,
+                batch = records.recv(), if self.unwritten < UNWRITTEN_MAX => match batch {
+                    Some(mut batch) => {
+                        while batch.len() < BATCH_LEN && let Ok(more) = records.try_recv() {
+                            batch.extend(more);
+                        }
+                        self.handle(Event::Local(batch), None).await;
+                    }
                     None => return,
                 },
                 Some(FoundSegments { segments, folded }) = found.recv() => {
@@ -227,9 +235,11 @@ impl Runtime {
         let handled = blocking(move || {
             let mut replica = view.replica();
             let actions = replica.handle(now, event);
-            (actions, replica.is_starting(), replica.repairs())
+            let unwritten = replica.backlog().outbox_bytes;
+            (actions, replica.is_starting(), replica.repairs(), unwritten)
         });
-        let (actions, is_starting, repairs) = handled.await;
+        let (actions, is_starting, repairs, unwritten) = handled.await;
+        self.unwritten = unwritten;
         self.log_repairs(repairs);
         for action in actions {
             self.act(action, &mut token).await;
@@ -295,7 +305,7 @@ impl Runtime {
                 tracing::error!(
                     count,
                     "records were not written: this node's log is as long as mesh.log-max lets it be, \
-                     too much waits to be written, or one is longer than a record may be"
+                     or one is longer than a record may be"
                 );
             }
             Action::LogFailed(error) => {
@@ -352,7 +362,11 @@ impl Clock {
 }
 
 /// Maximum queued changes before they collapse into `Change::Everything`.
-const CHANGES_MAX: usize = 4096;
+const CHANGES_MAX: usize = 1 << 17;
+/// From here on the producers of records wait. The rest of the replica's queue fits any one batch.
+pub(super) const UNWRITTEN_MAX: usize = Backlog::OUTBOX_BYTES_MAX / 4;
+/// Records that have queued up are handed to the replica together, until they are this many.
+const BATCH_LEN: usize = 32;
 /// Queue length at which new requests are dropped.
 const PENDING_MAX: usize = 1024;
 /// Tick interval when the replica has requested no wake-up.

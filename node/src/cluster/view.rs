@@ -7,7 +7,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use attic_p2p::collector::Liveness;
-use attic_p2p::directory::{Directory, PathUse, StaleRenewal};
+use attic_p2p::directory::{Directory, PathUse, ScanPage, StaleRenewal};
 use attic_p2p::ids::{CacheId, Dot, NodeId};
 use attic_p2p::log::{Log, LogError};
 use attic_p2p::membership::certificate::Certificate;
@@ -70,6 +70,59 @@ impl DirectoryView {
     pub(crate) fn path(&self, cache: CacheId, hash: &StorePathHash) -> Option<PathRecord> {
         let found = self.read(|directory, log| directory.path(log, cache, *hash));
         logged(found).map(|(_, record)| record)
+    }
+
+    /// A live record of a path, by a writer of the cache, whose signature is not checked.
+    pub(crate) fn unverified_path(
+        &self,
+        cache: CacheId,
+        hash: &StorePathHash,
+    ) -> Option<PathRecord> {
+        let directory = self.directory();
+        let name = &directory.cache(cache)?.genesis.name;
+        let dots = directory.dots(cache, *hash).into_iter();
+        let dot = dots
+            .filter(|dot| directory.may_write(dot.node, name))
+            .min()?;
+        drop(directory);
+        self.path_of(dot)
+    }
+
+    /// See [`Directory::retain_unreferenced`].
+    pub(crate) fn retain_unreferenced(
+        &self,
+        cache: CacheId,
+        paths: &mut BTreeSet<StorePathHash>,
+        ignored: &BTreeSet<StorePathHash>,
+    ) -> Result<(), LogError> {
+        self.read(|directory, log| directory.retain_unreferenced(log, cache, paths, ignored))
+    }
+
+    /// One page of the paths that this node pushed, and that have fewer than `copies` holders
+    /// although more members may read them.
+    pub(crate) fn lacking_copies(
+        &self,
+        cache: CacheId,
+        copies: usize,
+        after: Option<StorePathHash>,
+    ) -> ScanPage {
+        match copies.min(self.readers(cache) as usize) {
+            0 | 1 => ScanPage::default(),
+            copies => self
+                .directory()
+                .lacking_copies((self.me, copies), cache, after, SCAN_PAGE),
+        }
+    }
+
+    /// All pages of `lacking_copies`.
+    pub(crate) fn all_lacking_copies(&self, copies: usize) -> impl Iterator<Item = PathKey> {
+        self.caches().into_iter().flat_map(move |(cache, ..)| {
+            let page = move |after| Some(self.lacking_copies(cache, copies, after));
+            let pages = std::iter::successors(page(None), move |last| page(Some(last.next?)));
+            pages
+                .flat_map(|page| page.paths)
+                .map(move |hash| (cache, hash))
+        })
     }
 
     /// A path of the cluster's cache with this NAR.
@@ -460,10 +513,8 @@ impl DirectoryView {
     /// Counts the paths from all nodes that have no durable record. A full scan.
     pub(crate) fn count_not_durable(&self) -> u64 {
         let mut count = 0;
-        self.each_not_durable(|(cache, hash), _| {
-            let directory = self.directory();
-            let mut dots = directory.dots(cache, hash).into_iter();
-            count += u64::from(!dots.any(|dot| directory.is_durable(dot)));
+        self.each_not_durable(|(cache, hash), not_durable| {
+            count += u64::from(self.dots(cache, &hash).len() == not_durable.len());
         });
         count
     }
@@ -584,3 +635,5 @@ pub(crate) fn may_know(scopes: &Scopes, name: &CacheName) -> bool {
 const USES_PAGE: usize = 256;
 /// Hash parts read at a time.
 const PAGE: usize = 1 << 12;
+/// Short in tests, so that they take several.
+const SCAN_PAGE: usize = if cfg!(test) { 16 } else { 512 };

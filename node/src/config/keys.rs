@@ -194,7 +194,7 @@ sections! {
         replicas: usize = Text("2") => count(1, 64);
         /// Most bytes of log stored per node of the cluster, about 300 a path. Records beyond that
         /// are ignored until the log shrinks. Use the same value on all nodes.
-        log_max: u64 = Text("512 MiB") => size(2 << 20, 1 << 40);
+        log_max: u64 = Text("1 GiB") => size(2 << 20, 1 << 40);
         /// Most bytes a second sent to other nodes. Unset means no limit.
         upload_rate_max: Option<u64> = Unset("20 MB") => optional(value::upload_rate);
     }

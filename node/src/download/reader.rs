@@ -1,7 +1,7 @@
 //! Reads a NAR while it is downloaded.
 //!
 //! The end of a NAR is held back until its hash is verified. So whatever the source, a client that
-//! receives a whole response has the right bytes.
+//! receives a whole NAR has the right bytes. Each source says how much more waits: [`Holdback`].
 
 use std::collections::VecDeque;
 use std::ops::Range;

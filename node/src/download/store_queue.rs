@@ -68,8 +68,8 @@ impl StoreQueue {
         }
     }
 
-    fn job(&self, download: &Arc<Download>, due: Instant) -> Job {
-        Job {
+    fn job(&self, download: &Arc<Download>, due: Instant) -> StoreJob {
+        StoreJob {
             download: Arc::clone(download),
             due,
             is_queue_long: Arc::clone(&self.is_queue_long),
@@ -79,7 +79,7 @@ impl StoreQueue {
 }
 
 /// Stores one NAR. Its methods block.
-struct Job {
+struct StoreJob {
     download: Arc<Download>,
     /// From then on it does not pause.
     due: Instant,
@@ -87,7 +87,7 @@ struct Job {
     stop: CancellationToken,
 }
 
-impl Job {
+impl StoreJob {
     fn store(&self) -> Result<(), DownloadError> {
         self.yield_to_clients()?;
         let spec = &self.download.spec;
@@ -163,7 +163,7 @@ impl Job {
 
 /// The blocks of a verified download as one stream.
 struct PlainNar<'a> {
-    job: &'a Job,
+    job: &'a StoreJob,
     next: usize,
     current: Bytes,
 }

@@ -57,9 +57,21 @@ impl Table {
         &self,
         is_wanted: impl Fn(&StorePathHash) -> bool,
     ) -> Vec<Arc<Download>> {
-        let all = self.entries.values().map(|entry| &entry.download);
-        let kept = all.filter(|it| it.spec.keep_as.is_some_and(|(_, path)| is_wanted(&path)));
-        kept.filter(|it| it.is_verified()).cloned().collect()
+        let has_wanted = |entry: &&Entry| {
+            let specs = entry
+                .paths
+                .iter()
+                .map(|it| it.spec())
+                .chain([entry.download.spec]);
+            specs
+                .filter_map(|it| it.keep_as)
+                .any(|(_, path)| is_wanted(&path))
+        };
+        let verified = self.entries.values().filter(|it| it.download.is_verified());
+        verified
+            .filter(has_wanted)
+            .map(|it| Arc::clone(&it.download))
+            .collect()
     }
 
     /// Each kind of source has its own limits, so that a stalled one does not block the others.
@@ -145,6 +157,6 @@ impl Table {
 /// Running transfers from one kind of source. Further ones are refused.
 const TRANSFERS_MAX: usize = 256;
 /// Of these, the ones that no client or peer waits for.
-const COPIES_MAX: usize = 32;
+pub(crate) const COPIES_MAX: usize = 32;
 /// Paths that one download publishes. Further ones are served, and kept by a later request.
 const PATHS_MAX: usize = 1024;

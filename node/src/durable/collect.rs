@@ -20,6 +20,7 @@ use crate::durable::write_behind::WriteBehind;
 use crate::jobs::collect::LOOK_INTERVAL;
 use crate::jobs::history::GcHistory;
 use crate::jobs::retention::Paths;
+use crate::sys::clock::until_next_second;
 
 mod dead_packs;
 mod journals;
@@ -57,7 +58,7 @@ impl BucketCollector {
         loop {
             if !self.writer.peers.am_keeper() {
                 self.history.set_next_of_bucket(None);
-                sleep(ROLE_CHECK_EVERY).await;
+                sleep(until_next_second()).await;
                 continue;
             }
             if Instant::now() >= due {
@@ -179,6 +180,5 @@ fn log_outcome(outcome: Result<CollectReply, Failure>) {
     }
 }
 
-const ROLE_CHECK_EVERY: Duration = Duration::from_secs(1);
 /// How long a collection waits for the bucket before it begins.
 const ANSWER_MAX: Duration = Duration::from_secs(10);

@@ -46,6 +46,7 @@ use crate::durable::missing_nars::{MissingNars, download};
 use crate::durable::packing::{Packing, PendingPath};
 use crate::exchange::announced::AnnouncedNar;
 use crate::source::cluster_path::ClusterPaths;
+use crate::sys::clock::until_next_second;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 
@@ -75,7 +76,7 @@ impl WriteBehind {
     pub(crate) async fn run(self: Arc<Self>) {
         let shared = &self.bucket;
         while !self.peers.am_keeper() {
-            sleep(LOOK_EVERY).await;
+            sleep(until_next_second()).await;
         }
         let begin = || async {
             AsyncMutex::new(Journal::begin(&self.announcer, shared, &self.backlog).await)
@@ -88,7 +89,7 @@ impl WriteBehind {
         let mut carry_at = Instant::now() + CARRY_EVERY;
         loop {
             if !self.peers.am_keeper() {
-                sleep(LOOK_EVERY).await;
+                sleep(until_next_second()).await;
                 continue;
             }
             if self.backlog.take_overflow() || scan_at <= Instant::now() {
@@ -111,7 +112,8 @@ impl WriteBehind {
                     return;
                 }
                 let next = self.backlog.next_due();
-                let next = next.map_or(LOOK_EVERY, |at| at.duration_since(Instant::now()));
+                let next =
+                    next.map_or_else(until_next_second, |at| at.duration_since(Instant::now()));
                 let next = next.clamp(Duration::from_millis(10), LOOK_EVERY);
                 let _ = timeout(next, self.backlog.added.notified()).await;
                 continue;

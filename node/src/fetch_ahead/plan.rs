@@ -23,7 +23,7 @@ struct Expected<T> {
     nar: NarHash,
     nar_size: u64,
     references: Vec<StorePathHash>,
-    added_at: Instant,
+    expires_at: Instant,
     is_started: bool,
     value: T,
 }
@@ -51,7 +51,7 @@ impl<T> Plan<T> {
             nar: info.nar_hash,
             nar_size: info.nar_size,
             references: references.filter(|it| *it != hash).collect(),
-            added_at: now,
+            expires_at: now + QUEUED_MAX,
             is_started: false,
             value,
         };
@@ -78,7 +78,7 @@ impl<T> Plan<T> {
     }
 
     /// The path to fetch next, unless the plan is far enough ahead of the client.
-    pub(super) fn start_next(&mut self) -> Option<(StorePathHash, &T)> {
+    pub(super) fn start_next(&mut self, now: Instant) -> Option<(StorePathHash, &T)> {
         loop {
             let hash = *self.queue.front()?;
             let Some(next) = self.paths.get_mut(&hash).filter(|it| !it.is_started) else {
@@ -89,7 +89,7 @@ impl<T> Plan<T> {
             if ahead > self.ahead_max {
                 return None;
             }
-            (self.ahead, next.is_started) = (ahead, true);
+            (self.ahead, next.is_started, next.expires_at) = (ahead, true, now + STARTED_MAX);
             return Some((hash, &self.paths[&hash].value));
         }
     }
@@ -106,7 +106,7 @@ impl<T> Plan<T> {
     /// Clients of one machine share a plan, which may therefore outlive each of them.
     pub(super) fn expire(&mut self, now: Instant) {
         let all = self.paths.iter();
-        let expired = all.filter(|(_, it)| now.duration_since(it.added_at) >= EXPIRES_AFTER);
+        let expired = all.filter(|(_, it)| now >= it.expires_at);
         for hash in Vec::from_iter(expired.map(|(hash, _)| *hash)) {
             self.remove(&hash);
         }
@@ -157,7 +157,9 @@ impl<T> Plan<T> {
 const AHEAD_AT_FIRST: u64 = 16 << 20;
 const AHEAD_PER_BYTE: u64 = 4;
 const AHEAD_MAX: u64 = 1 << 30;
-const EXPIRES_AFTER: Duration = Duration::from_secs(10 * 60);
+/// How long a path waits for its request. One that is started takes disk and counts as ahead.
+const QUEUED_MAX: Duration = Duration::from_secs(2 * 3600);
+const STARTED_MAX: Duration = Duration::from_secs(20 * 60);
 
 #[cfg(test)]
 mod tests {
@@ -193,7 +195,7 @@ mod tests {
     }
 
     fn started(plan: &mut Plan<char>) -> String {
-        std::iter::from_fn(|| plan.start_next().map(|(_, name)| *name)).collect()
+        std::iter::from_fn(|| plan.start_next(Instant::now()).map(|(_, name)| *name)).collect()
     }
 
     #[test]
@@ -249,9 +251,11 @@ mod tests {
         let mut plan = plan(&[('a', 16, ""), ('b', 1, "")], now);
         plan.requested(nar('z'), None);
         assert_eq!(started(&mut plan), "a");
-        plan.expire(now + EXPIRES_AFTER / 2);
+        plan.expire(now + STARTED_MAX / 2);
         assert_eq!(plan.paths.len(), 2);
-        plan.expire(now + EXPIRES_AFTER);
+        plan.expire(now + 2 * STARTED_MAX);
+        assert_eq!((plan.paths.len(), plan.ahead), (1, 0));
+        plan.expire(now + QUEUED_MAX);
         assert!(plan.paths.is_empty() && plan.by_nar.is_empty() && plan.queue.is_empty());
         assert_eq!(plan.ahead, 0);
     }

@@ -1,7 +1,5 @@
 //! The routes of [`crate::api::insight`].
 
-use crate::service::about;
-
 use std::sync::Arc;
 
 use attic_store::{StorePath, StorePathHash};
@@ -16,7 +14,7 @@ use crate::auth::Caller;
 use crate::http::request::{Reply, Shared};
 use crate::http::state::Server;
 use crate::service::probes::Freshness;
-use crate::service::{browse, maintenance};
+use crate::service::{about, browse};
 use crate::sys::task::blocking;
 
 pub(super) fn routes() -> Router<Arc<Server>> {
@@ -71,7 +69,7 @@ async fn pushes(server: Shared, caller: Extension<Caller>) -> Json<Vec<RecentPus
 }
 
 async fn next_collection(server: Shared) -> Reply<GcReply> {
-    maintenance::dry_run(&server.services).await.map(Json)
+    server.services.next_collection.get().await.map(Json)
 }
 
 async fn progress(server: Shared) -> Json<Progress> {

@@ -33,7 +33,7 @@ use crate::http::headers::{NAR_TYPE, etag, is_known, object};
 use crate::http::recompress::recompressed;
 use crate::http::state::Server;
 use crate::http::stored_nar::{Repair, StoreReader, read_stored};
-use crate::resolve::{NarQuery, Resolved, Started};
+use crate::resolve::{NarQuery, ResolvedNar, StartedDownload};
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
@@ -99,7 +99,7 @@ impl NarRequest<'_> {
     }
 
     /// Lets the client's session fetch further ahead. Returns its download of this NAR, if any.
-    fn report_request(&self) -> Option<Started> {
+    fn report_request(&self) -> Option<StartedDownload> {
         let nix = NixRequest::of(self.head).filter(|_| self.head.method == Method::GET)?;
         let session = nix.session(&self.server.services.fetch_ahead, self.cache)?;
         session.nar_requested(NarHash::from_bytes(self.file.hash), self.path)
@@ -159,7 +159,7 @@ impl NarRequest<'_> {
 
     /// Serves a NAR that is missing or damaged here, if the file name is one that this node gives out.
     /// Dropping the future, or the response, leaves the download.
-    async fn fetch(&self, started: Option<Started>) -> Option<Response<Body>> {
+    async fn fetch(&self, started: Option<StartedDownload>) -> Option<Response<Body>> {
         let encoding = match self.file.suffix {
             NarSuffix::Zstd => NarEncoding::Frames,
             NarSuffix::Plain => NarEncoding::Plain,
@@ -187,11 +187,11 @@ impl NarRequest<'_> {
             .nar(&query, started, select)
             .await?
         {
-            Resolved::Remote((response, _), None) => Some(response),
-            Resolved::Remote((response, len), Some(reader)) => {
+            ResolvedNar::Remote((response, _), None) => Some(response),
+            ResolvedNar::Remote((response, len), Some(reader)) => {
                 Some(response.map(|_| Body::nar(self.server, NarBody::Download(reader), len)))
             }
-            Resolved::Stored(_handle) => {
+            ResolvedNar::Stored(_handle) => {
                 let (store, file) = (self.server.local.store.clone(), self.file);
                 let entry = blocking(move || find(&store, &query.cache, &file, true)).await;
                 self.serve(&entry.ok()??, encoding).await

@@ -101,7 +101,7 @@ async fn from_source(
         session.narinfo_served(&path);
     }
     if origin == Origin::Upstream && server.rights(&head.headers, cache.name.as_str()).push {
-        server.services.prefetches.start(cache, path);
+        server.services.pusher_downloads.start(cache, path);
     }
     let rendered = Rendered::new(narinfo.print(&cache.settings.store_dir));
     answered(server, cache, &rendered, &head.headers, origin)

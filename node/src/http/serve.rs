@@ -39,7 +39,7 @@ pub(crate) async fn serve<L: Listener<Addr: ClientAddress>>(
             _ = stop.wait_for(|stop| *stop) => break,
             (stream, from) = listener.accept() => connections.admit(stream, Client::new(&from)),
             Some(done) = connections.tasks.join_next_with_id() => connections.forget(done),
-            _ = sweep.tick() => connections.sweep(),
+            _ = sweep.tick(), if !connections.table.is_empty() => connections.sweep(),
         }
     }
     drop(listener);

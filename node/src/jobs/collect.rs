@@ -19,6 +19,7 @@ use crate::jobs::retention::{
     ExpireOptions, Expired, Paths, TouchSchedule, expire, needs_clock_check,
 };
 use crate::jobs::state::Jobs;
+use crate::local::Local;
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 
@@ -177,15 +178,22 @@ impl Worker for Toucher {
 }
 
 /// Runs the store's pending merges, flushes and measurements.
-pub(super) struct Maintainer(pub(super) Store);
+pub(super) struct Maintainer(pub(super) Arc<Local>);
 
 impl Worker for Maintainer {
     const NAME: &'static str = "maintainer";
     type Error = StoreError;
 
     async fn step(&mut self) -> Result<Duration, StoreError> {
-        let store = self.0.clone();
-        let more = blocking(move || store.maintain()).await?;
+        let local = Arc::clone(&self.0);
+        let maintain = move || {
+            // After a crash this counts the paths, which a request would otherwise wait for.
+            for cache in local.caches.snapshot().values() {
+                local.store.nar_bytes(&cache.name)?;
+            }
+            local.store.maintain()
+        };
+        let more = blocking(maintain).await?;
         Ok(if more { Duration::ZERO } else { LOOK_INTERVAL })
     }
 }

@@ -18,6 +18,7 @@ use crate::cluster::query::{HASHES_MAX, Query, Reply};
 use crate::cluster::view::PathKey;
 use crate::local::Local;
 use crate::local::rows::each_shared;
+use crate::sys::clock::until_next_second;
 use crate::sys::log::chain;
 
 /// Hands last copies over to peers when the store fills up.
@@ -29,7 +30,7 @@ pub(crate) async fn hand_over_when_full(announcer: Arc<Announcer>, peers: Peers)
             looked = Instant::now();
             announcer.blocking(forget_obsolete).await;
         } else if fill_percent(&announcer.local) < BEGIN_PERCENT {
-            pause = LOOK_EVERY;
+            pause = until_next_second();
             continue;
         }
         let connected = peers.connected();
@@ -42,7 +43,7 @@ pub(crate) async fn hand_over_when_full(announcer: Arc<Announcer>, peers: Peers)
             Requests::new()
         });
         pause = match request_promises(&announcer.last_copies, &peers, requests).await {
-            0 => (2 * pause).min(LOOK_SELDOM),
+            0 => (2 * pause).clamp(LOOK_EVERY, LOOK_SELDOM),
             _ => LOOK_EVERY,
         };
     }

@@ -1,4 +1,4 @@
-//! Saves the addresses and names of peers, and retries pending announcements.
+//! Saves the addresses and names of peers, and keeps this node's certificate and revocations in its log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,8 +37,7 @@ pub(crate) async fn persist(announcer: Arc<Announcer>, addresses: Arc<AddressBoo
                 announcer.introduce();
                 let received = announcer.members.take_new_revocations().into_iter();
                 announcer.append(received.map(Record::Revoke).collect());
-                announcer.finish_rejoining()?;
-                announcer.announce_noted()
+                announcer.finish_rejoining()
             })
             .await;
     }
@@ -48,8 +47,8 @@ pub(crate) async fn persist(announcer: Arc<Announcer>, addresses: Arc<AddressBoo
 pub(crate) async fn save_names(announcer: Arc<Announcer>, peers: Peers, names: Arc<Names>) {
     let mut new_peers = peers.events.subscribe(ClusterEvent::PeerConnected);
     loop {
-        let _ = timeout(SAVE_EVERY, new_peers.next()).await;
-        for _ in 0..NAME_TRIES {
+        let is_new = timeout(SAVE_EVERY, new_peers.next()).await.is_ok();
+        for _ in 0..if is_new { NAME_TRIES } else { 1 } {
             // The name arrives shortly after the connection.
             sleep(NAME_PAUSE).await;
             names.note(&peers.network.peers());

@@ -1,20 +1,23 @@
 //! Replicates locally pushed paths to other nodes.
 //!
-//! Each path announced here stays queued until its NAR has enough announced holders. Until then,
-//! members chosen by rendezvous hashing are asked to fetch it. The queue is in memory and is
-//! rebuilt from the announced paths at startup.
+//! Members chosen by rendezvous hashing are asked to fetch a path until its NAR has enough announced
+//! holders. New paths come from a [queue](crate::cluster::replicas). All others are found by a sweep
+//! through the directory, so the work survives a restart and makes up for a member that has left.
+//! A member answers when it has begun the copies, which paces the sweep.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use attic_p2p::directory::ScanPage;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::placement::choose;
 use attic_store::StorePathHash;
 use futures::future::join_all;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use crate::cluster::announce::Announcer;
+use crate::cluster::events::ClusterEvent;
 use crate::cluster::flush::flush;
 use crate::cluster::peers::Peers;
 use crate::cluster::query::{HASHES_MAX, Query, Reply};
@@ -33,18 +36,60 @@ pub(crate) struct Replicator {
 }
 
 impl Replicator {
-    /// Replicates queued paths.
     pub(crate) async fn run(self) {
-        let goal = self.announcer.local.config.cluster.replicas;
+        let replicas = &self.announcer.replicas;
+        let goal = Goal::Copies(self.announcer.local.config.cluster.replicas);
+        let mut peers_changed = self.peers.events.subscribe(ClusterEvent::PeersChanged);
+        let (mut sweep, mut count_at, mut pause) = (Sweep::new(), Instant::now(), RETRY_MIN);
         loop {
-            let due = self.announcer.replicas.take_due();
-            if due.is_empty() {
-                let _ = timeout(LOOK_EVERY, self.announcer.replicas.added.notified()).await;
+            if let due = replicas.take_due()
+                && !due.is_empty()
+            {
+                self.request_copies(due, goal).await;
+                count_at = count_at.min(Instant::now() + pause);
+            }
+            if Instant::now() >= count_at {
+                let begun = Instant::now();
+                let lacking = self.announcer.blocking(count_lacking).await;
+                replicas.set_lacking(lacking);
+                pause = RETRY_MIN.max(begun.elapsed() * 30);
+                count_at = Instant::now() + if lacking > 0 { pause } else { COUNT_EVERY };
+                if lacking > 0 && sweep.is_empty() {
+                    sweep.extend(self.announcer.shared().iter().map(|(id, _)| (*id, None)));
+                }
+            }
+            if !sweep.is_empty() {
+                self.sweep_page(&mut sweep, goal).await;
                 continue;
             }
-            let lacking = self.request_copies(due, Goal::Copies(goal)).await.lacking;
-            self.announcer.replicas.put_back(lacking);
+            tokio::select! {
+                () = sleep_until(replicas.next_due().unwrap_or(count_at).min(count_at)) => {}
+                () = replicas.added.notified() => count_at = count_at.min(Instant::now() + pause),
+                () = peers_changed.next() => count_at = count_at.min(Instant::now() + PEERS_SETTLE),
+            }
         }
+    }
+
+    /// Requests copies for one page. Leaves the cache for the next sweep if no member takes any.
+    async fn sweep_page(&self, sweep: &mut Sweep, goal: Goal) {
+        let Some((id, after)) = sweep.pop_front() else {
+            return;
+        };
+        let page = self
+            .announcer
+            .blocking(move |it| stored_and_lacking(it, id, after))
+            .await;
+        for batch in page.paths.chunks(HASHES_MAX) {
+            let batch = batch.iter().map(|hash| (id, *hash)).collect();
+            let requested = self.request_copies(batch, goal).await;
+            if !requested.is_accepted && !requested.lacking.is_empty() {
+                return;
+            }
+            if !requested.is_all_accepted {
+                sleep(BUSY_PAUSE).await;
+            }
+        }
+        sweep.extend(page.next.map(|next| (id, Some(next))));
     }
 
     /// Asks peers to fetch the paths that have too few holders. If a peer takes none of its
@@ -57,14 +102,17 @@ impl Replicator {
                 .announcer
                 .blocking(move |it| plan(it, &connected, due, goal, &without));
             let (plan, lacking) = planning.await;
+            let asked: usize = plan.values().map(Vec::len).sum();
             let ask = |(to, hashes)| async move { (to, self.request_hold(to, hashes).await) };
             let mut answers = join_all(plan.into_iter().map(ask)).await;
             let is_accepted = !answers.is_empty();
+            let accepted: usize = answers.iter().map(|(_, count)| *count as usize).sum();
             answers.retain(|(_, accepted)| *accepted == 0);
             if answers.is_empty() {
                 return Requested {
                     lacking,
                     is_accepted,
+                    is_all_accepted: accepted >= asked,
                 };
             }
             declined.extend(answers.into_iter().map(|(to, _)| to));
@@ -149,7 +197,10 @@ impl Replicator {
 
     /// Warns of the pushed paths that are neither on a peer nor in the bucket.
     pub(crate) async fn warn_of_sole_pushes(&self) {
-        let paths = self.announcer.blocking(sole_pushes).await.len();
+        let mut paths = self.announcer.blocking(sole_pushes).await.len() as u64;
+        if paths >= SOLE_MAX as u64 {
+            paths = paths.max(self.announcer.replicas.lacking().paths);
+        }
         if paths > 0 {
             tracing::warn!(
                 paths,
@@ -172,6 +223,9 @@ impl Replicator {
     }
 }
 
+/// The caches that a sweep has not finished, each with the path after which it goes on.
+type Sweep = VecDeque<(CacheId, Option<StorePathHash>)>;
+
 /// When a path needs no more copies.
 #[derive(Clone, Copy)]
 enum Goal {
@@ -187,6 +241,7 @@ struct Requested {
     lacking: Vec<PathKey>,
     /// Whether a peer is fetching any of them.
     is_accepted: bool,
+    is_all_accepted: bool,
 }
 
 pub(crate) struct HandOver {
@@ -206,7 +261,7 @@ fn plan(
     let (mut plan, mut lacking) = (Requests::new(), BTreeSet::new());
 
     for (cache, hash) in due {
-        let Some(record) = announcer.view.path(cache, &hash) else {
+        let Some(record) = announcer.view.unverified_path(cache, &hash) else {
             // The path was removed, unless its record is still waiting for the log.
             if announcer.is_noted_by_itself(cache, &hash) {
                 lacking.insert((cache, hash));
@@ -237,12 +292,40 @@ fn plan(
     (plan, lacking.into_iter().collect())
 }
 
-/// The paths pushed here that should have a copy, and have none on a peer or in the bucket.
+fn count_lacking(announcer: &Announcer) -> u64 {
+    let copies = announcer.local.config.cluster.replicas;
+    announcer.view.all_lacking_copies(copies).count() as u64
+}
+
+/// Leaves evicted paths out: the directory learns of an eviction only at the next start.
+fn stored_and_lacking(
+    announcer: &Announcer,
+    id: CacheId,
+    after: Option<StorePathHash>,
+) -> ScanPage {
+    let Some(cache) = announcer.local.caches.find_shared(&id) else {
+        return ScanPage::default();
+    };
+    let (store, copies) = (
+        &announcer.local.store,
+        announcer.local.config.cluster.replicas,
+    );
+    let mut page = announcer.view.lacking_copies(id, copies, after);
+    page.paths
+        .retain(|hash| matches!(store.path(&cache.name, hash), Ok(Some(_))));
+    page
+}
+
+/// The paths pushed here that should have a copy, and have none on a peer or in the bucket. Of a
+/// long backlog, only the beginning.
 fn sole_pushes(announcer: &Announcer) -> Vec<PathKey> {
     if announcer.local.config.cluster.replicas < 2 || announcer.view.is_only_member() {
         return Vec::new();
     }
-    let mut pending = announcer.replicas.pending();
+    let mut pending = BTreeSet::from_iter(announcer.replicas.queued());
+    let lacking = announcer.view.all_lacking_copies(2);
+    let lacking = lacking.filter(|(cache, hash)| !announcer.view.is_durable(*cache, *hash));
+    pending.extend(lacking.take(SOLE_MAX));
     pending.extend(announcer.noted_paths());
     // The local row is much quicker to read than a record, whose signature is checked.
     let is_sole = |&(cache, hash): &PathKey| {
@@ -254,7 +337,8 @@ fn sole_pushes(announcer: &Announcer) -> Vec<PathKey> {
     pending.into_iter().filter(is_sole).collect()
 }
 
-/// Begins to hold paths that another node pushed; returns how many.
+/// Begins to hold paths that another node pushed; returns how many. Waits briefly for earlier copies
+/// to make room.
 pub(crate) async fn fetch_copies(
     paths: &Arc<ClusterPaths>,
     id: CacheId,
@@ -264,7 +348,7 @@ pub(crate) async fn fetch_copies(
     let Some(cache) = local.caches.find_shared(&id) else {
         return 0;
     };
-    let mut accepted = 0;
+    let (mut accepted, deadline) = (0, Instant::now() + ROOM_WAIT_MAX);
     for hash in hashes {
         if let Ok(Some(_)) = local.store.path(&cache.name, hash) {
             accepted += 1;
@@ -272,12 +356,19 @@ pub(crate) async fn fetch_copies(
             && let nar = paths.nar(&cache, record)
             && paths.downloads.can_keep(&nar.spec()).await
         {
+            let permit = Arc::clone(&paths.copies).acquire_owned();
+            let Ok(permit) = timeout_at(deadline, permit).await else {
+                break;
+            };
             let Ok(handle) = paths.downloads.start_spooled(nar, Purpose::Copy) else {
                 break;
             };
             accepted += 1;
-            // Ends with the download, which logs a failure. The table bounds their number.
-            spawn(async move { handle.stored().await });
+            spawn(async move {
+                // The download logs a failure.
+                let _ = handle.stored().await;
+                drop(permit);
+            });
         }
     }
     accepted
@@ -289,5 +380,15 @@ const HAND_OVER_PAUSE: Duration = Duration::from_millis(250);
 /// How long a node that stops waits for copies. By default, launchd kills a service after 20 s.
 const STOP_MAX: Duration = Duration::from_secs(10);
 const STOP_PAUSE: Duration = Duration::from_millis(100);
-/// Poll interval of the queue.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Paths that a node that stops looks at.
+const SOLE_MAX: usize = 4096;
+/// Time allowed for a copy before the request is repeated.
+const RETRY_MIN: Duration = Duration::from_secs(10);
+/// While nothing lacks copies and nothing changes.
+const COUNT_EVERY: Duration = Duration::from_secs(10 * 60);
+/// Time for a new member to fetch the logs.
+const PEERS_SETTLE: Duration = Duration::from_secs(1);
+/// Members of earlier versions refuse at once what they have no room for.
+const BUSY_PAUSE: Duration = Duration::from_millis(250);
+/// Well below the time limit of the request.
+const ROOM_WAIT_MAX: Duration = Duration::from_secs(2);

@@ -22,6 +22,7 @@ use crate::caches::signatures::{is_signed, sign, without_signatures};
 use crate::caches::{Cache, CacheError};
 use crate::cluster::announce::Announcer;
 use crate::jobs::state::Jobs;
+use crate::sys::clock::{until_next_idle_poll, until_next_second};
 use crate::sys::worker::Worker;
 
 /// The re-signing worker, with its unfinished scans.
@@ -53,14 +54,19 @@ impl Worker for Resigner {
     /// Scans one page of each cache.
     async fn step(&mut self) -> Result<Duration, ResignError> {
         let mut scans = std::mem::take(&mut self.scans);
-        let mut rest = LOOK_INTERVAL;
+        let mut rest = until_next_second();
         // This node's log is needed to identify the paths pushed here.
         let Some(announcer) = self
             .jobs
             .announcer()
             .filter(|announcer| announcer.view.is_writable())
         else {
-            return Ok(rest);
+            let is_alone = self.jobs.announcer().is_none();
+            return Ok(if is_alone {
+                until_next_idle_poll()
+            } else {
+                rest
+            });
         };
         for (id, cache) in announcer.shared() {
             let Some(key) = due_key(&cache) else { continue };
@@ -182,7 +188,5 @@ pub(crate) fn sign_page(
     cache.lifecycle.while_alive(work).unwrap_or(Ok(()))
 }
 
-/// Poll interval for new keys and undecided paths.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause between pages, to let pushes proceed.
 const PAGE_PAUSE: Duration = Duration::from_millis(10);

@@ -8,7 +8,7 @@ use attic_store::PublicKey;
 use crate::caches::{Cache, CacheError};
 use crate::cluster::announce::ShareError;
 use crate::jobs::state::Jobs;
-use crate::sys::clock::unix_now;
+use crate::sys::clock::{unix_now, until_next_idle_poll, until_next_second};
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 
@@ -21,8 +21,15 @@ impl Worker for KeyRetirer {
 
     async fn step(&mut self) -> Result<Duration, ShareError> {
         let jobs = Arc::clone(&self.0);
-        blocking(move || retire_due(&jobs)).await?;
-        Ok(LOOK_INTERVAL)
+        let is_retiring = |cache: &Arc<Cache>| !cache.settings.retiring.is_empty();
+        if !jobs.local.caches.snapshot().values().any(is_retiring) {
+            return Ok(until_next_idle_poll());
+        }
+        let is_due = |cache: &Arc<Cache>| !cache.settings.keys_due(unix_now()).is_empty();
+        if jobs.local.caches.snapshot().values().any(is_due) {
+            blocking(move || retire_due(&jobs)).await?;
+        }
+        Ok(until_next_second())
     }
 }
 
@@ -62,6 +69,5 @@ fn retire(jobs: &Jobs, cache: &Cache, due: &[PublicKey], now: u64) -> Result<(),
     Ok(())
 }
 
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the clock is distrusted after a jump.
 const JUMP_DISTRUSTED_FOR: Duration = Duration::from_secs(60 * 60);

@@ -47,4 +47,4 @@ pub(crate) fn each_page<E: From<StoreError>>(
 }
 
 /// Rows read at a time.
-pub(crate) const PAGE: usize = 512;
+const PAGE: usize = 512;

@@ -42,7 +42,7 @@ pub(crate) enum Kind {
 }
 
 /// Kind, name and help text of each metric.
-pub(crate) const CLUSTER_METRICS: [(Kind, &str, &str); 44] = [
+pub(crate) const CLUSTER_METRICS: [(Kind, &str, &str); 45] = [
     (Current, "peers", "Connected nodes of the cluster"),
     (Current, "members", "Nodes of the cluster"),
     (
@@ -198,5 +198,10 @@ pub(crate) const CLUSTER_METRICS: [(Kind, &str, &str); 44] = [
         Current,
         "promised_paths",
         "Paths that are kept in another node's place until they are durable",
+    ),
+    (
+        Current,
+        "paths_lacking_copies",
+        "Paths published here that fewer than mesh.replicas members hold",
     ),
 ];

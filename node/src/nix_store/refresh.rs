@@ -9,13 +9,18 @@ use crate::nix_store::NixStore;
 use crate::nix_store::scan::{Scan, Seen};
 
 impl NixStore {
+    /// Whether the store is shared, or will be when the hook allows it.
+    pub(crate) fn is_wanted(&self) -> bool {
+        matches!(self.switch.state(), On | PausedByHook)
+    }
+
     /// Costs four `stat` calls while nothing has changed.
     pub(crate) fn refresh(&self, caches: &Caches) {
         let mut scan = self.scan.lock();
         self.checks.tidy(&self.catalog);
-        let is_wanted = matches!(self.switch.state(), On | PausedByHook);
+
         let is_due = |probed_at: Instant| probed_at.elapsed() >= PROBE_INTERVAL;
-        if is_wanted && scan.probed_at.is_none_or(is_due) {
+        if self.is_wanted() && scan.probed_at.is_none_or(is_due) {
             scan.probed_at = Some(Instant::now());
             self.probe();
         }

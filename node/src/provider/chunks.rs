@@ -9,6 +9,7 @@
 //! [`JOBS_MAX`] lookups and reads are in flight.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -20,7 +21,7 @@ use attic_store::Store;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::cluster::eviction::is_near_cap;
@@ -30,6 +31,7 @@ use crate::download::spec::Key;
 use crate::exchange::Exchange;
 use crate::provider::chunks::reads::{Done, OpenNar, ReadAhead, look_up};
 use crate::provider::chunks::stream::{Incoming, StreamId, StreamParts};
+use crate::sys::clock::until_next_second;
 use crate::sys::task::{Tasks, blocking, joined, spawn};
 
 mod reads;
@@ -120,15 +122,18 @@ struct Server {
 
 impl Server {
     async fn run(mut self, mut incoming: mpsc::Receiver<Incoming>) {
-        let mut tick = interval(TICK);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut tick = pin!(sleep(TICK));
         loop {
             tokio::select! {
                 Some(stream) = self.parts.streams.recv() => self.open(stream),
                 Some(message) = incoming.recv(), if self.jobs.len() < JOBS_MAX => self.take(message),
                 Some(gained) = self.parts.gained.recv() => self.step(gained),
                 Some(done) = self.jobs.join_next() => self.done(joined(done)),
-                _ = tick.tick() => self.tick(),
+                () = &mut tick => {
+                    self.tick();
+                    let pause = if self.open_nars.is_empty() { until_next_second() } else { TICK };
+                    tick.set(sleep(pause));
+                }
             }
             while let Some(event) = self.ready.pop_front() {
                 self.step(event);

@@ -22,6 +22,7 @@ use crate::nix_store::checked::Outcome;
 use crate::nix_store::filter::{PathSet, Summary};
 use crate::nix_store::rules::Scope;
 use crate::provider::nix_store::compression::{LinkRate, compress};
+use crate::sys::clock::until_next_second;
 use crate::sys::recent::{Recent, recent};
 use crate::sys::task::{Tasks, blocking};
 use crate::sys::worker::Worker;
@@ -29,16 +30,36 @@ use crate::sys::worker::Worker;
 mod compression;
 
 /// Follows the changes of the Nix store.
-pub(crate) struct StoreWatcher(pub(crate) Arc<Local>);
+pub(crate) struct StoreWatcher {
+    local: Arc<Local>,
+    /// Set while the store is not shared: when it was last looked at.
+    idle_since: Option<Instant>,
+}
+
+impl StoreWatcher {
+    pub(crate) fn new(local: Arc<Local>) -> StoreWatcher {
+        StoreWatcher {
+            local,
+            idle_since: None,
+        }
+    }
+}
 
 impl Worker for StoreWatcher {
     const NAME: &'static str = "Nix store watcher";
     type Error = Infallible;
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
-        let local = Arc::clone(&self.0);
-        blocking(move || local.nix_store.refresh(&local.caches)).await;
-        Ok(Duration::from_secs(1))
+        let (local, is_idle) = (Arc::clone(&self.local), !self.local.nix_store.is_wanted());
+        if !is_idle
+            || self
+                .idle_since
+                .is_none_or(|at| at.elapsed() >= REPEAT_AFTER)
+        {
+            blocking(move || local.nix_store.refresh(&local.caches)).await;
+            self.idle_since = is_idle.then(Instant::now);
+        }
+        Ok(until_next_second())
     }
 }
 
@@ -75,7 +96,7 @@ impl NixStoreProvider {
             if !announced.is_empty() || self.local.nix_store.is_on() {
                 announced = self.announce_changes(announced, &mut requests).await;
             }
-            let _ = timeout(ANNOUNCE_EVERY, changes.next()).await;
+            let _ = timeout(until_next_second(), changes.next()).await;
         }
     }
 
@@ -229,7 +250,6 @@ fn read_piece(local: &Local, info: &PathInfo, piece: u64, level: i32) -> Option<
     }
 }
 
-const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);
 /// Makes up for a lost notification.
 const REPEAT_AFTER: Duration = Duration::from_secs(30);
 const ANSWER_WITHIN: Duration = Duration::from_millis(250);

@@ -36,7 +36,7 @@ fn named(services: &Services, cache: &Cache, words: &str) -> Result<Vec<SizedPat
         let name = info.path.name().to_ascii_lowercase();
         words.split_whitespace().all(|word| name.contains(word))
     };
-    let (mut found, mut here, mut after) = (Vec::new(), HashSet::new(), None);
+    let (mut found, mut here, mut after) = (Vec::new(), Vec::new(), None);
     while found.len() <= LISTED_MAX {
         let rows = services.local.store.paths(&cache.name, after, PAGE)?;
         let Some(last) = rows.last() else { break };
@@ -55,7 +55,13 @@ fn named(services: &Services, cache: &Cache, words: &str) -> Result<Vec<SizedPat
         after = Some(*last);
         let records = hashes
             .iter()
-            .filter(|hash| !here.contains(hash) && !cluster.finder.is_hidden(id, hash))
+            .filter(|hash| here.binary_search(hash).is_err() && !cluster.finder.is_hidden(id, hash))
+            .filter(|hash| {
+                cluster
+                    .view
+                    .unverified_path(id, hash)
+                    .is_some_and(|it| matches(&it.info))
+            })
             .filter_map(|hash| cluster.view.path(id, hash));
         found.extend(records.map(|record| record.info).filter(matches).map(sized));
     }

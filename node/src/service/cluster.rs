@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use attic_p2p::Multiaddr;
 use attic_p2p::ids::ClusterId;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 
 use crate::bucket::SharedBucket;
 use crate::cluster::addresses::AddressBook;
@@ -23,6 +23,7 @@ use crate::cluster::start::{Started, start};
 use crate::cluster::tasks::ClusterTasks;
 use crate::cluster::view::DirectoryView;
 use crate::download::Downloads;
+use crate::download::table::COPIES_MAX;
 use crate::durable::backlog::Backlog;
 use crate::durable::check::BucketChecker;
 use crate::durable::collect::BucketCollector;
@@ -30,6 +31,7 @@ use crate::durable::index::update_index;
 use crate::durable::scrub::scrub;
 use crate::durable::write_behind::WriteBehind;
 use crate::exchange::Exchange;
+use crate::jobs::announce::{announce_backlog, prune_when_due};
 use crate::jobs::handover::hand_over_when_full;
 use crate::jobs::persist::{persist, save_names};
 use crate::jobs::renewal::renew;
@@ -167,6 +169,8 @@ impl Cluster {
         let (announcer, peers) = (|| self.announcer.clone(), || self.peers.clone());
         let tasks = &self.tasks;
         tasks.spawn(persist(announcer(), self.addresses.clone()));
+        tasks.spawn(announce_backlog(announcer()));
+        tasks.spawn(prune_when_due(announcer(), self.peers.events.clone()));
         tasks.spawn(save_names(announcer(), peers(), self.names.clone()));
         tasks.spawn(renew(announcer(), peers()));
         tasks.spawn(self.replicator().run());
@@ -285,6 +289,7 @@ fn sources(
         announcer: Arc::clone(announcer),
         finder: Arc::clone(finder),
         peers: peers.clone(),
+        copies: Arc::new(Semaphore::new(COPIES_MAX)),
         chunks,
         provenance,
     });

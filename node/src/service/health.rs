@@ -25,6 +25,8 @@ pub(super) fn problems(
         bucket(status),
         absent_members(peers).filter(|_| shut_out.is_none()),
         shut_out,
+        cluster.and_then(announcing),
+        cluster.and_then(|cluster| copies(cluster, status.bucket.is_some())),
         nix_store(&status.nix_store.offer),
         collection(gc, status.bucket.as_ref()),
     ];
@@ -88,6 +90,26 @@ fn membership(cluster: &ClusterStatus, now: u64) -> Option<Problem> {
         ),
         None => return None,
     })
+}
+
+fn announcing(cluster: &ClusterStatus) -> Option<Problem> {
+    let detail = format!("about {} are left", cluster.paths_to_announce);
+    let title = "Paths are still being announced to the cluster";
+    (cluster.paths_to_announce > 0).then(|| Notice.of(title, detail, "Leave the node running."))
+}
+
+fn copies(cluster: &ClusterStatus, has_bucket: bool) -> Option<Problem> {
+    let (paths, stalled) = (cluster.paths_lacking_copies, cluster.copies_stalled_seconds);
+    let detail = format!("{paths} of those pushed here");
+    if stalled >= COPIES_STALLED_AFTER {
+        let severity = if has_bucket { Notice } else { Warning };
+        let remedy = "Check that another member is on and has room, or lower `mesh.replicas`.";
+        return Some(severity.of("Paths lack their copies on other members", detail, remedy));
+    }
+    // Every push lacks its copies for a moment.
+    let is_backlog = paths >= COPIES_BACKLOG_MIN || stalled >= COPIES_STALLED_AFTER / 10;
+    let title = "Paths are waiting for their copies on other members";
+    is_backlog.then(|| Notice.of(title, detail, "Leave the node running."))
 }
 
 fn absent_members(peers: &[PeerView]) -> Option<Problem> {
@@ -190,5 +212,7 @@ pub(super) fn exclude(fault: &ConfigError) -> Problem {
 }
 
 const FREE_MIN: u64 = 1 << 30;
+const COPIES_STALLED_AFTER: u64 = 10 * 60;
+const COPIES_BACKLOG_MIN: u64 = 1000;
 /// About one request of a push.
 const PUSH_NEEDS: u64 = 32 << 20;

@@ -1,16 +1,15 @@
 //! Collects garbage and verifies the store on request.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use attic_store::{CollectOptions, NarHash, VerifyOptions, VerifyProgress};
 use futures::{StreamExt, stream};
-use tokio::time::timeout;
 
 use crate::api::bucket::{
     CollectReply, CollectRequest, DURABLE_PATHS_MAX, DurableReply, DurableRequest,
 };
-use crate::api::failure::{Failure, Kind};
+use crate::api::failure::Failure;
 use crate::api::report::verify_reply;
 use crate::api::{GcReply, GcRequest, VerifyReply};
 use crate::download::spec::Purpose;
@@ -20,7 +19,6 @@ use crate::jobs::collect;
 use crate::resolve::NarQuery;
 use crate::service::Services;
 use crate::service::errors::no_such_cache;
-use crate::sys::task::{joined, spawn};
 
 /// Collects the store, and on a keeper the bucket.
 pub(crate) async fn gc(services: &Arc<Services>, request: GcRequest) -> Result<GcReply, Failure> {
@@ -29,6 +27,9 @@ pub(crate) async fn gc(services: &Arc<Services>, request: GcRequest) -> Result<G
     // A path that was just served has been used.
     services.store_downloads().await;
     let (mut reply, expired) = collect::run(&services.jobs, options, false).await?;
+    if !(dry_run && full) {
+        services.next_collection.set(dry_run.then(|| reply.clone()));
+    }
     let cluster = services.cluster.get();
     if let Some(keeper) = cluster.as_ref().and_then(|it| it.keeper()) {
         let outcome = if dry_run {
@@ -44,26 +45,6 @@ pub(crate) async fn gc(services: &Arc<Services>, request: GcRequest) -> Result<G
         reply.bucket_is_keepers = cluster.is_some_and(|it| it.bucket().is_some());
     }
     Ok(reply)
-}
-
-/// A dry run on this node's disk. Only one runs at a time, also when its client has given up.
-pub(crate) async fn dry_run(services: &Arc<Services>) -> Result<GcReply, Failure> {
-    let busy = |_| Failure::new(Kind::Busy, "the next collection is still being worked out");
-    let last = Arc::clone(&services.dry_run).lock_owned();
-    let mut last = timeout(DRY_RUN_WAIT_MAX, last).await.map_err(busy)?;
-    if let Some((_, reply)) = last.as_ref().filter(|(until, _)| Instant::now() < *until) {
-        return Ok(reply.clone());
-    }
-    let jobs = Arc::clone(&services.jobs);
-    let run = spawn(async move {
-        let (dry_run, full) = (true, false);
-        let (reply, _) = collect::run(&jobs, CollectOptions { dry_run, full }, false).await?;
-        // A slow run is reused, so that watchers take at most a thirtieth of a processor.
-        let until = Instant::now() + 30 * Duration::from_millis(reply.millis);
-        *last = (reply.millis >= 1000).then(|| (until, reply.clone()));
-        Ok(reply)
-    });
-    joined(run.await)
 }
 
 /// Verifies the store. With `repair`, fetches damaged NARs from the cluster.
@@ -144,4 +125,3 @@ pub(crate) async fn wait_for_bucket(
 
 /// Concurrent repairs after a verification.
 const REPAIRS_MAX: usize = 4;
-const DRY_RUN_WAIT_MAX: Duration = Duration::from_secs(10);

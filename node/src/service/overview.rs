@@ -18,7 +18,7 @@ use crate::caches::Cache;
 use crate::cluster::addresses::own_addresses;
 use crate::durable::backlog::Backlog;
 use crate::local::Local;
-use crate::local::rows::each_row;
+
 use crate::metrics::{Origin, rss_bytes};
 use crate::service::cluster::Cluster;
 use crate::service::peers::{role, views};
@@ -121,6 +121,8 @@ pub(crate) async fn cluster(services: &Arc<Services>) -> Result<ClusterView, Fai
 pub(crate) fn brief(services: &Services) -> Option<ClusterStatus> {
     let cluster = services.cluster.get()?;
     let status = cluster.peers.network.status();
+    let lacking = cluster.announcer.replicas.lacking();
+    let stalled = (lacking.paths > 0).then(|| unix_now().saturating_sub(lacking.since));
     Some(ClusterStatus {
         name: cluster.name.clone(),
         members: members(&cluster),
@@ -131,6 +133,9 @@ pub(crate) fn brief(services: &Services) -> Option<ClusterStatus> {
         revoked: revoked(&cluster),
         forked: cluster.view.is_quarantined(cluster.peers.me),
         untold_paths: cluster.announcer.unannounceable_paths(),
+        paths_to_announce: cluster.announcer.paths_ahead_of_pages(),
+        paths_lacking_copies: lacking.paths,
+        copies_stalled_seconds: stalled.unwrap_or(0),
     })
 }
 
@@ -241,19 +246,12 @@ pub(crate) fn usage(local: &Local) -> Result<UsageReply, StoreError> {
 }
 
 fn cache_usage(local: &Local, cache: &Cache) -> Result<CacheUsage, StoreError> {
-    let mut usage = CacheUsage {
+    let totals = local.store.totals(&cache.name)?;
+    Ok(CacheUsage {
         name: cache.name.clone(),
-        paths: 0,
-        nar_bytes: 0,
-        file_bytes: 0,
+        paths: totals.paths,
+        nar_bytes: totals.nar_bytes,
+        file_bytes: totals.file_bytes,
         quota: cache.settings.quota,
-    };
-    each_row(local, cache, |row| {
-        let nar = local.store.nar(&row.info.nar_hash)?;
-        usage.paths += 1;
-        usage.nar_bytes += row.info.nar_size;
-        usage.file_bytes += nar.map_or(0, |nar| nar.file_size);
-        Ok(())
-    })?;
-    Ok(usage)
+    })
 }

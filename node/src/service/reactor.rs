@@ -67,12 +67,12 @@ pub(super) async fn react(
                         // An older version did not issue all grants.
                         log_failure(announcer.grant_to_all());
                         announcer.finish_rejoining()?;
-                        announcer.announce_noted()?;
                         announcer.follow_all_pins()?;
                         services.local.period_changed.notify_one();
-                        Ok(announcer.announce_holdings()?)
+                        Ok(())
                     })
                     .await;
+                cluster.announcer.retry_due.notify_one();
             }
         }
     }
@@ -150,7 +150,10 @@ fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
     }
     log_failure(announcer.finish_rejoining());
     if everything {
-        log_failure(announcer.prune_all());
+        announcer.prune_due.notify_one();
+        if cluster.view.is_writable() {
+            announcer.retry_due.notify_one();
+        }
         if let Some(backlog) = cluster.backlog() {
             backlog.rescan();
         }

@@ -5,18 +5,19 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::record::DelReason;
 use attic_store::references::References;
-use attic_store::{StoreError, StorePath, StorePathHash};
+use attic_store::{PathInfo, StoreError, StorePath, StorePathHash};
 
+use crate::api::failure::Failure;
 use crate::api::{PinnedPath, RemoveReply, RemoveRequest};
 use crate::caches::Cache;
-use crate::local::rows::each_row;
+
 use crate::service::Services;
 
 pub(crate) fn remove_paths(
     services: &Services,
     cache: &Cache,
     request: &RemoveRequest,
-) -> Result<RemoveReply, StoreError> {
+) -> Result<RemoveReply, Failure> {
     let pinned = if request.force {
         BTreeMap::new()
     } else {
@@ -26,7 +27,7 @@ pub(crate) fn remove_paths(
     let mut doomed = Vec::new();
     let mut asked: BTreeSet<_> = request.paths.iter().copied().collect();
     if request.closure {
-        asked.extend(references(services, cache)?.removable(&asked));
+        asked.extend(removable(services, cache, &asked)?);
     }
     for hash in &asked {
         let row = services.local.store.listed_path(&cache.name, hash)?;
@@ -59,19 +60,44 @@ pub(crate) fn remove_paths(
     Ok(reply)
 }
 
-/// A cache's reference graph, across all nodes if it is shared.
-fn references(services: &Services, cache: &Cache) -> Result<References, StoreError> {
-    let mut references = References::default();
-    if let Some((id, cluster)) = services.shared(cache) {
-        cluster
-            .view
-            .each_path(id, |record| references.insert(&record.info));
+/// The closure of `roots`, without what other paths of the cache need, on whichever node they are.
+fn removable(
+    services: &Services,
+    cache: &Cache,
+    roots: &BTreeSet<StorePathHash>,
+) -> Result<BTreeSet<StorePathHash>, Failure> {
+    let (mut graph, mut seen) = (References::default(), roots.clone());
+    let mut todo = Vec::from_iter(roots.iter().copied());
+    while let Some(hash) = todo.pop() {
+        if let Some(info) = listed(services, cache, &hash)? {
+            let references = info.references.iter().map(|path| *path.hash());
+            todo.extend(references.filter(|hash| seen.insert(*hash)));
+            graph.insert(&info);
+        }
     }
-    each_row(&services.local, cache, |row| {
-        references.insert(&row.info);
-        Ok(())
-    })?;
-    Ok(references)
+    let closure = graph.closure(roots);
+    let mut free = closure.clone();
+    services
+        .local
+        .store
+        .retain_unreferenced(&cache.name, &mut free, &closure)?;
+    if let Some((id, cluster)) = services.shared(cache) {
+        let searched = cluster.view.retain_unreferenced(id, &mut free, &closure);
+        searched.map_err(Failure::internal)?;
+    }
+    Ok(graph.removable(roots, &(&closure - &free)))
+}
+
+/// A path of this node, even if it is damaged, or else of the cluster.
+fn listed(
+    services: &Services,
+    cache: &Cache,
+    hash: &StorePathHash,
+) -> Result<Option<PathInfo>, StoreError> {
+    let row = services.local.store.listed_path(&cache.name, hash)?;
+    Ok(row
+        .map(|row| row.info)
+        .or_else(|| services.announced(cache, hash)))
 }
 
 /// A path of the cluster's cache that only other nodes hold.
@@ -109,9 +135,7 @@ fn pinned_paths(
                 continue;
             }
             pinned.insert(hash, pin.name.clone());
-            let row = services.local.store.listed_path(&cache.name, &hash)?;
-            let info = row.map(|row| row.info);
-            let info = info.or_else(|| services.announced(cache, &hash));
+            let info = listed(services, cache, &hash)?;
             let references = info.iter().flat_map(|info| &info.references);
             todo.extend(references.map(|path| *path.hash()));
         }

@@ -17,7 +17,7 @@ use crate::api::failure::{Failure, Kind};
 use crate::auth::Caller;
 use crate::auth::token::TokenError;
 use crate::caches::publish::Arrival;
-use crate::cluster::pull::PulledNar;
+use crate::cluster::pull::NarPull;
 use crate::cluster::query::{Pull, Query, Reply, SignReply, SignRequest};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
@@ -156,7 +156,7 @@ fn take_nar(
     };
     let (cluster, nar_size) = (Arc::clone(cluster), info.nar_size);
     spawn(async move {
-        let transfer = PulledNar {
+        let transfer = NarPull {
             node: from,
             pull,
             nar_size,

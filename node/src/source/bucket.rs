@@ -6,6 +6,9 @@
 //! **Limits**: a lookup reads the local index, and after a miss waits `mesh.deadline` at most for a
 //! refresh. An unreachable bucket is not asked. Requests to it are billed, so a download takes from
 //! it only the chunks that no peer delivers ([`chunks`](crate::source::chunks)).
+//!
+//! The bucket has no transfer of its own. It joins that of the peers as one more holder,
+//! [`BUCKET`](crate::bucket::chunks::BUCKET), which answers the same requests from its packs.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use attic_p2p::record::PathRecord;
 use futures::future::BoxFuture;
+use tokio::sync::Semaphore;
 
 use crate::caches::Cache;
 use crate::cluster::announce::Announcer;
@@ -28,6 +29,8 @@ pub(crate) struct ClusterPaths {
     pub(crate) finder: Arc<Finder>,
     pub(crate) provenance: Arc<Provenance>,
     pub(crate) peers: Peers,
+    /// One permit for each copy that a member asked for, until it is stored.
+    pub(crate) copies: Arc<Semaphore>,
 }
 
 impl ClusterPaths {

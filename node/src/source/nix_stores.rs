@@ -37,6 +37,7 @@ use crate::source::nix_stores::link::Link;
 use crate::source::nix_stores::member::MemberStore;
 use crate::source::nix_stores::transfer::PieceTransfer;
 use crate::source::{Lookup, NarQuery, RemotePath, SearchScope, Source};
+use crate::sys::clock::until_next_second;
 use crate::sys::task::blocking;
 
 mod link;
@@ -92,7 +93,7 @@ impl NixStores {
                     self.tasks.spawn(member.refresh());
                 }
             }
-            sleep(WATCH_EVERY).await;
+            sleep(until_next_second()).await;
         }
     }
 
@@ -130,7 +131,7 @@ impl NixStores {
                 break info;
             }
         };
-        let nar = Arc::new(StoreNar {
+        let nar = Arc::new(NixStoreNar {
             local: Arc::clone(&self.local),
             view: self.peers.view.clone(),
             cache: Arc::clone(cache),
@@ -199,7 +200,7 @@ fn is_removed(view: &DirectoryView, cache: CacheId, hash: &StorePathHash) -> boo
 }
 
 /// The NAR of a path whose signature is checked, and the members that may have it.
-struct StoreNar {
+struct NixStoreNar {
     local: Arc<Local>,
     view: DirectoryView,
     cache: Arc<Cache>,
@@ -208,7 +209,7 @@ struct StoreNar {
     members: Vec<Arc<MemberStore>>,
 }
 
-impl RemoteNar for StoreNar {
+impl RemoteNar for NixStoreNar {
     fn spec(&self) -> DownloadSpec {
         let is_kept = self.local.config.nix_store.keep_copies;
         DownloadSpec {
@@ -253,4 +254,3 @@ const MEMBERS_MAX: usize = 4;
 /// A member checks a large path before it sends it. Nix gives up after five minutes.
 const FIRST_BYTES_MAX: Duration = Duration::from_secs(240);
 const LINGER: Duration = Duration::from_secs(2);
-const WATCH_EVERY: Duration = Duration::from_secs(1);

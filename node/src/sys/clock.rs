@@ -1,6 +1,7 @@
-//! The wall clock, read in one place.
+//! The wall clock, read in one place, and the beat of polling tasks.
 
-use std::time::UNIX_EPOCH;
+use std::sync::LazyLock;
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 /// Seconds since the Unix epoch; 0 on a clock set before it.
 pub(crate) fn unix_now() -> u64 {
@@ -11,4 +12,15 @@ pub(crate) fn unix_now() -> u64 {
 pub(crate) fn unix_now_millis() -> u64 {
     let since = UNIX_EPOCH.elapsed().unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// The pause of a task that polls every second. All of them then wake the processor only once.
+pub(crate) fn until_next_second() -> Duration {
+    static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
+    Duration::from_secs(1) - Duration::from_nanos(EPOCH.elapsed().subsec_nanos().into())
+}
+
+/// Like `until_next_second`, for a task whose work rarely begins and can begin a little late.
+pub(crate) fn until_next_idle_poll() -> Duration {
+    until_next_second() + Duration::from_secs(4)
 }

@@ -41,6 +41,7 @@ pub(super) struct Member {
     token: String,
     node: Node,
     dir: TempDir,
+    flags: Vec<(&'static str, &'static str)>,
 }
 
 impl Member {
@@ -49,7 +50,7 @@ impl Member {
     }
 
     /// Starts a member with extra settings.
-    pub(super) async fn with(flags: &[(&'static str, &str)]) -> Member {
+    pub(super) async fn with(flags: &[(&'static str, &'static str)]) -> Member {
         Member::start_in(tempfile::tempdir().unwrap(), flags).await
     }
 
@@ -61,10 +62,10 @@ impl Member {
         let lock = self.dir.path().join("data/store/lock");
         let is_free = || File::open(&lock).unwrap().try_lock().is_ok();
         until("the store is released", is_free).await;
-        Member::start_in(self.dir, &[]).await
+        Member::start_in(self.dir, &self.flags).await
     }
 
-    async fn start_in(dir: TempDir, more: &[(&'static str, &str)]) -> Member {
+    async fn start_in(dir: TempDir, more: &[(&'static str, &'static str)]) -> Member {
         let data_dir = dir.path().join("data");
         let flags = [
             ("http.listen", "127.0.0.1:0"),
@@ -83,6 +84,7 @@ impl Member {
             token: token.trim().to_owned(),
             node,
             dir,
+            flags: more.to_vec(),
         }
     }
 

@@ -1,6 +1,7 @@
 //! A node in a temporary directory, a small HTTP client, and store paths to play with.
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -92,6 +93,9 @@ impl TestNode {
     /// Stops cleanly.
     pub(crate) async fn stop(&mut self) {
         self.node.take().unwrap().shutdown().await.unwrap();
+        // Blocking work of an aborted task may hold the store a moment longer.
+        let lock = File::open(self.data_dir().join("store/lock")).unwrap();
+        until("the store is released", async || lock.try_lock().is_ok()).await;
     }
 
     /// Starts again in the same directory.

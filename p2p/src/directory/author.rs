@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use attic_store::references::ReferrerIndex;
+
 use crate::directory::parts::Parts;
 use crate::directory::position::Position;
 use crate::ids::{CacheId, ClusterId, NodeId};
@@ -163,6 +165,11 @@ pub(crate) struct Derived {
     /// How many tokens it revoked.
     pub(crate) revoked_tokens: usize,
     pub(crate) parts: Parts,
+    /// The references in its path records, each record by its cache's number and its position.
+    pub(crate) referrers: ReferrerIndex<(u16, Position)>,
+    /// Its path records, live or not, and their bytes.
+    pub(crate) path_records: u64,
+    pub(crate) path_bytes: u64,
 }
 
 /// The cache that a record was sealed for. `None` for an unsealed record.

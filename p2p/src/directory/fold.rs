@@ -183,6 +183,10 @@ impl Directory {
             };
             let opened = self.open(by, &entry.record);
             let is_admitted = self.note_seal(by, &opened).is_some();
+            if let (Some(Record::Path(_)), Some(derived)) = (&opened.record, self.derived(by)) {
+                derived.path_records += 1;
+                derived.path_bytes += entry.record.body.len() as u64;
+            }
             match opened.record.filter(|_| is_admitted) {
                 Some(Record::Del(del)) => self.fold_removals(by, del.reason, &del.dots, log)?,
                 Some(Record::Unpin(dots)) => {
@@ -291,7 +295,10 @@ impl Directory {
         };
         let older = self.rows_of(cache, hash).find(|row| row.author == author);
         let older = older.copied();
-        let parts = &mut self.derived(author)?.parts;
+        let Derived {
+            parts, referrers, ..
+        } = self.derived(author)?;
+        referrers.add((cache, position), &path.info);
         parts.add_path(position, path, older.map(|older| older.position));
         if let Some(older) = older {
             self.paths.remove(&older);

@@ -101,7 +101,7 @@ impl Directory {
     }
 
     /// The published rows of a cache in order, from the path after `after`.
-    fn published(
+    pub(super) fn published(
         &self,
         cache: CacheId,
         after: Option<StorePathHash>,

@@ -1,7 +1,6 @@
 //! Authorisation checks, made at query time.
 
 use std::collections::BTreeSet;
-use std::sync::PoisonError;
 
 use attic_store::CacheName;
 
@@ -13,9 +12,6 @@ use crate::membership::revocation::{Revocation, Subject};
 use crate::membership::time::UnixTime;
 use crate::record::{CacheConfig, PathRecord};
 use crate::signed::Signed;
-
-/// The cache of verified signatures is cleared when it reaches this size.
-const VERIFIED_MAX: usize = 65_536;
 
 impl Directory {
     /// The newest certificate in the log of `node` whose issuer is not revoked.
@@ -120,40 +116,7 @@ impl Directory {
     /// under the same key name.
     pub(crate) fn is_signed(&self, path: &PathRecord, config: &CacheConfig) -> bool {
         let fingerprint = path.info.fingerprint(&config.store_dir);
-        let mark = mark(fingerprint.as_ref(), path, config);
-        let lock = || self.verified.lock().unwrap_or_else(PoisonError::into_inner);
-        if lock().contains(&mark) {
-            return true;
-        }
         let keys = config.trusted_keys();
-        if keys.verify(&fingerprint, &path.info.signatures).is_none() {
-            return false;
-        }
-        let mut verified = lock();
-        if verified.len() >= VERIFIED_MAX {
-            verified.clear();
-        }
-        verified.insert(mark);
-        true
+        keys.verify(&fingerprint, &path.info.signatures).is_some()
     }
-}
-
-/// Hashes all inputs of the signature check.
-fn mark(fingerprint: &[u8], path: &PathRecord, config: &CacheConfig) -> [u8; 16] {
-    let mut hasher = blake3::Hasher::new();
-    let mut part = |bytes: &[u8]| {
-        hasher.update(&(bytes.len() as u64).to_le_bytes());
-        hasher.update(bytes);
-    };
-    part(fingerprint);
-    for signature in &path.info.signatures {
-        part(signature.key_name().as_bytes());
-        part(signature.as_bytes());
-    }
-    for key in &config.public_keys {
-        part(key.name().as_bytes());
-        part(key.as_bytes());
-    }
-    let hash = hasher.finalize();
-    *hash.as_bytes().first_chunk().expect("16 of 32 bytes")
 }

@@ -145,8 +145,13 @@ impl Fetch {
 
     /// The best other source that is not quiet itself, rather one that has shown that it answers.
     fn second_source(&self, now: Duration, late: &Request, peers: &PeerTable) -> Option<NodeId> {
+        // A crowd waits for the complete sources, so their links have no room for a second copy.
+        let is_crowd = self.rendezvous.rank_max.is_some();
         let fit = |(node, source): &(&NodeId, &Source)| {
-            **node != late.node && is_responsive(source, now) && source.have.contains(late.segment)
+            **node != late.node
+                && !(is_crowd && source.complete)
+                && is_responsive(source, now)
+                && source.have.contains(late.segment)
         };
         let fit = self.sources.iter().filter(fit);
         let snapshots = fit.map(|(node, source)| (source.tier, peers.snapshot(now, node), *node));

@@ -17,6 +17,14 @@ impl<L: Log> Replica<L> {
             return;
         }
         self.unexamined_bytes = 0;
+        // A scan reads the whole log into memory, so a long one is spared that while it is mostly live.
+        let len = self.log.len_bytes(self.me);
+        if (ESTIMATED_FROM..self.near_end()).contains(&len)
+            && self.directory.live_path_bytes(self.me) > len / 2
+        {
+            self.examine_after = self.growth_to_examine(len as usize);
+            return;
+        }
         let live = match self.directory.live_records(self.me, &self.log) {
             Ok(live) => live,
             Err(error) => {
@@ -97,3 +105,4 @@ impl<L: Log> Replica<L> {
 
 /// Bytes of records in a segment of a checkpoint, unless one record is longer.
 const PART_LEN: usize = 15 * 1024;
+const ESTIMATED_FROM: u64 = 8 << 20;

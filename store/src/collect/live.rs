@@ -1,11 +1,10 @@
-//! A compact set of live chunks.
+//! A compact set of live chunks or NARs.
 
 use crate::fields::u64_at;
-use crate::hash::ChunkId;
 
-/// Chunk ids by their first eight bytes.
+/// Hashes by their first eight bytes.
 ///
-/// On a prefix collision a dead chunk may appear live, never the reverse. Ten million chunks take
+/// On a prefix collision a dead one may appear live, never the reverse. Ten million chunks take
 /// 80 MB.
 #[derive(Default)]
 pub(crate) struct LiveSet {
@@ -14,9 +13,9 @@ pub(crate) struct LiveSet {
 }
 
 impl LiveSet {
-    pub(super) fn insert(&mut self, id: &ChunkId) {
+    pub(super) fn insert(&mut self, hash: &[u8; 32]) {
         debug_assert!(!self.sealed);
-        self.prefixes.push(u64_at(id.as_bytes(), 0));
+        self.prefixes.push(u64_at(hash, 0));
     }
 
     /// Ends insertion and prepares for lookups.
@@ -27,9 +26,9 @@ impl LiveSet {
         self
     }
 
-    pub(super) fn contains(&self, id: &ChunkId) -> bool {
+    pub(super) fn contains(&self, hash: &[u8; 32]) -> bool {
         debug_assert!(self.sealed);
-        let prefix = u64_at(id.as_bytes(), 0);
+        let prefix = u64_at(hash, 0);
         self.prefixes.binary_search(&prefix).is_ok()
     }
 }

@@ -82,7 +82,9 @@ impl Inner {
         let leased = victims
             .iter()
             .filter(|victim| !condemned.contains(&victim.pack));
-        let dead = being_written.iter().filter(|(id, _)| !live.contains(id));
+        let dead = being_written
+            .iter()
+            .filter(|(id, _)| !live.contains(id.as_bytes()));
         let held_back = leased.clone().map(PackUsage::garbage).sum::<u64>()
             + dead.map(|(_, len)| len).sum::<u64>();
         report.leased_packs += leased.count() as u64;
@@ -269,7 +271,7 @@ impl Inner {
             RecordKind::Chunk => {
                 let id = ChunkId::from_bytes(entry.key);
                 let here = entry.location(pack.id);
-                Ok(live.contains(&id)
+                Ok(live.contains(id.as_bytes())
                     && (live_by == LiveBy::Chunk || !self.has_other_copy(&id, &here)?))
             }
             RecordKind::Manifest => {

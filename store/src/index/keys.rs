@@ -14,6 +14,11 @@ pub(super) fn cache(cache: &CacheName) -> Vec<u8> {
     named(cache, "")
 }
 
+/// Sorts right after all keys of a cache.
+pub(super) fn after_cache(cache: &CacheName) -> Vec<u8> {
+    [cache.as_str().as_bytes(), &[1]].concat()
+}
+
 /// A path's key. Sorts like the hash's text form: nix32 starts with the last byte.
 pub(super) fn path(name: &CacheName, hash: &StorePathHash) -> Vec<u8> {
     let mut key = cache(name);

@@ -39,11 +39,9 @@ impl Seal {
 
     /// Verifies and removes the seal of the index in `dir`. Reads all its files.
     pub(super) fn check_and_remove(dir: &Path) -> Sealed {
-        let file = dir.join(FILE);
-        let written = fs::read(&file).unwrap_or_default();
-        let _ = fs::remove_file(file);
-        // After a power cut the seal file may be empty.
-        let Ok(written) = <[u8; 8]>::try_from(written) else {
+        let written = Seal::read(dir);
+        let _ = fs::remove_file(dir.join(FILE));
+        let Some(written) = written else {
             return Sealed::Absent;
         };
         if digest(dir).is_ok_and(|digest| digest == written) {
@@ -51,6 +49,11 @@ impl Seal {
         } else {
             Sealed::Changed
         }
+    }
+
+    /// `None` also for an empty file, as after a power cut.
+    pub(super) fn read(dir: &Path) -> Option<[u8; 8]> {
+        fs::read(dir.join(FILE)).ok()?.try_into().ok()
     }
 
     fn write(&self) -> io::Result<()> {

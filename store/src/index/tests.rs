@@ -33,7 +33,7 @@ fn state(rows: &[Row]) -> Vec<PathRow> {
     for row in rows {
         index.apply(row).expect("applies");
         assert_eq!(
-            index.nar_bytes(&cache()).expect("sums"),
+            index.totals(&cache()).expect("sums").nar_bytes,
             counted(&index),
             "the sum follows every row: {rows:?}"
         );
@@ -120,12 +120,16 @@ fn a_sum_that_is_half_counted_follows_changes() {
     for number in [1, 2, 4, 5] {
         apply(path_row(number, 10));
     }
-    let half = NarBytes {
-        bytes: 22,
+    let half = Summary {
+        totals: CacheTotals {
+            paths: 2,
+            nar_bytes: 22,
+            file_bytes: 0,
+        },
         counted: Some(StorePathHash::from_bytes([2; 20])),
-        is_whole: false,
+        ..Summary::default()
     };
-    index.nar_bytes.lock().insert(cache(), half);
+    index.summaries.by_cache.lock().insert(cache(), half);
     for number in [0, 1, 3, 4] {
         apply(path_row(number, 100));
     }
@@ -133,8 +137,47 @@ fn a_sum_that_is_half_counted_follows_changes() {
         let hash = StorePathHash::from_bytes([number; 20]);
         apply(Change::RemovePath(cache(), hash));
     }
-    assert_eq!(index.nar_bytes(&cache()).expect("sums"), 4 * 101);
+    assert_eq!(index.totals(&cache()).expect("sums").nar_bytes, 4 * 101);
     assert_eq!(counted(&index), 4 * 101);
+}
+
+#[test]
+fn summaries_are_kept_over_a_restart_only_for_the_index_that_they_describe() {
+    let dir = tempfile::tempdir().expect("temporary folder");
+    let open = || Index::open(&dir.path().join("index"), 0).expect("opens");
+    let known = |index: &Index| {
+        index
+            .summaries
+            .by_cache
+            .lock()
+            .get(&cache())
+            .map(|it| it.totals)
+    };
+    let index = open();
+    for number in 0..summary::SAVED_PATHS_MIN {
+        let Change::Path(mut row) = path_row(0, 1) else {
+            unreachable!()
+        };
+        row.info.path = format!("{number:032}-a").parse().expect("a path");
+        apply(&index, number + 1, Change::Path(row));
+    }
+    let totals = known(&index).expect("counted from the first path");
+    assert_eq!(totals.paths, summary::SAVED_PATHS_MIN);
+    drop(index);
+    let file = dir.path().join("summaries");
+    let saved = std::fs::read(&file).expect("saved");
+    let index = open();
+    assert_eq!(known(&index), Some(totals));
+    apply(&index, 5000, path_row(7, 1));
+    drop(index);
+    // As if a version that knows no summaries had made that change.
+    std::fs::write(&file, saved).expect("writes");
+    let index = open();
+    assert_eq!(known(&index), None);
+    assert_eq!(
+        index.totals(&cache()).expect("sums").paths,
+        totals.paths + 1
+    );
 }
 
 /// A locked index must not be deleted as damaged.

@@ -36,36 +36,37 @@ impl Located {
 /// An LRU cache of located NARs, bounded by total chunk count.
 #[derive(Default)]
 pub(crate) struct NarCache {
-    /// The most recently used last.
-    nars: Mutex<VecDeque<(u64, Arc<Located>)>>,
+    /// Each with its sequence number and its number of chunks, the most recently used last.
+    nars: Mutex<VecDeque<(u64, usize, Arc<Located>)>>,
 }
 
 impl NarCache {
     pub(crate) fn find(&self, hash: &NarHash, seq: u64) -> Option<Arc<Located>> {
         let mut nars = self.nars.lock();
-        let of =
-            |(known, nar): &(u64, Arc<Located>)| *known == seq && nar.manifest.nar_hash() == hash;
+        let of = |(known, _, nar): &(u64, usize, Arc<Located>)| {
+            *known == seq && nar.manifest.nar_hash() == hash
+        };
         let position = nars.iter().rposition(of)?;
         let entry = nars.remove(position)?;
-        let nar = Arc::clone(&entry.1);
+        let nar = Arc::clone(&entry.2);
         nars.push_back(entry);
         Some(nar)
     }
 
     pub(crate) fn keep(&self, seq: u64, nar: Arc<Located>) {
         let mut nars = self.nars.lock();
-        nars.push_back((seq, nar));
-        let mut chunks: usize = nars.iter().map(|(_, nar)| nar.at.len()).sum();
+        nars.push_back((seq, nar.at.len(), nar));
+        let mut chunks: usize = nars.iter().map(|(_, chunks, _)| chunks).sum();
         while (chunks > CACHED_CHUNKS_MAX || nars.len() > CACHED_NARS_MAX) && nars.len() > 1 {
-            if let Some((_, nar)) = nars.pop_front() {
-                chunks -= nar.at.len();
+            if let Some((_, len, _)) = nars.pop_front() {
+                chunks -= len;
             }
         }
     }
 
     pub(crate) fn forget(&self, hash: &NarHash) {
         let mut nars = self.nars.lock();
-        nars.retain(|(_, nar)| nar.manifest.nar_hash() != hash);
+        nars.retain(|(.., nar)| nar.manifest.nar_hash() != hash);
     }
 
     /// Drops everything, because packs were rewritten.

@@ -21,8 +21,12 @@ pub(super) fn run(store: &Inner) -> Result<()> {
     if index.is_new() && !on_disk.is_empty() {
         index.set_rebuilt_at(now())?;
     }
+    let marked = index.applied()?.len();
     let (applied, mut highest) = applied_of(&index, &on_disk)?;
-    forget_unconfirmed(&index, &applied)?;
+    let is_as_closed = index.was_sealed && applied == on_disk && marked == applied.len();
+    if !is_as_closed {
+        forget_unconfirmed(&index, &applied)?;
+    }
     store.locator.retain_packs(&on_disk);
     let covered = store.locator.covered();
     let mut nars = BTreeSet::new();

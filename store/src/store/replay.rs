@@ -63,9 +63,11 @@ pub(super) fn applied_of(
 /// Forgets NARs whose manifests are in unapplied or deleted packs, since the index may have
 /// outlived unsynced records. Replay restores the surviving NARs.
 pub(super) fn forget_unconfirmed(index: &Index, applied: &BTreeSet<PackId>) -> Result<()> {
-    let nars: Vec<_> = index.nars().collect::<Result<_, _>>()?;
-    for (hash, _) in nars.iter().filter(|(_, row)| !applied.contains(&row.pack)) {
-        index.forget_nar(hash)?;
+    for nar in index.nars() {
+        let (hash, row) = nar?;
+        if !applied.contains(&row.pack) {
+            index.forget_nar(&hash)?;
+        }
     }
     Ok(())
 }

@@ -2,6 +2,7 @@
 //!
 //! Every write here may be retried after an error.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,7 +10,7 @@ use bytes::Bytes;
 use crate::cache_name::CacheName;
 use crate::error::{ImportError, Result, StoreError};
 use crate::hash::NarHash;
-use crate::index::{Index, NarRow};
+use crate::index::{CacheTotals, Index, NarRow};
 use crate::liveness::{Reach, Uses};
 use crate::record::{BlobRow, Change, PathRow, Pin, UploadName};
 use crate::store::Store;
@@ -96,10 +97,35 @@ impl Store {
         index.paths(cache, after.as_ref()).take(limit).collect()
     }
 
-    /// Total NAR bytes of a cache's paths, without deduplication and including damaged NARs. The
-    /// first call after startup scans the cache; later calls are cheap.
+    /// The size of a cache. Damaged NARs count only towards `nar_bytes`.
+    ///
+    /// The first call after a crash scans the cache; later calls are cheap.
+    pub fn totals(&self, cache: &CacheName) -> Result<CacheTotals> {
+        let index = self.inner.index()?;
+        let mut totals = index.totals(cache)?;
+        for nar in index.damaged()? {
+            let file_size = index.nar(&nar)?.map_or(0, |row| row.file_size);
+            let paths = index.paths_with_nar(cache, &nar).count() as u64;
+            totals.file_bytes = totals.file_bytes.saturating_sub(paths * file_size);
+        }
+        Ok(totals)
+    }
+
+    /// The `nar_bytes` of [`Store::totals`].
     pub fn nar_bytes(&self, cache: &CacheName) -> Result<u64> {
-        self.inner.index()?.nar_bytes(cache)
+        Ok(self.inner.index()?.totals(cache)?.nar_bytes)
+    }
+
+    /// Removes from `paths` those that a path of the cache outside of `ignored` refers to.
+    pub fn retain_unreferenced(
+        &self,
+        cache: &CacheName,
+        paths: &mut BTreeSet<StorePathHash>,
+        ignored: &BTreeSet<StorePathHash>,
+    ) -> Result<()> {
+        self.inner
+            .index()?
+            .retain_unreferenced(cache, paths, ignored)
     }
 
     /// A path's contribution to [`Store::nar_bytes`]; 0 if the path is absent.
@@ -323,6 +349,10 @@ impl Store {
     /// served or pinned meanwhile.
     /// After an error, some paths may already be removed.
     pub fn expire(&self, cache: &CacheName, time: u64, reach: Reach) -> Result<Vec<StorePathHash>> {
+        // Most runs find nothing, and need not block pushes for a scan.
+        if self.unused_since(cache, time, reach)?.is_empty() {
+            return Ok(Vec::new());
+        }
         let _alone = self.inner.publishing.write();
         let unused = self.unused_since(cache, time, reach)?;
         for hashes in unused.chunks(EXPIRED_AT_ONCE) {

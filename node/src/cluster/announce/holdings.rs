@@ -1,14 +1,12 @@
 //! Announces which NARs this node holds.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::{NarTag, Record};
 use attic_store::{NarHash, StoreError, StorePathHash};
 
 use crate::caches::Cache;
 use crate::cluster::announce::{Announcer, TAGS_MAX};
-use crate::local::rows::each_shared;
+use crate::local::rows::{each_row, each_shared};
 
 impl Announcer {
     /// Announces to the cache's readers that this node holds a NAR.
@@ -32,53 +30,48 @@ impl Announcer {
         Ok(sole)
     }
 
-    /// Announces changes in the NARs that this node holds, and queues the paths it announced for
-    /// replication.
+    /// Announces changes in the NARs that this node holds.
     ///
     /// **Errors**: store errors; earlier changes remain.
     pub(crate) fn announce_holdings(&self) -> Result<(), StoreError> {
+        let shared = self.shared().into_iter();
+        let (public, private): (Vec<_>, Vec<_>) = shared.partition(|(_, it)| it.settings.public);
         // NARs of public caches are announced once, to all members.
-        let mut held = BTreeMap::from([(None, BTreeSet::new())]);
-        let private = self.shared().into_iter();
-        let private = private.filter(|(_, cache)| !cache.settings.public);
-        held.extend(private.map(|(id, _)| (Some(id), BTreeSet::new())));
-        each_shared(&self.local, |id, cache, row| {
-            let hash = row.info.path.hash();
-            // Rows of damaged NARs are hidden, and not held.
-            if self.local.store.path(&cache.name, hash)?.is_some() {
-                let to = (!cache.settings.public).then_some(id);
-                let of_cache = held.entry(to).or_default();
-                of_cache.insert(NarTag::of(&row.info.nar_hash));
-            }
-            if self.is_announced_here(id, hash) {
-                self.replicas.add(id, &[*hash]);
-            }
-            Ok(())
-        })?;
-        for (private, held) in held {
-            let records = self.difference(private, &held);
-            match private.map(|id| (id, self.local.caches.find_shared(&id))) {
-                Some((id, Some(cache))) if self.keys.has(id) => {
-                    self.append_for(&cache, id, records)
-                }
-                Some(_) => {}
-                None => self.append(records),
+        let announced = || self.view.directory().held_by(self.me);
+        for record in self.corrections(public.iter().map(|(_, it)| &**it), announced)? {
+            self.append(vec![record]);
+        }
+        for (id, cache) in private.iter().filter(|(id, _)| self.keys.has(*id)) {
+            let announced = || self.view.directory().held_by_under(*id, self.me);
+            for record in self.corrections([&**cache], announced)? {
+                self.append_for(cache, *id, vec![record]);
             }
         }
         Ok(())
     }
 
-    /// The records that make the announced holdings match `held`.
-    fn difference(&self, private: Option<CacheId>, held: &BTreeSet<NarTag>) -> Vec<Record> {
-        let announced = BTreeSet::from_iter(match private {
-            None => self.view.directory().held_by(self.me),
-            Some(cache) => self.view.directory().held_by_under(cache, self.me),
-        });
-        let new: Vec<NarTag> = held.difference(&announced).copied().collect();
-        let gone: Vec<NarTag> = announced.difference(held).copied().collect();
-        let holds = new.chunks(TAGS_MAX).map(|tags| Record::Hold(tags.to_vec()));
-        let releases = gone.chunks(TAGS_MAX);
-        let releases = releases.map(|tags| Record::Release(tags.to_vec()));
-        holds.chain(releases).collect()
+    /// The records that make the `announced` holdings, which ascend, match the NARs of `caches`.
+    fn corrections<'a>(
+        &self,
+        caches: impl IntoIterator<Item = &'a Cache>,
+        announced: impl Fn() -> Vec<NarTag>,
+    ) -> Result<Vec<Record>, StoreError> {
+        // Read before the scan, which may miss a NAR that arrives meanwhile.
+        let (mut gone, mut held) = (announced(), Vec::new());
+        for cache in caches {
+            each_row(&self.local, cache, |row| {
+                let nar = &row.info.nar_hash;
+                held.extend((!self.local.store.is_damaged(nar)).then(|| NarTag::of(nar)));
+                Ok(())
+            })?;
+        }
+        held.sort_unstable();
+        held.dedup();
+        gone.retain(|tag| held.binary_search(tag).is_err());
+        let announced = announced();
+        held.retain(|tag| announced.binary_search(tag).is_err());
+        let holds = held.chunks(TAGS_MAX).map(|it| Record::Hold(it.to_vec()));
+        let releases = gone.chunks(TAGS_MAX).map(|it| Record::Release(it.to_vec()));
+        Ok(holds.chain(releases).collect())
     }
 }

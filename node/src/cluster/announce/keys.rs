@@ -136,10 +136,12 @@ impl Announcer {
         if gone.is_empty() {
             return Ok(());
         }
+        let paging = self.paging.lock();
+        let was_noted = self.outbox.lock().caches().contains_key(&id);
         self.outbox.lock().note_all(id)?;
-        match self.local.publisher.drop_signatures(cache, &gone)? {
-            0 => Ok(self.outbox.lock().clear_cache(id)?),
-            _ => self.announce_own(id, cache),
+        if self.local.publisher.drop_signatures(cache, &gone)? == 0 && !was_noted {
+            return Ok(self.outbox.lock().clear_cache(id)?);
         }
+        self.announce_first_page(&paging, id, cache)
     }
 }

@@ -44,7 +44,7 @@ impl Announcer {
         }
     }
 
-    fn prune(&self, id: CacheId, hash: &StorePathHash) -> Result<(), StoreError> {
+    pub(super) fn prune(&self, id: CacheId, hash: &StorePathHash) -> Result<(), StoreError> {
         match self.local.caches.find_shared(&id) {
             // The directory may not have the cache's paths yet.
             Some(cache) if is_rejoining(&cache) => Ok(()),
@@ -84,6 +84,14 @@ impl Announcer {
         let Some(row) = self.local.store.path(&cache.name, hash)? else {
             return Ok(false);
         };
+        // The usual case, which is not worth checking a signature.
+        if self
+            .view
+            .unverified_path(id, hash)
+            .is_some_and(|record| record.info == row.info)
+        {
+            return Ok(false);
+        }
         // Checked before locking the outbox, because that lock blocks pushes.
         let is_needed = match self.reason_to_keep(id, hash) {
             Some(needed) => self.is_needed_here((id, cache), hash, needed)?,

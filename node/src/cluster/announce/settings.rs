@@ -14,8 +14,8 @@ use crate::local::period;
 use crate::sys::random::random;
 
 impl Announcer {
-    /// Shares a local cache with the cluster (a private one only with its readers) and announces
-    /// all its paths. After an error a second attempt finishes the work.
+    /// Shares a local cache with the cluster (a private one only with its readers) and begins to
+    /// announce its paths. After an error a second attempt finishes the work.
     pub(crate) fn share(&self, cache: &Cache) -> Result<CacheId, ShareError> {
         let seed = random();
         let genesis = genesis_of(&cache.name, &seed);
@@ -24,10 +24,11 @@ impl Announcer {
         if !cache.settings.public {
             self.keys.found(id, &seed)?;
         }
+        let paging = self.paging.lock();
         self.outbox.lock().note_all(id)?;
         let shared = self.local.caches.share_as(&cache.name, id)?;
         self.announce_cache(&shared, self.config_of(&shared, genesis, 1), &seed)?;
-        self.announce_all(id, &shared)?;
+        self.announce_first_page(&paging, id, &shared)?;
         Ok(id)
     }
 
@@ -57,6 +58,7 @@ impl Announcer {
                 continue;
             }
             tracing::warn!(cache = %cache.name, "cache is missing from the log; announcing it again");
+            let _paging = self.paging.lock();
             self.outbox.lock().note_all(id)?;
             self.announce_cache(&cache, self.config_of(&cache, genesis, 1), &seed)?;
         }

@@ -61,6 +61,7 @@ impl Cluster {
             status.counters.circuits_carried,
             status.counters.punched,
             self.announcer.last_copies.promised() as u64,
+            self.announcer.replicas.lacking().paths,
         ]
     }
 }

@@ -14,7 +14,7 @@ use crate::exchange::link::{ReceivedFrame, matches_entry};
 use crate::metrics::Origin;
 
 /// A frame that is not checked yet.
-pub(super) struct Arrival {
+pub(super) struct UncheckedFrame {
     pub(super) node: NodeId,
     pub(super) request: RequestId,
     pub(super) chunk: u32,
@@ -25,7 +25,7 @@ pub(super) struct Arrival {
 pub(super) fn accept(
     download: &Download,
     map: &ChunkMap,
-    arrivals: Vec<Arrival>,
+    arrivals: Vec<UncheckedFrame>,
 ) -> Result<Vec<Event>, DownloadError> {
     let (mut blocks, mut events) = (Vec::new(), Vec::new());
     for arrival in arrivals {
@@ -50,7 +50,7 @@ pub(super) fn accept(
 }
 
 /// A frame is right if it is the very frame that the manifest names, and holds the chunk it names.
-fn checked<'a>(arrival: &'a Arrival, entry: &ManifestEntry) -> Option<Received<'a>> {
+fn checked<'a>(arrival: &'a UncheckedFrame, entry: &ManifestEntry) -> Option<Received<'a>> {
     let frame = Some(&arrival.frame.bytes[..]).filter(|frame| matches_entry(frame, entry))?;
     let plain = decode_frame(frame, entry.raw_len).ok()?;
     let is_bucket = arrival.node == BUCKET;

@@ -12,7 +12,7 @@ use crate::download::block::Block;
 use crate::download::chunk_map::ChunkMap;
 use crate::exchange::BanCause;
 use crate::exchange::link::{Call, CallId, Listener, Request, Response, ResponseBody};
-use crate::source::chunks::arrival::Arrival;
+use crate::source::chunks::arrival::UncheckedFrame;
 use crate::source::chunks::context::ChunkContext;
 use crate::sys::random::random;
 
@@ -28,7 +28,7 @@ pub(super) struct Scheduler {
     /// Maps link answers to requests. An entry outlives its request so that late answers count.
     calls: BTreeMap<CallId, RequestId>,
     /// Frames to be verified. Bounded by the memory that all links share.
-    pub(super) arrivals: VecDeque<Arrival>,
+    pub(super) arrivals: VecDeque<UncheckedFrame>,
     /// Completed segments not yet reported.
     pub(super) gained: Vec<u32>,
     /// Whether the scheduler needs more sources.
@@ -114,7 +114,7 @@ impl Scheduler {
         match body {
             ResponseBody::Chunk { chunk, bytes } => {
                 self.answered(request);
-                self.arrivals.push_back(Arrival {
+                self.arrivals.push_back(UncheckedFrame {
                     node,
                     request,
                     chunk,

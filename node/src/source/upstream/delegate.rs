@@ -22,7 +22,7 @@ use crate::cluster::announce::Announcer;
 use crate::cluster::events::ClusterEvent;
 use crate::cluster::finder::Finder;
 use crate::cluster::peers::Peers;
-use crate::cluster::pull::{PullClient, PulledNar, TimeLimit};
+use crate::cluster::pull::{NarPull, PullClient, TimeLimit};
 use crate::cluster::query::Pull;
 use crate::download::publish::{Publication, PublicationKind};
 use crate::sys::pipe::Piece;
@@ -140,7 +140,7 @@ impl Delegate {
             nar: info.nar_hash,
             from: 0,
         };
-        let nar = PulledNar {
+        let nar = NarPull {
             node: self.node,
             pull,
             nar_size: info.nar_size,
@@ -158,10 +158,16 @@ fn time_limit(nar_size: u64, direct: Option<Duration>, running: u32, members: u3
         .unwrap_or(unknown)
         .max(DIRECT_MIN + QUEUED_TIME * running);
     let transfer = expected.saturating_mul(2).min(WHOLE_MAX);
+    let peer_download = match direct {
+        // The members may share one line, and then each gets only a part of it.
+        Some(_) => transfer * members,
+        // The upstream may be as slow for this node. Only a small NAR is worth finding that out.
+        None if nar_size <= 2 * RATE_UNKNOWN => Duration::ZERO,
+        None => Duration::MAX,
+    };
     TimeLimit {
         transfer,
-        // The members may share one line, and then each gets only a part of it.
-        peer_download: direct.map_or(Duration::MAX, |_| transfer * members),
+        peer_download,
     }
 }
 

@@ -20,9 +20,10 @@ fn misses_stop_waiting_for_a_member_that_answers_none() {
         begun.elapsed()
     };
     cluster[0].freeze();
-    assert!(miss(0) >= Duration::from_secs(2));
-    in_parallel(1..4, miss);
-    assert!(miss(4) < Duration::from_secs(1));
+    in_parallel(0..4, miss);
+    assert!(miss(4) >= Duration::from_secs(2), "one pause is not enough");
+    miss(5);
+    assert!(miss(6) < Duration::from_secs(1));
 }
 
 #[test]

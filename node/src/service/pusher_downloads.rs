@@ -14,16 +14,16 @@ use crate::resolve::{RemotePath, Resolver};
 use crate::sys::task::spawn;
 
 /// Paths that are downloaded in the background.
-pub(crate) struct Prefetches {
+pub(crate) struct PusherDownloads {
     resolver: Arc<Resolver>,
     /// Running and queued downloads, by cache and path.
     open: Mutex<BTreeSet<(u32, StorePathHash)>>,
     permits: Semaphore,
 }
 
-impl Prefetches {
-    pub(super) fn new(resolver: Arc<Resolver>) -> Prefetches {
-        Prefetches {
+impl PusherDownloads {
+    pub(super) fn new(resolver: Arc<Resolver>) -> PusherDownloads {
+        PusherDownloads {
             resolver,
             open: Mutex::default(),
             permits: Semaphore::new(RUNNING_MAX),
@@ -38,14 +38,14 @@ impl Prefetches {
             return;
         }
         drop(open);
-        let (prefetches, cache) = (Arc::clone(self), cache.name.clone());
+        let (pusher_downloads, cache) = (Arc::clone(self), cache.name.clone());
         spawn(async move {
-            let _permit = prefetches.permits.acquire().await;
+            let _permit = pusher_downloads.permits.acquire().await;
             let name = path.info.path.clone();
-            if prefetches.resolver.store_path(path).await.is_none() {
+            if pusher_downloads.resolver.store_path(path).await.is_none() {
                 tracing::info!(path = %name, %cache, "a path that a pusher asked for is not kept");
             }
-            prefetches.open.lock().remove(&key);
+            pusher_downloads.open.lock().remove(&key);
         });
     }
 }

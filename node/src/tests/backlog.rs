@@ -1,0 +1,74 @@
+//! Backlogs that are many times as long as the queues and pages, which tests keep short.
+
+use attic_store::StorePathHash;
+use serde_json::json;
+
+use crate::tests::private::Member;
+use crate::tests::world::{noise, until};
+
+const PATHS: u8 = 100;
+
+async fn start() -> Member {
+    Member::with(&[("mesh.replicas", "2")]).await
+}
+
+async fn publish_all(member: &Member) {
+    for number in 0..PATHS {
+        member
+            .publish("main", number, noise(&number.to_string(), 100))
+            .await;
+    }
+}
+
+async fn until_copied(from: &Member, to: &Member) {
+    let id = from.cache_id("main");
+    let is_copied = |number| {
+        let hash = StorePathHash::from_bytes([number; 20]);
+        to.shared(&id)
+            .is_some_and(|cache| to.row(cache.name.as_str(), &hash).is_some())
+    };
+    until("all copies", || (0..PATHS).all(is_copied)).await;
+    let view = from.cluster().view.clone();
+    until("all copies to be known", || {
+        view.all_lacking_copies(2).count() == 0
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_path_of_a_full_cache_is_announced_and_copied_across_a_restart() {
+    let (one, two) = (start().await, start().await);
+    publish_all(&one).await;
+    one.post("/cluster/init", json!({})).await;
+    assert!(one.cluster().announcer.paths_ahead_of_pages() > 0);
+    let one = one.restart().await;
+    one.admit(&two, "*", &[]).await;
+    until_copied(&one, &two).await;
+    let announcer = one.cluster().announcer.clone();
+    until("an empty outbox", || {
+        announcer.paths_ahead_of_pages() == 0 && announcer.noted() == 0
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_burst_of_pushes_that_overflows_the_queue_is_copied() {
+    let (one, two) = (start().await, start().await);
+    one.admit(&two, "*", &[]).await;
+    publish_all(&one).await;
+    until_copied(&one, &two).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn paths_that_no_member_takes_are_counted() {
+    let small = [("store.size-cap", "2 MiB"), ("store.pack-size", "1 MiB")];
+    let (one, two) = (start().await, Member::with(&small).await);
+    one.publish("main", 1, noise("too large", 3 << 20)).await;
+    one.admit(&two, "*", &[]).await;
+    let lacking = || {
+        crate::service::overview::brief(&one.services)
+            .unwrap()
+            .paths_lacking_copies
+    };
+    until("the count", || lacking() == 1).await;
+}

@@ -1,0 +1,115 @@
+//! Queries about all paths that read next to nothing from the logs.
+
+use std::collections::BTreeSet;
+
+use attic_store::StorePathHash;
+
+use crate::directory::position::Position;
+use crate::directory::{Directory, PathRow};
+use crate::ids::{CacheId, NodeId};
+use crate::log::{Log, LogError};
+use crate::record::Record;
+
+/// A part of a scan through the paths of a cache.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ScanPage {
+    /// The paths that were found, in order.
+    pub paths: Vec<StorePathHash>,
+    /// Where the scan goes on; `None` at the end.
+    pub next: Option<StorePathHash>,
+}
+
+impl Directory {
+    /// Of about `limit` paths after `after`, those that `node` published and holds, and whose NAR
+    /// has fewer than `copies` holders. Signatures are not checked.
+    pub fn lacking_copies(
+        &self,
+        (node, copies): (NodeId, usize),
+        cache: CacheId,
+        after: Option<StorePathHash>,
+        limit: usize,
+    ) -> ScanPage {
+        let (mut page, author) = (ScanPage::default(), self.nodes.number(&node));
+        let mut rows = self.published(cache, after).peekable();
+        for _ in 0..limit {
+            let Some(first) = rows.next() else {
+                page.next = None;
+                break;
+            };
+            let dot = |row: &PathRow| self.dot(row.author, row.position);
+            let (mut served, mut is_own) = (first, Some(first.author) == author);
+            while let Some(row) = rows.next_if(|row| row.hash == first.hash) {
+                served = std::cmp::min_by_key(served, row, |row| dot(row));
+                is_own |= Some(row.author) == author;
+            }
+            let lacks = |holders: Vec<NodeId>| holders.len() < copies && holders.contains(&node);
+            if is_own && lacks(self.holders(served.tag)) {
+                page.paths.push(first.store_path_hash());
+            }
+            page.next = Some(first.store_path_hash());
+        }
+        page
+    }
+
+    /// Removes from `paths` those that a published path outside of `ignored` refers to.
+    ///
+    /// **Errors**: the log cannot be read.
+    pub fn retain_unreferenced<L: Log>(
+        &self,
+        log: &L,
+        cache: CacheId,
+        paths: &mut BTreeSet<StorePathHash>,
+        ignored: &BTreeSet<StorePathHash>,
+    ) -> Result<(), LogError> {
+        let Some((number, config)) = self.live_cache(cache) else {
+            return Ok(());
+        };
+        let name = &config.genesis.name;
+        let writers = self.authors.iter();
+        for (&by, author) in writers.filter(|(by, _)| self.may_write(self.nodes.name(**by), name)) {
+            let look_up = |&(of, position): &(u16, Position)| {
+                if of != number || self.is_removed(by, position, name) {
+                    return Ok(None);
+                }
+                let Some(Record::Path(path)) = self.record(log, self.dot(by, position))? else {
+                    return Ok(None);
+                };
+                let hash = *path.info.path.hash();
+                let mut rows = self.rows_of(number, hash);
+                let is_newest = rows.any(|row| (row.author, row.position) == (by, position));
+                Ok((is_newest && !ignored.contains(&hash)).then_some(path.info))
+            };
+            author
+                .derived
+                .referrers
+                .retain_unreferenced(paths, look_up)?;
+            // The references of a long path are in its parts.
+            for (head, _) in author
+                .derived
+                .parts
+                .by_head
+                .iter()
+                .filter(|(_, it)| it.0 == cache)
+            {
+                for reference in look_up(&(number, *head))?
+                    .iter()
+                    .flat_map(|it| &it.references)
+                {
+                    paths.remove(reference.hash());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Estimates the bytes of the live path records of `node` from their number.
+    pub(crate) fn live_path_bytes(&self, node: NodeId) -> u64 {
+        let Some((number, author)) = self.nodes.number(&node).zip(self.author(node)) else {
+            return 0;
+        };
+        let caches = self.caches();
+        let rows = caches.iter().flat_map(|view| self.published(view.id, None));
+        let live = rows.filter(|row| row.author == number).count() as u64;
+        live * (author.derived.path_bytes / author.derived.path_records.max(1))
+    }
+}

@@ -1,0 +1,121 @@
+//! Running totals and the referrers of each cache's paths, so that no request scans a cache.
+//!
+//! A summary is counted once and then follows every change. At a clean close, large ones are saved
+//! in the file `summaries`, under the [seal](super::seal) of the index that they describe.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use crate::cache_name::CacheName;
+use crate::frame::check;
+use crate::hash::NarHash;
+use crate::index::seal::Seal;
+use crate::lock::Mutex;
+use crate::narinfo::PathInfo;
+use crate::references::ReferrerIndex;
+use crate::store_path::StorePathHash;
+
+/// The size of a cache, without deduplication.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CacheTotals {
+    /// Number of paths.
+    pub paths: u64,
+    /// Bytes of their NARs.
+    pub nar_bytes: u64,
+    /// Bytes of their compressed NARs.
+    pub file_bytes: u64,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Summary {
+    pub(super) totals: CacheTotals,
+    pub(super) referrers: ReferrerIndex<StorePathHash>,
+    /// NARs that paths name and the store lacks. If one returns, `file_bytes` is wrong.
+    pub(super) absent: BTreeSet<NarHash>,
+    /// The last path counted so far.
+    pub(super) counted: Option<StorePathHash>,
+    /// Whether all paths are counted.
+    pub(super) is_whole: bool,
+}
+
+/// A path, and the size of its compressed NAR if the store has that.
+pub(super) type SizedPath<'a> = (&'a PathInfo, Option<u64>);
+
+impl Summary {
+    pub(super) fn covers(&self, hash: &StorePathHash) -> bool {
+        self.is_whole || self.counted.is_some_and(|last| *hash <= last)
+    }
+
+    pub(super) fn replace(&mut self, old: Option<SizedPath<'_>>, new: Option<SizedPath<'_>>) {
+        let totals = &mut self.totals;
+        if let Some((info, file_size)) = old {
+            totals.paths = totals.paths.saturating_sub(1);
+            totals.nar_bytes = totals.nar_bytes.saturating_sub(info.nar_size);
+            totals.file_bytes = totals.file_bytes.saturating_sub(file_size.unwrap_or(0));
+        }
+        let Some((info, file_size)) = new else { return };
+        totals.paths += 1;
+        totals.nar_bytes = totals.nar_bytes.saturating_add(info.nar_size);
+        totals.file_bytes = totals.file_bytes.saturating_add(file_size.unwrap_or(0));
+        self.absent
+            .extend(file_size.is_none().then_some(info.nar_hash));
+        if old.is_none_or(|(old, _)| old.references != info.references) {
+            self.referrers.add(*info.path.hash(), info);
+        }
+    }
+
+    /// Whether most referrers are gone, so that counting again saves memory.
+    pub(super) fn is_bloated(&self) -> bool {
+        self.referrers.added() > 2 * self.totals.paths + SAVED_PATHS_MIN
+    }
+}
+
+/// The summaries that were begun. Must be dropped after the seal.
+pub(super) struct Summaries {
+    index_dir: PathBuf,
+    /// Locked while a path's row changes.
+    pub(super) by_cache: Mutex<BTreeMap<CacheName, Summary>>,
+}
+
+impl Summaries {
+    /// Takes the saved summaries, if they were saved under this `seal`.
+    pub(super) fn open(index_dir: &Path, seal: Option<[u8; 8]>) -> Summaries {
+        let saved = fs::read(file(index_dir)).unwrap_or_default();
+        let _ = fs::remove_file(file(index_dir));
+        let load = || {
+            let (checksum, body) = saved.strip_prefix(&seal?)?.split_first_chunk()?;
+            (u64::from_le_bytes(*checksum) == check(body))
+                .then(|| postcard::from_bytes(body).ok())?
+        };
+        Summaries {
+            index_dir: index_dir.to_owned(),
+            by_cache: Mutex::new(load().unwrap_or_default()),
+        }
+    }
+}
+
+impl Drop for Summaries {
+    fn drop(&mut self) {
+        let by_cache = self.by_cache.lock();
+        let paths: u64 = by_cache.values().map(|it| it.totals.paths).sum();
+        if paths >= SAVED_PATHS_MIN
+            && let Some(seal) = Seal::read(&self.index_dir)
+            && let Ok(body) = postcard::to_stdvec(&*by_cache)
+        {
+            let bytes = [&seal[..], &check(&body).to_le_bytes(), &body].concat();
+            // Without the file, the next start counts again.
+            let _ = fs::write(file(&self.index_dir), bytes);
+        }
+    }
+}
+
+/// Beside the index, as earlier versions would take another file in it for damage.
+fn file(index_dir: &Path) -> PathBuf {
+    index_dir.with_file_name("summaries")
+}
+
+/// Fewer paths are counted in a few milliseconds.
+pub(super) const SAVED_PATHS_MIN: u64 = 1024;

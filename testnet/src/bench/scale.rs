@@ -1,0 +1,188 @@
+//! What a large cache costs: the same steps with many small paths, and with a tenth of them.
+
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use super::wrk::Wrk;
+use super::{Row, collection, mib, progress, timed};
+use crate::cluster::Cluster;
+use crate::node::TestNode;
+use crate::program::{be_patient, eventually};
+use crate::sys::{env_number, hash_part, temp_dir};
+
+mod generate;
+
+pub(super) fn scale() -> Vec<Row> {
+    let count = env_number("ATTIC_NODE_BENCH_PATHS", 1_000_000) as usize;
+    be_patient();
+    let (small, large) = (measure(count / 10), measure(count));
+    let compare = |(small, large): (Figure, Figure)| {
+        let row = Row::new(
+            format!("{}, {count} paths", large.what),
+            large.value,
+            large.unit,
+        );
+        let against_tenth = |row: Row| row.against("with a tenth", small.value);
+        match large.goal {
+            Goal::AtMost(bound) => row.at_most(bound),
+            Goal::AtLeast(bound) => row.at_least(bound),
+            Goal::Linear => against_tenth(row).at_most(12.0),
+            Goal::RateOfTenth => against_tenth(row).at_least(1.0 / 1.5),
+        }
+    };
+    small.0.into_iter().zip(large.0).map(compare).collect()
+}
+
+struct Figure {
+    what: String,
+    value: f64,
+    unit: &'static str,
+    goal: Goal,
+}
+
+#[derive(Clone, Copy)]
+enum Goal {
+    AtMost(f64),
+    AtLeast(f64),
+    Linear,
+    RateOfTenth,
+}
+
+#[derive(Default)]
+struct Figures(Vec<Figure>);
+
+impl Figures {
+    fn add(&mut self, what: &str, value: f64, unit: &'static str, goal: Goal) {
+        progress(&format!("{what}: {value:.2} {unit}"));
+        let what = what.to_owned();
+        self.0.push(Figure {
+            what,
+            value,
+            unit,
+            goal,
+        });
+    }
+
+    fn time<T>(&mut self, what: &str, goal: Goal, work: impl FnOnce() -> T) {
+        self.add(what, timed(work), "s", goal);
+    }
+
+    fn peak(&mut self, what: &str, node: &TestNode) {
+        self.add(what, mib(node.rss_peak()), "MiB", Goal::AtMost(600.0));
+    }
+}
+
+fn measure(count: usize) -> Figures {
+    let (mut figures, mut cluster) = (Figures::default(), Cluster::on_loopback(2, ""));
+    let samples = import(&mut figures, &cluster[0], count);
+    cluster[0].stop();
+    figures.time("start", Goal::AtMost(3.0), || cluster[0].start_again());
+    alone(&mut figures, &cluster[0], &samples);
+    announce(&mut figures, &cluster, count);
+    copy(&mut figures, &mut cluster, count, &samples);
+    let remove = ["rm", "main", "--closure", &samples[samples.len() - 1]];
+    figures.time("rm --closure in a cluster", QUICK, || {
+        cluster[0].run_ok(&remove)
+    });
+    figures.time("status in a cluster", QUICK, || {
+        cluster[0].run_ok(&["status"])
+    });
+    figures
+}
+
+fn import(figures: &mut Figures, node: &TestNode, count: usize) -> Vec<String> {
+    progress(&format!("write {count} paths"));
+    let source = temp_dir();
+    let samples = generate::write_cache(source.path(), count);
+    let (from, mut peak) = (source.path().display().to_string(), 0);
+    figures.time("import", Goal::Linear, || {
+        let running = node.cli().start(&["import", "nix-cache", &from]);
+        let (outcome, bytes) = running.wait_measuring_memory();
+        peak = bytes;
+        outcome.succeeds()
+    });
+    figures.add(
+        "memory of the command line",
+        mib(peak),
+        "MiB",
+        Goal::AtMost(200.0),
+    );
+    figures.peak("memory of the node, importing", node);
+    samples
+}
+
+fn alone(figures: &mut Figures, node: &TestNode, samples: &[String]) {
+    let last = samples[samples.len() - 1].as_str();
+    let dry_run = ["rm", "main", "--closure", "--dry-run", last];
+    figures.time("ls of one path", QUICK, || {
+        node.run_ok(&["ls", "main", last])
+    });
+    figures.time("du", QUICK, || node.run_ok(&["du"]));
+    figures.time("rm --closure --dry-run", QUICK, || node.run_ok(&dry_run));
+    let target = |path: &String| format!("/main/{}.narinfo", hash_part(path));
+    let rate = Wrk::requesting(&Vec::from_iter(samples.iter().map(target))).rate(node.address(), 3);
+    figures.add("narinfo hits", rate, "req/s", Goal::RateOfTenth);
+    let search = || {
+        node.api("caches/main/search?q=nothing", None)
+            .assert_accepted()
+    };
+    figures.time("search", Goal::Linear, search);
+    figures.time("gc", Goal::Linear, || node.run_ok(&["gc"]));
+    figures.time("verify", Goal::Linear, || node.run_ok(&["verify"]));
+    figures.time("status", QUICK, || node.run_ok(&["status"]));
+    figures.peak("memory of the node, alone", node);
+}
+
+fn announce(figures: &mut Figures, cluster: &Cluster, count: usize) {
+    let node = &cluster[0];
+    figures.time("first invite", QUICK, || node.run_ok(&["invite"]));
+    figures.time("announcing", Goal::Linear, || {
+        patiently("the announcements", || {
+            node.cluster_metric("path_records") >= count as f64
+        });
+    });
+    let log = node.cluster_metric("log_bytes") / count as f64;
+    figures.add("log for each path", log, "B", Goal::AtMost(600.0));
+}
+
+/// Clients are served during the first part, and then both nodes restart.
+fn copy(figures: &mut Figures, cluster: &mut Cluster, count: usize, samples: &[String]) {
+    let readable = samples
+        .iter()
+        .map(|path| (path.clone(), cluster[0].read_whole(path).len()));
+    let readable = Vec::from_iter(readable);
+    let load = || collection::load(&cluster[0], &readable, || sleep(LOADED_FOR));
+    let copies = |node: &TestNode| node.usage().caches.iter().map(|it| it.paths).sum::<u64>();
+    let quiet = load();
+    let begun = Instant::now();
+    cluster.admit(1, &[]);
+    patiently("the first copy", || copies(&cluster[1]) > 0);
+    for (what, ratio) in load().slowdown(quiet) {
+        figures.add(
+            &format!("{what} while copying, p99"),
+            ratio,
+            "times",
+            Goal::AtMost(2.0),
+        );
+    }
+    figures.peak("memory of the sender, announcing", &cluster[0]);
+    for node in 0..2 {
+        cluster[node].stop();
+        cluster[node].start_again();
+    }
+    patiently("all copies", || copies(&cluster[1]) >= copies(&cluster[0]));
+    let rate = count as f64 / begun.elapsed().as_secs_f64();
+    figures.add("second copies", rate, "paths/s", Goal::AtLeast(1000.0));
+    figures.peak("memory of the sender, copying", &cluster[0]);
+    figures.peak("memory of the receiver", &cluster[1]);
+}
+
+fn patiently(what: &str, mut holds: impl FnMut() -> bool) {
+    eventually(what, Duration::from_secs(2 * 3600), || {
+        sleep(Duration::from_millis(200));
+        holds().then_some(())
+    });
+}
+
+const QUICK: Goal = Goal::AtMost(0.3);
+const LOADED_FOR: Duration = Duration::from_secs(10);
