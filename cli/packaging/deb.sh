@@ -15,7 +15,7 @@ chmod 755 "$root"
 put() { install -D -m 644 /dev/stdin "$root/$1"; }
 
 install -D "$program" "$root/usr/bin/attic-node"
-put lib/systemd/system/attic-node.service <"$here/attic-node.service"
+install -D -m 644 -t "$root/lib/systemd/system" "$here"/*.service
 put etc/attic-node/config.toml <"$here/config.toml"
 put usr/share/doc/attic-node/copyright <"$here/../../LICENSE"
 install -D -m 644 -t "$root/usr/share/attic-node" "$here"/monitoring/*

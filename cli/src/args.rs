@@ -10,11 +10,12 @@ use attic_store::store_path::StoreDir;
 use clap::{ArgGroup, Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 
+use self::admin::{AdminVerb, MemberVerb};
 use self::cluster::{ClusterVerb, InviteArgs, JoinArgs, LeaveArgs, RevokeArgs, S3Verb};
 use self::file::file;
 use self::flags::{ConfirmArgs, JsonArgs, SendArgs};
 use self::import::ImportVerb;
-use self::setup::{DoctorArgs, InstallArgs, UninstallArgs};
+use self::setup::{DoctorArgs, FollowArgs, InstallArgs, UninstallArgs};
 use self::share::{ShareArgs, ShareVerb};
 use self::token::TokenVerb;
 use self::unattended::{QueueDirArgs, QueueVerb, WatchArgs};
@@ -22,6 +23,7 @@ use crate::pasted::{NoKey, public_key};
 
 pub(crate) use self::names::{Expiry, PathName, PinName};
 
+pub(crate) mod admin;
 pub(crate) mod cluster;
 mod file;
 pub(crate) mod flags;
@@ -90,7 +92,8 @@ pub(crate) enum Verb {
     Uninstall(UninstallArgs),
     /// Find out why Nix does not use the cache, and how to fix it
     ///
-    /// Exits with 1 if something needs fixing.
+    /// With a path, finds out why Nix builds that path instead of fetching it. Exits with 1 if
+    /// something needs fixing.
     Doctor(DoctorArgs),
     /// Make Nix skip the stopped node (run by systemd)
     #[command(hide = true)]
@@ -98,6 +101,9 @@ pub(crate) enum Verb {
     /// Bring the settings of `install` up to date (run by the package)
     #[command(hide = true)]
     Upgraded,
+    /// Keep the keys in the system's nix.conf up to date (run as a service, by root)
+    #[command(hide = true)]
+    Follow(FollowArgs),
     /// Run a node in the foreground
     ///
     /// The first start creates the data directory, the node's keys and a public cache `main`, and
@@ -168,7 +174,7 @@ pub(crate) enum Verb {
     Verify(VerifyArgs),
     /// Show the node's health and activity
     Status(StatusArgs),
-    /// Create a cluster, show this node's cluster, or rebuild a cluster from its bucket
+    /// Create, show, back up and restore this node's cluster
     #[command(subcommand)]
     Cluster(ClusterVerb),
     /// Check and garbage-collect the shared bucket
@@ -199,9 +205,15 @@ pub(crate) enum Verb {
     Peers(JsonArgs),
     /// Permanently remove a node from the cluster
     ///
-    /// Needs the cluster key, which is stored on the node that created the cluster.
+    /// Works on an administrator.
     Revoke(RevokeArgs),
-    /// Show, import and rotate the signing keys of caches
+    /// Change what a member may read and write
+    #[command(subcommand)]
+    Member(MemberVerb),
+    /// Make and remove administrators, which can do everything in the cluster
+    #[command(subcommand)]
+    Admin(AdminVerb),
+    /// Show, import, rotate and retire the signing keys of caches
     #[command(subcommand)]
     Key(KeyVerb),
     /// Issue, inspect and revoke client access tokens
@@ -325,8 +337,8 @@ pub(crate) enum CacheVerb {
     /// Destroy a cache
     ///
     /// Its paths and keys are removed immediately; the next garbage collection frees the disk
-    /// space. A cluster cache must be destroyed by the node that created it or, if that node is
-    /// revoked, by the holder of the cluster key. It is then removed from all members.
+    /// space. A cluster cache must be destroyed by the node that created it, or by an
+    /// administrator. It is then removed from all members.
     Destroy {
         /// Cache name
         cache: CacheName,
@@ -612,6 +624,22 @@ pub(crate) enum KeyVerb {
         /// How long the old key and its signatures stay valid [default: forever]
         #[arg(long, value_name = "TIME")]
         keep_old: Option<Expiry>,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+        #[command(flatten)]
+        json: JsonArgs,
+    },
+    /// End an old key now
+    ///
+    /// Paths that only this key has signed are fetched and signed again first.
+    Retire {
+        /// Cache name
+        cache: CacheName,
+        /// The key or its name, as `key show` prints it
+        key: String,
+        /// Also if some of these paths cannot be fetched, and so vanish from the cache
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         confirm: ConfirmArgs,
         #[command(flatten)]

@@ -5,12 +5,15 @@ use crate::args::Verb;
 use crate::context::Context;
 use crate::exit::Result;
 
+mod admin;
+mod backup;
 mod cache;
 mod cluster;
 mod completions;
 mod config;
 mod doctor;
 mod du;
+mod follow;
 mod gc;
 pub(crate) mod hook;
 mod import;
@@ -53,6 +56,7 @@ pub(crate) async fn run(context: Context, verb: Verb) -> Result<()> {
             Ok(())
         }
         Verb::Upgraded => upgraded::run(&context),
+        Verb::Follow(args) => follow::run(&context, &args).await,
         Verb::Up(args) => up::run(context, args).await,
         Verb::Push(args) => signals::interruptible(push::run(&context, args)).await,
         Verb::WatchStore(args) => watch_store::run(&context, &args).await,
@@ -82,6 +86,8 @@ pub(crate) async fn run(context: Context, verb: Verb) -> Result<()> {
         Verb::Share(verb) => share::run(&context, verb).await,
         Verb::Peers(args) => peers::run(&context, args).await,
         Verb::Revoke(args) => revoke::run(&context, &args).await,
+        Verb::Member(verb) => admin::member(&context, verb).await,
+        Verb::Admin(verb) => admin::run(&context, verb).await,
         Verb::Key(verb) => key::run(&context, verb).await,
         Verb::Token(verb) => token::run(&context, verb).await,
         Verb::Config(verb) => config::run(&context, &verb),

@@ -98,11 +98,7 @@ impl Context {
         let mut named = self.named_endpoint()?;
         let config = self.config()?;
         let data = DataDir::new(config.data_dir);
-        // Other users of the machine reach its service like clients from elsewhere.
-        let listing = data.root().read_dir();
-        let is_closed = listing.is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
-        let is_guest =
-            is_closed && Layers::read(&self.sources)?.file() == Some(Path::new(service::CONFIG));
+        let is_guest = self.is_guest(&data)?;
         if is_guest && named.is_none() {
             named = Some(endpoint_at(config.http.listen)?);
         }
@@ -117,6 +113,26 @@ impl Context {
         let owner = Owner::of(data, config.http.listen);
         let client = Client::new(endpoint_at(owner.address())?, token)?;
         Ok(client.only_to(owner))
+    }
+
+    /// A client for looking only. An ordinary user without a token gets the service's socket for guests.
+    pub(crate) fn viewer(&self) -> Result<Client> {
+        let is_guest =
+            !self.names_endpoint() && self.is_guest(&DataDir::new(self.config()?.data_dir))?;
+        if is_guest && self.named_token()?.is_none() && Path::new(service::GUEST_SOCKET).exists() {
+            return Ok(Client::new(
+                parse_endpoint(&format!("unix:{}", service::GUEST_SOCKET))?,
+                None,
+            )?);
+        }
+        self.client()
+    }
+
+    /// Other users of the machine reach its service like clients from elsewhere.
+    fn is_guest(&self, data: &DataDir) -> Result<bool> {
+        let listing = data.root().read_dir();
+        let is_closed = listing.is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
+        Ok(is_closed && Layers::read(&self.sources)?.file() == Some(Path::new(service::CONFIG)))
     }
 
     pub(crate) fn authorities(&self) -> Result<Authorities> {

@@ -16,6 +16,7 @@ use crate::ui::{Ui, unix_now};
 
 mod machine;
 mod nix;
+pub(crate) mod path;
 
 /// The problems of the node and this machine, and those of `caches` in Nix's settings.
 pub(crate) fn examine(
@@ -73,6 +74,55 @@ pub(crate) fn unchecked(client: &Client, about: &About, settings: &Settings) -> 
         (is_here && is_hidden).then(|| Notice.of(title, "", remedy))
     };
     settings.substituters().filter_map(notice).collect()
+}
+
+/// For `status`: the caches whose paths this machine's Nix rejects, or does not ask for.
+pub(crate) async fn keys(client: &Client) -> Vec<Problem> {
+    let settings = client.endpoint().is_loopback().then(Settings::of_user);
+    let is_of_node = |url: &str| {
+        cache_name(url)
+            .parse()
+            .is_ok_and(|name| client.endpoint().is_url_of(&name, url))
+    };
+    let Some(Ok(settings)) = settings.filter(|it| {
+        it.as_ref()
+            .is_ok_and(|it| it.substituters().any(is_of_node))
+    }) else {
+        return Vec::new();
+    };
+    let Ok(about) = client.about().await else {
+        return Vec::new();
+    };
+    let check = |cache: &CacheView| {
+        nix::distrust(
+            &settings,
+            &cache.name,
+            &substituter(client.endpoint(), cache)?,
+        )
+    };
+    let mut problems = Vec::from_iter(
+        in_use(&settings, client.endpoint(), &about)
+            .into_iter()
+            .filter_map(check),
+    );
+    problems.extend(unused(client, &about, &settings));
+    problems
+}
+
+/// The public caches of the cluster that Nix is not set to use, although it uses others of this node.
+pub(crate) fn unused(client: &Client, about: &About, settings: &Settings) -> Vec<Problem> {
+    let used = in_use(settings, client.endpoint(), about);
+    let caches = about.caches.iter().map(|cache| &cache.view);
+    let unused = caches
+        .filter(|cache| cache.public && cache.shared && !used.is_empty() && !used.contains(cache));
+    let notice = |cache: &CacheView| {
+        Notice.of(
+            format!("Nix does not use the cluster's cache \"{}\"", cache.name),
+            "",
+            nix::set_up(&cache.name),
+        )
+    };
+    unused.map(notice).collect()
 }
 
 /// The short form, with which other commands end. It prints nothing without problems.

@@ -8,6 +8,7 @@ use attic_node_core::api::ErrorBody;
 use attic_node_core::config::ConfigError;
 use attic_node_core::node::{StartError, StopError};
 use attic_node_core::sys::data_dir::FileError;
+use attic_store::CacheName;
 use thiserror::Error;
 use tokio::task::JoinError;
 
@@ -32,6 +33,9 @@ pub(crate) enum CliError {
     Config(#[from] ConfigError),
     #[error(transparent)]
     Client(#[from] ClientError),
+    /// The node refuses a push for want of a token that allows it.
+    #[error("{1}")]
+    MayNotPush(CacheName, ClientError),
     #[error(transparent)]
     Nix(#[from] NixError),
     #[error("Nix cannot read its settings, so nothing was changed: {0}")]
@@ -129,6 +133,10 @@ impl CliError {
     /// A suggested remedy, if one is known.
     pub(crate) fn hint(&self) -> Option<String> {
         let hint: &str = match self {
+            Self::MayNotPush(cache, _) => &format!(
+                "on the node's machine, `sudo attic-node token create --sub NAME --push {cache}` prints a token that \
+                 may; pass it with --token-file or ATTIC_NODE_TOKEN. Or use sudo, or name the node's data directory with --data-dir"
+            ),
             Self::Client(error) | Self::Push(PushError::Client(error)) => &client_hint(error)?,
             Self::Start(error) => &start_hint(error)?,
             Self::DataFile(error) => &data_file_hint(error)?,
@@ -200,14 +208,18 @@ fn client_hint(error: &ClientError) -> Option<String> {
 
 fn refusal_hint(status: u16, error: &ErrorBody) -> Option<&'static str> {
     Some(match &*error.error {
-        "NotIssuer" => "only the node that made the cluster can",
+        "NotIssuer" => {
+            "with a backup, `attic-node cluster restore FILE` makes this node an administrator"
+        }
         "NotAdmitted" | "TicketExpired" | "TicketUsedUp" => TICKET_HINT,
         "BadTicket" => COPY_HINT,
         "NobodyReached" => REACH_HINT,
         "NoBucket" => BUCKET_HINT,
         "NoCluster" => CLUSTER_HINT,
         "InCluster" => "see it with: attic-node cluster info; leave it with: attic-node leave",
-        "HoldsClusterKey" => "delete it with the membership: attic-node leave --delete-cluster-key",
+        "HoldsClusterKey" => {
+            "hand it over with `attic-node admin add NODE`, or delete it with the membership: attic-node leave --delete-cluster-key"
+        }
         _ if status == 404 && error.message == "no such route" => {
             "the node is older than this program: upgrade it"
         }
@@ -281,8 +293,7 @@ const SPACE_HINT: &str = "make room with: attic-node gc; if gc has no working sp
      disk";
 const TOKEN_HINT: &str = "on the node's machine, use sudo or name its data directory with --data-dir; \
                           elsewhere pass a token with --token-file or ATTIC_NODE_TOKEN";
-const TICKET_HINT: &str =
-    "ask for a new ticket: attic-node invite, on the node that made the cluster";
+const TICKET_HINT: &str = "ask for a new ticket: attic-node invite, on an administrator";
 const REACH_HINT: &str =
     "check that a node of the cluster is up and its port (mesh.listen) is reachable from here";
 const BUCKET_HINT: &str =

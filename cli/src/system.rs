@@ -5,6 +5,7 @@ pub(crate) mod conf;
 pub(crate) mod daemon;
 pub(crate) mod hook;
 pub(crate) mod narinfo_cache;
+pub(crate) mod new_caches;
 pub(crate) mod offline;
 pub(crate) mod proxy;
 pub(crate) mod service;

@@ -8,12 +8,12 @@ use std::io::{self, BufRead, IsTerminal, Write};
 use std::ops::Range;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use self::escape::multiline;
 use attic_node_core::api::Revoked;
 use attic_node_core::sys::redact::redact;
 use indicatif::{MultiProgress, ProgressDrawTarget};
 use serde::Serialize;
 
+use self::escape::multiline;
 use crate::args::flags::ConfirmArgs;
 use crate::exit::{CliError, Result};
 use crate::format::{chain, count, date};
@@ -206,12 +206,12 @@ impl Ui {
 }
 
 /// Describes a certificate's expiry, with the remedy if it has expired.
-fn validity(not_after: u64) -> String {
+fn validity((not_after, is_lasting): (u64, bool)) -> String {
     let end = date(not_after);
-    if not_after < unix_now() {
-        format!(
-            "expired at {end}: only the node that made the cluster lets this one in, and renews it"
-        )
+    if is_lasting && not_after < unix_now() {
+        format!("not renewed since {end}, which only members of version 0.1.0 mind")
+    } else if not_after < unix_now() {
+        format!("expired at {end}: only an administrator lets this one in, and renews it")
     } else {
         format!("valid until {end}")
     }
@@ -219,7 +219,7 @@ fn validity(not_after: u64) -> String {
 
 /// Describes a node's certificate: its expiry, or the fork or revocation and its evidence.
 pub(crate) fn certificate_status(
-    not_after: u64,
+    term: (u64, bool),
     revoked: Option<&Revoked>,
     forked: bool,
 ) -> String {
@@ -227,7 +227,7 @@ pub(crate) fn certificate_status(
         return FORKED.to_owned();
     }
     let Some(revoked) = revoked else {
-        return validity(not_after);
+        return validity(term);
     };
     let names = revoked.said_by.iter().map(|peer| match &peer.name {
         Some(name) => name.clone(),
@@ -239,7 +239,7 @@ pub(crate) fn certificate_status(
         Some(at) => format!("revoked at {at}, also reported by {names}: {REVOKED_REMEDY}"),
         None => format!(
             "{}, but according to {names} this node is revoked; no revocation signed by the cluster's key is here",
-            validity(not_after)
+            validity(term)
         ),
     }
 }

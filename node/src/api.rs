@@ -44,17 +44,20 @@ use attic_store::narinfo::Compression;
 use attic_store::{CacheName, NarHash, PathInfo, StorePath, StorePathHash};
 use serde::{Deserialize, Serialize};
 
+use self::defaults::{is_default, one, yes};
+
 pub use self::cluster::{
     ClusterCache, ClusterCreated, ClusterId, ClusterInit, ClusterStatus, ClusterView, Direction,
     InviteReply, InviteRequest, JoinReply, JoinRequest, JoinedCache, LeaveReply, LeaveRequest,
     LogUsage, NodeId, Nothing, PATTERNS_MAX, PeerState, PeerView, RenamedCache, Reporter,
     RevokeReply, Revoked, Role, ticket_cluster,
 };
-use self::defaults::{is_default, one, yes};
 
+pub mod admins;
 pub mod bucket;
 pub mod cluster;
 mod defaults;
+pub mod diagnosis;
 pub(crate) mod failure;
 pub mod insight;
 pub(crate) mod report;
@@ -111,6 +114,9 @@ pub struct Status {
     /// Bytes sent to clients, by origin.
     #[serde(default)]
     pub sent: insight::SentBytes,
+    /// When the counting of `sent` and of the bytes in `nix_store` began.
+    #[serde(default)]
+    pub counted_since: u64,
     /// Sharing of Nix stores.
     #[serde(default)]
     pub nix_store: sharing::SharingStatus,
@@ -286,6 +292,17 @@ pub struct KeyImport {
     /// See [`KeyRotate::keep_old_seconds`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_old_seconds: Option<u64>,
+}
+
+/// Ends an old key of a cache: `POST caches/{name}/key/retire`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct KeyRetire {
+    /// The public key, or its name.
+    pub key: String,
+    /// Also if paths that only it has signed cannot be fetched, and so vanish.
+    #[serde(default)]
+    pub force: bool,
 }
 
 /// Switches to a new signing key and re-signs all existing paths.

@@ -125,12 +125,8 @@ impl Caches {
     /// **Errors**: [`CacheError::NotEmpty`] for a new store directory once a path is published;
     /// otherwise as [`Caches::create`]. Nothing is changed then.
     pub(crate) fn patch(&self, name: &CacheName, patch: &CachePatch, store: &Store) -> Changed {
-        let (_writer, old, settings) = self.begin(name)?;
-        let settings = settings.patched(patch)?;
-        if settings.store_dir != old.settings.store_dir && !store.paths(name, None, 1)?.is_empty() {
-            return Err(CacheError::NotEmpty(name.clone()));
-        }
-        self.save(&old, settings)
+        let (_writer, old, _) = self.begin(name)?;
+        self.save(&old, patched(&old, patch, store)?)
     }
 
     /// Switches to `secret`, or a fresh key. The old key stays valid, until `old_until` (seconds
@@ -164,6 +160,16 @@ impl Caches {
             return Err(CacheError::TooManyKeys(settings.old_public_keys.len()));
         }
         self.switch_key(&old, settings, &secret)
+    }
+
+    /// Lets old keys expire at `until`.
+    pub(crate) fn end_keys(&self, name: &CacheName, keys: &[PublicKey], until: u64) -> Changed {
+        let (_writer, old, mut settings) = self.begin(name)?;
+        settings.retiring.retain(|old| !keys.contains(&old.key));
+        settings
+            .retiring
+            .extend(keys.iter().cloned().map(|key| Retiring { key, until }));
+        self.save(&old, settings)
     }
 
     /// Drops and returns the old keys that have expired at `now`. They stay due until
@@ -342,13 +348,28 @@ impl Caches {
     }
 }
 
+/// The settings that [`Caches::patch`] would save.
+pub(crate) fn patched(
+    cache: &Cache,
+    patch: &CachePatch,
+    store: &Store,
+) -> Result<Settings, CacheError> {
+    let settings = cache.settings.clone().patched(patch)?;
+    if settings.store_dir != cache.settings.store_dir
+        && !store.paths(&cache.name, None, 1)?.is_empty()
+    {
+        return Err(CacheError::NotEmpty(cache.name.clone()));
+    }
+    Ok(settings)
+}
+
 fn parse_key(name: &CacheName, text: &str) -> Result<SecretKey, CacheError> {
     let (cache, parsed) = (name.clone(), text.trim().parse());
     parsed.map_err(|source| CacheError::KeyFile { cache, source })
 }
 
 /// A key with a unique name: clients identify keys by name alone.
-fn fresh_key(name: &CacheName) -> Result<SecretKey, CacheError> {
+pub(crate) fn fresh_key(name: &CacheName) -> Result<SecretKey, CacheError> {
     let unique = HEXLOWER.encode(&random::<4>());
     SecretKey::generate(&format!("{name}-{unique}"), random()).map_err(CacheError::Key)
 }

@@ -42,6 +42,7 @@ use crate::metrics::Route;
 use crate::sys::log::TRACED;
 
 pub(crate) mod admin;
+mod admins;
 pub(crate) mod attic;
 mod attic_nar;
 mod blob;
@@ -93,6 +94,8 @@ pub(crate) enum Socket {
     Tcp,
     /// A unix socket, which browsers cannot reach, so `Host` is ignored.
     Unix,
+    /// A unix socket on which the users of this machine may also see the status and public paths.
+    Guest,
 }
 
 impl Endpoint {
@@ -173,7 +176,7 @@ async fn answer(endpoint: Endpoint, request: Request<Incoming>) -> Response<Body
 
 /// Refuses requests with an ambiguous or disallowed host.
 fn check_request<B>(server: &Server, socket: Socket, request: &Request<B>) -> Result<(), Failure> {
-    if socket == Socket::Unix {
+    if socket != Socket::Tcp {
         return Ok(());
     }
     let mut hosts = request.headers().get_all(HOST).iter();
@@ -199,6 +202,9 @@ async fn dispatch(endpoint: Endpoint, mut request: Request<Incoming>) -> (Route,
         // Handlers read the scheme in one place, whether a proxy or this node ended TLS.
         let https = HeaderValue::from_static("https");
         request.headers_mut().insert("x-forwarded-proto", https);
+    }
+    if endpoint.socket == Socket::Guest {
+        request.extensions_mut().insert(request::Guest);
     }
     let path = request.uri().path();
     let below = path.strip_prefix('/').and_then(|path| path.split_once('/'));

@@ -15,7 +15,9 @@ use crate::sys::worker::Workers;
 
 pub(crate) mod announce;
 pub(crate) mod clock;
+pub(crate) mod cluster_key;
 pub(crate) mod collect;
+pub(crate) mod fetch_all;
 pub(crate) mod handover;
 pub(crate) mod history;
 pub(crate) mod persist;
@@ -25,6 +27,7 @@ pub(crate) mod resign;
 pub(crate) mod retention;
 pub(crate) mod retire;
 pub(crate) mod state;
+pub(crate) mod traffic;
 
 /// Starts the jobs that every node runs.
 pub(crate) fn start(jobs: &Arc<Jobs>, workers: &mut Workers) {
@@ -34,6 +37,7 @@ pub(crate) fn start(jobs: &Arc<Jobs>, workers: &mut Workers) {
         schedule: Arc::default(),
     });
     workers.spawn(Maintainer(Arc::clone(&jobs.local)));
+    workers.spawn(traffic::TrafficSaver(Arc::clone(&jobs.local)));
     workers.spawn(KeyRetirer(Arc::clone(jobs)));
     workers.spawn(Resigner {
         jobs: Arc::clone(jobs),

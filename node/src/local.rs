@@ -4,6 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use attic_p2p::identity::{Identity, IdentityError};
+use attic_p2p::record::CacheConfig;
 use attic_store::bucket::Bucket;
 use attic_store::{Store, StoreError};
 use parking_lot::RwLock;
@@ -14,8 +15,10 @@ use crate::bucket::prefixed::Prefixed;
 use crate::caches::announce::AnnounceSlot;
 use crate::caches::narinfo_memory::{Key, NarinfoMemory, Rendered};
 use crate::caches::publish::Publisher;
+use crate::caches::settings::Settings;
 use crate::caches::{Cache, Caches};
 use crate::config::Config;
+use crate::local::traffic::TrafficFile;
 use crate::metrics::Metrics;
 use crate::nix_store::NixStore;
 use crate::sys::data_dir::DataDir;
@@ -23,6 +26,7 @@ use crate::sys::log::chain;
 
 pub(crate) mod rows;
 mod seed;
+pub(crate) mod traffic;
 
 /// The state that a node has whether or not it is in a cluster.
 pub(crate) struct Local {
@@ -35,6 +39,7 @@ pub(crate) struct Local {
     pub(crate) narinfos: Arc<NarinfoMemory>,
     pub(crate) publisher: Publisher,
     pub(crate) metrics: Metrics,
+    pub(crate) traffic: TrafficFile,
     /// The shared bucket and its name; set before the node enters a cluster.
     pub(crate) bucket: OnceLock<(Arc<dyn Bucket>, String)>,
     /// Notified when a cache's retention period may have changed.
@@ -58,6 +63,7 @@ impl Local {
             cluster: AnnounceSlot::default(),
         };
         Local {
+            traffic: TrafficFile::open(DataDir::new(&config.data_dir).traffic()),
             data: DataDir::new(&config.data_dir),
             nix_store: NixStore::new(&config),
             config,
@@ -80,6 +86,15 @@ impl Local {
     }
 
     /// This node's key pair.
+    /// Copies the settings that are the same on all members into a cache's configuration.
+    pub(crate) fn copy_settings(&self, settings: &Settings, config: &mut CacheConfig) {
+        let retention = settings.retention(self.config.gc.default_retention_period);
+        config.priority = settings.priority.cast_unsigned();
+        config.store_dir = settings.store_dir.clone();
+        config.retention = retention.map(|period| period.as_secs());
+        config.keep_references = settings.keep_references;
+    }
+
     pub(crate) fn identity(&self) -> Identity {
         self.identity.read().clone()
     }

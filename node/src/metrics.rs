@@ -171,6 +171,21 @@ impl Metrics {
         self.requests[route as usize][usize::from(status / 100).clamp(2, 5) - 2].inc();
     }
 
+    /// Requests that a build or a push has waited for.
+    pub(crate) fn client_requests(&self) -> u64 {
+        let routes = [
+            Route::Narinfo,
+            Route::Nar,
+            Route::Upload,
+            Route::Push,
+            Route::Attic,
+        ];
+        let counters = routes
+            .into_iter()
+            .flat_map(|route| &self.requests[route as usize]);
+        counters.map(Counter::get).sum()
+    }
+
     pub(crate) fn sent(&self, source: Origin) -> &Counter {
         &self.sent[source as usize]
     }

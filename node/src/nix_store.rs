@@ -10,6 +10,7 @@ use std::sync::Arc;
 use attic_store::{ChunkId, PathInfo, StoreDir, StorePath, StorePathHash, TrustedKeys};
 use parking_lot::{Mutex, RwLock};
 
+use crate::api::diagnosis::StoreOffer;
 use crate::api::sharing::{OfferStatus, ShareState};
 use crate::caches::signatures::{is_signed, may_show, sign};
 use crate::caches::{Cache, Caches};
@@ -95,6 +96,27 @@ impl NixStore {
             sign(cache, &mut info);
         }
         self.trusts(cache, &info).then_some(info)
+    }
+
+    /// Whether a path is offered to the readers of `cache`, and why not.
+    pub(crate) fn explain(
+        &self,
+        caches: &Caches,
+        cache: &Cache,
+        hash: &StorePathHash,
+    ) -> StoreOffer {
+        let Ok(Some(details)) = self.catalog.find(hash) else {
+            return StoreOffer::Absent;
+        };
+        if !self.is_on() {
+            StoreOffer::NotShared
+        } else if self.offered(caches, cache, hash).is_some() {
+            StoreOffer::Offered(details.entry.signers())
+        } else if self.checks.damaged().iter().any(|path| path.hash() == hash) {
+            StoreOffer::Damaged
+        } else {
+            self.rules(caches).reason(&details.entry)
+        }
     }
 
     /// Whether `cache` may serve a path from a Nix store. Both ends of a transfer check this.

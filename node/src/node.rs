@@ -32,7 +32,6 @@ use crate::http::state::Server;
 use crate::http::tls::{self, TlsError};
 use crate::http::{Endpoint, Socket};
 use crate::jobs;
-
 use crate::provider::nix_store::StoreWatcher;
 use crate::service::Services;
 use crate::service::membership::resume;
@@ -141,6 +140,11 @@ impl Node {
         if let Some((_, unix)) = unix {
             node.serve(unix, endpoint(Socket::Unix, None), connections_max);
         }
+        match http.guest_socket.clone().map(bind_unix) {
+            Some(Ok((_, guests))) => node.serve(guests, endpoint(Socket::Guest, None), GUESTS_MAX),
+            Some(Err(error)) => tracing::warn!(cause = chain(&error), "no socket for guests"),
+            None => {}
+        }
         services.addresses.get_or_init(|| node.addresses());
         let (local, upstreams) = (&services.local, &services.resolver.upstreams);
         jobs::start(&services.jobs, &mut node.workers);
@@ -202,6 +206,7 @@ impl Node {
         }
         self.services.resolver.downloads.shutdown().await;
         self.workers.finish(WORK_WAIT_MAX).await;
+        jobs::traffic::save_traffic(Arc::clone(&self.services.local)).await;
         address_removed?;
         if let Some(path) = &self.unix {
             remove_file(path)?;
@@ -454,6 +459,7 @@ pub enum StopError {
 }
 
 const FIRST_CACHE: &str = "main";
+const GUESTS_MAX: usize = 32;
 /// Descriptors reserved for packs, the index and other files.
 const FILES_OF_THE_STORE: usize = 512;
 /// `sun_path` without its NUL.

@@ -27,7 +27,7 @@ use crate::durable::check::BucketChecker;
 use crate::fetch_ahead::FetchAhead;
 use crate::jobs::state::Jobs;
 use crate::local::Local;
-use crate::metrics::{Metrics, Origin};
+use crate::metrics::Metrics;
 use crate::resolve::Resolver;
 use crate::service::cluster::Cluster;
 use crate::service::next_collection::NextCollection;
@@ -44,13 +44,17 @@ use crate::sys::task::blocking;
 pub(crate) mod about;
 pub(crate) mod access;
 
+pub(crate) mod admins;
+pub(crate) mod backup;
 pub(crate) mod browse;
 pub(crate) mod caches;
 pub(crate) mod cluster;
 pub(crate) mod commit;
+pub(crate) mod diagnosis;
 pub(crate) mod peer_requests;
 pub(crate) mod pusher_downloads;
 mod recent_pushes;
+pub(crate) mod refound;
 
 pub(crate) mod errors;
 
@@ -203,14 +207,15 @@ impl Services {
 
     pub(crate) fn sharing_status(&self) -> SharingStatus {
         let sizes = self.cluster.get().map(|it| it.sources.nix_stores.sizes());
-        let (metrics, (sources, filter_bytes)) = (&self.local.metrics, sizes.unwrap_or_default());
+        let (sources, filter_bytes) = sizes.unwrap_or_default();
+        let traffic = self.local.traffic.total(&self.local.metrics);
         SharingStatus {
             offer: self.local.nix_store.status(),
             sources,
             filter_bytes,
-            served_bytes: metrics.nix_store.served_bytes.get(),
-            taken_bytes: metrics.sent(Origin::NixStore).get(),
-            reused_bytes: metrics.nix_store.reused_bytes.get(),
+            served_bytes: traffic.served,
+            taken_bytes: traffic.sent.nix_stores,
+            reused_bytes: traffic.reused,
         }
     }
 

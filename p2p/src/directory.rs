@@ -34,6 +34,7 @@ use crate::log::{Log, LogError};
 use crate::membership::certificate::Certificate;
 use crate::membership::genesis::Genesis;
 use crate::membership::revocation::{Revocation, Subject};
+use crate::membership::rights::MemberRights;
 use crate::membership::time::UnixTime;
 use crate::record::{CacheConfig, DelReason, Grant, NarTag, PathTag, Pin, Right, SealedRecord};
 use crate::segment::ForkProof;
@@ -43,9 +44,9 @@ pub use crate::directory::author::LogTip;
 pub use crate::directory::changes::{Change, Folded};
 pub use crate::directory::checkpoint::{Live, LiveRecord};
 pub use crate::directory::refused::Refused;
-pub use crate::directory::scans::ScanPage;
+
 pub use crate::directory::views::{
-    CacheView, Liveness, PathUse, PinView, StaleRenewal, fallback_names,
+    CacheView, Liveness, PathUse, PinView, ScanPage, StaleRenewal, fallback_names,
 };
 
 mod author;
@@ -72,7 +73,7 @@ mod views;
 pub const SHARDS: usize = 256;
 /// The version of the fold rules. Digests are comparable only with equal versions and log tips.
 /// Increase it whenever the same logs fold to different rows.
-pub const FOLD_VERSION: u64 = 3;
+pub const FOLD_VERSION: u64 = 4;
 
 /// The state derived from all logs.
 pub struct Directory {
@@ -93,6 +94,7 @@ pub struct Directory {
     /// Keyed by token mark and revoking author.
     revoked_tokens: BTreeMap<([u8; 16], u16), UnixTime>,
     members: Versions<NodeId, Signed<Certificate>>,
+    rights: Versions<NodeId, Signed<MemberRights>>,
     caches: Versions<CacheId, Signed<CacheConfig>>,
     /// Each grant with the dot of its record.
     grants: Versions<(CacheId, NodeId, Right), (Signed<Grant>, Dot)>,
@@ -170,6 +172,7 @@ impl Directory {
             touches: Table::default(),
             revoked_tokens: BTreeMap::new(),
             members: Versions::default(),
+            rights: Versions::default(),
             caches: Versions::default(),
             grants: Versions::default(),
             pins: BTreeMap::new(),

@@ -7,7 +7,8 @@
 //! ```text
 //! cluster key ── certificate                    a founder, a renewal, a counted ticket
 //! cluster key ── delegation ── certificate      an open ticket, a delegated issuer
-//! cluster key ── revocation                     takes a node or a ticket out again
+//! cluster key ── rights                         replace those of a certificate
+//! cluster key ── revocation                      takes a node or a ticket out again
 //! ```
 //!
 //! Words to know:
@@ -16,6 +17,7 @@
 //!   another key make certificates, never with more rights or a longer life than its own;
 //! - a [`ticket`] is the text given to a new member; an [`invite`] is the issuer's record of it;
 //! - a [`revocation`] is permanent: a revoked node can only rejoin with a new key;
+//! - [`rights`] change what a member may do, and make it an administrator; a [`backup`] does too;
 //! - the [`gate`] admits connections, using the messages of [`hello`];
 //! - [`sealing`] hides a cache's secrets from everybody but the nodes they are for.
 //!
@@ -31,6 +33,7 @@
 use serde::{Deserialize, Serialize};
 
 pub mod address;
+pub mod backup;
 mod bounded;
 pub mod certificate;
 #[cfg(test)]
@@ -41,6 +44,7 @@ pub mod hello;
 pub mod invite;
 pub(crate) mod refusal;
 pub mod revocation;
+pub mod rights;
 pub mod scopes;
 pub mod sealing;
 pub mod ticket;

@@ -14,15 +14,19 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{CacheId, Dot, NodeId};
 use crate::membership::certificate::Certificate;
 use crate::membership::revocation::Revocation;
+use crate::membership::rights::MemberRights;
 use crate::membership::time::UnixTime;
 use crate::segment::ForkProof;
 use crate::signed::Signed;
 
 pub use crate::raw_record::{RECORD_LEN_MAX, RawRecord, RecordError};
 pub use crate::record::cache::{CacheConfig, CacheGenesis, Grant, Right};
+pub use crate::record::key_history::KeyPeriod;
 pub use crate::record::path::PathRecord;
 
 mod cache;
+mod key_history;
+mod merge;
 mod part;
 mod path;
 
@@ -66,6 +70,8 @@ pub enum Record {
     RevokedTokens(Vec<RevokedToken>),
     /// A part of the path that follows, see [`PathRecord::into_records`].
     PathPart(PathPart),
+    /// The rights of a member.
+    Rights(Signed<MemberRights>),
     /// A record of a newer version, kept as it is.
     Unknown {
         /// Its kind.
@@ -255,6 +261,7 @@ impl Record {
             Record::Durable(dots) => (kind::DURABLE, plain(&group(dots))),
             Record::RevokedTokens(tokens) => (kind::REVOKED_TOKENS, plain(tokens)),
             Record::PathPart(part) => (kind::PATH_PART, plain(part)),
+            Record::Rights(signed) => (kind::RIGHTS, signed.encode()),
             Record::Unknown { kind, body } => (*kind, body.to_vec()),
         }
     }
@@ -284,6 +291,7 @@ fn read_known(kind: u8, body: &[u8]) -> Option<Record> {
         kind::DURABLE => Record::Durable(ungroup(read(body)?)),
         kind::REVOKED_TOKENS => Record::RevokedTokens(read(body)?),
         kind::PATH_PART => Record::PathPart(read(body)?),
+        kind::RIGHTS => Record::Rights(Signed::decode(body).ok()?),
         _ => return None,
     })
 }
@@ -333,6 +341,7 @@ pub(crate) mod kind {
     pub(crate) const DURABLE: u8 = 16;
     pub(crate) const REVOKED_TOKENS: u8 = 17;
     pub(crate) const PATH_PART: u8 = 18;
+    pub(crate) const RIGHTS: u8 = 19;
 }
 
 impl RawRecord<'_> {

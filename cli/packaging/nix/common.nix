@@ -6,6 +6,7 @@ let
   toml = pkgs.formats.toml { };
   address = lib.replaceStrings [ "//0.0.0.0:" "//[::]:" ] [ "//127.0.0.1:" "//[::1]:" ] "http://${cfg.settings.http.listen}";
   isPublicKey = key: builtins.match "[^:#[:space:]]+:[A-Za-z0-9+/]{43}=" key != null;
+  followed = "/var/lib/attic-node-follow/nix.conf";
   secrets = [ (cfg.settings.http.tls-key or "") (cfg.settings.s3.secret-access-key-file or "") ];
 in
 {
@@ -29,7 +30,20 @@ in
     caches = mkOption {
       type = types.attrsOf types.str;
       default = { };
-      description = "Caches that Nix substitutes from, each with the key that `attic-node use CACHE --print` shows.";
+      description = "Caches that Nix substitutes from, each with the key that `attic-node use CACHE --print` shows. That key stays trusted after a rotation.";
+    };
+
+    followCaches = mkOption {
+      type = types.listOf (types.strMatching "[A-Za-z0-9_+*-]+");
+      default = [ ];
+      example = [ "main" ];
+      description = "Caches that Nix substitutes from, with whatever keys the node has for them. `*` stands for all public caches of the cluster, also later ones.";
+    };
+
+    followCommand = mkOption {
+      type = types.str;
+      internal = true;
+      default = "${cfg.package}/bin/attic-node follow --file ${followed}${lib.concatMapStrings (name: " '--cache=${name}'") cfg.followCaches}";
     };
   };
 
@@ -54,10 +68,11 @@ in
     environment.etc."attic-node/config.toml".source = toml.generate "attic-node.toml" cfg.settings;
 
     # The same settings as `attic-node install` makes; docs/install.md gives the reasons.
-    nix.settings = lib.mkIf (cfg.caches != { }) {
+    nix.settings = lib.mkIf (cfg.caches != { } || cfg.followCaches != [ ]) {
       extra-substituters = map (cache: "${address}/${cache}") (lib.attrNames cfg.caches);
       extra-trusted-public-keys = lib.attrValues cfg.caches;
       narinfo-cache-negative-ttl = lib.mkDefault 60;
     };
+    nix.extraOptions = lib.mkIf (cfg.followCaches != [ ]) "!include ${followed}\n";
   };
 }

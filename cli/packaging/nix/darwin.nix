@@ -14,12 +14,18 @@ in
     launchd.daemons.attic-node = {
       # Naming the file in the store makes a change of the settings restart the node.
       command = "${cfg.package}/bin/attic-node up --config ${config.environment.etc."attic-node/config.toml".source}";
+      environment.ATTIC_NODE_HTTP_GUEST_SOCKET = "/var/run/attic-node.sock";
       serviceConfig = {
         UserName = "daemon";
         KeepAlive = true;
         ExitTimeOut = 90;
         StandardErrorPath = "${dataDir}/log";
       };
+    };
+
+    launchd.daemons.attic-node-follow = lib.mkIf (cfg.followCaches != [ ]) {
+      command = cfg.followCommand;
+      serviceConfig.KeepAlive = true;
     };
   };
 }

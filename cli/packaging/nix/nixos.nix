@@ -24,7 +24,27 @@ in
       allowedUDPPorts = [ 5353 ];
     };
 
-    # test.nix compares this with ../attic-node.service.
+    # test.nix compares these with the units in the folder above.
+    systemd.services.attic-node-follow = {
+      enable = cfg.followCaches != [ ];
+      description = "Keeps the keys that Nix trusts in step with attic-node";
+      after = [ "attic-node.service" ];
+      partOf = [ "attic-node.service" ];
+      wantedBy = [ "attic-node.service" ];
+      path = [ "/run/current-system/sw" ];
+      serviceConfig = {
+        ExecStart = cfg.followCommand;
+        User = "root";
+        Restart = "on-failure";
+        RestartSec = 10;
+        NoNewPrivileges = true;
+        PrivateDevices = true;
+        PrivateTmp = true;
+        ProtectKernelModules = true;
+        ProtectSystem = true;
+      };
+    };
+
     systemd.services.attic-node = {
       description = "Peer-to-peer Nix binary cache";
       after = [ "network.target" ];
@@ -47,6 +67,8 @@ in
         Group = "attic-node";
         StateDirectory = "attic-node";
         StateDirectoryMode = "0700";
+        RuntimeDirectory = "attic-node";
+        Environment = "ATTIC_NODE_HTTP_GUEST_SOCKET=/run/attic-node/guest.sock";
         UMask = "0077";
         CapabilityBoundingSet = "";
         LockPersonality = true;

@@ -39,6 +39,8 @@ let
   ];
   texts = lib.mapAttrs (_: value: if lib.isBool value then lib.boolToString value else toString value);
   unit = (nixos { }).systemd.services.attic-node;
+  follower = (nixos { followCaches = [ "main" ]; }).systemd.services.attic-node-follow;
+  followed = "/var/lib/attic-node-follow/nix.conf";
 in
 lib.runTests {
   testUnitEqualsDebians = is
@@ -48,7 +50,11 @@ lib.runTests {
       WantedBy = unit.wantedBy;
       StartLimitIntervalSec = unit.startLimitIntervalSec;
     }))
-    (settingsOf ../attic-node.service);
+    (removeAttrs (settingsOf ../attic-node.service) [ "Wants" ]);
+  testFollowerEqualsDebians = is
+    (texts (follower.serviceConfig // { Description = follower.description; After = follower.after; PartOf = follower.partOf; }))
+    (settingsOf ../attic-node-follow.service // { ExecStart = "/usr/bin/attic-node follow --file ${followed} '--cache=main'"; });
+  testNixIncludesTheFollowedKeys = is (nixos { followCaches = [ "*" ]; }).nix.extraOptions "!include ${followed}\n";
   testNixSettingsEqualThoseOfInstall = is
     (texts (darwin { caches.main = key; settings.http.listen = "0.0.0.0:80"; }).nix.settings)
     (settingsOf ../nix.conf // { extra-substituters = "http://127.0.0.1:80/main"; extra-trusted-public-keys = key; });

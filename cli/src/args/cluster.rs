@@ -25,6 +25,39 @@ pub(crate) enum ClusterVerb {
     },
     /// Show the cluster this node is in
     Info(JsonArgs),
+    /// Write the file with which `cluster restore` makes any machine an administrator
+    ///
+    /// The file does not go out of date. Whoever has it controls the cluster.
+    Backup {
+        /// File to write; `-` is standard output
+        #[arg(value_parser = file())]
+        file: PathBuf,
+    },
+    /// Make this node an administrator with a backup
+    ///
+    /// A node that is in no cluster joins first, through the members that the file names.
+    Restore {
+        /// The backup, or a copy of `cluster/cluster.key`; `-` reads standard input
+        #[arg(value_parser = file())]
+        file: PathBuf,
+        /// All members are lost: rebuild the cluster from its bucket, like `cluster rebuild`
+        #[arg(long)]
+        from_s3: bool,
+        #[command(flatten)]
+        json: JsonArgs,
+    },
+    /// Move all caches into a new cluster with new keys, after the cluster key was stolen
+    ///
+    /// Works on an administrator, which fetches all paths first. The other machines must join again.
+    Refound {
+        /// Go on without the paths that cannot be fetched
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+        #[command(flatten)]
+        json: JsonArgs,
+    },
     /// Rebuild a cluster that has lost all its nodes from its bucket
     ///
     /// The running node must not be in a cluster, and its configuration must name the bucket. It
@@ -135,8 +168,8 @@ pub(crate) struct JoinArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct LeaveArgs {
-    /// Leave even if this node holds the cluster key, and delete the key: members can no longer be
-    /// admitted, revoked or renewed
+    /// Leave even if no other administrator has the cluster key: without a backup, members can no
+    /// longer be admitted or revoked
     #[arg(long)]
     pub(crate) delete_cluster_key: bool,
     #[command(flatten)]

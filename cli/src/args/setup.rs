@@ -1,8 +1,11 @@
 //! Options of the commands that set a machine up.
 
-use attic_store::cache_name::CacheName;
+use std::path::PathBuf;
+
+use attic_node_core::api::token::CachePattern;
 use clap::Args;
 
+use crate::args::file::file;
 use crate::args::flags::ConfirmArgs;
 use crate::args::share::ShareArgs;
 
@@ -12,6 +15,20 @@ pub(crate) struct InstallArgs {
     pub(crate) ticket: Vec<String>,
     #[command(flatten)]
     pub(crate) share: ShareArgs,
+    /// Have Nix also use and trust the public caches that the cluster gains later [default: ask once,
+    /// on a terminal]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
+    pub(crate) follow_new_caches: Option<bool>,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct FollowArgs {
+    /// Write this file, which nix.conf includes, in place of nix.conf
+    #[arg(long, value_name = "FILE", value_parser = file())]
+    pub(crate) file: Option<PathBuf>,
+    /// Caches to list in the file, as name patterns with `*` (repeatable)
+    #[arg(long, value_name = "PATTERN", requires = "file")]
+    pub(crate) cache: Vec<CachePattern>,
 }
 
 #[derive(Args, Debug)]
@@ -31,8 +48,10 @@ pub(crate) struct UninstallArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct DoctorArgs {
-    /// Cache to check [default: those that Nix is set to use, else all]
-    pub(crate) cache: Option<CacheName>,
+    /// Cache to check [default: those that Nix is set to use, else all]; or a store path, a derivation,
+    /// or a link like `./result`
+    #[arg(value_name = "CACHE|PATH")]
+    pub(crate) subject: Option<String>,
     /// Do not have Nix fetch a test path into its store
     #[arg(long)]
     pub(crate) dry_run: bool,

@@ -3,10 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use attic_node_core::api::admins::{
+    BackupText, RedeemReply, RefoundReply, RefoundRequest, RestoreReply, RightsChange, RightsReply,
+};
 use attic_node_core::api::bucket::{
     BucketCheck, CollectReply, CollectRequest, DurableReply, DurableRequest,
 };
 use attic_node_core::api::cluster::{RebuildReply, RebuildRequest};
+use attic_node_core::api::diagnosis::Diagnosis;
 use attic_node_core::api::insight::{About, Progress};
 use attic_node_core::api::sharing::{ShareChange, SharingStatus};
 use attic_node_core::api::token::{
@@ -16,10 +20,10 @@ use attic_node_core::api::wire::{CHUNK_PROOF_LEN, commit_body, ids_body, parse_b
 use attic_node_core::api::{
     AtticNars, CacheCreate, CachePatch, CacheView, ChunksReply, ClusterCreated, ClusterInit,
     ClusterView, CommitOutcome, CommitReply, CommitRequest, GcReply, GcRequest, GcStatus,
-    InviteReply, InviteRequest, JoinReply, JoinRequest, KeyImport, KeyRotate, LeaveReply,
-    LeaveRequest, NodeId, Nothing, PathPage, PathView, PeerView, PinPut, PinView, PushPlan,
-    PushSession, PushedByReply, PushedByRequest, RemoveReply, RemoveRequest, RevokeReply, Status,
-    UsageReply, VerifyReply, VerifyRequest,
+    InviteReply, InviteRequest, JoinReply, JoinRequest, KeyImport, KeyRetire, KeyRotate,
+    LeaveReply, LeaveRequest, NodeId, Nothing, PathPage, PathView, PeerView, PinPut, PinView,
+    PushPlan, PushSession, PushedByReply, PushedByRequest, RemoveReply, RemoveRequest, RevokeReply,
+    Status, UsageReply, VerifyReply, VerifyRequest,
 };
 use attic_store::cache_name::CacheName;
 use attic_store::hash::ChunkId;
@@ -158,6 +162,30 @@ impl Client {
         self.call(call).await?.json()
     }
 
+    pub(crate) async fn retire_key(&self, name: &CacheName, key: &KeyRetire) -> Result<CacheView> {
+        let call = Call::post(&format!("caches/{name}/key/retire"), key);
+        self.call(call.once().without_timeout()).await?.json()
+    }
+
+    pub(crate) async fn diagnosis(
+        &self,
+        name: &CacheName,
+        hash: &StorePathHash,
+    ) -> Result<Diagnosis> {
+        self.get(&format!("caches/{name}/diagnosis/{hash}"))
+            .await?
+            .json()
+    }
+
+    /// The narinfo as Nix gets it.
+    pub(crate) async fn narinfo(&self, name: &CacheName, hash: &StorePathHash) -> Result<String> {
+        let call = Call {
+            prefix: "/",
+            ..Call::new(Method::GET, &format!("{name}/{hash}.narinfo"))
+        };
+        Ok(String::from_utf8_lossy(&self.call(call).await?.body).into_owned())
+    }
+
     /// One page of the paths that the node holds, ordered by hash part.
     pub(crate) async fn paths(&self, name: &CacheName, query: &str) -> Result<PathPage> {
         let path = format!("caches/{name}/paths{query}");
@@ -260,6 +288,65 @@ impl Client {
 
     pub(crate) async fn peers(&self) -> Result<Vec<PeerView>> {
         self.get("peers").await?.json()
+    }
+
+    /// The peers, and the node itself.
+    pub(crate) async fn members(&self) -> Result<Vec<PeerView>> {
+        self.get("peers?all=true").await?.json()
+    }
+
+    pub(crate) async fn add_admin(&self, node: &NodeId) -> Result<RightsReply> {
+        self.call(Call::new(Method::PUT, &format!("peers/{node}/admin")))
+            .await?
+            .json()
+    }
+
+    pub(crate) async fn remove_admin(&self, node: &NodeId) -> Result<RightsReply> {
+        self.call(Call::new(Method::DELETE, &format!("peers/{node}/admin")).once())
+            .await?
+            .json()
+    }
+
+    pub(crate) async fn set_rights(
+        &self,
+        node: &NodeId,
+        change: &RightsChange,
+    ) -> Result<RightsReply> {
+        self.call(Call::new(Method::PATCH, &format!("peers/{node}/rights")).json(change))
+            .await?
+            .json()
+    }
+
+    pub(crate) async fn redeem(&self, request: &JoinRequest) -> Result<RedeemReply> {
+        self.post("cluster/redeem", request).await?.json()
+    }
+
+    pub(crate) async fn backup(&self) -> Result<BackupText> {
+        self.get("cluster/backup").await?.json()
+    }
+
+    pub(crate) async fn note_backup(&self) -> Result<()> {
+        self.post("cluster/backup", &Nothing {}).await.map(drop)
+    }
+
+    pub(crate) async fn restore(&self, backup: &BackupText) -> Result<RestoreReply> {
+        self.call(
+            Call::post("cluster/restore", backup)
+                .once()
+                .without_timeout(),
+        )
+        .await?
+        .json()
+    }
+
+    pub(crate) async fn refound(&self, request: RefoundRequest) -> Result<RefoundReply> {
+        self.call(
+            Call::post("cluster/refound", &request)
+                .once()
+                .without_timeout(),
+        )
+        .await?
+        .json()
     }
 
     pub(crate) async fn revoke(&self, node: &NodeId) -> Result<RevokeReply> {

@@ -1,4 +1,4 @@
-//! `cluster init | info`
+//! `cluster init | info | rebuild`
 
 use std::collections::BTreeSet;
 
@@ -6,9 +6,10 @@ use attic_node_core::api::bucket::BucketView;
 use attic_node_core::api::cluster::RebuildRequest;
 use attic_node_core::api::{ClusterCache, ClusterInit, ClusterView, RenamedCache};
 
-use crate::args::cluster::{ClusterVerb, RebuildArgs};
+use crate::args::cluster::ClusterVerb;
 use crate::args::flags::JsonArgs;
 use crate::client::Client;
+use crate::commands::backup;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, count, suffix};
@@ -22,7 +23,36 @@ pub(super) async fn run(context: &Context, verb: ClusterVerb) -> Result<()> {
             let cluster = context.client()?.cluster().await?;
             context.ui.report(args.json, &cluster, print)
         }
-        ClusterVerb::Rebuild(args) => rebuild(context, args).await,
+        ClusterVerb::Backup { file } => backup::write(context, &file).await,
+        ClusterVerb::Restore {
+            file,
+            from_s3,
+            json,
+        } => {
+            let (text, request) = backup::read(&file)?;
+            if from_s3 {
+                rebuild(context, request, json).await
+            } else {
+                backup::restore(context, &text, json).await
+            }
+        }
+        ClusterVerb::Refound {
+            force,
+            confirm,
+            json,
+        } => backup::refound(context, force, confirm, json).await,
+        ClusterVerb::Rebuild(args) => {
+            let cluster_key = pasted::word(&pasted::read_private(&args.cluster_key)?);
+            rebuild(
+                context,
+                RebuildRequest {
+                    cluster_key,
+                    cluster: args.cluster,
+                },
+                args.json,
+            )
+            .await
+        }
     }
 }
 
@@ -58,17 +88,12 @@ pub(super) async fn show_port(ui: &Ui, client: &Client) {
     }
 }
 
-async fn rebuild(context: &Context, args: RebuildArgs) -> Result<()> {
-    let key = pasted::read_private(&args.cluster_key)?;
-    let request = RebuildRequest {
-        cluster_key: pasted::word(&key),
-        cluster: args.cluster,
-    };
+async fn rebuild(context: &Context, request: RebuildRequest, args: JsonArgs) -> Result<()> {
     let (ui, client) = (&context.ui, context.client()?);
     let waiting = ui.wait("Looking for the cluster in the bucket");
     let rebuild = client.rebuild_cluster(&request);
     let rebuilt = waiting.follow(rebuild, || client.progress()).await?;
-    if args.json.json {
+    if args.json {
         return ui.json(&rebuilt);
     }
     let name = &rebuilt.name;
@@ -121,9 +146,13 @@ async fn rebuild(context: &Context, args: RebuildArgs) -> Result<()> {
 }
 
 fn print(ui: &Ui, cluster: &ClusterView) -> Result<()> {
-    let issuer = suffix(cluster.issuer.then_some(", issues tickets"));
+    let issuer = suffix(cluster.issuer.then_some(", administrator"));
     let revoked = cluster.revoked.as_ref();
-    let certificate = certificate_status(cluster.certificate_expires, revoked, cluster.forked);
+    let certificate = certificate_status(
+        (cluster.certificate_expires, cluster.lasting),
+        revoked,
+        cluster.forked,
+    );
     let members = format!("{} ({} connected)", cluster.members, cluster.connected);
     let mut lines = vec![
         ("Name", cluster.name.clone()),

@@ -2,15 +2,18 @@
 
 use attic_node_core::api::CacheView;
 use attic_node_core::api::insight::{Problem, Severity};
+use attic_store::StorePath;
 use attic_store::cache_name::CacheName;
 use serde::Serialize;
 
+use crate::args::PathName;
 use crate::args::setup::DoctorArgs;
 use crate::client::Client;
 use crate::commands::share;
 use crate::context::Context;
-use crate::doctor::{describe, examine, prove, remembered_misses, unchecked, unreachable};
-use crate::exit::{Result, fail_with};
+use crate::doctor::path::{Search, outputs};
+use crate::doctor::{describe, examine, prove, remembered_misses, unchecked, unreachable, unused};
+use crate::exit::{CliError, Result, fail_with};
 use crate::nix::effect::Settings;
 use crate::system::service;
 use crate::system::substituters::in_use;
@@ -19,7 +22,11 @@ use crate::ui::Ui;
 pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
     let (ui, client) = (&context.ui, context.client()?);
     let waiting = ui.wait("Checking the node and Nix");
-    let report = Report::make(&client, args.cache.as_ref(), args.dry_run).await;
+    let report = match args.subject.as_deref().map(parse_subject).transpose()? {
+        Some(Subject::Path(path)) => Report::of_path(&client, &context.viewer()?, path).await?,
+        Some(Subject::Cache(name)) => Report::make(&client, Some(&name), args.dry_run).await,
+        None => Report::make(&client, None, args.dry_run).await,
+    };
     drop(waiting);
     if args.json {
         ui.json(&report)?;
@@ -27,6 +34,7 @@ pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
         report.print(ui)?;
         // Only the admin may see these, and a node that hangs is not asked again.
         if !report.passed.is_empty()
+            && !report.is_of_path
             && let Ok(sharing) = client.sharing().await
         {
             share::print(ui, &sharing)?;
@@ -35,8 +43,27 @@ pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
     report.outcome()
 }
 
+enum Subject {
+    Cache(CacheName),
+    Path(StorePath),
+}
+
+fn parse_subject(text: &str) -> Result<Subject> {
+    // A link is more likely meant than a cache called `result`.
+    let path = text.parse::<PathName>().ok().and_then(|name| name.path);
+    path.map(Subject::Path)
+        .or_else(|| text.parse().ok().map(Subject::Cache))
+        .ok_or_else(|| {
+            CliError::Usage(format!(
+                "{text} is neither a cache, nor a store path, nor a link to one"
+            ))
+        })
+}
+
 #[derive(Default, Serialize)]
 pub(super) struct Report {
+    #[serde(skip)]
+    is_of_path: bool,
     passed: Vec<String>,
     problems: Vec<Problem>,
     /// Unknown if the node does not answer, or is of an older version.
@@ -77,10 +104,41 @@ impl Report {
         if let Ok(settings) = &settings {
             if name.is_none() {
                 report.problems.extend(unchecked(client, &about, settings));
+                report.problems.extend(unused(client, &about, settings));
             }
             report.problems.extend(remembered_misses(settings));
         }
         report
+    }
+
+    /// Checks the node and Nix's settings, and then looks for each output of `path`.
+    async fn of_path(client: &Client, viewer: &Client, path: StorePath) -> Result<Report> {
+        let mut report = Report::make(client, None, true).await;
+        report.is_of_path = true;
+        report.problems.retain(|it| it.severity != Severity::Notice);
+        if report.passed.is_empty() {
+            return Ok(report);
+        }
+        let (about, settings) = (client.about().await?, Settings::of_user().ok());
+        let used = Vec::from_iter(
+            settings
+                .iter()
+                .flat_map(|it| in_use(it, client.endpoint(), &about)),
+        );
+        let mut caches = Vec::from_iter(about.caches.iter().map(|cache| &cache.view));
+        caches.sort_by_key(|cache| !used.contains(cache));
+        let search = Search {
+            client,
+            viewer,
+            caches: &caches,
+            settings: settings.as_ref(),
+        };
+        for output in outputs(path)? {
+            let (place, problems) = search.explain(&output).await?;
+            report.passed.extend(place);
+            report.problems.extend(problems);
+        }
+        Ok(report)
     }
 
     async fn prove(&mut self, client: &Client, caches: &[&CacheView]) {
@@ -113,6 +171,10 @@ impl Report {
     pub(super) fn outcome(&self) -> Result<()> {
         let mut problems = self.problems.iter();
         let is_broken = problems.any(|problem| problem.severity == Severity::Error);
-        fail_with(is_broken.then_some("the cache does not work fully on this machine"))
+        fail_with(is_broken.then_some(if self.is_of_path {
+            "the path does not come from the cache"
+        } else {
+            "the cache does not work fully on this machine"
+        }))
     }
 }

@@ -9,15 +9,16 @@ use crate::commands::doctor::Report;
 use crate::commands::{join, share};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
+use crate::nix::NixError;
 use crate::nix::effect::Settings;
 use crate::nix::program::RunError;
-use crate::nix::{LocalStore, NixError};
 use crate::nix_conf::{NixConf, Substituter};
 use crate::system::changes::Changes;
 use crate::system::conf::SystemConf;
+use crate::system::new_caches::NewCaches;
 use crate::system::offline;
 use crate::system::service_manager::ServiceManager;
-use crate::system::substituters::{self, correct, substituter};
+use crate::system::substituters::{self, correct, is_for_all, substituter};
 use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
@@ -74,18 +75,43 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
         return share::preview(&service, args.share);
     }
     share::decide(&service, args.share).await?;
+    decide_on_new_caches(
+        &changes,
+        args.follow_new_caches,
+        &caches.unwrap_or_default(),
+    )?;
     let report = Report::make(&client, None, false).await;
     report.print(ui)?;
     report.outcome()
 }
 
+/// Follows `--follow-new-caches`, or asks unless the question was answered before.
+fn decide_on_new_caches(
+    changes: &Changes,
+    given: Option<bool>,
+    caches: &[CacheView],
+) -> Result<()> {
+    let before = NewCaches::read().map(|it| it.is_agreed);
+    let asked = || {
+        changes
+            .ui
+            .can_ask()
+            .then(|| changes.ui.ask(NEW_CACHES_QUESTION))
+    };
+    let known = caches
+        .iter()
+        .filter(|it| it.shared)
+        .map(|it| it.name.clone())
+        .collect();
+    given.or(before).or_else(asked).map_or(Ok(()), |is_agreed| {
+        NewCaches { is_agreed, known }.write(changes)
+    })
+}
+
 /// Private caches are left to `use --system`, since they would open to all users of the machine.
 fn add_caches(conf: &mut NixConf, client: &Client, caches: &[CacheView]) {
     correct(conf, client.endpoint(), caches, &[]);
-    let store = LocalStore::system();
-    let is_usable =
-        |cache: &&CacheView| cache.public && cache.store_dir == store.store_dir.as_str();
-    for cache in caches.iter().filter(is_usable) {
+    for cache in caches.iter().filter(|cache| is_for_all(cache)) {
         if let Some(substituter) = substituter(client.endpoint(), cache) {
             conf.add(&cache.name, &substituter);
         }
@@ -113,13 +139,15 @@ fn print_module(ui: &Ui) -> Result<()> {
   imports = [ inputs.attic-node.{system}Modules.default ];
   services.attic-node = {{
     enable = true;{firewall}
-    # caches.main = "KEY";
+    followCaches = [ "main" ];
   }};
 }}"#
     ))?;
-    ui.note("Then run `sudo attic-node join TICKET` if you have one, fill in the key that `attic-node use main --print` shows, and rebuild again.");
+    ui.note("Then run `sudo attic-node join TICKET` if you have one.");
     Ok(())
 }
 
 const NO_MANAGER: &str = "this machine runs neither systemd nor launchd: start `attic-node up` yourself, \
     then run `attic-node use main --system`";
+const NEW_CACHES_QUESTION: &str = "Nix can also use the public caches that the cluster gains later, without asking.\n\
+    Whoever may create or write such a cache can then run code on this machine. Follow new caches?";

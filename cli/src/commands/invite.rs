@@ -1,6 +1,9 @@
 //! `invite`
 
-use attic_node_core::api::InviteRequest;
+use std::collections::BTreeSet;
+
+use attic_node_core::api::token::CachePattern;
+use attic_node_core::api::{ClusterView, InviteRequest};
 
 use crate::args::cluster::InviteArgs;
 use crate::commands::cluster::show_port;
@@ -23,7 +26,15 @@ pub(super) async fn run(context: &Context, args: InviteArgs) -> Result<()> {
     let client = context.client()?;
     let reply = client.invite(&request).await?;
     explain(ui, &request);
+
     show_port(ui, &client).await;
+    if let Ok(cluster) = client.cluster().await {
+        warn_of_unknown(ui, &unknown_caches(&request, &cluster));
+    }
+    let cluster = client.recent_status().await.ok().and_then(|it| it.cluster);
+    if cluster.is_some_and(|it| it.admins == 1 && !it.has_backup) {
+        ui.note("This is the only administrator, and there is no backup: attic-node cluster backup FILE, or attic-node admin add NODE");
+    }
     if args.json {
         return ui.json(&reply);
     }
@@ -47,7 +58,31 @@ fn explain(ui: &Ui, request: &InviteRequest) {
     );
 }
 
-fn patterns(patterns: &[String]) -> String {
+/// The patterns that match no cache, and so may be misspelt.
+fn unknown_caches(request: &InviteRequest, cluster: &ClusterView) -> Vec<String> {
+    let names = cluster
+        .caches
+        .iter()
+        .map(|it| it.founded_as.as_ref().unwrap_or(&it.name));
+    let is_known = |pattern: CachePattern| {
+        pattern == CachePattern::any() || names.clone().any(|name| pattern.matches(name))
+    };
+    let patterns = BTreeSet::from_iter(request.read.iter().chain(&request.write));
+    let unknown = patterns
+        .into_iter()
+        .filter(|it| !it.parse().is_ok_and(is_known));
+    unknown.cloned().collect()
+}
+
+pub(super) fn warn_of_unknown(ui: &Ui, patterns: &[String]) {
+    for pattern in patterns {
+        ui.warn(format_args!(
+            "\"{pattern}\" matches no cache of the cluster; see `attic-node cache list`"
+        ));
+    }
+}
+
+pub(super) fn patterns(patterns: &[String]) -> String {
     match patterns {
         [] => "nothing".to_owned(),
         patterns => patterns.join(" "),

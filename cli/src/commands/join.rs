@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use attic_node_core::api::admins::RedeemReply;
 use attic_node_core::api::{
     ClusterView, JoinReply, JoinRequest, JoinedCache, PeerState, PeerView, RenamedCache,
     ticket_cluster,
@@ -58,7 +59,7 @@ pub(super) fn read_ticket(given: &str) -> Result<String> {
 enum Joined {
     Now(JoinReply),
     /// The node was already in the ticket's cluster.
-    Before(Box<ClusterView>),
+    Before(Box<ClusterView>, RedeemReply),
 }
 
 async fn join(client: &Client, request: &JoinRequest) -> Result<Joined> {
@@ -70,7 +71,14 @@ async fn join(client: &Client, request: &JoinRequest) -> Result<Joined> {
                 Ok(wanted) if wanted != cluster.cluster => {
                     Err(CliError::OtherCluster(cluster.name))
                 }
-                Ok(_) if !is_out => Ok(Joined::Before(Box::new(cluster))),
+                Ok(_) if !is_out => {
+                    let redeemed = match client.redeem(request).await {
+                        // A node of an older version has no such route.
+                        Err(error) if error.status() == Some(404) => RedeemReply::default(),
+                        redeemed => redeemed?,
+                    };
+                    Ok(Joined::Before(Box::new(client.cluster().await?), redeemed))
+                }
                 Ok(_) | Err(_) => Err(error.into()),
             }
         }
@@ -119,17 +127,17 @@ async fn conclude(
     let ui = &context.ui;
     let renamed = match joined {
         Joined::Now(reply) => &reply.renamed[..],
-        Joined::Before(_) => &[],
+        Joined::Before(..) => &[],
     };
     let caches = match joined {
         Joined::Now(reply) => reply.caches.clone(),
-        Joined::Before(cluster) => caches_of(client, cluster),
+        Joined::Before(cluster, _) => caches_of(client, cluster),
     };
     match joined {
         Joined::Now(reply) if args.json.json => ui.json(reply)?,
-        Joined::Before(cluster) if args.json.json => ui.json(&json!({
+        Joined::Before(cluster, redeemed) if args.json.json => ui.json(&json!({
             "cluster": cluster.cluster.to_string(), "name": cluster.name, "caches": caches,
-            "renamed": [], "dropped": [],
+            "renamed": [], "dropped": [], "ticket": redeemed,
         }))?,
         _ => {
             show_progress(ui, client, joined).await?;
@@ -194,10 +202,7 @@ async fn show_caches(
 fn show_joined(ui: &Ui, joined: &Joined) {
     let reply = match joined {
         Joined::Now(reply) => reply,
-        Joined::Before(cluster) => {
-            let name = &cluster.name;
-            return ui.note(format!("✅ This node is in cluster \"{name}\" already"));
-        }
+        Joined::Before(cluster, redeemed) => return show_redeemed(ui, &cluster.name, redeemed),
     };
     ui.note(format_args!(
         "✅ Joined cluster \"{}\", admitted by {}",
@@ -223,6 +228,23 @@ fn show_joined(ui: &Ui, joined: &Joined) {
                 "the cluster's cache \"{founded}\" is \"{}\" here; this node has one of its name",
                 cache.name
             ));
+        }
+    }
+}
+
+fn show_redeemed(ui: &Ui, name: &str, redeemed: &RedeemReply) {
+    let already = format!("This node is in cluster \"{name}\" already");
+    match &redeemed.ignored_because {
+        None if redeemed.changed => ui.note(format_args!(
+            "✅ {already}, and has the rights of this ticket now"
+        )),
+        None => ui.note(format_args!("✅ {already}")),
+        Some(why) => {
+            ui.note(already);
+            ui.warn(format_args!(
+                "it keeps its rights, which differ from this ticket's: {why}"
+            ));
+            ui.hint("an administrator changes them with: attic-node member set NODE --write CACHE");
         }
     }
 }

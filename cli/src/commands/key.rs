@@ -1,15 +1,18 @@
-//! `key show | import | rotate`
+//! `key show | import | rotate | retire`
 
+use std::fmt::Display;
 use std::io;
 use std::path::Path;
 
-use attic_node_core::api::{KeyImport, KeyRotate};
+use attic_node_core::api::{KeyImport, KeyRetire, KeyRotate};
 
 use crate::args::{Expiry, KeyVerb};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::date;
 use crate::pasted;
+use crate::shell::quote;
+use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, verb: KeyVerb) -> Result<()> {
     let ui = &context.ui;
@@ -43,6 +46,27 @@ pub(super) async fn run(context: &Context, verb: KeyVerb) -> Result<()> {
             };
             (client.rotate_key(cache, &rotate).await?, true, json.json)
         }
+        KeyVerb::Retire {
+            cache,
+            key,
+            force,
+            confirm,
+            json,
+        } => {
+            client.cache(cache).await?;
+            ui.confirm(*confirm, format_args!("End this key of \"{cache}\"? A Nix that trusts no newer one stops using the cache."))?;
+            let (request, waiting) = (
+                KeyRetire {
+                    key: key.clone(),
+                    force: *force,
+                },
+                ui.wait("Signing paths again"),
+            );
+            let view = client.retire_key(cache, &request).await?;
+            drop(waiting);
+            ui.note(format_args!("✅ The key no longer counts in \"{cache}\""));
+            (view, false, json.json)
+        }
     };
     if json {
         return ui.json(&view);
@@ -54,7 +78,11 @@ pub(super) async fn run(context: &Context, verb: KeyVerb) -> Result<()> {
         let mut retiring = view.retiring_keys.iter();
         let until = match retiring.find(|retiring| retiring.key == *old) {
             Some(retiring) => format!("until {}", date(retiring.until)),
-            None => "for ever, as it was replaced without --keep-old".to_owned(),
+            None => format!(
+                "for ever, as it was replaced without --keep-old; end it with: attic-node key retire {} {}",
+                view.name,
+                quote(name)
+            ),
         };
         ui.note(format_args!("{name} stays valid {until}"));
     }
@@ -64,10 +92,17 @@ pub(super) async fn run(context: &Context, verb: KeyVerb) -> Result<()> {
             "✅ Paths in \"{cache}\" are signed with a new key"
         ));
         ui.note(format_args!(
-            "Its users must trust the key: attic-node use {cache} (for a whole machine: with sudo and --system)"
+            "Installed machines trust it within a minute. Other users must trust the key: attic-node use {cache}"
         ));
     }
     Ok(())
+}
+
+/// For the caches that a node may no longer write.
+pub(super) fn advise_rotation(ui: &Ui, caches: &[impl Display]) {
+    for cache in caches {
+        ui.hint(format_args!("it may know the signing key of \"{cache}\": attic-node key rotate {cache} --keep-old 7d"));
+    }
 }
 
 /// Reads a file, or standard input for `-`. Error messages never include the key.

@@ -14,7 +14,7 @@ pub(super) async fn run(context: &Context, args: &LeaveArgs) -> Result<()> {
     let (ui, client) = (&context.ui, context.client()?);
     let name = client.cluster().await?.name;
     let loss = if args.delete_cluster_key {
-        "The cluster key is deleted: members can no longer be admitted, revoked or renewed."
+        "The cluster key is deleted here: without another administrator or a backup, members can no longer be admitted or revoked."
     } else {
         "Coming back takes a new ticket."
     };

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use attic_node_core::api::PathView;
 use attic_store::cache_name::CacheName;
-
 use attic_store::store_path::{StoreDir, StorePathHash};
 use tokio::task::JoinSet;
 
@@ -16,7 +15,7 @@ use crate::format::{bytes, date};
 use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, args: &LsArgs) -> Result<()> {
-    let client = context.client()?;
+    let client = context.viewer()?;
     let store_dir = client.cache(&args.cache).await?.store_dir;
     let store_dir: StoreDir = store_dir.parse().unwrap_or_default();
     let print = |view: &PathView| print(&context.ui, args, &store_dir, view);

@@ -1,11 +1,11 @@
 //! `peers`
 
-use attic_node_core::api::{PeerState, PeerView};
+use attic_node_core::api::{NodeId, PeerState, PeerView};
 
 use crate::args::flags::JsonArgs;
 use crate::client::Client;
 use crate::context::Context;
-use crate::exit::Result;
+use crate::exit::{CliError, Result};
 use crate::format::{bytes, date};
 
 pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
@@ -53,7 +53,7 @@ fn note(peer: &PeerView) -> String {
     if peer.quarantined {
         return "in quarantine: wrote two logs with one key".to_owned();
     }
-    match &peer.state {
+    let state = match &peer.state {
         PeerState::Connected if peer.log_too_long => {
             "publishes more than is kept of one node (mesh.log-max)".to_owned()
         }
@@ -64,5 +64,43 @@ fn note(peer: &PeerView) -> String {
             banned_until,
             reason,
         } => format!("until {}: {reason}", date(*banned_until)),
-    }
+    };
+    let writes = format!("writes {}", peer.write.join(" "));
+    let notes = [
+        (peer.admin, "administrator"),
+        (!peer.admin && !peer.write.is_empty(), &writes),
+        (peer.pending, "has not taken up its new rights"),
+        (!state.is_empty(), &state),
+    ];
+    Vec::from_iter(
+        notes
+            .into_iter()
+            .filter_map(|(holds, note)| holds.then_some(note)),
+    )
+    .join("; ")
 }
+
+/// Resolves a full id, which need not be a known peer, or a peer's name or id prefix.
+pub(super) fn find(peers: &[PeerView], text: &str) -> Result<NodeId> {
+    if let Ok(node) = text.parse() {
+        return Ok(node);
+    }
+    let begins = |peer: &PeerView| peer.node.to_string().starts_with(text);
+    let is_meant = |peer: &&PeerView| {
+        let by_id = text.len() >= ID_PREFIX_LEN_MIN && begins(peer);
+        by_id || peer.name.as_deref() == Some(text)
+    };
+    let meant: Vec<_> = peers.iter().filter(is_meant).map(|p| p.node).collect();
+    let ids: Vec<_> = meant.iter().map(ToString::to_string).collect();
+    Err(CliError::WhichPeer(match meant[..] {
+        [node] => return Ok(node),
+        [] if peers.iter().any(begins) => format!(
+            "no peer is called {text}; of an id, at least {ID_PREFIX_LEN_MIN} characters are needed"
+        ),
+        [] => format!("no peer is called {text}"),
+        _ => format!("{text} could be {}", ids.join(" or ")),
+    }))
+}
+
+/// All ids share their first eight characters; a few more make an accidental match unlikely.
+const ID_PREFIX_LEN_MIN: usize = 12;

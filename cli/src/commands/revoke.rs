@@ -1,19 +1,18 @@
 //! `revoke`
 
-use attic_node_core::api::{NodeId, PeerView};
 use serde_json::json;
 
 use crate::args::cluster::RevokeArgs;
-use crate::client::Client;
-use crate::commands::peers::peers_in_cluster;
+use crate::commands::key::advise_rotation;
+use crate::commands::peers::{find, peers_in_cluster};
 use crate::context::Context;
-use crate::exit::{CliError, Result};
+use crate::exit::Result;
 use crate::format::count;
 
 pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
     let ui = &context.ui;
     let client = context.client()?;
-    let node = find(&client, &args.peer).await?;
+    let node = find(&peers_in_cluster(&client).await?, &args.peer)?;
     let question = format_args!("Revoke {node}? It can never rejoin the cluster under this id.");
     ui.confirm(args.confirm, question)?;
     let reply = client.revoke(&node).await?;
@@ -21,6 +20,7 @@ pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
         let withdrawn = reply.tickets_withdrawn;
         return ui.json(&json!({
             "node": node.to_string(), "tickets_withdrawn": withdrawn, "caches": reply.caches,
+            "keys_to_rotate": reply.keys_to_rotate, "was_admin": reply.was_admin,
         }));
     }
     ui.note(format_args!(
@@ -43,39 +43,12 @@ pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
              attic-node cache destroy {cache}, then attic-node cache create {cache}"
         ));
     }
-    ui.hint(
-        "it may know the signing keys of other caches that it could write. Replace each on the node that made the cache: \
-         attic-node key rotate CACHE --keep-old 7d",
-    );
-    ui.hint(
-        "the old key ends after these 7 days; run `attic-node use CACHE` on every machine before, and again after, so that \
-         Nix trusts the new key alone",
-    );
+    if reply.was_admin {
+        ui.warn("it was an administrator, and may still have the cluster key");
+        ui.hint(
+            "if somebody else may read its disk, move to a new cluster: attic-node cluster refound",
+        );
+    }
+    advise_rotation(ui, &reply.keys_to_rotate);
     Ok(())
 }
-
-/// Resolves a full id, which need not be a known peer, or a peer's name or id prefix.
-async fn find(client: &Client, text: &str) -> Result<NodeId> {
-    if let Ok(node) = text.parse() {
-        return Ok(node);
-    }
-    let peers = peers_in_cluster(client).await?;
-    let begins = |peer: &PeerView| peer.node.to_string().starts_with(text);
-    let is_meant = |peer: &&PeerView| {
-        let by_id = text.len() >= ID_PREFIX_LEN_MIN && begins(peer);
-        by_id || peer.name.as_deref() == Some(text)
-    };
-    let meant: Vec<_> = peers.iter().filter(is_meant).map(|p| p.node).collect();
-    let ids: Vec<_> = meant.iter().map(ToString::to_string).collect();
-    Err(CliError::WhichPeer(match meant[..] {
-        [node] => return Ok(node),
-        [] if peers.iter().any(begins) => format!(
-            "no peer is called {text}; of an id, at least {ID_PREFIX_LEN_MIN} characters are needed"
-        ),
-        [] => format!("no peer is called {text}"),
-        _ => format!("{text} could be {}", ids.join(" or ")),
-    }))
-}
-
-/// All ids share their first eight characters; a few more make an accidental match unlikely.
-const ID_PREFIX_LEN_MIN: usize = 12;

@@ -16,7 +16,9 @@ use crate::ui::Ui;
 pub(super) async fn run(context: &Context, verb: ShareVerb) -> Result<()> {
     let (ui, client) = (&context.ui, context.client()?);
     let change = match verb {
-        ShareVerb::Status(args) => return ui.report(args.json, &client.sharing().await?, print),
+        ShareVerb::Status(args) => {
+            return ui.report(args.json, &context.viewer()?.sharing().await?, print);
+        }
         ShareVerb::On { dry_run: true } => return list(ui, &client.offered_paths().await?),
         ShareVerb::On { dry_run: false } => ShareChange::Share(true),
         ShareVerb::Off => ShareChange::Share(false),

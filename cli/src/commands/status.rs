@@ -10,6 +10,7 @@ use serde::Serialize;
 use tokio::time::{sleep, timeout};
 
 use crate::args::StatusArgs;
+use crate::client::RetryPolicy;
 use crate::commands::cluster::bucket_line;
 use crate::commands::signals::Signals;
 use crate::commands::{du, share};
@@ -52,18 +53,24 @@ struct Snapshot {
     status: Status,
     /// `None` if the dry run took too long.
     next_collection: Option<GcReply>,
+    /// Whether the node refuses the dry run, as it does to a guest.
+    #[serde(skip)]
+    is_guest: bool,
     #[serde(skip)]
     dry_run_at: Instant,
 }
 
 impl Snapshot {
     async fn take(context: &Context, before: Option<Snapshot>) -> Result<Snapshot> {
-        let client = context.client()?;
+        let client = context.viewer()?;
         let mut status = match before {
             Some(_) => client.recent_status().await?,
             None => client.status().await?,
         };
         status.problems.extend(status.now.and_then(doctor::clock));
+        status
+            .problems
+            .extend(doctor::keys(&context.client()?).await);
         status.problems.sort_by_key(|problem| problem.severity);
         // A dry run reads the whole index, so it is not repeated each time.
         if let Some(before) = before.filter(|before| {
@@ -71,9 +78,15 @@ impl Snapshot {
         }) {
             return Ok(Snapshot { status, ..before });
         }
+        // A large cache answers 503 until its dry run has finished.
+        let client = client.with_retries(RetryPolicy {
+            attempts_max: 1,
+            connects_max: 1,
+        });
         let dry_run = timeout(WATCH_INTERVAL, client.next_collection()).await;
         Ok(Snapshot {
             status,
+            is_guest: matches!(&dry_run, Ok(Err(error)) if error.status() == Some(401)),
             next_collection: dry_run.ok().and_then(Result::ok),
             dry_run_at: Instant::now(),
         })
@@ -97,6 +110,9 @@ impl Snapshot {
         share::print(ui, &status.nix_store)?;
         let now = status.now.unwrap_or_else(unix_now);
         let due = span(status.next_collection_at.saturating_sub(now));
+        if self.is_guest {
+            return ui.data(format_args!("Next collection: in {due}"));
+        }
         let effect = self.next_collection.as_ref().map_or_else(
             || "its dry run has not finished: try again".to_owned(),
             removal,
@@ -174,7 +190,11 @@ fn print_cluster(ui: &Ui, cluster: &ClusterStatus) -> Result<()> {
         "Cluster: {name}, {members} members ({connected} connected{banned})"
     ))?;
     let revoked = cluster.revoked.as_ref();
-    let certificate = certificate_status(cluster.certificate_expires, revoked, cluster.forked);
+    let certificate = certificate_status(
+        (cluster.certificate_expires, cluster.lasting),
+        revoked,
+        cluster.forked,
+    );
     ui.data(format_args!("Certificate: {certificate}"))?;
     cluster.renamed.iter().try_for_each(|cache| {
         let (from, to) = (&cache.from, &cache.to);

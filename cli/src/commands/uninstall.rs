@@ -8,6 +8,7 @@ use crate::context::Context;
 use crate::exit::Result;
 use crate::system::changes::Changes;
 use crate::system::conf::SystemConf;
+use crate::system::new_caches::NewCaches;
 use crate::system::service::{self, DATA_DIR};
 use crate::system::service_manager::ServiceManager;
 use crate::system::{hook, substituters, token};
@@ -24,6 +25,7 @@ pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
         let question = format!("Delete {DATA_DIR}, with all paths and keys of this node?");
         ui.confirm(args.confirm, question)?;
     }
+    NewCaches::forget(&changes)?;
     // Nix stops asking the node before the node stops answering.
     let (caches, hook) = (file.read().caches(), hook::in_use());
     substituters::edit(&changes, &file, |conf| {
@@ -62,22 +64,27 @@ pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
     Ok(())
 }
 
-async fn leave_cluster(
-    service: &Context,
-    changes: &Changes<'_>,
-    delete_cluster_key: bool,
-) -> Result<()> {
+async fn leave_cluster(service: &Context, changes: &Changes<'_>, is_purge: bool) -> Result<()> {
     let Ok(client) = service.client() else {
         return Ok(());
     };
     let Ok(cluster) = client.cluster().await else {
         return Ok(());
     };
-    if cluster.issuer && !delete_cluster_key {
-        changes.ui.warn("this node holds the cluster's key: without it no member is invited, revoked or renewed");
-    } else if changes.step(format_args!("leave cluster \"{}\"", cluster.name)) {
-        let reply = client.leave(delete_cluster_key).await?;
-        leave::show(changes.ui, &cluster.name, &reply);
+    if !changes.step(format_args!("leave cluster \"{}\"", cluster.name)) {
+        return Ok(());
     }
+    let reply = match client.leave(false).await {
+        Err(error) if error.is("HoldsClusterKey") && is_purge => {
+            service::save_cluster_key(changes)?;
+            client.leave(true).await?
+        }
+        Err(error) if error.is("HoldsClusterKey") => {
+            changes.ui.warn("this node stays in the cluster, as it holds the cluster's key: without it no member is invited or revoked");
+            return Ok(());
+        }
+        reply => reply?,
+    };
+    leave::show(changes.ui, &cluster.name, &reply);
     Ok(())
 }

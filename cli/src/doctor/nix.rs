@@ -83,19 +83,41 @@ fn check(
             Some(Error.of("Nix is set to use no cache at all", "", remedy))
         }
         Effect::Overridden => error(&format!("Nix is not set to use {}", substituter.url)),
-        _ if trusted.public_keys.is_empty() => error(&format!(
-            "Nix does not trust the key of \"{cache}\": it is missing, or has changed"
-        )),
+        _ if trusted.public_keys.is_empty() => distrust(settings, cache, substituter),
         Effect::Untrusted => error(&format!(
             "The Nix daemon ignores \"{cache}\", because this user is not in its trusted-users"
         )),
         Effect::Outdated => error(STALE),
-        _ if trusted.public_keys.first() != substituter.public_keys.first() => warning(&format!(
-            "The key of \"{cache}\" has changed, and Nix trusts only an older one"
-        )),
+        _ if trusted.public_keys.first() != substituter.public_keys.first() => {
+            distrust(settings, cache, substituter)
+        }
         _ if is_stale() => warning(STALE),
         Effect::Used => None,
     })
+}
+
+/// The problem if Nix does not trust the current key of a cache.
+pub(super) fn distrust(
+    settings: &Settings,
+    cache: &CacheName,
+    substituter: &Substituter,
+) -> Option<Problem> {
+    let (severity, title) = match substituter
+        .public_keys
+        .iter()
+        .position(|key| settings.has_key(key))
+    {
+        Some(0) => return None,
+        Some(_) => (
+            Warning,
+            format!("The key of \"{cache}\" has changed, and Nix trusts only an older one"),
+        ),
+        None => (
+            Error,
+            format!("Nix does not trust the key of \"{cache}\": it is missing, or has changed"),
+        ),
+    };
+    Some(severity.of(title, "", set_up(cache)))
 }
 
 pub(super) fn substitute(cache: &CacheView, path: &str) -> Result<(), Problem> {
@@ -126,7 +148,7 @@ pub(super) fn substitute(cache: &CacheView, path: &str) -> Result<(), Problem> {
     Err(Error.of(title, detail, remedy))
 }
 
-fn set_up(cache: &CacheName) -> String {
+pub(super) fn set_up(cache: &CacheName) -> String {
     match SystemConf::find() {
         SystemConf::Managed => format!(
             "Add the module that `attic-node use {cache} --nixos` prints to the system's configuration."

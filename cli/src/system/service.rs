@@ -10,9 +10,16 @@ use crate::exit::{CliError, Result};
 use crate::system::changes::{Changes, output_of};
 use crate::system::offline::node_config;
 use crate::system::service_manager::ServiceManager;
+use crate::ui::unix_now;
 
 pub(crate) const CONFIG: &str = "/etc/attic-node/config.toml";
 pub(crate) const DATA_DIR: &str = "/var/lib/attic-node";
+/// The unit and the plist name it to the node.
+pub(crate) const GUEST_SOCKET: &str = if cfg!(target_os = "macos") {
+    "/var/run/attic-node.sock"
+} else {
+    "/run/attic-node/guest.sock"
+};
 
 impl ServiceManager {
     /// Sets up whatever the package has not, and starts the node.
@@ -38,18 +45,26 @@ impl ServiceManager {
             ServiceManager::Systemd if unit_is("is-enabled") || unit_is("is-active") => {
                 changes.run(&format!("systemctl disable --quiet --now {NAME}"))?
             }
-            ServiceManager::Launchd if is_job_loaded() => {
-                changes.run(&format!("launchctl bootout {JOB}"))?
+            ServiceManager::Launchd => {
+                for job in [FOLLOWER, NAME]
+                    .into_iter()
+                    .filter(|job| is_job_loaded(job))
+                {
+                    changes.run(&format!("launchctl bootout system/{job}"))?;
+                }
             }
-            ServiceManager::Systemd | ServiceManager::Launchd => {}
+            ServiceManager::Systemd => {}
         }
         if is_nix_user() {
             changes.run(&format!("gpasswd --delete {NAME} {NIX_GROUP}"))?;
         }
-        let (file, our_mark) = match self {
-            ServiceManager::Systemd => (UNIT, HEADER),
-            ServiceManager::Launchd => (PLIST, PROGRAM),
+        let (file, follower, our_mark) = match self {
+            ServiceManager::Systemd => (UNIT, FOLLOWER_UNIT, HEADER),
+            ServiceManager::Launchd => (PLIST, FOLLOWER_PLIST, PROGRAM),
         };
+        if fs::read_to_string(follower).is_ok_and(|text| text.contains(our_mark)) {
+            changes.remove(follower)?;
+        }
         if fs::read_to_string(file).is_ok_and(|text| text.contains(our_mark)) {
             changes.remove(file)?;
             changes.remove(PROGRAM)?;
@@ -70,10 +85,32 @@ impl ServiceManager {
 
 /// Deletes the data, and the user who owned it unless the package needs that one.
 pub(crate) fn purge(changes: &Changes) -> Result<()> {
+    save_cluster_key(changes)?;
     changes.remove(DATA_DIR)?;
     if !exists(PACKAGED_UNIT) && output_of(&format!("id {NAME}")).is_some() {
         changes.run(&format!("userdel {NAME}"))?;
     }
+    Ok(())
+}
+
+/// Copies the cluster key, if the node has it, to where `debian/postrm` puts it too.
+pub(crate) fn save_cluster_key(changes: &Changes) -> Result<()> {
+    let read = |name| fs::read_to_string(format!("{DATA_DIR}/cluster/{name}"));
+    let Ok(key) = read("cluster.key") else {
+        return Ok(());
+    };
+    let genesis = read("genesis").map(|it| format!("attic-node-genesis-1:{it}"));
+    let text = [
+        key,
+        genesis.unwrap_or_default(),
+        read("peers").unwrap_or_default(),
+    ]
+    .concat();
+    let file = format!("/var/backups/attic-node-cluster-{}", unix_now());
+    changes.write(&file, text.as_bytes(), 0o600)?;
+    changes.ui.note(format_args!(
+        "The cluster's key is kept in {file}, for `attic-node cluster restore`."
+    ));
     Ok(())
 }
 
@@ -125,13 +162,15 @@ fn install_unit(changes: &Changes, mut is_changed: bool) -> Result<()> {
         changes.run(&format!("usermod --append --groups {NIX_GROUP} {NAME}"))?;
         is_changed = true;
     }
-    let unit = UNIT_TEXT.replace("/usr/bin/attic-node", PROGRAM);
-    // A unit that the administrator wrote stays.
-    let is_foreign = fs::read_to_string(UNIT).is_ok_and(|text| !text.starts_with(HEADER));
-    if !exists(PACKAGED_UNIT)
-        && !is_foreign
-        && changes.write(UNIT, [HEADER, &unit].concat().as_bytes(), 0o644)?
-    {
+    let mut has_new_unit = false;
+    for (file, text) in [(UNIT, UNIT_TEXT), (FOLLOWER_UNIT, FOLLOWER_UNIT_TEXT)] {
+        let unit = [HEADER, &text.replace("/usr/bin/attic-node", PROGRAM)].concat();
+        // A unit that the administrator wrote stays.
+        let is_foreign = fs::read_to_string(file).is_ok_and(|text| !text.starts_with(HEADER));
+        has_new_unit |=
+            !exists(PACKAGED_UNIT) && !is_foreign && changes.write(file, unit.as_bytes(), 0o644)?;
+    }
+    if has_new_unit {
         changes.run("systemctl daemon-reload")?;
         is_changed = true;
     }
@@ -152,13 +191,30 @@ fn install_job(changes: &Changes, is_changed: bool) -> Result<()> {
     if !exists(DATA_DIR) {
         changes.run(&format!("install -d -m 700 -o daemon {DATA_DIR}"))?;
     }
-    let plist = include_bytes!("../../packaging/attic-node.plist");
-    changes.write(PLIST, plist, 0o644)?;
-    match (is_job_loaded(), is_changed) {
-        (false, _) => changes.run(&format!("launchctl bootstrap system {PLIST}")),
-        (true, true) => changes.run(&format!("launchctl kickstart -k {JOB}")),
-        (true, false) => Ok(()),
+    let jobs = [
+        (
+            NAME,
+            PLIST,
+            include_str!("../../packaging/attic-node.plist"),
+        ),
+        (
+            FOLLOWER,
+            FOLLOWER_PLIST,
+            include_str!("../../packaging/attic-node-follow.plist"),
+        ),
+    ];
+    for (job, file, plist) in jobs {
+        // launchd reads a file only when it loads the job.
+        if changes.write(file, plist.as_bytes(), 0o644)? && is_job_loaded(job) {
+            changes.run(&format!("launchctl bootout system/{job}"))?;
+        }
+        if !is_job_loaded(job) {
+            changes.run(&format!("launchctl bootstrap system {file}"))?;
+        } else if is_changed {
+            changes.run(&format!("launchctl kickstart -k system/{job}"))?;
+        }
     }
+    Ok(())
 }
 
 fn is_nix_user() -> bool {
@@ -170,8 +226,8 @@ fn unit_is(question: &str) -> bool {
     output_of(&format!("systemctl {question} {NAME}")).is_some()
 }
 
-fn is_job_loaded() -> bool {
-    output_of(&format!("launchctl print {JOB}")).is_some()
+fn is_job_loaded(job: &str) -> bool {
+    output_of(&format!("launchctl print system/{job}")).is_some()
 }
 
 fn exists(path: &str) -> bool {
@@ -180,14 +236,17 @@ fn exists(path: &str) -> bool {
 
 /// The name of the unit and of its user.
 const NAME: &str = "attic-node";
-const JOB: &str = "system/attic-node";
+const FOLLOWER: &str = "attic-node-follow";
 /// On Debian only this group reaches the Nix daemon.
 const NIX_GROUP: &str = "nix-users";
 const PROGRAM: &str = "/usr/local/bin/attic-node";
 const PACKAGED_UNIT: &str = "/lib/systemd/system/attic-node.service";
 const UNIT: &str = "/etc/systemd/system/attic-node.service";
 const PLIST: &str = "/Library/LaunchDaemons/attic-node.plist";
+const FOLLOWER_UNIT: &str = "/etc/systemd/system/attic-node-follow.service";
+const FOLLOWER_PLIST: &str = "/Library/LaunchDaemons/attic-node-follow.plist";
 const HEADER: &str =
     "# Written by `attic-node install`. Change it with `systemctl edit attic-node`.\n";
 const UNIT_TEXT: &str = include_str!("../../packaging/attic-node.service");
+const FOLLOWER_UNIT_TEXT: &str = include_str!("../../packaging/attic-node-follow.service");
 const CONFIG_TEXT: &str = include_str!("../../packaging/config.toml");

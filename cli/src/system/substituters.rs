@@ -9,16 +9,25 @@ use rustix::process::geteuid;
 
 use crate::client::{Client, Endpoint};
 use crate::exit::Result;
+use crate::nix::LocalStore;
 use crate::nix::effect::Settings;
 use crate::nix_conf::{NixConf, SettingsBlock, Substituter};
 use crate::system::changes::Changes;
 use crate::system::conf::{ConfFile, SystemConf};
 use crate::system::{daemon, offline, service};
-use crate::ui::Ui;
+use crate::ui::{Ui, unix_now};
 
 /// `None` for a unix socket, which Nix cannot use.
 pub(crate) fn substituter(endpoint: &Endpoint, cache: &CacheView) -> Option<Substituter> {
-    let keys = std::iter::once(&cache.public_key).chain(&cache.old_public_keys);
+    // The cache drops a key that has ended only when an administrator is there.
+    let has_ended = |key: &String| {
+        cache
+            .retiring_keys
+            .iter()
+            .any(|it| it.key == *key && it.until <= unix_now())
+    };
+    let keys = std::iter::once(&cache.public_key)
+        .chain(cache.old_public_keys.iter().filter(|key| !has_ended(key)));
     Some(Substituter {
         url: endpoint.cache_url(&cache.name)?,
         public_keys: keys.cloned().collect(),
@@ -102,6 +111,11 @@ pub(crate) fn correct(
             };
         }
     }
+}
+
+/// Whether all users of this machine may be set to use the cache. A private one would open to them.
+pub(crate) fn is_for_all(cache: &CacheView) -> bool {
+    cache.public && cache.store_dir == LocalStore::system().store_dir.as_str()
 }
 
 /// Corrects the lines that joining or leaving has outdated. For a user other than root, `doctor`

@@ -72,7 +72,7 @@ fn info_shows_the_cluster_or_that_there_is_none() {
     for line in [
         "Name: office",
         &format!("Node: {}", NODES[0]),
-        "Role: keeper, issues tickets",
+        "Role: keeper, administrator",
         "Certificate: expired at 2000-02-29 12:00 UTC",
         "Members: 3 (1 connected)",
         "Cache: main (public, read)",
@@ -241,7 +241,7 @@ fn revoke_takes_an_id_a_name_or_the_beginning_of_an_id() {
         (NODES[0], NODES[0]),
     ] {
         let done = format!("Revoked {node}");
-        let rotate = "attic-node key rotate CACHE --keep-old 7d";
+        let rotate = "attic-node key rotate main --keep-old 7d";
         let line = format!("revoke {named}");
         let hint = "hint: pass --no-confirm";
         world.check(&line, 1, &["not confirmed", hint]);
@@ -253,7 +253,9 @@ fn revoke_takes_an_id_a_name_or_the_beginning_of_an_id() {
         world.check(&line, 0, &[&done, tickets, made, replace, rotate]);
         let revoked = world.node.state().cluster.revoked.pop();
         assert_eq!(revoked.map(|node| node.to_string()).as_deref(), Some(node));
-        let wanted = json!({ "node": node, "tickets_withdrawn": 1, "caches": ["tools"] });
+        let wanted = json!({ "node": node, "tickets_withdrawn": 1, "caches": ["tools"],
+            "keys_to_rotate": ["main"], "was_admin": false,
+        });
         assert_eq!(world.json(&line), wanted);
         world.node.state().cluster.revoked.clear();
     }

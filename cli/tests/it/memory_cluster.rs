@@ -69,6 +69,8 @@ impl Cluster {
                 self.revoked
                     .push(node.parse().map_err(|_| (404, "NoSuchPeer"))?);
                 json(&RevokeReply {
+                    keys_to_rotate: vec!["main".parse().unwrap()],
+                    was_admin: false,
                     tickets_withdrawn: 1,
                     caches: vec!["tools".parse().unwrap()],
                 })
@@ -132,6 +134,7 @@ impl Cluster {
             readers: 3,
         };
         json(&ClusterView {
+            lasting: false,
             bucket: None,
             cluster: cluster_id(),
             name: self.name.clone().unwrap(),
@@ -157,6 +160,12 @@ impl Cluster {
 
 fn peer(number: usize, name: &str, state: PeerState) -> PeerView {
     PeerView {
+        read: Vec::new(),
+        write: Vec::new(),
+        admin: false,
+        pending: false,
+        is_self: false,
+        last_seen: None,
         node: node(number),
         name: Some(name.into()),
         version: Some("1.0.0".into()),

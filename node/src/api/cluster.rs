@@ -15,13 +15,13 @@
 //! | status | name | means |
 //! |---|---|---|
 //! | 400 | `BadTicket` | no ticket, a damaged one, or one of a newer version |
-//! | 403 | `NotIssuer` | this node holds neither the cluster key nor an issuer certificate |
+//! | 403 | `NotIssuer` | this node is no administrator |
 //! | 403 | `NotAdmitted` | a member answered and refused; the message has the reason |
 //! | 403 | `Revoked` | a member answered and refused: this node is out of the cluster for good |
 //! | 404 | `NoCluster` | this node is in no cluster |
 //! | 404 | `NoSuchPeer` | no member of the cluster has this id |
 //! | 409 | `InCluster` | this node is in a cluster already |
-//! | 409 | `HoldsClusterKey` | to leave would delete the cluster key |
+//! | 409 | `HoldsClusterKey` | to leave might delete the last copy of the cluster key |
 //! | 410 | `TicketExpired` | the ticket has expired |
 //! | 410 | `TicketUsedUp` | the ticket admitted as many nodes as it may |
 //! | 504 | `NobodyReached` | no member answered; the message lists the addresses tried |
@@ -30,6 +30,7 @@
 
 use std::fmt::{Debug, Display, Formatter, Result as FmtResult};
 
+use attic_p2p::membership::Role as MemberRole;
 use attic_p2p::membership::ticket::Ticket;
 use attic_store::CacheName;
 use serde::{Deserialize, Serialize};
@@ -210,7 +211,10 @@ pub struct ClusterView {
     /// copied, or restored while no peer could report the log's head.
     #[serde(default, skip_serializing_if = "is_default")]
     pub forked: bool,
-    /// Whether this node can issue tickets and admit holders of limited-use tickets.
+    /// Whether the membership goes on after the certificate has expired.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub lasting: bool,
+    /// Whether this node is an administrator.
     pub issuer: bool,
     /// Whether its role is [`Role::Keeper`].
     pub keeper: bool,
@@ -296,6 +300,18 @@ pub struct ClusterStatus {
     /// For how many seconds their number has not fallen.
     #[serde(default, skip_serializing_if = "is_default")]
     pub copies_stalled_seconds: u64,
+    /// Whether the membership goes on after the certificate has expired.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub lasting: bool,
+    /// Administrators that have taken up their rights; 0 if only an older version holds the key.
+    #[serde(default)]
+    pub admins: u64,
+    /// Whether an administrator has written a backup.
+    #[serde(default)]
+    pub has_backup: bool,
+    /// Members that will be shut out unless an administrator renews their certificates.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lapsing: Vec<String>,
 }
 
 /// Evidence that this node was revoked.
@@ -325,7 +341,13 @@ pub struct Reporter {
 pub struct RevokeReply {
     /// Tickets the node joined with that had uses left and are now withdrawn.
     pub tickets_withdrawn: u64,
-    /// Caches the node created. No other node can replace their keys.
+    /// Caches that it could write, and so can still sign for.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub keys_to_rotate: Vec<CacheName>,
+    /// Whether it holds the cluster key.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub was_admin: bool,
+    /// Caches that it created, and whose keys no other node can replace.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub caches: Vec<CacheName>,
 }
@@ -351,6 +373,24 @@ pub struct PeerView {
     pub direction: Option<Direction>,
     /// The peer's role.
     pub role: Role,
+    /// Caches that it may read, as name patterns.
+    #[serde(default)]
+    pub read: Vec<String>,
+    /// Caches that it may write.
+    #[serde(default)]
+    pub write: Vec<String>,
+    /// Whether it is an administrator.
+    #[serde(default)]
+    pub admin: bool,
+    /// Whether it has yet to take up wider rights.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub pending: bool,
+    /// Whether it is this node, which only `peers?all=true` lists.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_self: bool,
+    /// When it was last connected, to within ten minutes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_seen: Option<u64>,
     /// When its state began.
     pub since: u64,
     /// Round trip in milliseconds; absent until measured.
@@ -441,6 +481,24 @@ pub enum Role {
     Keeper,
 }
 
+impl From<Role> for MemberRole {
+    fn from(role: Role) -> MemberRole {
+        match role {
+            Role::Member => MemberRole::Member,
+            Role::Keeper => MemberRole::Keeper,
+        }
+    }
+}
+
+impl From<MemberRole> for Role {
+    fn from(role: MemberRole) -> Role {
+        match role {
+            MemberRole::Member => Role::Member,
+            MemberRole::Keeper => Role::Keeper,
+        }
+    }
+}
+
 impl Display for Role {
     fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
         f.write_str(match self {
@@ -518,7 +576,7 @@ mod tests {
     fn peer(state: Value) -> Value {
         let mut peer = json!({
             "node": NODE, "role": "member", "since": 5, "sent_bytes": 1, "received_bytes": 2,
-            "strikes": 3, "certificate_expires": 9,
+            "strikes": 3, "certificate_expires": 9, "read": ["*"], "write": [], "admin": false,
         });
         peer.as_object_mut()
             .unwrap()

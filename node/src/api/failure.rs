@@ -14,7 +14,7 @@ use crate::sys::log::{chain, io_causes};
 /// A request that did not succeed.
 #[derive(Debug)]
 pub(crate) struct Failure {
-    kind: Kind,
+    pub(crate) kind: Kind,
     pub(crate) message: String,
     /// For the log only.
     cause: Option<Box<dyn Error + Send + Sync>>,

@@ -3,14 +3,14 @@
 //! ```text
 //! GET  about?clock=<bool>             -> About         needs no token
 //! POST caches/{name}/sample           -> StorePath     for readers of the cache
-//! GET  caches/{name}/search?q=<text>  -> Matches       needs the right to pull
+//! GET  caches/{name}/search?q=<text>  -> Matches       needs the right to pull; pages with `after`
 //! GET  caches/{name}/paths/{hash}     -> PathReport    needs the right to pull
 //! GET  pushes                         -> [RecentPush]  of the caches that the token may pull
 //! GET  gc/next                        -> GcReply       a dry run on this node's disk
 //! GET  progress                       -> Progress      of `verify` or `cluster/rebuild`
 //! ```
 
-use attic_store::{CacheName, StorePath};
+use attic_store::{CacheName, StorePath, StorePathHash};
 use serde::{Deserialize, Serialize};
 
 use crate::api::CacheView;
@@ -90,7 +90,7 @@ impl Severity {
     }
 }
 
-/// Bytes sent to clients since the node's start, by their origin.
+/// Bytes sent to clients in all runs of the node, by their origin.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SentBytes {
     /// This node's disk.
@@ -126,6 +126,8 @@ pub(crate) struct SizedPath {
 pub(crate) struct Matches {
     pub(crate) paths: Vec<SizedPath>,
     pub(crate) more: bool,
+    /// `after` for the next page.
+    pub(crate) next: Option<StorePathHash>,
 }
 
 #[derive(Serialize)]

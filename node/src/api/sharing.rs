@@ -9,7 +9,7 @@
 use attic_store::StorePath;
 use serde::{Deserialize, Serialize};
 
-/// Both directions of sharing. Bytes are those of plain NARs, since the node's start.
+/// Both directions of sharing. Bytes are those of plain NARs, in all runs of the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharingStatus {
     /// This machine's store.

@@ -20,8 +20,8 @@ pub(crate) enum PublishError {
     Unsigned,
     /// This node lacks the cache's key, and the path has no cache signature.
     #[error(
-        "this node does not have the key of cache {0}: its ticket does not let it write there, or the key \
-         has not come yet"
+        "this node does not have the key of cache {0}: it has not come yet, or an \
+         administrator has to run `attic-node member set NODE --write {0}`"
     )]
     NoKey(CacheName),
     /// This node is out of the cluster that has the cache.

@@ -140,7 +140,7 @@ const PRIORITY: i32 = 30;
 /// Longer periods are clamped so time arithmetic cannot overflow.
 const RETENTION_MAX: Duration = Duration::from_secs(1000 * 365 * 24 * 60 * 60);
 /// Most keys in one list of settings.
-pub(super) const KEYS_MAX: usize = 64;
+pub(crate) const KEYS_MAX: usize = 64;
 
 impl Settings {
     /// The old keys that have expired at `now`.

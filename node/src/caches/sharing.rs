@@ -129,6 +129,14 @@ impl Caches {
         Ok(self.insert(successor(&old, settings, None)))
     }
 
+    /// Deletes the secret keys of a cache whose settings name the public one.
+    pub(crate) fn delete_keys(&self, name: &CacheName) -> Changed {
+        let (_writer, old, settings) = self.begin(name)?;
+        remove_file(&self.dir.cache_old_keys(name))?;
+        remove_file(&self.dir.cache_key(name))?;
+        Ok(self.insert(successor(&old, settings, None)))
+    }
+
     /// Installs `secret`, whose public half the settings name, and records that existing paths may
     /// need re-signing.
     ///

@@ -40,6 +40,10 @@ impl AddressBook {
         addresses.iter().filter_map(named).collect()
     }
 
+    pub(crate) fn all(&self) -> BTreeMap<NodeId, Multiaddr> {
+        self.addresses.lock().clone()
+    }
+
     pub(crate) fn forget(&self, node: &NodeId) {
         self.addresses.lock().remove(node);
     }

@@ -26,11 +26,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use attic_p2p::ids::{CacheId, Dot, ManifestId, NodeId};
+use attic_p2p::membership::rights::MemberRights;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{Del, DelReason, Left, NarTag, PathRecord, Record, RevokedToken};
+use attic_p2p::signed::Signed;
 use attic_store::{CacheName, StoreError, StorePathHash};
 use bytes::Bytes;
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex, MutexGuard, ReentrantMutex};
 use thiserror::Error;
 use tokio::sync::{Notify, mpsc, oneshot};
 
@@ -48,11 +50,11 @@ use crate::cluster::replicas::Replicas;
 use crate::cluster::runtime::{FoundSegments, UNWRITTEN_MAX};
 use crate::cluster::view::{DirectoryView, PathKey};
 use crate::local::Local;
-
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 
 mod adopt;
+mod changes;
 mod holdings;
 mod keys;
 pub(crate) mod needed;
@@ -104,6 +106,8 @@ pub(crate) struct Announcer {
     /// The highest version announced for each owned cache since startup. The directory lags, and if
     /// a version were reused the newer record might not win.
     versions: Mutex<BTreeMap<CacheId, u64>>,
+    /// Held from reading a configuration until the log has the next one.
+    pub(crate) editing: ReentrantMutex<()>,
     /// Notified when the directory has changed. Waiters hold `waiting`.
     shown: Condvar,
     waiting: Mutex<()>,
@@ -150,6 +154,7 @@ impl Announcer {
             cleared: Condvar::new(),
             adopting: Mutex::new(()),
             versions: Mutex::default(),
+            editing: ReentrantMutex::new(()),
             shown: Condvar::new(),
             waiting: Mutex::new(()),
             lifetimes: Mutex::new(()),
@@ -460,8 +465,11 @@ impl Announcer {
 
     /// Whether this node may write or create a cache with this name.
     pub(crate) fn may_found(&self, name: &CacheName) -> bool {
-        let own = self.members.certificate();
-        own.is_some_and(|own| own.value().scopes.may_write(name))
+        // Peers go by the certificate, which may not have caught up with the rights.
+        let both = self.members.certificate().zip(self.members.in_force());
+        both.is_some_and(|(own, in_force)| {
+            own.value().scopes.may_write(name) && in_force.scopes.may_write(name)
+        })
     }
 
     /// Announces the paths that have their own entry in the outbox. Runs at startup and
@@ -521,11 +529,27 @@ impl Announcer {
     pub(crate) fn introduce(&self) {
         if let Some(certificate) = self.members.certificate()
             && !self.is_leaving.load(Ordering::Relaxed)
-            && (self.view.member(self.me).as_ref() != Some(certificate.value())
+            && (self
+                .view
+                .with_directory(|it| it.member(self.me) != Some(certificate.value()))
                 || self.view.left_at(self.me).is_some())
         {
             self.append(vec![Record::Member(certificate)]);
         }
+    }
+
+    /// Logs the rights of a member, and waits until the directory has them.
+    pub(crate) fn announce_rights(&self, rights: Signed<MemberRights>) -> Result<(), ShareError> {
+        let (node, rank) = (rights.value().node, rights.rank());
+        self.append(vec![Record::Rights(rights)]);
+        let is_logged = || {
+            self.view
+                .directory()
+                .rights(node)
+                .is_some_and(|it| it.rank() >= rank)
+        };
+        self.wait_until(CHANGE_WAIT_MAX, &is_logged);
+        is_logged().then_some(()).ok_or(ShareError::Unlogged)
     }
 
     pub(crate) fn announce_departure(&self) {
@@ -557,13 +581,22 @@ enum Cause {
 /// Why a cache was not shared or changed.
 #[derive(Debug, Error)]
 pub(crate) enum ShareError {
-    #[error("another node of the cluster owns this cache: change it there")]
+    #[error("only the node that made this cache, or an administrator, can change it")]
     NotOwner,
     #[error(
-        "the node that made this cache is revoked, and no other node can change it: destroy it \
-         on the node that holds the cluster's key, and create another"
+        "the node that made this cache runs an older version, which would ignore the change: make \
+         it there, or upgrade that node, or revoke it if it is gone"
+    )]
+    OldOwner,
+    #[error(
+        "the node that made this cache is revoked, and has left no key with which to change it: \
+         destroy it on an administrator, and create another"
     )]
     Orphaned,
+    #[error("the cluster's log has not taken the change yet: see `attic-node status`")]
+    Unlogged,
+    #[error("the cache's newest key has not reached this node yet: try again")]
+    NoKey,
     #[error("this cache is not in the log yet")]
     NotInLog,
     #[error("earlier pins are not in the log yet")]
@@ -582,6 +615,9 @@ pub(crate) enum ShareError {
 
 /// How long a change waits for records to reach the log.
 const WRITE_WAIT_MAX: Duration = Duration::from_secs(2);
+/// How long a change of rights or settings waits for its record.
+const CHANGE_WAIT_MAX: Duration = Duration::from_secs(20);
+
 /// How long a removal waits for its own records. After a start without peers, the log takes none
 /// for three seconds.
 const REMOVAL_WAIT_MAX: Duration = Duration::from_secs(5);

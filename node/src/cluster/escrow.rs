@@ -1,23 +1,39 @@
-//! Key escrow, which lets caches survive the loss of all nodes.
+//! Key escrow, which lets administrators own every cache, and caches survive the loss of all nodes.
 //!
-//! A cache's owner key is stored on the node that created it, and only readers can unseal a private
-//! cache's records. So the owner also seals its key to the cluster key, which the operator keeps
-//! safe, and publishes it in its log, which keepers copy to the bucket. `cluster rebuild` unseals
-//! it, and the rebuilding node becomes the owner.
+//! The node that creates a cache stores its owner key, and also publishes it sealed to the cluster key.
+//! Administrators open it from there when they need it. Keepers copy the log to the bucket, from where
+//! `cluster rebuild` takes it.
 //!
-//! A cache that predates escrow is added when its owner starts. Paths of a private cache are not
+//! A cache that predates escrow is added when its creator starts. Paths of a private cache are not
 //! reported as durable to waiting clients until the bucket has its escrow record.
 
 use std::collections::BTreeMap;
 
 use attic_p2p::ids::{CacheId, Dot, NodeId};
-use attic_p2p::private::put_into_escrow;
+use attic_p2p::private::{open_escrow, put_into_escrow};
 use attic_p2p::record::{CacheGenesis, Record, Right};
+use attic_p2p::signed::{Signed, Signer};
 
 use crate::cluster::announce::Announcer;
+use crate::cluster::files::ClusterFileError;
 use crate::sys::random::random;
 
 impl Announcer {
+    /// The seed of a cache's owner key, if this node has created the cache or is an administrator.
+    pub(crate) fn owner_seed(&self, id: &CacheId) -> Result<Option<[u8; 32]>, ClusterFileError> {
+        let from_escrow = || {
+            let key = self.members.admin_key().ok()?;
+            let grant = Signed::clone(
+                self.view
+                    .directory()
+                    .grants(*id, key.public(), Right::Own)
+                    .first()?,
+            );
+            Some(*open_escrow(&grant, &key, self.members.cluster())?.owner_seed)
+        };
+        Ok(self.files.owner_seed(id)?.or_else(from_escrow))
+    }
+
     /// Puts an owned cache into escrow, unless its escrow is current.
     pub(crate) fn put_into_escrow(&self, genesis: &CacheGenesis, owner_seed: &[u8; 32]) {
         let cache = genesis.cache_id();

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! cluster/genesis        the record that founded the cluster
-//! cluster/cluster.key    the cluster's key, 0600; only where it was founded
+//! cluster/cluster.key    the cluster's key, 0600; only on administrators
 //! cluster/invites        open invitations of this node, 0600
 //! cluster/owners/<id>    keys of caches this node owns, 0600
 //! cluster/readers/<id>   keys to read private caches, 0600
@@ -41,6 +41,7 @@ use crate::sys::data_dir::{
     DataDir, FileError, Secrecy, make_dir, read_file, read_list, read_secret, remove_file,
     replace_file,
 };
+use crate::sys::log::chain;
 
 type Result<T, E = ClusterFileError> = std::result::Result<T, E>;
 
@@ -90,7 +91,7 @@ impl ClusterFiles {
         Ok(Some(Credentials {
             genesis: genesis.ok_or_else(|| ClusterFileError::Damaged(self.path(GENESIS)))?,
             certificate,
-            cluster_key: self.read(CLUSTER_KEY, read_secret, |text| text.trim().parse().ok())?,
+            cluster_key: self.cluster_key()?,
         }))
     }
 
@@ -102,10 +103,37 @@ impl ClusterFiles {
         }
         self.write(GENESIS, &credentials.genesis.encode(), Secrecy::Public)?;
         if let Some(key) = &credentials.cluster_key {
-            let text = key.to_text() + "\n";
-            replace_file(&self.path(CLUSTER_KEY), &text, Secrecy::Secret)?;
+            self.write_cluster_key(key)?;
         }
         self.write_certificate(&credentials.certificate)
+    }
+
+    /// A copy that root has put here must not keep the node from starting.
+    fn cluster_key(&self) -> Result<Option<ClusterKey>> {
+        match self.read(CLUSTER_KEY, read_secret, |text| text.trim().parse().ok()) {
+            Err(ClusterFileError::File(error)) => {
+                let remedy = "put it back with `attic-node cluster restore FILE`";
+                tracing::error!(
+                    cause = chain(&error),
+                    "the cluster key cannot be read: {remedy}"
+                );
+                Ok(None)
+            }
+            key => key,
+        }
+    }
+
+    pub(crate) fn write_cluster_key(&self, key: &ClusterKey) -> Result<()> {
+        let text = Zeroizing::new(key.to_text() + "\n");
+        Ok(replace_file(
+            &self.path(CLUSTER_KEY),
+            &text,
+            Secrecy::Secret,
+        )?)
+    }
+
+    pub(crate) fn remove_cluster_key(&self) -> Result<()> {
+        Ok(remove_file(&self.path(CLUSTER_KEY))?)
     }
 
     pub(crate) fn write_certificate(&self, certificate: &Signed<Certificate>) -> Result<()> {

@@ -16,9 +16,12 @@ use attic_p2p::membership::genesis::{ClusterKey, Genesis};
 use attic_p2p::membership::hello::Refusal;
 use attic_p2p::membership::invite::{Invite, InviteError, InviteKey, Invites, Terms};
 use attic_p2p::membership::revocation::{Revocation, Revocations, Subject};
+use attic_p2p::membership::rights::MemberRights;
+use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::sealing::{OpeningKey, SealingKey};
 use attic_p2p::membership::ticket::{Ticket, TicketError, TicketKind};
 use attic_p2p::membership::time::UnixTime;
+use attic_p2p::record::Record;
 use attic_p2p::signed::{Signed, Signer};
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
@@ -34,19 +37,19 @@ use crate::sys::random::random;
 /// This node's view of the membership, and its authority to change it.
 pub(crate) struct Members {
     pub(super) files: ClusterFiles,
-    cluster_key: Option<ClusterKey>,
+    cluster_key: RwLock<Option<ClusterKey>>,
     view: RwLock<Arc<GateView>>,
     invites: Mutex<Invites>,
-    /// Revocations received in handshakes and not yet logged.
-    received: Mutex<Vec<Signed<Revocation>>>,
+    /// Records that arose in handshakes and are not logged yet.
+    unlogged: Mutex<Vec<Record>>,
     /// Refusals of outgoing dials and the side that refused, newest last.
     refusals: Mutex<VecDeque<(NodeId, Refusal, RefusedBy)>>,
     /// Certificate details of the peers seen.
     met: Mutex<BTreeMap<NodeId, PresentedCertificate>>,
     /// Notified when this member's certificate is replaced.
     pub(crate) renewed: Notify,
-    /// Notified when [`Members::take_new_revocations`] has revocations to return.
-    pub(crate) revocation_received: Notify,
+    /// Notified when [`Members::take_unlogged`] has records to return.
+    pub(crate) unlogged_added: Notify,
 }
 
 /// Details of the certificate that a peer presented.
@@ -88,15 +91,17 @@ impl Members {
                 revocations: Revocations::default(),
                 issues: cluster_key.is_some(),
                 issuers: Vec::new(),
+                rights: BTreeMap::new(),
+                departed: BTreeSet::new(),
             })),
             files,
-            cluster_key,
+            cluster_key: RwLock::new(cluster_key),
             invites: Mutex::default(),
-            received: Mutex::default(),
+            unlogged: Mutex::default(),
             refusals: Mutex::default(),
             met: Mutex::default(),
             renewed: Notify::new(),
-            revocation_received: Notify::new(),
+            unlogged_added: Notify::new(),
         }
     }
 
@@ -127,20 +132,87 @@ impl Members {
         }
     }
 
-    /// Whether this node can let others in by a counted ticket, and revoke.
+    /// This node's certificate with the rights that are in force.
+    pub(crate) fn in_force(&self) -> Option<Certificate> {
+        let (view, certificate) = (self.view(), self.certificate()?);
+        let rights = view.rights_of(&view.node);
+        Some(rights.map_or_else(
+            || certificate.value().clone(),
+            |it| it.apply(certificate.value()),
+        ))
+    }
+
+    /// Whether this node is an administrator.
     pub(crate) fn issues(&self) -> bool {
-        self.cluster_key.is_some()
+        self.view.read().issues
     }
 
-    /// The recipient id and opening key of the cluster key, if this node holds it.
-    pub(crate) fn cluster_opening_key(&self) -> Option<(NodeId, OpeningKey)> {
-        let key = self.cluster_key.as_ref()?;
-        Some((key.public(), OpeningKey::of_cluster(key)))
+    /// The cluster key. A former administrator still has it until it has handed it over.
+    pub(crate) fn cluster_key(&self) -> Option<ClusterKey> {
+        self.cluster_key.read().clone()
     }
 
-    /// Drains the revocations received in handshakes.
-    pub(crate) fn take_new_revocations(&self) -> Vec<Signed<Revocation>> {
-        std::mem::take(&mut self.received.lock())
+    /// The cluster key, if this node is an administrator.
+    pub(crate) fn admin_key(&self) -> Result<ClusterKey, IssueError> {
+        self.cluster_key()
+            .filter(|_| self.issues())
+            .ok_or(IssueError::NotAnIssuer)
+    }
+
+    /// Saves the cluster key. Blocks on the disk.
+    pub(crate) fn take_cluster_key(&self, key: ClusterKey) -> Result<(), IssueError> {
+        if key.public() != self.view().genesis.cluster_key {
+            return Err(IssueError::OtherKey);
+        }
+        self.files.write_cluster_key(&key)?;
+        *self.cluster_key.write() = Some(key);
+        self.change_view(|_| {});
+        Ok(())
+    }
+
+    /// Deletes the cluster key, unless this node is an administrator again. Blocks on the disk.
+    pub(crate) fn release_cluster_key(&self) -> Result<(), ClusterFileError> {
+        let mut key = self.cluster_key.write();
+        if !self.issues() {
+            self.files.remove_cluster_key()?;
+            *key = None;
+        }
+        Ok(())
+    }
+
+    /// Signs the next rights of `node`, which count here at once. The caller logs them.
+    pub(crate) fn sign_rights(
+        &self,
+        key: &ClusterKey,
+        node: NodeId,
+        (role, scopes): (Role, Scopes),
+        change: impl FnOnce(MemberRights) -> MemberRights,
+    ) -> Signed<MemberRights> {
+        self.change_view(|view| {
+            let of = (view.genesis.cluster_id(), node);
+            let rights = change(MemberRights::after(view.rights_of(&node), of, role, scopes));
+            let signed = Signed::new(rights, key);
+            view.rights.insert(node, signed.clone());
+            signed
+        })
+    }
+
+    fn change_view<T>(&self, change: impl FnOnce(&mut GateView) -> T) -> T {
+        let (key, mut view) = (self.cluster_key.read(), self.view.write());
+        let view = Arc::make_mut(&mut view);
+        let outcome = change(view);
+        view.issues = key.is_some() && view.rights_of(&view.node).is_none_or(|own| own.admin);
+        outcome
+    }
+
+    /// Drains the records that arose in handshakes.
+    pub(crate) fn take_unlogged(&self) -> Vec<Record> {
+        std::mem::take(&mut self.unlogged.lock())
+    }
+
+    fn log_soon(&self, record: Record) {
+        self.unlogged.lock().push(record);
+        self.unlogged_added.notify_one();
     }
 
     /// Refusals of outgoing dials, newest last.
@@ -173,7 +245,7 @@ impl Members {
     /// This node's certificate, if it is due for renewal by another node.
     pub(crate) fn wants_renewal(&self) -> Option<Signed<Certificate>> {
         let certificate = self.certificate()?;
-        let due = now() >= certificate.value().renew_after();
+        let due = self.view().renewal(certificate.value(), now()).is_some();
         (due && !self.issues()).then_some(certificate)
     }
 
@@ -210,15 +282,33 @@ impl Members {
         is_new.unwrap_or(false)
     }
 
-    pub(crate) fn take_revocations(&self, directory: &Directory) {
+    /// Takes in the directory's revocations, rights and departures.
+    pub(crate) fn follow(&self, directory: &Directory) {
         for revocation in directory.revocations() {
             self.revoke_known(revocation);
         }
+        self.change_view(|view| {
+            for rights in directory.all_rights() {
+                let known = view
+                    .rights
+                    .entry(rights.value().node)
+                    .or_insert_with(|| rights.clone());
+                if known.rank() < rights.rank() {
+                    *known = rights.clone();
+                }
+            }
+            let members = directory.members().map(|member| member.node);
+            view.departed = members
+                .filter(|node| directory.left_at(*node).is_some())
+                .collect();
+        });
     }
 
     pub(crate) fn sign_revocation(&self, of: Subject) -> Result<Signed<Revocation>, IssueError> {
-        let key = self.cluster_key.as_ref().ok_or(IssueError::NotAnIssuer)?;
-        Ok(Signed::new(Revocation::new(self.cluster(), of, now()), key))
+        Ok(Signed::new(
+            Revocation::new(self.cluster(), of, now()),
+            &self.admin_key()?,
+        ))
     }
 
     /// Changes the invitations on disk and in memory, or not at all if `change` or the disk fails.
@@ -236,13 +326,15 @@ impl Members {
         Ok(outcome)
     }
 
-    /// Withdraws the counted tickets that `node` redeemed and that have uses left, so that it
-    /// cannot rejoin under another key. Returns their number. Blocks on the disk.
-    pub(crate) fn withdraw_tickets_of(&self, node: NodeId) -> Result<u64, ClusterFileError> {
+    /// Withdraws the counted tickets that a revoked node redeemed and that have uses left, so that
+    /// it cannot rejoin under another key. Returns their number. Blocks on the disk.
+    pub(crate) fn withdraw_tickets_of_revoked(&self) -> Result<u64, ClusterFileError> {
+        let view = self.view();
+        let is_revoked = |node: &NodeId| view.revocations.of(Subject::Node(*node)).is_some();
         self.change_invites(|invites| {
             let of_node = invites.list().filter(|invite| {
                 let is_open = invite.uses_left() > 0 && now() <= invite.terms().not_after;
-                is_open && invite.redeemed().contains(&node)
+                is_open && invite.redeemed().iter().any(is_revoked)
             });
             let keys: Vec<NodeId> = of_node.map(Invite::key).collect();
             Ok(keys.into_iter().filter(|key| invites.revoke(*key)).count() as u64)
@@ -257,29 +349,33 @@ impl Members {
         uses: Option<u32>,
         addresses: Vec<Address>,
     ) -> Result<Ticket, IssueError> {
-        let cluster_key = self.cluster_key.as_ref().ok_or(IssueError::NotAnIssuer)?;
-        let key = InviteKey::from_seed(random());
-        let kind = match uses {
-            None => {
-                let delegation = Delegation {
-                    version: attic_p2p::membership::VERSION,
-                    cluster: self.cluster(),
-                    key: key.id(),
-                    usage: DelegationUse::Invite,
-                    role: terms.role,
-                    scopes: terms.scopes,
-                    serial: random(),
-                    not_after: terms.not_after,
-                };
-                TicketKind::Open(Box::new(Signed::new(delegation, cluster_key)))
-            }
-            Some(uses) => {
-                let invite = Invite::new(key.id(), terms.clone(), uses)?;
-                self.change_invites(|invites| invites.add(invite, now()))??;
-                TicketKind::Counted(terms)
-            }
+        let cluster_key = &self.admin_key()?;
+        let Some(uses) = uses else {
+            return Ok(open_ticket(cluster_key, self.genesis(), terms, addresses)?);
         };
-        Ok(Ticket::new(self.genesis(), addresses, key, kind)?)
+        let key = InviteKey::from_seed(random());
+        let invite = Invite::new(key.id(), terms.clone(), uses)?;
+        self.change_invites(|invites| invites.add(invite, now()))??;
+        Ok(Ticket::new(
+            self.genesis(),
+            addresses,
+            key,
+            TicketKind::Counted(terms),
+        )?)
+    }
+
+    /// Counts the use of a ticket by `node`. Returns its terms, and whether the use is the node's
+    /// first. Blocks on the disk.
+    pub(crate) fn count_use(&self, invite: NodeId, node: NodeId) -> Result<(Terms, bool), Refusal> {
+        let counted = self.change_invites(|invites| {
+            let has_used = |it: &Invite| it.key() == invite && it.redeemed().contains(&node);
+            let is_first_use = !invites.list().any(has_used);
+            Ok((invites.redeem(invite, node, now())?.clone(), is_first_use))
+        });
+        counted.map_err(|error| {
+            tracing::error!(cause = chain(&error), "an invitation cannot be redeemed");
+            Refusal::Unavailable
+        })?
     }
 
     fn redeem_now(
@@ -288,11 +384,16 @@ impl Members {
         joiner: NodeId,
         sealing_key: SealingKey,
     ) -> Result<Signed<Certificate>, Refusal> {
-        let terms = self.change_invites(|invites| invites.redeem(invite, joiner, now()).cloned());
-        let terms = terms.map_err(|error| {
-            tracing::error!(cause = chain(&error), "an invitation cannot be redeemed");
-            Refusal::Unavailable
-        })??;
+        let (terms, is_first_use) = self.count_use(invite, joiner)?;
+        // A node that comes back must not keep the rights of its earlier membership.
+        if is_first_use
+            && self.view().rights_of(&joiner).is_some()
+            && let Ok(key) = self.admin_key()
+        {
+            let rights =
+                self.sign_rights(&key, joiner, (terms.role, terms.scopes.clone()), |it| it);
+            self.log_soon(Record::Rights(rights));
+        }
         let holder = Holder {
             node: joiner,
             sealing_key,
@@ -303,15 +404,37 @@ impl Members {
     }
 
     fn certify(&self, holder: Holder) -> Option<Signed<Certificate>> {
-        Some(certify(holder, self.cluster(), self.cluster_key.as_ref()?))
+        Some(certify(
+            holder,
+            self.cluster(),
+            &self.admin_key().ok()?,
+            now(),
+        ))
     }
 
     /// Renews this node's own certificate when it is due and the cluster's key is here.
     pub(crate) fn renew_own(&self) -> Result<(), ClusterFileError> {
-        if let Some(certificate) = self.certificate()
-            && now() >= certificate.value().renew_after()
-            && let Some(next) = self.certify(certificate.value().holder())
-        {
+        self.certify_self(now())
+    }
+
+    /// Issues the certificate of a new administrator. When the log has it, the node takes the keys
+    /// of all caches.
+    pub(crate) fn renew_certificate(&self) -> Result<(), ClusterFileError> {
+        self.certify_self(UnixTime(u64::MAX))
+    }
+
+    /// Replaces this node's certificate if that is due for renewal at `due_at`.
+    fn certify_self(&self, due_at: UnixTime) -> Result<(), ClusterFileError> {
+        let (Some(old), Ok(key)) = (self.certificate(), self.admin_key()) else {
+            return Ok(());
+        };
+        let (old, view) = (old.value(), self.view());
+        let rights = view.rights_of(&view.node);
+        if due_at >= old.renew_after() || rights.is_some_and(|it| it.exceed(old)) {
+            let holder = rights.map_or_else(|| old.holder(), |it| it.widen(old));
+            // The directory takes the certificate with the latest time of issue.
+            let issued_at = now().max(UnixTime(old.issued_at.0.saturating_add(1)));
+            let next = certify(holder, self.cluster(), &key, issued_at);
             self.files.write_certificate(&next)?;
             self.set_certificate(next);
         }
@@ -358,11 +481,7 @@ impl GateState for Admission {
     fn add_revocations(&self, revocations: Vec<Signed<Revocation>>) {
         for revocation in revocations {
             if self.0.revoke_known(&revocation) {
-                let mut received = self.0.received.lock();
-                if received.len() < RECEIVED_MAX {
-                    received.push(revocation);
-                }
-                self.0.revocation_received.notify_one();
+                self.0.log_soon(Record::Revoke(revocation));
             }
         }
     }
@@ -398,9 +517,36 @@ impl GateState for Admission {
     }
 }
 
-fn certify(holder: Holder, cluster: ClusterId, key: &ClusterKey) -> Signed<Certificate> {
-    let certificate = Certificate::new(cluster, holder, Issuer::Cluster, now(), random());
+fn certify(
+    holder: Holder,
+    cluster: ClusterId,
+    key: &ClusterKey,
+    at: UnixTime,
+) -> Signed<Certificate> {
+    let certificate = Certificate::new(cluster, holder, Issuer::Cluster, at, random());
     Signed::new(certificate, key)
+}
+
+/// A ticket that any holder can redeem at any member.
+pub(crate) fn open_ticket(
+    cluster_key: &ClusterKey,
+    genesis: Genesis,
+    terms: Terms,
+    addresses: Vec<Address>,
+) -> Result<Ticket, TicketError> {
+    let key = InviteKey::from_seed(random());
+    let delegation = Delegation {
+        version: attic_p2p::membership::VERSION,
+        cluster: genesis.cluster_id(),
+        key: key.id(),
+        usage: DelegationUse::Invite,
+        role: terms.role,
+        scopes: terms.scopes,
+        serial: random(),
+        not_after: terms.not_after,
+    };
+    let kind = TicketKind::Open(Box::new(Signed::new(delegation, cluster_key)));
+    Ticket::new(genesis, addresses, key, kind)
 }
 
 /// The credentials of a cluster's founder: a keeper with all scopes.
@@ -409,10 +555,10 @@ pub(crate) fn founder(identity: &Identity, genesis: Genesis, key: ClusterKey) ->
         node: identity.node_id(),
         sealing_key: OpeningKey::of(identity).sealing_key(),
         role: Role::Keeper,
-        scopes: attic_p2p::membership::scopes::Scopes::all(),
+        scopes: Scopes::all(),
     };
     Credentials {
-        certificate: certify(holder, genesis.cluster_id(), &key),
+        certificate: certify(holder, genesis.cluster_id(), &key, now()),
         genesis,
         cluster_key: Some(key),
     }
@@ -425,8 +571,10 @@ pub(crate) fn now() -> UnixTime {
 /// Why no ticket or revocation was made.
 #[derive(Debug, Error)]
 pub(crate) enum IssueError {
-    #[error("this node does not hold the cluster's key: ask the node that founded the cluster")]
+    #[error("only an administrator of the cluster can do this")]
     NotAnIssuer,
+    #[error("this is the key of another cluster")]
+    OtherKey,
     #[error(transparent)]
     Invite(#[from] InviteError),
     #[error(transparent)]
@@ -435,8 +583,6 @@ pub(crate) enum IssueError {
     File(#[from] ClusterFileError),
 }
 
-/// Maximum revocations waiting for the log. Gossip delivers the rest.
-const RECEIVED_MAX: usize = 256;
 /// Most nodes whose certificate is remembered.
 const MET_MAX: usize = 1024;
 /// Most nodes whose refusal is remembered.
@@ -517,8 +663,9 @@ mod tests {
         for (invite, joiner) in [(shared, 7), (shared, 8), (other, 8), (used, 7)] {
             members.redeem_now(invite, node(joiner), key).unwrap();
         }
-        assert_eq!(members.withdraw_tickets_of(node(7)).unwrap(), 1);
-        assert_eq!(members.withdraw_tickets_of(node(7)).unwrap(), 0);
+        members.revoke_known(&members.sign_revocation(Subject::Node(node(7))).unwrap());
+        assert_eq!(members.withdraw_tickets_of_revoked().unwrap(), 1);
+        assert_eq!(members.withdraw_tickets_of_revoked().unwrap(), 0);
         let refused = members.redeem_now(shared, node(9), key);
         assert_eq!(refused.unwrap_err(), Refusal::TicketUnknown);
         members.redeem_now(other, node(9), key).unwrap();

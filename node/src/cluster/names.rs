@@ -10,6 +10,7 @@ use attic_p2p::network::PeerInfo;
 use parking_lot::Mutex;
 
 use crate::config::value::{NAME_LEN_MAX, is_name_char};
+use crate::sys::clock::unix_now;
 
 /// Names of nodes, including offline ones.
 #[derive(Debug, Default)]
@@ -26,15 +27,22 @@ pub(crate) struct NodeLabel {
     pub(crate) name: Option<String>,
     /// At most [`NAME_LEN_MAX`] of `[0-9A-Za-z._+-]`.
     pub(crate) version: Option<String>,
+    /// When it was last connected.
+    pub(crate) last_seen: Option<u64>,
 }
 
 impl Names {
     /// Parses the saved names, skipping invalid lines.
     pub(crate) fn read(text: &str) -> Names {
         let labels = text.lines().filter_map(|line| {
-            let (node, name) = line.split_once(' ')?;
-            let (name, version) = (name_of(name), None);
-            Some((node.parse().ok()?, NodeLabel { name, version }))
+            let (node, rest) = line.split_once(' ')?;
+            let mut fields = rest.split('\t');
+            let label = NodeLabel {
+                name: fields.next().and_then(name_of),
+                version: fields.next().and_then(version_of),
+                last_seen: fields.next().and_then(|text| text.parse().ok()),
+            };
+            Some((node.parse().ok()?, label))
         });
         Names {
             labels: Mutex::new(labels.take(NAMES_MAX).collect()),
@@ -44,8 +52,13 @@ impl Names {
 
     /// Returns the new file contents if they changed, and marks them as written.
     pub(crate) fn take_unwritten(&self) -> Option<String> {
-        let line =
-            |(node, label): (_, &NodeLabel)| Some(format!("{node} {}\n", label.name.as_ref()?));
+        let line = |(node, label): (_, &NodeLabel)| {
+            let (name, version) = (label.name.as_ref()?, label.version.as_deref().unwrap_or(""));
+            // Rounded, so that the file is rarely written.
+            let seen = label.last_seen.map(|at| (at - at % 600).to_string());
+            let line = format!("{node} {name}\t{version}\t{}", seen.unwrap_or_default());
+            Some(format!("{}\n", line.trim_end()))
+        };
         let text: String = self.labels.lock().iter().filter_map(line).collect();
         let written = std::mem::replace(&mut *self.written.lock(), text.clone());
         (written != text).then_some(text)
@@ -56,7 +69,14 @@ impl Names {
         let mut labels = self.labels.lock();
         for peer in peers.iter().filter(|peer| !peer.agent.is_empty()) {
             if labels.len() < NAMES_MAX || labels.contains_key(&peer.node) {
-                labels.insert(peer.node, NodeLabel::of(&peer.agent));
+                let last_seen = Some(unix_now());
+                labels.insert(
+                    peer.node,
+                    NodeLabel {
+                        last_seen,
+                        ..NodeLabel::of(&peer.agent)
+                    },
+                );
             }
         }
     }
@@ -72,17 +92,25 @@ impl Names {
 
 impl NodeLabel {
     /// **Shape** of an agent: `attic-node/` version, a space, name.
-    fn of(agent: &str) -> NodeLabel {
+    pub(crate) fn of(agent: &str) -> NodeLabel {
         let (program, name) = agent.split_once(' ').unwrap_or((agent, ""));
-        let version = program.strip_prefix(PROGRAM).map(|version| {
-            let fits = |c: &char| c.is_ascii_alphanumeric() || "._+-".contains(*c);
-            version.chars().filter(fits).take(NAME_LEN_MAX).collect()
-        });
         NodeLabel {
             name: name_of(name),
-            version: version.filter(|version: &String| !version.is_empty()),
+            version: program.strip_prefix(PROGRAM).and_then(version_of),
+            last_seen: None,
         }
     }
+
+    /// Whether the node knows neither administrators nor lasting certificates.
+    pub(crate) fn is_of_first_version(&self) -> bool {
+        self.version.as_deref() == Some("0.1.0")
+    }
+}
+
+fn version_of(text: &str) -> Option<String> {
+    let fits = |c: &char| c.is_ascii_alphanumeric() || "._+-".contains(*c);
+    let version: String = text.chars().filter(fits).take(NAME_LEN_MAX).collect();
+    (!version.is_empty()).then_some(version)
 }
 
 /// This node's agent string.

@@ -48,7 +48,7 @@ impl Peers {
 
     /// Whether this node has a bucket and may write it.
     pub(crate) fn am_keeper(&self) -> bool {
-        self.local.bucket.get().is_some() && self.view.is_keeper(self.me)
+        self.local.bucket.get().is_some() && self.view.acts_as_keeper(self.me)
     }
 
     /// Filters `nodes` to those that may be queried for the path, preserving order. Blocks.

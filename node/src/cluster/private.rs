@@ -1,8 +1,8 @@
 //! Stores and distributes the keys of private caches.
 //!
-//! Records of a private cache are sealed ([`attic_p2p::private`]). The cache's creator derives its
-//! keys from the owner seed, grants the newest to every member with read or write scope, and
-//! rotates it when a recipient loses access. Members find their grants in the log, sealed to them.
+//! Records of a private cache are sealed ([`attic_p2p::private`]). The cache's owners derive its
+//! keys from the owner seed, grant the newest to every member with read or write scope, and
+//! rotate it when a recipient loses access. Members find their grants in the log, sealed to them.
 //!
 //! Each key is written to disk before use, so that records can be unsealed after a restart.
 
@@ -14,8 +14,11 @@ use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::log::LogError;
 use attic_p2p::membership::revocation::Subject;
 use attic_p2p::membership::sealing::OpeningKey;
-use attic_p2p::private::{EpochKey, Keyring, SealRecordError, grant_read, open_read_grant};
-use attic_p2p::record::{CacheGenesis, Record, Right};
+use attic_p2p::private::{
+    EpochKey, Keyring, SealRecordError, grant_read, open_escrow, open_read_grant,
+};
+use attic_p2p::record::{CacheGenesis, Grant, Record, Right};
+use attic_p2p::signed::{Signed, Signer};
 use attic_store::CacheName;
 use parking_lot::Mutex;
 use thiserror::Error;
@@ -68,19 +71,33 @@ impl PrivateKeys {
 
     /// Installs the keys granted to this node. Returns whether they unsealed any records.
     pub(crate) fn take_granted(&self) -> Result<bool, PrivateKeyError> {
-        let mut grants = Vec::from_iter(self.view.directory().read_grants(self.view.me).cloned());
-        grants.retain(|grant| self.epoch(grant.value().cache) < grant.value().epoch);
         let (cluster, mut has_unsealed) = (self.members.cluster(), false);
-        for grant in &grants {
+        if let Ok(cluster_key) = self.members.admin_key() {
+            for grant in &self.newer_grants(cluster_key.public(), Right::Own) {
+                if let Some(key) =
+                    open_escrow(grant, &cluster_key, cluster).and_then(|it| it.epoch_key())
+                {
+                    has_unsealed |= self.take(grant.value().cache, key)?;
+                }
+            }
+        }
+        for grant in &self.newer_grants(self.view.me, Right::Read) {
             if let Some((genesis, key)) = open_read_grant(grant, &self.opening_key, cluster)
-                && let Some(own) = self.members.certificate()
-                && may_know(&own.value().scopes, &genesis.name)
+                && let Some(own) = self.members.in_force()
+                && may_know(&own.scopes, &genesis.name)
             {
                 tracing::debug!(cache = %genesis.name, "received the key to read a private cache");
                 has_unsealed |= self.take(genesis.cache_id(), key)?;
             }
         }
         Ok(has_unsealed)
+    }
+
+    /// The grants of epochs beyond those that this node has.
+    fn newer_grants(&self, to: NodeId, right: Right) -> Vec<Signed<Grant>> {
+        let mut grants = Vec::from_iter(self.view.directory().grants_to(to, right).cloned());
+        grants.retain(|grant| self.epoch(grant.value().cache) < grant.value().epoch);
+        grants
     }
 
     /// Creates the missing read grants of an owned cache. Rotates the key first if a holder of the
@@ -158,8 +175,11 @@ impl PrivateKeys {
     /// Whether a node definitely may not read a cache. A missing certificate is not enough, since
     /// the node's log may not have arrived yet.
     pub(crate) fn is_excluded(&self, node: NodeId, name: &CacheName) -> bool {
-        let revocations = &self.members.view().revocations;
-        revocations.of(Subject::Node(node)).is_some()
+        let known = self.members.view();
+        known.revocations.of(Subject::Node(node)).is_some()
+            || known
+                .rights_of(&node)
+                .is_some_and(|rights| !may_know(&rights.scopes, name))
             || self.view.is_excluded(node)
             || matches!(self.view.member(node), Some(member) if !may_know(&member.scopes, name))
     }

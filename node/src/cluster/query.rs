@@ -7,6 +7,7 @@ use std::fmt::Display;
 use attic_p2p::Multiaddr;
 use attic_p2p::control::{REQUEST_LEN_MAX, RESPONSE_LEN_MAX};
 use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::membership::hello::Refusal;
 use attic_p2p::network::{Network, is_node_address};
 use attic_p2p::record::PathRecord;
 use attic_store::{NarHash, PackId, StorePathHash};
@@ -67,6 +68,12 @@ pub(crate) enum Query {
     Store(StoreQuery),
     /// Requests the path that a [`SignRequest`] names by its hash. Older versions do not answer.
     PathToSign([u8; 32]),
+    /// Requests the cluster key for a new administrator. Older versions answer none of the following.
+    ClusterKey,
+    /// Asks whether the peer is an administrator and has the key.
+    IsAdmin,
+    /// Asks an administrator to give the sender the rights of this ticket.
+    Redeem(SecretText),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -100,6 +107,20 @@ pub(crate) enum Reply {
     /// `None` if the blob is absent, or too long for a reply.
     Blob(Option<Bytes>),
     Store(StoreReply),
+    ClusterKey(Option<SecretText>),
+    IsAdmin(bool),
+    /// Whether the rights were changed. They are not by a ticket that the sender has used before.
+    Redeem(Result<bool, Refusal>),
+}
+
+/// A key or a ticket. `Debug` does not show it.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SecretText(pub(crate) String);
+
+impl std::fmt::Debug for SecretText {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("SecretText")
+    }
 }
 
 /// A node's listen addresses, as reported by a peer.

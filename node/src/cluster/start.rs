@@ -1,7 +1,5 @@
 //! Loads the files of a member, and starts its network.
 
-use crate::config::ClusterConfig;
-
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::num::NonZeroU64;
 use std::path::Path;
@@ -34,6 +32,7 @@ use crate::cluster::runtime::{Counters, FoundSegments, Runtime, RuntimeEvent};
 use crate::cluster::startup_sync::{StartupSync, sync};
 use crate::cluster::tasks::ClusterTasks;
 use crate::cluster::view::DirectoryView;
+use crate::config::ClusterConfig;
 use crate::exchange::Exchange;
 use crate::exchange::rate_limit::RateLimit;
 use crate::local::Local;
@@ -159,7 +158,7 @@ fn load(
     });
     let replica = replica.map_err(|error| ClusterError::Log(error.source))?;
     let members = Arc::new(Members::of_member(identity, files.clone(), credentials)?);
-    members.take_revocations(replica.directory());
+    members.follow(replica.directory());
     // Peers would refuse an issuer whose certificate expired while it was offline.
     members.renew_own()?;
     let view = DirectoryView::new(replica, identity.node_id());

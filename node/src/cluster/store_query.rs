@@ -5,6 +5,7 @@ use attic_store::{NarHash, StorePathHash};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::api::diagnosis::StoreOffer;
 use crate::nix_store::filter::Summary;
 use crate::nix_store::rules::Scope;
 
@@ -25,6 +26,8 @@ pub(crate) enum StoreQuery {
         nar: NarHash,
         piece: u64,
     },
+    /// Whether a path is offered, and why not.
+    Explain { cache: CacheId, hash: StorePathHash },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,4 +37,5 @@ pub(crate) enum StoreReply {
     Later,
     Offer(Vec<(Scope, Summary)>),
     Bytes(Bytes),
+    Explanation(StoreOffer),
 }

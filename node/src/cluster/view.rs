@@ -10,6 +10,7 @@ use attic_p2p::collector::Liveness;
 use attic_p2p::directory::{Directory, PathUse, ScanPage, StaleRenewal};
 use attic_p2p::ids::{CacheId, Dot, NodeId};
 use attic_p2p::log::{Log, LogError};
+use attic_p2p::membership::Role;
 use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::membership::scopes::{Pattern, Scopes};
 use attic_p2p::membership::time::UnixTime;
@@ -276,10 +277,16 @@ impl DirectoryView {
         let directory = self.directory();
         let members = directory.members().map(|member| member.node);
         members
-            .filter(|node| directory.is_keeper(*node) && directory.left_at(*node).is_none())
+            .filter(|node| acts_as_keeper(&directory, *node) && directory.left_at(*node).is_none())
             .collect()
     }
 
+    /// Whether a node is to write the bucket now.
+    pub(crate) fn acts_as_keeper(&self, node: NodeId) -> bool {
+        acts_as_keeper(&self.directory(), node)
+    }
+
+    /// Whether the journals and claims of a node count, as those of a former keeper do.
     pub(crate) fn is_keeper(&self, node: NodeId) -> bool {
         self.directory().is_keeper(node)
     }
@@ -412,7 +419,7 @@ impl DirectoryView {
     }
 
     /// Scans the paths of a cache, paged to keep the directory lock short.
-    fn hashes(&self, cache: CacheId) -> impl Iterator<Item = StorePathHash> {
+    pub(crate) fn hashes(&self, cache: CacheId) -> impl Iterator<Item = StorePathHash> {
         let page = move |after| Some(self.directory().paths(cache, after, PAGE));
         std::iter::successors(page(None), move |before| page(Some(*before.last()?))).flatten()
     }
@@ -451,15 +458,36 @@ impl DirectoryView {
         made.map(|view| (view.id, view.name)).collect()
     }
 
+    /// A node's certificate with the rights that are in force.
     pub(crate) fn member(&self, node: NodeId) -> Option<Certificate> {
-        self.directory().member(node).cloned()
+        let directory = self.directory();
+        Some(in_force(&directory, directory.member(node)?))
     }
 
-    /// All current members, including this node.
+    /// The administrators that have neither left nor been revoked.
+    pub(crate) fn admins(&self) -> Vec<NodeId> {
+        let directory = self.directory();
+        let admins = directory.all_rights().filter(|rights| rights.value().admin);
+        let nodes = admins.map(|rights| rights.value().node);
+        nodes.filter(|node| is_in(&directory, *node)).collect()
+    }
+
+    /// Whether a member has been given rights that it has not taken up yet.
+    pub(crate) fn has_pending_rights(&self, node: NodeId) -> bool {
+        let directory = self.directory();
+        let both = directory.rights(node).zip(directory.member(node));
+        both.is_some_and(|(rights, certificate)| rights.value().exceed(certificate))
+    }
+
+    /// All current members, including this node, with the rights that are in force.
     pub(crate) fn members(&self) -> Vec<Certificate> {
         let directory = self.directory();
         let is_in = |member: &&Certificate| is_in(&directory, member.node);
-        directory.members().filter(is_in).cloned().collect()
+        directory
+            .members()
+            .filter(is_in)
+            .map(|it| in_force(&directory, it))
+            .collect()
     }
 
     /// Whether there is no current member other than this node.
@@ -498,11 +526,11 @@ impl DirectoryView {
         granted.cloned().collect()
     }
 
-    /// The latest signing key of a cache that was sealed to `node`.
-    pub(crate) fn key_for(&self, cache: CacheId, node: NodeId) -> Option<Vec<u8>> {
+    /// The signing keys of a cache that were sealed to `node`, the latest first.
+    pub(crate) fn keys_for(&self, cache: CacheId, node: NodeId) -> Vec<Vec<u8>> {
         let directory = self.directory();
-        let grants = directory.grants(cache, node, Right::Sign);
-        Some(grants.first()?.value().sealed.clone())
+        let grants = directory.grants(cache, node, Right::Sign).into_iter();
+        grants.map(|grant| grant.value().sealed.clone()).collect()
     }
 
     /// A full scan.
@@ -574,8 +602,7 @@ impl DirectoryView {
     /// Whether a member may write a cache with this name, existing or not.
     pub(crate) fn may_write_name(&self, node: NodeId, name: &CacheName) -> bool {
         let directory = self.directory();
-        let member = directory.member(node);
-        !directory.is_revoked(node) && member.is_some_and(|member| member.scopes.may_write(name))
+        !directory.is_revoked(node) && scopes(&directory, node).is_some_and(|it| it.may_write(name))
     }
 
     /// How many members may read a cache of the cluster.
@@ -586,10 +613,11 @@ impl DirectoryView {
 
     fn may(&self, node: NodeId, cache: CacheId, may: fn(&Scopes, &CacheName) -> bool) -> bool {
         let directory = self.directory();
-        let (Some(member), Some(config)) = (directory.member(node), directory.cache(cache)) else {
+        let (Some(scopes), Some(config)) = (scopes(&directory, node), directory.cache(cache))
+        else {
             return false;
         };
-        !directory.is_revoked(node) && may(&member.scopes, &config.genesis.name)
+        !directory.is_revoked(node) && may(scopes, &config.genesis.name)
     }
 
     /// Sizes of the state, segments and bytes of the logs.
@@ -608,6 +636,27 @@ pub(crate) fn key_of(record: &PathRecord) -> PathKey {
 /// Whether a member has neither been revoked nor left.
 fn is_in(directory: &Directory, node: NodeId) -> bool {
     !directory.is_revoked(node) && directory.left_at(node).is_none()
+}
+
+fn in_force(directory: &Directory, certificate: &Certificate) -> Certificate {
+    let rights = directory.rights(certificate.node);
+    rights.map_or_else(|| certificate.clone(), |it| it.value().apply(certificate))
+}
+
+fn scopes(directory: &Directory, node: NodeId) -> Option<&Scopes> {
+    let certified = &directory.member(node)?.scopes;
+    Some(
+        directory
+            .rights(node)
+            .map_or(certified, |it| &it.value().scopes),
+    )
+}
+
+fn acts_as_keeper(directory: &Directory, node: NodeId) -> bool {
+    directory.is_keeper(node)
+        && directory
+            .rights(node)
+            .is_none_or(|it| it.value().role == Role::Keeper)
 }
 
 fn logged<T>(outcome: Result<Option<T>, LogError>) -> Option<T> {

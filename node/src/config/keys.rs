@@ -70,6 +70,9 @@ sections! {
         /// Unix socket to serve on as well. Unset means node.sock in the data directory; "off"
         /// means none.
         unix_socket: UnixSocket = Unset("/run/attic-node/node.sock") => unix_socket();
+        /// A second unix socket, on which anybody may see the node's status and list public caches
+        /// without a token. The service sets it.
+        guest_socket: Option<PathBuf> = Unset("/run/attic-node/guest.sock") => optional_path();
         /// Host names under which clients may address this node. IP addresses, localhost and the
         /// host of public-url are always allowed; any other name is answered 421, so that a web
         /// page cannot reach the node through a name it controls.

@@ -56,6 +56,7 @@ fn every_key_is_in_the_defaults_text_and_in_the_environment() {
         let takes_any_text = [
             "data-dir",
             "http.unix-socket",
+            "http.guest-socket",
             "auth.token-keys",
             "auth.token-issuer",
             "auth.token-audiences",

@@ -25,9 +25,9 @@ use crate::api::{
 use crate::auth::Caller;
 use crate::caches::CacheError;
 use crate::http::ingest::has_body;
-use crate::http::request::{Created, Reply, Shared, caller, parse_name};
+use crate::http::request::{Created, Guest, Reply, Shared, caller, parse_name};
 use crate::http::state::Server;
-use crate::http::{attic_nar, bucket, cluster, insight, push, sharing, tokens};
+use crate::http::{admins, attic_nar, bucket, cluster, insight, push, sharing, tokens};
 use crate::service::caches::{
     create_cache, destroy_cache, patch_cache, replace_key, shared_to_write,
 };
@@ -35,7 +35,7 @@ use crate::service::errors::try_blocking;
 use crate::service::pinning::{self, pin_view};
 use crate::service::probes::Freshness;
 use crate::service::remove::remove_paths;
-use crate::service::{maintenance, overview, pushed_by};
+use crate::service::{caches, maintenance, overview, pushed_by};
 use crate::sys::task::blocking;
 
 /// The routes, below the prefix of the API.
@@ -46,6 +46,7 @@ pub(crate) fn routes(server: &Arc<Server>) -> Router<Arc<Server>> {
         .route("/caches/{name}", get(show).patch(patch).delete(destroy))
         .route("/caches/{name}/key/import", post(import_key))
         .route("/caches/{name}/key/rotate", post(rotate_key))
+        .route("/caches/{name}/key/retire", post(retire_key))
         .route("/caches/{name}/paths", get(paths))
         .route("/caches/{name}/remove", post(remove))
         .route("/caches/{name}/pushed-by", post(pushed_by))
@@ -60,6 +61,7 @@ pub(crate) fn routes(server: &Arc<Server>) -> Router<Arc<Server>> {
         .route("/verify", post(verify))
         .merge(tokens::routes())
         .merge(cluster::routes())
+        .merge(admins::routes())
         .merge(bucket::routes())
         .merge(insight::routes())
         .merge(sharing::routes())
@@ -73,13 +75,29 @@ pub(crate) fn routes(server: &Arc<Server>) -> Router<Arc<Server>> {
 
 async fn admit(server: Shared, mut request: Request, next: Next) -> Response {
     let caller = caller(&server, request.headers());
-    if !may_ask(&server, &caller, request.method(), request.uri().path())
+    let is_guest = request.extensions().get::<Guest>().is_some() && request.method() == Method::GET;
+    let path = request.uri().path();
+    if !(is_guest && is_open_to_guests(&server, path)
+        || may_ask(&server, &caller, request.method(), path))
         && let Err(failure) = server.services.admitted(&caller)
     {
         return failure.into_response();
     }
     request.extensions_mut().insert(caller);
     next.run(request).await
+}
+
+/// The handlers leave out what is private.
+fn is_open_to_guests(server: &Server, path: &str) -> bool {
+    match path
+        .strip_prefix("/caches/")
+        .and_then(|below| below.split_once('/'))
+    {
+        Some((name, what)) => {
+            server.is_public(name) && (what == "paths" || what.starts_with("diagnosis/"))
+        }
+        None => matches!(path, "/status" | "/nix-store"),
+    }
 }
 
 /// Whether a non-admin caller's rights on the cache allow this request.
@@ -101,7 +119,7 @@ fn may_ask(server: &Server, caller: &Caller, method: &Method, path: &str) -> boo
         // Anyone who may read a cache may see its settings.
         ("GET", "") | ("POST", "sample") => rights.pull || server.is_public(name),
         ("GET", "paths" | "search") => rights.pull,
-        ("GET", _) if what.starts_with("paths/") => rights.pull,
+        ("GET", _) if what.starts_with("paths/") || what.starts_with("diagnosis/") => rights.pull,
         ("POST", "remove") => rights.delete,
         ("PATCH", "") => rights.configure || rights.configure_retention,
         ("DELETE", "") => rights.destroy,
@@ -140,7 +158,16 @@ struct StatusQuery {
     recent: bool,
 }
 
-async fn status(server: Shared, query: Query<StatusQuery>) -> Json<Status> {
+async fn status(
+    server: Shared,
+    caller: Extension<Caller>,
+    query: Query<StatusQuery>,
+) -> Json<Status> {
+    if *caller != Caller::Admin {
+        return Json(overview::for_guest(
+            overview::node(&server.services, Freshness::Recent).await,
+        ));
+    }
     let freshness = if query.recent {
         Freshness::Recent
     } else {
@@ -207,6 +234,15 @@ async fn rotate_key(server: Shared, name: Path<String>, request: Request) -> Rep
     let name = parse_name(&name)?;
     let replace = move || replace_key(&server.services, &name, None, rotate.keep_old_seconds);
     Ok(Json(blocking(replace).await?.view()))
+}
+
+async fn retire_key(server: Shared, name: Path<String>, request: Request) -> Reply<CacheView> {
+    let (key, name) = (server.json(request).await?, parse_name(&name)?);
+    Ok(Json(
+        caches::retire_key(&server.services, &name, key)
+            .await?
+            .view(),
+    ))
 }
 
 #[derive(Deserialize)]

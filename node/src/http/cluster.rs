@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use axum::extract::{Path, Request};
+use axum::extract::{Path, Query, Request};
 use axum::http::StatusCode;
 use axum::routing::{get, post};
 use axum::{Json, Router};
+use serde::Deserialize;
 
 use crate::api::cluster::{
     ClusterCreated, ClusterInit, ClusterView, InviteReply, JoinReply, JoinRequest, LeaveReply,
@@ -13,7 +14,7 @@ use crate::api::cluster::{
 };
 use crate::http::request::{Created, Reply, Shared};
 use crate::http::state::Server;
-use crate::service::peers::views;
+use crate::service::peers::{own_view, views};
 use crate::service::{joining, membership, overview, tickets};
 use crate::sys::task::blocking;
 
@@ -56,6 +57,16 @@ async fn revoke(server: Shared, Path(node): Path<String>) -> Reply<RevokeReply> 
     Ok(Json(membership::revoke(&server.services, &node).await?))
 }
 
-async fn peers(server: Shared) -> Json<Vec<PeerView>> {
-    Json(blocking(move || views(&server.services)).await)
+#[derive(Deserialize)]
+struct PeersQuery {
+    #[serde(default)]
+    all: bool,
+}
+
+async fn peers(server: Shared, query: Query<PeersQuery>) -> Json<Vec<PeerView>> {
+    let list = move || {
+        let own = query.all.then(|| own_view(&server.services)).flatten();
+        own.into_iter().chain(views(&server.services)).collect()
+    };
+    Json(blocking(list).await)
 }

@@ -9,10 +9,13 @@ use axum::{Extension, Json, Router};
 use serde::Deserialize;
 
 use crate::api::GcReply;
+use crate::api::diagnosis::Diagnosis;
+use crate::api::failure::Failure;
 use crate::api::insight::{About, Matches, PathReport, Progress, RecentPush};
 use crate::auth::Caller;
 use crate::http::request::{Reply, Shared};
 use crate::http::state::Server;
+use crate::service::diagnosis::diagnose;
 use crate::service::probes::Freshness;
 use crate::service::{about, browse};
 use crate::sys::task::blocking;
@@ -23,6 +26,7 @@ pub(super) fn routes() -> Router<Arc<Server>> {
         .route("/caches/{name}/sample", post(sample))
         .route("/caches/{name}/search", get(search))
         .route("/caches/{name}/paths/{hash}", get(report))
+        .route("/caches/{name}/diagnosis/{hash}", get(diagnosis))
         .route("/pushes", get(pushes))
         .route("/gc/next", get(next_collection))
         .route("/progress", get(progress))
@@ -33,6 +37,7 @@ pub(super) fn routes() -> Router<Arc<Server>> {
 struct Options {
     clock: bool,
     q: String,
+    after: Option<String>,
 }
 
 async fn about(server: Shared, caller: Extension<Caller>, query: Query<Options>) -> Reply<About> {
@@ -52,7 +57,13 @@ async fn sample(server: Shared, name: Path<String>) -> Reply<StorePath> {
 
 async fn search(server: Shared, name: Path<String>, query: Query<Options>) -> Reply<Matches> {
     let cache = server.cache(&name)?;
-    let matches = blocking(move || browse::search(&server.services, &cache, &query.q));
+    let after = query
+        .after
+        .as_deref()
+        .filter(|text| !text.is_empty())
+        .map(str::parse);
+    let after = after.transpose().map_err(Failure::bad_request)?;
+    let matches = blocking(move || browse::search(&server.services, &cache, &query.q, after));
     Ok(Json(matches.await?))
 }
 
@@ -62,6 +73,15 @@ async fn report(
 ) -> Reply<PathReport> {
     let cache = server.cache(&name)?;
     blocking(move || browse::report(&server.services, &cache, hash).map(Json)).await
+}
+
+async fn diagnosis(
+    server: Shared,
+    Path((name, hash)): Path<(String, StorePathHash)>,
+) -> Reply<Diagnosis> {
+    diagnose(&server.services, server.cache(&name)?, hash)
+        .await
+        .map(Json)
 }
 
 async fn pushes(server: Shared, caller: Extension<Caller>) -> Json<Vec<RecentPush>> {

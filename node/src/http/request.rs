@@ -71,3 +71,7 @@ pub(crate) fn caller(server: &Server, headers: &HeaderMap) -> Caller {
 }
 
 const JSON_LEN_MAX: u64 = 1 << 20;
+
+/// Marks a request that came over the socket for the users of this machine.
+#[derive(Clone, Copy)]
+pub(super) struct Guest;

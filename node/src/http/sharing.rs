@@ -6,13 +6,15 @@ use std::sync::Arc;
 use attic_store::StorePath;
 use axum::extract::Request;
 use axum::routing::get;
-use axum::{Json, Router};
+use axum::{Extension, Json, Router};
 
 use crate::api::failure::{Failure, Kind};
 use crate::api::sharing::SharingStatus;
+use crate::auth::Caller;
 use crate::cluster::events::ClusterEvent;
 use crate::http::request::{Reply, Shared};
 use crate::http::state::Server;
+use crate::service::overview::sharing_for_guest;
 use crate::sys::task::blocking;
 
 pub(super) fn routes() -> Router<Arc<Server>> {
@@ -21,8 +23,13 @@ pub(super) fn routes() -> Router<Arc<Server>> {
         .route("/nix-store/paths", get(paths))
 }
 
-async fn show(server: Shared) -> Json<SharingStatus> {
-    Json(server.services.sharing_status())
+async fn show(server: Shared, caller: Extension<Caller>) -> Json<SharingStatus> {
+    let status = server.services.sharing_status();
+    Json(if *caller == Caller::Admin {
+        status
+    } else {
+        sharing_for_guest(status)
+    })
 }
 
 async fn change(server: Shared, request: Request) -> Reply<SharingStatus> {

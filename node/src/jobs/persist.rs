@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::record::Record;
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::addresses::AddressBook;
@@ -19,7 +18,7 @@ pub(crate) async fn persist(announcer: Arc<Announcer>, addresses: Arc<AddressBoo
         // Persist revocations and new addresses immediately. After a restart, a node that was
         // revoked, or killed before it saved its peers' addresses, may have no peers.
         tokio::select! {
-            () = announcer.members.revocation_received.notified() => {}
+            () = announcer.members.unlogged_added.notified() => {}
             () = addresses.added.notified() => {}
             () = sleep(SAVE_EVERY) => {}
         }
@@ -35,8 +34,7 @@ pub(crate) async fn persist(announcer: Arc<Announcer>, addresses: Arc<AddressBoo
                 }
                 announcer.members.renew_own()?;
                 announcer.introduce();
-                let received = announcer.members.take_new_revocations().into_iter();
-                announcer.append(received.map(Record::Revoke).collect());
+                announcer.append(announcer.members.take_unlogged());
                 announcer.finish_rejoining()
             })
             .await;

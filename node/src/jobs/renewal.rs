@@ -1,8 +1,7 @@
 //! Certificate renewal for nodes that stay connected and so never dial an issuer.
 //!
 //! A node that dials an issuer is renewed in the handshake. Otherwise it asks every peer once its
-//! certificate is due, because issuers are not announced; non-issuers decline quickly. Only issuers
-//! accept an expired certificate, so the first peer of an expired node is an issuer.
+//! certificate is due, because issuers of older versions are not announced; the others decline quickly.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +10,7 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::signed::Signed;
 use bytes::Bytes;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::cluster::announce::Announcer;
 use crate::cluster::events::{ClusterEvent, Subscription};
@@ -22,7 +21,7 @@ use crate::sys::task::blocking;
 
 /// Keeps this node's certificate current.
 pub(crate) async fn renew(announcer: Arc<Announcer>, peers: Peers) {
-    let mut new_peers = peers.events.subscribe(ClusterEvent::PeerConnected);
+    let mut changes = peers.events.subscribe(ClusterEvent::PeersChanged);
     loop {
         tokio::select! {
             () = announcer.members.renewed.notified() => {
@@ -30,25 +29,29 @@ pub(crate) async fn renew(announcer: Arc<Announcer>, peers: Peers) {
                 // Some nodes may have refused the old certificate.
                 peers.network.retry().await;
             }
-            () = request_when_due(&announcer.members, &peers, &mut new_peers) => {}
+            () = request_when_due(&announcer.members, &peers, &mut changes) => {}
         }
     }
 }
 
 /// Requests a renewal if due, and sleeps unless it succeeded. Cancel safe.
-async fn request_when_due(members: &Arc<Members>, peers: &Peers, new_peers: &mut Subscription) {
+async fn request_when_due(members: &Arc<Members>, peers: &Peers, changes: &mut Subscription) {
     match members.wants_renewal() {
-        None => sleep(until_due(members)).await,
+        None => drop(timeout(until_due(members), changes.next()).await),
         Some(certificate) if request(members, peers, certificate.encode().into()).await => {}
         // Wake early for a new peer, which may be an issuer.
-        Some(_) => drop(timeout(ASK_AGAIN_AFTER, new_peers.next()).await),
+        Some(_) => drop(timeout(ASK_AGAIN_AFTER, changes.next()).await),
     }
 }
 
 /// Time until the next check. Capped, because the clock may change.
 fn until_due(members: &Members) -> Duration {
     let due = members.certificate().filter(|_| !members.issues());
-    let left = due.map(|certificate| certificate.value().renew_after().since(now()));
+    let view = members.view();
+    let left = due.map(|certificate| match view.rights_of(&view.node) {
+        Some(rights) if rights.exceed(certificate.value()) => LOOK_SOON,
+        _ => certificate.value().renew_after().since(now()),
+    });
     left.map_or(LOOK_EVERY, |left| left.clamp(LOOK_SOON, LOOK_EVERY))
 }
 

@@ -40,6 +40,7 @@ impl Replicator {
         let replicas = &self.announcer.replicas;
         let goal = Goal::Copies(self.announcer.local.config.cluster.replicas);
         let mut peers_changed = self.peers.events.subscribe(ClusterEvent::PeersChanged);
+        let mut clients = Clients::default();
         let (mut sweep, mut count_at, mut pause) = (Sweep::new(), Instant::now(), RETRY_MIN);
         loop {
             if let due = replicas.take_due()
@@ -59,7 +60,7 @@ impl Replicator {
                 }
             }
             if !sweep.is_empty() {
-                self.sweep_page(&mut sweep, goal).await;
+                self.sweep_page(&mut sweep, goal, &mut clients).await;
                 continue;
             }
             tokio::select! {
@@ -71,7 +72,7 @@ impl Replicator {
     }
 
     /// Requests copies for one page. Leaves the cache for the next sweep if no member takes any.
-    async fn sweep_page(&self, sweep: &mut Sweep, goal: Goal) {
+    async fn sweep_page(&self, sweep: &mut Sweep, goal: Goal, clients: &mut Clients) {
         let Some((id, after)) = sweep.pop_front() else {
             return;
         };
@@ -79,7 +80,15 @@ impl Replicator {
             .announcer
             .blocking(move |it| stored_and_lacking(it, id, after))
             .await;
-        for batch in page.paths.chunks(HASHES_MAX) {
+        let mut left = &page.paths[..];
+        while !left.is_empty() {
+            let has_clients = clients.are_active(self.announcer.local.metrics.client_requests());
+            let (batch, rest) = left.split_at(left.len().min(if has_clients {
+                YIELDING_LEN
+            } else {
+                HASHES_MAX
+            }));
+            left = rest;
             let batch = batch.iter().map(|hash| (id, *hash)).collect();
             let requested = self.request_copies(batch, goal).await;
             if !requested.is_accepted && !requested.lacking.is_empty() {
@@ -87,6 +96,8 @@ impl Replicator {
             }
             if !requested.is_all_accepted {
                 sleep(BUSY_PAUSE).await;
+            } else if has_clients {
+                sleep(YIELDING_PAUSE).await;
             }
         }
         sweep.extend(page.next.map(|next| (id, Some(next))));
@@ -225,6 +236,23 @@ impl Replicator {
 
 /// The caches that a sweep has not finished, each with the path after which it goes on.
 type Sweep = VecDeque<(CacheId, Option<StorePathHash>)>;
+
+/// Tells from the count of their requests whether clients use the node.
+#[derive(Default)]
+struct Clients {
+    requests: u64,
+    active_until: Option<Instant>,
+}
+
+impl Clients {
+    fn are_active(&mut self, requests: u64) -> bool {
+        if std::mem::replace(&mut self.requests, requests) != requests {
+            self.active_until = Some(Instant::now() + Duration::from_secs(1));
+        }
+        self.active_until
+            .is_some_and(|until| Instant::now() < until)
+    }
+}
 
 /// When a path needs no more copies.
 #[derive(Clone, Copy)]
@@ -388,6 +416,9 @@ const RETRY_MIN: Duration = Duration::from_secs(10);
 const COUNT_EVERY: Duration = Duration::from_secs(10 * 60);
 /// Time for a new member to fetch the logs.
 const PEERS_SETTLE: Duration = Duration::from_secs(1);
+/// While clients use the node, a sweep asks for so many copies after each pause.
+const YIELDING_LEN: usize = 4;
+const YIELDING_PAUSE: Duration = Duration::from_millis(30);
 /// Members of earlier versions refuse at once what they have no room for.
 const BUSY_PAUSE: Duration = Duration::from_millis(250);
 /// Well below the time limit of the request.

@@ -8,6 +8,7 @@ use crate::cluster::current::Current;
 use crate::cluster::peers::Peers;
 use crate::jobs::history::GcHistory;
 use crate::local::Local;
+use crate::source::cluster_path::ClusterPaths;
 
 pub(crate) struct Jobs {
     pub(crate) local: Arc<Local>,
@@ -19,6 +20,7 @@ pub(crate) struct Jobs {
 pub(crate) struct JobsCluster {
     pub(crate) announcer: Arc<Announcer>,
     pub(crate) peers: Peers,
+    pub(crate) paths: Arc<ClusterPaths>,
     pub(crate) bucket: Option<Arc<SharedBucket>>,
 }
 

@@ -13,6 +13,17 @@ pub(super) struct Entry {
     pub(super) content_address: String,
 }
 
+impl Entry {
+    /// The names of the keys that have signed the path.
+    pub(super) fn signers(&self) -> Vec<String> {
+        let signatures = self
+            .signatures
+            .split(' ')
+            .filter_map(|text| text.split_once(':'));
+        signatures.map(|(name, _)| name.to_owned()).collect()
+    }
+}
+
 /// All fields of a narinfo.
 pub(super) struct Details {
     pub(super) entry: Entry,

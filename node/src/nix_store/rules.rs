@@ -7,6 +7,7 @@ use attic_p2p::membership::scopes::glob;
 use attic_store::{PublicKey, StorePath};
 use serde::{Deserialize, Serialize};
 
+use crate::api::diagnosis::StoreOffer;
 use crate::caches::Cache;
 use crate::config::NixStoreConfig;
 use crate::nix_store::entry::{Entry, store_path};
@@ -75,6 +76,32 @@ impl Rules {
             || self.config.exclude.iter().any(|pattern| is_named(pattern))
             || !self.config.share_sources && SOURCES.into_iter().any(is_named);
         (!is_excluded).then_some((path, scope))
+    }
+
+    /// Why [`Rules::apply`] offers nothing, or not to the readers of the cache in question.
+    pub(super) fn reason(&self, entry: &Entry) -> StoreOffer {
+        let name = store_path(&entry.path)
+            .map(|path| path.name().to_owned())
+            .unwrap_or_default();
+        let is_named = |pattern: &str| glob(pattern.as_bytes(), name.as_bytes());
+        let signers = entry.signers();
+        let is_private = self
+            .private_keys
+            .iter()
+            .any(|(key, _)| signers.iter().any(|it| it == key.name()));
+        let is_download = entry.built_here && !entry.content_address.is_empty();
+        let is_added = !entry.built_here && signers.is_empty() && !entry.content_address.is_empty();
+        if is_private || is_named("*.drv") || self.config.exclude.iter().any(|it| is_named(it)) {
+            StoreOffer::Excluded
+        } else if !self.config.share_sources
+            && (is_download || is_added || SOURCES.into_iter().any(is_named))
+        {
+            StoreOffer::Source
+        } else if entry.built_here {
+            StoreOffer::LocalBuild
+        } else {
+            StoreOffer::UnknownKeys(signers)
+        }
     }
 
     /// A download, also of a private repository, is "built here" too, and has a content address.

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
+use crate::api::diagnosis::StoreOffer;
 use crate::cluster::events::ClusterEvent;
 use crate::cluster::peers::Peers;
 use crate::cluster::store_query::{StoreQuery, StoreReply};
@@ -185,6 +186,9 @@ impl NixStoreProvider {
     fn read(&self, from: NodeId, query: StoreQuery) -> Option<StoreReply> {
         Some(match query {
             StoreQuery::Changed => StoreReply::Nothing,
+            StoreQuery::Explain { cache, hash } => {
+                StoreReply::Explanation(self.explain(from, cache, hash))
+            }
             StoreQuery::Offer => StoreReply::Offer(self.summaries(from)),
             StoreQuery::Filter { name, piece } => {
                 let sets = self.sets_for(from);
@@ -208,6 +212,19 @@ impl NixStoreProvider {
                 is_same.then(|| read_piece(&self.local, &info, piece, level))??
             }
         })
+    }
+
+    fn explain(&self, member: NodeId, id: CacheId, hash: StorePathHash) -> StoreOffer {
+        let local = &self.local;
+        if !local.nix_store.is_on() {
+            return StoreOffer::NotShared;
+        }
+        let may_know = !self.peers.audience((id, hash), vec![member]).is_empty();
+        let cache = local.caches.find_shared(&id).filter(|_| may_know);
+        let offer = cache.map(|cache| local.nix_store.explain(&local.caches, &cache, &hash));
+        offer
+            .filter(|it| *it != StoreOffer::Excluded)
+            .unwrap_or_default()
     }
 
     fn granted_path(&self, grant @ (member, id, hash): Grant) -> Option<Arc<PathInfo>> {

@@ -10,9 +10,9 @@ use crate::api::rights::Rights;
 use crate::auth::Caller;
 use crate::auth::token::{Issuer, Token, TokenError};
 use crate::auth::token_store::{revocation_covers, revocation_ids, subject_id};
+use crate::cluster::members::now;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
-use crate::sys::clock::unix_now;
 
 impl Services {
     /// The rights of `caller` on the cache `name`, whether or not it exists. Does not include
@@ -116,10 +116,11 @@ impl Services {
     }
 }
 
-/// Whether a node is in the cluster with an unexpired certificate.
+/// Whether a node is in the cluster with a certificate that admits it.
 fn is_member(node: NodeId, cluster: &Cluster) -> bool {
     let certificate = cluster.view.member(node);
-    let is_over = certificate.is_none_or(|certificate| certificate.not_after.0 <= unix_now());
+    let is_over = certificate
+        .is_none_or(|certificate| cluster.members.view().has_lapsed(&certificate, now()));
     !is_over && !cluster.view.is_excluded(node) && cluster.view.left_at(node).is_none()
 }
 

@@ -17,26 +17,34 @@ pub(crate) fn search(
     services: &Services,
     cache: &Cache,
     query: &str,
+    after: Option<StorePathHash>,
 ) -> Result<Matches, StoreError> {
     let mut words = query.split(|c: char| !c.is_ascii_alphanumeric());
     let hash = words.find_map(|word| word.parse().ok());
     let mut paths = match hash {
         Some(hash) => Vec::from_iter(services.info(cache, &hash)?.map(sized)),
-        None => named(services, cache, &query.to_lowercase())?,
+        None => named(services, cache, &query.to_lowercase(), after)?,
     };
     let more = paths.len() > LISTED_MAX;
-    paths.sort_by(|a, b| a.path.name().cmp(b.path.name()));
+    paths.sort_by_key(|it| *it.path.hash());
     paths.truncate(LISTED_MAX);
-    Ok(Matches { paths, more })
+    let next = paths.last().filter(|_| more).map(|it| *it.path.hash());
+    paths.sort_by(|a, b| a.path.name().cmp(b.path.name()));
+    Ok(Matches { paths, more, next })
 }
 
-/// Stops as soon as there are more matches than are listed.
-fn named(services: &Services, cache: &Cache, words: &str) -> Result<Vec<SizedPath>, StoreError> {
+/// The first matches after `start` in the order of their hashes, and more than a page if there are.
+fn named(
+    services: &Services,
+    cache: &Cache,
+    words: &str,
+    start: Option<StorePathHash>,
+) -> Result<Vec<SizedPath>, StoreError> {
     let matches = |info: &PathInfo| {
         let name = info.path.name().to_ascii_lowercase();
         words.split_whitespace().all(|word| name.contains(word))
     };
-    let (mut found, mut here, mut after) = (Vec::new(), Vec::new(), None);
+    let (mut found, mut here, mut after) = (Vec::new(), Vec::new(), start);
     while found.len() <= LISTED_MAX {
         let rows = services.local.store.paths(&cache.name, after, PAGE)?;
         let Some(last) = rows.last() else { break };
@@ -48,13 +56,16 @@ fn named(services: &Services, cache: &Cache, words: &str) -> Result<Vec<SizedPat
     let Some((id, cluster)) = services.shared(cache) else {
         return Ok(found);
     };
-    let mut after = None;
-    while found.len() <= LISTED_MAX {
+    // Beyond the rows that were read, the page is full anyway.
+    let end = after.filter(|_| found.len() > LISTED_MAX);
+    let (mut after, local_len) = (start, found.len());
+    while found.len() - local_len <= LISTED_MAX && end.is_none_or(|end| after < Some(end)) {
         let hashes = cluster.view.with_directory(|it| it.paths(id, after, PAGE));
         let Some(last) = hashes.last() else { break };
         after = Some(*last);
         let records = hashes
             .iter()
+            .filter(|hash| end.is_none_or(|end| **hash <= end))
             .filter(|hash| here.binary_search(hash).is_err() && !cluster.finder.is_hidden(id, hash))
             .filter(|hash| {
                 cluster
@@ -86,14 +97,11 @@ pub(crate) fn report(
     closure.sort_by_key(|path| Reverse(path.nar_size));
     let (store, shared) = (&services.local.store, services.shared(cache));
     let holders = shared.iter().flat_map(|(_, cluster)| {
-        let name = |node| {
-            cluster
-                .names
-                .of(&node, None)
-                .name
-                .unwrap_or(node.to_string())
-        };
-        cluster.view.holders(&root.nar_hash).into_iter().map(name)
+        cluster
+            .view
+            .holders(&root.nar_hash)
+            .into_iter()
+            .map(|node| cluster.name_of(node))
     });
     let pins = store.pins(&cache.name)?.into_iter();
     let pins = pins.filter(|pin| pin.path == root.path);

@@ -3,12 +3,16 @@
 use std::sync::Arc;
 
 use attic_p2p::ids::CacheId;
+use attic_p2p::membership::time::UnixTime;
+use attic_p2p::record::CacheConfig;
 use attic_store::{CacheName, PublicKey, SecretKey};
 
 use crate::api::failure::{Failure, Kind};
-use crate::api::{CachePatch, CacheView};
-use crate::caches::{Cache, CacheError};
+use crate::api::{CachePatch, CacheView, KeyRetire};
+use crate::caches::{Cache, CacheError, fresh_key, patched};
+use crate::jobs::retire::{IfUnreachable, retire};
 use crate::service::Services;
+use crate::service::admins::with_admins;
 use crate::service::cluster::Cluster;
 use crate::sys::clock::unix_now;
 
@@ -70,12 +74,27 @@ pub(crate) fn patch_cache(
         (Some(true), None) => Some(cluster_to_share(services, name)?),
         (_, _) => None,
     };
-    let cache = local.caches.patch(name, patch, &local.store)?;
-    if let Some(cluster) = cluster {
-        cluster.announcer.reconfigure(&cache, false)?;
-    }
+    let save = || local.caches.patch(name, patch, &local.store);
+    let cache = match cluster {
+        Some((id, cluster)) => {
+            let settings = patched(&current, patch, &local.store)?;
+            let is_for_all = patch.priority.is_some()
+                || patch.store_dir.is_some()
+                || patch.retention_period.is_some()
+                || patch.keep_references.is_some();
+            let _editing = cluster.announcer.editing.lock();
+            if is_for_all {
+                cluster
+                    .announcer
+                    .change_cache(id, None, |config| local.copy_settings(&settings, config))?;
+            }
+            cluster.announcer.between_adoptions(save)?
+        }
+        None => save()?,
+    };
     // Narinfos depend on the store directory.
     services.local.narinfos.clear();
+    services.local.period_changed.notify_one();
     match to_share {
         Some(cluster) => share(services, &cluster, &cache),
         None => Ok(cache),
@@ -122,9 +141,12 @@ pub(crate) fn destroy_cache(services: &Services, name: &CacheName) -> Result<Arc
     let cache = find_cache(services, name)?;
     match services.shared(&cache) {
         Some((id, cluster)) if !cluster.announcer.owns(&id)? => {
-            cluster.announcer.end_cache(id)?;
+            let ended = cluster.announcer.end_cache(id);
+            ended.map_err(|error| with_admins(&cluster, error.into()))?;
         }
-        Some((_, cluster)) => cluster.announcer.reconfigure(&cache, true)?,
+        Some((id, cluster)) => cluster
+            .announcer
+            .change_cache(id, None, |config| config.destroyed = true)?,
         None => {}
     }
     match services.local.caches.destroy(name, &services.local.store) {
@@ -145,28 +167,91 @@ pub(crate) fn replace_key(
 ) -> Result<Arc<Cache>, Failure> {
     let old_until = keep_old_seconds.map(|seconds| unix_now().saturating_add(seconds));
     let current = find_cache(services, name)?;
-    let cluster = own_or_alone(services, &current)?;
-    let cache = services.local.caches.replace_key(name, secret, old_until)?;
+    let shared = own_or_alone(services, &current)?;
+    let cache = match &shared {
+        Some((id, cluster)) => {
+            let secret = secret.map_or_else(|| fresh_key(name), Ok)?;
+            let rotate = |config: &mut CacheConfig| {
+                config.rotate_key(secret.public(), old_until.map(UnixTime))
+            };
+            cluster.announcer.change_cache(*id, Some(&secret), rotate)?;
+            find_cache(services, name)?
+        }
+        None => services.local.caches.replace_key(name, secret, old_until)?,
+    };
     let signed = services.local.publisher.sign_all(&cache)?;
-    if let Some(cluster) = cluster {
-        cluster.announcer.reconfigure(&cache, false)?;
+    if let Some((_, cluster)) = shared {
         cluster.announcer.announce_again(&cache)?;
     }
     tracing::info!(cache = %cache.name, key = cache.public_key().as_ref().map(PublicKey::name), signed, "key replaced");
     Ok(cache)
 }
 
-/// The cluster, if the cache is shared and owned by this node; `None` for a local cache.
+/// Ends an old key, which `key` names or is. With `force` also if paths vanish with it.
+pub(crate) async fn retire_key(
+    services: &Arc<Services>,
+    name: &CacheName,
+    KeyRetire { key, force }: KeyRetire,
+) -> Result<Arc<Cache>, Failure> {
+    let cache = find_cache(services, name)?;
+    let is_meant = |it: &PublicKey| it.name() == key.trim() || it.to_string() == key.trim();
+    let keys = Vec::from_iter(
+        cache
+            .settings
+            .old_public_keys
+            .iter()
+            .filter(|it| is_meant(it))
+            .cloned(),
+    );
+    if keys.is_empty() {
+        return Err(Failure::bad_request(
+            if cache.public_key().as_ref().is_some_and(is_meant) {
+                format!(
+                    "this is the signing key: replace it first with `attic-node key rotate {name}`"
+                )
+            } else {
+                format!("cache {name} has no such old key: see `attic-node key show {name}`")
+            },
+        ));
+    }
+    let checked = Arc::clone(&cache);
+    services
+        .blocking(move |it| own_or_alone(it, &checked).map(drop))
+        .await?;
+    let unreachable = if force {
+        IfUnreachable::Lose
+    } else {
+        IfUnreachable::KeepKeys
+    };
+    match retire(&services.jobs, &cache, keys, unreachable).await? {
+        paths @ 1.. if !force => Err(Failure::new(
+            Kind::Conflict,
+            format!(
+                "paths that only this key has signed cannot be fetched and signed again ({paths}): start \
+             the members that have them, or give them up with --force"
+            ),
+        )),
+        _ => find_cache(services, name),
+    }
+}
+
+/// The cache's id and cluster, if it is shared and this node may change it; `None` for a local cache.
 ///
-/// **Errors**: 403 for a cache that another node owns.
-fn own_or_alone(services: &Services, cache: &Cache) -> Result<Option<Arc<Cluster>>, Failure> {
+/// **Errors**: 403 for a cache that this node may not change.
+fn own_or_alone(
+    services: &Services,
+    cache: &Cache,
+) -> Result<Option<(CacheId, Arc<Cluster>)>, Failure> {
     let Some((id, cluster)) = services.shared(cache) else {
         return Ok(None);
     };
-    if cluster.announcer.owns(&id)? {
-        Ok(Some(cluster))
+    if cluster.announcer.owns(&id)? && cluster.announcer.is_accepted(id) {
+        Ok(Some((id, cluster)))
     } else {
-        Err(cluster.announcer.not_owner_error(id).into())
+        Err(with_admins(
+            &cluster,
+            cluster.announcer.not_owner_error(id).into(),
+        ))
     }
 }
 
@@ -192,7 +277,8 @@ pub(crate) fn shared_to_write(
         return Err(Failure::new(Kind::Busy, message));
     }
     let message = format!(
-        "this node may not write {name} in its cluster: the ticket by which it joined does not allow that"
+        "this node may not write {name} in its cluster: an administrator allows that with `attic-node member set {} --write {name}`",
+        cluster.peers.me
     );
     Err(Failure::new(Kind::Forbidden, message))
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use attic_p2p::Multiaddr;
-use attic_p2p::ids::ClusterId;
+use attic_p2p::ids::{ClusterId, NodeId};
 use tokio::sync::{Semaphore, mpsc, watch};
 
 use crate::bucket::SharedBucket;
@@ -13,7 +13,7 @@ use crate::cluster::error::ClusterError;
 use crate::cluster::files::{ClusterFiles, Credentials, NAMES};
 use crate::cluster::finder::Finder;
 use crate::cluster::members::Members;
-use crate::cluster::names::Names;
+use crate::cluster::names::{Names, NodeLabel};
 use crate::cluster::peers::Peers;
 use crate::cluster::provenance::Provenance;
 use crate::cluster::pull::PullClient;
@@ -32,6 +32,7 @@ use crate::durable::scrub::scrub;
 use crate::durable::write_behind::WriteBehind;
 use crate::exchange::Exchange;
 use crate::jobs::announce::{announce_backlog, prune_when_due};
+use crate::jobs::cluster_key::follow_rights;
 use crate::jobs::handover::hand_over_when_full;
 use crate::jobs::persist::{persist, save_names};
 use crate::jobs::renewal::renew;
@@ -173,6 +174,7 @@ impl Cluster {
         tasks.spawn(prune_when_due(announcer(), self.peers.events.clone()));
         tasks.spawn(save_names(announcer(), peers(), self.names.clone()));
         tasks.spawn(renew(announcer(), peers()));
+        tasks.spawn(follow_rights(announcer(), peers()));
         tasks.spawn(self.replicator().run());
         tasks.spawn(hand_over_when_full(announcer(), peers()));
         tasks.spawn(self.providers.nix_store.clone().announce());
@@ -188,6 +190,17 @@ impl Cluster {
             tasks.spawn(scrub(collector.clone()));
             tasks.spawn(collector.clone().run_periodically());
         }
+    }
+
+    /// A node's own name for itself, or else its id.
+    pub(crate) fn name_of(&self, node: NodeId) -> String {
+        self.label_of(node).name.unwrap_or_else(|| node.to_string())
+    }
+
+    pub(crate) fn label_of(&self, node: NodeId) -> NodeLabel {
+        let status = self.peers.network.status();
+        let peer = status.peers.iter().find(|peer| peer.node == node);
+        self.names.of(&node, peer)
     }
 
     pub(crate) fn paths(&self) -> &Arc<ClusterPaths> {
@@ -218,6 +231,7 @@ impl Cluster {
         JobsCluster {
             announcer: Arc::clone(&self.announcer),
             peers: self.peers.clone(),
+            paths: Arc::clone(self.paths()),
             bucket: self.bucket().cloned(),
         }
     }

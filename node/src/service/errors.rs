@@ -9,6 +9,7 @@ use crate::caches::publish_error::PublishError;
 use crate::cluster::announce::ShareError;
 use crate::cluster::announce::uses::ExpireError;
 use crate::cluster::files::ClusterFileError;
+use crate::cluster::members::IssueError;
 use crate::service::sessions::SessionError;
 use crate::sys::task::blocking;
 
@@ -34,12 +35,27 @@ impl From<ShareError> for Failure {
     fn from(error: ShareError) -> Failure {
         match error {
             ShareError::NotOwner | ShareError::Orphaned => Failure::new(Kind::Forbidden, error),
-            ShareError::Pins | ShareError::NotInLog => Failure::new(Kind::Busy, error),
+            ShareError::OldOwner => Failure::new(Kind::Conflict, error),
+            ShareError::Pins | ShareError::NotInLog | ShareError::Unlogged | ShareError::NoKey => {
+                Failure::new(Kind::Busy, error)
+            }
             ShareError::Cache(error) => error.into(),
             ShareError::Store(error) => error.into(),
             ShareError::Outbox(_) | ShareError::File(_) | ShareError::Keys(_) => {
                 Failure::internal(error)
             }
+        }
+    }
+}
+
+impl From<IssueError> for Failure {
+    fn from(error: IssueError) -> Failure {
+        match &error {
+            IssueError::NotAnIssuer => Failure::new(Kind::NotIssuer, error),
+            IssueError::Invite(_) | IssueError::Ticket(_) | IssueError::OtherKey => {
+                Failure::bad_request(error)
+            }
+            IssueError::File(_) => Failure::internal(error),
         }
     }
 }

@@ -25,6 +25,8 @@ pub(super) fn problems(
         bucket(status),
         absent_members(peers).filter(|_| shut_out.is_none()),
         shut_out,
+        cluster.and_then(lapsing),
+        cluster.and_then(single_admin),
         cluster.and_then(announcing),
         cluster.and_then(|cluster| copies(cluster, status.bucket.is_some())),
         nix_store(&status.nix_store.offer),
@@ -83,13 +85,26 @@ fn membership(cluster: &ClusterStatus, now: u64) -> Option<Problem> {
             Error.of("This node was removed from its cluster", "", rejoin)
         }
         Some(_) => Warning.of("A member reports that this node was revoked", "", rejoin),
-        None if cluster.certificate_expires < now => Error.of(
+        None if cluster.certificate_expires < now && !cluster.lasting => Error.of(
             "This node's membership has expired",
             "",
-            "Check this machine's clock, and start the node that made the cluster.",
+            "Check this machine's clock, and start an administrator of the cluster.",
         ),
         None => return None,
     })
+}
+
+fn lapsing(cluster: &ClusterStatus) -> Option<Problem> {
+    let title = "Members will drop out unless an administrator renews them";
+    let remedy = "Start an administrator, or make one with `attic-node cluster restore FILE`.";
+    (!cluster.lapsing.is_empty()).then(|| Warning.of(title, cluster.lapsing.join(", "), remedy))
+}
+
+fn single_admin(cluster: &ClusterStatus) -> Option<Problem> {
+    let title = "The cluster has one administrator and no backup";
+    let remedy =
+        "On that machine, run `attic-node cluster backup FILE`, or `attic-node admin add NODE`.";
+    (cluster.admins == 1 && !cluster.has_backup).then(|| Notice.of(title, "", remedy))
 }
 
 fn announcing(cluster: &ClusterStatus) -> Option<Problem> {

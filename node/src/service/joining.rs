@@ -22,7 +22,13 @@ use crate::sys::task::{joined, spawn};
 
 /// Joins the ticket's cluster, and waits for its caches.
 pub(crate) async fn join(services: &Arc<Services>, ticket: &str) -> Result<JoinReply, Failure> {
-    let ticket: Ticket = ticket.trim().parse().map_err(ticket_failure)?;
+    join_with(services, ticket.trim().parse().map_err(ticket_failure)?).await
+}
+
+pub(super) async fn join_with(
+    services: &Arc<Services>,
+    ticket: Ticket,
+) -> Result<JoinReply, Failure> {
     let _membership = services.membership.lock().await;
     if let Some(cluster) = services.cluster.get() {
         let message = if cluster.id == ticket.genesis().cluster_id() {
@@ -135,7 +141,7 @@ pub(crate) async fn settle(
 /// Whether no private cache in this node's scopes can still be awaiting its key. A private cache's
 /// name is unknown until the key arrives.
 fn has_all_keys(cluster: &Cluster) -> bool {
-    let Some(certificate) = cluster.members.certificate() else {
+    let Some(certificate) = cluster.members.in_force() else {
         return true;
     };
     let known = cluster.view.caches();
@@ -144,7 +150,7 @@ fn has_all_keys(cluster: &Cluster) -> bool {
         // A wildcard may match any unopened cache.
         Err(_) => true,
     };
-    let scopes = &certificate.value().scopes;
+    let scopes = &certificate.scopes;
     let mut patterns = scopes.read().iter().chain(scopes.write());
     !(patterns.any(is_open) && cluster.view.unopened_caches() > 0)
 }
@@ -201,7 +207,7 @@ fn joined_caches(services: &Services, cluster: &Cluster) -> Vec<JoinedCache> {
     joined.collect()
 }
 
-fn ticket_failure(error: TicketError) -> Failure {
+pub(super) fn ticket_failure(error: TicketError) -> Failure {
     match error {
         TicketError::Expired { .. } => Failure::new(Kind::TicketExpired, error),
         _ => Failure::new(Kind::BadTicket, error),

@@ -11,17 +11,18 @@ use attic_p2p::record::Record;
 
 use crate::api::cluster::{ClusterCreated, LeaveReply, LeaveRequest, RevokeReply};
 use crate::api::failure::{Failure, Kind};
+use crate::caches::Cache;
 use crate::cluster::announce::ShareError;
 use crate::cluster::error::ClusterError;
 use crate::cluster::files::{ClusterFiles, Credentials};
 use crate::cluster::flush::depart;
-use crate::cluster::members::{IssueError, founder};
+use crate::cluster::members::founder;
 use crate::cluster::names::host_name;
-
-use crate::service::Services;
+use crate::jobs::cluster_key::has_other_holder;
 use crate::service::cluster::Cluster;
 use crate::service::errors::try_blocking;
 use crate::service::reactor::react;
+use crate::service::{Services, admins};
 use crate::sys::log::chain;
 use crate::sys::random::random;
 use crate::sys::task::blocking;
@@ -32,7 +33,7 @@ pub(crate) async fn init(
     name: Option<String>,
 ) -> Result<ClusterCreated, Failure> {
     let _membership = services.membership.lock().await;
-    let cluster = found(services, name).await?;
+    let cluster = found(services, name, |cache| cache.settings.public).await?;
     Ok(ClusterCreated {
         cluster: cluster.id,
         name: cluster.name.clone(),
@@ -46,13 +47,25 @@ pub(crate) async fn leave(
 ) -> Result<LeaveReply, Failure> {
     let _membership = services.membership.lock().await;
     let cluster = services.require_cluster()?;
-    if cluster.members.issues() && !request.delete_cluster_key {
-        let message = "this node holds the cluster key: without it nobody is let in, revoked or \
-                       renewed any more";
-        return Err(Failure::new(Kind::HoldsClusterKey, message));
+    if cluster.members.cluster_key().is_some() {
+        if !request.delete_cluster_key && !has_other_holder(&cluster.peers).await {
+            let message = "no other administrator that holds the cluster key is connected: without \
+                           it nobody is let in or revoked any more";
+            return Err(Failure::new(Kind::HoldsClusterKey, message));
+        }
+        admins::step_down(&cluster).await;
     }
-    let is_forked = cluster.view.is_quarantined(cluster.peers.me);
     let handed_over = cluster.replicator().hand_over().await;
+    detach(services, cluster).await?;
+    Ok(LeaveReply {
+        handed_off: handed_over.handed_off,
+        only_here: handed_over.left,
+    })
+}
+
+/// Ends the membership, and makes the shared caches local. The caller holds the membership lock.
+pub(super) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> Result<(), Failure> {
+    let is_forked = cluster.view.is_quarantined(cluster.peers.me);
     depart(&cluster.announcer, &cluster.peers).await;
     services.set_cluster(None);
     cluster.stop().await;
@@ -79,11 +92,7 @@ pub(crate) async fn leave(
         }
         Ok(())
     });
-    done.await?;
-    Ok(LeaveReply {
-        handed_off: handed_over.handed_off,
-        only_here: handed_over.left,
-    })
+    done.await
 }
 
 /// Revokes a member, and withdraws the tickets that it used.
@@ -100,11 +109,21 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
         let message = "no member of the cluster has this id";
         return Err(Failure::new(Kind::NoSuchPeer, message));
     }
+    admins::require_admin(&cluster)?;
     let revocation = cluster.members.sign_revocation(Subject::Node(node))?;
-    cluster.members.revoke_known(&revocation);
-    let members = Arc::clone(&cluster.members);
+    let was_admin = cluster
+        .members
+        .view()
+        .rights_of(&node)
+        .is_some_and(|it| it.admin);
+    let certified = cluster.view.with_directory(|it| it.member(node).cloned());
+    let (members, known) = (Arc::clone(&cluster.members), revocation.clone());
     // The revocation proceeds even if the tickets cannot be withdrawn.
-    let withdrawn = blocking(move || members.withdraw_tickets_of(node)).await;
+    let withdrawn = blocking(move || {
+        members.revoke_known(&known);
+        members.withdraw_tickets_of_revoked()
+    });
+    let withdrawn = withdrawn.await;
     let announcer = Arc::clone(&cluster.announcer);
     blocking(move || {
         announcer.append(vec![Record::Revoke(revocation)]);
@@ -113,14 +132,33 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
     })
     .await?;
     cluster.peers.ban_revoked(node).await;
-    let caches = cluster.view.made_by(node).into_iter();
-    let caches = caches.map(|(id, name)| {
-        let local = services.local.caches.find_shared(&id);
-        local.map_or(name, |cache| cache.name.clone())
+    let local_name = |id, name| {
+        services
+            .local
+            .caches
+            .find_shared(&id)
+            .map_or(name, |cache| cache.name.clone())
+    };
+    let mut orphaned = cluster.view.made_by(node);
+    orphaned.retain(|(id, _)| cluster.view.with_directory(|it| it.escrows(*id).is_empty()));
+    let mut writable = cluster.view.caches();
+    writable.retain(|(id, _, config)| {
+        certified
+            .as_ref()
+            .is_some_and(|it| it.scopes.may_write(&config.genesis.name))
+            && orphaned.iter().all(|(other, _)| other != id)
     });
     Ok(RevokeReply {
         tickets_withdrawn: withdrawn.map_err(Failure::internal)?,
-        caches: caches.collect(),
+        caches: orphaned
+            .into_iter()
+            .map(|(id, name)| local_name(id, name))
+            .collect(),
+        keys_to_rotate: writable
+            .into_iter()
+            .map(|(id, name, _)| local_name(id, name))
+            .collect(),
+        was_admin,
     })
 }
 
@@ -145,11 +183,11 @@ pub(super) fn check_alone(services: &Services) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Creates a single-node cluster and shares the public caches. Private caches are only shared
-/// explicitly.
+/// Creates a single-node cluster, and shares the caches that are wanted.
 pub(super) async fn found(
     services: &Arc<Services>,
     name: Option<String>,
+    is_wanted: impl Fn(&Cache) -> bool + Send + 'static,
 ) -> Result<Arc<Cluster>, Failure> {
     check_alone(services)?;
     let misnamed = |error| Failure::bad_request(format!("name of the cluster: {error}"));
@@ -163,7 +201,7 @@ pub(super) async fn found(
     let shared = Arc::clone(&cluster);
     let done = services.blocking(move |services| {
         for cache in services.local.caches.snapshot().values() {
-            if cache.settings.public && cache.settings.shared_as.is_none() {
+            if is_wanted(cache) && cache.settings.shared_as.is_none() {
                 shared.announcer.share(cache)?;
             }
         }
@@ -222,14 +260,4 @@ async fn launch(
         .tasks
         .spawn(react(Arc::clone(services), Arc::clone(&cluster), news));
     Ok(cluster)
-}
-
-impl From<IssueError> for Failure {
-    fn from(error: IssueError) -> Failure {
-        match &error {
-            IssueError::NotAnIssuer => Failure::new(Kind::NotIssuer, error),
-            IssueError::Invite(_) | IssueError::Ticket(_) => Failure::bad_request(error),
-            IssueError::File(_) => Failure::internal(error),
-        }
-    }
 }

@@ -1,10 +1,12 @@
 //! Describes the node, its cluster and its bucket.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use attic_p2p::ids::CacheId;
+use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::membership::Role as MemberRole;
+use attic_p2p::membership::certificate::{Certificate, Issuer};
 use attic_store::StoreError;
 
 use crate::api::bucket::{BucketRequests, BucketView};
@@ -12,16 +14,16 @@ use crate::api::cluster::{
     ClusterCache, ClusterStatus, ClusterView, LogUsage, RenamedCache, Reporter, Revoked,
 };
 use crate::api::failure::Failure;
-use crate::api::insight::SentBytes;
-use crate::api::{CacheUsage, Status, UsageReply};
+use crate::api::sharing::SharingStatus;
+use crate::api::{CacheUsage, Role, Status, UsageReply};
 use crate::caches::Cache;
 use crate::cluster::addresses::own_addresses;
+use crate::cluster::members::now;
 use crate::durable::backlog::Backlog;
 use crate::local::Local;
-
-use crate::metrics::{Origin, rss_bytes};
+use crate::metrics::rss_bytes;
 use crate::service::cluster::Cluster;
-use crate::service::peers::{role, views};
+use crate::service::peers::views;
 use crate::service::probes::{BUCKET_TIMEOUT, Freshness};
 use crate::service::{Services, health};
 use crate::sys::clock::unix_now;
@@ -32,7 +34,7 @@ pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Stat
     let metrics = &services.local.metrics;
     let (cluster, peers) = services.blocking(|it| (brief(it), views(it))).await;
     let gc = services.jobs.history.status();
-    let sent = |source| metrics.sent(source).get();
+    let traffic = services.local.traffic.total(metrics);
     let mut status = Status {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         peer_id: services.local.identity().peer_id().to_string(),
@@ -51,13 +53,8 @@ pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Stat
         bucket: bucket(services, freshness).await,
         upstreams: services.resolver.upstreams.status(&services.local.caches),
         problems: Vec::new(),
-        sent: SentBytes {
-            local: sent(Origin::Local),
-            peers: sent(Origin::Peer),
-            nix_stores: sent(Origin::NixStore),
-            bucket: sent(Origin::S3),
-            upstreams: sent(Origin::Upstream),
-        },
+        sent: traffic.sent,
+        counted_since: traffic.since,
         nix_store: services.sharing_status(),
         next_collection_at: gc.next_at,
         now: Some(unix_now()),
@@ -76,7 +73,7 @@ pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Stat
 /// The cluster as this node sees it.
 pub(crate) async fn cluster(services: &Arc<Services>) -> Result<ClusterView, Failure> {
     let cluster = services.require_cluster()?;
-    let certified = cluster.members.certificate().map(|own| own.value().role);
+    let certified = cluster.members.in_force().map(|own| own.role);
     let (_, segments, bytes) = cluster.view.sizes();
     let known = cluster.view.caches();
     let snapshot = services.local.caches.snapshot();
@@ -101,7 +98,8 @@ pub(crate) async fn cluster(services: &Arc<Services>) -> Result<ClusterView, Fai
         cluster: cluster.id,
         name: cluster.name.clone(),
         node: cluster.peers.me,
-        role: role(certified),
+        role: certified.map_or(Role::Member, Into::into),
+        lasting: is_lasting(&cluster),
         certificate_expires: cluster.members.certificate_expires(),
         revoked: revoked(&cluster),
         forked: cluster.view.is_quarantined(cluster.peers.me),
@@ -121,6 +119,12 @@ pub(crate) async fn cluster(services: &Arc<Services>) -> Result<ClusterView, Fai
 pub(crate) fn brief(services: &Services) -> Option<ClusterStatus> {
     let cluster = services.cluster.get()?;
     let status = cluster.peers.network.status();
+    let (known, mut admins) = (
+        cluster.members.view(),
+        BTreeSet::from_iter(cluster.view.admins()),
+    );
+    admins.retain(|node| !cluster.view.has_pending_rights(*node));
+    admins.extend(known.issues.then_some(known.node));
     let lacking = cluster.announcer.replicas.lacking();
     let stalled = (lacking.paths > 0).then(|| unix_now().saturating_sub(lacking.since));
     Some(ClusterStatus {
@@ -136,7 +140,54 @@ pub(crate) fn brief(services: &Services) -> Option<ClusterStatus> {
         paths_to_announce: cluster.announcer.paths_ahead_of_pages(),
         paths_lacking_copies: lacking.paths,
         copies_stalled_seconds: stalled.unwrap_or(0),
+        lasting: is_lasting(&cluster),
+        admins: admins.len() as u64,
+        has_backup: known
+            .rights
+            .values()
+            .any(|rights| rights.value().has_backup),
+        lapsing: lapsing(&cluster),
     })
+}
+
+/// The status without names and causes, which may be private.
+pub(crate) fn for_guest(mut status: Status) -> Status {
+    status.problems.iter_mut().for_each(|it| it.detail.clear());
+    if let Some(cluster) = &mut status.cluster {
+        cluster.renamed.clear();
+        cluster.lapsing.clear();
+    }
+    status.nix_store = sharing_for_guest(status.nix_store);
+    (status.bucket, status.upstreams) = (None, Vec::new());
+    status
+}
+
+pub(crate) fn sharing_for_guest(mut status: SharingStatus) -> SharingStatus {
+    status.offer.damaged.clear();
+    status
+}
+
+fn is_lasting(cluster: &Cluster) -> bool {
+    cluster
+        .members
+        .in_force()
+        .is_some_and(|own| own.issuer == Issuer::Cluster)
+}
+
+/// The members that need a renewal by now, if no administrator is there to make it.
+fn lapsing(cluster: &Cluster) -> Vec<String> {
+    let is_present = |node: &NodeId| *node == cluster.peers.me || cluster.peers.is_connected(node);
+    if cluster.view.admins().iter().any(is_present) {
+        return Vec::new();
+    }
+    let needs_renewal = |it: &Certificate| {
+        let ends = it.issuer != Issuer::Cluster || cluster.label_of(it.node).is_of_first_version();
+        ends && (it.renew_after()..=it.not_after).contains(&now())
+    };
+    let members = cluster.view.members().into_iter().filter(needs_renewal);
+    members
+        .map(|it| format!("{} on {}", cluster.name_of(it.node), it.not_after))
+        .collect()
 }
 
 /// Number of members, including this node even if its log does not show that yet.

@@ -11,10 +11,10 @@ use crate::cluster::peer_exchange::{self, peers_for};
 use crate::cluster::query::{Query, Reply};
 use crate::cluster::store_query::StoreQuery;
 use crate::jobs::replicate::fetch_copies;
-use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::pushed_by::answer_pushed_by;
 use crate::service::sign_for_peer::sign_for;
+use crate::service::{Services, admins};
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
@@ -80,6 +80,9 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: Query) -> Optio
             &hashes,
         ))),
         Query::Blob { cache, key } => Some(Reply::Blob(cluster.peers.blob_for(from, cache, &key))),
+        Query::ClusterKey => Some(Reply::ClusterKey(admins::key_for(cluster, from))),
+        Query::IsAdmin => Some(Reply::IsAdmin(cluster.members.issues())),
+        Query::Redeem(ticket) => Some(Reply::Redeem(admins::redeem_for(cluster, from, &ticket.0))),
         Query::Clock => Some(Reply::Clock(unix_now())),
         Query::Vouch { cache, hashes } => Some(countersign(&cluster.peers, from, cache, &hashes)),
         Query::Damaged(packs) => {

@@ -4,15 +4,16 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use attic_p2p::ids::NodeId;
-use attic_p2p::membership::Role as MemberRole;
 use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::membership::hello::Refusal;
+use attic_p2p::membership::scopes::Pattern;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::network::{BanInfo, Direction as NetworkDirection, PeerInfo};
 
 use crate::api::cluster::{Direction, PeerState, PeerView, Role};
+use crate::cluster::addresses::own_addresses;
 use crate::cluster::members::now;
-use crate::cluster::names::NodeLabel;
+use crate::cluster::names::{NodeLabel, agent};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::sys::clock::unix_now;
@@ -47,6 +48,28 @@ pub(crate) fn views(services: &Services) -> Vec<PeerView> {
     nodes.into_iter().map(view).collect()
 }
 
+/// This node, in the form of the others.
+pub(crate) fn own_view(services: &Services) -> Option<PeerView> {
+    let cluster = services.cluster.get()?;
+    let entries = Entries {
+        member: cluster.members.in_force(),
+        ..Entries::default()
+    };
+    let NodeLabel { name, version, .. } =
+        NodeLabel::of(&agent(services.local.config.cluster.name.as_deref()));
+    Some(PeerView {
+        name,
+        version,
+        address: own_addresses(&cluster.peers)
+            .first()
+            .map(ToString::to_string),
+        state: PeerState::Connected,
+        admin: cluster.members.issues(),
+        is_self: true,
+        ..view(&cluster, cluster.peers.me, &entries, services.started_at)
+    })
+}
+
 /// A node's entries in the logs and in the network.
 #[derive(Default)]
 struct Entries<'a> {
@@ -62,7 +85,11 @@ fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> 
         entries.peer,
         cluster.members.met(&node),
     );
-    let NodeLabel { name, version } = cluster.names.of(&node, peer);
+    let NodeLabel {
+        name,
+        version,
+        last_seen,
+    } = cluster.names.of(&node, peer);
     let (lag, moved) = (cluster.view.lag(node), cluster.exchange.traffic().of(&node));
     // The node may have presented a newer certificate than its log has.
     let end = met
@@ -84,7 +111,7 @@ fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> 
         }
         (None, None, Some(left_at)) => (PeerState::Left { left_at }, left_at),
         (None, None, None) => {
-            let reason = away_reason(cluster, node, end);
+            let reason = away_reason(cluster, node, member);
             (PeerState::Away { reason }, started_at)
         }
     };
@@ -98,7 +125,25 @@ fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> 
             NetworkDirection::Inbound => Direction::Inbound,
             NetworkDirection::Outbound => Direction::Outbound,
         }),
-        role: role(member.map(|member| member.role).or(met.map(|met| met.role))),
+        role: member
+            .map(|it| it.role)
+            .or(met.map(|it| it.role))
+            .map_or(Role::Member, Into::into),
+        read: member
+            .map(|it| patterns(it.scopes.read()))
+            .unwrap_or_default(),
+        write: member
+            .map(|it| patterns(it.scopes.write()))
+            .unwrap_or_default(),
+        admin: entries.left_at.is_none()
+            && cluster
+                .members
+                .view()
+                .rights_of(&node)
+                .is_some_and(|it| it.admin),
+        pending: cluster.view.has_pending_rights(node),
+        is_self: false,
+        last_seen: peer.map(|_| unix_now()).or(last_seen),
         since,
         rtt_ms: peer.and_then(|peer| Some(peer.rtt?.as_secs_f64() * 1000.0)),
         sent_bytes: moved.sent,
@@ -114,7 +159,8 @@ fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> 
 }
 
 /// A refusal, or an expired certificate on either side.
-fn away_reason(cluster: &Cluster, node: NodeId, certificate_end: UnixTime) -> Option<String> {
+fn away_reason(cluster: &Cluster, node: NodeId, member: Option<&Certificate>) -> Option<String> {
+    let has_lapsed = |it: &Certificate| cluster.members.view().has_lapsed(it, now());
     let own_end = UnixTime(cluster.members.certificate_expires());
     let mut refusals = cluster.members.refusals().into_iter();
     let end = match refusals.find(|(by, _)| *by == node) {
@@ -122,11 +168,16 @@ fn away_reason(cluster: &Cluster, node: NodeId, certificate_end: UnixTime) -> Op
         // Revoked peers are not listed, so this refusal is about this node.
         Some((_, Refusal::Revoked)) => return Some("it reports that this node is revoked".into()),
         Some((_, refusal)) => return Some(refusal.to_string()),
-        None if own_end < now() => own_end,
-        None if certificate_end < now() => certificate_end,
-        None => return None,
+        None if cluster
+            .members
+            .in_force()
+            .is_some_and(|own| has_lapsed(&own)) =>
+        {
+            own_end
+        }
+        None => member.filter(|it| has_lapsed(it))?.not_after,
     };
-    let expired = format!("certificate expired at {end}: the node that made the cluster renews it");
+    let expired = format!("certificate expired at {end}: an administrator renews it");
     Some(if end == own_end {
         format!("this node's {expired} when it can be reached")
     } else {
@@ -134,9 +185,6 @@ fn away_reason(cluster: &Cluster, node: NodeId, certificate_end: UnixTime) -> Op
     })
 }
 
-pub(super) fn role(certified: Option<MemberRole>) -> Role {
-    match certified {
-        Some(MemberRole::Keeper) => Role::Keeper,
-        Some(MemberRole::Member) | None => Role::Member,
-    }
+pub(super) fn patterns(patterns: &[Pattern]) -> Vec<String> {
+    patterns.iter().map(ToString::to_string).collect()
 }

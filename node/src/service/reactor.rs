@@ -64,6 +64,8 @@ pub(super) async fn react(
                         announcer.take_reader_keys()?;
                         announcer.reannounce_caches()?;
                         announcer.adopt_caches()?;
+                        announcer.take_keys()?;
+                        log_failure(announcer.merge_configs());
                         // An older version did not issue all grants.
                         log_failure(announcer.grant_to_all());
                         announcer.finish_rejoining()?;
@@ -95,17 +97,22 @@ fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
         members_changed(cluster);
         events.send(ClusterEvent::PeersChanged);
     }
-    // A cache created during a join may appear in the log after the new member.
-    if members || everything || is_any(|change| matches!(change, Change::Cache(_))) {
-        log_failure(announcer.grant_to_all());
-    }
     if caches || members || everything {
         everything |= log_failure(announcer.take_reader_keys()).unwrap_or(false);
         if everything {
             events.send(ClusterEvent::HoldersChanged);
         }
         log_failure(announcer.adopt_caches());
-        log_failure(announcer.take_keys());
+        let has_new_key = log_failure(announcer.take_keys()).unwrap_or(false);
+        // A cache created during a join may appear in the log after the new member.
+        if has_new_key
+            || members
+            || everything
+            || is_any(|change| matches!(change, Change::Cache(_)))
+        {
+            log_failure(announcer.merge_configs());
+            log_failure(announcer.grant_to_all());
+        }
         announcer.forget_unused();
         cluster.announcer.local.narinfos.clear();
         cluster.announcer.local.period_changed.notify_one();
@@ -173,9 +180,7 @@ fn members_changed(cluster: &Cluster) {
     for (member, _) in cluster.view.members_left() {
         cluster.addresses.forget(&member.node);
     }
-    cluster
-        .view
-        .with_directory(|it| cluster.members.take_revocations(it));
+    cluster.view.with_directory(|it| cluster.members.follow(it));
 }
 
 fn note_pushes(services: &Services, changes: &[Change]) {

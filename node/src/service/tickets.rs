@@ -1,24 +1,28 @@
-//! Issues the tickets with which nodes join.
+//! Issues the tickets with which nodes join, and redeems those that members show.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::Multiaddr;
-use attic_p2p::membership::Role as MemberRole;
 use attic_p2p::membership::address::Address;
+use attic_p2p::membership::hello::Refusal;
 use attic_p2p::membership::invite::Terms;
-use attic_p2p::membership::scopes::{Pattern, Scopes};
+use attic_p2p::membership::ticket::Ticket;
 use attic_p2p::network::{Direction as NetworkDirection, PeerInfo};
 use tokio::time::sleep;
 use url::Host;
 
-use crate::api::cluster::{InviteReply, InviteRequest, Role};
-use crate::api::failure::Failure;
+use crate::api::admins::RedeemReply;
+use crate::api::cluster::{InviteReply, InviteRequest};
+use crate::api::failure::{Failure, Kind};
 use crate::cluster::addresses::{Reach, addresses_of_all, own_addresses};
 use crate::cluster::members::now;
+use crate::cluster::query::{Query, Reply, SecretText};
 use crate::service::Services;
+use crate::service::admins::{parse_scopes, require_admin, until};
 use crate::service::cluster::Cluster;
+use crate::service::joining::ticket_failure;
 use crate::service::membership::found;
 use crate::sys::task::blocking;
 
@@ -27,7 +31,7 @@ pub(crate) async fn invite(
     services: &Arc<Services>,
     request: InviteRequest,
 ) -> Result<InviteReply, Failure> {
-    let scopes = scopes(&request)?;
+    let scopes = parse_scopes(&request.read, &request.write)?;
     if request.expires_seconds == 0 {
         let message = "a ticket must be valid for at least 1 second";
         return Err(Failure::bad_request(message));
@@ -38,15 +42,14 @@ pub(crate) async fn invite(
             let _membership = services.membership.lock().await;
             match services.cluster.get() {
                 Some(cluster) => cluster,
-                None => found(services, None).await?,
+                None => found(services, None, |cache| cache.settings.public).await?,
             }
         }
     };
+    require_admin(&cluster)?;
+
     let terms = Terms {
-        role: match request.role {
-            Role::Member => MemberRole::Member,
-            Role::Keeper => MemberRole::Keeper,
-        },
+        role: request.role.into(),
         scopes,
         not_after: now().plus(Duration::from_secs(request.expires_seconds).min(TICKET_AGE_MAX)),
     };
@@ -70,6 +73,55 @@ pub(crate) async fn invite(
     let ticket = blocking(move || cluster.members.invite(terms, request.uses, addresses));
     let ticket = ticket.await?.to_text();
     Ok(InviteReply { ticket })
+}
+
+/// Has an administrator give this member the rights of a ticket.
+pub(crate) async fn redeem(services: &Arc<Services>, text: &str) -> Result<RedeemReply, Failure> {
+    let ticket: Ticket = text.trim().parse().map_err(ticket_failure)?;
+    let cluster = services.require_cluster()?;
+    if cluster.id != ticket.genesis().cluster_id() {
+        return Err(Failure::new(
+            Kind::InCluster,
+            "this node is in another cluster",
+        ));
+    }
+    let (terms, mut reply) = (ticket.terms(), RedeemReply::default());
+    let is_in_force = || {
+        cluster
+            .members
+            .in_force()
+            .is_some_and(|it| it.role == terms.role && it.scopes == terms.scopes)
+    };
+    if cluster.members.issues() || is_in_force() {
+        return Ok(reply);
+    }
+    let (query, mut why) = (Query::Redeem(SecretText(ticket.to_text())), None);
+    for admin in cluster
+        .view
+        .admins()
+        .into_iter()
+        .filter(|it| cluster.peers.is_connected(it))
+    {
+        match query.send(&cluster.peers.network, admin).await {
+            Some(Reply::Redeem(Ok(true))) => reply.changed = true,
+            Some(Reply::Redeem(Ok(false))) => {
+                why = Some("an administrator has changed them since".to_owned())
+            }
+            Some(Reply::Redeem(Err(Refusal::TicketUnknown))) | None => continue,
+            Some(Reply::Redeem(Err(refusal))) => why = Some(refusal.to_string()),
+            Some(_) => continue,
+        }
+        break;
+    }
+    if reply.changed {
+        let has_arrived = || is_in_force() && !cluster.view.has_pending_rights(cluster.peers.me);
+        until(&cluster, || async { has_arrived() }).await;
+    } else {
+        reply.ignored_because = why.or(Some(
+            "no connected administrator takes the ticket".to_owned(),
+        ));
+    }
+    Ok(reply)
 }
 
 /// A newly started network reports its addresses one by one, loopback first. A ticket that is made
@@ -112,15 +164,6 @@ fn public_address(services: &Services, cluster: &Cluster) -> Option<Multiaddr> {
     let mut last_parts = listening.iter().filter_map(|address| address.iter().last());
     let port = last_parts.find(|part| part.tag() == "tcp")?;
     format!("{host}{port}").parse().ok()
-}
-
-fn scopes(request: &InviteRequest) -> Result<Scopes, Failure> {
-    let pattern = |text: &String| {
-        let pattern = text.parse::<Pattern>();
-        pattern.map_err(|error| Failure::bad_request(format!("pattern {text}: {error}")))
-    };
-    let parse = |texts: &[String]| texts.iter().map(pattern).collect::<Result<Vec<_>, _>>();
-    Scopes::new(parse(&request.read)?, parse(&request.write)?).map_err(Failure::bad_request)
 }
 
 /// Ten years: a longer lifetime is a mistake.

@@ -130,6 +130,11 @@ impl DataDir {
         self.root.join("sharing.json")
     }
 
+    /// The bytes that the node has served and saved.
+    pub(crate) fn traffic(&self) -> PathBuf {
+        self.root.join("traffic.json")
+    }
+
     /// The unix socket, unless the configuration names another.
     pub fn socket(&self) -> PathBuf {
         self.root.join("node.sock")

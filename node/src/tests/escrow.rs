@@ -94,6 +94,7 @@ async fn a_path_without_an_escrowed_key_is_not_durable() {
         store_dir: StoreDir::default(),
         retention: None,
         keep_references: true,
+        history: Vec::new(),
         destroyed: false,
     };
     let (id, cluster) = (config.genesis.cache_id(), keeper.member.cluster());

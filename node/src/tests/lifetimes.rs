@@ -12,7 +12,6 @@ use serde_json::json;
 use crate::api::{CachePatch, RetentionPeriod};
 use crate::cluster::announce::needed::Needed;
 use crate::jobs::retention::{ExpireOptions, expire, note_use};
-use crate::local::Local;
 use crate::service::caches::patch_cache;
 use crate::tests::private::Member;
 use crate::tests::world::{noise, until};
@@ -40,10 +39,7 @@ impl Member {
                 retention_period: Some(RetentionPeriod::Period(seconds)),
                 ..CachePatch::default()
             };
-            let Local { caches, store, .. } = &*services.local;
-            let cache = caches.patch(&main_cache(), &patch, store).unwrap();
-            let cluster = services.cluster.get().unwrap();
-            cluster.announcer.reconfigure(&cache, false).unwrap();
+            crate::service::caches::patch_cache(services, &main_cache(), &patch).unwrap();
         })
         .await;
     }

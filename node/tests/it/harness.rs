@@ -95,7 +95,8 @@ impl TestNode {
         self.node.take().unwrap().shutdown().await.unwrap();
         // Blocking work of an aborted task may hold the store a moment longer.
         let lock = File::open(self.data_dir().join("store/lock")).unwrap();
-        until("the store is released", async || lock.try_lock().is_ok()).await;
+        let released = tokio::task::spawn_blocking(move || lock.lock());
+        timeout(TIMEOUT, released).await.unwrap().unwrap().unwrap();
     }
 
     /// Starts again in the same directory.

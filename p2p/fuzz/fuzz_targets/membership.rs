@@ -83,6 +83,8 @@ fn view() -> GateView {
         revocations: Revocations::default(),
         issues: true,
         issuers: Vec::new(),
+        rights: Default::default(),
+        departed: Default::default(),
     }
 }
 

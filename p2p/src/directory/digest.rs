@@ -81,6 +81,9 @@ impl Directory {
         for (node, rank, _) in self.members.iter() {
             add(of("member", (node, rank)));
         }
+        for (node, rank, _) in self.rights.iter() {
+            add(of("rights", (node, rank)));
+        }
         for (cache, rank, carried) in self.caches.iter() {
             for carrier in &carried.carriers {
                 if !self.is_sealed(*carrier, cache) {

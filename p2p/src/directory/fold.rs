@@ -248,6 +248,12 @@ impl Directory {
                 signed.check(&self.genesis).ok()?;
                 self.add_revocation(signed, Some(author));
             }
+            Record::Rights(signed) => {
+                let node = signed.check(&self.genesis)?.node;
+                self.take_room(author, None)?;
+                self.rights.insert(node, signed.rank(), signed, author);
+                self.changes.add(Change::Member(node));
+            }
             Record::Cache(signed) => {
                 let config = signed.verify_owner().ok()?;
                 self.take_room(author, seal)?;
@@ -510,7 +516,8 @@ impl Directory {
             // The affected paths are not in memory.
             self.changes.everything();
         }
-        for node in self.members.remove_carrier(author) {
+        let rights = self.rights.remove_carrier(author);
+        for node in [self.members.remove_carrier(author), rights].concat() {
             self.changes.add(Change::Member(node));
         }
         for cache in self.caches.remove_carrier(author) {

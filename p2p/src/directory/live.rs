@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::directory::Directory;
 use crate::directory::checkpoint::{Live, LiveRecord};
 use crate::directory::position::Position;
+use crate::directory::trust::is_unmerged;
 use crate::ids::{CacheId, Dot, NodeId};
 use crate::log::{Log, LogError};
 use crate::raw_record::RawRecord;
@@ -93,8 +94,11 @@ impl Directory {
             }
             Record::Cache(signed) => {
                 let newest = self.caches.of(&signed.value().genesis.cache_id()).next();
-                newest.is_some_and(|carried| carried.value == *signed)
+                newest.is_some_and(|newest| {
+                    newest.value == *signed || is_unmerged(signed.value(), newest.value.value())
+                })
             }
+            Record::Rights(signed) => self.rights(signed.value().node) == Some(signed),
             Record::Grant(signed) => {
                 // Any node can publish a grant, and grants can only be verified for known caches.
                 let grant = signed.value();

@@ -269,11 +269,14 @@ impl Directory {
         newest.map(|(grant, _)| grant).collect()
     }
 
-    /// Unverified read grants to `node`, highest epoch first within each cache. See
-    /// [`open_read_grant`](crate::private::open_read_grant) for verification.
-    pub fn read_grants(&self, node: NodeId) -> impl Iterator<Item = &Signed<Grant>> {
+    /// Unverified grants of a right to `node`, highest epoch first within each cache. They include
+    /// those of private caches that cannot be read yet: see [`open_read_grant`] and [`open_escrow`].
+    ///
+    /// [`open_read_grant`]: crate::private::open_read_grant
+    /// [`open_escrow`]: crate::private::open_escrow
+    pub fn grants_to(&self, node: NodeId, wanted: Right) -> impl Iterator<Item = &Signed<Grant>> {
         let subjects = self.grants.subjects();
-        let of_node = subjects.filter(move |(_, to, right)| (*to, *right) == (node, Right::Read));
+        let of_node = subjects.filter(move |(_, to, right)| (*to, *right) == (node, wanted));
         of_node.flat_map(|subject| self.grants.of(subject).map(|carried| &carried.value.0))
     }
 

@@ -5,19 +5,11 @@ use std::collections::BTreeSet;
 use attic_store::StorePathHash;
 
 use crate::directory::position::Position;
+use crate::directory::views::ScanPage;
 use crate::directory::{Directory, PathRow};
 use crate::ids::{CacheId, NodeId};
 use crate::log::{Log, LogError};
 use crate::record::Record;
-
-/// A part of a scan through the paths of a cache.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ScanPage {
-    /// The paths that were found, in order.
-    pub paths: Vec<StorePathHash>,
-    /// Where the scan goes on; `None` at the end.
-    pub next: Option<StorePathHash>,
-}
 
 impl Directory {
     /// Of about `limit` paths after `after`, those that `node` published and holds, and whose NAR

@@ -5,10 +5,12 @@ use std::collections::BTreeSet;
 use attic_store::CacheName;
 
 use crate::directory::Directory;
+use crate::directory::statements::Carried;
 use crate::ids::{CacheId, NodeId};
 use crate::membership::Role;
 use crate::membership::certificate::{Certificate, Issuer};
 use crate::membership::revocation::{Revocation, Subject};
+use crate::membership::rights::MemberRights;
 use crate::membership::time::UnixTime;
 use crate::record::{CacheConfig, PathRecord};
 use crate::signed::Signed;
@@ -26,6 +28,16 @@ impl Directory {
     pub fn members(&self) -> impl Iterator<Item = &Certificate> {
         let nodes = self.members.subjects();
         nodes.filter_map(|node| self.member(*node))
+    }
+
+    /// The rights that replace those in the certificate of `node`. They do not affect its records.
+    pub fn rights(&self, node: NodeId) -> Option<&Signed<MemberRights>> {
+        Some(&self.rights.of(&node).next()?.value)
+    }
+
+    /// The [`rights`](Directory::rights) of all nodes that have any.
+    pub fn all_rights(&self) -> impl Iterator<Item = &Signed<MemberRights>> {
+        self.rights.subjects().filter_map(|node| self.rights(*node))
     }
 
     /// Whether the cluster key revoked `node`.
@@ -89,12 +101,37 @@ impl Directory {
     /// The newest configuration of a cache that is signed by its owner and carried by a member with
     /// write access to its name. Includes destroyed caches.
     pub fn cache(&self, cache: CacheId) -> Option<&CacheConfig> {
-        let trusted = self.caches.of(&cache).find(|carried| {
+        Some(self.configs(cache).next()?.value.value())
+    }
+
+    /// The next configuration of a cache, if concurrent changes have to be merged. Its new version
+    /// also makes the owners grant the signing key that has won.
+    pub fn merged_cache(&self, cache: CacheId) -> Option<CacheConfig> {
+        let mut configs = self.configs(cache).map(|carried| carried.value.value());
+        let newest = configs.next()?;
+        let unmerged = Vec::from_iter(configs.filter(|other| is_unmerged(other, newest)));
+        let mut merged = newest.clone();
+        merged.version = newest.version.checked_add(1)?;
+        unmerged.iter().for_each(|other| merged.merge(other));
+        (!unmerged.is_empty()).then_some(merged)
+    }
+
+    /// The nodes that published the newest configuration of a cache.
+    pub fn last_changers(&self, cache: CacheId) -> Vec<NodeId> {
+        let carriers = self
+            .configs(cache)
+            .take(1)
+            .flat_map(|carried| &carried.carriers);
+        carriers.map(|number| self.nodes.name(*number)).collect()
+    }
+
+    /// The configurations that count, highest rank first.
+    fn configs(&self, cache: CacheId) -> impl Iterator<Item = &Carried<Signed<CacheConfig>>> {
+        self.caches.of(&cache).filter(|carried| {
             let name = &carried.value.value().genesis.name;
             let may = |number: &u16| self.may_write(self.nodes.name(*number), name);
             carried.carriers.iter().any(may)
-        });
-        trusted.map(|carried| carried.value.value())
+        })
     }
 
     /// Whether the cluster key ended a cache, which permanently removes its paths.
@@ -119,4 +156,12 @@ impl Directory {
         let keys = config.trusted_keys();
         keys.verify(&fingerprint, &path.info.signatures).is_some()
     }
+}
+
+/// Whether `other` is a concurrent change that `newest` has not taken in.
+pub(super) fn is_unmerged(other: &CacheConfig, newest: &CacheConfig) -> bool {
+    let mut merged = newest.clone();
+    merged.merge(other);
+    let is_tie = other.version == newest.version && other.has_history() && newest.has_history();
+    is_tie || merged != *newest
 }

@@ -8,6 +8,15 @@ use crate::ids::{CacheId, Dot, NodeId};
 use crate::membership::time::UnixTime;
 use crate::record::{CacheConfig, DelReason, Pin};
 
+/// A part of a scan through the paths of a cache.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ScanPage {
+    /// The paths that were found, in order.
+    pub paths: Vec<StorePathHash>,
+    /// Where the scan goes on; `None` at the end.
+    pub next: Option<StorePathHash>,
+}
+
 /// The liveness of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Liveness {

@@ -4,16 +4,19 @@
 //! of the node's state. [`MemberGate`] connects them to the transport and does the I/O: it consults
 //! the issuer's on-disk invitation table and passes on received revocations and certificates.
 //!
-//! **Renewal.** A member that dials an issuer after two thirds of its certificate's lifetime gets a
-//! new certificate, with the same terms, in the reply. A connected member requests one under the
-//! same rules: [`check_renewal`]. An issuer also connects to and renews an expired member, up to
-//! [`RENEWAL_GRACE`]: a laptop may sleep longer than 30 days, its key still authenticates it, and
-//! issuers receive revocations first. All other nodes refuse expired certificates.
+//! **Expiry.** A certificate by the cluster key admits its node for as long as that has neither left
+//! nor been revoked, so a cluster needs no administrator to go on. One from an open ticket ends,
+//! unless an issuer renews it within [`RENEWAL_GRACE`]. Older versions let all certificates end.
+//!
+//! **Renewal.** A member that dials an issuer after two thirds of its certificate's lifetime, or with
+//! less than its rights allow, gets a new certificate in the reply. A connected member requests one
+//! under the same rules: [`check_renewal`].
 //!
 //! **No downgrades.** The holder of an open ticket can issue certificates for other nodes, with
 //! fewer rights or a sealing key of its choice. A node therefore adopts a certificate only if the
 //! cluster or an issuer signed it for exactly this node's keys.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,11 +31,12 @@ use crate::membership::hello::{Admission, Credential, Hello, Join, Reply};
 use crate::membership::invite::InviteKey;
 use crate::membership::refusal::Refusal;
 use crate::membership::revocation::{Revocation, Revocations, Subject};
+use crate::membership::rights::MemberRights;
 use crate::membership::sealing::SealingKey;
 use crate::membership::time::UnixTime;
 use crate::signed::Signed;
 
-/// How long after expiry an issuer still renews a certificate.
+/// How long after expiry an issuer still renews a certificate from an open ticket.
 pub const RENEWAL_GRACE: Duration = Duration::from_secs(180 * 24 * 60 * 60);
 
 /// A snapshot of the state that admission depends on.
@@ -52,6 +56,37 @@ pub struct GateView {
     pub issues: bool,
     /// Other issuers, to redirect joining nodes to.
     pub issuers: Vec<Address>,
+    /// The newest known rights of the members that have any.
+    pub rights: BTreeMap<NodeId, Signed<MemberRights>>,
+    /// The nodes that have left.
+    pub departed: BTreeSet<NodeId>,
+}
+
+impl GateView {
+    /// The rights that replace those in the certificate of `node`.
+    pub fn rights_of(&self, node: &NodeId) -> Option<&MemberRights> {
+        self.rights.get(node).map(Signed::value)
+    }
+
+    /// Whether the certificate no longer admits its node.
+    pub fn has_lapsed(&self, certificate: &Certificate, now: UnixTime) -> bool {
+        let is_lasting =
+            certificate.issuer == Issuer::Cluster && !self.departed.contains(&certificate.node);
+        now > certificate.not_after && !is_lasting
+    }
+
+    /// The terms of the next certificate, if one is due.
+    pub fn renewal(&self, certificate: &Certificate, now: UnixTime) -> Option<Holder> {
+        let rights = self.rights_of(&certificate.node);
+        // The directory takes the certificate with the latest time of issue.
+        let is_narrow =
+            rights.is_some_and(|it| it.exceed(certificate)) && now > certificate.issued_at;
+        let is_too_late = self.has_lapsed(certificate, now)
+            && (now > certificate.not_after.plus(RENEWAL_GRACE)
+                || self.departed.contains(&certificate.node));
+        let is_due = (is_narrow || certificate.renew_after() <= now) && !is_too_late;
+        is_due.then(|| rights.map_or_else(|| certificate.holder(), |it| it.widen(certificate)))
+    }
 }
 
 /// A node's membership state.
@@ -101,14 +136,13 @@ fn check_member(
         return Err(Refusal::Revoked);
     }
     let not_after = certificate.not_after;
-    let otherwise = if now > not_after {
+    let otherwise = if view.has_lapsed(certificate, now) {
         Err(Refusal::Expired { not_after })
     } else {
         Ok(())
     };
-    let due = certificate.renew_after() <= now && now <= not_after.plus(RENEWAL_GRACE);
-    if view.issues && due {
-        return Ok(Decision::Renew(certificate.holder(), otherwise));
+    if let Some(holder) = view.renewal(certificate, now).filter(|_| view.issues) {
+        return Ok(Decision::Renew(holder, otherwise));
     }
     otherwise.map(|()| Decision::Admit)
 }
@@ -181,8 +215,8 @@ pub fn check_reply(
     }
     let not_after = certificate.not_after;
     // The listener will request a renewal.
-    let renewable = view.issues && now <= not_after.plus(RENEWAL_GRACE);
-    if now > not_after && !renewable {
+    let renewable = view.issues && view.renewal(certificate, now).is_some();
+    if view.has_lapsed(certificate, now) && !renewable {
         return Err(Refusal::Expired { not_after });
     }
     let mut received = Revocations::default();

@@ -78,6 +78,23 @@ impl Scopes {
         self.write.iter().any(|pattern| pattern.matches(cache))
     }
 
+    /// Scopes that allow all that either allows. A right with too many patterns becomes `*`.
+    pub fn union(&self, other: &Scopes) -> Scopes {
+        let join = |one: &[Pattern], other: &[Pattern]| {
+            let mut all = [one, other].concat();
+            all.sort_unstable();
+            all.dedup();
+            if all.len() > Scopes::PATTERNS_MAX || all.contains(&Pattern::any()) {
+                all = vec![Pattern::any()];
+            }
+            all
+        };
+        Scopes {
+            read: join(&self.read, &other.read),
+            write: join(&self.write, &other.write),
+        }
+    }
+
     /// Whether `outer` allows everything that these scopes allow.
     ///
     /// Conservative: each pattern must be within a single pattern of `outer`.

@@ -94,6 +94,11 @@ impl Ticket {
         &self.key
     }
 
+    /// How it is redeemed.
+    pub fn kind(&self) -> &TicketKind {
+        &self.kind
+    }
+
     /// The terms of membership.
     pub fn terms(&self) -> Terms {
         match &self.kind {

@@ -1,9 +1,10 @@
 //! Statements signed by a cache's owner.
 
 use attic_store::{CacheName, PublicKey, StoreDir, TrustedKeys};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::ids::{CacheId, NodeId};
+use crate::record::key_history::KeyPeriod;
 use crate::signed::{Signed, SignedError, Statement};
 
 /// The record that founds a cache. It never changes.
@@ -30,7 +31,7 @@ impl CacheGenesis {
 }
 
 /// How a cache is set up. The highest version counts.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct CacheConfig {
     /// The cache's identity.
     pub genesis: CacheGenesis,
@@ -49,13 +50,31 @@ pub struct CacheConfig {
     pub retention: Option<u64>,
     /// Whether the cache is gone for good.
     pub destroyed: bool,
-    /// Whether reading a path also retains its closure. Encoded only when false. Older versions
-    /// ignore the field and always retain the closure.
-    #[serde(
-        skip_serializing_if = "bool::clone",
-        deserialize_with = "true_if_absent"
-    )]
+    /// Whether reading a path also retains its closure. Older versions ignore the field and always
+    /// retain the closure.
+    #[serde(deserialize_with = "true_if_absent")]
     pub keep_references: bool,
+    /// The periods of present and earlier keys, oldest first. Older versions write none.
+    #[serde(deserialize_with = "empty_if_absent")]
+    pub history: Vec<KeyPeriod>,
+}
+
+/// Leaves out the trailing fields that have their default.
+impl Serialize for CacheConfig {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let identity = (&self.genesis, self.version, &self.public_keys);
+        let settings = (self.priority, self.public, &self.store_dir, self.retention);
+        let first = (identity, settings, self.destroyed);
+        match (self.keep_references, self.history.is_empty()) {
+            (true, true) => first.serialize(to),
+            (keep, true) => (first, keep).serialize(to),
+            (keep, false) => (first, keep, &self.history).serialize(to),
+        }
+    }
+}
+
+fn empty_if_absent<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<KeyPeriod>, D::Error> {
+    Ok(Vec::deserialize(from).unwrap_or_default())
 }
 
 /// Reads an optional trailing field that defaults to true.
@@ -140,6 +159,7 @@ mod tests {
             retention: Some(86_400),
             destroyed: false,
             keep_references,
+            history: Vec::new(),
         };
         let encode = |keep_references| Signed::new(config(keep_references), &owner).encode();
         let [keeping, not_keeping] = [true, false].map(encode);

@@ -127,6 +127,7 @@ impl Cluster {
             retention,
             destroyed: false,
             keep_references: true,
+            history: Vec::new(),
         };
         Record::Cache(Signed::new(config, &self.owner))
     }

@@ -21,6 +21,7 @@ use attic_p2p::membership::genesis::{ClusterKey, Genesis};
 use attic_p2p::membership::hello::{Admission, Credential, Hello, Join, Refusal, Reply};
 use attic_p2p::membership::invite::{Invite, InviteKey, Invites, Terms};
 use attic_p2p::membership::revocation::{Revocation, Subject};
+use attic_p2p::membership::rights::MemberRights;
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::sealing::{OpeningKey, RecordContext, ScopeKey, SecretContext};
 use attic_p2p::membership::ticket::{Ticket, TicketKind};
@@ -329,6 +330,7 @@ fn golden_records() {
         retention: Some(86_400),
         destroyed: false,
         keep_references: true,
+        history: Vec::new(),
     };
     let cache = CacheId::from_bytes([4; 16]);
     let grant = |right| {
@@ -363,11 +365,28 @@ fn golden_records() {
     };
     let after = |node, seq| Record::After(vec![Frontier { node, seq }]);
     let body = [1, 2, 3].into();
+    let mut rotated = config.clone();
+    rotated.begin_history();
+    rotated.rotate_key(
+        SecretKey::generate("main-2", [6; 32]).unwrap().public(),
+        Some(NOW),
+    );
+    let rights = MemberRights::after(
+        None,
+        (cluster_id(), node(3)),
+        Role::Member,
+        Scopes::read_all(),
+    );
     let fork = ForkProof::between(&segment(2, 1), &segment(2, 2)).unwrap();
     for (name, record) in [
         ("member", Record::Member(certificate(3))),
         ("revoke", Record::Revoke(revocation(Subject::Node(node(3))))),
         ("cache", Record::Cache(Signed::new(config, &owner))),
+        (
+            "cache-with-history",
+            Record::Cache(Signed::new(rotated, &owner)),
+        ),
+        ("rights", Record::Rights(Signed::new(rights, &owner))),
         ("grant-read", grant(Right::Read)),
         ("grant-sign", grant(Right::Sign)),
         ("grant-own", grant(Right::Own)),

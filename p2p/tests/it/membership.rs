@@ -15,6 +15,7 @@ use attic_p2p::membership::genesis::{ClusterKey, Genesis};
 use attic_p2p::membership::hello::{Admission, Credential, Hello, Join, Refusal, Reply};
 use attic_p2p::membership::invite::{Invite, InviteKey, Invites, Terms};
 use attic_p2p::membership::revocation::{Revocation, Revocations, Subject};
+use attic_p2p::membership::rights::MemberRights;
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::sealing::{OpeningKey, SealingKey};
 use attic_p2p::membership::ticket::{Ticket, TicketKind};
@@ -113,6 +114,8 @@ impl Handle {
             revocations: Revocations::default(),
             issues: number == ISSUER,
             issuers: Vec::new(),
+            rights: Default::default(),
+            departed: Default::default(),
         };
         Handle(Arc::new(Mutex::new(Node {
             now: NOW,
@@ -488,10 +491,48 @@ fn revocations_travel_with_the_answer() {
 }
 
 #[test]
-fn an_expired_member_is_refused_by_members_and_renewed_by_issuers() {
-    let not_after = UnixTime(NOW.0 + 30 * DAY);
+fn members_go_on_without_an_issuer_unless_they_have_left() {
+    let (not_after, late) = (UnixTime(NOW.0 + 30 * DAY), UnixTime(NOW.0 + 400 * DAY));
+    let [laptop, member] = [NEWCOMER, MEMBER].map(|number| Handle::member(number).at(late));
+    assert_eq!(meet(&laptop, &member), Ok(()));
+    member.lock().view.departed.insert(node(NEWCOMER));
+    assert_eq!(meet(&laptop, &member), Err(Refusal::Expired { not_after }));
+    assert_eq!(meet(&member, &laptop), Err(Refusal::Expired { not_after }));
+    assert_eq!(meet(&laptop, &Handle::issuer(1).at(late)), Ok(()));
+    assert_eq!(laptop.certificate().unwrap().issued_at, late);
+}
+
+#[test]
+fn wider_rights_widen_the_certificate_and_narrower_ones_leave_it() {
+    let (member, issuer) = (
+        Handle::member(MEMBER),
+        Handle::issuer(1).at(UnixTime(NOW.0 + 1)),
+    );
+    for (role, scopes) in [
+        (Role::Keeper, Scopes::all()),
+        (Role::Member, Scopes::default()),
+    ] {
+        let rights =
+            MemberRights::after(None, (genesis().cluster_id(), node(MEMBER)), role, scopes);
+        issuer
+            .lock()
+            .view
+            .rights
+            .insert(node(MEMBER), Signed::new(rights, &cluster_key()));
+        assert_eq!(meet(&member, &issuer), Ok(()));
+        let certificate = member.certificate().unwrap();
+        assert_eq!(
+            (certificate.role, certificate.scopes),
+            (Role::Keeper, Scopes::all())
+        );
+    }
+}
+
+#[test]
+fn an_expired_open_ticket_is_refused_by_members_and_renewed_by_issuers() {
+    let not_after = UnixTime(NOW.0 + DAY);
     let late = UnixTime(not_after.0 + 60 * DAY);
-    let laptop = Handle::member(NEWCOMER).at(late);
+    let laptop = with_open_ticket(NEWCOMER).at(late);
     let fresh = |number| {
         let certificate = by_cluster(holder(number), late);
         Handle::new(number, Membership::Member(certificate)).at(late)
@@ -508,16 +549,19 @@ fn an_expired_member_is_refused_by_members_and_renewed_by_issuers() {
     assert_eq!(laptop.certificate().unwrap().issued_at, NOW);
     assert_eq!(meet(&laptop, &issuer), Ok(()));
     assert_eq!(laptop.certificate().unwrap().issued_at, late);
-    assert_eq!(laptop.certificate().unwrap().holder(), holder(NEWCOMER));
+    assert_eq!(
+        laptop.certificate().unwrap().holder(),
+        by_ticket(NEWCOMER).value().holder()
+    );
     assert_eq!(meet(&laptop, &member), Ok(()));
 }
 
 #[test]
 fn renewal_is_refused_after_the_grace_period() {
-    let not_after = UnixTime(NOW.0 + 30 * DAY);
+    let not_after = UnixTime(NOW.0 + DAY);
     let late = UnixTime(not_after.plus(RENEWAL_GRACE).0 + 1);
     let issuer = Handle::issuer(1).at(late);
-    let laptop = Handle::member(NEWCOMER).at(late);
+    let laptop = with_open_ticket(NEWCOMER).at(late);
     assert_eq!(meet(&laptop, &issuer), Err(Refusal::Expired { not_after }));
     issuer.adopt(by_cluster(holder(ISSUER), late));
     assert_eq!(meet(&issuer, &laptop), Err(Refusal::Expired { not_after }));

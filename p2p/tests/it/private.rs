@@ -276,7 +276,7 @@ fn sealed_record_must_concern_its_private_cache() {
     let reader = Node::with_keys(&cluster, 1).take_all(&[&writer]);
     assert!(reader.directory.caches().is_empty(), "a public one");
     let node = Cluster::identity(2).node_id();
-    assert_eq!(reader.directory.read_grants(node).count(), 0);
+    assert_eq!(reader.directory.grants_to(node, Right::Read).count(), 0);
     assert_eq!(reader.directory.stats().ignored, 3);
 }
 
@@ -292,7 +292,7 @@ fn reader_ignores_forged_grants() {
     let identity = Cluster::identity(2);
     let opening = OpeningKey::of(&identity);
     let id = cluster.genesis.cluster_id();
-    let grants = node.directory.read_grants(identity.node_id());
+    let grants = node.directory.grants_to(identity.node_id(), Right::Read);
     let opened: Vec<_> = grants
         .filter_map(|grant| open_read_grant(grant, &opening, id))
         .collect();

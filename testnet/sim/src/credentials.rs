@@ -19,10 +19,10 @@ pub(crate) const EPOCH: u64 = 1_800_000_000;
 /// The keys of a cluster and of its one cache.
 pub struct Credentials {
     seed: u64,
-    key: ClusterKey,
+    pub(crate) key: ClusterKey,
     /// The record that founds the cluster.
     pub genesis: Genesis,
-    owner: Identity,
+    pub(crate) owner: Identity,
     cache_key: SecretKey,
     /// A forger's key with the same name as the cache's.
     other_key: SecretKey,
@@ -100,7 +100,11 @@ impl Credentials {
 
     /// The record that sets the cache up.
     pub fn config(&self) -> Record {
-        let config = CacheConfig {
+        Record::Cache(Signed::new(self.first_config(), &self.owner))
+    }
+
+    pub(crate) fn first_config(&self) -> CacheConfig {
+        CacheConfig {
             genesis: self.cache_genesis(),
             version: 1,
             public_keys: vec![self.cache_key.public()],
@@ -110,8 +114,8 @@ impl Credentials {
             retention: None,
             destroyed: false,
             keep_references: true,
-        };
-        Record::Cache(Signed::new(config, &self.owner))
+            history: Vec::new(),
+        }
     }
 
     /// The `number`-th path, of `len` bytes, signed by the cache.

@@ -47,6 +47,8 @@ impl HostGate {
             revocations: Revocations::default(),
             issues: false,
             issuers: Vec::new(),
+            rights: Default::default(),
+            departed: Default::default(),
         };
         let data = Arc::new(GateData {
             now: AtomicU64::new(0),

@@ -16,7 +16,8 @@
 //! - `oracle` checks invariants; `measurements` measures;
 //! - `batch` runs many seeds, `report` formats the results.
 //!
-//! [`collection`] is a second simulator, of keepers that collect garbage in one bucket.
+//! [`collection`] is a second simulator, of keepers that collect garbage in one bucket, and
+//! [`admins`] a third, of administrators that change a partitioned cluster.
 
 pub use crate::batch::{run_seeds, threads};
 pub use crate::mutant::Mutant;
@@ -25,6 +26,7 @@ pub use crate::outcome::{Options, Outcome, Samples};
 pub use crate::scenario::{Scale, Scenario};
 pub use crate::simulation::run;
 
+pub mod admins;
 mod batch;
 pub mod collection;
 mod content;

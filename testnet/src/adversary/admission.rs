@@ -31,6 +31,8 @@ impl Admission {
             revocations: Revocations::default(),
             issues: false,
             issuers: Vec::new(),
+            rights: Default::default(),
+            departed: Default::default(),
         };
         Admission(watch::Sender::new(Arc::new(view)))
     }

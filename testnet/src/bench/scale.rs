@@ -141,7 +141,7 @@ fn announce(figures: &mut Figures, cluster: &Cluster, count: usize) {
             node.cluster_metric("path_records") >= count as f64
         });
     });
-    let log = node.cluster_metric("log_bytes") / count as f64;
+    let log = node.cluster_metric("log_size_bytes") / count as f64;
     figures.add("log for each path", log, "B", Goal::AtMost(600.0));
 }
 

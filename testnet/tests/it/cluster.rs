@@ -1,6 +1,8 @@
 //! Clusters of real nodes, each on a host of its own, and real Nix beside them.
 
 mod addresses;
+mod admins;
+mod backup;
 mod damage;
 mod join;
 mod keys;

@@ -6,9 +6,9 @@ use std::sync::atomic::Ordering;
 use attic_p2p::directory::fallback_names;
 use attic_p2p::ids::CacheId;
 use attic_p2p::record::CacheConfig;
-use attic_store::{CacheName, SecretKey};
+use attic_store::{CacheName, PublicKey, SecretKey};
 
-use crate::caches::settings::Settings;
+use crate::caches::settings::{Retiring, Settings};
 use crate::caches::signatures::is_signed;
 use crate::caches::{Cache, CacheError};
 use crate::cluster::announce::{Announcer, ShareError};
@@ -37,6 +37,12 @@ impl Announcer {
         adopted
     }
 
+    /// Runs `change` of the local settings, which no update from an older directory then undoes.
+    pub(crate) fn between_adoptions<T>(&self, change: impl FnOnce() -> T) -> T {
+        let _adopting = self.adopting.lock();
+        change()
+    }
+
     /// Destroys the local side of deleted caches, freeing their names.
     fn destroy_gone(&self) -> Result<(), CacheError> {
         let _adopting = self.adopting.lock();
@@ -57,10 +63,15 @@ impl Announcer {
     /// existing cache to `changed`.
     fn adopt_all(&self, changed: &mut Vec<Adopted>) -> Result<(), ShareError> {
         let _adopting = self.adopting.lock();
-        for (id, name, config) in self.readable_caches() {
+        for (id, name, _) in self.readable_caches() {
+            let is_changing = self.is_changing(id);
+            // Read afterwards, so that it has the last change by this node.
+            let Some(config) = self.view.cache(id) else {
+                continue;
+            };
             let known = self.local.caches.find_shared(&id);
             let is_left_alone = match &known {
-                Some(_) => self.owns(&id)?,
+                Some(cache) => is_changing || self.leads(&config, is_rejoining(cache))?,
                 None => !self.knows_names(),
             };
             if is_left_alone {
@@ -82,11 +93,11 @@ impl Announcer {
 
     /// The live caches that this node may read, with their cluster-wide names.
     pub(crate) fn readable_caches(&self) -> Vec<(CacheId, CacheName, CacheConfig)> {
-        let Some(me) = self.members.certificate() else {
+        let Some(me) = self.members.in_force() else {
             return Vec::new();
         };
         let mut caches = self.view.caches();
-        caches.retain(|(_, _, config)| may_know(&me.value().scopes, &config.genesis.name));
+        caches.retain(|(_, _, config)| may_know(&me.scopes, &config.genesis.name));
         caches
     }
 
@@ -112,8 +123,12 @@ impl Announcer {
         let founded = &config.genesis.name;
         let is_settled = self.is_settled.load(Ordering::Relaxed);
         let others = fallback_names(founded, id).take_while(|_| is_settled);
+        let is_own_change = !is_new && self.view.directory().last_changers(id).contains(&self.me);
         let follow = |here: &CacheName, settings: &mut Settings| {
+            // The node that set the period to its default keeps announcing that.
+            let has_default_period = is_own_change && settings.retention_period.is_none();
             follow_config(settings, config);
+            settings.retention_period.take_if(|_| has_default_period);
             settings.founded_as = (here != founded).then(|| founded.clone());
         };
         match self.local.caches.adopt(id, (name, others), follow) {
@@ -144,11 +159,11 @@ impl Announcer {
         if left.is_empty() {
             return Ok(None);
         }
-        let owns = self.owns(&id)?;
+        let leads = self.leads(config, true)?;
         let current = config.public_keys.first();
         let fits = |cache: &Arc<Cache>| {
             let settings = &cache.settings;
-            let key_fits = if owns {
+            let key_fits = if leads {
                 // The secret key may be in another local cache that could not be reattached.
                 current.is_some_and(|key| {
                     cache.public_key().as_ref() == Some(key)
@@ -156,7 +171,7 @@ impl Announcer {
                 })
             } else {
                 let own = cache.secret.as_ref().map(SecretKey::public);
-                own.is_none() || own.as_ref() == current
+                own.is_none_or(|own| config.has_had_key(&own))
             };
             key_fits && settings.public == config.public && settings.store_dir == config.store_dir
         };
@@ -165,10 +180,10 @@ impl Announcer {
 
     /// Reattaches a detached cache. [`Announcer::finish_rejoining`] reconciles its paths later.
     fn reattach(&self, left: &Cache, config: &CacheConfig) -> Result<Arc<Cache>, ShareError> {
-        let owns = self.owns(&config.genesis.cache_id())?;
+        let leads = self.leads(config, true)?;
         let founded = &config.genesis.name;
         let cache = self.local.caches.reshare(&left.name, |here, settings| {
-            if !owns {
+            if !leads {
                 follow_config(settings, config);
             }
             settings.founded_as = (here != founded).then(|| founded.clone());
@@ -190,11 +205,12 @@ impl Announcer {
             let Some(config) = self.view.cache(id) else {
                 continue;
             };
-            let mine = self.config_of(cache, config.genesis.clone(), config.version);
-            let is_changed = self.owns(&id)? && mine != config;
+            let mut mine = config.clone();
+            self.copy_local_settings(cache, &mut mine);
+            let is_changed = self.leads(&config, true)? && self.is_accepted(id) && mine != config;
             if is_changed {
                 // Do not wait: this task is also the one that signals log changes.
-                self.announce_settings(id, cache, false)?;
+                self.announce_change(id, None, |_| {})?;
             }
             self.compare(id, cache)?;
             self.announce_pins(id, cache)?;
@@ -248,4 +264,15 @@ fn follow_config(settings: &mut Settings, config: &CacheConfig) {
     let mut keys = config.public_keys.iter().cloned();
     settings.public_key = keys.next();
     settings.old_public_keys = keys.collect();
+    let retiring = |key: &PublicKey| {
+        Some(Retiring {
+            key: key.clone(),
+            until: config.key_end(key)?.0,
+        })
+    };
+    settings.retiring = settings
+        .old_public_keys
+        .iter()
+        .filter_map(retiring)
+        .collect();
 }

@@ -1,4 +1,4 @@
-//! Announces the caches that this node owns, and their settings.
+//! Shares caches with the cluster, and ends those that nobody can change.
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, NodeId};
@@ -10,7 +10,6 @@ use attic_store::CacheName;
 use crate::caches::Cache;
 use crate::cluster::announce::{Announcer, ShareError, WRITE_WAIT_MAX};
 use crate::cluster::files::ClusterFileError;
-use crate::local::period;
 use crate::sys::random::random;
 
 impl Announcer {
@@ -27,7 +26,7 @@ impl Announcer {
         let paging = self.paging.lock();
         self.outbox.lock().note_all(id)?;
         let shared = self.local.caches.share_as(&cache.name, id)?;
-        self.announce_cache(&shared, self.config_of(&shared, genesis, 1), &seed)?;
+        self.announce_cache(&shared, self.first_config(&shared, genesis), &seed)?;
         self.announce_first_page(&paging, id, &shared)?;
         Ok(id)
     }
@@ -60,31 +59,18 @@ impl Announcer {
             tracing::warn!(cache = %cache.name, "cache is missing from the log; announcing it again");
             let _paging = self.paging.lock();
             self.outbox.lock().note_all(id)?;
-            self.announce_cache(&cache, self.config_of(&cache, genesis, 1), &seed)?;
+            self.announce_cache(&cache, self.first_config(&cache, genesis), &seed)?;
         }
         Ok(())
     }
 
-    /// Whether this node created the cache and so may change it.
+    /// Whether this node may change the cache: it has created it, or is an administrator.
     pub(crate) fn owns(&self, id: &CacheId) -> Result<bool, ClusterFileError> {
-        Ok(self.files.owner_seed(id)?.is_some())
+        Ok(self.owner_seed(id)?.is_some())
     }
 
-    /// Announces the settings of an owned cache and grants its key to the writers. Waits briefly
-    /// for the log, so that a node joining afterwards sees the change.
-    pub(crate) fn reconfigure(&self, cache: &Cache, destroyed: bool) -> Result<(), ShareError> {
-        let Some(id) = cache.settings.shared_as else {
-            return Ok(());
-        };
-        let version = self.announce_settings(id, cache, destroyed)?;
-        self.wait_until(WRITE_WAIT_MAX, &|| {
-            self.view.cache(id).is_none_or(|now| now.version >= version)
-        });
-        Ok(())
-    }
-
-    /// Revokes a cache with the cluster key. Meant for a cache whose creators are all revoked: no
-    /// member can change it, yet they may still sign for it. Waits briefly for the log.
+    /// Revokes a cache with the cluster key. Meant for a cache that is not in escrow, and whose
+    /// creators are all revoked: no member can change it, yet they may still sign for it. Waits briefly for the log.
     ///
     /// **Errors**: [`ShareError::NotOwner`] if the cache is not orphaned, [`ShareError::Orphaned`]
     /// if this node lacks the cluster key.
@@ -99,7 +85,7 @@ impl Announcer {
         Ok(())
     }
 
-    /// Whether all creators of the cache are revoked, so that no member can change it.
+    /// Whether no member can change the cache.
     fn is_orphaned(&self, id: CacheId) -> bool {
         let makers = self.view.directory().creators(id);
         // Local revocations may not be in the log yet.
@@ -107,7 +93,9 @@ impl Announcer {
         let is_excluded = |node: &NodeId| {
             revocations.of(Subject::Node(*node)).is_some() || self.view.is_revoked(*node)
         };
-        !makers.is_empty() && makers.iter().all(is_excluded)
+        !makers.is_empty()
+            && makers.iter().all(is_excluded)
+            && self.view.directory().escrows(id).is_empty()
     }
 
     /// The error for changing a cache that this node does not own.
@@ -119,51 +107,21 @@ impl Announcer {
         }
     }
 
-    /// Announces the settings of an owned cache and returns their version.
-    pub(super) fn announce_settings(
-        &self,
-        id: CacheId,
-        cache: &Cache,
-        destroyed: bool,
-    ) -> Result<u64, ShareError> {
-        let seed = self.files.owner_seed(&id)?.ok_or(ShareError::NotOwner)?;
-        // The cache may have been announced just now.
-        self.wait_until(WRITE_WAIT_MAX, &|| self.view.cache(id).is_some());
-        let current = self.view.cache(id).ok_or(ShareError::NotInLog)?;
-        let (version, newest) = {
-            let mut versions = self.versions.lock();
-            let version = versions.entry(id).or_default();
-            *version = current.version.max(*version).saturating_add(1);
-            // Read under the lock, so that the higher version has the newer settings.
-            (*version, self.local.caches.find_shared(&id))
-        };
-        let cache = newest.as_deref().unwrap_or(cache);
-        let mut next = self.config_of(cache, current.genesis, version);
-        next.destroyed = destroyed;
-        self.announce_cache(cache, next, &seed)?;
-        Ok(version)
-    }
-
-    /// A cache's settings in their announced form.
-    pub(super) fn config_of(
-        &self,
-        cache: &Cache,
-        genesis: CacheGenesis,
-        version: u64,
-    ) -> CacheConfig {
-        let current = cache.public_key().into_iter();
-        let old = cache.settings.old_public_keys.iter().cloned();
-        CacheConfig {
+    fn first_config(&self, cache: &Cache, genesis: CacheGenesis) -> CacheConfig {
+        let mut config = CacheConfig {
             genesis,
-            version,
-            public_keys: current.chain(old).collect(),
-            priority: cache.settings.priority.cast_unsigned(),
+            version: 1,
+            public_keys: Vec::new(),
+            priority: 0,
             public: cache.settings.public,
             store_dir: cache.settings.store_dir.clone(),
-            retention: period(&self.local, cache).map(|period| period.as_secs()),
+            retention: None,
             destroyed: false,
-            keep_references: cache.settings.keep_references,
-        }
+            keep_references: true,
+            history: Vec::new(),
+        };
+        self.copy_local_settings(cache, &mut config);
+        config
     }
 }
 

@@ -129,14 +129,18 @@ impl Announcer {
     /// Publishes the retention period of each owned cache if the cluster has another value, because
     /// the default changed.
     pub(crate) fn announce_periods(&self) -> Result<(), ShareError> {
+        // A period that is in the log but not saved yet must not be taken for the default.
+        let _editing = self.editing.lock();
         for (id, cache) in self.shared() {
             let period = period(&self.local, &cache).map(|period| period.as_secs());
             let differs = |config: CacheConfig| config.retention != period;
             if self.view.cache(id).is_some_and(differs)
                 && cache.settings.left.is_none()
+                && cache.settings.retention_period.is_none()
+                && self.is_accepted(id)
                 && self.owns(&id)?
             {
-                self.reconfigure(&cache, false)?;
+                self.change_cache(id, None, |config| config.retention = period)?;
             }
         }
         Ok(())

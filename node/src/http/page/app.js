@@ -33,6 +33,7 @@ function render() {
 }
 
 function navigate() {
+  if (about) showHealth(about.problems);
   render();
   document.querySelector("h1")?.focus();
 }
@@ -62,9 +63,11 @@ function signInView() {
 /** @param {Problem[]} problems */
 function showHealth(problems) {
   const isWell = problems.every(({ severity }) => severity === "notice");
+  // A closed laptop is no news for somebody who looks for a path.
+  const hasNotices = ["#overview", "#machines"].includes(location.hash);
   update(byId("health"),
     isWell && banner("good", "This node is healthy."),
-    ...problems.map(({ severity, title, detail, remedy }) =>
+    ...problems.filter(({ severity }) => hasNotices || severity !== "notice").map(({ severity, title, detail, remedy }) =>
       banner(severity, `${title}.`, detail && note(detail), prose(remedy))));
 }
 

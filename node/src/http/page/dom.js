@@ -125,6 +125,15 @@ export function form(fields, label, action) {
   return element;
 }
 
+/** Shows a dialog until it is closed. @param {string} heading @param {Child[]} children */
+export function modal(heading, ...children) {
+  const dialog = h("dialog", { "aria-label": heading }, h("h2", {}, heading), ...children);
+  dialog.onclose = () => dialog.remove();
+  document.body.append(dialog);
+  dialog.showModal();
+  return dialog;
+}
+
 /**
  * A button that asks before it acts.
  * @param {string} verb @param {string} object @param {string} effect @param {() => unknown} action
@@ -132,17 +141,13 @@ export function form(fields, label, action) {
 export function dangerous(verb, object, effect, action) {
   const name = `${verb} ${object}`;
   return button(verb, () => {
-    const dialog = h("dialog", { "aria-label": name }, h("h2", {}, `${name}?`), note(effect));
     const confirm = () => {
       dialog.close();
       return action();
     };
-    dialog.append(h("div", { class: "row" },
+    const dialog = modal(`${name}?`, note(effect), h("div", { class: "row" },
       button("Cancel", () => dialog.close()),
       button(`Yes, ${verb.toLowerCase()}`, confirm, { class: "error" })));
-    dialog.onclose = () => dialog.remove();
-    document.body.append(dialog);
-    dialog.showModal();
   }, { class: "error", "aria-label": name });
 }
 

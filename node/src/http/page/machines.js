@@ -1,35 +1,99 @@
-// The other members of the cluster: their state, inviting and revoking.
+// The members of the cluster: their state and rights, inviting and revoking.
 
 import { call } from "./api.js";
-import { announce, card, dangerous, field, form, h, live, prose, select, snippet, table, title, update } from "./dom.js";
-import { bytes } from "./words.js";
+import { announce, button, card, dangerous, field, form, h, live, modal, note, prose, select, snippet, table, title, update } from "./dom.js";
+import { bytes, date } from "./words.js";
 
 /** @type {Record<string, string>} */
-const TONES = { connected: "good", away: "warning", left: "notice", banned: "error" };
+const TONES = { connected: "good", away: "notice", left: "notice", banned: "error" };
+
+/** @param {string} text @param {Child[]} details */
+const withDetails = (text, ...details) => h("div", {}, text, ...details.map((it) => it && h("div", { class: "soft" }, it)));
+
+/** @param {string[]} patterns */
+const caches = (patterns) => (patterns.includes("*") ? "all" : patterns.join(", ") || "nothing");
+
+/** @param {string[]} names */
+const rotations = (names) =>
+  names.length > 0 && h("div", {}, prose("It may know the signing keys of these caches. Replace them:"),
+    snippet(names.map((name) => `attic-node key rotate ${name} --keep-old 7d`).join("\n")));
+
+/** @param {Peer} peer @param {(reply: RightsReply) => Promise<void>} done */
+function editRights(peer, done) {
+  const [read, write] = [peer.read, peer.write].map((list) => h("input", { value: list.join(" "), autocapitalize: "off", spellcheck: "false" }));
+  const role = select(["member", "keeper", "administrator"]);
+  role.value = peer.admin ? "administrator" : peer.role;
+  const explanation = note("");
+  role.onchange = () => {
+    read.disabled = write.disabled = role.value === "administrator";
+    explanation.textContent = read.disabled
+      ? "An administrator controls the cluster and reads every private cache. Only a new cluster undoes this against its will."
+      : "Names of caches, with spaces between them; * matches any characters. A keeper writes the bucket.";
+  };
+  role.dispatchEvent(new Event("change"));
+  /** @param {HTMLInputElement} input */
+  const words = (input) => input.value.split(/[\s,]+/).filter(Boolean);
+  const save = async () => {
+    dialog.close();
+    if (role.value === "administrator") return done(await call("PUT peers/*/admin", [peer.node]));
+    if (peer.admin) await call("DELETE peers/*/admin", [peer.node]);
+    return done(await call("PATCH peers/*/rights", [peer.node], { role: role.value, read: words(read), write: words(write) }));
+  };
+  const editor = form([field("Role", role), field("Reads", read), field("Writes", write), explanation], "Save", save);
+  editor.append(button("Cancel", () => dialog.close()));
+  const dialog = modal(`Rights of ${peer.name ?? peer.node}`, editor);
+}
 
 function members() {
   const advice = h("div", { role: "status" });
   /** @param {Peer} peer */
   const revoke = async (peer) => {
-    const { caches = [] } = await call("POST peers/*/revoke", [peer.node], {});
+    const { caches = [], keys_to_rotate = [], was_admin } = await call("POST peers/*/revoke", [peer.node], {});
     update(advice,
-      prose("If it could push to a cache, it still has the key: replace that with `attic-node key rotate CACHE`."),
+      was_admin && prose("It was an administrator. If somebody else may read its disk, run `attic-node cluster refound`."),
+      rotations(keys_to_rotate),
       caches.length > 0 && prose(`It made these caches, which only new ones can replace: ${caches.join(", ")}.`));
     await list.reload();
     announce("Revoked.");
   };
-  /** @param {Peer} peer */
-  const row = (peer) => ({
-    Machine: h("span", {}, peer.name, " ", h("code", { class: "soft", title: peer.node }, peer.node.slice(-6))),
-    State: h("span", { class: `dot ${TONES[peer.state]}` }, peer.state, peer.reason && `: ${peer.reason}`),
-    Role: peer.role,
-    Version: peer.version ?? "unknown",
-    "Sent to it": bytes(peer.sent_bytes),
-    Received: bytes(peer.received_bytes),
-    Action: dangerous("Revoke", peer.name ?? peer.node, "It is shut out of the cluster, and needs a new ticket to return.", () => revoke(peer)),
+  /** @param {RightsReply} reply */
+  const changed = async ({ pending, unknown_caches, keys_to_rotate }) => {
+    update(advice, unknown_caches.length > 0 && prose(`No cache matches: ${unknown_caches.join(", ")}.`), rotations(keys_to_rotate));
+    await list.reload();
+    announce(pending ? "Saved. It gains the rights when it next meets an administrator." : "Saved.");
+  };
+  /** @param {Peer} peer @param {boolean} mayChange */
+  const row = (peer, mayChange) => {
+    const name = peer.name ?? peer.node;
+    const [, , host, , port] = peer.address?.split("/") ?? [];
+    const state = h("span", { class: `dot ${TONES[peer.state]}` }, peer.is_self ? "this machine" : peer.state);
+    const seen = peer.state !== "connected" && peer.last_seen ? `last seen ${date(peer.last_seen)}` : null;
+    return {
+      Machine: withDetails(peer.name ?? "", h("code", { title: peer.node }, peer.node.slice(-6)), `version ${peer.version ?? "unknown"}`),
+      State: h("div", {}, state, withDetails("", host && (peer.direction === "inbound" ? host : `${host}:${port}`), seen, peer.reason)),
+      Rights: withDetails(`${peer.admin ? "administrator" : peer.role}${peer.pending ? " (pending)" : ""}`,
+        !peer.admin && `reads ${caches(peer.read)}`, !peer.admin && `writes ${caches(peer.write)}`),
+      Traffic: !peer.is_self && withDetails("", `${bytes(peer.sent_bytes)} sent`, `${bytes(peer.received_bytes)} received`),
+      ...(mayChange && {
+        Actions: !peer.is_self && peer.state !== "left" && h("div", { class: "row" },
+          button("Rights", () => editRights(known.get(peer.node) ?? peer, changed), { "aria-label": `Rights of ${name}` }),
+          dangerous("Revoke", name, "It is shut out of the cluster, and needs a new ticket to return.", () => revoke(peer))),
+      }),
+    };
+  };
+  /** A row that looks the same keeps its buttons, so they look the member up. @type {Map<string, Peer>} */
+  const known = new Map();
+  const list = live(3, async () => {
+    const peers = await call("GET peers?all=true");
+    for (const peer of peers) known.set(peer.node, peer);
+    const mayChange = peers.some((peer) => peer.is_self && peer.admin);
+    return [
+      peers.length > 0 && table(peers.map((peer) => row(peer, mayChange)), ""),
+      peers.length < 2 && note("This is the only machine."),
+      peers.length > 1 && !mayChange && note("Only an administrator can invite, revoke and change rights."),
+    ];
   });
-  const list = live(3, async () => [table((await call("GET peers")).map(row), "This is the only machine.")]);
-  return card("Other members", list, advice);
+  return card("Members", list, advice);
 }
 
 /** @param {About} about */

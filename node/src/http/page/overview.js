@@ -6,9 +6,9 @@ import { pathLink } from "./paths.js";
 import { bytes, count, date, span } from "./words.js";
 
 async function numbers() {
-  const { sent, store, cluster, bucket, nix_store: shared, started_at } = await call("GET status?recent=true");
+  const { sent, store, cluster, bucket, nix_store: shared, counted_since } = await call("GET status?recent=true");
   return [
-    card(`Served since ${date(started_at)}`, figures({
+    card(`Served since ${date(counted_since)}`, figures({
       "From this node": bytes(sent.local),
       "From peers": bytes(sent.peers),
       "From their Nix stores": bytes(sent.nix_stores),

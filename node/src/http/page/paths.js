@@ -19,19 +19,39 @@ function search(names, chosen) {
   const cache = select(["all caches", ...names]);
   if (chosen) cache.value = chosen;
   const summary = h("p", { class: "soft", role: "status" });
+  /** For each page up to the one that is shown: the caches that have more, and where they go on. @type {Record<string, string>[]} */
+  let pages = [];
+  /** @param {typeof pages} next */
+  const turn = (next) => {
+    pages = next;
+    return results.reload();
+  };
+  /** @type {Record<string, string>} */
+  let following = {};
+  /** @type {ReturnType<typeof live>} */
   const results = live(0, async () => {
-    const searched = cache.selectedIndex ? [cache.value] : names;
-    lastQuery = query.value;
-    const found = await Promise.all(searched.map((name) => call("GET caches/*/search?q=*", [name, lastQuery])));
-    const rows = searched.flatMap((name, at) =>
+    if (pages.length === 0) {
+      lastQuery = query.value;
+      pages = [Object.fromEntries((cache.selectedIndex ? [cache.value] : names).map((name) => [name, ""]))];
+    }
+    const searched = Object.entries(pages[pages.length - 1]);
+    const found = await Promise.all(searched.map(([name, after]) => call("GET caches/*/search?q=*&after=*", [name, lastQuery, after])));
+    const rows = searched.flatMap(([name], at) =>
       found[at].paths.map(({ path, nar_size }) => ({ Path: pathLink(name, path), Cache: name, Size: bytes(nar_size) })));
-    const more = found.some(({ more }) => more) ? "; there are more, so narrow the search" : "";
-    summary.textContent = rows.length > 0 ? `${count(rows.length, "path")} shown${more}.` : "No path matches.";
-    return [rows.length > 0 && table(rows, "")];
+    following = Object.fromEntries(searched.flatMap(([name], at) => (found[at].next ? [[name, found[at].next]] : [])));
+    const [hasPrevious, hasNext] = [pages.length > 1, Object.keys(following).length > 0];
+    const page = hasPrevious || hasNext ? ` on page ${pages.length}` : "";
+    summary.textContent = rows.length > 0 ? `${count(rows.length, "path")} shown${page}.` : "No path matches.";
+    return [
+      (hasPrevious || hasNext) && h("div", { class: "row" },
+        hasPrevious && button("Previous page", () => turn(pages.slice(0, -1))),
+        hasNext && button("Next page", () => turn([...pages, following]))),
+      rows.length > 0 && table(rows, ""),
+    ];
   });
-  cache.onchange = results.reload;
+  cache.onchange = () => turn([]);
   const fields = [field("Name, hash or store path", query), field("Cache", cache)];
-  return [title("Paths"), card("Find a path", form(fields, "Search", results.reload), summary, results)];
+  return [title("Paths"), card("Find a path", form(fields, "Search", () => turn([])), summary, results)];
 }
 
 /** @param {string} cache @param {PathReport} report @param {() => Promise<void>} reload */

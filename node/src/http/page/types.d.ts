@@ -23,7 +23,7 @@ interface About {
 }
 
 interface Status {
-  started_at: number;
+  counted_since: number;
   sent: Record<"local" | "peers" | "nix_stores" | "bucket" | "upstreams", number>;
   store: { disk_bytes: number; free_bytes?: number };
   nix_store: { state: string; paths: number; served_bytes: number };
@@ -50,8 +50,22 @@ interface Peer {
   state: string;
   reason?: string;
   role: string;
+  read: string[];
+  write: string[];
+  admin: boolean;
+  pending?: boolean;
+  is_self?: boolean;
+  last_seen?: number;
+  address?: string;
+  direction?: string;
   sent_bytes: number;
   received_bytes: number;
+}
+
+interface RightsReply {
+  pending: boolean;
+  unknown_caches: string[];
+  keys_to_rotate: string[];
 }
 
 interface Token {
@@ -68,13 +82,16 @@ interface Answers {
   "GET usage": { caches: { name: string; paths: number; file_bytes: number }[] };
   "GET pushes": (SizedPath & { cache: string; at: number })[];
   "GET gc/next": { freed_bytes: number; evicted_paths: number; expired: { cache: string; paths: number; named?: string[] }[] };
-  "GET peers": Peer[];
-  "POST peers/*/revoke": { caches?: string[] };
+  "GET peers?all=true": Peer[];
+  "PUT peers/*/admin": RightsReply;
+  "DELETE peers/*/admin": RightsReply;
+  "PATCH peers/*/rights": RightsReply;
+  "POST peers/*/revoke": { caches?: string[]; keys_to_rotate?: string[]; was_admin?: boolean };
   "POST cluster/invites": { ticket: string };
   "GET tokens": Token[];
   "POST tokens": { token: string };
   "POST tokens/revoke": null;
-  "GET caches/*/search?q=*": { paths: SizedPath[]; more: boolean };
+  "GET caches/*/search?q=*&after=*": { paths: SizedPath[]; next: string | null };
   "GET caches/*/paths/*": PathReport;
   "PUT caches/*/pins/*": unknown;
   "DELETE caches/*/pins/*": null;

@@ -111,7 +111,7 @@ fn an_imported_key_signs_old_and_new_paths_on_all_signers() {
     let imported = KeyPair::generate("office.example.org-1");
     let import = ["key", "import", "main", &imported.secret_file()];
     let refused = cluster[1].run(&import).exits_with(1);
-    refused.prints("another node of the cluster owns this cache");
+    refused.prints("only the node that made this cache, or an administrator");
     cluster[0].run_ok(&import);
 
     for path in [&old_one, &old_two] {

@@ -158,7 +158,6 @@ fn a_node_cannot_revoke_itself() {
     cluster.wait_connected(&[0, 1]);
 }
 
-/// Only the node that made the cluster can revoke.
 #[test]
 fn a_member_cannot_revoke() {
     let cluster = Cluster::joined(3);
@@ -166,14 +165,13 @@ fn a_member_cannot_revoke() {
     let revoked = cluster[1].run(&revoke);
     revoked
         .exits_with(1)
-        .prints("hint: only the node that made the cluster can");
+        .prints("only an administrator of the cluster can");
     cluster.wait_connected(&[0, 1, 2]);
 }
 
-/// Only the revoked owner could replace its cache's keys. The cluster key holder can destroy the
-/// cache on all nodes, which frees the name.
+/// Destroying the cache frees its name on all nodes.
 #[test]
-fn the_cluster_key_holder_can_destroy_a_revoked_nodes_cache() {
+fn an_administrator_rotates_and_destroys_a_revoked_nodes_cache() {
     let mut cluster = Cluster::joined(4);
     cluster[3].run_ok(&["cache", "create", "tools"]);
     let made = random_path("orphaned", 1000);
@@ -183,26 +181,25 @@ fn the_cluster_key_holder_can_destroy_a_revoked_nodes_cache() {
         until("the path to be there", || answer(&cluster, node) == 200);
     }
     let destroy = ["cache", "destroy", "tools", "--no-confirm"];
-    let refused = cluster[0].run(&destroy).exits_with(1);
-    refused.prints("another node of the cluster owns this cache");
+    let refused = cluster[1].run(&destroy).exits_with(1);
+    refused.prints("only the node that made this cache, or an administrator");
     // One member is cut off for the whole procedure.
     cluster.network().cut(2);
     let revoked = cluster[0].run(&["revoke", &cluster[3].id(), "--no-confirm"]);
-    let revoked = revoked.succeeds().prints("it made the cache \"tools\"");
-    revoked.prints("attic-node cache destroy tools");
+    revoked.succeeds().prints("attic-node key rotate tools");
     let old = cluster[0].public_key("tools");
     let rotate = ["key", "rotate", "tools", "--no-confirm"];
-    let refused = cluster[0].run(&rotate).exits_with(1);
-    refused.prints("the node that made this cache is revoked");
-    until("the revocation to spread", || {
-        let refused = cluster[1].run(&destroy).exits_with(1);
-        let reason = "the node that made this cache is revoked";
-        refused.stderr.contains(reason)
+    cluster[1].run(&rotate).exits_with(1);
+    cluster[0].run_ok(&rotate);
+    let rotated = cluster[0].public_key("tools");
+    assert_ne!(old, rotated);
+    until("the new key to spread", || {
+        cluster[1].public_key("tools") == rotated
     });
     cluster[0].run_ok(&destroy);
     cluster[0].run_ok(&["cache", "create", "tools"]);
     let new = cluster[0].public_key("tools");
-    assert_ne!(old, new);
+    assert!(new != old && new != rotated);
     cluster.network().heal_all();
     cluster.wait_connected(&[0, 1, 2]);
     for node in [0, 1, 2] {

@@ -80,7 +80,7 @@ fn open_tickets_are_taken_by_every_member_counted_ones_by_issuers() {
     let mut cluster = Cluster::joined(2);
     let (counted, open) = (cluster.invite(0, &[]), cluster.invite(0, &["--open"]));
     let refused = cluster[1].run(&["invite"]).exits_with(1);
-    refused.prints("hint: only the node that made the cluster can");
+    refused.prints("only an administrator of the cluster can");
     let (late, later) = (cluster.add(), cluster.add());
     cluster[0].kill();
     cluster.join(late, &counted).exits_with(1);

@@ -13,6 +13,7 @@ use testnet::tools;
 
 use crate::docs::repository;
 
+mod admins;
 mod doctor;
 mod install;
 mod offline;

@@ -1,6 +1,7 @@
 //! Simulated clusters: invariants under fifty seeds per scenario, mutants that the oracle must
 //! catch, and download times.
 
+mod admins;
 mod collection;
 mod exchange;
 mod mutants;

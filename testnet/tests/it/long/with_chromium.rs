@@ -1,5 +1,6 @@
 //! The web page in Chromium. Pictures of each view are left in `target/tmp/page`.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use serde_json::Value;
@@ -9,7 +10,9 @@ use testnet::http::Request;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
 use testnet::program::until;
+use testnet::seed::Seed;
 use testnet::sys::hash_part;
+use testnet::upload::Upload;
 
 pub(crate) fn picture(browser: &Browser, name: &str) {
     browser.pictures(&Path::new(env!("CARGO_TARGET_TMPDIR")).join("page"), name);
@@ -80,9 +83,19 @@ fn a_visitor_sets_nix_up_and_an_admin_runs_the_cluster() {
     let ticket = browser.value("document.querySelector('pre').textContent");
     nodes.join(1, ticket.as_str().unwrap()).succeeds();
     browser.shows("connected");
+    assert!(browser.shows("this machine").contains("administrator"));
+    browser.press("Rights");
+    picture(&browser, "rights");
+    browser.submit("Writes", "main");
+    browser.shows("writes main");
+    nodes.wait_writable(1, "main");
     picture(&browser, "machines");
     press(["Revoke", "Yes"]);
-    browser.shows("This is the only machine");
+    assert!(
+        browser
+            .shows("This is the only machine")
+            .contains("key rotate main")
+    );
 
     let markup = "<img src=x onerror=alert(1)>";
     browser.press("Tokens");
@@ -115,6 +128,40 @@ fn a_visitor_sets_nix_up_and_an_admin_runs_the_cluster() {
             .all(|word| !text.contains(word)),
         "{text}"
     );
+}
+
+#[test]
+fn paths_are_listed_page_by_page() {
+    let (node, mut seed) = (TestNode::start(), Seed::new(1));
+    for number in 0..120 {
+        node.publish(
+            "main",
+            &Upload::random(&mut seed, &format!("package-{number}"), 10),
+        );
+    }
+    let browser = Browser::start(node.place());
+    browser.open(&format!(
+        "http://localhost:{}/#paths",
+        node.address().port()
+    ));
+    browser.submit("Token", &node.token());
+    let mut names = BTreeSet::new();
+    for page in 1.. {
+        let text = browser.shows(&format!("on page {page}"));
+        names.extend(
+            text.split_whitespace()
+                .filter(|it| it.starts_with("package-"))
+                .map(str::to_owned),
+        );
+        if !text.contains("Next page") {
+            break;
+        }
+        browser.press("Next page");
+    }
+    assert_eq!(names.len(), 120);
+    browser.press("Previous page");
+    browser.shows("Next page");
+    picture(&browser, "pages");
 }
 
 #[test]

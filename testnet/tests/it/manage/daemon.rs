@@ -6,7 +6,9 @@ use std::process::Command;
 use tempfile::TempDir;
 use testnet::node::TestNode;
 use testnet::program::{self, Outcome, Running, until};
+use testnet::seed::Seed;
 use testnet::sys::temp_dir;
+use testnet::upload::Upload;
 
 /// A private Nix daemon on the host store that does not trust the test's user.
 struct Daemon {
@@ -79,4 +81,21 @@ fn use_reports_whether_the_daemon_applies_the_setting() {
     outdated.prints("hint: start it again: ");
     daemon.start_again();
     use_main(&daemon).prints("✅ Nix substitutes from \"main\"");
+}
+
+#[test]
+fn the_bytes_served_survive_a_restart() {
+    let mut node = TestNode::start();
+    let upload = Upload::random(&mut Seed::new(1), "counted", 1000);
+    node.publish("main", &upload);
+    node.read_whole(&upload.path());
+    let before = node.status();
+    assert!(before.sent.local > 1000);
+    node.stop();
+    node.start_again();
+    let after = node.status();
+    assert_eq!(
+        (after.sent, after.counted_since),
+        (before.sent, before.counted_since)
+    );
 }

@@ -120,3 +120,28 @@ fn sharing_pauses_by_hand_and_by_a_hook_and_each_direction_can_be_off() {
     sharing.await_status(1, |status| status.sources == 0);
     assert_eq!(sharing.status(0).offer.state, ShareState::PausedByHook);
 }
+
+#[test]
+fn doctor_names_a_missing_key_and_reveals_no_excluded_path() {
+    let mut sharing = SharingCluster::new(&[
+        &format!("exclude = [\"secret-*\"]\n{LONG_DEADLINE}"),
+        LONG_DEADLINE,
+    ]);
+    let [secret, source, tool] =
+        ["secret-plan", "source", "tool-1.0"].map(|name| sharing.install(&[0], name, b"x"));
+    sharing.await_offer(1, 1, &tool);
+    sharing.nodes[1].stop();
+    sharing.nodes[1].configure("");
+    sharing.nodes[1].start_again();
+    sharing.nodes.wait_connected(&[0, 1]);
+    for (path, verdict) in [
+        (&secret, "Nobody offers secret-plan"),
+        (&source, "it is a source or a download"),
+        (&tool, "this node trusts none of its keys: public-1"),
+    ] {
+        sharing.nodes[1]
+            .run(&["doctor", path])
+            .exits_with(1)
+            .prints(verdict);
+    }
+}

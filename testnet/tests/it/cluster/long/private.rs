@@ -307,7 +307,10 @@ fn private_caches_stay_on_their_node_until_they_are_shared() {
         cluster[0].run(&configure).exits_with(1).prints(hint);
     }
     let other = ["cache", "configure", CACHE, "--priority", "-12"];
-    cluster[1].run(&other).exits_with(1).prints("another node");
+    cluster[1]
+        .run(&other)
+        .exits_with(1)
+        .prints("only the node that made this cache");
     cluster[0].run_ok(&other);
     until("the change to arrive", || {
         let info = cluster[1].cli().json(&["cache", "info", CACHE]);

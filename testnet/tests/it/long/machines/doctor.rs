@@ -22,7 +22,7 @@ fn each_fault_is_named_and_repaired() {
         .root("attic-node up")
         .fails()
         .prints("belongs to the service");
-    machine.root_ok("systemctl start attic-node");
+    machine.root_ok("systemctl mask attic-node-follow; systemctl start attic-node");
     shows(
         finds("Nix is not set to use").exits_with(1),
         "Nix remembers a miss",

@@ -1,0 +1,56 @@
+//! Options of the commands that change the rights of members.
+
+use clap::{ArgGroup, Args, Subcommand};
+
+use crate::args::cluster::InviteRole;
+use crate::args::flags::{ConfirmArgs, JsonArgs};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum AdminVerb {
+    /// Give a member the cluster key
+    ///
+    /// It can then invite and revoke members, and read and change every cache. A member that is away
+    /// gets the key when it next meets an administrator.
+    Add(AdminArgs),
+    /// Make an administrator an ordinary member, which deletes its copy of the key
+    ///
+    /// It keeps reading and writing all caches until `member set` says otherwise.
+    Remove(AdminArgs),
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct AdminArgs {
+    /// Id or name of the node, as shown by `peers`
+    pub(crate) node: String,
+    #[command(flatten)]
+    pub(crate) confirm: ConfirmArgs,
+    #[command(flatten)]
+    pub(crate) json: JsonArgs,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum MemberVerb {
+    /// Replace the given rights of a member; the others stay
+    ///
+    /// Works on an administrator. Paths that the member has pushed stay.
+    Set(MemberSetArgs),
+}
+
+#[derive(Args, Debug)]
+#[command(group = ArgGroup::new("rights").required(true).multiple(true).args(["read", "write", "role"]))]
+pub(crate) struct MemberSetArgs {
+    /// Id or name of the node, as shown by `peers`
+    pub(crate) node: String,
+    /// Caches that it may read; `*` matches any characters, and an empty argument means none
+    /// (repeatable)
+    #[arg(long, value_name = "PATTERN")]
+    pub(crate) read: Vec<String>,
+    /// Caches that it may write, likewise
+    #[arg(long, value_name = "PATTERN")]
+    pub(crate) write: Vec<String>,
+    /// Its role; only matters with a shared bucket
+    #[arg(long, value_enum)]
+    pub(crate) role: Option<InviteRole>,
+    #[command(flatten)]
+    pub(crate) json: JsonArgs,
+}

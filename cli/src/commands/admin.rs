@@ -1,0 +1,90 @@
+//! `admin add | remove` and `member set`
+
+use attic_node_core::api::NodeId;
+use attic_node_core::api::admins::{RightsChange, RightsReply};
+
+use crate::args::admin::{AdminVerb, MemberVerb};
+use crate::client::Client;
+use crate::commands::invite::{patterns, warn_of_unknown};
+use crate::commands::key::advise_rotation;
+use crate::commands::peers::find;
+use crate::context::Context;
+use crate::exit::Result;
+use crate::ui::Ui;
+
+pub(super) async fn run(context: &Context, verb: AdminVerb) -> Result<()> {
+    let (ui, client) = (&context.ui, context.client()?);
+    let (AdminVerb::Add(args) | AdminVerb::Remove(args)) = &verb;
+    let (node, name) = (find_member(&client, &args.node).await?, &args.node);
+    let (reply, done, pending) = match verb {
+        AdminVerb::Add(_) => {
+            let question = format_args!(
+                "{name} will control the cluster and read every private cache. Only a new cluster \
+                 undoes this against its will. Go on?"
+            );
+            ui.confirm(args.confirm, question)?;
+            let pending =
+                "becomes an administrator when it next meets one, and has no key until then";
+            (
+                client.add_admin(&node).await?,
+                "is an administrator",
+                pending,
+            )
+        }
+        AdminVerb::Remove(_) => {
+            let done = "is no administrator any more; it still reads and writes all caches";
+            (
+                client.remove_admin(&node).await?,
+                done,
+                "is away, and stays an administrator until it is back",
+            )
+        }
+    };
+    match (args.json.json, reply.pending) {
+        (true, _) => return ui.json(&reply),
+        (false, true) => ui.note(format_args!("⏳ {name} {pending}")),
+        (false, false) => ui.note(format_args!("✅ {name} {done}")),
+    }
+    Ok(())
+}
+
+pub(super) async fn member(context: &Context, MemberVerb::Set(args): MemberVerb) -> Result<()> {
+    let (ui, client) = (&context.ui, context.client()?);
+    let node = find_member(&client, &args.node).await?;
+    let given = |texts: Vec<String>| {
+        (!texts.is_empty()).then(|| texts.into_iter().filter(|text| !text.is_empty()).collect())
+    };
+    let change = RightsChange {
+        role: args.role.map(Into::into),
+        read: given(args.read),
+        write: given(args.write),
+    };
+    let reply = client.set_rights(&node, &change).await?;
+    if args.json.json {
+        return ui.json(&reply);
+    }
+    show(ui, &args.node, &reply);
+    Ok(())
+}
+
+fn show(ui: &Ui, name: &str, reply: &RightsReply) {
+    let (role, read, write) = (reply.role, patterns(&reply.read), patterns(&reply.write));
+    let mark = if reply.pending { "⏳" } else { "✅" };
+    ui.note(format_args!(
+        "{mark} {name} is a {role}; reads: {read}; writes: {write}"
+    ));
+    if reply.pending {
+        ui.note("It gains the new rights when it next connects to an administrator");
+    }
+    warn_of_unknown(ui, &reply.unknown_caches);
+    advise_rotation(ui, &reply.keys_to_rotate);
+}
+
+async fn find_member(client: &Client, text: &str) -> Result<NodeId> {
+    let members = client.members().await?;
+    if members.is_empty() {
+        // Fails with the remedy.
+        client.cluster().await?;
+    }
+    find(&members, text)
+}

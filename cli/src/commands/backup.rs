@@ -1,0 +1,115 @@
+//! `cluster backup | restore | refound`
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use attic_node_core::api::admins::{BackupText, RefoundRequest};
+use attic_node_core::api::cluster::RebuildRequest;
+
+use crate::args::flags::{ConfirmArgs, JsonArgs};
+use crate::context::Context;
+use crate::exit::{CliError, Result, fail_with};
+use crate::format::count;
+use crate::system::substituters::follow;
+use crate::{files, pasted};
+
+pub(super) async fn write(context: &Context, file: &Path) -> Result<()> {
+    let (ui, client) = (&context.ui, context.client()?);
+    let BackupText { backup } = client.backup().await?;
+    if file == Path::new("-") {
+        ui.text(&backup)?;
+    } else {
+        let old = files::read(file).map_err(CliError::file("write", file))?;
+        if let Some(old) = old.filter(|old| !old.is_empty()) {
+            let key = |backup| Some(BackupText { backup }.rebuild_request()?.cluster_key);
+            let is_other = key(String::from_utf8_lossy(&old).into_owned()) != key(backup.clone());
+            let name = file.display();
+            fail_with(is_other.then(|| {
+                format!("{name} exists, and is no backup of this cluster: choose another name")
+            }))?;
+        }
+        // A file system without permissions, as on a USB stick, may refuse this.
+        let _ = fs::set_permissions(file, Permissions::from_mode(0o600));
+        files::write(file, backup.as_bytes(), 0o600).map_err(CliError::file("write", file))?;
+        ui.note(format_args!("✅ Wrote {}", file.display()));
+    }
+    ui.note(
+        "Keep it away from this machine and from the bucket: whoever has it controls the cluster",
+    );
+    Ok(client.note_backup().await?)
+}
+
+/// Reads a backup, and the request that would rebuild its cluster.
+pub(super) fn read(file: &Path) -> Result<(BackupText, RebuildRequest)> {
+    let backup = BackupText {
+        backup: pasted::read(file).map_err(CliError::file("read", file))?,
+    };
+    let request = backup.rebuild_request().ok_or_else(|| {
+        let name = file.display();
+        CliError::Incomplete(format!("{name} is damaged, or no backup of a cluster: name a file that `attic-node cluster backup` wrote"))
+    })?;
+    Ok((backup, request))
+}
+
+pub(super) async fn restore(context: &Context, backup: &BackupText, args: JsonArgs) -> Result<()> {
+    let (ui, client) = (&context.ui, context.client()?);
+    let waiting = ui.wait("Restoring");
+    let reply = client.restore(backup).await?;
+    drop(waiting);
+    if args.json {
+        ui.json(&reply)?;
+    } else {
+        ui.note(format_args!(
+            "✅ This node is an administrator of cluster \"{}\"",
+            reply.name
+        ));
+        for cache in &reply.renamed {
+            ui.warn(format_args!(
+                "your cache \"{}\" is \"{}\" now; the cluster has one of its name",
+                cache.from, cache.to
+            ));
+        }
+        ui.hint("if a machine is lost, shut it out: attic-node revoke NODE");
+    }
+    follow(ui, &client, &reply.renamed).await
+}
+
+pub(super) async fn refound(
+    context: &Context,
+    force: bool,
+    confirm: ConfirmArgs,
+    args: JsonArgs,
+) -> Result<()> {
+    let (ui, client) = (&context.ui, context.client()?);
+    let name = client.cluster().await?.name;
+    let question = format_args!(
+        "Leave cluster \"{name}\", and found a new one with its paths under new keys? Every other machine must join again."
+    );
+    ui.confirm(confirm, question)?;
+    let moving = client.refound(RefoundRequest { force });
+    let reply = ui
+        .wait("Fetching all paths")
+        .follow(moving, || client.progress())
+        .await?;
+    if args.json {
+        ui.json(&reply)?;
+    } else {
+        let (caches, paths) = (
+            count(reply.caches.len() as u64, "cache"),
+            count(reply.paths, "path"),
+        );
+        ui.note(format_args!(
+            "✅ Founded a new cluster with {caches} and {paths}"
+        ));
+        if reply.lost > 0 {
+            ui.warn(format_args!(
+                "{} could not be fetched",
+                count(reply.lost, "path")
+            ));
+        }
+        ui.note("Write a new backup, and print tickets. Until this is run on it, each other machine trusts the old keys:");
+        ui.note("sudo attic-node uninstall --purge && sudo attic-node install TICKET");
+    }
+    follow(ui, &client, &[]).await
+}

@@ -1,0 +1,318 @@
+//! Finds out why Nix builds a path instead of fetching it.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Duration;
+
+use attic_node_core::api::CacheView;
+use attic_node_core::api::diagnosis::{Diagnosis, Served, StoreOffer};
+use attic_node_core::api::insight::Problem;
+use attic_node_core::api::insight::Severity::{Error, Notice};
+use attic_store::{StoreDir, StorePath};
+
+use crate::client::Client;
+use crate::doctor::nix::set_up;
+use crate::exit::{CliError, Result};
+use crate::format::{count, span};
+use crate::nix::effect::Settings;
+use crate::nix::program::{nix_command, output_within, stdout_of};
+
+/// The node as Nix sees it, and as this user may question it.
+pub(crate) struct Search<'a> {
+    pub(crate) client: &'a Client,
+    pub(crate) viewer: &'a Client,
+    pub(crate) caches: &'a [&'a CacheView],
+    pub(crate) settings: Option<&'a Settings>,
+}
+
+/// The outputs of a derivation, or else the path itself.
+pub(crate) fn outputs(path: StorePath) -> Result<Vec<StorePath>> {
+    if !path.name().ends_with(".drv") {
+        return Ok(vec![path]);
+    }
+    let printed = stdout_of(nix_command("nix-store").args(["--query", "--outputs", &full(&path)]));
+    let lines = printed.iter().flat_map(|text| text.lines());
+    let outputs = Vec::from_iter(
+        lines.filter_map(|line| StorePath::parse_full(&StoreDir::default(), line).ok()),
+    );
+    if outputs.is_empty() {
+        return Err(CliError::Incomplete(format!(
+            "Nix does not know the outputs of {path}: name one of them instead"
+        )));
+    }
+    Ok(outputs)
+}
+
+impl Search<'_> {
+    /// Where the path is, if the node serves it; and all that keeps it from coming.
+    pub(crate) async fn explain(&self, path: &StorePath) -> Result<(Option<String>, Vec<Problem>)> {
+        let (cache, served) = match self.find(path).await? {
+            Ok(found) => found,
+            Err(diagnoses) => return Ok((None, why_missing(path, &diagnoses))),
+        };
+        let mut problems = Vec::from_iter(self.untrusted(cache, path).await);
+        problems.extend(self.missing_references(&served).await?);
+        let url = self
+            .client
+            .endpoint()
+            .cache_url(&cache.name)
+            .unwrap_or_default();
+        if self.settings.is_some_and(|it| !it.has_substituter(&url)) {
+            problems.push(Error.of(
+                format!("Nix does not ask \"{}\"", cache.name),
+                "",
+                set_up(&cache.name),
+            ));
+        }
+        if problems.iter().all(|it| it.severity != Error) {
+            problems.extend(self.remembered_miss(cache, path));
+        }
+        let place = format!(
+            "\"{}\" serves {} from {}",
+            cache.name,
+            path.name(),
+            served.from
+        );
+        Ok((Some(place), problems))
+    }
+
+    /// The first cache that serves the path, or else what each knows of it.
+    async fn find(&self, path: &StorePath) -> Result<Result<(&CacheView, Served), Vec<Diagnosis>>> {
+        let mut diagnoses = Vec::new();
+        for cache in self.caches {
+            let mut diagnosis = self.viewer.diagnosis(&cache.name, path.hash()).await?;
+            match diagnosis.served.take() {
+                Some(served) => return Ok(Ok((cache, served))),
+                None => diagnoses.push(diagnosis),
+            }
+        }
+        Ok(Err(diagnoses))
+    }
+
+    async fn untrusted(&self, cache: &CacheView, path: &StorePath) -> Option<Problem> {
+        let narinfo = self.client.narinfo(&cache.name, path.hash()).await.ok()?;
+        let name = |text: &str| text.split(':').next().unwrap_or_default().to_owned();
+        let signers = Vec::from_iter(
+            narinfo
+                .lines()
+                .filter_map(|line| line.strip_prefix("Sig: "))
+                .map(name),
+        );
+        let mut trusted = self
+            .settings?
+            .get("trusted-public-keys")?
+            .split(' ')
+            .map(name);
+        let needs_none =
+            narinfo.contains("\nCA: ") || self.settings?.get("require-sigs") == Some("false");
+        let title = format!(
+            "Nix trusts none of the keys that have signed {}",
+            path.name()
+        );
+        let remedy = "Add one to `extra-trusted-public-keys`; `attic-node use` does that for the cache's own.";
+        (!needs_none && !trusted.any(|key| signers.contains(&key)))
+            .then(|| Error.of(title, signers.join(", "), remedy))
+    }
+
+    /// Nix substitutes a path only if it can get all of its closure.
+    async fn missing_references(&self, root: &Served) -> Result<Vec<Problem>> {
+        let (mut seen, mut todo) = (
+            BTreeSet::from([root.info.path.clone()]),
+            Vec::from_iter(root.info.references.clone()),
+        );
+        let (mut problems, mut elsewhere) = (Vec::new(), Vec::new());
+        // On the machine that has built it, the question is what the others get.
+        let is_needed = |path: &StorePath| is_here(&root.info.path) || !is_here(path);
+        while let Some(path) = todo.pop() {
+            if !seen.insert(path.clone()) || !is_needed(&path) {
+                continue;
+            }
+            match self.find(&path).await? {
+                Ok((_, served)) => todo.extend(served.info.references),
+                Err(mut diagnoses) => {
+                    // Most references are in this store, and come from cache.nixos.org.
+                    for diagnosis in &mut diagnoses {
+                        diagnosis
+                            .stores
+                            .retain(|(_, offer)| *offer != StoreOffer::NotShared);
+                        if diagnosis.own_store == StoreOffer::NotShared {
+                            diagnosis.own_store = StoreOffer::Absent;
+                        }
+                    }
+                    let causes = causes(&format!("its reference {}", path.name()), &diagnoses);
+                    elsewhere.extend(causes.is_empty().then(|| path.to_string()));
+                    problems.extend(causes);
+                }
+            }
+        }
+        if !elsewhere.is_empty() {
+            let title = format!(
+                "It needs {} that no connected member offers",
+                count(elsewhere.len() as u64, "reference")
+            );
+            elsewhere.truncate(NAMED_MAX);
+            let remedy = "Nix builds it unless another substituter has them. `attic-node push` sends a path with its references.";
+            problems.push(Notice.of(title, elsewhere.join(", "), remedy));
+        }
+        Ok(problems)
+    }
+
+    fn remembered_miss(&self, cache: &CacheView, path: &StorePath) -> Option<Problem> {
+        let ttl = span(
+            self.settings?
+                .get("narinfo-cache-negative-ttl")?
+                .parse()
+                .ok()?,
+        );
+        if is_here(path) {
+            let title = format!("{} is in this machine's Nix store already", path.name());
+            let remedy = format!(
+                "If Nix has built it, the cache got it later, or Nix remembered a miss, as it does for {ttl}."
+            );
+            return Some(Notice.of(title, "", remedy));
+        }
+        let mut plan = nix_command("nix-store");
+        let output = output_within(
+            plan.args(["--realise", "--dry-run", &full(path)]),
+            PLAN_TIMEOUT,
+        )
+        .ok()?;
+        let printed = String::from_utf8_lossy(&output.stderr);
+        let unknown = printed.split_once("don't know how to build")?.1;
+        let url = self.client.endpoint().cache_url(&cache.name)?;
+        Some(if unknown.contains(&full(path)) {
+            let remedy = format!(
+                "Wait {ttl} at most, or run `nix copy --option narinfo-cache-negative-ttl 0 --from {url} {}`.",
+                full(path)
+            );
+            Error.of(
+                format!("Nix remembers a miss for {}", path.name()),
+                "",
+                remedy,
+            )
+        } else {
+            let missing = Vec::from_iter(
+                unknown
+                    .split_whitespace()
+                    .filter(|it| it.starts_with("/nix/store/"))
+                    .take(NAMED_MAX),
+            );
+            let remedy = "Push them with `attic-node push` on a machine that has them.";
+            Error.of(
+                "No substituter has some of its references",
+                missing.join(", "),
+                remedy,
+            )
+        })
+    }
+}
+
+fn why_missing(path: &StorePath, diagnoses: &[Diagnosis]) -> Vec<Problem> {
+    let mut problems = causes(path.name(), diagnoses);
+    if problems.is_empty() {
+        let stores = diagnoses.iter().flat_map(|it| &it.stores);
+        let closed = stores
+            .filter(|(_, offer)| *offer == StoreOffer::NotShared)
+            .map(|(name, _)| format!("{name} does not share its Nix store"));
+        let unasked = diagnoses
+            .iter()
+            .flat_map(|it| &it.unasked)
+            .map(|name| format!("{name} could not be asked"));
+        let doubts = Vec::from_iter(BTreeSet::from_iter(closed.chain(unasked))).join("; ");
+        let remedy = "Somebody has to build it, and then push it or share their builds.";
+        problems.push(Error.of(format!("Nobody offers {}", path.name()), doubts, remedy));
+    }
+    problems
+}
+
+/// The reasons why `what` does not come, although some machine has it or had it.
+fn causes(what: &str, diagnoses: &[Diagnosis]) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for diagnosis in diagnoses {
+        let mut found = Vec::from_iter(withheld("This machine", what, &diagnosis.own_store));
+        for (member, offer) in &diagnosis.stores {
+            found.extend(match offer {
+                // That says nothing about the path.
+                StoreOffer::NotShared => None,
+                StoreOffer::Offered(keys) => {
+                    let title =
+                        format!("{member} offers {what}, but this node trusts none of its keys");
+                    Some(Error.of(
+                        title,
+                        keys.join(", "),
+                        "Add one to `nix-store.public-keys` on this machine, and restart the node.",
+                    ))
+                }
+                offer => withheld(member, what, offer),
+            });
+        }
+        if !diagnosis.absent_holders.is_empty() {
+            let title = format!("The members that have {what} are away");
+            found.push(Error.of(
+                title,
+                diagnosis.absent_holders.join(", "),
+                "Start one of them. A higher `mesh.replicas`, or a bucket, prevents this.",
+            ));
+        }
+        if diagnosis.removed {
+            found.push(Error.of(
+                format!("The cache had {what}, but it has expired or was removed"),
+                "",
+                "Push it again. A pin keeps it.",
+            ));
+        }
+        found.retain(|it| !problems.contains(it));
+        problems.extend(found);
+    }
+    problems
+}
+
+fn withheld(machine: &str, what: &str, offer: &StoreOffer) -> Option<Problem> {
+    let (why, remedy) = match offer {
+        StoreOffer::Absent | StoreOffer::Offered(_) => return None,
+        StoreOffer::NotShared => (
+            "its Nix store is not shared".to_owned(),
+            "run `attic-node share on`",
+        ),
+        StoreOffer::LocalBuild => (
+            "it was built there, and builds are not shared".to_owned(),
+            "set `nix-store.local-builds`",
+        ),
+        StoreOffer::Source => (
+            "it is a source or a download".to_owned(),
+            "set `nix-store.share-sources`",
+        ),
+        StoreOffer::UnknownKeys(keys) if keys.is_empty() => {
+            ("it has no signature".to_owned(), "build it anew")
+        }
+        StoreOffer::UnknownKeys(keys) => (
+            format!("it is signed only by {}", keys.join(", ")),
+            "add the key to `nix-store.public-keys`",
+        ),
+        StoreOffer::Excluded => (
+            "it is excluded, or belongs to a private cache".to_owned(),
+            "change `nix-store.exclude`",
+        ),
+        StoreOffer::Damaged => (
+            "its files are damaged".to_owned(),
+            "run `sudo nix-store --repair-path`",
+        ),
+    };
+    let title = format!("{machine} has {what}, but does not offer it");
+    Some(Error.of(
+        title,
+        why,
+        format!("On that machine, push it with `attic-node push`, or {remedy}."),
+    ))
+}
+
+fn is_here(path: &StorePath) -> bool {
+    Path::new(&full(path)).symlink_metadata().is_ok()
+}
+
+fn full(path: &StorePath) -> String {
+    path.full(&StoreDir::default())
+}
+
+const NAMED_MAX: usize = 5;
+const PLAN_TIMEOUT: Duration = Duration::from_secs(45);

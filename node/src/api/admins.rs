@@ -1,0 +1,109 @@
+//! Administrators, the rights of members, and backups.
+//!
+//! ```text
+//! PUT    peers/{node}/admin                    -> RightsReply
+//! DELETE peers/{node}/admin                    -> RightsReply
+//! PATCH  peers/{node}/rights   RightsChange    -> RightsReply
+//! POST   cluster/redeem        JoinRequest     -> RedeemReply
+//! GET    cluster/backup                        -> BackupText
+//! POST   cluster/backup        Nothing         -> Nothing       the backup was saved
+//! POST   cluster/restore       BackupText      -> RestoreReply
+//! POST   cluster/refound       RefoundRequest  -> RefoundReply
+//! ```
+
+use attic_p2p::membership::backup::Backup;
+use attic_store::CacheName;
+use serde::{Deserialize, Serialize};
+
+use super::cluster::{ClusterId, RebuildRequest, RenamedCache, Role};
+use super::text;
+
+/// Replaces rights of a member. Absent fields stay as they are.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct RightsChange {
+    /// Its role.
+    pub role: Option<Role>,
+    /// Caches that it may read, as name patterns with `*`.
+    pub read: Option<Vec<String>>,
+    /// Caches that it may write, likewise.
+    pub write: Option<Vec<String>>,
+}
+
+/// The rights of a member after a change.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct RightsReply {
+    /// Its role.
+    pub role: Role,
+    /// Caches that it may read.
+    pub read: Vec<String>,
+    /// Caches that it may write.
+    pub write: Vec<String>,
+    /// Whether the member has yet to take the change up.
+    pub pending: bool,
+    /// Patterns that match no cache.
+    pub unknown_caches: Vec<String>,
+    /// Caches that it may no longer write, but whose signing key it has known.
+    pub keys_to_rotate: Vec<String>,
+}
+
+/// What a ticket did for a node that is a member already.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct RedeemReply {
+    /// Whether the node has got the ticket's rights in place of others.
+    pub changed: bool,
+    /// Set if the node's rights still differ from the ticket's.
+    pub ignored_because: Option<String>,
+}
+
+/// The contents of a backup file. They include the cluster key, so there is no `Debug`.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BackupText {
+    /// The text.
+    pub backup: String,
+}
+
+impl BackupText {
+    /// The request that rebuilds this cluster from its bucket; `None` if the text is no backup.
+    pub fn rebuild_request(&self) -> Option<RebuildRequest> {
+        let Backup { key, genesis, .. } = self.backup.parse().ok()?;
+        Some(RebuildRequest {
+            cluster_key: key.to_text(),
+            cluster: genesis.map(|it| it.cluster_id().to_string()),
+        })
+    }
+}
+
+/// This node is an administrator now.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct RestoreReply {
+    /// The cluster's display name.
+    pub name: String,
+    /// Local caches that were renamed on joining.
+    pub renamed: Vec<RenamedCache>,
+}
+
+/// Moves all caches into a new cluster.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct RefoundRequest {
+    /// Go on without the paths that cannot be fetched.
+    pub force: bool,
+}
+
+/// The new cluster.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct RefoundReply {
+    /// Its id.
+    #[serde(with = "text")]
+    pub cluster: ClusterId,
+    /// Its display name.
+    pub name: String,
+    /// Its caches.
+    pub caches: Vec<CacheName>,
+    /// Paths that were carried over.
+    pub paths: u64,
+    /// Paths that were not.
+    pub lost: u64,
+}

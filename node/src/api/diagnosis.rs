@@ -1,0 +1,59 @@
+//! Where a path is, for `doctor PATH`.
+//!
+//! ```text
+//! GET caches/{name}/diagnosis/{hash}  -> Diagnosis  needs the right to pull
+//! ```
+
+use attic_store::narinfo::PathInfo;
+use serde::{Deserialize, Serialize};
+
+/// What the node and the connected members know of a path.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Diagnosis {
+    /// Set if the node would serve it now.
+    pub served: Option<Served>,
+    /// The members that store it in the cache, but are not connected.
+    pub absent_holders: Vec<String>,
+    /// Whether it was removed from the cache.
+    pub removed: bool,
+    /// What this machine's Nix store does with it.
+    pub own_store: StoreOffer,
+    /// The same for each connected member, by its name.
+    pub stores: Vec<(String, StoreOffer)>,
+    /// The members that could not be asked.
+    pub unasked: Vec<String>,
+}
+
+/// A path that the node serves.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Served {
+    /// The source, in words.
+    pub from: String,
+    /// Its narinfo.
+    pub info: PathInfo,
+}
+
+/// Whether a Nix store offers a path, and why not.
+///
+/// Members learn nothing of a store that is not shared, nor of excluded and private paths.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum StoreOffer {
+    /// The store does not have it.
+    #[default]
+    Absent,
+    /// The store is not shared now.
+    NotShared,
+    /// It is offered, with signatures by the keys of these names.
+    Offered(Vec<String>),
+    /// It was built there, and such builds are not offered in this cache.
+    LocalBuild,
+    /// It is a source or a download.
+    Source,
+    /// None of these keys, which have signed it, is in `nix-store.public-keys` there.
+    UnknownKeys(Vec<String>),
+    /// `nix-store.exclude` names it, or it belongs to a private cache.
+    Excluded,
+    /// Its files do not have their NarHash.
+    Damaged,
+}

@@ -1,0 +1,51 @@
+//! Brings paths of the cluster onto this node, before it signs them with another key.
+
+use std::sync::Arc;
+
+use attic_p2p::ids::CacheId;
+use attic_store::StorePathHash;
+use futures::{StreamExt, stream};
+
+use crate::caches::Cache;
+use crate::download::spec::Purpose;
+use crate::source::cluster_path::ClusterPaths;
+use crate::sys::task::blocking;
+
+/// Stores the paths that are not stored yet. Returns those that the node has afterwards.
+pub(crate) async fn fetch_all(
+    paths: &Arc<ClusterPaths>,
+    (id, cache): (CacheId, &Arc<Cache>),
+    mut hashes: Vec<StorePathHash>,
+) -> Vec<StorePathHash> {
+    let fetch = |hash| fetch(paths, (id, cache), hash);
+    let fetches = stream::iter(hashes.clone())
+        .map(fetch)
+        .buffer_unordered(AT_ONCE);
+    fetches.count().await;
+    // A size cap may have evicted the first ones meanwhile.
+    let (store, name) = (paths.announcer.local.store.clone(), cache.name.clone());
+    blocking(move || {
+        hashes.retain(|hash| matches!(store.path(&name, hash), Ok(Some(_))));
+        hashes
+    })
+    .await
+}
+
+async fn fetch(
+    paths: &Arc<ClusterPaths>,
+    (id, cache): (CacheId, &Arc<Cache>),
+    hash: StorePathHash,
+) -> Option<()> {
+    let is_missing = matches!(
+        paths.announcer.local.store.path(&cache.name, &hash),
+        Ok(None)
+    );
+    let record = is_missing.then(|| paths.finder.path(id, hash))?.await?;
+    let nar = paths.nar(cache, record);
+    paths.downloads.can_keep(&nar.spec()).await.then_some(())?;
+    let _permit = paths.copies.acquire().await.ok()?;
+    let handle = paths.downloads.start_spooled(nar, Purpose::Copy).ok()?;
+    handle.stored().await.ok()
+}
+
+const AT_ONCE: usize = 16;

@@ -1,0 +1,29 @@
+//! Saves the traffic totals, so that a crash loses a minute of them at most.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::local::Local;
+use crate::sys::log::chain;
+use crate::sys::task::blocking;
+use crate::sys::worker::Worker;
+
+pub(super) struct TrafficSaver(pub(super) Arc<Local>);
+
+impl Worker for TrafficSaver {
+    const NAME: &'static str = "traffic saver";
+    type Error = Infallible;
+
+    async fn step(&mut self) -> Result<Duration, Infallible> {
+        save_traffic(Arc::clone(&self.0)).await;
+        Ok(Duration::from_secs(60))
+    }
+}
+
+pub(crate) async fn save_traffic(local: Arc<Local>) {
+    // The usual cause is a full disk, which is reported elsewhere.
+    if let Err(error) = blocking(move || local.traffic.save(&local.metrics)).await {
+        tracing::debug!(cause = chain(&error), "the traffic totals were not saved");
+    }
+}

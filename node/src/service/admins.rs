@@ -1,0 +1,309 @@
+//! Changes the rights of members, and makes and removes administrators.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::ids::NodeId;
+use attic_p2p::membership::Role;
+use attic_p2p::membership::certificate::Certificate;
+use attic_p2p::membership::genesis::ClusterKey;
+use attic_p2p::membership::hello::Refusal;
+use attic_p2p::membership::revocation::Subject;
+use attic_p2p::membership::rights::MemberRights;
+use attic_p2p::membership::scopes::{Pattern, Scopes};
+use attic_p2p::membership::ticket::{Ticket, TicketKind};
+use attic_p2p::record::Record;
+use tokio::time::{Instant, timeout};
+
+use crate::api::admins::{RightsChange, RightsReply};
+use crate::api::failure::{Failure, Kind};
+use crate::cluster::events::ClusterEvent;
+use crate::cluster::members::now;
+use crate::cluster::query::SecretText;
+use crate::jobs::cluster_key::is_admin;
+use crate::service::cluster::Cluster;
+use crate::service::peers::patterns;
+
+/// Replaces those rights of an ordinary member that `change` names.
+pub(crate) async fn set_rights(
+    cluster: &Arc<Cluster>,
+    node: &str,
+    change: RightsChange,
+) -> Result<RightsReply, Failure> {
+    let member = find_changeable(cluster, node)?;
+    if cluster.view.admins().contains(&member.node) {
+        let message = "an administrator has all rights: run `attic-node admin remove` first";
+        return Err(Failure::new(Kind::Conflict, message));
+    }
+    let read = change
+        .read
+        .unwrap_or_else(|| patterns(member.scopes.read()));
+    let write = change
+        .write
+        .unwrap_or_else(|| patterns(member.scopes.write()));
+    let (role, scopes) = (
+        change.role.map_or(member.role, Into::into),
+        parse_scopes(&read, &write)?,
+    );
+    announce(cluster, member.node, (role, scopes.clone()), |it| it).await?;
+    let has_arrived = || async { !cluster.view.has_pending_rights(member.node) };
+    let is_older = is_of_older_version(cluster, member.node);
+    let waits = cluster.peers.is_connected(&member.node) && !is_older;
+    let pending = !if waits {
+        until(cluster, has_arrived).await
+    } else {
+        has_arrived().await
+    };
+    Ok(RightsReply {
+        unknown_caches: unknown_caches(cluster, &scopes),
+        keys_to_rotate: no_longer_writable(cluster, &member.scopes, &scopes),
+        ..reply(role, &scopes, pending)
+    })
+}
+
+/// Makes a member an administrator, and waits for it to fetch the key if it is connected.
+pub(crate) async fn add(cluster: &Arc<Cluster>, node: &str) -> Result<RightsReply, Failure> {
+    let Certificate { node, .. } = find_changeable(cluster, node)?;
+    if is_of_older_version(cluster, node) {
+        let message =
+            "that node runs an older version, which knows no administrators: upgrade it first";
+        return Err(Failure::new(Kind::Conflict, message));
+    }
+    if !cluster.view.admins().contains(&node) {
+        announce(cluster, node, all(), MemberRights::as_admin).await?;
+    }
+    let has_key =
+        || async { is_admin(&cluster.peers, node).await && !cluster.view.has_pending_rights(node) };
+    let is_done = node == cluster.peers.me
+        || cluster.peers.is_connected(&node) && until(cluster, has_key).await;
+    Ok(reply(Role::Keeper, &Scopes::all(), !is_done))
+}
+
+/// Makes an administrator a keeper with all scopes. It deletes the key when it learns of that.
+pub(crate) async fn remove(cluster: &Arc<Cluster>, node: &str) -> Result<RightsReply, Failure> {
+    let Certificate { node, .. } = find_changeable(cluster, node)?;
+    let admins = cluster.view.admins();
+    if !admins.contains(&node) {
+        return Err(Failure::new(
+            Kind::Conflict,
+            "that node is no administrator",
+        ));
+    }
+    if admins
+        .iter()
+        .all(|it| *it == node || cluster.view.has_pending_rights(*it))
+    {
+        let message = "that is the last administrator: make another one with `attic-node admin add NODE` first";
+        return Err(Failure::new(Kind::Conflict, message));
+    }
+    announce(cluster, node, all(), |it| it).await?;
+    let pending = node != cluster.peers.me && !cluster.peers.is_connected(&node);
+    Ok(reply(Role::Keeper, &Scopes::all(), pending))
+}
+
+/// Before leaving: a node that joins again must not be an administrator at once.
+pub(super) async fn step_down(cluster: &Cluster) {
+    let announced = cluster.announcer.blocking(|announcer| {
+        let (key, none) = (
+            announcer.members.admin_key().ok()?,
+            (Role::Member, Scopes::read_all()),
+        );
+        let is_last = announcer
+            .view
+            .admins()
+            .iter()
+            .all(|node| *node == announcer.me);
+        // The last one would make itself an administrator again.
+        let rights = (!is_last).then(|| {
+            announcer
+                .members
+                .sign_rights(&key, announcer.me, none, |it| it)
+        })?;
+        announcer.append(vec![Record::Rights(rights)]);
+        Some(())
+    });
+    announced.await;
+}
+
+/// Gives a member the rights of a ticket, unless it has used that before. Blocks on the disk.
+pub(super) fn redeem_for(cluster: &Cluster, member: NodeId, text: &str) -> Result<bool, Refusal> {
+    let (members, known) = (&cluster.members, cluster.members.view());
+    let key = members.admin_key().map_err(|_| Refusal::TicketUnknown)?;
+    let ticket: Ticket = text.parse().map_err(|_| Refusal::Malformed)?;
+    let (invite, rights) = (ticket.key().id(), known.rights_of(&member));
+    if ticket.genesis() != &known.genesis {
+        return Err(Refusal::OtherCluster);
+    }
+    if known.revocations.of(Subject::Invite(invite)).is_some() {
+        return Err(Refusal::TicketRevoked);
+    }
+    if rights.is_some_and(|it| it.admin) {
+        return Ok(false);
+    }
+    let not_after = ticket.terms().not_after;
+    let (terms, is_due) = match ticket.kind() {
+        TicketKind::Counted(_) => members.count_use(invite, member)?,
+        TicketKind::Open(_) if now() > not_after => {
+            return Err(Refusal::TicketExpired { not_after });
+        }
+        // Its uses are not recorded, so it could undo `member set` at any time.
+        TicketKind::Open(_) => (ticket.terms(), rights.is_none()),
+    };
+    if is_due {
+        let rights = members.sign_rights(&key, member, (terms.role, terms.scopes), |it| it);
+        cluster.announcer.append(vec![Record::Rights(rights)]);
+    }
+    Ok(is_due)
+}
+
+/// The cluster key, if `node` is to have it.
+pub(super) fn key_for(cluster: &Cluster, node: NodeId) -> Option<SecretText> {
+    let is_named = cluster
+        .members
+        .view()
+        .rights_of(&node)
+        .is_some_and(|it| it.admin);
+    let key = cluster
+        .members
+        .cluster_key()
+        .filter(|_| is_named && !cluster.view.is_excluded(node))?;
+    Some(SecretText(key.to_text()))
+}
+
+pub(super) fn require_admin(cluster: &Cluster) -> Result<ClusterKey, Failure> {
+    cluster
+        .members
+        .admin_key()
+        .map_err(|error| with_admins(cluster, error.into()))
+}
+
+/// Adds the machines on which a refused command would work.
+pub(super) fn with_admins(cluster: &Cluster, mut failure: Failure) -> Failure {
+    let describe = |node: &NodeId| {
+        let away = if cluster.peers.is_connected(node) {
+            ""
+        } else {
+            " (away)"
+        };
+        (*node != cluster.peers.me).then(|| format!("{}{away}", cluster.name_of(*node)))
+    };
+    let admins = Vec::from_iter(cluster.view.admins().iter().filter_map(describe));
+    let place = if admins.is_empty() {
+        "the node that made the cluster".to_owned()
+    } else {
+        admins.join(" or ")
+    };
+    failure.message = format!("{}: run it on {place}", failure.message);
+    failure
+}
+
+pub(super) async fn announce(
+    cluster: &Cluster,
+    node: NodeId,
+    terms: (Role, Scopes),
+    change: impl FnOnce(MemberRights) -> MemberRights,
+) -> Result<(), Failure> {
+    let key = cluster
+        .members
+        .cluster_key()
+        .map_or_else(|| require_admin(cluster), Ok)?;
+    let rights = cluster.members.sign_rights(&key, node, terms, change);
+    Ok(cluster
+        .announcer
+        .blocking(|it| it.announce_rights(rights))
+        .await?)
+}
+
+/// Waits a few seconds at most for other members to act. Returns whether they have.
+pub(super) async fn until<F: Future<Output = bool>>(
+    cluster: &Cluster,
+    holds: impl Fn() -> F,
+) -> bool {
+    let mut changes = cluster
+        .peers
+        .events
+        .subscribe(ClusterEvent::DirectoryApplied);
+    let deadline = Instant::now() + WAIT_MAX;
+    while !holds().await {
+        if Instant::now() >= deadline {
+            return false;
+        }
+        let _ = timeout(WAIT_MAX / 20, changes.next()).await;
+    }
+    true
+}
+
+pub(super) fn all() -> (Role, Scopes) {
+    (Role::Keeper, Scopes::all())
+}
+
+pub(super) fn parse_scopes(read: &[String], write: &[String]) -> Result<Scopes, Failure> {
+    let pattern = |text: &String| {
+        let pattern = text.parse::<Pattern>();
+        pattern.map_err(|error| Failure::bad_request(format!("pattern {text}: {error}")))
+    };
+    let parse = |texts: &[String]| texts.iter().map(pattern).collect::<Result<Vec<_>, _>>();
+    Scopes::new(parse(read)?, parse(write)?).map_err(Failure::bad_request)
+}
+
+/// The patterns that match no cache of the cluster, and so may be misspelt.
+fn unknown_caches(cluster: &Cluster, scopes: &Scopes) -> Vec<String> {
+    let mut names = Vec::from_iter(
+        cluster
+            .view
+            .caches()
+            .into_iter()
+            .map(|(.., it)| it.genesis.name),
+    );
+    // The log may not have a cache that was shared just now.
+    names.extend(
+        cluster
+            .announcer
+            .shared()
+            .into_iter()
+            .map(|(_, cache)| cache.name.clone()),
+    );
+    let mut unknown = [scopes.read(), scopes.write()].concat();
+    unknown.retain(|it| *it != Pattern::any() && !names.iter().any(|name| it.matches(name)));
+    unknown.sort();
+    unknown.dedup();
+    patterns(&unknown)
+}
+
+fn no_longer_writable(cluster: &Cluster, before: &Scopes, now: &Scopes) -> Vec<String> {
+    let names = cluster
+        .view
+        .caches()
+        .into_iter()
+        .map(|(.., it)| it.genesis.name);
+    let lost = names.filter(|name| before.may_write(name) && !now.may_write(name));
+    lost.map(|name| name.to_string()).collect()
+}
+
+fn find_changeable(cluster: &Cluster, node: &str) -> Result<Certificate, Failure> {
+    require_admin(cluster)?;
+    let node = node.parse::<NodeId>().ok();
+    let found = cluster
+        .view
+        .members()
+        .into_iter()
+        .find(|it| Some(it.node) == node);
+    found.ok_or_else(|| Failure::new(Kind::NoSuchPeer, "no member of the cluster has this id"))
+}
+
+fn is_of_older_version(cluster: &Cluster, node: NodeId) -> bool {
+    cluster.label_of(node).is_of_first_version()
+}
+
+fn reply(role: Role, scopes: &Scopes, pending: bool) -> RightsReply {
+    RightsReply {
+        role: role.into(),
+        read: patterns(scopes.read()),
+        write: patterns(scopes.write()),
+        pending,
+        unknown_caches: Vec::new(),
+        keys_to_rotate: Vec::new(),
+    }
+}
+
+const WAIT_MAX: Duration = Duration::from_secs(10);

@@ -1,0 +1,117 @@
+//! Finds out where a path is, and why it is not served.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_store::StorePathHash;
+use futures::future::join_all;
+use tokio::time::timeout;
+
+use crate::api::diagnosis::{Diagnosis, Served};
+use crate::api::failure::Failure;
+use crate::caches::Cache;
+use crate::cluster::query::{Query, Reply};
+use crate::cluster::store_query::{StoreQuery, StoreReply};
+use crate::metrics::Origin;
+use crate::service::Services;
+use crate::service::cluster::Cluster;
+use crate::sys::task::blocking;
+
+pub(crate) async fn diagnose(
+    services: &Arc<Services>,
+    cache: Arc<Cache>,
+    hash: StorePathHash,
+) -> Result<Diagnosis, Failure> {
+    let (local, here) = (Arc::clone(&services.local), Arc::clone(&cache));
+    let (row, own_store) = blocking(move || {
+        (
+            local.store.path(&here.name, &hash),
+            local.nix_store.explain(&local.caches, &here, &hash),
+        )
+    })
+    .await;
+    let found = match row? {
+        Some(row) => Some((Origin::Local, row.info)),
+        None => services
+            .resolver
+            .path(&cache, hash)
+            .await
+            .map(|it| (it.origin, it.info)),
+    };
+    let served = found.map(|(origin, info)| Served {
+        from: in_words(origin).to_owned(),
+        info,
+    });
+    let mut diagnosis = Diagnosis {
+        served,
+        own_store,
+        ..Diagnosis::default()
+    };
+    if let Some((id, cluster)) = services
+        .shared(&cache)
+        .filter(|_| diagnosis.served.is_none())
+    {
+        ask_members(&cluster, id, hash, &mut diagnosis).await;
+    }
+    Ok(diagnosis)
+}
+
+async fn ask_members(
+    cluster: &Arc<Cluster>,
+    cache: CacheId,
+    hash: StorePathHash,
+    diagnosis: &mut Diagnosis,
+) {
+    let peers = cluster.peers.clone();
+    let (record, removed, members) = blocking(move || {
+        let others = peers
+            .view
+            .members()
+            .into_iter()
+            .map(|it| it.node)
+            .filter(|it| *it != peers.me);
+        let members = peers.audience((cache, hash), others.collect());
+        (
+            peers.view.path(cache, &hash),
+            peers.view.removal_reason(cache, &hash).is_some(),
+            members,
+        )
+    })
+    .await;
+    let holders = record
+        .iter()
+        .flat_map(|it| cluster.view.holders(&it.info.nar_hash));
+    let absent = holders.filter(|node| !cluster.peers.is_connected(node));
+    diagnosis.absent_holders = absent.map(|node| cluster.name_of(node)).collect();
+    diagnosis.removed = removed;
+    let query = &Query::Store(StoreQuery::Explain { cache, hash });
+    let ask = |node: NodeId| async move {
+        let asked = cluster
+            .peers
+            .is_connected(&node)
+            .then(|| query.send(&cluster.peers.network, node));
+        timeout(TIMEOUT, asked?).await.ok()?
+    };
+    let replies = join_all(members.iter().copied().map(ask)).await;
+    for (node, reply) in members.into_iter().zip(replies) {
+        match reply {
+            Some(Reply::Store(StoreReply::Explanation(offer))) => {
+                diagnosis.stores.push((cluster.name_of(node), offer))
+            }
+            _ => diagnosis.unasked.push(cluster.name_of(node)),
+        }
+    }
+}
+
+fn in_words(origin: Origin) -> &'static str {
+    match origin {
+        Origin::Local => "this node's disk",
+        Origin::Peer => "another member",
+        Origin::NixStore => "the Nix store of a member",
+        Origin::S3 => "the bucket",
+        Origin::Upstream => "an upstream",
+    }
+}
+
+const TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,0 +1,132 @@
+//! Rights that are changed after a node has joined, and the handover of the cluster key.
+//!
+//! The directory judges records by certificates, so a narrower certificate would hide the paths that
+//! its node pushed earlier. Certificates therefore only widen, and [`MemberRights`] decide what a node
+//! gets and does from now on.
+//!
+//! An administrator is a member that holds the cluster key. The key travels over a connection and
+//! never through a log, where the key of a former administrator would open it for ever.
+
+use serde::{Deserialize, Serialize};
+
+use super::Role;
+use super::certificate::{Certificate, Holder};
+use super::genesis::Genesis;
+use super::scopes::Scopes;
+use crate::ids::{ClusterId, NodeId};
+use crate::signed::{Signed, Statement};
+
+/// The rights of a member, in place of those in its certificate. Only the cluster key signs them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberRights {
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// The member.
+    pub node: NodeId,
+    /// Grows with every change.
+    pub version: u32,
+    /// The member's role.
+    pub role: Role,
+    /// The member's cache permissions.
+    pub scopes: Scopes,
+    /// Whether the member may have the cluster key.
+    pub admin: bool,
+    /// Whether the member has written a backup of the cluster key.
+    pub has_backup: bool,
+}
+
+impl MemberRights {
+    /// The next rights of `node`, which make it an ordinary member.
+    pub fn after(
+        earlier: Option<&MemberRights>,
+        (cluster, node): (ClusterId, NodeId),
+        role: Role,
+        scopes: Scopes,
+    ) -> MemberRights {
+        MemberRights {
+            cluster,
+            node,
+            version: earlier.map_or(1, |earlier| earlier.version.saturating_add(1)),
+            role,
+            scopes,
+            admin: false,
+            has_backup: earlier.is_some_and(|earlier| earlier.has_backup),
+        }
+    }
+
+    /// The same, as an administrator: a keeper with all scopes.
+    pub fn as_admin(self) -> MemberRights {
+        MemberRights {
+            role: Role::Keeper,
+            scopes: Scopes::all(),
+            admin: true,
+            ..self
+        }
+    }
+
+    /// The terms of a certificate that covers both `certificate` and these rights.
+    pub fn widen(&self, certificate: &Certificate) -> Holder {
+        Holder {
+            role: certificate.role.max(self.role),
+            scopes: certificate.scopes.union(&self.scopes),
+            ..certificate.holder()
+        }
+    }
+
+    /// `certificate` with these rights in place of its own. Nobody has signed the result.
+    pub fn apply(&self, certificate: &Certificate) -> Certificate {
+        Certificate {
+            role: self.role,
+            scopes: self.scopes.clone(),
+            ..certificate.clone()
+        }
+    }
+
+    /// Whether these rights allow more than `certificate`.
+    pub fn exceed(&self, certificate: &Certificate) -> bool {
+        self.role > certificate.role || !self.scopes.within(&certificate.scopes)
+    }
+}
+
+impl Statement for MemberRights {
+    const DOMAIN: &'static str = "attic-node member rights 1";
+    const LEN_MAX: usize = 2048;
+}
+
+impl Signed<MemberRights> {
+    /// The rights, if the cluster key of `genesis` signed them for this cluster.
+    pub fn check(&self, genesis: &Genesis) -> Option<&MemberRights> {
+        let rights = self.verify(&genesis.cluster_key).ok()?;
+        (rights.cluster == genesis.cluster_id()).then_some(rights)
+    }
+
+    /// The highest rank counts. Of two concurrent changes, the removal of an administrator wins.
+    pub fn rank(&self) -> (u64, [u8; 32]) {
+        let rights = self.value();
+        let order = 2 * u64::from(rights.version) + u64::from(!rights.admin);
+        (order, *blake3::hash(&self.encode()).as_bytes())
+    }
+}
+
+/// What a node has to do about the cluster key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyStep {
+    /// Ask the connected members for it.
+    Fetch,
+    /// Make itself an administrator: it founded the cluster, or all administrators removed each other.
+    Claim,
+    /// Delete it, once another member has confirmed that it is an administrator and holds the key.
+    Release,
+}
+
+impl KeyStep {
+    /// `None` if the node has the key exactly if its `own` rights say so.
+    pub fn of(has_key: bool, own: Option<&MemberRights>, has_other_admin: bool) -> Option<KeyStep> {
+        match (has_key, own.map(|own| own.admin)) {
+            (false, Some(true)) => Some(KeyStep::Fetch),
+            (true, Some(false)) if has_other_admin => Some(KeyStep::Release),
+            (true, None | Some(false)) => Some(KeyStep::Claim),
+            (true, Some(true)) | (false, None | Some(false)) => None,
+        }
+    }
+}

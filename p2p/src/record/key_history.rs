@@ -1,0 +1,23 @@
+//! When each key of a cache became its signing key, and when it ends.
+
+use attic_store::PublicKey;
+use serde::{Deserialize, Serialize};
+
+use crate::membership::time::UnixTime;
+
+/// The period of one key. It outlives the key, so that no older configuration brings that back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyPeriod {
+    pub(super) tag: KeyTag,
+    /// The version of the configuration that made it the signing key.
+    pub(super) since: u64,
+    pub(super) until: Option<UnixTime>,
+}
+
+/// Names a key among those of its cache.
+pub(super) type KeyTag = [u8; 8];
+
+pub(super) fn tag_of(key: &PublicKey) -> KeyTag {
+    let hash = blake3::hash(key.to_string().as_bytes());
+    *hash.as_bytes().first_chunk().expect("8 of 32 bytes")
+}

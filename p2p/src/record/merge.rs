@@ -1,0 +1,141 @@
+//! Changes the keys of a cache, and merges configurations that administrators wrote concurrently.
+
+use std::collections::BTreeMap;
+
+use attic_store::PublicKey;
+
+use super::cache::CacheConfig;
+use super::key_history::{KeyPeriod, KeyTag, tag_of};
+use crate::membership::time::UnixTime;
+
+impl CacheConfig {
+    /// Whether the keys have their periods. Older versions write none, and ignore changes by others.
+    pub fn has_history(&self) -> bool {
+        !self.history.is_empty()
+    }
+
+    /// Gives the keys their periods, unless they have them.
+    pub fn begin_history(&mut self) {
+        if let Some((current, old)) = self.public_keys.split_first()
+            && !self.has_history()
+        {
+            let first = self.version.saturating_sub(self.public_keys.len() as u64);
+            let period = |(since, key)| KeyPeriod {
+                tag: tag_of(key),
+                since,
+                until: None,
+            };
+            self.history = (first..)
+                .zip(old.iter().chain([current]))
+                .map(period)
+                .collect();
+            self.version = self.version.max(self.public_keys.len() as u64);
+        }
+    }
+
+    /// Whether `key` is a key of the cache, or was.
+    pub fn has_had_key(&self, key: &PublicKey) -> bool {
+        self.public_keys.contains(key) || self.period(tag_of(key)).is_some()
+    }
+
+    /// When an old key ends; `None` is never.
+    pub fn key_end(&self, key: &PublicKey) -> Option<UnixTime> {
+        self.period(tag_of(key))?.until
+    }
+
+    /// Makes `key` the signing key from this version on. The one before ends at `old_until`.
+    pub fn rotate_key(&mut self, key: PublicKey, old_until: Option<UnixTime>) {
+        let old = self.public_keys.first().cloned();
+        if old.as_ref() == Some(&key) {
+            return;
+        }
+        let mut keys = self.keys();
+        let period = KeyPeriod {
+            tag: tag_of(&key),
+            since: self.version,
+            until: None,
+        };
+        keys.insert(period.tag, (period, Some(key)));
+        self.set_keys(keys);
+        if let Some((old, until)) = old.zip(old_until) {
+            self.end_key(&old, until);
+        }
+    }
+
+    /// Lets an old key end at `until`, unless it ends earlier.
+    pub fn end_key(&mut self, key: &PublicKey, until: UnixTime) {
+        let (tag, is_old) = (tag_of(key), self.public_keys.first() != Some(key));
+        if let Some(period) = self.history.iter_mut().find(|it| it.tag == tag && is_old) {
+            period.until = earliest(period.until, Some(until));
+        }
+    }
+
+    /// Takes an old key out for good.
+    pub fn drop_key(&mut self, key: &PublicKey) {
+        if self.public_keys.first() != Some(key) {
+            self.public_keys.retain(|it| it != key);
+        }
+    }
+
+    /// Adds what `other`, of a lower rank, knows: its keys, earlier ends, and a destruction. The
+    /// newest key signs.
+    pub fn merge(&mut self, other: &CacheConfig) {
+        if !self.has_history() || !other.has_history() {
+            return;
+        }
+        self.destroyed |= other.destroyed;
+        let mut keys = self.keys();
+        // A full history has forgotten the oldest of its dropped keys.
+        let dropped = keys.values().filter(|(_, key)| key.is_none());
+        let oldest = dropped.map(|(period, _)| period.since).min();
+        let remembered_from = oldest.filter(|_| self.history.len() >= HISTORY_MAX);
+        for (tag, theirs) in other.keys() {
+            match keys.get_mut(&tag) {
+                None if Some(theirs.0.since) < remembered_from => {}
+                None => drop(keys.insert(tag, theirs)),
+                Some(ours) if ours.0.since < theirs.0.since => *ours = theirs,
+                Some(ours) if ours.0.since == theirs.0.since => {
+                    ours.0.until = earliest(ours.0.until, theirs.0.until);
+                    ours.1 = ours.1.take().and(theirs.1);
+                }
+                Some(_) => {}
+            }
+        }
+        self.set_keys(keys);
+    }
+
+    fn period(&self, tag: KeyTag) -> Option<&KeyPeriod> {
+        self.history.iter().find(|period| period.tag == tag)
+    }
+
+    fn keys(&self) -> Keys {
+        let mut listed = BTreeMap::from_iter(self.public_keys.iter().map(|key| (tag_of(key), key)));
+        let entry =
+            |period: &KeyPeriod| (period.tag, (*period, listed.remove(&period.tag).cloned()));
+        self.history.iter().map(entry).collect()
+    }
+
+    fn set_keys(&mut self, keys: Keys) {
+        let mut keys = Vec::from_iter(keys.into_values());
+        keys.sort_by_key(|(period, _)| (period.since, period.tag));
+        while keys.len() > HISTORY_MAX
+            && let Some(oldest) = keys.iter().position(|(_, key)| key.is_none())
+        {
+            keys.remove(oldest);
+        }
+        self.history = keys.iter().map(|(period, _)| *period).collect();
+        self.public_keys = keys.into_iter().filter_map(|(_, key)| key).collect();
+        let newest = self.public_keys.len().min(1);
+        self.public_keys.rotate_right(newest);
+    }
+}
+
+/// Each period with its key, unless that was dropped.
+type Keys = BTreeMap<KeyTag, (KeyPeriod, Option<PublicKey>)>;
+
+fn earliest(one: Option<UnixTime>, other: Option<UnixTime>) -> Option<UnixTime> {
+    one.into_iter().chain(other).min()
+}
+
+/// Leaves room for 64 valid keys in a configuration.
+const HISTORY_MAX: usize = 128;

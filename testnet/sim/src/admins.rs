@@ -1,0 +1,312 @@
+//! Administrators that change rights, keys and each other while the cluster is partitioned.
+//!
+//! Logs, checkpoints, the directory, the merging of configurations and the steps of the key's handover
+//! are the node's real code. Members exchange whole logs instead of gossiping, and grants are left out.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use attic_p2p::membership::Role;
+use attic_p2p::membership::rights::{KeyStep, MemberRights};
+use attic_p2p::membership::scopes::Scopes;
+use attic_p2p::membership::time::UnixTime;
+use attic_p2p::record::{CacheConfig, Del, DelReason, Record};
+use attic_p2p::signed::Signed;
+use attic_store::{SecretKey, StorePathHash};
+
+use crate::admins::member::Member;
+use crate::credentials::Credentials;
+use crate::seed::Seed;
+
+mod member;
+
+/// A deliberate bug, which some seed must expose.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mutant {
+    /// The configuration of the highest rank simply wins.
+    NeverMerges,
+    /// A certificate is renewed with exactly the present rights.
+    NarrowsCertificates,
+    /// A removed administrator deletes the cluster key at once.
+    ReleasesUnasked,
+}
+
+/// Runs one schedule, heals the cluster, and returns the invariants that do not hold.
+pub fn run(seed: u64, mutant: Option<Mutant>) -> Vec<&'static str> {
+    let mut world = World::new(seed, mutant);
+    for step in 0..STEPS {
+        world.step(step);
+    }
+    world.sides = [0; MEMBERS];
+    let has_settled = (0..ROUNDS_MAX).any(|_| !world.meet_all());
+    let checks = [("publishing stops", has_settled)]
+        .into_iter()
+        .chain(world.checks());
+    checks
+        .filter_map(|(invariant, holds)| (!holds).then_some(invariant))
+        .collect()
+}
+
+struct World {
+    random: Seed,
+    mutant: Option<Mutant>,
+    credentials: Credentials,
+    members: Vec<Member>,
+    /// Members on the same side reach each other.
+    sides: [u64; MEMBERS],
+    expected: Expected,
+}
+
+/// The outcome of all changes, whichever side made them.
+#[derive(Default)]
+struct Expected {
+    paths: BTreeSet<StorePathHash>,
+    /// Keys that nobody has dropped, each with its earliest end.
+    keys: BTreeMap<String, Option<UnixTime>>,
+    is_destroyed: bool,
+}
+
+impl World {
+    fn new(seed: u64, mutant: Option<Mutant>) -> World {
+        let credentials = Credentials::new(seed);
+        let mut members =
+            Vec::from_iter((0..MEMBERS).map(|number| Member::new(&credentials, number)));
+        let mut config = credentials.first_config();
+        config.begin_history();
+        let keys = BTreeMap::from([(config.public_keys[0].to_string(), None)]);
+        members[0].has_key = true;
+        members[0].append(Record::Cache(Signed::new(config, &credentials.owner)));
+        let mut world = World {
+            random: Seed::new(seed),
+            mutant,
+            credentials,
+            members,
+            sides: [0; MEMBERS],
+            expected: Expected {
+                keys,
+                ..Expected::default()
+            },
+        };
+        world.meet_all();
+        world
+    }
+
+    fn step(&mut self, step: usize) {
+        let [at, other] = [(); 2].map(|()| self.random.below(MEMBERS as u64) as usize);
+        match self.random.below(12) {
+            0 => self.sides = self.sides.map(|_| self.random.below(3)),
+            1..=3 => self.meet(at, other),
+            4 => self.members[at].checkpoint(),
+            5 | 6 => self.push_or_remove(at, step),
+            _ => {
+                let mut members = (0..MEMBERS).map(|it| (at + it) % MEMBERS);
+                match members.find(|it| self.members[*it].is_admin()) {
+                    Some(admin) if self.random.chance(0.5) => self.change_rights(admin, other),
+                    Some(admin) => self.change_cache(admin, step),
+                    None => {}
+                }
+            }
+        }
+    }
+
+    fn push_or_remove(&mut self, at: usize, number: usize) {
+        let (cache, member) = (self.credentials.cache(), &mut self.members[at]);
+        if !member.may_write() {
+            return;
+        }
+        match member
+            .directory
+            .paths(cache, None, 1)
+            .first()
+            .filter(|_| self.random.chance(0.3))
+        {
+            Some(hash) => {
+                let (dots, reason) = (member.directory.dots(cache, *hash), DelReason::Removed);
+                member.append(Record::Del(Del { dots, reason }));
+                self.expected.paths.remove(hash);
+            }
+            None => {
+                let path = self.credentials.path(number, 1000);
+                self.expected.paths.insert(*path.info.path.hash());
+                member.append(Record::Path(path));
+            }
+        }
+    }
+
+    fn change_rights(&mut self, admin: usize, of: usize) {
+        let (node, choice) = (self.members[of].id, self.random.below(4));
+        let is_last = self.members[admin].admins().iter().all(|it| *it == node);
+        if choice < 2 || !is_last {
+            let scopes = if choice == 2 {
+                Scopes::all()
+            } else {
+                Scopes::read_all()
+            };
+            self.sign_rights(admin, of, scopes, choice < 2);
+        }
+    }
+
+    fn sign_rights(&mut self, by: usize, of: usize, scopes: Scopes, admin: bool) {
+        let (cluster, node) = (self.credentials.genesis.cluster_id(), self.members[of].id);
+        let rights = MemberRights::after(
+            self.members[by].rights(node),
+            (cluster, node),
+            Role::Member,
+            scopes,
+        );
+        let rights = if admin { rights.as_admin() } else { rights };
+        self.members[by].append(Record::Rights(Signed::new(rights, &self.credentials.key)));
+    }
+
+    fn change_cache(&mut self, admin: usize, number: usize) {
+        let Some(mut config) = self.next_config(admin) else {
+            return;
+        };
+        let end = UnixTime(self.random.below(1000));
+        let old = config.public_keys.get(1).cloned();
+        match (self.random.below(100), old) {
+            (0, _) => (config.destroyed, self.expected.is_destroyed) = (true, true),
+            (1..20, _) => config.priority += 1,
+            (20..40, Some(old)) => config.end_key(&old, end),
+            (40..60, Some(old)) => {
+                config.drop_key(&old);
+                self.expected.keys.remove(&old.to_string());
+            }
+            _ => {
+                let key = SecretKey::generate(&format!("office-{number}"), [number as u8; 32]);
+                let key = key.expect("a key's name").public();
+                self.expected.keys.insert(key.to_string(), None);
+                config.rotate_key(key, self.random.chance(0.5).then_some(end));
+            }
+        }
+        for key in &config.public_keys {
+            if let Some(expected) = self.expected.keys.get_mut(&key.to_string()) {
+                *expected = (*expected).into_iter().chain(config.key_end(key)).min();
+            }
+        }
+        self.publish(admin, config);
+    }
+
+    fn next_config(&self, at: usize) -> Option<CacheConfig> {
+        let mut config = self.members[at]
+            .directory
+            .cache(self.credentials.cache())?
+            .clone();
+        config.version += 1;
+        Some(self.merged(at).unwrap_or(config))
+    }
+
+    fn merged(&self, at: usize) -> Option<CacheConfig> {
+        let merged = self.members[at]
+            .directory
+            .merged_cache(self.credentials.cache());
+        merged.filter(|_| self.mutant != Some(Mutant::NeverMerges))
+    }
+
+    fn publish(&mut self, by: usize, config: CacheConfig) {
+        self.members[by].append(Record::Cache(Signed::new(config, &self.credentials.owner)));
+    }
+
+    /// Returns whether anything has changed.
+    fn meet_all(&mut self) -> bool {
+        let state = |it: &Member| (it.directory.tips(), it.has_key);
+        let before = Vec::from_iter(self.members.iter().map(state));
+        for pair in 0..MEMBERS * MEMBERS {
+            self.meet(pair / MEMBERS, pair % MEMBERS);
+        }
+        !self.members.iter().map(state).eq(before)
+    }
+
+    /// `at` fetches the logs of `other`, and acts on them. `other` learns nothing.
+    fn meet(&mut self, at: usize, other: usize) {
+        if self.sides[at] != self.sides[other] {
+            return;
+        }
+        let segments = self.members[other].segments_for(&self.members[at]);
+        self.members[at].take(&segments);
+        let (me, peer) = (&self.members[at], &self.members[other]);
+        let has_other_admin = me.admins().iter().any(|it| *it != me.id);
+        let is_handed_over = peer.is_admin() && me.admins().contains(&peer.id);
+        let is_given = peer.has_key && peer.admins().contains(&me.id);
+        match KeyStep::of(me.has_key, me.rights(me.id), has_other_admin) {
+            Some(KeyStep::Release | KeyStep::Claim)
+                if self.mutant == Some(Mutant::ReleasesUnasked) && me.rights(me.id).is_some() =>
+            {
+                self.members[at].has_key = false;
+            }
+            Some(KeyStep::Fetch) => self.members[at].has_key = is_given,
+            Some(KeyStep::Release) => self.members[at].has_key = !is_handed_over,
+            Some(KeyStep::Claim) => self.sign_rights(at, at, Scopes::all(), true),
+            None => {}
+        }
+        self.renew(at, other);
+        if let Some(merged) = self.merged(at).filter(|_| self.members[at].is_admin()) {
+            self.publish(at, merged);
+        }
+    }
+
+    fn renew(&mut self, at: usize, by: usize) {
+        let (member, issuer) = (&self.members[at], &self.members[by]);
+        let old = member.certificate.value();
+        let Some(rights) = issuer.rights(member.id).filter(|_| issuer.issues()) else {
+            return;
+        };
+        let holder = match self.mutant {
+            Some(Mutant::NarrowsCertificates) => rights.apply(old).holder(),
+            _ => rights.widen(old),
+        };
+        if holder != old.holder() {
+            self.members[at].renew(holder, &self.credentials);
+        }
+    }
+
+    fn checks(&self) -> [(&'static str, bool); 8] {
+        let (cache, first, expected) = (self.credentials.cache(), &self.members[0], &self.expected);
+        let config = first.directory.cache(cache);
+        let keys = config.iter().flat_map(|it| {
+            it.public_keys
+                .iter()
+                .map(|key| (key.to_string(), it.key_end(key)))
+        });
+        let paths = BTreeSet::from_iter(first.directory.paths(cache, None, usize::MAX));
+        let all = |holds: &dyn Fn(&Member) -> bool| self.members.iter().all(holds);
+        let is_certified = |it: &Member| {
+            it.rights(it.id)
+                .is_none_or(|rights| !rights.exceed(it.certificate.value()))
+        };
+        [
+            (
+                "all agree",
+                all(&|it| it.directory.digest() == first.directory.digest()),
+            ),
+            (
+                "an administrator is left",
+                self.members.iter().any(Member::is_admin),
+            ),
+            (
+                "exactly the administrators have the key",
+                all(&|it| it.has_key == first.admins().contains(&it.id)),
+            ),
+            ("certificates cover the rights", all(&is_certified)),
+            (
+                "no path is hidden or revived",
+                expected.is_destroyed || paths == expected.paths,
+            ),
+            (
+                "no key is lost or revived, and the earliest end counts",
+                BTreeMap::from_iter(keys) == expected.keys,
+            ),
+            (
+                "the signing key has no end",
+                config.is_some_and(|it| it.key_end(&it.public_keys[0]).is_none()),
+            ),
+            (
+                "a destroyed cache stays so",
+                config.is_some_and(|it| it.destroyed == expected.is_destroyed),
+            ),
+        ]
+    }
+}
+
+const MEMBERS: usize = 4;
+const STEPS: usize = 120;
+const ROUNDS_MAX: usize = 10;

@@ -1,0 +1,96 @@
+//! Backups, and the way out after a theft.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+
+use testnet::cluster::Cluster;
+use testnet::program::until;
+use testnet::sys::temp_dir;
+
+use super::admins::{has_cluster_key, key_names};
+use super::{realise, spread};
+
+#[test]
+fn a_new_machine_becomes_the_administrator_by_the_backup_file_alone() {
+    let (mut cluster, dir) = (Cluster::new(3), temp_dir());
+    cluster.admit(1, &[]);
+    cluster.wait_connected(&[0, 1]);
+    cluster[0].run_ok(&["cache", "create", "team", "--private"]);
+    let file = dir.path().join("backup");
+    let name = file.to_str().unwrap();
+    let is_warned = |node: usize| {
+        cluster[node]
+            .run_ok(&["status"])
+            .stdout
+            .contains("cluster backup FILE")
+    };
+    until("the warning", || is_warned(0) && is_warned(1));
+    fs::write(&file, "notes").unwrap();
+    cluster[0]
+        .run(&["cluster", "backup", name])
+        .fails()
+        .prints("is no backup");
+    cluster[2]
+        .run(&["cluster", "restore", name])
+        .fails()
+        .prints("no backup of a cluster");
+    fs::remove_file(&file).unwrap();
+    cluster[0].run_ok(&["cluster", "backup", name]);
+    assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    until("the warning to end", || !is_warned(0) && !is_warned(1));
+    cluster[0].kill();
+    cluster[1].stop();
+    cluster[2]
+        .run(&["cluster", "restore", name])
+        .fails()
+        .prints("still a member");
+    cluster[1].start_again();
+    cluster[2].run_ok(&["cluster", "restore", name]);
+    cluster[2].run_ok(&["key", "rotate", "team", "--no-confirm"]);
+    realise(
+        &cluster,
+        1,
+        &[&spread(&cluster, 2, &[1], "after-the-restore", 1000)],
+    );
+    assert!(has_cluster_key(&cluster[2]) && !has_cluster_key(&cluster[1]));
+}
+
+#[test]
+fn refounding_carries_paths_and_pins_over_under_new_keys() {
+    let mut cluster = Cluster::with_config(2, "[mesh]\nreplicas = 1\n");
+    cluster.admit(1, &["--write", "*"]);
+    cluster.wait_writable(1, "main");
+    cluster[0].run_ok(&["cache", "create", "team", "--private"]);
+    cluster[0].run_ok(&["cache", "create", "own", "--local"]);
+    let path = spread(&cluster, 1, &[0], "carried-over", 1000);
+    cluster[1].run_ok(&["pin", "add", "main", "release", &path]);
+    let (old_cluster, old_keys) = (cluster[0].view().cluster, key_names(&cluster[0]));
+    cluster[1].stop();
+    cluster[0]
+        .run(&["cluster", "refound", "--no-confirm"])
+        .fails()
+        .prints("--force");
+    assert_eq!(cluster[0].view().cluster, old_cluster);
+    cluster[1].start_again();
+    cluster.wait_connected(&[0, 1]);
+    cluster[0]
+        .run_ok(&["cluster", "refound", "--no-confirm"])
+        .prints("2 caches and 1 path");
+    assert_ne!(cluster[0].view().cluster, old_cluster);
+    let keys = key_names(&cluster[0]);
+    assert!(keys.len() == 1 && keys != old_keys, "{keys:?}");
+    let newcomer = cluster.add();
+    cluster.admit(newcomer, &[]);
+    super::all_answer(&cluster, &[newcomer], &path, 200);
+    realise(&cluster, newcomer, &[&path]);
+    assert!(
+        !cluster[newcomer]
+            .narinfo("main", &path)
+            .text()
+            .contains(&old_keys[0])
+    );
+    cluster[0]
+        .run_ok(&["pin", "list", "main"])
+        .prints("release");
+    cluster[newcomer].run(&["cache", "info", "own"]).fails();
+}
