@@ -20,6 +20,7 @@ use zeroize::Zeroizing;
 
 use crate::api::rights::CacheRights;
 use crate::api::token::TokenId;
+use crate::sys::random::random;
 
 /// The text of a token: a bearer secret.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,6 +91,8 @@ struct IssuedClaims<'a> {
     sub: &'a str,
     iat: u64,
     exp: u64,
+    /// Keeps a token apart from a revoked one that was issued in the same second.
+    jti: String,
     #[serde(rename = "https://jwt.attic.rs/v1")]
     attic: AtticClaim<&'a CacheRights>,
 }
@@ -173,6 +176,7 @@ pub(crate) fn issue(
         sub: subject,
         iat: issued_at,
         exp: expires_at,
+        jti: BASE64URL_NOPAD.encode(&random::<9>()),
         attic: AtticClaim { caches },
     };
     let part = |json: &str| BASE64URL_NOPAD.encode(json.as_bytes());
