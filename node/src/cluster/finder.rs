@@ -21,6 +21,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout_at};
 use tracing::instrument;
 
+use crate::caches::Cache;
 use crate::cluster::peers::Peers;
 use crate::cluster::query::{Query, Reply};
 use crate::cluster::startup_sync::StartupSync;
@@ -82,14 +83,38 @@ impl Finder {
         }
         let announced = self.in_directory(cache, hash).await;
         let mut known = announced
+            .clone()
             .into_iter()
             .chain(self.found_by_query(cache, &hash));
         if let Some(record) = known.find(|record| self.is_offered(&record.info.nar_hash)) {
             return Some(record);
         }
+        if let Some(record) = announced
+            && self.serves_nar_of(&record).await
+        {
+            return Some(record);
+        }
         let mut query = self.query((cache, hash))?;
         let found = timeout_at(deadline, query.wait_for(Option::is_some)).await;
         found.ok()?.ok()?.clone()
+    }
+
+    /// Whether this node stores the NAR for another path of the same cache. It then counts as a
+    /// holder, and may be the only one.
+    async fn serves_nar_of(&self, record: &PathRecord) -> bool {
+        let (local, id, nar) = (
+            Arc::clone(&self.peers.local),
+            record.cache,
+            record.info.nar_hash,
+        );
+        blocking(move || {
+            let is_shown =
+                |cache: Arc<Cache>| local.store.shows_nar(&cache.name, &nar).unwrap_or(false);
+            local.caches.find_shared(&id).is_some_and(is_shown)
+                && matches!(local.store.nar(&nar), Ok(Some(_)))
+                && !local.store.is_damaged(&nar)
+        })
+        .await
     }
 
     /// A path of the directory, whether or not a holder is connected.
