@@ -14,14 +14,26 @@ use crate::cluster::peers::Peers;
 use crate::cluster::query::with_peer_id;
 use crate::sys::interfaces::{self, Rank};
 
-/// The address at which each node was last reached since startup.
-#[derive(Default)]
+/// The address at which each node was last reached.
 pub(crate) struct AddressBook {
     addresses: Mutex<BTreeMap<NodeId, Multiaddr>>,
     pub(crate) added: Notify,
 }
 
 impl AddressBook {
+    /// `saved` is the result of [`AddressBook::remembered`] in an earlier run.
+    pub(crate) fn new(saved: &[Multiaddr]) -> AddressBook {
+        let split = |whole: &Multiaddr| {
+            let text = whole.to_string();
+            let (address, node) = text.rsplit_once("/p2p/")?;
+            Some((node.parse().ok()?, address.parse().ok()?))
+        };
+        AddressBook {
+            addresses: Mutex::new(saved.iter().filter_map(split).collect()),
+            added: Notify::new(),
+        }
+    }
+
     pub(crate) fn remember(&self, node: NodeId, address: Multiaddr) {
         let mut addresses = self.addresses.lock();
         let has_room = addresses.len() < ADDRESSES_MAX || addresses.contains_key(&node);

@@ -74,6 +74,8 @@ pub(crate) enum Query {
     IsAdmin,
     /// Asks an administrator to give the sender the rights of this ticket.
     Redeem(SecretText),
+    /// Asks whether the peer is about to leave the cluster.
+    IsLeaving,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,6 +113,7 @@ pub(crate) enum Reply {
     IsAdmin(bool),
     /// Whether the rights were changed. They are not by a ticket that the sender has used before.
     Redeem(Result<bool, Refusal>),
+    IsLeaving(bool),
 }
 
 /// A key or a ticket. `Debug` does not show it.

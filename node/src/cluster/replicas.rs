@@ -22,6 +22,8 @@ pub(crate) struct Replicas {
     queue: Mutex<VecDeque<(PathKey, Instant)>>,
     pub(crate) added: Notify,
     lacking: Mutex<Lacking>,
+    /// Locked for writing while this node leaves the cluster. It then takes no copies, and is no holder to count on.
+    pub(crate) leaving: tokio::sync::RwLock<()>,
 }
 
 /// The paths pushed here that have too few holders, at the last count.
@@ -40,6 +42,10 @@ impl Replicas {
         let (room, due) = (len_max.saturating_sub(queue.len()), Instant::now() + SETTLE);
         queue.extend(hashes.iter().take(room).map(|hash| ((cache, *hash), due)));
         self.added.notify_one();
+    }
+
+    pub(crate) fn is_leaving(&self) -> bool {
+        self.leaving.try_read().is_err()
     }
 
     pub(crate) fn waiting(&self) -> usize {

@@ -16,7 +16,7 @@ use attic_p2p::replica::{Replica, Setup};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
-use crate::cluster::addresses::parse_all;
+use crate::cluster::addresses::{AddressBook, parse_all};
 use crate::cluster::announce::Announcer;
 use crate::cluster::error::ClusterError;
 use crate::cluster::events::Events;
@@ -41,6 +41,7 @@ use crate::sys::task::blocking;
 
 /// The parts that every other part of a member builds on.
 pub(crate) struct Started {
+    pub(crate) addresses: Arc<AddressBook>,
     pub(crate) announcer: Arc<Announcer>,
     pub(crate) peers: Peers,
     pub(crate) finder: Arc<Finder>,
@@ -78,6 +79,7 @@ pub(crate) async fn start(
     );
     let mut options = network_options(config, &topic);
     options.peers.extend(newcomer.unwrap_or_default());
+    let addresses = Arc::new(AddressBook::new(&remembered));
     options.remembered = remembered;
     let gate = Arc::new(MemberGate::new(Admission(Arc::clone(&announcer.members))));
     let (network, Inbox { events, streams }) = Network::start(options, gate, identity)?;
@@ -105,6 +107,7 @@ pub(crate) async fn start(
         state: Arc::default(),
     });
     Ok(Started {
+        addresses,
         announcer,
         peers,
         finder,

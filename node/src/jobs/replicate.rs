@@ -32,10 +32,26 @@ use crate::sys::task::{blocking, spawn};
 #[derive(Clone)]
 pub(crate) struct Replicator {
     pub(crate) announcer: Arc<Announcer>,
-    pub(crate) peers: Peers,
+    peers: Peers,
+    /// Members that are leaving, and so neither take copies nor count as holders.
+    leaving: Vec<NodeId>,
 }
 
 impl Replicator {
+    pub(crate) fn new(announcer: Arc<Announcer>, peers: Peers) -> Replicator {
+        Replicator {
+            announcer,
+            peers,
+            leaving: Vec::new(),
+        }
+    }
+
+    fn staying(&self) -> Vec<NodeId> {
+        let mut members = self.peers.connected();
+        members.retain(|node| !self.leaving.contains(node));
+        members
+    }
+
     pub(crate) async fn run(self) {
         let replicas = &self.announcer.replicas;
         let goal = Goal::Copies(self.announcer.local.config.cluster.replicas);
@@ -108,7 +124,7 @@ impl Replicator {
     async fn request_copies(&self, mut due: Vec<PathKey>, goal: Goal) -> Requested {
         let mut declined = BTreeSet::new();
         loop {
-            let (connected, without) = (self.peers.connected(), declined.clone());
+            let (connected, without) = (self.staying(), declined.clone());
             let planning = self
                 .announcer
                 .blocking(move |it| plan(it, &connected, due, goal, &without));
@@ -150,9 +166,47 @@ impl Replicator {
         total
     }
 
-    /// Replicates the NARs that no connected member holds, within a time limit.
-    pub(crate) async fn hand_over(&self) -> HandOver {
-        let connected = self.peers.connected();
+    /// Replicates the NARs that no staying member holds, within a time limit.
+    ///
+    /// Members that leave together would count on each other, so they are asked before and after. One
+    /// that begins to leave later knows of its copies by then, and hands them on.
+    pub(crate) async fn hand_over(mut self) -> HandOver {
+        let (started, mut outcome) = (Instant::now(), HandOver::default());
+        self.leaving = self.find_leaving().await;
+        loop {
+            let counted_on = self.staying();
+            let round = self.hand_over_once(started).await;
+            (outcome.handed_off, outcome.left) =
+                (outcome.handed_off.max(round.handed_off), round.left);
+            self.leaving = self.find_leaving().await;
+            let staying = self.staying();
+            if counted_on.iter().all(|node| staying.contains(node)) {
+                break;
+            }
+        }
+        let unpromised = hand_over_all(&self.announcer, &self.peers).await;
+        if unpromised > 0 {
+            tracing::warn!(
+                paths = unpromised,
+                "no member promised to keep paths that are not durable"
+            );
+        }
+
+        outcome
+    }
+
+    async fn find_leaving(&self) -> Vec<NodeId> {
+        let ask = |node| async move {
+            let reply = timeout(ANSWER_MAX, Query::IsLeaving.send(&self.peers.network, node)).await;
+            (reply == Ok(Some(Reply::IsLeaving(true))) || self.peers.view.left_at(node).is_some())
+                .then_some(node)
+        };
+        let replies = join_all(self.peers.connected().into_iter().map(ask)).await;
+        replies.into_iter().flatten().collect()
+    }
+
+    async fn hand_over_once(&self, started: Instant) -> HandOver {
+        let connected = self.staying();
         let sole = self
             .announcer
             .blocking(move |it| it.sole_holdings(&connected));
@@ -164,7 +218,6 @@ impl Replicator {
             Vec::new()
         });
         let mut left = sole.clone();
-        let started = Instant::now();
         while !left.is_empty() && started.elapsed() < HAND_OVER_MAX {
             // Read before the directory: a path that is announced in between leaves the outbox.
             let is_all_announced = self.announcer.noted() == 0;
@@ -178,17 +231,10 @@ impl Replicator {
                 .lacking;
             let nothing_moves = left.is_empty() && is_all_announced;
             left.extend(unannounced);
-            if nothing_moves || self.peers.network.peers().is_empty() {
+            if nothing_moves || self.staying().is_empty() {
                 break;
             }
             sleep(HAND_OVER_PAUSE).await;
-        }
-        let unpromised = hand_over_all(&self.announcer, &self.peers).await;
-        if unpromised > 0 {
-            tracing::warn!(
-                paths = unpromised,
-                "no member promised to keep paths that are not durable"
-            );
         }
         HandOver {
             handed_off: (sole.len() - left.len()) as u64,
@@ -272,6 +318,7 @@ struct Requested {
     is_all_accepted: bool,
 }
 
+#[derive(Default)]
 pub(crate) struct HandOver {
     /// NARs that another member now holds.
     pub(crate) handed_off: u64,
@@ -404,6 +451,7 @@ pub(crate) async fn fetch_copies(
 
 /// How long a node that leaves waits for others to take over.
 const HAND_OVER_MAX: Duration = Duration::from_secs(30);
+const ANSWER_MAX: Duration = Duration::from_secs(3);
 const HAND_OVER_PAUSE: Duration = Duration::from_millis(250);
 /// How long a node that stops waits for copies. By default, launchd kills a service after 20 s.
 const STOP_MAX: Duration = Duration::from_secs(10);

@@ -147,7 +147,7 @@ impl Cluster {
             view: peers.view.clone(),
             members: Arc::clone(&announcer.members),
             finder: started.finder,
-            addresses: Arc::default(),
+            addresses: started.addresses,
             names: Arc::new(names),
             pulls: Arc::new(PullClient::new(peers.network.clone(), exchange.clone())),
             counters: started.counters,
@@ -221,10 +221,7 @@ impl Cluster {
     }
 
     pub(super) fn replicator(&self) -> Replicator {
-        Replicator {
-            announcer: Arc::clone(&self.announcer),
-            peers: self.peers.clone(),
-        }
+        Replicator::new(Arc::clone(&self.announcer), self.peers.clone())
     }
 
     pub(super) fn for_jobs(&self) -> JobsCluster {

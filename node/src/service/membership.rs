@@ -55,6 +55,8 @@ pub(crate) async fn leave(
         }
         admins::step_down(&cluster).await;
     }
+    let announcer = Arc::clone(&cluster.announcer);
+    let _leaving = announcer.replicas.leaving.write().await;
     let handed_over = cluster.replicator().hand_over().await;
     detach(services, cluster).await?;
     Ok(LeaveReply {

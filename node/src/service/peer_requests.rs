@@ -25,7 +25,9 @@ pub(super) async fn respond(
     query: Query,
 ) -> Option<Reply> {
     Some(match query {
-        Query::Hold { cache, .. } if !cluster.view.may_write(from, cache) => {
+        Query::Hold { cache, .. }
+            if !cluster.view.may_write(from, cache) || cluster.announcer.replicas.is_leaving() =>
+        {
             Reply::Hold { accepted: 0 }
         }
         Query::Hold { cache, hashes } => Reply::Hold {
@@ -83,6 +85,7 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: Query) -> Optio
         Query::ClusterKey => Some(Reply::ClusterKey(admins::key_for(cluster, from))),
         Query::IsAdmin => Some(Reply::IsAdmin(cluster.members.issues())),
         Query::Redeem(ticket) => Some(Reply::Redeem(admins::redeem_for(cluster, from, &ticket.0))),
+        Query::IsLeaving => Some(Reply::IsLeaving(cluster.announcer.replicas.is_leaving())),
         Query::Clock => Some(Reply::Clock(unix_now())),
         Query::Vouch { cache, hashes } => Some(countersign(&cluster.peers, from, cache, &hashes)),
         Query::Damaged(packs) => {

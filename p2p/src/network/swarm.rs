@@ -397,6 +397,11 @@ impl<'a> Task<'a> {
             (self.state.dialer).add(Instant::now(), &whole, Origin::Remembered);
         }
         peer.identified(&info.agent_version, listening);
+        if let Some(address) = peer.listening_where_it_came_from() {
+            self.state
+                .outbox
+                .offer(NetworkEvent::Reached { node, address });
+        }
     }
 
     fn on_gossip(&mut self, from: NodeId, id: MessageId, message: gossipsub::Message) {

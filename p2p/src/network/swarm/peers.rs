@@ -110,6 +110,16 @@ impl Peer {
         self.listening = listening;
     }
 
+    /// The listen address on the host from which the peer has dialed this node.
+    pub(super) fn listening_where_it_came_from(&self) -> Option<Multiaddr> {
+        let inbound = self
+            .direct()
+            .filter(|it| it.direction == Direction::Inbound)?;
+        let is_there =
+            |address: &&Multiaddr| address.iter().next() == inbound.address.iter().next();
+        self.listening.iter().find(is_there).cloned()
+    }
+
     pub(super) fn is_on_this_host(&self) -> bool {
         let mut connections = self.connections.iter();
         connections.any(|connection| !connection.relayed && is_loopback(&connection.address))

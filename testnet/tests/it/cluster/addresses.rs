@@ -45,6 +45,22 @@ fn a_ticket_names_the_reachable_address_among_many_bridges() {
     }
 }
 
+/// As on a VPN. The members that have stayed know no address at which the third one is.
+#[test]
+fn without_multicast_members_meet_again_after_all_restart_and_one_moves() {
+    let mut cluster = Cluster::joined_with_config(3, "[mesh]\nmdns = false");
+    for moved in [0, 2] {
+        for node in 0..3 {
+            cluster[node].stop();
+        }
+        cluster.network().move_host(moved);
+        for node in 0..3 {
+            cluster[node].start_again();
+        }
+        cluster.wait_connected(&[0, 1, 2]);
+    }
+}
+
 #[test]
 fn a_failed_join_names_each_address_with_its_error() {
     let mut cluster = Cluster::new(2);

@@ -1,9 +1,11 @@
 //! A clean stop right after a push, as in `attic-node push … && poweroff`.
 
-use testnet::cluster::Cluster;
+use testnet::cluster::{Cluster, ONE_COPY};
+use testnet::nix::random_path;
 use testnet::program::until;
 use testnet::seed::Seed;
 use testnet::served::Served;
+use testnet::sys::in_parallel;
 use testnet::upload::Upload;
 
 const LEFT: &str = "stored only on this node";
@@ -58,4 +60,22 @@ fn a_stop_does_not_wait_for_slow_copies() {
     let mut cluster = Cluster::on_loopback(2, config).join_all();
     let (_, log) = push_and_stop(&mut cluster, 10 << 20);
     assert!(log.contains(LEFT), "{log}");
+}
+
+/// As the jobs of a CI matrix do.
+#[test]
+fn nodes_that_leave_together_do_not_count_on_each_other() {
+    let cluster = Cluster::joined_with_config(4, ONE_COPY);
+    let paths = [1, 2, 3].map(|node| {
+        let paths = [0, 1, 2].map(|number| random_path(&format!("together-{node}-{number}"), 1000));
+        cluster[node].push(&paths).succeeds();
+        paths
+    });
+    cluster.wait_listed(9);
+    in_parallel(1..4, |node| {
+        cluster[node].run_ok(&["leave", "--no-confirm"])
+    });
+    for path in paths.as_flattened() {
+        cluster[0].read_whole(path);
+    }
 }
