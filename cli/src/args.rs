@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use attic_node_core::config::{duration, size};
+use attic_node_core::pasted::{NoKey, public_key};
 use attic_store::cache_name::CacheName;
 use attic_store::signature::PublicKey;
 use attic_store::store_path::StoreDir;
@@ -18,8 +19,7 @@ use self::import::ImportVerb;
 use self::setup::{DoctorArgs, FollowArgs, InstallArgs, UninstallArgs};
 use self::share::{ShareArgs, ShareVerb};
 use self::token::TokenVerb;
-use self::unattended::{QueueDirArgs, QueueVerb, WatchArgs};
-use crate::pasted::{NoKey, public_key};
+use self::unattended::{CiVerb, ExecArgs, QueueDirArgs, QueueVerb, WatchArgs};
 
 pub(crate) use self::names::{Expiry, PathName, PinName};
 
@@ -112,6 +112,14 @@ pub(crate) enum Verb {
     Up(UpArgs),
     /// Push store paths and their closures to a cache
     Push(PushArgs),
+    /// Run a command, and push each path that it builds
+    ///
+    /// Pushes also if the command fails, waits for the last push, and exits with the command's
+    /// code; with 1 if only a push has failed. Builds of other commands and users are left out.
+    Exec(ExecArgs),
+    /// Set a machine up for one CI job, which pushes all that it builds (run with sudo)
+    #[command(subcommand)]
+    Ci(CiVerb),
     /// Push new paths of the local Nix store as they become valid
     ///
     /// Runs until a signal stops it. Derivations and sources are skipped. Failed pushes are retried
@@ -257,8 +265,15 @@ pub(crate) enum PushWait {
 pub(crate) struct PushArgs {
     /// Cache to push to
     pub(crate) cache: CacheName,
-    /// Store paths, files in them, or links to them, as `nix path-info` takes them
+    /// Store paths, files in them, links to them, or flake outputs and development shells as `nix
+    /// build` takes them, which are built first
     pub(crate) paths: Vec<PathBuf>,
+    /// Also push all that is needed to build them: derivations, sources and tools
+    #[arg(long, conflicts_with = "no_closure")]
+    pub(crate) build_closure: bool,
+    /// Also push the locked inputs of the flakes
+    #[arg(long)]
+    pub(crate) flake_inputs: bool,
     /// Read more paths from standard input, one per line
     #[arg(long)]
     pub(crate) stdin: bool,

@@ -8,11 +8,13 @@ use crate::exit::Result;
 mod admin;
 mod backup;
 mod cache;
+mod ci;
 mod cluster;
 mod completions;
 mod config;
 mod doctor;
 mod du;
+mod exec;
 mod follow;
 mod gc;
 pub(crate) mod hook;
@@ -59,6 +61,8 @@ pub(crate) async fn run(context: Context, verb: Verb) -> Result<()> {
         Verb::Follow(args) => follow::run(&context, &args).await,
         Verb::Up(args) => up::run(context, args).await,
         Verb::Push(args) => signals::interruptible(push::run(&context, args)).await,
+        Verb::Exec(args) => exec::run(&context, &args).await,
+        Verb::Ci(verb) => ci::run(&context, verb).await,
         Verb::WatchStore(args) => watch_store::run(&context, &args).await,
         // Only reached when options precede the subcommand; otherwise `hook::main` runs.
         Verb::Hook(args) => {

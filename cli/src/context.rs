@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use attic_node_core::config::{Config, Layers, Sources};
+use attic_node_core::pasted;
 use attic_node_core::sys::data_dir::{DataDir, read_secret};
 use attic_node_core::sys::redact::redact_url;
 
@@ -13,7 +14,6 @@ use crate::client::tls::Authorities;
 use crate::client::{Client, Endpoint, Owner, Token, reachable};
 use crate::exit::{CliError, Result};
 use crate::nix_conf::sources::user_files;
-use crate::pasted;
 use crate::system::service;
 use crate::ui::Ui;
 
@@ -67,6 +67,14 @@ impl Context {
             args: GlobalArgs::default(),
             is_service: true,
         })
+    }
+
+    pub(crate) fn global_args(&self) -> &GlobalArgs {
+        &self.args
+    }
+
+    pub(crate) fn has_named_token(&self) -> bool {
+        self.args.token_file.is_some() || token_in_environment().is_some()
     }
 
     /// Whether an endpoint was given, in which case the node may be remote.

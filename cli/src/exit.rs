@@ -85,6 +85,9 @@ pub(crate) enum CliError {
     /// No peer goes by this name, or several do.
     #[error("{0}")]
     WhichPeer(String),
+    /// The command of `exec` failed.
+    #[error("the command exited with {0}")]
+    Command(u8),
     #[error("interrupted")]
     Interrupted,
     #[error("write to standard output")]
@@ -121,11 +124,29 @@ impl CliError {
         }
     }
 
+    /// Names the cache in the error of a push that lacks a token.
+    pub(crate) fn of_push_to(self, cache: &CacheName) -> CliError {
+        let lacks_right = |error: &ClientError| {
+            error.status() == Some(403)
+                && error.to_string().contains("token")
+                && !error.is("WrongToken")
+        };
+        match self {
+            CliError::Push(PushError::Client(error))
+                if error.is("Unauthorized") || lacks_right(&error) =>
+            {
+                CliError::MayNotPush(cache.clone(), error)
+            }
+            other => other,
+        }
+    }
+
     pub(crate) fn exit_code(&self) -> u8 {
         match self {
             CliError::Output(error) if error.kind() == ErrorKind::BrokenPipe => 0,
             CliError::Usage(_) | CliError::Config(_) => 2,
             CliError::Interrupted => 130,
+            CliError::Command(code) => *code,
             _ => 1,
         }
     }
@@ -182,10 +203,10 @@ fn client_hint(error: &ClientError) -> Option<String> {
             cause if cause.contains("tunnel") => {
                 "the proxy in HTTPS_PROXY refused: check its login, or add the host to NO_PROXY"
             }
-            _ => START_HINT,
+            _ => &format!("{START_HINT}; or an installed one with: sudo attic-node install"),
         },
         ClientError::NotRunning(dir) if dir.starts_with("/var/lib") => {
-            "start the service with: sudo attic-node install"
+            "start the service with `sudo systemctl start attic-node`, or set it up with: sudo attic-node install"
         }
         ClientError::NotRunning(_) => {
             &format!("{START_HINT}, or name the data directory of one that runs with --data-dir")

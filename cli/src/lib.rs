@@ -51,7 +51,6 @@ mod import;
 mod netrc;
 pub mod nix;
 pub mod nix_conf;
-mod pasted;
 pub mod push;
 mod queue;
 mod shell;

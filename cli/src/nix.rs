@@ -1,6 +1,6 @@
 //! Queries the local Nix: resolves arguments to store paths and computes closures.
 //!
-//! Uses Nix's command line, the only interface stable since 2.8. Nothing is fetched or built;
+//! Uses Nix's command line, the only interface stable since 2.8. Only `installable` fetches or builds;
 //! invalid paths are reported separately.
 
 use std::collections::BTreeSet;
@@ -18,8 +18,11 @@ use self::program::{nix, nix_command, stdout_of};
 
 pub(crate) mod argument;
 pub mod build_log;
+pub(crate) mod daemon_proxy;
 mod database;
+pub(crate) mod derivation;
 pub(crate) mod effect;
+pub(crate) mod installable;
 mod path_info;
 pub(crate) mod place;
 pub(crate) mod program;
@@ -98,6 +101,9 @@ pub enum NixError {
     /// `nix` failed.
     #[error("nix path-info: {0}")]
     Failed(String),
+    /// A Nix command that builds or fetches failed.
+    #[error("{0}: {1}")]
+    Command(&'static str, String),
     /// The output of `nix` cannot be parsed.
     #[error(transparent)]
     Output(#[from] PathInfoError),
@@ -119,9 +125,7 @@ impl LocalStore {
         let mut command = nix("nix-command flakes");
         command.arg("path-info").args(&self.options);
         let printed = printed_by(command.arg("--").arg(installable))?;
-        let printed = String::from_utf8_lossy(&printed);
-        let parse = |line: &str| parse_name(line.rsplit('/').next().unwrap_or(line), line.as_ref());
-        printed.lines().map(parse).collect()
+        parse_paths(String::from_utf8_lossy(&printed).lines())
     }
 
     /// The store path that a file is, is inside, or links to.
@@ -226,6 +230,11 @@ impl LocalStore {
         let dirs = [Path::new(self.store_dir.as_str()), &self.physical_dir];
         dirs.into_iter().find_map(|dir| argument::below(path, dir))
     }
+}
+
+fn parse_paths<'a>(paths: impl IntoIterator<Item = &'a str>) -> Result<Vec<StorePath>, NixError> {
+    let parse = |path: &str| parse_name(path.rsplit('/').next().unwrap_or(path), path.as_ref());
+    paths.into_iter().map(parse).collect()
 }
 
 fn parse_name(name: &str, argument: &Path) -> Result<StorePath, NixError> {

@@ -148,6 +148,12 @@ impl NixConf {
         );
     }
 
+    /// Like [`NixConf::set_settings`], but at the end, where it overrides any other line.
+    pub(crate) fn set_last_settings(&mut self, kind: &SettingsBlock, settings: &str) {
+        self.set_settings(kind, None);
+        self.append(kind.name, settings.into());
+    }
+
     /// Whether the block has this line, given with single spaces.
     pub(crate) fn has_setting(&self, kind: &SettingsBlock, wanted: &str) -> bool {
         let mut blocks = self.blocks().filter(|(_, block)| block.name == kind.name);

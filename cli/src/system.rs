@@ -8,6 +8,7 @@ pub(crate) mod narinfo_cache;
 pub(crate) mod new_caches;
 pub(crate) mod offline;
 pub(crate) mod proxy;
+pub(crate) mod push_service;
 pub(crate) mod service;
 pub(crate) mod service_manager;
 pub(crate) mod substituters;

@@ -156,6 +156,9 @@ pub struct UpstreamStatus {
     /// Caches configured for this upstream that do not exist on this node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unknown_caches: Vec<CacheName>,
+    /// Caches configured for this private upstream that do not get its paths, as they are public.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub refused_caches: Vec<CacheName>,
 }
 
 /// One cache and its settings. Never holds a secret.

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use attic_store::CacheName;
 use attic_store::bucket::s3::Credentials;
+use attic_store::http_client::Proxies;
 use url::Url;
 
 use crate::api::token::{CachePattern, CacheRights, Rights};
@@ -21,8 +22,8 @@ use crate::config::table::{Setting, Table};
 pub use self::error::ConfigError;
 pub(crate) use self::keys::TlsConfig;
 pub use self::keys::{
-    AuthConfig, ClusterConfig, GcConfig, HttpConfig, LogConfig, NixStoreConfig, OidcConfig,
-    PullThroughConfig, PushConfig, S3Config, StoreConfig, UpstreamConfig,
+    AuthConfig, CacheConfig, ClusterConfig, GcConfig, HttpConfig, LogConfig, NixStoreConfig,
+    OidcConfig, PullThroughConfig, PushConfig, S3Config, StoreConfig, UpstreamConfig,
 };
 pub use self::value::{UnixSocket, duration, path, size};
 
@@ -56,6 +57,8 @@ pub struct Config {
     /// Every `[[upstream]]`, in the order of the file.
     pub upstreams: Vec<UpstreamConfig>,
     pub(crate) oidc: Vec<OidcConfig>,
+    /// Every `[[cache]]`.
+    pub caches: Vec<CacheConfig>,
     /// `[log]`
     pub log: LogConfig,
 }
@@ -92,8 +95,15 @@ impl UpstreamConfig {
     pub(crate) fn serves(&self, cache: &CacheName, is_public: bool) -> bool {
         match &*self.caches {
             [] => is_public,
-            named => named.contains(cache),
+            named => {
+                named.contains(cache) && !(is_public && self.is_private() && !self.allow_public)
+            }
         }
+    }
+
+    /// Whether the node signs in there.
+    pub(crate) fn is_private(&self) -> bool {
+        self.netrc_file.is_some() || self.token_file.is_some() || self.url.scheme() == "s3"
     }
 }
 
@@ -140,6 +150,27 @@ impl Sources {
         Some(self.env_path(variable).or(default)?.join("attic-node"))
     }
 
+    /// The proxies that the environment names, in lower or upper case.
+    fn proxies(&self) -> Proxies {
+        let variable = |name: &str| {
+            let values =
+                [name.to_owned(), name.to_uppercase()].map(|name| self.env.get(OsStr::new(&name)));
+            values.into_iter().flatten().find_map(|value| {
+                Some(value.to_str()?.trim().to_owned()).filter(|it| !it.is_empty())
+            })
+        };
+        let proxy = |name| {
+            variable(name)
+                .or_else(|| variable("all_proxy"))
+                .unwrap_or_default()
+        };
+        Proxies {
+            http: proxy("http_proxy"),
+            https: proxy("https_proxy"),
+            except: Vec::from_iter(variable("no_proxy")),
+        }
+    }
+
     /// Ignores a relative path, as the XDG specification requires.
     fn env_path(&self, name: &str) -> Option<PathBuf> {
         let path = PathBuf::from(self.env.get(OsStr::new(name))?);
@@ -159,6 +190,8 @@ pub struct Layers {
     faults: Vec<ConfigError>,
     file: Option<PathBuf>,
     default_data_dir: Option<PathBuf>,
+    /// Those of the environment.
+    proxies: Proxies,
 }
 
 impl Layers {
@@ -186,6 +219,7 @@ impl Layers {
         }
         faults.extend(layers.upstreams().filter_map(Result::err));
         faults.extend(layers.listed("oidc").map(oidc).filter_map(Result::err));
+        faults.extend(layers.caches().filter_map(Result::err));
         faults.sort_by_key(|fault| fault.line);
         faults
     }
@@ -202,8 +236,8 @@ impl Layers {
         if !cluster.relays.is_empty() && !cluster.relay_client && top.set.contains_key(client) {
             return Err(top.bad_value(client, "false", "true where mesh.relays names some"));
         }
-        self.check_pair("s3.access-key-id-file", "s3.secret-access-key-file")?;
-        self.check_pair("http.tls-certificate", "http.tls-key")?;
+        top.check_pair("s3.access-key-id-file", "s3.secret-access-key-file")?;
+        top.check_pair("http.tls-certificate", "http.tls-key")?;
 
         let (http, nix) = (&mut config.http, &mut config.nix_store);
         let files = http.tls_certificate.clone().zip(http.tls_key.clone());
@@ -212,23 +246,13 @@ impl Layers {
             certificate,
             key,
         });
-        nix.local_builds = Some(nix.local_builds_cache.clone()).filter(|_| nix.share_local_builds);
+
         if config.exclude_fault.is_some() {
             nix.exclude = vec!["*".to_owned()];
         }
         config.store.compact_below = config.gc.compact_below;
+        config.pull_through.proxies = proxies(&config.pull_through, &self.proxies);
         Ok(config)
-    }
-
-    /// Checks two files of which neither is of use without the other.
-    fn check_pair(&self, first: &str, second: &str) -> Result<(), ConfigError> {
-        let (lacking, other) = match [first, second].map(|name| self.top.set.contains_key(name)) {
-            [true, false] => (second, first),
-            [false, true] => (first, second),
-            _ => return Ok(()),
-        };
-        let wanted = format!("a file where {other} names one");
-        Err(self.top.missing(lacking, &wanted))
     }
 
     fn each_value(&self) -> Result<Config, ConfigError> {
@@ -253,6 +277,7 @@ impl Layers {
             pull_through: PullThroughConfig::read(top)?,
             upstreams: self.upstreams().collect::<Result<_, _>>()?,
             oidc: self.listed("oidc").map(oidc).collect::<Result<_, _>>()?,
+            caches: self.caches().collect::<Result<_, _>>()?,
             log: LogConfig::read(top)?,
         })
     }
@@ -262,10 +287,26 @@ impl Layers {
         tables.map(|(_, table)| table)
     }
 
+    fn caches(&self) -> impl Iterator<Item = Result<CacheConfig, ConfigError>> {
+        let mut seen = Vec::new();
+        self.listed("cache").map(move |table| {
+            let cache = CacheConfig::read(table)?;
+            if seen.contains(&cache.name) {
+                return Err(table.bad_value(
+                    "cache.name",
+                    cache.name.as_str(),
+                    "a name that no other [[cache]] table has",
+                ));
+            }
+            seen.push(cache.name.clone());
+            Ok(cache)
+        })
+    }
+
     fn upstreams(&self) -> impl Iterator<Item = Result<UpstreamConfig, ConfigError>> {
         let mut seen = Vec::new();
         self.listed("upstream").map(move |table| {
-            let upstream = UpstreamConfig::read(table)?;
+            let upstream = upstream(table)?;
             let url = upstream.url.to_string();
             let refuse = |wanted: &str| Err(table.origin.refuse("upstream.url", &url, wanted));
             if seen.contains(&url) {
@@ -278,6 +319,54 @@ impl Layers {
             Ok(upstream)
         })
     }
+}
+
+fn proxies(config: &PullThroughConfig, of_environment: &Proxies) -> Proxies {
+    let mut proxies = of_environment.clone();
+    match config.proxy.as_deref() {
+        Some("off") => return Proxies::default(),
+        Some(proxy) => (proxies.http, proxies.https) = (proxy.to_owned(), proxy.to_owned()),
+        // The environment's proxy is meant for the internet.
+        None => proxies
+            .except
+            .extend(["localhost", "127.0.0.0/8", "::1"].map(str::to_owned)),
+    }
+    proxies.except.extend(config.no_proxy.iter().cloned());
+    proxies
+}
+
+fn upstream(table: &Table) -> Result<UpstreamConfig, ConfigError> {
+    let config = UpstreamConfig::read(table)?;
+    table.check_pair(
+        "upstream.access-key-id-file",
+        "upstream.secret-access-key-file",
+    )?;
+    let (unfit, wanted) = if config.url.scheme() == "s3" {
+        (
+            &["upstream.netrc-file", "upstream.token-file"][..],
+            "access-key-id-file for an s3:// URL",
+        )
+    } else if config.netrc_file.is_some() {
+        (
+            &["upstream.token-file", "upstream.access-key-id-file"][..],
+            "netrc-file alone",
+        )
+    } else {
+        (
+            &["upstream.access-key-id-file"][..],
+            "netrc-file or token-file for an http URL",
+        )
+    };
+    if let Some(key) = unfit.iter().find(|key| table.set.contains_key(**key)) {
+        return Err(table.bad_value(key, "set", wanted));
+    }
+    if config.is_private() && config.caches.is_empty() {
+        return Err(table.missing(
+            "upstream.caches",
+            "the caches that get the paths of this private upstream",
+        ));
+    }
+    Ok(config)
 }
 
 fn exclude_fault(table: &Table, patterns: &[String]) -> Option<ConfigError> {

@@ -27,7 +27,7 @@
 //! | `download` | verifies, serves and keeps what a source sends |
 //! | `cluster` | the logs, the members and the lookups |
 //! | `local` | the node without a network: its store and its caches |
-//! | `auth`, `bucket`, `caches`, `exchange`, `nix_store` | one subject each |
+//! | `auth`, `bucket`, `caches`, `exchange`, `nix_store`, `pasted` | one subject each |
 //! | `api`, `config`, `metrics`, then `sys` | what all others share |
 //!
 //! ```
@@ -65,6 +65,7 @@ mod metrics;
 pub mod nix_store;
 pub mod node;
 pub mod offline;
+pub mod pasted;
 mod provider;
 mod resolve;
 mod service;

@@ -31,6 +31,7 @@ mod database;
 pub mod dump;
 mod entry;
 pub(crate) mod filter;
+mod gaps;
 mod inventory;
 mod refresh;
 pub(crate) mod rules;
@@ -54,7 +55,7 @@ impl NixStore {
     pub(crate) fn new(config: &Config) -> NixStore {
         let (data, config) = (DataDir::new(&config.data_dir), config.nix_store.clone());
         NixStore {
-            switch: Switch::open(data.sharing(), config.share),
+            switch: Switch::open(data.sharing(), &config),
             public_keys: config.public_keys.iter().cloned().collect(),
             catalog: Catalog::new(&config.root),
             checks: Checks::default(),
@@ -154,30 +155,58 @@ impl NixStore {
         }
     }
 
-    /// The paths that are offered, or would be if sharing were on.
-    pub(crate) fn list(&self, caches: &Caches) -> io::Result<BTreeSet<StorePath>> {
-        list(&self.catalog, &self.rules(caches))
+    /// The paths that are offered, or would be if sharing were on, perhaps `with_builds`.
+    pub(crate) fn list(
+        &self,
+        caches: &Caches,
+        with_builds: Option<bool>,
+    ) -> io::Result<BTreeSet<StorePath>> {
+        let with_builds = with_builds.or(self.switch.builds()) == Some(true);
+        list(
+            &self.catalog,
+            &Rules::new(&self.config, with_builds, caches.snapshot().values()),
+        )
     }
 
-    pub(crate) fn status(&self) -> OfferStatus {
+    /// Refuses to share builds that this node cannot sign for a cache of the cluster.
+    pub(crate) fn check_builds(&self, caches: &Caches) -> Result<(), String> {
+        let name = &self.config.local_builds_cache;
+        match caches.find(name.as_str()) {
+            None => Err(format!(
+                "there is no cache {name} to sign builds: name one in nix-store.local-builds-cache"
+            )),
+            Some(cache) if cache.secret.is_none() => Err(format!(
+                "this node may not write {name}, whose key signs builds: an administrator allows that with `attic-node member set NODE --write {name}`"
+            )),
+            Some(_) => Ok(()),
+        }
+    }
+
+    pub(crate) fn status(&self, caches: &Caches) -> OfferStatus {
         let errors = self.is_on().then(|| self.errors.lock().clone());
         OfferStatus {
             state: self.switch.state(),
             paths: self.inventory().len() as u64,
             damaged: self.checks.damaged(),
+            builds: self.switch.builds(),
+            cannot_sign: self.check_builds(caches).err(),
             ..errors.unwrap_or_default()
         }
     }
 
     fn rules(&self, caches: &Caches) -> Rules {
-        Rules::new(&self.config, caches.snapshot().values())
+        Rules::new(
+            &self.config,
+            self.switch.builds() == Some(true),
+            caches.snapshot().values(),
+        )
     }
 }
 
 /// The paths that a new node would offer. A running one adds those of its private caches.
-pub fn preview(config: &NixStoreConfig) -> io::Result<BTreeSet<StorePath>> {
-    let mut rules = Rules::new(config, []);
-    rules.local_builds = config.local_builds.is_some().then_some(Scope::AllMembers);
+pub fn preview(config: &NixStoreConfig, with_builds: bool) -> io::Result<BTreeSet<StorePath>> {
+    let mut rules = Rules::new(config, with_builds, []);
+    rules.local_builds = with_builds.then_some(Scope::AllMembers);
     list(&Catalog::new(&config.root), &rules)
 }
 

@@ -34,6 +34,7 @@ use crate::http::{Endpoint, Socket};
 use crate::jobs;
 use crate::provider::nix_store::StoreWatcher;
 use crate::service::Services;
+use crate::service::declared::Declared;
 use crate::service::membership::resume;
 use crate::service::session_reaper::SessionReaper;
 use crate::sys::data_dir::{
@@ -152,6 +153,11 @@ impl Node {
         node.workers.spawn(SessionReaper(Arc::clone(&services)));
         upstreams.start();
         resume(&services).await?;
+        let declared = Declared(Arc::clone(&services));
+        // Without a cluster to wait for, the caches exist when the node is reported as ready.
+        if local.config.cluster.ticket_file.is_some() || !declared.apply().await {
+            node.workers.spawn(declared);
+        }
         upstreams.warn_of_unknown_caches(&local.caches);
         node.note_served();
         Ok(node)

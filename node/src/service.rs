@@ -58,6 +58,7 @@ pub(crate) mod refound;
 
 pub(crate) mod errors;
 
+pub(crate) mod declared;
 mod health;
 pub(crate) mod joining;
 
@@ -108,6 +109,8 @@ pub(crate) struct Services {
     pub(crate) recently_announced: Mutex<Recent<(u32, StorePathHash), ()>>,
     /// Held while the node enters or leaves a cluster.
     pub(crate) membership: tokio::sync::Mutex<()>,
+    /// Why parts of the configuration are not applied yet.
+    unapplied: Mutex<Vec<String>>,
     pub(crate) started_at: u64,
     /// Listen addresses; set once bound.
     pub(crate) addresses: OnceLock<Vec<String>>,
@@ -158,6 +161,7 @@ impl Services {
                 weight_max: ANNOUNCED_MAX,
             })),
             membership: tokio::sync::Mutex::new(()),
+            unapplied: Mutex::default(),
             started_at: unix_now(),
             addresses: OnceLock::new(),
             stopping: AtomicBool::new(false),
@@ -210,7 +214,7 @@ impl Services {
         let (sources, filter_bytes) = sizes.unwrap_or_default();
         let traffic = self.local.traffic.total(&self.local.metrics);
         SharingStatus {
-            offer: self.local.nix_store.status(),
+            offer: self.local.nix_store.status(&self.local.caches),
             sources,
             filter_bytes,
             served_bytes: traffic.served,

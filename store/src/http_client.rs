@@ -1,6 +1,6 @@
 //! The outgoing HTTP client, below the S3 SDK and below the node's downloads.
 //!
-//! It speaks HTTP/1.1, plain or over TLS, and on request HTTP/2. It reuses connections, uses no proxy,
+//! It speaks HTTP/1.1, plain or over TLS, and on request HTTP/2. It reuses connections,
 //! follows no redirect and repeats no request that was sent.
 
 use std::error::Error;
@@ -18,15 +18,22 @@ use rustls::ClientConfig;
 use thiserror::Error;
 use tokio::time::timeout;
 
+use self::proxy::Connector;
+
+pub use self::proxy::Proxies;
+
+mod proxy;
+
 /// Sends requests with bodies of type `B`. Clones share connections.
 #[derive(Debug)]
 pub struct HttpClient<B> {
-    pool: Client<HttpsConnector<HttpConnector>, B>,
+    pool: Client<HttpsConnector<Connector>, B>,
+    connector: Connector,
     response_timeout: Duration,
 }
 
 /// Options of an [`HttpClient`]. The default is HTTP/1.1 without limits.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct HttpOptions {
     /// Time to open a TCP connection.
     pub connect_timeout: Option<Duration>,
@@ -36,6 +43,8 @@ pub struct HttpOptions {
     pub idle_connections_max: Option<usize>,
     /// Whether HTTP/2 is offered over TLS, so that all requests to a host share one connection.
     pub http2: bool,
+    /// The proxies to go through.
+    pub proxies: Proxies,
 }
 
 /// Why a request got no response.
@@ -65,14 +74,15 @@ where
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(options.connect_timeout);
+        let connector = Connector::new(tcp, &options.proxies);
         let https = HttpsConnectorBuilder::new()
             .with_tls_config(tls)
             .https_or_http()
             .enable_http1();
         let https = if options.http2 {
-            https.enable_http2().wrap_connector(tcp)
+            https.enable_http2().wrap_connector(connector.clone())
         } else {
-            https.wrap_connector(tcp)
+            https.wrap_connector(connector.clone())
         };
         let pool = Client::builder(TokioExecutor::new())
             .timer(TokioTimer::new())
@@ -86,13 +96,16 @@ where
             .build(https);
         HttpClient {
             pool,
+            connector,
+
             response_timeout: options.response_timeout.unwrap_or(Duration::MAX),
         }
     }
 
     /// Returns the response as soon as its head has arrived. Dropping the future abandons the
     /// request.
-    pub async fn send(&self, request: Request<B>) -> Result<Response<Incoming>, HttpError> {
+    pub async fn send(&self, mut request: Request<B>) -> Result<Response<Incoming>, HttpError> {
+        self.connector.authorize(&mut request);
         let response = timeout(self.response_timeout, self.pool.request(request)).await;
         let response = response.map_err(|_| HttpError::ResponseTimeout(self.response_timeout))?;
         response.map_err(classify)
@@ -104,6 +117,7 @@ impl<B> Clone for HttpClient<B> {
     fn clone(&self) -> HttpClient<B> {
         HttpClient {
             pool: self.pool.clone(),
+            connector: self.connector.clone(),
             response_timeout: self.response_timeout,
         }
     }

@@ -22,7 +22,7 @@ CRATES = ["store", "p2p", "node", "cli", "testnet", "testnet/sim"]
 LAYERS = [
     ["sys"],
     ["api", "config", "metrics"],
-    ["auth", "bucket", "caches", "exchange", "nix_store"],
+    ["auth", "bucket", "caches", "exchange", "nix_store", "pasted"],
     ["local"],
     ["cluster"],
     ["download"],

@@ -13,7 +13,7 @@ as_root() {
 }
 
 packages=(nix-bin python3 python3-venv util-linux curl iproute2 nftables openssl btrfs-progs exfatprogs exfat-fuse
-  caddy chromium-driver faketime mmdebstrap nginx-light procps prometheus systemd-container)
+  caddy chromium-driver faketime mmdebstrap nginx-light nodejs procps prometheus systemd-container tinyproxy-bin)
 corpora=(S)
 if [ "${1:-}" = bench ]; then
   packages+=(wrk iperf3)

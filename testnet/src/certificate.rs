@@ -10,7 +10,7 @@ use crate::sys::temp_dir;
 
 /// A certificate and its key as PEM files, deleted when dropped.
 #[derive(Debug)]
-pub(crate) struct Certificate {
+pub struct Certificate {
     pub(crate) file: String,
     pub(crate) key_file: String,
     dir: TempDir,
@@ -19,7 +19,7 @@ pub(crate) struct Certificate {
 impl Certificate {
     /// Makes one that is valid for `ip`.
     #[track_caller]
-    pub(crate) fn generate(ip: IpAddr) -> Certificate {
+    pub fn generate(ip: IpAddr) -> Certificate {
         let dir = temp_dir();
         let in_dir = |name| dir.path().join(name).display().to_string();
         let (file, key_file) = (in_dir("certificate.pem"), in_dir("key.pem"));
@@ -38,7 +38,7 @@ impl Certificate {
     }
 
     /// The variables that make Nix and a node trust it in place of the system's certificates.
-    pub(crate) fn trusting_env(&self) -> [(&str, &str); 3] {
+    pub fn trusting_env(&self) -> [(&str, &str); 3] {
         let dir = self.dir.path().to_str().expect("a folder named in UTF-8");
         [
             ("NIX_SSL_CERT_FILE", &self.file),

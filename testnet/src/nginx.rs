@@ -33,23 +33,33 @@ impl Nginx {
     /// Like [`Nginx::serve`], on an address of this thread's network.
     #[track_caller]
     pub fn serve_at(ip: IpAddr, root: &Path) -> Nginx {
-        Nginx::start(ip, root, None)
+        Nginx::start(ip, root, None, "")
     }
 
     /// Like [`Nginx::serve_at`], with TLS 1.3 and HTTP/2.
     #[track_caller]
     pub(crate) fn serve_https_at(ip: IpAddr, root: &Path, certificate: &Certificate) -> Nginx {
-        Nginx::start(ip, root, Some(certificate))
+        Nginx::start(ip, root, Some(certificate), "")
     }
 
+    /// Serves `root`, with more `directives` in its server block.
     #[track_caller]
-    fn start(ip: IpAddr, root: &Path, certificate: Option<&Certificate>) -> Nginx {
+    pub fn start(
+        ip: IpAddr,
+        root: &Path,
+        certificate: Option<&Certificate>,
+        directives: &str,
+    ) -> Nginx {
         let dir = temp_dir();
         // nginx does not report which port 0 became, so take one that was free a moment ago.
         let free = TcpListener::bind((ip, 0)).and_then(|listener| listener.local_addr());
         let address = free.expect("bind a free port");
         let config = dir.path().join("nginx.conf");
-        let text = configuration(dir.path(), &listen(address, certificate), root);
+        let text = configuration(
+            dir.path(),
+            &(listen(address, certificate) + directives),
+            root,
+        );
         fs::write(&config, text).expect("write nginx.conf");
         let process = Command::new("nginx")
             .arg("-c")

@@ -7,7 +7,12 @@ let
   address = lib.replaceStrings [ "//0.0.0.0:" "//[::]:" ] [ "//127.0.0.1:" "//[::1]:" ] "http://${cfg.settings.http.listen}";
   isPublicKey = key: builtins.match "[^:#[:space:]]+:[A-Za-z0-9+/]{43}=" key != null;
   followed = "/var/lib/attic-node-follow/nix.conf";
-  secrets = [ (cfg.settings.http.tls-key or "") (cfg.settings.s3.secret-access-key-file or "") ];
+  filesIn = tables: keys: lib.concatMap (table: map (key: table.${key} or "") keys) tables;
+  secrets = [ (cfg.settings.http.tls-key or "") (cfg.settings.s3.secret-access-key-file or "") (cfg.settings.mesh.ticket-file or "") ]
+    ++ filesIn (cfg.settings.cache or [ ]) [ "key-file" ]
+    ++ filesIn (cfg.settings.upstream or [ ]) [ "netrc-file" "token-file" "secret-access-key-file" ];
+  lines = lib.concatMapStrings (cache: "extra-substituters = ${address}/${cache}\nextra-trusted-public-keys = ${cfg.caches.${cache}}\n") (lib.attrNames cfg.caches)
+    + lib.optionalString (cfg.followCaches != [ ]) "!include ${followed}\n";
 in
 {
   options.services.attic-node = {
@@ -58,6 +63,12 @@ in
         message = "services.attic-node.settings puts a secret into the Nix store: name its file in quotes.";
       }
     ];
+
+    # With Determinate Nix, nix-darwin must have `nix.enable = false`, and then writes no nix.conf.
+    warnings = lib.optional (!(config.nix.enable or true) && lines != "") ''
+      services.attic-node: nix.enable is false, so Nix does not use the cache yet. Add to /etc/nix/nix.custom.conf, and restart the Nix daemon:
+      ${lines}narinfo-cache-negative-ttl = 60
+    '';
 
     services.attic-node.settings = {
       data-dir = lib.mkDefault "/var/lib/attic-node";

@@ -20,7 +20,7 @@ let
     modules = [
       module
       { services.attic-node = { enable = true; } // options; }
-      { options.assertions = lib.mkOption { type = lib.types.listOf lib.types.raw; }; }
+      { options = lib.genAttrs [ "assertions" "warnings" ] (_: lib.mkOption { type = lib.types.listOf lib.types.raw; }); }
       { options = lib.genAttrs ([ "environment" "nix" ] ++ sections) (_: lib.mkOption { type = lib.types.attrsOf lib.types.anything; default = { }; }); }
     ];
   }).config;
@@ -68,6 +68,12 @@ lib.runTests {
   testGoodOptions = is (refusals (nixos { caches.main = key; settings.http.tls-key = "/run/key"; })) 0;
   testBadKey = is (refusals (nixos { caches.main = "main"; })) 1;
   testSecretInStore = is (refusals (darwin { settings.http.tls-key = ./test.nix; })) 1;
+  testDeclaredSecretInStore = is (refusals (nixos { settings.cache = [ { name = "a"; key-file = ./test.nix; } ]; })) 1;
+  testNoWarning = is (darwin { followCaches = [ "main" ]; }).warnings [ ];
+  testDeterminateIsToldWhatToAdd = is
+    (map (lib.hasInfix "!include ${followed}")
+      (evaluate { imports = [ flake.darwinModules.default ]; nix.enable = false; } [ "launchd" "system" ] { followCaches = [ "main" ]; }).warnings)
+    [ true ];
   testLaunchd = is (darwin { }).launchd.daemons.attic-node.command "/usr/bin/attic-node up --config /attic-node.toml";
   testPackageFindsItsLock = is (builtins.pathExists flake.packages.aarch64-darwin.default.cargoLock.lockFile) true;
 }

@@ -3,7 +3,7 @@
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 
-use clap::Args;
+use clap::{Args, Command, FromArgMatches};
 
 use crate::args::file::file_or_url;
 
@@ -29,6 +29,13 @@ pub(crate) struct SendArgs {
     /// Push from a different Nix store: a chroot store directory or a URL, as for `nix --store`
     #[arg(long, value_name = "ROOT", value_parser = file_or_url())]
     pub(crate) store: Option<PathBuf>,
+}
+
+impl Default for SendArgs {
+    fn default() -> SendArgs {
+        let command = SendArgs::augment_args(Command::default());
+        SendArgs::from_arg_matches(&command.get_matches_from([""])).expect("no option is required")
+    }
 }
 
 #[derive(Args, Clone, Copy, Debug)]

@@ -3,6 +3,7 @@
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 
+use attic_node_core::pasted::public_key;
 use attic_store::cache_name::CacheName;
 use attic_store::signature::PublicKey;
 use clap::{Args, Subcommand};
@@ -10,7 +11,6 @@ use clap::{Args, Subcommand};
 use crate::args::PathName;
 use crate::args::file::{expand, location};
 use crate::args::flags::positive;
-use crate::pasted::public_key;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ImportVerb {

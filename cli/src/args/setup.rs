@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use attic_node_core::api::token::CachePattern;
+use attic_store::CacheName;
 use clap::Args;
 
 use crate::args::file::file;
@@ -15,6 +16,9 @@ pub(crate) struct InstallArgs {
     pub(crate) ticket: Vec<String>,
     #[command(flatten)]
     pub(crate) share: ShareArgs,
+    /// Push all that Nix builds here to this cache, until `uninstall`
+    #[arg(long, value_name = "CACHE")]
+    pub(crate) push: Option<CacheName>,
     /// Have Nix also use and trust the public caches that the cluster gains later [default: ask once,
     /// on a terminal]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]

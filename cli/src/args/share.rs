@@ -11,6 +11,10 @@ pub(crate) enum ShareVerb {
     ///
     /// Members can then find out which programs are installed here.
     On {
+        /// Also sign and offer all that any user builds here; members then trust these users
+        #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
+        builds: Option<bool>,
+
         /// List the paths that would be offered, and change nothing
         #[arg(long)]
         dry_run: bool,
@@ -24,7 +28,7 @@ pub(crate) enum ShareVerb {
     },
     /// End a pause
     Resume,
-    /// Show whether the store is shared, and the bytes that sharing has saved
+    /// Show what is shared, the builds that members cannot use, and the bytes saved
     Status(JsonArgs),
 }
 
@@ -34,6 +38,10 @@ pub(crate) struct ShareArgs {
     /// Offer this machine's Nix store to the cluster [default: ask once, on a terminal]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     pub(crate) share_store: Option<bool>,
+    /// Also sign and offer all that any user builds here; implies --share-store [default: ask once,
+    /// on a terminal]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
+    pub(crate) share_builds: Option<bool>,
     /// Change nothing; with --share-store, list the paths that would be offered
     #[arg(long)]
     pub(crate) dry_run: bool,

@@ -1,5 +1,6 @@
-//! Options for unattended pushing: `watch-store`, `hook`, `queue`.
+//! Options for unattended pushing: `exec`, `ci`, `watch-store`, `hook`, `queue`.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 
 use attic_store::cache_name::CacheName;
@@ -8,6 +9,41 @@ use clap::{Args, Subcommand};
 use crate::args::Expiry;
 use crate::args::file::file;
 use crate::args::flags::{JsonArgs, SendArgs};
+
+#[derive(Args, Debug)]
+pub(crate) struct ExecArgs {
+    /// Cache to push to
+    pub(crate) cache: CacheName,
+    #[command(flatten)]
+    pub(crate) send: SendArgs,
+    /// The command and its arguments
+    #[arg(last = true, required = true)]
+    pub(crate) command: Vec<OsString>,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum CiVerb {
+    /// Have Nix use the cache, and push each build from now on
+    ///
+    /// With a ticket in ATTIC_NODE_TICKET, starts a node that joins the cluster. Otherwise uses the
+    /// node at --endpoint, with ATTIC_NODE_TOKEN, or else with the job's identity: that of GitHub
+    /// Actions, or a token in ATTIC_NODE_ID_TOKEN.
+    Start {
+        /// Cache to use and push to
+        cache: CacheName,
+        /// Audience of the identity token that GitHub is asked for [default: the endpoint]
+        #[arg(long, value_name = "NAME")]
+        audience: Option<String>,
+    },
+    /// Push the remaining builds, leave the cluster, and undo `ci start`
+    ///
+    /// Exits with 1 if a build could not be pushed.
+    Finish {
+        /// Time limit for the pushes
+        #[arg(long, value_name = "TIME", default_value = "1h")]
+        timeout: Expiry,
+    },
+}
 
 #[derive(Args, Debug)]
 pub(crate) struct WatchArgs {

@@ -12,7 +12,7 @@ use attic_node_core::api::bucket::{
 use attic_node_core::api::cluster::{RebuildReply, RebuildRequest};
 use attic_node_core::api::diagnosis::Diagnosis;
 use attic_node_core::api::insight::{About, Progress};
-use attic_node_core::api::sharing::{ShareChange, SharingStatus};
+use attic_node_core::api::sharing::{MissingReference, ShareChange, SharingStatus};
 use attic_node_core::api::token::{
     TokenCreate, TokenCreated, TokenExchange, TokenInspect, TokenReport, TokenRevoke, TokenView,
 };
@@ -97,8 +97,18 @@ impl Client {
     }
 
     /// The paths of the node's Nix store that are offered, or would be.
-    pub(crate) async fn offered_paths(&self) -> Result<BTreeSet<StorePath>> {
-        self.get("nix-store/paths").await?.json()
+    pub(crate) async fn offered_paths(
+        &self,
+        with_builds: Option<bool>,
+    ) -> Result<BTreeSet<StorePath>> {
+        let query = with_builds
+            .map(|it| format!("?builds={it}"))
+            .unwrap_or_default();
+        self.get(&format!("nix-store/paths{query}")).await?.json()
+    }
+
+    pub(crate) async fn missing_references(&self) -> Result<Vec<MissingReference>> {
+        self.get("nix-store/missing").await?.json()
     }
 
     pub(crate) async fn tokens(&self) -> Result<Vec<TokenView>> {

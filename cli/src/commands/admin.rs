@@ -1,7 +1,7 @@
 //! `admin add | remove` and `member set`
 
-use attic_node_core::api::NodeId;
 use attic_node_core::api::admins::{RightsChange, RightsReply};
+use attic_node_core::api::{PeerState, PeerView};
 
 use crate::args::admin::{AdminVerb, MemberVerb};
 use crate::client::Client;
@@ -15,7 +15,8 @@ use crate::ui::Ui;
 pub(super) async fn run(context: &Context, verb: AdminVerb) -> Result<()> {
     let (ui, client) = (&context.ui, context.client()?);
     let (AdminVerb::Add(args) | AdminVerb::Remove(args)) = &verb;
-    let (node, name) = (find_member(&client, &args.node).await?, &args.node);
+    let members = members(&client).await?;
+    let (node, name) = (find(&members, &args.node)?, &args.node);
     let (reply, done, pending) = match verb {
         AdminVerb::Add(_) => {
             let question = format_args!(
@@ -32,6 +33,16 @@ pub(super) async fn run(context: &Context, verb: AdminVerb) -> Result<()> {
             )
         }
         AdminVerb::Remove(_) => {
+            let is_there = |it: &PeerView| it.is_self || it.state == PeerState::Connected;
+            if !members
+                .iter()
+                .any(|it| it.admin && it.node != node && is_there(it))
+            {
+                ui.warn("no other administrator is connected: nobody could invite or revoke until one is");
+                if ui.can_ask() {
+                    ui.confirm(args.confirm, "Go on?")?;
+                }
+            }
             let done = "is no administrator any more; it still reads and writes all caches";
             (
                 client.remove_admin(&node).await?,
@@ -50,7 +61,8 @@ pub(super) async fn run(context: &Context, verb: AdminVerb) -> Result<()> {
 
 pub(super) async fn member(context: &Context, MemberVerb::Set(args): MemberVerb) -> Result<()> {
     let (ui, client) = (&context.ui, context.client()?);
-    let node = find_member(&client, &args.node).await?;
+    let members = members(&client).await?;
+    let node = find(&members, &args.node)?;
     let given = |texts: Vec<String>| {
         (!texts.is_empty()).then(|| texts.into_iter().filter(|text| !text.is_empty()).collect())
     };
@@ -64,6 +76,12 @@ pub(super) async fn member(context: &Context, MemberVerb::Set(args): MemberVerb)
         return ui.json(&reply);
     }
     show(ui, &args.node, &reply);
+    if members
+        .iter()
+        .any(|it| it.version.as_deref() == Some("0.1.0") && it.node == node)
+    {
+        ui.warn("it runs version 0.1.0, which keeps its earlier rights: upgrade it, or revoke it");
+    }
     Ok(())
 }
 
@@ -80,11 +98,11 @@ fn show(ui: &Ui, name: &str, reply: &RightsReply) {
     advise_rotation(ui, &reply.keys_to_rotate);
 }
 
-async fn find_member(client: &Client, text: &str) -> Result<NodeId> {
+async fn members(client: &Client) -> Result<Vec<PeerView>> {
     let members = client.members().await?;
     if members.is_empty() {
         // Fails with the remedy.
         client.cluster().await?;
     }
-    find(&members, text)
+    Ok(members)
 }

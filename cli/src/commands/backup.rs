@@ -6,13 +6,14 @@ use std::path::Path;
 
 use attic_node_core::api::admins::{BackupText, RefoundRequest};
 use attic_node_core::api::cluster::RebuildRequest;
+use attic_node_core::pasted;
 
 use crate::args::flags::{ConfirmArgs, JsonArgs};
 use crate::context::Context;
 use crate::exit::{CliError, Result, fail_with};
+use crate::files;
 use crate::format::count;
 use crate::system::substituters::follow;
-use crate::{files, pasted};
 
 pub(super) async fn write(context: &Context, file: &Path) -> Result<()> {
     let (ui, client) = (&context.ui, context.client()?);

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use attic_node_core::api::bucket::BucketView;
 use attic_node_core::api::cluster::RebuildRequest;
 use attic_node_core::api::{ClusterCache, ClusterInit, ClusterView, RenamedCache};
+use attic_node_core::pasted;
 
 use crate::args::cluster::ClusterVerb;
 use crate::args::flags::JsonArgs;
@@ -13,7 +14,6 @@ use crate::commands::backup;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, count, suffix};
-use crate::pasted;
 use crate::ui::{Ui, certificate_status};
 
 pub(super) async fn run(context: &Context, verb: ClusterVerb) -> Result<()> {

@@ -42,7 +42,10 @@ fn warn_of_unknown_caches(ui: &Ui, config: &Config) {
     }
     for upstream in &config.upstreams {
         let is_unknown = |path: PathBuf| path.try_exists().is_ok_and(|is_there| !is_there);
-        let named = upstream.caches.iter();
+        let named = upstream
+            .caches
+            .iter()
+            .filter(|name| config.caches.iter().all(|it| it.name != **name));
         for cache in named.filter(|name| is_unknown(data.cache_settings(name))) {
             let url = &upstream.url;
             ui.warn(format_args!(

@@ -6,6 +6,7 @@ use attic_node_core::api::{CacheView, JoinRequest};
 use crate::args::setup::InstallArgs;
 use crate::client::{Client, RetryPolicy};
 use crate::commands::doctor::Report;
+use crate::commands::sending::check_cache;
 use crate::commands::{join, share};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
@@ -16,9 +17,9 @@ use crate::nix_conf::{NixConf, Substituter};
 use crate::system::changes::Changes;
 use crate::system::conf::SystemConf;
 use crate::system::new_caches::NewCaches;
-use crate::system::offline;
 use crate::system::service_manager::ServiceManager;
 use crate::system::substituters::{self, correct, is_for_all, substituter};
+use crate::system::{hook, offline, push_service, service};
 use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
@@ -41,6 +42,9 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
         Err(error) => return Err(CliError::NixSettings(error)),
     }
     service.config()?;
+    if args.push.is_some() {
+        hook::refuse_other()?;
+    }
 
     let is_offline = offline::is_offline(&file, substituters::was_offline(&file));
     manager.install(&changes, is_offline)?;
@@ -66,11 +70,27 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
             about?.caches.into_iter().map(|cache| cache.view),
         )),
     };
-    let is_changed = substituters::write(&changes, &file, is_offline, |conf| match &caches {
+    let mut is_changed = substituters::write(&changes, &file, is_offline, |conf| match &caches {
         Some(caches) => add_caches(conf, &client, caches),
         None => add_placeholder(conf, &client),
     })?;
+    let mut may_push = Ok(());
+    if let Some(cache) = &args.push {
+        if !changes.dry_run {
+            may_push = check_cache(&service, cache).await;
+        }
+        if may_push.is_ok() {
+            push_service::install(manager, &changes, cache)?;
+            is_changed |= hook::add(
+                &changes,
+                &file,
+                service::program().as_ref(),
+                push_service::QUEUE.as_ref(),
+            )?;
+        }
+    }
     substituters::apply(&changes, &file, is_changed)?;
+    may_push.inspect_err(|_| ui.note("Nix uses the cache, but its builds are not pushed."))?;
     if changes.dry_run {
         return share::preview(&service, args.share);
     }
@@ -140,10 +160,11 @@ fn print_module(ui: &Ui) -> Result<()> {
   services.attic-node = {{
     enable = true;{firewall}
     followCaches = [ "main" ];
+    # settings.mesh.ticket-file = "/run/secrets/attic-node-ticket";
   }};
 }}"#
     ))?;
-    ui.note("Then run `sudo attic-node join TICKET` if you have one.");
+    ui.note("To join a cluster, name a file with a ticket there, or run `sudo attic-node join TICKET` afterwards.");
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use attic_node_core::api::token::CachePattern;
-use attic_node_core::api::{ClusterView, InviteRequest};
+use attic_node_core::api::{CacheView, InviteRequest};
 
 use crate::args::cluster::InviteArgs;
 use crate::commands::cluster::show_port;
@@ -28,8 +28,9 @@ pub(super) async fn run(context: &Context, args: InviteArgs) -> Result<()> {
     explain(ui, &request);
 
     show_port(ui, &client).await;
-    if let Ok(cluster) = client.cluster().await {
-        warn_of_unknown(ui, &unknown_caches(&request, &cluster));
+    // A new cluster does not list the node's caches yet.
+    if let Ok(caches) = client.caches().await {
+        warn_of_unknown(ui, &unknown_caches(&request, &caches));
     }
     let cluster = client.recent_status().await.ok().and_then(|it| it.cluster);
     if cluster.is_some_and(|it| it.admins == 1 && !it.has_backup) {
@@ -59,9 +60,8 @@ fn explain(ui: &Ui, request: &InviteRequest) {
 }
 
 /// The patterns that match no cache, and so may be misspelt.
-fn unknown_caches(request: &InviteRequest, cluster: &ClusterView) -> Vec<String> {
-    let names = cluster
-        .caches
+fn unknown_caches(request: &InviteRequest, caches: &[CacheView]) -> Vec<String> {
+    let names = caches
         .iter()
         .map(|it| it.founded_as.as_ref().unwrap_or(&it.name));
     let is_known = |pattern: CachePattern| {

@@ -9,6 +9,7 @@ use attic_node_core::api::{
     ClusterView, JoinReply, JoinRequest, JoinedCache, PeerState, PeerView, RenamedCache,
     ticket_cluster,
 };
+use attic_node_core::pasted;
 use attic_store::cache_name::CacheName;
 use serde_json::json;
 use tokio::time::sleep;
@@ -20,11 +21,11 @@ use crate::commands::share;
 use crate::commands::up::RunningNode;
 use crate::commands::use_cache::renew;
 use crate::context::Context;
+use crate::doctor;
 use crate::exit::{CliError, Result};
 use crate::nix_conf::Substituter;
 use crate::system::substituters;
 use crate::ui::Ui;
-use crate::{doctor, pasted};
 
 /// Joins with the running node, or starts a node in the foreground and joins with that.
 pub(super) async fn run(context: &Context, args: &JoinArgs) -> Result<()> {

@@ -5,12 +5,12 @@ use std::io;
 use std::path::Path;
 
 use attic_node_core::api::{KeyImport, KeyRetire, KeyRotate};
+use attic_node_core::pasted;
 
 use crate::args::{Expiry, KeyVerb};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::date;
-use crate::pasted;
 use crate::shell::quote;
 use crate::ui::Ui;
 

@@ -18,7 +18,7 @@ use crate::context::Context;
 use crate::exit::{CliError, Result, fail_with};
 use crate::format::{bytes, count, suffix};
 use crate::push::plan::{Planned, Tally, Verdict};
-use crate::push::{Event, Plan, PlanOptions, PushError};
+use crate::push::{Event, Plan, PlanOptions};
 use crate::ui::Ui;
 
 mod selection;
@@ -45,19 +45,8 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
     let plan = if closure.paths.is_empty() {
         None
     } else {
-        Some(
-            match Plan::make(&client, &args.cache, closure, options).await {
-                Err(PushError::Client(error))
-                    if error.is("Unauthorized")
-                        || error.status() == Some(403)
-                            && error.to_string().contains("token")
-                            && !error.is("WrongToken") =>
-                {
-                    return Err(CliError::MayNotPush(args.cache, error));
-                }
-                plan => plan?,
-            },
-        )
+        let plan = Plan::make(&client, &args.cache, closure, options).await;
+        Some(plan.map_err(|error| CliError::from(error).of_push_to(&args.cache))?)
     };
     let planned = plan.as_ref().map_or(&[][..], Plan::paths);
     let tally = Tally::of(planned);

@@ -4,11 +4,14 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
+use attic_store::CacheName;
 use attic_store::store_path::StorePath;
 use serde_json::json;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
+use crate::args::Expiry;
+use crate::args::flags::SendArgs;
 use crate::args::unattended::{QueueDirArgs, QueueFlushArgs, QueueRunArgs, QueueVerb};
 use crate::backlog::{Backlog, Entry};
 use crate::commands::hook::queue_dir;
@@ -32,11 +35,8 @@ pub(super) async fn run(context: &Context, verb: QueueVerb) -> Result<()> {
     }
 }
 
-/// Pushes queued paths continuously. Cancel safe: paths in flight stay queued.
 async fn work(context: &Context, args: &QueueRunArgs) -> Result<()> {
     let queue = open(context, &args.queue)?;
-    let watch = DirWatch::new(queue.dir(), Change::Written);
-    let mut watch = watch.map_err(CliError::file("watch", queue.dir()))?;
     let observer = observer(&context.ui, args.json, false);
     let mut pusher = BatchPusher::new(context, &args.cache, &args.send, observer)?;
     pusher.check_cache_or_warn().await?;
@@ -45,8 +45,20 @@ async fn work(context: &Context, args: &QueueRunArgs) -> Result<()> {
         queue.dir().display(),
         args.cache
     ));
+    push_forever(context, &queue, &mut pusher).await
+}
+
+/// Cancel safe: paths in flight stay queued.
+pub(super) async fn push_forever(
+    context: &Context,
+    queue: &Queue,
+    pusher: &mut BatchPusher<'_>,
+) -> Result<()> {
+    let watch = DirWatch::new(queue.dir(), Change::Written);
+    let mut watch = watch.map_err(CliError::file("watch", queue.dir()))?;
+
     loop {
-        let wait = match push_next(context, &queue, &mut pusher).await {
+        let wait = match push_next(context, queue, pusher).await {
             // For example a full disk. The queue is left unchanged.
             Err(error @ CliError::Queue(_)) => {
                 pusher.back_off(&error);
@@ -96,6 +108,34 @@ async fn push_next(
     let due = locked.backlog.next_due(now);
     save(locked).await?;
     Ok(due.map(|due| Duration::from_secs(due.saturating_sub(now))))
+}
+
+/// Like `queue flush --wait`.
+pub(super) async fn drain(
+    context: &Context,
+    cache: &CacheName,
+    queue: &Queue,
+    send: &SendArgs,
+    wait_timeout: Expiry,
+) -> Result<()> {
+    let queue = QueueDirArgs {
+        dir: Some(queue.dir().to_owned()),
+    };
+    let run = QueueRunArgs {
+        cache: cache.clone(),
+        queue,
+        send: send.clone(),
+        json: false,
+    };
+    flush(
+        context,
+        &QueueFlushArgs {
+            run,
+            wait: true,
+            wait_timeout,
+        },
+    )
+    .await
 }
 
 /// Pushes the currently queued paths.

@@ -123,6 +123,14 @@ pub(super) fn left_out(plan: &[Planned]) -> Option<String> {
     })
 }
 
+/// Checks that the node would accept a push to the cache.
+pub(super) async fn check_cache(context: &Context, cache: &CacheName) -> Result<()> {
+    let (args, observer) = (SendArgs::default(), observer(&context.ui, false, false));
+    BatchPusher::new(context, cache, &args, observer)?
+        .check_cache()
+        .await
+}
+
 /// Pushes batches sequentially. Resolves the node's address for every batch, and halves a failing
 /// batch to isolate the offending path.
 pub(super) struct BatchPusher<'a> {

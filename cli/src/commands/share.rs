@@ -2,13 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use attic_node_core::api::sharing::{ShareChange, ShareState, SharingStatus};
+use attic_node_core::api::sharing::{MissingReference, ShareChange, ShareState, SharingStatus};
 use attic_node_core::nix_store;
 use attic_store::StorePath;
+use serde_json::json;
 use tokio::task::spawn_blocking;
 
 use crate::args::share::{ShareArgs, ShareVerb};
 use crate::context::Context;
+use crate::doctor::path::why_withheld;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, count, date};
 use crate::ui::Ui;
@@ -17,10 +19,21 @@ pub(super) async fn run(context: &Context, verb: ShareVerb) -> Result<()> {
     let (ui, client) = (&context.ui, context.client()?);
     let change = match verb {
         ShareVerb::Status(args) => {
-            return ui.report(args.json, &context.viewer()?.sharing().await?, print);
+            return status(context, args.json).await;
         }
-        ShareVerb::On { dry_run: true } => return list(ui, &client.offered_paths().await?),
-        ShareVerb::On { dry_run: false } => ShareChange::Share(true),
+        ShareVerb::On {
+            builds,
+            dry_run: true,
+        } => return list(ui, &client.offered_paths(builds).await?),
+        ShareVerb::On {
+            builds,
+            dry_run: false,
+        } => {
+            if let Some(builds) = builds {
+                client.change_sharing(ShareChange::Builds(builds)).await?;
+            }
+            ShareChange::Share(true)
+        }
         ShareVerb::Off => ShareChange::Share(false),
         ShareVerb::Pause { time } => ShareChange::Pause {
             seconds: time.map(|time| time.seconds()),
@@ -30,16 +43,64 @@ pub(super) async fn run(context: &Context, verb: ShareVerb) -> Result<()> {
     apply(context, change).await
 }
 
-/// Follows `--share-store`, or asks unless the question was answered before.
-pub(super) async fn decide(context: &Context, args: ShareArgs) -> Result<()> {
-    let mut share = args.share_store;
-    if share.is_none() && context.ui.can_ask() {
-        // A node of an older version has no such route.
-        let status = context.client()?.sharing().await;
-        if status.is_ok_and(|status| status.offer.state == ShareState::Undecided) {
-            let ui = context.ui.clone();
-            share = spawn_blocking(move || ui.ask(QUESTION)).await.ok();
+async fn status(context: &Context, json: bool) -> Result<()> {
+    let (ui, client) = (&context.ui, context.viewer()?);
+    let status = client.sharing().await?;
+    // Only the node's owner may see the names of paths.
+    let missing = client.missing_references().await.unwrap_or_default();
+    if json {
+        let mut report = json!(status);
+        report["missing_references"] = json!(missing);
+        return ui.json(&report);
+    }
+    print(ui, &status)?;
+    for MissingReference {
+        build,
+        reference,
+        offer,
+    } in &missing
+    {
+        if let Some((why, remedy)) = why_withheld(offer) {
+            let cache = "attic-node push CACHE /nix/store";
+            ui.warn(format_args!(
+                "members cannot use {build}: it needs {reference}, which is not offered, as {why}"
+            ));
+            ui.hint(format_args!("{remedy}, or run: {cache}/{reference}"));
         }
+    }
+    hint_at_builds(ui, &status);
+    Ok(())
+}
+
+/// Follows `--share-store` and `--share-builds`, or asks what was not answered before.
+pub(super) async fn decide(context: &Context, args: ShareArgs) -> Result<()> {
+    let (mut share, mut builds) = (
+        args.share_store.or(args.share_builds.filter(|it| *it)),
+        args.share_builds,
+    );
+    // A node of an older version has no such route.
+    if context.ui.can_ask()
+        && let Ok(SharingStatus { offer, .. }) = context.client()?.sharing().await
+    {
+        let ask = async |question| {
+            let ui = context.ui.clone();
+            spawn_blocking(move || ui.ask(question)).await.ok()
+        };
+        if share.is_none() && offer.state == ShareState::Undecided {
+            share = ask(QUESTION).await;
+            if share == Some(true)
+                && builds.or(offer.builds).is_none()
+                && offer.cannot_sign.is_none()
+            {
+                builds = ask(BUILDS_QUESTION).await;
+            }
+        }
+    }
+    if let Some(builds) = builds {
+        context
+            .client()?
+            .change_sharing(ShareChange::Builds(builds))
+            .await?;
     }
     match share {
         Some(share) => apply(context, ShareChange::Share(share)).await,
@@ -50,14 +111,15 @@ pub(super) async fn decide(context: &Context, args: ShareArgs) -> Result<()> {
 /// The dry run of [`decide`], which needs no node.
 pub(super) fn preview(context: &Context, args: ShareArgs) -> Result<()> {
     let config = context.config()?.nix_store;
-    if args.share_store.or(config.share) != Some(true) {
+    let with_builds = args.share_builds.unwrap_or(config.share_local_builds);
+    if args.share_store.or(args.share_builds).or(config.share) != Some(true) {
         context.ui.note(
             "Nothing was changed. Add --share-store to list the paths that would be offered.",
         );
         return Ok(());
     }
-    let paths =
-        nix_store::preview(&config).map_err(|error| CliError::Incomplete(error.to_string()))?;
+    let paths = nix_store::preview(&config, with_builds)
+        .map_err(|error| CliError::Incomplete(error.to_string()))?;
     list(&context.ui, &paths)
 }
 
@@ -65,7 +127,16 @@ async fn apply(context: &Context, change: ShareChange) -> Result<()> {
     let ui = &context.ui;
     let status = context.client()?.change_sharing(change).await?;
     ui.note(format_args!("The Nix store is {}", state(&status)));
+    hint_at_builds(ui, &status);
     Ok(())
+}
+
+fn hint_at_builds(ui: &Ui, SharingStatus { offer, .. }: &SharingStatus) {
+    match (offer.state, offer.builds, &offer.cannot_sign) {
+        (ShareState::On, Some(true), Some(cause)) => ui.warn(format_args!("local builds are not shared: {cause}")),
+        (ShareState::On, None | Some(false), _) => ui.note("Paths that are built here are left out; `attic-node share on --builds` offers them too."),
+        _ => {}
+    }
 }
 
 fn list(ui: &Ui, paths: &BTreeSet<StorePath>) -> Result<()> {
@@ -91,6 +162,14 @@ pub(super) fn print(ui: &Ui, status: &SharingStatus) -> Result<()> {
 fn state(status: &SharingStatus) -> String {
     match (status.offer.state, &status.offer.unreadable) {
         (ShareState::Undecided | ShareState::Off, _) => "not shared".to_owned(),
+        (ShareState::On, None)
+            if status.offer.builds == Some(true) && status.offer.cannot_sign.is_none() =>
+        {
+            format!(
+                "shared ({}), with local builds",
+                count(status.offer.paths, "path")
+            )
+        }
         (ShareState::On, None) => format!("shared ({})", count(status.offer.paths, "path")),
         (ShareState::On, Some(cause)) => format!("not readable ({cause})"),
         (ShareState::Paused { until: Some(until) }, _) => format!("paused until {}", date(until)),
@@ -103,3 +182,5 @@ fn state(status: &SharingStatus) -> String {
 
 const QUESTION: &str = "Other members can fetch paths from this machine's Nix store instead of the internet.\n\
     Members can find out which programs are installed here. Share?";
+const BUILDS_QUESTION: &str = "Members can also fetch what is built here, instead of building it again.\n\
+    The cluster then trusts every user of this machine who may use Nix, and members can read all that they build. Share builds?";

@@ -33,10 +33,14 @@ impl Signals {
 
     /// Waits for the next signal. Cancel safe.
     pub(super) async fn next(&mut self) {
+        self.next_kind().await;
+    }
+
+    pub(super) async fn next_kind(&mut self) -> SignalKind {
         match &mut self.0 {
             Some((interrupt, terminate)) => tokio::select! {
-                _ = interrupt.recv() => {}
-                _ = terminate.recv() => {}
+                _ = interrupt.recv() => SignalKind::interrupt(),
+                _ = terminate.recv() => SignalKind::terminate(),
             },
             None => std::future::pending().await,
         }

@@ -267,6 +267,7 @@ mod tests {
             received_bytes: 0,
             errors: 0,
             unknown_caches: Vec::new(),
+            refused_caches: Vec::new(),
         };
         let check = |upstream: &UpstreamStatus, wanted: &str| {
             let wanted = format!("https://cache.example/ (priority 40): {wanted}");

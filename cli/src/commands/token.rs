@@ -6,12 +6,12 @@ use std::path::Path;
 use attic_node_core::api::token::{
     CacheRights, Rights, TokenCreate, TokenCreated, TokenReport, TokenRevoke, TokenView,
 };
+use attic_node_core::pasted;
 
 use crate::args::token::{TokenCreateArgs, TokenRevokeArgs, TokenVerb};
 use crate::context::Context;
 use crate::exit::{CliError, Result, fail_with};
 use crate::format::date;
-use crate::pasted;
 use crate::ui::{Ui, inline};
 
 pub(super) async fn run(context: &Context, verb: TokenVerb) -> Result<()> {

@@ -6,12 +6,14 @@ use crate::args::setup::UninstallArgs;
 use crate::commands::leave;
 use crate::context::Context;
 use crate::exit::Result;
+use crate::format::count;
+use crate::queue::Queue;
 use crate::system::changes::Changes;
 use crate::system::conf::SystemConf;
 use crate::system::new_caches::NewCaches;
 use crate::system::service::{self, DATA_DIR};
 use crate::system::service_manager::ServiceManager;
-use crate::system::{hook, substituters, token};
+use crate::system::{hook, push_service, substituters, token};
 
 pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
     let ui = &context.ui;
@@ -32,10 +34,21 @@ pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
         for (cache, url) in &caches {
             conf.remove(cache, url);
         }
-        if let Some(script) = &hook {
-            conf.remove_setting(hook::SETTING, script);
-        }
+        hook::remove_setting(conf, hook.as_deref());
     })?;
+    hook::remove_script(&changes, &file)?;
+    if let Some(manager) = ServiceManager::find() {
+        push_service::uninstall(manager, &changes)?;
+    }
+    if let Ok(queued @ 1..) = Queue::new(push_service::QUEUE)
+        .read()
+        .map(|it| it.len() as u64)
+    {
+        ui.warn(format_args!(
+            "{} built here, but not pushed yet; `install --push CACHE` resumes",
+            count(queued, "path")
+        ));
+    }
     for (_, url) in &caches {
         token::withdraw(&changes, service.client().ok().as_ref(), url).await?;
     }

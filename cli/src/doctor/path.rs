@@ -219,7 +219,7 @@ fn why_missing(path: &StorePath, diagnoses: &[Diagnosis]) -> Vec<Problem> {
             .flat_map(|it| &it.unasked)
             .map(|name| format!("{name} could not be asked"));
         let doubts = Vec::from_iter(BTreeSet::from_iter(closed.chain(unasked))).join("; ");
-        let remedy = "Somebody has to build it, and then push it or share their builds.";
+        let remedy = "Somebody has to build it, and then push it or share their builds. Private caches were checked only if you may read them.";
         problems.push(Error.of(format!("Nobody offers {}", path.name()), doubts, remedy));
     }
     problems
@@ -267,8 +267,9 @@ fn causes(what: &str, diagnoses: &[Diagnosis]) -> Vec<Problem> {
     problems
 }
 
-fn withheld(machine: &str, what: &str, offer: &StoreOffer) -> Option<Problem> {
-    let (why, remedy) = match offer {
+/// Why a Nix store does not offer a path that it has, and the remedy.
+pub(crate) fn why_withheld(offer: &StoreOffer) -> Option<(String, &'static str)> {
+    Some(match offer {
         StoreOffer::Absent | StoreOffer::Offered(_) => return None,
         StoreOffer::NotShared => (
             "its Nix store is not shared".to_owned(),
@@ -276,7 +277,7 @@ fn withheld(machine: &str, what: &str, offer: &StoreOffer) -> Option<Problem> {
         ),
         StoreOffer::LocalBuild => (
             "it was built there, and builds are not shared".to_owned(),
-            "set `nix-store.local-builds`",
+            "run `attic-node share on --builds`",
         ),
         StoreOffer::Source => (
             "it is a source or a download".to_owned(),
@@ -297,7 +298,11 @@ fn withheld(machine: &str, what: &str, offer: &StoreOffer) -> Option<Problem> {
             "its files are damaged".to_owned(),
             "run `sudo nix-store --repair-path`",
         ),
-    };
+    })
+}
+
+fn withheld(machine: &str, what: &str, offer: &StoreOffer) -> Option<Problem> {
+    let (why, remedy) = why_withheld(offer)?;
     let title = format!("{machine} has {what}, but does not offer it");
     Some(Error.of(
         title,

@@ -13,11 +13,14 @@ use crate::nix::program::RunError;
 use crate::system::changes::{Changes, output_of};
 use crate::system::service_manager::ServiceManager;
 
-pub(crate) fn is_there() -> bool {
+pub(crate) fn socket() -> PathBuf {
     let socket = env::var_os("NIX_DAEMON_SOCKET_PATH").filter(|path| !path.is_empty());
-    let socket = socket.map_or_else(|| SOCKET.into(), PathBuf::from);
+    socket.map_or_else(|| SOCKET.into(), PathBuf::from)
+}
+
+pub(crate) fn is_there() -> bool {
     // An error means that this user may not enter the socket's directory.
-    socket.try_exists().unwrap_or(true)
+    socket().try_exists().unwrap_or(true)
 }
 
 /// A property of the daemon's systemd unit.
@@ -54,6 +57,13 @@ pub(crate) fn restart_command() -> Option<String> {
         ServiceManager::Systemd => "systemctl restart nix-daemon".to_owned(),
         ServiceManager::Launchd => format!("launchctl kickstart -k {}", launchd_job()),
     })
+}
+
+/// Whether [`restart`] leaves no daemon with old settings.
+pub(crate) fn is_restarted_for_us() -> bool {
+    !is_there()
+        || restart_command().is_some()
+            && property("LoadState").is_none_or(|state| state == "loaded")
 }
 
 /// Whether a restart now would end a build.
@@ -99,7 +109,7 @@ pub(crate) fn restart(changes: &Changes) -> Result<()> {
 }
 
 /// Nix locks `PATH.lock` while it builds or fetches a path. **Source**: `pathlocks.cc` of Nix.
-fn is_building() -> bool {
+pub(crate) fn is_building() -> bool {
     let entries = fs::read_dir("/nix/store").into_iter().flatten().flatten();
     let mut locks = entries
         .map(|entry| entry.path())

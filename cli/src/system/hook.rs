@@ -3,9 +3,14 @@
 use std::fs;
 use std::path::Path;
 
+use crate::exit::{CliError, Result, fail_with};
 use crate::nix::effect::Settings;
 use crate::nix_conf::sources::assignments;
+use crate::nix_conf::{NixConf, SettingsBlock};
 use crate::shell::quote;
+use crate::system::changes::Changes;
+use crate::system::conf::ConfFile;
+use crate::system::daemon;
 use crate::ui::Ui;
 
 pub(crate) const SETTING: &str = "post-build-hook";
@@ -20,6 +25,64 @@ pub(crate) fn script(program: &Path, queue: &Path) -> String {
          {program} hook --queue {queue}\n\
          exit 0\n"
     )
+}
+
+/// Fails if Nix has somebody else's hook, as it runs only one.
+pub(crate) fn refuse_other() -> Result<()> {
+    let settings = Settings::of_system().map_err(CliError::NixSettings)?;
+    let other = settings
+        .get(SETTING)
+        .filter(|path| !path.is_empty() && in_use().is_none());
+    fail_with(other.map(|path| format!(
+        "Nix runs only one {SETTING}, and has {path}: remove that setting, or call the script of `attic-node queue hook` from it"
+    )))
+}
+
+/// Has Nix queue every build in `queue`, once its daemon restarts. Returns whether nix.conf changed.
+pub(crate) fn add(
+    changes: &Changes,
+    conf: &ConfFile,
+    program: &Path,
+    queue: &Path,
+) -> Result<bool> {
+    let (file, old) = (
+        conf.path()
+            .with_file_name(SCRIPT_NAME)
+            .display()
+            .to_string(),
+        in_use(),
+    );
+    changes.write(&file, script(program, queue).as_bytes(), 0o755)?;
+    if old.as_ref() == Some(&file) {
+        return Ok(false);
+    }
+    changes.edit(conf.path(), |conf| {
+        if let Some(old) = &old {
+            conf.remove_setting(SETTING, old);
+        }
+        conf.set_last_settings(&BLOCK, &format!("{SETTING} = {file}\n"));
+    })
+}
+
+/// Takes our hook out of `conf`. Its script must stay until the daemon has restarted.
+pub(crate) fn remove_setting(conf: &mut NixConf, script: Option<&str>) {
+    conf.set_settings(&BLOCK, None);
+    if let Some(script) = script {
+        conf.remove_setting(SETTING, script);
+    }
+}
+
+/// Deletes the script of [`add`], unless a running build would fail without it.
+pub(crate) fn remove_script(changes: &Changes, conf: &ConfFile) -> Result<()> {
+    let file = conf
+        .path()
+        .with_file_name(SCRIPT_NAME)
+        .display()
+        .to_string();
+    if daemon::is_building() || in_use().as_ref() == Some(&file) || !daemon::is_restarted_for_us() {
+        return Ok(());
+    }
+    changes.remove(&file)
 }
 
 /// The path of the hook that Nix runs for all users, if it is such a script.
@@ -40,3 +103,8 @@ pub(crate) fn warn_if_in_use(ui: &Ui) {
 }
 
 const SIGNATURE: &str = "Written by `attic-node queue hook`.";
+const SCRIPT_NAME: &str = "attic-node-push-hook";
+const BLOCK: SettingsBlock = SettingsBlock {
+    name: "--push",
+    is_ours: |line| line.starts_with(SETTING) && line.ends_with(SCRIPT_NAME),
+};

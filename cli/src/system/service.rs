@@ -114,6 +114,15 @@ pub(crate) fn save_cluster_key(changes: &Changes) -> Result<()> {
     Ok(())
 }
 
+/// The program that the services run.
+pub(crate) fn program() -> &'static str {
+    if exists(PACKAGED_UNIT) {
+        "/usr/bin/attic-node"
+    } else {
+        PROGRAM
+    }
+}
+
 pub(crate) fn is_installed() -> bool {
     exists(CONFIG) && [PACKAGED_UNIT, UNIT, PLIST].into_iter().any(exists)
 }
@@ -226,7 +235,7 @@ fn unit_is(question: &str) -> bool {
     output_of(&format!("systemctl {question} {NAME}")).is_some()
 }
 
-fn is_job_loaded(job: &str) -> bool {
+pub(super) fn is_job_loaded(job: &str) -> bool {
     output_of(&format!("launchctl print system/{job}")).is_some()
 }
 
@@ -245,7 +254,7 @@ const UNIT: &str = "/etc/systemd/system/attic-node.service";
 const PLIST: &str = "/Library/LaunchDaemons/attic-node.plist";
 const FOLLOWER_UNIT: &str = "/etc/systemd/system/attic-node-follow.service";
 const FOLLOWER_PLIST: &str = "/Library/LaunchDaemons/attic-node-follow.plist";
-const HEADER: &str =
+pub(super) const HEADER: &str =
     "# Written by `attic-node install`. Change it with `systemctl edit attic-node`.\n";
 const UNIT_TEXT: &str = include_str!("../../packaging/attic-node.service");
 const FOLLOWER_UNIT_TEXT: &str = include_str!("../../packaging/attic-node-follow.service");

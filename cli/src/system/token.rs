@@ -5,7 +5,6 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use self::file::NetrcFile;
 use attic_node_core::api::token::{CacheRights, Rights, TokenCreate, TokenId, TokenRevoke};
 use attic_store::cache_name::CacheName;
 use data_encoding::BASE64URL_NOPAD;
@@ -13,6 +12,7 @@ use reqwest::Url;
 use rustix::system::uname;
 use serde::Deserialize;
 
+use self::file::NetrcFile;
 use crate::client::Client;
 use crate::exit::{CliError, Result};
 use crate::nix::effect::{Effect, Settings, effect};
@@ -80,6 +80,16 @@ pub(crate) async fn store(
         ));
     }
     file.set(changes, host, Some(token)).map(|()| true)
+}
+
+/// Gives the system's Nix the client's own token, whatever it allows, or takes it back.
+pub(crate) fn lend(changes: &Changes, client: &Client, is_lent: bool) -> Result<()> {
+    let file = NetrcFile::of(&Settings::of_system().map_err(CliError::NixSettings)?);
+    let token = client.token_text().filter(|_| is_lent);
+    client
+        .endpoint()
+        .host()
+        .map_or(Ok(()), |host| file.set(changes, host, token))
 }
 
 /// Takes the right to read the cache at `url` from Nix's token, unless Nix still uses that cache.

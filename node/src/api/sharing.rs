@@ -3,11 +3,15 @@
 //! ```text
 //! GET  nix-store                     -> SharingStatus
 //! POST nix-store        ShareChange  -> SharingStatus
-//! GET  nix-store/paths               -> [StorePath]    those that are offered, or would be
+//! GET  nix-store/paths               -> [StorePath]    those that are offered, or would be (?builds=BOOL)
+//! GET  nix-store/missing             -> [MissingReference]
+
 //! ```
 
 use attic_store::StorePath;
 use serde::{Deserialize, Serialize};
+
+use crate::api::diagnosis::StoreOffer;
 
 /// Both directions of sharing. Bytes are those of plain NARs, in all runs of the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,6 +45,23 @@ pub struct OfferStatus {
     pub unreadable: Option<String>,
     /// Whether the Nix daemon refuses the node's user.
     pub shut_out: bool,
+    /// Whether local builds are shared too; `None` if the owner was not asked yet.
+    #[serde(default)]
+    pub builds: Option<bool>,
+    /// Why the node could not sign local builds.
+    #[serde(default)]
+    pub cannot_sign: Option<String>,
+}
+
+/// A reference of an offered build that is not offered itself.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MissingReference {
+    /// The newest build that needs it.
+    pub build: StorePath,
+    /// The reference.
+    pub reference: StorePath,
+    /// Why it is not offered.
+    pub offer: StoreOffer,
 }
 
 /// Whether a Nix store is shared.
@@ -69,6 +90,8 @@ pub enum ShareState {
 pub enum ShareChange {
     /// Turns sharing on or off.
     Share(bool),
+    /// Includes local builds, or leaves them out.
+    Builds(bool),
     /// Stops sharing for a while.
     Pause {
         /// `None` means until it is resumed.

@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use attic_p2p::membership::scopes::glob;
+use attic_store::http_client::Proxies;
 use jsonwebtoken::jwk::{Jwk, JwkSet};
 use jsonwebtoken::{Algorithm, DecodingKey, decode, decode_header};
 use serde::Deserialize;
@@ -74,7 +75,12 @@ impl Providers {
         };
         Providers {
             providers: providers.iter().map(provider).collect(),
-            client: Client::new(client_config(Vec::new()), FETCH_TIMEOUT, FETCH_TIMEOUT),
+            client: Client::new(
+                client_config(Vec::new()),
+                Proxies::default(),
+                FETCH_TIMEOUT,
+                FETCH_TIMEOUT,
+            ),
         }
     }
 

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use attic_p2p::membership::scopes::Pattern;
+use attic_store::http_client::Proxies;
 use attic_store::{CacheName, PublicKey};
 use url::Url;
 
@@ -161,6 +162,8 @@ sections! {
         /// Name of this node as shown on other nodes: 1 to 64 of [0-9A-Za-z ._-]. Unset means the
         /// name of the machine.
         name: Option<String> = Unset("build-1") => optional(value::node_name);
+        /// File with a ticket from `attic-node invite`. A node in no cluster joins with it, once.
+        ticket_file: Option<PathBuf> = Unset("/run/secrets/attic-node-ticket") => optional_path();
         /// Address and port that the other nodes of the cluster connect to; opened only while this
         /// node is in a cluster. "[::]" takes IPv4 as well, port 0 takes a free one, "off" means
         /// this node only connects to others.
@@ -217,7 +220,7 @@ sections! {
         /// Whether to offer source trees, archives, patches and other downloads too.
         share_sources: bool = Text("false") => one(value::switch);
         /// Whether to sign and offer all paths that any user of this machine has built. The node
-        /// must be a writer of local-builds-cache.
+        /// must be a writer of local-builds-cache. False leaves it to `attic-node share on --builds`.
         share_local_builds: bool = Text("false") => one(value::switch);
         /// The cache that signs local builds, and whose readers may fetch them.
         local_builds_cache: CacheName = Text("main") => one(value::cache_name);
@@ -228,7 +231,7 @@ sections! {
         pause_when: Option<String> = Unset("! PATH=$PATH:/lib/systemd systemd-ac-power") => optional(value::text);
         /// Directory that holds nix/store and nix/var, as for `nix --store`.
         root: PathBuf = Text("/") => path();
-    } derives local_builds: Option<CacheName>;
+    }
 
     struct S3Config in "s3" {
         /// Bucket that nodes of the cluster share. Only a keeper writes pushed paths to it; other
@@ -269,7 +272,13 @@ sections! {
         /// NARs fetched from upstreams at once; more wait. Each takes some MiB of memory, and what
         /// its compression needs: 256 MiB of xz at the very most.
         downloads_max: usize = Text("32") => count(1, 256);
-    }
+        /// HTTP proxy for upstreams, or "off". Unset means https_proxy, http_proxy or all_proxy of
+        /// the environment.
+        proxy: Option<String> = Unset("http://proxy.example.org:3128") => optional(value::proxy);
+        /// Hosts, domains and networks that are reached without that proxy, besides those in the
+        /// variable no_proxy.
+        no_proxy: Vec<String> = EmptyList => list(value::trimmed);
+    } derives proxies: Proxies;
 
     struct LogConfig in "log" {
         /// Log filter: off, error, warn, info, debug or trace, or a list such as
@@ -283,8 +292,8 @@ sections! {
 
     struct UpstreamConfig in "upstream" {
         /// A binary cache to query for paths that neither this node nor its cluster has. Its paths
-        /// are stored here and served with their original signatures. http or https, without
-        /// credentials; proxies of the environment are not used.
+        /// are stored here and served with their original signatures. http, https, or s3 with the
+        /// parameters endpoint, region and scheme, as in Nix.
         url: Url = Unset("https://cache.nixos.org")
             => required(value::upstream_url, "the URL of a binary cache");
         /// Keys trusted for this upstream, as in Nix's trusted-public-keys. At least one; a path
@@ -297,10 +306,42 @@ sections! {
         /// caches. A private cache must be named, because the upstream sees which paths are
         /// requested.
         caches: Vec<CacheName> = EmptyList => list(value::cache_name);
+        /// A netrc file with an entry for the host. It makes the upstream private: its paths go only
+        /// to private ones of the named caches. This file and the next three are read again when
+        /// they change.
+        netrc_file: Option<PathBuf> = Unset("/run/secrets/netrc") => optional_path();
+        /// File with a bearer token, in place of netrc-file.
+        token_file: Option<PathBuf> = Unset("/run/secrets/upstream-token") => optional_path();
+        /// File with the id of the access key of an s3 upstream, which is private too. Unset means
+        /// the sources of the AWS SDK.
+        access_key_id_file: Option<PathBuf> = Unset("/run/secrets/s3-key-id") => optional_path();
+        /// File with the secret of that key.
+        secret_access_key_file: Option<PathBuf> = Unset("/run/secrets/s3-secret") => optional_path();
+        /// Whether the paths of a private upstream also go to public ones of the named caches,
+        /// where everybody can read them.
+        allow_public: bool = Text("false") => one(value::switch);
         /// Time to connect.
         connect_timeout: Duration = Text("5s") => one(value::timeout);
         /// Longest silence in the middle of an answer or before it.
         timeout: Duration = Text("15s") => one(value::timeout);
+    }
+
+    struct CacheConfig in "cache" {
+        /// A cache to create and configure at each start, after joining with mesh.ticket-file. Unset
+        /// keys change nothing, and removing the table does not destroy the cache.
+        name: CacheName = Unset("team") => required(value::cache_name, "the name of a cache");
+        /// Whether it can be read without a token. A new cache is public.
+        public: Option<bool> = Unset("false") => optional(value::switch);
+        /// Whether the cluster has it. A new cache is shared if this node may write that name.
+        shared: Option<bool> = Unset("true") => optional(value::switch);
+        /// Nix asks substituters with lower values first.
+        priority: Option<i32> = Unset("30") => optional(value::priority);
+        /// How long a path stays after it was last read or pushed; 0s is for ever.
+        retention_period: Option<Duration> = Unset("90d") => optional(value::duration);
+        /// Most bytes of NARs that it may hold on this node; 0 is no limit.
+        quota: Option<u64> = Unset("100 GiB") => optional(value::size);
+        /// File with its secret signing key. Earlier keys stay valid until they are retired.
+        key_file: Option<PathBuf> = Unset("/run/secrets/cache-key") => optional_path();
     }
 
     struct OidcConfig in "oidc" {
@@ -342,7 +383,7 @@ pub(crate) struct TlsConfig {
 }
 
 /// Sections that repeat, as `[[name]]`. Variables and flags cannot set their keys.
-pub(super) const LISTS: [&str; 2] = ["upstream", "oidc"];
+pub(super) const LISTS: [&str; 3] = ["upstream", "cache", "oidc"];
 
 /// The keys outside of [`LISTS`].
 pub(super) fn single_keys() -> impl Iterator<Item = &'static Key> {

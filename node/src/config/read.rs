@@ -21,6 +21,7 @@ impl Layers {
     pub(super) fn read_all(sources: &Sources) -> Result<Layers, ConfigError> {
         let mut layers = Layers::default();
         layers.top.home = sources.env_path("HOME");
+        layers.proxies = sources.proxies();
         layers.default_data_dir = sources.own_dir("XDG_DATA_HOME", ".local/share");
         if let Some(file) = sources.chosen_file() {
             layers.read_file(&file)?;
@@ -94,6 +95,7 @@ impl Layers {
                 DeValue::Table(inner) => {
                     let table = Table {
                         origin,
+                        home: self.top.home.clone(),
                         ..Table::default()
                     };
                     self.tables.push((list, table));

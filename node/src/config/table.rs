@@ -100,6 +100,17 @@ impl Table {
         origin.unwrap_or(&self.origin).refuse(name, value, wanted)
     }
 
+    /// Checks two files of which neither is of use without the other.
+    pub(super) fn check_pair(&self, first: &str, second: &str) -> Result<(), ConfigError> {
+        let (lacking, other) = match [first, second].map(|name| self.set.contains_key(name)) {
+            [true, false] => (second, first),
+            [false, true] => (first, second),
+            _ => return Ok(()),
+        };
+        let wanted = format!("a file where {other} names one");
+        Err(self.missing(lacking, &wanted))
+    }
+
     pub(super) fn missing(&self, name: &str, wanted: &str) -> ConfigError {
         self.origin.refuse(name, "unset", wanted)
     }

@@ -60,6 +60,8 @@ fn every_key_is_in_the_defaults_text_and_in_the_environment() {
             "auth.token-keys",
             "auth.token-issuer",
             "auth.token-audiences",
+            "mesh.ticket-file",
+            "pull-through.no-proxy",
             "nix-store.exclude",
             "nix-store.pause-when",
             "nix-store.root",

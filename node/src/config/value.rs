@@ -321,11 +321,17 @@ pub(crate) fn claim(text: &str) -> Parsed<(String, String)> {
 /// Reads the URL of a binary cache, adding a trailing `/` so names can be joined to it.
 pub(crate) fn upstream_url(text: &str) -> Parsed<Url> {
     let wanted = "the URL of a binary cache, \"https://cache.nixos.org\"";
-    let mut url = Url::parse(text.trim()).ok().filter(is_http).ok_or(wanted)?;
+    let is_known = |url: &Url| is_http(url) || url.scheme() == "s3" && url.has_host();
+    let mut url = Url::parse(text.trim())
+        .ok()
+        .filter(is_known)
+        .ok_or(wanted)?;
     if has_credentials(&url) {
-        return Err(format!("{wanted}: credentials are not sent to upstreams"));
+        return Err(format!("{wanted}: put the credentials into netrc-file"));
     }
-    if url.query().is_some() || url.fragment().is_some() {
+    if url.scheme() == "s3" {
+        bucket_location(&url)?;
+    } else if url.query().is_some() || url.fragment().is_some() {
         return Err(format!("{wanted}: without parameters"));
     }
     if !url.path().ends_with('/') {
@@ -333,6 +339,49 @@ pub(crate) fn upstream_url(text: &str) -> Parsed<Url> {
         url.set_path(&folder);
     }
     Ok(url)
+}
+
+/// The http URL and the region of a binary cache at an `s3://` URL.
+///
+/// **Source**: the store settings of Nix's `S3BinaryCacheStore`. Those for writing are ignored.
+pub(crate) fn bucket_location(url: &Url) -> Parsed<(Url, String)> {
+    let parameter = |name: &str| {
+        url.query_pairs()
+            .find_map(|(key, value)| (key == name).then(|| value.into_owned()))
+    };
+    if parameter("profile").is_some() {
+        return Err("a URL without profile: set AWS_PROFILE, or access-key-id-file".to_owned());
+    }
+    let region = parameter("region").unwrap_or_else(|| "us-east-1".to_owned());
+    let scheme = parameter("scheme").unwrap_or_else(|| "https".to_owned());
+    let endpoint = parameter("endpoint").unwrap_or_else(|| format!("s3.{region}.amazonaws.com"));
+    let server = if endpoint.contains("://") {
+        endpoint
+    } else {
+        format!("{scheme}://{endpoint}")
+    };
+    let location = format!(
+        "{}/{}{}",
+        server_url(&server)?,
+        url.host_str().unwrap_or_default(),
+        url.path()
+    );
+    Ok((
+        Url::parse(&location).map_err(|error| error.to_string())?,
+        region,
+    ))
+}
+
+/// Reads the URL of a proxy, which may have a password, or `off`.
+pub(crate) fn proxy(text: &str) -> Parsed<String> {
+    let text = text.trim();
+    let fits =
+        text == "off" || Url::parse(text).is_ok_and(|url| url.scheme() == "http" && url.has_host());
+    require(
+        text.to_owned(),
+        fits,
+        "the URL of an HTTP proxy, \"http://proxy.example.org:3128\", or \"off\"",
+    )
 }
 
 pub(crate) fn public_key(text: &str) -> Parsed<PublicKey> {

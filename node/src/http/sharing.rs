@@ -1,15 +1,16 @@
 //! The routes of [`crate::api::sharing`].
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::sync::Arc;
 
 use attic_store::StorePath;
-use axum::extract::Request;
+use axum::extract::{RawQuery, Request};
 use axum::routing::get;
 use axum::{Extension, Json, Router};
 
 use crate::api::failure::{Failure, Kind};
-use crate::api::sharing::SharingStatus;
+use crate::api::sharing::{MissingReference, ShareChange, SharingStatus};
 use crate::auth::Caller;
 use crate::cluster::events::ClusterEvent;
 use crate::http::request::{Reply, Shared};
@@ -21,6 +22,7 @@ pub(super) fn routes() -> Router<Arc<Server>> {
     Router::new()
         .route("/nix-store", get(show).post(change))
         .route("/nix-store/paths", get(paths))
+        .route("/nix-store/missing", get(missing))
 }
 
 async fn show(server: Shared, caller: Extension<Caller>) -> Json<SharingStatus> {
@@ -35,6 +37,13 @@ async fn show(server: Shared, caller: Extension<Caller>) -> Json<SharingStatus> 
 async fn change(server: Shared, request: Request) -> Reply<SharingStatus> {
     let change = server.json(request).await?;
     blocking(move || {
+        if change == ShareChange::Builds(true) {
+            server
+                .local
+                .nix_store
+                .check_builds(&server.local.caches)
+                .map_err(conflict)?;
+        }
         server.local.nix_store.switch.change(change)?;
         server.local.nix_store.refresh(&server.local.caches);
         if let Some(cluster) = server.services.cluster.get() {
@@ -45,8 +54,29 @@ async fn change(server: Shared, request: Request) -> Reply<SharingStatus> {
     .await
 }
 
-async fn paths(server: Shared) -> Reply<BTreeSet<StorePath>> {
-    let paths = blocking(move || server.local.nix_store.list(&server.local.caches)).await;
-    let conflict = |error| Failure::new(Kind::Conflict, error);
+async fn paths(server: Shared, RawQuery(query): RawQuery) -> Reply<BTreeSet<StorePath>> {
+    let with_builds = query.and_then(|query| query.strip_prefix("builds=")?.parse().ok());
+    let paths = blocking(move || {
+        server
+            .local
+            .nix_store
+            .list(&server.local.caches, with_builds)
+    })
+    .await;
     paths.map(Json).map_err(conflict)
+}
+
+async fn missing(server: Shared) -> Reply<Vec<MissingReference>> {
+    let local = Arc::clone(&server.local);
+    let missing = blocking(move || {
+        local
+            .nix_store
+            .missing_references(&local.caches, &local.store)
+    })
+    .await;
+    missing.map(Json).map_err(conflict)
+}
+
+fn conflict(error: impl Display) -> Failure {
+    Failure::new(Kind::Conflict, error)
 }

@@ -36,6 +36,7 @@ pub(super) struct Rules {
 impl Rules {
     pub(super) fn new<'a>(
         config: &NixStoreConfig,
+        shares_builds: bool,
         caches: impl IntoIterator<Item = &'a Arc<Cache>>,
     ) -> Rules {
         let mut rules = Rules {
@@ -50,7 +51,7 @@ impl Rules {
                     .private_keys
                     .extend(cache.own_keys.keys().iter().map(|key| (key.clone(), scope)));
             }
-            if config.local_builds.as_ref() == Some(&cache.name) && cache.secret.is_some() {
+            if shares_builds && config.local_builds_cache == cache.name && cache.secret.is_some() {
                 rules.local_builds = scope;
             }
         }

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::failure::{Failure, Kind};
 use crate::api::sharing::{ShareChange, ShareState};
+use crate::config::NixStoreConfig;
 use crate::sys::clock::unix_now;
 use crate::sys::data_dir::{Secrecy, read_file, replace_file};
 
@@ -17,6 +18,8 @@ pub(crate) struct Switch {
     file: PathBuf,
     /// `nix-store.share`, which overrides the saved choice.
     configured: Option<bool>,
+    /// `nix-store.share-local-builds`.
+    always_builds: bool,
     saved: Mutex<Saved>,
     paused_by_hook: AtomicBool,
 }
@@ -24,19 +27,22 @@ pub(crate) struct Switch {
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 struct Saved {
     share: Option<bool>,
+    #[serde(default)]
+    builds: Option<bool>,
     paused: bool,
     until: Option<u64>,
 }
 
 impl Switch {
     /// A damaged file counts as no choice, which shares nothing.
-    pub(super) fn open(file: PathBuf, configured: Option<bool>) -> Switch {
+    pub(super) fn open(file: PathBuf, config: &NixStoreConfig) -> Switch {
         let saved = read_file(&file)
             .ok()
             .and_then(|text| serde_json::from_str(&text).ok());
         Switch {
             file,
-            configured,
+            configured: config.share,
+            always_builds: config.share_local_builds,
             saved: Mutex::new(saved.unwrap_or_default()),
             paused_by_hook: AtomicBool::new(false),
         }
@@ -55,6 +61,13 @@ impl Switch {
         }
     }
 
+    /// Whether local builds are shared too; `None` if the owner was not asked yet.
+    pub(crate) fn builds(&self) -> Option<bool> {
+        self.always_builds
+            .then_some(true)
+            .or(self.saved.lock().builds)
+    }
+
     pub(crate) fn change(&self, change: ShareChange) -> Result<(), Failure> {
         let mut saved = self.saved.lock();
         let mut next = *saved;
@@ -65,6 +78,12 @@ impl Switch {
                 return Err(Failure::new(Kind::Conflict, message));
             }
             ShareChange::Share(share) => next.share = Some(share),
+            ShareChange::Builds(false) if self.always_builds => {
+                let message =
+                    "the configuration sets nix-store.share-local-builds = true: change it there";
+                return Err(Failure::new(Kind::Conflict, message));
+            }
+            ShareChange::Builds(builds) => next.builds = Some(builds),
             ShareChange::Pause { seconds } => {
                 next.paused = true;
                 next.until = seconds.map(|seconds| unix_now().saturating_add(seconds));

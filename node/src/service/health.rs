@@ -5,7 +5,7 @@ use attic_store::clock_offset::ClockOffset;
 use crate::api::bucket::BucketView;
 use crate::api::insight::Problem;
 use crate::api::insight::Severity::{Error, Notice, Warning};
-use crate::api::sharing::OfferStatus;
+use crate::api::sharing::{OfferStatus, ShareState};
 use crate::api::{
     ClusterStatus, GcStatus, PeerState, PeerView, Status, StoreUsage, UpstreamStatus,
 };
@@ -34,6 +34,7 @@ pub(super) fn problems(
     ];
     let mut problems = Vec::from_iter(single.into_iter().flatten());
     problems.extend(status.upstreams.iter().filter_map(upstream));
+    problems.extend(status.upstreams.iter().filter_map(private_upstream));
     problems
 }
 
@@ -172,13 +173,33 @@ fn bucket(status: &Status) -> Option<Problem> {
 
 fn upstream(upstream: &UpstreamStatus) -> Option<Problem> {
     let cause = upstream.failing_since.and(upstream.last_error.as_ref())?;
-    let remedy = if cause.starts_with("answered 401") || cause.starts_with("answered 403") {
-        "Check its URL. If it wants credentials, make it a substituter of Nix: the node sends none."
+    let remedy = if ["answered 401", "answered 403", "cannot sign in"]
+        .iter()
+        .any(|it| cause.starts_with(it))
+    {
+        "Check its URL, and the credentials in its `netrc-file`, `token-file` or key files."
     } else {
-        "Check the node's network; `attic-node status` shows the cause. The node keeps trying."
+        "Check the node's network; `attic-node status` shows the cause to its owner. The node keeps trying."
     };
     let detail = format!("{}: {cause}", upstream.url);
     Some(Warning.of("An upstream cache fails", detail, remedy))
+}
+
+fn private_upstream(upstream: &UpstreamStatus) -> Option<Problem> {
+    let detail = format!("{} for {}", upstream.url, upstream.refused_caches.first()?);
+    let remedy =
+        "Name a private cache, or set `allow-public = true` to let everybody read its paths.";
+    Some(Warning.of(
+        "A private upstream is not used for a public cache",
+        detail,
+        remedy,
+    ))
+}
+
+/// A part of the configuration that could not be applied.
+pub(super) fn unapplied(cause: &String) -> Problem {
+    let remedy = "Correct `mesh.ticket-file` or the `[[cache]]` table. The node keeps trying.";
+    Warning.of("The configuration is not applied in full", cause, remedy)
 }
 
 fn nix_store(offer: &OfferStatus) -> Option<Problem> {
@@ -201,6 +222,11 @@ fn nix_store(offer: &OfferStatus) -> Option<Problem> {
             "The Nix store cannot be shared",
             cause,
             "Install Nix, correct `nix-store.root`, or run `attic-node share off`.",
+        ),
+        None if offer.builds == Some(true) && offer.state == ShareState::On => Warning.of(
+            "Local builds are not shared",
+            offer.cannot_sign.clone()?,
+            "Let this node write their cache, or run `attic-node share on --builds=false`.",
         ),
         None => return None,
     })

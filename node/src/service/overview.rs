@@ -60,6 +60,9 @@ pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Stat
         now: Some(unix_now()),
     };
     status.problems = health::problems(&status, &peers, &gc, unix_now());
+    status
+        .problems
+        .extend(services.unapplied.lock().iter().map(health::unapplied));
     let exclude_fault = services.local.config.exclude_fault.as_ref();
     status.problems.extend(exclude_fault.map(health::exclude));
     if let Some(cluster) = services.cluster.get() {
@@ -164,6 +167,10 @@ pub(crate) fn for_guest(mut status: Status) -> Status {
 
 pub(crate) fn sharing_for_guest(mut status: SharingStatus) -> SharingStatus {
     status.offer.damaged.clear();
+    status.offer.cannot_sign = status
+        .offer
+        .cannot_sign
+        .map(|_| "this node may not write their cache".to_owned());
     status
 }
 

@@ -125,6 +125,11 @@ impl DataDir {
         self.root.join("served")
     }
 
+    /// The hash of the last ticket from `mesh.ticket-file` that was used.
+    pub(crate) fn used_ticket(&self) -> PathBuf {
+        self.root().join("used-ticket")
+    }
+
     /// The choice whether to share the Nix store, and a pause.
     pub fn sharing(&self) -> PathBuf {
         self.root.join("sharing.json")

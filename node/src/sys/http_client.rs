@@ -1,8 +1,9 @@
 //! Downloads over HTTP, with limits on time, size and redirects.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use attic_store::http_client::{HttpClient, HttpOptions};
+use attic_store::http_client::{HttpClient, HttpOptions, Proxies};
 use bytes::{Bytes, BytesMut};
 use http_body_util::{BodyExt, Empty};
 use hyper::body::Incoming;
@@ -19,8 +20,11 @@ use crate::sys::decode::{Encoding, SmallError, decode_small};
 use crate::sys::redact::redact;
 
 pub(crate) use self::error::{FailureKind, FetchError};
+pub(crate) use self::login::{Login, LoginSource};
 pub(crate) use self::retry::Retries;
+
 mod error;
+mod login;
 mod retry;
 
 /// Requests to one upstream. Cheap to clone.
@@ -28,6 +32,7 @@ mod retry;
 pub(crate) struct Client {
     http: HttpClient<Empty<Bytes>>,
     read_timeout: Duration,
+    login: Option<Arc<Login>>,
 }
 
 type Fetched<T> = Result<T, FetchError>;
@@ -56,6 +61,7 @@ impl Client {
     /// A client with the given connect and read timeouts.
     pub(crate) fn new(
         tls: ClientConfig,
+        proxies: Proxies,
         connect_timeout: Duration,
         read_timeout: Duration,
     ) -> Client {
@@ -64,9 +70,21 @@ impl Client {
             response_timeout: Some(read_timeout),
             idle_connections_max: Some(IDLE_CONNECTIONS_MAX),
             http2: true,
+            proxies,
         };
         let http = HttpClient::new(tls, options);
-        Client { http, read_timeout }
+        Client {
+            http,
+            read_timeout,
+            login: None,
+        }
+    }
+
+    pub(crate) fn with_login(self, login: Option<Login>) -> Client {
+        Client {
+            login: login.map(Arc::new),
+            ..self
+        }
     }
 
     /// A small file; `None` if it is not there. Dropping the future abandons the request.
@@ -147,7 +165,11 @@ impl Client {
     async fn get(&self, url: &Url, resume: &Resume) -> Fetched<Response<Incoming>> {
         let mut url = url.clone();
         for _ in 0..=REDIRECTS_MAX {
-            let response = self.http.send(request(&url, resume)?).await?;
+            let mut request = request(&url, resume)?;
+            if let Some(login) = &self.login {
+                login.apply(&url, &mut request).await?;
+            }
+            let response = self.http.send(request).await?;
             if !response.status().is_redirection() || response.status() == StatusCode::NOT_MODIFIED
             {
                 return Ok(response);

@@ -21,6 +21,7 @@
 use std::io::{self, BufRead, Read};
 use std::time::Duration;
 
+use attic_store::http_client::Proxies;
 use bytes::{Buf, Bytes};
 use hyper::body::Incoming;
 use rustls::ClientConfig;
@@ -44,7 +45,7 @@ pub struct WebError(#[from] FetchError);
 impl Web {
     /// A client with these TLS settings.
     pub fn new(tls: ClientConfig) -> Web {
-        Web(Client::new(tls, TIMEOUT, TIMEOUT))
+        Web(Client::new(tls, Proxies::default(), TIMEOUT, TIMEOUT))
     }
 
     /// Fetches a file of at most `len_max` bytes; `None` if it is missing. Retries server and

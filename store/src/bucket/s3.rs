@@ -21,6 +21,7 @@ mod limiter;
 mod options;
 mod policy;
 mod response;
+mod signer;
 mod uplink;
 
 use std::error::Error;
@@ -33,21 +34,22 @@ use aws_sdk_s3::config::http::HttpResponse;
 use aws_sdk_s3::error::{ProvideErrorMetadata, SdkError};
 use aws_sdk_s3::operation::list_objects_v2::ListObjectsV2Output;
 use bytes::Bytes;
-use tokio::time::{sleep, timeout, timeout_at};
-
-use super::{Bucket, BucketError, BucketFuture, Counters, Health, Object, Operation, Page};
-use crate::breaker::{Breaker, BreakerPolicy};
-use crate::lock::Mutex;
 use clock::ServerClock;
 use failure::{Failure, Target, invalid_response};
 use limiter::{Limiter, Permit};
 use options::client;
 use response::{check_range, collect, content_length, declared_len, with_range};
+use tokio::time::{sleep, timeout, timeout_at};
 use uplink::Uplink;
+
+use super::{Bucket, BucketError, BucketFuture, Counters, Health, Object, Operation, Page};
+use crate::breaker::{Breaker, BreakerPolicy};
+use crate::lock::Mutex;
 
 pub use credentials::{Credentials, CredentialsError};
 pub use options::{S3Options, S3OptionsError};
 pub use policy::Policy;
+pub use signer::Signer;
 
 /// A bucket on an S3-compatible server.
 pub struct S3Bucket {

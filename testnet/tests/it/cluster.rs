@@ -4,6 +4,7 @@ mod addresses;
 mod admins;
 mod backup;
 mod damage;
+mod declared;
 mod join;
 mod keys;
 mod names;

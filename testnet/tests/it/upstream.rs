@@ -18,6 +18,7 @@ use crate::support::{NextSubstituter, fetch_verified, narinfo_status};
 
 mod fetch_ahead;
 pub(crate) mod long;
+mod private;
 
 /// An upstream that holds one path of `len` random bytes, and that path.
 #[track_caller]

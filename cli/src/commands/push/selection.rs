@@ -4,16 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use attic_node_core::pasted;
 use attic_node_core::sys::text::decode;
+use attic_store::StorePath;
 use tokio::task::spawn_blocking;
 
 use crate::args::PushArgs;
 use crate::exit::{CliError, Result};
 use crate::format::chain;
-use crate::nix::{Closure, Extent, LocalStore};
-use crate::pasted;
+use crate::nix::installable::FlakeOutput;
+use crate::nix::{Closure, Extent, LocalStore, NixError};
 
 pub(super) struct Selection {
     pub(super) store: LocalStore,
@@ -29,16 +31,57 @@ pub(super) struct Unusable {
     pub(super) invalid: bool,
 }
 
+/// What to push besides the named paths.
+#[derive(Clone, Copy)]
+struct Wanted {
+    extent: Extent,
+    build_closure: bool,
+    flake_inputs: bool,
+    dry_run: bool,
+}
+
+impl Wanted {
+    fn find(self, store: &LocalStore, argument: &Path) -> Result<Vec<StorePath>, NixError> {
+        let flake = FlakeOutput::parse(argument).filter(|_| store.resolve(argument).is_err());
+        let mut paths = match flake {
+            Some(output) => store.build(output, self.dry_run)?,
+            None => store.find(argument)?,
+        };
+        if self.build_closure {
+            let derivations = match flake {
+                Some(output) => store.derivations_of_output(output)?,
+                None => store.derivations_of(&paths)?,
+            };
+            paths.extend(store.build_closure(&derivations, self.dry_run)?);
+        }
+        if let Some(output) = flake.filter(|_| self.flake_inputs) {
+            paths.extend(store.flake_inputs(output)?);
+        }
+        Ok(paths)
+    }
+}
+
 pub(super) async fn select(args: &PushArgs) -> Result<Selection> {
     let (mut arguments, from_stdin, send) = (args.paths.clone(), args.stdin, args.send.clone());
+    let wanted = Wanted {
+        extent: send.extent(),
+        build_closure: args.build_closure,
+        flake_inputs: args.flake_inputs,
+        dry_run: args.dry_run,
+    };
     let selected = spawn_blocking(move || {
         let named = send.store.as_deref().map(LocalStore::named).transpose()?;
         if from_stdin {
             arguments.extend(read_lines()?);
         }
+        if wanted.flake_inputs && arguments.iter().all(|it| FlakeOutput::parse(it).is_none()) {
+            return Err(CliError::Usage(
+                "--flake-inputs needs a flake among the paths, such as .#default".to_owned(),
+            ));
+        }
         match named {
-            Some(store) => Selection::of(store, &arguments, send.extent()),
-            None => Selection::of_system(&arguments, send.extent()),
+            Some(store) => Selection::of(store, &arguments, wanted),
+            None => Selection::of_system(&arguments, wanted),
         }
     });
     selected.await?
@@ -47,9 +90,13 @@ pub(super) async fn select(args: &PushArgs) -> Result<Selection> {
 impl Selection {
     /// Tries the usual store first. Asking Nix for its settings would start Nix once more, which
     /// takes about as long as the query itself.
-    fn of_system(arguments: &[PathBuf], extent: Extent) -> Result<Selection> {
+    fn of_system(arguments: &[PathBuf], wanted: Wanted) -> Result<Selection> {
+        if wanted.build_closure || arguments.iter().any(|it| FlakeOutput::parse(it).is_some()) {
+            // A build that fails must not run twice.
+            return Selection::of(LocalStore::system(), arguments, wanted);
+        }
         let assumed = LocalStore::assumed();
-        let selected = Selection::of(assumed.clone(), arguments, extent);
+        let selected = Selection::of(assumed.clone(), arguments, wanted);
         if selected.as_ref().is_ok_and(Selection::confirms_store) {
             return selected;
         }
@@ -57,20 +104,20 @@ impl Selection {
         if store == assumed {
             return selected;
         }
-        Selection::of(store, arguments, extent)
+        Selection::of(store, arguments, wanted)
     }
 
-    fn of(store: LocalStore, arguments: &[PathBuf], extent: Extent) -> Result<Selection> {
+    fn of(store: LocalStore, arguments: &[PathBuf], wanted: Wanted) -> Result<Selection> {
         let (mut named, mut reasons) = (BTreeSet::new(), BTreeMap::new());
         for argument in arguments {
-            match store.find(argument) {
+            match wanted.find(&store, argument) {
                 Ok(paths) => named.extend(paths),
                 Err(error) => {
                     reasons.insert(argument.display().to_string(), chain(&error));
                 }
             }
         }
-        let closure = store.query(&named, extent)?;
+        let closure = store.query(&named, wanted.extent)?;
         let invalid = closure.invalid.iter();
         reasons.extend(invalid.map(|path| (path.to_string(), INVALID.to_owned())));
         let invalid = !closure.invalid.is_empty();

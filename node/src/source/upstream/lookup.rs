@@ -79,8 +79,14 @@ impl Lookups {
     /// `metrics` are in the order of the configured upstreams.
     pub(super) fn new(config: &Config, metrics: Vec<UpstreamMetrics>) -> Lookups {
         let (configs, tls) = (config.upstreams.iter().cloned(), client_config(Vec::new()));
+        let proxies = &config.pull_through.proxies;
         let upstreams = configs.zip(metrics).map(|(config, metrics)| {
-            let client = Client::new(tls.clone(), config.connect_timeout, config.timeout);
+            let client = Client::new(
+                tls.clone(),
+                proxies.clone(),
+                config.connect_timeout,
+                config.timeout,
+            );
             Upstream::new(config, client, metrics)
         });
         Lookups {
@@ -292,7 +298,7 @@ impl Lookups {
     ) -> Reply {
         let upstream = &self.upstreams[index];
         let name = format!("{}.narinfo", query.hash);
-        let Ok(url) = upstream.config.url.join(&name) else {
+        let Ok(url) = upstream.root.join(&name) else {
             return Reply::Unknown;
         };
         let Some((text, took)) = upstream.narinfo(&url, query, time_limit).await else {
@@ -328,7 +334,7 @@ impl Lookups {
             .map_err(|why| upstream.untrusted(&chain(&why)))
             .ok()?;
         let found = Narinfo {
-            url: upstream.config.url.join(&narinfo.url).ok()?,
+            url: upstream.root.join(&narinfo.url).ok()?,
             upstream: index,
             compression: narinfo.compression,
             file_hash: narinfo.file_hash,

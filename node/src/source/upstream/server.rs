@@ -1,7 +1,5 @@
 //! One upstream cache: its health, and the requests for its narinfos and its `nix-cache-info`.
 
-use crate::config::UpstreamConfig;
-
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 use std::time::{Duration, Instant};
@@ -14,15 +12,19 @@ use url::Url;
 
 use crate::api::UpstreamStatus;
 use crate::caches::Caches;
+use crate::config::UpstreamConfig;
+use crate::config::value::bucket_location;
 use crate::metrics::UpstreamMetrics;
 use crate::source::upstream::health::Health;
 use crate::source::upstream::narinfo::NarinfoQuery;
 use crate::sys::clock::unix_now;
-use crate::sys::http_client::{Client, FailureKind, FetchError, Retries};
+use crate::sys::http_client::{Client, FailureKind, FetchError, Login, LoginSource, Retries};
 use crate::sys::log::chain;
 
 pub(super) struct Upstream {
     pub(super) config: UpstreamConfig,
+    /// The http URL of its files.
+    pub(super) root: Url,
     pub(super) keys: TrustedKeys,
     pub(super) client: Client,
     /// As configured, or as advertised by the upstream.
@@ -39,13 +41,29 @@ impl Upstream {
         client: Client,
         metrics: UpstreamMetrics,
     ) -> Upstream {
+        let (root, login) = if config.url.scheme() == "s3" {
+            let (root, region) =
+                bucket_location(&config.url).expect("the configuration was checked");
+            let key_files = config
+                .access_key_id_file
+                .clone()
+                .zip(config.secret_access_key_file.clone());
+            (root, Some(LoginSource::S3 { region, key_files }))
+        } else {
+            let netrc = config.netrc_file.clone().map(LoginSource::Netrc);
+            (
+                config.url.clone(),
+                netrc.or(config.token_file.clone().map(LoginSource::Token)),
+            )
+        };
         Upstream {
+            client: client.with_login(login.map(|source| Login::new(root.clone(), source))),
+            root,
             keys: TrustedKeys::new(config.public_keys.clone()),
             priority: AtomicI32::new(config.priority.unwrap_or(PRIORITY_UNKNOWN)),
             health: Mutex::default(),
             logged_untrusted: AtomicBool::new(false),
             config,
-            client,
             metrics,
         }
     }
@@ -138,6 +156,11 @@ impl Upstream {
         let health = self.health();
         let unix = |at: Instant| unix_now().saturating_sub(at.elapsed().as_secs());
         let millis = |latency: Duration| u64::try_from(latency.as_millis()).unwrap_or(u64::MAX);
+        let is_refused = |name: &&CacheName| {
+            caches
+                .find(name.as_str())
+                .is_some_and(|it| !self.config.serves(name, it.settings.public))
+        };
         UpstreamStatus {
             url: self.config.url.to_string(),
             priority: self.priority.load(Ordering::Relaxed),
@@ -149,6 +172,13 @@ impl Upstream {
             received_bytes: self.metrics.bytes.get(),
             errors: self.metrics.errors.get(),
             unknown_caches: self.unknown_caches(caches),
+            refused_caches: self
+                .config
+                .caches
+                .iter()
+                .filter(is_refused)
+                .cloned()
+                .collect(),
         }
     }
 
@@ -210,7 +240,7 @@ impl Upstream {
     }
 
     async fn cache_info(&self) -> Result<Bytes, FetchError> {
-        let url = self.config.url.join("nix-cache-info");
+        let url = self.root.join("nix-cache-info");
         let url = url.expect("a name can be joined to an http URL");
         self.client.required(&url, CacheInfo::LEN_MAX).await
     }

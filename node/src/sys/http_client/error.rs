@@ -34,6 +34,8 @@ pub(crate) enum FetchError {
     Redirect,
     #[error("{0} cannot be requested")]
     Url(Box<str>),
+    #[error("cannot sign in: {0}")]
+    Login(String),
     /// The file changed before the download was resumed.
     #[error("it changed while it was read")]
     Changed,

@@ -14,11 +14,13 @@ use testnet::tools;
 use crate::docs::repository;
 
 mod admins;
+mod ci;
 mod doctor;
 mod install;
 mod offline;
 mod packages;
 mod sharing;
+mod team;
 mod token;
 
 /// A network without internet, whose machines find the program and its package in `/mnt`.
@@ -92,10 +94,13 @@ fn shows(outcome: Outcome, text: &str) -> Outcome {
     outcome
 }
 
-/// Waits until a machine's node knows a path, without involving its Nix daemon.
+/// Waits until a machine's node knows a path, without involving its Nix daemon. Nix 2.34 crashes on
+/// this query, so Debian's asks.
 #[track_caller]
 fn await_path(machine: &Machine, path: &str) {
-    let ask = format!("nix-store --store http://127.0.0.1:7745/main --check-validity {path}");
+    let ask = format!(
+        "/usr/bin/nix-store --store http://127.0.0.1:7745/main --option narinfo-cache-negative-ttl 0 --check-validity {path}"
+    );
     until("the path to spread", || machine.user(&ask).status.success());
 }
 

@@ -4,7 +4,6 @@ use testnet::machine::Machine;
 use testnet::program::{self, until};
 
 use super::{Lab, PROVEN, await_path, build, derivation, printed, shows};
-use crate::docs::example;
 
 #[test]
 fn four_commands_make_a_cluster_that_outlasts_a_reboot() {
@@ -180,36 +179,6 @@ fn assert_no_fault_fails_a_build(machine: &Machine) {
                 .user(&format!("nix-build -E '{}'", derivation(name, script)))
                 .succeeds();
         }
-    }
-}
-
-#[test]
-fn the_recipes_for_ci_services_run_as_written() {
-    let mut lab = Lab::new();
-    let [office, runner] = [lab.machine(), lab.machine()];
-    office.root_ok("printf '[http]\\nlisten = \"0.0.0.0:7745\"' >> /etc/attic-node/config.toml; attic-node install");
-    let ticket = printed(office.root("attic-node invite --write main --expires 90d --open"));
-    let token = printed(
-        office.root("attic-node token create --sub ci --validity 90d --pull main --push main"),
-    );
-    let endpoint = format!("http://{}:7745", lab.network.address(0));
-    for (heading, name, secrets) in [
-        ("GitHub Actions", "of-github", format!("TICKET={ticket}")),
-        (
-            "GitLab CI",
-            "of-gitlab",
-            format!("ATTIC_NODE_TOKEN={token} ATTIC_NODE_ENDPOINT={endpoint}"),
-        ),
-    ] {
-        let recipe = example("build-machines.md", heading);
-        let (_, steps) = recipe.split_once(": |\n").unwrap();
-        let project = derivation(name, "echo > $out");
-        runner.root_ok(&format!(
-            "sudo() {{ \"$@\"; }}; export {secrets}; echo '{project}' > default.nix\n{steps}"
-        ));
-        until("the result to arrive", || {
-            office.root("attic-node ls main").stdout.contains(name)
-        });
     }
 }
 

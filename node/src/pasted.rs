@@ -8,22 +8,27 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
-use attic_node_core::api::ticket_cluster;
-use attic_node_core::sys::data_dir::{FileError, read_secret};
-use attic_node_core::sys::text;
 use attic_store::signature::{KeyError, PublicKey, SecretKey};
 use data_encoding::BASE64URL_NOPAD;
 use thiserror::Error;
 
+use crate::api::ticket_cluster;
+use crate::sys::data_dir::{FileError, read_secret};
+use crate::sys::text;
+
 /// An error extracting a key. Messages never include the text, which may be secret.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub(crate) enum NoKey {
+pub enum NoKey {
+    /// The text has no key.
     #[error("no key: expected name:base64")]
     Missing,
+    /// The key is damaged.
     #[error(transparent)]
     Malformed(#[from] KeyError),
+    /// The text has this many keys.
     #[error("{0} keys, expected one")]
     Several(usize),
+    /// The text has only the public key of this name.
     #[error(
         "public key {0}, where the secret one is wanted: that is in the first of the two files which \
          `nix-store --generate-binary-cache-key` writes"
@@ -34,7 +39,7 @@ pub(crate) enum NoKey {
 /// Reads a file of at most a MiB, or standard input for `-`.
 ///
 /// **Errors**: I/O errors; [`io::ErrorKind::InvalidData`] if the input is not text.
-pub(crate) fn read(path: &Path) -> io::Result<String> {
+pub fn read(path: &Path) -> io::Result<String> {
     match path.to_str() {
         Some("-") => text::read(io::stdin(), LEN_MAX),
         _ => text::read(File::open(path)?, LEN_MAX),
@@ -42,7 +47,7 @@ pub(crate) fn read(path: &Path) -> io::Result<String> {
 }
 
 /// Like `read`, but the file must be accessible only to its owner.
-pub(crate) fn read_private(path: &Path) -> Result<String, FileError> {
+pub fn read_private(path: &Path) -> Result<String, FileError> {
     match path.to_str() {
         Some("-") => read(path).map_err(|source| FileError::Io {
             action: "read",
@@ -57,7 +62,7 @@ pub(crate) fn read_private(path: &Path) -> Result<String, FileError> {
 /// the node can report the error.
 ///
 /// **Errors**: the number of distinct tickets, if there are several.
-pub(crate) fn ticket(text: &str) -> Result<String, usize> {
+pub fn ticket(text: &str) -> Result<String, usize> {
     // `=` is never part of a ticket: it is an assignment or a soft line break in raw mail.
     let text = text.to_ascii_lowercase().replace('=', " ");
     let words = words(&text);
@@ -75,7 +80,7 @@ pub(crate) fn ticket(text: &str) -> Result<String, usize> {
 }
 
 /// The secret key in `text`, as `name:base64`.
-pub(crate) fn secret_key(text: &str) -> Result<String, NoKey> {
+pub fn secret_key(text: &str) -> Result<String, NoKey> {
     let words = words(text);
     let mut keys = find(&words, begins_key, |text| Some(secret(text)?.to_text()));
     match keys.len() {
@@ -89,7 +94,7 @@ pub(crate) fn secret_key(text: &str) -> Result<String, NoKey> {
 }
 
 /// The public key in `text`; of a secret key, its public half.
-pub(crate) fn public_key(text: &str) -> Result<PublicKey, NoKey> {
+pub fn public_key(text: &str) -> Result<PublicKey, NoKey> {
     let words = words(text);
     let mut keys = public_keys(&words);
     if keys.is_empty() {
@@ -103,7 +108,7 @@ pub(crate) fn public_key(text: &str) -> Result<PublicKey, NoKey> {
 }
 
 /// The only JSON web token or admin token in `text`, or else the trimmed text.
-pub(crate) fn token(text: &str) -> String {
+pub fn token(text: &str) -> String {
     let words = words(text);
     let begins = |word: &str| Some(word.rfind('=').map_or(0, |at| at + 1));
     let mut tokens = find(&words, begins, |text| {
@@ -116,7 +121,7 @@ pub(crate) fn token(text: &str) -> String {
 }
 
 /// The only word in `text`, or else the trimmed text.
-pub(crate) fn word(text: &str) -> String {
+pub fn word(text: &str) -> String {
     match &words(text)[..] {
         [word] => word.clone(),
         _ => text.trim().to_owned(),
@@ -125,7 +130,7 @@ pub(crate) fn word(text: &str) -> String {
 
 /// The non-empty lines of a list, without surrounding quotes and trailing commas. Lines beginning
 /// with `# ` are comments.
-pub(crate) fn lines(text: &str) -> impl Iterator<Item = &str> {
+pub fn lines(text: &str) -> impl Iterator<Item = &str> {
     let lines = text.split(['\n', '\0']).map(|line| {
         let line = line.trim_matches(|c: char| c.is_whitespace() || is_invisible(c));
         let line = line.strip_suffix(',').unwrap_or(line);

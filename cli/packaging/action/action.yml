@@ -1,0 +1,22 @@
+name: attic-node
+description: Has Nix substitute from an attic-node cache, and pushes each derivation as it is built
+inputs:
+  cache:
+    description: Cache to use and push to
+    default: main
+  ticket:
+    description: A ticket from `attic-node invite --open`; the job then joins the cluster with a node of its own
+  endpoint:
+    description: URL of a node, in place of a ticket
+  token:
+    description: Token for the endpoint; without one, the job's identity is used, which needs the permission id-token
+  audience:
+    description: Audience of the identity token; the endpoint by default
+  program:
+    description: The attic-node program
+    default: attic-node
+runs:
+  using: node24
+  main: index.js
+  post: index.js
+  post-if: always()

@@ -1,0 +1,94 @@
+//! A process of this program that outlives the step which started it.
+
+use std::env;
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::time::sleep;
+
+use crate::args::GlobalArgs;
+use crate::exit::{CliError, Result};
+
+/// Has the files `.pid` and `.log` at this path. The process holds a lock on its log, so an id that
+/// was given out again is never signalled.
+pub(super) struct Background(pub(super) &'static str);
+
+impl Background {
+    pub(super) fn start(&self, global: &GlobalArgs, words: &[&str]) -> Result<()> {
+        let spawn = || {
+            let log = File::create(self.file("log"))?;
+            log.try_lock()?;
+            let mut command = Command::new(env::current_exe()?);
+            command.args(words);
+            for (flag, value) in flags(global) {
+                command.args(value.into_iter().flat_map(|value| [flag.as_ref(), value]));
+            }
+            // GitHub's runner ends the processes that have this variable.
+            command
+                .env_remove("RUNNER_TRACKING_ID")
+                .env_remove("ATTIC_NODE_TICKET")
+                .env_remove("ATTIC_NODE_ENDPOINT");
+            // The machine may have a node of its own.
+            command.env("ATTIC_NODE_MESH_LISTEN", "[::]:0");
+            let child = command
+                .stdin(Stdio::null())
+                .stdout(Stdio::null())
+                .stderr(log)
+                .process_group(0)
+                .spawn()?;
+            fs::write(self.file("pid"), child.id().to_string())
+        };
+        spawn().map_err(CliError::file("start", self.0))
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        File::open(self.file("log")).is_ok_and(|log| log.try_lock_shared().is_err())
+    }
+
+    pub(super) fn log(&self) -> String {
+        fs::read_to_string(self.file("log")).unwrap_or_default()
+    }
+
+    pub(super) async fn stop(&self) {
+        let pid = fs::read_to_string(self.file("pid")).ok();
+        let Some(pid) = pid.and_then(|pid| Pid::from_raw(pid.parse().ok()?)) else {
+            return;
+        };
+        for signal in [Signal::TERM, Signal::KILL] {
+            let sent = Instant::now();
+            if self.is_running() {
+                let _ = kill_process(pid, signal);
+            }
+            while self.is_running() && sent.elapsed() < STOP_MAX {
+                sleep(Duration::from_millis(20)).await;
+            }
+        }
+    }
+
+    fn file(&self, extension: &str) -> PathBuf {
+        Path::new(self.0).with_extension(extension)
+    }
+}
+
+fn flags(global: &GlobalArgs) -> [(&'static str, Option<&OsStr>); 5] {
+    [
+        ("--config", global.config.as_deref().map(Path::as_os_str)),
+        (
+            "--data-dir",
+            global.data_dir.as_deref().map(Path::as_os_str),
+        ),
+        ("--endpoint", global.endpoint.as_deref().map(OsStr::new)),
+        (
+            "--token-file",
+            global.token_file.as_deref().map(Path::as_os_str),
+        ),
+        ("--ca-file", global.ca_file.as_deref().map(Path::as_os_str)),
+    ]
+}
+
+const STOP_MAX: Duration = Duration::from_secs(30);

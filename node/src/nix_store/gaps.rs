@@ -1,0 +1,62 @@
+//! Finds the offered builds that members cannot use, because a reference is not offered. Blocking.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+
+use attic_store::{Store, StorePath};
+
+use crate::api::diagnosis::StoreOffer;
+use crate::api::sharing::MissingReference;
+use crate::caches::Caches;
+use crate::nix_store::NixStore;
+use crate::nix_store::catalog::Visited;
+
+impl NixStore {
+    /// The references of the newest builds that are neither offered nor in the cache.
+    pub(crate) fn missing_references(
+        &self,
+        caches: &Caches,
+        store: &Store,
+    ) -> io::Result<Vec<MissingReference>> {
+        let rules = self.rules(caches);
+        let cache = caches.find(self.config.local_builds_cache.as_str());
+        let Some(cache) = cache.filter(|_| self.is_on() && rules.local_builds.is_some()) else {
+            return Ok(Vec::new());
+        };
+        let mut newest = VecDeque::new();
+        self.catalog.each(&mut |entry| {
+            newest.extend(
+                rules
+                    .apply(entry)
+                    .filter(|_| entry.built_here)
+                    .map(|(path, _)| path),
+            );
+            newest.drain(..newest.len().saturating_sub(BUILDS_MAX));
+            Visited::Revisit
+        })?;
+        let mut referrers = BTreeMap::<StorePath, StorePath>::new();
+        for build in newest {
+            let info = self
+                .catalog
+                .find(build.hash())?
+                .and_then(|details| details.parse());
+            let references = info.into_iter().flat_map(|info| info.references);
+            referrers.extend(references.map(|reference| (reference, build.clone())));
+        }
+        let missing = referrers.into_iter().filter_map(|(reference, build)| {
+            let is_cached = matches!(store.path(&cache.name, reference.hash()), Ok(Some(_)));
+            match self.explain(caches, &cache, reference.hash()) {
+                StoreOffer::Offered(_) => None,
+                offer => (!is_cached).then_some(MissingReference {
+                    build,
+                    reference,
+                    offer,
+                }),
+            }
+        });
+        Ok(missing.collect())
+    }
+}
+
+/// Each of their references takes a query.
+const BUILDS_MAX: usize = 200;

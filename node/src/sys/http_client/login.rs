@@ -1,0 +1,204 @@
+//! Credentials for one server, from files that are read again when they change.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use attic_store::bucket::s3::{Credentials, Signer};
+use data_encoding::BASE64;
+use hyper::Request;
+use hyper::header::{AUTHORIZATION, HeaderValue};
+use parking_lot::Mutex;
+use url::Url;
+
+use crate::sys::data_dir::read_secret;
+use crate::sys::http_client::error::FetchError;
+use crate::sys::log::chain;
+use crate::sys::stamp::Stamp;
+use crate::sys::tls::client_config;
+
+/// Signs in at one scheme, host and port, and nowhere else.
+#[derive(Debug)]
+pub(crate) struct Login {
+    server: Url,
+    source: LoginSource,
+    /// With the stamps of the files that it was read from.
+    read: Mutex<Option<(Vec<Stamp>, Secret)>>,
+}
+
+#[derive(Debug)]
+pub(crate) enum LoginSource {
+    Netrc(PathBuf),
+    Token(PathBuf),
+    /// Without the files of id and secret, the SDK finds a key.
+    S3 {
+        region: String,
+        key_files: Option<(PathBuf, PathBuf)>,
+    },
+}
+
+#[derive(Clone, Debug)]
+enum Secret {
+    /// Marked as sensitive, so `Debug` omits it.
+    Header(HeaderValue),
+    S3(Arc<Signer>),
+}
+
+impl Login {
+    pub(crate) fn new(server: Url, source: LoginSource) -> Login {
+        Login {
+            server,
+            source,
+            read: Mutex::default(),
+        }
+    }
+
+    /// Adds the credentials to a request for `url`, if that is on the server.
+    pub(super) async fn apply<B>(
+        &self,
+        url: &Url,
+        request: &mut Request<B>,
+    ) -> Result<(), FetchError> {
+        if url.origin() != self.server.origin() {
+            return Ok(());
+        }
+        match self.secret().map_err(FetchError::Login)? {
+            Secret::Header(value) => drop(request.headers_mut().insert(AUTHORIZATION, value)),
+            Secret::S3(signer) => signer
+                .sign(request)
+                .await
+                .map_err(|error| FetchError::Login(chain(&*error)))?,
+        }
+        Ok(())
+    }
+
+    fn secret(&self) -> Result<Secret, String> {
+        let stamps = match &self.source {
+            LoginSource::Netrc(file) | LoginSource::Token(file) => vec![Stamp::of(file)],
+            LoginSource::S3 { key_files, .. } => key_files
+                .iter()
+                .flat_map(|(id, secret)| [Stamp::of(id), Stamp::of(secret)])
+                .collect(),
+        };
+        let mut read = self.read.lock();
+        let secret = match read.take() {
+            Some((known, secret)) if known == stamps => secret,
+            _ => self.read_files()?,
+        };
+        *read = Some((stamps, secret.clone()));
+        Ok(secret)
+    }
+
+    fn read_files(&self) -> Result<Secret, String> {
+        let read = |file: &Path| read_secret(file).map_err(|error| chain(&error));
+        match &self.source {
+            LoginSource::Netrc(file) => {
+                let host = self
+                    .server
+                    .host_str()
+                    .unwrap_or_default()
+                    .trim_matches(['[', ']']);
+                let entry = netrc_entry(&read(file)?, host).ok_or_else(|| {
+                    format!("{} has no password for machine {host}", file.display())
+                })?;
+                header(file, &format!("Basic {}", BASE64.encode(entry.as_bytes())))
+            }
+            LoginSource::Token(file) => match Vec::from_iter(read(file)?.split_whitespace())[..] {
+                [token] | ["Bearer", token] => {
+                    header(file, &format!("Bearer {}", token.trim_matches(['"', '\''])))
+                }
+                _ => Err(format!(
+                    "{} must hold one token and nothing else",
+                    file.display()
+                )),
+            },
+            LoginSource::S3 { region, key_files } => {
+                let key = match key_files {
+                    Some((id, secret)) => Credentials::new(&read(id)?, &read(secret)?),
+                    None => Credentials::chain(region, client_config(Vec::new())),
+                };
+                Ok(Secret::S3(Arc::new(Signer::new(key, region.clone()))))
+            }
+        }
+    }
+}
+
+fn header(file: &Path, text: &str) -> Result<Secret, String> {
+    let mut value = HeaderValue::from_str(text)
+        .map_err(|_| format!("{} has characters that no token has", file.display()))?;
+    value.set_sensitive(true);
+    Ok(Secret::Header(value))
+}
+
+/// `login:password` of the first entry that applies to `host`. As in curl, the login may be missing.
+fn netrc_entry(text: &str, host: &str) -> Option<String> {
+    let lines = text
+        .lines()
+        .filter(|line| !line.trim_start().starts_with('#'));
+    let mut words = lines.flat_map(netrc_words);
+    let (mut applies, mut login, mut password) = (false, String::new(), None);
+    while let Some(word) = words.next() {
+        match &*word {
+            "machine" | "default" if password.is_some() => break,
+            "machine" => {
+                (applies, login) = (words.next()?.eq_ignore_ascii_case(host), String::new())
+            }
+            "default" => (applies, login) = (true, String::new()),
+            "login" => login = words.next()?,
+            "password" => password = words.next().filter(|_| applies),
+            _ => {}
+        }
+    }
+    Some(format!("{login}:{}", password?))
+}
+
+/// A word in double quotes may have spaces, and a backslash before a quote.
+fn netrc_words(line: &str) -> Vec<String> {
+    let (mut words, mut chars) = (Vec::new(), line.chars());
+    while let Some(first) = chars.find(|c| !c.is_whitespace()) {
+        let is_quoted = first == '"';
+        let mut word = String::from_iter((!is_quoted).then_some(first));
+        while let Some(c) = chars.next().filter(|c| {
+            if is_quoted {
+                *c != '"'
+            } else {
+                !c.is_whitespace()
+            }
+        }) {
+            word.extend(if is_quoted && c == '\\' {
+                chars.next()
+            } else {
+                Some(c)
+            });
+        }
+        words.push(word);
+    }
+    words
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_entry_of_the_host_counts() {
+        for (text, entry) in [
+            ("machine host password p", Some(":p")),
+            (
+                "machine other login a password b\r\nmachine HOST\r\n\tpassword p login me\r\nmachine host password q",
+                Some("me:p"),
+            ),
+            (
+                "machine other login a password machine\ndefault password p",
+                Some(":p"),
+            ),
+            (
+                r#"machine host login me password "a \"b\"""#,
+                Some(r#"me:a "b""#),
+            ),
+            ("# machine host password p\nmachine other password q", None),
+            ("machine host login me", None),
+        ] {
+            assert_eq!(netrc_entry(text, "host").as_deref(), entry, "{text}");
+        }
+    }
+}

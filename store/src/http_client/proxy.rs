@@ -1,0 +1,165 @@
+//! Connects to a server directly or through an HTTP proxy.
+
+use std::error::Error;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::{fmt, io};
+
+use hyper::header::PROXY_AUTHORIZATION;
+use hyper::{Request, Uri};
+use hyper_util::client::legacy::connect::proxy::Tunnel;
+use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
+use hyper_util::client::proxy::matcher::Matcher;
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tower::{Service, ServiceExt};
+
+/// The proxy for each scheme; an empty URL means none. `Debug` omits them, as they may have passwords.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Proxies {
+    /// For `http://`.
+    pub http: String,
+    /// For `https://`.
+    pub https: String,
+    /// Hosts that are reached directly, each item in the syntax of `no_proxy`.
+    pub except: Vec<String>,
+}
+
+impl fmt::Debug for Proxies {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Proxies")
+            .field("except", &self.except)
+            .finish_non_exhaustive()
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Connector {
+    tcp: HttpConnector,
+    matcher: Arc<Matcher>,
+}
+
+impl Connector {
+    pub(super) fn new(tcp: HttpConnector, proxies: &Proxies) -> Connector {
+        let matcher = Matcher::builder()
+            .http(&proxies.http)
+            .https(&proxies.https)
+            .no(proxies.except.join(","));
+        Connector {
+            tcp,
+            matcher: Arc::new(matcher.build()),
+        }
+    }
+
+    /// Adds the proxy's password to a request that the proxy will read.
+    pub(super) fn authorize<B>(&self, request: &mut Request<B>) {
+        let proxy = self
+            .matcher
+            .intercept(request.uri())
+            .filter(|_| is_plain(request.uri()));
+        if let Some(password) = proxy.as_ref().and_then(|proxy| proxy.basic_auth()) {
+            request
+                .headers_mut()
+                .insert(PROXY_AUTHORIZATION, password.clone());
+        }
+    }
+
+    async fn connect(self, server: Uri) -> Result<TokioIo<Stream>, BoxError> {
+        let (tcp, is_to_proxy) = match self.matcher.intercept(&server) {
+            None => (self.tcp.oneshot(server).await?, false),
+            Some(proxy) if !is_plain(proxy.uri()) => {
+                return Err("the proxy's URL does not begin with http://".into());
+            }
+            // Most proxies open tunnels to port 443 only.
+            Some(proxy) if is_plain(&server) => {
+                (self.tcp.oneshot(proxy.uri().clone()).await?, true)
+            }
+            Some(proxy) => {
+                let mut tunnel = Tunnel::new(proxy.uri().clone(), self.tcp);
+                if let Some(password) = proxy.basic_auth() {
+                    tunnel = tunnel.with_auth(password.clone());
+                }
+                (tunnel.oneshot(server).await?, false)
+            }
+        };
+        Ok(TokioIo::new(Stream {
+            tcp: tcp.into_inner(),
+            is_to_proxy,
+        }))
+    }
+}
+
+fn is_plain(uri: &Uri) -> bool {
+    uri.scheme_str() == Some("http")
+}
+
+type BoxError = Box<dyn Error + Send + Sync>;
+
+impl Service<Uri> for Connector {
+    type Response = TokioIo<Stream>;
+    type Error = BoxError;
+    type Future = Pin<Box<dyn Future<Output = Result<TokioIo<Stream>, BoxError>> + Send>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, server: Uri) -> Self::Future {
+        Box::pin(self.clone().connect(server))
+    }
+}
+
+/// A connection that tells hyper whether its requests must name the whole URL.
+#[derive(Debug)]
+pub(super) struct Stream {
+    tcp: TcpStream,
+    is_to_proxy: bool,
+}
+
+impl Connection for Stream {
+    fn connected(&self) -> Connected {
+        self.tcp.connected().proxy(self.is_to_proxy)
+    }
+}
+
+impl AsyncRead for Stream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.tcp).poll_read(context, buffer)
+    }
+}
+
+impl AsyncWrite for Stream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.tcp).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.tcp).poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.tcp.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.tcp).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.tcp).poll_shutdown(context)
+    }
+}

@@ -1,0 +1,58 @@
+//! Tinyproxy: an HTTP proxy that wants a password.
+
+use std::fs;
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
+use std::process::Command;
+
+use tempfile::TempDir;
+
+use crate::program::Daemon;
+use crate::sys::temp_dir;
+
+/// A running proxy, killed when dropped.
+#[derive(Debug)]
+pub struct Tinyproxy {
+    _process: Daemon,
+    address: SocketAddr,
+    dir: TempDir,
+}
+
+impl Tinyproxy {
+    /// The password in its URL.
+    pub const PASSWORD: &str = "proxysecret";
+
+    /// Starts one on an address of this thread's network.
+    #[track_caller]
+    pub fn start(ip: IpAddr) -> Tinyproxy {
+        let dir = temp_dir();
+        // It takes no port 0, so take one that was free a moment ago.
+        let free = TcpListener::bind((ip, 0)).and_then(|listener| listener.local_addr());
+        let (address, config) = (free.expect("bind a free port"), dir.path().join("config"));
+        let text = format!(
+            "Listen {ip}\nPort {}\nLogLevel Connect\nBasicAuth user {}\n",
+            address.port(),
+            Self::PASSWORD
+        );
+        fs::write(&config, text).expect("write");
+        let process = Daemon::start(
+            Command::new("tinyproxy").args(["-d", "-c"]).arg(config),
+            &dir.path().join("log"),
+        );
+        process.wait_for("tinyproxy to listen", || TcpStream::connect(address).ok());
+        Tinyproxy {
+            _process: process,
+            address,
+            dir,
+        }
+    }
+
+    /// Its URL, with user and password.
+    pub fn url(&self) -> String {
+        format!("http://user:{}@{}", Self::PASSWORD, self.address)
+    }
+
+    /// Has a line for each request.
+    pub fn log(&self) -> String {
+        fs::read_to_string(self.dir.path().join("log")).expect("read the log")
+    }
+}

@@ -1,0 +1,66 @@
+//! `mesh.ticket-file` and `[[cache]]`.
+
+use testnet::cluster::Cluster;
+use testnet::nix::KeyPair;
+use testnet::node::TestNode;
+use testnet::program::until;
+use testnet::sys::{temp_dir, write_private};
+
+#[test]
+fn a_node_joins_when_its_ticket_appears_and_stays_out_after_leaving() {
+    let (mut cluster, dir) = (Cluster::new(2), temp_dir());
+    let file = dir.path().join("ticket");
+    cluster[1].configure(&format!(
+        "[mesh]\nticket-file = {file:?}\n[[cache]]\nname = \"tools\""
+    ));
+    cluster[1].crash_and_restart();
+    until("the missing file to be reported", || {
+        cluster[1]
+            .run(&["status"])
+            .stdout
+            .contains("mesh.ticket-file")
+    });
+    write_private(
+        &file,
+        &format!("\"{}\"\r\n", cluster.invite(0, &["--write", "*", "--open"])),
+    );
+    cluster.wait_connected(&[0, 1]);
+    until("the cache to spread", || {
+        cluster[0].run(&["cache", "info", "tools"]).status.success()
+    });
+
+    cluster[1].run_ok(&["leave", "--no-confirm"]);
+    cluster[1].configure(&format!(
+        "[mesh]\nticket-file = {file:?}\n[[cache]]\nname = \"later\""
+    ));
+    cluster[1].crash_and_restart();
+    // Caches come after the ticket.
+    until("the second cache", || {
+        cluster[1].run(&["cache", "info", "later"]).status.success()
+    });
+    assert!(cluster[1].status().cluster.is_none());
+}
+
+#[test]
+fn tables_make_and_change_caches_and_destroy_none() {
+    let [first, second] = ["team-1", "team-2"].map(KeyPair::generate);
+    let table = |priority, key: &KeyPair| {
+        let file = key.secret_file();
+        format!(
+            "[[cache]]\nname = \"team\"\npublic = false\npriority = {priority}\nkey-file = {file:?}\n"
+        )
+    };
+    let mut node = TestNode::with_config(&table(10, &first));
+    assert_eq!(node.public_key("team"), first.public);
+    for config in [table(20, &second), String::new(), table(20, &first)] {
+        node.configure(&config);
+        node.crash_and_restart();
+        let cache = node.cli().json(&["cache", "info", "team"]);
+        assert_eq!(
+            (&cache["priority"], &cache["public"]),
+            (&20.into(), &false.into())
+        );
+        assert_eq!(cache["public_key"], second.public);
+        assert_eq!(cache["old_public_keys"][0], first.public);
+    }
+}

@@ -1,0 +1,185 @@
+//! The GitHub Action and the recipe for GitLab, on a fresh machine.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::process::Command;
+
+use jsonwebtoken::jwk::Jwk;
+use jsonwebtoken::{Algorithm, EncodingKey, Header, encode};
+use serde_json::json;
+use testnet::machine::Machine;
+use testnet::netns::Place;
+use testnet::nginx::Nginx;
+use testnet::nix::NixClient;
+use testnet::node::TestNode;
+use testnet::program::{self, Outcome, until};
+use testnet::sys::{temp_dir, unix_time};
+
+use super::{Lab, build, derivation, printed};
+use crate::docs::{example, repository};
+
+/// Runs the action's script as GitHub's runner does. The machine has no Node.js, so the script runs
+/// outside, and its program inside.
+fn run_action(lab: &Lab, runner: &Machine, variables: &[(&str, &str)]) -> Outcome {
+    let [program, state] = ["program", "state"].map(|name| lab.files.path().join(name));
+    let inside = runner.command("root", r#"set -a; . /mnt/variables; attic-node "$@""#);
+    let words = String::from_iter(
+        inside
+            .get_args()
+            .map(|word| format!("'{}' ", word.display())),
+    );
+    let script = format!(
+        "#!/bin/sh\nenv | grep -E '^(ATTIC_NODE_(TI|TO|EN)|ACTIONS_)' > \"${{0%/*}}/variables\"\nexec nsenter {words} sh \"$@\"\n"
+    );
+    fs::write(&program, script).unwrap();
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+    let mut node = Command::new("node");
+    node.arg(repository("cli/packaging/action/index.js"))
+        .env("INPUT_PROGRAM", program)
+        .env("GITHUB_STATE", &state);
+    let saved = fs::read_to_string(&state).unwrap_or_default();
+    if let Some((_, phase)) = saved.trim().rsplit_once("phase=") {
+        node.env("STATE_phase", phase);
+        fs::remove_file(&state).unwrap();
+    }
+    program::run(node.envs(variables.iter().copied()))
+}
+
+/// An identity provider on the node's loopback address, and the URL at which a job gets its token.
+fn provider(place: &Place, lab: &Lab, root: &Path, audience: &str) -> [Nginx; 2] {
+    let directives = format!(
+        "if ($http_authorization != 'Bearer of-the-job') {{ return 401; }} if ($arg_audience != {audience}) {{ return 400; }}"
+    );
+    let servers = place.enter(|| {
+        [
+            Nginx::serve(root),
+            Nginx::start(lab.network.address(0), root, None, &directives),
+        ]
+    });
+    let pem = program::run(Command::new("openssl").args(["genrsa", "-traditional", "2048"]))
+        .succeeds()
+        .stdout;
+    let (key, issuer) = (
+        EncodingKey::from_rsa_pem(pem.as_bytes()).unwrap(),
+        servers[0].url(),
+    );
+    let mut public = Jwk::from_encoding_key(&key, Algorithm::RS256).unwrap();
+    public.common.key_id = Some("1".to_owned());
+    let header = Header {
+        kid: Some("1".to_owned()),
+        ..Header::new(Algorithm::RS256)
+    };
+    let now = unix_time().as_secs();
+    let claims = json!({ "iss": issuer, "aud": audience, "sub": "job", "iat": now, "exp": now + 3600, "repository": "acme/app" });
+    fs::create_dir(root.join(".well-known")).unwrap();
+    for (file, value) in [
+        (
+            ".well-known/openid-configuration",
+            json!({ "issuer": issuer, "jwks_uri": format!("{issuer}/keys") }),
+        ),
+        ("keys", json!({ "keys": [public] })),
+        (
+            "token",
+            json!({ "value": encode(&header, &claims, &key).unwrap() }),
+        ),
+    ] {
+        fs::write(root.join(file), value.to_string()).unwrap();
+    }
+    servers
+}
+
+fn jobs_push_what_they_build(machine: fn(&mut Lab) -> Machine) {
+    let (mut lab, files) = (Lab::new(), temp_dir());
+    let host = lab.network.add_host();
+    let place = lab.network.place(host);
+    let [issuer, github] = provider(&place, &lab, files.path(), "office");
+    let config = format!(
+        "[http]\nlisten = \"0.0.0.0:7745\"\n[[cache]]\nname = \"team\"\npublic = false\n\
+         [[oidc]]\nissuer = {:?}\naudience = \"office\"\nclaims = [\"repository=acme/*\"]\npull = [\"*\"]\npush = [\"*\"]",
+        issuer.url()
+    );
+    let office = TestNode::on_host(place, &config, &[]);
+    let ticket = printed(office.run(&["invite", "--write", "main", "--open"]));
+    let (endpoint, token_url) = (
+        format!("http://{}:7745", lab.network.address(host)),
+        github.url() + "/token?version=2",
+    );
+    let runner = machine(&mut lab);
+    let untouched = || {
+        printed(runner.root(
+            "cat /etc/nix/nix.conf; ls /etc/nix /var/lib; grep -lx attic-node /proc/*/comm || true",
+        ))
+    };
+    let before = untouched();
+    let has = |cache: &str, name: &str| office.run_ok(&["ls", cache]).stdout.contains(name);
+
+    let with_identity = [
+        ("INPUT_CACHE", "team"),
+        ("INPUT_ENDPOINT", &*endpoint),
+        ("INPUT_AUDIENCE", "office"),
+        ("ACTIONS_ID_TOKEN_REQUEST_URL", &token_url),
+        ("ACTIONS_ID_TOKEN_REQUEST_TOKEN", "of-the-job"),
+    ];
+    for (cache, variables) in [
+        ("main", &[("INPUT_TICKET", &*ticket)][..]),
+        ("team", &with_identity),
+    ] {
+        run_action(&lab, &runner, variables).succeeds();
+        let early = build(&runner, &format!("early-{cache}"));
+        until("a push during the job", || has(cache, "early"));
+        runner.root_ok(&format!(
+            "rm /home/alice/result; nix-store --delete {early}"
+        ));
+        runner
+            .user(&format!("nix-store --realise {early}"))
+            .succeeds();
+        // It has the NAR of the first build, which the node need not be sent again.
+        let half = derivation(&format!("half-{cache}"), "echo > $out");
+        let path =
+            printed(runner.user(&format!("nix-store --query $(nix-instantiate -E '{half}')")));
+        runner
+            .user(&format!(
+                "nix-build -E 'let half = {half}; in {}'",
+                derivation("broken", "exit 1 ${half}")
+            ))
+            .fails();
+        run_action(&lab, &runner, variables).succeeds();
+        let nix = NixClient::empty()
+            .on_host_of(&office)
+            .substituter(&format!("http://127.0.0.1:7745/{cache}"));
+        nix.trusting(&office.public_key(cache))
+            .authorised(&office)
+            .realise(&[&path])
+            .succeeds();
+        assert_eq!(untouched(), before);
+    }
+    run_action(
+        &lab,
+        &runner,
+        &[("INPUT_TICKET", &ticket), ("INPUT_CACHE", "team")],
+    )
+    .exits_with(1);
+    assert_eq!(untouched(), before);
+
+    let token = office.issue_token("ci", &["--pull", "main", "--push", "main"]);
+    let recipe = example("build-machines.md", "GitLab CI and others");
+    let steps = String::from_iter(
+        recipe
+            .lines()
+            .filter_map(|line| Some(line.split_once("script: ")?.1.to_owned() + "\n")),
+    );
+    let project = derivation("of-gitlab", "echo > $out");
+    runner.root_ok(&format!("export ATTIC_NODE_TOKEN={token} ATTIC_NODE_ENDPOINT={endpoint}; echo '{project}' > default.nix\n{steps}"));
+    assert!(has("main", "of-gitlab"));
+}
+
+#[test]
+fn a_job_that_fails_has_pushed_its_builds_and_leaves_no_trace() {
+    jobs_push_what_they_build(Lab::machine);
+}
+
+#[test]
+fn a_job_that_fails_has_pushed_its_builds_with_newer_nix() {
+    jobs_push_what_they_build(Lab::machine_with_newer_nix);
+}

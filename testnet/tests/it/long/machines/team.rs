@@ -1,0 +1,188 @@
+//! What a team does every day: share builds, push what colleagues need, and use a private upstream.
+
+use std::fs;
+
+use testnet::machine::Machine;
+use testnet::nginx::Nginx;
+use testnet::nix::random_path;
+use testnet::program::{self, until};
+use testnet::static_cache::StaticCache;
+use testnet::sys::{temp_dir, write_private};
+use testnet::tinyproxy::Tinyproxy;
+
+use super::{Lab, await_path, build, derivation, printed};
+
+fn is_listed(machine: &Machine, name: &str) -> bool {
+    printed(machine.root("attic-node ls main")).contains(name)
+}
+
+fn builds_are_shared(first: &Machine, second: &Machine) {
+    let built = build(first, "shared");
+    await_path(second, &built);
+    second
+        .user(&format!("nix-store --realise {built}"))
+        .succeeds();
+    let with_source = derivation("incomplete", "echo ${./notes} > $out");
+    first
+        .user(&format!("echo text > notes; nix-build -E '{with_source}'"))
+        .succeeds();
+    let status = first.root_ok("attic-node share status");
+    status
+        .prints("-notes, which is not offered")
+        .prints("attic-node push CACHE /nix/store/");
+}
+
+fn exec_pushes_only_its_own_builds(first: &Machine) {
+    let token = printed(
+        first.root("attic-node token create --sub alice --validity 1d --push main --pull main"),
+    );
+    let (half, wait) = (
+        derivation("half", "echo > $out"),
+        "until [ -e /tmp/go-on ]; do sleep 0.1; done",
+    );
+    let broken = derivation("broken", "exit 1 ${half}");
+    let script = format!("nix-build -E 'let half = {half}; in {broken}' || {wait}; exit 3");
+    first
+        .user(&format!("cat > job <<'END'\n{script}\nEND"))
+        .succeeds();
+    let job = program::start(&mut first.command(
+        "alice",
+        &format!("ATTIC_NODE_TOKEN={token} attic-node exec main -- sh job"),
+    ));
+    until("a push while the command runs", || {
+        is_listed(first, "-half")
+    });
+    first.root_ok(&format!(
+        "nix-build -E '{}'; touch /tmp/go-on",
+        derivation("of-root", "echo > $out")
+    ));
+    job.wait().exits_with(3);
+    assert!(!is_listed(first, "of-root"));
+}
+
+fn a_flake_outlives_its_input(first: &Machine, second: &Machine) {
+    let system = |text: String| {
+        text.replace(
+            "builtins.currentSystem",
+            &format!("\"{}-linux\"", std::env::consts::ARCH),
+        )
+    };
+    let (tool, app) = (
+        system(derivation("tool", "echo > $out")),
+        system(derivation(
+            "app",
+            "read word < ${library}/word; echo $word > $out; : ${tool}",
+        )),
+    );
+    let flake = format!(
+        r#"{{ inputs.library = {{ url = "file:///tmp/library.tar"; flake = false; }}; outputs = {{ self, library }}: let tool = {tool}; in {{ app = {app}; }}; }}"#
+    );
+    let write = format!("mkdir project; cd project; echo '{flake}' > flake.nix");
+    first.root_ok(&format!("mkdir library; echo hello > library/word; tar -cf /tmp/library.tar library; {write}; attic-node push main .#app --flake-inputs --build-closure"));
+    assert!(
+        ["-app", "-app.drv", "-tool", "-source"]
+            .iter()
+            .all(|name| is_listed(first, name))
+    );
+    let lock = printed(first.root("rm /tmp/library.tar; cat project/flake.lock"));
+    for path in printed(first.root("ls -d /nix/store/*-tool")).lines() {
+        await_path(second, path);
+    }
+    let nix = "nix --extra-experimental-features 'nix-command flakes'";
+    let built = second.user(&format!("{write}; echo '{lock}' > flake.lock; sed -i 's/echo $word/echo $word again/' flake.nix; {nix} build .#app; cat result"));
+    assert_eq!(printed(built), "hello again");
+}
+
+fn builds_are_pushed_until_uninstall(first: &Machine) {
+    first.root_ok("attic-node install --push main; systemctl stop attic-node");
+    build(first, "pushed");
+    first.root_ok("systemctl start attic-node");
+    until("the build to be pushed", || is_listed(first, "-pushed"));
+    first.root_ok("attic-node uninstall");
+    let left = printed(first.root("cat /etc/nix/nix.conf; ls -R /etc/nix /etc/systemd/system"));
+    assert!(!left.contains("attic-node"), "{left}");
+    build(first, "afterwards");
+}
+
+fn a_team_works(machine: fn(&mut Lab) -> Machine) {
+    let mut lab = Lab::new();
+    let [first, second] = [(); 2].map(|()| machine(&mut lab));
+    let deadline = format!(
+        "echo '{}' >> /etc/attic-node/config.toml",
+        crate::sharing::LONG_DEADLINE
+    );
+    first.root_ok("attic-node install --share-builds");
+    let ticket = printed(first.root("attic-node invite"));
+    second.root_ok(&format!("{deadline}; echo 'ticket-file = \"/etc/ticket\"' >> /etc/attic-node/config.toml; echo {ticket} > /etc/ticket; systemctl start attic-node"));
+    until("the second machine to join", || {
+        printed(first.root("attic-node status")).contains("2 members")
+    });
+    until("the cluster's cache", || {
+        second.root("attic-node key show main").stdout
+            == first.root("attic-node key show main").stdout
+    });
+    second.root_ok("attic-node install");
+
+    builds_are_shared(&first, &second);
+    exec_pushes_only_its_own_builds(&first);
+    a_flake_outlives_its_input(&first, &second);
+    builds_are_pushed_until_uninstall(&first);
+}
+
+#[test]
+fn colleagues_get_builds_that_are_shared_or_pushed() {
+    a_team_works(Lab::machine);
+}
+
+#[test]
+fn colleagues_get_builds_that_are_shared_or_pushed_with_newer_nix() {
+    a_team_works(Lab::machine_with_newer_nix);
+}
+
+#[test]
+fn the_service_reaches_a_private_upstream_through_a_proxy_while_its_token_changes() {
+    let (mut lab, upstream, dir) = (Lab::new(), StaticCache::serve("private-1"), temp_dir());
+    let host = lab.network.add_host();
+    let users = write_private(&dir.path().join("users"), "");
+    // Only the proxy reaches this address.
+    let directives = format!("auth_basic cache; auth_basic_user_file {users};");
+    let (nginx, proxy) = lab.network.place(host).enter(|| {
+        (
+            Nginx::start(
+                [127, 0, 0, 1].into(),
+                upstream.directory(),
+                None,
+                &directives,
+            ),
+            Tinyproxy::start(lab.network.address(host)),
+        )
+    });
+    let machine = lab.machine();
+    let config = format!(
+        "[pull-through]\nproxy = {:?}\n[[cache]]\nname = \"team\"\npublic = false\n\
+         [[upstream]]\nurl = {:?}\npublic-keys = [{:?}]\ncaches = [\"team\"]\nnetrc-file = \"/etc/upstream-netrc\"",
+        proxy.url(),
+        nginx.url(),
+        upstream.key.public
+    );
+    machine.root_ok(&format!(
+        "echo '{config}' >> /etc/attic-node/config.toml; echo 'trusted-public-keys = {}' >> /etc/nix/nix.conf; attic-node install; attic-node use team --system",
+        upstream.key.public
+    ));
+
+    for token in ["first", "second"] {
+        let path = random_path(&format!("private-{token}"), 1000);
+        upstream.add(&[&path], "xz");
+        fs::write(&users, format!("me:{{PLAIN}}{token}\n")).unwrap();
+        machine.root_ok(&format!(
+            "echo machine 127.0.0.1 login me password {token} > /etc/upstream-netrc"
+        ));
+        let ask = format!(
+            "nix-store --store http://127.0.0.1:7745/team --option narinfo-cache-negative-ttl 0 --check-validity {path}"
+        );
+        until("the token to count", || machine.root(&ask).status.success());
+        machine
+            .user(&format!("nix-store --realise {path}"))
+            .succeeds();
+    }
+}
