@@ -59,9 +59,8 @@ impl Replicator {
         let mut clients = Clients::default();
         let (mut sweep, mut count_at, mut pause) = (Sweep::new(), Instant::now(), RETRY_MIN);
         loop {
-            if let due = replicas.take_due()
-                && !due.is_empty()
-            {
+            let due = replicas.take_due();
+            if !due.is_empty() {
                 self.request_copies(due, goal).await;
                 count_at = count_at.min(Instant::now() + pause);
             }

@@ -55,6 +55,10 @@ impl Pair {
             first: Vec::new(),
         };
         until("the path is announced", || !pair.dots(&pair.one).is_empty()).await;
+        until("the outbox is empty", || {
+            pair.one.cluster().announcer.noted() == 0
+        })
+        .await;
         pair.first = pair.dots(&pair.one);
         until("both know of it", || pair.dots(&pair.two) == pair.first).await;
         pair.two.store_copy(name, 1, noise(name, 50_000)).await;

@@ -40,6 +40,7 @@ impl Announcer {
     ) -> Result<(), ShareError> {
         let signed = Signed::new(config.clone(), &Identity::from_seed(*seed));
         let id = config.genesis.cache_id();
+        self.versions.lock().insert(id, config.version);
         self.append_for(cache, id, vec![Record::Cache(signed)]);
         self.give_keys(cache, &config, seed)
     }
@@ -53,11 +54,12 @@ impl Announcer {
             };
             let founded = cache.settings.founded_as.as_ref().unwrap_or(&cache.name);
             let genesis = genesis_of(founded, &seed);
-            if self.view.cache(id).is_some() || genesis.cache_id() != id {
+            // `share` holds this lock, and its record may still be on its way to the log.
+            let _paging = self.paging.lock();
+            if self.is_changing(id) || self.view.cache(id).is_some() || genesis.cache_id() != id {
                 continue;
             }
             tracing::warn!(cache = %cache.name, "cache is missing from the log; announcing it again");
-            let _paging = self.paging.lock();
             self.outbox.lock().note_all(id)?;
             self.announce_cache(&cache, self.first_config(&cache, genesis), &seed)?;
         }
