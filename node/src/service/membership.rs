@@ -150,6 +150,8 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
             .is_some_and(|it| it.scopes.may_write(&config.genesis.name))
             && orphaned.iter().all(|(other, _)| other != id)
     });
+    // The next command must not count on this node, as an administrator least of all.
+    admins::until(&cluster, || async { cluster.view.is_revoked(node) }).await;
     Ok(RevokeReply {
         tickets_withdrawn: withdrawn.map_err(Failure::internal)?,
         caches: orphaned
