@@ -124,7 +124,7 @@ impl LocalStore {
     fn evaluate(&self, installable: &Path) -> Result<Vec<StorePath>, NixError> {
         let mut command = nix("nix-command flakes");
         command.arg("path-info").args(&self.options);
-        let printed = printed_by(command.arg("--").arg(installable))?;
+        let printed = printed_by(command.arg("--").arg(installable), NixError::Failed)?;
         parse_paths(String::from_utf8_lossy(&printed).lines())
     }
 
@@ -214,7 +214,10 @@ impl LocalStore {
             let mut command = nix("nix-command");
             command.args(["path-info", "--json", "--option", "substitute", "false"]);
             command.args(format).args(&self.options).args(flags);
-            Ok(path_info::parse(&printed_by(command.args(paths))?)?)
+            Ok(path_info::parse(&printed_by(
+                command.args(paths),
+                NixError::Failed,
+            )?)?)
         };
         match run(&[]) {
             // Nix has announced that `--json-format` will become mandatory.
@@ -244,15 +247,16 @@ fn parse_name(name: &str, argument: &Path) -> Result<StorePath, NixError> {
     })
 }
 
-fn printed_by(command: &mut Command) -> Result<Vec<u8>, NixError> {
+/// `failed` makes the error from Nix's message.
+fn printed_by(
+    command: &mut Command,
+    failed: impl FnOnce(String) -> NixError,
+) -> Result<Vec<u8>, NixError> {
     let output = command.output().map_err(NixError::Run)?;
     if output.status.success() {
         Ok(output.stdout)
     } else {
-        Err(NixError::Failed(error_message(
-            &output.stderr,
-            output.status,
-        )))
+        Err(failed(error_message(&output.stderr, output.status)))
     }
 }
 

@@ -190,7 +190,7 @@ pub struct Layers {
     faults: Vec<ConfigError>,
     file: Option<PathBuf>,
     default_data_dir: Option<PathBuf>,
-    /// Those of the environment.
+    /// The proxies that the environment names.
     proxies: Proxies,
 }
 

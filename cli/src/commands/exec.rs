@@ -29,7 +29,7 @@ use crate::nix::derivation::outputs;
 use crate::nix::effect::Settings;
 use crate::nix::{Extent, LocalStore, daemon_proxy};
 use crate::queue::Queue;
-use crate::shell::quote;
+
 use crate::system::{daemon, hook};
 use crate::ui::{Ui, unix_now};
 
@@ -54,7 +54,7 @@ pub(super) async fn run(context: &Context, args: &ExecArgs) -> Result<()> {
     let (ended, builds) = unbounded_channel();
     let mut queueing = tokio::spawn(queue_outputs(ui.clone(), builds, store, queue.clone()));
     let pushing = async {
-        // What is left is tried again, and reported, at the end.
+        // Paths that stay queued are tried again, and reported, at the end.
         let _ = push_forever(context, &queue, &mut pusher).await;
         pending().await
     };
@@ -121,10 +121,8 @@ fn watch_builds(
             env::current_exe().map_err(CliError::file("find", "this program"))?,
             dir.join("hook"),
         );
-        let mut script = hook::script(&program, queue.dir());
-        if let Some(other) = settings.get(hook::SETTING).filter(|it| !it.is_empty()) {
-            script = script.replace("\nexit 0\n", &format!("\nexec {}\n", quote(other)));
-        }
+        let configured = settings.get(hook::SETTING).filter(|it| !it.is_empty());
+        let script = hook::script(&program, queue.dir(), configured);
         files::write(&file, script.as_bytes(), 0o700).map_err(CliError::file("write", &file))?;
         config += &format!("\n{} = {}", hook::SETTING, file.display());
         None

@@ -61,11 +61,12 @@ async fn status(context: &Context, json: bool) -> Result<()> {
     } in &missing
     {
         if let Some((why, remedy)) = why_withheld(offer) {
-            let cache = "attic-node push CACHE /nix/store";
             ui.warn(format_args!(
                 "members cannot use {build}: it needs {reference}, which is not offered, as {why}"
             ));
-            ui.hint(format_args!("{remedy}, or run: {cache}/{reference}"));
+            ui.hint(format_args!(
+                "{remedy}, or run: attic-node push CACHE /nix/store/{reference}"
+            ));
         }
     }
     hint_at_builds(ui, &status);
@@ -79,21 +80,18 @@ pub(super) async fn decide(context: &Context, args: ShareArgs) -> Result<()> {
         args.share_builds,
     );
     // A node of an older version has no such route.
-    if context.ui.can_ask()
+    if share.is_none()
+        && context.ui.can_ask()
         && let Ok(SharingStatus { offer, .. }) = context.client()?.sharing().await
+        && offer.state == ShareState::Undecided
     {
         let ask = async |question| {
             let ui = context.ui.clone();
             spawn_blocking(move || ui.ask(question)).await.ok()
         };
-        if share.is_none() && offer.state == ShareState::Undecided {
-            share = ask(QUESTION).await;
-            if share == Some(true)
-                && builds.or(offer.builds).is_none()
-                && offer.cannot_sign.is_none()
-            {
-                builds = ask(BUILDS_QUESTION).await;
-            }
+        share = ask(QUESTION).await;
+        if share == Some(true) && builds.or(offer.builds).is_none() && offer.cannot_sign.is_none() {
+            builds = ask(BUILDS_QUESTION).await;
         }
     }
     if let Some(builds) = builds {

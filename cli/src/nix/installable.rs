@@ -8,7 +8,7 @@ use attic_store::StorePath;
 use serde_json::Value;
 
 use crate::nix::program::{nix, nix_command};
-use crate::nix::{ARGUMENTS_MAX, LocalStore, NixError, error_message, parse_paths};
+use crate::nix::{ARGUMENTS_MAX, LocalStore, NixError, parse_paths, printed_by};
 
 /// A flake's URL or directory, with an attribute after `#` unless the default package is meant.
 #[derive(Clone, Copy)]
@@ -183,14 +183,8 @@ fn is_derivation(path: &StorePath) -> bool {
 }
 
 fn run(name: &'static str, command: &mut Command) -> Result<String, NixError> {
-    let output = command.output().map_err(NixError::Run)?;
-    if !output.status.success() {
-        return Err(NixError::Command(
-            name,
-            error_message(&output.stderr, output.status),
-        ));
-    }
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    let printed = printed_by(command, |message| NixError::Command(name, message))?;
+    Ok(String::from_utf8_lossy(&printed).into_owned())
 }
 
 fn run_json(name: &'static str, command: &mut Command) -> Result<Value, NixError> {

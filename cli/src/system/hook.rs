@@ -15,15 +15,16 @@ use crate::ui::Ui;
 
 pub(crate) const SETTING: &str = "post-build-hook";
 
-/// A script that exits with 0 even if the program is gone.
-pub(crate) fn script(program: &Path, queue: &Path) -> String {
+/// A script that exits with 0 even if the program is gone, unless it goes on to a `next` hook.
+pub(crate) fn script(program: &Path, queue: &Path, next: Option<&str>) -> String {
+    let end = next.map_or("exit 0".to_owned(), |next| format!("exec {}", quote(next)));
     let [program, queue] = [program, queue].map(|path| quote(&path.display().to_string()));
     format!(
         "#!/bin/sh\n\
          # Queues what Nix built, for `attic-node queue run` to push. {SIGNATURE}\n\
          # Nix stops building when its hook fails, so this one never does.\n\
          {program} hook --queue {queue}\n\
-         exit 0\n"
+         {end}\n"
     )
 }
 
@@ -32,7 +33,7 @@ pub(crate) fn refuse_other() -> Result<()> {
     let settings = Settings::of_system().map_err(CliError::NixSettings)?;
     let other = settings
         .get(SETTING)
-        .filter(|path| !path.is_empty() && in_use().is_none());
+        .filter(|path| !path.is_empty() && !is_ours(path));
     fail_with(other.map(|path| format!(
         "Nix runs only one {SETTING}, and has {path}: remove that setting, or call the script of `attic-node queue hook` from it"
     )))
@@ -45,14 +46,8 @@ pub(crate) fn add(
     program: &Path,
     queue: &Path,
 ) -> Result<bool> {
-    let (file, old) = (
-        conf.path()
-            .with_file_name(SCRIPT_NAME)
-            .display()
-            .to_string(),
-        in_use(),
-    );
-    changes.write(&file, script(program, queue).as_bytes(), 0o755)?;
+    let (file, old) = (script_beside(conf), in_use());
+    changes.write(&file, script(program, queue, None).as_bytes(), 0o755)?;
     if old.as_ref() == Some(&file) {
         return Ok(false);
     }
@@ -74,11 +69,7 @@ pub(crate) fn remove_setting(conf: &mut NixConf, script: Option<&str>) {
 
 /// Deletes the script of [`add`], unless a running build would fail without it.
 pub(crate) fn remove_script(changes: &Changes, conf: &ConfFile) -> Result<()> {
-    let file = conf
-        .path()
-        .with_file_name(SCRIPT_NAME)
-        .display()
-        .to_string();
+    let file = script_beside(conf);
     if daemon::is_building() || in_use().as_ref() == Some(&file) || !daemon::is_restarted_for_us() {
         return Ok(());
     }
@@ -88,8 +79,18 @@ pub(crate) fn remove_script(changes: &Changes, conf: &ConfFile) -> Result<()> {
 /// The path of the hook that Nix runs for all users, if it is such a script.
 pub(crate) fn in_use() -> Option<String> {
     let path = Settings::of_system().ok()?.get(SETTING)?.to_owned();
-    let is_ours = fs::read_to_string(&path).ok()?.contains(SIGNATURE);
-    is_ours.then_some(path)
+    is_ours(&path).then_some(path)
+}
+
+fn is_ours(script: &str) -> bool {
+    fs::read_to_string(script).is_ok_and(|text| text.contains(SIGNATURE))
+}
+
+fn script_beside(conf: &ConfFile) -> String {
+    conf.path()
+        .with_file_name(SCRIPT_NAME)
+        .display()
+        .to_string()
 }
 
 /// For a hook that is set in a file which we do not edit.

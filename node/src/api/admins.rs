@@ -47,7 +47,7 @@ pub struct RightsReply {
     pub keys_to_rotate: Vec<String>,
 }
 
-/// What a ticket did for a node that is a member already.
+/// The effect of a ticket on a node that is a member already.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct RedeemReply {
     /// Whether the node has got the ticket's rights in place of others.

@@ -7,7 +7,7 @@
 use attic_store::narinfo::PathInfo;
 use serde::{Deserialize, Serialize};
 
-/// What the node and the connected members know of a path.
+/// The places of a path, as far as the node and the connected members know them.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Diagnosis {
     /// Set if the node would serve it now.
@@ -16,7 +16,7 @@ pub struct Diagnosis {
     pub absent_holders: Vec<String>,
     /// Whether it was removed from the cache.
     pub removed: bool,
-    /// What this machine's Nix store does with it.
+    /// Whether this machine's Nix store offers the path.
     pub own_store: StoreOffer,
     /// The same for each connected member, by its name.
     pub stores: Vec<(String, StoreOffer)>,

@@ -31,7 +31,7 @@ pub(super) struct Unusable {
     pub(super) invalid: bool,
 }
 
-/// What to push besides the named paths.
+/// The options that add to the named paths.
 #[derive(Clone, Copy)]
 struct Wanted {
     extent: Extent,
