@@ -1,5 +1,7 @@
 //! Names of nodes, clusters, caches, manifests and records.
 
+use attic_store::StorePathHash;
+
 use std::fmt::{Debug, Display, Formatter, Result as FmtResult};
 use std::str::FromStr;
 
@@ -132,6 +134,23 @@ hex_id!(
     32,
     "manifest"
 );
+
+hex_id!(
+    /// A build: hash of its first output path. It does not reveal the path.
+    ///
+    /// **Shape**: 16 bytes, 32 lower-case hex digits in text.
+    BuildId,
+    16,
+    "build"
+);
+
+impl BuildId {
+    /// The id of the build whose first output, in the order of their names, is this path.
+    pub fn of(output: &StorePathHash) -> BuildId {
+        let hash = blake3::derive_key("attic-node 2026-12 build claim", output.as_bytes());
+        BuildId(*hash.first_chunk().expect("a hash has 32 bytes"))
+    }
+}
 
 impl ManifestId {
     /// The id of a manifest with this encoding.

@@ -13,4 +13,9 @@ impl Millis {
     pub const fn plus(self, span: Duration) -> Millis {
         Millis(self.0.saturating_add(span.as_millis() as u64))
     }
+
+    /// The time that has passed since `earlier`; zero if that is later.
+    pub const fn since(self, earlier: Millis) -> Duration {
+        Duration::from_millis(self.0.saturating_sub(earlier.0))
+    }
 }

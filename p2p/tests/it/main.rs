@@ -1,5 +1,6 @@
 //! Tests of this crate's public API, one module per area.
 
+mod builds;
 mod cluster;
 mod directory;
 mod golden;

@@ -1,0 +1,91 @@
+//! The rules of claims that the simulator's schedules do not reach.
+
+use std::time::Duration;
+
+use attic_p2p::builds::claims::{BUILD_TIME_MIN, CLAIMS_MAX, Claim, Claims, LEASE, Report, Stage};
+use attic_p2p::builds::waiter::{Advice, Waiter};
+use attic_p2p::control::REQUEST_LEN_MAX;
+use attic_p2p::ids::{BuildId, CacheId, NodeId};
+use attic_p2p::time::Millis;
+
+const ME: NodeId = NodeId::from_bytes([1; 32]);
+const OTHER: NodeId = NodeId::from_bytes([2; 32]);
+const CACHE: CacheId = CacheId::from_bytes([3; 16]);
+const START: Millis = Millis(1000);
+
+fn build(number: usize) -> BuildId {
+    BuildId::from_bytes((number as u128).to_be_bytes())
+}
+
+fn report(version: u64, stage: Stage, numbers: impl IntoIterator<Item = usize>) -> Report {
+    let claim = |number| Claim {
+        build: build(number),
+        stage,
+        millis: u64::MAX,
+    };
+    Report {
+        version,
+        cache: Some(CACHE),
+        claims: numbers.into_iter().map(claim).collect(),
+    }
+}
+
+#[test]
+fn an_overtaken_report_is_ignored_until_the_newer_one_has_lapsed() {
+    let mut claims = Claims::new(ME, START);
+    claims.receive(OTHER, report(9, Stage::Running, []), START);
+    claims.receive(OTHER, report(8, Stage::Running, [1]), START);
+    assert_eq!(claims.under_way(START).count(), 0);
+    let later = START.plus(LEASE);
+    claims.receive(OTHER, report(8, Stage::Running, [1]), later);
+    assert_eq!(claims.under_way(later).count(), 1);
+}
+
+#[test]
+fn a_quick_build_leaves_no_result() {
+    for (time, stages) in [
+        (BUILD_TIME_MIN / 2, &[][..]),
+        (BUILD_TIME_MIN, &[Stage::Built]),
+    ] {
+        let mut claims = Claims::new(ME, START);
+        claims.propose(build(1), CACHE, START);
+        claims.finish(build(1), time, START);
+        assert_eq!(
+            Vec::from_iter(claims.report(START).claims.iter().map(|it| it.stage)),
+            stages
+        );
+    }
+}
+
+#[test]
+fn nobody_waits_for_a_cache_that_its_nix_does_not_use() {
+    for stage in [Stage::Running, Stage::Built] {
+        let (mut claims, mut waiter) = (Claims::new(ME, START), Waiter::new(Duration::MAX));
+        claims.receive(OTHER, report(1, stage, [1]), START);
+        assert_eq!(
+            waiter.advise(&claims, build(1), |_| false, START),
+            Advice::Build
+        );
+        assert_ne!(
+            waiter.advise(&claims, build(1), |_| true, START),
+            Advice::Build
+        );
+    }
+}
+
+#[test]
+fn a_flood_of_claims_and_results_is_bounded() {
+    let mut claims = Claims::new(ME, START);
+    for round in 0..100 {
+        let numbers = round * CLAIMS_MAX..(round + 1) * CLAIMS_MAX;
+        claims.receive(OTHER, report(1, Stage::Built, numbers), START);
+    }
+    assert!(claims.result(build(0)).is_none() && claims.result(build(99 * CLAIMS_MAX)).is_some());
+    claims.receive(OTHER, report(1, Stage::Running, 0..10 * CLAIMS_MAX), START);
+    assert_eq!(claims.under_way(START).count(), CLAIMS_MAX);
+    for number in 0..10 * CLAIMS_MAX {
+        claims.propose(build(number), CACHE, START);
+    }
+    let sent = postcard::to_stdvec(&claims.report(Millis(u64::MAX))).unwrap();
+    assert!(sent.len() < REQUEST_LEN_MAX);
+}
