@@ -16,8 +16,9 @@
 //! - `oracle` checks invariants; `measurements` measures;
 //! - `batch` runs many seeds, `report` formats the results.
 //!
-//! [`collection`] is a second simulator, of keepers that collect garbage in one bucket, and
-//! [`admins`] a third, of administrators that change a partitioned cluster.
+//! [`collection`] is a second simulator, of keepers that collect garbage in one bucket,
+//! [`admins`] a third, of administrators that change a partitioned cluster, and [`builds`] a fourth,
+//! of machines that need the same derivations.
 
 pub use crate::batch::{run_seeds, threads};
 pub use crate::mutant::Mutant;
@@ -28,6 +29,7 @@ pub use crate::simulation::run;
 
 pub mod admins;
 mod batch;
+pub mod builds;
 pub mod collection;
 mod content;
 pub mod credentials;

@@ -2,6 +2,7 @@
 //! catch, and download times.
 
 mod admins;
+mod builds;
 mod collection;
 mod exchange;
 mod mutants;

@@ -1,0 +1,255 @@
+//! Machines whose Nix builds the same graph of derivations, and which split the work by claims.
+//!
+//! Claims and waiters are the node's real code. Nix, the hook and the network are modelled.
+
+use std::time::Duration;
+
+use attic_p2p::builds::claims::{Claim, LEASE, Report, Stage};
+use attic_p2p::control::REQUEST_DEADLINE;
+use attic_p2p::ids::NodeId;
+use attic_p2p::time::Millis;
+
+use crate::builds::graph::Graph;
+use crate::builds::machine::{CACHE, Machine};
+use crate::event_queue::EventQueue;
+use crate::seed::Seed;
+
+mod graph;
+mod machine;
+
+pub use self::machine::{Mutant, WAIT_MAX};
+
+/// What befalls the last machine. It builds only under the first three.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fault {
+    /// Nothing.
+    None,
+    /// Its node restarts now and then, and a tenth of all messages is lost or late.
+    Restarts,
+    /// It falls asleep for good, in the middle of its work.
+    FallsAsleep,
+    /// It never replies, like a member of an older version.
+    Silent,
+    /// It claims every build, for ever.
+    ClaimsAll,
+    /// It claims every build, and drops the claims every few seconds.
+    Flaps,
+    /// It says that it has built everything.
+    OffersAll,
+}
+
+/// The measurements of one run, over the machines without a fault.
+#[derive(Debug)]
+pub struct Outcome {
+    /// The size of the graph.
+    pub derivations: usize,
+    /// Builds on all machines.
+    pub builds: usize,
+    /// The time that the slowest machine needs by itself.
+    pub alone: Duration,
+    /// The time that the slowest machine took; `None` if one never finished.
+    pub together: Option<Duration>,
+    /// The longest that a derivation was postponed without a break.
+    pub longest_wait: Duration,
+    /// The most proposals of one machine that waited the whole time for objections.
+    pub slow_proposals: usize,
+    /// Whether no report was sent any more, some time after the last build.
+    pub is_quiet: bool,
+}
+
+/// Runs one schedule.
+pub fn run(seed: u64, fault: Fault, mutant: Option<Mutant>) -> Outcome {
+    let mut random = Seed::new(seed);
+    let graph = Graph::random(&mut random);
+    let machines = (0..3 + random.below(3)).map(|_| Machine::new(&mut random, mutant));
+    let mut world = World {
+        machines: machines.collect(),
+        events: EventQueue::default(),
+        asleep_at: Millis(1000 + random.below(8000)),
+        last_report: Millis(0),
+        random,
+        graph,
+        fault,
+    };
+    world.events.at(Duration::ZERO, Event::Step);
+    let mut end = TIME_MAX;
+    while let Some(event) = world.events.next(end) {
+        world.handle(event);
+        if end == TIME_MAX && world.healthy().all(|it| it.took.is_some()) {
+            end = world.events.now() + 4 * LEASE;
+        }
+    }
+    let healthy = || world.healthy();
+    Outcome {
+        derivations: world.graph.len(),
+        builds: world.machines.iter().map(|it| it.builds).sum(),
+        alone: healthy()
+            .map(|it| world.graph.time_with(it.slots))
+            .max()
+            .unwrap_or_default(),
+        together: healthy().try_fold(Duration::ZERO, |most, it| Some(most.max(it.took?))),
+        longest_wait: healthy()
+            .map(|it| it.longest_wait)
+            .max()
+            .unwrap_or_default(),
+        slow_proposals: healthy().map(|it| it.slow_proposals).max().unwrap_or(0),
+        is_quiet: world.now().since(world.last_report) >= LEASE,
+    }
+}
+
+struct World {
+    random: Seed,
+    graph: Graph,
+    machines: Vec<Machine>,
+    events: EventQueue<Event>,
+    fault: Fault,
+    asleep_at: Millis,
+    /// Of a machine without a fault.
+    last_report: Millis,
+}
+
+enum Event {
+    Step,
+    Report {
+        from: usize,
+        to: usize,
+        report: Report,
+    },
+    Reply {
+        from: usize,
+        to: usize,
+        reply: Option<Report>,
+    },
+}
+
+impl World {
+    fn now(&self) -> Millis {
+        Millis(0).plus(self.events.now())
+    }
+
+    fn healthy(&self) -> impl Iterator<Item = &Machine> {
+        let faulty = usize::from(self.fault != Fault::None);
+        self.machines[..self.machines.len() - faulty].iter()
+    }
+
+    fn fault_of(&self, at: usize) -> Fault {
+        match self.fault {
+            _ if at + 1 < self.machines.len() => Fault::None,
+            Fault::FallsAsleep if self.now() >= self.asleep_at => Fault::Silent,
+            fault => fault,
+        }
+    }
+
+    fn handle(&mut self, event: Event) {
+        let now = self.now();
+        match event {
+            Event::Step => {
+                (0..self.machines.len()).for_each(|at| self.step(at));
+                self.events.after(STEP, Event::Step);
+            }
+            Event::Report { from, to, report } => {
+                let sender = self.machines[from].id;
+                self.machines[to].claims.receive(sender, report, now);
+                let reply = self.report_of(to).filter(|_| !self.is_lost());
+                let delay = reply.as_ref().map_or(REQUEST_DEADLINE, |_| self.delay());
+                self.events.after(
+                    delay,
+                    Event::Reply {
+                        from: to,
+                        to: from,
+                        reply,
+                    },
+                );
+            }
+            Event::Reply { from, to, reply } => {
+                let sender = self.machines[from].id;
+                self.machines[to].claims.replied(sender, reply, now);
+            }
+        }
+    }
+
+    fn step(&mut self, at: usize) {
+        let (now, fault, me) = (self.now(), self.fault_of(at), self.machines[at].id);
+        let audience = Vec::from_iter(self.machines.iter().map(|it| it.id).filter(|id| *id != me));
+        let due = match fault {
+            Fault::Restarts if self.random.chance(0.002) => return self.machines[at].restart(now),
+            Fault::None | Fault::Restarts | Fault::FallsAsleep => {
+                let fetched = self.machines[at].fetches_due(now);
+                for (derivation, builder) in fetched {
+                    let builder = self.number_of(builder);
+                    let arrives = self.fault_of(builder) != Fault::Silent
+                        && self.machines[builder].has(derivation);
+                    self.machines[at].end_fetch(&self.graph, derivation, arrives);
+                }
+                self.machines[at].step(&self.graph, &audience, now);
+                self.machines[at].claims.due(&audience, now)
+            }
+            Fault::ClaimsAll | Fault::Flaps | Fault::OffersAll if now.0 % 500 == 0 => audience,
+            Fault::ClaimsAll | Fault::Flaps | Fault::OffersAll | Fault::Silent => Vec::new(),
+        };
+        for to in due {
+            let (from, to) = (at, self.number_of(to));
+            if fault == Fault::None {
+                self.last_report = now;
+            }
+            match self.report_of(from).filter(|_| !self.is_lost()) {
+                Some(report) => {
+                    let delay = self.delay();
+                    self.events.after(delay, Event::Report { from, to, report });
+                }
+                None => self.events.after(
+                    REQUEST_DEADLINE,
+                    Event::Reply {
+                        from: to,
+                        to: from,
+                        reply: None,
+                    },
+                ),
+            }
+        }
+    }
+
+    fn report_of(&self, at: usize) -> Option<Report> {
+        let now = self.now();
+        let lie = |stage, count| {
+            let claim = |number| Claim {
+                build: self.graph.id(number),
+                stage,
+                millis: 5000,
+            };
+            Report {
+                version: now.0,
+                cache: Some(CACHE),
+                claims: (0..count).map(claim).collect(),
+            }
+        };
+        Some(match self.fault_of(at) {
+            Fault::None | Fault::Restarts | Fault::FallsAsleep => {
+                self.machines[at].claims.report(now)
+            }
+            Fault::Silent => return None,
+            Fault::Flaps if now.0 % 8000 >= 6500 => lie(Stage::Running, 0),
+            Fault::ClaimsAll | Fault::Flaps => lie(Stage::Running, self.graph.len()),
+            Fault::OffersAll => lie(Stage::Built, self.graph.len()),
+        })
+    }
+
+    fn number_of(&self, node: NodeId) -> usize {
+        self.machines
+            .iter()
+            .position(|it| it.id == node)
+            .expect("only machines send reports")
+    }
+
+    fn is_lost(&mut self) -> bool {
+        self.fault == Fault::Restarts && self.random.chance(0.05)
+    }
+
+    fn delay(&mut self) -> Duration {
+        let most = if self.is_lost() { 2000 } else { 15 };
+        Duration::from_millis(1 + self.random.below(most))
+    }
+}
+
+const STEP: Duration = Duration::from_millis(10);
+const TIME_MAX: Duration = Duration::from_secs(600);

@@ -1,0 +1,61 @@
+//! Machines that need the same derivations split the work, and no member can hold them up.
+
+use std::time::Duration;
+
+use testnet_sim::builds::{Fault, Mutant, Outcome, WAIT_MAX, run};
+
+fn runs(fault: Fault, mutant: Option<Mutant>) -> impl Iterator<Item = (u64, Outcome)> {
+    (0..SEEDS).map(move |seed| (seed, run(seed, fault, mutant)))
+}
+
+#[test]
+fn each_derivation_is_built_once_and_every_machine_is_done_sooner() {
+    for fault in [Fault::None, Fault::Silent] {
+        for (seed, it) in runs(fault, None) {
+            let is_sooner = it.together.is_some_and(|time| time < it.alone);
+            assert!(
+                it.builds == it.derivations && is_sooner,
+                "{fault:?}, seed {seed}: {it:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_silent_member_delays_one_proposal_at_most() {
+    for (seed, it) in runs(Fault::Silent, None) {
+        assert!(it.slow_proposals <= 1, "seed {seed}: {it:?}");
+    }
+}
+
+#[test]
+fn a_faulty_member_costs_a_command_the_limit_once_at_most() {
+    use Fault::{ClaimsAll, FallsAsleep, Flaps, OffersAll, Restarts};
+    for fault in [Restarts, FallsAsleep, ClaimsAll, Flaps, OffersAll] {
+        for (seed, it) in runs(fault, None) {
+            let limit = WAIT_MAX + Duration::from_secs(3);
+            let is_in_time = it.together.is_some_and(|time| time < it.alone + limit);
+            assert!(
+                is_in_time && it.longest_wait < limit && it.is_quiet,
+                "{fault:?}, seed {seed}: {it:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn every_broken_machine_is_caught() {
+    let mut hasty = runs(Fault::None, Some(Mutant::SkipsObjections));
+    assert!(hasty.any(|(_, it)| it.builds > it.derivations));
+    for (fault, mutant) in [
+        (Fault::OffersAll, Mutant::ForgetsFailedFetches),
+        (Fault::ClaimsAll, Mutant::ForgetsWaits),
+    ] {
+        assert!(
+            runs(fault, Some(mutant)).any(|(_, it)| it.together.is_none()),
+            "{mutant:?}"
+        );
+    }
+}
+
+const SEEDS: u64 = 40;
