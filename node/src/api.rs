@@ -55,6 +55,7 @@ pub use self::cluster::{
 
 pub mod admins;
 pub mod bucket;
+pub mod builds;
 pub mod cluster;
 mod defaults;
 pub mod diagnosis;
@@ -120,6 +121,9 @@ pub struct Status {
     /// Sharing of Nix stores.
     #[serde(default)]
     pub nix_store: sharing::SharingStatus,
+    /// Builds that members share the work of.
+    #[serde(default)]
+    pub builds: builds::BuildsStatus,
     /// The time of the next garbage collection.
     #[serde(default)]
     pub next_collection_at: u64,

@@ -16,6 +16,8 @@
 pub(crate) mod addresses;
 pub(crate) mod announce;
 pub(crate) mod blobs;
+pub(crate) mod claims;
+mod clock;
 pub(crate) mod countersign;
 pub(crate) mod current;
 pub(crate) mod error;

@@ -22,8 +22,9 @@ use crate::config::table::{Setting, Table};
 pub use self::error::ConfigError;
 pub(crate) use self::keys::TlsConfig;
 pub use self::keys::{
-    AuthConfig, CacheConfig, ClusterConfig, GcConfig, HttpConfig, LogConfig, NixStoreConfig,
-    OidcConfig, PullThroughConfig, PushConfig, S3Config, StoreConfig, UpstreamConfig,
+    AuthConfig, BuildOnceConfig, CacheConfig, ClusterConfig, GcConfig, HttpConfig, LogConfig,
+    NixStoreConfig, OidcConfig, PullThroughConfig, PushConfig, S3Config, StoreConfig,
+    UpstreamConfig,
 };
 pub use self::value::{UnixSocket, duration, path, size};
 
@@ -52,6 +53,7 @@ pub struct Config {
     /// A pattern of `nix-store.exclude` that matches no name. The node then offers no path, since
     /// it cannot tell which were meant, but it starts: Nix relies on it.
     pub(crate) exclude_fault: Option<ConfigError>,
+    pub(crate) build_once: BuildOnceConfig,
     pub(crate) s3: Option<S3Config>,
     pub(crate) pull_through: PullThroughConfig,
     /// Every `[[upstream]]`, in the order of the file.
@@ -273,6 +275,7 @@ impl Layers {
             cluster: ClusterConfig::read(top)?,
             exclude_fault: exclude_fault(top, &nix_store.exclude),
             nix_store,
+            build_once: BuildOnceConfig::read(top)?,
             s3: bucket(top)?,
             pull_through: PullThroughConfig::read(top)?,
             upstreams: self.upstreams().collect::<Result<_, _>>()?,

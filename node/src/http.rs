@@ -48,6 +48,7 @@ mod attic_nar;
 mod blob;
 pub(crate) mod body;
 pub(crate) mod bucket;
+mod builds;
 pub(crate) mod client;
 mod cluster;
 mod condition;

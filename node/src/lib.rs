@@ -49,6 +49,7 @@
 pub mod api;
 mod auth;
 mod bucket;
+mod builds;
 mod caches;
 mod cluster;
 pub mod config;

@@ -13,7 +13,8 @@ use prometheus_client::registry::{Registry, Unit};
 
 use crate::metrics::cluster::ClusterMetrics;
 use crate::metrics::table::{
-    BucketMetrics, GcMetrics, Level, NixStoreMetrics, PushMetrics, StoreMetrics, registered,
+    BucketMetrics, BuildMetrics, GcMetrics, Level, NixStoreMetrics, PushMetrics, StoreMetrics,
+    registered,
 };
 
 pub(crate) mod cluster;
@@ -34,6 +35,7 @@ pub(crate) struct Metrics {
     pub(crate) bucket: BucketMetrics,
     pub(crate) cluster: ClusterMetrics,
     pub(crate) nix_store: NixStoreMetrics,
+    pub(crate) builds: BuildMetrics,
     pub(crate) connections: Gauge,
     /// Set on scrape.
     pub(crate) members_away: Level,
@@ -117,6 +119,7 @@ impl Metrics {
             sent: sources(registry, "sent_bytes", "Body bytes sent, by origin"),
             narinfo_hits: sources(registry, "narinfo_hits", "Narinfos found, by origin"),
             nix_store: NixStoreMetrics::new(registry),
+            builds: BuildMetrics::new(registry),
             narinfo_misses: registered(registry, "narinfo_misses", "Narinfos not found anywhere"),
             nar_sent: registered(registry, "nar_sent_bytes", "Bytes of NARs sent"),
             push: PushMetrics::new(registry),

@@ -182,6 +182,25 @@ impl NixStore {
         }
     }
 
+    /// The cache whose readers are offered what is built here, now.
+    pub(crate) fn builds_cache(&self, caches: &Caches) -> Option<Arc<Cache>> {
+        let is_offered = self.is_on() && self.errors.lock().unreadable.is_none();
+        match self.rules(caches).local_builds.filter(|_| is_offered)? {
+            Scope::ReadersOf(cache) => caches.find_shared(&cache),
+            Scope::AllMembers => None,
+        }
+    }
+
+    /// Whether one of these paths is not offered because of its name.
+    pub(crate) fn withholds(&self, caches: &Caches, paths: &[StorePath]) -> bool {
+        let rules = self.rules(caches);
+        paths.iter().any(|path| rules.withholds(path))
+    }
+
+    pub(crate) fn is_valid(&self, path: &StorePath) -> bool {
+        matches!(self.catalog.find(path.hash()), Ok(Some(_)))
+    }
+
     pub(crate) fn status(&self, caches: &Caches) -> OfferStatus {
         let errors = self.is_on().then(|| self.errors.lock().clone());
         OfferStatus {

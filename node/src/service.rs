@@ -12,6 +12,7 @@ use attic_p2p::ids::CacheId;
 use attic_store::{CacheName, PathInfo, Store, StoreError, StorePathHash};
 use parking_lot::Mutex;
 
+use crate::api::builds::BuildsStatus;
 use crate::api::failure::Failure;
 use crate::api::sharing::SharingStatus;
 use crate::auth::Authenticator;
@@ -220,6 +221,16 @@ impl Services {
             served_bytes: traffic.served,
             taken_bytes: traffic.sent.nix_stores,
             reused_bytes: traffic.reused,
+        }
+    }
+
+    pub(crate) fn builds_status(&self) -> BuildsStatus {
+        let under_way = self.cluster.get().map(|it| it.builds.under_way());
+        let traffic = self.local.traffic.total(&self.local.metrics);
+        BuildsStatus {
+            under_way: under_way.unwrap_or_default(),
+            fetched: traffic.builds_fetched,
+            saved_seconds: traffic.build_seconds_saved,
         }
     }
 

@@ -28,7 +28,7 @@ LAYERS = [
     ["download"],
     ["source"],
     ["provider", "resolve"],
-    ["fetch_ahead"],
+    ["builds", "fetch_ahead"],
     ["jobs"],
     ["durable"],
     ["service"],

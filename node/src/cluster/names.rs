@@ -3,6 +3,8 @@
 //! Each node sends its name and version to its peers. Names are unverified and only for display;
 //! decisions use ids. Stored values are truncated and safe to print on a terminal.
 
+use attic_p2p::network::Network;
+
 use std::collections::BTreeMap;
 
 use attic_p2p::ids::NodeId;
@@ -79,6 +81,18 @@ impl Names {
                 );
             }
         }
+    }
+
+    /// A node's own name for itself, or else its id.
+    pub(crate) fn name_of(&self, network: &Network, node: NodeId) -> String {
+        self.label_of(network, node)
+            .name
+            .unwrap_or_else(|| node.to_string())
+    }
+
+    pub(crate) fn label_of(&self, network: &Network, node: NodeId) -> NodeLabel {
+        let status = network.status();
+        self.of(&node, status.peers.iter().find(|peer| peer.node == node))
     }
 
     /// A node's current or last known label.

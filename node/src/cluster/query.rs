@@ -5,6 +5,7 @@
 use std::fmt::Display;
 
 use attic_p2p::Multiaddr;
+use attic_p2p::builds::claims::Report;
 use attic_p2p::control::{REQUEST_LEN_MAX, RESPONSE_LEN_MAX};
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::membership::hello::Refusal;
@@ -76,6 +77,8 @@ pub(crate) enum Query {
     Redeem(SecretText),
     /// Asks whether the peer is about to leave the cluster.
     IsLeaving,
+    /// The sender's builds. The reply has those of the peer.
+    Claims(Report),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -114,6 +117,7 @@ pub(crate) enum Reply {
     /// Whether the rights were changed. They are not by a ticket that the sender has used before.
     Redeem(Result<bool, Refusal>),
     IsLeaving(bool),
+    Claims(Report),
 }
 
 /// A key or a ticket. `Debug` does not show it.
@@ -329,8 +333,10 @@ pub(crate) const PEER_ADDRESSES_MAX: usize = 8;
 
 #[cfg(test)]
 mod tests {
+    use attic_p2p::builds::claims::{Claim, Stage};
     use attic_p2p::dialer::ADDRESS_LEN_MAX;
     use attic_p2p::identity::Identity;
+    use attic_p2p::ids::BuildId;
     use data_encoding::HEXLOWER;
 
     use super::*;
@@ -392,6 +398,18 @@ mod tests {
         query(Query::PushedBy(pushed_by), &format!("09{one}02636901{two}"));
         let pack = PackId::from_bytes([1; 16]);
         query(Query::Damaged(vec![pack]), &format!("0a01{one}"));
+        let (build, stage) = (BuildId::from_bytes([1; 16]), Stage::Built);
+        let report = Report {
+            version: 300,
+            cache: Some(cache),
+            claims: vec![Claim {
+                build,
+                stage,
+                millis: 5,
+            }],
+        };
+        let claims = format!("ac0201{one}01{one}0205");
+        query(Query::Claims(report.clone()), &format!("13{claims}"));
 
         let reply = |reply: Reply, golden: &str| {
             assert_eq!(HEXLOWER.encode(&reply.encode()), golden, "{reply:?}");
@@ -419,6 +437,7 @@ mod tests {
         reply(Reply::PushedBy(vec![hash]), &format!("0901{two}"));
         reply(Reply::PushedRecently(vec![hash]), &format!("0a01{two}"));
         reply(Reply::Damaged, "0b");
+        reply(Reply::Claims(report), &format!("12{claims}"));
     }
 
     fn peer() -> PeerAddresses {

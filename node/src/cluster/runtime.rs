@@ -13,17 +13,18 @@ use attic_p2p::network::{
 };
 use attic_p2p::record::Record;
 use attic_p2p::replica::{Action, Backlog, Event, Repairs, Verdict};
-use attic_p2p::time::Millis;
+
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep_until;
 
+use crate::cluster::clock::Clock;
 use crate::cluster::peers::Peers;
 use crate::cluster::query::{Query, Reply};
 use crate::cluster::view::DirectoryView;
 use crate::exchange::{BanCause, Exchange};
-use crate::sys::clock::unix_now_millis;
+
 use crate::sys::log::chain;
 use crate::sys::task::{blocking, joined};
 
@@ -335,32 +336,6 @@ impl Runtime {
     }
 }
 
-/// Unix time in milliseconds, monotonic within the process.
-struct Clock {
-    start: Instant,
-    start_millis: u64,
-}
-
-impl Clock {
-    fn new() -> Clock {
-        Clock {
-            start: Instant::now(),
-            start_millis: unix_now_millis(),
-        }
-    }
-
-    fn now(&self) -> Millis {
-        Millis(self.start_millis + self.start.elapsed().as_millis() as u64)
-    }
-
-    fn instant(&self, at: Millis) -> Instant {
-        let at = at.0.min(self.now().0 + WAKE_MAX);
-        let after = at.saturating_sub(self.start_millis);
-        // One millisecond late rather than early: an early tick finds nothing due.
-        self.start + Duration::from_millis(after + 1)
-    }
-}
-
 /// Maximum queued changes before they collapse into `Change::Everything`.
 const CHANGES_MAX: usize = 1 << 17;
 /// From here on the producers of records wait. The rest of the replica's queue fits any one batch.
@@ -371,8 +346,6 @@ const BATCH_LEN: usize = 32;
 const PENDING_MAX: usize = 1024;
 /// Tick interval when the replica has requested no wake-up.
 const IDLE: Duration = Duration::from_secs(60);
-/// Wake-up times are capped at one year from now, in milliseconds.
-const WAKE_MAX: u64 = 365 * 24 * 3600 * 1000;
 
 #[cfg(test)]
 mod tests {
@@ -406,12 +379,5 @@ mod tests {
         };
         assert_eq!(first[..], [change(1), change(2)]);
         assert_eq!(last[..], [Change::Everything]);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn timers_still_wait_after_two_years() {
-        let clock = Clock::new();
-        tokio::time::advance(Duration::from_millis(2 * WAKE_MAX)).await;
-        assert!(clock.instant(Millis(clock.now().0 + 1000)) > Instant::now());
     }
 }

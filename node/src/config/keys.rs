@@ -233,6 +233,12 @@ sections! {
         root: PathBuf = Text("/") => path();
     }
 
+    struct BuildOnceConfig in "build-once" {
+        /// How long Nix waits for a member that is building the same derivation, before it builds
+        /// that itself. Only counts after `attic-node build-once on`.
+        wait_max: Duration = Text("10m") => one(value::timeout);
+    }
+
     struct S3Config in "s3" {
         /// Bucket that nodes of the cluster share. Only a keeper writes pushed paths to it; other
         /// nodes need just read access. Unset means none.

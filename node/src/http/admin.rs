@@ -27,7 +27,7 @@ use crate::caches::CacheError;
 use crate::http::ingest::has_body;
 use crate::http::request::{Created, Guest, Reply, Shared, caller, parse_name};
 use crate::http::state::Server;
-use crate::http::{admins, attic_nar, bucket, cluster, insight, push, sharing, tokens};
+use crate::http::{admins, attic_nar, bucket, builds, cluster, insight, push, sharing, tokens};
 use crate::service::caches::{
     create_cache, destroy_cache, patch_cache, replace_key, shared_to_write,
 };
@@ -65,6 +65,7 @@ pub(crate) fn routes(server: &Arc<Server>) -> Router<Arc<Server>> {
         .merge(bucket::routes())
         .merge(insight::routes())
         .merge(sharing::routes())
+        .merge(builds::routes())
         .fallback(async || Failure::new(Kind::NotFound, "no such route"))
         .method_not_allowed_fallback(no_such_method)
         .layer(from_fn_with_state(Arc::clone(server), admit))

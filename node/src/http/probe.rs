@@ -50,6 +50,13 @@ async fn metrics(server: Shared, headers: HeaderMap) -> impl IntoResponse {
     gauges.paths.set(sharing.offer.paths);
     gauges.damaged_paths.set(sharing.offer.damaged.len() as u64);
     gauges.filter_bytes.set(sharing.filter_bytes);
+    let (gauges, builds) = (&metrics.builds, server.services.builds_status().under_way);
+    gauges
+        .running
+        .set(builds.iter().filter(|it| it.member.is_none()).count() as u64);
+    gauges
+        .awaited
+        .set(builds.iter().filter(|it| it.is_awaited).count() as u64);
     // Writes near the size cap evict too, in the store.
     let gc = &metrics.gc;
     raise(&gc.evicted_paths, server.local.store.evicted_paths());

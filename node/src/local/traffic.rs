@@ -1,4 +1,4 @@
-//! The bytes that the node has served and saved, over all its runs.
+//! The bytes that the node has served and the work that it has saved, over all its runs.
 
 use std::path::PathBuf;
 
@@ -19,6 +19,11 @@ pub(crate) struct Traffic {
     pub(crate) served: u64,
     /// Taken from the Nix store as chunks.
     pub(crate) reused: u64,
+    /// Builds that were fetched from their builder.
+    #[serde(default)]
+    pub(crate) builds_fetched: u64,
+    #[serde(default)]
+    pub(crate) build_seconds_saved: u64,
 }
 
 pub(crate) struct TrafficFile {
@@ -50,6 +55,8 @@ impl TrafficFile {
             sent,
             served,
             reused,
+            builds_fetched,
+            build_seconds_saved,
         } = self.before_start;
         let add = |before: u64, origin| before.saturating_add(metrics.sent(origin).get());
         Traffic {
@@ -63,6 +70,9 @@ impl TrafficFile {
             },
             served: served.saturating_add(metrics.nix_store.served_bytes.get()),
             reused: reused.saturating_add(metrics.nix_store.reused_bytes.get()),
+            builds_fetched: builds_fetched.saturating_add(metrics.builds.fetched.get()),
+            build_seconds_saved: build_seconds_saved
+                .saturating_add(metrics.builds.saved.get().round() as u64),
         }
     }
 

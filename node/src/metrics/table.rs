@@ -76,6 +76,14 @@ groups! {
         full: Level = "store_full", "1 while there is no room for anything new";
         bytes: Level = "store_bytes", "Disk taken by the store";
     }
+    BuildMetrics {
+        claimed: Counter = "builds_claimed", "Builds that this machine has claimed";
+        fetched: Counter = "builds_fetched", "Builds whose outputs came from the member that claimed them";
+        not_fetched: Counter = "builds_not_fetched", "Builds whose outputs were on offer and did not arrive";
+        saved: Counter<f64, AtomicU64> = "builds_saved_seconds", "Time that the fetched builds took their builders";
+        running: Level = "builds_running", "Claimed builds that this machine runs";
+        awaited: Level = "builds_awaited", "Builds of other members that this machine waits for";
+    }
     NixStoreMetrics {
         served_bytes: Counter = "nix_store_served_bytes", "NAR bytes sent to members from the Nix store";
         reused_bytes: Counter = "nix_store_reused_bytes", "Bytes of chunks found in the Nix store";

@@ -72,11 +72,15 @@ impl Rules {
             None => self.local_builds.filter(|_| self.is_local_build(entry))?,
         };
         let path = store_path(&entry.path)?;
+        (!self.withholds(&path)).then_some((path, scope))
+    }
+
+    /// Whether a path is not offered because of its name.
+    pub(super) fn withholds(&self, path: &StorePath) -> bool {
         let is_named = |pattern: &str| glob(pattern.as_bytes(), path.name().as_bytes());
-        let is_excluded = is_named("*.drv")
+        is_named("*.drv")
             || self.config.exclude.iter().any(|pattern| is_named(pattern))
-            || !self.config.share_sources && SOURCES.into_iter().any(is_named);
-        (!is_excluded).then_some((path, scope))
+            || !self.config.share_sources && SOURCES.into_iter().any(is_named)
     }
 
     /// Why [`Rules::apply`] offers nothing, or not to the readers of the cache in question.

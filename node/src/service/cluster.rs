@@ -7,6 +7,7 @@ use attic_p2p::ids::{ClusterId, NodeId};
 use tokio::sync::{Semaphore, mpsc, watch};
 
 use crate::bucket::SharedBucket;
+use crate::builds::Builds;
 use crate::cluster::addresses::AddressBook;
 use crate::cluster::announce::Announcer;
 use crate::cluster::error::ClusterError;
@@ -70,6 +71,7 @@ pub(crate) struct Cluster {
     pub(crate) signings: Arc<Signings>,
     pub(crate) sources: Arc<ClusterSources>,
     pub(crate) providers: Providers,
+    pub(crate) builds: Builds,
     /// With a bucket.
     pub(crate) collector: Option<Arc<BucketCollector>>,
     pub(crate) tasks: ClusterTasks,
@@ -143,16 +145,19 @@ impl Cluster {
                 tasks.clone(),
             ))
         });
+        let (names, nix_stores) = (Arc::new(names), Arc::clone(&sources.nix_stores));
         let cluster = Cluster {
+            builds: Builds::new(local.clone(), peers.clone(), names.clone(), nix_stores),
             view: peers.view.clone(),
             members: Arc::clone(&announcer.members),
             finder: started.finder,
             addresses: started.addresses,
-            names: Arc::new(names),
+
             pulls: Arc::new(PullClient::new(peers.network.clone(), exchange.clone())),
             counters: started.counters,
             id,
             name,
+            names,
             announcer,
             peers,
             exchange,
@@ -179,6 +184,8 @@ impl Cluster {
         tasks.spawn(hand_over_when_full(announcer(), peers()));
         tasks.spawn(self.providers.nix_store.clone().announce());
         tasks.spawn(self.sources.nix_stores.clone().watch_members());
+        tasks.spawn(self.builds.exchange.clone().run());
+        tasks.spawn(self.builds.own.clone().watch());
         if let Some(collector) = &self.collector {
             let writer = &collector.writer;
             tasks.spawn(update_index(
@@ -192,15 +199,12 @@ impl Cluster {
         }
     }
 
-    /// A node's own name for itself, or else its id.
     pub(crate) fn name_of(&self, node: NodeId) -> String {
-        self.label_of(node).name.unwrap_or_else(|| node.to_string())
+        self.names.name_of(&self.peers.network, node)
     }
 
     pub(crate) fn label_of(&self, node: NodeId) -> NodeLabel {
-        let status = self.peers.network.status();
-        let peer = status.peers.iter().find(|peer| peer.node == node);
-        self.names.of(&node, peer)
+        self.names.label_of(&self.peers.network, node)
     }
 
     pub(crate) fn paths(&self) -> &Arc<ClusterPaths> {

@@ -56,6 +56,7 @@ pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Stat
         sent: traffic.sent,
         counted_since: traffic.since,
         nix_store: services.sharing_status(),
+        builds: services.builds_status(),
         next_collection_at: gc.next_at,
         now: Some(unix_now()),
     };
@@ -161,6 +162,11 @@ pub(crate) fn for_guest(mut status: Status) -> Status {
         cluster.lapsing.clear();
     }
     status.nix_store = sharing_for_guest(status.nix_store);
+    status
+        .builds
+        .under_way
+        .iter_mut()
+        .for_each(|it| it.path = None);
     (status.bucket, status.upstreams) = (None, Vec::new());
     status
 }

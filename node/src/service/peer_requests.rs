@@ -86,6 +86,7 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: Query) -> Optio
         Query::IsAdmin => Some(Reply::IsAdmin(cluster.members.issues())),
         Query::Redeem(ticket) => Some(Reply::Redeem(admins::redeem_for(cluster, from, &ticket.0))),
         Query::IsLeaving => Some(Reply::IsLeaving(cluster.announcer.replicas.is_leaving())),
+        Query::Claims(report) => Some(Reply::Claims(cluster.builds.exchange.respond(from, report))),
         Query::Clock => Some(Reply::Clock(unix_now())),
         Query::Vouch { cache, hashes } => Some(countersign(&cluster.peers, from, cache, &hashes)),
         Query::Damaged(packs) => {

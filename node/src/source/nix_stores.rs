@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::placement::rank;
@@ -38,6 +38,7 @@ use crate::source::nix_stores::member::MemberStore;
 use crate::source::nix_stores::transfer::PieceTransfer;
 use crate::source::{Lookup, NarQuery, RemotePath, SearchScope, Source};
 use crate::sys::clock::until_next_second;
+use crate::sys::recent::{Recent, recent};
 use crate::sys::task::blocking;
 
 mod link;
@@ -50,6 +51,8 @@ pub(crate) struct NixStores {
     exchange: Exchange,
     tasks: ClusterTasks,
     members: Mutex<BTreeMap<NodeId, Arc<MemberStore>>>,
+    /// Paths that a member has just built, and that its filter may still lack.
+    expected: Mutex<Recent<StorePathHash, NodeId>>,
 }
 
 impl Source for NixStores {
@@ -81,6 +84,7 @@ impl NixStores {
             exchange,
             tasks,
             members: Mutex::default(),
+            expected: Mutex::new(recent(EXPECTED_FOR, EXPECTED_MAX)),
         }
     }
 
@@ -102,6 +106,11 @@ impl NixStores {
         if self.local.config.nix_store.take {
             self.tasks.spawn(self.member(node).refresh());
         }
+    }
+
+    /// Has the next lookups of a path ask this member, whatever its filter says.
+    pub(crate) fn expect(&self, node: NodeId, hash: StorePathHash) {
+        self.expected.lock().keep(hash, node, 1, Instant::now());
     }
 
     /// The number of connected members that offer paths, and the bytes of all filters.
@@ -156,9 +165,10 @@ impl NixStores {
     ) -> Vec<Arc<MemberStore>> {
         let (mut nodes, mut most) = (self.peers.direct(), usize::MAX);
         if scope == SearchScope::Likely {
+            let expected = self.expected.lock().find(&hash, Instant::now()).copied();
             let members = self.members.lock();
             let may_have = |member: &Arc<MemberStore>| member.may_have(cache, &hash);
-            nodes.retain(|node| members.get(node).is_some_and(may_have));
+            nodes.retain(|node| expected == Some(*node) || members.get(node).is_some_and(may_have));
             most = MEMBERS_MAX;
         }
         if nodes.is_empty() {
@@ -254,3 +264,5 @@ const MEMBERS_MAX: usize = 4;
 /// A member checks a large path before it sends it. Nix gives up after five minutes.
 const FIRST_BYTES_MAX: Duration = Duration::from_secs(240);
 const LINGER: Duration = Duration::from_secs(2);
+const EXPECTED_FOR: Duration = Duration::from_secs(60);
+const EXPECTED_MAX: usize = 4096;

@@ -3,6 +3,7 @@
 mod addresses;
 mod admins;
 mod backup;
+pub(crate) mod claims;
 mod damage;
 mod declared;
 mod join;

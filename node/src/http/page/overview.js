@@ -1,4 +1,4 @@
-// The node at a glance: savings, caches, recent pushes and the next collection.
+// The node at a glance: savings, builds, caches, recent pushes and the next collection.
 
 import { call } from "./api.js";
 import { card, figures, h, live, note, prose, table, title } from "./dom.js";
@@ -22,6 +22,21 @@ async function numbers() {
       "Waiting for the bucket": bucket && cluster ? count(bucket.waiting, "path") : "not in use",
       "Nix store shared": shared.state === "on" ? count(shared.paths, "path") : shared.state.startsWith("paused") ? "paused" : "no",
     })),
+  ];
+}
+
+async function builds() {
+  const { under_way, fetched, saved_seconds } = (await call("GET status?recent=true")).builds;
+  const rows = under_way.slice(0, 20).map(({ path, member, seconds, is_awaited }) => ({
+    Build: path?.replace(/^\w+-/, "") ?? "not known here",
+    Machine: member ?? "this one",
+    "Running for": span(seconds),
+    "Awaited here": is_awaited ? "yes" : "no",
+  }));
+  return [
+    figures({ "Under way": count(under_way.length, "build"), "Fetched instead": count(fetched, "build"), "Build time saved": span(saved_seconds) }),
+    rows.length > 0 && table(rows, ""),
+    rows.length + fetched === 0 && prose("With `attic-node build-once on`, machines that need the same derivation let one of them build it."),
   ];
 }
 
@@ -63,6 +78,7 @@ async function collection() {
 export const overview = (about) => [
   title("Overview"),
   about.admin ? live(3, numbers) : note("The admin token also shows traffic, sizes, machines and tokens."),
+  about.admin && card("Builds", live(2, builds)),
   card("Caches", live(2, () => caches(about))),
   card("Recent pushes", live(2, pushes)),
   about.admin && card("Next garbage collection", live(300, collection)),

@@ -22,11 +22,19 @@ interface About {
   problems: Problem[];
 }
 
+interface Build {
+  path: string | null;
+  member: string | null;
+  seconds: number;
+  is_awaited: boolean;
+}
+
 interface Status {
   counted_since: number;
   sent: Record<"local" | "peers" | "nix_stores" | "bucket" | "upstreams", number>;
   store: { disk_bytes: number; free_bytes?: number };
   nix_store: { state: string; paths: number; served_bytes: number };
+  builds: { under_way: Build[]; fetched: number; saved_seconds: number };
   cluster?: { name: string; members: number; connected: number };
   bucket?: { waiting: number };
   next_collection_at: number;

@@ -14,6 +14,8 @@ use testnet::seed::Seed;
 use testnet::sys::hash_part;
 use testnet::upload::Upload;
 
+use crate::cluster::claims::await_claim;
+
 pub(crate) fn picture(browser: &Browser, name: &str) {
     browser.pictures(&Path::new(env!("CARGO_TARGET_TMPDIR")).join("page"), name);
 }
@@ -128,6 +130,23 @@ fn a_visitor_sets_nix_up_and_an_admin_runs_the_cluster() {
             .all(|word| !text.contains(word)),
         "{text}"
     );
+}
+
+#[test]
+fn the_overview_shows_who_builds_what_this_machine_waits_for() {
+    let nodes = Cluster::joined_with_config(2, "[mesh]\nname = \"anna\"");
+    let (node, browser) = (&nodes[0], Browser::start(nodes[0].place()));
+    browser.open(&format!("http://localhost:{}", node.address().port()));
+    browser.press("Sign in");
+    browser.submit("Token", &node.token());
+    browser.shows("let one of them build it");
+    until("the build to be listed", || {
+        await_claim(&nodes[1], node, "main");
+        browser
+            .shows("Build time saved")
+            .contains("editor-9.2\tanna")
+    });
+    picture(&browser, "builds");
 }
 
 #[test]

@@ -1,0 +1,122 @@
+//! Building once: what the build hook of this machine's Nix and its node tell each other.
+//!
+//! ```text
+//! POST builds/advice    BuildRequest  -> BuildAdvice
+//! POST builds/report    HookReport    -> [Offer]       the awaited builds that have finished
+//! ```
+
+use attic_store::{CacheName, StorePath};
+use serde::{Deserialize, Serialize};
+
+/// Names a build: its output paths, in the order of the derivation.
+pub type Outputs = Vec<StorePath>;
+
+/// The output that people know a build by: `out`, which adds nothing to the name.
+pub fn main_output(outputs: &[StorePath]) -> Option<&StorePath> {
+    outputs.iter().min_by_key(|path| path.name().len())
+}
+
+/// The Nix process that has started the hook.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NixCommand {
+    /// Its process id. It starts another hook after each remote build.
+    pub id: u32,
+    /// The node's caches that it substitutes from and trusts.
+    pub caches: Vec<CacheName>,
+    /// The cache that its builds are pushed to.
+    pub pushes_to: Option<CacheName>,
+}
+
+/// Nix is ready to build a derivation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BuildRequest {
+    /// Who asks.
+    pub command: NixCommand,
+    /// The build.
+    pub outputs: Outputs,
+    /// Whether it starts at once if the advice is to build.
+    pub would_start: bool,
+}
+
+/// The answer to a [`BuildRequest`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "advice", rename_all = "snake_case")]
+pub enum BuildAdvice {
+    /// Nobody will deliver it.
+    Build,
+    /// A member is building it.
+    Wait(Builder),
+    /// A member has built it.
+    Fetch(Offer),
+}
+
+/// The member that builds a derivation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Builder {
+    /// Its name, or else its id.
+    pub member: String,
+    /// How long the build has run, or took.
+    pub seconds: u64,
+}
+
+/// Outputs that a member has built.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Offer {
+    /// The build.
+    pub outputs: Outputs,
+    /// Who built it.
+    pub builder: Builder,
+    /// The cache that serves the outputs.
+    pub cache: CacheName,
+    /// The time that the fetch may take.
+    pub seconds_left: u64,
+}
+
+/// Sent several times a second. A claim that is not renewed by one ends after three seconds.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HookReport {
+    /// Who reports.
+    pub command: NixCommand,
+    /// Its builds, each with the milliseconds that it has run.
+    pub running: Vec<(Outputs, u64)>,
+    /// The builds that it has postponed.
+    pub waiting: Vec<Outputs>,
+    /// What has happened since the last report.
+    pub events: Vec<(Outputs, BuildEvent)>,
+}
+
+/// The end of a build or of its fetch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum BuildEvent {
+    /// Nix no longer builds it, for whatever reason.
+    Ended,
+    /// The outputs are in the store.
+    Fetched,
+    /// They did not arrive.
+    NotFetched,
+}
+
+/// Builds under way, and the work that was saved in all runs of the node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BuildsStatus {
+    /// The claimed builds of all members, the longest first.
+    pub under_way: Vec<BuildView>,
+    /// Builds whose outputs were fetched from their builder instead.
+    pub fetched: u64,
+    /// The time that these took their builders.
+    pub saved_seconds: u64,
+}
+
+/// A build that is under way.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BuildView {
+    /// Its main output. Known only if this machine builds it or waits for it; hidden from guests.
+    pub path: Option<StorePath>,
+    /// The member that builds it; `None` for this machine.
+    pub member: Option<String>,
+    /// How long it has run.
+    pub seconds: u64,
+    /// Whether this machine waits for it.
+    pub is_awaited: bool,
+}

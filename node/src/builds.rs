@@ -1,0 +1,203 @@
+//! Building once: advises the build hook of this machine's Nix, from the claims of the members.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use attic_p2p::builds::claims;
+use attic_p2p::builds::waiter::{Advice, Waiter};
+use attic_p2p::ids::{BuildId, CacheId};
+use attic_store::StorePath;
+use parking_lot::Mutex;
+
+use crate::api::builds::{
+    BuildAdvice, BuildEvent, BuildRequest, BuildView, Builder, HookReport, NixCommand, Offer,
+    main_output,
+};
+use crate::builds::own::{OwnBuilds, build_id};
+use crate::cluster::claims::ClaimExchange;
+use crate::cluster::names::Names;
+use crate::cluster::peers::Peers;
+use crate::local::Local;
+use crate::source::nix_stores::NixStores;
+use crate::sys::recent::{Recent, recent};
+
+mod own;
+
+pub(crate) struct Builds {
+    pub(crate) exchange: Arc<ClaimExchange>,
+    pub(crate) own: Arc<OwnBuilds>,
+    local: Arc<Local>,
+    peers: Peers,
+    names: Arc<Names>,
+    nix_stores: Arc<NixStores>,
+    /// By the id of their Nix command, with the time of its last request.
+    waiters: Mutex<BTreeMap<u32, (Waiter, Instant)>>,
+    /// The main outputs of the builds that Nix waits for.
+    awaited: Mutex<Recent<BuildId, StorePath>>,
+    /// Fetched builds. Several commands may have waited for one.
+    counted: Mutex<Recent<BuildId, ()>>,
+}
+
+impl Builds {
+    pub(crate) fn new(
+        local: Arc<Local>,
+        peers: Peers,
+        names: Arc<Names>,
+        nix_stores: Arc<NixStores>,
+    ) -> Builds {
+        let exchange = Arc::new(ClaimExchange::new(peers.clone()));
+        Builds {
+            own: Arc::new(OwnBuilds::new(Arc::clone(&local), Arc::clone(&exchange))),
+            waiters: Mutex::default(),
+            awaited: Mutex::new(recent(AWAITED_FOR, AWAITED_MAX)),
+            counted: Mutex::new(recent(WAITER_KEPT_FOR, AWAITED_MAX)),
+            exchange,
+            local,
+            peers,
+            names,
+            nix_stores,
+        }
+    }
+
+    /// Claims a build that would start, unless another member is first. If this is dropped, the
+    /// claim ends like one that is not renewed.
+    pub(crate) async fn advise(&self, request: BuildRequest) -> BuildAdvice {
+        let BuildRequest {
+            command, outputs, ..
+        } = &request;
+        let advice = self.advice(command, outputs);
+        let starts = advice == BuildAdvice::Build && request.would_start;
+        let claim = starts.then(|| self.own.begin(command, outputs, Duration::ZERO));
+        let Some((build, cache)) = claim.flatten() else {
+            return advice;
+        };
+        self.exchange.propose(build, cache).await;
+        let advice = self.advice(command, outputs);
+        match advice {
+            BuildAdvice::Build => self.own.confirm(build),
+            BuildAdvice::Wait(_) | BuildAdvice::Fetch(_) => self.own.release(build),
+        }
+        advice
+    }
+
+    /// Returns the offers for the builds that the command waits for.
+    pub(crate) fn report(&self, report: HookReport) -> Vec<Offer> {
+        let command = &report.command;
+        // Keeps the waiter while the command runs.
+        self.with_waiter(command, |_| ());
+        let events = report.events.iter();
+        for (build, event) in events.filter_map(|(it, event)| Some((build_id(it)?, event))) {
+            match event {
+                BuildEvent::Ended => self.own.end(build),
+                BuildEvent::Fetched => self.count_fetched(build),
+                BuildEvent::NotFetched => {
+                    self.local.metrics.builds.not_fetched.inc();
+                    self.with_waiter(command, |waiter| {
+                        self.exchange
+                            .read(|claims, _| waiter.fetch_failed(claims, build))
+                    });
+                }
+            }
+        }
+        for (outputs, millis) in &report.running {
+            self.own
+                .renew(command, outputs, Duration::from_millis(*millis));
+        }
+        let offer = |outputs: &Vec<StorePath>| match self.advice(command, outputs) {
+            BuildAdvice::Fetch(offer) => Some(offer),
+            BuildAdvice::Build | BuildAdvice::Wait(_) => None,
+        };
+        report.waiting.iter().filter_map(offer).collect()
+    }
+
+    /// The longest first.
+    pub(crate) fn under_way(&self) -> Vec<BuildView> {
+        let others = self
+            .exchange
+            .read(|claims, now| Vec::from_iter(claims.under_way(now)));
+        let mut views = self.own.views();
+        views.extend(others.into_iter().map(|(build, builder)| {
+            let path = self.awaited.lock().find(&build, Instant::now()).cloned();
+            let Builder { member, seconds } = self.describe(builder);
+            BuildView {
+                is_awaited: path.is_some(),
+                member: Some(member),
+                path,
+                seconds,
+            }
+        }));
+        views.sort_by_key(|view| std::cmp::Reverse(view.seconds));
+        views
+    }
+
+    fn advice(&self, command: &NixCommand, outputs: &[StorePath]) -> BuildAdvice {
+        let Some(build) = build_id(outputs).filter(|_| self.local.config.nix_store.take) else {
+            return BuildAdvice::Build;
+        };
+        let name_of = |cache: CacheId| Some(self.local.caches.find_shared(&cache)?.name.clone());
+        let uses = |cache| name_of(cache).is_some_and(|name| command.caches.contains(&name));
+        let advice = self.with_waiter(command, |waiter| {
+            self.exchange
+                .read(|claims, now| waiter.advise(claims, build, uses, now))
+        });
+        match advice {
+            Advice::Build => BuildAdvice::Build,
+            Advice::Wait(builder) => {
+                if let Some(path) = main_output(outputs) {
+                    self.awaited
+                        .lock()
+                        .keep(build, path.clone(), 1, Instant::now());
+                }
+                BuildAdvice::Wait(self.describe(builder))
+            }
+            Advice::Fetch(builder, left) => {
+                for output in outputs {
+                    self.nix_stores.expect(builder.node, *output.hash());
+                }
+                name_of(builder.cache).map_or(BuildAdvice::Build, |cache| {
+                    BuildAdvice::Fetch(Offer {
+                        outputs: outputs.to_vec(),
+                        builder: self.describe(builder),
+                        seconds_left: left.as_secs(),
+                        cache,
+                    })
+                })
+            }
+        }
+    }
+
+    fn count_fetched(&self, build: BuildId) {
+        let (mut counted, now) = (self.counted.lock(), Instant::now());
+        if counted.find(&build, now).is_none() {
+            counted.keep(build, (), 1, now);
+            let result = self.exchange.read(|claims, _| claims.result(build));
+            let metrics = &self.local.metrics.builds;
+            metrics.fetched.inc();
+            metrics
+                .saved
+                .inc_by(result.map_or(0.0, |builder| builder.time.as_secs_f64()));
+        }
+    }
+
+    fn with_waiter<T>(&self, command: &NixCommand, work: impl FnOnce(&mut Waiter) -> T) -> T {
+        let (mut waiters, now) = (self.waiters.lock(), Instant::now());
+        waiters.retain(|_, (_, used)| now - *used < WAITER_KEPT_FOR);
+        let new = || (Waiter::new(self.local.config.build_once.wait_max), now);
+        let (waiter, used) = waiters.entry(command.id).or_insert_with(new);
+        *used = now;
+        work(waiter)
+    }
+
+    fn describe(&self, builder: claims::Builder) -> Builder {
+        Builder {
+            member: self.names.name_of(&self.peers.network, builder.node),
+            seconds: builder.time.as_secs_f64().round() as u64,
+        }
+    }
+}
+
+/// A hook reports several times a second.
+const AWAITED_FOR: Duration = Duration::from_secs(2);
+const AWAITED_MAX: usize = 4096;
+const WAITER_KEPT_FOR: Duration = Duration::from_secs(60);

@@ -1,0 +1,212 @@
+//! The builds that this machine has claimed, from their start until their outputs are on offer.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use attic_p2p::builds::claims::BUILD_TIME_MIN;
+use attic_p2p::ids::{BuildId, CacheId};
+use attic_store::StorePath;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::timeout;
+
+use crate::api::builds::{BuildView, NixCommand, main_output};
+use crate::api::sharing::ShareState;
+use crate::caches::Cache;
+use crate::cluster::claims::ClaimExchange;
+use crate::local::Local;
+use crate::sys::task::blocking;
+
+pub(crate) struct OwnBuilds {
+    local: Arc<Local>,
+    exchange: Arc<ClaimExchange>,
+    builds: Mutex<BTreeMap<BuildId, OwnBuild>>,
+    /// A build has ended, or the first has begun.
+    changed: Notify,
+}
+
+#[derive(Clone)]
+struct OwnBuild {
+    outputs: Vec<StorePath>,
+    cache: Arc<Cache>,
+    /// Whether its outputs are pushed to the cache, instead of offered from the Nix store.
+    is_pushed: bool,
+    /// The hook's last word on it, when it had run for `time`.
+    renewed: Instant,
+    time: Duration,
+    has_ended: bool,
+}
+
+pub(super) fn build_id(outputs: &[StorePath]) -> Option<BuildId> {
+    Some(BuildId::of(outputs.first()?.hash()))
+}
+
+impl OwnBuilds {
+    pub(super) fn new(local: Arc<Local>, exchange: Arc<ClaimExchange>) -> OwnBuilds {
+        OwnBuilds {
+            local,
+            exchange,
+            builds: Mutex::default(),
+            changed: Notify::new(),
+        }
+    }
+
+    /// Notes a build that has run for `time`, and returns what to propose. `None` if members would
+    /// not get its outputs.
+    pub(super) fn begin(
+        &self,
+        command: &NixCommand,
+        outputs: &[StorePath],
+        time: Duration,
+    ) -> Option<(BuildId, CacheId)> {
+        let (store, caches) = (&self.local.nix_store, &self.local.caches);
+        let is_paused = matches!(
+            store.switch.state(),
+            ShareState::Paused { .. } | ShareState::PausedByHook
+        );
+        if is_paused || store.withholds(caches, outputs) {
+            return None;
+        }
+        let shared = store.builds_cache(caches);
+        let is_pushed = shared.is_none();
+        let cache = shared.or_else(|| caches.find(command.pushes_to.as_ref()?.as_str()))?;
+        let id = cache
+            .settings
+            .shared_as
+            .filter(|_| cache.secret.is_some())?;
+        let (build, mut builds) = (build_id(outputs)?, self.builds.lock());
+        if builds.is_empty() {
+            self.changed.notify_one();
+        }
+        let own = OwnBuild {
+            outputs: outputs.to_vec(),
+            renewed: Instant::now(),
+            has_ended: false,
+            cache,
+            is_pushed,
+            time,
+        };
+        builds.insert(build, own);
+        Some((build, id))
+    }
+
+    pub(super) fn confirm(&self, build: BuildId) {
+        let Some(time) = self.builds.lock().get(&build).map(|own| own.time) else {
+            return;
+        };
+        self.exchange
+            .change(|claims, now| claims.confirm(build, time, now));
+        self.local.metrics.builds.claimed.inc();
+    }
+
+    pub(super) fn release(&self, build: BuildId) {
+        self.builds.lock().remove(&build);
+        self.exchange.change(|claims, _| claims.release(build));
+    }
+
+    /// Also claims a build that began before this node did.
+    pub(super) fn renew(&self, command: &NixCommand, outputs: &[StorePath], time: Duration) {
+        let mut builds = self.builds.lock();
+        if let Some(own) = build_id(outputs).and_then(|build| builds.get_mut(&build)) {
+            (own.renewed, own.time, own.has_ended) = (Instant::now(), time, false);
+            return;
+        }
+        drop(builds);
+        if let Some((build, cache)) = self.begin(command, outputs, time) {
+            self.exchange
+                .change(|claims, now| claims.propose(build, cache, now));
+            self.confirm(build);
+        }
+    }
+
+    pub(super) fn end(&self, build: BuildId) {
+        let mut builds = self.builds.lock();
+        let Some(own) = builds.get_mut(&build).filter(|own| !own.has_ended) else {
+            return;
+        };
+        (own.time, own.renewed, own.has_ended) = (own.time_now(), Instant::now(), true);
+        if own.time < BUILD_TIME_MIN {
+            drop(builds);
+            self.release(build);
+        } else {
+            self.changed.notify_one();
+        }
+    }
+
+    pub(super) fn views(&self) -> Vec<BuildView> {
+        let view = |own: &OwnBuild| BuildView {
+            path: main_output(&own.outputs).cloned(),
+            member: None,
+            seconds: own.time_now().as_secs(),
+            is_awaited: false,
+        };
+        self.builds.lock().values().map(view).collect()
+    }
+
+    /// Ends the claims of builds that are over. Nix kills its hook after the last build, so that
+    /// one's end is never reported.
+    pub(crate) async fn watch(self: Arc<Self>) {
+        loop {
+            if self.builds.lock().is_empty() {
+                self.changed.notified().await;
+            }
+            let _ = timeout(QUIET / 2, self.changed.notified()).await;
+            let mut quiet = self.builds.lock().clone();
+            quiet.retain(|_, own| own.has_ended || own.renewed.elapsed() >= QUIET);
+            for (build, own) in quiet {
+                let builds = Arc::clone(&self);
+                blocking(move || builds.settle(build, &own)).await;
+            }
+        }
+    }
+
+    /// Blocks.
+    fn settle(&self, build: BuildId, own: &OwnBuild) {
+        let (local, quiet) = (&self.local, own.renewed.elapsed());
+        let is_offered = |path: &StorePath| {
+            if own.is_pushed {
+                matches!(local.store.path(&own.cache.name, path.hash()), Ok(Some(_)))
+            } else {
+                local
+                    .nix_store
+                    .offered(&local.caches, &own.cache, path.hash())
+                    .is_some()
+            }
+        };
+        let is_built = own.outputs.iter().all(is_offered);
+        let may_run = !own.has_ended && quiet < RENEWED_WITHIN;
+        let may_be_pushed =
+            || own.is_pushed && quiet < PUSHED_WITHIN && local.nix_store.is_valid(&own.outputs[0]);
+        if is_built {
+            self.builds.lock().remove(&build);
+            self.exchange
+                .change(|claims, now| claims.finish(build, own.time, now));
+        } else if !may_run && !may_be_pushed() && self.is_unchanged(build, own) {
+            self.release(build);
+        }
+    }
+
+    /// Nix may have started the build again meanwhile.
+    fn is_unchanged(&self, build: BuildId, seen: &OwnBuild) -> bool {
+        let builds = self.builds.lock();
+        builds
+            .get(&build)
+            .is_some_and(|own| own.renewed == seen.renewed)
+    }
+}
+
+impl OwnBuild {
+    fn time_now(&self) -> Duration {
+        if self.has_ended {
+            self.time
+        } else {
+            self.time.saturating_add(self.renewed.elapsed())
+        }
+    }
+}
+
+/// Longer than the pause between two reports of a hook.
+const QUIET: Duration = Duration::from_millis(400);
+const RENEWED_WITHIN: Duration = Duration::from_secs(3);
+const PUSHED_WITHIN: Duration = Duration::from_secs(60);

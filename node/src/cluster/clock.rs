@@ -1,0 +1,48 @@
+//! The time that the state machines are given.
+
+use std::time::{Duration, Instant};
+
+use attic_p2p::time::Millis;
+
+use crate::sys::clock::unix_now_millis;
+
+/// Unix time in milliseconds, monotonic within the process.
+pub(super) struct Clock {
+    start: Instant,
+    start_millis: u64,
+}
+
+impl Clock {
+    pub(super) fn new() -> Clock {
+        Clock {
+            start: Instant::now(),
+            start_millis: unix_now_millis(),
+        }
+    }
+
+    pub(super) fn now(&self) -> Millis {
+        Millis(self.start_millis + self.start.elapsed().as_millis() as u64)
+    }
+
+    pub(super) fn instant(&self, at: Millis) -> Instant {
+        let at = at.0.min(self.now().0 + WAKE_MAX);
+        let after = at.saturating_sub(self.start_millis);
+        // One millisecond late rather than early: an early tick finds nothing due.
+        self.start + Duration::from_millis(after + 1)
+    }
+}
+
+/// Wake-up times are capped at one year from now, in milliseconds.
+const WAKE_MAX: u64 = 365 * 24 * 3600 * 1000;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn timers_still_wait_after_two_years() {
+        let clock = Clock::new();
+        tokio::time::advance(Duration::from_millis(2 * WAKE_MAX)).await;
+        assert!(clock.instant(Millis(clock.now().0 + 1000)) > Instant::now());
+    }
+}

@@ -1,0 +1,31 @@
+//! The routes of [`crate::api::builds`]. Outside a cluster, the advice is always to build.
+
+use std::sync::Arc;
+
+use axum::extract::Request;
+use axum::routing::post;
+use axum::{Json, Router};
+
+use crate::api::builds::{BuildAdvice, Offer};
+use crate::http::request::{Reply, Shared};
+use crate::http::state::Server;
+
+pub(super) fn routes() -> Router<Arc<Server>> {
+    Router::new()
+        .route("/builds/advice", post(advice))
+        .route("/builds/report", post(report))
+}
+
+async fn advice(server: Shared, request: Request) -> Reply<BuildAdvice> {
+    let request = server.json(request).await?;
+    Ok(Json(match server.services.cluster.get() {
+        Some(cluster) => cluster.builds.advise(request).await,
+        None => BuildAdvice::Build,
+    }))
+}
+
+async fn report(server: Shared, request: Request) -> Reply<Vec<Offer>> {
+    let (report, cluster) = (server.json(request).await?, server.services.cluster.get());
+    let offers = cluster.map(|cluster| cluster.builds.report(report));
+    Ok(Json(offers.unwrap_or_default()))
+}
