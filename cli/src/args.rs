@@ -205,6 +205,9 @@ pub(crate) enum Verb {
     /// Let the cluster fetch paths from this machine's Nix store, without a push
     #[command(subcommand)]
     Share(ShareVerb),
+    /// Let one machine build a derivation that several need at the same time
+    #[command(subcommand)]
+    BuildOnce(setup::BuildOnceVerb),
     /// List the other nodes of the cluster and their state
     ///
     /// BEHIND counts log segments that the peer has and this node lacks, LACKS the reverse, both as

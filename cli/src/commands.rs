@@ -7,6 +7,7 @@ use crate::exit::Result;
 
 mod admin;
 mod backup;
+mod build_once;
 mod cache;
 mod ci;
 mod cluster;
@@ -88,6 +89,7 @@ pub(crate) async fn run(context: Context, verb: Verb) -> Result<()> {
         Verb::Join(args) => join::run(&context, &args).await,
         Verb::Leave(args) => leave::run(&context, &args).await,
         Verb::Share(verb) => share::run(&context, verb).await,
+        Verb::BuildOnce(verb) => build_once::run(&context, verb).await,
         Verb::Peers(args) => peers::run(&context, args).await,
         Verb::Revoke(args) => revoke::run(&context, &args).await,
         Verb::Member(verb) => admin::member(&context, verb).await,

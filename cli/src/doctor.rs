@@ -14,6 +14,7 @@ use crate::nix_conf::cache_name;
 use crate::system::substituters::{in_use, substituter};
 use crate::ui::{Ui, unix_now};
 
+pub(crate) mod build_once;
 mod machine;
 mod nix;
 pub(crate) mod path;

@@ -38,6 +38,7 @@ use crate::ui::Ui;
 
 mod args;
 mod backlog;
+mod build_hook;
 pub mod client;
 mod commands;
 mod context;
@@ -64,6 +65,9 @@ pub fn main() -> ExitCode {
     if hook::is_called() {
         hook::main();
         return ExitCode::SUCCESS;
+    }
+    if build_hook::is_called() {
+        return build_hook::main();
     }
     let cli = Cli::try_parse().unwrap_or_else(|error| without_passwords(error).exit());
     let ui = Ui::new();

@@ -1,5 +1,6 @@
 //! The machine around the node: its service manager, its Nix daemon, and the daemon's nix.conf.
 
+pub(crate) mod build_hook;
 pub(crate) mod changes;
 pub(crate) mod conf;
 pub(crate) mod daemon;

@@ -21,7 +21,7 @@ use crate::format::{chain, count, date};
 pub(crate) use self::escape::inline;
 pub(crate) use self::waiting::Waiting;
 
-mod escape;
+pub(crate) mod escape;
 pub(crate) mod progress;
 mod waiting;
 

@@ -13,6 +13,8 @@ let
     ++ filesIn (cfg.settings.upstream or [ ]) [ "netrc-file" "token-file" "secret-access-key-file" ];
   lines = lib.concatMapStrings (cache: "extra-substituters = ${address}/${cache}\nextra-trusted-public-keys = ${cfg.caches.${cache}}\n") (lib.attrNames cfg.caches)
     + lib.optionalString (cfg.followCaches != [ ]) "!include ${followed}\n";
+  nix = config.nix.package;
+  nixHook = if lib.versionAtLeast nix.version "2.10" then "${nix}/bin/nix __build-remote" else "${nix}/libexec/nix/build-remote";
 in
 {
   options.services.attic-node = {
@@ -45,6 +47,15 @@ in
       description = "Caches that Nix substitutes from, with whatever keys the node has for them. `*` stands for all public caches of the cluster, also later ones.";
     };
 
+    buildOnce = lib.mkEnableOption "waiting for a member that is building the same derivation, instead of building it too";
+
+    buildHook = mkOption {
+      type = types.str;
+      internal = true;
+      default = toString (pkgs.writeScript "attic-node-build-hook"
+        (lib.replaceStrings [ "@PROGRAM@" "@NIX_HOOK@" ] [ "${cfg.package}/bin/attic-node" nixHook ] (builtins.readFile ../build-hook.sh)));
+    };
+
     followCommand = mkOption {
       type = types.str;
       internal = true;
@@ -61,6 +72,10 @@ in
       {
         assertion = !lib.any (file: builtins.isPath file || lib.hasPrefix builtins.storeDir file) secrets;
         message = "services.attic-node.settings puts a secret into the Nix store: name its file in quotes.";
+      }
+      {
+        assertion = cfg.buildOnce -> (config.nix.enable or true) && nix.pname or "nix" != "lix";
+        message = "services.attic-node.buildOnce needs nix.enable, and does not work with Lix, whose build hooks have another protocol.";
       }
     ];
 
@@ -79,11 +94,17 @@ in
     environment.etc."attic-node/config.toml".source = toml.generate "attic-node.toml" cfg.settings;
 
     # The same settings as `attic-node install` makes; docs/install.md gives the reasons.
-    nix.settings = lib.mkIf (cfg.caches != { } || cfg.followCaches != [ ]) {
-      extra-substituters = map (cache: "${address}/${cache}") (lib.attrNames cfg.caches);
-      extra-trusted-public-keys = lib.attrValues cfg.caches;
-      narinfo-cache-negative-ttl = lib.mkDefault 60;
-    };
+    nix.settings = lib.mkMerge [
+      (lib.mkIf (cfg.caches != { } || cfg.followCaches != [ ]) {
+        extra-substituters = map (cache: "${address}/${cache}") (lib.attrNames cfg.caches);
+        extra-trusted-public-keys = lib.attrValues cfg.caches;
+        narinfo-cache-negative-ttl = lib.mkDefault 60;
+      })
+      (lib.mkIf cfg.buildOnce {
+        build-hook = cfg.buildHook;
+        build-poll-interval = lib.mkDefault 1;
+      })
+    ];
     nix.extraOptions = lib.mkIf (cfg.followCaches != [ ]) "!include ${followed}\n";
   };
 }

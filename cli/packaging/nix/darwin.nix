@@ -23,6 +23,9 @@ in
       };
     };
 
+    # Nix 2.25 to 2.33 ignore this setting in nix.conf.
+    launchd.daemons.nix-daemon = lib.mkIf cfg.buildOnce { environment.NIX_CONFIG = "build-hook = ${cfg.buildHook}"; };
+
     launchd.daemons.attic-node-follow = lib.mkIf (cfg.followCaches != [ ]) {
       command = cfg.followCommand;
       serviceConfig.KeepAlive = true;

@@ -8,6 +8,7 @@ let
     rustPlatform.buildRustPackage = package: package // { type = "derivation"; outPath = "/usr"; };
     stdenv = { hostPlatform = null; buildPlatform.canExecute = _: true; };
     installShellFiles = null;
+    writeScript = name: text: "/${builtins.hashString "md5" text}-${name}";
   };
   flake = (import ../../../flake.nix).outputs {
     self = flake;
@@ -26,6 +27,9 @@ let
   }).config;
   nixos = evaluate flake.nixosModules.default [ "networking" "systemd" "users" ];
   darwin = evaluate flake.darwinModules.default [ "launchd" "system" ];
+
+  buildsOnceWith = nix: evaluate { imports = [ flake.nixosModules.default ]; nix.package = nix // { outPath = "/n"; }; }
+    [ "networking" "systemd" "users" ] { buildOnce = true; };
 
   is = expr: expected: { inherit expr expected; };
   refusals = config: lib.count (check: !check.assertion) config.assertions;
@@ -69,6 +73,10 @@ lib.runTests {
   testBadKey = is (refusals (nixos { caches.main = "main"; })) 1;
   testSecretInStore = is (refusals (darwin { settings.http.tls-key = ./test.nix; })) 1;
   testDeclaredSecretInStore = is (refusals (nixos { settings.cache = [ { name = "a"; key-file = ./test.nix; } ]; })) 1;
+  testBuildOnceIsOff = is ((nixos { }).systemd.services ? nix-daemon || (nixos { }).nix.settings or { } ? build-hook) false;
+  testBuildOnceSetsTheHookTwice = let config = buildsOnceWith { version = "2.26.3"; }; in
+    is config.systemd.services.nix-daemon.environment.NIX_CONFIG "build-hook = ${config.nix.settings.build-hook}";
+  testBuildOnceRefusesLix = is (map (pname: refusals (buildsOnceWith { inherit pname; version = "2.93"; })) [ "nix" "lix" ]) [ 0 1 ];
   testNoWarning = is (darwin { followCaches = [ "main" ]; }).warnings [ ];
   testDeterminateIsToldWhatToAdd = is
     (map (lib.hasInfix "!include ${followed}")

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use attic_node_core::api::token::CachePattern;
 use attic_store::CacheName;
-use clap::Args;
+use clap::{Args, Subcommand};
 
 use crate::args::file::file;
-use crate::args::flags::ConfirmArgs;
+use crate::args::flags::{ConfirmArgs, JsonArgs};
 use crate::args::share::ShareArgs;
 
 #[derive(Args, Debug)]
@@ -19,10 +19,35 @@ pub(crate) struct InstallArgs {
     /// Push all that Nix builds here to this cache, until `uninstall`
     #[arg(long, value_name = "CACHE")]
     pub(crate) push: Option<CacheName>,
+    /// Have Nix wait for a member that is building the same derivation, as `build-once on` does
+    /// [default: leave it as it is]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
+    pub(crate) build_once: Option<bool>,
     /// Have Nix also use and trust the public caches that the cluster gains later [default: ask once,
     /// on a terminal]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     pub(crate) follow_new_caches: Option<bool>,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum BuildOnceVerb {
+    /// Have Nix wait for a member that is building the same derivation, and fetch the result
+    ///
+    /// Sets Nix's build-hook and restarts its daemon. Members wait for this machine in turn if it
+    /// shares or pushes its builds. Whoever knows a derivation can then see who builds it.
+    On {
+        /// Print the steps and change nothing
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Take the build hook out of Nix
+    Off {
+        /// Print the steps and change nothing
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Show the builds under way, and the build time that was saved
+    Status(JsonArgs),
 }
 
 #[derive(Args, Debug)]

@@ -17,6 +17,11 @@ impl RetryPolicy {
         attempts_max: 12,
         connects_max: 2,
     };
+    /// For a request that is of no use if it is late.
+    pub(crate) const NONE: RetryPolicy = RetryPolicy {
+        attempts_max: 1,
+        connects_max: 1,
+    };
     /// For work in progress: outlasts a node restart.
     pub(crate) const PERSISTENT: RetryPolicy = RetryPolicy {
         attempts_max: 12,

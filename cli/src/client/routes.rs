@@ -9,6 +9,7 @@ use attic_node_core::api::admins::{
 use attic_node_core::api::bucket::{
     BucketCheck, CollectReply, CollectRequest, DurableReply, DurableRequest,
 };
+use attic_node_core::api::builds::{BuildAdvice, BuildRequest, HookReport, Offer};
 use attic_node_core::api::cluster::{RebuildReply, RebuildRequest};
 use attic_node_core::api::diagnosis::Diagnosis;
 use attic_node_core::api::insight::{About, Progress};
@@ -90,6 +91,14 @@ impl Client {
 
     pub(crate) async fn sharing(&self) -> Result<SharingStatus> {
         self.get("nix-store").await?.json()
+    }
+
+    pub(crate) async fn build_advice(&self, request: &BuildRequest) -> Result<BuildAdvice> {
+        self.post("builds/advice", request).await?.json()
+    }
+
+    pub(crate) async fn report_builds(&self, report: &HookReport) -> Result<Vec<Offer>> {
+        self.post("builds/report", report).await?.json()
     }
 
     pub(crate) async fn change_sharing(&self, change: ShareChange) -> Result<SharingStatus> {

@@ -12,21 +12,26 @@ use crate::client::Client;
 use crate::commands::share;
 use crate::context::Context;
 use crate::doctor::path::{Search, outputs};
-use crate::doctor::{describe, examine, prove, remembered_misses, unchecked, unreachable, unused};
+use crate::doctor::{
+    build_once, describe, examine, prove, remembered_misses, unchecked, unreachable, unused,
+};
 use crate::exit::{CliError, Result, fail_with};
 use crate::nix::effect::Settings;
-use crate::system::service;
 use crate::system::substituters::in_use;
+use crate::system::{build_hook, service};
 use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
     let (ui, client) = (&context.ui, context.client()?);
     let waiting = ui.wait("Checking the node and Nix");
-    let report = match args.subject.as_deref().map(parse_subject).transpose()? {
+    let mut report = match args.subject.as_deref().map(parse_subject).transpose()? {
         Some(Subject::Path(path)) => Report::of_path(&client, &context.viewer()?, path).await?,
         Some(Subject::Cache(name)) => Report::make(&client, Some(&name), args.dry_run).await,
         None => Report::make(&client, None, args.dry_run).await,
     };
+    if !report.is_of_path {
+        report.check_publishing(&context.viewer()?).await;
+    }
     drop(waiting);
     if args.json {
         ui.json(&report)?;
@@ -101,6 +106,14 @@ impl Report {
         if !dry_run && report.outcome().is_ok() {
             report.prove(client, &caches).await;
         }
+        if !dry_run && client.endpoint().is_loopback() && build_hook::is_on() {
+            match build_once::check_hook() {
+                Ok(()) => report.passed.push(
+                    "Nix calls the build hook, so it waits for builds that members run".to_owned(),
+                ),
+                Err(problem) => report.problems.push(problem),
+            }
+        }
         if let Ok(settings) = &settings {
             if name.is_none() {
                 report.problems.extend(unchecked(client, &about, settings));
@@ -139,6 +152,13 @@ impl Report {
             report.problems.extend(problems);
         }
         Ok(report)
+    }
+
+    /// A node that hangs is not asked again.
+    pub(super) async fn check_publishing(&mut self, viewer: &Client) {
+        if !self.passed.is_empty() && viewer.endpoint().is_loopback() && build_hook::is_on() {
+            self.problems.extend(build_once::unpublished(viewer).await);
+        }
     }
 
     async fn prove(&mut self, client: &Client, caches: &[&CacheView]) {

@@ -7,13 +7,14 @@ use crate::args::setup::InstallArgs;
 use crate::client::{Client, RetryPolicy};
 use crate::commands::doctor::Report;
 use crate::commands::sending::check_cache;
-use crate::commands::{join, share};
+use crate::commands::{build_once, join, share};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::nix::NixError;
 use crate::nix::effect::Settings;
 use crate::nix::program::RunError;
 use crate::nix_conf::{NixConf, Substituter};
+use crate::system::build_hook::Plan;
 use crate::system::changes::Changes;
 use crate::system::conf::SystemConf;
 use crate::system::new_caches::NewCaches;
@@ -45,6 +46,9 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     if args.push.is_some() {
         hook::refuse_other()?;
     }
+    let plan = (args.build_once == Some(true))
+        .then(Plan::make)
+        .transpose()?;
 
     let is_offline = offline::is_offline(&file, substituters::was_offline(&file));
     manager.install(&changes, is_offline)?;
@@ -89,7 +93,15 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
             )?;
         }
     }
+    if let Some(plan) = &plan {
+        is_changed |= plan.apply(&changes, &file)?;
+    }
     substituters::apply(&changes, &file, is_changed)?;
+    if plan.is_some() {
+        build_once::confirm(&changes, &file)?;
+    } else if args.build_once == Some(false) {
+        build_once::turn_off(&changes, &file)?;
+    }
     may_push.inspect_err(|_| ui.note("Nix uses the cache, but its builds are not pushed."))?;
     if changes.dry_run {
         return share::preview(&service, args.share);
@@ -100,7 +112,8 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
         args.follow_new_caches,
         &caches.unwrap_or_default(),
     )?;
-    let report = Report::make(&client, None, false).await;
+    let mut report = Report::make(&client, None, false).await;
+    report.check_publishing(&client).await;
     report.print(ui)?;
     report.outcome()
 }

@@ -13,12 +13,13 @@ use crate::args::StatusArgs;
 use crate::client::RetryPolicy;
 use crate::commands::cluster::bucket_line;
 use crate::commands::signals::Signals;
-use crate::commands::{du, share};
+use crate::commands::{build_once, du, share};
 use crate::context::Context;
 use crate::doctor;
 use crate::doctor::describe;
 use crate::exit::{CliError, Result};
-use crate::format::{bytes, count, suffix};
+use crate::format::{bytes, count, elapsed, suffix};
+use crate::system::build_hook;
 use crate::ui::{Ui, certificate_status, unix_now};
 
 pub(super) async fn run(context: &Context, args: StatusArgs) -> Result<()> {
@@ -58,6 +59,9 @@ struct Snapshot {
     is_guest: bool,
     #[serde(skip)]
     dry_run_at: Instant,
+    /// Whether this machine's Nix has the build hook, if the node is this machine's.
+    #[serde(skip)]
+    builds_once: Option<bool>,
 }
 
 impl Snapshot {
@@ -71,6 +75,9 @@ impl Snapshot {
         status
             .problems
             .extend(doctor::keys(&context.client()?).await);
+        if !context.names_endpoint() {
+            status.problems.extend(doctor::build_once::misconfigured());
+        }
         status.problems.sort_by_key(|problem| problem.severity);
         // A dry run reads the whole index, so it is not repeated each time.
         if let Some(before) = before.filter(|before| {
@@ -79,16 +86,14 @@ impl Snapshot {
             return Ok(Snapshot { status, ..before });
         }
         // A large cache answers 503 until its dry run has finished.
-        let client = client.with_retries(RetryPolicy {
-            attempts_max: 1,
-            connects_max: 1,
-        });
+        let client = client.with_retries(RetryPolicy::NONE);
         let dry_run = timeout(WATCH_INTERVAL, client.next_collection()).await;
         Ok(Snapshot {
             status,
             is_guest: matches!(&dry_run, Ok(Err(error)) if error.status() == Some(401)),
             next_collection: dry_run.ok().and_then(Result::ok),
             dry_run_at: Instant::now(),
+            builds_once: (!context.names_endpoint()).then(build_hook::is_on),
         })
     }
 
@@ -108,8 +113,9 @@ impl Snapshot {
         ui.lines(status.problems.iter().map(describe))?;
         print(ui, status)?;
         share::print(ui, &status.nix_store)?;
+        build_once::print(ui, self.builds_once, &status.builds)?;
         let now = status.now.unwrap_or_else(unix_now);
-        let due = span(status.next_collection_at.saturating_sub(now));
+        let due = elapsed(status.next_collection_at.saturating_sub(now));
         if self.is_guest {
             return ui.data(format_args!("Next collection: in {due}"));
         }
@@ -136,7 +142,7 @@ fn backlog_line(bucket: &BucketView) -> String {
         Some(rate @ 1..) => format!(
             "{:.1} a minute, done in about {}",
             rate as f64 / 60.0,
-            span((bucket.waiting.saturating_sub(bucket.uploaded).max(1) * 3600).div_ceil(rate))
+            elapsed((bucket.waiting.saturating_sub(bucket.uploaded).max(1) * 3600).div_ceil(rate))
         ),
         _ if bucket.writes => "no rate is known yet".to_owned(),
         _ => "`status` on a keeper shows the rate".to_owned(),
@@ -156,7 +162,10 @@ fn print(ui: &Ui, status: &Status) -> Result<()> {
         ("Data", status.data_dir.clone()),
         ("Serving on", status.addresses.join(", ")),
         ("Ready", if status.ready { "yes" } else { "no" }.to_owned()),
-        ("Running for", span(now.saturating_sub(status.started_at))),
+        (
+            "Running for",
+            elapsed(now.saturating_sub(status.started_at)),
+        ),
         ("Memory", status.rss_bytes.map_or("unknown".into(), bytes)),
         ("Connections", status.connections.to_string()),
         ("Push sessions", status.push_sessions.to_string()),
@@ -223,7 +232,10 @@ fn upstream_line(upstream: &UpstreamStatus, now: u64) -> String {
     let (hits, received) = (upstream.narinfo_hits, bytes(upstream.received_bytes));
     let failing = upstream.failing_since.map(|since| {
         let error = upstream.last_error.as_deref().unwrap_or("unknown");
-        format!("; failing for {}: {error}", span(now.saturating_sub(since)))
+        format!(
+            "; failing for {}: {error}",
+            elapsed(now.saturating_sub(since))
+        )
     });
     let failing = failing.unwrap_or_default();
     let unknown = upstream.unknown_caches.iter();
@@ -233,18 +245,6 @@ fn upstream_line(upstream: &UpstreamStatus, now: u64) -> String {
     format!(
         "{url} (priority {priority}): {state}, {hits} found, {received} received{failing}{unknown}"
     )
-}
-
-/// Formats a duration with its two largest units.
-fn span(seconds: u64) -> String {
-    let (days, hours) = (seconds / 86_400, seconds / 3600 % 24);
-    let (minutes, seconds) = (seconds / 60 % 60, seconds % 60);
-    match (days, hours, minutes) {
-        (0, 0, 0) => format!("{seconds} s"),
-        (0, 0, _) => format!("{minutes} min {seconds} s"),
-        (0, _, _) => format!("{hours} h {minutes} min"),
-        _ => format!("{days} d {hours} h"),
-    }
 }
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);

@@ -13,7 +13,7 @@ use crate::system::conf::SystemConf;
 use crate::system::new_caches::NewCaches;
 use crate::system::service::{self, DATA_DIR};
 use crate::system::service_manager::ServiceManager;
-use crate::system::{hook, push_service, substituters, token};
+use crate::system::{build_hook, hook, push_service, substituters, token};
 
 pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
     let ui = &context.ui;
@@ -30,13 +30,17 @@ pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
     NewCaches::forget(&changes)?;
     // Nix stops asking the node before the node stops answering.
     let (caches, hook) = (file.read().caches(), hook::in_use());
-    substituters::edit(&changes, &file, |conf| {
-        for (cache, url) in &caches {
-            conf.remove(cache, url);
-        }
-        hook::remove_setting(conf, hook.as_deref());
-    })?;
+    let had_build_hook = build_hook::remove_settings(&changes, &file)?;
+    let is_changed =
+        substituters::write(&changes, &file, substituters::was_offline(&file), |conf| {
+            for (cache, url) in &caches {
+                conf.remove(cache, url);
+            }
+            hook::remove_setting(conf, hook.as_deref());
+        })?;
+    substituters::apply(&changes, &file, is_changed || had_build_hook)?;
     hook::remove_script(&changes, &file)?;
+    build_hook::remove_script(&changes, &file)?;
     if let Some(manager) = ServiceManager::find() {
         push_service::uninstall(manager, &changes)?;
     }

@@ -1,15 +1,38 @@
 //! Reads the text of a derivation.
 
 /// The output paths of a derivation that were known before the build.
-///
-/// **Source**: `Derivation::unparse` in Nix's `derivations.cc`: first comes a list of name, path, algorithm
-/// and hash of each output, none of which has a quotation mark in it.
 pub(crate) fn outputs(derivation: &str) -> Vec<String> {
+    let paths = output_fields(derivation)
+        .into_iter()
+        .map(|[_, path, ..]| path);
+    paths
+        .filter(|path| !path.is_empty())
+        .map(str::to_owned)
+        .collect()
+}
+
+/// Whether its inputs fix all output paths, and Nix may substitute them.
+///
+/// **Source**: `getBoolAttr` in Nix's `parsed-derivations.cc`, for plain and for structured attributes.
+pub(crate) fn is_substitutable_by_inputs(derivation: &str) -> bool {
+    let is_plain = |[_, path, algorithm, _]: [&str; 4]| !path.is_empty() && algorithm.is_empty();
+    let mut values = derivation.split(r#"("allowSubstitutes","#).skip(1);
+    output_fields(derivation).into_iter().all(is_plain)
+        && values.all(|value| value.starts_with(r#""1")"#))
+        && !derivation.contains(r#"\"allowSubstitutes\":false"#)
+}
+
+/// Name, path, algorithm and hash of each output.
+///
+/// **Source**: `Derivation::unparse` in Nix's `derivations.cc`: that list comes first, and none of its
+/// fields has a quotation mark in it.
+fn output_fields(derivation: &str) -> Vec<[&str; 4]> {
     let list = derivation.split(']').next().unwrap_or_default();
     let texts: Vec<&str> = list.split('"').skip(1).step_by(2).collect();
-    let paths = texts.chunks(4).filter_map(|output| output.get(1));
-    let known = paths.filter(|path| !path.is_empty());
-    known.map(|path| (*path).to_owned()).collect()
+    texts
+        .chunks_exact(4)
+        .filter_map(|fields| fields.try_into().ok())
+        .collect()
 }
 
 #[cfg(test)]
@@ -26,5 +49,23 @@ mod tests {
         check(r#"Derive([("out","","r:sha256","")],[],[])"#, &[]);
         check("", &[]);
         check("Derive([(\"out", &[]);
+    }
+
+    #[test]
+    fn downloads_and_derivations_that_forbid_it_are_not_substitutable_by_inputs() {
+        let plain = r#""/nix/store/a-x","","""#;
+        for (output, variable, is_it) in [
+            (plain, "", true),
+            (plain, r#"("allowSubstitutes","1")"#, true),
+            (plain, r#"("text","(\"allowSubstitutes\",\"\")")"#, true),
+            (plain, r#"("allowSubstitutes","")"#, false),
+            (plain, r#"("__json","{\"allowSubstitutes\":false}")"#, false),
+            (r#""/nix/store/a-x","r:sha256","00""#, "", false),
+            (r#""","r:sha256","""#, "", false),
+            (r#""","","""#, "", false),
+        ] {
+            let text = format!(r#"Derive([("out",{output})],[],[],"s","b",[],[{variable}])"#);
+            assert_eq!(is_substitutable_by_inputs(&text), is_it, "{text}");
+        }
     }
 }

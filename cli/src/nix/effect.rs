@@ -64,7 +64,22 @@ impl Settings {
 
     /// The settings that apply to all users.
     pub(crate) fn of_system() -> Result<Settings, RunError> {
-        Settings::read(&[("NIX_USER_CONF_FILES", "/dev/null"), ("NIX_CONFIG", "")])
+        Settings::read(&[NO_USER_FILES, NO_VARIABLE])
+    }
+
+    /// The settings that result if the system's nix.conf is in `dir`, and there is no other.
+    pub(crate) fn of_conf_dir(dir: &str) -> Result<Settings, RunError> {
+        Settings::read(&[("NIX_CONF_DIR", dir), NO_USER_FILES, NO_VARIABLE])
+    }
+
+    /// The settings that Nix has sent to a hook.
+    pub(crate) fn of_pairs(pairs: &[(String, String)]) -> Settings {
+        let line =
+            |(name, value): &(String, String)| format!("{name} = {}\n", value.replace('\n', " "));
+        Settings {
+            text: pairs.iter().map(line).collect(),
+            has_no_network: false,
+        }
     }
 
     fn read(environment: &[(&str, &str)]) -> Result<Settings, RunError> {
@@ -94,7 +109,7 @@ impl Settings {
         self.list("trusted-public-keys").any(|word| word == key)
     }
 
-    fn list(&self, name: &str) -> impl Iterator<Item = &str> {
+    pub(crate) fn list(&self, name: &str) -> impl Iterator<Item = &str> {
         self.get(name).unwrap_or_default().split_ascii_whitespace()
     }
 
@@ -139,3 +154,6 @@ fn refused_settings() -> Result<String, RunError> {
     let refused = text.lines().filter(|line| line.contains("ignoring"));
     Ok(refused.collect::<Vec<_>>().join("\n"))
 }
+
+const NO_USER_FILES: (&str, &str) = ("NIX_USER_CONF_FILES", "/dev/null");
+const NO_VARIABLE: (&str, &str) = ("NIX_CONFIG", "");

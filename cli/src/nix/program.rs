@@ -50,6 +50,16 @@ pub(crate) fn stdout_of(command: &mut Command) -> Option<String> {
 
 /// The output of a command that succeeds. Kills it after `limit`.
 pub(crate) fn output_within(command: &mut Command, limit: Duration) -> Result<Output, RunError> {
+    let output = run_within(command, limit)?;
+    match messages(&output) {
+        _ if output.status.success() => Ok(output),
+        printed if printed.is_empty() => Err(RunError::Failed(output.status.to_string())),
+        printed => Err(RunError::Failed(printed)),
+    }
+}
+
+/// Like [`output_within`], for a command that may fail.
+pub(crate) fn run_within(command: &mut Command, limit: Duration) -> Result<Output, RunError> {
     let child = command
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -64,12 +74,7 @@ pub(crate) fn output_within(command: &mut Command, limit: Duration) -> Result<Ou
         let printed = output.map(|output| messages(&output)).unwrap_or_default();
         return Err(RunError::TimedOut { limit, printed });
     };
-    let output = output.map_err(RunError::Start)?;
-    match messages(&output) {
-        _ if output.status.success() => Ok(output),
-        printed if printed.is_empty() => Err(RunError::Failed(output.status.to_string())),
-        printed => Err(RunError::Failed(printed)),
-    }
+    output.map_err(RunError::Start)
 }
 
 /// Warnings and errors, without the debugging output before them or the pointer to `--help`.

@@ -55,6 +55,11 @@ impl ConfFile {
         &self.0
     }
 
+    /// The path of a file in the same directory.
+    pub(crate) fn beside(&self, name: &str) -> String {
+        self.0.with_file_name(name).display().to_string()
+    }
+
     pub(crate) fn read(&self) -> NixConf {
         NixConf::parse(fs::read(&self.0).ok())
     }

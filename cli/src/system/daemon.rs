@@ -3,7 +3,7 @@
 use std::env;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
 
@@ -114,7 +114,45 @@ pub(crate) fn is_building() -> bool {
     let mut locks = entries
         .map(|entry| entry.path())
         .filter(|path| path.extension().is_some_and(|end| end == "lock"));
-    locks.any(|lock| File::open(lock).is_ok_and(|lock| lock.try_lock_shared().is_err()))
+    locks.any(|lock| is_locked(&lock))
+}
+
+pub(crate) fn is_locked(lock: &Path) -> bool {
+    File::open(lock).is_ok_and(|lock| lock.try_lock_shared().is_err())
+}
+
+/// Deletes a hook's script once `conf` no longer names it. It stays for a daemon or a command
+/// that began earlier, whose builds would fail without it.
+pub(crate) fn remove_hook(changes: &Changes, conf: &Path, script: &str) -> Result<()> {
+    if !Path::new(script).exists() {
+        return Ok(());
+    }
+    if changes.dry_run || is_restarted_for_us() && !predates(conf) && await_no_commands(changes) {
+        return changes.remove(script);
+    }
+    changes.ui.warn(format_args!(
+        "{script} stays for the Nix commands that are running, and does no harm; repeat this command later, or purge the package, to remove it"
+    ));
+    Ok(())
+}
+
+/// Waits only for as long as the node itself keeps a connection to the daemon.
+///
+/// **Source**: every process that has the store open shares `big-lock`; see `local-store.cc` of Nix.
+fn await_no_commands(changes: &Changes) -> bool {
+    let is_in_use = || File::open(BIG_LOCK).is_ok_and(|lock| lock.try_lock().is_err());
+    let (started, mut has_said) = (Instant::now(), false);
+    while is_in_use() {
+        if is_building() || started.elapsed() > Duration::from_secs(12) {
+            return false;
+        }
+        if started.elapsed() > Duration::from_secs(1) && !std::mem::replace(&mut has_said, true) {
+            changes.step("wait a few seconds for the Nix commands that are running");
+        }
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    true
 }
 
 const SOCKET: &str = "/nix/var/nix/daemon-socket/socket";
+const BIG_LOCK: &str = "/nix/var/nix/db/big-lock";

@@ -46,7 +46,7 @@ pub(crate) fn add(
     program: &Path,
     queue: &Path,
 ) -> Result<bool> {
-    let (file, old) = (script_beside(conf), in_use());
+    let (file, old) = (conf.beside(SCRIPT_NAME), in_use());
     changes.write(&file, script(program, queue, None).as_bytes(), 0o755)?;
     if old.as_ref() == Some(&file) {
         return Ok(false);
@@ -67,13 +67,13 @@ pub(crate) fn remove_setting(conf: &mut NixConf, script: Option<&str>) {
     }
 }
 
-/// Deletes the script of [`add`], unless a running build would fail without it.
+/// Deletes the script of [`add`], unless Nix would fail without it.
 pub(crate) fn remove_script(changes: &Changes, conf: &ConfFile) -> Result<()> {
-    let file = script_beside(conf);
-    if daemon::is_building() || in_use().as_ref() == Some(&file) || !daemon::is_restarted_for_us() {
+    let file = conf.beside(SCRIPT_NAME);
+    if !changes.dry_run && in_use().as_ref() == Some(&file) {
         return Ok(());
     }
-    changes.remove(&file)
+    daemon::remove_hook(changes, conf.path(), &file)
 }
 
 /// The path of the hook that Nix runs for all users, if it is such a script.
@@ -82,15 +82,8 @@ pub(crate) fn in_use() -> Option<String> {
     is_ours(&path).then_some(path)
 }
 
-fn is_ours(script: &str) -> bool {
+pub(crate) fn is_ours(script: &str) -> bool {
     fs::read_to_string(script).is_ok_and(|text| text.contains(SIGNATURE))
-}
-
-fn script_beside(conf: &ConfFile) -> String {
-    conf.path()
-        .with_file_name(SCRIPT_NAME)
-        .display()
-        .to_string()
 }
 
 /// For a hook that is set in a file which we do not edit.

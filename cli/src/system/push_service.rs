@@ -1,11 +1,14 @@
 //! The service that pushes the builds which the hook has queued.
 
+use std::fs;
 use std::path::Path;
 
 use attic_store::CacheName;
 
 use crate::exit::Result;
+use crate::nix::effect::Settings;
 use crate::system::changes::Changes;
+use crate::system::hook;
 use crate::system::service::{self, HEADER, is_job_loaded};
 use crate::system::service_manager::ServiceManager;
 
@@ -32,6 +35,22 @@ pub(crate) fn install(manager: ServiceManager, changes: &Changes, cache: &CacheN
             changes.run(&format!("launchctl bootstrap system {PLIST}"))
         }
     }
+}
+
+/// The cache that a Nix with these settings has its builds pushed to.
+pub(crate) fn cache_of(settings: &Settings) -> Option<CacheName> {
+    settings
+        .get(hook::SETTING)
+        .filter(|script| hook::is_ours(script))?;
+    let text = fs::read_to_string(UNIT)
+        .or_else(|_| fs::read_to_string(PLIST))
+        .ok()?;
+    let text = text.replace("<string>", " ").replace("</string>", " ");
+    let words = Vec::from_iter(text.split_whitespace());
+    let command = words
+        .windows(3)
+        .find(|words| words[..2] == ["queue", "run"])?;
+    command[2].parse().ok()
 }
 
 pub(crate) fn uninstall(manager: ServiceManager, changes: &Changes) -> Result<()> {

@@ -1,0 +1,295 @@
+//! The part of the hook that talks to the node. It may block and fail. Of Nix's settings, the node
+//! learns only which of its caches Nix uses.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::time::{Duration, Instant};
+
+use attic_node_core::api::CacheView;
+use attic_node_core::api::builds::{
+    BuildAdvice, BuildEvent, BuildRequest, Builder, HookReport, NixCommand, Offer, Outputs,
+    main_output,
+};
+use tokio::runtime::{self, Runtime};
+use tokio::time::timeout;
+
+use crate::args::GlobalArgs;
+use crate::build_hook::fetch::Fetches;
+use crate::build_hook::protocol::Request;
+use crate::build_hook::running::Running;
+use crate::build_hook::slots::{Slots, can_build};
+use crate::client::{Client, RetryPolicy};
+use crate::context::Context;
+use crate::format::elapsed;
+use crate::nix::derivation::{is_substitutable_by_inputs, outputs};
+use crate::nix::effect::Settings;
+use crate::system::push_service;
+use crate::ui::Ui;
+
+pub(super) struct Question {
+    pub(super) request: Request,
+    /// Whether no remote builder takes it.
+    pub(super) is_local: bool,
+    pub(super) was_postponed: bool,
+}
+
+impl Question {
+    /// Whether the node need not be asked before a slot is free. Nix then asks again.
+    pub(super) fn needs_slot(&self) -> bool {
+        self.is_local && !self.was_postponed
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Answer {
+    pub(super) must_wait: bool,
+    /// A line for the user.
+    pub(super) note: Option<String>,
+    /// Whether the build was not looked at, because all slots are taken.
+    pub(super) is_full: bool,
+}
+
+pub(super) struct Adviser {
+    id: u32,
+    settings: Settings,
+    runtime: Runtime,
+    client: Client,
+    /// Known after the node's first answer.
+    command: Option<NixCommand>,
+    answered_at: Instant,
+    running: Running,
+    fetches: Fetches,
+    /// The postponed builds, each with the member that the user was told of, and when.
+    waiting: BTreeMap<Outputs, (String, Instant)>,
+    slots: Slots,
+    /// Not reported yet.
+    events: Vec<(Outputs, BuildEvent)>,
+}
+
+impl Adviser {
+    /// Whether this Nix would take outputs that are fetched into the machine's own store.
+    pub(super) fn is_useful(settings: &Settings) -> bool {
+        settings.get("substitute") == Some("true")
+            && matches!(settings.get("store"), Some("" | "auto" | "local"))
+    }
+
+    /// `None` for a user who may not manage the service.
+    pub(super) fn new(id: u32, settings: Settings) -> Option<Adviser> {
+        let service = Context::new(&GlobalArgs::default(), Ui::new())
+            .of_service()
+            .ok()?;
+        let client = service
+            .client()
+            .ok()
+            .filter(|it| it.token_text().is_some())?;
+        Some(Adviser {
+            runtime: runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .ok()?,
+            client: client.with_retries(RetryPolicy::NONE),
+            command: None,
+            answered_at: Instant::now(),
+            slots: Slots::of(&settings),
+            running: Running::default(),
+            fetches: Fetches::default(),
+            waiting: BTreeMap::new(),
+            events: Vec::new(),
+            id,
+            settings,
+        })
+    }
+
+    /// `None` if the node gives no advice.
+    pub(super) fn answer(&mut self, question: &Question) -> Option<Answer> {
+        let request = &question.request;
+        self.note_ends(Some(&request.derivation));
+
+        // Nix offers all ready derivations for one free slot, so the slots are counted here.
+        let is_full = !request.has_free_slot || self.running.len() >= self.slots.jobs;
+        if is_full && question.needs_slot() {
+            return Some(Answer {
+                is_full,
+                ..Answer::default()
+            });
+        }
+        let Some(outputs) = shared_outputs(request) else {
+            return Some(Answer::default());
+        };
+        let has_slot = question.is_local && !is_full && can_build(&self.settings, request);
+        let would_start = has_slot && self.running.len() < self.slots.users;
+        if self.has_news() {
+            self.send_report(Vec::new());
+        }
+        if self.fetches.is_running(&outputs) {
+            return Some(Answer {
+                must_wait: true,
+                ..Answer::default()
+            });
+        }
+
+        let advice = self.command().and_then(|command| {
+            let request = BuildRequest {
+                command,
+                outputs: outputs.clone(),
+                would_start,
+            };
+            self.call(async |client| client.build_advice(&request).await.ok())
+        });
+        let mut answer = advice.map(|advice| self.follow(advice, &outputs));
+        if would_start && answer.as_ref().is_none_or(|answer| !answer.must_wait) {
+            self.running.add(&request.derivation, outputs);
+        } else if let Some(answer) = &mut answer {
+            // Nix would wait just as long for a build user, and then build without asking again.
+            answer.must_wait |= has_slot;
+        }
+        answer
+    }
+
+    /// The answer came too late, and Nix may be building.
+    pub(super) fn forget(&mut self, question: &Question) {
+        if let Some(outputs) = shared_outputs(&question.request) {
+            self.waiting.remove(&outputs);
+        }
+    }
+
+    /// Whether a fetch runs. Its end is reported at once: Nix may finish and kill the hook.
+    pub(super) fn is_fetching(&self) -> bool {
+        !self.fetches.is_idle()
+    }
+
+    pub(super) fn has_news(&mut self) -> bool {
+        let is_gone = self.answered_at.elapsed() >= SILENCE_MAX;
+        self.events.extend(self.fetches.take_ended(is_gone));
+        !self.events.is_empty()
+    }
+
+    /// Renews the claims, and fetches what has appeared. `None` if the node does not answer.
+    pub(super) fn report(&mut self) -> Option<()> {
+        self.note_ends(None);
+        let waiting = self.waiting.keys().filter(|it| !self.fetches.was_tried(it));
+        let offers = self.send_report(waiting.take(WAITING_MAX).cloned().collect())?;
+        for offer in offers {
+            if self.waiting.contains_key(&offer.outputs) {
+                self.fetch(&offer);
+            }
+        }
+        Some(())
+    }
+
+    fn follow(&mut self, advice: BuildAdvice, outputs: &Outputs) -> Answer {
+        let name = main_output(outputs).map_or("", |path| path.name());
+        let (told, was_tried) = (
+            self.waiting.remove(outputs),
+            self.fetches.was_tried(outputs),
+        );
+        let (Builder { member, seconds }, verb, progress) = match advice {
+            BuildAdvice::Wait(builder) if !was_tried => {
+                (builder, "waiting for", "has been building for")
+            }
+            BuildAdvice::Fetch(offer) if offer.outputs == *outputs && self.fetch(&offer) => {
+                (offer.builder, "fetching", "has built in")
+            }
+            BuildAdvice::Build | BuildAdvice::Wait(_) | BuildAdvice::Fetch(_) => {
+                let note = told.map(|(member, _)| match was_tried {
+                    true => format!("could not fetch {name} from {member}"),
+                    false => format!("no longer waiting for {name}: {member} has no result, is gone, or takes too long"),
+                });
+                return Answer {
+                    note,
+                    ..Answer::default()
+                };
+            }
+        };
+        let told = told.filter(|(known, at)| *known == member && at.elapsed() < REMINDER_AFTER);
+        let note = told.is_none().then(|| {
+            format!(
+                "{verb} {name}, which {member} {progress} {}",
+                elapsed(seconds)
+            )
+        });
+        self.waiting
+            .insert(outputs.clone(), told.unwrap_or((member, Instant::now())));
+        Answer {
+            must_wait: true,
+            note,
+            is_full: false,
+        }
+    }
+
+    /// Returns whether the fetch runs, or will.
+    fn fetch(&mut self, offer: &Offer) -> bool {
+        let is_ours = |url: &&str| self.client.endpoint().is_url_of(&offer.cache, url);
+        let substituter = self.settings.substituters().find(is_ours);
+        let substituter = substituter.filter(|_| !self.fetches.was_tried(&offer.outputs));
+        substituter
+            .inspect(|url| self.fetches.start(offer, url, &self.settings))
+            .is_some()
+    }
+
+    fn note_ends(&mut self, asked: Option<&str>) {
+        let ended = self.running.take_ended(asked).into_iter();
+        self.events
+            .extend(ended.map(|outputs| (outputs, BuildEvent::Ended)));
+    }
+
+    /// Events are sent once. Without them, claims lapse and no build is fetched twice.
+    fn send_report(&mut self, waiting: Vec<Outputs>) -> Option<Vec<Offer>> {
+        let report = HookReport {
+            events: std::mem::take(&mut self.events),
+            command: self.command()?,
+            running: self.running.list(),
+            waiting,
+        };
+        self.call(async |client| client.report_builds(&report).await.ok())
+    }
+
+    fn command(&mut self) -> Option<NixCommand> {
+        if self.command.is_none() {
+            let caches = self.call(async |client| client.caches().await.ok())?;
+            let is_used = |cache: &CacheView| {
+                let mut urls = self.settings.substituters();
+                urls.any(|url| self.client.endpoint().is_url_of(&cache.name, url))
+                    && self.settings.has_key(&cache.public_key)
+            };
+            self.command = Some(NixCommand {
+                id: self.id,
+                caches: caches
+                    .into_iter()
+                    .filter(is_used)
+                    .map(|it| it.name)
+                    .collect(),
+                pushes_to: push_service::cache_of(&self.settings),
+            });
+        }
+        self.command.clone()
+    }
+
+    fn call<T>(&mut self, request: impl AsyncFnOnce(&Client) -> Option<T>) -> Option<T> {
+        let reply = async { timeout(CALL_TIME_MAX, request(&self.client)).await.ok()? };
+        self.runtime
+            .block_on(reply)
+            .inspect(|_| self.answered_at = Instant::now())
+    }
+}
+
+/// `None` for a derivation that every machine builds itself. A download may be a private source,
+/// and the paths of a content-addressed derivation are not known yet.
+fn shared_outputs(request: &Request) -> Option<Outputs> {
+    let text = fs::read(&request.derivation).ok()?;
+    let text = String::from_utf8_lossy(&text);
+    let paths =
+        Some(outputs(&text)).filter(|it| !it.is_empty() && is_substitutable_by_inputs(&text))?;
+    paths
+        .iter()
+        .map(|path| path.strip_prefix("/nix/store/")?.parse().ok())
+        .collect()
+}
+
+const CALL_TIME_MAX: Duration = Duration::from_secs(2);
+/// After this long without an answer from the node, fetches are given up.
+const SILENCE_MAX: Duration = Duration::from_secs(8);
+/// Per report. The outputs of further builds are fetched when Nix asks again.
+const WAITING_MAX: usize = 1000;
+/// An older Nix prints a line of its own each second, and ours scrolls away.
+const REMINDER_AFTER: Duration = Duration::from_secs(60);

@@ -1,0 +1,104 @@
+//! Has a second Nix substitute the outputs that a member has built. Nix checks their signatures.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::process::{Child, Stdio};
+use std::time::{Duration, Instant};
+
+use attic_node_core::api::builds::{BuildEvent, Offer, Outputs};
+
+use crate::nix::effect::Settings;
+use crate::nix::program::nix_command;
+
+#[derive(Default)]
+pub(super) struct Fetches {
+    running: BTreeMap<Outputs, Fetch>,
+    /// Each build is fetched once, so that no answer of the node can postpone it for ever.
+    tried: BTreeSet<Outputs>,
+}
+
+struct Fetch {
+    /// `None` if it did not start.
+    child: Option<Child>,
+    started: Instant,
+    limit: Duration,
+}
+
+impl Fetches {
+    pub(super) fn is_running(&self, outputs: &Outputs) -> bool {
+        self.running.contains_key(outputs)
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.running.is_empty()
+    }
+
+    pub(super) fn was_tried(&self, outputs: &Outputs) -> bool {
+        self.tried.contains(outputs)
+    }
+
+    /// Does nothing while [`RUNNING_MAX`] run: the node repeats its offer.
+    pub(super) fn start(&mut self, offer: &Offer, substituter: &str, settings: &Settings) {
+        if self.running.len() >= RUNNING_MAX || !self.tried.insert(offer.outputs.clone()) {
+            return;
+        }
+        let inherited =
+            ["trusted-public-keys", "netrc-file"].map(|name| Some((name, settings.get(name)?)));
+        let own = [
+            ("substituters", substituter),
+            ("substitute", "true"),
+            ("require-sigs", "true"),
+            // Nix has looked for these paths before they existed.
+            ("narinfo-cache-negative-ttl", "0"),
+        ];
+        let mut command = nix_command("nix-store");
+        command.args(["--store", "local", "--realise"]);
+        for (name, value) in own.into_iter().chain(inherited.into_iter().flatten()) {
+            command.args(["--option", name, value]);
+        }
+        command.args(
+            offer
+                .outputs
+                .iter()
+                .map(|path| format!("/nix/store/{path}")),
+        );
+        let fetch = Fetch {
+            child: command
+                .stdout(Stdio::null())
+                .stderr(Stdio::null())
+                .spawn()
+                .ok(),
+            started: Instant::now(),
+            limit: Duration::from_secs(offer.seconds_left),
+        };
+        self.running.insert(offer.outputs.clone(), fetch);
+    }
+
+    /// Removes the fetches that are over. A running one holds locks that Nix waits for, so it is
+    /// killed when it is late, or if the node `is_gone`.
+    pub(super) fn take_ended(&mut self, is_gone: bool) -> Vec<(Outputs, BuildEvent)> {
+        let mut ended = Vec::new();
+        self.running.retain(|outputs, fetch| {
+            let event = fetch.outcome(is_gone);
+            ended.extend(event.map(|event| (outputs.clone(), event)));
+            event.is_none()
+        });
+        ended
+    }
+}
+
+impl Fetch {
+    fn outcome(&mut self, is_gone: bool) -> Option<BuildEvent> {
+        let Some(child) = &mut self.child else {
+            return Some(BuildEvent::NotFetched);
+        };
+        if is_gone || self.started.elapsed() >= self.limit {
+            let _ = child.kill();
+        }
+        match child.try_wait().transpose()? {
+            Ok(status) if status.success() => Some(BuildEvent::Fetched),
+            Ok(_) | Err(_) => Some(BuildEvent::NotFetched),
+        }
+    }
+}
+
+const RUNNING_MAX: usize = 8;

@@ -1,0 +1,92 @@
+//! Nix's own hook, which runs builds on the machines in `builders`.
+
+use std::ffi::OsString;
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::process::{Child, ChildStderr, ChildStdin, Command, ExitCode, Stdio};
+use std::thread;
+
+use crate::build_hook::protocol::{Input, Reply};
+
+/// Empty if there are no builders, or the hook does not run.
+pub(super) struct Relay(Option<Process>);
+
+struct Process {
+    child: Child,
+    input: ChildStdin,
+    output: BufReader<ChildStderr>,
+}
+
+impl Relay {
+    /// The hook inherits descriptors 4 and 5, which carry the log of a remote build.
+    pub(super) fn start(command: &[OsString], settings: &[u8]) -> Relay {
+        let start = || {
+            let (program, args) = command.split_first()?;
+            let mut command = Command::new(program);
+            command
+                .args(args)
+                .stdin(Stdio::piped())
+                .stderr(Stdio::piped());
+            let mut child = command.spawn().ok()?;
+            let (mut input, output) = (child.stdin.take()?, BufReader::new(child.stderr.take()?));
+            // A hook that has ended says why in its output.
+            let _ = input.write_all(settings);
+            Some(Process {
+                child,
+                input,
+                output,
+            })
+        };
+        Relay(start())
+    }
+
+    pub(super) fn may_accept(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Passes a request on, and the hook's messages back.
+    pub(super) fn ask(&mut self, request: &[u8]) -> io::Result<Reply> {
+        let Some(process) = &mut self.0 else {
+            return Ok(Reply::Decline);
+        };
+        let _ = process.input.write_all(request);
+        for line in (&mut process.output).split(b'\n').map_while(Result::ok) {
+            match line.strip_prefix(b"# ") {
+                Some(b"accept") => return Ok(Reply::Accept),
+                Some(b"postpone") => return Ok(Reply::Postpone),
+                Some(b"decline") => return Ok(Reply::Decline),
+                // After `decline-permanently`, Nix would not call this program again either.
+                Some(_) => break,
+                None => io::stderr().write_all(&[&line[..], b"\n"].concat())?,
+            }
+        }
+        let _ = process.child.kill();
+        let _ = process.child.wait();
+        self.0 = None;
+        Ok(Reply::Decline)
+    }
+
+    /// Joins Nix and its hook until that ends, and returns its exit code. Without a hook this
+    /// fails, so that the script declines whatever Nix may have asked.
+    pub(super) fn hand_over(
+        self,
+        from_nix: Input<impl Read + Send + 'static>,
+    ) -> io::Result<ExitCode> {
+        let Some(Process {
+            mut child,
+            mut input,
+            mut output,
+        }) = self.0
+        else {
+            return Ok(ExitCode::FAILURE);
+        };
+        thread::Builder::new().spawn(move || io::copy(&mut from_nix.rest(), &mut input))?;
+        if io::copy(&mut output, &mut io::stderr()).is_err() {
+            child.kill()?;
+        }
+        let code = child
+            .wait()?
+            .code()
+            .and_then(|code| u8::try_from(code).ok());
+        Ok(code.map_or(ExitCode::FAILURE, ExitCode::from))
+    }
+}

@@ -1,0 +1,45 @@
+//! Which builds Nix can run on this machine, and how many at once.
+
+use std::process::{Command, Stdio};
+
+use crate::build_hook::protocol::Request;
+use crate::nix::effect::Settings;
+use crate::nix::program::stdout_of;
+
+pub(super) struct Slots {
+    /// `max-jobs`.
+    pub(super) jobs: usize,
+    /// Each build needs a build user. Debian makes only ten.
+    pub(super) users: usize,
+}
+
+impl Slots {
+    pub(super) fn of(settings: &Settings) -> Slots {
+        let jobs = settings
+            .get("max-jobs")
+            .and_then(|it| it.parse().ok())
+            .unwrap_or(1);
+        let needs_users = jobs > 1 && settings.get("auto-allocate-uids") != Some("true");
+        let group = settings.get("build-users-group").filter(|_| needs_users);
+        Slots {
+            jobs,
+            users: group.and_then(count_members).unwrap_or(jobs),
+        }
+    }
+}
+
+pub(super) fn can_build(settings: &Settings, request: &Request) -> bool {
+    let has = |list, word: &String| settings.list(list).any(|it| it == word);
+    (has("system", &request.system) || has("extra-platforms", &request.system))
+        && request
+            .features
+            .iter()
+            .all(|feature| has("system-features", feature))
+}
+
+/// At least one. `None` on macOS, which lacks the program.
+fn count_members(group: &str) -> Option<usize> {
+    let mut getent = Command::new("getent");
+    let entry = stdout_of(getent.args(["group", "--", group]).stdin(Stdio::null()))?;
+    Some(entry.rsplit(':').next()?.split(',').count())
+}

@@ -1,0 +1,89 @@
+//! Checks that Nix calls the build hook, and that members can wait for this machine.
+
+use std::path::Path;
+
+use attic_node_core::api::insight::Problem;
+use attic_node_core::api::insight::Severity::{Error, Notice};
+use attic_node_core::api::sharing::ShareState;
+
+use crate::build_hook::{CHECK_PASSED, CHECK_SYSTEM};
+use crate::client::Client;
+use crate::nix::effect::Settings;
+use crate::nix::program::{QUERY_TIMEOUT, nix_command, run_within};
+use crate::system::conf::SystemConf;
+use crate::system::{build_hook, push_service};
+
+/// The problem that shows in Nix's settings, as after an upgrade to a version that ignores them.
+pub(crate) fn misconfigured() -> Option<Problem> {
+    let script = build_hook::script_in_use()?;
+    if !Path::new(&script).exists() {
+        return Some(Error.of(
+            "Nix fails every build, as its build hook is missing",
+            script,
+            remedy(),
+        ));
+    }
+    let is_ignored = !build_hook::has_variable()
+        && matches!(SystemConf::find(), SystemConf::File(_))
+        && Settings::of_system().is_ok_and(|it| it.get(build_hook::SETTING) != Some(&script));
+    is_ignored.then(|| Error.of(NOT_CALLED, "it ignores that line of nix.conf", remedy()))
+}
+
+/// Has the daemon try a derivation that no machine can build, and which the hook remarks on.
+pub(crate) fn check_hook() -> Result<(), Problem> {
+    misconfigured().map_or(Ok(()), Err)?;
+    let derivation = format!(
+        r#"derivation {{ name = "{CHECK_SYSTEM}"; system = "{CHECK_SYSTEM}"; builder = "none"; allowSubstitutes = false; }}"#
+    );
+    let mut command = nix_command("nix-build");
+    command.args(["--store", "daemon", "--no-out-link", "--expr", &derivation]);
+    let detail = match run_within(&mut command, QUERY_TIMEOUT) {
+        Ok(output) => {
+            let printed = String::from_utf8_lossy(&output.stderr);
+            if printed.contains(CHECK_PASSED) {
+                return Ok(());
+            }
+            // Every run ends with an error about the derivation's system.
+            let is_of_hook = |line: &&str| line.contains("hook");
+            printed
+                .lines()
+                .find(is_of_hook)
+                .unwrap_or_default()
+                .trim()
+                .to_owned()
+        }
+        Err(error) => error.to_string(),
+    };
+    Err(Error.of(NOT_CALLED, detail, remedy()))
+}
+
+/// The problem if this machine waits for the builds of others, and nobody for its own.
+pub(crate) async fn unpublished(viewer: &Client) -> Option<Problem> {
+    let offer = viewer.sharing().await.ok()?.offer;
+    let is_on = !matches!(offer.state, ShareState::Undecided | ShareState::Off);
+    let shares = is_on && offer.builds == Some(true) && offer.cannot_sign.is_none();
+    let pushes = || Settings::of_system().is_ok_and(|it| push_service::cache_of(&it).is_some());
+    let title = "Members do not wait for this machine, as they do not get its builds";
+    let remedy = match offer.cannot_sign {
+        Some(_) => {
+            "That is as it should be for a member that only reads. Otherwise an administrator runs `attic-node member set NODE --write CACHE`."
+        }
+        None => {
+            "Run `sudo attic-node share on --builds`, or `sudo attic-node install --push CACHE`."
+        }
+    };
+    (!shares && !pushes()).then(|| Notice.of(title, "", remedy))
+}
+
+fn remedy() -> &'static str {
+    match SystemConf::find() {
+        SystemConf::Managed => {
+            "Set `services.attic-node.buildOnce`, rebuild, and restart nix-daemon."
+        }
+        SystemConf::File(_) => {
+            "Run `sudo attic-node build-once on` again, or `sudo attic-node build-once off`."
+        }
+    }
+}
+
+const NOT_CALLED: &str = "Nix does not call the build hook of attic-node";

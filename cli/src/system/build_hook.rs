@@ -1,0 +1,205 @@
+//! Makes Nix call the build hook, and takes it out again.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use crate::exit::{CliError, Result};
+use crate::nix::effect::Settings;
+use crate::nix::program::{nix_command, stdout_of};
+use crate::nix_conf::sources::assignments;
+use crate::nix_conf::{NixConf, SettingsBlock};
+use crate::shell::quote;
+use crate::system::changes::Changes;
+use crate::system::conf::ConfFile;
+use crate::system::service_manager::ServiceManager;
+use crate::system::{daemon, proxy, service};
+
+/// How this machine's Nix can be made to call the hook.
+pub(crate) struct Plan {
+    /// The command of Nix's own hook.
+    nix_hook: Vec<String>,
+    /// Nix 2.25 to 2.33 ignore the setting in the system's nix.conf, but not in `NIX_CONFIG`.
+    needs_variable: bool,
+}
+
+impl Plan {
+    /// Changes nothing. **Errors**: the reason why this Nix cannot be served safely.
+    pub(crate) fn make() -> Result<Plan> {
+        let version = stdout_of(nix_command("nix-store").arg("--version"));
+        refuse_if(
+            version.is_some_and(|text| text.contains("Lix")),
+            "this is Lix, which has deprecated build hooks and changed their protocol",
+        )?;
+        refuse_if(
+            !daemon::is_there() || !daemon::is_restarted_for_us(),
+            "it needs a Nix daemon that systemd or launchd runs",
+        )?;
+        let is_foreign = |value: &[String]| !is_ours(&value.join(" "));
+        if let Some(other) = assignments(&[SETTING])
+            .iter()
+            .find(|it| is_foreign(&it.value))
+        {
+            let place = &other.place;
+            return Err(refusal(&format!(
+                "Nix runs only one {SETTING}, and has another: remove it from {place}"
+            )));
+        }
+        let default = hook_with("")?;
+        let needs_variable = hook_with(&format!("{SETTING} = /bin/sh\n"))? == default;
+        refuse_if(
+            needs_variable && ServiceManager::find() != Some(ServiceManager::Systemd),
+            "this version of Nix ignores the build-hook in nix.conf: upgrade to Nix 2.34 or later",
+        )?;
+        let variable = proxy::daemon_environment().and_then(|mut all| all.remove("NIX_CONFIG"));
+        refuse_if(
+            variable.is_some() && !has_variable() && needs_variable,
+            "this version of Nix takes its hook only from the daemon's NIX_CONFIG, which is in use: move those settings to nix.conf",
+        )?;
+        let mut nix_hook = Vec::from_iter(default.split_whitespace().map(str::to_owned));
+        let program = nix_hook
+            .first_mut()
+            .filter(|it| Path::new(it).is_absolute() && Path::new(it).exists());
+        let program =
+            program.ok_or_else(|| refusal(&format!("Nix's own hook, `{default}`, is missing")))?;
+        *program = lasting(Path::new(program)).display().to_string();
+        Ok(Plan {
+            nix_hook,
+            needs_variable,
+        })
+    }
+
+    /// Returns whether the daemon must restart.
+    pub(crate) fn apply(&self, changes: &Changes, conf: &ConfFile) -> Result<bool> {
+        let file = conf.beside(SCRIPT_NAME);
+        let nix_hook = Vec::from_iter(self.nix_hook.iter().map(|word| quote(word))).join(" ");
+        let script = SCRIPT
+            .replace("@PROGRAM@", service::program())
+            .replace("@NIX_HOOK@", &nix_hook);
+        changes.write(&file, script.as_bytes(), 0o755)?;
+        let setting = format!("{SETTING} = {file}");
+        let mut is_changed = changes.edit(conf.path(), |conf| {
+            if !conf.has_setting(&BLOCK, &setting) {
+                conf.set_last_settings(&BLOCK, &format!("{setting}\n{POLL_SETTING}\n"));
+            }
+        })?;
+        let drop_in = format!("# {SIGNATURE}\n[Service]\nEnvironment=\"NIX_CONFIG={setting}\"\n");
+        if !self.needs_variable {
+            is_changed |= remove_variable(changes)?;
+        } else if changes.write(DROP_IN, drop_in.as_bytes(), 0o644)? {
+            changes.run("systemctl daemon-reload")?;
+            is_changed = true;
+        }
+        Ok(is_changed)
+    }
+}
+
+/// Takes the hook out of Nix's settings. Returns whether the daemon must restart.
+/// Only after that may [`remove_script`] follow.
+pub(crate) fn remove_settings(changes: &Changes, conf: &ConfFile) -> Result<bool> {
+    let script = conf.beside(SCRIPT_NAME);
+    let remove = |conf: &mut NixConf| {
+        conf.set_settings(&BLOCK, None);
+        conf.remove_setting(SETTING, &script);
+    };
+    let is_changed = changes.edit(conf.path(), remove)? | remove_variable(changes)?;
+    // An earlier attempt may have ended before the restart.
+    Ok(is_changed || Path::new(&script).exists())
+}
+
+pub(crate) fn remove_script(changes: &Changes, conf: &ConfFile) -> Result<()> {
+    let script = conf.beside(SCRIPT_NAME);
+    let mut settings = assignments(&[SETTING]).into_iter();
+    match settings.find(|it| !changes.dry_run && it.value.contains(&script)) {
+        Some(setting) => {
+            let place = setting.place;
+            changes.ui.warn(format_args!(
+                "Nix still runs {script}: remove it from {place}"
+            ));
+            Ok(())
+        }
+        None => daemon::remove_hook(changes, conf.path(), &script),
+    }
+}
+
+/// Whether Nix is set to call the hook. `doctor` finds out whether it does.
+pub(crate) fn is_on() -> bool {
+    script_in_use().is_some() || has_variable()
+}
+
+/// The script that nix.conf names.
+pub(crate) fn script_in_use() -> Option<String> {
+    let values = assignments(&[SETTING])
+        .into_iter()
+        .map(|it| it.value.join(" "));
+    values.rev().find(|script| is_ours(script))
+}
+
+pub(crate) fn has_variable() -> bool {
+    Path::new(DROP_IN).exists()
+}
+
+fn is_ours(script: &str) -> bool {
+    script.ends_with(SCRIPT_NAME)
+}
+
+fn remove_variable(changes: &Changes) -> Result<bool> {
+    let file = Path::new(DROP_IN);
+    if !file.exists() {
+        return Ok(false);
+    }
+    changes.remove(DROP_IN)?;
+    // Fails if the directory has other files.
+    let _ = file.parent().map(fs::remove_dir);
+    changes.run("systemctl daemon-reload")?;
+    Ok(true)
+}
+
+/// The hook that Nix runs if the system's nix.conf is `text`.
+fn hook_with(text: &str) -> Result<String> {
+    let dir = tempfile::tempdir().map_err(CliError::file("make", "a temporary directory"))?;
+    let file = dir.path().join("nix.conf");
+    fs::write(&file, text).map_err(CliError::file("write", &file))?;
+    let settings = Settings::of_conf_dir(&dir.path().display().to_string());
+    Ok(settings
+        .map_err(CliError::NixSettings)?
+        .get(SETTING)
+        .unwrap_or_default()
+        .to_owned())
+}
+
+/// A program in the store is collected after Nix is upgraded, but not its link in the default profile.
+fn lasting(program: &Path) -> PathBuf {
+    let in_package = program
+        .strip_prefix("/nix/store")
+        .map(|it| PathBuf::from_iter(it.iter().skip(1)));
+    let link = in_package
+        .ok()
+        .map(|it| Path::new("/nix/var/nix/profiles/default").join(it));
+    link.filter(|link| link.exists())
+        .unwrap_or_else(|| program.to_owned())
+}
+
+fn refuse_if(condition: bool, reason: &str) -> Result<()> {
+    if condition {
+        Err(refusal(reason))
+    } else {
+        Ok(())
+    }
+}
+
+fn refusal(reason: &str) -> CliError {
+    CliError::Incomplete(format!("building once cannot be turned on: {reason}"))
+}
+
+pub(crate) const SETTING: &str = "build-hook";
+/// With the default of 5, a chain of short builds would wait five seconds for each.
+const POLL_SETTING: &str = "build-poll-interval = 1";
+const SCRIPT: &str = include_str!("../../packaging/build-hook.sh");
+const SCRIPT_NAME: &str = "attic-node-build-hook";
+const SIGNATURE: &str = "Written by `attic-node build-once on`.";
+/// It sorts first, so that a `NIX_CONFIG` which somebody sets later wins.
+const DROP_IN: &str = "/etc/systemd/system/nix-daemon.service.d/00-attic-node.conf";
+const BLOCK: SettingsBlock = SettingsBlock {
+    name: "--build-once",
+    is_ours: |line| line == POLL_SETTING || line.starts_with(SETTING) && is_ours(line),
+};
