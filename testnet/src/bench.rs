@@ -13,6 +13,7 @@ use serde::Serialize;
 
 use crate::program;
 
+mod build_once;
 mod chunking;
 mod closure;
 mod cluster;
@@ -52,6 +53,9 @@ pub enum Subject {
     Push,
     /// How long Nix waits for the post-build hook
     Hook,
+    /// What `build-once on` adds to each of 200 trivial derivations (`ATTIC_NODE_BENCH_PATHS`), on machines
+    /// with systemd; not among `all`
+    BuildOnce,
     /// Resident memory while pushing and serving a NAR of 4 GiB to 16 clients
     Memory,
     /// A NAR of 100 GiB (`ATTIC_NODE_BENCH_GIB`) in, out and collected: needs 15 GiB of disk and half
@@ -153,7 +157,7 @@ impl Row {
 pub fn run(subjects: &[Subject], repeat: u32) -> Vec<Row> {
     build_release();
     // In run order, each with whether `all` includes it.
-    let benchmarks: [(Subject, bool, Measure); 17] = [
+    let benchmarks: [(Subject, bool, Measure); 18] = [
         (Subject::Nar, true, serve::warm_nar),
         (Subject::Narinfo, true, serve::narinfo_hits),
         (Subject::Push, true, push::push),
@@ -170,6 +174,7 @@ pub fn run(subjects: &[Subject], repeat: u32) -> Vec<Row> {
         (Subject::Plan, false, |_| plan::plan()),
         (Subject::S3, false, |_| s3::s3()),
         (Subject::Sharing, false, cluster::sharing::sharing),
+        (Subject::BuildOnce, false, build_once::build_once),
         (Subject::Versions, false, versions::versions),
     ];
     let mut rows = Vec::new();

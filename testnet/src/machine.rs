@@ -55,6 +55,15 @@ impl Machine {
         self.start();
     }
 
+    /// Replaces its Nix by one of [`newer_nix`](crate::tools::newer_nix).
+    pub fn use_nix(&self, version: &str) {
+        self.root_ok(&format!(
+            "cp -sf /opt/{version}/bin/* /usr/local/bin; \
+             sed -i 's|^ExecStart=.*|ExecStart=/opt/{version}/bin/nix-daemon|' /lib/systemd/system/nix-daemon.service; \
+             systemctl daemon-reload; systemctl restart nix-daemon"
+        ));
+    }
+
     /// A shell script for `user`, which stops at its first failure.
     pub fn command(&self, user: &str, script: &str) -> Command {
         let mut command = Command::new("nsenter");

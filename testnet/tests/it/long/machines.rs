@@ -14,6 +14,7 @@ use testnet::tools;
 use crate::docs::repository;
 
 mod admins;
+mod build_once;
 mod ci;
 mod doctor;
 mod install;
@@ -59,13 +60,12 @@ impl Lab {
 
     /// A machine whose Nix is replaced by the newest that is installed.
     fn machine_with_newer_nix(&mut self) -> Machine {
-        let version = tools::newer_nix().pop().expect("at least one").version;
+        self.machine_with(&tools::newer_nix().pop().expect("at least one").version)
+    }
+
+    fn machine_with(&mut self, version: &str) -> Machine {
         let machine = self.machine();
-        machine.root_ok(&format!(
-            "cp -s /opt/{version}/bin/* /usr/local/bin; \
-             sed -i 's|^ExecStart=.*|ExecStart=/opt/{version}/bin/nix-daemon|' /lib/systemd/system/nix-daemon.service; \
-             systemctl daemon-reload; systemctl restart nix-daemon"
-        ));
+        machine.use_nix(version);
         machine
     }
 }

@@ -1,0 +1,119 @@
+//! Machines that need the same derivation let one of them build it, with each version of Nix.
+
+use attic_node_core::api::builds::BuildsStatus;
+use testnet::machine::Machine;
+use testnet::program::{self, Outcome, Running, until};
+use testnet::tools;
+
+use super::{Lab, derivation, printed};
+
+mod faults;
+mod setup;
+mod splitting;
+
+/// Declares a test for Debian's Nix, for one that ignores `build-hook` in nix.conf, and for the newest.
+macro_rules! with_each_nix {
+    ($test:ident) => {
+        mod $test {
+            use crate::long::machines::Lab;
+            use crate::long::machines::build_once::machine_with_middle_nix;
+
+            #[test]
+            fn with_debians_nix() {
+                super::$test(Lab::machine);
+            }
+
+            #[test]
+            fn in_the_middle_with_newer_nix() {
+                super::$test(machine_with_middle_nix);
+            }
+
+            #[test]
+            fn newest_with_newer_nix() {
+                super::$test(Lab::machine_with_newer_nix);
+            }
+        }
+    };
+}
+use with_each_nix;
+
+type Boot = fn(&mut Lab) -> Machine;
+
+fn machine_with_middle_nix(lab: &mut Lab) -> Machine {
+    lab.machine_with(&tools::newer_nix()[0].version)
+}
+
+/// A cluster of machines with these names, each of which builds one derivation at a time.
+fn office<const N: usize>(
+    lab: &mut Lab,
+    boot: Boot,
+    names: [&str; N],
+    options: &str,
+) -> [Machine; N] {
+    let machines = names.map(|_| boot(lab));
+    let mut ticket = String::new();
+    for (machine, name) in machines.iter().zip(names) {
+        machine.root_ok(&format!(
+            "echo {name} > /etc/who; echo 'max-jobs = 1' >> /etc/nix/nix.conf; \
+             printf '[mesh]\\nname = \"{name}\"\\ndeadline = \"3s\"\\n' >> /etc/attic-node/config.toml; \
+             attic-node install --build-once {options} {ticket}"
+        ));
+        ticket = printed(machines[0].root("attic-node invite --write main"));
+    }
+    machines
+        .iter()
+        .for_each(|machine| await_members(machine, N - 1));
+    machines
+}
+
+fn await_members(machine: &Machine, count: usize) {
+    until("the members to connect", || {
+        machine
+            .root("attic-node status")
+            .stdout
+            .contains(&format!("({count} connected"))
+    });
+}
+
+fn status(machine: &Machine) -> BuildsStatus {
+    serde_json::from_str(&printed(
+        machine.root("attic-node build-once status --json"),
+    ))
+    .unwrap()
+}
+
+/// Takes a second, and on a machine with `/etc/hold` until that is gone. Fails on one with
+/// `/etc/fail`. The output names the machine that built it.
+fn slow(name: &str) -> String {
+    derivation(
+        name,
+        "/bin/sleep 1; while [ -e /etc/hold ]; do /bin/sleep 0.1; done; [ ! -e /etc/fail ] && /bin/cat /etc/who > $out",
+    )
+}
+
+/// Prints the contents of the output.
+fn start(machine: &Machine, expression: &str) -> Running {
+    let script = format!("out=$(nix-build --no-out-link -E '{expression}'); cat $out");
+    program::start(&mut machine.command("alice", &script))
+}
+
+/// Starts a build that `builder` holds, and then the same on `waiter`, until that says that it waits.
+fn start_waiting(builder: &Machine, waiter: &Machine, name: &str) -> (Running, Running) {
+    until("earlier claims to end", || {
+        status(waiter).under_way.is_empty()
+    });
+    builder.root_ok("touch /etc/hold");
+    let building = start(builder, &slow(name));
+    until("the claim to spread", || {
+        status(waiter).under_way.iter().any(|it| it.seconds >= 2)
+    });
+    let waiting = start(waiter, &slow(name));
+    waiting.wait_for_stderr(&format!(
+        "waiting for {name}, which anna has been building for "
+    ));
+    (building, waiting)
+}
+
+fn builds(outcome: &Outcome) -> usize {
+    outcome.stderr.matches("building '/nix/store/").count()
+}

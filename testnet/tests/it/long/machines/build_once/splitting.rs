@@ -1,0 +1,122 @@
+//! The work that machines save each other.
+
+use std::time::{Duration, Instant};
+
+use testnet::machine::Machine;
+use testnet::program::{self, until};
+
+use super::{Boot, builds, office, slow, start, start_waiting, status, with_each_nix};
+use crate::long::machines::{Lab, derivation, printed};
+
+with_each_nix!(three_machines_split_a_graph_and_a_latecomer_builds_nothing);
+
+fn three_machines_split_a_graph_and_a_latecomer_builds_nothing(boot: Boot) {
+    let mut lab = Lab::new();
+    let machines = office(&mut lab, boot, ["anna", "ben", "cleo"], "--share-builds");
+    a_graph_is_split(&machines);
+    a_latecomer_builds_nothing(&machines[0], &machines[1]);
+}
+
+fn a_graph_is_split(machines: &[Machine; 3]) {
+    let parts = format!(
+        "builtins.genList (number: {}) 30",
+        slow("part-${toString number}")
+    );
+    let top = derivation("top", "/bin/sleep 1; /bin/cat ${toString parts} > $out");
+    let graph = format!("let parts = {parts}; in {top}");
+    let started = Instant::now();
+    let running = machines.each_ref().map(|machine| start(machine, &graph));
+    let outcomes = running.map(|it| it.wait().succeeds());
+    let (together, counts) = (started.elapsed(), outcomes.each_ref().map(builds));
+    println!("{counts:?} builds in {together:?}");
+    assert!(
+        (31..=34).contains(&counts.iter().sum::<usize>()),
+        "{}",
+        outcomes[0]
+    );
+    // A machine alone sleeps for this long.
+    assert!(together < 31 * Duration::from_secs(1));
+}
+
+fn a_latecomer_builds_nothing(anna: &Machine, ben: &Machine) {
+    let saved = status(ben).saved_seconds;
+    let (building, waiting) = start_waiting(anna, ben, "late");
+    ben.root_ok("attic-node status")
+        .prints("anna has been building late for ");
+    ben.user("attic-node status")
+        .succeeds()
+        .prints("anna has been building a derivation for ");
+    anna.root_ok("attic-node status")
+        .prints("this machine has been building late for ");
+    anna.root_ok("rm /etc/hold");
+    building.wait().succeeds();
+    let built = Instant::now();
+    let outcome = waiting.wait().succeeds();
+    println!("the result came after {:?}", built.elapsed());
+    assert!(built.elapsed() < Duration::from_secs(5));
+    assert_eq!(
+        outcome.stderr.matches("waiting for late").count(),
+        1,
+        "{outcome}"
+    );
+    assert_eq!((builds(&outcome), outcome.stdout.trim()), (0, "anna"));
+    assert!(saved >= 10 && status(ben).saved_seconds >= saved, "{saved}");
+    let metrics = "builtins.readFile (builtins.fetchurl http://127.0.0.1:7745/metrics)";
+    let metrics = printed(ben.user(&format!("nix-instantiate --eval -E '{metrics}'")));
+    for name in ["claimed", "fetched", "saved_seconds"] {
+        let (_, value) = metrics
+            .split_once(&format!("\\nattic_node_builds_{name}_total "))
+            .expect(name);
+        assert!(!value.starts_with('0'), "{name}");
+    }
+}
+
+#[test]
+fn builds_that_lack_a_build_user_are_left_to_others() {
+    let mut lab = Lab::new();
+    let [anna, ben] = office(&mut lab, Lab::machine, ["anna", "ben"], "--share-builds");
+    anna.root_ok("gpasswd -M nixbld1,nixbld2 nixbld; touch /etc/hold");
+    let parts = format!(
+        "builtins.genList (number: {}) 4",
+        slow("part-${toString number}")
+    );
+    let script = format!("cat $(nix-build --max-jobs 4 --no-out-link -E '{parts}')");
+    let building = program::start(&mut anna.command("alice", &script));
+    until("the claims", || {
+        status(&ben).under_way.iter().any(|it| it.seconds >= 2)
+    });
+    assert_eq!(status(&ben).under_way.len(), 2);
+    let helping = start(&ben, &parts);
+    until("the other builds to be fetched", || {
+        status(&anna).fetched == 2
+    });
+    anna.root_ok("rm /etc/hold");
+    assert_eq!(
+        [building, helping].map(|it| builds(&it.wait().succeeds())),
+        [2, 2]
+    );
+}
+
+#[test]
+fn pushed_builds_are_waited_for_and_withheld_ones_are_not() {
+    let mut lab = Lab::new();
+    let [anna, ben] = office(&mut lab, Lab::machine, ["anna", "ben"], "--push main");
+    let (building, waiting) = start_waiting(&anna, &ben, "pushed");
+    let opted_out = format!(
+        "cat $(nix-build --option substitute false -E '{}')",
+        slow("opted-out")
+    );
+    let held = ["opted-out", "private-source"].map(|name| start(&anna, &slow(name)));
+    held.iter().for_each(|it| it.wait_for_stderr("building '"));
+    until("both claims", || status(&ben).under_way.len() == 2);
+    assert_eq!(printed(ben.user(&opted_out)), "ben");
+    assert_eq!(printed(start(&ben, &slow("private-source")).wait()), "ben");
+    assert_eq!(status(&ben).under_way.len(), 2);
+
+    anna.root_ok("rm /etc/hold");
+    assert_eq!(
+        [building, waiting].map(|it| printed(it.wait())),
+        ["anna"; 2]
+    );
+    assert_eq!(held.map(|it| printed(it.wait())), ["anna"; 2]);
+}
