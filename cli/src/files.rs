@@ -44,6 +44,11 @@ pub(crate) fn remove(path: &Path) -> io::Result<()> {
     fs::remove_file(writable_target(path)?)
 }
 
+/// Whether a process holds an exclusive lock on the file.
+pub(crate) fn is_locked(lock: &Path) -> bool {
+    File::open(lock).is_ok_and(|lock| lock.try_lock_shared().is_err())
+}
+
 /// Whether this user may change the file, or create it.
 pub(crate) fn is_writable(path: &Path) -> bool {
     writable_target(path).is_ok_and(|target| {

@@ -18,7 +18,7 @@ use crate::config::{Config, NixStoreConfig};
 use crate::nix_store::catalog::Catalog;
 use crate::nix_store::checked::{Checked, Checks, Outcome};
 use crate::nix_store::inventory::{Inventory, each_offered};
-use crate::nix_store::rules::{Rules, Scope};
+use crate::nix_store::rules::{Rules, Scope, withholds};
 use crate::nix_store::scan::Scan;
 use crate::nix_store::switch::Switch;
 use crate::sys::data_dir::DataDir;
@@ -192,9 +192,10 @@ impl NixStore {
     }
 
     /// Whether one of these paths is not offered because of its name.
-    pub(crate) fn withholds(&self, caches: &Caches, paths: &[StorePath]) -> bool {
-        let rules = self.rules(caches);
-        paths.iter().any(|path| rules.withholds(path))
+    pub(crate) fn withholds(&self, paths: &[StorePath]) -> bool {
+        paths
+            .iter()
+            .any(|path| withholds(&self.config, path.name()))
     }
 
     pub(crate) fn is_valid(&self, path: &StorePath) -> bool {

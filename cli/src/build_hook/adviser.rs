@@ -24,6 +24,7 @@ use crate::format::elapsed;
 use crate::nix::derivation::{is_substitutable_by_inputs, outputs};
 use crate::nix::effect::Settings;
 use crate::system::push_service;
+use crate::system::substituters::url_in_use;
 use crate::ui::Ui;
 
 pub(super) struct Question {
@@ -219,8 +220,7 @@ impl Adviser {
 
     /// Returns whether the fetch runs, or will.
     fn fetch(&mut self, offer: &Offer) -> bool {
-        let is_ours = |url: &&str| self.client.endpoint().is_url_of(&offer.cache, url);
-        let substituter = self.settings.substituters().find(is_ours);
+        let substituter = url_in_use(&self.settings, self.client.endpoint(), &offer.cache);
         let substituter = substituter.filter(|_| !self.fetches.was_tried(&offer.outputs));
         substituter
             .inspect(|url| self.fetches.start(offer, url, &self.settings))
@@ -248,8 +248,7 @@ impl Adviser {
         if self.command.is_none() {
             let caches = self.call(async |client| client.caches().await.ok())?;
             let is_used = |cache: &CacheView| {
-                let mut urls = self.settings.substituters();
-                urls.any(|url| self.client.endpoint().is_url_of(&cache.name, url))
+                url_in_use(&self.settings, self.client.endpoint(), &cache.name).is_some()
                     && self.settings.has_key(&cache.public_key)
             };
             self.command = Some(NixCommand {

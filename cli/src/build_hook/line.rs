@@ -12,7 +12,7 @@ pub(super) struct Line {
     questions: Sender<(Question, Sender<Option<Answer>>)>,
     /// Set from a question that timed out until the node answers again. Nobody is asked meanwhile.
     is_stalled: Arc<AtomicBool>,
-    /// What is left of [`SPARE_TIME`].
+    /// The unused part of [`SPARE_TIME`].
     spare: Duration,
     /// When all slots were last found taken.
     full_at: Option<Instant>,

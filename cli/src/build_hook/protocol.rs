@@ -1,4 +1,4 @@
-//! What Nix and its build hook say to each other.
+//! The messages between Nix and its build hook.
 //!
 //! **Shape**: Nix writes to the hook's standard input. Numbers are 64 bits, little-endian; a text is
 //! its length, its bytes, and zeros up to a multiple of 8. The hook answers in lines on its standard

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use attic_node_core::api::builds::Outputs;
 
-use crate::system::daemon::is_locked;
+use crate::files::is_locked;
 
 /// By their derivations, each with its outputs and start.
 #[derive(Default)]

@@ -1,6 +1,7 @@
 //! `admin add | remove` and `member set`
 
 use attic_node_core::api::admins::{RightsChange, RightsReply};
+use attic_node_core::api::cluster::is_first_version;
 use attic_node_core::api::{PeerState, PeerView};
 
 use crate::args::admin::{AdminVerb, MemberVerb};
@@ -78,7 +79,7 @@ pub(super) async fn member(context: &Context, MemberVerb::Set(args): MemberVerb)
     show(ui, &args.node, &reply);
     if members
         .iter()
-        .any(|it| it.version.as_deref() == Some("0.1.0") && it.node == node)
+        .any(|it| is_first_version(it.version.as_deref()) && it.node == node)
     {
         ui.warn("it runs version 0.1.0, which keeps its earlier rights: upgrade it, or revoke it");
     }

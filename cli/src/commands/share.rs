@@ -160,9 +160,7 @@ pub(super) fn print(ui: &Ui, status: &SharingStatus) -> Result<()> {
 fn state(status: &SharingStatus) -> String {
     match (status.offer.state, &status.offer.unreadable) {
         (ShareState::Undecided | ShareState::Off, _) => "not shared".to_owned(),
-        (ShareState::On, None)
-            if status.offer.builds == Some(true) && status.offer.cannot_sign.is_none() =>
-        {
+        (ShareState::On, None) if status.offer.includes_builds() => {
             format!(
                 "shared ({}), with local builds",
                 count(status.offer.paths, "path")

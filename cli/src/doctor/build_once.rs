@@ -61,7 +61,7 @@ pub(crate) fn check_hook() -> Result<(), Problem> {
 pub(crate) async fn unpublished(viewer: &Client) -> Option<Problem> {
     let offer = viewer.sharing().await.ok()?.offer;
     let is_on = !matches!(offer.state, ShareState::Undecided | ShareState::Off);
-    let shares = is_on && offer.builds == Some(true) && offer.cannot_sign.is_none();
+    let shares = is_on && offer.includes_builds();
     let pushes = || Settings::of_system().is_ok_and(|it| push_service::cache_of(&it).is_some());
     let title = "Members do not wait for this machine, as they do not get its builds";
     let remedy = match offer.cannot_sign {

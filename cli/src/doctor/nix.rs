@@ -8,7 +8,7 @@ use attic_node_core::api::insight::Severity::{Error, Warning};
 use attic_store::cache_name::CacheName;
 
 use crate::nix::effect::{Effect, Settings, effect};
-use crate::nix::program::{QUERY_TIMEOUT, RunError, nix_command, output_within};
+use crate::nix::program::{RunError, nix_command, output_within, version_text};
 use crate::nix_conf::Substituter;
 use crate::system::conf::SystemConf;
 use crate::system::daemon;
@@ -50,8 +50,7 @@ pub(super) fn examine(
 }
 
 fn version() -> Option<Problem> {
-    let output = output_within(nix_command("nix-store").arg("--version"), QUERY_TIMEOUT).ok()?;
-    let text = String::from_utf8_lossy(&output.stdout);
+    let text = version_text()?;
     let version = text.lines().next()?.rsplit(' ').next()?;
     let mut numbers = version
         .split(|c: char| !c.is_ascii_digit())

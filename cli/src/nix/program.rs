@@ -42,6 +42,12 @@ pub(crate) fn nix(features: &str) -> Command {
     command
 }
 
+/// The text of `nix-store --version`, such as `nix-store (Nix) 2.8.0`.
+pub(crate) fn version_text() -> Option<String> {
+    let output = output_within(nix_command("nix-store").arg("--version"), QUERY_TIMEOUT).ok()?;
+    Some(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
 /// `None` if the command fails.
 pub(crate) fn stdout_of(command: &mut Command) -> Option<String> {
     let output = command.output().ok().filter(|run| run.status.success())?;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use crate::exit::{CliError, Result};
 use crate::nix::effect::Settings;
-use crate::nix::program::{nix_command, stdout_of};
+use crate::nix::program::version_text;
 use crate::nix_conf::sources::assignments;
 use crate::nix_conf::{NixConf, SettingsBlock};
 use crate::shell::quote;
@@ -25,9 +25,8 @@ pub(crate) struct Plan {
 impl Plan {
     /// Changes nothing. **Errors**: the reason why this Nix cannot be served safely.
     pub(crate) fn make() -> Result<Plan> {
-        let version = stdout_of(nix_command("nix-store").arg("--version"));
         refuse_if(
-            version.is_some_and(|text| text.contains("Lix")),
+            version_text().is_some_and(|text| text.contains("Lix")),
             "this is Lix, which has deprecated build hooks and changed their protocol",
         )?;
         refuse_if(
@@ -143,13 +142,12 @@ fn is_ours(script: &str) -> bool {
 }
 
 fn remove_variable(changes: &Changes) -> Result<bool> {
-    let file = Path::new(DROP_IN);
-    if !file.exists() {
+    if !has_variable() {
         return Ok(false);
     }
     changes.remove(DROP_IN)?;
     // Fails if the directory has other files.
-    let _ = file.parent().map(fs::remove_dir);
+    let _ = Path::new(DROP_IN).parent().map(fs::remove_dir);
     changes.run("systemctl daemon-reload")?;
     Ok(true)
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::exit::Result;
+use crate::files::is_locked;
 use crate::nix::effect::Settings;
 use crate::nix::program::RunError;
 use crate::system::changes::{Changes, output_of};
@@ -115,10 +116,6 @@ pub(crate) fn is_building() -> bool {
         .map(|entry| entry.path())
         .filter(|path| path.extension().is_some_and(|end| end == "lock"));
     locks.any(|lock| is_locked(&lock))
-}
-
-pub(crate) fn is_locked(lock: &Path) -> bool {
-    File::open(lock).is_ok_and(|lock| lock.try_lock_shared().is_err())
 }
 
 /// Deletes a hook's script once `conf` no longer names it. It stays for a daemon or a command

@@ -40,13 +40,20 @@ pub(crate) fn in_use<'a>(
     endpoint: &Endpoint,
     about: &'a About,
 ) -> Vec<&'a CacheView> {
-    let is_used = |cache: &&CacheView| {
-        settings
-            .substituters()
-            .any(|url| endpoint.is_url_of(&cache.name, url))
-    };
+    let is_used = |cache: &&CacheView| url_in_use(settings, endpoint, &cache.name).is_some();
     let caches = about.caches.iter().map(|cache| &cache.view);
     caches.filter(is_used).collect()
+}
+
+/// The substituter in Nix's settings that is this cache of the node, as it is spelled there.
+pub(crate) fn url_in_use<'a>(
+    settings: &'a Settings,
+    endpoint: &Endpoint,
+    cache: &CacheName,
+) -> Option<&'a str> {
+    settings
+        .substituters()
+        .find(|url| endpoint.is_url_of(cache, url))
 }
 
 /// Edits the file, and has the daemon read it.

@@ -30,7 +30,7 @@ pub struct NixCommand {
 /// Nix is ready to build a derivation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BuildRequest {
-    /// Who asks.
+    /// The Nix process that asks.
     pub command: NixCommand,
     /// The build.
     pub outputs: Outputs,
@@ -64,7 +64,7 @@ pub struct Builder {
 pub struct Offer {
     /// The build.
     pub outputs: Outputs,
-    /// Who built it.
+    /// The member that has built them.
     pub builder: Builder,
     /// The cache that serves the outputs.
     pub cache: CacheName,
@@ -75,7 +75,7 @@ pub struct Offer {
 /// Sent several times a second. A claim that is not renewed by one ends after three seconds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HookReport {
-    /// Who reports.
+    /// The Nix process whose hook reports.
     pub command: NixCommand,
     /// Its builds, each with the milliseconds that it has run.
     pub running: Vec<(Outputs, u64)>,

@@ -481,6 +481,11 @@ pub enum Role {
     Keeper,
 }
 
+/// Whether a member of this version knows neither administrators nor lasting certificates.
+pub fn is_first_version(version: Option<&str>) -> bool {
+    version == Some("0.1.0")
+}
+
 impl From<Role> for MemberRole {
     fn from(role: Role) -> MemberRole {
         match role {

@@ -53,6 +53,13 @@ pub struct OfferStatus {
     pub cannot_sign: Option<String>,
 }
 
+impl OfferStatus {
+    /// Whether local builds are offered whenever the store is.
+    pub fn includes_builds(&self) -> bool {
+        self.builds == Some(true) && self.cannot_sign.is_none()
+    }
+}
+
 /// A reference of an offered build that is not offered itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MissingReference {

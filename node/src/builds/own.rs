@@ -65,7 +65,7 @@ impl OwnBuilds {
             store.switch.state(),
             ShareState::Paused { .. } | ShareState::PausedByHook
         );
-        if is_paused || store.withholds(caches, outputs) {
+        if is_paused || store.withholds(outputs) {
             return None;
         }
         let shared = store.builds_cache(caches);

@@ -12,7 +12,6 @@ use tokio::time::timeout;
 use crate::cluster::clock::Clock;
 use crate::cluster::peers::Peers;
 use crate::cluster::query::{Query, Reply};
-
 use crate::sys::task::{Tasks, blocking};
 
 pub(crate) struct ClaimExchange {
@@ -46,8 +45,8 @@ impl ClaimExchange {
         outcome
     }
 
-    /// Proposes a build and waits for objections. The caller then confirms or releases it, even if
-    /// this is dropped.
+    /// Proposes a build and waits for objections. The caller then confirms or releases it. If this is
+    /// dropped, the proposal stays.
     pub(crate) async fn propose(&self, build: BuildId, cache: CacheId) {
         let mut replies = self.replies.subscribe();
         let version = self.change(|claims, now| claims.propose(build, cache, now));

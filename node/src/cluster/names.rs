@@ -3,14 +3,13 @@
 //! Each node sends its name and version to its peers. Names are unverified and only for display;
 //! decisions use ids. Stored values are truncated and safe to print on a terminal.
 
-use attic_p2p::network::Network;
-
 use std::collections::BTreeMap;
 
 use attic_p2p::ids::NodeId;
-use attic_p2p::network::PeerInfo;
+use attic_p2p::network::{Network, PeerInfo};
 use parking_lot::Mutex;
 
+use crate::api::cluster::is_first_version;
 use crate::config::value::{NAME_LEN_MAX, is_name_char};
 use crate::sys::clock::unix_now;
 
@@ -115,9 +114,8 @@ impl NodeLabel {
         }
     }
 
-    /// Whether the node knows neither administrators nor lasting certificates.
     pub(crate) fn is_of_first_version(&self) -> bool {
-        self.version.as_deref() == Some("0.1.0")
+        is_first_version(self.version.as_deref())
     }
 }
 

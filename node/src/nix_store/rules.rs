@@ -72,15 +72,7 @@ impl Rules {
             None => self.local_builds.filter(|_| self.is_local_build(entry))?,
         };
         let path = store_path(&entry.path)?;
-        (!self.withholds(&path)).then_some((path, scope))
-    }
-
-    /// Whether a path is not offered because of its name.
-    pub(super) fn withholds(&self, path: &StorePath) -> bool {
-        let is_named = |pattern: &str| glob(pattern.as_bytes(), path.name().as_bytes());
-        is_named("*.drv")
-            || self.config.exclude.iter().any(|pattern| is_named(pattern))
-            || !self.config.share_sources && SOURCES.into_iter().any(is_named)
+        (!withholds(&self.config, path.name())).then_some((path, scope))
     }
 
     /// Why [`Rules::apply`] offers nothing, or not to the readers of the cache in question.
@@ -88,7 +80,6 @@ impl Rules {
         let name = store_path(&entry.path)
             .map(|path| path.name().to_owned())
             .unwrap_or_default();
-        let is_named = |pattern: &str| glob(pattern.as_bytes(), name.as_bytes());
         let signers = entry.signers();
         let is_private = self
             .private_keys
@@ -96,11 +87,9 @@ impl Rules {
             .any(|(key, _)| signers.iter().any(|it| it == key.name()));
         let is_download = entry.built_here && !entry.content_address.is_empty();
         let is_added = !entry.built_here && signers.is_empty() && !entry.content_address.is_empty();
-        if is_private || is_named("*.drv") || self.config.exclude.iter().any(|it| is_named(it)) {
+        if is_private || is_excluded(&self.config, &name) {
             StoreOffer::Excluded
-        } else if !self.config.share_sources
-            && (is_download || is_added || SOURCES.into_iter().any(is_named))
-        {
+        } else if !self.config.share_sources && (is_download || is_added || is_source(&name)) {
             StoreOffer::Source
         } else if entry.built_here {
             StoreOffer::LocalBuild
@@ -113,6 +102,22 @@ impl Rules {
     pub(super) fn is_local_build(&self, entry: &Entry) -> bool {
         entry.built_here && (entry.content_address.is_empty() || self.config.share_sources)
     }
+}
+
+/// Whether a path is not offered because of its name.
+pub(super) fn withholds(config: &NixStoreConfig, name: &str) -> bool {
+    is_excluded(config, name) || !config.share_sources && is_source(name)
+}
+
+fn is_excluded(config: &NixStoreConfig, name: &str) -> bool {
+    let mut patterns = config.exclude.iter().map(String::as_str).chain(["*.drv"]);
+    patterns.any(|pattern| glob(pattern.as_bytes(), name.as_bytes()))
+}
+
+fn is_source(name: &str) -> bool {
+    SOURCES
+        .iter()
+        .any(|pattern| glob(pattern.as_bytes(), name.as_bytes()))
 }
 
 const SOURCES: [&str; 7] = [

@@ -137,7 +137,7 @@ pub(super) fn redeem_for(cluster: &Cluster, member: NodeId, text: &str) -> Resul
     if known.revocations.of(Subject::Invite(invite)).is_some() {
         return Err(Refusal::TicketRevoked);
     }
-    if rights.is_some_and(|it| it.admin) {
+    if known.names_admin(&member) {
         return Ok(false);
     }
     let not_after = ticket.terms().not_after;
@@ -158,11 +158,7 @@ pub(super) fn redeem_for(cluster: &Cluster, member: NodeId, text: &str) -> Resul
 
 /// The cluster key, if `node` is to have it.
 pub(super) fn key_for(cluster: &Cluster, node: NodeId) -> Option<SecretText> {
-    let is_named = cluster
-        .members
-        .view()
-        .rights_of(&node)
-        .is_some_and(|it| it.admin);
+    let is_named = cluster.members.view().names_admin(&node);
     let key = cluster
         .members
         .cluster_key()

@@ -152,7 +152,6 @@ impl Cluster {
             members: Arc::clone(&announcer.members),
             finder: started.finder,
             addresses: started.addresses,
-
             pulls: Arc::new(PullClient::new(peers.network.clone(), exchange.clone())),
             counters: started.counters,
             id,

@@ -113,11 +113,7 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
     }
     admins::require_admin(&cluster)?;
     let revocation = cluster.members.sign_revocation(Subject::Node(node))?;
-    let was_admin = cluster
-        .members
-        .view()
-        .rights_of(&node)
-        .is_some_and(|it| it.admin);
+    let was_admin = cluster.members.view().names_admin(&node);
     let certified = cluster.view.with_directory(|it| it.member(node).cloned());
     let (members, known) = (Arc::clone(&cluster.members), revocation.clone());
     // The revocation proceeds even if the tickets cannot be withdrawn.

@@ -135,12 +135,7 @@ fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> 
         write: member
             .map(|it| patterns(it.scopes.write()))
             .unwrap_or_default(),
-        admin: entries.left_at.is_none()
-            && cluster
-                .members
-                .view()
-                .rights_of(&node)
-                .is_some_and(|it| it.admin),
+        admin: entries.left_at.is_none() && cluster.members.view().names_admin(&node),
         pending: cluster.view.has_pending_rights(node),
         is_self: false,
         last_seen: peer.map(|_| unix_now()).or(last_seen),

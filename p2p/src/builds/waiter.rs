@@ -106,4 +106,4 @@ impl Waiter {
 /// A claim that ends sooner without a result has lost a tie, found no slot, or was a quick build.
 const IN_VAIN: Duration = Duration::from_secs(5);
 /// For a result that comes at the end of a wait.
-pub const FETCH_TIME_MIN: Duration = Duration::from_secs(10);
+const FETCH_TIME_MIN: Duration = Duration::from_secs(10);

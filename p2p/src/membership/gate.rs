@@ -68,6 +68,11 @@ impl GateView {
         self.rights.get(node).map(Signed::value)
     }
 
+    /// Whether the rights of `node` make it an administrator. It may not have the key yet.
+    pub fn names_admin(&self, node: &NodeId) -> bool {
+        self.rights_of(node).is_some_and(|rights| rights.admin)
+    }
+
     /// Whether the certificate no longer admits its node.
     pub fn has_lapsed(&self, certificate: &Certificate, now: UnixTime) -> bool {
         let is_lasting =

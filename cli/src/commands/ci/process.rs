@@ -13,6 +13,7 @@ use tokio::time::sleep;
 
 use crate::args::GlobalArgs;
 use crate::exit::{CliError, Result};
+use crate::files::is_locked;
 
 /// Has the files `.pid` and `.log` at this path. The process holds a lock on its log, so an id that
 /// was given out again is never signalled.
@@ -47,7 +48,7 @@ impl Background {
     }
 
     pub(super) fn is_running(&self) -> bool {
-        File::open(self.file("log")).is_ok_and(|log| log.try_lock_shared().is_err())
+        is_locked(&self.file("log"))
     }
 
     pub(super) fn log(&self) -> String {
