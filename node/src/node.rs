@@ -160,6 +160,7 @@ impl Node {
         }
         upstreams.warn_of_unknown_caches(&local.caches);
         node.note_served();
+        services.set_running(true);
         Ok(node)
     }
 
@@ -198,7 +199,7 @@ impl Node {
     async fn stop_all(mut self) -> Result<(), StopError> {
         // Remove this first: once the port is closed, another process may take it.
         let address_removed = remove_file(&self.data.address());
-        self.services.stop();
+        self.services.set_running(false);
         self.services.resolver.upstreams.close();
         // Fails only if all receivers have already stopped.
         let _ = self.stop.send(true);

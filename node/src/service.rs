@@ -115,7 +115,8 @@ pub(crate) struct Services {
     pub(crate) started_at: u64,
     /// Listen addresses; set once bound.
     pub(crate) addresses: OnceLock<Vec<String>>,
-    stopping: AtomicBool,
+    /// Whether the start is complete, and the stop has not begun.
+    running: AtomicBool,
 }
 
 impl Services {
@@ -165,16 +166,15 @@ impl Services {
             unapplied: Mutex::default(),
             started_at: unix_now(),
             addresses: OnceLock::new(),
-            stopping: AtomicBool::new(false),
+            running: AtomicBool::new(false),
             local,
         }
     }
 
-    /// Whether the node is listening, has contacted its cluster, and is not stopping.
+    /// Whether the node is running and has contacted its cluster.
     pub(crate) fn is_ready(&self) -> bool {
         let has_synced = self.cluster.get().is_none_or(|it| it.finder.has_synced());
-        let is_up = self.addresses.get().is_some() && !self.cluster.is_starting() && has_synced;
-        is_up && !self.stopping.load(Ordering::Relaxed)
+        self.running.load(Ordering::Acquire) && !self.cluster.is_starting() && has_synced
     }
 
     /// Makes requests wait until `set_cluster` is called, for a few seconds at most.
@@ -247,9 +247,9 @@ impl Services {
             .await;
     }
 
-    /// Makes `/readyz` fail from now on.
-    pub(crate) fn stop(&self) {
-        self.stopping.store(true, Ordering::Relaxed);
+    /// `/readyz` fails unless this is set.
+    pub(crate) fn set_running(&self, is_running: bool) {
+        self.running.store(is_running, Ordering::Release);
     }
 
     /// Runs `work` on a blocking thread. Dropping the future does not stop it.

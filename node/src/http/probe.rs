@@ -136,9 +136,8 @@ mod tests {
     use crate::service::Services;
     use crate::sys::data_dir::DataDir;
 
-    /// A node is ready while listening and not stopping.
     #[tokio::test]
-    async fn readyz_fails_before_listening_and_while_stopping() {
+    async fn readyz_fails_while_starting_and_while_stopping() {
         let tmp = tempfile::tempdir().unwrap();
         let data = DataDir::new(tmp.path());
         data.create().unwrap();
@@ -155,10 +154,11 @@ mod tests {
             TokenStore::open(data.tokens()).unwrap(),
         ));
         let status = async || ready(State(Server::new(&services))).await.0;
-        assert_eq!(status().await, StatusCode::SERVICE_UNAVAILABLE);
         services.addresses.set(vec!["somewhere".into()]).unwrap();
+        assert_eq!(status().await, StatusCode::SERVICE_UNAVAILABLE);
+        services.set_running(true);
         assert_eq!(status().await, StatusCode::OK);
-        services.stop();
+        services.set_running(false);
         assert_eq!(status().await, StatusCode::SERVICE_UNAVAILABLE);
     }
 }
