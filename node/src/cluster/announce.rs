@@ -44,7 +44,7 @@ use crate::cluster::announce::needed::{Needed, Snapshot};
 use crate::cluster::files::{ClusterFileError, ClusterFiles};
 use crate::cluster::last_copies::LastCopies;
 use crate::cluster::members::{Members, now};
-use crate::cluster::outbox::Outbox;
+use crate::cluster::outbox::{Cause, Outbox};
 use crate::cluster::private::{PrivateKeyError, PrivateKeys};
 use crate::cluster::replicas::Replicas;
 use crate::cluster::runtime::{FoundSegments, UNWRITTEN_MAX};
@@ -88,8 +88,7 @@ pub(crate) struct Announcer {
     /// Paths that were found longer than [`PathRecord::LEN_MAX`] since startup. They stay in the
     /// outbox so that they are not treated as removed.
     oversized: Mutex<BTreeSet<PathKey>>,
-    /// Paths that are in the outbox for a signature change rather than a push.
-    renewing: Mutex<BTreeSet<PathKey>>,
+
     /// Caches in which a path changed before the log had their configuration. This happens to a
     /// node's own caches after a crash.
     unpruned: Mutex<BTreeSet<CacheId>>,
@@ -147,7 +146,7 @@ impl Announcer {
             prune_due: Notify::new(),
             replicas: Arc::default(),
             oversized: Mutex::default(),
-            renewing: Mutex::default(),
+
             unpruned: Mutex::default(),
             is_leaving: AtomicBool::new(false),
             is_settled: AtomicBool::new(false),
@@ -268,27 +267,45 @@ impl Announcer {
         self.outbox.lock().contains(cache, hash)
     }
 
-    /// Queues and announces paths whose signatures changed. A path with an unannounced push is
-    /// announced as a push.
-    fn renew(&self, cache: &Cache, id: CacheId, hashes: &[StorePathHash]) -> io::Result<()> {
-        let (pushed, renewed): (Vec<_>, Vec<_>) = {
-            let (outbox, renewing) = (self.outbox.lock(), self.renewing.lock());
-            let is_pushed = |hash: &StorePathHash| {
-                outbox.noted_at(id, hash).is_some() && !renewing.contains(&(id, *hash))
-            };
-            hashes.iter().copied().partition(is_pushed)
-        };
-        self.note(id, hashes)?;
+    /// Adds paths to the outbox before their signatures change.
+    pub(crate) fn note_renewal(&self, cache: CacheId, hashes: &[StorePathHash]) -> io::Result<()> {
+        // A push that the log already has must not be announced as a push again.
+        hashes
+            .iter()
+            .for_each(|hash| self.clear_if_logged(cache, hash));
+        let end = self.view.log_end();
+        self.last_copies.cancel_handover(cache, hashes);
+        self.outbox.lock().note_renewal(cache, hashes, end)
+    }
+
+    /// Queues and announces paths whose signatures changed. A concurrent removal also removes such a
+    /// record. A path with an unannounced push is announced as a push.
+    pub(crate) fn renew(
+        &self,
+        cache: &Cache,
+        id: CacheId,
+        hashes: &[StorePathHash],
+    ) -> io::Result<()> {
+        self.note_renewal(id, hashes)?;
+        let is_pushed =
+            |hash: &&StorePathHash| self.outbox.lock().cause(id, hash) == Some(Cause::Pushed);
+        let (pushed, renewed): (Vec<_>, Vec<_>) = hashes.iter().partition(is_pushed);
         self.announce_as(cache, id, &pushed, Cause::Pushed);
-        let keys = renewed.iter().map(|hash| (id, *hash));
-        self.renewing.lock().extend(keys);
         self.announce_as(cache, id, &renewed, Cause::Renewed);
         Ok(())
     }
 
+    /// Gives up the renewal of a path that was removed while the outbox kept it from being pruned.
+    fn cancel_renewal(&self, cache: CacheId, hash: &StorePathHash) {
+        let outbox = self.outbox.lock();
+        if outbox.cause(cache, hash) == Some(Cause::Renewed) {
+            self.clear_locked(outbox, cache, &[*hash]);
+            self.prune_due.notify_one();
+        }
+    }
+
     /// Announces outbox paths after their commit.
     pub(crate) fn announce(&self, local: &Cache, cache: CacheId, hashes: &[StorePathHash]) {
-        unmark(&self.renewing, cache, hashes);
         self.announce_as(local, cache, hashes, Cause::Pushed);
     }
 
@@ -307,6 +324,13 @@ impl Announcer {
                     Ok(Some(mut record)) => {
                         if cause == Cause::Renewed {
                             record.renews = self.view.renewed(cache, hash);
+                            // A record that renews nothing counts as a push.
+                            if record.renews.is_empty()
+                                && self.view.removal_reason(cache, hash).is_some()
+                            {
+                                self.cancel_renewal(cache, hash);
+                                continue;
+                            }
                         }
                         let tag = NarTag::of(&record.info.nar_hash);
                         let Ok(path) = record.into_records() else {
@@ -483,25 +507,17 @@ impl Announcer {
                         self.clear(id, &[hash]);
                     }
                 }
-                Some(cache) if self.is_unannounced(id, &hash) => {
-                    let is_renewal = self.renewing.lock().contains(&(id, hash));
-                    let cause = if is_renewal {
-                        Cause::Renewed
-                    } else {
-                        Cause::Pushed
-                    };
-                    self.announce_as(&cache, id, &[hash], cause);
+                Some(cache) => {
+                    self.clear_if_logged(id, &hash);
+                    let cause = self.outbox.lock().cause(id, &hash);
+                    if let Some(cause) = cause {
+                        self.announce_as(&cache, id, &[hash], cause);
+                    }
                 }
-                Some(_) | None => self.clear(id, &[hash]),
+                None => self.clear(id, &[hash]),
             }
         }
         Ok(())
-    }
-
-    /// Whether the path is in the outbox and has not been logged since it was added.
-    fn is_unannounced(&self, cache: CacheId, hash: &StorePathHash) -> bool {
-        let noted_at = self.outbox.lock().noted_at(cache, hash);
-        noted_at.is_some_and(|end| self.view.announced_at(cache, hash) <= Some(end))
     }
 
     /// Whether the path has its own outbox entry: it was pushed here and may not be logged yet.
@@ -515,10 +531,38 @@ impl Announcer {
         dots.iter().any(|dot| dot.node == self.me)
     }
 
+    /// Clears a path that was logged since it was added to the outbox.
+    fn clear_if_logged(&self, cache: CacheId, hash: &StorePathHash) {
+        if self.outbox.lock().noted_at(cache, hash).is_none() {
+            return;
+        }
+        let logged_at = self.view.announced_at(cache, hash);
+        // One lock for the test and the change: a push may add the path again at any time.
+        let outbox = self.outbox.lock();
+        if outbox
+            .noted_at(cache, hash)
+            .is_some_and(|end| logged_at > Some(end))
+        {
+            self.clear_locked(outbox, cache, &[*hash]);
+        }
+    }
+
     fn clear(&self, cache: CacheId, hashes: &[StorePathHash]) {
-        unmark(&self.oversized, cache, hashes);
-        unmark(&self.renewing, cache, hashes);
-        if let Err(error) = self.outbox.lock().clear(cache, hashes) {
+        self.clear_locked(self.outbox.lock(), cache, hashes);
+    }
+
+    fn clear_locked(
+        &self,
+        mut outbox: MutexGuard<'_, Outbox>,
+        cache: CacheId,
+        hashes: &[StorePathHash],
+    ) {
+        let mut oversized = self.oversized.lock();
+        for hash in hashes {
+            oversized.remove(&(cache, *hash));
+        }
+        drop(oversized);
+        if let Err(error) = outbox.clear(cache, hashes) {
             tracing::error!(%error, "the outbox cannot be written");
         }
         self.cleared.notify_all();
@@ -561,21 +605,6 @@ impl Announcer {
 pub(crate) fn log_failure<T, E: std::error::Error + 'static>(outcome: Result<T, E>) -> Option<T> {
     let log = |error: &E| tracing::error!(cause = chain(error), "apply a change from the cluster");
     outcome.inspect_err(log).ok()
-}
-
-fn unmark(marked: &Mutex<BTreeSet<PathKey>>, cache: CacheId, hashes: &[StorePathHash]) {
-    let mut marked = marked.lock();
-    for hash in hashes {
-        marked.remove(&(cache, *hash));
-    }
-}
-
-/// The reason for announcing a path.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Cause {
-    Pushed,
-    /// The path's signatures changed.
-    Renewed,
 }
 
 /// Why a cache was not shared or changed.

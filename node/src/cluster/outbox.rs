@@ -8,7 +8,8 @@
 //!
 //! **Shape** of `cluster/outbox`: lines, `+<cache id> <hash part> <end of the log>` and
 //! `-<cache id> <hash part>`; `*<cache id>` notes all paths of a cache, and
-//! `*<cache id> <hash part>` only those after that one. A torn last line is ignored.
+//! `*<cache id> <hash part>` only those after that one. A `+` line ends with ` renewed` if only the
+//! signatures changed; earlier versions take it for a push. A torn last line is ignored.
 
 use attic_store::atomic_file::{AtomicFile, PRIVATE_MODE};
 use rustix::fs::{OFlags, fcntl_setfl};
@@ -29,12 +30,36 @@ use crate::cluster::view::PathKey;
 pub(crate) struct Outbox {
     path: PathBuf,
     file: File,
-    /// Each path with the end of the log when it was added.
-    paths: BTreeMap<PathKey, u64>,
+    paths: BTreeMap<PathKey, Entry>,
     /// Caches whose paths are all pending, or all after the given one.
     caches: BTreeMap<CacheId, Option<StorePathHash>>,
     /// Lines in the file.
     lines: usize,
+}
+
+/// The reason for announcing a path. A push outranks a renewal, since it must survive a concurrent
+/// removal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Cause {
+    /// The path's signatures changed.
+    Renewed,
+    Pushed,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Entry {
+    /// The end of the log when the path was added.
+    end: u64,
+    cause: Cause,
+}
+
+impl Entry {
+    fn line(self, (cache, hash): PathKey) -> String {
+        match self.cause {
+            Cause::Pushed => format!("+{cache} {hash} {}\n", self.end),
+            Cause::Renewed => format!("+{cache} {hash} {} {RENEWED}\n", self.end),
+        }
+    }
 }
 
 impl Outbox {
@@ -63,25 +88,51 @@ impl Outbox {
         Ok(outbox)
     }
 
-    /// Durably adds paths that need a record after log position `end`. Returns the paths not
-    /// already pending at that position or later.
+    /// Durably adds pushed paths that need a record after log position `end`. Returns the paths
+    /// whose push was not already pending at that position or later.
     pub(crate) fn note(
         &mut self,
         cache: CacheId,
         hashes: &[StorePathHash],
         end: u64,
     ) -> io::Result<Vec<StorePathHash>> {
-        let new = |hash: &&StorePathHash| self.noted_at(cache, hash) < Some(end);
-        let new: Vec<_> = hashes.iter().filter(new).copied().collect();
-        if new.is_empty() {
-            return Ok(new);
+        self.add(cache, hashes, end, Cause::Pushed)
+    }
+
+    /// Like [`note`](Self::note), for paths whose signatures change. A pending push stays a push.
+    pub(crate) fn note_renewal(
+        &mut self,
+        cache: CacheId,
+        hashes: &[StorePathHash],
+        end: u64,
+    ) -> io::Result<()> {
+        self.add(cache, hashes, end, Cause::Renewed).map(drop)
+    }
+
+    /// Returns the paths whose entries changed.
+    fn add(
+        &mut self,
+        cache: CacheId,
+        hashes: &[StorePathHash],
+        end: u64,
+        cause: Cause,
+    ) -> io::Result<Vec<StorePathHash>> {
+        let change = |hash: &StorePathHash| {
+            let old = self.paths.get(&(cache, *hash)).copied();
+            let new = old.map_or(Entry { end, cause }, |old| Entry {
+                end: old.end.max(end),
+                cause: old.cause.max(cause),
+            });
+            (old != Some(new)).then_some(((cache, *hash), new))
+        };
+        let changed: Vec<_> = hashes.iter().filter_map(change).collect();
+        if !changed.is_empty() {
+            let lines = changed.iter().map(|(key, entry)| entry.line(*key));
+            self.write(&String::from_iter(lines), changed.len())?;
+            self.file.sync_data()?;
+            self.paths.extend(changed.iter().copied());
         }
-        let line = |hash| format!("+{cache} {hash} {end}\n");
-        self.write(&String::from_iter(new.iter().map(line)), new.len())?;
-        self.file.sync_data()?;
-        let noted = new.iter().map(|hash| ((cache, *hash), end));
-        self.paths.extend(noted);
-        Ok(new)
+        Ok(changed.into_iter().map(|((_, hash), _)| hash).collect())
     }
 
     /// Durably marks all paths of a cache as pending.
@@ -133,7 +184,12 @@ impl Outbox {
 
     /// The log position of the path's own entry, if it has one.
     pub(crate) fn noted_at(&self, cache: CacheId, hash: &StorePathHash) -> Option<u64> {
-        self.paths.get(&(cache, *hash)).copied()
+        self.paths.get(&(cache, *hash)).map(|entry| entry.end)
+    }
+
+    /// The cause of the path's own entry, if it has one.
+    pub(crate) fn cause(&self, cache: CacheId, hash: &StorePathHash) -> Option<Cause> {
+        self.paths.get(&(cache, *hash)).map(|entry| entry.cause)
     }
 
     /// Number of individual path entries.
@@ -167,9 +223,16 @@ impl Outbox {
             return Some(());
         }
         let key = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
-        let end = words.next().and_then(|end| end.parse().ok());
+        let end = words
+            .next()
+            .and_then(|end| end.parse().ok())
+            .unwrap_or(end_now);
+        let cause = match words.next() {
+            Some(RENEWED) => Cause::Renewed,
+            _ => Cause::Pushed,
+        };
         match sign {
-            "+" => self.paths.insert(key, end.unwrap_or(end_now)),
+            "+" => self.paths.insert(key, Entry { end, cause }),
             _ => self.paths.remove(&key),
         };
         Some(())
@@ -194,9 +257,7 @@ impl Outbox {
             let _ = writeln!(text, "*{cache}");
             text.extend(last.map(|last| format!("*{cache} {last}\n")));
         }
-        for ((cache, hash), end) in &self.paths {
-            let _ = writeln!(text, "+{cache} {hash} {end}");
-        }
+        text.extend(self.paths.iter().map(|(key, entry)| entry.line(*key)));
         let mut file = AtomicFile::create(&self.path, PRIVATE_MODE)?;
         file.write_all(text.as_bytes())?;
         fcntl_setfl(file.file(), OFlags::APPEND)?;
@@ -212,6 +273,7 @@ fn open_to_append(path: &Path) -> io::Result<File> {
     options.open(path)
 }
 
+const RENEWED: &str = "renewed";
 /// Line count below which the file is not worth rewriting.
 const LINES_MIN: usize = 1024;
 
@@ -259,6 +321,22 @@ mod tests {
         let outbox = Outbox::open(&path, END).unwrap();
         let noted = [1, 2, 3, 4].map(|n| outbox.noted_at(CACHE, &hash(n)));
         assert_eq!(noted, [Some(4), Some(3), Some(3), None]);
+    }
+
+    #[test]
+    fn a_renewal_stays_one_across_a_restart_unless_the_path_is_pushed_too() {
+        let (_dir, path, mut outbox) = empty();
+        let hashes = [1, 2, 3].map(hash);
+        outbox.note(CACHE, &[hash(1)], 3).unwrap();
+        outbox.note_renewal(CACHE, &hashes, 4).unwrap();
+        assert_eq!(outbox.note(CACHE, &[hash(2)], 4).unwrap(), [hash(2)]);
+        for _ in 0..2 {
+            outbox = Outbox::open(&path, END).unwrap();
+            let causes = hashes.map(|hash| outbox.cause(CACHE, &hash).unwrap());
+            assert_eq!(causes, [Cause::Pushed, Cause::Pushed, Cause::Renewed]);
+            assert_eq!(outbox.noted_at(CACHE, &hash(1)), Some(4));
+            outbox.rewrite().unwrap();
+        }
     }
 
     #[test]

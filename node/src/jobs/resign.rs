@@ -109,7 +109,7 @@ pub(crate) enum ResignError {
     Cache(#[from] CacheError),
 }
 
-/// Re-signs the eligible paths of the next page, and re-announces those pushed here.
+/// Re-signs the eligible paths of the next page, and renews the records of those pushed here.
 ///
 /// A path is eligible if another valid key signed it, or if it was pushed here and signed only
 /// with one of the `held` keys. That signature is then dropped, as the cluster no longer trusts
@@ -176,12 +176,12 @@ pub(crate) fn sign_page(
         if !announcer.is_accepted(id) {
             return Ok(());
         }
-        let noted = announcer.note(id, &own);
-        noted.map_err(|error| PublishError::Outbox(Arc::new(error)))?;
+        let unwritten = |error| PublishError::Outbox(Arc::new(error));
+        announcer.note_renewal(id, &own).map_err(unwritten)?;
         for group in own.chunks(GROUP) {
             publisher.change_page(cache, group, sign_own)?;
             let _locks = cache.lifecycle.paths.lock(group);
-            announcer.announce(cache, id, group);
+            announcer.renew(cache, id, group).map_err(unwritten)?;
         }
         Ok(())
     };

@@ -1,4 +1,4 @@
-//! Repeated pushes of a stored path that race with a removal on another node.
+//! Repeated pushes and new signatures of a stored path that race with a removal on another node.
 //!
 //! A removal lists the records its author had seen. If it lists only records older than a push, it
 //! is concurrent with that push, whenever it arrives.
@@ -6,11 +6,12 @@
 use attic_p2p::ids::{CacheId, Dot};
 use attic_p2p::record::{Del, DelReason, Record};
 use attic_store::record::PathRow;
-use attic_store::{StorePath, StorePathHash};
+use attic_store::{SecretKey, StorePath, StorePathHash};
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
 use crate::api::PushSession;
+use crate::cluster::announce::Announcer;
 use crate::service::Services;
 use crate::tests::private::Member;
 use crate::tests::world::{noise, until};
@@ -91,7 +92,7 @@ impl Pair {
         self.two.append(vec![removal]).await;
         for member in [&self.one, &self.two] {
             let removals = || member.cluster().view.sizes().0.removals;
-            until("the removal arrives", || removals() == 1).await;
+            until("the removal arrives", || removals() > 0).await;
         }
     }
 
@@ -116,6 +117,10 @@ impl Pair {
         let remove = json!({ "paths": [self.hash], "force": false, "dry_run": false });
         let route = format!("/caches/{}/remove", self.name);
         self.two.post(&route, remove).await;
+        self.until_gone().await;
+    }
+
+    async fn until_gone(&self) {
         for member in [&self.one, &self.two] {
             until("the path is gone", || {
                 self.dots(member).is_empty() && !self.is_here(member)
@@ -173,6 +178,34 @@ async fn a_push_survives_a_removal_before_its_announcement() {
         pair.check_stays(&pair.one).await;
         pair.remove_for_good().await;
     }
+}
+
+/// Regression: the job that signs with a new key announced pushes.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_path_signed_with_a_new_key_does_not_survive_a_concurrent_removal() {
+    let pair = Pair::holding("main").await;
+    let (id, announcer) = (pair.id, pair.one.cluster().announcer.clone());
+    let rotated = announcer.blocking(move |announcer| {
+        let secret = SecretKey::generate("next", [2; 32]).unwrap();
+        announcer.change_cache(id, Some(&secret), |config| {
+            config.rotate_key(secret.public(), None)
+        })
+    });
+    rotated.await.unwrap();
+    until("announced again", || pair.dots(&pair.two) != pair.first).await;
+    pair.remove_first_at_two().await;
+    pair.until_gone().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_renewal_does_not_survive_a_removal_before_its_announcement() {
+    let pair = Pair::holding("main").await;
+    let (id, hash, announcer) = (pair.id, pair.hash, pair.one.cluster().announcer.clone());
+    let noted = announcer.blocking(move |it| it.note_renewal(id, &[hash]));
+    noted.await.unwrap();
+    pair.remove_first_at_two().await;
+    announcer.blocking(Announcer::announce_noted).await.unwrap();
+    pair.until_gone().await;
 }
 
 /// Covers committing an existing path and re-uploading its narinfo.

@@ -15,10 +15,7 @@ impl Announcer {
     /// Applies a directory change to one local row: deletes it or updates its signatures.
     pub(crate) fn path_changed(&self, id: CacheId, hash: &StorePathHash) {
         self.follow_removal(id, hash);
-        let is_noted = self.outbox.lock().noted_at(id, hash).is_some();
-        if is_noted && !self.is_unannounced(id, hash) {
-            self.clear(id, &[*hash]);
-        }
+        self.clear_if_logged(id, hash);
         if !self.is_announced_here(id, hash)
             && let Err(error) = self.prune(id, hash)
         {
