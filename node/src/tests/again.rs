@@ -346,6 +346,9 @@ async fn only_local_pushes_are_signed_with_the_next_key() {
             signed_by(&hash) == [new.name()]
         })
         .await;
+        // A pending renewal would announce the rows that are altered below.
+        let is_noted = || pair.two.cluster().announcer.is_noted(pair.id, &hash);
+        until("the log has the new signature", || !is_noted()).await;
     }
     let announced_at = || pair.two.cluster().view.announced_at(pair.id, &own);
     let first_announced = announced_at();

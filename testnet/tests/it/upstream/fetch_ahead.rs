@@ -54,7 +54,7 @@ fn a_path_is_fetched_while_nix_waits_for_its_reference_but_not_for_a_dry_run() {
     upstream.add(&[&root], "zstd");
     let proxy = FaultProxy::new(upstream.address(), |head| Fault::Hold.when(is_nar(head)));
     let config = config(&[(&proxy, &*upstream.key.public)]);
-    let node = TestNode::with_config(&config.replace("3s", "60s"));
+    let node = TestNode::with_config(&config.replace("\"3s\"", "\"60s\""));
     nix(&node, &[&upstream]).run_ok("nix-store", &["--realise", "--dry-run", &root]);
     assert_downloads(&proxy, 0);
 
