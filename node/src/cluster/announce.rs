@@ -88,7 +88,6 @@ pub(crate) struct Announcer {
     /// Paths that were found longer than [`PathRecord::LEN_MAX`] since startup. They stay in the
     /// outbox so that they are not treated as removed.
     oversized: Mutex<BTreeSet<PathKey>>,
-
     /// Caches in which a path changed before the log had their configuration. This happens to a
     /// node's own caches after a crash.
     unpruned: Mutex<BTreeSet<CacheId>>,
@@ -146,7 +145,6 @@ impl Announcer {
             prune_due: Notify::new(),
             replicas: Arc::default(),
             oversized: Mutex::default(),
-
             unpruned: Mutex::default(),
             is_leaving: AtomicBool::new(false),
             is_settled: AtomicBool::new(false),
@@ -496,25 +494,35 @@ impl Announcer {
         })
     }
 
-    /// Announces the paths that have their own entry in the outbox. Runs at startup and
-    /// periodically, because the log is not always writable.
-    pub(crate) fn announce_noted(&self) -> Result<(), ShareError> {
-        let noted = self.outbox.lock().paths();
-        for (id, hash) in noted {
-            match self.local.caches.find_shared(&id) {
-                Some(cache) if self.is_unannounceable(id, &hash) => {
-                    if self.local.store.path(&cache.name, &hash)?.is_none() {
-                        self.clear(id, &[hash]);
-                    }
+    /// The paths in the outbox. Returns after pushes under way have committed and announced theirs.
+    pub(crate) fn backlog(&self) -> Vec<PathKey> {
+        let noted = self.noted_paths();
+        for (_, cache) in self.shared() {
+            cache.lifecycle.paths.wait_for_holders();
+        }
+        noted
+    }
+
+    /// Announces the paths of a [`backlog`](Self::backlog) that the log still lacks. Runs at startup
+    /// and periodically, because the log is not always writable.
+    pub(crate) fn announce_noted(&self, noted: &[PathKey]) -> Result<(), ShareError> {
+        for &(id, hash) in noted {
+            let Some(cache) = self.local.caches.find_shared(&id) else {
+                self.clear(id, &[hash]);
+                continue;
+            };
+            // A path that is noted but not committed yet must not be taken for deleted.
+            let _locks = cache.lifecycle.paths.lock(&[hash]);
+            if self.is_unannounceable(id, &hash) {
+                if self.local.store.path(&cache.name, &hash)?.is_none() {
+                    self.clear(id, &[hash]);
                 }
-                Some(cache) => {
-                    self.clear_if_logged(id, &hash);
-                    let cause = self.outbox.lock().cause(id, &hash);
-                    if let Some(cause) = cause {
-                        self.announce_as(&cache, id, &[hash], cause);
-                    }
-                }
-                None => self.clear(id, &[hash]),
+                continue;
+            }
+            self.clear_if_logged(id, &hash);
+            let cause = self.outbox.lock().cause(id, &hash);
+            if let Some(cause) = cause {
+                self.announce_as(&cache, id, &[hash], cause);
             }
         }
         Ok(())

@@ -18,9 +18,10 @@ pub(crate) async fn announce_backlog(announcer: Arc<Announcer>) {
     loop {
         let is_asked = announcer.retry_due.notified().now_or_never().is_some();
         if is_asked || Instant::now() >= retry_at {
+            let noted = announcer.blocking(Announcer::backlog).await;
             // Records that are on their way must not be sent twice.
             let _ = timeout(WRITTEN_MAX, written(&announcer)).await;
-            announcer.apply(Announcer::announce_noted).await;
+            announcer.apply(move |it| it.announce_noted(&noted)).await;
             retry_at = Instant::now() + RETRY_EVERY;
         }
         let begun = Instant::now();

@@ -3,6 +3,10 @@
 //! A removal lists the records its author had seen. If it lists only records older than a push, it
 //! is concurrent with that push, whenever it arrives.
 
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
+
 use attic_p2p::ids::{CacheId, Dot};
 use attic_p2p::record::{Del, DelReason, Record};
 use attic_store::record::PathRow;
@@ -11,7 +15,6 @@ use serde_json::json;
 use tokio::task::spawn_blocking;
 
 use crate::api::PushSession;
-use crate::cluster::announce::Announcer;
 use crate::service::Services;
 use crate::tests::private::Member;
 use crate::tests::world::{noise, until};
@@ -172,12 +175,31 @@ async fn a_push_survives_a_removal_before_its_announcement() {
         let announcer = pair.one.cluster().announcer.clone();
         let look = move || {
             announcer.path_changed(id, &hash);
-            announcer.announce_noted().unwrap();
+            announcer.announce_noted(&announcer.backlog()).unwrap();
         };
         spawn_blocking(look).await.unwrap();
         pair.check_stays(&pair.one).await;
         pair.remove_for_good().await;
     }
+}
+
+/// Regression: a retry took a path that was not committed yet for deleted and cleared its entry,
+/// which left the path open to pruning.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_retry_keeps_the_entry_of_a_push_that_is_being_committed() {
+    let pair = Pair::holding("main").await;
+    let (id, announcer) = (pair.id, pair.one.cluster().announcer.clone());
+    let (cache, hash) = (pair.one.cache("main"), StorePathHash::from_bytes([2; 20]));
+    let push = move || {
+        let _locks = cache.lifecycle.paths.lock(&[hash]);
+        announcer.note(id, &[hash]).unwrap();
+        let (retrier, (done, is_done)) = (announcer.clone(), mpsc::channel());
+        thread::spawn(move || done.send(retrier.announce_noted(&[(id, hash)]).is_ok()));
+        // A correct retry waits for the lock, so this times out.
+        let _ = is_done.recv_timeout(Duration::from_millis(300));
+        announcer.is_noted(id, &hash)
+    };
+    assert!(spawn_blocking(push).await.unwrap());
 }
 
 /// Regression: the job that signs with a new key announced pushes.
@@ -204,7 +226,8 @@ async fn a_renewal_does_not_survive_a_removal_before_its_announcement() {
     let noted = announcer.blocking(move |it| it.note_renewal(id, &[hash]));
     noted.await.unwrap();
     pair.remove_first_at_two().await;
-    announcer.blocking(Announcer::announce_noted).await.unwrap();
+    let retried = announcer.blocking(|it| it.announce_noted(&it.backlog()));
+    retried.await.unwrap();
     pair.until_gone().await;
 }
 
@@ -287,7 +310,7 @@ async fn an_unannounceable_path_stays_local_and_is_counted() {
         assert!(announcer.is_unannounceable(pair.id, &hash));
 
         let look = move || {
-            announcer.announce_noted().unwrap();
+            announcer.announce_noted(&announcer.backlog()).unwrap();
             announcer.prune_all().unwrap();
             (announcer.unannounceable_paths(), announcer.noted())
         };
