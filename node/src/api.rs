@@ -47,10 +47,10 @@ use serde::{Deserialize, Serialize};
 use self::defaults::{is_default, one, yes};
 
 pub use self::cluster::{
-    ClusterCache, ClusterCreated, ClusterId, ClusterInit, ClusterStatus, ClusterView, Direction,
-    InviteReply, InviteRequest, JoinReply, JoinRequest, JoinedCache, LeaveReply, LeaveRequest,
-    LogUsage, NodeId, Nothing, PATTERNS_MAX, PeerState, PeerView, RenamedCache, Reporter,
-    RevokeReply, Revoked, Role, ticket_cluster,
+    ClusterCache, ClusterCreated, ClusterId, ClusterInit, ClusterStatus, ClusterView, CopiesLack,
+    Direction, InviteReply, InviteRequest, JoinReply, JoinRequest, JoinedCache, LeaveReply,
+    LeaveRequest, LogUsage, NodeId, Nothing, PATTERNS_MAX, PeerState, PeerView, RenamedCache,
+    Reporter, RevokeReply, Revoked, Role, ticket_cluster,
 };
 
 pub mod admins;

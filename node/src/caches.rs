@@ -18,7 +18,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use crate::api::CachePatch;
 use crate::caches::cache::{Secrets, successor};
-use crate::caches::settings::{KEYS_MAX, Left, Retiring, Settings};
+use crate::caches::settings::{KEYS_MAX, Retiring, Settings};
 use crate::sys::data_dir::{DataDir, FileError, Secrecy, read_secret, remove_file, replace_file};
 use crate::sys::random::random;
 
@@ -271,8 +271,11 @@ impl Caches {
 
     /// The local caches that were `cache` of `cluster` before this node left, ordered by name.
     pub(crate) fn find_left(&self, cluster: ClusterId, cache: CacheId) -> Vec<Arc<Cache>> {
-        let wanted = (None, Some(Left { cluster, cache }));
-        let was_it = |it: &&Arc<Cache>| (it.settings.shared_as, it.settings.left) == wanted;
+        let was_it = |local: &&Arc<Cache>| {
+            let left = local.settings.left;
+            local.settings.shared_as.is_none()
+                && left.is_some_and(|left| left.cluster == cluster && left.cache == cache)
+        };
         self.snapshot().values().filter(was_it).cloned().collect()
     }
 

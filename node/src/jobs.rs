@@ -8,19 +8,22 @@ use std::sync::Arc;
 use crate::jobs::collect::{Collector, Maintainer, Toucher};
 use crate::jobs::handover::must_stay;
 use crate::jobs::resign::Resigner;
-use crate::jobs::retention::note_use;
 use crate::jobs::retire::KeyRetirer;
 use crate::jobs::state::Jobs;
 use crate::sys::worker::Workers;
 
 pub(crate) mod announce;
+mod ask;
 pub(crate) mod clock;
 pub(crate) mod cluster_key;
 pub(crate) mod collect;
 pub(crate) mod fetch_all;
 pub(crate) mod handover;
 pub(crate) mod history;
+pub(crate) mod leave;
+pub(crate) mod notes;
 pub(crate) mod persist;
+pub(crate) mod promiser;
 pub(crate) mod renewal;
 pub(crate) mod replicate;
 pub(crate) mod resign;
@@ -52,10 +55,10 @@ pub(crate) fn guard_eviction(jobs: &Arc<Jobs>) {
         let Some(jobs) = weak.upgrade() else {
             return true;
         };
-        let announcer = jobs.announcer();
-        let must_keep = must_stay(&jobs.local, announcer.as_deref(), cache, hash);
-        if let Some(announcer) = announcer.filter(|_| !must_keep) {
-            note_use(&announcer, cache, hash);
+        let cluster = jobs.cluster.get();
+        let must_keep = must_stay(&jobs.local, cluster.as_deref(), cache, hash);
+        if !must_keep && let Some(cluster) = cluster {
+            cluster.owners.retention.note_use(cache, hash);
         }
         must_keep
     });

@@ -188,7 +188,7 @@ impl Services {
     /// The parts refer back to the store, so it stays open until they are taken away again.
     pub(crate) fn set_cluster(&self, cluster: Option<Arc<Cluster>>) -> Option<Arc<Cluster>> {
         let parts = cluster.as_deref();
-        let announcer = parts.map(|it| it.announcer.clone() as Arc<dyn Announce>);
+        let announcer = parts.map(|it| it.owners.announcer.clone() as Arc<dyn Announce>);
         self.local.publisher.cluster.set(announcer);
         self.jobs
             .cluster
@@ -245,6 +245,14 @@ impl Services {
             .downloads
             .flush(|path| paths.contains(path))
             .await;
+    }
+
+    /// Has this node's promises handed over if a push of `len` bytes needs their room. Blocks.
+    pub(crate) fn make_room(&self, len: u64) -> Result<(), StoreError> {
+        match self.cluster.get() {
+            Some(cluster) if len > 0 => cluster.owners.promises.space.make_room(len),
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// `/readyz` fails unless this is set.

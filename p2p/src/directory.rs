@@ -6,6 +6,8 @@
 //!
 //! - A record is permanently identified by its [`Dot`]. A removal names the dots of a path's
 //!   records, so a concurrent push survives and a replay cannot restore a removed path.
+//! - A removal on request also leaves a tombstone, which ends every record that only repeats an
+//!   earlier push ([`Directory::removed_since`]).
 //! - Each log is folded in order, without gaps. A segment that names records of another log waits
 //!   for them ([`Refused::Waiting`]). Checkpoints that name each other take effect together.
 //! - Trust is checked at query time, against the certificates and keys valid then. A certificate
@@ -46,7 +48,7 @@ pub use crate::directory::checkpoint::{Live, LiveRecord};
 pub use crate::directory::refused::Refused;
 
 pub use crate::directory::views::{
-    CacheView, Liveness, PathUse, PinView, ScanPage, StaleRenewal, fallback_names,
+    CacheView, Liveness, PathUse, PinView, StaleRenewal, Standing, fallback_names,
 };
 
 mod author;
@@ -57,10 +59,13 @@ mod digest;
 mod fold;
 mod holders;
 mod live;
+mod notes;
 mod parts;
 mod position;
+mod promises;
 mod query;
 mod refused;
+mod removals;
 mod scans;
 mod statements;
 mod table;
@@ -73,7 +78,7 @@ mod views;
 pub const SHARDS: usize = 256;
 /// The version of the fold rules. Digests are comparable only with equal versions and log tips.
 /// Increase it whenever the same logs fold to different rows.
-pub const FOLD_VERSION: u64 = 4;
+pub const FOLD_VERSION: u64 = 5;
 
 /// The state derived from all logs.
 pub struct Directory {
@@ -88,7 +93,11 @@ pub struct Directory {
     holders: Holders,
     /// Holders of private caches' NARs, from sealed records.
     sealed_holders: BTreeMap<CacheId, Holders>,
+    /// The members that promise each build of a cache.
+    promises: BTreeMap<CacheId, Holders>,
     removals: Table<Removal>,
+    tombstones: Table<Tombstone>,
+    notes: Table<NoteRow>,
     durable: Table<Durable>,
     touches: Table<TouchRow>,
     /// Keyed by token mark and revoking author.
@@ -167,7 +176,10 @@ impl Directory {
             by_nar: Table::default(),
             holders: Holders::default(),
             sealed_holders: BTreeMap::new(),
+            promises: BTreeMap::new(),
             removals: Table::default(),
+            tombstones: Table::default(),
+            notes: Table::default(),
             durable: Table::default(),
             touches: Table::default(),
             revoked_tokens: BTreeMap::new(),
@@ -271,7 +283,7 @@ impl Directory {
             logs: self.authors.len(),
             paths: self.paths.len(),
             held_nars: self.holders.len() + sealed,
-            removals: self.removals.len(),
+            removals: self.removals.len() + self.tombstones.len(),
             durable: self.durable.len(),
             touches: self.touches.len(),
             caches: self.cache_numbers.names.len(),
@@ -368,6 +380,26 @@ struct Removal {
     position: Position,
     by: u16,
     reason: DelReason,
+}
+
+/// The latest removal of a path that node `by` has recorded for good.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Tombstone {
+    cache: u16,
+    hash: [u8; 20],
+    by: u16,
+    /// In seconds since 1970.
+    at: u32,
+    reason: DelReason,
+}
+
+/// Indexes the newest note of `author` for a path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct NoteRow {
+    cache: u16,
+    hash: [u8; 20],
+    author: u16,
+    position: Position,
 }
 
 /// A claim, by node `by`, that the data of the record at `position` of `author` is in the bucket.

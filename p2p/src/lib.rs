@@ -16,6 +16,7 @@
 //! - the records of a **private** cache are encrypted for its readers ([`private`]);
 //! - a **fetch** ([`mod@fetch`]) gets one NAR from several peers at once, a [`provider`] serves its
 //!   requests, in the frames of [`wire`];
+//! - a **promise** binds a member to keep a path, and [`copies`] decides who is asked for one;
 //! - a **claim** tells the others that a member is building a derivation ([`builds`]);
 //! - the [`network`] is the one task that owns all connections.
 //!
@@ -36,6 +37,7 @@ pub mod builds;
 pub mod bulk;
 pub mod collector;
 pub mod control;
+pub mod copies;
 pub mod dialer;
 pub mod directory;
 pub mod fetch;

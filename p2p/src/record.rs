@@ -22,11 +22,13 @@ use crate::signed::Signed;
 pub use crate::raw_record::{RECORD_LEN_MAX, RawRecord, RecordError};
 pub use crate::record::cache::{CacheConfig, CacheGenesis, Grant, Right};
 pub use crate::record::key_history::KeyPeriod;
-pub use crate::record::path::PathRecord;
+pub use crate::record::notes::{Note, Notes};
+pub use crate::record::path::{PathOrigin, PathRecord};
 
 mod cache;
 mod key_history;
 mod merge;
+mod notes;
 mod part;
 mod path;
 
@@ -72,6 +74,16 @@ pub enum Record {
     PathPart(PathPart),
     /// The rights of a member.
     Rights(Signed<MemberRights>),
+    /// Paths that were removed on request. Outlasts the [`Del`] that names their records.
+    Tombstones(Tombstones),
+    /// New signatures for paths that are published already.
+    Notes(Notes),
+    /// The author keeps these paths until it withdraws the promise.
+    Promise(Promises),
+    /// The author no longer promises to keep these paths.
+    Withdraw(Promises),
+    /// The author is running. Versions without promises write none.
+    Presence(Presence),
     /// A record of a newer version, kept as it is.
     Unknown {
         /// Its kind.
@@ -103,6 +115,55 @@ impl NarTag {
     pub const fn as_bytes(&self) -> &[u8; 8] {
         &self.0
     }
+}
+
+/// Names one build of a path among those of its cache.
+///
+/// Only a writer of the cache can craft a collision, and it may remove the path anyway.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct BuildTag(pub(crate) NarTag);
+
+impl BuildTag {
+    /// The tag of the path with this hash part and NAR.
+    pub fn of(hash: &StorePathHash, nar: NarTag) -> BuildTag {
+        let mut bytes = nar.0;
+        for (at, byte) in hash.as_bytes().iter().enumerate() {
+            // The multiplication keeps equal bytes of the hash part from cancelling out.
+            bytes[at % 8] = bytes[at % 8].wrapping_mul(31).wrapping_add(*byte);
+        }
+        BuildTag(NarTag(bytes))
+    }
+}
+
+/// Paths of a cache that a member promises to keep, or no longer does.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Promises {
+    /// The cache.
+    pub cache: CacheId,
+    /// The paths.
+    pub builds: Vec<BuildTag>,
+}
+
+/// A member's daily sign of life.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Presence {
+    /// The time by its clock.
+    pub at: UnixTime,
+    /// Whether the member is about to vanish, like a CI job's node, and so promises nothing.
+    pub is_temporary: bool,
+}
+
+/// Paths of a cache that were removed on request. No push up to `at` may be announced again.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tombstones {
+    /// The cache.
+    pub cache: CacheId,
+    /// The reason.
+    pub reason: DelReason,
+    /// The time of the removal, or of the latest push known to its author if that is later.
+    pub at: UnixTime,
+    /// The paths.
+    pub paths: Vec<StorePathHash>,
 }
 
 /// Paths of a cache that were read in one hour.
@@ -262,6 +323,11 @@ impl Record {
             Record::RevokedTokens(tokens) => (kind::REVOKED_TOKENS, plain(tokens)),
             Record::PathPart(part) => (kind::PATH_PART, plain(part)),
             Record::Rights(signed) => (kind::RIGHTS, signed.encode()),
+            Record::Tombstones(tombstones) => (kind::TOMBSTONES, plain(tombstones)),
+            Record::Notes(notes) => (kind::NOTES, notes.encode()),
+            Record::Promise(promises) => (kind::PROMISE, plain(promises)),
+            Record::Withdraw(promises) => (kind::WITHDRAW, plain(promises)),
+            Record::Presence(presence) => (kind::PRESENCE, plain(presence)),
             Record::Unknown { kind, body } => (*kind, body.to_vec()),
         }
     }
@@ -292,6 +358,11 @@ fn read_known(kind: u8, body: &[u8]) -> Option<Record> {
         kind::REVOKED_TOKENS => Record::RevokedTokens(read(body)?),
         kind::PATH_PART => Record::PathPart(read(body)?),
         kind::RIGHTS => Record::Rights(Signed::decode(body).ok()?),
+        kind::TOMBSTONES => Record::Tombstones(read(body)?),
+        kind::NOTES => Record::Notes(Notes::decode(body)?),
+        kind::PROMISE => Record::Promise(read(body)?),
+        kind::WITHDRAW => Record::Withdraw(read(body)?),
+        kind::PRESENCE => Record::Presence(read(body)?),
         _ => return None,
     })
 }
@@ -342,6 +413,11 @@ pub(crate) mod kind {
     pub(crate) const REVOKED_TOKENS: u8 = 17;
     pub(crate) const PATH_PART: u8 = 18;
     pub(crate) const RIGHTS: u8 = 19;
+    pub(crate) const TOMBSTONES: u8 = 20;
+    pub(crate) const NOTES: u8 = 21;
+    pub(crate) const PROMISE: u8 = 22;
+    pub(crate) const WITHDRAW: u8 = 23;
+    pub(crate) const PRESENCE: u8 = 24;
 }
 
 impl RawRecord<'_> {

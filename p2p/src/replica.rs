@@ -101,8 +101,15 @@ pub struct Setup<L> {
 /// An input to a replica.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// Records to publish.
+    /// Records to publish, whose fate nobody waits for.
     Local(Vec<Record>),
+    /// Records to publish, answered by an [`Action::Receipt`] with this id.
+    Commit {
+        /// Chosen by the caller.
+        id: u64,
+        /// The records.
+        records: Vec<Record>,
+    },
     /// A segment came by gossip.
     Gossip {
         /// The forwarding peer.
@@ -176,6 +183,13 @@ pub enum Action {
     /// Records of [`Event::Local`] that were refused because they cannot be written or the outbox
     /// is full.
     Rejected(Vec<Record>),
+    /// The outcome of an [`Event::Commit`].
+    Receipt {
+        /// The event's id.
+        id: u64,
+        /// Whether all its records are on disk and in the directory. If not, some never will be.
+        is_logged: bool,
+    },
     /// Log storage failed. Failed writes are retried.
     LogFailed(LogError),
     /// Send [`Event::Tick`] at this time. Replaces any earlier timer.
@@ -270,7 +284,15 @@ impl<L: Log> Replica<L> {
     /// and a full refold after a mismatch with a peer (at most once an hour).
     pub fn handle(&mut self, now: Millis, event: Event) -> Vec<Action> {
         match event {
-            Event::Local(records) => self.publish(now, records),
+            Event::Local(records) => _ = self.publish(now, records),
+            Event::Commit { id, records } => {
+                if self.publish(now, records) {
+                    self.outbox.add_receipt(id);
+                } else {
+                    let is_logged = false;
+                    self.actions.push(Action::Receipt { id, is_logged });
+                }
+            }
             Event::Gossip { from, bytes } => self.receive_gossip(now, from, bytes),
             Event::Request { from, id, bytes } => self.respond(now, from, id, &bytes),
             Event::Response { from, id, bytes } => self.receive_response(now, from, id, bytes),
@@ -357,6 +379,7 @@ impl<L: Log> Replica<L> {
             self.flush(now);
             self.compact(now);
         }
+        self.send_receipts();
         self.repair(now);
         self.start_sessions(now);
         let writing = match self.phase {
@@ -430,7 +453,8 @@ impl<L: Log> Replica<L> {
         }
     }
 
-    fn publish(&mut self, now: Millis, records: Vec<Record>) {
+    /// Queues records. Returns whether all were accepted.
+    fn publish(&mut self, now: Millis, records: Vec<Record>) -> bool {
         let mut rejected = Vec::new();
         for record in records {
             let may = self.phase != Phase::Retired && self.has_room_for(&record);
@@ -447,9 +471,11 @@ impl<L: Log> Replica<L> {
                 rejected.push(record);
             }
         }
-        if !rejected.is_empty() {
-            self.actions.push(Action::Rejected(rejected));
+        if rejected.is_empty() {
+            return true;
         }
+        self.actions.push(Action::Rejected(rejected));
+        false
     }
 
     /// Whether this node's log has room for the record. The last eighth is reserved for removals
@@ -457,18 +483,25 @@ impl<L: Log> Replica<L> {
     /// accepted without its parts.
     fn has_room_for(&self, record: &Record) -> bool {
         match record {
+            Record::Sealed(sealed) if self.is_nearly_full() => {
+                let inside = self.directory.unsealed(self.me, sealed);
+                matches!(inside, Some(Record::Tombstones(_) | Record::Withdraw(_)))
+            }
             Record::Path(_)
+            | Record::Promise(_)
+            | Record::Notes(_)
             | Record::PathPart(_)
             | Record::Hold(_)
             | Record::Touch(_)
             | Record::Pin(_)
-            | Record::Sealed(_) => {
-                let waits = self.outbox.bytes as u64;
-                self.outbox.has_room()
-                    && self.log.len_bytes(self.me) + waits < self.log_len_max / 8 * 7
-            }
+            | Record::Sealed(_) => !self.is_nearly_full(),
             _ => true,
         }
+    }
+
+    fn is_nearly_full(&self) -> bool {
+        let waits = self.outbox.bytes as u64;
+        !self.outbox.has_room() || self.log.len_bytes(self.me) + waits >= self.log_len_max / 8 * 7
     }
 
     /// Republishes proofs and revocations that no log carries.

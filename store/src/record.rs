@@ -239,8 +239,8 @@ impl Change {
 
 /// A path as a cache publishes it.
 ///
-/// **Shape**: [`PathRow::info`]'s other lines follow the last field, if there are any. Rows of older versions
-/// end before them, and older versions read no further.
+/// **Shape**: [`PathRow::info`]'s other lines and `pushed_at` come last, and only if they say something. Rows of
+/// older versions end before them, and older versions read no further.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(from = "StoredPath")]
 pub struct PathRow {
@@ -250,6 +250,8 @@ pub struct PathRow {
     pub info: PathInfo,
     /// When it was published, in seconds since 1970.
     pub published_at: u64,
+    /// When the path was pushed, here or to the member whose copy this is.
+    pub pushed_at: u64,
 }
 
 #[derive(Deserialize)]
@@ -259,6 +261,12 @@ struct StoredPath {
     published_at: u64,
     #[serde(default, deserialize_with = "lines_if_any")]
     other_lines: Vec<String>,
+    #[serde(default, deserialize_with = "time_if_any")]
+    pushed_at: Option<u64>,
+}
+
+fn time_if_any<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+    Ok(u64::deserialize(deserializer).ok())
 }
 
 /// Reads the optional trailing lines of a row.
@@ -274,6 +282,7 @@ impl From<StoredPath> for PathRow {
             cache: stored.cache,
             info,
             published_at: stored.published_at,
+            pushed_at: stored.pushed_at.unwrap_or(stored.published_at),
         }
     }
 }
@@ -281,14 +290,16 @@ impl From<StoredPath> for PathRow {
 impl Serialize for PathRow {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let other_lines: Vec<&str> = self.info.other_lines.iter().collect();
-        let mut row = serializer.serialize_struct("PathRow", 4)?;
+        let mut row = serializer.serialize_struct("PathRow", 5)?;
         row.serialize_field("cache", &self.cache)?;
         row.serialize_field("info", &self.info)?;
         row.serialize_field("published_at", &self.published_at)?;
-        if other_lines.is_empty() {
-            row.skip_field("other_lines")?
-        } else {
-            row.serialize_field("other_lines", &other_lines)?
+        let is_copy = self.pushed_at != self.published_at;
+        if is_copy || !other_lines.is_empty() {
+            row.serialize_field("other_lines", &other_lines)?;
+        }
+        if is_copy {
+            row.serialize_field("pushed_at", &self.pushed_at)?;
         }
         row.end()
     }
@@ -414,6 +425,7 @@ mod tests {
             cache: "main".parse().expect("cache name"),
             info: info.expect("narinfo").info,
             published_at: 7,
+            pushed_at: 7,
         };
         let older = OlderPath {
             cache: row.cache.clone(),

@@ -136,7 +136,10 @@ async fn set_up(
             join::for_install(
                 changes.ui,
                 &start_node(&context).await?,
-                &JoinRequest { ticket },
+                &JoinRequest {
+                    ticket,
+                    temporary: true,
+                },
             )
             .await?
         }

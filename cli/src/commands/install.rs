@@ -64,7 +64,15 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     if let Some((ticket, cluster)) = ticket.zip(cluster)
         && changes.step(format_args!("join cluster {cluster}"))
     {
-        let joined = join::for_install(ui, &client, &JoinRequest { ticket }).await;
+        let joined = join::for_install(
+            ui,
+            &client,
+            &JoinRequest {
+                ticket,
+                temporary: false,
+            },
+        )
+        .await;
         joined
             .inspect_err(|_| ui.note("The service runs, but Nix's settings were not changed."))?;
     }

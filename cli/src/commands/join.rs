@@ -30,6 +30,7 @@ use crate::ui::Ui;
 /// Joins with the running node, or starts a node in the foreground and joins with that.
 pub(super) async fn run(context: &Context, args: &JoinArgs) -> Result<()> {
     let request = JoinRequest {
+        temporary: false,
         ticket: read_ticket(&args.ticket.join(" "))?,
     };
     if args.share.dry_run {

@@ -3,6 +3,7 @@
 use std::io::{IsTerminal, stdout};
 use std::time::{Duration, Instant};
 
+use attic_node_core::api::CopiesLack;
 use attic_node_core::api::bucket::BucketView;
 use attic_node_core::api::insight::Severity;
 use attic_node_core::api::{ClusterStatus, GcReply, Status, UpstreamStatus};
@@ -211,7 +212,15 @@ fn print_cluster(ui: &Ui, cluster: &ClusterStatus) -> Result<()> {
     })?;
     if cluster.paths_lacking_copies > 0 {
         let paths = count(cluster.paths_lacking_copies, "path");
-        ui.data(format_args!("Too few copies: {paths}"))?;
+        let because = match cluster.copies_lack_because {
+            Some(CopiesLack::NoRoom) => "no other member has room",
+            Some(CopiesLack::NoMember) => "no member is connected that could take them",
+            None => "copies are being made",
+        };
+        let single = cluster.paths_with_one_copy;
+        ui.data(format_args!(
+            "Too few copies: {paths}, {single} with one copy ({because})"
+        ))?;
     }
     match cluster.untold_paths {
         0 => Ok(()),

@@ -103,6 +103,9 @@ impl Debug for InviteReply {
 pub struct JoinRequest {
     /// The ticket's text. `Debug` does not show it.
     pub ticket: String,
+    /// Whether the node leaves again soon, like that of a CI job. It then promises to keep nothing.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub temporary: bool,
 }
 
 impl Debug for JoinRequest {
@@ -182,9 +185,10 @@ pub struct LeaveRequest {
 /// lose their signing key. They become shared again if this node rejoins.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaveReply {
-    /// NARs that only this node held and another member took over.
+    /// Paths that only this node kept and another member took over.
     pub handed_off: u64,
-    /// NARs that no other member holds: they are here, and the cluster has lost them.
+    /// Paths that no connected member has promised to keep: they are here, and the cluster may have
+    /// lost them.
     #[serde(default)]
     pub only_here: u64,
 }
@@ -294,9 +298,15 @@ pub struct ClusterStatus {
     /// About how many paths of a newly shared or signed cache are still to be announced.
     #[serde(default, skip_serializing_if = "is_default")]
     pub paths_to_announce: u64,
-    /// Paths pushed here that fewer than `mesh.replicas` members hold.
+    /// Paths stored here that fewer than `mesh.replicas` members have promised to keep.
     #[serde(default, skip_serializing_if = "is_default")]
     pub paths_lacking_copies: u64,
+    /// Those of them that no second member keeps or is fetching, and no bucket or upstream has.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub paths_with_one_copy: u64,
+    /// Why no more copies are being made of some.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copies_lack_because: Option<CopiesLack>,
     /// For how many seconds their number has not fallen.
     #[serde(default, skip_serializing_if = "is_default")]
     pub copies_stalled_seconds: u64,
@@ -312,6 +322,16 @@ pub struct ClusterStatus {
     /// Members that will be shut out unless an administrator renews their certificates.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lapsing: Vec<String>,
+}
+
+/// Why paths do not get their copies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CopiesLack {
+    /// No other member that could take them is connected.
+    NoMember,
+    /// The other members are at their size caps, or their disks are nearly full.
+    NoRoom,
 }
 
 /// Evidence that this node was revoked.
@@ -655,6 +675,7 @@ mod tests {
     fn tickets_stay_out_of_debug_output() {
         let ticket = "attic1secret".to_owned();
         let request = JoinRequest {
+            temporary: false,
             ticket: ticket.clone(),
         };
         let reply = InviteReply { ticket };

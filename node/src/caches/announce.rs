@@ -20,12 +20,29 @@ pub(crate) trait Announce: Send + Sync {
     /// Whether another member holds the path.
     fn is_elsewhere(&self, id: CacheId, hash: &StorePathHash) -> bool;
 
+    /// The time that identifies a push of the path now.
+    fn push_time(&self, id: CacheId, hash: &StorePathHash) -> u64;
+
     /// Durably notes paths before they are committed, so that a crash cannot leave them unannounced.
     /// Returns the paths that need a new record.
-    fn note(&self, id: CacheId, hashes: &[StorePathHash]) -> io::Result<Vec<StorePathHash>>;
+    fn note(
+        &self,
+        id: CacheId,
+        hashes: &[StorePathHash],
+        cause: Cause,
+    ) -> io::Result<Vec<StorePathHash>>;
 
     /// Announces paths that were noted and committed.
-    fn announce(&self, cache: &Cache, id: CacheId, hashes: &[StorePathHash]);
+    fn announce(&self, cache: &Cache, id: CacheId, hashes: &[StorePathHash], cause: Cause);
+}
+
+/// The reason for announcing a path. A push outranks a repeat, since it must survive a concurrent
+/// removal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Cause {
+    /// The path was pushed earlier or elsewhere, and the cluster may lack its record.
+    Repeated,
+    Pushed,
 }
 
 /// Holds the cluster while the node is in one. Clones share it.

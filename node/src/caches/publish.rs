@@ -12,7 +12,7 @@ use std::sync::Arc;
 use attic_store::record::PathRow;
 use attic_store::{PathInfo, PublicKey, Store, StoreError, StorePathHash};
 
-use crate::caches::announce::{AnnounceSlot, GROUP};
+use crate::caches::announce::{AnnounceSlot, Cause, GROUP};
 use crate::caches::narinfo_memory::NarinfoMemory;
 use crate::caches::publish_error::PublishError;
 use crate::caches::quota::Reservation;
@@ -38,6 +38,9 @@ pub(crate) enum Arrival {
     /// From an upstream, on demand. Like [`Arrival::Put`], but references are fetched only when
     /// requested.
     Pulled,
+    /// From a member's Nix store, on demand. Like [`Arrival::Pulled`], but no push: it never brings
+    /// a removed path back.
+    Offered,
     /// As part of a batch, in a push session or from the cluster. Replaces different contents.
     Pushed,
 }
@@ -58,7 +61,8 @@ impl Publisher {
         let mut seen = BTreeSet::new();
         let check = |info: PathInfo| {
             if seen.insert(*info.path.hash()) {
-                self.checked_row(cache, info, arrival)
+                let pushed_at = self.push_time(cache, info.path.hash(), arrival);
+                self.checked_row(cache, info, arrival, pushed_at)
             } else {
                 Err(PublishError::Duplicate)
             }
@@ -140,7 +144,7 @@ impl Publisher {
         };
         self.check_not_excluded(cache)?;
         let outcome = cache.lifecycle.while_alive(|| {
-            let noted = cluster.note(id, hashes);
+            let noted = cluster.note(id, hashes, Cause::Pushed);
             let noted = noted.map_err(|error| PublishError::Outbox(Arc::new(error)))?;
             for group in noted.chunks(GROUP) {
                 if cache.secret.is_some() {
@@ -153,7 +157,7 @@ impl Publisher {
                 }
                 // Ensures a path's records are announced in the order of its rows.
                 let _locks = cache.lifecycle.paths.lock(group);
-                cluster.announce(cache, id, group);
+                cluster.announce(cache, id, group, Cause::Pushed);
             }
             Ok(())
         });
@@ -162,11 +166,17 @@ impl Publisher {
 
     /// Stores a path that a peer published, with its signatures. Ignores the quota, which applies
     /// on the node pushed to. True if the path is new here.
-    pub(crate) fn keep(&self, cache: &Cache, info: PathInfo) -> Result<bool, PublishError> {
+    pub(crate) fn keep(
+        &self,
+        cache: &Cache,
+        info: PathInfo,
+        pushed_at: u64,
+    ) -> Result<bool, PublishError> {
         let hash = *info.path.hash();
         let outcome = cache.lifecycle.while_alive(|| {
             let _locks = cache.lifecycle.paths.lock(&[hash]);
-            let Checked { row, needs_write } = self.checked_row(cache, info, Arrival::Pushed)?;
+            let Checked { row, needs_write } =
+                self.checked_row(cache, info, Arrival::Pushed, pushed_at)?;
             if needs_write {
                 self.commit(cache, vec![row], Arrival::Pushed)?;
             }
@@ -288,12 +298,23 @@ impl Publisher {
         found.filter(|latest| latest.id == cache.id)
     }
 
+    /// The time of the push by which a path arrives now.
+    pub(crate) fn push_time(&self, cache: &Cache, hash: &StorePathHash, arrival: Arrival) -> u64 {
+        if arrival == Arrival::Offered {
+            return 0;
+        }
+        self.cluster
+            .of(cache)
+            .map_or_else(unix_now, |(id, cluster)| cluster.push_time(id, hash))
+    }
+
     /// Checks and signs a path. The caller holds its lock.
     fn checked_row(
         &self,
         cache: &Cache,
         info: PathInfo,
         arrival: Arrival,
+        pushed_at: u64,
     ) -> Result<Checked, PublishError> {
         let cache = &self.latest(cache).ok_or(PublishError::CacheGone)?;
         let nar = self.store.nar(&info.nar_hash)?;
@@ -325,11 +346,13 @@ impl Publisher {
         }
         let same = old.filter(|row| row.info == merged);
         let needs_write = same.is_none();
-        let row = same.unwrap_or_else(|| PathRow {
+        let mut row = same.unwrap_or_else(|| PathRow {
             cache: cache.name.clone(),
             info: merged,
             published_at: unix_now(),
+            pushed_at,
         });
+        row.pushed_at = row.pushed_at.max(pushed_at);
         Ok(Checked { row, needs_write })
     }
 
@@ -354,10 +377,14 @@ impl Publisher {
             path.needs_write |= is_accepted;
         }
         let hashes: Vec<_> = to_write(batch).map(|row| *row.info.path.hash()).collect();
-        let noted = cluster.note(id, &hashes);
+        let cause = match arrival {
+            Arrival::Offered => Cause::Repeated,
+            Arrival::Put | Arrival::Pulled | Arrival::Pushed => Cause::Pushed,
+        };
+        let noted = cluster.note(id, &hashes, cause);
         noted.map_err(|error| PublishError::Outbox(Arc::new(error)))?;
         let committed = self.commit(cache, to_write(batch).cloned().collect(), arrival);
-        cluster.announce(cache, id, &hashes);
+        cluster.announce(cache, id, &hashes, cause);
         committed
     }
 
@@ -370,7 +397,7 @@ impl Publisher {
         let committed = match arrival {
             _ if rows.is_empty() => Ok(()),
             Arrival::Put => self.store.publish_with_references(rows, is_elsewhere),
-            Arrival::Pulled | Arrival::Pushed => self.store.publish(rows),
+            Arrival::Pulled | Arrival::Offered | Arrival::Pushed => self.store.publish(rows),
         };
         keys.iter().for_each(|key| self.narinfos.forget(key));
         committed.map_err(|error| PublishError::Commit(Arc::new(error)))
@@ -410,7 +437,7 @@ fn merge(
         return Ok(merged);
     }
     match arrival {
-        Arrival::Put | Arrival::Pulled => Err(PublishError::Differs),
+        Arrival::Put | Arrival::Pulled | Arrival::Offered => Err(PublishError::Differs),
         // The old signatures do not cover the new contents.
         Arrival::Pushed => Ok(new),
     }

@@ -9,6 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::api::text;
 use crate::config::keys::NIXOS_KEY;
+use crate::sys::clock::unix_now;
 
 /// Settings as they are in `caches/<name>.toml`, which omits the fields that are `None`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,6 +78,9 @@ pub(crate) struct Left {
     pub(crate) cluster: ClusterId,
     #[serde(with = "text")]
     pub(crate) cache: CacheId,
+    /// When the node left. Earlier versions did not say.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) at: Option<u64>,
 }
 
 /// An old key that will be retired.
@@ -152,7 +156,9 @@ impl Settings {
     /// Makes the cache local when the node leaves `cluster`.
     pub(super) fn leave(&mut self, cluster: ClusterId) {
         let cache = self.shared_as.take();
-        self.left = cache.map(|cache| Left { cluster, cache }).or(self.left);
+        // A node that leaves again before it has caught up has been away since the first time.
+        let at = self.left.map_or(Some(unix_now()), |left| left.at);
+        self.left = cache.map(|cache| Left { cluster, cache, at }).or(self.left);
         self.founded_as = None;
         self.signing = None;
         self.period_seen = None;

@@ -1,14 +1,23 @@
 //! Changes to caches that a cluster causes: sharing, adopting, leaving, and granted keys.
 
+use std::sync::Arc;
+
 use attic_p2p::ids::{CacheId, ClusterId};
 use attic_store::{CacheName, PublicKey, SecretKey};
 
+use crate::caches::cache::Cache;
 use crate::caches::cache::successor;
 use crate::caches::settings::{KEYS_MAX, PeriodSeen, Settings};
 use crate::caches::{CacheError, Caches, Changed};
 use crate::sys::data_dir::remove_file;
 
 impl Caches {
+    /// The caches that belong to the cluster.
+    pub(crate) fn shared(&self) -> Vec<(CacheId, Arc<Cache>)> {
+        let with_id = |cache: &Arc<Cache>| Some((cache.settings.shared_as?, Arc::clone(cache)));
+        self.snapshot().values().filter_map(with_id).collect()
+    }
+
     /// Creates or updates the local side of a shared cache, leaving its key unchanged. A new cache
     /// takes `name`, or the first free name in `others`. Other caches are untouched.
     ///
@@ -151,6 +160,13 @@ impl Caches {
             held.drain(..most);
         }
         self.switch_key(&old, settings, &secret)
+    }
+
+    /// Records that existing paths may need a signature by the present key.
+    pub(crate) fn sign_again(&self, name: &CacheName) -> Result<(), CacheError> {
+        let (_writer, old, mut settings) = self.begin(name)?;
+        settings.signing.get_or_insert_default();
+        self.save(&old, settings).map(drop)
     }
 
     /// Records that re-signing with `key` has finished. Does nothing if the key has changed since.

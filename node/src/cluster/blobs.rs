@@ -8,9 +8,9 @@ use attic_p2p::ids::{CacheId, NodeId};
 use bytes::Bytes;
 use tokio::time::timeout;
 
-use crate::cluster::announce::log_failure;
 use crate::cluster::peers::Peers;
 use crate::cluster::query::{Query, Reply};
+use crate::cluster::share_error::log_failure;
 use crate::sys::task::blocking;
 
 impl Peers {

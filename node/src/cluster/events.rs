@@ -11,6 +11,8 @@ pub(crate) enum ClusterEvent {
     PeersChanged,
     /// A NAR may have other holders than before.
     HoldersChanged,
+    /// A promise was withdrawn, or a member has gone.
+    CopiesChanged,
     /// Changes of the directory were applied to the local caches.
     DirectoryApplied,
     /// A keeper has announced records as durable.

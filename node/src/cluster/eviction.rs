@@ -1,82 +1,51 @@
-//! Decides which paths of the cluster this node may evict, and gives promises to keep them.
+//! Decides which paths of the cluster this node may evict.
 
-use attic_p2p::ids::{CacheId, NodeId};
-use attic_store::{NarHash, Store, StoreError, StorePathHash};
+use attic_p2p::ids::CacheId;
+use attic_store::record::PathRow;
+use attic_store::{PathInfo, Store, TrustedKeys};
 
-use crate::cluster::announce::Announcer;
-use crate::cluster::view::PathKey;
+use crate::caches::Cache;
+use crate::cluster::announce::PathAnnouncer;
+use crate::cluster::peers::Peers;
+use crate::cluster::promises::Promises;
 use crate::local::Local;
-use crate::sys::log::chain;
 
-pub(crate) fn must_keep(announcer: &Announcer, key @ (cache, hash): PathKey) -> bool {
-    if is_alone(announcer) {
-        return false;
-    }
-    let is_own = announcer.is_noted(cache, &hash) || announcer.is_announced_here(cache, &hash);
-    let handover = announcer.last_copies.handover(&key);
-    handover.must_keep(is_own, |holder| promise_counts(announcer, holder, key))
-        && !announcer.view.is_durable(cache, hash)
+/// Whether a stored path of a shared cache must stay, unless an upstream has it.
+pub(crate) fn must_keep(
+    announcer: &PathAnnouncer,
+    promises: &Promises,
+    id: CacheId,
+    row: &PathRow,
+) -> bool {
+    let peers = &promises.peers;
+    let hash = row.info.path.hash();
+    // The outbox first: a path leaves it once the directory has its promise.
+    !is_alone(peers)
+        && (announcer.is_noted(id, hash) || promises.binds(id, row))
+        && !peers.view.is_durable(id, *hash)
 }
 
-/// Whether the promise of a node to keep a path still counts.
-fn promise_counts(announcer: &Announcer, holder: NodeId, (cache, hash): PathKey) -> bool {
-    let record = announcer.view.path(cache, &hash);
-    let holds = |nar: &NarHash| announcer.view.holders(nar).contains(&holder);
-    record.is_some_and(|record| holds(&record.info.nar_hash))
-        && may_promise(announcer, holder, cache)
+/// Whether the bucket or an upstream has a path, so that no copy has to stay.
+pub(crate) fn is_safe_elsewhere(
+    peers: &Peers,
+    (id, cache): (CacheId, &Cache),
+    info: &PathInfo,
+) -> bool {
+    peers.view.is_durable(id, *info.path.hash()) || is_upstream(&peers.local, cache, info)
 }
 
-/// Whether the promise of a node to keep paths of a cache would count.
-pub(crate) fn may_promise(announcer: &Announcer, node: NodeId, cache: CacheId) -> bool {
-    let is_in = announcer.view.left_at(node).is_none() && !announcer.view.is_excluded(node);
-    is_in && announcer.view.may_write(node, cache) && announcer.view.may_read(node, cache)
+/// Whether the path could be fetched again: one of the cache's upstreams signed it.
+pub(crate) fn is_upstream(local: &Local, cache: &Cache, info: &PathInfo) -> bool {
+    let all = local.config.upstreams.iter();
+    let upstreams = all.filter(|upstream| upstream.serves(&cache.name, cache.settings.public));
+    let keys = TrustedKeys::new(upstreams.flat_map(|upstream| upstream.public_keys.clone()));
+    let fingerprint = info.fingerprint(&cache.settings.store_dir);
+    keys.verify(&fingerprint, &info.signatures).is_some()
 }
 
 /// With no bucket and no other member, the node evicts like a standalone one.
-pub(crate) fn is_alone(announcer: &Announcer) -> bool {
-    announcer.local.bucket.get().is_none() && announcer.view.is_only_member()
-}
-
-/// Promises to keep paths for a peer. Returns one result per hash.
-pub(crate) fn promise(
-    announcer: &Announcer,
-    from: NodeId,
-    id: CacheId,
-    hashes: &[StorePathHash],
-) -> Vec<bool> {
-    let may = announcer.view.may_write(from, id)
-        && may_promise(announcer, announcer.me, id)
-        && fill_percent(&announcer.local) < PROMISE_PERCENT;
-    let Some(cache) = announcer.local.caches.find_shared(&id).filter(|_| may) else {
-        return vec![false; hashes.len()];
-    };
-    // No path may be evicted between the check and the promise.
-    let promised = announcer.local.store.while_nothing_is_evicted(|| {
-        let mut whole = Vec::new();
-        for hash in hashes {
-            if let Some(row) = announcer.local.store.path(&cache.name, hash)?
-                && let Some(record) = announcer.view.path(id, hash)
-                && record.info.nar_hash == row.info.nar_hash
-                && announcer.local.store.nar(&row.info.nar_hash)?.is_some()
-            {
-                whole.push(*hash);
-            }
-        }
-        Ok::<_, StoreError>(announcer.last_copies.promise(id, &whole))
-    });
-    match promised {
-        Ok(Ok(promised)) => return hashes.iter().map(|hash| promised.contains(hash)).collect(),
-        Ok(Err(error)) => tracing::warn!(%error, "promises cannot be written"),
-        Err(error) => tracing::error!(cause = chain(&error), "paths cannot be promised"),
-    }
-    vec![false; hashes.len()]
-}
-
-/// How full the store is, in percent of its cap.
-pub(crate) fn fill_percent(local: &Local) -> u64 {
-    let usage = local.store.usage();
-    let bytes = usage.pack_bytes + usage.derived_bytes;
-    usage.size_cap.map_or(0, |cap| bytes / (cap / 100).max(1))
+pub(crate) fn is_alone(peers: &Peers) -> bool {
+    peers.local.bucket.get().is_none() && peers.view.is_only_member()
 }
 
 /// Whether space is short enough to drop idle uploads before evicting paths.
@@ -91,6 +60,4 @@ pub(crate) fn bytes_above(store: &Store, percent: u64) -> u64 {
     (usage.pack_bytes + usage.derived_bytes).saturating_sub(mark)
 }
 
-/// Store usage, in percent, at which a node stops giving promises.
-const PROMISE_PERCENT: u64 = 90;
 const SHORT_OF_SPACE_PERCENT: u64 = 75;

@@ -178,6 +178,15 @@ impl ClusterFiles {
         remove_dir(&self.dir)
     }
 
+    /// Marks this membership as one that ends soon, like that of a CI job's node.
+    pub(crate) fn mark_temporary(&self) -> Result<()> {
+        Ok(self.write_list(TEMPORARY, "")?)
+    }
+
+    pub(crate) fn is_temporary(&self) -> bool {
+        self.path(TEMPORARY).exists()
+    }
+
     /// The open invitations; none if they are damaged, as new ones are easily made.
     pub(crate) fn invites(&self) -> Result<Invites> {
         let parse = |text: &str| postcard::from_bytes(&decode(text)?).ok();
@@ -345,6 +354,7 @@ impl From<FileError> for ClusterFileError {
 }
 
 const CERTIFICATE: &str = "certificate";
+const TEMPORARY: &str = "temporary";
 const GENESIS: &str = "genesis";
 const CLUSTER_KEY: &str = "cluster.key";
 const INVITES: &str = "invites";

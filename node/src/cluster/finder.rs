@@ -31,7 +31,7 @@ use crate::sys::task::{blocking, spawn};
 
 /// Looks paths up in the cluster.
 pub(crate) struct Finder {
-    pub(super) peers: Peers,
+    pub(crate) peers: Peers,
     /// No miss is reported until it is over.
     pub(super) sync: StartupSync,
     /// Time limit per lookup.
@@ -125,6 +125,18 @@ impl Finder {
     ) -> Option<Arc<PathRecord>> {
         let record = self.sync.look_up(|| self.in_directory(cache, hash)).await;
         record.filter(|_| !self.is_hidden(cache, &hash))
+    }
+
+    /// A path of the directory or, ahead of gossip, of a connected peer.
+    pub(crate) async fn announced_or_found(
+        &self,
+        cache: CacheId,
+        hash: StorePathHash,
+    ) -> Option<Arc<PathRecord>> {
+        match self.announced(cache, hash).await {
+            Some(record) => Some(record),
+            None => self.path(cache, hash).await,
+        }
     }
 
     async fn in_directory(&self, cache: CacheId, hash: StorePathHash) -> Option<Arc<PathRecord>> {
@@ -243,7 +255,10 @@ impl Finder {
     fn recent_result(&self, wanted: impl Fn(&PathRecord) -> bool) -> Option<Arc<PathRecord>> {
         let state = self.state.lock();
         let fits = |reply: &&QueryResult| reply.at.elapsed() < CACHED_FOR && wanted(&reply.record);
-        Some(Arc::clone(&state.results.iter().rfind(fits)?.record))
+        let record = Arc::clone(&state.results.iter().rfind(fits)?.record);
+        drop(state);
+        // A removal may have arrived since.
+        self.peers.view.accepts_answer(&record).then_some(record)
     }
 
     /// The query for a path: the one under way, or a new one among the nearest peers.
@@ -365,13 +380,13 @@ impl State {
     }
 }
 
-/// The record, if a key of its cache signed it.
+/// The record, if a key of its cache signed it and it was not removed since its push.
 fn verified(view: &DirectoryView, record: PathRecord) -> Option<Arc<PathRecord>> {
     let config = view.cache(record.cache)?;
     let fingerprint = record.info.fingerprint(&config.store_dir);
     let keys = config.trusted_keys();
     keys.verify(&fingerprint, &record.info.signatures)?;
-    Some(Arc::new(record))
+    view.accepts_answer(&record).then(|| Arc::new(record))
 }
 
 /// Peers asked about one path.

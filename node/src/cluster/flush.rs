@@ -13,19 +13,20 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::announce::Announcer;
 use crate::cluster::eviction::is_alone;
+use crate::cluster::member_records::MemberRecords;
 use crate::cluster::peers::Peers;
 use crate::cluster::query::{Query, Reply};
+use crate::cluster::writer::{LogWriter, Unlogged, Writes};
 use crate::sys::clock::unix_now_millis;
 
 /// Writes the pending records, and waits briefly until a peer, if there is any, has them. Returns
 /// at once if nothing was announced lately.
-pub(crate) async fn flush(announcer: &Announcer, peers: &Peers) {
-    if is_alone(announcer) && !peers.view.is_writable() {
+pub(crate) async fn flush(writer: &LogWriter, peers: &Peers) {
+    if is_alone(peers) && !peers.view.is_writable() {
         return;
     }
-    if timeout(WRITE_MAX, written(announcer)).await.is_err() {
+    if timeout(WRITE_MAX, writer.written()).await.is_err() {
         return tracing::warn!("this node's latest changes are not in its log");
     }
     let written_at = peers.view.directory().hlc(peers.me);
@@ -42,33 +43,18 @@ pub(crate) async fn flush(announcer: &Announcer, peers: &Peers) {
     }
 }
 
-/// Waits until the log has all records that were appended so far.
-pub(crate) async fn written(announcer: &Announcer) {
-    while !announcer.is_drained() {
-        sleep(PAUSE).await;
-    }
-    // The runtime handles one event at a time, so it has queued the records once it answers.
-    announcer.fold(Vec::new()).await;
-    while announcer.view.replica().backlog().outbox_bytes > 0 {
-        sleep(PAUSE).await;
-    }
-}
-
 /// Announces the departure and waits briefly until some peers, if any, have it. The node
 /// publishes no membership records afterwards.
-pub(crate) async fn depart(announcer: &Arc<Announcer>, peers: &Peers) {
-    announcer.blocking(Announcer::announce_departure).await;
-    let confirmed = timeout(DEPARTURE_MAX, departure_confirmed(peers));
-    if confirmed.await.is_err() {
+pub(crate) async fn depart(records: &Arc<MemberRecords>, peers: &Peers) {
+    let commit = records.blocking(MemberRecords::announce_departure).await;
+    let confirmed = timeout(DEPARTURE_MAX, async {
+        commit.settled().await?;
+        confirmations(peers).count().await;
+        Ok::<_, Unlogged>(())
+    });
+    if confirmed.await != Ok(Ok(())) {
         tracing::warn!("some peers did not confirm this node's departure");
     }
-}
-
-async fn departure_confirmed(peers: &Peers) {
-    while peers.view.left_at(peers.me).is_none() {
-        sleep(PAUSE).await;
-    }
-    confirmations(peers).count().await;
 }
 
 /// For each of some peers, a wait until it has all of this node's log.

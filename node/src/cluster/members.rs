@@ -23,6 +23,7 @@ use attic_p2p::membership::ticket::{Ticket, TicketError, TicketKind};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::Record;
 use attic_p2p::signed::{Signed, Signer};
+use attic_store::CacheName;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use thiserror::Error;
@@ -36,7 +37,7 @@ use crate::sys::random::random;
 
 /// This node's view of the membership, and its authority to change it.
 pub(crate) struct Members {
-    pub(super) files: ClusterFiles,
+    pub(crate) files: ClusterFiles,
     cluster_key: RwLock<Option<ClusterKey>>,
     view: RwLock<Arc<GateView>>,
     invites: Mutex<Invites>,
@@ -140,6 +141,16 @@ impl Members {
             || certificate.value().clone(),
             |it| it.apply(certificate.value()),
         ))
+    }
+
+    /// Whether this node may write or create a cache with this name.
+    pub(crate) fn may_write(&self, name: &CacheName) -> bool {
+        // Peers go by the certificate, which may not have caught up with the rights.
+        self.certificate()
+            .is_some_and(|own| own.value().scopes.may_write(name))
+            && self
+                .in_force()
+                .is_some_and(|own| own.scopes.may_write(name))
     }
 
     /// Whether this node is an administrator.

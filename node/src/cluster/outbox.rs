@@ -8,8 +8,8 @@
 //!
 //! **Shape** of `cluster/outbox`: lines, `+<cache id> <hash part> <end of the log>` and
 //! `-<cache id> <hash part>`; `*<cache id>` notes all paths of a cache, and
-//! `*<cache id> <hash part>` only those after that one. A `+` line ends with ` renewed` if only the
-//! signatures changed; earlier versions take it for a push. A torn last line is ignored.
+//! `*<cache id> <hash part>` only those after that one. A `+` line ends with ` renewed` if it is no
+//! push; earlier versions take it for a push. A torn last line is ignored.
 
 use attic_store::atomic_file::{AtomicFile, PRIVATE_MODE};
 use rustix::fs::{OFlags, fcntl_setfl};
@@ -24,6 +24,7 @@ use std::path::{Path, PathBuf};
 use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
 
+use crate::caches::announce::Cause;
 use crate::cluster::view::PathKey;
 
 /// Pending announcements. Every call blocks on the disk.
@@ -37,15 +38,6 @@ pub(crate) struct Outbox {
     lines: usize,
 }
 
-/// The reason for announcing a path. A push outranks a renewal, since it must survive a concurrent
-/// removal.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Cause {
-    /// The path's signatures changed.
-    Renewed,
-    Pushed,
-}
-
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Entry {
     /// The end of the log when the path was added.
@@ -57,7 +49,7 @@ impl Entry {
     fn line(self, (cache, hash): PathKey) -> String {
         match self.cause {
             Cause::Pushed => format!("+{cache} {hash} {}\n", self.end),
-            Cause::Renewed => format!("+{cache} {hash} {} {RENEWED}\n", self.end),
+            Cause::Repeated => format!("+{cache} {hash} {} {RENEWED}\n", self.end),
         }
     }
 }
@@ -88,29 +80,9 @@ impl Outbox {
         Ok(outbox)
     }
 
-    /// Durably adds pushed paths that need a record after log position `end`. Returns the paths
-    /// whose push was not already pending at that position or later.
-    pub(crate) fn note(
-        &mut self,
-        cache: CacheId,
-        hashes: &[StorePathHash],
-        end: u64,
-    ) -> io::Result<Vec<StorePathHash>> {
-        self.add(cache, hashes, end, Cause::Pushed)
-    }
-
-    /// Like [`note`](Self::note), for paths whose signatures change. A pending push stays a push.
-    pub(crate) fn note_renewal(
-        &mut self,
-        cache: CacheId,
-        hashes: &[StorePathHash],
-        end: u64,
-    ) -> io::Result<()> {
-        self.add(cache, hashes, end, Cause::Renewed).map(drop)
-    }
-
+    /// Durably adds paths that need a record after log position `end`. A pending push stays a push.
     /// Returns the paths whose entries changed.
-    fn add(
+    pub(crate) fn note(
         &mut self,
         cache: CacheId,
         hashes: &[StorePathHash],
@@ -228,7 +200,7 @@ impl Outbox {
             .and_then(|end| end.parse().ok())
             .unwrap_or(end_now);
         let cause = match words.next() {
-            Some(RENEWED) => Cause::Renewed,
+            Some(RENEWED) => Cause::Repeated,
             _ => Cause::Pushed,
         };
         match sign {
@@ -299,7 +271,9 @@ mod tests {
     #[test]
     fn pending_paths_survive_a_crash() {
         let (_dir, path, mut outbox) = empty();
-        outbox.note(CACHE, &[hash(1), hash(2), hash(3)], 3).unwrap();
+        outbox
+            .note(CACHE, &[hash(1), hash(2), hash(3)], 3, Cause::Pushed)
+            .unwrap();
         outbox.clear(CACHE, &[hash(2)]).unwrap();
         outbox.file.write_all(b"-0707").unwrap();
         for _ in 0..2 {
@@ -312,7 +286,8 @@ mod tests {
     #[test]
     fn a_path_added_again_is_new_once_the_log_has_advanced() {
         let (_dir, path, mut outbox) = empty();
-        let mut note = |hashes: &[StorePathHash], end| outbox.note(CACHE, hashes, end).unwrap();
+        let mut note =
+            |hashes: &[StorePathHash], end| outbox.note(CACHE, hashes, end, Cause::Pushed).unwrap();
         assert_eq!(note(&[hash(1), hash(2)], 3), [hash(1), hash(2)]);
         assert_eq!(note(&[hash(1), hash(3)], 3), [hash(3)]);
         assert_eq!(note(&[hash(1)], 4), [hash(1)]);
@@ -327,13 +302,16 @@ mod tests {
     fn a_renewal_stays_one_across_a_restart_unless_the_path_is_pushed_too() {
         let (_dir, path, mut outbox) = empty();
         let hashes = [1, 2, 3].map(hash);
-        outbox.note(CACHE, &[hash(1)], 3).unwrap();
-        outbox.note_renewal(CACHE, &hashes, 4).unwrap();
-        assert_eq!(outbox.note(CACHE, &[hash(2)], 4).unwrap(), [hash(2)]);
+        outbox.note(CACHE, &[hash(1)], 3, Cause::Pushed).unwrap();
+        outbox.note(CACHE, &hashes, 4, Cause::Repeated).unwrap();
+        assert_eq!(
+            outbox.note(CACHE, &[hash(2)], 4, Cause::Pushed).unwrap(),
+            [hash(2)]
+        );
         for _ in 0..2 {
             outbox = Outbox::open(&path, END).unwrap();
             let causes = hashes.map(|hash| outbox.cause(CACHE, &hash).unwrap());
-            assert_eq!(causes, [Cause::Pushed, Cause::Pushed, Cause::Renewed]);
+            assert_eq!(causes, [Cause::Pushed, Cause::Pushed, Cause::Repeated]);
             assert_eq!(outbox.noted_at(CACHE, &hash(1)), Some(4));
             outbox.rewrite().unwrap();
         }
@@ -353,7 +331,7 @@ mod tests {
     fn a_whole_cache_is_noted_until_it_is_crossed_out() {
         let (_dir, path, mut outbox) = empty();
         outbox.note_all(CACHE).unwrap();
-        outbox.note(CACHE, &[hash(1)], 3).unwrap();
+        outbox.note(CACHE, &[hash(1)], 3, Cause::Pushed).unwrap();
         outbox.clear(CACHE, &[hash(1)]).unwrap();
         let mut outbox = Outbox::open(&path, END).unwrap();
         assert!(outbox.contains(CACHE, &hash(9)));
@@ -370,12 +348,12 @@ mod tests {
     #[test]
     fn the_file_stays_small() {
         let (_dir, path, mut outbox) = empty();
-        outbox.note(CACHE, &[hash(0)], 3).unwrap();
+        outbox.note(CACHE, &[hash(0)], 3, Cause::Pushed).unwrap();
         for round in 0..3000u32 {
             let mut bytes = [1; 20];
             bytes[..4].copy_from_slice(&round.to_le_bytes());
             let other = StorePathHash::from_bytes(bytes);
-            outbox.note(CACHE, &[other], 3).unwrap();
+            outbox.note(CACHE, &[other], 3, Cause::Pushed).unwrap();
             outbox.clear(CACHE, &[other]).unwrap();
         }
         assert!(std::fs::metadata(&path).unwrap().len() < 128 << 10);

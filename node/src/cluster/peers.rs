@@ -19,7 +19,7 @@ pub(crate) struct Peers {
     pub(crate) network: Network,
     pub(crate) view: DirectoryView,
     pub(crate) events: Events,
-    pub(super) local: Arc<Local>,
+    pub(crate) local: Arc<Local>,
 }
 
 impl Peers {

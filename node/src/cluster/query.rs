@@ -7,6 +7,7 @@ use std::fmt::Display;
 use attic_p2p::Multiaddr;
 use attic_p2p::builds::claims::Report;
 use attic_p2p::control::{REQUEST_LEN_MAX, RESPONSE_LEN_MAX};
+use attic_p2p::copies::Answer;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::membership::hello::Refusal;
 use attic_p2p::network::{Network, is_node_address};
@@ -19,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::auth::token::TokenText;
 use crate::bucket::damage::PACKS_MAX;
+use crate::cluster::build::Build;
 use crate::cluster::store_query::{StoreQuery, StoreReply};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,7 +32,7 @@ pub(crate) enum Query {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
     },
-    /// Asks the peer to replicate these paths' NARs.
+    /// Asks the peer to fetch these paths. Only versions without promises in their logs send or get it.
     Hold {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
@@ -46,8 +48,8 @@ pub(crate) enum Query {
     Pull(Pull),
     /// Requests the peer's time.
     Clock,
-    /// Asks the peer to keep paths until the bucket has them, so that the sender can evict them. At
-    /// most [`HASHES_MAX`].
+    /// Asks the peer to keep paths that it has. Only versions without promises in their logs send or
+    /// get it. At most [`HASHES_MAX`].
     Promise {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
@@ -79,6 +81,18 @@ pub(crate) enum Query {
     IsLeaving,
     /// The sender's builds. The reply has those of the peer.
     Claims(Report),
+    /// Asks the peer to keep paths, and to fetch those that it lacks.
+    Keep(KeepRequest),
+}
+
+/// A request for promises.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct KeepRequest {
+    pub(crate) cache: CacheId,
+    /// At most [`HASHES_MAX`].
+    pub(crate) builds: Vec<Build>,
+    /// Whether the sender is about to give up its copies, so that the peer must check its own.
+    pub(crate) is_handover: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -118,6 +132,8 @@ pub(crate) enum Reply {
     Redeem(Result<bool, Refusal>),
     IsLeaving(bool),
     Claims(Report),
+    /// One answer for each path.
+    Keep(Vec<Answer>),
 }
 
 /// A key or a ticket. `Debug` does not show it.
@@ -178,6 +194,7 @@ impl Query {
             | Query::Hold { hashes, .. }
             | Query::Promise { hashes, .. }
             | Query::Vouch { hashes, .. } => hashes.len() <= HASHES_MAX,
+            Query::Keep(request) => request.builds.len() <= HASHES_MAX,
             Query::Damaged(packs) => packs.len() <= PACKS_MAX,
             _ => true,
         };

@@ -47,6 +47,14 @@ pub(crate) enum RuntimeEvent {
     Writable,
 }
 
+/// Records for this node's log.
+#[derive(Debug)]
+pub(crate) struct Batch {
+    pub(crate) records: Vec<Record>,
+    /// Gets whether the log has them all.
+    pub(crate) receipt: oneshot::Sender<bool>,
+}
+
 /// Log segments that are in the bucket but missing locally.
 #[derive(Debug)]
 pub(crate) struct FoundSegments {
@@ -64,6 +72,8 @@ pub(crate) struct Runtime {
     pending: Pending,
     /// Reply channels of requests that the replica has not answered yet.
     responders: BTreeMap<u64, oneshot::Sender<Bytes>>,
+    /// Receipts of batches that are not in the log yet.
+    receipts: BTreeMap<u64, oneshot::Sender<bool>>,
     next_id: u64,
     /// The replica's requests. Each ends with its response.
     requests: JoinSet<Event>,
@@ -128,6 +138,7 @@ impl Runtime {
             topic,
             pending: Pending::default(),
             responders: BTreeMap::new(),
+            receipts: BTreeMap::new(),
             next_id: 0,
             requests: JoinSet::new(),
             wake: None,
@@ -143,7 +154,7 @@ impl Runtime {
     pub(super) async fn run(
         mut self,
         mut events: mpsc::Receiver<NetworkEvent>,
-        mut records: mpsc::Receiver<Vec<Record>>,
+        mut records: mpsc::Receiver<Batch>,
         mut found: mpsc::Receiver<FoundSegments>,
         news: mpsc::Sender<RuntimeEvent>,
     ) {
@@ -156,12 +167,7 @@ impl Runtime {
                     None => return,
                 },
                 batch = records.recv(), if self.unwritten < UNWRITTEN_MAX => match batch {
-                    Some(mut batch) => {
-                        while batch.len() < BATCH_LEN && let Ok(more) = records.try_recv() {
-                            batch.extend(more);
-                        }
-                        self.handle(Event::Local(batch), None).await;
-                    }
+                    Some(batch) => self.commit(batch, &mut records).await,
                     None => return,
                 },
                 Some(FoundSegments { segments, folded }) = found.recv() => {
@@ -181,6 +187,24 @@ impl Runtime {
                 }
             }
         }
+    }
+
+    /// Hands a batch to the replica, together with those that have queued up behind it.
+    async fn commit(&mut self, first: Batch, queue: &mut mpsc::Receiver<Batch>) {
+        let mut commits = Vec::new();
+        let mut len = 0;
+        let mut next = Some(first);
+        while let Some(Batch { records, receipt }) = next.take() {
+            self.next_id += 1;
+            let id = self.next_id;
+            self.receipts.insert(id, receipt);
+            len += records.len();
+            commits.push(Event::Commit { id, records });
+            if len < BATCH_LEN {
+                next = queue.try_recv().ok();
+            }
+        }
+        self.handle_all(commits, None).await;
     }
 
     async fn network_event(&mut self, event: NetworkEvent) {
@@ -230,12 +254,19 @@ impl Runtime {
         }
     }
 
-    /// Passes an event to the replica and performs the resulting actions.
-    async fn handle(&mut self, event: Event, mut token: Option<GossipToken>) {
+    async fn handle(&mut self, event: Event, token: Option<GossipToken>) {
+        self.handle_all(vec![event], token).await;
+    }
+
+    /// Passes events to the replica and performs the resulting actions.
+    async fn handle_all(&mut self, events: Vec<Event>, mut token: Option<GossipToken>) {
         let (now, view) = (self.clock.now(), self.view.clone());
         let handled = blocking(move || {
             let mut replica = view.replica();
-            let actions = replica.handle(now, event);
+            let mut actions = Vec::new();
+            for event in events {
+                actions.extend(replica.handle(now, event));
+            }
             let unwritten = replica.backlog().outbox_bytes;
             (actions, replica.is_starting(), replica.repairs(), unwritten)
         });
@@ -308,6 +339,12 @@ impl Runtime {
                     "records were not written: this node's log is as long as mesh.log-max lets it be, \
                      or one is longer than a record may be"
                 );
+            }
+            Action::Receipt { id, is_logged } => {
+                if let Some(receipt) = self.receipts.remove(&id) {
+                    // Work in the background does not wait.
+                    let _ = receipt.send(is_logged);
+                }
             }
             Action::LogFailed(error) => {
                 tracing::error!(cause = chain(&error), "the log cannot be used");

@@ -11,27 +11,33 @@ use attic_p2p::membership::gate::MemberGate;
 use attic_p2p::membership::sealing::OpeningKey;
 use attic_p2p::network::{Inbox, Network, NetworkOptions, Topic};
 use attic_p2p::private::Keyring;
-use attic_p2p::record::Record;
 use attic_p2p::replica::{Replica, Setup};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
 use crate::cluster::addresses::{AddressBook, parse_all};
-use crate::cluster::announce::Announcer;
+use crate::cluster::announce::PathAnnouncer;
+use crate::cluster::apply::Applier;
+use crate::cluster::configs::CacheConfigs;
 use crate::cluster::error::ClusterError;
 use crate::cluster::events::Events;
 use crate::cluster::files::{ClusterFiles, Credentials};
 use crate::cluster::finder::Finder;
 use crate::cluster::log::LogFiles;
+use crate::cluster::member_records::MemberRecords;
 use crate::cluster::members::{Admission, Members};
 use crate::cluster::names::agent;
+use crate::cluster::outbox::Outbox;
 use crate::cluster::peer_exchange::exchange_peers;
 use crate::cluster::peers::Peers;
 use crate::cluster::private::PrivateKeys;
-use crate::cluster::runtime::{Counters, FoundSegments, Runtime, RuntimeEvent};
+use crate::cluster::promises::Promises;
+use crate::cluster::retention::Retention;
+use crate::cluster::runtime::{Counters, Runtime, RuntimeEvent};
 use crate::cluster::startup_sync::{StartupSync, sync};
 use crate::cluster::tasks::ClusterTasks;
 use crate::cluster::view::DirectoryView;
+use crate::cluster::writer::LogWriter;
 use crate::config::ClusterConfig;
 use crate::exchange::Exchange;
 use crate::exchange::rate_limit::RateLimit;
@@ -42,7 +48,7 @@ use crate::sys::task::blocking;
 /// The parts that every other part of a member builds on.
 pub(crate) struct Started {
     pub(crate) addresses: Arc<AddressBook>,
-    pub(crate) announcer: Arc<Announcer>,
+    pub(crate) owners: Owners,
     pub(crate) peers: Peers,
     pub(crate) finder: Arc<Finder>,
     pub(crate) exchange: Exchange,
@@ -52,8 +58,58 @@ pub(crate) struct Started {
     pub(crate) news: mpsc::Receiver<RuntimeEvent>,
 }
 
+/// The parts that write this node's log or follow the directory. Each uses only earlier ones.
+#[derive(Clone)]
+pub(crate) struct Owners {
+    pub(crate) writer: Arc<LogWriter>,
+    pub(crate) member_records: Arc<MemberRecords>,
+    pub(crate) promises: Arc<Promises>,
+    pub(crate) announcer: Arc<PathAnnouncer>,
+    pub(crate) retention: Arc<Retention>,
+    pub(crate) configs: Arc<CacheConfigs>,
+    pub(crate) applier: Arc<Applier>,
+}
+
+impl Owners {
+    fn new(peers: &Peers, writer: LogWriter, outbox: Outbox) -> Owners {
+        let Peers { local, view, .. } = peers;
+        let members = Arc::clone(&writer.keys.members);
+        let writer = Arc::new(writer);
+        let member_records = MemberRecords::new(writer.clone(), members.clone(), view.clone());
+        let promises = Promises::new(peers.clone(), writer.clone(), member_records.is_temporary);
+        let promises = Arc::new(promises);
+        let announcer = Arc::new(PathAnnouncer::new(
+            outbox,
+            members.clone(),
+            promises.clone(),
+        ));
+        let retention = Arc::new(Retention::new(
+            local.clone(),
+            view.clone(),
+            announcer.clone(),
+        ));
+        let configs = CacheConfigs::new(
+            local.clone(),
+            view.clone(),
+            members,
+            announcer.clone(),
+            retention.clone(),
+        );
+        let configs = Arc::new(configs);
+        Owners {
+            applier: Arc::new(Applier::new(configs.clone(), promises.clone())),
+            member_records: Arc::new(member_records),
+            writer,
+            promises,
+            announcer,
+            retention,
+            configs,
+        }
+    }
+}
+
 /// Starts the network and the replica. For a node that has just joined, `newcomer` holds member
-/// addresses, and caches whose name is taken locally wait for [`Announcer::settle`].
+/// addresses, and caches whose name is taken locally wait for [`Applier::settle`].
 pub(crate) async fn start(
     local: &Arc<Local>,
     credentials: Credentials,
@@ -65,13 +121,11 @@ pub(crate) async fn start(
     let (segments, to_fold) = mpsc::channel(1);
     let loading = Arc::clone(local);
     let loaded = blocking(move || {
-        let announcer = load(loading, credentials, records, segments)?;
-        Ok::<_, ClusterError>((announcer.files.peers(), Arc::new(announcer)))
+        let (keys, outbox) = load(&loading, credentials)?;
+        Ok::<_, ClusterError>((keys.members.files.peers(), keys, outbox))
     });
-    let (remembered, announcer) = loaded.await?;
-    if newcomer.is_none() {
-        announcer.settle();
-    }
+    let (remembered, keys, outbox) = loaded.await?;
+    let is_newcomer = newcomer.is_some();
 
     let (config, topic) = (
         &local.config.cluster,
@@ -81,15 +135,19 @@ pub(crate) async fn start(
     options.peers.extend(newcomer.unwrap_or_default());
     let addresses = Arc::new(AddressBook::new(&remembered));
     options.remembered = remembered;
-    let gate = Arc::new(MemberGate::new(Admission(Arc::clone(&announcer.members))));
+    let gate = Arc::new(MemberGate::new(Admission(Arc::clone(&keys.members))));
     let (network, Inbox { events, streams }) = Network::start(options, gate, identity)?;
     let peers = Peers {
-        me: announcer.me,
+        me: keys.view.me,
         network: network.clone(),
-        view: announcer.view.clone(),
+        view: keys.view.clone(),
         events: Events::default(),
         local: Arc::clone(local),
     };
+    let owners = Owners::new(&peers, LogWriter::new(keys, records, segments), outbox);
+    if !is_newcomer {
+        owners.applier.settle();
+    }
     let upload_limit = RateLimit::new(config.upload_rate_max.and_then(NonZeroU64::new));
     let exchange = Exchange::new(network.clone(), peers.me, cluster, upload_limit);
 
@@ -108,7 +166,7 @@ pub(crate) async fn start(
     });
     Ok(Started {
         addresses,
-        announcer,
+        owners,
         peers,
         finder,
         exchange,
@@ -137,12 +195,7 @@ fn network_options(config: &ClusterConfig, topic: &Topic) -> NetworkOptions {
 }
 
 /// Loads the logs, the keys and the membership. Blocks on the disk.
-fn load(
-    local: Arc<Local>,
-    credentials: Credentials,
-    records: mpsc::Sender<Vec<Record>>,
-    segments: mpsc::Sender<FoundSegments>,
-) -> Result<Announcer, ClusterError> {
+fn load(local: &Local, credentials: Credentials) -> Result<(PrivateKeys, Outbox), ClusterError> {
     let (identity, files) = (&local.identity(), ClusterFiles::new(&local.data));
     let log = LogFiles::open(&files.log(), identity.node_id()).map_err(ClusterError::Log)?;
     let mut keyring = Keyring::new(credentials.genesis.cluster_id());
@@ -172,7 +225,8 @@ fn load(
         keyring: Mutex::new(keyring),
         given: Mutex::default(),
     };
-    Announcer::open(local, view, members, keys, records, segments).map_err(ClusterError::Log)
+    let outbox = Outbox::open(&files.path("outbox"), view.log_end());
+    Ok((keys, outbox.map_err(ClusterError::Log)?))
 }
 
 /// One socket per family: dual-stack behaviour differs between systems.

@@ -7,14 +7,16 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use attic_p2p::collector::Liveness;
-use attic_p2p::directory::{Directory, PathUse, ScanPage, StaleRenewal};
+use attic_p2p::directory::{Directory, PathUse, StaleRenewal, Standing};
 use attic_p2p::ids::{CacheId, Dot, NodeId};
 use attic_p2p::log::{Log, LogError};
 use attic_p2p::membership::Role;
 use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::membership::scopes::{Pattern, Scopes};
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{CacheConfig, DelReason, Grant, NarTag, PathRecord, Pin, Record, Right};
+use attic_p2p::record::{
+    CacheConfig, DelReason, Grant, NarTag, PathRecord, Pin, Record, Right, Tombstones,
+};
 use attic_p2p::replica::{Lag, Replica};
 use attic_p2p::signed::Signed;
 use attic_p2p::wire::Object;
@@ -23,13 +25,14 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::api::token::TokenId;
 use crate::cluster::log::LogFiles;
+use crate::sys::clock::unix_now;
 use crate::sys::log::chain;
 
 /// A handle for querying the directory.
 #[derive(Clone)]
 pub(crate) struct DirectoryView {
     replica: Arc<Mutex<Replica<LogFiles>>>,
-    pub(super) me: NodeId,
+    pub(crate) me: NodeId,
 }
 
 /// The locked directory. The lock is not reentrant: use no [`DirectoryView`] while this lives.
@@ -62,7 +65,7 @@ impl DirectoryView {
     }
 
     /// For queries that read records back from the logs.
-    fn read<T>(&self, query: impl FnOnce(&Directory, &LogFiles) -> T) -> T {
+    pub(crate) fn read<T>(&self, query: impl FnOnce(&Directory, &LogFiles) -> T) -> T {
         let replica = self.replica();
         query(replica.directory(), replica.log())
     }
@@ -89,6 +92,69 @@ impl DirectoryView {
         self.path_of(dot)
     }
 
+    /// Like `unverified_path`, if no note or tombstone has to be applied to the record.
+    pub(crate) fn plain_record(&self, cache: CacheId, hash: &StorePathHash) -> Option<PathRecord> {
+        if self.directory().is_annotated(cache, *hash) {
+            return None;
+        }
+        self.unverified_path(cache, hash)
+    }
+
+    /// See [`Directory::standing`]. In doubt the path is unverified, and so stays.
+    pub(crate) fn standing(&self, key: PathKey, nar: &NarHash, pushed_at: UnixTime) -> Standing {
+        let standing = self.read(|directory, log| directory.standing(log, key, nar, pushed_at));
+        logged(standing.map(Some)).unwrap_or(Standing::Unverified)
+    }
+
+    /// See [`Directory::last_push`].
+    pub(crate) fn last_push(&self, cache: CacheId, hash: &StorePathHash) -> UnixTime {
+        let last = self.read(|directory, log| directory.last_push(log, cache, *hash));
+        logged(last.map(Some)).unwrap_or(UnixTime(0))
+    }
+
+    /// See [`Directory::push_time`].
+    pub(crate) fn push_time(
+        &self,
+        cache: CacheId,
+        hash: &StorePathHash,
+        now: UnixTime,
+    ) -> UnixTime {
+        self.directory().push_time(cache, *hash, now)
+    }
+
+    /// See [`Directory::accepts_answer`].
+    pub(crate) fn accepts_answer(&self, record: &PathRecord) -> bool {
+        self.directory().accepts_answer(record)
+    }
+
+    /// See [`Directory::missing_tombstone`].
+    pub(crate) fn missing_tombstone(
+        &self,
+        cache: CacheId,
+        hash: &StorePathHash,
+    ) -> Option<Tombstones> {
+        logged(self.read(|directory, log| directory.missing_tombstone(log, cache, *hash)))
+    }
+
+    /// Whether this node may lack removals that the cluster has forgotten by now. It then publishes
+    /// nothing but pushes.
+    pub(crate) fn is_out_of_touch(&self) -> bool {
+        let replica = self.replica();
+        !replica.has_all_of_a_peer()
+            && replica
+                .directory()
+                .may_have_missed_removals(self.me, UnixTime(unix_now()))
+    }
+
+    /// Whether a member runs a version that reads neither notes nor tombstones.
+    pub(crate) fn has_older_member(&self) -> bool {
+        let directory = self.directory();
+        let mut members = directory.members().map(|member| member.node);
+        members.any(|node| {
+            node != self.me && is_in(&directory, node) && directory.presence(node).is_none()
+        })
+    }
+
     /// See [`Directory::retain_unreferenced`].
     pub(crate) fn retain_unreferenced(
         &self,
@@ -97,33 +163,6 @@ impl DirectoryView {
         ignored: &BTreeSet<StorePathHash>,
     ) -> Result<(), LogError> {
         self.read(|directory, log| directory.retain_unreferenced(log, cache, paths, ignored))
-    }
-
-    /// One page of the paths that this node pushed, and that have fewer than `copies` holders
-    /// although more members may read them.
-    pub(crate) fn lacking_copies(
-        &self,
-        cache: CacheId,
-        copies: usize,
-        after: Option<StorePathHash>,
-    ) -> ScanPage {
-        match copies.min(self.readers(cache) as usize) {
-            0 | 1 => ScanPage::default(),
-            copies => self
-                .directory()
-                .lacking_copies((self.me, copies), cache, after, SCAN_PAGE),
-        }
-    }
-
-    /// All pages of `lacking_copies`.
-    pub(crate) fn all_lacking_copies(&self, copies: usize) -> impl Iterator<Item = PathKey> {
-        self.caches().into_iter().flat_map(move |(cache, ..)| {
-            let page = move |after| Some(self.lacking_copies(cache, copies, after));
-            let pages = std::iter::successors(page(None), move |last| page(Some(last.next?)));
-            pages
-                .flat_map(|page| page.paths)
-                .map(move |hash| (cache, hash))
-        })
     }
 
     /// A path of the cluster's cache with this NAR.
@@ -224,33 +263,13 @@ impl DirectoryView {
         }
     }
 
-    /// The original pushes behind a path's live records, for a signature renewal to name. Empty if
-    /// there are too many.
-    pub(crate) fn renewed(&self, cache: CacheId, hash: &StorePathHash) -> Vec<Dot> {
-        let mut pushes = BTreeSet::new();
-        for dot in self.dots(cache, hash) {
-            match self.path_of(dot).map(|path| path.renews) {
-                Some(renews) if !renews.is_empty() => pushes.extend(renews),
-                Some(_) | None => drop(pushes.insert(dot)),
-            }
-        }
-        if pushes.len() <= PathRecord::RENEWS_MAX {
-            pushes.into_iter().collect()
-        } else {
-            Vec::new()
-        }
-    }
-
-    /// The records that a removal must name: the live ones and the pushes they renew, which another
-    /// node may be renewing concurrently.
-    pub(crate) fn to_remove(&self, cache: CacheId, hash: &StorePathHash) -> BTreeSet<Dot> {
-        let mut dots: BTreeSet<Dot> = self.dots(cache, hash).into_iter().collect();
-        let mut renewed = self.renewed(cache, hash);
-        // `renews` is untrusted and may name any record.
-        let is_of_path = |path| key_of(&path) == (cache, *hash);
-        renewed.retain(|dot| !dots.contains(dot) && self.path_of(*dot).is_some_and(is_of_path));
-        dots.extend(renewed);
-        dots
+    /// See [`Directory::to_remove`].
+    pub(crate) fn to_remove(
+        &self,
+        key: PathKey,
+        now: UnixTime,
+    ) -> Result<(BTreeSet<Dot>, UnixTime), LogError> {
+        self.read(|directory, log| directory.to_remove(log, key, now))
     }
 
     /// Renewals of a path that outlived their originals; see [`Directory::stale_renewals`].
@@ -363,13 +382,20 @@ impl DirectoryView {
     }
 
     /// Whether this node's records for a path are all durable or, if it has none, any record is.
+    /// Of several builds only the one that is served counts.
     pub(crate) fn is_durable(&self, cache: CacheId, hash: StorePathHash) -> bool {
+        let mut dots = self.dots(cache, &hash);
+        let has_several_builds = dots.len() > 1 && self.directory().builds(cache, hash).len() > 1;
+        if has_several_builds && let Some(served) = self.path(cache, &hash) {
+            dots.retain(|dot| {
+                self.path_of(*dot)
+                    .is_some_and(|path| path.manifest == served.manifest)
+            });
+        }
         let directory = self.directory();
-        let dots = directory.dots(cache, hash);
         let is_durable = |dot: &Dot| directory.is_durable(*dot);
-        let mut own = dots.iter().filter(|dot| dot.node == self.me).peekable();
-        match own.peek() {
-            Some(_) => own.all(is_durable),
+        match dots.iter().find(|dot| dot.node == self.me) {
+            Some(own) => is_durable(own),
             None => dots.iter().any(is_durable),
         }
     }
@@ -684,5 +710,3 @@ pub(crate) fn may_know(scopes: &Scopes, name: &CacheName) -> bool {
 const USES_PAGE: usize = 256;
 /// Hash parts read at a time.
 const PAGE: usize = 1 << 12;
-/// Short in tests, so that they take several.
-const SCAN_PAGE: usize = if cfg!(test) { 16 } else { 512 };

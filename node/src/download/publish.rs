@@ -2,14 +2,17 @@
 
 use std::sync::Arc;
 
+use attic_p2p::directory::Standing;
 use attic_p2p::record::PathRecord;
 use attic_store::PathInfo;
 
 use crate::caches::Cache;
 use crate::caches::publish::{Arrival, Publisher};
 use crate::caches::publish_error::PublishError;
-use crate::cluster::announce::Announcer;
+use crate::cluster::announce::PathAnnouncer;
 use crate::cluster::finder::Finder;
+use crate::cluster::peers::Peers;
+use crate::cluster::writer::Writes;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 
@@ -20,12 +23,12 @@ pub(crate) struct Publication {
 }
 
 pub(crate) enum PublicationKind {
-    /// The path is new to the cache: it is signed and announced as if it had been pushed.
-    New(Publisher),
+    /// The path is new to the cache: it is signed and announced.
+    New(Publisher, Arrival),
     /// The cluster has a record of the path, and this node becomes one more holder.
     Replica {
         record: Arc<PathRecord>,
-        announcer: Arc<Announcer>,
+        announcer: Arc<PathAnnouncer>,
         finder: Arc<Finder>,
     },
 }
@@ -36,8 +39,8 @@ impl Publication {
         let Publication { cache, info, kind } = self;
         let (path, name) = (info.path.clone(), cache.name.clone());
         let published = match kind {
-            PublicationKind::New(publisher) => {
-                let publish = move || publisher.publish(&cache, vec![info], Arrival::Pulled);
+            PublicationKind::New(publisher, arrival) => {
+                let publish = move || publisher.publish(&cache, vec![info], arrival);
                 blocking(publish).await.into_iter().collect()
             }
             PublicationKind::Replica {
@@ -45,7 +48,9 @@ impl Publication {
                 announcer,
                 finder,
             } => {
-                let add = move |it: &Announcer| add_replica(it, &finder, &cache, &record, info);
+                let add = move |announcer: &PathAnnouncer| {
+                    add_replica(announcer, &finder, &cache, &record, info)
+                };
                 announcer.blocking(add).await
             }
         };
@@ -62,30 +67,43 @@ impl Publication {
 
 /// Does nothing if the path was removed or replaced meanwhile, or the node has left. Blocks on the disk.
 fn add_replica(
-    announcer: &Announcer,
+    announcer: &PathAnnouncer,
     finder: &Finder,
     cache: &Cache,
     record: &PathRecord,
     info: PathInfo,
 ) -> Result<(), PublishError> {
-    let (view, publisher) = (&announcer.view, &announcer.local.publisher);
-    let (hash, nar) = (record.info.path.hash(), &record.info.nar_hash);
-    let current = || {
-        view.path(record.cache, hash)
-            .filter(|it| it.info.nar_hash == *nar)
-    };
-    let exists = current().is_some() || finder.was_found_by_query(record);
-    if !exists || announcer.has_stopped() {
+    let Peers { view, local, .. } = &finder.peers;
+    let id = record.cache;
+    let hash = record.info.path.hash();
+    let nar = &record.info.nar_hash;
+    let is_announced = view
+        .path(id, hash)
+        .is_some_and(|current| current.info.nar_hash == *nar);
+    if !(is_announced || finder.was_found_by_query(record)) || announcer.writer.has_stopped() {
         return Ok(());
     }
-    if publisher.keep(cache, info)? {
-        announcer.hold(cache, record.cache, nar);
+    if local.publisher.keep(cache, info, record.pushed_at().0)? {
+        announcer.hold(cache, id, nar);
     }
-    // New signatures that arrived during the download found no row to update.
-    if let Some(newest) = current()
-        && newest.info.signatures != record.info.signatures
+    // A removal or new signatures that arrived meanwhile found no row to change.
+    let Some(row) = local.store.path(&cache.name, hash)? else {
+        return Ok(());
+    };
+    if view
+        .plain_record(id, hash)
+        .is_some_and(|current| current.info == record.info)
     {
-        publisher.follow(cache, &newest.info)?;
+        return Ok(());
+    }
+    match announcer.standing(id, &row) {
+        Standing::Alive(newest) if newest.info.signatures != record.info.signatures => {
+            local.publisher.follow(cache, &newest.info)?;
+        }
+        Standing::Removed => {
+            announcer.delete_row((id, cache), &row, |standing| *standing == Standing::Removed)?;
+        }
+        _ => {}
     }
     Ok(())
 }

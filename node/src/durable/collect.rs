@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::api::bucket::{CollectReply, CollectRequest};
 use crate::api::failure::{Failure, Kind};
-use crate::cluster::announce::Announcer;
+use crate::cluster::peers::Peers;
 use crate::cluster::tasks::ClusterTasks;
 use crate::durable::check::{BucketChecker, unanswered};
 use crate::durable::collect::journals::Journals;
@@ -53,7 +53,7 @@ impl BucketCollector {
 
     /// Collects every `gc.interval` while this node is a keeper.
     pub(crate) async fn run_periodically(self: Arc<Self>) {
-        let interval = self.writer.announcer.local.config.gc.interval;
+        let interval = self.writer.peers.local.config.gc.interval;
         let mut due = Instant::now() + interval;
         loop {
             if !self.writer.peers.am_keeper() {
@@ -81,7 +81,7 @@ impl BucketCollector {
             return outcome;
         }
         self.history.note_bucket(outcome.as_ref());
-        let gc = &self.writer.announcer.local.metrics.gc;
+        let gc = &self.writer.peers.local.metrics.gc;
         match &outcome {
             Ok(reply) if reply.stops.is_empty() => gc.bucket_runs.inc(),
             _ => gc.bucket_failures.inc(),
@@ -99,16 +99,14 @@ impl BucketCollector {
         force: bool,
         without: Paths,
     ) -> Result<CollectReply, Failure> {
-        let gone = self
-            .writer
-            .announcer
-            .blocking(move |Announcer { local, view, .. }| {
-                let dots = without.iter().filter_map(|(cache, path)| {
-                    let id = local.caches.find(cache.as_str())?.settings.shared_as?;
-                    Some(view.dots(id, path))
-                });
-                dots.flatten().collect()
+        let gone = self.writer.blocking(move |writer| {
+            let Peers { local, view, .. } = &writer.peers;
+            let dots = without.iter().filter_map(|(cache, path)| {
+                let id = local.caches.find(cache.as_str())?.settings.shared_as?;
+                Some(view.dots(id, path))
             });
+            dots.flatten().collect()
+        });
         let dry_run = true;
         let request = CollectRequest { dry_run, force };
         self.collect_once(request, gone.await).await

@@ -11,7 +11,7 @@ use attic_store::bucket::{BucketError, Object, each_object};
 use tokio::time::sleep;
 
 use crate::bucket::SharedBucket;
-use crate::cluster::announce::Announcer;
+use crate::cluster::configs::CacheConfigs;
 use crate::cluster::files::ClusterFiles;
 use crate::durable::backlog::{Backlog, RETRY_MAX, RETRY_MIN, WriteError};
 use crate::sys::log::chain;
@@ -19,7 +19,7 @@ use crate::sys::random::random;
 use crate::sys::task::blocking;
 
 pub(crate) struct Journal {
-    announcer: Arc<Announcer>,
+    configs: Arc<CacheConfigs>,
     identity: Identity,
     next: u64,
     /// The last journaled sequence number of each log.
@@ -29,13 +29,13 @@ pub(crate) struct Journal {
 impl Journal {
     /// Finds the end of the journal. Retries until the bucket responds.
     pub(crate) async fn begin(
-        announcer: &Arc<Announcer>,
+        configs: &Arc<CacheConfigs>,
         shared: &SharedBucket,
         backlog: &Backlog,
     ) -> Journal {
         let mut pause = RETRY_MIN;
         loop {
-            match Journal::open(announcer, shared).await {
+            match Journal::open(configs, shared).await {
                 Ok(journal) => return journal,
                 Err(error) => backlog.record_failure(shared, &error.into()),
             }
@@ -45,21 +45,27 @@ impl Journal {
     }
 
     async fn open(
-        announcer: &Arc<Announcer>,
+        configs: &Arc<CacheConfigs>,
         shared: &SharedBucket,
     ) -> Result<Journal, BucketError> {
         let mut last = String::new();
         let look = |object: Object| last = object.key;
-        each_object(&*shared.remote, &journal_prefix(&announcer.me), None, look).await?;
+        each_object(
+            &*shared.remote,
+            &journal_prefix(&configs.view.me),
+            None,
+            look,
+        )
+        .await?;
         // A rebuild finds the cluster by its genesis. Other keepers write the same bytes.
-        let (key, genesis) = (genesis_key(&shared.cluster), announcer.members.genesis());
-        if let Some((whole, _)) = announcer.local.open_bucket("")
+        let (key, genesis) = (genesis_key(&shared.cluster), configs.members.genesis());
+        if let Some((whole, _)) = configs.local.open_bucket("")
             && whole.head(&key).await?.is_none()
         {
             whole.put(&key, genesis.encode().into()).await?;
         }
         let number = read_entry_key(&last).map(|(_, number)| number);
-        let saved = announcer.files.list(JOURNALED);
+        let saved = configs.members.files.list(JOURNALED);
         let mut lines = saved.lines();
         let is_current = number.is_some() && lines.next() == Some(&last);
         let journaled = lines.take_while(|_| is_current).filter_map(|line| {
@@ -67,8 +73,8 @@ impl Journal {
             Some((node.parse().ok()?, seq.parse().ok()?))
         });
         Ok(Journal {
-            announcer: Arc::clone(announcer),
-            identity: announcer.local.identity(),
+            configs: Arc::clone(configs),
+            identity: configs.local.identity(),
             next: number.unwrap_or(0) + 1,
             journaled: journaled.collect(),
         })
@@ -81,9 +87,9 @@ impl Journal {
         shared: &SharedBucket,
         mut references: Vec<Reference>,
     ) -> Result<bool, WriteError> {
-        let (announcer, before) = (Arc::clone(&self.announcer), self.next);
+        let (configs, before) = (Arc::clone(&self.configs), self.next);
         loop {
-            let (view, journaled) = (announcer.view.clone(), self.journaled.clone());
+            let (view, journaled) = (configs.view.clone(), self.journaled.clone());
             let beyond = blocking(move || view.segments_beyond(&journaled, SEGMENTS_LEN_MAX)).await;
             // References come last, so that their records are already in the journal.
             let batch = if beyond.is_all {
@@ -96,22 +102,22 @@ impl Journal {
             }
             let entry = Entry {
                 cluster: shared.cluster,
-                keeper: announcer.me,
+                keeper: configs.view.me,
                 references: batch,
                 segments: beyond.segments,
             };
-            let key = entry_key(&announcer.me, self.next, u32::from_le_bytes(random()));
+            let key = entry_key(&configs.view.me, self.next, u32::from_le_bytes(random()));
             self.next += 1;
             let bytes = Signed::new(entry, &self.identity).encode();
             shared.remote.put(&key, bytes.into()).await?;
             self.journaled = beyond.journaled;
-            self.save(&announcer.files, &key);
+            self.save(&configs.members.files, &key);
             if beyond.is_all && references.is_empty() {
                 break;
             }
         }
         let journaled = self.journaled.clone();
-        blocking(move || announcer.announce_escrows(&journaled)).await;
+        blocking(move || configs.announce_escrows(&journaled)).await;
         Ok(self.next > before)
     }
 

@@ -13,6 +13,7 @@ use tokio::time::timeout;
 use crate::cluster::view::PathKey;
 use crate::durable::backlog::Backlog;
 use crate::source::cluster_path::ClusterPaths;
+use crate::sys::task::blocking;
 use crate::sys::task::joined;
 
 /// Downloads that run or wait for a permit. Dropping it cancels them.
@@ -51,9 +52,8 @@ impl MissingNars {
         let permits = Arc::clone(&self.permits);
         self.tasks.spawn(async move {
             let _permit = permits.acquire().await;
-            let record = source
-                .announcer
-                .blocking(move |it| it.view.path(key.0, &key.1));
+            let view = source.peers.view.clone();
+            let record = blocking(move || view.path(key.0, &key.1));
             let has_failed = match record.await {
                 Some(record) => !download(&source, Arc::new(record)).await,
                 None => false,

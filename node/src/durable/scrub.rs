@@ -32,20 +32,20 @@ use crate::sys::task::blocking;
 pub(crate) async fn scrub(collector: Arc<BucketCollector>) {
     let WriteBehind {
         bucket: shared,
-        announcer,
+        files,
         peers,
         ..
     } = &*collector.writer;
     shared.known().await;
-    let period = announcer.local.config.s3.as_ref().map(|s3| s3.scrub_period);
-    let mut sweep = Sweep::resume(period.unwrap_or_default(), &announcer.files);
+    let period = peers.local.config.s3.as_ref().map(|s3| s3.scrub_period);
+    let mut sweep = Sweep::resume(period.unwrap_or_default(), files);
     loop {
         let pause = if peers.am_keeper() {
             let due_packs = sweep.due_packs(peers, shared).await;
             shared.damage().schedule(due_packs);
             let examined = shared.examine_suspects().await;
             if shared.damage().suspects.is_empty() {
-                sweep.save(&announcer.files);
+                sweep.save(files);
             }
             match (repair(shared, &collector).await, examined) {
                 (true, Examined::All) => sweep.pause(),

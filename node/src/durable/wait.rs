@@ -4,20 +4,22 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::CacheId;
-use attic_store::StorePathHash;
 use tokio::time::timeout;
 
 use crate::api::bucket::{DurableReply, DurableRequest};
 use crate::api::failure::{Failure, Kind};
 use crate::caches::Cache;
-use crate::cluster::announce::Announcer;
+use crate::cluster::announce::PathAnnouncer;
+use crate::cluster::configs::CacheConfigs;
 use crate::cluster::events::ClusterEvent;
 use crate::cluster::peers::Peers;
+use crate::cluster::writer::Writes;
 use crate::durable::backlog::Backlog;
 
 /// Waits until the paths are durable or the time is up, and returns those that are not.
 pub(crate) async fn wait_until_durable(
-    announcer: &Arc<Announcer>,
+    announcer: &Arc<PathAnnouncer>,
+    configs: &Arc<CacheConfigs>,
     peers: &Peers,
     backlog: Option<&Backlog>,
     local: &Cache,
@@ -29,12 +31,12 @@ pub(crate) async fn wait_until_durable(
         let message = format!("cache {cache} is not the cluster's: {why}");
         Failure::new(Kind::Conflict, message)
     })?;
-    if !announcer.blocking(may_have_keeper).await {
+    if !configs.blocking(may_have_keeper).await {
         let message = "nothing becomes durable: no node of this cluster has an [s3] table in its configuration";
         return Err(Failure::new(Kind::Conflict, message));
     }
     let is_private = !local.settings.public;
-    if is_private && !is_in_escrow(announcer, peers, id).await {
+    if is_private && !is_in_escrow(configs, peers, id).await {
         let message = format!(
             "nothing becomes durable: `cluster rebuild` could not open the private cache {cache}, whose keys the \
              node that made it has not sealed to the cluster's key; it does so when it runs this version"
@@ -44,9 +46,13 @@ pub(crate) async fn wait_until_durable(
     let deadline = Instant::now() + Duration::from_secs(request.timeout_seconds).min(WAIT_MAX);
     let mut changes = peers.events.subscribe(ClusterEvent::DurableChanged);
     loop {
-        let looked = announcer.blocking(move |announcer| {
-            let opens = !is_private || announcer.is_escrow_durable(id);
-            left.retain(|hash| !opens || !is_path_durable(announcer, id, *hash));
+        let announcer = Arc::clone(announcer);
+        let looked = configs.blocking(move |configs| {
+            let opens = !is_private || configs.is_escrow_durable(id);
+            // A newer announcement may be pending.
+            left.retain(|hash| {
+                !opens || announcer.is_noted(id, hash) || !configs.view.is_durable(id, *hash)
+            });
             (left, opens)
         });
         let (waiting, opens) = looked.await;
@@ -68,11 +74,14 @@ pub(crate) async fn wait_until_durable(
 }
 
 /// Whether a private cache is in escrow. Waits briefly in case it was just created.
-async fn is_in_escrow(announcer: &Arc<Announcer>, peers: &Peers, cache: CacheId) -> bool {
+async fn is_in_escrow(configs: &Arc<CacheConfigs>, peers: &Peers, cache: CacheId) -> bool {
     let deadline = Instant::now() + ESCROW_WAIT_MAX;
     let mut changes = peers.events.subscribe(ClusterEvent::DirectoryApplied);
     loop {
-        if announcer.blocking(move |it| it.is_in_escrow(cache)).await {
+        if configs
+            .blocking(move |configs| configs.is_in_escrow(cache))
+            .await
+        {
             return true;
         }
         let rest = deadline.saturating_duration_since(Instant::now());
@@ -89,14 +98,9 @@ fn reaches_keeper(peers: &Peers) -> bool {
 }
 
 /// Whether any node might write to a bucket. For peers, only the role is known.
-fn may_have_keeper(announcer: &Announcer) -> bool {
-    let mut keepers = announcer.view.keepers().into_iter();
-    announcer.local.bucket.get().is_some() || keepers.any(|node| node != announcer.me)
-}
-
-/// Whether a path is durable and has no newer announcement pending.
-fn is_path_durable(announcer: &Announcer, cache: CacheId, hash: StorePathHash) -> bool {
-    !announcer.is_noted(cache, &hash) && announcer.view.is_durable(cache, hash)
+fn may_have_keeper(configs: &CacheConfigs) -> bool {
+    let mut keepers = configs.view.keepers().into_iter();
+    configs.local.bucket.get().is_some() || keepers.any(|node| node != configs.view.me)
 }
 
 /// Longest wait per request; clients repeat the request to wait longer.

@@ -37,9 +37,11 @@ use tokio::sync::{Mutex as AsyncMutex, OnceCell};
 use tokio::time::{sleep, timeout};
 
 use crate::bucket::{SharedBucket, at_once, keys};
-use crate::cluster::announce::Announcer;
+use crate::cluster::configs::CacheConfigs;
+use crate::cluster::files::ClusterFiles;
 use crate::cluster::peers::Peers;
 use crate::cluster::view::PathKey;
+use crate::cluster::writer::LogWriter;
 use crate::durable::backlog::{Backlog, RETRY_MIN, WriteError};
 use crate::durable::journal::Journal;
 use crate::durable::missing_nars::{MissingNars, download};
@@ -53,7 +55,9 @@ use crate::sys::task::blocking;
 /// Writes this keeper's packs and its journal.
 pub(crate) struct WriteBehind {
     pub(crate) bucket: Arc<SharedBucket>,
-    pub(super) announcer: Arc<Announcer>,
+    pub(super) log: Arc<LogWriter>,
+    pub(super) files: ClusterFiles,
+    configs: Arc<CacheConfigs>,
     pub(super) peers: Peers,
     paths: Arc<ClusterPaths>,
     pub(crate) backlog: Arc<Backlog>,
@@ -62,10 +66,16 @@ pub(crate) struct WriteBehind {
 }
 
 impl WriteBehind {
-    pub(crate) fn new(bucket: Arc<SharedBucket>, paths: Arc<ClusterPaths>) -> WriteBehind {
+    pub(crate) fn new(
+        bucket: Arc<SharedBucket>,
+        paths: Arc<ClusterPaths>,
+        configs: Arc<CacheConfigs>,
+    ) -> WriteBehind {
         WriteBehind {
             bucket,
-            announcer: Arc::clone(&paths.announcer),
+            log: Arc::clone(&configs.writer),
+            files: ClusterFiles::new(&paths.peers.local.data),
+            configs,
             peers: paths.peers.clone(),
             paths,
             backlog: Arc::default(),
@@ -79,7 +89,7 @@ impl WriteBehind {
             sleep(until_next_second()).await;
         }
         let begin = || async {
-            AsyncMutex::new(Journal::begin(&self.announcer, shared, &self.backlog).await)
+            AsyncMutex::new(Journal::begin(&self.configs, shared, &self.backlog).await)
         };
         let journal = self.journal.get_or_init(begin).await;
         self.backlog.record_success(shared, 0);
@@ -225,7 +235,7 @@ impl WriteBehind {
         let without = Arc::new(without | &shared.damaged_packs());
         while items.peek().is_some() {
             let mut packing = Packing::new(
-                self.announcer.local.store.clone(),
+                self.peers.local.store.clone(),
                 shared.clone(),
                 without.clone(),
             );
@@ -258,8 +268,9 @@ impl WriteBehind {
             }
             batch.retain(|(_, needs)| needs.keys().any(|pack| done.unreliable.contains(pack)));
             conflicts.extend(batch.into_iter().map(|(item, _)| item.key));
-            let (count, announcer) = (done.durable.len(), Arc::clone(&self.announcer));
-            blocking(move || announcer.announce_durable(&done.durable)).await;
+            let count = done.durable.len();
+            self.blocking(move |writer| writer.log.append_durable(&done.durable))
+                .await;
             self.backlog.record_success(shared, count);
         }
         Ok(conflicts)
@@ -322,7 +333,7 @@ impl WriteBehind {
     /// Prepares these records of a path for writing.
     fn prepare(&self, key: PathKey, mut dots: Vec<Dot>) -> Result<Prepared, StoreError> {
         let (cache, hash) = key;
-        if dots.is_empty() || self.announcer.local.caches.find_shared(&cache).is_none() {
+        if dots.is_empty() || self.peers.local.caches.find_shared(&cache).is_none() {
             return Ok(Prepared::Nothing);
         }
         // Untrusted records need not be durable.
@@ -335,21 +346,13 @@ impl WriteBehind {
         if dots.is_empty() {
             return Ok(Prepared::Nothing);
         }
-        let lease = self.announcer.local.store.lease();
-        self.announcer
-            .local
-            .store
-            .hold(&lease, [record.info.nar_hash]);
+        let lease = self.peers.local.store.lease();
+        self.peers.local.store.hold(&lease, [record.info.nar_hash]);
         // Peers trust keepers, and a NAR fetched for another cache may not belong to this one.
-        let here = self
-            .announcer
-            .local
-            .store
-            .nar(&record.info.nar_hash)?
-            .is_some()
+        let here = self.peers.local.store.nar(&record.info.nar_hash)?.is_some()
             && self.paths.provenance.may_take(&AnnouncedNar::of(&record));
         let manifest = if here {
-            self.announcer.local.store.manifest(&record.info.nar_hash)?
+            self.peers.local.store.manifest(&record.info.nar_hash)?
         } else {
             None
         };
@@ -379,7 +382,7 @@ impl WriteBehind {
         Ok(true)
     }
 
-    async fn blocking<T: Send + 'static>(
+    pub(super) async fn blocking<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> T {

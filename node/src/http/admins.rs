@@ -49,7 +49,7 @@ async fn set_rights(
 }
 
 async fn redeem(server: Shared, request: Request) -> Reply<RedeemReply> {
-    let JoinRequest { ticket } = server.json(request).await?;
+    let JoinRequest { ticket, .. } = server.json(request).await?;
     Ok(Json(tickets::redeem(&server.services, &ticket).await?))
 }
 

@@ -255,6 +255,7 @@ fn store_path(
         return Err(Failure::bad_request("the NAR's length is not nar_size"));
     }
     let (services, store) = (&server.services, &server.local.store);
+    services.make_room(info.nar_size)?;
     store.check_fits(info.nar_size)?;
     server.local.publisher.check_quota(cache, from_ref(&info))?;
     let lease = store.lease();

@@ -41,8 +41,8 @@ async fn invite(server: Shared, request: Request) -> Created<InviteReply> {
 }
 
 async fn join(server: Shared, request: Request) -> Reply<JoinReply> {
-    let JoinRequest { ticket } = server.json(request).await?;
-    Ok(Json(joining::join(&server.services, &ticket).await?))
+    let request: JoinRequest = server.json(request).await?;
+    Ok(Json(joining::join(&server.services, &request).await?))
 }
 
 async fn leave(server: Shared, Json(request): Json<LeaveRequest>) -> Reply<LeaveReply> {

@@ -109,7 +109,7 @@ mod tests {
     use super::*;
     use crate::caches::CacheError;
     use crate::caches::publish_error::PublishError;
-    use crate::cluster::announce::ShareError;
+    use crate::cluster::share_error::ShareError;
 
     #[test]
     fn causes_stay_out_of_answers() {

@@ -131,9 +131,10 @@ async fn revoke(server: Shared, request: Request) -> Result<StatusCode, Failure>
     try_blocking(move || {
         server.services.tokens.revoke(&what, unix_now())?;
         if let Some(cluster) = server.services.cluster.get() {
-            cluster
-                .announcer
-                .announce_revoked_tokens(&server.services.tokens);
+            let records = &cluster.owners.member_records;
+            records
+                .announce_revoked_tokens(&server.services.tokens)
+                .wait()?;
         }
         Ok(StatusCode::NO_CONTENT)
     })

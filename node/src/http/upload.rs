@@ -215,8 +215,11 @@ async fn put_nar(
         return Err(Failure::new(Kind::Unsupported, message));
     }
     if let Some(len) = announced_len(&head.headers) {
-        let store = server.local.store.clone();
-        blocking(move || store.check_fits(len)).await?;
+        let fits = server.services.blocking(move |services| {
+            services.make_room(len)?;
+            services.local.store.check_fits(len)
+        });
+        fits.await?;
     }
     let local = Arc::clone(&server.local);
     let stored = body.ingest(move |body| store_nar(&local, &cache, &file, body));

@@ -6,34 +6,35 @@ use std::time::Duration;
 use futures::FutureExt;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::cluster::announce::{Announcer, log_failure};
+use crate::cluster::announce::PathAnnouncer;
+use crate::cluster::apply::Applier;
+use crate::cluster::configs::CacheConfigs;
 use crate::cluster::events::{ClusterEvent, Events};
-use crate::cluster::flush::written;
+use crate::cluster::share_error::log_failure;
+use crate::cluster::writer::Writes;
 
-/// Announces what the outbox holds, and once after the start which NARs this node has. Begins when
-/// the log is writable.
-pub(crate) async fn announce_backlog(announcer: Arc<Announcer>) {
+/// Announces what the outbox holds. Begins when the log is writable.
+pub(crate) async fn announce_backlog(announcer: Arc<PathAnnouncer>, configs: Arc<CacheConfigs>) {
     announcer.retry_due.notified().await;
-    let (mut retry_at, mut has_holdings_due) = (Instant::now(), true);
+    let mut retry_at = Instant::now();
     loop {
         let is_asked = announcer.retry_due.notified().now_or_never().is_some();
         if is_asked || Instant::now() >= retry_at {
-            let noted = announcer.blocking(Announcer::backlog).await;
+            let noted = announcer.blocking(PathAnnouncer::backlog).await;
             // Records that are on their way must not be sent twice.
-            let _ = timeout(WRITTEN_MAX, written(&announcer)).await;
-            announcer.apply(move |it| it.announce_noted(&noted)).await;
+            let _ = timeout(WRITTEN_MAX, announcer.writer.written()).await;
+            log_failure(
+                announcer
+                    .blocking(move |announcer| announcer.announce_noted(&noted))
+                    .await,
+            );
             retry_at = Instant::now() + RETRY_EVERY;
         }
         let begun = Instant::now();
-        if log_failure(announcer.blocking(Announcer::announce_next_pages).await) == Some(true) {
+        if log_failure(configs.blocking(CacheConfigs::announce_next_pages).await) == Some(true) {
             // Leaves clients half of the time.
             sleep(begun.elapsed().clamp(PAUSE_MIN, PAUSE_MAX)).await;
             continue;
-        }
-        if has_holdings_due {
-            let _ = timeout(WRITTEN_MAX, written(&announcer)).await;
-            let announced = announcer.blocking(Announcer::announce_holdings).await;
-            has_holdings_due = log_failure(announced).is_none();
         }
         tokio::select! {
             () = announcer.pages_due.notified() => {}
@@ -43,12 +44,20 @@ pub(crate) async fn announce_backlog(announcer: Arc<Announcer>) {
     }
 }
 
-/// Compares all local paths with the directory when it has changed too much to say where.
-pub(crate) async fn prune_when_due(announcer: Arc<Announcer>, events: Events) {
+/// Finishes the removals that a stop has interrupted. From then on, compares all local paths with
+/// the directory when it has changed too much to say where.
+pub(crate) async fn prune_when_due(
+    applier: Arc<Applier>,
+    announcer: Arc<PathAnnouncer>,
+    events: Events,
+) {
+    announcer.writer.written().await;
+    log_failure(applier.blocking(Applier::review_removals).await);
     loop {
         announcer.prune_due.notified().await;
         let begun = Instant::now();
-        log_failure(announcer.blocking(Announcer::prune_all).await);
+        log_failure(applier.blocking(Applier::review_removals).await);
+        log_failure(applier.blocking(Applier::prune_all).await);
         events.send(ClusterEvent::DirectoryApplied);
         sleep(begun.elapsed()).await;
     }

@@ -11,26 +11,28 @@ use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::record::Record;
 use tokio::time::timeout;
 
-use crate::cluster::announce::{Announcer, log_failure};
 use crate::cluster::events::ClusterEvent;
+use crate::cluster::member_records::MemberRecords;
 use crate::cluster::peers::Peers;
 use crate::cluster::query::{Query, Reply};
+use crate::cluster::share_error::log_failure;
+use crate::cluster::writer::Writes;
 
-pub(crate) async fn follow_rights(announcer: Arc<Announcer>, peers: Peers) {
+pub(crate) async fn follow_rights(records: Arc<MemberRecords>, peers: Peers) {
     let mut changes = peers.events.subscribe(ClusterEvent::PeersChanged);
     loop {
         log_failure(
-            announcer
+            records
                 .blocking(|it| it.members.withdraw_tickets_of_revoked())
                 .await,
         );
-        let step = announcer.blocking(next_step).await;
+        let step = records.blocking(next_step).await;
         match step {
-            Some(KeyStep::Fetch) => fetch(&announcer, &peers).await,
-            Some(KeyStep::Claim) => announcer.blocking(claim).await,
+            Some(KeyStep::Fetch) => fetch(&records, &peers).await,
+            Some(KeyStep::Claim) => records.blocking(claim).await,
             Some(KeyStep::Release) if has_other_holder(&peers).await => {
                 log_failure(
-                    announcer
+                    records
                         .blocking(|it| it.members.release_cluster_key())
                         .await,
                 );
@@ -45,9 +47,9 @@ pub(crate) async fn follow_rights(announcer: Arc<Announcer>, peers: Peers) {
     }
 }
 
-fn next_step(announcer: &Announcer) -> Option<KeyStep> {
-    let (members, me) = (&announcer.members, announcer.me);
-    let has_other_admin = announcer.view.admins().iter().any(|node| *node != me);
+fn next_step(records: &MemberRecords) -> Option<KeyStep> {
+    let (members, me) = (&records.members, records.view.me);
+    let has_other_admin = records.view.admins().iter().any(|node| *node != me);
     let step = KeyStep::of(
         members.cluster_key().is_some(),
         members.view().rights_of(&me),
@@ -56,20 +58,21 @@ fn next_step(announcer: &Announcer) -> Option<KeyStep> {
     step.filter(|_| members.own_revocation().is_none())
 }
 
-fn claim(announcer: &Announcer) {
-    if let Some(key) = announcer.members.cluster_key() {
+fn claim(records: &MemberRecords) {
+    if let Some(key) = records.members.cluster_key() {
         let all = (Role::Keeper, Scopes::all());
-        let rights = announcer
-            .members
-            .sign_rights(&key, announcer.me, all, MemberRights::as_admin);
-        announcer.append(vec![Record::Rights(rights)]);
-        log_failure(announcer.members.renew_own());
+        let rights =
+            records
+                .members
+                .sign_rights(&key, records.view.me, all, MemberRights::as_admin);
+        records.writer.append(vec![Record::Rights(rights)]).detach();
+        log_failure(records.members.renew_own());
     }
 }
 
-async fn fetch(announcer: &Arc<Announcer>, peers: &Peers) {
+async fn fetch(records: &Arc<MemberRecords>, peers: &Peers) {
     // A former administrator may be the only holder.
-    let known = announcer.members.view();
+    let known = records.members.view();
     for node in peers
         .connected()
         .into_iter()
@@ -79,17 +82,13 @@ async fn fetch(announcer: &Arc<Announcer>, peers: &Peers) {
             Query::ClusterKey.send(&peers.network, node).await
             && let Ok(key) = text.0.parse::<ClusterKey>()
             && log_failure(
-                announcer
+                records
                     .blocking(|it| it.members.take_cluster_key(key))
                     .await,
             )
             .is_some()
         {
-            log_failure(
-                announcer
-                    .blocking(|it| it.members.renew_certificate())
-                    .await,
-            );
+            log_failure(records.blocking(|it| it.members.renew_certificate()).await);
             return tracing::info!(from = %node, "this node is an administrator now");
         }
     }

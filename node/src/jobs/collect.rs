@@ -10,10 +10,10 @@ use tokio::time::timeout_at;
 
 use crate::api::GcReply;
 use crate::api::report::gc_reply;
-use crate::cluster::announce::uses::{ExpireError, HOUR};
 use crate::cluster::events::ClusterEvent;
 use crate::cluster::eviction::bytes_above;
 use crate::cluster::peers::Peers;
+use crate::cluster::retention::uses::{ExpireError, HOUR};
 use crate::jobs::clock::clock_ahead;
 use crate::jobs::retention::{
     ExpireOptions, Expired, Paths, TouchSchedule, expire, needs_clock_check,
@@ -72,9 +72,11 @@ async fn run_steps(
     };
     let expiring = Arc::clone(jobs);
     let expired = blocking(move || {
-        if let Some(announcer) = expiring.announcer().filter(|_| !expiry.dry_run) {
-            announcer.announce_periods()?;
-            announcer.announce_touches(|_, _| true)?;
+        if !expiry.dry_run
+            && let Some(cluster) = expiring.cluster.get()
+        {
+            cluster.owners.applier.announce_periods()?;
+            cluster.owners.retention.announce_touches(|_, _| true)?;
         }
         expire(&expiring, expiry, ahead)
     });
@@ -168,8 +170,11 @@ impl Worker for Toucher {
     type Error = ExpireError;
 
     async fn step(&mut self) -> Result<Duration, ExpireError> {
-        let (announcer, schedule) = (self.jobs.announcer(), Arc::clone(&self.schedule));
-        blocking(move || announcer.map_or(Ok(HOUR), |it| schedule.lock().announce_uses(&it))).await
+        let Some(cluster) = self.jobs.cluster.get() else {
+            return Ok(HOUR);
+        };
+        let schedule = Arc::clone(&self.schedule);
+        blocking(move || schedule.lock().announce_uses(&cluster)).await
     }
 
     async fn woken(&self) {

@@ -1,4 +1,4 @@
-//! Brings paths of the cluster onto this node, before it signs them with another key.
+//! Brings paths of the cluster onto this node.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ pub(crate) async fn fetch_all(
         .buffer_unordered(AT_ONCE);
     fetches.count().await;
     // A size cap may have evicted the first ones meanwhile.
-    let (store, name) = (paths.announcer.local.store.clone(), cache.name.clone());
+    let (store, name) = (paths.peers.local.store.clone(), cache.name.clone());
     blocking(move || {
         hashes.retain(|hash| matches!(store.path(&name, hash), Ok(Some(_))));
         hashes
@@ -36,11 +36,10 @@ async fn fetch(
     (id, cache): (CacheId, &Arc<Cache>),
     hash: StorePathHash,
 ) -> Option<()> {
-    let is_missing = matches!(
-        paths.announcer.local.store.path(&cache.name, &hash),
-        Ok(None)
-    );
-    let record = is_missing.then(|| paths.finder.path(id, hash))?.await?;
+    let is_missing = matches!(paths.peers.local.store.path(&cache.name, &hash), Ok(None));
+    let record = is_missing
+        .then(|| paths.finder.announced_or_found(id, hash))?
+        .await?;
     let nar = paths.nar(cache, record);
     paths.downloads.can_keep(&nar.spec()).await.then_some(())?;
     let _permit = paths.copies.acquire().await.ok()?;

@@ -1,209 +1,210 @@
-//! Asks other members to promise to keep last copies, so that this node may evict them or leave.
+//! Hands promises over to other members, so that this node may evict paths, and withdraws those
+//! that it can no longer keep.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use attic_p2p::ids::{CacheId, NodeId};
-use attic_store::{CacheName, NarHash, StoreError, StorePathHash, TrustedKeys};
-use tokio::time::sleep;
+use attic_p2p::copies::{Answer, Goal};
+use attic_p2p::ids::CacheId;
+use attic_store::{CacheName, StoreError, StorePathHash};
+use tokio::time::timeout;
 
-use crate::caches::Cache;
-use crate::cluster::announce::Announcer;
-use crate::cluster::eviction::{bytes_above, fill_percent, is_alone, may_promise, must_keep};
-use crate::cluster::last_copies::LastCopies;
-use crate::cluster::peers::Peers;
-use crate::cluster::query::{HASHES_MAX, Query, Reply};
-use crate::cluster::view::PathKey;
+use crate::cluster::announce::PathAnnouncer;
+use crate::cluster::build::Build;
+use crate::cluster::eviction::{is_alone, is_safe_elsewhere, is_upstream, must_keep};
+use crate::cluster::promises::Promises;
+use crate::cluster::query::HASHES_MAX;
+use crate::cluster::share_error::log_failure;
+use crate::cluster::writer::Writes;
+use crate::jobs::ask::Asker;
+use crate::jobs::promiser::Promiser;
+use crate::jobs::state::JobsCluster;
 use crate::local::Local;
-use crate::local::rows::each_shared;
 use crate::sys::clock::until_next_second;
-use crate::sys::log::chain;
 
-/// Hands last copies over to peers when the store fills up.
-pub(crate) async fn hand_over_when_full(announcer: Arc<Announcer>, peers: Peers) {
-    let (mut pause, mut looked) = (LOOK_EVERY, Instant::now());
+/// Hands promises over when they take too much of the size cap, or a push needs their room.
+pub(crate) async fn hand_over_when_full(promiser: Arc<Promiser>) {
+    let promises = &promiser.promises;
+    let mut pause = LOOK_EVERY;
+    if promises.peers.local.store.usage().size_cap.is_none() {
+        return;
+    }
     loop {
-        sleep(pause).await;
-        if looked.elapsed() >= FORGET_EVERY {
-            looked = Instant::now();
-            announcer.blocking(forget_obsolete).await;
-        } else if fill_percent(&announcer.local) < BEGIN_PERCENT {
+        let _ = timeout(pause, promises.space.needed.notified()).await;
+        let due = log_failure(promises.blocking(due_for_handover).await);
+        let Some((excess, paths)) = due.filter(|(excess, _)| *excess > 0) else {
+            promises.space.end_round(false);
             pause = until_next_second();
             continue;
-        }
-        let connected = peers.connected();
-        let find = move |it: &Announcer| due_for_eviction(it, connected);
-        let requests = announcer.blocking(find).await.unwrap_or_else(|error| {
-            tracing::error!(
-                cause = chain(&error),
-                "cannot determine which paths may be evicted"
-            );
-            Requests::new()
-        });
-        pause = match request_promises(&announcer.last_copies, &peers, requests).await {
-            0 => (2 * pause).clamp(LOOK_EVERY, LOOK_SELDOM),
-            _ => LOOK_EVERY,
+        };
+        let round = hand_over(&promiser, paths, excess).await;
+        promises.space.forget_bound();
+        promises.space.end_round(round.moving > 0);
+        pause = if round.moving > 0 {
+            MOVING_PAUSE
+        } else if round.freed > 0 {
+            LOOK_EVERY
+        } else {
+            (2 * pause).clamp(LOOK_EVERY, LOOK_SELDOM)
         };
     }
 }
 
-/// Requests promises for all last copies before leaving the cluster. Returns the number left
-/// without one.
-pub(crate) async fn hand_over_all(announcer: &Arc<Announcer>, peers: &Peers) -> u64 {
-    let mut unpromised = 0;
-    for _ in 0..LEAVE_ROUNDS {
-        let connected = peers.connected();
-        let find = move |it: &Announcer| all_last_copies(it, connected);
-        let (requests, count) = announcer.blocking(find).await.unwrap_or_else(|error| {
-            tracing::error!(cause = chain(&error), "cannot list the promised paths");
-            (Requests::new(), 0)
-        });
-        let is_asking = !requests.is_empty();
-        unpromised =
-            count.saturating_sub(request_promises(&announcer.last_copies, peers, requests).await);
-        if unpromised == 0 || !is_asking {
-            break;
+/// Keeps this node's promises and hints true after a start, an eviction or damage.
+pub(crate) async fn review_when_due(promises: Arc<Promises>, announcer: Arc<PathAnnouncer>) {
+    promises.writer.written().await;
+    let store = &promises.peers.local.store;
+    let mut reviewed = None;
+    let mut rested_at = Instant::now();
+    loop {
+        tokio::time::sleep(until_next_second()).await;
+        // While a whole cache is announced, its hints are still to come.
+        if Instant::now() < rested_at || announcer.paths_ahead_of_pages() > 0 {
+            continue;
         }
+        let losses = Some((store.evicted_paths(), store.usage().damaged_nars));
+        if !promises.take_review_request() && losses == reviewed {
+            continue;
+        }
+        let begun = Instant::now();
+        let outcome = promises.blocking(Promises::review).await;
+        let outcome = outcome.and(announcer.blocking(PathAnnouncer::announce_holdings).await);
+        reviewed = log_failure(outcome).and(losses);
+        rested_at = Instant::now() + begun.elapsed() * 30;
     }
-    unpromised
 }
 
 /// Whether a path must not be evicted from this node. True when in doubt.
 pub(crate) fn must_stay(
     local: &Local,
-    announcer: Option<&Announcer>,
+    cluster: Option<&JobsCluster>,
     cache: &CacheName,
     hash: &StorePathHash,
 ) -> bool {
     let Some(cache) = local.caches.find(cache.as_str()) else {
         return false;
     };
-    // The cluster may be starting, or the cache not be reconciled since this node rejoined.
-    let announcer = announcer.filter(|_| cache.settings.left.is_none());
-    let is_last = |id| announcer.is_none_or(|announcer| must_keep(announcer, (id, *hash)));
-    cache.settings.shared_as.is_some_and(is_last) && !is_upstream(local, &cache, hash)
-}
-
-/// Whether the path could be fetched again: one of the cache's upstreams signed it.
-fn is_upstream(local: &Local, cache: &Cache, hash: &StorePathHash) -> bool {
-    let Ok(Some(row)) = local.store.path(&cache.name, hash) else {
+    let Some(id) = cache.settings.shared_as else {
         return false;
     };
-    let all = local.config.upstreams.iter();
-    let upstreams = all.filter(|upstream| upstream.serves(&cache.name, cache.settings.public));
-    let keys = TrustedKeys::new(upstreams.flat_map(|upstream| upstream.public_keys.clone()));
-    let fingerprint = row.info.fingerprint(&cache.settings.store_dir);
-    keys.verify(&fingerprint, &row.info.signatures).is_some()
-}
-
-/// The paths to ask about, by peer and cache.
-pub(super) type Requests = BTreeMap<(NodeId, CacheId), Vec<StorePathHash>>;
-
-fn forget_obsolete(announcer: &Announcer) {
-    let is_gone = |(cache, hash): &PathKey| {
-        let local = announcer.local.caches.find_shared(cache);
-        local.is_none_or(|local| matches!(announcer.local.store.path(&local.name, hash), Ok(None)))
+    let row = match local.store.path(&cache.name, hash) {
+        Ok(Some(row)) => row,
+        // A damaged path is no copy.
+        Ok(None) => return false,
+        Err(_) => return true,
     };
-    let is_over = |key: &PathKey| {
-        let (cache, hash) = *key;
-        // A missing record is not enough: the end of a log may be missing.
-        let was_removed = || announcer.view.removal_reason(cache, &hash).is_some();
-        is_gone(key) || announcer.view.is_durable(cache, hash) || was_removed()
+    // The cluster may be starting, or the cache not be reconciled since this node rejoined.
+    let is_bound = match cluster {
+        Some(cluster) if cache.settings.left.is_none() => must_keep(
+            &cluster.owners.announcer,
+            &cluster.owners.promises,
+            id,
+            &row,
+        ),
+        Some(_) | None => true,
     };
-    announcer.last_copies.forget(is_over, is_gone);
+    is_bound && !is_upstream(local, &cache, &row.info)
 }
 
-/// Last copies that are due for eviction, each with a holder to ask for a promise.
-fn due_for_eviction(announcer: &Announcer, connected: Vec<NodeId>) -> Result<Requests, StoreError> {
-    let (store, mut requests) = (&announcer.local.store, Requests::new());
-    if bytes_above(store, BEGIN_PERCENT) == 0 || is_alone(announcer) {
-        return Ok(requests);
+/// A promise that may be handed over.
+struct Promised {
+    cache: CacheId,
+    build: Build,
+    len: u64,
+}
+
+/// The bytes that a round has handed over, and those that other members are still fetching.
+#[derive(Default)]
+struct Round {
+    freed: u64,
+    moving: u64,
+}
+
+/// The bytes to hand over, and the promises that bind, least recently used first.
+fn due_for_handover(promises: &Promises) -> Result<(u64, Vec<Promised>), StoreError> {
+    let peers = &promises.peers;
+    let store = &peers.local.store;
+    let excess = promises.space.excess()?;
+    if excess == 0 || is_alone(peers) || peers.connected().is_empty() {
+        return Ok((0, Vec::new()));
     }
-    let assign = new_round(announcer, connected);
-    // A path with no candidate stays, and other paths are evicted instead.
-    store.evictable(bytes_above(store, END_PERCENT), |name, hash, nar| {
-        let id = || {
-            announcer
-                .local
-                .caches
-                .find(name.as_str())?
-                .settings
-                .shared_as
-        };
-        !must_stay(&announcer.local, Some(announcer), name, hash)
-            || id().is_none_or(|id| assign(&mut requests, (id, *hash), nar))
-    })?;
-    Ok(requests)
-}
-
-/// The requests for last copies that have a candidate, and the count of all last copies.
-fn all_last_copies(
-    announcer: &Announcer,
-    connected: Vec<NodeId>,
-) -> Result<(Requests, u64), StoreError> {
-    let (mut requests, mut count) = (Requests::new(), 0);
-    let assign = new_round(announcer, connected);
-    each_shared(&announcer.local, |id, cache, row| {
-        let hash = *row.info.path.hash();
-        if must_stay(&announcer.local, Some(announcer), &cache.name, &hash) {
-            count += 1;
-            assign(&mut requests, (id, hash), &row.info.nar_hash);
+    let mut paths = Vec::new();
+    for (name, hash, nar) in store.evictable(u64::MAX, |_, _, _| true)? {
+        if let Some(cache) = peers.local.caches.find(name.as_str())
+            && let Some(id) = cache.settings.shared_as
+            && let Some(row) = store.path(&name, &hash)?
+            && promises.is_promised(id, &row)
+            && !is_safe_elsewhere(peers, (id, &cache), &row.info)
+        {
+            let len = store.nar(&nar)?.map_or(0, |nar| nar.file_size);
+            paths.push(Promised {
+                cache: id,
+                build: Build::of(&row.info),
+                len,
+            });
         }
-        Ok(())
-    })?;
-    Ok((requests, count))
-}
-
-/// Returns a function that assigns a path to a connected holder whose promise would count, if there
-/// is one. The choice rotates with each round.
-fn new_round(
-    announcer: &Announcer,
-    connected: Vec<NodeId>,
-) -> impl Fn(&mut Requests, PathKey, &NarHash) -> bool {
-    let round = announcer.last_copies.round.fetch_add(1, Ordering::Relaxed);
-    move |requests, (cache, hash), nar| {
-        let mut holders = announcer.view.holders(nar);
-        holders.retain(|node| connected.contains(node) && may_promise(announcer, *node, cache));
-        if let Some(holder) = round.checked_rem(holders.len()).map(|turn| holders[turn]) {
-            requests.entry((holder, cache)).or_default().push(hash);
-        }
-        !holders.is_empty()
     }
+    Ok((excess, paths))
 }
 
-/// Returns how many promises were given.
-async fn request_promises(last_copies: &LastCopies, peers: &Peers, requests: Requests) -> u64 {
-    let mut total = 0;
-    for ((node, cache), hashes) in requests {
-        for hashes in hashes.chunks(HASHES_MAX) {
-            let keys: Vec<PathKey> = hashes.iter().map(|hash| (cache, *hash)).collect();
-            last_copies.requested(&keys);
-            let hashes = hashes.to_vec();
-            let query = Query::Promise { cache, hashes };
-            let given = match query.send(&peers.network, node).await {
-                Some(Reply::Promise(given)) if given.len() == keys.len() => given,
-                Some(_) | None => vec![false; keys.len()],
-            };
-            let count = given.iter().filter(|given| **given).count();
-            tracing::debug!(%node, asked = keys.len(), given = count, "asked for promises");
-            for (key, given) in keys.into_iter().zip(given) {
-                last_copies.responded(key, given.then_some(node));
+/// Hands paths over, in their order, until `excess` bytes are free or on their way.
+async fn hand_over(promiser: &Arc<Promiser>, paths: Vec<Promised>, excess: u64) -> Round {
+    let mut round = Round::default();
+    let mut paths = paths.into_iter().peekable();
+    while round.freed + round.moving < excess && paths.peek().is_some() {
+        let mut batch: BTreeMap<CacheId, Vec<Promised>> = BTreeMap::new();
+        let mut len = round.freed + round.moving;
+        for path in paths.by_ref().take(HASHES_MAX) {
+            len += path.len;
+            batch.entry(path.cache).or_default().push(path);
+            if len >= excess {
+                break;
             }
-            total += count as u64;
+        }
+        for (id, paths) in batch {
+            hand_over_batch(promiser, id, &paths, &mut round).await;
         }
     }
-    total
+    round
+}
+
+async fn hand_over_batch(
+    promiser: &Arc<Promiser>,
+    id: CacheId,
+    paths: &[Promised],
+    round: &mut Round,
+) {
+    let promises = &promiser.promises;
+    let Some(cache) = promises.peers.local.caches.find_shared(&id) else {
+        return;
+    };
+    let builds: Vec<Build> = paths.iter().map(|path| path.build).collect();
+    promises.begin_handover(id, &builds);
+    let searches = Asker::new(Arc::clone(promiser), id, Goal::Evict)
+        .search(&builds)
+        .await;
+    let mut successors = Vec::new();
+    for (path, search) in paths.iter().zip(searches) {
+        // If nobody else has room, the path goes on with fewer copies, so that pushes do too.
+        let successor = if search.has(Answer::Working) {
+            None
+        } else {
+            search.successor()
+        };
+        if successor.is_some() {
+            round.freed += path.len;
+        } else if search.has(Answer::Working) {
+            round.moving += path.len;
+        }
+        successors.push((path.build, successor));
+    }
+    let withdrawn =
+        promises.blocking(move |promises| promises.end_handover((id, &cache), &successors));
+    log_failure(withdrawn.await.await);
 }
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Maximum check interval while no promises are obtained.
-const LOOK_SELDOM: Duration = Duration::from_secs(8);
-const FORGET_EVERY: Duration = Duration::from_secs(10);
-/// Request rounds of a departing node.
-const LEAVE_ROUNDS: usize = 4;
-/// Store usage, in percent of the cap, at which handover starts, and its target. Eviction starts
-/// above both.
-const BEGIN_PERCENT: u64 = 70;
-const END_PERCENT: u64 = 60;
+/// The longest pause while nothing can be handed over.
+const LOOK_SELDOM: Duration = Duration::from_secs(30);
+const MOVING_PAUSE: Duration = Duration::from_millis(250);

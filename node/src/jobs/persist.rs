@@ -6,43 +6,53 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::addresses::AddressBook;
-use crate::cluster::announce::{Announcer, log_failure};
+use crate::cluster::apply::Applier;
 use crate::cluster::events::ClusterEvent;
 use crate::cluster::files::{ClusterFileError, NAMES, PEERS};
+use crate::cluster::member_records::MemberRecords;
 use crate::cluster::names::Names;
 use crate::cluster::peers::Peers;
+use crate::cluster::share_error::{ShareError, log_failure};
+use crate::cluster::writer::Writes;
 
-pub(crate) async fn persist(announcer: Arc<Announcer>, addresses: Arc<AddressBook>) {
+pub(crate) async fn persist(
+    records: Arc<MemberRecords>,
+    applier: Arc<Applier>,
+    addresses: Arc<AddressBook>,
+) {
     let mut remembered = Vec::new();
     loop {
         // Persist revocations and new addresses immediately. After a restart, a node that was
         // revoked, or killed before it saved its peers' addresses, may have no peers.
         tokio::select! {
-            () = announcer.members.unlogged_added.notified() => {}
+            () = records.members.unlogged_added.notified() => {}
             () = addresses.added.notified() => {}
             () = sleep(SAVE_EVERY) => {}
         }
         let now = addresses.remembered();
         let changed = now != remembered;
         remembered.clone_from(&now);
-        announcer
-            .apply(move |announcer| {
-                if changed {
-                    let text: String = now.iter().map(|peer| format!("{peer}\n")).collect();
-                    let written = announcer.files.write_list(PEERS, &text);
-                    written.map_err(ClusterFileError::from)?;
-                }
-                announcer.members.renew_own()?;
-                announcer.introduce();
-                announcer.append(announcer.members.take_unlogged());
-                announcer.finish_rejoining()
-            })
-            .await;
+        let saved = records.blocking(move |records| {
+            if changed {
+                let text: String = now.iter().map(|peer| format!("{peer}\n")).collect();
+                let written = records.members.files.write_list(PEERS, &text);
+                written.map_err(ClusterFileError::from)?;
+            }
+            records.members.renew_own()?;
+            records.introduce();
+            records
+                .writer
+                .append(records.members.take_unlogged())
+                .detach();
+            Ok::<_, ShareError>(())
+        });
+        log_failure(saved.await);
+        log_failure(applier.blocking(Applier::finish_rejoining).await);
     }
 }
 
 /// Saves peers' names soon after they connect, as they may be offline when this node restarts.
-pub(crate) async fn save_names(announcer: Arc<Announcer>, peers: Peers, names: Arc<Names>) {
+pub(crate) async fn save_names(records: Arc<MemberRecords>, peers: Peers, names: Arc<Names>) {
     let mut new_peers = peers.events.subscribe(ClusterEvent::PeerConnected);
     loop {
         let is_new = timeout(SAVE_EVERY, new_peers.next()).await.is_ok();
@@ -51,8 +61,9 @@ pub(crate) async fn save_names(announcer: Arc<Announcer>, peers: Peers, names: A
             sleep(NAME_PAUSE).await;
             names.note(&peers.network.peers());
             if let Some(text) = names.take_unwritten() {
-                let save = move |it: &Announcer| it.files.write_list(NAMES, &text);
-                log_failure(announcer.blocking(save).await);
+                let save =
+                    move |records: &MemberRecords| records.members.files.write_list(NAMES, &text);
+                log_failure(records.blocking(save).await);
             }
         }
     }

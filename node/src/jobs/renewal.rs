@@ -12,24 +12,25 @@ use attic_p2p::signed::Signed;
 use bytes::Bytes;
 use tokio::time::timeout;
 
-use crate::cluster::announce::Announcer;
 use crate::cluster::events::{ClusterEvent, Subscription};
+use crate::cluster::member_records::MemberRecords;
 use crate::cluster::members::{Members, now};
 use crate::cluster::peers::Peers;
 use crate::cluster::query::{Query, Reply};
+use crate::cluster::writer::Writes;
 use crate::sys::task::blocking;
 
 /// Keeps this node's certificate current.
-pub(crate) async fn renew(announcer: Arc<Announcer>, peers: Peers) {
+pub(crate) async fn renew(records: Arc<MemberRecords>, peers: Peers) {
     let mut changes = peers.events.subscribe(ClusterEvent::PeersChanged);
     loop {
         tokio::select! {
-            () = announcer.members.renewed.notified() => {
-                announcer.blocking(Announcer::introduce).await;
+            () = records.members.renewed.notified() => {
+                records.blocking(MemberRecords::introduce).await;
                 // Some nodes may have refused the old certificate.
                 peers.network.retry().await;
             }
-            () = request_when_due(&announcer.members, &peers, &mut changes) => {}
+            () = request_when_due(&records.members, &peers, &mut changes) => {}
         }
     }
 }

@@ -1,261 +1,271 @@
-//! Replicates locally pushed paths to other nodes.
+//! Repairs the paths that this node stores and that have too few copies.
 //!
-//! Members chosen by rendezvous hashing are asked to fetch a path until its NAR has enough announced
-//! holders. New paths come from a [queue](crate::cluster::replicas). All others are found by a sweep
-//! through the directory, so the work survives a restart and makes up for a member that has left.
-//! A member answers when it has begun the copies, which paces the sweep.
+//! New paths come from a [queue](crate::cluster::promises::shortage). All others are found by a
+//! sweep through the directory, so the work survives a restart and makes up for a member that has
+//! gone. A member answers when it has begun the copies, which paces the sweep. While nobody takes
+//! what is left, sweeps become rare.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::directory::ScanPage;
-use attic_p2p::ids::{CacheId, NodeId};
-use attic_p2p::placement::choose;
+use attic_p2p::copies::{Answer, Goal, Search};
+use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
-use futures::future::join_all;
-use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::cluster::announce::Announcer;
+use crate::api::cluster::CopiesLack;
+use crate::cluster::announce::PathAnnouncer;
+use crate::cluster::build::Build;
 use crate::cluster::events::ClusterEvent;
+use crate::cluster::eviction::is_safe_elsewhere;
 use crate::cluster::flush::flush;
-use crate::cluster::peers::Peers;
-use crate::cluster::query::{HASHES_MAX, Query, Reply};
+use crate::cluster::promises::Promises;
+use crate::cluster::query::HASHES_MAX;
 use crate::cluster::view::PathKey;
-use crate::download::spec::Purpose;
-use crate::jobs::handover::{Requests, hand_over_all};
-use crate::source::cluster_path::ClusterPaths;
-use crate::sys::log::chain;
-use crate::sys::task::{blocking, spawn};
+use crate::cluster::writer::Writes;
+use crate::jobs::ask::Asker;
+use crate::jobs::promiser::Promiser;
 
-/// Has other members copy paths of this node.
-#[derive(Clone)]
+/// Has members keep the paths of this node.
 pub(crate) struct Replicator {
-    pub(crate) announcer: Arc<Announcer>,
-    peers: Peers,
-    /// Members that are leaving, and so neither take copies nor count as holders.
-    leaving: Vec<NodeId>,
+    promiser: Arc<Promiser>,
+    promises: Arc<Promises>,
+    clients: Clients,
+}
+
+/// One pass through all caches.
+struct Sweep {
+    /// The caches that are left, each with the path after which the sweep goes on.
+    caches: VecDeque<(CacheId, Option<StorePathHash>, Asker)>,
+    begun: Instant,
+    tally: Tally,
+}
+
+/// The outcome of searches.
+#[derive(Default)]
+struct Tally {
+    is_moving: bool,
+    /// Paths that nobody else keeps or fetches.
+    single: u64,
+    because: Option<CopiesLack>,
 }
 
 impl Replicator {
-    pub(crate) fn new(announcer: Arc<Announcer>, peers: Peers) -> Replicator {
+    pub(crate) fn new(promiser: Arc<Promiser>) -> Replicator {
         Replicator {
-            announcer,
-            peers,
-            leaving: Vec::new(),
+            promises: Arc::clone(&promiser.promises),
+            promiser,
+            clients: Clients::default(),
         }
     }
 
-    fn staying(&self) -> Vec<NodeId> {
-        let mut members = self.peers.connected();
-        members.retain(|node| !self.leaving.contains(node));
-        members
-    }
-
-    pub(crate) async fn run(self) {
-        let replicas = &self.announcer.replicas;
-        let goal = Goal::Copies(self.announcer.local.config.cluster.replicas);
-        let mut peers_changed = self.peers.events.subscribe(ClusterEvent::PeersChanged);
-        let mut clients = Clients::default();
-        let (mut sweep, mut count_at, mut pause) = (Sweep::new(), Instant::now(), RETRY_MIN);
+    pub(crate) async fn run(mut self) {
+        let promises = Arc::clone(&self.promises);
+        let shortage = &promises.shortage;
+        let mut peers_changed = promises.peers.events.subscribe(ClusterEvent::PeersChanged);
+        let mut copies_changed = promises.peers.events.subscribe(ClusterEvent::CopiesChanged);
+        promises.writer.written().await;
+        let mut sweep: Option<Sweep> = None;
+        let mut count_at = Instant::now() + SETTLE;
+        let mut sweep_at = count_at;
+        // The earliest time that a change can move the count and the sweep to.
+        let mut rested_at = count_at;
+        let mut pause = RETRY_MIN;
         loop {
-            let due = replicas.take_due();
-            if !due.is_empty() {
-                self.request_copies(due, goal).await;
-                count_at = count_at.min(Instant::now() + pause);
+            if self.repair_queued().await {
+                sweep_at = sweep_at.min(rested_at.max(Instant::now() + SETTLE));
+                count_at = count_at.min(sweep_at);
             }
             if Instant::now() >= count_at {
                 let begun = Instant::now();
-                let lacking = self.announcer.blocking(count_lacking).await;
-                replicas.set_lacking(lacking);
-                pause = RETRY_MIN.max(begun.elapsed() * 30);
-                count_at = Instant::now() + if lacking > 0 { pause } else { COUNT_EVERY };
-                if lacking > 0 && sweep.is_empty() {
-                    sweep.extend(self.announcer.shared().iter().map(|(id, _)| (*id, None)));
+                let lacking = promises.blocking(count_lacking).await;
+                shortage.set_lacking(lacking);
+                rested_at = rested_at.max(Instant::now() + begun.elapsed() * 20);
+                count_at = Instant::now() + COUNT_EVERY.max(begun.elapsed() * 1000);
+                if lacking > 0 && sweep.is_none() && Instant::now() >= sweep_at {
+                    sweep = Some(self.begin_sweep());
+                } else if lacking > 0 {
+                    count_at = count_at.min(sweep_at.max(rested_at));
                 }
             }
-            if !sweep.is_empty() {
-                self.sweep_page(&mut sweep, goal, &mut clients).await;
+            if let Some(current) = &mut sweep {
+                self.sweep_page(current).await;
+                count_at = count_at.min(rested_at.max(Instant::now() + SETTLE));
+                if let Some(Sweep { begun, tally, .. }) =
+                    sweep.take_if(|sweep| sweep.caches.is_empty())
+                {
+                    shortage.set_stuck(tally.single, tally.because);
+                    pause = if tally.is_moving {
+                        SETTLE
+                    } else {
+                        (2 * pause).clamp(RETRY_MIN, RETRY_MAX)
+                    };
+                    if !tally.is_moving {
+                        rested_at = rested_at.max(Instant::now() + begun.elapsed() * 10);
+                    }
+                    sweep_at = Instant::now() + pause;
+                }
                 continue;
             }
-            tokio::select! {
-                () = sleep_until(replicas.next_due().unwrap_or(count_at).min(count_at)) => {}
-                () = replicas.added.notified() => count_at = count_at.min(Instant::now() + pause),
-                () = peers_changed.next() => count_at = count_at.min(Instant::now() + PEERS_SETTLE),
+            let is_changed = tokio::select! {
+                () = sleep_until(shortage.next_due().unwrap_or(count_at).min(count_at)) => false,
+                () = shortage.added.notified() => false,
+                () = peers_changed.next() => true,
+                () = copies_changed.next() => true,
+            };
+            if is_changed {
+                pause = SETTLE;
+                sweep_at = sweep_at.min(rested_at.max(Instant::now() + SETTLE));
+                count_at = count_at.min(rested_at.max(Instant::now() + SETTLE));
             }
         }
     }
 
-    /// Requests copies for one page. Leaves the cache for the next sweep if no member takes any.
-    async fn sweep_page(&self, sweep: &mut Sweep, goal: Goal, clients: &mut Clients) {
-        let Some((id, after)) = sweep.pop_front() else {
+    /// Asks for copies of new paths. Returns whether there were any.
+    async fn repair_queued(&self) -> bool {
+        let due = self.promises.shortage.take_due();
+        if due.is_empty() {
+            return false;
+        }
+        // Members find a path in its record.
+        let _ = timeout(SETTLE, self.promises.writer.written()).await;
+        self.repair(due).await;
+        true
+    }
+
+    /// Returns whether a member is fetching any of the paths.
+    async fn repair(&self, paths: Vec<PathKey>) -> bool {
+        let mut by_cache: BTreeMap<CacheId, Vec<StorePathHash>> = BTreeMap::new();
+        for (id, hash) in paths {
+            by_cache.entry(id).or_default().push(hash);
+        }
+        let mut is_moving = false;
+        for (id, hashes) in by_cache {
+            let builds = self
+                .promises
+                .blocking(move |promises| stored_builds(promises, id, &hashes))
+                .await;
+            let mut asker = Asker::new(Arc::clone(&self.promiser), id, Goal::Repair);
+            for builds in builds.chunks(HASHES_MAX) {
+                let searches = asker.search(builds).await;
+                is_moving |= searches.iter().any(|search| search.has(Answer::Working));
+            }
+        }
+        is_moving
+    }
+
+    fn begin_sweep(&self) -> Sweep {
+        let mut caches = VecDeque::new();
+        for (id, _) in self.promises.peers.local.caches.shared() {
+            caches.push_back((
+                id,
+                None,
+                Asker::new(Arc::clone(&self.promiser), id, Goal::Repair),
+            ));
+        }
+        Sweep {
+            caches,
+            begun: Instant::now(),
+            tally: Tally::default(),
+        }
+    }
+
+    /// Requests copies for one page, more slowly while clients use the node.
+    async fn sweep_page(&mut self, sweep: &mut Sweep) {
+        let Some((id, after, mut asker)) = sweep.caches.pop_front() else {
             return;
         };
-        let page = self
-            .announcer
-            .blocking(move |it| stored_and_lacking(it, id, after))
-            .await;
-        let mut left = &page.paths[..];
+        let page = self.promises.blocking(move |promises| {
+            let (lacking, next) = lacking_page(promises, id, after);
+            let hashes: Vec<_> = lacking.iter().map(|path| path.hash).collect();
+            (stored_builds(promises, id, &hashes), next)
+        });
+        let (builds, next) = page.await;
+        let mut left = &builds[..];
         while !left.is_empty() {
-            let has_clients = clients.are_active(self.announcer.local.metrics.client_requests());
-            let (batch, rest) = left.split_at(left.len().min(if has_clients {
+            let requests = self.promises.peers.local.metrics.client_requests();
+            let has_clients = self.clients.are_active(requests) && builds.len() > HASHES_MAX;
+            let len_max = if has_clients {
                 YIELDING_LEN
             } else {
                 HASHES_MAX
-            }));
+            };
+            let (batch, rest) = left.split_at(left.len().min(len_max));
             left = rest;
-            let batch = batch.iter().map(|hash| (id, *hash)).collect();
-            let requested = self.request_copies(batch, goal).await;
-            if !requested.is_accepted && !requested.lacking.is_empty() {
-                return;
-            }
-            if !requested.is_all_accepted {
-                sleep(BUSY_PAUSE).await;
-            } else if has_clients {
+            let searches = asker.search(batch).await;
+            let is_moving = searches.iter().any(|search| search.has(Answer::Working));
+            sweep.tally.is_moving |= is_moving;
+            self.count_stuck(id, batch, &searches, &mut sweep.tally)
+                .await;
+            if has_clients && is_moving {
                 sleep(YIELDING_PAUSE).await;
             }
         }
-        sweep.extend(page.next.map(|next| (id, Some(next))));
-    }
-
-    /// Asks peers to fetch the paths that have too few holders. If a peer takes none of its
-    /// share, because it is full, asleep or of an older version, the next in rank is asked.
-    async fn request_copies(&self, mut due: Vec<PathKey>, goal: Goal) -> Requested {
-        let mut declined = BTreeSet::new();
-        loop {
-            let (connected, without) = (self.staying(), declined.clone());
-            let planning = self
-                .announcer
-                .blocking(move |it| plan(it, &connected, due, goal, &without));
-            let (plan, lacking) = planning.await;
-            let asked: usize = plan.values().map(Vec::len).sum();
-            let ask = |(to, hashes)| async move { (to, self.request_hold(to, hashes).await) };
-            let mut answers = join_all(plan.into_iter().map(ask)).await;
-            let is_accepted = !answers.is_empty();
-            let accepted: usize = answers.iter().map(|(_, count)| *count as usize).sum();
-            answers.retain(|(_, accepted)| *accepted == 0);
-            if answers.is_empty() {
-                return Requested {
-                    lacking,
-                    is_accepted,
-                    is_all_accepted: accepted >= asked,
-                };
-            }
-            declined.extend(answers.into_iter().map(|(to, _)| to));
-            due = lacking;
+        if next.is_some() {
+            sweep.caches.push_back((id, next, asker));
         }
     }
 
-    /// Returns how many of the paths the peer has or fetches.
-    async fn request_hold(
+    /// Notes the paths whose search has ended without the copies, and why.
+    async fn count_stuck(
         &self,
-        (node, cache): (NodeId, CacheId),
-        hashes: Vec<StorePathHash>,
-    ) -> u32 {
-        let mut total = 0;
-        for hashes in hashes.chunks(HASHES_MAX) {
-            let hashes = hashes.to_vec();
-            let query = Query::Hold { cache, hashes };
-            let Some(Reply::Hold { accepted }) = query.send(&self.peers.network, node).await else {
-                break;
+        id: CacheId,
+        builds: &[Build],
+        searches: &[Search],
+        tally: &mut Tally,
+    ) {
+        let mut single = Vec::new();
+        for (build, search) in builds.iter().zip(searches) {
+            if search.is_complete() || search.has(Answer::Working) {
+                continue;
+            }
+            let because = if search.has(Answer::NoRoom) {
+                CopiesLack::NoRoom
+            } else {
+                CopiesLack::NoMember
             };
-            tracing::debug!(%node, accepted, "asked for copies");
-            total = accepted.saturating_add(total);
-        }
-        total
-    }
-
-    /// Replicates the NARs that no staying member holds, within a time limit.
-    ///
-    /// Members that leave together would count on each other, so they are asked before and after. One
-    /// that begins to leave later knows of its copies by then, and hands them on.
-    pub(crate) async fn hand_over(mut self) -> HandOver {
-        let (started, mut outcome) = (Instant::now(), HandOver::default());
-        self.leaving = self.find_leaving().await;
-        loop {
-            let counted_on = self.staying();
-            let round = self.hand_over_once(started).await;
-            (outcome.handed_off, outcome.left) =
-                (outcome.handed_off.max(round.handed_off), round.left);
-            self.leaving = self.find_leaving().await;
-            let staying = self.staying();
-            if counted_on.iter().all(|node| staying.contains(node)) {
-                break;
+            tally.because = tally.because.max(Some(because));
+            if search.promises() <= 1 {
+                single.push(build.hash);
             }
         }
-        let unpromised = hand_over_all(&self.announcer, &self.peers).await;
-        if unpromised > 0 {
-            tracing::warn!(
-                paths = unpromised,
-                "no member promised to keep paths that are not durable"
-            );
+        if single.is_empty() {
+            return;
         }
-
-        outcome
-    }
-
-    async fn find_leaving(&self) -> Vec<NodeId> {
-        let ask = |node| async move {
-            let reply = timeout(ANSWER_MAX, Query::IsLeaving.send(&self.peers.network, node)).await;
-            (reply == Ok(Some(Reply::IsLeaving(true))) || self.peers.view.left_at(node).is_some())
-                .then_some(node)
-        };
-        let replies = join_all(self.peers.connected().into_iter().map(ask)).await;
-        replies.into_iter().flatten().collect()
-    }
-
-    async fn hand_over_once(&self, started: Instant) -> HandOver {
-        let connected = self.staying();
-        let sole = self
-            .announcer
-            .blocking(move |it| it.sole_holdings(&connected));
-        let sole = sole.await.unwrap_or_else(|error| {
-            tracing::error!(
-                cause = chain(&error),
-                "cannot list the paths that only this node holds"
-            );
-            Vec::new()
+        let at_risk = self.promises.blocking(move |promises| {
+            single
+                .iter()
+                .filter(|hash| is_at_risk(promises, id, hash))
+                .count() as u64
         });
-        let mut left = sole.clone();
-        while !left.is_empty() && started.elapsed() < HAND_OVER_MAX {
-            // Read before the directory: a path that is announced in between leaves the outbox.
-            let is_all_announced = self.announcer.noted() == 0;
-            let view = self.announcer.view.clone();
-            let is_announced = move |(cache, hash): &PathKey| view.path(*cache, hash).is_some();
-            let (announced, unannounced) =
-                blocking(|| left.into_iter().partition(is_announced)).await;
-            left = self
-                .request_copies(announced, Goal::ConnectedHolder)
-                .await
-                .lacking;
-            let nothing_moves = left.is_empty() && is_all_announced;
-            left.extend(unannounced);
-            if nothing_moves || self.staying().is_empty() {
-                break;
-            }
-            sleep(HAND_OVER_PAUSE).await;
-        }
-        HandOver {
-            handed_off: (sole.len() - left.len()) as u64,
-            left: left.len() as u64,
-        }
+        tally.single += at_risk.await;
     }
 
-    /// Before a stop: sends pending announcements, and has peers copy the pushes that are nowhere else
-    /// yet.
+    /// Before a stop: sends pending announcements, and has members copy the paths that are nowhere
+    /// else yet.
     pub(crate) async fn hand_over_pushes(&self) {
+        let peers = &self.promises.peers;
         let _ = timeout(STOP_MAX, async {
-            flush(&self.announcer, &self.peers).await;
-            self.copy_sole_pushes().await;
+            flush(&self.promises.writer, peers).await;
+            while !peers.network.peers().is_empty()
+                && self.repair(self.promises.blocking(sole_paths).await).await
+            {
+                sleep(STOP_PAUSE).await;
+            }
         })
         .await;
     }
 
-    /// Warns of the pushed paths that are neither on a peer nor in the bucket.
-    pub(crate) async fn warn_of_sole_pushes(&self) {
-        let mut paths = self.announcer.blocking(sole_pushes).await.len() as u64;
+    /// Warns of the paths that are neither on a peer nor in the bucket.
+    pub(crate) async fn warn_of_sole_pushes(&self, announcer: &PathAnnouncer) {
+        let peers = &self.promises.peers;
+        let mut paths = self.promises.blocking(sole_paths).await.len() as u64;
         if paths >= SOLE_MAX as u64 {
-            paths = paths.max(self.announcer.replicas.lacking().paths);
+            paths = paths.max(self.promises.shortage.lacking().paths);
+        }
+        if peers.local.config.cluster.replicas > 1 && !peers.view.is_only_member() {
+            paths = paths.max(announcer.noted() as u64);
         }
         if paths > 0 {
             tracing::warn!(
@@ -264,23 +274,7 @@ impl Replicator {
             );
         }
     }
-
-    /// Returns when the copies are made, or no peer takes the rest.
-    async fn copy_sole_pushes(&self) {
-        let find = || self.announcer.blocking(sole_pushes);
-        while !self.peers.network.peers().is_empty()
-            && self
-                .request_copies(find().await, Goal::Copies(2))
-                .await
-                .is_accepted
-        {
-            sleep(STOP_PAUSE).await;
-        }
-    }
 }
-
-/// The caches that a sweep has not finished, each with the path after which it goes on.
-type Sweep = VecDeque<(CacheId, Option<StorePathHash>)>;
 
 /// Tells from the count of their requests whether clients use the node.
 #[derive(Default)]
@@ -299,174 +293,150 @@ impl Clients {
     }
 }
 
-/// When a path needs no more copies.
-#[derive(Clone, Copy)]
-enum Goal {
-    /// This many members hold it, this node included.
-    Copies(usize),
-    /// A connected member holds it. One that is away may never come back.
-    ConnectedHolder,
+/// A path with too few copies.
+struct LackingPath {
+    hash: StorePathHash,
+    is_promised_here: bool,
+    is_elsewhere: bool,
 }
 
-/// The outcome of asking for copies. The directory shows later whether they were made.
-struct Requested {
-    /// The paths that have too few holders.
-    lacking: Vec<PathKey>,
-    /// Whether a peer is fetching any of them.
-    is_accepted: bool,
-    is_all_accepted: bool,
-}
-
-#[derive(Default)]
-pub(crate) struct HandOver {
-    /// NARs that another member now holds.
-    pub(crate) handed_off: u64,
-    /// NARs that no connected member holds.
-    pub(crate) left: u64,
-}
-
-fn plan(
-    announcer: &Announcer,
-    connected: &[NodeId],
-    due: Vec<PathKey>,
-    goal: Goal,
-    declined: &BTreeSet<(NodeId, CacheId)>,
-) -> (Requests, Vec<PathKey>) {
-    let (mut plan, mut lacking) = (Requests::new(), BTreeSet::new());
-
-    for (cache, hash) in due {
-        let Some(record) = announcer.view.unverified_path(cache, &hash) else {
-            // The path was removed, unless its record is still waiting for the log.
-            if announcer.is_noted_by_itself(cache, &hash) {
-                lacking.insert((cache, hash));
-            }
-            continue;
-        };
-        let holders = announcer.view.holders(&record.info.nar_hash);
-        let missing = match goal {
-            Goal::Copies(count) => count.saturating_sub(1 + holders.len()),
-            Goal::ConnectedHolder => {
-                usize::from(!holders.iter().any(|node| connected.contains(node)))
-            }
-        };
-        if missing == 0 {
-            continue;
-        }
-        let may = |node: &NodeId| {
-            !holders.contains(node)
-                && !declined.contains(&(*node, cache))
-                && announcer.view.may_read(*node, cache)
-        };
-        let candidates = connected.iter().copied().filter(may);
-        lacking.insert((cache, hash));
-        for node in choose(record.info.nar_hash.as_bytes(), candidates, missing) {
-            plan.entry((node, cache)).or_default().push(hash);
-        }
-    }
-    (plan, lacking.into_iter().collect())
-}
-
-fn count_lacking(announcer: &Announcer) -> u64 {
-    let copies = announcer.local.config.cluster.replicas;
-    announcer.view.all_lacking_copies(copies).count() as u64
-}
-
-/// Leaves evicted paths out: the directory learns of an eviction only at the next start.
-fn stored_and_lacking(
-    announcer: &Announcer,
+/// One page of the paths of a cache that lack copies, stored here or not, and where to go on.
+fn lacking_page(
+    promises: &Promises,
     id: CacheId,
     after: Option<StorePathHash>,
-) -> ScanPage {
-    let Some(cache) = announcer.local.caches.find_shared(&id) else {
-        return ScanPage::default();
-    };
-    let (store, copies) = (
-        &announcer.local.store,
-        announcer.local.config.cluster.replicas,
-    );
-    let mut page = announcer.view.lacking_copies(id, copies, after);
-    page.paths
-        .retain(|hash| matches!(store.path(&cache.name, hash), Ok(Some(_))));
-    page
-}
-
-/// The paths pushed here that should have a copy, and have none on a peer or in the bucket. Of a
-/// long backlog, only the beginning.
-fn sole_pushes(announcer: &Announcer) -> Vec<PathKey> {
-    if announcer.local.config.cluster.replicas < 2 || announcer.view.is_only_member() {
-        return Vec::new();
-    }
-    let mut pending = BTreeSet::from_iter(announcer.replicas.queued());
-    let lacking = announcer.view.all_lacking_copies(2);
-    let lacking = lacking.filter(|(cache, hash)| !announcer.view.is_durable(*cache, *hash));
-    pending.extend(lacking.take(SOLE_MAX));
-    pending.extend(announcer.noted_paths());
-    // The local row is much quicker to read than a record, whose signature is checked.
-    let is_sole = |&(cache, hash): &PathKey| {
-        let local = announcer.local.caches.find_shared(&cache);
-        let row = local.and_then(|local| announcer.local.store.path(&local.name, &hash).ok()?);
-        row.is_some_and(|row| announcer.view.holders(&row.info.nar_hash).is_empty())
-            && !announcer.view.is_durable(cache, hash)
-    };
-    pending.into_iter().filter(is_sole).collect()
-}
-
-/// Begins to hold paths that another node pushed; returns how many. Waits briefly for earlier copies
-/// to make room.
-pub(crate) async fn fetch_copies(
-    paths: &Arc<ClusterPaths>,
-    id: CacheId,
-    hashes: &[StorePathHash],
-) -> u32 {
-    let local = &paths.announcer.local;
-    let Some(cache) = local.caches.find_shared(&id) else {
-        return 0;
-    };
-    let (mut accepted, deadline) = (0, Instant::now() + ROOM_WAIT_MAX);
-    for hash in hashes {
-        if let Ok(Some(_)) = local.store.path(&cache.name, hash) {
-            accepted += 1;
-        } else if let Some(record) = paths.finder.path(id, *hash).await
-            && let nar = paths.nar(&cache, record)
-            && paths.downloads.can_keep(&nar.spec()).await
-        {
-            let permit = Arc::clone(&paths.copies).acquire_owned();
-            let Ok(permit) = timeout_at(deadline, permit).await else {
-                break;
-            };
-            let Ok(handle) = paths.downloads.start_spooled(nar, Purpose::Copy) else {
-                break;
-            };
-            accepted += 1;
-            spawn(async move {
-                // The download logs a failure.
-                let _ = handle.stored().await;
-                drop(permit);
+) -> (Vec<LackingPath>, Option<StorePathHash>) {
+    let me = promises.peers.me;
+    let census = promises.census(id);
+    let mut lacking = Vec::new();
+    let next = promises.peers.view.with_directory(|directory| {
+        directory.scan(id, after, SCAN_PAGE, |hash, nar| {
+            let copies = census.copies(directory, Build { hash, nar });
+            if !census.roster.lacks(&copies)
+                || lacking
+                    .last()
+                    .is_some_and(|last: &LackingPath| last.hash == hash)
+            {
+                return;
+            }
+            let mut holders = directory.holders(nar).into_iter();
+            lacking.push(LackingPath {
+                hash,
+                is_promised_here: copies.promised_by.contains(&me),
+                is_elsewhere: copies.promised_by.iter().any(|node| *node != me)
+                    || holders.any(|node| census.roster.is_older(node)),
             });
+        })
+    });
+    (lacking, next)
+}
+
+/// All paths that lack copies and are stored here.
+fn all_lacking(promises: &Promises) -> impl Iterator<Item = (CacheId, LackingPath)> {
+    let local = &promises.peers.local;
+    local
+        .caches
+        .shared()
+        .into_iter()
+        .flat_map(move |(id, cache)| {
+            let first = lacking_page(promises, id, None);
+            let pages = std::iter::successors(Some(first), move |(_, next)| {
+                Some(lacking_page(promises, id, Some((*next)?)))
+            });
+            let is_stored = move |path: &LackingPath| {
+                path.is_promised_here
+                    || matches!(local.store.path(&cache.name, &path.hash), Ok(Some(_)))
+            };
+            pages
+                .flat_map(|(paths, _)| paths)
+                .filter(is_stored)
+                .map(move |path| (id, path))
+        })
+}
+
+/// Counts the stored paths that lack copies. Scans the directory.
+pub(crate) fn count_lacking(promises: &Promises) -> u64 {
+    let view = &promises.peers.view;
+    let mut count = 0;
+    for (id, path) in all_lacking(promises) {
+        // Of several builds, one that is not served has no copies.
+        let is_ambiguous =
+            view.with_directory(|directory| directory.builds(id, path.hash).len() > 1);
+        if !is_ambiguous || served_build_lacks(promises, id, &path.hash) {
+            count += 1;
         }
     }
-    accepted
+    count
 }
 
-/// How long a node that leaves waits for others to take over.
-const HAND_OVER_MAX: Duration = Duration::from_secs(30);
-const ANSWER_MAX: Duration = Duration::from_secs(3);
-const HAND_OVER_PAUSE: Duration = Duration::from_millis(250);
+fn served_build_lacks(promises: &Promises, id: CacheId, hash: &StorePathHash) -> bool {
+    let view = &promises.peers.view;
+    let census = promises.census(id);
+    view.path(id, hash).is_some_and(|record| {
+        view.with_directory(|directory| {
+            census
+                .roster
+                .lacks(&census.copies(directory, Build::of(&record.info)))
+        })
+    })
+}
+
+/// The paths that should have a copy, and have none on a peer or in the bucket. Of a long backlog,
+/// only the beginning.
+fn sole_paths(promises: &Promises) -> Vec<PathKey> {
+    let view = &promises.peers.view;
+    if view.is_only_member() {
+        return Vec::new();
+    }
+    let sole = all_lacking(promises)
+        .filter(|(id, path)| !path.is_elsewhere && !view.is_durable(*id, path.hash));
+    sole.map(|(id, path)| (id, path.hash))
+        .take(SOLE_MAX)
+        .collect()
+}
+
+/// The builds of those paths that are stored here as the cluster has them.
+fn stored_builds(promises: &Promises, id: CacheId, hashes: &[StorePathHash]) -> Vec<Build> {
+    let peers = &promises.peers;
+    let Some(cache) = peers.local.caches.find_shared(&id) else {
+        return Vec::new();
+    };
+    let mut builds = Vec::new();
+    for hash in hashes {
+        if let Ok(Some(row)) = peers.local.store.path(&cache.name, hash)
+            && let build = Build::of(&row.info)
+            && peers
+                .view
+                .with_directory(|directory| directory.builds(id, *hash).contains(&build.nar))
+        {
+            builds.push(build);
+        }
+    }
+    builds
+}
+
+fn is_at_risk(promises: &Promises, id: CacheId, hash: &StorePathHash) -> bool {
+    let peers = &promises.peers;
+    let Some(cache) = peers.local.caches.find_shared(&id) else {
+        return false;
+    };
+    matches!(peers.local.store.path(&cache.name, hash), Ok(Some(row)) if !is_safe_elsewhere(peers, (id, &cache), &row.info))
+}
+
 /// How long a node that stops waits for copies. By default, launchd kills a service after 20 s.
 const STOP_MAX: Duration = Duration::from_secs(10);
 const STOP_PAUSE: Duration = Duration::from_millis(100);
 /// Paths that a node that stops looks at.
 const SOLE_MAX: usize = 4096;
-/// Time allowed for a copy before the request is repeated.
-const RETRY_MIN: Duration = Duration::from_secs(10);
-/// While nothing lacks copies and nothing changes.
-const COUNT_EVERY: Duration = Duration::from_secs(10 * 60);
-/// Time for a new member to fetch the logs.
-const PEERS_SETTLE: Duration = Duration::from_secs(1);
-/// While clients use the node, a sweep asks for so many copies after each pause.
+/// Time for copies to arrive, or for a new member to fetch the logs.
+const SETTLE: Duration = Duration::from_secs(1);
+/// Pauses between sweeps that achieve nothing.
+const RETRY_MIN: Duration = Duration::from_secs(4);
+const RETRY_MAX: Duration = Duration::from_secs(5 * 60);
+/// While nothing changes, which is how promises lapse. Longer for a large directory.
+const COUNT_EVERY: Duration = Duration::from_secs(20);
+/// While clients use the node, a long sweep asks for so many copies after each pause.
 const YIELDING_LEN: usize = 4;
 const YIELDING_PAUSE: Duration = Duration::from_millis(30);
-/// Members of earlier versions refuse at once what they have no room for.
-const BUSY_PAUSE: Duration = Duration::from_millis(250);
-/// Well below the time limit of the request.
-const ROOM_WAIT_MAX: Duration = Duration::from_secs(2);
+/// Short in tests, so that they take several.
+const SCAN_PAGE: usize = if cfg!(test) { 16 } else { 512 };

@@ -1,8 +1,8 @@
-//! Re-signs a cache's existing paths after this node receives a new key.
+//! Signs a cache's existing paths after this node receives a new key.
 //!
-//! The cache's owner creates the new key and signs its own paths. Other nodes do the same once they
-//! receive the key. Until then, paths they pushed during a partition that outlasted the old key are
-//! untrusted.
+//! A scan first signs the stored paths, and then adds [notes](crate::jobs::notes) to the cluster's:
+//! an owner of the cache to all, and any other writer to those pushed to it. Until then, paths that
+//! it pushed during a partition that outlasted the old key are untrusted.
 //!
 //! Pending work is marked in the cache's settings, so it resumes after a restart. Without a marker
 //! nothing is read.
@@ -13,15 +13,14 @@ use std::time::Duration;
 
 use attic_p2p::ids::CacheId;
 use attic_store::{CacheName, PathInfo, PublicKey, StorePathHash, TrustedKeys};
-use thiserror::Error;
 
-use crate::caches::announce::GROUP;
+use crate::caches::Cache;
 use crate::caches::publish::SIGN_PAGE;
-use crate::caches::publish_error::PublishError;
 use crate::caches::signatures::{is_signed, sign, without_signatures};
-use crate::caches::{Cache, CacheError};
-use crate::cluster::announce::Announcer;
-use crate::jobs::state::Jobs;
+use crate::cluster::share_error::ShareError;
+use crate::cluster::writer::Writes;
+use crate::jobs::notes::write_notes;
+use crate::jobs::state::{Jobs, JobsCluster};
 use crate::sys::clock::{until_next_idle_poll, until_next_second};
 use crate::sys::worker::Worker;
 
@@ -35,54 +34,73 @@ pub(super) struct Resigner {
 pub(crate) struct Scan {
     /// The key being applied.
     key: PublicKey,
+    stage: Stage,
     after: Option<StorePathHash>,
     /// Whether another pass is needed: a path may have been pushed here, but is not in the log yet.
     again: bool,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Rows,
+    Notes,
+    Done,
+}
+
 impl Scan {
     pub(crate) fn new(key: PublicKey) -> Scan {
-        let (after, again) = (None, false);
-        Scan { key, after, again }
+        Scan {
+            key,
+            stage: Stage::Rows,
+            after: None,
+            again: false,
+        }
     }
 }
 
 impl Worker for Resigner {
     const NAME: &'static str = "resigner";
-    type Error = ResignError;
+    type Error = ShareError;
 
     /// Scans one page of each cache.
-    async fn step(&mut self) -> Result<Duration, ResignError> {
+    async fn step(&mut self) -> Result<Duration, ShareError> {
         let mut scans = std::mem::take(&mut self.scans);
+        let Some(cluster) = self.jobs.cluster.get() else {
+            return Ok(until_next_idle_poll());
+        };
         let mut rest = until_next_second();
         // This node's log is needed to identify the paths pushed here.
-        let Some(announcer) = self
-            .jobs
-            .announcer()
-            .filter(|announcer| announcer.view.is_writable())
-        else {
-            let is_alone = self.jobs.announcer().is_none();
-            return Ok(if is_alone {
-                until_next_idle_poll()
-            } else {
-                rest
-            });
-        };
-        for (id, cache) in announcer.shared() {
+        if !cluster.peers.view.is_writable() {
+            return Ok(rest);
+        }
+        for (id, cache) in self.jobs.local.caches.shared() {
             let Some(key) = due_key(&cache) else { continue };
             let name = cache.name.clone();
             let known = scans.remove(&name).filter(|scan| scan.key == key);
             let mut scan = known.unwrap_or(Scan::new(key));
-            let next = announcer.blocking(move |announcer| -> Result<_, ResignError> {
-                sign_page(announcer, id, &cache, &mut scan)?;
-                if scan.after.is_none() && !scan.again {
-                    announcer.local.caches.signed_with(&cache.name, &scan.key)?;
-                    let key = scan.key.name();
-                    tracing::info!(cache = %cache.name, key, "finished re-signing paths");
-                }
-                Ok(scan.after.and(Some(scan)))
-            });
-            if let Some(scan) = next.await? {
+            let parts = Arc::clone(&cluster);
+            let next = cluster
+                .owners
+                .writer
+                .blocking(move |_| -> Result<_, ShareError> {
+                    if scan.stage == Stage::Rows {
+                        sign_page(&parts, id, &cache, &mut scan)?;
+                    } else {
+                        note_page(&parts, id, &cache, &mut scan)?;
+                    }
+                    if scan.stage == Stage::Done && !scan.again {
+                        parts
+                            .peers
+                            .local
+                            .caches
+                            .signed_with(&cache.name, &scan.key)?;
+                        let key = scan.key.name();
+                        tracing::info!(cache = %cache.name, key, "finished re-signing paths");
+                    }
+                    Ok(scan)
+                });
+            let scan = next.await?;
+            if scan.stage != Stage::Done {
                 rest = PAGE_PAUSE;
                 self.scans.insert(name, scan);
             }
@@ -101,91 +119,108 @@ fn due_key(cache: &Cache) -> Option<PublicKey> {
     (settings.public_key.as_ref() == Some(&key)).then_some(key)
 }
 
-#[derive(Debug, Error)]
-pub(crate) enum ResignError {
-    #[error(transparent)]
-    Publish(#[from] PublishError),
-    #[error(transparent)]
-    Cache(#[from] CacheError),
-}
-
-/// Re-signs the eligible paths of the next page, and renews the records of those pushed here.
+/// Signs the eligible stored paths of the next page.
 ///
 /// A path is eligible if another valid key signed it, or if it was pushed here and signed only
-/// with one of the `held` keys. That signature is then dropped, as the cluster no longer trusts
-/// it. Paths that others pushed with a retired key are left alone: they may be why it was
+/// with a key that this node held before. That signature is then dropped, as the cluster no longer
+/// trusts it. Paths that others pushed with a retired key are left alone: they may be why it was
 /// retired. Retrying after an error is safe.
 pub(crate) fn sign_page(
-    announcer: &Announcer,
+    cluster: &JobsCluster,
     id: CacheId,
     cache: &Cache,
     scan: &mut Scan,
-) -> Result<(), PublishError> {
-    let signing = cache.settings.signing.iter();
-    let held = &TrustedKeys::new(signing.flat_map(|signing| signing.held_keys.clone()));
-    let rows = announcer
-        .local
-        .store
-        .paths(&cache.name, scan.after, SIGN_PAGE)?;
+) -> Result<(), ShareError> {
+    let local = &cluster.peers.local;
+    let rows = local.store.paths(&cache.name, scan.after, SIGN_PAGE)?;
     scan.after = rows.last().map(|row| *row.info.path.hash());
-    let (store_dir, publisher) = (&cache.settings.store_dir, &announcer.local.publisher);
+    if scan.after.is_none() {
+        scan.stage = Stage::Notes;
+        // Pushes that were signed before the key came are in the directory afterwards.
+        return Ok(cluster.owners.writer.barrier().wait()?);
+    }
     let current = TrustedKeys::new([scan.key.clone()]);
-    let is_by = |keys: &TrustedKeys, info: &PathInfo| {
-        let fingerprint = info.fingerprint(store_dir);
-        keys.verify(&fingerprint, &info.signatures).is_some()
-    };
-    let (mut others, mut own) = (Vec::new(), BTreeMap::new());
-    for row in rows.into_iter().filter(|row| !is_by(&current, &row.info)) {
+    let held = held_keys(cache);
+    let mut due = Vec::new();
+    let mut own = Vec::new();
+    for row in rows
+        .into_iter()
+        .filter(|row| !is_by(&current, cache, &row.info))
+    {
         let hash = *row.info.path.hash();
-        let is_trusted = is_signed(cache, &row.info);
-        if !is_trusted && !is_by(held, &row.info) {
-            continue;
-        }
-        let Some(announced) = announcer.view.announced_here(id, &hash) else {
-            if is_trusted {
-                others.push(hash)
-            } else {
-                scan.again |= announcer.is_noted_by_itself(id, &hash)
+        if is_signed(cache, &row.info) {
+            due.push(hash);
+        } else if is_by(&held, cache, &row.info) {
+            // The row's contents may differ from the version pushed here.
+            let store_dir = &cache.settings.store_dir;
+            match cluster.peers.view.announced_here(id, &hash) {
+                Some(record)
+                    if record.info.fingerprint(store_dir) == row.info.fingerprint(store_dir) =>
+                {
+                    due.push(hash);
+                    own.push(row.info);
+                }
+                Some(_) => {}
+                None => scan.again |= cluster.owners.announcer.is_noted_by_itself(id, &hash),
             }
-            continue;
-        };
-        // The row's contents may differ from the version pushed here.
-        let announced = announced.info.fingerprint(store_dir);
-        if is_trusted || row.info.fingerprint(store_dir) == announced {
-            own.insert(hash, announced);
         }
     }
-    let sign_other = |cache: &Cache, info: &mut PathInfo| {
-        if is_signed(cache, info) {
+    let sign_eligible = |cache: &Cache, info: &mut PathInfo| {
+        if own.contains(info) {
+            *info = without_signatures(cache, info, held.keys());
+            sign(cache, info);
+        } else if is_signed(cache, info) {
             sign(cache, info);
         }
     };
-    let sign_own = |cache: &Cache, info: &mut PathInfo| {
-        let fingerprint = info.fingerprint(store_dir);
-        let is_announced = own.get(info.path.hash()) == Some(&fingerprint);
-        if is_signed(cache, info) || (is_announced && is_by(held, info)) {
-            let mut retired = held.keys().to_vec();
-            retired.retain(|key| !cache.own_keys.keys().contains(key));
-            *info = without_signatures(cache, info, &retired);
-            sign(cache, info);
+    let work = || local.publisher.change_page(cache, &due, sign_eligible);
+    cache.lifecycle.while_alive(work).transpose()?;
+    Ok(())
+}
+
+/// Writes the notes for the next page of the cluster's paths, by the rules of [`sign_page`].
+fn note_page(
+    cluster: &JobsCluster,
+    id: CacheId,
+    cache: &Cache,
+    scan: &mut Scan,
+) -> Result<(), ShareError> {
+    let view = &cluster.peers.view;
+    let hashes = view.with_directory(|directory| directory.paths(id, scan.after, SIGN_PAGE));
+    scan.after = hashes.last().copied();
+    if scan.after.is_none() || !cluster.owners.writer.is_accepted(id) {
+        scan.stage = Stage::Done;
+        return Ok(());
+    }
+    let is_owner = cluster.owners.configs.owns(&id)?;
+    let current = TrustedKeys::new([scan.key.clone()]);
+    let held = held_keys(cache);
+    let mut due = Vec::new();
+    for hash in hashes {
+        if !is_owner && !cluster.owners.announcer.is_announced_here(id, &hash) {
+            continue;
         }
-    };
-    let work = || -> Result<(), PublishError> {
-        publisher.change_page(cache, &others, sign_other)?;
-        let own: Vec<StorePathHash> = own.keys().copied().collect();
-        if !announcer.is_accepted(id) {
-            return Ok(());
+        match view.path(id, &hash) {
+            Some(record) if is_by(&current, cache, &record.info) => {}
+            Some(record) => due.push(record.info),
+            None => {
+                let own = view.announced_here(id, &hash).map(|record| record.info);
+                due.extend(own.filter(|info| is_by(&held, cache, info)));
+            }
         }
-        let unwritten = |error| PublishError::Outbox(Arc::new(error));
-        announcer.note_renewal(id, &own).map_err(unwritten)?;
-        for group in own.chunks(GROUP) {
-            publisher.change_page(cache, group, sign_own)?;
-            let _locks = cache.lifecycle.paths.lock(group);
-            announcer.renew(cache, id, group).map_err(unwritten)?;
-        }
-        Ok(())
-    };
-    cache.lifecycle.while_alive(work).unwrap_or(Ok(()))
+    }
+    Ok(write_notes(&cluster.owners.writer, view, (id, cache), due).wait()?)
+}
+
+fn held_keys(cache: &Cache) -> TrustedKeys {
+    let signing = cache.settings.signing.iter();
+    TrustedKeys::new(signing.flat_map(|signing| signing.held_keys.clone()))
+}
+
+/// Whether one of `keys` has signed a path.
+pub(super) fn is_by(keys: &TrustedKeys, cache: &Cache, info: &PathInfo) -> bool {
+    let fingerprint = info.fingerprint(&cache.settings.store_dir);
+    keys.verify(&fingerprint, &info.signatures).is_some()
 }
 
 /// Pause between pages, to let pushes proceed.

@@ -4,11 +4,11 @@
 //! pin needs it. A more recently used path also retains its references, unless the cache disables
 //! that. The cache's creator chooses, since a single node can neither expire paths that others
 //! retain nor retain paths that others expire. In a shared cache, a read on any node counts: nodes
-//! publish reads in their logs at most hourly (`Announcer::announce_touches`), and one connected
-//! writer publishes the removals (`Announcer::expire`). A removal names only the records its
+//! publish reads in their logs at most hourly (`Retention::announce_touches`), and one connected
+//! writer publishes the removals (`Retention::expire`). A removal names only the records its
 //! author knows, so a concurrent push survives. A node that knows the path is still needed, through
 //! a read, pin or referrer that the author had not seen, re-announces the path instead of deleting
-//! it (`Announcer::is_needed_here`).
+//! it (`Retention::is_needed_here`).
 //!
 //! When a period is set or changed, nodes publish their reads at once. Nothing expires under the
 //! new period until those records have had time to arrive (`announce_lag`).
@@ -28,9 +28,8 @@ use attic_store::{CacheName, StoreError, StorePath, StorePathHash};
 
 use crate::api::{EXPIRED_LISTED_MAX, ExpiredPaths, HeldBack};
 use crate::caches::Cache;
-use crate::cluster::announce::Announcer;
-use crate::cluster::announce::uses::{ExpireError, HOUR, announce_after};
 use crate::cluster::peers::Peers;
+use crate::cluster::retention::uses::{ExpireError, HOUR, announce_after};
 use crate::jobs::state::{Jobs, JobsCluster};
 use crate::local::{Local, period};
 use crate::sys::clock::unix_now;
@@ -126,13 +125,13 @@ fn names(
     cache: &Cache,
     paths: &[StorePathHash],
 ) -> Result<Vec<StorePath>, StoreError> {
-    let shared = cache.settings.shared_as.zip(jobs.announcer());
+    let shared = cache.settings.shared_as.zip(jobs.cluster.get());
     let name = |hash: &StorePathHash| {
         if let Some(row) = jobs.local.store.path(&cache.name, hash)? {
             return Ok(Some(row.info.path));
         }
         let elsewhere = shared.as_ref();
-        let record = elsewhere.and_then(|(id, announcer)| announcer.view.path(*id, hash));
+        let record = elsewhere.and_then(|(id, cluster)| cluster.peers.view.path(*id, hash));
         Ok(record.map(|record| record.info.path))
     };
     let listed = paths.iter().take(EXPIRED_LISTED_MAX).map(name);
@@ -151,39 +150,26 @@ enum Outcome {
     HeldBack(&'static str),
 }
 
-/// Records the last local use of a path about to be evicted. Peers would otherwise expire it early.
-pub(crate) fn note_use(announcer: &Announcer, cache: &CacheName, hash: &StorePathHash) {
-    let local = &announcer.local;
-    if let Some(cache) = local.caches.find(cache.as_str())
-        && let Some((id, period)) = cache.settings.shared_as.zip(period(local, &cache))
-        && let Ok(Some(row)) = local.store.path(&cache.name, hash)
-        && let Ok(used_at) = local.store.accessed_at(&row)
-    {
-        let known = announcer.view.touched_at(id, hash).0;
-        let is_new = used_at >= known.saturating_add(announce_after(period).as_secs());
-        let mut evicted = announcer.evicted.lock();
-        if is_new && evicted.len() < EVICTED_MAX {
-            evicted.insert((id, *hash), used_at);
-        }
-    }
-}
-
 /// Each cache's period when its uses were last published, and the time of that.
 #[derive(Default)]
 pub(crate) struct TouchSchedule(BTreeMap<CacheName, (Duration, Instant)>);
 
 impl TouchSchedule {
     /// Publishes the periods and uses that are due, and returns how long to sleep. Blocks.
-    pub(crate) fn announce_uses(&mut self, announcer: &Announcer) -> Result<Duration, ExpireError> {
-        announcer.announce_periods()?;
+    pub(crate) fn announce_uses(&mut self, cluster: &JobsCluster) -> Result<Duration, ExpireError> {
+        let local = &cluster.peers.local;
+        cluster.owners.applier.announce_periods()?;
         let recently = |cache: &Cache, period: Duration| {
             let (by, at) = *self.0.get(&cache.name)?;
             (by == period && at.elapsed() < announce_every(period)).then_some(at)
         };
-        announcer.announce_touches(|cache, period| recently(cache, period).is_none())?;
+        cluster
+            .owners
+            .retention
+            .announce_touches(|cache, period| recently(cache, period).is_none())?;
         let (mut rest, mut next) = (HOUR, BTreeMap::new());
-        for (_, cache) in announcer.shared() {
-            if let Some(period) = period(&announcer.local, &cache) {
+        for (_, cache) in local.caches.shared() {
+            if let Some(period) = period(local, &cache) {
                 let at = recently(&cache, period).unwrap_or_else(Instant::now);
                 rest = rest.min(announce_every(period).saturating_sub(at.elapsed()));
                 next.insert(cache.name.clone(), (period, at));
@@ -196,40 +182,33 @@ impl TouchSchedule {
 
 /// `ahead` is how far this machine's clock is ahead of others, if any other was asked.
 fn expire_shared(
-    JobsCluster {
-        announcer, peers, ..
-    }: &JobsCluster,
+    JobsCluster { owners, peers, .. }: &JobsCluster,
     (id, cache): (CacheId, &Cache),
     period: Duration,
     options: ExpireOptions,
     ahead: Option<Duration>,
 ) -> Result<Outcome, ExpireError> {
-    if cache.settings.left.is_some() || announcer.view.cache(id).is_none() {
+    if cache.settings.left.is_some() || peers.view.cache(id).is_none() {
         return Ok(Outcome::HeldBack(NOT_COMPARED));
     }
     let now = unix_now();
     if options.by_turn && !is_turn(peers, id, now) {
         return Ok(Outcome::Expired(Vec::new()));
     }
-    if !announcer.view.may_write(announcer.me, id) {
+    if !peers.view.may_write(peers.me, id) {
         return Ok(Outcome::HeldBack(READ_ONLY));
     }
     let mut before = expires_before(now, period);
-    if announcer.view.is_only_member() {
+    if peers.view.is_only_member() {
         // No peer can confirm this machine's clock.
-        before = before.min(
-            announcer
-                .local
-                .store
-                .time_before(period + announce_lag(period)),
-        );
+        before = before.min(peers.local.store.time_before(period + announce_lag(period)));
     } else {
         let seen = cache.settings.period_seen;
         let seen = seen.filter(|seen| seen.seconds == period.as_secs());
         let known_for = seen.map_or(0, |seen| now.saturating_sub(seen.at));
         let obstacles = [
             (peers.network.peers().is_empty(), ALONE),
-            (!announcer.view.has_all_of_a_peer(), NOT_COMPARED),
+            (!peers.view.has_all_of_a_peer(), NOT_COMPARED),
             (known_for < announce_lag(period).as_secs(), NEW_PERIOD),
             (ahead.is_none(), NO_CLOCK),
             (ahead > Some(HOUR), CLOCK),
@@ -238,7 +217,10 @@ fn expire_shared(
             return Ok(Outcome::HeldBack(why));
         }
     }
-    match announcer.expire((id, cache), before, options.dry_run) {
+    match owners
+        .retention
+        .expire((id, cache), before, options.dry_run)
+    {
         Err(ExpireError::Log(error)) => {
             tracing::warn!(%error, "nothing expires while a log cannot be read");
             Ok(Outcome::HeldBack(LOG))
@@ -272,8 +254,6 @@ const LOG: &str = "a log cannot be read, so the references between paths are unk
 
 const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// Most unpublished uses of evicted paths held in memory.
-const EVICTED_MAX: usize = 1 << 18;
 
 #[cfg(test)]
 mod tests;

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use crate::bucket::SharedBucket;
-use crate::cluster::announce::Announcer;
 use crate::cluster::current::Current;
 use crate::cluster::peers::Peers;
+use crate::cluster::start::Owners;
 use crate::jobs::history::GcHistory;
 use crate::local::Local;
 use crate::source::cluster_path::ClusterPaths;
@@ -18,7 +18,7 @@ pub(crate) struct Jobs {
 
 /// The parts of the cluster that these jobs use.
 pub(crate) struct JobsCluster {
-    pub(crate) announcer: Arc<Announcer>,
+    pub(crate) owners: Owners,
     pub(crate) peers: Peers,
     pub(crate) paths: Arc<ClusterPaths>,
     pub(crate) bucket: Option<Arc<SharedBucket>>,
@@ -31,9 +31,5 @@ impl Jobs {
             cluster: Current::default(),
             history: Arc::default(),
         }
-    }
-
-    pub(super) fn announcer(&self) -> Option<Arc<Announcer>> {
-        Some(Arc::clone(&self.cluster.get()?.announcer))
     }
 }

@@ -20,6 +20,7 @@ use crate::api::failure::{Failure, Kind};
 use crate::cluster::events::ClusterEvent;
 use crate::cluster::members::now;
 use crate::cluster::query::SecretText;
+use crate::cluster::writer::Writes;
 use crate::jobs::cluster_key::is_admin;
 use crate::service::cluster::Cluster;
 use crate::service::peers::patterns;
@@ -102,27 +103,29 @@ pub(crate) async fn remove(cluster: &Arc<Cluster>, node: &str) -> Result<RightsR
 }
 
 /// Before leaving: a node that joins again must not be an administrator at once.
-pub(super) async fn step_down(cluster: &Cluster) {
-    let announced = cluster.announcer.blocking(|announcer| {
+pub(super) async fn step_down(cluster: &Cluster) -> Result<(), Failure> {
+    let announced = cluster.owners.member_records.blocking(|records| {
         let (key, none) = (
-            announcer.members.admin_key().ok()?,
+            records.members.admin_key().ok()?,
             (Role::Member, Scopes::read_all()),
         );
-        let is_last = announcer
+        let is_last = records
             .view
             .admins()
             .iter()
-            .all(|node| *node == announcer.me);
+            .all(|node| *node == records.view.me);
         // The last one would make itself an administrator again.
         let rights = (!is_last).then(|| {
-            announcer
+            records
                 .members
-                .sign_rights(&key, announcer.me, none, |it| it)
+                .sign_rights(&key, records.view.me, none, |it| it)
         })?;
-        announcer.append(vec![Record::Rights(rights)]);
-        Some(())
+        Some(records.writer.append(vec![Record::Rights(rights)]))
     });
-    announced.await;
+    if let Some(commit) = announced.await {
+        commit.logged().await?;
+    }
+    Ok(())
 }
 
 /// Gives a member the rights of a ticket, unless it has used that before. Blocks on the disk.
@@ -151,7 +154,12 @@ pub(super) fn redeem_for(cluster: &Cluster, member: NodeId, text: &str) -> Resul
     };
     if is_due {
         let rights = members.sign_rights(&key, member, (terms.role, terms.scopes), |it| it);
-        cluster.announcer.append(vec![Record::Rights(rights)]);
+        // The member waits until its own directory has them.
+        cluster
+            .owners
+            .writer
+            .append(vec![Record::Rights(rights)])
+            .detach();
     }
     Ok(is_due)
 }
@@ -204,10 +212,11 @@ pub(super) async fn announce(
         .cluster_key()
         .map_or_else(|| require_admin(cluster), Ok)?;
     let rights = cluster.members.sign_rights(&key, node, terms, change);
-    Ok(cluster
-        .announcer
-        .blocking(|it| it.announce_rights(rights))
-        .await?)
+    let commit = cluster
+        .owners
+        .writer
+        .blocking(|writer| writer.append(vec![Record::Rights(rights)]));
+    Ok(commit.await.logged().await?)
 }
 
 /// Waits a few seconds at most for other members to act. Returns whether they have.
@@ -254,7 +263,9 @@ fn unknown_caches(cluster: &Cluster, scopes: &Scopes) -> Vec<String> {
     // The log may not have a cache that was shared just now.
     names.extend(
         cluster
-            .announcer
+            .peers
+            .local
+            .caches
             .shared()
             .into_iter()
             .map(|(_, cache)| cache.name.clone()),

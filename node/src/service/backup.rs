@@ -14,6 +14,7 @@ use crate::api::admins::{BackupText, RestoreReply};
 use crate::api::failure::{Failure, Kind};
 use crate::cluster::addresses::addresses_of_all;
 use crate::cluster::members::{now, open_ticket};
+use crate::cluster::writer::Writes;
 use crate::service::Services;
 use crate::service::admins::{all, announce, require_admin, until};
 use crate::service::cluster::Cluster;
@@ -66,16 +67,18 @@ pub(crate) async fn restore(services: &Arc<Services>, text: &str) -> Result<Rest
     };
     let cluster = services.require_cluster()?;
     cluster
-        .announcer
+        .owners
+        .member_records
         .blocking(|it| it.members.take_cluster_key(backup.key))
         .await?;
     announce(&cluster, cluster.peers.me, all(), admin_with_backup).await?;
     cluster
-        .announcer
+        .owners
+        .member_records
         .blocking(|it| it.members.renew_certificate())
         .await?;
     let has_keys = || async {
-        let shared = cluster.announcer.shared();
+        let shared = cluster.peers.local.caches.shared();
         !cluster.view.has_pending_rights(cluster.peers.me)
             && cluster.view.unopened_caches() == 0
             && shared.len() == cluster.view.caches().len()
@@ -101,7 +104,7 @@ async fn join(services: &Arc<Services>, backup: &Backup) -> Result<JoinReply, Fa
                 not_after: now().plus(TICKET_LIFETIME),
             };
             let ticket = open_ticket(&backup.key, genesis.clone(), terms, addresses.to_vec());
-            match join_with(services, ticket.map_err(Failure::internal)?).await {
+            match join_with(services, ticket.map_err(Failure::internal)?, false).await {
                 Err(failure) if failure.kind == Kind::NobodyReached => {
                     failures.push(failure.message)
                 }

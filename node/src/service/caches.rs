@@ -32,7 +32,7 @@ pub(crate) fn create_cache(
     let cluster = match (settings.shared, services.cluster.get()) {
         (Some(false), _) | (None, None) => None,
         (Some(true), _) => Some(cluster_to_share(services, name)?),
-        (None, Some(cluster)) if cluster.announcer.may_found(name) => Some(cluster),
+        (None, Some(cluster)) if cluster.members.may_write(name) => Some(cluster),
         (None, Some(_)) => {
             unshared_because = Some(no_right_to(name));
             None
@@ -82,13 +82,14 @@ pub(crate) fn patch_cache(
                 || patch.store_dir.is_some()
                 || patch.retention_period.is_some()
                 || patch.keep_references.is_some();
-            let _editing = cluster.announcer.editing.lock();
+            let _editing = cluster.owners.configs.editing.lock();
             if is_for_all {
                 cluster
-                    .announcer
+                    .owners
+                    .applier
                     .change_cache(id, None, |config| local.copy_settings(&settings, config))?;
             }
-            cluster.announcer.between_adoptions(save)?
+            cluster.owners.applier.between_adoptions(save)?
         }
         None => save()?,
     };
@@ -104,7 +105,7 @@ pub(crate) fn patch_cache(
 /// The cluster, if this node may share a cache of this name.
 fn cluster_to_share(services: &Services, name: &CacheName) -> Result<Arc<Cluster>, Failure> {
     let cluster = services.require_cluster()?;
-    if cluster.announcer.may_found(name) {
+    if cluster.members.may_write(name) {
         Ok(cluster)
     } else {
         Err(Failure::new(Kind::Forbidden, no_right_to(name)))
@@ -113,7 +114,7 @@ fn cluster_to_share(services: &Services, name: &CacheName) -> Result<Arc<Cluster
 
 /// Shares a local cache and returns its updated state.
 fn share(services: &Services, cluster: &Cluster, cache: &Cache) -> Result<Arc<Cache>, Failure> {
-    cluster.announcer.share(cache)?;
+    cluster.owners.configs.share(cache)?;
     find_cache(services, &cache.name)
 }
 
@@ -140,12 +141,13 @@ fn check_shared(cache: &Cache, patch: &CachePatch) -> Result<(), Failure> {
 pub(crate) fn destroy_cache(services: &Services, name: &CacheName) -> Result<Arc<Cache>, Failure> {
     let cache = find_cache(services, name)?;
     match services.shared(&cache) {
-        Some((id, cluster)) if !cluster.announcer.owns(&id)? => {
-            let ended = cluster.announcer.end_cache(id);
+        Some((id, cluster)) if !cluster.owners.configs.owns(&id)? => {
+            let ended = cluster.owners.configs.end_cache(id);
             ended.map_err(|error| with_admins(&cluster, error.into()))?;
         }
         Some((id, cluster)) => cluster
-            .announcer
+            .owners
+            .applier
             .change_cache(id, None, |config| config.destroyed = true)?,
         None => {}
     }
@@ -158,7 +160,7 @@ pub(crate) fn destroy_cache(services: &Services, name: &CacheName) -> Result<Arc
     Ok(cache)
 }
 
-/// Switches to another signing key and re-signs every path. Blocks on the disk.
+/// Switches to another signing key and signs the stored paths with it. Blocks on the disk.
 pub(crate) fn replace_key(
     services: &Services,
     name: &CacheName,
@@ -174,15 +176,15 @@ pub(crate) fn replace_key(
             let rotate = |config: &mut CacheConfig| {
                 config.rotate_key(secret.public(), old_until.map(UnixTime))
             };
-            cluster.announcer.change_cache(*id, Some(&secret), rotate)?;
+            cluster
+                .owners
+                .applier
+                .change_cache(*id, Some(&secret), rotate)?;
             find_cache(services, name)?
         }
         None => services.local.caches.replace_key(name, secret, old_until)?,
     };
     let signed = services.local.publisher.sign_all(&cache)?;
-    if let Some((_, cluster)) = shared {
-        cluster.announcer.announce_again(&cache)?;
-    }
     tracing::info!(cache = %cache.name, key = cache.public_key().as_ref().map(PublicKey::name), signed, "key replaced");
     Ok(cache)
 }
@@ -227,8 +229,8 @@ pub(crate) async fn retire_key(
         paths @ 1.. if !force => Err(Failure::new(
             Kind::Conflict,
             format!(
-                "paths that only this key has signed cannot be fetched and signed again ({paths}): start \
-             the members that have them, or give them up with --force"
+                "members of an older version would lose paths that only this key has signed ({paths}): start \
+                 the members that have them, upgrade the older ones, or go on with --force"
             ),
         )),
         _ => find_cache(services, name),
@@ -245,12 +247,12 @@ fn own_or_alone(
     let Some((id, cluster)) = services.shared(cache) else {
         return Ok(None);
     };
-    if cluster.announcer.owns(&id)? && cluster.announcer.is_accepted(id) {
+    if cluster.owners.configs.owns(&id)? && cluster.owners.writer.is_accepted(id) {
         Ok(Some((id, cluster)))
     } else {
         Err(with_admins(
             &cluster,
-            cluster.announcer.not_owner_error(id).into(),
+            cluster.owners.configs.not_owner_error(id).into(),
         ))
     }
 }
@@ -270,7 +272,7 @@ pub(crate) fn shared_to_write(
         return Ok(Some((id, cluster)));
     }
     let name = &cache.name;
-    if cluster.announcer.is_accepted(id) && !cluster.view.is_revoked(cluster.peers.me) {
+    if cluster.owners.writer.is_accepted(id) && !cluster.view.is_revoked(cluster.peers.me) {
         let message = format!(
             "this node joined its cluster just now and cannot change {name} yet: try again"
         );

@@ -9,7 +9,6 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use crate::bucket::SharedBucket;
 use crate::builds::Builds;
 use crate::cluster::addresses::AddressBook;
-use crate::cluster::announce::Announcer;
 use crate::cluster::error::ClusterError;
 use crate::cluster::files::{ClusterFiles, Credentials, NAMES};
 use crate::cluster::finder::Finder;
@@ -20,7 +19,7 @@ use crate::cluster::provenance::Provenance;
 use crate::cluster::pull::PullClient;
 use crate::cluster::runtime::{Counters, RuntimeEvent};
 use crate::cluster::signings::Signings;
-use crate::cluster::start::{Started, start};
+use crate::cluster::start::{Owners, Started, start};
 use crate::cluster::tasks::ClusterTasks;
 use crate::cluster::view::DirectoryView;
 use crate::download::Downloads;
@@ -34,8 +33,9 @@ use crate::durable::write_behind::WriteBehind;
 use crate::exchange::Exchange;
 use crate::jobs::announce::{announce_backlog, prune_when_due};
 use crate::jobs::cluster_key::follow_rights;
-use crate::jobs::handover::hand_over_when_full;
+use crate::jobs::handover::{hand_over_when_full, review_when_due};
 use crate::jobs::persist::{persist, save_names};
+use crate::jobs::promiser::Promiser;
 use crate::jobs::renewal::renew;
 use crate::jobs::replicate::Replicator;
 use crate::jobs::state::{Jobs, JobsCluster};
@@ -61,7 +61,8 @@ pub(crate) struct Cluster {
     pub(crate) name: String,
     pub(crate) view: DirectoryView,
     pub(crate) members: Arc<Members>,
-    pub(crate) announcer: Arc<Announcer>,
+    pub(crate) owners: Owners,
+    pub(crate) promiser: Arc<Promiser>,
     pub(crate) peers: Peers,
     pub(crate) finder: Arc<Finder>,
     pub(crate) addresses: Arc<AddressBook>,
@@ -105,7 +106,7 @@ impl Cluster {
         let started = start(local, credentials, newcomer, &tasks).await?;
         let (sources, progress) = sources(&started, bucket.clone(), &resolver.downloads, &tasks);
         let Started {
-            announcer,
+            owners,
             peers,
             exchange,
             ..
@@ -136,7 +137,11 @@ impl Cluster {
             },
         };
         let collector = bucket.map(|bucket| {
-            let writer = Arc::new(WriteBehind::new(bucket, Arc::clone(paths)));
+            let writer = Arc::new(WriteBehind::new(
+                bucket,
+                Arc::clone(paths),
+                owners.configs.clone(),
+            ));
             let (checker, history) = (Arc::clone(checker), Arc::clone(&jobs.history));
             Arc::new(BucketCollector::new(
                 writer,
@@ -149,7 +154,12 @@ impl Cluster {
         let cluster = Cluster {
             builds: Builds::new(local.clone(), peers.clone(), names.clone(), nix_stores),
             view: peers.view.clone(),
-            members: Arc::clone(&announcer.members),
+            members: Arc::clone(&owners.member_records.members),
+            promiser: Arc::new(Promiser::new(
+                owners.promises.clone(),
+                Arc::clone(paths),
+                tasks.clone(),
+            )),
             finder: started.finder,
             addresses: started.addresses,
             pulls: Arc::new(PullClient::new(peers.network.clone(), exchange.clone())),
@@ -157,7 +167,7 @@ impl Cluster {
             id,
             name,
             names,
-            announcer,
+            owners,
             peers,
             exchange,
             signings,
@@ -171,16 +181,37 @@ impl Cluster {
     }
 
     fn start_jobs(&self) {
-        let (announcer, peers) = (|| self.announcer.clone(), || self.peers.clone());
+        let Owners {
+            member_records,
+            promises,
+            announcer,
+            configs,
+            applier,
+            ..
+        } = &self.owners;
+        let peers = || self.peers.clone();
         let tasks = &self.tasks;
-        tasks.spawn(persist(announcer(), self.addresses.clone()));
-        tasks.spawn(announce_backlog(announcer()));
-        tasks.spawn(prune_when_due(announcer(), self.peers.events.clone()));
-        tasks.spawn(save_names(announcer(), peers(), self.names.clone()));
-        tasks.spawn(renew(announcer(), peers()));
-        tasks.spawn(follow_rights(announcer(), peers()));
+        tasks.spawn(persist(
+            member_records.clone(),
+            applier.clone(),
+            self.addresses.clone(),
+        ));
+        tasks.spawn(announce_backlog(announcer.clone(), configs.clone()));
+        tasks.spawn(prune_when_due(
+            applier.clone(),
+            announcer.clone(),
+            self.peers.events.clone(),
+        ));
+        tasks.spawn(save_names(
+            member_records.clone(),
+            peers(),
+            self.names.clone(),
+        ));
+        tasks.spawn(renew(member_records.clone(), peers()));
+        tasks.spawn(follow_rights(member_records.clone(), peers()));
         tasks.spawn(self.replicator().run());
-        tasks.spawn(hand_over_when_full(announcer(), peers()));
+        tasks.spawn(hand_over_when_full(self.promiser.clone()));
+        tasks.spawn(review_when_due(promises.clone(), announcer.clone()));
         tasks.spawn(self.providers.nix_store.clone().announce());
         tasks.spawn(self.sources.nix_stores.clone().watch_members());
         tasks.spawn(self.builds.exchange.clone().run());
@@ -223,13 +254,13 @@ impl Cluster {
         self.collector.as_ref().filter(|_| self.peers.am_keeper())
     }
 
-    pub(super) fn replicator(&self) -> Replicator {
-        Replicator::new(Arc::clone(&self.announcer), self.peers.clone())
+    fn replicator(&self) -> Replicator {
+        Replicator::new(Arc::clone(&self.promiser))
     }
 
     pub(super) fn for_jobs(&self) -> JobsCluster {
         JobsCluster {
-            announcer: Arc::clone(&self.announcer),
+            owners: self.owners.clone(),
             peers: self.peers.clone(),
             paths: Arc::clone(self.paths()),
             bucket: self.bucket().cloned(),
@@ -238,7 +269,12 @@ impl Cluster {
 
     pub(super) fn delegates(&self) -> Delegates {
         let (peers, pulls) = (self.peers.clone(), Arc::clone(&self.pulls));
-        Delegates::new(peers, pulls, self.announcer.clone(), self.finder.clone())
+        Delegates::new(
+            peers,
+            pulls,
+            self.owners.announcer.clone(),
+            self.finder.clone(),
+        )
     }
 
     /// Before a stop: hands new paths over to the peers and to the bucket's journal.
@@ -247,7 +283,9 @@ impl Cluster {
         if let Some(keeper) = self.keeper() {
             keeper.writer.backlog.finish().await;
         }
-        self.replicator().warn_of_sole_pushes().await;
+        self.replicator()
+            .warn_of_sole_pushes(&self.owners.announcer)
+            .await;
     }
 
     /// Stops all tasks and waits for them.
@@ -282,13 +320,13 @@ fn sources(
     mpsc::Receiver<attic_p2p::provider::Event>,
 ) {
     let Started {
-        announcer,
+        owners,
         peers,
         finder,
         exchange,
         ..
     } = started;
-    let local = &announcer.local;
+    let local = &peers.local;
     let provenance = Arc::new(Provenance::new(Arc::clone(local), peers.view.clone()));
     let holders = Arc::new(ClusterHolders {
         local: Arc::clone(local),
@@ -300,7 +338,7 @@ fn sources(
     let (chunks, progress) = ChunkFetcher::new(exchange.clone(), bucket.clone(), holders);
     let paths = Arc::new(ClusterPaths {
         downloads: Arc::clone(downloads),
-        announcer: Arc::clone(announcer),
+        announcer: Arc::clone(&owners.announcer),
         finder: Arc::clone(finder),
         peers: peers.clone(),
         copies: Arc::new(Semaphore::new(COPIES_MAX)),

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use attic_store::SecretKey;
 
+use crate::api::JoinRequest;
 use crate::api::{CachePatch, RetentionPeriod, ticket_cluster};
 use crate::config::CacheConfig;
 use crate::pasted;
@@ -65,7 +66,11 @@ impl Declared {
             return Ok(());
         }
         if !is_member {
-            let joined = join(services, &ticket)
+            let request = JoinRequest {
+                ticket: ticket.to_string(),
+                temporary: false,
+            };
+            let joined = join(services, &request)
                 .await
                 .map_err(|failure| failure.message)?;
             tracing::info!(cluster = joined.name, "joined with mesh.ticket-file");

@@ -6,10 +6,11 @@ use crate::api::failure::{Failure, Kind};
 use crate::auth::token_store::TokenStoreError;
 use crate::caches::CacheError;
 use crate::caches::publish_error::PublishError;
-use crate::cluster::announce::ShareError;
-use crate::cluster::announce::uses::ExpireError;
 use crate::cluster::files::ClusterFileError;
 use crate::cluster::members::IssueError;
+use crate::cluster::retention::uses::ExpireError;
+use crate::cluster::share_error::ShareError;
+use crate::cluster::writer::Unlogged;
 use crate::service::sessions::SessionError;
 use crate::sys::task::blocking;
 
@@ -36,15 +37,23 @@ impl From<ShareError> for Failure {
         match error {
             ShareError::NotOwner | ShareError::Orphaned => Failure::new(Kind::Forbidden, error),
             ShareError::OldOwner => Failure::new(Kind::Conflict, error),
-            ShareError::Pins | ShareError::NotInLog | ShareError::Unlogged | ShareError::NoKey => {
-                Failure::new(Kind::Busy, error)
-            }
+            ShareError::OutOfTouch
+            | ShareError::NotInLog
+            | ShareError::Unlogged(_)
+            | ShareError::NoKey => Failure::new(Kind::Busy, error),
             ShareError::Cache(error) => error.into(),
             ShareError::Store(error) => error.into(),
-            ShareError::Outbox(_) | ShareError::File(_) | ShareError::Keys(_) => {
-                Failure::internal(error)
-            }
+            ShareError::Outbox(_)
+            | ShareError::File(_)
+            | ShareError::Keys(_)
+            | ShareError::Log(_) => Failure::internal(error),
         }
+    }
+}
+
+impl From<Unlogged> for Failure {
+    fn from(error: Unlogged) -> Failure {
+        Failure::new(Kind::Busy, error)
     }
 }
 

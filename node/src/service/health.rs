@@ -3,6 +3,7 @@
 use attic_store::clock_offset::ClockOffset;
 
 use crate::api::bucket::BucketView;
+use crate::api::cluster::CopiesLack;
 use crate::api::insight::Problem;
 use crate::api::insight::Severity::{Error, Notice, Warning};
 use crate::api::sharing::{OfferStatus, ShareState};
@@ -115,11 +116,19 @@ fn announcing(cluster: &ClusterStatus) -> Option<Problem> {
 }
 
 fn copies(cluster: &ClusterStatus, has_bucket: bool) -> Option<Problem> {
-    let (paths, stalled) = (cluster.paths_lacking_copies, cluster.copies_stalled_seconds);
-    let detail = format!("{paths} of those pushed here");
+    let paths = cluster.paths_lacking_copies;
+    let stalled = cluster.copies_stalled_seconds;
+    let single = cluster.paths_with_one_copy;
+    let detail = format!("{paths} of those stored here, {single} with one copy");
+    if cluster.copies_lack_because == Some(CopiesLack::NoRoom) {
+        let severity = if single > 0 { Warning } else { Notice };
+        let title = "Paths lack their copies, because no other member has room";
+        let remedy = "Raise `store.size-cap` or free disk space on a member, add a member or a bucket, or remove paths.";
+        return Some(severity.of(title, detail, remedy));
+    }
     if stalled >= COPIES_STALLED_AFTER {
         let severity = if has_bucket { Notice } else { Warning };
-        let remedy = "Check that another member is on and has room, or lower `mesh.replicas`.";
+        let remedy = "Check that another member is on, or lower `mesh.replicas`.";
         return Some(severity.of("Paths lack their copies on other members", detail, remedy));
     }
     // Every push lacks its copies for a moment.

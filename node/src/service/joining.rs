@@ -10,7 +10,7 @@ use attic_p2p::membership::ticket::{Ticket, TicketError};
 use attic_store::CacheName;
 use tokio::time::timeout;
 
-use crate::api::cluster::{JoinReply, JoinedCache, RenamedCache};
+use crate::api::cluster::{JoinReply, JoinRequest, JoinedCache, RenamedCache};
 use crate::api::failure::{Failure, Kind};
 use crate::cluster::events::ClusterEvent;
 use crate::cluster::files::ClusterFiles;
@@ -21,13 +21,18 @@ use crate::service::membership::start;
 use crate::sys::task::{joined, spawn};
 
 /// Joins the ticket's cluster, and waits for its caches.
-pub(crate) async fn join(services: &Arc<Services>, ticket: &str) -> Result<JoinReply, Failure> {
-    join_with(services, ticket.trim().parse().map_err(ticket_failure)?).await
+pub(crate) async fn join(
+    services: &Arc<Services>,
+    request: &JoinRequest,
+) -> Result<JoinReply, Failure> {
+    let ticket = request.ticket.trim().parse().map_err(ticket_failure)?;
+    join_with(services, ticket, request.temporary).await
 }
 
 pub(super) async fn join_with(
     services: &Arc<Services>,
     ticket: Ticket,
+    is_temporary: bool,
 ) -> Result<JoinReply, Failure> {
     let _membership = services.membership.lock().await;
     if let Some(cluster) = services.cluster.get() {
@@ -55,6 +60,9 @@ pub(super) async fn join_with(
             replaced.map_err(Failure::internal)?;
         }
         files.found(&credentials)?;
+        if is_temporary {
+            files.mark_temporary()?;
+        }
         Ok(files.take_back_owned(credentials.genesis.cluster_id())?)
     });
     stored.await?;
@@ -125,12 +133,13 @@ pub(crate) async fn settle(
     let settled = services.blocking(move |services| {
         let made = make_room(services, &cluster, &local);
         // From now on caches of this node keep their names.
-        cluster.announcer.settle();
+        cluster.owners.applier.settle();
         let adopted = cluster
-            .announcer
+            .owners
+            .applier
             .adopt_caches()
-            .and_then(|()| cluster.announcer.finish_rejoining())
-            .and_then(|()| cluster.announcer.take_keys());
+            .and_then(|()| cluster.owners.applier.finish_rejoining())
+            .and_then(|()| cluster.owners.applier.take_keys());
         let made = made?;
         adopted.map_err(Failure::internal)?;
         Ok(made)
@@ -164,8 +173,8 @@ fn make_room(
 ) -> Result<(Vec<RenamedCache>, Vec<CacheName>), Failure> {
     let (caches, store) = (&services.local.caches, &services.local.store);
     let (mut renamed, mut dropped) = (Vec::new(), Vec::new());
-    for (id, name, config) in cluster.announcer.readable_caches() {
-        let returns = cluster.announcer.left_behind(id, &config);
+    for (id, name, config) in cluster.owners.applier.readable_caches() {
+        let returns = cluster.owners.applier.left_behind(id, &config);
         let is_here =
             caches.find_shared(&id).is_some() || returns.map_err(Failure::internal)?.is_some();
         let taken = caches.find(name.as_str());

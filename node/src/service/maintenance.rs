@@ -114,7 +114,8 @@ pub(crate) async fn wait_for_bucket(
     let cache = services.local.caches.find(request.cache.as_str());
     let cache = cache.ok_or_else(no_such_cache)?;
     wait_until_durable(
-        &cluster.announcer,
+        &cluster.owners.announcer,
+        &cluster.owners.configs,
         &cluster.peers,
         cluster.backlog(),
         &cache,

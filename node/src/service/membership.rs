@@ -12,13 +12,14 @@ use attic_p2p::record::Record;
 use crate::api::cluster::{ClusterCreated, LeaveReply, LeaveRequest, RevokeReply};
 use crate::api::failure::{Failure, Kind};
 use crate::caches::Cache;
-use crate::cluster::announce::ShareError;
 use crate::cluster::error::ClusterError;
 use crate::cluster::files::{ClusterFiles, Credentials};
 use crate::cluster::flush::depart;
 use crate::cluster::members::founder;
 use crate::cluster::names::host_name;
+use crate::cluster::share_error::ShareError;
 use crate::jobs::cluster_key::has_other_holder;
+use crate::jobs::leave::hand_over_all;
 use crate::service::cluster::Cluster;
 use crate::service::errors::try_blocking;
 use crate::service::reactor::react;
@@ -53,11 +54,16 @@ pub(crate) async fn leave(
                            it nobody is let in or revoked any more";
             return Err(Failure::new(Kind::HoldsClusterKey, message));
         }
-        admins::step_down(&cluster).await;
+        admins::step_down(&cluster).await?;
     }
-    let announcer = Arc::clone(&cluster.announcer);
-    let _leaving = announcer.replicas.leaving.write().await;
-    let handed_over = cluster.replicator().hand_over().await;
+    let promises = Arc::clone(&cluster.owners.promises);
+    let _leaving = promises.leaving.write().await;
+    let handed_over = hand_over_all(
+        &cluster.promiser,
+        &cluster.owners.announcer,
+        &cluster.exchange,
+    )
+    .await?;
     detach(services, cluster).await?;
     Ok(LeaveReply {
         handed_off: handed_over.handed_off,
@@ -68,10 +74,10 @@ pub(crate) async fn leave(
 /// Ends the membership, and makes the shared caches local. The caller holds the membership lock.
 pub(super) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> Result<(), Failure> {
     let is_forked = cluster.view.is_quarantined(cluster.peers.me);
-    depart(&cluster.announcer, &cluster.peers).await;
+    depart(&cluster.owners.member_records, &cluster.peers).await;
     services.set_cluster(None);
     cluster.stop().await;
-    cluster.announcer.drain().await;
+    cluster.owners.writer.drain().await;
     let local = Arc::clone(&services.local);
     let done = try_blocking(move || {
         let (files, caches) = (ClusterFiles::new(&local.data), &local.caches);
@@ -122,14 +128,15 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
         members.withdraw_tickets_of_revoked()
     });
     let withdrawn = withdrawn.await;
-    let announcer = Arc::clone(&cluster.announcer);
-    blocking(move || {
-        announcer.append(vec![Record::Revoke(revocation)]);
+    let configs = Arc::clone(&cluster.owners.configs);
+    let announced = blocking(move || {
+        let commit = configs.writer.append(vec![Record::Revoke(revocation)]);
         // Seal future pushes under keys the revoked node does not receive.
-        announcer.grant_to_all()
-    })
-    .await?;
+        configs.grant_to_all().map(|()| commit)
+    });
+    let commit = announced.await?;
     cluster.peers.ban_revoked(node).await;
+    commit.logged().await?;
     let local_name = |id, name| {
         services
             .local
@@ -146,8 +153,6 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
             .is_some_and(|it| it.scopes.may_write(&config.genesis.name))
             && orphaned.iter().all(|(other, _)| other != id)
     });
-    // The next command must not count on this node, as an administrator least of all.
-    admins::until(&cluster, || async { cluster.view.is_revoked(node) }).await;
     Ok(RevokeReply {
         tickets_withdrawn: withdrawn.map_err(Failure::internal)?,
         caches: orphaned
@@ -202,7 +207,7 @@ pub(super) async fn found(
     let done = services.blocking(move |services| {
         for cache in services.local.caches.snapshot().values() {
             if is_wanted(cache) && cache.settings.shared_as.is_none() {
-                shared.announcer.share(cache)?;
+                shared.owners.configs.share(cache)?;
             }
         }
         Ok(())

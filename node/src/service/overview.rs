@@ -129,7 +129,7 @@ pub(crate) fn brief(services: &Services) -> Option<ClusterStatus> {
     );
     admins.retain(|node| !cluster.view.has_pending_rights(*node));
     admins.extend(known.issues.then_some(known.node));
-    let lacking = cluster.announcer.replicas.lacking();
+    let lacking = cluster.owners.promises.shortage.lacking();
     let stalled = (lacking.paths > 0).then(|| unix_now().saturating_sub(lacking.since));
     Some(ClusterStatus {
         name: cluster.name.clone(),
@@ -140,9 +140,11 @@ pub(crate) fn brief(services: &Services) -> Option<ClusterStatus> {
         certificate_expires: cluster.members.certificate_expires(),
         revoked: revoked(&cluster),
         forked: cluster.view.is_quarantined(cluster.peers.me),
-        untold_paths: cluster.announcer.unannounceable_paths(),
-        paths_to_announce: cluster.announcer.paths_ahead_of_pages(),
+        untold_paths: cluster.owners.announcer.unannounceable_paths(),
+        paths_to_announce: cluster.owners.announcer.paths_ahead_of_pages(),
         paths_lacking_copies: lacking.paths,
+        paths_with_one_copy: lacking.single,
+        copies_lack_because: lacking.because,
         copies_stalled_seconds: stalled.unwrap_or(0),
         lasting: is_lasting(&cluster),
         admins: admins.len() as u64,

@@ -2,15 +2,14 @@
 
 use std::sync::Arc;
 
+use attic_p2p::copies::Answer;
 use attic_p2p::ids::NodeId;
 use attic_p2p::signed::Signed;
 
 use crate::cluster::countersign::countersign;
-use crate::cluster::eviction::promise;
 use crate::cluster::peer_exchange::{self, peers_for};
 use crate::cluster::query::{Query, Reply};
 use crate::cluster::store_query::StoreQuery;
-use crate::jobs::replicate::fetch_copies;
 use crate::service::cluster::Cluster;
 use crate::service::pushed_by::answer_pushed_by;
 use crate::service::sign_for_peer::sign_for;
@@ -25,14 +24,31 @@ pub(super) async fn respond(
     query: Query,
 ) -> Option<Reply> {
     Some(match query {
-        Query::Hold { cache, .. }
-            if !cluster.view.may_write(from, cache) || cluster.announcer.replicas.is_leaving() =>
-        {
-            Reply::Hold { accepted: 0 }
+        Query::Keep(request) => Reply::Keep(cluster.promiser.answer(from, request).await),
+        Query::Hold { cache, hashes } => {
+            let answers = cluster
+                .promiser
+                .answer_older(from, (cache, hashes), false)
+                .await;
+            let accepted = answers
+                .iter()
+                .filter(|answer| matches!(answer, Answer::Promised | Answer::Working));
+            Reply::Hold {
+                accepted: accepted.count() as u32,
+            }
         }
-        Query::Hold { cache, hashes } => Reply::Hold {
-            accepted: fetch_copies(cluster.paths(), cache, &hashes).await,
-        },
+        Query::Promise { cache, hashes } => {
+            let answers = cluster
+                .promiser
+                .answer_older(from, (cache, hashes), true)
+                .await;
+            Reply::Promise(
+                answers
+                    .iter()
+                    .map(|answer| *answer == Answer::Promised)
+                    .collect(),
+            )
+        }
         Query::PushedBy(request) => answer_pushed_by(&cluster, services, from, request).await?,
         Query::Store(query) => {
             if query == StoreQuery::Changed {
@@ -49,15 +65,19 @@ pub(super) async fn respond(
 fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: Query) -> Option<Reply> {
     match query {
         Query::Paths { cache, hashes } => {
-            let may = cluster.view.may_read(from, cache);
+            let may = cluster.view.may_read(from, cache) && !cluster.view.is_out_of_touch();
             let found = hashes.iter().map(|hash| {
                 let local = cluster
-                    .announcer
+                    .peers
                     .local
                     .caches
                     .find_shared(&cache)
                     .filter(|_| may)?;
-                cluster.announcer.path_record(&local, cache, hash).ok()?
+                cluster
+                    .owners
+                    .announcer
+                    .path_record(&local, cache, hash)
+                    .ok()?
             });
             Some(Reply::paths(found))
         }
@@ -75,17 +95,11 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: Query) -> Optio
             );
             Some(Reply::Peers(peers))
         }
-        Query::Promise { cache, hashes } => Some(Reply::Promise(promise(
-            &cluster.announcer,
-            from,
-            cache,
-            &hashes,
-        ))),
         Query::Blob { cache, key } => Some(Reply::Blob(cluster.peers.blob_for(from, cache, &key))),
         Query::ClusterKey => Some(Reply::ClusterKey(admins::key_for(cluster, from))),
         Query::IsAdmin => Some(Reply::IsAdmin(cluster.members.issues())),
         Query::Redeem(ticket) => Some(Reply::Redeem(admins::redeem_for(cluster, from, &ticket.0))),
-        Query::IsLeaving => Some(Reply::IsLeaving(cluster.announcer.replicas.is_leaving())),
+        Query::IsLeaving => Some(Reply::IsLeaving(cluster.owners.promises.is_leaving())),
         Query::Claims(report) => Some(Reply::Claims(cluster.builds.exchange.respond(from, report))),
         Query::Clock => Some(Reply::Clock(unix_now())),
         Query::Vouch { cache, hashes } => Some(countersign(&cluster.peers, from, cache, &hashes)),
@@ -95,6 +109,8 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: Query) -> Optio
         }
         // Answered above or by the replica.
         Query::Hold { .. }
+        | Query::Keep(_)
+        | Query::Promise { .. }
         | Query::PushedBy(_)
         | Query::Pull(_)
         | Query::Sign(_)

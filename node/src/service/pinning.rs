@@ -8,7 +8,7 @@ use crate::api::failure::{Failure, Kind};
 use crate::api::{PinPut, PinView};
 use crate::caches::Cache;
 use crate::cluster::flush::log_reaches_all;
-use crate::cluster::pins::{PinError, members_needing_pin};
+use crate::cluster::retention::pins::{PinError, members_needing_pin};
 use crate::service::Services;
 use crate::service::caches::shared_to_write;
 use crate::service::remove::elsewhere;
@@ -46,11 +46,8 @@ pub(crate) async fn pin(
             PinError::OutOfReach(_) | PinError::NoKeeper(_) => Failure::new(Kind::Conflict, error),
             PinError::Store(error) => error.into(),
         })?;
-        if cluster.announcer.pin((id, &cache), &pin)? {
-            Ok((pin, Some((cluster, members))))
-        } else {
-            Err(log_not_writable())
-        }
+        cluster.owners.retention.pin((id, &cache), &pin)?;
+        Ok((pin, Some((cluster, members))))
     });
     let (pin, shared) = set.await?;
     if let Some((cluster, members)) = shared
@@ -69,10 +66,7 @@ pub(crate) async fn unpin(
     pin: String,
 ) -> Result<(), Failure> {
     let removed = services.blocking(move |services| match shared_to_write(services, &cache)? {
-        Some((id, cluster)) => {
-            let removed = cluster.announcer.unpin(id, &pin)?;
-            removed.ok_or_else(log_not_writable)
-        }
+        Some((id, cluster)) => Ok::<_, Failure>(cluster.owners.retention.unpin(id, &pin)?),
         None => Ok(services.local.store.unpin(&cache.name, &pin)?),
     });
     match removed.await? {
@@ -102,13 +96,6 @@ fn check_pin(name: &str, keep: u32) -> Result<(), Failure> {
         return Err(Failure::bad_request(message));
     }
     Ok(())
-}
-
-fn log_not_writable() -> Failure {
-    Failure::new(
-        Kind::Busy,
-        "this node's log is not accepting records: try again",
-    )
 }
 
 const PIN_NAME_LEN_MAX: usize = 128;

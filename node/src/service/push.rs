@@ -30,6 +30,10 @@ pub(crate) fn plan(
 ) -> Result<PushSession, Failure> {
     let local = &services.local;
     let mut paths = split(local, plan, plan.recheck)?;
+    if !plan.dry_run {
+        let sizes = paths.absent.iter().filter_map(|path| path.nar_size);
+        services.make_room(sizes.fold(0, u64::saturating_add))?;
+    }
     let room = room(&local.store, &paths.absent)?;
     let quota_left = quota_left(local, cache, &paths)?;
     let touch = |present: &[StorePathHash]| {
@@ -113,7 +117,7 @@ fn hashes(paths: &[&PlanPath]) -> Vec<StorePathHash> {
 /// Whether a path of a shared cache cannot be announced.
 pub(crate) fn is_unannounceable(services: &Services, cache: &Cache, hash: &StorePathHash) -> bool {
     let shared = services.shared(cache);
-    shared.is_some_and(|(id, cluster)| cluster.announcer.is_unannounceable(id, hash))
+    shared.is_some_and(|(id, cluster)| cluster.owners.announcer.is_unannounceable(id, hash))
 }
 
 /// The largest NAR size that fits after eviction, if a missing path exceeds it. The client checks

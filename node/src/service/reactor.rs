@@ -7,9 +7,12 @@ use std::sync::Arc;
 use attic_p2p::directory::Change;
 use tokio::sync::mpsc;
 
-use crate::cluster::announce::{Announcer, log_failure};
+use crate::cluster::configs::CacheConfigs;
 use crate::cluster::events::ClusterEvent;
 use crate::cluster::runtime::RuntimeEvent;
+use crate::cluster::share_error::{ShareError, log_failure};
+use crate::cluster::start::Owners;
+use crate::cluster::writer::Writes;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::peer_requests::respond;
@@ -27,8 +30,8 @@ pub(super) async fn react(
             RuntimeEvent::Changed(changes) => {
                 note_pushes(&services, &changes);
                 let cluster = Arc::clone(&cluster);
-                let announcer = Arc::clone(&cluster.announcer);
-                announcer
+                let writer = Arc::clone(&cluster.owners.writer);
+                writer
                     .blocking(move |_| apply_changes(&cluster, changes))
                     .await;
             }
@@ -38,7 +41,13 @@ pub(super) async fn react(
                 events.send(ClusterEvent::PeerConnected);
                 events.send(ClusterEvent::OfferChanged);
                 events.send(ClusterEvent::PeersChanged);
-                cluster.announcer.apply(Announcer::grant_to_all).await;
+                log_failure(
+                    cluster
+                        .owners
+                        .configs
+                        .blocking(CacheConfigs::grant_to_all)
+                        .await,
+                );
             }
             RuntimeEvent::PeerDown(node) => {
                 tracing::info!(%node, "a member disconnected");
@@ -56,35 +65,55 @@ pub(super) async fn react(
             }
             RuntimeEvent::Writable => {
                 let services = Arc::clone(&services);
-                cluster
-                    .announcer
-                    .apply(move |announcer| {
-                        announcer.introduce();
-                        announcer.announce_revoked_tokens(&services.tokens);
-                        announcer.take_reader_keys()?;
-                        announcer.reannounce_caches()?;
-                        announcer.adopt_caches()?;
-                        announcer.take_keys()?;
-                        log_failure(announcer.merge_configs());
-                        // An older version did not issue all grants.
-                        log_failure(announcer.grant_to_all());
-                        announcer.finish_rejoining()?;
-                        announcer.follow_all_pins()?;
-                        services.local.period_changed.notify_one();
-                        Ok(())
-                    })
-                    .await;
-                cluster.announcer.retry_due.notify_one();
+                let owners = cluster.owners.clone();
+                let caught_up = cluster
+                    .owners
+                    .writer
+                    .blocking(move |_| write_due_records(&services, &owners));
+                log_failure(caught_up.await);
+                cluster.owners.announcer.retry_due.notify_one();
             }
         }
     }
 }
 
+/// Writes what has waited for the log to become writable.
+fn write_due_records(services: &Services, owners: &Owners) -> Result<(), ShareError> {
+    let Owners {
+        member_records,
+        retention,
+        configs,
+        applier,
+        ..
+    } = owners;
+    member_records.introduce();
+    member_records
+        .announce_revoked_tokens(&services.tokens)
+        .detach();
+    applier.take_reader_keys()?;
+    configs.reannounce_caches()?;
+    applier.adopt_caches()?;
+    applier.take_keys()?;
+    log_failure(configs.merge_configs());
+    // An older version did not issue all grants.
+    log_failure(configs.grant_to_all());
+    applier.finish_rejoining()?;
+    retention.follow_all_pins()?;
+    services.local.period_changed.notify_one();
+    Ok(())
+}
+
 /// Applies directory changes locally. Caches and pins come first because they determine which paths
 /// are needed. A failed step is logged and the rest still run.
 fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
-    let (announcer, events) = (&cluster.announcer, &cluster.peers.events);
-    announcer.directory_changed();
+    let Owners {
+        announcer,
+        retention,
+        configs,
+        applier,
+        ..
+    } = &cluster.owners;
+    let events = &cluster.peers.events;
     let is_any = |wanted: fn(&Change) -> bool| changes.iter().any(wanted);
     let mut everything = is_any(|change| matches!(change, Change::Everything));
     let caches = is_any(|change| matches!(change, Change::Cache(_) | Change::Grant(_)));
@@ -98,40 +127,40 @@ fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
         events.send(ClusterEvent::PeersChanged);
     }
     if caches || members || everything {
-        everything |= log_failure(announcer.take_reader_keys()).unwrap_or(false);
+        everything |= log_failure(applier.take_reader_keys()).unwrap_or(false);
         if everything {
             events.send(ClusterEvent::HoldersChanged);
         }
-        log_failure(announcer.adopt_caches());
-        let has_new_key = log_failure(announcer.take_keys()).unwrap_or(false);
+        log_failure(applier.adopt_caches());
+        let has_new_key = log_failure(applier.take_keys()).unwrap_or(false);
         // A cache created during a join may appear in the log after the new member.
         if has_new_key
             || members
             || everything
             || is_any(|change| matches!(change, Change::Cache(_)))
         {
-            log_failure(announcer.merge_configs());
-            log_failure(announcer.grant_to_all());
+            log_failure(configs.merge_configs());
+            log_failure(configs.grant_to_all());
         }
-        announcer.forget_unused();
-        cluster.announcer.local.narinfos.clear();
-        cluster.announcer.local.period_changed.notify_one();
+        retention.forget_unused();
+        cluster.peers.local.narinfos.clear();
+        cluster.peers.local.period_changed.notify_one();
     }
     let pins = changes.iter().filter_map(|change| match change {
         Change::Pins(cache) => Some(*cache),
         _ => None,
     });
     for cache in pins.collect::<BTreeSet<_>>() {
-        log_failure(announcer.follow_pins(cache));
+        log_failure(retention.follow_pins(cache));
     }
     if everything || caches {
-        log_failure(announcer.follow_all_pins());
+        log_failure(retention.follow_all_pins());
     }
     for change in changes {
         match change {
             Change::Path { cache, hash } => {
                 cluster.finder.forget(cache, &hash);
-                announcer.path_changed(cache, &hash);
+                applier.path_changed(cache, &hash);
                 if let Some(keeper) = cluster.keeper() {
                     let dots = cluster.view.dots_not_durable(cache, hash);
                     if !dots.is_empty() {
@@ -146,8 +175,9 @@ fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
                 }
             }
             Change::Cache(cache) => {
-                log_failure(announcer.prune_deferred(cache));
+                log_failure(applier.prune_deferred(cache));
             }
+            Change::Withdrawn(_) => events.send(ClusterEvent::CopiesChanged),
             Change::Grant(_)
             | Change::Member(_)
             | Change::Holders(_)
@@ -155,7 +185,7 @@ fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
             | Change::Everything => {}
         }
     }
-    log_failure(announcer.finish_rejoining());
+    log_failure(applier.finish_rejoining());
     if everything {
         announcer.prune_due.notify_one();
         if cluster.view.is_writable() {

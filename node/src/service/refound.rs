@@ -8,7 +8,8 @@ use attic_store::CacheName;
 use crate::api::admins::{RefoundReply, RefoundRequest};
 use crate::api::failure::{Failure, Kind};
 use crate::caches::CacheError;
-use crate::cluster::announce::Announcer;
+use crate::cluster::retention::Retention;
+use crate::cluster::writer::Writes;
 use crate::jobs::fetch_all::fetch_all;
 use crate::jobs::retire::retire_local;
 use crate::local::Local;
@@ -33,11 +34,16 @@ pub(crate) async fn refound(
         );
         return Err(Failure::new(Kind::Conflict, message));
     }
-    old.announcer.blocking(Announcer::follow_all_pins).await?;
+    old.owners
+        .retention
+        .blocking(Retention::follow_all_pins)
+        .await?;
     drop(step);
     let _step = services.progress.begin("Signing all paths");
     let caches = BTreeSet::from_iter(
-        old.announcer
+        old.peers
+            .local
+            .caches
             .shared()
             .into_iter()
             .map(|(_, it)| it.name.clone()),
@@ -67,8 +73,8 @@ pub(crate) async fn refound(
 /// Returns how many paths are stored here, and how many are not.
 async fn fetch_paths(cluster: &Cluster) -> (u64, u64) {
     let (mut stored, mut lost) = (0, 0);
-    for (id, cache) in cluster.announcer.shared() {
-        let listed = cluster.announcer.blocking(move |it| {
+    for (id, cache) in cluster.peers.local.caches.shared() {
+        let listed = cluster.owners.configs.blocking(move |it| {
             Vec::from_iter(
                 it.view
                     .hashes(id)

@@ -25,13 +25,14 @@ pub(crate) fn remove_paths(
     };
     let mut reply = RemoveReply::default();
     let mut doomed = Vec::new();
+    let mut rows = Vec::new();
     let mut asked: BTreeSet<_> = request.paths.iter().copied().collect();
     if request.closure {
         asked.extend(removable(services, cache, &asked)?);
     }
     for hash in &asked {
         let row = services.local.store.listed_path(&cache.name, hash)?;
-        let path = row.map(|row| row.info.path);
+        let path = row.as_ref().map(|row| row.info.path.clone());
         let path = path.or_else(|| elsewhere(services, cache, hash));
         match (path, pinned.get(hash).cloned()) {
             (None, _) => reply.absent.push(*hash),
@@ -39,10 +40,12 @@ pub(crate) fn remove_paths(
             (Some(path), None) => {
                 reply.removed.push(path);
                 doomed.push(*hash);
+                rows.extend(row);
             }
         }
     }
     if !request.dry_run {
+        // The rows go first, so that a full disk gets room for the log.
         services.local.store.remove(&cache.name, &doomed)?;
         doomed
             .iter()
@@ -54,7 +57,14 @@ pub(crate) fn remove_paths(
             } else {
                 DelReason::Removed
             };
-            cluster.announcer.removed(id, &doomed, reason);
+            cluster
+                .owners
+                .announcer
+                .remove((id, cache), &doomed, reason)?;
+            cluster
+                .owners
+                .promises
+                .withdraw_deleted((id, cache), &rows)?;
         }
     }
     Ok(reply)

@@ -111,7 +111,7 @@ fn sign(
         let published = local.publisher.publish(&cache, vec![info], arrival);
         published.into_iter().collect::<Result<(), _>>()?;
     }
-    let record = cluster.announcer.path_record(&cache, id, &hash)?;
+    let record = cluster.owners.announcer.path_record(&cache, id, &hash)?;
     let removed = || SignReply::Failed("it was removed meanwhile".to_owned());
     let record = record.ok_or_else(removed)?.to_message();
     // The signature may push the record over the length limit.
@@ -141,7 +141,7 @@ fn take_nar(
     from: NodeId,
     (cache, info): (CacheId, &PathInfo),
 ) -> Result<(), SignReply> {
-    let local = &cluster.announcer.local;
+    let local = &cluster.peers.local;
     if info.nar_size > local.config.store.nar_size_max {
         let why = "its NAR is larger than the node with the key takes";
         return Err(refused(why));

@@ -22,7 +22,7 @@ use attic_p2p::ids::{CacheId, ManifestId, NodeId};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::network::RequestError;
 use attic_p2p::placement::rank;
-use attic_p2p::record::PathRecord;
+use attic_p2p::record::{PathOrigin, PathRecord};
 use attic_store::{CacheName, Lease, PathInfo, Store, StorePath};
 use bytes::Bytes;
 use futures::future::join_all;
@@ -221,7 +221,7 @@ impl RemoteSigning {
     /// signer fetches it.
     async fn request(&self, info: &PathInfo) -> Result<(Bytes, Option<Arc<Bytes>>), PublishError> {
         let (store, id, wanted) = (
-            self.cluster.announcer.local.store.clone(),
+            self.cluster.peers.local.store.clone(),
             self.id,
             info.clone(),
         );
@@ -300,8 +300,10 @@ impl RemoteSigning {
             // Keep the lease even if the caller is cancelled.
             let _lease = lease;
             let nar = info.nar_hash;
-            if cluster.announcer.local.publisher.keep(&cache, info)? {
-                cluster.announcer.hold(&cache, id, &nar);
+            let publisher = &cluster.peers.local.publisher;
+            let pushed_at = publisher.push_time(&cache, info.path.hash(), Arrival::Pushed);
+            if publisher.keep(&cache, info, pushed_at)? {
+                cluster.owners.announcer.hold(&cache, id, &nar);
             }
             Ok(())
         };
@@ -396,6 +398,7 @@ fn record_of(store: &Store, cache: CacheId, info: PathInfo) -> Result<PathRecord
         // Constant, so that a retry is identical and finds the running job.
         used_at: UnixTime(0),
         renews: Vec::new(),
+        origin: PathOrigin::Unstated,
     })
 }
 

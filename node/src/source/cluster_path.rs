@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use tokio::sync::Semaphore;
 
 use crate::caches::Cache;
-use crate::cluster::announce::Announcer;
+use crate::cluster::announce::PathAnnouncer;
 use crate::cluster::countersign::with_newest_signature;
 use crate::cluster::finder::Finder;
 use crate::cluster::peers::Peers;
@@ -25,7 +25,7 @@ use crate::source::chunks::ChunkFetcher;
 pub(crate) struct ClusterPaths {
     pub(crate) downloads: Arc<Downloads>,
     pub(crate) chunks: Arc<ChunkFetcher>,
-    pub(crate) announcer: Arc<Announcer>,
+    pub(crate) announcer: Arc<PathAnnouncer>,
     pub(crate) finder: Arc<Finder>,
     pub(crate) provenance: Arc<Provenance>,
     pub(crate) peers: Peers,
@@ -75,7 +75,7 @@ impl ClusterPaths {
     /// Makes this node a holder of a path, whether or not there seems to be room. Returns whether
     /// the NAR is stored.
     pub(crate) async fn copy(self: &Arc<Self>, record: Arc<PathRecord>) -> bool {
-        let Some(cache) = self.announcer.local.caches.find_shared(&record.cache) else {
+        let Some(cache) = self.peers.local.caches.find_shared(&record.cache) else {
             return false;
         };
         match self
@@ -109,7 +109,7 @@ impl RemoteNar for ClusterNar {
         paths.provenance.note(AnnouncedNar::of(record).object());
         Box::pin(async move {
             // The cache's keys may have changed since the download began.
-            let cache = paths.announcer.local.caches.find_shared(&record.cache)?;
+            let cache = paths.peers.local.caches.find_shared(&record.cache)?;
             Some(Publication {
                 info: with_newest_signature(&paths.peers, &cache, record).await,
                 cache,

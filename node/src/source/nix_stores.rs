@@ -24,6 +24,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use crate::caches::Cache;
+use crate::caches::publish::Arrival;
 use crate::cluster::peers::Peers;
 use crate::cluster::tasks::ClusterTasks;
 use crate::cluster::view::DirectoryView;
@@ -251,7 +252,7 @@ impl RemoteNar for NixStoreNar {
             (!is_removed).then(|| Publication {
                 cache: Arc::clone(&self.cache),
                 info: self.info.clone(),
-                kind: PublicationKind::New(self.local.publisher.clone()),
+                kind: PublicationKind::New(self.local.publisher.clone(), Arrival::Offered),
             })
         })
     }

@@ -15,6 +15,8 @@ use serde_json::json;
 use tokio::task::spawn_blocking;
 
 use crate::api::PushSession;
+use crate::caches::announce::Cause;
+use crate::cluster::writer::Writes;
 use crate::service::Services;
 use crate::tests::private::Member;
 use crate::tests::world::{noise, until};
@@ -60,7 +62,7 @@ impl Pair {
         };
         until("the path is announced", || !pair.dots(&pair.one).is_empty()).await;
         until("the outbox is empty", || {
-            pair.one.cluster().announcer.noted() == 0
+            pair.one.cluster().owners.announcer.noted() == 0
         })
         .await;
         pair.first = pair.dots(&pair.one);
@@ -72,6 +74,11 @@ impl Pair {
 
     fn dots(&self, at: &Member) -> Vec<Dot> {
         at.cluster().view.dots(self.id, &self.hash)
+    }
+
+    fn signatures(&self, at: &Member) -> usize {
+        let record = at.cluster().view.path(self.id, &self.hash);
+        record.map_or(0, |record| record.info.signatures.len())
     }
 
     fn is_here(&self, at: &Member) -> bool {
@@ -111,7 +118,7 @@ impl Pair {
             member.until_known(self.id, &self.hash).await;
         }
         assert!(self.is_here(author));
-        let announcer = || author.cluster().announcer.noted();
+        let announcer = || author.cluster().owners.announcer.noted();
         until("nothing is left to announce", || announcer() == 0).await;
     }
 
@@ -163,18 +170,20 @@ async fn repush_of_a_peers_path_survives_a_concurrent_removal() {
 async fn a_push_survives_a_removal_before_its_announcement() {
     for name in ["main", "vault"] {
         let pair = Pair::holding(name).await;
-        let announcer = pair.one.cluster().announcer.clone();
+        let announcer = pair.one.cluster().owners.announcer.clone();
+        let applier = pair.one.cluster().owners.applier.clone();
         let (id, hash) = (pair.id, pair.hash);
         let note = move || {
-            assert_eq!(announcer.note(id, &[hash]).unwrap(), [hash]);
+            assert_eq!(announcer.note(id, &[hash], Cause::Pushed).unwrap(), [hash]);
             // The earlier record must not count as the noted push.
-            announcer.path_changed(id, &hash);
+            applier.path_changed(id, &hash);
         };
         spawn_blocking(note).await.unwrap();
         pair.remove_first_at_two().await;
-        let announcer = pair.one.cluster().announcer.clone();
+        let announcer = pair.one.cluster().owners.announcer.clone();
+        let applier = pair.one.cluster().owners.applier.clone();
         let look = move || {
-            announcer.path_changed(id, &hash);
+            applier.path_changed(id, &hash);
             announcer.announce_noted(&announcer.backlog()).unwrap();
         };
         spawn_blocking(look).await.unwrap();
@@ -188,11 +197,11 @@ async fn a_push_survives_a_removal_before_its_announcement() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_retry_keeps_the_entry_of_a_push_that_is_being_committed() {
     let pair = Pair::holding("main").await;
-    let (id, announcer) = (pair.id, pair.one.cluster().announcer.clone());
+    let (id, announcer) = (pair.id, pair.one.cluster().owners.announcer.clone());
     let (cache, hash) = (pair.one.cache("main"), StorePathHash::from_bytes([2; 20]));
     let push = move || {
         let _locks = cache.lifecycle.paths.lock(&[hash]);
-        announcer.note(id, &[hash]).unwrap();
+        announcer.note(id, &[hash], Cause::Pushed).unwrap();
         let (retrier, (done, is_done)) = (announcer.clone(), mpsc::channel());
         thread::spawn(move || done.send(retrier.announce_noted(&[(id, hash)]).is_ok()));
         // A correct retry waits for the lock, so this times out.
@@ -206,24 +215,33 @@ async fn a_retry_keeps_the_entry_of_a_push_that_is_being_committed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_path_signed_with_a_new_key_does_not_survive_a_concurrent_removal() {
     let pair = Pair::holding("main").await;
-    let (id, announcer) = (pair.id, pair.one.cluster().announcer.clone());
-    let rotated = announcer.blocking(move |announcer| {
+    let id = pair.id;
+    let applier = pair.one.cluster().owners.applier.clone();
+    let rotated = applier.blocking(move |applier| {
         let secret = SecretKey::generate("next", [2; 32]).unwrap();
-        announcer.change_cache(id, Some(&secret), |config| {
+        applier.change_cache(id, Some(&secret), |config| {
             config.rotate_key(secret.public(), None)
         })
     });
     rotated.await.unwrap();
-    until("announced again", || pair.dots(&pair.two) != pair.first).await;
+    until("the new signature arrives", || {
+        pair.signatures(&pair.two) == 2
+    })
+    .await;
+    assert_eq!(pair.dots(&pair.two), pair.first, "a signature is no record");
     pair.remove_first_at_two().await;
     pair.until_gone().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_renewal_does_not_survive_a_removal_before_its_announcement() {
+async fn a_repeat_does_not_survive_a_removal_before_its_announcement() {
     let pair = Pair::holding("main").await;
-    let (id, hash, announcer) = (pair.id, pair.hash, pair.one.cluster().announcer.clone());
-    let noted = announcer.blocking(move |it| it.note_renewal(id, &[hash]));
+    let (id, hash, announcer) = (
+        pair.id,
+        pair.hash,
+        pair.one.cluster().owners.announcer.clone(),
+    );
+    let noted = announcer.blocking(move |it| it.note(id, &[hash], Cause::Repeated));
     noted.await.unwrap();
     pair.remove_first_at_two().await;
     let retried = announcer.blocking(|it| it.announce_noted(&it.backlog()));
@@ -250,14 +268,14 @@ async fn a_removal_right_after_a_push_removes_the_new_record() {
         pair.plan(&pair.two, false).await;
     }
     pair.remove_for_good().await;
-    assert_eq!(pair.two.cluster().announcer.noted(), 0);
+    assert_eq!(pair.two.cluster().owners.announcer.noted(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dry_runs_and_read_only_members_announce_nothing() {
     let pair = Pair::holding("main").await;
     pair.plan(&pair.one, true).await;
-    assert_eq!(pair.one.cluster().announcer.noted(), 0);
+    assert_eq!(pair.one.cluster().owners.announcer.noted(), 0);
     assert_eq!(pair.dots(&pair.one), pair.first);
 
     let reader = Member::start().await;
@@ -268,7 +286,7 @@ async fn dry_runs_and_read_only_members_announce_nothing() {
     .await;
     reader.store_copy("main", 1, noise("main", 50_000)).await;
     pair.plan(&reader, false).await;
-    assert_eq!(reader.cluster().announcer.noted(), 0);
+    assert_eq!(reader.cluster().owners.announcer.noted(), 0);
     assert_eq!(pair.dots(&reader), pair.first);
 }
 
@@ -306,16 +324,17 @@ async fn an_unannounceable_path_stays_local_and_is_counted() {
     for name in ["main", "vault"] {
         let pair = Pair::holding(name).await;
         let (hash, _) = pair.one.publish_referring(name, 25_000).await;
-        let announcer = pair.one.cluster().announcer.clone();
+        let announcer = pair.one.cluster().owners.announcer.clone();
         assert!(announcer.is_unannounceable(pair.id, &hash));
 
+        let applier = pair.one.cluster().owners.applier.clone();
         let look = move || {
             announcer.announce_noted(&announcer.backlog()).unwrap();
-            announcer.prune_all().unwrap();
+            applier.prune_all().unwrap();
             (announcer.unannounceable_paths(), announcer.noted())
         };
         until("the other path is announced", || {
-            pair.one.cluster().announcer.noted() == 0
+            pair.one.cluster().owners.announcer.noted() == 0
         })
         .await;
         assert_eq!(spawn_blocking(look).await.unwrap(), (1, 0), "{name}");
@@ -326,7 +345,10 @@ async fn an_unannounceable_path_stays_local_and_is_counted() {
         let remove = json!({ "paths": [hash], "force": false, "dry_run": false });
         let route = format!("/caches/{name}/remove");
         pair.one.post(&route, remove).await;
-        assert_eq!(pair.one.cluster().announcer.unannounceable_paths(), 0);
+        assert_eq!(
+            pair.one.cluster().owners.announcer.unannounceable_paths(),
+            0
+        );
     }
 }
 
@@ -370,11 +392,9 @@ async fn only_local_pushes_are_signed_with_the_next_key() {
         })
         .await;
         // A pending renewal would announce the rows that are altered below.
-        let is_noted = || pair.two.cluster().announcer.is_noted(pair.id, &hash);
+        let is_noted = || pair.two.cluster().owners.announcer.is_noted(pair.id, &hash);
         until("the log has the new signature", || !is_noted()).await;
     }
-    let announced_at = || pair.two.cluster().view.announced_at(pair.id, &own);
-    let first_announced = announced_at();
     // Simulate these paths arriving under the old key, then the new key arriving.
     let (before, after) = (old.clone(), new.clone());
     let give = move |services: &Services| {
@@ -406,5 +426,9 @@ async fn only_local_pushes_are_signed_with_the_next_key() {
     assert_eq!(signed_by(&own), [new.name()]);
     assert_eq!(signed_by(&changed), [old.name()]);
     assert_eq!(signed_by(&theirs), [old.name()]);
-    until("it is announced again", || announced_at() > first_announced).await;
+    let announced = pair.two.cluster().view.path(pair.id, &own).unwrap();
+    assert_eq!(
+        announced.info.signatures,
+        pair.two.row("main", &own).unwrap().info.signatures
+    );
 }

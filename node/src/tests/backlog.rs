@@ -3,6 +3,8 @@
 use attic_store::StorePathHash;
 use serde_json::json;
 
+use crate::api::CopiesLack;
+use crate::jobs::replicate::count_lacking;
 use crate::tests::private::Member;
 use crate::tests::world::{noise, until};
 
@@ -28,11 +30,8 @@ async fn until_copied(from: &Member, to: &Member) {
             .is_some_and(|cache| to.row(cache.name.as_str(), &hash).is_some())
     };
     until("all copies", || (0..PATHS).all(is_copied)).await;
-    let view = from.cluster().view.clone();
-    until("all copies to be known", || {
-        view.all_lacking_copies(2).count() == 0
-    })
-    .await;
+    let promises = from.cluster().owners.promises.clone();
+    until("all copies to be known", || count_lacking(&promises) == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -40,11 +39,11 @@ async fn every_path_of_a_full_cache_is_announced_and_copied_across_a_restart() {
     let (one, two) = (start().await, start().await);
     publish_all(&one).await;
     one.post("/cluster/init", json!({})).await;
-    assert!(one.cluster().announcer.paths_ahead_of_pages() > 0);
+    assert!(one.cluster().owners.announcer.paths_ahead_of_pages() > 0);
     let one = one.restart().await;
     one.admit(&two, "*", &[]).await;
     until_copied(&one, &two).await;
-    let announcer = one.cluster().announcer.clone();
+    let announcer = one.cluster().owners.announcer.clone();
     until("an empty outbox", || {
         announcer.paths_ahead_of_pages() == 0 && announcer.noted() == 0
     })
@@ -65,10 +64,9 @@ async fn paths_that_no_member_takes_are_counted() {
     let (one, two) = (start().await, Member::with(&small).await);
     one.publish("main", 1, noise("too large", 3 << 20)).await;
     one.admit(&two, "*", &[]).await;
-    let lacking = || {
-        crate::service::overview::brief(&one.services)
-            .unwrap()
-            .paths_lacking_copies
-    };
-    until("the count", || lacking() == 1).await;
+    let status = || crate::service::overview::brief(&one.services).unwrap();
+    until("the count", || status().paths_with_one_copy == 1).await;
+    assert_eq!(status().paths_lacking_copies, 1);
+    assert_eq!(status().copies_lack_because, Some(CopiesLack::NoRoom));
+    assert_eq!(two.cluster().exchange.traffic().all().received, 0);
 }

@@ -31,7 +31,7 @@ async fn a_private_cache_comes_back_with_the_clusters_key() {
     let record = cluster.view.path(id, &path);
     assert!(record.is_some());
 
-    let seed = cluster.announcer.files.owner_seed(&id).unwrap().unwrap();
+    let seed = cluster.members.files.owner_seed(&id).unwrap().unwrap();
     let reading = EpochKey::derive(&seed, 1).unwrap();
     let (hash, signing) = (path.to_string(), vault.secret.as_ref().unwrap().to_text());
     let (_, signing) = signing.split_once(':').unwrap();
@@ -98,11 +98,13 @@ async fn a_path_without_an_escrowed_key_is_not_durable() {
         destroyed: false,
     };
     let (id, cluster) = (config.genesis.cache_id(), keeper.member.cluster());
-    let announcer = Arc::clone(&cluster.announcer);
+    let writer = Arc::clone(&cluster.owners.writer);
     let founded = spawn_blocking(move || {
-        announcer.keys.found(id, &seed).unwrap();
+        writer.keys.found(id, &seed).unwrap();
         let config = Record::Cache(Signed::new(config, &owner));
-        announcer.append(announcer.keys.seal(id, &[config]).unwrap());
+        writer
+            .append(writer.keys.seal(id, &[config]).unwrap())
+            .detach();
     });
     founded.await.unwrap();
     until("the cache is here", || caches.find_shared(&id).is_some()).await;
@@ -117,10 +119,10 @@ async fn a_path_without_an_escrowed_key_is_not_durable() {
     let refused = keeper.is_durable(VAULT, path, 0).await.unwrap_err();
     assert!(refused.contains("`cluster rebuild`"), "{refused}");
 
-    let announcer = Arc::clone(&cluster.announcer);
+    let configs = Arc::clone(&cluster.owners.configs);
     let started = spawn_blocking(move || {
-        announcer.files.write_owner_seed(&id, &seed).unwrap();
-        announcer.grant_to_all().unwrap();
+        configs.members.files.write_owner_seed(&id, &seed).unwrap();
+        configs.grant_to_all().unwrap();
     });
     started.await.unwrap();
     // The key reaches the journal with the next write.

@@ -10,8 +10,8 @@ use attic_store::{CacheName, StorePath, StorePathHash};
 use serde_json::json;
 
 use crate::api::{CachePatch, RetentionPeriod};
-use crate::cluster::announce::needed::Needed;
-use crate::jobs::retention::{ExpireOptions, expire, note_use};
+use crate::cluster::retention::Needed;
+use crate::jobs::retention::{ExpireOptions, expire};
 use crate::service::caches::patch_cache;
 use crate::tests::private::Member;
 use crate::tests::world::{noise, until};
@@ -81,8 +81,8 @@ async fn unannounced_paths_are_pruned_unless_pinned() {
             keep: 1,
             created_at: 7,
         };
-        assert!(cluster.announcer.pin((id, &cache), &pin).unwrap());
-        cluster.announcer.prune_all().unwrap();
+        cluster.owners.retention.pin((id, &cache), &pin).unwrap();
+        cluster.owners.applier.prune_all().unwrap();
     })
     .await;
     assert!(two.is_here("main", &pinned) && !two.is_here("main", &unpinned));
@@ -124,10 +124,10 @@ async fn references_are_kept_until_the_setting_is_disabled() {
         })
         .await;
         let is_needed = two.work(move |services| {
-            let announcer = &services.cluster.get().unwrap().announcer;
-            announcer.forget_unused();
+            let retention = &services.cluster.get().unwrap().owners.retention;
+            retention.forget_unused();
             let cache = services.local.caches.find("main").unwrap();
-            let needed = announcer.is_needed_here((id, &cache), &leaf, Needed::ByUse);
+            let needed = retention.is_needed_here((id, &cache), &leaf, Needed::ByUse);
             needed.unwrap()
         });
         assert_eq!(is_needed.await, keep_references);
@@ -158,17 +158,21 @@ async fn a_read_of_an_evicted_copy_is_announced() {
     two.store_copy("main", 1, contents).await;
     two.work(move |services| {
         // Evict the copy before the read is announced.
-        note_use(&cluster.announcer, &cache.name, &hash);
+        cluster.owners.retention.note_use(&cache.name, &hash);
         services.local.store.remove(&cache.name, &[hash]).unwrap();
         assert_eq!(cluster.view.touched_at(id, &hash), UnixTime(0));
-        cluster.announcer.announce_touches(|_, _| true).unwrap();
+        cluster
+            .owners
+            .retention
+            .announce_touches(|_, _| true)
+            .unwrap();
     })
     .await;
     until("the other knows that it was read", || {
         one.cluster().view.touched_at(id, &hash).0 > read_at
     })
     .await;
-    let evicted = two.cluster().announcer.evicted.lock().len();
+    let evicted = two.cluster().owners.retention.evicted.lock().len();
     assert_eq!(evicted, 0);
 }
 

@@ -172,7 +172,8 @@ impl Member {
 
     pub(super) async fn append(&self, records: Vec<Record>) {
         let cluster = self.cluster();
-        self.work(move |_| cluster.announcer.append(records)).await;
+        self.work(move |_| cluster.owners.writer.append(records).detach())
+            .await;
     }
 
     /// Requests a narinfo from `main`.
@@ -193,7 +194,13 @@ impl Member {
         let (cluster, id) = (self.cluster(), self.cache_id(cache));
         self.publish_by(cache, number, contents, move |services, cache, info| {
             let record = cluster.view.path(id, info.path.hash()).unwrap();
-            assert!(services.local.publisher.keep(cache, record.info).unwrap());
+            assert!(
+                services
+                    .local
+                    .publisher
+                    .keep(cache, record.info, 0)
+                    .unwrap()
+            );
         })
         .await;
     }

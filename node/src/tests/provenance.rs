@@ -1,6 +1,7 @@
 //! A member announces a private cache's NAR in a cache it may write. Uses full nodes on
 //! loopback.
 
+use attic_p2p::copies::Answer;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{NarTag, PathRecord, Record};
@@ -9,10 +10,11 @@ use hyper::StatusCode;
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
+use crate::cluster::build::Build;
 use crate::cluster::provenance::{Access, Permission};
+use crate::cluster::query::KeepRequest;
 use crate::cluster::query::{Query, Reply};
 use crate::exchange::announced::AnnouncedNar;
-use crate::jobs::replicate::fetch_copies;
 use crate::metrics::Origin;
 use crate::tests::private::{Member, parted_from};
 use crate::tests::world::{noise, path_info, until};
@@ -51,6 +53,7 @@ impl Member {
             manifest: nar.manifest,
             used_at: UnixTime(0),
             renews: Vec::new(),
+            origin: Default::default(),
         });
         let records = vec![Record::Hold(vec![NarTag::of(&nar.nar)]), path];
         self.append(records).await;
@@ -77,8 +80,19 @@ impl Member {
 
     /// Replicates a path to this node, as if a pusher had requested it.
     async fn keep(&self, cache: CacheId, hash: StorePathHash) {
-        let accepted = fetch_copies(self.cluster().paths(), cache, &[hash]).await;
-        assert_eq!(accepted, 1);
+        let cluster = self.cluster();
+        let record = cluster.finder.path(cache, hash).await.unwrap();
+        let builds = vec![Build::of(&record.info)];
+        let request = KeepRequest {
+            cache,
+            builds,
+            is_handover: false,
+        };
+        let answers = cluster.promiser.answer(cluster.peers.me, request).await;
+        assert!(
+            matches!(answers[..], [Answer::Working | Answer::Promised]),
+            "{answers:?}"
+        );
         until("the path is kept", || self.has_path(cache, &hash)).await;
     }
 }

@@ -13,6 +13,8 @@ use crate::api::failure::{Failure, Kind};
 use crate::auth::Caller;
 use crate::caches::publish::Arrival;
 use crate::cluster::countersign::with_newest_signature;
+use crate::cluster::writer::Writes;
+use crate::cluster::writer::Writes;
 use crate::jobs::resign::Scan;
 use crate::jobs::resign::sign_page;
 use crate::service::caches::replace_key;
@@ -144,8 +146,9 @@ async fn a_key_that_is_retired_during_a_scan_does_not_sign() {
     let (hash, wanted) = signer.publish("main", 1, noise("c11", 1000)).await;
     signer.until_known(wanted.cache, &hash).await;
     let cluster = signer.cluster();
-    let scan = cluster.announcer.blocking(move |announcer| {
-        let (caches, main) = (&announcer.local.caches, "main".parse().unwrap());
+    let parts = signer.services.jobs.cluster.get().unwrap();
+    let scan = cluster.owners.writer.blocking(move |_| {
+        let (caches, main) = (&parts.peers.local.caches, "main".parse().unwrap());
         let rotate = |name: &str, seed, old_until| {
             let secret = SecretKey::generate(name, [seed; 32]).unwrap();
             caches.replace_key(&main, Some(secret), old_until).unwrap()
@@ -154,7 +157,7 @@ async fn a_key_that_is_retired_during_a_scan_does_not_sign() {
         let at_start = rotate("newest", 3, Some(u64::from(u32::MAX)));
         caches.retire_keys(&main, u64::MAX).unwrap();
         let mut position = Scan::new(at_start.public_key().unwrap());
-        sign_page(announcer, wanted.cache, &at_start, &mut position)
+        sign_page(&parts, wanted.cache, &at_start, &mut position)
     });
     scan.await.unwrap();
     let info = signer.row("main", &hash).unwrap().info;

@@ -31,7 +31,11 @@ impl Member {
         let revoke = move |services: &Services| {
             services.tokens.revoke(&subject, unix_now()).unwrap();
             let cluster = services.cluster.get().unwrap();
-            cluster.announcer.announce_revoked_tokens(&services.tokens);
+            cluster
+                .owners
+                .member_records
+                .announce_revoked_tokens(&services.tokens)
+                .detach();
         };
         self.work(revoke).await;
     }

@@ -8,7 +8,7 @@ use crate::directory::parts::Parts;
 use crate::directory::position::Position;
 use crate::ids::{CacheId, ClusterId, NodeId};
 use crate::membership::time::UnixTime;
-use crate::record::{Del, Record, kind};
+use crate::record::{Del, Presence, Record, kind};
 use crate::segment::{Segment, SegmentHead, SegmentId, SegmentKind};
 
 /// The last folded segment of a log.
@@ -162,6 +162,10 @@ pub(crate) struct Derived {
     pub(crate) has_unopened: bool,
     /// When the node left, unless it has published a certificate since.
     pub(crate) left: Option<UnixTime>,
+    /// Its latest sign of life.
+    pub(crate) presence: Option<Presence>,
+    /// The keys that its notes name as ended, by cache.
+    pub(crate) ended_keys: BTreeMap<u16, BTreeSet<String>>,
     /// How many tokens it revoked.
     pub(crate) revoked_tokens: usize,
     pub(crate) parts: Parts,

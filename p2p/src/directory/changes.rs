@@ -23,6 +23,8 @@ pub enum Change {
     Member(NodeId),
     /// The holders of this NAR.
     Holders(NarTag),
+    /// A promise for a path of this cache was withdrawn.
+    Withdrawn(CacheId),
     /// Pins of a cache.
     Pins(CacheId),
     /// This node declared records durable.

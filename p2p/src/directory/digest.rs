@@ -41,6 +41,16 @@ impl Directory {
                 sum = sum.wrapping_add(of("path", (name, row.hash, dot, row.tag)));
             }
         }
+        for (cache, promises) in &self.promises {
+            for (tag, numbers) in promises.beginning_with(shard) {
+                for number in numbers
+                    .iter()
+                    .filter(|number| !self.is_sealed(**number, cache))
+                {
+                    sum = sum.wrapping_add(of("promise", (cache, tag, self.nodes.name(*number))));
+                }
+            }
+        }
         for (tag, numbers) in self.holders.beginning_with(shard) {
             for number in numbers {
                 let node = self.nodes.name(*number);
@@ -63,6 +73,24 @@ impl Directory {
         for removal in self.removals.iter() {
             let dot = self.dot(removal.author, removal.position);
             add(of("removal", (dot, name(&removal.by), removal.reason)));
+        }
+        for row in self.tombstones.iter() {
+            let cache = self.cache_numbers.name(row.cache);
+            if !self.is_sealed(row.by, &cache) {
+                add(of(
+                    "tombstone",
+                    (cache, row.hash, name(&row.by), row.at, row.reason),
+                ));
+            }
+        }
+        for row in self.notes.iter() {
+            let cache = self.cache_numbers.name(row.cache);
+            if !self.is_sealed(row.author, &cache) {
+                add(of(
+                    "note",
+                    (cache, row.hash, self.dot(row.author, row.position)),
+                ));
+            }
         }
         for durable in self.durable.iter() {
             let dot = self.dot(durable.author, durable.position);

@@ -18,7 +18,7 @@ use crate::log::{Log, LogError};
 use crate::membership::certificate::Certificate;
 use crate::membership::revocation::{Revocation, Subject};
 use crate::membership::time::UnixTime;
-use crate::record::{DelReason, NarTag, PathRecord, RawRecord, Record};
+use crate::record::{DelReason, NarTag, PathRecord, RawRecord, Record, SealedRecord};
 use crate::segment::{ForkProof, Segment};
 use crate::signed::Signed;
 
@@ -215,6 +215,11 @@ impl Directory {
         derived.sealed_caches.contains(&cache).then_some(())
     }
 
+    /// The record inside a seal of `author`, if this node has the key.
+    pub(crate) fn unsealed(&self, author: NodeId, sealed: &SealedRecord) -> Option<Record> {
+        Record::decode(&self.unseal.unseal(author, sealed)?).ok()
+    }
+
     /// Decodes a record of `author`, decrypting it if possible.
     pub(super) fn open(&self, author: u16, raw: &RawRecord<'_>) -> Opened {
         let mut opened = Opened::default();
@@ -239,6 +244,11 @@ impl Directory {
             Record::PathPart(part) => self.derived(author)?.parts.add(position, &part)?,
             Record::Hold(tags) => self.fold_holds(author, seal, tags, true),
             Record::Release(tags) => self.fold_holds(author, seal, tags, false),
+            Record::Promise(promises) => self.fold_promises(author, &promises, true)?,
+            Record::Withdraw(promises) => self.fold_promises(author, &promises, false)?,
+            Record::Presence(presence) => self.fold_presence(author, presence)?,
+            Record::Tombstones(tombstones) => self.fold_tombstones(author, &tombstones)?,
+            Record::Notes(notes) => self.fold_notes(author, position, notes)?,
             Record::Member(signed) => self.fold_member(author, signed)?,
             Record::Left(left) => self.set_left(author, Some(left.at))?,
             Record::Durable(dots) => self.fold_durable(author, &dots),
@@ -507,6 +517,13 @@ impl Directory {
             released.for_each(|tag| self.changes.add(Change::Holders(tag)));
         }
         self.sealed_holders.retain(|_, holders| holders.len() > 0);
+        for (cache, promises) in &mut self.promises {
+            if !promises.remove_node(author).is_empty() {
+                self.changes.add(Change::Withdrawn(*cache));
+            }
+        }
+        self.tombstones.retain(|tombstone| tombstone.by != author);
+        self.notes.retain(|note| note.author != author);
         self.durable.retain(|durable| durable.by != author);
         self.touches.retain(|touch| touch.author != author);
         self.revoked_tokens.retain(|(_, by), _| *by != author);
@@ -607,6 +624,9 @@ fn fits_seal(inside: &Record, cache: CacheId) -> bool {
         Record::Path(path) => path.cache == cache,
         Record::Pin(pin) => pin.cache == cache,
         Record::Touch(touch) => touch.cache == cache,
+        Record::Tombstones(tombstones) => tombstones.cache == cache,
+        Record::Notes(notes) => notes.cache == cache,
+        Record::Promise(promises) | Record::Withdraw(promises) => promises.cache == cache,
         Record::Hold(_) | Record::Release(_) | Record::PathPart(_) => true,
         _ => false,
     }

@@ -9,7 +9,7 @@ use crate::directory::trust::is_unmerged;
 use crate::ids::{CacheId, Dot, NodeId};
 use crate::log::{Log, LogError};
 use crate::raw_record::RawRecord;
-use crate::record::{Del, NarTag, Record};
+use crate::record::{Del, NarTag, Promises, Record};
 
 /// State of a scan through a log.
 struct Walk<'a> {
@@ -19,16 +19,57 @@ struct Walk<'a> {
     live: Live,
     /// Publicly held NARs not restated yet.
     held: BTreeSet<NarTag>,
-    sealed: BTreeMap<CacheId, SealedHolds>,
+    sealed: BTreeMap<CacheId, TagSet>,
+    promised: BTreeMap<CacheId, TagSet>,
 }
 
-/// The holds of one private cache. A sealed record is restated unchanged or not at all.
+/// The holds or promises of one cache. A sealed record is restated unchanged or not at all.
 #[derive(Default)]
-struct SealedHolds {
-    /// Held, and not restated yet.
-    held: BTreeSet<NarTag>,
-    /// NARs that count as held after the records restated so far.
+struct TagSet {
+    /// The present members of the set, ascending.
+    all: Vec<NarTag>,
+    /// Members that are not restated yet.
+    missing: BTreeSet<NarTag>,
+    /// The set after the sealed records that are restated so far.
     restated: BTreeSet<NarTag>,
+}
+
+impl TagSet {
+    fn new(all: Vec<NarTag>) -> TagSet {
+        TagSet {
+            missing: all.iter().copied().collect(),
+            restated: BTreeSet::new(),
+            all,
+        }
+    }
+
+    /// Whether a sealed record that adds `tags` must be restated.
+    fn add(&mut self, tags: Vec<NarTag>) -> bool {
+        let mut is_needed = false;
+        for tag in &tags {
+            is_needed |= self.missing.remove(tag);
+        }
+        if is_needed {
+            self.restated.extend(tags);
+        }
+        is_needed
+    }
+
+    /// Whether a sealed record that removes `tags` must be restated.
+    fn remove(&mut self, tags: Vec<NarTag>) -> bool {
+        let mut is_needed = false;
+        for tag in &tags {
+            is_needed |= self.restated.remove(tag);
+        }
+        if is_needed {
+            // A tag that was added again needs its later record restated.
+            self.missing.extend(
+                tags.into_iter()
+                    .filter(|tag| self.all.binary_search(tag).is_ok()),
+            );
+        }
+        is_needed
+    }
 }
 
 impl Directory {
@@ -50,10 +91,15 @@ impl Directory {
             live: Live::default(),
             held: self.held_by(node).into_iter().collect(),
             sealed: BTreeMap::new(),
+            promised: BTreeMap::new(),
         };
         for cache in self.sealed_holders.keys() {
-            let holds = walk.sealed.entry(*cache).or_default();
-            holds.held.extend(self.held_by_under(*cache, node));
+            walk.sealed
+                .insert(*cache, TagSet::new(self.held_by_under(*cache, node)));
+        }
+        for (cache, promises) in &self.promises {
+            walk.promised
+                .insert(*cache, TagSet::new(promises.held_by(number)));
         }
         for seq in self.first_needed(node)..=self.seq(node) {
             let segment = log.segment(node, seq)?;
@@ -109,7 +155,8 @@ impl Directory {
             Record::Touch(touch) => !self.live_touches(author, touch).is_empty(),
             Record::Left(_) => self.left_at(self.nodes.name(author)).is_some(),
             // A checkpoint has its own certificate, and restates no hold that was released.
-            Record::Member(_) | Record::Release(_) => false,
+            Record::Member(_) | Record::Release(_) | Record::Withdraw(_) => false,
+            Record::Presence(presence) => self.presence(self.nodes.name(author)) == Some(*presence),
             _ => true,
         }
     }
@@ -146,6 +193,20 @@ impl Walk<'_> {
                 tags.retain(|tag| self.held.remove(tag));
                 tags.len()
             }
+            Record::Promise(promises) => {
+                let set = self.promised.entry(promises.cache).or_default();
+                promises.builds.retain(|build| set.missing.remove(&build.0));
+                promises.builds.len()
+            }
+            Record::Tombstones(tombstones) => usize::from(
+                self.directory
+                    .retain_live_tombstones(self.author, tombstones),
+            ),
+            Record::Notes(notes) => usize::from(self.directory.retain_live_notes(
+                self.author,
+                position,
+                notes,
+            )),
             Record::Touch(touch) => {
                 touch.paths = self.directory.live_touches(self.author, touch);
                 touch.paths.len()
@@ -170,22 +231,20 @@ impl Walk<'_> {
     /// Whether the content of a record sealed for `cache` is live.
     fn is_live(&mut self, cache: CacheId, position: Position, inside: Record) -> bool {
         let holds = self.sealed.entry(cache).or_default();
+        let promised = self.promised.entry(cache).or_default();
+        let tags = |promises: Promises| promises.builds.iter().map(|build| build.0).collect();
         match inside {
-            Record::Hold(tags) if tags.iter().any(|tag| holds.held.contains(tag)) => {
-                holds.held.retain(|tag| !tags.contains(tag));
-                holds.restated.extend(tags);
-                true
+            Record::Hold(tags) => holds.add(tags),
+            Record::Release(tags) => holds.remove(tags),
+            Record::Promise(promises) => promised.add(tags(promises)),
+            Record::Withdraw(promises) => promised.remove(tags(promises)),
+            Record::Tombstones(mut tombstones) => self
+                .directory
+                .retain_live_tombstones(self.author, &mut tombstones),
+            Record::Notes(mut notes) => {
+                self.directory
+                    .retain_live_notes(self.author, position, &mut notes)
             }
-            Record::Release(tags) if tags.iter().any(|tag| holds.restated.contains(tag)) => {
-                holds.restated.retain(|tag| !tags.contains(tag));
-                // A NAR that is held again needs its later hold restated.
-                if let Some(holders) = self.directory.sealed_holders.get(&cache) {
-                    let is_held = |tag: &NarTag| holders.of(*tag).contains(&self.author);
-                    holds.held.extend(tags.into_iter().filter(is_held));
-                }
-                true
-            }
-            Record::Hold(_) | Record::Release(_) => false,
             other => self
                 .directory
                 .is_worth_keeping(self.author, position, &other),

@@ -37,7 +37,7 @@ impl Directory {
     }
 
     /// Looks up a path by hash part. Its record must be published by a writer of the cache, signed
-    /// with a key of the cache, and not removed. The lowest dot wins, so all nodes agree.
+    /// with a key of the cache, in itself or in a note, and not removed. The lowest dot wins, so all nodes agree.
     pub fn path<L: Log>(
         &self,
         log: &L,
@@ -115,7 +115,7 @@ impl Directory {
     }
 
     /// Rows of a cache in order, from the path after `after`.
-    fn rows_after(
+    pub(super) fn rows_after(
         &self,
         cache: u16,
         after: Option<StorePathHash>,
@@ -367,10 +367,14 @@ impl Directory {
         rows.sort_by_key(|row| self.dot(row.author, row.position));
         for row in rows {
             let dot = self.dot(row.author, row.position);
-            if let Some(Record::Path(path)) = self.record(log, dot)?
-                && wanted(&path)
-                && self.is_signed(&path, config)
-            {
+            let Some(Record::Path(mut path)) = self.record(log, dot)? else {
+                continue;
+            };
+            if !wanted(&path) || self.stale_reason(log, dot, &path)?.is_some() {
+                continue;
+            }
+            self.apply_notes(log, config, &mut path)?;
+            if self.is_signed(&path, config) {
                 return Ok(Some((dot, path)));
             }
         }

@@ -4,45 +4,13 @@ use std::collections::BTreeSet;
 
 use attic_store::StorePathHash;
 
+use crate::directory::Directory;
 use crate::directory::position::Position;
-use crate::directory::views::ScanPage;
-use crate::directory::{Directory, PathRow};
 use crate::ids::{CacheId, NodeId};
 use crate::log::{Log, LogError};
 use crate::record::Record;
 
 impl Directory {
-    /// Of about `limit` paths after `after`, those that `node` published and holds, and whose NAR
-    /// has fewer than `copies` holders. Signatures are not checked.
-    pub fn lacking_copies(
-        &self,
-        (node, copies): (NodeId, usize),
-        cache: CacheId,
-        after: Option<StorePathHash>,
-        limit: usize,
-    ) -> ScanPage {
-        let (mut page, author) = (ScanPage::default(), self.nodes.number(&node));
-        let mut rows = self.published(cache, after).peekable();
-        for _ in 0..limit {
-            let Some(first) = rows.next() else {
-                page.next = None;
-                break;
-            };
-            let dot = |row: &PathRow| self.dot(row.author, row.position);
-            let (mut served, mut is_own) = (first, Some(first.author) == author);
-            while let Some(row) = rows.next_if(|row| row.hash == first.hash) {
-                served = std::cmp::min_by_key(served, row, |row| dot(row));
-                is_own |= Some(row.author) == author;
-            }
-            let lacks = |holders: Vec<NodeId>| holders.len() < copies && holders.contains(&node);
-            if is_own && lacks(self.holders(served.tag)) {
-                page.paths.push(first.store_path_hash());
-            }
-            page.next = Some(first.store_path_hash());
-        }
-        page
-    }
-
     /// Removes from `paths` those that a published path outside of `ignored` refers to.
     ///
     /// **Errors**: the log cannot be read.

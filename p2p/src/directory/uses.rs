@@ -3,13 +3,11 @@
 //! The latest touch by any author counts. Touches are not verified, so a member can keep any path
 //! that it may read from expiring, but cannot make a path expire early.
 
-use std::collections::BTreeSet;
-
 use attic_store::{CacheName, StorePathHash};
 
 use crate::directory::author::Seal;
 use crate::directory::position::Position;
-use crate::directory::views::{PathUse, StaleRenewal};
+use crate::directory::views::PathUse;
 use crate::directory::{Directory, Removal, TouchRow};
 use crate::ids::CacheId;
 use crate::log::{Log, LogError};
@@ -72,69 +70,6 @@ impl Directory {
         let of_path = self.touches_of(cache, PathTag::of(&hash));
         let last = of_path.map(|row| row.hour).max();
         UnixTime(last.map_or(0, |hour| (u64::from(hour) + 1) * HOUR))
-    }
-
-    /// Why a path is no longer in a cache. For each record, the most severe authorised reason
-    /// counts. Across records the mildest counts, since the author of a more severe removal did not
-    /// mean or know the other record. `None` if the path is present or no removed record of it
-    /// remains.
-    pub fn removal_reason(&self, cache: CacheId, hash: StorePathHash) -> Option<DelReason> {
-        let (number, config) = self.live_cache(cache)?;
-        let name = &config.genesis.name;
-        let mut why = None;
-        for row in self.rows_of(number, hash) {
-            if self.is_published(row, name) {
-                return None;
-            }
-            let removals = self.removals_of(row.author, row.position, name);
-            let most_severe = removals.map(|removal| removal.reason).max();
-            why = why.into_iter().chain(most_severe).min();
-        }
-        why
-    }
-
-    /// A path's records that [renew](crate::record::PathRecord::renews) only validly removed
-    /// records. Their authors had not received the removals yet.
-    pub fn stale_renewals<L: Log>(
-        &self,
-        log: &L,
-        cache: CacheId,
-        hash: StorePathHash,
-    ) -> Result<Vec<StaleRenewal>, LogError> {
-        let live = self.live_cache(cache).filter(|_| self.removals.len() > 0);
-        let Some((number, config)) = live else {
-            return Ok(Vec::new());
-        };
-        let name = &config.genesis.name;
-        let mut stale_renewals = Vec::new();
-        let rows = self.rows_of(number, hash);
-        for row in rows.filter(|row| self.is_published(row, name)) {
-            let dot = self.dot(row.author, row.position);
-            let Some(Record::Path(path)) = self.record(log, dot)? else {
-                continue;
-            };
-            let mut found = StaleRenewal {
-                dot,
-                reason: DelReason::Quarantine,
-                removed_by: BTreeSet::new(),
-            };
-            let all = path.renews.iter().all(|dot| {
-                let place = self.place(dot).into_iter();
-                let removals =
-                    place.flat_map(|(author, position)| self.removals_of(author, position, name));
-                let mut most_severe = None;
-                for removal in removals {
-                    most_severe = most_severe.max(Some(removal.reason));
-                    found.removed_by.insert(self.nodes.name(removal.by));
-                }
-                found.reason = most_severe.map_or(found.reason, |reason| reason.min(found.reason));
-                most_severe.is_some()
-            });
-            if all && !path.renews.is_empty() {
-                stale_renewals.push(found);
-            }
-        }
-        Ok(stale_renewals)
     }
 
     /// Whether a pin of this name and path was set once, and was withdrawn.

@@ -1,21 +1,10 @@
 //! The results of queries to the directory.
 
-use std::collections::BTreeSet;
-
 use attic_store::{CacheName, StorePathHash};
 
-use crate::ids::{CacheId, Dot, NodeId};
+use crate::ids::{CacheId, Dot};
 use crate::membership::time::UnixTime;
-use crate::record::{CacheConfig, DelReason, Pin};
-
-/// A part of a scan through the paths of a cache.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ScanPage {
-    /// The paths that were found, in order.
-    pub paths: Vec<StorePathHash>,
-    /// Where the scan goes on; `None` at the end.
-    pub next: Option<StorePathHash>,
-}
+use crate::record::{CacheConfig, DelReason, PathRecord, Pin};
 
 /// The liveness of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,15 +62,30 @@ pub struct PathUse {
     pub references: Vec<StorePathHash>,
 }
 
-/// A record that must be removed because the records it renews were removed.
+/// A record that must be removed because the push that it repeats was removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StaleRenewal {
     /// The renewing record.
     pub dot: Dot,
-    /// Why the renewed records were removed.
+    /// Why the push was removed.
     pub reason: DelReason,
-    /// The nodes that removed them.
-    pub removed_by: BTreeSet<NodeId>,
+}
+
+/// What the cluster says about a path that a member stores.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Standing {
+    /// The cache has the path, by this record.
+    Alive(Box<PathRecord>),
+    /// The path has a record whose key or certificate may not have arrived yet.
+    Unverified,
+    /// The cache has another build of the path.
+    Replaced(Dot, Box<PathRecord>),
+    /// The path was removed on request since its push.
+    Removed,
+    /// The path has expired, as far as one member knew.
+    Expired,
+    /// No log mentions the push: it was never announced, or has expired long ago.
+    Unrecorded,
 }
 
 /// Fallback names for a cache whose `name` is taken: `<name>-<8 hex digits of its id>`, then with

@@ -13,7 +13,7 @@ use crate::raw_record::RECORD_LEN_MAX;
 ///
 /// **Shape** on the wire: postcard; hashes are raw bytes, a store path is its hash part and its
 /// name, a signature is its key's name and 64 bytes. About 400 bytes for a path of five references. The other
-/// lines of its narinfo are the last field, and are left out where they would make the record too long.
+/// lines of its narinfo are left out where they would make the record too long.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PathRecord {
     /// The cache.
@@ -31,11 +31,36 @@ pub struct PathRecord {
     /// The records that this record re-signs without a new push. It must be removed once all of
     /// them are removed. At most [`RENEWS_MAX`](Self::RENEWS_MAX); empty for a push.
     pub renews: Vec<Dot>,
+    /// The push that the record goes back to.
+    pub origin: PathOrigin,
+}
+
+/// The push that a path record goes back to.
+///
+/// A push is identified by its time, which is later than every removal of the path that its node
+/// knew of.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PathOrigin {
+    /// Older versions do not say.
+    #[default]
+    Unstated,
+    /// The record announces this push. Only a removal that names the record ends it.
+    Push(UnixTime),
+    /// The record repeats this push. Any removal since then ends it.
+    Repeat(UnixTime),
 }
 
 impl PathRecord {
     /// Maximum length of `renews`.
     pub const RENEWS_MAX: usize = 64;
+
+    /// The time of the push, or for a record of an older version a time that is no earlier.
+    pub fn pushed_at(&self) -> UnixTime {
+        match self.origin {
+            PathOrigin::Push(at) | PathOrigin::Repeat(at) => at,
+            PathOrigin::Unstated => self.used_at,
+        }
+    }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
         let info = &self.info;
@@ -54,7 +79,8 @@ impl PathRecord {
         };
         let mut encoded = postcard::to_stdvec(&wire).expect("plain data");
         let has_room = encoded.len() + info.other_lines.len() <= LEN_WITH_OTHER_LINES_MAX;
-        let has_lines = has_room && !info.other_lines.is_empty();
+        let has_origin = self.origin != PathOrigin::Unstated;
+        let has_lines = has_origin || (has_room && !info.other_lines.is_empty());
         let has_renews = has_lines || !self.renews.is_empty();
         if has_renews || self.used_at != UnixTime(0) {
             encoded = postcard::to_extend(&self.used_at, encoded).expect("plain data");
@@ -63,8 +89,14 @@ impl PathRecord {
             encoded = postcard::to_extend(&self.renews, encoded).expect("plain data");
         }
         if has_lines {
-            let lines: Vec<&str> = info.other_lines.iter().collect();
+            let mut lines: Vec<&str> = Vec::new();
+            if has_room {
+                lines.extend(info.other_lines.iter());
+            }
             encoded = postcard::to_extend(&lines, encoded).expect("plain data");
+        }
+        if has_origin {
+            encoded = postcard::to_extend(&self.origin, encoded).expect("plain data");
         }
         encoded
     }
@@ -74,7 +106,8 @@ impl PathRecord {
         // Version 1 ended here, version 2 after `used_at`, version 3 after `renews`.
         let (used_at, rest) = read_or(UnixTime(0), rest)?;
         let (renews, rest) = read_or(Vec::<Dot>::new(), rest)?;
-        let (other_lines, _) = read_or(Vec::<&str>::new(), rest)?;
+        let (other_lines, rest) = read_or(Vec::<&str>::new(), rest)?;
+        let origin = postcard::take_from_bytes(rest).map_or(PathOrigin::Unstated, |read| read.0);
         if renews.len() > PathRecord::RENEWS_MAX || wire.nar_size == 0 {
             return None;
         }
@@ -98,6 +131,7 @@ impl PathRecord {
             manifest: wire.manifest,
             used_at,
             renews,
+            origin,
         })
     }
 }
@@ -145,16 +179,16 @@ impl<'a> WirePath<'a> {
 
 /// The name of the key and both halves of the signature.
 #[derive(Serialize, Deserialize)]
-struct WireSignature<'a>(&'a str, [u8; 32], [u8; 32]);
+pub(super) struct WireSignature<'a>(&'a str, [u8; 32], [u8; 32]);
 
 impl<'a> WireSignature<'a> {
-    fn of(signature: &'a Signature) -> WireSignature<'a> {
+    pub(super) fn of(signature: &'a Signature) -> WireSignature<'a> {
         let (first, second) = signature.as_bytes().split_at(32);
         let half = |bytes: &[u8]| bytes.try_into().expect("half of 64 bytes");
         WireSignature(signature.key_name(), half(first), half(second))
     }
 
-    fn read(&self) -> Option<Signature> {
+    pub(super) fn read(&self) -> Option<Signature> {
         let digits = BASE64.encode(&[self.1, self.2].concat());
         format!("{}:{digits}", self.0).parse().ok()
     }
@@ -193,6 +227,7 @@ mod tests {
             manifest: ManifestId::from_bytes([4; 32]),
             used_at: UnixTime(1_800_000_000),
             renews: Vec::new(),
+            origin: PathOrigin::Unstated,
         }
     }
 

@@ -16,6 +16,10 @@ pub(super) struct Outbox {
     last_at: Millis,
     /// Delays writes after a log failure.
     pub(super) paused_until: Millis,
+    /// Records written so far.
+    written: u64,
+    /// The id of each commit, with the value of `written` that completes it.
+    receipts: VecDeque<(u64, u64)>,
 }
 
 impl Outbox {
@@ -32,6 +36,37 @@ impl Outbox {
         self.bytes += encoded.len();
         self.records.push_back(encoded);
         true
+    }
+
+    /// Queues a record ahead of all others.
+    pub(super) fn push_front(&mut self, now: Millis, encoded: Vec<u8>) {
+        self.bytes += encoded.len();
+        self.records.push_front(encoded);
+        self.first_at = now;
+        for (_, end) in &mut self.receipts {
+            *end += 1;
+        }
+    }
+
+    /// Has [`take_receipt`](Self::take_receipt) report `id` once all queued records are written.
+    pub(super) fn add_receipt(&mut self, id: u64) {
+        let end = self.written + self.records.len() as u64;
+        self.receipts.push_back((id, end));
+    }
+
+    /// The next commit whose records are written.
+    pub(super) fn take_receipt(&mut self) -> Option<u64> {
+        let (id, end) = *self.receipts.front()?;
+        if end > self.written {
+            return None;
+        }
+        self.receipts.pop_front();
+        Some(id)
+    }
+
+    /// The commits that still wait.
+    pub(super) fn take_all_receipts(&mut self) -> impl Iterator<Item = u64> {
+        self.receipts.drain(..).map(|(id, _)| id)
     }
 
     /// Whether any record would fit.
@@ -68,6 +103,7 @@ impl Outbox {
     pub(super) fn remove(&mut self, count: usize, now: Millis) {
         let gone: usize = self.records.drain(..count).map(|record| record.len()).sum();
         self.bytes -= gone;
+        self.written += count as u64;
         self.first_at = now;
         self.paused_until = Millis(0);
     }

@@ -28,6 +28,23 @@ impl<L: Log> Replica<L> {
         }
     }
 
+    /// Reports the commits that are written, and those that never will be.
+    pub(super) fn send_receipts(&mut self) {
+        // Until the start is over, the directory may lack records that this node has written.
+        while !self.is_starting()
+            && let Some(id) = self.outbox.take_receipt()
+        {
+            let is_logged = true;
+            self.actions.push(Action::Receipt { id, is_logged });
+        }
+        if self.is_retired() {
+            for id in self.outbox.take_all_receipts() {
+                let is_logged = false;
+                self.actions.push(Action::Receipt { id, is_logged });
+            }
+        }
+    }
+
     /// Puts this node's certificate at the start of its first segment.
     fn introduce(&mut self, now: Millis) {
         if self.directory.seq(self.me) > 0 {
@@ -36,9 +53,7 @@ impl<L: Log> Replica<L> {
         let certificate = Record::Member(self.certificate.clone());
         let encoded = certificate.encode().expect("certificates are short");
         if self.outbox.records.front() != Some(&encoded) {
-            self.outbox.bytes += encoded.len();
-            self.outbox.records.push_front(encoded);
-            self.outbox.first_at = now;
+            self.outbox.push_front(now, encoded);
         }
     }
 

@@ -178,6 +178,7 @@ impl Cluster {
             manifest: ManifestId::of(&bytes),
             used_at: UnixTime(0),
             renews: Vec::new(),
+            origin: Default::default(),
         }
     }
 

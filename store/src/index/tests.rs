@@ -24,6 +24,7 @@ fn path_row(index: u8, published_at: u64) -> Change {
             other_lines: Default::default(),
         },
         published_at,
+        pushed_at: published_at,
     })
 }
 

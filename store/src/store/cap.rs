@@ -74,6 +74,18 @@ impl Store {
         }
     }
 
+    /// Bytes of the NARs that pins and the eviction guard protect. Scans all paths.
+    pub fn pinned_bytes(&self) -> Result<u64> {
+        self.inner.pinned_bytes()
+    }
+
+    /// The size of the store's file system and its free space, in bytes.
+    pub fn disk_space(&self) -> Result<(u64, u64)> {
+        let root = self.inner.packs.root();
+        let disk = statvfs(root).context("stat", root)?;
+        Ok((disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize))
+    }
+
     /// Current storage statistics. Cheap.
     pub fn usage(&self) -> Usage {
         let damaged = self.inner.damaged.read().len();

@@ -246,6 +246,7 @@ fn path_row(index: u8, nar: &Imported, references: &[u8], published_at: u64) -> 
             other_lines: Default::default(),
         },
         published_at,
+        pushed_at: published_at,
     }
 }
 

@@ -152,6 +152,7 @@ impl Credentials {
             manifest: ManifestId::of(&content),
             used_at: UnixTime(0),
             renews: Vec::new(),
+            origin: Default::default(),
         };
         let fingerprint = path.info.fingerprint(&StoreDir::default());
         path.info.add_signature(key.sign(fingerprint.as_ref()));

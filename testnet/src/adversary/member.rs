@@ -203,7 +203,10 @@ impl Member {
                 self.wake = Some(Instant::now() + left.min(IDLE));
             }
             Action::Report(verdict) => self.verdict = Some(verdict),
-            Action::Misbehaved { .. } | Action::Rejected(_) | Action::LogFailed(_) => {}
+            Action::Misbehaved { .. }
+            | Action::Rejected(_)
+            | Action::Receipt { .. }
+            | Action::LogFailed(_) => {}
         }
         None
     }

@@ -1,50 +1,36 @@
 //! Announces which NARs this node holds.
 
-use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::ids::CacheId;
 use attic_p2p::record::{NarTag, Record};
-use attic_store::{NarHash, StoreError, StorePathHash};
+use attic_store::{NarHash, StoreError};
 
 use crate::caches::Cache;
-use crate::cluster::announce::{Announcer, TAGS_MAX};
-use crate::local::rows::{each_row, each_shared};
+use crate::cluster::announce::PathAnnouncer;
+use crate::local::rows::each_row;
 
-impl Announcer {
+impl PathAnnouncer {
     /// Announces to the cache's readers that this node holds a NAR.
     pub(crate) fn hold(&self, local: &Cache, cache: CacheId, nar: &NarHash) {
-        self.append_for(local, cache, vec![Record::Hold(vec![NarTag::of(nar)])]);
-    }
-
-    /// Paths of shared caches whose NAR is held by none of `peers`.
-    pub(crate) fn sole_holdings(
-        &self,
-        peers: &[NodeId],
-    ) -> Result<Vec<(CacheId, StorePathHash)>, StoreError> {
-        let mut sole = Vec::new();
-        each_shared(&self.local, |id, _, row| {
-            let holders = self.view.holders(&row.info.nar_hash);
-            if !holders.iter().any(|holder| peers.contains(holder)) {
-                sole.push((id, *row.info.path.hash()));
-            }
-            Ok(())
-        })?;
-        Ok(sole)
+        self.writer
+            .append_for(local, cache, vec![Record::Hold(vec![NarTag::of(nar)])])
+            .detach();
     }
 
     /// Announces changes in the NARs that this node holds.
     ///
     /// **Errors**: store errors; earlier changes remain.
     pub(crate) fn announce_holdings(&self) -> Result<(), StoreError> {
-        let shared = self.shared().into_iter();
+        let shared = self.local.caches.shared().into_iter();
         let (public, private): (Vec<_>, Vec<_>) = shared.partition(|(_, it)| it.settings.public);
         // NARs of public caches are announced once, to all members.
-        let announced = || self.view.directory().held_by(self.me);
+        let announced = || self.view.directory().held_by(self.view.me);
         for record in self.corrections(public.iter().map(|(_, it)| &**it), announced)? {
-            self.append(vec![record]);
+            self.writer.append(vec![record]).detach();
         }
-        for (id, cache) in private.iter().filter(|(id, _)| self.keys.has(*id)) {
-            let announced = || self.view.directory().held_by_under(*id, self.me);
+        for (id, cache) in private.iter().filter(|(id, _)| self.writer.keys.has(*id)) {
+            let announced = || self.view.directory().held_by_under(*id, self.view.me);
             for record in self.corrections([&**cache], announced)? {
-                self.append_for(cache, *id, vec![record]);
+                self.writer.append_for(cache, *id, vec![record]).detach();
             }
         }
         Ok(())
@@ -75,3 +61,6 @@ impl Announcer {
         Ok(holds.chain(releases).collect())
     }
 }
+
+/// NARs named in one record.
+const TAGS_MAX: usize = 512;

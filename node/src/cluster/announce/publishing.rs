@@ -6,16 +6,17 @@ use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
 
 use crate::caches::Cache;
-use crate::caches::announce::Announce;
-use crate::cluster::announce::Announcer;
+use crate::caches::announce::{Announce, Cause};
+use crate::cluster::announce::PathAnnouncer;
+use crate::cluster::members::now;
 
-impl Announce for Announcer {
+impl Announce for PathAnnouncer {
     fn is_accepted(&self, id: CacheId) -> bool {
-        Announcer::is_accepted(self, id)
+        self.writer.is_accepted(id)
     }
 
     fn exclusion_reason(&self) -> Option<&'static str> {
-        let forked = self.view.is_quarantined(self.me).then_some(FORKED);
+        let forked = self.view.is_quarantined(self.view.me).then_some(FORKED);
         forked.or_else(|| self.members.own_revocation().map(|_| REVOKED))
     }
 
@@ -24,12 +25,21 @@ impl Announce for Announcer {
         record.is_some_and(|record| !self.view.holders(&record.info.nar_hash).is_empty())
     }
 
-    fn note(&self, id: CacheId, hashes: &[StorePathHash]) -> io::Result<Vec<StorePathHash>> {
-        Announcer::note(self, id, hashes)
+    fn push_time(&self, id: CacheId, hash: &StorePathHash) -> u64 {
+        self.view.push_time(id, hash, now()).0
     }
 
-    fn announce(&self, cache: &Cache, id: CacheId, hashes: &[StorePathHash]) {
-        Announcer::announce(self, cache, id, hashes);
+    fn note(
+        &self,
+        id: CacheId,
+        hashes: &[StorePathHash],
+        cause: Cause,
+    ) -> io::Result<Vec<StorePathHash>> {
+        PathAnnouncer::note(self, id, hashes, cause)
+    }
+
+    fn announce(&self, cache: &Cache, id: CacheId, hashes: &[StorePathHash], cause: Cause) {
+        PathAnnouncer::announce(self, cache, id, hashes, cause);
     }
 }
 

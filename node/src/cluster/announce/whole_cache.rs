@@ -1,4 +1,4 @@
-//! Announces all paths of a cache, a page at a time.
+//! Announces all paths of a cache that is new to the cluster, a page at a time.
 //!
 //! The outbox holds the cursor, so a restart resumes the work. The caller announces the first page,
 //! and [`jobs::announce`](crate::jobs::announce) the rest.
@@ -8,73 +8,79 @@ use attic_store::StorePathHash;
 use parking_lot::MutexGuard;
 
 use crate::caches::Cache;
-use crate::cluster::announce::{Announcer, ShareError};
+use crate::cluster::announce::PathAnnouncer;
+use crate::cluster::share_error::ShareError;
 
-impl Announcer {
-    /// Announces all paths of a cache with their new signatures.
-    pub(crate) fn announce_again(&self, cache: &Cache) -> Result<(), ShareError> {
-        let Some(id) = cache.settings.shared_as else {
-            return Ok(());
-        };
-        let paging = self.paging.lock();
-        self.outbox.lock().note_all(id)?;
-        self.announce_first_page(&paging, id, cache)
-    }
+/// Announces the pins of a cache, which go with its first page.
+pub(crate) type AnnouncePins<'a> = &'a dyn Fn(CacheId, &Cache) -> Result<(), ShareError>;
 
-    pub(super) fn announce_first_page(
-        &self,
-        paging: &MutexGuard<'_, ()>,
-        id: CacheId,
-        cache: &Cache,
-    ) -> Result<(), ShareError> {
-        let announced = self.announce_page(paging, id, cache, None);
-        self.pages_due.notify_one();
-        announced
+/// The right to announce pages and to reset cursors.
+pub(crate) struct Pages<'a> {
+    announcer: &'a PathAnnouncer,
+    _paging: MutexGuard<'a, ()>,
+}
+
+impl Pages<'_> {
+    /// Durably marks all paths of a cache as pending.
+    pub(crate) fn note_all(&self, id: CacheId) -> Result<(), ShareError> {
+        self.announcer.outbox.lock().note_all(id)?;
+        self.announcer.pages_due.notify_one();
+        Ok(())
     }
 
     /// Announces a page of each cache whose earlier pages are in the log. Returns whether any are
     /// left.
-    pub(crate) fn announce_next_pages(&self) -> Result<bool, ShareError> {
-        let paging = self.paging.lock();
-        let (mut is_left, caches) = (false, self.outbox.lock().caches().clone());
+    pub(crate) fn announce_next(
+        &self,
+        announce_pins: AnnouncePins<'_>,
+    ) -> Result<bool, ShareError> {
+        let announcer = self.announcer;
+        let caches = announcer.outbox.lock().caches().clone();
+        let mut is_left = false;
         for (id, after) in caches {
-            let Some(cache) = self.local.caches.find_shared(&id) else {
+            let Some(cache) = announcer.local.caches.find_shared(&id) else {
                 continue;
             };
-            let waiting = self.outbox.lock().len_of(id);
-            if waiting < PAGE_LEN + self.oversized.lock().len() {
-                self.announce_page(&paging, id, &cache, after)?;
+            let waiting = announcer.outbox.lock().len_of(id);
+            if waiting < PAGE_LEN + announcer.oversized.lock().len() {
+                self.announce_page((id, &cache), after, announce_pins)?;
             }
-            is_left |= self.outbox.lock().caches().contains_key(&id);
+            is_left |= announcer.outbox.lock().caches().contains_key(&id);
         }
         Ok(is_left)
     }
 
-    /// A node that does not own the cache renews only its own records, because a record implies
-    /// that its author received the push.
-    fn announce_page(
+    pub(crate) fn announce_page(
         &self,
-        _paging: &MutexGuard<'_, ()>,
-        id: CacheId,
-        cache: &Cache,
+        (id, cache): (CacheId, &Cache),
         after: Option<StorePathHash>,
+        announce_pins: AnnouncePins<'_>,
     ) -> Result<(), ShareError> {
-        let owns = self.owns(&id)?;
-        let rows = self.local.store.paths(&cache.name, after, PAGE_LEN)?;
-        let page = Vec::from_iter(rows.iter().map(|row| *row.info.path.hash()));
-        let is_removed = |hash: &StorePathHash| self.view.removal_reason(id, hash).is_some();
-        let (removed, mut due): (Vec<_>, Vec<_>) = page.iter().copied().partition(is_removed);
-        due.retain(|hash| owns || self.is_announced_here(id, hash));
-        self.renew(cache, id, &due)?;
-        if owns && after.is_none() {
-            self.announce_pins(id, cache)?;
+        let announcer = self.announcer;
+        let rows = announcer.local.store.paths(&cache.name, after, PAGE_LEN)?;
+        let page: Vec<_> = rows.iter().map(|row| *row.info.path.hash()).collect();
+        // An earlier version also noted all paths when a key ended, on members that only read too.
+        if announcer.writer.is_accepted(id) {
+            announcer.repeat(cache, id, &page)?;
         }
-        match page.last().filter(|_| page.len() == PAGE_LEN) {
-            Some(last) => self.outbox.lock().advance(id, *last)?,
-            None => self.outbox.lock().clear_cache(id)?,
+        if after.is_none() {
+            announce_pins(id, cache)?;
         }
-        // The entry for the whole cache has kept them from being pruned.
-        Ok(removed.iter().try_for_each(|hash| self.prune(id, hash))?)
+        let mut outbox = announcer.outbox.lock();
+        match page.last() {
+            Some(last) if page.len() == PAGE_LEN => outbox.advance(id, *last)?,
+            Some(_) | None => outbox.clear_cache(id)?,
+        }
+        Ok(())
+    }
+}
+
+impl PathAnnouncer {
+    pub(crate) fn pages(&self) -> Pages<'_> {
+        Pages {
+            announcer: self,
+            _paging: self.paging.lock(),
+        }
     }
 
     /// Whether the pins of a cache are waiting to be announced. They go with the first page.

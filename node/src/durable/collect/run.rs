@@ -33,7 +33,6 @@ use tokio::time::sleep;
 use crate::api::bucket::{CollectReply, CollectRequest, Packs};
 use crate::bucket::clock::server_time;
 use crate::bucket::{SharedBucket, at_once, keys};
-use crate::cluster::announce::Announcer;
 use crate::cluster::members::now;
 use crate::cluster::view::{PathKey, key_of};
 use crate::durable::backlog::WriteError;
@@ -227,7 +226,7 @@ impl Run<'_> {
             before = missing.len();
             let segments: Vec<Bytes> = missing.values().cloned().collect();
             for some in segments.chunks(FOLDED_AT_ONCE) {
-                self.writer.announcer.fold(some.to_vec()).await;
+                self.writer.log.fold(some.to_vec()).await;
             }
         }
     }
@@ -244,7 +243,7 @@ impl Run<'_> {
         let liveness = self.liveness(journals).await?;
         let damaged_packs: Vec<PackId> = self.shared.damaged_packs().into_iter().collect();
         let damaged: Vec<String> = journals.damaged.iter().cloned().collect();
-        let noted = read_dead(&self.writer.announcer.files).into_iter();
+        let noted = read_dead(&self.writer.files).into_iter();
         let allowed = Vec::from_iter(noted.filter_map(|(pack, of)| of.is_allowed.then_some(pack)));
         let input = PlanInput {
             listed: &listed,
@@ -270,8 +269,7 @@ impl Run<'_> {
         }
         let live_records = self
             .writer
-            .announcer
-            .blocking(|it| it.view.live_records())
+            .blocking(|writer| writer.peers.view.live_records())
             .await;
         let are_durable = live_records.values().all(|is_durable| *is_durable);
         Ok(move |dot: &Dot| match live_records.get(dot) {
@@ -293,10 +291,7 @@ impl Run<'_> {
         plan: &Plan,
         reply: &mut CollectReply,
     ) -> Result<BTreeSet<PackId>, FileError> {
-        let (files, s3) = (
-            &self.writer.announcer.files,
-            &self.writer.announcer.local.config.s3,
-        );
+        let (files, s3) = (&self.writer.files, &self.writer.peers.local.config.s3);
         let grace = s3.as_ref().map_or(0, |s3| s3.grace.as_secs());
         let (before, now) = (read_dead(files), unix_now());
         let (mut all, mut past_grace) = (BTreeMap::new(), BTreeSet::new());
@@ -348,7 +343,7 @@ impl Run<'_> {
                     let key = write.key(&self.writer.peers.me, u32::from_le_bytes(random()));
                     let sets = write.condemnations().clone();
                     reply.saved += take(&mut asked).difference(&sets.doomed).count() as u64;
-                    let bytes = Signed::new(sets, &self.writer.announcer.local.identity()).encode();
+                    let bytes = Signed::new(sets, &self.writer.peers.local.identity()).encode();
                     self.shared.remote.put(&key, bytes.into()).await?;
                     write.written()
                 }
@@ -423,11 +418,11 @@ impl Run<'_> {
         if written == keys {
             // The next plan may not see that the packs are replaced, because re-signing a path
             // kills the records that named them.
-            let mut noted = read_dead(&self.writer.announcer.files);
+            let mut noted = read_dead(&self.writer.files);
             let (since, is_allowed) = (unix_now(), true);
             let dead = DeadPack { since, is_allowed };
             noted.extend(without.iter().map(|pack| (*pack, dead)));
-            write_dead(&self.writer.announcer.files, &noted)?;
+            write_dead(&self.writer.files, &noted)?;
         }
         Ok(written.len() as u64)
     }
@@ -463,14 +458,15 @@ impl Run<'_> {
         liveness: &'static [Liveness],
         most: usize,
     ) -> BTreeMap<PathKey, StorePath> {
-        let find = move |Announcer { view, .. }: &Announcer| {
+        let find = move |writer: &WriteBehind| {
+            let view = &writer.peers.view;
             let dots = dots
                 .iter()
                 .filter(|dot| liveness.contains(&view.liveness(**dot)));
             let paths = dots.filter_map(|dot| view.path_of(*dot)).take(most);
             paths.map(|path| (key_of(&path), path.info.path)).collect()
         };
-        self.writer.announcer.blocking(find).await
+        self.writer.blocking(find).await
     }
 
     async fn delete(&self, packs: &BTreeSet<PackId>) -> Result<(), CollectError> {

@@ -73,6 +73,7 @@ impl Old {
                 other_lines: Default::default(),
             },
             published_at: 1000,
+            pushed_at: 1000,
         };
         let rows: Vec<_> = (1..3).map(row).collect();
         store.publish(rows.clone()).unwrap();

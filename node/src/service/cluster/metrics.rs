@@ -27,8 +27,8 @@ impl Cluster {
             counters.gossip_received,
             counters.gossip_rejected,
             lags.max().unwrap_or(0),
-            self.announcer.noted() as u64,
-            self.announcer.replicas.waiting() as u64,
+            self.owners.announcer.noted() as u64,
+            self.owners.promises.shortage.waiting() as u64,
             counters.sync_sent_bytes,
             counters.sync_received_bytes,
             counters.misbehaved,
@@ -60,8 +60,8 @@ impl Cluster {
             status.counters.confirmed,
             status.counters.circuits_carried,
             status.counters.punched,
-            self.announcer.last_copies.promised() as u64,
-            self.announcer.replicas.lacking().paths,
+            self.owners.promises.count() as u64,
+            self.owners.promises.shortage.lacking().paths,
         ]
     }
 }

@@ -158,6 +158,7 @@ fn a_signed_reply_must_match_the_request_and_the_cache_key() {
             manifest: ManifestId::from_bytes([3; 32]),
             used_at: UnixTime(0),
             renews: Vec::new(),
+            origin: Default::default(),
         };
         signed(&cache, &asked, &record.to_message().unwrap())
     };

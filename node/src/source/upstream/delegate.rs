@@ -18,7 +18,7 @@ use tokio::sync::mpsc::Sender;
 use tokio::time::timeout;
 
 use crate::caches::Cache;
-use crate::cluster::announce::Announcer;
+use crate::cluster::announce::PathAnnouncer;
 use crate::cluster::events::ClusterEvent;
 use crate::cluster::finder::Finder;
 use crate::cluster::peers::Peers;
@@ -32,7 +32,7 @@ use crate::sys::recent::{Recent, recent};
 pub(crate) struct Delegates {
     peers: Peers,
     pulls: Arc<PullClient>,
-    announcer: Arc<Announcer>,
+    announcer: Arc<PathAnnouncer>,
     finder: Arc<Finder>,
     /// Peers that are skipped for a cache, as they have no upstream for it or failed to deliver.
     skipped: Mutex<Recent<(NodeId, CacheId), ()>>,
@@ -51,7 +51,7 @@ impl Delegates {
     pub(crate) fn new(
         peers: Peers,
         pulls: Arc<PullClient>,
-        announcer: Arc<Announcer>,
+        announcer: Arc<PathAnnouncer>,
         finder: Arc<Finder>,
     ) -> Delegates {
         Delegates {

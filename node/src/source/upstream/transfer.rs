@@ -14,6 +14,7 @@ use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::caches::Cache;
+use crate::caches::publish::Arrival;
 use crate::caches::publish::Publisher;
 use crate::cluster::current::Current;
 use crate::download::active::Download;
@@ -130,7 +131,7 @@ impl RemoteNar for UpstreamNar {
             Some(Publication {
                 cache: Arc::clone(&self.cache),
                 info: self.narinfo.info.clone(),
-                kind: PublicationKind::New(self.context.publisher.clone()),
+                kind: PublicationKind::New(self.context.publisher.clone(), Arrival::Pulled),
             })
         })
     }

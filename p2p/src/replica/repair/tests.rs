@@ -166,6 +166,7 @@ impl World {
             Action::Wake(at) => self.wakes[index] = Some(at),
             Action::Misbehaved { node, .. } => self.misbehaved.push(node),
             Action::Rejected(_) => panic!("rejected"),
+            Action::Receipt { .. } => {}
             Action::LogFailed(error) => panic!("{error}"),
             Action::Report(_) | Action::Changed(_) => {}
         }

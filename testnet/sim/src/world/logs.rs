@@ -63,7 +63,7 @@ impl World {
                 self.hosts[at].wake = Some(when);
                 self.set_timer(at, when - self.now(), Timer::Replica);
             }
-            Action::LogFailed(_) | Action::Report(_) => {}
+            Action::LogFailed(_) | Action::Report(_) | Action::Receipt { .. } => {}
         }
     }
 
@@ -153,7 +153,7 @@ impl World {
                 Change::Holders(tag) => self.holders_changed(at, *tag),
                 Change::Member(_) => members = true,
                 Change::Cache(_) | Change::Everything => everything = true,
-                Change::Grant(_) | Change::Pins(_) | Change::Durable(_) => {}
+                Change::Grant(_) | Change::Pins(_) | Change::Withdrawn(_) | Change::Durable(_) => {}
             }
         }
         if members || everything {

@@ -9,17 +9,16 @@ use attic_p2p::record::CacheConfig;
 use attic_store::{CacheName, PublicKey, SecretKey};
 
 use crate::caches::settings::{Retiring, Settings};
-use crate::caches::signatures::is_signed;
 use crate::caches::{Cache, CacheError};
-use crate::cluster::announce::{Announcer, ShareError};
+use crate::cluster::apply::Applier;
 use crate::cluster::files::ClusterFileError;
+use crate::cluster::share_error::ShareError;
 use crate::cluster::view::may_know;
-use crate::local::rows::each_page;
 
 /// An existing local cache before and after an update from the directory.
-type Adopted = (CacheId, Arc<Cache>, Arc<Cache>);
+type Adopted = (Arc<Cache>, Arc<Cache>);
 
-impl Announcer {
+impl Applier {
     /// Updates the local caches to match the directory.
     ///
     /// A cache whose name is taken locally gets a permanent distinct name ([`fallback_names`]). A cache
@@ -30,9 +29,9 @@ impl Announcer {
         self.destroy_gone()?;
         let mut changed = Vec::new();
         let adopted = self.adopt_all(&mut changed);
-        // Not under the lock: this waits for the log.
-        for (id, before, now) in changed {
-            self.drop_retired_keys(id, &before, &now)?;
+        // Not under the lock: this reads all paths.
+        for (before, now) in changed {
+            self.drop_retired_keys(&before, &now)?;
         }
         adopted
     }
@@ -46,7 +45,7 @@ impl Announcer {
     /// Destroys the local side of deleted caches, freeing their names.
     fn destroy_gone(&self) -> Result<(), CacheError> {
         let _adopting = self.adopting.lock();
-        for (id, cache) in self.shared() {
+        for (id, cache) in self.local.caches.shared() {
             if self.view.is_gone(id) {
                 match self.local.caches.destroy(&cache.name, &self.local.store) {
                     // The caller that requested the deletion got there first.
@@ -64,14 +63,14 @@ impl Announcer {
     fn adopt_all(&self, changed: &mut Vec<Adopted>) -> Result<(), ShareError> {
         let _adopting = self.adopting.lock();
         for (id, name, _) in self.readable_caches() {
-            let is_changing = self.is_changing(id);
+            let is_changing = self.configs.is_changing(id);
             // Read afterwards, so that it has the last change by this node.
             let Some(config) = self.view.cache(id) else {
                 continue;
             };
             let known = self.local.caches.find_shared(&id);
             let is_left_alone = match &known {
-                Some(cache) => is_changing || self.leads(&config, is_rejoining(cache))?,
+                Some(cache) => is_changing || self.configs.leads(&config, is_rejoining(cache))?,
                 None => !self.knows_names(),
             };
             if is_left_alone {
@@ -80,11 +79,11 @@ impl Announcer {
             match (known, self.left_behind(id, &config)?) {
                 (None, Some(left)) => {
                     let now = self.reattach(&left, &config)?;
-                    changed.push((id, left, now));
+                    changed.push((left, now));
                 }
                 (known, _) => {
                     let both = known.zip(self.adopt(id, &name, &config)?);
-                    changed.extend(both.map(|(before, now)| (id, before, now)));
+                    changed.extend(both);
                 }
             }
         }
@@ -123,7 +122,12 @@ impl Announcer {
         let founded = &config.genesis.name;
         let is_settled = self.is_settled.load(Ordering::Relaxed);
         let others = fallback_names(founded, id).take_while(|_| is_settled);
-        let is_own_change = !is_new && self.view.directory().last_changers(id).contains(&self.me);
+        let is_own_change = !is_new
+            && self
+                .view
+                .directory()
+                .last_changers(id)
+                .contains(&self.view.me);
         let follow = |here: &CacheName, settings: &mut Settings| {
             // The node that set the period to its default keeps announcing that.
             let has_default_period = is_own_change && settings.retention_period.is_none();
@@ -159,7 +163,7 @@ impl Announcer {
         if left.is_empty() {
             return Ok(None);
         }
-        let leads = self.leads(config, true)?;
+        let leads = self.configs.leads(config, true)?;
         let current = config.public_keys.first();
         let fits = |cache: &Arc<Cache>| {
             let settings = &cache.settings;
@@ -178,9 +182,9 @@ impl Announcer {
         Ok(left.into_iter().find(fits))
     }
 
-    /// Reattaches a detached cache. [`Announcer::finish_rejoining`] reconciles its paths later.
+    /// Reattaches a detached cache. [`Applier::finish_rejoining`] reconciles its paths later.
     fn reattach(&self, left: &Cache, config: &CacheConfig) -> Result<Arc<Cache>, ShareError> {
-        let leads = self.leads(config, true)?;
+        let leads = self.configs.leads(config, true)?;
         let founded = &config.genesis.name;
         let cache = self.local.caches.reshare(&left.name, |here, settings| {
             if !leads {
@@ -191,61 +195,6 @@ impl Announcer {
         tracing::info!(cache = %cache.name, "reattached a cache to the cluster");
         self.local.narinfos.clear();
         Ok(cache)
-    }
-
-    /// Reconciles reattached caches once this node has caught up with a member: deletes removed
-    /// paths and announces unknown ones. After an error the next attempt begins again.
-    pub(crate) fn finish_rejoining(&self) -> Result<(), ShareError> {
-        let mut back = self.shared();
-        back.retain(|(_, cache)| is_rejoining(cache));
-        if back.is_empty() || !self.view.has_caught_up() {
-            return Ok(());
-        }
-        for &(id, ref cache) in &back {
-            let Some(config) = self.view.cache(id) else {
-                continue;
-            };
-            let mut mine = config.clone();
-            self.copy_local_settings(cache, &mut mine);
-            let is_changed = self.leads(&config, true)? && self.is_accepted(id) && mine != config;
-            if is_changed {
-                // Do not wait: this task is also the one that signals log changes.
-                self.announce_change(id, None, |_| {})?;
-            }
-            self.compare(id, cache)?;
-            self.announce_pins(id, cache)?;
-            if is_changed {
-                self.announce_again(cache)?;
-            }
-            self.local.caches.finish_resharing(&cache.name)?;
-        }
-        Ok(self.announce_holdings()?)
-    }
-
-    /// Prunes paths known to the cluster, and announces the rest if peers would accept them.
-    fn compare(&self, id: CacheId, cache: &Cache) -> Result<(), ShareError> {
-        let is_accepted = self.is_accepted(id);
-        let (mut removed, mut announced) = (0, 0);
-        each_page(&self.local, cache, |page| {
-            let mut unannounced = Vec::new();
-            for row in page {
-                let hash = row.info.path.hash();
-                if self.view.is_announced(id, hash) || self.view.removal_reason(id, hash).is_some()
-                {
-                    removed += u64::from(self.prune_row(id, cache, hash)?);
-                } else if is_accepted && is_signed(cache, &row.info) {
-                    unannounced.push(*hash);
-                }
-            }
-            if !unannounced.is_empty() {
-                announced += unannounced.len();
-                self.note(id, &unannounced)?;
-                self.announce(cache, id, &unannounced);
-            }
-            Ok::<_, ShareError>(())
-        })?;
-        tracing::info!(cache = %cache.name, removed, announced, "reconciled a reattached cache");
-        Ok(())
     }
 }
 

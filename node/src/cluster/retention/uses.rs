@@ -5,20 +5,21 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::ids::CacheId;
 use attic_p2p::log::LogError;
-use attic_p2p::record::{CacheConfig, DelReason, PathTag, Record, Touch};
+use attic_p2p::record::{DelReason, PathTag, Record, Touch};
 use attic_store::liveness::Uses;
-use attic_store::{StoreError, StorePathHash};
+use attic_store::{CacheName, StoreError, StorePathHash};
 use thiserror::Error;
 
 use crate::caches::Cache;
-use crate::cluster::announce::needed::Needed;
-use crate::cluster::announce::{Announcer, ShareError};
+use crate::cluster::retention::{Needed, Retention};
+use crate::cluster::share_error::ShareError;
 use crate::cluster::view::PathKey;
+use crate::cluster::writer::Commit;
 use crate::local::period;
 use crate::local::rows::{each_page, each_row};
 use crate::sys::clock::unix_now;
 
-impl Announcer {
+impl Retention {
     /// Removes and returns the paths of a shared cache unused since `before`.
     pub(crate) fn expire(
         &self,
@@ -27,7 +28,7 @@ impl Announcer {
         dry_run: bool,
     ) -> Result<Vec<StorePathHash>, ExpireError> {
         // Blocks local pinning. A node that pins concurrently re-announces the removed paths.
-        let _alone = self.lifetimes();
+        let _alone = self.lifetimes.lock();
         let mut uses = Uses::default();
         self.view.each_use(id, |path| {
             uses.insert(path.hash, path.used_at.0, path.references);
@@ -47,18 +48,20 @@ impl Announcer {
             return Ok(unused);
         }
         let mut expired = Vec::new();
+        let mut commit = Commit::default();
         for hashes in unused.chunks(EXPIRED_AT_ONCE) {
             let mut dots = Vec::new();
             for hash in hashes {
                 // Spare paths pushed since the scan.
                 let path = self.view.path_use(id, hash)?;
                 let path = path.filter(|path| path.used_at.0 < before);
-                let path = path.filter(|_| !self.is_noted(id, hash));
+                let path = path.filter(|_| !self.announcer.is_noted(id, hash));
                 expired.extend(path.is_some().then_some(*hash));
                 dots.extend(path.into_iter().flat_map(|path| path.dots));
             }
-            self.announce_removal(&dots, DelReason::Expired);
+            commit.add(self.announcer.remove_records(&dots, DelReason::Expired));
         }
+        commit.wait().map_err(ShareError::from)?;
         Ok(expired)
     }
 
@@ -69,7 +72,7 @@ impl Announcer {
         &self,
         is_due: impl Fn(&Cache, Duration) -> bool,
     ) -> Result<(), ExpireError> {
-        for (id, cache) in self.shared() {
+        for (id, cache) in self.local.caches.shared() {
             if let Some(period) =
                 period(&self.local, &cache).filter(|period| is_due(&cache, *period))
             {
@@ -111,10 +114,29 @@ impl Announcer {
                     hour,
                     paths: paths.to_vec(),
                 };
-                self.append_for(cache, id, vec![Record::Touch(touch)]);
+                self.writer
+                    .append_for(cache, id, vec![Record::Touch(touch)])
+                    .detach();
             }
         }
         Ok(())
+    }
+
+    /// Records the last local use of a path about to be evicted. Peers would otherwise expire it early.
+    pub(crate) fn note_use(&self, cache: &CacheName, hash: &StorePathHash) {
+        let local = &self.local;
+        if let Some(cache) = local.caches.find(cache.as_str())
+            && let Some((id, period)) = cache.settings.shared_as.zip(period(local, &cache))
+            && let Ok(Some(row)) = local.store.path(&cache.name, hash)
+            && let Ok(used_at) = local.store.accessed_at(&row)
+        {
+            let known = self.view.touched_at(id, hash).0;
+            let is_new = used_at >= known.saturating_add(announce_after(period).as_secs());
+            let mut evicted = self.evicted.lock();
+            if is_new && evicted.len() < EVICTED_MAX {
+                evicted.insert((id, *hash), used_at);
+            }
+        }
     }
 
     /// Takes the uses that `note_use` recorded for a cache.
@@ -126,26 +148,6 @@ impl Announcer {
         own
     }
 
-    /// Publishes the retention period of each owned cache if the cluster has another value, because
-    /// the default changed.
-    pub(crate) fn announce_periods(&self) -> Result<(), ShareError> {
-        // A period that is in the log but not saved yet must not be taken for the default.
-        let _editing = self.editing.lock();
-        for (id, cache) in self.shared() {
-            let period = period(&self.local, &cache).map(|period| period.as_secs());
-            let differs = |config: CacheConfig| config.retention != period;
-            if self.view.cache(id).is_some_and(differs)
-                && cache.settings.left.is_none()
-                && cache.settings.retention_period.is_none()
-                && self.is_accepted(id)
-                && self.owns(&id)?
-            {
-                self.change_cache(id, None, |config| config.retention = period)?;
-            }
-        }
-        Ok(())
-    }
-
     /// Whether local state shows that a path removed from the cluster is still needed.
     pub(crate) fn is_needed_here(
         &self,
@@ -153,7 +155,7 @@ impl Announcer {
         hash: &StorePathHash,
         needed: Needed,
     ) -> Result<bool, StoreError> {
-        if !self.is_accepted(id) {
+        if !self.writer.is_accepted(id) {
             return Ok(false);
         }
         // A path newer than the snapshot counts as used but not pinned.
@@ -214,3 +216,5 @@ const UNUSED_FRESH: Duration = Duration::from_secs(5);
 const EXPIRED_AT_ONCE: usize = 64;
 /// Paths named in one record.
 const TOUCHED_AT_ONCE: usize = 512;
+/// Most unpublished uses of evicted paths held in memory.
+const EVICTED_MAX: usize = 1 << 18;

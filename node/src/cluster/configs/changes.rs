@@ -14,35 +14,16 @@ use attic_store::SecretKey;
 
 use crate::caches::settings::KEYS_MAX;
 use crate::caches::{Cache, CacheError};
-use crate::cluster::announce::{Announcer, CHANGE_WAIT_MAX, ShareError, WRITE_WAIT_MAX};
+use crate::cluster::configs::CacheConfigs;
 use crate::cluster::files::ClusterFileError;
+use crate::cluster::share_error::ShareError;
+use crate::cluster::writer::Commit;
 
-impl Announcer {
-    /// Changes a cache on all members, and returns when this one has followed. `secret` is the key to
-    /// which `change` rotates.
-    pub(crate) fn change_cache(
-        &self,
-        id: CacheId,
-        secret: Option<&SecretKey>,
-        change: impl FnOnce(&mut CacheConfig),
-    ) -> Result<(), ShareError> {
-        let _editing = self.editing.lock();
-        // The cache, or an earlier change, may have been announced just now.
-        let is_logged = || self.view.cache(id).is_some() && !self.is_changing(id);
-        self.wait_until(WRITE_WAIT_MAX, &is_logged);
-        self.announce_change(id, secret, change)?;
-        self.wait_until(CHANGE_WAIT_MAX, &is_logged);
-        if !is_logged() {
-            return Err(ShareError::Unlogged);
-        }
-        self.adopt_caches()?;
-        self.take_keys().map(drop)
-    }
-
+impl CacheConfigs {
     /// Merges concurrent changes, and adds the history of keys to caches that an older version made
     /// here. Does not wait for the log.
     pub(crate) fn merge_configs(&self) -> Result<(), ShareError> {
-        for (id, cache) in self.shared() {
+        for (id, cache) in self.local.caches.shared() {
             let Some(config) = self.view.cache(id).filter(|_| !self.is_changing(id)) else {
                 continue;
             };
@@ -51,28 +32,28 @@ impl Announcer {
             } else {
                 cache.settings.left.is_none() && self.leads(&config, false)?
             };
-            if is_due && self.view.is_writable() && self.is_accepted(id) && self.owns(&id)? {
-                self.announce_change(id, None, |_| {})?;
+            if is_due && self.view.is_writable() && self.writer.is_accepted(id) && self.owns(&id)? {
+                self.announce_change(id, None, |_| {})?.detach();
             }
         }
         Ok(())
     }
 
     /// Whether a change by this node is on its way to the log.
-    pub(super) fn is_changing(&self, id: CacheId) -> bool {
+    pub(crate) fn is_changing(&self, id: CacheId) -> bool {
         let logged = self.view.cache(id).map(|config| config.version);
         self.versions.lock().get(&id).copied() > logged
     }
 
     /// Whether the local settings are newer than `config`: this node has created the cache, and an
     /// older version has announced it, or the node is back in a cluster where nobody else changed it.
-    pub(super) fn leads(
+    pub(crate) fn leads(
         &self,
         config: &CacheConfig,
         is_rejoining: bool,
     ) -> Result<bool, ClusterFileError> {
         let id = config.genesis.cache_id();
-        let is_own = |node: &NodeId| *node == self.me || self.view.is_revoked(*node);
+        let is_own = |node: &NodeId| *node == self.view.me || self.view.is_revoked(*node);
         let is_unchanged = || {
             self.view
                 .with_directory(|it| it.last_changers(id))
@@ -80,16 +61,18 @@ impl Announcer {
                 .all(is_own)
         };
         Ok((!config.has_history() || is_rejoining && is_unchanged())
-            && self.files.owner_seed(&id)?.is_some())
+            && self.members.files.owner_seed(&id)?.is_some())
     }
 
-    pub(super) fn announce_change(
+    pub(crate) fn announce_change(
         &self,
         id: CacheId,
         secret: Option<&SecretKey>,
         change: impl FnOnce(&mut CacheConfig),
-    ) -> Result<(), ShareError> {
-        let seed = self.owner_seed(&id)?.filter(|_| self.is_accepted(id));
+    ) -> Result<Commit, ShareError> {
+        let seed = self
+            .owner_seed(&id)?
+            .filter(|_| self.writer.is_accepted(id));
         let seed = seed.ok_or(ShareError::NotOwner)?;
         let logged = self.local.caches.find_shared(&id).zip(self.view.cache(id));
         let (cache, logged) = logged.ok_or(ShareError::NotInLog)?;
@@ -115,11 +98,14 @@ impl Announcer {
         drop(versions);
         // The grants come first, so that the log never names a key that it does not have.
         if let Some(secret) = secret.or(cache.secret.as_ref()) {
-            self.append(self.signing_grants(&next, secret, &seed, |_| true));
+            self.writer
+                .append(self.signing_grants(&next, secret, &seed, |_| true))
+                .detach();
         }
         let signed = Signed::new(next, &Identity::from_seed(seed));
-        self.append_for(&cache, id, vec![Record::Cache(signed)]);
-        Ok(())
+        Ok(self
+            .writer
+            .append_for(&cache, id, vec![Record::Cache(signed)]))
     }
 
     fn has_present_creator(&self, id: CacheId) -> bool {
@@ -131,7 +117,7 @@ impl Announcer {
     }
 
     /// Makes `config` say what the local settings say.
-    pub(super) fn copy_local_settings(&self, cache: &Cache, config: &mut CacheConfig) {
+    pub(crate) fn copy_local_settings(&self, cache: &Cache, config: &mut CacheConfig) {
         let settings = &cache.settings;
         self.local.copy_settings(settings, config);
         let (current, old) = (cache.public_key(), &settings.old_public_keys);

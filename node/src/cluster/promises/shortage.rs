@@ -12,48 +12,48 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::api::cluster::CopiesLack;
+use crate::caches::announce::Cause;
 use crate::cluster::query::HASHES_MAX;
 use crate::cluster::view::PathKey;
 use crate::sys::clock::unix_now;
 
 #[derive(Default)]
-pub(crate) struct Replicas {
+pub(crate) struct Shortage {
     /// Each path with the time when copies are requested.
     queue: Mutex<VecDeque<(PathKey, Instant)>>,
     pub(crate) added: Notify,
     lacking: Mutex<Lacking>,
-    /// Locked for writing while this node leaves the cluster. It then takes no copies, and is no holder to count on.
-    pub(crate) leaving: tokio::sync::RwLock<()>,
 }
 
-/// The paths pushed here that have too few holders, at the last count.
+/// The paths stored here that have too few copies, at the last count.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Lacking {
     pub(crate) paths: u64,
     /// When their number last fell, or left zero.
     pub(crate) since: u64,
+    /// Those that no other member keeps or is fetching, and that no bucket or upstream has.
+    pub(crate) single: u64,
+    /// Why the last sweep has left paths without their copies.
+    pub(crate) because: Option<CopiesLack>,
 }
 
-impl Replicas {
+impl Shortage {
     /// Paths that were not pushed just now come in bulk, and leave half of the queue free.
-    pub(crate) fn add(&self, cache: CacheId, hashes: &[StorePathHash], is_push: bool) {
+    pub(crate) fn add(&self, cache: CacheId, hashes: &[StorePathHash], cause: Cause) {
         let mut queue = self.queue.lock();
-        let len_max = if is_push { QUEUE_MAX } else { QUEUE_MAX / 2 };
+        let len_max = if cause == Cause::Pushed {
+            QUEUE_MAX
+        } else {
+            QUEUE_MAX / 2
+        };
         let (room, due) = (len_max.saturating_sub(queue.len()), Instant::now() + SETTLE);
         queue.extend(hashes.iter().take(room).map(|hash| ((cache, *hash), due)));
         self.added.notify_one();
     }
 
-    pub(crate) fn is_leaving(&self) -> bool {
-        self.leaving.try_read().is_err()
-    }
-
     pub(crate) fn waiting(&self) -> usize {
         self.queue.lock().len()
-    }
-
-    pub(crate) fn queued(&self) -> Vec<PathKey> {
-        self.queue.lock().iter().map(|(key, _)| *key).collect()
     }
 
     pub(crate) fn next_due(&self) -> Option<Instant> {
@@ -79,6 +79,16 @@ impl Replicas {
             lacking.since = unix_now();
         }
         lacking.paths = paths;
+        lacking.single = lacking.single.min(paths);
+        if paths == 0 {
+            lacking.because = None;
+        }
+    }
+
+    pub(crate) fn set_stuck(&self, single: u64, because: Option<CopiesLack>) {
+        let mut lacking = self.lacking.lock();
+        lacking.single = single;
+        lacking.because = because;
     }
 }
 

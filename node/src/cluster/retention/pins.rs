@@ -10,8 +10,6 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::thread::sleep;
-use std::time::{Duration, Instant};
 
 use attic_p2p::ids::{CacheId, Dot, NodeId};
 use attic_p2p::membership::time::UnixTime;
@@ -20,18 +18,20 @@ use attic_store::{CacheName, StoreError, StorePath, StorePathHash, record};
 use thiserror::Error;
 
 use crate::caches::Cache;
-use crate::cluster::announce::{Announcer, ShareError};
 use crate::cluster::peers::Peers;
+use crate::cluster::retention::Retention;
+use crate::cluster::share_error::ShareError;
+use crate::cluster::writer::Commit;
 
-impl Announcer {
-    /// Sets a pin cluster-wide and withdraws its surplus generations. Returns false if the pin is
-    /// not logged in time. After an error of the store the pin is still set.
+impl Retention {
+    /// Sets a pin cluster-wide and withdraws its surplus generations.
+    /// After an error of the store the pin is still set.
     pub(crate) fn pin(
         &self,
         (id, local): (CacheId, &Cache),
         pin: &record::Pin,
-    ) -> Result<bool, StoreError> {
-        let _alone = self.lifetimes();
+    ) -> Result<(), ShareError> {
+        let _alone = self.lifetimes.lock();
         let mut older = self.view.pins(id);
         older.retain(|(_, other)| other.name == pin.name);
         older.sort_by_key(|(dot, other)| Reverse((other.created_at, *dot)));
@@ -43,35 +43,31 @@ impl Announcer {
         let (same, others): (Vec<_>, _) = older.iter().partition(|(_, old)| old.path == pin.path);
         let surplus = others.into_iter().skip(pin.keep.max(1) as usize - 1);
         let gone: Vec<Dot> = surplus.chain(same).map(|(dot, _)| *dot).collect();
-        self.append_for(local, id, vec![Record::Pin(pin.clone())]);
-        let is_it = |(dot, other): &(Dot, Pin)| dot.node == self.me && *other == pin;
-        if !wait_until(|| self.view.pins(id).iter().any(is_it)) {
-            return Ok(false);
-        }
-        self.withdraw(&gone);
-        self.follow_pins(id)?;
-        Ok(true)
+        self.writer
+            .append_for(local, id, vec![Record::Pin(pin)])
+            .wait()?;
+        self.withdraw(&gone).wait()?;
+        Ok(self.follow_pins(id)?)
     }
 
-    /// Withdraws all generations of a pin cluster-wide and returns their number. `None` if the
-    /// withdrawal is not logged in time. After an error of the store the pin is still withdrawn.
-    pub(crate) fn unpin(&self, id: CacheId, name: &str) -> Result<Option<usize>, StoreError> {
-        let _alone = self.lifetimes();
+    /// Withdraws all generations of a pin cluster-wide and returns their number.
+    /// After an error of the store the pin is still withdrawn.
+    pub(crate) fn unpin(&self, id: CacheId, name: &str) -> Result<usize, ShareError> {
+        let _alone = self.lifetimes.lock();
         let mut pins = self.view.pins(id);
         pins.retain(|(_, pin)| pin.name == name);
         let dots: Vec<Dot> = pins.iter().map(|(dot, _)| *dot).collect();
-        self.withdraw(&dots);
-        if !wait_until(|| !self.view.pins(id).iter().any(|(dot, _)| dots.contains(dot))) {
-            return Ok(None);
-        }
+        self.withdraw(&dots).wait()?;
         self.follow_pins(id)?;
-        Ok(Some(dots.len()))
+        Ok(dots.len())
     }
 
-    fn withdraw(&self, dots: &[Dot]) {
+    fn withdraw(&self, dots: &[Dot]) -> Commit {
+        let mut commit = Commit::default();
         for dots in dots.chunks(PINS_AT_ONCE) {
-            self.append(vec![Record::Unpin(dots.to_vec())]);
+            commit.add(self.writer.append(vec![Record::Unpin(dots.to_vec())]));
         }
+        commit
     }
 
     /// Copies a cache's pins from the logs to the store.
@@ -80,7 +76,9 @@ impl Announcer {
             return Ok(());
         };
         // The local pins may not be announced yet.
-        if local.settings.left.is_some() || self.are_pins_noted(id) || self.view.cache(id).is_none()
+        if local.settings.left.is_some()
+            || self.announcer.are_pins_noted(id)
+            || self.view.cache(id).is_none()
         {
             return Ok(());
         }
@@ -101,14 +99,12 @@ impl Announcer {
     }
 
     pub(crate) fn follow_all_pins(&self) -> Result<(), StoreError> {
-        let mut shared = self.shared().into_iter();
+        let mut shared = self.local.caches.shared().into_iter();
         shared.try_for_each(|(id, _)| self.follow_pins(id))
     }
 
     /// Announces local pins that never appeared in a log, because the cache was not shared when
     /// they were set.
-    ///
-    /// **Errors**: [`ShareError::Pins`] if they are not logged in time.
     pub(crate) fn announce_pins(&self, id: CacheId, local: &Cache) -> Result<(), ShareError> {
         let known = self.view.pins(id);
         let mut unannounced = self.local.store.pins(&local.name)?;
@@ -120,18 +116,17 @@ impl Announcer {
                     .directory()
                     .was_unpinned(id, &pin.name, pin.path.hash())
         });
-        if unannounced.is_empty() || !self.is_accepted(id) {
+        if unannounced.is_empty() || !self.writer.is_accepted(id) {
             return Ok(());
         }
+        let mut commit = Commit::default();
         for pin in &unannounced {
-            self.append_for(local, id, vec![Record::Pin(to_log(id, pin))]);
+            commit.add(
+                self.writer
+                    .append_for(local, id, vec![Record::Pin(to_log(id, pin))]),
+            );
         }
-        let is_shown = || {
-            let shown = self.view.pins(id);
-            let is_shown = |pin| shown.iter().any(|(_, other)| *other == to_log(id, pin));
-            unannounced.iter().all(is_shown)
-        };
-        wait_until(is_shown).then_some(()).ok_or(ShareError::Pins)
+        Ok(commit.wait()?)
     }
 }
 
@@ -207,19 +202,5 @@ fn to_store(cache: &CacheName, pin: Pin) -> record::Pin {
     }
 }
 
-/// Polls a condition on the log. Returns false on timeout.
-fn wait_until(condition: impl Fn() -> bool) -> bool {
-    let started = Instant::now();
-    while !condition() {
-        if started.elapsed() > LOG_WAIT_MAX {
-            return false;
-        }
-        sleep(PAUSE);
-    }
-    true
-}
-
-const LOG_WAIT_MAX: Duration = Duration::from_secs(5);
-const PAUSE: Duration = Duration::from_millis(10);
 /// Pins named in one record.
 const PINS_AT_ONCE: usize = 64;

@@ -14,11 +14,11 @@ use attic_p2p::private::{open_escrow, put_into_escrow};
 use attic_p2p::record::{CacheGenesis, Record, Right};
 use attic_p2p::signed::{Signed, Signer};
 
-use crate::cluster::announce::Announcer;
+use crate::cluster::configs::CacheConfigs;
 use crate::cluster::files::ClusterFileError;
 use crate::sys::random::random;
 
-impl Announcer {
+impl CacheConfigs {
     /// The seed of a cache's owner key, if this node has created the cache or is an administrator.
     pub(crate) fn owner_seed(&self, id: &CacheId) -> Result<Option<[u8; 32]>, ClusterFileError> {
         let from_escrow = || {
@@ -31,7 +31,7 @@ impl Announcer {
             );
             Some(*open_escrow(&grant, &key, self.members.cluster())?.owner_seed)
         };
-        Ok(self.files.owner_seed(id)?.or_else(from_escrow))
+        Ok(self.members.files.owner_seed(id)?.or_else(from_escrow))
     }
 
     /// Puts an owned cache into escrow, unless its escrow is current.
@@ -40,9 +40,9 @@ impl Announcer {
         if self.is_in_escrow(cache) {
             return;
         }
-        let (epoch, members) = (self.keys.epoch(cache), self.members.view());
+        let (epoch, members) = (self.writer.keys.epoch(cache), self.members.view());
         match put_into_escrow(owner_seed, genesis, epoch, &members.genesis, random()) {
-            Ok(grant) => self.append(vec![Record::Grant(grant)]),
+            Ok(grant) => self.writer.append(vec![Record::Grant(grant)]).detach(),
             Err(error) => tracing::warn!(%error, "nothing can be sealed to the cluster's key"),
         }
     }
@@ -50,13 +50,13 @@ impl Announcer {
     /// Whether the cache's escrow covers the newest epoch known to this node.
     pub(crate) fn is_in_escrow(&self, cache: CacheId) -> bool {
         let heir = self.members.view().genesis.cluster_key;
-        let epoch = self.keys.epoch(cache);
+        let epoch = self.writer.keys.epoch(cache);
         self.view.has_grant(cache, heir, Right::Own, epoch)
     }
 
     /// Whether the bucket has the cache's current escrow record.
     pub(crate) fn is_escrow_durable(&self, cache: CacheId) -> bool {
-        let epoch = self.keys.epoch(cache);
+        let epoch = self.writer.keys.epoch(cache);
         let directory = self.view.directory();
         let mut escrows = directory.escrows(cache).into_iter();
         escrows.any(|(dot, up_to)| up_to >= epoch && directory.is_durable(dot))
@@ -72,6 +72,6 @@ impl Announcer {
                 .filter(|dot| !directory.is_durable(*dot))
                 .collect()
         });
-        self.announce_durable(&dots);
+        self.writer.append_durable(&dots);
     }
 }

@@ -8,27 +8,43 @@ use attic_p2p::signed::Signed;
 use attic_store::CacheName;
 
 use crate::caches::Cache;
-use crate::cluster::announce::{Announcer, ShareError, WRITE_WAIT_MAX};
+use crate::cluster::configs::CacheConfigs;
 use crate::cluster::files::ClusterFileError;
+use crate::cluster::share_error::ShareError;
+use crate::cluster::writer::Commit;
 use crate::sys::random::random;
 
-impl Announcer {
+impl CacheConfigs {
     /// Shares a local cache with the cluster (a private one only with its readers) and begins to
     /// announce its paths. After an error a second attempt finishes the work.
     pub(crate) fn share(&self, cache: &Cache) -> Result<CacheId, ShareError> {
         let seed = random();
         let genesis = genesis_of(&cache.name, &seed);
         let id = genesis.cache_id();
-        self.files.write_owner_seed(&id, &seed)?;
+        self.members.files.write_owner_seed(&id, &seed)?;
         if !cache.settings.public {
-            self.keys.found(id, &seed)?;
+            self.writer.keys.found(id, &seed)?;
         }
-        let paging = self.paging.lock();
-        self.outbox.lock().note_all(id)?;
+        let pages = self.announcer.pages();
+        pages.note_all(id)?;
         let shared = self.local.caches.share_as(&cache.name, id)?;
-        self.announce_cache(&shared, self.first_config(&shared, genesis), &seed)?;
-        self.announce_first_page(&paging, id, &shared)?;
+        let commit = self.announce_cache(&shared, self.first_config(&shared, genesis), &seed)?;
+        pages.announce_page((id, &shared), None, &|id, cache| {
+            self.retention.announce_pins(id, cache)
+        })?;
+        drop(pages);
+        // A new log takes no records in its first seconds. A crash before that is made up for.
+        if self.view.is_writable() {
+            commit.wait()?;
+        }
         Ok(id)
+    }
+
+    /// Goes on with the caches whose paths are being announced. Returns whether any are left.
+    pub(crate) fn announce_next_pages(&self) -> Result<bool, ShareError> {
+        self.announcer
+            .pages()
+            .announce_next(&|id, cache| self.retention.announce_pins(id, cache))
     }
 
     /// Announces a cache created by this node and grants its key to the writers.
@@ -37,31 +53,35 @@ impl Announcer {
         cache: &Cache,
         config: CacheConfig,
         seed: &[u8; 32],
-    ) -> Result<(), ShareError> {
+    ) -> Result<Commit, ShareError> {
         let signed = Signed::new(config.clone(), &Identity::from_seed(*seed));
         let id = config.genesis.cache_id();
         self.versions.lock().insert(id, config.version);
-        self.append_for(cache, id, vec![Record::Cache(signed)]);
-        self.give_keys(cache, &config, seed)
+        let commit = self
+            .writer
+            .append_for(cache, id, vec![Record::Cache(signed)]);
+        self.give_keys(cache, &config, seed)?;
+        Ok(commit)
     }
 
     /// Announces again, with all their paths, caches that this node created but that a crash kept
     /// out of the log. After an error the next start resumes the work.
     pub(crate) fn reannounce_caches(&self) -> Result<(), ShareError> {
-        for (id, cache) in self.shared() {
-            let Some(seed) = self.files.owner_seed(&id)? else {
+        for (id, cache) in self.local.caches.shared() {
+            let Some(seed) = self.members.files.owner_seed(&id)? else {
                 continue;
             };
             let founded = cache.settings.founded_as.as_ref().unwrap_or(&cache.name);
             let genesis = genesis_of(founded, &seed);
             // `share` holds this lock, and its record may still be on its way to the log.
-            let _paging = self.paging.lock();
+            let pages = self.announcer.pages();
             if self.is_changing(id) || self.view.cache(id).is_some() || genesis.cache_id() != id {
                 continue;
             }
             tracing::warn!(cache = %cache.name, "cache is missing from the log; announcing it again");
-            self.outbox.lock().note_all(id)?;
-            self.announce_cache(&cache, self.first_config(&cache, genesis), &seed)?;
+            pages.note_all(id)?;
+            self.announce_cache(&cache, self.first_config(&cache, genesis), &seed)?
+                .detach();
         }
         Ok(())
     }
@@ -72,7 +92,7 @@ impl Announcer {
     }
 
     /// Revokes a cache with the cluster key. Meant for a cache that is not in escrow, and whose
-    /// creators are all revoked: no member can change it, yet they may still sign for it. Waits briefly for the log.
+    /// creators are all revoked: no member can change it, yet they may still sign for it.
     ///
     /// **Errors**: [`ShareError::NotOwner`] if the cache is not orphaned, [`ShareError::Orphaned`]
     /// if this node lacks the cluster key.
@@ -82,9 +102,10 @@ impl Announcer {
         }
         let revocation = self.members.sign_revocation(Subject::Cache(id));
         let revocation = revocation.map_err(|_| ShareError::Orphaned)?;
-        self.append(vec![Record::Revoke(revocation)]);
-        self.wait_until(WRITE_WAIT_MAX, &|| self.view.is_gone(id));
-        Ok(())
+        Ok(self
+            .writer
+            .append(vec![Record::Revoke(revocation)])
+            .wait()?)
     }
 
     /// Whether no member can change the cache.

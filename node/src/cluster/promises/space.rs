@@ -1,0 +1,178 @@
+//! Measures the room for promises, and makes room for pushes.
+
+use std::time::{Duration, Instant};
+
+use attic_p2p::copies::Room;
+use attic_store::{Store, StoreError};
+use parking_lot::{Condvar, Mutex};
+use tokio::sync::Notify;
+
+/// Its methods block.
+pub(crate) struct Space {
+    store: Store,
+    state: Mutex<State>,
+    /// Wakes the job that hands paths over.
+    pub(crate) needed: Notify,
+    round_ended: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    /// The bytes that may not be evicted, and until when that figure is used. It takes a scan.
+    bound: Option<(u64, Instant)>,
+    /// Bytes of the copies that are being fetched.
+    reserved: u64,
+    /// Bytes of a push that is about to arrive, and until when they are kept free.
+    incoming: Option<(u64, Instant)>,
+    /// Rounds of handing over that have ended.
+    rounds: u64,
+    /// Whether the last round has left copies under way.
+    is_moving: bool,
+}
+
+impl Space {
+    pub(super) fn new(store: Store) -> Space {
+        Space {
+            store,
+            state: Mutex::default(),
+            needed: Notify::new(),
+            round_ended: Condvar::new(),
+        }
+    }
+
+    /// Takes room for a promise of `len` bytes. Returns false if there is none.
+    pub(crate) fn reserve(&self, len: u64, need: Need) -> Result<bool, StoreError> {
+        let mut room = self.room(len)?;
+        let mut state = self.state.lock();
+        let taken = state.reserved + state.incoming();
+        room.bound += taken;
+        room.used += taken;
+        let fits = match need {
+            Need::Stored => room.takes(len),
+            Need::Fetched => room.takes(len) && room.fits_on_disk(state.reserved + len),
+            Need::Spare => room.takes_spare(len) && room.fits_on_disk(state.reserved + len),
+        };
+        if fits {
+            state.reserved += len;
+        }
+        Ok(fits)
+    }
+
+    /// Ends a reservation. Its bytes count as bound until the next scan.
+    pub(crate) fn settle(&self, len: u64) {
+        let mut state = self.state.lock();
+        state.reserved -= len;
+        if let Some((bound, _)) = &mut state.bound {
+            *bound += len;
+        }
+    }
+
+    /// The bytes to hand over now.
+    pub(crate) fn excess(&self) -> Result<u64, StoreError> {
+        let incoming = self.state.lock().incoming();
+        Ok(self.room(incoming)?.excess(incoming))
+    }
+
+    /// Has promises handed over if a push of `len` bytes may not fit beside them, and waits a few
+    /// seconds for that.
+    pub(crate) fn make_room(&self, len: u64) -> Result<(), StoreError> {
+        let Some(cap) = self.store.usage().size_cap else {
+            return Ok(());
+        };
+        // Not even compression makes such a push fit.
+        if len / 4 > cap {
+            return Ok(());
+        }
+        let deadline = Instant::now() + WAIT_MAX;
+        let mut before = None;
+        loop {
+            let bound = self.room(len)?.bound;
+            if bound + len <= cap / 100 * FITS_PERCENT || before == Some((bound, false)) {
+                return Ok(());
+            }
+            let mut state = self.state.lock();
+            let incoming = state.incoming().max(len);
+            state.incoming = Some((incoming, Instant::now() + INCOMING_FOR));
+            let rounds = state.rounds;
+            self.needed.notify_one();
+            let waited = self.round_ended.wait_while_until(
+                &mut state,
+                |state| state.rounds == rounds,
+                deadline,
+            );
+            if waited.timed_out() {
+                return Ok(());
+            }
+            before = Some((bound, state.is_moving));
+        }
+    }
+
+    /// Ends a round of handing over. `is_moving` is whether other members are still fetching.
+    pub(crate) fn end_round(&self, is_moving: bool) {
+        let mut state = self.state.lock();
+        state.rounds += 1;
+        state.is_moving = is_moving;
+        self.round_ended.notify_all();
+    }
+
+    /// Has the bound bytes counted again.
+    pub(crate) fn forget_bound(&self) {
+        self.state.lock().bound = None;
+    }
+
+    /// The room, exact enough to decide about `len` more bytes.
+    fn room(&self, len: u64) -> Result<Room, StoreError> {
+        let usage = self.store.usage();
+        let used = usage.pack_bytes + usage.derived_bytes;
+        let (disk, free) = self.store.disk_space()?;
+        let mut room = Room {
+            cap: usage.size_cap,
+            used,
+            bound: used,
+            disk,
+            free,
+        };
+        let state = self.state.lock();
+        if room.takes(len + state.reserved + state.incoming()) {
+            return Ok(room);
+        }
+        let known = state.bound.filter(|(_, until)| Instant::now() < *until);
+        drop(state);
+        let bound = match known {
+            Some((bound, _)) => bound,
+            None => {
+                let begun = Instant::now();
+                let bound = self.store.pinned_bytes()? + usage.derived_bytes;
+                self.state.lock().bound = Some((bound, Instant::now() + begun.elapsed() * 30));
+                bound
+            }
+        };
+        room.bound = bound.min(used);
+        Ok(room)
+    }
+}
+
+impl State {
+    fn incoming(&self) -> u64 {
+        match self.incoming {
+            Some((len, until)) if Instant::now() < until => len,
+            Some(_) | None => 0,
+        }
+    }
+}
+
+/// What a promise takes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Need {
+    /// The path is here, and can no longer be evicted.
+    Stored,
+    /// The path has to be fetched too.
+    Fetched,
+    /// The path has to be fetched, but the bucket or an upstream has it, so it can be evicted.
+    Spare,
+}
+
+/// The store refuses writes a little above this share of its cap.
+const FITS_PERCENT: u64 = 80;
+const WAIT_MAX: Duration = Duration::from_secs(10);
+const INCOMING_FOR: Duration = Duration::from_secs(10);

@@ -1,0 +1,145 @@
+//! Signatures that were added to paths after their records.
+
+use attic_store::{Signature, StorePathHash};
+
+use crate::directory::changes::Change;
+use crate::directory::position::Position;
+use crate::directory::{Directory, NoteRow};
+use crate::ids::CacheId;
+use crate::log::{Log, LogError};
+use crate::membership::time::UnixTime;
+use crate::record::{CacheConfig, Notes, PathRecord, Record};
+
+impl Directory {
+    /// Adds the valid signatures of a path's notes, and takes out those of keys that have ended.
+    pub(super) fn apply_notes<L: Log>(
+        &self,
+        log: &L,
+        config: &CacheConfig,
+        path: &mut PathRecord,
+    ) -> Result<(), LogError> {
+        let Some(cache) = self.cache_numbers.number(&path.cache) else {
+            return Ok(());
+        };
+        let hash = *path.info.path.hash();
+        let may_write = |author: u16| self.may_write(self.nodes.name(author), &config.genesis.name);
+        let fingerprint = path.info.fingerprint(&config.store_dir);
+        let is_valid = |signature: &Signature| {
+            config.public_keys.iter().any(|key| {
+                key.name() == signature.key_name() && key.verify(fingerprint.as_ref(), signature)
+            })
+        };
+        let is_ended = |signature: &Signature| {
+            self.authors.iter().any(|(number, author)| {
+                let names = author.derived.ended_keys.get(&cache);
+                names.is_some_and(|names| names.contains(signature.key_name()))
+                    && may_write(*number)
+            })
+        };
+        path.info
+            .signatures
+            .retain(|signature| !is_ended(signature) || is_valid(signature));
+        for row in self
+            .notes_of(cache, hash)
+            .filter(|row| may_write(row.author))
+        {
+            let dot = self.dot(row.author, row.position);
+            let Some(Record::Notes(notes)) = self.record(log, dot)? else {
+                continue;
+            };
+            let Some(note) = notes.paths.into_iter().find(|note| note.hash == hash) else {
+                continue;
+            };
+            for signature in note
+                .signatures
+                .into_iter()
+                .take(config.public_keys.len() + SPARE)
+            {
+                if !path.info.signatures.contains(&signature) && is_valid(&signature) {
+                    path.info.add_signature(signature);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a note or a tombstone may make a path differ from what its record says.
+    pub fn is_annotated(&self, cache: CacheId, hash: StorePathHash) -> bool {
+        let number = self.cache_numbers.number(&cache);
+        number.is_some_and(|number| self.notes_of(number, hash).next().is_some())
+            || self.removed_since(cache, hash, UnixTime(0)).is_some()
+    }
+
+    pub(super) fn fold_notes(
+        &mut self,
+        author: u16,
+        position: Position,
+        notes: Notes,
+    ) -> Option<()> {
+        let cache = self.cache_number(author, notes.cache)?;
+        for name in notes.ended_keys {
+            let names = self.derived(author)?.ended_keys.entry(cache).or_default();
+            if names.len() < ENDED_KEYS_MAX && name.len() <= KEY_NAME_MAX {
+                names.insert(name);
+            }
+        }
+        for note in notes.paths {
+            let older = self
+                .notes_of(cache, note.hash)
+                .find(|row| row.author == author);
+            if let Some(older) = older.copied() {
+                self.notes.remove(&older);
+            }
+            let hash = *note.hash.as_bytes();
+            self.notes.insert(NoteRow {
+                cache,
+                hash,
+                author,
+                position,
+            });
+            self.changes.add(Change::Path {
+                cache: notes.cache,
+                hash: note.hash,
+            });
+        }
+        Some(())
+    }
+
+    /// Drops the notes that a checkpoint need not restate. Returns whether anything is left.
+    pub(super) fn retain_live_notes(
+        &self,
+        author: u16,
+        position: Position,
+        notes: &mut Notes,
+    ) -> bool {
+        let id = notes.cache;
+        if let Some(cache) = self.cache_numbers.number(&id)
+            && self.cache(id).is_some()
+        {
+            notes.paths.retain(|note| {
+                let mut rows = self.notes_of(cache, note.hash);
+                rows.any(|row| row.author == author && row.position == position)
+                    && !self.dots(id, note.hash).is_empty()
+            });
+        }
+        !notes.paths.is_empty() || !notes.ended_keys.is_empty()
+    }
+
+    fn notes_of(&self, cache: u16, hash: StorePathHash) -> impl Iterator<Item = &NoteRow> {
+        let hash = *hash.as_bytes();
+        let position = Position { seq: 0, index: 0 };
+        let from = self.notes.from(&NoteRow {
+            cache,
+            hash,
+            author: 0,
+            position,
+        });
+        from.take_while(move |row| row.cache == cache && row.hash == hash)
+    }
+}
+
+/// Signatures of a note that are looked at beyond the number of valid keys. The rest have ended.
+const SPARE: usize = 64;
+/// Limits of the ended keys that one author can name for a cache.
+const ENDED_KEYS_MAX: usize = 1024;
+const KEY_NAME_MAX: usize = 256;

@@ -1,0 +1,89 @@
+//! Which member promises to keep which path, and when each member last gave a sign of life.
+
+use attic_store::StorePathHash;
+
+use crate::directory::Directory;
+use crate::directory::changes::Change;
+use crate::ids::{CacheId, NodeId};
+use crate::record::{BuildTag, NarTag, Presence, Promises};
+
+impl Directory {
+    /// The nodes that promise a build, whether or not their promise still counts.
+    pub fn promisers(&self, cache: CacheId, build: BuildTag) -> impl Iterator<Item = NodeId> {
+        let of_cache = self.promises.get(&cache);
+        let numbers = of_cache.map_or(&[][..], |promises| promises.of(build.0));
+        numbers.iter().map(|number| self.nodes.name(*number))
+    }
+
+    /// The builds that `node` promises, ascending. Scans all promises of the cache.
+    pub fn promised_by(&self, node: NodeId, cache: CacheId) -> Vec<BuildTag> {
+        let (Some(number), Some(promises)) = (self.nodes.number(&node), self.promises.get(&cache))
+        else {
+            return Vec::new();
+        };
+        promises.held_by(number).into_iter().map(BuildTag).collect()
+    }
+
+    /// The latest sign of life of a member. `None` for one of a version without promises.
+    pub fn presence(&self, node: NodeId) -> Option<Presence> {
+        self.author(node)?.derived.presence
+    }
+
+    /// The NARs of a path's published records. Signatures are not checked.
+    pub fn builds(&self, cache: CacheId, hash: StorePathHash) -> Vec<NarTag> {
+        let Some((number, config)) = self.live_cache(cache) else {
+            return Vec::new();
+        };
+        let mut nars = Vec::new();
+        for row in self.rows_of(number, hash) {
+            if self.is_published(row, &config.genesis.name) && !nars.contains(&row.tag) {
+                nars.push(row.tag);
+            }
+        }
+        nars
+    }
+
+    /// Visits about `limit` published records after the path `after`. Returns where to go on, or
+    /// `None` at the end. Signatures are not checked.
+    pub fn scan(
+        &self,
+        cache: CacheId,
+        after: Option<StorePathHash>,
+        limit: usize,
+        mut visit: impl FnMut(StorePathHash, NarTag),
+    ) -> Option<StorePathHash> {
+        let mut last = None;
+        for (count, row) in self.published(cache, after).enumerate() {
+            let hash = row.store_path_hash();
+            if count >= limit && last != Some(hash) {
+                return last;
+            }
+            visit(hash, row.tag);
+            last = Some(hash);
+        }
+        None
+    }
+
+    pub(super) fn fold_promises(
+        &mut self,
+        author: u16,
+        promises: &Promises,
+        keeps: bool,
+    ) -> Option<()> {
+        self.cache_number(author, promises.cache)?;
+        let of_cache = self.promises.entry(promises.cache).or_default();
+        for build in &promises.builds {
+            if of_cache.set(build.0, author, keeps) && !keeps {
+                self.changes.add(Change::Withdrawn(promises.cache));
+            }
+        }
+        Some(())
+    }
+
+    pub(super) fn fold_presence(&mut self, author: u16, presence: Presence) -> Option<()> {
+        if self.derived(author)?.presence.replace(presence).is_none() {
+            self.changes.add(Change::Member(self.nodes.name(author)));
+        }
+        Some(())
+    }
+}

@@ -1,0 +1,454 @@
+//! Decides whether a path is alive. Only a push creates a path, and a removal is a lasting fact.
+//!
+//! A removal on request is two records. The [`Del`](crate::record::Del) names the path's records,
+//! so a concurrent push survives it, and a checkpoint drops it with them. The tombstone names the
+//! path and a time, and stays for [`Directory::REMOVALS_LAST`].
+//!
+//! Every stored path and every record has the time of its push. All that is not a push carries that
+//! time through [`Directory::removed_since`]: a record that is written again, a stored path of a
+//! member that comes back, and a peer's answer.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use attic_store::{CacheName, NarHash, StorePathHash};
+
+use crate::directory::changes::Change;
+use crate::directory::views::{StaleRenewal, Standing};
+use crate::directory::{Directory, Tombstone};
+use crate::ids::{CacheId, Dot, NodeId};
+use crate::log::{Log, LogError};
+use crate::membership::time::UnixTime;
+use crate::record::{DelReason, PathOrigin, PathRecord, Record, Tombstones};
+
+impl Directory {
+    /// How long a tombstone outlasts checkpoints: 400 days.
+    pub const REMOVALS_LAST: Duration = Duration::from_secs(400 * 24 * 60 * 60);
+
+    /// Why a path was removed, if that was no earlier than this push.
+    pub fn removed_since(
+        &self,
+        cache: CacheId,
+        hash: StorePathHash,
+        pushed_at: UnixTime,
+    ) -> Option<DelReason> {
+        let tombstone = self.tombstone(cache, hash)?;
+        (u64::from(tombstone.at) >= pushed_at.0).then_some(tombstone.reason)
+    }
+
+    /// The time that identifies a push at `now`: after every known removal of the path.
+    pub fn push_time(&self, cache: CacheId, hash: StorePathHash, now: UnixTime) -> UnixTime {
+        match self.tombstone(cache, hash) {
+            Some(tombstone) => now.max(UnixTime(u64::from(tombstone.at) + 1)),
+            None => now,
+        }
+    }
+
+    /// What the cluster says about a stored path with this NAR and push.
+    pub fn standing<L: Log>(
+        &self,
+        log: &L,
+        (cache, hash): (CacheId, StorePathHash),
+        nar: &NarHash,
+        pushed_at: UnixTime,
+    ) -> Result<Standing, LogError> {
+        if let Some((dot, record)) = self.path(log, cache, hash)? {
+            let record = Box::new(record);
+            return Ok(if record.info.nar_hash == *nar {
+                Standing::Alive(record)
+            } else {
+                Standing::Replaced(dot, record)
+            });
+        }
+        if self.dots(cache, hash).len() > self.stale_renewals(log, cache, hash)?.len() {
+            return Ok(Standing::Unverified);
+        }
+        if self.removed_since(cache, hash, pushed_at).is_some() {
+            return Ok(Standing::Removed);
+        }
+        Ok(match self.reason_of_records(cache, hash) {
+            Some(DelReason::Expired) => Standing::Expired,
+            Some(_) if self.tombstone(cache, hash).is_none() => Standing::Removed,
+            Some(_) | None => Standing::Unrecorded,
+        })
+    }
+
+    /// Whether a record that a peer has sent may be served before the directory has it.
+    pub fn accepts_answer(&self, record: &PathRecord) -> bool {
+        let hash = *record.info.path.hash();
+        if self.removal_reason(record.cache, hash) <= Some(DelReason::Expired) {
+            return true;
+        }
+        // Without both times, gossip has to show that the path was pushed again.
+        record.origin != PathOrigin::Unstated
+            && self.tombstone(record.cache, hash).is_some()
+            && self
+                .removed_since(record.cache, hash, record.pushed_at())
+                .is_none()
+    }
+
+    /// Whether tombstones may have been dropped since `me` last heard of another member.
+    pub fn may_have_missed_removals(&self, me: NodeId, now: UnixTime) -> bool {
+        let others = self
+            .members()
+            .map(|member| member.node)
+            .filter(|node| *node != me && !self.is_revoked(*node) && self.left_at(*node).is_none());
+        let heard_at = others.map(|node| UnixTime(self.hlc(node) / 1000)).max();
+        heard_at.is_some_and(|at| Directory::is_too_long_ago(at, now))
+    }
+
+    /// Whether a member that was last in touch at `then` may have missed a removal for good.
+    pub fn is_too_long_ago(then: UnixTime, now: UnixTime) -> bool {
+        now.since(then) > Directory::REMOVALS_LAST - CLOCK_MARGIN
+    }
+
+    /// Why a path is no longer in a cache. `None` if it is there, or nothing is known of it.
+    pub fn removal_reason(&self, cache: CacheId, hash: StorePathHash) -> Option<DelReason> {
+        if !self.builds(cache, hash).is_empty() {
+            return None;
+        }
+        match self.tombstone(cache, hash) {
+            Some(tombstone) => Some(tombstone.reason),
+            None => self.reason_of_records(cache, hash),
+        }
+    }
+
+    /// The pushes behind a path's live records, for a renewal to name. Empty if there are too many.
+    pub fn renewed<L: Log>(
+        &self,
+        log: &L,
+        cache: CacheId,
+        hash: StorePathHash,
+    ) -> Result<Vec<Dot>, LogError> {
+        let mut pushes = BTreeSet::new();
+        for dot in self.dots(cache, hash) {
+            match self.record(log, dot)? {
+                Some(Record::Path(path)) if !path.renews.is_empty() => pushes.extend(path.renews),
+                Some(_) | None => _ = pushes.insert(dot),
+            }
+        }
+        if pushes.len() > PathRecord::RENEWS_MAX {
+            pushes.clear();
+        }
+        Ok(pushes.into_iter().collect())
+    }
+
+    /// A record that states a live path again, with the signatures of its notes, for members that
+    /// cannot read those. `None` if the path is not alive.
+    pub fn renewal<L: Log>(
+        &self,
+        log: &L,
+        cache: CacheId,
+        hash: StorePathHash,
+    ) -> Result<Option<PathRecord>, LogError> {
+        let Some((_, mut record)) = self.path(log, cache, hash)? else {
+            return Ok(None);
+        };
+        // The path has outlived the removals that are known here.
+        let pushed_at = self.push_time(cache, hash, self.last_push(log, cache, hash)?);
+        record.origin = PathOrigin::Repeat(pushed_at);
+        record.renews = self.renewed(log, cache, hash)?;
+        Ok(Some(record))
+    }
+
+    /// The records that a removal at `now` must name, and the time of its tombstone.
+    ///
+    /// They include the pushes that live records renew, which another node may be renewing too.
+    pub fn to_remove<L: Log>(
+        &self,
+        log: &L,
+        (cache, hash): (CacheId, StorePathHash),
+        now: UnixTime,
+    ) -> Result<(BTreeSet<Dot>, UnixTime), LogError> {
+        let mut dots: BTreeSet<Dot> = self.dots(cache, hash).into_iter().collect();
+        for dot in self.renewed(log, cache, hash)? {
+            // `renews` is untrusted and may name any record.
+            if !dots.contains(&dot)
+                && let Some(Record::Path(path)) = self.record(log, dot)?
+                && path.cache == cache
+                && *path.info.path.hash() == hash
+            {
+                dots.insert(dot);
+            }
+        }
+        Ok((dots, now.max(self.last_push(log, cache, hash)?)))
+    }
+
+    /// The tombstone for a path that an older version has removed without leaving one.
+    pub fn missing_tombstone<L: Log>(
+        &self,
+        log: &L,
+        cache: CacheId,
+        hash: StorePathHash,
+    ) -> Result<Option<Tombstones>, LogError> {
+        let Some((number, config)) = self.live_cache(cache) else {
+            return Ok(None);
+        };
+        let Some(reason) = self.reason_of_records(cache, hash) else {
+            return Ok(None);
+        };
+        if reason == DelReason::Expired {
+            return Ok(None);
+        }
+        // The remover's clock, and not this node's: a push that is not known here yet may be older
+        // than now.
+        let mut at = None;
+        for row in self.rows_of(number, hash) {
+            for removal in self.removals_of(row.author, row.position, &config.genesis.name) {
+                let remover = self.nodes.name(removal.by);
+                if self.presence(remover).is_none() || self.tombstone(cache, hash).is_none() {
+                    at = at.max(Some(UnixTime(self.hlc(remover) / 1000)));
+                }
+            }
+        }
+        let pushed_at = self.last_push(log, cache, hash)?;
+        let Some(at) = at else {
+            return Ok(None);
+        };
+        if self.removed_since(cache, hash, pushed_at).is_some() {
+            return Ok(None);
+        }
+        let at = at.max(pushed_at);
+        Ok(Some(Tombstones {
+            cache,
+            reason,
+            at,
+            paths: vec![hash],
+        }))
+    }
+
+    /// The paths of a cache that have a removed record, or a live one and a tombstone. Only they can
+    /// have [stale renewals](Self::stale_renewals) or [lack a tombstone](Self::missing_tombstone).
+    pub fn removals_to_review(&self, cache: CacheId) -> Vec<StorePathHash> {
+        let Some((number, config)) = self.live_cache(cache) else {
+            return Vec::new();
+        };
+        if self.removals.len() + self.tombstones.len() == 0 {
+            return Vec::new();
+        }
+        let mut paths = Vec::new();
+        for row in self.rows_after(number, None) {
+            let hash = row.store_path_hash();
+            let is_removed = self.is_removed(row.author, row.position, &config.genesis.name);
+            if paths.last() != Some(&hash) && (is_removed || self.tombstone(cache, hash).is_some())
+            {
+                paths.push(hash);
+            }
+        }
+        paths
+    }
+
+    /// A path's live records that only repeat a push that was removed. They are not served, and
+    /// should be removed for the sake of older versions.
+    pub fn stale_renewals<L: Log>(
+        &self,
+        log: &L,
+        cache: CacheId,
+        hash: StorePathHash,
+    ) -> Result<Vec<StaleRenewal>, LogError> {
+        let mut stale = Vec::new();
+        if self.removals.len() + self.tombstones.len() == 0 {
+            return Ok(stale);
+        }
+        for dot in self.dots(cache, hash) {
+            if let Some(Record::Path(path)) = self.record(log, dot)?
+                && let Some(reason) = self.stale_reason(log, dot, &path)?
+            {
+                stale.push(StaleRenewal { dot, reason });
+            }
+        }
+        Ok(stale)
+    }
+
+    /// Why the push that a record repeats was removed. `None` for a push, and if it was not.
+    pub(super) fn stale_reason<L: Log>(
+        &self,
+        log: &L,
+        dot: Dot,
+        path: &PathRecord,
+    ) -> Result<Option<DelReason>, LogError> {
+        let hash = *path.info.path.hash();
+        if let Some(config) = self.cache(path.cache)
+            && let Some(reason) = self.reason_of_all(&path.renews, &config.genesis.name)
+        {
+            return Ok(Some(reason));
+        }
+        let Some(tombstone) = self.tombstone(path.cache, hash) else {
+            return Ok(None);
+        };
+        let removed_since = self.removed_since(path.cache, hash, path.pushed_at());
+        Ok(match path.origin {
+            PathOrigin::Push(_) => None,
+            PathOrigin::Repeat(_) => removed_since,
+            PathOrigin::Unstated if path.renews.is_empty() => {
+                if is_announced_long_after_use(log, dot, path)? {
+                    removed_since
+                } else {
+                    None
+                }
+            }
+            PathOrigin::Unstated => {
+                // A renewal replaces its author's own push. The pushes of others would still be here.
+                let live = self.dots(path.cache, hash);
+                let is_live = |push: &Dot| {
+                    live.iter()
+                        .any(|other| other.node == push.node && *other != dot)
+                };
+                if path.renews.iter().any(is_live) {
+                    None
+                } else if path.renews.iter().any(|push| push.node == dot.node) {
+                    removed_since
+                } else {
+                    Some(tombstone.reason)
+                }
+            }
+        })
+    }
+
+    /// The mildest reason for which `dots` were removed; `None` unless they all were.
+    fn reason_of_all(&self, dots: &[Dot], name: &CacheName) -> Option<DelReason> {
+        let most_severe = |dot: &Dot| {
+            let (author, position) = self.place(dot)?;
+            self.removals_of(author, position, name)
+                .map(|removal| removal.reason)
+                .max()
+        };
+        dots.iter().map(most_severe).min().flatten()
+    }
+
+    /// Why the records of a path were removed, while the logs have them and none is published.
+    ///
+    /// Across records the mildest reason counts, since the author of a more severe removal did not
+    /// mean or know the other record.
+    fn reason_of_records(&self, cache: CacheId, hash: StorePathHash) -> Option<DelReason> {
+        let (number, config) = self.live_cache(cache)?;
+        let name = &config.genesis.name;
+        let mut why = None;
+        for row in self.rows_of(number, hash) {
+            if self.is_published(row, name) {
+                return None;
+            }
+            let removals = self.removals_of(row.author, row.position, name);
+            let most_severe = removals.map(|removal| removal.reason).max();
+            why = why.into_iter().chain(most_severe).min();
+        }
+        why
+    }
+
+    /// The latest push among the records of a path that the logs have, removed ones included.
+    pub fn last_push<L: Log>(
+        &self,
+        log: &L,
+        cache: CacheId,
+        hash: StorePathHash,
+    ) -> Result<UnixTime, LogError> {
+        let mut last = UnixTime(0);
+        let Some((number, config)) = self.live_cache(cache) else {
+            return Ok(last);
+        };
+        for row in self.rows_of(number, hash) {
+            let dot = self.dot(row.author, row.position);
+            if self.may_write(dot.node, &config.genesis.name)
+                && let Some(Record::Path(path)) = self.record(log, dot)?
+            {
+                last = last.max(path.pushed_at());
+            }
+        }
+        Ok(last)
+    }
+
+    /// The latest tombstone of a path by a writer of its cache.
+    fn tombstone(&self, cache: CacheId, hash: StorePathHash) -> Option<&Tombstone> {
+        self.tombstones_of(self.cache_numbers.number(&cache)?, hash)
+            .filter(|tombstone| {
+                let by = self.nodes.name(tombstone.by);
+                self.cache(cache)
+                    .is_some_and(|config| self.may_write(by, &config.genesis.name))
+            })
+            .max_by_key(|tombstone| (tombstone.at, tombstone.reason))
+    }
+
+    fn tombstones_of(&self, cache: u16, hash: StorePathHash) -> impl Iterator<Item = &Tombstone> {
+        let hash = *hash.as_bytes();
+        let reason = DelReason::Expired;
+        let from = self.tombstones.from(&Tombstone {
+            cache,
+            hash,
+            by: 0,
+            at: 0,
+            reason,
+        });
+        from.take_while(move |row| row.cache == cache && row.hash == hash)
+    }
+
+    pub(super) fn fold_tombstones(&mut self, by: u16, tombstones: &Tombstones) -> Option<()> {
+        let cache = self.cache_number(by, tombstones.cache)?;
+        let at = seconds(tombstones.at);
+        for hash in &tombstones.paths {
+            let older = self.tombstones_of(cache, *hash).find(|row| row.by == by);
+            match older.copied() {
+                Some(older) if older.at > at => continue,
+                Some(older) => _ = self.tombstones.remove(&older),
+                None => {}
+            }
+            let reason = tombstones.reason;
+            self.tombstones.insert(Tombstone {
+                cache,
+                hash: *hash.as_bytes(),
+                by,
+                at,
+                reason,
+            });
+            // Only a path with a record can be affected, and a checkpoint restates very many.
+            if self.rows_of(cache, *hash).next().is_some() {
+                self.changes.add(Change::Path {
+                    cache: tombstones.cache,
+                    hash: *hash,
+                });
+            }
+        }
+        Some(())
+    }
+
+    /// Drops the tombstones that a checkpoint need not restate. Returns whether any is left.
+    pub(super) fn retain_live_tombstones(&self, by: u16, tombstones: &mut Tombstones) -> bool {
+        // Unlike the clock of the log, the time of a presence recovers from a jump into the future.
+        let presence = self.presence(self.nodes.name(by));
+        if presence
+            .is_some_and(|presence| presence.at.since(tombstones.at) > Directory::REMOVALS_LAST)
+        {
+            return false;
+        }
+        let at = seconds(tombstones.at);
+        if let Some(cache) = self.cache_numbers.number(&tombstones.cache) {
+            tombstones.paths.retain(|hash| {
+                self.tombstones_of(cache, *hash)
+                    .any(|row| row.by == by && row.at == at)
+            });
+        }
+        !tombstones.paths.is_empty()
+    }
+}
+
+/// Whether an older version wrote the record although no client had just pushed the path, as it
+/// does for all its paths when it joins again. A checkpoint no longer tells.
+fn is_announced_long_after_use<L: Log>(
+    log: &L,
+    dot: Dot,
+    path: &PathRecord,
+) -> Result<bool, LogError> {
+    let Some(segment) = log.segment(dot.node, dot.seq)? else {
+        return Ok(false);
+    };
+    let written_at = UnixTime(segment.head().hlc / 1000);
+    Ok(path.used_at != UnixTime(0) && written_at.since(path.used_at) > ANNOUNCED_WITHIN)
+}
+
+fn seconds(time: UnixTime) -> u32 {
+    u32::try_from(time.0).unwrap_or(u32::MAX)
+}
+
+/// A push is in the log within this time, unless its node stops in between.
+const ANNOUNCED_WITHIN: Duration = Duration::from_secs(2);
+/// Clocks differ, and a member may be a little behind when it is last in touch.
+const CLOCK_MARGIN: Duration = Duration::from_secs(30 * 24 * 60 * 60);

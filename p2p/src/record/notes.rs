@@ -1,0 +1,64 @@
+//! Signatures that are added to published paths.
+
+use attic_store::{Signature, StorePathHash};
+
+use crate::ids::CacheId;
+use crate::record::path::WireSignature;
+
+/// New signatures for paths of a cache. A note publishes nothing: it counts for a live record that
+/// its signatures fit.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Notes {
+    /// The cache.
+    pub cache: CacheId,
+    /// The names of keys that have ended. No path of the cache is served with their signatures.
+    pub ended_keys: Vec<String>,
+    /// The paths.
+    pub paths: Vec<Note>,
+}
+
+/// Signatures for one path. They replace its author's earlier note.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Note {
+    /// The path's hash part.
+    pub hash: StorePathHash,
+    /// Signatures by keys of the cache.
+    pub signatures: Vec<Signature>,
+}
+
+type Wire<'a> = (
+    CacheId,
+    Vec<String>,
+    Vec<(StorePathHash, Vec<WireSignature<'a>>)>,
+);
+
+impl Notes {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut paths = Vec::new();
+        for note in &self.paths {
+            paths.push((
+                note.hash,
+                note.signatures.iter().map(WireSignature::of).collect(),
+            ));
+        }
+        let wire: Wire<'_> = (self.cache, self.ended_keys.clone(), paths);
+        postcard::to_stdvec(&wire).expect("plain data")
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Notes> {
+        let ((cache, ended_keys, wire), _) = postcard::take_from_bytes::<Wire<'_>>(bytes).ok()?;
+        let mut paths = Vec::new();
+        for (hash, signatures) in wire {
+            let signatures = signatures
+                .iter()
+                .map(WireSignature::read)
+                .collect::<Option<_>>()?;
+            paths.push(Note { hash, signatures });
+        }
+        Some(Notes {
+            cache,
+            ended_keys,
+            paths,
+        })
+    }
+}
