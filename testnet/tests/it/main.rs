@@ -30,6 +30,7 @@ mod long {
     mod outages;
     mod s3_client;
     mod sim;
+    mod soak;
     mod with_chromium;
     mod with_newer_nix;
     mod with_s3;

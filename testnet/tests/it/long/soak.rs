@@ -1,0 +1,272 @@
+//! Five members work, fail, leave and are replaced in a seeded order, and keep what was pushed.
+//!
+//! A round is some work, one event, a quiet period and a check. Every event happens at least once;
+//! after that, no round begins later than `ATTIC_NODE_TEST_SOAK_MINUTES` (1) after the start. The
+//! seed fixes the choices, but not the timing or the members' ids, which decide who gets a copy.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use testnet::cluster::Cluster;
+use testnet::garage::Garage;
+use testnet::moto::Moto;
+use testnet::node::ISOLATED;
+use testnet::s3::S3Access;
+use testnet::seed::Seed;
+use testnet::sys::env_number;
+use testnet::tools::has_garage;
+
+use self::model::{CACHES, Model, pick, sample};
+
+mod check;
+mod model;
+mod work;
+
+#[test]
+fn nothing_is_lost_and_nothing_returns_without_a_bucket() {
+    Soak::start(Seed::for_test("soak"), None).run();
+}
+
+#[test]
+fn nothing_is_lost_and_nothing_returns_with_s3() {
+    let seed = Seed::for_test("soak with a bucket");
+    if has_garage() {
+        let garage = Garage::start();
+        Soak::start(seed, Some(garage.access())).run();
+    } else {
+        let moto = Moto::start();
+        Soak::start(seed, Some(moto.access())).run();
+    }
+}
+
+struct Soak {
+    cluster: Cluster,
+    seed: Seed,
+    model: Model,
+    config: String,
+    has_bucket: bool,
+    /// The members that run and are in the cluster now.
+    present: Vec<usize>,
+    /// The member with a size cap.
+    capped: usize,
+    started: Instant,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Event {
+    Crash,
+    Pause,
+    Leave,
+    Replace,
+    ChangeKey,
+}
+
+impl Soak {
+    fn start(mut seed: Seed, bucket: Option<&S3Access>) -> Soak {
+        let mut config = FREQUENT_GC.to_owned();
+        if let Some(access) = bucket {
+            config += &access.config().replace(ISOLATED, "");
+        }
+        let mut soak = Soak {
+            cluster: Cluster::on_loopback(MEMBERS, &config),
+            model: Model::new(&mut seed),
+            seed,
+            config,
+            has_bucket: bucket.is_some(),
+            present: vec![STEADY],
+            capped: MEMBERS - 1,
+            started: Instant::now(),
+        };
+        soak.give_cap_to(MEMBERS - 1);
+        soak.cluster[STEADY].run_ok(&["cluster", "init"]);
+        soak.cluster[STEADY].run_ok(&["cache", "create", "staging"]);
+        for member in 1..MEMBERS {
+            soak.admit(member);
+        }
+        soak
+    }
+
+    fn run(mut self) {
+        let duration = Duration::from_secs(60 * env_number("ATTIC_NODE_TEST_SOAK_MINUTES", 1));
+        for member in self.present.clone() {
+            self.push_new(member);
+        }
+        self.settle();
+
+        let mut events = Vec::new();
+        let mut round = 0;
+        while round < EVENTS.len() || self.started.elapsed() < duration {
+            if events.is_empty() {
+                events = sample(&mut self.seed, EVENTS.to_vec(), EVENTS.len());
+            }
+            let event = events.pop().expect("just filled");
+            self.remove_oldest();
+            self.work();
+            self.happen(event);
+            self.settle();
+            self.check();
+            self.check_without(self.present[round % MEMBERS]);
+            round += 1;
+            self.report(round, event);
+        }
+
+        for member in self.present.clone() {
+            self.check_without(member);
+        }
+        self.assert_absent(&self.model.settled_removals());
+    }
+
+    fn happen(&mut self, event: Event) {
+        let mut others = self.present.clone();
+        others.retain(|member| *member != STEADY);
+        let member = pick(&mut self.seed, &others);
+        match event {
+            Event::Crash => self.crash(member),
+            Event::Pause => self.pause(member),
+            Event::Leave => self.leave_and_rejoin(member),
+            Event::Replace => self.revoke_and_replace(member),
+            Event::ChangeKey => self.change_key(),
+        }
+    }
+
+    fn crash(&mut self, member: usize) {
+        self.push_new(member);
+        self.say(&format!("member {member} is killed and restarts"));
+        self.cluster[member].crash_and_restart();
+    }
+
+    fn pause(&mut self, member: usize) {
+        self.say(&format!("member {member} stops"));
+        self.cluster[member].stop();
+        self.mark_absent(member);
+        self.work();
+        self.say(&format!("member {member} starts"));
+        self.cluster[member].start_again();
+        self.mark_present(member);
+    }
+
+    fn leave_and_rejoin(&mut self, member: usize) {
+        self.settle();
+        // Only `leave` can save these: they have had no time to be copied.
+        self.push_new(member);
+        self.say(&format!("member {member} leaves"));
+        self.cluster[member].run_ok(&["leave", "--no-confirm"]);
+        self.mark_absent(member);
+        self.wait_for_copies();
+        self.work();
+        self.say(&format!("member {member} joins again"));
+        self.admit(member);
+    }
+
+    fn revoke_and_replace(&mut self, member: usize) {
+        self.settle();
+        self.say(&format!("member {member} is lost, revoked and replaced"));
+        let id = self.cluster[member].id();
+        self.cluster[member].kill();
+        fs::remove_dir_all(self.cluster[member].data_dir()).expect("remove a data directory");
+        self.mark_absent(member);
+        self.cluster[STEADY].run_ok(&["revoke", &id, "--no-confirm"]);
+        let successor = self.cluster.add();
+        if member == self.capped {
+            self.give_cap_to(successor);
+        }
+        self.admit(successor);
+    }
+
+    fn change_key(&mut self) {
+        self.rotate_key();
+        self.work();
+        self.settle();
+        for cache in CACHES {
+            for key in self.key_names(cache).iter().skip(1) {
+                self.say(&format!("key {key} is retired"));
+                self.cluster[STEADY].run_ok(&["key", "retire", cache, key, "--no-confirm"]);
+            }
+        }
+    }
+
+    /// The names of a cache's valid keys, the current one first.
+    fn key_names(&self, cache: &str) -> Vec<String> {
+        let shown = self.cluster[self.present[0]].run_ok(&["key", "show", cache]);
+        shown
+            .lines()
+            .filter_map(|key| key.split_once(':'))
+            .map(|(name, _)| name.to_owned())
+            .collect()
+    }
+
+    fn give_cap_to(&mut self, member: usize) {
+        let node = &mut self.cluster[member];
+        node.stop();
+        node.configure(&format!("{SIZE_CAP}{}", self.config));
+        node.start_again();
+        self.capped = member;
+    }
+
+    fn admit(&mut self, member: usize) {
+        self.cluster.admit(member, &["--write", "*"]);
+        self.mark_present(member);
+        for cache in CACHES {
+            self.cluster.wait_writable(member, cache);
+        }
+    }
+
+    fn mark_present(&mut self, member: usize) {
+        self.present.push(member);
+        self.present.sort_unstable();
+        self.cluster.wait_connected(&self.present);
+    }
+
+    fn mark_absent(&mut self, member: usize) {
+        self.present.retain(|other| *other != member);
+        self.cluster.wait_connected(&self.present);
+    }
+
+    /// Prints what must level off in a long run.
+    fn report(&self, round: usize, event: Event) {
+        let node = &self.cluster[STEADY];
+        let resident = node.metric("attic_node_process_resident_memory_bytes");
+        self.say(&format!(
+            "round {round} ({event:?}): resident {:.1} MiB, heap {:.1} MiB, disk {:.1} MiB, \
+             directory {} paths in {} records, logs {} bytes in {} segments; \
+             model {} live, {} removed",
+            resident.expect("resident memory") / MIB,
+            self.heap_bytes() as f64 / MIB,
+            node.disk_bytes() as f64 / MIB,
+            node.view().paths,
+            node.cluster_metric("path_records"),
+            node.cluster_metric("log_size_bytes"),
+            node.cluster_metric("log_segments"),
+            self.model.live().len(),
+            self.model.settled_removals().len(),
+        ));
+    }
+
+    /// Anonymous resident memory, since `/metrics` has no figure for the heap.
+    fn heap_bytes(&self) -> u64 {
+        let pid = self.cluster[STEADY].pid().as_raw_nonzero();
+        let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("it is running");
+        let (_, rest) = status.split_once("RssAnon:").expect("RssAnon");
+        let (kib, _) = rest.split_once("kB").expect("a unit");
+        kib.trim().parse::<u64>().expect("a number") << 10
+    }
+
+    fn say(&self, text: &str) {
+        println!("{:5} s  {text}", self.started.elapsed().as_secs());
+    }
+}
+
+const MEMBERS: usize = 5;
+/// The administrator and keeper. It is never restarted, so that a leak shows in its memory.
+const STEADY: usize = 0;
+const EVENTS: [Event; 5] = [
+    Event::Crash,
+    Event::Pause,
+    Event::Leave,
+    Event::Replace,
+    Event::ChangeKey,
+];
+/// Removed paths would fill the disk in a long run.
+const FREQUENT_GC: &str = "[gc]\ninterval = \"1m\"\n";
+const SIZE_CAP: &str = "[store]\nsize-cap = \"12 MiB\"\n";
+const MIB: f64 = 1024.0 * 1024.0;

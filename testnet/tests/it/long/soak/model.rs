@@ -1,0 +1,152 @@
+//! Which paths the cluster must serve, and which it must not.
+
+use std::collections::BTreeMap;
+
+use testnet::seed::Seed;
+use testnet::upload::Upload;
+
+pub(super) struct Model {
+    recipes: Vec<Recipe>,
+    fates: BTreeMap<Entry, Fate>,
+}
+
+/// A path in a cache. Older paths sort first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Entry {
+    pub(super) number: usize,
+    pub(super) cache: &'static str,
+}
+
+/// Makes a path again, since the NARs of an hour would not fit in memory.
+struct Recipe {
+    seed: Seed,
+    len: usize,
+    path: String,
+}
+
+struct Fate {
+    is_live: bool,
+    /// Whether a quiet period with all members has followed the last change.
+    is_settled: bool,
+    history: Vec<String>,
+}
+
+impl Model {
+    /// The first [`JOB_PATHS`] numbers belong to the job.
+    pub(super) fn new(seed: &mut Seed) -> Model {
+        let mut model = Model {
+            recipes: Vec::new(),
+            fates: BTreeMap::new(),
+        };
+        for _ in 0..JOB_PATHS {
+            model.invent(seed, 100);
+        }
+        model
+    }
+
+    /// The number of a new path, which is in no cache yet.
+    pub(super) fn invent(&mut self, seed: &mut Seed, len: usize) -> usize {
+        let number = self.recipes.len();
+        let seed = Seed::new(seed.bits());
+        let path = make(seed.clone(), number, len).path();
+        self.recipes.push(Recipe { seed, len, path });
+        number
+    }
+
+    pub(super) fn upload(&self, entry: Entry) -> Upload {
+        let recipe = &self.recipes[entry.number];
+        make(recipe.seed.clone(), entry.number, recipe.len)
+    }
+
+    pub(super) fn path(&self, entry: Entry) -> &str {
+        &self.recipes[entry.number].path
+    }
+
+    pub(super) fn note_push(&mut self, entry: Entry, story: String) {
+        self.change(entry, story).is_live = true;
+    }
+
+    pub(super) fn note_removal(&mut self, entry: Entry, story: String) {
+        self.change(entry, story).is_live = false;
+    }
+
+    fn change(&mut self, entry: Entry, story: String) -> &mut Fate {
+        let fate = self.fates.entry(entry).or_insert(Fate {
+            is_live: false,
+            is_settled: false,
+            history: Vec::new(),
+        });
+        fate.is_settled = false;
+        if fate.history.len() == HISTORY_MAX {
+            fate.history.remove(0);
+        }
+        fate.history.push(story);
+        fate
+    }
+
+    pub(super) fn settle(&mut self) {
+        for fate in self.fates.values_mut() {
+            fate.is_settled = true;
+        }
+    }
+
+    pub(super) fn live(&self) -> Vec<Entry> {
+        self.select(|fate| fate.is_live)
+    }
+
+    /// The paths that may be removed: a push wins over a removal that has not seen it.
+    pub(super) fn removable(&self) -> Vec<Entry> {
+        self.select(|fate| fate.is_live && fate.is_settled)
+    }
+
+    pub(super) fn settled_removals(&self) -> Vec<Entry> {
+        self.select(|fate| !fate.is_live && fate.is_settled)
+    }
+
+    /// The removals that some member may not know yet.
+    pub(super) fn recent_removals(&self) -> Vec<Entry> {
+        self.select(|fate| !fate.is_live && !fate.is_settled)
+    }
+
+    fn select(&self, is_wanted: impl Fn(&Fate) -> bool) -> Vec<Entry> {
+        self.fates
+            .iter()
+            .filter(|(_, fate)| is_wanted(fate))
+            .map(|(entry, _)| *entry)
+            .collect()
+    }
+
+    pub(super) fn describe(&self, entry: Entry) -> String {
+        let history = self.fates[&entry].history.join(", ");
+        format!("{} in {} ({history})", self.path(entry), entry.cache)
+    }
+}
+
+fn make(mut seed: Seed, number: usize, len: usize) -> Upload {
+    let mut upload = Upload::random(&mut seed, &format!("soak-{number}"), len);
+    if number < JOB_PATHS {
+        // Long records let a few pushes fill the mebibyte of log after which a member compacts.
+        let references = Upload::many(&mut seed, &"r".repeat(180), 80, 0);
+        upload.references = references.iter().map(Upload::base_name).collect();
+        upload.references.sort();
+    }
+    upload
+}
+
+pub(super) fn pick<T: Copy>(seed: &mut Seed, items: &[T]) -> T {
+    items[seed.below(items.len() as u64) as usize]
+}
+
+/// At most `count` of the items, in a random order.
+pub(super) fn sample<T>(seed: &mut Seed, mut items: Vec<T>, count: usize) -> Vec<T> {
+    let mut chosen = Vec::new();
+    while chosen.len() < count && !items.is_empty() {
+        let index = seed.below(items.len() as u64) as usize;
+        chosen.push(items.swap_remove(index));
+    }
+    chosen
+}
+
+pub(super) const CACHES: [&str; 2] = ["main", "staging"];
+pub(super) const JOB_PATHS: usize = 20;
+const HISTORY_MAX: usize = 6;

@@ -1,0 +1,173 @@
+//! What the members' users do between events.
+
+use super::model::{CACHES, Entry, JOB_PATHS, pick, sample};
+use super::{STEADY, Soak};
+
+impl Soak {
+    /// Does each kind of work at least once, in a random order and on random members.
+    pub(super) fn work(&mut self) {
+        let steps: Vec<fn(&mut Soak, usize)> = vec![
+            Soak::push_new,
+            Soak::push_new,
+            Soak::push_new,
+            Soak::push_again,
+            Soak::remove_some,
+            Soak::remove_some,
+            Soak::promote,
+            Soak::read_some,
+            Soak::do_rare_work,
+        ];
+        for step in sample(&mut self.seed, steps, usize::MAX) {
+            let member = pick(&mut self.seed, &self.present);
+            step(self, member);
+        }
+    }
+
+    fn do_rare_work(&mut self, member: usize) {
+        match self.seed.below(5) {
+            0 | 1 => self.repeat_job(member),
+            2 | 3 => self.fill_capped(member),
+            _ => self.rotate_key(),
+        }
+    }
+
+    pub(super) fn push_new(&mut self, member: usize) {
+        let cache = pick(&mut self.seed, &CACHES);
+        for _ in 0..2 + self.seed.below(5) {
+            let len = pick(&mut self.seed, &[100, 4_000, 50_000, 250_000]);
+            let number = self.model.invent(&mut self.seed, len);
+            self.push(member, Entry { number, cache });
+        }
+    }
+
+    fn push_again(&mut self, member: usize) {
+        let mut entries = sample(&mut self.seed, self.model.settled_removals(), 3);
+        entries.extend(sample(&mut self.seed, self.model.live(), 2));
+        for entry in entries {
+            self.push(member, entry);
+        }
+    }
+
+    fn remove_some(&mut self, member: usize) {
+        let verb = pick(&mut self.seed, &["rm", "quarantine"]);
+        let entries = sample(&mut self.seed, self.model.removable(), 3);
+        self.remove(member, verb, &entries);
+        // The same member knows of the removal, so its push needs no quiet period.
+        if self.seed.chance(0.3)
+            && let Some(entry) = entries.first()
+        {
+            self.push(member, *entry);
+        }
+    }
+
+    /// Bounds the live paths, so that only a leak makes memory grow. The job's paths stay.
+    pub(super) fn remove_oldest(&mut self) {
+        let mut entries = self.model.removable();
+        entries.retain(|entry| entry.number >= JOB_PATHS);
+        entries.truncate(entries.len().saturating_sub(LIVE_MAX));
+        let member = pick(&mut self.seed, &self.present);
+        self.remove(member, "rm", &entries);
+    }
+
+    fn promote(&mut self, member: usize) {
+        let mut staged = self.model.removable();
+        staged.retain(|entry| entry.cache == "staging");
+        let staged = sample(&mut self.seed, staged, 3);
+        for entry in &staged {
+            let target = Entry {
+                number: entry.number,
+                cache: "main",
+            };
+            self.push_unless_just_removed(member, target);
+        }
+        if self.seed.chance(0.5) {
+            self.remove(member, "rm", &staged);
+        }
+    }
+
+    /// Only wrong bytes count here: a path may be new, or its only holder may be stopped.
+    fn read_some(&mut self, member: usize) {
+        for entry in sample(&mut self.seed, self.model.removable(), 4) {
+            let _ = self.download(member, entry);
+        }
+    }
+
+    fn fill_capped(&mut self, member: usize) {
+        self.say(&format!("member {member} pushes large paths"));
+        for _ in 0..5 {
+            let entry = Entry {
+                number: self.model.invent(&mut self.seed, 1 << 20),
+                cache: "main",
+            };
+            if self.push(member, entry) && self.present.contains(&self.capped) {
+                let _ = self.download(self.capped, entry);
+            }
+        }
+    }
+
+    /// Makes most of a member's log obsolete, so that it is compacted.
+    fn repeat_job(&mut self, member: usize) {
+        self.say(&format!("member {member} repeats the job"));
+        for _ in 0..5 {
+            for number in 0..JOB_PATHS {
+                let entry = Entry {
+                    number,
+                    cache: "main",
+                };
+                self.push_unless_just_removed(member, entry);
+            }
+            // Pushes of a path that wait together become one record.
+            self.wait_announced(member);
+        }
+    }
+
+    pub(super) fn rotate_key(&mut self) {
+        let cache = pick(&mut self.seed, &CACHES);
+        self.say(&format!("the key of {cache} is rotated"));
+        self.cluster[STEADY].run_ok(&["key", "rotate", cache, "--no-confirm"]);
+    }
+
+    /// The outcome is open if another member removes a path at the same time.
+    fn push_unless_just_removed(&mut self, member: usize, entry: Entry) {
+        if !self.model.recent_removals().contains(&entry) {
+            self.push(member, entry);
+        }
+    }
+
+    /// Returns whether the member had room. Only the one with a cap may lack it.
+    fn push(&mut self, member: usize, entry: Entry) -> bool {
+        for request in self.model.upload(entry).requests(entry.cache) {
+            let response = self.cluster[member].send_as_admin(request);
+            if response.status == 507 && member == self.capped {
+                self.say(&format!("member {member} has no room for a push"));
+                return false;
+            }
+            response.assert_accepted();
+        }
+        self.model.note_push(entry, self.story("push", member));
+        true
+    }
+
+    fn remove(&mut self, member: usize, verb: &str, entries: &[Entry]) {
+        for cache in CACHES {
+            let paths: Vec<&str> = entries
+                .iter()
+                .filter(|entry| entry.cache == cache)
+                .map(|entry| self.model.path(*entry))
+                .collect();
+            if !paths.is_empty() {
+                self.cluster[member].run_ok(&[&[verb, cache], paths.as_slice()].concat());
+            }
+        }
+        for entry in entries {
+            self.model.note_removal(*entry, self.story(verb, member));
+        }
+    }
+
+    fn story(&self, verb: &str, member: usize) -> String {
+        let seconds = self.started.elapsed().as_secs();
+        format!("{verb} on {member} at {seconds} s")
+    }
+}
+
+const LIVE_MAX: usize = 100;
