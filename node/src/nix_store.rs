@@ -21,6 +21,7 @@ use crate::nix_store::inventory::{Inventory, each_offered};
 use crate::nix_store::rules::{Rules, Scope, withholds};
 use crate::nix_store::scan::Scan;
 use crate::nix_store::switch::Switch;
+use crate::sys::clock::unix_now;
 use crate::sys::data_dir::DataDir;
 
 pub(crate) mod archive;
@@ -88,13 +89,20 @@ impl NixStore {
     ) -> Option<PathInfo> {
         let rules = self.is_on().then(|| self.rules(caches))?;
         let details = self.catalog.find(hash).ok()??;
-        let (path, scope) = rules.apply(&details.entry)?;
-        if !scope.covers(cache.settings.shared_as) || self.checks.is_damaged(&path) {
+        let (path, scopes) = rules.apply(&details.entry)?;
+        let mut scopes = scopes.into_iter();
+        let scope = scopes.find(|scope| scope.covers(cache.settings.shared_as))?;
+        if self.checks.is_damaged(&path) {
             return None;
         }
         let mut info = details.parse()?;
         if rules.local_builds == Some(scope) && rules.is_local_build(&details.entry) {
             sign(cache, &mut info);
+        }
+        // The rules go by names, and a key that has ended may have the name of a valid one.
+        if scope != Scope::AllMembers && cache.settings.public && !has_valid_signature(cache, &info)
+        {
+            return None;
         }
         self.trusts(cache, &info).then_some(info)
     }
@@ -164,7 +172,12 @@ impl NixStore {
         let with_builds = with_builds.or(self.switch.builds()) == Some(true);
         list(
             &self.catalog,
-            &Rules::new(&self.config, with_builds, caches.snapshot().values()),
+            &Rules::new(
+                &self.config,
+                with_builds,
+                caches.snapshot().values(),
+                unix_now(),
+            ),
         )
     }
 
@@ -219,15 +232,22 @@ impl NixStore {
             &self.config,
             self.switch.builds() == Some(true),
             caches.snapshot().values(),
+            unix_now(),
         )
     }
 }
 
-/// The paths that a new node would offer. A running one adds those of its private caches.
+/// The paths that a new node would offer. A running one adds those that its caches have signed.
 pub fn preview(config: &NixStoreConfig, with_builds: bool) -> io::Result<BTreeSet<StorePath>> {
-    let mut rules = Rules::new(config, with_builds, []);
+    let mut rules = Rules::new(config, with_builds, [], unix_now());
     rules.local_builds = with_builds.then_some(Scope::AllMembers);
     list(&Catalog::new(&config.root), &rules)
+}
+
+fn has_valid_signature(cache: &Cache, info: &PathInfo) -> bool {
+    let keys = TrustedKeys::new(cache.valid_keys(unix_now()));
+    let fingerprint = info.fingerprint(&cache.settings.store_dir);
+    keys.verify(&fingerprint, &info.signatures).is_some()
 }
 
 fn list(catalog: &Catalog, rules: &Rules) -> io::Result<BTreeSet<StorePath>> {

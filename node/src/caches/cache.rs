@@ -78,6 +78,14 @@ impl Cache {
         named.or_else(|| self.secret.as_ref().map(SecretKey::public))
     }
 
+    /// The current key, and the old ones that have not ended at `now`, in seconds since 1970.
+    pub(crate) fn valid_keys(&self, now: u64) -> Vec<PublicKey> {
+        let ended = self.settings.keys_due(now);
+        let old = self.settings.old_public_keys.iter();
+        let old = old.filter(|key| !ended.contains(key)).cloned();
+        self.public_key().into_iter().chain(old).collect()
+    }
+
     /// The keys that its new paths are signed with here.
     pub(crate) fn secrets(&self) -> impl Iterator<Item = &SecretKey> {
         self.secret.iter().chain(&self.old_secrets)

@@ -1,6 +1,6 @@
 //! The offered paths at one moment, in about 40 bytes each.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
@@ -24,8 +24,10 @@ impl Inventory {
     pub(super) fn renewed(&self, catalog: &Catalog, rules: &Rules) -> io::Result<Inventory> {
         let mut keys = BTreeMap::<Scope, Vec<u64>>::new();
         let mut paths = Vec::new();
-        each_offered(catalog, rules, |path, scope| {
-            keys.entry(scope).or_default().push(key(path.hash()));
+        each_offered(catalog, rules, |path, scopes| {
+            for scope in scopes {
+                keys.entry(*scope).or_default().push(key(path.hash()));
+            }
             paths.push((family(path.name()), *path.hash()));
         })?;
         paths.sort_by_key(|(family, _)| *family);
@@ -65,17 +67,18 @@ impl Inventory {
 pub(super) fn each_offered(
     catalog: &Catalog,
     rules: &Rules,
-    mut visit: impl FnMut(StorePath, Scope),
+    mut visit: impl FnMut(StorePath, &BTreeSet<Scope>),
 ) -> io::Result<()> {
     catalog.each(&mut |entry| {
-        let Some((path, scope)) = rules.apply(entry) else {
+        let Some((path, scopes)) = rules.apply(entry) else {
             return Visited::Revisit;
         };
-        visit(path, scope);
+        visit(path, &scopes);
         // Another signature may offer a path to more members.
-        match scope {
-            Scope::AllMembers => Visited::Final,
-            Scope::ReadersOf(_) => Visited::Revisit,
+        if scopes.contains(&Scope::AllMembers) {
+            Visited::Final
+        } else {
+            Visited::Revisit
         }
     })
 }

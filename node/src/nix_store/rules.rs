@@ -1,5 +1,6 @@
 //! Decides which paths of the Nix store are offered, and to which members. Pure.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use attic_p2p::ids::CacheId;
@@ -30,18 +31,23 @@ pub(super) struct Rules {
     config: NixStoreConfig,
     /// The scope is `None` for a cache that the cluster does not have.
     private_keys: Vec<(PublicKey, Option<Scope>)>,
+    /// The valid keys of the cluster's public caches.
+    public_cache_keys: Vec<(PublicKey, Scope)>,
     pub(super) local_builds: Option<Scope>,
 }
 
 impl Rules {
+    /// `now` is in seconds since 1970.
     pub(super) fn new<'a>(
         config: &NixStoreConfig,
         shares_builds: bool,
         caches: impl IntoIterator<Item = &'a Arc<Cache>>,
+        now: u64,
     ) -> Rules {
         let mut rules = Rules {
             config: config.clone(),
             private_keys: Vec::new(),
+            public_cache_keys: Vec::new(),
             local_builds: None,
         };
         for cache in caches {
@@ -50,6 +56,9 @@ impl Rules {
                 rules
                     .private_keys
                     .extend(cache.own_keys.keys().iter().map(|key| (key.clone(), scope)));
+            } else if let Some(scope) = scope {
+                let keys = cache.valid_keys(now).into_iter();
+                rules.public_cache_keys.extend(keys.map(|key| (key, scope)));
             }
             if shares_builds && config.local_builds_cache == cache.name && cache.secret.is_some() {
                 rules.local_builds = scope;
@@ -60,19 +69,29 @@ impl Rules {
 
     /// Goes by the names of keys. Signatures are checked when a member asks for the path, since
     /// checking those of a whole store would take minutes.
-    pub(super) fn apply(&self, entry: &Entry) -> Option<(StorePath, Scope)> {
+    pub(super) fn apply(&self, entry: &Entry) -> Option<(StorePath, BTreeSet<Scope>)> {
         let signers = entry
             .signatures
             .split(' ')
             .filter_map(|text| text.split_once(':'));
         let has_signed = |key: &PublicKey| signers.clone().any(|(name, _)| name == key.name());
-        let scope = match self.private_keys.iter().find(|(key, _)| has_signed(key)) {
-            Some((_, scope)) => (*scope)?,
-            None if self.config.public_keys.iter().any(has_signed) => Scope::AllMembers,
-            None => self.local_builds.filter(|_| self.is_local_build(entry))?,
+        let scopes = match self.private_keys.iter().find(|(key, _)| has_signed(key)) {
+            Some((_, scope)) => BTreeSet::from([(*scope)?]),
+            None if self.config.public_keys.iter().any(has_signed) => {
+                BTreeSet::from([Scope::AllMembers])
+            }
+            None => {
+                let keys = self.public_cache_keys.iter();
+                let signed = keys.filter(|(key, _)| has_signed(key));
+                let built = self.local_builds.filter(|_| self.is_local_build(entry));
+                signed.map(|(_, scope)| *scope).chain(built).collect()
+            }
         };
+        if scopes.is_empty() {
+            return None;
+        }
         let path = store_path(&entry.path)?;
-        (!withholds(&self.config, path.name())).then_some((path, scope))
+        (!withholds(&self.config, path.name())).then_some((path, scopes))
     }
 
     /// Why [`Rules::apply`] offers nothing, or not to the readers of the cache in question.

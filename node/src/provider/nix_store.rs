@@ -15,7 +15,7 @@ use crate::api::diagnosis::StoreOffer;
 use crate::cluster::events::ClusterEvent;
 use crate::cluster::peers::Peers;
 use crate::cluster::store_query::{StoreQuery, StoreReply};
-use crate::cluster::store_request::send_store_query;
+use crate::cluster::store_request::{is_removed, send_store_query};
 use crate::exchange::Exchange;
 use crate::local::Local;
 use crate::nix_store::archive::piece_range;
@@ -219,6 +219,9 @@ impl NixStoreProvider {
         if !local.nix_store.is_on() {
             return StoreOffer::NotShared;
         }
+        if is_removed(&self.peers.view, id, &hash) {
+            return StoreOffer::default();
+        }
         let may_know = !self.peers.audience((id, hash), vec![member]).is_empty();
         let cache = local.caches.find_shared(&id).filter(|_| may_know);
         let offer = cache.map(|cache| local.nix_store.explain(&local.caches, &cache, &hash));
@@ -232,6 +235,9 @@ impl NixStoreProvider {
         let now = local.nix_store.is_on().then(Instant::now)?;
         if let Some(info) = self.grants.lock().find(&grant, now) {
             return Some(Arc::clone(info));
+        }
+        if is_removed(&self.peers.view, id, &hash) {
+            return None;
         }
         // The member must be able to read this cache, and each private one that has the path.
         self.peers.audience((id, hash), vec![member]).pop()?;

@@ -15,7 +15,6 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::placement::rank;
-use attic_p2p::record::DelReason;
 use attic_store::{NarHash, PathInfo, StorePathHash};
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -26,6 +25,7 @@ use tokio::time::sleep;
 use crate::caches::Cache;
 use crate::caches::publish::Arrival;
 use crate::cluster::peers::Peers;
+use crate::cluster::store_request::is_removed;
 use crate::cluster::tasks::ClusterTasks;
 use crate::cluster::view::DirectoryView;
 use crate::download::publish::{Publication, PublicationKind};
@@ -199,14 +199,6 @@ impl NixStores {
     fn connected(&self) -> Vec<Arc<MemberStore>> {
         let known = |node| self.members.lock().get(&node).cloned();
         self.peers.direct().into_iter().filter_map(known).collect()
-    }
-}
-
-/// Whether somebody has taken the path out of the cache on purpose. Blocks.
-fn is_removed(view: &DirectoryView, cache: CacheId, hash: &StorePathHash) -> bool {
-    match view.removal_reason(cache, hash) {
-        Some(DelReason::Removed | DelReason::Quarantine) => true,
-        Some(DelReason::Expired) | None => false,
     }
 }
 

@@ -91,6 +91,45 @@ fn a_path_of_a_private_cache_is_offered_to_its_readers_alone() {
     );
 }
 
+/// Regression: a shared build was gone with its builder, although a colleague's store had it.
+#[test]
+fn a_path_that_public_caches_have_signed_is_offered_for_them_while_the_key_is_valid() {
+    let config = format!("exclude = [\"secret-*\"]\n{LONG_DEADLINE}");
+    let sharing = SharingCluster::new(&[LONG_DEADLINE, &config]);
+    let store = &sharing.stores[1];
+    let names = ["tool", "removed", "secret-plan", "source", "forged"];
+    let [tool, removed, secret, source, forged] = names.map(|name| store.add_file(name, b"x"));
+    for cache in ["one", "two"] {
+        let key = KeyPair::generate(&format!("{cache}-1"));
+        let file = key.secret_file();
+        sharing.nodes[0].run_ok(&["cache", "create", cache, "--key-file", &file]);
+        store.sign(&forged, &KeyPair::generate(&format!("{cache}-1")));
+        for path in [&secret, &source, &removed, &tool] {
+            store.sign(path, &key);
+        }
+    }
+    for cache in ["one", "two"] {
+        soon("the offer", || sharing.look_up(0, cache, &tool));
+    }
+    assert_eq!(sharing.look_up(0, "main", &tool), None);
+    for path in [&secret, &source, &forged] {
+        assert_eq!(sharing.look_up(0, "one", path), None, "{path}");
+    }
+
+    let root = store.physical("/");
+    sharing.nodes[0].run_ok(&["push", "one", &removed, "--store", root.to_str().unwrap()]);
+    sharing.nodes[0].run_ok(&["quarantine", "one", &removed]);
+    until("the removal to end the offer", || {
+        sharing.look_up(0, "one", &removed).is_none()
+    });
+
+    for cache in ["one", "two"] {
+        sharing.nodes[0].run_ok(&["key", "rotate", cache, "--keep-old", "1s", "--no-confirm"]);
+    }
+    sharing.await_status(1, |status| status.offer.paths == 0);
+    assert_eq!(sharing.look_up(0, "two", &tool), None);
+}
+
 #[test]
 fn sharing_pauses_by_hand_and_by_a_hook_and_each_direction_can_be_off() {
     let dir = temp_dir();
