@@ -28,6 +28,7 @@ pub(crate) mod blobs;
 pub(crate) mod build;
 pub(crate) mod claims;
 mod clock;
+pub(crate) mod clones;
 pub(crate) mod configs;
 pub(crate) mod countersign;
 pub(crate) mod current;

@@ -47,6 +47,7 @@ pub mod revocation;
 pub mod rights;
 pub mod scopes;
 pub mod sealing;
+pub mod starts;
 pub mod ticket;
 pub mod time;
 

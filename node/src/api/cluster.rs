@@ -212,7 +212,7 @@ pub struct ClusterView {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revoked: Option<Revoked>,
     /// Whether this node's records are ignored because its log forked: its data directory was
-    /// copied, or restored while no peer could report the log's head.
+    /// copied, or restored while no peer could report the log's head. Also set while a copy runs.
     #[serde(default, skip_serializing_if = "is_default")]
     pub forked: bool,
     /// Whether the membership goes on after the certificate has expired.
@@ -288,7 +288,7 @@ pub struct ClusterStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revoked: Option<Revoked>,
     /// Whether this node's records are ignored because its log forked: its data directory was
-    /// copied, or restored while no peer could report the log's head.
+    /// copied, or restored while no peer could report the log's head. Also set while a copy runs.
     #[serde(default, skip_serializing_if = "is_default")]
     pub forked: bool,
     /// Paths pushed here whose announcement failed because they have too many references. Only this

@@ -111,7 +111,7 @@ pub(super) fn addresses_of(peer: &PeerInfo) -> Vec<Multiaddr> {
 }
 
 /// The IP address of a direct connection.
-fn ip_of(address: &Multiaddr) -> Option<IpAddr> {
+pub(super) fn ip_of(address: &Multiaddr) -> Option<IpAddr> {
     let ip = address.to_string().split('/').nth(2)?.parse().ok();
     ip.filter(|_| !is_circuit(address))
 }

@@ -7,6 +7,8 @@
 //! cluster/owners/<id>    keys of caches this node owns, 0600
 //! cluster/readers/<id>   keys to read private caches, 0600
 //! cluster/peers          addresses under which others were reached
+//! cluster/own-addresses  addresses that this node has had, where its original may run
+//! cluster/cloned         exists once a copy of this node has run
 //! cluster/names          the names of other nodes
 //! cluster/outbox         paths that are not announced yet
 //! cluster/promised       paths that this node promised to keep, in the form of the outbox

@@ -30,6 +30,7 @@ use thiserror::Error;
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 
+use crate::cluster::clones::Clones;
 use crate::cluster::files::{ClusterFileError, ClusterFiles, Credentials};
 use crate::sys::clock::unix_now;
 use crate::sys::log::chain;
@@ -38,6 +39,7 @@ use crate::sys::random::random;
 /// This node's view of the membership, and its authority to change it.
 pub(crate) struct Members {
     pub(crate) files: ClusterFiles,
+    pub(crate) clones: Arc<Clones>,
     cluster_key: RwLock<Option<ClusterKey>>,
     view: RwLock<Arc<GateView>>,
     invites: Mutex<Invites>,
@@ -95,6 +97,7 @@ impl Members {
                 rights: BTreeMap::new(),
                 departed: BTreeSet::new(),
             })),
+            clones: Arc::new(Clones::new(identity, files.clone())),
             files,
             cluster_key: RwLock::new(cluster_key),
             invites: Mutex::default(),

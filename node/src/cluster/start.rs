@@ -18,6 +18,7 @@ use tokio::sync::{mpsc, watch};
 use crate::cluster::addresses::{AddressBook, parse_all};
 use crate::cluster::announce::PathAnnouncer;
 use crate::cluster::apply::Applier;
+use crate::cluster::clones::CloneGate;
 use crate::cluster::configs::CacheConfigs;
 use crate::cluster::error::ClusterError;
 use crate::cluster::events::Events;
@@ -135,8 +136,12 @@ pub(crate) async fn start(
     options.peers.extend(newcomer.unwrap_or_default());
     let addresses = Arc::new(AddressBook::new(&remembered));
     options.remembered = remembered;
-    let gate = Arc::new(MemberGate::new(Admission(Arc::clone(&keys.members))));
+    let gate = Arc::new(CloneGate {
+        inner: MemberGate::new(Admission(Arc::clone(&keys.members))),
+        clones: Arc::clone(&keys.members.clones),
+    });
     let (network, Inbox { events, streams }) = Network::start(options, gate, identity)?;
+    tasks.spawn(Arc::clone(&keys.members.clones).watch(network.clone()));
     let peers = Peers {
         me: keys.view.me,
         network: network.clone(),

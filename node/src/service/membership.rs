@@ -54,7 +54,9 @@ pub(crate) async fn leave(
                            it nobody is let in or revoked any more";
             return Err(Failure::new(Kind::HoldsClusterKey, message));
         }
-        admins::step_down(&cluster).await?;
+        if !shares_id(&cluster).await {
+            admins::step_down(&cluster).await?;
+        }
     }
     let promises = Arc::clone(&cluster.owners.promises);
     let _leaving = promises.leaving.write().await;
@@ -73,8 +75,10 @@ pub(crate) async fn leave(
 
 /// Ends the membership, and makes the shared caches local. The caller holds the membership lock.
 pub(super) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> Result<(), Failure> {
-    let is_forked = cluster.view.is_quarantined(cluster.peers.me);
-    depart(&cluster.owners.member_records, &cluster.peers).await;
+    let shares_id = shares_id(&cluster).await;
+    if !shares_id {
+        depart(&cluster.owners.member_records, &cluster.peers).await;
+    }
     services.set_cluster(None);
     cluster.stop().await;
     cluster.owners.writer.drain().await;
@@ -93,14 +97,20 @@ pub(super) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> R
         }
         local.narinfos.clear();
         files.leave()?;
-        if is_forked {
-            // That cluster ignores all records signed with this key.
+        if shares_id {
             let replaced = local.replace_identity(Identity::generate());
             replaced.map_err(Failure::internal)?;
         }
         Ok(())
     });
     done.await
+}
+
+/// Whether another machine has, or had, this node's id. This node then must not give up the id's
+/// membership or rights, and needs a new one to come back.
+async fn shares_id(cluster: &Cluster) -> bool {
+    let clones = Arc::clone(&cluster.members.clones);
+    cluster.view.is_quarantined(cluster.peers.me) || blocking(move || clones.has_run()).await
 }
 
 /// Revokes a member, and withdraws the tickets that it used.

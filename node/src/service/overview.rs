@@ -106,7 +106,7 @@ pub(crate) async fn cluster(services: &Arc<Services>) -> Result<ClusterView, Fai
         lasting: is_lasting(&cluster),
         certificate_expires: cluster.members.certificate_expires(),
         revoked: revoked(&cluster),
-        forked: cluster.view.is_quarantined(cluster.peers.me),
+        forked: is_forked(&cluster),
         issuer: cluster.members.issues(),
         keeper: certified == Some(MemberRole::Keeper),
         members: members(&cluster),
@@ -117,6 +117,10 @@ pub(crate) async fn cluster(services: &Arc<Services>) -> Result<ClusterView, Fai
         log: LogUsage { segments, bytes },
         bucket: current(services).await,
     })
+}
+
+fn is_forked(cluster: &Cluster) -> bool {
+    cluster.view.is_quarantined(cluster.peers.me) || cluster.members.clones.is_running()
 }
 
 /// A cluster summary; `None` outside a cluster.
@@ -139,7 +143,7 @@ pub(crate) fn brief(services: &Services) -> Option<ClusterStatus> {
         renamed: renamed(services),
         certificate_expires: cluster.members.certificate_expires(),
         revoked: revoked(&cluster),
-        forked: cluster.view.is_quarantined(cluster.peers.me),
+        forked: is_forked(&cluster),
         untold_paths: cluster.owners.announcer.unannounceable_paths(),
         paths_to_announce: cluster.owners.announcer.paths_ahead_of_pages(),
         paths_lacking_copies: lacking.paths,

@@ -4,6 +4,7 @@ mod addresses;
 mod admins;
 mod backup;
 pub(crate) mod claims;
+mod clones;
 mod damage;
 mod declared;
 mod join;

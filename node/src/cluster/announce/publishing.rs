@@ -16,6 +16,9 @@ impl Announce for PathAnnouncer {
     }
 
     fn exclusion_reason(&self) -> Option<&'static str> {
+        if self.members.clones.is_running() {
+            return Some(CLONED);
+        }
         let forked = self.view.is_quarantined(self.view.me).then_some(FORKED);
         forked.or_else(|| self.members.own_revocation().map(|_| REVOKED))
     }
@@ -43,6 +46,8 @@ impl Announce for PathAnnouncer {
     }
 }
 
+const CLONED: &str = "a copy of this node's data directory runs too, as on a cloned machine: on the \
+                      copy, leave, and join with a new ticket";
 const FORKED: &str = "the cluster ignores this node because its log has forked (running a copy \
                       of its data directory causes this): leave, and join with a new ticket";
 const REVOKED: &str = "this node was revoked, and the cluster ignores it: leave, and join with a \
