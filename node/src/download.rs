@@ -20,7 +20,7 @@ use std::time::Duration;
 use attic_store::{Store, StorePathHash};
 use futures::future::join_all;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -63,6 +63,8 @@ pub(crate) struct Downloads {
     publishing: Semaphore,
     /// Bytes that all pass-throughs together may hold.
     pass_through_memory: Arc<Semaphore>,
+    /// Wakes the clients that wait because their source has too many transfers.
+    transfer_ended: Notify,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -80,13 +82,39 @@ impl Downloads {
             store_queue: StoreQueue::new(stop.clone()),
             publishing: Semaphore::new(PUBLISHING_MAX),
             pass_through_memory: Arc::new(Semaphore::new(PASS_THROUGH_MEMORY_MAX)),
+            transfer_ended: Notify::new(),
             tasks: TaskTracker::new(),
             stop,
         })
     }
 
-    /// Starts or joins a download for a client. May wait for memory.
+    /// Starts or joins a download for a client. Waits while the node is busy, so the caller needs a
+    /// deadline. Cancel safe.
     pub(crate) async fn for_client(
+        self: &Arc<Self>,
+        nar: Arc<dyn RemoteNar>,
+    ) -> Result<Handle, DownloadError> {
+        loop {
+            match self.spool_or_pass_through(Arc::clone(&nar)).await {
+                Err(DownloadError::TooMany) => self.until_may_start(&nar.spec().key).await,
+                started => return started,
+            }
+        }
+    }
+
+    /// Waits until a client's download can be joined, or its source can take another transfer.
+    /// Cancel safe.
+    pub(crate) async fn until_may_start(&self, key: &Key) {
+        loop {
+            let ended = self.transfer_ended.notified();
+            if self.table.lock().may_start(key) {
+                return;
+            }
+            ended.await;
+        }
+    }
+
+    async fn spool_or_pass_through(
         self: &Arc<Self>,
         nar: Arc<dyn RemoteNar>,
     ) -> Result<Handle, DownloadError> {
@@ -115,6 +143,15 @@ impl Downloads {
             }
             table.spooled_bytes().saturating_add(spec.stored_len())
         };
+        self.has_room_for(spec, len).await
+    }
+
+    /// Whether a NAR could be kept if the spool were empty.
+    pub(crate) async fn can_keep_when_idle(&self, spec: &DownloadSpec) -> bool {
+        spec.keep_as.is_some() && self.has_room_for(spec, spec.stored_len()).await
+    }
+
+    async fn has_room_for(&self, spec: &DownloadSpec, len: u64) -> bool {
         let (storage, spec) = (Arc::clone(&self.storage), *spec);
         let has_room = blocking(move || storage.has_room(&spec, len)).await;
         has_room.unwrap_or_else(|error| {
@@ -219,6 +256,7 @@ impl DownloadTask {
             () = downloads.stop.cancelled() => Err(DownloadError::Cancelled),
         };
         downloads.table.lock().transfer_ended(download, &verified);
+        downloads.transfer_ended.notify_waiters();
         download.set_verified(verified.clone());
         let nar = download.spec.key.nar;
         match verified {
@@ -277,6 +315,7 @@ impl Drop for DownloadTask {
         let DownloadTask(downloads, download) = self;
         let mut table = downloads.table.lock();
         table.task_ended(download);
+        downloads.transfer_ended.notify_waiters();
         downloads.store_queue.set_queue_len(table.len());
         download.set_verified(Err(DownloadError::Cancelled));
         download.set_stored(Err(DownloadError::Cancelled));

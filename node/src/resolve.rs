@@ -2,6 +2,9 @@
 //!
 //! The order is in [`Resolver::sources`]. A narinfo is looked up in several sources at once, as Nix
 //! waits for every miss. A NAR is tried in one after the other.
+//!
+//! A busy node lets a client wait for its turn, and then answers [`ResolvedNar::Busy`]. It never
+//! reports a miss for that reason, since Nix would build the path.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -60,6 +63,8 @@ pub(crate) enum ResolvedNar<T> {
     Remote(T, Option<Reader>),
     /// From the store, where the handle keeps it.
     Stored(Handle),
+    /// Not now: a source has it, but other downloads take all memory, room or transfers.
+    Busy,
 }
 
 /// A download that was started before its client asked.
@@ -127,6 +132,7 @@ impl Resolver {
         started: Option<StartedDownload>,
         select: impl Fn(&DownloadSpec) -> (T, Option<Range<u64>>),
     ) -> Option<ResolvedNar<T>> {
+        let wait_until = Instant::now() + WAIT_MAX;
         let mut failed = None;
         if let Some(StartedDownload { nar, handle }) = started
             && handle.spec.len(query.encoding).is_some()
@@ -135,13 +141,14 @@ impl Resolver {
             let Some(range) = range else {
                 return Some(ResolvedNar::Remote(selected, None));
             };
-            if let Some(reader) = read(&*nar, async { Ok(handle) }, query.encoding, range).await {
+            if let Some(reader) = read(&*nar, handle, query.encoding, range).await {
                 return Some(ResolvedNar::Remote(selected, Some(reader)));
             }
             failed = Some(nar.spec().key);
         }
         let sources = self.sources(&query.cache).await;
         let mut has_tried_cache = false;
+        let mut busy = None;
         for scope in [SearchScope::Likely, SearchScope::LastResort] {
             for ranked in &sources {
                 // One download asks both the peers and the bucket.
@@ -150,15 +157,18 @@ impl Resolver {
                 }
                 if let Some(path) = ranked.source.find_nar(query, scope).await {
                     has_tried_cache |= ranked.has_own_paths;
-                    if failed != Some(path.nar.spec().key)
-                        && let Some(resolved) = self.open(path, query.encoding, &select).await
-                    {
-                        return Some(resolved);
+                    if failed == Some(path.nar.spec().key) {
+                        continue;
+                    }
+                    match self.open(path, query.encoding, &select, wait_until).await {
+                        Some(ResolvedNar::Busy) => busy = Some(ResolvedNar::Busy),
+                        Some(resolved) => return Some(resolved),
+                        None => {}
                     }
                 }
             }
         }
-        None
+        busy
     }
 
     async fn open<T>(
@@ -166,11 +176,12 @@ impl Resolver {
         path: RemotePath,
         encoding: NarEncoding,
         select: &impl Fn(&DownloadSpec) -> (T, Option<Range<u64>>),
+        wait_until: Instant,
     ) -> Option<ResolvedNar<T>> {
         let spec = path.nar.spec();
         if spec.len(encoding).is_none() {
             // The client's narinfo is from a time when the NAR was stored here.
-            return self.store_path(path).await.map(ResolvedNar::Stored);
+            return self.open_stored(path, wait_until).await;
         }
         let (selected, range) = select(&spec);
         let Some(range) = range else {
@@ -179,8 +190,31 @@ impl Resolver {
                 .then(|| ResolvedNar::Remote(selected, None));
         };
         let handle = self.downloads.for_client(Arc::clone(&path.nar));
+        let Ok(handle) = timeout_at(wait_until, handle).await else {
+            log_unavailable(&*path.nar, &DownloadError::TooMany);
+            return Some(ResolvedNar::Busy);
+        };
+        let handle = handle
+            .inspect_err(|error| log_unavailable(&*path.nar, error))
+            .ok()?;
         let reader = read(&*path.nar, handle, encoding, range).await?;
         Some(ResolvedNar::Remote(selected, Some(reader)))
+    }
+
+    async fn open_stored<T>(
+        &self,
+        path: RemotePath,
+        wait_until: Instant,
+    ) -> Option<ResolvedNar<T>> {
+        let spec = path.nar.spec();
+        if !self.downloads.can_keep(&spec).await {
+            let is_busy = self.downloads.can_keep_when_idle(&spec).await;
+            return is_busy.then_some(ResolvedNar::Busy);
+        }
+        match timeout_at(wait_until, self.store(&path, Purpose::Client)).await {
+            Ok(stored) => stored.map(ResolvedNar::Stored),
+            Err(_) => Some(ResolvedNar::Busy),
+        }
     }
 
     /// Stores and publishes a path. The handle keeps its NAR from collection.
@@ -188,7 +222,7 @@ impl Resolver {
         if !self.downloads.can_keep(&path.nar.spec()).await {
             return None;
         }
-        let stored = timeout(STORE_WAIT_MAX, self.store(&path, Purpose::Client)).await;
+        let stored = timeout(WAIT_MAX, self.store(&path, Purpose::Client)).await;
         stored.ok()?
     }
 
@@ -219,9 +253,14 @@ impl Resolver {
 
     async fn store(&self, path: &RemotePath, purpose: Purpose) -> Option<Handle> {
         let store = async {
-            let handle = self
-                .downloads
-                .start_spooled(Arc::clone(&path.nar), purpose)?;
+            let handle = loop {
+                match self.downloads.start_spooled(Arc::clone(&path.nar), purpose) {
+                    Err(DownloadError::TooMany) if purpose == Purpose::Client => {
+                        self.downloads.until_may_start(&path.nar.spec().key).await;
+                    }
+                    started => break started?,
+                }
+            };
             handle.stored().await.map(|()| handle)
         };
         store
@@ -258,21 +297,17 @@ fn find_path<'a>(
 #[instrument(target = TRACED, level = "debug", name = "download", skip_all)]
 async fn read(
     nar: &dyn RemoteNar,
-    handle: impl Future<Output = Result<Handle, DownloadError>>,
+    handle: Handle,
     encoding: NarEncoding,
     range: Range<u64>,
 ) -> Option<Reader> {
     let deadline = Instant::now() + nar.spec().timeout;
-    let start = async {
-        let handle = timeout_at(deadline, handle).await;
-        let handle = handle.map_err(|_| DownloadError::TooMany)??;
-        let mut reader = Reader::new(handle, encoding, range);
-        reader.start(deadline).await.map(|()| reader)
-    };
-    start
-        .await
+    let mut reader = Reader::new(handle, encoding, range);
+    let started = reader.start(deadline).await;
+    started
         .inspect_err(|error| log_unavailable(nar, error))
-        .ok()
+        .ok()?;
+    Some(reader)
 }
 
 fn log_unavailable(nar: &dyn RemoteNar, error: &DownloadError) {
@@ -287,4 +322,4 @@ const NO_DELAY: Duration = Duration::ZERO;
 /// Members answer within this time, so the bucket and upstreams are not asked for what they have.
 const LAN_DELAY: Duration = Duration::from_millis(20);
 /// Nix gives a request up after five minutes.
-const STORE_WAIT_MAX: Duration = Duration::from_secs(240);
+const WAIT_MAX: Duration = Duration::from_secs(240);

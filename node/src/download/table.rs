@@ -74,6 +74,16 @@ impl Table {
             .collect()
     }
 
+    /// Whether a client can join a download with this key, or start one.
+    pub(super) fn may_start(&self, key: &Key) -> bool {
+        self.entries.contains_key(key) || self.transfers_from(key.origin).count() < TRANSFERS_MAX
+    }
+
+    fn transfers_from(&self, origin: Origin) -> impl Iterator<Item = &Arc<Download>> {
+        let transfers = self.transfers.iter();
+        transfers.filter(move |download| download.spec.key.origin == origin)
+    }
+
     /// Each kind of source has its own limits, so that a stalled one does not block the others.
     pub(super) fn insert(
         &mut self,
@@ -81,11 +91,10 @@ impl Table {
         purpose: Purpose,
     ) -> Result<(), DownloadError> {
         let key = download.spec.key;
-        let others = self.transfers.iter();
-        let others = others.filter(|other| other.spec.key.origin == key.origin);
-        let copies = others.clone().filter(|other| other.is_only_for_copies());
-        if others.count() >= TRANSFERS_MAX
-            || purpose == Purpose::Copy && copies.count() >= COPIES_MAX
+        let others = || self.transfers_from(key.origin);
+        let copies = || others().filter(|other| other.is_only_for_copies());
+        if others().count() >= TRANSFERS_MAX
+            || purpose == Purpose::Copy && copies().count() >= COPIES_MAX
         {
             return Err(DownloadError::TooMany);
         }
@@ -154,7 +163,7 @@ impl Table {
     }
 }
 
-/// Running transfers from one kind of source. Further ones are refused.
+/// Running transfers from one kind of source. Further clients wait, and all else is refused.
 const TRANSFERS_MAX: usize = 256;
 /// Of these, the ones that no client or peer waits for.
 pub(crate) const COPIES_MAX: usize = 32;

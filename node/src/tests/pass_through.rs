@@ -1,17 +1,25 @@
 //! NARs that are passed through without being stored, because there is no room for them.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use http_body_util::BodyExt;
 use hyper::header::RANGE;
 use hyper::{Request, Response, StatusCode};
-use tokio::time::sleep;
+use tokio::task::unconstrained;
+use tokio::time::{sleep, timeout};
 
 use crate::caches::nar_file::{NarFile, NarSuffix};
+use crate::download::active::Download;
+use crate::download::error::DownloadError;
 use crate::download::handle::Handle;
+use crate::download::publish::Publication;
 use crate::download::reader::Reader;
-use crate::download::spec::NarEncoding;
+use crate::download::remote::{RemoteNar, Transfer};
+use crate::download::spec::{DownloadSpec, NarEncoding};
 use crate::exchange::announced::AnnouncedNar;
 use crate::http::body::Body;
 use crate::http::nar;
@@ -148,4 +156,80 @@ async fn a_full_node_passes_nars_from_peers_through() {
         assert_eq!(body.len() as u64, len - 100);
     }
     assert_eq!(two.services.local.store.nar(&wanted.nar).unwrap(), None);
+}
+
+/// Regression: slow readers took all memory, and the next client got a 404 after twenty seconds.
+#[tokio::test]
+async fn a_busy_node_lets_a_client_wait_and_never_answers_404() {
+    let small = [("store.size-cap", "2 MiB"), ("store.pack-size", "1 MiB")];
+    let holder = Member::start().await;
+    let busy = Member::with(&small).await;
+    holder.admit(&busy, "*", &[]).await;
+    let (hash, wanted) = holder.publish("main", 1, noise("busy", 5 << 20)).await;
+    busy.until_known(wanted.cache, &hash).await;
+    let record = Arc::new(busy.cluster().view.path(wanted.cache, &hash).unwrap());
+    let paths = Arc::clone(busy.cluster().paths());
+    let spec = paths.nar(&busy.cache("main"), record).spec();
+    let mut slow = Vec::new();
+    while let Some(handle) =
+        unconstrained(paths.downloads.pass_through(Arc::new(Stalled(spec)))).now_or_never()
+    {
+        slow.push(handle.unwrap());
+    }
+
+    let mut waiting = pin!(busy.nar_of(&wanted, NarSuffix::Plain, "bytes=0-"));
+    for seconds in [100, 150] {
+        let answer = timeout(Duration::from_millis(500), &mut waiting).await;
+        assert!(answer.is_err(), "the client has not waited");
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_secs(seconds)).await;
+        tokio::time::resume();
+    }
+    assert_eq!(waiting.await.status(), StatusCode::SERVICE_UNAVAILABLE);
+}
+
+/// Regression: a client beyond the limit on transfers was refused.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_beyond_the_limit_on_transfers_gets_its_turn() {
+    let (client, holder, wanted) = parted(&noise("turn", 1000)).await;
+    let downloads = &client.fetcher.downloads;
+    let mut stalled = Vec::new();
+    while let Ok(handle) = downloads
+        .pass_through(Arc::new(Stalled(client.fetcher.nar(&wanted).spec())))
+        .await
+    {
+        stalled.push(handle);
+    }
+    let mut waiting = pin!(downloads.for_client(client.fetcher.nar(&wanted)));
+    assert!(
+        timeout(Duration::from_millis(200), &mut waiting)
+            .await
+            .is_err()
+    );
+    stalled.pop();
+    let reader = Reader::new(waiting.await.unwrap(), NarEncoding::Frames, 0..u64::MAX);
+    assert!(read(reader).await.1.unwrap() == holder.frames(&wanted));
+}
+
+/// A NAR whose source never sends anything.
+struct Stalled(DownloadSpec);
+
+impl RemoteNar for Stalled {
+    fn spec(&self) -> DownloadSpec {
+        self.0
+    }
+
+    fn transfer(self: Arc<Self>) -> Box<dyn Transfer> {
+        Box::new(Stalled(self.0))
+    }
+
+    fn publication(&self) -> BoxFuture<'_, Option<Publication>> {
+        Box::pin(async { None })
+    }
+}
+
+impl Transfer for Stalled {
+    fn run<'a>(&'a mut self, _: &'a Arc<Download>) -> BoxFuture<'a, Result<(), DownloadError>> {
+        Box::pin(std::future::pending())
+    }
 }
