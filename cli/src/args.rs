@@ -649,13 +649,13 @@ pub(crate) enum KeyVerb {
     },
     /// End an old key now
     ///
-    /// Paths that only this key has signed are fetched and signed again first.
+    /// Paths that only this key has signed are signed again first.
     Retire {
         /// Cache name
         cache: CacheName,
         /// The key or its name, as `key show` prints it
         key: String,
-        /// Also if some of these paths cannot be fetched, and so vanish from the cache
+        /// Also if members of an older version lose paths that cannot be fetched
         #[arg(long)]
         force: bool,
         #[command(flatten)]

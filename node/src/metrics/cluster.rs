@@ -197,11 +197,11 @@ pub(crate) const CLUSTER_METRICS: [(Kind, &str, &str); 45] = [
     (
         Current,
         "promised_paths",
-        "Paths that are kept in another node's place until they are durable",
+        "Paths that this node has promised to keep",
     ),
     (
         Current,
         "paths_lacking_copies",
-        "Paths published here that fewer than mesh.replicas members hold",
+        "Paths stored here that fewer than mesh.replicas members have promised to keep",
     ),
 ];

@@ -14,7 +14,6 @@ use crate::auth::Caller;
 use crate::caches::publish::Arrival;
 use crate::cluster::countersign::with_newest_signature;
 use crate::cluster::writer::Writes;
-use crate::cluster::writer::Writes;
 use crate::jobs::resign::Scan;
 use crate::jobs::resign::sign_page;
 use crate::service::caches::replace_key;
