@@ -1,6 +1,6 @@
 //! The fold: equal logs give equal state, and only authorised records count.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::slice;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
@@ -212,7 +212,6 @@ fn renewals_of_removed_records_are_found() {
     let found = StaleRenewal {
         dot: renewing,
         reason: DelReason::Removed,
-        removed_by: BTreeSet::from([other.node()]),
     };
     for order in [[&one, &two, &other], [&other, &one, &two]] {
         assert_eq!(stale_renewals(&order), slice::from_ref(&found));

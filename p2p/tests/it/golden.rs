@@ -31,8 +31,9 @@ use attic_p2p::reconcile::{
     BUCKETS, Range, SHARDS_PER_REQUEST, SyncRequest, SyncResponse, TipHint,
 };
 use attic_p2p::record::{
-    CacheConfig, CacheGenesis, DelReason, Frontier, Grant, Left, NarTag, PathTag, Pin, Record,
-    Right, SealedRecord, Touch,
+    BuildTag, CacheConfig, CacheGenesis, DelReason, Frontier, Grant, Left, NarTag, Note, Notes,
+    PathOrigin, PathRecord, PathTag, Pin, Presence, Promises, Record, Right, SealedRecord,
+    Tombstones, Touch,
 };
 use attic_p2p::segment::{ForkProof, Place, Segment, SegmentId};
 use attic_p2p::signed::Signed;
@@ -413,6 +414,51 @@ fn golden_records() {
         golden.check(&format!("record-{name}"), record, encode, Record::decode);
     }
     golden.finish("records");
+}
+
+#[test]
+fn golden_records_of_copies_and_removals() {
+    let mut golden = Golden::read();
+    let test = Cluster::new();
+    let cache = test.cache();
+    let hash = path_hash(1);
+    let with_origin = |origin| {
+        Record::Path(PathRecord {
+            origin,
+            ..test.path(1)
+        })
+    };
+    let tombstones = Tombstones {
+        cache,
+        reason: DelReason::Quarantine,
+        at: NOW,
+        paths: vec![hash, path_hash(2)],
+    };
+    let signatures = test.path(1).info.signatures;
+    let notes = Notes {
+        cache,
+        ended_keys: vec!["cache-0".to_owned()],
+        paths: vec![Note { hash, signatures }],
+    };
+    let builds = vec![BuildTag::of(&hash, NarTag::from_bytes([1; 8]))];
+    let promises = Promises { cache, builds };
+    let presence = Presence {
+        at: NOW,
+        is_temporary: true,
+    };
+    for (name, record) in [
+        ("path-pushed", with_origin(PathOrigin::Push(NOW))),
+        ("path-repeated", with_origin(PathOrigin::Repeat(NOW))),
+        ("tombstones", Record::Tombstones(tombstones)),
+        ("notes", Record::Notes(notes)),
+        ("promise", Record::Promise(promises.clone())),
+        ("withdraw", Record::Withdraw(promises)),
+        ("presence", Record::Presence(presence)),
+    ] {
+        let encode = |record: &Record| record.encode().unwrap();
+        golden.check(&format!("record-{name}"), record, encode, Record::decode);
+    }
+    golden.finish("records of copies and removals");
 }
 
 fn place(seq: u64) -> Place {

@@ -1,7 +1,9 @@
 //! Tests of this crate's public API, one module per area.
 
 mod builds;
+mod checkpoints;
 mod cluster;
+mod commits;
 mod directory;
 mod golden;
 mod handover;

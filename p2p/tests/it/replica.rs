@@ -197,7 +197,7 @@ impl World {
             Action::Rejected(records) => self.rejected += records.len(),
             Action::LogFailed(error) => panic!("{error}"),
             Action::Report(verdict) => assert_ne!(verdict, Verdict::Reject),
-            Action::Changed(_) => {}
+            Action::Changed(_) | Action::Receipt { .. } => {}
         }
     }
 
