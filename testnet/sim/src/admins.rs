@@ -74,7 +74,9 @@ impl World {
         config.begin_history();
         let keys = BTreeMap::from([(config.public_keys[0].to_string(), None)]);
         members[0].has_key = true;
-        members[0].append(Record::Cache(Signed::new(config, &credentials.owner)));
+        members[0]
+            .logs
+            .append(&[Record::Cache(Signed::new(config, &credentials.owner))]);
         let mut world = World {
             random: Seed::new(seed),
             mutant,
@@ -95,7 +97,7 @@ impl World {
         match self.random.below(12) {
             0 => self.sides = self.sides.map(|_| self.random.below(3)),
             1..=3 => self.meet(at, other),
-            4 => self.members[at].checkpoint(),
+            4 => self.members[at].logs.checkpoint(),
             5 | 6 => self.push_or_remove(at, step),
             _ => {
                 let mut members = (0..MEMBERS).map(|it| (at + it) % MEMBERS);
@@ -114,20 +116,21 @@ impl World {
             return;
         }
         match member
+            .logs
             .directory
             .paths(cache, None, 1)
             .first()
             .filter(|_| self.random.chance(0.3))
         {
             Some(hash) => {
-                let (dots, reason) = (member.directory.dots(cache, *hash), DelReason::Removed);
-                member.append(Record::Del(Del { dots, reason }));
+                let (dots, reason) = (member.logs.directory.dots(cache, *hash), DelReason::Removed);
+                member.logs.append(&[Record::Del(Del { dots, reason })]);
                 self.expected.paths.remove(hash);
             }
             None => {
                 let path = self.credentials.path(number, 1000);
                 self.expected.paths.insert(*path.info.path.hash());
-                member.append(Record::Path(path));
+                member.logs.append(&[Record::Path(path)]);
             }
         }
     }
@@ -154,7 +157,9 @@ impl World {
             scopes,
         );
         let rights = if admin { rights.as_admin() } else { rights };
-        self.members[by].append(Record::Rights(Signed::new(rights, &self.credentials.key)));
+        self.members[by]
+            .logs
+            .append(&[Record::Rights(Signed::new(rights, &self.credentials.key))]);
     }
 
     fn change_cache(&mut self, admin: usize, number: usize) {
@@ -188,6 +193,7 @@ impl World {
 
     fn next_config(&self, at: usize) -> Option<CacheConfig> {
         let mut config = self.members[at]
+            .logs
             .directory
             .cache(self.credentials.cache())?
             .clone();
@@ -197,18 +203,21 @@ impl World {
 
     fn merged(&self, at: usize) -> Option<CacheConfig> {
         let merged = self.members[at]
+            .logs
             .directory
             .merged_cache(self.credentials.cache());
         merged.filter(|_| self.mutant != Some(Mutant::NeverMerges))
     }
 
     fn publish(&mut self, by: usize, config: CacheConfig) {
-        self.members[by].append(Record::Cache(Signed::new(config, &self.credentials.owner)));
+        self.members[by]
+            .logs
+            .append(&[Record::Cache(Signed::new(config, &self.credentials.owner))]);
     }
 
     /// Returns whether anything has changed.
     fn meet_all(&mut self) -> bool {
-        let state = |it: &Member| (it.directory.tips(), it.has_key);
+        let state = |it: &Member| (it.logs.directory.tips(), it.has_key);
         let before = Vec::from_iter(self.members.iter().map(state));
         for pair in 0..MEMBERS * MEMBERS {
             self.meet(pair / MEMBERS, pair % MEMBERS);
@@ -221,8 +230,10 @@ impl World {
         if self.sides[at] != self.sides[other] {
             return;
         }
-        let segments = self.members[other].segments_for(&self.members[at]);
-        self.members[at].take(&segments);
+        let segments = self.members[other]
+            .logs
+            .segments_for(&self.members[at].logs);
+        self.members[at].logs.take(&segments);
         let (me, peer) = (&self.members[at], &self.members[other]);
         let has_other_admin = me.admins().iter().any(|it| *it != me.id);
         let is_handed_over = peer.is_admin() && me.admins().contains(&peer.id);
@@ -246,7 +257,7 @@ impl World {
 
     fn renew(&mut self, at: usize, by: usize) {
         let (member, issuer) = (&self.members[at], &self.members[by]);
-        let old = member.certificate.value();
+        let old = member.logs.certificate.value();
         let Some(rights) = issuer.rights(member.id).filter(|_| issuer.issues()) else {
             return;
         };
@@ -255,28 +266,28 @@ impl World {
             _ => rights.widen(old),
         };
         if holder != old.holder() {
-            self.members[at].renew(holder, &self.credentials);
+            self.members[at].logs.renew(holder, &self.credentials);
         }
     }
 
     fn checks(&self) -> [(&'static str, bool); 8] {
         let (cache, first, expected) = (self.credentials.cache(), &self.members[0], &self.expected);
-        let config = first.directory.cache(cache);
+        let config = first.logs.directory.cache(cache);
         let keys = config.iter().flat_map(|it| {
             it.public_keys
                 .iter()
                 .map(|key| (key.to_string(), it.key_end(key)))
         });
-        let paths = BTreeSet::from_iter(first.directory.paths(cache, None, usize::MAX));
+        let paths = BTreeSet::from_iter(first.logs.directory.paths(cache, None, usize::MAX));
         let all = |holds: &dyn Fn(&Member) -> bool| self.members.iter().all(holds);
         let is_certified = |it: &Member| {
             it.rights(it.id)
-                .is_none_or(|rights| !rights.exceed(it.certificate.value()))
+                .is_none_or(|rights| !rights.exceed(it.logs.certificate.value()))
         };
         [
             (
                 "all agree",
-                all(&|it| it.directory.digest() == first.directory.digest()),
+                all(&|it| it.logs.directory.digest() == first.logs.directory.digest()),
             ),
             (
                 "an administrator is left",

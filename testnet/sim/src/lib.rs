@@ -41,6 +41,7 @@ mod gossip;
 mod host;
 mod index;
 mod link;
+mod logs;
 mod measurements;
 mod message;
 mod mutant;

@@ -1,0 +1,235 @@
+//! Members that keep, hand over and remove paths while their views of the cluster are stale.
+//!
+//! Logs, checkpoints, the directory and the decisions of [`attic_p2p::copies`] are the node's real
+//! code. The store and the order of steps are modelled on the node's jobs. Clocks agree, all members
+//! may write, a path has one build, and there is no bucket.
+//!
+//! An older version cannot keep the invariants with a stale view. So logs are exchanged before a
+//! handover from or to the older member, and with the owner before and after a removal by it.
+//!
+//! - `schedule` chooses what happens, and runs the quiet times;
+//! - `member` has a member's store, `paths` its pushes and removals, `keys` its signatures;
+//! - `keeping` has the requests for promises, the copies and the eviction;
+//! - `oracle` has the checks.
+
+use std::fmt;
+
+use attic_p2p::ids::CacheId;
+use attic_p2p::membership::time::UnixTime;
+use attic_p2p::record::{CacheConfig, NarTag, Record};
+use attic_p2p::signed::Signed;
+use attic_store::StorePathHash;
+
+use crate::copies::keeping::Errand;
+use crate::copies::keys::Keys;
+use crate::copies::member::{Member, State};
+use crate::copies::oracle::Oracle;
+use crate::credentials::{Credentials, EPOCH};
+use crate::seed::Seed;
+
+mod keeping;
+mod keys;
+mod member;
+mod oracle;
+mod paths;
+mod schedule;
+
+/// A deliberate bug, which some seed must expose.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mutant {
+    /// A member that announces a NAR counts as a copy of every path with it.
+    HintsCount,
+    /// Only the member that announced a path repairs it.
+    OnlyPusherRepairs,
+    /// A member evicts a path as soon as another has begun to fetch it.
+    EvictsUnconfirmed,
+    /// A member confirms a handover before it has the asker's records of the path.
+    ConfirmsWhileBehind,
+    /// A member promises whatever fits after an eviction.
+    PromisesWithoutRoom,
+    /// An absent member counts for ever.
+    NeverLapses,
+    /// A member that rejoins announces its unknown paths as pushes.
+    RejoinPushes,
+    /// A removal only names records.
+    NoTombstones,
+    /// A record with a new signature is a push.
+    RenewalPushes,
+    /// A peer's answer is served unchecked.
+    AcceptsAnyAnswer,
+}
+
+/// What must hold.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Invariant {
+    /// A member stores each acknowledged path, and after a quiet time all find it.
+    NothingIsLost,
+    /// With room, each path has its copies after a quiet time.
+    CopiesAreMade,
+    /// No member serves a path after it has seen the removal of all its pushes.
+    NothingComesBack,
+    /// When nothing happens, no NAR moves and no log grows.
+    TrafficStops,
+}
+
+/// A broken invariant.
+#[derive(Clone, Debug)]
+pub struct Violation {
+    /// The invariant.
+    pub invariant: Invariant,
+    /// The steps that led to it, and then what is wrong.
+    pub story: Vec<String>,
+}
+
+impl fmt::Display for Violation {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}\n{:?}", self.story.join("\n"), self.invariant)
+    }
+}
+
+/// Runs one schedule. The same seed gives the same run.
+///
+/// **Errors**: the first invariant that does not hold.
+pub fn run(seed: u64, mutant: Option<Mutant>) -> Result<(), Violation> {
+    let mut world = World::new(seed, mutant);
+    world.run().map_err(|(invariant, detail)| {
+        world.story.push(detail);
+        Violation {
+            invariant,
+            story: world.story,
+        }
+    })
+}
+
+struct World {
+    random: Seed,
+    mutant: Option<Mutant>,
+    credentials: Credentials,
+    keys: Keys,
+    now: UnixTime,
+    caches: Vec<CacheId>,
+    /// Each path in each cache.
+    paths: Vec<Path>,
+    members: Vec<Member>,
+    /// The number of identities that were given out.
+    identities: usize,
+    errands: Vec<Errand>,
+    /// The number of NARs that went from one member to another.
+    moves: u64,
+    oracle: Oracle,
+    story: Vec<String>,
+}
+
+/// A path of a cache. Paths with the same number have the same NAR.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Path {
+    cache: CacheId,
+    number: usize,
+    hash: StorePathHash,
+    nar: NarTag,
+}
+
+impl fmt::Display for Path {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            formatter,
+            "{}/{}",
+            &self.cache.to_string()[..4],
+            self.number
+        )
+    }
+}
+
+type Checked = Result<(), (Invariant, String)>;
+
+impl World {
+    /// In one of four clusters all members are small, and two of four have an older member.
+    fn new(seed: u64, mutant: Option<Mutant>) -> World {
+        let credentials = Credentials::new(seed);
+        let keys = Keys::new();
+        let configs = ["main", "staging"].map(|name| first_config(&credentials, &keys, name));
+        let caches: Vec<CacheId> = configs
+            .iter()
+            .map(|config| config.genesis.cache_id())
+            .collect();
+        let mut paths = Vec::new();
+        for number in 0..NUMBERS {
+            let info = credentials.path(number, LEN).info;
+            let hash = *info.path.hash();
+            let nar = NarTag::of(&info.nar_hash);
+            paths.extend(caches.iter().map(|&cache| Path {
+                cache,
+                number,
+                hash,
+                nar,
+            }));
+        }
+        let mut world = World {
+            random: Seed::new(seed),
+            now: UnixTime(EPOCH),
+            members: Vec::new(),
+            identities: 0,
+            errands: Vec::new(),
+            moves: 0,
+            oracle: Oracle::default(),
+            story: Vec::new(),
+            mutant,
+            credentials,
+            keys,
+            caches,
+            paths,
+        };
+        for at in 0..MEMBERS {
+            let mut member = world.new_member();
+            if seed.is_multiple_of(4) || at > OLDER {
+                member.cap = Some(CAP);
+            }
+            member.is_older = at == OLDER && seed % 2 == 1;
+            world.members.push(member);
+        }
+        let owner = &world.credentials.owner;
+        let records = configs.map(|config| Record::Cache(Signed::new(config, owner)));
+        world.members[OWNER].logs.append(&records);
+        world
+    }
+
+    fn new_member(&mut self) -> Member {
+        self.identities += 1;
+        Member::new(&self.credentials, self.identities, self.now)
+    }
+
+    fn is(&self, mutant: Mutant) -> bool {
+        self.mutant == Some(mutant)
+    }
+
+    fn running(&self) -> Vec<usize> {
+        (0..MEMBERS)
+            .filter(|at| self.members[*at].state == State::Running)
+            .collect()
+    }
+
+    fn tell(&mut self, event: String) {
+        self.story
+            .push(format!("{:>8} s: {event}", self.now.0 - EPOCH));
+    }
+}
+
+fn first_config(credentials: &Credentials, keys: &Keys, name: &str) -> CacheConfig {
+    let mut config = credentials.first_config();
+    config.genesis.name = name.parse().expect("a cache's name");
+    config.public_keys = vec![keys.first()];
+    config.begin_history();
+    config
+}
+
+const MEMBERS: usize = 5;
+/// The member that owns the caches and revokes members. It always runs.
+const OWNER: usize = 0;
+/// The member that may be of an older version. Those after it always have a size cap.
+const OLDER: usize = 2;
+const REPLICAS: usize = 2;
+const NUMBERS: usize = 6;
+/// The size of every path, in bytes.
+const LEN: u64 = 100;
+/// Room for two promises and two more paths.
+const CAP: u64 = 4 * LEN;

@@ -1,0 +1,174 @@
+//! Rotates and ends signing keys. Grants are left out: a member has the keys that it knows of.
+
+use attic_p2p::ids::CacheId;
+use attic_p2p::record::{CacheConfig, Note, Notes, PathOrigin, PathRecord, Record};
+use attic_p2p::signed::Signed;
+use attic_store::{PublicKey, SecretKey};
+
+use crate::copies::member::IN_MEMORY;
+use crate::copies::{Mutant, OWNER, Path, World};
+
+/// All signing keys there ever were.
+pub(super) struct Keys(Vec<SecretKey>);
+
+impl Keys {
+    pub(super) fn new() -> Keys {
+        let mut keys = Keys(Vec::new());
+        keys.generate();
+        keys
+    }
+
+    pub(super) fn first(&self) -> PublicKey {
+        self.0[0].public()
+    }
+
+    /// Replaces the signatures of a record with those of the cache's keys.
+    pub(super) fn sign(&self, config: &CacheConfig, record: &mut PathRecord) {
+        let fingerprint = record.info.fingerprint(&config.store_dir);
+        record.info.signatures.clear();
+        for key in &self.0 {
+            if config.public_keys.contains(&key.public()) {
+                record.info.add_signature(key.sign(fingerprint.as_ref()));
+            }
+        }
+    }
+
+    fn generate(&mut self) -> PublicKey {
+        let number = self.0.len();
+        let key = SecretKey::generate(&format!("office-{number}"), [number as u8; 32]);
+        self.0.push(key.expect("a key's name"));
+        self.0[number].public()
+    }
+}
+
+/// Nobody forges here, so the name tells.
+pub(super) fn is_by(key: &PublicKey, record: &PathRecord) -> bool {
+    record
+        .info
+        .signatures
+        .iter()
+        .any(|signature| signature.key_name() == key.name())
+}
+
+impl World {
+    /// Ends the old key of a cache if it has one, and rotates its key otherwise.
+    pub(super) fn change_key(&mut self, cache: CacheId) {
+        let config = self.members[OWNER].directory().cache(cache);
+        let mut config = config.expect("the owner has its caches").clone();
+        config.version += 1;
+        if let Some(old) = config.public_keys.get(1).cloned() {
+            self.tell(format!("{} ends", old.name()));
+            config.drop_key(&old);
+            self.prepare_end(&config, &old);
+        } else {
+            let key = self.keys.generate();
+            self.tell(format!("{cache} rotates to {}", key.name()));
+            config.rotate_key(key, None);
+        }
+        let record = Record::Cache(Signed::new(config, &self.credentials.owner));
+        self.members[OWNER].append(vec![record]);
+    }
+
+    /// Signs the paths that would end with `old`. `next` is the configuration without it.
+    fn prepare_end(&mut self, next: &CacheConfig, old: &PublicKey) {
+        let cache = next.genesis.cache_id();
+        for from in self.running() {
+            self.fetch_logs(OWNER, from);
+        }
+        self.sign_again(OWNER, cache);
+        let renewals = self
+            .paths_of(cache)
+            .into_iter()
+            .filter_map(|path| self.renewal(next, path));
+        let mut records: Vec<Record> = renewals.map(Record::Path).collect();
+        let ended_keys = vec![old.name().to_owned()];
+        records.push(Record::Notes(Notes {
+            cache,
+            ended_keys,
+            paths: Vec::new(),
+        }));
+        self.members[OWNER].append(records);
+    }
+
+    /// A member that has missed the end of a key pushes with it, and adds only a note afterwards.
+    pub(super) fn renew_late_push(&mut self, path: Path) {
+        if let Some(record) = self.renewal(self.members[OWNER].config(path), path) {
+            self.members[OWNER].append(vec![Record::Path(record)]);
+        }
+    }
+
+    /// The record that an older member needs if no record of a path has a key of `next`.
+    fn renewal(&self, next: &CacheConfig, path: Path) -> Option<PathRecord> {
+        let owner = &self.members[OWNER];
+        let records = owner.records(path);
+        let is_readable = records
+            .iter()
+            .any(|record| next.public_keys.iter().any(|key| is_by(key, record)));
+        if is_readable || !self.members.iter().any(|member| member.is_older) {
+            return None;
+        }
+        let renewal = owner
+            .directory()
+            .renewal(&owner.logs.log, path.cache, path.hash);
+        let mut record = renewal.expect(IN_MEMORY)?;
+        self.keys.sign(next, &mut record);
+        if self.is(Mutant::RenewalPushes) {
+            record.origin = PathOrigin::Push(self.now);
+            record.renews.clear();
+        }
+        Some(record)
+    }
+
+    /// Signs with the current key: the owner all paths, and any other member those pushed to it.
+    pub(super) fn sign_again(&mut self, at: usize, cache: CacheId) {
+        let member = &self.members[at];
+        let mut records = Vec::new();
+        let mut notes = Vec::new();
+        for path in self.paths_of(cache) {
+            let own = member.own_record(path);
+            if at != OWNER && own.is_none() {
+                continue;
+            }
+            let Some(mut record) = member.find(path).or(own.clone()) else {
+                continue;
+            };
+            let config = member.config(path);
+            if is_by(&config.public_keys[0], &record) {
+                continue;
+            }
+            if member.is_older
+                && let Some(own) = own
+            {
+                record = own;
+                let renewed = member
+                    .directory()
+                    .renewed(&member.logs.log, cache, path.hash);
+                record.renews = renewed.expect(IN_MEMORY);
+                self.keys.sign(config, &mut record);
+                records.push(Record::Path(record));
+            } else {
+                self.keys.sign(config, &mut record);
+                notes.push(Note {
+                    hash: path.hash,
+                    signatures: record.info.signatures,
+                });
+            }
+        }
+        if !notes.is_empty() {
+            records.push(Record::Notes(Notes {
+                cache,
+                ended_keys: Vec::new(),
+                paths: notes,
+            }));
+        }
+        self.members[at].append(records);
+    }
+
+    fn paths_of(&self, cache: CacheId) -> Vec<Path> {
+        self.paths
+            .iter()
+            .copied()
+            .filter(|path| path.cache == cache)
+            .collect()
+    }
+}

@@ -1,0 +1,285 @@
+//! Alternates busy times with quiet ones, after which a member may fail.
+
+use std::time::Duration;
+
+use attic_p2p::copies::{LAPSE_AFTER, PRESENCE_EVERY};
+use attic_p2p::membership::time::UnixTime;
+use attic_p2p::record::{DelReason, Left, Record};
+
+use crate::copies::keeping::CONFIRMED_FOR;
+use crate::copies::member::State;
+use crate::copies::{Checked, Invariant, MEMBERS, OWNER, World};
+
+impl World {
+    pub(super) fn run(&mut self) -> Checked {
+        for at in 0..MEMBERS {
+            self.fetch_logs(at, OWNER);
+        }
+        self.settle()?;
+        for _ in 0..BUSY_TIMES {
+            for _ in 0..STEPS {
+                self.wait(STEP);
+                self.step()?;
+                self.end_step()?;
+            }
+            self.quiet_time()?;
+            if self.has_room() {
+                self.fail();
+            }
+        }
+        self.quiet_time()
+    }
+
+    fn step(&mut self) -> Checked {
+        let running = self.running();
+        let at = self.choose(&running);
+        let other = self.choose(&running);
+        // Half of all steps concern the first few paths, so that they collide.
+        let among = if self.random.chance(0.5) {
+            3
+        } else {
+            self.paths.len()
+        };
+        let path = self.paths[self.random.below(among as u64) as usize];
+        match self.random.below(100) {
+            0..12 => self.push(at, path),
+            12..17 => self.remove(at, path, DelReason::Removed),
+            17..19 => self.remove(at, path, DelReason::Quarantine),
+            19..25 => self.read(at, other, path)?,
+            25..35 => {
+                self.tell(format!("{at} fetches the logs of {other}"));
+                self.fetch_logs(at, other);
+            }
+            35..45 => {
+                self.tell(format!("{at} hears from {other}"));
+                self.gossip(at, other);
+            }
+            45..51 => {
+                self.tell(format!("{at} writes a checkpoint"));
+                self.members[at].logs.checkpoint();
+            }
+            51..54 => self.change_key(path.cache),
+            54..60 => self.repair(at),
+            60..68 => self.hand_over(at),
+            68..74 if self.members[at].cap.is_some() => _ = self.evict(at),
+            74..80 => self.come_or_go(other),
+            _ => self.work()?,
+        }
+        Ok(())
+    }
+
+    /// Takes some steps of the searches and copies that are under way.
+    fn work(&mut self) -> Checked {
+        for _ in 0..self.random.below(16) {
+            if self.errands.is_empty() || self.random.chance(0.2) {
+                let at = self.choose(&self.running());
+                self.finish_fetch(at);
+            } else {
+                let place = self.random.below(self.errands.len() as u64);
+                self.advance(place as usize);
+            }
+            self.end_step()?;
+        }
+        Ok(())
+    }
+
+    fn end_step(&mut self) -> Checked {
+        for at in self.running() {
+            self.apply_changes(at);
+            if self.members[at].duties.is_some()
+                && self.errands.iter().all(|errand| errand.at != at)
+            {
+                self.end_leaving(at);
+            }
+        }
+        self.check()
+    }
+
+    fn come_or_go(&mut self, peer: usize) {
+        let at = self.choose_other_than_owner();
+        let member = &self.members[at];
+        let may_leave = member.duties.is_none() && self.running().len() > 3;
+        match member.state {
+            State::Running if may_leave && self.random.chance(0.5) => {
+                self.tell(format!("{at} begins to leave"));
+                self.begin_leaving(at);
+            }
+            State::Running => self.stop(at, State::Off),
+            State::Off => self.start(at),
+            State::Left => self.rejoin(at, peer),
+            State::Lost => self.replace(at),
+        }
+    }
+
+    /// A member stays if a path has found no successor.
+    fn end_leaving(&mut self, at: usize) {
+        if self.members[at]
+            .duties
+            .take()
+            .is_some_and(|duties| duties.is_empty())
+        {
+            self.fetch_logs(at, OWNER);
+            self.members[at].append(vec![Record::Left(Left { at: self.now })]);
+            self.fetch_logs(OWNER, at);
+            self.stop(at, State::Left);
+        }
+    }
+
+    fn stop(&mut self, at: usize, state: State) {
+        self.tell(format!("{at} is {state:?}"));
+        self.errands.retain(|errand| errand.at != at);
+        let member = &mut self.members[at];
+        member.state = state;
+        member.duties = None;
+        member.handovers.clear();
+        member.fetching.clear();
+        member.confirmed.clear();
+    }
+
+    fn start(&mut self, at: usize) {
+        self.tell(format!("{at} starts"));
+        self.members[at].state = State::Running;
+    }
+
+    /// Revokes a lost member, and has a new one of its kind join.
+    fn replace(&mut self, at: usize) {
+        self.tell(format!("{at} is revoked and replaced"));
+        let lost = self.members[at].logs.id;
+        let revocation = self
+            .credentials
+            .revocation(lost, self.members[OWNER].directory().seq(lost));
+        self.members[OWNER].append(vec![Record::Revoke(revocation)]);
+        let mut member = self.new_member();
+        member.cap = self.members[at].cap;
+        member.is_older = self.members[at].is_older;
+        member.give_sign_of_life();
+        self.members[at] = member;
+        self.fetch_logs(at, OWNER);
+    }
+
+    /// Loses a member, or damages all that it stores.
+    fn fail(&mut self) {
+        let at = self.choose_other_than_owner();
+        if self.members[at].state != State::Running {
+            return;
+        }
+        // Nothing makes an older member check a path before it confirms it.
+        if self.members[at].is_older || self.random.chance(0.5) {
+            self.stop(at, State::Lost);
+            self.members[at].rows.clear();
+        } else {
+            self.tell(format!("the store of {at} is damaged"));
+            for row in self.members[at].rows.values_mut() {
+                row.is_damaged = true;
+            }
+        }
+    }
+
+    /// All members come back, some only after their promises have lapsed.
+    fn quiet_time(&mut self) -> Checked {
+        for at in 0..MEMBERS {
+            if self.members[at].state == State::Lost {
+                self.replace(at);
+            }
+        }
+        if self.random.chance(0.3) {
+            self.wait(LAPSE_AFTER + PRESENCE_EVERY);
+            self.settle()?;
+        }
+        for at in 0..MEMBERS {
+            if self.members[at].state == State::Off {
+                self.start(at);
+            }
+        }
+        self.settle()
+    }
+
+    fn settle(&mut self) -> Checked {
+        self.tell("a quiet time begins".to_owned());
+        for at in self.running() {
+            self.members[at].scrub();
+        }
+        self.wait(CONFIRMED_FOR);
+        self.run_until_idle()?;
+        // A confirmation from the first rounds may be out of date, and is not repeated before then.
+        self.wait(CONFIRMED_FOR);
+        self.run_until_idle()?;
+        self.check_settled()?;
+        let moves = self.moves;
+        self.wait(CONFIRMED_FOR);
+        self.round()?;
+        if self.moves > moves {
+            return Err((
+                Invariant::TrafficStops,
+                "a NAR moves in an idle cluster".to_owned(),
+            ));
+        }
+        self.run_until_idle()
+    }
+
+    fn run_until_idle(&mut self) -> Checked {
+        for _ in 0..ROUNDS_MAX {
+            let before = self.activity();
+            self.round()?;
+            if self.activity() == before {
+                return Ok(());
+            }
+        }
+        Err((
+            Invariant::TrafficStops,
+            "the cluster does not come to rest".to_owned(),
+        ))
+    }
+
+    /// A number that grows with every copy and every segment that is written or received.
+    fn activity(&self) -> u64 {
+        let tips = self
+            .members
+            .iter()
+            .flat_map(|member| member.directory().tips());
+        self.moves + tips.map(|tip| tip.seq).sum::<u64>()
+    }
+
+    /// All members exchange their logs and run their jobs to the end.
+    fn round(&mut self) -> Checked {
+        for at in self.running() {
+            self.members[at].give_sign_of_life();
+            self.fetch_logs(OWNER, at);
+        }
+        for at in self.running() {
+            self.fetch_logs(at, OWNER);
+            self.repair(at);
+            self.hand_over(at);
+        }
+        self.end_step()?;
+        while !self.errands.is_empty()
+            || self
+                .members
+                .iter()
+                .any(|member| !member.fetching.is_empty())
+        {
+            self.work()?;
+        }
+        Ok(())
+    }
+
+    fn wait(&mut self, time: Duration) {
+        self.now = UnixTime(self.now.0 + time.as_secs());
+        for member in &mut self.members {
+            member.logs.now = self.now;
+        }
+    }
+
+    fn choose(&mut self, members: &[usize]) -> usize {
+        members[self.random.below(members.len() as u64) as usize]
+    }
+
+    fn choose_other_than_owner(&mut self) -> usize {
+        OWNER + 1 + self.random.below(MEMBERS as u64 - 1) as usize
+    }
+}
+
+const BUSY_TIMES: usize = 4;
+const STEPS: usize = 100;
+const STEP: Duration = Duration::from_secs(5);
+const ROUNDS_MAX: usize = 20;

@@ -1,0 +1,141 @@
+//! The logs and the directory of a member that exchanges segments directly, without a replica.
+
+use std::sync::Arc;
+
+use attic_p2p::directory::{Change, Directory, NoKeys};
+use attic_p2p::identity::Identity;
+use attic_p2p::ids::NodeId;
+use attic_p2p::log::{Log, MemoryLog};
+use attic_p2p::membership::certificate::{Certificate, Holder, Issuer};
+use attic_p2p::membership::scopes::Scopes;
+use attic_p2p::membership::time::UnixTime;
+use attic_p2p::record::Record;
+use attic_p2p::segment::{Place, Segment};
+use attic_p2p::signed::Signed;
+
+use crate::credentials::Credentials;
+
+pub(crate) struct Logs {
+    pub(crate) id: NodeId,
+    identity: Identity,
+    pub(crate) certificate: Signed<Certificate>,
+    pub(crate) directory: Directory,
+    pub(crate) log: MemoryLog,
+    /// The time that new segments carry.
+    pub(crate) now: UnixTime,
+    /// What the directory has reported, until a caller takes it.
+    pub(crate) changes: Vec<Change>,
+}
+
+impl Logs {
+    pub(crate) fn new(
+        credentials: &Credentials,
+        number: usize,
+        scopes: Scopes,
+        now: UnixTime,
+    ) -> Logs {
+        let identity = credentials.identity(number);
+        let mut logs = Logs {
+            id: identity.node_id(),
+            certificate: credentials.certificate(&identity, scopes),
+            directory: Directory::new(credentials.genesis.clone(), Arc::new(NoKeys)),
+            log: MemoryLog::default(),
+            changes: Vec::new(),
+            identity,
+            now,
+        };
+        logs.append(&[Record::Member(logs.certificate.clone())]);
+        logs
+    }
+
+    pub(crate) fn renew(&mut self, holder: Holder, credentials: &Credentials) {
+        let old = self.certificate.value();
+        let at = UnixTime(old.issued_at.0 + 1);
+        let next = Certificate::new(old.cluster, holder, Issuer::Cluster, at, old.serial);
+        self.certificate = Signed::new(next, &credentials.key);
+        self.append(&[Record::Member(self.certificate.clone())]);
+    }
+
+    /// Writes one segment, unless there are no records.
+    pub(crate) fn append(&mut self, records: &[Record]) {
+        if records.is_empty() {
+            return;
+        }
+        let body: Vec<u8> = records.iter().flat_map(encode).collect();
+        self.write(&Segment::append(&self.identity, self.next_place(), &body).expect("it fits"));
+    }
+
+    pub(crate) fn checkpoint(&mut self) {
+        let live = self
+            .directory
+            .live_records(self.id, &self.log)
+            .expect("logs are in memory");
+        let own = [Record::Member(self.certificate.clone())]
+            .into_iter()
+            .chain(live.context());
+        let mut body = Vec::new();
+        for (index, record) in (0..).zip(own) {
+            body.extend(Segment::restate(0, index, &encode(&record)));
+        }
+        for record in &live.records {
+            body.extend(Segment::restate(record.seq, record.index, &record.encoded));
+        }
+        let segment = Segment::checkpoint(&self.identity, self.next_place(), (0, 1), &body);
+        self.write(&segment.expect("it fits"));
+    }
+
+    /// The segments that `other` lacks.
+    pub(crate) fn segments_for(&self, other: &Logs) -> Vec<Segment> {
+        let mut segments = Vec::new();
+        for node in self.log.nodes() {
+            for seq in other.directory.next_wanted(node)..=self.log.last_seq(node) {
+                segments.extend(self.log.segment(node, seq).expect("logs are in memory"));
+            }
+        }
+        segments
+    }
+
+    pub(crate) fn take(&mut self, segments: &[Segment]) {
+        // A segment may have to wait for one of another log.
+        let mut left: Vec<&Segment> = segments.iter().collect();
+        loop {
+            let before = left.len();
+            left.retain(|segment| !self.fold(segment));
+            if left.len() == before {
+                return;
+            }
+        }
+    }
+
+    /// Returns whether the directory took the segment.
+    fn fold(&mut self, segment: &Segment) -> bool {
+        let Ok(folded) = self.directory.take(segment, &mut self.log) else {
+            return false;
+        };
+        for (node, seq) in folded.obsolete_before {
+            self.log
+                .forget_before(node, seq)
+                .expect("logs are in memory");
+        }
+        self.changes.extend(folded.changes);
+        true
+    }
+
+    fn write(&mut self, segment: &Segment) {
+        assert!(self.fold(segment), "a member takes its own segments");
+    }
+
+    fn next_place(&self) -> Place {
+        let tip = self.directory.tip(self.id);
+        Place {
+            cluster: self.directory.cluster(),
+            seq: tip.seq + 1,
+            prev: tip.id,
+            hlc: (self.now.0 * 1000).max(self.directory.hlc(self.id) + 1),
+        }
+    }
+}
+
+fn encode(record: &Record) -> Vec<u8> {
+    record.encode().expect("records are short")
+}
