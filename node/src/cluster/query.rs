@@ -11,7 +11,7 @@ use attic_p2p::copies::Answer;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::membership::hello::Refusal;
 use attic_p2p::network::{Network, is_node_address};
-use attic_p2p::record::PathRecord;
+use attic_p2p::record::{Frontier, PathRecord};
 use attic_store::{NarHash, PackId, StorePathHash};
 use bytes::Bytes;
 use futures::StreamExt;
@@ -93,6 +93,8 @@ pub(crate) struct KeepRequest {
     pub(crate) builds: Vec<Build>,
     /// Whether the sender is about to give up its copies, so that the peer must check its own.
     pub(crate) is_handover: bool,
+    /// For a handover: the logs that the peer must have, so that it knows the pushes.
+    pub(crate) frontiers: Vec<Frontier>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -100,6 +100,13 @@ impl DirectoryView {
         self.unverified_path(cache, hash)
     }
 
+    /// Whether the only live record of a path is this node's, with no note or tombstone.
+    pub(crate) fn is_plain_own_push(&self, cache: CacheId, hash: &StorePathHash) -> bool {
+        let directory = self.directory();
+        matches!(directory.dots(cache, *hash)[..], [dot] if dot.node == self.me)
+            && !directory.is_annotated(cache, *hash)
+    }
+
     /// See [`Directory::standing`]. In doubt the path is unverified, and so stays.
     pub(crate) fn standing(&self, key: PathKey, nar: &NarHash, pushed_at: UnixTime) -> Standing {
         let standing = self.read(|directory, log| directory.standing(log, key, nar, pushed_at));

@@ -14,6 +14,7 @@ use crate::cluster::build::Build;
 use crate::cluster::query::{KeepRequest, Query, Reply};
 use crate::cluster::writer::Writes;
 use crate::jobs::promiser::Promiser;
+use crate::sys::task::blocking;
 
 /// Asks for the paths of one cache. A member that takes none of a large request is not asked again.
 pub(crate) struct Asker {
@@ -91,10 +92,22 @@ impl Asker {
             return vec![*answer; count];
         }
         let peers = &self.promiser.promises.peers;
+        let cache = self.cache;
+        let is_handover = self.goal != Goal::Repair;
+        let mut frontiers = Vec::new();
+        if is_handover {
+            let hashes: Vec<StorePathHash> = builds.iter().map(|build| build.hash).collect();
+            let view = peers.view.clone();
+            frontiers = blocking(move || {
+                view.with_directory(|directory| directory.frontiers(cache, &hashes))
+            })
+            .await;
+        }
         let request = KeepRequest {
-            cache: self.cache,
+            cache,
             builds,
-            is_handover: self.goal != Goal::Repair,
+            is_handover,
+            frontiers,
         };
         let answers = if node == peers.me {
             Some(self.promiser.answer(node, request).await)

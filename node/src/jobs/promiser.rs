@@ -172,6 +172,7 @@ impl Promiser {
             cache: id,
             builds,
             is_handover,
+            frontiers: Vec::new(),
         };
         for (place, answer) in places.into_iter().zip(self.answer(from, request).await) {
             answers[place] = answer;
@@ -208,6 +209,11 @@ impl Promiser {
         let census = self.promises.census(id);
         let may_read = peers.view.may_read(from, id);
         let may_write = peers.view.may_write(from, id);
+        let can_take_over = |build: &Build| {
+            peers.view.with_directory(|directory| {
+                directory.can_take_over((id, build.hash), build.nar, &request.frontiers)
+            })
+        };
         let mut steps = Vec::new();
         let mut ready = Vec::new();
         for build in &request.builds {
@@ -220,6 +226,9 @@ impl Promiser {
                     Step::Answer(Answer::Declined)
                 }
                 _ if self.state.lock().working.contains(&(id, *build)) => {
+                    Step::Answer(Answer::Working)
+                }
+                Some(_) if request.is_handover && !can_take_over(build) => {
                     Step::Answer(Answer::Working)
                 }
                 Some(row) => {

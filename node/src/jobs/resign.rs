@@ -12,13 +12,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::ids::CacheId;
+use attic_p2p::record::PathRecord;
 use attic_store::{CacheName, PathInfo, PublicKey, StorePathHash, TrustedKeys};
 
 use crate::caches::Cache;
 use crate::caches::publish::SIGN_PAGE;
 use crate::caches::signatures::{is_signed, sign, without_signatures};
 use crate::cluster::share_error::ShareError;
-use crate::cluster::writer::Writes;
+use crate::cluster::writer::{Commit, Writes};
 use crate::jobs::notes::write_notes;
 use crate::jobs::state::{Jobs, JobsCluster};
 use crate::sys::clock::{until_next_idle_poll, until_next_second};
@@ -196,6 +197,7 @@ fn note_page(
     let current = TrustedKeys::new([scan.key.clone()]);
     let held = held_keys(cache);
     let mut due = Vec::new();
+    let mut late = Vec::new();
     for hash in hashes {
         if !is_owner && !cluster.owners.announcer.is_announced_here(id, &hash) {
             continue;
@@ -204,12 +206,29 @@ fn note_page(
             Some(record) if is_by(&current, cache, &record.info) => {}
             Some(record) => due.push(record.info),
             None => {
-                let own = view.announced_here(id, &hash).map(|record| record.info);
-                due.extend(own.filter(|info| is_by(&held, cache, info)));
+                if let Some(own) = view.announced_here(id, &hash)
+                    && is_by(&held, cache, &own.info)
+                {
+                    due.push(own.info);
+                    late.push(hash);
+                }
             }
         }
     }
-    Ok(write_notes(&cluster.owners.writer, view, (id, cache), due).wait()?)
+    let writer = &cluster.owners.writer;
+    write_notes(writer, view, (id, cache), due).wait()?;
+    // Older members read no notes, and got no record of these paths before the key ended.
+    if view.has_older_member() && !view.is_out_of_touch() {
+        let mut commit = Commit::default();
+        for hash in late {
+            let renewal = view.read(|directory, log| directory.renewal(log, id, hash))?;
+            if let Some(Ok(records)) = renewal.map(PathRecord::into_records) {
+                commit.add(writer.append_for(cache, id, records));
+            }
+        }
+        commit.wait()?;
+    }
+    Ok(())
 }
 
 fn held_keys(cache: &Cache) -> TrustedKeys {

@@ -37,10 +37,10 @@ impl From<ShareError> for Failure {
         match error {
             ShareError::NotOwner | ShareError::Orphaned => Failure::new(Kind::Forbidden, error),
             ShareError::OldOwner => Failure::new(Kind::Conflict, error),
-            ShareError::OutOfTouch
-            | ShareError::NotInLog
-            | ShareError::Unlogged(_)
-            | ShareError::NoKey => Failure::new(Kind::Busy, error),
+            ShareError::OutOfTouch | ShareError::NotInLog | ShareError::NoKey => {
+                Failure::new(Kind::Busy, error)
+            }
+            ShareError::Unlogged(error) => error.into(),
             ShareError::Cache(error) => error.into(),
             ShareError::Store(error) => error.into(),
             ShareError::Outbox(_)
@@ -53,7 +53,11 @@ impl From<ShareError> for Failure {
 
 impl From<Unlogged> for Failure {
     fn from(error: Unlogged) -> Failure {
-        Failure::new(Kind::Busy, error)
+        match error {
+            Unlogged::Stopped => Failure::new(Kind::Busy, error),
+            // Clients repeat a request to a busy node, and each attempt would wait for the log again.
+            Unlogged::Refused | Unlogged::NotYet => Failure::new(Kind::Conflict, error),
+        }
     }
 }
 

@@ -81,12 +81,17 @@ impl Member {
     /// Replicates a path to this node, as if a pusher had requested it.
     async fn keep(&self, cache: CacheId, hash: StorePathHash) {
         let cluster = self.cluster();
+        until("its own log to name it", || {
+            cluster.view.member(cluster.peers.me).is_some()
+        })
+        .await;
         let record = cluster.finder.path(cache, hash).await.unwrap();
         let builds = vec![Build::of(&record.info)];
         let request = KeepRequest {
             cache,
             builds,
             is_handover: false,
+            frontiers: Vec::new(),
         };
         let answers = cluster.promiser.answer(cluster.peers.me, request).await;
         assert!(

@@ -1,11 +1,13 @@
 //! Which member promises to keep which path, and when each member last gave a sign of life.
 
+use std::collections::BTreeMap;
+
 use attic_store::StorePathHash;
 
 use crate::directory::Directory;
 use crate::directory::changes::Change;
 use crate::ids::{CacheId, NodeId};
-use crate::record::{BuildTag, NarTag, Presence, Promises};
+use crate::record::{BuildTag, Frontier, NarTag, Presence, Promises};
 
 impl Directory {
     /// The nodes that promise a build, whether or not their promise still counts.
@@ -41,6 +43,35 @@ impl Directory {
             }
         }
         nars
+    }
+
+    /// How far the logs go that have the live records of these paths. A request for a handover
+    /// carries this, see [`can_take_over`](Self::can_take_over).
+    pub fn frontiers(&self, cache: CacheId, hashes: &[StorePathHash]) -> Vec<Frontier> {
+        let mut ends = BTreeMap::new();
+        for dot in hashes.iter().flat_map(|hash| self.dots(cache, *hash)) {
+            let end = ends.entry(dot.node).or_insert(0);
+            *end = dot.seq.max(*end);
+        }
+        ends.into_iter()
+            .map(|(node, seq)| Frontier { node, seq })
+            .collect()
+    }
+
+    /// Whether this node knows enough to confirm a handover by a member with these `frontiers`.
+    ///
+    /// A node that lacks the latest push would evict the path as unknown, or delete it for an
+    /// earlier removal.
+    pub fn can_take_over(
+        &self,
+        (cache, hash): (CacheId, StorePathHash),
+        nar: NarTag,
+        frontiers: &[Frontier],
+    ) -> bool {
+        self.builds(cache, hash).contains(&nar)
+            && frontiers
+                .iter()
+                .all(|frontier| self.has_folded(frontier.node, frontier.seq))
     }
 
     /// Visits about `limit` published records after the path `after`. Returns where to go on, or

@@ -153,14 +153,19 @@ impl Directory {
 
     /// The records that a removal at `now` must name, and the time of its tombstone.
     ///
-    /// They include the pushes that live records renew, which another node may be renewing too.
+    /// They include the pushes that live records renew, which another node may be renewing too,
+    /// and records that are removed already, since that removal may reach another node later.
     pub fn to_remove<L: Log>(
         &self,
         log: &L,
         (cache, hash): (CacheId, StorePathHash),
         now: UnixTime,
     ) -> Result<(BTreeSet<Dot>, UnixTime), LogError> {
-        let mut dots: BTreeSet<Dot> = self.dots(cache, hash).into_iter().collect();
+        let mut dots = BTreeSet::new();
+        if let Some((number, _)) = self.live_cache(cache) {
+            let rows = self.rows_of(number, hash);
+            dots.extend(rows.map(|row| self.dot(row.author, row.position)));
+        }
         for dot in self.renewed(log, cache, hash)? {
             // `renews` is untrusted and may name any record.
             if !dots.contains(&dot)
@@ -399,13 +404,11 @@ impl Directory {
                 at,
                 reason,
             });
-            // Only a path with a record can be affected, and a checkpoint restates very many.
-            if self.rows_of(cache, *hash).next().is_some() {
-                self.changes.add(Change::Path {
-                    cache: tombstones.cache,
-                    hash: *hash,
-                });
-            }
+            // Also without a record: the path may be stored from a peer's answer.
+            self.changes.add(Change::Path {
+                cache: tombstones.cache,
+                hash: *hash,
+            });
         }
         Some(())
     }

@@ -17,8 +17,9 @@
 //! - `batch` runs many seeds, `report` formats the results.
 //!
 //! [`collection`] is a second simulator, of keepers that collect garbage in one bucket,
-//! [`admins`] a third, of administrators that change a partitioned cluster, and [`builds`] a fourth,
-//! of machines that need the same derivations.
+//! [`admins`] a third, of administrators that change a partitioned cluster, [`builds`] a fourth,
+//! of machines that need the same derivations, and [`copies`] a fifth, of members that keep and
+//! remove paths.
 
 pub use crate::batch::{run_seeds, threads};
 pub use crate::mutant::Mutant;
@@ -32,6 +33,7 @@ mod batch;
 pub mod builds;
 pub mod collection;
 mod content;
+pub mod copies;
 pub mod credentials;
 mod disk;
 mod download;

@@ -19,6 +19,7 @@ mod visible;
 
 mod long {
     mod adversary;
+    mod copies;
     mod crowd;
     mod discovery;
     mod last_copies;

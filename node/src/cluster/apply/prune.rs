@@ -22,7 +22,9 @@ impl Applier {
         self.announcer.follow_removal(id, hash);
         self.announcer.clear_if_logged(id, hash);
         self.promises.older.forget((id, *hash));
-        if let Err(error) = self.prune(id, hash) {
+        if !self.view.is_plain_own_push(id, hash)
+            && let Err(error) = self.prune(id, hash)
+        {
             tracing::error!(
                 cause = chain(&error),
                 "a removed path could not be removed here"

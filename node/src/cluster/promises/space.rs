@@ -18,8 +18,7 @@ pub(crate) struct Space {
 
 #[derive(Default)]
 struct State {
-    /// The bytes that may not be evicted, and until when that figure is used. It takes a scan.
-    bound: Option<(u64, Instant)>,
+    bound: Option<Bound>,
     /// Bytes of the copies that are being fetched.
     reserved: u64,
     /// Bytes of a push that is about to arrive, and until when they are kept free.
@@ -62,8 +61,8 @@ impl Space {
     pub(crate) fn settle(&self, len: u64) {
         let mut state = self.state.lock();
         state.reserved -= len;
-        if let Some((bound, _)) = &mut state.bound {
-            *bound += len;
+        if let Some(bound) = &mut state.bound {
+            bound.bytes += len;
         }
     }
 
@@ -136,19 +135,41 @@ impl Space {
         if room.takes(len + state.reserved + state.incoming()) {
             return Ok(room);
         }
-        let known = state.bound.filter(|(_, until)| Instant::now() < *until);
+        let known = state.bound.filter(|bound| bound.is_fresh(usage.pack_bytes));
         drop(state);
         let bound = match known {
-            Some((bound, _)) => bound,
+            Some(bound) => bound.bytes,
             None => {
                 let begun = Instant::now();
                 let bound = self.store.pinned_bytes()? + usage.derived_bytes;
-                self.state.lock().bound = Some((bound, Instant::now() + begun.elapsed() * 30));
+                self.state.lock().bound = Some(Bound {
+                    bytes: bound,
+                    pack_bytes: usage.pack_bytes,
+                    counted_at: Instant::now(),
+                    took: begun.elapsed(),
+                });
                 bound
             }
         };
         room.bound = bound.min(used);
         Ok(room)
+    }
+}
+
+/// The bytes that may not be evicted. Counting them takes a scan.
+#[derive(Clone, Copy)]
+struct Bound {
+    bytes: u64,
+    /// The size of the packs at the time.
+    pack_bytes: u64,
+    counted_at: Instant,
+    took: Duration,
+}
+
+impl Bound {
+    fn is_fresh(&self, pack_bytes: u64) -> bool {
+        let age = self.counted_at.elapsed();
+        age < self.took * 30 || (pack_bytes == self.pack_bytes && age < UNCHANGED_FOR)
     }
 }
 
@@ -175,4 +196,6 @@ pub(crate) enum Need {
 /// The store refuses writes a little above this share of its cap.
 const FITS_PERCENT: u64 = 80;
 const WAIT_MAX: Duration = Duration::from_secs(10);
+/// Without writes, only the promises of others and the bucket change what is bound.
+const UNCHANGED_FOR: Duration = Duration::from_secs(30);
 const INCOMING_FOR: Duration = Duration::from_secs(10);

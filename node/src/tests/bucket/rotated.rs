@@ -1,6 +1,7 @@
 //! A bucket whose paths were signed with another key.
 
 use attic_p2p::ids::Dot;
+use attic_p2p::record::Record;
 use attic_store::StorePathHash;
 use attic_store::bucket::memory::MemoryBucket;
 use serde_json::{Value, json};
@@ -22,11 +23,16 @@ async fn with_small_packs() -> (Keeper, Vec<StorePathHash>) {
     (keeper, paths)
 }
 
-/// Rotates the key like `key rotate --keep-old`. Returns the previous records.
-async fn rotate(keeper: &Keeper, paths: &[StorePathHash]) -> Vec<Vec<Dot>> {
+/// Writes new records, as for an older member when a key ends. Returns the previous ones.
+async fn renew(keeper: &Keeper, paths: &[StorePathHash]) -> Vec<Vec<Dot>> {
     let before = paths.iter().map(|path| keeper.dots(path)).collect();
-    let keep = json!({ "keep_old_seconds": 3600 });
-    keeper.member.post("/caches/main/key/rotate", keep).await;
+    let view = keeper.member.cluster().view.clone();
+    let mut records = Vec::new();
+    for path in paths {
+        let renewal = view.read(|directory, log| directory.renewal(log, keeper.cache(), *path));
+        records.push(Record::Path(renewal.unwrap().unwrap()));
+    }
+    keeper.member.append(records).await;
     before
 }
 
@@ -51,10 +57,10 @@ async fn collect(keeper: &Keeper) -> Value {
 /// Regression: the 20% deletion limit tripped because the records naming both the old packs and the
 /// merged pack were gone.
 #[tokio::test(flavor = "multi_thread")]
-async fn merged_packs_are_deleted_after_key_rotation() {
+async fn merged_packs_are_deleted_after_a_renewal() {
     let (keeper, paths) = with_small_packs().await;
     assert_eq!(collect(&keeper).await["rewritten"], 8);
-    let before = rotate(&keeper, &paths).await;
+    let before = renew(&keeper, &paths).await;
     until_signed_again(&keeper, &paths, &before).await;
     assert_eq!(collect(&keeper).await["deleted"]["count"], 8);
     keeper.check_nothing_lost_or_leaked(&paths);
@@ -64,7 +70,7 @@ async fn merged_packs_are_deleted_after_key_rotation() {
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_deleted_while_paths_are_signed_again() {
     let (keeper, paths) = with_small_packs().await;
-    let before = rotate(&keeper, &paths).await;
+    let before = renew(&keeper, &paths).await;
     let collected = collect(&keeper).await;
     assert_eq!(collected["going"]["count"], 0, "{collected}");
     until_signed_again(&keeper, &paths, &before).await;
@@ -79,4 +85,34 @@ async fn nothing_is_deleted_while_paths_are_signed_again() {
     // A path that was signed again during the merge keeps its own pack.
     let packs = keeper.packs().len();
     assert!(packs < paths.len(), "{packs} packs are left; {collected}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn paths_that_only_the_bucket_has_outlast_their_key() {
+    let (keeper, paths) = with_small_packs().await;
+    let before: Vec<Vec<Dot>> = paths.iter().map(|path| keeper.dots(path)).collect();
+    let cache = keeper.member.cache("main");
+    let store = &keeper.member.services.local.store;
+    store.remove(&cache.name, &paths).unwrap();
+
+    let old = cache.public_key().unwrap();
+    keeper
+        .member
+        .post("/caches/main/key/rotate", json!({}))
+        .await;
+    let retire = json!({ "key": old.name(), "force": false });
+    keeper.member.post("/caches/main/key/retire", retire).await;
+
+    let new = keeper.member.cache("main").public_key().unwrap();
+    let view = &keeper.member.cluster().view;
+    for (path, before) in paths.iter().zip(before) {
+        let signatures = view.path(keeper.cache(), path).unwrap().info.signatures;
+        let signers: Vec<&str> = signatures
+            .iter()
+            .map(|signature| signature.key_name())
+            .collect();
+        assert_eq!(signers, [new.name()]);
+        assert_eq!(keeper.dots(path), before);
+    }
+    keeper.check_nothing_lost_or_leaked(&paths);
 }

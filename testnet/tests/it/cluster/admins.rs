@@ -162,13 +162,11 @@ fn retiring_a_key_signs_the_paths_that_only_it_has_signed() {
     cluster[1]
         .run_ok(&["key", "rotate", "main", "--no-confirm"])
         .prints("key retire");
-    cluster[1].run(&retire).fails().prints("--force");
+    // No member that has the bytes is on.
+    cluster[1].run_ok(&retire);
     cluster[2].start_again();
     until("the holder", || {
         cluster.connected(1).contains(&cluster[2].id())
-    });
-    until("the retirement", || {
-        cluster[1].run(&retire).status.success()
     });
     until("one key", || key_names(&cluster[2]).len() == 1);
     all_answer(&cluster, &[1, 2], &path, 200);

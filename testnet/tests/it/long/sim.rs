@@ -4,6 +4,7 @@
 mod admins;
 mod builds;
 mod collection;
+mod copies;
 mod exchange;
 mod mutants;
 mod scenarios;
