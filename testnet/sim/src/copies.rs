@@ -12,18 +12,17 @@
 //! - `keeping` has the requests for promises, the copies and the eviction;
 //! - `oracle` has the checks.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use attic_p2p::ids::CacheId;
+use attic_p2p::copies::{Answer, Goal, Search};
+use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{CacheConfig, NarTag, Record};
+use attic_p2p::record::{CacheConfig, Frontier, NarTag, Record};
 use attic_p2p::signed::Signed;
-use attic_store::StorePathHash;
+use attic_store::SecretKey;
 
-use crate::copies::keeping::Errand;
-use crate::copies::keys::Keys;
-use crate::copies::member::{Member, State};
-use crate::copies::oracle::Oracle;
+use crate::copies::member::{Member, Path, State};
 use crate::credentials::{Credentials, EPOCH};
 use crate::seed::Seed;
 
@@ -120,25 +119,29 @@ struct World {
     story: Vec<String>,
 }
 
-/// A path of a cache. Paths with the same number have the same NAR.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Path {
-    cache: CacheId,
-    number: usize,
-    hash: StorePathHash,
-    nar: NarTag,
+/// A search under way.
+struct Errand {
+    at: usize,
+    path: Path,
+    goal: Goal,
+    search: Search,
+    frontiers: Vec<Frontier>,
+    /// An answer that is on its way back.
+    answer: Option<(NodeId, Answer)>,
 }
 
-impl fmt::Display for Path {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            formatter,
-            "{}/{}",
-            &self.cache.to_string()[..4],
-            self.number
-        )
-    }
+/// The acknowledged pushes and removals.
+#[derive(Default)]
+struct Oracle {
+    /// For each push of a path, the removals whose authors had seen it.
+    pushes: BTreeMap<Path, Vec<(Frontier, Vec<Frontier>)>>,
+    /// The paths that were pushed after their last removal. One whose remover had not seen an
+    /// earlier push may stay or go.
+    alive: BTreeSet<Path>,
 }
+
+/// All signing keys there ever were.
+struct Keys(Vec<SecretKey>);
 
 type Checked = Result<(), (Invariant, String)>;
 

@@ -4,24 +4,13 @@
 
 use std::time::Duration;
 
-use attic_p2p::copies::{Answer, Copies, Goal, LAPSE_AFTER, Room, Roster, Search};
+use attic_p2p::copies::{Answer, Copies, Goal, LAPSE_AFTER, Room, Roster};
 use attic_p2p::handover::Handover;
 use attic_p2p::ids::NodeId;
-use attic_p2p::record::{Frontier, PathRecord, Record};
+use attic_p2p::record::{PathRecord, Record};
 
-use crate::copies::member::{Row, State};
-use crate::copies::{LEN, Mutant, Path, REPLICAS, World};
-
-/// A search under way.
-pub(super) struct Errand {
-    pub(super) at: usize,
-    path: Path,
-    goal: Goal,
-    search: Search,
-    frontiers: Vec<Frontier>,
-    /// An answer that is on its way back.
-    answer: Option<(NodeId, Answer)>,
-}
+use crate::copies::member::{Path, Row, State};
+use crate::copies::{Errand, LEN, Mutant, REPLICAS, World};
 
 impl World {
     /// Begins the searches for the stored paths that lack copies.

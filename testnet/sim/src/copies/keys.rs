@@ -5,11 +5,8 @@ use attic_p2p::record::{CacheConfig, Note, Notes, PathOrigin, PathRecord, Record
 use attic_p2p::signed::Signed;
 use attic_store::{PublicKey, SecretKey};
 
-use crate::copies::member::IN_MEMORY;
-use crate::copies::{Mutant, OWNER, Path, World};
-
-/// All signing keys there ever were.
-pub(super) struct Keys(Vec<SecretKey>);
+use crate::copies::member::{IN_MEMORY, Path, is_by};
+use crate::copies::{Keys, Mutant, OWNER, World};
 
 impl Keys {
     pub(super) fn new() -> Keys {
@@ -39,15 +36,6 @@ impl Keys {
         self.0.push(key.expect("a key's name"));
         self.0[number].public()
     }
-}
-
-/// Nobody forges here, so the name tells.
-pub(super) fn is_by(key: &PublicKey, record: &PathRecord) -> bool {
-    record
-        .info
-        .signatures
-        .iter()
-        .any(|signature| signature.key_name() == key.name())
 }
 
 impl World {

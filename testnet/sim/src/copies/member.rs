@@ -1,17 +1,17 @@
 //! One member: its logs, its store, and what it has in memory.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 use attic_p2p::copies::PRESENCE_EVERY;
 use attic_p2p::directory::Directory;
 use attic_p2p::handover::Handover;
-use attic_p2p::ids::{Dot, NodeId};
+use attic_p2p::ids::{CacheId, Dot, NodeId};
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{BuildTag, CacheConfig, NarTag, PathRecord, Presence, Promises, Record};
+use attic_store::{PublicKey, StorePathHash};
 
-use crate::copies::Path;
-use crate::copies::keys::is_by;
 use crate::credentials::Credentials;
 use crate::logs::Logs;
 
@@ -54,6 +54,26 @@ impl Row {
             record,
             is_damaged: false,
         }
+    }
+}
+
+/// A path of a cache. Paths with the same number have the same NAR.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Path {
+    pub(super) cache: CacheId,
+    pub(super) number: usize,
+    pub(super) hash: StorePathHash,
+    pub(super) nar: NarTag,
+}
+
+impl fmt::Display for Path {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            formatter,
+            "{}/{}",
+            &self.cache.to_string()[..4],
+            self.number
+        )
     }
 }
 
@@ -205,3 +225,12 @@ impl Member {
 }
 
 pub(super) const IN_MEMORY: &str = "logs are in memory";
+
+/// Nobody forges here, so the name tells.
+pub(super) fn is_by(key: &PublicKey, record: &PathRecord) -> bool {
+    record
+        .info
+        .signatures
+        .iter()
+        .any(|signature| signature.key_name() == key.name())
+}

@@ -1,22 +1,10 @@
 //! Checks the members against what clients were told, and never against a decision of theirs.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use attic_p2p::record::Frontier;
 
-use crate::copies::member::State;
-use crate::copies::{Checked, Invariant, OWNER, Path, REPLICAS, World};
+use crate::copies::member::{Path, State};
+use crate::copies::{Checked, Invariant, OWNER, Oracle, REPLICAS, World};
 use crate::logs::Logs;
-
-/// The acknowledged pushes and removals.
-#[derive(Default)]
-pub(super) struct Oracle {
-    /// For each push of a path, the removals whose authors had seen it.
-    pushes: BTreeMap<Path, Vec<(Frontier, Vec<Frontier>)>>,
-    /// The paths that were pushed after their last removal. One whose remover had not seen an
-    /// earlier push may stay or go.
-    alive: BTreeSet<Path>,
-}
 
 impl Oracle {
     pub(super) fn pushed(&mut self, path: Path, by: &Logs) {

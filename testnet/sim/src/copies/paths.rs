@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use attic_p2p::directory::{Change, Standing};
 use attic_p2p::record::{Del, DelReason, PathOrigin, PathRecord, Record, Tombstones};
 
-use crate::copies::member::{IN_MEMORY, Member, Row, State};
-use crate::copies::{Checked, LEN, Mutant, OWNER, Path, World};
+use crate::copies::member::{IN_MEMORY, Member, Path, Row, State};
+use crate::copies::{Checked, LEN, Mutant, OWNER, World};
 
 impl World {
     pub(super) fn push(&mut self, at: usize, path: Path) {
