@@ -65,5 +65,5 @@ pub(crate) fn nar_of_file(contents: &[u8]) -> Vec<u8> {
     nar
 }
 
-const NAME: &str = "attic-node-check";
+pub(crate) const NAME: &str = "attic-node-check";
 const SAMPLES_MAX: usize = 32;

@@ -9,7 +9,7 @@ use attic_store::{PublicKey, StorePath};
 use serde::{Deserialize, Serialize};
 
 use crate::api::diagnosis::StoreOffer;
-use crate::caches::Cache;
+use crate::caches::{Cache, samples};
 use crate::config::NixStoreConfig;
 use crate::nix_store::entry::{Entry, store_path};
 
@@ -129,7 +129,11 @@ pub(super) fn withholds(config: &NixStoreConfig, name: &str) -> bool {
 }
 
 fn is_excluded(config: &NixStoreConfig, name: &str) -> bool {
-    let mut patterns = config.exclude.iter().map(String::as_str).chain(["*.drv"]);
+    let mut patterns = config
+        .exclude
+        .iter()
+        .map(String::as_str)
+        .chain(["*.drv", samples::NAME]);
     patterns.any(|pattern| glob(pattern.as_bytes(), name.as_bytes()))
 }
 
