@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::copies::{Answer, Goal};
 use attic_p2p::ids::CacheId;
-use attic_store::{CacheName, StoreError, StorePathHash};
+use attic_store::{CacheName, CollectOptions, StoreError, StorePathHash};
 use tokio::time::timeout;
 
 use crate::cluster::announce::PathAnnouncer;
 use crate::cluster::build::Build;
-use crate::cluster::eviction::{is_alone, is_safe_elsewhere, is_upstream, must_keep};
+use crate::cluster::eviction::{bytes_above, is_alone, is_safe_elsewhere, is_upstream, must_keep};
 use crate::cluster::promises::Promises;
 use crate::cluster::query::HASHES_MAX;
 use crate::cluster::share_error::log_failure;
@@ -40,6 +40,9 @@ pub(crate) async fn hand_over_when_full(promiser: Arc<Promiser>) {
         };
         let round = hand_over(&promiser, paths, excess).await;
         promises.space.forget_bound();
+        if round.freed > 0 {
+            log_failure(promises.blocking(shrink_to_cap).await);
+        }
         promises.space.end_round(round.moving > 0);
         pause = if round.moving > 0 {
             MOVING_PAUSE
@@ -49,6 +52,16 @@ pub(crate) async fn hand_over_when_full(promiser: Arc<Promiser>) {
             (2 * pause).clamp(LOOK_EVERY, LOOK_SELDOM)
         };
     }
+}
+
+/// A store whose cap was lowered can shrink only as its promises are handed over.
+fn shrink_to_cap(promises: &Promises) -> Result<(), StoreError> {
+    let local = &promises.peers.local;
+    if bytes_above(&local.store, 100) > 0 {
+        local.store.collect(&CollectOptions::default())?;
+        local.narinfos.clear();
+    }
+    Ok(())
 }
 
 /// Keeps this node's promises and hints true after a start, an eviction or damage.

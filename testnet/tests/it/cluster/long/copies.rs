@@ -225,3 +225,20 @@ fn rm_fails_while_the_log_cannot_be_written() {
     node.crash_and_restart();
     assert_eq!(node.view().paths, 0);
 }
+
+#[test]
+fn a_member_whose_cap_is_lowered_hands_paths_over_and_shrinks() {
+    let mut cluster = Cluster::on_loopback(2, "").join_all();
+    let uploads = Upload::many(&mut Seed::for_test("copies-lowered"), "path", 20, 1 << 20);
+    for upload in &uploads {
+        cluster[0].publish("main", upload);
+        wait_copies(&cluster, &[1], &upload.path(), 1);
+    }
+    with_cap(&mut cluster, 1, 12);
+    until("the store to shrink", || {
+        cluster[1].status().store.disk_bytes <= 12 << 20
+    });
+    for upload in &uploads {
+        assert_serves(&cluster[0], upload);
+    }
+}
