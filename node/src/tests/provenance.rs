@@ -78,8 +78,8 @@ impl Member {
         self.row(local.name.as_str(), hash).is_some()
     }
 
-    /// Replicates a path to this node, as if a pusher had requested it.
-    async fn keep(&self, cache: CacheId, hash: StorePathHash) {
+    /// Replicates a path to this node, as if `pusher` had requested it.
+    async fn keep(&self, pusher: &Member, cache: CacheId, hash: StorePathHash) {
         let cluster = self.cluster();
         until("its own log to name it", || {
             cluster.view.member(cluster.peers.me).is_some()
@@ -93,7 +93,7 @@ impl Member {
             is_handover: false,
             frontiers: Vec::new(),
         };
-        let answers = cluster.promiser.answer(cluster.peers.me, request).await;
+        let answers = cluster.promiser.answer(pusher.node(), request).await;
         assert!(
             matches!(answers[..], [Answer::Working | Answer::Promised]),
             "{answers:?}"
@@ -109,7 +109,7 @@ async fn a_forged_record_opens_no_private_nar() {
     let ([founder, reader, outsider], vault) = parted_from(&["den"]).await;
     let (path, secret) = founder.publish("vault", 1, noise("secret", 3 << 20)).await;
     reader.until_known(vault, &path).await;
-    reader.keep(vault, path).await;
+    reader.keep(&founder, vault, path).await;
 
     let den = outsider.make("den", &[&founder, &reader]).await;
     let forged = outsider.forge("den", 7, &secret).await;
@@ -159,7 +159,7 @@ async fn supplying_the_bytes_allows_a_nar_in_another_cache() {
     founder.until_known(den, &path).await;
     assert!(!founder.may_reuse(&own).await);
     assert_eq!(founder.access(&outsider, &own).await, Access::Downloading);
-    founder.keep(den, path).await;
+    founder.keep(&outsider, den, path).await;
     let traffic = founder.cluster().exchange.traffic().of(&outsider.node());
     assert_eq!(traffic.received, own.file.1);
     assert_eq!(founder.access(&outsider, &own).await, Access::Everything);
