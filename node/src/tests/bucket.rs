@@ -32,7 +32,7 @@ use crate::metrics::Origin;
 use crate::service::cluster::Cluster;
 use crate::source::RemotePath;
 use crate::tests::private::Member;
-use crate::tests::world::{Fetcher, noise, until};
+use crate::tests::world::{Fetcher, available, noise, until};
 
 mod outage;
 mod rotated;
@@ -357,6 +357,28 @@ async fn a_cluster_is_rebuilt_from_its_bucket_alone() {
     // The recovered records are already durable, so nothing is rewritten.
     let counters = |keeper: &Keeper| keeper.bucket.counters().of(Operation::Put).bytes;
     assert!(counters(&rebuilt) < 100_000, "{}", counters(&rebuilt));
+}
+
+/// A copy is begun at the push, and its only peer may be gone before the bucket has the NAR.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_download_uses_packs_that_appear_after_it_began() {
+    let (writer, _, mut wanted) = Keeper::with_path(300_000).await;
+    let reader = Keeper::founding(MemoryBucket::new()).await;
+    let cluster = reader.member.cluster();
+    wanted.cache = reader.cache();
+
+    let handle = Fetcher::of(&cluster).download(&wanted, Purpose::Client);
+    let deadline = tokio::time::Instant::now() + Duration::from_millis(200);
+    let outcome = available(&handle, deadline).await;
+    assert!(matches!(outcome, Err(DownloadError::Timeout)));
+
+    let objects = writer.bucket.objects();
+    for pack in writer.packs() {
+        let body = objects[&writer.object_of(&pack)].clone();
+        reader.bucket.set(&reader.object_of(&pack), body);
+    }
+    cluster.bucket().unwrap().index_all().await.unwrap();
+    handle.stored().await.unwrap();
 }
 
 /// A path pushed by a member with partial read access is fetched from the bucket only if a keeper

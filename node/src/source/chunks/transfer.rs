@@ -15,6 +15,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use crate::bucket::chunks::BUCKET;
 use crate::cluster::events::Subscription;
 use crate::download::active::{Changes, Download};
 use crate::download::chunk_map::ChunkMap;
@@ -86,6 +87,7 @@ struct ChunkSession {
 struct Peer {
     tier: Tier,
     query: Call,
+    is_answered: bool,
     have: Option<Have>,
 }
 
@@ -304,6 +306,20 @@ impl ChunkSession {
             self.query_have(node, tier);
         }
         self.add_downloaders(self.downloaders.clone());
+        self.query_bucket_again();
+    }
+
+    /// A peer reports the chunks that it gains, but the bucket does not.
+    fn query_bucket_again(&mut self) {
+        let request = Request::Have(self.nar.object());
+        if let Some(bucket) = self.peers.get_mut(&BUCKET)
+            && matches!(bucket.have, Some(Have::Nothing | Have::Partial(_)))
+            && bucket.is_answered
+            && let Some(query) = self.context.send(BUCKET, request, &self.listener)
+        {
+            bucket.query = query;
+            bucket.is_answered = false;
+        }
     }
 
     /// Queries peers that fetch the same NAR, and keeps them for a retry after a disconnect.
@@ -327,8 +343,13 @@ impl ChunkSession {
         }
         let request = Request::Have(self.nar.object());
         if let Some(query) = self.context.send(node, request, &self.listener) {
-            let have = None;
-            self.peers.insert(node, Peer { tier, query, have });
+            let peer = Peer {
+                tier,
+                query,
+                is_answered: false,
+                have: None,
+            };
+            self.peers.insert(node, peer);
         }
     }
 
@@ -343,7 +364,10 @@ impl ChunkSession {
             return;
         };
         let tier = peer.tier;
+        peer.is_answered = true;
         let event = match (response.body, &mut peer.have) {
+            // The scheduler would take it for progress.
+            (ResponseBody::Have(have), Some(known)) if have == *known => return,
             (ResponseBody::Have(have), known) => {
                 *known = Some(have.clone());
                 Event::Source { node, tier, have }
