@@ -191,4 +191,4 @@ impl Connections {
 /// Longest head of a request.
 const HEAD_LEN_MAX: usize = 32 << 10;
 /// hyper's buffer size per direction. A stalled client holds this much, plus one block.
-const BUFFER_LEN_MAX: usize = 128 << 10;
+const BUFFER_LEN_MAX: usize = 64 << 10;
