@@ -3,9 +3,11 @@
 use std::fs::{self, Permissions};
 use std::net::{Ipv4Addr, TcpListener};
 use std::ops::Range;
+use std::os::linux::net::SocketAddrExt;
 use std::os::unix::fs::{PermissionsExt, chown};
+use std::os::unix::net::{SocketAddr, UnixListener};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::Mutex;
 use std::time::{Duration, UNIX_EPOCH};
 use std::{env, thread};
 
@@ -93,18 +95,28 @@ pub(crate) fn process_stat(pid: &str, field: usize) -> Option<u64> {
     fields.split_whitespace().nth(field)?.parse().ok()
 }
 
-/// A /24 of loopback addresses in which `ports` are currently free at the address `host`.
+/// A /24 of loopback addresses in which `ports` are currently free at the address `host`. No other
+/// caller, in any process, gets it until this process ends.
 pub(crate) fn free_loopback(host: u8, ports: &[u16]) -> [u8; 3] {
-    // Never reuse a range within a process: it stays unbound until its server is up.
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    let range = (0..1000).find_map(|_| {
-        let step = NEXT.fetch_add(257, Ordering::Relaxed);
-        let [.., high, low] = std::process::id().wrapping_add(step).to_be_bytes();
-        let address = Ipv4Addr::new(127, high | 0x80, low, host);
+    // A range is unbound until its server is up, and during restarts.
+    static RESERVATIONS: Mutex<Vec<UnixListener>> = Mutex::new(Vec::new());
+    for step in 0..1000 {
+        let [.., high, low] = std::process::id().wrapping_add(step * 257).to_be_bytes();
+        let high = high | 0x80;
+        let name = format!("attic-node-testnet/127.{high}.{low}");
+        let name = SocketAddr::from_abstract_name(name).expect("the name is short");
+        let Ok(reservation) = UnixListener::bind_addr(&name) else {
+            continue;
+        };
+        let address = Ipv4Addr::new(127, high, low, host);
         let is_free = |port: &u16| TcpListener::bind((address, *port)).is_ok();
-        ports.iter().all(is_free).then_some([127, high | 0x80, low])
-    });
-    range.expect("some loopback range is free")
+        if ports.iter().all(is_free) {
+            let mut reservations = RESERVATIONS.lock().expect("no panic under this lock");
+            reservations.push(reservation);
+            return [127, high, low];
+        }
+    }
+    panic!("no loopback range is free");
 }
 
 /// Runs `work` for each of `numbers` on a thread of its own. Returns the results in order.
