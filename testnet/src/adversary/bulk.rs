@@ -47,7 +47,11 @@ impl Server {
         while let Some(frame) = frames.next().await? {
             match frame {
                 Frame::HaveQuery { req, .. } => {
-                    let have = Have::Complete;
+                    // Wrong chunks would get it banned, which wrong pulls must not.
+                    let have = match self.mode {
+                        Mode::WrongPulls => Have::Nothing,
+                        _ => Have::Complete,
+                    };
                     frames.send(Frame::Have { req, have }).await?;
                 }
                 Frame::ManifestQuery { req, object } => {
