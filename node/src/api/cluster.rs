@@ -301,7 +301,7 @@ pub struct ClusterStatus {
     /// Paths stored here that fewer than `mesh.replicas` members have promised to keep.
     #[serde(default, skip_serializing_if = "is_default")]
     pub paths_lacking_copies: u64,
-    /// Those of them that no second member keeps or is fetching, and no bucket or upstream has.
+    /// The paths that no second member keeps or is fetching, and no bucket or upstream has.
     #[serde(default, skip_serializing_if = "is_default")]
     pub paths_with_one_copy: u64,
     /// Why no more copies are being made of some.

@@ -260,7 +260,7 @@ impl PathAnnouncer {
         }))
     }
 
-    /// What the cluster says about a stored path.
+    /// Compares a stored path with the cluster's records and removals.
     pub(crate) fn standing(&self, cache: CacheId, row: &PathRow) -> Standing {
         let hash = row.info.path.hash();
         // The row may date from before a removal, and the path have been pushed again since.

@@ -24,7 +24,7 @@ use crate::sys::log::chain;
 use crate::sys::random::random;
 use crate::sys::task::blocking;
 
-/// What this node knows of its clones.
+/// Detects other machines that run with this node's identity.
 pub(crate) struct Clones {
     files: ClusterFiles,
     state: Mutex<State>,

@@ -44,7 +44,7 @@ impl Directory {
         }
     }
 
-    /// What the cluster says about a stored path with this NAR and push.
+    /// Compares a stored path, by its NAR and push, with the records and removals.
     pub fn standing<L: Log>(
         &self,
         log: &L,

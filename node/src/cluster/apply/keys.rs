@@ -22,7 +22,8 @@ impl Applier {
     /// Returns whether one is new. Existing paths are signed soon after: see
     /// [`resign`](crate::jobs::resign).
     pub(crate) fn take_keys(&self) -> Result<bool, ShareError> {
-        let (_adopting, mut has_new) = (self.adopting.lock(), false);
+        let _adopting = self.adopting.lock();
+        let mut has_new = false;
         for (id, cache) in self.local.caches.shared() {
             let Some(CacheConfig { genesis, .. }) = self.view.cache(id) else {
                 continue;

@@ -54,7 +54,10 @@ impl Applier {
     /// **Errors**: store errors; earlier changes remain.
     pub(crate) fn prune_deferred(&self, id: CacheId) -> Result<(), StoreError> {
         let is_due = self.view.cache(id).is_some() && self.unpruned.lock().remove(&id);
-        match self.local.caches.find_shared(&id).filter(|_| is_due) {
+        if !is_due {
+            return Ok(());
+        }
+        match self.local.caches.find_shared(&id) {
             Some(cache) => each_row(&self.local, &cache, |row| {
                 self.prune(id, row.info.path.hash())
             }),

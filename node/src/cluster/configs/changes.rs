@@ -70,10 +70,10 @@ impl CacheConfigs {
         secret: Option<&SecretKey>,
         change: impl FnOnce(&mut CacheConfig),
     ) -> Result<Commit, ShareError> {
-        let seed = self
-            .owner_seed(&id)?
-            .filter(|_| self.writer.is_accepted(id));
-        let seed = seed.ok_or(ShareError::NotOwner)?;
+        let seed = self.owner_seed(&id)?.ok_or(ShareError::NotOwner)?;
+        if !self.writer.is_accepted(id) {
+            return Err(ShareError::NotOwner);
+        }
         let logged = self.local.caches.find_shared(&id).zip(self.view.cache(id));
         let (cache, logged) = logged.ok_or(ShareError::NotInLog)?;
         let leads = self.leads(&logged, cache.settings.left.is_some())?;

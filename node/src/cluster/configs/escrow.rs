@@ -40,7 +40,8 @@ impl CacheConfigs {
         if self.is_in_escrow(cache) {
             return;
         }
-        let (epoch, members) = (self.writer.keys.epoch(cache), self.members.view());
+        let epoch = self.writer.keys.epoch(cache);
+        let members = self.members.view();
         match put_into_escrow(owner_seed, genesis, epoch, &members.genesis, random()) {
             Ok(grant) => self.writer.append(vec![Record::Grant(grant)]).detach(),
             Err(error) => tracing::warn!(%error, "nothing can be sealed to the cluster's key"),

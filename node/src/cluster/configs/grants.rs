@@ -64,7 +64,8 @@ impl CacheConfigs {
         seed: &[u8; 32],
         is_due: impl Fn(NodeId) -> bool,
     ) -> Vec<Record> {
-        let (id, mut grants) = (config.genesis.cache_id(), Vec::new());
+        let id = config.genesis.cache_id();
+        let mut grants = Vec::new();
         if config.public_keys.first() != Some(&secret.public()) {
             return grants;
         }
@@ -80,7 +81,8 @@ impl CacheConfigs {
             if !is_due(node) {
                 continue;
             }
-            let (context, text) = (secret_context(&self.members, id, node), secret.to_text());
+            let context = secret_context(&self.members, id, node);
+            let text = secret.to_text();
             let sealed = sealing_key.and_then(|key| key.seal(&context, text.as_bytes(), random()));
             let Ok(sealed) = sealed else {
                 tracing::warn!(%node, "a member's sealing key is invalid");

@@ -44,14 +44,7 @@ impl OlderCopies {
     }
 
     pub(crate) fn confirm(&self, key: PathKey, node: NodeId) {
-        let mut all = self.0.lock();
-        let copies = all.entry(key).or_default();
-        copies.retain(|copy| copy.node != node);
-        copies.push(OlderCopy {
-            node,
-            is_confirmed: true,
-            at: unix_now(),
-        });
+        self.set(key, node, true);
     }
 
     /// Notes that a member does not keep a path. Returns how long ago it was asked to fetch it.
@@ -69,12 +62,16 @@ impl OlderCopies {
 
     /// Notes that a member has begun to fetch a path.
     pub(crate) fn asked(&self, key: PathKey, node: NodeId) {
+        self.set(key, node, false);
+    }
+
+    fn set(&self, key: PathKey, node: NodeId, is_confirmed: bool) {
         let mut all = self.0.lock();
         let copies = all.entry(key).or_default();
         copies.retain(|copy| copy.node != node);
         copies.push(OlderCopy {
             node,
-            is_confirmed: false,
+            is_confirmed,
             at: unix_now(),
         });
     }

@@ -32,7 +32,7 @@ pub(crate) struct Lacking {
     pub(crate) paths: u64,
     /// When their number last fell, or left zero.
     pub(crate) since: u64,
-    /// Those that no other member keeps or is fetching, and that no bucket or upstream has.
+    /// The paths that no other member keeps or is fetching, and that no bucket or upstream has.
     pub(crate) single: u64,
     /// Why the last sweep has left paths without their copies.
     pub(crate) because: Option<CopiesLack>,

@@ -182,7 +182,7 @@ impl State {
     }
 }
 
-/// What a promise takes.
+/// The kind of room that a promise needs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Need {
     /// The path is here, and can no longer be evicted.

@@ -54,10 +54,13 @@ impl Retention {
             for hash in hashes {
                 // Spare paths pushed since the scan.
                 let path = self.view.path_use(id, hash)?;
-                let path = path.filter(|path| path.used_at.0 < before);
-                let path = path.filter(|_| !self.announcer.is_noted(id, hash));
-                expired.extend(path.is_some().then_some(*hash));
-                dots.extend(path.into_iter().flat_map(|path| path.dots));
+                if let Some(path) = path
+                    && path.used_at.0 < before
+                    && !self.announcer.is_noted(id, hash)
+                {
+                    expired.push(*hash);
+                    dots.extend(path.dots);
+                }
             }
             commit.add(self.announcer.remove_records(&dots, DelReason::Expired));
         }

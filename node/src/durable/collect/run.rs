@@ -291,9 +291,11 @@ impl Run<'_> {
         plan: &Plan,
         reply: &mut CollectReply,
     ) -> Result<BTreeSet<PackId>, FileError> {
-        let (files, s3) = (&self.writer.files, &self.writer.peers.local.config.s3);
+        let files = &self.writer.files;
+        let s3 = &self.writer.peers.local.config.s3;
         let grace = s3.as_ref().map_or(0, |s3| s3.grace.as_secs());
-        let (before, now) = (read_dead(files), unix_now());
+        let before = read_dead(files);
+        let now = unix_now();
         let (mut all, mut past_grace) = (BTreeMap::new(), BTreeSet::new());
         let going = plan.packs.iter().filter(|(_, state)| state.is_garbage());
         for (listed, state) in going {
