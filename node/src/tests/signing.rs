@@ -13,7 +13,6 @@ use crate::api::failure::{Failure, Kind};
 use crate::auth::Caller;
 use crate::caches::publish::Arrival;
 use crate::cluster::countersign::with_newest_signature;
-use crate::cluster::writer::Writes;
 use crate::jobs::resign::Scan;
 use crate::jobs::resign::sign_page;
 use crate::service::caches::replace_key;
@@ -144,22 +143,25 @@ async fn a_key_that_is_retired_during_a_scan_does_not_sign() {
     let (signer, _reader, _) = cluster().await;
     let (hash, wanted) = signer.publish("main", 1, noise("c11", 1000)).await;
     signer.until_known(wanted.cache, &hash).await;
-    let cluster = signer.cluster();
-    let parts = signer.services.jobs.cluster.get().unwrap();
-    let scan = cluster.owners.writer.blocking(move |_| {
-        let (caches, main) = (&parts.peers.local.caches, "main".parse().unwrap());
+    let scan = signer.work(move |services| {
+        let parts = services.jobs.cluster.get().unwrap();
+        let caches = &services.local.caches;
+        let main = "main".parse().unwrap();
         let rotate = |name: &str, seed, old_until| {
             let secret = SecretKey::generate(name, [seed; 32]).unwrap();
             caches.replace_key(&main, Some(secret), old_until).unwrap()
         };
-        rotate("retired", 2, None);
-        let at_start = rotate("newest", 3, Some(u64::from(u32::MAX)));
-        caches.retire_keys(&main, u64::MAX).unwrap();
-        let mut position = Scan::new(at_start.public_key().unwrap());
-        sign_page(&parts, wanted.cache, &at_start, &mut position)
+        // The cluster does not know these keys, so an adoption would take them away.
+        parts.owners.applier.between_adoptions(|| {
+            rotate("retired", 2, None);
+            let at_start = rotate("newest", 3, Some(u64::from(u32::MAX)));
+            caches.retire_keys(&main, u64::MAX).unwrap();
+            let mut position = Scan::new(at_start.public_key().unwrap());
+            sign_page(&parts, wanted.cache, &at_start, &mut position).unwrap();
+            services.local.store.path(&main, &hash).unwrap().unwrap()
+        })
     });
-    scan.await.unwrap();
-    let info = signer.row("main", &hash).unwrap().info;
+    let info = scan.await.info;
     let signers: Vec<_> = info.signatures.iter().map(|it| it.key_name()).collect();
     assert_eq!(signers[1..], ["newest"], "{signers:?}");
 }
