@@ -5,6 +5,7 @@ use std::fs;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 use attic_node_core::api::{PeerState, PeerView};
 use attic_p2p::ids::ClusterId;
@@ -29,6 +30,7 @@ use testnet::proxy::{Fault, FaultProxy};
 use testnet::s3::S3Access;
 use testnet::secrets::Secrets;
 use testnet::static_cache::StaticCache;
+use testnet::sys::hash_part;
 use testnet::sys::in_parallel;
 use testnet::tools::has_garage;
 
@@ -427,14 +429,23 @@ fn a_path_comes_from_the_nearest_that_has_it() {
     for (path, source) in paths.iter().zip(["local", "peer", "s3", "upstream"]) {
         let hits = format!("attic_node_narinfo_hits_total{{source=\"{source}\"}}");
         let before = node.metric(&hits);
+        let started = Instant::now();
         until("it to be found", || narinfo_status(&node, path) == 200);
+        // By design the upstream is asked too if the nearer sources take this long.
+        let was_slow = started.elapsed() >= Duration::from_millis(20);
         assert_eq!(
             node.metric(&hits),
             before.map(|before| before + 1.0),
             "{source}"
         );
-        let asked = proxy.requests(".narinfo").len();
-        assert_eq!(asked, usize::from(source == "upstream"), "{source}");
+        let asked = proxy
+            .requests(&format!("{}.narinfo", hash_part(path)))
+            .len();
+        if source == "upstream" {
+            assert_eq!(asked, 1);
+        } else {
+            assert!(asked <= usize::from(was_slow), "{source}: {asked}");
+        }
     }
     let absent = "/main/00000000000000000000000000000000.narinfo";
     assert_eq!(node.get(absent).status, 404);
