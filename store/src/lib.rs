@@ -71,6 +71,7 @@ pub mod liveness;
 pub mod manifest;
 pub mod nar;
 pub mod narinfo;
+pub mod nix_wire;
 pub mod nixbase32;
 pub mod pack_id;
 pub mod record;
