@@ -4,6 +4,7 @@
 //! checked to be safe for terminals and logs: short, one line, plain ASCII.
 
 use std::fmt::{Debug, Display, Formatter, Result as FmtResult};
+use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -47,6 +48,16 @@ impl Address {
 impl Display for Address {
     fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
         write!(f, "{}/p2p/{}", self.multiaddr, self.node)
+    }
+}
+
+/// Reads what `Display` writes.
+impl FromStr for Address {
+    type Err = AddressError;
+
+    fn from_str(text: &str) -> Result<Address, AddressError> {
+        let (multiaddr, node) = text.rsplit_once("/p2p/").ok_or(AddressError)?;
+        Address::new(multiaddr, node.parse().map_err(|_| AddressError)?)
     }
 }
 

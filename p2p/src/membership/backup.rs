@@ -1,15 +1,16 @@
 //! The backup file of a cluster.
 //!
-//! **Shape**: words. One is the text of the [`ClusterKey`], one is `attic-node-genesis-1:` and the
-//! founding record in base64, and those that begin with `/` are addresses of members. Other words are
-//! ignored, and the key alone is a backup too.
+//! **Shape**: lines. One is the text of the [`ClusterKey`], one is `attic-node-genesis-1:` and the
+//! founding record in base64, and those that begin with `/` are addresses of members. Other text is
+//! ignored, and the key alone is a backup too. Mail programs break and quote long lines, so each part
+//! is found by its beginning and its length.
 
 use std::str::FromStr;
 
-use data_encoding::BASE64;
+use data_encoding::{BASE64, BASE64_NOPAD};
 
 use super::address::Address;
-use super::genesis::{ClusterKey, Genesis, GenesisError};
+use super::genesis::{ClusterKey, Genesis, GenesisError, KEY_TEXT_PREFIX};
 use crate::signed::Signer;
 
 /// All that makes a machine an administrator. `Debug` omits the key.
@@ -29,8 +30,7 @@ impl Backup {
         let mut lines = vec![HEADER.to_owned(), self.key.to_text()];
         let genesis = self.genesis.iter().map(Genesis::encode);
         lines.extend(genesis.map(|bytes| format!("{GENESIS_PREFIX}{}", BASE64.encode(&bytes))));
-        let addresses = self.addresses.iter();
-        lines.extend(addresses.map(|it| format!("{}{PEER}{}", it.multiaddr(), it.node())));
+        lines.extend(self.addresses.iter().map(Address::to_string));
         lines.join("\n") + "\n"
     }
 }
@@ -39,35 +39,92 @@ impl FromStr for Backup {
     type Err = GenesisError;
 
     fn from_str(text: &str) -> Result<Backup, GenesisError> {
-        let words = || text.split(|c: char| !c.is_ascii_graphic() || "\"'`".contains(c));
-        let key = words().find_map(|word| word.parse::<ClusterKey>().ok());
+        let mut text = unwrapped(text);
+        let has_genesis = text.contains(GENESIS_PREFIX);
+        let key = take_base64(&mut text, KEY_TEXT_PREFIX, |bytes| {
+            Some(ClusterKey::from_seed(bytes.try_into().ok()?))
+        });
         let key = key.ok_or(GenesisError::Key)?;
-        let genesis = |digits: &str| {
-            let bytes = BASE64.decode(digits.as_bytes());
-            let genesis = Genesis::decode(&bytes.map_err(|_| GenesisError::Malformed)?)?;
-            let is_of_key = genesis.cluster_key == key.public();
-            is_of_key.then_some(genesis).ok_or(GenesisError::Malformed)
-        };
-        let digits = words().find_map(|word| word.strip_prefix(GENESIS_PREFIX));
-        let address = |word: &str| {
-            let (multiaddr, node) = word.rsplit_once(PEER)?;
-            Address::new(multiaddr, node.parse().ok()?).ok()
-        };
+        let genesis = take_base64(&mut text, GENESIS_PREFIX, |bytes| {
+            Genesis::decode(bytes)
+                .ok()
+                .filter(|genesis| genesis.cluster_key == key.public())
+        });
+        if has_genesis && genesis.is_none() {
+            return Err(GenesisError::Malformed);
+        }
         Ok(Backup {
-            genesis: digits.map(genesis).transpose()?,
-            addresses: words().filter_map(address).collect(),
             key,
+            genesis,
+            addresses: addresses_in(&text),
         })
     }
+}
+
+/// The text without spaces, quotation marks and `=`, which raw mail uses as an escape and before a
+/// line break.
+fn unwrapped(text: &str) -> String {
+    let mut text = text.replace("=3D", "");
+    text.retain(|character| character.is_ascii_graphic() && !"=>|\"'`".contains(character));
+    text
+}
+
+/// Takes out the shortest base64 after `prefix` that `parse` accepts.
+fn take_base64<T>(
+    text: &mut String,
+    prefix: &str,
+    parse: impl Fn(&[u8]) -> Option<T>,
+) -> Option<T> {
+    let (range, value) = text.match_indices(prefix).find_map(|(start, _)| {
+        let digits = start + prefix.len();
+        (digits..=text.len().min(digits + DIGITS_MAX)).find_map(|end| {
+            let bytes = BASE64_NOPAD.decode(&text.as_bytes()[digits..end]).ok()?;
+            Some((start..end, parse(&bytes)?))
+        })
+    })?;
+    text.replace_range(range, "");
+    Some(value)
+}
+
+/// An address begins with a protocol, and ends with the id of a node that is no relay.
+fn addresses_in(text: &str) -> Vec<Address> {
+    let mut addresses = Vec::new();
+    let mut start = None;
+    for (at, _) in text.match_indices('/') {
+        let rest = &text[at..];
+        if FIRST_PROTOCOLS
+            .iter()
+            .any(|protocol| rest.starts_with(protocol))
+        {
+            start = Some(at);
+        } else if let Some(start) = start
+            && rest.starts_with(PEER)
+            && let Some((address, after)) =
+                text[start..].split_at_checked(at - start + PEER.len() + ID_LEN)
+            && !after.starts_with(CIRCUIT)
+        {
+            addresses.extend(address.parse::<Address>());
+        }
+    }
+    addresses
 }
 
 const HEADER: &str =
     "# Whoever has this file controls the cluster: attic-node cluster restore FILE";
 const GENESIS_PREFIX: &str = "attic-node-genesis-1:";
+/// More than the longest genesis has.
+const DIGITS_MAX: usize = 256;
+const FIRST_PROTOCOLS: [&str; 6] = ["/ip4/", "/ip6/", "/dns/", "/dns4/", "/dns6/", "/dnsaddr/"];
 const PEER: &str = "/p2p/";
+const CIRCUIT: &str = "/p2p-circuit";
+/// The length of a node's id as text.
+const ID_LEN: usize = 52;
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
     use super::*;
 
     fn backup() -> Backup {
@@ -93,12 +150,68 @@ mod tests {
         }
     }
 
+    fn any_backup() -> impl Strategy<Value = Backup> {
+        let relay = ClusterKey::from_seed([9; 32]).public();
+        let multiaddr = prop_oneof![
+            "/ip4/192\\.0\\.2\\.[1-9]/tcp/[1-9]{4}",
+            "/dns4/[a-z-]{1,20}\\.example/udp/7746/quic-v1",
+            Just(format!("/ip6/2001:db8::1/tcp/1/p2p/{relay}/p2p-circuit")),
+        ];
+        let address = (multiaddr, any::<[u8; 32]>()).prop_map(|(multiaddr, seed)| {
+            Address::new(&multiaddr, ClusterKey::from_seed(seed).public()).unwrap()
+        });
+        let addresses = prop::collection::vec(address, 0..4);
+        (any::<[u8; 32]>(), "[a-z][a-z ._-]{0,62}[a-z]", addresses).prop_map(
+            |(seed, name, addresses)| {
+                let key = ClusterKey::from_seed(seed);
+                Backup {
+                    genesis: Some(key.found(name.parse().unwrap(), [2; 16])),
+                    addresses,
+                    key,
+                }
+            },
+        )
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::with_cases(128) })]
+
+        #[test]
+        fn a_backup_is_read_wherever_mail_breaks_its_lines(
+            backup in any_backup(),
+            width in 10..100usize,
+            line_break in prop::sample::select(&["\n", "\r\n", "\n> ", " \n>> ", "=\r\n"][..]),
+        ) {
+            let text = backup.to_text();
+            let mut mail = "See https://example.org/ip4/ first.\n".to_owned();
+            for piece in text.lines().flat_map(|line| line.as_bytes().chunks(width)) {
+                let piece = String::from_utf8_lossy(piece);
+                mail += &if line_break.starts_with('=') { piece.replace('=', "=3D") } else { piece.into() };
+                mail += line_break;
+            }
+            mail += "Bye\n";
+            prop_assert_eq!(mail.parse::<Backup>().unwrap().to_text(), text);
+        }
+
+        #[test]
+        fn a_damaged_backup_never_gives_another_key(backup in any_backup(), at in any::<prop::sample::Index>(), new in ".{0,3}") {
+            let mut text = backup.to_text();
+            let at = at.index(text.len());
+            text.replace_range(at..=at, &new);
+            if let Ok(read) = text.parse::<Backup>() {
+                prop_assert_eq!(read.key.to_text(), backup.key.to_text());
+            }
+        }
+    }
+
     #[test]
     fn a_bare_key_is_a_backup_and_a_damaged_one_is_not() {
         let bare: Backup = backup().key.to_text().parse().unwrap();
         assert_eq!((bare.genesis, bare.addresses), (None, Vec::new()));
         let text = backup().to_text();
-        let without_key = text.replace("cluster-key-1:", "cluster-key-1:A");
+        let without_key = text.replace("cluster-key-1:", "cluster-key-1:?");
+        let shifted = text.replace("cluster-key-1:", "cluster-key-1:A");
+        assert!(shifted.parse::<Backup>().is_err());
         assert_eq!(
             without_key.parse::<Backup>().unwrap_err(),
             GenesisError::Key

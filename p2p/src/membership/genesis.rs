@@ -194,7 +194,7 @@ pub enum GenesisError {
 }
 
 const CLUSTER_ID_PREFIX: &[u8] = b"attic-node cluster 1";
-const KEY_TEXT_PREFIX: &str = "attic-node-cluster-key-1:";
+pub(super) const KEY_TEXT_PREFIX: &str = "attic-node-cluster-key-1:";
 
 #[cfg(test)]
 mod tests {
