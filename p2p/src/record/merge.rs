@@ -38,6 +38,11 @@ impl CacheConfig {
         self.public_keys.contains(key) || self.period(tag_of(key)).is_some()
     }
 
+    /// Whether `key` was a key of the cache, and has been taken out.
+    pub fn has_dropped_key(&self, key: &PublicKey) -> bool {
+        !self.public_keys.contains(key) && self.has_had_key(key)
+    }
+
     /// When an old key ends; `None` is never.
     pub fn key_end(&self, key: &PublicKey) -> Option<UnixTime> {
         self.period(tag_of(key))?.until
@@ -75,6 +80,23 @@ impl CacheConfig {
         if self.public_keys.first() != Some(key) {
             self.public_keys.retain(|it| it != key);
         }
+    }
+
+    /// Takes out the ended keys that an older version has brought back. If one of them signs, the
+    /// newest other key takes its place; without another key nothing changes.
+    pub fn drop_ended_keys(&mut self, has_ended: impl Fn(&PublicKey) -> bool) {
+        let Some((current, old)) = self.public_keys.split_first() else {
+            return;
+        };
+        if has_ended(current) {
+            let Some(valid) = old.iter().rfind(|key| !has_ended(key)).cloned() else {
+                return;
+            };
+            self.begin_history();
+            self.version = self.version.saturating_add(1);
+            self.rotate_key(valid, None);
+        }
+        self.public_keys.retain(|key| !has_ended(key));
     }
 
     /// Adds what `other`, of a lower rank, knows: its keys, earlier ends, and a destruction. The
