@@ -1,7 +1,7 @@
 //! The paths that a keeper has not made durable yet, and the state of its writes.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use attic_p2p::collector::Unreadable;
@@ -9,7 +9,7 @@ use attic_store::bucket::BucketError;
 use attic_store::{LocatorError, StoreError};
 use parking_lot::Mutex;
 use thiserror::Error;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
 use crate::bucket::SharedBucket;
@@ -23,9 +23,11 @@ pub(crate) struct Backlog {
     state: Mutex<State>,
     pub(crate) added: Notify,
     /// Set when the node is shutting down.
-    pub(crate) ends: AtomicBool,
-    /// Notified after the final journal write.
-    pub(crate) ended: Notify,
+    ends: AtomicBool,
+    /// Counts the requests to write the journal ahead of its interval.
+    journal_requests: AtomicU64,
+    /// The last of these that the keeper has attempted.
+    journal_attempts: watch::Sender<u64>,
 }
 
 impl Backlog {
@@ -57,13 +59,42 @@ impl Backlog {
         self.added.notify_one();
     }
 
-    /// Journals the remaining log segments, waiting at most [`LAST_MAX`].
-    pub(crate) async fn finish(&self) {
-        self.ends.store(true, Ordering::Relaxed);
+    /// Has the new log segments journaled soon. Returns the number of this request.
+    pub(crate) fn request_journal(&self) -> u64 {
+        let request = self.journal_requests.fetch_add(1, Ordering::SeqCst) + 1;
         self.added.notify_one();
-        if timeout(LAST_MAX, self.ended.notified()).await.is_err() {
+        request
+    }
+
+    /// The latest request for the journal, unless it has been attempted.
+    pub(crate) fn open_journal_request(&self) -> Option<u64> {
+        let request = self.journal_requests.load(Ordering::SeqCst);
+        (request > *self.journal_attempts.borrow()).then_some(request)
+    }
+
+    pub(crate) fn close_journal_request(&self, request: u64) {
+        self.journal_attempts.send_replace(request);
+    }
+
+    /// Journals the new log segments, waiting at most [`JOURNAL_WAIT_MAX`].
+    pub(crate) async fn journal(&self) {
+        let request = self.request_journal();
+        let mut attempts = self.journal_attempts.subscribe();
+        let attempted = attempts.wait_for(|attempt| *attempt >= request);
+        if timeout(JOURNAL_WAIT_MAX, attempted).await.is_err() {
             tracing::warn!("the latest records are not in the bucket's journal");
         }
+    }
+
+    /// Journals the remaining log segments, and ends the keeper.
+    pub(crate) async fn finish(&self) {
+        self.journal().await;
+        self.ends.store(true, Ordering::Relaxed);
+        self.added.notify_one();
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        self.ends.load(Ordering::Relaxed)
     }
 
     pub(crate) fn packed_one(&self) {
@@ -198,8 +229,8 @@ pub(crate) const RETRY_MIN: Duration = Duration::from_secs(1);
 pub(crate) const RETRY_MAX: Duration = Duration::from_secs(60);
 /// Maximum queued paths.
 const WAITING_MAX: usize = 200_000;
-/// How long shutdown waits for the journal.
-const LAST_MAX: Duration = Duration::from_secs(3);
+/// How long a shutdown or a change of keys waits for the journal.
+const JOURNAL_WAIT_MAX: Duration = Duration::from_secs(3);
 /// The rate is measured over this many batches, and over this time at most.
 const BATCHES_MAX: usize = 8;
 const RATE_SPAN: Duration = Duration::from_secs(600);

@@ -21,7 +21,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use attic_p2p::collector::{Done, Writer};
@@ -108,8 +107,8 @@ impl WriteBehind {
             }
             let due = self.backlog.take_due(BATCH_PATHS_MAX);
             if due.is_empty() {
-                let is_last = self.backlog.ends.load(Ordering::Relaxed);
-                if is_last || carry_at <= Instant::now() {
+                let request = self.backlog.open_journal_request();
+                if request.is_some() || carry_at <= Instant::now() {
                     carry_at = Instant::now() + CARRY_EVERY;
                     match journal.lock().await.write(shared, Vec::new()).await {
                         Ok(true) => self.backlog.record_success(shared, 0),
@@ -117,8 +116,10 @@ impl WriteBehind {
                         Err(error) => self.backlog.record_failure(shared, &error),
                     }
                 }
-                if is_last {
-                    self.backlog.ended.notify_one();
+                if let Some(request) = request {
+                    self.backlog.close_journal_request(request);
+                }
+                if self.backlog.has_ended() {
                     return;
                 }
                 let next = self.backlog.next_due();
@@ -192,7 +193,7 @@ impl WriteBehind {
         items
     }
 
-    /// Rewrites durable paths so that the packs in `without` can be deleted. MissingNars missing NARs and
+    /// Rewrites durable paths so that the packs in `without` can be deleted. Fetches missing NARs and
     /// skips unavailable ones. Returns the paths written. After an error they are as durable as before.
     pub(crate) async fn rewrite(
         self: &Arc<Self>,
@@ -443,5 +444,5 @@ const OTHERS_FIRST: Duration = Duration::from_secs(30);
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Interval between full directory scans.
 const SCAN_EVERY: Duration = Duration::from_secs(10 * 60);
-/// Interval for journaling records that trigger no batch: removals, keys, pins.
+/// Interval for journaling records that trigger no batch: removals and pins.
 const CARRY_EVERY: Duration = Duration::from_secs(30);

@@ -176,6 +176,10 @@ fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
             }
             Change::Cache(cache) => {
                 log_failure(applier.prune_deferred(cache));
+                // A rebuild must not bring back a key that has just ended.
+                if let Some(keeper) = cluster.keeper() {
+                    keeper.writer.backlog.request_journal();
+                }
             }
             Change::Withdrawn(_) => events.send(ClusterEvent::CopiesChanged),
             Change::Grant(_)
