@@ -19,7 +19,7 @@ use crate::nix::effect::Settings;
 mod adviser;
 mod fetch;
 mod line;
-mod protocol;
+pub(crate) mod protocol;
 mod relay;
 mod running;
 mod slots;

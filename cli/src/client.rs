@@ -22,6 +22,7 @@ pub(crate) use self::error::ClientError;
 use self::error::{PLAIN, Result, error_body, is_web_page, root_cause};
 pub(crate) use self::owner::{Owner, reachable};
 pub(crate) use self::retry::RetryPolicy;
+pub(crate) use self::service_port::ServicePort;
 use self::tls::Authorities;
 
 mod activity;
@@ -30,6 +31,7 @@ mod error;
 mod owner;
 mod retry;
 mod routes;
+mod service_port;
 pub(crate) mod tls;
 
 /// A handle on one node; clones share its connections.
@@ -40,6 +42,8 @@ pub struct Client {
     token: Option<Token>,
     /// The only node that may receive the token; `None` allows any listener at the endpoint.
     owner: Option<Owner>,
+    /// Set if the endpoint is the port of the machine's service.
+    service_port: Option<ServicePort>,
     retries: RetryPolicy,
 }
 
@@ -70,6 +74,7 @@ impl Client {
             endpoint,
             token,
             owner: None,
+            service_port: None,
             retries: RetryPolicy::INTERACTIVE,
         })
     }
@@ -78,6 +83,12 @@ impl Client {
     /// otherwise.
     pub(crate) fn only_to(mut self, owner: Owner) -> Client {
         self.owner = Some(owner);
+        self
+    }
+
+    /// Makes the client check before each request with a token that the service has its port.
+    pub(crate) fn only_to_service(mut self, port: ServicePort) -> Client {
+        self.service_port = Some(port);
         self
     }
 
@@ -183,6 +194,9 @@ impl Client {
         let url = format!("{}{}{}", self.endpoint.base_url(), call.prefix, call.path);
         let mut request = self.http.request(call.method.clone(), url);
         if let Some(token) = &self.token {
+            if let Some(port) = &self.service_port {
+                port.check()?;
+            }
             request = request.header(AUTHORIZATION, token.0.clone());
         }
         if let Some((content_type, segments)) = &call.body {

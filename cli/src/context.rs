@@ -11,7 +11,7 @@ use attic_node_core::sys::redact::redact_url;
 
 use crate::args::GlobalArgs;
 use crate::client::tls::Authorities;
-use crate::client::{Client, Endpoint, Owner, Token, reachable};
+use crate::client::{Client, Endpoint, Owner, ServicePort, Token, reachable};
 use crate::exit::{CliError, Result};
 use crate::nix_conf::sources::user_files;
 use crate::system::service;
@@ -100,8 +100,8 @@ impl Context {
 
     /// A node client with the given token, or else the data directory's admin token, if any.
     ///
-    /// With an explicit endpoint, the token is sent to any listener there. Otherwise it is sent
-    /// only to the node running on the data directory.
+    /// With an explicit endpoint, the token is sent to any listener there, unless that is the port of
+    /// the machine's service. Otherwise it is sent only to the node running on the data directory.
     pub(crate) fn client(&self) -> Result<Client> {
         let mut named = self.named_endpoint()?;
         let config = self.config()?;
@@ -116,7 +116,18 @@ impl Context {
             None => read_token(&data.admin_token())?,
         };
         if let Some(endpoint) = named {
-            return Ok(Client::trusting(self.authorities()?, endpoint, token)?);
+            let port = config.http.listen.port();
+            let is_service = !self.names_endpoint()
+                || (endpoint.local_port() == Some(port) && self.has_service_settings()?);
+            let client = Client::trusting(self.authorities()?, endpoint, token)?;
+            if !is_service {
+                return Ok(client);
+            }
+            return Ok(client.only_to_service(ServicePort {
+                port,
+                data_dir: data.root().to_owned(),
+                guest_socket: service::GUEST_SOCKET.into(),
+            }));
         }
         let owner = Owner::of(data, config.http.listen);
         let client = Client::new(endpoint_at(owner.address())?, token)?;
@@ -140,7 +151,11 @@ impl Context {
     fn is_guest(&self, data: &DataDir) -> Result<bool> {
         let listing = data.root().read_dir();
         let is_closed = listing.is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
-        Ok(is_closed && Layers::read(&self.sources)?.file() == Some(Path::new(service::CONFIG)))
+        Ok(is_closed && self.has_service_settings()?)
+    }
+
+    fn has_service_settings(&self) -> Result<bool> {
+        Ok(Layers::read(&self.sources)?.file() == Some(Path::new(service::CONFIG)))
     }
 
     pub(crate) fn authorities(&self) -> Result<Authorities> {

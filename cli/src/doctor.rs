@@ -137,7 +137,7 @@ pub(crate) async fn brief(ui: &Ui, client: &Client, is_reported: impl Fn(&CacheV
         let caches = Vec::from_iter(used.filter(|cache| !is_reported(cache)));
         for problem in examine(client, &about, &settings, &caches) {
             if problem.severity != Notice {
-                ui.note(describe(&problem));
+                ui.notes(describe(&problem));
             }
         }
     }
@@ -147,7 +147,9 @@ pub(crate) fn unreachable(client: &Client, error: ClientError) -> Problem {
     let detail = chain(&error);
     let is_down = matches!(
         error,
-        ClientError::NotRunning(_) | ClientError::Unreachable { .. }
+        ClientError::NotRunning(_)
+            | ClientError::Unreachable { .. }
+            | ClientError::PortTaken { .. }
     ) && !detail.contains("certificate");
     if matches!(error, ClientError::IdleTimeout { .. }) {
         Error.of("The node does not answer, and Nix waits for it", detail, "Restart it: `sudo systemctl restart attic-node` for the service. Continue or kill a node that you run by hand.")
@@ -163,7 +165,8 @@ pub(crate) fn unreachable(client: &Client, error: ClientError) -> Problem {
     }
 }
 
-pub(crate) fn describe(problem: &Problem) -> String {
+/// The problem and its remedy, a line each.
+pub(crate) fn describe(problem: &Problem) -> [String; 2] {
     let (title, detail, remedy) = (&problem.title, &problem.detail, &problem.remedy);
     let mark = match problem.severity {
         Error => "❌",
@@ -171,7 +174,10 @@ pub(crate) fn describe(problem: &Problem) -> String {
         Notice => "ℹ️",
     };
     let colon = if detail.is_empty() { "" } else { ": " };
-    format!("{mark} {title}{colon}{detail}\n   {remedy}")
+    [
+        format!("{mark} {title}{colon}{detail}"),
+        format!("   {remedy}"),
+    ]
 }
 
 pub(crate) fn clock(node_now: u64) -> Option<Problem> {

@@ -141,6 +141,14 @@ impl CliError {
         }
     }
 
+    /// Whether the message may quote several lines from Nix or from a file of this machine.
+    pub(crate) fn quotes_local_lines(&self) -> bool {
+        matches!(
+            self,
+            CliError::Nix(_) | CliError::NixSettings(_) | CliError::Config(_) | CliError::Start(_)
+        )
+    }
+
     pub(crate) fn exit_code(&self) -> u8 {
         match self {
             CliError::Output(error) if error.kind() == ErrorKind::BrokenPipe => 0,
@@ -214,6 +222,9 @@ fn client_hint(error: &ClientError) -> Option<String> {
         ClientError::NotServing(_) => WAIT_HINT,
         ClientError::Moved { .. } => {
             "run the same command again; http.listen with a port of its own keeps the node there"
+        }
+        ClientError::PortTaken { .. } => {
+            "stop that program, then start the service with `sudo systemctl start attic-node`"
         }
         ClientError::DataFile(error) => return data_file_hint(error),
         ClientError::Refused { status, error, .. } => refusal_hint(status.as_u16(), error)?,

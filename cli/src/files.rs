@@ -1,4 +1,4 @@
-//! Replaces files that belong to people, changing nothing but the contents.
+//! Replaces files that belong to people, changing nothing but the contents, and writes secrets.
 
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, ErrorKind, Write};
@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use attic_store::atomic_file::{AtomicFile, PRIVATE_MODE};
 use rustix::fs::{Access, access};
+use rustix::process::geteuid;
 
 /// `None` if there is no such file.
 pub(crate) fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
@@ -20,7 +21,7 @@ pub(crate) fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
 ///
 /// The change is atomic unless a rename would lose one of those, or cannot be done at all.
 ///
-/// **Errors**: [`ErrorKind::ReadOnlyFilesystem`] for a file in the Nix store.
+/// **Errors**: [`ErrorKind::ReadOnlyFilesystem`] for a file in the Nix store; a device or a pipe.
 pub(crate) fn write(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
     let target = writable_target(path)?;
     let Ok(old) = target.metadata() else {
@@ -37,6 +38,51 @@ pub(crate) fn write(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
     file.write_all(contents)?;
     file.set_len(contents.len() as u64)?;
     file.sync_all()
+}
+
+/// Who may read a file with a secret.
+#[derive(Clone, Copy)]
+pub(crate) enum Readers {
+    Owner,
+    /// Also the group, if the file allows that already.
+    OwnerAndGroup,
+}
+
+/// Writes a secret into a file of this user. A file that others could read is replaced by a new one,
+/// since they may have it open.
+///
+/// **Errors**: those of [`check_secret_file`] and [`write()`].
+pub(crate) fn write_secret(path: &Path, secret: &[u8], readers: Readers) -> io::Result<()> {
+    check_secret_file(path)?;
+    let others = match readers {
+        Readers::Owner => 0o077,
+        Readers::OwnerAndGroup => 0o007,
+    };
+    if path.metadata().is_ok_and(|old| old.mode() & others != 0) {
+        match rename_over(&writable_target(path)?, secret, PRIVATE_MODE, None) {
+            Err(error) if NO_RENAME.contains(&error.kind()) => {
+                // A file system without permissions, as on a USB stick, may refuse this.
+                let _ = fs::set_permissions(path, Permissions::from_mode(PRIVATE_MODE));
+            }
+            renamed => return renamed,
+        }
+    }
+    write(path, secret, PRIVATE_MODE)
+}
+
+/// Refuses a device, a pipe, and a file or link of another user as the place for a secret.
+pub(crate) fn check_secret_file(path: &Path) -> io::Result<()> {
+    writable_target(path)?;
+    let me = geteuid().as_raw();
+    let is_foreign_link = path
+        .symlink_metadata()
+        .is_ok_and(|link| link.uid() != me && link.uid() != 0);
+    if is_foreign_link || path.metadata().is_ok_and(|file| file.uid() != me) {
+        return Err(io::Error::other(
+            "it belongs to another user, who could read the secret: name a new file, or run this as that user",
+        ));
+    }
+    Ok(())
 }
 
 /// Removes the file that `path` is or links to.
@@ -59,6 +105,14 @@ pub(crate) fn is_writable(path: &Path) -> bool {
 
 /// Follows links, also one to a file that does not exist yet.
 fn writable_target(path: &Path) -> io::Result<PathBuf> {
+    if path
+        .metadata()
+        .is_ok_and(|file| !file.is_file() && !file.is_dir())
+    {
+        return Err(io::Error::other(
+            "it is a device or a pipe: name a regular file",
+        ));
+    }
     let target = match (path.canonicalize(), path.read_link()) {
         (Ok(target), _) => target,
         (Err(error), _) if error.kind() != ErrorKind::NotFound => return Err(error),

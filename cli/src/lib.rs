@@ -30,7 +30,7 @@ use clap::Parser;
 use clap::error::{ContextKind, ContextValue};
 use tokio::runtime::Runtime;
 
-use crate::args::Cli;
+use crate::args::{Cli, Verb};
 use crate::commands::hook;
 use crate::context::Context;
 use crate::exit::CliError;
@@ -48,6 +48,8 @@ mod files;
 #[cfg(test)]
 mod fixtures;
 mod format;
+#[doc(hidden)]
+pub mod fuzz;
 mod import;
 mod netrc;
 pub mod nix;
@@ -56,6 +58,7 @@ pub mod push;
 mod queue;
 mod shell;
 mod system;
+mod ticket;
 mod topological;
 mod ui;
 mod watch;
@@ -71,6 +74,11 @@ pub fn main() -> ExitCode {
     }
     let cli = Cli::try_parse().unwrap_or_else(|error| without_passwords(error).exit());
     let ui = Ui::new();
+    match &cli.verb {
+        Verb::Join(args) => ticket::hide(&ui, &args.ticket),
+        Verb::Install(args) => ticket::hide(&ui, &args.ticket),
+        _ => {}
+    }
     let context = Context::new(&cli.global, ui.clone());
     let runtime = Runtime::new().map_err(CliError::Output);
     let ended = runtime.and_then(|runtime| {

@@ -3,7 +3,7 @@
 //! Our entries have a login of their own and stand first, because curl takes the first entry of a
 //! host.
 
-use crate::nix_conf::syntax::{Line, lines};
+use attic_node_core::sys::netrc::{Line, lines};
 
 /// The contents of a netrc file; `None` for a missing one.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,6 +51,10 @@ const NEW_FILE: &str = "# Created by attic-node.\n";
 
 #[cfg(test)]
 mod tests {
+    use attic_node_core::sys::netrc::credentials;
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
     use super::*;
 
     #[test]
@@ -79,5 +83,30 @@ mod tests {
         assert!(has_other("machine\n HOST login x password y"));
         assert!(!has_other("machine host login attic-node password y\r\n"));
         assert!(!has_other("# machine host\nmachine other login host"));
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn tokens_come_and_go_without_a_trace_in_any_file(
+            original in prop::option::of(prop::collection::vec(
+                prop_oneof![any::<Vec<u8>>(), "(machine|a|b|login|password|default|#|\"| |\n|\r\n){0,9}".prop_map(String::into_bytes)],
+                0..4,
+            )),
+            changes in prop::collection::vec(("a|b", prop::option::of("[a-zA-Z0-9._-]{1,20}")), 0..6),
+        ) {
+            let original = Netrc(original.map(|parts| parts.concat()));
+            let mut netrc = original.clone();
+            for (host, token) in &changes {
+                netrc = netrc.with_token(host, token.as_deref());
+                prop_assert_eq!(&netrc.token(host), token);
+                if let Some(token) = token {
+                    let used = credentials(netrc.lines().next().unwrap().raw, host);
+                    prop_assert_eq!(used, Some(format!("{LOGIN}:{token}")));
+                }
+            }
+            prop_assert_eq!(netrc.with_token("a", None).with_token("b", None), original);
+        }
     }
 }

@@ -1,7 +1,8 @@
 //! Terminal output: data goes to stdout, messages to stderr.
 //!
 //! Colours and moving bars appear only on a terminal; `NO_COLOR` and `TERM=dumb` turn colours off.
-//! Control characters are escaped, except by [`Ui::text`]. Messages hide the passwords of URLs.
+//! Control characters are escaped, except by [`Ui::text`]. That includes line breaks, so foreign text
+//! cannot make a line of its own. Messages hide the passwords of URLs.
 
 use std::fmt::Display;
 use std::io::{self, BufRead, IsTerminal, Write};
@@ -66,7 +67,7 @@ impl Ui {
 
     /// Writes one line to stdout. A closed pipe is an error that exits with 0.
     pub(crate) fn data(&self, line: impl Display) -> Result<()> {
-        let written = self.write_line(&mut io::stdout(), &multiline(line));
+        let written = self.write_line(&mut io::stdout(), &inline(line));
         written.map_err(CliError::Output)
     }
 
@@ -75,7 +76,7 @@ impl Ui {
     }
 
     pub(crate) fn field(&self, name: &str, value: impl Display) -> Result<()> {
-        self.data(format_args!("{name}: {}", inline(value)))
+        self.data(format_args!("{name}: {value}"))
     }
 
     pub(crate) fn fields(&self, fields: &[(&str, String)]) -> Result<()> {
@@ -140,7 +141,13 @@ impl Ui {
 
     /// Prints a message to stderr, ignoring write errors.
     pub(crate) fn note(&self, line: impl Display) {
-        let _ = self.write_line(&mut io::stderr(), &redact(&multiline(line)));
+        let _ = self.write_line(&mut io::stderr(), &redact(&inline(line)));
+    }
+
+    pub(crate) fn notes(&self, lines: impl IntoIterator<Item: Display>) {
+        for line in lines {
+            self.note(line);
+        }
     }
 
     fn write_line(&self, to: &mut dyn Write, line: &str) -> io::Result<()> {
@@ -148,19 +155,24 @@ impl Ui {
     }
 
     pub(crate) fn warn(&self, line: impl Display) {
-        self.labelled(YELLOW, "warning:", &line);
+        self.labelled(YELLOW, "warning:", &inline(line));
     }
 
     /// Prints an error with its causes and its hint, if any.
     pub(crate) fn fail(&self, error: &CliError) {
-        self.labelled(RED, "error:", &chain(error));
+        let escape = if error.quotes_local_lines() {
+            multiline
+        } else {
+            inline
+        };
+        self.labelled(RED, "error:", &escape(chain(error)));
         if let Some(hint) = error.hint() {
             self.hint(hint);
         }
     }
 
     pub(crate) fn hint(&self, line: impl Display) {
-        self.labelled(CYAN, "hint:", &line);
+        self.labelled(CYAN, "hint:", &inline(line));
     }
 
     /// Asks the user to confirm with `yes`, unless `--no-confirm` was given.
@@ -194,8 +206,8 @@ impl Ui {
             && matches!(&*answer.trim().to_lowercase(), "y" | "yes")
     }
 
-    fn labelled(&self, colour: &str, label: &str, line: &dyn Display) {
-        let line = redact(&multiline(line));
+    fn labelled(&self, colour: &str, label: &str, line: &str) {
+        let line = redact(line);
         let line = if self.colour {
             format!("\x1b[1;{colour}m{label}\x1b[0m {line}")
         } else {

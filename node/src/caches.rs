@@ -18,6 +18,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use crate::api::CachePatch;
 use crate::caches::cache::{Secrets, successor};
+use crate::caches::ended_keys::EndedKey;
 use crate::caches::settings::{KEYS_MAX, Retiring, Settings};
 use crate::sys::data_dir::{DataDir, FileError, Secrecy, read_secret, remove_file, replace_file};
 use crate::sys::random::random;
@@ -27,6 +28,7 @@ pub use self::error::CacheError;
 pub(crate) mod announce;
 mod cache;
 pub(crate) mod content_path;
+mod ended_keys;
 mod error;
 pub(crate) mod nar_file;
 pub(crate) mod narinfo_memory;
@@ -47,6 +49,7 @@ pub(crate) mod uploaded;
 pub(crate) struct Caches {
     dir: DataDir,
     snapshot: RwLock<Arc<Snapshot>>,
+    ended_keys: RwLock<Vec<EndedKey>>,
     /// Held while writing files and replacing the snapshot.
     writer: Mutex<()>,
     next_id: AtomicU32,
@@ -68,6 +71,7 @@ impl Caches {
     pub(crate) fn load(dir: DataDir) -> Result<Caches, CacheError> {
         let caches = Caches {
             snapshot: RwLock::default(),
+            ended_keys: RwLock::new(ended_keys::read(&dir)?),
             writer: Mutex::default(),
             next_id: AtomicU32::new(0),
             dir,
@@ -91,8 +95,8 @@ impl Caches {
 
     /// Makes a cache, signing with `secret` or a fresh key.
     ///
-    /// **Errors**: [`CacheError::Exists`], [`CacheError::Reserved`], or a setting or file error; then
-    /// there is no cache.
+    /// **Errors**: [`CacheError::Exists`], [`CacheError::Reserved`], [`CacheError::EndedKey`], or a
+    /// setting or file error; then there is no cache.
     pub(crate) fn create(
         &self,
         name: &CacheName,
@@ -115,6 +119,7 @@ impl Caches {
                 text => parse_key(name, &text?)?,
             },
         };
+        self.refuse_ended(&secret.public())?;
         self.write_key(name, &secret)?;
         self.write_settings(name, &settings)?;
         Ok(self.insert(self.new_cache(name, settings, (Some(secret), Vec::new()))))
@@ -186,6 +191,7 @@ impl Caches {
         if gone.is_empty() {
             return Ok((old, gone));
         }
+        self.note_ended(name, &gone)?;
         settings.old_public_keys.retain(|key| !gone.contains(key));
         self.write_settings(name, &settings)?;
         let next = successor(&old, settings, old.secret.clone());
@@ -227,6 +233,7 @@ impl Caches {
         }
         self.write_settings(&to, &old.settings)?;
         store.rename_cache(name, &to)?;
+        self.rename_ended(name, &to)?;
         let secrets = (old.secret.clone(), old.old_secrets.clone());
         let renamed = self.new_cache(&to, settings, secrets);
         self.write_old_secrets(&[], &renamed)?;

@@ -1,10 +1,11 @@
-//! Parsers of untrusted HTTP input, exposed for the fuzz targets in `node/fuzz`.
+//! Parsers of what clients, members and Nix send, exposed for the fuzz targets in `node/fuzz`.
 //!
 //! Each function panics if an invariant is violated.
 
 use attic_p2p::identity::Identity;
 use attic_store::narinfo::Compression;
 use attic_store::{CacheName, NarInfo, StoreDir};
+use bytes::Bytes;
 use data_encoding::BASE64;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -15,7 +16,14 @@ use crate::api::token::{TokenCreate, TokenId, TokenRevoke};
 use crate::api::wire::{commit_body, ids_body, parse_commit, parse_ids};
 use crate::api::{CachePatch, KeyImport, PinPut, PushPlan, RemoveRequest};
 use crate::auth::token::{TokenKeys, issue};
+use crate::cluster::query::{Query, Reply};
 use crate::http::attic;
+use crate::http::condition::{Selection, none_match, select};
+use crate::http::host::AllowedHosts;
+use crate::http::target::{Object, Target};
+use crate::nix_store::daemon;
+use crate::nix_store::filter::{PathSet, Summary};
+use crate::sys::tls::Certificate;
 
 /// Verifies the input as a token. If it parses as rights, also round-trips a token with them.
 pub fn token(bytes: &[u8]) {
@@ -90,6 +98,76 @@ pub fn api_body(bytes: &[u8]) {
         8 => json::<KeyImport>(body),
         _ => attic::parse_bodies(body),
     }
+}
+
+/// Decodes a member's query and reply; an accepted one must round-trip.
+pub fn member_message(bytes: &[u8]) {
+    let bytes = Bytes::copy_from_slice(bytes);
+    if let Some(query) = Query::decode(&bytes) {
+        assert_eq!(Query::decode(&query.encode()), Some(query));
+    }
+    if let Some(reply) = Reply::decode(&bytes) {
+        assert_eq!(Reply::decode(&reply.encode()).as_ref(), Some(&reply));
+        if let Reply::Peers(peers) = &reply {
+            for address in peers.iter().flat_map(|peer| peer.multiaddrs()) {
+                assert!(address.to_string().contains("/p2p/"));
+            }
+        }
+        reply.first_path();
+    }
+}
+
+/// Reads the summary and the filter of a member's Nix store, and searches an accepted one.
+pub fn path_filter(bytes: &[u8]) {
+    let Ok((summary, filter)) = postcard::take_from_bytes::<Summary>(bytes) else {
+        return;
+    };
+    if let Some(set) = PathSet::checked(summary, Bytes::copy_from_slice(filter)) {
+        for key in (0..64).chain([u64::MAX]) {
+            set.may_contain(key);
+        }
+    }
+}
+
+/// Takes the input for a request target, and for the value of each header that the node parses.
+pub fn request_head(bytes: &[u8]) {
+    for size in [0, 1, 1000, u64::MAX] {
+        if let Selection::Part(part) = select(Some(bytes), None, b"tag", size) {
+            assert!(part.start < part.end && part.end <= size);
+        }
+    }
+    let text = String::from_utf8_lossy(bytes);
+    if none_match(bytes, b"tag") {
+        assert!(text.contains("tag") || text.contains('*'));
+    }
+    if AllowedHosts(Vec::new()).allow(bytes) && !text.to_ascii_lowercase().contains("localhost") {
+        let is_of_address = |byte: &u8| byte.is_ascii_hexdigit() || b".:[]".contains(byte);
+        assert!(bytes.trim_ascii().iter().all(is_of_address));
+    }
+    if let Some(Target { cache, object }) = Target::parse(&text) {
+        assert!(!cache.contains('/'));
+        if let Some(Object::Blob(key)) = object {
+            assert!(key.text.bytes().all(|byte| byte.is_ascii_graphic()));
+            assert!(
+                key.text
+                    .split('/')
+                    .all(|part| !matches!(part, "" | "." | ".."))
+            );
+        }
+    }
+}
+
+/// Parses a server's certificate; its key must be a part of it.
+pub fn certificate(bytes: &[u8]) {
+    if let Some(certificate) = Certificate::parse(bytes) {
+        let key: &[u8] = &certificate.public_key;
+        assert!(bytes.windows(key.len()).any(|part| part == key));
+    }
+}
+
+/// Takes the input for all that a Nix daemon sends.
+pub fn daemon_replies(bytes: &[u8]) {
+    drop(daemon::replay(bytes));
 }
 
 /// A parsed value must round-trip.

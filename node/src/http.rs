@@ -51,11 +51,11 @@ pub(crate) mod bucket;
 mod builds;
 pub(crate) mod client;
 mod cluster;
-mod condition;
+pub(crate) mod condition;
 mod connection;
 mod error;
 mod headers;
-mod host;
+pub(crate) mod host;
 mod ingest;
 mod insight;
 mod linger;
@@ -73,7 +73,7 @@ pub(crate) mod serve;
 mod sharing;
 pub(crate) mod state;
 mod stored_nar;
-mod target;
+pub(crate) mod target;
 pub(crate) mod tls;
 mod tokens;
 mod upload;
@@ -83,7 +83,7 @@ mod upload;
 pub(crate) struct Endpoint {
     pub(crate) server: Arc<Server>,
     /// Everything that is not an object of a cache.
-    routes: Router,
+    pub(crate) routes: Router,
     socket: Socket,
     pub(crate) tls: Option<TlsAcceptor>,
 }

@@ -27,7 +27,7 @@ use crate::sys::data_dir::DataDir;
 pub(crate) mod archive;
 mod catalog;
 pub(crate) mod checked;
-mod daemon;
+pub(crate) mod daemon;
 mod database;
 pub mod dump;
 mod entry;

@@ -34,7 +34,7 @@ use crate::http::{Endpoint, Socket};
 use crate::jobs;
 use crate::provider::nix_store::StoreWatcher;
 use crate::service::Services;
-use crate::service::declared::Declared;
+use crate::service::declared::{Declared, close_private_caches};
 use crate::service::membership::resume;
 use crate::service::session_reaper::SessionReaper;
 use crate::sys::data_dir::{
@@ -289,6 +289,8 @@ fn prepare(config: Config) -> Result<(Lock, Arc<Services>, Option<FirstStart>), 
     let identity = Identity::load_or_create(&data.identity())?;
 
     let services = Services::new(config, identity, store, caches, authenticator, tokens);
+    // Before the first request.
+    close_private_caches(&services.local)?;
     Ok((lock, Arc::new(services), first_start))
 }
 

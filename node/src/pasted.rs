@@ -8,6 +8,7 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
+use attic_p2p::membership::backup::Backup;
 use attic_store::signature::{KeyError, PublicKey, SecretKey};
 use data_encoding::BASE64URL_NOPAD;
 use thiserror::Error;
@@ -81,7 +82,7 @@ pub fn ticket(text: &str) -> Result<String, usize> {
 
 /// The secret key in `text`, as `name:base64`.
 pub fn secret_key(text: &str) -> Result<String, NoKey> {
-    let words = words(text);
+    let words = words_of_key(text);
     let mut keys = find(&words, begins_key, |text| Some(secret(text)?.to_text()));
     match keys.len() {
         0 => Err(match public_keys(&words).first() {
@@ -95,7 +96,7 @@ pub fn secret_key(text: &str) -> Result<String, NoKey> {
 
 /// The public key in `text`; of a secret key, its public half.
 pub fn public_key(text: &str) -> Result<PublicKey, NoKey> {
-    let words = words(text);
+    let words = words_of_key(text);
     let mut keys = public_keys(&words);
     if keys.is_empty() {
         keys = find(&words, begins_key, |text| Some(secret(text)?.public()));
@@ -105,6 +106,22 @@ pub fn public_key(text: &str) -> Result<PublicKey, NoKey> {
         1 => Ok(keys.remove(0)),
         several => Err(NoKey::Several(several)),
     }
+}
+
+/// Whether words stand before the key of this name on its line. They may have been meant as a part of
+/// the name, so the user has to be told.
+pub fn has_text_before(name: &str, text: &str) -> bool {
+    let visible: String = text
+        .chars()
+        .filter(|character| !is_invisible(*character))
+        .collect();
+    let start = format!("{name}:");
+    !visible.lines().any(|line| {
+        line.trim_start().starts_with(&start)
+            || line
+                .trim_start_matches([' ', '\t', '>', '"', '\''])
+                .starts_with(&start)
+    })
 }
 
 /// The only JSON web token or admin token in `text`, or else the trimmed text.
@@ -120,11 +137,11 @@ pub fn token(text: &str) -> String {
     }
 }
 
-/// The only word in `text`, or else the trimmed text.
-pub fn word(text: &str) -> String {
-    match &words(text)[..] {
-        [word] => word.clone(),
-        _ => text.trim().to_owned(),
+/// The cluster key in `text`, or else the trimmed text.
+pub fn cluster_key(text: &str) -> String {
+    match text.parse::<Backup>() {
+        Ok(backup) => backup.key.to_text(),
+        Err(_) => text.trim().to_owned(),
     }
 }
 
@@ -149,11 +166,29 @@ fn public_keys(words: &[String]) -> Vec<PublicKey> {
     find(words, begins_key, |text| text.parse().ok())
 }
 
-/// Offset of the key name, skipping a label as in `KEY=name:base64`.
+/// A text that is a key and nothing else is one word, whatever punctuation its name has.
+fn words_of_key(text: &str) -> Vec<String> {
+    let whole = text.trim();
+    if secret(whole).is_some() || whole.parse::<PublicKey>().is_ok() {
+        return vec![whole.to_owned()];
+    }
+    words(text)
+}
+
+/// Offset of the key name, skipping a label as in `SIGNING_KEY=name:base64`.
 fn begins_key(word: &str) -> Option<usize> {
     let name = &word[..word.find(':')?];
-    let begin = name.rfind('=').map_or(0, |at| at + 1);
+    let begin = match name.split_once('=') {
+        Some((label, _)) if is_label(label) => label.len() + 1,
+        Some(_) | None => 0,
+    };
     (begin < name.len()).then_some(begin)
+}
+
+/// Whether the text before a `=` names a variable or a setting.
+fn is_label(text: &str) -> bool {
+    let lower = text.to_ascii_lowercase();
+    text == text.to_ascii_uppercase() || lower.contains("key") || lower.contains("secret")
 }
 
 /// The parse error of the first word that looks like a key.
@@ -236,6 +271,9 @@ const LEN_MAX: u64 = 1 << 20;
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
     use super::*;
 
     fn wrapped(text: &str, len: usize, line_break: &str) -> String {
@@ -321,5 +359,49 @@ mod tests {
         let list = "# built\r\n/nix/store/a\r\n\r\n \"/nix/store/b\",\n'/nix/store/c d'\u{a0}\0e";
         let wanted = ["/nix/store/a", "/nix/store/b", "/nix/store/c d", "e"];
         assert_eq!(lines(list).collect::<Vec<_>>(), wanted);
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn a_key_alone_keeps_any_name(name in "[a-z][!-9;-~]{0,20}", seed: [u8; 32], end in "(\r?\n)?") {
+            prop_assume!(!name.split_once('=').is_some_and(|(label, _)| is_label(label)));
+            let key = SecretKey::generate(&name, seed).unwrap();
+            let text = key.to_text() + &end;
+            prop_assert_eq!(secret_key(&text), Ok(key.to_text()));
+            prop_assert_eq!(public_key(&key.public().to_string()), Ok(key.public()));
+            prop_assert!(!has_text_before(&name, &text));
+        }
+
+        #[test]
+        fn a_name_is_kept_or_the_change_is_noticed(name in "[a-z][ -9;-~]{0,20}", seed: [u8; 32], quote in "[\"'`]?") {
+            let digits = SecretKey::generate("x", seed).unwrap().to_text().split_off(2);
+            let text = format!("{quote}{name}:{digits}{quote}");
+            if let Ok(found) = secret_key(&text) {
+                let (found_name, found_digits) = found.split_once(':').unwrap();
+                prop_assert_eq!(found_digits, digits);
+                prop_assert!(found_name == name || has_text_before(found_name, &text));
+            }
+        }
+
+        #[test]
+        fn a_ticket_is_found_in_any_mail(
+            before in "[a-zA-Zä ,.:\"\n]{0,30}",
+            after in "[ .\"\n] [a-zA-Zä ,.\n]{0,30}",
+            width in 10..100usize,
+            line_break in "=?\r?\n(> ){0,2}",
+        ) {
+            let mail = format!("{before} {}{after}", wrapped(TICKET, width, &line_break));
+            prop_assert_eq!(ticket(&mail), Ok(TICKET.to_owned()));
+        }
+
+        #[test]
+        fn no_text_makes_up_a_secret(text in ".{0,80}") {
+            prop_assert!(secret_key(&text).is_err());
+            prop_assert_eq!(token(&text), text.trim());
+            prop_assert_eq!(cluster_key(&text), text.trim());
+            prop_assert!(ticket_cluster(&ticket(&text).unwrap()).is_err());
+        }
     }
 }

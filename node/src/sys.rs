@@ -7,6 +7,7 @@ pub(crate) mod encode;
 pub(crate) mod http_client;
 pub(crate) mod interfaces;
 pub mod log;
+pub mod netrc;
 pub(crate) mod pipe;
 pub(crate) mod random;
 pub(crate) mod recent;

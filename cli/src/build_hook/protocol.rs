@@ -1,18 +1,19 @@
 //! The messages between Nix and its build hook.
 //!
-//! **Shape**: Nix writes to the hook's standard input. Numbers are 64 bits, little-endian; a text is
-//! its length, its bytes, and zeros up to a multiple of 8. The hook answers in lines on its standard
-//! error. **Source**: `hook-instance.cc`, `tryBuildHook` and `build-remote.cc` of Nix 2.8 to 2.35.
+//! **Shape**: Nix writes numbers and texts to the hook's standard input, and the hook answers in lines
+//! on its standard error. **Source**: `hook-instance.cc`, `tryBuildHook` and `build-remote.cc` of Nix
+//! 2.8 to 2.35.
 
 use std::io::{self, BufReader, Chain, Cursor, Read, Write};
 
+use attic_store::nix_wire::WireReader;
 use serde_json::json;
 
 use crate::ui::escape::inline;
 
 /// Nix is ready to build a derivation, and holds the locks of its outputs until it has the reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Request {
+pub(crate) struct Request {
     pub(super) has_free_slot: bool,
     pub(super) system: String,
     pub(super) derivation: String,
@@ -30,71 +31,71 @@ pub(super) enum Reply {
 }
 
 /// Reads Nix's messages, and keeps their bytes for Nix's own hook.
-pub(super) struct Input<R> {
+pub(crate) struct Input<R>(WireReader<Recorder<R>>);
+
+struct Recorder<R> {
     reader: BufReader<R>,
     bytes: Vec<u8>,
 }
 
+impl<R: Read> Read for Recorder<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let len = self.reader.read(buffer)?;
+        self.bytes.extend(&buffer[..len]);
+        Ok(len)
+    }
+}
+
 impl<R: Read> Input<R> {
-    pub(super) fn new(reader: R) -> Input<R> {
-        Input {
+    pub(crate) fn new(reader: R) -> Input<R> {
+        let recorder = Recorder {
             reader: BufReader::new(reader),
             bytes: Vec::new(),
-        }
+        };
+        Input(WireReader::new(recorder, TEXT_LEN_MAX))
     }
 
     /// The first message. It has secrets, such as `access-tokens`.
-    pub(super) fn settings(&mut self) -> Option<Vec<(String, String)>> {
+    pub(crate) fn settings(&mut self) -> Option<Vec<(String, String)>> {
         let mut settings = Vec::new();
         while self.flag()? {
-            settings.push((self.text()?, self.text()?));
+            settings.push((self.0.text().ok()?, self.0.text().ok()?));
         }
         Some(settings)
     }
 
     /// `None` at the end, and for a message of another shape.
-    pub(super) fn request(&mut self) -> Option<Request> {
-        self.text().filter(|verb| verb == "try")?;
+    pub(crate) fn request(&mut self) -> Option<Request> {
+        if self.0.text().ok()? != "try" {
+            return None;
+        }
         let request = Request {
             has_free_slot: self.flag()?,
-            system: self.text()?,
-            derivation: self.text()?,
-            features: (0..self.number()?)
-                .map(|_| self.text())
-                .collect::<Option<_>>()?,
+            system: self.0.text().ok()?,
+            derivation: self.0.text().ok()?,
+            features: self.0.texts().ok()?,
         };
         // Nix sends nothing more before it has the reply, so these bytes would be further fields.
-        self.reader.buffer().is_empty().then_some(request)
+        self.0.source.reader.buffer().is_empty().then_some(request)
     }
 
     /// The bytes that were read since the last call.
-    pub(super) fn take(&mut self) -> Vec<u8> {
-        std::mem::take(&mut self.bytes)
+    pub(crate) fn take(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.0.source.bytes)
     }
 
     /// All bytes that were not taken, and those still to come.
-    pub(super) fn rest(self) -> Chain<Cursor<Vec<u8>>, BufReader<R>> {
-        Cursor::new(self.bytes).chain(self.reader)
+    pub(crate) fn rest(self) -> Chain<Cursor<Vec<u8>>, BufReader<R>> {
+        let Recorder { reader, bytes } = self.0.source;
+        Cursor::new(bytes).chain(reader)
     }
 
     fn flag(&mut self) -> Option<bool> {
-        self.number().filter(|it| *it <= 1).map(|it| it == 1)
-    }
-
-    fn number(&mut self) -> Option<u64> {
-        Some(u64::from_le_bytes(self.read(8)?.try_into().ok()?))
-    }
-
-    fn text(&mut self) -> Option<String> {
-        let len = self.number().filter(|len| *len <= TEXT_LEN_MAX)?;
-        let padded = self.read(len.next_multiple_of(8))?;
-        Some(String::from_utf8_lossy(&padded[..len as usize]).into_owned())
-    }
-
-    fn read(&mut self, len: u64) -> Option<&[u8]> {
-        let start = self.bytes.len();
-        let read = (&mut self.reader).take(len).read_to_end(&mut self.bytes);
-        (read.ok()? as u64 == len).then(|| &self.bytes[start..])
+        match self.0.number().ok()? {
+            0 => Some(false),
+            1 => Some(true),
+            _ => None,
+        }
     }
 }
 
@@ -116,22 +117,23 @@ pub(super) fn say(text: &str) -> io::Result<()> {
 
 /// The most talkative level that `nix build` shows on a terminal.
 const NOTICE: u8 = 2;
-const TEXT_LEN_MAX: u64 = 16 << 20;
+const TEXT_LEN_MAX: u32 = 16 << 20;
 
 #[cfg(test)]
 mod tests {
+    use attic_store::nix_wire::WireMessage;
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
     use super::*;
 
     /// Words of digits become numbers.
     fn encode(words: &str) -> Vec<u8> {
-        let mut bytes = Vec::new();
-        for word in words.split(' ') {
-            let number = word.parse::<u64>();
-            bytes.extend(number.clone().unwrap_or(word.len() as u64).to_le_bytes());
-            bytes.extend(word.bytes().filter(|_| number.is_err()));
-            bytes.resize(bytes.len().next_multiple_of(8), 0);
-        }
-        bytes
+        let append = |message: WireMessage, word: &str| match word.parse() {
+            Ok(number) => message.number(number),
+            Err(_) => message.text(word),
+        };
+        words.split(' ').fold(WireMessage::default(), append).bytes
     }
 
     #[test]
@@ -171,6 +173,30 @@ mod tests {
             assert_eq!(input.request(), None, "{words}");
             input.rest().read_to_end(&mut rest).unwrap();
             assert_eq!(rest, bytes, "{words}");
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn a_request_is_read_and_no_damage_loses_a_byte(
+            has_free_slot: bool,
+            system in ".{0,12}",
+            derivation in ".{0,60}",
+            features in prop::collection::vec(".{0,9}", 0..3),
+            damage in any::<(prop::sample::Index, u8)>(),
+        ) {
+            let settings = WireMessage::default().number(1).text("system").text(&system).number(0);
+            let request = settings.text("try").number(has_free_slot.into());
+            let mut bytes = request.text(&system).text(&derivation).texts(&features).bytes;
+            let mut input = Input::new(&bytes[..]);
+            prop_assert_eq!(input.settings(), Some(vec![("system".to_owned(), system.clone())]));
+            prop_assert_eq!(input.request(), Some(Request { has_free_slot, system, derivation, features }));
+            let at = damage.0.index(bytes.len());
+            bytes[at] = damage.1;
+            crate::fuzz::hook_input(&bytes);
+            crate::fuzz::hook_input(&bytes[..at]);
         }
     }
 }

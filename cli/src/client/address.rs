@@ -62,6 +62,16 @@ impl Endpoint {
         }
     }
 
+    /// The port, if the endpoint is on this machine and spoken to without TLS.
+    pub(crate) fn local_port(&self) -> Option<u16> {
+        match &self.0 {
+            Location::Http(url) if url.scheme() == "http" && self.is_loopback() => {
+                url.port_or_known_default()
+            }
+            Location::Http(_) | Location::Unix(_) => None,
+        }
+    }
+
     /// Whether the endpoint is a loopback address or a Unix socket.
     pub(crate) fn is_loopback(&self) -> bool {
         let Some(host) = self.host() else {

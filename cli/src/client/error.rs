@@ -29,6 +29,9 @@ pub enum ClientError {
     /// The node started at an unexpected address; nothing was sent there.
     #[error("the node serves at {now}, not at {before}")]
     Moved { before: SocketAddr, now: SocketAddr },
+    /// Nothing was sent there.
+    #[error("port {port} belongs to user {user}, not to the service")]
+    PortTaken { port: u16, user: u32 },
     #[error(transparent)]
     DataFile(#[from] FileError),
     #[error("{0}: connection lost")]

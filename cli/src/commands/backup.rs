@@ -1,7 +1,5 @@
 //! `cluster backup | restore | refound`
 
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use attic_node_core::api::admins::{BackupText, RefoundRequest};
@@ -11,7 +9,7 @@ use attic_node_core::pasted;
 use crate::args::flags::{ConfirmArgs, JsonArgs};
 use crate::context::Context;
 use crate::exit::{CliError, Result, fail_with};
-use crate::files;
+use crate::files::{self, Readers};
 use crate::format::count;
 use crate::system::substituters::follow;
 
@@ -21,6 +19,11 @@ pub(super) async fn write(context: &Context, file: &Path) -> Result<()> {
     if file == Path::new("-") {
         ui.text(&backup)?;
     } else {
+        files::check_secret_file(file)
+            .map_err(CliError::file("write", file))
+            .inspect_err(|_| {
+                ui.note("With `-` for the file, the backup goes to standard output.")
+            })?;
         let old = files::read(file).map_err(CliError::file("write", file))?;
         if let Some(old) = old.filter(|old| !old.is_empty()) {
             let key = |backup| Some(BackupText { backup }.rebuild_request()?.cluster_key);
@@ -30,9 +33,8 @@ pub(super) async fn write(context: &Context, file: &Path) -> Result<()> {
                 format!("{name} exists, and is no backup of this cluster: choose another name")
             }))?;
         }
-        // A file system without permissions, as on a USB stick, may refuse this.
-        let _ = fs::set_permissions(file, Permissions::from_mode(0o600));
-        files::write(file, backup.as_bytes(), 0o600).map_err(CliError::file("write", file))?;
+        files::write_secret(file, backup.as_bytes(), Readers::Owner)
+            .map_err(CliError::file("write", file))?;
         ui.note(format_args!("✅ Wrote {}", file.display()));
     }
     ui.note(

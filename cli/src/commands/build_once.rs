@@ -39,7 +39,7 @@ pub(super) async fn run(context: &Context, verb: BuildOnceVerb) -> Result<()> {
         substituters::apply(&changes, &file, is_changed)?;
         confirm(&changes, &file)?;
         if let Some(problem) = unpublished(&context.viewer()?).await {
-            ui.note(describe(&problem));
+            ui.notes(describe(&problem));
         }
     } else {
         turn_off(&changes, &file)?;
@@ -84,7 +84,9 @@ async fn status(context: &Context, json: bool) -> Result<()> {
         report["on"] = json!(build_hook::is_on());
         return context.ui.json(&report);
     }
-    context.ui.lines(misconfigured().as_ref().map(describe))?;
+    context
+        .ui
+        .lines(misconfigured().iter().flat_map(describe))?;
     print(&context.ui, Some(build_hook::is_on()), &builds)
 }
 

@@ -27,7 +27,11 @@ pub(super) async fn run(context: &Context, verb: CacheVerb) -> Result<()> {
 
 async fn create(context: &Context, args: CacheCreateArgs) -> Result<()> {
     let ui = &context.ui;
-    let key = args.key_file.as_deref().map(read_secret_key).transpose()?;
+    let key = args
+        .key_file
+        .as_deref()
+        .map(|file| read_secret_key(&context.ui, file))
+        .transpose()?;
     let create = CacheCreate {
         name: args.cache,
         settings: CachePatch {

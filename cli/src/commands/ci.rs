@@ -32,6 +32,7 @@ use crate::system::changes::Changes;
 use crate::system::conf::{ConfFile, SystemConf};
 use crate::system::substituters::{self, substituter};
 use crate::system::{hook, token};
+use crate::ticket;
 
 mod identity;
 mod process;
@@ -75,7 +76,7 @@ async fn start(
     let ticket = env::var("ATTIC_NODE_TICKET")
         .ok()
         .filter(|it| !it.trim().is_empty());
-    let ticket = ticket.map(|it| join::read_ticket(&it)).transpose()?;
+    let ticket = ticket.map(|it| ticket::read(&it)).transpose()?;
     let endpoint = context.named_endpoint()?.map(|it| it.to_string());
     match (&ticket, &endpoint) {
         (Some(ticket), None) => drop(ticket_cluster(ticket).map_err(CliError::Ticket)?),
@@ -314,7 +315,8 @@ impl Job {
 }
 
 fn write(file: &str, text: &str) -> Result<()> {
-    files::write(file.as_ref(), text.as_bytes(), 0o600).map_err(CliError::file("write", file))
+    files::write_secret(file.as_ref(), text.as_bytes(), files::Readers::Owner)
+        .map_err(CliError::file("write", file))
 }
 
 const DIR: &str = "/var/lib/attic-node-ci";

@@ -42,7 +42,7 @@ pub(super) async fn run(context: &Context, verb: ClusterVerb) -> Result<()> {
             json,
         } => backup::refound(context, force, confirm, json).await,
         ClusterVerb::Rebuild(args) => {
-            let cluster_key = pasted::word(&pasted::read_private(&args.cluster_key)?);
+            let cluster_key = pasted::cluster_key(&pasted::read_private(&args.cluster_key)?);
             rebuild(
                 context,
                 RebuildRequest {

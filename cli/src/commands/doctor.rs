@@ -184,8 +184,10 @@ impl Report {
         let remedy =
             format!("Join one with `{join} TICKET`, or start one with `attic-node invite`.");
         let alone = Severity::Notice.of("The node is in no cluster", "", remedy);
-        ui.lines((self.in_cluster == Some(false)).then(|| describe(&alone)))?;
-        ui.lines(self.problems.iter().map(describe))
+        if self.in_cluster == Some(false) {
+            ui.lines(describe(&alone))?;
+        }
+        ui.lines(self.problems.iter().flat_map(describe))
     }
 
     pub(super) fn outcome(&self) -> Result<()> {

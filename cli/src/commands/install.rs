@@ -21,13 +21,22 @@ use crate::system::new_caches::NewCaches;
 use crate::system::service_manager::ServiceManager;
 use crate::system::substituters::{self, correct, is_for_all, substituter};
 use crate::system::{hook, offline, push_service, service};
+use crate::ticket;
 use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     let ui = &context.ui;
-    let ticket = (!args.ticket.is_empty())
-        .then(|| join::read_ticket(&args.ticket.join(" ")))
-        .transpose()?;
+    let ticket = if args.ticket.is_empty() {
+        // It may be the rest of the script that runs this command.
+        if ticket::is_input_redirected() {
+            ui.note(
+                "Standard input is not read: `attic-node install -` takes a ticket from there.",
+            );
+        }
+        None
+    } else {
+        Some(ticket::read(&args.ticket.join(" "))?)
+    };
     let cluster = ticket.as_deref().map(ticket_cluster).transpose();
     let cluster = cluster.map_err(CliError::Ticket)?;
     let SystemConf::File(file) = SystemConf::find() else {
@@ -174,7 +183,7 @@ fn print_module(ui: &Ui) -> Result<()> {
     } else {
         ("nixos", "\n    openFirewall = true;")
     };
-    ui.data(format_args!(
+    ui.text(&format!(
         r#"# In flake.nix: inputs.attic-node.url = "git+file:///PATH/TO/CLONE";
 {{ inputs, ... }}: {{
   imports = [ inputs.attic-node.{system}Modules.default ];
@@ -183,7 +192,8 @@ fn print_module(ui: &Ui) -> Result<()> {
     followCaches = [ "main" ];
     # settings.mesh.ticket-file = "/run/secrets/attic-node-ticket";
   }};
-}}"#
+}}
+"#
     ))?;
     ui.note("To join a cluster, name a file with a ticket there, or run `sudo attic-node join TICKET` afterwards.");
     Ok(())

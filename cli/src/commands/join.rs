@@ -1,7 +1,6 @@
 //! `join`
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::admins::RedeemReply;
@@ -9,7 +8,6 @@ use attic_node_core::api::{
     ClusterView, JoinReply, JoinRequest, JoinedCache, PeerState, PeerView, RenamedCache,
     ticket_cluster,
 };
-use attic_node_core::pasted;
 use attic_store::cache_name::CacheName;
 use serde_json::json;
 use tokio::time::sleep;
@@ -25,13 +23,14 @@ use crate::doctor;
 use crate::exit::{CliError, Result};
 use crate::nix_conf::Substituter;
 use crate::system::substituters;
+use crate::ticket;
 use crate::ui::Ui;
 
 /// Joins with the running node, or starts a node in the foreground and joins with that.
 pub(super) async fn run(context: &Context, args: &JoinArgs) -> Result<()> {
     let request = JoinRequest {
         temporary: false,
-        ticket: read_ticket(&args.ticket.join(" "))?,
+        ticket: ticket::read(&args.ticket.join(" "))?,
     };
     if args.share.dry_run {
         ticket_cluster(&request.ticket).map_err(CliError::Ticket)?;
@@ -44,18 +43,6 @@ pub(super) async fn run(context: &Context, args: &JoinArgs) -> Result<()> {
         }
         joined => conclude(context, &client, &joined?, args).await,
     }
-}
-
-/// Extracts the ticket from `given`, the file it names, or standard input for `-`.
-pub(super) fn read_ticket(given: &str) -> Result<String> {
-    let file = Path::new(given);
-    let text = if given == "-" || file.is_file() {
-        pasted::read(file).map_err(CliError::file("read ticket", given))?
-    } else {
-        given.to_owned()
-    };
-    let several = |count| CliError::Ticket(format!("{count} tickets, expected one"));
-    pasted::ticket(&text).map_err(several)
 }
 
 enum Joined {

@@ -27,7 +27,7 @@ pub(super) async fn run(context: &Context, verb: KeyVerb) -> Result<()> {
         } => {
             let key = KeyImport {
                 keep_old_seconds: keep_old.map(Expiry::seconds),
-                ..read_secret_key(file)?
+                ..read_secret_key(ui, file)?
             };
             (client.import_key(cache, &key).await?, true, json.json)
         }
@@ -98,22 +98,30 @@ pub(super) async fn run(context: &Context, verb: KeyVerb) -> Result<()> {
     Ok(())
 }
 
-/// For the caches that a node may no longer write.
+/// For the caches that a node may no longer write. With `--keep-old`, the node could go on signing.
 pub(super) fn advise_rotation(ui: &Ui, caches: &[impl Display]) {
     for cache in caches {
-        ui.hint(format_args!("it may know the signing key of \"{cache}\": attic-node key rotate {cache} --keep-old 7d"));
+        ui.hint(format_args!(
+            "it may know the signing key of \"{cache}\": quarantine what it may have pushed, then run \
+             `attic-node key rotate {cache}`, and `attic-node key retire {cache} KEY` for each old key"
+        ));
     }
 }
 
 /// Reads a file, or standard input for `-`. Error messages never include the key.
-pub(super) fn read_secret_key(path: &Path) -> Result<KeyImport> {
-    let find = |text: String| {
-        let key = pasted::secret_key(&text);
-        key.map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))
-    };
-    let secret_key = pasted::read(path).and_then(find);
+pub(super) fn read_secret_key(ui: &Ui, path: &Path) -> Result<KeyImport> {
+    let text = pasted::read(path).map_err(CliError::file("read key", path))?;
+    let secret_key = pasted::secret_key(&text)
+        .map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))
+        .map_err(CliError::file("read key", path))?;
+    let name = secret_key.split(':').next().unwrap_or_default();
+    if pasted::has_text_before(name, &text) {
+        ui.warn(format_args!(
+            "the key's name is taken to be \"{name}\", without the text before it"
+        ));
+    }
     Ok(KeyImport {
-        secret_key: secret_key.map_err(CliError::file("read key", path))?,
+        secret_key,
         keep_old_seconds: None,
     })
 }

@@ -61,7 +61,7 @@ fn print(ui: &Ui, report: &BucketCheck) -> Result<()> {
         ui.data(format_args!("Left behind: {left}"))?;
     }
     if report.keeps_versions {
-        ui.data(life_cycle_rule(&report.name))?;
+        ui.lines(life_cycle_rule(&report.name).lines())?;
     }
     Ok(())
 }

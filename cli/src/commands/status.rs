@@ -111,7 +111,7 @@ impl Snapshot {
         if problems.all(|problem| problem.severity == Severity::Notice) {
             ui.data("✅ This node is healthy")?;
         }
-        ui.lines(status.problems.iter().map(describe))?;
+        ui.lines(status.problems.iter().flat_map(describe))?;
         print(ui, status)?;
         share::print(ui, &status.nix_store)?;
         build_once::print(ui, self.builds_once, &status.builds)?;

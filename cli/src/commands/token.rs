@@ -12,7 +12,7 @@ use crate::args::token::{TokenCreateArgs, TokenRevokeArgs, TokenVerb};
 use crate::context::Context;
 use crate::exit::{CliError, Result, fail_with};
 use crate::format::date;
-use crate::ui::{Ui, inline};
+use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, verb: TokenVerb) -> Result<()> {
     match verb {
@@ -46,7 +46,7 @@ async fn create(context: &Context, args: &TokenCreateArgs) -> Result<()> {
 
 fn print(ui: &Ui, created: &TokenCreated) -> Result<()> {
     let view = &created.view;
-    let (id, subject, until) = (&view.id, inline(&view.subject), date(view.expires_at));
+    let (id, subject, until) = (&view.id, &view.subject, date(view.expires_at));
     ui.note(format!("✅ Token {id} for {subject}, valid until {until}"));
     ui.data(&created.token)
 }
@@ -69,12 +69,7 @@ async fn inspect(context: &Context, token: String, json: bool) -> Result<()> {
 
 fn show(ui: &Ui, report: &TokenReport) -> Result<()> {
     ui.field("Id", report.id)?;
-    ui.lines(
-        report
-            .subject
-            .iter()
-            .map(|name| format!("For: {}", inline(name))),
-    )?;
+    ui.lines(report.subject.iter().map(|name| format!("For: {name}")))?;
     ui.lines(report.expires_at.map(|at| format!("Until: {}", date(at))))?;
     ui.lines(grants(&report.caches))
 }
@@ -96,7 +91,7 @@ async fn list(context: &Context, json: bool) -> Result<()> {
             None => format!("until {}", date(token.expires_at)),
         };
         let allowed = grants(&token.caches).join("; ");
-        let (id, subject) = (token.id, inline(token.subject));
+        let (id, subject) = (token.id, token.subject);
         ui.data(format_args!("{id}  {subject}  {until}  {allowed}"))?;
     }
     Ok(())
@@ -114,7 +109,7 @@ async fn revoke(context: &Context, args: TokenRevokeArgs) -> Result<()> {
         (None, Some(subject)) => {
             let mut subjects = listed_spellings(&subject, &tokens);
             let is_listed = !subjects.is_empty();
-            let whom = format!("all tokens of {}", inline(subject.trim()));
+            let whom = format!("all tokens of {}", subject.trim());
             subjects.extend([subject.trim().to_owned(), subject]);
             let requests = subjects.into_iter().map(TokenRevoke::Subject);
             (requests.collect(), whom, is_listed)

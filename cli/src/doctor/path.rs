@@ -8,6 +8,7 @@ use attic_node_core::api::CacheView;
 use attic_node_core::api::diagnosis::{Diagnosis, Served, StoreOffer};
 use attic_node_core::api::insight::Problem;
 use attic_node_core::api::insight::Severity::{Error, Notice};
+use attic_node_core::api::sharing::ShareState;
 use attic_store::{StoreDir, StorePath};
 
 use crate::client::Client;
@@ -86,7 +87,22 @@ impl Search<'_> {
                 None => diagnoses.push(diagnosis),
             }
         }
+        if is_here(path) && self.is_guest_of_unshared_store().await {
+            for diagnosis in &mut diagnoses {
+                diagnosis.own_store = StoreOffer::NotShared;
+            }
+        }
         Ok(Err(diagnoses))
+    }
+
+    /// The node does not tell a guest what an unshared store has, but a guest is on that machine.
+    async fn is_guest_of_unshared_store(&self) -> bool {
+        self.viewer.token_text().is_none()
+            && self
+                .viewer
+                .sharing()
+                .await
+                .is_ok_and(|sharing| sharing.offer.state != ShareState::On)
     }
 
     async fn untrusted(&self, cache: &CacheView, path: &StorePath) -> Option<Problem> {

@@ -5,9 +5,10 @@
 //! matter.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 
+use attic_store::nix_wire::WireReader;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc::UnboundedSender;
@@ -65,77 +66,77 @@ async fn relay(
 
 /// Finds the messages about builds among the daemon's bytes.
 ///
-/// **Source**: `TunnelLogger` in Nix's `daemon.cc`. All is made of 64-bit words, in little endian.
-#[derive(Default)]
-struct Builds {
+/// **Source**: `TunnelLogger` in Nix's `daemon.cc`.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Builds {
     unread: Vec<u8>,
     /// Derivations by the id of their activity.
     running: BTreeMap<u64, String>,
 }
 
 impl Builds {
-    fn scan(&mut self, bytes: &[u8], mut ended: impl FnMut(String)) {
+    pub(crate) fn scan(&mut self, bytes: &[u8], mut ended: impl FnMut(String)) {
         self.unread.extend(bytes);
-        let mut rest = Words(&self.unread);
+        let mut done = 0;
         loop {
-            let mut message = rest;
-            let read = match message.number() {
-                Some(START_ACTIVITY) => message.build().map(|build| self.running.extend(build)),
-                Some(STOP_ACTIVITY) => message
-                    .number()
-                    .map(|id| self.running.remove(&id).into_iter().for_each(&mut ended)),
-                other => other.map(drop),
-            };
-            if read.is_none() {
-                break;
+            match read_message(&self.unread[done..]) {
+                Ok(Message::Started(id, path)) => drop(self.running.insert(id, path)),
+                Ok(Message::Stopped(id)) => {
+                    if let Some(path) = self.running.remove(&id) {
+                        ended(path);
+                    }
+                }
+                Err(error) if error.kind() == ErrorKind::UnexpectedEof => break,
+                Ok(Message::Other) | Err(_) => {}
             }
             // Data may look like the start of a message, so only one word is certain to be done.
-            rest.number();
+            done += size_of::<u64>();
         }
-        let done = self.unread.len() - rest.0.len();
         self.unread.drain(..done);
     }
 }
 
-/// Its methods return `None` if more bytes are needed.
-#[derive(Clone, Copy)]
-struct Words<'a>(&'a [u8]);
+enum Message {
+    /// The id of an activity, and the derivation that it builds.
+    Started(u64, String),
+    Stopped(u64),
+    Other,
+}
 
-impl Words<'_> {
-    fn number(&mut self) -> Option<u64> {
-        let (word, rest) = self.0.split_first_chunk()?;
-        self.0 = rest;
-        Some(u64::from_le_bytes(*word))
+fn read_message(bytes: &[u8]) -> io::Result<Message> {
+    let mut reader = WireReader::new(bytes, TEXT_LEN_MAX);
+    match reader.number()? {
+        START_ACTIVITY => {}
+        STOP_ACTIVITY => return Ok(Message::Stopped(reader.number()?)),
+        _ => return Ok(Message::Other),
     }
-
-    /// Empty if the length is none that Nix would send.
-    fn text(&mut self) -> Option<String> {
-        let len = Some(self.number()?)
-            .filter(|len| *len <= TEXT_LEN_MAX)
-            .unwrap_or(0) as usize;
-        let (padded, rest) = self.0.split_at_checked(len.next_multiple_of(8))?;
-        self.0 = rest;
-        Some(String::from_utf8_lossy(&padded[..len]).into_owned())
+    let id = reader.number()?;
+    let _level = reader.number()?;
+    if reader.number()? != BUILD {
+        return Ok(Message::Other);
     }
-
-    /// The id and the derivation of an activity, if it is a build.
-    fn build(&mut self) -> Option<Option<(u64, String)>> {
-        let (id, _level, kind) = (self.number()?, self.number()?, self.number()?);
-        if kind != BUILD {
-            return Some(None);
-        }
-        let (_message, _fields, _field_type) = (self.text()?, self.number()?, self.number()?);
-        Some(Some((id, self.text()?)).filter(|(_, path)| path.ends_with(".drv")))
-    }
+    let _message = reader.text()?;
+    let _fields = reader.number()?;
+    let _field_type = reader.number()?;
+    let path = reader.text()?;
+    Ok(if path.ends_with(".drv") {
+        Message::Started(id, path)
+    } else {
+        Message::Other
+    })
 }
 
 const START_ACTIVITY: u64 = 0x5354_5254;
 const STOP_ACTIVITY: u64 = 0x5354_4f50;
 const BUILD: u64 = 105;
-const TEXT_LEN_MAX: u64 = 4096;
+const TEXT_LEN_MAX: u32 = 4096;
 
 #[cfg(test)]
 mod tests {
+    use attic_store::nix_wire::WireMessage;
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
     use super::*;
 
     fn words(numbers: &[u64]) -> Vec<u8> {
@@ -167,6 +168,40 @@ mod tests {
                 .for_each(|bytes| builds.scan(bytes, |path| ended.push(path)));
             assert_eq!(ended, ["/a.drv"]);
             assert_eq!(Vec::from_iter(builds.running.into_values()), ["/c.drv"]);
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn builds_are_found_among_any_log_lines(
+            builds in prop::collection::vec((".{0,40}", "/[a-z]{1,40}\\.drv"), 0..5),
+            piece_len in 1..100usize,
+        ) {
+            let mut message = WireMessage::default();
+            for (id, (line, path)) in (0..).zip(&builds) {
+                message = message.number(START_ACTIVITY).number(id).number(3).number(BUILD);
+                message = message.text(line).number(1).number(1).text(path).number(0);
+                message = message.number(0x6f6c_6d67).text(line).number(STOP_ACTIVITY).number(id);
+            }
+            let mut scanner = Builds::default();
+            let mut ended = Vec::new();
+            for piece in message.bytes.chunks(piece_len) {
+                scanner.scan(piece, |path| ended.push(path));
+            }
+            prop_assert!(ended.iter().eq(builds.iter().map(|(_, path)| path)));
+            prop_assert_eq!(scanner, Builds::default());
+        }
+
+        #[test]
+        fn any_words_give_the_same_builds_however_they_are_cut(
+            numbers in prop::collection::vec(
+                prop_oneof![Just(START_ACTIVITY), Just(STOP_ACTIVITY), Just(BUILD), Just(0x7672_642e), 0..9u64, any::<u64>()],
+                0..60,
+            ),
+        ) {
+            crate::fuzz::daemon_output(&words(&numbers));
         }
     }
 }

@@ -37,6 +37,9 @@ fn output_fields(derivation: &str) -> Vec<[&str; 4]> {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
     use super::*;
 
     #[test]
@@ -66,6 +69,25 @@ mod tests {
         ] {
             let text = format!(r#"Derive([("out",{output})],[],[],"s","b",[],[{variable}])"#);
             assert_eq!(is_substitutable_by_inputs(&text), is_it, "{text}");
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn only_the_list_of_outputs_counts_whatever_the_variables_hold(
+            paths in prop::collection::vec("/nix/store/[a-z0-9+._?=-]{1,20}", 1..4),
+            value in prop::collection::vec(
+                prop_oneof![".{0,9}", Just(r#"("allowSubstitutes","")"#.to_owned()), r#"[\]\["\\(),]"#],
+                0..6,
+            ),
+        ) {
+            let list: Vec<String> = paths.iter().map(|path| format!(r#"("out","{path}","","")"#)).collect();
+            let value = value.concat().replace('\\', r"\\").replace('"', r#"\""#);
+            let text = format!(r#"Derive([{}],[],[],"s","b",[],[("text","{value}")])"#, list.join(","));
+            prop_assert_eq!(outputs(&text), paths);
+            prop_assert!(is_substitutable_by_inputs(&text));
         }
     }
 }

@@ -89,7 +89,8 @@ fn messages(output: &Output) -> String {
     let is_message = |line: &&str| line.starts_with("error") || line.starts_with("warning");
     let lines = text.lines().skip_while(|line| !is_message(line));
     let lines = lines.filter(|line| !line.starts_with("Try '") && !line.trim().is_empty());
-    redact(&Vec::from_iter(lines).join("\n     "))
+    let lines: Vec<&str> = lines.map(str::trim).collect();
+    redact(&lines.join(" "))
 }
 
 /// For a question that needs no network.

@@ -77,13 +77,14 @@ impl Changes<'_> {
             change(conf);
             let new = conf.render().unwrap_or_default();
             differs = old != new;
-            let lines = only_in('-', &old, &new) + &only_in('+', &new, &old);
-            let lines = if lines.is_empty() {
+            let lines = [only_in('-', &old, &new), only_in('+', &new, &old)].concat();
+            let remark = if lines.is_empty() {
                 " (only spacing, order or markers)"
             } else {
-                &lines
+                ""
             };
-            let is_taken = differs && self.step(format_args!("edit {}{lines}", file.display()));
+            let is_taken = differs && self.step(format_args!("edit {}{remark}", file.display()));
+            self.ui.notes(lines);
             warn_of_edit(self.ui, file, conf);
             is_taken
         });
@@ -111,9 +112,9 @@ fn command(line: &str) -> Command {
     command
 }
 
-fn only_in(sign: char, text: &[u8], other: &[u8]) -> String {
+fn only_in(sign: char, text: &[u8], other: &[u8]) -> Vec<String> {
     let known = Vec::from_iter(lines(other).map(|line| line.normalised()));
     let lines = lines(text).map(|line| line.normalised());
     let lines = lines.filter(|line| !line.starts_with(nix_conf::MARKER) && !known.contains(line));
-    lines.map(|line| format!("\n   {sign} {line}")).collect()
+    lines.map(|line| format!("   {sign} {line}")).collect()
 }

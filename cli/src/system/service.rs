@@ -7,6 +7,7 @@ use std::{env, fs};
 use rustix::process::geteuid;
 
 use crate::exit::{CliError, Result};
+use crate::files::{self, Readers};
 use crate::system::changes::{Changes, output_of};
 use crate::system::offline::node_config;
 use crate::system::service_manager::ServiceManager;
@@ -93,21 +94,18 @@ pub(crate) fn purge(changes: &Changes) -> Result<()> {
     Ok(())
 }
 
-/// Copies the cluster key, if the node has it, to where `debian/postrm` puts it too.
+/// Copies the node's backup, or else its cluster key, to where `debian/postrm` puts it too.
 pub(crate) fn save_cluster_key(changes: &Changes) -> Result<()> {
-    let read = |name| fs::read_to_string(format!("{DATA_DIR}/cluster/{name}"));
+    let read = |name| fs::read(format!("{DATA_DIR}/cluster/{name}"));
     let Ok(key) = read("cluster.key") else {
         return Ok(());
     };
-    let genesis = read("genesis").map(|it| format!("attic-node-genesis-1:{it}"));
-    let text = [
-        key,
-        genesis.unwrap_or_default(),
-        read("peers").unwrap_or_default(),
-    ]
-    .concat();
+    let backup = read("backup").unwrap_or(key);
     let file = format!("/var/backups/attic-node-cluster-{}", unix_now());
-    changes.write(&file, text.as_bytes(), 0o600)?;
+    if changes.step(format_args!("write {file}")) {
+        files::write_secret(file.as_ref(), &backup, Readers::Owner)
+            .map_err(CliError::file("write", &file))?;
+    }
     changes.ui.note(format_args!(
         "The cluster's key is kept in {file}, for `attic-node cluster restore`."
     ));
@@ -190,7 +188,9 @@ fn install_unit(changes: &Changes, mut is_changed: bool) -> Result<()> {
         let restarted = changes.run(&format!("systemctl restart {NAME}"));
         return restarted.inspect_err(|_| {
             let log = format!("journalctl --identifier {NAME} --lines=2 --output=cat");
-            changes.ui.note(output_of(&log).unwrap_or_default());
+            changes
+                .ui
+                .notes(output_of(&log).unwrap_or_default().lines());
         });
     }
     Ok(())

@@ -241,7 +241,7 @@ fn revoke_takes_an_id_a_name_or_the_beginning_of_an_id() {
         (NODES[0], NODES[0]),
     ] {
         let done = format!("Revoked {node}");
-        let rotate = "attic-node key rotate main --keep-old 7d";
+        let rotate = "`attic-node key rotate main`, and `attic-node key retire main KEY`";
         let line = format!("revoke {named}");
         let hint = "hint: pass --no-confirm";
         world.check(&line, 1, &["not confirmed", hint]);

@@ -5,6 +5,8 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 
 use attic_node_cli::nix_conf::{NixConf, Substituter, edit};
 use attic_store::cache_name::CacheName;
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
 
 use crate::program::assert_contains;
 
@@ -322,5 +324,54 @@ fn a_key_that_nix_conf_cannot_hold_is_not_written() {
         assert_eq!(rendered(&conf), add(Some(""), "main"));
         assert_contains(&conf.warnings()[0], "cannot hold the key");
         assert!(!odd.nixos_module().contains("CCCC"));
+    }
+}
+
+/// Files of settings, comments, pieces of our markers, line ends of both kinds, and any bytes.
+fn any_file(markers: &'static str) -> impl Strategy<Value = Option<Vec<u8>>> {
+    let words = "(cores|(extra-)?substituters|trusted-public-keys|!?include| = |#| |\t|http://x|x:1|\n|\r\n){0,8}";
+    let part = prop_oneof![
+        4 => words.prop_map(String::into_bytes),
+        2 => markers.prop_map(String::into_bytes),
+        1 => prop::collection::vec(any::<u8>(), 0..8),
+    ];
+    prop::option::of(prop::collection::vec(part, 0..8).prop_map(|parts| parts.concat()))
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+    #[test]
+    fn reading_any_file_changes_only_the_line_ends_of_our_markers(
+        original in any_file("\n# attic-node use (main|team): (begin|end)\r?\n"),
+    ) {
+        let rendered = NixConf::parse(original.as_ref()).render();
+        let normalized = |bytes: Vec<u8>| {
+            let text = bytes.escape_ascii().to_string();
+            text.replace(r": begin\r", ": begin").replace(r": end\r", ": end")
+        };
+        prop_assert_eq!(rendered.map(normalized), original.map(normalized));
+    }
+
+    #[test]
+    fn caches_come_and_go_in_any_order_without_a_trace(
+        original in any_file("\n# attic-node use (main|team): begin\r?\n"),
+        changes in prop::collection::vec(("main|team", any::<bool>()), 0..6),
+    ) {
+        let mut text = original.clone();
+        let undo = [("main".to_owned(), false), ("team".to_owned(), false)];
+        for (name, is_added) in changes.into_iter().chain(undo) {
+            let mut conf = NixConf::parse(text);
+            if is_added {
+                conf.add(&cache(&name), &substituter(&name));
+            } else {
+                conf.remove(&cache(&name), &substituter(&name).url);
+            }
+            text = conf.render();
+            let mut again = NixConf::parse(text.as_ref());
+            prop_assert_eq!(again.urls(&cache(&name)).len(), usize::from(is_added));
+            prop_assert!(!is_added || !again.add(&cache(&name), &substituter(&name)));
+        }
+        prop_assert_eq!(text, original);
     }
 }

@@ -35,7 +35,7 @@ pub struct Served {
 
 /// Whether a Nix store offers a path, and why not.
 ///
-/// Members learn nothing of a store that is not shared, nor of excluded and private paths.
+/// Only the node's admin learns anything of a store that is not shared, or of excluded and private paths.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum StoreOffer {

@@ -26,6 +26,14 @@ pub enum CacheError {
     /// A key given by the user is malformed.
     #[error(transparent)]
     Key(#[from] KeyError),
+    /// The key was retired, or its end date has passed.
+    #[error("key {key} has ended in cache {cache}, and is never used again: take another key")]
+    EndedKey {
+        /// The name under which it has ended.
+        key: String,
+        /// The cache that had it.
+        cache: CacheName,
+    },
     /// A key list is too long.
     #[error("{0} keys in one list, at most {KEYS_MAX} are allowed")]
     TooManyKeys(usize),

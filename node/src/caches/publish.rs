@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use attic_store::record::PathRow;
-use attic_store::{PathInfo, PublicKey, Store, StoreError, StorePathHash};
+use attic_store::{NarHash, PathInfo, PublicKey, Store, StoreError, StorePathHash};
 
 use crate::caches::announce::{AnnounceSlot, Cause, GROUP};
 use crate::caches::narinfo_memory::NarinfoMemory;
@@ -296,6 +296,19 @@ impl Publisher {
     fn latest(&self, cache: &Cache) -> Option<Arc<Cache>> {
         let found = self.caches.find(cache.name.as_str());
         found.filter(|latest| latest.id == cache.id)
+    }
+
+    /// Whether the readers of `cache` can read a stored NAR already: through this cache or a public
+    /// one. Only then may a path that merely names its hash get its bytes.
+    pub(crate) fn is_readable(&self, cache: &Cache, nar: &NarHash) -> Result<bool, StoreError> {
+        for other in self.caches.snapshot().values() {
+            if (other.id == cache.id || other.settings.public)
+                && self.store.shows_nar(&other.name, nar)?
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// The time of the push by which a path arrives now.

@@ -3,6 +3,7 @@
 //! ```text
 //! cluster/genesis        the record that founded the cluster
 //! cluster/cluster.key    the cluster's key, 0600; only on administrators
+//! cluster/backup         that key as a finished backup, 0600; a purge keeps it
 //! cluster/invites        open invitations of this node, 0600
 //! cluster/owners/<id>    keys of caches this node owns, 0600
 //! cluster/readers/<id>   keys to read private caches, 0600
@@ -30,6 +31,7 @@ use std::{fs, io};
 
 use attic_p2p::Multiaddr;
 use attic_p2p::ids::{CacheId, ClusterId};
+use attic_p2p::membership::backup::Backup;
 use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::membership::genesis::{ClusterKey, Genesis};
 use attic_p2p::membership::invite::Invites;
@@ -106,6 +108,7 @@ impl ClusterFiles {
         self.write(GENESIS, &credentials.genesis.encode(), Secrecy::Public)?;
         if let Some(key) = &credentials.cluster_key {
             self.write_cluster_key(key)?;
+            self.write_backup(key.clone(), credentials.genesis.clone())?;
         }
         self.write_certificate(&credentials.certificate)
     }
@@ -135,7 +138,24 @@ impl ClusterFiles {
     }
 
     pub(crate) fn remove_cluster_key(&self) -> Result<()> {
+        remove_file(&self.path(BACKUP))?;
         Ok(remove_file(&self.path(CLUSTER_KEY))?)
+    }
+
+    /// Keeps a backup beside the cluster key, with the saved addresses of the peers.
+    pub(crate) fn write_backup(&self, key: ClusterKey, genesis: Genesis) -> Result<()> {
+        let peers = self.list(PEERS);
+        let backup = Backup {
+            key,
+            genesis: Some(genesis),
+            addresses: peers.lines().filter_map(|line| line.parse().ok()).collect(),
+        };
+        let text = Zeroizing::new(backup.to_text());
+        let file = self.path(BACKUP);
+        if !read_secret(&file).is_ok_and(|old| *Zeroizing::new(old) == *text) {
+            replace_file(&file, &text, Secrecy::Secret)?;
+        }
+        Ok(())
     }
 
     pub(crate) fn write_certificate(&self, certificate: &Signed<Certificate>) -> Result<()> {
@@ -362,6 +382,7 @@ const CLUSTER_KEY: &str = "cluster.key";
 const INVITES: &str = "invites";
 const OWNERS: &str = "owners";
 const READERS: &str = "readers";
+const BACKUP: &str = "backup";
 pub(crate) const PEERS: &str = "peers";
 pub(crate) const NAMES: &str = "names";
 

@@ -181,7 +181,17 @@ impl Members {
         self.files.write_cluster_key(&key)?;
         *self.cluster_key.write() = Some(key);
         self.change_view(|_| {});
-        Ok(())
+        Ok(self.update_backup()?)
+    }
+
+    /// Brings the backup beside the cluster key up to date, if this node has the key. Blocks on the disk.
+    pub(crate) fn update_backup(&self) -> Result<(), ClusterFileError> {
+        let genesis = self.genesis();
+        // Locked until the file is written, so that it cannot outlive the key.
+        match &*self.cluster_key.write() {
+            Some(key) => self.files.write_backup(key.clone(), genesis),
+            None => Ok(()),
+        }
     }
 
     /// Deletes the cluster key, unless this node is an administrator again. Blocks on the disk.

@@ -48,6 +48,8 @@ pub(crate) struct Key {
     pub(crate) nar: NarHash,
     /// Set where a cache may get only the bytes that were supplied for it.
     pub(crate) cache: Option<CacheId>,
+    /// The local id of the private cache that an upstream supplies the bytes for.
+    pub(crate) private_cache: Option<u32>,
     pub(crate) manifest: Option<ManifestId>,
 }
 
@@ -57,6 +59,7 @@ impl Key {
             origin,
             nar,
             cache: None,
+            private_cache: None,
             manifest: None,
         }
     }

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use attic_store::{SecretKey, StorePathHash};
+use attic_store::{CacheName, SecretKey, StorePathHash};
 use axum::extract::{Path, Query, Request};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
@@ -221,8 +221,7 @@ async fn destroy(server: Shared, name: Path<String>) -> Reply<CacheView> {
 async fn import_key(server: Shared, name: Path<String>, request: Request) -> Reply<CacheView> {
     let key: KeyImport = server.json(request).await?;
     let (name, secret) = (parse_name(&name)?, Some(parse_secret(&key)?));
-    let replace = move || replace_key(&server.services, &name, secret, key.keep_old_seconds);
-    Ok(Json(blocking(replace).await?.view()))
+    switch_key(&server, name, secret, key.keep_old_seconds).await
 }
 
 async fn rotate_key(server: Shared, name: Path<String>, request: Request) -> Reply<CacheView> {
@@ -232,9 +231,19 @@ async fn rotate_key(server: Shared, name: Path<String>, request: Request) -> Rep
         // The body is optional.
         KeyRotate::default()
     };
-    let name = parse_name(&name)?;
-    let replace = move || replace_key(&server.services, &name, None, rotate.keep_old_seconds);
-    Ok(Json(blocking(replace).await?.view()))
+    switch_key(&server, parse_name(&name)?, None, rotate.keep_old_seconds).await
+}
+
+async fn switch_key(
+    server: &Server,
+    name: CacheName,
+    secret: Option<SecretKey>,
+    keep_old_seconds: Option<u64>,
+) -> Reply<CacheView> {
+    let services = Arc::clone(&server.services);
+    let cache = blocking(move || replace_key(&services, &name, secret, keep_old_seconds)).await?;
+    caches::journal_keys(&server.services).await;
+    Ok(Json(cache.view()))
 }
 
 async fn retire_key(server: Shared, name: Path<String>, request: Request) -> Reply<CacheView> {

@@ -77,9 +77,10 @@ async fn report(
 
 async fn diagnosis(
     server: Shared,
+    caller: Extension<Caller>,
     Path((name, hash)): Path<(String, StorePathHash)>,
 ) -> Reply<Diagnosis> {
-    diagnose(&server.services, server.cache(&name)?, hash)
+    diagnose(&server.services, &caller, server.cache(&name)?, hash)
         .await
         .map(Json)
 }

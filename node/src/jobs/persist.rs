@@ -1,4 +1,4 @@
-//! Saves the addresses and names of peers, and keeps this node's certificate and revocations in its log.
+//! Saves the addresses and names of peers and the backup, and keeps this node's certificate and revocations in its log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,6 +44,7 @@ pub(crate) async fn persist(
                 .writer
                 .append(records.members.take_unlogged())
                 .detach();
+            records.members.update_backup()?;
             Ok::<_, ShareError>(())
         });
         log_failure(saved.await);

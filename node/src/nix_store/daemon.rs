@@ -1,7 +1,6 @@
 //! The four operations of the Nix daemon's protocol that sharing needs. Blocking.
 //!
-//! **Shape**: numbers are 64 bits, little-endian; a text is its length, its bytes, and zeros up to a
-//! multiple of 8. **Source**: `worker-protocol.hh` and `daemon.cc` of Nix.
+//! **Source**: `worker-protocol.hh` and `daemon.cc` of Nix.
 
 use std::io::{self, BufReader, Read, Write};
 use std::net::Shutdown;
@@ -9,58 +8,65 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
-use attic_store::StorePathHash;
+use attic_store::nix_wire::{WireMessage, WireReader};
+use attic_store::{PathInfo, StorePathHash};
 
 use crate::nix_store::entry::{Details, Entry};
 
 /// A connection. It must not be used after an error.
-pub(super) struct Daemon(BufReader<UnixStream>);
+pub(super) struct Daemon<S = UnixStream>(WireReader<BufReader<S>>);
 
 impl Daemon {
     pub(super) fn connect(socket: &Path) -> io::Result<Daemon> {
         let stream = UnixStream::connect(socket)?;
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.set_write_timeout(Some(TIMEOUT))?;
-        let mut daemon = Daemon(BufReader::new(stream));
-        daemon.send(&[CLIENT_MAGIC], "")?;
-        if daemon.number()? != DAEMON_MAGIC {
-            return Err(io::Error::other("not a Nix daemon"));
-        }
-        let version = daemon.number()?;
-        // The zeros decline two obsolete options.
-        daemon.send(&[VERSION, 0, 0], "")?;
-        if version >= SENDS_RELEASE {
-            daemon.text()?;
-        }
-        if version >= SENDS_TRUST {
-            daemon.number()?;
-        }
-        daemon.skip_log()?;
-        Ok(daemon)
+        Daemon::greet(stream)
     }
 
     /// Returns when the daemon's worker has exited, so that a process that waits for the worker's
     /// locks gets them before the next worker does.
     pub(super) fn close(mut self) {
-        let _ = self.0.get_ref().shutdown(Shutdown::Write);
-        let _ = io::copy(&mut self.0, &mut io::sink());
+        let _ = self.0.source.get_ref().shutdown(Shutdown::Write);
+        let _ = io::copy(&mut self.0.source, &mut io::sink());
+    }
+}
+
+impl<S: Read + Write> Daemon<S> {
+    fn greet(stream: S) -> io::Result<Daemon<S>> {
+        let mut daemon = Daemon(WireReader::new(BufReader::new(stream), TEXT_LEN_MAX));
+        daemon.send(WireMessage::default().number(CLIENT_MAGIC))?;
+        if daemon.0.number()? != DAEMON_MAGIC {
+            return Err(io::Error::other("not a Nix daemon"));
+        }
+        let version = daemon.0.number()?;
+        // The zeros decline two obsolete options.
+        daemon.send(WireMessage::default().number(VERSION).number(0).number(0))?;
+        if version >= SENDS_RELEASE {
+            daemon.0.text()?;
+        }
+        if version >= SENDS_TRUST {
+            daemon.0.number()?;
+        }
+        daemon.skip_log()?;
+        Ok(daemon)
     }
 
     /// Keeps Nix from collecting `path` while this connection is open.
     pub(super) fn add_temp_root(&mut self, path: &str) -> io::Result<()> {
         self.call(ADD_TEMP_ROOT, path)?;
-        self.number().map(drop)
+        self.0.number().map(drop)
     }
 
     pub(super) fn all_paths(&mut self) -> io::Result<Vec<String>> {
-        self.send(&[QUERY_ALL_VALID_PATHS], "")?;
+        self.send(WireMessage::default().number(QUERY_ALL_VALID_PATHS))?;
         self.skip_log()?;
-        self.texts()
+        self.0.texts()
     }
 
     pub(super) fn find(&mut self, hash: &StorePathHash) -> io::Result<Option<Details>> {
         self.call(QUERY_PATH_FROM_HASH_PART, &hash.to_string())?;
-        match self.text()? {
+        match self.0.text()? {
             path if path.is_empty() => Ok(None),
             path => self.details(path),
         }
@@ -68,19 +74,19 @@ impl Daemon {
 
     pub(super) fn details(&mut self, path: String) -> io::Result<Option<Details>> {
         self.call(QUERY_PATH_INFO, &path)?;
-        if self.number()? == 0 {
+        if self.0.number()? == 0 {
             return Ok(None);
         }
-        let deriver = self.text()?;
-        let nar_hash = format!("sha256:{}", self.text()?);
-        let references = self.texts()?;
-        let _registered_at = self.number()?;
-        let nar_size = self.number()?;
+        let deriver = self.0.text()?;
+        let nar_hash = format!("sha256:{}", self.0.text()?);
+        let references = self.0.texts()?;
+        let _registered_at = self.0.number()?;
+        let nar_size = self.0.number()?;
         let entry = Entry {
             path,
-            built_here: self.number()? != 0,
-            signatures: self.texts()?.join(" "),
-            content_address: self.text()?,
+            built_here: self.0.number()? != 0,
+            signatures: self.0.texts()?.join(" "),
+            content_address: self.0.text()?,
         };
         Ok(Some(Details {
             entry,
@@ -92,42 +98,50 @@ impl Daemon {
     }
 
     fn call(&mut self, operation: u64, argument: &str) -> io::Result<()> {
-        self.send(&[operation, argument.len() as u64], argument)?;
+        self.send(WireMessage::default().number(operation).text(argument))?;
         self.skip_log()
     }
 
-    fn send(&mut self, numbers: &[u64], text: &str) -> io::Result<()> {
-        let numbers = numbers.iter().flat_map(|number| number.to_le_bytes());
-        let mut bytes: Vec<u8> = numbers.chain(text.bytes()).collect();
-        bytes.resize(bytes.len().next_multiple_of(8), 0);
-        self.0.get_mut().write_all(&bytes)
+    fn send(&mut self, message: WireMessage) -> io::Result<()> {
+        self.0.source.get_mut().write_all(&message.bytes)
     }
 
     fn skip_log(&mut self) -> io::Result<()> {
         loop {
-            match self.number()? {
+            match self.0.number()? {
                 LOG_END => return Ok(()),
-                LOG_LINE => self.text()?,
+                LOG_LINE => self.0.text()?,
                 _ => return Err(io::Error::other("the Nix daemon refused a request")),
             };
         }
     }
+}
 
-    fn number(&mut self) -> io::Result<u64> {
-        let mut bytes = [0; 8];
-        self.0.read_exact(&mut bytes)?;
-        Ok(u64::from_le_bytes(bytes))
+/// Takes `replies` for all that a daemon sends, and makes each kind of request. Returns the details
+/// that it got. For the fuzz target.
+pub(crate) fn replay(replies: &[u8]) -> io::Result<Option<PathInfo>> {
+    let mut daemon = Daemon::greet(Replay(replies))?;
+    daemon.all_paths()?;
+    daemon.add_temp_root("")?;
+    let details = daemon.find(&StorePathHash::from_bytes([0; 20]))?;
+    Ok(details.and_then(|details| details.parse()))
+}
+
+struct Replay<'a>(&'a [u8]);
+
+impl Read for Replay<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.read(buffer)
+    }
+}
+
+impl Write for Replay<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        Ok(bytes.len())
     }
 
-    fn text(&mut self) -> io::Result<String> {
-        let len = usize::from(u16::try_from(self.number()?).map_err(io::Error::other)?);
-        let mut bytes = vec![0; len.next_multiple_of(8)];
-        self.0.read_exact(&mut bytes)?;
-        Ok(String::from_utf8_lossy(&bytes[..len]).into_owned())
-    }
-
-    fn texts(&mut self) -> io::Result<Vec<String>> {
-        (0..self.number()?).map(|_| self.text()).collect()
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 
@@ -143,4 +157,49 @@ const ADD_TEMP_ROOT: u64 = 11;
 const QUERY_ALL_VALID_PATHS: u64 = 23;
 const QUERY_PATH_INFO: u64 = 26;
 const QUERY_PATH_FROM_HASH_PART: u64 = 29;
+const TEXT_LEN_MAX: u32 = 1 << 16;
 const TIMEOUT: Duration = Duration::from_secs(10);
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn the_details_of_a_path_are_read_from_any_version_of_the_daemon(
+            minor in 32..40u64,
+            log in prop::collection::vec(".{0,20}", 0..3),
+            name in "[a-z][a-z0-9.+-]{0,30}",
+            nar_size in 1..u64::MAX,
+            cut in any::<prop::sample::Index>(),
+        ) {
+            let path = format!("/nix/store/{}-{name}", "0".repeat(32));
+            let paths = std::slice::from_ref(&path);
+            let answer = |message: WireMessage| {
+                let logged = log.iter().fold(message, |message, line| message.number(LOG_LINE).text(line));
+                logged.number(LOG_END)
+            };
+            let mut message = WireMessage::default().number(DAEMON_MAGIC).number(256 + minor);
+            if minor >= 33 {
+                message = message.text("2.18.1");
+            }
+            if minor >= 35 {
+                message = message.number(1);
+            }
+            message = answer(answer(message)).texts(paths);
+            message = answer(message).number(1);
+            message = answer(message).text(&path);
+            message = answer(message).number(1).text("").text(&"ab".repeat(32)).texts(paths);
+            let bytes = message.number(0).number(nar_size).number(1).texts(&[]).text("").bytes;
+            let info = replay(&bytes).unwrap().unwrap();
+            prop_assert_eq!((info.path.name(), info.nar_size), (name.as_str(), nar_size));
+            prop_assert!(info.references.contains(&info.path));
+            prop_assert!(replay(&bytes[..cut.index(bytes.len())]).is_err());
+        }
+    }
+}

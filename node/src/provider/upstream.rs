@@ -50,9 +50,8 @@ impl UpstreamProvider {
         let deadline = Instant::now() + WAIT_MAX;
         let room = self.exchange.upload_limit().per_second();
         let (store, room) = (self.local.store.clone(), room.min(CHUNKS_LEN_MAX as u64));
-        let stored = || blocking(move || from_store(&store, pull, room));
         if self.signings.is_granted(from, &pull.nar) {
-            return logged(stored().await)?;
+            return logged(blocking(move || from_store(&store, pull, room)).await)?;
         }
         let cache = self.local.caches.find_shared(&pull.cache);
         let query = NarQuery {
@@ -66,9 +65,17 @@ impl UpstreamProvider {
             return Some(Pulled::Chunks(Vec::new()));
         };
         let nar = found?.nar;
+        let publisher = self.local.publisher.clone();
+        let cache = Arc::clone(&query.cache);
+        let stored = move || {
+            if !publisher.is_readable(&cache, &pull.nar)? {
+                return Ok(None);
+            }
+            from_store(&store, pull, room)
+        };
         let handle = match self.downloads.join(&nar.spec().key, Purpose::Peer) {
             Some(handle) => handle,
-            None => match logged(stored().await)? {
+            None => match logged(blocking(stored).await)? {
                 Some(pulled) => return Some(pulled),
                 None if !self.downloads.can_keep(&nar.spec()).await => return None,
                 None => self.downloads.start_spooled(nar, Purpose::Peer).ok()?,

@@ -19,6 +19,7 @@ use crate::service::Services;
 use crate::service::admins::{all, announce, require_admin, until};
 use crate::service::cluster::Cluster;
 use crate::service::joining::join_with;
+use crate::service::overview::is_shut_out;
 
 pub(crate) fn backup(cluster: &Cluster) -> Result<BackupText, Failure> {
     let mut known = addresses_of_all(&cluster.peers);
@@ -66,6 +67,10 @@ pub(crate) async fn restore(services: &Arc<Services>, text: &str) -> Result<Rest
         None => Some(join(services, &backup).await?),
     };
     let cluster = services.require_cluster()?;
+    if is_shut_out(&cluster) {
+        let message = "the cluster no longer accepts this node: run `attic-node leave`, and restore again under the new id that it then gets";
+        return Err(Failure::new(Kind::Conflict, message));
+    }
     cluster
         .owners
         .member_records

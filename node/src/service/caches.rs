@@ -169,6 +169,9 @@ pub(crate) fn replace_key(
 ) -> Result<Arc<Cache>, Failure> {
     let old_until = keep_old_seconds.map(|seconds| unix_now().saturating_add(seconds));
     let current = find_cache(services, name)?;
+    if let Some(secret) = &secret {
+        refuse_ended(services, &current, &secret.public())?;
+    }
     let shared = own_or_alone(services, &current)?;
     let cache = match &shared {
         Some((id, cluster)) => {
@@ -187,6 +190,32 @@ pub(crate) fn replace_key(
     let signed = services.local.publisher.sign_all(&cache)?;
     tracing::info!(cache = %cache.name, key = cache.public_key().as_ref().map(PublicKey::name), signed, "key replaced");
     Ok(cache)
+}
+
+/// On a keeper, waits until a change of keys is in the bucket, so that a rebuild cannot undo it.
+pub(crate) async fn journal_keys(services: &Services) {
+    if let Some(cluster) = services.cluster.get()
+        && let Some(keeper) = cluster.keeper()
+    {
+        keeper.writer.backlog.journal().await;
+    }
+}
+
+/// The cluster also knows the keys that ended before this node joined.
+fn refuse_ended(services: &Services, cache: &Cache, key: &PublicKey) -> Result<(), CacheError> {
+    if cache.valid_keys(unix_now()).contains(key) {
+        return Ok(());
+    }
+    if let Some((id, cluster)) = services.shared(cache)
+        && let Some(config) = cluster.view.cache(id)
+        && config.has_dropped_key(key)
+    {
+        return Err(CacheError::EndedKey {
+            key: key.name().to_owned(),
+            cache: cache.name.clone(),
+        });
+    }
+    services.local.caches.refuse_ended(key)
 }
 
 /// Ends an old key, which `key` names or is. With `force` also if paths vanish with it.
@@ -233,7 +262,10 @@ pub(crate) async fn retire_key(
                  the members that have them, upgrade the older ones, or go on with --force"
             ),
         )),
-        _ => find_cache(services, name),
+        _ => {
+            journal_keys(services).await;
+            find_cache(services, name)
+        }
     }
 }
 

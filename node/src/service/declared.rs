@@ -9,7 +9,9 @@ use attic_store::SecretKey;
 
 use crate::api::JoinRequest;
 use crate::api::{CachePatch, RetentionPeriod, ticket_cluster};
+use crate::caches::CacheError;
 use crate::config::CacheConfig;
+use crate::local::Local;
 use crate::pasted;
 use crate::service::Services;
 use crate::service::caches::{create_cache, patch_cache, replace_key};
@@ -37,6 +39,12 @@ impl Worker for Declared {
 impl Declared {
     /// Returns whether all is applied. Otherwise the status has the causes.
     pub(crate) async fn apply(&self) -> bool {
+        let closed = self
+            .0
+            .blocking(|services| close_private_caches(&services.local));
+        if let Err(error) = closed.await {
+            tracing::error!(cause = chain(&error), "make a declared cache private");
+        }
         let faults = match self.join_once().await {
             // Caches made now would take the names of the cluster's.
             Err(cause) => vec![format!("mesh.ticket-file: {cause}")],
@@ -77,6 +85,26 @@ impl Declared {
         }
         replace_file(&record, &hash, Secrecy::Public).map_err(|error| chain(&error))
     }
+}
+
+/// Makes the caches private that are declared so, whatever else cannot be applied yet. A cache of the
+/// cluster stays as the cluster has it. Blocks on the disk.
+pub(crate) fn close_private_caches(local: &Local) -> Result<(), CacheError> {
+    let private = CachePatch {
+        public: Some(false),
+        ..CachePatch::default()
+    };
+    for wanted in &local.config.caches {
+        if wanted.public == Some(false)
+            && let Some(cache) = local.caches.find(wanted.name.as_str())
+            && cache.settings.public
+            && cache.settings.shared_as.is_none()
+        {
+            local.caches.patch(&wanted.name, &private, &local.store)?;
+            local.narinfos.clear();
+        }
+    }
+    Ok(())
 }
 
 fn read_ticket(file: &Path) -> Result<String, String> {
@@ -138,15 +166,20 @@ fn apply_cache(services: &Services, wanted: &CacheConfig) -> Result<(), String> 
     // An old key was rotated away on purpose.
     if let Some(secret) = secret.filter(|it| !cache.own_keys.keys().contains(&it.public())) {
         replace_key(services, &wanted.name, Some(secret), None)
-            .map_err(|failure| failure.message)?;
+            .map_err(|failure| format!("key-file: {}", failure.message))?;
     }
     Ok(())
 }
 
 fn read_key(file: &Path) -> Result<SecretKey, String> {
     let text = read_secret(file).map_err(|error| chain(&error))?;
-    let key = pasted::secret_key(&text).and_then(|key| Ok(key.parse()?));
-    key.map_err(|error| format!("{}: {error}", file.display()))
+    let key = pasted::secret_key(&text).and_then(|key| Ok(key.parse::<SecretKey>()?));
+    let key = key.map_err(|error| format!("{}: {error}", file.display()))?;
+    if pasted::has_text_before(key.name(), &text) {
+        let file = file.display();
+        tracing::warn!(%file, name = key.name(), "the text before the name of a key is left out");
+    }
+    Ok(key)
 }
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);

@@ -8,29 +8,37 @@ use attic_store::StorePathHash;
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use crate::api::diagnosis::{Diagnosis, Served};
+use crate::api::diagnosis::{Diagnosis, Served, StoreOffer};
 use crate::api::failure::Failure;
+use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::cluster::query::{Query, Reply};
 use crate::cluster::store_query::{StoreQuery, StoreReply};
 use crate::metrics::Origin;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
+use crate::sys::random::random;
 use crate::sys::task::blocking;
 
 pub(crate) async fn diagnose(
     services: &Arc<Services>,
+    caller: &Caller,
     cache: Arc<Cache>,
     hash: StorePathHash,
 ) -> Result<Diagnosis, Failure> {
-    let (local, here) = (Arc::clone(&services.local), Arc::clone(&cache));
-    let (row, own_store) = blocking(move || {
+    let local = Arc::clone(&services.local);
+    let here = Arc::clone(&cache);
+    let (row, mut own_store) = blocking(move || {
         (
             local.store.path(&here.name, &hash),
             local.nix_store.explain(&local.caches, &here, &hash),
         )
     })
     .await;
+    if *caller != Caller::Admin && matches!(own_store, StoreOffer::NotShared | StoreOffer::Excluded)
+    {
+        own_store = StoreOffer::Absent;
+    }
     let found = match row? {
         Some(row) => Some((Origin::Local, row.info)),
         None => services
@@ -64,18 +72,20 @@ async fn ask_members(
     diagnosis: &mut Diagnosis,
 ) {
     let peers = cluster.peers.clone();
-    let (record, removed, members) = blocking(move || {
-        let others = peers
+    let (record, removed, members, audience) = blocking(move || {
+        let mut members: Vec<NodeId> = peers
             .view
             .members()
-            .into_iter()
-            .map(|it| it.node)
-            .filter(|it| *it != peers.me);
-        let members = peers.audience((cache, hash), others.collect());
+            .iter()
+            .map(|member| member.node)
+            .collect();
+        members.retain(|node| *node != peers.me && peers.view.may_read(*node, cache));
+        let audience = peers.audience((cache, hash), members.clone());
         (
             peers.view.path(cache, &hash),
             peers.view.removal_reason(cache, &hash).is_some(),
             members,
+            audience,
         )
     })
     .await;
@@ -85,13 +95,22 @@ async fn ask_members(
     let absent = holders.filter(|node| !cluster.peers.is_connected(node));
     diagnosis.absent_holders = absent.map(|node| cluster.name_of(node)).collect();
     diagnosis.removed = removed;
-    let query = &Query::Store(StoreQuery::Explain { cache, hash });
+    let audience = &audience;
     let ask = |node: NodeId| async move {
-        let asked = cluster
-            .peers
-            .is_connected(&node)
-            .then(|| query.send(&cluster.peers.network, node));
-        timeout(TIMEOUT, asked?).await.ok()?
+        if !cluster.peers.is_connected(&node) {
+            return None;
+        }
+        // A member that must not learn of a private path is asked about one that nobody has. Leaving
+        // it out would tell the caller that a private cache has the path.
+        let hash = if audience.contains(&node) {
+            hash
+        } else {
+            StorePathHash::from_bytes(random())
+        };
+        let query = Query::Store(StoreQuery::Explain { cache, hash });
+        timeout(TIMEOUT, query.send(&cluster.peers.network, node))
+            .await
+            .ok()?
     };
     let replies = join_all(members.iter().copied().map(ask)).await;
     for (node, reply) in members.into_iter().zip(replies) {

@@ -18,7 +18,9 @@ impl From<CacheError> for Failure {
     fn from(error: CacheError) -> Failure {
         match error {
             CacheError::Absent(_) => Failure::new(Kind::NoSuchCache, error),
-            CacheError::Exists(_) | CacheError::NotEmpty(_) => Failure::new(Kind::Conflict, error),
+            CacheError::Exists(_) | CacheError::NotEmpty(_) | CacheError::EndedKey { .. } => {
+                Failure::new(Kind::Conflict, error)
+            }
             CacheError::Key(_)
             | CacheError::TooManyKeys(_)
             | CacheError::StoreDir(_)

@@ -119,6 +119,11 @@ pub(crate) async fn cluster(services: &Arc<Services>) -> Result<ClusterView, Fai
     })
 }
 
+/// Whether this node is revoked, a member says so, or its log has forked.
+pub(super) fn is_shut_out(cluster: &Cluster) -> bool {
+    revoked(cluster).is_some() || is_forked(cluster)
+}
+
 fn is_forked(cluster: &Cluster) -> bool {
     cluster.view.is_quarantined(cluster.peers.me) || cluster.members.clones.is_running()
 }

@@ -10,13 +10,13 @@
 
 use std::sync::Arc;
 
-use attic_store::StorePathHash;
-
+use attic_store::{CacheName, StorePathHash};
 use tokio_util::sync::DropGuard;
 
 use crate::api::UpstreamStatus;
 use crate::caches::{Cache, Caches};
 use crate::cluster::current::Current;
+use crate::config::Config;
 use crate::local::Local;
 use crate::metrics::{Origin, UpstreamMetrics};
 use crate::source::upstream::delegate::Delegates;
@@ -146,4 +146,26 @@ impl Upstreams {
     pub(crate) fn close(&self) {
         self.lookups.closing.cancel();
     }
+}
+
+/// What the metrics call each upstream. Everybody can read them, so one that the node signs in to, or
+/// that serves only private caches, goes by its place in the configuration.
+pub(crate) fn metric_labels(config: &Config, caches: &Caches) -> Vec<String> {
+    let is_private = |name: &CacheName| match caches.find(name.as_str()) {
+        Some(cache) if !cache.settings.public => true,
+        _ => config
+            .caches
+            .iter()
+            .any(|declared| declared.name == *name && declared.public == Some(false)),
+    };
+    let mut labels = Vec::new();
+    for (place, upstream) in (1..).zip(&config.upstreams) {
+        let is_for_private = !upstream.caches.is_empty() && upstream.caches.iter().all(is_private);
+        labels.push(if upstream.is_private() || is_for_private {
+            format!("private-{place}")
+        } else {
+            upstream.url.to_string()
+        });
+    }
+    labels
 }

@@ -9,6 +9,7 @@
 //! served              empty: a node has served on this directory
 //! caches/<name>.toml  settings of a cache
 //! keys/<name>.key     its secret signing key in Nix's text form, 0600
+//! ended-keys          text: the public keys that have ended
 //! store/              packs and index
 //! queue/              paths that a post-build-hook left to be pushed
 //! cluster/            certificate, keys and logs of its cluster; absent while it is in none
@@ -174,6 +175,11 @@ impl DataDir {
     /// Directory of the caches' secret keys.
     pub fn keys(&self) -> PathBuf {
         self.root.join("keys")
+    }
+
+    /// The public keys that have ended.
+    pub(crate) fn ended_keys(&self) -> PathBuf {
+        self.root.join("ended-keys")
     }
 
     /// Settings of a cache.

@@ -130,3 +130,28 @@ async fn a_path_without_an_escrowed_key_is_not_durable() {
     keeper.member.publish(VAULT, 2, contents).await;
     keeper.until_durable_in(VAULT, path).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rebuild_keeps_the_ends_of_keys() {
+    let keeper = Keeper::founding(MemoryBucket::new()).await;
+    let member = &keeper.member;
+    let (path, _) = member.publish("main", 1, noise("one", 5000)).await;
+    keeper.until_durable_in("main", path).await;
+    let first = member.cache("main").secret.clone().unwrap();
+    member.post("/caches/main/key/rotate", json!({})).await;
+    let for_a_day = json!({ "keep_old_seconds": 86_400 });
+    member.post("/caches/main/key/rotate", for_a_day).await;
+    let retire = json!({ "key": first.public().to_string() });
+    let before = member.post("/caches/main/key/retire", retire).await;
+    assert_eq!(before["retiring_keys"].as_array().unwrap().len(), 1);
+
+    let (rebuilt, _) = keeper.lose().rebuild().await;
+    let after = serde_json::to_value(rebuilt.member.cache("main").view()).unwrap();
+    for field in ["public_key", "old_public_keys", "retiring_keys"] {
+        assert_eq!(after[field], before[field], "{field}");
+    }
+    let import = json!({ "secret_key": first.to_text() });
+    let imported = rebuilt.member.try_post("/caches/main/key/import", import);
+    let refusal = imported.await.unwrap_err();
+    assert!(refusal.contains("has ended"), "{refusal}");
+}

@@ -38,8 +38,8 @@ use crate::tests::world::{Fetcher, available, import, noise, path_info, soon, un
 
 pub(super) struct Member {
     pub(super) services: Arc<Services>,
-    token: String,
-    node: Node,
+    pub(super) token: String,
+    pub(super) node: Node,
     dir: TempDir,
     flags: Vec<(&'static str, &'static str)>,
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use attic_p2p::record::CacheConfig;
 use attic_store::{CacheName, SecretKey, StorePathHash};
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
@@ -15,6 +16,7 @@ use crate::caches::publish::Arrival;
 use crate::cluster::countersign::with_newest_signature;
 use crate::jobs::resign::Scan;
 use crate::jobs::resign::sign_page;
+use crate::service::Services;
 use crate::service::caches::replace_key;
 use crate::service::signing::Publishing;
 use crate::tests::long_paths::references;
@@ -192,4 +194,41 @@ async fn a_key_that_is_retired_during_a_push_does_not_sign() {
         assert_newest_alone("the update");
     });
     push.await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_retired_key_that_an_older_version_imports_is_taken_out_again() {
+    let (founder, member) = (Member::start().await, Member::start().await);
+    founder.admit(&member, "*", &["*"]).await;
+    let id = founder.cache_id("main");
+    member.until_signer(id).await;
+    let first = founder.cache("main").secret.clone().unwrap();
+    let ended = first.public();
+    founder.post("/caches/main/key/rotate", json!({})).await;
+    let retire = json!({ "key": ended.to_string() });
+    founder.post("/caches/main/key/retire", retire).await;
+    let second = founder.cache("main").public_key().unwrap();
+    let has_only_second = |member: &Member| {
+        let view = member.cache("main").view();
+        view.public_key == second.to_string() && view.old_public_keys.is_empty()
+    };
+    until("the member follows", || has_only_second(&member)).await;
+    let version = founder.cluster().view.cache(id).unwrap().version;
+
+    // An older version makes this change without a check.
+    let cluster = founder.cluster();
+    let import = move |_: &Services| {
+        let applier = &cluster.owners.applier;
+        let rotate = |config: &mut CacheConfig| config.rotate_key(first.public(), None);
+        applier.change_cache(id, Some(&first), rotate).unwrap();
+    };
+    founder.work(import).await;
+    for node in [&founder, &member] {
+        until("the key is out of the logs", || {
+            let config = node.cluster().view.cache(id).unwrap();
+            config.version > version && config.public_keys == [second.clone()]
+        })
+        .await;
+        until("the node follows", || has_only_second(node)).await;
+    }
 }

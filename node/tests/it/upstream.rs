@@ -566,3 +566,18 @@ async fn a_stop_ends_downloads() {
     upstream.open();
     assert_eq!(node.download(&sample).await, sample.nar);
 }
+
+#[tokio::test]
+async fn an_upstream_that_only_names_a_private_nar_does_not_get_it_served() {
+    let upstream = Server::start("up-1").await;
+    let node = node_behind(&[&upstream]).await;
+    let secret = Sample::noise("secret", 100_000);
+    node.create_cache("vault", false).await;
+    node.publish("vault", &secret).await;
+    let twin = secret.twin();
+    let narinfo = upstream.narinfo(&twin, &twin.nar, Compression::None);
+    let text = narinfo.print(&StoreDir::default());
+    upstream.put(&twin.narinfo_name(), text.into_bytes());
+    assert!(download_fails(&node, &twin).await);
+    assert!(!upstream.requests("nar/").is_empty());
+}

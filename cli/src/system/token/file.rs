@@ -1,6 +1,5 @@
 //! The netrc file in which a token reaches Nix.
 
-use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -8,7 +7,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 
 use crate::exit::{CliError, Result};
-use crate::files;
+use crate::files::{self, Readers};
 use crate::netrc::Netrc;
 use crate::nix::effect::Settings;
 use crate::nix_conf::SettingsBlock;
@@ -90,7 +89,11 @@ impl NetrcFile {
         }
         // Determinate Nix does not start if a listed file is missing.
         if let Some(text) = &new.0 {
-            write_private(changes, &path, text).map_err(CliError::file("write", &path))?;
+            let written = match token {
+                Some(_) => write_private(changes, &path, text),
+                None => files::write(&path, text, 0o600),
+            };
+            written.map_err(CliError::file("write", &path))?;
             self.set_listed(changes, true)
         } else {
             self.set_listed(changes, false)?;
@@ -120,17 +123,17 @@ impl NetrcFile {
 
 /// A group that may read the file is taken to be meant.
 fn write_private(changes: &Changes, path: &Path, text: &[u8]) -> io::Result<()> {
-    if path
+    let was_open = path
         .metadata()
-        .is_ok_and(|file| file.permissions().mode() & 0o007 != 0)
-    {
-        fs::set_permissions(path, Permissions::from_mode(0o600))?;
+        .is_ok_and(|file| file.permissions().mode() & 0o007 != 0);
+    files::write_secret(path, text, Readers::OwnerAndGroup)?;
+    if was_open {
         changes.ui.warn(format_args!(
             "from now on only its owner can read {}",
             path.display()
         ));
     }
-    files::write(path, text, 0o600)
+    Ok(())
 }
 
 /// The configuration of Determinate Nix with or without `netrc` among its sources.

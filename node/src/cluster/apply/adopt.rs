@@ -78,16 +78,40 @@ impl Applier {
             }
             match (known, self.left_behind(id, &config)?) {
                 (None, Some(left)) => {
+                    let config = self.follow_key_ends(&left, &config)?;
                     let now = self.reattach(&left, &config)?;
                     changed.push((left, now));
                 }
-                (known, _) => {
-                    let both = known.zip(self.adopt(id, &name, &config)?);
-                    changed.extend(both);
+                (Some(known), _) => {
+                    let config = self.follow_key_ends(&known, &config)?;
+                    if let Some(now) = self.adopt(id, &name, &config)? {
+                        changed.push((known, now));
+                    }
                 }
+                (None, None) => drop(self.adopt(id, &name, &config)?),
             }
         }
         Ok(())
+    }
+
+    /// Records which keys of a cache have ended in the cluster. Returns the configuration without
+    /// any key that has ended.
+    fn follow_key_ends(
+        &self,
+        cache: &Cache,
+        config: &CacheConfig,
+    ) -> Result<CacheConfig, CacheError> {
+        let mut ended = cache.own_keys.keys().to_vec();
+        if config.has_history() {
+            // A key can also be missing until concurrent rotations are merged.
+            ended.retain(|key| config.has_dropped_key(key));
+        } else if cache.settings.left.is_none() {
+            ended.retain(|key| !config.public_keys.contains(key));
+        } else {
+            ended.clear();
+        }
+        self.local.caches.note_ended(&cache.name, &ended)?;
+        Ok(self.configs.without_ended_keys(cache, config))
     }
 
     /// The live caches that this node may read, with their cluster-wide names.

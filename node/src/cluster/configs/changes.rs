@@ -20,8 +20,8 @@ use crate::cluster::share_error::ShareError;
 use crate::cluster::writer::Commit;
 
 impl CacheConfigs {
-    /// Merges concurrent changes, and adds the history of keys to caches that an older version made
-    /// here. Does not wait for the log.
+    /// Merges concurrent changes, takes out ended keys that an older version has brought back, and
+    /// adds the history of keys to caches that such a version made here. Does not wait for the log.
     pub(crate) fn merge_configs(&self) -> Result<(), ShareError> {
         for (id, cache) in self.local.caches.shared() {
             let Some(config) = self.view.cache(id).filter(|_| !self.is_changing(id)) else {
@@ -29,6 +29,7 @@ impl CacheConfigs {
             };
             let is_due = if config.has_history() {
                 self.view.directory().merged_cache(id).is_some()
+                    || self.without_ended_keys(&cache, &config) != config
             } else {
                 cache.settings.left.is_none() && self.leads(&config, false)?
             };
@@ -37,6 +38,13 @@ impl CacheConfigs {
             }
         }
         Ok(())
+    }
+
+    /// The configuration without the keys that this node has seen end.
+    pub(crate) fn without_ended_keys(&self, cache: &Cache, config: &CacheConfig) -> CacheConfig {
+        let mut config = config.clone();
+        config.drop_ended_keys(|key| self.local.caches.has_ended(&cache.name, key));
+        config
     }
 
     /// Whether a change by this node is on its way to the log.
@@ -90,6 +98,7 @@ impl CacheConfigs {
             self.copy_local_settings(&cache, &mut next);
         }
         next.begin_history();
+        next = self.without_ended_keys(&cache, &next);
         change(&mut next);
         if next.public_keys.len() > KEYS_MAX + 1 {
             return Err(CacheError::TooManyKeys(next.public_keys.len() - 1).into());
@@ -127,7 +136,7 @@ impl CacheConfigs {
         }
         for key in old.iter().chain(&current) {
             let is_next = Some(key) == current.as_ref() && config.public_keys.first() != Some(key);
-            if is_next || !config.has_had_key(key) {
+            if !config.has_had_key(key) || (is_next && !config.has_dropped_key(key)) {
                 config.version = config.version.saturating_add(1);
                 config.rotate_key(key.clone(), None);
             }

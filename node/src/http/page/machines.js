@@ -15,8 +15,8 @@ const caches = (patterns) => (patterns.includes("*") ? "all" : patterns.join(", 
 
 /** @param {string[]} names */
 const rotations = (names) =>
-  names.length > 0 && h("div", {}, prose("It may know the signing keys of these caches. Replace them:"),
-    snippet(names.map((name) => `attic-node key rotate ${name} --keep-old 7d`).join("\n")));
+  names.length > 0 && h("div", {}, prose("It may know the signing keys of these caches. Quarantine what it may have pushed, then replace them and end each old key:"),
+    snippet(names.map((name) => `attic-node key rotate ${name}\nattic-node key retire ${name} KEY`).join("\n")));
 
 /** @param {Peer} peer @param {(reply: RightsReply) => Promise<void>} done */
 function editRights(peer, done) {

@@ -63,10 +63,17 @@ impl UpstreamNar {
         }
     }
 
-    /// The chunks of the NAR, if another path has brought it here. Blocks.
+    /// The chunks of the NAR, if another path that the cache's readers can read has brought it here. Blocks.
     fn stored_chunks(&self, download: &Download) -> Result<Option<Vec<Block>>, StoreError> {
         let (store, info) = (download.store(), &self.narinfo.info);
         store.hold(&download.lease, [info.nar_hash]);
+        if !self
+            .context
+            .publisher
+            .is_readable(&self.cache, &info.nar_hash)?
+        {
+            return Ok(None);
+        }
         let nar = store.open_nar(&info.nar_hash)?;
         let nar = nar.filter(|nar| nar.row().nar_size == info.nar_size);
         Ok(nar.map(|nar| nar.manifest().chunks().iter().map(Block::stored).collect()))
@@ -95,7 +102,10 @@ impl RemoteNar for UpstreamNar {
     fn spec(&self) -> DownloadSpec {
         let info = &self.narinfo.info;
         DownloadSpec {
-            key: Key::new(Origin::Upstream, info.nar_hash),
+            key: Key {
+                private_cache: (!self.cache.settings.public).then_some(self.cache.id),
+                ..Key::new(Origin::Upstream, info.nar_hash)
+            },
             nar_size: info.nar_size,
             file: None,
             keep_as: Some((self.cache.id, *info.path.hash())),

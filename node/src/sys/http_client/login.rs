@@ -13,6 +13,7 @@ use url::Url;
 use crate::sys::data_dir::read_secret;
 use crate::sys::http_client::error::FetchError;
 use crate::sys::log::chain;
+use crate::sys::netrc;
 use crate::sys::stamp::Stamp;
 use crate::sys::tls::client_config;
 
@@ -97,7 +98,7 @@ impl Login {
                     .host_str()
                     .unwrap_or_default()
                     .trim_matches(['[', ']']);
-                let entry = netrc_entry(&read(file)?, host).ok_or_else(|| {
+                let entry = netrc::credentials(read(file)?.as_bytes(), host).ok_or_else(|| {
                     format!("{} has no password for machine {host}", file.display())
                 })?;
                 header(file, &format!("Basic {}", BASE64.encode(entry.as_bytes())))
@@ -127,78 +128,4 @@ fn header(file: &Path, text: &str) -> Result<Secret, String> {
         .map_err(|_| format!("{} has characters that no token has", file.display()))?;
     value.set_sensitive(true);
     Ok(Secret::Header(value))
-}
-
-/// `login:password` of the first entry that applies to `host`. As in curl, the login may be missing.
-fn netrc_entry(text: &str, host: &str) -> Option<String> {
-    let lines = text
-        .lines()
-        .filter(|line| !line.trim_start().starts_with('#'));
-    let mut words = lines.flat_map(netrc_words);
-    let (mut applies, mut login, mut password) = (false, String::new(), None);
-    while let Some(word) = words.next() {
-        match &*word {
-            "machine" | "default" if password.is_some() => break,
-            "machine" => {
-                (applies, login) = (words.next()?.eq_ignore_ascii_case(host), String::new())
-            }
-            "default" => (applies, login) = (true, String::new()),
-            "login" => login = words.next()?,
-            "password" => password = words.next().filter(|_| applies),
-            _ => {}
-        }
-    }
-    Some(format!("{login}:{}", password?))
-}
-
-/// A word in double quotes may have spaces, and a backslash before a quote.
-fn netrc_words(line: &str) -> Vec<String> {
-    let (mut words, mut chars) = (Vec::new(), line.chars());
-    while let Some(first) = chars.find(|c| !c.is_whitespace()) {
-        let is_quoted = first == '"';
-        let mut word = String::from_iter((!is_quoted).then_some(first));
-        while let Some(c) = chars.next().filter(|c| {
-            if is_quoted {
-                *c != '"'
-            } else {
-                !c.is_whitespace()
-            }
-        }) {
-            word.extend(if is_quoted && c == '\\' {
-                chars.next()
-            } else {
-                Some(c)
-            });
-        }
-        words.push(word);
-    }
-    words
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_first_entry_of_the_host_counts() {
-        for (text, entry) in [
-            ("machine host password p", Some(":p")),
-            (
-                "machine other login a password b\r\nmachine HOST\r\n\tpassword p login me\r\nmachine host password q",
-                Some("me:p"),
-            ),
-            (
-                "machine other login a password machine\ndefault password p",
-                Some(":p"),
-            ),
-            (
-                r#"machine host login me password "a \"b\"""#,
-                Some(r#"me:a "b""#),
-            ),
-            ("# machine host password p\nmachine other password q", None),
-            ("machine host login me", None),
-        ] {
-            assert_eq!(netrc_entry(text, "host").as_deref(), entry, "{text}");
-        }
-    }
 }

@@ -1,0 +1,14 @@
+//! The build hook loses no byte, and the daemon's output and derivations are read alike in any form.
+//!
+//! In `cli/`: `cargo +nightly fuzz run nix_output`.
+
+#![no_main]
+
+use attic_node_cli::fuzz;
+use libfuzzer_sys::fuzz_target;
+
+fuzz_target!(|bytes: &[u8]| {
+    fuzz::hook_input(bytes);
+    fuzz::daemon_output(bytes);
+    fuzz::derivation(bytes);
+});

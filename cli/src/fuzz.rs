@@ -1,0 +1,49 @@
+//! Parsers of what Nix sends, exposed for the fuzz target in `cli/fuzz`.
+//!
+//! Each function panics if an invariant is violated.
+
+use std::io::Read;
+
+use crate::build_hook::protocol::Input;
+use crate::nix::daemon_proxy::Builds;
+use crate::nix::derivation::{is_substitutable_by_inputs, outputs};
+
+/// However much the build hook understands, Nix's own hook can get every byte.
+pub fn hook_input(bytes: &[u8]) {
+    let mut input = Input::new(bytes);
+    let mut kept = Vec::new();
+    if input.settings().is_some() {
+        kept.extend(input.take());
+        while input.request().is_some() {
+            kept.extend(input.take());
+        }
+    }
+    input
+        .rest()
+        .read_to_end(&mut kept)
+        .expect("bytes in memory");
+    assert_eq!(kept, bytes);
+}
+
+/// The builds that `exec` sees do not depend on how the daemon's bytes are cut.
+pub fn daemon_output(bytes: &[u8]) {
+    let scan = |piece_len: usize| {
+        let mut builds = Builds::default();
+        let mut ended = Vec::new();
+        for piece in bytes.chunks(piece_len) {
+            builds.scan(piece, |path| ended.push(path));
+        }
+        (builds, ended)
+    };
+    assert_eq!(scan(13), scan(usize::MAX));
+}
+
+/// An output is a quoted part of the derivation's first list.
+pub fn derivation(bytes: &[u8]) {
+    let text = String::from_utf8_lossy(bytes);
+    is_substitutable_by_inputs(&text);
+    for path in outputs(&text) {
+        assert!(!path.is_empty() && !path.contains(['"', ']']));
+        assert!(text.contains(&format!("\"{path}")));
+    }
+}

@@ -1,0 +1,116 @@
+//! The keys that have ended. No cache takes one of them again, under any name.
+//!
+//! The list outlives the caches, because the configuration declares a destroyed cache again.
+//!
+//! **Shape** of the file: lines with the name of a cache, a space and a public key.
+
+use attic_store::{CacheName, PublicKey};
+
+use crate::caches::{CacheError, Caches};
+use crate::sys::clock::unix_now;
+use crate::sys::data_dir::{DataDir, FileError, Secrecy, read_list, replace_file};
+use crate::sys::log::chain;
+
+/// A key, and the cache in which it has ended.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct EndedKey {
+    cache: CacheName,
+    key: PublicKey,
+}
+
+impl Caches {
+    /// Whether `key` has ended in this cache.
+    pub(crate) fn has_ended(&self, name: &CacheName, key: &PublicKey) -> bool {
+        let ended = self.ended_keys.read();
+        ended
+            .iter()
+            .any(|ended| ended.cache == *name && ended.key.as_bytes() == key.as_bytes())
+    }
+
+    /// Refuses a key that has ended in any cache, or whose end date has passed.
+    pub(crate) fn refuse_ended(&self, key: &PublicKey) -> Result<(), CacheError> {
+        let mut ended = self.ended_keys.read().clone();
+        for cache in self.snapshot().values() {
+            for key in cache.settings.keys_due(unix_now()) {
+                let cache = cache.name.clone();
+                ended.push(EndedKey { cache, key });
+            }
+        }
+        match ended
+            .into_iter()
+            .find(|ended| ended.key.as_bytes() == key.as_bytes())
+        {
+            Some(ended) => Err(CacheError::EndedKey {
+                key: ended.key.name().to_owned(),
+                cache: ended.cache,
+            }),
+            None => Ok(()),
+        }
+    }
+
+    /// Records the end of keys. Call it before the settings lose them, so that a crash forgets none.
+    pub(crate) fn note_ended(&self, name: &CacheName, keys: &[PublicKey]) -> Result<(), FileError> {
+        self.change_ended(|all| {
+            for key in keys {
+                let ended = EndedKey {
+                    cache: name.clone(),
+                    key: key.clone(),
+                };
+                if !all.contains(&ended) {
+                    all.push(ended);
+                }
+            }
+        })
+    }
+
+    pub(super) fn rename_ended(&self, from: &CacheName, to: &CacheName) -> Result<(), FileError> {
+        self.change_ended(|all| {
+            for ended in all.iter_mut().filter(|ended| ended.cache == *from) {
+                ended.cache = to.clone();
+            }
+        })
+    }
+
+    fn change_ended(&self, change: impl FnOnce(&mut Vec<EndedKey>)) -> Result<(), FileError> {
+        let mut all = self.ended_keys.write();
+        let mut next = all.clone();
+        change(&mut next);
+        if next != *all {
+            let text: String = next
+                .iter()
+                .map(|ended| format!("{} {}\n", ended.cache, ended.key))
+                .collect();
+            replace_file(&self.dir.ended_keys(), &text, Secrecy::Public)?;
+            *all = next;
+        }
+        Ok(())
+    }
+}
+
+/// Damage is logged and does not keep the node from starting: the settings still lack these keys.
+pub(super) fn read(dir: &DataDir) -> Result<Vec<EndedKey>, FileError> {
+    let text = match read_list(&dir.ended_keys()) {
+        Err(error) if error.is_not_found() => return Ok(Vec::new()),
+        Err(error) if error.is_damage() => {
+            tracing::warn!(cause = chain(&error), "read the list of ended keys");
+            return Ok(Vec::new());
+        }
+        text => text?,
+    };
+    let mut all = Vec::new();
+    for line in text.lines() {
+        match parse(line) {
+            Some(ended) => all.push(ended),
+            None => tracing::warn!(line, "the list of ended keys has a damaged line"),
+        }
+    }
+    Ok(all)
+}
+
+fn parse(line: &str) -> Option<EndedKey> {
+    let (cache, key) = line.trim().split_once(' ')?;
+    Some(EndedKey {
+        cache: cache.parse().ok()?,
+        key: key.parse().ok()?,
+    })
+}

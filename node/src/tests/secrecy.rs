@@ -1,0 +1,494 @@
+//! A caller without rights gets the same answers with and without private data.
+//!
+//! The routes come from the router and the queries from their type, so that a new one is either
+//! covered or fails these tests.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use attic_p2p::builds::claims::Report;
+use attic_p2p::ids::CacheId;
+use attic_p2p::record::NarTag;
+use attic_store::StorePathHash;
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::{TcpStream, UnixStream};
+
+use crate::caches::nar_file::NarFile;
+use crate::cluster::build::Build;
+use crate::cluster::query::{KeepRequest, Pull, PushedBy, Query, SecretText, SignRequest};
+use crate::cluster::store_query::StoreQuery;
+use crate::exchange::announced::AnnouncedNar;
+use crate::http::state::Server;
+use crate::http::{Endpoint, Socket};
+use crate::tests::private::Member;
+use crate::tests::world::{noise, until};
+
+const VAULT: &str = "geheimfach-7q";
+const PIN: &str = "geheimnadel-3k";
+const SUBJECT: &str = "geheimbote-9z";
+const LOG: &str = "log/11111111111111111111111111111111-geheimplan.drv";
+
+/// Routes whose numbers are totals without names, or change by themselves. Everything but the
+/// digits must be the same.
+const TOTALS: [&str; 3] = ["/metrics", "/_node/v1/status", "/_node/v1/about"];
+/// Routes that answer with random values or the free space, and the fields that hold them. `None`
+/// is the whole body.
+const VARYING: [(&str, Option<&[&str]>); 2] = [
+    ("/_node/v1/push", Some(&["session", "room"])),
+    ("/_node/v1/caches/main/sample", None),
+];
+
+/// The private data, as a caller who guesses right would name it.
+struct Secret {
+    path: StorePathHash,
+    nar: AnnouncedNar,
+    chunk_ids: Vec<u8>,
+}
+
+impl Secret {
+    /// Computes the hashes on a node of its own.
+    async fn new() -> Secret {
+        let other = Member::start().await;
+        let (path, nar) = other.publish("main", 1, Secret::contents()).await;
+        let manifest = other.services.local.store.manifest(&nar.nar).unwrap();
+        let ids = manifest
+            .unwrap()
+            .chunks()
+            .iter()
+            .map(|it| it.id)
+            .collect::<Vec<_>>();
+        Secret {
+            path,
+            nar,
+            chunk_ids: ids.iter().flat_map(|id| *id.as_bytes()).collect(),
+        }
+    }
+
+    fn contents() -> Vec<u8> {
+        noise("secret", 300_000)
+    }
+
+    /// Makes a private cache with a path, a pin, a log and a token.
+    async fn add_to(&self, member: &Member) -> CacheId {
+        let create = json!({ "name": VAULT, "settings": { "public": false } });
+        member.post("/caches", create).await;
+        member.publish(VAULT, 1, Secret::contents()).await;
+        let store = &member.services.local.store;
+        store
+            .put_blob(&VAULT.parse().unwrap(), LOG, b"built")
+            .unwrap();
+        let rights = json!({ VAULT: { "r": 1 } });
+        let token = json!({ "subject": SUBJECT, "validity_seconds": 600, "caches": rights });
+        member.post("/tokens", token).await;
+        let path = store.path(&VAULT.parse().unwrap(), &self.path).unwrap();
+        let pin = json!({ "path": path.unwrap().info.path });
+        let target = format!("/_node/v1/caches/{VAULT}/pins/{PIN}");
+        let pinned = Caller::admin(member)
+            .send(&Call::json("PUT", &target, &pin))
+            .await;
+        assert!(pinned.starts_with("HTTP/1.1 200"), "{pinned}");
+        member.cache_id(VAULT)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Call {
+    method: &'static str,
+    target: String,
+    body: Vec<u8>,
+}
+
+impl Call {
+    fn json(method: &'static str, target: &str, body: &Value) -> Call {
+        Call {
+            method,
+            target: target.to_owned(),
+            body: body.to_string().into_bytes(),
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
+enum Caller {
+    Tcp(SocketAddr, Option<String>),
+    Guest(PathBuf),
+}
+
+impl Caller {
+    fn admin(member: &Member) -> Caller {
+        Caller::Tcp(member.node.tcp_address(), Some(member.token.clone()))
+    }
+
+    async fn with_rights_on_main(member: &Member, rights: Value) -> Caller {
+        let caches = json!({ "main": rights });
+        let create = json!({ "subject": "client", "validity_seconds": 600, "caches": caches });
+        let created = member.post("/tokens", create).await;
+        let token = created["token"].as_str().unwrap().to_owned();
+        Caller::Tcp(member.node.tcp_address(), Some(token))
+    }
+
+    /// Returns the whole response.
+    async fn send(&self, call: &Call) -> String {
+        let mut head = format!(
+            "{} {} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\
+             Content-Type: application/json\r\nContent-Length: {}\r\n",
+            call.method,
+            call.target,
+            call.body.len()
+        );
+        if let Caller::Tcp(_, Some(token)) = self {
+            head += &format!("Authorization: Bearer {token}\r\n");
+        }
+        let request = [head.as_bytes(), b"\r\n", &call.body].concat();
+        match self {
+            Caller::Tcp(address, _) => {
+                exchange(TcpStream::connect(address).await.unwrap(), &request).await
+            }
+            Caller::Guest(path) => {
+                exchange(UnixStream::connect(path).await.unwrap(), &request).await
+            }
+        }
+    }
+
+    async fn send_all(&self, calls: &BTreeSet<Call>) -> BTreeMap<Call, String> {
+        let answers = calls
+            .iter()
+            .map(|call| async move { (call.clone(), self.send(call).await) });
+        stream::iter(answers).buffered(4).collect().await
+    }
+}
+
+async fn exchange(mut stream: impl AsyncRead + AsyncWrite + Unpin, request: &[u8]) -> String {
+    stream.write_all(request).await.unwrap();
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).await.unwrap();
+    String::from_utf8_lossy(&response).into_owned()
+}
+
+/// axum has no list of a router's paths, but `Debug` shows them.
+fn routes(member: &Member) -> BTreeSet<String> {
+    let endpoint = Endpoint::new(&Server::new(&member.services), Socket::Tcp, None);
+    let shown = format!("{:?}", endpoint.routes);
+    let quoted = shown.split('"').skip(1).step_by(2);
+    let routes: BTreeSet<String> = quoted
+        .filter(|text| text.starts_with('/') && !text.contains("{*"))
+        .map(str::to_owned)
+        .collect();
+    for known in ["/metrics", "/_api/v1/upload-path", "/_node/v1/push"] {
+        assert!(routes.contains(known), "{known} is not in {routes:?}");
+    }
+    routes
+}
+
+/// Every method on every route and object, naming the private data in every way that fits.
+fn calls(member: &Member, secret: &Secret, session: &str) -> BTreeSet<Call> {
+    let hash = secret.path;
+    let file = NarFile::canonical(&secret.nar.nar);
+    let objects = [
+        "nix-cache-info".to_owned(),
+        "attic-cache-info".to_owned(),
+        format!("{hash}.narinfo"),
+        format!("{hash}.ls"),
+        format!("nar/{hash}.nar"),
+        format!("nar/{file}"),
+        format!("nar/{file}?hash={hash}"),
+        LOG.to_owned(),
+    ];
+    let mut targets = routes(member);
+    targets.extend(objects.map(|object| format!("/{{name}}/{object}")));
+    targets.insert(format!("/_node/v1/caches/{{name}}/search?q={hash}"));
+
+    let mut calls = BTreeSet::new();
+    for cache in ["main", VAULT] {
+        let planned = json!([{ "hash": hash, "nar_hash": secret.nar.nar }]);
+        let bodies = [
+            json!({ "name": VAULT }).to_string().into_bytes(),
+            json!({ "cache": cache, "paths": planned })
+                .to_string()
+                .into_bytes(),
+            json!({ "cache": cache, "store_path_hashes": [hash] })
+                .to_string()
+                .into_bytes(),
+            secret.chunk_ids.clone(),
+        ];
+        for route in &targets {
+            let target = route
+                .replace("{name}", cache)
+                .replace("{cache}", cache)
+                .replace("{hash}", &hash.to_string())
+                .replace("{path}", &hash.to_string())
+                .replace("{pin}", PIN)
+                .replace("{session}", session)
+                .replace("{node}", &member.cluster().peers.me.to_string());
+            assert!(!target.contains('{'), "{route} has an unknown parameter");
+            let call = |method, body| Call {
+                method,
+                target: target.clone(),
+                body,
+            };
+            calls.extend(["GET", "HEAD", "PATCH"].map(|method| call(method, Vec::new())));
+            // This would end the session that the other requests use.
+            if !route.ends_with("{session}") {
+                calls.insert(call("DELETE", Vec::new()));
+            }
+            calls.insert(call("PUT", bodies[0].clone()));
+            calls.extend(bodies.iter().map(|body| call("POST", body.clone())));
+        }
+    }
+    calls
+}
+
+/// The part of a response that must not depend on private data.
+fn comparable(call: &Call, response: &str) -> String {
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
+    let status = head.lines().next().unwrap();
+    if !status.contains(" 200 ") {
+        return without_date(response);
+    }
+    if TOTALS.contains(&call.target.as_str()) {
+        let without_digits = |line: &str| line.replace(|it: char| it.is_ascii_digit(), "");
+        let lines = body.lines().map(without_digits);
+        // Metrics come in any order.
+        return Vec::from_iter(BTreeSet::from_iter(lines)).join("\n");
+    }
+    match VARYING.iter().find(|(target, _)| *target == call.target) {
+        None => without_date(response),
+        Some((_, None)) => status.to_owned(),
+        Some((_, Some(fields))) => {
+            let mut reply: serde_json::Map<String, Value> = serde_json::from_str(body).unwrap();
+            reply.retain(|field, _| !fields.contains(&field.as_str()));
+            Value::from(reply).to_string()
+        }
+    }
+}
+
+fn without_date(response: &str) -> String {
+    let lines = response.lines().filter(|line| !line.starts_with("date: "));
+    Vec::from_iter(lines).join("\n")
+}
+
+/// Fails if the response names private data that the request did not.
+fn check_names_nothing(call: &Call, response: &str, secret: &Secret) {
+    let request = format!("{} {}", call.target, String::from_utf8_lossy(&call.body));
+    let path = secret.path.to_string();
+    let nar = secret.nar.nar.to_string();
+    for name in [VAULT, PIN, SUBJECT, "geheimplan", &path, &nar] {
+        let is_told = response.contains(name) && !request.contains(name);
+        assert!(!is_told, "{request} tells {name}: {response}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_route_answers_the_same_with_and_without_private_data() {
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("guest.sock");
+    let flag = socket.to_str().unwrap().to_owned().leak();
+    let member = Member::with(&[("http.guest-socket", flag)]).await;
+    member.post("/cluster/init", json!({})).await;
+    member.publish("main", 2, noise("open", 5000)).await;
+    let secret = Secret::new().await;
+
+    let pusher = Caller::with_rights_on_main(&member, json!({ "r": 1, "w": 1 })).await;
+    let planned = json!([{ "hash": secret.path, "nar_hash": secret.nar.nar }]);
+    let plan = json!({ "cache": "main", "paths": planned });
+    let opened = pusher
+        .send(&Call::json("POST", "/_node/v1/push", &plan))
+        .await;
+    let opened: Value = serde_json::from_str(opened.split_once("\r\n\r\n").unwrap().1).unwrap();
+    let calls = calls(&member, &secret, opened["session"]["id"].as_str().unwrap());
+    let callers = [
+        Caller::Tcp(member.node.tcp_address(), None),
+        Caller::Guest(socket),
+        Caller::with_rights_on_main(&member, json!({ "r": 1 })).await,
+        pusher,
+    ];
+    let mut before = Vec::new();
+    for caller in &callers {
+        before.push(caller.send_all(&calls).await);
+    }
+
+    secret.add_to(&member).await;
+    let mut differences = Vec::new();
+    for (caller, before) in callers.iter().zip(before) {
+        for (call, after) in caller.send_all(&calls).await {
+            check_names_nothing(&call, &after, &secret);
+            let before = comparable(&call, &before[&call]);
+            let after = comparable(&call, &after);
+            if before != after {
+                let Call { method, target, .. } = call;
+                differences.push(format!("{caller:?}: {method} {target}\n{before}\n{after}"));
+            }
+        }
+    }
+    assert!(differences.is_empty(), "{}", differences.join("\n\n"));
+
+    // The requests do name the data.
+    let reads = calls.into_iter().filter(|call| call.method == "GET");
+    let reads = reads.filter(|call| call.target.starts_with(&format!("/{VAULT}/")));
+    for (call, response) in Caller::admin(&member).send_all(&reads.collect()).await {
+        assert!(response.starts_with("HTTP/1.1 200"), "{call:?}: {response}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_owner_of_a_member_without_rights_is_told_no_private_name() {
+    let (founder, outsider) = (Member::start().await, Member::start().await);
+    founder.admit(&outsider, "main", &["main"]).await;
+    let secret = Secret::new().await;
+    secret.add_to(&founder).await;
+    let (later, _) = founder.publish("main", 2, noise("open", 5000)).await;
+    outsider.until_known(founder.cache_id("main"), &later).await;
+
+    let mut reads = calls(&outsider, &secret, "none");
+    reads.retain(|call| call.method == "GET");
+    for (call, response) in Caller::admin(&outsider).send_all(&reads).await {
+        check_names_nothing(&call, &response, &secret);
+    }
+}
+
+/// One query of each kind about the private data, as if it were in `cache`.
+fn queries(cache: CacheId, secret: &Secret, token: &str) -> Vec<Query> {
+    let hash = secret.path;
+    let nar = secret.nar.nar;
+    let hashes = || vec![hash];
+    let keep = |is_handover| KeepRequest {
+        cache,
+        builds: vec![Build {
+            hash,
+            nar: NarTag::of(&nar),
+        }],
+        is_handover,
+        frontiers: Vec::new(),
+    };
+    vec![
+        Query::Paths {
+            cache,
+            hashes: hashes(),
+        },
+        Query::Hold {
+            cache,
+            hashes: hashes(),
+        },
+        Query::Promise {
+            cache,
+            hashes: hashes(),
+        },
+        Query::Vouch {
+            cache,
+            hashes: hashes(),
+        },
+        Query::Keep(keep(false)),
+        Query::Keep(keep(true)),
+        Query::Pull(Pull {
+            cache,
+            hash,
+            nar,
+            from: 0,
+        }),
+        Query::Blob {
+            cache,
+            key: LOG.to_owned(),
+        },
+        Query::PushedBy(PushedBy {
+            cache,
+            subject: SUBJECT.to_owned(),
+            after: None,
+        }),
+        Query::Sign(SignRequest {
+            cache,
+            token: serde_json::from_value(json!(token)).unwrap(),
+            path: Bytes::from_static(&[0; 32]),
+            replaces: false,
+        }),
+        Query::PathToSign([0; 32]),
+        Query::Claims(Report {
+            cache: Some(cache),
+            ..Report::default()
+        }),
+        Query::Store(StoreQuery::Changed),
+        Query::Store(StoreQuery::Offer),
+        Query::Store(StoreQuery::Filter {
+            name: [0; 32],
+            piece: 0,
+        }),
+        Query::Store(StoreQuery::Path { cache, hash }),
+        Query::Store(StoreQuery::Nar {
+            cache,
+            hash,
+            nar,
+            piece: 0,
+        }),
+        Query::Store(StoreQuery::Explain { cache, hash }),
+        Query::Renew {
+            certificate: Bytes::new(),
+        },
+        Query::Redeem(SecretText(String::new())),
+        Query::Damaged(Vec::new()),
+        Query::Peers,
+        Query::ClusterKey,
+        Query::IsAdmin,
+        Query::IsLeaving,
+    ]
+}
+
+/// Queries whose answers may differ. `Sync` brings the encrypted records, whose number, size, time
+/// and author security.md lists. `Clock` is the time.
+const QUERIES_THAT_DIFFER: [&str; 2] = ["Sync", "Clock"];
+
+/// serde lists the variants of an enum when it meets an unknown one.
+fn variants<T: DeserializeOwned + std::fmt::Debug>() -> Vec<String> {
+    let error = serde_json::from_str::<T>("\"?\"").unwrap_err().to_string();
+    let (_, expected) = error.split_once("expected one of").unwrap();
+    let names = expected.split('`').skip(1).step_by(2);
+    names.map(str::to_owned).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_query_is_answered_the_same_with_and_without_private_data() {
+    let (founder, outsider) = (Member::start().await, Member::start().await);
+    founder.admit(&outsider, "main", &["main"]).await;
+    let main = founder.cache_id("main");
+    let may_read = || {
+        founder
+            .cluster()
+            .view
+            .may_read(outsider.cluster().peers.me, main)
+    };
+    until("the outsider may read the public cache", may_read).await;
+    let secret = Secret::new().await;
+    let answers = async |vault| {
+        let mut answers = Vec::new();
+        for cache in [main, vault] {
+            for query in queries(cache, &secret, &outsider.token) {
+                let network = &outsider.cluster().peers.network;
+                let reply = query.send(network, founder.cluster().peers.me).await;
+                answers.push((query, reply));
+            }
+        }
+        answers
+    };
+
+    let before = answers(CacheId::from_bytes([9; 16])).await;
+    let after = answers(secret.add_to(&founder).await).await;
+    for ((query, before), (_, after)) in before.iter().zip(&after) {
+        assert_eq!(before, after, "{query:?}");
+    }
+
+    let mut covered = BTreeSet::from(QUERIES_THAT_DIFFER.map(str::to_owned));
+    for (query, _) in &after {
+        let shown = format!("{query:?}");
+        let mut words = shown.split(|it: char| !it.is_alphanumeric());
+        covered.extend(words.next().map(str::to_owned));
+        if let Query::Store(_) = query {
+            covered.extend(words.next().map(str::to_owned));
+        }
+    }
+    for variant in [variants::<Query>(), variants::<StoreQuery>()].concat() {
+        assert!(covered.contains(&variant), "no query of kind {variant}");
+    }
+}
