@@ -1,10 +1,12 @@
 //! Backups, and the way out after a theft.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::process::Command;
 
 use testnet::cluster::Cluster;
-use testnet::program::until;
+use testnet::node::TestNode;
+use testnet::program::{run, until};
 use testnet::sys::temp_dir;
 
 use super::admins::{has_cluster_key, key_names};
@@ -93,4 +95,23 @@ fn refounding_carries_paths_and_pins_over_under_new_keys() {
         .run_ok(&["pin", "list", "main"])
         .prints("release");
     cluster[newcomer].run(&["cache", "info", "own"]).fails();
+}
+
+#[test]
+fn a_backup_is_written_over_no_pipe_and_into_no_readable_file() {
+    let node = TestNode::founding("");
+    let dir = temp_dir();
+    let pipe = dir.path().join("pipe");
+    run(Command::new("mkfifo").arg(&pipe)).succeeds();
+    let refused = node.run(&["cluster", "backup", pipe.to_str().unwrap()]);
+    refused.fails().prints("a device or a pipe");
+    assert!(pipe.metadata().unwrap().file_type().is_fifo());
+
+    let file = dir.path().join("readable");
+    fs::write(&file, "").unwrap();
+    fs::set_permissions(&file, fs::Permissions::from_mode(0o644)).unwrap();
+    let opened_before = fs::File::open(&file).unwrap();
+    node.run_ok(&["cluster", "backup", file.to_str().unwrap()]);
+    assert_eq!(opened_before.metadata().unwrap().len(), 0);
+    assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
 }

@@ -64,3 +64,43 @@ fn tables_make_and_change_caches_and_destroy_none() {
         assert_eq!(cache["old_public_keys"][0], first.public);
     }
 }
+
+#[test]
+fn a_retired_key_does_not_return_from_its_file() {
+    let key = KeyPair::generate("team-1");
+    let file = key.secret_file();
+    let table = format!("[[cache]]\nname = \"team\"\nkey-file = {file:?}\n");
+    for is_in_cluster in [false, true] {
+        let mut node = TestNode::with_config(&table);
+        if is_in_cluster {
+            node.run_ok(&["cluster", "init"]);
+        }
+        node.run_ok(&["key", "rotate", "team", "--no-confirm"]);
+        node.run_ok(&["key", "retire", "team", "team-1", "--no-confirm"]);
+        let new = node.public_key("team");
+        node.crash_and_restart();
+        until("the key file to be reported", || {
+            node.run(&["status"]).stdout.contains("has ended")
+        });
+        let cache = node.cli().json(&["cache", "info", "team"]);
+        assert_eq!(cache["public_key"], new);
+        assert_eq!(cache["old_public_keys"], serde_json::json!([]));
+    }
+}
+
+#[test]
+fn a_cache_becomes_private_while_other_files_are_missing() {
+    let dir = temp_dir();
+    let missing = dir.path().join("missing");
+    let table = "[[cache]]\nname = \"main\"\npublic = false\n";
+    for config in [
+        format!("{table}key-file = {missing:?}"),
+        format!("[mesh]\nticket-file = {missing:?}\n{table}"),
+    ] {
+        let mut node = TestNode::start();
+        assert_eq!(node.get("/main/nix-cache-info").status, 200);
+        node.configure(&config);
+        node.crash_and_restart();
+        assert_eq!(node.get("/main/nix-cache-info").status, 404, "{config}");
+    }
+}

@@ -10,6 +10,7 @@ use testnet::nix::random_path;
 use testnet::program::{soon, until};
 use testnet::sys::temp_dir;
 
+use super::admins::has_cluster_key;
 use super::{all_answer, all_keep_answering, realise, spread};
 use crate::support::narinfo_status;
 
@@ -124,6 +125,14 @@ fn a_revoked_node_reports_it_and_can_rejoin_under_a_new_id() {
     cluster[0].start_again();
     cluster[1].start_again();
     cluster.wait_connected(&[0, 1]);
+
+    let dir = temp_dir();
+    let backup = dir.path().join("backup");
+    let backup = backup.to_str().unwrap();
+    cluster[0].run_ok(&["cluster", "backup", backup]);
+    let restored = cluster[2].run(&["cluster", "restore", backup]);
+    restored.fails().prints("no longer accepts this node");
+    assert!(!has_cluster_key(&cluster[2]));
 
     let ticket = cluster.invite(0, &["--write", "main"]);
     let leave = ["leave", "--no-confirm"];

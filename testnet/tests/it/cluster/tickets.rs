@@ -1,10 +1,12 @@
 //! A bad ticket is refused with a specific error.
 
 use std::collections::BTreeSet;
+use std::fs;
+use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
 use testnet::cluster::Cluster;
-use testnet::program::until;
+use testnet::program::{start_reading, until};
 
 /// Asserts that node 1 cannot join with this ticket. Returns the error line.
 #[track_caller]
@@ -87,4 +89,33 @@ fn open_tickets_are_taken_by_every_member_counted_ones_by_issuers() {
     cluster.join(late, &open).succeeds();
     cluster.join(later, &open).succeeds();
     cluster.wait_connected(&[1, late, later]);
+}
+
+#[test]
+fn a_ticket_is_read_from_a_named_pipe() {
+    let cluster = Cluster::new(3);
+    for (node, name) in [(1, "-"), (2, "/dev/stdin")] {
+        let (reader, mut writer) = io::pipe().unwrap();
+        writeln!(writer, "{}", cluster.invite(0, &[])).unwrap();
+        drop(writer);
+        let mut join = cluster[node].cli().command(&["join", name]);
+        start_reading(&mut join, reader.into()).wait().succeeds();
+    }
+    cluster.wait_connected(&[0, 1, 2]);
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_ticket_does_not_stay_in_the_process_list() {
+    let cluster = Cluster::new(2);
+    let ticket = cluster.invite(0, &[]);
+    cluster[1].freeze();
+    let join = cluster[1].cli().start(&["join", &ticket]);
+    let file = format!("/proc/{}/cmdline", join.pid().as_raw_nonzero());
+    until("the ticket to be replaced", || {
+        let shown = fs::read_to_string(&file).unwrap();
+        shown.contains("join\0/dev/fd/") && !shown.contains(&ticket)
+    });
+    cluster[1].thaw();
+    join.wait().succeeds();
 }

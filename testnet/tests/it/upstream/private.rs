@@ -82,6 +82,9 @@ fn a_password_passes_a_proxy_and_follows_its_file() {
     assert_eq!(narinfo_status(&node, &path), 404, "the public cache");
     node.run_ok(&["status"])
         .prints("A private upstream is not used for a public cache");
+    let metrics = String::from_utf8(node.get("/metrics").body.to_vec()).unwrap();
+    assert!(metrics.contains("url=\"private-1\""), "{metrics}");
+    assert!(!metrics.contains(&nginx.url()), "{metrics}");
     let printed = [
         status.stdout,
         node.run_ok(&["config", "show"]).stdout,

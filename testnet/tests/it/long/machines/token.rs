@@ -1,5 +1,7 @@
 //! The token for a private cache reaches the Nix daemon.
 
+use testnet::program::until;
+
 use super::{Lab, printed, shows};
 
 const PROVEN: &str = "✅ Nix substitutes from \"team\": it fetched";
@@ -53,4 +55,22 @@ fn determinate_nix_gets_the_token_as_a_source_of_its_netrc() {
         "attic-node unuse team --system; test ! -e {source}"
     ));
     assert_eq!(config(), expected(&["/mine"]));
+}
+
+#[test]
+fn a_token_is_not_sent_to_another_account_that_took_the_port() {
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    machine.root_ok("attic-node install");
+    let token =
+        printed(machine.root("attic-node token create --sub alice --validity 1h --pull main"));
+    let list = || machine.user(&format!("ATTIC_NODE_TOKEN={token} attic-node ls main"));
+    list().succeeds();
+    machine.root_ok(
+        "systemctl stop attic-node
+        systemd-run --uid=nobody systemd-socket-activate --listen 127.0.0.1:7745 cat",
+    );
+    until("the port to be taken", || {
+        list().fails().stderr.contains("port 7745 belongs to user")
+    });
 }
