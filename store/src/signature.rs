@@ -4,7 +4,7 @@
 //! The URL and compression are not covered, so a cache may move and recompress a signed NAR.
 
 use std::collections::BTreeSet;
-use std::fmt;
+use std::fmt::{self, Write};
 use std::str::FromStr;
 use std::sync::{Mutex, PoisonError};
 
@@ -274,9 +274,13 @@ impl Fingerprint {
         nar_size: u64,
         references: &BTreeSet<StorePath>,
     ) -> Self {
-        let references: Vec<String> = references.iter().map(|r| r.full(store_dir)).collect();
-        let (path, references) = (path.full(store_dir), references.join(","));
-        Self(format!("1;{path};{nar_hash};{nar_size};{references}"))
+        let mut text = format!("1;{store_dir}/{path};{nar_hash};{nar_size};");
+        text.reserve(references.len() * 80);
+        for (place, reference) in references.iter().enumerate() {
+            let separator = if place == 0 { "" } else { "," };
+            write!(text, "{separator}{store_dir}/{reference}").expect("a string takes any text");
+        }
+        Self(text)
     }
 }
 

@@ -16,7 +16,9 @@ use crate::caches::announce::{AnnounceSlot, Cause, GROUP};
 use crate::caches::narinfo_memory::NarinfoMemory;
 use crate::caches::publish_error::PublishError;
 use crate::caches::quota::Reservation;
-use crate::caches::signatures::{check_signatures, is_signed, sign, sorted, without_signatures};
+use crate::caches::signatures::{
+    check_signatures, is_signed, sign, sign_verified, sorted, without_signatures,
+};
 use crate::caches::{Cache, Caches, content_path};
 use crate::sys::clock::unix_now;
 
@@ -349,7 +351,7 @@ impl Publisher {
         };
         self.check_not_excluded(cache)?;
         match &cache.secret {
-            Some(_) => sign(cache, &mut merged),
+            Some(_) => sign_verified(cache, &mut merged),
             // Without the key, the path must already be signed by a node that has it.
             None if is_signed(cache, &merged) => {}
             None => return Err(PublishError::NoKey(cache.name.clone())),

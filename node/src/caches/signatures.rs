@@ -13,6 +13,19 @@ pub(crate) fn sign(cache: &Cache, info: &mut PathInfo) {
     }
 }
 
+/// Like [`sign`], for a path whose signatures were just verified. That is remembered, so finding a
+/// signature is much cheaper than making it again.
+pub(super) fn sign_verified(cache: &Cache, info: &mut PathInfo) {
+    let fingerprint = info.fingerprint(&cache.settings.store_dir);
+    for secret in cache.secrets() {
+        let key = secret.public();
+        let is_by_key = |signature: &Signature| key.verify(fingerprint.as_ref(), signature);
+        if !info.signatures.iter().any(is_by_key) {
+            info.add_signature(secret.sign(fingerprint.as_ref()));
+        }
+    }
+}
+
 /// Refuses forged signatures, and a path without one that the cache demands.
 pub(super) fn check_signatures(cache: &Cache, info: &PathInfo) -> Result<(), PublishError> {
     let fingerprint = info.fingerprint(&cache.settings.store_dir);
@@ -39,7 +52,7 @@ pub(crate) fn countersigned(cache: &Cache, mut info: PathInfo) -> PathInfo {
     // If the cache has a newer key that has not arrived yet, the local key may be retired.
     let is_in_force = own.is_some() && own == cache.public_key();
     if is_in_force && is_signed(cache, &info) {
-        sign(cache, &mut info);
+        sign_verified(cache, &mut info);
     }
     info
 }

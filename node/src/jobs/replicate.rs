@@ -71,6 +71,8 @@ impl Replicator {
         let mut sweep_at = count_at;
         // The earliest time that a change can move the count and the sweep to.
         let mut rested_at = count_at;
+        // During a sweep the count only shows progress, and must not slow the copies.
+        let mut progress_at = count_at;
         let mut pause = RETRY_MIN;
         loop {
             if self.repair_queued().await {
@@ -82,20 +84,22 @@ impl Replicator {
                 let lacking = promises.blocking(count_lacking).await;
                 shortage.set_lacking(lacking);
                 rested_at = rested_at.max(Instant::now() + begun.elapsed() * 20);
+                progress_at = Instant::now() + SETTLE.max(begun.elapsed() * 200);
                 count_at = Instant::now() + COUNT_EVERY.max(begun.elapsed() * 1000);
                 if lacking > 0 && sweep.is_none() && Instant::now() >= sweep_at {
                     sweep = Some(self.begin_sweep());
-                } else if lacking > 0 {
+                } else if lacking > 0 && sweep.is_none() {
                     count_at = count_at.min(sweep_at.max(rested_at));
                 }
             }
             if let Some(current) = &mut sweep {
                 self.sweep_page(current).await;
-                count_at = count_at.min(rested_at.max(Instant::now() + SETTLE));
+                count_at = count_at.min(progress_at);
                 if let Some(Sweep { begun, tally, .. }) =
                     sweep.take_if(|sweep| sweep.caches.is_empty())
                 {
                     shortage.set_stuck(tally.single, tally.because);
+                    count_at = count_at.min(rested_at.max(Instant::now() + SETTLE));
                     pause = if tally.is_moving {
                         SETTLE
                     } else {
