@@ -78,6 +78,7 @@ impl Secret {
         let create = json!({ "name": VAULT, "settings": { "public": false } });
         member.post("/caches", create).await;
         member.publish(VAULT, 1, Secret::contents()).await;
+        member.until_known(member.cache_id(VAULT), &self.path).await;
         let store = &member.services.local.store;
         store
             .put_blob(&VAULT.parse().unwrap(), LOG, b"built")
@@ -236,7 +237,7 @@ fn calls(member: &Member, secret: &Secret, session: &str) -> BTreeSet<Call> {
             if !route.ends_with("{session}") {
                 calls.insert(call("DELETE", Vec::new()));
             }
-            calls.insert(call("PUT", bodies[0].clone()));
+            calls.insert(call("PUT", b"{}".to_vec()));
             calls.extend(bodies.iter().map(|body| call("POST", body.clone())));
         }
     }
@@ -290,7 +291,8 @@ async fn every_route_answers_the_same_with_and_without_private_data() {
     let flag = socket.to_str().unwrap().to_owned().leak();
     let member = Member::with(&[("http.guest-socket", flag)]).await;
     member.post("/cluster/init", json!({})).await;
-    member.publish("main", 2, noise("open", 5000)).await;
+    let (open, _) = member.publish("main", 2, noise("open", 5000)).await;
+    member.until_known(member.cache_id("main"), &open).await;
     let secret = Secret::new().await;
 
     let pusher = Caller::with_rights_on_main(&member, json!({ "r": 1, "w": 1 })).await;
@@ -305,8 +307,10 @@ async fn every_route_answers_the_same_with_and_without_private_data() {
         Caller::Tcp(member.node.tcp_address(), None),
         Caller::Guest(socket),
         Caller::with_rights_on_main(&member, json!({ "r": 1 })).await,
-        pusher,
+        pusher.clone(),
     ];
+    // Some of these requests write to `main`, which repeating them does not change.
+    pusher.send_all(&calls).await;
     let mut before = Vec::new();
     for caller in &callers {
         before.push(caller.send_all(&calls).await);
