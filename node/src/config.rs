@@ -66,6 +66,11 @@ pub struct Config {
 }
 
 impl Config {
+    /// The proxies for requests to servers other than the bucket and members.
+    pub fn proxies(&self) -> Proxies {
+        self.pull_through.proxies.clone()
+    }
+
     /// Reads, overlays and checks. Fails with the first thing that is wrong.
     pub fn load(sources: &Sources) -> Result<Config, ConfigError> {
         Layers::read(sources)?.config()

@@ -154,7 +154,7 @@ impl Services {
             sessions: Sessions::new(config.push.sessions_max, config.push.session_idle),
             authenticator,
             tokens,
-            providers: Providers::new(&config.oidc),
+            providers: Providers::new(&config.oidc, config.proxies()),
             pushers: Pushers::new(local.data.pushers()),
             recently_announced: Mutex::new(Recent::new(Bounds {
                 ttl: ANNOUNCED_FOR,

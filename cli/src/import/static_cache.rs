@@ -12,7 +12,6 @@ use attic_store::narinfo::NarInfo;
 use attic_store::signature::TrustedKeys;
 use attic_store::store_path::{StoreDir, StorePathHash};
 use reqwest::Url;
-use rustls::ClientConfig;
 use tokio::task::{JoinSet, spawn_blocking};
 
 use crate::import::{
@@ -35,10 +34,10 @@ enum Location {
 
 impl StaticCache {
     /// The cache in a directory, or at an `http://`, `https://` or `file://` URL.
-    pub(crate) async fn open(location: &str, tls: ClientConfig) -> Result<StaticCache> {
+    pub(crate) async fn open(location: &str, web: Web) -> Result<StaticCache> {
         let place = match Url::parse(location) {
             Ok(url) if matches!(url.scheme(), "http" | "https") => {
-                Location::Web(Box::new(Web::new(tls)), with_slash(url))
+                Location::Web(Box::new(web), with_slash(url))
             }
             _ => Location::Directory(directory(location)?),
         };

@@ -68,7 +68,7 @@ pub(crate) enum OidcError {
 }
 
 impl Providers {
-    pub(crate) fn new(providers: &[OidcConfig]) -> Providers {
+    pub(crate) fn new(providers: &[OidcConfig], proxies: Proxies) -> Providers {
         let provider = |config: &OidcConfig| Provider {
             config: config.clone(),
             keys: Mutex::default(),
@@ -77,7 +77,7 @@ impl Providers {
             providers: providers.iter().map(provider).collect(),
             client: Client::new(
                 client_config(Vec::new()),
-                Proxies::default(),
+                proxies,
                 FETCH_TIMEOUT,
                 FETCH_TIMEOUT,
             ),

@@ -278,7 +278,7 @@ sections! {
         /// NARs fetched from upstreams at once; more wait. Each takes some MiB of memory, and what
         /// its compression needs: 256 MiB of xz at the very most.
         downloads_max: usize = Text("32") => count(1, 256);
-        /// HTTP proxy for upstreams, or "off". Unset means https_proxy, http_proxy or all_proxy of
+        /// HTTP proxy for upstreams, OpenID Connect and `import`, or "off". Unset means https_proxy, http_proxy or all_proxy of
         /// the environment.
         proxy: Option<String> = Unset("http://proxy.example.org:3128") => optional(value::proxy);
         /// Hosts, domains and networks that are reached without that proxy, besides those in the

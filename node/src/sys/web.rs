@@ -8,7 +8,7 @@
 //! use attic_node_core::sys::web::Web;
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! let web = Web::new(client_config(Vec::new()));
+//! let web = Web::new(client_config(Vec::new()), Default::default());
 //! let url = "https://cache.nixos.org/nix-cache-info".parse()?;
 //! println!("{:?}", web.small(&url, 4096).await?);
 //! let mut whole = Vec::new();
@@ -43,9 +43,9 @@ pub struct Web(Client);
 pub struct WebError(#[from] FetchError);
 
 impl Web {
-    /// A client with these TLS settings.
-    pub fn new(tls: ClientConfig) -> Web {
-        Web(Client::new(tls, Proxies::default(), TIMEOUT, TIMEOUT))
+    /// A client with these TLS settings and proxies.
+    pub fn new(tls: ClientConfig, proxies: Proxies) -> Web {
+        Web(Client::new(tls, proxies, TIMEOUT, TIMEOUT))
     }
 
     /// Fetches a file of at most `len_max` bytes; `None` if it is missing. Retries server and

@@ -137,7 +137,7 @@ async fn an_import_undoes_content_encodings_and_outlasts_refusals() {
         Behaviour::Serve,
     ];
     server.behaviour("file", &behaviour);
-    let web = Web::new(client_config(Vec::new()));
+    let web = Web::new(client_config(Vec::new()), Default::default());
     let file = web.open(&(server.url() + "file").parse().unwrap());
     let read = spawn_blocking(move || {
         let (mut file, mut read) = (file, Vec::new());
