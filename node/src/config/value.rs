@@ -331,6 +331,7 @@ pub(crate) fn upstream_url(text: &str) -> Parsed<Url> {
     }
     if url.scheme() == "s3" {
         bucket_location(&url)?;
+        check_bucket_parameters(&url)?;
     } else if url.query().is_some() || url.fragment().is_some() {
         return Err(format!("{wanted}: without parameters"));
     }
@@ -339,6 +340,57 @@ pub(crate) fn upstream_url(text: &str) -> Parsed<Url> {
         url.set_path(&folder);
     }
     Ok(url)
+}
+
+/// Refuses the parameters of an `s3://` URL that would change what Nix reads, but are not followed.
+///
+/// **Source**: "S3 Binary Cache Store" in Nix's manual.
+fn check_bucket_parameters(url: &Url) -> Parsed<()> {
+    for (name, value) in url.query_pairs() {
+        let is_fine = match &*name {
+            "region" | "scheme" | "endpoint" => true,
+            "priority" => value.parse::<i32>().is_ok(),
+            "addressing-style" => value != "virtual",
+            "store" => value == "/nix/store",
+            "trusted" => matches!(&*value, "false" | "0" | "no"),
+            name => HARMLESS_PARAMETERS.contains(&name),
+        };
+        if !is_fine {
+            return Err(format!(
+                "a URL without its parameter {name}, which a node cannot follow"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// They concern writing, or Nix's own caching and scheduling.
+const HARMLESS_PARAMETERS: [&str; 19] = [
+    "buffer-size",
+    "compression",
+    "compression-level",
+    "index-debug-info",
+    "local-nar-cache",
+    "log-compression",
+    "ls-compression",
+    "multipart-chunk-size",
+    "multipart-threshold",
+    "multipart-upload",
+    "narinfo-compression",
+    "parallel-compression",
+    "path-info-cache-size",
+    "secret-key",
+    "secret-keys",
+    "storage-class",
+    "system-features",
+    "want-mass-query",
+    "write-nar-listing",
+];
+
+/// The parameter `priority` of an upstream's URL.
+pub(crate) fn priority_in(url: &Url) -> Option<i32> {
+    let (_, value) = url.query_pairs().find(|(name, _)| name == "priority")?;
+    value.parse().ok()
 }
 
 /// The http URL and the region of a binary cache at an `s3://` URL.
@@ -561,6 +613,25 @@ mod tests {
         ] {
             let error = upstream_url(text).unwrap_err();
             assert!(!error.contains("secret"), "{text}");
+        }
+    }
+
+    #[test]
+    fn parameters_of_a_bucket_are_followed_harmless_or_refused() {
+        let url =
+            upstream_url("s3://b?region=eu&compression=zstd&priority=7&trusted=false").unwrap();
+        assert_eq!(priority_in(&url), Some(7));
+        for parameter in [
+            "trusted=true",
+            "addressing-style=virtual",
+            "priority=x",
+            "regoin=eu",
+        ] {
+            let error = upstream_url(&format!("s3://b?{parameter}")).unwrap_err();
+            assert!(
+                error.contains(parameter.split('=').next().unwrap()),
+                "{error}"
+            );
         }
     }
 

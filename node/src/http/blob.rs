@@ -34,6 +34,15 @@ impl BlobKey {
         }
     }
 
+    pub(crate) fn len_max(&self) -> usize {
+        match self.kind {
+            BlobKind::Log => 64 << 20,
+            // Old clients list all dependent realisations.
+            BlobKind::Realisation | BlobKind::BuildTrace => 256 << 10,
+            BlobKind::DebugInfo => 8 << 10,
+        }
+    }
+
     /// Checks an object that was sent under this name.
     pub(crate) fn check(&self, text: &[u8]) -> Result<(), Fault> {
         let out_path = match self.kind {

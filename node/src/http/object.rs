@@ -1,12 +1,14 @@
 //! Small objects of a cache: `nix-cache-info`, listings, logs, build traces, debug information.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use attic_store::{Store, StoreError, StorePathHash};
 use bytes::Bytes;
 use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
 use hyper::{Method, Response};
+use tokio::time::timeout;
 
 use crate::caches::Cache;
 use crate::caches::nar_file::{NarFile, NarSuffix};
@@ -53,7 +55,7 @@ pub(crate) async fn blob(
     key: BlobKey,
     head: &Parts,
 ) -> Response<Body> {
-    let (of, kind, name) = (Arc::clone(&cache), key.kind, key.text.clone());
+    let (of, kind, wanted) = (Arc::clone(&cache), key.kind, key.clone());
     let read = move |store: &Store| match (store.blob(&of.name, &key.stored())?, kind) {
         (Some(text), BlobKind::DebugInfo) => with_plain_archive(store, &of, text).map(Some),
         (None, BlobKind::DebugInfo) => store.blob(&of.name, &key.text),
@@ -64,9 +66,10 @@ pub(crate) async fn blob(
     if matches!(found, Ok(None))
         && head.method == Method::GET
         && kind != BlobKind::DebugInfo
-        && let Some((id, cluster)) = server.services.shared_once_started(&cache).await
+        && let Some((blob, from)) = remote_blob(server, &cache, &wanted).await
     {
-        (found, origin) = (Ok(cluster.peers.find_blob(id, name).await), Origin::Peer);
+        found = Ok(Some(blob));
+        origin = from;
     }
     let content_type = match kind {
         BlobKind::Log => "text/plain; charset=utf-8",
@@ -92,6 +95,25 @@ fn with_plain_archive(store: &Store, cache: &Cache, text: Bytes) -> Result<Bytes
     Ok(with_archive(&text, &NarFile { hash, suffix }).unwrap_or(text))
 }
 
+/// A build log or a realisation from a member, or else from an upstream. It is not stored.
+async fn remote_blob(server: &Server, cache: &Cache, key: &BlobKey) -> Option<(Bytes, Origin)> {
+    if let Some((id, cluster)) = server.services.shared_once_started(cache).await
+        && let Some(blob) = cluster.peers.find_blob(id, key.text.clone()).await
+    {
+        return Some((blob, Origin::Peer));
+    }
+    // A person waits for a log, but every build of a content-addressed derivation for its realisation.
+    let time_limit = match key.kind {
+        BlobKind::Log => LOG_TIME_MAX,
+        _ => server.local.config.pull_through.deadline,
+    };
+    let upstreams = &server.services.resolver.upstreams;
+    let fetch = upstreams.blob(cache, &key.text, key.len_max());
+    let blob = timeout(time_limit, fetch).await.ok()??;
+    key.check(&blob).ok()?;
+    Some((blob, Origin::Upstream))
+}
+
 fn found_or_not(
     server: &Server,
     cache: &Cache,
@@ -112,3 +134,5 @@ fn small(cache: &Cache, bytes: Bytes, content_type: &'static str, head: &Parts) 
     let content_type = HeaderValue::from_static(content_type);
     revalidated(cache, content_type, (bytes, etag), &head.headers)
 }
+
+const LOG_TIME_MAX: Duration = Duration::from_secs(60);

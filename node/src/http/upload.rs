@@ -28,7 +28,7 @@ use crate::http::ingest::{LimitedBody, announced_len, content_encoding};
 use crate::http::refused::WAIT_MAX;
 use crate::http::request::caller;
 use crate::http::state::{Server, acquire};
-use crate::http::target::{BlobKey, BlobKind, Object, Target};
+use crate::http::target::{BlobKey, Object, Target};
 use crate::resolve::NarQuery;
 use crate::service::Services;
 use crate::service::errors::no_such_cache;
@@ -57,11 +57,7 @@ pub(crate) async fn put(
         // The bound that matters is on the decompressed NAR; no sane compressor expands it by half.
         Object::Nar { .. } => server.local.config.store.nar_size_max.saturating_mul(3) / 2,
         Object::Listing(_) => LISTING_LEN_MAX as u64,
-        Object::Blob(key) => match key.kind {
-            BlobKind::Log => LOG_LEN_MAX,
-            BlobKind::Realisation | BlobKind::BuildTrace => TRACE_LEN_MAX,
-            BlobKind::DebugInfo => DEBUG_INFO_LEN_MAX,
-        },
+        Object::Blob(key) => key.len_max() as u64,
         Object::NarOf(_) => return Err(misnamed(name)),
         Object::CacheInfo => {
             let message = "nix-cache-info is made by the node; use `cache configure`";
@@ -241,8 +237,3 @@ fn put_blob(store: &Store, cache: &Cache, key: &BlobKey, bytes: &Bytes) -> Resul
         .while_alive(put)
         .ok_or_else(no_such_cache)??)
 }
-
-const LOG_LEN_MAX: u64 = 64 << 20;
-/// Old clients list all dependent realisations.
-const TRACE_LEN_MAX: u64 = 256 << 10;
-const DEBUG_INFO_LEN_MAX: u64 = 8 << 10;

@@ -182,9 +182,14 @@ fn bucket(status: &Status) -> Option<Problem> {
 
 fn upstream(upstream: &UpstreamStatus) -> Option<Problem> {
     let cause = upstream.failing_since.and(upstream.last_error.as_ref())?;
-    let remedy = if ["answered 401", "answered 403", "cannot sign in"]
-        .iter()
-        .any(|it| cause.starts_with(it))
+    let remedy = if [
+        "answered 401",
+        "answered 403",
+        "answered 404",
+        "cannot sign in",
+    ]
+    .iter()
+    .any(|it| cause.starts_with(it))
     {
         "Check its URL, and the credentials in its `netrc-file`, `token-file` or key files."
     } else {

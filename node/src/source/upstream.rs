@@ -9,8 +9,11 @@
 //! upstreams. Narinfos offer the plain NAR, as its frames are unknown until it is stored.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use attic_store::{CacheName, StorePathHash};
+use bytes::Bytes;
+use tokio::sync::Semaphore;
 use tokio_util::sync::DropGuard;
 
 use crate::api::UpstreamStatus;
@@ -40,6 +43,8 @@ mod transfer;
 pub(crate) struct Upstreams {
     lookups: Arc<Lookups>,
     context: Arc<UpstreamContext>,
+    /// One permit for each byte that the blobs on their way may take.
+    blob_memory: Semaphore,
     _stop: DropGuard,
 }
 
@@ -72,6 +77,7 @@ impl Upstreams {
                 direct: permits(),
                 delegated: permits(),
             }),
+            blob_memory: Semaphore::new(BLOB_MEMORY_MAX),
             _stop: lookups.stop.clone().drop_guard(),
             lookups,
         }
@@ -100,6 +106,28 @@ impl Upstreams {
             _ => self.lookups.path_with_nar(cache, hash, &query.nar).await?,
         };
         Some(self.remote(cache, narinfo))
+    }
+
+    /// A small object from the first of the cache's upstreams that has it, by priority.
+    pub(crate) async fn blob(&self, cache: &Cache, key: &str, len_max: usize) -> Option<Bytes> {
+        let all = &self.lookups.upstreams;
+        let mut upstreams: Vec<&Upstream> = self
+            .lookups
+            .of(cache)
+            .into_iter()
+            .map(|at| &all[at])
+            .collect();
+        upstreams.sort_by_key(|upstream| upstream.priority.load(Ordering::Relaxed));
+        let _permit = self
+            .blob_memory
+            .acquire_many(u32::try_from(len_max).ok()?)
+            .await;
+        for upstream in upstreams {
+            if let Some(blob) = upstream.blob(key, len_max).await {
+                return Some(blob);
+            }
+        }
+        None
     }
 
     fn remote(&self, cache: &Arc<Cache>, narinfo: Arc<Narinfo>) -> RemotePath {
@@ -169,3 +197,6 @@ pub(crate) fn metric_labels(config: &Config, caches: &Caches) -> Vec<String> {
     }
     labels
 }
+
+/// Room for one build log, beside many realisations.
+const BLOB_MEMORY_MAX: usize = 96 << 20;

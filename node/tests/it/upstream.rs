@@ -11,10 +11,11 @@ use attic_store::narinfo::Compression;
 use attic_store::{FileHash, NarInfo, StoreDir};
 use futures::future::join_all;
 use hyper::Method;
+use serde_json::json;
 use tokio::time::timeout;
 
 use self::server::{Behaviour, Server, compress};
-use crate::harness::{Sample, TestNode, until};
+use crate::harness::{Sample, TestNode, store_path, until};
 
 /// Long enough for an answer of a process on a busy machine, short enough to wait for.
 const DEADLINE: &str = "[pull-through]\ndeadline = \"4s\"\n";
@@ -63,7 +64,7 @@ async fn a_path_of_an_upstream_is_served_and_kept_in_every_compression() {
         let other = Sample::file("other", b"x");
         let mut sample = Sample::noise(&format!("a-{compression}"), 3 << 20);
         sample = sample.referring_to(&[&other]);
-        sample.deriver = Some(crate::harness::store_path("a.drv"));
+        sample.deriver = Some(store_path("a.drv"));
         upstream.add(&sample, compression);
         let narinfo = node.narinfo("main", &sample).await;
         let sent = upstream.narinfo(&sample, b"", compression);
@@ -580,4 +581,31 @@ async fn an_upstream_that_only_names_a_private_nar_does_not_get_it_served() {
     upstream.put(&twin.narinfo_name(), text.into_bytes());
     assert!(download_fails(&node, &twin).await);
     assert!(!upstream.requests("nar/").is_empty());
+}
+
+#[tokio::test]
+async fn build_logs_and_realisations_pass_through() {
+    let (first, second) = (Server::start("up-1").await, Server::start("up-2").await);
+    let node = node_behind(&[&first, &second]).await;
+    let log = format!("log/{}", store_path("a.drv"));
+    second.put(&log, b"built".to_vec());
+    assert_eq!(node.get(&format!("/main/{log}")).await.text(), "built");
+    first.put(&log, b"built first".to_vec());
+    assert_eq!(
+        node.get(&format!("/main/{log}")).await.text(),
+        "built first"
+    );
+    // `nix copy` must still upload it.
+    node.head(&format!("/main/{log}")).await.expect(404);
+    node.create_cache("vault", false).await;
+    let private = node.request(Method::GET, &format!("/vault/{log}"));
+    private.admin().send().await.expect(404);
+
+    let id = format!("sha256:{}!out", "0".repeat(64));
+    let name = format!("realisations/{id}.doi");
+    first.put(&name, b"<html>".to_vec());
+    node.get(&format!("/main/{name}")).await.expect(404);
+    let realisation = json!({ "id": id, "outPath": store_path("a") }).to_string();
+    first.put(&name, realisation.clone().into_bytes());
+    assert_eq!(node.get(&format!("/main/{name}")).await.text(), realisation);
 }

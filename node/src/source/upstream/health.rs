@@ -25,7 +25,7 @@ pub(crate) struct Health {
     slow: bool,
     /// Whether the last response did not look like a binary cache's.
     invalid: bool,
-    /// Whether `nix-cache-info` was forbidden, so that a 403 does not mean a missing path.
+    /// Whether `nix-cache-info` was forbidden, so that a 403 or 404 does not mean a missing path.
     pub(super) forbids_all: bool,
     access_checked_at: Option<Instant>,
     /// When the failures in a row began; `None` if the last request did not fail.
@@ -71,7 +71,7 @@ impl Health {
         self.failing_since.is_some()
     }
 
-    /// Whether to find out now what a 403 means. True at most once per [`PAUSE_MAX`].
+    /// Whether to find out now what such an answer means. True at most once per [`PAUSE_MAX`].
     pub(super) fn admits_access_check(&mut self, now: Instant) -> bool {
         let is_due = self
             .access_checked_at

@@ -13,7 +13,7 @@ use url::Url;
 use crate::api::UpstreamStatus;
 use crate::caches::Caches;
 use crate::config::UpstreamConfig;
-use crate::config::value::bucket_location;
+use crate::config::value::{bucket_location, priority_in};
 use crate::metrics::UpstreamMetrics;
 use crate::source::upstream::health::Health;
 use crate::source::upstream::narinfo::NarinfoQuery;
@@ -37,10 +37,11 @@ pub(super) struct Upstream {
 
 impl Upstream {
     pub(super) fn new(
-        config: UpstreamConfig,
+        mut config: UpstreamConfig,
         client: Client,
         metrics: UpstreamMetrics,
     ) -> Upstream {
+        config.priority = config.priority.or_else(|| priority_in(&config.url));
         let (root, login) = if config.url.scheme() == "s3" {
             let (root, region) =
                 bucket_location(&config.url).expect("the configuration was checked");
@@ -201,8 +202,8 @@ impl Upstream {
                 Ok(text) => return Some((Some(text), took)),
                 Err(error) => error,
             };
-            if error.status() == Some(403) && self.forbids_all(time_limit).await {
-                self.not_a_cache(FORBIDDEN);
+            if self.may_be_refusal(&error) && self.forbids_all(time_limit).await {
+                self.not_a_cache(&format!("{error} for nix-cache-info"));
                 return None;
             }
             if error.is_not_found() {
@@ -229,14 +230,42 @@ impl Upstream {
         reply.await
     }
 
-    /// Tells a private cache from an object store, which answers 403 for missing files only.
+    /// attic-node answers 404 to everything if a token is not accepted.
+    fn may_be_refusal(&self, error: &FetchError) -> bool {
+        match error.status() {
+            Some(403) => true,
+            Some(404) => self.config.is_private(),
+            _ => false,
+        }
+    }
+
+    /// Tells a cache that refuses this node from one that gives the same answer for missing files only.
     async fn forbids_all(&self, time_limit: Duration) -> bool {
         if self.health().admits_access_check(Instant::now()) {
             let info = timeout(time_limit, self.cache_info()).await;
-            let is_forbidden = matches!(info, Ok(Err(error)) if error.status() == Some(403));
+            let is_forbidden = matches!(info, Ok(Err(error)) if self.may_be_refusal(&error));
             self.health().forbids_all = is_forbidden;
         }
         self.health().forbids_all
+    }
+
+    /// A build log or a realisation. Most caches have none, so a failure does not count against one.
+    pub(super) async fn blob(&self, key: &str, len_max: usize) -> Option<Bytes> {
+        if !self.health().is_healthy() {
+            return None;
+        }
+        let mut url = self.root.clone();
+        url.path_segments_mut()
+            .ok()?
+            .pop_if_empty()
+            .extend(key.split('/'));
+        match self.client.small(&url, len_max).await {
+            Ok(blob) => blob,
+            Err(error) => {
+                tracing::debug!(%url, cause = chain(&error), "get object from an upstream");
+                None
+            }
+        }
     }
 
     async fn cache_info(&self) -> Result<Bytes, FetchError> {
@@ -248,7 +277,7 @@ impl Upstream {
     async fn fetch_priority(&self) -> Option<i32> {
         let text = self.cache_info().await;
         if let Err(error) = &text
-            && matches!(error.status(), Some(401 | 403))
+            && (error.status() == Some(401) || self.may_be_refusal(error))
         {
             self.not_a_cache(&format!("{error} for nix-cache-info"));
         }
@@ -284,7 +313,6 @@ pub(super) async fn fetch_priorities(upstreams: &[Upstream]) {
 
 /// The priority of an upstream that has not advertised one.
 const PRIORITY_UNKNOWN: i32 = 40;
-const FORBIDDEN: &str = "answered 403 Forbidden for nix-cache-info";
 /// About the time for which Nix itself retries.
 const RETRY_TIME_MAX: Duration = Duration::from_secs(5);
 const PRIORITIES_EVERY: Duration = Duration::from_secs(24 * 3600);

@@ -197,4 +197,28 @@ fn a_private_upstream_must_name_its_caches() {
         .prints("upstream.caches");
 }
 
+#[test]
+fn a_node_that_refuses_the_token_with_404_is_reported() {
+    let vendor = TestNode::start();
+    vendor.run_ok(&["cache", "create", "vendor", "--private"]);
+    let dir = temp_dir();
+    let token = vendor.issue_token("customer", &["--pull", "vendor"]);
+    let file = write_private(&dir.path().join("token"), &token);
+    let keys = format!("token-file = {file:?}\npriority = 10");
+    let config = config(&vendor.url("vendor"), &vendor.public_key("vendor"), &keys);
+    let mut node = TestNode::with_config(&config);
+    let is_healthy_after_a_miss = |node: &TestNode| {
+        let miss = Request::get(&format!("/team/{}.narinfo", "0".repeat(32)));
+        assert_eq!(node.send_as_admin(miss).status, 404);
+        node.status().upstreams[0].healthy
+    };
+    assert!(is_healthy_after_a_miss(&node));
+
+    vendor.run_ok(&["token", "revoke", "--sub", "customer", "--no-confirm"]);
+    node.crash_and_restart();
+    until("the refusal to show", || !is_healthy_after_a_miss(&node));
+    node.run(&["status"])
+        .prints("Check its URL, and the credentials");
+}
+
 const LOOPBACK: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
