@@ -22,7 +22,7 @@ pub(crate) struct Context {
     pub(crate) ui: Ui,
     pub(crate) sources: Sources,
     args: GlobalArgs,
-    is_service: bool,
+    reads_token_variable: bool,
 }
 
 impl Context {
@@ -43,7 +43,7 @@ impl Context {
             ui,
             sources,
             args: args.clone(),
-            is_service: false,
+            reads_token_variable: true,
         }
     }
 
@@ -65,7 +65,21 @@ impl Context {
             ui: self.ui.clone(),
             sources,
             args: GlobalArgs::default(),
-            is_service: true,
+            reads_token_variable: false,
+        })
+    }
+
+    /// The same without the environment's token, if that would go to this machine's node.
+    pub(crate) fn without_token_variable(&self) -> Option<Context> {
+        if self.names_endpoint() || self.args.token_file.is_some() {
+            return None;
+        }
+        token_in_environment()?;
+        Some(Context {
+            ui: self.ui.clone(),
+            sources: self.sources.clone(),
+            args: self.args.clone(),
+            reads_token_variable: false,
         })
     }
 
@@ -171,9 +185,12 @@ impl Context {
             let text = pasted::token(&pasted::read_private(file)?);
             return parse_token(&text, file).map(Some);
         }
-        let text = token_in_environment().filter(|_| !self.is_service);
-        let parse = |text: String| parse_token(&pasted::token(&text), Path::new(TOKEN_VARIABLE));
-        text.map(parse).transpose()
+        if !self.reads_token_variable {
+            return Ok(None);
+        }
+        token_in_environment()
+            .map(|text| parse_token(&pasted::token(&text), Path::new(TOKEN_VARIABLE)))
+            .transpose()
     }
 }
 

@@ -24,11 +24,25 @@ use crate::system::build_hook;
 use crate::ui::{Ui, certificate_status, unix_now};
 
 pub(super) async fn run(context: &Context, args: StatusArgs) -> Result<()> {
+    // A token that was exported for pushing may not see the status, or belong to another node.
+    let plain = context.without_token_variable();
+    let context = match &plain {
+        Some(plain) if fails_with_token(context).await => plain,
+        _ => context,
+    };
     if args.watch {
         Signals::new().stop(watch(context, args)).await
     } else {
         Snapshot::take(context, None).await?.show(&context.ui, args)
     }
+}
+
+async fn fails_with_token(context: &Context) -> bool {
+    let Ok(client) = context.viewer() else {
+        return true;
+    };
+    let status = client.with_retries(RetryPolicy::NONE).recent_status().await;
+    status.is_err()
 }
 
 /// Goes on while the node is down.
@@ -109,7 +123,10 @@ impl Snapshot {
         }
         let mut problems = status.problems.iter();
         if problems.all(|problem| problem.severity == Severity::Notice) {
-            ui.data("✅ This node is healthy")?;
+            ui.data(match status.cluster {
+                Some(_) => "✅ This node is healthy",
+                None => "✅ This node is healthy, and in no cluster",
+            })?;
         }
         ui.lines(status.problems.iter().flat_map(describe))?;
         print(ui, status)?;

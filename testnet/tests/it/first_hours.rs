@@ -129,3 +129,14 @@ fn pins_are_set_and_paths_removed_right_after_a_cluster_was_made() {
     run(&["pin", "rm", "main", "release"]);
     run(&["rm", "main", &result]).prints("1 path removed");
 }
+
+#[test]
+fn status_ignores_an_exported_token_and_says_that_there_is_no_cluster() {
+    let (node, other) = (TestNode::start(), TestNode::start());
+    for issuer in [&node, &other] {
+        let token = issuer.issue_token("anna", &["--push", "main"]);
+        let mut status = node.cli().command(&["status"]);
+        let shown = program::run(status.env("ATTIC_NODE_TOKEN", token)).succeeds();
+        shown.prints("in no cluster");
+    }
+}
