@@ -70,8 +70,11 @@ pub(super) struct Adviser {
 impl Adviser {
     /// Whether this Nix would take outputs that are fetched into the machine's own store.
     pub(super) fn is_useful(settings: &Settings) -> bool {
-        settings.get("substitute") == Some("true")
-            && matches!(settings.get("store"), Some("" | "auto" | "local"))
+        // A daemon passes on the `store` by which its client has reached it.
+        let is_own_store = settings.get("store").is_some_and(|store| {
+            matches!(store, "" | "auto" | "local" | "daemon") || store.starts_with("unix://")
+        });
+        settings.get("substitute") == Some("true") && is_own_store
     }
 
     /// `None` for a user who may not manage the service.

@@ -117,3 +117,17 @@ fn start_waiting(builder: &Machine, waiter: &Machine, name: &str) -> (Running, R
 fn builds(outcome: &Outcome) -> usize {
     outcome.stderr.matches("building '/nix/store/").count()
 }
+
+#[test]
+fn a_user_who_sets_store_to_daemon_takes_part() {
+    let mut lab = Lab::new();
+    let [anna] = office(&mut lab, Lab::machine, ["anna"], "");
+    anna.root_ok(
+        "attic-node share on --builds; touch /etc/hold; mkdir -p .config/nix; echo 'store = daemon' > .config/nix/nix.conf",
+    );
+    let script = format!("nix-build --no-out-link -E '{}'", slow("claimed"));
+    let building = program::start(&mut anna.command("root", &script));
+    until("the claim", || !status(&anna).under_way.is_empty());
+    anna.root_ok("rm /etc/hold");
+    building.wait().succeeds();
+}
