@@ -40,7 +40,8 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     let cluster = ticket.as_deref().map(ticket_cluster).transpose();
     let cluster = cluster.map_err(CliError::Ticket)?;
     let SystemConf::File(file) = SystemConf::find() else {
-        return print_module(ui);
+        print_module(ui)?;
+        return Err(CliError::Incomplete(GENERATED.to_owned()));
     };
     let service = context.of_service()?;
     let changes = Changes::as_root(ui, args.share.dry_run)?;
@@ -177,7 +178,6 @@ fn add_placeholder(conf: &mut NixConf, client: &Client) {
 }
 
 fn print_module(ui: &Ui) -> Result<()> {
-    ui.note("This system is built from a configuration, so nothing was changed. Add this module, and rebuild:");
     let (system, firewall) = if cfg!(target_os = "macos") {
         ("darwin", "")
     } else {
@@ -199,6 +199,7 @@ fn print_module(ui: &Ui) -> Result<()> {
     Ok(())
 }
 
+const GENERATED: &str = "this system is built from a configuration, so nothing was changed: add the module above, and rebuild";
 const NO_MANAGER: &str = "this machine runs neither systemd nor launchd: start `attic-node up` yourself, \
     then run `attic-node use main --system`";
 const NEW_CACHES_QUESTION: &str = "Nix can also use the public caches that the cluster gains later, without asking.\n\

@@ -75,6 +75,10 @@ fn add(ui: &Ui, args: &UseArgs, substituter: &Substituter) -> Result<Option<Path
         conf.add(&args.cache, substituter);
     };
     match SystemConf::find() {
+        // A copy of the keys would stay after a rotation, and make the daemon warn of an untrusted user.
+        SystemConf::Managed if is_set_for_all(substituter) => {
+            return Ok(Some(system_conf_dir().join("nix.conf")));
+        }
         SystemConf::Managed if args.system => return Ok(None),
         SystemConf::File(file) if args.system => {
             substituters::edit(&Changes::as_root(ui, args.dry_run)?, &file, add)?;
@@ -96,6 +100,16 @@ fn add(ui: &Ui, args: &UseArgs, substituter: &Substituter) -> Result<Option<Path
         add_for_user(ui, &args.cache, substituter, &path)?;
     }
     Ok(Some(path))
+}
+
+fn is_set_for_all(substituter: &Substituter) -> bool {
+    Settings::of_system().is_ok_and(|settings| {
+        settings.has_substituter(&substituter.url)
+            && substituter
+                .public_keys
+                .iter()
+                .all(|key| settings.has_key(key))
+    })
 }
 
 fn add_for_user(ui: &Ui, cache: &CacheName, substituter: &Substituter, path: &Path) -> Result<()> {

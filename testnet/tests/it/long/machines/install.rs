@@ -84,9 +84,12 @@ fn without_a_package_install_can_be_tried_repeated_and_undone() {
         .root_ok("/mnt/attic-node install --dry-run")
         .prints("would edit /etc/nix/nix.custom.conf");
     shows(
-        machine.root_ok("touch /etc/NIXOS; /mnt/attic-node install; rm /etc/NIXOS"),
+        machine
+            .root("touch /etc/NIXOS; /mnt/attic-node install")
+            .exits_with(1),
         "services.attic-node",
     );
+    machine.root_ok("rm /etc/NIXOS");
     assert_eq!(files(), before);
 
     shows(
@@ -203,4 +206,15 @@ fn a_node_that_hangs_is_restarted_and_lets_nix_go_on() {
     held_up.wait();
     machine.user(&new).succeeds();
     shows(machine.user("attic-node doctor"), PROVEN);
+}
+
+#[test]
+fn use_adds_nothing_that_a_generated_nix_conf_has_already() {
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    machine.root_ok("attic-node install; touch /etc/NIXOS");
+    machine
+        .user("attic-node use main; test ! -e .config/nix/nix.conf")
+        .succeeds()
+        .prints("Nix substitutes from");
 }
