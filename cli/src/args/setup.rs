@@ -78,7 +78,7 @@ pub(crate) struct UninstallArgs {
 #[derive(Args, Debug)]
 pub(crate) struct DoctorArgs {
     /// Cache to check [default: those that Nix is set to use, else all]; or a store path, a derivation,
-    /// or a link like `./result`
+    /// a link like `./result`, or an output of a flake like `.#app`
     #[arg(value_name = "CACHE|PATH")]
     pub(crate) subject: Option<String>,
     /// Do not have Nix fetch a test path into its store

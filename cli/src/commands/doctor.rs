@@ -1,5 +1,7 @@
 //! `doctor`
 
+use std::path::Path;
+
 use attic_node_core::api::CacheView;
 use attic_node_core::api::insight::{Problem, Severity};
 use attic_store::StorePath;
@@ -16,7 +18,9 @@ use crate::doctor::{
     build_once, describe, examine, prove, remembered_misses, unchecked, unreachable, unused,
 };
 use crate::exit::{CliError, Result, fail_with};
+use crate::nix::LocalStore;
 use crate::nix::effect::Settings;
+use crate::nix::installable::FlakeOutput;
 use crate::system::substituters::in_use;
 use crate::system::{build_hook, service};
 use crate::ui::Ui;
@@ -25,7 +29,9 @@ pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
     let (ui, client) = (&context.ui, context.client()?);
     let waiting = ui.wait("Checking the node and Nix");
     let mut report = match args.subject.as_deref().map(parse_subject).transpose()? {
-        Some(Subject::Path(path)) => Report::of_path(&client, &context.viewer()?, path).await?,
+        Some(Subject::Paths(paths)) => {
+            Report::of_paths(&client, &context.viewer()?, &paths).await?
+        }
         Some(Subject::Cache(name)) => Report::make(&client, Some(&name), args.dry_run).await,
         None => Report::make(&client, None, args.dry_run).await,
     };
@@ -50,19 +56,25 @@ pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
 
 enum Subject {
     Cache(CacheName),
-    Path(StorePath),
+    Paths(Vec<StorePath>),
 }
 
 fn parse_subject(text: &str) -> Result<Subject> {
     // A link is more likely meant than a cache called `result`.
-    let path = text.parse::<PathName>().ok().and_then(|name| name.path);
-    path.map(Subject::Path)
-        .or_else(|| text.parse().ok().map(Subject::Cache))
-        .ok_or_else(|| {
-            CliError::Usage(format!(
-                "{text} is neither a cache, nor a store path, nor a link to one"
-            ))
-        })
+    if let Some(path) = text.parse::<PathName>().ok().and_then(|name| name.path) {
+        return Ok(Subject::Paths(vec![path]));
+    }
+    if let Ok(name) = text.parse() {
+        return Ok(Subject::Cache(name));
+    }
+    if let Some(output) = FlakeOutput::parse(Path::new(text)) {
+        return Ok(Subject::Paths(
+            LocalStore::system().derivations_of_output(output)?,
+        ));
+    }
+    Err(CliError::Usage(format!(
+        "{text} is not a cache, a store path, a link to one, or an output of a flake"
+    )))
 }
 
 #[derive(Default, Serialize)]
@@ -124,8 +136,8 @@ impl Report {
         report
     }
 
-    /// Checks the node and Nix's settings, and then looks for each output of `path`.
-    async fn of_path(client: &Client, viewer: &Client, path: StorePath) -> Result<Report> {
+    /// Checks the node and Nix's settings, and then looks for each output of `paths`.
+    async fn of_paths(client: &Client, viewer: &Client, paths: &[StorePath]) -> Result<Report> {
         let mut report = Report::make(client, None, true).await;
         report.is_of_path = true;
         report.problems.retain(|it| it.severity != Severity::Notice);
@@ -146,10 +158,12 @@ impl Report {
             caches: &caches,
             settings: settings.as_ref(),
         };
-        for output in outputs(path)? {
-            let (place, problems) = search.explain(&output).await?;
-            report.passed.extend(place);
-            report.problems.extend(problems);
+        for path in paths {
+            for output in outputs(path)? {
+                let (place, problems) = search.explain(path, &output).await?;
+                report.passed.extend(place);
+                report.problems.extend(problems);
+            }
         }
         Ok(report)
     }

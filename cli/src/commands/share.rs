@@ -70,6 +70,9 @@ async fn status(context: &Context, json: bool) -> Result<()> {
         }
     }
     hint_at_builds(ui, &status);
+    if status.offer.includes_builds() && status.offer.state == ShareState::On {
+        ui.note("Results of remote builders are left out, as Nix records them like any unsigned import; `attic-node exec` pushes them.");
+    }
     Ok(())
 }
 

@@ -1,6 +1,7 @@
 //! Finds out why Nix builds a path instead of fetching it.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use crate::client::Client;
 use crate::doctor::nix::set_up;
 use crate::exit::{CliError, Result};
 use crate::format::{count, span};
+use crate::nix::derivation::allows_substitutes;
 use crate::nix::effect::Settings;
 use crate::nix::program::{nix_command, output_within, stdout_of};
 
@@ -27,11 +29,11 @@ pub(crate) struct Search<'a> {
 }
 
 /// The outputs of a derivation, or else the path itself.
-pub(crate) fn outputs(path: StorePath) -> Result<Vec<StorePath>> {
-    if !path.name().ends_with(".drv") {
-        return Ok(vec![path]);
+pub(crate) fn outputs(path: &StorePath) -> Result<Vec<StorePath>> {
+    if !is_derivation(path) {
+        return Ok(vec![path.clone()]);
     }
-    let printed = stdout_of(nix_command("nix-store").args(["--query", "--outputs", &full(&path)]));
+    let printed = stdout_of(nix_command("nix-store").args(["--query", "--outputs", &full(path)]));
     let lines = printed.iter().flat_map(|text| text.lines());
     let outputs = Vec::from_iter(
         lines.filter_map(|line| StorePath::parse_full(&StoreDir::default(), line).ok()),
@@ -46,12 +48,24 @@ pub(crate) fn outputs(path: StorePath) -> Result<Vec<StorePath>> {
 
 impl Search<'_> {
     /// Where the path is, if the node serves it; and all that keeps it from coming.
-    pub(crate) async fn explain(&self, path: &StorePath) -> Result<(Option<String>, Vec<Problem>)> {
+    /// `subject` is the path or its derivation.
+    pub(crate) async fn explain(
+        &self,
+        subject: &StorePath,
+        path: &StorePath,
+    ) -> Result<(Option<String>, Vec<Problem>)> {
+        let mut derivation = derivation_of(subject);
         let (cache, served) = match self.find(path).await? {
             Ok(found) => found,
-            Err(diagnoses) => return Ok((None, why_missing(path, &diagnoses))),
+            Err(diagnoses) => {
+                let mut problems = Vec::from_iter(self.never_substituted(path, derivation));
+                problems.extend(self.why_missing(path, diagnoses).await);
+                return Ok((None, problems));
+            }
         };
-        let mut problems = Vec::from_iter(self.untrusted(cache, path).await);
+        derivation = derivation.or_else(|| served.info.deriver.clone());
+        let mut problems = Vec::from_iter(self.never_substituted(path, derivation));
+        problems.extend(self.untrusted(cache, path).await);
         problems.extend(self.missing_references(&served).await?);
         let url = self
             .client
@@ -103,6 +117,54 @@ impl Search<'_> {
                 .sharing()
                 .await
                 .is_ok_and(|sharing| sharing.offer.state != ShareState::On)
+    }
+
+    fn never_substituted(
+        &self,
+        path: &StorePath,
+        derivation: Option<StorePath>,
+    ) -> Option<Problem> {
+        let text = fs::read(full(&derivation?)).ok()?;
+        let is_overruled = self
+            .settings
+            .is_some_and(|settings| settings.get("always-allow-substitutes") == Some("true"));
+        if is_overruled || allows_substitutes(&String::from_utf8_lossy(&text)) {
+            return None;
+        }
+        Some(Error.of(
+            format!("Nix builds {} without asking any cache", path.name()),
+            "its derivation has `allowSubstitutes = false`",
+            "That is usual for scripts and systems. From Nix 2.19 on, `always-allow-substitutes = true` in nix.conf overrules it.",
+        ))
+    }
+
+    async fn why_missing(&self, path: &StorePath, diagnoses: Vec<Diagnosis>) -> Vec<Problem> {
+        let is_withheld = diagnoses
+            .iter()
+            .any(|diagnosis| diagnosis.own_store == StoreOffer::NotShared);
+        if is_withheld && let Ok(sharing) = self.viewer.sharing().await {
+            let title = format!(
+                "This machine has {}, but does not offer it now",
+                path.name()
+            );
+            match sharing.offer.state {
+                ShareState::Paused { .. } => {
+                    let remedy =
+                        "Run `attic-node share resume`, or push it with `attic-node push`.";
+                    return vec![Error.of(title, "sharing is paused", remedy)];
+                }
+                ShareState::PausedByHook => {
+                    let remedy = "Wait until that ends, or push it with `attic-node push`.";
+                    return vec![Error.of(
+                        title,
+                        "`nix-store.pause-when` has paused sharing",
+                        remedy,
+                    )];
+                }
+                ShareState::Undecided | ShareState::Off | ShareState::On => {}
+            }
+        }
+        why_not_offered(path, &diagnoses)
     }
 
     async fn untrusted(&self, cache: &CacheView, path: &StorePath) -> Option<Problem> {
@@ -183,7 +245,7 @@ impl Search<'_> {
         if is_here(path) {
             let title = format!("{} is in this machine's Nix store already", path.name());
             let remedy = format!(
-                "If Nix has built it, the cache got it later, or Nix remembered a miss, as it does for {ttl}."
+                "If Nix has built it, the reason cannot be told any more. Perhaps the cache got it later, or Nix remembered a miss, as it does for {ttl}."
             );
             return Some(Notice.of(title, "", remedy));
         }
@@ -223,13 +285,13 @@ impl Search<'_> {
     }
 }
 
-fn why_missing(path: &StorePath, diagnoses: &[Diagnosis]) -> Vec<Problem> {
+fn why_not_offered(path: &StorePath, diagnoses: &[Diagnosis]) -> Vec<Problem> {
     let mut problems = causes(path.name(), diagnoses);
     if problems.is_empty() {
         let stores = diagnoses.iter().flat_map(|it| &it.stores);
         let closed = stores
             .filter(|(_, offer)| *offer == StoreOffer::NotShared)
-            .map(|(name, _)| format!("{name} does not share its Nix store"));
+            .map(|(name, _)| format!("{name} does not share its Nix store, or has paused that"));
         let unasked = diagnoses
             .iter()
             .flat_map(|it| &it.unasked)
@@ -299,9 +361,10 @@ pub(crate) fn why_withheld(offer: &StoreOffer) -> Option<(String, &'static str)>
             "it is a source or a download".to_owned(),
             "set `nix-store.share-sources`",
         ),
-        StoreOffer::UnknownKeys(keys) if keys.is_empty() => {
-            ("it has no signature".to_owned(), "build it anew")
-        }
+        StoreOffer::UnknownKeys(keys) if keys.is_empty() => (
+            "it has no signature, and came from a remote builder or an import".to_owned(),
+            "build it with `attic-node exec CACHE -- COMMAND`",
+        ),
         StoreOffer::UnknownKeys(keys) => (
             format!("it is signed only by {}", keys.join(", ")),
             "add the key to `nix-store.public-keys`",
@@ -325,6 +388,22 @@ fn withheld(machine: &str, what: &str, offer: &StoreOffer) -> Option<Problem> {
         why,
         format!("On that machine, push it with `attic-node push`, or {remedy}."),
     ))
+}
+
+fn is_derivation(path: &StorePath) -> bool {
+    path.name().ends_with(".drv")
+}
+
+/// The path if it is a derivation, or else the one that has built it on this machine.
+fn derivation_of(path: &StorePath) -> Option<StorePath> {
+    if is_derivation(path) {
+        return Some(path.clone());
+    }
+    if !is_here(path) {
+        return None;
+    }
+    let printed = stdout_of(nix_command("nix-store").args(["--query", "--deriver", &full(path)]))?;
+    StorePath::parse_full(&StoreDir::default(), printed.trim()).ok()
 }
 
 fn is_here(path: &StorePath) -> bool {

@@ -12,13 +12,15 @@ pub(crate) fn outputs(derivation: &str) -> Vec<String> {
 }
 
 /// Whether its inputs fix all output paths, and Nix may substitute them.
-///
-/// **Source**: `getBoolAttr` in Nix's `parsed-derivations.cc`, for plain and for structured attributes.
 pub(crate) fn is_substitutable_by_inputs(derivation: &str) -> bool {
     let is_plain = |[_, path, algorithm, _]: [&str; 4]| !path.is_empty() && algorithm.is_empty();
+    output_fields(derivation).into_iter().all(is_plain) && allows_substitutes(derivation)
+}
+
+/// **Source**: `getBoolAttr` in Nix's `parsed-derivations.cc`, for plain and for structured attributes.
+pub(crate) fn allows_substitutes(derivation: &str) -> bool {
     let mut values = derivation.split(r#"("allowSubstitutes","#).skip(1);
-    output_fields(derivation).into_iter().all(is_plain)
-        && values.all(|value| value.starts_with(r#""1")"#))
+    values.all(|value| value.starts_with(r#""1")"#))
         && !derivation.contains(r#"\"allowSubstitutes\":false"#)
 }
 

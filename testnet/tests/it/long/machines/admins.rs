@@ -122,7 +122,12 @@ fn doctor_says_why_a_path_does_not_come() {
         builder.user("attic-node doctor ./result").exits_with(1),
         "This machine has wanted",
     );
-    builder.root_ok("attic-node share on");
+    builder.root_ok("attic-node share on; attic-node share pause");
+    shows(
+        builder.user("attic-node doctor ./result"),
+        "sharing is paused",
+    );
+    builder.root_ok("attic-node share resume");
     says("builds are not shared");
     colleague
         .user(&format!("nix-store --realise {path}"))
@@ -131,4 +136,20 @@ fn doctor_says_why_a_path_does_not_come() {
     says("Nix remembers a miss for wanted");
     builder.root_ok("systemctl stop attic-node");
     says("The members that have wanted are away");
+}
+
+#[test]
+fn doctor_takes_a_flake_and_names_a_derivation_that_forbids_substitutes() {
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    machine.root_ok("attic-node install");
+    let system = printed(machine.user("nix-instantiate --eval -E builtins.currentSystem"));
+    let flake = format!(
+        r#"{{ outputs = _: {{ app = derivation {{ name = "app"; system = {system}; builder = "/bin/sh";
+            args = [ "-c" "echo > $out" ]; allowSubstitutes = false; }}; }}; }}"#
+    );
+    let shown = machine.user(&format!(
+        "mkdir app; cd app; echo '{flake}' > flake.nix; attic-node doctor .#app"
+    ));
+    shows(shown.exits_with(1), "`allowSubstitutes = false`");
 }
