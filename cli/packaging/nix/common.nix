@@ -7,12 +7,34 @@ let
   address = lib.replaceStrings [ "//0.0.0.0:" "//[::]:" ] [ "//127.0.0.1:" "//[::1]:" ] "http://${cfg.settings.http.listen}";
   isPublicKey = key: builtins.match "[^:#[:space:]]+:[A-Za-z0-9+/]{43}=" key != null;
   followed = "/var/lib/attic-node-follow/nix.conf";
-  filesIn = tables: keys: lib.concatMap (table: map (key: table.${key} or "") keys) tables;
+  tablesOf = name: if lib.isList (cfg.settings.${name} or [ ]) then cfg.settings.${name} or [ ] else [ ];
+  valuesIn = name: keys: lib.concatMap (table: map (key: table.${key} or "") keys) (tablesOf name);
   secrets = [ (cfg.settings.http.tls-key or "") (cfg.settings.s3.secret-access-key-file or "") (cfg.settings.mesh.ticket-file or "") ]
-    ++ filesIn (cfg.settings.cache or [ ]) [ "key-file" ]
-    ++ filesIn (cfg.settings.upstream or [ ]) [ "netrc-file" "token-file" "secret-access-key-file" ];
+    ++ lib.toList (cfg.settings.auth.token-keys or [ ])
+    ++ valuesIn "cache" [ "key-file" ]
+    ++ valuesIn "upstream" [ "netrc-file" "token-file" "secret-access-key-file" ];
+  hasPassword = url: builtins.match "([a-z0-9]+://)?[^/]*:[^/]*@.*" url != null;
+  unchecked = toml.generate "attic-node.toml" cfg.settings;
+  checked = pkgs.runCommand "attic-node.toml" { inherit unchecked; } ''
+    ${cfg.package}/bin/attic-node --config $unchecked config check
+    cp $unchecked $out
+  '';
+  # The program knows its own hook by the comment.
+  pushHook = pkgs.writeScript "attic-node-push-hook" ''
+    #!/bin/sh
+    # Written by `attic-node queue hook`.
+    ${cfg.package}/bin/attic-node hook --queue ${lib.escapeShellArg queue}
+    exit 0
+  '';
+  queue = "${cfg.settings.data-dir}/queue";
   lines = lib.concatMapStrings (cache: "extra-substituters = ${address}/${cache}\nextra-trusted-public-keys = ${cfg.caches.${cache}}\n") (lib.attrNames cfg.caches)
-    + lib.optionalString (cfg.followCaches != [ ]) "!include ${followed}\n";
+    + lib.optionalString (cfg.followCaches != [ ]) "!include ${followed}\n"
+    + lib.optionalString usesCaches "narinfo-cache-negative-ttl = 60\n"
+    + lib.optionalString (cfg.push != null) "post-build-hook = ${pushHook}\n";
+  usesCaches = cfg.caches != { } || cfg.followCaches != [ ];
+  # With Determinate Nix, nix-darwin must have `nix.enable = false`, and then writes no nix.conf.
+  lacksLines = !(config.nix.enable or true) && lines != "";
+  hasDeterminateModule = config.determinateNix.enable or false;
   nix = config.nix.package;
   nixHook = if lib.versionAtLeast nix.version "2.10" then "${nix}/bin/nix __build-remote" else "${nix}/libexec/nix/build-remote";
 in
@@ -49,6 +71,19 @@ in
 
     buildOnce = lib.mkEnableOption "waiting for a member that is building the same derivation, instead of building it too";
 
+    push = mkOption {
+      type = types.nullOr (types.strMatching "[A-Za-z0-9][A-Za-z0-9_+-]*");
+      default = null;
+      example = "main";
+      description = "The cache to which all that Nix builds on this machine is pushed, whoever builds it.";
+    };
+
+    pushCommand = mkOption {
+      type = types.str;
+      internal = true;
+      default = "${cfg.package}/bin/attic-node queue run ${cfg.push} --config /etc/attic-node/config.toml --queue ${lib.escapeShellArg queue}";
+    };
+
     buildHook = mkOption {
       type = types.str;
       internal = true;
@@ -74,16 +109,24 @@ in
         message = "services.attic-node.settings puts a secret into the Nix store: name its file in quotes.";
       }
       {
+        assertion = !lib.any hasPassword (valuesIn "upstream" [ "url" ]);
+        message = "services.attic-node.settings puts the password of an upstream into the Nix store: use its netrc-file.";
+      }
+      {
+        assertion = lib.all (name: lib.isList (cfg.settings.${name} or [ ])) [ "cache" "upstream" "oidc" ];
+        message = ''services.attic-node.settings.cache, upstream and oidc are lists, as in settings.cache = [ { name = "team"; } ].'';
+      }
+      {
         assertion = cfg.buildOnce -> (config.nix.enable or true) && nix.pname or "nix" != "lix";
         message = "services.attic-node.buildOnce needs nix.enable, and does not work with Lix, whose build hooks have another protocol.";
       }
     ];
 
-    # With Determinate Nix, nix-darwin must have `nix.enable = false`, and then writes no nix.conf.
-    warnings = lib.optional (!(config.nix.enable or true) && lines != "") ''
+    warnings = lib.optional (lacksLines && !hasDeterminateModule) ''
       services.attic-node: nix.enable is false, so Nix does not use the cache yet. Add to /etc/nix/nix.custom.conf, and restart the Nix daemon:
-      ${lines}narinfo-cache-negative-ttl = 60
-    '';
+      ${lines}
+    '' ++ lib.optional (hasPassword (cfg.settings.pull-through.proxy or ""))
+      "services.attic-node.settings puts the password of the proxy into the Nix store: set https_proxy in an environment file of the service.";
 
     services.attic-node.settings = {
       data-dir = lib.mkDefault "/var/lib/attic-node";
@@ -91,15 +134,20 @@ in
     };
 
     environment.systemPackages = [ cfg.package ];
-    environment.etc."attic-node/config.toml".source = toml.generate "attic-node.toml" cfg.settings;
+    environment.etc = lib.mkMerge [
+      { "attic-node/config.toml".source = if pkgs.stdenv.buildPlatform.canExecute pkgs.stdenv.hostPlatform then checked else unchecked; }
+      # Determinate's module generates this file, and its own option cannot express `!include`.
+      (lib.mkIf (lacksLines && hasDeterminateModule) { "nix/nix.custom.conf".text = lib.mkAfter lines; })
+    ];
 
     # The same settings as `attic-node install` makes; docs/install.md gives the reasons.
     nix.settings = lib.mkMerge [
-      (lib.mkIf (cfg.caches != { } || cfg.followCaches != [ ]) {
+      (lib.mkIf (cfg.caches != { }) {
         extra-substituters = map (cache: "${address}/${cache}") (lib.attrNames cfg.caches);
         extra-trusted-public-keys = lib.attrValues cfg.caches;
-        narinfo-cache-negative-ttl = lib.mkDefault 60;
       })
+      (lib.mkIf usesCaches { narinfo-cache-negative-ttl = lib.mkDefault 60; })
+      (lib.mkIf (cfg.push != null) { post-build-hook = toString pushHook; })
       (lib.mkIf cfg.buildOnce {
         build-hook = cfg.buildHook;
         build-poll-interval = lib.mkDefault 1;

@@ -28,7 +28,22 @@ in
 
     launchd.daemons.attic-node-follow = lib.mkIf (cfg.followCaches != [ ]) {
       command = cfg.followCommand;
-      serviceConfig.KeepAlive = true;
+      serviceConfig = {
+        KeepAlive = true;
+        StandardErrorPath = "/var/log/attic-node-follow.log";
+      };
+    };
+
+    launchd.daemons.attic-node-push = lib.mkIf (cfg.push != null) {
+      command = cfg.pushCommand;
+      path = [ "/run/current-system/sw/bin" ];
+      serviceConfig = {
+        # The build hook finds the cache in the file of this name.
+        Label = "attic-node-push";
+        UserName = "daemon";
+        KeepAlive = true;
+        StandardErrorPath = "${dataDir}/push.log";
+      };
     };
   };
 }

@@ -24,6 +24,9 @@ in
       allowedUDPPorts = [ 5353 ];
     };
 
+    # The daemon protects paths from its collector while they are sent.
+    nix.settings = lib.mkIf (cfg.settings.nix-store.share or false) { extra-allowed-users = [ "attic-node" ]; };
+
     # Nix 2.25 to 2.33 ignore this setting in nix.conf.
     systemd.services.nix-daemon = lib.mkIf cfg.buildOnce { environment.NIX_CONFIG = "build-hook = ${cfg.buildHook}"; };
 
@@ -48,11 +51,34 @@ in
       };
     };
 
+    systemd.services.attic-node-push = lib.mkIf (cfg.push != null) {
+      description = "Pushes what Nix builds to attic-node";
+      after = [ "attic-node.service" ];
+      partOf = [ "attic-node.service" ];
+      wantedBy = [ "attic-node.service" ];
+      path = [ "/run/current-system/sw" ];
+      serviceConfig = {
+        ExecStart = cfg.pushCommand;
+        User = "attic-node";
+        Restart = "on-failure";
+        RestartSec = 10;
+        Nice = 10;
+        NoNewPrivileges = true;
+        PrivateDevices = true;
+        PrivateTmp = true;
+        ProtectHome = true;
+        ProtectSystem = "strict";
+        ReadWritePaths = dataDir;
+      };
+    };
+
     systemd.services.attic-node = {
       description = "Peer-to-peer Nix binary cache";
       after = [ "network.target" ];
       wantedBy = [ "multi-user.target" ];
       startLimitIntervalSec = 0;
+      # For the command in nix-store.pause-when.
+      path = [ "/run/current-system/sw" ];
       restartTriggers = [ config.environment.etc."attic-node/config.toml".source ];
       serviceConfig = lib.optionalAttrs isMoved { ReadWritePaths = dataDir; } // {
         Type = "notify";

@@ -6,7 +6,11 @@ in
 rustPlatform.buildRustPackage {
   pname = "attic-node";
   inherit (workspace) version;
-  src = lib.cleanSource root;
+  # Without the manual, so that a change to it builds nothing anew.
+  src = lib.fileset.toSource {
+    inherit root;
+    fileset = lib.fileset.unions (map (name: root + "/${name}") [ "Cargo.lock" "Cargo.toml" "cli" "node" "p2p" "store" "testnet" ]);
+  };
   cargoLock.lockFile = root + "/Cargo.lock";
   nativeBuildInputs = [ installShellFiles ];
 

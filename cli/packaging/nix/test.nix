@@ -8,6 +8,7 @@ let
     rustPlatform.buildRustPackage = package: package // { type = "derivation"; outPath = "/usr"; };
     stdenv = { hostPlatform = null; buildPlatform.canExecute = _: true; };
     installShellFiles = null;
+    runCommand = _: { unchecked }: script: unchecked // { inherit script; };
     writeScript = name: text: "/${builtins.hashString "md5" text}-${name}";
   };
   flake = (import ../../../flake.nix).outputs {
@@ -44,6 +45,7 @@ let
   texts = lib.mapAttrs (_: value: if lib.isBool value then lib.boolToString value else toString value);
   unit = (nixos { }).systemd.services.attic-node;
   follower = (nixos { followCaches = [ "main" ]; }).systemd.services.attic-node-follow;
+  pusher = (nixos { push = "main"; }).systemd.services.attic-node-push;
   followed = "/var/lib/attic-node-follow/nix.conf";
 in
 lib.runTests {
@@ -58,6 +60,12 @@ lib.runTests {
   testFollowerEqualsDebians = is
     (texts (follower.serviceConfig // { Description = follower.description; After = follower.after; PartOf = follower.partOf; }))
     (settingsOf ../attic-node-follow.service // { ExecStart = "/usr/bin/attic-node follow --file ${followed} '--cache=main'"; });
+  testPusherEqualsThatOfInstall = is
+    (texts (pusher.serviceConfig // { Description = pusher.description; After = pusher.after; PartOf = pusher.partOf; WantedBy = pusher.wantedBy; }))
+    (lib.mapAttrs (_: lib.replaceStrings [ "@PROGRAM@" "@CACHE@" ] [ "/usr/bin/attic-node" "main" ]) (settingsOf ../attic-node-push.service.in));
+  testPushSetsTheHook = is (map (push: (darwin { inherit push; }).nix.settings or { } ? post-build-hook) [ null "main" ]) [ false true ];
+  testSettingsAreChecked = is (lib.hasInfix "config check" (nixos { }).environment.etc."attic-node/config.toml".source.script) true;
+  testFollowingSetsNoList = is (nixos { followCaches = [ "main" ]; }).nix.settings { narinfo-cache-negative-ttl = 60; };
   testNixIncludesTheFollowedKeys = is (nixos { followCaches = [ "*" ]; }).nix.extraOptions "!include ${followed}\n";
   testNixSettingsEqualThoseOfInstall = is
     (texts (darwin { caches.main = key; settings.http.listen = "0.0.0.0:80"; }).nix.settings)
@@ -73,6 +81,9 @@ lib.runTests {
   testBadKey = is (refusals (nixos { caches.main = "main"; })) 1;
   testSecretInStore = is (refusals (darwin { settings.http.tls-key = ./test.nix; })) 1;
   testDeclaredSecretInStore = is (refusals (nixos { settings.cache = [ { name = "a"; key-file = ./test.nix; } ]; })) 1;
+  testTokenKeyInStore = is (refusals (nixos { settings.auth.token-keys = [ ./test.nix ]; })) 1;
+  testPasswordInUrl = is (map (url: refusals (nixos { settings.upstream = [ { inherit url; } ]; })) [ "https://a:80/b@c" "https://me:secret@a" ]) [ 0 1 ];
+  testCachesAreAList = is (refusals (nixos { settings.cache.team = { }; })) 1;
   testBuildOnceIsOff = is ((nixos { }).systemd.services ? nix-daemon || (nixos { }).nix.settings or { } ? build-hook) false;
   testBuildOnceSetsTheHookTwice = let config = buildsOnceWith { version = "2.26.3"; }; in
     is config.systemd.services.nix-daemon.environment.NIX_CONFIG "build-hook = ${config.nix.settings.build-hook}";
@@ -82,6 +93,12 @@ lib.runTests {
     (map (lib.hasInfix "!include ${followed}")
       (evaluate { imports = [ flake.darwinModules.default ]; nix.enable = false; } [ "launchd" "system" ] { followCaches = [ "main" ]; }).warnings)
     [ true ];
+  testDeterminatesModuleGetsTheLines =
+    let
+      module = { imports = [ flake.darwinModules.default ]; nix.enable = false; determinateNix.enable = true; };
+      config = evaluate module [ "determinateNix" "launchd" "system" ] { followCaches = [ "main" ]; };
+    in
+    is [ config.warnings (lib.hasInfix "!include ${followed}" config.environment.etc."nix/nix.custom.conf".text) ] [ [ ] true ];
   testLaunchd = is (darwin { }).launchd.daemons.attic-node.command "/usr/bin/attic-node up --config /attic-node.toml";
   testPackageFindsItsLock = is (builtins.pathExists flake.packages.aarch64-darwin.default.cargoLock.lockFile) true;
 }

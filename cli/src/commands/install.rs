@@ -40,7 +40,7 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     let cluster = ticket.as_deref().map(ticket_cluster).transpose();
     let cluster = cluster.map_err(CliError::Ticket)?;
     let SystemConf::File(file) = SystemConf::find() else {
-        print_module(ui)?;
+        print_module(ui, args)?;
         return Err(CliError::Incomplete(GENERATED.to_owned()));
     };
     let service = context.of_service()?;
@@ -177,26 +177,49 @@ fn add_placeholder(conf: &mut NixConf, client: &Client) {
     conf.add(&main, &Substituter { url, public_keys });
 }
 
-fn print_module(ui: &Ui) -> Result<()> {
-    let (system, firewall) = if cfg!(target_os = "macos") {
-        ("darwin", "")
+/// Prints the module's lines for what `args` ask.
+fn print_module(ui: &Ui, args: &InstallArgs) -> Result<()> {
+    let system = if cfg!(target_os = "macos") {
+        "darwin"
     } else {
-        ("nixos", "\n    openFirewall = true;")
+        "nixos"
     };
-    ui.text(&format!(
-        r#"# In flake.nix: inputs.attic-node.url = "git+file:///PATH/TO/CLONE";
-{{ inputs, ... }}: {{
-  imports = [ inputs.attic-node.{system}Modules.default ];
-  services.attic-node = {{
-    enable = true;{firewall}
-    followCaches = [ "main" ];
-    # settings.mesh.ticket-file = "/run/secrets/attic-node-ticket";
-  }};
-}}
-"#
-    ))?;
-    ui.note("To join a cluster, name a file with a ticket there, or run `sudo attic-node join TICKET` afterwards.");
-    Ok(())
+    let mut lines = vec!["enable = true;".to_owned()];
+    if !cfg!(target_os = "macos") {
+        lines.push("openFirewall = true;".to_owned());
+    }
+    let followed = if args.follow_new_caches == Some(true) {
+        "*"
+    } else {
+        "main"
+    };
+    lines.push(format!("followCaches = [ \"{followed}\" ];"));
+    if let Some(cache) = &args.push {
+        lines.push(format!("push = \"{cache}\";"));
+    }
+    let switches = [
+        ("buildOnce", args.build_once == Some(true)),
+        (
+            "settings.nix-store.share",
+            args.share.share_store == Some(true) || args.share.share_builds == Some(true),
+        ),
+        (
+            "settings.nix-store.share-local-builds",
+            args.share.share_builds == Some(true),
+        ),
+    ];
+    for (option, is_on) in switches {
+        if is_on {
+            lines.push(format!("{option} = true;"));
+        }
+    }
+    if !args.ticket.is_empty() {
+        lines.push("settings.mesh.ticket-file = \"/run/secrets/attic-node-ticket\";  # put the ticket there".to_owned());
+    }
+    ui.data(format_args!("# With the input attic-node, add attic-node.{system}Modules.default to the system's modules, and:"))?;
+    ui.data("{ services.attic-node = {")?;
+    ui.lines(lines.iter().map(|line| format!("  {line}")))?;
+    ui.data("}; }")
 }
 
 const GENERATED: &str = "this system is built from a configuration, so nothing was changed: add the module above, and rebuild";
