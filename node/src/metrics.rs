@@ -3,9 +3,15 @@
 //! Every series exists from the start, at 0, so that rates and alerts work on an idle node.
 //! Hot-path counters are found by index, without a lock.
 
+use std::collections::BTreeMap;
+use std::fmt::{self, Write};
+use std::hash::{Hash, Hasher};
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use parking_lot::Mutex;
 use prometheus_client::encoding::text::encode;
+use prometheus_client::encoding::{EncodeLabelValue, LabelValueEncoder};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -53,6 +59,45 @@ pub(crate) struct UpstreamMetrics {
     pub(crate) unavailable: Level,
     /// Set on scrape.
     pub(crate) latency: Gauge<f64, AtomicU64>,
+    pub(crate) label: UpstreamLabel,
+}
+
+/// The label `url`. Everybody can read the metrics, so a private upstream goes by its place in the
+/// configuration.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct UpstreamLabel {
+    place: usize,
+    /// Set on scrape, since a cache can become private at any time.
+    public_url: Arc<Mutex<Option<String>>>,
+}
+
+impl UpstreamLabel {
+    pub(crate) fn set_public_url(&self, url: Option<String>) {
+        *self.public_url.lock() = url;
+    }
+}
+
+impl PartialEq for UpstreamLabel {
+    fn eq(&self, other: &UpstreamLabel) -> bool {
+        self.place == other.place
+    }
+}
+
+impl Eq for UpstreamLabel {}
+
+impl Hash for UpstreamLabel {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.place.hash(state);
+    }
+}
+
+impl EncodeLabelValue for UpstreamLabel {
+    fn encode(&self, encoder: &mut LabelValueEncoder) -> fmt::Result {
+        match &*self.public_url.lock() {
+            Some(url) => encoder.write_str(url),
+            None => write!(encoder, "private-{}", self.place),
+        }
+    }
 }
 
 /// Declares the values of a label, each with its text.
@@ -143,9 +188,9 @@ impl Metrics {
         }
     }
 
-    /// Counters for upstreams, by their URLs, in the same order.
+    /// Counters for upstreams, in the same order. Those with the same URL share theirs.
     pub(crate) fn add_upstreams(&mut self, urls: &[String]) -> Vec<UpstreamMetrics> {
-        type ByUrl<M> = Family<[(&'static str, String); 1], M>;
+        type ByUrl<M> = Family<[(&'static str, UpstreamLabel); 1], M>;
         let registry = &mut self.registry;
         let mut counters = |name, help| registered::<ByUrl<Counter>>(registry, name, help);
         let hits = counters("upstream_narinfo_hits", "Narinfos found on the upstream");
@@ -157,9 +202,15 @@ impl Metrics {
         let latency = ByUrl::<Gauge<f64, AtomicU64>>::default();
         let help = "Mean latency of narinfo requests";
         registry.register_with_unit("upstream_latency", help, Unit::Seconds, latency.clone());
-        let of = |url: &String| {
-            let labels = [("url", url.clone())];
+        let mut by_url = BTreeMap::new();
+        let of = |(place, url): (usize, &String)| {
+            let public_url = Arc::default();
+            let label = by_url
+                .entry(url.clone())
+                .or_insert(UpstreamLabel { place, public_url });
+            let labels = [("url", label.clone())];
             UpstreamMetrics {
+                label: label.clone(),
                 hits: hits.get_or_create(&labels).clone(),
                 bytes: bytes.get_or_create(&labels).clone(),
                 errors: errors.get_or_create(&labels).clone(),
@@ -167,7 +218,7 @@ impl Metrics {
                 latency: latency.get_or_create(&labels).clone(),
             }
         };
-        urls.iter().map(of).collect()
+        (1..).zip(urls).map(of).collect()
     }
 
     pub(crate) fn answered(&self, route: Route, status: u16) {

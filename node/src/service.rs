@@ -37,7 +37,7 @@ use crate::service::progress::ProgressBoard;
 use crate::service::pusher_downloads::PusherDownloads;
 use crate::service::recent_pushes::RecentPushes;
 use crate::service::sessions::Sessions;
-use crate::source::upstream::{Upstreams, metric_labels};
+use crate::source::upstream::Upstreams;
 use crate::sys::clock::unix_now;
 use crate::sys::recent::{Bounds, Recent};
 use crate::sys::task::blocking;
@@ -129,7 +129,12 @@ impl Services {
         tokens: TokenStore,
     ) -> Services {
         let mut metrics = Metrics::new();
-        let upstream_metrics = metrics.add_upstreams(&metric_labels(&config, &caches));
+        let urls: Vec<String> = config
+            .upstreams
+            .iter()
+            .map(|upstream| upstream.url.to_string())
+            .collect();
+        let upstream_metrics = metrics.add_upstreams(&urls);
         let local = Arc::new(Local::new(config, identity, store, caches, metrics));
         let config = &local.config;
         let resolver = Arc::new(Resolver {

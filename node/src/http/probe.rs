@@ -80,7 +80,11 @@ async fn metrics(server: Shared, headers: HeaderMap) -> impl IntoResponse {
     let cluster = server.services.cluster.get();
     let values = cluster.map_or([0; CLUSTER_METRICS.len()], |cluster| cluster.metrics());
     server.local.metrics.cluster.set(values);
-    server.services.resolver.upstreams.measure();
+    server
+        .services
+        .resolver
+        .upstreams
+        .measure(&server.local.caches);
     let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
     if accepted.is_some_and(prefers_open_metrics) {
         ([(CONTENT_TYPE, OPEN_METRICS)], metrics.open_metrics())

@@ -11,7 +11,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use attic_store::{CacheName, StorePathHash};
+use attic_store::StorePathHash;
 use bytes::Bytes;
 use tokio::sync::Semaphore;
 use tokio_util::sync::DropGuard;
@@ -19,7 +19,6 @@ use tokio_util::sync::DropGuard;
 use crate::api::UpstreamStatus;
 use crate::caches::{Cache, Caches};
 use crate::cluster::current::Current;
-use crate::config::Config;
 use crate::local::Local;
 use crate::metrics::{Origin, UpstreamMetrics};
 use crate::source::upstream::delegate::Delegates;
@@ -160,10 +159,18 @@ impl Upstreams {
         }
     }
 
-    /// Sets the gauges.
-    pub(crate) fn measure(&self) {
-        for upstream in &self.lookups.upstreams {
+    /// Sets the gauges and labels.
+    pub(crate) fn measure(&self, caches: &Caches) {
+        let all = &self.lookups.upstreams;
+        for upstream in all {
             let (health, metrics) = (upstream.health(), &upstream.metrics);
+            let url = &upstream.config.url;
+            let is_public = all
+                .iter()
+                .any(|other| other.config.url == *url && other.is_public(caches));
+            metrics
+                .label
+                .set_public_url(is_public.then(|| url.to_string()));
             metrics.unavailable.set(u64::from(!health.is_healthy()));
             let latency = health.latency.unwrap_or_default();
             metrics.latency.set(latency.as_secs_f64());
@@ -174,28 +181,6 @@ impl Upstreams {
     pub(crate) fn close(&self) {
         self.lookups.closing.cancel();
     }
-}
-
-/// What the metrics call each upstream. Everybody can read them, so one that the node signs in to, or
-/// that serves only private caches, goes by its place in the configuration.
-pub(crate) fn metric_labels(config: &Config, caches: &Caches) -> Vec<String> {
-    let is_private = |name: &CacheName| match caches.find(name.as_str()) {
-        Some(cache) if !cache.settings.public => true,
-        _ => config
-            .caches
-            .iter()
-            .any(|declared| declared.name == *name && declared.public == Some(false)),
-    };
-    let mut labels = Vec::new();
-    for (place, upstream) in (1..).zip(&config.upstreams) {
-        let is_for_private = !upstream.caches.is_empty() && upstream.caches.iter().all(is_private);
-        labels.push(if upstream.is_private() || is_for_private {
-            format!("private-{place}")
-        } else {
-            upstream.url.to_string()
-        });
-    }
-    labels
 }
 
 /// Room for one build log, beside many realisations.

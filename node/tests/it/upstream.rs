@@ -609,3 +609,15 @@ async fn build_logs_and_realisations_pass_through() {
     first.put(&name, realisation.clone().into_bytes());
     assert_eq!(node.get(&format!("/main/{name}")).await.text(), realisation);
 }
+
+#[tokio::test]
+async fn the_metrics_name_an_upstream_only_while_it_serves_a_public_cache() {
+    let upstream = Server::start("up-1").await;
+    let node = TestNode::with_file(&upstream.config("caches = [\"main\"]"), &[]).await;
+    for is_public in [true, false, true] {
+        node.configure(&json!({ "public": is_public })).await;
+        let metrics = node.get("/metrics").await.text();
+        assert_eq!(metrics.contains(&upstream.url()), is_public);
+        assert_eq!(metrics.contains("url=\"private-1\""), !is_public);
+    }
+}

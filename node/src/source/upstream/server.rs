@@ -146,6 +146,13 @@ impl Upstream {
         }
     }
 
+    /// Whether the node does not sign in to it, and it serves a cache that is public now.
+    pub(super) fn is_public(&self, caches: &Caches) -> bool {
+        let named = &self.config.caches;
+        let mut known = named.iter().filter_map(|name| caches.find(name.as_str()));
+        !self.config.is_private() && (named.is_empty() || known.any(|cache| cache.settings.public))
+    }
+
     /// Caches configured for this upstream that do not exist.
     pub(super) fn unknown_caches(&self, caches: &Caches) -> Vec<CacheName> {
         let named = self.config.caches.iter();
