@@ -28,6 +28,9 @@ pub(crate) fn create_cache(
     settings: &CachePatch,
     secret: Option<SecretKey>,
 ) -> Result<CacheView, Failure> {
+    if let Some(secret) = &secret {
+        refuse_ended(services, &secret.public())?;
+    }
     let mut unshared_because = None;
     let cluster = match (settings.shared, services.cluster.get()) {
         (Some(false), _) | (None, None) => None,
@@ -169,8 +172,10 @@ pub(crate) fn replace_key(
 ) -> Result<Arc<Cache>, Failure> {
     let old_until = keep_old_seconds.map(|seconds| unix_now().saturating_add(seconds));
     let current = find_cache(services, name)?;
-    if let Some(secret) = &secret {
-        refuse_ended(services, &current, &secret.public())?;
+    if let Some(secret) = &secret
+        && !current.valid_keys(unix_now()).contains(&secret.public())
+    {
+        refuse_ended(services, &secret.public())?;
     }
     let shared = own_or_alone(services, &current)?;
     let cache = match &shared {
@@ -202,18 +207,14 @@ pub(crate) async fn journal_keys(services: &Services) {
 }
 
 /// The cluster also knows the keys that ended before this node joined.
-fn refuse_ended(services: &Services, cache: &Cache, key: &PublicKey) -> Result<(), CacheError> {
-    if cache.valid_keys(unix_now()).contains(key) {
-        return Ok(());
-    }
-    if let Some((id, cluster)) = services.shared(cache)
-        && let Some(config) = cluster.view.cache(id)
-        && config.has_dropped_key(key)
+fn refuse_ended(services: &Services, key: &PublicKey) -> Result<(), CacheError> {
+    if let Some(cluster) = services.cluster.get()
+        && let Some(cache) = cluster
+            .view
+            .with_directory(|directory| directory.cache_that_dropped(key).cloned())
     {
-        return Err(CacheError::EndedKey {
-            key: key.name().to_owned(),
-            cache: cache.name.clone(),
-        });
+        let key = key.name().to_owned();
+        return Err(CacheError::EndedKey { key, cache });
     }
     services.local.caches.refuse_ended(key)
 }

@@ -17,7 +17,7 @@ use crate::cluster::countersign::with_newest_signature;
 use crate::jobs::resign::Scan;
 use crate::jobs::resign::sign_page;
 use crate::service::Services;
-use crate::service::caches::replace_key;
+use crate::service::caches::{destroy_cache, replace_key};
 use crate::service::signing::Publishing;
 use crate::tests::long_paths::references;
 use crate::tests::private::Member;
@@ -231,4 +231,26 @@ async fn a_retired_key_that_an_older_version_imports_is_taken_out_again() {
         .await;
         until("the node follows", || has_only_second(node)).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_joins_later_refuses_an_ended_key_for_any_cache() {
+    let (founder, late) = (Member::start().await, Member::start().await);
+    founder.post("/cluster/init", json!({})).await;
+    let (open, _) = founder.publish("main", 1, noise("open", 100)).await;
+    founder.until_known(founder.cache_id("main"), &open).await;
+    founder.post("/caches", json!({ "name": "gone" })).await;
+    let id = founder.cache_id("gone");
+    let first = founder.cache("gone").secret.clone().unwrap();
+    founder.post("/caches/gone/key/rotate", json!({})).await;
+    let retire = json!({ "key": first.public().to_string() });
+    founder.post("/caches/gone/key/retire", retire).await;
+    let destroy = |services: &Services| destroy_cache(services, &"gone".parse().unwrap());
+    founder.work(destroy).await.unwrap();
+
+    founder.admit(&late, "*", &["*"]).await;
+    until("the logs have arrived", || late.cluster().view.is_gone(id)).await;
+    let create = json!({ "name": "new", "key": { "secret_key": first.to_text() } });
+    let refusal = late.try_post("/caches", create).await.unwrap_err();
+    assert!(refusal.contains("has ended in cache gone"), "{refusal}");
 }

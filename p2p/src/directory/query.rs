@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use attic_store::{CacheName, NarHash, StorePathHash};
+use attic_store::{CacheName, NarHash, PublicKey, StorePathHash};
 
 use crate::directory::fold::Opened;
 use crate::directory::position::Position;
@@ -14,6 +14,13 @@ use crate::record::{CacheConfig, Grant, NarTag, PathRecord, Record, Right};
 use crate::signed::Signed;
 
 impl Directory {
+    /// The name of a cache, living or not, that has dropped `key`.
+    pub fn cache_that_dropped(&self, key: &PublicKey) -> Option<&CacheName> {
+        let mut configs = self.caches.subjects().filter_map(|id| self.cache(*id));
+        let config = configs.find(|config| config.has_dropped_key(key))?;
+        Some(&config.genesis.name)
+    }
+
     /// All living caches, by name: neither destroyed by their owner nor ended by the cluster key.
     pub fn caches(&self) -> Vec<CacheView<'_>> {
         let mut views = BTreeMap::new();
