@@ -136,7 +136,7 @@ fn apply_caches(services: &Services) -> Vec<String> {
 
 /// Changes only what differs, so members that may not configure a cache can have the same table.
 fn apply_cache(services: &Services, wanted: &CacheConfig) -> Result<(), String> {
-    let secret = wanted.key_file.as_deref().map(read_key).transpose()?;
+    let secret = || wanted.key_file.as_deref().map(read_key).transpose();
     let mut patch = CachePatch {
         public: wanted.public,
         shared: wanted.shared,
@@ -148,7 +148,7 @@ fn apply_cache(services: &Services, wanted: &CacheConfig) -> Result<(), String> 
         ..CachePatch::default()
     };
     let Some(cache) = services.local.caches.find(wanted.name.as_str()) else {
-        return create_cache(services, &wanted.name, &patch, secret)
+        return create_cache(services, &wanted.name, &patch, secret()?)
             .map(drop)
             .map_err(|failure| failure.message);
     };
@@ -164,7 +164,7 @@ fn apply_cache(services: &Services, wanted: &CacheConfig) -> Result<(), String> 
         patch_cache(services, &wanted.name, &patch).map_err(|failure| failure.message)?;
     }
     // An old key was rotated away on purpose.
-    if let Some(secret) = secret.filter(|it| !cache.own_keys.keys().contains(&it.public())) {
+    if let Some(secret) = secret()?.filter(|it| !cache.own_keys.keys().contains(&it.public())) {
         replace_key(services, &wanted.name, Some(secret), None)
             .map_err(|failure| format!("key-file: {}", failure.message))?;
     }
