@@ -260,10 +260,13 @@ fn printed_by(
     }
 }
 
-/// Nix's error message: the last non-empty line of stderr.
+/// Nix's error message: the last line of stderr that is more than a pointer to its help.
 fn error_message(stderr: &[u8], status: std::process::ExitStatus) -> String {
     let text = String::from_utf8_lossy(stderr);
-    let last = text.lines().map(str::trim).rfind(|line| !line.is_empty());
+    let last = text
+        .lines()
+        .map(str::trim)
+        .rfind(|line| !line.is_empty() && !line.starts_with("Try 'nix"));
     let line = last.map(|line| line.strip_prefix("error: ").unwrap_or(line));
     line.map_or_else(|| status.to_string(), str::to_owned)
 }

@@ -102,7 +102,7 @@ pub(super) async fn run(context: &Context, verb: KeyVerb) -> Result<()> {
 pub(super) fn advise_rotation(ui: &Ui, caches: &[impl Display]) {
     for cache in caches {
         ui.hint(format_args!(
-            "it may know the signing key of \"{cache}\": quarantine what it may have pushed, then run \
+            "it may know the signing key of \"{cache}\": remove what it may have pushed with `attic-node quarantine {cache} PATH…`, then run \
              `attic-node key rotate {cache}`, and `attic-node key retire {cache} KEY` for each old key"
         ));
     }

@@ -29,6 +29,11 @@ pub(super) async fn quarantine(context: &Context, args: &QuarantineArgs) -> Resu
         Some(subject) => pushed_by(context, &args.cache, subject).await?,
         None => PushedByReply::default(),
     };
+    if args.by.is_some() && pushed.paths.is_empty() {
+        context.ui.warn(
+            "no push by that subject is on record: --by takes the subject of a token, not a node",
+        );
+    }
     let removal = Removal {
         cache: &args.cache,
         paths: &args.paths,
