@@ -18,8 +18,9 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use crate::api::CachePatch;
 use crate::caches::cache::{Secrets, successor};
-use crate::caches::ended_keys::EndedKey;
+use crate::caches::ended_keys::{EndedKey, EndedKeys};
 use crate::caches::settings::{KEYS_MAX, Retiring, Settings};
+use crate::sys::clock::unix_now;
 use crate::sys::data_dir::{DataDir, FileError, Secrecy, read_secret, remove_file, replace_file};
 use crate::sys::random::random;
 
@@ -49,7 +50,7 @@ pub(crate) mod uploaded;
 pub(crate) struct Caches {
     dir: DataDir,
     snapshot: RwLock<Arc<Snapshot>>,
-    ended_keys: RwLock<Vec<EndedKey>>,
+    pub(crate) ended_keys: EndedKeys,
     /// Held while writing files and replacing the snapshot.
     writer: Mutex<()>,
     next_id: AtomicU32,
@@ -71,7 +72,7 @@ impl Caches {
     pub(crate) fn load(dir: DataDir) -> Result<Caches, CacheError> {
         let caches = Caches {
             snapshot: RwLock::default(),
-            ended_keys: RwLock::new(ended_keys::read(&dir)?),
+            ended_keys: EndedKeys::load(&dir)?,
             writer: Mutex::default(),
             next_id: AtomicU32::new(0),
             dir,
@@ -87,6 +88,27 @@ impl Caches {
     /// The current snapshot. Never waits for a writer.
     pub(crate) fn snapshot(&self) -> Arc<Snapshot> {
         Arc::clone(&self.snapshot.read())
+    }
+
+    /// Refuses a key that has ended in any cache, or whose end date has passed.
+    pub(crate) fn refuse_ended(&self, key: &PublicKey) -> Result<(), CacheError> {
+        let mut ended = self.ended_keys.all();
+        for cache in self.snapshot().values() {
+            for key in cache.settings.keys_due(unix_now()) {
+                let cache = cache.name.clone();
+                ended.push(EndedKey { cache, key });
+            }
+        }
+        match ended
+            .into_iter()
+            .find(|ended| ended.key.as_bytes() == key.as_bytes())
+        {
+            Some(ended) => Err(CacheError::EndedKey {
+                key: ended.key.name().to_owned(),
+                cache: ended.cache,
+            }),
+            None => Ok(()),
+        }
     }
 
     pub(crate) fn find(&self, name: &str) -> Option<Arc<Cache>> {
@@ -191,7 +213,7 @@ impl Caches {
         if gone.is_empty() {
             return Ok((old, gone));
         }
-        self.note_ended(name, &gone)?;
+        self.ended_keys.note(name, &gone)?;
         settings.old_public_keys.retain(|key| !gone.contains(key));
         self.write_settings(name, &settings)?;
         let next = successor(&old, settings, old.secret.clone());
@@ -233,7 +255,7 @@ impl Caches {
         }
         self.write_settings(&to, &old.settings)?;
         store.rename_cache(name, &to)?;
-        self.rename_ended(name, &to)?;
+        self.ended_keys.rename(name, &to)?;
         let secrets = (old.secret.clone(), old.old_secrets.clone());
         let renamed = self.new_cache(&to, settings, secrets);
         self.write_old_secrets(&[], &renamed)?;

@@ -4,53 +4,49 @@
 //!
 //! **Shape** of the file: lines with the name of a cache, a space and a public key.
 
-use attic_store::{CacheName, PublicKey};
+use std::path::PathBuf;
 
-use crate::caches::{CacheError, Caches};
-use crate::sys::clock::unix_now;
+use attic_store::{CacheName, PublicKey};
+use parking_lot::RwLock;
+
 use crate::sys::data_dir::{DataDir, FileError, Secrecy, read_list, replace_file};
 use crate::sys::log::chain;
+
+pub(crate) struct EndedKeys {
+    file: PathBuf,
+    keys: RwLock<Vec<EndedKey>>,
+}
 
 /// A key, and the cache in which it has ended.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct EndedKey {
-    cache: CacheName,
-    key: PublicKey,
+    pub(super) cache: CacheName,
+    pub(super) key: PublicKey,
 }
 
-impl Caches {
+impl EndedKeys {
+    pub(super) fn load(dir: &DataDir) -> Result<EndedKeys, FileError> {
+        Ok(EndedKeys {
+            file: dir.ended_keys(),
+            keys: RwLock::new(read(dir)?),
+        })
+    }
+
+    pub(super) fn all(&self) -> Vec<EndedKey> {
+        self.keys.read().clone()
+    }
+
     /// Whether `key` has ended in this cache.
-    pub(crate) fn has_ended(&self, name: &CacheName, key: &PublicKey) -> bool {
-        let ended = self.ended_keys.read();
+    pub(crate) fn contains(&self, name: &CacheName, key: &PublicKey) -> bool {
+        let ended = self.keys.read();
         ended
             .iter()
             .any(|ended| ended.cache == *name && ended.key.as_bytes() == key.as_bytes())
     }
 
-    /// Refuses a key that has ended in any cache, or whose end date has passed.
-    pub(crate) fn refuse_ended(&self, key: &PublicKey) -> Result<(), CacheError> {
-        let mut ended = self.ended_keys.read().clone();
-        for cache in self.snapshot().values() {
-            for key in cache.settings.keys_due(unix_now()) {
-                let cache = cache.name.clone();
-                ended.push(EndedKey { cache, key });
-            }
-        }
-        match ended
-            .into_iter()
-            .find(|ended| ended.key.as_bytes() == key.as_bytes())
-        {
-            Some(ended) => Err(CacheError::EndedKey {
-                key: ended.key.name().to_owned(),
-                cache: ended.cache,
-            }),
-            None => Ok(()),
-        }
-    }
-
     /// Records the end of keys. Call it before the settings lose them, so that a crash forgets none.
-    pub(crate) fn note_ended(&self, name: &CacheName, keys: &[PublicKey]) -> Result<(), FileError> {
-        self.change_ended(|all| {
+    pub(crate) fn note(&self, name: &CacheName, keys: &[PublicKey]) -> Result<(), FileError> {
+        self.change(|all| {
             for key in keys {
                 let ended = EndedKey {
                     cache: name.clone(),
@@ -63,16 +59,16 @@ impl Caches {
         })
     }
 
-    pub(super) fn rename_ended(&self, from: &CacheName, to: &CacheName) -> Result<(), FileError> {
-        self.change_ended(|all| {
+    pub(super) fn rename(&self, from: &CacheName, to: &CacheName) -> Result<(), FileError> {
+        self.change(|all| {
             for ended in all.iter_mut().filter(|ended| ended.cache == *from) {
                 ended.cache = to.clone();
             }
         })
     }
 
-    fn change_ended(&self, change: impl FnOnce(&mut Vec<EndedKey>)) -> Result<(), FileError> {
-        let mut all = self.ended_keys.write();
+    fn change(&self, change: impl FnOnce(&mut Vec<EndedKey>)) -> Result<(), FileError> {
+        let mut all = self.keys.write();
         let mut next = all.clone();
         change(&mut next);
         if next != *all {
@@ -80,7 +76,7 @@ impl Caches {
                 .iter()
                 .map(|ended| format!("{} {}\n", ended.cache, ended.key))
                 .collect();
-            replace_file(&self.dir.ended_keys(), &text, Secrecy::Public)?;
+            replace_file(&self.file, &text, Secrecy::Public)?;
             *all = next;
         }
         Ok(())
@@ -88,7 +84,7 @@ impl Caches {
 }
 
 /// Damage is logged and does not keep the node from starting: the settings still lack these keys.
-pub(super) fn read(dir: &DataDir) -> Result<Vec<EndedKey>, FileError> {
+fn read(dir: &DataDir) -> Result<Vec<EndedKey>, FileError> {
     let text = match read_list(&dir.ended_keys()) {
         Err(error) if error.is_not_found() => return Ok(Vec::new()),
         Err(error) if error.is_damage() => {

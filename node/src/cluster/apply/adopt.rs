@@ -110,7 +110,7 @@ impl Applier {
         } else {
             ended.clear();
         }
-        self.local.caches.note_ended(&cache.name, &ended)?;
+        self.local.caches.ended_keys.note(&cache.name, &ended)?;
         Ok(self.configs.without_ended_keys(cache, config))
     }
 

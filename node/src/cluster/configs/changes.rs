@@ -43,7 +43,7 @@ impl CacheConfigs {
     /// The configuration without the keys that this node has seen end.
     pub(crate) fn without_ended_keys(&self, cache: &Cache, config: &CacheConfig) -> CacheConfig {
         let mut config = config.clone();
-        config.drop_ended_keys(|key| self.local.caches.has_ended(&cache.name, key));
+        config.drop_ended_keys(|key| self.local.caches.ended_keys.contains(&cache.name, key));
         config
     }
 
