@@ -395,6 +395,9 @@ mod tests {
             "http://b.example/c/".to_owned(),
         ];
         let upstreams = metrics.add_upstreams(&urls);
+        for (upstream, url) in upstreams.iter().zip(urls) {
+            upstream.label.set_public_url(Some(url));
+        }
         upstreams[1].bytes.inc_by(7);
         let text = metrics.text();
         for series in [
