@@ -126,8 +126,13 @@ fn a_path_that_public_caches_have_signed_is_offered_for_them_while_the_key_is_va
     for cache in ["one", "two"] {
         sharing.nodes[0].run_ok(&["key", "rotate", cache, "--keep-old", "1s", "--no-confirm"]);
     }
+    // The count alone is no sign of the keys' end: it is also 0 while the offer is made anew.
+    for cache in ["one", "two"] {
+        until("the key's end to end the offer", || {
+            sharing.look_up(0, cache, &tool).is_none()
+        });
+    }
     sharing.await_status(1, |status| status.offer.paths == 0);
-    assert_eq!(sharing.look_up(0, "two", &tool), None);
 }
 
 #[test]
