@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::net::Ipv4Addr;
 
 use serde_json::{Value, json};
 use testnet::http::Request;
@@ -11,6 +12,7 @@ use testnet::node::TestNode;
 use testnet::program::{self, Outcome};
 use testnet::static_cache::StaticCache;
 use testnet::sys::base_name;
+use testnet::tinyproxy::Tinyproxy;
 
 use self::server::{AtticServer, Settings, contents};
 use crate::support::{fetch_verified, json_lines};
@@ -433,4 +435,18 @@ fn closures_are_imported_from_the_web() {
     nix.realise(&[&paths[2]]).succeeds();
     let missing = "00000000000000000000000000000000";
     import(&[missing]).exits_with(1).prints("does not have it");
+}
+
+#[test]
+fn an_import_from_the_web_takes_the_proxy_of_upstreams() {
+    let cache = StaticCache::serve("migrated-proxy-1");
+    let path = random_path("migrated-proxy", 1000);
+    cache.add(&[&path], "none");
+    let proxy = Tinyproxy::start(Ipv4Addr::LOCALHOST.into());
+    let node = TestNode::start();
+    let url = format!("http://{}", cache.address());
+    let mut import = node.cli().command(&["import", "nix-cache", &url, &path]);
+    program::run(import.env("ATTIC_NODE_PULL_THROUGH_PROXY", proxy.url())).succeeds();
+    let log = proxy.log();
+    assert!(log.contains(&cache.address().to_string()), "{log}");
 }
