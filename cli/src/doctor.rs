@@ -11,6 +11,7 @@ use crate::format::{chain, span};
 use crate::nix::effect::Settings;
 use crate::nix::program::RunError;
 use crate::nix_conf::cache_name;
+use crate::system::service;
 use crate::system::substituters::{in_use, substituter};
 use crate::ui::{Ui, unix_now};
 
@@ -153,6 +154,13 @@ pub(crate) fn unreachable(client: &Client, error: ClientError) -> Problem {
     ) && !detail.contains("certificate");
     if matches!(error, ClientError::IdleTimeout { .. }) {
         Error.of("The node does not answer, and Nix waits for it", detail, "Restart it: `sudo systemctl restart attic-node` for the service. Continue or kill a node that you run by hand.")
+    } else if is_down && client.endpoint().is_loopback() && service::is_from_module() {
+        let remedy = if cfg!(target_os = "macos") {
+            "Start it with `sudo launchctl kickstart system/org.nixos.attic-node`."
+        } else {
+            "Start it with `sudo systemctl start attic-node`."
+        };
+        Error.of("The node is not running", detail, remedy)
     } else if is_down && client.endpoint().is_loopback() {
         Error.of("The node is not running", detail, "Start the service with `sudo attic-node install`, or a node of your own with `attic-node up`.")
     } else if is_down {

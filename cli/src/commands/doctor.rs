@@ -190,7 +190,9 @@ impl Report {
     pub(super) fn print(&self, ui: &Ui) -> Result<()> {
         ui.lines(self.passed.iter().map(|line| format!("✅ {line}")))?;
         // First, since joining changes the caches that the problems below are about.
-        let join = if service::is_installed() {
+        let join = if service::is_from_module() {
+            "sudo attic-node join"
+        } else if service::is_installed() {
             "sudo attic-node install"
         } else {
             "attic-node join"

@@ -59,8 +59,15 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
         has_access = token::store(&changes, &client, &cache.name, &substituter, own_conf).await?;
     }
     let Some(path) = path else {
-        ui.note("This system's nix.conf is built from a configuration. Add this module:");
-        return ui.text(&substituter.nixos_module());
+        let remedy = if client.endpoint().is_loopback() && service::is_from_module() {
+            service::follow_advice(&cache.name)
+        } else {
+            ui.text(&substituter.nixos_module())?;
+            "add the module above, and rebuild".to_owned()
+        };
+        return Err(CliError::Incomplete(format!(
+            "this system's nix.conf is built from a configuration: {remedy}"
+        )));
     };
     if !args.dry_run && check_effect(ui, &args.cache, &substituter, &path).await? && has_access {
         show_success(ui, &args.cache, &path);
@@ -272,6 +279,7 @@ fn override_hint() -> &'static str {
 /// Instructions for adding the substituter system-wide.
 fn for_all_users(cache: &CacheName, substituter: &Substituter) -> String {
     match SystemConf::find() {
+        SystemConf::Managed if service::is_from_module() => service::follow_advice(cache),
         SystemConf::Managed => format!(
             "attic-node use {cache} --nixos prints a module for the configuration of this machine"
         ),

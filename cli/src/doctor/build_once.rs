@@ -11,7 +11,7 @@ use crate::client::Client;
 use crate::nix::effect::Settings;
 use crate::nix::program::{QUERY_TIMEOUT, nix_command, run_within};
 use crate::system::conf::SystemConf;
-use crate::system::{build_hook, push_service};
+use crate::system::{build_hook, push_service, service};
 
 /// The problem that shows in Nix's settings, as after an upgrade to a version that ignores them.
 pub(crate) fn misconfigured() -> Option<Problem> {
@@ -67,6 +67,9 @@ pub(crate) async fn unpublished(viewer: &Client) -> Option<Problem> {
     let remedy = match offer.cannot_sign {
         Some(_) => {
             "That is as it should be for a member that only reads. Otherwise an administrator runs `attic-node member set NODE --write CACHE`."
+        }
+        None if service::is_from_module() => {
+            "Run `sudo attic-node share on --builds`, or set `services.attic-node.push`."
         }
         None => {
             "Run `sudo attic-node share on --builds`, or `sudo attic-node install --push CACHE`."

@@ -11,7 +11,7 @@ use crate::nix::effect::{Effect, Settings, effect};
 use crate::nix::program::{RunError, nix_command, output_within, version_text};
 use crate::nix_conf::Substituter;
 use crate::system::conf::SystemConf;
-use crate::system::daemon;
+use crate::system::{daemon, service};
 
 /// The problems of Nix itself, and of its settings for each cache.
 pub(super) fn examine(
@@ -149,6 +149,12 @@ pub(super) fn substitute(cache: &CacheView, path: &str) -> Result<(), Problem> {
 
 pub(super) fn set_up(cache: &CacheName) -> String {
     match SystemConf::find() {
+        SystemConf::Managed if service::is_from_module() => {
+            format!(
+                "In the system's configuration, {}.",
+                service::follow_advice(cache)
+            )
+        }
         SystemConf::Managed => format!(
             "Add the module that `attic-node use {cache} --nixos` prints to the system's configuration."
         ),

@@ -4,11 +4,13 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::{env, fs};
 
+use attic_store::CacheName;
 use rustix::process::geteuid;
 
 use crate::exit::{CliError, Result};
 use crate::files::{self, Readers};
 use crate::system::changes::{Changes, output_of};
+use crate::system::conf::SystemConf;
 use crate::system::offline::node_config;
 use crate::system::service_manager::ServiceManager;
 use crate::ui::unix_now;
@@ -123,6 +125,16 @@ pub(crate) fn program() -> &'static str {
 
 pub(crate) fn is_installed() -> bool {
     exists(CONFIG) && [PACKAGED_UNIT, UNIT, PLIST].into_iter().any(exists)
+}
+
+/// Whether the module for NixOS or nix-darwin has set the service up, so that `install` cannot.
+pub(crate) fn is_from_module() -> bool {
+    exists(CONFIG) && matches!(SystemConf::find(), SystemConf::Managed)
+}
+
+/// How the module has Nix use a cache. A key in the configuration would stay after its end.
+pub(crate) fn follow_advice(cache: &CacheName) -> String {
+    format!("add \"{cache}\" to `services.attic-node.followCaches`, and rebuild")
 }
 
 pub(crate) fn owns(data_dir: &Path) -> bool {

@@ -209,7 +209,7 @@ fn a_node_that_hangs_is_restarted_and_lets_nix_go_on() {
 }
 
 #[test]
-fn use_adds_nothing_that_a_generated_nix_conf_has_already() {
+fn with_a_generated_nix_conf_no_key_is_copied_or_advised() {
     let mut lab = Lab::new();
     let machine = lab.machine();
     machine.root_ok("attic-node install; touch /etc/NIXOS");
@@ -217,4 +217,19 @@ fn use_adds_nothing_that_a_generated_nix_conf_has_already() {
         .user("attic-node use main; test ! -e .config/nix/nix.conf")
         .succeeds()
         .prints("Nix substitutes from");
+
+    machine.root_ok("attic-node cache create extra");
+    for command in ["use extra --system", "doctor extra"] {
+        let refused = machine.root(&format!("attic-node {command} 2>&1")).fails();
+        let shown = shows(refused, "`services.attic-node.followCaches`");
+        assert!(
+            !shown.stdout.contains("extra-trusted-public-keys"),
+            "{shown}"
+        );
+    }
+    machine.root_ok("systemctl stop attic-node");
+    shows(
+        machine.root("attic-node doctor"),
+        "systemctl start attic-node",
+    );
 }
