@@ -15,8 +15,8 @@ use thiserror::Error;
 pub(crate) enum RunError {
     #[error("run nix: {0}")]
     Start(io::Error),
-    /// With Nix's own message.
-    #[error("{0}")]
+    /// With the lines of Nix's own message, which are shown as one.
+    #[error("{}", .0.replace('\n', " "))]
     Failed(String),
     #[error("Nix did not finish within {} seconds{}{printed}", limit.as_secs(), if printed.is_empty() { "" } else { ": " })]
     TimedOut { limit: Duration, printed: String },
@@ -77,7 +77,9 @@ pub(crate) fn run_within(command: &mut Command, limit: Duration) -> Result<Outpu
     let Ok(output) = ended.recv_timeout(limit) else {
         let _ = kill_process(pid, Signal::KILL);
         let output = ended.recv_timeout(KILL_TIMEOUT).ok().and_then(Result::ok);
-        let printed = output.map(|output| messages(&output)).unwrap_or_default();
+        let printed = output
+            .map(|output| messages(&output).replace('\n', " "))
+            .unwrap_or_default();
         return Err(RunError::TimedOut { limit, printed });
     };
     output.map_err(RunError::Start)
@@ -90,7 +92,7 @@ fn messages(output: &Output) -> String {
     let lines = text.lines().skip_while(|line| !is_message(line));
     let lines = lines.filter(|line| !line.starts_with("Try '") && !line.trim().is_empty());
     let lines: Vec<&str> = lines.map(str::trim).collect();
-    redact(&lines.join(" "))
+    redact(&lines.join("\n"))
 }
 
 /// For a question that needs no network.

@@ -85,7 +85,7 @@ pub(crate) fn restart(changes: &Changes) -> Result<()> {
             .warn("stop nix-daemon and start it again, so that it reads its configuration");
         return Ok(());
     };
-    if let Err(RunError::Failed(error)) = Settings::of_system() {
+    if let Err(error @ RunError::Failed(_)) = Settings::of_system() {
         let ui = changes.ui;
         ui.warn(format_args!(
             "the Nix daemon was not restarted, as it would not start again: {error}"
