@@ -4,6 +4,13 @@ let
   dataDir = cfg.settings.data-dir;
   isMoved = dataDir != "/var/lib/attic-node";
   mesh = cfg.settings.mesh.listen or "[::]:7746";
+  # A service that starts and stops with the node.
+  besideNode = {
+    after = [ "attic-node.service" ];
+    partOf = [ "attic-node.service" ];
+    wantedBy = [ "attic-node.service" ];
+    path = [ "/run/current-system/sw" ];
+  };
 in
 {
   imports = [ ./common.nix ];
@@ -31,13 +38,9 @@ in
     systemd.services.nix-daemon = lib.mkIf cfg.buildOnce { environment.NIX_CONFIG = "build-hook = ${cfg.buildHook}"; };
 
     # test.nix compares these with the units in the folder above.
-    systemd.services.attic-node-follow = {
+    systemd.services.attic-node-follow = besideNode // {
       enable = cfg.followCaches != [ ];
       description = "Keeps the keys that Nix trusts in step with attic-node";
-      after = [ "attic-node.service" ];
-      partOf = [ "attic-node.service" ];
-      wantedBy = [ "attic-node.service" ];
-      path = [ "/run/current-system/sw" ];
       serviceConfig = {
         ExecStart = cfg.followCommand;
         User = "root";
@@ -51,12 +54,8 @@ in
       };
     };
 
-    systemd.services.attic-node-push = lib.mkIf (cfg.push != null) {
+    systemd.services.attic-node-push = lib.mkIf (cfg.push != null) (besideNode // {
       description = "Pushes what Nix builds to attic-node";
-      after = [ "attic-node.service" ];
-      partOf = [ "attic-node.service" ];
-      wantedBy = [ "attic-node.service" ];
-      path = [ "/run/current-system/sw" ];
       serviceConfig = {
         ExecStart = cfg.pushCommand;
         User = "attic-node";
@@ -70,7 +69,7 @@ in
         ProtectSystem = "strict";
         ReadWritePaths = dataDir;
       };
-    };
+    });
 
     systemd.services.attic-node = {
       description = "Peer-to-peer Nix binary cache";
