@@ -154,15 +154,8 @@ pub(crate) fn unreachable(client: &Client, error: ClientError) -> Problem {
     ) && !detail.contains("certificate");
     if matches!(error, ClientError::IdleTimeout { .. }) {
         Error.of("The node does not answer, and Nix waits for it", detail, "Restart it: `sudo systemctl restart attic-node` for the service. Continue or kill a node that you run by hand.")
-    } else if is_down && client.endpoint().is_loopback() && service::is_from_module() {
-        let remedy = if cfg!(target_os = "macos") {
-            "Start it with `sudo launchctl kickstart system/org.nixos.attic-node`."
-        } else {
-            "Start it with `sudo systemctl start attic-node`."
-        };
-        Error.of("The node is not running", detail, remedy)
     } else if is_down && client.endpoint().is_loopback() {
-        Error.of("The node is not running", detail, "Start the service with `sudo attic-node install`, or a node of your own with `attic-node up`.")
+        Error.of("The node is not running", detail, start_advice())
     } else if is_down {
         Error.of("The node cannot be reached", detail, "Check that it runs, its `http.listen`, the firewall, and this machine's proxy variables.")
     } else {
@@ -170,6 +163,16 @@ pub(crate) fn unreachable(client: &Client, error: ClientError) -> Problem {
         let hint =
             hint.unwrap_or("Check the address and any proxy, and upgrade an older node.".into());
         Error.of("The node gives no usable answer", detail, hint)
+    }
+}
+
+fn start_advice() -> &'static str {
+    if !service::is_from_module() {
+        "Start the service with `sudo attic-node install`, or a node of your own with `attic-node up`."
+    } else if cfg!(target_os = "macos") {
+        "Start it with `sudo launchctl kickstart system/org.nixos.attic-node`."
+    } else {
+        "Start it with `sudo systemctl start attic-node`."
     }
 }
 

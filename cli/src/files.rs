@@ -40,7 +40,7 @@ pub(crate) fn write(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Who may read a file with a secret.
+/// The accounts that may read a file with a secret.
 #[derive(Clone, Copy)]
 pub(crate) enum Readers {
     Owner,

@@ -46,8 +46,11 @@ async fn create(context: &Context, args: &TokenCreateArgs) -> Result<()> {
 
 fn print(ui: &Ui, created: &TokenCreated) -> Result<()> {
     let view = &created.view;
-    let (id, subject, until) = (&view.id, &view.subject, date(view.expires_at));
-    ui.note(format!("✅ Token {id} for {subject}, valid until {until}"));
+    let until = date(view.expires_at);
+    ui.note(format!(
+        "✅ Token {} for {}, valid until {until}",
+        view.id, view.subject
+    ));
     ui.data(&created.token)
 }
 
@@ -91,8 +94,10 @@ async fn list(context: &Context, json: bool) -> Result<()> {
             None => format!("until {}", date(token.expires_at)),
         };
         let allowed = grants(&token.caches).join("; ");
-        let (id, subject) = (token.id, token.subject);
-        ui.data(format_args!("{id}  {subject}  {until}  {allowed}"))?;
+        ui.data(format_args!(
+            "{}  {}  {until}  {allowed}",
+            token.id, token.subject
+        ))?;
     }
     Ok(())
 }
