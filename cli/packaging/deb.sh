@@ -16,7 +16,7 @@ put() { install -D -m 644 /dev/stdin "$root/$1"; }
 
 install -D "$program" "$root/usr/bin/attic-node"
 install -D -m 644 -t "$root/lib/systemd/system" "$here"/*.service
-put etc/attic-node/config.toml <"$here/config.toml"
+put usr/share/attic-node/config.toml <"$here/config.toml"
 put usr/share/doc/attic-node/copyright <"$here/../../LICENSE"
 install -D -m 644 -t "$root/usr/share/attic-node" "$here"/monitoring/*
 "$native" completions bash | put usr/share/bash-completion/completions/attic-node
@@ -28,7 +28,6 @@ gzip -9n "$root"/usr/share/man/man1/*
 size=$(du -sk "$root" | cut -f1)
 version=$("$native" --version | cut -d' ' -f2)
 install -D -t "$root/DEBIAN" "$here"/debian/*
-echo /etc/attic-node/config.toml | put DEBIAN/conffiles
 put DEBIAN/control <<END
 Package: attic-node
 Version: $version

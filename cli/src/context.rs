@@ -13,8 +13,8 @@ use crate::args::GlobalArgs;
 use crate::client::tls::Authorities;
 use crate::client::{Client, Endpoint, Owner, ServicePort, Token, reachable};
 use crate::exit::{CliError, Result};
+use crate::machine::service;
 use crate::nix_conf::sources::user_files;
-use crate::system::service;
 use crate::ui::Ui;
 
 #[derive(Debug)]

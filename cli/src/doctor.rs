@@ -8,17 +8,18 @@ use attic_store::clock_offset::ClockOffset;
 use crate::client::{Client, ClientError};
 use crate::exit::CliError;
 use crate::format::{chain, span};
+use crate::machine::caches::{in_use, substituter};
+use crate::machine::service;
 use crate::nix::effect::Settings;
 use crate::nix::program::RunError;
 use crate::nix_conf::cache_name;
-use crate::system::service;
-use crate::system::substituters::{in_use, substituter};
 use crate::ui::{Ui, unix_now};
 
 pub(crate) mod build_once;
 mod machine;
 mod nix;
 pub(crate) mod path;
+pub(crate) mod settings;
 
 /// The problems of the node and this machine, and those of `caches` in Nix's settings.
 pub(crate) fn examine(

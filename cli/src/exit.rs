@@ -68,6 +68,9 @@ pub(crate) enum CliError {
     /// Part of the work was not done; each part has been reported already.
     #[error("{0}")]
     Incomplete(String),
+    /// The machine was changed as far as this program can, and its owner must do the rest.
+    #[error("{0}")]
+    LeftToOwner(String),
     /// Paths were not pushed; each has been named with its reason.
     #[error("{failed} of {} not pushed", count(*wanted, "path"))]
     NotPushed {

@@ -2,8 +2,9 @@
 
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown, symlink};
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use attic_store::atomic_file::{AtomicFile, PRIVATE_MODE};
 use rustix::fs::{Access, access};
@@ -38,6 +39,21 @@ pub(crate) fn write(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
     file.write_all(contents)?;
     file.set_len(contents.len() as u64)?;
     file.sync_all()
+}
+
+/// Puts a new file in place of whatever is at `path`, a link too.
+pub(crate) fn replace(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
+    rename_over(path, contents, mode, None)
+}
+
+/// Puts a link in place of whatever is at `path`, in one step.
+pub(crate) fn link(path: &Path, target: &Path) -> io::Result<()> {
+    let dir = directory_of(path);
+    fs::create_dir_all(dir)?;
+    let temporary = temporary_in(dir);
+    let _ = fs::remove_file(&temporary);
+    symlink(target, &temporary)?;
+    fs::rename(temporary, path)
 }
 
 /// The accounts that may read a file with a secret.
@@ -95,6 +111,12 @@ pub(crate) fn is_locked(lock: &Path) -> bool {
     File::open(lock).is_ok_and(|lock| lock.try_lock_shared().is_err())
 }
 
+/// Whether the file is known to have changed after `time`, and not in the future.
+pub(crate) fn is_newer(path: &Path, time: SystemTime) -> bool {
+    let modified = path.metadata().and_then(|file| file.modified());
+    modified.is_ok_and(|modified| time < modified && modified <= SystemTime::now())
+}
+
 /// Whether this user may change the file, or create it.
 pub(crate) fn is_writable(path: &Path) -> bool {
     writable_target(path).is_ok_and(|target| {
@@ -128,14 +150,17 @@ fn writable_target(path: &Path) -> io::Result<PathBuf> {
 fn rename_over(path: &Path, contents: &[u8], mode: u32, old: Option<&Metadata>) -> io::Result<()> {
     let dir = directory_of(path);
     fs::create_dir_all(dir)?;
-    let temporary = dir.join(format!(".attic-node.{}", std::process::id()));
-    let mut next = AtomicFile::create_via(temporary, path, PRIVATE_MODE)?;
+    let mut next = AtomicFile::create_via(temporary_in(dir), path, PRIVATE_MODE)?;
     if let Some(old) = old {
         fchown(next.file(), Some(old.uid()), Some(old.gid()))?;
     }
     next.file().set_permissions(Permissions::from_mode(mode))?;
     next.write_all(contents)?;
     next.commit().map(drop)
+}
+
+fn temporary_in(dir: &Path) -> PathBuf {
+    dir.join(format!(".attic-node.{}", std::process::id()))
 }
 
 fn directory_of(path: &Path) -> &Path {
@@ -147,3 +172,45 @@ const NO_RENAME: [ErrorKind; 3] = [
     ErrorKind::ResourceBusy,
     ErrorKind::ReadOnlyFilesystem,
 ];
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::chown;
+
+    use super::*;
+
+    #[test]
+    fn a_write_follows_a_link_and_keeps_the_permissions() {
+        let dir = tempfile::tempdir().unwrap();
+        let [link, target] = ["link", "new/target"].map(|name| dir.path().join(name));
+        symlink(&target, &link).unwrap();
+        write(&link, b"first", 0o640).unwrap();
+        write(&link, b"second", 0o644).unwrap();
+        assert!(link.is_symlink());
+        assert_eq!(fs::read(&target).unwrap(), b"second");
+        assert_eq!(target.metadata().unwrap().mode() & 0o777, 0o640);
+        remove(&link).unwrap();
+        assert_eq!(directory_of(&target).read_dir().unwrap().count(), 0);
+    }
+
+    #[test]
+    fn a_write_keeps_owner_group_and_hard_links() {
+        let dir = tempfile::tempdir().unwrap();
+        let [path, twin] = ["a", "b"].map(|name| dir.path().join(name));
+        fs::write(&path, "first").unwrap();
+        // Only root can give a file away.
+        let _ = chown(&path, Some(65534), Some(65533));
+        let owner = || {
+            path.metadata()
+                .map(|file| (file.uid(), file.gid()))
+                .unwrap()
+        };
+        let before = owner();
+        write(&path, b"second", 0o644).unwrap();
+        assert_eq!(owner(), before);
+
+        fs::hard_link(&path, &twin).unwrap();
+        write(&path, b"third", 0o644).unwrap();
+        assert_eq!(fs::read(&twin).unwrap(), b"third");
+    }
+}

@@ -51,13 +51,12 @@ mod format;
 #[doc(hidden)]
 pub mod fuzz;
 mod import;
-mod netrc;
+mod machine;
 pub mod nix;
 pub mod nix_conf;
 pub mod push;
 mod queue;
 mod shell;
-mod system;
 mod ticket;
 mod topological;
 mod ui;

@@ -16,18 +16,14 @@
 //! records whether a final line break had to be added or the file created. What a person writes
 //! into a block moves below it when the block changes.
 
-use std::io;
-use std::path::Path;
-
 use attic_store::cache_name::CacheName;
 
 use self::block::{Adjustment, Block, body_of};
 use self::syntax::{Line, lines};
-use crate::files;
 
 pub(crate) use self::block::MARKER;
 pub use self::substituter::Substituter;
-pub(crate) use self::substituter::{cache_name, is_same_cache};
+pub(crate) use self::substituter::{cache_name, is_same_cache, node_url};
 
 mod block;
 pub(crate) mod sources;
@@ -154,30 +150,57 @@ impl NixConf {
         self.append(kind.name, settings.into());
     }
 
-    /// Whether the block has this line, given with single spaces.
-    pub(crate) fn has_setting(&self, kind: &SettingsBlock, wanted: &str) -> bool {
-        let mut blocks = self.blocks().filter(|(_, block)| block.name == kind.name);
-        blocks.any(|(_, block)| lines(&block.body).any(|line| line.normalised() == wanted))
+    /// Our lines in the block, with single spaces.
+    pub(crate) fn settings(&self, kind: &SettingsBlock) -> Vec<String> {
+        self.blocks()
+            .filter(|(_, block)| block.name == kind.name)
+            .flat_map(|(_, block)| lines(&block.body))
+            .map(|line| line.normalised())
+            .filter(|line| (kind.is_ours)(line))
+            .collect()
+    }
+
+    /// Whether any line gives a setting this value.
+    pub(crate) fn has_setting(&self, name: &str, value: &str) -> bool {
+        lines(&self.render().unwrap_or_default()).any(|line| line.sets(name, value))
+    }
+
+    pub(crate) fn has_blocks(&self) -> bool {
+        self.blocks().next().is_some()
     }
 
     /// Removes the lines outside our blocks that give a setting this value.
     pub(crate) fn remove_setting(&mut self, name: &str, value: &str) {
-        let is_it = |line: Line| {
-            let setting = line.setting();
-            setting.is_some_and(|found| found.0 == name && found.1.join(" ") == value)
-        };
         self.parts.retain(|part| match part {
-            Part::Other(text) => !lines(text).all(is_it),
+            Part::Other(text) => !lines(text).all(|line| line.sets(name, value)),
             Part::Block(_) => true,
         });
     }
 
     /// The name and URL of each cache that has a block.
     pub(crate) fn caches(&self) -> Vec<(CacheName, String)> {
-        let mut caches = Vec::new();
+        let caches = self.substituters().into_iter();
+        caches.map(|(name, cache)| (name, cache.url)).collect()
+    }
+
+    /// Each cache that has a block, with the keys that are ours.
+    pub(crate) fn substituters(&self) -> Vec<(CacheName, Substituter)> {
+        let mut caches: Vec<(CacheName, Substituter)> = Vec::new();
         for (_, block) in self.blocks() {
-            let cache = block.name.parse().ok().zip(Some(block.cache_body(&[]).url));
-            caches.extend(cache.filter(|cache| !caches.contains(cache)));
+            let Ok(name) = block.name.parse() else {
+                continue;
+            };
+            let body = block.cache_body(&[]);
+            let is_copy = caches
+                .iter()
+                .any(|(known, cache)| *known == name && cache.url == body.url);
+            if !is_copy {
+                let substituter = Substituter {
+                    url: body.url,
+                    public_keys: body.keys,
+                };
+                caches.push((name, substituter));
+            }
         }
         caches
     }
@@ -305,24 +328,6 @@ fn replaces_lists(text: &[u8]) -> bool {
                 .setting()
                 .is_some_and(|(name, _)| LISTS.contains(&name))
     })
-}
-
-/// Applies `edit` to the file at `path` and returns its result. Writes nothing if `edit` returns
-/// false.
-///
-/// The file keeps its links, owner, group and permissions.
-///
-/// **Errors**: I/O errors; [`io::ErrorKind::ReadOnlyFilesystem`] for a file in the Nix store.
-pub fn edit(path: &Path, edit: impl FnOnce(&mut NixConf) -> bool) -> io::Result<bool> {
-    let mut conf = NixConf::parse(files::read(path)?);
-    if !edit(&mut conf) {
-        return Ok(false);
-    }
-    match conf.render() {
-        Some(text) => files::write(path, &text, 0o644)?,
-        None => files::remove(path)?,
-    }
-    Ok(true)
 }
 
 /// The lists that blocks extend, with their old names.

@@ -180,6 +180,9 @@ pub struct CacheView {
     pub public_key: String,
     /// Keys from before a rotation or import, newest first. Still valid for verification.
     pub old_public_keys: Vec<String>,
+    /// Keys that have ended, in the list of all caches. No client may trust them any more.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ended_keys: Vec<String>,
     /// Clients leave out paths that carry a valid signature of one of these keys.
     pub skip_signed_by: Vec<String>,
     /// More keys to skip, known by name only. Attic's client skips paths with a signature under one

@@ -17,6 +17,7 @@ use data_encoding::HEXLOWER;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use crate::api::CachePatch;
+use crate::api::CacheView;
 use crate::caches::cache::{Secrets, successor};
 use crate::caches::ended_keys::{EndedKey, EndedKeys};
 use crate::caches::settings::{KEYS_MAX, Retiring, Settings};
@@ -88,6 +89,18 @@ impl Caches {
     /// The current snapshot. Never waits for a writer.
     pub(crate) fn snapshot(&self) -> Arc<Snapshot> {
         Arc::clone(&self.snapshot.read())
+    }
+
+    /// The view of `cache` with the keys that have ended in it.
+    pub(crate) fn listed(&self, cache: &Cache) -> CacheView {
+        let ended = self.ended_keys.all().into_iter();
+        CacheView {
+            ended_keys: ended
+                .filter(|ended| ended.cache == cache.name)
+                .map(|ended| ended.key.to_string())
+                .collect(),
+            ..cache.view()
+        }
     }
 
     /// Refuses a key that has ended in any cache, or whose end date has passed.

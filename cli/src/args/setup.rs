@@ -58,6 +58,9 @@ pub(crate) struct FollowArgs {
     /// Caches to list in the file, as name patterns with `*` (repeatable)
     #[arg(long, value_name = "PATTERN", requires = "file")]
     pub(crate) cache: Vec<CachePattern>,
+    /// Private caches to list in the file, for which Nix also gets a token (repeatable)
+    #[arg(long, value_name = "CACHE", requires = "file")]
+    pub(crate) private: Vec<CacheName>,
 }
 
 #[derive(Args, Debug)]

@@ -21,10 +21,10 @@ use crate::build_hook::slots::{Slots, can_build};
 use crate::client::{Client, RetryPolicy};
 use crate::context::Context;
 use crate::format::elapsed;
+use crate::machine::caches::url_in_use;
+use crate::machine::unit::pushed_cache;
 use crate::nix::derivation::{is_substitutable_by_inputs, outputs};
 use crate::nix::effect::Settings;
-use crate::system::push_service;
-use crate::system::substituters::url_in_use;
 use crate::ui::Ui;
 
 pub(super) struct Question {
@@ -261,7 +261,7 @@ impl Adviser {
                     .filter(is_used)
                     .map(|it| it.name)
                     .collect(),
-                pushes_to: push_service::cache_of(&self.settings),
+                pushes_to: pushed_cache(&self.settings),
             });
         }
         self.command.clone()

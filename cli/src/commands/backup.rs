@@ -11,7 +11,7 @@ use crate::context::Context;
 use crate::exit::{CliError, Result, fail_with};
 use crate::files::{self, Readers};
 use crate::format::count;
-use crate::system::substituters::follow;
+use crate::machine::refresh;
 
 pub(super) async fn write(context: &Context, file: &Path) -> Result<()> {
     let (ui, client) = (&context.ui, context.client()?);
@@ -75,7 +75,7 @@ pub(super) async fn restore(context: &Context, backup: &BackupText, args: JsonAr
         }
         ui.hint("if a machine is lost, shut it out: attic-node revoke NODE");
     }
-    follow(ui, &client, &reply.renamed).await
+    refresh(ui, &client, &reply.renamed).await
 }
 
 pub(super) async fn refound(
@@ -114,5 +114,5 @@ pub(super) async fn refound(
         ui.note("Write a new backup, and print tickets. Until this is run on it, each other machine trusts the old keys:");
         ui.note("sudo attic-node uninstall --purge && sudo attic-node install TICKET");
     }
-    follow(ui, &client, &[]).await
+    refresh(ui, &client, &[]).await
 }

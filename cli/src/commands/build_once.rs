@@ -7,12 +7,13 @@ use crate::args::setup::BuildOnceVerb;
 use crate::context::Context;
 use crate::doctor::build_once::{check_hook, misconfigured, unpublished};
 use crate::doctor::describe;
-use crate::exit::{CliError, Result, fail_with};
+use crate::exit::{CliError, Result};
 use crate::format::{count, elapsed};
-use crate::system::build_hook::{self, Plan};
-use crate::system::changes::Changes;
-use crate::system::conf::{ConfFile, SystemConf};
-use crate::system::{daemon, service, substituters};
+use crate::machine::apply::Restart;
+use crate::machine::build_hook::{self, BuildHook};
+use crate::machine::changes::Changes;
+use crate::machine::conf::Scope;
+use crate::machine::{Machine, service};
 use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, verb: BuildOnceVerb) -> Result<()> {
@@ -22,27 +23,25 @@ pub(super) async fn run(context: &Context, verb: BuildOnceVerb) -> Result<()> {
         BuildOnceVerb::On { dry_run } => (true, dry_run),
         BuildOnceVerb::Off { dry_run } => (false, dry_run),
     };
-    let SystemConf::File(file) = SystemConf::find() else {
+    let scope = Scope::of_system();
+    if matches!(scope, Scope::Generated) {
         return Err(CliError::Incomplete(format!(
             "this system is built from a configuration: set services.attic-node.buildOnce = {is_on} there, and rebuild"
         )));
-    };
+    }
     let changes = Changes::as_root(ui, dry_run)?;
     if is_on {
-        let is_set_up = service::is_installed() && !file.read().caches().is_empty();
-        fail_with(
-            (!is_set_up).then_some(
-                "building once needs the service: run `attic-node install --build-once`",
-            ),
-        )?;
-        let is_changed = Plan::make()?.apply(&changes, &file)?;
-        substituters::apply(&changes, &file, is_changed)?;
-        confirm(&changes, &file)?;
+        if !service::is_installed() || scope.read().caches().is_empty() {
+            let message = "building once needs the service: run `attic-node install --build-once`";
+            return Err(CliError::Incomplete(message.to_owned()));
+        }
+        set(changes, BuildHook::for_this_nix()?)?;
+        confirm(changes)?;
         if let Some(problem) = unpublished(&context.viewer()?).await {
             ui.notes(describe(&problem));
         }
     } else {
-        turn_off(&changes, &file)?;
+        set(changes, BuildHook::default())?;
     }
     ui.note(match (dry_run, is_on) {
         (true, _) => "Nothing was changed.",
@@ -53,12 +52,12 @@ pub(super) async fn run(context: &Context, verb: BuildOnceVerb) -> Result<()> {
 }
 
 /// After the daemon's restart. A hook that Nix does not call as planned is taken out again.
-pub(super) fn confirm(changes: &Changes, file: &ConfFile) -> Result<()> {
+pub(super) fn confirm(changes: Changes) -> Result<()> {
     if changes.dry_run {
         return Ok(());
     }
     if let Err(problem) = check_hook() {
-        turn_off(changes, file)?;
+        set(changes, BuildHook::default())?;
         let detail = Some(problem.detail).filter(|it| !it.is_empty());
         let detail = detail.unwrap_or(
             "the Nix daemon did not call the hook; it may have another in its NIX_CONFIG, or be of another version than `nix`".to_owned(),
@@ -70,11 +69,11 @@ pub(super) fn confirm(changes: &Changes, file: &ConfFile) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn turn_off(changes: &Changes, file: &ConfFile) -> Result<()> {
-    if build_hook::remove_settings(changes, file)? {
-        daemon::restart(changes)?;
-    }
-    build_hook::remove_script(changes, file)
+fn set(changes: Changes, hook: BuildHook) -> Result<()> {
+    let machine = Machine::lock(changes, Scope::of_system())?;
+    let mut wanted = machine.setup();
+    wanted.build_hook = hook;
+    machine.apply(&wanted, Restart::AfterBuilds)
 }
 
 async fn status(context: &Context, json: bool) -> Result<()> {

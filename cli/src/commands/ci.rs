@@ -27,11 +27,13 @@ use crate::commands::{join, leave};
 use crate::context::Context;
 use crate::exit::{CliError, Result, fail_with};
 use crate::files;
+use crate::machine::apply::Restart;
+use crate::machine::caches::substituter;
+use crate::machine::changes::Changes;
+use crate::machine::conf::{ConfFile, Scope, SystemConf};
+use crate::machine::hook::{self, Hook};
+use crate::machine::{Machine, token};
 use crate::queue::Queue;
-use crate::system::changes::Changes;
-use crate::system::conf::{ConfFile, SystemConf};
-use crate::system::substituters::{self, substituter};
-use crate::system::{hook, token};
 use crate::ticket;
 
 mod identity;
@@ -92,10 +94,6 @@ async fn start(
             .exists()
             .then_some("a job has started on this machine: end it with `attic-node ci finish`"),
     )?;
-    fail_with(
-        hook::in_use()
-            .map(|_| "Nix pushes its builds on this machine already: leave this step out"),
-    )?;
     hook::refuse_other()?;
     let audience = audience.or(endpoint.clone()).filter(|_| ticket.is_none());
     let mut job = Job {
@@ -142,7 +140,7 @@ async fn set_up(
                     temporary: true,
                 },
             )
-            .await?
+            .await?;
         }
         (None, Some(token)) => {
             job.audience = None;
@@ -159,15 +157,15 @@ async fn set_up(
         .ok_or_else(|| CliError::Usage("Nix needs an http or https endpoint".to_owned()))?;
     job.url = Some(substituter.url.clone());
     job.save()?;
+    let machine = Machine::lock(*changes, Scope::System(conf.clone()))?;
+    let mut wanted = machine.setup();
     if !cache.public {
-        token::lend(changes, &client, true)?;
+        token::lend(&client, &mut wanted, &job.cache)?;
     }
     let program = env::current_exe().map_err(CliError::file("find", "this program"))?;
-    hook::add(changes, conf, &program, QUEUE.as_ref())?;
-    substituters::write(changes, conf, substituters::was_offline(conf), |conf| {
-        conf.add(&job.cache, &substituter);
-    })?;
-    substituters::apply(changes, conf, true)?;
+    wanted.job_hook = Hook::running(hook::script(&program, QUEUE.as_ref(), None));
+    wanted.job_cache = Some(substituter);
+    machine.apply(&wanted, Restart::AfterBuilds)?;
     PUSHER.start(
         &job.global_args(),
         &["queue", "run", job.cache.as_str(), "--queue", QUEUE],
@@ -249,16 +247,10 @@ async fn wait_for_member(context: &Context, limit: Duration) -> Result<()> {
 /// Undoes as much of `set_up` as was done.
 async fn take_down(changes: &Changes<'_>, conf: &ConfFile, job: &Job) -> Result<()> {
     let client = job.context(changes).client();
-    if let Some(url) = &job.url {
-        substituters::edit(changes, conf, |conf| {
-            conf.remove(&job.cache, url);
-            hook::remove_setting(conf, None);
-        })?;
-        hook::remove_script(changes, conf)?;
-        if let Ok(client) = &client {
-            token::lend(changes, client, false)?;
-        }
-    }
+    let machine = Machine::lock(*changes, Scope::System(conf.clone()))?;
+    let mut wanted = machine.setup();
+    wanted.end_job();
+    machine.apply(&wanted, Restart::AfterBuilds)?;
     PUSHER.stop().await;
     let mut only_here = 0;
     if let (None, Ok(client)) = (&job.endpoint, client)
@@ -269,7 +261,7 @@ async fn take_down(changes: &Changes<'_>, conf: &ConfFile, job: &Job) -> Result<
         only_here = reply.only_here;
     }
     NODE.stop().await;
-    changes.remove(DIR)?;
+    fs::remove_dir_all(DIR).map_err(CliError::file("remove", DIR))?;
     fail_with(
         (only_here > 0)
             .then_some("some paths have reached no member: check that one is up while jobs end"),

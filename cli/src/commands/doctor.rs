@@ -14,15 +14,16 @@ use crate::client::Client;
 use crate::commands::share;
 use crate::context::Context;
 use crate::doctor::path::{Search, outputs};
+use crate::doctor::settings::out_of_date;
 use crate::doctor::{
     build_once, describe, examine, prove, remembered_misses, unchecked, unreachable, unused,
 };
 use crate::exit::{CliError, Result, fail_with};
+use crate::machine::caches::{NodeCaches, in_use};
+use crate::machine::{build_hook, service};
 use crate::nix::LocalStore;
 use crate::nix::effect::Settings;
 use crate::nix::installable::FlakeOutput;
-use crate::system::substituters::in_use;
-use crate::system::{build_hook, service};
 use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
@@ -110,6 +111,9 @@ impl Report {
         report.passed = vec![format!("The node answers at {}", client.endpoint())];
         report.in_cluster = about.in_cluster;
         report.problems = examine(client, &about, &settings, &caches);
+        report
+            .problems
+            .extend(out_of_date(&NodeCaches::of(client.endpoint(), &about)));
         if caches.is_empty() {
             let title = "The node has no such cache that you may read";
             let remedy = "See `attic-node cache list`. A private cache needs a token.";

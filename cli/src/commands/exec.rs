@@ -30,7 +30,7 @@ use crate::nix::effect::Settings;
 use crate::nix::{Extent, LocalStore, daemon_proxy};
 use crate::queue::Queue;
 
-use crate::system::{daemon, hook};
+use crate::machine::{daemon, hook};
 use crate::ui::{Ui, unix_now};
 
 pub(super) async fn run(context: &Context, args: &ExecArgs) -> Result<()> {

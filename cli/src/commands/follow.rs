@@ -2,142 +2,142 @@
 //!
 //! It changes only the lines that `install` and `use --system` wrote, or a file of its own.
 
-use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use attic_node_core::api::CacheView;
 use attic_node_core::api::token::CachePattern;
 use tokio::time::sleep;
 
 use crate::args::setup::FollowArgs;
-use crate::client::Endpoint;
+use crate::client::Client;
 use crate::context::Context;
-use crate::exit::Result;
-use crate::nix_conf::{NixConf, Substituter};
-use crate::system::changes::Changes;
-use crate::system::conf::SystemConf;
-use crate::system::new_caches::NewCaches;
-use crate::system::substituters::{self, correct, is_for_all, substituter};
-use crate::system::{daemon, narinfo_cache};
-
-/// The node's answer, with the keys that are valid at that time.
-#[derive(PartialEq)]
-struct Caches {
-    endpoint: Endpoint,
-    views: Vec<CacheView>,
-    substituters: Vec<Option<Substituter>>,
-}
+use crate::exit::{CliError, Result};
+use crate::machine::apply::Restart;
+use crate::machine::caches::{NodeCache, NodeCaches, is_abandoned, store_dir};
+use crate::machine::changes::Changes;
+use crate::machine::conf::Scope;
+use crate::machine::setup::Setup;
+use crate::machine::{Machine, token};
 
 pub(super) async fn run(context: &Context, args: &FollowArgs) -> Result<()> {
-    let (service, changes) = (context.of_service()?, Changes::as_root(&context.ui, false)?);
+    let service = context.of_service()?;
+    let changes = Changes::as_root(&context.ui, false)?;
+    let started = Instant::now();
+    let mut connected = None;
     let mut applied = None;
     loop {
-        let caches = ask(&service)
-            .await
-            .filter(|now| applied.as_ref() != Some(now));
-        let Some(caches) = caches else {
-            sleep(ASK_EVERY).await;
-            continue;
-        };
-        // A node that is joining a cluster lacks its caches for a moment.
-        sleep(SETTLE).await;
-        if ask(&service).await.as_ref() == Some(&caches) {
-            match apply(&changes, args, &caches) {
-                Ok(()) => applied = Some(caches),
-                Err(error) => {
-                    context.ui.fail(&error);
-                    sleep(6 * ASK_EVERY).await;
+        // The client talks only to the process that holds the service's data directory.
+        let client = connected.take().or_else(|| service.client().ok());
+        if let Some(client) = client
+            && let Ok(node) = NodeCaches::ask(&client).await
+        {
+            if applied.as_ref() != Some(&node) {
+                match follow(changes, args, &client, &node).await {
+                    Ok(true) => applied = Some(node),
+                    Ok(false) => {}
+                    Err(error @ CliError::LeftToOwner(_)) => {
+                        context.ui.fail(&error);
+                        applied = Some(node);
+                    }
+                    Err(error) => {
+                        context.ui.fail(&error);
+                        sleep(RETRY_AFTER).await;
+                    }
                 }
             }
+            connected = Some(client);
         }
+        // A node that has just started learns of the rotations that it has missed.
+        let is_catching_up = started.elapsed() < CATCH_UP;
+        sleep(if is_catching_up {
+            ASK_EVERY / 10
+        } else {
+            ASK_EVERY
+        })
+        .await;
     }
 }
 
-/// The client talks only to the process that holds the service's data directory.
-async fn ask(service: &Context) -> Option<Caches> {
-    let client = service.client().ok()?;
-    let (endpoint, views) = (client.endpoint().clone(), client.caches().await.ok()?);
-    let substituters = views
-        .iter()
-        .map(|view| substituter(&endpoint, view))
-        .collect();
-    Some(Caches {
-        endpoint,
-        views,
-        substituters,
-    })
+/// Returns false, and changes nothing, if the node's answer does not last.
+async fn follow(
+    changes: Changes<'_>,
+    args: &FollowArgs,
+    client: &Client,
+    node: &NodeCaches,
+) -> Result<bool> {
+    let scope = args
+        .file
+        .clone()
+        .map_or_else(Scope::of_system, Scope::Included);
+    let machine = Machine::lock(changes, scope)?;
+    let present = machine.setup();
+    // A node that is joining a cluster lacks its caches for a moment.
+    if node.lacks_any_of(&present) {
+        sleep(SETTLE).await;
+        if NodeCaches::ask(client).await.ok().as_ref() != Some(node) {
+            return Ok(false);
+        }
+    }
+    let mut wanted = present.clone();
+    if args.file.is_some() {
+        list_caches(changes, args, client, node, &mut wanted).await?;
+    } else {
+        node.correct(&mut wanted, is_abandoned);
+        node.follow(&mut wanted, &store_dir());
+    }
+    let dropped = present.urls_missing_in(&wanted);
+    token::withdraw(changes, Some(client), &present, &mut wanted, &dropped).await?;
+    let restart = if present.caches.is_empty() && wanted.caches.is_empty() {
+        Restart::Never
+    } else {
+        Restart::AfterBuilds
+    };
+    machine
+        .apply_with_tokens(&wanted, restart, Some(client))
+        .await?;
+    Ok(true)
 }
 
-fn apply(changes: &Changes, args: &FollowArgs, caches: &Caches) -> Result<()> {
-    let is_changed = match (&args.file, SystemConf::find()) {
-        (Some(file), _) => write_own_file(changes, file, args, caches)?,
-        (None, SystemConf::File(file)) => {
-            let mut new = NewCaches::read().filter(|it| it.is_agreed);
-            let is_new = |view: &CacheView| {
-                view.shared
-                    && is_for_all(view)
-                    && new
-                        .as_ref()
-                        .is_some_and(|it| !it.known.contains(&view.name))
-            };
-            let has_work = !file.read().caches().is_empty() || caches.views.iter().any(is_new);
-            let edit = |conf: &mut NixConf| caches.edit(conf, is_new);
-            let is_changed = has_work
-                && substituters::write(changes, &file, substituters::was_offline(&file), edit)?;
-            if let Some(new) = &mut new {
-                new.known = caches
-                    .views
-                    .iter()
-                    .filter(|it| it.shared)
-                    .map(|it| it.name.clone())
-                    .collect();
-                new.write(changes)?;
-            }
-            is_changed
-        }
-        (None, SystemConf::Managed) => false,
+/// Sets exactly the caches that the options name. A pattern with `*` stands only for the cluster's
+/// public caches.
+async fn list_caches(
+    changes: Changes<'_>,
+    args: &FollowArgs,
+    client: &Client,
+    node: &NodeCaches,
+    wanted: &mut Setup,
+) -> Result<()> {
+    let store_dir = store_dir();
+    let matches = |pattern: &CachePattern, cache: &NodeCache| {
+        pattern.as_str() == cache.name.as_str()
+            || (cache.is_shared && cache.is_for_all(&store_dir) && pattern.matches(&cache.name))
     };
-    if is_changed {
-        // Nix remembers narinfos for a month, with the signatures that they had then.
-        narinfo_cache::forget(&[caches.endpoint.to_string()]);
-        daemon::restart(changes)?;
+    wanted.caches.clear();
+    for cache in &node.caches {
+        let is_listed = args.cache.iter().any(|pattern| matches(pattern, cache));
+        if is_listed || args.private.contains(&cache.name) {
+            wanted.use_cache(&cache.name, &cache.substituter);
+        }
+    }
+    for name in &args.private {
+        if let Some(cache) = node.get(name).filter(|cache| !cache.is_public) {
+            token::store(changes, client, wanted, name, &cache.substituter, None).await?;
+        }
+    }
+    let names = args
+        .cache
+        .iter()
+        .filter_map(|pattern| pattern.as_str().parse().ok());
+    for name in names.chain(args.private.iter().cloned()) {
+        if node.get(&name).is_none() {
+            changes.ui.warn(format_args!(
+                "the node has no cache \"{name}\", so Nix does not use it yet: check the name with `attic-node cache list`"
+            ));
+        }
     }
     Ok(())
 }
 
-/// A pattern with `*` stands only for the cluster's public caches.
-fn write_own_file(
-    changes: &Changes,
-    file: &Path,
-    args: &FollowArgs,
-    caches: &Caches,
-) -> Result<bool> {
-    let is_wanted = |view: &CacheView| {
-        let matches = |it: &CachePattern| {
-            it.as_str() == view.name.as_str()
-                || view.shared && is_for_all(view) && it.matches(&view.name)
-        };
-        args.cache.iter().any(matches)
-    };
-    let mut conf = NixConf::parse(Some(""));
-    caches.edit(&mut conf, is_wanted);
-    changes.write(
-        &file.display().to_string(),
-        &conf.render().unwrap_or_default(),
-        0o644,
-    )
-}
-
-impl Caches {
-    fn edit(&self, conf: &mut NixConf, is_added: impl Fn(&CacheView) -> bool) {
-        correct(conf, &self.endpoint, &self.views, &[]);
-        for (view, substituter) in self.views.iter().zip(&self.substituters) {
-            if let Some(substituter) = substituter.as_ref().filter(|_| is_added(view)) {
-                conf.add(&view.name, substituter);
-            }
-        }
-    }
-}
-
-const ASK_EVERY: Duration = Duration::from_secs(10);
+const ASK_EVERY: Duration = Duration::from_secs(2);
+const CATCH_UP: Duration = Duration::from_secs(60);
 const SETTLE: Duration = Duration::from_secs(2);
+const RETRY_AFTER: Duration = Duration::from_secs(60);

@@ -1,7 +1,12 @@
 //! `install`
 
-use attic_node_core::api::cluster::ticket_cluster;
-use attic_node_core::api::{CacheView, JoinRequest};
+use std::env;
+use std::path::{Path, PathBuf};
+
+use attic_node_core::api::JoinRequest;
+use attic_node_core::api::cluster::{ticket_cluster, ticket_may_write};
+use attic_node_core::sys::data_dir::DataDir;
+use attic_store::CacheName;
 
 use crate::args::setup::InstallArgs;
 use crate::client::{Client, RetryPolicy};
@@ -10,58 +15,50 @@ use crate::commands::sending::check_cache;
 use crate::commands::{build_once, join, share};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
+use crate::machine::apply::Restart;
+use crate::machine::build_hook::BuildHook;
+use crate::machine::caches::{NodeCaches, is_abandoned, store_dir};
+use crate::machine::changes::Changes;
+use crate::machine::conf::{Scope, SystemConf, sudo_user};
+use crate::machine::hook::{self, Hook};
+use crate::machine::service_manager::ServiceManager;
+use crate::machine::setup::{Service, Setup};
+use crate::machine::{Machine, offline, service};
 use crate::nix::NixError;
 use crate::nix::effect::Settings;
 use crate::nix::program::RunError;
-use crate::nix_conf::{NixConf, Substituter};
-use crate::system::build_hook::Plan;
-use crate::system::changes::Changes;
-use crate::system::conf::SystemConf;
-use crate::system::new_caches::NewCaches;
-use crate::system::service_manager::ServiceManager;
-use crate::system::substituters::{self, correct, is_for_all, substituter};
-use crate::system::{hook, offline, push_service, service};
+use crate::nix_conf::Substituter;
 use crate::ticket;
 use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     let ui = &context.ui;
-    let ticket = if args.ticket.is_empty() {
-        // It may be the rest of the script that runs this command.
-        if ticket::is_input_redirected() {
-            ui.note(
-                "Standard input is not read: `attic-node install -` takes a ticket from there.",
-            );
-        }
-        None
-    } else {
-        Some(ticket::read(&args.ticket.join(" "))?)
-    };
-    let cluster = ticket.as_deref().map(ticket_cluster).transpose();
-    let cluster = cluster.map_err(CliError::Ticket)?;
+    let ticket = read_ticket(ui, args)?;
     let SystemConf::File(file) = SystemConf::find() else {
         print_module(ui, args)?;
         return Err(CliError::Incomplete(GENERATED.to_owned()));
     };
     let service = context.of_service()?;
     let changes = Changes::as_root(ui, args.share.dry_run)?;
-    let manager =
-        ServiceManager::find().ok_or_else(|| CliError::Incomplete(NO_MANAGER.to_owned()))?;
-    match Settings::of_system() {
-        Ok(_) => {}
-        Err(RunError::Start(error)) => return Err(NixError::Run(error).into()),
-        Err(error) => return Err(CliError::NixSettings(error)),
-    }
-    service.config()?;
-    if args.push.is_some() {
-        hook::refuse_other()?;
-    }
-    let plan = (args.build_once == Some(true))
-        .then(Plan::make)
-        .transpose()?;
+    check_machine(&service, args)?;
+    check_rights(&service, args, ticket.as_deref()).await?;
+    let build_hook = match args.build_once {
+        Some(true) => Some(BuildHook::for_this_nix()?),
+        Some(false) => Some(BuildHook::default()),
+        None => None,
+    };
+    note_node_by_hand(ui);
 
-    let is_offline = offline::is_offline(&file, substituters::was_offline(&file));
-    manager.install(&changes, is_offline)?;
+    // The service comes first, since only the node and its cluster know the keys.
+    let scope = Scope::System(file.clone());
+    let machine = Machine::lock(changes, scope.clone())?;
+    let was_enabled = machine.is_service_enabled();
+    let mut wanted = machine.setup();
+    let is_offline = offline::is_offline(&file, wanted.is_offline);
+    let was_agreed = wanted.new_caches.as_ref().and_then(|new| new.is_agreed);
+    wanted.has_upstream = is_offline;
+    wanted.service = Some(Service::Running);
+    machine.apply(&wanted, Restart::Never)?;
     let client = service.client()?;
     if !changes.dry_run {
         // launchd does not wait until the node is ready.
@@ -71,110 +68,177 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
         };
         client.with_retries(retries).about().await?;
     }
-    if let Some((ticket, cluster)) = ticket.zip(cluster)
-        && changes.step(format_args!("join cluster {cluster}"))
-    {
-        let joined = join::for_install(
-            ui,
-            &client,
-            &JoinRequest {
-                ticket,
-                temporary: false,
-            },
-        )
-        .await;
-        joined
-            .inspect_err(|_| ui.note("The service runs, but Nix's settings were not changed."))?;
-    }
-    let caches = match client.about().await {
-        Err(_) if changes.dry_run => None,
-        about => Some(Vec::from_iter(
-            about?.caches.into_iter().map(|cache| cache.view),
-        )),
+    let has_joined = join_with(changes, &client, ticket).await?;
+    let may_push = match &args.push {
+        Some(cache) if !changes.dry_run => check_cache(&service, cache).await,
+        Some(_) | None => Ok(()),
     };
-    let mut is_changed = substituters::write(&changes, &file, is_offline, |conf| match &caches {
-        Some(caches) => add_caches(conf, &client, caches),
-        None => add_placeholder(conf, &client),
-    })?;
-    let mut may_push = Ok(());
-    if let Some(cache) = &args.push {
-        if !changes.dry_run {
-            may_push = check_cache(&service, cache).await;
+    let mut follows = args.follow_new_caches.or(was_agreed);
+    if follows.is_none() && !changes.dry_run && ui.can_ask() {
+        follows = Some(ui.ask(NEW_CACHES_QUESTION));
+    }
+
+    let machine = Machine::lock(changes, scope)?;
+    let mut wanted = machine.setup();
+    wanted.is_offline = is_offline;
+    match NodeCaches::ask(&client).await {
+        Ok(node) => {
+            node.correct(&mut wanted, is_abandoned);
+            // Released versions left no record of an `install` that did not ask about new caches.
+            let is_first =
+                wanted.new_caches.is_none() && !(was_enabled && node.is_used_in(&wanted));
+            node.install(&mut wanted, &store_dir(), is_first || has_joined, follows);
         }
-        if may_push.is_ok() {
-            push_service::install(manager, &changes, cache)?;
-            is_changed |= hook::add(
-                &changes,
-                &file,
-                service::program().as_ref(),
-                push_service::QUEUE.as_ref(),
-            )?;
-        }
+        Err(_) if changes.dry_run => add_placeholder(&mut wanted, &client),
+        Err(error) => return Err(error),
     }
-    if let Some(plan) = &plan {
-        is_changed |= plan.apply(&changes, &file)?;
+    if let Some(cache) = &args.push
+        && may_push.is_ok()
+    {
+        let script = hook::script(service::program().as_ref(), service::QUEUE.as_ref(), None);
+        wanted.push_hook = Hook::running(script);
+        wanted.pusher = Some(cache.clone());
+        wanted.queue_hook = None;
     }
-    substituters::apply(&changes, &file, is_changed)?;
-    if plan.is_some() {
-        build_once::confirm(&changes, &file)?;
-    } else if args.build_once == Some(false) {
-        build_once::turn_off(&changes, &file)?;
+    if let Some(build_hook) = build_hook {
+        wanted.build_hook = build_hook;
     }
-    may_push.inspect_err(|_| ui.note("Nix uses the cache, but its builds are not pushed."))?;
+    let applied = machine.apply(&wanted, Restart::AfterBuilds);
     if changes.dry_run {
+        applied?;
         return share::preview(&service, args.share);
     }
-    share::decide(&service, args.share).await?;
-    decide_on_new_caches(
-        &changes,
-        args.follow_new_caches,
-        &caches.unwrap_or_default(),
-    )?;
+
+    // None of these failures keeps the rest from being done.
+    let shared = share::decide(&service, args.share).await;
+    applied?;
+    if args.build_once == Some(true) {
+        build_once::confirm(changes)?;
+    }
+    may_push.inspect_err(|_| ui.note("Nix uses the cache, but its builds are not pushed."))?;
+    shared.inspect_err(|_| ui.note("Nix uses the cache, but its store is not shared."))?;
+    if wanted.caches.is_empty() {
+        ui.note("Nix uses no cache of the node: `sudo attic-node use CACHE --system` adds one.");
+    }
     let mut report = Report::make(&client, None, false).await;
     report.check_publishing(&client).await;
     report.print(ui)?;
     report.outcome()
 }
 
-/// Follows `--follow-new-caches`, or asks unless the question was answered before.
-fn decide_on_new_caches(
-    changes: &Changes,
-    given: Option<bool>,
-    caches: &[CacheView],
-) -> Result<()> {
-    let before = NewCaches::read().map(|it| it.is_agreed);
-    let asked = || {
-        changes
-            .ui
-            .can_ask()
-            .then(|| changes.ui.ask(NEW_CACHES_QUESTION))
-    };
-    let known = caches
-        .iter()
-        .filter(|it| it.shared)
-        .map(|it| it.name.clone())
-        .collect();
-    given.or(before).or_else(asked).map_or(Ok(()), |is_agreed| {
-        NewCaches { is_agreed, known }.write(changes)
-    })
+fn read_ticket(ui: &Ui, args: &InstallArgs) -> Result<Option<String>> {
+    if args.ticket.is_empty() {
+        // It may be the rest of the script that runs this command.
+        if ticket::is_input_redirected() {
+            ui.note(
+                "Standard input is not read: `attic-node install -` takes a ticket from there.",
+            );
+        }
+        return Ok(None);
+    }
+    let ticket = ticket::read(&args.ticket.join(" "))?;
+    ticket_cluster(&ticket).map_err(CliError::Ticket)?;
+    Ok(Some(ticket))
 }
 
-/// Private caches are left to `use --system`, since they would open to all users of the machine.
-fn add_caches(conf: &mut NixConf, client: &Client, caches: &[CacheView]) {
-    correct(conf, client.endpoint(), caches, &[]);
-    for cache in caches.iter().filter(|cache| is_for_all(cache)) {
-        if let Some(substituter) = substituter(client.endpoint(), cache) {
-            conf.add(&cache.name, &substituter);
+fn check_machine(service: &Context, args: &InstallArgs) -> Result<()> {
+    if ServiceManager::find().is_none() {
+        return Err(CliError::Incomplete(NO_MANAGER.to_owned()));
+    }
+    match Settings::of_system() {
+        Ok(_) => {}
+        Err(RunError::Start(error)) => return Err(NixError::Run(error).into()),
+        Err(error) => return Err(CliError::NixSettings(error)),
+    }
+    service.config()?;
+    if args.push.is_some() {
+        hook::refuse_other()?;
+    }
+    Ok(())
+}
+
+/// Refuses the options that need a right to write which the node will not have.
+async fn check_rights(service: &Context, args: &InstallArgs, ticket: Option<&str>) -> Result<()> {
+    let mut written = Vec::new();
+    written.extend(args.push.clone().map(|cache| ("--push", cache)));
+    if args.share.share_builds == Some(true) {
+        written.push((
+            "--share-builds",
+            service.config()?.nix_store.local_builds_cache,
+        ));
+    }
+    for (option, cache) in written {
+        if ticket.is_some_and(|ticket| ticket_may_write(ticket, &cache)) {
+            continue;
+        }
+        let is_allowed = match right_to_write(service, &cache).await {
+            Some(is_allowed) => is_allowed,
+            None => ticket.is_none(),
+        };
+        if !is_allowed {
+            return Err(CliError::Incomplete(format!(
+                "nothing was changed, since {option} needs the right to write \"{cache}\": leave the option out, or use a ticket from `attic-node invite --write {cache}`"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Whether the running node may write the cache; `None` if that depends on a cluster yet to be joined.
+async fn right_to_write(service: &Context, cache: &CacheName) -> Option<bool> {
+    let client = service.client().ok()?;
+    let is_in_cluster = client.about().await.ok()?.in_cluster?;
+    client.cache(cache).await.ok()?;
+    // Every node starts with a cache of this name, which gives way to the cluster's.
+    if !is_in_cluster && cache.as_str() == "main" {
+        return None;
+    }
+    Some(check_cache(service, cache).await.is_ok())
+}
+
+/// A copy of the data directory would give two nodes one identity, so the service starts empty.
+fn note_node_by_hand(ui: &Ui) {
+    if Path::new(service::DATA_DIR).exists() {
+        return;
+    }
+    let mut homes: Vec<PathBuf> = env::home_dir().into_iter().collect();
+    homes.extend(sudo_user().and_then(|user| service::home_of(&user)));
+    for home in homes {
+        let data = DataDir::new(home.join(".local/share/attic-node"));
+        if data.admin_token().exists() {
+            ui.warn(format_args!(
+                "the service is a new node: the paths, keys and membership of `attic-node up` stay behind in {}",
+                data.root().display()
+            ));
+            ui.hint("to keep them, have the service join that node's cluster, as \"From up to install\" in docs/install.md shows; never copy the directory");
         }
     }
 }
 
+/// Returns whether the node is new in the ticket's cluster.
+async fn join_with(changes: Changes<'_>, client: &Client, ticket: Option<String>) -> Result<bool> {
+    let ui = changes.ui;
+    let Some(ticket) = ticket else {
+        return Ok(false);
+    };
+    let cluster = ticket_cluster(&ticket).map_err(CliError::Ticket)?;
+    if !changes.step(format_args!("join cluster {cluster}")) {
+        return Ok(false);
+    }
+    let request = JoinRequest {
+        ticket,
+        temporary: false,
+    };
+    let joined = join::for_install(ui, client, &request).await;
+    joined.inspect_err(|_| ui.note("The service runs, but Nix's settings were not changed."))
+}
+
 /// For a dry run before the node has made its key.
-fn add_placeholder(conf: &mut NixConf, client: &Client) {
+fn add_placeholder(wanted: &mut Setup, client: &Client) {
     let main = "main".parse().expect("the name is well-formed");
     let url = format!("{}/{main}", client.endpoint());
     let public_keys = vec!["main:KEY".to_owned()];
-    conf.add(&main, &Substituter { url, public_keys });
+    wanted.use_cache(&main, &Substituter { url, public_keys });
 }
 
 /// Prints the module's lines for what `args` ask.

@@ -5,8 +5,7 @@ use std::time::{Duration, Instant};
 
 use attic_node_core::api::admins::RedeemReply;
 use attic_node_core::api::{
-    ClusterView, JoinReply, JoinRequest, JoinedCache, PeerState, PeerView, RenamedCache,
-    ticket_cluster,
+    ClusterView, JoinReply, JoinRequest, JoinedCache, PeerState, PeerView, ticket_cluster,
 };
 use attic_store::cache_name::CacheName;
 use serde_json::json;
@@ -17,12 +16,12 @@ use crate::client::{Client, ClientError};
 use crate::commands::cluster::show_port;
 use crate::commands::share;
 use crate::commands::up::RunningNode;
-use crate::commands::use_cache::renew;
+use crate::commands::use_cache::report_in_use;
 use crate::context::Context;
 use crate::doctor;
 use crate::exit::{CliError, Result};
+use crate::machine::refresh;
 use crate::nix_conf::Substituter;
-use crate::system::substituters;
 use crate::ticket;
 use crate::ui::Ui;
 
@@ -130,18 +129,23 @@ async fn conclude(
         }))?,
         _ => {
             show_progress(ui, client, joined).await?;
-            show_caches(ui, client, caches, renamed).await?;
         }
     }
-    substituters::follow(ui, client, renamed).await?;
+    let refreshed = refresh(ui, client, renamed).await;
+    if !args.json.json {
+        show_caches(ui, client, caches).await?;
+    }
     doctor::brief(ui, client, |_| false).await;
-    share::decide(context, args.share).await
+    share::decide(context, args.share).await?;
+    refreshed
 }
 
-/// Joins for `install`, which sets Nix up itself.
-pub(super) async fn for_install(ui: &Ui, client: &Client, request: &JoinRequest) -> Result<()> {
-    show_joined(ui, &join(client, request).await?);
-    watch_peers(ui, client).await
+/// Joins for `install`, which sets Nix up itself. Returns false if the node was a member already.
+pub(super) async fn for_install(ui: &Ui, client: &Client, request: &JoinRequest) -> Result<bool> {
+    let joined = join(client, request).await?;
+    show_joined(ui, &joined);
+    watch_peers(ui, client).await?;
+    Ok(matches!(joined, Joined::Now(_)))
 }
 
 async fn show_progress(ui: &Ui, client: &Client, joined: &Joined) -> Result<()> {
@@ -157,18 +161,13 @@ async fn show_progress(ui: &Ui, client: &Client, joined: &Joined) -> Result<()> 
     Ok(())
 }
 
-async fn show_caches(
-    ui: &Ui,
-    client: &Client,
-    caches: Vec<JoinedCache>,
-    renamed: &[RenamedCache],
-) -> Result<()> {
+async fn show_caches(ui: &Ui, client: &Client, caches: Vec<JoinedCache>) -> Result<()> {
     if caches.is_empty() {
         ui.note("The cluster has no cache that this node may read");
         return Ok(());
     }
     let substituters = caches.into_iter().map(substituter).collect();
-    let in_use = renew(ui, client, &substituters, renamed).await?;
+    let in_use = report_in_use(ui, client, &substituters).await?;
     let unused = substituters.keys().filter(|name| !in_use.contains(name));
     let unused: Vec<&str> = unused.map(CacheName::as_str).collect();
     if let Some(first) = unused.first() {

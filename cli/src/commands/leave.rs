@@ -3,11 +3,10 @@
 use attic_node_core::api::LeaveReply;
 
 use crate::args::cluster::LeaveArgs;
-use crate::context::{Context, user_nix_conf};
+use crate::context::Context;
 use crate::exit::Result;
-use crate::format::{chain, count};
-use crate::system::changes::Changes;
-use crate::system::substituters::{correct, follow};
+use crate::format::count;
+use crate::machine::refresh;
 use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, args: &LeaveArgs) -> Result<()> {
@@ -26,14 +25,7 @@ pub(super) async fn run(context: &Context, args: &LeaveArgs) -> Result<()> {
     } else {
         show(ui, &name, &reply)
     }
-    if let (Ok(file), Ok(caches)) = (user_nix_conf(), client.caches().await) {
-        let changes = Changes { ui, dry_run: false };
-        let edited = changes.edit(&file, |conf| correct(conf, client.endpoint(), &caches, &[]));
-        if let Err(error) = edited {
-            ui.warn(chain(&error));
-        }
-    }
-    follow(ui, &client, &[]).await
+    refresh(ui, &client, &[]).await
 }
 
 pub(super) fn show(ui: &Ui, name: &str, reply: &LeaveReply) {

@@ -20,7 +20,7 @@ use crate::doctor;
 use crate::doctor::describe;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, count, elapsed, suffix};
-use crate::system::build_hook;
+use crate::machine::build_hook;
 use crate::ui::{Ui, certificate_status, unix_now};
 
 pub(super) async fn run(context: &Context, args: StatusArgs) -> Result<()> {

@@ -5,56 +5,44 @@ use std::path::Path;
 use crate::args::setup::UninstallArgs;
 use crate::commands::leave;
 use crate::context::Context;
-use crate::exit::Result;
+use crate::exit::{CliError, Result};
 use crate::format::count;
+use crate::machine::apply::{Restart, save_cluster_key};
+use crate::machine::changes::Changes;
+use crate::machine::conf::Scope;
+use crate::machine::service::{DATA_DIR, QUEUE};
+use crate::machine::setup::Service;
+use crate::machine::{Machine, hook, token};
 use crate::queue::Queue;
-use crate::system::changes::Changes;
-use crate::system::conf::SystemConf;
-use crate::system::new_caches::NewCaches;
-use crate::system::service::{self, DATA_DIR};
-use crate::system::service_manager::ServiceManager;
-use crate::system::{build_hook, hook, push_service, substituters, token};
 
 pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
     let ui = &context.ui;
-    let SystemConf::File(file) = SystemConf::find() else {
-        ui.note("This system is built from a configuration: remove services.attic-node there, and rebuild.");
-        return Ok(());
-    };
+    let scope = Scope::of_system();
+    if matches!(scope, Scope::Generated) {
+        return Err(CliError::Incomplete(GENERATED.to_owned()));
+    }
     let service = context.of_service()?;
     let changes = Changes::as_root(ui, args.dry_run)?;
     if args.purge && !args.dry_run {
         let question = format!("Delete {DATA_DIR}, with all paths and keys of this node?");
         ui.confirm(args.confirm, question)?;
     }
-    NewCaches::forget(&changes)?;
     // Nix stops asking the node before the node stops answering.
-    let (caches, hook) = (file.read().caches(), hook::in_use());
-    let had_build_hook = build_hook::remove_settings(&changes, &file)?;
-    let is_changed =
-        substituters::write(&changes, &file, substituters::was_offline(&file), |conf| {
-            for (cache, url) in &caches {
-                conf.remove(cache, url);
-            }
-            hook::remove_setting(conf, hook.as_deref());
-        })?;
-    substituters::apply(&changes, &file, is_changed || had_build_hook)?;
-    hook::remove_script(&changes, &file)?;
-    build_hook::remove_script(&changes, &file)?;
-    if let Some(manager) = ServiceManager::find() {
-        push_service::uninstall(manager, &changes)?;
+    match clear_nix(&service, changes, scope.clone()).await {
+        Err(CliError::LeftToOwner(rest)) => {
+            return Err(CliError::LeftToOwner(format!(
+                "{rest}; then run this command again"
+            )));
+        }
+        cleared => cleared?,
     }
-    if let Ok(queued @ 1..) = Queue::new(push_service::QUEUE)
-        .read()
-        .map(|it| it.len() as u64)
+    if let Ok(queue) = Queue::new(QUEUE).read()
+        && queue.len() > 0
     {
         ui.warn(format_args!(
             "{} built here, but not pushed yet; `install --push CACHE` resumes",
-            count(queued, "path")
+            count(queue.len() as u64, "path")
         ));
-    }
-    for (_, url) in &caches {
-        token::withdraw(&changes, service.client().ok().as_ref(), url).await?;
     }
     if !args.dry_run {
         hook::warn_if_in_use(ui);
@@ -62,13 +50,16 @@ pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
     if args.keep_node {
         return Ok(());
     }
-    leave_cluster(&service, &changes, args.purge).await?;
-    if let Some(manager) = ServiceManager::find() {
-        manager.uninstall(&changes)?;
-    }
-    if args.purge {
-        service::purge(&changes)?;
-    } else if Path::new(DATA_DIR).exists() {
+    leave_cluster(&service, changes, args.purge).await?;
+    let machine = Machine::lock(changes, scope)?;
+    let mut wanted = machine.setup();
+    wanted.service = Some(if args.purge {
+        Service::Purged
+    } else {
+        Service::Removed
+    });
+    machine.apply(&wanted, Restart::Never)?;
+    if !args.purge && Path::new(DATA_DIR).exists() {
         ui.note(format_args!(
             "Paths and keys stay in {DATA_DIR}; --purge deletes them."
         ));
@@ -81,7 +72,27 @@ pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
     Ok(())
 }
 
-async fn leave_cluster(service: &Context, changes: &Changes<'_>, is_purge: bool) -> Result<()> {
+async fn clear_nix(service: &Context, changes: Changes<'_>, scope: Scope) -> Result<()> {
+    let machine = Machine::lock(changes, scope)?;
+    let present = machine.setup();
+    let mut wanted = present.clone();
+    wanted.clear_nix();
+    let mut urls = present.urls_missing_in(&wanted);
+    // An earlier run may have ended between the lines and the token.
+    urls.extend(
+        service
+            .own_endpoint()
+            .ok()
+            .map(|node| format!("{node}/main")),
+    );
+    let client = service.client().ok();
+    token::withdraw(changes, client.as_ref(), &present, &mut wanted, &urls).await?;
+    machine
+        .apply_with_tokens(&wanted, Restart::AfterBuilds, client.as_ref())
+        .await
+}
+
+async fn leave_cluster(service: &Context, changes: Changes<'_>, is_purge: bool) -> Result<()> {
     let Ok(client) = service.client() else {
         return Ok(());
     };
@@ -93,7 +104,7 @@ async fn leave_cluster(service: &Context, changes: &Changes<'_>, is_purge: bool)
     }
     let reply = match client.leave(false).await {
         Err(error) if error.is("HoldsClusterKey") && is_purge => {
-            service::save_cluster_key(changes)?;
+            save_cluster_key(changes)?;
             client.leave(true).await?
         }
         Err(error) if error.is("HoldsClusterKey") => {
@@ -105,3 +116,5 @@ async fn leave_cluster(service: &Context, changes: &Changes<'_>, is_purge: bool)
     leave::show(changes.ui, &cluster.name, &reply);
     Ok(())
 }
+
+const GENERATED: &str = "this system is built from a configuration, so nothing was changed: run `attic-node leave` if it is in a cluster, remove services.attic-node there, and rebuild";

@@ -7,11 +7,12 @@ use attic_store::cache_name::CacheName;
 use crate::args::UnuseArgs;
 use crate::context::{Context, user_nix_conf};
 use crate::exit::{CliError, Result};
+use crate::machine::apply::Restart;
+use crate::machine::changes::Changes;
+use crate::machine::conf::{ConfFile, Scope, SystemConf};
+use crate::machine::{Machine, service, token};
 use crate::nix::effect::{Settings, places_of};
-use crate::nix_conf::{edit, is_same_cache};
-use crate::system::changes::{Changes, warn_of_edit};
-use crate::system::conf::{ConfFile, SystemConf};
-use crate::system::{substituters, token};
+use crate::nix_conf::is_same_cache;
 use crate::ui::Ui;
 
 /// Removes the lines and the token that `use` added. Needs no running node. If the cache is used
@@ -26,84 +27,78 @@ pub(super) async fn run(context: &Context, args: &UnuseArgs) -> Result<()> {
         .own_endpoint()
         .ok()
         .and_then(|endpoint| endpoint.cache_url(cache));
-    let (path, removed) = match SystemConf::find() {
-        SystemConf::Managed if args.system => {
-            let message = "nix.conf is built from the system's configuration: change that";
-            if let Some(url) = named.or(own) {
-                let changes = Changes::as_root(ui, false)?;
-                token::withdraw(&changes, context.client().ok().as_ref(), &url).await?;
-            }
-            return Err(CliError::Incomplete(message.to_owned()));
-        }
-        SystemConf::File(file) if args.system => (
-            file.path().to_owned(),
-            remove_for_all(ui, cache, &file, named.as_deref())?,
-        ),
-        SystemConf::Managed | SystemConf::File(_) => {
-            let path = user_nix_conf()?;
-            let removed = remove_for_user(ui, cache, &path, named.as_deref(), own.as_deref())?;
-            (path, removed)
-        }
-    };
-    let was_in_use = !removed.is_empty();
-    let urls = if was_in_use {
-        removed
+    let (scope, changes) = if args.system {
+        (Scope::of_system(), Changes::as_root(ui, false)?)
     } else {
-        Vec::from_iter(named.or(own))
+        (
+            Scope::User(user_nix_conf()?),
+            Changes { ui, dry_run: false },
+        )
     };
-    let (changes, client) = (Changes { ui, dry_run: false }, context.client().ok());
-    for url in &urls {
-        token::withdraw(&changes, client.as_ref(), url).await?;
+    let machine = Machine::lock(changes, scope.clone())?;
+    let present = machine.setup();
+    let mut urls = present.urls(cache);
+    if args.system {
+        urls.retain(|url| named.as_ref().is_none_or(|named| is_same_cache(named, url)));
+    } else {
+        urls = choose(cache, urls, named.as_deref(), own.as_deref())?;
     }
-    report(ui, cache, &path, &urls, was_in_use);
+    let was_in_use = !urls.is_empty();
+    if !was_in_use {
+        urls.extend(named.or(own));
+    }
+    let mut wanted = present.clone();
+    if was_in_use {
+        for url in &urls {
+            wanted.unuse_cache(cache, url);
+        }
+    }
+    let client = context.client().ok();
+    token::withdraw(changes, client.as_ref(), &present, &mut wanted, &urls).await?;
+    machine
+        .apply_with_tokens(&wanted, Restart::AfterBuilds, client.as_ref())
+        .await?;
+    let Some(path) = scope.conf_file() else {
+        return Err(CliError::Incomplete(format!(
+            "this system's nix.conf is built from a configuration: {}",
+            generated_advice(cache)
+        )));
+    };
+    report(ui, cache, path, &urls, was_in_use);
     Ok(())
 }
 
-/// Returns the URLs that were removed.
-fn remove_for_all(
-    ui: &Ui,
+/// The one of a user's `urls` that is meant, if there is any.
+fn choose(
     cache: &CacheName,
-    file: &ConfFile,
-    named: Option<&str>,
-) -> Result<Vec<String>> {
-    let mut urls = file.read().urls(cache);
-    urls.retain(|url| named.is_none_or(|named| is_same_cache(named, url)));
-    substituters::edit(&Changes::as_root(ui, false)?, file, |conf| {
-        for url in &urls {
-            conf.remove(cache, url);
-        }
-    })?;
-    Ok(urls)
-}
-
-/// Returns the URL that was removed, if any.
-fn remove_for_user(
-    ui: &Ui,
-    cache: &CacheName,
-    path: &Path,
+    urls: Vec<String>,
     named: Option<&str>,
     own: Option<&str>,
 ) -> Result<Vec<String>> {
-    let (mut urls, mut removed) = (Vec::new(), None);
-    let edited = edit(path, |conf| {
-        urls = conf.urls(cache);
-        let only = urls.first().filter(|_| urls.len() == 1).map(String::as_str);
-        removed = named
-            .or(only)
-            .or(own)
-            .filter(|url| conf.remove(cache, url))
-            .map(str::to_owned);
-        warn_of_edit(ui, path, conf);
-        removed.is_some()
-    });
-    edited.map_err(CliError::file("edit", path))?;
-    if removed.is_none() && !urls.is_empty() {
-        let urls = urls.join(" and ");
-        return Err(CliError::Usage(format!(
-            "\"{cache}\" is in use from {urls}; name its node with --endpoint or --data-dir"
-        )));
+    if urls.is_empty() || (urls.len() == 1 && named.is_none()) {
+        return Ok(urls);
     }
-    Ok(Vec::from_iter(removed))
+    if let Some(meant) = named.or(own)
+        && urls
+            .iter()
+            .any(|url| url.is_empty() || is_same_cache(url, meant))
+    {
+        return Ok(vec![meant.to_owned()]);
+    }
+    let urls = urls.join(" and ");
+    Err(CliError::Usage(format!(
+        "\"{cache}\" is in use from {urls}; name its node with --endpoint or --data-dir"
+    )))
+}
+
+fn generated_advice(cache: &CacheName) -> String {
+    if service::is_from_module() {
+        format!(
+            "take \"{cache}\" out of `followCaches`, `privateCaches` or `caches` of services.attic-node, and rebuild"
+        )
+    } else {
+        "remove the cache's URL and keys from `nix.settings`, and rebuild".to_owned()
+    }
 }
 
 /// Asks Nix whether it still substitutes from one of `urls`.
@@ -141,7 +136,8 @@ fn report(ui: &Ui, cache: &CacheName, path: &Path, urls: &[String], was_in_use: 
         SystemConf::File(file) if has_block(&file) => {
             format!("sudo attic-node unuse {cache} --system")
         }
-        _ => {
+        SystemConf::Managed => generated_advice(cache),
+        SystemConf::File(_) => {
             "remove its URL and keys there; restart nix-daemon after a change to the system's file"
                 .to_owned()
         }

@@ -10,10 +10,12 @@ use crate::commands::share;
 use crate::commands::signals::Signals;
 use crate::context::{Context, endpoint_at};
 use crate::exit::{CliError, Result};
+use crate::machine::narinfo_cache;
+use crate::machine::service::refuse_root_in;
 use crate::nix_conf::Substituter;
-use crate::system::service::refuse_root_in;
-use crate::system::{narinfo_cache, watchdog};
 use crate::ui::Ui;
+
+mod watchdog;
 
 /// Runs a node until a signal arrives. A second signal aborts requests in flight.
 pub(super) async fn run(mut context: Context, args: UpArgs) -> Result<()> {

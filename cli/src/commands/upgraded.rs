@@ -1,34 +1,35 @@
-//! `upgraded`, which the package runs as root after it has replaced an older version.
+//! `upgraded`, which the package runs as root after it has replaced an older version or a copy.
 
 use crate::context::Context;
-use crate::exit::Result;
-use crate::system::changes::Changes;
-use crate::system::conf::SystemConf;
-use crate::system::{daemon, offline, service, substituters};
+use crate::exit::{CliError, Result};
+use crate::machine::apply::Restart;
+use crate::machine::changes::Changes;
+use crate::machine::conf::{Scope, SystemConf};
+use crate::machine::setup::Service;
+use crate::machine::{Machine, offline};
 
-/// Brings the settings of `install` up to date. Starts nothing, and adds no cache.
+/// Brings the files of `install` up to date. Starts nothing, and adds no cache.
 pub(super) fn run(context: &Context) -> Result<()> {
     let SystemConf::File(file) = SystemConf::find() else {
         return Ok(());
     };
-    if file.read().caches().is_empty() {
-        return Ok(());
-    }
     let changes = Changes::as_root(&context.ui, false)?;
-    let was_offline = substituters::was_offline(&file);
-    let is_offline = was_offline && offline::is_offline(&file, was_offline);
-    if is_offline != was_offline {
-        service::write_config(&changes, is_offline)?;
+    let machine = Machine::lock(changes, Scope::System(file.clone()))?;
+    let mut wanted = machine.setup();
+    wanted.service = Some(Service::Updated);
+    let mut restart = Restart::Never;
+    if !wanted.caches.is_empty() {
+        if wanted.is_offline && !offline::is_offline(&file, true) {
+            wanted.is_offline = false;
+            wanted.has_upstream = false;
+        }
+        wanted.has_current_defaults = true;
+        // A package manager must not wait for builds.
+        restart = Restart::UnlessBuilding;
     }
-    if !substituters::write(&changes, &file, is_offline, |_| {})? {
-        return Ok(());
+    match machine.apply(&wanted, restart) {
+        Err(CliError::LeftToOwner(rest)) => context.ui.warn(rest),
+        applied => applied?,
     }
-    // A package manager must not wait for builds.
-    if daemon::restart_ends_builds() {
-        context.ui.warn(
-            "restart nix-daemon after the running builds, so that it reads its configuration",
-        );
-        return Ok(());
-    }
-    daemon::restart(&changes)
+    Ok(())
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use attic_node_core::api::RenamedCache;
+use attic_node_core::api::CacheView;
 use attic_store::cache_name::CacheName;
 use rustix::process::geteuid;
 use tokio::task::spawn_blocking;
@@ -13,14 +13,15 @@ use crate::client::Client;
 use crate::context::{Context, user_nix_conf};
 use crate::doctor;
 use crate::exit::{CliError, Result, fail_with};
+use crate::machine::apply::Restart;
+use crate::machine::caches::{NodeCaches, is_abandoned, substituter};
+use crate::machine::changes::Changes;
+use crate::machine::conf::{Scope, SystemConf, restart_command, sudo, sudo_user};
+use crate::machine::{Machine, daemon, service, token};
 use crate::nix::effect::{Effect, Settings, effect};
 use crate::nix::program::RunError;
 use crate::nix_conf::sources::system_conf_dir;
-use crate::nix_conf::{NixConf, Substituter, edit, is_same_cache};
-use crate::system::changes::{Changes, warn_of_edit};
-use crate::system::conf::{SystemConf, restart_command, sudo, sudo_user};
-use crate::system::substituters::{self, substituter};
-use crate::system::{daemon, service, token};
+use crate::nix_conf::{Substituter, is_same_cache};
 use crate::ui::Ui;
 
 /// Adds a cache to the user's `nix.conf`, or prints the lines to add elsewhere.
@@ -48,19 +49,23 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
     if let Err(error @ RunError::Failed(_)) = Settings::of_user() {
         return Err(CliError::NixSettings(error));
     }
-    let path = add(ui, args, &substituter)?;
-    let changes = Changes {
-        ui,
-        dry_run: args.dry_run,
+    let place = Place::find(args, &substituter)?;
+    let changes = if matches!(place, Place::AddTo(Scope::System(_))) {
+        Changes::as_root(ui, args.dry_run)?
+    } else {
+        Changes {
+            ui,
+            dry_run: args.dry_run,
+        }
     };
-    let mut has_access = cache.public;
-    if !cache.public && (path.is_some() || geteuid().is_root()) {
-        let own_conf = path.as_deref().filter(|path| !is_for_all(path));
-        has_access = token::store(&changes, &client, &cache.name, &substituter, own_conf).await?;
-    }
+    let has_access = add(changes, &client, &place, &cache, &substituter).await?;
+    let path = match place {
+        Place::AddTo(scope) => scope.conf_file().map(Path::to_owned),
+        Place::IsIn(path) => Some(path),
+    };
     let Some(path) = path else {
         let remedy = if client.endpoint().is_loopback() && service::is_from_module() {
-            service::follow_advice(&cache.name)
+            service::follow_advice(&cache.name, cache.public)
         } else {
             ui.text(&substituter.nixos_module())?;
             "add the module above, and rebuild".to_owned()
@@ -69,6 +74,11 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
             "this system's nix.conf is built from a configuration: {remedy}"
         )));
     };
+    if args.system && !service::is_installed() && !service::is_from_module() {
+        ui.note(
+            "While the node is down, Nix before 2.32 can fail builds; `unuse --system` ends that.",
+        );
+    }
     if !args.dry_run && check_effect(ui, &args.cache, &substituter, &path).await? && has_access {
         show_success(ui, &args.cache, &path);
     }
@@ -76,37 +86,87 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
     Ok(())
 }
 
-/// Returns the file that has the cache's lines; `None` if that would be a generated one.
-fn add(ui: &Ui, args: &UseArgs, substituter: &Substituter) -> Result<Option<PathBuf>> {
-    let add = |conf: &mut NixConf| {
-        conf.add(&args.cache, substituter);
-    };
-    match SystemConf::find() {
-        // A copy of the keys would stay after a rotation, and make the daemon warn of an untrusted user.
-        SystemConf::Managed if is_set_for_all(substituter) => {
-            return Ok(Some(system_conf_dir().join("nix.conf")));
-        }
-        SystemConf::Managed if args.system => return Ok(None),
-        SystemConf::File(file) if args.system => {
-            substituters::edit(&Changes::as_root(ui, args.dry_run)?, &file, add)?;
-            if !service::is_installed() {
-                ui.note("While the node is down, Nix before 2.32 can fail builds; `unuse --system` ends that.");
+/// Where the lines of a cache go.
+enum Place {
+    AddTo(Scope),
+    /// The system has them in this file. A user's copy would stay after a rotation, and make the
+    /// daemon warn of an untrusted user.
+    IsIn(PathBuf),
+}
+
+impl Place {
+    fn find(args: &UseArgs, substituter: &Substituter) -> Result<Place> {
+        Ok(match SystemConf::find() {
+            SystemConf::Managed if is_set_for_all(substituter) => {
+                Place::IsIn(system_conf_dir().join("nix.conf"))
             }
-            return Ok(Some(file.path().to_owned()));
-        }
-        // A copy of the system's lines would only make the daemon warn of an untrusted user.
-        SystemConf::File(file) if !file.read().add(&args.cache, substituter) => {
-            return Ok(Some(file.path().to_owned()));
-        }
-        SystemConf::Managed | SystemConf::File(_) => {}
+            SystemConf::Managed if args.system => Place::AddTo(Scope::Generated),
+            SystemConf::File(file) if args.system => Place::AddTo(Scope::System(file)),
+            SystemConf::File(file) if !file.read().add(&args.cache, substituter) => {
+                Place::IsIn(file.path().to_owned())
+            }
+            SystemConf::Managed | SystemConf::File(_) => {
+                Place::AddTo(Scope::User(user_nix_conf()?))
+            }
+        })
     }
-    let path = user_nix_conf()?;
-    if args.dry_run {
-        Changes { ui, dry_run: true }.edit(&path, add)?;
-    } else {
-        add_for_user(ui, &args.cache, substituter, &path)?;
+}
+
+/// Adds the lines and the token. Returns whether Nix may read the cache then.
+async fn add(
+    changes: Changes<'_>,
+    client: &Client,
+    place: &Place,
+    cache: &CacheView,
+    substituter: &Substituter,
+) -> Result<bool> {
+    let scope = match place {
+        Place::AddTo(Scope::Generated) if !geteuid().is_root() => return Ok(false),
+        Place::AddTo(scope) => scope.clone(),
+        Place::IsIn(_) if cache.public => return Ok(true),
+        Place::IsIn(_) => Scope::Generated,
+    };
+    let mut machine = Machine::lock(changes, scope.clone())?;
+    let mut wanted = machine.setup();
+    if scope.conf_file().is_some() {
+        wanted.use_cache(&cache.name, substituter);
+        wanted.has_current_defaults = true;
+        // Under the lock, so that these keys are not older than the follower's.
+        if let Ok(about) = client.about().await {
+            NodeCaches::of(client.endpoint(), &about).correct(&mut wanted, is_abandoned);
+        }
     }
-    Ok(Some(path))
+    let mut own_conf = None;
+    if let Scope::User(path) = &scope {
+        note_other_nodes(
+            changes.ui,
+            &cache.name,
+            &wanted.urls(&cache.name),
+            substituter,
+        );
+        machine.apply(&wanted, Restart::Never)?;
+        if cache.public {
+            return Ok(true);
+        }
+        // The place of a user's token depends on whether the daemon heeds these lines.
+        own_conf = Some(path.as_path());
+        machine = Machine::lock(changes, scope.clone())?;
+        wanted = machine.setup();
+    }
+    let has_access = cache.public
+        || token::store(
+            changes,
+            client,
+            &mut wanted,
+            &cache.name,
+            substituter,
+            own_conf,
+        )
+        .await?;
+    machine
+        .apply_with_tokens(&wanted, Restart::AfterBuilds, Some(client))
+        .await?;
+    Ok(has_access)
 }
 
 fn is_set_for_all(substituter: &Substituter) -> bool {
@@ -119,16 +179,12 @@ fn is_set_for_all(substituter: &Substituter) -> bool {
     })
 }
 
-fn add_for_user(ui: &Ui, cache: &CacheName, substituter: &Substituter, path: &Path) -> Result<()> {
-    let mut others = Vec::new();
-    let changed = edit(path, |conf| {
-        others = conf.urls(cache);
-        let changed = conf.add(cache, substituter);
-        warn_of_edit(ui, path, conf);
-        changed
-    });
-    changed.map_err(CliError::file("edit", path))?;
-    others.retain(|url| !url.is_empty() && !is_same_cache(url, &substituter.url));
+fn note_other_nodes(ui: &Ui, cache: &CacheName, urls: &[String], substituter: &Substituter) {
+    let others: Vec<&str> = urls
+        .iter()
+        .map(String::as_str)
+        .filter(|url| !url.is_empty() && !is_same_cache(url, &substituter.url))
+        .collect();
     if !others.is_empty() {
         let urls = others.join(" and ");
         ui.note(format_args!("\"{cache}\" is in use from {urls} as well;"));
@@ -136,62 +192,32 @@ fn add_for_user(ui: &Ui, cache: &CacheName, substituter: &Substituter, path: &Pa
             "`attic-node unuse {cache} --endpoint URL-OF-THE-NODE` ends that."
         ));
     }
-    Ok(())
 }
 
-/// Updates the keys of this node's caches in the user's `nix.conf` and returns the caches in use. A
-/// renamed cache is also added under its new name.
-pub(super) async fn renew(
+/// Says whether Nix uses those of `caches` that are in the user's nix.conf, and returns their names.
+pub(super) async fn report_in_use(
     ui: &Ui,
     client: &Client,
     caches: &BTreeMap<CacheName, Substituter>,
-    renamed: &[RenamedCache],
 ) -> Result<BTreeSet<CacheName>> {
+    let mut in_use = BTreeSet::new();
     let Ok(path) = user_nix_conf() else {
-        return Ok(BTreeSet::new());
+        return Ok(in_use);
     };
-    let mut own = Vec::new();
-    for RenamedCache { from, to } in renamed {
-        // The join succeeded, so failing to add a renamed cache is not an error.
-        let Ok(view) = client.cache(to).await else {
+    for (name, listed) in Scope::User(path.clone()).read().substituters() {
+        let Some(cache) = caches.get(&name) else {
             continue;
         };
-        own.extend(substituter(client.endpoint(), &view).map(|cache| (from, to, cache)));
-    }
-    let mut in_use = BTreeMap::new();
-    let edited = edit(&path, |conf| {
-        let mut changed = false;
-        for (name, cache) in caches {
-            for url in conf.urls(name) {
-                if client.endpoint().is_url_of(name, &url) || is_same_cache(&cache.url, &url) {
-                    let public_keys = cache.public_keys.clone();
-                    let cache = Substituter { url, public_keys };
-                    changed |= conf.add(name, &cache);
-                    in_use.insert(name.clone(), cache);
-                }
+        let url = &listed.url;
+        let is_of_node = client.endpoint().is_url_of(&name, url) || is_same_cache(&cache.url, url);
+        if is_of_node && listed.public_keys.first() == cache.public_keys.first() {
+            if check_effect(ui, &name, &listed, &path).await? {
+                show_success(ui, &name, &path);
             }
-        }
-        own.retain(|(from, ..)| in_use.contains_key(*from));
-        for (_, to, cache) in own {
-            changed |= conf.add(to, &cache);
-        }
-        warn_of_edit(ui, &path, conf);
-        changed
-    });
-    match edited {
-        Ok(_) => {
-            for (name, cache) in &in_use {
-                if check_effect(ui, name, cache, &path).await? {
-                    show_success(ui, name, &path);
-                }
-            }
-        }
-        Err(error) => {
-            let path = path.display();
-            ui.warn(format_args!("{path} still has old keys: {error}"));
+            in_use.insert(name);
         }
     }
-    Ok(in_use.into_keys().collect())
+    Ok(in_use)
 }
 
 fn show_success(ui: &Ui, cache: &CacheName, path: &Path) {
@@ -279,7 +305,7 @@ fn override_hint() -> &'static str {
 /// Instructions for adding the substituter system-wide.
 fn for_all_users(cache: &CacheName, substituter: &Substituter) -> String {
     match SystemConf::find() {
-        SystemConf::Managed if service::is_from_module() => service::follow_advice(cache),
+        SystemConf::Managed if service::is_from_module() => service::follow_advice(cache, true),
         SystemConf::Managed => format!(
             "attic-node use {cache} --nixos prints a module for the configuration of this machine"
         ),

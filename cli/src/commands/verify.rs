@@ -10,7 +10,7 @@ use crate::client::ClientError;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, count};
-use crate::system::service::refuse_root_in;
+use crate::machine::service::refuse_root_in;
 use crate::ui::Ui;
 
 /// Verifies through the node, or on its data directory when none runs.

@@ -8,10 +8,11 @@ use attic_node_core::api::sharing::ShareState;
 
 use crate::build_hook::{CHECK_PASSED, CHECK_SYSTEM};
 use crate::client::Client;
+use crate::machine::conf::SystemConf;
+use crate::machine::unit::pushed_cache;
+use crate::machine::{build_hook, service};
 use crate::nix::effect::Settings;
 use crate::nix::program::{QUERY_TIMEOUT, nix_command, run_within};
-use crate::system::conf::SystemConf;
-use crate::system::{build_hook, push_service, service};
 
 /// The problem that shows in Nix's settings, as after an upgrade to a version that ignores them.
 pub(crate) fn misconfigured() -> Option<Problem> {
@@ -62,7 +63,7 @@ pub(crate) async fn unpublished(viewer: &Client) -> Option<Problem> {
     let offer = viewer.sharing().await.ok()?.offer;
     let is_on = !matches!(offer.state, ShareState::Undecided | ShareState::Off);
     let shares = is_on && offer.includes_builds();
-    let pushes = || Settings::of_system().is_ok_and(|it| push_service::cache_of(&it).is_some());
+    let pushes = || Settings::of_system().is_ok_and(|settings| pushed_cache(&settings).is_some());
     let title = "Members do not wait for this machine, as they do not get its builds";
     let remedy = match offer.cannot_sign {
         Some(_) => {

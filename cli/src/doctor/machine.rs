@@ -7,7 +7,7 @@ use attic_node_core::api::insight::Severity::Warning;
 
 use crate::client::Endpoint;
 use crate::format::bytes;
-use crate::system::{daemon, proxy};
+use crate::machine::{daemon, proxy};
 
 /// Nix downloads with curl, which sends even requests for localhost to a proxy.
 pub(super) fn proxy(endpoint: &Endpoint) -> Option<Problem> {

@@ -7,11 +7,11 @@ use attic_node_core::api::insight::Problem;
 use attic_node_core::api::insight::Severity::{Error, Warning};
 use attic_store::cache_name::CacheName;
 
+use crate::machine::conf::SystemConf;
+use crate::machine::{daemon, service};
 use crate::nix::effect::{Effect, Settings, effect};
 use crate::nix::program::{RunError, nix_command, output_within, version_text};
 use crate::nix_conf::Substituter;
-use crate::system::conf::SystemConf;
-use crate::system::{daemon, service};
 
 /// The problems of Nix itself, and of its settings for each cache.
 pub(super) fn examine(
@@ -152,7 +152,7 @@ pub(super) fn set_up(cache: &CacheName) -> String {
         SystemConf::Managed if service::is_from_module() => {
             format!(
                 "In the system's configuration, {}.",
-                service::follow_advice(cache)
+                service::follow_advice(cache, true)
             )
         }
         SystemConf::Managed => format!(

@@ -57,6 +57,12 @@ pub(crate) fn cache_name(url: &str) -> &str {
     place.rsplit('/').next().unwrap_or(place)
 }
 
+/// The URL without the cache's name, which is that of its node.
+pub(crate) fn node_url(url: &str) -> &str {
+    let place = url.split('?').next().unwrap_or(url).trim_end_matches('/');
+    place.rsplit_once('/').map_or(place, |(node, _)| node)
+}
+
 pub(super) fn key_name(key: &str) -> &str {
     key.split(':').next().unwrap_or(key)
 }

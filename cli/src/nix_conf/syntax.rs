@@ -21,6 +21,11 @@ impl Line<'_> {
         }
     }
 
+    pub(crate) fn sets(&self, name: &str, value: &str) -> bool {
+        self.setting()
+            .is_some_and(|(found, words)| found == name && words.join(" ") == value)
+    }
+
     /// The file that the line includes.
     pub(crate) fn included(&self) -> Option<&str> {
         match self.words.as_slice() {

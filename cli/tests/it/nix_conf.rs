@@ -1,9 +1,6 @@
 //! `use` is idempotent and `unuse` takes it back.
 
-use std::fs;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
-
-use attic_node_cli::nix_conf::{NixConf, Substituter, edit};
+use attic_node_cli::nix_conf::{NixConf, Substituter};
 use attic_store::cache_name::CacheName;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
@@ -174,69 +171,15 @@ fn the_nixos_module_names_the_url_and_keys() {
 }
 
 #[test]
-fn files_are_made_followed_and_removed_again() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("nix/nix.conf");
-    let add = || edit(&path, |conf| conf.add(&cache("main"), &substituter("main"))).unwrap();
-    let url = &substituter("main").url;
-    let remove = || edit(&path, |conf| conf.remove(&cache("main"), url)).unwrap();
-    assert!(!remove());
-    assert!(add());
-    assert!(!add());
-    assert!(remove());
-    assert!(!path.exists());
-
-    let target = dir.path().join("real.conf");
-    fs::write(&target, "x = 1\n").unwrap();
-    fs::set_permissions(&target, fs::Permissions::from_mode(0o640)).unwrap();
-    symlink(&target, &path).unwrap();
-    assert!(add());
-    assert!(path.is_symlink());
-    let text = || fs::read_to_string(&target).unwrap();
-    assert!(text().starts_with("x = 1\n# attic-node"));
-    let mode = fs::metadata(&target).unwrap().permissions().mode();
-    assert_eq!(mode & 0o777, 0o640);
-    assert!(remove());
-    assert_eq!(text(), "x = 1\n");
-    assert_eq!(dir.path().read_dir().unwrap().count(), 2, "no drafts");
-}
-
-#[test]
 fn a_comment_in_another_encoding_stays_as_it_is() {
-    let dir = tempfile::tempdir().unwrap();
-    let (path, latin_1) = (dir.path().join("nix.conf"), b"# f\xfcr J\xfcrgen\n");
-    let (main, lines) = (cache("main"), substituter("main"));
-    fs::write(&path, latin_1).unwrap();
-    assert!(edit(&path, |conf| conf.add(&main, &lines)).unwrap());
-    assert!(fs::read(&path).unwrap().starts_with(latin_1));
-    assert!(edit(&path, |conf| conf.remove(&main, &lines.url)).unwrap());
-    assert_eq!(fs::read(&path).unwrap(), latin_1);
-}
-
-#[test]
-fn an_edit_keeps_owner_group_and_links() {
-    let dir = tempfile::tempdir().unwrap();
-    let [path, twin, link, target] = ["a", "b", "c", "d"].map(|name| dir.path().join(name));
-    let add = |path, name| edit(path, |conf| conf.add(&cache(name), &substituter(name))).unwrap();
-    fs::write(&path, "x = 1\n").unwrap();
-    // Only root can give a file away.
-    let _ = chown(&path, Some(65534), Some(65533));
-    let owner = || {
-        path.metadata()
-            .map(|file| (file.uid(), file.gid()))
-            .unwrap()
-    };
-    let before = owner();
-    assert!(add(&path, "main"));
-    assert_eq!(owner(), before);
-
-    fs::hard_link(&path, &twin).unwrap();
-    assert!(add(&path, "other"));
-    assert_eq!(fs::read(&path).unwrap(), fs::read(&twin).unwrap());
-
-    symlink("d", &link).unwrap();
-    assert!(add(&link, "main"));
-    assert!(link.is_symlink() && target.is_file());
+    let latin_1 = b"# f\xfcr J\xfcrgen\n";
+    let lines = substituter("main");
+    let mut conf = NixConf::parse(Some(latin_1));
+    assert!(conf.add(&cache("main"), &lines));
+    let mut conf = NixConf::parse(conf.render());
+    assert!(conf.render().unwrap().starts_with(latin_1));
+    assert!(conf.remove(&cache("main"), &lines.url));
+    assert_eq!(conf.render().unwrap(), latin_1);
 }
 
 #[test]

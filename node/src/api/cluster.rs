@@ -121,6 +121,12 @@ pub fn ticket_cluster(text: &str) -> Result<ClusterId, String> {
     cluster.map_err(|error| error.to_string())
 }
 
+/// Whether a ticket lets its holder write `cache`. False for a text that is no ticket.
+pub fn ticket_may_write(text: &str, cache: &CacheName) -> bool {
+    let ticket = text.trim().parse::<Ticket>();
+    ticket.is_ok_and(|ticket| ticket.terms().scopes.may_write(cache))
+}
+
 /// Result of joining. Peers connect afterwards; [`PeerView`]s show them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinReply {

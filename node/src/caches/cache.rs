@@ -107,6 +107,7 @@ impl Cache {
                 .public_key()
                 .map_or_else(String::new, |key| key.to_string()),
             old_public_keys: old_keys.map(PublicKey::to_string).collect(),
+            ended_keys: Vec::new(),
             skip_signed_by: texts(&settings.skip_signed_by),
             upstream_key_names: settings.upstream_key_names.clone(),
             cache_everything: settings.cache_everything,

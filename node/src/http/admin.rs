@@ -179,7 +179,12 @@ async fn status(
 
 async fn list(server: Shared) -> Json<Vec<CacheView>> {
     let caches = server.local.caches.snapshot();
-    Json(caches.values().map(|cache| cache.view()).collect())
+    Json(
+        caches
+            .values()
+            .map(|cache| server.local.caches.listed(cache))
+            .collect(),
+    )
 }
 
 async fn create(server: Shared, caller: Extension<Caller>, request: Request) -> Created<CacheView> {

@@ -29,7 +29,7 @@ pub(crate) async fn about(
     }
     let caches = local.caches.snapshot();
     let caches = caches.values().map(|cache| ReadableCache {
-        view: cache.view(),
+        view: local.caches.listed(cache),
         retention_seconds: period(local, cache).map(|period| period.as_secs()),
         rights: services.rights(caller, cache.name.as_str()),
     });

@@ -1,21 +1,21 @@
 //! `queue hook`: the script that Nix runs after each build.
 
 use std::env;
-use std::fs::{self, DirBuilder};
+use std::fs::DirBuilder;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use crate::args::unattended::QueueHookArgs;
 use crate::commands::hook::queue_dir;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
+use crate::machine::conf::{SystemConf, sudo_user};
+use crate::machine::hook::{self, script};
 use crate::nix::effect::Settings;
 use crate::nix_conf::syntax::is_value;
 use crate::queue::Queue;
 use crate::shell::quote;
-use crate::system::conf::{SystemConf, sudo_user};
-use crate::system::hook::{self, script};
 
 /// Writes the script and shows how to configure Nix to call it.
 pub(super) fn write(context: &Context, args: &QueueHookArgs) -> Result<()> {
@@ -45,7 +45,7 @@ pub(super) fn write(context: &Context, args: &QueueHookArgs) -> Result<()> {
         make_parent(&dir)?;
         queue.create()?;
     }
-    match install(&file, &script) {
+    match hook::write_script(&file, &script) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             let words = [&program, &dir, &file].map(|path| quote(&path.display().to_string()));
             let [program, dir, file] = words;
@@ -90,14 +90,6 @@ fn program() -> Result<PathBuf> {
         is_stable && place.canonicalize().is_ok_and(|real| real == program)
     });
     Ok(link.unwrap_or(program))
-}
-
-fn install(file: &Path, script: &str) -> io::Result<()> {
-    if let Some(dir) = file.parent() {
-        fs::create_dir_all(dir)?;
-    }
-    fs::write(file, script)?;
-    fs::set_permissions(file, fs::Permissions::from_mode(0o755))
 }
 
 /// Creates the data directory if no node has run yet.

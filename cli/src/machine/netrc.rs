@@ -3,24 +3,46 @@
 //! Our entries have a login of their own and stand first, because curl takes the first entry of a
 //! host.
 
+use std::collections::BTreeMap;
+
 use attic_node_core::sys::netrc::{Line, lines};
 
 /// The contents of a netrc file; `None` for a missing one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Netrc(pub(crate) Option<Vec<u8>>);
+pub(super) struct Netrc(pub(super) Option<Vec<u8>>);
+
+/// Whose token an entry has. A job's stands before the machine's, and leaves it in the file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Login {
+    Job,
+    Machine,
+}
+
+/// Our tokens by login and host, in the order in which they are written.
+pub(super) type Entries = BTreeMap<(Login, String), String>;
 
 impl Netrc {
-    /// The token that we stored for `host`.
-    pub(crate) fn token(&self, host: &str) -> Option<String> {
-        self.lines().find_map(|line| token_in(&line, host))
+    pub(super) fn entries(&self) -> Entries {
+        let mut entries = Entries::new();
+        for (key, token) in self.lines().filter_map(|line| entry_in(&line)) {
+            entries.entry(key).or_insert(token);
+        }
+        entries
     }
 
-    /// Sets or removes our entry for `host`.
-    pub(crate) fn with_token(&self, host: &str, token: Option<&str>) -> Netrc {
-        let entry = token.map(|token| format!("machine {host} login {LOGIN} password {token}\n"));
-        let mut text = entry.unwrap_or_default().into_bytes();
-        let others = self.lines().filter(|line| token_in(line, host).is_none());
-        text.extend(others.flat_map(|line| line.raw));
+    pub(super) fn has_tokens(&self) -> bool {
+        !self.entries().is_empty()
+    }
+
+    /// The same file with these entries in place of ours.
+    pub(super) fn with(&self, entries: &Entries) -> Netrc {
+        let mut text = Vec::new();
+        for ((login, host), token) in entries {
+            text.extend(
+                format!("machine {host} login {} password {token}\n", login.name()).bytes(),
+            );
+        }
+        text.extend(self.other_lines().flat_map(|line| line.raw));
         if self.0.is_none() {
             text.extend(NEW_FILE.bytes());
         }
@@ -28,11 +50,15 @@ impl Netrc {
     }
 
     /// Whether somebody else has made an entry for `host`.
-    pub(crate) fn has_other_entry(&self, host: &str) -> bool {
-        let others = self.lines().filter(|line| token_in(line, host).is_none());
-        let words = Vec::from_iter(others.flat_map(|line| line.words));
-        let is_entry = |pair: &[String]| pair[0] == "machine" && pair[1].eq_ignore_ascii_case(host);
-        words.windows(2).any(is_entry)
+    pub(super) fn has_other_entry(&self, host: &str) -> bool {
+        let words: Vec<String> = self.other_lines().flat_map(|line| line.words).collect();
+        words
+            .windows(2)
+            .any(|pair| pair[0] == "machine" && pair[1].eq_ignore_ascii_case(host))
+    }
+
+    fn other_lines(&self) -> impl Iterator<Item = Line<'_>> {
+        self.lines().filter(|line| entry_in(line).is_none())
     }
 
     fn lines(&self) -> impl Iterator<Item = Line<'_>> {
@@ -40,14 +66,28 @@ impl Netrc {
     }
 }
 
-fn token_in(line: &Line, host: &str) -> Option<String> {
-    let (token, before) = line.words.split_last()?;
-    (before == ["machine", host, "login", LOGIN, "password"]).then(|| token.clone())
+impl Login {
+    fn name(self) -> &'static str {
+        match self {
+            Login::Job => "attic-node-ci",
+            Login::Machine => "attic-node",
+        }
+    }
 }
 
-const LOGIN: &str = "attic-node";
+fn entry_in(line: &Line) -> Option<((Login, String), String)> {
+    let words: Vec<&str> = line.words.iter().map(String::as_str).collect();
+    let ["machine", host, "login", name, "password", token] = words[..] else {
+        return None;
+    };
+    let login = [Login::Job, Login::Machine]
+        .into_iter()
+        .find(|login| login.name() == name)?;
+    Some(((login, host.to_owned()), token.to_owned()))
+}
+
 /// Has no keyword of netrc, since older versions of curl know no comments.
-const NEW_FILE: &str = "# Created by attic-node.\n";
+pub(super) const NEW_FILE: &str = "# Created by attic-node.\n";
 
 #[cfg(test)]
 mod tests {
@@ -56,6 +96,22 @@ mod tests {
     use proptest::test_runner::RngSeed;
 
     use super::*;
+
+    impl Netrc {
+        fn token(&self, host: &str) -> Option<String> {
+            self.entries().remove(&(Login::Machine, host.to_owned()))
+        }
+
+        fn with_token(&self, host: &str, token: Option<&str>) -> Netrc {
+            let mut entries = self.entries();
+            let key = (Login::Machine, host.to_owned());
+            match token {
+                Some(token) => entries.insert(key, token.to_owned()),
+                None => entries.remove(&key),
+            };
+            self.with(&entries)
+        }
+    }
 
     #[test]
     fn the_token_comes_first_and_goes_without_a_trace() {
@@ -102,8 +158,9 @@ mod tests {
                 netrc = netrc.with_token(host, token.as_deref());
                 prop_assert_eq!(&netrc.token(host), token);
                 if let Some(token) = token {
-                    let used = credentials(netrc.lines().next().unwrap().raw, host);
-                    prop_assert_eq!(used, Some(format!("{LOGIN}:{token}")));
+                    let ours = netrc.lines().take(netrc.entries().len());
+                    let ours: Vec<u8> = ours.flat_map(|line| line.raw).copied().collect();
+                    prop_assert_eq!(credentials(&ours, host), Some(format!("attic-node:{token}")));
                 }
             }
             prop_assert_eq!(netrc.with_token("a", None).with_token("b", None), original);

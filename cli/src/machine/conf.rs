@@ -1,4 +1,4 @@
-//! Builds the shell commands that change the system-wide Nix configuration.
+//! Where the settings of Nix are, and the commands with which a person changes them.
 
 use std::env;
 use std::fs;
@@ -6,11 +6,46 @@ use std::path::{Path, PathBuf};
 
 use rustix::process::geteuid;
 
+use crate::machine::daemon;
 use crate::nix_conf::NixConf;
 use crate::nix_conf::sources::system_conf_dir;
 use crate::nix_conf::syntax::{Line, lines};
 use crate::shell::quote;
-use crate::system::daemon;
+
+/// The settings that a command changes.
+#[derive(Clone, Debug)]
+pub(crate) enum Scope {
+    /// The system's nix.conf, with hooks and services.
+    System(ConfFile),
+    /// A system whose nix.conf is generated, so that only tokens can change.
+    Generated,
+    /// A file that a generated nix.conf includes.
+    Included(PathBuf),
+    /// The nix.conf of one user.
+    User(PathBuf),
+}
+
+impl Scope {
+    pub(crate) fn of_system() -> Scope {
+        match SystemConf::find() {
+            SystemConf::Managed => Scope::Generated,
+            SystemConf::File(file) => Scope::System(file),
+        }
+    }
+
+    pub(crate) fn conf_file(&self) -> Option<&Path> {
+        match self {
+            Scope::System(file) => Some(file.path()),
+            Scope::Included(path) | Scope::User(path) => Some(path),
+            Scope::Generated => None,
+        }
+    }
+
+    /// For a look without the lock. A file that cannot be read counts as missing.
+    pub(crate) fn read(&self) -> NixConf {
+        NixConf::parse(self.conf_file().and_then(|path| fs::read(path).ok()))
+    }
+}
 
 /// Location of the system-wide settings.
 pub(crate) enum SystemConf {
@@ -20,16 +55,13 @@ pub(crate) enum SystemConf {
 }
 
 /// A file of settings that the daemon reads when it starts.
-pub(crate) struct ConfFile(PathBuf);
+#[derive(Clone, Debug)]
+pub(crate) struct ConfFile(pub(super) PathBuf);
 
 impl SystemConf {
     pub(crate) fn find() -> SystemConf {
         let dir = system_conf_dir();
         let mut file = dir.join("nix.conf");
-        let is_generated = |file: &Path| {
-            file.canonicalize()
-                .is_ok_and(|real| real.starts_with("/nix/store"))
-        };
         if is_generated(&file) || Path::new("/etc/NIXOS").exists() {
             return SystemConf::Managed;
         }
@@ -55,11 +87,6 @@ impl ConfFile {
         &self.0
     }
 
-    /// The path of a file in the same directory.
-    pub(crate) fn beside(&self, name: &str) -> String {
-        self.0.with_file_name(name).display().to_string()
-    }
-
     pub(crate) fn read(&self) -> NixConf {
         NixConf::parse(fs::read(&self.0).ok())
     }
@@ -75,6 +102,22 @@ impl ConfFile {
             (true, None) => format!("{add}; then stop nix-daemon and start it again"),
         }
     }
+}
+
+/// Whether a tool makes the file, so that a change would not last.
+pub(super) fn is_generated(file: &Path) -> bool {
+    let is_in_store = file
+        .canonicalize()
+        .is_ok_and(|real| real.starts_with("/nix/store"));
+    is_in_store && link_of_image(file).is_none()
+}
+
+/// The target, if `file` is a link as container images of Nix have it. Their root is made of links to
+/// the same places in a store path, and nothing makes those again.
+pub(super) fn link_of_image(file: &Path) -> Option<PathBuf> {
+    let target = file.read_link().ok()?;
+    let is_of_image = target.starts_with("/nix/store") && target.ends_with("etc/nix/nix.conf");
+    is_of_image.then_some(target)
 }
 
 /// The command that restarts the daemon; `None` without a known service manager.
@@ -93,4 +136,6 @@ pub(crate) fn sudo_user() -> Option<String> {
     (geteuid().is_root() && user != "root").then_some(user)
 }
 
+/// The file that the modules have the follower write.
+pub(crate) const FOLLOWED_FILE: &str = "/var/lib/attic-node-follow/nix.conf";
 const CUSTOM_FILE: &str = "nix.custom.conf";

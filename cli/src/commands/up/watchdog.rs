@@ -8,7 +8,7 @@ use tokio::time::sleep;
 /// Does nothing unless systemd waits for it.
 ///
 /// The heartbeat is a task among those that serve requests, so it stops when they are stuck.
-pub(crate) fn start() {
+pub(super) fn start() {
     let _ = notify(false, &[NotifyState::Ready]);
     let mut limit_micros = 0;
     if watchdog_enabled(false, &mut limit_micros) {

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use attic_node_core::config::keys::NIXOS_KEY;
 
+use crate::machine::conf::ConfFile;
+use crate::machine::proxy;
 use crate::nix::effect::{Settings, places_of};
 use crate::nix::program::{RunError, nix_command, output_within};
 use crate::nix_conf::is_same_cache;
-use crate::system::conf::ConfFile;
-use crate::system::proxy;
 
 /// Goes first in nix.conf, where it replaces only Nix's default.
 pub(crate) const NIX_LINES: &str =

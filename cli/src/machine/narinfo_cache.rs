@@ -1,4 +1,4 @@
-//! Makes Nix forget a node that is down.
+//! Makes Nix forget a node that is down, or whose keys have changed.
 //!
 //! Nix skips a substituter that it cannot open. But before 2.32 it fails a build if it remembers the
 //! substituter and then gets no answer.
@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 use rusqlite::{Connection, OpenFlags};
 use rustix::process::geteuid;
 
+use crate::machine::service::home_of;
 use crate::nix::place::user_dir;
 use crate::nix_conf::{cache_name, is_same_cache};
-use crate::system::changes::output_of;
 
 /// Forgets the caches of the nodes at these URLs. The files are only caches of Nix, one for each
 /// format, so failures are ignored.
@@ -56,8 +56,10 @@ fn directories() -> Vec<PathBuf> {
 
 fn home_of_nix_owner() -> Option<PathBuf> {
     let owner = fs::metadata("/nix/var/nix").ok()?.uid();
-    let entry = (owner != 0).then(|| output_of(&format!("getent passwd {owner}")))??;
-    entry.split(':').nth(5).map(PathBuf::from)
+    if owner == 0 {
+        return None;
+    }
+    home_of(&owner.to_string())
 }
 
 /// Of Nix on Linux and on macOS, and of Lix.

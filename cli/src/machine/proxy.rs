@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::{env, fs, iter};
 
-use crate::system::changes::output_of;
-use crate::system::daemon;
-use crate::system::service_manager::ServiceManager;
+use crate::machine::changes::output_of;
+use crate::machine::daemon;
+use crate::machine::service_manager::ServiceManager;
 
 type Environment = BTreeMap<String, String>;
 
@@ -26,7 +26,7 @@ pub(crate) fn is_set_anywhere() -> bool {
 /// The variables that the service manager gives the daemon; `None` if there is no such manager.
 pub(crate) fn daemon_environment() -> Option<Environment> {
     if ServiceManager::find()? == ServiceManager::Launchd {
-        let job = output_of(&format!("launchctl print {}", daemon::launchd_job()))?;
+        let job = output_of(&format!("launchctl print system/{}", daemon::launchd_job()))?;
         return Some(pairs(job.lines(), " => "));
     }
     let of_all_units = output_of("systemctl show-environment").unwrap_or_default();

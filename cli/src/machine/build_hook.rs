@@ -1,36 +1,35 @@
-//! Makes Nix call the build hook, and takes it out again.
+//! How this machine's Nix can be made to call the build hook.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::exit::{CliError, Result};
+use crate::machine::hook::{Hook, HookKind};
+use crate::machine::service_manager::ServiceManager;
+use crate::machine::{daemon, proxy, service};
 use crate::nix::effect::Settings;
 use crate::nix::program::version_text;
+use crate::nix_conf::SettingsBlock;
 use crate::nix_conf::sources::assignments;
-use crate::nix_conf::{NixConf, SettingsBlock};
 use crate::shell::quote;
-use crate::system::changes::Changes;
-use crate::system::conf::ConfFile;
-use crate::system::service_manager::ServiceManager;
-use crate::system::{daemon, proxy, service};
 
-/// How this machine's Nix can be made to call the hook.
-pub(crate) struct Plan {
-    /// The command of Nix's own hook.
-    nix_hook: Vec<String>,
+/// The default is a machine on which building once is off.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct BuildHook {
+    pub(super) hook: Hook,
     /// Nix 2.25 to 2.33 ignore the setting in the system's nix.conf, but not in `NIX_CONFIG`.
-    needs_variable: bool,
+    pub(super) has_variable: bool,
 }
 
-impl Plan {
+impl BuildHook {
     /// Changes nothing. **Errors**: the reason why this Nix cannot be served safely.
-    pub(crate) fn make() -> Result<Plan> {
+    pub(crate) fn for_this_nix() -> Result<BuildHook> {
         refuse_if(
             version_text().is_some_and(|text| text.contains("Lix")),
             "this is Lix, which has deprecated build hooks and changed their protocol",
         )?;
         refuse_if(
-            !daemon::is_there() || !daemon::is_restarted_for_us(),
+            !daemon::is_there() || daemon::restart_command().is_none(),
             "it needs a Nix daemon that systemd or launchd runs",
         )?;
         let is_foreign = |value: &[String]| !is_ours(&value.join(" "));
@@ -61,63 +60,21 @@ impl Plan {
         let program =
             program.ok_or_else(|| refusal(&format!("Nix's own hook, `{default}`, is missing")))?;
         *program = lasting(Path::new(program)).display().to_string();
-        Ok(Plan {
-            nix_hook,
-            needs_variable,
-        })
-    }
-
-    /// Returns whether the daemon must restart.
-    pub(crate) fn apply(&self, changes: &Changes, conf: &ConfFile) -> Result<bool> {
-        let file = conf.beside(SCRIPT_NAME);
-        let nix_hook = Vec::from_iter(self.nix_hook.iter().map(|word| quote(word))).join(" ");
+        let words: Vec<String> = nix_hook.iter().map(|word| quote(word)).collect();
         let script = SCRIPT
             .replace("@PROGRAM@", service::program())
-            .replace("@NIX_HOOK@", &nix_hook);
-        changes.write(&file, script.as_bytes(), 0o755)?;
-        let setting = format!("{SETTING} = {file}");
-        let mut is_changed = changes.edit(conf.path(), |conf| {
-            if !conf.has_setting(&BLOCK, &setting) {
-                conf.set_last_settings(&BLOCK, &format!("{setting}\n{POLL_SETTING}\n"));
-            }
-        })?;
-        let drop_in = format!("# {SIGNATURE}\n[Service]\nEnvironment=\"NIX_CONFIG={setting}\"\n");
-        if !self.needs_variable {
-            is_changed |= remove_variable(changes)?;
-        } else if changes.write(DROP_IN, drop_in.as_bytes(), 0o644)? {
-            changes.run("systemctl daemon-reload")?;
-            is_changed = true;
-        }
-        Ok(is_changed)
+            .replace("@NIX_HOOK@", &words.join(" "));
+        Ok(BuildHook {
+            hook: Hook::running(script),
+            has_variable: needs_variable,
+        })
     }
 }
 
-/// Takes the hook out of Nix's settings. Returns whether the daemon must restart.
-/// Only after that may [`remove_script`] follow.
-pub(crate) fn remove_settings(changes: &Changes, conf: &ConfFile) -> Result<bool> {
-    let script = conf.beside(SCRIPT_NAME);
-    let remove = |conf: &mut NixConf| {
-        conf.set_settings(&BLOCK, None);
-        conf.remove_setting(SETTING, &script);
-    };
-    let is_changed = changes.edit(conf.path(), remove)? | remove_variable(changes)?;
-    // An earlier attempt may have ended before the restart.
-    Ok(is_changed || Path::new(&script).exists())
-}
-
-pub(crate) fn remove_script(changes: &Changes, conf: &ConfFile) -> Result<()> {
-    let script = conf.beside(SCRIPT_NAME);
-    let mut settings = assignments(&[SETTING]).into_iter();
-    match settings.find(|it| !changes.dry_run && it.value.contains(&script)) {
-        Some(setting) => {
-            let place = setting.place;
-            changes.ui.warn(format_args!(
-                "Nix still runs {script}: remove it from {place}"
-            ));
-            Ok(())
-        }
-        None => daemon::remove_hook(changes, conf.path(), &script),
-    }
+/// The text of [`DROP_IN`].
+pub(super) fn drop_in(script: &Path) -> String {
+    let script = script.display();
+    format!("# {SIGNATURE}\n[Service]\nEnvironment=\"NIX_CONFIG={SETTING} = {script}\"\n")
 }
 
 /// Whether Nix is set to call the hook. `doctor` finds out whether it does.
@@ -139,17 +96,6 @@ pub(crate) fn has_variable() -> bool {
 
 fn is_ours(script: &str) -> bool {
     script.ends_with(SCRIPT_NAME)
-}
-
-fn remove_variable(changes: &Changes) -> Result<bool> {
-    if !has_variable() {
-        return Ok(false);
-    }
-    changes.remove(DROP_IN)?;
-    // Fails if the directory has other files.
-    let _ = Path::new(DROP_IN).parent().map(fs::remove_dir);
-    changes.run("systemctl daemon-reload")?;
-    Ok(true)
 }
 
 /// The hook that Nix runs if the system's nix.conf is `text`.
@@ -190,14 +136,21 @@ fn refusal(reason: &str) -> CliError {
 }
 
 pub(crate) const SETTING: &str = "build-hook";
-/// With the default of 5, a chain of short builds would wait five seconds for each.
-const POLL_SETTING: &str = "build-poll-interval = 1";
 const SCRIPT: &str = include_str!("../../packaging/build-hook.sh");
 const SCRIPT_NAME: &str = "attic-node-build-hook";
 const SIGNATURE: &str = "Written by `attic-node build-once on`.";
 /// It sorts first, so that a `NIX_CONFIG` which somebody sets later wins.
-const DROP_IN: &str = "/etc/systemd/system/nix-daemon.service.d/00-attic-node.conf";
-const BLOCK: SettingsBlock = SettingsBlock {
-    name: "--build-once",
-    is_ours: |line| line == POLL_SETTING || line.starts_with(SETTING) && is_ours(line),
+pub(super) const DROP_IN: &str = "/etc/systemd/system/nix-daemon.service.d/00-attic-node.conf";
+/// With the default of 5, a chain of short builds would wait five seconds for each.
+const POLL_LINE: &str = "build-poll-interval = 1\n";
+pub(super) const KIND: HookKind = HookKind {
+    setting: SETTING,
+    script_name: SCRIPT_NAME,
+    block: SettingsBlock {
+        name: "--build-once",
+        is_ours: |line| {
+            line == POLL_LINE.trim_end() || (line.starts_with(SETTING) && is_ours(line))
+        },
+    },
+    more_lines: POLL_LINE,
 };

@@ -1,0 +1,58 @@
+//! Compares the lines that this program has written with those that it would write now.
+
+use attic_node_core::api::insight::Problem;
+use attic_node_core::api::insight::Severity::Warning;
+
+use crate::machine::caches::NodeCaches;
+use crate::machine::conf::{FOLLOWED_FILE, Scope};
+use crate::machine::step::Step;
+use crate::machine::{outdated, service};
+use crate::nix_conf::sources::user_files;
+
+/// One problem for each file whose plan is not empty, with the command that applies it.
+pub(crate) fn out_of_date(node: &NodeCaches) -> Vec<Problem> {
+    let mut scopes = vec![match Scope::of_system() {
+        Scope::Generated => Scope::Included(FOLLOWED_FILE.into()),
+        scope => scope,
+    }];
+    scopes.extend(user_files().into_iter().next().map(Scope::User));
+    let mut problems = Vec::new();
+    for scope in scopes {
+        if scope.read().caches().is_empty() {
+            continue;
+        }
+        for step in outdated(scope.clone(), node).unwrap_or_default() {
+            if let Step::EditConf(edit) = step {
+                let title = format!(
+                    "The lines of attic-node in {} are out of date",
+                    edit.path.display()
+                );
+                let lines: Vec<String> = edit
+                    .lines()
+                    .iter()
+                    .map(|line| line.trim().to_owned())
+                    .collect();
+                problems.push(Warning.of(title, lines.join("; "), remedy(&scope, node)));
+            }
+        }
+    }
+    problems
+}
+
+fn remedy(scope: &Scope, node: &NodeCaches) -> String {
+    let mut used = scope.read().caches().into_iter().map(|(name, _)| name);
+    let first = used.clone().next();
+    let (verb, cache) = match used.find(|name| node.get(name).is_some()) {
+        Some(cache) => ("use", Some(cache)),
+        None => ("unuse", first),
+    };
+    let cache = cache.map_or("CACHE".to_owned(), |cache| cache.to_string());
+    match scope {
+        Scope::User(_) => format!("Run `attic-node {verb} {cache}`."),
+        Scope::System(_) if service::is_installed() => "Run `sudo attic-node install`.".to_owned(),
+        Scope::System(_) => format!("Run `sudo attic-node {verb} {cache} --system`."),
+        Scope::Included(_) | Scope::Generated => {
+            "Restart the service attic-node-follow, and see its log.".to_owned()
+        }
+    }
+}

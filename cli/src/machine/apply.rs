@@ -1,0 +1,307 @@
+//! Takes the steps of a plan.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+use std::{env, fs, io};
+
+use crate::exit::{CliError, Result};
+use crate::files::{self, Readers};
+use crate::machine::changes::{Changes, command, output_of};
+use crate::machine::lock::Lock;
+use crate::machine::netrc::Netrc;
+use crate::machine::service::DATA_DIR;
+use crate::machine::service_manager::ServiceManager;
+use crate::machine::step::{ConfEdit, Step};
+use crate::machine::{daemon, narinfo_cache, unit};
+use crate::nix::effect::Settings;
+use crate::nix::program::RunError;
+use crate::nix_conf::sources::assignments;
+use crate::ui::unix_now;
+
+/// When the Nix daemon may be restarted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Restart {
+    /// After the builds that a restart would end.
+    AfterBuilds,
+    /// Only if no build is running, for callers that must not wait.
+    UnlessBuilding,
+    /// Not now: the caller has not changed what the daemon reads.
+    Never,
+}
+
+pub(super) fn apply(changes: Changes, lock: Lock, steps: &[Step], restart: Restart) -> Result<()> {
+    let mut run = Run {
+        changes,
+        lock,
+        restart,
+        left_to_owner: Vec::new(),
+    };
+    for step in steps {
+        run.take(step)?;
+    }
+    if run.left_to_owner.is_empty() {
+        return Ok(());
+    }
+    let left = run.left_to_owner.join("; ");
+    if changes.dry_run {
+        changes.ui.warn(left);
+        return Ok(());
+    }
+    Err(CliError::LeftToOwner(left))
+}
+
+struct Run<'a> {
+    changes: Changes<'a>,
+    lock: Lock,
+    restart: Restart,
+    left_to_owner: Vec<String>,
+}
+
+impl Run<'_> {
+    fn take(&mut self, step: &Step) -> Result<()> {
+        let changes = self.changes;
+        match step {
+            Step::Write { path, text, mode } => change_file(changes, "write", path, || {
+                files::write(path, text.as_bytes(), *mode)
+            })?,
+            Step::EditConf(edit) => edit_conf(changes, edit)?,
+            Step::EditNetrc {
+                path,
+                contents,
+                summary,
+            } => {
+                if changes.step(summary) {
+                    edit_netrc(changes, path, contents.as_deref())
+                        .map_err(CliError::file("write", path))?;
+                }
+            }
+            Step::Link { path, target } => {
+                change_file(changes, "link", path, || files::link(path, target))?;
+            }
+            Step::CopyProgram(path) => change_file(changes, "write", path, || {
+                files::write(path, &fs::read(env::current_exe()?)?, 0o755)
+            })?,
+            Step::Remove(path) => remove(changes, path)?,
+            Step::RemoveIfEmpty(dir) => {
+                if !changes.dry_run {
+                    let _ = fs::remove_dir(dir);
+                }
+            }
+            Step::SaveClusterKey => save_cluster_key(changes)?,
+            Step::Run(line) => run(changes, line)?,
+            Step::Restart(name) => restart_unit(changes, name)?,
+            Step::Unload(job) => unload(changes, job)?,
+            Step::ForgetNarinfos(nodes) => {
+                if !changes.dry_run {
+                    narinfo_cache::forget(nodes);
+                }
+            }
+            Step::RestartDaemon(line) => self.restart_daemon(line.as_deref())?,
+            Step::RemoveScript { path, setting } => self.remove_script(path, setting)?,
+            Step::Explain(text) => drop(changes.step(text)),
+            Step::Warn(text) => changes.ui.warn(text),
+            Step::LeaveToOwner(text) => self.left_to_owner.push(text.clone()),
+        }
+        Ok(())
+    }
+
+    fn restart_daemon(&mut self, line: Option<&str>) -> Result<()> {
+        let changes = self.changes;
+        if self.restart == Restart::Never {
+            return Ok(());
+        }
+        let Some(line) = line else {
+            self.left_to_owner.push(RESTART_BY_HAND.to_owned());
+            return Ok(());
+        };
+        if daemon::restart_ends_builds() {
+            if self.restart == Restart::UnlessBuilding {
+                self.left_to_owner.push(RESTART_LATER.to_owned());
+                return Ok(());
+            }
+            if changes.step(WAIT_FOR_BUILDS) {
+                self.lock.pause(changes.ui, daemon::await_no_builds);
+            }
+        }
+        if let Err(error @ RunError::Failed(_)) = Settings::of_system() {
+            self.left_to_owner.push(format!(
+                "the Nix daemon was not restarted, as it would not start again: {error}"
+            ));
+            return Ok(());
+        }
+        // Past its limit of starts, systemd would stop the daemon and not start it again.
+        if ServiceManager::find() == Some(ServiceManager::Systemd) {
+            run(changes, "systemctl reset-failed nix-daemon")?;
+        }
+        run(changes, line)?;
+        if !changes.dry_run && !daemon::await_answer() {
+            return Err(CliError::Incomplete(format!(
+                "the Nix daemon does not answer after `{line}`: see its log"
+            )));
+        }
+        Ok(())
+    }
+
+    /// A build fails if its hook is missing. So the script stays for a daemon or a command that
+    /// began earlier.
+    fn remove_script(&self, script: &Path, setting: &str) -> Result<()> {
+        let ui = self.changes.ui;
+        if self.changes.dry_run {
+            return remove(self.changes, script);
+        }
+        let mut is_unused = self.left_to_owner.is_empty();
+        if is_unused {
+            self.lock
+                .pause(ui, || is_unused = daemon::await_no_commands(self.changes));
+        }
+        let script_name = script.display().to_string();
+        let named = assignments(&[setting])
+            .into_iter()
+            .find(|assignment| assignment.value.join(" ") == script_name);
+        if let Some(named) = named {
+            ui.warn(format_args!(
+                "Nix still runs {script_name}: remove it from {}",
+                named.place
+            ));
+        } else if is_unused {
+            remove(self.changes, script)?;
+        } else {
+            ui.warn(format_args!(
+                "{script_name} stays for the Nix commands that are running, and does no harm; repeat this command later, or purge the package, to remove it"
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// Copies the node's backup, or else its cluster key, to where `debian/postrm` puts it too.
+pub(crate) fn save_cluster_key(changes: Changes) -> Result<()> {
+    let read = |name| fs::read(format!("{DATA_DIR}/cluster/{name}"));
+    let Ok(key) = read("cluster.key") else {
+        return Ok(());
+    };
+    let backup = read("backup").unwrap_or(key);
+    let file = format!("/var/backups/attic-node-cluster-{}", unix_now());
+    change_file(changes, "write", file.as_ref(), || {
+        files::write_secret(file.as_ref(), &backup, Readers::Owner)
+    })?;
+    changes.ui.note(format_args!(
+        "The cluster's key is kept in {file}, for `attic-node cluster restore`."
+    ));
+    Ok(())
+}
+
+fn change_file(
+    changes: Changes,
+    action: &'static str,
+    path: &Path,
+    change: impl FnOnce() -> io::Result<()>,
+) -> Result<()> {
+    if changes.step(format_args!("{action} {}", path.display())) {
+        change().map_err(CliError::file(action, path))?;
+    }
+    Ok(())
+}
+
+fn edit_conf(changes: Changes, edit: &ConfEdit) -> Result<()> {
+    if changes.dry_run || !edit.is_of_user {
+        changes.step(edit);
+        changes.ui.notes(edit.lines());
+    }
+    if changes.dry_run {
+        return Ok(());
+    }
+    let path = &edit.path;
+    // The lock does not hold off an editor.
+    if files::read(path).map_err(CliError::file("read", path))? != edit.old {
+        return Err(CliError::Incomplete(format!(
+            "{} was changed meanwhile: run the same command again",
+            path.display()
+        )));
+    }
+    let edited = match &edit.new {
+        Some(text) if edit.replaces_link => files::replace(path, text, 0o644),
+        Some(text) => files::write(path, text, 0o644),
+        None => files::remove(path),
+    };
+    edited.map_err(CliError::file("edit", path))
+}
+
+/// A group that may read the file is taken to be meant.
+fn edit_netrc(changes: Changes, path: &Path, contents: Option<&[u8]>) -> io::Result<()> {
+    let Some(contents) = contents else {
+        return files::remove(path);
+    };
+    if !Netrc(Some(contents.to_vec())).has_tokens() {
+        return files::write(path, contents, 0o600);
+    }
+    let was_open = path
+        .metadata()
+        .is_ok_and(|file| file.permissions().mode() & 0o007 != 0);
+    files::write_secret(path, contents, Readers::OwnerAndGroup)?;
+    if was_open {
+        changes.ui.warn(format_args!(
+            "from now on only its owner can read {}",
+            path.display()
+        ));
+    }
+    Ok(())
+}
+
+fn remove(changes: Changes, path: &Path) -> Result<()> {
+    let Ok(found) = fs::symlink_metadata(path) else {
+        return Ok(());
+    };
+    change_file(changes, "remove", path, || {
+        if found.is_dir() {
+            fs::remove_dir_all(path)
+        } else {
+            fs::remove_file(path)
+        }
+    })
+}
+
+fn run(changes: Changes, line: &str) -> Result<()> {
+    if !changes.step(format_args!("run {line}")) {
+        return Ok(());
+    }
+    let mut command = command(line);
+    let status = command.status();
+    let status = status.map_err(CliError::file("run", command.get_program()))?;
+    if !status.success() {
+        return Err(CliError::Incomplete(format!("`{line}` failed")));
+    }
+    Ok(())
+}
+
+fn restart_unit(changes: Changes, name: &str) -> Result<()> {
+    run(changes, &format!("systemctl restart {name}")).inspect_err(|_| {
+        let log = output_of("journalctl --identifier attic-node --lines=2 --output=cat");
+        changes.ui.notes(log.unwrap_or_default().lines());
+    })
+}
+
+/// `bootout` returns before the job is gone, and until then `bootstrap` fails.
+fn unload(changes: Changes, job: &str) -> Result<()> {
+    run(changes, &format!("launchctl bootout system/{job}"))?;
+    let started = Instant::now();
+    while !changes.dry_run && unit::is_job_loaded(job) {
+        if started.elapsed() > UNLOAD_MAX {
+            return Err(CliError::Incomplete(format!(
+                "launchd has not stopped {job}: run the same command again"
+            )));
+        }
+        sleep(Duration::from_millis(100));
+    }
+    Ok(())
+}
+
+/// Longer than the `ExitTimeOut` of the node's job.
+const UNLOAD_MAX: Duration = Duration::from_secs(120);
+const WAIT_FOR_BUILDS: &str =
+    "wait for the running Nix builds, which a restart of the daemon would end";
+const RESTART_BY_HAND: &str = "the Nix daemon has not read its changed configuration, and no service manager runs it: stop nix-daemon and start it again";
+const RESTART_LATER: &str =
+    "restart nix-daemon after the running builds, so that it reads its configuration";

@@ -1,0 +1,98 @@
+//! Our blocks of nix.conf that belong to no cache and no hook.
+
+use std::path::{Path, PathBuf};
+
+use crate::machine::offline;
+use crate::nix_conf::syntax::lines;
+use crate::nix_conf::{NixConf, SettingsBlock, Substituter};
+
+/// Writes the general settings, which stay for as long as a cache does.
+pub(super) fn set_defaults(conf: &mut NixConf, is_offline: bool) {
+    conf.set_settings(&OLD_DEFAULTS, None);
+    let has_caches = !conf.caches().is_empty();
+    let mut text = DEFAULT_LINES.to_owned();
+    if is_offline && has_caches {
+        text.insert_str(0, offline::NIX_LINES);
+    }
+    let is_needed = has_caches || job_cache(conf).is_some();
+    conf.set_settings(&DEFAULTS, is_needed.then_some(&text));
+}
+
+pub(super) fn is_offline(conf: &NixConf) -> bool {
+    conf.settings(&DEFAULTS)
+        .iter()
+        .any(|line| line == offline::NO_SUBSTITUTERS)
+}
+
+pub(super) fn job_cache(conf: &NixConf) -> Option<Substituter> {
+    let mut values = conf.settings(&JOB).into_iter().filter_map(|text| {
+        let line = lines(text.as_bytes()).next()?;
+        Some(line.setting()?.1.to_vec())
+    });
+    Some(Substituter {
+        url: values.next()?.concat(),
+        public_keys: values.next().unwrap_or_default(),
+    })
+}
+
+pub(super) fn set_job_cache(conf: &mut NixConf, cache: Option<&Substituter>) {
+    match cache {
+        Some(cache) => {
+            let text = cache
+                .nix_conf_lines()
+                .replace('\n', &format!(" {OF_JOB}\n"));
+            conf.set_last_settings(&JOB, &text);
+        }
+        None => conf.set_settings(&JOB, None),
+    }
+}
+
+/// The target of the link that this file has replaced.
+pub(super) fn former_link(conf: &NixConf) -> Option<PathBuf> {
+    let line = conf.settings(&LINK).pop()?;
+    Some(line.strip_prefix(WAS_LINK)?.into())
+}
+
+pub(super) fn set_former_link(conf: &mut NixConf, target: Option<&Path>) {
+    match target {
+        Some(target) => conf.set_last_settings(&LINK, &format!("{WAS_LINK}{}\n", target.display())),
+        None => conf.set_settings(&LINK, None),
+    }
+}
+
+const DEFAULT_LINES: &str = include_str!("../../packaging/nix.conf");
+const DEFAULTS: SettingsBlock = SettingsBlock {
+    name: "--system (defaults)",
+    is_ours: |line| {
+        DEFAULT_LINES
+            .lines()
+            .chain(offline::NIX_LINES.lines())
+            .any(|ours| ours == line)
+    },
+};
+/// Older versions wrote these, which harm the use of other caches.
+const OLD_DEFAULTS: SettingsBlock = SettingsBlock {
+    name: "--system",
+    is_ours: |line| {
+        [
+            "# See a colleague's new path at once.",
+            "narinfo-cache-negative-ttl = 0",
+            "# A stopped node fails no build.",
+            "fallback = true",
+            "# Give up quickly on a cache that cannot be reached.",
+            "download-attempts = 2",
+            "connect-timeout = 5",
+        ]
+        .contains(&line)
+    },
+};
+const OF_JOB: &str = "# until `attic-node ci finish`";
+const JOB: SettingsBlock = SettingsBlock {
+    name: "(cache of a job)",
+    is_ours: |line| line.ends_with(OF_JOB),
+};
+const WAS_LINK: &str = "# This file was a link to ";
+const LINK: SettingsBlock = SettingsBlock {
+    name: "(link)",
+    is_ours: |line| line.starts_with(WAS_LINK),
+};

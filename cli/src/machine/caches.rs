@@ -1,0 +1,262 @@
+//! The lines that Nix needs for the caches of a node.
+
+use std::io::ErrorKind;
+use std::net::{SocketAddr, TcpStream, UdpSocket};
+use std::time::Duration;
+
+use attic_node_core::api::insight::About;
+use attic_node_core::api::{CacheView, RenamedCache};
+use attic_store::cache_name::CacheName;
+use reqwest::Url;
+
+use crate::client::{Client, Endpoint};
+use crate::exit::Result;
+use crate::machine::new_caches::NewCaches;
+use crate::machine::setup::{Setup, UsedCache};
+use crate::nix::LocalStore;
+use crate::nix::effect::Settings;
+use crate::nix_conf::Substituter;
+use crate::ui::unix_now;
+
+/// The caches of one node, with the keys that are valid now.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct NodeCaches {
+    pub(super) endpoint: Endpoint,
+    pub(crate) caches: Vec<NodeCache>,
+    /// Whether these are all. Only then does a missing cache count as destroyed.
+    pub(super) is_complete: bool,
+    pub(super) renamed: Vec<RenamedCache>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct NodeCache {
+    pub(crate) name: CacheName,
+    pub(crate) substituter: Substituter,
+    pub(crate) is_public: bool,
+    pub(crate) is_shared: bool,
+    pub(super) store_dir: String,
+    /// Keys by which its lines are recognised, although they are no longer valid.
+    pub(super) ended_keys: Vec<String>,
+}
+
+impl NodeCaches {
+    /// Asks with a client that has the admin token.
+    pub(crate) async fn ask(admin: &Client) -> Result<NodeCaches> {
+        Ok(NodeCaches::new(
+            admin.endpoint(),
+            &admin.caches().await?,
+            true,
+        ))
+    }
+
+    /// Those that the caller of `about` may see.
+    pub(crate) fn of(endpoint: &Endpoint, about: &About) -> NodeCaches {
+        let views = about.caches.iter().map(|cache| &cache.view);
+        NodeCaches::new(endpoint, views, about.admin)
+    }
+
+    fn new<'a>(
+        endpoint: &Endpoint,
+        views: impl IntoIterator<Item = &'a CacheView>,
+        is_complete: bool,
+    ) -> NodeCaches {
+        let cache = |view: &CacheView| {
+            Some(NodeCache {
+                name: view.name.clone(),
+                substituter: substituter(endpoint, view)?,
+                is_public: view.public,
+                is_shared: view.shared,
+                store_dir: view.store_dir.clone(),
+                ended_keys: [&view.ended_keys[..], &view.old_public_keys].concat(),
+            })
+        };
+        NodeCaches {
+            endpoint: endpoint.clone(),
+            caches: views.into_iter().filter_map(cache).collect(),
+            is_complete,
+            renamed: Vec::new(),
+        }
+    }
+
+    pub(crate) fn get(&self, name: &CacheName) -> Option<&NodeCache> {
+        self.caches.iter().find(|cache| cache.name == *name)
+    }
+
+    /// Whether Nix is set to use any cache at this node's address.
+    pub(crate) fn is_used_in(&self, setup: &Setup) -> bool {
+        setup.caches.iter().any(|used| self.is_here(used))
+    }
+
+    /// Gives the caches in use their present keys, and drops those that were destroyed.
+    ///
+    /// Lines with another address are recognised by their keys. They move to this node if
+    /// `is_abandoned` holds for their URL, as it does after a change of `http.listen`.
+    pub(crate) fn correct(&self, setup: &mut Setup, is_abandoned: impl Fn(&str) -> bool) {
+        for used in setup.caches.clone() {
+            let url = &used.substituter.url;
+            if self.is_here(&used) {
+                let renames = self.renamed.iter().filter(|cache| cache.from == used.name);
+                for name in renames.map(|cache| &cache.to).chain([&used.name]) {
+                    match self.get(name) {
+                        Some(cache) => setup.use_cache(name, &cache.substituter),
+                        None if self.is_complete => setup.remove_cache(name, url),
+                        None => {}
+                    }
+                }
+            } else if let Some(cache) = self.get(&used.name)
+                && cache.has_had_any(&used.substituter.public_keys)
+                && !url.is_empty()
+            {
+                let mut substituter = cache.substituter.clone();
+                if is_abandoned(url) && !self.is_remote() {
+                    setup.remove_cache(&used.name, url);
+                } else {
+                    substituter.url.clone_from(url);
+                }
+                // After `leave`, a member that stayed has other keys than this node.
+                if cache.is_shared || substituter.url != *url {
+                    setup.use_cache(&used.name, &substituter);
+                }
+            }
+        }
+    }
+
+    /// Adds the cluster's new caches if the owner has agreed to that, and notes that they were seen.
+    pub(crate) fn follow(&self, setup: &mut Setup, store_dir: &str) {
+        let Some(mut new_caches) = setup.new_caches.take() else {
+            return;
+        };
+        new_caches.known.retain(|name| self.get(name).is_some());
+        for cache in self.caches.iter().filter(|cache| cache.is_shared) {
+            let is_new = new_caches.known.insert(cache.name.clone());
+            if is_new && new_caches.is_agreed == Some(true) && cache.is_for_all(store_dir) {
+                setup.use_cache(&cache.name, &cache.substituter);
+            }
+        }
+        setup.new_caches = Some(new_caches);
+    }
+
+    /// The change of `install`. Only the first, or one that has joined a cluster, `adds_all` public
+    /// caches: a later one must not bring back a cache that the owner has refused.
+    pub(crate) fn install(
+        &self,
+        setup: &mut Setup,
+        store_dir: &str,
+        adds_all: bool,
+        answer: Option<bool>,
+    ) {
+        if adds_all {
+            for cache in self
+                .caches
+                .iter()
+                .filter(|cache| cache.is_for_all(store_dir))
+            {
+                setup.use_cache(&cache.name, &cache.substituter);
+            }
+        }
+        // A new answer holds for the caches that come after it.
+        let new_caches = setup.new_caches.get_or_insert_with(NewCaches::default);
+        if answer.is_some() && answer != new_caches.is_agreed {
+            new_caches.is_agreed = answer;
+            let shared = self.caches.iter().filter(|cache| cache.is_shared);
+            new_caches
+                .known
+                .extend(shared.map(|cache| cache.name.clone()));
+        }
+        self.follow(setup, store_dir);
+        setup.has_current_defaults = true;
+    }
+
+    /// Whether a cache that `setup` has from this node, or has seen there, is missing.
+    pub(crate) fn lacks_any_of(&self, setup: &Setup) -> bool {
+        let used = setup.caches.iter().filter(|used| self.is_here(used));
+        let known = setup.new_caches.iter().flat_map(|new| &new.known);
+        used.map(|used| &used.name)
+            .chain(known)
+            .any(|name| self.get(name).is_none())
+    }
+
+    fn is_here(&self, used: &UsedCache) -> bool {
+        self.endpoint.is_url_of(&used.name, &used.substituter.url)
+    }
+
+    fn is_remote(&self) -> bool {
+        !self.endpoint.is_loopback() && local_address(&self.endpoint.to_string()).is_none()
+    }
+}
+
+impl NodeCache {
+    /// Whether all users of this machine may be set to use it. A private one would open to them.
+    pub(crate) fn is_for_all(&self, store_dir: &str) -> bool {
+        self.is_public && self.store_dir == store_dir
+    }
+
+    fn has_had_any(&self, keys: &[String]) -> bool {
+        let mut own = self.substituter.public_keys.iter().chain(&self.ended_keys);
+        own.any(|key| keys.contains(key))
+    }
+}
+
+/// The store directory of this machine's Nix.
+pub(crate) fn store_dir() -> String {
+    LocalStore::system().store_dir.as_str().to_owned()
+}
+
+/// Whether `url` leads to a port of this machine on which nothing listens.
+pub(crate) fn is_abandoned(url: &str) -> bool {
+    local_address(url).is_some_and(|address| {
+        let connected = TcpStream::connect_timeout(&address, Duration::from_secs(1));
+        connected.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+    })
+}
+
+/// Only an address of this machine can be bound.
+fn local_address(url: &str) -> Option<SocketAddr> {
+    let url = Url::parse(url).ok()?;
+    let host = match url.host_str()? {
+        "localhost" => "127.0.0.1",
+        host => host.trim_matches(['[', ']']),
+    };
+    let address = SocketAddr::new(host.parse().ok()?, url.port_or_known_default()?);
+    UdpSocket::bind((address.ip(), 0)).ok()?;
+    Some(address)
+}
+
+/// `None` for a unix socket, which Nix cannot use.
+pub(crate) fn substituter(endpoint: &Endpoint, cache: &CacheView) -> Option<Substituter> {
+    // The cache drops a key that has ended only when an administrator is there.
+    let has_ended = |key: &String| {
+        cache
+            .retiring_keys
+            .iter()
+            .any(|it| it.key == *key && it.until <= unix_now())
+    };
+    let keys = std::iter::once(&cache.public_key)
+        .chain(cache.old_public_keys.iter().filter(|key| !has_ended(key)));
+    Some(Substituter {
+        url: endpoint.cache_url(&cache.name)?,
+        public_keys: keys.cloned().collect(),
+    })
+}
+
+/// The caches of the node at `endpoint` that Nix is set to use.
+pub(crate) fn in_use<'a>(
+    settings: &Settings,
+    endpoint: &Endpoint,
+    about: &'a About,
+) -> Vec<&'a CacheView> {
+    let is_used = |cache: &&CacheView| url_in_use(settings, endpoint, &cache.name).is_some();
+    let caches = about.caches.iter().map(|cache| &cache.view);
+    caches.filter(is_used).collect()
+}
+
+/// The substituter in Nix's settings that is this cache of the node, as it is spelled there.
+pub(crate) fn url_in_use<'a>(
+    settings: &'a Settings,
+    endpoint: &Endpoint,
+    cache: &CacheName,
+) -> Option<&'a str> {
+    settings
+        .substituters()
+        .find(|url| endpoint.is_url_of(cache, url))
+}

@@ -1,0 +1,53 @@
+//! Prints each step that changes the machine. A dry run takes the same way and only prints.
+
+use std::fmt::Display;
+use std::process::{Command, Stdio};
+
+use rustix::fs::Mode;
+use rustix::process::{geteuid, umask};
+
+use crate::exit::{CliError, Result};
+use crate::nix::program::stdout_of;
+use crate::ui::Ui;
+
+#[derive(Clone, Copy)]
+pub(crate) struct Changes<'a> {
+    pub(crate) ui: &'a Ui,
+    pub(crate) dry_run: bool,
+}
+
+impl Changes<'_> {
+    /// Refuses before the first step if the steps need root and would fail.
+    pub(crate) fn as_root(ui: &Ui, dry_run: bool) -> Result<Changes<'_>> {
+        if !dry_run && !geteuid().is_root() {
+            let hint = "run the same command with sudo, or with --dry-run to see what it changes";
+            return Err(CliError::OnlyRoot {
+                path: "/etc".into(),
+                command: hint.to_owned(),
+            });
+        }
+        // All users read these files, whatever mask sudo has passed on.
+        umask(Mode::WGRP | Mode::WOTH);
+        Ok(Changes { ui, dry_run })
+    }
+
+    /// Prints a step, and returns whether to take it.
+    pub(crate) fn step(self, step: impl Display) -> bool {
+        let mark = if self.dry_run { "would" } else { "⚙️" };
+        self.ui.note(format_args!("{mark} {step}"));
+        !self.dry_run
+    }
+}
+
+/// The trimmed output of a command that changes nothing; `None` if it fails.
+pub(super) fn output_of(line: &str) -> Option<String> {
+    Some(stdout_of(&mut command(line))?.trim().to_owned())
+}
+
+/// Splits `line` at spaces, so it must be made of constants.
+pub(super) fn command(line: &str) -> Command {
+    let mut words = line.split(' ');
+    let mut command = Command::new(words.next().unwrap_or_default());
+    command.args(words).stdin(Stdio::null());
+    command
+}

@@ -1,0 +1,161 @@
+//! The Nix daemon, which reads its configuration only when it starts.
+
+use std::env;
+use std::fs::{self, File};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::thread::sleep;
+use std::time::{Duration, Instant, SystemTime};
+
+use crate::files::{is_locked, is_newer};
+use crate::machine::changes::Changes;
+use crate::machine::service_manager::{ServiceManager, job_start, unit_property, unit_start};
+use crate::nix::program::{QUERY_TIMEOUT, RunError, nix, output_within};
+
+/// A daemon that is running.
+pub(super) struct Daemon {
+    /// `None` if no service manager runs it.
+    pub(super) restart_command: Option<String>,
+    pub(super) started: Option<SystemTime>,
+}
+
+impl Daemon {
+    /// `None` also for a daemon that its first client will start.
+    pub(super) fn find() -> Option<Daemon> {
+        if !is_there() {
+            return None;
+        }
+        let managed = |started| Daemon {
+            restart_command: restart_command(),
+            started,
+        };
+        match ServiceManager::find() {
+            Some(ServiceManager::Launchd) => return Some(managed(job_start(launchd_job()))),
+            Some(ServiceManager::Systemd) if has_unit() => {
+                if property("ActiveState").is_none_or(|state| state == "active") {
+                    return Some(managed(unit_start(UNIT)));
+                }
+                if unit_property("nix-daemon.socket", "ActiveState")? == "active" {
+                    return None;
+                }
+            }
+            Some(ServiceManager::Systemd) | None => {}
+        }
+        // A daemon that was stopped leaves its socket. One that starts makes it anew.
+        UnixStream::connect(socket()).ok()?;
+        Some(Daemon {
+            restart_command: None,
+            started: socket().metadata().and_then(|file| file.modified()).ok(),
+        })
+    }
+
+    /// Whether it is known to have started before `file` was last changed.
+    pub(super) fn predates(&self, file: &Path) -> bool {
+        self.started.is_some_and(|started| is_newer(file, started))
+    }
+}
+
+pub(crate) fn socket() -> PathBuf {
+    let socket = env::var_os("NIX_DAEMON_SOCKET_PATH").filter(|path| !path.is_empty());
+    socket.map_or_else(|| SOCKET.into(), PathBuf::from)
+}
+
+pub(crate) fn is_there() -> bool {
+    // An error means that this user may not enter the socket's directory.
+    socket().try_exists().unwrap_or(true)
+}
+
+/// Whether a daemon runs that is known to have started before `conf` was last changed.
+pub(crate) fn predates(conf: &Path) -> bool {
+    Daemon::find().is_some_and(|daemon| daemon.predates(conf))
+}
+
+/// A property of the daemon's systemd unit.
+pub(super) fn property(name: &str) -> Option<String> {
+    unit_property(UNIT, name)
+}
+
+fn has_unit() -> bool {
+    property("LoadState").is_none_or(|state| state == "loaded")
+}
+
+/// The daemon's job in launchd.
+pub(super) fn launchd_job() -> &'static str {
+    if Path::new("/Library/LaunchDaemons/systems.determinate.nix-daemon.plist").exists() {
+        "systems.determinate.nix-daemon"
+    } else {
+        "org.nixos.nix-daemon"
+    }
+}
+
+/// `None` if no service manager knows the daemon.
+pub(super) fn restart_command() -> Option<String> {
+    match ServiceManager::find()? {
+        ServiceManager::Systemd => has_unit().then(|| "systemctl restart nix-daemon".to_owned()),
+        ServiceManager::Launchd => Some(format!("launchctl kickstart -k system/{}", launchd_job())),
+    }
+}
+
+/// Whether a restart now would end a build.
+pub(super) fn restart_ends_builds() -> bool {
+    // In this mode, which Nix's own unit has, builds outlive the daemon.
+    property("KillMode").as_deref() != Some("process") && is_building()
+}
+
+pub(super) fn await_no_builds() {
+    // Two quiet looks in a row, since one build may follow another.
+    let mut quiet = 0;
+    while quiet < 2 {
+        sleep(Duration::from_secs(1));
+        quiet = if is_building() { 0 } else { quiet + 1 };
+    }
+}
+
+/// Returns whether the daemon answers in time. Service managers return before it has made its socket.
+pub(super) fn await_answer() -> bool {
+    let started = Instant::now();
+    loop {
+        let mut ping = nix("nix-command");
+        ping.args(["store", "ping", "--store", "daemon"]);
+        match output_within(&mut ping, QUERY_TIMEOUT) {
+            // Without a client, nobody waits for the daemon.
+            Ok(_) | Err(RunError::Start(_)) => return true,
+            Err(_) if started.elapsed() > START_MAX => return false,
+            Err(_) => sleep(Duration::from_millis(50)),
+        }
+    }
+}
+
+/// Nix locks `PATH.lock` while it builds or fetches a path. **Source**: `pathlocks.cc` of Nix.
+fn is_building() -> bool {
+    let entries = fs::read_dir("/nix/store").into_iter().flatten().flatten();
+    entries
+        .map(|entry| entry.path())
+        .filter(|path| path.extension().is_some_and(|end| end == "lock"))
+        .any(|lock| is_locked(&lock))
+}
+
+/// Returns whether no Nix command is running. Waits only for as long as the node itself keeps a
+/// connection to the daemon.
+///
+/// **Source**: every process that has the store open shares `big-lock`; see `local-store.cc` of Nix.
+pub(super) fn await_no_commands(changes: Changes) -> bool {
+    let started = Instant::now();
+    let mut has_said = false;
+    while File::open(BIG_LOCK).is_ok_and(|lock| lock.try_lock().is_err()) {
+        if is_building() || started.elapsed() > Duration::from_secs(12) {
+            return false;
+        }
+        if started.elapsed() > Duration::from_secs(1) && !has_said {
+            changes.step("wait a few seconds for the Nix commands that are running");
+            has_said = true;
+        }
+        sleep(Duration::from_millis(50));
+    }
+    true
+}
+
+const UNIT: &str = "nix-daemon.service";
+const SOCKET: &str = "/nix/var/nix/daemon-socket/socket";
+const BIG_LOCK: &str = "/nix/var/nix/db/big-lock";
+const START_MAX: Duration = Duration::from_secs(30);

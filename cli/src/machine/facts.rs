@@ -1,0 +1,192 @@
+//! What a plan must know of the machine besides the contents of its files.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::{env, fs, io};
+
+use rustix::process::geteuid;
+
+use crate::files::{self, is_newer};
+use crate::machine::changes::output_of;
+use crate::machine::conf::{Scope, is_generated, link_of_image};
+use crate::machine::daemon::Daemon;
+use crate::machine::netrc_file::{DETERMINATE_CONFIG, NetrcFile};
+use crate::machine::service::{self, CONFIG, COPY, DATA_DIR, NIX_GROUP, ROOTS, USER};
+use crate::machine::service_manager::{ServiceManager, job_start, unit_property, unit_start};
+use crate::machine::unit::{self, Unit};
+use crate::machine::{build_hook, hook};
+use crate::nix::effect::Settings;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Facts {
+    /// `None` unless a Nix daemon is running.
+    pub(super) daemon: Option<DaemonFacts>,
+    /// The files from which Nix takes tokens, or would if they were named.
+    pub(super) netrcs: Vec<NetrcFile>,
+    pub(super) is_determinate_config_generated: bool,
+    /// A script of `queue hook` that Nix runs.
+    pub(super) queue_hook: Option<String>,
+    /// Where nix.conf leads in a container image of Nix.
+    pub(super) conf_link: Option<PathBuf>,
+    pub(super) services: Services,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct DaemonFacts {
+    /// `None` if no service manager runs it.
+    pub(super) restart_command: Option<String>,
+    /// Whether a file that it reads has changed since it started.
+    pub(super) is_stale: bool,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Services {
+    pub(super) manager: Option<ServiceManager>,
+    /// Whether systemd has not read a unit as it is now.
+    pub(super) needs_reload: bool,
+    pub(super) units: BTreeMap<&'static str, UnitState>,
+    pub(super) is_packaged: bool,
+    pub(super) has_user: bool,
+    /// Whether the user is in [`NIX_GROUP`]; `None` if there is no such group.
+    pub(super) is_nix_user: Option<bool>,
+    pub(super) has_data_dir: bool,
+    /// Whether [`COPY`] is the running program; `None` if there is no such file.
+    pub(super) is_copy_current: Option<bool>,
+    /// Names of the store paths that the running program needs.
+    pub(super) needed_paths: BTreeSet<String>,
+    /// Names of the links in [`ROOTS`].
+    pub(super) roots: BTreeSet<String>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct UnitState {
+    pub(super) is_enabled: bool,
+    pub(super) is_active: bool,
+    /// Whether its program or one of its files has changed since it started.
+    pub(super) is_stale: bool,
+}
+
+impl Facts {
+    pub(super) fn gather(scope: &Scope) -> Facts {
+        let of_system = Settings::of_system().unwrap_or_default();
+        let of_user = Settings::of_user().unwrap_or_default();
+        let mut facts = Facts {
+            netrcs: vec![NetrcFile::of(&of_user), NetrcFile::of(&of_system)],
+            is_determinate_config_generated: is_generated(DETERMINATE_CONFIG.as_ref()),
+            ..Facts::default()
+        };
+        let mut read_by_daemon = Vec::new();
+        if facts.netrcs.contains(&NetrcFile::Determinate) {
+            read_by_daemon.push(Path::new(DETERMINATE_CONFIG));
+        }
+        match scope {
+            Scope::System(conf) => {
+                read_by_daemon.extend([conf.path(), build_hook::DROP_IN.as_ref()]);
+                facts.queue_hook = hook::in_use(&of_system).map(str::to_owned);
+                facts.conf_link = link_of_image(conf.path());
+                facts.services = ServiceManager::find()
+                    .map(Services::gather)
+                    .unwrap_or_default();
+            }
+            Scope::Included(file) => read_by_daemon.push(file),
+            Scope::User(conf) => facts.netrcs.push(NetrcFile::Beside(conf.clone())),
+            Scope::Generated => {}
+        }
+        let mut seen = BTreeSet::new();
+        facts
+            .netrcs
+            .retain(|file| seen.insert(file.path()) && files::read(&file.path()).is_ok());
+        if geteuid().is_root() || !matches!(scope, Scope::User(_)) {
+            facts.daemon = Daemon::find().map(|daemon| DaemonFacts {
+                is_stale: read_by_daemon.iter().any(|file| daemon.predates(file)),
+                restart_command: daemon.restart_command,
+            });
+        }
+        facts
+    }
+}
+
+impl Services {
+    pub(super) fn of(&self, unit: &Unit) -> UnitState {
+        self.units.get(unit.name).copied().unwrap_or_default()
+    }
+
+    fn gather(manager: ServiceManager) -> Services {
+        let groups = output_of(&format!("id -Gn {USER}"));
+        let is_member = groups
+            .as_ref()
+            .is_some_and(|groups| groups.split(' ').any(|group| group == NIX_GROUP));
+        let has_group = is_member || output_of(&format!("getent group {NIX_GROUP}")).is_some();
+        let roots = fs::read_dir(ROOTS).into_iter().flatten().flatten();
+        let reload = unit_property("nix-daemon.service attic-node.service", "NeedDaemonReload");
+        Services {
+            manager: Some(manager),
+            needs_reload: reload.is_some_and(|answers| answers.contains("yes")),
+            units: unit::ALL
+                .iter()
+                .map(|unit| (unit.name, UnitState::of(unit, manager)))
+                .collect(),
+            is_packaged: service::is_packaged(),
+            has_user: groups.is_some(),
+            is_nix_user: has_group.then_some(is_member),
+            has_data_dir: Path::new(DATA_DIR).exists(),
+            is_copy_current: Path::new(COPY).exists().then(is_copy_current),
+            needed_paths: needed_paths(),
+            roots: roots
+                .map(|link| link.file_name().display().to_string())
+                .collect(),
+        }
+    }
+}
+
+impl UnitState {
+    fn of(unit: &Unit, manager: ServiceManager) -> UnitState {
+        let name = unit.name;
+        let file = unit.file(manager);
+        let holds = |question| output_of(&format!("systemctl {question} {name}")).is_some();
+        let mut state = UnitState::default();
+        let started = match manager {
+            ServiceManager::Systemd if !file.exists() && !service::is_packaged() => None,
+            ServiceManager::Systemd => {
+                state.is_enabled = holds("is-enabled");
+                state.is_active = holds("is-active");
+                unit_start(name)
+            }
+            ServiceManager::Launchd => {
+                state.is_enabled = file.exists();
+                state.is_active = unit::is_job_loaded(name);
+                job_start(name)
+            }
+        };
+        if let Some(started) = started {
+            let inputs = [&*file, CONFIG.as_ref(), service::program().as_ref()];
+            state.is_stale = inputs.iter().any(|input| is_newer(input, started));
+        }
+        state
+    }
+}
+
+fn is_copy_current() -> bool {
+    let compare = || -> io::Result<bool> {
+        let program = env::current_exe()?;
+        let ours = program.metadata()?;
+        let copy = fs::metadata(COPY)?;
+        if (ours.dev(), ours.ino()) == (copy.dev(), copy.ino()) {
+            return Ok(true);
+        }
+        Ok(ours.len() == copy.len() && fs::read(program)? == fs::read(COPY)?)
+    };
+    compare().unwrap_or(false)
+}
+
+/// The store paths with this program, its loader and its libraries. Only Linux lists the last two.
+fn needed_paths() -> BTreeSet<String> {
+    let program = env::current_exe().unwrap_or_default();
+    let mapped = fs::read_to_string("/proc/self/maps").unwrap_or_default();
+    let files = mapped.split_whitespace().chain(program.to_str());
+    files
+        .filter_map(|file| file.strip_prefix("/nix/store/")?.split('/').next())
+        .map(str::to_owned)
+        .collect()
+}

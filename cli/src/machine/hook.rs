@@ -1,0 +1,122 @@
+//! The scripts that Nix runs around a build, and the lines of nix.conf that name them.
+
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use crate::exit::{CliError, Result};
+use crate::files;
+use crate::nix::effect::Settings;
+use crate::nix_conf::SettingsBlock;
+use crate::nix_conf::sources::assignments;
+use crate::shell::quote;
+use crate::ui::Ui;
+
+/// The state of one hook. The default is a hook that is gone without a trace.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Hook {
+    pub(super) script: Option<String>,
+    /// Whether nix.conf names the script.
+    pub(super) is_set: bool,
+}
+
+impl Hook {
+    pub(crate) fn running(script: String) -> Hook {
+        Hook {
+            script: Some(script),
+            is_set: true,
+        }
+    }
+}
+
+/// One of the hooks whose script lies beside the system's nix.conf.
+pub(super) struct HookKind {
+    pub(super) setting: &'static str,
+    pub(super) script_name: &'static str,
+    pub(super) block: SettingsBlock,
+    /// Other settings in the block, each with its line break.
+    pub(super) more_lines: &'static str,
+}
+
+impl HookKind {
+    pub(super) fn script_beside(&self, conf: &Path) -> PathBuf {
+        conf.with_file_name(self.script_name)
+    }
+}
+
+/// A script that exits with 0 even if the program is gone, unless it goes on to a `next` hook.
+pub(crate) fn script(program: &Path, queue: &Path, next: Option<&str>) -> String {
+    let end = next.map_or("exit 0".to_owned(), |next| format!("exec {}", quote(next)));
+    let [program, queue] = [program, queue].map(|path| quote(&path.display().to_string()));
+    format!(
+        "#!/bin/sh\n\
+         # Queues what Nix built, for `attic-node queue run` to push. {SIGNATURE}\n\
+         # Nix stops building when its hook fails, so this one never does.\n\
+         {program} hook --queue {queue}\n\
+         {end}\n"
+    )
+}
+
+/// Writes a script that the owner names in nix.conf by hand.
+pub(crate) fn write_script(file: &Path, script: &str) -> io::Result<()> {
+    files::write(file, script.as_bytes(), 0o755)?;
+    fs::set_permissions(file, Permissions::from_mode(0o755))
+}
+
+/// Fails if Nix has somebody else's hook, as it runs only one.
+pub(crate) fn refuse_other() -> Result<()> {
+    let settings = Settings::of_system().map_err(CliError::NixSettings)?;
+    match settings.get(SETTING) {
+        Some(path) if !path.is_empty() && !is_ours(path) => Err(CliError::Incomplete(format!(
+            "Nix runs only one {SETTING}, and has {path}: remove that setting, or call the script of `attic-node queue hook` from it"
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// The hook that Nix runs with these settings, if it is a [`script`].
+pub(crate) fn in_use(settings: &Settings) -> Option<&str> {
+    settings.get(SETTING).filter(|path| is_ours(path))
+}
+
+fn is_ours(script: &str) -> bool {
+    fs::read_to_string(script).is_ok_and(|text| text.contains(SIGNATURE))
+}
+
+/// For a hook that is set in a file which we do not edit.
+pub(crate) fn warn_if_in_use(ui: &Ui) {
+    if let Some(script) = in_use(&Settings::of_system().unwrap_or_default())
+        && let Some(set) = assignments(&[SETTING]).pop()
+    {
+        ui.warn(format_args!(
+            "Nix still runs {script} after each build: remove it from {}",
+            set.place
+        ));
+    }
+}
+
+pub(crate) const SETTING: &str = "post-build-hook";
+const SIGNATURE: &str = "Written by `attic-node queue hook`.";
+
+/// The hook of `install --push`.
+pub(super) const PUSH: HookKind = HookKind {
+    setting: SETTING,
+    script_name: "attic-node-push-hook",
+    block: SettingsBlock {
+        name: "--push",
+        is_ours: |line| line.starts_with(SETTING) && line.ends_with(PUSH.script_name),
+    },
+    more_lines: "",
+};
+
+/// The hook of `ci start`.
+pub(super) const JOB: HookKind = HookKind {
+    setting: SETTING,
+    script_name: "attic-node-ci-hook",
+    block: SettingsBlock {
+        name: "(hook of a job)",
+        is_ours: |line| line.starts_with(SETTING) && line.ends_with(JOB.script_name),
+    },
+    more_lines: "",
+};

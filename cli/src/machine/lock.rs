@@ -1,0 +1,72 @@
+//! Lets one command at a time change the machine.
+
+use std::fs::{self, File, TryLockError};
+use std::io;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::thread::sleep;
+use std::time::Duration;
+
+use rustix::process::geteuid;
+
+use crate::exit::{CliError, Result};
+use crate::files::is_writable;
+use crate::machine::changes::Changes;
+use crate::machine::conf::Scope;
+use crate::ui::Ui;
+
+/// Holds nothing in a dry run, or where the file system has no locks.
+pub(super) struct Lock(Option<File>);
+
+impl Lock {
+    pub(super) fn take(changes: Changes, scope: &Scope) -> Result<Lock> {
+        let lock = Lock(if changes.dry_run {
+            None
+        } else if geteuid().is_root() {
+            open_for_root().map_err(CliError::file("create", FILE))?
+        } else {
+            open_for_user(scope)
+        });
+        lock.wait(changes.ui);
+        Ok(lock)
+    }
+
+    /// Lets other commands run during `slow`.
+    pub(super) fn pause(&self, ui: &Ui, slow: impl FnOnce()) {
+        if let Some(file) = &self.0 {
+            let _ = file.unlock();
+        }
+        slow();
+        self.wait(ui);
+    }
+
+    fn wait(&self, ui: &Ui) {
+        let Some(file) = &self.0 else { return };
+        let mut waiting = None;
+        while matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
+            waiting.get_or_insert_with(|| ui.wait("Another command is changing this machine"));
+            sleep(Duration::from_millis(20));
+        }
+    }
+}
+
+/// Only root can open the file. A user who held the lock could keep a retired key trusted.
+fn open_for_root() -> io::Result<Option<File>> {
+    let opened = fs::create_dir_all(DIR).and_then(|()| {
+        let mut options = File::options();
+        options.append(true).create(true).mode(0o600).open(FILE)
+    });
+    match opened {
+        Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => Ok(None),
+        opened => opened.map(Some),
+    }
+}
+
+/// A directory serves as the lock, so that `unuse` leaves no file.
+fn open_for_user(scope: &Scope) -> Option<File> {
+    let is_own = |dir: &&Path| is_writable(dir) && dir.is_dir();
+    File::open(scope.conf_file()?.ancestors().find(is_own)?).ok()
+}
+
+const DIR: &str = "/var/run";
+const FILE: &str = "/var/run/attic-node.lock";

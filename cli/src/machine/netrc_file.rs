@@ -1,0 +1,85 @@
+//! The netrc file in which a token reaches Nix.
+
+use std::path::{Path, PathBuf};
+
+use serde_json::{Value, json};
+
+use crate::files;
+use crate::nix::effect::Settings;
+use crate::nix_conf::SettingsBlock;
+use crate::nix_conf::sources::{system_conf_dir, user_files};
+use crate::nix_conf::syntax::is_value;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum NetrcFile {
+    /// The file that `netrc-file` names.
+    Named(PathBuf),
+    /// A file beside this nix.conf of a user, which names it for as long as it has a token.
+    Beside(PathBuf),
+    /// Determinate Nix rewrites its netrc, and merges the files that its configuration lists into it.
+    Determinate,
+}
+
+impl NetrcFile {
+    pub(super) fn of(settings: &Settings) -> NetrcFile {
+        let default = || system_conf_dir().join("netrc");
+        let path = settings
+            .get("netrc-file")
+            .map_or_else(default, PathBuf::from);
+        let own = user_files().into_iter().next().map(NetrcFile::Beside);
+        match own.filter(|own| own.path() == path) {
+            Some(own) => own,
+            None if path == Path::new(DETERMINATE_NETRC) => NetrcFile::Determinate,
+            None => NetrcFile::Named(path),
+        }
+    }
+
+    /// This file if it is writable. Otherwise one beside `own_conf`, unless that would hide entries.
+    pub(super) fn writable(self, own_conf: Option<&Path>) -> Option<NetrcFile> {
+        if files::is_writable(&self.path()) {
+            return Some(self);
+        }
+        let is_missing = matches!(&self, NetrcFile::Named(path) if !path.exists());
+        let own = NetrcFile::Beside(own_conf.filter(|_| is_missing)?.to_owned());
+        own.path().to_str().is_some_and(is_value).then_some(own)
+    }
+
+    pub(super) fn path(&self) -> PathBuf {
+        match self {
+            NetrcFile::Named(path) => path.clone(),
+            NetrcFile::Beside(conf) => conf.with_file_name(OWN_NAME),
+            NetrcFile::Determinate => Path::new(DETERMINATE_CONFIG).with_file_name(OWN_NAME),
+        }
+    }
+}
+
+/// Whether this configuration of Determinate Nix has our file among the sources of its netrc.
+pub(super) fn is_source_in(config: Option<&[u8]>) -> bool {
+    let config: Value = serde_json::from_slice(config.unwrap_or_default()).unwrap_or_default();
+    let sources = config["authentication"]["additionalNetrcSources"].as_array();
+    sources.is_some_and(|sources| sources.contains(&json!(NetrcFile::Determinate.path())))
+}
+
+/// The configuration with or without our file among those sources; `None` if it has another shape.
+pub(super) fn with_source(config: Option<&[u8]>, is_source: bool) -> Option<String> {
+    let mut config: Value = serde_json::from_slice(config.unwrap_or(b"{}")).ok()?;
+    let authentication = config.as_object_mut()?.entry("authentication");
+    let authentication = authentication.or_insert(json!({})).as_object_mut()?;
+    let sources = authentication.entry("additionalNetrcSources");
+    let sources = sources.or_insert(json!([])).as_array_mut()?;
+    let ours = json!(NetrcFile::Determinate.path());
+    sources.retain(|source| *source != ours);
+    if is_source {
+        sources.insert(0, ours);
+    }
+    Some(format!("{config:#}\n"))
+}
+
+const OWN_NAME: &str = "attic-node.netrc";
+/// Names a file of the kind [`NetrcFile::Beside`].
+pub(super) const BLOCK: SettingsBlock = SettingsBlock {
+    name: "(token)",
+    is_ours: |line| line.starts_with("netrc-file = ") && line.ends_with(OWN_NAME),
+};
+const DETERMINATE_NETRC: &str = "/nix/var/determinate/netrc";
+pub(super) const DETERMINATE_CONFIG: &str = "/etc/determinate/config.json";

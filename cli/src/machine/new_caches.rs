@@ -1,0 +1,46 @@
+//! Whether the owner of this machine lets Nix follow new caches, and the caches that are not new.
+//!
+//! **Shape** of the file: `yes`, `no` or `unasked`, then the caches that have been seen, one on each
+//! line. So a cache that the owner has refused, or takes out again, stays out.
+
+use std::collections::BTreeSet;
+
+use attic_store::CacheName;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct NewCaches {
+    pub(crate) is_agreed: Option<bool>,
+    pub(super) known: BTreeSet<CacheName>,
+}
+
+impl NewCaches {
+    pub(super) fn parse(text: &str) -> Option<NewCaches> {
+        let mut words = text.split_whitespace();
+        let is_agreed = match words.next()? {
+            "unasked" => None,
+            answer => Some(answer == "yes"),
+        };
+        Some(NewCaches {
+            is_agreed,
+            known: words.filter_map(|word| word.parse().ok()).collect(),
+        })
+    }
+
+    pub(super) fn render(&self) -> String {
+        let mut text = match self.is_agreed {
+            Some(true) => "yes\n",
+            Some(false) => "no\n",
+            None => "unasked\n",
+        }
+        .to_owned();
+        for name in &self.known {
+            text += name.as_str();
+            text.push('\n');
+        }
+        text
+    }
+}
+
+/// Not in the data directory, which the node can write.
+pub(super) const DIR: &str = "/var/lib/attic-node-follow";
+pub(super) const FILE: &str = "/var/lib/attic-node-follow/new-caches";

@@ -1,0 +1,142 @@
+//! The steps for nix.conf.
+
+use std::path::{Path, PathBuf};
+
+use crate::machine::blocks;
+use crate::machine::conf::Scope;
+use crate::machine::hook::{self, Hook, HookKind};
+use crate::machine::netrc_file::{self, NetrcFile};
+use crate::machine::observe::Observed;
+use crate::machine::setup::Setup;
+use crate::machine::step::{ConfEdit, Step};
+use crate::nix_conf::{NixConf, node_url};
+
+pub(super) struct HookChange<'a> {
+    pub(super) kind: &'static HookKind,
+    pub(super) script: PathBuf,
+    pub(super) present: &'a Hook,
+    pub(super) wanted: &'a Hook,
+}
+
+pub(super) fn edit(
+    observed: &Observed,
+    present: &Setup,
+    wanted: &Setup,
+    hooks: &[HookChange],
+) -> Vec<Step> {
+    let Some(path) = observed.scope.conf_file() else {
+        return Vec::new();
+    };
+    let mut conf = observed.conf();
+    set_caches(&mut conf, present, wanted);
+    set_hooks(&mut conf, present, wanted, hooks);
+    name_netrc(&mut conf, present, wanted);
+    if matches!(observed.scope, Scope::System(_)) {
+        set_defaults(&mut conf, present, wanted);
+    }
+    let mut steps = Vec::new();
+    if conf.render().as_deref() != observed.bytes(path) {
+        // Nix remembers narinfos for a month, with the signatures that they had then. The node has
+        // the new keys already, and a run that is killed after the edit would not know of a change.
+        steps.extend(forget_narinfos(present, wanted));
+        steps.push(write(observed, path, &mut conf));
+    }
+    let warnings = conf.warnings().iter();
+    steps.extend(warnings.map(|warning| Step::Warn(format!("{}: {warning}", path.display()))));
+    steps
+}
+
+fn set_caches(conf: &mut NixConf, present: &Setup, wanted: &Setup) {
+    for cache in &present.caches {
+        if !wanted.has(cache) {
+            conf.remove(&cache.name, &cache.substituter.url);
+        }
+    }
+    for cache in &wanted.caches {
+        if !present.caches.contains(cache) {
+            conf.add(&cache.name, &cache.substituter);
+        }
+    }
+    if wanted.job_cache != present.job_cache {
+        blocks::set_job_cache(conf, wanted.job_cache.as_ref());
+    }
+}
+
+fn set_hooks(conf: &mut NixConf, present: &Setup, wanted: &Setup, hooks: &[HookChange]) {
+    if let Some(script) = &present.queue_hook
+        && wanted.queue_hook.is_none()
+    {
+        conf.remove_setting(hook::SETTING, script);
+    }
+    for hook in hooks.iter().filter(|hook| hook.wanted != hook.present) {
+        let HookKind { setting, block, .. } = hook.kind;
+        let script = hook.script.display().to_string();
+        if !hook.wanted.is_set {
+            conf.set_settings(block, None);
+            conf.remove_setting(setting, &script);
+        } else if !hook.present.is_set {
+            let more_lines = hook.kind.more_lines;
+            conf.set_last_settings(block, &format!("{setting} = {script}\n{more_lines}"));
+        }
+    }
+}
+
+fn name_netrc(conf: &mut NixConf, present: &Setup, wanted: &Setup) {
+    for (old, new) in present.netrcs.iter().zip(&wanted.netrcs) {
+        if matches!(new.file, NetrcFile::Beside(_)) && new.is_named != old.is_named {
+            let line = format!("netrc-file = {}\n", new.file.path().display());
+            conf.set_settings(&netrc_file::BLOCK, new.is_named.then_some(&line));
+        }
+    }
+}
+
+fn set_defaults(conf: &mut NixConf, present: &Setup, wanted: &Setup) {
+    let is_due = (wanted.has_current_defaults && !present.has_current_defaults)
+        || wanted.is_offline != present.is_offline
+        || wanted.caches.is_empty() != present.caches.is_empty()
+        || (wanted.caches.is_empty() && wanted.job_cache != present.job_cache);
+    if is_due {
+        blocks::set_defaults(conf, wanted.is_offline);
+    }
+}
+
+fn forget_narinfos(present: &Setup, wanted: &Setup) -> Option<Step> {
+    let mut nodes = Vec::new();
+    for cache in &wanted.caches {
+        let substituter = &cache.substituter;
+        if present
+            .caches
+            .iter()
+            .all(|old| old.substituter != *substituter)
+        {
+            nodes.push(node_url(&substituter.url).to_owned());
+        }
+    }
+    nodes.dedup();
+    (!nodes.is_empty()).then_some(Step::ForgetNarinfos(nodes))
+}
+
+/// In a container image, a file takes the place of the link for as long as it has our lines.
+fn write(observed: &Observed, path: &Path, conf: &mut NixConf) -> Step {
+    let link = observed.facts.conf_link.as_deref();
+    if link.is_some() {
+        blocks::set_former_link(conf, link);
+    } else if let Some(target) = blocks::former_link(conf) {
+        let mut bare = conf.clone();
+        blocks::set_former_link(&mut bare, None);
+        if bare.render().as_deref() == observed.bytes(&target) {
+            let path = path.to_owned();
+            return Step::Link { path, target };
+        }
+        if !bare.has_blocks() {
+            *conf = bare;
+        }
+    }
+    Step::EditConf(ConfEdit {
+        path: path.to_owned(),
+        old: observed.bytes(path).map(<[u8]>::to_vec),
+        new: conf.render(),
+        replaces_link: link.is_some(),
+        is_of_user: matches!(observed.scope, Scope::User(_)),
+    })
+}

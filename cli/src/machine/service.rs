@@ -1,0 +1,100 @@
+//! Where the service has its files, and how it was set up.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use attic_store::CacheName;
+use rustix::process::geteuid;
+
+use crate::exit::{CliError, Result};
+use crate::machine::changes::output_of;
+use crate::machine::conf::SystemConf;
+
+/// The program that the services run.
+pub(crate) fn program() -> &'static str {
+    if is_packaged() {
+        PACKAGED_PROGRAM
+    } else {
+        COPY
+    }
+}
+
+pub(crate) fn is_installed() -> bool {
+    exists(CONFIG) && UNITS.into_iter().any(exists)
+}
+
+/// Whether the module for NixOS or nix-darwin has set the service up, so that `install` cannot.
+pub(crate) fn is_from_module() -> bool {
+    exists(CONFIG) && matches!(SystemConf::find(), SystemConf::Managed)
+}
+
+/// How the module has Nix use a cache. A key in the configuration would stay after its end.
+pub(crate) fn follow_advice(cache: &CacheName, is_public: bool) -> String {
+    let other = if is_public {
+        ""
+    } else {
+        " (or to `privateCaches`, which also renews the token)"
+    };
+    format!("add \"{cache}\" to `services.attic-node.followCaches`{other}, and rebuild")
+}
+
+pub(crate) fn owns(data_dir: &Path) -> bool {
+    data_dir == Path::new(DATA_DIR) && is_installed()
+}
+
+/// Files that root creates in the service's directory would keep the service from starting.
+pub(crate) fn refuse_root_in(data_dir: &Path) -> Result<()> {
+    let is_roots = data_dir.metadata().is_ok_and(|dir| dir.uid() == 0);
+    if geteuid().is_root() && owns(data_dir) && !is_roots {
+        Err(CliError::Incomplete(format!(
+            "{DATA_DIR} belongs to the service: start it with `attic-node install`, or use `sudo -u {USER}`"
+        )))
+    } else {
+        Ok(())
+    }
+}
+
+/// The home directory of an account, given by name or id.
+pub(crate) fn home_of(user: &str) -> Option<PathBuf> {
+    if cfg!(target_os = "macos") {
+        return Some(Path::new("/Users").join(user));
+    }
+    if user.contains(' ') {
+        return None;
+    }
+    let entry = output_of(&format!("getent passwd -- {user}"))?;
+    entry.split(':').nth(5).map(PathBuf::from)
+}
+
+pub(super) fn is_packaged() -> bool {
+    exists(PACKAGED_UNIT)
+}
+
+fn exists(path: &str) -> bool {
+    Path::new(path).exists()
+}
+
+pub(crate) const CONFIG: &str = "/etc/attic-node/config.toml";
+pub(crate) const DATA_DIR: &str = "/var/lib/attic-node";
+/// The queue of `install --push`.
+pub(crate) const QUEUE: &str = "/var/lib/attic-node/queue";
+/// The unit and the plist name it to the node.
+pub(crate) const GUEST_SOCKET: &str = if cfg!(target_os = "macos") {
+    "/var/run/attic-node.sock"
+} else {
+    "/run/attic-node/guest.sock"
+};
+pub(super) const USER: &str = "attic-node";
+/// On Debian only this group reaches the Nix daemon.
+pub(super) const NIX_GROUP: &str = "nix-users";
+pub(super) const PACKAGED_PROGRAM: &str = "/usr/bin/attic-node";
+/// The program without the package. The service cannot run one in a home directory.
+pub(super) const COPY: &str = "/usr/local/bin/attic-node";
+/// Links that keep the libraries of [`COPY`] from Nix's collector.
+pub(super) const ROOTS: &str = "/nix/var/nix/gcroots/attic-node";
+const PACKAGED_UNIT: &str = "/lib/systemd/system/attic-node.service";
+const UNITS: [&str; 3] = [
+    PACKAGED_UNIT,
+    "/etc/systemd/system/attic-node.service",
+    "/Library/LaunchDaemons/attic-node.plist",
+];

@@ -1,0 +1,173 @@
+//! All that this program has set up on a machine, or wants to, as plain data.
+
+use attic_store::CacheName;
+
+use crate::machine::build_hook::BuildHook;
+use crate::machine::hook::Hook;
+use crate::machine::netrc::{Entries, Login};
+use crate::machine::netrc_file::NetrcFile;
+use crate::machine::new_caches::NewCaches;
+use crate::nix_conf::{Substituter, is_same_cache};
+
+/// A plan changes only the fields that differ from those observed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Setup {
+    pub(crate) caches: Vec<UsedCache>,
+    /// Whether the general settings are those of this version, and in their place.
+    pub(crate) has_current_defaults: bool,
+    /// Whether Nix leaves cache.nixos.org to the node.
+    pub(crate) is_offline: bool,
+    /// Whether the node's configuration has cache.nixos.org for that.
+    pub(crate) has_upstream: bool,
+    pub(super) netrcs: Vec<Tokens>,
+    pub(crate) push_hook: Hook,
+    /// The cache to which a service pushes what that hook queues.
+    pub(crate) pusher: Option<CacheName>,
+    /// A script of `queue hook` that the owner has named in nix.conf. It can only be taken out.
+    pub(crate) queue_hook: Option<String>,
+    pub(crate) build_hook: BuildHook,
+    /// A job has lines of its own, so that its end leaves those of the machine.
+    pub(crate) job_cache: Option<Substituter>,
+    pub(crate) job_hook: Hook,
+    /// `None` until `install` has finished.
+    pub(crate) new_caches: Option<NewCaches>,
+    /// `None` leaves the service as it is.
+    pub(crate) service: Option<Service>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct UsedCache {
+    pub(crate) name: CacheName,
+    pub(crate) substituter: Substituter,
+    /// Whether its lines are as this version writes them, and no later line overrides them.
+    pub(super) is_tidy: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Service {
+    /// With the files of this program, and started now and at each boot.
+    Running,
+    /// With the files of this program; nothing is started.
+    Updated,
+    /// Stopped and without its files. The data stays.
+    Removed,
+    /// Also without its data and its user.
+    Purged,
+}
+
+/// Our part of one netrc.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Tokens {
+    pub(super) file: NetrcFile,
+    pub(super) entries: Entries,
+    /// Whether Nix's settings lead to the file.
+    pub(super) is_named: bool,
+}
+
+impl Setup {
+    /// Adds the cache, or sets its keys.
+    pub(crate) fn use_cache(&mut self, name: &CacheName, substituter: &Substituter) {
+        let is_it = |cache: &&mut UsedCache| cache.is(name, &substituter.url);
+        let keys = substituter.public_keys.clone();
+        match self.caches.iter_mut().find(is_it) {
+            Some(cache) => {
+                // A URL that is there may have parameters which a person added.
+                if cache.substituter.url.is_empty() {
+                    cache.substituter.url.clone_from(&substituter.url);
+                }
+                cache.substituter.public_keys = keys;
+                cache.is_tidy = true;
+            }
+            None => self.caches.push(UsedCache {
+                name: name.clone(),
+                substituter: substituter.clone(),
+                is_tidy: true,
+            }),
+        }
+    }
+
+    pub(super) fn remove_cache(&mut self, name: &CacheName, url: &str) {
+        self.caches.retain(|cache| !cache.is(name, url));
+    }
+
+    /// Takes a cache out at the owner's wish, so that it does not come back as a new one.
+    pub(crate) fn unuse_cache(&mut self, name: &CacheName, url: &str) {
+        self.remove_cache(name, url);
+        if let Some(new_caches) = &mut self.new_caches {
+            new_caches.known.insert(name.clone());
+        }
+    }
+
+    /// The URLs from which Nix takes a cache of this name.
+    pub(crate) fn urls(&self, name: &CacheName) -> Vec<String> {
+        let caches = self.caches.iter().filter(|cache| cache.name == *name);
+        caches.map(|cache| cache.substituter.url.clone()).collect()
+    }
+
+    /// The URLs of the caches that `other` lacks.
+    pub(crate) fn urls_missing_in(&self, other: &Setup) -> Vec<String> {
+        let dropped = self.caches.iter().filter(|cache| !other.has(cache));
+        dropped.map(|cache| cache.substituter.url.clone()).collect()
+    }
+
+    /// Whether it has this cache, with whatever keys.
+    pub(super) fn has(&self, cache: &UsedCache) -> bool {
+        let mut caches = self.caches.iter();
+        caches.any(|own| cache.is(&own.name, &own.substituter.url))
+    }
+
+    /// Takes all out of Nix that `install`, `use --system` and `build-once` have put in, but tokens.
+    pub(crate) fn clear_nix(&mut self) {
+        self.caches.clear();
+        self.has_current_defaults = true;
+        self.push_hook = Hook::default();
+        self.pusher = None;
+        self.queue_hook = None;
+        self.build_hook = BuildHook::default();
+        self.new_caches = None;
+    }
+
+    /// Takes out the lines and the token of a job.
+    pub(crate) fn end_job(&mut self) {
+        self.job_cache = None;
+        self.job_hook = Hook::default();
+        for tokens in &mut self.netrcs {
+            let lent = tokens
+                .entries
+                .keys()
+                .filter(|(login, _)| *login == Login::Job);
+            for (login, host) in lent.cloned().collect::<Vec<_>>() {
+                tokens.set(login, &host, None);
+            }
+        }
+    }
+
+    /// `None` if the file cannot be read.
+    pub(super) fn tokens_in(&mut self, file: &NetrcFile) -> Option<&mut Tokens> {
+        self.netrcs.iter_mut().find(|tokens| tokens.file == *file)
+    }
+}
+
+impl UsedCache {
+    /// A block that has lost its URL stands for any.
+    pub(super) fn is(&self, name: &CacheName, url: &str) -> bool {
+        let own = &self.substituter.url;
+        self.name == *name && (own.is_empty() || is_same_cache(own, url))
+    }
+}
+
+impl Tokens {
+    pub(super) fn of_machine(&self, host: &str) -> Option<&str> {
+        let token = self.entries.get(&(Login::Machine, host.to_owned()));
+        token.map(String::as_str)
+    }
+
+    pub(super) fn set(&mut self, login: Login, host: &str, token: Option<&str>) {
+        let key = (login, host.to_owned());
+        match token {
+            Some(token) => self.entries.insert(key, token.to_owned()),
+            None => self.entries.remove(&key),
+        };
+        self.is_named = !self.entries.is_empty() || matches!(self.file, NetrcFile::Named(_));
+    }
+}

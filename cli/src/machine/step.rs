@@ -1,0 +1,109 @@
+//! One change to the machine.
+
+use std::fmt::{self, Display, Formatter};
+use std::path::PathBuf;
+
+use crate::nix_conf::MARKER;
+use crate::nix_conf::syntax::lines;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    /// Only a new file gets `mode`.
+    Write {
+        path: PathBuf,
+        text: String,
+        mode: u32,
+    },
+    EditConf(ConfEdit),
+    /// Writes a netrc, or removes it if there are no `contents`.
+    EditNetrc {
+        path: PathBuf,
+        contents: Option<Vec<u8>>,
+        summary: String,
+    },
+    /// Puts a link in place of whatever is at `path`.
+    Link {
+        path: PathBuf,
+        target: PathBuf,
+    },
+    /// Copies the running program to this place.
+    CopyProgram(PathBuf),
+    /// Removes a file, or a directory with all in it.
+    Remove(PathBuf),
+    RemoveIfEmpty(PathBuf),
+    SaveClusterKey,
+    /// A command that is made of constants.
+    Run(String),
+    /// Starts or restarts a unit of systemd.
+    Restart(&'static str),
+    /// Takes a job out of launchd, and waits until it is gone.
+    Unload(&'static str),
+    /// Makes Nix forget what it knows of the nodes at these URLs.
+    ForgetNarinfos(Vec<String>),
+    /// Runs this command, and waits until the Nix daemon answers. Without one, that is left to the owner.
+    RestartDaemon(Option<String>),
+    /// Removes a hook's script, unless a Nix that is running could still call it.
+    RemoveScript {
+        path: PathBuf,
+        setting: &'static str,
+    },
+    /// Explains the step that follows.
+    Explain(&'static str),
+    Warn(String),
+    /// What this program cannot do. The command fails with it, after all other steps.
+    LeaveToOwner(String),
+}
+
+/// A change to a nix.conf. `None` stands for a missing file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ConfEdit {
+    pub(crate) path: PathBuf,
+    pub(crate) old: Option<Vec<u8>>,
+    pub(crate) new: Option<Vec<u8>>,
+    /// Whether a link at `path` gives way to a file. Otherwise links are followed.
+    pub(crate) replaces_link: bool,
+    /// Whether it is a user's own file, whose change is printed only in a dry run.
+    pub(crate) is_of_user: bool,
+}
+
+impl Step {
+    pub(super) fn write(path: impl Into<PathBuf>, text: impl Into<String>, mode: u32) -> Step {
+        Step::Write {
+            path: path.into(),
+            text: text.into(),
+            mode,
+        }
+    }
+
+    pub(super) fn run(line: impl Into<String>) -> Step {
+        Step::Run(line.into())
+    }
+}
+
+impl ConfEdit {
+    /// The lines that go and come, each with its sign.
+    pub(crate) fn lines(&self) -> Vec<String> {
+        let old = self.old.as_deref().unwrap_or_default();
+        let new = self.new.as_deref().unwrap_or_default();
+        [only_in('-', old, new), only_in('+', new, old)].concat()
+    }
+}
+
+impl Display for ConfEdit {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        write!(f, "edit {}", self.path.display())?;
+        if self.lines().is_empty() {
+            f.write_str(" (only spacing, order or markers)")?;
+        }
+        Ok(())
+    }
+}
+
+fn only_in(sign: char, text: &[u8], other: &[u8]) -> Vec<String> {
+    let known: Vec<String> = lines(other).map(|line| line.normalised()).collect();
+    lines(text)
+        .map(|line| line.normalised())
+        .filter(|line| !line.starts_with(MARKER) && !known.contains(line))
+        .map(|line| format!("   {sign} {line}"))
+        .collect()
+}

@@ -1,0 +1,5 @@
+//! Plans, taken step by step on a machine in memory.
+
+mod sequences;
+mod tables;
+mod world;

@@ -1,0 +1,157 @@
+//! Plans for machines of particular kinds.
+
+use std::path::Path;
+
+use super::world::{CONF, STORE, World};
+use crate::machine::hook::Hook;
+use crate::machine::netrc::Login;
+use crate::machine::netrc_file::NetrcFile;
+use crate::machine::service::COPY;
+use crate::machine::service_manager::ServiceManager;
+use crate::machine::setup::{Service, Setup};
+use crate::machine::step::Step;
+
+fn install(world: &mut World) -> Vec<Step> {
+    let node = world.node.clone();
+    world.apply(|wanted| {
+        wanted.service = Some(Service::Running);
+        node.install(wanted, STORE, true, None);
+    })
+}
+
+#[test]
+fn a_key_that_ended_while_the_node_had_another_port_is_dropped() {
+    let mut world = World::new("");
+    install(&mut world);
+    world.listen_on(8000);
+    world.rotate(0);
+    world.retire(0);
+    let node = world.node.clone();
+    let keys = node.caches[0]
+        .substituter
+        .public_keys
+        .iter()
+        .cloned()
+        .collect();
+    // Another member answers at the old address, and then nobody does.
+    for (is_abandoned, port) in [(false, 7745), (true, 8000)] {
+        world.apply(|wanted| node.correct(wanted, |_| is_abandoned));
+        assert_eq!(world.loaded_words("extra-trusted-public-keys"), keys);
+        let url = format!("http://127.0.0.1:{port}/main");
+        assert_eq!(world.loaded_words("extra-substituters"), [url].into());
+    }
+}
+
+#[test]
+fn a_cache_of_the_same_name_with_other_keys_is_left_alone() {
+    let mut world = World::new("");
+    install(&mut world);
+    world.node.caches.clear();
+    world.listen_on(8000);
+    world.create("main");
+    assert_eq!(
+        world.plan(|wanted| world.node.correct(wanted, |_| true)),
+        []
+    );
+}
+
+#[test]
+fn the_link_of_a_container_image_comes_back() {
+    let target = Path::new("/nix/store/0-base/etc/nix/nix.conf");
+    let mut world = World::new("sandbox = false");
+    world.put(target, Some(b"sandbox = false".into()));
+    world.facts.conf_link = Some(target.to_owned());
+    let steps = install(&mut world);
+    assert!(
+        steps
+            .iter()
+            .any(|step| matches!(step, Step::EditConf(edit) if edit.replaces_link))
+    );
+    world.apply(Setup::clear_nix);
+    assert_eq!(world.facts.conf_link.as_deref(), Some(target));
+}
+
+#[test]
+fn the_libraries_of_a_copied_program_have_roots_for_as_long_as_it_needs_them() {
+    let mut world = World::new("");
+    for library in ["1-glibc", "2-glibc"] {
+        world.facts.services.needed_paths = [library.to_owned()].into();
+        install(&mut world);
+        assert_eq!(world.facts.services.roots, [library.to_owned()].into());
+    }
+    world.apply(|wanted| wanted.service = Some(Service::Removed));
+    assert!(world.facts.services.roots.is_empty());
+}
+
+#[test]
+fn the_package_takes_over_from_a_copy() {
+    let mut world = World::new("");
+    install(&mut world);
+    world.apply(|wanted| {
+        wanted.push_hook = Hook::running(format!("{COPY} hook"));
+        wanted.pusher = Some("main".parse().unwrap());
+    });
+    world.facts.services.is_packaged = true;
+    let steps = world.apply(|wanted| wanted.service = Some(Service::Updated));
+    assert!(
+        !steps.iter().any(|step| matches!(step, Step::Restart(_))),
+        "{steps:?}"
+    );
+    assert!(!world.files.contains_key(Path::new(COPY)));
+    for (path, contents) in &world.files {
+        assert!(
+            !String::from_utf8_lossy(contents).contains(COPY),
+            "{path:?}"
+        );
+    }
+}
+
+#[test]
+fn a_hook_whose_line_the_owner_took_out_is_neither_restored_nor_deleted() {
+    let mut world = World::new("");
+    install(&mut world);
+    world.apply(|wanted| wanted.push_hook = Hook::running("push".to_owned()));
+    let edited = world
+        .text(CONF)
+        .replace("post-build-hook", "# post-build-hook");
+    world.put(Path::new(CONF), Some(edited.into()));
+    assert!(matches!(install(&mut world)[..], [Step::RestartDaemon(_)]));
+}
+
+#[test]
+fn launchd_unloads_a_job_before_it_loads_the_new_program() {
+    let mut world = World::new("");
+    world.facts.services.manager = Some(ServiceManager::Launchd);
+    install(&mut world);
+    world.facts.services.is_copy_current = Some(false);
+    world
+        .facts
+        .services
+        .units
+        .entry("attic-node")
+        .or_default()
+        .is_active = true;
+    let steps = install(&mut world);
+    let bootstrap = Step::run("launchctl bootstrap system /Library/LaunchDaemons/attic-node.plist");
+    assert!(
+        steps
+            .windows(2)
+            .any(|pair| pair == [Step::Unload("attic-node"), bootstrap.clone()]),
+        "{steps:?}"
+    );
+}
+
+#[test]
+fn a_token_that_determinate_nix_does_not_read_is_reported_on_each_try() {
+    let mut world = World::new("");
+    world.facts.netrcs = vec![NetrcFile::Determinate];
+    world.facts.is_determinate_config_generated = true;
+    for _ in 0..2 {
+        let steps =
+            world.apply(|wanted| wanted.netrcs[0].set(Login::Machine, "host", Some("token")));
+        assert!(
+            matches!(steps.last(), Some(Step::LeaveToOwner(_))),
+            "{steps:?}"
+        );
+    }
+}

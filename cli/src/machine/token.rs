@@ -1,0 +1,339 @@
+//! Keeps a token for private caches in the netrc file that Nix reads.
+//!
+//! A netrc has one password for each host, so one token covers all private caches in use there.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use attic_node_core::api::token::{CacheRights, Rights, TokenCreate, TokenId, TokenRevoke};
+use attic_store::cache_name::CacheName;
+use data_encoding::BASE64URL_NOPAD;
+use reqwest::Url;
+use rustix::system::uname;
+use serde::Deserialize;
+
+use crate::client::Client;
+use crate::exit::{CliError, Result};
+use crate::machine::changes::Changes;
+use crate::machine::netrc::Login;
+use crate::machine::netrc_file::NetrcFile;
+use crate::machine::setup::{Setup, Tokens};
+use crate::nix::effect::{Effect, Settings, effect, places_of};
+use crate::nix_conf::{Substituter, cache_name, is_same_cache};
+
+/// Puts a token for `cache` into `wanted`. The cache is in the user's `own_conf`, or else in the
+/// system's nix.conf. Returns whether that worked, and prints the cause and a remedy if not.
+pub(crate) async fn store(
+    changes: Changes<'_>,
+    client: &Client,
+    wanted: &mut Setup,
+    cache: &CacheName,
+    substituter: &Substituter,
+    own_conf: Option<&Path>,
+) -> Result<bool> {
+    let refuse = |cause: &str, remedy: &str| {
+        let ui = changes.ui;
+        ui.warn(format_args!(
+            "\"{cache}\" is private, and Nix was not given a token for it: {cause}"
+        ));
+        ui.hint(remedy);
+        Ok(false)
+    };
+    let settings = if own_conf.is_some() {
+        Settings::of_user()
+    } else {
+        Settings::of_system()
+    };
+    let (Ok(settings), Some(host)) = (settings, client.endpoint().host()) else {
+        return refuse("Nix cannot be asked for its netrc-file", "put Nix on PATH");
+    };
+    let heeded_conf = own_conf
+        .filter(|_| effect(&settings, substituter).is_ok_and(|effect| effect == Effect::Used));
+    let used = Used::after(&Setup::default(), wanted);
+    let file = NetrcFile::of(&settings);
+    let writable = file.clone().writable(heeded_conf);
+    let Some(tokens) = writable.and_then(|file| wanted.tokens_in(&file)) else {
+        let cause = format!("this user cannot write {}", file.path().display());
+        return refuse(&cause, SUDO_HINT);
+    };
+    let about = client.about().await?;
+    if about.admin {
+        let mut caches = BTreeSet::from([cache.clone()]);
+        for view in about.caches.iter().map(|cache| &cache.view) {
+            let is_used = used
+                .0
+                .iter()
+                .any(|url| client.endpoint().is_url_of(&view.name, url));
+            if is_used && !view.public {
+                caches.insert(view.name.clone());
+            }
+        }
+        issue(changes, client, tokens, host, &caches, &used).await?;
+        return Ok(true);
+    }
+    let Some(token) = client.token_text().filter(|token| may_only_pull(token)) else {
+        let remedy = format!(
+            "use one from: attic-node token create --sub NAME --validity 1y --pull {cache}"
+        );
+        return refuse("yours allows more than to pull", &remedy);
+    };
+    for lost in used.readable_with(tokens.of_machine(host).unwrap_or_default(), host) {
+        if !may_pull(token, &lost) {
+            changes.ui.warn(format_args!(
+                "Nix has one token for {host}, and this one cannot read \"{lost}\": ask for one that can read both"
+            ));
+        }
+    }
+    tokens.set(Login::Machine, host, Some(token));
+    Ok(true)
+}
+
+/// Gives the system's Nix the client's own token for the time of a job, whatever it allows. It would
+/// hide the machine's token, so it is left out if that one reads the cache from the same node.
+pub(crate) fn lend(client: &Client, wanted: &mut Setup, cache: &CacheName) -> Result<()> {
+    let settings = Settings::of_system().map_err(CliError::NixSettings)?;
+    let Some(host) = client.endpoint().host() else {
+        return Ok(());
+    };
+    let file = NetrcFile::of(&settings);
+    let Some(tokens) = wanted.tokens_in(&file) else {
+        let path = file.path();
+        return Err(CliError::Incomplete(format!(
+            "{} cannot be read",
+            path.display()
+        )));
+    };
+    let is_used = settings
+        .substituters()
+        .any(|url| client.endpoint().is_url_of(cache, url));
+    let has_token = tokens
+        .of_machine(host)
+        .is_some_and(|token| may_pull(token, cache));
+    if !(is_used && has_token) {
+        tokens.set(Login::Job, host, client.token_text());
+    }
+    Ok(())
+}
+
+/// Takes the right to read the caches at `urls` from Nix's tokens, unless Nix still uses them once
+/// `wanted` has replaced `present`. The last cache takes the token with it, also if the node does
+/// not answer.
+pub(crate) async fn withdraw(
+    changes: Changes<'_>,
+    client: Option<&Client>,
+    present: &Setup,
+    wanted: &mut Setup,
+    urls: &[String],
+) -> Result<()> {
+    if urls.is_empty() || wanted.netrcs.iter().all(|tokens| tokens.entries.is_empty()) {
+        return Ok(());
+    }
+    let used = Used::after(present, wanted);
+    for url in urls {
+        for tokens in &mut wanted.netrcs {
+            withdraw_from(changes, client, tokens, url, &used).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn withdraw_from(
+    changes: Changes<'_>,
+    client: Option<&Client>,
+    tokens: &mut Tokens,
+    url: &str,
+    used: &Used,
+) -> Result<()> {
+    let (Some(host), Ok(cache)) = (host_of(url), cache_name(url).parse()) else {
+        return Ok(());
+    };
+    let Some(token) = tokens.of_machine(&host) else {
+        return Ok(());
+    };
+    let mut rest = used.readable_with(token, &host);
+    // A token that reads no cache in use is left over from one that was destroyed.
+    let is_left_over = used
+        .0
+        .iter()
+        .all(|url| host_of(url).as_ref() != Some(&host));
+    if !is_left_over && (!may_pull(token, &cache) || rest.contains(&cache)) {
+        return Ok(());
+    }
+    let mut admin = None;
+    if let Some(client) = client
+        && client.endpoint().is_url_of(&cache, url)
+        && let Ok(about) = client.about().await
+    {
+        for public in about.caches.iter().filter(|cache| cache.view.public) {
+            rest.remove(&public.view.name);
+        }
+        admin = about.admin.then_some(client);
+    }
+    if rest.is_empty() {
+        tokens.set(Login::Machine, &host, None);
+    } else if let Some(admin) = admin {
+        issue(changes, admin, tokens, &host, &rest, used).await?;
+    } else {
+        changes.ui.note(format_args!(
+            "The token in {} stays for other caches, and can still read \"{cache}\".",
+            tokens.file.path().display()
+        ));
+    }
+    Ok(())
+}
+
+/// Sets a token that may pull exactly `caches`.
+async fn issue(
+    changes: Changes<'_>,
+    admin: &Client,
+    tokens: &mut Tokens,
+    host: &str,
+    caches: &BTreeSet<CacheName>,
+    used: &Used,
+) -> Result<()> {
+    let patterns = caches
+        .iter()
+        .filter_map(|cache| cache.as_str().parse().ok());
+    let Some(rights) = CacheRights::cumulative(patterns.map(|pattern| (pattern, PULL))) else {
+        return Err(CliError::Usage(format!(
+            "a token is for at most {} caches",
+            CacheRights::LEN_MAX
+        )));
+    };
+    if let Some(old) = tokens.of_machine(host).map(str::to_owned) {
+        let report = admin.inspect_token(old.clone()).await?;
+        if report.refused_because.is_some() {
+            for lost in used.readable_with(&old, host).difference(caches) {
+                changes.ui.warn(format_args!(
+                    "Nix has one token for {host}, and now none for \"{lost}\" of another node there"
+                ));
+            }
+        } else if report.caches == rights {
+            tokens.set(Login::Machine, host, Some(&old));
+            return Ok(());
+        }
+    }
+    let names: Vec<&str> = caches.iter().map(CacheName::as_str).collect();
+    let mut token = "TOKEN".to_owned();
+    if changes.step(format_args!(
+        "create a token that may only pull {}",
+        names.join(", ")
+    )) {
+        let create = TokenCreate {
+            subject: subject(),
+            validity_seconds: VALIDITY_SECONDS,
+            caches: rights,
+        };
+        token = admin.create_token(&create).await?.token;
+    }
+    tokens.set(Login::Machine, host, Some(&token));
+    Ok(())
+}
+
+/// Revokes the tokens that Nix has lost, if they were made here: any other may be in use elsewhere.
+pub(super) async fn revoke_dropped(
+    changes: Changes<'_>,
+    client: &Client,
+    before: &Setup,
+    after: &Setup,
+) {
+    let Some(host) = client.endpoint().host() else {
+        return;
+    };
+    for (old, new) in before.netrcs.iter().zip(&after.netrcs) {
+        if let Some(token) = old.of_machine(host)
+            && new.of_machine(host) != Some(token)
+            && claims(token).is_some_and(|claims| claims.sub == Some(subject()))
+            && !changes.dry_run
+            && client.about().await.is_ok_and(|about| about.admin)
+            && let Err(error) = client
+                .revoke_token(&TokenRevoke::Id(TokenId::of(token)))
+                .await
+        {
+            changes
+                .ui
+                .warn(format_args!("Nix's old token was not revoked: {error}"));
+        }
+    }
+}
+
+/// The URLs that Nix substitutes from.
+struct Used(Vec<String>);
+
+impl Used {
+    /// Those that it will have once `wanted` has replaced `present`.
+    fn after(present: &Setup, wanted: &Setup) -> Used {
+        let is_only_ours = |url: &str| {
+            let mut blocks = present.caches.iter();
+            blocks.any(|cache| is_same_cache(&cache.substituter.url, url))
+                && places_of(url).len() <= 1
+        };
+        let settings = Settings::of_user().unwrap_or_default();
+        let others = settings.substituters().filter(|url| !is_only_ours(url));
+        let ours = wanted
+            .caches
+            .iter()
+            .map(|cache| cache.substituter.url.as_str());
+        Used(others.chain(ours).map(str::to_owned).collect())
+    }
+
+    /// The caches at `host` that the token may read.
+    fn readable_with(&self, token: &str, host: &str) -> BTreeSet<CacheName> {
+        self.0
+            .iter()
+            .filter(|url| host_of(url).as_deref() == Some(host))
+            .filter_map(|url| cache_name(url).parse().ok())
+            .filter(|cache| may_pull(token, cache))
+            .collect()
+    }
+}
+
+fn host_of(url: &str) -> Option<String> {
+    Some(
+        Url::parse(url)
+            .ok()?
+            .host_str()?
+            .trim_matches(['[', ']'])
+            .to_owned(),
+    )
+}
+
+fn may_pull(token: &str, cache: &CacheName) -> bool {
+    claims(token).is_some_and(|claims| claims.attic.caches.of(cache).pull)
+}
+
+fn may_only_pull(token: &str) -> bool {
+    let is_pull = |(_, rights): &(_, Rights)| rights.or(PULL) == PULL;
+    claims(token).is_some_and(|claims| claims.attic.caches.entries().iter().all(is_pull))
+}
+
+#[derive(Deserialize)]
+struct Claims {
+    sub: Option<String>,
+    #[serde(rename = "https://jwt.attic.rs/v1")]
+    attic: AtticClaim,
+}
+
+#[derive(Deserialize)]
+struct AtticClaim {
+    caches: CacheRights,
+}
+
+/// The token's claims, unverified, so that no node is needed. `None` for the admin token.
+fn claims(token: &str) -> Option<Claims> {
+    let payload = BASE64URL_NOPAD.decode(token.split('.').nth(1)?.as_bytes());
+    serde_json::from_slice(&payload.ok()?).ok()
+}
+
+fn subject() -> String {
+    format!("nix@{}", uname().nodename().to_string_lossy())
+}
+
+const PULL: Rights = Rights {
+    pull: true,
+    ..Rights::NONE
+};
+/// Nix would take the refusal of an expired token for a miss, and build.
+const VALIDITY_SECONDS: u64 = 100 * 365 * 24 * 60 * 60;
+const SUDO_HINT: &str =
+    "run the same command with sudo and --system; name a node of your own with --data-dir";
