@@ -13,6 +13,9 @@
       devShells = perSystem (pkgs: pkgs.mkShell {
         packages = with pkgs; [ cargo cargo-nextest clippy rustc rustfmt shellcheck ];
       });
+      checks = nixpkgs.lib.genAttrs [ "x86_64-linux" "aarch64-linux" ] (system: {
+        two-machines = nixpkgs.legacyPackages.${system}.callPackage ./cli/packaging/nix/two-machines.nix { };
+      });
       nixosModules.default = import ./cli/packaging/nix/nixos.nix;
       darwinModules.default = import ./cli/packaging/nix/darwin.nix;
     };

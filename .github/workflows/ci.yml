@@ -27,6 +27,36 @@ jobs:
           path: nixpkgs-lib
       - run: ATTIC_NODE_TEST_NIXPKGS="$PWD/nixpkgs-lib" attic-node/.ci/run
 
+  nix:
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [ubuntu-latest, macos-latest]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - uses: cachix/install-nix-action@v31
+      - run: nix build --no-write-lock-file --print-build-logs
+      - name: Boot two NixOS machines
+        if: runner.os == 'Linux'
+        run: nix flake check --no-write-lock-file --print-build-logs
+
+  macos:
+    runs-on: macos-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - uses: cachix/install-nix-action@v31
+      - run: cargo build --release
+      - name: Install, fetch a path as a user, and uninstall
+        run: |
+          cp /etc/nix/nix.conf "$RUNNER_TEMP/nix.conf"
+          sudo target/release/attic-node install --push main
+          attic-node doctor
+          sudo attic-node uninstall --purge --no-confirm
+          diff "$RUNNER_TEMP/nix.conf" /etc/nix/nix.conf
+
   release:
     if: github.ref_type == 'tag'
     needs: test

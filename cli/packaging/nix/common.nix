@@ -28,10 +28,12 @@ let
   '';
   queue = "${cfg.settings.data-dir}/queue";
   lines = lib.concatMapStrings (cache: "extra-substituters = ${address}/${cache}\nextra-trusted-public-keys = ${cfg.caches.${cache}}\n") (lib.attrNames cfg.caches)
-    + lib.optionalString (cfg.followCaches != [ ]) "!include ${followed}\n"
+    + lib.optionalString cfg.follows "!include ${followed}\n"
     + lib.optionalString usesCaches "narinfo-cache-negative-ttl = 60\n"
     + lib.optionalString (cfg.push != null) "post-build-hook = ${pushHook}\n";
-  usesCaches = cfg.caches != { } || cfg.followCaches != [ ];
+  usesCaches = cfg.caches != { } || cfg.follows;
+  cacheName = types.strMatching "[A-Za-z0-9][A-Za-z0-9_+-]*";
+  flags = flag: lib.concatMapStrings (name: " '--${flag}=${name}'");
   # With Determinate Nix, nix-darwin must have `nix.enable = false`, and then writes no nix.conf.
   lacksLines = !(config.nix.enable or true) && lines != "";
   hasDeterminateModule = config.determinateNix.enable or false;
@@ -69,10 +71,19 @@ in
       description = "Caches that Nix substitutes from, with whatever keys the node has for them. `*` stands for all public caches of the cluster, also later ones.";
     };
 
+    privateCaches = mkOption {
+      type = types.listOf cacheName;
+      default = [ ];
+      example = [ "team" ];
+      description = "Like followCaches, for private caches. Nix gets a token for them, so every user of this machine can read them.";
+    };
+
+    shareBuilds = lib.mkEnableOption "offering the Nix store, with all that is built on this machine, to the members";
+
     buildOnce = lib.mkEnableOption "waiting for a member that is building the same derivation, instead of building it too";
 
     push = mkOption {
-      type = types.nullOr (types.strMatching "[A-Za-z0-9][A-Za-z0-9_+-]*");
+      type = types.nullOr cacheName;
       default = null;
       example = "main";
       description = "The cache to which all that Nix builds on this machine is pushed, whoever builds it.";
@@ -91,10 +102,16 @@ in
         (lib.replaceStrings [ "@PROGRAM@" "@NIX_HOOK@" ] [ "${cfg.package}/bin/attic-node" nixHook ] (builtins.readFile ../build-hook.sh)));
     };
 
+    follows = mkOption {
+      type = types.bool;
+      internal = true;
+      default = cfg.followCaches != [ ] || cfg.privateCaches != [ ];
+    };
+
     followCommand = mkOption {
       type = types.str;
       internal = true;
-      default = "${cfg.package}/bin/attic-node follow --file ${followed}${lib.concatMapStrings (name: " '--cache=${name}'") cfg.followCaches}";
+      default = "${cfg.package}/bin/attic-node follow --file ${followed}${flags "cache" cfg.followCaches}${flags "private" cfg.privateCaches}";
     };
   };
 
@@ -126,12 +143,17 @@ in
       services.attic-node: nix.enable is false, so Nix does not use the cache yet. Add to /etc/nix/nix.custom.conf, and restart the Nix daemon:
       ${lines}
     '' ++ lib.optional (hasPassword (cfg.settings.pull-through.proxy or ""))
-      "services.attic-node.settings puts the password of the proxy into the Nix store: set https_proxy in an environment file of the service.";
+      "services.attic-node.settings puts the password of the proxy into the Nix store: set https_proxy in an environment file of the service."
+    ++ lib.optional (cfg.privateCaches != [ ] && config.nix.settings or { } ? netrc-file)
+      "services.attic-node.privateCaches adds a token to nix.settings.netrc-file. If a tool makes that file anew, have it restart attic-node-follow.";
 
-    services.attic-node.settings = {
-      data-dir = lib.mkDefault "/var/lib/attic-node";
-      http.listen = lib.mkDefault "127.0.0.1:7745";
-    };
+    services.attic-node.settings = lib.mkMerge [
+      {
+        data-dir = lib.mkDefault "/var/lib/attic-node";
+        http.listen = lib.mkDefault "127.0.0.1:7745";
+      }
+      (lib.mkIf cfg.shareBuilds { nix-store = { share = true; share-local-builds = true; }; })
+    ];
 
     environment.systemPackages = [ cfg.package ];
     environment.etc = lib.mkMerge [
@@ -153,6 +175,6 @@ in
         build-poll-interval = lib.mkDefault 1;
       })
     ];
-    nix.extraOptions = lib.mkIf (cfg.followCaches != [ ]) "!include ${followed}\n";
+    nix.extraOptions = lib.mkIf cfg.follows "!include ${followed}\n";
   };
 }

@@ -26,7 +26,7 @@ in
     # Nix 2.25 to 2.33 ignore this setting in nix.conf.
     launchd.daemons.nix-daemon = lib.mkIf cfg.buildOnce { environment.NIX_CONFIG = "build-hook = ${cfg.buildHook}"; };
 
-    launchd.daemons.attic-node-follow = lib.mkIf (cfg.followCaches != [ ]) {
+    launchd.daemons.attic-node-follow = lib.mkIf cfg.follows {
       command = cfg.followCommand;
       serviceConfig = {
         KeepAlive = true;

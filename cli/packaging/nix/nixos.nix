@@ -18,6 +18,11 @@ in
   options.services.attic-node.openFirewall = lib.mkEnableOption "the ports on which members find and reach this node";
 
   config = lib.mkIf cfg.enable {
+    assertions = [{
+      assertion = !lib.any (dir: lib.hasPrefix dir dataDir) [ "/home/" "/root/" ];
+      message = "services.attic-node.settings.data-dir is in a home directory, which the service cannot enter: choose one below /var or /srv.";
+    }];
+
     users.groups.attic-node = { };
     users.users.attic-node = {
       isSystemUser = true;
@@ -39,7 +44,7 @@ in
 
     # test.nix compares these with the units in the folder above.
     systemd.services.attic-node-follow = besideNode // {
-      enable = cfg.followCaches != [ ];
+      enable = cfg.follows;
       description = "Keeps the keys that Nix trusts in step with attic-node";
       serviceConfig = {
         ExecStart = cfg.followCommand;

@@ -60,6 +60,11 @@ lib.runTests {
   testFollowerEqualsDebians = is
     (texts (follower.serviceConfig // { Description = follower.description; After = follower.after; PartOf = follower.partOf; }))
     (settingsOf ../attic-node-follow.service // { ExecStart = "/usr/bin/attic-node follow --file ${followed} '--cache=main'"; });
+  testPrivateCachesAreFollowed = let config = nixos { privateCaches = [ "team" ]; }; in is
+    [ config.systemd.services.attic-node-follow.serviceConfig.ExecStart config.nix.extraOptions ]
+    [ "/usr/bin/attic-node follow --file ${followed} '--private=team'" "!include ${followed}\n" ];
+  testBuildsAreShared = is (nixos { shareBuilds = true; }).services.attic-node.settings.nix-store { share = true; share-local-builds = true; };
+  testDataInAHome = is (refusals (nixos { settings.data-dir = "/home/me/cache"; })) 1;
   testPusherEqualsThatOfInstall = is
     (texts (pusher.serviceConfig // { Description = pusher.description; After = pusher.after; PartOf = pusher.partOf; WantedBy = pusher.wantedBy; }))
     (lib.mapAttrs (_: lib.replaceStrings [ "@PROGRAM@" "@CACHE@" ] [ "/usr/bin/attic-node" "main" ]) (settingsOf ../attic-node-push.service.in));

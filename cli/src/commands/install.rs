@@ -187,13 +187,13 @@ async fn check_rights(service: &Context, args: &InstallArgs, ticket: Option<&str
 /// Whether the running node may write the cache; `None` if that depends on a cluster yet to be joined.
 async fn right_to_write(service: &Context, cache: &CacheName) -> Option<bool> {
     let client = service.client().ok()?;
-    let is_in_cluster = client.about().await.ok()?.in_cluster?;
     client.cache(cache).await.ok()?;
-    // Every node starts with a cache of this name, which gives way to the cluster's.
-    if !is_in_cluster && cache.as_str() == "main" {
-        return None;
-    }
-    Some(check_cache(service, cache).await.is_ok())
+    let Ok(cluster) = client.cluster().await else {
+        // Every node starts with a cache of this name, which gives way to the cluster's.
+        return (cache.as_str() != "main").then_some(true);
+    };
+    let shared = cluster.caches.iter().find(|shared| shared.name == *cache);
+    Some(shared.is_none_or(|shared| shared.writable))
 }
 
 /// A copy of the data directory would give two nodes one identity, so the service starts empty.
@@ -263,13 +263,10 @@ fn print_module(ui: &Ui, args: &InstallArgs) -> Result<()> {
     }
     let switches = [
         ("buildOnce", args.build_once == Some(true)),
+        ("shareBuilds", args.share.share_builds == Some(true)),
         (
             "settings.nix-store.share",
-            args.share.share_store == Some(true) || args.share.share_builds == Some(true),
-        ),
-        (
-            "settings.nix-store.share-local-builds",
-            args.share.share_builds == Some(true),
+            args.share.share_store == Some(true),
         ),
     ];
     for (option, is_on) in switches {

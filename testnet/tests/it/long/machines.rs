@@ -17,8 +17,10 @@ mod admins;
 mod build_once;
 mod ci;
 mod doctor;
+mod generated;
 mod install;
 mod offline;
+mod one_owner;
 mod packages;
 mod sharing;
 mod team;
@@ -102,6 +104,32 @@ fn await_path(machine: &Machine, path: &str) {
         "/usr/bin/nix-store --store http://127.0.0.1:7745/main --option narinfo-cache-negative-ttl 0 --check-validity {path}"
     );
     until("the path to spread", || machine.user(&ask).status.success());
+}
+
+/// Waits until an ordinary user of `machine` has fetched the path.
+#[track_caller]
+fn fetch(machine: &Machine, path: &str) {
+    await_path(machine, path);
+    machine
+        .user(&format!("nix-store --realise {path}"))
+        .succeeds();
+}
+
+/// Whether the system's settings trust this key.
+fn trusts(machine: &Machine, key: &str) -> bool {
+    let settings = machine.root("nix --extra-experimental-features nix-command show-config");
+    printed(settings).contains(key)
+}
+
+/// Gives `main` a new key and ends the old one. Returns both, the old one first.
+fn replace_key(machine: &Machine) -> [String; 2] {
+    let current = || printed(machine.root("attic-node key show main | head -1"));
+    let old = current();
+    let name = old.split(':').next().unwrap();
+    machine.root_ok(&format!(
+        "attic-node key rotate main --no-confirm; attic-node key retire main {name} --no-confirm"
+    ));
+    [old, current()]
 }
 
 const PROVEN: &str = "✅ Nix substitutes from \"main\": it fetched";
