@@ -12,14 +12,14 @@ use clap::{ArgGroup, Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 
 use self::admin::{AdminVerb, MemberVerb};
-use self::cluster::{ClusterVerb, InviteArgs, JoinArgs, LeaveArgs, RevokeArgs, S3Verb};
+use self::cluster::{ClusterVerb, InviteArgs, JoinArgs, LeaveArgs, RevokeArgs, S3Verb, TicketVerb};
 use self::file::file;
 use self::flags::{ConfirmArgs, JsonArgs, SendArgs};
 use self::import::ImportVerb;
 use self::setup::{DoctorArgs, FollowArgs, InstallArgs, UninstallArgs};
 use self::share::{ShareArgs, ShareVerb};
 use self::token::TokenVerb;
-use self::unattended::{CiVerb, ExecArgs, QueueDirArgs, QueueVerb, WatchArgs};
+use self::unattended::{CiVerb, ExecArgs, HookArgs, QueueVerb, WatchArgs};
 
 pub(crate) use self::names::{Expiry, PathName, PinName};
 
@@ -131,7 +131,7 @@ pub(crate) enum Verb {
     /// `queue hook` writes the script that calls this command. Reads the paths from OUT_PATHS,
     /// which Nix sets. When run by root, acts as the owner of the queue. Always exits with 0,
     /// because Nix would otherwise stop building; errors go to stderr.
-    Hook(QueueDirArgs),
+    Hook(HookArgs),
     /// Push the paths queued by `hook`
     #[command(subcommand)]
     Queue(QueueVerb),
@@ -218,6 +218,9 @@ pub(crate) enum Verb {
     ///
     /// Works on an administrator.
     Revoke(RevokeArgs),
+    /// List and withdraw the tickets that `invite` has printed
+    #[command(subcommand)]
+    Ticket(TicketVerb),
     /// Change what a member may read and write
     #[command(subcommand)]
     Member(MemberVerb),

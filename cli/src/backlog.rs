@@ -117,6 +117,19 @@ impl Backlog {
         dropped
     }
 
+    /// Removes and returns the paths that have waited for longer than a week.
+    pub(crate) fn expire(&mut self, now: u64) -> Vec<StorePath> {
+        let mut expired = Vec::new();
+        self.entries.retain(|path, entry| {
+            let is_kept = now.saturating_sub(entry.since) <= KEPT_MAX;
+            if !is_kept {
+                expired.push(path.clone());
+            }
+            is_kept
+        });
+        expired
+    }
+
     /// Resets all failure counts and makes every path due now.
     pub(crate) fn reset_failures(&mut self) {
         for entry in self.entries.values_mut() {
@@ -135,7 +148,7 @@ pub(crate) fn pause(failures: u32) -> u64 {
 /// Seconds between two attempts, at most.
 const PAUSE_MAX: u64 = 3600;
 /// Seconds for which a path that cannot be pushed is kept: a weekend and some days.
-const KEPT_MAX: u64 = 7 * 86_400;
+pub(crate) const KEPT_MAX: u64 = 7 * 86_400;
 
 #[cfg(test)]
 mod tests {

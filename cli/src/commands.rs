@@ -4,6 +4,8 @@
 use crate::args::Verb;
 use crate::context::Context;
 use crate::exit::Result;
+use crate::signals::interruptible;
+use crate::unattended::job::{Access, of_job};
 
 mod admin;
 mod backup;
@@ -34,11 +36,10 @@ mod queue;
 mod revoke;
 mod rm;
 mod s3;
-mod sending;
 mod share;
-mod signals;
 mod status;
 mod stopped;
+mod ticket;
 mod token;
 mod uninstall;
 mod unuse;
@@ -52,7 +53,7 @@ pub(crate) async fn run(context: Context, verb: Verb) -> Result<()> {
     match verb {
         Verb::Install(args) => install::run(&context, &args).await,
         Verb::Uninstall(args) => uninstall::run(&context, &args).await,
-        Verb::Doctor(args) => doctor::run(&context, &args).await,
+        Verb::Doctor(args) => doctor::run(&of_job(context, Access::Caches).await, &args).await,
         Verb::Man { dir } => completions::man(&dir),
         Verb::Stopped => {
             stopped::run(&context);
@@ -61,7 +62,7 @@ pub(crate) async fn run(context: Context, verb: Verb) -> Result<()> {
         Verb::Upgraded => upgraded::run(&context),
         Verb::Follow(args) => follow::run(&context, &args).await,
         Verb::Up(args) => up::run(context, args).await,
-        Verb::Push(args) => signals::interruptible(push::run(&context, args)).await,
+        Verb::Push(args) => interruptible(push::run(&context, args)).await,
         Verb::Exec(args) => exec::run(&context, &args).await,
         Verb::Ci(verb) => ci::run(&context, verb).await,
         Verb::WatchStore(args) => watch_store::run(&context, &args).await,
@@ -82,7 +83,7 @@ pub(crate) async fn run(context: Context, verb: Verb) -> Result<()> {
         Verb::Pin(verb) => pin::run(&context, verb).await,
         Verb::Gc(args) => gc::run(&context, &args).await,
         Verb::Verify(args) => verify::run(&context, &args).await,
-        Verb::Status(args) => status::run(&context, args).await,
+        Verb::Status(args) => status::run(&of_job(context, Access::Status).await, args).await,
         Verb::Cluster(verb) => cluster::run(&context, verb).await,
         Verb::S3(verb) => s3::run(&context, verb).await,
         Verb::Invite(args) => invite::run(&context, args).await,
@@ -92,6 +93,7 @@ pub(crate) async fn run(context: Context, verb: Verb) -> Result<()> {
         Verb::BuildOnce(verb) => build_once::run(&context, verb).await,
         Verb::Peers(args) => peers::run(&context, args).await,
         Verb::Revoke(args) => revoke::run(&context, &args).await,
+        Verb::Ticket(verb) => ticket::run(&context, verb).await,
         Verb::Member(verb) => admin::member(&context, verb).await,
         Verb::Admin(verb) => admin::run(&context, verb).await,
         Verb::Key(verb) => key::run(&context, verb).await,

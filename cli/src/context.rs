@@ -17,7 +17,7 @@ use crate::machine::service;
 use crate::nix_conf::sources::user_files;
 use crate::ui::Ui;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Context {
     pub(crate) ui: Ui,
     pub(crate) sources: Sources,
@@ -75,12 +75,14 @@ impl Context {
             return None;
         }
         token_in_environment()?;
-        Some(Context {
-            ui: self.ui.clone(),
-            sources: self.sources.clone(),
-            args: self.args.clone(),
+        Some(self.clone().ignoring_token_variable())
+    }
+
+    pub(crate) fn ignoring_token_variable(self) -> Context {
+        Context {
             reads_token_variable: false,
-        })
+            ..self
+        }
     }
 
     pub(crate) fn global_args(&self) -> &GlobalArgs {

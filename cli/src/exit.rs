@@ -172,6 +172,9 @@ impl CliError {
             Self::Client(error) | Self::Push(PushError::Client(error)) => &client_hint(error)?,
             Self::Start(error) => &start_hint(error)?,
             Self::DataFile(error) => &data_file_hint(error)?,
+            Self::Nix(NixError::Database(..)) => {
+                "make it readable here, or run the build with `attic-node exec`"
+            }
             Self::Nix(NixError::Run(_)) => "install Nix, or put it on PATH",
             Self::Nix(NixError::Invalid(_)) | Self::NotPushed { invalid: true, .. } => BUILD_HINT,
             Self::Nix(NixError::Failed(message)) if message.contains("is not valid") => BUILD_HINT,

@@ -39,6 +39,7 @@ use crate::ui::Ui;
 mod args;
 mod backlog;
 mod build_hook;
+mod claims;
 pub mod client;
 mod commands;
 mod context;
@@ -56,10 +57,13 @@ pub mod nix;
 pub mod nix_conf;
 pub mod push;
 mod queue;
+mod sending;
 mod shell;
+mod signals;
 mod ticket;
 mod topological;
 mod ui;
+mod unattended;
 mod watch;
 
 /// Parses the command line, runs the subcommand and prints any error.

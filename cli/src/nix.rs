@@ -18,6 +18,7 @@ use self::program::{nix, nix_command, stdout_of};
 
 pub(crate) mod argument;
 pub mod build_log;
+pub(crate) mod built;
 pub(crate) mod daemon_proxy;
 mod database;
 pub(crate) mod derivation;
@@ -27,6 +28,7 @@ mod path_info;
 pub(crate) mod place;
 pub(crate) mod program;
 pub(crate) mod realisations;
+pub(crate) mod roots;
 
 /// A valid path of the local store, and where its files are.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -104,6 +106,9 @@ pub enum NixError {
     /// A Nix command that builds or fetches failed.
     #[error("{0}: {1}")]
     Command(&'static str, String),
+    /// Nix's database cannot be read, for this reason.
+    #[error("read {file}, which tells what Nix has built: {1}", file = .0.display())]
+    Database(PathBuf, String),
     /// The output of `nix` cannot be parsed.
     #[error(transparent)]
     Output(#[from] PathInfoError),

@@ -5,6 +5,7 @@
 //! taken      the same, while a worker reads it
 //! pending    all other waiting paths, written by workers
 //! lock       held by the worker whose turn it is
+//! roots/     links that keep paths from Nix's collector; only `exec` and `ci` make them
 //! ```
 //!
 //! A hook never waits. Hooks take a shared lock on `incoming`; a worker renames the file, then
@@ -159,6 +160,15 @@ impl Queue {
             return file.write_all(&lines).map_err(failed("write", &path));
         }
         Err(QueueError::Busy(self.dir.clone()))
+    }
+
+    /// The place of the link that keeps a queued path in the store.
+    pub(crate) fn root_of(&self, path: &StorePath) -> PathBuf {
+        self.dir.join("roots").join(path.to_string())
+    }
+
+    pub(crate) fn remove_root(&self, path: &StorePath) {
+        let _ = fs::remove_file(self.root_of(path));
     }
 
     /// All queued paths, including those a worker is pushing.

@@ -65,6 +65,7 @@ pub(crate) mod report;
 pub(crate) mod rights;
 pub mod sharing;
 pub(crate) mod text;
+pub mod tickets;
 pub mod token;
 pub mod wire;
 

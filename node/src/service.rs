@@ -84,6 +84,7 @@ pub(crate) mod sign_for_peer;
 pub(crate) mod signing;
 pub(crate) mod tickets;
 pub(crate) mod upload;
+pub(crate) mod withdrawals;
 
 /// The parts that operations combine. Shared behind an `Arc`.
 pub(crate) struct Services {

@@ -17,6 +17,6 @@ inputs:
     default: attic-node
 runs:
   using: node24
-  main: index.js
-  post: index.js
+  main: index.cjs
+  post: index.cjs
   post-if: always()

@@ -188,3 +188,26 @@ pub(crate) struct RevokeArgs {
     #[command(flatten)]
     pub(crate) json: JsonArgs,
 }
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum TicketVerb {
+    /// List the tickets that have not expired, without their secrets
+    ///
+    /// Shows those that this node has printed, and the open ones with which any member has joined.
+    List(JsonArgs),
+    /// Withdraw a ticket, so that it admits no more nodes
+    ///
+    /// Works on an administrator. Nodes that have joined with it stay members.
+    Revoke(TicketRevokeArgs),
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct TicketRevokeArgs {
+    /// An id from `ticket list`, the ticket itself, or a file with it; `-` reads standard input
+    #[arg(value_name = "ID|TICKET", required = true)]
+    pub(crate) ticket: Vec<String>,
+    #[command(flatten)]
+    pub(crate) confirm: ConfirmArgs,
+    #[command(flatten)]
+    pub(crate) json: JsonArgs,
+}

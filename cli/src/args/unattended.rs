@@ -28,21 +28,46 @@ pub(crate) enum CiVerb {
     /// With a ticket in ATTIC_NODE_TICKET, starts a node that joins the cluster. Otherwise uses the
     /// node at --endpoint, with ATTIC_NODE_TOKEN, or else with the job's identity: that of GitHub
     /// Actions, or a token in ATTIC_NODE_ID_TOKEN.
-    Start {
-        /// Cache to use and push to
-        cache: CacheName,
-        /// Audience of the identity token that GitHub is asked for [default: the endpoint]
-        #[arg(long, value_name = "NAME")]
-        audience: Option<String>,
-    },
+    ///
+    /// All that is built on the machine is pushed, also by other users: on a shared runner, use `exec`.
+    Start(CiStartArgs),
     /// Push the remaining builds, leave the cluster, and undo `ci start`
     ///
-    /// Exits with 1 if a build could not be pushed.
+    /// Exits with 0 only if all that was built since `ci start` is in the cache. The rest stays queued
+    /// for the next job.
     Finish {
         /// Time limit for the pushes
         #[arg(long, value_name = "TIME", default_value = "1h")]
         timeout: Expiry,
     },
+    /// The process that `ci start` leaves running
+    #[command(hide = true)]
+    Push,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct CiStartArgs {
+    /// Cache to use and push to
+    pub(crate) cache: CacheName,
+    /// Audience of the identity token that GitHub is asked for [default: the endpoint]
+    #[arg(long, value_name = "NAME")]
+    pub(crate) audience: Option<String>,
+    /// Go on if the job may not push, as for a pull request from a fork: use the cache if it can be
+    /// read, and push nothing
+    #[arg(long)]
+    pub(crate) allow_read_only: bool,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct HookArgs {
+    #[command(flatten)]
+    pub(crate) queue: QueueDirArgs,
+    /// Nix's directory of roots; the queue is then that of `exec` or of a job
+    #[arg(long, hide = true)]
+    pub(crate) gcroots: Option<PathBuf>,
+    /// Directories in which to claim the paths
+    #[arg(long, hide = true)]
+    pub(crate) claims: Vec<PathBuf>,
 }
 
 #[derive(Args, Debug)]

@@ -14,6 +14,7 @@ use attic_node_core::api::cluster::{RebuildReply, RebuildRequest};
 use attic_node_core::api::diagnosis::Diagnosis;
 use attic_node_core::api::insight::{About, Progress};
 use attic_node_core::api::sharing::{MissingReference, ShareChange, SharingStatus};
+use attic_node_core::api::tickets::{TicketRevoke, TicketRevoked, TicketView};
 use attic_node_core::api::token::{
     TokenCreate, TokenCreated, TokenExchange, TokenInspect, TokenReport, TokenRevoke, TokenView,
 };
@@ -292,6 +293,14 @@ impl Client {
     pub(crate) async fn invite(&self, request: &InviteRequest) -> Result<InviteReply> {
         let call = Call::post("cluster/invites", request).once();
         self.call(call).await?.json()
+    }
+
+    pub(crate) async fn tickets(&self) -> Result<Vec<TicketView>> {
+        self.get("cluster/tickets").await?.json()
+    }
+
+    pub(crate) async fn revoke_ticket(&self, which: &TicketRevoke) -> Result<TicketRevoked> {
+        self.post("cluster/tickets/revoke", which).await?.json()
     }
 
     pub(crate) async fn join(&self, request: &JoinRequest) -> Result<JoinReply> {

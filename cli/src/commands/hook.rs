@@ -13,15 +13,18 @@ use attic_store::store_path::StorePath;
 use clap::Parser;
 use thiserror::Error;
 
-use crate::args::unattended::QueueDirArgs;
+use crate::args::unattended::{HookArgs, QueueDirArgs};
 use crate::args::{Cli, GlobalArgs};
 use crate::backlog::{Batch, Entry};
+use crate::claims::Claims;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::chain;
 use crate::nix::derivation::outputs;
+use crate::nix::roots::add_root;
 use crate::queue::{Queue, QueueError};
 use crate::ui::{Ui, unix_now};
+use crate::unattended::run::Run;
 
 /// Whether the first argument is `hook`, even if the others are invalid.
 pub(crate) fn is_called() -> bool {
@@ -60,11 +63,11 @@ struct Line {
     #[command(flatten)]
     global: GlobalArgs,
     #[command(flatten)]
-    args: QueueDirArgs,
+    args: HookArgs,
 }
 
 /// Queues the built paths. Errors are printed, never propagated.
-pub(crate) fn run(context: &Context, args: &QueueDirArgs) {
+pub(crate) fn run(context: &Context, args: &HookArgs) {
     if let Err(error) = add(context, args) {
         let ui = &context.ui;
         ui.warn(format_args!("not queued to be pushed: {}", chain(&error)));
@@ -105,16 +108,34 @@ enum HookError {
     Queue(#[from] QueueError),
 }
 
-fn add(context: &Context, args: &QueueDirArgs) -> Result<(), HookError> {
+fn add(context: &Context, args: &HookArgs) -> Result<(), HookError> {
     let batch = built()?;
-    let queue = Queue::new(queue_dir(context, args)?);
+    let queue = Queue::new(queue_dir(context, &args.queue)?);
     if rustix::process::geteuid().is_root()
         && let Some((user, group)) = queue.owner()?
     {
         become_user(user, group).map_err(|error| HookError::Become(user, error))?;
     }
     queue.create()?;
-    Ok(queue.add(&batch)?)
+    let Some(gcroots) = &args.gcroots else {
+        return Ok(queue.add(&batch)?);
+    };
+    let derivation = PathBuf::from(env::var_os("DRV_PATH").unwrap_or_default());
+    for path in batch.keys() {
+        // A path that is collected for want of a root is named at the end of the run.
+        let _ = add_root(
+            gcroots,
+            &queue.root_of(path),
+            &derivation.with_file_name(path.to_string()),
+        );
+    }
+    Run::at(queue.dir()).add_rooted(&batch)?;
+    for dir in &args.claims {
+        for path in batch.keys() {
+            Claims(dir.clone()).add(path);
+        }
+    }
+    Ok(())
 }
 
 /// Permanently switches this thread, which does all remaining work, to `user`. Nix runs its hook as

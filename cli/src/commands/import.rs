@@ -12,8 +12,6 @@ use tokio::task::spawn_blocking;
 
 use crate::args::import::{ImportNixCacheArgs, ImportOptions, ImportVerb};
 use crate::client::Client;
-use crate::commands::sending::{explain_path, observer, report_skipped, report_too_large};
-use crate::commands::signals::interruptible;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{chain, count};
@@ -22,6 +20,8 @@ use crate::import::{Entries, NarSource};
 use crate::nix::{Closure, LocalPath};
 use crate::push::plan::Tally;
 use crate::push::{Event, Observer, Options, Plan, PlanOptions};
+use crate::sending::{explain_path, observer, report_skipped, report_too_large};
+use crate::signals::interruptible;
 use crate::ui::Ui;
 use crate::ui::progress::CountingObserver;
 

@@ -11,7 +11,6 @@ use attic_store::CacheName;
 use crate::args::setup::InstallArgs;
 use crate::client::{Client, RetryPolicy};
 use crate::commands::doctor::Report;
-use crate::commands::sending::check_cache;
 use crate::commands::{build_once, join, share};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
@@ -28,6 +27,7 @@ use crate::nix::NixError;
 use crate::nix::effect::Settings;
 use crate::nix::program::RunError;
 use crate::nix_conf::Substituter;
+use crate::sending::check_cache;
 use crate::ticket;
 use crate::ui::Ui;
 
@@ -95,7 +95,7 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     if let Some(cache) = &args.push
         && may_push.is_ok()
     {
-        let script = hook::script(service::program().as_ref(), service::QUEUE.as_ref(), None);
+        let script = hook::script(service::program().as_ref(), service::QUEUE.as_ref());
         wanted.push_hook = Hook::running(script);
         wanted.pusher = Some(cache.clone());
         wanted.queue_hook = None;

@@ -6,7 +6,7 @@ use crate::args::flags::JsonArgs;
 use crate::client::Client;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
-use crate::format::{bytes, date};
+use crate::format::{bytes, count, date};
 
 pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
     let peers = peers_in_cluster(&context.client()?).await?;
@@ -17,7 +17,20 @@ pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
         "NAME", "STATE", "ROLE", "VERSION", "RTT", "SENT", "RECEIVED", "BEHIND", "LACKS",
         "STRIKES", "ADDRESS", "PEER", "NOTE",
     ];
-    context.ui.table(head, 4..10, peers.iter().map(row))
+    let (left, members): (Vec<_>, Vec<_>) = peers
+        .iter()
+        .partition(|peer| matches!(peer.state, PeerState::Left { .. }));
+    context
+        .ui
+        .table(head, 4..10, members.into_iter().map(row))?;
+    if let Some(last) = left.iter().map(|peer| peer.since).max() {
+        context.ui.data(format_args!(
+            "{} left, most recently at {}; --json lists them",
+            count(left.len() as u64, "node"),
+            date(last)
+        ))?;
+    }
+    Ok(())
 }
 
 pub(super) async fn peers_in_cluster(client: &Client) -> Result<Vec<PeerView>> {

@@ -11,14 +11,12 @@ use serde_json::json;
 use self::selection::{Selection, Unusable, select};
 use crate::args::{PushArgs, PushWait};
 use crate::client::{Client, Endpoint};
-use crate::commands::sending::{
-    explain_path, left_out, observer, report_skipped, report_too_large,
-};
 use crate::context::Context;
 use crate::exit::{CliError, Result, fail_with};
 use crate::format::{bytes, count, suffix};
 use crate::push::plan::{Planned, Tally, Verdict};
 use crate::push::{Event, Plan, PlanOptions};
+use crate::sending::{explain_path, left_out, observer, report_skipped, report_too_large};
 use crate::ui::Ui;
 
 mod selection;
@@ -36,6 +34,9 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
         if !args.json {
             return Ok(());
         }
+    }
+    if args.build_closure {
+        ui.note("Not included is what Nix builds during evaluation (import from derivation); `attic-node exec` pushes that too.");
     }
     let options = PlanOptions {
         ignore_upstream: args.send.ignore_upstream_cache_filter,

@@ -21,6 +21,7 @@ pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
         return ui.json(&json!({
             "node": node.to_string(), "tickets_withdrawn": withdrawn, "caches": reply.caches,
             "keys_to_rotate": reply.keys_to_rotate, "was_admin": reply.was_admin,
+            "open_tickets": reply.open_tickets,
         }));
     }
     ui.note(format_args!(
@@ -31,6 +32,12 @@ pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
             "{} that admitted this node and could admit others: withdrawn",
             count(reply.tickets_withdrawn, "ticket")
         ));
+    }
+    for id in &reply.open_tickets {
+        ui.warn(format_args!(
+            "with the open ticket {id}, it can join again under a new id"
+        ));
+        ui.hint(format_args!("attic-node ticket revoke {id}"));
     }
     for cache in &reply.caches {
         ui.warn(format_args!(

@@ -13,7 +13,6 @@ use tokio::time::{sleep, timeout};
 use crate::args::StatusArgs;
 use crate::client::RetryPolicy;
 use crate::commands::cluster::bucket_line;
-use crate::commands::signals::Signals;
 use crate::commands::{build_once, du, share};
 use crate::context::Context;
 use crate::doctor;
@@ -21,6 +20,7 @@ use crate::doctor::describe;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, count, elapsed, suffix};
 use crate::machine::build_hook;
+use crate::signals::Signals;
 use crate::ui::{Ui, certificate_status, unix_now};
 
 pub(super) async fn run(context: &Context, args: StatusArgs) -> Result<()> {

@@ -7,12 +7,12 @@ use crate::args::UpArgs;
 use crate::client::reachable;
 use crate::commands::logging::Logging;
 use crate::commands::share;
-use crate::commands::signals::Signals;
 use crate::context::{Context, endpoint_at};
 use crate::exit::{CliError, Result};
 use crate::machine::narinfo_cache;
 use crate::machine::service::refuse_root_in;
 use crate::nix_conf::Substituter;
+use crate::signals::Signals;
 use crate::ui::Ui;
 
 mod watchdog;

@@ -13,12 +13,12 @@ use tokio::time::sleep;
 
 use crate::args::unattended::WatchArgs;
 use crate::backlog::{Backlog, Batch, Entry};
-use crate::commands::sending::{BatchPusher, Outcome, observer};
-use crate::commands::signals::Signals;
 use crate::commands::watch_store::heartbeat::{Heartbeat, WatcherStatus};
 use crate::context::Context;
 use crate::exit::{CliError, Result, fail_with};
 use crate::format::count;
+use crate::sending::{BatchPusher, Outcome, observer};
+use crate::signals::Signals;
 use crate::ui::{Ui, unix_now};
 use crate::watch::{Change, DirWatch, Events, Rescan, unlocked_path};
 

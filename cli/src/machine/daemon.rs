@@ -70,6 +70,11 @@ pub(crate) fn predates(conf: &Path) -> bool {
     Daemon::find().is_some_and(|daemon| daemon.predates(conf))
 }
 
+/// Whether a daemon runs that no service manager can restart.
+pub(crate) fn is_run_by_hand() -> bool {
+    Daemon::find().is_some_and(|daemon| daemon.restart_command.is_none())
+}
+
 /// A property of the daemon's systemd unit.
 pub(super) fn property(name: &str) -> Option<String> {
     unit_property(UNIT, name)

@@ -30,7 +30,7 @@ impl Hook {
     }
 }
 
-/// One of the hooks whose script lies beside the system's nix.conf.
+/// One of the hooks whose script lies beside nix.conf.
 pub(super) struct HookKind {
     pub(super) setting: &'static str,
     pub(super) script_name: &'static str,
@@ -45,17 +45,65 @@ impl HookKind {
     }
 }
 
-/// A script that exits with 0 even if the program is gone, unless it goes on to a `next` hook.
-pub(crate) fn script(program: &Path, queue: &Path, next: Option<&str>) -> String {
-    let end = next.map_or("exit 0".to_owned(), |next| format!("exec {}", quote(next)));
-    let [program, queue] = [program, queue].map(|path| quote(&path.display().to_string()));
+/// A script that exits with 0 even if the program is gone.
+pub(crate) fn script(program: &Path, queue: &Path) -> String {
+    let [program, queue] = [program, queue].map(quote_path);
     format!(
         "#!/bin/sh\n\
          # Queues what Nix built, for `attic-node queue run` to push. {SIGNATURE}\n\
          # Nix stops building when its hook fails, so this one never does.\n\
          {program} hook --queue {queue}\n\
-         {end}\n"
+         exit 0\n"
     )
+}
+
+/// The hook of `exec` or of a job.
+pub(crate) struct RunHook<'a> {
+    pub(crate) program: &'a Path,
+    pub(crate) queue: PathBuf,
+    pub(crate) gcroots: PathBuf,
+    /// The directories in which it claims the paths.
+    pub(crate) claims: Vec<PathBuf>,
+}
+
+impl RunHook<'_> {
+    /// The script ends with the hook that Nix would have run, the `next`.
+    pub(crate) fn script(&self, next: Option<&str>) -> String {
+        let [program, queue, gcroots] = [self.program, &self.queue, &self.gcroots].map(quote_path);
+        let mut line = format!("{program} hook --queue {queue} --gcroots {gcroots}");
+        for dir in &self.claims {
+            line += &format!(" --claims {}", quote_path(dir));
+        }
+        // The run may be over, or belong to root while Nix runs as its single user.
+        let queues = format!("# {SIGNATURE}\n[ ! -w {queue} ] || {line}\n");
+        format!("#!/bin/sh\n{queues}{}", go_on_to(next))
+    }
+}
+
+/// A script that only runs the `next` hook.
+pub(crate) fn passing_script(next: Option<&str>) -> String {
+    format!("#!/bin/sh\n{}", go_on_to(next))
+}
+
+/// The next hook may be one of ours that has been removed since.
+fn go_on_to(next: Option<&str>) -> String {
+    match next.map(quote) {
+        Some(next) => format!("command -v {next} > /dev/null || exit 0\nexec {next}\n"),
+        None => "exit 0\n".to_owned(),
+    }
+}
+
+fn quote_path(path: &Path) -> String {
+    quote(&path.display().to_string())
+}
+
+/// The hook that Nix runs with these settings.
+pub(crate) fn configured(settings: &Settings) -> Option<&str> {
+    settings.get(SETTING).filter(|path| !path.is_empty())
+}
+
+pub(crate) fn is_of_job(script: &str) -> bool {
+    script.ends_with(JOB.script_name)
 }
 
 /// Writes a script that the owner names in nix.conf by hand.
@@ -67,8 +115,8 @@ pub(crate) fn write_script(file: &Path, script: &str) -> io::Result<()> {
 /// Fails if Nix has somebody else's hook, as it runs only one.
 pub(crate) fn refuse_other() -> Result<()> {
     let settings = Settings::of_system().map_err(CliError::NixSettings)?;
-    match settings.get(SETTING) {
-        Some(path) if !path.is_empty() && !is_ours(path) => Err(CliError::Incomplete(format!(
+    match configured(&settings) {
+        Some(path) if !is_ours(path) => Err(CliError::Incomplete(format!(
             "Nix runs only one {SETTING}, and has {path}: remove that setting, or call the script of `attic-node queue hook` from it"
         ))),
         _ => Ok(()),

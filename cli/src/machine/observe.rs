@@ -58,11 +58,16 @@ impl Observed {
     fn paths(&self) -> Vec<PathBuf> {
         let mut paths: Vec<PathBuf> = self.facts.netrcs.iter().map(NetrcFile::path).collect();
         paths.extend(self.scope.conf_file().map(Path::to_owned));
+        paths.extend(
+            self.scope
+                .conf_file()
+                .map(|conf| hook::JOB.script_beside(conf)),
+        );
         if self.facts.netrcs.contains(&NetrcFile::Determinate) {
             paths.push(DETERMINATE_CONFIG.into());
         }
         if let Scope::System(conf) = &self.scope {
-            let hooks = [hook::PUSH, hook::JOB, build_hook::KIND];
+            let hooks = [hook::PUSH, build_hook::KIND];
             paths.extend(hooks.map(|kind| kind.script_beside(conf.path())));
             paths.extend([CONFIG, new_caches::FILE, build_hook::DROP_IN].map(PathBuf::from));
             if let Some(manager) = self.facts.services.manager {
@@ -94,6 +99,8 @@ impl Observed {
         let setup = Setup {
             caches: caches_in(&conf),
             netrcs: netrcs.map(|file| self.tokens(file, &conf)).collect(),
+            job_cache: blocks::job_cache(&conf),
+            job_hook: self.hook(&hook::JOB, &conf),
             ..Setup::default()
         };
         let Scope::System(file) = &self.scope else {
@@ -106,32 +113,34 @@ impl Observed {
         let is_offline = has_upstream || blocks::is_offline(&conf);
         let mut with_defaults = conf.clone();
         blocks::set_defaults(&mut with_defaults, is_offline);
-        let hook = |kind: &HookKind| {
-            let script = kind.script_beside(file.path());
-            Hook {
-                script: self.text(&script),
-                is_set: conf.has_setting(kind.setting, &script.display().to_string()),
-            }
-        };
         let manager = self.facts.services.manager;
         let pusher = manager.and_then(|manager| self.text(unit::PUSHER.file(manager)));
         Setup {
             has_current_defaults: with_defaults.render() == conf.render(),
             is_offline,
             has_upstream,
-            push_hook: hook(&hook::PUSH),
+            push_hook: self.hook(&hook::PUSH, &conf),
             pusher: pusher.and_then(|text| unit::cache_in(&text)),
             queue_hook: self.queue_hook(file.path()),
             build_hook: BuildHook {
-                hook: hook(&build_hook::KIND),
+                hook: self.hook(&build_hook::KIND, &conf),
                 has_variable: self.bytes(build_hook::DROP_IN).is_some(),
             },
-            job_cache: blocks::job_cache(&conf),
-            job_hook: hook(&hook::JOB),
             new_caches: self
                 .text(new_caches::FILE)
                 .and_then(|text| NewCaches::parse(&text)),
             ..setup
+        }
+    }
+
+    fn hook(&self, kind: &HookKind, conf: &NixConf) -> Hook {
+        let Some(file) = self.scope.conf_file() else {
+            return Hook::default();
+        };
+        let script = kind.script_beside(file);
+        Hook {
+            script: self.text(&script),
+            is_set: conf.has_setting(kind.setting, &script.display().to_string()),
         }
     }
 

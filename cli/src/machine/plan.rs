@@ -64,12 +64,12 @@ pub(super) fn plan(observed: &Observed, wanted: &Setup) -> Vec<Step> {
 }
 
 fn hooks<'a>(observed: &Observed, present: &'a Setup, wanted: &'a Setup) -> Vec<HookChange<'a>> {
-    let Scope::System(conf) = &observed.scope else {
+    let Some(conf) = observed.scope.conf_file() else {
         return Vec::new();
     };
     let change = |kind: &'static HookKind, of: fn(&Setup) -> &Hook| HookChange {
         kind,
-        script: kind.script_beside(conf.path()),
+        script: kind.script_beside(conf),
         present: of(present),
         wanted: of(wanted),
     };

@@ -7,20 +7,25 @@ use crate::machine::changes::output_of;
 use crate::machine::daemon;
 use crate::machine::service_manager::ServiceManager;
 
-type Environment = BTreeMap<String, String>;
+pub(crate) type Environment = BTreeMap<String, String>;
 
 /// Whether this process, the person who started it or the Nix daemon has a proxy for https.
 pub(crate) fn is_set_anywhere() -> bool {
-    let own = env::vars_os()
-        .map(|(name, value)| (name.display().to_string(), value.display().to_string()));
-    // sudo removes the variables, but has them itself.
-    let processes = ancestors().chain(nix_daemons()).flat_map(environment_of);
-    let mut all = own
-        .chain(processes)
-        .chain(daemon_environment().into_iter().flatten());
+    let mut all = environments()
+        .chain(nix_daemons().map(environment_of))
+        .chain(daemon_environment())
+        .flatten();
     all.any(|(name, value)| {
         matches!(&*name.to_lowercase(), "https_proxy" | "all_proxy") && !value.is_empty()
     })
+}
+
+/// The variables of this process, and then of each that has started it. sudo removes variables, but
+/// has them itself.
+pub(crate) fn environments() -> impl Iterator<Item = Environment> {
+    let own = env::vars_os()
+        .map(|(name, value)| (name.display().to_string(), value.display().to_string()));
+    iter::once(own.collect()).chain(ancestors().map(environment_of))
 }
 
 /// The variables that the service manager gives the daemon; `None` if there is no such manager.

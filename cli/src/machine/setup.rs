@@ -132,13 +132,13 @@ impl Setup {
         self.job_cache = None;
         self.job_hook = Hook::default();
         for tokens in &mut self.netrcs {
-            let lent = tokens
-                .entries
-                .keys()
-                .filter(|(login, _)| *login == Login::Job);
-            for (login, host) in lent.cloned().collect::<Vec<_>>() {
-                tokens.set(login, &host, None);
-            }
+            tokens.remove(|login, _| login == Login::Job);
+        }
+    }
+
+    pub(crate) fn remove_token(&mut self, token: &str) {
+        for tokens in &mut self.netrcs {
+            tokens.remove(|_, stored| stored == token);
         }
     }
 
@@ -160,6 +160,14 @@ impl Tokens {
     pub(super) fn of_machine(&self, host: &str) -> Option<&str> {
         let token = self.entries.get(&(Login::Machine, host.to_owned()));
         token.map(String::as_str)
+    }
+
+    fn remove(&mut self, is_meant: impl Fn(Login, &str) -> bool) {
+        for ((login, host), token) in self.entries.clone() {
+            if is_meant(login, &token) {
+                self.set(login, &host, None);
+            }
+        }
     }
 
     pub(super) fn set(&mut self, login: Login, host: &str, token: Option<&str>) {

@@ -88,19 +88,24 @@ pub(crate) async fn store(
     Ok(true)
 }
 
-/// Gives the system's Nix the client's own token for the time of a job, whatever it allows. It would
+/// Gives Nix the client's own token for the time of a job, whatever it allows. It would
 /// hide the machine's token, so it is left out if that one reads the cache from the same node.
-pub(crate) fn lend(client: &Client, wanted: &mut Setup, cache: &CacheName) -> Result<()> {
-    let settings = Settings::of_system().map_err(CliError::NixSettings)?;
+pub(crate) fn lend(
+    client: &Client,
+    settings: &Settings,
+    own_conf: Option<&Path>,
+    wanted: &mut Setup,
+    cache: &CacheName,
+) -> Result<()> {
     let Some(host) = client.endpoint().host() else {
         return Ok(());
     };
-    let file = NetrcFile::of(&settings);
-    let Some(tokens) = wanted.tokens_in(&file) else {
-        let path = file.path();
+    let file = NetrcFile::of(settings);
+    let writable = file.clone().writable(own_conf);
+    let Some(tokens) = writable.and_then(|file| wanted.tokens_in(&file)) else {
         return Err(CliError::Incomplete(format!(
-            "{} cannot be read",
-            path.display()
+            "\"{cache}\" is private, and this user cannot write {}: set Nix's netrc-file to another file",
+            file.path().display()
         )));
     };
     let is_used = settings

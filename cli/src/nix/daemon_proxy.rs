@@ -6,62 +6,80 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use attic_store::nix_wire::WireReader;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc::UnboundedSender;
+use tokio::sync::watch;
 
-/// Relays connections to `daemon`, and sends the path of each derivation whose build has ended, well
-/// or not. Connections outlive this future.
-pub(crate) async fn serve(
-    listener: UnixListener,
-    daemon: PathBuf,
-    ended: UnboundedSender<String>,
-) -> io::Error {
+/// A build that has ended, well or not.
+pub(crate) struct EndedBuild {
+    pub(crate) derivation: String,
+    /// The daemon keeps the outputs from its collector for as long as this stays open.
+    _connection: Arc<OwnedFd>,
+}
+
+/// Where the proxy reports to.
+#[derive(Clone)]
+pub(crate) struct Reports {
+    pub(crate) ended: UnboundedSender<EndedBuild>,
+    /// The number of builds that have begun, and are not in `ended` yet.
+    pub(crate) running: watch::Sender<usize>,
+}
+
+/// Relays connections to `daemon`. They outlive this future.
+pub(crate) async fn serve(listener: UnixListener, daemon: PathBuf, reports: Reports) -> io::Error {
     loop {
-        let client = match listener.accept().await {
-            Ok((client, _)) => client,
-            Err(error) => return error,
-        };
-        let (daemon, ended) = (daemon.clone(), ended.clone());
-        tokio::spawn(async move {
-            let mut builds = Builds::default();
+        match listener.accept().await {
             // The client reports a broken connection itself.
-            let _ = relay(client, daemon, |bytes| {
-                builds.scan(bytes, |path| drop(ended.send(path)))
-            })
-            .await;
-            builds
-                .running
-                .into_values()
-                .for_each(|path| drop(ended.send(path)));
-        });
+            Ok((client, _)) => drop(tokio::spawn(relay(client, daemon.clone(), reports.clone()))),
+            Err(error) => return error,
+        }
     }
 }
 
-async fn relay(
-    mut client: UnixStream,
-    daemon: PathBuf,
-    mut observe: impl FnMut(&[u8]),
-) -> io::Result<()> {
+async fn relay(mut client: UnixStream, daemon: PathBuf, reports: Reports) -> io::Result<()> {
     let mut daemon = UnixStream::connect(daemon).await?;
-    let ((mut from_client, mut to_client), (mut from_daemon, mut to_daemon)) =
-        (client.split(), daemon.split());
+    let connection = Arc::new(daemon.as_fd().try_clone_to_owned()?);
+    let report = |derivation| {
+        let _ = reports.ended.send(EndedBuild {
+            derivation,
+            _connection: Arc::clone(&connection),
+        });
+    };
+    let mut builds = Builds::default();
+    let (mut from_client, mut to_client) = client.split();
+    let (mut from_daemon, mut to_daemon) = daemon.split();
     let replies = async {
         let mut buffer = vec![0; 64 << 10];
         while let len @ 1.. = from_daemon.read(&mut buffer).await? {
-            observe(&buffer[..len]);
+            let before = builds.running.len();
+            builds.scan(&buffer[..len], report);
+            let after = builds.running.len();
+            if after != before {
+                reports
+                    .running
+                    .send_modify(|count| *count = *count + after - before);
+            }
             to_client.write_all(&buffer[..len]).await?;
         }
         Ok(())
     };
     // The daemon stops building when its client hangs up.
-    tokio::select! {
+    let relayed = tokio::select! {
         sent = copy(&mut from_client, &mut to_daemon) => sent.map(drop),
         received = replies => received,
+    };
+    let stopped = builds.running.len();
+    for derivation in builds.running.into_values() {
+        report(derivation);
     }
+    reports.running.send_modify(|count| *count -= stopped);
+    relayed
 }
 
 /// Finds the messages about builds among the daemon's bytes.

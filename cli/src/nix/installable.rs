@@ -64,15 +64,10 @@ impl LocalStore {
             self.flake_command(&["build", "--no-link", "--json"], output.text)
                 .stderr(Stdio::inherit()),
         )?;
-        let results = built.as_array().into_iter().flatten();
-        let outputs = results.flat_map(|it| {
-            it["outputs"]
-                .as_object()
-                .into_iter()
-                .flat_map(|it| it.values())
-                .chain([&it["path"]])
-        });
-        parse_paths(outputs.filter_map(Value::as_str))
+        match built_paths(&built) {
+            Some(paths) => parse_paths(paths),
+            None => Err(unknown_shape("nix build")),
+        }
     }
 
     /// Builds the path that `nix develop` needs. It refers to all tools of the shell.
@@ -94,18 +89,10 @@ impl LocalStore {
             "nix flake archive",
             &mut self.flake_command(&["flake", "archive", "--json"], output.flake),
         )?;
-        let (mut flakes, mut paths) = (vec![&archived], Vec::new());
-        while let Some(flake) = flakes.pop() {
-            for input in flake["inputs"]
-                .as_object()
-                .into_iter()
-                .flat_map(|it| it.values())
-            {
-                paths.extend(input["path"].as_str());
-                flakes.push(input);
-            }
+        match input_paths(&archived) {
+            Some(paths) => parse_paths(paths),
+            None => Err(unknown_shape("nix flake archive")),
         }
-        parse_paths(paths)
     }
 
     pub(crate) fn derivations_of_output(
@@ -178,6 +165,39 @@ impl LocalStore {
     }
 }
 
+/// `None` for an unknown shape. A path that needs no build is an object before Nix 2.18, and then a
+/// string. **Source**: `toJSON` in Nix's `derived-path.cc`.
+fn built_paths(results: &Value) -> Option<Vec<&str>> {
+    let mut paths = Vec::new();
+    for result in results.as_array()? {
+        if let Some(path) = result.as_str().or(result["path"].as_str()) {
+            paths.push(path);
+            continue;
+        }
+        for output in result["outputs"].as_object()?.values() {
+            paths.push(output.as_str()?);
+        }
+    }
+    Some(paths)
+}
+
+/// `None` for an unknown shape. An input inside its parent's directory has no path of its own.
+fn input_paths(flake: &Value) -> Option<Vec<&str>> {
+    let mut paths = Vec::new();
+    for input in flake["inputs"].as_object()?.values() {
+        if let Some(path) = input.get("path") {
+            paths.push(path.as_str()?);
+        }
+        paths.extend(input_paths(input)?);
+    }
+    Some(paths)
+}
+
+fn unknown_shape(command: &'static str) -> NixError {
+    let message = "its JSON has a shape that this version does not know: upgrade attic-node, or name store paths";
+    NixError::Command(command, message.to_owned())
+}
+
 fn is_derivation(path: &StorePath) -> bool {
     path.name().ends_with(".drv")
 }
@@ -190,4 +210,28 @@ fn run(name: &'static str, command: &mut Command) -> Result<String, NixError> {
 fn run_json(name: &'static str, command: &mut Command) -> Result<Value, NixError> {
     serde_json::from_str(&run(name, command)?)
         .map_err(|error| NixError::Command(name, error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn each_known_shape_gives_its_paths_and_another_gives_none() {
+        let known = json!(["a", { "path": "b" }, { "drvPath": "x", "outputs": { "dev": "c", "out": "d" } }]);
+        assert_eq!(built_paths(&known).unwrap(), ["a", "b", "c", "d"]);
+        for unknown in [
+            json!({}),
+            json!([{ "results": [] }]),
+            json!([{ "outputs": { "out": { "path": "a" } } }]),
+        ] {
+            assert_eq!(built_paths(&unknown), None, "{unknown}");
+        }
+        let nested =
+            json!({ "inputs": { "sub": { "inputs": { "lib": { "path": "a", "inputs": {} } } } } });
+        assert_eq!(input_paths(&nested).unwrap(), ["a"]);
+        assert_eq!(input_paths(&json!({ "inputs": ["a"] })), None);
+    }
 }

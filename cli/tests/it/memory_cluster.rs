@@ -69,6 +69,7 @@ impl Cluster {
                 self.revoked
                     .push(node.parse().map_err(|_| (404, "NoSuchPeer"))?);
                 json(&RevokeReply {
+                    open_tickets: Vec::new(),
                     keys_to_rotate: vec!["main".parse().unwrap()],
                     was_admin: false,
                     tickets_withdrawn: 1,

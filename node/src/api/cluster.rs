@@ -370,6 +370,9 @@ pub struct RevokeReply {
     /// Caches that it could write, and so can still sign for.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub keys_to_rotate: Vec<CacheName>,
+    /// Ids of the open tickets with which it could join again under another id.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub open_tickets: Vec<String>,
     /// Whether it holds the cluster key.
     #[serde(default, skip_serializing_if = "is_default")]
     pub was_admin: bool,

@@ -180,6 +180,7 @@ kinds! {
     NoCluster,
     NoBucket,
     NoSuchPeer,
+    NoSuchTicket,
     InCluster,
     HoldsClusterKey,
     NotIssuer,

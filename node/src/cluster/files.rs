@@ -4,7 +4,8 @@
 //! cluster/genesis        the record that founded the cluster
 //! cluster/cluster.key    the cluster's key, 0600; only on administrators
 //! cluster/backup         that key as a finished backup, 0600; a purge keeps it
-//! cluster/invites        open invitations of this node, 0600
+//! cluster/invites        counted tickets of this node, 0600
+//! cluster/open-tickets   public keys and terms of the open tickets that it has printed, 0600
 //! cluster/owners/<id>    keys of caches this node owns, 0600
 //! cluster/readers/<id>   keys to read private caches, 0600
 //! cluster/peers          addresses under which others were reached
@@ -25,16 +26,16 @@
 //! Small files hold one line of base64 each. The certificate is written last and removed first: a
 //! crash in between leaves a node that is in no cluster.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use attic_p2p::Multiaddr;
-use attic_p2p::ids::{CacheId, ClusterId};
+use attic_p2p::ids::{CacheId, ClusterId, NodeId};
 use attic_p2p::membership::backup::Backup;
 use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::membership::genesis::{ClusterKey, Genesis};
-use attic_p2p::membership::invite::Invites;
+use attic_p2p::membership::invite::{Invites, Terms};
 use attic_p2p::private::{EpochKey, Escrowed};
 use attic_p2p::signed::Signed;
 use data_encoding::BASE64;
@@ -222,6 +223,19 @@ impl ClusterFiles {
         self.write(INVITES, &bytes, Secrecy::Secret)
     }
 
+    /// The open tickets that this node has printed. Without the list they stay valid.
+    pub(crate) fn open_tickets(&self) -> Result<BTreeMap<NodeId, Terms>> {
+        let parse = |text: &str| postcard::from_bytes(&decode(text)?).ok();
+        let tickets = self.read(OPEN_TICKETS, read_secret, parse);
+        let warning = "damaged: `ticket list` lacks the open tickets that nobody has used";
+        Ok(unless_damaged(tickets, warning)?.unwrap_or_default())
+    }
+
+    pub(crate) fn write_open_tickets(&self, tickets: &BTreeMap<NodeId, Terms>) -> Result<()> {
+        let bytes = postcard::to_stdvec(tickets).expect("plain data");
+        self.write(OPEN_TICKETS, &bytes, Secrecy::Secret)
+    }
+
     /// The seed of the key that owns a cache; `None` if another node owns it.
     pub(crate) fn owner_seed(&self, cache: &CacheId) -> Result<Option<[u8; 32]>> {
         let parse = |text: &str| decode(text)?.as_slice().try_into().ok();
@@ -380,6 +394,7 @@ const TEMPORARY: &str = "temporary";
 const GENESIS: &str = "genesis";
 const CLUSTER_KEY: &str = "cluster.key";
 const INVITES: &str = "invites";
+const OPEN_TICKETS: &str = "open-tickets";
 const OWNERS: &str = "owners";
 const READERS: &str = "readers";
 const BACKUP: &str = "backup";

@@ -85,9 +85,17 @@ async fn log_reaches(peers: &Peers, peer: NodeId, seq: u64) -> bool {
 
 /// Waits until `nodes` have this node's current log. Returns false on failure or timeout.
 pub(crate) async fn log_reaches_all(peers: &Peers, nodes: BTreeSet<NodeId>) -> bool {
+    not_reached(peers, nodes).await.is_empty()
+}
+
+/// Waits until `nodes` have this node's current log, and returns those that do not get it in time.
+pub(crate) async fn not_reached(peers: &Peers, nodes: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     let seq = peers.view.log_end();
-    let all = join_all(nodes.into_iter().map(|node| log_reaches(peers, node, seq)));
-    matches!(timeout(REACH_MAX, all).await, Ok(reached) if !reached.contains(&false))
+    let missed = join_all(nodes.into_iter().map(|node| async move {
+        let reached = timeout(REACH_MAX, log_reaches(peers, node, seq)).await;
+        (reached != Ok(true)).then_some(node)
+    }));
+    missed.await.into_iter().flatten().collect()
 }
 
 /// Maximum peers polled for the record. Each forwards it to the rest.

@@ -96,6 +96,7 @@ impl Members {
                 issuers: Vec::new(),
                 rights: BTreeMap::new(),
                 departed: BTreeSet::new(),
+                tickets: BTreeMap::new(),
             })),
             clones: Arc::new(Clones::new(identity, files.clone())),
             files,
@@ -325,6 +326,11 @@ impl Members {
             view.departed = members
                 .filter(|node| directory.left_at(*node).is_some())
                 .collect();
+            view.tickets = directory
+                .members()
+                .filter(|member| !view.departed.contains(&member.node))
+                .filter_map(|member| Some((member.node, member.open_ticket()?.key)))
+                .collect();
         });
     }
 
@@ -365,6 +371,16 @@ impl Members {
         })?
     }
 
+    /// The counted tickets that this node has printed.
+    pub(crate) fn counted_tickets(&self) -> Vec<Invite> {
+        self.invites.lock().list().cloned().collect()
+    }
+
+    /// Returns false unless it is a counted ticket of this node. Blocks on the disk.
+    pub(crate) fn withdraw_counted(&self, key: NodeId) -> Result<bool, ClusterFileError> {
+        self.change_invites(|invites| Ok(invites.revoke(key)))?
+    }
+
     /// Issues a ticket for `uses` nodes, redeemable at this node. Without `uses`, any holder can
     /// redeem it at any member. Blocks on the disk.
     pub(crate) fn invite(
@@ -375,7 +391,13 @@ impl Members {
     ) -> Result<Ticket, IssueError> {
         let cluster_key = &self.admin_key()?;
         let Some(uses) = uses else {
-            return Ok(open_ticket(cluster_key, self.genesis(), terms, addresses)?);
+            let ticket = open_ticket(cluster_key, self.genesis(), terms.clone(), addresses)?;
+            let _invites = self.invites.lock();
+            let mut printed = self.files.open_tickets()?;
+            printed.retain(|_, terms| now() <= terms.not_after);
+            printed.insert(ticket.key().id(), terms);
+            self.files.write_open_tickets(&printed)?;
+            return Ok(ticket);
         };
         let key = InviteKey::from_seed(random());
         let invite = Invite::new(key.id(), terms.clone(), uses)?;

@@ -12,10 +12,11 @@ use crate::api::cluster::{
     ClusterCreated, ClusterInit, ClusterView, InviteReply, JoinReply, JoinRequest, LeaveReply,
     LeaveRequest, PeerView, RevokeReply,
 };
+use crate::api::tickets::{TicketRevoked, TicketView};
 use crate::http::request::{Created, Reply, Shared};
 use crate::http::state::Server;
 use crate::service::peers::{own_view, views};
-use crate::service::{joining, membership, overview, tickets};
+use crate::service::{joining, membership, overview, tickets, withdrawals};
 use crate::sys::task::blocking;
 
 pub(crate) fn routes() -> Router<Arc<Server>> {
@@ -23,6 +24,8 @@ pub(crate) fn routes() -> Router<Arc<Server>> {
         .route("/cluster", get(show))
         .route("/cluster/init", post(init))
         .route("/cluster/invites", post(invite))
+        .route("/cluster/tickets", get(list_tickets))
+        .route("/cluster/tickets/revoke", post(revoke_ticket))
         .route("/cluster/join", post(join))
         .route("/cluster/leave", post(leave))
         .route("/peers", get(peers))
@@ -38,6 +41,18 @@ async fn init(server: Shared, request: Request) -> Created<ClusterCreated> {
 async fn invite(server: Shared, request: Request) -> Created<InviteReply> {
     let reply = tickets::invite(&server.services, server.json(request).await?);
     Ok((StatusCode::CREATED, Json(reply.await?)))
+}
+
+async fn list_tickets(server: Shared) -> Reply<Vec<TicketView>> {
+    let cluster = server.services.require_cluster()?;
+    Ok(Json(blocking(move || withdrawals::list(&cluster)).await?))
+}
+
+async fn revoke_ticket(server: Shared, request: Request) -> Reply<TicketRevoked> {
+    let which = server.json(request).await?;
+    Ok(Json(
+        withdrawals::withdraw(server.services.require_cluster()?, &which).await?,
+    ))
 }
 
 async fn join(server: Shared, request: Request) -> Reply<JoinReply> {

@@ -31,7 +31,9 @@ impl Kind {
             Kind::DiskFull | Kind::CapReached | Kind::QuotaReached => {
                 StatusCode::INSUFFICIENT_STORAGE
             }
-            Kind::NoCluster | Kind::NoBucket | Kind::NoSuchPeer => StatusCode::NOT_FOUND,
+            Kind::NoCluster | Kind::NoBucket | Kind::NoSuchPeer | Kind::NoSuchTicket => {
+                StatusCode::NOT_FOUND
+            }
             Kind::NotIssuer | Kind::NotAdmitted | Kind::Revoked => StatusCode::FORBIDDEN,
             Kind::TicketExpired | Kind::TicketUsedUp => StatusCode::GONE,
             Kind::NobodyReached => StatusCode::GATEWAY_TIMEOUT,

@@ -8,7 +8,6 @@ use attic_p2p::membership::Role;
 use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::membership::genesis::ClusterKey;
 use attic_p2p::membership::hello::Refusal;
-use attic_p2p::membership::revocation::Subject;
 use attic_p2p::membership::rights::MemberRights;
 use attic_p2p::membership::scopes::{Pattern, Scopes};
 use attic_p2p::membership::ticket::{Ticket, TicketKind};
@@ -137,7 +136,7 @@ pub(super) fn redeem_for(cluster: &Cluster, member: NodeId, text: &str) -> Resul
     if ticket.genesis() != &known.genesis {
         return Err(Refusal::OtherCluster);
     }
-    if known.revocations.of(Subject::Invite(invite)).is_some() {
+    if known.revocations.is_withdrawn(invite) {
         return Err(Refusal::TicketRevoked);
     }
     if known.names_admin(&member) {

@@ -1,5 +1,6 @@
 //! Maps the errors of the lower floors to failures.
 
+use attic_p2p::membership::ticket::TicketError;
 use attic_store::StoreError;
 
 use crate::api::failure::{Failure, Kind};
@@ -147,4 +148,11 @@ pub(crate) async fn try_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
     blocking(work).await
+}
+
+pub(super) fn ticket_failure(error: TicketError) -> Failure {
+    match error {
+        TicketError::Expired { .. } => Failure::new(Kind::TicketExpired, error),
+        _ => Failure::new(Kind::BadTicket, error),
+    }
 }

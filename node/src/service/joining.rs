@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use attic_p2p::identity::Identity;
 use attic_p2p::membership::hello::Refusal;
 use attic_p2p::membership::scopes::Pattern;
-use attic_p2p::membership::ticket::{Ticket, TicketError};
+use attic_p2p::membership::ticket::Ticket;
 use attic_store::CacheName;
 use tokio::time::timeout;
 
@@ -17,6 +17,7 @@ use crate::cluster::files::ClusterFiles;
 use crate::cluster::join::{JoinError, request_admission};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
+use crate::service::errors::ticket_failure;
 use crate::service::membership::start;
 use crate::sys::task::{joined, spawn};
 
@@ -214,13 +215,6 @@ fn joined_caches(services: &Services, cluster: &Cluster) -> Vec<JoinedCache> {
         }
     });
     joined.collect()
-}
-
-pub(super) fn ticket_failure(error: TicketError) -> Failure {
-    match error {
-        TicketError::Expired { .. } => Failure::new(Kind::TicketExpired, error),
-        _ => Failure::new(Kind::BadTicket, error),
-    }
 }
 
 fn join_failure(error: JoinError) -> Failure {

@@ -23,7 +23,7 @@ use crate::jobs::leave::hand_over_all;
 use crate::service::cluster::Cluster;
 use crate::service::errors::try_blocking;
 use crate::service::reactor::react;
-use crate::service::{Services, admins};
+use crate::service::{Services, admins, withdrawals};
 use crate::sys::log::chain;
 use crate::sys::random::random;
 use crate::sys::task::blocking;
@@ -163,6 +163,10 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
             .is_some_and(|it| it.scopes.may_write(&config.genesis.name))
             && orphaned.iter().all(|(other, _)| other != id)
     });
+    let open_tickets = {
+        let cluster = Arc::clone(&cluster);
+        blocking(move || withdrawals::open_to(&cluster, certified.as_ref())).await
+    };
     Ok(RevokeReply {
         tickets_withdrawn: withdrawn.map_err(Failure::internal)?,
         caches: orphaned
@@ -174,6 +178,7 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
             .map(|(id, name, _)| local_name(id, name))
             .collect(),
         was_admin,
+        open_tickets,
     })
 }
 

@@ -22,7 +22,7 @@ use crate::cluster::query::{Query, Reply, SecretText};
 use crate::service::Services;
 use crate::service::admins::{parse_scopes, require_admin, until};
 use crate::service::cluster::Cluster;
-use crate::service::joining::ticket_failure;
+use crate::service::errors::ticket_failure;
 use crate::service::membership::found;
 use crate::sys::task::blocking;
 

@@ -85,6 +85,7 @@ fn view() -> GateView {
         issuers: Vec::new(),
         rights: Default::default(),
         departed: Default::default(),
+        tickets: Default::default(),
     }
 }
 

@@ -120,6 +120,16 @@ impl Certificate {
             scopes: self.scopes.clone(),
         }
     }
+
+    /// The open ticket with which the node has issued this certificate to itself, if it has.
+    pub fn open_ticket(&self) -> Option<&Delegation> {
+        match &self.issuer {
+            Issuer::Delegate(signed) if signed.value().usage == DelegationUse::Invite => {
+                Some(signed.value())
+            }
+            Issuer::Delegate(_) | Issuer::Cluster => None,
+        }
+    }
 }
 
 impl Statement for Certificate {

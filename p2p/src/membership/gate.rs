@@ -60,6 +60,8 @@ pub struct GateView {
     pub rights: BTreeMap<NodeId, Signed<MemberRights>>,
     /// The nodes that have left.
     pub departed: BTreeSet<NodeId>,
+    /// The members whose certificate is from an open ticket, each with the key of that ticket.
+    pub tickets: BTreeMap<NodeId, NodeId>,
 }
 
 impl GateView {
@@ -78,6 +80,15 @@ impl GateView {
         let is_lasting =
             certificate.issuer == Issuer::Cluster && !self.departed.contains(&certificate.node);
         now > certificate.not_after && !is_lasting
+    }
+
+    /// Whether the certificate is from a withdrawn ticket, and its node is no member by it. The time
+    /// of issue proves nothing, as the ticket's holder chooses it.
+    fn is_of_withdrawn_ticket(&self, certificate: &Certificate) -> bool {
+        certificate.open_ticket().is_some_and(|ticket| {
+            self.revocations.is_withdrawn(ticket.key)
+                && self.tickets.get(&certificate.node) != Some(&ticket.key)
+        })
     }
 
     /// The terms of the next certificate, if one is due.
@@ -140,6 +151,9 @@ fn check_member(
     if view.revocations.concerning(certificate).is_some() {
         return Err(Refusal::Revoked);
     }
+    if view.is_of_withdrawn_ticket(certificate) {
+        return Err(Refusal::TicketRevoked);
+    }
     let not_after = certificate.not_after;
     let otherwise = if view.has_lapsed(certificate, now) {
         Err(Refusal::Expired { not_after })
@@ -191,7 +205,7 @@ fn check_join(view: &GateView, remote: NodeId, join: &Join) -> Result<Decision, 
     if view.revocations.of(Subject::Node(remote)).is_some() {
         return Err(Refusal::Revoked);
     }
-    if view.revocations.of(Subject::Invite(join.invite)).is_some() {
+    if view.revocations.is_withdrawn(join.invite) {
         return Err(Refusal::TicketRevoked);
     }
     if !view.issues {
@@ -235,6 +249,9 @@ pub fn check_reply(
     };
     if revoked(certificate) {
         return Err(Refusal::Revoked);
+    }
+    if view.is_of_withdrawn_ticket(certificate) {
+        return Err(Refusal::TicketRevoked);
     }
     match &admission.granted {
         Some(granted) if revoked(require_for_us(view, now, granted)?) => Err(Refusal::Revoked),

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::ids::NodeId;
+use crate::membership::certificate::Delegation;
 use crate::membership::refusal::Refusal;
 use crate::membership::scopes::Scopes;
 use crate::membership::time::UnixTime;
@@ -64,6 +65,17 @@ pub struct Terms {
     pub scopes: Scopes,
     /// The last second of the offer.
     pub not_after: UnixTime,
+}
+
+impl Terms {
+    /// The terms of the open ticket with this delegation.
+    pub fn of(delegation: &Delegation) -> Terms {
+        Terms {
+            role: delegation.role,
+            scopes: delegation.scopes.clone(),
+            not_after: delegation.not_after,
+        }
+    }
 }
 
 /// One counted invitation.

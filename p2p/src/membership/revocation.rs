@@ -5,7 +5,7 @@
 //!
 //! Certificates issued by a revoked ticket or issuer are also refused, because the key's holder
 //! could have backdated them. A member that joined with an open ticket survives its revocation once
-//! an issuer has renewed its certificate.
+//! an issuer has renewed its certificate. A [withdrawal](Subject::withdrawal) leaves all members in.
 //!
 //! Only a cache's owner key, held by the node that created it, can change or destroy it. If that
 //! node is revoked, it keeps the cache's signing keys and no member can destroy the cache. The
@@ -63,6 +63,16 @@ pub enum Subject {
     Invite(NodeId),
     /// A cache, on all members.
     Cache(CacheId),
+}
+
+impl Subject {
+    /// The subject that withdraws a ticket: it admits no more nodes, while those that have joined stay.
+    ///
+    /// It names a key that nobody has. Older versions thus store and forward it, and do nothing else.
+    pub fn withdrawal(ticket: NodeId) -> Subject {
+        let key = blake3::derive_key("attic-node withdrawn ticket 1", ticket.as_bytes());
+        Subject::Invite(NodeId::from_bytes(key))
+    }
 }
 
 impl Statement for Revocation {
@@ -123,6 +133,14 @@ impl Revocations {
     /// The revocation of `subject`, if any.
     pub fn of(&self, subject: Subject) -> Option<&Revocation> {
         self.signed(subject).map(Signed::value)
+    }
+
+    /// Whether the ticket with this key admits no more nodes.
+    pub fn is_withdrawn(&self, ticket: NodeId) -> bool {
+        let subjects = [Subject::Invite(ticket), Subject::withdrawal(ticket)];
+        subjects
+            .iter()
+            .any(|subject| self.by_subject.contains_key(subject))
     }
 
     /// The revocation of `subject` with its signature.

@@ -103,14 +103,7 @@ impl Ticket {
     pub fn terms(&self) -> Terms {
         match &self.kind {
             TicketKind::Counted(terms) => terms.clone(),
-            TicketKind::Open(delegation) => {
-                let delegation = delegation.value();
-                Terms {
-                    role: delegation.role,
-                    scopes: delegation.scopes.clone(),
-                    not_after: delegation.not_after,
-                }
-            }
+            TicketKind::Open(delegation) => Terms::of(delegation.value()),
         }
     }
 

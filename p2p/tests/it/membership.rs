@@ -116,6 +116,7 @@ impl Handle {
             issuers: Vec::new(),
             rights: Default::default(),
             departed: Default::default(),
+            tickets: Default::default(),
         };
         Handle(Arc::new(Mutex::new(Node {
             now: NOW,

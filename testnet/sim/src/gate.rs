@@ -49,6 +49,7 @@ impl HostGate {
             issuers: Vec::new(),
             rights: Default::default(),
             departed: Default::default(),
+            tickets: Default::default(),
         };
         let data = Arc::new(GateData {
             now: AtomicU64::new(0),

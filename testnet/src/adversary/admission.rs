@@ -33,6 +33,7 @@ impl Admission {
             issuers: Vec::new(),
             rights: Default::default(),
             departed: Default::default(),
+            tickets: Default::default(),
         };
         Admission(watch::Sender::new(Arc::new(view)))
     }

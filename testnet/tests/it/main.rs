@@ -6,6 +6,7 @@ mod contract;
 mod crash;
 mod credentials;
 mod docs;
+mod exec;
 mod first_hours;
 mod fixtures;
 mod gc;

@@ -226,21 +226,3 @@ fn a_watcher_reports_liveness_and_backlog() {
     assert_eq!(narinfo_status(&node, &path), 200);
     watch.terminate().succeeds();
 }
-
-/// Without a daemon, Nix runs in the command's process, and takes a hook from it.
-#[test]
-fn exec_pushes_the_builds_of_a_command_and_exits_with_its_code() {
-    let node = TestNode::start();
-    let name = format!("exec-{}", unix_time().as_nanos());
-    let expression = format!(
-        r#"derivation {{ name = "{name}"; system = builtins.currentSystem; builder = "/bin/sh"; args = [ "-c" "echo > $out" ]; }}"#
-    );
-    let script = r#"nix-build --no-out-link --no-substitute --option sandbox false --option build-users-group "" -E "$0"; exit 7"#;
-    let ran = node
-        .run(&["exec", "main", "--", "sh", "-c", script, &expression])
-        .exits_with(7);
-    node.read_whole(ran.stdout.trim());
-    node.run(&["exec", "nowhere", "--", "echo", "ran"])
-        .exits_with(1)
-        .prints("nowhere");
-}

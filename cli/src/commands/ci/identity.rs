@@ -3,15 +3,43 @@
 use std::env;
 use std::time::Duration;
 
+use attic_node_core::pasted;
 use attic_node_core::sys::tls::client_config;
 use reqwest::Url;
 use serde::Deserialize;
 
+use crate::args::GlobalArgs;
+use crate::context::Context;
 use crate::exit::{CliError, Result};
+use crate::files::{self, Readers};
 use crate::format::chain;
+use crate::ui::Ui;
+use crate::unattended::job::Job;
+
+/// Exchanges the job's identity for a token of the node, if the job has no other.
+pub(super) async fn renew_token(ui: &Ui, job: &Job) -> Result<()> {
+    let Some(audience) = &job.audience else {
+        return Ok(());
+    };
+    let identity = pasted::token(&identity_token(audience).await?);
+    let anonymous = GlobalArgs {
+        token_file: None,
+        ..job.global_args()
+    };
+    let client = Context::new(&anonymous, ui.clone())
+        .ignoring_token_variable()
+        .client()?;
+    save_token(job, &client.exchange_token(identity).await?.token)
+}
+
+pub(super) fn save_token(job: &Job, token: &str) -> Result<()> {
+    let file = job.token_file();
+    files::write_secret(&file, token.as_bytes(), Readers::Owner)
+        .map_err(CliError::file("write", &file))
+}
 
 /// GitLab and others put the token into a variable. GitHub names a URL that issues it.
-pub(super) async fn identity_token(audience: &str) -> Result<String> {
+async fn identity_token(audience: &str) -> Result<String> {
     let variable = |name| env::var(name).ok().filter(|it| !it.is_empty());
     if let Some(token) = variable("ATTIC_NODE_ID_TOKEN") {
         return Ok(token);

@@ -47,6 +47,12 @@ impl Wanted {
             Some(output) => store.build(output, self.dry_run)?,
             None => store.find(argument)?,
         };
+        if paths.is_empty() {
+            return Err(NixError::NotInStore(
+                "Nix names no path for it".to_owned(),
+                None,
+            ));
+        }
         if self.build_closure {
             let derivations = match flake {
                 Some(output) => store.derivations_of_output(output)?,

@@ -29,7 +29,7 @@ pub(super) fn write(context: &Context, args: &QueueHookArgs) -> Result<()> {
         )));
     }
     let program = program()?;
-    let script = script(&program, &dir, None);
+    let script = script(&program, &dir);
     if args.file.as_os_str() == "-" {
         return ui.text(&script);
     }

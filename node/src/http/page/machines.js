@@ -5,7 +5,7 @@ import { announce, button, card, dangerous, field, form, h, live, modal, note, p
 import { bytes, date } from "./words.js";
 
 /** @type {Record<string, string>} */
-const TONES = { connected: "good", away: "notice", left: "notice", banned: "error" };
+const TONES = { connected: "good", away: "notice", banned: "error" };
 
 /** @param {string} text @param {Child[]} details */
 const withDetails = (text, ...details) => h("div", {}, text, ...details.map((it) => it && h("div", { class: "soft" }, it)));
@@ -48,9 +48,10 @@ function members() {
   const advice = h("div", { role: "status" });
   /** @param {Peer} peer */
   const revoke = async (peer) => {
-    const { caches = [], keys_to_rotate = [], was_admin } = await call("POST peers/*/revoke", [peer.node], {});
+    const { caches = [], keys_to_rotate = [], open_tickets = [], was_admin } = await call("POST peers/*/revoke", [peer.node], {});
     update(advice,
       was_admin && prose("It was an administrator. If somebody else may read its disk, run `attic-node cluster refound`."),
+      ...open_tickets.map((id) => prose(`An open ticket lets it in again. Withdraw it: \`attic-node ticket revoke ${id}\``)),
       rotations(keys_to_rotate),
       caches.length > 0 && prose(`It made these caches, which only new ones can replace: ${caches.join(", ")}.`));
     await list.reload();
@@ -75,7 +76,7 @@ function members() {
         !peer.admin && `reads ${caches(peer.read)}`, !peer.admin && `writes ${caches(peer.write)}`),
       Traffic: !peer.is_self && withDetails("", `${bytes(peer.sent_bytes)} sent`, `${bytes(peer.received_bytes)} received`),
       ...(mayChange && {
-        Actions: !peer.is_self && peer.state !== "left" && h("div", { class: "row" },
+        Actions: !peer.is_self && h("div", { class: "row" },
           button("Rights", () => editRights(known.get(peer.node) ?? peer, changed), { "aria-label": `Rights of ${name}` }),
           dangerous("Revoke", name, "It is shut out of the cluster, and needs a new ticket to return.", () => revoke(peer))),
       }),
@@ -87,10 +88,13 @@ function members() {
     const peers = await call("GET peers?all=true");
     for (const peer of peers) known.set(peer.node, peer);
     const mayChange = peers.some((peer) => peer.is_self && peer.admin);
+    const present = peers.filter((peer) => peer.state !== "left");
+    const left = peers.length - present.length;
     return [
-      peers.length > 0 && table(peers.map((peer) => row(peer, mayChange)), ""),
-      peers.length < 2 && note("This is the only machine."),
-      peers.length > 1 && !mayChange && note("Only an administrator can invite, revoke and change rights."),
+      present.length > 0 && table(present.map((peer) => row(peer, mayChange)), ""),
+      left > 0 && note(`${left} ${left === 1 ? "machine has" : "machines have"} left lately.`),
+      present.length < 2 && note("This is the only machine."),
+      present.length > 1 && !mayChange && note("Only an administrator can invite, revoke and change rights."),
     ];
   });
   return card("Members", list, advice);

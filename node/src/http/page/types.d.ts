@@ -94,7 +94,7 @@ interface Answers {
   "PUT peers/*/admin": RightsReply;
   "DELETE peers/*/admin": RightsReply;
   "PATCH peers/*/rights": RightsReply;
-  "POST peers/*/revoke": { caches?: string[]; keys_to_rotate?: string[]; was_admin?: boolean };
+  "POST peers/*/revoke": { caches?: string[]; keys_to_rotate?: string[]; open_tickets?: string[]; was_admin?: boolean };
   "POST cluster/invites": { ticket: string };
   "GET tokens": Token[];
   "POST tokens": { token: string };

@@ -119,3 +119,78 @@ fn a_ticket_does_not_stay_in_the_process_list() {
     cluster[1].thaw();
     join.wait().succeeds();
 }
+
+#[test]
+fn a_withdrawn_ticket_admits_nobody_at_any_member_and_its_members_stay() {
+    let mut cluster = Cluster::new(4);
+    let open = cluster.invite(0, &["--open"]);
+    let counted = cluster.invite(0, &["--uses", "2"]);
+    for node in [1, 2] {
+        cluster.join(node, &open).succeeds();
+    }
+    cluster.wait_connected(&[0, 1, 2]);
+    until("the members' records", || {
+        cluster.peers(0).iter().all(|peer| !peer.read.is_empty())
+    });
+    let listed = cluster[0].run_ok(&["ticket", "list", "--json"]);
+    assert!(!listed.stdout.contains(&open), "{listed}");
+    let listed = listed.json();
+    let tickets = listed.as_array().unwrap();
+    assert_eq!(tickets.len(), 2);
+    let of_open = tickets.iter().find(|ticket| ticket["uses_left"].is_null());
+    let id = of_open.unwrap()["id"].as_str().unwrap();
+
+    let away = cluster[2].id();
+    cluster[2].stop();
+    let withdrawn = cluster[0].run_ok(&["ticket", "revoke", id, "--no-confirm"]);
+    assert_eq!(
+        withdrawn.stderr.matches("warning").count(),
+        1,
+        "{withdrawn}"
+    );
+    withdrawn.prints(&format!("{away}) is away"));
+    cluster[0].run_ok(&["ticket", "revoke", &counted, "--no-confirm"]);
+    cluster.join(3, &counted).exits_with(1).prints("withdrawn");
+    cluster
+        .join(3, &open)
+        .exits_with(1)
+        .prints("ticket is revoked");
+
+    cluster[1].crash_and_restart();
+    cluster[2].start_again();
+    cluster.wait_connected(&[0, 1, 2]);
+    // This ticket names all members.
+    let second = cluster.invite(0, &["--open"]);
+    until("the member to be back", || {
+        let again = cluster[0].run_ok(&["ticket", "revoke", &second, "--no-confirm"]);
+        !again.stderr.contains("warning")
+    });
+    cluster[0].stop();
+    cluster
+        .join(3, &second)
+        .exits_with(1)
+        .prints("ticket is revoked");
+}
+
+#[test]
+fn revoke_names_the_open_ticket_and_peers_counts_those_who_left() {
+    let cluster = Cluster::new(3);
+    let open = cluster.invite(0, &["--open"]);
+    for node in [1, 2] {
+        cluster.join(node, &open).succeeds();
+    }
+    let [revoked, left] = [1, 2].map(|node| cluster[node].id());
+    cluster[2].run_ok(&["leave", "--no-confirm"]);
+    until("the departure", || {
+        cluster[0].run_ok(&["peers"]).stdout.contains("1 node left")
+    });
+    assert!(!cluster[0].run_ok(&["peers"]).stdout.contains(&left));
+    cluster[0].run_ok(&["peers", "--json"]).prints(&left);
+    until("the member's record", || {
+        cluster.peers(0).iter().all(|peer| !peer.read.is_empty())
+    });
+    let id = cluster[0].cli().json(&["ticket", "list"])[0]["id"].clone();
+    cluster[0]
+        .run_ok(&["revoke", &revoked, "--no-confirm"])
+        .prints(&format!("ticket revoke {}", id.as_str().unwrap()));
+}

@@ -19,6 +19,7 @@ mod ci;
 mod doctor;
 mod generated;
 mod install;
+mod jobs;
 mod offline;
 mod one_owner;
 mod packages;

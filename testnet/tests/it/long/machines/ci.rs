@@ -1,4 +1,4 @@
-//! The GitHub Action and the recipe for GitLab, on a fresh machine.
+//! The GitHub Action, on a fresh machine.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -17,13 +17,18 @@ use testnet::program::{self, Outcome, until};
 use testnet::sys::{temp_dir, unix_time};
 
 use super::{Lab, build, derivation, printed};
-use crate::docs::{example, repository};
+use crate::docs::repository;
 
 /// Runs the action's script as GitHub's runner does. The machine has no Node.js, so the script runs
 /// outside, and its program inside.
-fn run_action(lab: &Lab, runner: &Machine, variables: &[(&str, &str)]) -> Outcome {
+pub(super) fn run_action(
+    lab: &Lab,
+    runner: &Machine,
+    user: &str,
+    variables: &[(&str, &str)],
+) -> Outcome {
     let [program, state] = ["program", "state"].map(|name| lab.files.path().join(name));
-    let inside = runner.command("root", r#"set -a; . /mnt/variables; attic-node "$@""#);
+    let inside = runner.command(user, r#"set -a; . /mnt/variables; attic-node "$@""#);
     let words = String::from_iter(
         inside
             .get_args()
@@ -35,7 +40,7 @@ fn run_action(lab: &Lab, runner: &Machine, variables: &[(&str, &str)]) -> Outcom
     fs::write(&program, script).unwrap();
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
     let mut node = Command::new("node");
-    node.arg(repository("cli/packaging/action/index.js"))
+    node.arg(repository("cli/packaging/action/index.cjs"))
         .env("INPUT_PROGRAM", program)
         .env("GITHUB_STATE", &state);
     let saved = fs::read_to_string(&state).unwrap_or_default();
@@ -125,12 +130,11 @@ fn jobs_push_what_they_build(machine: fn(&mut Lab) -> Machine) {
         ("main", &[("INPUT_TICKET", &*ticket)][..]),
         ("team", &with_identity),
     ] {
-        run_action(&lab, &runner, variables).succeeds();
+        run_action(&lab, &runner, "root", variables).succeeds();
         let early = build(&runner, &format!("early-{cache}"));
         until("a push during the job", || has(cache, "early"));
-        runner.root_ok(&format!(
-            "rm /home/alice/result; nix-store --delete {early}"
-        ));
+        let delete = format!("rm -f /home/alice/result; nix-store --delete {early}");
+        until("its root to go", || runner.root(&delete).status.success());
         runner
             .user(&format!("nix-store --realise {early}"))
             .succeeds();
@@ -144,7 +148,7 @@ fn jobs_push_what_they_build(machine: fn(&mut Lab) -> Machine) {
                 derivation("broken", "exit 1 ${half}")
             ))
             .fails();
-        run_action(&lab, &runner, variables).succeeds();
+        run_action(&lab, &runner, "root", variables).succeeds();
         let nix = NixClient::empty()
             .on_host_of(&office)
             .substituter(&format!("http://127.0.0.1:7745/{cache}"));
@@ -157,21 +161,39 @@ fn jobs_push_what_they_build(machine: fn(&mut Lab) -> Machine) {
     run_action(
         &lab,
         &runner,
+        "root",
         &[("INPUT_TICKET", &ticket), ("INPUT_CACHE", "team")],
     )
     .exits_with(1);
     assert_eq!(untouched(), before);
+}
 
-    let token = office.issue_token("ci", &["--pull", "main", "--push", "main"]);
-    let recipe = example("build-machines.md", "GitLab CI and others");
-    let steps = String::from_iter(
-        recipe
-            .lines()
-            .filter_map(|line| Some(line.split_once("script: ")?.1.to_owned() + "\n")),
-    );
-    let project = derivation("of-gitlab", "echo > $out");
-    runner.root_ok(&format!("export ATTIC_NODE_TOKEN={token} ATTIC_NODE_ENDPOINT={endpoint}; echo '{project}' > default.nix\n{steps}"));
-    assert!(has("main", "of-gitlab"));
+#[test]
+fn the_action_allows_a_job_without_rights_only_for_a_pull_request_from_a_fork() {
+    let dir = temp_dir();
+    let event = dir.path().join("event.json");
+    for (name, head, is_allowed) in [
+        ("pull_request", "fork/app", true),
+        ("pull_request", "acme/app", false),
+        ("pull_request_target", "fork/app", false),
+        ("push", "fork/app", false),
+    ] {
+        let repository_of = |name| json!({ "repo": { "full_name": name } });
+        let request = json!({ "pull_request": { "head": repository_of(head), "base": repository_of("acme/app") } });
+        fs::write(&event, request.to_string()).unwrap();
+        let mut node = Command::new("node");
+        node.arg(repository("cli/packaging/action/index.cjs"))
+            .env("INPUT_PROGRAM", "echo")
+            .env("GITHUB_STATE", dir.path().join("state"))
+            .env("GITHUB_EVENT_NAME", name)
+            .env("GITHUB_EVENT_PATH", &event);
+        let called = printed(program::run(&mut node));
+        assert_eq!(
+            called.contains("--allow-read-only"),
+            is_allowed,
+            "{name} of {head}"
+        );
+    }
 }
 
 #[test]

@@ -48,7 +48,9 @@ fn await_key(machine: &Machine, key: &str) {
 fn a_machine_of_the_module_joins_pushes_and_follows_a_rotation_that_it_missed() {
     let mut lab = Lab::new();
     let debian = lab.machine();
-    debian.root_ok("attic-node install; attic-node cluster init; attic-node cache create team --private");
+    debian.root_ok(
+        "attic-node install; attic-node cluster init; attic-node cache create team --private",
+    );
     let ticket = printed(debian.root("attic-node invite --write main --read '*' --read team"));
     let mut nixos = like_nixos(&mut lab, &ticket);
     await_key(&nixos, &printed(debian.root("attic-node key show main")));

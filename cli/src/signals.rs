@@ -1,11 +1,13 @@
-//! SIGINT and SIGTERM.
+//! The signals that ask a command to stop.
+
+use std::fs;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::exit::{CliError, Result};
 
 /// Runs `work`, and fails if a signal arrives first.
-pub(super) async fn interruptible(work: impl Future<Output = Result<()>>) -> Result<()> {
+pub(crate) async fn interruptible(work: impl Future<Output = Result<()>>) -> Result<()> {
     let mut signals = Signals::new();
     tokio::select! {
         ended = work => ended,
@@ -13,18 +15,18 @@ pub(super) async fn interruptible(work: impl Future<Output = Result<()>>) -> Res
     }
 }
 
-pub(super) struct Signals(Option<(Signal, Signal)>);
+pub(crate) struct Signals(Option<(Signal, Signal)>);
 
 impl Signals {
     /// Installs the handlers. If that fails, the default action terminates the process.
-    pub(super) fn new() -> Signals {
+    pub(crate) fn new() -> Signals {
         let interrupt = signal(SignalKind::interrupt());
         let terminate = signal(SignalKind::terminate());
         Signals(interrupt.ok().zip(terminate.ok()))
     }
 
     /// Runs endless `work`, for which a signal is the normal end.
-    pub(super) async fn stop(mut self, work: impl Future<Output = Result<()>>) -> Result<()> {
+    pub(crate) async fn stop(mut self, work: impl Future<Output = Result<()>>) -> Result<()> {
         tokio::select! {
             failed = work => failed,
             () = self.next() => Ok(()),
@@ -32,11 +34,11 @@ impl Signals {
     }
 
     /// Waits for the next signal. Cancel safe.
-    pub(super) async fn next(&mut self) {
+    pub(crate) async fn next(&mut self) {
         self.next_kind().await;
     }
 
-    pub(super) async fn next_kind(&mut self) -> SignalKind {
+    pub(crate) async fn next_kind(&mut self) -> SignalKind {
         match &mut self.0 {
             Some((interrupt, terminate)) => tokio::select! {
                 _ = interrupt.recv() => SignalKind::interrupt(),
@@ -45,4 +47,18 @@ impl Signals {
             None => std::future::pending().await,
         }
     }
+}
+
+/// A handler for SIGHUP, unless that signal may be ignored, as below `nohup`. With a handler, children
+/// would not inherit that.
+pub(crate) fn hangups() -> Option<Signal> {
+    let status = fs::read_to_string("/proc/self/status").ok()?;
+    let ignored = status
+        .lines()
+        .find_map(|line| line.strip_prefix("SigIgn:"))?;
+    // The lowest bit of the mask stands for signal 1.
+    if u64::from_str_radix(ignored.trim(), 16).ok()? & 1 != 0 {
+        return None;
+    }
+    signal(SignalKind::hangup()).ok()
 }

@@ -12,6 +12,7 @@ use tokio::task::spawn_blocking;
 
 use crate::args::flags::SendArgs;
 use crate::backlog::{Backlog, Batch, pause};
+use crate::claims::Claims;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, chain, count};
@@ -23,14 +24,14 @@ use crate::ui::progress::{Bars, JsonLines};
 use crate::ui::{Ui, unix_now};
 
 impl SendArgs {
-    pub(super) fn local_store(&self) -> Result<LocalStore> {
+    pub(crate) fn local_store(&self) -> Result<LocalStore> {
         match &self.store {
             Some(store) => Ok(LocalStore::named(store)?),
             None => Ok(LocalStore::system()),
         }
     }
 
-    pub(super) fn extent(&self) -> Extent {
+    pub(crate) fn extent(&self) -> Extent {
         if self.no_closure {
             Extent::Paths
         } else {
@@ -38,7 +39,7 @@ impl SendArgs {
         }
     }
 
-    pub(super) fn options(&self, store: &LocalStore) -> Options {
+    pub(crate) fn options(&self, store: &LocalStore) -> Options {
         Options {
             jobs: self.jobs,
             compress_threads: self.compress_threads,
@@ -49,7 +50,7 @@ impl SendArgs {
 }
 
 /// Bars leave failures out if the caller `lists_failures` at the end.
-pub(super) fn observer(ui: &Ui, json: bool, lists_failures: bool) -> Arc<dyn Observer> {
+pub(crate) fn observer(ui: &Ui, json: bool, lists_failures: bool) -> Arc<dyn Observer> {
     if json {
         Arc::new(JsonLines(ui.clone()))
     } else {
@@ -58,7 +59,7 @@ pub(super) fn observer(ui: &Ui, json: bool, lists_failures: bool) -> Arc<dyn Obs
 }
 
 /// Prints one line of a dry run.
-pub(super) fn explain_path(
+pub(crate) fn explain_path(
     ui: &Ui,
     json: bool,
     info: &PathInfo,
@@ -75,7 +76,7 @@ pub(super) fn explain_path(
     ui.data(format_args!("{status} {} ({size}): {reason}", info.path))
 }
 
-pub(super) fn report_skipped(observer: &dyn Observer, plan: &[Planned]) {
+pub(crate) fn report_skipped(observer: &dyn Observer, plan: &[Planned]) {
     for Planned { path, verdict } in plan {
         match verdict {
             Verdict::Cached => observer.event(&Event::Cached(&path.info)),
@@ -86,7 +87,7 @@ pub(super) fn report_skipped(observer: &dyn Observer, plan: &[Planned]) {
 }
 
 /// Reports and returns the paths too large for the node, with reasons.
-pub(super) fn report_too_large(to: &dyn Observer, plan: &[Planned]) -> Vec<(StorePath, String)> {
+pub(crate) fn report_too_large(to: &dyn Observer, plan: &[Planned]) -> Vec<(StorePath, String)> {
     let failure = |Planned { path, verdict }: &Planned| {
         let most = match verdict {
             Verdict::TooLarge { nar_size_max } => {
@@ -106,7 +107,7 @@ pub(super) fn report_too_large(to: &dyn Observer, plan: &[Planned]) -> Vec<(Stor
 }
 
 /// A hint about paths skipped because an upstream cache signed them; `None` if no path was.
-pub(super) fn left_out(plan: &[Planned]) -> Option<String> {
+pub(crate) fn left_out(plan: &[Planned]) -> Option<String> {
     let key = |planned: &Planned| match &planned.verdict {
         Verdict::Upstream { key } => Some(key.clone()),
         _ => None,
@@ -124,7 +125,7 @@ pub(super) fn left_out(plan: &[Planned]) -> Option<String> {
 }
 
 /// Checks that the node would accept a push to the cache.
-pub(super) async fn check_cache(context: &Context, cache: &CacheName) -> Result<()> {
+pub(crate) async fn check_cache(context: &Context, cache: &CacheName) -> Result<()> {
     let (args, observer) = (SendArgs::default(), observer(&context.ui, false, false));
     BatchPusher::new(context, cache, &args, observer)?
         .check_cache()
@@ -133,14 +134,16 @@ pub(super) async fn check_cache(context: &Context, cache: &CacheName) -> Result<
 
 /// Pushes batches sequentially. Resolves the node's address for every batch, and halves a failing
 /// batch to isolate the offending path.
-pub(super) struct BatchPusher<'a> {
+pub(crate) struct BatchPusher<'a> {
     context: &'a Context,
     cache: &'a CacheName,
     args: &'a SendArgs,
-    pub(super) store: LocalStore,
+    pub(crate) store: LocalStore,
     observer: Arc<dyn Observer>,
+    /// Paths among these count as done, and are not pushed.
+    pub(crate) claims: Option<Claims>,
     /// Size limit of the next batch.
-    pub(super) batch_max: usize,
+    pub(crate) batch_max: usize,
     /// Consecutive attempts that pushed nothing.
     failures: u32,
     last_warning: Option<String>,
@@ -148,7 +151,7 @@ pub(super) struct BatchPusher<'a> {
     hinted_left_out: bool,
 }
 
-pub(super) enum Outcome {
+pub(crate) enum Outcome {
     /// The batch was pushed, except for the listed paths.
     Pushed {
         /// Failed paths with reasons, including references of the batch.
@@ -163,7 +166,7 @@ pub(super) enum Outcome {
 }
 
 impl<'a> BatchPusher<'a> {
-    pub(super) fn new(
+    pub(crate) fn new(
         context: &'a Context,
         cache: &'a CacheName,
         args: &'a SendArgs,
@@ -175,6 +178,7 @@ impl<'a> BatchPusher<'a> {
             args,
             store: args.local_store()?,
             observer,
+            claims: None,
             batch_max: BATCH_MAX,
             failures: 0,
             last_warning: None,
@@ -183,7 +187,7 @@ impl<'a> BatchPusher<'a> {
     }
 
     /// Delay before the next batch.
-    pub(super) fn pause(&self) -> Duration {
+    pub(crate) fn pause(&self) -> Duration {
         match self.failures {
             0 => Duration::ZERO,
             failures => Duration::from_secs(pause(failures)).min(PAUSE_MAX),
@@ -191,13 +195,21 @@ impl<'a> BatchPusher<'a> {
     }
 
     /// Checks that the node would accept a push to the cache.
-    pub(super) async fn check_cache(&self) -> Result<()> {
+    pub(crate) async fn check_cache(&self) -> Result<()> {
         let nothing = Closure::new(self.store.store_dir.clone(), Vec::new());
         self.plan(nothing, true).await.map(drop)
     }
 
+    /// Whether the cache has this path. False if the node does not say.
+    pub(crate) async fn is_cached(&self, path: &StorePath) -> bool {
+        match self.context.client() {
+            Ok(client) => client.narinfo(self.cache, path.hash()).await.is_ok(),
+            Err(_) => false,
+        }
+    }
+
     /// Like `check_cache`, but only warns if the node is unavailable.
-    pub(super) async fn check_cache_or_warn(&mut self) -> Result<()> {
+    pub(crate) async fn check_cache_or_warn(&mut self) -> Result<()> {
         match self.check_cache().await {
             Err(error) if is_unavailable(&error) => {
                 self.warn_once(&error);
@@ -209,7 +221,7 @@ impl<'a> BatchPusher<'a> {
 
     /// Pushes a batch. Dropping the future cancels the push; the node keeps uploaded data for a
     /// while.
-    pub(super) async fn push(&mut self, batch: &Batch) -> Outcome {
+    pub(crate) async fn push(&mut self, batch: &Batch) -> Outcome {
         let error = match self.try_push(batch).await {
             Ok(pushed) => {
                 self.batch_max = BATCH_MAX;
@@ -239,13 +251,13 @@ impl<'a> BatchPusher<'a> {
     }
 
     /// Backs off before the next batch and prints the error.
-    pub(super) fn back_off(&mut self, error: &CliError) {
+    pub(crate) fn back_off(&mut self, error: &CliError) {
         self.failures = self.failures.saturating_add(1);
         self.warn_once(error);
     }
 
     /// Records the outcome of `batch` in the `backlog` it was taken from.
-    pub(super) fn settle(&mut self, backlog: &mut Backlog, batch: Batch, outcome: Outcome) {
+    pub(crate) fn settle(&mut self, backlog: &mut Backlog, batch: Batch, outcome: Outcome) {
         match outcome {
             Outcome::Pushed { failed, .. } => {
                 for (path, reason) in backlog.settle(batch, failed, unix_now()) {
@@ -264,7 +276,11 @@ impl<'a> BatchPusher<'a> {
     }
 
     async fn try_push(&mut self, batch: &Batch) -> Result<Outcome> {
-        let paths: BTreeSet<StorePath> = batch.keys().cloned().collect();
+        let mut paths: BTreeSet<StorePath> = batch.keys().cloned().collect();
+        if let Some(claims) = &self.claims {
+            claims.await_latest().await;
+            paths.retain(|path| !claims.contains(path));
+        }
         let (store, extent) = (self.store.clone(), self.args.extent());
         let mut closure = spawn_blocking(move || store.query(&paths, extent)).await??;
         let gone = std::mem::take(&mut closure.invalid);

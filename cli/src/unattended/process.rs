@@ -3,6 +3,7 @@
 use std::env;
 use std::ffi::OsStr;
 use std::fs::{self, File};
+use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -17,12 +18,22 @@ use crate::files::is_locked;
 
 /// Has the files `.pid` and `.log` at this path. The process holds a lock on its log, so an id that
 /// was given out again is never signalled.
-pub(super) struct Background(pub(super) &'static str);
+pub(crate) struct Background(pub(super) PathBuf);
 
 impl Background {
-    pub(super) fn start(&self, global: &GlobalArgs, words: &[&str]) -> Result<()> {
+    pub(crate) fn start(
+        &self,
+        global: &GlobalArgs,
+        words: &[&str],
+        variables: &[(&str, &OsStr)],
+    ) -> Result<()> {
         let spawn = || {
-            let log = File::create(self.file("log"))?;
+            let mut options = File::options();
+            let log = options
+                .create(true)
+                .append(true)
+                .mode(0o600)
+                .open(self.file("log"))?;
             log.try_lock()?;
             let mut command = Command::new(env::current_exe()?);
             command.args(words);
@@ -33,9 +44,9 @@ impl Background {
             command
                 .env_remove("RUNNER_TRACKING_ID")
                 .env_remove("ATTIC_NODE_TICKET")
+                .env_remove("ATTIC_NODE_TOKEN")
                 .env_remove("ATTIC_NODE_ENDPOINT");
-            // The machine may have a node of its own.
-            command.env("ATTIC_NODE_MESH_LISTEN", "[::]:0");
+            command.envs(variables.iter().copied()).current_dir("/");
             let child = command
                 .stdin(Stdio::null())
                 .stdout(Stdio::null())
@@ -44,18 +55,18 @@ impl Background {
                 .spawn()?;
             fs::write(self.file("pid"), child.id().to_string())
         };
-        spawn().map_err(CliError::file("start", self.0))
+        spawn().map_err(CliError::file("start", &self.0))
     }
 
-    pub(super) fn is_running(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         is_locked(&self.file("log"))
     }
 
-    pub(super) fn log(&self) -> String {
+    pub(crate) fn log(&self) -> String {
         fs::read_to_string(self.file("log")).unwrap_or_default()
     }
 
-    pub(super) async fn stop(&self) {
+    pub(crate) async fn stop(&self) {
         let pid = fs::read_to_string(self.file("pid")).ok();
         let Some(pid) = pid.and_then(|pid| Pid::from_raw(pid.parse().ok()?)) else {
             return;
@@ -66,13 +77,13 @@ impl Background {
                 let _ = kill_process(pid, signal);
             }
             while self.is_running() && sent.elapsed() < STOP_MAX {
-                sleep(Duration::from_millis(20)).await;
+                sleep(Duration::from_millis(10)).await;
             }
         }
     }
 
     fn file(&self, extension: &str) -> PathBuf {
-        Path::new(self.0).with_extension(extension)
+        self.0.with_extension(extension)
     }
 }
 

@@ -1,0 +1,60 @@
+// Runs `attic-node ci start` as the action's step, and `ci finish` after the job.
+// The file's name keeps it a CommonJS module in a repository of "type": "module".
+
+const { spawnSync } = require("node:child_process");
+const { accessSync, appendFileSync, constants, readFileSync } = require("node:fs");
+
+/** The variables that the program and Nix read. */
+const NEEDED = /^(ATTIC_NODE_\w+|ACTIONS_ID_TOKEN_REQUEST_\w+|GITHUB_(RUN_ID|RUN_ATTEMPT|JOB)|RUNNER_(NAME|TEMP)|NIX_\w+|SSL_CERT_\w+|(https?|all|no)_proxy)$/i;
+
+/** @param {string} name */
+const input = (name) => (process.env[`INPUT_${name.toUpperCase()}`] ?? "").trim();
+
+/** Root and the owner of a single-user Nix need no sudo. */
+function ownsNix() {
+  try {
+    accessSync("/nix/var/nix", constants.W_OK);
+    return true;
+  } catch {
+    return process.getuid?.() === 0;
+  }
+}
+
+/** Such a job gets no secrets. One for `pull_request_target` does. */
+function isForFork() {
+  const { GITHUB_EVENT_NAME: name = "", GITHUB_EVENT_PATH: file } = process.env;
+  if (!file || !name.startsWith("pull_request") || name === "pull_request_target") return false;
+  const { head, base } = JSON.parse(readFileSync(file, "utf8")).pull_request ?? {};
+  return head?.repo?.full_name !== base?.repo?.full_name;
+}
+
+/**
+ * Secrets go through the environment, where other users cannot see them.
+ * @param {string[]} args
+ * @returns {number} the program's exit code
+ */
+function run(args) {
+  const given = ["ticket", "endpoint", "token"].filter(input).map((name) => [`ATTIC_NODE_${name.toUpperCase()}`, input(name)]);
+  const env = { ...process.env, ...Object.fromEntries(given) };
+  // sudo-rs keeps only variables that are named. Any sudo would replace PATH, on which both programs lie.
+  const names = Object.keys(env).filter((name) => NEEDED.test(name));
+  const preserve = names.length > 0 ? [`--preserve-env=${names.join(",")}`] : [];
+  const sudo = ownsNix() ? [] : ["sudo", "--non-interactive", ...preserve, "env", `PATH=${env.PATH}`, "HOME=/root"];
+  const [program, ...words] = [...sudo, input("program") || "attic-node", "ci", ...args];
+  const { status, error } = spawnSync(program, words, { env, stdio: "inherit" });
+  if (error) console.log(`::error::cannot run ${program}: ${error.message}`);
+  return status ?? 1;
+}
+
+if (process.env.STATE_phase === undefined) {
+  /** @param {string} phase */
+  const save = (phase) => appendFileSync(process.env.GITHUB_STATE ?? "", `phase=${phase}\n`);
+  save("started");
+  const options = input("audience") ? [`--audience=${input("audience")}`] : [];
+  if (isForFork()) options.push("--allow-read-only");
+  process.exitCode = run(["start", ...options, "--", input("cache") || "main"]);
+  // A start that fails cleans up itself.
+  if (process.exitCode !== 0) save("failed");
+} else if (process.env.STATE_phase === "started") {
+  process.exitCode = run(["finish"]);
+}

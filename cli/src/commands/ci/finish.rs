@@ -1,0 +1,209 @@
+//! `ci finish`, and the other ends of a job.
+
+use std::time::{Duration, Instant};
+
+use tokio::time::{sleep, timeout};
+
+use super::{identity, settings};
+use crate::args::Expiry;
+use crate::args::flags::SendArgs;
+use crate::client::Client;
+use crate::commands::leave;
+use crate::exit::{CliError, Result};
+use crate::format::{chain, count};
+use crate::nix::LocalStore;
+use crate::sending::{BatchPusher, observer};
+use crate::signals::interruptible;
+use crate::ui::Ui;
+use crate::unattended::job::{Job, JobDir};
+use crate::unattended::runner::Identity;
+
+pub(super) async fn run(ui: &Ui, dir: &JobDir, limit: Expiry) -> Result<()> {
+    let identity = Identity::find();
+    let job = match dir.job()? {
+        Some(job) if identity.may_finish(&job.identity) => job,
+        other => return explain_no_job(ui, dir, &identity, other.is_some()),
+    };
+    let Some(_owner) = job.run().own() else {
+        return Err(CliError::Incomplete(
+            "another `ci` command is at work on this job".to_owned(),
+        ));
+    };
+    let deadline = Instant::now() + Duration::from_secs(limit.seconds());
+    job.pusher().stop().await;
+    let mut pushed = Ok(0);
+    if !job.is_read_only {
+        pushed = push_rest(ui, &job, deadline).await;
+    }
+    // Nix stops asking the node before the node stops answering.
+    let restored = settings::remove(ui, &job);
+    let left = hand_over(ui, &job, deadline).await;
+    let pushed = pushed.and_then(|paths| left.map(|()| paths));
+    let failure = pushed.as_ref().err().map(|error| chain(error));
+    dir.set_failure(&job.identity, failure.as_deref())?;
+    // The record stays, so that the next command tries again.
+    restored?;
+    delete(&job).await?;
+    match pushed? {
+        0 if job.is_read_only => {}
+        0 => ui.note("🤷 Nothing was built."),
+        paths => ui.note(format_args!(
+            "✅ All done! ({} built)",
+            count(paths, "path")
+        )),
+    }
+    Ok(())
+}
+
+fn explain_no_job(ui: &Ui, dir: &JobDir, identity: &Identity, has_other: bool) -> Result<()> {
+    let is_elsewhere = JobDir::all().iter().any(|other| {
+        let job = other.job().ok().flatten();
+        job.is_some_and(|job| identity.may_finish(&job.identity))
+    });
+    let error = if let Some(reason) = dir.failure(identity) {
+        format!("this job has ended without all of its pushes: {reason}")
+    } else if is_elsewhere {
+        "another user has started the job: run `ci start` and `ci finish` both with sudo, or both without".to_owned()
+    } else if has_other {
+        "this job has not started, and pushes nothing; the one that runs on this machine goes on"
+            .to_owned()
+    } else {
+        ui.note("No job has started on this machine.");
+        return Ok(());
+    };
+    Err(CliError::Incomplete(error))
+}
+
+/// Returns the number of paths that the job has built.
+async fn push_rest(ui: &Ui, job: &Job, deadline: Instant) -> Result<u64> {
+    if job.url.is_none() {
+        return Err(CliError::Incomplete(
+            "`ci start` has not run to its end".to_owned(),
+        ));
+    }
+    let context = job.context(ui);
+    let args = SendArgs::default();
+    let mut pusher = BatchPusher::new(&context, &job.cache, &args, observer(ui, false, true))?;
+    pusher.claims = Some(job.dir.claims());
+    let run = job.run();
+    if let Some(mark) = job.mark {
+        run.add(
+            &pusher.store,
+            &run.unseen(pusher.store.built_since(mark, true)?)?,
+        )?;
+    }
+    if job.has_node() {
+        job.start_node(ui).await?;
+    }
+    // An exchanged token lasts for an hour. It may still be good if this fails.
+    if let Err(error) = identity::renew_token(ui, job).await {
+        ui.warn(error);
+    }
+    let started = job.mark.map_or(0, |mark| mark.time);
+    let limit = deadline.saturating_duration_since(Instant::now());
+    run.push_rest(ui, &mut pusher, started, limit).await
+}
+
+/// Has the job's node leave. It is about to be deleted, so its paths count only once a member has them.
+async fn hand_over(ui: &Ui, job: &Job, deadline: Instant) -> Result<()> {
+    if !job.has_node() {
+        return Ok(());
+    }
+    let left = interruptible(async {
+        let client = job.start_node(ui).await?;
+        let has_builds = !job.is_read_only && job.run().has_seen_any();
+        let wait = if has_builds {
+            MEMBER_WAIT_MAX
+        } else {
+            GOODBYE_MAX
+        };
+        wait_for_member(ui, &client, deadline.min(Instant::now() + wait)).await?;
+        let limit = deadline
+            .saturating_duration_since(Instant::now())
+            .max(LEAVE_MIN);
+        match timeout(limit, leave_cluster(ui, &client)).await {
+            Ok(left) => left,
+            Err(_) => Err(CliError::Incomplete(
+                "the members have not taken all paths in time".to_owned(),
+            )),
+        }
+    });
+    match left.await {
+        Err(error) if job.is_read_only => ui.warn(chain(&error)),
+        Err(error) => {
+            queue_again(job, &LocalStore::system())?;
+            job.run().name_queued(ui)?;
+            return Err(error);
+        }
+        Ok(()) => {}
+    }
+    Ok(())
+}
+
+/// A member may be restarting.
+async fn wait_for_member(ui: &Ui, client: &Client, deadline: Instant) -> Result<()> {
+    let mut waiting = None;
+    while client.cluster().await?.connected == 0 && Instant::now() < deadline {
+        waiting.get_or_insert_with(|| ui.wait("Waiting for a member that takes the builds"));
+        sleep(Duration::from_millis(50)).await;
+    }
+    Ok(())
+}
+
+async fn leave_cluster(ui: &Ui, client: &Client) -> Result<()> {
+    let name = client.cluster().await?.name;
+    let reply = client.leave(false).await?;
+    leave::show(ui, &name, &reply);
+    if reply.only_here > 0 {
+        let message = "some paths have reached no member: check that one is up while jobs end";
+        return Err(CliError::Incomplete(message.to_owned()));
+    }
+    Ok(())
+}
+
+fn queue_again(job: &Job, store: &LocalStore) -> Result<()> {
+    let claims = job.dir.claims();
+    job.run().queue_again(store, |path| !claims.contains(path))
+}
+
+/// Undoes as much of `ci start` as was done.
+pub(super) async fn undo_start(ui: &Ui, job: &Job) -> Result<()> {
+    settings::remove(ui, job)?;
+    if job.node().is_running()
+        && let Ok(client) = job.context(ui).client()
+    {
+        // It may not have joined, and has nothing to hand over.
+        let _ = client.leave(false).await;
+    }
+    delete(job).await
+}
+
+/// Ends a job that was killed. Its credentials are not used again: a later job pushes its builds.
+pub(super) async fn clear_away(ui: &Ui, job: &Job, store: &LocalStore) -> Result<()> {
+    ui.note("Clearing away a job that has not ended with `ci finish`");
+    job.pusher().stop().await;
+    if !job.is_read_only {
+        let reason = "its processes were gone, so a later job has taken the machine";
+        job.dir.set_failure(&job.identity, Some(reason))?;
+        if job.has_node() {
+            queue_again(job, store)?;
+        }
+    }
+    settings::remove(ui, job)?;
+    job.node().stop().await;
+    job.delete()
+}
+
+async fn delete(job: &Job) -> Result<()> {
+    job.pusher().stop().await;
+    job.node().stop().await;
+    job.run().end();
+    job.delete()?;
+    job.dir.tidy();
+    Ok(())
+}
+
+const MEMBER_WAIT_MAX: Duration = Duration::from_secs(300);
+/// How long a node without builds waits for a member to tell of its departure.
+const GOODBYE_MAX: Duration = Duration::from_secs(5);
+const LEAVE_MIN: Duration = Duration::from_secs(30);

@@ -1,0 +1,238 @@
+//! `ci start`
+
+use std::{env, fs};
+
+use attic_node_core::api::cluster::ticket_may_write;
+use attic_node_core::api::{JoinRequest, ticket_cluster};
+
+use super::{finish, identity, settings};
+use crate::args::unattended::CiStartArgs;
+use crate::context::Context;
+use crate::exit::{CliError, Result};
+use crate::format::chain;
+use crate::machine::caches::substituter;
+use crate::machine::conf::sudo_user;
+use crate::nix::LocalStore;
+use crate::sending::check_cache;
+use crate::signals::interruptible;
+use crate::ticket;
+use crate::ui::{Ui, unix_now};
+use crate::unattended::job::{Job, JobDir};
+use crate::unattended::run::Run;
+use crate::unattended::runner::Identity;
+
+pub(super) async fn run(context: &Context, dir: &JobDir, args: &CiStartArgs) -> Result<()> {
+    let ui = &context.ui;
+    let store = LocalStore::system();
+    settings::check_allowed(&store)?;
+    let ticket = env::var("ATTIC_NODE_TICKET").unwrap_or_default();
+    let ticket = match ticket.trim() {
+        "" => None,
+        text => Some(ticket::read(text)?),
+    };
+    let endpoint = match context.global_args().endpoint.as_deref() {
+        None | Some("") => None,
+        Some(_) => context
+            .named_endpoint()?
+            .map(|endpoint| endpoint.to_string()),
+    };
+    let place = match (&ticket, &endpoint) {
+        (Some(ticket), None) => ticket_cluster(ticket)
+            .map_err(CliError::Ticket)?
+            .to_string(),
+        (None, Some(endpoint)) => endpoint.clone(),
+        (None, None) if args.allow_read_only => {
+            ui.note("This job has neither a ticket nor an endpoint, so it runs without the cache.");
+            return Ok(());
+        }
+        _ => return Err(CliError::Usage(NO_DESTINATION.to_owned())),
+    };
+    dir.create()?;
+    let user = sudo_user().unwrap_or_default();
+    let (run, _owner) = Run::begin(&dir.runs(), &[&user, &place, args.cache.as_str()])?;
+    let mut job = Job {
+        dir: dir.clone(),
+        cache: args.cache.clone(),
+        audience: endpoint
+            .as_ref()
+            .map(|endpoint| args.audience.as_ref().unwrap_or(endpoint).clone()),
+        endpoint,
+        url: None,
+        identity: Identity::find(),
+        mark: None,
+        run: run.queue.dir().to_owned(),
+        is_read_only: false,
+    };
+    if let Err(error) = take_machine(ui, &store, &mut job).await {
+        run.end();
+        dir.tidy();
+        return Err(error);
+    }
+    let started = interruptible(set_up(context, args, &store, &mut job, ticket)).await;
+    let Err(error) = started else {
+        return Ok(());
+    };
+    if let Err(error) = finish::undo_start(ui, &job).await {
+        ui.fail(&error);
+    }
+    if args.allow_read_only && job.url.is_none() && !matches!(error, CliError::Interrupted) {
+        ui.note(format_args!(
+            "This job cannot reach \"{}\", so it runs without the cache: {}",
+            job.cache,
+            chain(&error)
+        ));
+        return Ok(());
+    }
+    Err(error)
+}
+
+/// Registers the job, after clearing away one that was killed.
+async fn take_machine(ui: &Ui, store: &LocalStore, job: &mut Job) -> Result<()> {
+    job.mark = Some(store.mark(unix_now())?);
+    if let Some(earlier) = job.dir.job()? {
+        let Some(_owner) = earlier.run().own() else {
+            return Err(CliError::Incomplete(BUSY.to_owned()));
+        };
+        let is_repeated = !job.identity.job.is_empty()
+            && earlier.identity == job.identity
+            && earlier.run().has_destination_of(&job.run());
+        if is_repeated {
+            // The builds since the first start are this job's too.
+            job.mark = earlier.mark;
+        } else if !has_ended(&earlier, &job.identity) {
+            return Err(CliError::Incomplete(BUSY.to_owned()));
+        }
+        finish::clear_away(ui, &earlier, store).await?;
+    }
+    if !job.register()? {
+        return Err(CliError::Incomplete(BUSY.to_owned()));
+    }
+    job.dir.set_failure(&job.identity, None)
+}
+
+/// A runner that kills a job may leave our processes, as they are in no group of the job.
+fn has_ended(earlier: &Job, next: &Identity) -> bool {
+    let is_old = earlier
+        .mark
+        .is_some_and(|mark| unix_now().saturating_sub(mark.time) > JOB_AGE_MAX);
+    let has_process = earlier.pusher().is_running() || earlier.node().is_running();
+    !has_process || next.follows(&earlier.identity) || is_old
+}
+
+async fn set_up(
+    given: &Context,
+    args: &CiStartArgs,
+    store: &LocalStore,
+    job: &mut Job,
+    ticket: Option<String>,
+) -> Result<()> {
+    let ui = &given.ui;
+    if let Some(file) = &given.global_args().ca_file {
+        fs::copy(file, job.ca_file()).map_err(CliError::file("read", file))?;
+    }
+    let may_push = match ticket {
+        Some(ticket) => join(ui, job, ticket, args.allow_read_only).await?,
+        None => log_in(given, job).await,
+    };
+    let may_push = match may_push {
+        Ok(()) => check_push(ui, job).await,
+        refused => refused,
+    };
+    let why_not = match may_push {
+        Ok(()) => None,
+        Err(error) if args.allow_read_only => Some(chain(&error)),
+        Err(error) => return Err(error),
+    };
+    job.is_read_only = why_not.is_some();
+    let mut client = job.context(ui).client()?;
+    let cache = match client.cache(&job.cache).await {
+        // A token that has expired must not keep the job from a public cache.
+        Err(_) if job.is_read_only && fs::remove_file(job.token_file()).is_ok() => {
+            client = job.context(ui).client()?;
+            client.cache(&job.cache).await?
+        }
+        cache => cache?,
+    };
+    if job.has_node() && !cache.shared {
+        return Err(CliError::Incomplete(format!(
+            "the cluster has no cache \"{}\" that the ticket may read: see `attic-node cache list` on a member",
+            job.cache
+        )));
+    }
+    let Some(substituter) = substituter(client.endpoint(), &cache) else {
+        return Err(CliError::Usage(
+            "Nix needs an http or https endpoint".to_owned(),
+        ));
+    };
+    job.url = Some(substituter.url.clone());
+    job.save()?;
+    settings::add(
+        ui,
+        job,
+        store,
+        substituter,
+        (!cache.public).then_some(&client),
+    )?;
+    if let Some(why_not) = why_not {
+        ui.note(format_args!(
+            "Nix uses \"{}\", and this job pushes nothing: {why_not}",
+            job.cache
+        ));
+        return Ok(());
+    }
+    let claims = job.dir.claims();
+    claims
+        .create()
+        .map_err(CliError::file("create", &claims.0))?;
+    job.run().inherit(ui, store)?;
+    job.pusher()
+        .start(&job.global_args(), &["ci", "push"], &[])?;
+    ui.note(format_args!(
+        "✅ Nix uses \"{}\" and pushes each build to it, until `attic-node ci finish`",
+        job.cache
+    ));
+    ui.note("That includes the builds of other users. On a shared runner, use `attic-node exec` instead.");
+    Ok(())
+}
+
+/// The inner result says whether the job may push.
+async fn join(ui: &Ui, job: &Job, ticket: String, may_only_read: bool) -> Result<Result<()>> {
+    let cache = &job.cache;
+    let mut may_push = Ok(());
+    if !ticket_may_write(&ticket, cache) {
+        may_push = Err(CliError::Incomplete(format!(
+            "the ticket may not write \"{cache}\"; one from `attic-node invite --write {cache} --open` may"
+        )));
+        if !may_only_read {
+            return Ok(may_push);
+        }
+    }
+    let request = JoinRequest {
+        ticket,
+        temporary: true,
+    };
+    let joined = job.start_node(ui).await?.join(&request).await?;
+    ui.note(format_args!(
+        "✅ Joined cluster \"{}\", admitted by {}",
+        joined.name, joined.admitted_by
+    ));
+    Ok(may_push)
+}
+
+async fn log_in(given: &Context, job: &mut Job) -> Result<()> {
+    if !given.has_named_token() {
+        return identity::renew_token(&given.ui, job).await;
+    }
+    job.audience = None;
+    identity::save_token(job, given.client()?.token_text().unwrap_or_default())
+}
+
+async fn check_push(ui: &Ui, job: &Job) -> Result<()> {
+    let checked = check_cache(&job.context(ui), &job.cache).await;
+    checked.map_err(|error| error.of_push_to(&job.cache))
+}
+
+/// In seconds. An older job no longer keeps others from the machine.
+const JOB_AGE_MAX: u64 = 24 * 60 * 60;
+const NO_DESTINATION: &str = "set either ATTIC_NODE_TICKET, to a ticket from `attic-node invite --write CACHE --open`, or --endpoint, to the URL of a node";
+const BUSY: &str = "a job has started on this machine, and has not ended with `attic-node ci finish`: for jobs that run at once, use `attic-node exec`";

@@ -1,0 +1,129 @@
+//! The private directory with the socket or the hook that the command's environment names.
+//!
+//! A process may outlive the command, and Nix must go on working for it. So the directory stays for as
+//! long as any process names it.
+
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rustix::fs::{Access, access};
+use rustix::process::geteuid;
+
+use crate::exit::{CliError, Result};
+use crate::nix::LocalStore;
+use crate::nix_conf::syntax::is_value;
+use crate::queue::Queue;
+use crate::unattended::run::state_home;
+
+pub(super) struct Place {
+    pub(super) dir: PathBuf,
+    lock: File,
+}
+
+impl Place {
+    pub(super) fn for_socket(store: &LocalStore) -> Result<Place> {
+        Place::below(&private_dir(store, |dir| {
+            dir.as_os_str().len() <= SOCKET_DIR_LEN_MAX
+        })?)
+    }
+
+    pub(super) fn for_hook(store: &LocalStore) -> Result<Place> {
+        Place::below(&private_dir(store, |dir| {
+            dir.to_str().is_some_and(is_value) && allows_programs(dir)
+        })?)
+    }
+
+    fn below(private: &Path) -> Result<Place> {
+        let all = private.join("exec");
+        let make = || {
+            DirBuilder::new().recursive(true).mode(0o700).create(&all)?;
+            let mut builder = tempfile::Builder::new();
+            builder
+                .prefix("")
+                .permissions(Permissions::from_mode(0o700));
+            let dir = builder.tempdir_in(&all)?.keep();
+            let lock = File::open(&dir)?;
+            let _ = lock.try_lock();
+            Ok(Place { dir, lock })
+        };
+        make().map_err(CliError::file("create a directory in", &all))
+    }
+
+    /// Removes this place and those of earlier runs, unless a process still needs them.
+    pub(super) fn leave(self) {
+        drop(self.lock);
+        let all = self.dir.with_file_name("");
+        for entry in fs::read_dir(all).into_iter().flatten().flatten() {
+            let dir = entry.path();
+            let modified = entry.metadata().and_then(|dir| dir.modified());
+            let age = modified
+                .ok()
+                .and_then(|time| time.elapsed().ok())
+                .unwrap_or_default();
+            // Another run may have made its place, and not locked it yet.
+            let is_free = (dir == self.dir || age > Duration::from_secs(1))
+                && File::open(&dir).is_ok_and(|lock| lock.try_lock().is_ok());
+            // Twice, since a process may fork and end during a look.
+            if is_free && (0..2).all(|_| !is_named_by_a_process(&dir).unwrap_or(age < UNKNOWN_KEPT))
+            {
+                let _ = fs::remove_dir_all(dir);
+            }
+        }
+    }
+}
+
+/// The first of this user's fixed places that `suits`, and that nobody else can enter.
+pub(super) fn private_dir(store: &LocalStore, suits: impl Fn(&Path) -> bool) -> Result<PathBuf> {
+    let name = format!("attic-node-{}", geteuid().as_raw());
+    let others = [Path::new("/tmp").join(&name), store.state_dir.join(&name)];
+    let mut candidates = state_home().into_iter().chain(others);
+    candidates.find(|dir| make_private(dir) && suits(dir)).ok_or_else(|| {
+        CliError::Usage(format!(
+            "neither ~/.local/state nor /tmp/{name} suits `exec`: set XDG_STATE_HOME to a short path of your own that allows programs"
+        ))
+    })
+}
+
+fn make_private(dir: &Path) -> bool {
+    // Below sudo, HOME may be that of another user.
+    if geteuid().is_root() && !Queue::new(dir).owner().is_ok_and(|owner| owner.is_none()) {
+        return false;
+    }
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(dir)
+        .is_ok()
+        && dir
+            .symlink_metadata()
+            .is_ok_and(|found| found.is_dir() && found.uid() == geteuid().as_raw())
+        && fs::set_permissions(dir, Permissions::from_mode(0o700)).is_ok()
+}
+
+/// On a file system that forbids programs, no file counts as executable.
+fn allows_programs(dir: &Path) -> bool {
+    let mut builder = tempfile::Builder::new();
+    let file = builder
+        .permissions(Permissions::from_mode(0o700))
+        .tempfile_in(dir);
+    file.is_ok_and(|file| access(file.path(), Access::EXEC_OK).is_ok())
+}
+
+/// `None` on a system that does not show the environments of processes.
+fn is_named_by_a_process(dir: &Path) -> Option<bool> {
+    let wanted = dir.as_os_str().as_bytes();
+    let mut processes = fs::read_dir("/proc").ok()?.flatten();
+    Some(processes.any(|process| {
+        let environment = fs::read(process.path().join("environ")).unwrap_or_default();
+        environment
+            .windows(wanted.len())
+            .any(|window| window == wanted)
+    }))
+}
+
+/// The whole path of a socket has at most 103 bytes on macOS.
+const SOCKET_DIR_LEN_MAX: usize = 80;
+const UNKNOWN_KEPT: Duration = Duration::from_secs(30 * 24 * 60 * 60);

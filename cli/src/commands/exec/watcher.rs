@@ -1,0 +1,257 @@
+//! Queues the builds of the command, and no others.
+//!
+//! If Nix runs them in the command's own process, it takes a hook from the environment. Otherwise the
+//! command reaches the daemon through a socket of ours.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+use std::{env, fs, mem};
+
+use attic_store::StorePath;
+use tokio::net::UnixListener;
+use tokio::process::Command;
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+use tokio::sync::{oneshot, watch};
+use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::timeout;
+
+use super::place::Place;
+use crate::backlog::{Batch, Entry};
+use crate::claims::Claims;
+use crate::exit::{CliError, Result};
+use crate::files;
+use crate::format::chain;
+use crate::machine::daemon;
+use crate::machine::hook::{self, RunHook};
+use crate::nix::daemon_proxy::{self, EndedBuild, Reports};
+use crate::nix::derivation::outputs;
+use crate::nix::effect::Settings;
+use crate::nix::{Extent, LocalStore};
+use crate::ui::{Ui, unix_now};
+use crate::unattended::job::JobDir;
+use crate::unattended::run::Run;
+
+pub(super) struct Watcher {
+    place: Place,
+    way: Way,
+}
+
+enum Way {
+    Hook {
+        /// The hook that Nix would run without ours.
+        next: Option<String>,
+    },
+    Socket {
+        daemon: PathBuf,
+        running: watch::Receiver<usize>,
+        stop: oneshot::Sender<()>,
+        /// Returns whether no build was lost.
+        queueing: JoinHandle<bool>,
+    },
+}
+
+impl Watcher {
+    pub(super) fn start(
+        ui: &Ui,
+        command: &mut Command,
+        store: &LocalStore,
+        run: &Run,
+    ) -> Result<Watcher> {
+        let settings = Settings::of_user().map_err(CliError::NixSettings)?;
+        let claims: Vec<Claims> = JobDir::all().iter().map(JobDir::claims).collect();
+        for claims in &claims {
+            claims.announce();
+        }
+        let named = settings.get("store").unwrap_or("auto");
+        let mut config = env::var("NIX_CONFIG").unwrap_or_default();
+        let watcher = if let Some(daemon) = daemon_of(named, store) {
+            let place = Place::for_socket(store)?;
+            let socket = place.dir.join(SOCKET);
+            let listener =
+                UnixListener::bind(&socket).map_err(CliError::file("create", &socket))?;
+            command.env("NIX_DAEMON_SOCKET_PATH", &socket);
+            if named.starts_with("unix://") {
+                config += "\nstore = daemon";
+            }
+            let queuer = Queuer {
+                ui: ui.clone(),
+                store: store.clone(),
+                run: run.clone(),
+                claims,
+            };
+            let way = queuer.serve(listener, daemon);
+            Watcher { place, way }
+        } else {
+            let place = Place::for_hook(store)?;
+            let hook = RunHook {
+                program: &env::current_exe().map_err(CliError::file("find", "this program"))?,
+                queue: run.queue.dir().to_owned(),
+                gcroots: store.gcroots(),
+                claims: claims.into_iter().map(|claims| claims.0).collect(),
+            };
+            let next = hook::configured(&settings);
+            let file = place.dir.join(HOOK);
+            files::write(&file, hook.script(next).as_bytes(), 0o700)
+                .map_err(CliError::file("write", &file))?;
+            config += &format!("\n{} = {}", hook::SETTING, file.display());
+            let next = next.map(str::to_owned);
+            Watcher {
+                place,
+                way: Way::Hook { next },
+            }
+        };
+        command.env("NIX_CONFIG", config);
+        Ok(watcher)
+    }
+
+    /// From now on, Nix works for the command's processes as it does without `exec`.
+    ///
+    /// **Errors**: a build may not have been queued.
+    pub(super) async fn stop(self) -> Result<()> {
+        let mut is_complete = true;
+        let replaced = match self.way {
+            Way::Hook { next } => {
+                let script = hook::passing_script(next.as_deref());
+                files::write(&self.place.dir.join(HOOK), script.as_bytes(), 0o700)
+            }
+            Way::Socket {
+                daemon,
+                mut running,
+                stop,
+                queueing,
+            } => {
+                // It may be the link of an earlier `exec`, which goes when no process names it.
+                let daemon = daemon.canonicalize().unwrap_or(daemon);
+                let linked = files::link(&self.place.dir.join(SOCKET), &daemon);
+                // Our exit would end the builds of a process that the command has left behind.
+                is_complete = timeout(BUILDS_WAIT_MAX, running.wait_for(|count| *count == 0))
+                    .await
+                    .is_ok();
+                drop(stop);
+                is_complete &= queueing.await?;
+                linked
+            }
+        };
+        replaced.map_err(CliError::file("write in", &self.place.dir))?;
+        self.place.leave();
+        if !is_complete {
+            let message = "some builds may not be pushed: they were not queued, or a process of the command was still building";
+            return Err(CliError::Incomplete(message.to_owned()));
+        }
+        Ok(())
+    }
+}
+
+/// The socket of the daemon, if Nix uses one for the store of this name.
+fn daemon_of(named: &str, store: &LocalStore) -> Option<PathBuf> {
+    let name = named.split('?').next().unwrap_or(named);
+    let uses_default = match name.strip_prefix("unix://") {
+        Some("") => true,
+        Some(socket) => return Some(socket.into()),
+        None if name == "auto" => daemon::is_there() && !files::is_writable(&store.state_dir),
+        None => name == "daemon",
+    };
+    uses_default.then(daemon::socket)
+}
+
+/// Queues the outputs of the builds that the proxy sees.
+#[derive(Clone)]
+struct Queuer {
+    ui: Ui,
+    store: LocalStore,
+    run: Run,
+    claims: Vec<Claims>,
+}
+
+impl Queuer {
+    fn serve(self, listener: UnixListener, daemon: PathBuf) -> Way {
+        let (ended, builds) = unbounded_channel();
+        let (count, running) = watch::channel(0);
+        let (stop, stopped) = oneshot::channel();
+        let reports = Reports {
+            ended,
+            running: count,
+        };
+        let proxy = daemon_proxy::serve(listener, daemon.clone(), reports);
+        let ui = self.ui.clone();
+        tokio::spawn(async move {
+            let error = proxy.await;
+            ui.warn(format_args!(
+                "the command cannot reach the Nix daemon any more: {error}"
+            ));
+        });
+        Way::Socket {
+            daemon,
+            running,
+            stop,
+            queueing: tokio::spawn(self.queue_all(builds, stopped)),
+        }
+    }
+
+    async fn queue_all(
+        self,
+        mut ended: UnboundedReceiver<EndedBuild>,
+        mut stopped: oneshot::Receiver<()>,
+    ) -> bool {
+        let mut builds = Vec::new();
+        let mut is_complete = true;
+        let mut is_stopped = false;
+        loop {
+            tokio::select! {
+                received = ended.recv_many(&mut builds, usize::MAX) => if received == 0 {
+                    return is_complete;
+                },
+                _ = &mut stopped, if !is_stopped => {
+                    is_stopped = true;
+                    ended.close();
+                    continue;
+                }
+            }
+            let builds = mem::take(&mut builds);
+            let queuer = self.clone();
+            let queued = spawn_blocking(move || queuer.queue(&builds)).await;
+            if let Err(error) = queued.unwrap_or_else(|error| Err(error.into())) {
+                self.ui
+                    .warn(format_args!("not queued to be pushed: {}", chain(&error)));
+                is_complete = false;
+            }
+        }
+    }
+
+    /// A build that has failed has no valid outputs.
+    fn queue(&self, builds: &[EndedBuild]) -> Result<()> {
+        let outputs: BTreeSet<StorePath> = builds
+            .iter()
+            .flat_map(|build| outputs_of(&self.store, &build.derivation))
+            .collect();
+        let valid = self.store.query(&outputs, Extent::Paths)?.paths.into_iter();
+        let batch: Batch = valid
+            .map(|path| (path.info.path, Entry::new(unix_now())))
+            .collect();
+        for claims in &self.claims {
+            for path in batch.keys() {
+                claims.add(path);
+            }
+        }
+        self.run.add(&self.store, &batch)
+    }
+}
+
+fn outputs_of(store: &LocalStore, derivation: &str) -> Vec<StorePath> {
+    let known = outputs(&fs::read_to_string(derivation).unwrap_or_default());
+    if known.is_empty() {
+        // Only Nix knows the outputs of a content-addressed derivation, and none after a failure.
+        return store
+            .find(format!("{derivation}^*").as_ref())
+            .unwrap_or_default();
+    }
+    known
+        .iter()
+        .filter_map(|path| store.resolve(path.as_ref()).ok())
+        .collect()
+}
+
+const SOCKET: &str = "socket";
+const HOOK: &str = "hook";
+const BUILDS_WAIT_MAX: Duration = Duration::from_secs(30);

@@ -1,0 +1,103 @@
+//! `ticket list | revoke`
+
+use attic_node_core::api::NodeId;
+use attic_node_core::api::tickets::{TicketRevoke, TicketView, Unheeding, ticket_id};
+
+use crate::args::cluster::{TicketRevokeArgs, TicketVerb};
+use crate::client::Client;
+use crate::context::Context;
+use crate::exit::{CliError, Result};
+use crate::format::date;
+use crate::ticket;
+
+pub(super) async fn run(context: &Context, verb: TicketVerb) -> Result<()> {
+    let client = context.client()?;
+    match verb {
+        TicketVerb::List(args) => list(context, &client, args.json).await,
+        TicketVerb::Revoke(args) => revoke(context, &client, &args).await,
+    }
+}
+
+async fn list(context: &Context, client: &Client, json: bool) -> Result<()> {
+    let tickets = client.tickets().await?;
+    if json {
+        return context.ui.json(&tickets);
+    }
+    if tickets.is_empty() {
+        context
+            .ui
+            .note("This node knows of no ticket that is valid.");
+        return Ok(());
+    }
+    let head = ["ID", "ADMITS", "ROLE", "READS", "WRITES", "EXPIRES"];
+    context.ui.table(head, 0..0, tickets.iter().map(row))
+}
+
+fn row(ticket: &TicketView) -> [String; 6] {
+    let patterns = |all: &[String]| {
+        if all.is_empty() {
+            "-".to_owned()
+        } else {
+            all.join(" ")
+        }
+    };
+    let admits = match ticket.uses_left {
+        _ if ticket.withdrawn => "nobody: withdrawn".to_owned(),
+        Some(uses) => format!("{uses} more"),
+        None => "any number".to_owned(),
+    };
+    [
+        ticket.id.to_string(),
+        admits,
+        ticket.role.to_string(),
+        patterns(&ticket.read),
+        patterns(&ticket.write),
+        date(ticket.expires),
+    ]
+}
+
+async fn revoke(context: &Context, client: &Client, args: &TicketRevokeArgs) -> Result<()> {
+    let ui = &context.ui;
+    let given = args.ticket.join(" ");
+    let (id, request) = match given.trim().parse::<NodeId>() {
+        Ok(id) => (id, TicketRevoke::Id(id.to_string())),
+        Err(_) => {
+            let ticket = ticket::read(&given)?;
+            let id = ticket_id(&ticket).map_err(|error| {
+                CliError::Usage(format!(
+                    "name an id from `attic-node ticket list`, or a ticket: {error}"
+                ))
+            })?;
+            (id, TicketRevoke::Ticket(ticket))
+        }
+    };
+    ui.confirm(
+        args.confirm,
+        format_args!("Withdraw ticket {id}? It can never admit a node again."),
+    )?;
+    let reply = client.revoke_ticket(&request).await?;
+    if args.json.json {
+        return ui.json(&reply);
+    }
+    ui.note(format_args!(
+        "✅ Withdrew ticket {id}; nodes that have joined with it stay members"
+    ));
+    for member in &reply.unheeding {
+        let Unheeding {
+            node,
+            name,
+            too_old,
+        } = member;
+        let name = name
+            .as_ref()
+            .map_or(node.to_string(), |name| format!("{name} ({node})"));
+        if *too_old {
+            ui.warn(format_args!("{name} is too old to heed this, and admits the ticket's holders until it is upgraded"));
+        } else {
+            ui.warn(format_args!(
+                "{name} is away, and admits the ticket's holders until it meets another member"
+            ));
+        }
+    }
+    Ok(())
+}

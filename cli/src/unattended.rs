@@ -1,0 +1,9 @@
+//! Pushing what Nix builds while nobody watches: queues on disk, CI jobs, and commands below `exec`.
+//!
+//! A hook or socket only makes a push early. At its end, a run asks Nix's database what was built.
+
+pub(crate) mod job;
+mod process;
+pub(crate) mod run;
+pub(crate) mod runner;
+pub(crate) mod worker;

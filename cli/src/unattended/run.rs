@@ -1,0 +1,276 @@
+//! The builds of one `exec` or CI job, from their end until they are in the cache.
+//!
+//! ```text
+//! DESTINATION-RANDOM/       a queue, whose paths have roots
+//! DESTINATION-RANDOM/seen   all that was ever queued there, in the same form
+//! DESTINATION-RANDOM/owner  locked while a command works on the run
+//! ```
+//!
+//! What a run cannot push stays, without any credential. The next run for the same destination takes
+//! it over, and any run drops it after a week.
+
+use std::collections::BTreeSet;
+use std::env;
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use attic_store::StorePath;
+use tokio::time::timeout;
+
+use crate::backlog::{Batch, Entry};
+use crate::exit::{CliError, Result};
+use crate::format::{chain, count, span};
+use crate::nix::{Extent, LocalStore};
+use crate::queue::{Queue, QueueError};
+use crate::sending::BatchPusher;
+use crate::signals::interruptible;
+use crate::ui::{Ui, unix_now};
+use crate::unattended::worker::{Patience, push_queued};
+
+#[derive(Clone)]
+pub(crate) struct Run {
+    pub(crate) queue: Queue,
+    seen: Queue,
+}
+
+/// Shows that a command works on a run.
+pub(crate) struct Owner {
+    _lock: File,
+}
+
+impl Run {
+    pub(crate) fn at(dir: &Path) -> Run {
+        Run {
+            queue: Queue::new(dir),
+            seen: Queue::new(dir.join("seen")),
+        }
+    }
+
+    /// Makes a run in `runs`. The words of `destination` say where its paths may go.
+    pub(crate) fn begin(runs: &Path, destination: &[&str]) -> Result<(Run, Owner)> {
+        let hash = blake3::hash(destination.join("\n").as_bytes()).to_hex();
+        let made = DirBuilder::new().recursive(true).mode(0o700).create(runs);
+        made.map_err(CliError::file("create", runs))?;
+        // Other runs see it only once it is locked.
+        let draft = tempfile::Builder::new()
+            .prefix(".")
+            .permissions(Permissions::from_mode(0o700))
+            .tempdir_in(runs);
+        let draft = draft.map_err(CliError::file("create a directory in", runs))?;
+        let run = Run::at(draft.path());
+        run.seen.create()?;
+        let owner = run.own().ok_or_else(|| QueueError::Busy(runs.to_owned()))?;
+        let dir = runs.join(format!("{}-{}", &hash[..DESTINATION_LEN], &run.name()[1..]));
+        fs::rename(draft.keep(), &dir).map_err(CliError::file("create", &dir))?;
+        Ok((Run::at(&dir), owner))
+    }
+
+    pub(crate) fn name(&self) -> String {
+        let name = self.queue.dir().file_name().unwrap_or_default();
+        name.display().to_string()
+    }
+
+    pub(crate) fn has_destination_of(&self, other: &Run) -> bool {
+        self.name().get(..DESTINATION_LEN) == other.name().get(..DESTINATION_LEN)
+    }
+
+    /// `None` while another command works on the run.
+    pub(crate) fn own(&self) -> Option<Owner> {
+        self.seen.create().ok()?;
+        let lock = File::create(self.queue.dir().join("owner")).ok()?;
+        lock.try_lock().ok()?;
+        Some(Owner { _lock: lock })
+    }
+
+    /// Queues paths that have their roots.
+    pub(crate) fn add_rooted(&self, batch: &Batch) -> Result<(), QueueError> {
+        self.queue.add(batch)?;
+        self.seen.add(batch)
+    }
+
+    /// Queues paths, and keeps them from Nix's collector. Blocks.
+    pub(crate) fn add(&self, store: &LocalStore, batch: &Batch) -> Result<()> {
+        if batch.is_empty() {
+            return Ok(());
+        }
+        for path in batch.keys() {
+            store.add_root(&self.queue.root_of(path), path);
+        }
+        Ok(self.add_rooted(batch)?)
+    }
+
+    pub(crate) fn has_seen_any(&self) -> bool {
+        self.seen.read().is_ok_and(|seen| seen.len() > 0)
+    }
+
+    /// Those of `paths` that were never queued.
+    pub(crate) fn unseen(&self, mut paths: BTreeSet<StorePath>) -> Result<Batch> {
+        if !paths.is_empty() {
+            let seen = self.seen.read()?;
+            paths.retain(|path| !seen.entries().contains_key(path));
+        }
+        let entry = Entry::new(unix_now());
+        Ok(paths
+            .into_iter()
+            .map(|path| (path, entry.clone()))
+            .collect())
+    }
+
+    /// Queues all again that has been pushed, since it has not arrived after all.
+    pub(crate) fn queue_again(
+        &self,
+        store: &LocalStore,
+        is_own: impl Fn(&StorePath) -> bool,
+    ) -> Result<()> {
+        let mut seen = self.seen.read()?.entries().clone();
+        seen.retain(|path, _| is_own(path));
+        self.add(store, &seen)
+    }
+
+    /// Takes over what earlier runs for the same destination have left, and drops what is too old.
+    pub(crate) fn inherit(&self, ui: &Ui, store: &LocalStore) -> Result<()> {
+        let runs = self.queue.dir().with_file_name("");
+        for dir in fs::read_dir(&runs)
+            .map_err(CliError::file("read", &runs))?
+            .flatten()
+        {
+            let earlier = Run::at(&dir.path());
+            if earlier.name().starts_with('.') || earlier.name() == self.name() {
+                continue;
+            }
+            let Some(_owner) = earlier.own() else {
+                continue;
+            };
+            let Some(mut left) = earlier.queue.begin()? else {
+                continue;
+            };
+            for path in left.backlog.expire(unix_now()) {
+                ui.warn(format_args!("dropped after a week in the queue: {path}"));
+                earlier.queue.remove_root(&path);
+            }
+            if self.has_destination_of(&earlier) && left.backlog.len() > 0 {
+                left.backlog.reset_failures();
+                let paths = left.backlog.take(unix_now(), usize::MAX);
+                ui.note(format_args!(
+                    "Also pushing {} that an earlier run has left",
+                    count(paths.len() as u64, "path")
+                ));
+                self.add(store, &paths)?;
+            }
+            left.save()?;
+            earlier.end();
+        }
+        Ok(())
+    }
+
+    /// Pushes the rest within `limit`, and returns the number of the run's paths. Fails unless all
+    /// that were queued since the time `started` are in the cache, and names the others.
+    pub(crate) async fn push_rest(
+        &self,
+        ui: &Ui,
+        pusher: &mut BatchPusher<'_>,
+        started: u64,
+        limit: Duration,
+    ) -> Result<u64> {
+        let seen = self.seen.read()?;
+        let claims = pusher.claims.clone();
+        let is_claimed =
+            |path: &StorePath| claims.as_ref().is_some_and(|claims| claims.contains(path));
+        let queued = self.queue.read()?;
+        let mut own = BTreeSet::new();
+        for (path, entry) in seen.entries().iter().chain(queued.entries()) {
+            if entry.since >= started {
+                own.insert(path.clone());
+            }
+        }
+        let mut pushed = Ok(());
+        if queued.len() > 0 {
+            let patience = Patience {
+                waits: !own.is_empty(),
+                retries_since: started,
+            };
+            pushed = interruptible(async {
+                match timeout(limit, push_queued(ui, &self.queue, pusher, patience)).await {
+                    Ok(ended) => ended.map(drop),
+                    Err(_) => Err(CliError::Incomplete(format!(
+                        "not all pushed within {}",
+                        span(limit.as_secs())
+                    ))),
+                }
+            })
+            .await;
+        }
+        own.retain(|path| !is_claimed(path));
+        let missing = self.name_missing(ui, pusher, &own).await?;
+        match pushed {
+            Err(error) if missing > 0 => Err(error),
+            Err(error) => {
+                ui.warn(chain(&error));
+                Ok(own.len() as u64)
+            }
+            Ok(()) if missing > 0 => Err(CliError::NotPushed {
+                failed: missing,
+                wanted: own.len() as u64,
+                invalid: false,
+            }),
+            Ok(()) => Ok(own.len() as u64),
+        }
+    }
+
+    /// Returns how many of the `own` paths are not in the cache.
+    async fn name_missing(
+        &self,
+        ui: &Ui,
+        pusher: &BatchPusher<'_>,
+        own: &BTreeSet<StorePath>,
+    ) -> Result<u64> {
+        let queued = self.name_queued(ui)?;
+        let mut missing = own.intersection(&queued).count() as u64;
+        for path in pusher.store.query(&(own - &queued), Extent::Paths)?.invalid {
+            if !pusher.is_cached(&path).await {
+                ui.note(format_args!("not pushed, and gone from the store: {path}"));
+                missing += 1;
+            }
+        }
+        Ok(missing)
+    }
+
+    /// Prints the paths that stay queued, and returns them.
+    pub(crate) fn name_queued(&self, ui: &Ui) -> Result<BTreeSet<StorePath>> {
+        let queued = self.queue.read()?;
+        for (path, entry) in queued.entries() {
+            let reason = entry
+                .reason
+                .as_ref()
+                .map_or(String::new(), |reason| format!(": {reason}"));
+            ui.note(format_args!("not pushed, still queued: {path}{reason}"));
+        }
+        if queued.len() > 0 {
+            ui.note("The next run of this user for the same cache pushes them, within a week.");
+        }
+        Ok(queued.entries().keys().cloned().collect())
+    }
+
+    /// Deletes the run unless paths are queued.
+    pub(crate) fn end(&self) {
+        if self.queue.read().is_ok_and(|queued| queued.len() == 0) {
+            let _ = fs::remove_dir_all(self.queue.dir());
+        }
+    }
+}
+
+/// This user's directory for what outlasts a command, but is no node's data.
+pub(crate) fn state_home() -> Option<PathBuf> {
+    let dir = |name| {
+        env::var_os(name)
+            .map(PathBuf::from)
+            .filter(|dir| dir.is_absolute())
+    };
+    let base = dir("XDG_STATE_HOME").or_else(|| Some(dir("HOME")?.join(".local/state")))?;
+    Some(base.join("attic-node"))
+}
+
+/// Digits of the hash with which the name of a run begins.
+const DESTINATION_LEN: usize = 24;

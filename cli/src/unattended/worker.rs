@@ -1,0 +1,216 @@
+//! Pushes the paths of a queue.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::time::Duration;
+
+use attic_store::store_path::StorePath;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use crate::backlog::{Backlog, Batch, Entry};
+use crate::context::Context;
+use crate::exit::{CliError, Result};
+use crate::queue::{INCOMING, LockedQueue, Queue};
+use crate::sending::{BatchPusher, Outcome};
+use crate::ui::{Ui, unix_now};
+use crate::watch::{Change, DirWatch};
+
+/// Cancel safe: paths in flight stay queued.
+pub(crate) async fn push_forever(
+    context: &Context,
+    queue: &Queue,
+    pusher: &mut BatchPusher<'_>,
+) -> Result<()> {
+    let watch = DirWatch::new(queue.dir(), Change::Written);
+    let mut watch = watch.map_err(CliError::file("watch", queue.dir()))?;
+
+    loop {
+        let wait = match push_next(context, queue, pusher).await {
+            // For example a full disk. The queue is left unchanged.
+            Err(error @ CliError::Queue(_)) => {
+                pusher.back_off(&error);
+                None
+            }
+            wait => wait?,
+        };
+        let rest = pusher.pause();
+        if !rest.is_zero() {
+            // New paths do not cut the backoff short.
+            sleep(rest).await;
+            continue;
+        }
+        tokio::select! {
+            events = incoming(&mut watch) => events.map_err(CliError::file("watch", queue.dir()))?,
+            () = sleep(wait.unwrap_or(Duration::MAX)) => {}
+        }
+    }
+}
+
+/// Returns when a hook has queued paths. Cancel safe.
+async fn incoming(watch: &mut DirWatch) -> io::Result<()> {
+    loop {
+        let events = watch.next().await?;
+        if events.missed_since.is_some() || events.names.iter().any(|name| name == INCOMING) {
+            return Ok(());
+        }
+    }
+}
+
+/// Pushes one batch. Returns the delay until the next, or `None` if the queue is empty.
+async fn push_next(
+    context: &Context,
+    queue: &Queue,
+    pusher: &mut BatchPusher<'_>,
+) -> Result<Option<Duration>> {
+    let Some(mut locked) = begin(queue).await? else {
+        return Ok(Some(LOCK_POLL_INTERVAL));
+    };
+    let batch = locked.backlog.take(unix_now(), pusher.batch_max);
+    if !batch.is_empty() {
+        let outcome = pusher.push(&batch).await;
+        report_gone(&context.ui, &outcome);
+        settle(pusher, queue, &mut locked, batch, outcome);
+    }
+    let now = unix_now();
+    let due = locked.backlog.next_due(now);
+    save(locked).await?;
+    Ok(due.map(|due| Duration::from_secs(due.saturating_sub(now))))
+}
+
+/// How hard [`push_queued`] tries.
+#[derive(Clone, Copy)]
+pub(crate) struct Patience {
+    /// Whether to wait for a node that is unavailable.
+    pub(crate) waits: bool,
+    /// Paths that were queued before this time get a single attempt.
+    pub(crate) retries_since: u64,
+}
+
+/// The end of [`push_queued`].
+pub(crate) struct Pushed {
+    pub(crate) wanted: u64,
+    pub(crate) gone: u64,
+    /// The paths that stay queued, with reasons.
+    pub(crate) failed: Vec<(StorePath, String)>,
+}
+
+/// Pushes the paths that are queued at the start. Cancel safe.
+pub(crate) async fn push_queued(
+    ui: &Ui,
+    queue: &Queue,
+    pusher: &mut BatchPusher<'_>,
+    patience: Patience,
+) -> Result<Pushed> {
+    let mut locked = wait_for_lock(ui, queue).await?;
+    locked.backlog.reset_failures();
+    let mut wanted: BTreeSet<StorePath> = locked.backlog.entries().keys().cloned().collect();
+    let mut gone = 0;
+    loop {
+        let (open, failed) = remaining(&locked.backlog, &wanted, patience);
+        if !open {
+            save(locked).await?;
+            return Ok(Pushed {
+                wanted: wanted.len() as u64,
+                gone,
+                failed,
+            });
+        }
+        let batch = locked.backlog.take(unix_now(), pusher.batch_max);
+        if batch.is_empty() {
+            save(locked).await?;
+            sleep(LOCK_POLL_INTERVAL).await;
+        } else {
+            let outcome = pusher.push(&batch).await;
+            gone += report_gone(ui, &outcome);
+            if let Outcome::Pushed { failed, .. } = &outcome {
+                // References that failed are now queued too.
+                wanted.extend(failed.iter().map(|(path, _)| path.clone()));
+            }
+            match outcome {
+                Outcome::Unavailable(error) if !patience.waits => {
+                    locked.backlog.put_back(batch);
+                    save(locked).await?;
+                    return Err(error);
+                }
+                outcome => settle(pusher, queue, &mut locked, batch, outcome),
+            }
+            save(locked).await?;
+            sleep(pusher.pause()).await;
+        }
+        locked = wait_for_lock(ui, queue).await?;
+    }
+}
+
+/// Returns whether any `wanted` path has attempts left, and the paths that ran out, with reasons.
+fn remaining(
+    backlog: &Backlog,
+    wanted: &BTreeSet<StorePath>,
+    patience: Patience,
+) -> (bool, Vec<(StorePath, String)>) {
+    let queued = backlog.entries().iter();
+    let queued = queued.filter(|(path, _)| wanted.contains(path));
+    let (failed, open): (Vec<_>, Vec<_>) = queued.partition(|(_, entry)| {
+        let is_retried = patience.waits && entry.since >= patience.retries_since;
+        entry.failures >= if is_retried { FAILURES_MAX } else { 1 }
+    });
+    let reason = |entry: &Entry| entry.reason.clone().unwrap_or_default();
+    let failed = failed.into_iter();
+    let failed = failed.map(|(path, entry)| (path.clone(), reason(entry)));
+    (!open.is_empty(), failed.collect())
+}
+
+fn settle(
+    pusher: &mut BatchPusher<'_>,
+    queue: &Queue,
+    locked: &mut LockedQueue,
+    batch: Batch,
+    outcome: Outcome,
+) {
+    let tried: Vec<StorePath> = batch.keys().cloned().collect();
+    pusher.settle(&mut locked.backlog, batch, outcome);
+    for path in tried {
+        if !locked.backlog.entries().contains_key(&path) {
+            queue.remove_root(&path);
+        }
+    }
+}
+
+/// Prints the dropped paths and returns their count.
+fn report_gone(ui: &Ui, outcome: &Outcome) -> u64 {
+    let Outcome::Pushed { gone, .. } = outcome else {
+        return 0;
+    };
+    for path in gone {
+        ui.note(format_args!(
+            "dropped, no longer in the local store: {path}"
+        ));
+    }
+    gone.len() as u64
+}
+
+/// Waits until no other worker has its turn.
+async fn wait_for_lock(ui: &Ui, queue: &Queue) -> Result<LockedQueue> {
+    let mut waiting = None;
+    loop {
+        if let Some(locked) = begin(queue).await? {
+            return Ok(locked);
+        }
+        waiting.get_or_insert_with(|| ui.wait("Another worker is pushing the queue"));
+        sleep(LOCK_POLL_INTERVAL).await;
+    }
+}
+
+async fn begin(queue: &Queue) -> Result<Option<LockedQueue>> {
+    let queue = queue.clone();
+    Ok(spawn_blocking(move || queue.begin()).await??)
+}
+
+async fn save(locked: LockedQueue) -> Result<()> {
+    Ok(spawn_blocking(move || locked.save()).await??)
+}
+
+/// Polling interval while another worker holds the queue.
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Consecutive failures, spanning several seconds, after which a path is no longer retried.
+const FAILURES_MAX: u32 = 5;

@@ -1,0 +1,82 @@
+//! Admin API types for the tickets that are in circulation.
+//!
+//! ```text
+//! GET    cluster/tickets                       -> [TicketView]
+//! POST   cluster/tickets/revoke  TicketRevoke  -> TicketRevoked    404 `NoSuchTicket` for an unknown id
+//! ```
+
+use std::fmt::{Debug, Formatter, Result as FmtResult};
+
+use attic_p2p::membership::ticket::Ticket;
+use serde::{Deserialize, Serialize};
+
+use crate::api::cluster::{NodeId, Role};
+use crate::api::text;
+
+/// A ticket without its secret.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TicketView {
+    /// The public half of its key.
+    #[serde(with = "text")]
+    pub id: NodeId,
+    /// How many more nodes it admits; absent for an open ticket.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uses_left: Option<u32>,
+    /// The role that it gives.
+    pub role: Role,
+    /// Patterns of the caches that its holder may read.
+    pub read: Vec<String>,
+    /// Patterns of the caches that its holder may write.
+    pub write: Vec<String>,
+    /// Its last second.
+    pub expires: u64,
+    /// Whether it admits nobody any more.
+    pub withdrawn: bool,
+}
+
+/// Names the ticket to withdraw. `Debug` omits it.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum TicketRevoke {
+    /// A [`TicketView::id`].
+    Id(String),
+    /// The whole ticket, which this node need not know.
+    Ticket(String),
+}
+
+impl Debug for TicketRevoke {
+    fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
+        f.debug_struct("TicketRevoke").finish_non_exhaustive()
+    }
+}
+
+/// Result of withdrawing a ticket.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TicketRevoked {
+    /// The ticket.
+    #[serde(with = "text")]
+    pub id: NodeId,
+    /// The members that may still admit its holders.
+    pub unheeding: Vec<Unheeding>,
+}
+
+/// A member that does not know of a withdrawal yet, or cannot follow it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Unheeding {
+    /// Its id.
+    #[serde(with = "text")]
+    pub node: NodeId,
+    /// Its self-reported name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// Whether its version knows no withdrawals. Otherwise it is away.
+    pub too_old: bool,
+}
+
+/// The [`TicketView::id`] of a ticket.
+pub fn ticket_id(text: &str) -> Result<NodeId, String> {
+    match text.trim().parse::<Ticket>() {
+        Ok(ticket) => Ok(ticket.key().id()),
+        Err(error) => Err(error.to_string()),
+    }
+}

@@ -1,0 +1,370 @@
+//! A job that ends well has pushed its builds, wherever it runs.
+
+use testnet::machine::Machine;
+use testnet::nix::NixClient;
+use testnet::node::TestNode;
+use testnet::program::{self, Outcome, until};
+use testnet::tools;
+
+use super::ci::run_action;
+use super::{Lab, PROVEN, build, derivation, printed, shows};
+use crate::docs::example;
+
+/// A node of the office, and a machine for jobs.
+struct Site {
+    lab: Lab,
+    office: TestNode,
+    runner: Machine,
+    endpoint: String,
+    token: String,
+    ticket: String,
+}
+
+impl Site {
+    fn new() -> Site {
+        let mut lab = Lab::new();
+        let host = lab.network.add_host();
+        let config = "[http]\nlisten = \"0.0.0.0:7745\"";
+        let office = TestNode::on_host(lab.network.place(host), config, &[]);
+        let runner = lab.machine();
+        runner.root_ok("printf 'substituters =\nsandbox = false\n' >> /etc/nix/nix.conf; systemctl restart nix-daemon");
+        Site {
+            endpoint: format!("http://{}:7745", lab.network.address(host)),
+            ticket: printed(office.run(&["invite", "--write", "main", "--open"])),
+            token: office.issue_token("ci", &["--pull", "main", "--push", "main"]),
+            lab,
+            office,
+            runner,
+        }
+    }
+
+    fn variables(&self, has_ticket: bool) -> String {
+        if has_ticket {
+            format!("export ATTIC_NODE_TICKET={}", self.ticket)
+        } else {
+            format!(
+                "export ATTIC_NODE_ENDPOINT={} ATTIC_NODE_TOKEN={}",
+                self.endpoint, self.token
+            )
+        }
+    }
+
+    /// A step of the job with this id, which has a token.
+    fn step(&self, id: u32, script: &str) -> Outcome {
+        self.runner.root(&format!(
+            "{} CI_JOB_ID={id}; {script}",
+            self.variables(false)
+        ))
+    }
+
+    fn run_as(&self, user: &str, script: &str) -> Outcome {
+        program::run(&mut self.runner.command(user, script))
+    }
+
+    /// As when a container is stopped.
+    fn end_processes(&self) {
+        until("the job's processes to end", || {
+            let kill = "for id in $(grep -lx attic-node /proc/[0-9]*/comm | cut -d/ -f3); do echo $id; kill -KILL $id; done";
+            self.runner.root(kill).stdout.is_empty()
+        });
+    }
+
+    #[track_caller]
+    fn assert_substituted(&self, path: &str) {
+        let nix = NixClient::empty().on_host_of(&self.office);
+        let nix = nix.substituter("http://127.0.0.1:7745/main");
+        nix.trusting(&self.office.public_key("main"))
+            .realise(&[path])
+            .succeeds();
+    }
+
+    fn has(&self, path: &str) -> bool {
+        self.office.narinfo("main", path).status == 200
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Nix {
+    BelowSystemd,
+    StartedByHand,
+    AsRoot,
+    SingleUser,
+    ContainerImage,
+}
+
+impl Nix {
+    fn set_up(self, runner: &Machine) {
+        let stop = "systemctl stop nix-daemon.socket nix-daemon by-hand || true; rm -f /nix/var/nix/daemon-socket/socket";
+        let rest = match self {
+            Nix::BelowSystemd => return,
+            Nix::StartedByHand => {
+                "systemd-run --collect --unit by-hand $(command -v nix-daemon); until [ -S /nix/var/nix/daemon-socket/socket ]; do sleep 0.1; done"
+            }
+            Nix::AsRoot => "true",
+            Nix::SingleUser => "echo build-users-group = >> /etc/nix/nix.conf; chown -R alice /nix",
+            Nix::ContainerImage => {
+                "mkdir -p image/etc/nix; cp /etc/nix/nix.conf image/etc/nix; ln -sf $(nix-store --add image)/etc/nix/nix.conf /etc/nix"
+            }
+        };
+        runner.root_ok(&format!("{stop}; {rest}"));
+    }
+
+    /// Who runs a line of the recipe. With a daemon, `ci` has sudo and the build does not.
+    fn user_for(self, line: &str) -> &'static str {
+        match self {
+            Nix::BelowSystemd | Nix::StartedByHand if line.contains("attic-node") => "root",
+            Nix::BelowSystemd | Nix::StartedByHand | Nix::SingleUser => "alice",
+            Nix::AsRoot | Nix::ContainerImage => "root",
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Cell {
+    has_ticket: bool,
+    ends_processes: bool,
+    is_action: bool,
+}
+
+/// The steps of a recipe in the manual. `uses` stands for both steps of the Action.
+fn recipe(is_action: bool) -> Vec<String> {
+    let text = example(
+        "build-machines.md",
+        if is_action {
+            "GitHub Actions"
+        } else {
+            "GitLab CI and others"
+        },
+    );
+    let steps = text
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("- "));
+    let mut steps: Vec<String> = steps
+        .map(|step| step.trim_start_matches("run: ").to_owned())
+        .collect();
+    if is_action {
+        steps.push(steps[0].clone());
+    }
+    steps
+}
+
+/// Runs `cell` with Debian's Nix 2.8, and its opposite with the newest. The five calls cover all pairs.
+fn recipes_push(nix: Nix, [has_ticket, ends_processes, is_action]: [bool; 3]) {
+    let site = Site::new();
+    for is_newest in [false, true] {
+        if is_newest {
+            site.runner
+                .use_nix(&tools::newer_nix().pop().unwrap().version);
+        }
+        nix.set_up(&site.runner);
+        let cell = Cell {
+            has_ticket: has_ticket != is_newest,
+            ends_processes: ends_processes != is_newest,
+            is_action: is_action != is_newest,
+        };
+        let files = || {
+            printed(site.runner.root("find /etc/nix -printf '%p %l\\n' | sort; cat /etc/nix/nix.conf; find /var/lib /home -name 'attic-node-ci*' -o -name job.json"))
+        };
+        let before = files();
+        let path = run_job(&site, nix, cell, &format!("app-{is_newest}"));
+        site.assert_substituted(&path);
+        assert_eq!(files(), before, "{cell:?}");
+    }
+}
+
+fn run_job(site: &Site, nix: Nix, cell: Cell, name: &str) -> String {
+    let builder = nix.user_for("nix-build");
+    site.run_as(
+        builder,
+        &format!(
+            "echo '{}' > default.nix",
+            derivation(name, "echo $name > $out")
+        ),
+    )
+    .succeeds();
+    let inputs: &[(&str, &str)] = if cell.has_ticket {
+        &[("INPUT_TICKET", &site.ticket)]
+    } else {
+        &[
+            ("INPUT_ENDPOINT", &site.endpoint),
+            ("INPUT_TOKEN", &site.token),
+        ]
+    };
+    for step in recipe(cell.is_action) {
+        if step.starts_with("uses:") {
+            run_action(&site.lab, &site.runner, nix.user_for("attic-node"), inputs).succeeds();
+        } else {
+            let script = format!("{}; {step}", site.variables(cell.has_ticket));
+            site.run_as(nix.user_for(&step), &script).succeeds();
+        }
+        if cell.ends_processes {
+            site.end_processes();
+        }
+    }
+    printed(site.run_as(builder, "readlink result"))
+}
+
+#[test]
+fn the_recipes_push_with_a_daemon_of_systemd() {
+    recipes_push(Nix::BelowSystemd, [false, false, false]);
+}
+
+#[test]
+fn the_recipes_push_with_a_daemon_that_was_started_by_hand() {
+    recipes_push(Nix::StartedByHand, [true, false, true]);
+}
+
+#[test]
+fn the_recipes_push_as_root_without_a_daemon() {
+    recipes_push(Nix::AsRoot, [false, true, true]);
+}
+
+#[test]
+fn the_recipes_push_with_a_single_user_nix() {
+    recipes_push(Nix::SingleUser, [true, true, false]);
+}
+
+#[test]
+fn the_recipes_push_in_a_container_image() {
+    recipes_push(Nix::ContainerImage, [true, true, true]);
+}
+
+#[test]
+fn what_a_job_cannot_push_is_named_kept_and_pushed_by_the_next() {
+    let mut site = Site::new();
+    for has_ticket in [false, true] {
+        let job = |site: &Site, id: u32, script: &str| {
+            site.runner.root(&format!(
+                "{} CI_JOB_ID={id}; {script}",
+                site.variables(has_ticket)
+            ))
+        };
+        job(&site, 1, "attic-node ci start main").succeeds();
+        site.office.stop();
+        let path = build(&site.runner, &format!("kept-{has_ticket}"));
+        let name = path.trim_start_matches("/nix/store/");
+        job(&site, 1, "attic-node ci finish --timeout 2s")
+            .exits_with(1)
+            .prints(&format!("still queued: {name}"));
+        job(&site, 1, "attic-node ci finish").exits_with(1);
+        site.runner.root_ok(&format!(
+            "rm /home/alice/result; nix-collect-garbage; test -e {path}; ! grep -rqF {} /etc/nix /var/lib/attic-node-ci; test ! -e /var/lib/attic-node-ci/node",
+            site.token
+        ));
+        site.office.start_again();
+        job(&site, 2, "attic-node ci start main; attic-node ci finish").succeeds();
+        site.assert_substituted(&path);
+        site.runner
+            .root_ok(&format!("nix-collect-garbage; test ! -e {path}"));
+    }
+}
+
+#[test]
+fn a_job_is_ended_only_by_itself_or_after_its_death() {
+    let site = Site::new();
+    let conf = || printed(site.runner.root("cat /etc/nix/nix.conf"));
+    let before = conf();
+    site.step(1, "attic-node ci start main").succeeds();
+    site.step(2, "attic-node ci start main")
+        .exits_with(1)
+        .prints("attic-node exec");
+    site.step(2, "attic-node ci finish").exits_with(1);
+    let early = build(&site.runner, "early");
+    until("the push", || site.has(&early));
+    site.end_processes();
+    let late = build(&site.runner, "late");
+    site.step(3, "attic-node ci start main").succeeds();
+    site.step(1, "attic-node ci finish")
+        .exits_with(1)
+        .prints("a later job has taken the machine");
+    site.step(3, "attic-node ci finish").succeeds();
+    assert!(site.has(&late));
+    assert_eq!(conf(), before);
+}
+
+#[test]
+fn a_job_runs_the_owners_hook_and_leaves_out_sources_and_the_builds_of_an_exec() {
+    let site = Site::new();
+    site.office.run_ok(&["cache", "create", "other"]);
+    let other = site
+        .office
+        .issue_token("alice", &["--pull", "other", "--push", "other"]);
+    site.runner.root_ok(
+        "printf '#!/bin/sh\necho $DRV_PATH >> /hooked\n' > /hook; chmod +x /hook; echo post-build-hook = /hook >> /etc/nix/nix.conf",
+    );
+    site.runner.root_ok(&format!(
+        "{}; attic-node ci start main",
+        site.variables(true)
+    ));
+    shows(site.runner.user("attic-node status").succeeds(), "Cluster");
+    shows(site.runner.user("attic-node doctor"), PROVEN);
+    let own = build(&site.runner, "own");
+    let source = printed(site.runner.user("nix-store --add /etc/shells"));
+    let claimed = printed(site.runner.user(&format!(
+        "ATTIC_NODE_TOKEN={other} attic-node --endpoint {} exec other -- nix-build -E '{}'",
+        site.endpoint,
+        derivation("claimed", "echo claimed > $out")
+    )));
+    site.runner
+        .root_ok("attic-node ci finish; grep -q own.drv /hooked");
+    assert_eq!(
+        [&own, &source, &claimed].map(|path| site.has(path)),
+        [true, false, false]
+    );
+    assert_eq!(site.office.narinfo("other", &claimed).status, 200);
+}
+
+#[test]
+fn a_path_that_is_gone_before_its_push_fails_the_job() {
+    let site = Site::new();
+    site.step(1, "attic-node ci start main").succeeds();
+    site.end_processes();
+    let path = build(&site.runner, "gone");
+    site.runner
+        .root_ok(&format!("nix-store --delete --ignore-liveness {path}"));
+    site.step(1, "attic-node ci finish")
+        .exits_with(1)
+        .prints("gone from the store");
+}
+
+#[test]
+fn a_job_without_the_right_to_push_passes_only_if_that_is_allowed() {
+    let site = Site::new();
+    let reader = printed(site.office.run(&["invite", "--open"]));
+    for variables in [
+        format!("ATTIC_NODE_ENDPOINT={}", site.endpoint),
+        format!(
+            "ATTIC_NODE_ENDPOINT={} ATTIC_NODE_TOKEN=expired",
+            site.endpoint
+        ),
+        format!("ATTIC_NODE_TICKET={reader}"),
+    ] {
+        site.runner
+            .root(&format!("{variables} attic-node ci start main"))
+            .fails();
+        site.runner
+            .root_ok(&format!(
+                "{variables} attic-node ci start main --allow-read-only"
+            ))
+            .prints("pushes nothing");
+        site.runner
+            .root_ok("grep -q /main /etc/nix/nix.conf; ! grep -q hook /etc/nix/nix.conf");
+        site.runner
+            .root_ok("attic-node ci finish; test ! -e /var/lib/attic-node-ci");
+    }
+    site.runner
+        .root_ok("attic-node ci start main --allow-read-only; attic-node ci finish");
+}
+
+#[test]
+fn the_result_of_a_remote_builder_is_pushed_without_a_hook() {
+    let site = Site::new();
+    site.runner.root_ok("echo 'builders = local?root=/var/remote&system-features=far - - 1 1 far\nsandbox = true\nsandbox-paths = /bin /lib /lib64? /usr' >> /etc/nix/nix.conf");
+    Nix::StartedByHand.set_up(&site.runner);
+    site.step(1, "attic-node ci start main").succeeds();
+    let far = derivation("far", "echo far > $out")
+        .replace(" }", r#" requiredSystemFeatures = [ "far" ]; }"#);
+    let path = printed(site.runner.user(&format!("nix-build -E '{far}'")));
+    site.step(1, "attic-node ci finish").succeeds();
+    assert!(site.has(&path));
+}
