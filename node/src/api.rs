@@ -116,7 +116,10 @@ pub struct Status {
     /// Bytes sent to clients, by origin.
     #[serde(default)]
     pub sent: insight::SentBytes,
-    /// When the counting of `sent` and of the bytes in `nix_store` began.
+    /// Bytes that members did not have to send, because they sent deltas.
+    #[serde(default)]
+    pub delta_saved_bytes: u64,
+    /// When the counting of `sent`, `delta_saved_bytes` and of the bytes in `nix_store` began.
     #[serde(default)]
     pub counted_since: u64,
     /// Sharing of Nix stores.

@@ -24,6 +24,7 @@
 pub(crate) mod addresses;
 pub(crate) mod announce;
 pub(crate) mod apply;
+pub(crate) mod bases;
 pub(crate) mod blobs;
 pub(crate) mod build;
 pub(crate) mod claims;

@@ -88,6 +88,10 @@ impl Downloads {
         })
     }
 
+    pub(crate) fn store(&self) -> &Store {
+        &self.storage.store
+    }
+
     /// Starts or joins a download for a client. Waits while the node is busy, so the caller needs a
     /// deadline. Cancel safe.
     pub(crate) async fn for_client(

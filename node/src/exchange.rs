@@ -23,6 +23,7 @@ use crate::sys::task::Tasks;
 
 pub(crate) mod announced;
 pub(crate) mod link;
+pub(crate) mod link_speed;
 pub(crate) mod rate_limit;
 pub(crate) mod stream;
 pub(crate) mod traffic;
@@ -158,6 +159,23 @@ impl Exchange {
 
     pub(crate) fn traffic(&self) -> &Traffic {
         &self.0.parts.traffic
+    }
+
+    /// Whether the link to a peer is so slow that deltas save time.
+    pub(crate) fn is_slow(&self, node: &NodeId) -> bool {
+        let status = self.0.parts.network.status();
+        let Some(peer) = status.peers.iter().find(|peer| peer.node == *node) else {
+            return false;
+        };
+        let speed = self.traffic().speed(node, peer.since);
+        speed.is_slow(peer.rtt, Instant::now())
+    }
+
+    /// The bytes per second that a peer's link carries, if they are known.
+    pub(crate) fn rate(&self, node: &NodeId) -> Option<u64> {
+        let status = self.0.parts.network.status();
+        let peer = status.peers.iter().find(|peer| peer.node == *node)?;
+        self.traffic().speed(node, peer.since).rate()
     }
 
     /// Number of bans since startup.

@@ -5,6 +5,8 @@
 //! the rest. A dry run makes no such request, and nothing is fetched for it.
 //!
 //! A [`Session`] lives as long as a connection of its client does, and its downloads end with it.
+//! The paths that it leaves are remembered as [`lookups`], and return to a plan when one of their
+//! NARs is asked for.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -12,26 +14,29 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use attic_store::{NarHash, StorePathHash};
+use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use tokio_util::task::AbortOnDropHandle;
 
-use crate::download::Downloads;
+use crate::caches::Cache;
 use crate::download::error::DownloadError;
 use crate::download::handle::Handle;
 use crate::download::remote::RemoteNar;
 use crate::download::spec::Purpose;
+use crate::fetch_ahead::lookups::{Asker, Lookups};
 use crate::fetch_ahead::plan::Plan;
-use crate::resolve::{RemotePath, StartedDownload};
-use crate::sys::task::spawn;
+use crate::resolve::{RemotePath, Resolver, StartedDownload};
+use crate::sys::task::{Tasks, blocking};
 
+mod lookups;
 mod plan;
 
 /// The sessions of all clients.
 pub(crate) struct FetchAhead {
-    downloads: Arc<Downloads>,
+    resolver: Arc<Resolver>,
+    lookups: Arc<Mutex<Lookups>>,
     sessions: Mutex<HashMap<SessionKey, Weak<Session>>>,
     /// Bytes that all plans may take.
     memory: Arc<Semaphore>,
@@ -49,17 +54,30 @@ pub(crate) struct SessionKey {
 
 /// What one client takes from one cache.
 pub(crate) struct Session {
+    asker: Asker,
     runner: Arc<PlanRunner>,
-    memory: Arc<Semaphore>,
-    _task: AbortOnDropHandle<()>,
+    lookups: Arc<Mutex<Lookups>>,
+    tasks: Mutex<Tasks>,
 }
 
 /// Starts the downloads of a plan.
 struct PlanRunner {
     plan: Mutex<Plan<PlannedNar>>,
     requested: Notify,
-    downloads: Arc<Downloads>,
+    resolver: Arc<Resolver>,
+    memory: Arc<Semaphore>,
     in_transfer: Arc<Semaphore>,
+    recalls: Mutex<Recalls>,
+}
+
+/// A request for a NAR, with its path if the URL names that.
+type NarRequest = (NarHash, Option<StorePathHash>);
+
+/// The remembered runs whose paths are being found again, and the requests that came meanwhile.
+#[derive(Default)]
+struct Recalls {
+    running: usize,
+    requests: Vec<NarRequest>,
 }
 
 struct PlannedNar {
@@ -69,17 +87,14 @@ struct PlannedNar {
 }
 
 impl FetchAhead {
-    pub(crate) fn new(downloads: Arc<Downloads>) -> FetchAhead {
+    pub(crate) fn new(resolver: Arc<Resolver>) -> FetchAhead {
         FetchAhead {
-            downloads,
+            resolver,
+            lookups: Arc::new(Mutex::new(Lookups::new())),
             sessions: Mutex::default(),
             memory: Arc::new(Semaphore::new(MEMORY_MAX)),
             in_transfer: Arc::new(Semaphore::new(IN_TRANSFER_MAX as usize)),
         }
-    }
-
-    pub(crate) fn find(&self, key: &SessionKey) -> Option<Arc<Session>> {
-        self.sessions.lock().get(key)?.upgrade()
     }
 
     /// `None` if there are too many sessions.
@@ -95,13 +110,18 @@ impl FetchAhead {
         let runner = Arc::new(PlanRunner {
             plan: Mutex::new(Plan::new()),
             requested: Notify::new(),
-            downloads: Arc::clone(&self.downloads),
-            in_transfer: Arc::clone(&self.in_transfer),
-        });
-        let session = Arc::new(Session {
-            _task: AbortOnDropHandle::new(spawn(Arc::clone(&runner).run())),
+            resolver: Arc::clone(&self.resolver),
             memory: Arc::clone(&self.memory),
+            in_transfer: Arc::clone(&self.in_transfer),
+            recalls: Mutex::default(),
+        });
+        let mut tasks = Tasks::default();
+        tasks.spawn(Arc::clone(&runner).run());
+        let session = Arc::new(Session {
+            asker: (key.cache, key.ip),
             runner,
+            lookups: Arc::clone(&self.lookups),
+            tasks: Mutex::new(tasks),
         });
         sessions.insert(key, Arc::downgrade(&session));
         Some(session)
@@ -109,9 +129,50 @@ impl FetchAhead {
 }
 
 impl Session {
-    /// The client has got the narinfo of a path. Without memory to note that, the NAR is fetched
-    /// when it is asked for.
+    /// The client has got the narinfo of a path.
     pub(crate) fn narinfo_served(&self, path: &RemotePath) {
+        self.runner.add(path);
+    }
+
+    /// The client asks for a NAR. Returns its download, if that was started and has not failed.
+    pub(crate) fn nar_requested(
+        &self,
+        cache: &Arc<Cache>,
+        nar: NarHash,
+        path: Option<StorePathHash>,
+    ) -> Option<StartedDownload> {
+        let mut recalls = self.runner.recalls.lock();
+        let planned = self.runner.plan.lock().requested(nar, path);
+        self.runner.requested.notify_one();
+        if planned.is_none() {
+            let remembered = self.lookups.lock().take(self.asker, nar, Instant::now());
+            if !remembered.is_empty() {
+                recalls.running += 1;
+                let recall = Arc::clone(&self.runner).recall(Arc::clone(cache), remembered);
+                self.tasks.lock().spawn(recall);
+            }
+            if recalls.running > 0 && recalls.requests.len() < RECALL_REQUESTS_MAX {
+                recalls.requests.push((nar, path));
+            }
+        }
+        let PlannedNar { nar, handle, .. } = planned?;
+        let handle = handle.filter(|handle| !handle.has_failed())?;
+        Some(StartedDownload { nar, handle })
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        let left = self.runner.plan.lock().left();
+        self.lookups
+            .lock()
+            .remember(self.asker, &left, Instant::now());
+    }
+}
+
+impl PlanRunner {
+    /// Without memory to note a path, its NAR is fetched when it is asked for.
+    fn add(&self, path: &RemotePath) {
         let len = PATH_LEN + REFERENCE_LEN * path.info.references.len();
         let Ok(memory) = Arc::clone(&self.memory).try_acquire_many_owned(len as u32) else {
             return;
@@ -121,25 +182,35 @@ impl Session {
             handle: None,
             _memory: memory,
         };
-        let mut plan = self.runner.plan.lock();
-        plan.add(&path.info, planned, Instant::now());
+        self.plan.lock().add(&path.info, planned, Instant::now());
     }
 
-    /// The client asks for a NAR. Returns its download, if that was started and has not failed.
-    pub(crate) fn nar_requested(
-        &self,
-        nar: NarHash,
-        path: Option<StorePathHash>,
-    ) -> Option<StartedDownload> {
-        let planned = self.runner.plan.lock().requested(nar, path);
-        self.runner.requested.notify_one();
-        let PlannedNar { nar, handle, .. } = planned?;
-        let handle = handle.filter(|handle| !handle.has_failed())?;
-        Some(StartedDownload { nar, handle })
-    }
-}
+    /// Plans the paths of an earlier run. They are looked up again, since they may have been stored
+    /// or removed, and their sources may have changed.
+    async fn recall(self: Arc<Self>, cache: Arc<Cache>, mut hashes: Vec<StorePathHash>) {
+        let store = self.resolver.downloads.store().clone();
+        let name = cache.name.clone();
+        let missing = blocking(move || {
+            hashes.retain(|hash| matches!(store.path(&name, hash), Ok(None)));
+            hashes
+        });
+        let lookups = stream::iter(missing.await).map(|hash| self.resolver.path(&cache, hash));
+        let found: Vec<_> = lookups.buffer_unordered(RECALLED_AT_ONCE).collect().await;
 
-impl PlanRunner {
+        let mut recalls = self.recalls.lock();
+        for path in found.iter().flatten() {
+            self.add(path);
+        }
+        for (nar, path) in &recalls.requests {
+            self.plan.lock().requested(*nar, *path);
+        }
+        recalls.running -= 1;
+        if recalls.running == 0 {
+            recalls.requests = Vec::new();
+        }
+        self.requested.notify_one();
+    }
+
     async fn run(self: Arc<Self>) {
         let mut transfers = JoinSet::new();
         let mut expired_at = Instant::now();
@@ -175,12 +246,16 @@ impl PlanRunner {
             .acquire_many_owned(weight)
             .await;
         self.plan.lock().find(&hash)?;
-        if !self.downloads.has_room(&spec).await {
+        if !self.resolver.downloads.has_room(&spec).await {
             return None;
         }
         let mut plan = self.plan.lock();
         let planned = plan.find(&hash)?;
-        let handle = self.downloads.start_spooled(nar, Purpose::Client).ok()?;
+        let handle = self
+            .resolver
+            .downloads
+            .start_spooled(nar, Purpose::Client)
+            .ok()?;
         let (runner, download) = (Arc::clone(self), handle.download());
         planned.handle = Some(handle);
         Some(async move {
@@ -202,4 +277,6 @@ const REFERENCE_LEN: usize = 128;
 const IN_TRANSFER_MAX: u64 = 16 << 20;
 const WEIGHT_MIN: u64 = IN_TRANSFER_MAX / 32;
 const WEIGHT_MAX: u64 = IN_TRANSFER_MAX / 4;
+const RECALLED_AT_ONCE: usize = 16;
+const RECALL_REQUESTS_MAX: usize = 4096;
 const EXPIRE_EVERY: Duration = Duration::from_secs(60);

@@ -3,6 +3,7 @@
 //! Each function panics if an invariant is violated.
 
 use attic_p2p::identity::Identity;
+use attic_store::delta;
 use attic_store::narinfo::Compression;
 use attic_store::{CacheName, NarInfo, StoreDir};
 use bytes::Bytes;
@@ -17,6 +18,7 @@ use crate::api::wire::{commit_body, ids_body, parse_commit, parse_ids};
 use crate::api::{CachePatch, KeyImport, PinPut, PushPlan, RemoveRequest};
 use crate::auth::token::{TokenKeys, issue};
 use crate::cluster::query::{Query, Reply};
+use crate::cluster::store_query::StoreReply;
 use crate::http::attic;
 use crate::http::condition::{Selection, none_match, select};
 use crate::http::host::AllowedHosts;
@@ -112,6 +114,10 @@ pub fn member_message(bytes: &[u8]) {
             for address in peers.iter().flat_map(|peer| peer.multiaddrs()) {
                 assert!(address.to_string().contains("/p2p/"));
             }
+        }
+        if let Reply::Store(StoreReply::Delta(bytes)) = &reply {
+            let plain = delta::decode(&[7; 1000], bytes, 1000);
+            assert!(plain.is_none_or(|plain| plain.len() == 1000));
         }
         reply.first_path();
     }

@@ -24,6 +24,7 @@ use crate::nix_store::NixStore;
 use crate::sys::data_dir::DataDir;
 use crate::sys::log::chain;
 
+pub(crate) mod base;
 pub(crate) mod rows;
 mod seed;
 pub(crate) mod traffic;

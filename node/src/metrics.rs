@@ -35,6 +35,8 @@ pub(crate) struct Metrics {
     pub(crate) narinfo_misses: Counter,
     /// Bytes of NARs sent, compressed as sent.
     pub(crate) nar_sent: Counter,
+    /// Bytes that members need not send, as they sent deltas.
+    pub(crate) delta_saved: Counter,
     pub(crate) push: PushMetrics,
     pub(crate) gc: GcMetrics,
     pub(crate) store: StoreMetrics,
@@ -167,6 +169,11 @@ impl Metrics {
             builds: BuildMetrics::new(registry),
             narinfo_misses: registered(registry, "narinfo_misses", "Narinfos not found anywhere"),
             nar_sent: registered(registry, "nar_sent_bytes", "Bytes of NARs sent"),
+            delta_saved: registered(
+                registry,
+                "delta_saved_bytes",
+                "Bytes of downloads that deltas saved",
+            ),
             push: PushMetrics::new(registry),
             gc: GcMetrics::new(registry),
             store: StoreMetrics::new(registry),

@@ -148,6 +148,21 @@ impl NixStore {
         self.checks.piece(&self.catalog, checked, number)
     }
 
+    /// The newest builds in the family of `path` that are offered to the readers of `cache`, from
+    /// new to old.
+    pub(crate) fn offered_family(
+        &self,
+        caches: &Caches,
+        cache: &Cache,
+        path: &StorePath,
+    ) -> Vec<PathInfo> {
+        let inventory = self.inventory();
+        let newest = inventory.family(path).take(FAMILY_LEN_MAX);
+        newest
+            .filter_map(|hash| self.offered(caches, cache, &hash))
+            .collect()
+    }
+
     /// Finds chunks of `path` in another build of it. Only an offered path is used: a writer of
     /// `cache` could otherwise read any file whose hash it knows.
     pub(crate) fn chunks_like(
@@ -156,7 +171,9 @@ impl NixStore {
         cache: &Cache,
         path: &StorePath,
     ) -> Option<impl Fn(&ChunkId) -> Option<Vec<u8>> + use<>> {
-        let info = self.offered(caches, cache, &self.inventory().closest_to(path)?)?;
+        let itself = self.offered(caches, cache, path.hash());
+        let info =
+            itself.or_else(|| self.offered_family(caches, cache, path).into_iter().next())?;
         match (info.nar_size <= SEARCHED_LEN_MAX).then(|| self.check(&info))? {
             Outcome::Good(checked) => Some(move |id: &ChunkId| checked.chunk(id)),
             Outcome::Later | Outcome::Unusable => None,
@@ -258,5 +275,6 @@ fn list(catalog: &Catalog, rules: &Rules) -> io::Result<BTreeSet<StorePath>> {
     Ok(paths)
 }
 
-/// A client waits while a path is searched for chunks.
-const SEARCHED_LEN_MAX: u64 = 1 << 30;
+/// A client waits while a path is hashed, to be searched for chunks or to serve as a base.
+pub(crate) const SEARCHED_LEN_MAX: u64 = 1 << 30;
+const FAMILY_LEN_MAX: usize = 4;

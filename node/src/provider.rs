@@ -3,5 +3,6 @@
 //! All three ways share `mesh.upload-rate-max`.
 
 pub(crate) mod chunks;
+pub(crate) mod deltas;
 pub(crate) mod nix_store;
 pub(crate) mod upstream;

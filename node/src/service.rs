@@ -149,7 +149,7 @@ impl Services {
             next_collection: Arc::new(NextCollection::new(Arc::clone(&jobs))),
             jobs,
             cluster: Current::default(),
-            fetch_ahead: FetchAhead::new(Arc::clone(&resolver.downloads)),
+            fetch_ahead: FetchAhead::new(Arc::clone(&resolver)),
             pusher_downloads: Arc::new(PusherDownloads::new(Arc::clone(&resolver))),
             resolver,
             bucket_checker: Arc::new(BucketChecker::new(Arc::clone(&local))),

@@ -24,6 +24,7 @@ use crate::metrics::Origin;
 pub(crate) mod bucket;
 pub(crate) mod chunks;
 pub(crate) mod cluster_path;
+pub(crate) mod deltas;
 pub(crate) mod nix_stores;
 pub(crate) mod peers;
 pub(crate) mod samples;

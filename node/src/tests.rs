@@ -21,6 +21,7 @@ mod adversaries;
 mod again;
 mod backlog;
 mod bucket;
+mod deltas;
 mod escrow;
 mod lifetimes;
 mod long_paths;

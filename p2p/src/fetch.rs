@@ -205,7 +205,8 @@ impl Fetch {
                 node,
                 request,
                 chunk,
-            } => return self.arrived(now, node, request, chunk, peers),
+                delta_len,
+            } => return self.arrived(now, node, request, chunk, delta_len, peers),
             Event::Present { chunk } => self.obtained(now, chunk, peers),
             Event::Bad { node } => {
                 // Chunks that were in flight at the ban do not count as a second offence.
@@ -275,6 +276,7 @@ impl Fetch {
         node: NodeId,
         request: RequestId,
         chunk: u32,
+        delta_len: Option<u32>,
         peers: &mut PeerTable,
     ) -> bool {
         if chunk >= self.layout.chunks() {
@@ -286,7 +288,10 @@ impl Fetch {
         {
             peers.observe_rtt(node, now.saturating_sub(request.issued));
         }
-        peers.arrived(now, node, len);
+        match delta_len {
+            Some(delta_len) => peers.arrived_as_delta(now, node, len, delta_len.into()),
+            None => peers.arrived(now, node, len),
+        }
         let tier = self.sources.delivered(now, node);
         if let Some(settled) = self.requests.settle(request, node, chunk) {
             if let (Settled::Request { issued }, Some(tier)) = (settled, tier) {

@@ -83,6 +83,17 @@ impl PeerTable {
         peer.sample(now);
     }
 
+    /// `bytes` that were asked for arrived as a delta of `delta_len` bytes.
+    pub fn arrived_as_delta(&mut self, now: Duration, node: NodeId, bytes: u64, delta_len: u64) {
+        let peer = self.touch(node);
+        peer.outstanding = peer.outstanding.saturating_sub(bytes);
+        peer.window_bytes += delta_len;
+        // Short deltas do not fill the link, so they show only what it carries at least.
+        let known = peer.goodput;
+        peer.sample(now);
+        peer.goodput = peer.goodput.max(known);
+    }
+
     /// `bytes` that were asked for will not arrive, or no longer matter.
     pub fn abandoned(&mut self, node: NodeId, bytes: u64) {
         let peer = self.touch(node);

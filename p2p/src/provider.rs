@@ -28,9 +28,11 @@ use bytes::Bytes;
 
 use crate::ids::NodeId;
 use crate::provider::requester::{Job, Piece, Requester};
-use crate::wire::{ChunkRange, ErrorCode, Frame, Have, Object, Priority, RequestNumber};
+use crate::wire::{
+    BaseRegions, ChunkRange, ErrorCode, Frame, Have, Object, Priority, RequestNumber,
+};
 
-pub use event::{Action, Event, JobId, LocalCopy, ProviderStats};
+pub use event::{Action, DeltaOffer, Event, JobId, LocalCopy, ProviderStats};
 pub use requester::UNSENT_MAX;
 
 /// The most peers served at a time.
@@ -94,8 +96,19 @@ enum Wanted {
     Have,
     Manifest,
     Whole,
-    /// With the time at which the request expires.
-    Chunks(Vec<ChunkRange>, Priority, Duration),
+    Chunks {
+        ranges: Vec<ChunkRange>,
+        priority: Priority,
+        expires: Duration,
+        base: Option<Box<BaseRegions>>,
+    },
+}
+
+/// The result of a read.
+enum Outcome {
+    Frame(Bytes),
+    Delta(Bytes),
+    Missing,
 }
 
 #[derive(Debug)]
@@ -121,7 +134,10 @@ impl Provider {
             Event::Absent { job } => self.absent(job),
             Event::Forbidden { job } => self.forbidden(job),
             Event::Begun { object } => self.begun(&object),
-            Event::Read { job, bytes } => self.read(job, bytes),
+            Event::Read { job, bytes } => {
+                self.read(job, bytes.map_or(Outcome::Missing, Outcome::Frame));
+            }
+            Event::Delta { job, bytes } => self.read(job, Outcome::Delta(bytes)),
             Event::Sent { peer, bytes } => {
                 if let Some(requester) = self.requesters.get_mut(&peer) {
                     requester.unsent = requester.unsent.saturating_sub(bytes);
@@ -155,8 +171,14 @@ impl Provider {
                 ranges,
                 priority,
                 deadline,
+                base,
             } => {
-                let wanted = Wanted::Chunks(ranges, priority, now + deadline);
+                let wanted = Wanted::Chunks {
+                    ranges,
+                    priority,
+                    expires: now + deadline,
+                    base,
+                };
                 self.admit(now, Lookup::new(peer, req, object, wanted));
             }
             Frame::GetMany { req, objects } => {
@@ -196,7 +218,13 @@ impl Provider {
     /// Looks a requested object up, or refuses.
     fn admit(&mut self, now: Duration, lookup: Lookup) {
         let Lookup { peer, req, .. } = lookup;
-        let background = matches!(lookup.wanted, Wanted::Chunks(_, Priority::Background, _));
+        let background = matches!(
+            lookup.wanted,
+            Wanted::Chunks {
+                priority: Priority::Background,
+                ..
+            }
+        );
         if !self.has_slot(now, peer, background) {
             self.stats.refused += 1;
             return self.send(peer, Frame::Busy { req, retry: RETRY });
@@ -267,7 +295,7 @@ impl Provider {
         match lookup.wanted {
             // More follows if this node begins to fetch it.
             Wanted::Have => self.respond_to_watch(peer, req, Have::Nothing),
-            Wanted::Manifest | Wanted::Whole | Wanted::Chunks(..) => self.not_found(peer, req),
+            Wanted::Manifest | Wanted::Whole | Wanted::Chunks { .. } => self.not_found(peer, req),
         }
     }
 
@@ -312,6 +340,7 @@ impl Provider {
             manifest: Bytes::new(),
             manifest_sent: 0,
             ranges: VecDeque::new(),
+            base: None,
             reading: 0,
         };
         match lookup.wanted {
@@ -321,10 +350,18 @@ impl Provider {
                 job.manifest = copy.manifest;
                 job.ranges.push_back(ChunkRange { first: 0, count });
             }
-            Wanted::Chunks(ranges, priority, expires) if ranges.iter().all(in_bounds) => {
-                (job.ranges, job.priority, job.expires) = (ranges.into(), priority, expires);
+            Wanted::Chunks {
+                ranges,
+                priority,
+                expires,
+                base,
+            } if ranges.iter().all(in_bounds) => {
+                job.ranges = ranges.into();
+                job.priority = priority;
+                job.expires = expires;
+                job.base = base.map(|base| (base.name, base.regions.into()));
             }
-            Wanted::Whole | Wanted::Chunks(..) => {
+            Wanted::Whole | Wanted::Chunks { .. } => {
                 let code = ErrorCode::Malformed;
                 return self.send(peer, Frame::Error { req, code });
             }
@@ -335,7 +372,7 @@ impl Provider {
         }
     }
 
-    fn read(&mut self, id: JobId, bytes: Option<Bytes>) {
+    fn read(&mut self, id: JobId, outcome: Outcome) {
         let Some(read) = self.reads.remove(&id) else {
             return;
         };
@@ -344,21 +381,39 @@ impl Provider {
         let Some(last) = requester.read_done(req) else {
             return requester.refund(read.len);
         };
-        let Some(bytes) = bytes else {
-            requester.refund(read.len);
-            let chunk = Some(chunk);
-            return self.send(peer, Frame::NotFound { req, chunk });
+        let (len, frame) = match outcome {
+            Outcome::Frame(bytes) => (
+                bytes.len(),
+                Frame::Data {
+                    req,
+                    chunk,
+                    last,
+                    bytes,
+                },
+            ),
+            Outcome::Delta(bytes) => (
+                bytes.len(),
+                Frame::Delta {
+                    req,
+                    chunk,
+                    last,
+                    bytes,
+                },
+            ),
+            Outcome::Missing => (
+                0,
+                Frame::NotFound {
+                    req,
+                    chunk: Some(chunk),
+                },
+            ),
         };
-        // Account for the actual length.
-        requester.unsent = (requester.unsent + bytes.len() as u64).saturating_sub(read.len);
-        requester.sent_in_turn += bytes.len() as u64;
-        self.stats.sent += bytes.len() as u64;
-        let frame = Frame::Data {
-            req,
-            chunk,
-            last,
-            bytes,
-        };
+        let len = len as u64;
+        // The chunk was counted by its frame's length, and the peer returns credit for what arrives.
+        requester.refund(read.len.saturating_sub(len));
+        requester.unsent += len.saturating_sub(read.len);
+        requester.sent_in_turn += len;
+        self.stats.sent += len;
         self.send(peer, frame);
     }
 
@@ -404,7 +459,12 @@ impl Provider {
             given += len;
             match piece {
                 Piece::Manifest(frame) => self.send(peer, frame),
-                Piece::Chunk(req, object, chunk) => {
+                Piece::Chunk {
+                    req,
+                    object,
+                    chunk,
+                    base,
+                } => {
                     let job = self.job();
                     let read = ReadUnderWay {
                         peer,
@@ -413,7 +473,13 @@ impl Provider {
                         len,
                     };
                     self.reads.insert(job, read);
-                    self.actions.push(Action::Read { job, object, chunk });
+                    let offer = base.map(|(base, region)| DeltaOffer { peer, base, region });
+                    self.actions.push(Action::Read {
+                        job,
+                        object,
+                        chunk,
+                        offer,
+                    });
                 }
             }
         }

@@ -27,9 +27,11 @@
 //! | 14 | [`Frame::Manifest`] | responder | offset `u32`, total `u32`, part |
 //! | 15 | [`Frame::Others`] | responder | nodes, 32 bytes each |
 //! | 16 | – | requester | cache 16: the cache that the next frame refers to |
+//! | 17 | [`BaseRegions`] of the next `Get` | requester | store path hash 20, NarHash 32, regions (offset `u64`, length `u32`) |
+//! | 18 | [`Frame::Delta`] | responder | chunk `u32`, the delta; flag 1: last of the request |
 //!
-//! An object is a NarHash and a manifest id, 64 bytes. Its cache is sent in a separate frame before
-//! the request, which older versions skip.
+//! An object is a NarHash and a manifest id, 64 bytes. A request's base and its cache are sent in
+//! separate frames before it, which older versions skip.
 
 mod credit;
 mod decoder;
@@ -45,8 +47,8 @@ pub use credit::{CREDIT_WINDOW, CreditMeter};
 pub use decoder::Decoder;
 pub use encode::Encoded;
 pub use frame::{
-    ChunkRange, DELTA_MAX, ErrorCode, Frame, HEADER_LEN, Have, Hello, MANIFEST_LEN_MAX,
-    MANIFEST_PART_LEN_MAX, OBJECTS_MAX, OTHERS_MAX, Object, PAYLOAD_LEN_MAX, PROTOCOL, Priority,
-    RANGES_MAX, RequestNumber, WireError,
+    BaseName, BaseRegions, ChunkRange, DELTA_MAX, ErrorCode, Frame, HEADER_LEN, Have, Hello,
+    MANIFEST_LEN_MAX, MANIFEST_PART_LEN_MAX, OBJECTS_MAX, OTHERS_MAX, Object, PAYLOAD_LEN_MAX,
+    PROTOCOL, Priority, RANGES_MAX, REGIONS_MAX, RequestNumber, WireError,
 };
 pub use segments::{Layout, LayoutError, SEGMENT_LEN_MAX, SEGMENT_LEN_MIN, SegmentSet};

@@ -193,7 +193,7 @@ fn check_chunk_len(len: usize) -> Result<(), FrameError> {
 }
 
 /// Checks, without decoding, that the lengths are in bounds and there is exactly one frame.
-fn check_frame(frame: &[u8], raw_len: usize) -> Result<(), FrameError> {
+pub(crate) fn check_frame(frame: &[u8], raw_len: usize) -> Result<(), FrameError> {
     check_chunk_len(raw_len)?;
     let frame_len = frame.len();
     if frame_len > frame_len_max(raw_len) {

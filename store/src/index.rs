@@ -6,6 +6,7 @@
 //! sled keeps a prefix of its history over a crash. Rows are applied before their pack is marked
 //! as [applied](Index::mark_applied), so a marked pack never needs to be read again.
 
+mod families;
 mod keys;
 mod panics;
 mod reserve;
@@ -31,8 +32,10 @@ use crate::manifest::Manifest;
 use crate::pack::FooterEntry;
 use crate::pack_id::PackId;
 use crate::record::{BlobRow, Change, ImportedManifest, PathRow, Pin, Row, UploadName};
-use crate::store_path::StorePathHash;
+use crate::store_path::{StorePath, StorePathHash};
 
+pub use families::FAMILY_NAR_LEN_MIN;
+use families::{Families, Scan};
 use panics::catch_panic;
 use reserve::Reserve;
 use seal::{Seal, Sealed};
@@ -137,6 +140,7 @@ pub(crate) struct Index {
     /// Must follow the database, so that it is closed before it is sealed.
     _seal: Seal,
     summaries: Summaries,
+    families: Mutex<Families>,
 }
 
 impl Drop for Index {
@@ -191,6 +195,7 @@ impl Index {
             reserve: Reserve::open(dir.join("db"), reserve)?,
             _seal: Seal::new(dir),
             summaries: Summaries::open(dir, seal),
+            families: Mutex::default(),
         })
     }
 
@@ -293,6 +298,7 @@ impl Index {
             Ok(())
         })?;
         self.nar_of.insert(keys::nar_of(path), &[])?;
+        self.families.lock().add(path);
         self.mark_published(&path.info.nar_hash)
     }
 
@@ -303,6 +309,7 @@ impl Index {
             self.mark_published(&row.info.nar_hash)?;
             if seq_at(&self.paths, &key)? <= Some(seq) {
                 self.nar_of.remove(keys::nar_of(&row))?;
+                self.families.lock().remove(&row);
                 gone = Some(row);
             }
         }
@@ -382,6 +389,37 @@ impl Index {
             Ok(row.map(|row| row.info))
         };
         self.with_summary(cache, |it| it.referrers.retain_unreferenced(paths, look_up))?
+    }
+
+    /// The newest paths of a cache in the family of `path`, as far as the index has been read.
+    pub(crate) fn family(&self, cache: &CacheName, path: &StorePath) -> Result<Vec<StorePathHash>> {
+        let mut families = self.families.lock();
+        if matches!(families.scan, Scan::NotBegun) {
+            families.scan = Scan::From(Vec::new());
+        }
+        self.scan_page(&mut families)?;
+        Ok(families.of(cache, path))
+    }
+
+    /// Reads more paths for [`Index::family`], once that was called. Returns whether any are left.
+    pub(crate) fn scan_families(&self) -> Result<bool> {
+        self.scan_page(&mut self.families.lock())
+    }
+
+    fn scan_page(&self, families: &mut Families) -> Result<bool> {
+        let Scan::From(from) = families.scan.clone() else {
+            return Ok(false);
+        };
+        for (number, row) in self.paths.range(from..).enumerate() {
+            let (key, row) = row?;
+            if number == SCANNED_AT_ONCE {
+                families.scan = Scan::From(key.to_vec());
+                return Ok(true);
+            }
+            families.add(&decode_row(&row, "path")?);
+        }
+        families.scan = Scan::Done;
+        Ok(false)
     }
 
     /// The caches that have paths.
@@ -872,6 +910,8 @@ const CACHE_BYTES: u64 = 32 << 20;
 const FLUSH_EVERY_MS: u64 = 5000;
 /// Paths counted per lock acquisition.
 const COUNTED_AT_ONCE: usize = 256;
+/// Paths that are read in one step for the table of families. A search waits for one step at most.
+const SCANNED_AT_ONCE: usize = 8192;
 /// Log bytes per byte of rows, allowing for several trees and rewritten pages.
 const LOG_FACTOR: u64 = 4;
 

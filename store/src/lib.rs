@@ -63,6 +63,7 @@ pub mod cache_info;
 pub mod cache_name;
 pub mod chunker;
 pub mod clock_offset;
+pub mod delta;
 pub mod frame;
 pub mod hash;
 #[cfg(feature = "backends")]
@@ -131,7 +132,7 @@ pub use crate::{
     collect::{CollectOptions, CollectReport},
     error::{ImportError, StoreError},
     import::{Assembled, Imported},
-    index::{CacheTotals, NarRow},
+    index::{CacheTotals, FAMILY_NAR_LEN_MIN, NarRow},
     lease::Lease,
     locator::LocatorError,
     reader::{BLOCK_LEN, BlockReader, NarReader},

@@ -153,7 +153,8 @@ impl Store {
         self.inner.flush_touches(TOUCH_GRAIN)?;
         self.inner.measure_size();
         replay::locate_again(&self.inner.packs, &self.inner.locator)?;
-        Ok(self.inner.locator.maintain()?)
+        let has_more_paths = self.inner.index()?.scan_families()?;
+        Ok(self.inner.locator.maintain()? || has_more_paths)
     }
 
     /// Returns whether each chunk must be uploaded. The lease holds the chunks already present.

@@ -2,7 +2,7 @@
 # make-corpus.sh - recreate the benchmark corpora on a Debian 12 machine, from
 # Debian packages and Debian's own nix-bin (2.8.0) only.  Run as root.
 #
-#   ATTIC_NODE_CORPUS=/var/tmp/corpus ./make-corpus.sh [S] [L1] [L2]      (default: all three)
+#   ATTIC_NODE_CORPUS=/var/tmp/corpus ./make-corpus.sh [S] [L1] [L2] [U1] [U2]      (default: the first three)
 #
 # Result (deterministic: same .deb files => same /nix/store paths):
 #   $CORPUS/debs/*.deb                 the downloaded packages
@@ -13,6 +13,7 @@
 #   $CORPUS/src.paths                  6 reference-free paths made with `nix-store --add`
 # S  ~200 small paths (~55 MiB), L1 ~19 large paths (~1.8 GiB),
 # L2 = 7 "next version" twins of L1 packages (~0.85 GiB): for dedup measurement.
+# U1, U2 = 8 packages (~130 MiB) before and after their latest security update.
 # References between the paths are the real Debian Depends/Pre-Depends that fall
 # inside the corpus (cycles cut in list order), written to nix-support/propagated-build-inputs.
 set -euo pipefail
@@ -54,12 +55,17 @@ openjdk-17-jre-headless=17.0.21.1+2-1~deb12u1 git=1:2.39.5-0+deb12u3
 chromium=156.0.8078.79-1~deb12u1"
 # shellcheck disable=SC2034 # read by name
 S=$(cat "$HERE/S.list")
+U2="postgresql-15 libssl3 libc6 systemd libcurl4 libgs10 git-lfs python3-django"
+# shellcheck disable=SC2034 # read by name
+U1=$U2
 
 resolve() { # set spec -> pkg=version
   local set=$1 spec=$2 p=${2%%=*} v vs
   vs=$(awk -F' *\\| *' -v p="$p" '/Packages/{sub(/^ +/,"",$1); if($1==p) print $2}' "$CORPUS/tmp/madison" | sort -u)
   if [[ $spec == *=* ]] && grep -qxF -- "${spec#*=}" <<<"$vs"; then echo "$spec"; return; fi
   [ -n "$vs" ] || { echo "unknown package: $p" >&2; return 1; }
+  if [ "$set" = U1 ]; then vs=$(grep -vxF -- "$(resolve U2 "$p" | cut -d= -f2)" <<<"$vs"); fi
+  [ -n "$vs" ] || { echo "apt knows only one version of $p" >&2; return 1; }
   v=$(head -1 <<<"$vs")
   local x; for x in $vs; do
     if [ "$set" = L1 ]; then dpkg --compare-versions "$x" lt "$v" && v=$x
@@ -119,6 +125,7 @@ o.write('''let mk = name: src: deps: derivation {
 for p in order:
     v,f=debs[p]
     b=clean(os.path.basename(f).replace('%3a','-'))
+    if st in ('U1','U2'): v=re.sub(r'[^0-9A-Za-z]','.',v)   # one word, as in nixpkgs
     o.write(f'{ident[p]} = mk "{clean(p+"-"+v)}" (builtins.path {{ path = "{f}"; name = "{b}"; }}) [ {" ".join(ident[d] for d in deps[p])} ];\n')
 o.write('all = [ '+' '.join(ident[p] for p in order)+' ];\nin { inherit all; env = derivation { name = "corpus-%s-env"; deps = all; system = "x86_64-linux"; builder = "/bin/sh"; PATH = "/usr/bin:/bin"; args = [ "-ec" "mkdir $out; for d in $deps; do echo $d; done > $out/manifest" ]; }; }\n'%st)
 print(st,'packages',len(order),'edges',sum(len(d) for d in deps.values()),file=sys.stderr)

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the end-to-end tests' Debian packages, and builds corpus S and the machine image.
 #
-#   testnet/scripts/prepare.sh [bench]      "bench" adds wrk, iperf3 and corpus L1
+#   testnet/scripts/prepare.sh [bench]      "bench" adds wrk, iperf3 and the corpora L1, U1 and U2
 #
 # Skips finished steps, so it takes a second the next time. Needs root (or sudo) for
 # the packages and for /nix/store.
@@ -17,7 +17,7 @@ packages=(nix-bin python3 python3-venv util-linux curl iproute2 nftables openssl
 corpora=(S)
 if [ "${1:-}" = bench ]; then
   packages+=(wrk iperf3)
-  corpora+=(L1)
+  corpora+=(L1 U1 U2)
 fi
 
 missing=()

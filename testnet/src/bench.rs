@@ -46,6 +46,9 @@ pub enum Subject {
     /// but warm), `ATTIC_NODE_BENCH_CORPUS` (S, L1), `ATTIC_NODE_BENCH_NIX` (system, newer) and
     /// `ATTIC_NODE_BENCH_RTT_MS`
     Closure,
+    /// Real Nix has a closure and fetches its security update from a member 30 ms away, against nginx
+    /// on the same link of 20 Mbit/s (`ATTIC_NODE_BENCH_MBIT`); not among `all`
+    Update,
     /// Resident memory while Nix fetches 10,000 paths (`ATTIC_NODE_BENCH_PATHS`), then 10 GiB
     /// (`ATTIC_NODE_BENCH_GIB`), from a member: needs 14 GB of disk; not among `all`
     ClosureMemory,
@@ -157,7 +160,7 @@ impl Row {
 pub fn run(subjects: &[Subject], repeat: u32) -> Vec<Row> {
     build_release();
     // In run order, each with whether `all` includes it.
-    let benchmarks: [(Subject, bool, Measure); 18] = [
+    let benchmarks: [(Subject, bool, Measure); 19] = [
         (Subject::Nar, true, serve::warm_nar),
         (Subject::Narinfo, true, serve::narinfo_hits),
         (Subject::Push, true, push::push),
@@ -166,6 +169,7 @@ pub fn run(subjects: &[Subject], repeat: u32) -> Vec<Row> {
         (Subject::Memory, true, |_| memory::memory()),
         (Subject::Locators, true, |_| locators::locators()),
         (Subject::Mesh, true, cluster::cluster),
+        (Subject::Update, false, closure::update::update),
         (Subject::ClosureMemory, false, |_| closure::memory::memory()),
         (Subject::Huge, false, |_| huge::huge()),
         (Subject::Dead, false, |_| dead::dead()),

@@ -15,7 +15,7 @@ pub struct Closure {
 }
 
 impl Closure {
-    /// The corpus `S`, `L1` or `L2` of this machine. Panics with a hint if it is missing: tests use
+    /// The corpus `S`, `L1`, `L2`, `U1` or `U2` of this machine. Panics with a hint if it is missing: tests use
     /// no network.
     #[track_caller]
     pub fn load(name: &str) -> Closure {

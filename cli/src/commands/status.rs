@@ -190,6 +190,9 @@ fn print(ui: &Ui, status: &Status) -> Result<()> {
         ("Narinfo", narinfos),
         ("Sent", bytes(status.nar_bytes_sent)),
     ])?;
+    if status.delta_saved_bytes > 0 {
+        ui.field("Saved by deltas", bytes(status.delta_saved_bytes))?;
+    }
     if let Some(cluster) = &status.cluster {
         print_cluster(ui, cluster)?;
     }

@@ -1,9 +1,11 @@
 //! The messages by which members share their Nix stores. A member of an older version drops them.
 
 use attic_p2p::ids::CacheId;
+use attic_p2p::wire::BaseName;
+use attic_store::delta::Region;
 use attic_store::{NarHash, StorePathHash};
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::api::diagnosis::StoreOffer;
 use crate::nix_store::filter::Summary;
@@ -25,6 +27,9 @@ pub(crate) enum StoreQuery {
         hash: StorePathHash,
         nar: NarHash,
         piece: u64,
+        /// Allows [`StoreReply::Delta`]. It stands last, where older versions ignore it.
+        #[serde(default, deserialize_with = "base_if_any")]
+        base: Option<(BaseName, Region)>,
     },
     /// Whether a path is offered, and why not.
     Explain { cache: CacheId, hash: StorePathHash },
@@ -38,4 +43,13 @@ pub(crate) enum StoreReply {
     Offer(Vec<(Scope, Summary)>),
     Bytes(Bytes),
     Explanation(StoreOffer),
+    /// A piece of a NAR, as a delta against the query's region.
+    Delta(Bytes),
+}
+
+/// The query of an older version ends before this field.
+fn base_if_any<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<(BaseName, Region)>, D::Error> {
+    Ok(Option::deserialize(deserializer).unwrap_or(None))
 }

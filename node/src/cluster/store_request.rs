@@ -1,4 +1,4 @@
-//! Sends a query about a member's Nix store.
+//! Queries about Nix stores: how one is sent, and who may learn of a path in one.
 
 use std::time::Duration;
 
@@ -6,12 +6,13 @@ use attic_p2p::control::REQUEST_DEADLINE;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::network::{Network, RequestError};
 use attic_p2p::record::DelReason;
-use attic_store::StorePathHash;
+use attic_store::{PathInfo, StorePathHash};
 use tokio::time::{Instant, sleep};
 
+use crate::cluster::peers::Peers;
 use crate::cluster::query::{Query, Reply};
 use crate::cluster::store_query::{StoreQuery, StoreReply};
-use crate::cluster::view::DirectoryView;
+use crate::cluster::view::{DirectoryView, PathKey};
 
 /// Repeats a request that either side turned away for being busy.
 pub(crate) async fn send_store_query(
@@ -31,6 +32,29 @@ pub(crate) async fn send_store_query(
         sleep(Duration::from_millis(4 << failures)).await;
     }
     None
+}
+
+/// The narinfo of a path, if this machine's Nix store offers it to a member. Blocks.
+pub(crate) fn offered_to(
+    peers: &Peers,
+    member: NodeId,
+    id: CacheId,
+    hash: StorePathHash,
+) -> Option<PathInfo> {
+    let local = &peers.local;
+    store_audience(peers, (id, hash), vec![member]).pop()?;
+    let cache = local.caches.find_shared(&id)?;
+    local.nix_store.offered(&local.caches, &cache, &hash)
+}
+
+/// Those of `members` with which this node may talk about a path in a Nix store: the readers of the
+/// cache, and of each private one that has the path. Blocks.
+pub(crate) fn store_audience(peers: &Peers, path: PathKey, members: Vec<NodeId>) -> Vec<NodeId> {
+    let (cache, hash) = path;
+    if is_removed(&peers.view, cache, &hash) {
+        return Vec::new();
+    }
+    peers.audience(path, members)
 }
 
 /// Whether somebody has taken the path out of the cache on purpose. It is then neither offered

@@ -17,8 +17,8 @@ use attic_p2p::bulk::{BulkReceiver, BulkSender};
 use attic_p2p::ids::{ClusterId, NodeId};
 use attic_p2p::network::Network;
 use attic_p2p::wire::{
-    CREDIT_WINDOW, ChunkRange, CreditMeter, Encoded, Frame, Have, MANIFEST_LEN_MAX, Object,
-    Priority, RequestNumber,
+    BaseRegions, CREDIT_WINDOW, ChunkRange, CreditMeter, Encoded, Frame, Have, MANIFEST_LEN_MAX,
+    Object, Priority, RequestNumber,
 };
 use attic_store::frame::check;
 use attic_store::manifest::ManifestEntry;
@@ -28,6 +28,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
+use crate::exchange::link_speed::Answer;
 use crate::exchange::stream::{FrameReader, LinkError, OPEN_DEADLINE, Violation, greeting, send};
 use crate::exchange::traffic::Traffic;
 
@@ -43,6 +44,7 @@ pub(crate) enum Request {
         ranges: Vec<ChunkRange>,
         priority: Priority,
         deadline: Duration,
+        base: Option<BaseRegions>,
     },
 }
 
@@ -56,6 +58,7 @@ pub(crate) struct Caller {
     node: NodeId,
     pub(crate) call: CallId,
     listener: Listener,
+    asked_at: Instant,
 }
 
 impl Caller {
@@ -65,6 +68,7 @@ impl Caller {
             node,
             call: CallId(NEXT.fetch_add(1, Ordering::Relaxed)),
             listener: listener.clone(),
+            asked_at: Instant::now(),
         }
     }
 
@@ -110,6 +114,8 @@ pub(crate) enum ResponseBody {
 /// A frame in memory. Dropping it gives the peer credit for the next one.
 pub(crate) struct ReceivedFrame {
     pub(crate) bytes: Bytes,
+    /// Whether `bytes` are a delta against the request's base.
+    pub(crate) is_delta: bool,
     consumed: Arc<Consumed>,
     /// Reserved before the frame is passed to its caller.
     memory: Option<OwnedSemaphorePermit>,
@@ -120,6 +126,7 @@ impl ReceivedFrame {
     pub(crate) fn of_bucket(bytes: Bytes, memory: OwnedSemaphorePermit) -> ReceivedFrame {
         ReceivedFrame {
             bytes,
+            is_delta: false,
             consumed: Arc::default(),
             memory: Some(memory),
         }
@@ -328,7 +335,7 @@ impl Link {
         let parts = &self.parts;
         let (mut frames, mut received) = (FrameReader::new(receiver, parts.cluster), 0);
         while let Some(frame) = frames.next().await? {
-            if let Frame::Data { bytes, .. } = &frame {
+            if let Frame::Data { bytes, .. } | Frame::Delta { bytes, .. } = &frame {
                 received += bytes.len() as u64;
                 if received > self.granted.load(Ordering::Relaxed) {
                     return Err(Violation::Overrun.into());
@@ -342,6 +349,12 @@ impl Link {
                 continue;
             };
             if let ResponseBody::Chunk { bytes: frame, .. } = &mut answer {
+                let answer = Answer {
+                    len: frame.bytes.len() as u64,
+                    is_delta: frame.is_delta,
+                    asked_at: caller.asked_at,
+                };
+                parts.traffic.answered(self.node, answer);
                 let units = (frame.bytes.len() / MEMORY_UNIT + 1) as u32;
                 let memory = Arc::clone(&parts.memory).acquire_many_owned(units).await;
                 frame.memory = Some(memory.map_err(|_| LinkError::Ended)?);
@@ -419,6 +432,7 @@ impl Routes {
 /// Splits a response into request number, content and whether it is final. `None` for request
 /// frames, which are ignored.
 fn split(frame: Frame, consumed: &Arc<Consumed>) -> Option<(RequestNumber, ResponseBody, bool)> {
+    let is_delta = matches!(frame, Frame::Delta { .. });
     Some(match frame {
         Frame::Have { req, have } => (req, ResponseBody::Have(have), false),
         Frame::HaveDelta { req, segments } => (req, ResponseBody::Gained(segments), false),
@@ -428,9 +442,16 @@ fn split(frame: Frame, consumed: &Arc<Consumed>) -> Option<(RequestNumber, Respo
             chunk,
             last,
             bytes,
+        }
+        | Frame::Delta {
+            req,
+            chunk,
+            last,
+            bytes,
         } => {
             let bytes = ReceivedFrame {
                 bytes,
+                is_delta,
                 consumed: Arc::clone(consumed),
                 memory: None,
             };
@@ -459,7 +480,9 @@ fn split(frame: Frame, consumed: &Arc<Consumed>) -> Option<(RequestNumber, Respo
 
 impl Request {
     fn accepts(&self, answer: &ResponseBody) -> bool {
+        let has_base = matches!(self, Request::Chunks { base: Some(_), .. });
         match *answer {
+            ResponseBody::Chunk { ref bytes, .. } if bytes.is_delta && !has_base => false,
             ResponseBody::Chunk { chunk, .. } | ResponseBody::NotFound(Some(chunk)) => {
                 let has = |of: &ChunkRange| chunk >= of.first && chunk - of.first < of.count;
                 matches!(self, Request::Chunks { ranges, .. } if ranges.iter().any(has))
@@ -492,12 +515,14 @@ impl Request {
                 ranges,
                 priority,
                 deadline,
+                base,
             } => Frame::Get {
                 req,
                 object,
                 ranges,
                 priority,
                 deadline,
+                base: base.map(Box::new),
             },
         }
     }

@@ -98,6 +98,14 @@ impl<T> Plan<T> {
         Some(&mut self.paths.get_mut(hash)?.value)
     }
 
+    /// The paths that the client has not asked for.
+    pub(super) fn left(&self) -> Vec<(StorePathHash, NarHash)> {
+        self.paths
+            .iter()
+            .map(|(hash, it)| (*hash, it.nar))
+            .collect()
+    }
+
     /// Starts none of the paths that are queued now.
     pub(super) fn cancel_queue(&mut self) {
         self.queue.clear();

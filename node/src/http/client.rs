@@ -77,12 +77,8 @@ impl<'a> NixRequest<'a> {
         !is_proxied && self.client.ip.is_none_or(|ip| ip.is_loopback())
     }
 
-    /// The client's session, if it has one.
+    /// The client's session, which begins with its first request.
     pub(super) fn session(&self, all: &FetchAhead, cache: &Cache) -> Option<Arc<Session>> {
-        self.hold(all.find(&self.key(cache))?)
-    }
-
-    pub(super) fn begin_session(&self, all: &FetchAhead, cache: &Cache) -> Option<Arc<Session>> {
         self.hold(all.find_or_begin(self.key(cache))?)
     }
 

@@ -103,7 +103,7 @@ impl NarRequest<'_> {
     fn report_request(&self) -> Option<StartedDownload> {
         let nix = NixRequest::of(self.head).filter(|_| self.head.method == Method::GET)?;
         let session = nix.session(&self.server.services.fetch_ahead, self.cache)?;
-        session.nar_requested(NarHash::from_bytes(self.file.hash), self.path)
+        session.nar_requested(self.cache, NarHash::from_bytes(self.file.hash), self.path)
     }
 
     /// Serves a stored NAR; `None` if it turns out to be damaged.

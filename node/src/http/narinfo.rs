@@ -96,8 +96,7 @@ async fn from_source(
         Some(file) => zstd_narinfo(server, cache, info, file),
         None => plain_narinfo(info),
     };
-    if let Some(session) = nix.and_then(|it| it.begin_session(&server.services.fetch_ahead, cache))
-    {
+    if let Some(session) = nix.and_then(|it| it.session(&server.services.fetch_ahead, cache)) {
         session.narinfo_served(&path);
     }
     if origin == Origin::Upstream && server.rights(&head.headers, cache.name.as_str()).push {

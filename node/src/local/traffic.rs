@@ -24,6 +24,9 @@ pub(crate) struct Traffic {
     pub(crate) builds_fetched: u64,
     #[serde(default)]
     pub(crate) build_seconds_saved: u64,
+    /// Bytes of downloads that deltas saved.
+    #[serde(default)]
+    pub(crate) delta_saved: u64,
 }
 
 pub(crate) struct TrafficFile {
@@ -57,6 +60,7 @@ impl TrafficFile {
             reused,
             builds_fetched,
             build_seconds_saved,
+            delta_saved,
         } = self.before_start;
         let add = |before: u64, origin| before.saturating_add(metrics.sent(origin).get());
         Traffic {
@@ -73,6 +77,7 @@ impl TrafficFile {
             builds_fetched: builds_fetched.saturating_add(metrics.builds.fetched.get()),
             build_seconds_saved: build_seconds_saved
                 .saturating_add(metrics.builds.saved.get().round() as u64),
+            delta_saved: delta_saved.saturating_add(metrics.delta_saved.get()),
         }
     }
 

@@ -22,15 +22,35 @@ use crate::sys::stamp::Stamp;
 pub(crate) struct Checked {
     pub(crate) info: PathInfo,
     archive: Archive,
-    chunks: OnceLock<HashMap<ChunkId, Range<u64>>>,
+    chunks: OnceLock<HashMap<ChunkId, Place>>,
+}
+
+/// Where a chunk first occurs in the NAR.
+struct Place {
+    range: Range<u64>,
+    is_repeated: bool,
 }
 
 impl Checked {
-    /// The first call cuts the whole NAR into chunks.
     pub(super) fn chunk(&self, id: &ChunkId) -> Option<Vec<u8>> {
-        let place = self.chunks.get_or_init(|| self.cut()).get(id)?;
-        let bytes = self.archive.read(place.clone()).ok()?;
+        let bytes = self.read(self.place(id)?.range.clone())?;
         (ChunkId::of(&bytes) == *id).then_some(bytes)
+    }
+
+    /// The offset of a chunk that occurs once.
+    pub(crate) fn offset_of(&self, id: &ChunkId) -> Option<u64> {
+        let place = self.place(id)?;
+        (!place.is_repeated).then_some(place.range.start)
+    }
+
+    /// A range within the NAR. The files may have changed since they were hashed.
+    pub(crate) fn read(&self, range: Range<u64>) -> Option<Vec<u8>> {
+        self.archive.read(range).ok()
+    }
+
+    /// The first call cuts the whole NAR into chunks.
+    fn place(&self, id: &ChunkId) -> Option<&Place> {
+        self.chunks.get_or_init(|| self.cut()).get(id)
     }
 
     /// About its memory in bytes, with the places of its chunks.
@@ -38,12 +58,19 @@ impl Checked {
         1024 + self.archive.weight() + (self.info.nar_size >> 10) as usize
     }
 
-    fn cut(&self) -> HashMap<ChunkId, Range<u64>> {
-        let (mut places, mut at) = (HashMap::new(), 0);
+    fn cut(&self) -> HashMap<ChunkId, Place> {
+        let mut places = HashMap::<ChunkId, Place>::new();
+        let mut at = 0;
         let mut note = |chunk: &[u8]| {
             let start = at;
             at += chunk.len() as u64;
-            places.insert(ChunkId::of(chunk), start..at);
+            places
+                .entry(ChunkId::of(chunk))
+                .and_modify(|place| place.is_repeated = true)
+                .or_insert(Place {
+                    range: start..at,
+                    is_repeated: false,
+                });
         };
         let mut chunker = Chunker::new(ChunkerParams::CURRENT);
         let numbers = self.archive.pieces();

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
-use attic_store::frame::check;
 use attic_store::{StorePath, StorePathHash};
 
 use crate::nix_store::catalog::{Catalog, Visited};
@@ -15,7 +14,7 @@ use crate::nix_store::rules::{Rules, Scope};
 pub(crate) struct Inventory {
     /// Each set with the keys from which its filter was built.
     sets: BTreeMap<Scope, (PathSet, Arc<[u64]>)>,
-    /// Sorted by [`family`], and in each family from old to new.
+    /// Sorted by [`StorePath::family`], and in each family from old to new.
     paths: Vec<(u64, StorePathHash)>,
 }
 
@@ -28,7 +27,7 @@ impl Inventory {
             for scope in scopes {
                 keys.entry(*scope).or_default().push(key(path.hash()));
             }
-            paths.push((family(path.name()), *path.hash()));
+            paths.push((path.family(), *path.hash()));
         })?;
         paths.sort_by_key(|(family, _)| *family);
         let sets = keys.into_iter().filter_map(|(scope, mut keys)| {
@@ -52,14 +51,13 @@ impl Inventory {
         self.paths.len()
     }
 
-    /// The path that most likely has chunks of `path`: itself, or the newest other build of it.
-    pub(super) fn closest_to(&self, path: &StorePath) -> Option<StorePathHash> {
-        let wanted = family(path.name());
-        let from = &self.paths[self.paths.partition_point(|(family, _)| *family < wanted)..];
-        let builds = from.iter().take_while(|(family, _)| *family == wanted);
-        builds
-            .map(|(_, hash)| *hash)
-            .max_by_key(|hash| hash == path.hash())
+    /// The builds in the family of `path`, from new to old.
+    pub(super) fn family(&self, path: &StorePath) -> impl Iterator<Item = StorePathHash> {
+        let wanted = path.family();
+        let end = self.paths.partition_point(|(family, _)| *family <= wanted);
+        let newest_first = self.paths[..end].iter().rev();
+        let builds = newest_first.take_while(move |(family, _)| *family == wanted);
+        builds.map(|(_, hash)| *hash)
     }
 }
 
@@ -81,12 +79,4 @@ pub(super) fn each_offered(
             Visited::Revisit
         }
     })
-}
-
-/// Equal for all versions of one output of a package, as `gcc-13.2-lib` and `gcc-14.1-lib`.
-fn family(name: &str) -> u64 {
-    let words = name
-        .split('-')
-        .filter(|word| !word.starts_with(|first: char| first.is_ascii_digit()));
-    check(words.collect::<String>().as_bytes())
 }

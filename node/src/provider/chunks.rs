@@ -14,10 +14,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::bulk::BulkStream;
-use attic_p2p::ids::{ClusterId, NodeId};
-use attic_p2p::provider::{Action, Event, JobId, Provider, ProviderStats};
+use attic_p2p::ids::{CacheId, ClusterId, NodeId};
+use attic_p2p::provider::{Action, DeltaOffer, Event, JobId, Provider, ProviderStats};
 use attic_p2p::wire::{Frame, Object};
 use attic_store::Store;
+use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
@@ -29,8 +30,9 @@ use crate::cluster::provenance::{Access, Permission};
 use crate::download::Downloads;
 use crate::download::spec::Key;
 use crate::exchange::Exchange;
-use crate::provider::chunks::reads::{Done, OpenNar, ReadAhead, look_up};
+use crate::provider::chunks::reads::{Done, OpenNar, ReadAhead, look_up, plain_chunk};
 use crate::provider::chunks::stream::{Incoming, StreamId, StreamParts};
+use crate::provider::deltas::DeltaEncoder;
 use crate::sys::clock::until_next_second;
 use crate::sys::task::{Tasks, blocking, joined, spawn};
 
@@ -44,7 +46,7 @@ pub(crate) struct ChunkProviderParts {
     /// Used to ban peers that violate the protocol.
     pub(crate) exchange: Exchange,
     pub(crate) permission: Arc<dyn Permission>,
-
+    pub(crate) deltas: Arc<DeltaEncoder>,
     /// The start of each download of chunks, and its new segments.
     pub(crate) gained: mpsc::Receiver<Event>,
     /// The streams that peers open. Each replaces any earlier stream of the same peer.
@@ -75,6 +77,7 @@ impl ChunkProvider {
             open_nars: BTreeMap::new(),
             ready: VecDeque::new(),
             ahead: ReadAhead::default(),
+            offers: BTreeMap::new(),
         };
         let mut task = Tasks::default();
         task.spawn(server.run(incoming));
@@ -118,6 +121,8 @@ struct Server {
     /// Jobs completed without a thread and not yet reported to the provider.
     ready: VecDeque<Event>,
     ahead: ReadAhead,
+    /// The reads whose chunk may be sent as a delta.
+    offers: BTreeMap<JobId, (CacheId, DeltaOffer)>,
 }
 
 impl Server {
@@ -184,6 +189,7 @@ impl Server {
         self.open_nars
             .retain(|_, (_, used)| used.elapsed() < kept_for);
         self.ahead.forget_old();
+        self.parts.deltas.close_idle();
         self.report.send_replace(self.provider.stats());
     }
 
@@ -192,7 +198,17 @@ impl Server {
         for action in self.provider.handle(self.epoch.elapsed(), event) {
             match action {
                 Action::LookUp { job, peer, object } => self.look_up(job, peer, object),
-                Action::Read { job, object, chunk } => self.read(job, object, chunk),
+                Action::Read {
+                    job,
+                    object,
+                    chunk,
+                    offer,
+                } => {
+                    if let Some(offer) = object.cache.zip(offer) {
+                        self.offers.insert(job, offer);
+                    }
+                    self.read(job, object, chunk);
+                }
                 Action::Send { peer, frame } => self.send(peer, frame),
             }
         }
@@ -229,15 +245,30 @@ impl Server {
     /// Reads a chunk: it may have been read ahead, or be about to be.
     fn read(&mut self, job: JobId, object: Object, chunk: u32) {
         let Some((nar, used)) = self.open_nars.get_mut(&object) else {
-            return self.ready.push_back(Event::Read { job, bytes: None });
+            return self.finish_read(job, None);
         };
         *used = Instant::now();
         if let bytes @ Some(_) = self.ahead.take(&object, chunk) {
-            self.ready.push_back(Event::Read { job, bytes });
+            self.finish_read(job, bytes);
         } else if let Some(run) = self.ahead.request(job, object, chunk, nar) {
             let nar = nar.clone();
             self.work(move || Done::Run(nar.read(run)));
         }
+    }
+
+    /// Answers a read with the chunk's frame, or with a delta if the peer takes one.
+    fn finish_read(&mut self, job: JobId, bytes: Option<Bytes>) {
+        let Some(((cache, offer), frame)) = self.offers.remove(&job).zip(bytes.clone()) else {
+            return self.ready.push_back(Event::Read { job, bytes });
+        };
+        let deltas = Arc::clone(&self.parts.deltas);
+        self.jobs.spawn(async move {
+            let delta = deltas.encode(cache, offer, frame.len(), move || plain_chunk(&frame));
+            match delta.await {
+                Ok(Some(bytes)) => Done::Encoded(Event::Delta { job, bytes }),
+                Ok(None) | Err(_) => Done::Encoded(Event::Read { job, bytes }),
+            }
+        });
     }
 
     /// Does something on a blocking thread, when one is free.
@@ -275,9 +306,10 @@ impl Server {
             Done::Refused(job) => self.step(Event::Forbidden { job }),
             Done::Run(run) => {
                 for (job, bytes) in self.ahead.finish(run) {
-                    self.step(Event::Read { job, bytes });
+                    self.finish_read(job, bytes);
                 }
             }
+            Done::Encoded(event) => self.step(event),
         }
     }
 }

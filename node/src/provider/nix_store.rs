@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::{CacheId, NodeId};
-use attic_store::{PathInfo, StorePathHash};
+use attic_p2p::provider::DeltaOffer;
+use attic_store::{NarHash, PathInfo, StorePathHash};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::timeout;
@@ -15,14 +16,16 @@ use crate::api::diagnosis::StoreOffer;
 use crate::cluster::events::ClusterEvent;
 use crate::cluster::peers::Peers;
 use crate::cluster::store_query::{StoreQuery, StoreReply};
-use crate::cluster::store_request::{is_removed, send_store_query};
+use crate::cluster::store_request::{is_removed, offered_to, send_store_query};
 use crate::exchange::Exchange;
 use crate::local::Local;
+use crate::local::base::NoBase;
 use crate::nix_store::archive::piece_range;
 use crate::nix_store::checked::Outcome;
 use crate::nix_store::filter::{PathSet, Summary};
 use crate::nix_store::rules::Scope;
-use crate::provider::nix_store::compression::{LinkRate, compress};
+use crate::provider::deltas::DeltaEncoder;
+use crate::provider::nix_store::compression::{Pace, compress};
 use crate::sys::clock::until_next_second;
 use crate::sys::recent::{Recent, recent};
 use crate::sys::task::{Tasks, blocking};
@@ -71,21 +74,43 @@ pub(crate) struct NixStoreProvider {
     exchange: Exchange,
     /// Paths that members were allowed a moment ago. Saves a query and a signature check per piece.
     grants: Mutex<Recent<Grant, Arc<PathInfo>>>,
-    links: Mutex<Recent<NodeId, LinkRate>>,
+    paces: Mutex<Recent<NodeId, Pace>>,
+    deltas: Arc<DeltaEncoder>,
 }
 
 type Grant = (NodeId, CacheId, StorePathHash);
 /// The offer that each connected member was last notified of, and when.
 type Announced = BTreeMap<NodeId, (Vec<(Scope, Summary)>, Instant)>;
 
+#[derive(Clone, Copy)]
+struct PieceRequest {
+    grant: Grant,
+    nar: NarHash,
+    number: u64,
+    offer: Option<DeltaOffer>,
+}
+
+/// A piece that was read for a member.
+struct Piece {
+    member: NodeId,
+    plain: Bytes,
+    is_of_small_nar: bool,
+}
+
 impl NixStoreProvider {
-    pub(crate) fn new(local: Arc<Local>, peers: Peers, exchange: Exchange) -> NixStoreProvider {
+    pub(crate) fn new(
+        local: Arc<Local>,
+        peers: Peers,
+        exchange: Exchange,
+        deltas: Arc<DeltaEncoder>,
+    ) -> NixStoreProvider {
         NixStoreProvider {
             local,
             peers,
             exchange,
             grants: Mutex::new(recent(Duration::from_secs(1), 256)),
-            links: Mutex::new(recent(Duration::from_secs(3600), 256)),
+            paces: Mutex::new(recent(Duration::from_secs(3600), 256)),
+            deltas,
         }
     }
 
@@ -131,27 +156,42 @@ impl NixStoreProvider {
     }
 
     pub(crate) async fn respond(self: &Arc<Self>, from: NodeId, query: StoreQuery) -> StoreReply {
+        let StoreQuery::Nar {
+            cache,
+            hash,
+            nar,
+            piece,
+            base,
+        } = query
+        else {
+            let provider = Arc::clone(self);
+            return blocking(move || provider.read(from, query).unwrap_or(StoreReply::Nothing))
+                .await;
+        };
         let limit = self.exchange.upload_limit();
-        let is_nar = matches!(query, StoreQuery::Nar { .. });
-        if is_nar && limit.backlog() > ANSWER_WITHIN {
+        if limit.backlog() > ANSWER_WITHIN {
             return StoreReply::Later;
         }
-        let provider = Arc::clone(self);
-        let read = blocking(move || provider.read(from, query).unwrap_or(StoreReply::Nothing));
-        if !is_nar {
-            return read.await;
-        }
+        let request = PieceRequest {
+            grant: (from, cache, hash),
+            nar,
+            number: piece,
+            offer: base.map(|(base, region)| DeltaOffer {
+                peer: from,
+                base,
+                region,
+            }),
+        };
         // A long check goes on in its thread, while the member sees that this node is awake.
-        let Ok(reply) = timeout(ANSWER_WITHIN, read).await else {
+        let Ok(reply) = timeout(ANSWER_WITHIN, self.piece_reply(request)).await else {
             return StoreReply::Later;
         };
-        if let StoreReply::Bytes(frame) = &reply {
+        if let StoreReply::Bytes(frame) | StoreReply::Delta(frame) = &reply {
             if limit.backlog() > ANSWER_WITHIN {
                 return StoreReply::Later;
             }
             limit.wait(frame.len() as u64).await;
             self.exchange.traffic().sent(from, frame.len() as u64);
-            self.note_sent(from, frame.len() as u64);
             if let Ok(Some(plain_len)) = zstd::zstd_safe::get_frame_content_size(frame) {
                 self.local.metrics.nix_store.served_bytes.inc_by(plain_len);
             }
@@ -159,33 +199,79 @@ impl NixStoreProvider {
         reply
     }
 
-    fn note_sent(&self, member: NodeId, bytes: u64) {
-        let mut links = self.links.lock();
-        let now = Instant::now();
-        let mut link = links
-            .find(&member, now)
-            .copied()
-            .unwrap_or(LinkRate::new(now));
-        link.sent(bytes, now);
-        links.keep(member, link, 1, now);
-    }
-
-    fn level(&self, member: NodeId, info: &PathInfo) -> i32 {
-        let (links, now) = (self.links.lock(), Instant::now());
-        let level = links
-            .find(&member, now)
-            .unwrap_or(&LinkRate::new(now))
-            .level();
-        if info.nar_size > SMALL_LEN_MAX {
-            level
-        } else {
-            level.min(1)
+    async fn piece_reply(self: &Arc<Self>, request: PieceRequest) -> StoreReply {
+        let provider = Arc::clone(self);
+        let Some(offer) = request.offer else {
+            let asked_at = Instant::now();
+            return blocking(move || match provider.read_piece(&request) {
+                Ok(piece) => provider.compressed(piece, asked_at),
+                Err(reply) => reply,
+            })
+            .await;
+        };
+        let piece = match blocking(move || provider.read_piece(&request)).await {
+            Ok(piece) => piece,
+            Err(reply) => return reply,
+        };
+        let (_, cache, _) = request.grant;
+        let plain = piece.plain.clone();
+        let delta = Arc::clone(&self.deltas).encode(cache, offer, plain.len(), move || Some(plain));
+        match delta.await {
+            Ok(Some(delta)) => StoreReply::Delta(delta),
+            Err(NoBase::Later) => StoreReply::Later,
+            Ok(None) | Err(NoBase::Unusable) => {
+                let provider = Arc::clone(self);
+                let asked_at = Instant::now();
+                blocking(move || provider.compressed(piece, asked_at)).await
+            }
         }
     }
 
+    /// The error is the reply. Blocks.
+    fn read_piece(&self, request: &PieceRequest) -> Result<Piece, StoreReply> {
+        let info = self.granted_path(request.grant);
+        let Some(info) = info.filter(|info| info.nar_hash == request.nar) else {
+            return Err(StoreReply::Nothing);
+        };
+        let checked = match self.local.nix_store.check(&info) {
+            Outcome::Good(checked) => checked,
+            Outcome::Later => return Err(StoreReply::Later),
+            Outcome::Unusable => return Err(StoreReply::Nothing),
+        };
+        let plain = self.local.nix_store.piece(&checked, request.number);
+        let (member, _, _) = request.grant;
+        Ok(Piece {
+            member,
+            plain: plain.ok_or(StoreReply::Nothing)?.into(),
+            is_of_small_nar: info.nar_size <= SMALL_LEN_MAX,
+        })
+    }
+
+    /// Blocks.
+    fn compressed(&self, piece: Piece, asked_at: Instant) -> StoreReply {
+        let pace_now = |paces: &Recent<NodeId, Pace>| {
+            let known = paces.find(&piece.member, Instant::now());
+            known.copied().unwrap_or(Pace::new(asked_at))
+        };
+        let mut level = pace_now(&self.paces.lock()).level();
+        if piece.is_of_small_nar {
+            level = level.min(1);
+        }
+        let Ok(frame) = compress(&piece.plain, level) else {
+            return StoreReply::Nothing;
+        };
+        let mut paces = self.paces.lock();
+        let mut pace = pace_now(&paces);
+        let now = Instant::now();
+        pace.prepared(asked_at, now);
+        paces.keep(piece.member, pace, 1, now);
+        StoreReply::Bytes(frame.into())
+    }
+
+    /// Answers any query but that for a piece. Blocks.
     fn read(&self, from: NodeId, query: StoreQuery) -> Option<StoreReply> {
         Some(match query {
-            StoreQuery::Changed => StoreReply::Nothing,
+            StoreQuery::Changed | StoreQuery::Nar { .. } => StoreReply::Nothing,
             StoreQuery::Explain { cache, hash } => {
                 StoreReply::Explanation(self.explain(from, cache, hash))
             }
@@ -199,17 +285,6 @@ impl NixStoreProvider {
             StoreQuery::Path { cache, hash } => {
                 let info = self.granted_path((from, cache, hash))?;
                 StoreReply::Bytes(serde_json::to_vec(&*info).ok()?.into())
-            }
-            StoreQuery::Nar {
-                cache,
-                hash,
-                nar,
-                piece,
-            } => {
-                let info = self.granted_path((from, cache, hash))?;
-                let is_same = info.nar_hash == nar;
-                let level = self.level(from, &info);
-                is_same.then(|| read_piece(&self.local, &info, piece, level))??
             }
         })
     }
@@ -236,13 +311,7 @@ impl NixStoreProvider {
         if let Some(info) = self.grants.lock().find(&grant, now) {
             return Some(Arc::clone(info));
         }
-        if is_removed(&self.peers.view, id, &hash) {
-            return None;
-        }
-        // The member must be able to read this cache, and each private one that has the path.
-        self.peers.audience((id, hash), vec![member]).pop()?;
-        let cache = local.caches.find_shared(&id)?;
-        let info = Arc::new(local.nix_store.offered(&local.caches, &cache, &hash)?);
+        let info = Arc::new(offered_to(&self.peers, member, id, hash)?);
         self.grants.lock().keep(grant, Arc::clone(&info), 1, now);
         Some(info)
     }
@@ -262,19 +331,8 @@ impl NixStoreProvider {
     }
 }
 
-fn read_piece(local: &Local, info: &PathInfo, piece: u64, level: i32) -> Option<StoreReply> {
-    match local.nix_store.check(info) {
-        Outcome::Unusable => None,
-        Outcome::Later => Some(StoreReply::Later),
-        Outcome::Good(checked) => {
-            let frame = compress(&local.nix_store.piece(&checked, piece)?, level);
-            Some(StoreReply::Bytes(Bytes::from(frame.ok()?)))
-        }
-    }
-}
-
 /// Makes up for a lost notification.
 const REPEAT_AFTER: Duration = Duration::from_secs(30);
 const ANSWER_WITHIN: Duration = Duration::from_millis(250);
-/// Small NARs wait for round trips rather than for the link, and say little about its rate.
+/// Small NARs wait for round trips rather than for the link.
 const SMALL_LEN_MAX: u64 = 2 << 20;

@@ -41,6 +41,7 @@ use crate::jobs::replicate::Replicator;
 use crate::jobs::state::{Jobs, JobsCluster};
 use crate::local::Local;
 use crate::provider::chunks::{ChunkProvider, ChunkProviderParts};
+use crate::provider::deltas::DeltaEncoder;
 use crate::provider::nix_store::NixStoreProvider;
 use crate::provider::upstream::UpstreamProvider;
 use crate::resolve::{ClusterSources, Resolver};
@@ -112,6 +113,7 @@ impl Cluster {
             ..
         } = started;
         let (paths, signings) = (&sources.peers.paths, Arc::<Signings>::default());
+        let deltas = DeltaEncoder::new(Arc::new(peers.clone()));
         let providers = Providers {
             chunks: ChunkProvider::start(ChunkProviderParts {
                 cluster: id,
@@ -119,6 +121,7 @@ impl Cluster {
                 downloads: Arc::clone(&resolver.downloads),
                 exchange: exchange.clone(),
                 permission: paths.provenance.clone(),
+                deltas: Arc::clone(&deltas),
                 gained: progress,
                 streams: started.streams,
             }),
@@ -126,6 +129,7 @@ impl Cluster {
                 local.clone(),
                 peers.clone(),
                 exchange.clone(),
+                deltas,
             )),
             upstream: UpstreamProvider {
                 local: Arc::clone(local),

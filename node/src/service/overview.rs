@@ -54,6 +54,7 @@ pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Stat
         upstreams: services.resolver.upstreams.status(&services.local.caches),
         problems: Vec::new(),
         sent: traffic.sent,
+        delta_saved_bytes: traffic.delta_saved,
         counted_since: traffic.since,
         nix_store: services.sharing_status(),
         builds: services.builds_status(),

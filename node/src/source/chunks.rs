@@ -27,6 +27,7 @@ use crate::source::chunks::holders::Holders;
 use crate::source::chunks::transfer::ChunkTransfer;
 
 mod arrival;
+mod base;
 pub(crate) mod context;
 pub(crate) mod holders;
 mod manifest;

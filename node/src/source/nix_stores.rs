@@ -25,7 +25,7 @@ use tokio::time::sleep;
 use crate::caches::Cache;
 use crate::caches::publish::Arrival;
 use crate::cluster::peers::Peers;
-use crate::cluster::store_request::is_removed;
+use crate::cluster::store_request::{is_removed, store_audience};
 use crate::cluster::tasks::ClusterTasks;
 use crate::cluster::view::DirectoryView;
 use crate::download::publish::{Publication, PublicationKind};
@@ -34,6 +34,7 @@ use crate::download::spec::{DownloadSpec, Holdback, Key, NarEncoding};
 use crate::exchange::Exchange;
 use crate::local::Local;
 use crate::metrics::Origin;
+use crate::source::nix_stores::bases::PieceBases;
 use crate::source::nix_stores::link::Link;
 use crate::source::nix_stores::member::MemberStore;
 use crate::source::nix_stores::transfer::PieceTransfer;
@@ -42,6 +43,7 @@ use crate::sys::clock::until_next_second;
 use crate::sys::recent::{Recent, recent};
 use crate::sys::task::blocking;
 
+mod bases;
 mod link;
 mod member;
 mod transfer;
@@ -51,6 +53,7 @@ pub(crate) struct NixStores {
     peers: Peers,
     exchange: Exchange,
     tasks: ClusterTasks,
+    bases: Arc<PieceBases>,
     members: Mutex<BTreeMap<NodeId, Arc<MemberStore>>>,
     /// Paths that a member has just built, and that its filter may still lack.
     expected: Mutex<Recent<StorePathHash, NodeId>>,
@@ -80,6 +83,7 @@ impl NixStores {
         tasks: ClusterTasks,
     ) -> NixStores {
         NixStores {
+            bases: Arc::new(PieceBases::new(peers.clone(), exchange.clone())),
             local,
             peers,
             exchange,
@@ -148,6 +152,7 @@ impl NixStores {
             id,
             info: info.clone(),
             members: members.clone(),
+            bases: Arc::clone(&self.bases),
         });
         Some(RemotePath {
             origin: Origin::NixStore,
@@ -176,12 +181,8 @@ impl NixStores {
             return Vec::new();
         }
         let peers = self.peers.clone();
-        let allowed = blocking(move || {
-            if is_removed(&peers.view, cache, &hash) {
-                return Vec::new();
-            }
-            peers.audience((cache, hash), rank(hash.as_bytes(), nodes))
-        });
+        let ranked = rank(hash.as_bytes(), nodes);
+        let allowed = blocking(move || store_audience(&peers, (cache, hash), ranked));
         let members = allowed.await.into_iter().map(|node| self.member(node));
         let usable = members.filter(|it| it.is_trusted() && !it.link.is_silent());
         usable.take(most).collect()
@@ -210,6 +211,7 @@ struct NixStoreNar {
     id: CacheId,
     info: PathInfo,
     members: Vec<Arc<MemberStore>>,
+    bases: Arc<PieceBases>,
 }
 
 impl RemoteNar for NixStoreNar {
@@ -233,8 +235,10 @@ impl RemoteNar for NixStoreNar {
     }
 
     fn transfer(self: Arc<Self>) -> Box<dyn Transfer> {
-        let (info, members) = (self.info.clone(), self.members.clone());
-        Box::new(PieceTransfer::new(self.id, info, members))
+        let info = self.info.clone();
+        let members = self.members.clone();
+        let bases = Arc::clone(&self.bases);
+        Box::new(PieceTransfer::new(self.id, info, members, bases))
     }
 
     fn publication(&self) -> BoxFuture<'_, Option<Publication>> {

@@ -90,6 +90,20 @@ impl<K: Clone + Eq + Hash, V> Recent<K, V> {
         }
     }
 
+    /// Drops the values that have expired, rather than waiting until their room is needed.
+    pub(crate) fn drop_expired(&mut self, now: Instant) {
+        while let Some((key, number)) = self.queue.front() {
+            let is_current = self
+                .entries
+                .get(key)
+                .is_some_and(|entry| entry.number == *number);
+            if is_current && self.find(key, now).is_some() {
+                return;
+            }
+            self.drop_oldest();
+        }
+    }
+
     /// Drops the oldest queue slot, and its entry unless the slot is stale.
     fn drop_oldest(&mut self) {
         if let Some((key, number)) = self.queue.pop_front()

@@ -103,8 +103,62 @@ async fn begin_manifests(stream: BulkStream, len: u32, count: u32) {
     }
 }
 
+/// Answers a request that has a base with well-formed deltas of other bytes, and others honestly.
+pub(super) fn forges_deltas(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
+    Box::pin(serve(stream, store, |frames, req, chunk, has_base| {
+        let frame = frames[chunk as usize].clone();
+        if !has_base {
+            return vec![data(req, chunk, frame)];
+        }
+        let mut plain = zstd::decode_all(&frame[..]).unwrap();
+        plain.fill(0);
+        vec![delta(req, chunk, &plain)]
+    }))
+}
+
+/// Sends deltas that nobody has allowed.
+pub(super) fn forces_deltas(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
+    Box::pin(serve(stream, store, |_, req, chunk, _| {
+        vec![delta(req, chunk, &[0; 1000])]
+    }))
+}
+
+fn data(req: u32, chunk: u32, bytes: Bytes) -> Frame {
+    Frame::Data {
+        req,
+        chunk,
+        last: false,
+        bytes,
+    }
+}
+
+fn delta(req: u32, chunk: u32, plain: &[u8]) -> Frame {
+    let bytes = attic_store::delta::encode(&[], plain, usize::MAX)
+        .unwrap()
+        .into();
+    Frame::Delta {
+        req,
+        chunk,
+        last: false,
+        bytes,
+    }
+}
+
 /// Answers honestly but for the frames of chunks.
 async fn lie(stream: BulkStream, store: Store, answer: fn(&[Bytes], usize) -> Vec<Bytes>) {
+    let answer = |frames: &[Bytes], req, chunk: u32, _| {
+        let frames = answer(frames, chunk as usize).into_iter();
+        frames.map(|bytes| data(req, chunk, bytes)).collect()
+    };
+    serve(stream, store, answer).await;
+}
+
+/// `answer` gets the NAR's frames, the request's number, a chunk, and whether the request has a base.
+async fn serve(
+    stream: BulkStream,
+    store: Store,
+    answer: impl Fn(&[Bytes], u32, u32, bool) -> Vec<Frame>,
+) {
     let mut requester = Requester::greet(stream).await;
     while let Some(frame) = requester.next().await {
         match frame {
@@ -126,6 +180,7 @@ async fn lie(stream: BulkStream, store: Store, answer: fn(&[Bytes], usize) -> Ve
                 req,
                 object,
                 ranges,
+                base,
                 ..
             } => {
                 let frames = frames(&store, &object);
@@ -133,15 +188,8 @@ async fn lie(stream: BulkStream, store: Store, answer: fn(&[Bytes], usize) -> Ve
                     .iter()
                     .flat_map(|range| range.first..range.first + range.count);
                 for chunk in chunks {
-                    for bytes in answer(&frames, chunk as usize) {
-                        let last = false;
-                        let data = Frame::Data {
-                            req,
-                            chunk,
-                            last,
-                            bytes,
-                        };
-                        requester.send(data).await;
+                    for frame in answer(&frames, req, chunk, base.is_some()) {
+                        requester.send(frame).await;
                     }
                 }
             }

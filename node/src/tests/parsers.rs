@@ -4,6 +4,8 @@ use std::process::Command;
 use std::sync::LazyLock;
 
 use attic_p2p::ids::CacheId;
+use attic_p2p::wire::BaseName;
+use attic_store::delta::Region;
 use attic_store::{NarHash, StorePathHash};
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -55,6 +57,20 @@ fn query() -> impl Strategy<Value = Query> {
                 hash,
                 nar,
                 piece: number,
+                base: None,
+            }),
+            Query::Store(StoreQuery::Nar {
+                cache,
+                hash,
+                nar,
+                piece: number,
+                base: Some((
+                    BaseName { path: hash, nar },
+                    Region {
+                        offset: number,
+                        len: count as u32,
+                    },
+                )),
             }),
             Query::Store(StoreQuery::Explain { cache, hash }),
             Query::Blob { cache, key },
@@ -68,6 +84,7 @@ fn reply() -> impl Strategy<Value = Reply> {
         prop::sample::select(vec![
             Reply::Paths(vec![Some(frame.clone()), None]),
             Reply::Store(StoreReply::Bytes(frame.clone())),
+            Reply::Store(StoreReply::Delta(frame.clone())),
             Reply::Store(StoreReply::Explanation(StoreOffer::UnknownKeys(vec![
                 text.clone(),
             ]))),
@@ -171,4 +188,33 @@ proptest! {
     fn a_damaged_certificate_is_refused_or_has_its_own_key(bytes in damaged(Just(CERTIFICATE.clone()))) {
         fuzz::certificate(&bytes);
     }
+}
+
+#[test]
+fn a_query_for_a_piece_is_understood_across_versions() {
+    /// The variants of the released versions, up to that for a piece.
+    #[derive(Debug, PartialEq, serde::Serialize, serde::Deserialize)]
+    enum Released {
+        Changed,
+        Offer,
+        Filter,
+        Path,
+        Nar(CacheId, StorePathHash, NarHash, u64),
+    }
+    let cache = CacheId::from_bytes([1; 16]);
+    let hash = StorePathHash::from_bytes([2; 20]);
+    let nar = NarHash::from_bytes([3; 32]);
+    let query = |base| StoreQuery::Nar {
+        cache,
+        hash,
+        nar,
+        piece: 7,
+        base,
+    };
+    let released = Released::Nar(cache, hash, nar, 7);
+    let old_bytes = postcard::to_stdvec(&released).unwrap();
+    assert_eq!(postcard::from_bytes(&old_bytes), Ok(query(None)));
+    let base = (BaseName { path: hash, nar }, Region { offset: 1, len: 2 });
+    let new_bytes = postcard::to_stdvec(&query(Some(base))).unwrap();
+    assert_eq!(postcard::from_bytes(&new_bytes), Ok(released));
 }

@@ -10,7 +10,9 @@ use std::path::PathBuf;
 use attic_p2p::builds::claims::Report;
 use attic_p2p::ids::CacheId;
 use attic_p2p::record::NarTag;
-use attic_store::StorePathHash;
+use attic_p2p::wire::BaseName;
+use attic_store::delta::Region;
+use attic_store::{NarHash, StorePathHash};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use serde::de::DeserializeOwned;
@@ -25,6 +27,7 @@ use crate::cluster::store_query::StoreQuery;
 use crate::exchange::announced::AnnouncedNar;
 use crate::http::state::Server;
 use crate::http::{Endpoint, Socket};
+use crate::tests::deltas::first_chunk;
 use crate::tests::private::Member;
 use crate::tests::world::{noise, until};
 
@@ -66,6 +69,13 @@ impl Secret {
             path,
             nar,
             chunk_ids: ids.iter().flat_map(|id| *id.as_bytes()).collect(),
+        }
+    }
+
+    fn as_base(&self) -> BaseName {
+        BaseName {
+            path: self.path,
+            nar: self.nar.nar,
         }
     }
 
@@ -426,6 +436,20 @@ fn queries(cache: CacheId, secret: &Secret, token: &str) -> Vec<Query> {
             hash,
             nar,
             piece: 0,
+            base: None,
+        }),
+        Query::Store(StoreQuery::Nar {
+            cache,
+            hash,
+            nar,
+            piece: 0,
+            base: Some((
+                secret.as_base(),
+                Region {
+                    offset: 0,
+                    len: 1000,
+                },
+            )),
         }),
         Query::Store(StoreQuery::Explain { cache, hash }),
         Query::Renew {
@@ -495,4 +519,35 @@ async fn every_query_is_answered_the_same_with_and_without_private_data() {
     for variant in [variants::<Query>(), variants::<StoreQuery>()].concat() {
         assert!(covered.contains(&variant), "no query of kind {variant}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_private_base_is_answered_the_same_as_one_that_is_absent() {
+    let founder = Member::start().await;
+    let outsider = Member::start().await;
+    founder.admit(&outsider, "main", &["main"]).await;
+    let secret = Secret::new().await;
+    let mut guess = Secret::contents();
+    guess[1000] ^= 1;
+    let (hash, guess) = founder.publish("main", 2, guess).await;
+    outsider.until_known(guess.cache, &hash).await;
+    let peer = founder.cluster().peers.me;
+    secret.add_to(&founder).await;
+    let answer = |base| first_chunk(&outsider, peer, &guess, base);
+
+    let absent = BaseName {
+        path: StorePathHash::from_bytes([9; 20]),
+        nar: NarHash::of(b"absent"),
+    };
+    assert!(answer(secret.as_base()).await == answer(absent).await);
+    let through_a_public_path = BaseName {
+        path: hash,
+        ..secret.as_base()
+    };
+    assert!(answer(through_a_public_path).await == answer(absent).await);
+    let public = BaseName {
+        path: hash,
+        nar: guess.nar,
+    };
+    assert!(answer(public).await != answer(absent).await);
 }

@@ -13,7 +13,7 @@ use attic_p2p::gate::{Gate, GateResponse, Refusal};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, ClusterId, ManifestId, NodeId};
 use attic_p2p::network::{Network, NetworkOptions};
-use attic_p2p::wire::Object;
+use attic_p2p::wire::{BaseName, Object};
 use attic_store::{Lease, NarHash, Options, PathInfo, Store, StorePath, StorePathHash};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -23,9 +23,11 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::caches::samples::nar_of_file;
+use crate::cluster::bases::BaseSource;
 use crate::cluster::events::{ClusterEvent, Events, Subscription};
 use crate::cluster::provenance::{Access, Permission};
 use crate::download::Downloads;
+use crate::download::chunk_map::ChunkMap;
 use crate::download::error::DownloadError;
 use crate::download::handle::Handle;
 use crate::download::reader::Reader;
@@ -34,12 +36,16 @@ use crate::download::spec::{DownloadSpec, NarEncoding, Purpose};
 use crate::download::table::Stats;
 use crate::exchange::Exchange;
 use crate::exchange::announced::AnnouncedNar;
+use crate::exchange::link_speed::Answer;
 use crate::exchange::rate_limit::RateLimit;
+use crate::local::base::{Base, NoBase};
 use crate::metrics::Origin;
 use crate::provider::chunks::{ChunkProvider, ChunkProviderParts};
+use crate::provider::deltas::DeltaEncoder;
 use crate::service::cluster::Cluster;
 use crate::source::chunks::ChunkFetcher;
 use crate::source::chunks::holders::Holders;
+use crate::source::deltas::DeltaDecoder;
 
 pub(super) const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 
@@ -104,7 +110,7 @@ impl Peer {
             downloads: Arc::clone(&fetcher.downloads),
             exchange: exchange.clone(),
             permission: Arc::clone(&access) as Arc<dyn Permission>,
-
+            deltas: DeltaEncoder::new(Arc::new(store.clone())),
             gained,
             streams,
         });
@@ -336,6 +342,8 @@ pub(super) struct ListedHolders {
     nodes: Mutex<BTreeMap<NarHash, Vec<(NodeId, Tier)>>>,
     events: Events,
     near: Mutex<BTreeSet<NodeId>>,
+    /// The base of the next download.
+    pub(super) base: Mutex<Option<DeltaDecoder>>,
     /// Forbids reuse of local chunks.
     pub(super) is_strict: AtomicBool,
 }
@@ -365,9 +373,38 @@ impl Holders for ListedHolders {
         !self.is_strict.load(Ordering::Relaxed)
     }
 
+    fn base(
+        self: Arc<Self>,
+        _: AnnouncedNar,
+        _: Arc<ChunkMap>,
+        _: Vec<NodeId>,
+    ) -> BoxFuture<'static, Option<DeltaDecoder>> {
+        Box::pin(async move { self.base.lock().take() })
+    }
+
     fn changes(&self) -> Subscription {
         self.events.subscribe(ClusterEvent::HoldersChanged)
     }
+}
+
+/// Every stored NAR is a base for everybody.
+impl BaseSource for Store {
+    fn open(&self, _: NodeId, _: CacheId, name: BaseName) -> Result<Base, NoBase> {
+        let row = self.nar(&name.nar).unwrap().ok_or(NoBase::Unusable)?;
+        Base::in_store(self, &path_info(name.path, name.nar, row.nar_size))
+    }
+}
+
+/// Has a node take the link to a peer for slow, as if it had measured that.
+pub(super) fn slow_down(exchange: &Exchange, peer: NodeId) {
+    let answer = Answer {
+        len: 1 << 20,
+        is_delta: false,
+        asked_at: std::time::Instant::now() - Duration::from_secs(10),
+    };
+    exchange.traffic().forget_speed(peer);
+    exchange.traffic().answered(peer, answer);
+    assert!(exchange.is_slow(&peer));
 }
 
 /// Permission for all, or for none.

@@ -66,7 +66,7 @@ impl Harness {
 
     fn sent(&mut self, seconds: usize, peer: NodeId, frame: &Frame) {
         let bytes = match frame {
-            Frame::Data { bytes, chunk, .. } => {
+            Frame::Data { bytes, chunk, .. } | Frame::Delta { bytes, chunk, .. } => {
                 assert!((*chunk as usize) < CHUNKS);
                 bytes.len()
             }
@@ -88,6 +88,14 @@ impl Harness {
                     Some(copy) => Event::Found { job, copy },
                     None => Event::Absent { job },
                 },
+                Action::Read {
+                    job,
+                    offer: Some(offer),
+                    ..
+                } if offer.region.offset % 2 == 0 => {
+                    let bytes = Bytes::from_static(&[7; CHUNK_LEN as usize / 5]);
+                    Event::Delta { job, bytes }
+                }
                 Action::Read { job, chunk, .. } => {
                     assert!((chunk as usize) < CHUNKS);
                     let bytes = Some(Bytes::from_static(&[7; CHUNK_LEN as usize]));

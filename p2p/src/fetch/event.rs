@@ -70,6 +70,8 @@ pub enum Event {
         request: RequestId,
         /// The chunk's index.
         chunk: u32,
+        /// The bytes that travelled, if the chunk came as a delta.
+        delta_len: Option<u32>,
     },
     /// A chunk was stored by other means.
     Present {

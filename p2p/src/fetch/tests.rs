@@ -70,6 +70,7 @@ fn answer(fetch: &mut Fetch, peers: &mut PeerTable, actions: &mut Vec<Action>) -
                 node,
                 request,
                 chunk,
+                delta_len: None,
             };
             actions.extend(fetch.handle(at(1 + order.len() as u64), event, peers));
         }
@@ -228,7 +229,7 @@ fn event() -> impl Strategy<Value = Event> {
             .prop_map(|(node, segments)| Event::Gained { node, segments }),
         1 => who().prop_map(|node| Event::Gone { node }),
         9 => (who(), request(), chunk())
-            .prop_map(|(node, request, chunk)| Event::Arrived { node, request, chunk }),
+            .prop_map(|(node, request, chunk)| Event::Arrived { node, request, chunk, delta_len: (chunk % 3 == 0).then_some(chunk) }),
         1 => chunk().prop_map(|chunk| Event::Present { chunk }),
         1 => who().prop_map(|node| Event::Bad { node }),
         1 => (who(), request(), 0u64..9_000)

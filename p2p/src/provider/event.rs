@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use attic_store::delta::Region;
 use bytes::Bytes;
 
 use crate::ids::NodeId;
-use crate::wire::{Frame, Have, Layout, Object};
+use crate::wire::{BaseName, Frame, Have, Layout, Object};
 
 /// Names one look-up or read; never used twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -20,6 +21,17 @@ pub struct LocalCopy {
     pub have: Have,
     /// The encoded manifest.
     pub manifest: Bytes,
+}
+
+/// A peer's offer to take one chunk as a delta.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DeltaOffer {
+    /// The peer. Nobody has checked yet that it may read the base.
+    pub peer: NodeId,
+    /// The base.
+    pub base: BaseName,
+    /// The chunk's region of the base.
+    pub region: Region,
 }
 
 /// An input to a provider.
@@ -66,6 +78,13 @@ pub enum Event {
         /// The chunk's frame; `None` if it is not held, or damaged.
         bytes: Option<Bytes>,
     },
+    /// Answer to an [`Action::Read`] with an offer, instead of [`Event::Read`].
+    Delta {
+        /// The read.
+        job: JobId,
+        /// The chunk's delta, which is shorter than its frame.
+        bytes: Bytes,
+    },
     /// Chunk or manifest bytes were sent to a peer.
     Sent {
         /// The peer.
@@ -104,6 +123,8 @@ pub enum Action {
         object: Object,
         /// The chunk's index.
         chunk: u32,
+        /// Set if the answer may be [`Event::Delta`].
+        offer: Option<DeltaOffer>,
     },
     /// Send a frame. Chunks and manifests are reported by [`Event::Sent`] once they have left.
     Send {

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use attic_store::delta::Region;
 use bytes::Bytes;
 
 use crate::wire::{
-    CREDIT_WINDOW, ChunkRange, Frame, Layout, MANIFEST_PART_LEN_MAX, Object, Priority,
+    BaseName, CREDIT_WINDOW, ChunkRange, Frame, Layout, MANIFEST_PART_LEN_MAX, Object, Priority,
     RequestNumber,
 };
 
@@ -50,6 +51,8 @@ pub(super) struct Job {
     pub(super) manifest_sent: usize,
     /// Chunks to read, in order.
     pub(super) ranges: VecDeque<ChunkRange>,
+    /// The base, with the regions of the next chunks.
+    pub(super) base: Option<(BaseName, VecDeque<Region>)>,
     /// Chunks being read.
     pub(super) reading: usize,
 }
@@ -57,7 +60,12 @@ pub(super) struct Job {
 /// The next piece of an answer.
 pub(super) enum Piece {
     Manifest(Frame),
-    Chunk(RequestNumber, Object, u32),
+    Chunk {
+        req: RequestNumber,
+        object: Object,
+        chunk: u32,
+        base: Option<(BaseName, Region)>,
+    },
 }
 
 impl Default for Requester {
@@ -99,7 +107,7 @@ impl Requester {
         let job = &mut self.jobs[at];
         let (piece, len) = job.next(self.credit)?;
         self.unsent += len;
-        if let Piece::Chunk(..) = piece {
+        if let Piece::Chunk { .. } = piece {
             self.credit -= len;
         }
         if job.is_over() {
@@ -122,7 +130,7 @@ impl Requester {
         Some(last)
     }
 
-    /// A chunk that was read will not be sent.
+    /// Bytes that were counted for a chunk will not be sent.
     pub(super) fn refund(&mut self, len: u64) {
         self.unsent = self.unsent.saturating_sub(len);
         self.credit += len;
@@ -165,7 +173,18 @@ impl Job {
             self.ranges.pop_front();
         }
         self.reading += 1;
-        Some((Piece::Chunk(self.req, self.object, chunk), len))
+        let piece = Piece::Chunk {
+            req: self.req,
+            object: self.object,
+            chunk,
+            base: self.next_region(),
+        };
+        Some((piece, len))
+    }
+
+    fn next_region(&mut self) -> Option<(BaseName, Region)> {
+        let (name, regions) = self.base.as_mut()?;
+        Some((*name, regions.pop_front()?))
     }
 }
 

@@ -1,10 +1,12 @@
 use std::sync::Arc;
 
 use attic_store::NarHash;
+use attic_store::delta::Region;
 
 use super::requester::PART_LEN;
 use super::*;
 use crate::ids::ManifestId;
+use crate::wire::BaseName;
 use crate::wire::{CREDIT_WINDOW, Have, Layout, OTHERS_MAX, SegmentSet};
 
 const CHUNK_LEN: u32 = 100_000;
@@ -76,13 +78,23 @@ impl AutoProvider {
                         };
                         events.push_back(Event::Found { job, copy });
                     }
+                    Action::Read {
+                        job,
+                        offer: Some(offer),
+                        ..
+                    } => {
+                        let bytes = Bytes::from(vec![0; offer.region.len as usize]);
+                        events.push_back(Event::Delta { job, bytes });
+                    }
                     Action::Read { job, chunk, .. } => {
                         let held = self.missing != Some(chunk);
                         let bytes = held.then(|| Bytes::from(vec![0; CHUNK_LEN as usize]));
                         events.push_back(Event::Read { job, bytes });
                     }
                     Action::Send { peer, frame } => {
-                        if let Frame::Data { bytes, .. } | Frame::Manifest { bytes, .. } = &frame
+                        if let Frame::Data { bytes, .. }
+                        | Frame::Delta { bytes, .. }
+                        | Frame::Manifest { bytes, .. } = &frame
                             && self.leaves
                         {
                             let bytes = bytes.len() as u64;
@@ -102,6 +114,7 @@ impl AutoProvider {
             ranges: vec![ChunkRange { first, count }],
             priority,
             deadline: Duration::from_secs(5),
+            base: None,
         };
         self.receive(peer, frame);
     }
@@ -392,4 +405,47 @@ fn watchers_are_notified_when_a_fetch_starts() {
         panic!("it is looked up again");
     };
     assert_eq!(manual.find(job, partial), [have]);
+}
+
+/// A request for the first chunks, in which the deltas have the lengths of `regions`.
+fn get_with_base(count: u32, regions: impl Iterator<Item = u32>) -> Frame {
+    let name = BaseName {
+        path: attic_store::StorePathHash::from_bytes([3; 20]),
+        nar: NarHash::from_bytes([4; 32]),
+    };
+    let regions = regions.map(|len| Region { offset: 0, len }).collect();
+    Frame::Get {
+        req: 1,
+        object: object(),
+        ranges: vec![ChunkRange { first: 0, count }],
+        priority: Priority::Client,
+        deadline: Duration::from_secs(5),
+        base: Some(Box::new(BaseRegions { name, regions })),
+    }
+}
+
+#[test]
+fn each_chunk_gets_its_region_and_those_beyond_the_regions_go_plain() {
+    let mut auto = AutoProvider::new(3);
+    auto.receive(1, get_with_base(3, [10, 20].into_iter()));
+    let answer = |(_, frame): &(NodeId, Frame)| match frame {
+        Frame::Delta {
+            chunk, bytes, last, ..
+        } => (*chunk, Some(bytes.len()), *last),
+        Frame::Data { chunk, last, .. } => (*chunk, None, *last),
+        other => panic!("{other:?}"),
+    };
+    let answers: Vec<_> = auto.sent.iter().map(answer).collect();
+    assert_eq!(
+        answers,
+        [(0, Some(10), false), (1, Some(20), false), (2, None, true)]
+    );
+}
+
+#[test]
+fn a_delta_takes_credit_by_its_own_length() {
+    let count = 2 * crate::wire::CREDIT_WINDOW / CHUNK_LEN;
+    let mut auto = AutoProvider::new(count as usize);
+    auto.receive(1, get_with_base(count, (0..count).map(|_| 10)));
+    assert_eq!(auto.sent.len(), count as usize);
 }

@@ -4,7 +4,7 @@ use bytes::{Buf, BytesMut};
 
 use crate::ids::CacheId;
 use crate::wire::frame::{Frame, HEADER_LEN, WireError, kind};
-use crate::wire::payload::{len_max, read};
+use crate::wire::payload::{Prefixes, len_max, read, read_base};
 
 /// Reads frames from a stream that arrives in pieces.
 ///
@@ -15,8 +15,7 @@ pub struct Decoder {
     buffer: BytesMut,
     /// Bytes still to come of a frame of an unknown type.
     skip: usize,
-    /// The cache that the next frame refers to.
-    cache: Option<CacheId>,
+    prefixes: Prefixes,
     broken: Option<WireError>,
 }
 
@@ -78,10 +77,15 @@ impl Decoder {
             let malformed = WireError::Malformed(kind);
             if kind == kind::CACHE {
                 let id = payload[..].try_into().map_err(|_| malformed)?;
-                self.cache = Some(CacheId::from_bytes(id));
+                self.prefixes.cache = Some(CacheId::from_bytes(id));
                 continue;
             }
-            let frame = read((kind, flags, req), self.cache.take(), &mut payload);
+            if kind == kind::BASE {
+                self.prefixes.base = Some(read_base(&mut payload).ok_or(malformed)?);
+                continue;
+            }
+            let prefixes = std::mem::take(&mut self.prefixes);
+            let frame = read((kind, flags, req), prefixes, &mut payload);
             return frame.ok_or(malformed).map(Some);
         }
     }

@@ -5,12 +5,15 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::ids::CacheId;
-use crate::wire::frame::{CACHE_LEN, FLAG_LAST, Frame, HEADER_LEN, Have, Header, Object, kind};
+use crate::wire::frame::{
+    BASE_NAME_LEN, BaseRegions, CACHE_LEN, FLAG_LAST, Frame, HEADER_LEN, Have, Header, Object,
+    REGION_LEN, kind,
+};
 
 /// A frame as it is sent: first `head`, then `body`, which is shared and not copied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Encoded {
-    /// The header and all fields, preceded by a request's cache frame.
+    /// The header and all fields, preceded by the frames of a request's base and cache.
     pub head: Bytes,
     /// Bytes of a chunk or a manifest; empty for other frames.
     pub body: Bytes,
@@ -37,6 +40,12 @@ impl Frame {
     /// Encodes the frame. The caller must respect its type's limits, or peers cannot decode it.
     pub fn encode(&self) -> Encoded {
         let mut out = BytesMut::new();
+        if let Frame::Get {
+            base: Some(base), ..
+        } = self
+        {
+            put_base(&mut out, base);
+        }
         if let Some(cache) = self.cache() {
             put_header(&mut out, (kind::CACHE, 0, 0), CACHE_LEN);
             out.put_slice(cache.as_bytes());
@@ -96,6 +105,7 @@ impl Frame {
                 ranges,
                 priority,
                 deadline,
+                base: _,
             } => {
                 put_object(out, object);
                 out.put_u8(*priority as u8);
@@ -119,6 +129,16 @@ impl Frame {
                 out.put_u32(*chunk);
                 *body = bytes.clone();
                 (kind::DATA, if *last { FLAG_LAST } else { 0 }, *req)
+            }
+            Frame::Delta {
+                req,
+                chunk,
+                last,
+                bytes,
+            } => {
+                out.put_u32(*chunk);
+                *body = bytes.clone();
+                (kind::DELTA, if *last { FLAG_LAST } else { 0 }, *req)
             }
             Frame::Manifest {
                 req,
@@ -161,6 +181,17 @@ fn put_header(mut out: impl BufMut, (kind, flags, req): Header, len: usize) {
     out.put_u8(flags);
     out.put_u32(req);
     out.put_u32(u32::try_from(len).unwrap_or(u32::MAX));
+}
+
+fn put_base(out: &mut BytesMut, base: &BaseRegions) {
+    let len = BASE_NAME_LEN + REGION_LEN * base.regions.len();
+    put_header(&mut *out, (kind::BASE, 0, 0), len);
+    out.put_slice(base.name.path.as_bytes());
+    out.put_slice(base.name.nar.as_bytes());
+    for region in &base.regions {
+        out.put_u64(region.offset);
+        out.put_u32(region.len);
+    }
 }
 
 fn put_object(out: &mut BytesMut, object: &Object) {

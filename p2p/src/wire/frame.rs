@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use attic_store::NarHash;
+use attic_store::delta::Region;
+use attic_store::{NarHash, StorePathHash};
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::ids::{CacheId, ClusterId, ManifestId, NodeId};
@@ -17,6 +19,8 @@ pub const HEADER_LEN: usize = 10;
 pub const PAYLOAD_LEN_MAX: usize = (1 << 20) + 64;
 /// The most ranges of one [`Frame::Get`].
 pub const RANGES_MAX: usize = 64;
+/// The most regions of one [`BaseRegions`].
+pub const REGIONS_MAX: usize = 1024;
 /// The most objects of one [`Frame::GetMany`].
 pub const OBJECTS_MAX: usize = 256;
 /// The most segments of one [`Frame::HaveDelta`].
@@ -39,6 +43,24 @@ pub struct Object {
     pub manifest: ManifestId,
     /// The cache that the request is for. Older versions omit it.
     pub cache: Option<CacheId>,
+}
+
+/// An older version of a NAR that both sides may have, in the cache of the request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct BaseName {
+    /// Its store path.
+    pub path: StorePathHash,
+    /// Its NAR.
+    pub nar: NarHash,
+}
+
+/// The requester's offer to take chunks as deltas.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BaseRegions {
+    /// The base.
+    pub name: BaseName,
+    /// One for each of the request's first chunks: 1 to [`REGIONS_MAX`].
+    pub regions: Vec<Region>,
 }
 
 /// The first frame of either side.
@@ -132,8 +154,8 @@ pub enum Frame {
         /// 1 to [`OTHERS_MAX`].
         nodes: Vec<NodeId>,
     },
-    /// Asks for chunks: one [`Frame::Data`] or [`Frame::NotFound`] each, or one answer for all of
-    /// [`Frame::Busy`] or [`Frame::Error`].
+    /// Asks for chunks: one [`Frame::Data`], [`Frame::Delta`] or [`Frame::NotFound`] each, or one
+    /// answer for all of [`Frame::Busy`] or [`Frame::Error`].
     Get {
         /// Number of the request.
         req: RequestNumber,
@@ -145,6 +167,8 @@ pub enum Frame {
         priority: Priority,
         /// The timeout, in whole milliseconds.
         deadline: Duration,
+        /// Allows answers of [`Frame::Delta`]. Older versions ignore it.
+        base: Option<Box<BaseRegions>>,
     },
     /// Asks for small NARs whole. Object `i` is answered under number `req + i` by its manifest and
     /// all its chunks, or by [`Frame::NotFound`]; one missing object leaves the others alone.
@@ -163,6 +187,18 @@ pub enum Frame {
         /// Whether this chunk completes the request.
         last: bool,
         /// The frame.
+        bytes: Bytes,
+    },
+    /// One chunk, as a delta against its region of the request's base. Takes credit as
+    /// [`Frame::Data`] does.
+    Delta {
+        /// Number of the request.
+        req: RequestNumber,
+        /// Index of the chunk.
+        chunk: u32,
+        /// Whether this chunk completes the request.
+        last: bool,
+        /// The delta.
         bytes: Bytes,
     },
     /// The other side has no free slot; nothing of the request will be answered.
@@ -267,15 +303,19 @@ pub(super) mod kind {
     pub(crate) const MANIFEST: u8 = 14;
     pub(crate) const OTHERS: u8 = 15;
     pub(crate) const CACHE: u8 = 16;
+    pub(crate) const BASE: u8 = 17;
+    pub(crate) const DELTA: u8 = 18;
 }
 
 /// Type, flags and request number of a frame.
 pub(super) type Header = (u8, u8, RequestNumber);
 
-/// Flag of [`Frame::Data`].
+/// Flag of [`Frame::Data`] and [`Frame::Delta`].
 pub(super) const FLAG_LAST: u8 = 1;
 pub(super) const OBJECT_LEN: usize = 64;
 pub(super) const CACHE_LEN: usize = 16;
+pub(super) const BASE_NAME_LEN: usize = 20 + 32;
+pub(super) const REGION_LEN: usize = 8 + 4;
 pub(super) const NODE_LEN: usize = 32;
 pub(super) const HELLO_LEN: usize = 2 + 4 + 4 + 16;
 pub(super) const RANGE_LEN: usize = 8;

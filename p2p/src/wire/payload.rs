@@ -2,20 +2,29 @@
 
 use std::time::Duration;
 
-use attic_store::NarHash;
 use attic_store::chunker::CHUNK_LEN_MAX;
+use attic_store::delta::{REGION_LEN_MAX, Region};
 use attic_store::frame::frame_len_max;
 use attic_store::manifest::CHUNKS_MAX;
+use attic_store::{NarHash, StorePathHash};
 use bytes::{Buf, Bytes};
 
 use crate::ids::{CacheId, ClusterId, ManifestId, NodeId};
 use crate::wire::SegmentSet;
 use crate::wire::frame::{
-    CACHE_LEN, ChunkRange, DELTA_MAX, ErrorCode, FLAG_LAST, Frame, GET_HEAD_LEN, HAVE_HEAD_LEN,
-    HELLO_LEN, Have, Header, Hello, MANIFEST_LEN_MAX, MANIFEST_PART_LEN_MAX, NODE_LEN, OBJECT_LEN,
-    OBJECTS_MAX, OTHERS_MAX, Object, Priority, RANGE_LEN, RANGES_MAX, kind,
+    BASE_NAME_LEN, BaseName, BaseRegions, CACHE_LEN, ChunkRange, DELTA_MAX, ErrorCode, FLAG_LAST,
+    Frame, GET_HEAD_LEN, HAVE_HEAD_LEN, HELLO_LEN, Have, Header, Hello, MANIFEST_LEN_MAX,
+    MANIFEST_PART_LEN_MAX, NODE_LEN, OBJECT_LEN, OBJECTS_MAX, OTHERS_MAX, Object, Priority,
+    RANGE_LEN, RANGES_MAX, REGION_LEN, REGIONS_MAX, kind,
 };
 use crate::wire::segments::bitmap_len;
+
+/// What the frames before a request have said about it.
+#[derive(Debug, Default)]
+pub(super) struct Prefixes {
+    pub(super) cache: Option<CacheId>,
+    pub(super) base: Option<BaseRegions>,
+}
 
 /// The longest payload of a type; `None` if the type is unknown.
 pub(super) fn len_max(kind: u8) -> Option<usize> {
@@ -26,22 +35,22 @@ pub(super) fn len_max(kind: u8) -> Option<usize> {
         kind::HAVE_DELTA => Some(4 * DELTA_MAX),
         kind::GET => Some(GET_HEAD_LEN + RANGE_LEN * RANGES_MAX),
         kind::GET_MANY => Some(OBJECT_LEN * OBJECTS_MAX),
-        kind::DATA => Some(4 + frame_len_max(CHUNK_LEN_MAX)),
+        kind::DATA | kind::DELTA => Some(4 + frame_len_max(CHUNK_LEN_MAX)),
         kind::BUSY | kind::NOT_FOUND | kind::CREDIT => Some(4),
         kind::CANCEL => Some(0),
         kind::ERROR => Some(2),
         kind::MANIFEST => Some(8 + MANIFEST_PART_LEN_MAX),
         kind::OTHERS => Some(NODE_LEN * OTHERS_MAX),
         kind::CACHE => Some(CACHE_LEN),
+        kind::BASE => Some(BASE_NAME_LEN + REGION_LEN * REGIONS_MAX),
         _ => None,
     }
 }
 
-/// Decodes a frame of a known type, with the `cache` from the preceding frame. `None` unless the
-/// payload fits exactly.
-pub(super) fn read(header: Header, cache: Option<CacheId>, payload: &mut Bytes) -> Option<Frame> {
+/// Decodes a frame of a known type. `None` unless the payload fits exactly.
+pub(super) fn read(header: Header, prefixes: Prefixes, payload: &mut Bytes) -> Option<Frame> {
     let (kind, flags, req) = header;
-    let object = |payload: &mut Bytes| object(payload, cache);
+    let object = |payload: &mut Bytes| object(payload, prefixes.cache);
     let frame = match kind {
         kind::HELLO => Frame::Hello(Hello {
             protocol: payload.try_get_u16().ok()?,
@@ -71,6 +80,7 @@ pub(super) fn read(header: Header, cache: Option<CacheId>, payload: &mut Bytes) 
             },
             deadline: millis(payload)?,
             ranges: list(payload, range)?,
+            base: prefixes.base.map(Box::new),
         },
         kind::GET_MANY => Frame::GetMany {
             // Every object has a number of its own.
@@ -78,6 +88,12 @@ pub(super) fn read(header: Header, cache: Option<CacheId>, payload: &mut Bytes) 
             objects: list(payload, object)?,
         },
         kind::DATA => Frame::Data {
+            req,
+            chunk: payload.try_get_u32().ok()?,
+            last: flags & FLAG_LAST != 0,
+            bytes: rest(payload)?,
+        },
+        kind::DELTA => Frame::Delta {
             req,
             chunk: payload.try_get_u32().ok()?,
             last: flags & FLAG_LAST != 0,
@@ -112,6 +128,21 @@ pub(super) fn read(header: Header, cache: Option<CacheId>, payload: &mut Bytes) 
         _ => return None,
     };
     payload.is_empty().then_some(frame)
+}
+
+pub(super) fn read_base(payload: &mut Bytes) -> Option<BaseRegions> {
+    let name = BaseName {
+        path: StorePathHash::from_bytes(array(payload)?),
+        nar: NarHash::from_bytes(array(payload)?),
+    };
+    let regions = list(payload, region)?;
+    Some(BaseRegions { name, regions })
+}
+
+fn region(payload: &mut Bytes) -> Option<Region> {
+    let offset = payload.try_get_u64().ok()?;
+    let len = payload.try_get_u32().ok()?;
+    (len <= REGION_LEN_MAX).then_some(Region { offset, len })
 }
 
 fn manifest(req: u32, payload: &mut Bytes) -> Option<Frame> {

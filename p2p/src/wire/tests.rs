@@ -1,6 +1,7 @@
 use std::time::Duration;
 
 use attic_store::NarHash;
+use attic_store::delta::{REGION_LEN_MAX, Region};
 use bytes::Bytes;
 use proptest::prelude::*;
 
@@ -55,6 +56,20 @@ fn short_frame() -> impl Strategy<Value = Frame> {
     ]
 }
 
+fn base_with(regions: Vec<Region>) -> BaseRegions {
+    let name = BaseName {
+        path: attic_store::StorePathHash::from_bytes([3; 20]),
+        nar: NarHash::from_bytes([4; 32]),
+    };
+    BaseRegions { name, regions }
+}
+
+fn base() -> impl Strategy<Value = BaseRegions> {
+    let region =
+        (any::<u64>(), 0..=REGION_LEN_MAX).prop_map(|(offset, len)| Region { offset, len });
+    prop::collection::vec(region, 1..=REGIONS_MAX).prop_map(base_with)
+}
+
 fn frame() -> impl Strategy<Value = Frame> {
     let range = (0u32..1 << 20, 1u32..99).prop_map(|(first, count)| ChunkRange { first, count });
     let ranges = prop::collection::vec(range, 1..=RANGES_MAX);
@@ -70,18 +85,33 @@ fn frame() -> impl Strategy<Value = Frame> {
         (any::<u32>(), have()).prop_map(|(req, have)| Frame::Have { req, have }),
         (any::<u32>(), segments).prop_map(|(req, segments)| Frame::HaveDelta { req, segments }),
         (any::<u32>(), nodes).prop_map(|(req, nodes)| Frame::Others { req, nodes }),
-        (any::<u32>(), any::<u8>(), ranges, priority, millis()).prop_map(
-            |(req, seed, ranges, priority, deadline)| {
+        (
+            any::<u32>(),
+            any::<u8>(),
+            ranges,
+            priority,
+            millis(),
+            prop::option::of(base())
+        )
+            .prop_map(|(req, seed, ranges, priority, deadline, base)| {
                 Frame::Get {
                     req,
                     object: object(seed),
                     ranges,
                     priority,
                     deadline,
+                    base: base.map(Box::new),
                 }
-            }
-        ),
+            }),
         (0u32..1 << 31, objects).prop_map(|(req, objects)| Frame::GetMany { req, objects }),
+        (any::<(u32, u32, bool)>(), bytes.clone()).prop_map(|((req, chunk, last), bytes)| {
+            Frame::Delta {
+                req,
+                chunk,
+                last,
+                bytes,
+            }
+        }),
         (any::<(u32, u32, bool)>(), bytes).prop_map(|((req, chunk, last), bytes)| Frame::Data {
             req,
             chunk,
@@ -180,6 +210,15 @@ fn fields_out_of_bounds_are_malformed() {
         ranges: vec![ChunkRange { first, count }],
         priority: Priority::Client,
         deadline: Duration::ZERO,
+        base: None,
+    };
+    let get_with = |regions| Frame::Get {
+        req: 1,
+        object: object(1),
+        ranges: vec![ChunkRange { first: 0, count: 1 }],
+        priority: Priority::Client,
+        deadline: Duration::ZERO,
+        base: Some(Box::new(base_with(regions))),
     };
     let part = |offset, total| Frame::Manifest {
         req: 1,
@@ -190,6 +229,11 @@ fn fields_out_of_bounds_are_malformed() {
     let many = |req, objects| Frame::GetMany { req, objects };
     let wrong = [
         get(0, 0),
+        get_with(vec![]),
+        get_with(vec![Region {
+            offset: 0,
+            len: REGION_LEN_MAX + 1,
+        }]),
         get(u32::MAX, 1),
         part(0, 3),
         part(u32::MAX, u32::MAX),

@@ -568,12 +568,29 @@ fn golden_frames() {
         window: 1 << 25,
         cluster: cluster_id(),
     };
-    let get = Frame::Get {
+    let get = |object, base| Frame::Get {
         req,
         object,
+        base,
         ranges: vec![ChunkRange { first: 3, count: 9 }],
         priority: Priority::Background,
         deadline: Duration::from_millis(1500),
+    };
+    let base = attic_p2p::wire::BaseRegions {
+        name: attic_p2p::wire::BaseName {
+            path: attic_store::StorePathHash::from_bytes([3; 20]),
+            nar: NarHash::from_bytes([4; 32]),
+        },
+        regions: vec![attic_store::delta::Region {
+            offset: 1 << 33,
+            len: 70_000,
+        }],
+    };
+    let delta = Frame::Delta {
+        req,
+        chunk: 9,
+        last: true,
+        bytes: bytes.clone(),
     };
     let data = |last| Frame::Data {
         req,
@@ -602,7 +619,9 @@ fn golden_frames() {
         ("have-complete", have(Have::Complete)),
         ("have-partial", have(Have::Partial(some))),
         ("have-delta", Frame::HaveDelta { req, segments }),
-        ("get", get),
+        ("get", get(object, None)),
+        ("get-with-base", get(of_cache, Some(Box::new(base)))),
+        ("delta", delta),
         ("get-many", Frame::GetMany { req, objects }),
         ("data", data(false)),
         ("data-last", data(true)),

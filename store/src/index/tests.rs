@@ -206,3 +206,75 @@ fn caches_do_not_see_each_other() {
     apply(&index, 2, Change::PurgeCache(longer));
     assert_eq!(index.paths(&cache(), None).count(), 1);
 }
+
+fn version_row(cache: &str, name: &str, number: u32) -> PathRow {
+    let Change::Path(mut row) = path_row(0, number.into()) else {
+        unreachable!("it is a path");
+    };
+    let mut hash = [0; 20];
+    hash[..4].copy_from_slice(&number.to_be_bytes());
+    row.cache = cache.parse().expect("cache name");
+    row.info.path = StorePath::new(StorePathHash::from_bytes(hash), name).expect("store path");
+    row.info.nar_size = FAMILY_NAR_LEN_MIN;
+    row
+}
+
+#[test]
+fn a_family_has_the_newest_versions_of_its_cache_and_follows_changes() {
+    let dir = tempfile::tempdir().expect("directory");
+    let index = Index::open(dir.path(), 0).expect("opens");
+    let version = |number| version_row("main", &format!("gcc-{number}.1-lib"), number);
+    for number in 1..=10 {
+        apply(&index, number.into(), Change::Path(version(number)));
+    }
+    apply(
+        &index,
+        11,
+        Change::Path(version_row("main", "gcc-11.1", 11)),
+    );
+    apply(
+        &index,
+        12,
+        Change::Path(version_row("other", "gcc-12.1-lib", 12)),
+    );
+    let family = || {
+        index
+            .family(&cache(), &version(99).info.path)
+            .expect("reads")
+    };
+    let hashes = |numbers: &[u32]| -> Vec<_> {
+        numbers
+            .iter()
+            .map(|number| *version(*number).info.path.hash())
+            .collect()
+    };
+    assert_eq!(family(), hashes(&[10, 9, 8, 7, 6, 5, 4, 3]));
+
+    apply(&index, 13, Change::RemovePath(cache(), hashes(&[9])[0]));
+    apply(&index, 14, Change::Path(version(14)));
+    assert_eq!(family(), hashes(&[14, 10, 8, 7, 6, 5, 4, 3]));
+}
+
+#[test]
+fn a_search_for_a_family_reads_one_page_and_maintenance_the_rest() {
+    let dir = tempfile::tempdir().expect("directory");
+    let index = Index::open(dir.path(), 0).expect("opens");
+    let last = SCANNED_AT_ONCE as u32;
+    for number in 0..last {
+        apply(
+            &index,
+            1,
+            Change::Path(version_row("main", "other-1", number)),
+        );
+    }
+    let wanted = version_row("main", "tool-1", last);
+    apply(&index, 1, Change::Path(wanted.clone()));
+    let family = || index.family(&cache(), &wanted.info.path).expect("reads");
+    assert!(
+        !index.scan_families().expect("reads"),
+        "nobody has searched yet"
+    );
+    assert_eq!(family(), []);
+    while index.scan_families().expect("reads") {}
+    assert_eq!(family(), [*wanted.info.path.hash()]);
+}

@@ -17,7 +17,7 @@ use crate::store::Store;
 use crate::store::append::Cap;
 use crate::store::inner::Inner;
 use crate::store::timeline::now;
-use crate::store_path::StorePathHash;
+use crate::store_path::{StorePath, StorePathHash};
 
 /// Maximum access times buffered between flushes. Further accesses are ignored.
 const TOUCHES_MAX: usize = 100_000;
@@ -95,6 +95,18 @@ impl Store {
     ) -> Result<Vec<PathRow>> {
         let index = self.inner.index()?;
         index.paths(cache, after.as_ref()).take(limit).collect()
+    }
+
+    /// A few paths of a cache in the [family](StorePath::family) of `path`, from new to old.
+    ///
+    /// Takes the same time in a store of any size. So in a large store, the first calls may miss
+    /// paths that [`Store::maintain`] has not read yet.
+    pub fn family(&self, cache: &CacheName, path: &StorePath) -> Result<Vec<PathRow>> {
+        let mut rows = Vec::new();
+        for hash in self.inner.index()?.family(cache, path)? {
+            rows.extend(self.path(cache, &hash)?);
+        }
+        Ok(rows)
     }
 
     /// The size of a cache. Damaged NARs count only towards `nar_bytes`.

@@ -13,6 +13,8 @@ pub(crate) struct Download {
     pub(crate) fetch: Fetch,
     /// Chunks that are in the store.
     pub(crate) chunks: Vec<bool>,
+    /// Whether requests name a base. A wrong delta ends that.
+    pub(super) has_base: bool,
     /// Index into the host's `slots`.
     pub(crate) slot: u32,
     /// The scheduled wake-up.

@@ -62,7 +62,9 @@ impl Message {
             Message::IHave(ids) | Message::IWant(ids) => ids.len() * size_of::<MessageId>(),
             Message::SyncRequest { bytes, .. } | Message::SyncResponse { bytes, .. } => bytes.len(),
             Message::Frame { frame, .. } => match frame {
-                Frame::Data { bytes, .. } => bytes.len() + DATA_HEAD_LEN,
+                Frame::Data { bytes, .. } | Frame::Delta { bytes, .. } => {
+                    bytes.len() + DATA_HEAD_LEN
+                }
                 small => small.encode().len(),
             },
             Message::Fetching { .. } | Message::Keep { .. } => OBJECT_LEN,
@@ -73,7 +75,9 @@ impl Message {
     /// Whether the message is subject to the link's rate. Small messages bypass the queue.
     pub(super) fn is_large(&self) -> bool {
         match self {
-            Message::Frame { frame, .. } => matches!(frame, Frame::Data { .. }),
+            Message::Frame { frame, .. } => {
+                matches!(frame, Frame::Data { .. } | Frame::Delta { .. })
+            }
             Message::SyncResponse { bytes, .. } => bytes.len() > SMALL_LEN_MAX,
             _ => false,
         }

@@ -64,6 +64,9 @@ pub(crate) struct Cluster {
     pub(crate) jobs: usize,
     /// Bytes fetched ahead of a reading client; everything goes to disk if it is not given.
     pub(crate) read_ahead: Option<Size>,
+    /// Whether all hosts have an older version of each NAR, and so exchange deltas.
+    #[serde(default)]
+    pub(crate) bases: bool,
     /// Replicas of each pushed path.
     #[serde(default = "one")]
     pub(crate) copies: usize,
@@ -76,7 +79,7 @@ pub(crate) enum Behaviour {
     Honest,
     /// An honest host that models the bucket: the source for data that no node has.
     Bucket,
-    /// Sends bytes that are not the chunk.
+    /// Sends bytes that are not the chunk, nor its delta.
     Lies,
     /// Announces every NAR but holds none.
     Boasts,

@@ -197,7 +197,7 @@ impl World {
             Message::SyncRequest { .. } | Message::SyncResponse { .. } => traffic.sync += len,
             Message::Frame { frame, .. } => {
                 traffic.bulk += len;
-                if let Frame::Data { bytes, .. } = frame {
+                if let Frame::Data { bytes, .. } | Frame::Delta { bytes, .. } = frame {
                     traffic.chunks += bytes.len() as u64;
                 }
             }
@@ -212,7 +212,7 @@ impl World {
         let Envelope { from, to, .. } = *envelope;
         let is_open = self.hosts[from].links.get(&to) == Some(&envelope.session);
         if let Message::Frame { frame, .. } = &envelope.message
-            && let Frame::Data { bytes, .. } = frame
+            && let Frame::Data { bytes, .. } | Frame::Delta { bytes, .. } = frame
             && is_open
             && self.hosts[from].is_running()
         {

@@ -16,6 +16,7 @@ mod fetch;
 mod link;
 pub(super) mod memory;
 mod origin;
+pub(super) mod update;
 
 /// One row for each case that the environment selects.
 pub(super) fn closure(repeat: u32) -> Vec<Row> {
@@ -47,7 +48,7 @@ impl Round {
 fn measure(case: &Case, origin: &Origin, repeat: u32) -> Row {
     let link = match case.route {
         Route::Warm | Route::Cache | Route::Store => Link::lan(),
-        Route::Far | Route::Upstream => Link::long(case.round_trip),
+        Route::Far | Route::Upstream => Link::long(200, case.round_trip),
     };
     let nginx = match case.route {
         Route::Warm => link.serve_locally(&origin.static_cache("none")),

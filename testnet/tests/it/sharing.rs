@@ -4,6 +4,7 @@ use testnet::seed::Seed;
 
 mod choice;
 mod transfer;
+mod updates;
 
 mod long {
     mod stores;

@@ -6,7 +6,7 @@ import { pathLink } from "./paths.js";
 import { bytes, count, date, span } from "./words.js";
 
 async function numbers() {
-  const { sent, store, cluster, bucket, nix_store: shared, counted_since } = await call("GET status?recent=true");
+  const { sent, store, cluster, bucket, nix_store: shared, delta_saved_bytes, counted_since } = await call("GET status?recent=true");
   return [
     card(`Served since ${date(counted_since)}`, figures({
       "From this node": bytes(sent.local),
@@ -14,6 +14,7 @@ async function numbers() {
       "From their Nix stores": bytes(sent.nix_stores),
       "From the bucket": bytes(sent.bucket),
       "From upstreams": bytes(sent.upstreams),
+      "Saved by deltas": bytes(delta_saved_bytes),
     })),
     card("Now", figures({
       "Machines online": cluster ? `${cluster.connected + 1} of ${cluster.members}` : "1 of 1",

@@ -31,6 +31,7 @@ interface Build {
 
 interface Status {
   counted_since: number;
+  delta_saved_bytes: number;
   sent: Record<"local" | "peers" | "nix_stores" | "bucket" | "upstreams", number>;
   store: { disk_bytes: number; free_bytes?: number };
   nix_store: { state: string; paths: number; served_bytes: number };

@@ -6,12 +6,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::ManifestId;
-use attic_p2p::provider::{JobId, LocalCopy};
+use attic_p2p::provider::{Event, JobId, LocalCopy};
 use attic_p2p::wire::{Have, Layout, Object};
+use attic_store::chunker::CHUNK_LEN_MAX;
 use attic_store::{BLOCK_LEN, NarReader, Store, StoreError};
 use bytes::Bytes;
 
 use crate::download::active::Download;
+use crate::download::block::decode_frame;
 use crate::sys::log::chain;
 
 /// A NAR opened for peers.
@@ -33,6 +35,15 @@ pub(super) enum Done {
     /// The peer may not read the object.
     Refused(JobId),
     Run(Run),
+    /// The answer to a read for which a delta was tried.
+    Encoded(Event),
+}
+
+/// The chunk in a frame of this node. All of them state their length.
+pub(super) fn plain_chunk(frame: &[u8]) -> Option<Bytes> {
+    let len = zstd::zstd_safe::get_frame_content_size(frame).ok()??;
+    let len = len.min(CHUNK_LEN_MAX as u64) as u32;
+    Some(decode_frame(frame, len).ok()?.into())
 }
 
 /// Opens a stored NAR if it is complete and its manifest matches the object.

@@ -57,7 +57,10 @@ impl StreamParts {
     async fn write(&self, mut to: BulkSender, mut queue: Receiver<Frame>) -> Result<(), LinkError> {
         send(&mut to, greeting(self.cluster).encode()).await?;
         while let Some(frame) = queue.recv().await {
-            let (Frame::Data { bytes, .. } | Frame::Manifest { bytes, .. }) = &frame else {
+            let (Frame::Data { bytes, .. }
+            | Frame::Delta { bytes, .. }
+            | Frame::Manifest { bytes, .. }) = &frame
+            else {
                 send(&mut to, frame.encode()).await?;
                 continue;
             };

@@ -6,48 +6,65 @@ use std::time::{Duration, Instant};
 
 use zstd::bulk::Compressor;
 
-/// How fast one member takes compressed pieces. Pure: time is an argument.
+/// Chooses one member's level by which of link and processor is waiting. Pure: time is an argument.
+///
+/// The load is the time that the member's pieces spend here, running or waiting for a processor, as
+/// a share of the time that passes. Under a high load the link waits for them, and under a low one
+/// the processor waits for the link.
 #[derive(Clone, Copy)]
-pub(super) struct LinkRate {
-    /// Bytes per second.
-    rate: Option<u64>,
+pub(super) struct Pace {
+    /// An index into [`LEVELS`].
+    step: usize,
     /// The sample that is being taken.
     since: Instant,
-    bytes: u64,
-    sent_at: Instant,
+    busy: Duration,
+    pieces: u32,
+    prepared_at: Instant,
 }
 
-impl LinkRate {
-    pub(super) fn new(now: Instant) -> LinkRate {
-        LinkRate {
-            rate: None,
+impl Pace {
+    pub(super) fn new(now: Instant) -> Pace {
+        Pace::at_step(FIRST_STEP, now)
+    }
+
+    fn at_step(step: usize, now: Instant) -> Pace {
+        Pace {
+            step,
             since: now,
-            bytes: 0,
-            sent_at: now,
+            busy: Duration::ZERO,
+            pieces: 0,
+            prepared_at: now,
         }
     }
 
-    pub(super) fn sent(&mut self, bytes: u64, now: Instant) {
-        if now - std::mem::replace(&mut self.sent_at, now) > PAUSE_MIN {
-            (self.since, self.bytes) = (now, 0);
-        }
-        self.bytes += bytes;
-        if self.bytes >= SAMPLE_LEN {
-            let sample = (self.bytes as f64 / (now - self.since).as_secs_f64()) as u64;
-            // A low sample may be the fault of the receiver's Nix, a high one is never wrong.
-            self.rate = Some(sample.max(self.rate.unwrap_or(0) / 8 * 7));
-            (self.since, self.bytes) = (now, 0);
-        }
-    }
-
-    /// The highest zstd level at which one core keeps the link full.
     pub(super) fn level(&self) -> i32 {
-        match self.rate.map(|rate| rate >> 20) {
-            Some(..8) => 6,
-            Some(8..30) => 3,
-            Some(30..60) | None => 1,
-            Some(60..) => FASTEST,
+        LEVELS[self.step].0
+    }
+
+    /// A piece is ready to be sent.
+    pub(super) fn prepared(&mut self, asked_at: Instant, now: Instant) {
+        if asked_at.saturating_duration_since(self.prepared_at) > PAUSE_MIN {
+            *self = Pace::at_step(self.step, asked_at);
         }
+        self.prepared_at = now;
+        self.busy += now.saturating_duration_since(asked_at);
+        self.pieces += 1;
+        let elapsed = now.saturating_duration_since(self.since);
+        if self.pieces >= SAMPLE_PIECES && elapsed >= SAMPLE_TIME {
+            let load = self.busy.as_secs_f64() / elapsed.as_secs_f64();
+            *self = Pace::at_step(self.step_for(load), now);
+        }
+    }
+
+    /// Goes down as far as the load needs, and up by one step.
+    fn step_for(&self, load: f64) -> usize {
+        let load_at = |step: usize| load * LEVELS[step].1 / LEVELS[self.step].1;
+        let harder = self.step + 1;
+        if harder < LEVELS.len() && load_at(harder) < LOAD_TO_RISE {
+            return harder;
+        }
+        let mut easier = (0..=self.step).rev();
+        easier.find(|step| load_at(*step) < LOAD_MAX).unwrap_or(0)
     }
 }
 
@@ -60,8 +77,14 @@ pub(super) fn compress(piece: &[u8], level: i32) -> io::Result<Vec<u8>> {
     })
 }
 
-const FASTEST: i32 = -2;
-const SAMPLE_LEN: u64 = 4 << 20;
+/// zstd's levels, each with about the time that reading and compressing take at it.
+const LEVELS: [(i32, f64); 4] = [(-2, 1.0), (1, 1.3), (3, 1.8), (6, 4.5)];
+const FIRST_STEP: usize = 1;
+const LOAD_MAX: f64 = 0.75;
+/// Well below [`LOAD_MAX`], since the owner's processor time is not free.
+const LOAD_TO_RISE: f64 = 0.4;
+const SAMPLE_PIECES: u32 = 8;
+const SAMPLE_TIME: Duration = Duration::from_millis(250);
 /// After a longer gap the member has been idle, not slow.
 const PAUSE_MIN: Duration = Duration::from_secs(2);
 
@@ -69,23 +92,41 @@ const PAUSE_MIN: Duration = Duration::from_secs(2);
 mod tests {
     use super::*;
 
+    /// The level after 200 pieces. Each takes the link `link_ms`, and at the fastest level the
+    /// processor `work_ms`.
+    fn level_after(pace: &mut Pace, now: &mut Instant, link_ms: f64, work_ms: f64) -> i32 {
+        for _ in 0..200 {
+            let work = Duration::from_secs_f64(work_ms * LEVELS[pace.step].1 / 1e3);
+            pace.prepared(*now, *now + work);
+            *now += work.max(Duration::from_secs_f64(link_ms / 1e3));
+        }
+        pace.level()
+    }
+
     #[test]
-    fn the_level_follows_the_link_and_ignores_pauses() {
+    fn a_slow_link_gets_a_high_level_and_a_fast_one_a_low_level() {
         let mut now = Instant::now();
-        let mut link = LinkRate::new(now);
-        assert_eq!(link.level(), 1);
-        let mut level_after = |pause: u64, mib_per_second: u64, mib: u64| {
-            now += Duration::from_secs(pause);
-            for _ in 0..mib * 4 {
-                now += Duration::from_micros(250_000 / mib_per_second);
-                link.sent(256 << 10, now);
-            }
-            link.level()
-        };
-        assert_eq!(level_after(0, 2, 8), 6);
-        assert_eq!(level_after(0, 110, 10), FASTEST);
-        assert_eq!(level_after(600, 110, 4), FASTEST);
-        assert_eq!(level_after(0, 12, 4), FASTEST, "one low sample");
-        assert_eq!(level_after(0, 12, 100), 3);
+        let mut pace = Pace::new(now);
+        assert_eq!(level_after(&mut pace, &mut now, 70.0, 2.0), 6);
+        assert_eq!(level_after(&mut pace, &mut now, 10.0, 2.0), 3);
+        assert_eq!(level_after(&mut pace, &mut now, 1.5, 2.0), -2);
+    }
+
+    #[test]
+    fn a_busy_owner_does_not_compress_harder() {
+        let mut now = Instant::now();
+        let mut pace = Pace::new(now);
+        assert_eq!(level_after(&mut pace, &mut now, 1.5, 60.0), -2);
+    }
+
+    #[test]
+    fn a_pause_does_not_count_as_a_slow_link() {
+        let mut now = Instant::now();
+        let mut pace = Pace::at_step(0, now);
+        for _ in 0..50 {
+            pace.prepared(now, now + Duration::from_millis(2));
+            now += Duration::from_secs(60);
+        }
+        assert_eq!(pace.level(), -2);
     }
 }

@@ -1,5 +1,7 @@
 //! Checks the frames that peers and the bucket send.
 
+use std::time::Duration;
+
 use attic_p2p::fetch::{Event, RequestId};
 use attic_p2p::ids::NodeId;
 use attic_store::ChunkId;
@@ -12,6 +14,7 @@ use crate::download::chunk_map::ChunkMap;
 use crate::download::error::DownloadError;
 use crate::exchange::link::{ReceivedFrame, matches_entry};
 use crate::metrics::Origin;
+use crate::source::chunks::base::ChunkBase;
 
 /// A frame that is not checked yet.
 pub(super) struct UncheckedFrame {
@@ -25,21 +28,58 @@ pub(super) struct UncheckedFrame {
 pub(super) fn accept(
     download: &Download,
     map: &ChunkMap,
+    base: Option<&ChunkBase>,
     arrivals: Vec<UncheckedFrame>,
 ) -> Result<Vec<Event>, DownloadError> {
-    let (mut blocks, mut events) = (Vec::new(), Vec::new());
-    for arrival in arrivals {
-        let (node, request, chunk) = (arrival.node, arrival.request, arrival.chunk);
-        let Some(received) = checked(&arrival, map.entry(chunk)) else {
-            events.push(Event::Bad { node });
-            continue;
+    let mut blocks = Vec::new();
+    let mut events = Vec::new();
+    for UncheckedFrame {
+        node,
+        request,
+        chunk,
+        frame,
+    } in arrivals
+    {
+        let entry = map.entry(chunk);
+        let origin = if node == BUCKET {
+            Origin::S3
+        } else {
+            Origin::Peer
+        };
+        let block = if frame.is_delta {
+            let Some(decoded) = base.and_then(|base| base.decode(chunk, entry, &frame.bytes))
+            else {
+                // Has the request repeated without a penalty.
+                let retry = Duration::ZERO;
+                events.push(Event::Busy {
+                    node,
+                    request,
+                    retry,
+                });
+                continue;
+            };
+            download.buffer(Received {
+                origin,
+                plain: decoded.plain,
+                frame: Some(&decoded.frame),
+            })?
+        } else {
+            let Some(plain) = checked(&frame.bytes, entry) else {
+                events.push(Event::Bad { node });
+                continue;
+            };
+            download.buffer(Received {
+                origin,
+                plain,
+                frame: Some(&frame.bytes),
+            })?
         };
         events.push(Event::Arrived {
             node,
             request,
             chunk,
+            delta_len: frame.is_delta.then_some(frame.bytes.len() as u32),
         });
-        let block = download.buffer(received)?;
         for place in map.places(chunk) {
             blocks.push((place, block.clone()));
             events.extend((place != chunk).then_some(Event::Present { chunk: place }));
@@ -50,13 +90,10 @@ pub(super) fn accept(
 }
 
 /// A frame is right if it is the very frame that the manifest names, and holds the chunk it names.
-fn checked<'a>(arrival: &'a UncheckedFrame, entry: &ManifestEntry) -> Option<Received<'a>> {
-    let frame = Some(&arrival.frame.bytes[..]).filter(|frame| matches_entry(frame, entry))?;
+fn checked(frame: &[u8], entry: &ManifestEntry) -> Option<Vec<u8>> {
+    if !matches_entry(frame, entry) {
+        return None;
+    }
     let plain = decode_frame(frame, entry.raw_len).ok()?;
-    let is_bucket = arrival.node == BUCKET;
-    (ChunkId::of(&plain) == entry.id).then_some(Received {
-        origin: if is_bucket { Origin::S3 } else { Origin::Peer },
-        frame: Some(frame),
-        plain,
-    })
+    (ChunkId::of(&plain) == entry.id).then_some(plain)
 }

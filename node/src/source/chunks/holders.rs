@@ -1,20 +1,26 @@
 //! Tells a transfer where the chunks of a NAR may be.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use attic_p2p::fetch::Tier;
 use attic_p2p::ids::NodeId;
 use attic_p2p::placement::rank;
-use attic_store::{ChunkId, Lease};
+use attic_store::{ChunkId, Lease, PathInfo, StorePath};
+use futures::future::BoxFuture;
 
 use crate::bucket::SharedBucket;
 use crate::bucket::chunks::BUCKET;
+use crate::cluster::bases::{Candidate, candidates, choose};
 use crate::cluster::events::{ClusterEvent, Subscription};
 use crate::cluster::finder::Finder;
 use crate::cluster::peers::Peers;
 use crate::cluster::provenance::Provenance;
+use crate::download::chunk_map::ChunkMap;
 use crate::exchange::announced::AnnouncedNar;
 use crate::local::Local;
+use crate::source::deltas::DeltaDecoder;
+use crate::sys::task::blocking;
 
 /// Methods are called often, and do not block unless they say so.
 pub(crate) trait Holders: Send + Sync + 'static {
@@ -32,6 +38,16 @@ pub(crate) trait Holders: Send + Sync + 'static {
     /// Stores those of the chunks that this machine has outside the node. Blocks.
     fn seed(&self, _nar: &AnnouncedNar, _lease: &Lease, _chunks: &[ChunkId]) {}
 
+    /// An older version of the NAR that this node and one of `peers` have.
+    fn base(
+        self: Arc<Self>,
+        _nar: AnnouncedNar,
+        _map: Arc<ChunkMap>,
+        _peers: Vec<NodeId>,
+    ) -> BoxFuture<'static, Option<DeltaDecoder>> {
+        Box::pin(async { None })
+    }
+
     /// Signals when the result of `of` may have changed.
     fn changes(&self) -> Subscription;
 }
@@ -43,6 +59,36 @@ pub(crate) struct ClusterHolders {
     pub(crate) finder: Arc<Finder>,
     pub(crate) provenance: Arc<Provenance>,
     pub(crate) bucket: Option<Arc<SharedBucket>>,
+}
+
+impl ClusterHolders {
+    /// A path that has the NAR. Blocks.
+    fn path_of(&self, nar: &AnnouncedNar) -> Option<StorePath> {
+        match self.finder.nar_found_by_query(nar.cache, nar.nar) {
+            Some(record) => Some(record.info.path.clone()),
+            None => Some(self.peers.view.nar(nar.cache, &nar.nar)?.info.path),
+        }
+    }
+
+    /// Blocks.
+    fn choose_base(
+        &self,
+        nar: &AnnouncedNar,
+        map: &ChunkMap,
+        peers: Vec<NodeId>,
+    ) -> Option<Candidate> {
+        let candidates = candidates(&self.peers, nar.cache, &self.path_of(nar)?, peers);
+        let holds = |peer, info: &PathInfo| self.peers.view.holders(&info.nar_hash).contains(&peer);
+        let wanted: HashSet<ChunkId> = map.ids().into_iter().collect();
+        let shared_chunks = |candidate: &Candidate| {
+            let Ok(Some(manifest)) = self.local.store.manifest(&candidate.info.nar_hash) else {
+                return 0;
+            };
+            let chunks = manifest.chunks().iter();
+            chunks.filter(|entry| wanted.contains(&entry.id)).count()
+        };
+        choose(candidates, nar.nar_size, holds, shared_chunks)
+    }
 }
 
 impl Holders for ClusterHolders {
@@ -72,14 +118,25 @@ impl Holders for ClusterHolders {
     }
 
     fn seed(&self, nar: &AnnouncedNar, lease: &Lease, chunks: &[ChunkId]) {
-        let announced = || self.peers.view.nar(nar.cache, &nar.nar);
         if self.local.nix_store.is_on()
             && let Some(cache) = self.local.caches.find_shared(&nar.cache)
-            && let replied = self.finder.nar_found_by_query(nar.cache, nar.nar)
-            && let Some(record) = replied.or_else(|| announced().map(Arc::new))
+            && let Some(path) = self.path_of(nar)
         {
-            self.local.seed(&cache, &record.info.path, lease, chunks);
+            self.local.seed(&cache, &path, lease, chunks);
         }
+    }
+
+    fn base(
+        self: Arc<Self>,
+        nar: AnnouncedNar,
+        map: Arc<ChunkMap>,
+        peers: Vec<NodeId>,
+    ) -> BoxFuture<'static, Option<DeltaDecoder>> {
+        Box::pin(async move {
+            let local = Arc::clone(&self.local);
+            let chosen = blocking(move || self.choose_base(&nar, &map, peers)).await?;
+            DeltaDecoder::open(&local, chosen).await
+        })
     }
 
     fn changes(&self) -> Subscription {

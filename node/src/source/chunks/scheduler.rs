@@ -13,6 +13,7 @@ use crate::download::chunk_map::ChunkMap;
 use crate::exchange::BanCause;
 use crate::exchange::link::{Call, CallId, Listener, Request, Response, ResponseBody};
 use crate::source::chunks::arrival::UncheckedFrame;
+use crate::source::chunks::base::ChunkBase;
 use crate::source::chunks::context::ChunkContext;
 use crate::sys::random::random;
 
@@ -20,6 +21,7 @@ pub(super) struct Scheduler {
     download: Arc<Download>,
     object: Object,
     pub(super) map: Arc<ChunkMap>,
+    pub(super) base: Option<Arc<ChunkBase>>,
     context: Arc<ChunkContext>,
     listener: Listener,
     pub(super) fetch: Fetch,
@@ -63,6 +65,7 @@ impl Scheduler {
             download,
             object,
             map,
+            base: None,
             context,
             listener,
             fetch,
@@ -211,8 +214,13 @@ impl Scheduler {
                 deadline,
             } => {
                 let left = ranges.iter().map(|range| range.count).sum();
+                let base = self
+                    .base
+                    .as_ref()
+                    .filter(|_| self.context.exchange.is_slow(&node));
                 let chunks = Request::Chunks {
                     object: self.object,
+                    base: base.and_then(|base| base.offer(&node, &ranges)),
                     ranges,
                     priority: self.download.priority(),
                     deadline,

@@ -25,6 +25,7 @@ use crate::exchange::BanCause;
 use crate::exchange::announced::AnnouncedNar;
 use crate::exchange::link::{Call, Listener, Request, Response, ResponseBody, matches_entry};
 use crate::source::chunks::arrival::accept;
+use crate::source::chunks::base::ChunkBase;
 use crate::source::chunks::context::ChunkContext;
 use crate::source::chunks::manifest::{Joined, Parts, chunk_map};
 use crate::source::chunks::manifest_requests::{ManifestRequests, NEXT_REQUEST_AFTER};
@@ -53,6 +54,7 @@ impl Transfer for ChunkTransfer {
             peers: BTreeMap::new(),
             downloaders: BTreeSet::new(),
             reuses: false,
+            has_sought_base: false,
             is_reported: false,
             batch: JoinSet::new(),
         };
@@ -77,6 +79,7 @@ struct ChunkSession {
     downloaders: BTreeSet<NodeId>,
     /// Whether local chunks and the bucket may be used.
     reuses: bool,
+    has_sought_base: bool,
     /// Whether the provider knows of this transfer.
     is_reported: bool,
     /// Checks frames, one batch at a time.
@@ -210,8 +213,31 @@ impl ChunkSession {
         Ok(blocking(find).await?)
     }
 
+    /// Looks for a base, the first time that a peer's link is slow.
+    async fn find_base(&mut self, scheduler: &mut Scheduler) {
+        if self.has_sought_base || scheduler.outcome.is_some() || self.download.is_pass_through() {
+            return;
+        }
+        let mut peers: Vec<NodeId> = self.peers.keys().copied().collect();
+        peers.retain(|node| self.context.exchange.is_slow(node));
+        if peers.is_empty() {
+            return;
+        }
+        self.has_sought_base = true;
+        let map = Arc::clone(&scheduler.map);
+        let holders = Arc::clone(&self.context.holders);
+        if let Some(decoder) = holders
+            .base(self.nar.clone(), Arc::clone(&map), peers)
+            .await
+        {
+            let base = blocking(move || ChunkBase::new(decoder, &map)).await;
+            scheduler.base = Some(Arc::new(base));
+        }
+    }
+
     /// Fetches the missing chunks.
     async fn fetch(&mut self, scheduler: &mut Scheduler) -> Result<(), DownloadError> {
+        self.find_base(scheduler).await;
         for (&node, &Peer { tier, ref have, .. }) in &self.peers {
             if let Some(have) = have.clone() {
                 scheduler.step(Event::Source { node, tier, have });
@@ -245,6 +271,7 @@ impl ChunkSession {
                 () = context.room.notified(), if is_idle => scheduler.room_freed(),
                 () = sleep_until(search_at) => {
                     self.find_peers();
+                    self.find_base(scheduler).await;
                     search_at = Instant::now() + SEARCH_EVERY;
                 }
                 () = sleep_until(wake) => scheduler.step(Event::Tick),
@@ -257,9 +284,11 @@ impl ChunkSession {
         let len = scheduler.arrivals.len().min(BATCH_MAX);
         if len > 0 && self.batch.is_empty() {
             let arrivals = scheduler.arrivals.drain(..len).collect();
-            let (download, map) = (Arc::clone(&self.download), Arc::clone(&scheduler.map));
+            let download = Arc::clone(&self.download);
+            let map = Arc::clone(&scheduler.map);
+            let base = scheduler.base.clone();
             self.batch
-                .spawn_blocking(move || accept(&download, &map, arrivals));
+                .spawn_blocking(move || accept(&download, &map, base.as_deref(), arrivals));
         }
     }
 

@@ -14,6 +14,8 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::store_query::{StoreQuery, StoreReply};
 use crate::cluster::store_request::send_store_query;
 use crate::exchange::Exchange;
+use crate::exchange::link_speed::Answer;
+use crate::nix_store::archive::PIECE_LEN;
 use crate::sys::task::spawn;
 
 pub(super) struct Link {
@@ -122,11 +124,20 @@ impl Link {
             state.waiting_since = (state.open > 0).then(Instant::now);
         }
         let len = match &reply {
-            Some(StoreReply::Bytes(bytes)) if permit.is_some() => bytes.len(),
+            Some(StoreReply::Bytes(bytes) | StoreReply::Delta(bytes)) if permit.is_some() => {
+                bytes.len()
+            }
             _ => 0,
         };
+        let is_delta = matches!(reply, Some(StoreReply::Delta(_)));
         if len > 0 {
-            self.exchange.traffic().received(self.node, len as u64);
+            let answer = Answer {
+                len: len as u64,
+                is_delta,
+                asked_at: started.into_std(),
+            };
+            self.exchange.traffic().received(self.node, answer.len);
+            self.exchange.traffic().answered(self.node, answer);
         }
         let Some(permit) = permit.filter(|it| Arc::ptr_eq(it.semaphore(), &self.permits)) else {
             return reply;
@@ -136,11 +147,19 @@ impl Link {
             state.window -= 1;
             permit.forget();
         }
-        if started.elapsed() < DELAY_WANTED && len >= SAMPLE_LEN && state.window < WINDOW_MAX {
+        let may_grow = len >= SAMPLE_LEN || is_delta && state.window < self.safe_window();
+        if started.elapsed() < DELAY_WANTED && may_grow && state.window < WINDOW_MAX {
             state.window += 1;
             self.permits.add_permits(1);
         }
         reply
+    }
+
+    /// The pieces that would arrive in time even if none of them compressed. Short deltas may be
+    /// followed by such pieces.
+    fn safe_window(&self) -> usize {
+        let in_time = |rate| rate * REQUEST_DEADLINE.as_secs() / 2 / PIECE_LEN;
+        self.exchange.rate(&self.node).map_or(2, in_time) as usize
     }
 }
 

@@ -60,9 +60,18 @@ impl MemberStore {
     }
 
     pub(super) fn may_have(&self, cache: CacheId, hash: &StorePathHash) -> bool {
-        let State { penalty, sets, .. } = &mut *self.state.lock();
-        let mut sets = sets.iter().filter(|(scope, _)| scope.covers(Some(cache)));
-        penalty.allows_query() && sets.any(|(_, set)| set.may_contain(key(hash)))
+        let allows_query = self.state.lock().penalty.allows_query();
+        allows_query && self.lists(cache, hash)
+    }
+
+    /// Whether one of its filters has the path.
+    pub(super) fn lists(&self, cache: CacheId, hash: &StorePathHash) -> bool {
+        let state = self.state.lock();
+        let mut sets = state
+            .sets
+            .iter()
+            .filter(|(scope, _)| scope.covers(Some(cache)));
+        sets.any(|(_, set)| set.may_contain(key(hash)))
     }
 
     pub(super) async fn path(

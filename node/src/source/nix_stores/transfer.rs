@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_store::PathInfo;
+use attic_store::delta::{Region, scaled_region};
+use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::{self, FuturesUnordered};
@@ -23,6 +25,8 @@ use crate::download::error::DownloadError;
 use crate::download::remote::Transfer;
 use crate::metrics::Origin;
 use crate::nix_store::archive::{PIECE_LEN, piece_range};
+use crate::source::deltas::DeltaDecoder;
+use crate::source::nix_stores::bases::PieceBases;
 use crate::source::nix_stores::member::MemberStore;
 use crate::sys::task::{blocking, joined, spawn};
 
@@ -33,23 +37,41 @@ pub(super) struct PieceTransfer {
     /// The members that sent pieces in the current run.
     senders: BTreeMap<NodeId, Arc<MemberStore>>,
     runs: usize,
+    bases: Arc<PieceBases>,
+    has_sought_base: bool,
+    /// Whether the current run has a base. Only the first has one.
+    has_base: bool,
 }
 
 impl PieceTransfer {
-    pub(super) fn new(cache: CacheId, info: PathInfo, members: Vec<Arc<MemberStore>>) -> Self {
+    pub(super) fn new(
+        cache: CacheId,
+        info: PathInfo,
+        members: Vec<Arc<MemberStore>>,
+        bases: Arc<PieceBases>,
+    ) -> Self {
         PieceTransfer {
             cache,
             info,
             members,
             senders: BTreeMap::new(),
             runs: 0,
+            bases,
+            has_sought_base: false,
+            has_base: false,
         }
     }
 
     async fn fetch(&mut self, download: &Arc<Download>) -> Result<(), DownloadError> {
         let nar = self.info.nar_hash;
         let is_suspect = self.members.iter().any(|it| it.is_suspected_of(nar));
+        let mut decoder = None;
+        if !std::mem::replace(&mut self.has_sought_base, true) {
+            decoder = self.bases.find(self.cache, &self.info, &self.members).await;
+        }
+        self.has_base = decoder.is_some();
         let fetcher = Arc::new(PieceFetcher {
+            decoder: decoder.map(Arc::new),
             download: Arc::clone(download),
             cache: self.cache,
             info: self.info.clone(),
@@ -80,10 +102,20 @@ impl Transfer for PieceTransfer {
         Box::pin(self.fetch(download))
     }
 
+    fn verified(&mut self) {
+        let senders = self.senders.keys().copied().collect();
+        self.bases.remember(self.cache, &self.info, senders);
+    }
+
     /// The first wrong NAR may have several senders. Each later one rules a member out.
     fn failed(&mut self, error: &DownloadError) -> bool {
         if !matches!(error, DownloadError::WrongNar) {
             return false;
+        }
+        if self.has_base {
+            // The fault may lie in the base here.
+            self.runs = 0;
+            return true;
         }
         for sender in self.senders.values() {
             match self.senders.len() {
@@ -98,6 +130,7 @@ impl Transfer for PieceTransfer {
 /// Fetches the pieces of one run from the members that are left.
 struct PieceFetcher {
     download: Arc<Download>,
+    decoder: Option<Arc<DeltaDecoder>>,
     cache: CacheId,
     info: PathInfo,
     /// The members that have not failed yet.
@@ -143,12 +176,17 @@ impl PieceFetcher {
                     answers.push(self.ask(peer, permit, number));
                     delay = HEDGE_AFTER;
                 }
-                Some((peer, reply)) = answers.next() => {
+                Some((peer, region, reply)) = answers.next() => {
                     let node = peer.link.node;
                     asked.retain(|asked| *asked != node);
                     delay = RETRY_AFTER;
                     if reply == Some(StoreReply::Later) {
                         self.put_last(node);
+                    } else if let (Some(region), Some(StoreReply::Delta(delta))) = (region, &reply) {
+                        // After a delta that does not decode, the member is asked without the base.
+                        if let Some(block) = self.decode(region, delta.clone(), len).await {
+                            return Ok((peer, block?));
+                        }
                     } else if let Some(block) = self.unpack(reply, len).await {
                         return Ok((peer, block?));
                     } else {
@@ -184,25 +222,38 @@ impl PieceFetcher {
         permits.collect::<FuturesUnordered<_>>().next().await
     }
 
+    /// Returns the member, the region that it was told, and its reply.
     async fn ask(
         &self,
         peer: Arc<MemberStore>,
         permit: OwnedSemaphorePermit,
         piece: u64,
-    ) -> (Arc<MemberStore>, Option<StoreReply>) {
+    ) -> (Arc<MemberStore>, Option<Region>, Option<StoreReply>) {
         // The member may have failed another piece while this one waited for its permit.
         let is_it = |source: &Arc<MemberStore>| Arc::ptr_eq(source, &peer);
         if !self.members.lock().iter().any(is_it) {
-            return (peer, None);
+            return (peer, None, None);
         }
+        let decoder = self
+            .decoder
+            .as_ref()
+            .filter(|decoder| decoder.is_for(&peer.link.node));
+        let base = decoder.map(|decoder| {
+            let range = piece_range(piece, self.info.nar_size);
+            (
+                decoder.base.name,
+                scaled_region(range, self.info.nar_size, decoder.base.size),
+            )
+        });
         let query = StoreQuery::Nar {
             cache: self.cache,
             hash: *self.info.path.hash(),
             nar: self.info.nar_hash,
             piece,
+            base,
         };
         let reply = peer.link.send(query, Some(permit)).await;
-        (peer, reply)
+        (peer, base.map(|(_, region)| region), reply)
     }
 
     fn put_last(&self, node: NodeId) {
@@ -210,6 +261,26 @@ impl PieceFetcher {
             let mut sources = self.members.lock();
             sources.sort_by_key(|source| source.link.node == node);
         }
+    }
+
+    /// `None` unless the delta gives bytes of the piece's length that have the sender's checksum.
+    async fn decode(
+        &self,
+        region: Region,
+        delta: Bytes,
+        len: u64,
+    ) -> Option<Result<Block, DownloadError>> {
+        let decoder = Arc::clone(self.decoder.as_ref()?);
+        let download = Arc::clone(&self.download);
+        let decode = move || {
+            let decoded = decoder.decode(region, &delta, len as usize, |_| true)?;
+            Some(download.buffer(Received {
+                origin: Origin::NixStore,
+                plain: decoded.plain,
+                frame: (!download.is_pass_through()).then_some(&decoded.frame),
+            }))
+        };
+        blocking(decode).await
     }
 
     /// `None` unless the reply is a frame of the piece's length.

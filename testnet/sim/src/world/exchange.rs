@@ -8,7 +8,8 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::provider;
 use attic_p2p::record::Record;
 use attic_p2p::replica::Event as ReplicaEvent;
-use attic_p2p::wire::{Frame, Priority};
+use attic_p2p::wire::{BaseName, BaseRegions, ChunkRange, Frame, Priority};
+use attic_store::delta::Region;
 
 use crate::content::{ChunkIdentity, Nar, NarIndex};
 use crate::download::Download;
@@ -66,6 +67,7 @@ impl World {
         let download = Download {
             fetch: Fetch::new(host.clock.monotonic(now), options),
             chunks: vec![false; about.layout.chunks() as usize],
+            has_base: self.cluster.bases,
             slot,
             wake: None,
             priority,
@@ -125,7 +127,14 @@ impl World {
             } => {
                 let bytes = bytes.len() as u32;
                 self.send_frame(at, from, Frame::Credit { bytes }, ChunkIdentity::Junk);
-                self.chunk_arrived(at, from, (req, chunk), identity);
+                self.chunk_arrived(at, from, (req, chunk), identity, None);
+            }
+            Frame::Delta {
+                req, chunk, bytes, ..
+            } => {
+                let bytes = bytes.len() as u32;
+                self.send_frame(at, from, Frame::Credit { bytes }, ChunkIdentity::Junk);
+                self.chunk_arrived(at, from, (req, chunk), identity, Some(bytes));
             }
             Frame::Busy { req, retry } => {
                 let event = fetch::Event::Busy {
@@ -163,6 +172,7 @@ impl World {
         from: Index,
         (req, chunk): (u32, u32),
         identity: ChunkIdentity,
+        delta_len: Option<u32>,
     ) {
         let (node, request) = (self.hosts[from].node, request(req));
         let Some(nar) = self.hosts[at].slots.get(slot(req)).copied() else {
@@ -170,7 +180,23 @@ impl World {
         };
         let right = identity == ChunkIdentity::Chunk(nar, chunk);
         if !right && !self.is(Mutant::AcceptsWrongBytes) {
-            return self.drive_fetch(at, nar, fetch::Event::Bad { node });
+            if delta_len.is_none() {
+                return self.drive_fetch(at, nar, fetch::Event::Bad { node });
+            }
+            // The own base may be at fault, so the request is only repeated without it.
+            if let Some(download) = self.hosts[at].downloads.get_mut(&nar) {
+                download.has_base = false;
+            }
+            let retry = Duration::ZERO;
+            return self.drive_fetch(
+                at,
+                nar,
+                fetch::Event::Busy {
+                    node,
+                    request,
+                    retry,
+                },
+            );
         }
         let now = self.now();
         let host = &mut self.hosts[at];
@@ -191,6 +217,7 @@ impl World {
             node,
             request,
             chunk,
+            delta_len,
         };
         self.drive_fetch(at, nar, event);
         self.read_on(now, at, nar, chunk);
@@ -246,7 +273,12 @@ impl World {
         let Some(download) = self.hosts[at].downloads.get(&nar) else {
             return;
         };
-        let (slot, priority) = (download.slot, download.priority);
+        let Download {
+            slot,
+            priority,
+            has_base,
+            ..
+        } = *download;
         let object = self.content.nars[nar].object;
         match action {
             fetch::Action::Request {
@@ -258,6 +290,7 @@ impl World {
                 let frame = Frame::Get {
                     req: number(slot, request.number()),
                     object,
+                    base: has_base.then(|| base_of(&self.content.nars[nar], &ranges)),
                     ranges,
                     priority,
                     deadline,
@@ -353,6 +386,18 @@ impl World {
     ) {
         self.send(at, to, Message::Frame { frame, identity });
     }
+}
+
+/// Contents are not simulated, so only the number of regions matters.
+fn base_of(nar: &Nar, ranges: &[ChunkRange]) -> Box<BaseRegions> {
+    let chunks: u32 = ranges.iter().map(|range| range.count).sum();
+    Box::new(BaseRegions {
+        name: BaseName {
+            path: nar.hash,
+            nar: nar.object.nar,
+        },
+        regions: vec![Region { offset: 0, len: 0 }; chunks as usize],
+    })
 }
 
 /// One number space for all downloads of a host.

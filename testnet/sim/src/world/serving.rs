@@ -25,8 +25,19 @@ impl World {
                     let event = self.look_up(at, job, peer, object);
                     self.set_timer(at, Duration::ZERO, Timer::Provider(event));
                 }
-                provider::Action::Read { job, object, chunk } => {
-                    let event = self.read(at, job, object, chunk);
+                provider::Action::Read {
+                    job,
+                    object,
+                    chunk,
+                    offer,
+                } => {
+                    let event = match self.read(at, object, chunk) {
+                        Some(frame) if offer.is_some() => {
+                            let bytes = frame.slice(..frame.len().div_ceil(FRAME_PER_DELTA));
+                            provider::Event::Delta { job, bytes }
+                        }
+                        bytes => provider::Event::Read { job, bytes },
+                    };
                     self.set_timer(at, READ_TIME, Timer::Provider(event));
                 }
                 provider::Action::Send { peer, frame } => {
@@ -60,22 +71,21 @@ impl World {
         provider::Event::Found { job, copy }
     }
 
-    fn read(&self, at: Index, job: JobId, object: Object, chunk: u32) -> provider::Event {
+    fn read(&self, at: Index, object: Object, chunk: u32) -> Option<Bytes> {
         let host = &self.hosts[at];
-        let bytes = self.content.by_object(&object).and_then(|nar| {
+        self.content.by_object(&object).and_then(|nar| {
             let download = host.downloads.get(&nar);
             let has_arrived = download.is_some_and(|download| download.chunks[chunk as usize]);
             let held = host.store.held.contains(&nar) || has_arrived;
             let len = self.content.nars[nar].layout.chunk_len(chunk);
             held.then(|| zeros(len))
-        });
-        provider::Event::Read { job, bytes }
+        })
     }
 
     /// The true identity of the bytes in an outgoing frame.
     fn identity(&self, at: Index, to: Index, frame: &Frame) -> ChunkIdentity {
         let host = &self.hosts[at];
-        if let Frame::Data { req, chunk, .. } = *frame
+        if let Frame::Data { req, chunk, .. } | Frame::Delta { req, chunk, .. } = *frame
             && let Some(&nar) = self.hosts[to].slots.get(slot(req))
             && host.behaviour != Behaviour::Lies
             && !host.store.wrong.contains(&(nar, chunk))
@@ -106,5 +116,7 @@ fn zeros(len: u64) -> Bytes {
     Bytes::from_static(&ZEROS[..len as usize])
 }
 
+/// A frame is so many times as long as its delta.
+const FRAME_PER_DELTA: usize = 5;
 const READ_TIME: Duration = Duration::from_micros(100);
 const SWEEP_EVERY: Duration = Duration::from_secs(1);

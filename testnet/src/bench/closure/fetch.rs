@@ -28,7 +28,11 @@ impl Fetch<'_> {
     /// The seconds that it takes from the substituter `url`, trusting `keys`.
     pub(super) fn time(&self, url: &str, keys: &str) -> f64 {
         let client = NixClient::empty().at(self.link.near());
-        let client = client.substituter(url).trusting(keys);
+        self.time_into(&client.substituter(url).trusting(keys))
+    }
+
+    /// The seconds that it takes a client at the near end.
+    pub(super) fn time_into(&self, client: &NixClient) -> f64 {
         let mut realise = client.command(&self.nix.nix_store(), &["--realise", self.root]);
         realise.envs(self.link.certificate.trusting_env());
         // Earlier writes must not slow this run down.

@@ -1,5 +1,6 @@
 //! Two hosts and the link between them. Nix and the receiver run on the near one.
 
+use std::fs;
 use std::net::TcpStream;
 use std::path::Path;
 use std::time::Duration;
@@ -26,9 +27,8 @@ impl Link {
         Link::new(GIGABIT)
     }
 
-    /// 200 Mbit/s.
-    pub(super) fn long(round_trip: Duration) -> Link {
-        let mut link = Link::new(GIGABIT / 5);
+    pub(super) fn long(mbit: u64, round_trip: Duration) -> Link {
+        let mut link = Link::new(GIGABIT * mbit / 1000);
         link.network.delay(FAR, round_trip);
         link
     }
@@ -45,6 +45,23 @@ impl Link {
 
     pub(super) fn near(&self) -> Place {
         self.network.place(NEAR)
+    }
+
+    /// The bytes of all packets on the link so far, in both directions.
+    pub(super) fn bytes(&self) -> u64 {
+        let table = self
+            .near()
+            .enter(|| fs::read_to_string("/proc/thread-self/net/dev"));
+        let mut bytes = 0;
+        for line in table.expect("read the counters").lines() {
+            if let Some((name, counters)) = line.split_once(':')
+                && name.trim() != "lo"
+            {
+                let counters: Vec<u64> = counters.split_whitespace().flat_map(str::parse).collect();
+                bytes += counters[RECEIVED_BYTES] + counters[SENT_BYTES];
+            }
+        }
+        bytes
     }
 
     /// nginx on the near host.
@@ -99,7 +116,8 @@ impl Link {
         receiver
     }
 
-    fn joined_receiver(&self, member: &TestNode, config: &str) -> TestNode {
+    /// A receiver that has joined `member`.
+    pub(super) fn joined_receiver(&self, member: &TestNode, config: &str) -> TestNode {
         let receiver = self.receiver(config);
         let ticket = member.run_ok(&["invite"]).stdout;
         receiver.run_ok(&["join", ticket.trim()]);
@@ -116,3 +134,6 @@ impl Link {
 
 const NEAR: usize = 0;
 const FAR: usize = 1;
+/// Columns of `/proc/net/dev`.
+const RECEIVED_BYTES: usize = 0;
+const SENT_BYTES: usize = 8;

@@ -24,11 +24,9 @@ impl Origin {
     pub(super) fn of(corpus: &str) -> Origin {
         progress(&format!("copy and sign {corpus}"));
         let root = Closure::load(corpus).root;
-        let (key, store) = (KeyPair::generate("public-1"), NixClient::empty());
-        let copy = ["copy", "--no-check-sigs", "--from", "local?root=/", &root];
-        store.run_ok("nix", &copy);
-        let secret = key.secret_file();
-        store.run_ok("nix", &["store", "sign", "-r", "-k", &secret, &root]);
+        let key = KeyPair::generate("public-1");
+        let store = NixClient::empty();
+        install_signed(&store, &root, &key);
         Origin {
             path_count: store.query("--requisites", &[&root]).len(),
             root,
@@ -47,4 +45,16 @@ impl Origin {
         }
         dir
     }
+}
+
+/// Copies a closure from this machine's Nix store into another, and signs it there.
+pub(super) fn install_signed(store: &NixClient, root: &str, key: &KeyPair) {
+    store.run_ok(
+        "nix",
+        &["copy", "--no-check-sigs", "--from", "local?root=/", root],
+    );
+    store.run_ok(
+        "nix",
+        &["store", "sign", "-r", "-k", &key.secret_file(), root],
+    );
 }

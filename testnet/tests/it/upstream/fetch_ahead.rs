@@ -72,6 +72,33 @@ fn a_path_is_fetched_while_nix_waits_for_its_reference_but_not_for_a_dry_run() {
 }
 
 #[test]
+fn a_path_is_fetched_ahead_when_nix_remembers_the_narinfos_of_a_dry_run() {
+    let upstream = StaticCache::serve("upstream-1");
+    let (root, _) = root_and_leaf("remembered");
+    upstream.add(&[&root], "zstd");
+    let proxy = FaultProxy::new(upstream.address(), |head| Fault::Hold.when(is_nar(head)));
+    let config = config(&[(&proxy, &*upstream.key.public)]);
+    let node = TestNode::with_config(&config.replace("\"3s\"", "\"60s\""));
+    let nix = nix(&node, &[&upstream]);
+    nix.run_ok("nix-store", &["--realise", "--dry-run", &root]);
+    until("the dry run's connection to end", || {
+        node.status().connections == 1
+    });
+    let lookups = node.status().narinfo_hits;
+
+    thread::scope(|scope| {
+        let client = scope.spawn(|| nix.realise(&[&root]));
+        until("both NARs to be requested", || {
+            proxy.requests("/nar/").len() == 2
+        });
+        proxy.release();
+        client.join().expect("no panic").succeeds();
+    });
+    assert_eq!(node.status().narinfo_hits, lookups, "Nix has asked again");
+    assert_downloads(&proxy, 2);
+}
+
+#[test]
 fn nothing_is_fetched_ahead_for_other_clients() {
     let (upstream, paths) = upstream_with_three("ahead-curl", 1000);
     let proxy = FaultProxy::clean(upstream.address());

@@ -28,6 +28,7 @@ fn is_caught(mutant: Mutant, scenario: &str, claims: &[&str]) {
 #[test]
 fn skipping_chunk_verification_is_caught() {
     is_caught(Mutant::AcceptsWrongBytes, "byzantine-bytes", &["verified"]);
+    is_caught(Mutant::AcceptsWrongBytes, "byzantine-deltas", &["verified"]);
 }
 
 #[test]

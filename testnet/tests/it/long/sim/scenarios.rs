@@ -81,6 +81,11 @@ fn wrong_bytes_are_never_accepted() {
 }
 
 #[test]
+fn wrong_deltas_are_never_accepted() {
+    holds("byzantine-deltas");
+}
+
+#[test]
 fn forged_replayed_and_contradicting_records_change_nothing() {
     holds("byzantine-records");
 }

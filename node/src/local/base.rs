@@ -1,0 +1,113 @@
+//! An older version of a NAR that is open for making or decoding deltas. Blocking, and checks no
+//! rights: see [`bases`](crate::cluster::bases).
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use attic_p2p::wire::BaseName;
+use attic_store::delta::{Region, chunk_regions};
+use attic_store::manifest::ManifestEntry;
+use attic_store::{ChunkId, NarReader, PathInfo, Store};
+
+use crate::nix_store::checked::{Checked, Outcome};
+use crate::nix_store::{NixStore, SEARCHED_LEN_MAX};
+
+pub(crate) struct Base {
+    pub(crate) name: BaseName,
+    pub(crate) size: u64,
+    place: Place,
+}
+
+enum Place {
+    /// The reader keeps the NAR from being collected.
+    Store(NarReader),
+    NixStore(Arc<Checked>),
+}
+
+/// Why there is no base.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NoBase {
+    /// It is gone, damaged or too large, or the other side may not read it.
+    Unusable,
+    /// Another thread is hashing it, or too many other paths.
+    Later,
+}
+
+impl Base {
+    pub(crate) fn in_store(store: &Store, info: &PathInfo) -> Result<Base, NoBase> {
+        if info.nar_size > STORED_LEN_MAX {
+            return Err(NoBase::Unusable);
+        }
+        let reader = store.open_nar(&info.nar_hash).ok().flatten();
+        let reader = reader.ok_or(NoBase::Unusable)?;
+        Ok(Base::new(info, Place::Store(reader)))
+    }
+
+    pub(crate) fn in_nix_store(nix_store: &NixStore, info: &PathInfo) -> Result<Base, NoBase> {
+        if info.nar_size > SEARCHED_LEN_MAX {
+            return Err(NoBase::Unusable);
+        }
+        match nix_store.check(info) {
+            Outcome::Good(checked) => Ok(Base::new(info, Place::NixStore(checked))),
+            Outcome::Later => Err(NoBase::Later),
+            Outcome::Unusable => Err(NoBase::Unusable),
+        }
+    }
+
+    fn new(info: &PathInfo, place: Place) -> Base {
+        Base {
+            name: BaseName {
+                path: *info.path.hash(),
+                nar: info.nar_hash,
+            },
+            size: info.nar_size,
+            place,
+        }
+    }
+
+    /// `None` if the region is out of bounds or cannot be read.
+    pub(crate) fn read(&self, region: Region) -> Option<Vec<u8>> {
+        let range = region.within(self.size)?;
+        match &self.place {
+            Place::NixStore(checked) => checked.read(range),
+            Place::Store(reader) => {
+                let mut bytes = Vec::with_capacity(region.len as usize);
+                let mut blocks = reader.plain(range);
+                while let Some(block) = blocks.next_block().ok()? {
+                    bytes.extend_from_slice(&block);
+                }
+                Some(bytes)
+            }
+        }
+    }
+
+    /// The region of this base for each chunk of a newer version.
+    pub(crate) fn regions(&self, chunks: &[ManifestEntry]) -> Vec<Region> {
+        match &self.place {
+            Place::NixStore(checked) => {
+                chunk_regions(chunks, self.size, |id| checked.offset_of(id))
+            }
+            Place::Store(reader) => {
+                let offsets = single_offsets(reader.manifest().chunks());
+                chunk_regions(chunks, self.size, |id| *offsets.get(id)?)
+            }
+        }
+    }
+}
+
+/// The offset of each chunk; `None` for one that occurs twice.
+fn single_offsets(chunks: &[ManifestEntry]) -> HashMap<ChunkId, Option<u64>> {
+    let mut offsets = HashMap::new();
+    let mut offset = 0;
+    for entry in chunks {
+        offsets
+            .entry(entry.id)
+            .and_modify(|known| *known = None)
+            .or_insert(Some(offset));
+        offset += u64::from(entry.raw_len);
+    }
+    offsets
+}
+
+/// An open base takes about a thousandth of its size in memory.
+pub(crate) const STORED_LEN_MAX: u64 = 16 << 30;

@@ -1,0 +1,92 @@
+//! Makes the deltas for all members, on [`THREADS`] threads with under 4 MiB each.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::provider::DeltaOffer;
+use attic_p2p::wire::BaseName;
+use attic_store::delta;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use crate::cluster::bases::BaseSource;
+use crate::local::base::{Base, NoBase, STORED_LEN_MAX};
+use crate::sys::recent::{Bounds, Recent};
+use crate::sys::task::blocking;
+
+pub(crate) struct DeltaEncoder {
+    source: Arc<dyn BaseSource>,
+    /// Saves a check of the rights for each chunk. `None` stands for an unusable base.
+    open_bases: Mutex<Recent<Grant, Option<Arc<Base>>>>,
+    /// A permit for each delta that is being made or waits for a thread.
+    queue: Arc<Semaphore>,
+    threads: Arc<Semaphore>,
+}
+
+type Grant = (NodeId, CacheId, BaseName);
+
+impl DeltaEncoder {
+    pub(crate) fn new(source: Arc<dyn BaseSource>) -> Arc<DeltaEncoder> {
+        Arc::new(DeltaEncoder {
+            source,
+            open_bases: Mutex::new(Recent::new(OPEN_BASES)),
+            queue: Arc::new(Semaphore::new(THREADS + WAITING_MAX)),
+            threads: Arc::new(Semaphore::new(THREADS)),
+        })
+    }
+
+    /// The delta of the bytes that `read` returns. `Ok(None)` if too many deltas wait, or if this one
+    /// is not shorter than `len_to_beat`.
+    pub(crate) async fn encode(
+        self: Arc<Self>,
+        cache: CacheId,
+        offer: DeltaOffer,
+        len_to_beat: usize,
+        read: impl FnOnce() -> Option<Bytes> + Send + 'static,
+    ) -> Result<Option<Bytes>, NoBase> {
+        let Ok(place_in_queue) = Arc::clone(&self.queue).try_acquire_owned() else {
+            return Ok(None);
+        };
+        // The semaphore is never closed.
+        let thread = Arc::clone(&self.threads).acquire_owned().await;
+        blocking(move || {
+            let _permits = (place_in_queue, thread);
+            let base = self.open((offer.peer, cache, offer.base))?;
+            let region = base.read(offer.region).ok_or(NoBase::Unusable)?;
+            let delta = read().and_then(|plain| delta::encode(&region, &plain, len_to_beat));
+            Ok(delta.map(Bytes::from))
+        })
+        .await
+    }
+
+    /// Lets the bases that nobody uses be collected.
+    pub(super) fn close_idle(&self) {
+        self.open_bases.lock().drop_expired(Instant::now());
+    }
+
+    fn open(&self, grant: Grant) -> Result<Arc<Base>, NoBase> {
+        if let Some(known) = self.open_bases.lock().find(&grant, Instant::now()) {
+            return known.clone().ok_or(NoBase::Unusable);
+        }
+        let (member, cache, name) = grant;
+        let base = match self.source.open(member, cache, name) {
+            Ok(base) => Some(Arc::new(base)),
+            Err(NoBase::Unusable) => None,
+            Err(NoBase::Later) => return Err(NoBase::Later),
+        };
+        let weight = base.as_ref().map_or(0, |base| base.size >> 10) as usize;
+        let mut open_bases = self.open_bases.lock();
+        open_bases.keep(grant, base.clone(), weight, Instant::now());
+        base.ok_or(NoBase::Unusable)
+    }
+}
+
+const THREADS: usize = 2;
+const WAITING_MAX: usize = 32;
+const OPEN_BASES: Bounds = Bounds {
+    ttl: Duration::from_secs(1),
+    len_max: 256,
+    weight_max: 2 * (STORED_LEN_MAX >> 10) as usize,
+};

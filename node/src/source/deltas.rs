@@ -1,0 +1,75 @@
+//! Decodes the deltas of one download.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use attic_p2p::ids::NodeId;
+use attic_store::delta::{self, Region};
+use attic_store::frame::FrameEncoder;
+use prometheus_client::metrics::counter::Counter;
+
+use crate::cluster::bases::Candidate;
+use crate::local::Local;
+use crate::local::base::Base;
+
+pub(crate) struct DeltaDecoder {
+    pub(super) base: Base,
+    /// The members that hold the base, and may be told of it.
+    members: Vec<NodeId>,
+    saved_bytes: Counter,
+    has_failed: AtomicBool,
+}
+
+/// What a delta stood for.
+pub(super) struct Decoded {
+    pub(super) plain: Vec<u8>,
+    /// The frame of `plain`, as a store would make it.
+    pub(super) frame: Vec<u8>,
+}
+
+impl DeltaDecoder {
+    pub(crate) fn new(base: Base, members: Vec<NodeId>, saved_bytes: Counter) -> DeltaDecoder {
+        DeltaDecoder {
+            base,
+            members,
+            saved_bytes,
+            has_failed: AtomicBool::new(false),
+        }
+    }
+
+    pub(super) async fn open(local: &Arc<Local>, chosen: Candidate) -> Option<DeltaDecoder> {
+        let base = chosen.open(local).await?;
+        let saved_bytes = local.metrics.delta_saved.clone();
+        Some(DeltaDecoder::new(base, chosen.members, saved_bytes))
+    }
+
+    /// Whether the next request to a member may name the base.
+    pub(super) fn is_for(&self, member: &NodeId) -> bool {
+        !self.has_failed.load(Ordering::Relaxed) && self.members.contains(member)
+    }
+
+    /// `None` if the delta is wrong, or the base here is damaged or gone. There is no telling which,
+    /// so nobody is blamed, and the rest of the NAR is asked for without the base. Blocks.
+    pub(super) fn decode(
+        &self,
+        region: Region,
+        delta: &[u8],
+        len: usize,
+        is_right: impl FnOnce(&Decoded) -> bool,
+    ) -> Option<Decoded> {
+        let Some(decoded) = self.try_decode(region, delta, len).filter(is_right) else {
+            tracing::debug!(base = %self.base.name.path, "a delta did not decode");
+            self.has_failed.store(true, Ordering::Relaxed);
+            return None;
+        };
+        let saved = decoded.frame.len().saturating_sub(delta.len());
+        self.saved_bytes.inc_by(saved as u64);
+        Some(decoded)
+    }
+
+    fn try_decode(&self, region: Region, delta: &[u8], len: usize) -> Option<Decoded> {
+        let plain = delta::decode(&self.base.read(region)?, delta, len)?;
+        let frame = FrameEncoder::new().encode(&plain).ok()?;
+        Some(Decoded { plain, frame })
+    }
+}

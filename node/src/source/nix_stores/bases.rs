@@ -1,0 +1,115 @@
+//! Finds the base for a NAR that comes from members' Nix stores.
+//!
+//! Beside the bases that any download may use, there are the paths that a member has sent earlier
+//! and that are still in this machine's Nix store. Naming one to its sender tells it nothing new, so
+//! this needs no sharing of the store. They are forgotten at a restart.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_store::{FAMILY_NAR_LEN_MIN, PathInfo};
+use parking_lot::Mutex;
+
+use crate::cluster::bases::{Candidate, candidates, choose};
+use crate::cluster::peers::Peers;
+use crate::exchange::Exchange;
+use crate::source::deltas::DeltaDecoder;
+use crate::source::nix_stores::member::MemberStore;
+use crate::sys::recent::{Recent, recent};
+use crate::sys::task::blocking;
+
+pub(super) struct PieceBases {
+    peers: Peers,
+    exchange: Exchange,
+    /// By cache and family, from new to old.
+    fetched: Mutex<Recent<(CacheId, u64), Vec<Candidate>>>,
+}
+
+impl PieceBases {
+    pub(super) fn new(peers: Peers, exchange: Exchange) -> PieceBases {
+        PieceBases {
+            peers,
+            exchange,
+            fetched: Mutex::new(recent(REMEMBERED_FOR, FAMILIES_MAX)),
+        }
+    }
+
+    /// Members have sent the NAR of a path.
+    pub(super) fn remember(&self, cache: CacheId, info: &PathInfo, senders: Vec<NodeId>) {
+        if info.nar_size < FAMILY_NAR_LEN_MIN {
+            return;
+        }
+        let fetched = Candidate {
+            info: PathInfo {
+                references: Default::default(),
+                signatures: Vec::new(),
+                other_lines: Default::default(),
+                ..info.clone()
+            },
+            is_in_nix_store: true,
+            members: senders,
+        };
+        let mut family = self.fetched_before(cache, info);
+        family.insert(0, fetched);
+        family.truncate(FAMILY_LEN_MAX);
+        let key = (cache, info.path.family());
+        self.fetched.lock().keep(key, family, 1, Instant::now());
+    }
+
+    /// `None` unless a member on a slow link has an older version that is here too.
+    pub(super) async fn find(
+        self: &Arc<Self>,
+        cache: CacheId,
+        info: &PathInfo,
+        members: &[Arc<MemberStore>],
+    ) -> Option<DeltaDecoder> {
+        let mut members = members.to_vec();
+        members.retain(|member| self.exchange.is_slow(&member.link.node));
+        if members.is_empty() {
+            return None;
+        }
+        let bases = Arc::clone(self);
+        let info = info.clone();
+        let chosen = blocking(move || bases.choose(cache, &info, &members)).await?;
+        DeltaDecoder::open(&self.peers.local, chosen).await
+    }
+
+    /// Blocks.
+    fn choose(
+        &self,
+        cache: CacheId,
+        info: &PathInfo,
+        members: &[Arc<MemberStore>],
+    ) -> Option<Candidate> {
+        let nodes = members.iter().map(|member| member.link.node).collect();
+        let mut candidates = candidates(&self.peers, cache, &info.path, nodes);
+        let nix_store = &self.peers.local.nix_store;
+        let fetched = self.fetched_before(cache, info).into_iter();
+        candidates.extend(fetched.filter(|fetched| nix_store.is_valid(&fetched.info.path)));
+        let holds = |node, base: &PathInfo| {
+            let Some(member) = members.iter().find(|member| member.link.node == node) else {
+                return false;
+            };
+            member.lists(cache, base.path.hash())
+                || self.peers.view.holders(&base.nar_hash).contains(&node)
+        };
+        // Pieces have no manifest to compare.
+        choose(candidates, info.nar_size, holds, |_| 0)
+    }
+
+    /// The other paths of the family.
+    fn fetched_before(&self, cache: CacheId, info: &PathInfo) -> Vec<Candidate> {
+        let fetched = self.fetched.lock();
+        let family = fetched.find(&(cache, info.path.family()), Instant::now());
+        let others = family
+            .into_iter()
+            .flatten()
+            .filter(|other| other.info.path != info.path);
+        others.cloned().collect()
+    }
+}
+
+const REMEMBERED_FOR: Duration = Duration::from_secs(365 * 24 * 3600);
+const FAMILIES_MAX: usize = 8 << 10;
+const FAMILY_LEN_MAX: usize = 3;

@@ -1,0 +1,89 @@
+//! The newest paths of each [family](crate::StorePath::family), in at most 20 MiB of memory.
+//!
+//! The table is filled at the first need, a page at a time, and then follows every change. Its
+//! entries are hints: one may name a path that is gone, and old ones are dropped for newer.
+
+use std::collections::HashMap;
+
+use crate::cache_name::CacheName;
+use crate::frame::check;
+use crate::record::PathRow;
+use crate::store_path::{StorePath, StorePathHash};
+
+/// A shorter NAR is not worth a delta, and most paths of a large cache are shorter.
+pub const FAMILY_NAR_LEN_MIN: u64 = 4 << 10;
+
+#[derive(Default)]
+pub(super) struct Families {
+    /// Each from new to old. Families whose keys end in the same bits share a bucket.
+    buckets: HashMap<u16, Vec<Entry>>,
+    pub(super) scan: Scan,
+}
+
+/// How far the stored paths have been read.
+#[derive(Clone, Default)]
+pub(super) enum Scan {
+    #[default]
+    NotBegun,
+    /// The next page begins at this key of the index.
+    From(Vec<u8>),
+    Done,
+}
+
+struct Entry {
+    key: u64,
+    /// The lower half of the time, which is enough for an order.
+    published_at: u32,
+    hash: StorePathHash,
+}
+
+impl Families {
+    pub(super) fn add(&mut self, row: &PathRow) {
+        if matches!(self.scan, Scan::NotBegun) || row.info.nar_size < FAMILY_NAR_LEN_MIN {
+            return;
+        }
+        self.remove(row);
+        let entry = Entry {
+            key: key(&row.cache, &row.info.path),
+            published_at: row.published_at as u32,
+            hash: *row.info.path.hash(),
+        };
+        let key = entry.key;
+        let bucket = self.buckets.entry(bucket_of(key)).or_default();
+        let place = bucket.partition_point(|other| other.published_at > entry.published_at);
+        bucket.reserve_exact(1);
+        bucket.insert(place, entry);
+        let mut family = (0..bucket.len()).filter(|at| bucket[*at].key == key);
+        if let Some(oldest) = family.nth(FAMILY_LEN_MAX) {
+            bucket.remove(oldest);
+        }
+        bucket.truncate(BUCKET_LEN_MAX);
+    }
+
+    pub(super) fn remove(&mut self, row: &PathRow) {
+        let key = key(&row.cache, &row.info.path);
+        if let Some(bucket) = self.buckets.get_mut(&bucket_of(key)) {
+            bucket.retain(|entry| entry.key != key || entry.hash != *row.info.path.hash());
+        }
+    }
+
+    /// From new to old.
+    pub(super) fn of(&self, cache: &CacheName, path: &StorePath) -> Vec<StorePathHash> {
+        let key = key(cache, path);
+        let bucket = self.buckets.get(&bucket_of(key)).into_iter().flatten();
+        let family = bucket.filter(|entry| entry.key == key);
+        family.map(|entry| entry.hash).collect()
+    }
+}
+
+fn key(cache: &CacheName, path: &StorePath) -> u64 {
+    check(cache.as_str().as_bytes()) ^ path.family()
+}
+
+fn bucket_of(key: u64) -> u16 {
+    (key % BUCKETS) as u16
+}
+
+const BUCKETS: u64 = 1 << 15;
+const BUCKET_LEN_MAX: usize = 16;
+const FAMILY_LEN_MAX: usize = 8;
