@@ -91,7 +91,7 @@ pub(crate) async fn run(context: Context, verb: Verb) -> Result<()> {
         Verb::Leave(args) => leave::run(&context, &args).await,
         Verb::Share(verb) => share::run(&context, verb).await,
         Verb::BuildOnce(verb) => build_once::run(&context, verb).await,
-        Verb::Peers(args) => peers::run(&context, args).await,
+        Verb::Peers(args) => peers::run(&of_job(context, Access::Status).await, args).await,
         Verb::Revoke(args) => revoke::run(&context, &args).await,
         Verb::Ticket(verb) => ticket::run(&context, verb).await,
         Verb::Member(verb) => admin::member(&context, verb).await,

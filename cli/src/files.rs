@@ -8,7 +8,8 @@ use std::time::SystemTime;
 
 use attic_store::atomic_file::{AtomicFile, PRIVATE_MODE};
 use rustix::fs::{Access, access};
-use rustix::process::geteuid;
+use rustix::io::Errno;
+use rustix::process::{Pid, geteuid, test_kill_process};
 
 /// `None` if there is no such file.
 pub(crate) fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
@@ -103,7 +104,9 @@ pub(crate) fn check_secret_file(path: &Path) -> io::Result<()> {
 
 /// Removes the file that `path` is or links to.
 pub(crate) fn remove(path: &Path) -> io::Result<()> {
-    fs::remove_file(writable_target(path)?)
+    let target = writable_target(path)?;
+    remove_leftovers(directory_of(&target));
+    fs::remove_file(target)
 }
 
 /// Whether a process holds an exclusive lock on the file.
@@ -150,6 +153,7 @@ fn writable_target(path: &Path) -> io::Result<PathBuf> {
 fn rename_over(path: &Path, contents: &[u8], mode: u32, old: Option<&Metadata>) -> io::Result<()> {
     let dir = directory_of(path);
     fs::create_dir_all(dir)?;
+    remove_leftovers(dir);
     let mut next = AtomicFile::create_via(temporary_in(dir), path, PRIVATE_MODE)?;
     if let Some(old) = old {
         fchown(next.file(), Some(old.uid()), Some(old.gid()))?;
@@ -160,13 +164,27 @@ fn rename_over(path: &Path, contents: &[u8], mode: u32, old: Option<&Metadata>) 
 }
 
 fn temporary_in(dir: &Path) -> PathBuf {
-    dir.join(format!(".attic-node.{}", std::process::id()))
+    dir.join(format!("{TEMPORARY_PREFIX}{}", std::process::id()))
+}
+
+/// Removes the temporary files of processes that were killed. They may hold a token.
+fn remove_leftovers(dir: &Path) {
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        let name = entry.file_name();
+        let id = name.to_str().and_then(|name| name.strip_prefix(TEMPORARY_PREFIX)?.parse::<u32>().ok());
+        if let Some(process) = id.and_then(|id| Pid::from_raw(i32::try_from(id).ok()?))
+            && test_kill_process(process) == Err(Errno::SRCH)
+        {
+            let _ = fs::remove_file(entry.path());
+        }
+    }
 }
 
 fn directory_of(path: &Path) -> &Path {
     path.parent().unwrap_or(Path::new("/"))
 }
 
+const TEMPORARY_PREFIX: &str = ".attic-node.";
 const NO_RENAME: [ErrorKind; 3] = [
     ErrorKind::PermissionDenied,
     ErrorKind::ResourceBusy,

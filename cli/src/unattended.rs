@@ -6,4 +6,5 @@ pub(crate) mod job;
 mod process;
 pub(crate) mod run;
 pub(crate) mod runner;
+pub(crate) mod unhooked;
 pub(crate) mod worker;

@@ -63,10 +63,10 @@ pub(crate) struct HookArgs {
     #[command(flatten)]
     pub(crate) queue: QueueDirArgs,
     /// Nix's directory of roots; the queue is then that of `exec` or of a job
-    #[arg(long, hide = true)]
+    #[arg(long, hide = true, value_parser = file())]
     pub(crate) gcroots: Option<PathBuf>,
     /// Directories in which to claim the paths
-    #[arg(long, hide = true)]
+    #[arg(long, hide = true, value_parser = file())]
     pub(crate) claims: Vec<PathBuf>,
 }
 

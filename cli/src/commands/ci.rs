@@ -12,13 +12,11 @@ use crate::args::unattended::CiVerb;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::chain;
-use crate::nix::LocalStore;
-use crate::nix::built::Mark;
 use crate::sending::{BatchPusher, observer};
 use crate::signals::Signals;
-use crate::ui::{Ui, unix_now};
+use crate::ui::Ui;
 use crate::unattended::job::JobDir;
-use crate::unattended::run::Run;
+use crate::unattended::unhooked::Unhooked;
 use crate::unattended::worker::push_forever;
 
 mod finish;
@@ -49,34 +47,20 @@ async fn push(ui: &Ui, dir: &JobDir) -> Result<()> {
     let mut pusher = BatchPusher::new(&context, &job.cache, &args, observer(ui, false, false))?;
     pusher.claims = Some(dir.claims());
     let run = job.run();
-    if let Some(mark) = job.mark {
-        tokio::spawn(queue_unhooked(
-            ui.clone(),
-            run.clone(),
-            pusher.store.clone(),
-            mark,
-        ));
+    if let Some(start) = job.mark {
+        let unhooked = Unhooked { run: run.clone(), store: pusher.store.clone(), start };
+        tokio::spawn(queue_unhooked(ui.clone(), unhooked));
     }
     push_forever(&context, &run.queue, &mut pusher).await
 }
 
 /// Queues the builds that the hook misses, so that they too get a root and an early push.
-async fn queue_unhooked(ui: Ui, run: Run, store: LocalStore, mut mark: Mark) {
+async fn queue_unhooked(ui: Ui, unhooked: Unhooked) {
     loop {
         sleep(LOOK_EVERY).await;
-        let run = run.clone();
-        let store = store.clone();
-        let looked = spawn_blocking(move || -> Result<Mark> {
-            let mut next = store.mark(unix_now())?;
-            // The log of a remote build may be much older than its result.
-            next.time = mark.time;
-            if next != mark {
-                run.add(&store, &run.unseen(store.built_since(mark, false)?)?)?;
-            }
-            Ok(next)
-        });
-        match looked.await {
-            Ok(Ok(next)) => mark = next,
+        let unhooked = unhooked.clone();
+        match spawn_blocking(move || unhooked.queue_new()).await {
+            Ok(Ok(())) => {}
             Ok(Err(error)) => ui.warn(chain(&error)),
             Err(_) => return,
         }

@@ -53,7 +53,7 @@ async fn run_and_push(
     run.inherit(ui, &store)?;
     let started = unix_now();
     // Without the database, only the warning about other builds is lost.
-    let mark = store.mark(started).ok();
+    let mark = store.mark().ok();
     let mut command = Command::new(&args.command[0]);
     command.args(&args.command[1..]);
     let watcher = Watcher::start(ui, &mut command, &store, run)?;

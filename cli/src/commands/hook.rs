@@ -20,6 +20,7 @@ use crate::claims::Claims;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::chain;
+use crate::nix::LocalStore;
 use crate::nix::derivation::outputs;
 use crate::nix::roots::add_root;
 use crate::queue::{Queue, QueueError};
@@ -71,6 +72,13 @@ pub(crate) fn run(context: &Context, args: &HookArgs) {
     if let Err(error) = add(context, args) {
         let ui = &context.ui;
         ui.warn(format_args!("not queued to be pushed: {}", chain(&error)));
+        if let HookError::Derivation(derivation, _) = &error
+            && args.gcroots.is_some()
+            && let Some(dir) = &args.queue.dir
+        {
+            // It was built in another store. The warning above is all that is left if this fails.
+            let _ = Run::at(dir).add_lost(derivation);
+        }
         if let HookError::Queue(error) = error
             && let Some(hint) = CliError::from(error).hint()
         {
@@ -92,8 +100,8 @@ enum HookError {
     #[error("OUT_PATHS is not set: Nix must call this command as its post-build-hook")]
     NoPaths,
     #[error(
-        "this version of Nix does not name the output of a content-addressed derivation to its hook; push it with \
-         `attic-node push`"
+        "this version of Nix does not name the output of a content-addressed derivation to its hook, and the store \
+         has no new one; push it with `attic-node push`"
     )]
     Unnamed,
     #[error("{0} is not a store path")]
@@ -177,6 +185,10 @@ fn built() -> Result<Batch, HookError> {
         let read = fs::read_to_string(derivation);
         let read = read.map_err(|source| HookError::Derivation(derivation.clone(), source))?;
         paths = outputs(&read);
+        if paths.is_empty() {
+            let built = LocalStore::assumed().outputs_just_built(derivation);
+            paths = built.unwrap_or_default().iter().map(ToString::to_string).collect();
+        }
     }
     if paths.is_empty() {
         return Err(HookError::Unnamed);

@@ -119,6 +119,10 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     shared.inspect_err(|_| ui.note("Nix uses the cache, but its store is not shared."))?;
     if wanted.caches.is_empty() {
         ui.note("Nix uses no cache of the node: `sudo attic-node use CACHE --system` adds one.");
+        // The owner has taken them all out, so there is nothing to check.
+        if was_enabled && !has_joined {
+            return Ok(());
+        }
     }
     let mut report = Report::make(&client, None, false).await;
     report.check_publishing(&client).await;

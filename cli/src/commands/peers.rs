@@ -103,7 +103,13 @@ pub(super) fn find(peers: &[PeerView], text: &str) -> Result<NodeId> {
         let by_id = text.len() >= ID_PREFIX_LEN_MIN && begins(peer);
         by_id || peer.name.as_deref() == Some(text)
     };
-    let meant: Vec<_> = peers.iter().filter(is_meant).map(|p| p.node).collect();
+    let mut meant: Vec<&PeerView> = peers.iter().filter(is_meant).collect();
+    // Each job on a runner leaves a node with the runner's name.
+    let has_left = |peer: &&PeerView| matches!(peer.state, PeerState::Left { .. });
+    if !meant.iter().all(has_left) {
+        meant.retain(|peer| !has_left(peer));
+    }
+    let meant: Vec<NodeId> = meant.iter().map(|peer| peer.node).collect();
     let ids: Vec<_> = meant.iter().map(ToString::to_string).collect();
     Err(CliError::WhichPeer(match meant[..] {
         [node] => return Ok(node),

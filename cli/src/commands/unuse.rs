@@ -64,7 +64,11 @@ pub(super) async fn run(context: &Context, args: &UnuseArgs) -> Result<()> {
             generated_advice(cache)
         )));
     };
-    report(ui, cache, path, &urls, was_in_use);
+    let is_still_used = report(ui, cache, path, &urls, was_in_use);
+    if is_still_used && matches!(SystemConf::find(), SystemConf::Managed) {
+        let message = "this system's nix.conf is built from a configuration";
+        return Err(CliError::Incomplete(message.to_owned()));
+    }
     Ok(())
 }
 
@@ -102,7 +106,7 @@ fn generated_advice(cache: &CacheName) -> String {
 }
 
 /// Asks Nix whether it still substitutes from one of `urls`.
-fn report(ui: &Ui, cache: &CacheName, path: &Path, urls: &[String], was_in_use: bool) {
+fn report(ui: &Ui, cache: &CacheName, path: &Path, urls: &[String], was_in_use: bool) -> bool {
     let path = path.display();
     let settings = match Settings::of_user() {
         Ok(settings) => settings,
@@ -110,17 +114,19 @@ fn report(ui: &Ui, cache: &CacheName, path: &Path, urls: &[String], was_in_use: 
             ui.note(format_args!(
                 "The lines of `use {cache}` are not in {path} now"
             ));
-            return ui.warn(format_args!(
+            ui.warn(format_args!(
                 "Nix cannot be asked whether it still uses the cache: {error}"
             ));
+            return false;
         }
     };
     let Some(url) = urls.iter().find(|url| settings.has_substituter(url)) else {
-        return ui.note(if was_in_use {
+        ui.note(if was_in_use {
             format!("✅ Nix no longer substitutes from \"{cache}\" ({path})")
         } else {
             format!("\"{cache}\" was not in use ({path})")
         });
+        return false;
     };
     let places = places_of(url).join(" and ");
     ui.warn(format_args!(
@@ -142,4 +148,5 @@ fn report(ui: &Ui, cache: &CacheName, path: &Path, urls: &[String], was_in_use: 
                 .to_owned()
         }
     });
+    true
 }

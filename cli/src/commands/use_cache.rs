@@ -21,7 +21,7 @@ use crate::machine::{Machine, daemon, service, token};
 use crate::nix::effect::{Effect, Settings, effect};
 use crate::nix::program::RunError;
 use crate::nix_conf::sources::system_conf_dir;
-use crate::nix_conf::{Substituter, is_same_cache};
+use crate::nix_conf::{Substituter, is_same_cache, node_url};
 use crate::ui::Ui;
 
 /// Adds a cache to the user's `nix.conf`, or prints the lines to add elsewhere.
@@ -79,10 +79,17 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
             "While the node is down, Nix before 2.32 can fail builds; `unuse --system` ends that.",
         );
     }
-    if !args.dry_run && check_effect(ui, &args.cache, &substituter, &path).await? && has_access {
-        show_success(ui, &args.cache, &path);
+    let mut is_done = true;
+    if !args.dry_run {
+        is_done = check_effect(ui, &args.cache, &substituter, &path, cache.public).await? && has_access;
+        if is_done {
+            show_success(ui, &args.cache, &path);
+        }
     }
     doctor::brief(ui, &client, |cache| cache.name == args.cache).await;
+    if !is_done && matches!(SystemConf::find(), SystemConf::Managed) {
+        return Err(CliError::Incomplete(format!("Nix does not substitute from \"{}\"", args.cache)));
+    }
     Ok(())
 }
 
@@ -211,7 +218,8 @@ pub(super) async fn report_in_use(
         let url = &listed.url;
         let is_of_node = client.endpoint().is_url_of(&name, url) || is_same_cache(&cache.url, url);
         if is_of_node && listed.public_keys.first() == cache.public_keys.first() {
-            if check_effect(ui, &name, &listed, &path).await? {
+            let is_public = client.cache(&name).await.is_ok_and(|cache| cache.public);
+            if check_effect(ui, &name, &listed, &path, is_public).await? {
                 show_success(ui, &name, &path);
             }
             in_use.insert(name);
@@ -239,6 +247,7 @@ async fn check_effect(
     cache: &CacheName,
     substituter: &Substituter,
     path: &Path,
+    is_public: bool,
 ) -> Result<bool> {
     let asked = substituter.clone();
     let effect = match spawn_blocking(move || effect(&Settings::of_user()?, &asked)).await? {
@@ -272,7 +281,7 @@ async fn check_effect(
                 "\"{cache}\" is in {path}, but Nix does not substitute from it: its daemon ignores such settings of users \
                  who are not among its trusted-users"
             ));
-            let remedy = for_all_users(cache, substituter);
+            let remedy = for_all_users(cache, substituter, is_public);
             ui.hint(format_args!("set it for all users: {remedy}"));
         }
         Effect::Outdated => {
@@ -303,7 +312,7 @@ fn override_hint() -> &'static str {
 }
 
 /// Instructions for adding the substituter system-wide.
-fn for_all_users(cache: &CacheName, substituter: &Substituter) -> String {
+fn for_all_users(cache: &CacheName, substituter: &Substituter, is_public: bool) -> String {
     match SystemConf::find() {
         SystemConf::Managed if service::is_from_module() => service::follow_advice(cache, true),
         SystemConf::Managed => format!(
@@ -311,6 +320,12 @@ fn for_all_users(cache: &CacheName, substituter: &Substituter) -> String {
         ),
         SystemConf::File(_) if Path::new(service::CONFIG).exists() => {
             format!("{}attic-node use {cache} --system", sudo())
+        }
+        // These lines can be taken out again, and a later `install` follows their keys.
+        SystemConf::File(_) if is_public => {
+            let program = std::env::current_exe().unwrap_or("attic-node".into());
+            let endpoint = node_url(&substituter.url);
+            format!("{}{} use {cache} --system --endpoint {endpoint}", sudo(), program.display())
         }
         SystemConf::File(conf) => conf.command(&substituter.nix_conf_lines()),
     }

@@ -7,7 +7,7 @@ use crate::machine::caches::NodeCaches;
 use crate::machine::conf::{FOLLOWED_FILE, Scope};
 use crate::machine::step::Step;
 use crate::machine::{outdated, service};
-use crate::nix_conf::sources::user_files;
+use crate::nix_conf::sources::{assignments, user_files};
 
 /// One problem for each file whose plan is not empty, with the command that applies it.
 pub(crate) fn out_of_date(node: &NodeCaches) -> Vec<Problem> {
@@ -33,6 +33,25 @@ pub(crate) fn out_of_date(node: &NodeCaches) -> Vec<Problem> {
                     .map(|line| line.trim().to_owned())
                     .collect();
                 problems.push(Warning.of(title, lines.join("; "), remedy(&scope, node)));
+            }
+        }
+    }
+    if problems.is_empty() {
+        problems.extend(trusted_old_keys(node));
+    }
+    problems
+}
+
+/// Keys that a person has written into Nix's settings are not followed.
+fn trusted_old_keys(node: &NodeCaches) -> Vec<Problem> {
+    let lines = assignments(&["trusted-public-keys"]);
+    let mut problems = Vec::new();
+    for cache in &node.caches {
+        for key in cache.invalid_keys() {
+            for line in lines.iter().filter(|line| line.value.contains(key)) {
+                let title = format!("Nix trusts a key of \"{}\" that has ended", cache.name);
+                let remedy = format!("Remove it from {}, and restart nix-daemon.", line.place);
+                problems.push(Warning.of(title, key, remedy));
             }
         }
     }

@@ -38,8 +38,8 @@ pub(super) fn job_cache(conf: &NixConf) -> Option<Substituter> {
 pub(super) fn set_job_cache(conf: &mut NixConf, cache: Option<&Substituter>) {
     match cache {
         Some(cache) => {
-            let text = cache
-                .nix_conf_lines()
+            // Otherwise Nix before 2.32 fails all builds once the job's node has been killed.
+            let text = format!("{}fallback = true\n", cache.nix_conf_lines())
                 .replace('\n', &format!(" {OF_JOB}\n"));
             conf.set_last_settings(&JOB, &text);
         }

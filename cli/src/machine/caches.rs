@@ -110,6 +110,9 @@ impl NodeCaches {
                 let mut substituter = cache.substituter.clone();
                 if is_abandoned(url) && !self.is_remote() {
                     setup.remove_cache(&used.name, url);
+                    if !cache.is_public {
+                        setup.copy_token(url, &substituter.url);
+                    }
                 } else {
                     substituter.url.clone_from(url);
                 }
@@ -189,6 +192,12 @@ impl NodeCache {
     /// Whether all users of this machine may be set to use it. A private one would open to them.
     pub(crate) fn is_for_all(&self, store_dir: &str) -> bool {
         self.is_public && self.store_dir == store_dir
+    }
+
+    /// The keys that were retired or have run out.
+    pub(crate) fn invalid_keys(&self) -> impl Iterator<Item = &String> {
+        let valid = &self.substituter.public_keys;
+        self.ended_keys.iter().filter(|key| !valid.contains(key))
     }
 
     fn has_had_any(&self, keys: &[String]) -> bool {

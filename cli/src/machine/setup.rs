@@ -1,6 +1,9 @@
 //! All that this program has set up on a machine, or wants to, as plain data.
 
+use std::collections::BTreeSet;
+
 use attic_store::CacheName;
+use reqwest::Url;
 
 use crate::machine::build_hook::BuildHook;
 use crate::machine::hook::Hook;
@@ -142,6 +145,26 @@ impl Setup {
         }
     }
 
+    /// The tokens that are not a job's.
+    pub(super) fn machine_tokens(&self) -> BTreeSet<&str> {
+        let entries = self.netrcs.iter().flat_map(|tokens| &tokens.entries);
+        let of_machine = entries.filter(|((login, _), _)| *login == Login::Machine);
+        of_machine.map(|(_, token)| token.as_str()).collect()
+    }
+
+    /// Gives the host of `to` the token of that of `from`, unless it has one.
+    pub(super) fn copy_token(&mut self, from: &str, to: &str) {
+        let (Some(from), Some(to)) = (host_of(from), host_of(to)) else {
+            return;
+        };
+        for tokens in &mut self.netrcs {
+            let token = tokens.of_machine(&from).map(str::to_owned);
+            if token.is_some() && tokens.of_machine(&to).is_none() {
+                tokens.set(Login::Machine, &to, token.as_deref());
+            }
+        }
+    }
+
     /// `None` if the file cannot be read.
     pub(super) fn tokens_in(&mut self, file: &NetrcFile) -> Option<&mut Tokens> {
         self.netrcs.iter_mut().find(|tokens| tokens.file == *file)
@@ -178,4 +201,10 @@ impl Tokens {
         };
         self.is_named = !self.entries.is_empty() || matches!(self.file, NetrcFile::Named(_));
     }
+}
+
+/// As a netrc names it.
+pub(super) fn host_of(url: &str) -> Option<String> {
+    let url = Url::parse(url).ok()?;
+    Some(url.host_str()?.trim_matches(['[', ']']).to_owned())
 }

@@ -8,7 +8,6 @@ use std::path::Path;
 use attic_node_core::api::token::{CacheRights, Rights, TokenCreate, TokenId, TokenRevoke};
 use attic_store::cache_name::CacheName;
 use data_encoding::BASE64URL_NOPAD;
-use reqwest::Url;
 use rustix::system::uname;
 use serde::Deserialize;
 
@@ -17,7 +16,7 @@ use crate::exit::{CliError, Result};
 use crate::machine::changes::Changes;
 use crate::machine::netrc::Login;
 use crate::machine::netrc_file::NetrcFile;
-use crate::machine::setup::{Setup, Tokens};
+use crate::machine::setup::{Setup, Tokens, host_of};
 use crate::nix::effect::{Effect, Settings, effect, places_of};
 use crate::nix_conf::{Substituter, cache_name, is_same_cache};
 
@@ -242,12 +241,9 @@ pub(super) async fn revoke_dropped(
     before: &Setup,
     after: &Setup,
 ) {
-    let Some(host) = client.endpoint().host() else {
-        return;
-    };
-    for (old, new) in before.netrcs.iter().zip(&after.netrcs) {
-        if let Some(token) = old.of_machine(host)
-            && new.of_machine(host) != Some(token)
+    let kept = after.machine_tokens();
+    for token in before.machine_tokens() {
+        if !kept.contains(token)
             && claims(token).is_some_and(|claims| claims.sub == Some(subject()))
             && !changes.dry_run
             && client.about().await.is_ok_and(|about| about.admin)
@@ -291,16 +287,6 @@ impl Used {
             .filter(|cache| may_pull(token, cache))
             .collect()
     }
-}
-
-fn host_of(url: &str) -> Option<String> {
-    Some(
-        Url::parse(url)
-            .ok()?
-            .host_str()?
-            .trim_matches(['[', ']'])
-            .to_owned(),
-    )
 }
 
 fn may_pull(token: &str, cache: &CacheName) -> bool {

@@ -2,9 +2,10 @@
 //!
 //! **Source**: `schema.sql` of Nix, whose ids only grow, and `registerOutputs`, which sets `ultimate`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::thread::sleep;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use attic_node_core::sys::sqlite;
 use attic_store::StorePath;
@@ -17,23 +18,71 @@ use crate::format::chain;
 /// A moment in the history of a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Mark {
-    /// The id of the newest path.
+    /// The last id that Nix has given to a path.
     id: i64,
     /// In seconds since 1970.
     pub(crate) time: u64,
+    #[serde(default)]
+    nanos: u32,
 }
 
+impl Mark {
+    pub(crate) fn at_time_of(self, other: Mark) -> Mark {
+        Mark { id: self.id, ..other }
+    }
+}
+
+/// Built paths, each with its derivation.
+pub(crate) type Built = BTreeMap<StorePath, Option<StorePath>>;
+
 impl LocalStore {
-    pub(crate) fn mark(&self, now: u64) -> Result<Mark, NixError> {
-        let newest = |database: &Connection| {
-            database.query_row("SELECT ifnull(max(id), 0) FROM ValidPaths", [], |row| {
-                row.get(0)
-            })
-        };
+    pub(crate) fn mark(&self) -> Result<Mark, NixError> {
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+        let query = "SELECT ifnull(max(seq), 0) FROM sqlite_sequence WHERE name = 'ValidPaths'";
+        let id = self.ask_database(|database| database.query_row(query, [], |row| row.get(0)))?;
         Ok(Mark {
-            id: self.ask_database(newest)?.unwrap_or(0),
-            time: now,
+            id: id.unwrap_or(0),
+            time: now.as_secs(),
+            nanos: now.subsec_nanos(),
         })
+    }
+
+    /// Whether a path that became valid between two marks is gone again.
+    pub(crate) fn has_deleted_between(&self, first: Mark, last: Mark) -> Result<bool, NixError> {
+        let query = "SELECT count(*) FROM ValidPaths WHERE id > ?1 AND id <= ?2";
+        let left: Option<i64> = self.ask_database(|database| {
+            database.query_row(query, [first.id, last.id], |row| row.get(0))
+        })?;
+        Ok(left.unwrap_or(0) < last.id - first.id)
+    }
+
+    /// The derivations that have run since a mark, well or not. Their logs outlast a collection.
+    pub(crate) fn logged_since(&self, mark: Mark) -> BTreeSet<StorePath> {
+        let since = UNIX_EPOCH + Duration::new(mark.time, mark.nanos);
+        let mut derivations = BTreeSet::new();
+        for dir in fs::read_dir(self.log_dir.join("drvs")).into_iter().flatten().flatten() {
+            for log in fs::read_dir(dir.path()).into_iter().flatten().flatten() {
+                if is_modified_since(log.metadata(), since) {
+                    let name = format!("{}{}", dir.file_name().display(), log.file_name().display());
+                    derivations.extend(name.trim_end_matches(".bz2").parse::<StorePath>());
+                }
+            }
+        }
+        derivations
+    }
+
+    /// The new outputs of a derivation that was built a moment ago. Nothing else knows those of a
+    /// content-addressed one.
+    pub(crate) fn outputs_just_built(&self, derivation: &str) -> Result<Vec<StorePath>, NixError> {
+        // No index has the deriver.
+        let query = "SELECT path FROM ValidPaths WHERE id > (SELECT max(id) FROM ValidPaths) - ?1 AND deriver = ?2";
+        let paths = self.ask_database(|database| {
+            let mut query = database.prepare(query)?;
+            let rows = query.query_map((RECENT_PATHS, derivation), |row| row.get(0))?;
+            rows.collect::<rusqlite::Result<Vec<String>>>()
+        })?;
+        let paths = paths.unwrap_or_default();
+        Ok(paths.iter().filter_map(|path| base_name(path).parse().ok()).collect())
     }
 
     /// The valid paths that were built here or by a remote builder; no sources, and none that were
@@ -42,7 +91,7 @@ impl LocalStore {
         &self,
         mark: Mark,
         is_thorough: bool,
-    ) -> Result<BTreeSet<StorePath>, NixError> {
+    ) -> Result<Built, NixError> {
         let is_new = if is_thorough {
             "(id > ?1 OR registrationTime BETWEEN ?2 + 1 AND unixepoch())"
         } else {
@@ -58,10 +107,12 @@ impl LocalStore {
             })?;
             rows.collect::<rusqlite::Result<Vec<(String, String, bool)>>>()
         })?;
-        let mut built = BTreeSet::new();
+        let mut built = Built::new();
         for (path, deriver, is_ultimate) in rows.unwrap_or_default() {
-            if is_ultimate || self.has_log_since(base_name(&deriver), mark.time) {
-                built.extend(base_name(&path).parse::<StorePath>());
+            if (is_ultimate || self.has_log_since(base_name(&deriver), mark.time))
+                && let Ok(path) = base_name(&path).parse()
+            {
+                built.insert(path, base_name(&deriver).parse().ok());
             }
         }
         Ok(built)
@@ -75,10 +126,7 @@ impl LocalStore {
         let dir = self.log_dir.join("drvs").join(dir);
         // The times of files lag the clock a little.
         let since = UNIX_EPOCH + Duration::from_secs(time.saturating_sub(1));
-        [name.to_owned(), format!("{name}.bz2")].iter().any(|file| {
-            let modified = dir.join(file).metadata().and_then(|log| log.modified());
-            modified.is_ok_and(|modified| modified >= since)
-        })
+        [name.to_owned(), format!("{name}.bz2")].iter().any(|file| is_modified_since(dir.join(file).metadata(), since))
     }
 
     /// `None` for a store that has never been used.
@@ -108,8 +156,14 @@ impl LocalStore {
     }
 }
 
+fn is_modified_since(file: std::io::Result<fs::Metadata>, since: SystemTime) -> bool {
+    let modified = file.and_then(|file| file.modified());
+    modified.is_ok_and(|modified| modified >= since)
+}
+
 fn base_name(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or(path)
 }
 
 const ATTEMPTS_MAX: u32 = 5;
+const RECENT_PATHS: i64 = 4096;

@@ -14,13 +14,15 @@ use attic_store::nix_wire::WireReader;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc::UnboundedSender;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 /// A build that has ended, well or not.
 pub(crate) struct EndedBuild {
     pub(crate) derivation: String,
     /// The daemon keeps the outputs from its collector for as long as this stays open.
     _connection: Arc<OwnedFd>,
+    /// The client hears of the end only when this is dropped, so it cannot collect the outputs first.
+    _is_handled: oneshot::Sender<()>,
 }
 
 /// Where the proxy reports to.
@@ -46,10 +48,13 @@ async fn relay(mut client: UnixStream, daemon: PathBuf, reports: Reports) -> io:
     let mut daemon = UnixStream::connect(daemon).await?;
     let connection = Arc::new(daemon.as_fd().try_clone_to_owned()?);
     let report = |derivation| {
+        let (is_handled, handled) = oneshot::channel();
         let _ = reports.ended.send(EndedBuild {
             derivation,
             _connection: Arc::clone(&connection),
+            _is_handled: is_handled,
         });
+        handled
     };
     let mut builds = Builds::default();
     let (mut from_client, mut to_client) = client.split();
@@ -58,12 +63,16 @@ async fn relay(mut client: UnixStream, daemon: PathBuf, reports: Reports) -> io:
         let mut buffer = vec![0; 64 << 10];
         while let len @ 1.. = from_daemon.read(&mut buffer).await? {
             let before = builds.running.len();
-            builds.scan(&buffer[..len], report);
+            let mut last_ended = None;
+            builds.scan(&buffer[..len], |derivation| last_ended = Some(report(derivation)));
             let after = builds.running.len();
             if after != before {
                 reports
                     .running
                     .send_modify(|count| *count = *count + after - before);
+            }
+            if let Some(handled) = last_ended {
+                let _ = handled.await;
             }
             to_client.write_all(&buffer[..len]).await?;
         }
@@ -76,7 +85,7 @@ async fn relay(mut client: UnixStream, daemon: PathBuf, reports: Reports) -> io:
     };
     let stopped = builds.running.len();
     for derivation in builds.running.into_values() {
-        report(derivation);
+        drop(report(derivation));
     }
     reports.running.send_modify(|count| *count -= stopped);
     relayed

@@ -3,6 +3,7 @@
 //! ```text
 //! DESTINATION-RANDOM/       a queue, whose paths have roots
 //! DESTINATION-RANDOM/seen   all that was ever queued there, in the same form
+//! DESTINATION-RANDOM/lost   the derivations whose outputs could not be queued
 //! DESTINATION-RANDOM/owner  locked while a command works on the run
 //! ```
 //!
@@ -12,6 +13,7 @@
 use std::collections::BTreeSet;
 use std::env;
 use std::fs::{self, DirBuilder, File, Permissions};
+use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -22,6 +24,7 @@ use tokio::time::timeout;
 use crate::backlog::{Batch, Entry};
 use crate::exit::{CliError, Result};
 use crate::format::{chain, count, span};
+use crate::nix::built::Built;
 use crate::nix::{Extent, LocalStore};
 use crate::queue::{Queue, QueueError};
 use crate::sending::BatchPusher;
@@ -105,17 +108,27 @@ impl Run {
         self.seen.read().is_ok_and(|seen| seen.len() > 0)
     }
 
-    /// Those of `paths` that were never queued.
-    pub(crate) fn unseen(&self, mut paths: BTreeSet<StorePath>) -> Result<Batch> {
-        if !paths.is_empty() {
+    /// Those of `built` that were never queued.
+    pub(crate) fn unseen(&self, mut built: Built) -> Result<Batch> {
+        if !built.is_empty() {
             let seen = self.seen.read()?;
-            paths.retain(|path| !seen.entries().contains_key(path));
+            built.retain(|path, _| !seen.entries().contains_key(path));
         }
-        let entry = Entry::new(unix_now());
-        Ok(paths
-            .into_iter()
-            .map(|path| (path, entry.clone()))
-            .collect())
+        let entry = |derivation| Entry { derivation, ..Entry::new(unix_now()) };
+        Ok(built.into_iter().map(|(path, derivation)| (path, entry(derivation))).collect())
+    }
+
+    /// The derivations of the paths that were queued.
+    pub(crate) fn seen_derivations(&self) -> Result<BTreeSet<StorePath>> {
+        let seen = self.seen.read()?;
+        Ok(seen.entries().values().filter_map(|entry| entry.derivation.clone()).collect())
+    }
+
+    /// Makes the run fail at its end, since a derivation's outputs cannot be pushed.
+    pub(crate) fn add_lost(&self, derivation: &str) -> io::Result<()> {
+        let file = self.queue.dir().join(LOST);
+        let mut file = File::options().create(true).append(true).open(file)?;
+        file.write_all(format!("{derivation}\n").as_bytes())
     }
 
     /// Queues all again that has been pushed, since it has not arrived after all.
@@ -203,7 +216,8 @@ impl Run {
             .await;
         }
         own.retain(|path| !is_claimed(path));
-        let missing = self.name_missing(ui, pusher, &own).await?;
+        let lost = self.name_lost(ui);
+        let missing = self.name_missing(ui, pusher, &own).await? + lost;
         match pushed {
             Err(error) if missing > 0 => Err(error),
             Err(error) => {
@@ -212,11 +226,21 @@ impl Run {
             }
             Ok(()) if missing > 0 => Err(CliError::NotPushed {
                 failed: missing,
-                wanted: own.len() as u64,
+                wanted: own.len() as u64 + lost,
                 invalid: false,
             }),
             Ok(()) => Ok(own.len() as u64),
         }
+    }
+
+    /// Prints the lost derivations, and returns their number.
+    fn name_lost(&self, ui: &Ui) -> u64 {
+        let lost = fs::read_to_string(self.queue.dir().join(LOST)).unwrap_or_default();
+        let lost: BTreeSet<&str> = lost.lines().collect();
+        for derivation in &lost {
+            ui.note(format_args!("not pushed, and not in this machine's store: the outputs of {derivation}"));
+        }
+        lost.len() as u64
     }
 
     /// Returns how many of the `own` paths are not in the cache.
@@ -272,5 +296,6 @@ pub(crate) fn state_home() -> Option<PathBuf> {
     Some(base.join("attic-node"))
 }
 
+const LOST: &str = "lost";
 /// Digits of the hash with which the name of a run begins.
 const DESTINATION_LEN: usize = 24;

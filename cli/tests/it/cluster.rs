@@ -254,7 +254,7 @@ fn revoke_takes_an_id_a_name_or_the_beginning_of_an_id() {
         let revoked = world.node.state().cluster.revoked.pop();
         assert_eq!(revoked.map(|node| node.to_string()).as_deref(), Some(node));
         let wanted = json!({ "node": node, "tickets_withdrawn": 1, "caches": ["tools"],
-            "keys_to_rotate": ["main"], "was_admin": false,
+            "keys_to_rotate": ["main"], "was_admin": false, "open_tickets": [],
         });
         assert_eq!(world.json(&line), wanted);
         world.node.state().cluster.revoked.clear();

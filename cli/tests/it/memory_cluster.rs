@@ -161,6 +161,7 @@ impl Cluster {
 
 fn peer(number: usize, name: &str, state: PeerState) -> PeerView {
     PeerView {
+        temporary: false,
         read: Vec::new(),
         write: Vec::new(),
         admin: false,

@@ -445,6 +445,9 @@ pub struct PeerView {
     /// Whether the peer's log exceeds this node's `mesh.log-max`. The excess is ignored.
     #[serde(default, skip_serializing_if = "is_default")]
     pub log_too_long: bool,
+    /// Whether the peer is the node of a CI job, which keeps no paths and may vanish without a word.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub temporary: bool,
     /// The peer's state.
     #[serde(flatten)]
     pub state: PeerState,

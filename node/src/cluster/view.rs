@@ -596,6 +596,11 @@ impl DirectoryView {
     }
 
     /// Whether a node forked its log.
+    pub(crate) fn is_temporary(&self, node: NodeId) -> bool {
+        let presence = self.directory().presence(node);
+        presence.is_some_and(|presence| presence.is_temporary)
+    }
+
     pub(crate) fn is_quarantined(&self, node: NodeId) -> bool {
         self.directory().is_quarantined(node)
     }

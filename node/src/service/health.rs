@@ -138,7 +138,7 @@ fn copies(cluster: &ClusterStatus, has_bucket: bool) -> Option<Problem> {
 }
 
 fn absent_members(peers: &[PeerView]) -> Option<Problem> {
-    let absent = peers.iter().filter_map(|peer| {
+    let absent = peers.iter().filter(|peer| !peer.temporary).filter_map(|peer| {
         let name = peer.name.clone().unwrap_or_else(|| peer.node.to_string());
         match &peer.state {
             PeerState::Away { reason: None } => Some(name),

@@ -147,6 +147,7 @@ fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> 
         lacks: lag.map(|lag| lag.lacks),
         strikes: cluster.exchange.strikes(&node),
         quarantined: cluster.view.is_quarantined(node),
+        temporary: cluster.view.is_temporary(node),
         log_too_long: cluster.view.is_too_long(node),
         state,
         certificate_expires: end.0,

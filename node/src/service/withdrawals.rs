@@ -96,6 +96,8 @@ pub(crate) async fn withdraw(
     let (connected, mut away): (BTreeSet<_>, BTreeSet<_>) = admitting
         .iter()
         .partition(|node| cluster.peers.is_connected(node));
+    // The node of a job does not come back.
+    admitting.retain(|node| !(away.contains(node) && cluster.view.is_temporary(*node)));
     away.extend(not_reached(&cluster.peers, connected).await);
     let mut unheeding = Vec::new();
     for node in admitting {

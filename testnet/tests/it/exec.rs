@@ -70,10 +70,7 @@ fn an_interrupted_push_keeps_its_root_until_a_run_for_the_same_cache_has_pushed(
     running.wait_for_stderr("\nbuilt");
     // The first signals may still go to the command.
     until("exec to end", || {
-        kill_process(running.pid(), Signal::INT).unwrap();
-        fs::read_to_string(format!("/proc/{}/status", running.pid().as_raw_nonzero()))
-            .unwrap()
-            .contains("zombie")
+        kill_process(running.pid(), Signal::INT).is_err()
     });
     let interrupted = running.wait().fails();
     node.thaw();

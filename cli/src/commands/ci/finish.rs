@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use attic_node_core::api::PeerState;
 use tokio::time::{sleep, timeout};
 
 use super::{identity, settings};
@@ -17,6 +18,7 @@ use crate::signals::interruptible;
 use crate::ui::Ui;
 use crate::unattended::job::{Job, JobDir};
 use crate::unattended::runner::Identity;
+use crate::unattended::unhooked::Unhooked;
 
 pub(super) async fn run(ui: &Ui, dir: &JobDir, limit: Expiry) -> Result<()> {
     let identity = Identity::find();
@@ -86,11 +88,9 @@ async fn push_rest(ui: &Ui, job: &Job, deadline: Instant) -> Result<u64> {
     let mut pusher = BatchPusher::new(&context, &job.cache, &args, observer(ui, false, true))?;
     pusher.claims = Some(job.dir.claims());
     let run = job.run();
-    if let Some(mark) = job.mark {
-        run.add(
-            &pusher.store,
-            &run.unseen(pusher.store.built_since(mark, true)?)?,
-        )?;
+    if let Some(start) = job.mark {
+        let store = pusher.store.clone();
+        Unhooked { run: run.clone(), store, start }.queue_all()?;
     }
     if job.has_node() {
         job.start_node(ui).await?;
@@ -140,10 +140,14 @@ async fn hand_over(ui: &Ui, job: &Job, deadline: Instant) -> Result<()> {
     Ok(())
 }
 
-/// A member may be restarting.
+/// A member may be restarting. The node of another job is no place for the builds.
 async fn wait_for_member(ui: &Ui, client: &Client, deadline: Instant) -> Result<()> {
     let mut waiting = None;
-    while client.cluster().await?.connected == 0 && Instant::now() < deadline {
+    while Instant::now() < deadline {
+        let peers = client.peers().await?;
+        if peers.iter().any(|peer| peer.state == PeerState::Connected && !peer.temporary && !peer.is_self) {
+            break;
+        }
         waiting.get_or_insert_with(|| ui.wait("Waiting for a member that takes the builds"));
         sleep(Duration::from_millis(50)).await;
     }

@@ -88,7 +88,7 @@ pub(super) async fn run(context: &Context, dir: &JobDir, args: &CiStartArgs) -> 
 
 /// Registers the job, after clearing away one that was killed.
 async fn take_machine(ui: &Ui, store: &LocalStore, job: &mut Job) -> Result<()> {
-    job.mark = Some(store.mark(unix_now())?);
+    job.mark = Some(store.mark()?);
     if let Some(earlier) = job.dir.job()? {
         let Some(_owner) = earlier.run().own() else {
             return Err(CliError::Incomplete(BUSY.to_owned()));
@@ -155,7 +155,7 @@ async fn set_up(
     };
     if job.has_node() && !cache.shared {
         return Err(CliError::Incomplete(format!(
-            "the cluster has no cache \"{}\" that the ticket may read: see `attic-node cache list` on a member",
+            "the cluster has no cache \"{}\" that the ticket may read: see `attic-node cache list` on a member, and share a private cache with `attic-node cache configure --share`",
             job.cache
         )));
     }

@@ -242,9 +242,10 @@ fn outputs_of(store: &LocalStore, derivation: &str) -> Vec<StorePath> {
     let known = outputs(&fs::read_to_string(derivation).unwrap_or_default());
     if known.is_empty() {
         // Only Nix knows the outputs of a content-addressed derivation, and none after a failure.
-        return store
-            .find(format!("{derivation}^*").as_ref())
-            .unwrap_or_default();
+        return match store.outputs_just_built(derivation) {
+            Ok(outputs) if !outputs.is_empty() => outputs,
+            Ok(_) | Err(_) => store.find(format!("{derivation}^*").as_ref()).unwrap_or_default(),
+        };
     }
     known
         .iter()
