@@ -11,10 +11,12 @@ use std::time::{Duration, Instant};
 use attic_p2p::ids::{ClusterId, NodeId};
 use attic_p2p::network::Network;
 use attic_p2p::peer_stats::PeerTable;
+use attic_store::Backoff;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use crate::exchange::link::{Call, Link, LinkParts, Listener, MEMORY_UNIT, Request};
+use crate::exchange::link_speed::LinkSpeed;
 use crate::exchange::rate_limit::RateLimit;
 use crate::exchange::stream::LinkError;
 use crate::exchange::traffic::Traffic;
@@ -163,19 +165,15 @@ impl Exchange {
 
     /// Whether the link to a peer is so slow that deltas save time.
     pub(crate) fn is_slow(&self, node: &NodeId) -> bool {
-        let status = self.0.parts.network.status();
-        let Some(peer) = status.peers.iter().find(|peer| peer.node == *node) else {
-            return false;
-        };
-        let speed = self.traffic().speed(node, peer.since);
-        speed.is_slow(peer.rtt, Instant::now())
+        self.link_to(node)
+            .is_some_and(|(speed, round_trip)| speed.is_slow(round_trip, Instant::now()))
     }
 
-    /// The bytes per second that a peer's link carries, if they are known.
-    pub(crate) fn rate(&self, node: &NodeId) -> Option<u64> {
+    /// The speed and the round trip of the connection to a peer, if there is one.
+    pub(crate) fn link_to(&self, node: &NodeId) -> Option<(LinkSpeed, Option<Duration>)> {
         let status = self.0.parts.network.status();
         let peer = status.peers.iter().find(|peer| peer.node == *node)?;
-        self.traffic().speed(node, peer.since).rate()
+        Some((self.traffic().speed(node, peer.since), peer.rtt))
     }
 
     /// Number of bans since startup.
@@ -244,7 +242,7 @@ impl PeerLink {
     fn back_off(&mut self, outcome: &Result<(), LinkError>) {
         (self.failures, self.retry_at) = match outcome {
             Err(LinkError::Open(_) | LinkError::OpenDeadline | LinkError::Stuck) => {
-                let time = (RETRY_AFTER * (1 << self.failures.min(16))).min(RETRY_AFTER_MAX);
+                let time = BACKOFF.pause(self.failures);
                 (self.failures.saturating_add(1), Some(Instant::now() + time))
             }
             _ => (0, None),
@@ -258,6 +256,7 @@ impl PeerLink {
 
 /// Table size at which idle peers are dropped.
 const PEERS_MAX: usize = 256;
-/// Initial backoff, doubled after each failure.
-const RETRY_AFTER: Duration = Duration::from_millis(200);
-const RETRY_AFTER_MAX: Duration = Duration::from_secs(30);
+const BACKOFF: Backoff = Backoff {
+    first: Duration::from_millis(200),
+    max: Duration::from_secs(30),
+};

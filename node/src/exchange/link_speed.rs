@@ -64,8 +64,8 @@ impl LinkSpeed {
     }
 }
 
-/// 100 Mbit/s. Above it, making and decoding a delta takes longer than sending the frame.
-const FAST_RATE: u64 = 12_500_000;
+/// 120 Mbit/s, so that a link of 100 is clearly slow. At 300, frames arrive sooner than deltas.
+const FAST_RATE: u64 = 15_000_000;
 const FAR_ROUND_TRIP: Duration = Duration::from_millis(5);
 const SLOW_FOR: Duration = Duration::from_secs(10 * 60);
 /// A shorter answer shows the round trip rather than the rate.

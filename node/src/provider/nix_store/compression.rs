@@ -78,8 +78,8 @@ pub(super) fn compress(piece: &[u8], level: i32) -> io::Result<Vec<u8>> {
 }
 
 /// zstd's levels, each with about the time that reading and compressing take at it.
-const LEVELS: [(i32, f64); 4] = [(-2, 1.0), (1, 1.3), (3, 1.8), (6, 4.5)];
-const FIRST_STEP: usize = 1;
+const LEVELS: [(i32, f64); 5] = [(-10, 0.75), (-2, 1.0), (1, 1.3), (3, 1.8), (6, 4.5)];
+const FIRST_STEP: usize = 2;
 const LOAD_MAX: f64 = 0.75;
 /// Well below [`LOAD_MAX`], since the owner's processor time is not free.
 const LOAD_TO_RISE: f64 = 0.4;
@@ -92,7 +92,7 @@ const PAUSE_MIN: Duration = Duration::from_secs(2);
 mod tests {
     use super::*;
 
-    /// The level after 200 pieces. Each takes the link `link_ms`, and at the fastest level the
+    /// The level after 200 pieces. Each takes the link `link_ms`, and at level -2 the
     /// processor `work_ms`.
     fn level_after(pace: &mut Pace, now: &mut Instant, link_ms: f64, work_ms: f64) -> i32 {
         for _ in 0..200 {
@@ -109,14 +109,14 @@ mod tests {
         let mut pace = Pace::new(now);
         assert_eq!(level_after(&mut pace, &mut now, 70.0, 2.0), 6);
         assert_eq!(level_after(&mut pace, &mut now, 10.0, 2.0), 3);
-        assert_eq!(level_after(&mut pace, &mut now, 1.5, 2.0), -2);
+        assert_eq!(level_after(&mut pace, &mut now, 1.0, 2.0), -10);
     }
 
     #[test]
     fn a_busy_owner_does_not_compress_harder() {
         let mut now = Instant::now();
         let mut pace = Pace::new(now);
-        assert_eq!(level_after(&mut pace, &mut now, 1.5, 60.0), -2);
+        assert_eq!(level_after(&mut pace, &mut now, 1.5, 60.0), -10);
     }
 
     #[test]
@@ -127,6 +127,6 @@ mod tests {
             pace.prepared(now, now + Duration::from_millis(2));
             now += Duration::from_secs(60);
         }
-        assert_eq!(pace.level(), -2);
+        assert_eq!(pace.level(), -10);
     }
 }

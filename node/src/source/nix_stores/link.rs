@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::store_query::{StoreQuery, StoreReply};
 use crate::cluster::store_request::send_store_query;
 use crate::exchange::Exchange;
-use crate::exchange::link_speed::Answer;
+use crate::exchange::link_speed::{Answer, LinkSpeed};
 use crate::nix_store::archive::PIECE_LEN;
 use crate::sys::task::spawn;
 
@@ -143,28 +143,33 @@ impl Link {
             return reply;
         };
         // Enough pieces to fill the line, and so few that look-ups do not queue behind them.
-        if started.elapsed() > 2 * DELAY_WANTED && state.window > 1 {
+        let (speed, round_trip) = self.exchange.link_to(&self.node).unwrap_or_default();
+        // A request opens a stream, which takes a round trip of its own.
+        let delay_wanted = DELAY_WANTED + 2 * round_trip.unwrap_or_default().min(ROUND_TRIP_MAX);
+        if started.elapsed() > 2 * delay_wanted && state.window > 1 {
             state.window -= 1;
             permit.forget();
         }
-        let may_grow = len >= SAMPLE_LEN || is_delta && state.window < self.safe_window();
-        if started.elapsed() < DELAY_WANTED && may_grow && state.window < WINDOW_MAX {
+        let may_grow = len >= SAMPLE_LEN || is_delta && state.window < safe_window(speed);
+        if started.elapsed() < delay_wanted && may_grow && state.window < WINDOW_MAX {
             state.window += 1;
             self.permits.add_permits(1);
         }
         reply
     }
+}
 
-    /// The pieces that would arrive in time even if none of them compressed. Short deltas may be
-    /// followed by such pieces.
-    fn safe_window(&self) -> usize {
-        let in_time = |rate| rate * REQUEST_DEADLINE.as_secs() / 2 / PIECE_LEN;
-        self.exchange.rate(&self.node).map_or(2, in_time) as usize
-    }
+/// The pieces that would arrive in time even if none of them compressed. Short deltas may be followed
+/// by such pieces.
+fn safe_window(speed: LinkSpeed) -> usize {
+    let in_time = |rate| rate * REQUEST_DEADLINE.as_secs() / 2 / PIECE_LEN;
+    speed.rate().map_or(2, in_time) as usize
 }
 
 const TIMEOUT_MIN: Duration = Duration::from_millis(750);
 const DELAY_WANTED: Duration = Duration::from_millis(100);
+/// A longer round trip is that of a full queue.
+const ROUND_TRIP_MAX: Duration = Duration::from_millis(200);
 /// A shorter answer shows nothing about the speed of the line.
 const SAMPLE_LEN: usize = 64 << 10;
 /// Half of the requests that the network allows to one peer.
