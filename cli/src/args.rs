@@ -27,6 +27,7 @@ pub(crate) mod admin;
 pub(crate) mod cluster;
 mod file;
 pub(crate) mod flags;
+pub(crate) mod help;
 pub(crate) mod import;
 mod names;
 pub(crate) mod setup;
@@ -36,9 +37,7 @@ mod tests;
 pub(crate) mod token;
 pub(crate) mod unattended;
 
-/// Peer-to-peer replicated Nix binary cache
-///
-/// `install` sets a machine up, and `up` runs a node by hand; the other commands are its clients.
+/// A Nix binary cache that runs on each of your machines, which share their builds
 #[derive(Debug, Parser)]
 #[command(name = "attic-node", version, max_term_width = 100, after_help = AFTER_HELP)]
 pub(crate) struct Cli {
@@ -123,16 +122,17 @@ pub(crate) enum Verb {
     /// Push new paths of the local Nix store as they become valid
     ///
     /// Runs until a signal stops it. Derivations and sources are skipped. Failed pushes are retried
-    /// with backoff for a week. Paths added while this command is not running are not pushed; use
-    /// `hook` to catch every build.
+    /// with backoff for a week. Paths added while this command is not running are not pushed. To
+    /// push every build of a machine, use `install --push`.
     WatchStore(WatchArgs),
     /// Queue newly built paths (Nix's post-build-hook)
     ///
     /// `queue hook` writes the script that calls this command. Reads the paths from OUT_PATHS,
     /// which Nix sets. When run by root, acts as the owner of the queue. Always exits with 0,
     /// because Nix would otherwise stop building; errors go to stderr.
+    #[command(hide = true)]
     Hook(HookArgs),
-    /// Push the paths queued by `hook`
+    /// Push every build through Nix's post-build-hook, like `install --push`
     #[command(subcommand)]
     Queue(QueueVerb),
     /// Import caches and paths from attic or a file-based binary cache
@@ -210,9 +210,9 @@ pub(crate) enum Verb {
     BuildOnce(setup::BuildOnceVerb),
     /// List the other nodes of the cluster and their state
     ///
-    /// BEHIND counts log segments that the peer has and this node lacks, LACKS the reverse, both as
-    /// of the last comparison. STRIKES counts the peer's bans for misbehaviour; one strike expires
-    /// every hour. Nodes choose their own names.
+    /// BEHIND: batches of changes that this node has yet to get from the peer. LACKS: those that the
+    /// peer has yet to get. Both are 0 when the two agree. STRIKES: how often the peer was banned for
+    /// misbehaviour; one expires every hour. Nodes choose their own names.
     Peers(JsonArgs),
     /// Permanently remove a node from the cluster
     ///
@@ -242,6 +242,7 @@ pub(crate) enum Verb {
         shell: Shell,
     },
     /// Write the man pages into a directory
+    #[command(hide = true)]
     Man {
         /// The directory
         #[arg(value_parser = file())]

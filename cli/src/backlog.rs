@@ -5,7 +5,9 @@
 //! must check its length before adding and handle overflow.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use attic_store::Backoff;
 use attic_store::store_path::StorePath;
 use serde::{Deserialize, Serialize};
 
@@ -45,7 +47,7 @@ impl Entry {
 
     /// A due time beyond the maximum delay came from a wrong clock and is treated as `now`.
     fn due_at(&self, now: u64) -> u64 {
-        if self.due > now + PAUSE_MAX {
+        if self.due > now + BACKOFF.max.as_secs() {
             now
         } else {
             self.due
@@ -141,12 +143,13 @@ impl Backlog {
 
 /// Seconds to wait after `failures` consecutive failures.
 pub(crate) fn pause(failures: u32) -> u64 {
-    let doublings = failures.saturating_sub(1).min(16);
-    (1 << doublings).min(PAUSE_MAX)
+    BACKOFF.pause(failures.saturating_sub(1)).as_secs()
 }
 
-/// Seconds between two attempts, at most.
-const PAUSE_MAX: u64 = 3600;
+const BACKOFF: Backoff = Backoff {
+    first: Duration::from_secs(1),
+    max: Duration::from_secs(3600),
+};
 /// Seconds for which a path that cannot be pushed is kept: a weekend and some days.
 pub(crate) const KEPT_MAX: u64 = 7 * 86_400;
 
@@ -198,7 +201,10 @@ mod tests {
             }
         };
         assert_eq!(dropped, failed(&[1]));
-        assert!((KEPT_MAX..=KEPT_MAX + PAUSE_MAX).contains(&now), "{now}");
+        assert!(
+            (KEPT_MAX..=KEPT_MAX + BACKOFF.max.as_secs()).contains(&now),
+            "{now}"
+        );
     }
 
     #[test]

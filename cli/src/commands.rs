@@ -8,7 +8,6 @@ use crate::signals::interruptible;
 use crate::unattended::job::{Access, of_job};
 
 mod admin;
-mod backup;
 mod build_once;
 mod cache;
 mod ci;
@@ -27,7 +26,6 @@ mod invite;
 mod join;
 mod key;
 mod leave;
-mod logging;
 mod ls;
 mod peers;
 mod pin;

@@ -10,6 +10,7 @@ use attic_node_core::sys::data_dir::{DataDir, read_secret};
 use attic_node_core::sys::redact::redact_url;
 
 use crate::args::GlobalArgs;
+use crate::args::unattended::QueueDirArgs;
 use crate::client::tls::Authorities;
 use crate::client::{Client, Endpoint, Owner, ServicePort, Token, reachable};
 use crate::exit::{CliError, Result};
@@ -108,6 +109,13 @@ impl Context {
         let config = self.config()?;
         let owner = Owner::of(DataDir::new(config.data_dir), config.http.listen);
         endpoint_at(owner.address())
+    }
+
+    pub(crate) fn queue_dir(&self, args: &QueueDirArgs) -> Result<PathBuf> {
+        match &args.dir {
+            Some(dir) => Ok(dir.clone()),
+            None => Ok(DataDir::new(self.config()?.data_dir).queue()),
+        }
     }
 
     pub(crate) fn config(&self) -> Result<Config> {

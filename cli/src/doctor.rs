@@ -16,9 +16,11 @@ use crate::nix_conf::cache_name;
 use crate::ui::{Ui, unix_now};
 
 pub(crate) mod build_once;
+pub(crate) mod in_use;
 mod machine;
 mod nix;
 pub(crate) mod path;
+pub(crate) mod report;
 pub(crate) mod settings;
 
 /// The problems of the node and this machine, and those of `caches` in Nix's settings.

@@ -1,10 +1,10 @@
 //! Exit codes, errors and their hints.
 
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::PathBuf;
 
 use attic_node_core::S3Error;
-use attic_node_core::api::ErrorBody;
+use attic_node_core::api::ErrorKind;
 use attic_node_core::config::ConfigError;
 use attic_node_core::node::{StartError, StopError};
 use attic_node_core::sys::data_dir::FileError;
@@ -129,14 +129,9 @@ impl CliError {
 
     /// Names the cache in the error of a push that lacks a token.
     pub(crate) fn of_push_to(self, cache: &CacheName) -> CliError {
-        let lacks_right = |error: &ClientError| {
-            error.status() == Some(403)
-                && error.to_string().contains("token")
-                && !error.is("WrongToken")
-        };
         match self {
             CliError::Push(PushError::Client(error))
-                if error.is("Unauthorized") || lacks_right(&error) =>
+                if error.is(ErrorKind::Unauthorized) || error.is_token_insufficient() =>
             {
                 CliError::MayNotPush(cache.clone(), error)
             }
@@ -154,7 +149,7 @@ impl CliError {
 
     pub(crate) fn exit_code(&self) -> u8 {
         match self {
-            CliError::Output(error) if error.kind() == ErrorKind::BrokenPipe => 0,
+            CliError::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => 0,
             CliError::Usage(_) | CliError::Config(_) => 2,
             CliError::Interrupted => 130,
             CliError::Command(code) => *code,
@@ -166,7 +161,7 @@ impl CliError {
     pub(crate) fn hint(&self) -> Option<String> {
         let hint: &str = match self {
             Self::MayNotPush(cache, _) => &format!(
-                "on the node's machine, `sudo attic-node token create --sub NAME --push {cache}` prints a token that \
+                "on the node's machine, `sudo attic-node token create --sub NAME --validity 1y --push {cache}` prints a token that \
                  may; pass it with --token-file or ATTIC_NODE_TOKEN. Or use sudo, or name the node's data directory with --data-dir"
             ),
             Self::Client(error) | Self::Push(PushError::Client(error)) => &client_hint(error)?,
@@ -185,7 +180,7 @@ impl CliError {
             }
             Self::Damaged { nars: 1.., .. } => "push the paths named above again",
             Self::Token(..) => TOKEN_HINT,
-            Self::File { source, .. } if source.kind() == ErrorKind::ReadOnlyFilesystem => {
+            Self::File { source, .. } if source.kind() == io::ErrorKind::ReadOnlyFilesystem => {
                 MANAGED_HINT
             }
             Self::OnlyRoot { command, .. } => command,
@@ -233,7 +228,7 @@ fn client_hint(error: &ClientError) -> Option<String> {
             "stop that program, then start the service with `sudo systemctl start attic-node`"
         }
         ClientError::DataFile(error) => return data_file_hint(error),
-        ClientError::Refused { status, error, .. } => refusal_hint(status.as_u16(), error)?,
+        ClientError::Refused { .. } => refusal_hint(error)?,
         ClientError::BadResponse(..) => VERSION_HINT,
         ClientError::Setup(_)
         | ClientError::ConnectionLost(..)
@@ -244,29 +239,33 @@ fn client_hint(error: &ClientError) -> Option<String> {
     Some(hint.to_owned())
 }
 
-fn refusal_hint(status: u16, error: &ErrorBody) -> Option<&'static str> {
-    Some(match &*error.error {
-        "NotIssuer" => {
+fn refusal_hint(error: &ClientError) -> Option<&'static str> {
+    if error.is_unknown_route() {
+        return Some("the node is older than this program: upgrade it");
+    }
+    Some(match error.kind() {
+        Some(ErrorKind::NotIssuer) => {
             "with a backup, `attic-node cluster restore FILE` makes this node an administrator"
         }
-        "NotAdmitted" | "TicketExpired" | "TicketUsedUp" => TICKET_HINT,
-        "BadTicket" => COPY_HINT,
-        "NobodyReached" => REACH_HINT,
-        "NoBucket" => BUCKET_HINT,
-        "NoCluster" => CLUSTER_HINT,
-        "InCluster" => "see it with: attic-node cluster info; leave it with: attic-node leave",
-        "HoldsClusterKey" => {
+        Some(ErrorKind::NotAdmitted | ErrorKind::TicketExpired | ErrorKind::TicketUsedUp) => {
+            TICKET_HINT
+        }
+        Some(ErrorKind::BadTicket) => COPY_HINT,
+        Some(ErrorKind::NobodyReached) => REACH_HINT,
+        Some(ErrorKind::NoBucket) => BUCKET_HINT,
+        Some(ErrorKind::NoCluster) => CLUSTER_HINT,
+        Some(ErrorKind::InCluster) => {
+            "see it with: attic-node cluster info; leave it with: attic-node leave"
+        }
+        Some(ErrorKind::HoldsClusterKey) => {
             "hand it over with `attic-node admin add NODE`, or delete it with the membership: attic-node leave --delete-cluster-key"
         }
-        _ if status == 404 && error.message == "no such route" => {
-            "the node is older than this program: upgrade it"
-        }
-        "NoSuchPeer" => PEERS_HINT,
-        "Unauthorized" | "WrongToken" => TOKEN_HINT,
-        "NoSuchCache" => "see the caches with: attic-node cache list",
-        "CapReached" => CAP_HINT,
-        "QuotaReached" => QUOTA_HINT,
-        _ if status == 507 => SPACE_HINT,
+        Some(ErrorKind::NoSuchPeer) => PEERS_HINT,
+        Some(ErrorKind::Unauthorized | ErrorKind::WrongToken) => TOKEN_HINT,
+        Some(ErrorKind::NoSuchCache) => "see the caches with: attic-node cache list",
+        Some(ErrorKind::CapReached) => CAP_HINT,
+        Some(ErrorKind::QuotaReached) => QUOTA_HINT,
+        _ if error.status() == Some(507) => SPACE_HINT,
         _ => return None,
     })
 }
@@ -287,7 +286,7 @@ fn start_hint(error: &StartError) -> Option<String> {
             "run as the owner of that directory; the service cannot use one below /home"
         }
         StartError::File(error) | StartError::S3(S3Error::File(error)) => &data_file_hint(error)?,
-        StartError::Listen { source, .. } if source.kind() == ErrorKind::AddrInUse => PORT_HINT,
+        StartError::Listen { source, .. } if source.kind() == io::ErrorKind::AddrInUse => PORT_HINT,
         StartError::Cluster(error) if error.is_port_taken() => MESH_PORT_HINT,
         _ => return None,
     };
@@ -299,7 +298,7 @@ fn data_file_hint(error: &FileError) -> Option<String> {
         FileError::Io { source, .. } if is_denied(source) => {
             "run as the user that runs the node, or pass --data-dir".to_owned()
         }
-        FileError::Io { source, .. } if source.kind() == ErrorKind::NotFound => {
+        FileError::Io { source, .. } if source.kind() == io::ErrorKind::NotFound => {
             format!("{START_HINT}, or name its data directory with --data-dir")
         }
         FileError::Mode { path, .. } => format!("chmod 600 {}", path.display()),
@@ -309,7 +308,7 @@ fn data_file_hint(error: &FileError) -> Option<String> {
 }
 
 fn is_denied(error: &io::Error) -> bool {
-    error.kind() == ErrorKind::PermissionDenied
+    error.kind() == io::ErrorKind::PermissionDenied
 }
 
 const VERSION_HINT: &str = "use the same version of attic-node on both sides";
@@ -355,6 +354,8 @@ const BUILD_HINT: &str = "build or fetch it first, for example with: nix-store -
 #[cfg(test)]
 mod tests {
     use reqwest::StatusCode;
+
+    use attic_node_core::api::ErrorBody;
 
     use super::*;
 

@@ -171,7 +171,9 @@ fn temporary_in(dir: &Path) -> PathBuf {
 fn remove_leftovers(dir: &Path) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let name = entry.file_name();
-        let id = name.to_str().and_then(|name| name.strip_prefix(TEMPORARY_PREFIX)?.parse::<u32>().ok());
+        let id = name
+            .to_str()
+            .and_then(|name| name.strip_prefix(TEMPORARY_PREFIX)?.parse::<u32>().ok());
         if let Some(process) = id.and_then(|id| Pid::from_raw(i32::try_from(id).ok()?))
             && test_kill_process(process) == Err(Errno::SRCH)
         {

@@ -26,10 +26,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use attic_node_core::sys::redact::redact;
-use clap::Parser;
+use clap::FromArgMatches;
 use clap::error::{ContextKind, ContextValue};
 use tokio::runtime::Runtime;
 
+pub use crate::args::help::command;
 use crate::args::{Cli, Verb};
 use crate::commands::hook;
 use crate::context::Context;
@@ -39,6 +40,8 @@ use crate::ui::Ui;
 mod args;
 mod backlog;
 mod build_hook;
+mod build_once;
+mod cache_paths;
 mod claims;
 pub mod client;
 mod commands;
@@ -52,13 +55,19 @@ mod format;
 #[doc(hidden)]
 pub mod fuzz;
 mod import;
+mod joining;
 mod machine;
+mod members;
 pub mod nix;
 pub mod nix_conf;
 pub mod push;
 mod queue;
+mod running_node;
+mod secret_key;
 mod sending;
+mod sharing;
 mod shell;
+mod show;
 mod signals;
 mod ticket;
 mod topological;
@@ -75,7 +84,9 @@ pub fn main() -> ExitCode {
     if build_hook::is_called() {
         return build_hook::main();
     }
-    let cli = Cli::try_parse().unwrap_or_else(|error| without_passwords(error).exit());
+    let parsed = command().try_get_matches();
+    let parsed = parsed.and_then(|matches| Cli::from_arg_matches(&matches));
+    let cli = parsed.unwrap_or_else(|error| without_passwords(error).exit());
     let ui = Ui::new();
     match &cli.verb {
         Verb::Join(args) => ticket::hide(&ui, &args.ticket),

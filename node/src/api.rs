@@ -52,6 +52,7 @@ pub use self::cluster::{
     LeaveRequest, LogUsage, NodeId, Nothing, PATTERNS_MAX, PeerState, PeerView, RenamedCache,
     Reporter, RevokeReply, Revoked, Role, ticket_cluster,
 };
+pub use self::error_kind::ErrorKind;
 
 pub mod admins;
 pub mod bucket;
@@ -59,6 +60,7 @@ pub mod builds;
 pub mod cluster;
 mod defaults;
 pub mod diagnosis;
+mod error_kind;
 pub(crate) mod failure;
 pub mod insight;
 pub(crate) mod report;
@@ -152,6 +154,9 @@ pub struct UpstreamStatus {
     /// The most recent error, even if the upstream has recovered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_error: Option<String>,
+    /// Whether that error says that the URL or the credentials are wrong.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub refuses_node: bool,
     /// Moving average of narinfo request latency.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub latency_ms: Option<u64>,

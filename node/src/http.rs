@@ -29,7 +29,8 @@ use tower::ServiceExt;
 use tracing::field::Empty;
 use tracing::{Instrument, debug_span};
 
-use crate::api::failure::{Failure, Kind};
+use crate::api::ErrorKind;
+use crate::api::failure::Failure;
 use crate::caches::RESERVED;
 use crate::http::body::Body;
 use crate::http::client::Client;
@@ -190,7 +191,7 @@ fn check_request<B>(server: &Server, socket: Socket, request: &Request<B>) -> Re
     };
     if !server.hosts.allow(host) {
         let message = "this node does not answer to that host name (see http.allowed-hosts)";
-        return Err(Failure::new(Kind::Misdirected, message));
+        return Err(Failure::new(ErrorKind::Misdirected, message));
     }
     Ok(())
 }
@@ -240,7 +241,7 @@ async fn cache_request(
             (Route::Upload, outcome.unwrap_or_else(Failure::into_text))
         }
         _ => {
-            let failure = Failure::new(Kind::MethodNotAllowed, "only GET, HEAD and PUT");
+            let failure = Failure::new(ErrorKind::MethodNotAllowed, "only GET, HEAD and PUT");
             (Route::Other, failure.into_text())
         }
     }

@@ -118,7 +118,7 @@ impl Node {
             first_start,
             stop,
             servers: Tasks::default(),
-            workers: Workers::new(stopped),
+            workers: Workers::new(stopped, services.worker_failures.clone()),
             _tasks: TaskGuard(Arc::clone(&services)),
             _lock: lock,
             services: Arc::clone(&services),

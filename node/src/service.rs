@@ -41,6 +41,7 @@ use crate::source::upstream::Upstreams;
 use crate::sys::clock::unix_now;
 use crate::sys::recent::{Bounds, Recent};
 use crate::sys::task::blocking;
+use crate::sys::worker::Failures;
 
 pub(crate) mod about;
 pub(crate) mod access;
@@ -94,6 +95,7 @@ pub(crate) struct Services {
     pub(crate) cluster: Current<Arc<Cluster>>,
     pub(crate) resolver: Arc<Resolver>,
     pub(crate) fetch_ahead: FetchAhead,
+    pub(crate) worker_failures: Failures,
     pub(crate) bucket_checker: Arc<BucketChecker>,
     pub(crate) progress: ProgressBoard,
     recent_pushes: RecentPushes,
@@ -150,6 +152,7 @@ impl Services {
             jobs,
             cluster: Current::default(),
             fetch_ahead: FetchAhead::new(Arc::clone(&resolver)),
+            worker_failures: Failures::default(),
             pusher_downloads: Arc::new(PusherDownloads::new(Arc::clone(&resolver))),
             resolver,
             bucket_checker: Arc::new(BucketChecker::new(Arc::clone(&local))),

@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use attic_store::Backoff;
 use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
 
@@ -305,8 +306,7 @@ impl Dialer {
             Some((_, max)) => (BACKOFF_FIRST, for_lost_peers.clamp(*max, BACKOFF_MAX)),
             None => (BACKOFF_FIRST, BACKOFF_MAX),
         };
-        let doublings = (entry.failures - 1).min(DOUBLINGS_MAX);
-        let pause = first.saturating_mul(1 << doublings).min(max);
+        let pause = Backoff { first, max }.pause(entry.failures - 1);
         // Between half of the pause and one and a half.
         let pause = pause / 2 + jitter(self.seed, target, entry.failures, pause);
         entry.state = State::Waiting(now + pause);
@@ -370,9 +370,6 @@ impl Entry {
         }
     }
 }
-
-/// Enough doublings to reach the maximum backoff.
-const DOUBLINGS_MAX: u32 = 16;
 
 /// A deterministic duration less than `below`.
 fn jitter(seed: u64, target: &Target, round: u32, below: Duration) -> Duration {

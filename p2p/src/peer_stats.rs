@@ -5,6 +5,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use attic_store::Backoff;
+
 use crate::ids::NodeId;
 
 /// Maximum tracked peers. The least recently used is evicted, unbanned peers first.
@@ -118,8 +120,11 @@ impl PeerTable {
         let peer = self.touch(node);
         peer.strikes = peer.active_strikes(now).saturating_add(1);
         peer.last_strike = now;
-        let doubled = 1 << (peer.strikes - 1).min(10);
-        let time = (BANNED_FOR * doubled).min(BANNED_FOR_MAX);
+        let backoff = Backoff {
+            first: BANNED_FOR,
+            max: BANNED_FOR_MAX,
+        };
+        let time = backoff.pause(peer.strikes - 1);
         peer.banned_until = Some(now + time);
         time
     }

@@ -5,6 +5,8 @@
 
 use std::time::{Duration, Instant};
 
+use crate::backoff::Backoff;
+
 /// Keeps requests from a server that fails, except for periodic probes.
 #[derive(Clone, Debug)]
 pub struct Breaker {
@@ -64,8 +66,11 @@ impl Breaker {
     pub fn failed(&mut self, now: Instant) {
         self.count(now);
         if let Some(doublings) = self.failures.checked_sub(self.policy.failures_max) {
-            let factor = 2_u32.saturating_pow(doublings);
-            self.open(now, self.policy.pause_min.saturating_mul(factor));
+            let backoff = Backoff {
+                first: self.policy.pause_min,
+                max: self.policy.pause_max,
+            };
+            self.open(now, backoff.pause(doublings));
         }
     }
 

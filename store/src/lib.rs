@@ -56,6 +56,7 @@
 //!   stores L1 in 669 MB.
 
 pub mod atomic_file;
+mod backoff;
 pub mod breaker;
 #[cfg(feature = "backends")]
 pub mod bucket;
@@ -114,6 +115,7 @@ mod store;
 #[cfg(feature = "backends")]
 mod verify;
 
+pub use backoff::Backoff;
 pub use cache_info::CacheInfo;
 pub use cache_name::CacheName;
 pub use hash::{ChunkId, FileHash, NarHash};

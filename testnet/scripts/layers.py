@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Checks that imports in node/ point down, and that no crate has a circle of imports.
+"""Checks that imports in node/ point down, that no command imports another, and for circles.
 
     testnet/scripts/layers.py [WORKSPACE]
 
@@ -46,6 +46,7 @@ def main(workspace: Path) -> int:
     for crate in CRATES:
         graph = imports(workspace / crate / "src")
         found = set(circles(graph)) | set(upward_imports(graph) if crate == "node" else [])
+        found |= set(imports_between_commands(graph) if crate == "cli" else [])
         faults += (f"{crate}: {fault}" for fault in sorted(found))
     for fault in faults:
         print(f"import rule: {fault}", file=sys.stderr)
@@ -60,6 +61,13 @@ def upward_imports(graph: Graph) -> Iterator[str]:
         elif module:
             above = (other for other in used if other and layer.get(other[0], 0) > layer[module[0]])
             yield from (f"{name(module)} imports {name(other)} from above" for other in above)
+
+
+def imports_between_commands(graph: Graph) -> Iterator[str]:
+    for module, used in graph.items():
+        if len(module) > 1 and module[0] == "commands":
+            others = (other for other in used if other[:1] == module[:1] and other[:2] != module[:2])
+            yield from (f"{name(module)} imports the command {name(other)}" for other in others)
 
 
 def circles(graph: Graph) -> Iterator[str]:

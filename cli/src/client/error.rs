@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use attic_node_core::api::ErrorBody;
+use attic_node_core::api::ErrorKind;
 use attic_node_core::sys::data_dir::FileError;
 use reqwest::StatusCode;
 use reqwest::header::{CONTENT_TYPE, HeaderMap, HeaderValue, SERVER, X_CONTENT_TYPE_OPTIONS};
@@ -61,14 +62,32 @@ impl ClientError {
         }
     }
 
-    /// Whether the node refused with the error of this name.
-    pub(crate) fn is(&self, name: &str) -> bool {
-        matches!(self, ClientError::Refused { error, .. } if error.error == name)
+    /// The node's reason, if it has refused with one that this version knows.
+    pub(crate) fn kind(&self) -> Option<ErrorKind> {
+        match self {
+            ClientError::Refused { error, .. } => ErrorKind::from_name(&error.error),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn is(&self, kind: ErrorKind) -> bool {
+        self.kind() == Some(kind)
     }
 
     /// Whether the requested resource, or the session in its URL, does not exist.
     pub(crate) fn is_unknown(&self) -> bool {
-        self.status() == Some(404) && (self.is("NoSuchSession") || self.is("NotFound"))
+        self.is(ErrorKind::NotFound)
+    }
+
+    /// Whether the node is too old to know the route. Released nodes say that only in words.
+    pub(crate) fn is_unknown_route(&self) -> bool {
+        self.is(ErrorKind::NotFound) && self.to_string() == "no such route"
+    }
+
+    /// Whether the token lacks a right, and not the node. Released nodes say that only in words.
+    pub(crate) fn is_token_insufficient(&self) -> bool {
+        let is_forbidden = self.status() == Some(403) && !self.is(ErrorKind::WrongToken);
+        is_forbidden && self.to_string().contains("token")
     }
 
     pub(crate) fn may_have_run(&self) -> bool {

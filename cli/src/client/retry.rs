@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use attic_store::Backoff;
+
 /// How often a failed request is repeated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RetryPolicy {
@@ -30,17 +32,19 @@ impl RetryPolicy {
 }
 
 /// The delay after `failed` attempts: `retry_after`, capped at [`RETRY_AFTER_MAX`], plus uniform
-/// jitter whose ceiling doubles up to [`PAUSE_MAX`].
+/// jitter whose ceiling follows [`BACKOFF`].
 ///
 /// `random` is in 0..1. Jitter keeps clients that failed together from retrying together.
 pub(super) fn pause(failed: u32, random: f64, retry_after: Option<Duration>) -> Duration {
-    let ceiling = PAUSE_MIN.saturating_mul(1 << failed.min(16)).min(PAUSE_MAX);
+    let ceiling = BACKOFF.pause(failed);
     let floor = retry_after.unwrap_or_default().min(RETRY_AFTER_MAX);
     floor + ceiling.mul_f64(random)
 }
 
-const PAUSE_MIN: Duration = Duration::from_millis(25);
-const PAUSE_MAX: Duration = Duration::from_secs(4);
+const BACKOFF: Backoff = Backoff {
+    first: Duration::from_millis(25),
+    max: Duration::from_secs(4),
+};
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(30);
 
 #[cfg(test)]

@@ -6,11 +6,11 @@ use attic_node_core::api::{PeerState, PeerView};
 
 use crate::args::admin::{AdminVerb, MemberVerb};
 use crate::client::Client;
-use crate::commands::invite::{patterns, warn_of_unknown};
-use crate::commands::key::advise_rotation;
-use crate::commands::peers::find;
 use crate::context::Context;
 use crate::exit::Result;
+use crate::members::find;
+use crate::show::cluster::advise_rotation;
+use crate::show::cluster::{patterns, warn_of_unknown};
 use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, verb: AdminVerb) -> Result<()> {

@@ -1,20 +1,18 @@
 //! `build-once`
 
-use attic_node_core::api::builds::{BuildView, BuildsStatus};
 use serde_json::json;
 
 use crate::args::setup::BuildOnceVerb;
+use crate::build_once::{confirm, set};
 use crate::context::Context;
-use crate::doctor::build_once::{check_hook, misconfigured, unpublished};
+use crate::doctor::build_once::{misconfigured, unpublished};
 use crate::doctor::describe;
 use crate::exit::{CliError, Result};
-use crate::format::{count, elapsed};
-use crate::machine::apply::Restart;
 use crate::machine::build_hook::{self, BuildHook};
 use crate::machine::changes::Changes;
 use crate::machine::conf::Scope;
-use crate::machine::{Machine, service};
-use crate::ui::Ui;
+use crate::machine::service;
+use crate::show::builds::print;
 
 pub(super) async fn run(context: &Context, verb: BuildOnceVerb) -> Result<()> {
     let ui = &context.ui;
@@ -51,31 +49,6 @@ pub(super) async fn run(context: &Context, verb: BuildOnceVerb) -> Result<()> {
     Ok(())
 }
 
-/// After the daemon's restart. A hook that Nix does not call as planned is taken out again.
-pub(super) fn confirm(changes: Changes) -> Result<()> {
-    if changes.dry_run {
-        return Ok(());
-    }
-    if let Err(problem) = check_hook() {
-        set(changes, BuildHook::default())?;
-        let detail = Some(problem.detail).filter(|it| !it.is_empty());
-        let detail = detail.unwrap_or(
-            "the Nix daemon did not call the hook; it may have another in its NIX_CONFIG, or be of another version than `nix`".to_owned(),
-        );
-        return Err(CliError::Incomplete(format!(
-            "building once was turned off again: {detail}"
-        )));
-    }
-    Ok(())
-}
-
-fn set(changes: Changes, hook: BuildHook) -> Result<()> {
-    let machine = Machine::lock(changes, Scope::of_system())?;
-    let mut wanted = machine.setup();
-    wanted.build_hook = hook;
-    machine.apply(&wanted, Restart::AfterBuilds)
-}
-
 async fn status(context: &Context, json: bool) -> Result<()> {
     let builds = context.viewer()?.recent_status().await?.builds;
     if json {
@@ -88,36 +61,3 @@ async fn status(context: &Context, json: bool) -> Result<()> {
         .lines(misconfigured().iter().flat_map(describe))?;
     print(&context.ui, Some(build_hook::is_on()), &builds)
 }
-
-/// `is_on` is unknown for the node of another machine.
-pub(super) fn print(ui: &Ui, is_on: Option<bool>, builds: &BuildsStatus) -> Result<()> {
-    let state = is_on.map_or("", |is_on| if is_on { "on; " } else { "off; " });
-    let (fetched, saved) = (
-        count(builds.fetched, "build"),
-        elapsed(builds.saved_seconds),
-    );
-    let under_way = count(builds.under_way.len() as u64, "build");
-    ui.data(format_args!(
-        "Build once: {state}{under_way} under way; {fetched} fetched instead, which saved {saved}"
-    ))?;
-    ui.lines(builds.under_way.iter().take(LINES_MAX).map(line))
-}
-
-fn line(build: &BuildView) -> String {
-    let what = build
-        .path
-        .as_ref()
-        .map_or("a derivation", |path| path.name());
-    let who = build.member.as_deref().unwrap_or("this machine");
-    let awaited = if build.is_awaited {
-        "; Nix here waits for it"
-    } else {
-        ""
-    };
-    format!(
-        "  {who} has been building {what} for {}{awaited}",
-        elapsed(build.seconds)
-    )
-}
-
-const LINES_MAX: usize = 10;

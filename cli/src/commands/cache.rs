@@ -5,10 +5,10 @@ use attic_store::cache_name::CacheName;
 
 use crate::args::flags::{ConfirmArgs, JsonArgs};
 use crate::args::{CacheConfigureArgs, CacheCreateArgs, CacheSettings, CacheVerb, OptionalKey};
-use crate::commands::key::read_secret_key;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, span};
+use crate::secret_key::read_secret_key;
 use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, verb: CacheVerb) -> Result<()> {

@@ -48,7 +48,11 @@ async fn push(ui: &Ui, dir: &JobDir) -> Result<()> {
     pusher.claims = Some(dir.claims());
     let run = job.run();
     if let Some(start) = job.mark {
-        let unhooked = Unhooked { run: run.clone(), store: pusher.store.clone(), start };
+        let unhooked = Unhooked {
+            run: run.clone(),
+            store: pusher.store.clone(),
+            start,
+        };
         tokio::spawn(queue_unhooked(ui.clone(), unhooked));
     }
     push_forever(&context, &run.queue, &mut pusher).await

@@ -1,20 +1,19 @@
 //! `cluster init | info | rebuild`
 
-use std::collections::BTreeSet;
-
-use attic_node_core::api::bucket::BucketView;
 use attic_node_core::api::cluster::RebuildRequest;
 use attic_node_core::api::{ClusterCache, ClusterInit, ClusterView, RenamedCache};
 use attic_node_core::pasted;
 
 use crate::args::cluster::ClusterVerb;
 use crate::args::flags::JsonArgs;
-use crate::client::Client;
-use crate::commands::backup;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, count, suffix};
+use crate::show::cluster::show_port;
+use crate::show::storage::bucket_line;
 use crate::ui::{Ui, certificate_status};
+
+mod backup;
 
 pub(super) async fn run(context: &Context, verb: ClusterVerb) -> Result<()> {
     match verb {
@@ -67,25 +66,6 @@ async fn init(context: &Context, name: Option<String>, args: JsonArgs) -> Result
     show_port(ui, &client).await;
     ui.note("Run `attic-node invite` to add other nodes");
     ui.data(made.cluster)
-}
-
-/// Shows the port on which this node listens for the other nodes of its cluster.
-pub(super) async fn show_port(ui: &Ui, client: &Client) {
-    // The port is only a hint for firewall setup, so errors are ignored.
-    let Ok(cluster) = client.cluster().await else {
-        return;
-    };
-    let port = |address: &String| {
-        let (_, rest) = address.split_once("/tcp/")?;
-        rest.split('/').next().map(str::to_owned)
-    };
-    let ports: BTreeSet<String> = cluster.addresses.iter().filter_map(port).collect();
-    if !ports.is_empty() {
-        ui.note(format_args!(
-            "Other nodes connect to TCP port {} of this machine: allow it in your firewall (mesh.listen sets another)",
-            Vec::from_iter(ports).join(", ")
-        ));
-    }
 }
 
 async fn rebuild(context: &Context, request: RebuildRequest, args: JsonArgs) -> Result<()> {
@@ -172,26 +152,6 @@ fn print(ui: &Ui, cluster: &ClusterView) -> Result<()> {
         lines.push(("Bucket", bucket_line(bucket)));
     }
     ui.fields(&lines)
-}
-
-pub(super) fn bucket_line(bucket: &BucketView) -> String {
-    let role = if bucket.writes { "writes" } else { "reads" };
-    let waiting = count(bucket.waiting, "path");
-    let state = match (bucket.reachable, &bucket.trouble, &bucket.last_error) {
-        (true, None, Some(why)) if bucket.failing_since.is_some() => format!("failing: {why}"),
-        (true, None, _) => "reachable".to_owned(),
-        (_, Some(why), _) => format!("error: {why}"),
-        (false, None, Some(why)) => format!("not reachable: {why}"),
-        (false, None, None) => "not reachable".to_owned(),
-    };
-    let damaged = match bucket.damaged {
-        0 => String::new(),
-        damaged => format!(", {} found", count(damaged, "damaged pack")),
-    };
-    let garbage = bucket.uncollected.as_ref();
-    let garbage = suffix(garbage.map(|why| format!("; garbage is not collected: {why}")));
-    let name = &bucket.name;
-    format!("{name} ({role}, {waiting} waiting, {state}{damaged}){garbage}")
 }
 
 fn describe(cache: &ClusterCache) -> String {

@@ -3,21 +3,19 @@
 use std::fs;
 use std::path::Path;
 
-use clap::CommandFactory;
 use clap_complete::{Shell, generate};
 
-use crate::args::Cli;
+use crate::args::help::command;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 
 pub(super) fn run(context: &Context, shell: Shell) -> Result<()> {
     let mut script = Vec::new();
-    generate(shell, &mut Cli::command(), "attic-node", &mut script);
+    generate(shell, &mut command(), "attic-node", &mut script);
     context.ui.text(&String::from_utf8_lossy(&script))
 }
 
 pub(super) fn man(dir: &Path) -> Result<()> {
-    let written =
-        fs::create_dir_all(dir).and_then(|()| clap_mangen::generate_to(Cli::command(), dir));
+    let written = fs::create_dir_all(dir).and_then(|()| clap_mangen::generate_to(command(), dir));
     written.map_err(CliError::file("write into", dir))
 }

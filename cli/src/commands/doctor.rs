@@ -2,29 +2,17 @@
 
 use std::path::Path;
 
-use attic_node_core::api::CacheView;
-use attic_node_core::api::insight::{Problem, Severity};
 use attic_store::StorePath;
 use attic_store::cache_name::CacheName;
-use serde::Serialize;
 
 use crate::args::PathName;
 use crate::args::setup::DoctorArgs;
-use crate::client::Client;
-use crate::commands::share;
 use crate::context::Context;
-use crate::doctor::path::{Search, outputs};
-use crate::doctor::settings::out_of_date;
-use crate::doctor::{
-    build_once, describe, examine, prove, remembered_misses, unchecked, unreachable, unused,
-};
-use crate::exit::{CliError, Result, fail_with};
-use crate::machine::caches::{NodeCaches, in_use};
-use crate::machine::{build_hook, service};
+use crate::doctor::report::Report;
+use crate::exit::{CliError, Result};
 use crate::nix::LocalStore;
-use crate::nix::effect::Settings;
 use crate::nix::installable::FlakeOutput;
-use crate::ui::Ui;
+use crate::sharing;
 
 pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
     let (ui, client) = (&context.ui, context.client()?);
@@ -49,7 +37,7 @@ pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
             && !report.is_of_path
             && let Ok(sharing) = client.sharing().await
         {
-            share::print(ui, &sharing)?;
+            sharing::print(ui, &sharing)?;
         }
     }
     report.outcome()
@@ -76,147 +64,4 @@ fn parse_subject(text: &str) -> Result<Subject> {
     Err(CliError::Usage(format!(
         "{text} is not a cache, a store path, a link to one, or an output of a flake"
     )))
-}
-
-#[derive(Default, Serialize)]
-pub(super) struct Report {
-    #[serde(skip)]
-    is_of_path: bool,
-    passed: Vec<String>,
-    problems: Vec<Problem>,
-    /// Unknown if the node does not answer, or is of an older version.
-    in_cluster: Option<bool>,
-}
-
-impl Report {
-    /// Without a name, checks the caches that Nix is set to use, or else all.
-    pub(super) async fn make(client: &Client, name: Option<&CacheName>, dry_run: bool) -> Report {
-        let mut report = Report::default();
-        let about = match client.about_with_clocks().await {
-            Ok(about) => about,
-            Err(error) => {
-                report.problems.push(unreachable(client, error));
-                return report;
-            }
-        };
-        let settings = Settings::of_user();
-        let used = settings
-            .iter()
-            .flat_map(|settings| in_use(settings, client.endpoint(), &about));
-        let mut caches = Vec::from_iter(used);
-        if name.is_some() || caches.is_empty() {
-            caches = about.caches.iter().map(|cache| &cache.view).collect();
-            caches.retain(|cache| name.is_none_or(|name| *name == cache.name));
-        }
-        report.passed = vec![format!("The node answers at {}", client.endpoint())];
-        report.in_cluster = about.in_cluster;
-        report.problems = examine(client, &about, &settings, &caches);
-        report
-            .problems
-            .extend(out_of_date(&NodeCaches::of(client.endpoint(), &about)));
-        if caches.is_empty() {
-            let title = "The node has no such cache that you may read";
-            let remedy = "See `attic-node cache list`. A private cache needs a token.";
-            report.problems.push(Severity::Error.of(title, "", remedy));
-        }
-        if !dry_run && report.outcome().is_ok() {
-            report.prove(client, &caches).await;
-        }
-        if !dry_run && client.endpoint().is_loopback() && build_hook::is_on() {
-            match build_once::check_hook() {
-                Ok(()) => report.passed.push(
-                    "Nix calls the build hook, so it waits for builds that members run".to_owned(),
-                ),
-                Err(problem) => report.problems.push(problem),
-            }
-        }
-        if let Ok(settings) = &settings {
-            if name.is_none() {
-                report.problems.extend(unchecked(client, &about, settings));
-                report.problems.extend(unused(client, &about, settings));
-            }
-            report.problems.extend(remembered_misses(settings));
-        }
-        report
-    }
-
-    /// Checks the node and Nix's settings, and then looks for each output of `paths`.
-    async fn of_paths(client: &Client, viewer: &Client, paths: &[StorePath]) -> Result<Report> {
-        let mut report = Report::make(client, None, true).await;
-        report.is_of_path = true;
-        report.problems.retain(|it| it.severity != Severity::Notice);
-        if report.passed.is_empty() {
-            return Ok(report);
-        }
-        let (about, settings) = (client.about().await?, Settings::of_user().ok());
-        let used = Vec::from_iter(
-            settings
-                .iter()
-                .flat_map(|it| in_use(it, client.endpoint(), &about)),
-        );
-        let mut caches = Vec::from_iter(about.caches.iter().map(|cache| &cache.view));
-        caches.sort_by_key(|cache| !used.contains(cache));
-        let search = Search {
-            client,
-            viewer,
-            caches: &caches,
-            settings: settings.as_ref(),
-        };
-        for path in paths {
-            for output in outputs(path)? {
-                let (place, problems) = search.explain(path, &output).await?;
-                report.passed.extend(place);
-                report.problems.extend(problems);
-            }
-        }
-        Ok(report)
-    }
-
-    /// A node that hangs is not asked again.
-    pub(super) async fn check_publishing(&mut self, viewer: &Client) {
-        if !self.passed.is_empty() && viewer.endpoint().is_loopback() && build_hook::is_on() {
-            self.problems.extend(build_once::unpublished(viewer).await);
-        }
-    }
-
-    async fn prove(&mut self, client: &Client, caches: &[&CacheView]) {
-        for cache in caches {
-            match prove(client, cache).await {
-                Ok(path) => self.passed.push(format!(
-                    "Nix substitutes from \"{}\": it fetched {path}",
-                    cache.name
-                )),
-                Err(problem) => self.problems.push(problem),
-            }
-        }
-    }
-
-    pub(super) fn print(&self, ui: &Ui) -> Result<()> {
-        ui.lines(self.passed.iter().map(|line| format!("✅ {line}")))?;
-        // First, since joining changes the caches that the problems below are about.
-        let join = if service::is_from_module() {
-            "sudo attic-node join"
-        } else if service::is_installed() {
-            "sudo attic-node install"
-        } else {
-            "attic-node join"
-        };
-        let remedy =
-            format!("Join one with `{join} TICKET`, or start one with `attic-node invite`.");
-        let alone = Severity::Notice.of("The node is in no cluster", "", remedy);
-        if self.in_cluster == Some(false) {
-            ui.lines(describe(&alone))?;
-        }
-        ui.lines(self.problems.iter().flat_map(describe))
-    }
-
-    pub(super) fn outcome(&self) -> Result<()> {
-        let mut problems = self.problems.iter();
-        let is_broken = problems.any(|problem| problem.severity == Severity::Error);
-        fail_with(is_broken.then_some(if self.is_of_path {
-            "the path does not come from the cache"
-        } else {
-            "the cache does not work fully on this machine"
-        }))
-    }
 }

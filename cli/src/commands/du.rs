@@ -1,12 +1,12 @@
 //! `du`
 
-use attic_node_core::api::{CacheUsage, StoreUsage};
+use attic_node_core::api::CacheUsage;
 
 use crate::args::DuArgs;
 use crate::context::Context;
 use crate::exit::Result;
-use crate::format::{bytes, count, suffix};
-use crate::ui::Ui;
+use crate::format::{bytes, suffix};
+use crate::show::storage::print_store;
 
 pub(super) async fn run(context: &Context, args: &DuArgs) -> Result<()> {
     let client = context.client()?;
@@ -30,19 +30,4 @@ pub(super) async fn run(context: &Context, args: &DuArgs) -> Result<()> {
     let head = ["CACHE", "PATHS", "PLAIN", "COMPRESSED"];
     context.ui.table(head, 1..4, usage.caches.iter().map(row))?;
     print_store(&context.ui, &usage.store)
-}
-
-pub(super) fn print_store(ui: &Ui, store: &StoreUsage) -> Result<()> {
-    let (used, packs) = (bytes(store.disk_bytes), count(store.packs, "pack"));
-    let [cap, free] = [store.size_cap, store.free_bytes].map(|len| len.map(bytes));
-    let limit = cap.map_or("no limit".into(), |cap| format!("of {cap}"));
-    let free = suffix(free.map(|free| format!(", {free} free")));
-    ui.field("On disk, deduplicated", format!("{used} ({limit}{free})"))?;
-    ui.field("Chunks", format!("{} in {packs}", store.chunks))?;
-    if store.full {
-        ui.data(
-            "No room: pushes are refused, and paths from peers are served without being stored",
-        )?;
-    }
-    ui.count_if_any("Damaged and not served", store.damaged_nars, "NAR")
 }

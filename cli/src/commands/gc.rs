@@ -4,10 +4,10 @@ use attic_node_core::api::insight::Progress;
 use attic_node_core::api::{GcFailure, GcProgress, GcReply, GcRequest, GcStatus};
 
 use crate::args::{GcArgs, GcVerb};
-use crate::commands::s3::print_collected;
 use crate::context::Context;
 use crate::exit::{Result, fail_with};
 use crate::format::{bytes, count, date, span};
+use crate::show::storage::print_collected;
 use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, args: &GcArgs) -> Result<()> {

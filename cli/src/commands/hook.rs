@@ -8,12 +8,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 use std::{env, fs, panic, process, thread};
 
-use attic_node_core::sys::data_dir::DataDir;
 use attic_store::store_path::StorePath;
 use clap::Parser;
 use thiserror::Error;
 
-use crate::args::unattended::{HookArgs, QueueDirArgs};
+use crate::args::unattended::HookArgs;
 use crate::args::{Cli, GlobalArgs};
 use crate::backlog::{Batch, Entry};
 use crate::claims::Claims;
@@ -87,13 +86,6 @@ pub(crate) fn run(context: &Context, args: &HookArgs) {
     }
 }
 
-pub(super) fn queue_dir(context: &Context, args: &QueueDirArgs) -> Result<PathBuf> {
-    match &args.dir {
-        Some(dir) => Ok(dir.clone()),
-        None => Ok(DataDir::new(context.config()?.data_dir).queue()),
-    }
-}
-
 /// Why nothing was queued.
 #[derive(Debug, Error)]
 enum HookError {
@@ -118,7 +110,7 @@ enum HookError {
 
 fn add(context: &Context, args: &HookArgs) -> Result<(), HookError> {
     let batch = built()?;
-    let queue = Queue::new(queue_dir(context, &args.queue)?);
+    let queue = Queue::new(context.queue_dir(&args.queue)?);
     if rustix::process::geteuid().is_root()
         && let Some((user, group)) = queue.owner()?
     {
@@ -187,7 +179,11 @@ fn built() -> Result<Batch, HookError> {
         paths = outputs(&read);
         if paths.is_empty() {
             let built = LocalStore::assumed().outputs_just_built(derivation);
-            paths = built.unwrap_or_default().iter().map(ToString::to_string).collect();
+            paths = built
+                .unwrap_or_default()
+                .iter()
+                .map(ToString::to_string)
+                .collect();
         }
     }
     if paths.is_empty() {

@@ -10,9 +10,8 @@ use attic_store::CacheName;
 
 use crate::args::setup::InstallArgs;
 use crate::client::{Client, RetryPolicy};
-use crate::commands::doctor::Report;
-use crate::commands::{build_once, join, share};
 use crate::context::Context;
+use crate::doctor::report::Report;
 use crate::exit::{CliError, Result};
 use crate::machine::apply::Restart;
 use crate::machine::build_hook::BuildHook;
@@ -30,6 +29,7 @@ use crate::nix_conf::Substituter;
 use crate::sending::check_cache;
 use crate::ticket;
 use crate::ui::Ui;
+use crate::{build_once, joining, sharing};
 
 pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     let ui = &context.ui;
@@ -106,11 +106,11 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     let applied = machine.apply(&wanted, Restart::AfterBuilds);
     if changes.dry_run {
         applied?;
-        return share::preview(&service, args.share);
+        return sharing::preview(&service, args.share);
     }
 
     // None of these failures keeps the rest from being done.
-    let shared = share::decide(&service, args.share).await;
+    let shared = sharing::decide(&service, args.share).await;
     applied?;
     if args.build_once == Some(true) {
         build_once::confirm(changes)?;
@@ -233,7 +233,7 @@ async fn join_with(changes: Changes<'_>, client: &Client, ticket: Option<String>
         ticket,
         temporary: false,
     };
-    let joined = join::for_install(ui, client, &request).await;
+    let joined = joining::for_install(ui, client, &request).await;
     joined.inspect_err(|_| ui.note("The service runs, but Nix's settings were not changed."))
 }
 

@@ -6,10 +6,11 @@ use attic_node_core::api::token::CachePattern;
 use attic_node_core::api::{CacheView, InviteRequest};
 
 use crate::args::cluster::InviteArgs;
-use crate::commands::cluster::show_port;
 use crate::context::Context;
 use crate::exit::Result;
 use crate::format::{count, date};
+use crate::show::cluster::show_port;
+use crate::show::cluster::{patterns, warn_of_unknown};
 use crate::ui::{Ui, unix_now};
 
 /// Prints a ticket as the only output on stdout.
@@ -73,19 +74,4 @@ fn unknown_caches(request: &InviteRequest, caches: &[CacheView]) -> Vec<String> 
         .into_iter()
         .filter(|it| !it.parse().is_ok_and(is_known));
     unknown.cloned().collect()
-}
-
-pub(super) fn warn_of_unknown(ui: &Ui, patterns: &[String]) {
-    for pattern in patterns {
-        ui.warn(format_args!(
-            "\"{pattern}\" matches no cache of the cluster; see `attic-node cache list`"
-        ));
-    }
-}
-
-pub(super) fn patterns(patterns: &[String]) -> String {
-    match patterns {
-        [] => "nothing".to_owned(),
-        patterns => patterns.join(" "),
-    }
 }

@@ -1,18 +1,13 @@
 //! `key show | import | rotate | retire`
 
-use std::fmt::Display;
-use std::io;
-use std::path::Path;
-
 use attic_node_core::api::{KeyImport, KeyRetire, KeyRotate};
-use attic_node_core::pasted;
 
 use crate::args::{Expiry, KeyVerb};
 use crate::context::Context;
-use crate::exit::{CliError, Result};
+use crate::exit::Result;
 use crate::format::date;
+use crate::secret_key::read_secret_key;
 use crate::shell::quote;
-use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, verb: KeyVerb) -> Result<()> {
     let ui = &context.ui;
@@ -96,32 +91,4 @@ pub(super) async fn run(context: &Context, verb: KeyVerb) -> Result<()> {
         ));
     }
     Ok(())
-}
-
-/// For the caches that a node may no longer write. With `--keep-old`, the node could go on signing.
-pub(super) fn advise_rotation(ui: &Ui, caches: &[impl Display]) {
-    for cache in caches {
-        ui.hint(format_args!(
-            "it may know the signing key of \"{cache}\": remove what it may have pushed with `attic-node quarantine {cache} PATH…`, then run \
-             `attic-node key rotate {cache}`, and `attic-node key retire {cache} KEY` for each old key"
-        ));
-    }
-}
-
-/// Reads a file, or standard input for `-`. Error messages never include the key.
-pub(super) fn read_secret_key(ui: &Ui, path: &Path) -> Result<KeyImport> {
-    let text = pasted::read(path).map_err(CliError::file("read key", path))?;
-    let secret_key = pasted::secret_key(&text)
-        .map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))
-        .map_err(CliError::file("read key", path))?;
-    let name = secret_key.split(':').next().unwrap_or_default();
-    if pasted::has_text_before(name, &text) {
-        ui.warn(format_args!(
-            "the key's name is taken to be \"{name}\", without the text before it"
-        ));
-    }
-    Ok(KeyImport {
-        secret_key,
-        keep_old_seconds: None,
-    })
 }

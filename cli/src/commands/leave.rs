@@ -1,13 +1,10 @@
 //! `leave`
 
-use attic_node_core::api::LeaveReply;
-
 use crate::args::cluster::LeaveArgs;
 use crate::context::Context;
 use crate::exit::Result;
-use crate::format::count;
 use crate::machine::refresh;
-use crate::ui::Ui;
+use crate::show::cluster::show_left;
 
 pub(super) async fn run(context: &Context, args: &LeaveArgs) -> Result<()> {
     let (ui, client) = (&context.ui, context.client()?);
@@ -23,20 +20,7 @@ pub(super) async fn run(context: &Context, args: &LeaveArgs) -> Result<()> {
     if args.json.json {
         ui.json(&reply)?
     } else {
-        show(ui, &name, &reply)
+        show_left(ui, &name, &reply)
     }
     refresh(ui, &client, &[]).await
-}
-
-pub(super) fn show(ui: &Ui, name: &str, reply: &LeaveReply) {
-    ui.note(format_args!(
-        "✅ Left cluster \"{name}\" ({} handed over to other nodes)",
-        count(reply.handed_off, "NAR")
-    ));
-    if reply.only_here > 0 {
-        ui.warn(format_args!(
-            "{} on no other node that is connected: not available to the cluster now",
-            count(reply.only_here, "NAR")
-        ));
-    }
 }

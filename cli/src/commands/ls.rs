@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use attic_node_core::api::PathView;
-use attic_store::cache_name::CacheName;
 use attic_store::store_path::{StoreDir, StorePathHash};
 use tokio::task::JoinSet;
 
-use crate::args::{LsArgs, PathName};
+use crate::args::LsArgs;
+use crate::cache_paths::all_found;
 use crate::client::Client;
 use crate::context::Context;
-use crate::exit::{Result, fail_with};
+use crate::exit::Result;
 use crate::format::{bytes, date};
 use crate::ui::Ui;
 
@@ -53,16 +53,6 @@ async fn look_up(client: &Client, args: &LsArgs) -> Result<BTreeMap<StorePathHas
         todo.extend(references.filter(|hash| args.closure && seen.insert(*hash)));
         found.insert(*view.info.path.hash(), view);
     }
-}
-
-pub(super) fn all_found(
-    cache: &CacheName,
-    asked: &[PathName],
-    found: impl Fn(&StorePathHash) -> bool,
-) -> Result<()> {
-    let absent = asked.iter().filter(|path| !found(&path.hash));
-    let paths: Vec<_> = absent.map(|path| path.text.clone()).collect();
-    fail_with((!paths.is_empty()).then(|| format!("not in cache {cache}: {}", paths.join(", "))))
 }
 
 fn print(ui: &Ui, args: &LsArgs, store_dir: &StoreDir, view: &PathView) -> Result<()> {

@@ -1,12 +1,12 @@
 //! `peers`
 
-use attic_node_core::api::{NodeId, PeerState, PeerView};
+use attic_node_core::api::{PeerState, PeerView};
 
 use crate::args::flags::JsonArgs;
-use crate::client::Client;
 use crate::context::Context;
-use crate::exit::{CliError, Result};
+use crate::exit::Result;
 use crate::format::{bytes, count, date};
+use crate::members::peers_in_cluster;
 
 pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
     let peers = peers_in_cluster(&context.client()?).await?;
@@ -31,15 +31,6 @@ pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
         ))?;
     }
     Ok(())
-}
-
-pub(super) async fn peers_in_cluster(client: &Client) -> Result<Vec<PeerView>> {
-    let peers = client.peers().await?;
-    if peers.is_empty() {
-        // The list is also empty without a cluster; this call fails in that case.
-        client.cluster().await?;
-    }
-    Ok(peers)
 }
 
 fn row(peer: &PeerView) -> [String; 13] {
@@ -92,34 +83,3 @@ fn note(peer: &PeerView) -> String {
     )
     .join("; ")
 }
-
-/// Resolves a full id, which need not be a known peer, or a peer's name or id prefix.
-pub(super) fn find(peers: &[PeerView], text: &str) -> Result<NodeId> {
-    if let Ok(node) = text.parse() {
-        return Ok(node);
-    }
-    let begins = |peer: &PeerView| peer.node.to_string().starts_with(text);
-    let is_meant = |peer: &&PeerView| {
-        let by_id = text.len() >= ID_PREFIX_LEN_MIN && begins(peer);
-        by_id || peer.name.as_deref() == Some(text)
-    };
-    let mut meant: Vec<&PeerView> = peers.iter().filter(is_meant).collect();
-    // Each job on a runner leaves a node with the runner's name.
-    let has_left = |peer: &&PeerView| matches!(peer.state, PeerState::Left { .. });
-    if !meant.iter().all(has_left) {
-        meant.retain(|peer| !has_left(peer));
-    }
-    let meant: Vec<NodeId> = meant.iter().map(|peer| peer.node).collect();
-    let ids: Vec<_> = meant.iter().map(ToString::to_string).collect();
-    Err(CliError::WhichPeer(match meant[..] {
-        [node] => return Ok(node),
-        [] if peers.iter().any(begins) => format!(
-            "no peer is called {text}; of an id, at least {ID_PREFIX_LEN_MIN} characters are needed"
-        ),
-        [] => format!("no peer is called {text}"),
-        _ => format!("{text} could be {}", ids.join(" or ")),
-    }))
-}
-
-/// All ids share their first eight characters; a few more make an accidental match unlikely.
-const ID_PREFIX_LEN_MIN: usize = 12;

@@ -8,7 +8,6 @@ use tokio::time::timeout;
 
 use crate::args::unattended::{QueueDirArgs, QueueFlushArgs, QueueRunArgs, QueueVerb};
 use crate::backlog::Entry;
-use crate::commands::hook::queue_dir;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{count, date, span};
@@ -105,7 +104,7 @@ fn conclude(ui: &Ui, args: &QueueFlushArgs, pushed: &Pushed) -> Result<()> {
 /// Lists queued paths, oldest first.
 fn list(context: &Context, args: &QueueDirArgs, json: bool) -> Result<()> {
     let ui = &context.ui;
-    let backlog = Queue::new(queue_dir(context, args)?).read()?;
+    let backlog = Queue::new(context.queue_dir(args)?).read()?;
     let mut entries: Vec<_> = backlog.entries().iter().collect();
     entries.sort_by_key(|(_, entry)| entry.since);
     if json {
@@ -131,7 +130,7 @@ fn list(context: &Context, args: &QueueDirArgs, json: bool) -> Result<()> {
 }
 
 fn open(context: &Context, args: &QueueDirArgs) -> Result<Queue> {
-    let queue = Queue::new(queue_dir(context, args)?);
+    let queue = Queue::new(context.queue_dir(args)?);
     queue.create()?;
     Ok(queue)
 }

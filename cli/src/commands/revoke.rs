@@ -3,11 +3,11 @@
 use serde_json::json;
 
 use crate::args::cluster::RevokeArgs;
-use crate::commands::key::advise_rotation;
-use crate::commands::peers::{find, peers_in_cluster};
 use crate::context::Context;
 use crate::exit::Result;
 use crate::format::count;
+use crate::members::{find, peers_in_cluster};
+use crate::show::cluster::advise_rotation;
 
 pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
     let ui = &context.ui;

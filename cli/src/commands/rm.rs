@@ -7,8 +7,8 @@ use attic_store::cache_name::CacheName;
 use attic_store::store_path::StorePathHash;
 
 use crate::args::{PathName, QuarantineArgs, RemoveArgs, RmArgs};
+use crate::cache_paths::all_found;
 use crate::client::Client;
-use crate::commands::ls::all_found;
 use crate::context::Context;
 use crate::exit::{CliError, Result, fail_with};
 use crate::format::count;

@@ -1,14 +1,12 @@
 //! `s3 check`, `s3 gc`
 
-use attic_node_core::api::bucket::{
-    BucketCheck, BucketCheckStep, CollectReply, CollectRequest, Packs,
-};
+use attic_node_core::api::bucket::{BucketCheck, BucketCheckStep, CollectRequest};
 
 use crate::args::cluster::{S3GcArgs, S3Verb};
 use crate::args::flags::JsonArgs;
 use crate::context::Context;
 use crate::exit::{Result, fail_with};
-use crate::format::{bytes, count};
+use crate::show::storage::print_collected;
 use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, verb: S3Verb) -> Result<()> {
@@ -88,37 +86,6 @@ async fn gc(context: &Context, args: S3GcArgs) -> Result<()> {
     drop(waiting);
     context.ui.report(args.json, &reply, print_collected)?;
     fail_with(reply.stops)
-}
-
-pub(super) fn print_collected(ui: &Ui, reply: &CollectReply) -> Result<()> {
-    let packs = |packs: Packs| format!("{}, {}", count(packs.count, "pack"), bytes(packs.bytes));
-    ui.field("In the bucket", packs(reply.packs))?;
-    ui.field("Unreferenced", packs(reply.going))?;
-    if reply.in_grace.count > 0 {
-        let waiting = packs(reply.in_grace);
-        ui.field("Of these, within s3.grace", waiting)?;
-    }
-    for (number, state) in [
-        (reply.unknown, "whose use is unknown"),
-        (reply.young, "not yet referenced"),
-        (reply.saved, "condemned and then referenced again"),
-        (reply.sparse, "small or only partly used"),
-    ] {
-        if number > 0 {
-            ui.data(format_args!("{} {state}", count(number, "pack")))?;
-        }
-    }
-    let rewritten = "Rewritten to free some of these packs";
-    ui.count_if_any(rewritten, reply.rewritten, "path")?;
-    let healed = "Written again, because packs of them are gone";
-    ui.count_if_any(healed, reply.healed, "path")?;
-    if !reply.dry_run {
-        ui.field("Deleted", packs(reply.deleted))?;
-    }
-    if reply.keeps_versions {
-        ui.data("The bucket keeps old versions, which take space: see `attic-node s3 check`")?;
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -12,16 +12,16 @@ use tokio::time::{sleep, timeout};
 
 use crate::args::StatusArgs;
 use crate::client::RetryPolicy;
-use crate::commands::cluster::bucket_line;
-use crate::commands::{build_once, du, share};
 use crate::context::Context;
 use crate::doctor;
 use crate::doctor::describe;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, count, elapsed, suffix};
 use crate::machine::build_hook;
+use crate::show::storage::{bucket_line, print_store};
 use crate::signals::Signals;
 use crate::ui::{Ui, certificate_status, unix_now};
+use crate::{sharing, show};
 
 pub(super) async fn run(context: &Context, args: StatusArgs) -> Result<()> {
     // A token that was exported for pushing may not see the status, or belong to another node.
@@ -130,8 +130,8 @@ impl Snapshot {
         }
         ui.lines(status.problems.iter().flat_map(describe))?;
         print(ui, status)?;
-        share::print(ui, &status.nix_store)?;
-        build_once::print(ui, self.builds_once, &status.builds)?;
+        sharing::print(ui, &status.nix_store)?;
+        show::builds::print(ui, self.builds_once, &status.builds)?;
         let now = status.now.unwrap_or_else(unix_now);
         let due = elapsed(status.next_collection_at.saturating_sub(now));
         if self.is_guest {
@@ -210,7 +210,7 @@ fn print(ui: &Ui, status: &Status) -> Result<()> {
     for upstream in &status.upstreams {
         ui.field("Upstream", upstream_line(upstream, now))?;
     }
-    du::print_store(ui, &status.store)
+    print_store(ui, &status.store)
 }
 
 fn print_cluster(ui: &Ui, cluster: &ClusterStatus) -> Result<()> {
@@ -286,6 +286,7 @@ mod tests {
     #[test]
     fn upstream_line_reports_problems() {
         let mut upstream = UpstreamStatus {
+            refuses_node: false,
             url: "https://cache.example/".to_owned(),
             priority: 40,
             healthy: true,

@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
+use attic_node_core::api::ErrorKind;
+
 use crate::args::setup::UninstallArgs;
-use crate::commands::leave;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::count;
@@ -14,6 +15,7 @@ use crate::machine::service::{DATA_DIR, QUEUE};
 use crate::machine::setup::Service;
 use crate::machine::{Machine, hook, token};
 use crate::queue::Queue;
+use crate::show::cluster::show_left;
 
 pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
     let ui = &context.ui;
@@ -103,17 +105,17 @@ async fn leave_cluster(service: &Context, changes: Changes<'_>, is_purge: bool) 
         return Ok(());
     }
     let reply = match client.leave(false).await {
-        Err(error) if error.is("HoldsClusterKey") && is_purge => {
+        Err(error) if error.is(ErrorKind::HoldsClusterKey) && is_purge => {
             save_cluster_key(changes)?;
             client.leave(true).await?
         }
-        Err(error) if error.is("HoldsClusterKey") => {
+        Err(error) if error.is(ErrorKind::HoldsClusterKey) => {
             changes.ui.warn("this node stays in the cluster, as it holds the cluster's key: without it no member is invited or revoked");
             return Ok(());
         }
         reply => reply?,
     };
-    leave::show(changes.ui, &cluster.name, &reply);
+    show_left(changes.ui, &cluster.name, &reply);
     Ok(())
 }
 

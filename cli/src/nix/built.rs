@@ -28,7 +28,10 @@ pub(crate) struct Mark {
 
 impl Mark {
     pub(crate) fn at_time_of(self, other: Mark) -> Mark {
-        Mark { id: self.id, ..other }
+        Mark {
+            id: self.id,
+            ..other
+        }
     }
 }
 
@@ -60,10 +63,15 @@ impl LocalStore {
     pub(crate) fn logged_since(&self, mark: Mark) -> BTreeSet<StorePath> {
         let since = UNIX_EPOCH + Duration::new(mark.time, mark.nanos);
         let mut derivations = BTreeSet::new();
-        for dir in fs::read_dir(self.log_dir.join("drvs")).into_iter().flatten().flatten() {
+        for dir in fs::read_dir(self.log_dir.join("drvs"))
+            .into_iter()
+            .flatten()
+            .flatten()
+        {
             for log in fs::read_dir(dir.path()).into_iter().flatten().flatten() {
                 if is_modified_since(log.metadata(), since) {
-                    let name = format!("{}{}", dir.file_name().display(), log.file_name().display());
+                    let name =
+                        format!("{}{}", dir.file_name().display(), log.file_name().display());
                     derivations.extend(name.trim_end_matches(".bz2").parse::<StorePath>());
                 }
             }
@@ -82,16 +90,15 @@ impl LocalStore {
             rows.collect::<rusqlite::Result<Vec<String>>>()
         })?;
         let paths = paths.unwrap_or_default();
-        Ok(paths.iter().filter_map(|path| base_name(path).parse().ok()).collect())
+        Ok(paths
+            .iter()
+            .filter_map(|path| base_name(path).parse().ok())
+            .collect())
     }
 
     /// The valid paths that were built here or by a remote builder; no sources, and none that were
     /// substituted. `is_thorough` reads all rows, and so also sees into a database that was replaced.
-    pub(crate) fn built_since(
-        &self,
-        mark: Mark,
-        is_thorough: bool,
-    ) -> Result<Built, NixError> {
+    pub(crate) fn built_since(&self, mark: Mark, is_thorough: bool) -> Result<Built, NixError> {
         let is_new = if is_thorough {
             "(id > ?1 OR registrationTime BETWEEN ?2 + 1 AND unixepoch())"
         } else {
@@ -126,7 +133,9 @@ impl LocalStore {
         let dir = self.log_dir.join("drvs").join(dir);
         // The times of files lag the clock a little.
         let since = UNIX_EPOCH + Duration::from_secs(time.saturating_sub(1));
-        [name.to_owned(), format!("{name}.bz2")].iter().any(|file| is_modified_since(dir.join(file).metadata(), since))
+        [name.to_owned(), format!("{name}.bz2")]
+            .iter()
+            .any(|file| is_modified_since(dir.join(file).metadata(), since))
     }
 
     /// `None` for a store that has never been used.

@@ -64,7 +64,9 @@ async fn relay(mut client: UnixStream, daemon: PathBuf, reports: Reports) -> io:
         while let len @ 1.. = from_daemon.read(&mut buffer).await? {
             let before = builds.running.len();
             let mut last_ended = None;
-            builds.scan(&buffer[..len], |derivation| last_ended = Some(report(derivation)));
+            builds.scan(&buffer[..len], |derivation| {
+                last_ended = Some(report(derivation))
+            });
             let after = builds.running.len();
             if after != before {
                 reports

@@ -114,14 +114,24 @@ impl Run {
             let seen = self.seen.read()?;
             built.retain(|path, _| !seen.entries().contains_key(path));
         }
-        let entry = |derivation| Entry { derivation, ..Entry::new(unix_now()) };
-        Ok(built.into_iter().map(|(path, derivation)| (path, entry(derivation))).collect())
+        let entry = |derivation| Entry {
+            derivation,
+            ..Entry::new(unix_now())
+        };
+        Ok(built
+            .into_iter()
+            .map(|(path, derivation)| (path, entry(derivation)))
+            .collect())
     }
 
     /// The derivations of the paths that were queued.
     pub(crate) fn seen_derivations(&self) -> Result<BTreeSet<StorePath>> {
         let seen = self.seen.read()?;
-        Ok(seen.entries().values().filter_map(|entry| entry.derivation.clone()).collect())
+        Ok(seen
+            .entries()
+            .values()
+            .filter_map(|entry| entry.derivation.clone())
+            .collect())
     }
 
     /// Makes the run fail at its end, since a derivation's outputs cannot be pushed.
@@ -238,7 +248,9 @@ impl Run {
         let lost = fs::read_to_string(self.queue.dir().join(LOST)).unwrap_or_default();
         let lost: BTreeSet<&str> = lost.lines().collect();
         for derivation in &lost {
-            ui.note(format_args!("not pushed, and not in this machine's store: the outputs of {derivation}"));
+            ui.note(format_args!(
+                "not pushed, and not in this machine's store: the outputs of {derivation}"
+            ));
         }
         lost.len() as u64
     }

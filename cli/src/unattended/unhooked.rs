@@ -52,8 +52,13 @@ impl Unhooked {
 
     fn search(&self) -> Result<Progress> {
         let file = self.file();
-        let saved = fs::read(&file).ok().and_then(|saved| serde_json::from_slice(&saved).ok());
-        let before = saved.unwrap_or(Progress { mark: self.start, has_gaps: false });
+        let saved = fs::read(&file)
+            .ok()
+            .and_then(|saved| serde_json::from_slice(&saved).ok());
+        let before = saved.unwrap_or(Progress {
+            mark: self.start,
+            has_gaps: false,
+        });
         // The log of a remote build may be much older than its result.
         let mark = self.store.mark()?.at_time_of(self.start);
         if mark == before.mark {

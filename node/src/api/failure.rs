@@ -8,20 +8,21 @@ use std::io::ErrorKind::{QuotaExceeded, StorageFull};
 
 use attic_store::{ImportError, StoreError};
 
+use crate::api::error_kind::ErrorKind;
 use crate::api::wire::WireError;
 use crate::sys::log::{chain, io_causes};
 
 /// A request that did not succeed.
 #[derive(Debug)]
 pub(crate) struct Failure {
-    pub(crate) kind: Kind,
+    pub(crate) kind: ErrorKind,
     pub(crate) message: String,
     /// For the log only.
     cause: Option<Box<dyn Error + Send + Sync>>,
 }
 
 impl Failure {
-    pub(crate) fn new(kind: Kind, message: impl Display) -> Failure {
+    pub(crate) fn new(kind: ErrorKind, message: impl Display) -> Failure {
         Failure {
             kind,
             message: message.to_string(),
@@ -30,7 +31,7 @@ impl Failure {
     }
 
     pub(crate) fn bad_request(message: impl Display) -> Failure {
-        Failure::new(Kind::BadRequest, message)
+        Failure::new(ErrorKind::BadRequest, message)
     }
 
     /// A server-side error whose cause is only logged. A full disk gets its own status, whichever
@@ -41,11 +42,14 @@ impl Failure {
         }
         Failure {
             cause: Some(Box::new(cause)),
-            ..Failure::new(Kind::Internal, "the node failed; its log has the cause")
+            ..Failure::new(
+                ErrorKind::Internal,
+                "the node failed; its log has the cause",
+            )
         }
     }
 
-    pub(crate) fn kind(&self) -> Kind {
+    pub(crate) fn kind(&self) -> ErrorKind {
         self.kind
     }
 
@@ -56,7 +60,7 @@ impl Failure {
     pub(crate) fn is_disk_full(&self) -> bool {
         matches!(
             self.kind,
-            Kind::DiskFull | Kind::CapReached | Kind::QuotaReached
+            ErrorKind::DiskFull | ErrorKind::CapReached | ErrorKind::QuotaReached
         )
     }
 
@@ -64,10 +68,10 @@ impl Failure {
     pub(crate) fn no_space(cap: Option<u64>, cause: impl Error + Send + Sync + 'static) -> Failure {
         let (kind, message) = match cap {
             Some(cap) => (
-                Kind::CapReached,
+                ErrorKind::CapReached,
                 format!("no space below the node's size cap of {cap} bytes (store.size-cap)"),
             ),
-            None => (Kind::DiskFull, "the node has no space left".to_owned()),
+            None => (ErrorKind::DiskFull, "the node has no space left".to_owned()),
         };
         Failure {
             kind,
@@ -80,7 +84,7 @@ impl Failure {
     /// narinfo cache predates the eviction.
     pub(crate) fn torn(refused: &StoreError) -> Failure {
         Failure::new(
-            Kind::CapReached,
+            ErrorKind::CapReached,
             format_args!(
                 "no space: {refused} (store.size-cap); to send it again, copy with --option \
                  narinfo-cache-positive-ttl 0, as Nix remembers what it sent before"
@@ -98,7 +102,7 @@ impl Failure {
         let Some(cause) = &self.cause else { return };
         let cause = chain(cause.as_ref());
         match self.kind {
-            Kind::Internal => tracing::error!(cause, "request failed"),
+            ErrorKind::Internal => tracing::error!(cause, "request failed"),
             _ => tracing::warn!(cause, "request refused: {}", self.message),
         }
     }
@@ -124,7 +128,7 @@ impl From<ImportError> for Failure {
     fn from(error: ImportError) -> Failure {
         match error {
             ImportError::Store(error) => error.into(),
-            ImportError::TooLarge(_) => Failure::new(Kind::TooLarge, error),
+            ImportError::TooLarge(_) => Failure::new(ErrorKind::TooLarge, error),
             ImportError::Nar(_)
             | ImportError::Source(_)
             | ImportError::Frame { .. }
@@ -138,56 +142,4 @@ impl From<WireError> for Failure {
     fn from(error: WireError) -> Failure {
         Failure::bad_request(chain(&error))
     }
-}
-
-/// Declares [`Kind`], whose variants are also the names that clients see.
-macro_rules! kinds {
-    ($($(#[$doc:meta])* $kind:ident,)*) => {
-        /// Client-visible error categories, each with one status.
-        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub(crate) enum Kind { $($(#[$doc])* $kind,)* }
-
-        impl Kind {
-            pub(crate) fn name(self) -> &'static str {
-                match self { $(Kind::$kind => stringify!($kind),)* }
-            }
-        }
-    };
-}
-
-kinds! {
-    BadRequest,
-    Unauthorized,
-    /// The token is invalid. Other denials are [`Kind::Forbidden`].
-    WrongToken,
-    Forbidden,
-    NoSuchCache,
-    NotFound,
-    MethodNotAllowed,
-    Timeout,
-    Conflict,
-    /// Attic's name and status; the node's own API uses [`Kind::Conflict`].
-    CacheAlreadyExists,
-    LengthRequired,
-    TooLarge,
-    Unsupported,
-    Misdirected,
-    Internal,
-    Busy,
-    DiskFull,
-    CapReached,
-    QuotaReached,
-    NoCluster,
-    NoBucket,
-    NoSuchPeer,
-    NoSuchTicket,
-    InCluster,
-    HoldsClusterKey,
-    NotIssuer,
-    NotAdmitted,
-    Revoked,
-    BadTicket,
-    TicketExpired,
-    TicketUsedUp,
-    NobodyReached,
 }

@@ -5,7 +5,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use crate::api::failure::{Failure, Kind};
+use crate::api::ErrorKind;
+use crate::api::failure::Failure;
 
 /// Holds a part of the cluster while the node is in one.
 pub(crate) struct Current<T>(watch::Sender<State<T>>);
@@ -68,7 +69,7 @@ impl<T: Clone> Current<T> {
 }
 
 pub(crate) fn no_cluster() -> Failure {
-    Failure::new(Kind::NoCluster, "this node is in no cluster")
+    Failure::new(ErrorKind::NoCluster, "this node is in no cluster")
 }
 
 /// A slow start must not hold Nix up: after this, a path that is not here is a miss.

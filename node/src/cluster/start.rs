@@ -141,7 +141,10 @@ pub(crate) async fn start(
         clones: Arc::clone(&keys.members.clones),
     });
     let (network, Inbox { events, streams }) = Network::start(options, gate, identity)?;
-    tasks.spawn(Arc::clone(&keys.members.clones).watch(network.clone()));
+    let state = (Arc::clone(&keys.members.clones), network.clone());
+    tasks.spawn_loop("watcher of clones", state, |(clones, network)| {
+        clones.watch(network)
+    });
     let peers = Peers {
         me: keys.view.me,
         network: network.clone(),
@@ -159,10 +162,10 @@ pub(crate) async fn start(
     let (news_sender, news) = mpsc::channel(NEWS_MAX);
     let (counted, counters) = watch::channel(Counters::default());
     let runtime = Runtime::new(&peers, exchange.clone(), topic, counted);
-    tasks.spawn(runtime.run(events, to_append, to_fold, news_sender));
+    tasks.spawn_once("log", runtime.run(events, to_append, to_fold, news_sender));
     let (synced, has_synced) = watch::channel(false);
     tasks.spawn(sync(network, peers.view.clone(), synced));
-    tasks.spawn(exchange_peers(peers.clone()));
+    tasks.spawn_loop("exchange of peers", peers.clone(), exchange_peers);
     let finder = Arc::new(Finder {
         peers: peers.clone(),
         sync: StartupSync(has_synced),

@@ -6,6 +6,7 @@ use attic_p2p::control::REQUEST_DEADLINE;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::network::{Network, RequestError};
 use attic_p2p::record::DelReason;
+use attic_store::Backoff;
 use attic_store::{PathInfo, StorePathHash};
 use tokio::time::{Instant, sleep};
 
@@ -29,7 +30,7 @@ pub(crate) async fn send_store_query(
             Err(RequestError::Failed) if failures < FAILURES_MAX => failures += 1,
             Ok(_) | Err(_) => break,
         }
-        sleep(Duration::from_millis(4 << failures)).await;
+        sleep(BACKOFF.pause(failures)).await;
     }
     None
 }
@@ -67,3 +68,7 @@ pub(crate) fn is_removed(view: &DirectoryView, cache: CacheId, hash: &StorePathH
 }
 
 const FAILURES_MAX: u32 = 5;
+const BACKOFF: Backoff = Backoff {
+    first: Duration::from_millis(4),
+    max: Duration::from_millis(128),
+};

@@ -5,24 +5,52 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::sys::task::Tasks;
+use crate::sys::worker::{self, Failures, Loop};
 
 /// Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct ClusterTasks(Arc<Mutex<Tasks>>);
+pub(crate) struct ClusterTasks {
+    tasks: Arc<Mutex<Tasks>>,
+    pub(crate) failures: Failures,
+}
 
 impl ClusterTasks {
+    /// Starts work that ends by itself, such as one request.
     pub(crate) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
-        self.0.lock().spawn(work);
+        self.tasks.lock().spawn(work);
+    }
+
+    /// Starts a [`Loop`] on clones of `state`.
+    pub(crate) fn spawn_loop<State, Work>(
+        &self,
+        name: &'static str,
+        state: State,
+        start: fn(State) -> Work,
+    ) where
+        State: Clone + Send + 'static,
+        Work: Future<Output = ()> + Send + 'static,
+    {
+        let work = Loop(name, move || start(state.clone()));
+        self.spawn(worker::run(work, self.failures.clone(), None));
+    }
+
+    /// Starts a loop that owns its channels, and so cannot start anew after a panic.
+    pub(crate) fn spawn_once(
+        &self,
+        name: &'static str,
+        work: impl Future<Output = ()> + Send + 'static,
+    ) {
+        self.spawn(self.failures.clone().watch(name, work));
     }
 
     /// Cancels all tasks without waiting.
     pub(crate) fn abort(&self) {
-        self.0.lock().abort();
+        self.tasks.lock().abort();
     }
 
     /// Cancels all tasks and waits for them.
     pub(crate) async fn shutdown(&self) {
-        let tasks = std::mem::take(&mut *self.0.lock());
+        let tasks = std::mem::take(&mut *self.tasks.lock());
         tasks.shutdown().await;
     }
 }

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use attic_p2p::collector::Unreadable;
+use attic_store::Backoff;
 use attic_store::bucket::BucketError;
 use attic_store::{LocatorError, StoreError};
 use parking_lot::Mutex;
@@ -136,7 +137,7 @@ impl Backlog {
 
     /// Puts a path back whose attempt failed.
     pub(crate) fn put_back(&self, key: PathKey, failures: u32) {
-        let pause = (RETRY_MIN * (1 << failures.min(8))).min(RETRY_MAX);
+        let pause = RETRY.pause(failures);
         let (due, failures) = (Instant::now() + pause, failures.saturating_add(1));
         let waiting = &mut self.state.lock().waiting;
         waiting.entry(key).or_insert(Waiting { due, failures });
@@ -225,8 +226,10 @@ pub(crate) enum WriteError {
     Unreadable(#[from] Unreadable),
 }
 
-pub(crate) const RETRY_MIN: Duration = Duration::from_secs(1);
-pub(crate) const RETRY_MAX: Duration = Duration::from_secs(60);
+pub(crate) const RETRY: Backoff = Backoff {
+    first: Duration::from_secs(1),
+    max: Duration::from_secs(60),
+};
 /// Maximum queued paths.
 const WAITING_MAX: usize = 200_000;
 /// How long a shutdown or a change of keys waits for the journal.

@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 use attic_store::bucket::check::{Verdict, check};
 use parking_lot::Mutex;
 
+use crate::api::ErrorKind;
 use crate::api::bucket::{BucketCheck, BucketCheckStep};
-use crate::api::failure::{Failure, Kind};
+use crate::api::failure::Failure;
 use crate::bucket::s3;
 use crate::local::Local;
 use crate::sys::log::chain;
@@ -60,11 +61,11 @@ impl BucketChecker {
 
 pub(crate) fn no_bucket() -> Failure {
     let message = "this node has no bucket configured: set s3.bucket";
-    Failure::new(Kind::NoBucket, message)
+    Failure::new(ErrorKind::NoBucket, message)
 }
 
 pub(crate) fn unanswered(error: &(dyn std::error::Error + 'static)) -> Failure {
-    Failure::new(Kind::NobodyReached, chain(error))
+    Failure::new(ErrorKind::NobodyReached, chain(error))
 }
 
 /// Connections a check uses, if the server keeps them separate.

@@ -9,8 +9,9 @@ use attic_store::bucket::BucketError;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
+use crate::api::ErrorKind;
 use crate::api::bucket::{CollectReply, CollectRequest};
-use crate::api::failure::{Failure, Kind};
+use crate::api::failure::Failure;
 use crate::cluster::peers::Peers;
 use crate::cluster::tasks::ClusterTasks;
 use crate::durable::check::{BucketChecker, unanswered};
@@ -123,7 +124,7 @@ impl BucketCollector {
         let answer = timeout(ANSWER_MAX, shared.probe()).await;
         if matches!(answer, Err(_) | Ok(Err(BucketError::Unreachable { .. }))) {
             let message = format!("{} does not answer", shared.name);
-            return Err(Failure::new(Kind::NobodyReached, message));
+            return Err(Failure::new(ErrorKind::NobodyReached, message));
         }
         // Without the server's guarantees, collection could delete live data.
 
@@ -132,14 +133,14 @@ impl BucketCollector {
             if let Some(step) = check.steps.iter().find(|step| !step.holds) {
                 if !check.answered {
                     let message = format!("{} does not always answer: {}", shared.name, step.found);
-                    return Err(Failure::new(Kind::NobodyReached, message));
+                    return Err(Failure::new(ErrorKind::NobodyReached, message));
                 }
                 let message = format!(
                     "the bucket does not keep a guarantee that collection relies on ({}: {}): see \
                  `s3 check`",
                     step.guarantee, step.found
                 );
-                return Err(Failure::new(Kind::Conflict, message));
+                return Err(Failure::new(ErrorKind::Conflict, message));
             }
         }
         let (done, collected) = oneshot::channel();
@@ -159,7 +160,7 @@ impl BucketCollector {
             Ok(Err(error)) => return Err(unanswered(&error)),
             Err(_) => "the node has left the cluster or is stopping".to_owned(),
         };
-        Err(Failure::new(Kind::Conflict, conflict))
+        Err(Failure::new(ErrorKind::Conflict, conflict))
     }
 }
 

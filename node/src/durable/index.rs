@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use attic_store::Backoff;
 use tokio::time::{sleep, timeout};
 
 use crate::bucket::SharedBucket;
@@ -12,13 +13,13 @@ use crate::cluster::peers::Peers;
 use crate::durable::backlog::Backlog;
 
 pub(crate) async fn update_index(shared: Arc<SharedBucket>, peers: Peers, backlog: Arc<Backlog>) {
-    let mut pause = PAUSE_MIN;
+    let mut failures = 0;
     while let Err(error) = shared.index_all().await {
         shared
             .outage
             .record_failure(&shared.name, Access::Read, &error);
-        sleep(pause).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        sleep(BACKOFF.pause(failures)).await;
+        failures += 1;
     }
     shared.outage.record_success(&shared.name, Access::Read);
     let objects = shared.index.len();
@@ -62,8 +63,10 @@ pub(crate) async fn update_index(shared: Arc<SharedBucket>, peers: Peers, backlo
 }
 
 /// Backoff after a failed listing.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(10);
+const BACKOFF: Backoff = Backoff {
+    first: Duration::from_secs(1),
+    max: Duration::from_secs(10),
+};
 /// Poll interval during an outage.
 const LOOK_AFTER_FAILURE: Duration = Duration::from_secs(5);
 /// Poll interval for journals when no announcement arrives.

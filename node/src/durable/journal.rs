@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use crate::bucket::SharedBucket;
 use crate::cluster::configs::CacheConfigs;
 use crate::cluster::files::ClusterFiles;
-use crate::durable::backlog::{Backlog, RETRY_MAX, RETRY_MIN, WriteError};
+use crate::durable::backlog::{Backlog, RETRY, WriteError};
 use crate::sys::log::chain;
 use crate::sys::random::random;
 use crate::sys::task::blocking;
@@ -33,14 +33,14 @@ impl Journal {
         shared: &SharedBucket,
         backlog: &Backlog,
     ) -> Journal {
-        let mut pause = RETRY_MIN;
+        let mut failures = 0;
         loop {
             match Journal::open(configs, shared).await {
                 Ok(journal) => return journal,
                 Err(error) => backlog.record_failure(shared, &error.into()),
             }
-            sleep(pause).await;
-            pause = (pause * 2).min(RETRY_MAX);
+            sleep(RETRY.pause(failures)).await;
+            failures += 1;
         }
     }
 

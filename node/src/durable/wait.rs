@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 use attic_p2p::ids::CacheId;
 use tokio::time::timeout;
 
+use crate::api::ErrorKind;
 use crate::api::bucket::{DurableReply, DurableRequest};
-use crate::api::failure::{Failure, Kind};
+use crate::api::failure::Failure;
 use crate::caches::Cache;
 use crate::cluster::announce::PathAnnouncer;
 use crate::cluster::configs::CacheConfigs;
@@ -29,11 +30,11 @@ pub(crate) async fn wait_until_durable(
     let id = local.settings.shared_as.ok_or_else(|| {
         let why = "the bucket only stores shared caches";
         let message = format!("cache {cache} is not the cluster's: {why}");
-        Failure::new(Kind::Conflict, message)
+        Failure::new(ErrorKind::Conflict, message)
     })?;
     if !configs.blocking(may_have_keeper).await {
         let message = "nothing becomes durable: no node of this cluster has an [s3] table in its configuration";
-        return Err(Failure::new(Kind::Conflict, message));
+        return Err(Failure::new(ErrorKind::Conflict, message));
     }
     let is_private = !local.settings.public;
     if is_private && !is_in_escrow(configs, peers, id).await {
@@ -41,7 +42,7 @@ pub(crate) async fn wait_until_durable(
             "nothing becomes durable: `cluster rebuild` could not open the private cache {cache}, whose keys the \
              node that made it has not sealed to the cluster's key; it does so when it runs this version"
         );
-        return Err(Failure::new(Kind::Conflict, message));
+        return Err(Failure::new(ErrorKind::Conflict, message));
     }
     let deadline = Instant::now() + Duration::from_secs(request.timeout_seconds).min(WAIT_MAX);
     let mut changes = peers.events.subscribe(ClusterEvent::DurableChanged);

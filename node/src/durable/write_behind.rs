@@ -41,7 +41,7 @@ use crate::cluster::files::ClusterFiles;
 use crate::cluster::peers::Peers;
 use crate::cluster::view::PathKey;
 use crate::cluster::writer::LogWriter;
-use crate::durable::backlog::{Backlog, RETRY_MIN, WriteError};
+use crate::durable::backlog::{Backlog, RETRY, WriteError};
 use crate::durable::journal::Journal;
 use crate::durable::missing_nars::{MissingNars, download};
 use crate::durable::packing::{Packing, PendingPath};
@@ -147,7 +147,7 @@ impl WriteBehind {
                         // The upload may have succeeded. If so, indexing it avoids a second one.
                         let _ = shared.index_all().await;
                     }
-                    sleep(RETRY_MIN).await;
+                    sleep(RETRY.first).await;
                 }
             }
         }

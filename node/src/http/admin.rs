@@ -14,7 +14,8 @@ use axum::{Extension, Json, Router};
 use hyper::{Method, StatusCode};
 use serde::Deserialize;
 
-use crate::api::failure::{Failure, Kind};
+use crate::api::ErrorKind;
+use crate::api::failure::Failure;
 use crate::api::report::gc_progress;
 use crate::api::rights::Rights;
 use crate::api::{
@@ -66,7 +67,7 @@ pub(crate) fn routes(server: &Arc<Server>) -> Router<Arc<Server>> {
         .merge(insight::routes())
         .merge(sharing::routes())
         .merge(builds::routes())
-        .fallback(async || Failure::new(Kind::NotFound, "no such route"))
+        .fallback(async || Failure::new(ErrorKind::NotFound, "no such route"))
         .method_not_allowed_fallback(no_such_method)
         .layer(from_fn_with_state(Arc::clone(server), admit))
         // Pushes and token exchange do their own authentication.
@@ -144,13 +145,13 @@ fn check_settings(rights: &Rights, caller: &Caller, patch: &CachePatch) -> Resul
         || (*patch != retention && !rights.configure);
     if is_refused {
         let message = "the token does not allow changing this setting";
-        return Err(Failure::new(Kind::Forbidden, message));
+        return Err(Failure::new(ErrorKind::Forbidden, message));
     }
     Ok(())
 }
 
 async fn no_such_method() -> Failure {
-    Failure::new(Kind::MethodNotAllowed, "no such method on this route")
+    Failure::new(ErrorKind::MethodNotAllowed, "no such method on this route")
 }
 
 #[derive(Deserialize)]
@@ -291,7 +292,7 @@ async fn remove(server: Shared, name: Path<String>, request: Request) -> Reply<R
     let request: RemoveRequest = server.json_within(request, REMOVE_LEN_MAX).await?;
     if request.paths.len() > REMOVE_MAX {
         let message = format!("more than {REMOVE_MAX} paths");
-        return Err(Failure::new(Kind::TooLarge, message));
+        return Err(Failure::new(ErrorKind::TooLarge, message));
     }
     let cache = server.cache(&name)?;
     shared_to_write(&server.services, &cache)?;

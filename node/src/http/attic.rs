@@ -21,7 +21,8 @@ use hyper::header::{HOST, HeaderMap};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::api::failure::{Failure, Kind};
+use crate::api::ErrorKind;
+use crate::api::failure::Failure;
 use crate::api::rights::Rights;
 use crate::api::{CachePatch, CacheView, RetentionPeriod};
 use crate::auth::Caller;
@@ -47,7 +48,7 @@ pub(crate) fn routes() -> Router<Arc<Server>> {
             "/cache-config/{cache}",
             get(show).post(create).patch(configure).delete(destroy),
         )
-        .fallback(async || Failure::new(Kind::NotFound, "no such route"))
+        .fallback(async || Failure::new(ErrorKind::NotFound, "no such route"))
 }
 
 /// A failure using attic's error names.
@@ -62,9 +63,9 @@ impl<E: Into<Failure>> From<E> for Refusal {
 impl IntoResponse for Refusal {
     fn into_response(self) -> Response {
         let name = match self.0.kind() {
-            Kind::BadRequest => "RequestError",
-            Kind::Forbidden => "AccessError",
-            Kind::Internal => "InternalServerError",
+            ErrorKind::BadRequest => "RequestError",
+            ErrorKind::Forbidden => "AccessError",
+            ErrorKind::Internal => "InternalServerError",
             kind => kind.name(),
         };
         self.0.into_json(name)
@@ -90,9 +91,9 @@ type Right = fn(&Rights) -> bool;
 
 fn denial(rights: &Rights) -> Failure {
     if rights.is_any() {
-        Failure::new(Kind::Forbidden, "the token does not allow this")
+        Failure::new(ErrorKind::Forbidden, "the token does not allow this")
     } else {
-        Failure::new(Kind::Unauthorized, "Unauthorized.")
+        Failure::new(ErrorKind::Unauthorized, "Unauthorized.")
     }
 }
 
@@ -213,7 +214,10 @@ fn announced(headers: &HeaderMap) -> Result<(Option<UploadedPath>, u64), Failure
     if let Some(len) = headers.get(PREAMBLE_LEN_HEADER) {
         return match len.to_str().map(str::parse) {
             Ok(Ok(len @ ..=PREAMBLE_LEN_MAX)) => Ok((None, len)),
-            _ => Err(Failure::new(Kind::TooLarge, "Upload info is too large")),
+            _ => Err(Failure::new(
+                ErrorKind::TooLarge,
+                "Upload info is too large",
+            )),
         };
     }
     let neither =
@@ -446,8 +450,8 @@ async fn create(server: Shared, name: Path<String>, request: Request) -> Result<
     let created = try_blocking(move || create_cache(&server.services, &name, &patch, secret)).await;
     match created {
         Ok(_) => Ok(()),
-        Err(failure) if failure.kind() == Kind::Conflict => {
-            Err(Failure::new(Kind::CacheAlreadyExists, failure.message()).into())
+        Err(failure) if failure.kind() == ErrorKind::Conflict => {
+            Err(Failure::new(ErrorKind::CacheAlreadyExists, failure.message()).into())
         }
         Err(failure) => Err(failure.into()),
     }

@@ -7,38 +7,12 @@ use hyper::header::{
 use hyper::{Response, StatusCode};
 
 use crate::api::ErrorBody;
-use crate::api::failure::{Failure, Kind};
+use crate::api::ErrorKind;
+use crate::api::failure::Failure;
 use crate::http::body::Body;
 
-impl Kind {
-    fn status(self) -> StatusCode {
-        match self {
-            Kind::BadRequest | Kind::CacheAlreadyExists | Kind::BadTicket => {
-                StatusCode::BAD_REQUEST
-            }
-            Kind::Unauthorized => StatusCode::UNAUTHORIZED,
-            Kind::WrongToken | Kind::Forbidden => StatusCode::FORBIDDEN,
-            Kind::NoSuchCache | Kind::NotFound => StatusCode::NOT_FOUND,
-            Kind::MethodNotAllowed => StatusCode::METHOD_NOT_ALLOWED,
-            Kind::Timeout => StatusCode::REQUEST_TIMEOUT,
-            Kind::Conflict | Kind::InCluster | Kind::HoldsClusterKey => StatusCode::CONFLICT,
-            Kind::LengthRequired => StatusCode::LENGTH_REQUIRED,
-            Kind::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
-            Kind::Unsupported => StatusCode::UNSUPPORTED_MEDIA_TYPE,
-            Kind::Misdirected => StatusCode::MISDIRECTED_REQUEST,
-            Kind::Internal => StatusCode::INTERNAL_SERVER_ERROR,
-            Kind::Busy => StatusCode::SERVICE_UNAVAILABLE,
-            Kind::DiskFull | Kind::CapReached | Kind::QuotaReached => {
-                StatusCode::INSUFFICIENT_STORAGE
-            }
-            Kind::NoCluster | Kind::NoBucket | Kind::NoSuchPeer | Kind::NoSuchTicket => {
-                StatusCode::NOT_FOUND
-            }
-            Kind::NotIssuer | Kind::NotAdmitted | Kind::Revoked => StatusCode::FORBIDDEN,
-            Kind::TicketExpired | Kind::TicketUsedUp => StatusCode::GONE,
-            Kind::NobodyReached => StatusCode::GATEWAY_TIMEOUT,
-        }
-    }
+fn status_of(kind: ErrorKind) -> StatusCode {
+    StatusCode::from_u16(kind.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
 }
 
 impl Failure {
@@ -48,7 +22,7 @@ impl Failure {
         let mut response = Response::new(Body::full(format!("{}\n", self.message())));
         let text = HeaderValue::from_static("text/plain; charset=utf-8");
         response.headers_mut().insert(CONTENT_TYPE, text);
-        if self.kind() == Kind::MethodNotAllowed {
+        if self.kind() == ErrorKind::MethodNotAllowed {
             let allowed = HeaderValue::from_static("GET, HEAD, PUT");
             response.headers_mut().insert(ALLOW, allowed);
         }
@@ -60,7 +34,7 @@ impl Failure {
     pub(crate) fn into_json(self, name: &str) -> Response<axum::body::Body> {
         self.log();
         let body = ErrorBody {
-            code: self.kind().status().as_u16(),
+            code: status_of(self.kind()).as_u16(),
             error: name.to_owned(),
             message: self.message().to_owned(),
         };
@@ -70,12 +44,14 @@ impl Failure {
     }
 
     fn add_headers<B>(&self, response: &mut Response<B>) {
-        *response.status_mut() = self.kind().status();
+        *response.status_mut() = status_of(self.kind());
         let (name, value) = match self.kind() {
             // The rest of the connection is not worth reading.
-            Kind::Timeout | Kind::LengthRequired | Kind::Misdirected => (CONNECTION, "close"),
-            Kind::Busy => (RETRY_AFTER, "1"),
-            Kind::Unauthorized => (WWW_AUTHENTICATE, "Basic realm=\"attic-node\""),
+            ErrorKind::Timeout | ErrorKind::LengthRequired | ErrorKind::Misdirected => {
+                (CONNECTION, "close")
+            }
+            ErrorKind::Busy => (RETRY_AFTER, "1"),
+            ErrorKind::Unauthorized => (WWW_AUTHENTICATE, "Basic realm=\"attic-node\""),
             _ => return,
         };
         let value = HeaderValue::from_static(value);
@@ -93,7 +69,7 @@ impl IntoResponse for Failure {
 /// The single response for missing and forbidden objects. Not cacheable: the object may be pushed
 /// at any moment.
 pub(crate) fn not_found() -> Response<Body> {
-    let mut response = Failure::new(Kind::NotFound, "not found").into_text();
+    let mut response = Failure::new(ErrorKind::NotFound, "not found").into_text();
     let unkept = HeaderValue::from_static("no-store");
     response.headers_mut().insert(CACHE_CONTROL, unkept);
     response
@@ -155,7 +131,7 @@ mod tests {
 
     #[test]
     fn a_401_has_a_www_authenticate_header() {
-        let response = Failure::new(Kind::Unauthorized, "x").into_text();
+        let response = Failure::new(ErrorKind::Unauthorized, "x").into_text();
         assert_eq!(
             response.headers()[WWW_AUTHENTICATE],
             "Basic realm=\"attic-node\""

@@ -14,7 +14,8 @@ use hyper::http::request::Parts;
 use tokio::sync::mpsc::Sender;
 use tokio::time::timeout;
 
-use crate::api::failure::{Failure, Kind};
+use crate::api::ErrorKind;
+use crate::api::failure::Failure;
 use crate::http::state::Server;
 use crate::sys::decode::{Encoding, SmallError, decode_small};
 use crate::sys::pipe::{BodyReader, Piece};
@@ -39,7 +40,7 @@ impl Server {
     ) -> Result<LimitedBody, Failure> {
         if !has_body(&head.headers) {
             return Err(Failure::new(
-                Kind::LengthRequired,
+                ErrorKind::LengthRequired,
                 "the request body has no length",
             ));
         }
@@ -117,7 +118,7 @@ impl LimitedBody {
 
     /// The next bytes, never empty; `None` at the end. Trailers are ignored.
     async fn next_piece(&mut self) -> Result<Option<Bytes>, Failure> {
-        let stalled = |_| Failure::new(Kind::Timeout, "the request body stalled");
+        let stalled = |_| Failure::new(ErrorKind::Timeout, "the request body stalled");
         loop {
             let frame = timeout(self.idle, self.body.frame()).await;
             let Some(frame) = frame.map_err(stalled)? else {
@@ -133,7 +134,7 @@ impl LimitedBody {
 
 fn too_large(len_max: u64) -> Failure {
     let message = format!("the request body is longer than {len_max} bytes");
-    Failure::new(Kind::TooLarge, message)
+    Failure::new(ErrorKind::TooLarge, message)
 }
 
 fn incomplete() -> Failure {
@@ -155,6 +156,6 @@ pub(crate) fn content_encoding(headers: &HeaderMap) -> Result<Encoding, Failure>
     let name = value.to_str().unwrap_or("?");
     Encoding::of_content(name).ok_or_else(|| {
         let message = format!("content encoding {name:.32} is not supported");
-        Failure::new(Kind::Unsupported, message)
+        Failure::new(ErrorKind::Unsupported, message)
     })
 }

@@ -22,7 +22,8 @@ use hyper::header::{
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
 
-use crate::api::failure::{Failure, Kind};
+use crate::api::ErrorKind;
+use crate::api::failure::Failure;
 use crate::caches::Cache;
 use crate::caches::nar_file::{NarFile, NarSuffix};
 use crate::download::spec::{DownloadSpec, NarEncoding};
@@ -192,7 +193,9 @@ impl NarRequest<'_> {
             ResolvedNar::Remote((response, len), Some(reader)) => {
                 Some(response.map(|_| Body::nar(self.server, NarBody::Download(reader), len)))
             }
-            ResolvedNar::Busy => Some(Failure::new(Kind::Busy, "too many downloads").into_text()),
+            ResolvedNar::Busy => {
+                Some(Failure::new(ErrorKind::Busy, "too many downloads").into_text())
+            }
             ResolvedNar::Stored(_handle) => {
                 let (store, file) = (self.server.local.store.clone(), self.file);
                 let entry = blocking(move || find(&store, &query.cache, &file, true)).await;

@@ -17,7 +17,8 @@ use hyper::StatusCode;
 use hyper::http::request::Parts;
 use serde::Deserialize;
 
-use crate::api::failure::{Failure, Kind};
+use crate::api::ErrorKind;
+use crate::api::failure::Failure;
 use crate::api::wire::{CHUNK_PROOF_LEN, IDS_MAX, bitmap, parse_commit, parse_ids, parse_proofs};
 use crate::api::{
     COMMIT_PATHS_MAX, ChunksReply, CommitReply, PLAN_PATHS_MAX, PushPlan, PushSession,
@@ -92,14 +93,14 @@ fn check(server: &Server, caller: &Caller, name: &CacheName) -> Result<(), Failu
         Caller::Token(token) if server.services.seems_revoked(token) => "the token was revoked",
         _ => "the token does not allow pushing to this cache",
     };
-    Err(Failure::new(Kind::Forbidden, message))
+    Err(Failure::new(ErrorKind::Forbidden, message))
 }
 
 async fn plan(server: Shared, caller: Extension<Caller>, request: Request) -> Reply<PushSession> {
     let plan: PushPlan = server.json_within(request, body_max(&server)).await?;
     if plan.paths.len() > PLAN_PATHS_MAX {
         let message = format!("a plan of more than {PLAN_PATHS_MAX} paths");
-        return Err(Failure::new(Kind::TooLarge, message));
+        return Err(Failure::new(ErrorKind::TooLarge, message));
     }
     check(&server, &caller, &plan.cache)?;
     let cache = find_cache(&server.services, &plan.cache)?;
@@ -207,7 +208,7 @@ async fn commit(server: Shared, pushing: Pushing, request: Request) -> Reply<Com
     drop(body);
     if commit.paths.len() > COMMIT_PATHS_MAX {
         let message = format!("a commit of more than {COMMIT_PATHS_MAX} paths");
-        return Err(Failure::new(Kind::TooLarge, message));
+        return Err(Failure::new(ErrorKind::TooLarge, message));
     }
     let committer = Committer {
         services: Arc::clone(&server.services),

@@ -9,11 +9,12 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::api::failure::{Failure, Kind};
+use crate::api::ErrorKind;
+use crate::api::failure::Failure;
 use crate::sys::recent::{Bounds, Recent};
 
 /// Recent refusals and their messages, by target.
-pub(crate) struct RecentRefusals(Mutex<Recent<String, (Kind, String)>>);
+pub(crate) struct RecentRefusals(Mutex<Recent<String, (ErrorKind, String)>>);
 
 impl RecentRefusals {
     pub(crate) fn new() -> RecentRefusals {

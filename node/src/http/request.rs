@@ -10,7 +10,8 @@ use hyper::StatusCode;
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use serde::de::DeserializeOwned;
 
-use crate::api::failure::{Failure, Kind};
+use crate::api::ErrorKind;
+use crate::api::failure::Failure;
 use crate::api::rights::Rights;
 use crate::auth::Caller;
 use crate::caches::Cache;
@@ -60,7 +61,7 @@ impl Server {
 
 pub(crate) fn parse_name(name: &str) -> Result<CacheName, Failure> {
     name.parse()
-        .map_err(|error| Failure::new(Kind::NoSuchCache, error))
+        .map_err(|error| Failure::new(ErrorKind::NoSuchCache, error))
 }
 
 /// Authenticates a request.

@@ -9,7 +9,8 @@ use axum::extract::{RawQuery, Request};
 use axum::routing::get;
 use axum::{Extension, Json, Router};
 
-use crate::api::failure::{Failure, Kind};
+use crate::api::ErrorKind;
+use crate::api::failure::Failure;
 use crate::api::sharing::{MissingReference, ShareChange, SharingStatus};
 use crate::auth::Caller;
 use crate::cluster::events::ClusterEvent;
@@ -78,5 +79,5 @@ async fn missing(server: Shared) -> Reply<Vec<MissingReference>> {
 }
 
 fn conflict(error: impl Display) -> Failure {
-    Failure::new(Kind::Conflict, error)
+    Failure::new(ErrorKind::Conflict, error)
 }

@@ -7,7 +7,8 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use hyper::StatusCode;
 
-use crate::api::failure::{Failure, Kind};
+use crate::api::ErrorKind;
+use crate::api::failure::Failure;
 use crate::api::token::{
     CacheRights, TokenCreate, TokenCreated, TokenExchange, TokenId, TokenInspect, TokenReport,
     TokenRevoke, TokenView,
@@ -83,7 +84,7 @@ async fn exchange(server: Shared, request: Request) -> Reply<TokenCreated> {
     let refused = |cause: &str| {
         tracing::info!(cause, "a token of an identity provider was refused");
         Failure::new(
-            Kind::Unauthorized,
+            ErrorKind::Unauthorized,
             "the token grants no rights on this node",
         )
     };

@@ -16,7 +16,8 @@ use hyper::{Response, StatusCode};
 use serde::de::IgnoredAny;
 use tokio::sync::SemaphorePermit;
 
-use crate::api::failure::{Failure, Kind};
+use crate::api::ErrorKind;
+use crate::api::failure::Failure;
 use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::caches::nar_file::{NarFile, unknown_ending};
@@ -61,7 +62,7 @@ pub(crate) async fn put(
         Object::NarOf(_) => return Err(misnamed(name)),
         Object::CacheInfo => {
             let message = "nix-cache-info is made by the node; use `cache configure`";
-            return Err(Failure::new(Kind::MethodNotAllowed, message));
+            return Err(Failure::new(ErrorKind::MethodNotAllowed, message));
         }
     };
     let mut body = server.body(head, axum::body::Body::new(body), len_max)?;
@@ -78,7 +79,7 @@ pub(crate) async fn put(
         }
         // The retry of a refused upload may send nothing, or only the body's tail.
         (Err(failure), Some(refused))
-            if matches!(failure.kind(), Kind::Timeout | Kind::BadRequest) =>
+            if matches!(failure.kind(), ErrorKind::Timeout | ErrorKind::BadRequest) =>
         {
             Err(refused)
         }
@@ -125,7 +126,7 @@ async fn take(
 }
 
 fn no_such_object() -> Failure {
-    Failure::new(Kind::NotFound, "a cache has no object of this name")
+    Failure::new(ErrorKind::NotFound, "a cache has no object of this name")
 }
 
 /// Explains an invalid object name to an uploader. Readers just get a 404.
@@ -135,7 +136,7 @@ fn misnamed(target: &str) -> Failure {
     if let Some(file) = name.strip_prefix("nar/") {
         return match unknown_ending(file) {
             Some(ending) => Failure::new(
-                Kind::Unsupported,
+                ErrorKind::Unsupported,
                 format_args!("compression {ending} is not supported; {COMPRESSIONS} are"),
             ),
             None => Failure::bad_request(
@@ -208,7 +209,7 @@ async fn put_nar(
 ) -> Result<(), Failure> {
     if content_encoding(&head.headers)? != Encoding::Identity {
         let message = "a NAR is compressed by its file name, not by Content-Encoding";
-        return Err(Failure::new(Kind::Unsupported, message));
+        return Err(Failure::new(ErrorKind::Unsupported, message));
     }
     if let Some(len) = announced_len(&head.headers) {
         let fits = server.services.blocking(move |services| {

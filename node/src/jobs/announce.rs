@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
+use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::cluster::announce::PathAnnouncer;
@@ -14,8 +15,15 @@ use crate::cluster::share_error::log_failure;
 use crate::cluster::writer::Writes;
 
 /// Announces what the outbox holds. Begins when the log is writable.
-pub(crate) async fn announce_backlog(announcer: Arc<PathAnnouncer>, configs: Arc<CacheConfigs>) {
-    announcer.retry_due.notified().await;
+pub(crate) async fn announce_backlog(
+    announcer: Arc<PathAnnouncer>,
+    configs: Arc<CacheConfigs>,
+    has_begun: Arc<OnceCell<()>>,
+) {
+    // The signal comes once, and this may be the start after a panic.
+    has_begun
+        .get_or_init(|| announcer.retry_due.notified())
+        .await;
     let mut retry_at = Instant::now();
     loop {
         let is_asked = announcer.retry_due.notified().now_or_never().is_some();

@@ -135,8 +135,11 @@ impl Collector {
 }
 
 impl Worker for Collector {
-    const NAME: &'static str = "collector";
     type Error = ExpireError;
+
+    fn name(&self) -> &'static str {
+        "collector"
+    }
 
     async fn step(&mut self) -> Result<Duration, ExpireError> {
         let excess = || bytes_above(&self.jobs.local.store, HIGH_WATER_PERCENT);
@@ -166,8 +169,11 @@ pub(super) struct Toucher {
 }
 
 impl Worker for Toucher {
-    const NAME: &'static str = "toucher";
     type Error = ExpireError;
+
+    fn name(&self) -> &'static str {
+        "toucher"
+    }
 
     async fn step(&mut self) -> Result<Duration, ExpireError> {
         let Some(cluster) = self.jobs.cluster.get() else {
@@ -186,8 +192,11 @@ impl Worker for Toucher {
 pub(super) struct Maintainer(pub(super) Arc<Local>);
 
 impl Worker for Maintainer {
-    const NAME: &'static str = "maintainer";
     type Error = StoreError;
+
+    fn name(&self) -> &'static str {
+        "maintainer"
+    }
 
     async fn step(&mut self) -> Result<Duration, StoreError> {
         let local = Arc::clone(&self.0);

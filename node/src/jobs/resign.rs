@@ -60,8 +60,11 @@ impl Scan {
 }
 
 impl Worker for Resigner {
-    const NAME: &'static str = "resigner";
     type Error = ShareError;
+
+    fn name(&self) -> &'static str {
+        "resigner"
+    }
 
     /// Scans one page of each cache.
     async fn step(&mut self) -> Result<Duration, ShareError> {

@@ -30,8 +30,11 @@ use crate::sys::worker::Worker;
 pub(super) struct KeyRetirer(pub(super) Arc<Jobs>);
 
 impl Worker for KeyRetirer {
-    const NAME: &'static str = "key retirer";
     type Error = ShareError;
+
+    fn name(&self) -> &'static str {
+        "key retirer"
+    }
 
     async fn step(&mut self) -> Result<Duration, ShareError> {
         let (jobs, now) = (&self.0, unix_now());

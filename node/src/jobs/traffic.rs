@@ -12,8 +12,11 @@ use crate::sys::worker::Worker;
 pub(super) struct TrafficSaver(pub(super) Arc<Local>);
 
 impl Worker for TrafficSaver {
-    const NAME: &'static str = "traffic saver";
     type Error = Infallible;
+
+    fn name(&self) -> &'static str {
+        "traffic saver"
+    }
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
         save_traffic(Arc::clone(&self.0)).await;

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::api::failure::{Failure, Kind};
+use crate::api::ErrorKind;
+use crate::api::failure::Failure;
 use crate::api::sharing::{ShareChange, ShareState};
 use crate::config::NixStoreConfig;
 use crate::sys::clock::unix_now;
@@ -75,13 +76,13 @@ impl Switch {
             ShareChange::Share(share) if self.configured == Some(!share) => {
                 let setting = format!("nix-store.share = {}", !share);
                 let message = format!("the configuration sets {setting}: change it there");
-                return Err(Failure::new(Kind::Conflict, message));
+                return Err(Failure::new(ErrorKind::Conflict, message));
             }
             ShareChange::Share(share) => next.share = Some(share),
             ShareChange::Builds(false) if self.always_builds => {
                 let message =
                     "the configuration sets nix-store.share-local-builds = true: change it there";
-                return Err(Failure::new(Kind::Conflict, message));
+                return Err(Failure::new(ErrorKind::Conflict, message));
             }
             ShareChange::Builds(builds) => next.builds = Some(builds),
             ShareChange::Pause { seconds } => {

@@ -50,8 +50,11 @@ impl StoreWatcher {
 }
 
 impl Worker for StoreWatcher {
-    const NAME: &'static str = "Nix store watcher";
     type Error = Infallible;
+
+    fn name(&self) -> &'static str {
+        "Nix store watcher"
+    }
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
         let (local, is_idle) = (Arc::clone(&self.local), !self.local.nix_store.is_wanted());

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_store::CacheName;
 
-use crate::api::failure::{Failure, Kind};
+use crate::api::ErrorKind;
+use crate::api::failure::Failure;
 use crate::api::rights::Rights;
 use crate::auth::Caller;
 use crate::auth::token::{Issuer, Token, TokenError};
@@ -102,14 +103,14 @@ impl Services {
     pub(crate) fn admitted(&self, caller: &Caller) -> Result<(), Failure> {
         let (kind, message) = match caller {
             Caller::Admin => return Ok(()),
-            Caller::Anonymous => (Kind::Unauthorized, "this needs a token that allows it"),
+            Caller::Anonymous => (ErrorKind::Unauthorized, "this needs a token that allows it"),
             Caller::Token(token) if self.seems_revoked(token) => {
-                (Kind::Forbidden, "the token was revoked")
+                (ErrorKind::Forbidden, "the token was revoked")
             }
-            Caller::Token(_) => (Kind::Forbidden, "the token does not allow this"),
+            Caller::Token(_) => (ErrorKind::Forbidden, "the token does not allow this"),
             Caller::Invalid(error) => {
                 let why = format!("this is not the admin token or any other valid token: {error}");
-                return Err(Failure::new(Kind::WrongToken, why));
+                return Err(Failure::new(ErrorKind::WrongToken, why));
             }
         };
         Err(Failure::new(kind, message))

@@ -14,8 +14,9 @@ use attic_p2p::membership::ticket::{Ticket, TicketKind};
 use attic_p2p::record::Record;
 use tokio::time::{Instant, timeout};
 
+use crate::api::ErrorKind;
 use crate::api::admins::{RightsChange, RightsReply};
-use crate::api::failure::{Failure, Kind};
+use crate::api::failure::Failure;
 use crate::cluster::events::ClusterEvent;
 use crate::cluster::members::now;
 use crate::cluster::query::SecretText;
@@ -33,7 +34,7 @@ pub(crate) async fn set_rights(
     let member = find_changeable(cluster, node)?;
     if cluster.view.admins().contains(&member.node) {
         let message = "an administrator has all rights: run `attic-node admin remove` first";
-        return Err(Failure::new(Kind::Conflict, message));
+        return Err(Failure::new(ErrorKind::Conflict, message));
     }
     let read = change
         .read
@@ -67,7 +68,7 @@ pub(crate) async fn add(cluster: &Arc<Cluster>, node: &str) -> Result<RightsRepl
     if is_of_older_version(cluster, node) {
         let message =
             "that node runs an older version, which knows no administrators: upgrade it first";
-        return Err(Failure::new(Kind::Conflict, message));
+        return Err(Failure::new(ErrorKind::Conflict, message));
     }
     if !cluster.view.admins().contains(&node) {
         announce(cluster, node, all(), MemberRights::as_admin).await?;
@@ -85,7 +86,7 @@ pub(crate) async fn remove(cluster: &Arc<Cluster>, node: &str) -> Result<RightsR
     let admins = cluster.view.admins();
     if !admins.contains(&node) {
         return Err(Failure::new(
-            Kind::Conflict,
+            ErrorKind::Conflict,
             "that node is no administrator",
         ));
     }
@@ -94,7 +95,7 @@ pub(crate) async fn remove(cluster: &Arc<Cluster>, node: &str) -> Result<RightsR
         .all(|it| *it == node || cluster.view.has_pending_rights(*it))
     {
         let message = "that is the last administrator: make another one with `attic-node admin add NODE` first";
-        return Err(Failure::new(Kind::Conflict, message));
+        return Err(Failure::new(ErrorKind::Conflict, message));
     }
     announce(cluster, node, all(), |it| it).await?;
     let pending = node != cluster.peers.me && !cluster.peers.is_connected(&node);
@@ -294,7 +295,12 @@ fn find_changeable(cluster: &Cluster, node: &str) -> Result<Certificate, Failure
         .members()
         .into_iter()
         .find(|it| Some(it.node) == node);
-    found.ok_or_else(|| Failure::new(Kind::NoSuchPeer, "no member of the cluster has this id"))
+    found.ok_or_else(|| {
+        Failure::new(
+            ErrorKind::NoSuchPeer,
+            "no member of the cluster has this id",
+        )
+    })
 }
 
 fn is_of_older_version(cluster: &Cluster, node: NodeId) -> bool {

@@ -9,9 +9,10 @@ use attic_p2p::membership::invite::Terms;
 use attic_p2p::membership::rights::MemberRights;
 use attic_p2p::membership::ticket::Ticket;
 
+use crate::api::ErrorKind;
 use crate::api::JoinReply;
 use crate::api::admins::{BackupText, RestoreReply};
-use crate::api::failure::{Failure, Kind};
+use crate::api::failure::Failure;
 use crate::cluster::addresses::addresses_of_all;
 use crate::cluster::members::{now, open_ticket};
 use crate::cluster::writer::Writes;
@@ -69,7 +70,7 @@ pub(crate) async fn restore(services: &Arc<Services>, text: &str) -> Result<Rest
     let cluster = services.require_cluster()?;
     if is_shut_out(&cluster) {
         let message = "the cluster no longer accepts this node: run `attic-node leave`, and restore again under the new id that it then gets";
-        return Err(Failure::new(Kind::Conflict, message));
+        return Err(Failure::new(ErrorKind::Conflict, message));
     }
     cluster
         .owners
@@ -110,7 +111,7 @@ async fn join(services: &Arc<Services>, backup: &Backup) -> Result<JoinReply, Fa
             };
             let ticket = open_ticket(&backup.key, genesis.clone(), terms, addresses.to_vec());
             match join_with(services, ticket.map_err(Failure::internal)?, false).await {
-                Err(failure) if failure.kind == Kind::NobodyReached => {
+                Err(failure) if failure.kind == ErrorKind::NobodyReached => {
                     failures.push(failure.message)
                 }
                 joined => return joined,
@@ -123,7 +124,10 @@ async fn join(services: &Arc<Services>, backup: &Backup) -> Result<JoinReply, Fa
         failures.join("; ")
     };
     let remedy = "restore it on a machine that is still a member, or add --from-s3 if all are lost";
-    Err(Failure::new(Kind::Conflict, format!("{cause}: {remedy}")))
+    Err(Failure::new(
+        ErrorKind::Conflict,
+        format!("{cause}: {remedy}"),
+    ))
 }
 
 fn admin_with_backup(rights: MemberRights) -> MemberRights {

@@ -5,7 +5,8 @@ use std::collections::HashSet;
 
 use attic_store::{PathInfo, StoreError, StorePathHash};
 
-use crate::api::failure::{Failure, Kind};
+use crate::api::ErrorKind;
+use crate::api::failure::Failure;
 use crate::api::insight::{Matches, PathReport, RecentPush, SizedPath};
 use crate::auth::Caller;
 use crate::caches::Cache;
@@ -85,7 +86,8 @@ pub(crate) fn report(
     hash: StorePathHash,
 ) -> Result<PathReport, Failure> {
     let root = services.info(cache, &hash)?;
-    let root = root.ok_or_else(|| Failure::new(Kind::NotFound, "the cache has no such path"))?;
+    let root =
+        root.ok_or_else(|| Failure::new(ErrorKind::NotFound, "the cache has no such path"))?;
     let (mut closure, mut seen, mut todo) = (Vec::new(), HashSet::from([hash]), vec![hash]);
     while let Some(next) = todo.pop() {
         if let Some(info) = services.info(cache, &next)? {

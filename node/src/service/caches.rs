@@ -7,7 +7,8 @@ use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::CacheConfig;
 use attic_store::{CacheName, PublicKey, SecretKey};
 
-use crate::api::failure::{Failure, Kind};
+use crate::api::ErrorKind;
+use crate::api::failure::Failure;
 use crate::api::{CachePatch, CacheView, KeyRetire};
 use crate::caches::{Cache, CacheError, fresh_key, patched};
 use crate::jobs::retire::{IfUnreachable, retire};
@@ -111,7 +112,7 @@ fn cluster_to_share(services: &Services, name: &CacheName) -> Result<Arc<Cluster
     if cluster.members.may_write(name) {
         Ok(cluster)
     } else {
-        Err(Failure::new(Kind::Forbidden, no_right_to(name)))
+        Err(Failure::new(ErrorKind::Forbidden, no_right_to(name)))
     }
 }
 
@@ -137,7 +138,7 @@ fn check_shared(cache: &Cache, patch: &CachePatch) -> Result<(), Failure> {
         }
         (_, _, _) => return Ok(()),
     };
-    Err(Failure::new(Kind::Conflict, message))
+    Err(Failure::new(ErrorKind::Conflict, message))
 }
 
 /// Destroys a cache, cluster-wide if it is shared. Blocks on the disk.
@@ -257,7 +258,7 @@ pub(crate) async fn retire_key(
     };
     match retire(&services.jobs, &cache, keys, unreachable).await? {
         paths @ 1.. if !force => Err(Failure::new(
-            Kind::Conflict,
+            ErrorKind::Conflict,
             format!(
                 "members of an older version would lose paths that only this key has signed ({paths}): start \
                  the members that have them, upgrade the older ones, or go on with --force"
@@ -309,11 +310,11 @@ pub(crate) fn shared_to_write(
         let message = format!(
             "this node joined its cluster just now and cannot change {name} yet: try again"
         );
-        return Err(Failure::new(Kind::Busy, message));
+        return Err(Failure::new(ErrorKind::Busy, message));
     }
     let message = format!(
         "this node may not write {name} in its cluster: an administrator allows that with `attic-node member set {} --write {name}`",
         cluster.peers.me
     );
-    Err(Failure::new(Kind::Forbidden, message))
+    Err(Failure::new(ErrorKind::Forbidden, message))
 }

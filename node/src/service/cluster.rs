@@ -193,43 +193,87 @@ impl Cluster {
             applier,
             ..
         } = &self.owners;
-        let peers = || self.peers.clone();
         let tasks = &self.tasks;
-        tasks.spawn(persist(
+        let state = (
             member_records.clone(),
             applier.clone(),
             self.addresses.clone(),
-        ));
-        tasks.spawn(announce_backlog(announcer.clone(), configs.clone()));
-        tasks.spawn(prune_when_due(
+        );
+        tasks.spawn_loop(
+            "saver of addresses",
+            state,
+            |(records, applier, addresses)| persist(records, applier, addresses),
+        );
+        let state = (announcer.clone(), configs.clone(), Arc::default());
+        tasks.spawn_loop("announcer", state, |(announcer, configs, has_begun)| {
+            announce_backlog(announcer, configs, has_begun)
+        });
+        let state = (
             applier.clone(),
             announcer.clone(),
             self.peers.events.clone(),
-        ));
-        tasks.spawn(save_names(
+        );
+        tasks.spawn_loop("pruner", state, |(applier, announcer, events)| {
+            prune_when_due(applier, announcer, events)
+        });
+        let state = (
             member_records.clone(),
-            peers(),
+            self.peers.clone(),
             self.names.clone(),
-        ));
-        tasks.spawn(renew(member_records.clone(), peers()));
-        tasks.spawn(follow_rights(member_records.clone(), peers()));
-        tasks.spawn(self.replicator().run());
-        tasks.spawn(hand_over_when_full(self.promiser.clone()));
-        tasks.spawn(review_when_due(promises.clone(), announcer.clone()));
-        tasks.spawn(self.providers.nix_store.clone().announce());
-        tasks.spawn(self.sources.nix_stores.clone().watch_members());
-        tasks.spawn(self.builds.exchange.clone().run());
-        tasks.spawn(self.builds.own.clone().watch());
+        );
+        tasks.spawn_loop("saver of names", state, |(records, peers, names)| {
+            save_names(records, peers, names)
+        });
+        let state = (member_records.clone(), self.peers.clone());
+        tasks.spawn_loop("certificate renewer", state.clone(), |(records, peers)| {
+            renew(records, peers)
+        });
+        tasks.spawn_loop("follower of rights", state, |(records, peers)| {
+            follow_rights(records, peers)
+        });
+        tasks.spawn_loop("replicator", self.promiser.clone(), |promiser| {
+            Replicator::new(promiser).run()
+        });
+        tasks.spawn_loop("handover", self.promiser.clone(), hand_over_when_full);
+        let state = (promises.clone(), announcer.clone());
+        tasks.spawn_loop("reviewer of promises", state, |(promises, announcer)| {
+            review_when_due(promises, announcer)
+        });
+        tasks.spawn_loop(
+            "announcer of the Nix store",
+            self.providers.nix_store.clone(),
+            NixStoreProvider::announce,
+        );
+        tasks.spawn_loop(
+            "watcher of Nix stores",
+            self.sources.nix_stores.clone(),
+            NixStores::watch_members,
+        );
+        tasks.spawn_loop(
+            "exchange of builds",
+            self.builds.exchange.clone(),
+            |exchange| exchange.run(),
+        );
+        tasks.spawn_loop("watcher of builds", self.builds.own.clone(), |own| {
+            own.watch()
+        });
         if let Some(collector) = &self.collector {
             let writer = &collector.writer;
-            tasks.spawn(update_index(
+            let state = (
                 writer.bucket.clone(),
-                peers(),
+                self.peers.clone(),
                 writer.backlog.clone(),
-            ));
-            tasks.spawn(writer.clone().run());
-            tasks.spawn(scrub(collector.clone()));
-            tasks.spawn(collector.clone().run_periodically());
+            );
+            tasks.spawn_loop("bucket indexer", state, |(bucket, peers, backlog)| {
+                update_index(bucket, peers, backlog)
+            });
+            tasks.spawn_loop("bucket writer", writer.clone(), WriteBehind::run);
+            tasks.spawn_loop("bucket scrubber", collector.clone(), scrub);
+            tasks.spawn_loop(
+                "bucket collector",
+                collector.clone(),
+                BucketCollector::run_periodically,
+            );
         }
     }
 
@@ -258,10 +302,6 @@ impl Cluster {
         self.collector.as_ref().filter(|_| self.peers.am_keeper())
     }
 
-    fn replicator(&self) -> Replicator {
-        Replicator::new(Arc::clone(&self.promiser))
-    }
-
     pub(super) fn for_jobs(&self) -> JobsCluster {
         JobsCluster {
             owners: self.owners.clone(),
@@ -283,11 +323,13 @@ impl Cluster {
 
     /// Before a stop: hands new paths over to the peers and to the bucket's journal.
     pub(crate) async fn hand_over_pushes(&self) {
-        self.replicator().hand_over_pushes().await;
+        Replicator::new(Arc::clone(&self.promiser))
+            .hand_over_pushes()
+            .await;
         if let Some(keeper) = self.keeper() {
             keeper.writer.backlog.finish().await;
         }
-        self.replicator()
+        Replicator::new(Arc::clone(&self.promiser))
             .warn_of_sole_pushes(&self.owners.announcer)
             .await;
     }

@@ -24,8 +24,11 @@ use crate::sys::worker::Worker;
 pub(crate) struct Declared(pub(crate) Arc<Services>);
 
 impl Worker for Declared {
-    const NAME: &'static str = "configuration";
     type Error = Infallible;
+
+    fn name(&self) -> &'static str {
+        "configuration"
+    }
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
         Ok(if self.apply().await {

@@ -3,7 +3,8 @@
 use attic_p2p::membership::ticket::TicketError;
 use attic_store::StoreError;
 
-use crate::api::failure::{Failure, Kind};
+use crate::api::ErrorKind;
+use crate::api::failure::Failure;
 use crate::auth::token_store::TokenStoreError;
 use crate::caches::CacheError;
 use crate::caches::publish_error::PublishError;
@@ -18,9 +19,9 @@ use crate::sys::task::blocking;
 impl From<CacheError> for Failure {
     fn from(error: CacheError) -> Failure {
         match error {
-            CacheError::Absent(_) => Failure::new(Kind::NoSuchCache, error),
+            CacheError::Absent(_) => Failure::new(ErrorKind::NoSuchCache, error),
             CacheError::Exists(_) | CacheError::NotEmpty(_) | CacheError::EndedKey { .. } => {
-                Failure::new(Kind::Conflict, error)
+                Failure::new(ErrorKind::Conflict, error)
             }
             CacheError::Key(_)
             | CacheError::TooManyKeys(_)
@@ -38,10 +39,12 @@ impl From<CacheError> for Failure {
 impl From<ShareError> for Failure {
     fn from(error: ShareError) -> Failure {
         match error {
-            ShareError::NotOwner | ShareError::Orphaned => Failure::new(Kind::Forbidden, error),
-            ShareError::OldOwner => Failure::new(Kind::Conflict, error),
+            ShareError::NotOwner | ShareError::Orphaned => {
+                Failure::new(ErrorKind::Forbidden, error)
+            }
+            ShareError::OldOwner => Failure::new(ErrorKind::Conflict, error),
             ShareError::OutOfTouch | ShareError::NotInLog | ShareError::NoKey => {
-                Failure::new(Kind::Busy, error)
+                Failure::new(ErrorKind::Busy, error)
             }
             ShareError::Unlogged(error) => error.into(),
             ShareError::Cache(error) => error.into(),
@@ -57,9 +60,9 @@ impl From<ShareError> for Failure {
 impl From<Unlogged> for Failure {
     fn from(error: Unlogged) -> Failure {
         match error {
-            Unlogged::Stopped => Failure::new(Kind::Busy, error),
+            Unlogged::Stopped => Failure::new(ErrorKind::Busy, error),
             // Clients repeat a request to a busy node, and each attempt would wait for the log again.
-            Unlogged::Refused | Unlogged::NotYet => Failure::new(Kind::Conflict, error),
+            Unlogged::Refused | Unlogged::NotYet => Failure::new(ErrorKind::Conflict, error),
         }
     }
 }
@@ -67,7 +70,7 @@ impl From<Unlogged> for Failure {
 impl From<IssueError> for Failure {
     fn from(error: IssueError) -> Failure {
         match &error {
-            IssueError::NotAnIssuer => Failure::new(Kind::NotIssuer, error),
+            IssueError::NotAnIssuer => Failure::new(ErrorKind::NotIssuer, error),
             IssueError::Invite(_) | IssueError::Ticket(_) | IssueError::OtherKey => {
                 Failure::bad_request(error)
             }
@@ -94,14 +97,14 @@ impl From<PublishError> for Failure {
                 StoreError::ReferenceEvicted { .. } => Failure::torn(cause),
                 _ => Failure::internal(error),
             },
-            PublishError::Differs => Failure::new(Kind::Conflict, error),
-            PublishError::Quota(..) => Failure::new(Kind::QuotaReached, error),
+            PublishError::Differs => Failure::new(ErrorKind::Conflict, error),
+            PublishError::Quota(..) => Failure::new(ErrorKind::QuotaReached, error),
             PublishError::NoKey(_) | PublishError::NotSigned(_) | PublishError::Excluded(_) => {
-                Failure::new(Kind::Forbidden, error)
+                Failure::new(ErrorKind::Forbidden, error)
             }
-            PublishError::SignerUnavailable(_) => Failure::new(Kind::Busy, error),
+            PublishError::SignerUnavailable(_) => Failure::new(ErrorKind::Busy, error),
             PublishError::Outbox(_) | PublishError::Pushers(_) => Failure::internal(error),
-            PublishError::CacheGone => Failure::new(Kind::NoSuchCache, error),
+            PublishError::CacheGone => Failure::new(ErrorKind::NoSuchCache, error),
             PublishError::NarAbsent
             | PublishError::Mismatch(_)
             | PublishError::BadSignature(_)
@@ -115,10 +118,12 @@ impl From<PublishError> for Failure {
 impl From<SessionError> for Failure {
     fn from(error: SessionError) -> Failure {
         match error {
-            SessionError::Unknown => Failure::new(Kind::NotFound, error),
-            SessionError::Busy(_) | SessionError::Crowded => Failure::new(Kind::Busy, error),
-            SessionError::Full | SessionError::FullOfIds => Failure::new(Kind::TooLarge, error),
-            SessionError::Gap(_) => Failure::new(Kind::Conflict, error),
+            SessionError::Unknown => Failure::new(ErrorKind::NotFound, error),
+            SessionError::Busy(_) | SessionError::Crowded => Failure::new(ErrorKind::Busy, error),
+            SessionError::Full | SessionError::FullOfIds => {
+                Failure::new(ErrorKind::TooLarge, error)
+            }
+            SessionError::Gap(_) => Failure::new(ErrorKind::Conflict, error),
         }
     }
 }
@@ -126,7 +131,7 @@ impl From<SessionError> for Failure {
 impl From<TokenStoreError> for Failure {
     fn from(error: TokenStoreError) -> Failure {
         match error {
-            TokenStoreError::Full(_) => Failure::new(Kind::Conflict, error),
+            TokenStoreError::Full(_) => Failure::new(ErrorKind::Conflict, error),
             TokenStoreError::File(_) | TokenStoreError::Damaged { .. } => Failure::internal(error),
         }
     }
@@ -139,7 +144,7 @@ impl From<ClusterFileError> for Failure {
 }
 
 pub(crate) fn no_such_cache() -> Failure {
-    Failure::new(Kind::NoSuchCache, "no such cache")
+    Failure::new(ErrorKind::NoSuchCache, "no such cache")
 }
 
 /// Runs `work`, which may wait for the disk, on a blocking thread. Dropping the future does not
@@ -152,7 +157,7 @@ pub(crate) async fn try_blocking<T: Send + 'static>(
 
 pub(super) fn ticket_failure(error: TicketError) -> Failure {
     match error {
-        TicketError::Expired { .. } => Failure::new(Kind::TicketExpired, error),
-        _ => Failure::new(Kind::BadTicket, error),
+        TicketError::Expired { .. } => Failure::new(ErrorKind::TicketExpired, error),
+        _ => Failure::new(ErrorKind::BadTicket, error),
     }
 }

@@ -138,17 +138,20 @@ fn copies(cluster: &ClusterStatus, has_bucket: bool) -> Option<Problem> {
 }
 
 fn absent_members(peers: &[PeerView]) -> Option<Problem> {
-    let absent = peers.iter().filter(|peer| !peer.temporary).filter_map(|peer| {
-        let name = peer.name.clone().unwrap_or_else(|| peer.node.to_string());
-        match &peer.state {
-            PeerState::Away { reason: None } => Some(name),
-            PeerState::Away {
-                reason: Some(reason),
+    let absent = peers
+        .iter()
+        .filter(|peer| !peer.temporary)
+        .filter_map(|peer| {
+            let name = peer.name.clone().unwrap_or_else(|| peer.node.to_string());
+            match &peer.state {
+                PeerState::Away { reason: None } => Some(name),
+                PeerState::Away {
+                    reason: Some(reason),
+                }
+                | PeerState::Banned { reason, .. } => Some(format!("{name} ({reason})")),
+                PeerState::Connected | PeerState::Left { .. } => None,
             }
-            | PeerState::Banned { reason, .. } => Some(format!("{name} ({reason})")),
-            PeerState::Connected | PeerState::Left { .. } => None,
-        }
-    });
+        });
     let absent: Vec<String> = absent.collect();
     let (severity, title) = match absent.len() {
         0 => return None,
@@ -182,15 +185,7 @@ fn bucket(status: &Status) -> Option<Problem> {
 
 fn upstream(upstream: &UpstreamStatus) -> Option<Problem> {
     let cause = upstream.failing_since.and(upstream.last_error.as_ref())?;
-    let remedy = if [
-        "answered 401",
-        "answered 403",
-        "answered 404",
-        "cannot sign in",
-    ]
-    .iter()
-    .any(|it| cause.starts_with(it))
-    {
+    let remedy = if upstream.refuses_node {
         "Check its URL, and the credentials in its `netrc-file`, `token-file` or key files."
     } else {
         "Check the node's network; `attic-node status` shows the cause to its owner. The node keeps trying."
@@ -208,6 +203,11 @@ fn private_upstream(upstream: &UpstreamStatus) -> Option<Problem> {
         detail,
         remedy,
     ))
+}
+
+pub(super) fn failing_worker(name: &str, cause: String) -> Problem {
+    let remedy = "See the node's log. The node keeps trying; report a panic as a bug.";
+    Warning.of(format!("Background work fails: {name}"), cause, remedy)
 }
 
 /// A part of the configuration that could not be applied.

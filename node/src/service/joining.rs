@@ -10,8 +10,9 @@ use attic_p2p::membership::ticket::Ticket;
 use attic_store::CacheName;
 use tokio::time::timeout;
 
+use crate::api::ErrorKind;
 use crate::api::cluster::{JoinReply, JoinRequest, JoinedCache, RenamedCache};
-use crate::api::failure::{Failure, Kind};
+use crate::api::failure::Failure;
 use crate::cluster::events::ClusterEvent;
 use crate::cluster::files::ClusterFiles;
 use crate::cluster::join::{JoinError, request_admission};
@@ -42,7 +43,7 @@ pub(super) async fn join_with(
         } else {
             "this node is in another cluster: leave it first"
         };
-        return Err(Failure::new(Kind::InCluster, message));
+        return Err(Failure::new(ErrorKind::InCluster, message));
     }
     let files = ClusterFiles::new(&services.local.data);
     let mut identity = services.local.identity();
@@ -221,12 +222,16 @@ fn join_failure(error: JoinError) -> Failure {
     match error {
         JoinError::Ticket(error) => ticket_failure(error),
         JoinError::Refused(why @ Refusal::TicketExpired { .. }) => {
-            Failure::new(Kind::TicketExpired, why)
+            Failure::new(ErrorKind::TicketExpired, why)
         }
-        JoinError::Refused(why @ Refusal::TicketUsedUp) => Failure::new(Kind::TicketUsedUp, why),
-        JoinError::Refused(refusal @ Refusal::Revoked) => Failure::new(Kind::Revoked, refusal),
-        JoinError::Refused(_) | JoinError::Unclear(_) => Failure::new(Kind::NotAdmitted, error),
-        JoinError::Nobody(_) => Failure::new(Kind::NobodyReached, error),
+        JoinError::Refused(why @ Refusal::TicketUsedUp) => {
+            Failure::new(ErrorKind::TicketUsedUp, why)
+        }
+        JoinError::Refused(refusal @ Refusal::Revoked) => Failure::new(ErrorKind::Revoked, refusal),
+        JoinError::Refused(_) | JoinError::Unclear(_) => {
+            Failure::new(ErrorKind::NotAdmitted, error)
+        }
+        JoinError::Nobody(_) => Failure::new(ErrorKind::NobodyReached, error),
         JoinError::Network(_) => Failure::internal(error),
     }
 }

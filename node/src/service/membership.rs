@@ -9,8 +9,9 @@ use attic_p2p::membership::genesis::ClusterKey;
 use attic_p2p::membership::revocation::Subject;
 use attic_p2p::record::Record;
 
+use crate::api::ErrorKind;
 use crate::api::cluster::{ClusterCreated, LeaveReply, LeaveRequest, RevokeReply};
-use crate::api::failure::{Failure, Kind};
+use crate::api::failure::Failure;
 use crate::caches::Cache;
 use crate::cluster::error::ClusterError;
 use crate::cluster::files::{ClusterFiles, Credentials};
@@ -52,7 +53,7 @@ pub(crate) async fn leave(
         if !request.delete_cluster_key && !has_other_holder(&cluster.peers).await {
             let message = "no other administrator that holds the cluster key is connected: without \
                            it nobody is let in or revoked any more";
-            return Err(Failure::new(Kind::HoldsClusterKey, message));
+            return Err(Failure::new(ErrorKind::HoldsClusterKey, message));
         }
         if !shares_id(&cluster).await {
             admins::step_down(&cluster).await?;
@@ -118,14 +119,14 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
     let cluster = services.require_cluster()?;
     let node: NodeId = node
         .parse()
-        .map_err(|_| Failure::new(Kind::NoSuchPeer, "not the id of a node"))?;
+        .map_err(|_| Failure::new(ErrorKind::NoSuchPeer, "not the id of a node"))?;
     if node == cluster.peers.me {
         let message = "this is the node itself: use `attic-node leave`";
-        return Err(Failure::new(Kind::BadRequest, message));
+        return Err(Failure::new(ErrorKind::BadRequest, message));
     }
     if cluster.view.member(node).is_none() && !cluster.view.is_quarantined(node) {
         let message = "no member of the cluster has this id";
-        return Err(Failure::new(Kind::NoSuchPeer, message));
+        return Err(Failure::new(ErrorKind::NoSuchPeer, message));
     }
     admins::require_admin(&cluster)?;
     let revocation = cluster.members.sign_revocation(Subject::Node(node))?;
@@ -198,7 +199,7 @@ pub(crate) async fn resume(services: &Arc<Services>) -> Result<(), ClusterError>
 pub(super) fn check_alone(services: &Services) -> Result<(), Failure> {
     if services.cluster.get().is_some() {
         let message = "this node is in a cluster already";
-        return Err(Failure::new(Kind::InCluster, message));
+        return Err(Failure::new(ErrorKind::InCluster, message));
     }
     Ok(())
 }
@@ -256,7 +257,7 @@ pub(crate) async fn start(
                 ""
             };
             let message = format!("{}{remedy}", chain(&error));
-            Err(Failure::new(Kind::Internal, message))
+            Err(Failure::new(ErrorKind::Internal, message))
         }
     }
 }
@@ -276,8 +277,9 @@ async fn launch(
     let (cluster, news) =
         Cluster::start(jobs, resolver, bucket_checker, credentials, newcomer).await?;
     let cluster = Arc::new(cluster);
-    cluster
-        .tasks
-        .spawn(react(Arc::clone(services), Arc::clone(&cluster), news));
+    cluster.tasks.spawn_once(
+        "reactor",
+        react(Arc::clone(services), Arc::clone(&cluster), news),
+    );
     Ok(cluster)
 }

@@ -11,8 +11,9 @@ use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
 
+use crate::api::ErrorKind;
 use crate::api::GcReply;
-use crate::api::failure::{Failure, Kind};
+use crate::api::failure::Failure;
 use crate::jobs::collect;
 use crate::jobs::state::Jobs;
 use crate::sys::task::{blocking, joined, spawn};
@@ -34,7 +35,12 @@ impl NextCollection {
     }
 
     pub(crate) async fn get(self: &Arc<Self>) -> Result<GcReply, Failure> {
-        let busy = || Failure::new(Kind::Busy, "the next collection is still being worked out");
+        let busy = || {
+            Failure::new(
+                ErrorKind::Busy,
+                "the next collection is still being worked out",
+            )
+        };
         let jobs = Arc::clone(&self.jobs);
         if blocking(move || paths(&jobs)).await? > SMALL_PATHS_MAX {
             let (last, interval) = (self.last.lock().clone(), self.jobs.local.config.gc.interval);

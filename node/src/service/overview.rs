@@ -67,9 +67,14 @@ pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Stat
         .extend(services.unapplied.lock().iter().map(health::unapplied));
     let exclude_fault = services.local.config.exclude_fault.as_ref();
     status.problems.extend(exclude_fault.map(health::exclude));
+    let mut failures = services.worker_failures.list();
     if let Some(cluster) = services.cluster.get() {
+        failures.extend(cluster.tasks.failures.list());
         let ahead = services.probes.clock_ahead(&cluster.peers, freshness).await;
         status.problems.extend(ahead.and_then(health::clock));
+    }
+    for (name, cause) in failures {
+        status.problems.push(health::failing_worker(name, cause));
     }
     status.problems.sort_by_key(|problem| problem.severity);
     status

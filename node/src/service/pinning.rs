@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use attic_store::record::Pin;
 
-use crate::api::failure::{Failure, Kind};
+use crate::api::ErrorKind;
+use crate::api::failure::Failure;
 use crate::api::{PinPut, PinView};
 use crate::caches::Cache;
 use crate::cluster::flush::log_reaches_all;
@@ -35,7 +36,7 @@ pub(crate) async fn pin(
         let path = path.or_else(|| elsewhere(services, &cache, pin.path.hash()));
         if path.as_ref() != Some(&pin.path) {
             let message = format!("{} is not in cache {}", pin.path, cache.name);
-            return Err(Failure::new(Kind::NotFound, message));
+            return Err(Failure::new(ErrorKind::NotFound, message));
         }
         let Some((id, cluster)) = shared_to_write(services, &cache)? else {
             services.local.store.pin(pin.clone())?;
@@ -43,7 +44,9 @@ pub(crate) async fn pin(
         };
         let members = members_needing_pin(&cluster.peers, (id, &cache), pin.path.hash());
         let members = members.map_err(|error| match error {
-            PinError::OutOfReach(_) | PinError::NoKeeper(_) => Failure::new(Kind::Conflict, error),
+            PinError::OutOfReach(_) | PinError::NoKeeper(_) => {
+                Failure::new(ErrorKind::Conflict, error)
+            }
             PinError::Store(error) => error.into(),
         })?;
         cluster.owners.retention.pin((id, &cache), &pin)?;
@@ -54,7 +57,7 @@ pub(crate) async fn pin(
         && !log_reaches_all(&cluster.peers, members).await
     {
         let message = "the pin is set, but nodes that have or keep the path do not know of it yet: set it again";
-        return Err(Failure::new(Kind::Busy, message));
+        return Err(Failure::new(ErrorKind::Busy, message));
     }
     Ok(pin_view(pin))
 }
@@ -70,7 +73,7 @@ pub(crate) async fn unpin(
         None => Ok(services.local.store.unpin(&cache.name, &pin)?),
     });
     match removed.await? {
-        0 => Err(Failure::new(Kind::NotFound, "no such pin")),
+        0 => Err(Failure::new(ErrorKind::NotFound, "no such pin")),
         _ => Ok(()),
     }
 }

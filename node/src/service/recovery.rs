@@ -8,8 +8,9 @@ use attic_p2p::membership::genesis::{ClusterKey, Genesis};
 use attic_p2p::signed::Signer;
 use attic_store::bucket::Bucket;
 
+use crate::api::ErrorKind;
 use crate::api::cluster::{RebuildReply, RebuildRequest, RebuiltCache};
-use crate::api::failure::{Failure, Kind};
+use crate::api::failure::Failure;
 use crate::bucket::prefixed::Prefixed;
 use crate::bucket::{keys, read_entry};
 use crate::cluster::files::ClusterFiles;
@@ -109,7 +110,7 @@ async fn find_genesis(
         return Err(Failure::bad_request(message));
     }
     let none = format!("{name} has no cluster that this key founded");
-    found.pop().ok_or(Failure::new(Kind::NotFound, none))
+    found.pop().ok_or(Failure::new(ErrorKind::NotFound, none))
 }
 
 /// All segments that keepers' journals carry, the records of paths that keepers wrote to the bucket, and how

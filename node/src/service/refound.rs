@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use attic_store::CacheName;
 
+use crate::api::ErrorKind;
 use crate::api::admins::{RefoundReply, RefoundRequest};
-use crate::api::failure::{Failure, Kind};
+use crate::api::failure::Failure;
 use crate::caches::CacheError;
 use crate::cluster::retention::Retention;
 use crate::cluster::writer::Writes;
@@ -32,7 +33,7 @@ pub(crate) async fn refound(
             "{lost} of the cluster's paths cannot be fetched, or have no room here, and nothing was \
              changed: start the members that have them, or give them up with --force"
         );
-        return Err(Failure::new(Kind::Conflict, message));
+        return Err(Failure::new(ErrorKind::Conflict, message));
     }
     old.owners
         .retention

@@ -12,8 +12,11 @@ use crate::sys::worker::Worker;
 pub(crate) struct SessionReaper(pub(crate) Arc<Services>);
 
 impl Worker for SessionReaper {
-    const NAME: &'static str = "session reaper";
     type Error = Infallible;
+
+    fn name(&self) -> &'static str {
+        "session reaper"
+    }
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
         let (local, sessions) = (&self.0.local, &self.0.sessions);

@@ -13,7 +13,8 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::api::failure::{Failure, Kind};
+use crate::api::ErrorKind;
+use crate::api::failure::Failure;
 use crate::auth::Caller;
 use crate::auth::token::TokenError;
 use crate::caches::publish::Arrival;
@@ -193,7 +194,9 @@ impl<E: Into<Failure>> From<E> for SignReply {
         let failure: Failure = error.into();
         // An exceeded quota is permanent, unlike a full disk.
         match (failure.kind(), failure.into_message()) {
-            (Kind::DiskFull | Kind::CapReached | Kind::Internal, why) => SignReply::Failed(why),
+            (ErrorKind::DiskFull | ErrorKind::CapReached | ErrorKind::Internal, why) => {
+                SignReply::Failed(why)
+            }
             (_, why) => SignReply::Refused(why),
         }
     }

@@ -13,9 +13,10 @@ use attic_p2p::network::{Direction as NetworkDirection, PeerInfo};
 use tokio::time::sleep;
 use url::Host;
 
+use crate::api::ErrorKind;
 use crate::api::admins::RedeemReply;
 use crate::api::cluster::{InviteReply, InviteRequest};
-use crate::api::failure::{Failure, Kind};
+use crate::api::failure::Failure;
 use crate::cluster::addresses::{Reach, addresses_of_all, own_addresses};
 use crate::cluster::members::now;
 use crate::cluster::query::{Query, Reply, SecretText};
@@ -81,7 +82,7 @@ pub(crate) async fn redeem(services: &Arc<Services>, text: &str) -> Result<Redee
     let cluster = services.require_cluster()?;
     if cluster.id != ticket.genesis().cluster_id() {
         return Err(Failure::new(
-            Kind::InCluster,
+            ErrorKind::InCluster,
             "this node is in another cluster",
         ));
     }

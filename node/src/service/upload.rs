@@ -7,7 +7,8 @@ use std::time::Instant;
 use attic_store::record::UploadName;
 use attic_store::{FileHash, ImportError, Sha256, StorePathHash};
 
-use crate::api::failure::{Failure, Kind};
+use crate::api::ErrorKind;
+use crate::api::failure::Failure;
 use crate::caches::Cache;
 use crate::caches::nar_file::{NarFile, NarSuffix};
 use crate::caches::publish_error::PublishError;
@@ -113,7 +114,7 @@ fn recognise(start: &[u8], suffix: NarSuffix) -> Result<Encoding, Failure> {
     }
     if start.starts_with(b"LZIP") || start.starts_with(b"\x04\x22\x4d\x18") {
         return Err(Failure::new(
-            Kind::Unsupported,
+            ErrorKind::Unsupported,
             format_args!("compressions lzip and lz4 are not supported; {COMPRESSIONS} are"),
         ));
     }

@@ -10,7 +10,8 @@ use attic_p2p::membership::revocation::Subject;
 use attic_p2p::membership::ticket::{Ticket, TicketKind};
 use attic_p2p::record::Record;
 
-use crate::api::failure::{Failure, Kind};
+use crate::api::ErrorKind;
+use crate::api::failure::Failure;
 use crate::api::tickets::{TicketRevoke, TicketRevoked, TicketView, Unheeding};
 use crate::cluster::flush::not_reached;
 use crate::cluster::members::now;
@@ -123,7 +124,7 @@ async fn find(cluster: &Arc<Cluster>, which: &TicketRevoke) -> Result<(NodeId, b
             let ticket: Ticket = text.trim().parse().map_err(ticket_failure)?;
             if ticket.genesis().cluster_id() != cluster.id {
                 return Err(Failure::new(
-                    Kind::NoSuchTicket,
+                    ErrorKind::NoSuchTicket,
                     "this is a ticket of another cluster",
                 ));
             }
@@ -138,7 +139,7 @@ async fn find(cluster: &Arc<Cluster>, which: &TicketRevoke) -> Result<(NodeId, b
             match tickets.iter().find(|ticket| ticket.id.to_string() == *id) {
                 Some(ticket) => Ok((ticket.id, ticket.uses_left.is_none())),
                 None => Err(Failure::new(
-                    Kind::NoSuchTicket,
+                    ErrorKind::NoSuchTicket,
                     "this node knows no valid ticket with this id: give the ticket itself, or ask the administrator that has printed it",
                 )),
             }

@@ -10,7 +10,8 @@ use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use crate::api::failure::{Failure, Kind};
+use crate::api::ErrorKind;
+use crate::api::failure::Failure;
 use crate::auth::Caller;
 use crate::caches::publish::Arrival;
 use crate::cluster::countersign::with_newest_signature;
@@ -89,7 +90,7 @@ async fn a_push_without_a_reachable_signer_gets_busy() {
     let (_, publication) = push(&reader, &caller).await;
     let error = publication.results().await.remove(0).unwrap_err();
     let failure = Failure::from(error);
-    assert_eq!(failure.kind(), Kind::Busy, "{failure}");
+    assert_eq!(failure.kind(), ErrorKind::Busy, "{failure}");
 }
 
 /// Regression: clients trusting only the newest key could not use paths signed by a node that had

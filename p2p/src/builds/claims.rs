@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use attic_store::Backoff;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{BuildId, CacheId, NodeId};
@@ -310,7 +311,11 @@ impl Member {
     fn pause_min(&self, now: Millis) -> Duration {
         match self.failures {
             0 if !self.is_idle(now) => Duration::ZERO,
-            failures => PAUSE * (1 << failures.min(5)),
+            failures => Backoff {
+                first: PAUSE,
+                max: PAUSE * 32,
+            }
+            .pause(failures),
         }
     }
 }

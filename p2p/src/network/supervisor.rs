@@ -11,6 +11,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
+use attic_store::Backoff;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use libp2p::core::transport::TransportError;
@@ -32,8 +33,10 @@ use crate::network::swarm::{End, Task};
 use crate::upgrade;
 
 /// Initial and maximum restart delay. The delay doubles with each panic.
-const BACKOFF_FIRST: Duration = Duration::from_millis(100);
-const BACKOFF_MAX: Duration = Duration::from_secs(30);
+const BACKOFF: Backoff = Backoff {
+    first: Duration::from_millis(100),
+    max: Duration::from_secs(30),
+};
 
 /// The restart delay resets after a swarm has run this long.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
@@ -75,7 +78,7 @@ impl Supervisor {
 
     async fn run(mut self, first: Generation) {
         let mut generation = Some(first);
-        let mut backoff = BACKOFF_FIRST;
+        let mut failures = 0;
         loop {
             let begun = Instant::now();
             if let Some(generation) = generation.take() {
@@ -86,12 +89,12 @@ impl Supervisor {
                 self.state.on_restart();
             }
             if begun.elapsed() > STABLE_AFTER {
-                backoff = BACKOFF_FIRST;
+                failures = 0;
             }
-            if self.backoff(backoff).await.is_break() {
+            if self.backoff(BACKOFF.pause(failures)).await.is_break() {
                 return;
             }
-            backoff = (2 * backoff).min(BACKOFF_MAX);
+            failures += 1;
             match self.build() {
                 Ok(built) => generation = Some(built),
                 Err(error) => {

@@ -8,9 +8,13 @@ use testnet::sys::temp_dir;
 
 /// Checks a workspace whose node crate has these files.
 fn check(files: &[(&str, &str)]) -> Outcome {
+    check_crate("node/src", files)
+}
+
+fn check_crate(source: &str, files: &[(&str, &str)]) -> Outcome {
     let workspace = temp_dir();
     for (name, code) in files {
-        let file = workspace.path().join("node/src").join(name);
+        let file = workspace.path().join(source).join(name);
         fs::create_dir_all(file.parent().expect("a folder")).expect("make a directory");
         fs::write(file, code).expect("write a file");
     }
@@ -74,4 +78,22 @@ fn every_circle_is_reported() {
         ("sys/b.rs", "use super::C;"),
     ];
     check(&two).fails().prints("sys/a.rs").prints("sys/b.rs");
+}
+
+#[test]
+fn a_command_may_import_its_own_parts_and_no_other_command() {
+    let check = |code| {
+        check_crate(
+            "cli/src",
+            &[
+                ("commands/a.rs", code),
+                ("commands/a/part.rs", ""),
+                ("commands/b.rs", ""),
+            ],
+        )
+    };
+    check("use crate::commands::a::part::A;").succeeds();
+    check("use crate::commands::b::B;")
+        .fails()
+        .prints("commands/a.rs imports the command commands/b.rs");
 }

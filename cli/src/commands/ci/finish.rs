@@ -9,11 +9,11 @@ use super::{identity, settings};
 use crate::args::Expiry;
 use crate::args::flags::SendArgs;
 use crate::client::Client;
-use crate::commands::leave;
 use crate::exit::{CliError, Result};
 use crate::format::{chain, count};
 use crate::nix::LocalStore;
 use crate::sending::{BatchPusher, observer};
+use crate::show::cluster::show_left;
 use crate::signals::interruptible;
 use crate::ui::Ui;
 use crate::unattended::job::{Job, JobDir};
@@ -90,7 +90,12 @@ async fn push_rest(ui: &Ui, job: &Job, deadline: Instant) -> Result<u64> {
     let run = job.run();
     if let Some(start) = job.mark {
         let store = pusher.store.clone();
-        Unhooked { run: run.clone(), store, start }.queue_all()?;
+        Unhooked {
+            run: run.clone(),
+            store,
+            start,
+        }
+        .queue_all()?;
     }
     if job.has_node() {
         job.start_node(ui).await?;
@@ -145,7 +150,10 @@ async fn wait_for_member(ui: &Ui, client: &Client, deadline: Instant) -> Result<
     let mut waiting = None;
     while Instant::now() < deadline {
         let peers = client.peers().await?;
-        if peers.iter().any(|peer| peer.state == PeerState::Connected && !peer.temporary && !peer.is_self) {
+        if peers
+            .iter()
+            .any(|peer| peer.state == PeerState::Connected && !peer.temporary && !peer.is_self)
+        {
             break;
         }
         waiting.get_or_insert_with(|| ui.wait("Waiting for a member that takes the builds"));
@@ -157,7 +165,7 @@ async fn wait_for_member(ui: &Ui, client: &Client, deadline: Instant) -> Result<
 async fn leave_cluster(ui: &Ui, client: &Client) -> Result<()> {
     let name = client.cluster().await?.name;
     let reply = client.leave(false).await?;
-    leave::show(ui, &name, &reply);
+    show_left(ui, &name, &reply);
     if reply.only_here > 0 {
         let message = "some paths have reached no member: check that one is up while jobs end";
         return Err(CliError::Incomplete(message.to_owned()));

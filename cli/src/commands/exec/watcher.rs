@@ -244,7 +244,9 @@ fn outputs_of(store: &LocalStore, derivation: &str) -> Vec<StorePath> {
         // Only Nix knows the outputs of a content-addressed derivation, and none after a failure.
         return match store.outputs_just_built(derivation) {
             Ok(outputs) if !outputs.is_empty() => outputs,
-            Ok(_) | Err(_) => store.find(format!("{derivation}^*").as_ref()).unwrap_or_default(),
+            Ok(_) | Err(_) => store
+                .find(format!("{derivation}^*").as_ref())
+                .unwrap_or_default(),
         };
     }
     known

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use attic_node_core::api::ErrorKind;
 use attic_node_core::api::{CacheCreate, CacheView, KeyImport};
 use attic_node_core::config::keys::NIXOS_KEY;
 use attic_store::signature::PublicKey;
@@ -119,7 +120,7 @@ impl Import<'_> {
     async fn prepare(&self, cache: &AtticCache, known: &[PublicKey]) -> Result<Target> {
         let name = &cache.name;
         let target = match self.client.cache(name).await {
-            Err(error) if error.is("NoSuchCache") => Target::New,
+            Err(error) if error.is(ErrorKind::NoSuchCache) => Target::New,
             view => self.choose_target(cache, &view?).await?,
         };
         if self.how.dry_run || target == Target::Existing {

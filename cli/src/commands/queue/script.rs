@@ -7,7 +7,6 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use crate::args::unattended::QueueHookArgs;
-use crate::commands::hook::queue_dir;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::machine::conf::{SystemConf, sudo_user};
@@ -20,7 +19,7 @@ use crate::shell::quote;
 /// Writes the script and shows how to configure Nix to call it.
 pub(super) fn write(context: &Context, args: &QueueHookArgs) -> Result<()> {
     let ui = &context.ui;
-    let dir = absolute(&queue_dir(context, &args.queue)?)?;
+    let dir = absolute(&context.queue_dir(&args.queue)?)?;
     if args.queue.dir.is_none()
         && let Some(user) = sudo_user()
     {

@@ -32,6 +32,8 @@ pub(crate) struct Health {
     pub(super) failing_since: Option<Instant>,
     /// Stays after recovery.
     pub(super) last_error: Option<String>,
+    /// Whether that error says that the URL or the credentials are wrong.
+    pub(super) is_refused: bool,
 }
 
 impl Default for Health {
@@ -46,6 +48,7 @@ impl Default for Health {
             access_checked_at: None,
             failing_since: None,
             last_error: None,
+            is_refused: false,
         }
     }
 }
@@ -128,12 +131,14 @@ impl Health {
         self.invalid = true;
         self.failing_since.get_or_insert(now);
         self.last_error = Some(error);
+        self.is_refused = false;
     }
 
     pub(crate) fn failed(&mut self, now: Instant, kind: FailureKind, error: String) {
         self.slow = false;
         self.failing_since.get_or_insert(now);
         self.last_error = Some(error);
+        self.is_refused = false;
         match kind {
             FailureKind::Timeout => self.breaker.trip(now),
             FailureKind::Immediate => self.breaker.failed(now),

@@ -103,6 +103,7 @@ impl Upstream {
 
     pub(super) fn failed(&self, error: &FetchError) {
         self.note(error.kind(), chain(error));
+        self.health().is_refused = error.is_refusal();
     }
 
     pub(super) fn note(&self, kind: FailureKind, cause: String) {
@@ -175,6 +176,7 @@ impl Upstream {
             healthy: health.is_healthy(),
             failing_since: health.failing_since.map(unix),
             last_error: health.last_error.clone(),
+            refuses_node: health.is_refused,
             latency_ms: health.latency.map(millis),
             narinfo_hits: self.metrics.hits.get(),
             received_bytes: self.metrics.bytes.get(),
@@ -211,6 +213,7 @@ impl Upstream {
             };
             if self.may_be_refusal(&error) && self.forbids_all(time_limit).await {
                 self.not_a_cache(&format!("{error} for nix-cache-info"));
+                self.health().is_refused = true;
                 return None;
             }
             if error.is_not_found() {
@@ -287,6 +290,7 @@ impl Upstream {
             && (error.status() == Some(401) || self.may_be_refusal(error))
         {
             self.not_a_cache(&format!("{error} for nix-cache-info"));
+            self.health().is_refused = true;
         }
         let text = text.ok()?;
         if text.trim_ascii_start().starts_with(b"<") {

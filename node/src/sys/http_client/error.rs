@@ -75,6 +75,11 @@ impl FetchError {
         matches!(self.status(), Some(403 | 404 | 410))
     }
 
+    /// Whether the URL or the credentials are wrong.
+    pub(crate) fn is_refusal(&self) -> bool {
+        matches!(self, FetchError::Login(_)) || matches!(self.status(), Some(401 | 403 | 404))
+    }
+
     /// Whether a retry may succeed.
     pub(crate) fn is_transient(&self) -> bool {
         matches!(self, Self::Timeout(_) | Self::Send(_)) || self.is_overload()

@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use attic_store::Backoff;
+
 use crate::sys::http_client::error::FetchError;
 use crate::sys::random::random;
 
@@ -35,7 +37,7 @@ impl Retries {
         if self.made == RETRIES_MAX || left.is_zero() || !error.is_transient() {
             return None;
         }
-        let backoff = PAUSE_FIRST * (1 << self.made);
+        let backoff = BACKOFF.pause(self.made);
         self.made += 1;
         let retry_after = match error {
             FetchError::Status { retry_after, .. } => retry_after.unwrap_or_default(),
@@ -48,7 +50,11 @@ impl Retries {
 }
 
 const RETRIES_MAX: u32 = 4;
-const PAUSE_FIRST: Duration = Duration::from_millis(250);
+/// The number of retries and their time are limited instead of each pause.
+const BACKOFF: Backoff = Backoff {
+    first: Duration::from_millis(250),
+    max: Duration::MAX,
+};
 
 #[cfg(test)]
 mod tests {

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use attic_store::Backoff;
 use libp2p::Multiaddr;
 use libp2p::core::transport::ListenerId;
 
@@ -37,12 +38,15 @@ impl Reservation {
     }
 
     pub(super) fn back_off(&mut self, now: Instant) {
-        let pause = PAUSE_FIRST.saturating_mul(1 << self.failures.min(6));
+        let pause = BACKOFF.pause(self.failures);
         self.failures = self.failures.saturating_add(1);
-        (self.listener, self.retry_at) = (None, Some(now + pause.min(PAUSE_MAX)));
+        self.listener = None;
+        self.retry_at = Some(now + pause);
     }
 }
 
 /// Retry delay for a reservation. Doubles with each failure.
-const PAUSE_FIRST: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+const BACKOFF: Backoff = Backoff {
+    first: Duration::from_secs(1),
+    max: Duration::from_secs(60),
+};

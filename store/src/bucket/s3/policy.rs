@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::backoff::Backoff;
+
 /// Retry and timeout settings.
 #[derive(Clone, Debug)]
 pub struct Policy {
@@ -45,8 +47,11 @@ impl Policy {
         share: f64,
         retry_after: Option<Duration>,
     ) -> Duration {
-        let doublings = attempt.saturating_sub(1).min(16);
-        let bound = (self.pause_first * (1 << doublings)).min(self.pause_max);
+        let backoff = Backoff {
+            first: self.pause_first,
+            max: self.pause_max,
+        };
+        let bound = backoff.pause(attempt.saturating_sub(1));
         let jitter = bound.mul_f64(share.clamp(0.0, 1.0));
         // Add jitter so that throttled requests do not all retry at once.
         retry_after.map_or(jitter, |retry_after| {

@@ -375,13 +375,16 @@ fn a_build_that_is_collected_before_it_is_noticed_fails_the_job_and_a_failed_one
     Nix::StartedByHand.set_up(&site.runner);
     site.step(1, "attic-node ci start main").succeeds();
     let failing = derivation("failing", "exit 1");
-    site.runner.user(&format!("nix-build -E '{failing}'")).fails();
+    site.runner
+        .user(&format!("nix-build -E '{failing}'"))
+        .fails();
     site.step(1, "attic-node ci finish").succeeds();
 
     site.step(2, "attic-node ci start main").succeeds();
     site.end_processes();
     build(&site.runner, "unnoticed");
-    site.runner.root_ok("rm /home/alice/result; nix-collect-garbage");
+    site.runner
+        .root_ok("rm /home/alice/result; nix-collect-garbage");
     let finished = site.step(2, "attic-node ci finish").exits_with(1);
     assert!(!finished.stderr.contains("failing.drv"), "{finished}");
     finished.prints("unnoticed.drv");
@@ -390,12 +393,22 @@ fn a_build_that_is_collected_before_it_is_noticed_fails_the_job_and_a_failed_one
 #[test]
 fn builds_work_after_the_node_of_a_job_was_killed() {
     let site = Site::new();
-    site.runner.root_ok(&format!("{}; attic-node ci start main", site.variables(true)));
+    site.runner.root_ok(&format!(
+        "{}; attic-node ci start main",
+        site.variables(true)
+    ));
     build(&site.runner, "before");
-    site.runner.user(&format!("nix-build -E '{}'", derivation("asks", "echo > $out"))).succeeds();
+    site.runner
+        .user(&format!(
+            "nix-build -E '{}'",
+            derivation("asks", "echo > $out")
+        ))
+        .succeeds();
     site.end_processes();
     let after = derivation("after", "echo > $out");
-    site.runner.user(&format!("nix-build -E '{after}'")).succeeds();
+    site.runner
+        .user(&format!("nix-build -E '{after}'"))
+        .succeeds();
 }
 
 #[test]
@@ -404,18 +417,29 @@ fn all_outputs_of_a_content_addressed_build_are_pushed_despite_a_collection() {
     site.runner.root_ok("echo 'experimental-features = ca-derivations' >> /etc/nix/nix.conf; systemctl restart nix-daemon");
     let build = |name: &str| {
         let settings = r#" __contentAddressed = true; outputs = [ "out" "dev" ]; outputHashMode = "recursive"; outputHashAlgo = "sha256"; }"#;
-        let expression = derivation(name, "echo $name > $out; echo $name dev > $dev").replace(" }", settings);
-        site.runner.user(&format!("echo '{expression}' > {name}.nix")).succeeds();
-        format!("nix-build --no-out-link --no-substitute /home/alice/{name}.nix; nix-collect-garbage")
+        let expression =
+            derivation(name, "echo $name > $out; echo $name dev > $dev").replace(" }", settings);
+        site.runner
+            .user(&format!("echo '{expression}' > {name}.nix"))
+            .succeeds();
+        format!(
+            "nix-build --no-out-link --no-substitute /home/alice/{name}.nix; nix-collect-garbage"
+        )
     };
     let variables = site.variables(false);
-    let by_exec = format!("{variables}; attic-node exec main -- sh -c '{}'", build("by-exec"));
+    let by_exec = format!(
+        "{variables}; attic-node exec main -- sh -c '{}'",
+        build("by-exec")
+    );
     site.runner.user(&by_exec).succeeds();
     site.step(1, "attic-node ci start main").succeeds();
     site.runner.user(&build("by-job")).succeeds();
     site.step(1, "attic-node ci finish").succeeds();
     let listed = site.office.run_ok(&["ls", "main"]).stdout;
     for name in ["by-exec", "by-exec-dev", "by-job", "by-job-dev"] {
-        assert!(listed.lines().any(|path| path.ends_with(name)), "{name}: {listed}");
+        assert!(
+            listed.lines().any(|path| path.ends_with(name)),
+            "{name}: {listed}"
+        );
     }
 }

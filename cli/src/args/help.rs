@@ -1,0 +1,276 @@
+//! The list of verbs in `--help`, and the examples of each. clap has no headings for subcommands.
+
+use std::fmt::Write;
+
+use clap::{Command, CommandFactory};
+
+use crate::args::Cli;
+
+/// A verb that the help lists.
+struct Entry {
+    verb: &'static str,
+    /// In `docs/`.
+    page: &'static str,
+    /// One at least for each of its own verbs.
+    examples: &'static [&'static str],
+}
+
+/// The whole command line, with its help.
+pub fn command() -> Command {
+    let mut command = Cli::command();
+    let template = template(&command);
+    for entry in GROUPS.iter().flat_map(|(_, entries)| *entries) {
+        command = command.mut_subcommand(entry.verb, |verb| entry.add_examples(verb));
+    }
+    command.help_template(template)
+}
+
+fn template(command: &Command) -> String {
+    let mut text = format!("{{about}}\n\n{FIRST_CLUSTER}\n\n{{usage-heading}} {{usage}}\n");
+    let style = command.get_styles().get_header();
+    for (heading, entries) in GROUPS {
+        let _ = writeln!(text, "\n{style}{heading}:{style:#}");
+        for Entry { verb, .. } in *entries {
+            let about = command.find_subcommand(verb).and_then(Command::get_about);
+            let _ = writeln!(text, "  {verb:<11}  {}", about.cloned().unwrap_or_default());
+        }
+    }
+    format!("{text}\n{style}Global options:{style:#}\n{{options}}{{after-help}}")
+}
+
+impl Entry {
+    fn add_examples(&self, verb: Command) -> Command {
+        let verb = verb.after_long_help(self.help_for(self.verb));
+        verb.mut_subcommands(|own| {
+            let words = format!("{} {}", self.verb, own.get_name());
+            own.after_long_help(self.help_for(&words))
+        })
+    }
+
+    /// The examples that have these words.
+    fn help_for(&self, words: &str) -> String {
+        let mut text = "Examples:\n".to_owned();
+        for example in self
+            .examples
+            .iter()
+            .filter(|example| example.contains(words))
+        {
+            let _ = writeln!(text, "  {example}");
+        }
+        format!("{text}\nManual: docs/{}", self.page)
+    }
+}
+
+const FIRST_CLUSTER: &str = "\
+A first cluster:
+  sudo attic-node install                 on the first machine
+  sudo attic-node invite --write main     there too; prints a ticket
+  sudo attic-node install TICKET          on each other machine";
+
+#[rustfmt::skip]
+const GROUPS: &[(&str, &[Entry])] = &[
+    ("Set up and check this machine", &[
+        Entry { verb: "install", page: "guides/install.md", examples: &[
+            "sudo attic-node install TICKET",
+            "sudo attic-node install TICKET --push main",
+        ] },
+        Entry { verb: "status", page: "operations/monitoring.md", examples: &[
+            "attic-node status --watch",
+        ] },
+        Entry { verb: "doctor", page: "troubleshooting.md", examples: &[
+            "attic-node doctor",
+            "attic-node doctor ./result",
+        ] },
+        Entry { verb: "share", page: "guides/store-sharing.md", examples: &[
+            "sudo attic-node share on --builds",
+            "sudo attic-node share pause 2h",
+            "sudo attic-node share resume",
+            "attic-node share status",
+            "sudo attic-node share off",
+        ] },
+        Entry { verb: "build-once", page: "guides/build-once.md", examples: &[
+            "sudo attic-node build-once on",
+            "attic-node build-once status",
+            "sudo attic-node build-once off",
+        ] },
+        Entry { verb: "uninstall", page: "guides/install.md", examples: &[
+            "sudo attic-node uninstall",
+        ] },
+    ]),
+    ("Put paths into a cache", &[
+        Entry { verb: "push", page: "guides/publishing.md", examples: &[
+            "sudo attic-node push main ./result",
+        ] },
+        Entry { verb: "exec", page: "guides/publishing.md", examples: &[
+            "attic-node exec main -- nix build",
+        ] },
+        Entry { verb: "ci", page: "guides/ci.md", examples: &[
+            "sudo --preserve-env attic-node ci start main",
+            "sudo --preserve-env attic-node ci finish",
+        ] },
+        Entry { verb: "import", page: "guides/from-attic.md", examples: &[
+            "attic-node import attic --database server.db --storage /var/lib/atticd/storage",
+            "attic-node import nix-cache /srv/cache --to main",
+        ] },
+    ]),
+    ("Manage caches", &[
+        Entry { verb: "cache", page: "guides/access.md", examples: &[
+            "attic-node cache create team --private",
+            "attic-node cache list",
+            "attic-node cache info team",
+            "attic-node cache configure team --retention-period 90d",
+            "attic-node cache destroy team",
+        ] },
+        Entry { verb: "ls", page: "operations/disk.md", examples: &[
+            "attic-node ls main --long",
+        ] },
+        Entry { verb: "du", page: "operations/disk.md", examples: &[
+            "attic-node du",
+        ] },
+        Entry { verb: "rm", page: "operations/disk.md", examples: &[
+            "attic-node rm main ./result --closure",
+        ] },
+        Entry { verb: "pin", page: "operations/disk.md", examples: &[
+            "attic-node pin add main release ./result --keep 3",
+            "attic-node pin list main",
+            "attic-node pin rm main release",
+        ] },
+        Entry { verb: "gc", page: "operations/disk.md", examples: &[
+            "attic-node gc --dry-run",
+            "attic-node gc status",
+        ] },
+        Entry { verb: "key", page: "operations/keys.md", examples: &[
+            "attic-node key show main",
+            "attic-node key rotate main --keep-old 30d",
+            "attic-node key import main secret.key",
+            "attic-node key retire main KEY",
+        ] },
+        Entry { verb: "token", page: "guides/access.md", examples: &[
+            "attic-node token create --sub laptop --validity 1y --pull team",
+            "attic-node token list",
+            "attic-node token inspect TOKEN",
+            "attic-node token exchange TOKEN",
+            "attic-node token revoke --sub laptop",
+        ] },
+    ]),
+    ("Manage the cluster", &[
+        Entry { verb: "invite", page: "operations/members.md", examples: &[
+            "sudo attic-node invite --write main",
+        ] },
+        Entry { verb: "ticket", page: "operations/members.md", examples: &[
+            "attic-node ticket list",
+            "attic-node ticket revoke ID",
+        ] },
+        Entry { verb: "peers", page: "operations/members.md", examples: &[
+            "attic-node peers",
+        ] },
+        Entry { verb: "member", page: "operations/members.md", examples: &[
+            "attic-node member set laptop --write main",
+        ] },
+        Entry { verb: "admin", page: "operations/members.md", examples: &[
+            "attic-node admin add laptop",
+            "attic-node admin remove laptop",
+        ] },
+        Entry { verb: "revoke", page: "operations/members.md", examples: &[
+            "attic-node revoke laptop",
+        ] },
+        Entry { verb: "leave", page: "operations/members.md", examples: &[
+            "attic-node leave",
+        ] },
+        Entry { verb: "cluster", page: "operations/recovery.md", examples: &[
+            "attic-node cluster init --name office",
+            "attic-node cluster info",
+            "attic-node cluster backup office.backup",
+            "attic-node cluster restore office.backup",
+            "attic-node cluster refound",
+            "attic-node cluster rebuild --from-s3 --cluster-key cluster.key",
+        ] },
+        Entry { verb: "s3", page: "guides/s3.md", examples: &[
+            "attic-node s3 check",
+            "attic-node s3 gc --dry-run",
+        ] },
+    ]),
+    ("Repair", &[
+        Entry { verb: "verify", page: "operations/recovery.md", examples: &[
+            "attic-node verify --repair",
+        ] },
+        Entry { verb: "quarantine", page: "operations/recovery.md", examples: &[
+            "attic-node quarantine main --by laptop",
+        ] },
+    ]),
+    ("Without the service", &[
+        Entry { verb: "up", page: "guides/without-service.md", examples: &[
+            "attic-node up",
+        ] },
+        Entry { verb: "join", page: "guides/without-service.md", examples: &[
+            "attic-node join TICKET",
+        ] },
+        Entry { verb: "use", page: "guides/without-service.md", examples: &[
+            "attic-node use main",
+            "sudo attic-node use team --system",
+        ] },
+        Entry { verb: "unuse", page: "guides/without-service.md", examples: &[
+            "attic-node unuse main",
+        ] },
+        Entry { verb: "queue", page: "guides/publishing.md", examples: &[
+            "attic-node queue hook attic-node-hook",
+            "attic-node queue run main",
+            "attic-node queue list",
+            "attic-node queue flush main",
+        ] },
+        Entry { verb: "watch-store", page: "guides/publishing.md", examples: &[
+            "attic-node watch-store main",
+        ] },
+    ]),
+    ("Other", &[
+        Entry { verb: "config", page: "guides/configuration.md", examples: &[
+            "attic-node config check",
+            "attic-node config show",
+        ] },
+        Entry { verb: "completions", page: "guides/install.md", examples: &[
+            "attic-node completions bash",
+        ] },
+    ]),
+];
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    fn entries() -> impl Iterator<Item = &'static Entry> {
+        GROUPS.iter().flat_map(|(_, entries)| *entries)
+    }
+
+    #[test]
+    fn each_verb_is_in_one_group_or_hidden() {
+        for verb in Cli::command().get_subcommands() {
+            let listed = entries()
+                .filter(|entry| entry.verb == verb.get_name())
+                .count();
+            assert_eq!(listed, usize::from(!verb.is_hide_set()), "{verb}");
+        }
+    }
+
+    #[test]
+    fn each_verb_has_an_example_that_parses_and_a_page() {
+        let command = command();
+        for entry in entries() {
+            let page = Path::new(env!("CARGO_MANIFEST_DIR"))
+                .join("../docs")
+                .join(entry.page);
+            assert!(page.exists(), "{}", entry.page);
+            for example in entry.examples {
+                let words = example.split(' ').skip_while(|word| *word != "attic-node");
+                let parsed = command.clone().try_get_matches_from(words);
+                assert_eq!(parsed.unwrap().subcommand_name(), Some(entry.verb));
+            }
+            let verb = command.find_subcommand(entry.verb).unwrap();
+            for own in verb.get_subcommands().filter(|own| !own.is_hide_set()) {
+                let help = own.get_after_long_help().unwrap().to_string();
+                assert!(help.contains("attic-node"), "{verb} {own}");
+            }
+        }
+    }
+}

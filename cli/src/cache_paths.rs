@@ -1,0 +1,17 @@
+//! Checks that a cache has the paths that a command line names.
+
+use attic_store::cache_name::CacheName;
+use attic_store::store_path::StorePathHash;
+
+use crate::args::PathName;
+use crate::exit::{Result, fail_with};
+
+pub(crate) fn all_found(
+    cache: &CacheName,
+    asked: &[PathName],
+    found: impl Fn(&StorePathHash) -> bool,
+) -> Result<()> {
+    let absent = asked.iter().filter(|path| !found(&path.hash));
+    let paths: Vec<_> = absent.map(|path| path.text.clone()).collect();
+    fail_with((!paths.is_empty()).then(|| format!("not in cache {cache}: {}", paths.join(", "))))
+}

@@ -1,0 +1,100 @@
+//! A node in this process, as `up` and `join` run one.
+
+use attic_node_core::node::Node;
+use tokio::task::spawn_blocking;
+
+use crate::client::reachable;
+use crate::context::{Context, endpoint_at};
+use crate::exit::{CliError, Result};
+use crate::machine::narinfo_cache;
+use crate::machine::service::refuse_root_in;
+use crate::nix_conf::Substituter;
+use crate::running_node::logging::Logging;
+use crate::signals::Signals;
+use crate::ui::Ui;
+
+mod logging;
+mod watchdog;
+
+/// A node that this process runs.
+pub(crate) struct RunningNode {
+    node: Node,
+    data_dir: String,
+    signals: Signals,
+    logging: Logging,
+}
+
+impl RunningNode {
+    pub(crate) async fn start(context: &Context) -> Result<RunningNode> {
+        let ui = &context.ui;
+        let config = context.config()?;
+        refuse_root_in(&config.data_dir)?;
+        let logging = Logging::start(ui, &config)?;
+        let signals = Signals::new();
+        let data_dir = config.data_dir.display().to_string();
+        let node = Node::start(config).await?;
+        watchdog::start();
+        Ok(RunningNode {
+            node,
+            data_dir,
+            signals,
+            logging,
+        })
+    }
+
+    /// On the first start, prints how to use the new cache.
+    pub(crate) fn welcome(&self, ui: &Ui) -> Result<()> {
+        let Some(first) = self.node.first_start() else {
+            return Ok(());
+        };
+        let cache = &first.cache;
+        let Some(url) = endpoint_at(self.node.tcp_address())?.cache_url(cache) else {
+            return Ok(());
+        };
+        let public_keys = vec![first.public_key.clone()];
+        let data_dir = &self.data_dir;
+        ui.note(format_args!("✅ Created a cache \"{cache}\" in {data_dir}"));
+        ui.note(format_args!(
+            "Nix uses it with these lines in its nix.conf; `attic-node use {cache}` adds them to yours:"
+        ));
+        ui.text(&Substituter { url, public_keys }.nix_conf_lines())
+    }
+
+    pub(crate) fn print_addresses(&self, ui: &Ui) {
+        let addresses = self.node.addresses().join(", ");
+        ui.note(format_args!(
+            "✅ Serving on {addresses} ({}); web page: http://{}/",
+            self.data_dir,
+            reachable(self.node.tcp_address())
+        ));
+    }
+
+    /// Waits for a stop signal. Cancel safe.
+    pub(crate) async fn signalled(&mut self) {
+        self.signals.next().await;
+    }
+
+    pub(crate) async fn until_signalled(mut self, ui: &Ui) -> Result<()> {
+        self.signalled().await;
+        self.stop_on_signal(ui).await
+    }
+
+    pub(crate) async fn stop_on_signal(self, ui: &Ui) -> Result<()> {
+        ui.note("Stopping; a second signal stops at once");
+        self.stop().await
+    }
+
+    /// Stops gracefully, or immediately if a signal arrives.
+    pub(crate) async fn stop(mut self) -> Result<()> {
+        let endpoint = endpoint_at(self.node.tcp_address())?;
+        let forgotten = spawn_blocking(move || narinfo_cache::forget(&[endpoint.to_string()]));
+        tokio::select! {
+            stopped = self.node.shutdown() => {
+                let _ = forgotten.await;
+                self.logging.stop().await;
+                Ok(stopped?)
+            }
+            () = self.signals.next() => Err(CliError::Interrupted),
+        }
+    }
+}

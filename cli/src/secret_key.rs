@@ -1,0 +1,28 @@
+//! Reads a cache's secret key from a file.
+
+use std::io;
+use std::path::Path;
+
+use attic_node_core::api::KeyImport;
+use attic_node_core::pasted;
+
+use crate::exit::{CliError, Result};
+use crate::ui::Ui;
+
+/// Reads a file, or standard input for `-`. Error messages never include the key.
+pub(crate) fn read_secret_key(ui: &Ui, path: &Path) -> Result<KeyImport> {
+    let text = pasted::read(path).map_err(CliError::file("read key", path))?;
+    let secret_key = pasted::secret_key(&text)
+        .map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))
+        .map_err(CliError::file("read key", path))?;
+    let name = secret_key.split(':').next().unwrap_or_default();
+    if pasted::has_text_before(name, &text) {
+        ui.warn(format_args!(
+            "the key's name is taken to be \"{name}\", without the text before it"
+        ));
+    }
+    Ok(KeyImport {
+        secret_key,
+        keep_old_seconds: None,
+    })
+}

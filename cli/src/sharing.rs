@@ -1,0 +1,123 @@
+//! Turns the sharing of the Nix store on and off, and asks the owner about it.
+
+use std::collections::BTreeSet;
+
+use attic_node_core::api::sharing::{ShareChange, ShareState, SharingStatus};
+use attic_node_core::nix_store;
+use attic_store::StorePath;
+use tokio::task::spawn_blocking;
+
+use crate::args::share::ShareArgs;
+use crate::context::Context;
+use crate::exit::{CliError, Result};
+use crate::format::{bytes, count, date};
+use crate::ui::Ui;
+
+/// Follows `--share-store` and `--share-builds`, or asks what was not answered before.
+pub(crate) async fn decide(context: &Context, args: ShareArgs) -> Result<()> {
+    let (mut share, mut builds) = (
+        args.share_store.or(args.share_builds.filter(|it| *it)),
+        args.share_builds,
+    );
+    // A node of an older version has no such route.
+    if share.is_none()
+        && context.ui.can_ask()
+        && let Ok(SharingStatus { offer, .. }) = context.client()?.sharing().await
+        && offer.state == ShareState::Undecided
+    {
+        let ask = async |question| {
+            let ui = context.ui.clone();
+            spawn_blocking(move || ui.ask(question)).await.ok()
+        };
+        share = ask(QUESTION).await;
+        if share == Some(true) && builds.or(offer.builds).is_none() && offer.cannot_sign.is_none() {
+            builds = ask(BUILDS_QUESTION).await;
+        }
+    }
+    if let Some(builds) = builds {
+        context
+            .client()?
+            .change_sharing(ShareChange::Builds(builds))
+            .await?;
+    }
+    match share {
+        Some(share) => apply(context, ShareChange::Share(share)).await,
+        None => Ok(()),
+    }
+}
+
+/// The dry run of [`decide`], which needs no node.
+pub(crate) fn preview(context: &Context, args: ShareArgs) -> Result<()> {
+    let config = context.config()?.nix_store;
+    let with_builds = args.share_builds.unwrap_or(config.share_local_builds);
+    if args.share_store.or(args.share_builds).or(config.share) != Some(true) {
+        context.ui.note(
+            "Nothing was changed. Add --share-store to list the paths that would be offered.",
+        );
+        return Ok(());
+    }
+    let paths = nix_store::preview(&config, with_builds)
+        .map_err(|error| CliError::Incomplete(error.to_string()))?;
+    list(&context.ui, &paths)
+}
+
+pub(crate) async fn apply(context: &Context, change: ShareChange) -> Result<()> {
+    let ui = &context.ui;
+    let status = context.client()?.change_sharing(change).await?;
+    ui.note(format_args!("The Nix store is {}", state(&status)));
+    hint_at_builds(ui, &status);
+    Ok(())
+}
+
+pub(crate) fn hint_at_builds(ui: &Ui, SharingStatus { offer, .. }: &SharingStatus) {
+    match (offer.state, offer.builds, &offer.cannot_sign) {
+        (ShareState::On, Some(true), Some(cause)) => ui.warn(format_args!("local builds are not shared: {cause}")),
+        (ShareState::On, None | Some(false), _) => ui.note("Paths that are built here are left out; `attic-node share on --builds` offers them too."),
+        _ => {}
+    }
+}
+
+pub(crate) fn list(ui: &Ui, paths: &BTreeSet<StorePath>) -> Result<()> {
+    ui.lines(paths.iter().map(|path| format!("/nix/store/{path}")))?;
+    let paths = count(paths.len() as u64, "path");
+    ui.note(format!("{paths} would be offered; nothing was changed"));
+    Ok(())
+}
+
+pub(crate) fn print(ui: &Ui, status: &SharingStatus) -> Result<()> {
+    let [served, reused, taken] =
+        [status.served_bytes, status.reused_bytes, status.taken_bytes].map(bytes);
+    ui.data(format_args!(
+        "Nix store: {}; {served} sent to members, {reused} reused as chunks",
+        state(status)
+    ))?;
+    ui.data(format_args!(
+        "Members that share theirs: {}; {taken} came from them instead of the internet",
+        status.sources
+    ))
+}
+
+fn state(status: &SharingStatus) -> String {
+    match (status.offer.state, &status.offer.unreadable) {
+        (ShareState::Undecided | ShareState::Off, _) => "not shared".to_owned(),
+        (ShareState::On, None) if status.offer.includes_builds() => {
+            format!(
+                "shared ({}), with local builds",
+                count(status.offer.paths, "path")
+            )
+        }
+        (ShareState::On, None) => format!("shared ({})", count(status.offer.paths, "path")),
+        (ShareState::On, Some(cause)) => format!("not readable ({cause})"),
+        (ShareState::Paused { until: Some(until) }, _) => format!("paused until {}", date(until)),
+        (ShareState::Paused { until: None }, _) => {
+            "paused until `attic-node share resume`".to_owned()
+        }
+        (ShareState::PausedByHook, _) => "paused by nix-store.pause-when".to_owned(),
+    }
+}
+
+const QUESTION: &str = "Other members can fetch paths from this machine's Nix store instead of the internet.\n\
+    Members can find out which programs are installed here. Share?";
+
+const BUILDS_QUESTION: &str = "Members can also fetch what is built here, instead of building it again.\n\
+    The cluster then trusts every user of this machine who may use Nix, and members can read all that they build. Share builds?";

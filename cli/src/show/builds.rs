@@ -1,0 +1,40 @@
+//! Prints the builds that members share.
+
+use attic_node_core::api::builds::{BuildView, BuildsStatus};
+
+use crate::exit::Result;
+use crate::format::{count, elapsed};
+use crate::ui::Ui;
+
+/// `is_on` is unknown for the node of another machine.
+pub(crate) fn print(ui: &Ui, is_on: Option<bool>, builds: &BuildsStatus) -> Result<()> {
+    let state = is_on.map_or("", |is_on| if is_on { "on; " } else { "off; " });
+    let (fetched, saved) = (
+        count(builds.fetched, "build"),
+        elapsed(builds.saved_seconds),
+    );
+    let under_way = count(builds.under_way.len() as u64, "build");
+    ui.data(format_args!(
+        "Build once: {state}{under_way} under way; {fetched} fetched instead, which saved {saved}"
+    ))?;
+    ui.lines(builds.under_way.iter().take(LINES_MAX).map(line))
+}
+
+fn line(build: &BuildView) -> String {
+    let what = build
+        .path
+        .as_ref()
+        .map_or("a derivation", |path| path.name());
+    let who = build.member.as_deref().unwrap_or("this machine");
+    let awaited = if build.is_awaited {
+        "; Nix here waits for it"
+    } else {
+        ""
+    };
+    format!(
+        "  {who} has been building {what} for {}{awaited}",
+        elapsed(build.seconds)
+    )
+}
+
+const LINES_MAX: usize = 10;

@@ -1,0 +1,67 @@
+//! Prints what several commands say about the cluster and its members.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+
+use attic_node_core::api::LeaveReply;
+
+use crate::client::Client;
+use crate::format::count;
+use crate::ui::Ui;
+
+pub(crate) fn show_left(ui: &Ui, name: &str, reply: &LeaveReply) {
+    ui.note(format_args!(
+        "✅ Left cluster \"{name}\" ({} handed over to other nodes)",
+        count(reply.handed_off, "NAR")
+    ));
+    if reply.only_here > 0 {
+        ui.warn(format_args!(
+            "{} on no other node that is connected: not available to the cluster now",
+            count(reply.only_here, "NAR")
+        ));
+    }
+}
+
+/// Shows the port on which this node listens for the other nodes of its cluster.
+pub(crate) async fn show_port(ui: &Ui, client: &Client) {
+    // The port is only a hint for firewall setup, so errors are ignored.
+    let Ok(cluster) = client.cluster().await else {
+        return;
+    };
+    let port = |address: &String| {
+        let (_, rest) = address.split_once("/tcp/")?;
+        rest.split('/').next().map(str::to_owned)
+    };
+    let ports: BTreeSet<String> = cluster.addresses.iter().filter_map(port).collect();
+    if !ports.is_empty() {
+        ui.note(format_args!(
+            "Other nodes connect to TCP port {} of this machine: allow it in your firewall (mesh.listen sets another)",
+            Vec::from_iter(ports).join(", ")
+        ));
+    }
+}
+
+pub(crate) fn patterns(patterns: &[String]) -> String {
+    match patterns {
+        [] => "nothing".to_owned(),
+        patterns => patterns.join(" "),
+    }
+}
+
+pub(crate) fn warn_of_unknown(ui: &Ui, patterns: &[String]) {
+    for pattern in patterns {
+        ui.warn(format_args!(
+            "\"{pattern}\" matches no cache of the cluster; see `attic-node cache list`"
+        ));
+    }
+}
+
+/// For the caches that a node may no longer write. With `--keep-old`, the node could go on signing.
+pub(crate) fn advise_rotation(ui: &Ui, caches: &[impl Display]) {
+    for cache in caches {
+        ui.hint(format_args!(
+            "it may know the signing key of \"{cache}\": remove what it may have pushed with `attic-node quarantine {cache} PATH…`, then run \
+             `attic-node key rotate {cache}`, and `attic-node key retire {cache} KEY` for each old key"
+        ));
+    }
+}

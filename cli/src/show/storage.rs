@@ -1,0 +1,77 @@
+//! Prints the state of the disk and of the bucket.
+
+use attic_node_core::api::StoreUsage;
+use attic_node_core::api::bucket::{BucketView, CollectReply, Packs};
+
+use crate::exit::Result;
+use crate::format::{bytes, count, suffix};
+use crate::ui::Ui;
+
+pub(crate) fn print_store(ui: &Ui, store: &StoreUsage) -> Result<()> {
+    let (used, packs) = (bytes(store.disk_bytes), count(store.packs, "pack"));
+    let [cap, free] = [store.size_cap, store.free_bytes].map(|len| len.map(bytes));
+    let limit = cap.map_or("no limit".into(), |cap| format!("of {cap}"));
+    let free = suffix(free.map(|free| format!(", {free} free")));
+    ui.field("On disk, deduplicated", format!("{used} ({limit}{free})"))?;
+    ui.field("Chunks", format!("{} in {packs}", store.chunks))?;
+    if store.full {
+        ui.data(
+            "No room: pushes are refused, and paths from peers are served without being stored",
+        )?;
+    }
+    ui.count_if_any("Damaged and not served", store.damaged_nars, "NAR")
+}
+
+pub(crate) fn print_collected(ui: &Ui, reply: &CollectReply) -> Result<()> {
+    let packs = |packs: Packs| format!("{}, {}", count(packs.count, "pack"), bytes(packs.bytes));
+    ui.field("In the bucket", packs(reply.packs))?;
+    ui.field("Unreferenced", packs(reply.going))?;
+    if reply.in_grace.count > 0 {
+        let waiting = packs(reply.in_grace);
+        ui.field("Of these, within s3.grace", waiting)?;
+    }
+    for (number, state) in [
+        (reply.unknown, "whose use is unknown"),
+        (reply.young, "not yet referenced"),
+        (
+            reply.saved,
+            "about to be deleted, and kept because a new path uses them",
+        ),
+        (reply.sparse, "small or only partly used"),
+    ] {
+        if number > 0 {
+            ui.data(format_args!("{} {state}", count(number, "pack")))?;
+        }
+    }
+    let rewritten = "Rewritten to free some of these packs";
+    ui.count_if_any(rewritten, reply.rewritten, "path")?;
+    let healed = "Written again, because packs of them are gone";
+    ui.count_if_any(healed, reply.healed, "path")?;
+    if !reply.dry_run {
+        ui.field("Deleted", packs(reply.deleted))?;
+    }
+    if reply.keeps_versions {
+        ui.data("The bucket keeps old versions, which take space: see `attic-node s3 check`")?;
+    }
+    Ok(())
+}
+
+pub(crate) fn bucket_line(bucket: &BucketView) -> String {
+    let role = if bucket.writes { "writes" } else { "reads" };
+    let waiting = count(bucket.waiting, "path");
+    let state = match (bucket.reachable, &bucket.trouble, &bucket.last_error) {
+        (true, None, Some(why)) if bucket.failing_since.is_some() => format!("failing: {why}"),
+        (true, None, _) => "reachable".to_owned(),
+        (_, Some(why), _) => format!("error: {why}"),
+        (false, None, Some(why)) => format!("not reachable: {why}"),
+        (false, None, None) => "not reachable".to_owned(),
+    };
+    let damaged = match bucket.damaged {
+        0 => String::new(),
+        damaged => format!(", {} found", count(damaged, "damaged pack")),
+    };
+    let garbage = bucket.uncollected.as_ref();
+    let garbage = suffix(garbage.map(|why| format!("; garbage is not collected: {why}")));
+    let name = &bucket.name;
+    format!("{name} ({role}, {waiting} waiting, {state}{damaged}){garbage}")
+}

@@ -1,0 +1,35 @@
+//! A pause that doubles with each failure. Callers count the failures and add their own jitter.
+
+use std::time::Duration;
+
+/// The shortest and the longest pause.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Backoff {
+    /// The pause after the first failure.
+    pub first: Duration,
+    /// No pause is longer.
+    pub max: Duration,
+}
+
+impl Backoff {
+    /// The pause after a failure that `earlier` failures in a row have preceded.
+    pub fn pause(self, earlier: u32) -> Duration {
+        let factor = 2_u32.saturating_pow(earlier);
+        self.first.saturating_mul(factor).min(self.max)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pauses_double_up_to_the_longest() {
+        let backoff = Backoff {
+            first: Duration::from_secs(1),
+            max: Duration::from_secs(300),
+        };
+        let seconds = [0, 1, 2, 8, 9, u32::MAX].map(|earlier| backoff.pause(earlier).as_secs());
+        assert_eq!(seconds, [1, 2, 4, 256, 300, 300]);
+    }
+}
