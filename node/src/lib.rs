@@ -73,6 +73,8 @@ mod service;
 mod source;
 
 pub mod sys;
+#[doc(hidden)]
+pub mod testing;
 #[cfg(test)]
 mod tests;
 

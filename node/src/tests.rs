@@ -25,6 +25,7 @@ mod deltas;
 mod escrow;
 mod lifetimes;
 mod long_paths;
+mod member;
 mod names;
 mod parsers;
 mod pass_through;

@@ -33,7 +33,7 @@ LAYERS = [
     ["durable"],
     ["service"],
     ["http"],
-    ["node", "offline", "fuzz"],
+    ["node", "offline", "fuzz", "testing"],
 ]
 USE = re.compile(r"\buse ([\w:{},\s*]+);")
 RE_EXPORT = re.compile(r"\bpub\S* " + USE.pattern)

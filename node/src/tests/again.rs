@@ -18,7 +18,7 @@ use crate::api::PushSession;
 use crate::caches::announce::Cause;
 use crate::cluster::writer::Writes;
 use crate::service::Services;
-use crate::tests::private::Member;
+use crate::tests::member::Member;
 use crate::tests::world::{noise, until};
 
 /// Two members that write a cache, and a path that the first pushed and both hold.

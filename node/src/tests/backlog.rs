@@ -5,7 +5,7 @@ use serde_json::json;
 
 use crate::api::CopiesLack;
 use crate::jobs::replicate::count_lacking;
-use crate::tests::private::Member;
+use crate::tests::member::Member;
 use crate::tests::world::{noise, until};
 
 const PATHS: u8 = 100;

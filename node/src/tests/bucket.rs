@@ -31,7 +31,7 @@ use crate::exchange::announced::AnnouncedNar;
 use crate::metrics::Origin;
 use crate::service::cluster::Cluster;
 use crate::source::RemotePath;
-use crate::tests::private::Member;
+use crate::tests::member::Member;
 use crate::tests::world::{Fetcher, available, noise, until};
 
 mod outage;

@@ -23,7 +23,7 @@ use crate::exchange::link::{Request, ResponseBody};
 use crate::local::base::Base;
 use crate::provider::deltas::DeltaEncoder;
 use crate::source::deltas::DeltaDecoder;
-use crate::tests::private::Member;
+use crate::tests::member::Member;
 use crate::tests::world::{Peer, Serving, noise, numbered_hash, slow_down, until};
 use crate::tests::{adversaries, holders};
 

@@ -13,7 +13,7 @@ use serde_json::json;
 use tokio::task::spawn_blocking;
 
 use crate::tests::bucket::{Keeper, fetch};
-use crate::tests::private::Member;
+use crate::tests::member::Member;
 use crate::tests::world::{noise, until};
 
 const VAULT: &str = "geheimfach-7q";

@@ -13,7 +13,7 @@ use crate::api::{CachePatch, RetentionPeriod};
 use crate::cluster::retention::Needed;
 use crate::jobs::retention::{ExpireOptions, expire};
 use crate::service::caches::patch_cache;
-use crate::tests::private::Member;
+use crate::tests::member::Member;
 use crate::tests::world::{noise, until};
 
 const HOUR: u64 = 60 * 60;

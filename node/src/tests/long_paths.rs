@@ -12,7 +12,7 @@ use crate::cluster::query::{Query, Reply};
 use crate::exchange::announced::AnnouncedNar;
 use crate::service::Services;
 use crate::tests::bucket::{Keeper, fetch};
-use crate::tests::private::Member;
+use crate::tests::member::Member;
 use crate::tests::world::{noise, numbered_hash, until};
 
 pub(super) fn references(count: u32) -> BTreeSet<StorePath> {

@@ -25,7 +25,7 @@ use crate::http::body::Body;
 use crate::http::nar;
 use crate::http::state::Server;
 use crate::tests::holders;
-use crate::tests::private::Member;
+use crate::tests::member::Member;
 use crate::tests::world::{Peer, Serving, noise, read};
 
 /// Two peers, the second of which has the NAR of a file.

@@ -16,7 +16,7 @@ use crate::cluster::query::KeepRequest;
 use crate::cluster::query::{Query, Reply};
 use crate::exchange::announced::AnnouncedNar;
 use crate::metrics::Origin;
-use crate::tests::private::{Member, parted_from};
+use crate::tests::member::{Member, parted_from};
 use crate::tests::world::{noise, path_info, until};
 
 impl Member {

@@ -28,7 +28,7 @@ use crate::exchange::announced::AnnouncedNar;
 use crate::http::state::Server;
 use crate::http::{Endpoint, Socket};
 use crate::tests::deltas::first_chunk;
-use crate::tests::private::Member;
+use crate::tests::member::Member;
 use crate::tests::world::{noise, until};
 
 const VAULT: &str = "geheimfach-7q";
@@ -132,7 +132,7 @@ enum Caller {
 
 impl Caller {
     fn admin(member: &Member) -> Caller {
-        Caller::Tcp(member.node.tcp_address(), Some(member.token.clone()))
+        Caller::Tcp(member.node.address(), Some(member.node.token().to_owned()))
     }
 
     async fn with_rights_on_main(member: &Member, rights: Value) -> Caller {
@@ -140,7 +140,7 @@ impl Caller {
         let create = json!({ "subject": "client", "validity_seconds": 600, "caches": caches });
         let created = member.post("/tokens", create).await;
         let token = created["token"].as_str().unwrap().to_owned();
-        Caller::Tcp(member.node.tcp_address(), Some(token))
+        Caller::Tcp(member.node.address(), Some(token))
     }
 
     /// Returns the whole response.
@@ -298,7 +298,7 @@ fn check_names_nothing(call: &Call, response: &str, secret: &Secret) {
 async fn every_route_answers_the_same_with_and_without_private_data() {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("guest.sock");
-    let flag = socket.to_str().unwrap().to_owned().leak();
+    let flag = socket.to_str().unwrap();
     let member = Member::with(&[("http.guest-socket", flag)]).await;
     member.post("/cluster/init", json!({})).await;
     let (open, _) = member.publish("main", 2, noise("open", 5000)).await;
@@ -314,7 +314,7 @@ async fn every_route_answers_the_same_with_and_without_private_data() {
     let opened: Value = serde_json::from_str(opened.split_once("\r\n\r\n").unwrap().1).unwrap();
     let calls = calls(&member, &secret, opened["session"]["id"].as_str().unwrap());
     let callers = [
-        Caller::Tcp(member.node.tcp_address(), None),
+        Caller::Tcp(member.node.address(), None),
         Caller::Guest(socket),
         Caller::with_rights_on_main(&member, json!({ "r": 1 })).await,
         pusher.clone(),
@@ -492,7 +492,7 @@ async fn every_query_is_answered_the_same_with_and_without_private_data() {
     let answers = async |vault| {
         let mut answers = Vec::new();
         for cache in [main, vault] {
-            for query in queries(cache, &secret, &outsider.token) {
+            for query in queries(cache, &secret, outsider.node.token()) {
                 let network = &outsider.cluster().peers.network;
                 let reply = query.send(network, founder.cluster().peers.me).await;
                 answers.push((query, reply));

@@ -21,7 +21,7 @@ use crate::service::Services;
 use crate::service::caches::{destroy_cache, replace_key};
 use crate::service::signing::Publishing;
 use crate::tests::long_paths::references;
-use crate::tests::private::Member;
+use crate::tests::member::Member;
 use crate::tests::world::{noise, until};
 
 /// A member with the key of `main`, a read-only member, and a caller allowed to push to the latter.

@@ -7,7 +7,7 @@ use hyper::StatusCode;
 use tokio::time::timeout;
 
 use crate::cluster::current::Current;
-use crate::tests::private::Member;
+use crate::tests::member::Member;
 use crate::tests::world::{noise, until};
 
 /// Regression: cluster paths were 404 for up to 500 ms after startup while `/readyz` returned 200.

@@ -14,7 +14,7 @@ use crate::http::request::caller;
 use crate::http::state::Server;
 use crate::service::Services;
 use crate::sys::clock::unix_now;
-use crate::tests::private::{Member, parted};
+use crate::tests::member::{Member, parted};
 use crate::tests::world::{numbered_hash, path_info, until};
 
 impl Member {

@@ -1,37 +1,37 @@
-//! A node in a temporary directory, a small HTTP client, and store paths to play with.
+//! What clients ask of a node, and store paths to play with.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::net::SocketAddr;
+use std::ops::{Deref, DerefMut};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::{CacheView, RemoveReply};
-use attic_node_core::config::{Config, Sources};
-use attic_node_core::node::Node;
+use attic_node_core::testing::{InProcessNode, Reply};
 use attic_store::nar::NarWriter;
 use attic_store::narinfo::{Compression, PathInfo};
 use attic_store::{FileHash, NarHash, NarInfo, SecretKey, StoreDir, StorePath, StorePathHash};
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full};
-use hyper::header::{AUTHORIZATION, HOST, HeaderMap};
-use hyper::{Method, Request, StatusCode};
-use hyper_util::rt::TokioIo;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use hyper::Method;
 use serde_json::{Value, json};
-use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-/// A running node with its directory.
-pub(crate) struct TestNode {
-    pub(crate) node: Option<Node>,
-    dir: TempDir,
-    flags: Vec<(&'static str, String)>,
-    address: SocketAddr,
-    token: String,
+/// A running node, with the requests that Nix and other clients send.
+pub(crate) struct TestNode(InProcessNode);
+
+impl Deref for TestNode {
+    type Target = InProcessNode;
+
+    fn deref(&self) -> &InProcessNode {
+        &self.0
+    }
+}
+
+impl DerefMut for TestNode {
+    fn deref_mut(&mut self) -> &mut InProcessNode {
+        &mut self.0
+    }
 }
 
 impl TestNode {
@@ -54,73 +54,11 @@ impl TestNode {
 
     /// A fresh node with this configuration file, and some settings beside it.
     pub(crate) async fn with_file(file: &str, flags: &[(&'static str, &str)]) -> TestNode {
-        let dir = tempfile::tempdir().unwrap();
-        std::fs::write(dir.path().join("config.toml"), file).unwrap();
-        let mut all = Vec::from_iter(flags.iter().map(|&(key, value)| (key, value.to_owned())));
-        all.push(("http.listen", "127.0.0.1:0".to_owned()));
-        all.push(("data-dir", dir.path().join("data").display().to_string()));
-        let mut test = TestNode {
-            node: None,
-            dir,
-            flags: all,
-            address: ([0; 4], 0).into(),
-            token: String::new(),
-        };
-        test.boot().await;
-        test
-    }
-
-    pub(crate) fn config(&self) -> Config {
-        let sources = Sources {
-            file: Some(self.dir.path().join("config.toml")),
-            ..Sources::only(self.flags.clone())
-        };
-        Config::load(&sources).unwrap()
-    }
-
-    pub(crate) fn data_dir(&self) -> PathBuf {
-        self.dir.path().join("data")
-    }
-
-    pub(crate) fn address(&self) -> SocketAddr {
-        self.address
+        TestNode(InProcessNode::start(file, flags).await)
     }
 
     pub(crate) fn bearer(&self) -> String {
-        format!("Bearer {}", self.token)
-    }
-
-    /// Stops cleanly.
-    pub(crate) async fn stop(&mut self) {
-        self.node.take().unwrap().shutdown().await.unwrap();
-        // Blocking work of an aborted task may hold the store a moment longer.
-        let lock = File::open(self.data_dir().join("store/lock")).unwrap();
-        let released = tokio::task::spawn_blocking(move || lock.lock());
-        timeout(TIMEOUT, released).await.unwrap().unwrap().unwrap();
-    }
-
-    /// Starts again in the same directory.
-    pub(crate) async fn boot(&mut self) {
-        let node = Node::start(self.config()).await.unwrap();
-        self.address = node.tcp_address();
-        self.node = Some(node);
-        let token = std::fs::read_to_string(self.data_dir().join("admin-token")).unwrap();
-        self.token = token.trim().to_owned();
-    }
-
-    pub(crate) async fn restart(&mut self) {
-        self.stop().await;
-        self.boot().await;
-    }
-
-    /// A request without a token.
-    pub(crate) fn request(&self, method: Method, target: &str) -> Call<'_> {
-        let head = Request::builder().method(method).uri(target);
-        Call {
-            node: self,
-            head: head.header(HOST, "localhost"),
-            body: Bytes::new(),
-        }
+        format!("Bearer {}", self.token())
     }
 
     pub(crate) async fn get(&self, target: &str) -> Reply {
@@ -140,21 +78,6 @@ impl TestNode {
     pub(crate) async fn put(&self, target: &str, body: impl Into<Bytes>) -> Reply {
         let call = self.request(Method::PUT, target).admin();
         call.body(body).send().await
-    }
-
-    /// A request of the admin API.
-    pub(crate) fn api(&self, method: Method, route: &str) -> Call<'_> {
-        self.request(method, &format!("/_node/v1/{route}")).admin()
-    }
-
-    /// Sends JSON to the admin API.
-    pub(crate) async fn call(&self, method: Method, route: &str, body: &impl Serialize) -> Reply {
-        self.api(method, route).json(body).send().await
-    }
-
-    /// Posts to the admin API, and expects success.
-    pub(crate) async fn post<T: DeserializeOwned>(&self, route: &str, body: &impl Serialize) -> T {
-        self.api(Method::POST, route).json(body).ok().await
     }
 
     /// Changes the settings of `main`.
@@ -225,7 +148,7 @@ impl TestNode {
 
     /// Opens a connection and sends `text` as it is.
     pub(crate) async fn connect(&self, text: &str) -> TcpStream {
-        let mut stream = TcpStream::connect(self.address).await.unwrap();
+        let mut stream = TcpStream::connect(self.address()).await.unwrap();
         stream.write_all(text.as_bytes()).await.unwrap();
         stream
     }
@@ -310,119 +233,6 @@ pub(crate) async fn until(event: &str, has_happened: impl AsyncFn() -> bool) {
     while !has_happened().await {
         assert!(begun.elapsed() < 3 * TIMEOUT, "timed out before {event}");
         sleep(Duration::from_millis(20)).await;
-    }
-}
-
-/// A request being made.
-pub(crate) struct Call<'a> {
-    node: &'a TestNode,
-    head: hyper::http::request::Builder,
-    body: Bytes,
-}
-
-impl Call<'_> {
-    pub(crate) fn admin(self) -> Self {
-        let node = self.node;
-        self.token(&node.token)
-    }
-
-    pub(crate) fn token(self, token: &str) -> Self {
-        self.header(AUTHORIZATION.as_str(), &format!("Bearer {token}"))
-    }
-
-    pub(crate) fn header(mut self, name: &str, value: &str) -> Self {
-        self.head = self.head.header(name, value);
-        self
-    }
-
-    /// Replaces the `Host` header.
-    pub(crate) fn host(mut self, host: &str) -> Self {
-        let headers = self.head.headers_mut().unwrap();
-        headers.insert(HOST, host.parse().unwrap());
-        self
-    }
-
-    pub(crate) fn body(self, body: impl Into<Bytes>) -> Self {
-        let body = body.into();
-        let call = self.header("content-length", &body.len().to_string());
-        Call { body, ..call }
-    }
-
-    pub(crate) fn json(self, body: &impl Serialize) -> Self {
-        self.body(serde_json::to_vec(body).unwrap())
-    }
-
-    pub(crate) async fn send(self) -> Reply {
-        let request = self.head.body(Full::new(self.body)).unwrap();
-        send_over(self.node.connect("").await, request).await
-    }
-
-    /// Sends, expects success, and reads the JSON.
-    pub(crate) async fn ok<T: DeserializeOwned>(self) -> T {
-        let reply = self.send().await;
-        assert!(reply.status.is_success(), "{reply:?}");
-        reply.json()
-    }
-}
-
-/// One request over a fresh stream.
-pub(crate) async fn send_over<S>(stream: S, request: Request<Full<Bytes>>) -> Reply
-where
-    S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send + 'static,
-{
-    let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream));
-    let (mut sender, connection) = handshake.await.unwrap();
-    let driver = tokio::spawn(connection);
-    let (head, body) = sender.send_request(request).await.unwrap().into_parts();
-    let body = body.collect().await.map(|body| body.to_bytes());
-    driver.abort();
-    Reply {
-        status: head.status,
-        headers: head.headers,
-        complete: body.is_ok(),
-        body: body.unwrap_or_default(),
-    }
-}
-
-#[derive(Debug, PartialEq)]
-pub(crate) struct Reply {
-    pub(crate) status: StatusCode,
-    pub(crate) headers: HeaderMap,
-    pub(crate) body: Bytes,
-    /// Whether the body came to its end.
-    pub(crate) complete: bool,
-}
-
-impl Reply {
-    #[track_caller]
-    pub(crate) fn expect(self, status: u16) -> Reply {
-        assert_eq!(self.status, status, "{}", self.text());
-        self
-    }
-
-    #[track_caller]
-    pub(crate) fn expect_text(self, status: u16, part: &str) {
-        let text = self.expect(status).text();
-        assert!(text.contains(part), "{text}");
-    }
-
-    /// For comparing responses.
-    pub(crate) fn undated(mut self) -> Reply {
-        self.headers.remove("date");
-        self
-    }
-
-    pub(crate) fn json<T: DeserializeOwned>(&self) -> T {
-        serde_json::from_slice(&self.body).unwrap()
-    }
-
-    pub(crate) fn header(&self, name: &str) -> &str {
-        let value = self.headers.get(name);
-        value.map_or("", |value| value.to_str().unwrap())
-    }
-
-    pub(crate) fn text(&self) -> String {
-        String::from_utf8_lossy(&self.body).into_owned()
     }
 }
 

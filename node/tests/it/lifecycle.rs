@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use attic_node_core::node::{Node, StartError};
 use attic_node_core::offline::Offline;
 use attic_node_core::sys::data_dir::FileError;
+use attic_node_core::testing::send_over;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::Request;
@@ -13,13 +14,13 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 
-use crate::harness::{Sample, TIMEOUT, TestNode, closed, send_over};
+use crate::harness::{Sample, TIMEOUT, TestNode, closed};
 
 /// A first start makes everything a user needs.
 #[tokio::test]
 async fn a_first_start_makes_everything_once() {
     let mut node = TestNode::start().await;
-    let first = node.node.as_ref().unwrap().first_start().cloned().unwrap();
+    let first = node.running().first_start().cloned().unwrap();
     assert_eq!(first.cache.as_str(), "main");
     assert!(first.public_key.starts_with("main-"), "{first:?}");
     let data = node.data_dir();
@@ -39,7 +40,7 @@ async fn a_first_start_makes_everything_once() {
     node.stop().await;
     assert!(!data.join("address").exists() && !data.join("node.sock").exists());
     node.boot().await;
-    assert!(node.node.as_ref().unwrap().first_start().is_none());
+    assert!(node.running().first_start().is_none());
     assert_eq!(secrets(), before);
 }
 

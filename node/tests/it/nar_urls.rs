@@ -4,11 +4,12 @@ use std::io::Read;
 
 use attic_node_core::api::AtticNars;
 use attic_node_core::sys::decode::{Decoder, Encoding};
+use attic_node_core::testing::Reply;
 use attic_store::narinfo::Compression;
 use attic_store::{NarInfo, StoreDir};
 use hyper::Method;
 
-use crate::harness::{Reply, Sample, TestNode};
+use crate::harness::{Sample, TestNode};
 use crate::upload::suffix;
 use crate::upstream::server::compress;
 

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use attic_node_core::api::token::{TokenCreated, TokenView};
+use attic_node_core::testing::Reply;
 use hyper::{Method, StatusCode};
 use jsonwebtoken::jwk::{Jwk, JwkSet};
 use jsonwebtoken::{Algorithm, EncodingKey, Header, encode, get_current_timestamp};
@@ -13,7 +14,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::harness::{Reply, TestNode, until};
+use crate::harness::{TestNode, until};
 
 /// An identity provider in this process.
 struct Issuer {

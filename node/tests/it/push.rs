@@ -5,6 +5,7 @@ use attic_node_core::api::{
     ChunksReply, CommitOutcome, CommitPath, CommitReply, CommitRequest, GcReply, PLAN_PATHS_MAX,
     PlanPath, PushPlan, PushSession, SessionGrant,
 };
+use attic_node_core::testing::Reply;
 use attic_store::chunker::{Chunker, ChunkerParams};
 use attic_store::frame::FrameEncoder;
 use attic_store::{ChunkId, FileHash, NarHash, StorePathHash};
@@ -15,7 +16,7 @@ use hyper::Method;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::harness::{Reply, Sample, TestNode, until};
+use crate::harness::{Sample, TestNode, until};
 
 /// The chunks of a NAR, in order.
 fn chunks(nar: &[u8]) -> Vec<Vec<u8>> {

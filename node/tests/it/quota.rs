@@ -1,11 +1,12 @@
 //! Cache quotas are enforced, and a refused upload evicts nothing.
 
 use attic_node_core::api::{CacheView, UsageReply};
+use attic_node_core::testing::Reply;
 use attic_store::narinfo::Compression;
 use hyper::Method;
 use serde_json::json;
 
-use crate::harness::{Reply, Sample, TestNode, upload_url};
+use crate::harness::{Sample, TestNode, upload_url};
 
 async fn set_quota(node: &TestNode, bytes: usize) -> Option<u64> {
     node.configure(&json!({ "quota": bytes })).await.quota

@@ -3,6 +3,7 @@
 use attic_node_core::api::PushSession;
 use attic_node_core::api::token::{TokenCreated, TokenView};
 use attic_node_core::api::wire::{ChunkProof, parse_bitmap, proofs_body};
+use attic_node_core::testing::Reply;
 use attic_store::ChunkId;
 use data_encoding::HEXLOWER;
 use hyper::{Method, StatusCode};
@@ -10,7 +11,7 @@ use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
 use tokio::time::timeout;
 
-use crate::harness::{Reply, Sample, TIMEOUT, TestNode, nar, store_path};
+use crate::harness::{Sample, TIMEOUT, TestNode, nar, store_path};
 use crate::push::plan_of;
 
 impl TestNode {

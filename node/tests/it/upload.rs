@@ -1,6 +1,7 @@
 //! Valid and invalid uploads in the style of `nix copy --to http://…`.
 
 use attic_node_core::api::{CacheView, PathPage, PinView};
+use attic_node_core::testing::Reply;
 use attic_store::SecretKey;
 use attic_store::narinfo::Compression;
 use bytes::Bytes;
@@ -9,7 +10,7 @@ use hyper::Method;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::harness::{Reply, Sample, TestNode, signed, store_path, upload_url};
+use crate::harness::{Sample, TestNode, signed, store_path, upload_url};
 use crate::upstream::server::compress;
 
 async fn put_encoded(node: &TestNode, target: &str, coding: &str, body: impl Into<Bytes>) -> Reply {

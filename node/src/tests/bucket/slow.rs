@@ -4,7 +4,7 @@ use attic_store::bucket::memory::MemoryBucket;
 
 use crate::metrics::Origin;
 use crate::tests::bucket::Keeper;
-use crate::tests::private::Member;
+use crate::tests::member::Member;
 use crate::tests::world::{noise, until};
 
 /// Regression: a failed upload had to resend a whole 16 MiB pack.

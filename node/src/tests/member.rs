@@ -1,0 +1,290 @@
+//! A whole node on loopback, with access to its insides.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::fetch::Tier;
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::record::Record;
+use attic_store::record::PathRow;
+use attic_store::{PathInfo, StorePathHash};
+use bytes::Bytes;
+use hyper::{Method, Request, Response};
+use serde_json::{Value, json};
+use tokio::task::spawn_blocking;
+use tokio::time::Instant;
+
+use crate::caches::Cache;
+use crate::caches::nar_file::NarFile;
+use crate::caches::publish::Arrival;
+use crate::cluster::events::{ClusterEvent, Events, Subscription};
+use crate::cluster::query::Query;
+use crate::download::spec::Purpose;
+use crate::exchange::announced::AnnouncedNar;
+use crate::http::body::Body;
+use crate::http::state::Server;
+use crate::http::{nar, narinfo};
+use crate::service::Services;
+use crate::service::cluster::Cluster;
+use crate::source::chunks::holders::Holders;
+use crate::testing::InProcessNode;
+use crate::tests::world::{Fetcher, available, import, path_info, until};
+
+pub(super) struct Member {
+    pub(super) services: Arc<Services>,
+    pub(super) node: InProcessNode,
+}
+
+impl Member {
+    pub(super) async fn start() -> Member {
+        Member::with(&[]).await
+    }
+
+    /// Starts a member with extra settings.
+    pub(super) async fn with(flags: &[(&'static str, &str)]) -> Member {
+        Member::of(InProcessNode::start(CONFIG, flags).await)
+    }
+
+    /// The same node after a restart.
+    pub(super) async fn restart(self) -> Member {
+        let Member { services, mut node } = self;
+        // They hold the store.
+        drop(services);
+        node.restart().await;
+        Member::of(node)
+    }
+
+    fn of(node: InProcessNode) -> Member {
+        let services = Arc::clone(node.running().services());
+        Member { services, node }
+    }
+
+    /// Posts to the admin API and expects success.
+    pub(super) async fn post(&self, route: &str, body: Value) -> Value {
+        self.try_post(route, body).await.unwrap()
+    }
+
+    /// Posts to the admin API.
+    pub(super) async fn try_post(&self, route: &str, body: Value) -> Result<Value, String> {
+        let relative = route.trim_start_matches('/');
+        let reply = self.node.call(Method::POST, relative, &body).await;
+        if reply.status.is_success() {
+            Ok(reply.json())
+        } else {
+            Err(format!("{route}: {} {}", reply.status, reply.text()))
+        }
+    }
+
+    /// Lets `other` join, and waits for its first log record: until then, its queries are refused.
+    pub(super) async fn admit(&self, other: &Member, read: &str, write: &[&str]) {
+        let terms = json!({
+            "role": "member", "read": [read], "write": write, "expires_seconds": 600, "uses": 1,
+        });
+        let ticket = self.post("/cluster/invites", terms).await;
+        other.post("/cluster/join", ticket).await;
+        let is_known = || {
+            self.cluster()
+                .view
+                .member(other.cluster().peers.me)
+                .is_some()
+        };
+        until("the new member is known", is_known).await;
+    }
+
+    pub(super) fn cluster(&self) -> Arc<Cluster> {
+        self.services.cluster.get().unwrap()
+    }
+
+    pub(super) fn cache(&self, name: &str) -> Arc<Cache> {
+        self.services.local.caches.find(name).unwrap()
+    }
+
+    pub(super) fn cache_id(&self, name: &str) -> CacheId {
+        self.cache(name).settings.shared_as.unwrap()
+    }
+
+    pub(super) fn shared(&self, id: &CacheId) -> Option<Arc<Cache>> {
+        self.services.local.caches.find_shared(id)
+    }
+
+    pub(super) fn row(&self, cache: &str, hash: &StorePathHash) -> Option<PathRow> {
+        let cache = cache.parse().unwrap();
+        self.services.local.store.path(&cache, hash).unwrap()
+    }
+
+    pub(super) async fn until_known(&self, cache: CacheId, hash: &StorePathHash) {
+        let is_known = || self.cluster().view.path(cache, hash).is_some();
+        until("the path is known", is_known).await;
+    }
+
+    pub(super) async fn until_signer(&self, id: CacheId) {
+        let has_key = || self.shared(&id).is_some_and(|cache| cache.secret.is_some());
+        until("the cache's key has arrived", has_key).await;
+    }
+
+    /// Runs `work` on a blocking thread.
+    pub(super) async fn work<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Services) -> T + Send + 'static,
+    ) -> T {
+        let services = self.services.clone();
+        spawn_blocking(move || work(&services)).await.unwrap()
+    }
+
+    pub(super) async fn append(&self, records: Vec<Record>) {
+        let cluster = self.cluster();
+        self.work(move |_| cluster.owners.writer.append(records).detach())
+            .await;
+    }
+
+    /// Requests a narinfo from `main`.
+    pub(super) async fn get_narinfo(&self, hash: StorePathHash) -> Response<Body> {
+        let (server, head) = (Server::new(&self.services), Request::new(()).into_parts().0);
+        narinfo::get(&server, self.cache("main"), hash, &head).await
+    }
+
+    pub(super) async fn get_nar(&self, cache: &str, wanted: &AnnouncedNar) -> Response<Body> {
+        let (server, head) = (Server::new(&self.services), Request::new(()).into_parts().0);
+        let (file, path) = (NarFile::canonical(&wanted.nar), None);
+        let wanted = nar::NarTarget { file, path };
+        nar::get(&server, self.cache(cache), wanted, &head).await
+    }
+
+    /// Stores a known path as if fetched from a peer, without announcing it.
+    pub(super) async fn store_copy(&self, cache: &str, number: u8, contents: Vec<u8>) {
+        let (cluster, id) = (self.cluster(), self.cache_id(cache));
+        self.publish_by(cache, number, contents, move |services, cache, info| {
+            let record = cluster.view.path(id, info.path.hash()).unwrap();
+            assert!(
+                services
+                    .local
+                    .publisher
+                    .keep(cache, record.info, 0)
+                    .unwrap()
+            );
+        })
+        .await;
+    }
+
+    /// Publishes a file. Returns its path hash and fetch parameters.
+    pub(super) async fn publish(
+        &self,
+        cache: &str,
+        number: u8,
+        contents: Vec<u8>,
+    ) -> (StorePathHash, AnnouncedNar) {
+        self.publish_by(cache, number, contents, |services, cache, info| {
+            let publisher = &services.local.publisher;
+            let outcomes = publisher.publish(cache, vec![info], Arrival::Put);
+            assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+        })
+        .await
+    }
+
+    /// Imports a file and has `publish` do the rest.
+    pub(super) async fn publish_by(
+        &self,
+        cache: &str,
+        number: u8,
+        contents: Vec<u8>,
+        publish: impl FnOnce(&Services, &Cache, PathInfo) + Send + 'static,
+    ) -> (StorePathHash, AnnouncedNar) {
+        let cache = self.cache(cache);
+        let hash = StorePathHash::from_bytes([number; 20]);
+        let published = self.work(move |services| {
+            let lease = services.local.store.lease();
+            let mut wanted = import(&services.local.store, &lease, &contents);
+            wanted.cache = cache.settings.shared_as.unwrap_or(wanted.cache);
+            let info = path_info(hash, wanted.nar, wanted.nar_size);
+            publish(services, &cache, info);
+            wanted
+        });
+        (hash, published.await)
+    }
+
+    pub(super) async fn ask(&self, other: &Member, query: Query) -> Bytes {
+        let (cluster, peer) = (self.cluster(), other.cluster().peers.me);
+        cluster
+            .peers
+            .network
+            .request(peer, query.encode())
+            .await
+            .unwrap()
+    }
+
+    /// Whether `other` withholds a NAR. A refusal is silent, so this waits only briefly.
+    pub(super) async fn is_refused(&self, other: &Member, wanted: &AnnouncedNar) -> bool {
+        let shortly = Instant::now() + Duration::from_millis(500);
+        !self.can_fetch(other, wanted, shortly).await
+    }
+
+    /// Tries to fetch a NAR directly from `other`, given all its metadata.
+    pub(super) async fn can_fetch(
+        &self,
+        other: &Member,
+        wanted: &AnnouncedNar,
+        deadline: Instant,
+    ) -> bool {
+        let cluster = self.cluster();
+        let before = cluster.exchange.traffic().all().received;
+        let (local, holders) = (
+            &self.services.local,
+            Arc::new(Only(other.cluster().peers.me)),
+        );
+        let (fetcher, _progress) =
+            Fetcher::new(&local.store, local.data.root(), &cluster.exchange, holders);
+        let handle = fetcher.download(wanted, Purpose::Client);
+        let fetched = available(&handle, deadline).await.is_ok() && handle.stored().await.is_ok();
+        let received = cluster.exchange.traffic().all().received - before;
+        assert_eq!(received > 0, fetched, "{received} bytes");
+        assert_eq!(handle.chunk_map().is_some(), fetched);
+        fetcher.downloads.shutdown().await;
+        fetched
+    }
+}
+
+/// Lists one node as the source of every NAR.
+struct Only(NodeId);
+
+impl Holders for Only {
+    fn of(&self, _: &AnnouncedNar) -> Vec<(NodeId, Tier)> {
+        vec![(self.0, Tier::Lan)]
+    }
+
+    fn tier(&self, node: &NodeId) -> Option<Tier> {
+        (*node == self.0).then_some(Tier::Lan)
+    }
+
+    fn changes(&self) -> Subscription {
+        Events::default().subscribe(ClusterEvent::HoldersChanged)
+    }
+}
+
+/// A founder with a private cache, a reader, and an outsider without access.
+pub(super) async fn parted() -> ([Member; 3], CacheId) {
+    parted_from(&[]).await
+}
+
+/// Like `parted`, but the outsider may write the named caches.
+pub(super) async fn parted_from(write: &[&str]) -> ([Member; 3], CacheId) {
+    let [founder, reader, outsider] = [
+        Member::start().await,
+        Member::start().await,
+        Member::start().await,
+    ];
+    founder.post("/cluster/init", json!({})).await;
+    founder.admit(&reader, "*", &[]).await;
+    founder.admit(&outsider, "main", write).await;
+    let create = json!({ "name": "vault", "settings": { "public": false } });
+    let created = founder.post("/caches", create).await;
+    assert_eq!(created["shared"], true);
+    let id = founder.cache_id("vault");
+    until("the reader knows the cache", || {
+        reader.shared(&id).is_some()
+    })
+    .await;
+    ([founder, reader, outsider], id)
+}
+
+/// A member finds no node of another test, and makes no copies unless a test asks for them.
+const CONFIG: &str = "[mesh]\nlisten = \"127.0.0.1:0\"\nmdns = false\nreplicas = 1\n";
