@@ -27,6 +27,26 @@ jobs:
           path: nixpkgs-lib
       - run: ATTIC_NODE_TEST_NIXPKGS="$PWD/nixpkgs-lib" attic-node/.ci/run
 
+  deep:
+    if: github.ref_type != 'tag'
+    runs-on: ubuntu-latest
+    timeout-minutes: 240
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+      - name: Check the larger models if the collector or the handover has changed
+        env:
+          BASE: ${{ github.event.pull_request.base.sha || github.event.before }}
+        run: |
+          # An unknown base, as after a forced push, counts as a change.
+          if git diff --quiet "$BASE" HEAD -- 'p2p/src/collector*' 'p2p/src/handover*' 'p2p/src/journal*' \
+            'p2p/tests/it/long/collector*' 'p2p/tests/it/handover*' testnet/scripts/deep-tests.sh; then
+            echo "The collector and the handover are unchanged."
+          else
+            testnet/scripts/deep-tests.sh
+          fi
+
   nix:
     strategy:
       fail-fast: false

@@ -304,14 +304,6 @@ fn a_holder_is_always_bound_to_keep_the_last_copy() {
 }
 
 #[test]
-#[ignore = "half a minute"]
-fn a_holder_is_bound_however_often_requests_repeat() {
-    let (failed, states) = check(None, 4);
-    println!("{states} states");
-    assert_eq!(failed, None);
-}
-
-#[test]
 fn every_broken_rule_of_promises_is_caught() {
     for mutant in [
         Mutant::PromisesWhatLeaves,
@@ -324,5 +316,17 @@ fn every_broken_rule_of_promises_is_caught() {
         let (failed, _) = check(Some(mutant), 3);
         assert!(failed.is_some(), "{mutant:?}");
         println!("{mutant:?}: {}", failed.unwrap_or_default());
+    }
+}
+
+/// A larger model, for `testnet/scripts/deep-tests.sh`.
+mod deep {
+    use super::check;
+
+    #[test]
+    fn a_holder_is_bound_however_often_requests_repeat() {
+        let (failed, states) = check(None, 4);
+        println!("{states} states");
+        assert_eq!(failed, None);
     }
 }

@@ -881,40 +881,43 @@ fn two_collectors_leave_one_of_two_copies() {
     println!("{} states", explore(REPLACING));
 }
 
-/// `cargo test -p attic-p2p --test it -- --ignored --nocapture collector::` explores more.
-macro_rules! larger {
-    ($($name:ident: $size:expr;)*) => {
-        $(#[test]
-        #[ignore = "takes minutes"]
-        fn $name() {
-            println!("{} states", explore($size));
-        })*
-    };
-}
+/// Larger models, for `testnet/scripts/deep-tests.sh`.
+mod deep {
+    use super::{DEEP, LONG, MANY_COLLECTORS, MANY_WRITERS, REFERRING, REPLACING, Size, explore};
 
-larger! {
-    nothing_is_lost_when_a_collector_crashes_twice: DEEP;
-    nothing_is_lost_when_a_collector_collects_twice: LONG;
-    nothing_is_lost_with_two_collectors: MANY_COLLECTORS;
-    nothing_is_lost_with_two_writers: MANY_WRITERS;
-    nothing_is_lost_with_two_of_each: Size { collectors: 2, ..MANY_WRITERS };
-    a_copy_is_left_while_another_is_referred_to: REFERRING;
-    a_copy_is_left_when_two_collectors_collect_twice: Size { collections: 2, ..REPLACING };
-    a_copy_is_left_when_two_collectors_crash: Size { crashes: 1, ..REPLACING };
-    one_of_three_copies_is_left: Size { first: 3, copies: 3, references: 3, ..REPLACING };
-    a_copy_is_left_by_three_collectors: Size {
-        collectors: 3,
-        first: 3,
-        copies: 3,
-        references: 3,
-        ..REPLACING
-    };
-    a_copy_is_left_beside_a_writer: Size {
-        writers: 1,
-        packs: 3,
-        references: 3,
-        ..REPLACING
-    };
+    macro_rules! larger {
+        ($($name:ident: $size:expr;)*) => {
+            $(#[test]
+            fn $name() {
+                println!("{} states", explore($size));
+            })*
+        };
+    }
+
+    larger! {
+        nothing_is_lost_when_a_collector_crashes_twice: DEEP;
+        nothing_is_lost_when_a_collector_collects_twice: LONG;
+        nothing_is_lost_with_two_collectors: MANY_COLLECTORS;
+        nothing_is_lost_with_two_writers: MANY_WRITERS;
+        nothing_is_lost_with_two_of_each: Size { collectors: 2, ..MANY_WRITERS };
+        a_copy_is_left_while_another_is_referred_to: REFERRING;
+        a_copy_is_left_when_two_collectors_collect_twice: Size { collections: 2, ..REPLACING };
+        a_copy_is_left_when_two_collectors_crash: Size { crashes: 1, ..REPLACING };
+        one_of_three_copies_is_left: Size { first: 3, copies: 3, references: 3, ..REPLACING };
+        a_copy_is_left_by_three_collectors: Size {
+            collectors: 3,
+            first: 3,
+            copies: 3,
+            references: 3,
+            ..REPLACING
+        };
+        a_copy_is_left_beside_a_writer: Size {
+            writers: 1,
+            packs: 3,
+            references: 3,
+            ..REPLACING
+        };
+    }
 }
 
 /// Asserts that the mutant is caught, and prints the counterexample.
@@ -1238,10 +1241,13 @@ mod walks {
         walk_all(1_000, 300);
     }
 
-    #[test]
-    #[ignore = "takes minutes"]
-    fn ten_thousand_long_random_schedules_lose_nothing_and_leak_nothing() {
-        walk_all(10_000, 1_000);
+    mod deep {
+        use super::walk_all;
+
+        #[test]
+        fn ten_thousand_long_random_schedules_lose_nothing_and_leak_nothing() {
+            walk_all(10_000, 1_000);
+        }
     }
 
     /// Steps in which everything comes to rest.

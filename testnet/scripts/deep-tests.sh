@@ -1,0 +1,11 @@
+#!/usr/bin/env bash
+# Runs the tests in modules named `deep`: the larger models of the bucket's collector and of the
+# handover. They need neither root nor other programs, so it installs nothing but nextest.
+#
+#   testnet/scripts/deep-tests.sh [arguments for cargo nextest run]
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+
+cargo nextest --version >/dev/null 2>&1 || cargo install --locked --debug cargo-nextest
+# The whole workspace, as in test.sh: a part has other features, and would be compiled again.
+exec cargo nextest run --workspace --profile deep "$@"
