@@ -49,6 +49,11 @@ pub enum Fault {
     None,
     /// Answer with this status without asking the node.
     Status(u16),
+    /// Take the request, and answer with this status after [`FaultProxy::release`], without asking
+    /// the node.
+    LateStatus(u16),
+    /// Take the request, and answer 200 with this body without asking the node.
+    Swallow(&'static str),
     /// Close the connection without asking the node.
     Close,
     /// Let the node do what is asked, then close the connection instead of answering.
@@ -301,6 +306,15 @@ async fn handle(
     let mut released = shared.released.subscribe();
     match fault {
         Fault::Status(status) => return Ok(plain(&record, status)),
+        Fault::LateStatus(status) => {
+            request.into_body().collect().await?;
+            drop(released.wait_for(|released| *released).await?);
+            return Ok(plain(&record, status));
+        }
+        Fault::Swallow(text) => {
+            request.into_body().collect().await?;
+            return Ok(own_answer(&record, 200, text));
+        }
         Fault::Close => return Err("closed on purpose".into()),
         Fault::Hold => drop(released.wait_for(|released| *released).await?),
         _ => {}
@@ -487,8 +501,16 @@ impl Body for Metered {
 }
 
 fn plain(record: &Record, status: u16) -> Response<BoxBody<Bytes, AnyError>> {
+    own_answer(record, status, "injected by the test\n")
+}
+
+fn own_answer(
+    record: &Record,
+    status: u16,
+    text: &'static str,
+) -> Response<BoxBody<Bytes, AnyError>> {
     lock(record).status = Some(status);
-    let body = Full::from("injected by the test\n").map_err(|never: Infallible| match never {});
+    let body = Full::from(text).map_err(|never: Infallible| match never {});
     let mut response = Response::new(body.boxed());
     *response.status_mut() = status.try_into().expect("a status code");
     response

@@ -1,16 +1,10 @@
-//! CLI tests that need no real node: formats, files, exit codes, and the push engine against an
-//! in-memory node with fault injection.
+//! CLI tests that need no node: formats, files and exit codes. Those that need one are in `testnet`.
 
-mod cluster;
 mod dump;
-mod fake_nix;
 mod foreign;
-mod memory_cluster;
-mod memory_node;
+mod hook;
 mod nix;
 mod nix_conf;
 mod program;
-mod push;
 mod repeated;
 mod tree;
-mod unattended;

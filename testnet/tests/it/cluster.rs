@@ -5,6 +5,7 @@ mod admins;
 mod backup;
 pub(crate) mod claims;
 mod clones;
+mod commands;
 mod damage;
 mod declared;
 mod join;

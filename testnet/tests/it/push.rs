@@ -1,10 +1,13 @@
 //! `attic-node push`: traffic, fault tolerance and output.
 
 mod faults;
+mod limits;
 mod logs;
 mod output;
 mod policy;
 mod possession;
+mod registered;
+mod sessions;
 mod stores;
 
 mod long {

@@ -1,5 +1,8 @@
 //! Unattended pushing of the host's builds.
 
+mod fake_nix;
+mod workers;
+
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};

@@ -8,9 +8,11 @@ use testnet::http::Request;
 use testnet::nix::{NixClient, built_path};
 use testnet::node::TestNode;
 use testnet::program::{self, until};
+use testnet::proxy::{Fault, FaultProxy};
 use testnet::sys::{base_name, temp_dir, unix_time};
 
-use crate::support::chroot_store_with;
+use crate::push::registered::Registered;
+use crate::support::{chroot_store_with, json_lines};
 
 /// A freshly built host path and its derivation. The build prints `line`.
 fn built(name: &str, line: &str, compress_log: &str) -> (String, String) {
@@ -139,4 +141,49 @@ fn debug_information_of_a_pushed_path_is_found_by_its_build_id() {
         let magic = b"\x0d\0\0\0\0\0\0\0nix-archive-1";
         assert!(nar.body.starts_with(magic), "{archive}");
     }
+}
+
+/// Two outputs of a local build whose name must be escaped in a URL, and a path built elsewhere.
+fn outputs_with_one_log() -> Registered {
+    let mut store = Registered::new();
+    for (number, name) in ["a", "a", "b"].into_iter().enumerate() {
+        store.add(&[], format!("output {number}"));
+        store.set_deriver(number, &format!("{}-{name}?=.drv", "0".repeat(32)));
+    }
+    let folder = store.root().join("nix/var/log/nix/drvs/00");
+    fs::create_dir_all(&folder).expect("make a directory");
+    let file = folder.join(format!("{}-a?=.drv", "0".repeat(30)));
+    fs::write(file, "the log").expect("write a log");
+    store.register();
+    store
+}
+
+#[test]
+fn the_log_of_a_derivation_is_sent_once_under_its_escaped_name() {
+    let store = outputs_with_one_log();
+    let node = TestNode::start();
+    let proxy = FaultProxy::clean(node.address());
+    store.push(&node.cli_through(&proxy), &[]).succeeds();
+    let target = format!("/main/log/{}-a%3F%3D.drv", "0".repeat(32));
+    let sent = proxy.requests("/log/");
+    let targets: Vec<&str> = sent.iter().map(|sent| sent.head.target.as_str()).collect();
+    assert_eq!(targets, [target.as_str()]);
+    assert_eq!(node.get(&target).text(), "the log");
+}
+
+#[test]
+fn a_refused_log_is_reported_once_and_costs_no_path() {
+    let store = outputs_with_one_log();
+    let node = TestNode::start();
+    let proxy = FaultProxy::new(node.address(), |head| {
+        Fault::LateStatus(507).when(head.target.contains("/log/"))
+    });
+    proxy.release();
+    let pushed = store.push(&node.cli_through(&proxy), &[]).succeeds();
+    let mut objects = json_lines(&pushed);
+    objects.retain(|event| event["event"] == "object");
+    assert_eq!(objects.len(), 1, "{pushed}");
+    let reason = objects[0]["reason"].as_str().expect("a reason");
+    assert!(reason.contains("507 Insufficient Storage"), "{pushed}");
+    store.assert_arrived(&node, &pushed);
 }

@@ -234,14 +234,17 @@ fn compressible_data_is_sent_compressed() {
         .flat_map(|n: u32| format!("line {n}\n").into_bytes())
         .collect();
     let path = NixClient::host().add_file("packing-text", &text);
-    let node = TestNode::start();
-    let proxy = FaultProxy::clean(node.address());
-    node.cli_through(&proxy).push(&[&path]).succeeds();
-    let sent = proxy.request_bytes();
-    assert!(
-        sent < text.len() as u64 / 2,
-        "{sent} of {} bytes were sent",
-        text.len()
-    );
-    assert!(matches!(node.read(&path), Served::Whole(nar) if nar.len() > text.len()));
+    for options in [&[][..], &["--compress-threads", "1"]] {
+        let node = TestNode::start();
+        let proxy = FaultProxy::clean(node.address());
+        let cli = node.cli_through(&proxy);
+        program::run(cli.push_command(&[&path]).args(options)).succeeds();
+        let sent = proxy.request_bytes();
+        assert!(
+            sent < text.len() as u64 / 2,
+            "{sent} of {} bytes were sent",
+            text.len()
+        );
+        assert!(matches!(node.read(&path), Served::Whole(nar) if nar.len() > text.len()));
+    }
 }

@@ -6,16 +6,15 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use attic_store::{NarHash, StorePath, StorePathHash};
-use data_encoding::HEXLOWER;
+use data_encoding::{BASE64, HEXLOWER};
 use tempfile::TempDir;
-
-use crate::tree::dumped;
+use testnet::nar::Node;
 
 /// A chroot store, and a `nix` and a `nix-store` that know its paths.
-pub(crate) struct FakeNix(TempDir);
+pub(super) struct FakeNix(TempDir);
 
 impl FakeNix {
-    pub(crate) fn new() -> FakeNix {
+    pub(super) fn new() -> FakeNix {
         let dir = tempfile::tempdir().unwrap();
         for name in ["bin", "info", "root/nix/store"] {
             fs::create_dir_all(dir.path().join(name)).unwrap();
@@ -28,7 +27,7 @@ impl FakeNix {
         FakeNix(dir)
     }
 
-    pub(crate) fn root(&self) -> PathBuf {
+    fn root(&self) -> PathBuf {
         self.0.path().join("root")
     }
 
@@ -41,7 +40,7 @@ impl FakeNix {
     }
 
     /// Points `command` at this fake Nix.
-    pub(crate) fn used_by(&self, mut command: Command) -> Command {
+    pub(super) fn used_by(&self, mut command: Command) -> Command {
         let path = std::env::var("PATH").unwrap();
         let bin = self.0.path().join("bin");
         command.env("PATH", format!("{}:{path}", bin.display()));
@@ -50,13 +49,28 @@ impl FakeNix {
     }
 
     /// Makes a path valid, as Nix does it: locked until the end.
-    pub(crate) fn build(&self, number: u64) -> StorePath {
+    pub(super) fn build(&self, number: u64) -> StorePath {
+        self.build_with(number, &contents(number))
+    }
+
+    /// Like `build`, but the file does not match its hash, so that a node refuses the path.
+    pub(super) fn build_damaged(&self, number: u64) -> StorePath {
+        self.build_with(number, &contents(number).to_uppercase())
+    }
+
+    /// Undoes the damage of `build_damaged`.
+    pub(super) fn repair(&self, number: u64) {
+        let draft = self.0.path().join("draft");
+        fs::write(&draft, contents(number)).unwrap();
+        fs::rename(&draft, self.store().join(numbered(number).to_string())).unwrap();
+    }
+
+    fn build_with(&self, number: u64, on_disk: &str) -> StorePath {
         let path = numbered(number);
         let lock = self.lock(&path);
         fs::write(&lock, "").unwrap();
-        let location = self.store().join(path.to_string());
-        fs::write(&location, format!("contents {number}")).unwrap();
-        let nar = dumped(&location).unwrap();
+        fs::write(self.store().join(path.to_string()), on_disk).unwrap();
+        let nar = Node::file(contents(number)).to_nar();
         let hash = HEXLOWER.encode(NarHash::of(&nar).as_bytes());
         let info = format!("\"narHash\":\"sha256:{hash}\",\"narSize\":{}", nar.len());
         let draft = self.0.path().join("draft");
@@ -67,20 +81,23 @@ impl FakeNix {
     }
 
     /// Deletes a path.
-    pub(crate) fn collect(&self, path: &StorePath) {
+    pub(super) fn collect(&self, path: &StorePath) {
         fs::remove_file(self.info(path)).unwrap();
         fs::remove_file(self.store().join(path.to_string())).unwrap();
     }
 
-    /// Makes every other path valid, with this NAR hash but no readable contents.
-    pub(crate) fn know_all(&self, nar: &NarHash) {
-        let hash = HEXLOWER.encode(nar.as_bytes());
-        let info = format!("\"narHash\":\"sha256:{hash}\",\"narSize\":1");
+    /// Makes every other path valid, without contents, and with a signature that names `key`.
+    pub(super) fn know_all(&self, key: &str) {
+        let info = format!(
+            "\"narHash\":\"sha256:{}\",\"narSize\":1,\"signatures\":[\"{key}:{}\"]",
+            "0".repeat(64),
+            BASE64.encode(&[0; 64])
+        );
         fs::write(self.0.path().join("info/any"), info).unwrap();
     }
 
     /// Releases path locks, as if the paths had become valid.
-    pub(crate) fn unlock(&self, numbers: std::ops::Range<u64>) {
+    pub(super) fn unlock(&self, numbers: std::ops::Range<u64>) {
         let file = self.0.path().join("lock");
         fs::write(&file, "").unwrap();
         for number in numbers {
@@ -91,7 +108,7 @@ impl FakeNix {
     }
 
     /// Starts or ends a simulated daemon outage.
-    pub(crate) fn set_away(&self, away: bool) {
+    pub(super) fn set_away(&self, away: bool) {
         let sign = self.0.path().join("away");
         if away {
             fs::write(sign, "").unwrap()
@@ -101,7 +118,7 @@ impl FakeNix {
     }
 
     /// Failed calls since the outage began.
-    pub(crate) fn failures(&self) -> usize {
+    pub(super) fn failures(&self) -> usize {
         fs::read(self.0.path().join("away")).unwrap().len()
     }
 
@@ -110,14 +127,18 @@ impl FakeNix {
     }
 }
 
-pub(crate) fn numbered(number: u64) -> StorePath {
+pub(super) fn numbered(number: u64) -> StorePath {
     let mut hash = [0; 20];
     hash[..8].copy_from_slice(&number.to_le_bytes());
     StorePath::new(StorePathHash::from_bytes(hash), "path").unwrap()
 }
 
+fn contents(number: u64) -> String {
+    format!("contents {number}")
+}
+
 /// The path including the store directory.
-pub(crate) fn full(path: &StorePath) -> String {
+pub(super) fn full(path: &StorePath) -> String {
     format!("/nix/store/{path}")
 }
 

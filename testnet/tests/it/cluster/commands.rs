@@ -1,0 +1,329 @@
+//! What the commands of a cluster print, and when they ask first.
+
+use attic_node_core::api::{PeerState, PeerView};
+use serde_json::json;
+use testnet::node::{ISOLATED, TestNode};
+use testnet::program::until;
+use testnet::proxy::FaultProxy;
+use testnet::sys::unix_time;
+
+/// A node of this name that is in no cluster.
+fn named(name: &str) -> TestNode {
+    TestNode::with_config(&format!("{ISOLATED}name = \"{name}\"\n"))
+}
+
+/// The founder of the cluster "office", once `main` is a cache of it.
+fn office() -> TestNode {
+    let founder = named("hub");
+    founder.run_ok(&["cluster", "init", "--name", "office"]);
+    until("the cache to be shared", || {
+        founder.view().caches.len() == 1
+    });
+    founder
+}
+
+/// A ticket with the right to write, which has a use left after a node has joined with it.
+fn ticket(founder: &TestNode) -> String {
+    let invited = founder.run_ok(&["invite", "--write", "*", "--uses", "2"]);
+    invited.stdout.trim().to_owned()
+}
+
+/// A new member, once the founder has its name and its record.
+fn member(founder: &TestNode, name: &str) -> TestNode {
+    let member = named(name);
+    member.run_ok(&["join", &ticket(founder)]);
+    until("the member to be known", || {
+        peer(founder, &member.id()).is_some_and(|peer| peer.name.is_some() && !peer.read.is_empty())
+    });
+    member
+}
+
+fn peer(node: &TestNode, id: &str) -> Option<PeerView> {
+    let peers: Vec<PeerView> = node.api_get("peers");
+    peers.into_iter().find(|peer| peer.node.to_string() == id)
+}
+
+#[test]
+fn init_names_a_cluster_once() {
+    let node = named("hub");
+    let made = node.run_ok(&["cluster", "init", "--name", "office"]);
+    assert_eq!(made.stdout, format!("{}\n", node.view().cluster));
+    made.prints("Created cluster \"office\"");
+    node.run(&["cluster", "init"])
+        .exits_with(1)
+        .prints("in a cluster already")
+        .prints("hint: see it with: attic-node cluster info");
+
+    let other = named("other");
+    let made = other.cli().json(&["cluster", "init", "--name", "office"]);
+    let id = other.view().cluster.to_string();
+    assert_eq!(made, json!({ "cluster": id, "name": "office" }));
+}
+
+#[test]
+fn commands_that_need_a_cluster_say_that_there_is_none() {
+    let node = named("alone");
+    for line in [
+        "cluster info",
+        "cluster info --json",
+        "peers",
+        "revoke desk --no-confirm",
+        "leave --no-confirm",
+    ] {
+        let args: Vec<&str> = line.split(' ').collect();
+        let refused = node.run(&args).exits_with(1);
+        assert_eq!(refused.stdout, "", "stdout is data");
+        refused
+            .prints("this node is in no cluster")
+            .prints("hint: make one with: attic-node cluster init");
+    }
+}
+
+#[test]
+fn info_shows_the_cluster() {
+    let founder = office();
+    let _desk = member(&founder, "desk");
+    let shown = founder.run_ok(&["cluster", "info"]);
+    let node = format!("Node: {}", founder.id());
+    for start in [
+        "Name: office",
+        node.as_str(),
+        "Role: keeper, administrator",
+        "Certificate: valid until ",
+        "Members: 2 (1 connected)",
+        "Cache: main (public, read and write)",
+        "Paths: 0",
+        "Log: ",
+    ] {
+        let is_shown = shown.lines().any(|line| line.starts_with(start));
+        assert!(is_shown, "{start}: {shown}");
+    }
+    let shown = founder.cli().json(&["cluster", "info"]);
+    let keys = json!([founder.public_key("main")]);
+    assert_eq!(shown["caches"][0]["public_keys"], keys);
+}
+
+#[test]
+fn invite_prints_the_ticket_alone_and_gives_it_the_terms_asked_for() {
+    const WEEK: u64 = 7 * 24 * 3600;
+    let keepers = "invite --role keeper --read a* --read b --write b --expires 90m --uses 3";
+    for (line, messages, terms, seconds) in [
+        (
+            "invite",
+            ["a ticket for 1 member", "Reads: *; writes: nothing"],
+            json!(["member", ["*"], [], 1]),
+            WEEK,
+        ),
+        (
+            keepers,
+            ["for 3 keepers", "Reads: a* b; writes: b"],
+            json!(["keeper", ["a*", "b"], ["b"], 3]),
+            90 * 60,
+        ),
+        (
+            "invite --open",
+            ["for any number of members", "like a password"],
+            json!(["member", ["*"], [], null]),
+            WEEK,
+        ),
+    ] {
+        let founder = office();
+        let args: Vec<&str> = line.split(' ').collect();
+        let before = unix_time().as_secs();
+        let invited = founder.run_ok(&args);
+        let after = unix_time().as_secs();
+        assert!(invited.stdout.starts_with("attic1"), "{invited}");
+        assert_eq!(invited.stdout.split_whitespace().count(), 1, "{invited}");
+        invited.prints(messages[0]).prints(messages[1]);
+
+        let listed = founder.cli().json(&["ticket", "list"]);
+        let listed = &listed[0];
+        let fields = ["role", "read", "write", "uses_left"].map(|field| &listed[field]);
+        assert_eq!(json!(fields), terms);
+        let expires = listed["expires"].as_u64().expect("a time");
+        assert!((before..=after).contains(&(expires - seconds)), "{listed}");
+    }
+}
+
+#[test]
+fn invite_and_join_answer_in_json() {
+    let founder = office();
+    let invited = founder.cli().json(&["invite"]);
+    let ticket = invited["ticket"].as_str().expect("a ticket");
+    assert_eq!(invited, json!({ "ticket": ticket }));
+    let old_key = founder.public_key("main");
+    founder.run_ok(&["key", "rotate", "main", "--no-confirm"]);
+    until("the rotation to be announced", || {
+        founder.view().caches[0].public_keys.len() == 2
+    });
+
+    let joined = named("desk").cli().json(&["join", ticket]);
+    assert_eq!(joined["admitted_by"], founder.id());
+    assert_eq!(
+        joined["caches"][0]["public_key"],
+        founder.public_key("main")
+    );
+    assert_eq!(joined["caches"][0]["old_public_keys"], json!([old_key]));
+    assert_eq!(joined.get("incomplete"), None);
+}
+
+#[test]
+fn join_shows_the_members_and_prints_the_lines_for_nix_alone() {
+    let founder = office();
+    founder.run_ok(&["cache", "create", "tools"]);
+    until("the cache to be shared", || {
+        founder.view().caches.len() == 2
+    });
+    member(&founder, "laptop").kill();
+    let desk = named("desk");
+    let joined = desk.run_ok(&["join", &ticket(&founder)]);
+    let lines = format!(
+        "extra-substituters = {} {}\nextra-trusted-public-keys = {} {}\n",
+        desk.url("main"),
+        desk.url("tools"),
+        founder.public_key("main"),
+        founder.public_key("tools"),
+    );
+    assert_eq!(joined.stdout, lines);
+    let id = founder.id();
+    let mut notes = joined.stderr.lines();
+    let link = notes.find(|line| line.starts_with("🔗") && line.contains(&id));
+    let has_address = link.is_some_and(|line| line.contains(" at /ip4/127.0.0.1/tcp/"));
+    assert!(has_address, "{joined}");
+    joined
+        .prints(&format!("Joined cluster \"office\", admitted by {id}"))
+        .prints("1 connected, 1 away")
+        .prints("attic-node use main");
+}
+
+/// One of these refusals is a 504, which other commands retry.
+#[test]
+fn a_refused_join_is_not_repeated() {
+    let mut founder = office();
+    let expired = founder.run_ok(&["invite", "--expires", "1s"]).stdout;
+    let expiry = unix_time().as_secs() + 1;
+    let unreachable = ticket(&founder);
+    let node = named("desk");
+    let proxy = FaultProxy::clean(node.address());
+    let cli = node.cli_through(&proxy);
+    let refuse = |ticket: &str, hint: &str| {
+        proxy.clear_log();
+        cli.run(&["join", ticket]).exits_with(1).prints(hint);
+        assert_eq!(proxy.requests("/cluster/join").len(), 1, "{hint}");
+    };
+    until("the ticket to expire", || unix_time().as_secs() > expiry);
+    refuse(expired.trim(), "hint: ask for a new ticket");
+    founder.kill();
+    refuse(&unreachable, "hint: check that a node of the cluster is up");
+}
+
+#[test]
+fn a_member_of_one_cluster_is_told_to_leave_before_it_joins_another() {
+    let founder = office();
+    let other = TestNode::founding(ISOLATED);
+    other
+        .run(&["join", &ticket(&founder)])
+        .exits_with(1)
+        .prints("the ticket is for another one")
+        .prints("run `attic-node leave`");
+}
+
+#[test]
+fn leave_asks_first() {
+    let founder = office();
+    let desk = member(&founder, "desk");
+    desk.run(&["leave"])
+        .exits_with(1)
+        .prints("not confirmed")
+        .prints("hint: pass --no-confirm");
+    desk.run_ok(&["cluster", "info"]);
+    desk.run_ok(&["leave", "--yes"])
+        .prints("Left cluster \"office\" (0 NARs handed over");
+    desk.run(&["cluster", "info"]).exits_with(1);
+
+    let laptop = member(&founder, "laptop");
+    let left = laptop.cli().json(&["leave", "--no-confirm"]);
+    assert_eq!(left, json!({ "handed_off": 0, "only_here": 0 }));
+}
+
+#[test]
+fn peers_shows_the_state_of_each_peer() {
+    let founder = office();
+    let desk = member(&founder, "desk");
+    let mut laptop = member(&founder, "laptop");
+    let laptop_id = laptop.id();
+    laptop.kill();
+    until("the laptop to be away", || {
+        peer(&founder, &laptop_id).is_some_and(|peer| matches!(peer.state, PeerState::Away { .. }))
+    });
+    until("a round trip to the desk", || {
+        peer(&founder, &desk.id()).is_some_and(|peer| peer.rtt_ms.is_some())
+    });
+    let shown = founder.run_ok(&["peers"]);
+    let row = |name: &str| -> Vec<String> {
+        let line = shown.lines().find(|line| line.starts_with(name));
+        let line = line.unwrap_or_else(|| panic!("no {name}: {shown}"));
+        line.split_whitespace().map(str::to_owned).collect()
+    };
+    let version = env!("CARGO_PKG_VERSION");
+    assert_eq!(row("NAME")[..4], ["NAME", "STATE", "ROLE", "VERSION"]);
+    assert_eq!(row("desk")[..4], ["desk", "connected", "member", version]);
+    assert_eq!(row("desk")[5], "ms");
+    assert_eq!(row("laptop")[..3], ["laptop", "away", "member"]);
+}
+
+#[test]
+fn revoke_revokes_nobody_after_a_typo_or_without_confirmation() {
+    let founder = office();
+    let members = [member(&founder, "desk"), member(&founder, "desk")];
+    let ids = members.each_ref().map(TestNode::id);
+    let refuse = |name: &str, message: &str| {
+        founder
+            .run(&["revoke", name, "--no-confirm"])
+            .exits_with(1)
+            .prints(message)
+            .prints("hint: see them with: attic-node peers")
+    };
+    refuse("des", "no peer is called des");
+    refuse("12D3KooW", "at least 12");
+    refuse("desk", "desk could be ")
+        .prints(&ids[0])
+        .prints(&ids[1]);
+    founder
+        .run(&["revoke", &ids[0]])
+        .exits_with(1)
+        .prints("not confirmed")
+        .prints("hint: pass --no-confirm");
+    founder
+        .run(&["revoke", STRANGER, "--no-confirm"])
+        .exits_with(1)
+        .prints("no member of the cluster has this id");
+    for id in &ids {
+        assert!(peer(&founder, id).is_some(), "{id} was revoked");
+    }
+}
+
+#[test]
+fn revoke_takes_a_name_or_the_beginning_of_an_id() {
+    let founder = office();
+    let laptop = member(&founder, "laptop");
+    let desk = member(&founder, "desk");
+    founder
+        .run_ok(&["revoke", "laptop", "--no-confirm"])
+        .prints(&format!("Revoked {}", laptop.id()))
+        .prints("1 ticket that admitted this node")
+        .prints("`attic-node key rotate main`, and `attic-node key retire main KEY`");
+    assert!(peer(&founder, &laptop.id()).is_none());
+
+    let id = desk.id();
+    let revoked = founder.cli().json(&["revoke", &id[..12], "--no-confirm"]);
+    let wanted = json!({
+        "node": id, "tickets_withdrawn": 1, "caches": [], "keys_to_rotate": ["main"],
+        "was_admin": false, "open_tickets": [],
+    });
+    assert_eq!(revoked, wanted);
+    assert!(peer(&founder, &id).is_none());
+}
+
+/// The id of a node that never was a member.
+const STRANGER: &str = "12D3KooWEyoppNCUx8Yx66oV9fJnriXwCcXwDDUA2kj6vnc6iDEp";
