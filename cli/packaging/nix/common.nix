@@ -162,7 +162,7 @@ in
       (lib.mkIf (lacksLines && hasDeterminateModule) { "nix/nix.custom.conf".text = lib.mkAfter lines; })
     ];
 
-    # The same settings as `attic-node install` makes; docs/install.md gives the reasons.
+    # The same settings as `attic-node install` makes; docs/guides/install.md gives the reasons.
     nix.settings = lib.mkMerge [
       (lib.mkIf (cfg.caches != { }) {
         extra-substituters = map (cache: "${address}/${cache}") (lib.attrNames cfg.caches);

@@ -78,7 +78,7 @@ pub(crate) struct ImportOptions {
 fn database_file(text: &str) -> Result<PathBuf, String> {
     match text.split_once(':') {
         Some(("postgres" | "postgresql", _)) => Err(
-            "PostgreSQL is not read: copy its tables into an SQLite file (see docs/attic.md)"
+            "PostgreSQL is not read: copy its tables into an SQLite file (see docs/guides/from-attic.md)"
                 .to_owned(),
         ),
         Some(("sqlite", rest)) => {

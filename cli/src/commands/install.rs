@@ -214,7 +214,7 @@ fn note_node_by_hand(ui: &Ui) {
                 "the service is a new node: the paths, keys and membership of `attic-node up` stay behind in {}",
                 data.root().display()
             ));
-            ui.hint("to keep them, have the service join that node's cluster, as \"From up to install\" in docs/install.md shows; never copy the directory");
+            ui.hint("to keep them, have the service join that node's cluster, as \"From up to install\" in docs/guides/install.md shows; never copy the directory");
         }
     }
 }

@@ -6,6 +6,40 @@ pub(crate) fn repository(file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(file)
 }
 
+/// A Markdown file, divided into its blocks of code and the rest.
+pub(crate) struct Page {
+    pub(crate) file: PathBuf,
+    pub(crate) prose: String,
+    /// Each with its language.
+    blocks: Vec<(String, String)>,
+}
+
+impl Page {
+    pub(crate) fn read(file: &Path) -> Page {
+        let text = std::fs::read_to_string(file).unwrap();
+        let mut prose = String::new();
+        let mut blocks = Vec::new();
+        for (number, part) in text.split("```").enumerate() {
+            if number % 2 == 0 {
+                prose += part;
+            } else {
+                let (language, code) = part.split_once('\n').unwrap();
+                blocks.push((language.to_owned(), code.to_owned()));
+            }
+        }
+        Page {
+            file: file.to_owned(),
+            prose,
+            blocks,
+        }
+    }
+
+    pub(crate) fn blocks(&self, language: &str) -> impl Iterator<Item = &str> {
+        let blocks = self.blocks.iter().filter(move |(of, _)| of == language);
+        blocks.map(|(_, code)| code.as_str())
+    }
+}
+
 /// The first block of code after a heading of a page.
 pub(crate) fn example(page: &str, heading: &str) -> String {
     let text = std::fs::read_to_string(repository("docs").join(page)).unwrap();

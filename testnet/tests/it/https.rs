@@ -41,28 +41,34 @@ impl Site {
     fn without_proxy() -> Site {
         Site::new(
             "https://localhost:7747",
-            &example("https.md", "In the node"),
+            &example("guides/https.md", "In the node"),
         )
     }
 
     fn behind_nginx() -> Site {
-        let site = Site::new("https://localhost", &example("https.md", "Behind a proxy"));
-        site.start_nginx(&example("https.md", "nginx"))
+        let site = Site::new(
+            "https://localhost",
+            &example("guides/https.md", "Behind a proxy"),
+        );
+        site.start_nginx(&example("guides/https.md", "nginx"))
     }
 
     fn below_a_path() -> Site {
         let url = "https://localhost/nix";
-        let server = example("https.md", "nginx")
+        let server = example("guides/https.md", "nginx")
             .replace("location / ", "location /nix/ ")
             .replace(":7745;", ":7745/;");
         Site::new(url, &format!("[http]\npublic-url = '{url}'")).start_nginx(&server)
     }
 
     fn behind_caddy() -> Site {
-        let site = Site::new("https://localhost", &example("https.md", "Behind a proxy"));
+        let site = Site::new(
+            "https://localhost",
+            &example("guides/https.md", "Behind a proxy"),
+        );
         let config = format!(
             "{{\nskip_install_trust\n}}\n{}",
-            example("https.md", "Caddy")
+            example("guides/https.md", "Caddy")
         );
         site.start_proxy(
             &config,

@@ -270,7 +270,7 @@ fn an_existing_cache_keeps_its_key_unless_it_is_empty() {
     let unknown = import(&node, &attic, &["--cache", "other"]).exits_with(2);
     unknown.prints("attic has no cache other; it has: main, used");
     let postgres = import_from(&node, "postgres://attic@db/attic", &attic.storage(), &[]);
-    postgres.exits_with(2).prints("docs/attic.md");
+    postgres.exits_with(2).prints("docs/guides/from-attic.md");
 }
 
 /// Large objects are read in parts.

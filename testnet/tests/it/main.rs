@@ -14,6 +14,7 @@ mod https;
 mod import;
 mod layers;
 mod manage;
+mod manual;
 mod network;
 mod next_substituter;
 mod push;

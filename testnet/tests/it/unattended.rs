@@ -47,11 +47,11 @@ fn built_paths_are_queued_and_flushed() {
     assert_eq!(narinfo_status(&node, &path), 200);
 }
 
-/// Runs the recipe in `docs/build-machines.md` verbatim on a fresh host.
+/// Runs the recipe in `docs/guides/ci.md` verbatim on a fresh host.
 #[test]
 fn a_build_machine_joins_builds_pushes_and_leaves() {
-    let page = include_str!("../../../docs/build-machines.md");
-    let recipe = example("build-machines.md", "Without root");
+    let page = include_str!("../../../docs/guides/ci.md");
+    let recipe = example("guides/ci.md", "Without root");
     let script = format!("{recipe}kill $!; wait\n");
     let (_, invite) = page
         .split_once("`attic-node invite ")

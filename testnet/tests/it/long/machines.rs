@@ -26,6 +26,7 @@ mod packages;
 mod sharing;
 mod team;
 mod token;
+mod tutorial;
 
 /// A network without internet, whose machines find the program and its package in `/mnt`.
 struct Lab {

@@ -129,7 +129,7 @@ struct Cell {
 /// The steps of a recipe in the manual. `uses` stands for both steps of the Action.
 fn recipe(is_action: bool) -> Vec<String> {
     let text = example(
-        "build-machines.md",
+        "guides/ci.md",
         if is_action {
             "GitHub Actions"
         } else {

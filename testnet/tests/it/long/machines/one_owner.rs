@@ -122,3 +122,32 @@ fn a_node_by_hand_gives_way_to_the_program_and_that_to_the_package() {
         machine.root("attic-node ls main").stdout.contains(&path)
     });
 }
+
+#[test]
+fn the_token_of_a_private_cache_moves_with_the_node() {
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    machine.root_ok(
+        r#"attic-node install; attic-node cache create team --private; attic-node use team --system
+        printf '[http]\nlisten = "127.0.0.2:7000"\n' >> /etc/attic-node/config.toml; systemctl restart attic-node"#,
+    );
+    until("the follower", || !trusts(&machine, "7745"));
+    until("Nix to use the cache", || {
+        machine.root("attic-node doctor team").status.success()
+    });
+    machine.root_ok("grep -q 127.0.0.2 /etc/nix/netrc; ! grep -q 127.0.0.1 /etc/nix/netrc");
+}
+
+#[test]
+fn doctor_names_an_ended_key_that_the_owner_has_written_down() {
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    machine.root_ok("attic-node install; echo extra-trusted-public-keys = $(attic-node key show main) >> /etc/nix/nix.conf");
+    replace_key(&machine);
+    until("the warning", || {
+        machine
+            .root("attic-node doctor")
+            .stdout
+            .contains("that has ended")
+    });
+}

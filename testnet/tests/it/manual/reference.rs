@@ -1,0 +1,117 @@
+//! The pages that are generated from the code. `ATTIC_NODE_WRITE_DOCS=1` rewrites them.
+
+use std::collections::BTreeMap;
+use std::{env, fs};
+
+use attic_node_core::api::ErrorKind;
+use attic_node_core::config::defaults_text;
+use clap::Command;
+use testnet::node::TestNode;
+use testnet::static_cache::StaticCache;
+
+use crate::docs::repository;
+
+#[track_caller]
+fn check(page: &str, title: &str, body: &str) {
+    let file = repository("docs/reference").join(page);
+    let text =
+        format!("<!-- Generated from the code: see CONTRIBUTING.md. -->\n# {title}\n\n{body}");
+    if env::var_os("ATTIC_NODE_WRITE_DOCS").is_some() {
+        fs::write(&file, &text).unwrap();
+    }
+    assert!(
+        fs::read_to_string(file).unwrap_or_default() == text,
+        "{page} is out of date: ATTIC_NODE_WRITE_DOCS=1 testnet/scripts/test.sh reference"
+    );
+}
+
+/// Adds the long help of a command and of its verbs. The global options stand only in the first.
+fn add_help(command: &Command, words: &str, text: &mut String) {
+    let help = command
+        .clone()
+        .term_width(100)
+        .render_long_help()
+        .to_string();
+    let mut is_global = false;
+    *text += &format!("\n## {words}\n\n```text\n");
+    for line in help.lines() {
+        if line.starts_with(char::is_alphabetic) {
+            is_global = line == "Global options:" && words.contains(' ');
+        }
+        if !is_global {
+            *text += line.trim_end();
+            text.push('\n');
+        }
+    }
+    text.truncate(text.trim_end().len());
+    *text += "\n```\n";
+    for verb in command.get_subcommands() {
+        if !verb.is_hide_set() && verb.get_name() != "help" {
+            add_help(verb, &format!("{words} {}", verb.get_name()), text);
+        }
+    }
+}
+
+#[test]
+fn the_page_of_commands_is_their_help() {
+    let mut command = attic_node_cli::command();
+    command.build();
+    let mut text =
+        "This is what `--help` prints. The global options work with every verb.\n".to_owned();
+    add_help(&command, "attic-node", &mut text);
+    check("cli.md", "Commands", &text);
+}
+
+#[test]
+fn the_page_of_keys_is_the_default_configuration() {
+    let text = format!(
+        "This is what `attic-node config show --defaults` prints. A key that is commented out has no value by default,\n\
+         and shows an example. [Configuration](../guides/configuration.md) says where the file goes.\n\n\
+         ```toml\n{}\n```\n",
+        defaults_text().trim_end()
+    );
+    check("configuration.md", "Configuration keys", &text);
+}
+
+#[test]
+fn the_page_of_metrics_has_those_of_a_node() {
+    let upstream = StaticCache::serve("upstream-1");
+    let config = format!(
+        "[[upstream]]\nurl = \"http://{}\"\npublic-keys = [{:?}]",
+        upstream.address(),
+        upstream.key.public
+    );
+    let scraped = TestNode::with_config(&config).get("/metrics").text();
+    let mut helps = BTreeMap::new();
+    let mut rows = BTreeMap::new();
+    for line in scraped.lines() {
+        if let Some(help) = line.strip_prefix("# HELP ") {
+            helps.extend(help.split_once(' '));
+        } else if let Some(typed) = line.strip_prefix("# TYPE ") {
+            let (name, kind) = typed.split_once(' ').unwrap();
+            rows.insert(name, format!("| `{name}` | {kind} | {} |\n", helps[name]));
+        }
+    }
+    let text = format!(
+        "A node serves these at `/metrics`. [Monitoring](../operations/monitoring.md) shows how to scrape them.\n\n\
+         | name | type | meaning |\n|---|---|---|\n{}",
+        rows.into_values().collect::<String>()
+    );
+    check("metrics.md", "Metrics", &text);
+}
+
+#[test]
+fn the_page_of_errors_has_all_kinds() {
+    let mut text = "When the [HTTP API](api.md) refuses a request, the field `error` of its answer has one of these names.\n\n\
+        | status | `error` | meaning |\n|---|---|---|\n"
+        .to_owned();
+    for kind in ErrorKind::ALL {
+        text += &format!(
+            "| {} | `{}` | {} |\n",
+            kind.status(),
+            kind.name(),
+            kind.meaning()
+        );
+    }
+    check("errors.md", "Errors", &text);
+}
