@@ -172,7 +172,8 @@ mod tests {
     #[test]
     fn a_leftover_link_is_not_followed() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, other) = (dir.path().join("x"), dir.path().join("other"));
+        let path = dir.path().join("x");
+        let other = dir.path().join("other");
         fs::write(&other, "other").unwrap();
         symlink(&other, dir.path().join("x.tmp")).unwrap();
         replace_unsynced(&path, "secret", PRIVATE_MODE).unwrap();

@@ -112,7 +112,8 @@ mod tests {
 
     #[test]
     fn opens_after_five_failures_in_a_row() {
-        let (mut breaker, start) = (Breaker::new(POLICY), Instant::now());
+        let mut breaker = Breaker::new(POLICY);
+        let start = Instant::now();
         for _ in 0..4 {
             breaker.failed(start);
         }
@@ -130,7 +131,8 @@ mod tests {
 
     #[test]
     fn open_breaker_admits_one_probe_every_five_seconds() {
-        let (mut breaker, start) = (Breaker::new(POLICY), Instant::now());
+        let mut breaker = Breaker::new(POLICY);
+        let start = Instant::now();
         (0..5).for_each(|_| breaker.failed(start));
         let mut admitted = Vec::new();
         for second in 0..16 {
@@ -156,19 +158,23 @@ mod tests {
             ..POLICY
         });
         let start = Instant::now();
-        let pauses = Vec::from_iter((0..100).filter_map(|_| {
-            breaker.failed(start);
-            Some((breaker.open_until()? - start).as_secs())
-        }));
+        let pauses: Vec<_> = (0..100)
+            .filter_map(|_| {
+                breaker.failed(start);
+                Some((breaker.open_until()? - start).as_secs())
+            })
+            .collect();
         assert_eq!(pauses[..3], [5, 10, 20]);
         assert_eq!(pauses[3..], [30; 93]);
     }
 
     #[test]
     fn requests_that_fail_together_count_once() {
-        let (mut breaker, start) = (Breaker::new(POLICY), Instant::now());
+        let mut breaker = Breaker::new(POLICY);
+        let start = Instant::now();
         for round in 1..=4 {
-            let (began, ended) = (start + SECOND * round, start + SECOND * (round + 1));
+            let began = start + SECOND * round;
+            let ended = start + SECOND * (round + 1);
             (0..32).for_each(|_| breaker.failed_concurrently(ended, began));
             assert_eq!(breaker.open_until(), None);
         }

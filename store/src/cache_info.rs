@@ -24,7 +24,8 @@ impl CacheInfo {
     /// `StoreDir` defaults to `client`, `WantMassQuery` to false and `Priority` to 0.
     pub fn parse(text: &[u8], client: &StoreDir) -> Result<Self, ParseError> {
         let invalid = |fault: &str| ParseError(format!("nix-cache-info{fault}"));
-        let (len, max) = (text.len(), Self::LEN_MAX);
+        let len = text.len();
+        let max = Self::LEN_MAX;
         if len > max {
             return Err(invalid(&format!(" has {len} bytes, more than {max}")));
         }

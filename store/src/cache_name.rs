@@ -38,7 +38,8 @@ impl FromStr for CacheName {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        let (len, max) = (text.len(), Self::LEN_MAX);
+        let len = text.len();
+        let max = Self::LEN_MAX;
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '+');
         let fault = if len == 0 || len > max {
             format!("has {len} characters, not 1 to {max}")

@@ -94,7 +94,8 @@ impl Chunker {
     fn cut_certain(&mut self, emit: &mut impl FnMut(&[u8])) {
         let (_, _, max) = self.params.lens();
         loop {
-            let (len, pending) = (self.next_len(), self.pending.len() - self.start);
+            let len = self.next_len();
+            let pending = self.pending.len() - self.start;
             if len == pending && len < max {
                 self.scanned = len & !1;
                 return;
@@ -106,7 +107,8 @@ impl Chunker {
     fn cut(&mut self, len: usize, emit: &mut impl FnMut(&[u8])) {
         let end = self.start + len;
         emit(&self.pending[self.start..end]);
-        (self.start, self.scanned) = (end, 0);
+        self.start = end;
+        self.scanned = 0;
     }
 
     /// Length of the next chunk if the stream ended now.
@@ -210,7 +212,8 @@ mod tests {
             Some(*end)
         });
         let ends: Vec<usize> = ends.collect();
-        let (mut lens, mut pushed) = (Vec::new(), 0);
+        let mut lens = Vec::new();
+        let mut pushed = 0;
         let mut chunker = Chunker::new(ChunkerParams::CURRENT);
         for piece in noise(3, 3_000_000).chunks(1000) {
             chunker.push(piece, &mut |chunk| lens.push(chunk.len()));

@@ -447,7 +447,8 @@ impl Inner {
         let index = self.index()?;
         let mut referenced = LiveSet::default();
         each_referenced(&index, removed, |nar| referenced.insert(nar.as_bytes()))?;
-        let (referenced, is_unheld) = (referenced.seal(), self.is_unheld());
+        let referenced = referenced.seal();
+        let is_unheld = self.is_unheld();
         let mut unreferenced = BTreeSet::new();
         for nar in index.nars() {
             let (hash, row) = nar?;
@@ -469,7 +470,8 @@ impl Inner {
     /// Drops unreferenced NARs. Publishing is blocked only while a few are checked again and dropped.
     fn drop_nars(&self) -> Result<BTreeSet<NarHash>> {
         let candidates = Vec::from_iter(self.unreferenced_nars(&HashSet::new())?);
-        let (mut dropped, is_unheld) = (BTreeSet::new(), self.is_unheld());
+        let mut dropped = BTreeSet::new();
+        let is_unheld = self.is_unheld();
         for candidates in candidates.chunks(DROPPED_AT_ONCE) {
             let _alone = self.publishing.write();
             let index = self.writable_index()?;

@@ -98,7 +98,8 @@ impl StoreError {
     pub(crate) fn io(action: &'static str, path: &Path, source: io::Error) -> StoreError {
         if is_full(&source) {
             let what = format!("{action} {}", path.display());
-            let (cap, source) = (None, Some(source));
+            let cap = None;
+            let source = Some(source);
             return StoreError::NoSpace { what, cap, source };
         }
         StoreError::Io {

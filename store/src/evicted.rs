@@ -136,7 +136,8 @@ mod tests {
 
     #[test]
     fn a_path_is_remembered_in_its_cache_until_it_is_back_or_a_day_has_passed() {
-        let (main, other) = (&cache("main"), &cache("other"));
+        let main = &cache("main");
+        let other = &cache("other");
         let evicted = Evicted::default();
         evicted.note(main, [hash(1), hash(2)], 1000);
         evicted.note(other, [hash(3)], 1000);

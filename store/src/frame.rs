@@ -303,7 +303,8 @@ mod tests {
         let frame = FrameEncoder::new().encode(&chunk).expect("encodes");
         let mut decoder = FrameDecoder::new();
         let corrupt = |raw_len| Err(FrameError::Corrupt { raw_len });
-        let (cut, twice) = (&frame[..frame.len() - 1], frame.repeat(2));
+        let cut = &frame[..frame.len() - 1];
+        let twice = frame.repeat(2);
         let rows: [(&[u8], usize); 5] = [
             (&frame, 4_999),
             (&frame, 5_001),

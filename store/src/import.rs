@@ -280,7 +280,8 @@ impl<T: Send + 'static> Jobs<T> {
         lease: &Lease,
         job: impl FnOnce(&Inner, &Lease, &mut Scratch) -> T + Send + 'static,
     ) {
-        let (held, lease) = (Arc::clone(store), lease.clone());
+        let held = Arc::clone(store);
+        let lease = lease.clone();
         let job = move |scratch: &mut Scratch| job(&held, &lease, scratch);
         self.0.push_back(store.pool.submit(job));
     }

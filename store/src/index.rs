@@ -359,7 +359,8 @@ impl Index {
             if summary.is_whole {
                 return Ok(read(summary));
             }
-            let (mut len, after) = (0, summary.counted);
+            let mut len = 0;
+            let after = summary.counted;
             for row in self.paths(cache, after.as_ref()).take(COUNTED_AT_ONCE) {
                 let row = row?;
                 summary.replace(None, Some(self.sized(&row)?));
@@ -424,7 +425,8 @@ impl Index {
 
     /// The caches that have paths.
     pub(crate) fn caches(&self) -> Result<Vec<CacheName>> {
-        let (mut caches, mut from) = (Vec::new(), Vec::new());
+        let mut caches = Vec::new();
+        let mut from = Vec::new();
         while let Some((_, row)) = self.paths.range(from..).next().transpose()? {
             let PathRow { cache, .. } = decode_row(&row, "path")?;
             from = keys::after_cache(&cache);

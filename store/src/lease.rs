@@ -58,7 +58,8 @@ struct State {
 
 impl Lease {
     pub(crate) fn new(table: &Arc<LeaseTable>) -> Lease {
-        let (pinned, nars) = (Mutex::default(), Mutex::default());
+        let pinned = Mutex::default();
+        let nars = Mutex::default();
         let mut state = table.state.lock();
         let number = state.next;
         state.next += 1;
@@ -128,7 +129,8 @@ impl Lease {
 
 impl Drop for Holder {
     fn drop(&mut self) {
-        let (pinned, nars) = (self.pinned.lock(), self.nars.lock());
+        let pinned = self.pinned.lock();
+        let nars = self.nars.lock();
         let mut state = self.table.state.lock();
         if let Some(chunks) = state.chunks.remove(&self.number) {
             state.chunks_len -= chunks.len();
@@ -229,7 +231,8 @@ mod tests {
     fn a_chunk_is_held_unless_its_pack_is_condemned_or_gone() {
         let table = Arc::default();
         let lease = Lease::new(&table);
-        let (first, second) = (ChunkId::of(b"first"), ChunkId::of(b"second"));
+        let first = ChunkId::of(b"first");
+        let second = ChunkId::of(b"second");
         assert!(lease.hold_chunk(&first, pack(1), || true));
         // The pack can still be condemned, but the collector then sees the held chunk.
         assert_eq!(table.condemn([pack(1)]), [pack(1)].into());
@@ -247,7 +250,8 @@ mod tests {
     #[test]
     fn two_leases_pin_independently() {
         let table = Arc::default();
-        let (first, second) = (Lease::new(&table), Lease::new(&table));
+        let first = Lease::new(&table);
+        let second = Lease::new(&table);
         assert!(first.pin(pack(1)) && second.pin(pack(1)) && first.pin(pack(1)));
         drop(first);
         assert!(table.condemn([pack(1)]).is_empty());

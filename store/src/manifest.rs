@@ -200,13 +200,15 @@ impl Manifest {
         if (manifest.nar_size, manifest.file_size) != (u64_at(head, 40), u64_at(head, 80)) {
             return Err(ManifestError::Sizes);
         }
-        (manifest.params, manifest.codec) = (params, codec);
+        manifest.params = params;
+        manifest.codec = codec;
         Ok(manifest)
     }
 }
 
 fn possible(entry: &ManifestEntry) -> bool {
-    let (raw_len, frame_len) = (entry.raw_len as usize, entry.frame_len as usize);
+    let raw_len = entry.raw_len as usize;
+    let frame_len = entry.frame_len as usize;
     (1..=CHUNK_LEN_MAX).contains(&raw_len) && (1..=frame_len_max(raw_len)).contains(&frame_len)
 }
 

@@ -324,7 +324,8 @@ impl Draft {
             return wrong("not of the form `Name: value`");
         };
         self.field(name, value, store_dir).map_err(|fault| {
-            let (field, fault) = (name.to_owned(), fault.to_string());
+            let field = name.to_owned();
+            let fault = fault.to_string();
             NarInfoError::Field { line, field, fault }
         })
     }

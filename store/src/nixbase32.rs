@@ -42,7 +42,8 @@ pub const fn encoded_len(len: usize) -> usize {
 }
 
 fn decode_into(text: &str, bytes: &mut [u8]) -> Result<(), ParseError> {
-    let (expected, found) = (encoded_len(bytes.len()), text.len());
+    let expected = encoded_len(bytes.len());
+    let found = text.len();
     if found != expected {
         let fault = format!("expected {expected} characters, found {found}");
         return Err(ParseError(fault));

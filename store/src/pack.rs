@@ -223,7 +223,8 @@ pub(crate) fn footer(entries: &[FooterEntry], at: u64, salt: &PackSalt) -> Vec<u
 
 /// The footer's offset and the salt, from an undamaged tail.
 fn read_tail(tail: &[u8; TAIL_LEN]) -> Option<(u64, PackSalt)> {
-    let (offset, salt) = (u64_at(tail, 0), PackSalt::from_bytes(array_at(tail, 8)));
+    let offset = u64_at(tail, 0);
+    let salt = PackSalt::from_bytes(array_at(tail, 8));
     let check = XxHash3_64::oneshot(&tail[..16]).to_le_bytes();
     (tail[16..24] == check && tail[24..] == *TAIL_MAGIC).then_some((offset, salt))
 }

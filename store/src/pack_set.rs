@@ -102,7 +102,8 @@ impl PackSet {
             state.open.remove(&id);
             state.packs.remove(&id);
         }
-        let (id, salt) = (PackId::from_bytes(random()), PackSalt::from_bytes(random()));
+        let id = PackId::from_bytes(random());
+        let salt = PackSalt::from_bytes(random());
         let writer = PackWriter::create(&self.root, id, salt)?;
         let open = Open {
             file: Arc::clone(writer.file()),

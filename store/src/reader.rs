@@ -171,7 +171,8 @@ impl BlockReader {
             Form::Frames => strip_headers(records, &self.entries()[run.clone()]),
             Form::Plain => self.decode(&records, &run, len)?,
         };
-        (self.chunk, self.position) = (run.end, start + len);
+        self.chunk = run.end;
+        self.position = start + len;
         let skip = self.range.start.saturating_sub(start) as usize;
         let end = (self.range.end - start).min(block.len() as u64) as usize;
         block.truncate(end);
@@ -184,7 +185,8 @@ impl BlockReader {
             if next > self.range.start {
                 return;
             }
-            (self.chunk, self.position) = (self.chunk + 1, next);
+            self.chunk = self.chunk + 1;
+            self.position = next;
         }
     }
 
@@ -205,18 +207,21 @@ impl BlockReader {
 
     /// The next run of adjacent chunks, up to one block, and its bytes of output.
     fn next_run(&self, len_max: usize) -> (Range<usize>, u64) {
-        let (entries, at) = (self.entries(), &self.nar.nar.at);
+        let entries = self.entries();
+        let at = &self.nar.nar.at;
         let mut end = self.chunk + 1;
         let mut len = self.len_of(&entries[self.chunk]);
         while let Some(entry) = entries.get(end) {
-            let (here, next) = (&at[end - 1], &at[end]);
+            let here = &at[end - 1];
+            let next = &at[end];
             let beside = here.pack == next.pack && record_end(here) == u64::from(next.offset);
             let wanted = self.position + len < self.range.end;
             let longer = len + self.len_of(entry);
             if !(beside && wanted && longer <= len_max as u64) {
                 break;
             }
-            (end, len) = (end + 1, longer);
+            end = end + 1;
+            len = longer;
         }
         (self.chunk..end, len)
     }
@@ -285,7 +290,8 @@ impl BlockReader {
 
 /// Closes the gaps that the record headers leave between the frames.
 fn strip_headers(mut records: Vec<u8>, entries: &[ManifestEntry]) -> Vec<u8> {
-    let (mut filled, mut at) = (0, HEADER_LEN);
+    let mut filled = 0;
+    let mut at = HEADER_LEN;
     for entry in entries {
         let len = entry.frame_len as usize;
         records.copy_within(at..at + len, filled);

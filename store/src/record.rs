@@ -99,7 +99,8 @@ pub struct RecordHeader {
 impl RecordHeader {
     /// The header of a body.
     pub fn new(kind: RecordKind, key: [u8; 32], raw_len: u32, body: &[u8]) -> RecordHeader {
-        let (body_len, body_check) = (body.len() as u32, crate::frame::check(body));
+        let body_len = body.len() as u32;
+        let body_check = crate::frame::check(body);
         RecordHeader {
             kind,
             key,
@@ -217,7 +218,8 @@ impl Change {
         const KEYS: u64 = 256;
         KEYS + match self {
             Change::Path(row) => {
-                let (references, signatures) = (&row.info.references, &row.info.signatures);
+                let references = &row.info.references;
+                let signatures = &row.info.signatures;
                 let lists = 64 * references.len() + 128 * signatures.len();
                 256 + (lists + row.info.other_lines.len()) as u64
             }

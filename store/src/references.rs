@@ -44,7 +44,8 @@ impl References {
         roots: &BTreeSet<StorePathHash>,
         needed: &BTreeSet<StorePathHash>,
     ) -> BTreeSet<StorePathHash> {
-        let (mut closure, needed) = (self.closure(roots), self.closure(needed));
+        let mut closure = self.closure(roots);
+        let needed = self.closure(needed);
         closure.retain(|path| roots.contains(path) || !needed.contains(path));
         closure
     }
@@ -166,7 +167,8 @@ mod tests {
     #[test]
     fn of_many_referrers_only_one_is_looked_up() {
         let rows = Vec::from_iter((1..200).map(|number| (number, &[0][..])));
-        let (mut paths, mut looked_up) = (set(&[0, 1]), 0);
+        let mut paths = set(&[0, 1]);
+        let mut looked_up = 0;
         let Ok(()) = index(&rows).retain_unreferenced(&mut paths, |info| {
             looked_up += 1;
             Ok::<_, Infallible>(Some(info.clone()))

@@ -201,7 +201,8 @@ fn check_format(dir: &Path) -> Result<()> {
     }
     let version = found.strip_prefix(FORMAT_NAME);
     if version.is_some_and(|version| version.parse::<u32>().is_ok()) {
-        let (path, known) = (dir.to_owned(), FORMAT);
+        let path = dir.to_owned();
+        let known = FORMAT;
         return Err(StoreError::Format { path, found, known });
     }
     // An empty file means the first start crashed.

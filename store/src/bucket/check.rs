@@ -257,7 +257,9 @@ async fn check_key(
         (DeleteThenGet, DeleteThenHead, DeleteThenList)
     };
     let checks = clients.iter().map(|client| {
-        let (client, key, folder) = (Arc::clone(client), key.to_owned(), format!("{folder}/"));
+        let client = Arc::clone(client);
+        let key = key.to_owned();
+        let folder = format!("{folder}/");
         async move {
             (
                 check_get(client.as_ref(), &key, is_there).await,
@@ -288,7 +290,8 @@ async fn check_get(client: &dyn Bucket, key: &str, is_there: bool) -> Result<(),
         client.get_range(key, 0..len / 2),
         client.get_range(key, len / 2..len)
     );
-    let (first, last) = (first?, last?);
+    let first = first?;
+    let last = last?;
     if whole == expected && [first, last].concat() == expected {
         Ok(())
     } else {
@@ -328,7 +331,8 @@ async fn page_through(
     findings: &mut Findings,
 ) {
     let listings = clients.iter().map(|client| {
-        let (client, folder) = (Arc::clone(client), format!("{folder}/"));
+        let client = Arc::clone(client);
+        let folder = format!("{folder}/");
         async move { keys(client.as_ref(), &folder).await }
     });
     for listing in all(listings).await {

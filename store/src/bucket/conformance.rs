@@ -36,7 +36,8 @@ type Claim = Result<(), String>;
 
 async fn read_back(bucket: &dyn Bucket, folder: &str) -> Claim {
     for len in [0, 1, 255, 65_537, (5 << 20) + 3] {
-        let (key, body) = (format!("{folder}/{len}"), bytes(len));
+        let key = format!("{folder}/{len}");
+        let body = bytes(len);
         put(bucket, &key, body.clone()).await?;
         same(&key, bucket.get(&key, len as u64).await, Ok(body.clone()))?;
         same(&key, bucket.get(&key, u64::MAX >> 1).await, Ok(body))?;
@@ -45,7 +46,8 @@ async fn read_back(bucket: &dyn Bucket, folder: &str) -> Claim {
 }
 
 async fn ranges(bucket: &dyn Bucket, folder: &str) -> Claim {
-    let (key, body) = (format!("{folder}/object"), bytes(300_000));
+    let key = format!("{folder}/object");
+    let body = bytes(300_000);
     put(bucket, &key, body.clone()).await?;
     let within: [Range<usize>; 7] = [
         0..1,
@@ -57,7 +59,8 @@ async fn ranges(bucket: &dyn Bucket, folder: &str) -> Claim {
         12..12,
     ];
     for range in within {
-        let (asked, expected) = (range.start as u64..range.end as u64, body.slice(range));
+        let asked = range.start as u64..range.end as u64;
+        let expected = body.slice(range);
         let got = bucket.get_range(&key, asked.clone()).await;
         same(&format!("{asked:?}"), got, Ok(expected))?;
     }
@@ -233,7 +236,8 @@ fn same<T: std::fmt::Debug + PartialEq>(subject: &str, got: T, expected: T) -> C
     if got == expected {
         return Ok(());
     }
-    let (got, expected) = (shown(&got), shown(&expected));
+    let got = shown(&got);
+    let expected = shown(&expected);
     Err(format!("{subject}: got {got}, not {expected}"))
 }
 

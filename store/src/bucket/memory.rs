@@ -222,7 +222,8 @@ impl MemoryBucket {
         read: impl FnOnce(&Server) -> Result<T, BucketError>,
     ) -> Result<T, BucketError> {
         operation.check_key(key)?;
-        let (mut client, mut server) = (self.client.lock(), self.server.lock());
+        let mut client = self.client.lock();
+        let mut server = self.server.lock();
         let fault = client.fault(operation);
         let received = if client.is_down {
             Err(unreachable("it is down"))
@@ -269,7 +270,9 @@ impl Bucket for MemoryBucket {
             return Box::pin(ready(Ok(Bytes::new())));
         }
         self.read(key, |body| {
-            let (key, len, wanted) = (key.to_owned(), body.len() as u64, range.end);
+            let key = key.to_owned();
+            let len = body.len() as u64;
+            let wanted = range.end;
             if wanted <= len {
                 Ok(body.slice(range.start as usize..wanted as usize))
             } else {
@@ -280,7 +283,8 @@ impl Bucket for MemoryBucket {
 
     fn get<'a>(&'a self, key: &'a str, len_max: u64) -> BucketFuture<'a, Bytes> {
         self.read(key, |body| {
-            let (key, len) = (key.to_owned(), body.len() as u64);
+            let key = key.to_owned();
+            let len = body.len() as u64;
             if len <= len_max {
                 Ok(body.clone())
             } else {

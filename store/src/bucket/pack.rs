@@ -96,7 +96,8 @@ impl PackBuilder {
     pub fn new(random: [u8; 24]) -> PackBuilder {
         let (id, salt) = random.split_first_chunk().expect("16 of 24 bytes");
         let salt = salt.first_chunk().expect("the other 8");
-        let (id, salt) = (PackId::from_bytes(*id), PackSalt::from_bytes(*salt));
+        let id = PackId::from_bytes(*id);
+        let salt = PackSalt::from_bytes(*salt);
         let mut bytes = Vec::with_capacity(PACK_LEN_TARGET + ROOM);
         bytes.extend_from_slice(&pack::head(id, salt));
         let entries = Vec::new();

@@ -175,7 +175,8 @@ impl S3Bucket {
         self.refuse_while_open()?;
         let Ok(permit) = timeout_at(deadline.into(), self.limiter.acquire()).await else {
             // Slow requests hold all permits.
-            let (pause, is_certain) = (None, true);
+            let pause = None;
+            let is_certain = true;
             return Err(Failure::Busy { pause, is_certain });
         };
         let began = self.begin(operation)?;
@@ -380,7 +381,8 @@ enum Listed {
 impl Bucket for S3Bucket {
     fn put<'a>(&'a self, key: &'a str, body: Bytes) -> BucketFuture<'a, ()> {
         Box::pin(async move {
-            let (target, len) = (self.target(Operation::Put, key)?, body.len());
+            let target = self.target(Operation::Put, key)?;
+            let len = body.len();
             let request = || self.put_once(target, body.clone());
             let sent = self.with_retries(target, len as u64, request).await;
             let mut state = self.state.lock();

@@ -160,7 +160,8 @@ struct Source<'a> {
 
 impl<'a> Source<'a> {
     fn open(run: &'a Arc<Run>, numbers: Vec<Option<u32>>) -> Result<Source<'a>, MergeError> {
-        let (buffer, ready) = (Vec::new(), Vec::with_capacity(ENTRIES_PER_PAGE));
+        let buffer = Vec::new();
+        let ready = Vec::with_capacity(ENTRIES_PER_PAGE);
         let mut source = Source {
             run,
             numbers,
@@ -272,7 +273,8 @@ mod tests {
 
     #[test]
     fn plan_keeps_runs_few_and_rewrites_each_entry_seldom() {
-        let (mut runs, mut written) = (Vec::new(), 0);
+        let mut runs = Vec::new();
+        let mut written = 0;
         for flush in 0..1000 {
             runs.push(1);
             while let Some(range) = plan(&lens(&runs)) {

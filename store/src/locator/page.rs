@@ -81,7 +81,8 @@ impl<'a> Page<'a> {
 
     /// The index range of a chunk's entries.
     pub(super) fn find(&self, id: &ChunkId) -> Range<usize> {
-        let (entries, id) = (self.entries, &id.as_bytes()[..]);
+        let entries = self.entries;
+        let id = &id.as_bytes()[..];
         let start = entries.partition_point(|entry| &entry[..32] < id);
         let rest = entries[start..].iter();
         start..start + rest.take_while(|entry| entry.starts_with(id)).count()

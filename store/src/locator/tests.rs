@@ -393,7 +393,8 @@ fn chunk_that_moves_from_pack_to_pack_is_never_missed() {
     let moving = AtomicBool::new(true);
     thread::scope(|scope| {
         for reader in 0..2 {
-            let (locator, moving) = (&locator, &moving);
+            let locator = &locator;
+            let moving = &moving;
             scope.spawn(move || {
                 while moving.load(Ordering::Relaxed) {
                     (0..10).for_each(|n| assert!(found(locator, n).is_some(), "reader {reader}"));
@@ -468,7 +469,8 @@ impl World {
     fn new() -> World {
         let dir = TempDir::new().expect("directory");
         let locator = World::open(dir.path());
-        let (packs, bad) = (BTreeMap::new(), BTreeSet::new());
+        let packs = BTreeMap::new();
+        let bad = BTreeSet::new();
         World {
             dir,
             locator,
@@ -558,7 +560,8 @@ impl World {
 
     /// Reinserts the uncovered packs.
     fn replay(&self) {
-        let (covered, writing) = (self.locator.covered(), self.writers.map(pack));
+        let covered = self.locator.covered();
+        let writing = self.writers.map(pack);
         for (pack, entries) in &self.packs {
             if !covered.contains(pack) && !writing.contains(pack) {
                 entries

@@ -194,7 +194,8 @@ impl NarParser {
 
     /// Takes one whole string, its length and padding included.
     fn on_string(&mut self, whole: &[u8]) -> Result<(), NarError> {
-        let (len, padded) = (u64_at(whole, 0), &whole[LEN_LEN..]);
+        let len = u64_at(whole, 0);
+        let padded = &whole[LEN_LEN..];
         if let Expect::ContentsLen { executable } = self.expect {
             self.on_contents_len(len, executable)?;
         } else {

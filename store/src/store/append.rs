@@ -92,7 +92,8 @@ impl<'a> Appender<'a> {
         manifest: &Manifest,
         imported: &ImportedManifest<'_>,
     ) -> Result<NarRow> {
-        let (key, body) = (*manifest.nar_hash().as_bytes(), imported.encode());
+        let key = *manifest.nar_hash().as_bytes();
+        let body = imported.encode();
         let header = RecordHeader::new(RecordKind::Manifest, key, body.len() as u32, &body);
         self.note_seq(imported.seq)?;
         let (pack, entry) = self.record(&header, &body)?;

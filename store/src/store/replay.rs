@@ -48,7 +48,8 @@ pub(super) fn applied_of(
     index: &Index,
     on_disk: &BTreeSet<PackId>,
 ) -> Result<(BTreeSet<PackId>, u64)> {
-    let (mut applied, mut highest) = (BTreeSet::new(), 0);
+    let mut applied = BTreeSet::new();
+    let mut highest = 0;
     for (pack, range) in index.applied()? {
         if on_disk.contains(&pack) {
             highest = highest.max(range.max);

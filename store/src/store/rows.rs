@@ -444,7 +444,8 @@ impl Inner {
         }
         // Leave the entries pending until written, so concurrent readers still see them.
         let pending = self.touches.lock().clone();
-        let (mut done, now) = (Vec::new(), now());
+        let mut done = Vec::new();
+        let now = now();
         for ((cache, hash), at) in pending {
             let known = match index.path(&cache, &hash)? {
                 Some(_) => index.accessed(&cache, &hash)?,

@@ -129,7 +129,8 @@ impl Timeline {
 
     fn write(&self, state: &mut State, now: Moment) {
         state.boot.clone_from(&self.boot);
-        (state.uptime, state.passed) = (uptime(), now.passed);
+        state.uptime = uptime();
+        state.passed = now.passed;
         if let Err(error) = atomic_file::replace(&self.file, encode(state), DEFAULT_MODE) {
             tracing::debug!(%error, "cannot save the clock timeline");
         }
@@ -369,7 +370,8 @@ mod tests {
         let timeline = Timeline::open(dir.path());
         let mut state = timeline.state.lock();
         let passed = state.passed;
-        let (begun, is_used) = (Moment { shown: 7, passed }, true);
+        let begun = Moment { shown: 7, passed };
+        let is_used = true;
         state.spans.0.insert(0, Span { begun, is_used });
         drop(state);
         timeline.save();

@@ -169,7 +169,8 @@ fn read_nar(store: &Store, hash: &NarHash) -> Vec<u8> {
 }
 
 fn put_chunk(store: &Store, lease: &Lease, chunk: &[u8]) -> ChunkId {
-    let (id, raw_len) = (ChunkId::of(chunk), chunk.len() as u32);
+    let id = ChunkId::of(chunk);
+    let raw_len = chunk.len() as u32;
     let frame = FrameEncoder::new().encode(chunk).expect("encodes");
     store.put_frame(lease, id, raw_len, &frame).expect("stores");
     id

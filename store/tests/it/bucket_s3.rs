@@ -329,7 +329,8 @@ async fn a_throttled_write_is_retried() {
         (got, (counted.requests, counted.throttled, counted.retries))
     };
     let slow = || error("503 Slow Down", "SlowDown");
-    let (many, done) = (reply("429 Too Many", "", ""), || reply("200 OK", "", ""));
+    let many = reply("429 Too Many", "", "");
+    let done = || reply("200 OK", "", "");
     assert_eq!(put(vec![slow(), many, done()]).await, (Ok(()), (3, 2, 2)));
     let (got, counted) = put(vec![slow()]).await;
     assert_fails!(got, Busy);

@@ -128,7 +128,8 @@ fn every_bit_of_a_hash_orders_as_in_its_text() {
         StorePathHash::from_bytes(bytes)
     };
     for bit in 1..160 {
-        let (lower, higher) = (with_bit(bit - 1), with_bit(bit));
+        let lower = with_bit(bit - 1);
+        let higher = with_bit(bit);
         assert!(lower.to_string() < higher.to_string(), "bit {bit}");
         assert!(lower < higher, "bit {bit}");
     }

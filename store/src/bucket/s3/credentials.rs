@@ -23,7 +23,8 @@ pub struct CredentialsError(#[source] Option<SdkError>);
 impl Credentials {
     /// A fixed key. Surrounding white space is ignored.
     pub fn new(key_id: &str, secret: &str) -> Credentials {
-        let (key_id, secret) = (key_id.trim(), secret.trim());
+        let key_id = key_id.trim();
+        let secret = secret.trim();
         let key = aws_credential_types::Credentials::new(key_id, secret, None, None, "attic-node");
         Credentials(SharedCredentialsProvider::new(key))
     }

@@ -181,7 +181,8 @@ impl ErrorResponse {
 
 /// Classifies an error response.
 fn classify(target: Target<'_>, ahead: Option<i64>, response: &ErrorResponse) -> Failure {
-    let (bucket, key) = (target.bucket.to_owned(), target.key.to_owned());
+    let bucket = target.bucket.to_owned();
+    let key = target.key.to_owned();
     let is_object = !matches!(target.operation, Operation::Put | Operation::List);
     let is_one_of = |codes: &[&str]| codes.contains(&response.code.as_str());
     let pause = response.retry_after;

@@ -15,7 +15,8 @@ use super::failure::{Failure, Target, invalid_response, root_cause, timed_out};
 pub(super) fn with_range(failure: Failure, range: Option<&Range<u64>>) -> Failure {
     match (failure, range) {
         (Failure::Permanent(BucketError::Truncated { key, len, .. }), Some(range)) => {
-            let (len, wanted) = (len.min(range.start), range.end);
+            let len = len.min(range.start);
+            let wanted = range.end;
             Failure::Permanent(BucketError::Truncated { key, len, wanted })
         }
         (failure, _) => failure,
@@ -36,7 +37,9 @@ pub(super) fn check_range(
         Some(None) => "its Content-Range is invalid",
         Some(Some((sent, total))) if sent != *range => {
             if sent.start == range.start && sent.end < range.end && total == Some(sent.end) {
-                let (key, len, wanted) = (target.key.to_owned(), sent.end, range.end);
+                let key = target.key.to_owned();
+                let len = sent.end;
+                let wanted = range.end;
                 return Err(BucketError::Truncated { key, len, wanted });
             }
             "its Content-Range is not the one asked for"

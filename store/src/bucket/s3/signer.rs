@@ -58,7 +58,8 @@ impl Signer {
             .time(now)
             .settings(settings)
             .build()?;
-        let (method, uri) = (request.method().to_string(), request.uri().to_string());
+        let method = request.method().to_string();
+        let uri = request.uri().to_string();
         let signable =
             SignableRequest::new(&method, uri, std::iter::empty(), SignableBody::Bytes(&[]))?;
         sign(signable, &parameters.into())?

@@ -32,7 +32,8 @@ fn closures_that_fit_in_turn_are_pushed_in_turn() {
     for pack_len_target in [256 << 10, 1 << 20, 64 << 20] {
         let fixture = Fixture::with_packs(pack_len_target, Some(12 << 20));
         let large = nar_of(&noise(400, 8 << 20));
-        let (leaf, root) = (nar_of(&noise(401, 3 << 20)), nar_of(&noise(402, 5 << 20)));
+        let leaf = nar_of(&noise(401, 3 << 20));
+        let root = nar_of(&noise(402, 5 << 20));
         let first: &[(u8, &[u8], &[u8])] = &[(0, &large, &[])];
         let second: &[(u8, &[u8], &[u8])] = &[(1, &leaf, &[]), (2, &root, &[1])];
         // The large NAR needs only the root evicted.
@@ -149,7 +150,8 @@ fn a_cap_below_what_is_stored_evicts_no_more_than_it_must() {
 #[test]
 fn a_cap_below_what_is_stored_is_reached_around_a_pin() {
     let mut fixture = Fixture::with_packs(64 << 20, None);
-    let (kept, other) = (nar_of(&noise(800, 8 << 20)), nar_of(&noise(801, 8 << 20)));
+    let kept = nar_of(&noise(800, 8 << 20));
+    let other = nar_of(&noise(801, 8 << 20));
     push(&fixture, &[(0, &kept, &[]), (1, &other, &[])], 10_000).expect("no cap");
     let pin = pin_of("kept", 0, 1, 10_000);
     fixture.store().pin(pin).unwrap();

@@ -275,7 +275,8 @@ fn import_mixed(fixture: &Fixture, lease: &Lease, nars: [&[u8]; 2]) -> [Imported
 #[test]
 fn garbage_between_leased_chunks_is_freed() {
     let fixture = Fixture::new();
-    let (gone, wanted) = (nar_of(&noise(700, 2 << 20)), nar_of(&noise(701, 2 << 20)));
+    let gone = nar_of(&noise(700, 2 << 20));
+    let wanted = nar_of(&noise(701, 2 << 20));
     import_mixed(&fixture, &fixture.store().lease(), [&gone, &wanted]);
     let ids: Vec<ChunkId> = chunks_of(&wanted).iter().map(|c| ChunkId::of(c)).collect();
     let lease = fixture.store().lease();

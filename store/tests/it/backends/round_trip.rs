@@ -32,7 +32,8 @@ fn imported_nars_read_back_in_both_forms() {
 #[test]
 fn a_truncated_stream_stores_no_nar() {
     let fixture = Fixture::new();
-    let (store, lease) = (fixture.store(), fixture.store().lease());
+    let store = fixture.store();
+    let lease = fixture.store().lease();
     let nar = nar_of(&noise(6, 5_000_000));
     assert!(store.import(&lease, &mut &nar[..nar.len() - 100]).is_err());
     assert!(fixture.read(&hash_of(&nar)).is_none());
