@@ -22,7 +22,8 @@ impl Gate for Everybody {
     }
 
     fn respond(&self, _: NodeId, _: &[u8]) -> BoxFuture<'_, GateResponse> {
-        let (reply, admit) = (Vec::new(), true);
+        let reply = Vec::new();
+        let admit = true;
         ready(GateResponse { reply, admit }).boxed()
     }
 
@@ -80,14 +81,16 @@ async fn receive(mib: u64, frame_kib: u64) {
     let node = network.dial(address.parse().expect("an address")).await;
     let stream = network.open_bulk(node.expect("connected")).await;
     let (mut sender, mut receiver) = stream.expect("open").split();
-    let (begun, before) = (Instant::now(), cpu_seconds());
+    let begun = Instant::now();
+    let before = cpu_seconds();
     sender.send(b"", b"go").await.expect("sent");
     let mut received = 0;
     while received < mib * MIB {
         let frame = receiver.receive().await.expect("read").expect("a frame");
         received += frame.len() as u64 - 10;
     }
-    let (took, cpu) = (begun.elapsed().as_secs_f64(), cpu_seconds() - before);
+    let took = begun.elapsed().as_secs_f64();
+    let cpu = cpu_seconds() - before;
     sender.finish().await.expect("finished");
     let theirs = lines.next_line().await.expect("read").expect("a line");
     let theirs: f64 = theirs.parse().expect("a number");

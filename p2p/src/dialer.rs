@@ -199,7 +199,8 @@ impl Dialer {
             if let Some(entry) = self.targets.get_mut(target) {
                 was_lost |= entry.failures >= FAILURES_LOST && !entry.refused;
                 entry.state = State::Connected(node);
-                (entry.failures, entry.refused) = (0, false);
+                entry.failures = 0;
+                entry.refused = false;
                 entry.tried = true;
             }
         }
@@ -237,7 +238,8 @@ impl Dialer {
         for (target, entry) in &mut self.targets {
             if let State::Waiting(at) = &mut entry.state {
                 *at = (now + jitter(self.seed, target, 0, JITTER_MAX)).min(*at);
-                (entry.failures, entry.refused) = (0, false);
+                entry.failures = 0;
+                entry.refused = false;
             }
         }
     }
@@ -295,7 +297,8 @@ impl Dialer {
         };
         entry.tried = true;
         if refused != entry.refused {
-            (entry.failures, entry.refused) = (0, refused);
+            entry.failures = 0;
+            entry.refused = refused;
         }
         entry.failures = entry.failures.saturating_add(1);
         let for_lost_peers = BACKOFF_PER_LOST_PEER * lost_count;

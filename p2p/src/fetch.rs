@@ -211,7 +211,8 @@ impl Fetch {
             Event::Bad { node } => {
                 // Chunks that were in flight at the ban do not count as a second offence.
                 if !peers.snapshot(now, &node).banned {
-                    let (time, why) = (peers.ban(now, node), BanReason::WrongBytes);
+                    let time = peers.ban(now, node);
+                    let why = BanReason::WrongBytes;
                     self.actions.push(Action::Ban { node, time, why });
                 }
                 self.lose(node, peers);

@@ -381,7 +381,8 @@ mod tests {
     fn latest_escrow_epoch_is_found() {
         let key = ClusterKey::from_seed([5; 32]);
         let cluster = key.found("office".parse().unwrap(), [0; 16]);
-        let (seed, author) = ([7; 32], Identity::from_seed([1; 32]));
+        let seed = [7; 32];
+        let author = Identity::from_seed([1; 32]);
         let genesis = CacheGenesis {
             name: "vault".parse().unwrap(),
             owner: Identity::from_seed(seed).node_id(),
@@ -398,7 +399,8 @@ mod tests {
             let grant = put_into_escrow(&seed, &genesis, epoch, &cluster, [epoch as u8; 32]);
             let body = Record::Grant(grant.unwrap()).encode().unwrap();
             let segment = Segment::append(&author, place, &body).unwrap();
-            (place.seq, place.prev) = (place.seq + 1, segment.id());
+            place.seq = place.seq + 1;
+            place.prev = segment.id();
             restore.add(segment.bytes().clone());
         }
         let found = restore.escrowed(&key);

@@ -159,7 +159,8 @@ mod tests {
         let yamux = Yamux { streams_max: 4 };
         let mut sender = yamux.muxer(TcpStream(dialed.unwrap()), Mode::Client);
         let mut receiver = yamux.muxer(TcpStream(accepted), Mode::Server);
-        let (read, sent) = (2 * yamux.buffered_max(), Cell::new(0));
+        let read = 2 * yamux.buffered_max();
+        let sent = Cell::new(0);
         let mut outbound = poll_fn(|cx| sender.poll_outbound_unpin(cx)).await.unwrap();
         outbound.write_all(&[0]).await.unwrap();
         let sending = async {
@@ -176,7 +177,8 @@ mod tests {
                 }
             };
             let writing = async {
-                let (block, stall) = (vec![0; 1 << 16], Duration::from_millis(500));
+                let block = vec![0; 1 << 16];
+                let stall = Duration::from_millis(500);
                 while sent.get() < read {
                     sent.set(sent.get() + outbound.write(&block).await.unwrap());
                 }

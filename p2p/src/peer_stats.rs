@@ -72,7 +72,8 @@ impl PeerTable {
     pub fn requested(&mut self, now: Duration, node: NodeId, bytes: u64) {
         let peer = self.touch(node);
         if peer.outstanding == 0 {
-            (peer.window_start, peer.window_bytes) = (now, 0);
+            peer.window_start = now;
+            peer.window_bytes = 0;
         }
         peer.outstanding += bytes;
     }
@@ -223,7 +224,8 @@ impl Peer {
             known if rate > known => known + (rate - known).div_ceil(2),
             known => known - (known - rate) / 8,
         };
-        (self.window_start, self.window_bytes) = (now, 0);
+        self.window_start = now;
+        self.window_bytes = 0;
     }
 }
 
@@ -254,7 +256,9 @@ mod tests {
     #[test]
     fn long_fat_pipe_fills_within_two_seconds() {
         // 1 Gbit/s, 50 ms there and back: 6.25 MB fill it.
-        let (rate, rtt, peer) = (125_000_000u64, at(50), node(1));
+        let rate = 125_000_000u64;
+        let rtt = at(50);
+        let peer = node(1);
         let mut table = PeerTable::new();
         table.observe_rtt(peer, rtt);
         let mut now = at(0);
@@ -271,7 +275,8 @@ mod tests {
     #[test]
     fn bans_grow_and_decay() {
         let mut table = PeerTable::new();
-        let (liar, mut now) = (node(1), at(1));
+        let liar = node(1);
+        let mut now = at(1);
         assert_eq!(table.ban(now, liar), BANNED_FOR);
         assert!(table.banned_until(now, &liar).is_some());
         now += BANNED_FOR;

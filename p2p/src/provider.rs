@@ -253,7 +253,9 @@ impl Provider {
     }
 
     fn look_up(&mut self, lookup: Lookup) {
-        let (job, peer, object) = (self.job(), lookup.peer, lookup.object);
+        let job = self.job();
+        let peer = lookup.peer;
+        let object = lookup.object;
         self.lookups.insert(job, lookup);
         self.actions.push(Action::LookUp { job, peer, object });
     }
@@ -291,7 +293,8 @@ impl Provider {
         let Some(lookup) = self.take_lookup(job) else {
             return;
         };
-        let (peer, req) = (lookup.peer, lookup.req);
+        let peer = lookup.peer;
+        let req = lookup.req;
         match lookup.wanted {
             // More follows if this node begins to fetch it.
             Wanted::Have => self.respond_to_watch(peer, req, Have::Nothing),
@@ -304,7 +307,8 @@ impl Provider {
         let Some(lookup) = self.take_lookup(job) else {
             return;
         };
-        let (peer, req) = (lookup.peer, lookup.req);
+        let peer = lookup.peer;
+        let req = lookup.req;
         if let Wanted::Have = lookup.wanted {
             self.requester(peer).watches.remove(&req);
             self.unwatch(peer, req, &lookup.object);
@@ -325,7 +329,8 @@ impl Provider {
         let Some(lookup) = self.take_lookup(job) else {
             return;
         };
-        let (peer, req) = (lookup.peer, lookup.req);
+        let peer = lookup.peer;
+        let req = lookup.req;
         let count = copy.layout.chunks();
         let in_bounds = |range: &ChunkRange| {
             let end = range.first.checked_add(range.count);
@@ -376,7 +381,9 @@ impl Provider {
         let Some(read) = self.reads.remove(&id) else {
             return;
         };
-        let (peer, req, chunk) = (read.peer, read.req, read.chunk);
+        let peer = read.peer;
+        let req = read.req;
+        let chunk = read.chunk;
         let requester = self.requester(peer);
         let Some(last) = requester.read_done(req) else {
             return requester.refund(read.len);
@@ -420,7 +427,8 @@ impl Provider {
     fn expire(&mut self, now: Duration) {
         for (peer, requester) in &mut self.requesters {
             for job in requester.jobs.iter().filter(|job| job.expires <= now) {
-                let (req, code) = (job.req, ErrorCode::Expired);
+                let req = job.req;
+                let code = ErrorCode::Expired;
                 let frame = Frame::Error { req, code };
                 self.actions.push(Action::Send { peer: *peer, frame });
             }

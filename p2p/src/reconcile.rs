@@ -402,7 +402,8 @@ mod tests {
         let tips: Vec<LogTip> = (0..200).map(|node| tip(node * 327, 1_000_000)).collect();
         let mut other = tips.clone();
         other[7].seq += 1;
-        let (mine, theirs) = (Summary::of(&tips), Summary::of(&other));
+        let mine = Summary::of(&tips);
+        let theirs = Summary::of(&other);
         let hello = SyncRequest::Hello {
             summary: mine.all,
             sync_back: true,
@@ -420,7 +421,8 @@ mod tests {
     #[test]
     fn many_log_ends_come_in_portions() {
         let tips: Vec<LogTip> = (0..u16::MAX).map(|node| tip(node, 1 << 31)).collect();
-        let (mut buckets, mut seen) = (u64::MAX, 0);
+        let mut buckets = u64::MAX;
+        let mut seen = 0;
         while buckets != 0 {
             let (tips, left) = tips_in(&tips, buckets);
             seen += tips.len();

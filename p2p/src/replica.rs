@@ -248,7 +248,8 @@ enum Phase {
 impl<L: Log> Replica<L> {
     /// Creates a replica by folding the stored log.
     pub fn new(setup: Setup<L>) -> Result<Replica<L>, LogError> {
-        let (me, mut log) = (setup.identity.node_id(), setup.log);
+        let me = setup.identity.node_id();
+        let mut log = setup.log;
         let last = log.last_seq(me);
         let directory = Directory::load(setup.genesis, setup.unseal, &mut log)?;
         let phase = Phase::Starting {

@@ -243,7 +243,8 @@ impl Segment {
     }
 
     fn checked_entries(&self) -> impl Iterator<Item = Result<Entry<'_>, RecordError>> {
-        let (head, mut rest) = (self.head(), &self.bytes[self.body_at..]);
+        let head = self.head();
+        let mut rest = &self.bytes[self.body_at..];
         let mut indexes = 0..=u16::MAX;
         std::iter::from_fn(move || {
             // An error leaves `rest` empty, which ends the iteration.
@@ -311,7 +312,8 @@ impl ForkProof {
     }
 
     fn contradicts(&self) -> bool {
-        let (one, two) = (self.first.value(), self.second.value());
+        let one = self.first.value();
+        let two = self.second.value();
         let first_id = SegmentId::of(&self.first);
         let same_log = one.node == two.node && one.cluster == two.cluster;
         let same_place = one.seq == two.seq && first_id != SegmentId::of(&self.second);
@@ -453,7 +455,8 @@ mod tests {
 
     #[test]
     fn a_segment_on_another_predecessor_proves_a_fork() {
-        let (one, two) = (sample(4, 1), sample(5, 1));
+        let one = sample(4, 1);
+        let two = sample(5, 1);
         assert!(ForkProof::between(&two, &one).is_some());
         let signer = Identity::from_seed([1; 32]);
         let next = Place {

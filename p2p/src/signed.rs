@@ -150,7 +150,8 @@ mod tests {
 
     #[test]
     fn a_statement_verifies_under_its_signer_alone() {
-        let (me, other) = (Identity::generate(), Identity::generate());
+        let me = Identity::generate();
+        let other = Identity::generate();
         let promise = Signed::new(Promise("cake".into()), &me);
         let read = Signed::<Promise>::decode(&promise.encode()).unwrap();
         assert_eq!(read, promise);

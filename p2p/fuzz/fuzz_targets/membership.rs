@@ -36,7 +36,8 @@ fuzz_target!(|bytes: &[u8]| {
         let again: Ticket = printed.parse().expect("a printed ticket parses");
         assert_eq!(again.to_text(), printed);
     }
-    let (view, stranger) = (view(), Identity::from_seed([9; 32]).node_id());
+    let view = view();
+    let stranger = Identity::from_seed([9; 32]).node_id();
     if let Ok(hello) = Hello::decode(bytes) {
         assert_eq!(Hello::decode(&hello.encode()).as_ref(), Ok(&hello));
         admits_nobody(&view, stranger, &hello);

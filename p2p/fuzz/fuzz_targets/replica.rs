@@ -77,7 +77,8 @@ impl World {
             let certificate = Certificate::new(cluster, holder, Issuer::Cluster, at, [4; 16]);
             Signed::new(certificate, &key)
         };
-        let (me, adversary) = (Identity::from_seed([1; 32]), Identity::from_seed([9; 32]));
+        let me = Identity::from_seed([1; 32]);
+        let adversary = Identity::from_seed([9; 32]);
         let replica = Replica::new(Setup {
             certificate: certificate(&me),
             identity: me,
@@ -134,7 +135,8 @@ impl World {
         };
         if let Ok(segment) = Segment::append(&self.adversary, place, body) {
             self.tip = (place.seq, segment.id());
-            let (from, bytes) = (self.adversary.node_id(), segment.bytes().clone());
+            let from = self.adversary.node_id();
+            let bytes = segment.bytes().clone();
             self.handle(Event::Gossip { from, bytes });
         }
     }

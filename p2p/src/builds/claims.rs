@@ -203,7 +203,7 @@ impl Claims {
                 millis: time.as_millis() as u64,
             }
         };
-        let mut claims = Vec::from_iter(self.own.iter().map(claim));
+        let mut claims: Vec<_> = self.own.iter().map(claim).collect();
         claims.sort_by_key(|claim| claim.stage == Stage::Built);
         claims.truncate(CLAIMS_MAX);
         Report {
@@ -240,7 +240,8 @@ impl Claims {
             .into_iter()
             .partition(|claim| claim.stage == Stage::Built);
         member.claims = open.into_iter().map(|it| (it.build, it)).collect();
-        (member.version, member.cache) = (report.version, report.cache);
+        member.version = report.version;
+        member.cache = report.cache;
         member.heard_at = Some(now);
         let Some(cache) = report.cache else { return };
         for Claim { build, millis, .. } in built {

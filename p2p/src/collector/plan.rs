@@ -200,8 +200,10 @@ impl Plan {
 
         // The first pass counts all references, which shows the packs that are worth rewriting.
         let mut unreliable: HashSet<PackId> = input.damaged_packs.iter().copied().collect();
-        let (mut usage, mut livenesses) = (listing.tallies(), Vec::new());
-        let (mut broken, mut lost) = (Vec::new(), 0);
+        let mut usage = listing.tallies();
+        let mut livenesses = Vec::new();
+        let mut broken = Vec::new();
+        let mut lost = 0;
         input.references.each_record(|dot, all| {
             let liveness = liveness(&dot);
             livenesses.push(liveness);
@@ -219,7 +221,8 @@ impl Plan {
         // The second counts only the best whole reference of each record, if there is one. All of
         // its packs are kept, so two packs never replace each other.
         unreliable.extend(input.condemned);
-        let (mut kept, mut livenesses) = (listing.tallies(), livenesses.into_iter());
+        let mut kept = listing.tallies();
+        let mut livenesses = livenesses.into_iter();
         input.references.each_record(|_, all| {
             let Some(liveness) = livenesses.next().filter(|liveness| !liveness.is_dead()) else {
                 return;
@@ -344,7 +347,9 @@ impl Listing {
     /// pack, since the last write was meant to replace earlier writes. The order is independent of
     /// the keeper and of the order in which journals were read.
     fn rank(&self, needs: &[Need], usage: &[Tally]) -> impl Ord + use<> {
-        let (mut wasteful_len, mut newest, mut packs) = (0, UnixTime(0), Vec::new());
+        let mut wasteful_len = 0;
+        let mut newest = UnixTime(0);
+        let mut packs = Vec::new();
         for (need, place) in self.find(needs) {
             let listed = &self.listed[place];
             if Repack::of(listed, usage[place].live_len).is_some() {

@@ -31,7 +31,8 @@ impl Reading {
                 let keys = newest.keys.into_iter();
                 keys.map(move |key| (keeper, key.to_owned()))
             });
-        let (unread, condemned) = (unread.collect(), BTreeSet::new());
+        let unread = unread.collect();
+        let condemned = BTreeSet::new();
         Ok(Reading { unread, condemned })
     }
 

@@ -247,7 +247,8 @@ fn a_keeper_condemns_a_bounded_number_at_once() {
 
 #[test]
 fn the_highest_version_and_the_one_before_are_not_outdated() {
-    let (one, two) = (keeper(1), keeper(2));
+    let one = keeper(1);
+    let two = keeper(2);
     let key = |keeper, version, random| condemnations_key(keeper, version, random);
     let keys = [
         key(&one, 3, 1),
@@ -298,7 +299,8 @@ fn record_is_durable_if_its_packs_exist_uncondemned() {
         reference(3, [4]),
         reference(4, [1, 5]),
     ]);
-    let (one, two) = (keeper(1), keeper(2));
+    let one = keeper(1);
+    let two = keeper(2);
     let keys = [
         condemnations_key(&one, 1, 7),
         condemnations_key(&one, 2, 7),

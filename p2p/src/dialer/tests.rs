@@ -143,7 +143,8 @@ fn of_two_nodes_that_discover_each_other_one_waits() {
         dialer.add(now, &named(1, node(other)), Origin::Discovered);
         dialer.next_wake().unwrap() - now
     };
-    let (one, two) = (first(1, 2), first(2, 1));
+    let one = first(1, 2);
+    let two = first(2, 1);
     assert!(one.min(two) < JITTER_MAX);
     assert!(one.max(two) >= TIE_BREAK_DELAY);
 }

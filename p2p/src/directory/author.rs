@@ -29,7 +29,8 @@ impl LogTip {
     }
 
     fn of(segment: &Segment) -> LogTip {
-        let (&SegmentHead { node, seq, .. }, id) = (segment.head(), segment.id());
+        let &SegmentHead { node, seq, .. } = segment.head();
+        let id = segment.id();
         LogTip { node, seq, id }
     }
 }
@@ -92,7 +93,8 @@ impl CheckpointParts {
         if part as usize != self.firsts.len() || parts != self.parts {
             return None;
         }
-        let (mut first, mut last) = (None, self.last);
+        let mut first = None;
+        let mut last = self.last;
         for entry in segment.entries() {
             let position = Position::of(&entry.dot(segment.head().node))?;
             if last >= Some(position) || entry.seq >= self.start {

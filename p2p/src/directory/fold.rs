@@ -149,8 +149,10 @@ impl Directory {
 
     /// Appends `segment` to its log, or repairs the gap where it belongs.
     fn put(&self, segment: &Segment, log: &mut dyn Log) -> Result<(), LogError> {
-        let (node, seq) = (segment.head().node, segment.head().seq);
-        let (head, last) = (self.seq(node), log.last_seq(node));
+        let node = segment.head().node;
+        let seq = segment.head().seq;
+        let head = self.seq(node);
+        let last = log.last_seq(node);
         if last >= seq && self.unfolded.contains(&node) {
             return match log.read(node, seq)? {
                 Some(bytes) if bytes == *segment.bytes() => Ok(()),
@@ -274,7 +276,8 @@ impl Directory {
             }
             Record::Grant(signed) => {
                 self.take_room(author, None)?;
-                let (grant, dot) = (signed.value(), self.dot(author, position));
+                let grant = signed.value();
+                let dot = self.dot(author, position);
                 let subject = (grant.cache, grant.node, grant.right);
                 let rank = (u64::from(grant.epoch), hash(&signed.encode()));
                 self.changes.add(Change::Grant(grant.node));
@@ -609,7 +612,8 @@ pub(super) struct Opened {
 }
 
 fn change_of(path: &PathRecord) -> Change {
-    let (cache, hash) = (path.cache, *path.info.path.hash());
+    let cache = path.cache;
+    let hash = *path.info.path.hash();
     Change::Path { cache, hash }
 }
 

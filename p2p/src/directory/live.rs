@@ -259,7 +259,8 @@ impl Walk<'_> {
     /// The dots that are still in their authors' logs. The rest were dropped by checkpoints, which
     /// become dependencies in place of the removal.
     fn needed_removals(&mut self, dots: &[Dot]) -> Result<Vec<Dot>, LogError> {
-        let (directory, mut needed) = (self.directory, Vec::new());
+        let directory = self.directory;
+        let mut needed = Vec::new();
         for dot in dots
             .iter()
             .filter(|dot| !directory.is_quarantined(dot.node))

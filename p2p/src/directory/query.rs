@@ -90,7 +90,8 @@ impl Directory {
         after: Option<StorePathHash>,
         limit: usize,
     ) -> Vec<StorePathHash> {
-        let (rows, mut last) = (self.published(cache, after), None);
+        let rows = self.published(cache, after);
+        let mut last = None;
         let hashes = rows.map(PathRow::store_path_hash);
         let distinct = hashes.filter(|hash| last.replace(*hash) != Some(*hash));
         distinct.take(limit).collect()
@@ -193,7 +194,8 @@ impl Directory {
         });
         let mut found: Vec<(StorePathHash, Vec<Dot>)> = Vec::new();
         for row in wanted {
-            let (hash, dot) = (row.store_path_hash(), self.dot(row.author, row.position));
+            let hash = row.store_path_hash();
+            let dot = self.dot(row.author, row.position);
             let is_full = found.len() >= limit;
             match found.last_mut().filter(|(last, _)| *last == hash) {
                 Some((_, dots)) => dots.push(dot),

@@ -27,7 +27,8 @@ impl<K, T> Default for Versions<K, T> {
 
 impl<K: Copy + Ord, T> Versions<K, T> {
     pub(crate) fn insert(&mut self, subject: K, rank: Rank, value: T, carrier: u16) {
-        let (versions, carriers) = (self.0.entry(subject).or_default(), BTreeSet::new());
+        let versions = self.0.entry(subject).or_default();
+        let carriers = BTreeSet::new();
         let carried = versions.entry(rank).or_insert(Carried { value, carriers });
         carried.carriers.insert(carrier);
     }
@@ -83,7 +84,8 @@ impl<K, T> Default for Permanent<K, T> {
 impl<K: Copy + Ord, T> Permanent<K, T> {
     /// Adds a statement, without a `carrier` if it was detected locally. Returns whether it is new.
     pub(crate) fn insert(&mut self, key: K, value: T, carrier: Option<u16>) -> bool {
-        let (is_new, carriers) = (!self.contains(&key), BTreeSet::new());
+        let is_new = !self.contains(&key);
+        let carriers = BTreeSet::new();
         let carried = self.0.entry(key).or_insert(Carried { value, carriers });
         carried.carriers.extend(carrier);
         is_new

@@ -121,7 +121,8 @@ mod tests {
     proptest! {
         #[test]
         fn behaves_like_a_sorted_set(steps in proptest::collection::vec((any::<bool>(), 0u16..3000), 0..4000)) {
-            let (mut table, mut twin) = (Table::default(), BTreeSet::new());
+            let mut table = Table::default();
+            let mut twin = BTreeSet::new();
             for (add, value) in steps {
                 if add {
                     prop_assert_eq!(table.insert(value), twin.insert(value));

@@ -84,7 +84,8 @@ impl Directory {
     }
 
     pub(super) fn fold_touch(&mut self, author: u16, seal: Seal, touch: &Touch) -> Option<()> {
-        let (cache, hour) = (self.cache_number(author, touch.cache)?, touch.hour);
+        let cache = self.cache_number(author, touch.cache)?;
+        let hour = touch.hour;
         for &tag in &touch.paths {
             let last = self.last_touch(cache, tag, author);
             let quota = &mut self.derived(author)?.touched;

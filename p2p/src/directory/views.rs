@@ -91,7 +91,8 @@ pub enum Standing {
 /// Fallback names for a cache whose `name` is taken: `<name>-<8 hex digits of its id>`, then with
 /// 16 and 32 digits. `name` is truncated to fit. All nodes derive the same names.
 pub fn fallback_names(name: &CacheName, id: CacheId) -> impl Iterator<Item = CacheName> + use<> {
-    let (name, digits) = (name.clone(), id.to_string());
+    let name = name.clone();
+    let digits = id.to_string();
     DIGITS.into_iter().filter_map(move |count| {
         let kept = CacheName::LEN_MAX - count - 1;
         let stem = &name.as_str()[..name.as_str().len().min(kept)];

@@ -93,7 +93,8 @@ impl ChunkMap {
     /// [`RANGES_MAX`] runs.
     pub(super) fn block(&self, segment: u32, bytes: u64) -> Vec<u32> {
         let mut block: Vec<u32> = Vec::new();
-        let (mut len, mut runs) = (0, 0);
+        let mut len = 0;
+        let mut runs = 0;
         for chunk in self.layout.chunks_of(segment) {
             if self.requested[chunk as usize] != 0 {
                 continue;

@@ -9,7 +9,8 @@ use crate::peer_stats::PeerTable;
 impl Fetch {
     /// Sets the rule for complete sources. Called before every choice.
     pub(super) fn update_rendezvous(&mut self, now: Duration, peers: &PeerTable) {
-        (self.rendezvous.rank_max, self.rendezvous.has_own) = (None, false);
+        self.rendezvous.rank_max = None;
+        self.rendezvous.has_own = false;
         let (complete, fetching) = self.sources.count_by_kind();
         if complete == 0 || fetching < complete {
             return;

@@ -102,7 +102,8 @@ impl Fetch {
             let of_kind = sources.filter(|source| source.complete == complete);
             of_kind.filter(at_work).count()
         };
-        let (complete, fetching) = (active(true), active(false));
+        let complete = active(true);
+        let fetching = active(false);
         let candidates = self.sources.iter().filter(|(_, source)| {
             let place = source.complete && complete < reserved
                 || complete.max(reserved) + fetching < ACTIVE_MAX;

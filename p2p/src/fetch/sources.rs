@@ -88,7 +88,9 @@ impl Sources {
             errors: 0,
             key: placement::weight(self.nar.as_bytes(), &node),
         });
-        (source.tier, source.have, source.complete) = (tier, have, complete);
+        source.tier = tier;
+        source.have = have;
+        source.complete = complete;
         self.recount();
     }
 

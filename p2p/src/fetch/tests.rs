@@ -61,7 +61,8 @@ fn answer_all(fetch: &mut Fetch, peers: &mut PeerTable, mut actions: Vec<Action>
 
 /// Like `answer_all`, for a download that need not complete. Appends the resulting actions.
 fn answer(fetch: &mut Fetch, peers: &mut PeerTable, actions: &mut Vec<Action>) -> Vec<u32> {
-    let (mut order, mut answered) = (Vec::new(), 0);
+    let mut order = Vec::new();
+    let mut answered = 0;
     while let Some((node, request, chunks)) = requested(actions).into_iter().nth(answered) {
         answered += 1;
         for chunk in chunks {

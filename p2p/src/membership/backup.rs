@@ -139,7 +139,8 @@ mod tests {
     #[test]
     fn a_backup_survives_editors_and_mail() {
         let text = backup().to_text();
-        let (crlf, quoted) = (text.replace('\n', "\r\n"), text.replace('\n', "\n> "));
+        let crlf = text.replace('\n', "\r\n");
+        let quoted = text.replace('\n', "\n> ");
         for saved in [
             &text,
             &format!("\u{feff}{crlf}"),

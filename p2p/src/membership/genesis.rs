@@ -215,7 +215,8 @@ mod tests {
 
     #[test]
     fn the_id_is_stable() {
-        let (id, key) = (genesis().cluster_id(), genesis().cluster_key);
+        let id = genesis().cluster_id();
+        let key = genesis().cluster_key;
         assert_eq!(id, genesis().cluster_id());
         let record = [&[1][..], key.as_bytes(), &[2; 16], &[6], b"office"].concat();
         let expected = blake3::hash(&[&b"attic-node cluster 1"[..], &record].concat());
@@ -246,7 +247,8 @@ mod tests {
 
     #[test]
     fn names_are_short_and_plain() {
-        let (longest, long) = ("x".repeat(64), "x".repeat(65));
+        let longest = "x".repeat(64);
+        let long = "x".repeat(65);
         for (text, good) in [
             ("a", true),
             ("Berlin office 2.0_b-c", true),

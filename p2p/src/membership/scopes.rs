@@ -154,7 +154,8 @@ impl Pattern {
 ///
 /// After a mismatch only the last star has to grow, so this takes `pattern × text` steps at most.
 pub fn glob(pattern: &[u8], text: &[u8]) -> bool {
-    let (mut p, mut t) = (0, 0);
+    let mut p = 0;
+    let mut t = 0;
     let mut retry = None;
     while t < text.len() {
         match pattern.get(p) {
@@ -169,7 +170,8 @@ pub fn glob(pattern: &[u8], text: &[u8]) -> bool {
             _ => match retry {
                 Some((after_star, swallowed)) => {
                     retry = Some((after_star, swallowed + 1));
-                    (p, t) = (after_star, swallowed + 1);
+                    p = after_star;
+                    t = swallowed + 1;
                 }
                 None => return false,
             },
@@ -304,7 +306,9 @@ mod tests {
     proptest! {
         #[test]
         fn within_never_widens(inner in "[ab*]{1,6}", outer in "[ab*]{1,6}", name in "[ab]{1,6}") {
-            let (inner, outer, name) = (pattern(&inner), pattern(&outer), name.parse().unwrap());
+            let inner = pattern(&inner);
+            let outer = pattern(&outer);
+            let name = name.parse().unwrap();
             if inner.within(&outer) && inner.matches(&name) {
                 prop_assert!(outer.matches(&name));
             }

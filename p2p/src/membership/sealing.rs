@@ -130,7 +130,8 @@ pub struct SecretContext {
 
 impl SecretContext {
     fn encode(&self) -> Vec<u8> {
-        let (cluster, cache) = (self.cluster.as_bytes(), self.cache.as_bytes());
+        let cluster = self.cluster.as_bytes();
+        let cache = self.cache.as_bytes();
         [&cluster[..], cache, self.recipient.as_bytes()].concat()
     }
 }
@@ -196,7 +197,8 @@ pub struct RecordContext {
 
 impl RecordContext {
     fn encode(&self) -> Vec<u8> {
-        let (cluster, cache) = (self.cluster.as_bytes(), self.cache.as_bytes());
+        let cluster = self.cluster.as_bytes();
+        let cache = self.cache.as_bytes();
         let epoch = self.epoch.to_be_bytes();
         [&cluster[..], cache, &epoch, self.author.as_bytes()].concat()
     }
@@ -280,7 +282,8 @@ mod tests {
 
     #[test]
     fn the_recipient_alone_opens_a_secret() {
-        let (mine, other) = (opening_key(1), opening_key(2));
+        let mine = opening_key(1);
+        let other = opening_key(2);
         let sealed = mine.sealing_key().seal(&HERE, b"secret", [7; 32]).unwrap();
         assert_eq!(mine.open(&HERE, &sealed).unwrap()[..], *b"secret");
         assert_eq!(other.open(&HERE, &sealed), Err(SealError::Opens));

@@ -29,9 +29,12 @@ impl UnixTime {
 
 impl Display for UnixTime {
     fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
-        let (days, second) = (self.0 / DAY, self.0 % DAY);
+        let days = self.0 / DAY;
+        let second = self.0 % DAY;
         let (year, month, day) = date(days);
-        let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
+        let hour = second / 3600;
+        let minute = second / 60 % 60;
+        let second = second % 60;
         write!(
             f,
             "{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02} UTC"
@@ -45,7 +48,8 @@ impl Display for UnixTime {
 /// linear rule and 400 years are one fixed block.
 fn date(days: u64) -> (u64, u64, u64) {
     let days = days + DAYS_TO_1970;
-    let (block, day) = (days / DAYS_OF_400_YEARS, days % DAYS_OF_400_YEARS);
+    let block = days / DAYS_OF_400_YEARS;
+    let day = days % DAYS_OF_400_YEARS;
     let leap_days = day / 1_460 - day / 36_524 + day / 146_096;
     let year = (day - leap_days) / 365;
     let day = day - (365 * year + year / 4 - year / 100);

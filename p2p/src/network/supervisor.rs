@@ -138,9 +138,12 @@ impl Supervisor {
         let stop = CancellationToken::new();
         let failed = CancellationToken::new();
         let executor = {
-            let (tasks, stop, failed) = (tasks.clone(), stop.clone(), failed.clone());
+            let tasks = tasks.clone();
+            let stop = stop.clone();
+            let failed = failed.clone();
             move |future: BoxFuture<'static, ()>| {
-                let (stop, failed) = (stop.clone(), failed.clone());
+                let stop = stop.clone();
+                let failed = failed.clone();
                 tasks.spawn(async move {
                     let caught = AssertUnwindSafe(future).catch_unwind();
                     if let Some(Err(_)) = stop.run_until_cancelled(caught).await {

@@ -316,7 +316,8 @@ impl<'a> Task<'a> {
     }
 
     fn on_connected(&mut self, node: NodeId, connection: Connection) {
-        let (id, direction) = (connection.id, connection.direction);
+        let id = connection.id;
+        let direction = connection.direction;
         let address = connection.address.clone();
         tracing::debug!(%node, %address, ?direction, "connected");
         let now = Instant::now();

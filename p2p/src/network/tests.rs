@@ -69,7 +69,8 @@ async fn bulk(node: &mut Node) -> BulkStream {
 /// Asserts that `victim` still serves another peer.
 async fn assert_serves(victim: &mut Node) {
     let other = start(99, Vec::new()).await;
-    let (id, address) = (victim.id, victim.address.clone());
+    let id = victim.id;
+    let address = victim.address.clone();
     assert_eq!(other.network.dial(address).await, Ok(id));
     let question = Bytes::from_static(b"well?");
     let asked = tokio::spawn(async move { other.network.request(id, question).await });

@@ -92,7 +92,8 @@ mod tests {
 
     #[test]
     fn only_the_cluster_key_opens_an_escrow() {
-        let (cluster, genesis) = (cluster(), genesis(SEED));
+        let cluster = cluster();
+        let genesis = genesis(SEED);
         let grant = put_into_escrow(&SEED, &genesis, 5, &cluster, [6; 32]).unwrap();
         let found = open_escrow(&grant, &key(), cluster.cluster_id()).unwrap();
         assert_eq!((found.cache, *found.owner_seed), (genesis.cache_id(), SEED));
@@ -111,7 +112,8 @@ mod tests {
 
     #[test]
     fn a_public_cache_has_no_key_to_be_read_with() {
-        let (cluster, genesis) = (cluster(), genesis(SEED));
+        let cluster = cluster();
+        let genesis = genesis(SEED);
         let grant = put_into_escrow(&SEED, &genesis, 0, &cluster, [6; 32]).unwrap();
         let found = open_escrow(&grant, &key(), cluster.cluster_id()).unwrap();
         assert!(found.epoch_key().is_none());
@@ -120,7 +122,8 @@ mod tests {
     /// Accepting a wrong owner key would lose the cache.
     #[test]
     fn escrow_with_a_wrong_owner_key_is_refused() {
-        let (cluster, thief) = (cluster(), [5; 32]);
+        let cluster = cluster();
+        let thief = [5; 32];
         let opens = |grant| open_escrow(grant, &key(), cluster.cluster_id()).is_some();
         let foreign = put_into_escrow(&thief, &genesis(SEED), 1, &cluster, [6; 32]).unwrap();
         assert!(!opens(&foreign), "another's cache");

@@ -125,7 +125,8 @@ mod tests {
 
     #[test]
     fn key_opens_earlier_epochs_but_not_later() {
-        let (old, new) = (keyring(1), keyring(2));
+        let old = keyring(1);
+        let new = keyring(2);
         assert!(new.unseal(AUTHOR, &sealed(&old)).is_some());
         assert!(new.unseal(AUTHOR, &sealed(&new)).is_some());
         assert!(old.unseal(AUTHOR, &sealed(&new)).is_none());

@@ -37,7 +37,8 @@ fn have(req: u32, have: Have) -> Frame {
 }
 
 fn gained(segment: u32) -> Event {
-    let (object, segments) = (object(), vec![segment]);
+    let object = object();
+    let segments = vec![segment];
     Event::Gained { object, segments }
 }
 
@@ -153,7 +154,8 @@ fn unsent_bytes_are_bounded() {
     served.request(1, 5, 0, 100, Priority::Client);
     let bound = (UNSENT_MAX / u64::from(CHUNK_LEN) + 1) as usize;
     assert_eq!(served.data(1).len(), bound);
-    let (peer, bytes) = (node(1), u64::from(CHUNK_LEN));
+    let peer = node(1);
+    let bytes = u64::from(CHUNK_LEN);
     served.feed(Event::Sent { peer, bytes });
     assert_eq!(served.data(1).len(), bound + 1);
 }
@@ -221,7 +223,8 @@ fn an_expired_request_is_not_answered() {
     served.feed(Event::Tick);
     let code = ErrorCode::Expired;
     assert_eq!(served.last(), &Frame::Error { req: 5, code });
-    let (peer, bytes) = (node(1), 1 << 20);
+    let peer = node(1);
+    let bytes = 1 << 20;
     served.feed(Event::Sent { peer, bytes });
     assert_eq!(served.data(1).len(), before);
     assert_eq!(served.provider.stats().slots, 0);
@@ -261,7 +264,8 @@ fn gains_before_the_answer_follow_it() {
     let mut manual = ManualProvider::default();
     let job = manual.request(1, 9);
     assert!(manual.feed(gained(4)).is_empty());
-    let (req, segments) = (9, vec![4]);
+    let req = 9;
+    let segments = vec![4];
     let expected = [have(req, Have::Nothing), Frame::HaveDelta { req, segments }];
     assert_eq!(sent(manual.feed(Event::Absent { job })), expected);
 }
@@ -270,7 +274,8 @@ fn gains_before_the_answer_follow_it() {
 fn asking_again_before_the_answer_costs_nothing() {
     let mut manual = ManualProvider::default();
     for _ in 0..1_000 {
-        let (peer, frame) = (node(1), query(9));
+        let peer = node(1);
+        let frame = query(9);
         manual.feed(Event::Frame { peer, frame });
     }
     assert_eq!(manual.provider.lookups.len(), 1);
@@ -297,7 +302,8 @@ struct ManualProvider {
 impl ManualProvider {
     /// Sends a query and returns the resulting lookup.
     fn request(&mut self, peer: u8, req: u32) -> JobId {
-        let (peer, frame) = (node(peer), query(req));
+        let peer = node(peer);
+        let frame = query(req);
         match self.feed(Event::Frame { peer, frame })[..] {
             [Action::LookUp { job, .. }] => job,
             ref other => panic!("{other:?}"),
@@ -349,7 +355,8 @@ fn query_response_lists_other_fetchers() {
         [have(), others(&[5, 2])]
     );
     // Peers that finished or left are no longer listed.
-    let (peer, frame) = (node(5), Frame::Cancel { req: 1 });
+    let peer = node(5);
+    let frame = Frame::Cancel { req: 1 };
     manual.feed(Event::Frame { peer, frame });
     manual.feed(Event::Gone { peer: node(3) });
     let fourth = manual.request(4, 1);

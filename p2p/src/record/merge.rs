@@ -69,7 +69,8 @@ impl CacheConfig {
 
     /// Lets an old key end at `until`, unless it ends earlier.
     pub fn end_key(&mut self, key: &PublicKey, until: UnixTime) {
-        let (tag, is_old) = (tag_of(key), self.public_keys.first() != Some(key));
+        let tag = tag_of(key);
+        let is_old = self.public_keys.first() != Some(key);
         if let Some(period) = self.history.iter_mut().find(|it| it.tag == tag && is_old) {
             period.until = earliest(period.until, Some(until));
         }
@@ -131,14 +132,18 @@ impl CacheConfig {
     }
 
     fn keys(&self) -> Keys {
-        let mut listed = BTreeMap::from_iter(self.public_keys.iter().map(|key| (tag_of(key), key)));
+        let mut listed: BTreeMap<_, _> = self
+            .public_keys
+            .iter()
+            .map(|key| (tag_of(key), key))
+            .collect();
         let entry =
             |period: &KeyPeriod| (period.tag, (*period, listed.remove(&period.tag).cloned()));
         self.history.iter().map(entry).collect()
     }
 
     fn set_keys(&mut self, keys: Keys) {
-        let mut keys = Vec::from_iter(keys.into_values());
+        let mut keys: Vec<_> = keys.into_values().collect();
         keys.sort_by_key(|(period, _)| (period.since, period.tag));
         while keys.len() > HISTORY_MAX
             && let Some(oldest) = keys.iter().position(|(_, key)| key.is_none())

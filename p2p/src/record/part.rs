@@ -39,7 +39,8 @@ impl PathRecord {
     ///
     /// **Errors**: [`RecordError::Length`] above [`PathRecord::LEN_MAX`].
     pub fn to_message(&self) -> Result<Vec<u8>, RecordError> {
-        let (kind, body) = (kind::PATH, &self.encode_bounded()?);
+        let kind = kind::PATH;
+        let body = &self.encode_bounded()?;
         Ok(RawRecord { kind, body }.encode())
     }
 

@@ -43,7 +43,8 @@ impl<L: Log> Replica<L> {
         request: SyncRequest,
     ) {
         self.sync.next_id += 1;
-        let (to, id) = (session.peer, self.sync.next_id);
+        let to = session.peer;
+        let id = self.sync.next_id;
         session.id = id;
         session.step = step;
         session.deadline = now.plus(RESPONSE_TIMEOUT);
@@ -161,7 +162,8 @@ impl<L: Log> Replica<L> {
             }
             (Step::Tips { buckets }, Ok(SyncResponse::Tips { tips, left })) => {
                 // Only buckets that were requested and not deferred are complete.
-                let (complete, deferred) = (buckets & !left, buckets & left);
+                let complete = buckets & !left;
+                let deferred = buckets & left;
                 self.note_tips(from, &tips, complete);
                 let wants = tips.iter().filter_map(|tip| self.want(now, tip));
                 session.wants.extend(wants);

@@ -56,8 +56,10 @@ impl Decoder {
                 return Ok(None);
             };
             let mut header = &header[..];
-            let (kind, flags) = (header.get_u8(), header.get_u8());
-            let (req, payload_len) = (header.get_u32(), header.get_u32());
+            let kind = header.get_u8();
+            let flags = header.get_u8();
+            let req = header.get_u32();
+            let payload_len = header.get_u32();
             let known = len_max(kind);
             if payload_len as usize > known.unwrap_or(super::PAYLOAD_LEN_MAX) {
                 return Err(WireError::Length(kind, payload_len));

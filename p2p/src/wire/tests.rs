@@ -171,7 +171,8 @@ fn cache_frame_applies_only_to_the_next_request() {
         let object = Object { cache, ..object(1) };
         Frame::ManifestQuery { req: 1, object }
     });
-    let (with, without) = (of_cache.encode().to_vec(), of_none.encode().to_vec());
+    let with = of_cache.encode().to_vec();
+    let without = of_none.encode().to_vec();
     assert_eq!(&with[HEADER_LEN + CACHE_LEN..], &without[..]);
     let both = [with, without].concat();
     assert_eq!(decode(&both, 5), Ok(vec![of_cache, of_none]));

@@ -60,7 +60,8 @@ fn a_quick_build_leaves_no_result() {
 #[test]
 fn nobody_waits_for_a_cache_that_its_nix_does_not_use() {
     for stage in [Stage::Running, Stage::Built] {
-        let (mut claims, mut waiter) = (Claims::new(ME, START), Waiter::new(Duration::MAX));
+        let mut claims = Claims::new(ME, START);
+        let mut waiter = Waiter::new(Duration::MAX);
         claims.receive(OTHER, report(1, stage, [1]), START);
         assert_eq!(
             waiter.advise(&claims, build(1), |_| false, START),

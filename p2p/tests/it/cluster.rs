@@ -80,7 +80,8 @@ impl Cluster {
     }
 
     pub(crate) fn end_of_cache(&self, key: &ClusterKey) -> Record {
-        let (cluster, subject) = (self.genesis.cluster_id(), Subject::Cache(self.cache()));
+        let cluster = self.genesis.cluster_id();
+        let subject = Subject::Cache(self.cache());
         let revocation = Revocation::new(cluster, subject, UnixTime(1_800_000_000));
         Record::Revoke(Signed::new(revocation, key))
     }
@@ -210,7 +211,8 @@ impl Cluster {
     pub(crate) fn read_grant(&self, number: u8, epoch: u32, signer: &Identity) -> Record {
         let certificate = self.certificate(number, Scopes::all());
         let key = EpochKey::derive(&[204; 32], epoch).unwrap();
-        let (genesis, random) = (self.cache_genesis(), [number; 32]);
+        let genesis = self.cache_genesis();
+        let random = [number; 32];
         let grant = grant_read(signer, &genesis, &key, certificate.value(), random);
         Record::Grant(grant.unwrap())
     }
@@ -312,7 +314,8 @@ impl Writer {
         cache: CacheId,
         records: &[Record],
     ) -> Segment {
-        let (node, seq) = (self.node(), self.place.seq);
+        let node = self.node();
+        let seq = self.place.seq;
         let seal = |(index, record): (u8, &Record)| {
             let mut nonce = [index; 24];
             nonce[..8].copy_from_slice(&seq.to_le_bytes());

@@ -63,7 +63,8 @@ impl Fold {
     }
 
     fn has(&self, number: u32) -> bool {
-        let (directory, hash) = (&self.directory, path_hash(number));
+        let directory = &self.directory;
+        let hash = path_hash(number);
         let found = directory.path(&self.log, CLUSTER.cache(), hash);
         found.unwrap().is_some()
     }
@@ -77,7 +78,8 @@ impl Fold {
 }
 
 fn fold(writers: &[&Writer]) -> Fold {
-    let (directory, log) = (CLUSTER.directory(), MemoryLog::default());
+    let directory = CLUSTER.directory();
+    let log = MemoryLog::default();
     let mut fold = Fold { directory, log };
     fold.take_all(writers.iter().flat_map(|writer| &writer.segments));
     fold
@@ -85,7 +87,8 @@ fn fold(writers: &[&Writer]) -> Fold {
 
 fn touch(hour: u32, numbers: &[u32]) -> Record {
     let tags = numbers.iter().map(|n| PathTag::of(&path_hash(*n)));
-    let (cache, paths) = (CLUSTER.cache(), tags.collect());
+    let cache = CLUSTER.cache();
+    let paths = tags.collect();
     Record::Touch(Touch { cache, hour, paths })
 }
 
@@ -167,7 +170,8 @@ fn caches_with_one_name_get_unique_id_suffixes() {
 
 #[test]
 fn path_counts_as_removed_until_republished() {
-    let (mut writer, mut other) = (CLUSTER.writer(1), CLUSTER.writer(2));
+    let mut writer = CLUSTER.writer(1);
+    let mut other = CLUSTER.writer(2);
     writer.append(&[CLUSTER.config(1)]);
     let dot = writer.next_dot();
     writer.append(&[Record::Path(CLUSTER.path(7))]);
@@ -184,7 +188,8 @@ fn path_counts_as_removed_until_republished() {
 /// A key change on a node that missed a removal does not restore the path.
 #[test]
 fn renewals_of_removed_records_are_found() {
-    let (mut one, mut two) = (CLUSTER.writer(1), CLUSTER.writer(2));
+    let mut one = CLUSTER.writer(1);
+    let mut two = CLUSTER.writer(2);
     let pushed = [one.next_dot(), two.next_dot()];
     one.append(&[Record::Path(CLUSTER.path(7)), CLUSTER.config(1)]);
     two.append(&[Record::Path(CLUSTER.path(7))]);
@@ -226,7 +231,8 @@ fn renewals_of_removed_records_are_found() {
 /// Access times are merged as a maximum.
 #[test]
 fn last_use_is_the_latest_report() {
-    let (mut writer, mut other) = (CLUSTER.writer(1), CLUSTER.writer(2));
+    let mut writer = CLUSTER.writer(1);
+    let mut other = CLUSTER.writer(2);
     let pushed = PathRecord {
         used_at: UnixTime(7_000),
         ..CLUSTER.path(7)
@@ -261,14 +267,16 @@ fn a_checkpoint_restates_the_last_touch_of_each_path() {
     let mut writer = CLUSTER.writer(1);
     writer.append(&[CLUSTER.config(1), touch(5, &[1, 2]), touch(6, &[2])]);
     writer.append(&[touch(4, &[1, 3])]);
-    let (fold, touches) = (fold(&[&writer]), live_touches(&writer));
+    let fold = fold(&[&writer]);
+    let touches = live_touches(&writer);
     assert_eq!(touches, [touch(5, &[1]), touch(6, &[2]), touch(4, &[3])]);
     assert_eq!(fold.directory.stats().touches, 3);
 }
 
 #[test]
 fn most_severe_removal_reason_wins() {
-    let (mut one, mut two) = (CLUSTER.writer(1), CLUSTER.writer(2));
+    let mut one = CLUSTER.writer(1);
+    let mut two = CLUSTER.writer(2);
     let dot = one.next_dot();
     one.append(&[Record::Path(CLUSTER.path(7)), CLUSTER.config(1)]);
     let del = |reason| del_for(&[dot], reason);
@@ -309,7 +317,8 @@ fn a_checkpoint_drops_touches_whose_time_is_over() {
 
 #[test]
 fn a_pin_counts_until_it_is_withdrawn_and_that_is_remembered() {
-    let (mut one, mut two) = (CLUSTER.writer(1), CLUSTER.writer(2));
+    let mut one = CLUSTER.writer(1);
+    let mut two = CLUSTER.writer(2);
     one.append(&[CLUSTER.config(1)]);
     let pin = Pin {
         cache: CLUSTER.cache(),
@@ -354,7 +363,8 @@ fn reader_cannot_add_remove_or_create() {
 
 #[test]
 fn removal_is_permanent_but_spares_a_new_push() {
-    let (mut one, mut two) = (CLUSTER.writer(1), CLUSTER.writer(2));
+    let mut one = CLUSTER.writer(1);
+    let mut two = CLUSTER.writer(2);
     let dot = one.next_dot();
     one.append(&[Record::Path(CLUSTER.path(7)), CLUSTER.config(1)]);
     two.append(&[del(vec![dot])]);
@@ -410,7 +420,8 @@ fn removal_spares_a_concurrent_push() {
 /// order.
 #[test]
 fn only_a_keeper_declares_a_record_durable() {
-    let (mut one, mut two) = (CLUSTER.writer(1), CLUSTER.writer(2));
+    let mut one = CLUSTER.writer(1);
+    let mut two = CLUSTER.writer(2);
     let mut keeper = CLUSTER.newcomer(3);
     let certificate = CLUSTER.certificate_as(Role::Keeper, 3, Scopes::all());
     keeper.append(&[Record::Member(certificate.clone())]);
@@ -458,7 +469,8 @@ fn only_a_keeper_declares_a_record_durable() {
 /// An unreceived or unreadable record does not count as dead.
 #[test]
 fn a_record_is_dead_only_when_that_is_certain() {
-    let (mut one, mut two) = (CLUSTER.writer(1), CLUSTER.writer(2));
+    let mut one = CLUSTER.writer(1);
+    let mut two = CLUSTER.writer(2);
     one.append(&[CLUSTER.config(1)]);
     let first = one.next_dot();
     one.append(&[Record::Path(CLUSTER.path(7)), Record::Path(CLUSTER.path(8))]);
@@ -504,7 +516,8 @@ fn records_dropped_by_a_checkpoint_are_dead() {
     }
     for fold in [&early, &late] {
         let life = |seq| {
-            let (node, index) = (writer.node(), 0);
+            let node = writer.node();
+            let index = 0;
             let dot = Dot { node, seq, index };
             fold.directory.liveness(&fold.log, dot).unwrap()
         };
@@ -523,7 +536,8 @@ fn records_dropped_by_a_checkpoint_are_dead() {
 
 #[test]
 fn a_removal_waits_for_its_target() {
-    let (mut one, mut two) = (CLUSTER.writer(1), CLUSTER.writer(2));
+    let mut one = CLUSTER.writer(1);
+    let mut two = CLUSTER.writer(2);
     let dot = one.next_dot();
     one.append(&[Record::Path(CLUSTER.path(7))]);
     let removal = two.append(&[del(vec![dot])]);
@@ -538,7 +552,8 @@ fn a_removal_waits_for_its_target() {
 /// Even a checkpoint cannot remove a record before it is written.
 #[test]
 fn a_checkpoint_waits_for_its_removal_targets() {
-    let (mut one, mut two) = (CLUSTER.writer(1), CLUSTER.writer(2));
+    let mut one = CLUSTER.writer(1);
+    let mut two = CLUSTER.writer(2);
     one.append(&[CLUSTER.config(1)]);
     let dot = one.next_dot();
     one.append(&[Record::Path(CLUSTER.path(7))]);
@@ -663,7 +678,8 @@ fn the_cluster_key_ends_a_cache_permanently() {
 /// member again. Leaving affects only the author.
 #[test]
 fn node_has_left_until_its_next_certificate() {
-    let (mut goes, mut stays) = (CLUSTER.writer(1), CLUSTER.writer(2));
+    let mut goes = CLUSTER.writer(1);
+    let mut stays = CLUSTER.writer(2);
     let left = Record::Left(Left { at: UnixTime(7) });
     goes.append(&[Record::Hold(vec![tag(1)])]);
     stays.append(&[Record::Hold(vec![tag(1)])]);
@@ -699,7 +715,8 @@ fn node_has_left_until_its_next_certificate() {
 
 #[test]
 fn token_revokers_are_tracked_across_checkpoints() {
-    let (mut one, mut two) = (CLUSTER.writer(1), CLUSTER.writer(2));
+    let mut one = CLUSTER.writer(1);
+    let mut two = CLUSTER.writer(2);
     let revoked = |at| {
         let mark = [7; 16];
         let at = UnixTime(at);
@@ -789,7 +806,8 @@ fn an_abandoned_checkpoint_means_nothing() {
     let mut writer = checkpointed();
     let certificate = CLUSTER.member(1);
     let before = fold(&[&writer]).directory.stats();
-    let (segments, place) = (writer.segments.len(), writer.place);
+    let segments = writer.segments.len();
+    let place = writer.place;
     writer.checkpoint(&[(0, 0, certificate.clone()), (0, 1, certificate)]);
     writer.segments.truncate(segments + 1);
     writer.place = place;
@@ -892,7 +910,7 @@ fn history(operations: &[(usize, Operation)]) -> (Vec<Writer>, Fold) {
                 let own = [CLUSTER.member(*who as u8 + 1)].into_iter();
                 let own = own.chain(live.context()).zip(0..);
                 let own = own.map(|(record, index)| (0, index, record));
-                let entries = Vec::from_iter(own.chain(fold.live(node)));
+                let entries: Vec<_> = own.chain(fold.live(node)).collect();
                 let before = writers[*who].segments.len();
                 writers[*who].checkpoint(&entries);
                 let state = |Fold { directory, .. }: &Fold| {

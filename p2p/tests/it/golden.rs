@@ -215,7 +215,8 @@ fn golden_membership() {
     }
     let mut cut = Revocation::new(cluster_id(), Subject::Node(node(5)), NOW);
     cut.upto_seq = Some(300);
-    let (invite, cache) = (invite_key().id(), CacheId::from_bytes([6; 16]));
+    let invite = invite_key().id();
+    let cache = CacheId::from_bytes([6; 16]);
     for (name, revocation) in [
         ("revocation-node", revocation(Subject::Node(node(3)))),
         ("revocation-invite", revocation(Subject::Invite(invite))),
@@ -504,7 +505,8 @@ fn golden_logs() {
         from: 1,
         to: 300,
     }];
-    let (summary, sync_back) = (7, true);
+    let summary = 7;
+    let sync_back = true;
     let shards = SyncRequest::Shards {
         summary: 0x0102_0304_0506_0708,
         fold_version: 1,
@@ -608,7 +610,8 @@ fn golden_frames() {
     let have = |have| Frame::Have { req, have };
     let not_found = |chunk| Frame::NotFound { req, chunk };
     let error = |code| Frame::Error { req, code };
-    let (segments, objects) = (vec![1, 700], vec![object, object]);
+    let segments = vec![1, 700];
+    let objects = vec![object, object];
     let retry = Duration::from_millis(250);
     let nodes = vec![NodeId::from_bytes([1; 32]), NodeId::from_bytes([2; 32])];
     for (name, frame) in [
@@ -742,7 +745,8 @@ fn golden_digests() {
     let mut writer = test.writer(1);
     writer.append(&[test.config(1), Record::Path(test.path(7))]);
     writer.append(&[Record::Hold(vec![NarTag::from_bytes([1; 8])])]);
-    let (mut directory, mut log) = (test.directory(), MemoryLog::default());
+    let mut directory = test.directory();
+    let mut log = MemoryLog::default();
     for segment in &writer.segments {
         directory.take(segment, &mut log).unwrap();
     }

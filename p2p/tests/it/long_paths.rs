@@ -27,7 +27,8 @@ fn append(writer: &mut Writer, records: &[Record]) {
 }
 
 fn fold(writer: &Writer) -> (Directory, MemoryLog) {
-    let (mut directory, mut log) = (CLUSTER.directory(), MemoryLog::default());
+    let mut directory = CLUSTER.directory();
+    let mut log = MemoryLog::default();
     for segment in &writer.segments {
         directory.take(segment, &mut log).unwrap();
     }
@@ -71,14 +72,16 @@ fn a_path_is_found_with_as_many_references_as_a_narinfo_holds() {
 
 #[test]
 fn a_short_path_is_one_record_also_in_a_message() {
-    let (path, record) = (CLUSTER.path(7), Record::Path(CLUSTER.path(7)));
+    let path = CLUSTER.path(7);
+    let record = Record::Path(CLUSTER.path(7));
     assert_eq!(path.to_message(), record.encode());
     assert_eq!(records_of(&path), [record]);
 }
 
 #[test]
 fn a_path_of_any_length_near_the_limit_can_be_sealed() {
-    let (cache, keyring) = (CLUSTER.cache(), CLUSTER.keyring(1));
+    let cache = CLUSTER.cache();
+    let keyring = CLUSTER.keyring(1);
     let near = (RECORD_LEN_MAX / 43) as u32;
     for count in near - 12..near {
         let path = CLUSTER.long_path(7, count);

@@ -243,7 +243,8 @@ fn answer(listener: &Handle, remote: NodeId, hello: &[u8]) -> GateResponse {
 
 /// Runs the upgrade on both sides. Returns the dialer's error.
 fn meet(dialer: &Handle, listener: &Handle) -> Result<(), Refusal> {
-    let (from, to) = (dialer.view().node, listener.view().node);
+    let from = dialer.view().node;
+    let to = listener.view().node;
     let gate = MemberGate::new(dialer.clone());
     let answer = answer(listener, from, &gate.hello(to));
     let Err(refusal) = gate.accept(to, &answer.reply) else {
@@ -275,7 +276,8 @@ fn showing(certificate: Signed<Certificate>) -> Hello {
 
 fn proving(key: &InviteKey, joiner: u8, listener: u8) -> Hello {
     let cluster = genesis().cluster_id();
-    let (from, to) = (node(joiner), node(listener));
+    let from = node(joiner);
+    let to = node(listener);
     let join = Join::new(key, cluster, from, to, sealing_key(joiner));
     Hello {
         credential: Credential::Join(join),
@@ -291,7 +293,8 @@ fn members_let_each_other_in() {
 
 #[test]
 fn a_counted_ticket_makes_a_member_who_then_is_let_in_everywhere() {
-    let (issuer, newcomer) = (Handle::issuer(1), Handle::newcomer(NEWCOMER));
+    let issuer = Handle::issuer(1);
+    let newcomer = Handle::newcomer(NEWCOMER);
     assert_eq!(meet(&newcomer, &issuer), Ok(()));
     let certificate = newcomer.certificate().unwrap();
     assert_eq!(certificate.node, node(NEWCOMER));
@@ -493,7 +496,8 @@ fn revocations_travel_with_the_answer() {
 
 #[test]
 fn members_go_on_without_an_issuer_unless_they_have_left() {
-    let (not_after, late) = (UnixTime(NOW.0 + 30 * DAY), UnixTime(NOW.0 + 400 * DAY));
+    let not_after = UnixTime(NOW.0 + 30 * DAY);
+    let late = UnixTime(NOW.0 + 400 * DAY);
     let [laptop, member] = [NEWCOMER, MEMBER].map(|number| Handle::member(number).at(late));
     assert_eq!(meet(&laptop, &member), Ok(()));
     member.lock().view.departed.insert(node(NEWCOMER));
@@ -505,10 +509,8 @@ fn members_go_on_without_an_issuer_unless_they_have_left() {
 
 #[test]
 fn wider_rights_widen_the_certificate_and_narrower_ones_leave_it() {
-    let (member, issuer) = (
-        Handle::member(MEMBER),
-        Handle::issuer(1).at(UnixTime(NOW.0 + 1)),
-    );
+    let member = Handle::member(MEMBER);
+    let issuer = Handle::issuer(1).at(UnixTime(NOW.0 + 1));
     for (role, scopes) in [
         (Role::Keeper, Scopes::all()),
         (Role::Member, Scopes::default()),
@@ -538,7 +540,8 @@ fn an_expired_open_ticket_is_refused_by_members_and_renewed_by_issuers() {
         let certificate = by_cluster(holder(number), late);
         Handle::new(number, Membership::Member(certificate)).at(late)
     };
-    let (member, issuer) = (fresh(MEMBER), fresh(ISSUER));
+    let member = fresh(MEMBER);
+    let issuer = fresh(ISSUER);
     assert_eq!(meet(&laptop, &member), Err(Refusal::Expired { not_after }));
     assert_eq!(meet(&member, &laptop), Err(Refusal::Expired { not_after }));
     // An issuer that cannot make one refuses too.

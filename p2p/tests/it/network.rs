@@ -223,7 +223,8 @@ impl Node {
 
 /// Two connected nodes.
 async fn pair() -> (Node, Node) {
-    let (mut a, mut b) = (Node::start(1).await, Node::start(2).await);
+    let mut a = Node::start(1).await;
+    let mut b = Node::start(2).await;
     a.meet(&mut b).await;
     (a, b)
 }
@@ -353,7 +354,8 @@ async fn fragile_way_to(target: &Multiaddr) -> (Multiaddr, oneshot::Sender<()>) 
 /// connections timed out and were redialed.
 #[tokio::test]
 async fn gossip_resumes_after_an_unnoticed_restart() {
-    let (mut a, b) = (Node::start(1).await, Node::start(2).await);
+    let mut a = Node::start(1).await;
+    let b = Node::start(2).await;
     let (way, cut) = fragile_way_to(&a.address).await;
     assert_eq!(b.network.dial(way).await, Ok(a.id));
     a.up(b.id).await;
@@ -404,7 +406,8 @@ async fn a_gate_that_panics_ends_one_connection_and_nothing_else() {
 
 #[tokio::test]
 async fn dial_errors_name_the_cause() {
-    let (a, b) = (Node::start(1).await, Node::start(2).await);
+    let a = Node::start(1).await;
+    let b = Node::start(2).await;
     b.network.shutdown().await;
     let reason = a.fails_to_reach(b.address).await;
     assert!(reason.contains("refused"), "{reason}");
@@ -426,7 +429,8 @@ async fn dial_errors_name_the_cause() {
 
 #[tokio::test]
 async fn host_names_are_resolved() {
-    let (a, b) = (Node::start(1).await, Node::start(2).await);
+    let a = Node::start(1).await;
+    let b = Node::start(2).await;
     let port = b.address.iter().nth(1).unwrap();
     let named = Multiaddr::empty()
         .with(Protocol::Dns4("localhost".into()))
@@ -450,13 +454,16 @@ async fn an_address_in_use_fails_startup() {
 
 #[tokio::test]
 async fn nodes_that_dial_each_other_at_once_keep_one_connection() {
-    let (a, mut b) = (Node::start(1).await, Node::start(2).await);
+    let a = Node::start(1).await;
+    let mut b = Node::start(2).await;
     let dials = join(
         a.network.dial(b.address.clone()),
         b.network.dial(a.address.clone()),
     );
     assert_eq!(dials.await, (Ok(b.id), Ok(a.id)));
-    let (a_network, b_network, b_id) = (a.network.clone(), b.network.clone(), b.id);
+    let a_network = a.network.clone();
+    let b_network = b.network.clone();
+    let b_id = b.id;
     b.up(a.id).await;
     tokio::spawn(b.echo());
     let question = Bytes::from_static(b"still there?");

@@ -57,7 +57,8 @@ impl Node {
     }
 
     fn has(&self, cluster: &Cluster, number: u32) -> bool {
-        let (cache, hash) = (cluster.cache(), path_hash(number));
+        let cache = cluster.cache();
+        let hash = path_hash(number);
         let found = self.directory.path(&self.log, cache, hash);
         found.unwrap().is_some()
     }
@@ -74,7 +75,8 @@ impl Node {
 /// A log with a private cache's configuration, holds, a pin and two paths, one of them removed.
 fn private_log(cluster: &Cluster) -> Writer {
     let mut writer = cluster.writer(1);
-    let (keyring, cache) = (cluster.keyring(1), cluster.cache());
+    let keyring = cluster.keyring(1);
+    let cache = cluster.cache();
     let pin = Pin {
         created_at: UnixTime(1),
         cache,
@@ -138,8 +140,10 @@ fn readers_see_a_private_cache_and_others_see_none() {
 #[test]
 fn removal_spares_a_republished_sealed_path() {
     let cluster = Cluster::new();
-    let (mut one, mut two) = (cluster.writer(1), cluster.writer(2));
-    let (keyring, cache) = (cluster.keyring(1), cluster.cache());
+    let mut one = cluster.writer(1);
+    let mut two = cluster.writer(2);
+    let keyring = cluster.keyring(1);
+    let cache = cluster.cache();
     let old = one.next_dot();
     let path = Record::Path(cluster.path(7));
     one.append_sealed(&keyring, cache, &[path.clone(), cluster.private_config(1)]);
@@ -188,7 +192,8 @@ fn an_outsiders_log_has_no_name_and_no_hash() {
     let cluster = Cluster::new();
     let writer = private_log(&cluster);
     let path = cluster.path(7);
-    let (hash, tag) = (path_hash(7), tag(7));
+    let hash = path_hash(7);
+    let tag = tag(7);
     let secrets: [&[u8]; 7] = [
         b"main",
         path.info.path.name().as_bytes(),
@@ -235,7 +240,8 @@ fn late_key_opens_earlier_records() {
 fn later_epoch_opens_earlier_epochs() {
     let cluster = Cluster::new();
     let mut writer = private_log(&cluster);
-    let (second, cache) = (cluster.keyring(2), cluster.cache());
+    let second = cluster.keyring(2);
+    let cache = cluster.cache();
     let records = [Record::Path(cluster.path(9)), Record::Hold(vec![tag(9)])];
     writer.append_sealed(&second, cache, &records);
     let current = Node::with_keys(&cluster, 2).take_all(&[&writer]);
@@ -410,7 +416,8 @@ proptest! {
         operations in proptest::collection::vec(operation(), 1..40),
     ) {
         let cluster = Cluster::new();
-        let (mut writer, cache) = (cluster.writer(1), cluster.cache());
+        let mut writer = cluster.writer(1);
+        let cache = cluster.cache();
         let mut epoch = 1;
         let mut author = Node::with_keys(&cluster, epoch);
         author.take(&writer.segments[0]);

@@ -175,7 +175,8 @@ impl World {
                 self.failing -= u32::from(fails);
                 if fails || self.cut.contains(&(number, other)) || !self.nodes.contains_key(&other)
                 {
-                    let (from, bytes) = (to, None);
+                    let from = to;
+                    let bytes = None;
                     self.send(number, 0, Event::Response { from, id, bytes });
                     return;
                 }
@@ -184,9 +185,12 @@ impl World {
                 self.send(other, bytes.len(), Event::Request { from, id, bytes });
             }
             Action::Respond { id, bytes } => {
-                let (asker, id) = ((id & 0xff) as u8, id >> 8);
+                let asker = (id & 0xff) as u8;
+                let id = id >> 8;
                 if !self.cut.contains(&(number, asker)) {
-                    let (from, len, bytes) = (me, bytes.len(), Some(bytes));
+                    let from = me;
+                    let len = bytes.len();
+                    let bytes = Some(bytes);
                     self.send(asker, len, Event::Response { from, id, bytes });
                 }
             }
@@ -365,7 +369,8 @@ fn it_converges_through_loss_partition_and_restarts() {
                     world.boot(number, log);
                 }
                 1 => {
-                    let (one, other) = (1 + world.random(5) as u8, 1 + world.random(5) as u8);
+                    let one = 1 + world.random(5) as u8;
+                    let other = 1 + world.random(5) as u8;
                     if one != other {
                         world.disconnect(one, other);
                     }
@@ -401,7 +406,8 @@ fn ten_thousand_differing_records_heal_in_ten_seconds_for_little_more_than_their
     world.run(1_000);
     let before: usize = log_bytes(&world, 1) + log_bytes(&world, 2);
     for number in 0..5_000 {
-        let (left, right) = (world.path(number), world.path(5_000 + number));
+        let left = world.path(number);
+        let right = world.path(5_000 + number);
         world.publish(1, vec![left]);
         world.publish(2, vec![right]);
         if number % 50 == 0 {
@@ -660,7 +666,8 @@ fn a_lag_is_seen_and_goes_away() {
     }
     world.connect(1, 2);
     assert!(!world.nodes[&2].has_all_of_a_peer());
-    let (mut behind, mut lacks) = (0, 0);
+    let mut behind = 0;
+    let mut lacks = 0;
     for _ in 0..5_000 {
         world.run(1);
         if world.nodes[&2].has_all_of_a_peer() {

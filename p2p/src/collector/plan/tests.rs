@@ -89,7 +89,8 @@ fn each_pack_stays_or_goes_for_a_reason() {
     ]);
     let ages = [0, 0, 0, 0, 0, 0, 0, 2 * DAY - 1, 2 * DAY, 0];
     let packs = (1..).zip(ages).map(|(n, age)| listed(n, 16 * MIB, age));
-    let (packs, condemned) = (Vec::from_iter(packs), [pack(7), pack(1)]);
+    let packs = Vec::from_iter(packs);
+    let condemned = [pack(7), pack(1)];
     let mut input = input(&packs, &entries);
     input.condemned = &condemned;
     let plan = Plan::new(input, liveness);
@@ -172,7 +173,8 @@ fn pack_is_deleted_once_all_its_records_are_rewritten() {
             mixed: false,
         })
     };
-    let (much, little) = (9 << 20, 1 << 20);
+    let much = 9 << 20;
+    let little = 1 << 20;
     let check = |entries: &[(u64, &[(u8, u32)])],
                  elsewhere: &[u8],
                  states: &[PackState],
@@ -321,7 +323,8 @@ fn safety_checks_stop_collection() {
     };
     let limits = Limits::default();
     check(PlanInput { limits, ..few }, Some(too_many));
-    let (damaged, key) = (&["log/x".to_owned()], "log/x".to_owned());
+    let damaged = &["log/x".to_owned()];
+    let key = "log/x".to_owned();
     check(
         PlanInput { damaged, ..few },
         Some(AbortReason::Damaged { key }),

@@ -29,7 +29,8 @@ impl Directory {
                 }
             }
         }
-        let (changes, enacted) = (take(&mut self.changes), take(&mut self.enacted));
+        let changes = take(&mut self.changes);
+        let enacted = take(&mut self.enacted);
         let start = |node: NodeId| Some((node, self.author(node)?.base.as_ref()?.start));
         Ok(Folded {
             changes: changes.list(),
@@ -42,7 +43,8 @@ impl Directory {
     pub(super) fn enact_pending(&mut self, log: &dyn Log) -> Result<bool, LogError> {
         let authors = self.authors.iter();
         let pending = authors.filter_map(|(number, author)| author.pending().map(|_| *number));
-        let (mut ready, mut before) = (Vec::from_iter(pending), Vec::new());
+        let mut ready = Vec::from_iter(pending);
+        let mut before = Vec::new();
         while ready != before {
             before.clone_from(&ready);
             ready.retain(|number| self.can_enact(*number, &before));

@@ -30,7 +30,8 @@ fn join_hello() -> Hello {
 }
 
 fn revocations(count: usize) -> Vec<Signed<Revocation>> {
-    let (cluster, subject) = (genesis().cluster_id(), Subject::Node(node(11)));
+    let cluster = genesis().cluster_id();
+    let subject = Subject::Node(node(11));
     let mut revocation = Revocation::new(cluster, subject, UnixTime(u64::MAX));
     revocation.upto_seq = Some(u64::MAX);
     vec![Signed::new(revocation, &cluster_key()); count]

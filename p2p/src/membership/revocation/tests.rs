@@ -31,8 +31,10 @@ fn the_cluster_alone_revokes() {
         .found("office".parse().unwrap(), [2; 16])
         .cluster_id();
     let good = revocation(subject).value().clone();
-    let (mut other, mut newer) = (good.clone(), good.clone());
-    (other.cluster, newer.version) = (foreign, 2);
+    let mut other = good.clone();
+    let mut newer = good.clone();
+    other.cluster = foreign;
+    newer.version = 2;
     for (wrong, key, expected) in [
         (good, stranger, RevocationError::Signature),
         (other, cluster_key(), RevocationError::Cluster(foreign)),
@@ -73,7 +75,8 @@ fn revoking_a_delegate_revokes_its_certificates() {
         let delegation = delegation(key, usage);
         delegated(10, Signed::new(delegation, &cluster_key()))
     };
-    let (ticket, issuer) = (invite_key().id(), identity(20).node_id());
+    let ticket = invite_key().id();
+    let issuer = identity(20).node_id();
     let by_ticket = delegated_by(ticket, DelegationUse::Invite);
     let by_issuer = delegated_by(issuer, DelegationUse::Issuer);
     for (subject, certificate, concerned) in [
@@ -102,7 +105,8 @@ fn the_latest_come_first() {
 
 #[test]
 fn a_full_set_keeps_the_lowest_subjects() {
-    let (key, genesis) = (cluster_key(), genesis());
+    let key = cluster_key();
+    let genesis = genesis();
     let cluster = genesis.cluster_id();
     let numbered = |number: usize| {
         let mut bytes = [0; 32];
@@ -168,7 +172,8 @@ proptest! {
         one in prop::collection::vec(some_revocation(), 0..6),
         two in prop::collection::vec(some_revocation(), 0..6),
     ) {
-        let (one, two) = (all(&one), all(&two));
+        let one = all(&one);
+        let two = all(&two);
         prop_assert_eq!(one == two, one.digest() == two.digest());
     }
 

@@ -83,7 +83,8 @@ fn every_lost_doubled_or_swapped_character_is_refused() {
         if let [first, second, ..] = after.as_bytes()
             && first != second
         {
-            let (first, second) = (char::from(*first), char::from(*second));
+            let first = char::from(*first);
+            let second = char::from(*second);
             let swapped = format!("{before}{second}{first}{}", &after[2..]);
             assert!(parse(&swapped).is_err(), "swapped at {at}");
         }

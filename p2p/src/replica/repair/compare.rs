@@ -16,7 +16,8 @@ impl<L: Log> Replica<L> {
         if self.repair.compare_at.is_none_or(|at| at > now) {
             return;
         }
-        let (summary, first) = (self.summary().all, self.repair.shard);
+        let summary = self.summary().all;
+        let first = self.repair.shard;
         let request = SyncRequest::Shards {
             summary,
             fold_version: FOLD_VERSION,
@@ -53,7 +54,8 @@ impl<L: Log> Replica<L> {
         first: u8,
         theirs: Vec<u64>,
     ) {
-        let (from, mine) = (session.peer, self.digests_from(first));
+        let from = session.peer;
+        let mine = self.digests_from(first);
         let pairs = || (first..=u8::MAX).zip(mine.iter().zip(&theirs));
         let agrees = |shard: u8| pairs().any(|(of, (mine, theirs))| of == shard && mine == theirs);
         let wrong = self.repair.wrong.get(&from);

@@ -38,7 +38,8 @@ fn genesis() -> Genesis {
 }
 
 fn replica(number: u8, log: MemoryLog) -> Replica<MemoryLog> {
-    let (key, genesis) = (ClusterKey::from_seed([200; 32]), genesis());
+    let key = ClusterKey::from_seed([200; 32]);
+    let genesis = genesis();
     let identity = Identity::from_seed([number; 32]);
     let holder = Holder {
         node: identity.node_id(),
@@ -159,7 +160,8 @@ impl World {
                     let wrong = digests.iter().map(|digest| digest ^ 1).collect();
                     bytes = SyncResponse::Shards(Some(wrong)).encode();
                 }
-                let (requester, id) = ((id & 0xff) as usize, id >> 8);
+                let requester = (id & 0xff) as usize;
+                let id = id >> 8;
                 let bytes = Some(bytes);
                 events.push_back((requester, Event::Response { from, id, bytes }));
             }
@@ -197,7 +199,8 @@ impl World {
     /// The stored segments of each replica.
     fn logs(&self) -> Vec<Vec<Option<Bytes>>> {
         let all = |replica: &Replica<MemoryLog>| {
-            let (log, mut segments) = (&replica.log, Vec::new());
+            let log = &replica.log;
+            let mut segments = Vec::new();
             for node in log.nodes() {
                 segments.extend((1..=log.last_seq(node)).map(|seq| log.read(node, seq).unwrap()));
             }
@@ -390,7 +393,8 @@ fn repair_waits_for_a_peer_that_is_silent() {
     let mut world = World::filled(2);
     let replica = &mut world.nodes[1];
     replica.repair.suspect(node(1), 4);
-    let (mut now, mut wakes) = (world.now, 0);
+    let mut now = world.now;
+    let mut wakes = 0;
     let end = now.plus(Duration::from_secs(60));
     while now < end {
         let actions = replica.handle(now, Event::Tick);
@@ -431,7 +435,8 @@ fn refolding_a_damaged_log_loses_no_state() {
 #[test]
 fn digest_requests_are_rate_limited() {
     let mut world = World::filled(2);
-    let (now, summary) = (world.now, world.nodes[0].summary().all);
+    let now = world.now;
+    let summary = world.nodes[0].summary().all;
     let mut answered = |now: Millis| {
         let asks = (0..10_000).filter(|_| world.nodes[0].may_compare(now, summary, FOLD_VERSION));
         asks.count()

@@ -471,7 +471,8 @@ impl Bucket {
         collecting.sent = None;
         match &machine {
             Collector::Write(write) => {
-                (collecting.asked, collecting.there) = (0, 0);
+                collecting.asked = 0;
+                collecting.there = 0;
                 let random = if self.is(Mutant::ReuseVersion) {
                     0
                 } else {
@@ -693,7 +694,8 @@ impl Model for Bucket {
                 collecting.machine = None;
                 collecting.sent = None;
                 collecting.early = None;
-                (collecting.asked, collecting.there) = (0, 0);
+                collecting.asked = 0;
+                collecting.there = 0;
                 collecting.crashes += 1;
             }
             Action::Start(number) => {
@@ -1134,7 +1136,9 @@ mod walks {
             });
             let packs: Vec<ListedPack> = packs.collect();
             let others = (0..self.size.collectors).filter(|other| *other != number);
-            let others = Vec::from_iter(others.flat_map(|other| self.newest(state, other).1));
+            let others: Vec<_> = others
+                .flat_map(|other| self.newest(state, other).1)
+                .collect();
             let condemned: Vec<PackId> = others.iter().flat_map(Condemnations::packs).collect();
             let now = UnixTime(1_000_000_000);
             let plan = Plan::new(
@@ -1203,7 +1207,10 @@ mod walks {
     #[track_caller]
     fn walk_all(seeds: u64, steps: usize) {
         let bucket = Bucket::new(LARGE, None);
-        let (mut deleted, mut replaced, mut living, mut taken) = (0, 0, 0, 0);
+        let mut deleted = 0;
+        let mut replaced = 0;
+        let mut living = 0;
+        let mut taken = 0;
         for seed in 0..seeds {
             let walked = bucket.walk(seed, steps);
             let walked = walked.unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
