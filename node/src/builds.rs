@@ -168,7 +168,8 @@ impl Builds {
     }
 
     fn count_fetched(&self, build: BuildId) {
-        let (mut counted, now) = (self.counted.lock(), Instant::now());
+        let mut counted = self.counted.lock();
+        let now = Instant::now();
         if counted.find(&build, now).is_none() {
             counted.keep(build, (), 1, now);
             let result = self.exchange.read(|claims, _| claims.result(build));
@@ -181,7 +182,8 @@ impl Builds {
     }
 
     fn with_waiter<T>(&self, command: &NixCommand, work: impl FnOnce(&mut Waiter) -> T) -> T {
-        let (mut waiters, now) = (self.waiters.lock(), Instant::now());
+        let mut waiters = self.waiters.lock();
+        let now = Instant::now();
         waiters.retain(|_, (_, used)| now - *used < WAITER_KEPT_FOR);
         let new = || (Waiter::new(self.local.config.build_once.wait_max), now);
         let (waiter, used) = waiters.entry(command.id).or_insert_with(new);

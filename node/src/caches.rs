@@ -409,7 +409,8 @@ pub(crate) fn patched(
 }
 
 fn parse_key(name: &CacheName, text: &str) -> Result<SecretKey, CacheError> {
-    let (cache, parsed) = (name.clone(), text.trim().parse());
+    let cache = name.clone();
+    let parsed = text.trim().parse();
     parsed.map_err(|source| CacheError::KeyFile { cache, source })
 }
 

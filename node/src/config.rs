@@ -238,15 +238,18 @@ impl Layers {
 
     /// Checks every value, and that the values agree with each other.
     pub fn config(&self) -> Result<Config, ConfigError> {
-        let (mut config, top) = (self.each_value()?, &self.top);
-        let (cluster, client) = (&config.cluster, "mesh.relay-client");
+        let mut config = self.each_value()?;
+        let top = &self.top;
+        let cluster = &config.cluster;
+        let client = "mesh.relay-client";
         if !cluster.relays.is_empty() && !cluster.relay_client && top.set.contains_key(client) {
             return Err(top.bad_value(client, "false", "true where mesh.relays names some"));
         }
         top.check_pair("s3.access-key-id-file", "s3.secret-access-key-file")?;
         top.check_pair("http.tls-certificate", "http.tls-key")?;
 
-        let (http, nix) = (&mut config.http, &mut config.nix_store);
+        let http = &mut config.http;
+        let nix = &mut config.nix_store;
         let files = http.tls_certificate.clone().zip(http.tls_key.clone());
         http.tls = files.map(|(certificate, key)| TlsConfig {
             listen: http.tls_listen,

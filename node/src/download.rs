@@ -72,10 +72,8 @@ pub(crate) struct Downloads {
 impl Downloads {
     /// `spool_dir` should be on the file system of the store.
     pub(crate) fn new(store: Store, spool_dir: PathBuf) -> Arc<Downloads> {
-        let (storage, stop) = (
-            BlockStorage::new(store, spool_dir),
-            CancellationToken::new(),
-        );
+        let storage = BlockStorage::new(store, spool_dir);
+        let stop = CancellationToken::new();
         Arc::new(Downloads {
             table: Mutex::default(),
             storage: Arc::new(storage),
@@ -156,7 +154,8 @@ impl Downloads {
     }
 
     async fn has_room_for(&self, spec: &DownloadSpec, len: u64) -> bool {
-        let (storage, spec) = (Arc::clone(&self.storage), *spec);
+        let storage = Arc::clone(&self.storage);
+        let spec = *spec;
         let has_room = blocking(move || storage.has_room(&spec, len)).await;
         has_room.unwrap_or_else(|error| {
             tracing::error!(cause = chain(&error), "check the room for a NAR");

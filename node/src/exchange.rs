@@ -155,7 +155,8 @@ impl Exchange {
         {
             link.close();
         }
-        let (network, why) = (self.0.parts.network.clone(), why.to_owned());
+        let network = self.0.parts.network.clone();
+        let why = why.to_owned();
         self.spawn(async move { network.ban(node, time, why).await });
     }
 
@@ -208,7 +209,8 @@ impl Exchange {
         let (link, queue) = Link::new(node, Arc::clone(&self.0.parts));
         peer.link = Some(Arc::clone(&link));
         drop(links);
-        let (running, inner) = (Arc::clone(&link), Arc::downgrade(&self.0));
+        let running = Arc::clone(&link);
+        let inner = Arc::downgrade(&self.0);
         self.spawn(async move {
             let outcome = running.run(queue).await;
             if let Some(exchange) = inner.upgrade().map(Exchange) {

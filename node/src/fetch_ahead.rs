@@ -256,7 +256,8 @@ impl PlanRunner {
             .downloads
             .start_spooled(nar, Purpose::Client)
             .ok()?;
-        let (runner, download) = (Arc::clone(self), handle.download());
+        let runner = Arc::clone(self);
+        let download = handle.download();
         planned.handle = Some(handle);
         Some(async move {
             // The client would wait for each further download from a source that is gone.

@@ -130,12 +130,14 @@ impl Service<Request<Incoming>> for ConnectionService {
     type Future = Either<Ready<Outcome>, BoxFuture<'static, Outcome>>;
 
     fn call(&self, mut request: Request<Incoming>) -> Self::Future {
-        let (endpoint, busy) = (&self.endpoint, self.activity.begin());
+        let endpoint = &self.endpoint;
+        let busy = self.activity.begin();
         if let Some(response) = narinfo::from_memory(&endpoint.server, &request, endpoint.socket) {
             return Either::Left(ready(Ok(response.map(|body| body.held(busy)))));
         }
         request.extensions_mut().insert(Arc::clone(&self.client));
-        let (endpoint, activity) = (endpoint.clone(), Arc::clone(&self.activity));
+        let endpoint = endpoint.clone();
+        let activity = Arc::clone(&self.activity);
         Either::Right(Box::pin(async move {
             let has_body = ingest::has_body(request.headers());
             let response = answer(endpoint, request).await;
@@ -211,7 +213,8 @@ async fn dispatch(endpoint: Endpoint, mut request: Request<Incoming>) -> (Route,
     let path = request.uri().path();
     let below = path.strip_prefix('/').and_then(|path| path.split_once('/'));
     if let Some((cache, "attic-cache-info")) = below {
-        let (server, name) = (State(endpoint.server), Path(cache.to_owned()));
+        let server = State(endpoint.server);
+        let name = Path(cache.to_owned());
         let info = attic::show(server, name, request.headers().clone()).await;
         return (Route::Attic, info.map(Body::routed));
     }

@@ -54,7 +54,8 @@ pub(crate) struct NixStore {
 
 impl NixStore {
     pub(crate) fn new(config: &Config) -> NixStore {
-        let (data, config) = (DataDir::new(&config.data_dir), config.nix_store.clone());
+        let data = DataDir::new(&config.data_dir);
+        let config = config.nix_store.clone();
         NixStore {
             switch: Switch::open(data.sharing(), &config),
             public_keys: config.public_keys.iter().cloned().collect(),

@@ -94,7 +94,8 @@ impl Node {
     async fn start_all(config: Config) -> Result<Node, StartError> {
         let open_files = raise_open_files();
         let (lock, services, first_start) = blocking(move || prepare(config)).await?;
-        let (http, data) = (&services.local.config.http, services.local.data.clone());
+        let http = &services.local.config.http;
+        let data = services.local.data.clone();
         jobs::guard_eviction(&services.jobs);
         if let Some(s3) = services.local.config.s3.clone() {
             let opened = crate::bucket::s3::open(&s3).await?;
@@ -147,7 +148,8 @@ impl Node {
             None => {}
         }
         services.addresses.get_or_init(|| node.addresses());
-        let (local, upstreams) = (&services.local, &services.resolver.upstreams);
+        let local = &services.local;
+        let upstreams = &services.resolver.upstreams;
         jobs::start(&services.jobs, &mut node.workers);
         node.workers.spawn(StoreWatcher::new(Arc::clone(local)));
         node.workers.spawn(SessionReaper(Arc::clone(&services)));
@@ -248,7 +250,8 @@ impl Node {
 
     /// Writes the address file for local clients.
     fn write_address(&self) -> Result<(), FileError> {
-        let (path, text) = (self.data.address(), format!("{}\n", self.tcp));
+        let path = self.data.address();
+        let text = format!("{}\n", self.tcp);
         // On a full disk, overwriting the existing file still works.
         replace_file(&path, &text, Secrecy::Public)
             .or_else(|error| overwrite_file(&path, &text).map_err(|_| error))

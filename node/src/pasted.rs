@@ -284,7 +284,8 @@ mod tests {
     #[test]
     fn a_key_is_found_however_it_was_saved() {
         let secret = SecretKey::generate("cache.example-1", [7; 32]).unwrap();
-        let (text, public) = (secret.to_text(), secret.public().to_string());
+        let text = secret.to_text();
+        let public = secret.public().to_string();
         for saved in [
             format!("{text}\r\n\r\n"),
             format!("\"{text}\","),

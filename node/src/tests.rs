@@ -164,7 +164,8 @@ async fn a_provider_may_die_at_any_byte() {
         let serving = vec![Serving::Slowly(16 << 20), Serving::Slowly(16 << 20)];
         let (client, holders, wanted) = holders(&contents, serving).await;
         let random = u64::from_le_bytes(noise(&format!("at {seed}"), 8).try_into().unwrap());
-        let (at, victim) = (random % wanted.file.1, seed % 2);
+        let at = random % wanted.file.1;
+        let victim = seed % 2;
         let dies = async {
             until("under way", || client.received() >= at).await;
             holders[victim].network.shutdown().await;

@@ -248,7 +248,8 @@ mod tests {
     /// `--pull '*' --push 'team-*'` grants both on `team-a`, in either order.
     #[test]
     fn rights_that_are_asked_for_add_up() {
-        let (pull, push) = (r#"{"r":1}"#, r#"{"w":1}"#);
+        let pull = r#"{"r":1}"#;
+        let push = r#"{"w":1}"#;
         let entry = |pattern: &str, rights: &str| {
             (
                 pattern.parse().unwrap(),

@@ -91,7 +91,8 @@ impl Pushers {
 
     pub(crate) fn pushed_by(&self, by: &str, cache: &CacheName) -> io::Result<Pushed> {
         let mut pushed = Pushed::default();
-        let (own, old) = (self.file_of(by), self.file.clone());
+        let own = self.file_of(by);
+        let old = self.file.clone();
         // Newer file first: if it is rotated meanwhile, it is read again, with the cut marker.
         for file in [own.clone(), earlier(&own), old.clone(), earlier(&old)] {
             let file = match File::open(file) {

@@ -213,7 +213,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let open = || TokenStore::open(dir.path().join("tokens.json")).unwrap();
         let store = open();
-        let (first, second) = (token("a", "ci", 5), token("b", "ci", 5));
+        let first = token("a", "ci", 5);
+        let second = token("b", "ci", 5);
         assert!(!store.has_revoked(&first));
         store.revoke(&TokenRevoke::Id(first.id), 10).unwrap();
         assert!(open().has_revoked(&first) && !open().has_revoked(&second));

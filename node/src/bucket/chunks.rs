@@ -70,7 +70,8 @@ impl BucketChunks {
 
     /// Starts a request. Answers go to `listener`.
     pub(crate) fn send(self: &Arc<Self>, request: Request, listener: &Listener) -> Call {
-        let (source, caller) = (Arc::clone(self), Caller::new(BUCKET, listener));
+        let source = Arc::clone(self);
+        let caller = Caller::new(BUCKET, listener);
         let call = caller.call;
         let task = spawn(async move {
             if let Err(error) = source.answer(request, &caller).await {
@@ -120,7 +121,9 @@ impl BucketChunks {
         }
         let mut reading = JoinSet::new();
         for run in runs(found) {
-            let (source, located, reply) = (self.clone(), Arc::clone(&located), reply.clone());
+            let source = self.clone();
+            let located = Arc::clone(&located);
+            let reply = reply.clone();
             reading.spawn(async move { source.read(run, &located, &reply).await });
         }
         while let Some(read) = reading.join_next().await {

@@ -81,7 +81,8 @@ mod tests {
     /// Regression: an outage logged 115 warnings in three minutes.
     #[test]
     fn an_outage_is_logged_at_its_start_and_then_periodically() {
-        let (mut state, start) = (None, Instant::now());
+        let mut state = None;
+        let start = Instant::now();
         let logged = (0..1500).filter_map(|second| {
             let now = start + Duration::from_secs(second);
             Some((second, note(&mut state, Access::Write, now)?))

@@ -39,7 +39,8 @@ impl Bucket for Prefixed {
     }
 
     fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> BucketFuture<'a, Page> {
-        let (prefix, after) = (self.key(prefix), after.map(|after| self.key(after)));
+        let prefix = self.key(prefix);
+        let after = after.map(|after| self.key(after));
         Box::pin(async move {
             let mut page = self.whole.list(&prefix, after.as_deref()).await?;
             for object in &mut page.objects {

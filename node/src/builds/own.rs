@@ -60,7 +60,8 @@ impl OwnBuilds {
         outputs: &[StorePath],
         time: Duration,
     ) -> Option<(BuildId, CacheId)> {
-        let (store, caches) = (&self.local.nix_store, &self.local.caches);
+        let store = &self.local.nix_store;
+        let caches = &self.local.caches;
         let is_paused = matches!(
             store.switch.state(),
             ShareState::Paused { .. } | ShareState::PausedByHook
@@ -75,7 +76,8 @@ impl OwnBuilds {
             .settings
             .shared_as
             .filter(|_| cache.secret.is_some())?;
-        let (build, mut builds) = (build_id(outputs)?, self.builds.lock());
+        let build = build_id(outputs)?;
+        let mut builds = self.builds.lock();
         if builds.is_empty() {
             self.changed.notify_one();
         }
@@ -109,7 +111,9 @@ impl OwnBuilds {
     pub(super) fn renew(&self, command: &NixCommand, outputs: &[StorePath], time: Duration) {
         let mut builds = self.builds.lock();
         if let Some(own) = build_id(outputs).and_then(|build| builds.get_mut(&build)) {
-            (own.renewed, own.time, own.has_ended) = (Instant::now(), time, false);
+            own.renewed = Instant::now();
+            own.time = time;
+            own.has_ended = false;
             return;
         }
         drop(builds);
@@ -125,7 +129,9 @@ impl OwnBuilds {
         let Some(own) = builds.get_mut(&build).filter(|own| !own.has_ended) else {
             return;
         };
-        (own.time, own.renewed, own.has_ended) = (own.time_now(), Instant::now(), true);
+        own.time = own.time_now();
+        own.renewed = Instant::now();
+        own.has_ended = true;
         if own.time < BUILD_TIME_MIN {
             drop(builds);
             self.release(build);
@@ -163,7 +169,8 @@ impl OwnBuilds {
 
     /// Blocks.
     fn settle(&self, build: BuildId, own: &OwnBuild) {
-        let (local, quiet) = (&self.local, own.renewed.elapsed());
+        let local = &self.local;
+        let quiet = own.renewed.elapsed();
         let is_offered = |path: &StorePath| {
             if own.is_pushed {
                 matches!(local.store.path(&own.cache.name, path.hash()), Ok(Some(_)))

@@ -151,7 +151,8 @@ impl Lifecycle {
 /// The next version of a cache.
 pub(super) fn successor(old: &Cache, settings: Settings, secret: Option<SecretKey>) -> Cache {
     let old_secrets = old_secrets_after(old, secret.as_ref());
-    let (name, lifecycle) = (old.name.clone(), Arc::clone(&old.lifecycle));
+    let name = old.name.clone();
+    let lifecycle = Arc::clone(&old.lifecycle);
     Cache::new(old.id, name, settings, (secret, old_secrets), lifecycle)
 }
 

@@ -108,7 +108,8 @@ impl Publisher {
         let Some(quota) = cache.settings.quota else {
             return Ok(None);
         };
-        let (mut old, mut new) = (0_u64, 0_u64);
+        let mut old = 0_u64;
+        let mut new = 0_u64;
         for info in infos {
             let before = self.store.nar_bytes_of(&cache.name, info.path.hash())?;
             old = old.saturating_add(before);
@@ -231,7 +232,8 @@ impl Publisher {
     ) -> Result<u64, StoreError> {
         // A path that is being signed with earlier keys must be stored before the pages are read.
         cache.lifecycle.paths.wait_for_holders();
-        let (mut changed, mut after) = (0, None);
+        let mut changed = 0;
+        let mut after = None;
         loop {
             let page = self.store.paths(&cache.name, after, SIGN_PAGE)?;
             let Some(last) = page.last() else {
@@ -404,7 +406,10 @@ impl Publisher {
     }
 
     fn commit(&self, cache: &Cache, rows: Vec<PathRow>, arrival: Arrival) -> Outcome {
-        let keys = Vec::from_iter(rows.iter().map(|row| (cache.id, *row.info.path.hash())));
+        let keys: Vec<_> = rows
+            .iter()
+            .map(|row| (cache.id, *row.info.path.hash()))
+            .collect();
         let is_elsewhere = |hash: &StorePathHash| {
             let shared = self.cluster.of(cache);
             shared.is_some_and(|(id, cluster)| cluster.is_elsewhere(id, hash))

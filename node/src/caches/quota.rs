@@ -69,7 +69,8 @@ mod tests {
     fn a_contended_reservation_waits_for_the_others() {
         // How many of the six reserved bytes are stored, and whether five more then fit.
         for (stored_bytes, fits) in [(0, true), (5, true), (6, false)] {
-            let (reservations, held) = (Reservations::default(), AtomicU64::new(0));
+            let reservations = Reservations::default();
+            let held = AtomicU64::new(0);
             let admit = |bytes| {
                 let held = || Ok(held.load(Ordering::SeqCst));
                 reservations.admit(bytes, 10, held).expect("counted")
@@ -87,7 +88,8 @@ mod tests {
 
     #[test]
     fn concurrent_pushes_do_not_exceed_the_quota() {
-        let (reservations, held) = (Reservations::default(), AtomicU64::new(0));
+        let reservations = Reservations::default();
+        let held = AtomicU64::new(0);
         let publish = || {
             let count = || Ok(held.load(Ordering::SeqCst));
             let reservation = reservations.admit(3, 20, count).expect("counted");

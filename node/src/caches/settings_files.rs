@@ -40,7 +40,8 @@ impl Caches {
 
     /// Writes the backup copy, best effort.
     fn write_copy(&self, name: &CacheName, settings: &Settings) {
-        let (file, text) = (self.dir.cache_settings_copy(name), text_of(settings));
+        let file = self.dir.cache_settings_copy(name);
+        let text = text_of(settings);
         if read_file(&file).is_ok_and(|copy| copy == text) {
             return;
         }
@@ -93,7 +94,8 @@ mod tests {
         };
         let caches = Caches::load(dir.clone()).unwrap();
         caches.create(&name, &patch(7), None).unwrap();
-        let (file, copy) = (dir.cache_settings(&name), dir.cache_settings_copy(&name));
+        let file = dir.cache_settings(&name);
+        let copy = dir.cache_settings_copy(&name);
         // Edit only the main file, as an earlier version would.
         let changed = fs::read_to_string(&file).unwrap().replace("= 7", "= 8");
         fs::write(&file, changed).unwrap();

@@ -41,7 +41,8 @@ pub(super) fn check_signatures(cache: &Cache, info: &PathInfo) -> Result<(), Pub
 
 /// Whether a key of the cache itself, old or new, has signed a path.
 pub(crate) fn is_signed(cache: &Cache, info: &PathInfo) -> bool {
-    let (keys, fingerprint) = (&cache.own_keys, info.fingerprint(&cache.settings.store_dir));
+    let keys = &cache.own_keys;
+    let fingerprint = info.fingerprint(&cache.settings.store_dir);
     keys.verify(&fingerprint, &info.signatures).is_some()
 }
 

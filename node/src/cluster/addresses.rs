@@ -103,7 +103,7 @@ pub(super) fn parse_all(texts: &[String]) -> Vec<Multiaddr> {
 pub(super) fn addresses_of(peer: &PeerInfo) -> Vec<Multiaddr> {
     // The first address is the connection's, which cannot be dialed if it is inbound.
     let not_dialed = usize::from(peer.direction == Direction::Inbound);
-    let mut addresses = Vec::from_iter(peer.addresses.iter().skip(not_dialed).cloned());
+    let mut addresses: Vec<_> = peer.addresses.iter().skip(not_dialed).cloned().collect();
     // Peers list their addresses by interface. The one that they connect from is no internal one.
     let seen_at = peer.addresses.first().and_then(ip_of);
     addresses.sort_by_cached_key(|address| ip_of(address) != seen_at);

@@ -16,7 +16,8 @@ use crate::sys::task::blocking;
 impl Peers {
     /// The blob from the first writer that has it, within `mesh.deadline`.
     pub(crate) async fn find_blob(&self, cache: CacheId, key: String) -> Option<Bytes> {
-        let (view, mut peers) = (self.view.clone(), self.connected());
+        let view = self.view.clone();
+        let mut peers = self.connected();
         let writers = blocking(move || {
             peers.retain(|node| view.may_write(*node, cache));
             peers

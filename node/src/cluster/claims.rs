@@ -70,7 +70,8 @@ impl ClaimExchange {
             };
             let audience = self.audience(cache).await;
             let (due, report) = {
-                let (mut claims, now) = (self.claims.lock(), self.clock.now());
+                let mut claims = self.claims.lock();
+                let now = self.clock.now();
                 if claims.cache() != Some(cache) {
                     continue;
                 }
@@ -119,7 +120,8 @@ impl ClaimExchange {
 
     /// The members that could fetch a result.
     async fn audience(&self, cache: CacheId) -> Vec<NodeId> {
-        let (mut nodes, view) = (self.peers.direct(), self.peers.view.clone());
+        let mut nodes = self.peers.direct();
+        let view = self.peers.view.clone();
         blocking(move || {
             nodes.retain(|node| view.may_read(*node, cache));
             nodes

@@ -42,7 +42,8 @@ pub(crate) async fn with_newest_signature(
         }
         Some(signed).filter(is_current)
     };
-    let (cache, hashes) = (record.cache, vec![*info.path.hash()]);
+    let cache = record.cache;
+    let hashes = vec![*info.path.hash()];
     let signers = signers(peers, cache, hashes[0]).await;
     let asked = Query::Vouch { cache, hashes }.race(&peers.network, signers, accept);
     let answer = timeout(TIMEOUT, asked).await.ok().flatten();
@@ -51,7 +52,8 @@ pub(crate) async fn with_newest_signature(
 
 /// Connected members that may have the key of a cache and may be asked for a path of it.
 async fn signers(peers: &Peers, id: CacheId, hash: StorePathHash) -> Vec<NodeId> {
-    let (mut writers, peers) = (peers.connected(), peers.clone());
+    let mut writers = peers.connected();
+    let peers = peers.clone();
     let find = move || {
         writers.retain(|node| peers.view.may_write(*node, id));
         let mut signers = peers.audience((id, hash), rank(id.as_bytes(), writers));
@@ -72,7 +74,8 @@ pub(crate) fn countersign(
     let local = peers.local.caches.find_shared(&cache);
     let local = local.filter(|local| local.secret.is_some() && peers.view.may_read(from, cache));
     let signed = |hash: &StorePathHash| {
-        let (local, record) = (local.as_ref()?, peers.view.path(cache, hash)?);
+        let local = local.as_ref()?;
+        let record = peers.view.path(cache, hash)?;
         let info = countersigned(local, record.info.clone());
         Some(PathRecord { info, ..record })
     };

@@ -426,7 +426,8 @@ mod tests {
 
     #[test]
     fn membership_survives_a_restart_and_ends_on_leaving() {
-        let ((_tmp, files), credentials) = (empty(), credentials());
+        let (_tmp, files) = empty();
+        let credentials = credentials();
         assert!(files.load().unwrap().is_none());
         files.found(&credentials).unwrap();
         let read = files.load().unwrap().unwrap();

@@ -102,11 +102,9 @@ impl Finder {
     /// Whether this node stores the NAR for another path of the same cache. It then counts as a
     /// holder, and may be the only one.
     async fn serves_nar_of(&self, record: &PathRecord) -> bool {
-        let (local, id, nar) = (
-            Arc::clone(&self.peers.local),
-            record.cache,
-            record.info.nar_hash,
-        );
+        let local = Arc::clone(&self.peers.local);
+        let id = record.cache;
+        let nar = record.info.nar_hash;
         blocking(move || {
             let is_shown =
                 |cache: Arc<Cache>| local.store.shows_nar(&cache.name, &nar).unwrap_or(false);
@@ -211,7 +209,8 @@ impl Finder {
 
     /// Drops cached replies for a path once the directory has an update for it.
     pub(crate) fn forget(&self, cache: CacheId, hash: &StorePathHash) {
-        let (mut state, key) = (self.state.lock(), (cache, *hash));
+        let mut state = self.state.lock();
+        let key = (cache, *hash);
         state.results.retain(|reply| key_of(&reply.record) != key);
         state.removed.remove(&key);
     }
@@ -276,8 +275,10 @@ impl Finder {
         drop(state);
         peers.sort_by_key(|peer| (peer.rtt.unwrap_or(Duration::MAX), peer.node));
         let peers = peers.into_iter().map(|peer| peer.node).collect();
-        let (state, all) = (Arc::clone(&self.state), self.peers.clone());
-        let (view, network) = (all.view.clone(), all.network.clone());
+        let state = Arc::clone(&self.state);
+        let all = self.peers.clone();
+        let view = all.view.clone();
+        let network = all.network.clone();
         let late_after = self.deadline / 2;
         spawn(async move {
             let mut peers = blocking(move || all.audience(key, peers)).await;
@@ -309,11 +310,13 @@ impl PathQuery {
         mut open: Vec<NodeId>,
         late_after: Duration,
     ) {
-        let (cache, hashes) = (self.key.0, vec![self.key.1]);
+        let cache = self.key.0;
+        let hashes = vec![self.key.1];
         let query = &Query::Paths { cache, hashes };
         let ask = |&node| async move { (node, query.send(network, node).await) };
         let mut requests: FuturesUnordered<_> = open.iter().map(ask).collect();
-        let (mut timer, mut is_late) = (pin!(sleep(late_after)), false);
+        let mut timer = pin!(sleep(late_after));
+        let mut is_late = false;
         while !open.is_empty() {
             if open.iter().all(|node| self.state.lock().is_slow(node)) {
                 self.answer(None);
@@ -368,7 +371,8 @@ impl State {
         for node in nodes {
             let (count, at) = self.late.entry(*node).or_insert((1, Instant::now()));
             if at.elapsed() >= late_after {
-                (*count, *at) = (count.saturating_add(1), Instant::now());
+                *count = count.saturating_add(1);
+                *at = Instant::now();
             }
         }
     }

@@ -49,7 +49,8 @@ pub(crate) async fn request_admission(
         || Membership::Joining(ticket.key().clone()),
         Membership::Member,
     );
-    let (genesis, addresses) = (ticket.genesis().clone(), ticket.addresses());
+    let genesis = ticket.genesis().clone();
+    let addresses = ticket.addresses();
     let members = Members::new(identity, files.clone(), genesis.clone(), membership, None);
     let members = Arc::new(members);
     let gate = MemberGate::new(Admission(Arc::clone(&members)));
@@ -85,8 +86,10 @@ async fn dial_all(
     addresses: &[Address],
 ) -> Result<NodeId, JoinError> {
     let mut queue: Vec<Address> = addresses.to_vec();
-    let (mut dials, mut dialed) = (FuturesUnordered::new(), 0);
-    let (mut refusal, mut failures) = (None, Vec::new());
+    let mut dials = FuturesUnordered::new();
+    let mut dialed = 0;
+    let mut refusal = None;
+    let mut failures = Vec::new();
     loop {
         if let Some(address) = queue.get(dialed).filter(|_| dialed < ADDRESSES_MAX) {
             dials.push(dial(network, address.clone()));

@@ -69,10 +69,8 @@ impl Members {
         credentials: Credentials,
     ) -> Result<Members, ClusterFileError> {
         let invites = Mutex::new(files.invites()?);
-        let (membership, key) = (
-            Membership::Member(credentials.certificate),
-            credentials.cluster_key,
-        );
+        let membership = Membership::Member(credentials.certificate);
+        let key = credentials.cluster_key;
         let members = Members::new(identity, files, credentials.genesis, membership, key);
         Ok(Members { invites, ..members })
     }
@@ -139,7 +137,8 @@ impl Members {
 
     /// This node's certificate with the rights that are in force.
     pub(crate) fn in_force(&self) -> Option<Certificate> {
-        let (view, certificate) = (self.view(), self.certificate()?);
+        let view = self.view();
+        let certificate = self.certificate()?;
         let rights = view.rights_of(&view.node);
         Some(rights.map_or_else(
             || certificate.value().clone(),
@@ -223,7 +222,8 @@ impl Members {
     }
 
     fn change_view<T>(&self, change: impl FnOnce(&mut GateView) -> T) -> T {
-        let (key, mut view) = (self.cluster_key.read(), self.view.write());
+        let key = self.cluster_key.read();
+        let mut view = self.view.write();
         let view = Arc::make_mut(&mut view);
         let outcome = change(view);
         view.issues = key.is_some() && view.rights_of(&view.node).is_none_or(|own| own.admin);
@@ -257,7 +257,8 @@ impl Members {
 
     /// The revocation that this node's certificate falls under.
     pub(crate) fn own_revocation(&self) -> Option<Revocation> {
-        let (view, certificate) = (self.view(), self.certificate()?);
+        let view = self.view();
+        let certificate = self.certificate()?;
         let found = view.revocations.concerning(certificate.value());
         found.map(|revocation| revocation.value().clone())
     }
@@ -474,7 +475,8 @@ impl Members {
         let (Some(old), Ok(key)) = (self.certificate(), self.admin_key()) else {
             return Ok(());
         };
-        let (old, view) = (old.value(), self.view());
+        let old = old.value();
+        let view = self.view();
         let rights = view.rights_of(&view.node);
         if due_at >= old.renew_after() || rights.is_some_and(|it| it.exceed(old)) {
             let holder = rights.map_or_else(|| old.holder(), |it| it.widen(old));
@@ -546,7 +548,8 @@ impl GateState for Admission {
         if met.len() >= MET_MAX && !met.contains_key(&certificate.node) {
             met.pop_first();
         }
-        let (role, not_after) = (certificate.role, certificate.not_after);
+        let role = certificate.role;
+        let not_after = certificate.not_after;
         met.insert(certificate.node, PresentedCertificate { role, not_after });
         drop(met);
         let mut refusals = self.0.refusals.lock();
@@ -704,7 +707,9 @@ mod tests {
             let ticket = members.invite(terms, Some(uses), Vec::new()).unwrap();
             ticket.key().id()
         };
-        let (shared, other, used) = (ticket(3), ticket(3), ticket(1));
+        let shared = ticket(3);
+        let other = ticket(3);
+        let used = ticket(1);
         let key = OpeningKey::of(&Identity::from_seed([8; 32])).sealing_key();
         for (invite, joiner) in [(shared, 7), (shared, 8), (other, 8), (used, 7)] {
             members.redeem_now(invite, node(joiner), key).unwrap();

@@ -54,7 +54,8 @@ impl Names {
     /// Returns the new file contents if they changed, and marks them as written.
     pub(crate) fn take_unwritten(&self) -> Option<String> {
         let line = |(node, label): (_, &NodeLabel)| {
-            let (name, version) = (label.name.as_ref()?, label.version.as_deref().unwrap_or(""));
+            let name = label.name.as_ref()?;
+            let version = label.version.as_deref().unwrap_or("");
             // Rounded, so that the file is rarely written.
             let seen = label.last_seen.map(|at| (at - at % 600).to_string());
             let line = format!("{node} {name}\t{version}\t{}", seen.unwrap_or_default());

@@ -320,7 +320,8 @@ mod tests {
     #[test]
     fn an_old_format_entry_gets_the_current_log_position() {
         let (_dir, path, _) = empty();
-        let (one, two) = (hash(1), hash(2));
+        let one = hash(1);
+        let two = hash(2);
         std::fs::write(&path, format!("+{CACHE} {one}\n+{CACHE} {two} 4\n")).unwrap();
         let outbox = Outbox::open(&path, END).unwrap();
         let noted = [one, two].map(|hash| outbox.noted_at(CACHE, &hash));

@@ -27,7 +27,8 @@ use crate::sys::task::blocking;
 /// Requests addresses from peers until the node leaves or stops.
 pub(crate) async fn exchange_peers(peers: Peers) {
     let mut changes = peers.events.subscribe(ClusterEvent::PeersChanged);
-    let (mut asked, mut received) = (BTreeMap::new(), Received::default());
+    let mut asked = BTreeMap::new();
+    let mut received = Received::default();
     loop {
         let changed = timeout(ASK_EVERY, changes.next()).await;
         if changed.is_ok() {
@@ -199,7 +200,8 @@ mod tests {
 
     #[test]
     fn the_address_that_a_peer_connects_from_comes_first() {
-        let (bridge, real) = ("/ip4/172.17.0.1/tcp/7746", "/ip4/10.0.0.2/tcp/7746");
+        let bridge = "/ip4/172.17.0.1/tcp/7746";
+        let real = "/ip4/10.0.0.2/tcp/7746";
         let peer = peer(
             2,
             Direction::Inbound,

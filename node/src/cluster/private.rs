@@ -71,7 +71,8 @@ impl PrivateKeys {
 
     /// Installs the keys granted to this node. Returns whether they unsealed any records.
     pub(crate) fn take_granted(&self) -> Result<bool, PrivateKeyError> {
-        let (cluster, mut has_unsealed) = (self.members.cluster(), false);
+        let cluster = self.members.cluster();
+        let mut has_unsealed = false;
         if let Ok(cluster_key) = self.members.admin_key() {
             for grant in &self.newer_grants(cluster_key.public(), Right::Own) {
                 if let Some(key) =
@@ -107,12 +108,14 @@ impl PrivateKeys {
         genesis: &CacheGenesis,
         owner_seed: &[u8; 32],
     ) -> Result<Vec<Record>, PrivateKeyError> {
-        let (cache, owner) = (genesis.cache_id(), Identity::from_seed(*owner_seed));
+        let cache = genesis.cache_id();
+        let owner = Identity::from_seed(*owner_seed);
         let key = self.current_key(genesis, owner_seed)?;
         let given = self.given(cache, key.epoch());
         let mut records = Vec::new();
         for reader in self.view.members() {
-            let (node, name) = (reader.node, &genesis.name);
+            let node = reader.node;
+            let name = &genesis.name;
             let has_key = node == self.view.me
                 || given.contains(&node)
                 || self.view.has_grant(cache, node, Right::Read, key.epoch());

@@ -81,7 +81,8 @@ impl Provenance {
 
     /// Whether local and bucket chunks may be used to assemble the announced NAR. Blocks.
     pub(crate) fn may_reuse(&self, announced: &AnnouncedNar) -> bool {
-        let (cache, object) = (announced.cache, announced.object());
+        let cache = announced.cache;
+        let object = announced.object();
 
         self.was_supplied(&object)
             || self.is_announcer_trusted(cache, &object)
@@ -90,7 +91,8 @@ impl Provenance {
 
     /// Whether a locally stored NAR may be used for the announced cache. Blocks.
     pub(crate) fn may_take(&self, announced: &AnnouncedNar) -> bool {
-        let (cache, object) = (announced.cache, announced.object());
+        let cache = announced.cache;
+        let object = announced.object();
 
         self.is_announcer_trusted(cache, &object) || self.belongs_to(cache, &object)
     }

@@ -86,7 +86,8 @@ impl PullClient {
 
     /// Streams a NAR from a peer until it is complete or the reader is gone.
     pub(crate) async fn pull_nar(&self, nar: NarPull<'_>) -> Result<(), &'static str> {
-        let (mut pull, nar_size) = (nar.pull, nar.nar_size);
+        let mut pull = nar.pull;
+        let nar_size = nar.nar_size;
         let mut progress = Progress::new(Instant::now(), pull.from, nar_size, nar.time_limit);
         let mut failures = 0;
         while pull.from < nar_size {
@@ -196,7 +197,8 @@ impl Progress {
         if since > self.begun {
             grace = grace.max(CAUGHT_UP_GRACE);
         }
-        let (took, came) = (now - since, (self.at - from).max(1));
+        let took = now - since;
+        let came = (self.at - from).max(1);
         let needed = took.as_secs_f64() * (self.size - from) as f64 / came as f64;
         took > grace && (self.at == from || needed > limit.transfer.as_secs_f64())
     }
@@ -232,7 +234,8 @@ mod tests {
 
     #[test]
     fn a_slow_transfer_is_detected_after_a_grace_period() {
-        let (mib, begun) = (1 << 20, Instant::now());
+        let mib = 1 << 20;
+        let begun = Instant::now();
         let is_too_slow = |max, took, came, size| {
             let mut progress = Progress::new(begun, 0, size, limit(max, 0));
             progress.answered(begun, came, false);

@@ -379,7 +379,9 @@ mod tests {
         let cache = CacheId::from_bytes([1; 16]);
         let hash = StorePathHash::from_bytes([2; 20]);
         let ab = || Bytes::from_static(b"ab");
-        let (one, two, three) = ("01".repeat(16), "02".repeat(20), "03".repeat(32));
+        let one = "01".repeat(16);
+        let two = "02".repeat(20);
+        let three = "03".repeat(32);
         let query = |query: Query, golden: &str| {
             assert_eq!(HEXLOWER.encode(&query.encode()), golden, "{query:?}");
             assert_eq!(Query::decode(&query.encode()), Some(query));
@@ -417,7 +419,8 @@ mod tests {
         query(Query::PushedBy(pushed_by), &format!("09{one}02636901{two}"));
         let pack = PackId::from_bytes([1; 16]);
         query(Query::Damaged(vec![pack]), &format!("0a01{one}"));
-        let (build, stage) = (BuildId::from_bytes([1; 16]), Stage::Built);
+        let build = BuildId::from_bytes([1; 16]);
+        let stage = Stage::Built;
         let report = Report {
             version: 300,
             cache: Some(cache),
@@ -442,7 +445,8 @@ mod tests {
         let peers = Reply::Peers(vec![peer()]);
         reply(peers, &format!("0401{three}0108040a000001061e42"));
         reply(Reply::Pull(Pulled::Nothing), "0500");
-        let (raw_len, frame) = (300, ab());
+        let raw_len = 300;
+        let frame = ab();
         let chunks = vec![PulledChunk { raw_len, frame }];
         reply(Reply::Pull(Pulled::Chunks(chunks)), "050101ac02026162");
         reply(Reply::Pull(Pulled::AllSoFar(Vec::new())), "050200");
@@ -493,7 +497,8 @@ mod tests {
         let name = node.peer_id().unwrap();
         let relay = Identity::from_seed([4; 32]).node_id().peer_id().unwrap();
         let circuit = format!("/ip4/10.0.0.1/tcp/1/p2p/{relay}/p2p-circuit");
-        let (named, garbage) = (format!("/ip4/10.0.0.1/tcp/1/p2p/{relay}"), &[0xff; 9][..]);
+        let named = format!("/ip4/10.0.0.1/tcp/1/p2p/{relay}");
+        let garbage = &[0xff; 9][..];
         for (text, is_read) in [
             ("/ip4/10.0.0.1/tcp/7746", true),
             ("/dns/example.org/tcp/1", true),

@@ -260,7 +260,8 @@ impl Runtime {
 
     /// Passes events to the replica and performs the resulting actions.
     async fn handle_all(&mut self, events: Vec<Event>, mut token: Option<GossipToken>) {
-        let (now, view) = (self.clock.now(), self.view.clone());
+        let now = self.clock.now();
+        let view = self.view.clone();
         let handled = blocking(move || {
             let mut replica = view.replica();
             let mut actions = Vec::new();
@@ -356,13 +357,15 @@ impl Runtime {
     /// Sends a request of the replica; the answer comes back as an event.
     fn send(&mut self, to: NodeId, id: u64, bytes: Bytes) {
         self.count(|counters| counters.sync_sent_bytes += bytes.len() as u64);
-        let (network, counters) = (self.network.clone(), self.counters.clone());
+        let network = self.network.clone();
+        let counters = self.counters.clone();
         self.requests.spawn(async move {
             let bytes = match Query::Sync(bytes).send(&network, to).await {
                 Some(Reply::Sync(bytes)) => Some(bytes),
                 _ => None,
             };
-            let (from, len) = (to, bytes.as_ref().map_or(0, Bytes::len));
+            let from = to;
+            let len = bytes.as_ref().map_or(0, Bytes::len);
             counters.send_modify(|counters| counters.sync_received_bytes += len as u64);
             Event::Response { from, id, bytes }
         });

@@ -117,7 +117,8 @@ pub(crate) async fn start(
     newcomer: Option<Vec<Multiaddr>>,
     tasks: &ClusterTasks,
 ) -> Result<Started, ClusterError> {
-    let (identity, cluster) = (local.identity(), credentials.genesis.cluster_id());
+    let identity = local.identity();
+    let cluster = credentials.genesis.cluster_id();
     let (records, to_append) = mpsc::channel(RECORDS_MAX);
     let (segments, to_fold) = mpsc::channel(1);
     let loading = Arc::clone(local);
@@ -128,10 +129,8 @@ pub(crate) async fn start(
     let (remembered, keys, outbox) = loaded.await?;
     let is_newcomer = newcomer.is_some();
 
-    let (config, topic) = (
-        &local.config.cluster,
-        Topic::new(format!("attic-node/{cluster}/log")),
-    );
+    let config = &local.config.cluster;
+    let topic = Topic::new(format!("attic-node/{cluster}/log"));
     let mut options = network_options(config, &topic);
     options.peers.extend(newcomer.unwrap_or_default());
     let addresses = Arc::new(AddressBook::new(&remembered));
@@ -204,7 +203,8 @@ fn network_options(config: &ClusterConfig, topic: &Topic) -> NetworkOptions {
 
 /// Loads the logs, the keys and the membership. Blocks on the disk.
 fn load(local: &Local, credentials: Credentials) -> Result<(PrivateKeys, Outbox), ClusterError> {
-    let (identity, files) = (&local.identity(), ClusterFiles::new(&local.data));
+    let identity = &local.identity();
+    let files = ClusterFiles::new(&local.data);
     let log = LogFiles::open(&files.log(), identity.node_id()).map_err(ClusterError::Log)?;
     let mut keyring = Keyring::new(credentials.genesis.cluster_id());
     for (cache, key) in files.epoch_keys()? {

@@ -21,7 +21,9 @@ pub(crate) async fn send_store_query(
     node: NodeId,
     query: StoreQuery,
 ) -> Option<StoreReply> {
-    let (query, started, mut failures) = (Query::Store(query).encode(), Instant::now(), 0);
+    let query = Query::Store(query).encode();
+    let started = Instant::now();
+    let mut failures = 0;
     while started.elapsed() < REQUEST_DEADLINE {
         let answer = network.request(node, query.clone()).await;
         match answer.map(|bytes| Reply::decode(&bytes)) {

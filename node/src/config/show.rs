@@ -18,7 +18,8 @@ impl Layers {
     }
 
     pub(super) fn text(&self) -> String {
-        let (mut blocks, mut section) = (Vec::new(), "");
+        let mut blocks = Vec::new();
+        let mut section = "";
         for key in single_keys() {
             if key.section != section {
                 section = key.section;

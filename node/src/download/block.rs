@@ -140,7 +140,8 @@ impl BlockStorage {
     }
 
     fn block(&self, received: Received<'_>, place: Place) -> Block {
-        let (plain_len, plain) = (received.plain.len() as u32, received.plain);
+        let plain_len = received.plain.len() as u32;
+        let plain = received.plain;
         let permit = Arc::clone(&self.cache).try_acquire_many_owned(plain_len);
         let cached = permit.ok().map(|_permit| Cached { plain, _permit });
         Block {

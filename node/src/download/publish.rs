@@ -37,7 +37,8 @@ impl Publication {
     /// A failure is only logged: the NAR was served, and can be downloaded again.
     pub(super) async fn publish(self) {
         let Publication { cache, info, kind } = self;
-        let (path, name) = (info.path.clone(), cache.name.clone());
+        let path = info.path.clone();
+        let name = cache.name.clone();
         let published = match kind {
             PublicationKind::New(publisher, arrival) => {
                 let publish = move || publisher.publish(&cache, vec![info], arrival);

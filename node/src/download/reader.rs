@@ -131,7 +131,8 @@ impl Reader {
         &self,
         blocks: Vec<(Range<u64>, Block)>,
     ) -> Result<Vec<(Range<u64>, Origin, Bytes)>, DownloadError> {
-        let (storage, encoding) = (Arc::clone(&self.handle.storage), self.encoding);
+        let storage = Arc::clone(&self.handle.storage);
+        let encoding = self.encoding;
         let is_in_memory = blocks
             .iter()
             .all(|(_, it)| it.in_memory(encoding).is_some());

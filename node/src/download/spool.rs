@@ -99,7 +99,8 @@ mod tests {
     fn changed_bytes_are_not_returned() {
         let dir = tempfile::tempdir().unwrap();
         let spool = Spool::new(dir.path().to_owned());
-        let (one, two) = (spool.write(b"one").unwrap(), spool.write(b"two").unwrap());
+        let one = spool.write(b"one").unwrap();
+        let two = spool.write(b"two").unwrap();
         one.file.write_all_at(b"O", 0).unwrap();
         assert!(one.read().is_err());
         assert_eq!(two.read().unwrap(), &b"two"[..]);

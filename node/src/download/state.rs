@@ -82,7 +82,8 @@ impl State {
 
     /// Makes an empty slot for each chunk.
     pub(super) fn lay_out(&mut self, map: &ChunkMap) {
-        let (mut plain_end, mut frames_end) = (0, 0);
+        let mut plain_end = 0;
+        let mut frames_end = 0;
         self.slots = Vec::from_iter(map.manifest.chunks().iter().map(|entry| {
             plain_end += u64::from(entry.raw_len);
             frames_end += u64::from(entry.frame_len);
@@ -133,7 +134,9 @@ impl State {
     /// Forgets all blocks.
     pub(super) fn restart(&mut self, holdback: Holdback) {
         self.slots.clear();
-        (self.hashed, self.released, self.holdback) = (0, 0, holdback);
+        self.hashed = 0;
+        self.released = 0;
+        self.holdback = holdback;
     }
 
     pub(super) fn block(&self, index: usize) -> Option<&Block> {

@@ -102,7 +102,8 @@ impl Table {
         self.stats.entry(key.origin).or_default().running += 1;
         if !download.is_pass_through() {
             self.spooled_bytes = self.spooled_bytes.wrapping_add(download.spec.stored_len());
-            let (download, paths) = (Arc::clone(download), VecDeque::new());
+            let download = Arc::clone(download);
+            let paths = VecDeque::new();
             self.entries.insert(key, Entry { download, paths });
         }
         Ok(())

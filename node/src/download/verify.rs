@@ -34,13 +34,15 @@ pub(super) async fn transfer_and_verify(
 }
 
 async fn has_right_hash(download: &Download) -> Result<bool, DownloadError> {
-    let (mut digest, mut len) = (Sha256::default(), 0);
+    let mut digest = Sha256::default();
+    let mut len = 0;
     while len < download.spec.nar_size {
         let Some(blocks) = download.until(unhashed).await else {
             return Ok(true);
         };
         len += blocks.iter().map(|it| u64::from(it.plain_len)).sum::<u64>();
-        let (storage, count) = (Arc::clone(&download.storage), blocks.len());
+        let storage = Arc::clone(&download.storage);
+        let count = blocks.len();
         let hash = move || -> Result<Sha256, DownloadError> {
             for block in blocks {
                 digest.update(&storage.read(&block, NarEncoding::Plain)?);

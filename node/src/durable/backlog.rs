@@ -119,7 +119,10 @@ impl Backlog {
         let now = Instant::now();
         let mut state = self.state.lock();
         let due = state.waiting.iter().filter(|(_, path)| path.due <= now);
-        let due = BTreeMap::from_iter(due.map(|(key, path)| (*key, path.failures)).take(most));
+        let due: BTreeMap<_, _> = due
+            .map(|(key, path)| (*key, path.failures))
+            .take(most)
+            .collect();
         state.progress.packed = 0;
         // An idle time is no part of the rate.
         if due.is_empty() {
@@ -138,7 +141,8 @@ impl Backlog {
     /// Puts a path back whose attempt failed.
     pub(crate) fn put_back(&self, key: PathKey, failures: u32) {
         let pause = RETRY.pause(failures);
-        let (due, failures) = (Instant::now() + pause, failures.saturating_add(1));
+        let due = Instant::now() + pause;
+        let failures = failures.saturating_add(1);
         let waiting = &mut self.state.lock().waiting;
         waiting.entry(key).or_insert(Waiting { due, failures });
     }

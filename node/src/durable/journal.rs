@@ -58,7 +58,8 @@ impl Journal {
         )
         .await?;
         // A rebuild finds the cluster by its genesis. Other keepers write the same bytes.
-        let (key, genesis) = (genesis_key(&shared.cluster), configs.members.genesis());
+        let key = genesis_key(&shared.cluster);
+        let genesis = configs.members.genesis();
         if let Some((whole, _)) = configs.local.open_bucket("")
             && whole.head(&key).await?.is_none()
         {
@@ -87,9 +88,11 @@ impl Journal {
         shared: &SharedBucket,
         mut references: Vec<Reference>,
     ) -> Result<bool, WriteError> {
-        let (configs, before) = (Arc::clone(&self.configs), self.next);
+        let configs = Arc::clone(&self.configs);
+        let before = self.next;
         loop {
-            let (view, journaled) = (configs.view.clone(), self.journaled.clone());
+            let view = configs.view.clone();
+            let journaled = self.journaled.clone();
             let beyond = blocking(move || view.segments_beyond(&journaled, SEGMENTS_LEN_MAX)).await;
             // References come last, so that their records are already in the journal.
             let batch = if beyond.is_all {

@@ -47,7 +47,8 @@ impl MissingNars {
         if !self.paths.lock().insert(key) {
             return;
         }
-        let (source, backlog) = (Arc::clone(&self.source), Arc::clone(&self.backlog));
+        let source = Arc::clone(&self.source);
+        let backlog = Arc::clone(&self.backlog);
         let paths = Arc::clone(&self.paths);
         let permits = Arc::clone(&self.permits);
         self.tasks.spawn(async move {

@@ -92,7 +92,8 @@ impl Packing {
         let placed =
             |entry: &ManifestEntry| (*entry, self.placed.get(entry.id.as_bytes()).copied());
         let group: Vec<_> = group.iter().map(placed).collect();
-        let (store, shared) = (self.store.clone(), Arc::clone(&self.shared));
+        let store = self.store.clone();
+        let shared = Arc::clone(&self.shared);
         let without = Arc::clone(&self.without);
         let read = move |(entry, placed): (ManifestEntry, Option<PackId>)| {
             if let Some(pack) = placed {
@@ -140,7 +141,8 @@ impl Packing {
         let builder = std::mem::replace(&mut self.builder, PackBuilder::new(random()));
         let pack = builder.finish();
         self.written += pack.bytes.len();
-        let (remote, key) = (Arc::clone(&self.shared.remote), pack.id.object_key());
+        let remote = Arc::clone(&self.shared.remote);
+        let key = pack.id.object_key();
         let upload = async move { remote.put(&key, pack.bytes.clone()).await.map(|()| pack) };
         self.writing.spawn(upload);
         Ok(())

@@ -109,7 +109,8 @@ impl Sweep {
     async fn due_packs(&mut self, peers: &Peers, shared: &Arc<SharedBucket>) -> Vec<PackId> {
         let now = since_1970();
         let since = std::mem::replace(&mut self.done, now);
-        let (shared, period) = (Arc::clone(shared), self.period);
+        let shared = Arc::clone(shared);
+        let period = self.period;
         let peers = peers.clone();
         let due_packs = blocking(move || {
             let keepers = [peers.connected_keepers(), vec![peers.me]].concat();

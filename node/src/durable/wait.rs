@@ -26,7 +26,8 @@ pub(crate) async fn wait_until_durable(
     local: &Cache,
     request: DurableRequest,
 ) -> Result<DurableReply, Failure> {
-    let (cache, mut left) = (request.cache, request.paths);
+    let cache = request.cache;
+    let mut left = request.paths;
     let id = local.settings.shared_as.ok_or_else(|| {
         let why = "the bucket only stores shared caches";
         let message = format!("cache {cache} is not the cluster's: {why}");

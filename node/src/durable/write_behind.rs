@@ -166,7 +166,8 @@ impl WriteBehind {
         due: &BTreeMap<PathKey, u32>,
         missing: &mut MissingNars,
     ) -> Vec<PendingPath> {
-        let (mut items, mut is_fetching) = (Vec::new(), false);
+        let mut items = Vec::new();
+        let mut is_fetching = false;
         for (&key, &failures) in due {
             let find =
                 move |it: &Self| it.prepare(key, it.peers.view.dots_not_durable(key.0, key.1));
@@ -231,7 +232,8 @@ impl WriteBehind {
         items: Vec<PendingPath>,
         without: &BTreeSet<PackId>,
     ) -> Result<Vec<PathKey>, WriteError> {
-        let (shared, mut items) = (&self.bucket, items.into_iter().peekable());
+        let shared = &self.bucket;
+        let mut items = items.into_iter().peekable();
         let mut conflicts = Vec::new();
         let without = Arc::new(without | &shared.damaged_packs());
         while items.peek().is_some() {
@@ -283,7 +285,8 @@ impl WriteBehind {
         journal: &AsyncMutex<Journal>,
         references: Vec<Reference>,
     ) -> Result<Done, WriteError> {
-        let (shared, mut writer) = (&self.bucket, Writer::new(references));
+        let shared = &self.bucket;
+        let mut writer = Writer::new(references);
         loop {
             writer = match writer {
                 Writer::WriteReferences(refer) => {

@@ -73,7 +73,8 @@ impl Caller {
     }
 
     pub(crate) async fn send(&self, body: ResponseBody) {
-        let (node, call) = (self.node, self.call);
+        let node = self.node;
+        let call = self.call;
         // A caller that stopped listening has dropped its `Call` or is about to.
         let _ = self.listener.send(Response { node, call, body }).await;
     }
@@ -264,7 +265,8 @@ impl Link {
             left: request.answers_max(),
             request,
         };
-        let (id, of) = (route.caller.call, Callee::Link(Arc::clone(self), number));
+        let id = route.caller.call;
+        let of = Callee::Link(Arc::clone(self), number);
         routes.open.insert(number, route);
         routes.used = Instant::now();
         Some(Call { id, of })
@@ -333,7 +335,8 @@ impl Link {
     /// Routes answers to their callers until the stream fails.
     async fn read(&self, receiver: BulkReceiver) -> Result<(), LinkError> {
         let parts = &self.parts;
-        let (mut frames, mut received) = (FrameReader::new(receiver, parts.cluster), 0);
+        let mut frames = FrameReader::new(receiver, parts.cluster);
+        let mut received = 0;
         while let Some(frame) = frames.next().await? {
             if let Frame::Data { bytes, .. } | Frame::Delta { bytes, .. } = &frame {
                 received += bytes.len() as u64;

@@ -66,7 +66,10 @@ impl<T> Plan<T> {
         let hash = path.or_else(|| self.by_nar.get(&nar).copied());
         let hash = hash.filter(|hash| self.paths.get(hash).is_some_and(|it| it.nar == nar));
         let requested = hash.and_then(|hash| self.remove(&hash));
-        let mut present = Vec::from_iter(requested.iter().flat_map(|it| it.references.clone()));
+        let mut present: Vec<_> = requested
+            .iter()
+            .flat_map(|it| it.references.clone())
+            .collect();
         while let Some(hash) = present.pop() {
             present.extend(self.remove(&hash).into_iter().flat_map(|it| it.references));
         }
@@ -89,7 +92,9 @@ impl<T> Plan<T> {
             if ahead > self.ahead_max {
                 return None;
             }
-            (self.ahead, next.is_started, next.expires_at) = (ahead, true, now + STARTED_MAX);
+            self.ahead = ahead;
+            next.is_started = true;
+            next.expires_at = now + STARTED_MAX;
             return Some((hash, &self.paths[&hash].value));
         }
     }

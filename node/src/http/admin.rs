@@ -190,7 +190,8 @@ async fn list(server: Shared) -> Json<Vec<CacheView>> {
 
 async fn create(server: Shared, caller: Extension<Caller>, request: Request) -> Created<CacheView> {
     let new: CacheCreate = server.json(request).await?;
-    let (name, settings) = (new.name, new.settings);
+    let name = new.name;
+    let settings = new.settings;
     if !server.services.rights(&caller, name.as_str()).create {
         server.services.admitted(&caller)?;
     }
@@ -226,7 +227,8 @@ async fn destroy(server: Shared, name: Path<String>) -> Reply<CacheView> {
 
 async fn import_key(server: Shared, name: Path<String>, request: Request) -> Reply<CacheView> {
     let key: KeyImport = server.json(request).await?;
-    let (name, secret) = (parse_name(&name)?, Some(parse_secret(&key)?));
+    let name = parse_name(&name)?;
+    let secret = Some(parse_secret(&key)?);
     switch_key(&server, name, secret, key.keep_old_seconds).await
 }
 
@@ -253,7 +255,8 @@ async fn switch_key(
 }
 
 async fn retire_key(server: Shared, name: Path<String>, request: Request) -> Reply<CacheView> {
-    let (key, name) = (server.json(request).await?, parse_name(&name)?);
+    let key = server.json(request).await?;
+    let name = parse_name(&name)?;
     Ok(Json(
         caches::retire_key(&server.services, &name, key)
             .await?
@@ -273,7 +276,8 @@ async fn paths(server: Shared, name: Path<String>, page: Query<PageQuery>) -> Re
     let limit = page.limit.unwrap_or(usize::MAX).clamp(1, PATHS_PAGE_MAX);
     let page = try_blocking(move || {
         let store = &server.local.store;
-        let (mut paths, mut last) = (Vec::new(), None);
+        let mut paths = Vec::new();
+        let mut last = None;
         for row in store.paths(&cache.name, page.after, limit)? {
             last = Some(*row.info.path.hash());
             paths.push(PathView {

@@ -41,10 +41,8 @@ async fn set_rights(
     Path(node): Path<String>,
     request: Request,
 ) -> Reply<RightsReply> {
-    let (change, cluster) = (
-        server.json(request).await?,
-        server.services.require_cluster()?,
-    );
+    let change = server.json(request).await?;
+    let cluster = server.services.require_cluster()?;
     Ok(Json(admins::set_rights(&cluster, &node, change).await?))
 }
 

@@ -123,7 +123,8 @@ async fn missing_paths(server: Shared, request: Request) -> Result<Json<Value>, 
         // The request has no NAR hashes, so it cannot vouch for a path without a valid signature.
         // The client must upload its own copy.
         let may_sign = cache.settings.shared_as.is_some() && cache.secret.is_some();
-        let (mut missing, mut present) = (Vec::new(), Vec::new());
+        let mut missing = Vec::new();
+        let mut present = Vec::new();
         let now = unix_now();
         for hash in BTreeSet::from_iter(wanted.store_path_hashes) {
             let row = server.local.store.path(&cache.name, &hash)?;
@@ -193,7 +194,8 @@ async fn upload_path(server: Shared, request: Request) -> Result<Json<UploadRepl
     drop(permit);
     let published: Result<(), _> = publication.results().await.into_iter().collect();
     published.inspect_err(|_| server.services.refused())?;
-    let (metrics, nar_size) = (&server.local.metrics.push, imported.nar_size);
+    let metrics = &server.local.metrics.push;
+    let nar_size = imported.nar_size;
     metrics.paths.inc();
     metrics.nar_bytes.inc_by(nar_size);
     metrics.received_bytes.inc_by(nar_size);
@@ -258,7 +260,8 @@ fn store_path(
     if nar_len.is_some_and(|len| len != info.nar_size) {
         return Err(Failure::bad_request("the NAR's length is not nar_size"));
     }
-    let (services, store) = (&server.services, &server.local.store);
+    let services = &server.services;
+    let store = &server.local.store;
     services.make_room(info.nar_size)?;
     store.check_fits(info.nar_size)?;
     server.local.publisher.check_quota(cache, from_ref(&info))?;
@@ -419,7 +422,8 @@ impl Settings {
     /// attic's client, which only compares names.
     fn patch(&self, known: &[PublicKey]) -> CachePatch {
         let names = self.upstream_cache_key_names.as_ref();
-        let (mut keys, mut others) = (Vec::new(), Vec::new());
+        let mut keys = Vec::new();
+        let mut others = Vec::new();
         for name in names.into_iter().flatten() {
             match known.iter().find(|key| key.name() == name) {
                 Some(key) => keys.push(key.to_string()),

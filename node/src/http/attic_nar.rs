@@ -47,7 +47,8 @@ pub(super) async fn get_of_attic(
         Compression::None => NarSuffix::Plain,
         Compression::Zstd | Compression::Bzip2 | Compression::Gzip => NarSuffix::Zstd,
     };
-    let (hash, path) = (*nar.as_bytes(), Some(path));
+    let hash = *nar.as_bytes();
+    let path = Some(path);
     let file = NarFile { hash, suffix };
     nar::get(server, cache, NarTarget { file, path }, head).await
 }

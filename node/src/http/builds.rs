@@ -25,7 +25,8 @@ async fn advice(server: Shared, request: Request) -> Reply<BuildAdvice> {
 }
 
 async fn report(server: Shared, request: Request) -> Reply<Vec<Offer>> {
-    let (report, cluster) = (server.json(request).await?, server.services.cluster.get());
+    let report = server.json(request).await?;
+    let cluster = server.services.cluster.get();
     let offers = cluster.map(|cluster| cluster.builds.report(report));
     Ok(Json(offers.unwrap_or_default()))
 }

@@ -135,7 +135,8 @@ mod tests {
             let (head, ()) = request.body(()).unwrap().into_parts();
             NixRequest::of(&head).is_some_and(|nix| nix.is_local())
         };
-        let (nix, http) = ("curl/8.4.0 Nix/2.18.1", Version::HTTP_11);
+        let nix = "curl/8.4.0 Nix/2.18.1";
+        let http = Version::HTTP_11;
         assert!(is_local("127.0.0.1:1", nix, "accept", http));
         assert!(is_local(
             "[::ffff:127.0.0.1]:1",

@@ -52,7 +52,8 @@ fn parse_range(header: &[u8], size: u64) -> Option<Range<u64>> {
         ("", len) => Some(size.saturating_sub(number(len)?)..size),
         (start, "") => Some(number(start)?..size),
         (start, last) => {
-            let (start, last) = (number(start)?, number(last)?);
+            let start = number(start)?;
+            let last = number(last)?;
             (start <= last).then_some(start..size.min(last.saturating_add(1)))
         }
     }

@@ -113,7 +113,8 @@ mod tests {
     #[test]
     fn a_full_disk_is_507_for_any_file() {
         let file = |kind: io::ErrorKind| FileError::new("write", "/secret".as_ref(), kind.into());
-        let (full, quota) = (io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded);
+        let full = io::ErrorKind::StorageFull;
+        let quota = io::ErrorKind::QuotaExceeded;
         let rows: [(Failure, u16); 7] = [
             (CacheError::File(file(full)).into(), 507),
             (CacheError::File(file(quota)).into(), 507),

@@ -75,8 +75,10 @@ struct NarRequest<'a> {
 
 impl NarRequest<'_> {
     async fn answer(&self) -> Option<Response<Body>> {
-        let (server, cache) = (self.server, Arc::clone(self.cache));
-        let (file, reads) = (self.file, self.head.method != Method::HEAD);
+        let server = self.server;
+        let cache = Arc::clone(self.cache);
+        let file = self.file;
+        let reads = self.head.method != Method::HEAD;
         let started = self.report_request();
         let entry = server.read("nar", move |store| {
             let entry = find(store, &cache, &file, reads)?;
@@ -167,7 +169,8 @@ impl NarRequest<'_> {
             NarSuffix::Plain => NarEncoding::Plain,
             NarSuffix::Xz | NarSuffix::Bzip2 | NarSuffix::Br => return None,
         };
-        let (cache, nar) = (Arc::clone(self.cache), NarHash::from_bytes(self.file.hash));
+        let cache = Arc::clone(self.cache);
+        let nar = NarHash::from_bytes(self.file.hash);
         let query = NarQuery {
             cache,
             nar,
@@ -197,7 +200,8 @@ impl NarRequest<'_> {
                 Some(Failure::new(ErrorKind::Busy, "too many downloads").into_text())
             }
             ResolvedNar::Stored(_handle) => {
-                let (store, file) = (self.server.local.store.clone(), self.file);
+                let store = self.server.local.store.clone();
+                let file = self.file;
                 let entry = blocking(move || find(&store, &query.cache, &file, true)).await;
                 self.serve(&entry.ok()??, encoding).await
             }
@@ -206,7 +210,8 @@ impl NarRequest<'_> {
 
     /// The response without its body, and the part of the file that belongs in the body, if any.
     fn begin(&self, entry: &Entry) -> (Response<Body>, Option<Range<u64>>) {
-        let (head, etag) = (self.head, entry.etag.as_bytes());
+        let head = self.head;
+        let etag = entry.etag.as_bytes();
         let header = |name| head.headers.get(name).map(HeaderValue::as_bytes);
         // Ranges are defined for GET alone.
         let range = header(RANGE).filter(|_| head.method == Method::GET);

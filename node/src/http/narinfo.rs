@@ -67,7 +67,8 @@ pub(crate) async fn get(
         .cached_narinfo(&(cache.id, hash))
         .filter(|_| zstd);
     if rendered.is_none() {
-        let (reading, cache) = (Arc::clone(server), Arc::clone(&cache));
+        let reading = Arc::clone(server);
+        let cache = Arc::clone(&cache);
         let read = server.read("narinfo", move |_| render(&reading, &cache, &hash, zstd));
         rendered = read.await.ok().flatten();
     }
@@ -88,7 +89,8 @@ async fn from_source(
         server.local.metrics.narinfo_misses.inc();
         return not_found();
     };
-    let (info, origin) = (path.info.clone(), path.origin);
+    let info = path.info.clone();
+    let origin = path.origin;
     let nix = NixRequest::of(head).filter(|_| head.method == Method::GET);
     // The node decodes the NAR to verify it, so a Nix on this machine need not do so again.
     let wants_zstd = reads_zstd(&head.headers) && !nix.as_ref().is_some_and(NixRequest::is_local);
@@ -113,7 +115,8 @@ fn render(
     hash: &StorePathHash,
     zstd: bool,
 ) -> Result<Option<Arc<Rendered>>, StoreError> {
-    let (local, key) = (&server.local, (cache.id, *hash));
+    let local = &server.local;
+    let key = (cache.id, *hash);
     let epoch = local.narinfos.epoch(&key);
     let Some(row) = local.store.path(&cache.name, hash)? else {
         return Ok(None);

@@ -55,13 +55,16 @@ pub(crate) async fn blob(
     key: BlobKey,
     head: &Parts,
 ) -> Response<Body> {
-    let (of, kind, wanted) = (Arc::clone(&cache), key.kind, key.clone());
+    let of = Arc::clone(&cache);
+    let kind = key.kind;
+    let wanted = key.clone();
     let read = move |store: &Store| match (store.blob(&of.name, &key.stored())?, kind) {
         (Some(text), BlobKind::DebugInfo) => with_plain_archive(store, &of, text).map(Some),
         (None, BlobKind::DebugInfo) => store.blob(&of.name, &key.text),
         (text, _) => Ok(text),
     };
-    let (mut found, mut origin) = (server.read("object", read).await, Origin::Local);
+    let mut found = server.read("object", read).await;
+    let mut origin = Origin::Local;
     // HEAD stays local: `nix copy` asks it to find out what to upload.
     if matches!(found, Ok(None))
         && head.method == Method::GET

@@ -38,7 +38,8 @@ async fn ready(server: Shared) -> (StatusCode, &'static str) {
 }
 
 async fn metrics(server: Shared, headers: HeaderMap) -> impl IntoResponse {
-    let (metrics, usage) = (&server.local.metrics, server.local.usage());
+    let metrics = &server.local.metrics;
+    let usage = server.local.usage();
     let gauges = &metrics.store;
     gauges.bytes.set(usage.disk_bytes);
     gauges.packs.set(usage.packs);
@@ -46,11 +47,13 @@ async fn metrics(server: Shared, headers: HeaderMap) -> impl IntoResponse {
     gauges.damaged_nars.set(usage.damaged_nars);
     gauges.full.set(u64::from(usage.full));
     gauges.free_bytes.set(usage.free_bytes.unwrap_or(0));
-    let (gauges, sharing) = (&metrics.nix_store, server.services.sharing_status());
+    let gauges = &metrics.nix_store;
+    let sharing = server.services.sharing_status();
     gauges.paths.set(sharing.offer.paths);
     gauges.damaged_paths.set(sharing.offer.damaged.len() as u64);
     gauges.filter_bytes.set(sharing.filter_bytes);
-    let (gauges, builds) = (&metrics.builds, server.services.builds_status().under_way);
+    let gauges = &metrics.builds;
+    let builds = server.services.builds_status().under_way;
     gauges
         .running
         .set(builds.iter().filter(|it| it.member.is_none()).count() as u64);
@@ -62,7 +65,8 @@ async fn metrics(server: Shared, headers: HeaderMap) -> impl IntoResponse {
     raise(&gc.evicted_paths, server.local.store.evicted_paths());
     raise(&gc.freed_bytes, server.local.store.freed_bytes());
     if let Some(bucket) = current(&server.services).await {
-        let (metrics, requests) = (&server.local.metrics.bucket, bucket.requests);
+        let metrics = &server.local.metrics.bucket;
+        let requests = bucket.requests;
         let all = requests.put + requests.get + requests.head + requests.list + requests.delete;
         raise(&metrics.requests, all);
         raise(&metrics.throttled, requests.throttled);

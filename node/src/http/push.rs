@@ -133,8 +133,10 @@ async fn missing(
     Query(Hint { path }): Query<Hint>,
     request: Request,
 ) -> Result<Vec<u8>, Failure> {
-    let (caller, session) = (pushing.caller, pushing.session);
-    let (local, pushing) = (Arc::clone(&server.local), Arc::clone(&session));
+    let caller = pushing.caller;
+    let session = pushing.session;
+    let local = Arc::clone(&server.local);
+    let pushing = Arc::clone(&session);
     let cache = local.caches.find(session.cache.as_str());
     // A client that may not read the cache must not find out what the Nix store offers to its readers.
     let cache = cache.filter(|cache| {
@@ -193,7 +195,8 @@ async fn chunks(server: Shared, pushing: Pushing, request: Request) -> Reply<Chu
     let (head, body) = request.into_parts();
     let body = server.body(&head, body, body_max(&server))?;
     let _permit = acquire(&server.uploads).await;
-    let (services, session) = (Arc::clone(&server.services), Arc::clone(&pushing.session));
+    let services = Arc::clone(&server.services);
+    let session = Arc::clone(&pushing.session);
     let work = move |body: &mut BodyReader| store_chunks(&services, &session, body);
     let stored = body.ingest(work).await?;
     let chunks = stored.inspect_err(|failure| flag_if_full(&pushing.session, failure))?;

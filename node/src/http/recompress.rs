@@ -28,7 +28,8 @@ pub(super) async fn recompressed(
     let permit = Arc::clone(&server.recompressions).acquire_owned().await;
     let opened = server.read("nar", move |store| {
         Ok(store.open_nar(&nar)?.map(|nar| {
-            let (blocks, current) = (nar.plain(0..nar.row().nar_size), Bytes::new());
+            let blocks = nar.plain(0..nar.row().nar_size);
+            let current = Bytes::new();
             encoded(Blocks { blocks, current }, compression).and_then(read_piece)
         }))
     });

@@ -109,7 +109,8 @@ impl Connections {
         };
         // Beneath TLS, so that the time limit of a request's head covers the handshake.
         let stream = Watched::new(stream, Arc::clone(&activity));
-        let (http, watcher) = (self.http.clone(), self.graceful.watcher());
+        let http = self.http.clone();
+        let watcher = self.graceful.watcher();
         let tls = self.endpoint.tls.clone();
         let connection = async move {
             let served = match tls {

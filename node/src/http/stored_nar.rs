@@ -102,7 +102,8 @@ impl Repair {
         error: StoreError,
     ) -> BlockRead {
         let repaired = services.resolver.repair(&self.query, Purpose::Client).await;
-        let (store, hash) = (services.local.store.clone(), self.query.nar);
+        let store = services.local.store.clone();
+        let hash = self.query.nar;
         let nar = blocking(move || repaired.and_then(|_handle| store.open_nar(&hash).ok()?)).await;
         // A NAR that is framed differently cannot continue the response.
         let Some(nar) = nar.filter(|nar| nar.row().file_hash == self.file_hash) else {

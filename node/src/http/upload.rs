@@ -165,10 +165,18 @@ async fn put_narinfo(
         let message = "StorePath is not that of the file name";
         return Err(Failure::bad_request(message));
     }
-    let (nar, nar_size) = (narinfo.info.nar_hash, narinfo.info.nar_size);
-    let references = Vec::from_iter(narinfo.info.references.iter().map(|path| *path.hash()));
+    let nar = narinfo.info.nar_hash;
+    let nar_size = narinfo.info.nar_size;
+    let references: Vec<_> = narinfo
+        .info
+        .references
+        .iter()
+        .map(|path| *path.hash())
+        .collect();
     let publish = |fetched: Option<NarHash>| {
-        let (caller, cache, narinfo) = (caller.clone(), Arc::clone(&cache), narinfo.clone());
+        let caller = caller.clone();
+        let cache = Arc::clone(&cache);
+        let narinfo = narinfo.clone();
         services.blocking(move |services| {
             let publisher = &services.local.publisher;
             publisher.check_upload(&cache, &narinfo, fetched)?;

@@ -48,7 +48,8 @@ pub(crate) async fn follow_rights(records: Arc<MemberRecords>, peers: Peers) {
 }
 
 fn next_step(records: &MemberRecords) -> Option<KeyStep> {
-    let (members, me) = (&records.members, records.view.me);
+    let members = &records.members;
+    let me = records.view.me;
     let has_other_admin = records.view.admins().iter().any(|node| *node != me);
     let step = KeyStep::of(
         members.cluster_key().is_some(),

@@ -31,7 +31,8 @@ pub(crate) async fn run(
     options: CollectOptions,
     by_turn: bool,
 ) -> Result<(GcReply, Paths), ExpireError> {
-    let (started, dry_run) = (Instant::now(), options.dry_run);
+    let started = Instant::now();
+    let dry_run = options.dry_run;
     let outcome = run_steps(jobs, options, ExpireOptions { dry_run, by_turn }).await;
     let gc = &jobs.local.metrics.gc;
     let outcome = outcome.map(|(expired, report)| {
@@ -129,7 +130,8 @@ pub(crate) struct Collector {
 
 impl Collector {
     pub(crate) fn new(jobs: Arc<Jobs>) -> Collector {
-        let (due, left) = (Instant::now() + jobs.local.config.gc.interval, 0);
+        let due = Instant::now() + jobs.local.config.gc.interval;
+        let left = 0;
         Collector { jobs, due, left }
     }
 }

@@ -23,7 +23,8 @@ pub(crate) async fn fetch_all(
         .buffer_unordered(AT_ONCE);
     fetches.count().await;
     // A size cap may have evicted the first ones meanwhile.
-    let (store, name) = (paths.peers.local.store.clone(), cache.name.clone());
+    let store = paths.peers.local.store.clone();
+    let name = cache.name.clone();
     blocking(move || {
         hashes.retain(|hash| matches!(store.path(&name, hash), Ok(Some(_))));
         hashes

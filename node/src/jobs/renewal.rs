@@ -71,7 +71,8 @@ async fn request(members: &Arc<Members>, peers: &Peers, certificate: Bytes) -> b
 }
 
 async fn take(members: &Arc<Members>, from: NodeId, renewed: Signed<Certificate>) -> bool {
-    let (members, not_after) = (Arc::clone(members), renewed.value().not_after);
+    let members = Arc::clone(members);
+    let not_after = renewed.value().not_after;
     if let Err(refusal) = blocking(move || members.take_renewed(renewed)).await {
         tracing::warn!(%from, %refusal, "received a certificate that is not valid for this node");
         return false;

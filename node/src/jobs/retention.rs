@@ -42,7 +42,8 @@ pub(crate) fn expire(
     options: ExpireOptions,
     ahead: Option<Duration>,
 ) -> Result<Expired, ExpireError> {
-    let (store, mut expired) = (&jobs.local.store, Expired::default());
+    let store = &jobs.local.store;
+    let mut expired = Expired::default();
     for cache in jobs.local.caches.snapshot().values() {
         let Some(period) = period(&jobs.local, cache) else {
             continue;
@@ -53,7 +54,8 @@ pub(crate) fn expire(
             }
             (Some(_), None) => Outcome::HeldBack(NO_CLUSTER),
             (None, _) => {
-                let (before, reach) = (store.time_before(period), cache.settings.reach());
+                let before = store.time_before(period);
+                let reach = cache.settings.reach();
                 Outcome::Expired(if options.dry_run {
                     store.unused_since(&cache.name, before, reach)?
                 } else {
@@ -167,7 +169,8 @@ impl TouchSchedule {
             .owners
             .retention
             .announce_touches(|cache, period| recently(cache, period).is_none())?;
-        let (mut rest, mut next) = (HOUR, BTreeMap::new());
+        let mut rest = HOUR;
+        let mut next = BTreeMap::new();
         for (_, cache) in local.caches.shared() {
             if let Some(period) = period(local, &cache) {
                 let at = recently(&cache, period).unwrap_or_else(Instant::now);

@@ -37,7 +37,8 @@ impl Worker for KeyRetirer {
     }
 
     async fn step(&mut self) -> Result<Duration, ShareError> {
-        let (jobs, now) = (&self.0, unix_now());
+        let jobs = &self.0;
+        let now = unix_now();
         let caches = jobs.local.caches.snapshot();
         for cache in caches.values() {
             let due = cache.settings.keys_due(now);
@@ -78,7 +79,8 @@ pub(crate) async fn retire(
     unreachable: IfUnreachable,
 ) -> Result<u64, ShareError> {
     let Some(id) = cache.settings.shared_as else {
-        let (local, cache) = (Arc::clone(&jobs.local), Arc::clone(cache));
+        let local = Arc::clone(&jobs.local);
+        let cache = Arc::clone(cache);
         blocking(move || retire_local(&local, &cache, &keys)).await?;
         return Ok(0);
     };

@@ -31,7 +31,8 @@ impl Local {
         let in_time = |_: &_| started.elapsed() < TIME_MAX;
         for id in missing.into_iter().take_while(in_time) {
             let Some(chunk) = find(id) else { continue };
-            let (frame, len) = (encoder.encode(&chunk).ok()?, chunk.len() as u32);
+            let frame = encoder.encode(&chunk).ok()?;
+            let len = chunk.len() as u32;
             self.store.put_frame(lease, *id, len, &frame).ok()?;
             self.metrics.nix_store.reused_bytes.inc_by(len.into());
         }

@@ -83,7 +83,8 @@ impl TrafficFile {
 
     /// Writes the totals if they have changed. Blocks on the disk.
     pub(crate) fn save(&self, metrics: &Metrics) -> Result<(), FileError> {
-        let (mut saved, total) = (self.saved.lock(), self.total(metrics));
+        let mut saved = self.saved.lock();
+        let total = self.total(metrics);
         if *saved != total {
             let text = serde_json::to_string(&total).expect("plain data");
             replace_file(&self.file, &text, Secrecy::Public)?;

@@ -43,7 +43,8 @@ impl Archive {
         nar_size: Option<u64>,
     ) -> Result<(Archive, NarHash), DumpError> {
         let archive = RefCell::new(Archive::default());
-        let (mut hasher, mut piece) = (Sha256::default(), Vec::new());
+        let mut hasher = Sha256::default();
+        let mut piece = Vec::new();
         let sink = |bytes: &[u8]| {
             hasher.update(bytes);
             archive.borrow_mut().append(bytes, &mut piece);
@@ -103,7 +104,8 @@ impl Archive {
         let index = |place: u64| self.parts.partition_point(|(part, _)| part.end <= place);
         let parts = self.parts[index(range.start)..].iter();
         for (place, part) in parts.take_while(|(place, _)| place.start < range.end) {
-            let (start, end) = (place.start.max(range.start), place.end.min(range.end));
+            let start = place.start.max(range.start);
+            let end = place.end.min(range.end);
             let into = &mut bytes[(start - range.start) as usize..(end - range.start) as usize];
             let offset = start - place.start;
             match part {

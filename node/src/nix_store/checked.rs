@@ -147,7 +147,8 @@ impl Checks {
     }
 
     fn scan(&self, catalog: &Catalog, info: &PathInfo) -> Option<Checked> {
-        let (path, location) = (&info.path, catalog.location(&info.path));
+        let path = &info.path;
+        let location = catalog.location(&info.path);
         match Archive::scan(&location, Some(info.nar_size)) {
             Ok((archive, hash)) if hash == info.nar_hash => {
                 return Some(Checked {

@@ -152,7 +152,8 @@ impl<S: FnMut(&[u8])> Walk<'_, S> {
                 self.path.pop();
             }
         }
-        let (path, refused) = (self.path, self.refused);
+        let path = self.path;
+        let refused = self.refused;
         let finished = self.writer.finish();
         let len = finished.map_err(|source| DumpError::Unwritable(path, source))?;
         Ok(Dumped { len, refused })

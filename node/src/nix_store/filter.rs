@@ -63,7 +63,9 @@ impl PathSet {
     pub(crate) fn checked(summary: Summary, filter: Bytes) -> Option<PathSet> {
         let word = |at: usize| filter.get(at..)?.first_chunk().copied();
         let number = |at| word(at).map(u32::from_le_bytes).map(u64::from);
-        let (segment, mask, starts) = (number(8)?, number(12)?, number(16)?);
+        let segment = number(8)?;
+        let mask = number(12)?;
+        let starts = number(16)?;
         let fits = segment.is_power_of_two()
             && mask == segment - 1
             && starts > 0

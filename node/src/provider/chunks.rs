@@ -156,7 +156,8 @@ impl Server {
     }
 
     fn open(&mut self, stream: BulkStream) {
-        let (peer, number) = (stream.node(), self.next_stream);
+        let peer = stream.node();
+        let number = self.next_stream;
         self.close(peer);
         self.next_stream += 1;
         let id = StreamId { peer, number };

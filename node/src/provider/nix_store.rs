@@ -57,7 +57,8 @@ impl Worker for StoreWatcher {
     }
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
-        let (local, is_idle) = (Arc::clone(&self.local), !self.local.nix_store.is_wanted());
+        let local = Arc::clone(&self.local);
+        let is_idle = !self.local.nix_store.is_wanted();
         if !is_idle
             || self
                 .idle_since
@@ -120,7 +121,8 @@ impl NixStoreProvider {
     /// Notifies the members whenever their offer changes. A node that offers nothing sends nothing.
     pub(crate) async fn announce(self: Arc<Self>) {
         let mut changes = self.peers.events.subscribe(ClusterEvent::OfferChanged);
-        let (mut announced, mut requests) = (Announced::new(), Tasks::default());
+        let mut announced = Announced::new();
+        let mut requests = Tasks::default();
         loop {
             if !announced.is_empty() || self.local.nix_store.is_on() {
                 announced = self.announce_changes(announced, &mut requests).await;

@@ -49,7 +49,8 @@ impl UpstreamProvider {
     async fn chunks(&self, from: NodeId, pull: Pull) -> Option<Pulled> {
         let deadline = Instant::now() + WAIT_MAX;
         let room = self.exchange.upload_limit().per_second();
-        let (store, room) = (self.local.store.clone(), room.min(CHUNKS_LEN_MAX as u64));
+        let store = self.local.store.clone();
+        let room = room.min(CHUNKS_LEN_MAX as u64);
         if self.signings.is_granted(from, &pull.nar) {
             return logged(blocking(move || from_store(&store, pull, room)).await)?;
         }
@@ -90,7 +91,8 @@ async fn from_download(handle: Handle, from: u64, room: u64, deadline: Instant) 
     let received = |handle: &Handle| handle.received.load(Ordering::Relaxed);
     let received_before = received(&handle);
     let mut reader = Reader::new(handle, NarEncoding::Plain, from..u64::MAX);
-    let (mut reply, mut has_all) = (Chunks::new(room), true);
+    let mut reply = Chunks::new(room);
+    let mut has_all = true;
     while has_all && (reply.chunks.is_empty() || !reader.has_caught_up()) {
         let Ok(next) = timeout_at(deadline, reader.next()).await else {
             break;
@@ -111,7 +113,8 @@ fn from_store(store: &Store, pull: Pull, room: u64) -> Result<Option<Pulled>, St
     let Some(nar) = store.open_nar(&pull.nar)? else {
         return Ok(None);
     };
-    let (mut reply, mut end) = (Chunks::new(room), 0);
+    let mut reply = Chunks::new(room);
+    let mut end = 0;
     for &ManifestEntry { id, raw_len, .. } in nar.manifest().chunks() {
         let skipped = pull.from.saturating_sub(end);
         end += u64::from(raw_len);

@@ -22,7 +22,8 @@ pub(crate) async fn about(
         Caller::Token(token) if services.revocation_reason(token).is_none() => {}
         _ => services.admitted(caller)?,
     }
-    let (local, admin) = (&services.local, *caller == Caller::Admin);
+    let local = &services.local;
+    let admin = *caller == Caller::Admin;
     let mut problems = overview::node(services, freshness).await.problems;
     if !admin {
         problems.iter_mut().for_each(|it| it.detail.clear());

@@ -42,10 +42,8 @@ pub(crate) async fn set_rights(
     let write = change
         .write
         .unwrap_or_else(|| patterns(member.scopes.write()));
-    let (role, scopes) = (
-        change.role.map_or(member.role, Into::into),
-        parse_scopes(&read, &write)?,
-    );
+    let role = change.role.map_or(member.role, Into::into);
+    let scopes = parse_scopes(&read, &write)?;
     announce(cluster, member.node, (role, scopes.clone()), |it| it).await?;
     let has_arrived = || async { !cluster.view.has_pending_rights(member.node) };
     let is_older = is_of_older_version(cluster, member.node);
@@ -105,10 +103,8 @@ pub(crate) async fn remove(cluster: &Arc<Cluster>, node: &str) -> Result<RightsR
 /// Before leaving: a node that joins again must not be an administrator at once.
 pub(super) async fn step_down(cluster: &Cluster) -> Result<(), Failure> {
     let announced = cluster.owners.member_records.blocking(|records| {
-        let (key, none) = (
-            records.members.admin_key().ok()?,
-            (Role::Member, Scopes::read_all()),
-        );
+        let key = records.members.admin_key().ok()?;
+        let none = (Role::Member, Scopes::read_all());
         let is_last = records
             .view
             .admins()
@@ -130,10 +126,12 @@ pub(super) async fn step_down(cluster: &Cluster) -> Result<(), Failure> {
 
 /// Gives a member the rights of a ticket, unless it has used that before. Blocks on the disk.
 pub(super) fn redeem_for(cluster: &Cluster, member: NodeId, text: &str) -> Result<bool, Refusal> {
-    let (members, known) = (&cluster.members, cluster.members.view());
+    let members = &cluster.members;
+    let known = cluster.members.view();
     let key = members.admin_key().map_err(|_| Refusal::TicketUnknown)?;
     let ticket: Ticket = text.parse().map_err(|_| Refusal::Malformed)?;
-    let (invite, rights) = (ticket.key().id(), known.rights_of(&member));
+    let invite = ticket.key().id();
+    let rights = known.rights_of(&member);
     if ticket.genesis() != &known.genesis {
         return Err(Refusal::OtherCluster);
     }
@@ -191,7 +189,7 @@ pub(super) fn with_admins(cluster: &Cluster, mut failure: Failure) -> Failure {
         };
         (*node != cluster.peers.me).then(|| format!("{}{away}", cluster.name_of(*node)))
     };
-    let admins = Vec::from_iter(cluster.view.admins().iter().filter_map(describe));
+    let admins: Vec<_> = cluster.view.admins().iter().filter_map(describe).collect();
     let place = if admins.is_empty() {
         "the node that made the cluster".to_owned()
     } else {
@@ -253,13 +251,12 @@ pub(super) fn parse_scopes(read: &[String], write: &[String]) -> Result<Scopes, 
 
 /// The patterns that match no cache of the cluster, and so may be misspelt.
 fn unknown_caches(cluster: &Cluster, scopes: &Scopes) -> Vec<String> {
-    let mut names = Vec::from_iter(
-        cluster
-            .view
-            .caches()
-            .into_iter()
-            .map(|(.., it)| it.genesis.name),
-    );
+    let mut names: Vec<_> = cluster
+        .view
+        .caches()
+        .into_iter()
+        .map(|(.., it)| it.genesis.name)
+        .collect();
     // The log may not have a cache that was shared just now.
     names.extend(
         cluster

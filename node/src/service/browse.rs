@@ -45,7 +45,9 @@ fn named(
         let name = info.path.name().to_ascii_lowercase();
         words.split_whitespace().all(|word| name.contains(word))
     };
-    let (mut found, mut here, mut after) = (Vec::new(), Vec::new(), start);
+    let mut found = Vec::new();
+    let mut here = Vec::new();
+    let mut after = start;
     while found.len() <= LISTED_MAX {
         let rows = services.local.store.paths(&cache.name, after, PAGE)?;
         let Some(last) = rows.last() else { break };
@@ -59,7 +61,8 @@ fn named(
     };
     // Beyond the rows that were read, the page is full anyway.
     let end = after.filter(|_| found.len() > LISTED_MAX);
-    let (mut after, local_len) = (start, found.len());
+    let mut after = start;
+    let local_len = found.len();
     while found.len() - local_len <= LISTED_MAX && end.is_none_or(|end| after < Some(end)) {
         let hashes = cluster.view.with_directory(|it| it.paths(id, after, PAGE));
         let Some(last) = hashes.last() else { break };
@@ -88,7 +91,9 @@ pub(crate) fn report(
     let root = services.info(cache, &hash)?;
     let root =
         root.ok_or_else(|| Failure::new(ErrorKind::NotFound, "the cache has no such path"))?;
-    let (mut closure, mut seen, mut todo) = (Vec::new(), HashSet::from([hash]), vec![hash]);
+    let mut closure = Vec::new();
+    let mut seen = HashSet::from([hash]);
+    let mut todo = vec![hash];
     while let Some(next) = todo.pop() {
         if let Some(info) = services.info(cache, &next)? {
             let references = info.references.iter().map(|path| *path.hash());
@@ -97,7 +102,8 @@ pub(crate) fn report(
         }
     }
     closure.sort_by_key(|path| Reverse(path.nar_size));
-    let (store, shared) = (&services.local.store, services.shared(cache));
+    let store = &services.local.store;
+    let shared = services.shared(cache);
     let holders = shared.iter().flat_map(|(_, cluster)| {
         cluster
             .view

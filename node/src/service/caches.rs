@@ -62,7 +62,8 @@ pub(crate) fn patch_cache(
     name: &CacheName,
     patch: &CachePatch,
 ) -> Result<Arc<Cache>, Failure> {
-    let (local, current) = (&services.local, find_cache(services, name)?);
+    let local = &services.local;
+    let current = find_cache(services, name)?;
     let others = CachePatch {
         quota: None,
         ..patch.clone()
@@ -228,14 +229,13 @@ pub(crate) async fn retire_key(
 ) -> Result<Arc<Cache>, Failure> {
     let cache = find_cache(services, name)?;
     let is_meant = |it: &PublicKey| it.name() == key.trim() || it.to_string() == key.trim();
-    let keys = Vec::from_iter(
-        cache
-            .settings
-            .old_public_keys
-            .iter()
-            .filter(|it| is_meant(it))
-            .cloned(),
-    );
+    let keys: Vec<_> = cache
+        .settings
+        .old_public_keys
+        .iter()
+        .filter(|it| is_meant(it))
+        .cloned()
+        .collect();
     if keys.is_empty() {
         return Err(Failure::bad_request(
             if cache.public_key().as_ref().is_some_and(is_meant) {

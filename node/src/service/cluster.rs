@@ -97,11 +97,10 @@ impl Cluster {
         credentials: Credentials,
         newcomer: Option<Vec<Multiaddr>>,
     ) -> Result<(Cluster, mpsc::Receiver<RuntimeEvent>), ClusterError> {
-        let (local, tasks) = (&jobs.local, ClusterTasks::default());
-        let (id, name) = (
-            credentials.genesis.cluster_id(),
-            credentials.genesis.name.to_string(),
-        );
+        let local = &jobs.local;
+        let tasks = ClusterTasks::default();
+        let id = credentials.genesis.cluster_id();
+        let name = credentials.genesis.name.to_string();
         let opening = Arc::clone(local);
         let (bucket, names) = blocking(move || open_files(&opening, id)).await?;
         let started = start(local, credentials, newcomer, &tasks).await?;
@@ -112,7 +111,8 @@ impl Cluster {
             exchange,
             ..
         } = started;
-        let (paths, signings) = (&sources.peers.paths, Arc::<Signings>::default());
+        let paths = &sources.peers.paths;
+        let signings = Arc::<Signings>::default();
         let deltas = DeltaEncoder::new(Arc::new(peers.clone()));
         let providers = Providers {
             chunks: ChunkProvider::start(ChunkProviderParts {
@@ -146,7 +146,8 @@ impl Cluster {
                 Arc::clone(paths),
                 owners.configs.clone(),
             ));
-            let (checker, history) = (Arc::clone(checker), Arc::clone(&jobs.history));
+            let checker = Arc::clone(checker);
+            let history = Arc::clone(&jobs.history);
             Arc::new(BucketCollector::new(
                 writer,
                 checker,
@@ -154,7 +155,8 @@ impl Cluster {
                 tasks.clone(),
             ))
         });
-        let (names, nix_stores) = (Arc::new(names), Arc::clone(&sources.nix_stores));
+        let names = Arc::new(names);
+        let nix_stores = Arc::clone(&sources.nix_stores);
         let cluster = Cluster {
             builds: Builds::new(local.clone(), peers.clone(), names.clone(), nix_stores),
             view: peers.view.clone(),
@@ -312,7 +314,8 @@ impl Cluster {
     }
 
     pub(super) fn delegates(&self) -> Delegates {
-        let (peers, pulls) = (self.peers.clone(), Arc::clone(&self.pulls));
+        let peers = self.peers.clone();
+        let pulls = Arc::clone(&self.pulls);
         Delegates::new(
             peers,
             pulls,

@@ -46,7 +46,9 @@ impl Committer {
         paths: Vec<CommitPath>,
         chunk_lists: &[Vec<ChunkId>],
     ) -> Result<(Vec<Checked>, Publishing), Failure> {
-        let (mut checked, mut valid, mut refused) = (Vec::new(), Vec::new(), BTreeSet::new());
+        let mut checked = Vec::new();
+        let mut valid = Vec::new();
+        let mut refused = BTreeSet::new();
         for (path, chunks) in paths.into_iter().zip(chunk_lists) {
             let verdict = match path.info.references.intersection(&refused).next() {
                 Some(other) => rejected(format!("it refers to {other}, which was not taken")),
@@ -62,7 +64,8 @@ impl Committer {
                 verdict,
             });
         }
-        let (caller, cache) = (&self.caller, &self.cache);
+        let caller = &self.caller;
+        let cache = &self.cache;
         let publication = self.services.publish(caller, cache, valid, Arrival::Pushed);
         if let Publishing::Done(published) = &publication {
             self.note_committed(&checked, published);
@@ -102,7 +105,8 @@ impl Committer {
 
     /// Counts a path in the metrics, and returns its result.
     fn report(&self, checked: Checked) -> CommitResult {
-        let (metrics, path) = (&self.services.local.metrics.push, checked.path);
+        let metrics = &self.services.local.metrics.push;
+        let path = checked.path;
         let (Ok(outcome) | Err(outcome)) = checked.verdict.map(|nar| {
             metrics.paths.inc();
             metrics.nar_bytes.inc_by(checked.nar_size);
@@ -121,7 +125,9 @@ impl Committer {
 
     /// **Errors**: store errors other than lack of space.
     fn check(&self, path: &CommitPath, chunks: &[ChunkId]) -> Result<Verdict, Failure> {
-        let (session, hash, nar) = (&self.session, path.info.path.hash(), &path.info.nar_hash);
+        let session = &self.session;
+        let hash = path.info.path.hash();
+        let nar = &path.info.nar_hash;
         // The response to an earlier commit of this path may have been lost.
         if let Some(committed) = session.commits.find(hash, nar)
             && self.services.local.store.nar(nar)?.is_some()
@@ -153,9 +159,12 @@ impl Committer {
 
     /// Assembles one path's NAR and verifies its hash and possession proof.
     fn assemble(&self, path: &CommitPath, chunks: &[ChunkId]) -> Result<Verdict, Failure> {
-        let (session, store) = (&self.session, &self.services.local.store);
+        let session = &self.session;
+        let store = &self.services.local.store;
         let mut possession = Possession::new(&session.challenge);
-        let (mut counted, mut new_bytes, mut owes_proof) = (BTreeSet::new(), 0, false);
+        let mut counted = BTreeSet::new();
+        let mut new_bytes = 0;
+        let mut owes_proof = false;
         let mut on_chunk = |id: &ChunkId, plain: &[u8]| match session.upload_of(id) {
             Some(frame_len) if counted.insert(*id) => new_bytes += u64::from(frame_len),
             Some(_) => {}

@@ -63,7 +63,8 @@ impl Declared {
 
     /// A ticket is used once, so that `leave` lasts.
     async fn join_once(&self) -> Result<(), String> {
-        let (services, record) = (&self.0, self.0.local.data.used_ticket());
+        let services = &self.0;
+        let record = self.0.local.data.used_ticket();
         let Some(file) = &services.local.config.cluster.ticket_file else {
             return Ok(());
         };

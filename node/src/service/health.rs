@@ -33,7 +33,7 @@ pub(super) fn problems(
         nix_store(&status.nix_store.offer),
         collection(gc, status.bucket.as_ref()),
     ];
-    let mut problems = Vec::from_iter(single.into_iter().flatten());
+    let mut problems: Vec<_> = single.into_iter().flatten().collect();
     problems.extend(status.upstreams.iter().filter_map(upstream));
     problems.extend(status.upstreams.iter().filter_map(private_upstream));
     problems

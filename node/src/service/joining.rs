@@ -173,8 +173,10 @@ fn make_room(
     cluster: &Cluster,
     local: &[CacheName],
 ) -> Result<(Vec<RenamedCache>, Vec<CacheName>), Failure> {
-    let (caches, store) = (&services.local.caches, &services.local.store);
-    let (mut renamed, mut dropped) = (Vec::new(), Vec::new());
+    let caches = &services.local.caches;
+    let store = &services.local.store;
+    let mut renamed = Vec::new();
+    let mut dropped = Vec::new();
     for (id, name, config) in cluster.owners.applier.readable_caches() {
         let returns = cluster.owners.applier.left_behind(id, &config);
         let is_here =

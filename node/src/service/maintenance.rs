@@ -22,7 +22,9 @@ use crate::service::errors::no_such_cache;
 
 /// Collects the store, and on a keeper the bucket.
 pub(crate) async fn gc(services: &Arc<Services>, request: GcRequest) -> Result<GcReply, Failure> {
-    let (dry_run, full, force) = (request.dry_run, request.full, request.force);
+    let dry_run = request.dry_run;
+    let full = request.full;
+    let force = request.force;
     let options = CollectOptions { dry_run, full };
     // A path that was just served has been used.
     services.store_downloads().await;
@@ -51,7 +53,8 @@ pub(crate) async fn gc(services: &Arc<Services>, request: GcRequest) -> Result<G
 pub(crate) async fn verify(services: &Arc<Services>, repair: bool) -> Result<VerifyReply, Failure> {
     let start = Instant::now();
     let verify = move |services: &Arc<Services>| {
-        let (local, options) = (&services.local, VerifyOptions { repair });
+        let local = &services.local;
+        let options = VerifyOptions { repair };
         let step = services.progress.begin("Checking packs and NARs");
         let mut progress = |at: VerifyProgress| step.reached(at.done, at.total);
         let report = local.store.verify(&options, &mut progress);

@@ -85,7 +85,8 @@ pub(super) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> R
     cluster.owners.writer.drain().await;
     let local = Arc::clone(&services.local);
     let done = try_blocking(move || {
-        let (files, caches) = (ClusterFiles::new(&local.data), &local.caches);
+        let files = ClusterFiles::new(&local.data);
+        let caches = &local.caches;
         files.keep_owned(cluster.id)?;
         for cache in caches.snapshot().values() {
             let Some(id) = cache.settings.shared_as else {
@@ -132,7 +133,8 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
     let revocation = cluster.members.sign_revocation(Subject::Node(node))?;
     let was_admin = cluster.members.view().names_admin(&node);
     let certified = cluster.view.with_directory(|it| it.member(node).cloned());
-    let (members, known) = (Arc::clone(&cluster.members), revocation.clone());
+    let members = Arc::clone(&cluster.members);
+    let known = revocation.clone();
     // The revocation proceeds even if the tickets cannot be withdrawn.
     let withdrawn = blocking(move || {
         members.revoke_known(&known);

@@ -69,7 +69,8 @@ impl NextCollection {
     }
 
     async fn run(self: Arc<Self>, _running: OwnedMutexGuard<()>) -> Result<GcReply, Failure> {
-        let (dry_run, full) = (true, false);
+        let dry_run = true;
+        let full = false;
         let (reply, _) = collect::run(&self.jobs, CollectOptions { dry_run, full }, false).await?;
         self.set(Some(reply.clone()));
         Ok(reply)

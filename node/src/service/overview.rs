@@ -138,10 +138,8 @@ fn is_forked(cluster: &Cluster) -> bool {
 pub(crate) fn brief(services: &Services) -> Option<ClusterStatus> {
     let cluster = services.cluster.get()?;
     let status = cluster.peers.network.status();
-    let (known, mut admins) = (
-        cluster.members.view(),
-        BTreeSet::from_iter(cluster.view.admins()),
-    );
+    let known = cluster.members.view();
+    let mut admins = BTreeSet::from_iter(cluster.view.admins());
     admins.retain(|node| !cluster.view.has_pending_rights(*node));
     admins.extend(known.issues.then_some(known.node));
     let lacking = cluster.owners.promises.shortage.lacking();
@@ -184,7 +182,8 @@ pub(crate) fn for_guest(mut status: Status) -> Status {
         .under_way
         .iter_mut()
         .for_each(|it| it.path = None);
-    (status.bucket, status.upstreams) = (None, Vec::new());
+    status.bucket = None;
+    status.upstreams = Vec::new();
     status
 }
 

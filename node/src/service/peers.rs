@@ -29,7 +29,8 @@ pub(crate) fn views(services: &Services) -> Vec<PeerView> {
     for (member, at) in cluster.view.members_left() {
         if now() <= member.not_after {
             let entries = nodes.entry(member.node).or_default();
-            (entries.member, entries.left_at) = (Some(member), Some(at.0));
+            entries.member = Some(member);
+            entries.left_at = Some(at.0);
         }
     }
     for member in cluster.view.members() {
@@ -80,17 +81,16 @@ struct Entries<'a> {
 }
 
 fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> PeerView {
-    let (member, peer, met) = (
-        entries.member.as_ref(),
-        entries.peer,
-        cluster.members.met(&node),
-    );
+    let member = entries.member.as_ref();
+    let peer = entries.peer;
+    let met = cluster.members.met(&node);
     let NodeLabel {
         name,
         version,
         last_seen,
     } = cluster.names.of(&node, peer);
-    let (lag, moved) = (cluster.view.lag(node), cluster.exchange.traffic().of(&node));
+    let lag = cluster.view.lag(node);
+    let moved = cluster.exchange.traffic().of(&node);
     // The node may have presented a newer certificate than its log has.
     let end = met
         .map(|it| it.not_after)

@@ -59,7 +59,8 @@ impl Probes {
             Freshness::Current => AGE_SHORT,
             Freshness::Recent => AGE_LONG,
         };
-        let (last, connected) = (*self.clocks.lock(), peers.network.peers().len());
+        let last = *self.clocks.lock();
+        let connected = peers.network.peers().len();
         let last = last.filter(|it| it.peers == connected && it.compared_at.elapsed() < age_max);
         if let Some(last) = last {
             return last.ahead;

@@ -149,7 +149,9 @@ fn grant(
     caller: &Caller,
     opened: Option<&str>,
 ) -> Result<(Arc<Session>, SessionGrant), Failure> {
-    let (sessions, store, now) = (&services.sessions, &services.local.store, Instant::now());
+    let sessions = &services.sessions;
+    let store = &services.local.store;
+    let now = Instant::now();
     let (id, session) = match opened.map(|id| (id, sessions.find(id, now))) {
         Some((id, Ok(session))) if session.cache == cache.name => (id.to_owned(), session),
         _ => sessions.open(caller, cache.name.clone(), store.lease(), now)?,

@@ -79,7 +79,12 @@ pub(crate) async fn find(
     let here = services.blocking(move |services| services.pushed_by(&by, &cache.name));
     let mut replies = vec![(services.local.identity().node_id(), Some(here.await?))];
     if let Some((id, cluster)) = shared {
-        let mut readers = Vec::from_iter(cluster.view.members().iter().map(|member| member.node));
+        let mut readers: Vec<_> = cluster
+            .view
+            .members()
+            .iter()
+            .map(|member| member.node)
+            .collect();
         readers.retain(|node| *node != cluster.peers.me && cluster.view.may_read(*node, id));
         let asked = readers
             .iter()
@@ -87,7 +92,8 @@ pub(crate) async fn find(
         let pushed = join_all(asked).await;
         replies.extend(readers.into_iter().zip(pushed));
     }
-    let (mut paths, mut reply) = (BTreeSet::new(), PushedByReply::default());
+    let mut paths = BTreeSet::new();
+    let mut reply = PushedByReply::default();
     for (node, pushed) in replies {
         match pushed {
             Some(pushed) => {
@@ -149,7 +155,9 @@ pub(crate) async fn answer_pushed_by(
     from: NodeId,
     question: PushedBy,
 ) -> Option<Reply> {
-    let (cache, subject, after) = (question.cache, question.subject, question.after);
+    let cache = question.cache;
+    let subject = question.subject;
+    let after = question.after;
     // A member that may remove paths may also see who pushed them.
     let may = cluster.view.may_write(from, cache);
     let cache = services.local.caches.find_shared(&cache).filter(|_| may)?;
@@ -159,14 +167,16 @@ pub(crate) async fn answer_pushed_by(
     let pushed = match last.take() {
         Some((by, of, pushed)) if by == subject && of == cache.name && after.is_some() => pushed,
         _ => {
-            let (by, name) = (subject.clone(), cache.name.clone());
+            let by = subject.clone();
+            let name = cache.name.clone();
             log_failure(services.blocking(move |it| it.pushed_by(&by, &name)).await)?
         }
     };
     let later = (after.map_or(Unbounded, Excluded), Unbounded);
     let page = pushed.paths.range(later).take(PAGE_LEN).copied();
     let page: Vec<StorePathHash> = page.collect();
-    let (is_last, is_cut) = (page.is_empty(), pushed.is_cut);
+    let is_last = page.is_empty();
+    let is_cut = pushed.is_cut;
     if !is_last {
         *last = Some((subject, cache.name.clone(), pushed));
     }

@@ -38,7 +38,8 @@ impl PusherDownloads {
             return;
         }
         drop(open);
-        let (pusher_downloads, cache) = (Arc::clone(self), cache.name.clone());
+        let pusher_downloads = Arc::clone(self);
+        let cache = cache.name.clone();
         spawn(async move {
             let _permit = pusher_downloads.permits.acquire().await;
             let name = path.info.path.clone();

@@ -55,7 +55,8 @@ pub(super) async fn react(
             }
             RuntimeEvent::Reached(node, address) => cluster.addresses.remember(node, address),
             RuntimeEvent::Asked { from, query, reply } => {
-                let (services, cluster) = (Arc::clone(&services), Arc::clone(&cluster));
+                let services = Arc::clone(&services);
+                let cluster = Arc::clone(&cluster);
                 // Bounded by the limit on peers' requests in flight.
                 spawn(async move {
                     let answer = respond(&services, cluster, from, query).await?;

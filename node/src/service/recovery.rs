@@ -37,7 +37,8 @@ pub(crate) async fn rebuild(
     let _membership = services.membership.lock().await;
     check_alone(services)?;
     let genesis = find_genesis(&*remote, &name, &key, request.cluster.as_deref()).await?;
-    let (id, progress) = (genesis.cluster_id(), &services.progress);
+    let id = genesis.cluster_id();
+    let progress = &services.progress;
     let part = Prefixed::new(remote, format!("{id}/"));
     let step = progress.begin("Reading the journals");
     let (restore, written, damaged) = read_journals(&part, id, step).await?;
@@ -48,7 +49,8 @@ pub(crate) async fn rebuild(
     // The certificate comes last: until then the node is in no cluster, and this can be run again.
     let restored = try_blocking(move || {
         files.forget_logs()?;
-        let (me, escrowed) = (identity.node_id(), restore.escrowed(&key));
+        let me = identity.node_id();
+        let escrowed = restore.escrowed(&key);
         let mut log = LogFiles::open(&files.log(), me).map_err(Failure::internal)?;
         let restored = restore.write(&mut log).map_err(Failure::internal)?;
         drop(log);
@@ -121,7 +123,8 @@ async fn read_journals(
     step: Step<'_>,
 ) -> Result<(Restore, Vec<Dot>, u64), Failure> {
     let mut restore = Restore::new(cluster);
-    let (mut written, mut damaged) = (Vec::new(), 0);
+    let mut written = Vec::new();
+    let mut damaged = 0;
     let keys = list(part, JOURNALS).await?;
     let total = keys.len() as u64;
     for (done, key) in (0..).zip(keys) {
@@ -168,7 +171,8 @@ fn rebuilt_caches(services: &Services, cluster: &Cluster) -> Vec<RebuiltCache> {
         let Some(id) = cache.settings.shared_as else {
             continue;
         };
-        let (mut paths, mut lost) = (0, 0);
+        let mut paths = 0;
+        let mut lost = 0;
         cluster.view.each_path(id, |record| match cluster.bucket() {
             Some(bucket) if bucket.has(&record.manifest) => paths += 1,
             _ => lost += 1,

@@ -41,15 +41,17 @@ pub(crate) async fn refound(
         .await?;
     drop(step);
     let _step = services.progress.begin("Signing all paths");
-    let caches = BTreeSet::from_iter(
-        old.peers
-            .local
-            .caches
-            .shared()
-            .into_iter()
-            .map(|(_, it)| it.name.clone()),
-    );
-    let (name, signing, sharing) = (old.name.clone(), caches.clone(), caches.clone());
+    let caches: BTreeSet<_> = old
+        .peers
+        .local
+        .caches
+        .shared()
+        .into_iter()
+        .map(|(_, it)| it.name.clone())
+        .collect();
+    let name = old.name.clone();
+    let signing = caches.clone();
+    let sharing = caches.clone();
     detach(services, old).await?;
     services
         .blocking(move |it| {
@@ -73,7 +75,8 @@ pub(crate) async fn refound(
 
 /// Returns how many paths are stored here, and how many are not.
 async fn fetch_paths(cluster: &Cluster) -> (u64, u64) {
-    let (mut stored, mut lost) = (0, 0);
+    let mut stored = 0;
+    let mut lost = 0;
     for (id, cache) in cluster.peers.local.caches.shared() {
         let listed = cluster.owners.configs.blocking(move |it| {
             Vec::from_iter(
@@ -85,7 +88,8 @@ async fn fetch_paths(cluster: &Cluster) -> (u64, u64) {
         let hashes = listed.await;
         let count = hashes.len() as u64;
         let here = fetch_all(cluster.paths(), (id, &cache), hashes).await.len() as u64;
-        (stored, lost) = (stored + here, lost + count - here);
+        stored = stored + here;
+        lost = lost + count - here;
     }
     (stored, lost)
 }

@@ -76,8 +76,9 @@ fn removable(
     cache: &Cache,
     roots: &BTreeSet<StorePathHash>,
 ) -> Result<BTreeSet<StorePathHash>, Failure> {
-    let (mut graph, mut seen) = (References::default(), roots.clone());
-    let mut todo = Vec::from_iter(roots.iter().copied());
+    let mut graph = References::default();
+    let mut seen = roots.clone();
+    let mut todo: Vec<_> = roots.iter().copied().collect();
     while let Some(hash) = todo.pop() {
         if let Some(info) = listed(services, cache, &hash)? {
             let references = info.references.iter().map(|path| *path.hash());

@@ -19,7 +19,8 @@ impl Worker for SessionReaper {
     }
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
-        let (local, sessions) = (&self.0.local, &self.0.sessions);
+        let local = &self.0.local;
+        let sessions = &self.0.sessions;
         let expired = if is_near_cap(&local.store) {
             sessions.expire_abandoned(Instant::now())
         } else {

@@ -63,7 +63,8 @@ fn signing_job(
     let (done, job) = watch::channel(SignReply::Working);
     jobs.insert(key, job.clone());
     drop(jobs);
-    let (services, running) = (Arc::clone(services), Arc::clone(cluster));
+    let services = Arc::clone(services);
+    let running = Arc::clone(cluster);
     cluster.tasks.spawn(async move {
         let working = Arc::clone(&running);
         let work = move || sign(&working, &services, from, &request).unwrap_or_else(|reply| reply);
@@ -79,7 +80,8 @@ fn sign(
     from: NodeId,
     request: &SignRequest,
 ) -> Result<SignReply, SignReply> {
-    let (id, local) = (request.cache, &services.local);
+    let id = request.cache;
+    let local = &services.local;
     let cache = local.caches.find_shared(&id);
     let cache = cache.filter(|cache| cache.secret.is_some() && cluster.view.may_read(from, id));
     let cache = cache.ok_or(SignReply::NotHere)?;
@@ -155,7 +157,8 @@ fn take_nar(
         nar: info.nar_hash,
         from: 0,
     };
-    let (cluster, nar_size) = (Arc::clone(cluster), info.nar_size);
+    let cluster = Arc::clone(cluster);
+    let nar_size = info.nar_size;
     spawn(async move {
         let transfer = NarPull {
             node: from,

@@ -85,7 +85,8 @@ impl Services {
         }
         match (caller, self.shared(cache)) {
             (Caller::Token(token), Some((id, cluster))) if cache.secret.is_none() => {
-                let (store, lease) = (&self.local.store, self.local.store.lease());
+                let store = &self.local.store;
+                let lease = self.local.store.lease();
                 store.hold(&lease, infos.iter().map(|info| info.nar_hash));
                 // Use the stored sizes, not the claimed ones.
                 let stored = |info: &PathInfo| Some(store.nar(&info.nar_hash).ok()??.nar_size);
@@ -125,7 +126,8 @@ type Placed = (usize, PathInfo);
 impl RemoteSigning {
     /// Signs in a task of the cluster, so that a client that times out and retries keeps the progress.
     async fn results(self, infos: Vec<PathInfo>) -> Vec<Result<(), PublishError>> {
-        let (cluster, count) = (Arc::clone(&self.cluster), infos.len());
+        let cluster = Arc::clone(&self.cluster);
+        let count = infos.len();
         let not_now = |why: &str| vec![Err(PublishError::SignerUnavailable(why.to_owned())); count];
         let Ok(permit) = Arc::clone(&cluster.signings.requests).try_acquire_owned() else {
             return not_now("too many pushes wait for nodes with the key of their cache");
@@ -154,7 +156,7 @@ impl RemoteSigning {
             let (mut now, later) = part(left);
             left = later;
             while !now.is_empty() {
-                let group = Vec::from_iter(now.drain(..now.len().min(AT_ONCE)));
+                let group: Vec<_> = now.drain(..now.len().min(AT_ONCE)).collect();
                 let signed = join_all(group.iter().map(|(_, info)| self.one(info, &refused))).await;
                 let mut outage = None;
                 for ((place, info), result) in group.into_iter().zip(signed) {
@@ -182,7 +184,8 @@ impl RemoteSigning {
         }
         let (request, _long_path) = self.request(info).await?;
         let (signers, is_one_away) = self.signers().await?;
-        let (mut outage, mut refusal) = (None, None);
+        let mut outage = None;
+        let mut refusal = None;
         for signer in signers {
             let answer = {
                 let _grant = self.cluster.signings.grant(signer, info.nar_hash);
@@ -220,11 +223,9 @@ impl RemoteSigning {
     /// Encodes the signing request for a path. A long path stays with the returned handle, and the
     /// signer fetches it.
     async fn request(&self, info: &PathInfo) -> Result<(Bytes, Option<Arc<Bytes>>), PublishError> {
-        let (store, id, wanted) = (
-            self.cluster.peers.local.store.clone(),
-            self.id,
-            info.clone(),
-        );
+        let store = self.cluster.peers.local.store.clone();
+        let id = self.id;
+        let wanted = info.clone();
         let record = blocking(move || record_of(&store, id, wanted)).await?;
         let too_long = |_| PublishError::NotSigned(TOO_LONG.to_owned());
         let path = Bytes::from(record.to_message().map_err(too_long)?);
@@ -250,7 +251,9 @@ impl RemoteSigning {
     ///
     /// **Errors**: no member may both have the key and see the token.
     async fn signers(&self) -> Result<(Vec<NodeId>, bool), PublishError> {
-        let (view, me, cache) = (self.cluster.view.clone(), self.cluster.peers.me, self.id);
+        let view = self.cluster.view.clone();
+        let me = self.cluster.peers.me;
+        let cache = self.id;
         let find = move || {
             let members = view.members().into_iter().map(|member| member.node);
             let writers = members.filter(|node| *node != me && view.may_write(*node, cache));
@@ -295,7 +298,9 @@ impl RemoteSigning {
     /// Stores a path that another node signed and published.
     async fn store(&self, info: PathInfo) -> Result<(), PublishError> {
         let cluster = Arc::clone(&self.cluster);
-        let (cache, id, lease) = (Arc::clone(&self.cache), self.id, self.lease.clone());
+        let cache = Arc::clone(&self.cache);
+        let id = self.id;
+        let lease = self.lease.clone();
         let keep = move || -> Result<(), PublishError> {
             // Keep the lease even if the caller is cancelled.
             let _lease = lease;
@@ -312,7 +317,8 @@ impl RemoteSigning {
 
     /// The temporary error for when no signer replied.
     fn unanswered(&self) -> PublishError {
-        let (name, hint) = (&self.cache.name, self.hint());
+        let name = &self.cache.name;
+        let hint = self.hint();
         PublishError::SignerUnavailable(format!(
             "no node with the key of cache {name} answered{hint}"
         ))

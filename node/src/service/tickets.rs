@@ -86,7 +86,8 @@ pub(crate) async fn redeem(services: &Arc<Services>, text: &str) -> Result<Redee
             "this node is in another cluster",
         ));
     }
-    let (terms, mut reply) = (ticket.terms(), RedeemReply::default());
+    let terms = ticket.terms();
+    let mut reply = RedeemReply::default();
     let is_in_force = || {
         cluster
             .members
@@ -96,7 +97,8 @@ pub(crate) async fn redeem(services: &Arc<Services>, text: &str) -> Result<Redee
     if cluster.members.issues() || is_in_force() {
         return Ok(reply);
     }
-    let (query, mut why) = (Query::Redeem(SecretText(ticket.to_text())), None);
+    let query = Query::Redeem(SecretText(ticket.to_text()));
+    let mut why = None;
     for admin in cluster
         .view
         .admins()

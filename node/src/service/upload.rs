@@ -33,7 +33,8 @@ impl Services {
         let now = Instant::now();
         let recent = || self.recently_announced.lock();
         let mut seen = BTreeSet::from([path]);
-        let (mut left, mut due) = (references, Vec::new());
+        let mut left = references;
+        let mut due = Vec::new();
         while let Some(hash) = left.pop() {
             if !seen.insert(hash) || recent().find(&(cache.id, hash), now).is_some() {
                 continue;

@@ -169,7 +169,8 @@ impl NixStores {
         hash: StorePathHash,
         scope: SearchScope,
     ) -> Vec<Arc<MemberStore>> {
-        let (mut nodes, mut most) = (self.peers.direct(), usize::MAX);
+        let mut nodes = self.peers.direct();
+        let mut most = usize::MAX;
         if scope == SearchScope::Likely {
             let expected = self.expected.lock().find(&hash, Instant::now()).copied();
             let members = self.members.lock();
@@ -190,7 +191,8 @@ impl NixStores {
 
     fn member(&self, node: NodeId) -> Arc<MemberStore> {
         let new = || {
-            let (network, exchange) = (self.peers.network.clone(), self.exchange.clone());
+            let network = self.peers.network.clone();
+            let exchange = self.exchange.clone();
             let link = Link::new(node, network, exchange, self.local.config.cluster.deadline);
             Arc::new(MemberStore::new(link))
         };
@@ -242,7 +244,9 @@ impl RemoteNar for NixStoreNar {
     }
 
     fn publication(&self) -> BoxFuture<'_, Option<Publication>> {
-        let (view, id, hash) = (self.view.clone(), self.id, *self.info.path.hash());
+        let view = self.view.clone();
+        let id = self.id;
+        let hash = *self.info.path.hash();
         Box::pin(async move {
             let is_removed = blocking(move || is_removed(&view, id, &hash)).await;
             (!is_removed).then(|| Publication {

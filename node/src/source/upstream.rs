@@ -99,7 +99,8 @@ impl Upstreams {
 
     /// The very path that the query names, if an upstream has it with that NAR.
     pub(crate) async fn path_with_nar(&self, query: &NarQuery) -> Option<RemotePath> {
-        let (cache, hash) = (&query.cache, query.path?);
+        let cache = &query.cache;
+        let hash = query.path?;
         let narinfo = match self.lookups.nar(cache, &query.nar) {
             Some(known) if *known.info.path.hash() == hash => known,
             _ => self.lookups.path_with_nar(cache, hash, &query.nar).await?,
@@ -163,7 +164,8 @@ impl Upstreams {
     pub(crate) fn measure(&self, caches: &Caches) {
         let all = &self.lookups.upstreams;
         for upstream in all {
-            let (health, metrics) = (upstream.health(), &upstream.metrics);
+            let health = upstream.health();
+            let metrics = &upstream.metrics;
             let url = &upstream.config.url;
             let is_public = all
                 .iter()

@@ -104,7 +104,8 @@ impl Client {
         // Nix may store these files encoded, and servers send that encoding regardless of the
         // request.
         let encoding = encoding(&response).ok_or(FetchError::Encoded)?;
-        let (mut body, mut whole) = (response.into_body(), BytesMut::new());
+        let mut body = response.into_body();
+        let mut whole = BytesMut::new();
         while let Some(piece) = self.next_piece(&mut body).await? {
             if whole.len() + piece.len() > len_max {
                 return Err(FetchError::TooLong(len_max as u64));
@@ -141,7 +142,9 @@ impl Client {
         if resume.at > 0 && (at > resume.at || is_changed) {
             return Err(FetchError::Changed);
         }
-        (resume.encoding, resume.etag, resume.len) = (encoding, etag, len);
+        resume.encoding = encoding;
+        resume.etag = etag;
+        resume.len = len;
         Ok(Opened {
             body: response.into_body(),
             skip: resume.at - at,

@@ -130,7 +130,8 @@ mod tests {
 
     #[test]
     fn an_entry_expires_and_can_be_renewed_and_forgotten() {
-        let (mut recent, start) = (recent(10, 10), Instant::now());
+        let mut recent = recent(10, 10);
+        let start = Instant::now();
         recent.keep(1, 10, 1, start);
         assert_eq!(recent.find(&1, start + TTL / 2), Some(&10));
         assert_eq!(recent.find(&1, start + TTL), None);
@@ -142,7 +143,8 @@ mod tests {
 
     #[test]
     fn length_and_weight_limits_evict_the_oldest() {
-        let (mut recent, now) = (recent(10, 100), Instant::now());
+        let mut recent = recent(10, 100);
+        let now = Instant::now();
         for key in 0..1000 {
             recent.keep(key, key, 5, now);
         }
@@ -156,7 +158,8 @@ mod tests {
 
     #[test]
     fn renewing_and_forgetting_leaves_no_growing_queue() {
-        let (mut recent, now) = (recent(10, 100), Instant::now());
+        let mut recent = recent(10, 100);
+        let now = Instant::now();
         for round in 0..1000 {
             recent.keep(1, round, 1, now);
             recent.keep(2, round, 1, now);

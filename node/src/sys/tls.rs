@@ -120,7 +120,8 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<ServerCertVerified, Error> {
         let trusted = self.trusted.get_or_init(|| Trusted::load(&self.extra));
         let by_chain = ParsedCertificate::try_from(end_entity).and_then(|parsed| {
-            let (roots, all) = (&trusted.roots, self.algorithms.all);
+            let roots = &trusted.roots;
+            let all = self.algorithms.all;
             verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, all)?;
             verify_server_name(&parsed, server)
         });

@@ -220,7 +220,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_failure_does_not_end_a_worker_and_a_stop_does() {
         let (stop, stopped) = watch::channel(false);
-        let (steps, done) = (Arc::new(AtomicU32::new(0)), Arc::new(Notify::new()));
+        let steps = Arc::new(AtomicU32::new(0));
+        let done = Arc::new(Notify::new());
         let mut workers = Workers::new(stopped, Failures::default());
         workers.spawn(Counting {
             steps: Arc::clone(&steps),

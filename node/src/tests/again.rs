@@ -34,7 +34,8 @@ struct Pair {
 impl Pair {
     /// `name` is the public cache `main`, or a private cache to create.
     async fn holding(name: &'static str) -> Pair {
-        let (one, two) = (Member::start().await, Member::start().await);
+        let one = Member::start().await;
+        let two = Member::start().await;
         one.post("/cluster/init", json!({})).await;
         one.admit(&two, "*", &["*"]).await;
         if name != "main" {
@@ -97,7 +98,8 @@ impl Pair {
 
     /// Removes only the first record on `two` and waits until both members have the removal.
     async fn remove_first_at_two(&self) {
-        let (dots, reason) = (self.first.clone(), DelReason::Removed);
+        let dots = self.first.clone();
+        let reason = DelReason::Removed;
         let removal = Record::Del(Del { dots, reason });
         self.two.append(vec![removal]).await;
         for member in [&self.one, &self.two] {
@@ -172,7 +174,8 @@ async fn a_push_survives_a_removal_before_its_announcement() {
         let pair = Pair::holding(name).await;
         let announcer = pair.one.cluster().owners.announcer.clone();
         let applier = pair.one.cluster().owners.applier.clone();
-        let (id, hash) = (pair.id, pair.hash);
+        let id = pair.id;
+        let hash = pair.hash;
         let note = move || {
             assert_eq!(announcer.note(id, &[hash], Cause::Pushed).unwrap(), [hash]);
             // The earlier record must not count as the noted push.
@@ -197,12 +200,15 @@ async fn a_push_survives_a_removal_before_its_announcement() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_retry_keeps_the_entry_of_a_push_that_is_being_committed() {
     let pair = Pair::holding("main").await;
-    let (id, announcer) = (pair.id, pair.one.cluster().owners.announcer.clone());
-    let (cache, hash) = (pair.one.cache("main"), StorePathHash::from_bytes([2; 20]));
+    let id = pair.id;
+    let announcer = pair.one.cluster().owners.announcer.clone();
+    let cache = pair.one.cache("main");
+    let hash = StorePathHash::from_bytes([2; 20]);
     let push = move || {
         let _locks = cache.lifecycle.paths.lock(&[hash]);
         announcer.note(id, &[hash], Cause::Pushed).unwrap();
-        let (retrier, (done, is_done)) = (announcer.clone(), mpsc::channel());
+        let retrier = announcer.clone();
+        let (done, is_done) = mpsc::channel();
         thread::spawn(move || done.send(retrier.announce_noted(&[(id, hash)]).is_ok()));
         // A correct retry waits for the lock, so this times out.
         let _ = is_done.recv_timeout(Duration::from_millis(300));
@@ -236,11 +242,9 @@ async fn a_path_signed_with_a_new_key_does_not_survive_a_concurrent_removal() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_repeat_does_not_survive_a_removal_before_its_announcement() {
     let pair = Pair::holding("main").await;
-    let (id, hash, announcer) = (
-        pair.id,
-        pair.hash,
-        pair.one.cluster().owners.announcer.clone(),
-    );
+    let id = pair.id;
+    let hash = pair.hash;
+    let announcer = pair.one.cluster().owners.announcer.clone();
     let noted = announcer.blocking(move |it| it.note(id, &[hash], Cause::Repeated));
     noted.await.unwrap();
     pair.remove_first_at_two().await;
@@ -396,7 +400,8 @@ async fn only_local_pushes_are_signed_with_the_next_key() {
         until("the log has the new signature", || !is_noted()).await;
     }
     // Simulate these paths arriving under the old key, then the new key arriving.
-    let (before, after) = (old.clone(), new.clone());
+    let before = old.clone();
+    let after = new.clone();
     let give = move |services: &Services| {
         let name = "main".parse().unwrap();
         let row = |hash| services.local.store.path(&name, &hash).unwrap().unwrap();

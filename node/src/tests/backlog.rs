@@ -36,7 +36,8 @@ async fn until_copied(from: &Member, to: &Member) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_path_of_a_full_cache_is_announced_and_copied_across_a_restart() {
-    let (one, two) = (start().await, start().await);
+    let one = start().await;
+    let two = start().await;
     publish_all(&one).await;
     one.post("/cluster/init", json!({})).await;
     assert!(one.cluster().owners.announcer.paths_ahead_of_pages() > 0);
@@ -52,7 +53,8 @@ async fn every_path_of_a_full_cache_is_announced_and_copied_across_a_restart() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_burst_of_pushes_that_overflows_the_queue_is_copied() {
-    let (one, two) = (start().await, start().await);
+    let one = start().await;
+    let two = start().await;
     one.admit(&two, "*", &[]).await;
     publish_all(&one).await;
     until_copied(&one, &two).await;
@@ -61,7 +63,8 @@ async fn a_burst_of_pushes_that_overflows_the_queue_is_copied() {
 #[tokio::test(flavor = "multi_thread")]
 async fn paths_that_no_member_takes_are_counted() {
     let small = [("store.size-cap", "2 MiB"), ("store.pack-size", "1 MiB")];
-    let (one, two) = (start().await, Member::with(&small).await);
+    let one = start().await;
+    let two = Member::with(&small).await;
     one.publish("main", 1, noise("too large", 3 << 20)).await;
     one.admit(&two, "*", &[]).await;
     let status = || crate::service::overview::brief(&one.services).unwrap();

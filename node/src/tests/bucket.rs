@@ -68,7 +68,8 @@ impl Keeper {
     }
 
     pub(super) fn lose(self) -> Remains {
-        let (key, bucket) = (self.cluster_key(), self.bucket.beside());
+        let key = self.cluster_key();
+        let bucket = self.bucket.beside();
         Remains { key, bucket }
     }
 
@@ -78,7 +79,8 @@ impl Keeper {
 
     /// Writes a condemnation in this keeper's name.
     fn condemn(&self, condemned: BTreeSet<PackId>) {
-        let (cluster, doomed) = (self.member.cluster(), BTreeSet::new());
+        let cluster = self.member.cluster();
+        let doomed = BTreeSet::new();
         let identity = self.member.services.local.identity();
         let signed = Signed::new(Condemnations { condemned, doomed }, &identity);
         let key = format!(
@@ -107,7 +109,8 @@ impl Keeper {
         let ticket = self.member.post("/cluster/invites", terms).await;
         other.member.post("/cluster/join", ticket).await;
         let cache = self.cache();
-        let (one, two) = (self.member.cluster(), other.member.cluster());
+        let one = self.member.cluster();
+        let two = other.member.cluster();
         until("both know that they are keepers, and the cache", || {
             let knows = |cluster: &Cluster| cluster.view.keepers().len() == 2;
             knows(&one) && knows(&two) && two.view.cache(cache).is_some()
@@ -118,7 +121,8 @@ impl Keeper {
 
     /// Simulates a partition by banning `other`.
     async fn part_from(&self, other: &Keeper) {
-        let (one, two) = (self.member.cluster(), other.member.cluster());
+        let one = self.member.cluster();
+        let two = other.member.cluster();
         let long = Duration::from_secs(600);
         one.peers
             .network
@@ -172,7 +176,8 @@ impl Keeper {
 
     /// Announces the removal of a path.
     async fn remove(&self, path: &StorePathHash) {
-        let (dots, reason) = (self.dots(path), DelReason::Removed);
+        let dots = self.dots(path);
+        let reason = DelReason::Removed;
         let removal = Record::Del(Del { dots, reason });
         self.member.append(vec![removal]).await;
         until("it is removed", || self.dots(path).is_empty()).await;
@@ -266,7 +271,8 @@ impl Keeper {
 
     /// Every pack is needed by a durable record, and every durable record's packs are there.
     fn check_nothing_lost_or_leaked(&self, paths: &[StorePathHash]) {
-        let (references, packs) = (self.references(), self.packs());
+        let references = self.references();
+        let packs = self.packs();
         let mut needed = BTreeSet::new();
         for path in paths {
             for dot in self.dots(path) {
@@ -305,7 +311,8 @@ pub(super) async fn fetch(member: &Member, wanted: &AnnouncedNar) -> Result<(), 
 
 /// Looks a path of the cache `main` up as a narinfo request does.
 async fn find(member: &Member, path: StorePathHash) -> Option<RemotePath> {
-    let (resolver, cache) = (&member.services.resolver, member.cache("main"));
+    let resolver = &member.services.resolver;
+    let cache = member.cache("main");
     resolver.path(&cache, path).await
 }
 
@@ -532,7 +539,8 @@ async fn pinning_a_bucket_only_path_needs_a_reachable_keeper() {
     let two = one.admit_keeper().await;
     let member = Member::start().await;
     one.member.admit(&member, "*", &["*"]).await;
-    let (id, cluster) = (one.cache(), member.cluster());
+    let id = one.cache();
+    let cluster = member.cluster();
     until(
         "the member is connected to both, and knows the path",
         || {
@@ -544,7 +552,8 @@ async fn pinning_a_bucket_only_path_needs_a_reachable_keeper() {
     )
     .await;
     let recipients = async || {
-        let (services, cluster) = (Arc::clone(&member.services), member.cluster());
+        let services = Arc::clone(&member.services);
+        let cluster = member.cluster();
         let found = spawn_blocking(move || {
             let cache = services.local.caches.find_shared(&id).unwrap();
             members_needing_pin(&cluster.peers, (id, &cache), &path)
@@ -715,7 +724,8 @@ async fn many_small_paths_take_few_requests() {
         let contents = noise(&number.to_string(), 20_000);
         pushed.push(keeper.push(number, contents).await.0);
     }
-    let (cluster, cache) = (keeper.member.cluster(), keeper.cache());
+    let cluster = keeper.member.cluster();
+    let cache = keeper.cache();
     until("all of them are announced", || {
         cluster.view.count_paths(cache) == 100
     })
@@ -856,7 +866,8 @@ async fn nodes_share_the_reading_of_the_bucket() {
 async fn a_slow_bucket_costs_the_deadline_and_a_retry_hits() {
     let (keeper, path, wanted) = Keeper::with_path(100_000).await;
     let bucket = Arc::new(Late::new(keeper.bucket.beside()));
-    let (member, cache) = (member_with(bucket.clone()).await, keeper.cache());
+    let member = member_with(bucket.clone()).await;
+    let cache = keeper.cache();
     keeper.member.admit(&member, "*", &[]).await;
     let cluster = member.cluster();
     member.until_known(cache, &path).await;

@@ -26,14 +26,16 @@ async fn a_private_cache_comes_back_with_the_clusters_key() {
     let secret = noise("secret", 300_000);
     let (path, wanted) = keeper.member.publish(VAULT, 200, secret).await;
     keeper.until_durable_in(VAULT, path).await;
-    let (cluster, vault) = (keeper.member.cluster(), keeper.member.cache(VAULT));
+    let cluster = keeper.member.cluster();
+    let vault = keeper.member.cache(VAULT);
     let id = vault.settings.shared_as.unwrap();
     let record = cluster.view.path(id, &path);
     assert!(record.is_some());
 
     let seed = cluster.members.files.owner_seed(&id).unwrap().unwrap();
     let reading = EpochKey::derive(&seed, 1).unwrap();
-    let (hash, signing) = (path.to_string(), vault.secret.as_ref().unwrap().to_text());
+    let hash = path.to_string();
+    let signing = vault.secret.as_ref().unwrap().to_text();
     let (_, signing) = signing.split_once(':').unwrap();
     let secrets: [(&str, &[u8]); 6] = [
         ("the name of the cache", VAULT.as_bytes()),
@@ -64,7 +66,8 @@ async fn a_private_cache_comes_back_with_the_clusters_key() {
     assert_eq!(vault.secret.as_ref().map(SecretKey::public), trusted);
     let (later, _) = member.publish(VAULT, 201, noise("later", 50_000)).await;
     rebuilt.until_durable_in(VAULT, later).await;
-    let (reader, outsider) = (Member::start().await, Member::start().await);
+    let reader = Member::start().await;
+    let outsider = Member::start().await;
     member.admit(&reader, "*", &[]).await;
     member.admit(&outsider, "main", &[]).await;
     reader.until_known(id, &path).await;
@@ -78,8 +81,10 @@ async fn a_private_cache_comes_back_with_the_clusters_key() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_path_without_an_escrowed_key_is_not_durable() {
     let keeper = Keeper::founding(MemoryBucket::new()).await;
-    let (seed, caches) = ([7; 32], &keeper.member.services.local.caches);
-    let (owner, name) = (Identity::from_seed(seed), VAULT.parse().unwrap());
+    let seed = [7; 32];
+    let caches = &keeper.member.services.local.caches;
+    let owner = Identity::from_seed(seed);
+    let name = VAULT.parse().unwrap();
     let signing = SecretKey::generate("vault-1", [5; 32]).unwrap();
     let config = CacheConfig {
         genesis: CacheGenesis {
@@ -97,7 +102,8 @@ async fn a_path_without_an_escrowed_key_is_not_durable() {
         history: Vec::new(),
         destroyed: false,
     };
-    let (id, cluster) = (config.genesis.cache_id(), keeper.member.cluster());
+    let id = config.genesis.cache_id();
+    let cluster = keeper.member.cluster();
     let writer = Arc::clone(&cluster.owners.writer);
     let founded = spawn_blocking(move || {
         writer.keys.found(id, &seed).unwrap();

@@ -24,7 +24,8 @@ pub(super) fn main_cache() -> CacheName {
 
 /// Two members that may write the cache `main`.
 pub(super) async fn pair() -> (Member, Member, CacheId) {
-    let (one, two) = (Member::start().await, Member::start().await);
+    let one = Member::start().await;
+    let two = Member::start().await;
     one.post("/cluster/init", json!({})).await;
     one.admit(&two, "*", &["*"]).await;
     let id = one.cache_id("main");
@@ -154,7 +155,8 @@ async fn a_read_of_an_evicted_copy_is_announced() {
     })
     .await;
     let read_at = crate::sys::clock::unix_now();
-    let (cluster, cache) = (two.cluster(), two.cache("main"));
+    let cluster = two.cluster();
+    let cache = two.cache("main");
     two.store_copy("main", 1, contents).await;
     two.work(move |services| {
         // Evict the copy before the read is announced.

@@ -63,12 +63,14 @@ async fn a_long_path_is_replicated_and_removed_everywhere() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_holder_answers_a_query_for_a_long_path() {
-    let (one, two) = (Member::start().await, Member::start().await);
+    let one = Member::start().await;
+    let two = Member::start().await;
     one.admit(&two, "*", &[]).await;
     let (hash, wanted) = one.publish_referring("main", 15_000).await;
     one.until_known(wanted.cache, &hash).await;
     // Only the first fits into the reply.
-    let (cache, hashes) = (wanted.cache, vec![hash; 3]);
+    let cache = wanted.cache;
+    let hashes = vec![hash; 3];
     let reply = two.ask(&one, Query::Paths { cache, hashes }).await;
     let record = Reply::decode(&reply).and_then(Reply::first_path).unwrap();
     assert!(record.info.references == references(15_000));

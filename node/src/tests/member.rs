@@ -139,20 +139,24 @@ impl Member {
 
     /// Requests a narinfo from `main`.
     pub(super) async fn get_narinfo(&self, hash: StorePathHash) -> Response<Body> {
-        let (server, head) = (Server::new(&self.services), Request::new(()).into_parts().0);
+        let server = Server::new(&self.services);
+        let head = Request::new(()).into_parts().0;
         narinfo::get(&server, self.cache("main"), hash, &head).await
     }
 
     pub(super) async fn get_nar(&self, cache: &str, wanted: &AnnouncedNar) -> Response<Body> {
-        let (server, head) = (Server::new(&self.services), Request::new(()).into_parts().0);
-        let (file, path) = (NarFile::canonical(&wanted.nar), None);
+        let server = Server::new(&self.services);
+        let head = Request::new(()).into_parts().0;
+        let file = NarFile::canonical(&wanted.nar);
+        let path = None;
         let wanted = nar::NarTarget { file, path };
         nar::get(&server, self.cache(cache), wanted, &head).await
     }
 
     /// Stores a known path as if fetched from a peer, without announcing it.
     pub(super) async fn store_copy(&self, cache: &str, number: u8, contents: Vec<u8>) {
-        let (cluster, id) = (self.cluster(), self.cache_id(cache));
+        let cluster = self.cluster();
+        let id = self.cache_id(cache);
         self.publish_by(cache, number, contents, move |services, cache, info| {
             let record = cluster.view.path(id, info.path.hash()).unwrap();
             assert!(
@@ -203,7 +207,8 @@ impl Member {
     }
 
     pub(super) async fn ask(&self, other: &Member, query: Query) -> Bytes {
-        let (cluster, peer) = (self.cluster(), other.cluster().peers.me);
+        let cluster = self.cluster();
+        let peer = other.cluster().peers.me;
         cluster
             .peers
             .network
@@ -227,10 +232,8 @@ impl Member {
     ) -> bool {
         let cluster = self.cluster();
         let before = cluster.exchange.traffic().all().received;
-        let (local, holders) = (
-            &self.services.local,
-            Arc::new(Only(other.cluster().peers.me)),
-        );
+        let local = &self.services.local;
+        let holders = Arc::new(Only(other.cluster().peers.me));
         let (fetcher, _progress) =
             Fetcher::new(&local.store, local.data.root(), &cluster.exchange, holders);
         let handle = fetcher.download(wanted, Purpose::Client);

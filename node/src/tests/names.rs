@@ -77,7 +77,8 @@ fn apart(name: &str, id: CacheId) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cache_whose_name_is_taken_here_is_served_and_written_under_another() {
-    let (one, two) = (Member::start().await, Member::start().await);
+    let one = Member::start().await;
+    let two = Member::start().await;
     one.post("/cluster/init", json!({})).await;
     one.let_in(&two).await;
     let local = [("foo", true), ("bar", false)];
@@ -88,7 +89,8 @@ async fn a_cache_whose_name_is_taken_here_is_served_and_written_under_another() 
     let before = local.map(|(name, _)| two.services.local.caches.find(name).unwrap().public_key());
     for (name, public) in [("foo", true), ("bar", false)] {
         one.create(name, json!({ "public": public })).await;
-        let (id, here) = (one.id(name), apart(name, one.id(name)));
+        let id = one.id(name);
+        let here = apart(name, one.id(name));
         until("it is there", || {
             two.services.local.caches.find(&here).is_some()
         })
@@ -121,7 +123,8 @@ async fn a_cache_whose_name_is_taken_here_is_served_and_written_under_another() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn join_lists_all_readable_caches() {
-    let (one, two) = (Member::start().await, Member::start().await);
+    let one = Member::start().await;
+    let two = Member::start().await;
     one.post("/cluster/init", json!({})).await;
     for (name, public) in [("a", true), ("b", true), ("vault", false)] {
         one.create(name, json!({ "public": public })).await;
@@ -135,7 +138,8 @@ async fn join_lists_all_readable_caches() {
 /// Caches keep their names and contents across repeated rejoins.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rejoining_node_keeps_its_caches() {
-    let (one, two) = (Member::start().await, Member::start().await);
+    let one = Member::start().await;
+    let two = Member::start().await;
     one.post("/cluster/init", json!({})).await;
     one.let_in(&two).await;
     two.create("own", json!({})).await;
@@ -155,7 +159,9 @@ async fn a_rejoining_node_keeps_its_caches() {
                     noise(name, 1000 + usize::from(n)),
                 )
             };
-            let ((stays, bytes), (goes, other), (late, more)) = (path(1), path(2), path(3));
+            let (stays, bytes) = path(1);
+            let (goes, other) = path(2);
+            let (late, more) = path(3);
             let (stays, _) = two.publish(name, stays, bytes).await;
             let (goes, _) = two.publish(name, goes, other).await;
             until("it is known", || {
@@ -208,7 +214,8 @@ async fn a_rejoining_node_keeps_its_caches() {
 /// Pushes to a cache that its owner made private in the meantime are not announced.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cache_made_private_before_rejoining_stays_local() {
-    let (one, two) = (Member::start().await, Member::start().await);
+    let one = Member::start().await;
+    let two = Member::start().await;
     one.post("/cluster/init", json!({})).await;
     one.let_in(&two).await;
     two.create("own", json!({})).await;

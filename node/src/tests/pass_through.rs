@@ -59,7 +59,8 @@ async fn passed_through_nars_are_correct_in_both_encodings_and_not_stored() {
         ("twice the same", twice),
     ] {
         let (client, holder, wanted) = parted(&contents).await;
-        let (frames, plain) = (holder.frames(&wanted), plain(&holder, &wanted));
+        let frames = holder.frames(&wanted);
+        let plain = plain(&holder, &wanted);
         let reader = Reader::new(
             pass_through(&client, &wanted).await,
             NarEncoding::Frames,
@@ -136,7 +137,8 @@ impl Member {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_node_passes_nars_from_peers_through() {
     let small = [("store.size-cap", "2 MiB"), ("store.pack-size", "1 MiB")];
-    let (one, two) = (Member::start().await, Member::with(&small).await);
+    let one = Member::start().await;
+    let two = Member::with(&small).await;
     one.admit(&two, "*", &[]).await;
     let (hash, wanted) = one.publish("main", 1, noise("room", 3 << 20)).await;
     two.until_known(wanted.cache, &hash).await;

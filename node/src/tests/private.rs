@@ -80,7 +80,8 @@ async fn a_path_of_a_private_cache_is_asked_of_readers_only() {
     })
     .await;
     let nowhere = StorePathHash::from_bytes([9; 20]);
-    let (one, other) = (founder.cluster().peers.me, outsider.cluster().peers.me);
+    let one = founder.cluster().peers.me;
+    let other = outsider.cluster().peers.me;
     let peers = cluster.peers.clone();
     let asked = spawn_blocking(move || {
         let of = |cache, hash| peers.audience((cache, hash), vec![one, other]);

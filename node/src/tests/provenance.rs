@@ -61,14 +61,17 @@ impl Member {
     }
 
     async fn access(&self, peer: &Member, wanted: &AnnouncedNar) -> Access {
-        let (cluster, peer, object) = (self.cluster(), peer.node(), wanted.object());
+        let cluster = self.cluster();
+        let peer = peer.node();
+        let object = wanted.object();
         let access = spawn_blocking(move || cluster.paths().provenance.access(peer, &object));
         access.await.unwrap()
     }
 
     /// Whether local chunks may be reused for this NAR.
     async fn may_reuse(&self, wanted: &AnnouncedNar) -> bool {
-        let (cluster, wanted) = (self.cluster(), wanted.clone());
+        let cluster = self.cluster();
+        let wanted = wanted.clone();
         let may_reuse = spawn_blocking(move || cluster.paths().provenance.may_reuse(&wanted));
         may_reuse.await.unwrap()
     }

@@ -351,7 +351,8 @@ async fn every_route_answers_the_same_with_and_without_private_data() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_owner_of_a_member_without_rights_is_told_no_private_name() {
-    let (founder, outsider) = (Member::start().await, Member::start().await);
+    let founder = Member::start().await;
+    let outsider = Member::start().await;
     founder.admit(&outsider, "main", &["main"]).await;
     let secret = Secret::new().await;
     secret.add_to(&founder).await;
@@ -478,7 +479,8 @@ fn variants<T: DeserializeOwned + std::fmt::Debug>() -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_query_is_answered_the_same_with_and_without_private_data() {
-    let (founder, outsider) = (Member::start().await, Member::start().await);
+    let founder = Member::start().await;
+    let outsider = Member::start().await;
     founder.admit(&outsider, "main", &["main"]).await;
     let main = founder.cache_id("main");
     let may_read = || {

@@ -26,7 +26,8 @@ use crate::tests::world::{noise, until};
 
 /// A member with the key of `main`, a read-only member, and a caller allowed to push to the latter.
 async fn cluster() -> (Member, Member, Caller) {
-    let (signer, reader) = (Member::start().await, Member::start().await);
+    let signer = Member::start().await;
+    let reader = Member::start().await;
     signer.admit(&reader, "*", &[]).await;
     let rights = json!({"main": {"r": 1, "w": 1}});
     let create = json!({"subject": "ci", "validity_seconds": 600, "caches": rights});
@@ -47,7 +48,8 @@ async fn push(to: &Member, caller: &Caller) -> (StorePathHash, Publishing) {
 
 /// Pushes a file with `count` references to `main`.
 async fn push_referring(to: &Member, caller: &Caller, count: u32) -> (StorePathHash, Publishing) {
-    let (services, caller) = (Arc::clone(&to.services), caller.clone());
+    let services = Arc::clone(&to.services);
+    let caller = caller.clone();
     let (sender, receiver) = oneshot::channel();
     let publish = to.publish_by("main", 1, noise("c11", 50_000), move |_, _, mut info| {
         info.references = references(count);
@@ -83,7 +85,8 @@ async fn a_peer_signs_a_path_that_is_too_long_for_a_request() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_push_without_a_reachable_signer_gets_busy() {
     let (signer, reader, caller) = cluster().await;
-    let (here, there) = (reader.cluster(), signer.cluster().peers.me);
+    let here = reader.cluster();
+    let there = signer.cluster().peers.me;
     let long = Duration::from_secs(600);
     here.peers.network.ban(there, long, "a partition").await;
     until("they are parted", || here.peers.network.peers().is_empty()).await;
@@ -174,7 +177,8 @@ async fn a_key_that_is_retired_during_a_scan_does_not_sign() {
 async fn a_key_that_is_retired_during_a_push_does_not_sign() {
     let member = Member::start().await;
     let push = member.publish_by("main", 1, noise("c11", 1000), |services, at_start, info| {
-        let (local, hash) = (&services.local, *info.path.hash());
+        let local = &services.local;
+        let hash = *info.path.hash();
         let newest = SecretKey::generate("newest", [3; 32]).unwrap();
         let rotated = local
             .caches
@@ -183,7 +187,7 @@ async fn a_key_that_is_retired_during_a_push_does_not_sign() {
         local.caches.retire_keys(&at_start.name, 0).unwrap();
         let assert_newest_alone = |after: &str| {
             let row = local.store.path(&at_start.name, &hash).unwrap().unwrap();
-            let signers = Vec::from_iter(row.info.signatures.iter().map(|it| it.key_name()));
+            let signers: Vec<_> = row.info.signatures.iter().map(|it| it.key_name()).collect();
             assert_eq!(signers, ["newest"], "after {after}");
         };
         let mut outcomes = local
@@ -199,7 +203,8 @@ async fn a_key_that_is_retired_during_a_push_does_not_sign() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_retired_key_that_an_older_version_imports_is_taken_out_again() {
-    let (founder, member) = (Member::start().await, Member::start().await);
+    let founder = Member::start().await;
+    let member = Member::start().await;
     founder.admit(&member, "*", &["*"]).await;
     let id = founder.cache_id("main");
     member.until_signer(id).await;
@@ -236,7 +241,8 @@ async fn a_retired_key_that_an_older_version_imports_is_taken_out_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_joins_later_refuses_an_ended_key_for_any_cache() {
-    let (founder, late) = (Member::start().await, Member::start().await);
+    let founder = Member::start().await;
+    let late = Member::start().await;
     founder.post("/cluster/init", json!({})).await;
     let (open, _) = founder.publish("main", 1, noise("open", 100)).await;
     founder.until_known(founder.cache_id("main"), &open).await;

@@ -14,7 +14,8 @@ use crate::tests::world::{noise, until};
 /// Nix caches a 404 for an hour.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_path_of_the_cluster_is_found_from_the_first_request_on() {
-    let (one, two) = (Member::start().await, Member::start().await);
+    let one = Member::start().await;
+    let two = Member::start().await;
     one.admit(&two, "*", &[]).await;
     let (hash, _) = one.publish("main", 1, noise("start", 50_000)).await;
     until("it remembers where the other one is", || {

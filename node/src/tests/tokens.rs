@@ -54,7 +54,8 @@ fn rights(at: &Member, token: &str, cache: &str) -> Rights {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_work_everywhere_within_issuer_rights_until_revoked() {
-    let (owner, writer) = (Member::start().await, Member::start().await);
+    let owner = Member::start().await;
+    let writer = Member::start().await;
     let reader = Member::start().await;
     owner.admit(&writer, "*", &["main"]).await;
     owner.admit(&reader, "*", &[]).await;
@@ -110,7 +111,8 @@ async fn tokens_work_everywhere_within_issuer_rights_until_revoked() {
 /// Tokens are valid on other nodes only while their issuer is a member.
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_of_a_node_that_left_count_no_more() {
-    let (owner, leaver) = (Member::start().await, Member::start().await);
+    let owner = Member::start().await;
+    let leaver = Member::start().await;
     owner.admit(&leaver, "*", &["main"]).await;
     let token = leaver.issue("ci").await;
     until("the issuer is known", || {

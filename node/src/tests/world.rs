@@ -91,10 +91,8 @@ impl Peer {
             Serving::Honestly | Serving::By(_) => None,
         };
         let exchange = Exchange::new(network.clone(), node, CLUSTER, RateLimit::new(rate));
-        let (holders, access) = (
-            Arc::new(ListedHolders::default()),
-            Arc::new(Switch::default()),
-        );
+        let holders = Arc::new(ListedHolders::default());
+        let access = Arc::new(Switch::default());
         let (fetcher, gained) = Fetcher::new(&store, dir.path(), &exchange, holders.clone());
         let mut tasks = JoinSet::new();
         let streams = match serving {
@@ -327,7 +325,8 @@ impl Gate for AllIn {
     }
 
     fn respond(&self, _: NodeId, _: &[u8]) -> BoxFuture<'_, GateResponse> {
-        let (reply, admit) = (Vec::new(), true);
+        let reply = Vec::new();
+        let admit = true;
         Box::pin(async move { GateResponse { reply, admit } })
     }
 

@@ -116,7 +116,8 @@ async fn a_nar_is_shown_only_while_a_path_of_the_cache_has_it() {
 
 /// The statuses for each URL of a NAR in `main`.
 async fn statuses(node: &TestNode, sample: &Sample) -> [u16; 5] {
-    let (zstd, plain) = (sample.nar_target(".zst"), sample.nar_target(""));
+    let zstd = sample.nar_target(".zst");
+    let plain = sample.nar_target("");
     let replies = [
         node.get(&zstd).await,
         node.head(&zstd).await,

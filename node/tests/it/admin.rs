@@ -65,7 +65,7 @@ async fn caches_come_and_go() {
     let narinfo = format!("/team/{}", sample.narinfo_name());
     node.get(&narinfo).await.expect(200);
     let list: Vec<CacheView> = node.api(Method::GET, "caches").ok().await;
-    let names = Vec::from_iter(list.iter().map(|cache| cache.name.as_str()));
+    let names: Vec<_> = list.iter().map(|cache| cache.name.as_str()).collect();
     assert_eq!(names, ["main", "team"]);
     let _: CacheView = node.api(Method::DELETE, "caches/team").ok().await;
     node.get(&narinfo).await.expect(404);

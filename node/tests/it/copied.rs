@@ -36,7 +36,8 @@ async fn a_path_is_signed_whether_it_is_here_or_at_an_upstream() {
 async fn a_path_that_a_pusher_asks_for_is_kept() {
     let upstream = Server::start("up-1").await;
     let node = TestNode::with_file(&upstream.config(""), &[]).await;
-    let (wanted, read) = (Sample::noise("wanted", 700_000), Sample::noise("read", 10));
+    let wanted = Sample::noise("wanted", 700_000);
+    let read = Sample::noise("read", 10);
     upstream.add(&wanted, Compression::Xz);
     upstream.add(&read, Compression::Xz);
     assert_eq!(node.narinfo("main", &read).await.info.path, read.path);

@@ -175,7 +175,11 @@ async fn old_and_pipelining_clients_are_served() {
         + &one("GET", &absent, "")
         + &one("GET", "/main/nix-cache-info", "Connection: close\r\n");
     let answers = node.raw(&batch).await;
-    let statuses = Vec::from_iter(answers.split("HTTP/1.1 ").skip(1).map(|it| &it[..3]));
+    let statuses: Vec<_> = answers
+        .split("HTTP/1.1 ")
+        .skip(1)
+        .map(|it| &it[..3])
+        .collect();
     assert_eq!(statuses, ["200", "404", "404", "200"], "{answers}");
 }
 

@@ -40,7 +40,8 @@ async fn narinfos_with_a_content_encoding_are_read() {
 async fn an_upstream_serving_html_is_unhealthy() {
     let upstream = Server::start("up-1").await;
     let node = TestNode::with_file(&upstream.config("priority = 1"), &[]).await;
-    let (sample, good) = (Sample::file("sample", b"x"), Sample::file("good", b"x"));
+    let sample = Sample::file("sample", b"x");
+    let good = Sample::file("good", b"x");
     let page = b"<!doctype html>\n<title>Log in</title>\n".to_vec();
     upstream.put(&sample.narinfo_name(), page);
     upstream.add(&good, Compression::Xz);
@@ -78,9 +79,11 @@ async fn nars_with_a_content_encoding_are_read_and_resumed() {
 /// The pause that the upstream asks for is longer than the deadline of a lookup.
 #[tokio::test]
 async fn requests_that_an_upstream_refuses_for_now_are_repeated() {
-    let (upstream, sample) = (Server::start("up-1").await, Sample::file("a", b"x"));
+    let upstream = Server::start("up-1").await;
+    let sample = Sample::file("a", b"x");
     upstream.add(&sample, Compression::Xz);
-    let (busy, serve) = (Behaviour::Status(503), Behaviour::Serve);
+    let busy = Behaviour::Status(503);
+    let serve = Behaviour::Serve;
     upstream.behaviour("narinfo", &[busy, Behaviour::Throttle(3), serve]);
     upstream.behaviour("nar/", &[Behaviour::Throttle(1), busy, serve]);
     let node = TestNode::with_file(&upstream.config(""), &[]).await;
@@ -104,7 +107,8 @@ async fn an_upstream_that_keeps_refusing_is_retried_for_one_path_only() {
 /// An object store answers 403 for a missing file, but not for `nix-cache-info`.
 #[tokio::test]
 async fn an_upstream_that_forbids_everything_is_unhealthy() {
-    let (private, store) = (Server::start("up-1").await, Server::start("up-2").await);
+    let private = Server::start("up-1").await;
+    let store = Server::start("up-2").await;
     private.behaviour("", &[Behaviour::Status(403)]);
     store.behaviour("narinfo", &[Behaviour::Status(403)]);
     store.put("nix-cache-info", b"StoreDir: /nix/store\n".to_vec());
@@ -129,7 +133,8 @@ async fn an_upstream_that_forbids_everything_is_unhealthy() {
 
 #[tokio::test]
 async fn an_import_undoes_content_encodings_and_outlasts_refusals() {
-    let (server, plain) = (Server::start("up-1").await, Sample::noise("a", 1 << 20).nar);
+    let server = Server::start("up-1").await;
+    let plain = Sample::noise("a", 1 << 20).nar;
     server.put_encoded("file", compress(&plain, Compression::Gzip), "gzip");
     let behaviour = [
         Behaviour::Status(429),
@@ -140,7 +145,8 @@ async fn an_import_undoes_content_encodings_and_outlasts_refusals() {
     let web = Web::new(client_config(Vec::new()), Default::default());
     let file = web.open(&(server.url() + "file").parse().unwrap());
     let read = spawn_blocking(move || {
-        let (mut file, mut read) = (file, Vec::new());
+        let mut file = file;
+        let mut read = Vec::new();
         file.read_to_end(&mut read).map(|_| read)
     });
     assert!(read.await.unwrap().unwrap() == plain);

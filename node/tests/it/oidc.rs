@@ -30,7 +30,8 @@ impl Issuer {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let keys = Arc::new(Mutex::new(Vec::new()));
-        let (published, own) = (Arc::clone(&keys), url.clone());
+        let published = Arc::clone(&keys);
+        let own = url.clone();
         let asked = Arc::new(AtomicU64::new(0));
         let count = Arc::clone(&asked);
         let task = tokio::spawn(async move {

@@ -36,7 +36,8 @@ fn records(chunks: &[Vec<u8>]) -> Vec<u8> {
     let mut body = Vec::new();
     for chunk in chunks {
         let frame = encoder.encode(chunk).unwrap();
-        let (raw_len, frame_len) = (chunk.len() as u32, frame.len() as u32);
+        let raw_len = chunk.len() as u32;
+        let frame_len = frame.len() as u32;
         let header = ChunkHeader {
             id: ChunkId::of(chunk),
             raw_len,
@@ -119,7 +120,10 @@ impl<'a> Push<'a> {
 }
 
 fn body_of(paths: &[Committed], listed: usize) -> Vec<u8> {
-    let ids = Vec::from_iter(paths.iter().flat_map(|(_, chunks, _)| ids(chunks)));
+    let ids: Vec<_> = paths
+        .iter()
+        .flat_map(|(_, chunks, _)| ids(chunks))
+        .collect();
     let path = |(sample, chunks, proof): &Committed| CommitPath {
         listed: listed as u32,
         info: sample.info(),
@@ -466,7 +470,8 @@ async fn oversized_bodies_are_refused() {
     let push = Push::begin(&node, &[&sample]).await;
     let large = Sample::noise("large", 3_000_000);
     let absent = crate::harness::store_path("a.drv");
-    let (mib2, over_64_mib) = (2 << 20, (64 << 20) + 1);
+    let mib2 = 2 << 20;
+    let over_64_mib = (64 << 20) + 1;
     node.put_nar(&large).await.expect(413);
     node.get(&large.nar_target("")).await.expect(404);
     let puts = [
@@ -481,7 +486,8 @@ async fn oversized_bodies_are_refused() {
         assert_eq!(reply.status, 413, "{target}: {}", reply.text());
         assert_eq!(node.get(&target).await.status, 404, "{target}");
     }
-    let (session, hash) = (format!("push/{}", push.grant.id), sample.hash());
+    let session = format!("push/{}", push.grant.id);
+    let hash = sample.hash();
     for (method, route) in [
         (Method::POST, "push".to_owned()),
         (Method::POST, format!("{session}/commit")),

@@ -47,7 +47,8 @@ async fn narinfo_is_complete_and_signed() {
 /// Each pushed field is returned once, in a form the strictest parser accepts.
 #[tokio::test]
 async fn every_field_comes_back_as_it_was_pushed() {
-    let (other, third) = (Sample::file("other", b"x"), Sample::file("third", b"y"));
+    let other = Sample::file("other", b"x");
+    let third = Sample::file("third", b"y");
     let mut sample = Sample::file("sample", b"contents").referring_to(&[&other, &third]);
     sample.references.insert(sample.path.clone());
     sample.deriver = Some(store_path("sample.drv"));
@@ -57,7 +58,10 @@ async fn every_field_comes_back_as_it_was_pushed() {
     info.signatures.clear();
     assert_eq!(info, sample.info());
     let text = node.get(&sample.narinfo_target()).await.text();
-    let lines = Vec::from_iter(text.lines().map(|line| line.split_once(": ").unwrap()));
+    let lines: Vec<_> = text
+        .lines()
+        .map(|line| line.split_once(": ").unwrap())
+        .collect();
     let keys: Vec<&str> = lines.iter().map(|(key, _)| *key).collect();
     let all = "StorePath URL Compression FileHash FileSize NarHash NarSize References Deriver Sig";
     assert_eq!(keys.join(" "), all, "each once, none empty");
@@ -238,7 +242,8 @@ async fn head_is_get_without_the_body() {
         format!("/main/{}.narinfo", store_path("absent").hash()),
         "/absent/nix-cache-info".to_owned(),
     ] {
-        let (get, head) = (node.get(&target).await, node.head(&target).await);
+        let get = node.get(&target).await;
+        let head = node.head(&target).await;
         assert_eq!(get.status, head.status, "{target}");
         assert_eq!(
             head.header("content-length"),
@@ -277,7 +282,8 @@ async fn small_objects_round_trip() {
         "{{\"archive\":\"../nar/{}.nar.xz\",\"member\":\"lib/debug/x\"}}",
         "1".repeat(52)
     );
-    let (text, json) = ("text/plain; charset=utf-8", "application/json");
+    let text = "text/plain; charset=utf-8";
+    let json = "application/json";
     let trace_name = format!("build-trace-v2/{}/out.doi", store_path("a.drv"));
     let realisation_name = format!("realisations/{realised}.doi");
     let rows = [

@@ -129,7 +129,8 @@ async fn a_request_checks_each_chunk_once() {
     // This NAR fits in one chunk.
     let id = ChunkId::of(&sample.nar);
     let proof = |plain: &[u8]| ChunkProof::new(&challenge, id, plain);
-    let (right, wrong) = (proof(&sample.nar), proof(b"a guess"));
+    let right = proof(&sample.nar);
+    let wrong = proof(b"a guess");
     let target = format!("/_node/v1/push/{}/missing", grant.id);
     for (proofs, missing) in [([wrong, right], true), ([right, wrong], false)] {
         let call = node.request(Method::POST, &target);
@@ -146,7 +147,8 @@ async fn a_path_is_uploaded_as_attic_does() {
     let node = TestNode::start().await;
     let created = node.issue(json!({"main": {"r": 1, "w": 1}})).await;
     let bearer = format!("Bearer {}", created.token);
-    let (path, nar) = (store_path("attic"), nar(b"from attic"));
+    let path = store_path("attic");
+    let nar = nar(b"from attic");
     let info = |nar_hash: &str| {
         json!({
             "cache": "main", "store_path_hash": path.hash(), "references": [path.to_string()],
@@ -196,7 +198,8 @@ async fn a_path_is_uploaded_as_attic_does() {
 /// Anyone can generate a node key and issue tokens. These are refused before the body is read.
 #[tokio::test]
 async fn tokens_from_non_members_are_refused() {
-    let (node, other) = (TestNode::start().await, TestNode::start().await);
+    let node = TestNode::start().await;
+    let other = TestNode::start().await;
     let token = other.issue(json!({"*": {"r": 1, "w": 1}})).await.token;
     let rows = [
         ("PUT /_api/v1/upload-path", 401),

@@ -98,8 +98,10 @@ async fn a_narinfo_that_lies_is_refused() {
     assert_eq!(reply.status, 400, "NAR absent");
     node.put_nar(&sample).await.expect(201);
     let other = Sample::file("other", b"other");
-    let (nar_hash, wrong_hash) = (sample.nar_hash(), other.nar_hash());
-    let (path, other_path) = (sample.path.to_string(), other.path.to_string());
+    let nar_hash = sample.nar_hash();
+    let wrong_hash = other.nar_hash();
+    let path = sample.path.to_string();
+    let other_path = other.path.to_string();
     let size = format!("NarSize: {}\n", sample.nar.len());
     let wrong = |key| right.replace(&format!("{key}{nar_hash}"), &format!("{key}{wrong_hash}"));
     let rows = [
@@ -333,7 +335,8 @@ async fn expect_continue_is_answered_at_once() {
     let node = TestNode::start().await;
     let sample = Sample::file("sample", b"contents");
     let head = |authorization: &str| {
-        let (target, len) = (sample.url(), sample.nar.len());
+        let target = sample.url();
+        let len = sample.nar.len();
         format!(
             "PUT /main/{target} HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\n\
              Content-Length: {len}\r\n{authorization}Connection: close\r\n\r\n"

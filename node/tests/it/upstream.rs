@@ -29,7 +29,8 @@ async fn node_behind(upstreams: &[&Server]) -> TestNode {
 
 /// An upstream with one path of `len` bytes.
 async fn upstream_with(len: usize, compression: Compression) -> (Server, Sample) {
-    let (server, sample) = (Server::start("up-1").await, Sample::noise("a", len));
+    let server = Server::start("up-1").await;
+    let sample = Sample::noise("a", len);
     server.add(&sample, compression);
     (server, sample)
 }
@@ -108,9 +109,12 @@ async fn a_path_of_an_upstream_is_served_and_kept_in_every_compression() {
 /// A path not signed by a configured key counts as missing.
 #[tokio::test]
 async fn an_untrusted_signature_falls_back_to_the_next_upstream() {
-    let (first, second) = (Server::start("up-1").await, Server::start("up-2").await);
-    let (stranger, sample) = (Server::start("up-1x").await, Sample::noise("a", 1 << 20));
-    let (forged, only) = (Sample::file("b", b"b"), Sample::file("c", b"c"));
+    let first = Server::start("up-1").await;
+    let second = Server::start("up-2").await;
+    let stranger = Server::start("up-1x").await;
+    let sample = Sample::noise("a", 1 << 20);
+    let forged = Sample::file("b", b"b");
+    let only = Sample::file("c", b"c");
     // Sign both paths with an untrusted key.
     for path in [&sample, &forged] {
         let narinfo = stranger.narinfo(path, &path.nar, Compression::None);
@@ -180,7 +184,8 @@ async fn a_range_is_read_from_a_download_under_way() {
     upstream.behaviour("nar/", &[Behaviour::DripAfter(2 << 20)]);
     let node = node_behind(&[&upstream]).await;
     node.narinfo("main", &sample).await;
-    let (nar, open) = (sample.nar_target(""), async { upstream.open() });
+    let nar = sample.nar_target("");
+    let open = async { upstream.open() };
     let first = node.get_with(&nar, "range", "bytes=0-99999").await;
     assert_eq!(first.expect(206).body, sample.nar[..100_000]);
     let (rest, ()) = tokio::join!(node.get_with(&nar, "range", "bytes=3000001-"), open);
@@ -203,12 +208,11 @@ async fn a_download_that_is_cut_is_resumed_where_it_was() {
         upstream.behaviour("nar/", &cuts);
         let node = node_behind(&[&upstream]).await;
         assert_eq!(node.download(&sample).await, sample.nar);
-        let ranges = Vec::from_iter(
-            upstream
-                .requests("nar/")
-                .into_iter()
-                .map(|asked| asked.range),
-        );
+        let ranges: Vec<_> = upstream
+            .requests("nar/")
+            .into_iter()
+            .map(|asked| asked.range)
+            .collect();
         let from = |offset: u32| Some(format!("bytes={}-", (1 << 20) + offset));
         assert_eq!(ranges, [None, from(0), from(1), from(1)]);
     }
@@ -217,7 +221,8 @@ async fn a_download_that_is_cut_is_resumed_where_it_was() {
 /// The client also sees no interruption when the download cannot be resumed by range.
 #[tokio::test]
 async fn a_server_without_ranges_and_another_upstream_can_finish_a_download() {
-    let (first, second) = (Server::start("up-1").await, Server::start("up-2").await);
+    let first = Server::start("up-1").await;
+    let second = Server::start("up-2").await;
     let sample = Sample::noise("a", 4 << 20);
     first.add(&sample, Compression::Xz);
     second.add(&sample, Compression::Gzip);
@@ -246,7 +251,8 @@ async fn a_server_without_ranges_and_another_upstream_can_finish_a_download() {
 /// Wrong bytes never form a complete response, and the NAR is not refetched from that upstream.
 #[tokio::test]
 async fn a_wrong_nar_is_aborted_and_another_upstream_can_serve_it() {
-    let (first, second) = (Server::start("up-1").await, Server::start("up-2").await);
+    let first = Server::start("up-1").await;
+    let second = Server::start("up-2").await;
     let sample = Sample::noise("a", 4 << 20);
     let mut wrong = sample.nar.clone();
     let middle = wrong.len() / 2;
@@ -267,7 +273,8 @@ async fn a_wrong_nar_is_aborted_and_another_upstream_can_serve_it() {
 /// If two upstreams each supplied part of a corrupt NAR, the correct upstream stays usable.
 #[tokio::test]
 async fn an_upstream_that_went_on_after_wrong_bytes_is_not_blamed_for_them() {
-    let (first, second) = (Server::start("up-1").await, Server::start("up-2").await);
+    let first = Server::start("up-1").await;
+    let second = Server::start("up-2").await;
     let sample = Sample::noise("a", 4 << 20);
     let mut wrong = sample.nar.clone();
     wrong[1 << 20] ^= 1;
@@ -301,7 +308,8 @@ async fn broken_files_are_not_there() {
         ("nothing", &[], Compression::Gzip),
     ];
     for (name, file, compression) in rows {
-        let (upstream, sample) = (Server::start("up-1").await, good.clone());
+        let upstream = Server::start("up-1").await;
+        let sample = good.clone();
         upstream.add(&sample, compression);
         upstream.put(&format!("nar/{}.file", sample.hash()), file.to_vec());
         let node = node_behind(&[&upstream]).await;
@@ -341,7 +349,8 @@ async fn an_upstream_that_fails_is_a_404() {
 #[tokio::test]
 async fn a_nar_that_goes_or_changes_after_its_narinfo_is_a_404() {
     let upstream = Server::start("up-1").await;
-    let (gone, changed) = (Sample::file("a", b"a"), Sample::file("b", b"b"));
+    let gone = Sample::file("a", b"a");
+    let changed = Sample::file("b", b"b");
     upstream.add(&gone, Compression::None);
     upstream.add(&changed, Compression::None);
     let node = node_behind(&[&upstream]).await;
@@ -358,7 +367,8 @@ async fn a_nar_that_goes_or_changes_after_its_narinfo_is_a_404() {
 /// A dead upstream costs one timeout, and not the paths of the others.
 #[tokio::test]
 async fn a_dead_upstream_is_asked_once_and_the_next_one_answers() {
-    let (dead, second) = (Server::start("up-1").await, Server::start("up-2").await);
+    let dead = Server::start("up-1").await;
+    let second = Server::start("up-2").await;
     dead.behaviour("", &[Behaviour::Hang]);
     let node = node_behind(&[&dead, &second]).await;
     for index in 0..5 {
@@ -405,7 +415,8 @@ fn series(upstream: &Server, name: &str) -> String {
 /// A miss on all upstreams is cached until the path is pushed. Errors are not cached.
 #[tokio::test]
 async fn a_miss_is_cached_until_the_path_is_pushed() {
-    let (first, second) = (Server::start("up-1").await, Server::start("up-2").await);
+    let first = Server::start("up-1").await;
+    let second = Server::start("up-2").await;
     let node = node_behind(&[&first, &second]).await;
     let sample = Sample::noise("a", 1 << 20);
     for _ in 0..3 {
@@ -453,7 +464,8 @@ async fn a_lower_priority_is_asked_first_and_equal_ones_race() {
     let are_asked = async || servers.iter().all(|it| it.requests("narinfo").len() == 1);
     until("all upstreams are queried", are_asked).await;
 
-    let (preferred, other) = (Server::start("up-1").await, Server::start("up-2").await);
+    let preferred = Server::start("up-1").await;
+    let other = Server::start("up-2").await;
     preferred.add(&sample, Compression::None);
     other.add(&sample, Compression::None);
     let node = node_behind(&[&preferred, &other]).await;
@@ -512,7 +524,8 @@ async fn redirects_are_followed_and_bounded() {
 /// Lookups in a private cache go upstream only if configured explicitly.
 #[tokio::test]
 async fn a_private_cache_is_not_asked_about_unless_it_is_named() {
-    let (public, named) = (Server::start("up-1").await, Server::start("up-2").await);
+    let public = Server::start("up-1").await;
+    let named = Server::start("up-2").await;
     let sample = Sample::file("a", b"x");
     public.add(&sample, Compression::None);
     let file = public.config("");
@@ -585,7 +598,8 @@ async fn an_upstream_that_only_names_a_private_nar_does_not_get_it_served() {
 
 #[tokio::test]
 async fn build_logs_and_realisations_pass_through() {
-    let (first, second) = (Server::start("up-1").await, Server::start("up-2").await);
+    let first = Server::start("up-1").await;
+    let second = Server::start("up-2").await;
     let node = node_behind(&[&first, &second]).await;
     let log = format!("log/{}", store_path("a.drv"));
     second.put(&log, b"built".to_vec());

@@ -97,8 +97,9 @@ fn issue_time_comes_from_iat_or_nbf() {
 
 #[test]
 fn only_configured_keys_are_accepted() {
-    let ((one, first), (two, second), (_, third)) =
-        (secret(&[1; 32]), secret(&[2; 32]), secret(&[3; 32]));
+    let (one, first) = secret(&[1; 32]);
+    let (two, second) = secret(&[2; 32]);
+    let (_, third) = secret(&[3; 32]);
     let keys = keys(&[&one, &two]);
     let by = |key| signed(Algorithm::HS256, key, &claims(json!({})));
     assert!(keys.verify(&by(&first)).is_ok());
@@ -140,7 +141,8 @@ fn algorithm_confusion_and_unsigned_tokens_are_refused() {
 
 #[test]
 fn a_node_token_needs_its_issuers_signature() {
-    let (one, two) = (Identity::from_seed([1; 32]), Identity::from_seed([2; 32]));
+    let one = Identity::from_seed([1; 32]);
+    let two = Identity::from_seed([2; 32]);
     let caches: CacheRights = serde_json::from_str(r#"{"team-*":{"w":1},"*":{"r":1}}"#).unwrap();
     let until = 4_000_000_000;
     let token = issue(&one, "ci", &caches, (5, until)).unwrap();
@@ -174,7 +176,8 @@ fn leeway_applies_to_nbf_but_not_exp() {
     assert_eq!(verify(json!({"exp": now + 100})), Ok(()));
     assert_eq!(verify(json!({"nbf": now + 20, "exp": now + 100})), Ok(()));
     assert_eq!(verify(json!({"nbf": now + 200})), Err(NotYetValid));
-    let (one, caches) = (Identity::from_seed([1; 32]), CacheRights::default());
+    let one = Identity::from_seed([1; 32]);
+    let caches = CacheRights::default();
     let issued = issue(&one, "ci", &caches, (now - 5, now)).unwrap();
     assert_eq!(keys(&[]).verify(&issued), Err(Expired));
 }

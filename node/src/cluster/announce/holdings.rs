@@ -43,7 +43,8 @@ impl PathAnnouncer {
         announced: impl Fn() -> Vec<NarTag>,
     ) -> Result<Vec<Record>, StoreError> {
         // Read before the scan, which may miss a NAR that arrives meanwhile.
-        let (mut gone, mut held) = (announced(), Vec::new());
+        let mut gone = announced();
+        let mut held = Vec::new();
         for cache in caches {
             each_row(&self.local, cache, |row| {
                 let nar = &row.info.nar_hash;

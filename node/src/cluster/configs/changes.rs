@@ -89,7 +89,8 @@ impl CacheConfigs {
             return Err(ShareError::OldOwner);
         }
         let merged = self.view.directory().merged_cache(id);
-        let (version, mut next) = (logged.version, merged.unwrap_or(logged));
+        let version = logged.version;
+        let mut next = merged.unwrap_or(logged);
         let mut versions = self.versions.lock();
         next.version = version
             .max(versions.get(&id).copied().unwrap_or(0))
@@ -129,7 +130,8 @@ impl CacheConfigs {
     pub(crate) fn copy_local_settings(&self, cache: &Cache, config: &mut CacheConfig) {
         let settings = &cache.settings;
         self.local.copy_settings(settings, config);
-        let (current, old) = (cache.public_key(), &settings.old_public_keys);
+        let current = cache.public_key();
+        let old = &settings.old_public_keys;
         if !config.has_history() {
             config.public_keys = current.iter().chain(old).cloned().collect();
             config.begin_history();

@@ -190,7 +190,8 @@ impl LogFile {
     /// Like [`LogFile::note_corrupt`] when no intact entry follows. Records at least one entry.
     fn note_corrupt_end(&mut self, at: u64, end: u64) -> io::Result<()> {
         let first = self.last() + 1;
-        let (mut after, mut offset) = (first + 1, at);
+        let mut after = first + 1;
+        let mut offset = at;
         while let Some(head) = self.head_at(offset, end)? {
             offset += HEAD_LEN as u64 + u64::from(split(&head).0);
             match self.head_at(offset, end)? {

@@ -47,7 +47,8 @@ impl Shortage {
         } else {
             QUEUE_MAX / 2
         };
-        let (room, due) = (len_max.saturating_sub(queue.len()), Instant::now() + SETTLE);
+        let room = len_max.saturating_sub(queue.len());
+        let due = Instant::now() + SETTLE;
         queue.extend(hashes.iter().take(room).map(|hash| ((cache, *hash), due)));
         self.added.notify_one();
     }
@@ -62,7 +63,8 @@ impl Shortage {
 
     /// Takes a batch of due paths.
     pub(crate) fn take_due(&self) -> Vec<PathKey> {
-        let (mut queue, now) = (self.queue.lock(), Instant::now());
+        let mut queue = self.queue.lock();
+        let now = Instant::now();
         let len = queue
             .partition_point(|(_, due)| *due <= now)
             .min(HASHES_MAX);

@@ -137,8 +137,10 @@ pub(crate) fn members_needing_pin(
     (id, local): (CacheId, &Cache),
     root: &StorePathHash,
 ) -> Result<BTreeSet<NodeId>, PinError> {
-    let (connected, keepers) = (peers.connected(), peers.connected_keepers());
-    let (mut todo, mut seen) = (vec![*root], BTreeSet::from([*root]));
+    let connected = peers.connected();
+    let keepers = peers.connected_keepers();
+    let mut todo = vec![*root];
+    let mut seen = BTreeSet::from([*root]);
     let mut recipients = BTreeSet::new();
     while let Some(hash) = todo.pop() {
         let info = match peers.local.store.path(&local.name, &hash)? {

@@ -90,7 +90,8 @@ impl Retention {
 
     /// Announces the reads that came at least `gap` seconds after the last known use.
     fn announce_reads(&self, id: CacheId, cache: &Cache, gap: u64) -> Result<(), ExpireError> {
-        let (mut hours, now) = (BTreeMap::<u32, Vec<PathTag>>::new(), unix_now());
+        let mut hours = BTreeMap::<u32, Vec<PathTag>>::new();
+        let now = unix_now();
         let mut look = |hash: &StorePathHash, used_at: u64| -> Result<(), ExpireError> {
             let used_at = used_at.min(now);
             let is_new = |known: u64| used_at >= known.saturating_add(gap);

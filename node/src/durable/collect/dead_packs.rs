@@ -58,7 +58,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let files = ClusterFiles::new(&DataDir::new(dir.path()));
         std::fs::create_dir_all(files.bucket()).unwrap();
-        let (since, is_allowed) = (1_800_000_000, false);
+        let since = 1_800_000_000;
+        let is_allowed = false;
         let packs = (0..10_000_u128).map(|number| PackId::from_bytes(number.to_be_bytes()));
         let dead = packs.map(|pack| (pack, DeadPack { since, is_allowed }));
         write_dead(&files, &dead.collect()).unwrap();

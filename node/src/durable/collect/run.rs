@@ -92,7 +92,8 @@ pub(super) async fn collect(
         // The removals that the plan relies on must survive the loss of this node.
         writer.journal_logs().await?;
     }
-    let (mut reply, mut lost) = (summary(&plan), Vec::new());
+    let mut reply = summary(&plan);
+    let mut lost = Vec::new();
     let mut going = run.past_grace(&plan, &mut reply)?;
     if !request.dry_run {
         if plan.to_delete().is_err() {
@@ -152,7 +153,8 @@ impl Run<'_> {
     /// Returns the packs condemned by other keepers and this keeper's resumed collector.
     async fn all_condemnations(&self) -> Result<(Vec<PackId>, Collector), CollectError> {
         let keys = keys(&*self.shared.remote, CONDEMNATIONS).await?;
-        let (mut others, mut own) = (Vec::new(), Collector::resume(0, []));
+        let mut others = Vec::new();
+        let mut own = Collector::resume(0, []);
         for (keeper, newest) in newest_condemnations(keys.iter().map(String::as_str)) {
             let mut sets = Vec::new();
             for key in newest.keys {
@@ -201,7 +203,8 @@ impl Run<'_> {
         let counts = self.writer.peers.view.is_keeper(entry.keeper);
         let segments = entry.segments.into_iter();
         for segment in segments.filter_map(|bytes| Segment::decode(bytes.into()).ok()) {
-            let (node, seq) = (segment.head().node, segment.head().seq);
+            let node = segment.head().node;
+            let seq = segment.head().seq;
             if counts {
                 let journaled = journals.journaled.entry(node).or_default();
                 *journaled = seq.max(*journaled);
@@ -244,7 +247,9 @@ impl Run<'_> {
         let damaged_packs: Vec<PackId> = self.shared.damaged_packs().into_iter().collect();
         let damaged: Vec<String> = journals.damaged.iter().cloned().collect();
         let noted = read_dead(&self.writer.files).into_iter();
-        let allowed = Vec::from_iter(noted.filter_map(|(pack, of)| of.is_allowed.then_some(pack)));
+        let allowed: Vec<_> = noted
+            .filter_map(|(pack, of)| of.is_allowed.then_some(pack))
+            .collect();
         let input = PlanInput {
             listed: &listed,
             references: &journals.references,
@@ -263,7 +268,8 @@ impl Run<'_> {
         &self,
         journals: &Journals,
     ) -> Result<impl Fn(&Dot) -> Liveness, CollectError> {
-        let (view, mut journaled) = (&self.writer.peers.view, journals.journaled.iter());
+        let view = &self.writer.peers.view;
+        let mut journaled = journals.journaled.iter();
         if let Some((node, _)) = journaled.find(|(node, seq)| view.lacks(**node, **seq)) {
             return Err(CollectError::Behind(*node));
         }
@@ -296,7 +302,8 @@ impl Run<'_> {
         let grace = s3.as_ref().map_or(0, |s3| s3.grace.as_secs());
         let before = read_dead(files);
         let now = unix_now();
-        let (mut all, mut past_grace) = (BTreeMap::new(), BTreeSet::new());
+        let mut all = BTreeMap::new();
+        let mut past_grace = BTreeSet::new();
         let going = plan.packs.iter().filter(|(_, state)| state.is_garbage());
         for (listed, state) in going {
             let known = before.get(&listed.pack);
@@ -421,7 +428,8 @@ impl Run<'_> {
             // The next plan may not see that the packs are replaced, because re-signing a path
             // kills the records that named them.
             let mut noted = read_dead(&self.writer.files);
-            let (since, is_allowed) = (unix_now(), true);
+            let since = unix_now();
+            let is_allowed = true;
             let dead = DeadPack { since, is_allowed };
             noted.extend(without.iter().map(|pack| (*pack, dead)));
             write_dead(&self.writer.files, &noted)?;

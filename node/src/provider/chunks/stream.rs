@@ -46,7 +46,8 @@ impl StreamParts {
     }
 
     async fn read(&self, receiver: BulkReceiver) -> Result<(), LinkError> {
-        let (peer, mut frames) = (self.id.peer, FrameReader::new(receiver, self.cluster));
+        let peer = self.id.peer;
+        let mut frames = FrameReader::new(receiver, self.cluster);
         while let Some(frame) = frames.next().await? {
             self.report(Event::Frame { peer, frame }).await;
         }
@@ -64,7 +65,8 @@ impl StreamParts {
                 send(&mut to, frame.encode()).await?;
                 continue;
             };
-            let (peer, bytes) = (self.id.peer, bytes.len() as u64);
+            let peer = self.id.peer;
+            let bytes = bytes.len() as u64;
             self.exchange.upload_limit().wait(bytes).await;
             send(&mut to, frame.encode()).await?;
             self.exchange.traffic().sent(peer, bytes);

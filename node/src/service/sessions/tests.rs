@@ -25,7 +25,8 @@ impl Fixture {
     }
 
     fn open_as(&self, by: &Caller, seconds: u64) -> Result<(String, Arc<Session>), SessionError> {
-        let (cache, lease) = ("main".parse().unwrap(), self.store.lease());
+        let cache = "main".parse().unwrap();
+        let lease = self.store.lease();
         self.sessions.open(by, cache, lease, self.at(seconds))
     }
 
@@ -45,7 +46,8 @@ impl Fixture {
 #[test]
 fn sessions_end_when_unused_and_not_while_in_use() {
     let fixture @ Fixture { sessions, .. } = &Fixture::new(10);
-    let (first, second) = (fixture.open(0), fixture.open(0));
+    let first = fixture.open(0);
+    let second = fixture.open(0);
     let held = fixture.find(&second, 1).unwrap();
     assert_eq!(sessions.expire(fixture.at(59)), 0);
     assert_eq!(sessions.expire(fixture.at(500)), 1);
@@ -58,7 +60,8 @@ fn sessions_end_when_unused_and_not_while_in_use() {
 #[test]
 fn at_the_limit_an_idle_session_ends() {
     let fixture @ Fixture { sessions, .. } = &Fixture::new(2);
-    let (first, second) = (fixture.open(0), fixture.open(1));
+    let first = fixture.open(0);
+    let second = fixture.open(1);
     fixture.find(&first, 2).unwrap();
     let third = fixture.open_as(&Caller::Admin, 3);
     assert_eq!(third.err(), Some(SessionError::Busy(2)), "both are in use");
@@ -73,7 +76,8 @@ fn at_the_limit_an_idle_session_ends() {
 #[test]
 fn a_starved_session_yields_when_idle() {
     let fixture @ Fixture { sessions, .. } = &Fixture::new(2);
-    let (lacks_space, fed) = (fixture.open(0), fixture.open(0));
+    let lacks_space = fixture.open(0);
+    let fed = fixture.open(0);
     let held = fixture.find(&lacks_space, 1).unwrap();
     held.starve();
     assert_eq!(
@@ -162,8 +166,11 @@ fn there_are_sessions_left_for_others() {
 fn sessions_hold_a_bounded_number_of_chunks_and_have_room_for_others() {
     let fixture @ Fixture { sessions, .. } = &Fixture::new(100);
     let open = |subject| fixture.open_as(&holder(subject), 0).unwrap();
-    let (path, ids) = (StorePathHash::from_bytes([1; 20]), [ChunkId::of(b"x"); 10]);
-    let ((id, first), (_, second), (_, other)) = (open("one"), open("one"), open("two"));
+    let path = StorePathHash::from_bytes([1; 20]);
+    let ids = [ChunkId::of(b"x"); 10];
+    let (id, first) = open("one");
+    let (_, second) = open("one");
+    let (_, other) = open("two");
     first.share.take(IDS_MAX / 2 - 20).unwrap();
     first.list(path, 0, &ids).unwrap();
     second.uploaded(&ids[0], 1).unwrap();

@@ -44,8 +44,10 @@ fn token(issuer: Issuer, caches: &str) -> Token {
 #[test]
 fn a_nar_is_lent_to_one_node_for_as_long_as_any_path_needs_it() {
     let signings = Signings::default();
-    let (one, two) = (node(1), node(2));
-    let (nar, other) = (NarHash::from_bytes([3; 32]), NarHash::from_bytes([4; 32]));
+    let one = node(1);
+    let two = node(2);
+    let nar = NarHash::from_bytes([3; 32]);
+    let other = NarHash::from_bytes([4; 32]);
     let first = signings.grant(one, nar);
     let second = signings.grant(one, nar);
     assert!(signings.is_granted(one, &nar));
@@ -95,7 +97,8 @@ fn a_narrow_token_has_only_writer_rights_on_one_cache() {
 fn a_token_is_shown_to_its_issuer_first_and_to_others_if_it_gives_them_nothing() {
     let main: CacheName = "main".parse().unwrap();
     let [one, two, three, other] = [1, 2, 3, 4].map(node);
-    let (narrow, wide) = (r#"{"main":{"w":1}}"#, r#"{"*":{"w":1}}"#);
+    let narrow = r#"{"main":{"w":1}}"#;
+    let wide = r#"{"*":{"w":1}}"#;
     let rows = [
         (Issuer::Node(two), narrow, vec![two, one, three]),
         (Issuer::Node(two), wide, vec![two]),

@@ -94,7 +94,12 @@ impl ClusterHolders {
 impl Holders for ClusterHolders {
     fn of(&self, nar: &AnnouncedNar) -> Vec<(NodeId, Tier)> {
         let near = |node| (node, Tier::Lan);
-        let mut nodes = Vec::from_iter(self.finder.holders(&nar.nar).into_iter().map(near));
+        let mut nodes: Vec<_> = self
+            .finder
+            .holders(&nar.nar)
+            .into_iter()
+            .map(near)
+            .collect();
         if let Some(bucket) = &self.bucket {
             nodes.extend(bucket.is_reachable().then_some((BUCKET, Tier::Origin)));
             // A holder names the others that ask it, but the bucket cannot. So the nodes find each

@@ -111,7 +111,8 @@ mod tests {
     #[test]
     fn parts_must_add_up_to_the_announced_manifest() {
         let whole = vec![7; TOTAL as usize];
-        let (announced, (first, last)) = (announced(&whole), whole.split_at(PART as usize));
+        let announced = announced(&whole);
+        let (first, last) = whole.split_at(PART as usize);
         let mut parts = Parts::default();
         assert_eq!(parts.join(&announced, 0, TOTAL, first), Joined::More);
         let joined = parts.join(&announced, PART, TOTAL, last);

@@ -262,7 +262,8 @@ impl Scheduler {
 impl Drop for Scheduler {
     /// Releases the in-flight counts in the peer table. Requests cancel themselves on drop.
     fn drop(&mut self) {
-        let (stats, mut totals) = (self.fetch.stats(), self.context.totals.lock());
+        let stats = self.fetch.stats();
+        let mut totals = self.context.totals.lock();
         totals.arrived += stats.arrived;
         totals.hedged += stats.hedged;
         drop(totals);

@@ -96,7 +96,8 @@ struct Peer {
 
 impl ChunkSession {
     async fn run(mut self) -> Result<(), DownloadError> {
-        let (holders, nar) = (Arc::clone(&self.context.holders), self.nar.clone());
+        let holders = Arc::clone(&self.context.holders);
+        let nar = self.nar.clone();
         self.reuses = blocking(move || holders.may_reuse(&nar)).await;
         let mut map = self.find_manifest().await?;
         if self.download.is_pass_through() {
@@ -127,7 +128,8 @@ impl ChunkSession {
             }
             tokio::select! {
                 Some(response) = self.inbox.recv() => {
-                    let (node, announced) = (response.node, &self.nar);
+                    let node = response.node;
+                    let announced = &self.nar;
                     let Some(parts) = requests.parts_for(&response) else {
                         self.handle(response, None);
                         continue;
@@ -192,10 +194,12 @@ impl ChunkSession {
         if !self.reuses {
             return Ok(Vec::new());
         }
-        let (download, nar) = (Arc::clone(&self.download), self.nar.clone());
+        let download = Arc::clone(&self.download);
+        let nar = self.nar.clone();
         let holders = Arc::clone(&self.context.holders);
         let find = move || -> Result<Vec<u32>, StoreError> {
-            let (store, ids) = (download.store(), map.ids());
+            let store = download.store();
+            let ids = map.ids();
             if !download.is_pass_through() {
                 holders.seed(&nar, &download.lease, &ids);
             }
@@ -256,10 +260,8 @@ impl ChunkSession {
                 search_at = Instant::now();
             }
             let wake = Instant::now() + scheduler.until_tick();
-            let (context, is_idle) = (
-                Arc::clone(&self.context),
-                scheduler.is_idle() && self.batch.is_empty(),
-            );
+            let context = Arc::clone(&self.context);
+            let is_idle = scheduler.is_idle() && self.batch.is_empty();
             tokio::select! {
                 Some(response) = self.inbox.recv() => self.handle(response, Some(scheduler)),
                 Some(checked) = self.batch.join_next() => scheduler.checked(joined(checked)?),

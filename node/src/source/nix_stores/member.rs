@@ -105,7 +105,8 @@ impl MemberStore {
             let fetched = self.fetch_sets().await;
             let mut state = self.state.lock();
             if let Some(sets) = fetched {
-                (state.sets, state.refreshed_at) = (sets, Some(Instant::now()));
+                state.sets = sets;
+                state.refreshed_at = Some(Instant::now());
             }
             state.is_refreshing = std::mem::take(&mut state.is_stale);
             if !state.is_refreshing {
@@ -118,7 +119,8 @@ impl MemberStore {
         let StoreReply::Offer(offer) = self.link.send(StoreQuery::Offer, None).await? else {
             return None;
         };
-        let (mut sets, mut room) = (Vec::new(), FILTERS_LEN_MAX);
+        let mut sets = Vec::new();
+        let mut room = FILTERS_LEN_MAX;
         for (scope, summary) in offer.into_iter().take(SETS_MAX) {
             room = room.checked_sub(summary.filter_len)?;
             let filter = self.filter(&summary).await?;
@@ -191,7 +193,8 @@ mod tests {
 
     /// The queries that 25,600 misses cause, if a filter claims every `nth` of them.
     fn queries(nth: u32) -> u32 {
-        let (mut penalty, mut asked) = (MissPenalty::default(), 0);
+        let mut penalty = MissPenalty::default();
+        let mut asked = 0;
         for miss in 0..25_600 {
             if penalty.allows_query() && miss % nth == 0 {
                 penalty.answered(false);

@@ -72,13 +72,15 @@ impl Delegates {
         direct: Option<Duration>,
         running: u32,
     ) -> VecDeque<Delegate> {
-        let (peers, key) = (&self.peers, (cache, *info.path.hash()));
+        let peers = &self.peers;
+        let key = (cache, *info.path.hash());
         let mut nodes = peers.audience(key, peers.direct());
         nodes.push(peers.me);
         let time_limit = time_limit(info.nar_size, direct, running, nodes.len() as u32);
         let ranked = rank(info.nar_hash.as_bytes(), nodes).into_iter();
         let above = ranked.take_while(|node| *node != peers.me);
-        let (skipped, now) = (self.skipped.lock(), Instant::now());
+        let skipped = self.skipped.lock();
+        let now = Instant::now();
         let usable = { above.take(DELEGATES_MAX) }
             .filter(|node| skipped.find(&(*node, cache), now).is_none());
         let delegate = |node| Delegate {
@@ -97,7 +99,8 @@ impl Delegates {
         cache: &Arc<Cache>,
         info: &PathInfo,
     ) -> Option<Publication> {
-        let (id, hash) = (cache.settings.shared_as?, *info.path.hash());
+        let id = cache.settings.shared_as?;
+        let hash = *info.path.hash();
         let mut changes = self.peers.events.subscribe(ClusterEvent::DirectoryApplied);
         let find = async {
             loop {

@@ -139,8 +139,10 @@ impl FailoverReader {
     /// Begins again at the first byte, without the peers that were tried and the upstreams that
     /// were blamed.
     pub(super) fn restart(&mut self) {
-        (self.current, self.read) = (None, 0);
-        (self.peer_broke_off, self.used_peer) = (false, false);
+        self.current = None;
+        self.read = 0;
+        self.peer_broke_off = false;
+        self.used_peer = false;
         self.tried.clear();
         self.earlier.clear();
     }
@@ -238,7 +240,9 @@ impl FailoverReader {
     }
 
     async fn next_supplier(&mut self) -> Option<Supplier> {
-        let (lookups, first, control) = (&self.lookups, &self.first, &self.control);
+        let lookups = &self.lookups;
+        let first = &self.first;
+        let control = &self.control;
         if self.peer_broke_off || control.stop.is_cancelled() {
             return None;
         }
@@ -265,7 +269,8 @@ impl FailoverReader {
 
     fn begin(&self, supplier: Supplier) -> io::Result<Attempt> {
         let (pieces, mut body) = BodyReader::channel();
-        let (hash, interruption) = (Arc::default(), Arc::default());
+        let hash = Arc::default();
+        let interruption = Arc::default();
         let content_encoding = Arc::new(OnceLock::new());
         let (found, encoding) = match &supplier {
             Supplier::Upstream(found) => (found, found.compression.into()),
@@ -346,7 +351,8 @@ struct Pump {
 
 impl Pump {
     async fn read_peer(self, peer: Delegate) {
-        let (info, received) = (&self.found.info, &self.control.received);
+        let info = &self.found.info;
+        let received = &self.control.received;
         let pull = peer.pull(info, &self.pieces, received);
         let outcome = self.control.stop.run_until_cancelled(pull).await;
         // The cancellation may be due to this peer stalling.
@@ -359,7 +365,8 @@ impl Pump {
 
     async fn read_upstream(self) {
         let upstream = &self.lookups.upstreams[self.found.upstream];
-        let (begun, running) = (Instant::now(), self.control.permits.taken());
+        let begun = Instant::now();
+        let running = self.control.permits.taken();
         match self.control.stop.run_until_cancelled(self.all()).await {
             Some(Ok(())) => upstream.answered(|health| {
                 health.recovered();
@@ -381,7 +388,8 @@ impl Pump {
     async fn all(&self) -> Result<(), FetchError> {
         let upstream = &self.lookups.upstreams[self.found.upstream];
         let was_failing = upstream.health().is_failing();
-        let (mut resume, mut retries) = (Resume::default(), Retries::within(RETRY_TIME_MAX));
+        let mut resume = Resume::default();
+        let mut retries = Retries::within(RETRY_TIME_MAX);
         loop {
             let before = resume.at;
             let Err(error) = self.rest(&mut resume).await else {

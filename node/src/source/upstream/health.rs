@@ -178,7 +178,8 @@ mod tests {
     /// A dead upstream costs at most one timeout per 60 s.
     #[test]
     fn a_timeout_allows_one_probe_per_minute() {
-        let (mut health, start) = (Health::default(), Instant::now());
+        let mut health = Health::default();
+        let start = Instant::now();
         assert!(health.admits(start) && health.admits(start));
         fails(&mut health, start, FailureKind::Timeout);
         let mut admitted = Vec::new();
@@ -197,7 +198,8 @@ mod tests {
 
     #[test]
     fn an_unfinished_probe_still_counts() {
-        let (mut health, start) = (Health::default(), Instant::now());
+        let mut health = Health::default();
+        let start = Instant::now();
         fails(&mut health, start, FailureKind::Timeout);
         assert!(health.admits(start + PAUSE_MAX));
         assert!(!health.admits(start + PAUSE_MAX * 2 - SECOND));
@@ -206,7 +208,8 @@ mod tests {
 
     #[test]
     fn an_answer_in_time_closes_and_a_late_one_does_not() {
-        let (mut health, start) = (Health::default(), Instant::now());
+        let mut health = Health::default();
+        let start = Instant::now();
         fails(&mut health, start, FailureKind::Timeout);
         health.answered(TIMEOUT + SECOND, TIMEOUT);
         assert!(health.is_open() && !health.admits(start + SECOND));
@@ -221,7 +224,8 @@ mod tests {
 
     #[test]
     fn consecutive_fast_failures_back_off_exponentially() {
-        let (mut health, start) = (Health::default(), Instant::now());
+        let mut health = Health::default();
+        let start = Instant::now();
         for _ in 0..10 {
             fails(&mut health, start, FailureKind::Immediate);
             fails(&mut health, start, FailureKind::Immediate);
@@ -240,7 +244,8 @@ mod tests {
 
     #[test]
     fn invalid_responses_are_unhealthy_but_keep_the_breaker_closed() {
-        let (mut health, start) = (Health::default(), Instant::now());
+        let mut health = Health::default();
+        let start = Instant::now();
         for _ in 0..10 {
             health.answered_invalid(start, "a web page".to_owned());
         }

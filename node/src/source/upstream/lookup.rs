@@ -78,7 +78,8 @@ enum Reply {
 impl Lookups {
     /// `metrics` are in the order of the configured upstreams.
     pub(super) fn new(config: &Config, metrics: Vec<UpstreamMetrics>) -> Lookups {
-        let (configs, tls) = (config.upstreams.iter().cloned(), client_config(Vec::new()));
+        let configs = config.upstreams.iter().cloned();
+        let tls = client_config(Vec::new());
         let proxies = &config.pull_through.proxies;
         let upstreams = configs.zip(metrics).map(|(config, metrics)| {
             let client = Client::new(
@@ -175,14 +176,16 @@ impl Lookups {
         if self.of(cache).is_empty() {
             return None;
         }
-        let (key, now) = ((cache.id, *nar), Instant::now());
+        let key = (cache.id, *nar);
+        let now = Instant::now();
         let found = self.state().nars.find(&key, now).cloned();
         found.filter(|found| may_show(cache, &found.info))
     }
 
     /// Indices of the cache's upstreams.
     pub(super) fn of(&self, cache: &Cache) -> Vec<usize> {
-        let (name, public) = (&cache.name, cache.settings.public);
+        let name = &cache.name;
+        let public = cache.settings.public;
         let serves = |index: &usize| self.upstreams[*index].config.serves(name, public);
         (0..self.upstreams.len()).filter(serves).collect()
     }
@@ -230,7 +233,8 @@ impl Lookups {
         };
         state.lookups.insert(key, lookup.clone());
         drop(state);
-        let (lookups, cache) = (Arc::clone(self), Arc::clone(cache));
+        let lookups = Arc::clone(self);
+        let cache = Arc::clone(cache);
         spawn(async move {
             let lookup = lookups.run(&cache, query, done);
             lookups.stop.run_until_cancelled(lookup).await;
@@ -253,7 +257,8 @@ impl Lookups {
         // Just before callers time out, so their next query sees the updated health.
         let late_at = Instant::now() + deadline - deadline / 10;
         let mut requests = JoinSet::new();
-        let (mut found, mut all_lack_it) = (None, true);
+        let mut found = None;
+        let mut all_lack_it = true;
         while found.is_none() && !(groups.is_empty() && requests.is_empty()) {
             let head_start = deadline / HEAD_START;
             let answer = tokio::select! {
@@ -267,7 +272,8 @@ impl Lookups {
                 let time_limit = left.max(head_start);
                 for index in groups.pop_front().unwrap_or_default() {
                     if self.upstreams[index].admits() {
-                        let (lookups, query) = (Arc::clone(self), Arc::clone(&query));
+                        let lookups = Arc::clone(self);
+                        let query = Arc::clone(&query);
                         requests
                             .spawn(async move { lookups.request(index, &query, time_limit).await });
                     } else {
@@ -354,7 +360,8 @@ impl Lookups {
         is_it: impl Fn(&PathInfo) -> bool,
     ) -> Option<Arc<Narinfo>> {
         let priority = |index: usize| self.upstreams[index].priority.load(Ordering::Relaxed);
-        let (query, time_limit) = (&first.query, self.settings.deadline);
+        let query = &first.query;
+        let time_limit = self.settings.deadline;
         for index in groups(&query.asked, priority).into_iter().flatten() {
             if tried.contains(&index) || !self.upstreams[index].admits() {
                 continue;
@@ -373,7 +380,8 @@ impl Lookups {
     /// Records that an upstream's NAR does not match its narinfo, and distrusts it for a while.
     pub(super) fn mark_wrong(&self, found: &Narinfo, fault: &str) {
         let upstream = &self.upstreams[found.upstream];
-        let (url, path) = (&upstream.config.url, &found.info.path);
+        let url = &upstream.config.url;
+        let path = &found.info.path;
         tracing::warn!(%url, %path, fault, "upstream sent a wrong NAR");
         upstream.note(FailureKind::Immediate, fault.to_owned());
         self.skip_nar(found);
@@ -427,7 +435,8 @@ impl State {
     }
 
     fn found_nar(&mut self, cache: u32, found: &Arc<Narinfo>) {
-        let (nar, now) = ((cache, found.info.nar_hash), Instant::now());
+        let nar = (cache, found.info.nar_hash);
+        let now = Instant::now();
         self.nars.keep(nar, Arc::clone(found), found.weight(), now);
     }
 }

@@ -96,7 +96,8 @@ impl Upstream {
         let is_well = health.is_healthy();
         drop(health);
         if let Some(since) = failing_since.filter(|_| is_well) {
-            let (url, seconds) = (&self.config.url, since.elapsed().as_secs());
+            let url = &self.config.url;
+            let seconds = since.elapsed().as_secs();
             tracing::warn!(%url, seconds, "upstream answers again");
         }
     }
@@ -206,7 +207,8 @@ impl Upstream {
         let mut retries = Retries::within(RETRY_TIME_MAX);
         loop {
             let begun = Instant::now();
-            let (text, took) = (self.attempt(url, time_limit).await, begun.elapsed());
+            let text = self.attempt(url, time_limit).await;
+            let took = begun.elapsed();
             let error = match text {
                 Ok(text) => return Some((Some(text), took)),
                 Err(error) => error,

@@ -65,7 +65,8 @@ impl UpstreamNar {
 
     /// The chunks of the NAR, if another path that the cache's readers can read has brought it here. Blocks.
     fn stored_chunks(&self, download: &Download) -> Result<Option<Vec<Block>>, StoreError> {
-        let (store, info) = (download.store(), &self.narinfo.info);
+        let store = download.store();
+        let info = &self.narinfo.info;
         store.hold(&download.lease, [info.nar_hash]);
         if !self
             .context
@@ -90,7 +91,8 @@ impl UpstreamNar {
         let Some((id, delegates)) = shared else {
             return VecDeque::new();
         };
-        let (context, info) = (&self.context, &self.narinfo.info);
+        let context = &self.context;
+        let info = &self.narinfo.info;
         let running = context.direct.taken() + context.delegated.taken() + 1;
         let upstream = &context.lookups.upstreams[self.narinfo.upstream];
         let direct = upstream.health().download_time(info.nar_size, running);
@@ -204,7 +206,8 @@ impl UpstreamTransfer {
         let mut reader = match self.reader.take() {
             Some(reader) => reader,
             None => {
-                let (nar, shared) = (Arc::clone(&self.nar), Arc::clone(download));
+                let nar = Arc::clone(&self.nar);
+                let shared = Arc::clone(download);
                 let look = move || (nar.stored_chunks(&shared), nar.delegates(&shared));
                 let (stored, delegates) = blocking(look).await;
                 if let Some(blocks) = stored? {
@@ -216,7 +219,8 @@ impl UpstreamTransfer {
                 self.open(download, delegates).await
             }
         };
-        let (download, stop) = (Arc::clone(download), self.stop.clone());
+        let download = Arc::clone(download);
+        let stop = self.stop.clone();
         let read = move || (read_all(&mut reader, &download, &stop), reader);
         let (outcome, reader) = blocking(read).await;
         let came_from_peer = &self.nar.came_from_peer;
@@ -241,7 +245,8 @@ impl UpstreamTransfer {
         } else {
             self._delegated = control.permit(&context.delegated).await;
         }
-        let (lookups, narinfo) = (&context.lookups, Arc::clone(narinfo));
+        let lookups = &context.lookups;
+        let narinfo = Arc::clone(narinfo);
         FailoverReader::new(lookups, narinfo, &control, delegates, permit)
     }
 }

@@ -68,7 +68,8 @@ mod tests {
             status: status.try_into().unwrap(),
             retry_after: retry_after.map(Duration::from_secs),
         };
-        let (mut retries, mut now) = (Retries::within(Duration::from_secs(5)), Instant::now());
+        let mut retries = Retries::within(Duration::from_secs(5));
+        let mut now = Instant::now();
         let pauses = from_fn(|| retries.pause(&error, now, 0.0).inspect(|it| now += *it));
         pauses.map(|pause| pause.as_millis()).collect()
     }

@@ -52,7 +52,8 @@ impl Certificate {
         server: &ServerName<'_>,
         time: UnixTime,
     ) -> Result<(), CertificateError> {
-        let (not_before, not_after) = (self.not_before, self.not_after);
+        let not_before = self.not_before;
+        let not_after = self.not_after;
         if time < not_before {
             return Err(CertificateError::NotValidYetContext { time, not_before });
         }
@@ -119,7 +120,8 @@ fn value_of(entry: AnyRef<'_>, kind: ObjectIdentifier) -> Option<AnyRef<'_>> {
 
 /// The contents of a sequence, a set or an explicit tag.
 fn items(outer: AnyRef<'_>) -> Option<Vec<AnyRef<'_>>> {
-    let (mut reader, mut items) = (SliceReader::new(outer.value()).ok()?, Vec::new());
+    let mut reader = SliceReader::new(outer.value()).ok()?;
+    let mut items = Vec::new();
     while !reader.is_finished() {
         items.push(AnyRef::decode(&mut reader).ok()?);
     }

@@ -38,7 +38,8 @@ async fn renew(keeper: &Keeper, paths: &[StorePathHash]) -> Vec<Vec<Dot>> {
 
 /// Waits until durable new records have replaced `before`.
 async fn until_signed_again(keeper: &Keeper, paths: &[StorePathHash], before: &[Vec<Dot>]) {
-    let (cluster, cache) = (keeper.member.cluster(), keeper.cache());
+    let cluster = keeper.member.cluster();
+    let cache = keeper.cache();
     until("all are signed again, and durable", || {
         let mut both = paths.iter().zip(before);
         both.all(|(path, before)| keeper.dots(path) != *before)

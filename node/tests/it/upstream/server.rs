@@ -82,7 +82,8 @@ impl Server {
 
     /// Its table in a configuration file.
     pub(crate) fn config(&self, more: &str) -> String {
-        let (address, key) = (self.address, self.key.public());
+        let address = self.address;
+        let key = self.key.public();
         format!(
             "[[upstream]]\nurl = \"http://{address}/c\"\npublic-keys = [\"{key}\"]\n\
              timeout = \"4s\"\n{more}\n"
