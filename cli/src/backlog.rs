@@ -169,7 +169,8 @@ mod tests {
         for number in [1, 2, 2, 1] {
             backlog.add(path(number), Entry::new(100));
         }
-        let (mut now, mut pauses) = (100, Vec::new());
+        let mut now = 100;
+        let mut pauses = Vec::new();
         for _ in 0..14 {
             let batch = backlog.take(now, 10);
             assert!(!batch.is_empty());

@@ -142,7 +142,8 @@ impl Client {
     }
 
     async fn retry(&self, call: &Call) -> Result<(Bytes, bool)> {
-        let (mut failed, mut response_lost) = (0, false);
+        let mut failed = 0;
+        let mut response_lost = false;
         let deletes = call.method == Method::DELETE && call.repeatable;
         loop {
             let attempt = async {

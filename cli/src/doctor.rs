@@ -105,11 +105,10 @@ pub(crate) async fn keys(client: &Client) -> Vec<Problem> {
             &substituter(client.endpoint(), cache)?,
         )
     };
-    let mut problems = Vec::from_iter(
-        in_use(&settings, client.endpoint(), &about)
-            .into_iter()
-            .filter_map(check),
-    );
+    let mut problems: Vec<_> = in_use(&settings, client.endpoint(), &about)
+        .into_iter()
+        .filter_map(check)
+        .collect();
     problems.extend(unused(client, &about, &settings));
     problems
 }
@@ -181,7 +180,9 @@ fn start_advice() -> &'static str {
 
 /// The problem and its remedy, a line each.
 pub(crate) fn describe(problem: &Problem) -> [String; 2] {
-    let (title, detail, remedy) = (&problem.title, &problem.detail, &problem.remedy);
+    let title = &problem.title;
+    let detail = &problem.detail;
+    let remedy = &problem.remedy;
     let mark = match problem.severity {
         Error => "❌",
         Warning => "⚠️",
@@ -202,7 +203,8 @@ pub(crate) fn clock(node_now: u64) -> Option<Problem> {
 }
 
 fn version(about: &About) -> Option<Problem> {
-    let (own, node) = (env!("CARGO_PKG_VERSION"), &about.version);
+    let own = env!("CARGO_PKG_VERSION");
+    let node = &about.version;
     let title = format!("This program is version {own}, and the node {node}");
     (own != node).then(|| Notice.of(title, "", "Upgrade the older one, and restart the node."))
 }

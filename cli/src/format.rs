@@ -31,8 +31,10 @@ pub(crate) fn span(seconds: u64) -> String {
 
 /// Formats a duration with its two largest units: `2 min 5 s`.
 pub(crate) fn elapsed(seconds: u64) -> String {
-    let (days, hours) = (seconds / 86_400, seconds / 3600 % 24);
-    let (minutes, seconds) = (seconds / 60 % 60, seconds % 60);
+    let days = seconds / 86_400;
+    let hours = seconds / 3600 % 24;
+    let minutes = seconds / 60 % 60;
+    let seconds = seconds % 60;
     match (days, hours, minutes) {
         (0, 0, 0) => format!("{seconds} s"),
         (0, 0, _) => format!("{minutes} min {seconds} s"),
@@ -43,9 +45,11 @@ pub(crate) fn elapsed(seconds: u64) -> String {
 
 /// Formats a timestamp: `2026-11-22 18:36 UTC`.
 pub(crate) fn date(unix_seconds: u64) -> String {
-    let (days, seconds) = (unix_seconds / 86_400, unix_seconds % 86_400);
+    let days = unix_seconds / 86_400;
+    let seconds = unix_seconds % 86_400;
     let (year, month, day) = civil(days);
-    let (hour, minute) = (seconds / 3600, seconds / 60 % 60);
+    let hour = seconds / 3600;
+    let minute = seconds / 60 % 60;
     format!("{year}-{month:02}-{day:02} {hour:02}:{minute:02} UTC")
 }
 

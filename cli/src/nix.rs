@@ -137,7 +137,8 @@ impl LocalStore {
     pub fn resolve(&self, argument: &Path) -> Result<StorePath, NixError> {
         let found = argument::follow(argument, |path| self.base_name(path));
         let found = found.map_err(|source| NixError::Read(argument.to_owned(), source))?;
-        let (path, store_dir) = (argument.display().to_string(), self.store_dir.as_str());
+        let path = argument.display().to_string();
+        let store_dir = self.store_dir.as_str();
         let message = match found {
             Some(name) => return parse_name(&name.to_string_lossy(), argument),
             None if path == store_dir => format!("{path} is the whole store"),
@@ -171,7 +172,8 @@ impl LocalStore {
         paths: &BTreeSet<StorePath>,
         extent: Extent,
     ) -> Result<Closure, NixError> {
-        let (mut infos, mut invalid) = (Vec::new(), Vec::new());
+        let mut infos = Vec::new();
+        let mut invalid = Vec::new();
         let mut store_dir = self.store_dir.clone();
         let paths = paths.iter().map(|path| path.full(&self.store_dir));
         let (derivations, outputs): (Vec<_>, Vec<_>) = paths.partition(|p| p.ends_with(".drv"));

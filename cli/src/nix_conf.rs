@@ -61,7 +61,7 @@ impl NixConf {
             parts: Vec::new(),
             warnings: Vec::new(),
         };
-        let lines = Vec::from_iter(text.iter().flat_map(|text| lines(text.as_ref())));
+        let lines: Vec<_> = text.iter().flat_map(|text| lines(text.as_ref())).collect();
         let mut rest = lines.as_slice();
         while let Some(line) = rest.first() {
             let mut len = 1;
@@ -82,7 +82,8 @@ impl NixConf {
     pub fn add(&mut self, cache: &CacheName, substituter: &Substituter) -> bool {
         let before = self.render();
         self.warnings.extend(substituter.key_error());
-        let (keys, mut wanted) = (substituter.writable_keys(), substituter.clone());
+        let keys = substituter.writable_keys();
+        let mut wanted = substituter.clone();
         let places = self.positions(cache, &substituter.url);
         for copy in places.iter().skip(1).rev() {
             self.take_cache(*copy, &keys);
@@ -133,7 +134,8 @@ impl NixConf {
             None if !self.exists => Adjustment::NewFile,
             Some(Part::Other(_)) | None => Adjustment::Nothing,
         };
-        let (name, body) = (kind.name.to_owned(), settings.into());
+        let name = kind.name.to_owned();
+        let body = settings.into();
         self.parts.insert(
             0,
             Part::Block(Block {

@@ -267,7 +267,8 @@ impl Plan {
         options: &Options,
         observer: Arc<dyn Observer>,
     ) -> Result<Vec<(StorePath, String)>, PushError> {
-        let (mut paths, mut lacking) = (Vec::new(), self.lacking);
+        let mut paths = Vec::new();
+        let mut lacking = self.lacking;
         for Planned { path, verdict } in self.paths {
             match verdict {
                 Verdict::Send { .. } => paths.push(Arc::new(path)),

@@ -84,7 +84,9 @@ impl Queue {
             let names = path.components().rev();
             names.map(|name| name.as_os_str().to_owned()).collect()
         };
-        let (mut at, mut left, mut links) = (PathBuf::new(), names(&whole), 0);
+        let mut at = PathBuf::new();
+        let mut left = names(&whole);
+        let mut links = 0;
         while let Some(name) = left.pop() {
             if name == ".." {
                 at.pop();
@@ -248,7 +250,8 @@ impl LockedQueue {
     }
 
     fn write(&self) -> Result<(), QueueError> {
-        let (pending, taken) = (self.queue.pending(), self.queue.taken());
+        let pending = self.queue.pending();
+        let taken = self.queue.taken();
         let write = || {
             let mut file = BufWriter::new(AtomicFile::create(&pending, PRIVATE_MODE)?);
             write_records(&mut file, self.backlog.entries())?;
@@ -280,7 +283,8 @@ fn read_records(path: &Path, backlog: &mut Backlog) -> Result<(), QueueError> {
 
 fn write_records(to: &mut impl Write, batch: &Batch) -> io::Result<()> {
     for (path, entry) in batch {
-        let (path, entry) = (path.clone(), entry.clone());
+        let path = path.clone();
+        let entry = entry.clone();
         serde_json::to_writer(&mut *to, &Record { path, entry })?;
         to.write_all(b"\n")?;
     }

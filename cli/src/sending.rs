@@ -72,7 +72,8 @@ pub(crate) fn explain_path(
             "nar_size": info.nar_size,
         }));
     }
-    let (size, reason) = (bytes(info.nar_size), reason.unwrap_or("not in the cache"));
+    let size = bytes(info.nar_size);
+    let reason = reason.unwrap_or("not in the cache");
     ui.data(format_args!("{status} {} ({size}): {reason}", info.path))
 }
 
@@ -126,7 +127,8 @@ pub(crate) fn left_out(plan: &[Planned]) -> Option<String> {
 
 /// Checks that the node would accept a push to the cache.
 pub(crate) async fn check_cache(context: &Context, cache: &CacheName) -> Result<()> {
-    let (args, observer) = (SendArgs::default(), observer(&context.ui, false, false));
+    let args = SendArgs::default();
+    let observer = observer(&context.ui, false, false);
     BatchPusher::new(context, cache, &args, observer)?
         .check_cache()
         .await
@@ -281,7 +283,8 @@ impl<'a> BatchPusher<'a> {
             claims.await_latest().await;
             paths.retain(|path| !claims.contains(path));
         }
-        let (store, extent) = (self.store.clone(), self.args.extent());
+        let store = self.store.clone();
+        let extent = self.args.extent();
         let mut closure = spawn_blocking(move || store.query(&paths, extent)).await??;
         let gone = std::mem::take(&mut closure.invalid);
         if closure.paths.is_empty() {

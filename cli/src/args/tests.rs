@@ -28,7 +28,8 @@ fn a_tilde_is_the_home_directory_in_every_argument_that_names_a_file() {
     while let Some(command) = commands.pop() {
         commands.extend(command.get_subcommands().cloned());
         for argument in command.get_arguments() {
-            let (name, parser) = (argument.get_id().as_str(), argument.get_value_parser());
+            let name = argument.get_id().as_str();
+            let parser = argument.get_value_parser();
             if parser.type_id() == TypeId::of::<PathBuf>() && !others.contains(&name) {
                 let alone = Command::new("test").arg(Arg::new("it").value_parser(parser.clone()));
                 let parsed = alone.try_get_matches_from(["test", "~/x"]).unwrap();

@@ -183,10 +183,8 @@ impl Adviser {
 
     fn follow(&mut self, advice: BuildAdvice, outputs: &Outputs) -> Answer {
         let name = main_output(outputs).map_or("", |path| path.name());
-        let (told, was_tried) = (
-            self.waiting.remove(outputs),
-            self.fetches.was_tried(outputs),
-        );
+        let told = self.waiting.remove(outputs);
+        let was_tried = self.fetches.was_tried(outputs);
         let (Builder { member, seconds }, verb, progress) = match advice {
             BuildAdvice::Wait(builder) if !was_tried => {
                 (builder, "waiting for", "has been building for")

@@ -42,7 +42,8 @@ impl Line {
         if question.needs_slot() && self.full_at.is_some_and(|at| at.elapsed() < FULL_FOR) {
             return Some(Answer::default());
         }
-        let ((sender, answer), asked) = (mpsc::channel(), Instant::now());
+        let (sender, answer) = mpsc::channel();
+        let asked = Instant::now();
         self.questions.send((question, sender)).ok()?;
         let answer = answer.recv_timeout(ANSWER_TIME + self.spare);
         self.spare = self

@@ -138,10 +138,8 @@ mod tests {
 
     #[test]
     fn settings_and_a_request_are_read_and_their_bytes_kept() {
-        let (settings, request) = (
-            encode("1 substitute true 0"),
-            encode("try 1 arm a.drv 1 kvm"),
-        );
+        let settings = encode("1 substitute true 0");
+        let request = encode("try 1 arm a.drv 1 kvm");
         let all = [&settings[..], &request].concat();
         let mut input = Input::new(&all[..]);
         assert_eq!(
@@ -168,7 +166,8 @@ mod tests {
             "try 1 arm",
             "99999999999",
         ] {
-            let (bytes, mut rest) = (encode(words), Vec::new());
+            let bytes = encode(words);
+            let mut rest = Vec::new();
             let mut input = Input::new(&bytes[..]);
             assert_eq!(input.request(), None, "{words}");
             input.rest().read_to_end(&mut rest).unwrap();

@@ -27,7 +27,8 @@ impl Relay {
                 .stdin(Stdio::piped())
                 .stderr(Stdio::piped());
             let mut child = command.spawn().ok()?;
-            let (mut input, output) = (child.stdin.take()?, BufReader::new(child.stderr.take()?));
+            let mut input = child.stdin.take()?;
+            let output = BufReader::new(child.stderr.take()?);
             // A hook that has ended says why in its output.
             let _ = input.write_all(settings);
             Some(Process {

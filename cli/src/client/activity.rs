@@ -112,7 +112,8 @@ mod tests {
     fn a_body_is_its_segments_in_pieces() {
         let segments = [vec![1; PIECE_LEN + 5], vec![], vec![2; 7]].map(Bytes::from);
         let mut body = TrackedBody::new(&segments, Activity::new());
-        let (mut lens, mut left) = (Vec::new(), PIECE_LEN as u64 + 12);
+        let mut lens = Vec::new();
+        let mut left = PIECE_LEN as u64 + 12;
         loop {
             assert_eq!(body.size_hint().exact(), Some(left));
             match Pin::new(&mut body).poll_frame(&mut Context::from_waker(Waker::noop())) {

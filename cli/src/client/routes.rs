@@ -239,7 +239,8 @@ impl Client {
     }
 
     pub(crate) async fn pushed_by(&self, name: &CacheName, subject: &str) -> Result<PushedByReply> {
-        let (path, subject) = (format!("caches/{name}/pushed-by"), subject.to_owned());
+        let path = format!("caches/{name}/pushed-by");
+        let subject = subject.to_owned();
         self.post(&path, &PushedByRequest { subject }).await?.json()
     }
 

@@ -14,10 +14,12 @@ use crate::show::cluster::{patterns, warn_of_unknown};
 use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, verb: AdminVerb) -> Result<()> {
-    let (ui, client) = (&context.ui, context.client()?);
+    let ui = &context.ui;
+    let client = context.client()?;
     let (AdminVerb::Add(args) | AdminVerb::Remove(args)) = &verb;
     let members = members(&client).await?;
-    let (node, name) = (find(&members, &args.node)?, &args.node);
+    let node = find(&members, &args.node)?;
+    let name = &args.node;
     let (reply, done, pending) = match verb {
         AdminVerb::Add(_) => {
             let question = format_args!(
@@ -61,7 +63,8 @@ pub(super) async fn run(context: &Context, verb: AdminVerb) -> Result<()> {
 }
 
 pub(super) async fn member(context: &Context, MemberVerb::Set(args): MemberVerb) -> Result<()> {
-    let (ui, client) = (&context.ui, context.client()?);
+    let ui = &context.ui;
+    let client = context.client()?;
     let members = members(&client).await?;
     let node = find(&members, &args.node)?;
     let given = |texts: Vec<String>| {
@@ -87,7 +90,9 @@ pub(super) async fn member(context: &Context, MemberVerb::Set(args): MemberVerb)
 }
 
 fn show(ui: &Ui, name: &str, reply: &RightsReply) {
-    let (role, read, write) = (reply.role, patterns(&reply.read), patterns(&reply.write));
+    let role = reply.role;
+    let read = patterns(&reply.read);
+    let write = patterns(&reply.write);
     let mark = if reply.pending { "⏳" } else { "✅" };
     ui.note(format_args!(
         "{mark} {name} is a {role}; reads: {read}; writes: {write}"

@@ -69,7 +69,8 @@ async fn init(context: &Context, name: Option<String>, args: JsonArgs) -> Result
 }
 
 async fn rebuild(context: &Context, request: RebuildRequest, args: JsonArgs) -> Result<()> {
-    let (ui, client) = (&context.ui, context.client()?);
+    let ui = &context.ui;
+    let client = context.client()?;
     let waiting = ui.wait("Looking for the cluster in the bucket");
     let rebuild = client.rebuild_cluster(&request);
     let rebuilt = waiting.follow(rebuild, || client.progress()).await?;
@@ -85,7 +86,8 @@ async fn rebuild(context: &Context, request: RebuildRequest, args: JsonArgs) -> 
                 format!(", {lost} more have no NAR in the bucket: never durable, or lost there")
             }
         };
-        let (paths, key) = (count(cache.paths, "path"), &cache.public_key);
+        let paths = count(cache.paths, "path");
+        let key = &cache.public_key;
         ui.note(format_args!("{}: {paths}{lost}", cache.name));
         ui.note(format_args!("extra-substituters = {}", cache.substituter));
         ui.note(format_args!("extra-trusted-public-keys = {key}"));
@@ -142,7 +144,8 @@ fn print(ui: &Ui, cluster: &ClusterView) -> Result<()> {
         ("Certificate", certificate),
         ("Members", members),
     ];
-    let (addresses, caches) = (cluster.addresses.iter(), cluster.caches.iter());
+    let addresses = cluster.addresses.iter();
+    let caches = cluster.caches.iter();
     lines.extend(addresses.map(|address| ("Address", address.clone())));
     lines.extend(caches.map(|cache| ("Cache", describe(cache))));
     lines.push(("Paths", cluster.paths.to_string()));

@@ -15,7 +15,8 @@ use crate::nix::installable::FlakeOutput;
 use crate::sharing;
 
 pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
-    let (ui, client) = (&context.ui, context.client()?);
+    let ui = &context.ui;
+    let client = context.client()?;
     let waiting = ui.wait("Checking the node and Nix");
     let mut report = match args.subject.as_deref().map(parse_subject).transpose()? {
         Some(Subject::Paths(paths)) => {

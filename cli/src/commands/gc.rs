@@ -71,7 +71,8 @@ fn print(ui: &Ui, reply: &GcReply) -> Result<()> {
         }
     }
     for held in &reply.held_back {
-        let (cache, why) = (&held.cache, &held.why);
+        let cache = &held.cache;
+        let why = &held.why;
         ui.data(format_args!("Nothing expires in cache {cache} now: {why}"))?;
     }
     ui.field(free, bytes(reply.freed_bytes))?;

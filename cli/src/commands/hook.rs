@@ -147,7 +147,8 @@ fn add(context: &Context, args: &HookArgs) -> Result<(), HookError> {
 fn become_user(user: u32, group: u32) -> io::Result<()> {
     use rustix::thread::{Gid, Uid, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
-    let (user, group) = (Uid::from_raw(user), Gid::from_raw(group));
+    let user = Uid::from_raw(user);
+    let group = Gid::from_raw(group);
     set_thread_groups(&[])?;
     set_thread_res_gid(group, group, group)?;
     Ok(set_thread_res_uid(user, user, user)?)

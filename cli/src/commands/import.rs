@@ -58,7 +58,8 @@ async fn nix_cache(context: &Context, args: ImportNixCacheArgs) -> Result<()> {
         store_dir: source.store_dir.clone(),
         nars: Arc::new(source.clone()),
     };
-    let (mut seen, mut absent) = (BTreeSet::new(), BTreeSet::new());
+    let mut seen = BTreeSet::new();
+    let mut absent = BTreeSet::new();
     if args.paths.is_empty() {
         import.announce(&destination.cache, "there", roots.len() as u64)?;
         // Memory holds one group with those of its references that no earlier group had.
@@ -195,7 +196,8 @@ impl<'a> Import<'a> {
         plan.nars = Some(Arc::clone(&to.nars));
         plan.lacking = self.lacking.clone();
         let bar = self.ui.wait("Importing");
-        let (done, left) = (self.imported, self.announced.saturating_sub(self.cached));
+        let done = self.imported;
+        let left = self.announced.saturating_sub(self.cached);
         bar.show("Importing", done, left.max(done + tally.send));
         let observer = Arc::new(CountingObserver(Arc::clone(&self.observer), bar));
         let failed = plan.push(&Options::new(self.how.jobs), observer).await?;
@@ -226,8 +228,11 @@ impl<'a> Import<'a> {
     }
 
     fn conclude(self) -> Result<()> {
-        let (ui, how) = (self.ui, self.how);
-        let (imported, cached, failed) = (self.imported, self.cached, self.failed);
+        let ui = self.ui;
+        let how = self.how;
+        let imported = self.imported;
+        let cached = self.cached;
+        let failed = self.failed;
         if how.json {
             ui.json(&json!({
                 "event": "done", "imported": imported, "cached": cached, "failed": failed.len(),

@@ -52,7 +52,8 @@ fn explain(ui: &Ui, request: &InviteRequest) {
     ui.note(format_args!(
         "✅ Created a ticket for {whom}, valid until {until}"
     ));
-    let (read, write) = (patterns(&request.read), patterns(&request.write));
+    let read = patterns(&request.read);
+    let write = patterns(&request.write);
     ui.note(format_args!("Reads: {read}; writes: {write}"));
     ui.note("Anyone can use this ticket: treat it like a password. On the other machine:");
     ui.note(
@@ -69,7 +70,7 @@ fn unknown_caches(request: &InviteRequest, caches: &[CacheView]) -> Vec<String> 
     let is_known = |pattern: CachePattern| {
         pattern == CachePattern::any() || names.clone().any(|name| pattern.matches(name))
     };
-    let patterns = BTreeSet::from_iter(request.read.iter().chain(&request.write));
+    let patterns: BTreeSet<_> = request.read.iter().chain(&request.write).collect();
     let unknown = patterns
         .into_iter()
         .filter(|it| !it.parse().is_ok_and(is_known));

@@ -50,13 +50,11 @@ pub(super) async fn run(context: &Context, verb: KeyVerb) -> Result<()> {
         } => {
             client.cache(cache).await?;
             ui.confirm(*confirm, format_args!("End this key of \"{cache}\"? A Nix that trusts no newer one stops using the cache."))?;
-            let (request, waiting) = (
-                KeyRetire {
-                    key: key.clone(),
-                    force: *force,
-                },
-                ui.wait("Signing paths again"),
-            );
+            let request = KeyRetire {
+                key: key.clone(),
+                force: *force,
+            };
+            let waiting = ui.wait("Signing paths again");
             let view = client.retire_key(cache, &request).await?;
             drop(waiting);
             ui.note(format_args!("✅ The key no longer counts in \"{cache}\""));

@@ -7,7 +7,8 @@ use crate::machine::refresh;
 use crate::show::cluster::show_left;
 
 pub(super) async fn run(context: &Context, args: &LeaveArgs) -> Result<()> {
-    let (ui, client) = (&context.ui, context.client()?);
+    let ui = &context.ui;
+    let client = context.client()?;
     let name = client.cluster().await?.name;
     let loss = if args.delete_cluster_key {
         "The cluster key is deleted here: without another administrator or a backup, members can no longer be admitted or revoked."

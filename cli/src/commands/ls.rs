@@ -35,14 +35,16 @@ pub(super) async fn run(context: &Context, args: &LsArgs) -> Result<()> {
 
 /// The named paths that the cache has, with their closure if that is asked for.
 async fn look_up(client: &Client, args: &LsArgs) -> Result<BTreeMap<StorePathHash, PathView>> {
-    let mut seen = BTreeSet::from_iter(args.paths.iter().map(|path| path.hash));
-    let (mut found, mut todo) = (BTreeMap::new(), Vec::from_iter(seen.iter().copied()));
+    let mut seen: BTreeSet<_> = args.paths.iter().map(|path| path.hash).collect();
+    let mut found = BTreeMap::new();
+    let mut todo: Vec<_> = seen.iter().copied().collect();
     let mut requests = JoinSet::new();
     loop {
         while requests.len() < REQUESTS_MAX
             && let Some(hash) = todo.pop()
         {
-            let (client, cache) = (client.clone(), args.cache.clone());
+            let client = client.clone();
+            let cache = args.cache.clone();
             requests.spawn(async move { client.path(&cache, hash).await });
         }
         let Some(answer) = requests.join_next().await else {

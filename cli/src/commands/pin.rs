@@ -36,7 +36,8 @@ pub(super) async fn run(context: &Context, verb: PinVerb) -> Result<()> {
                 return ui.json(&pins);
             }
             let rows = pins.into_iter().map(|pin| {
-                let (keep, created) = (pin.keep.to_string(), date(pin.created_at));
+                let keep = pin.keep.to_string();
+                let created = date(pin.created_at);
                 [pin.name, keep, created, pin.path.to_string()]
             });
             ui.table(["PIN", "KEEP", "CREATED", "PATH"], 1..2, rows)

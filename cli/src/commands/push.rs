@@ -22,7 +22,8 @@ use crate::ui::Ui;
 mod selection;
 
 pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
-    let (ui, client) = (&context.ui, context.client()?);
+    let ui = &context.ui;
+    let client = context.client()?;
     let Selection {
         store,
         closure,
@@ -141,7 +142,9 @@ async fn wait_until_durable(
 }
 
 fn announce(ui: &Ui, args: &PushArgs, endpoint: &Endpoint, tally: Tally) -> Result<()> {
-    let (cache, cached, upstream) = (&args.cache, tally.cached, tally.upstream);
+    let cache = &args.cache;
+    let cached = tally.cached;
+    let upstream = tally.upstream;
     if args.json {
         return ui.json(&json!({
             "event": "plan", "cache": cache, "send": tally.send, "cached": cached,
@@ -149,7 +152,8 @@ fn announce(ui: &Ui, args: &PushArgs, endpoint: &Endpoint, tally: Tally) -> Resu
         }));
     }
     if tally.send > 0 && !args.dry_run {
-        let (paths, node) = (count(tally.send, "path"), endpoint.display_name());
+        let paths = count(tally.send, "path");
+        let node = endpoint.display_name();
         ui.note(format_args!(
             "⚙️ Pushing {paths} to \"{cache}\" on \"{node}\" \
              ({cached} already cached, {upstream} in upstream)..."
@@ -174,7 +178,8 @@ fn explain(ui: &Ui, args: &PushArgs, plan: &[Planned], unusable: &Unusable) -> R
         explain_path(ui, args.json, &path.info, status, Some(&reason))?;
     }
     let tally = Tally::of(plan);
-    let (paths, skipped) = (count(tally.send, "path"), tally.cached + tally.upstream);
+    let paths = count(tally.send, "path");
+    let skipped = tally.cached + tally.upstream;
     ui.note(format_args!(
         "{paths} to push, {skipped} to skip; nothing was pushed"
     ));
@@ -203,7 +208,8 @@ fn conclude(
     failed: &[(StorePath, String)],
     unusable: &Unusable,
 ) -> Result<()> {
-    let (cached, upstream) = (tally.cached, tally.upstream);
+    let cached = tally.cached;
+    let upstream = tally.upstream;
     let wanted = tally.send + tally.too_large + unusable.reasons.len() as u64;
     let missed = (failed.len() + unusable.reasons.len()) as u64;
     if args.json {

@@ -10,7 +10,8 @@ use crate::exit::Result;
 use crate::sharing::{apply, hint_at_builds, list, print};
 
 pub(super) async fn run(context: &Context, verb: ShareVerb) -> Result<()> {
-    let (ui, client) = (&context.ui, context.client()?);
+    let ui = &context.ui;
+    let client = context.client()?;
     let change = match verb {
         ShareVerb::Status(args) => {
             return status(context, args.json).await;
@@ -38,7 +39,8 @@ pub(super) async fn run(context: &Context, verb: ShareVerb) -> Result<()> {
 }
 
 async fn status(context: &Context, json: bool) -> Result<()> {
-    let (ui, client) = (&context.ui, context.viewer()?);
+    let ui = &context.ui;
+    let client = context.viewer()?;
     let status = client.sharing().await?;
     // Only the node's owner may see the names of paths.
     let missing = client.missing_references().await.unwrap_or_default();

@@ -47,7 +47,8 @@ async fn fails_with_token(context: &Context) -> bool {
 
 /// Goes on while the node is down.
 async fn watch(context: &Context, args: StatusArgs) -> Result<()> {
-    let (ui, mut before) = (&context.ui, None);
+    let ui = &context.ui;
+    let mut before = None;
     loop {
         let taken = Snapshot::take(context, before.take()).await;
         if !args.json {
@@ -170,7 +171,8 @@ fn backlog_line(bucket: &BucketView) -> String {
 }
 
 fn print(ui: &Ui, status: &Status) -> Result<()> {
-    let (hits, misses) = (status.narinfo_hits, status.narinfo_misses);
+    let hits = status.narinfo_hits;
+    let misses = status.narinfo_misses;
     let ratio = 100.0 * hits as f64 / (hits + misses).max(1) as f64;
     let narinfos = format!("{hits} found, {misses} not ({ratio:.1}% hits)");
     let now = status.now.unwrap_or_else(unix_now);
@@ -215,7 +217,9 @@ fn print(ui: &Ui, status: &Status) -> Result<()> {
 
 fn print_cluster(ui: &Ui, cluster: &ClusterStatus) -> Result<()> {
     let banned = suffix((cluster.banned > 0).then(|| format!(", {} banned", cluster.banned)));
-    let (name, members, connected) = (&cluster.name, cluster.members, cluster.connected);
+    let name = &cluster.name;
+    let members = cluster.members;
+    let connected = cluster.connected;
     ui.data(format_args!(
         "Cluster: {name}, {members} members ({connected} connected{banned})"
     ))?;
@@ -227,7 +231,8 @@ fn print_cluster(ui: &Ui, cluster: &ClusterStatus) -> Result<()> {
     );
     ui.data(format_args!("Certificate: {certificate}"))?;
     cluster.renamed.iter().try_for_each(|cache| {
-        let (from, to) = (&cache.from, &cache.to);
+        let from = &cache.from;
+        let to = &cache.to;
         ui.data(format_args!("Renamed: {to} is the cluster's \"{from}\""))
     })?;
     if cluster.paths_lacking_copies > 0 {
@@ -258,7 +263,8 @@ fn upstream_line(upstream: &UpstreamStatus, now: u64) -> String {
         (true, Some(latency)) => format!("answers in {latency} ms"),
         (true, None) => "no answer yet".to_owned(),
     };
-    let (hits, received) = (upstream.narinfo_hits, bytes(upstream.received_bytes));
+    let hits = upstream.narinfo_hits;
+    let received = bytes(upstream.received_bytes);
     let failing = upstream.failing_since.map(|since| {
         let error = upstream.last_error.as_deref().unwrap_or("unknown");
         format!(

@@ -8,7 +8,7 @@ use crate::nix_conf::node_url;
 pub(super) fn run(context: &Context) {
     let config = context.of_service().and_then(|service| service.config());
     let endpoint = config.and_then(|config| endpoint_at(config.http.listen));
-    let mut nodes = Vec::from_iter(endpoint.iter().map(ToString::to_string));
+    let mut nodes: Vec<_> = endpoint.iter().map(ToString::to_string).collect();
     // The configuration may be the reason why the node is down.
     if let SystemConf::File(file) = SystemConf::find() {
         for (_, url) in file.read().caches() {

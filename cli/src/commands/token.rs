@@ -104,7 +104,8 @@ async fn list(context: &Context, json: bool) -> Result<()> {
 
 /// Also revokes what is not listed, as other nodes and identity providers issue tokens too.
 async fn revoke(context: &Context, args: TokenRevokeArgs) -> Result<()> {
-    let (ui, client) = (&context.ui, context.client()?);
+    let ui = &context.ui;
+    let client = context.client()?;
     let tokens = client.tokens().await?;
     let (requests, whom, is_listed) = match (args.id, args.sub) {
         (Some(id), _) => {

@@ -18,7 +18,8 @@ use crate::ui::Ui;
 /// Removes the lines and the token that `use` added. Needs no running node. If the cache is used
 /// from several nodes, the endpoint or else the data directory selects one.
 pub(super) async fn run(context: &Context, args: &UnuseArgs) -> Result<()> {
-    let (ui, cache) = (&context.ui, &args.cache);
+    let ui = &context.ui;
+    let cache = &args.cache;
     let named = context
         .named_endpoint()?
         .and_then(|endpoint| endpoint.cache_url(cache));

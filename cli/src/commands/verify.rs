@@ -19,7 +19,9 @@ pub(super) async fn run(context: &Context, args: &VerifyArgs) -> Result<()> {
     let reply = match ask_node(context, args).await? {
         Some(reply) => reply,
         None => {
-            let (config, ui, args) = (context.config()?, ui.clone(), *args);
+            let config = context.config()?;
+            let ui = ui.clone();
+            let args = *args;
             spawn_blocking(move || verify_offline(&config, &ui, args)).await??
         }
     };
@@ -64,7 +66,8 @@ fn verify_offline(config: &Config, ui: &Ui, args: VerifyArgs) -> Result<VerifyRe
 }
 
 fn print(ui: &Ui, reply: &VerifyReply) -> Result<()> {
-    let (packs, records) = (count(reply.packs, "pack"), count(reply.records, "record"));
+    let packs = count(reply.packs, "pack");
+    let records = count(reply.records, "record");
     ui.field("Read", [packs, records, bytes(reply.bytes)].join(", "))?;
     ui.field("Checked", count(reply.nars, "NAR"))?;
     let nars = count(reply.damaged_nars, "NAR");

@@ -27,7 +27,8 @@ mod heartbeat;
 /// Pushes new paths until a signal comes, and then those that still wait. A second signal ends it
 /// at once.
 pub(super) async fn run(context: &Context, args: &WatchArgs) -> Result<()> {
-    let (ui, mut signals) = (&context.ui, Signals::new());
+    let ui = &context.ui;
+    let mut signals = Signals::new();
     let observer = observer(ui, args.json, false);
     let mut pusher = BatchPusher::new(context, &args.cache, &args.send, observer)?;
     if !pusher.store.is_local {
@@ -201,7 +202,8 @@ impl NewPaths {
     fn note(&mut self, events: io::Result<Events>) -> Result<()> {
         let events = events.map_err(CliError::file("watch", &self.dir))?;
         self.miss(events.missed_since);
-        let (now, unix_now) = (Instant::now(), unix_now());
+        let now = Instant::now();
+        let unix_now = unix_now();
         for path in events.names.iter().filter_map(|name| unlocked_path(name)) {
             if self.backlog.len() >= WAITING_MAX {
                 self.miss(Some(unix_now));
@@ -220,7 +222,8 @@ impl NewPaths {
     }
 
     fn unpushed(&self) -> impl Iterator<Item = (&StorePath, &Entry)> {
-        let (waiting, given_up) = (self.backlog.entries(), self.given_up.entries());
+        let waiting = self.backlog.entries();
+        let given_up = self.given_up.entries();
         [waiting, &self.in_flight, given_up].into_iter().flatten()
     }
 

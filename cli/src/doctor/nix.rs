@@ -31,7 +31,8 @@ pub(super) fn examine(
         // A Nix that old lacks the command.
         Err(_) if !problems.is_empty() => return problems,
         Err(error) => {
-            let (title, remedy) = ("Nix cannot read its settings", "Correct what Nix names.");
+            let title = "Nix cannot read its settings";
+            let remedy = "Correct what Nix names.";
             return vec![Error.of(title, error.to_string(), remedy)];
         }
     };
@@ -128,7 +129,8 @@ pub(super) fn substitute(cache: &CacheView, path: &str) -> Result<(), Problem> {
     let Err(error) = output_within(command.args(["--realise", path]), SUBSTITUTE_TIMEOUT) else {
         return Ok(());
     };
-    let (name, detail) = (&cache.name, error.to_string());
+    let name = &cache.name;
+    let detail = error.to_string();
     let lacks_daemon = detail.contains("daemon-socket")
         || detail.contains("not allowed to connect")
         || detail.contains("cannot open connection");

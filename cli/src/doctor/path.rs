@@ -35,9 +35,9 @@ pub(crate) fn outputs(path: &StorePath) -> Result<Vec<StorePath>> {
     }
     let printed = stdout_of(nix_command("nix-store").args(["--query", "--outputs", &full(path)]));
     let lines = printed.iter().flat_map(|text| text.lines());
-    let outputs = Vec::from_iter(
-        lines.filter_map(|line| StorePath::parse_full(&StoreDir::default(), line).ok()),
-    );
+    let outputs: Vec<_> = lines
+        .filter_map(|line| StorePath::parse_full(&StoreDir::default(), line).ok())
+        .collect();
     if outputs.is_empty() {
         return Err(CliError::Incomplete(format!(
             "Nix does not know the outputs of {path}: name one of them instead"
@@ -170,12 +170,11 @@ impl Search<'_> {
     async fn untrusted(&self, cache: &CacheView, path: &StorePath) -> Option<Problem> {
         let narinfo = self.client.narinfo(&cache.name, path.hash()).await.ok()?;
         let name = |text: &str| text.split(':').next().unwrap_or_default().to_owned();
-        let signers = Vec::from_iter(
-            narinfo
-                .lines()
-                .filter_map(|line| line.strip_prefix("Sig: "))
-                .map(name),
-        );
+        let signers: Vec<_> = narinfo
+            .lines()
+            .filter_map(|line| line.strip_prefix("Sig: "))
+            .map(name)
+            .collect();
         let mut trusted = self
             .settings?
             .get("trusted-public-keys")?
@@ -194,11 +193,10 @@ impl Search<'_> {
 
     /// Nix substitutes a path only if it can get all of its closure.
     async fn missing_references(&self, root: &Served) -> Result<Vec<Problem>> {
-        let (mut seen, mut todo) = (
-            BTreeSet::from([root.info.path.clone()]),
-            Vec::from_iter(root.info.references.clone()),
-        );
-        let (mut problems, mut elsewhere) = (Vec::new(), Vec::new());
+        let mut seen = BTreeSet::from([root.info.path.clone()]);
+        let mut todo = Vec::from_iter(root.info.references.clone());
+        let mut problems = Vec::new();
+        let mut elsewhere = Vec::new();
         // On the machine that has built it, the question is what the others get.
         let is_needed = |path: &StorePath| is_here(&root.info.path) || !is_here(path);
         while let Some(path) = todo.pop() {
@@ -269,12 +267,11 @@ impl Search<'_> {
                 remedy,
             )
         } else {
-            let missing = Vec::from_iter(
-                unknown
-                    .split_whitespace()
-                    .filter(|it| it.starts_with("/nix/store/"))
-                    .take(NAMED_MAX),
-            );
+            let missing: Vec<_> = unknown
+                .split_whitespace()
+                .filter(|it| it.starts_with("/nix/store/"))
+                .take(NAMED_MAX)
+                .collect();
             let remedy = "Push them with `attic-node push` on a machine that has them.";
             Error.of(
                 "No substituter has some of its references",

@@ -92,13 +92,13 @@ impl Report {
         if report.passed.is_empty() {
             return Ok(report);
         }
-        let (about, settings) = (client.about().await?, Settings::of_user().ok());
-        let used = Vec::from_iter(
-            settings
-                .iter()
-                .flat_map(|it| in_use(it, client.endpoint(), &about)),
-        );
-        let mut caches = Vec::from_iter(about.caches.iter().map(|cache| &cache.view));
+        let about = client.about().await?;
+        let settings = Settings::of_user().ok();
+        let used: Vec<_> = settings
+            .iter()
+            .flat_map(|it| in_use(it, client.endpoint(), &about))
+            .collect();
+        let mut caches: Vec<_> = about.caches.iter().map(|cache| &cache.view).collect();
         caches.sort_by_key(|cache| !used.contains(cache));
         let search = Search {
             client,

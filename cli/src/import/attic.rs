@@ -53,7 +53,8 @@ impl AtticCache {
     /// The equivalent settings for a node's cache. Upstream keys not in `known` are passed by name,
     /// which is all attic stores.
     pub(crate) fn settings(&self, known: &[PublicKey]) -> CachePatch {
-        let (mut keys, mut unknown) = (Vec::new(), Vec::new());
+        let mut keys = Vec::new();
+        let mut unknown = Vec::new();
         for name in &self.upstream_key_names {
             match known.iter().find(|key| key.name() == name) {
                 Some(key) => keys.push(key.to_string()),
@@ -81,7 +82,8 @@ impl Attic {
 
     /// The usable caches, ordered by name, and the unusable caches with reasons.
     pub(crate) fn caches(&self) -> Result<(Vec<AtticCache>, Vec<Unusable>)> {
-        let (mut caches, mut unusable) = (Vec::new(), Vec::new());
+        let mut caches = Vec::new();
+        let mut unusable = Vec::new();
         for row in self.database.caches()? {
             let name = row.name.clone();
             match cache(row) {
@@ -104,7 +106,8 @@ impl Attic {
         cache: &AtticCache,
         objects: &[i64],
     ) -> Result<(Entries, AtticNars)> {
-        let (mut found, mut nars) = (Entries::default(), AtticNars::default());
+        let mut found = Entries::default();
+        let mut nars = AtticNars::default();
         for row in self.database.paths(objects)? {
             match path(cache, &row) {
                 Ok(path) => {

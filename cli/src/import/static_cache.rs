@@ -83,9 +83,14 @@ impl StaticCache {
         seen: &mut BTreeSet<StorePathHash>,
         trusted: &TrustedKeys,
     ) -> Result<(Entries, BTreeSet<StorePathHash>)> {
-        let (mut found, mut absent) = (BTreeMap::new(), BTreeSet::new());
+        let mut found = BTreeMap::new();
+        let mut absent = BTreeSet::new();
         let mut unusable = Vec::new();
-        let mut todo = Vec::from_iter(roots.iter().copied().filter(|hash| seen.insert(*hash)));
+        let mut todo: Vec<_> = roots
+            .iter()
+            .copied()
+            .filter(|hash| seen.insert(*hash))
+            .collect();
         let mut requests = JoinSet::new();
         loop {
             while requests.len() < REQUESTS_MAX
@@ -123,7 +128,8 @@ impl StaticCache {
             } else if !trusted.keys().is_empty() && !is_signed() {
                 refuse("no key that was named signed it");
             } else {
-                let (info, location) = (narinfo.info, narinfo.url.into());
+                let info = narinfo.info;
+                let location = narinfo.url.into();
                 found.insert(info.path.clone(), LocalPath { info, location });
             }
         }

@@ -53,7 +53,7 @@ impl BuildHook {
             variable.is_some() && !has_variable() && needs_variable,
             "this version of Nix takes its hook only from the daemon's NIX_CONFIG, which is in use: move those settings to nix.conf",
         )?;
-        let mut nix_hook = Vec::from_iter(default.split_whitespace().map(str::to_owned));
+        let mut nix_hook: Vec<_> = default.split_whitespace().map(str::to_owned).collect();
         let program = nix_hook
             .first_mut()
             .filter(|it| Path::new(it).is_absolute() && Path::new(it).exists());

@@ -191,7 +191,8 @@ mod tests {
         ]
         .concat();
         for len in 1..stream.len() {
-            let (mut builds, mut ended) = (Builds::default(), Vec::new());
+            let mut builds = Builds::default();
+            let mut ended = Vec::new();
             stream
                 .chunks(len)
                 .for_each(|bytes| builds.scan(bytes, |path| ended.push(path)));

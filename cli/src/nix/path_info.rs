@@ -172,7 +172,8 @@ fn hash_text(value: &Value) -> Option<String> {
         return Some(text.to_owned());
     }
     let field = |name| value.get(name).and_then(Value::as_str);
-    let (algorithm, hash) = (field("algorithm")?, field("hash")?);
+    let algorithm = field("algorithm")?;
+    let hash = field("hash")?;
     match field("format") {
         Some("sri") => Some(hash.to_owned()),
         _ => Some(format!("{algorithm}:{hash}")),

@@ -59,7 +59,11 @@ impl Block {
         };
         let len =
             end.or(Some(rest.iter().take_while(is_of_cache).count()).filter(|len| *len > 0))?;
-        let mut body = Vec::from_iter(rest[..len].iter().flat_map(|line| line.raw).copied());
+        let mut body: Vec<_> = rest[..len]
+            .iter()
+            .flat_map(|line| line.raw)
+            .copied()
+            .collect();
         if body.last().is_some_and(|last| *last != b'\n') {
             body.push(b'\n');
         }
@@ -94,7 +98,7 @@ impl Block {
     pub(super) fn cache_body(&self, current: &[&str]) -> CacheBody {
         let all = self.values(KEYS);
         let is_ours = |key: &String| self.is_marked(key) || current.contains(&key.as_str());
-        let mut keys = Vec::from_iter(all.iter().filter(|key| is_ours(key)).cloned());
+        let mut keys: Vec<_> = all.iter().filter(|key| is_ours(key)).cloned().collect();
         if keys.is_empty() {
             keys.extend(all.into_iter().next());
         }
@@ -147,7 +151,11 @@ impl Block {
 
 /// The body of the block for `substituter`.
 pub(super) fn body_of(substituter: &Substituter) -> Vec<u8> {
-    let mut names = Vec::from_iter(substituter.writable_keys().into_iter().map(key_name));
+    let mut names: Vec<_> = substituter
+        .writable_keys()
+        .into_iter()
+        .map(key_name)
+        .collect();
     names.dedup();
     let settings = substituter.nix_conf_lines();
     format!("{KEY_NAMES} {}\n{settings}", names.join(" ")).into()
@@ -156,7 +164,11 @@ pub(super) fn body_of(substituter: &Substituter) -> Vec<u8> {
 /// A setting's line without the words `ours`; empty if neither a value nor a comment is left.
 fn without(line: &Line, ours: &[String]) -> Vec<u8> {
     let (name, value) = line.setting().unwrap_or_default();
-    let theirs = Vec::from_iter(value.iter().filter(|word| !ours.contains(word)).cloned());
+    let theirs: Vec<_> = value
+        .iter()
+        .filter(|word| !ours.contains(word))
+        .cloned()
+        .collect();
     let mut rest = Vec::new();
     if !theirs.is_empty() {
         rest.extend(format!("{name} = {} ", theirs.join(" ")).bytes());

@@ -16,14 +16,16 @@ pub struct Substituter {
 impl Substituter {
     /// The two lines of a `nix.conf`.
     pub fn nix_conf_lines(&self) -> String {
-        let (url, keys) = (&self.url, self.writable_keys().join(" "));
+        let url = &self.url;
+        let keys = self.writable_keys().join(" ");
         format!("{URLS} = {url}\n{KEYS} = {keys}\n")
     }
 
     /// The same as a NixOS module.
     pub fn nixos_module(&self) -> String {
         let keys = self.writable_keys().into_iter().map(nix_string);
-        let (url, keys) = (nix_string(&self.url), Vec::from_iter(keys).join(" "));
+        let url = nix_string(&self.url);
+        let keys = Vec::from_iter(keys).join(" ");
         format!(
             "{{\n  nix.settings = {{\n    {URLS} = [ {url} ];\n    {KEYS} = [ {keys} ];\n  }};\n}}\n"
         )
@@ -73,7 +75,8 @@ fn normalised(url: &str) -> Option<String> {
         "127.0.0.1" | "[::1]" => "localhost",
         host => host,
     };
-    let (scheme, port) = (url.scheme(), url.port_or_known_default()?);
+    let scheme = url.scheme();
+    let port = url.port_or_known_default()?;
     let path = url.path().trim_end_matches('/');
     Some(format!("{scheme}://{host}:{port}{path}"))
 }

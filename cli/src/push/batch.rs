@@ -113,7 +113,8 @@ mod tests {
     }
 
     fn batch(paths: &[usize], after: &[usize]) -> Batch {
-        let (paths, after) = (paths.to_vec(), after.iter().copied().collect());
+        let paths = paths.to_vec();
+        let after = after.iter().copied().collect();
         Batch { paths, after }
     }
 

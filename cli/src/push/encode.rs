@@ -55,7 +55,8 @@ impl Encoders {
     async fn spawn(&self, window: Arc<Window>, pieces: Vec<Piece>) -> JoinHandle<Bytes> {
         let permit = Arc::clone(&self.permits).acquire_owned().await;
         let permit = permit.expect("the semaphore is never closed");
-        let (spare, make) = (Arc::clone(&self.spare), self.make);
+        let spare = Arc::clone(&self.spare);
+        let make = self.make;
         spawn_blocking(move || {
             let spare = || spare.lock().expect("no panic under this lock");
             let idle = spare().pop();
@@ -139,11 +140,13 @@ mod tests {
         let info = crate::fixtures::info(0, text.len() as u64 + 112, &[]);
         let path = Arc::new(LocalPath { info, location });
         let encoders = Encoders::new(threads, FrameEncoder::for_sending);
-        let (params, pool) = (ChunkerParams::CURRENT, WindowPool::new(1));
+        let params = ChunkerParams::CURRENT;
+        let pool = WindowPool::new(1);
         let mut windows = read(vec![path], None, Arc::new(Ignore), params, pool);
         let mut encoding = Vec::new();
         while let Some(window) = windows.recv().await {
-            let (window, encoders) = (Arc::new(window.unwrap()), encoders.clone());
+            let window = Arc::new(window.unwrap());
+            let encoders = encoders.clone();
             encoding.push(tokio::spawn(async move {
                 let pieces = window.pieces.clone();
                 encoders.encode(&window, pieces, usize::MAX).await.unwrap()

@@ -23,7 +23,8 @@ pub(super) fn reconsider(paths: &mut [Planned], params: ChunkerParams) {
 }
 
 fn fits(path: &LocalPath, room: u64, params: ChunkerParams) -> bool {
-    let (mut len, mut known) = (0, BTreeSet::new());
+    let mut len = 0;
+    let mut known = BTreeSet::new();
     let mut encoder = FrameEncoder::new();
     let mut chunker = Chunker::new(params);
     let mut add = |chunk: &[u8]| {

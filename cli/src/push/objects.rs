@@ -59,7 +59,10 @@ pub(super) async fn send(
 impl Source {
     /// The debug information of `paths`, and their build logs if `logs` is given.
     pub(super) fn of(paths: &[Arc<LocalPath>], logs: Option<&BuildLogs>) -> Vec<Source> {
-        let derivers = BTreeSet::from_iter(paths.iter().flat_map(|path| path.info.deriver.clone()));
+        let derivers: BTreeSet<_> = paths
+            .iter()
+            .flat_map(|path| path.info.deriver.clone())
+            .collect();
         let log = |deriver| Some(Source::Derivation(logs?.clone(), deriver));
         let paths = paths.iter().cloned().map(Source::Path);
         derivers.into_iter().filter_map(log).chain(paths).collect()

@@ -50,7 +50,8 @@ pub(crate) fn decide(
     let is_named = |name: &&str| session.upstream_key_names.iter().any(|key| key == name);
     let filters = !ignore_upstream && !session.cache_everything;
     let missing: BTreeSet<_> = session.missing.iter().collect();
-    let (nar_size_max, room) = (session.nar_size_max, session.room.unwrap_or(u64::MAX));
+    let nar_size_max = session.nar_size_max;
+    let room = session.room.unwrap_or(u64::MAX);
 
     let verdict = |info: &PathInfo| {
         if !missing.contains(info.path.hash()) {

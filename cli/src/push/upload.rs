@@ -206,7 +206,8 @@ impl Upload {
         uploads: &mut [PathUpload],
     ) -> Result<(), RoundError> {
         let paths: Vec<_> = todo.iter().map(|&at| Arc::clone(&self.paths[at])).collect();
-        let (nars, observer) = (self.nars.clone(), Arc::clone(&self.observer));
+        let nars = self.nars.clone();
+        let observer = Arc::clone(&self.observer);
         let mut windows = read(paths, nars, observer, self.params, self.windows.clone());
         let mut already_sent = HashSet::new();
         while let Some(window) = windows.recv().await {
@@ -331,7 +332,8 @@ impl Upload {
         }
         let seen: BTreeSet<_> = window.pieces.iter().map(|piece| piece.path).collect();
         for at in seen {
-            let (path, bytes) = (&self.paths[todo[at]].info.path, uploads[at].read_bytes);
+            let path = &self.paths[todo[at]].info.path;
+            let bytes = uploads[at].read_bytes;
             self.observer.event(&Event::Advanced(path, bytes));
         }
     }
@@ -373,7 +375,8 @@ impl Upload {
         todo: &[usize],
         uploads: &[PathUpload],
     ) -> Result<Vec<CommitOutcome>, RoundError> {
-        let (mut paths, mut ids) = (Vec::new(), Vec::new());
+        let mut paths = Vec::new();
+        let mut ids = Vec::new();
         for (&at, upload) in todo.iter().zip(uploads) {
             let info = self.paths[at].info.clone();
             // A chunk list that is too long for the commit is uploaded ahead of it.
@@ -383,7 +386,8 @@ impl Upload {
             };
             if !listed.is_empty() {
                 let _permit = self.permit().await;
-                let (id, path) = (&session.id, info.path.hash());
+                let id = &session.id;
+                let path = info.path.hash();
                 self.client.list(id, path, listed, self.body_max).await?;
             }
             ids.extend_from_slice(inline);

@@ -29,7 +29,8 @@ pub(super) struct Logging {
 
 impl Logging {
     pub(super) fn start(ui: &Ui, config: &Config) -> Result<Logging> {
-        let (level, otlp_endpoint) = (&config.log.level, &config.log.otlp_endpoint);
+        let level = &config.log.level;
+        let otlp_endpoint = &config.log.otlp_endpoint;
         let filter = filter(level)
             .map_err(|error| CliError::Usage(format!("log.level is {level:?}: {error}")))?;
         let log = tracing_subscriber::fmt::layer()

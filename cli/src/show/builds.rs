@@ -9,10 +9,8 @@ use crate::ui::Ui;
 /// `is_on` is unknown for the node of another machine.
 pub(crate) fn print(ui: &Ui, is_on: Option<bool>, builds: &BuildsStatus) -> Result<()> {
     let state = is_on.map_or("", |is_on| if is_on { "on; " } else { "off; " });
-    let (fetched, saved) = (
-        count(builds.fetched, "build"),
-        elapsed(builds.saved_seconds),
-    );
+    let fetched = count(builds.fetched, "build");
+    let saved = elapsed(builds.saved_seconds);
     let under_way = count(builds.under_way.len() as u64, "build");
     ui.data(format_args!(
         "Build once: {state}{under_way} under way; {fetched} fetched instead, which saved {saved}"

@@ -8,7 +8,8 @@ use crate::format::{bytes, count, suffix};
 use crate::ui::Ui;
 
 pub(crate) fn print_store(ui: &Ui, store: &StoreUsage) -> Result<()> {
-    let (used, packs) = (bytes(store.disk_bytes), count(store.packs, "pack"));
+    let used = bytes(store.disk_bytes);
+    let packs = count(store.packs, "pack");
     let [cap, free] = [store.size_cap, store.free_bytes].map(|len| len.map(bytes));
     let limit = cap.map_or("no limit".into(), |cap| format!("of {cap}"));
     let free = suffix(free.map(|free| format!(", {free} free")));

@@ -115,7 +115,8 @@ fn a_sink_that_breaks_is_not_called_again() {
     odd_tree(&root);
     let whole = dumped(&root).unwrap().len();
     for limit in [0, 24, 1000, whole / 2] {
-        let (mut taken, mut broken) = (0, false);
+        let mut taken = 0;
+        let mut broken = false;
         let ended = dump(&root, None, |bytes| {
             assert!(!broken);
             taken += bytes.len();

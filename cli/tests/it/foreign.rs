@@ -20,7 +20,8 @@ fn stderr_for(answer: &str, page: &str) -> String {
     let (mut stream, _) = listener.accept().unwrap();
     let mut request = [0; 4096];
     assert!(stream.read(&mut request).unwrap() > 0);
-    let (head, len) = (answer.replace('\n', "\r\n"), page.len());
+    let head = answer.replace('\n', "\r\n");
+    let len = page.len();
     let head = format!("HTTP/1.1 {head}\r\nContent-Length: {len}\r\nConnection: close");
     write!(stream, "{head}\r\n\r\n{page}").unwrap();
     let output = child.wait_with_output().unwrap();

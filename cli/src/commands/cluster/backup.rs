@@ -14,7 +14,8 @@ use crate::format::count;
 use crate::machine::refresh;
 
 pub(super) async fn write(context: &Context, file: &Path) -> Result<()> {
-    let (ui, client) = (&context.ui, context.client()?);
+    let ui = &context.ui;
+    let client = context.client()?;
     let BackupText { backup } = client.backup().await?;
     if file == Path::new("-") {
         ui.text(&backup)?;
@@ -56,7 +57,8 @@ pub(super) fn read(file: &Path) -> Result<(BackupText, RebuildRequest)> {
 }
 
 pub(super) async fn restore(context: &Context, backup: &BackupText, args: JsonArgs) -> Result<()> {
-    let (ui, client) = (&context.ui, context.client()?);
+    let ui = &context.ui;
+    let client = context.client()?;
     let waiting = ui.wait("Restoring");
     let reply = client.restore(backup).await?;
     drop(waiting);
@@ -84,7 +86,8 @@ pub(super) async fn refound(
     confirm: ConfirmArgs,
     args: JsonArgs,
 ) -> Result<()> {
-    let (ui, client) = (&context.ui, context.client()?);
+    let ui = &context.ui;
+    let client = context.client()?;
     let name = client.cluster().await?.name;
     let question = format_args!(
         "Leave cluster \"{name}\", and found a new one with its paths under new keys? Every other machine must join again."
@@ -98,10 +101,8 @@ pub(super) async fn refound(
     if args.json {
         ui.json(&reply)?;
     } else {
-        let (caches, paths) = (
-            count(reply.caches.len() as u64, "cache"),
-            count(reply.paths, "path"),
-        );
+        let caches = count(reply.caches.len() as u64, "cache");
+        let paths = count(reply.paths, "path");
         ui.note(format_args!(
             "✅ Founded a new cluster with {caches} and {paths}"
         ));

@@ -96,7 +96,8 @@ impl Import<'_> {
             target => target?,
         };
         let cache = Arc::new(cache);
-        let (source, of) = (Arc::clone(attic), Arc::clone(&cache));
+        let source = Arc::clone(attic);
+        let of = Arc::clone(&cache);
         let objects = spawn_blocking(move || source.objects(&of)).await??;
         self.announce(&cache.name, target.word(), objects.len() as u64)?;
         let destination = Destination {
@@ -106,7 +107,9 @@ impl Import<'_> {
             nars: attic.clone(),
         };
         for group in objects.chunks(GROUP_LEN) {
-            let (source, of, group) = (Arc::clone(attic), Arc::clone(&cache), group.to_vec());
+            let source = Arc::clone(attic);
+            let of = Arc::clone(&cache);
+            let group = group.to_vec();
             let (found, nars) = spawn_blocking(move || source.paths(&of, &group)).await??;
             self.paths(&destination, found).await?;
             if !self.how.dry_run {

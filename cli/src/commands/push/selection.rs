@@ -68,7 +68,9 @@ impl Wanted {
 }
 
 pub(super) async fn select(args: &PushArgs) -> Result<Selection> {
-    let (mut arguments, from_stdin, send) = (args.paths.clone(), args.stdin, args.send.clone());
+    let mut arguments = args.paths.clone();
+    let from_stdin = args.stdin;
+    let send = args.send.clone();
     let wanted = Wanted {
         extent: send.extent(),
         build_closure: args.build_closure,
@@ -114,7 +116,8 @@ impl Selection {
     }
 
     fn of(store: LocalStore, arguments: &[PathBuf], wanted: Wanted) -> Result<Selection> {
-        let (mut named, mut reasons) = (BTreeSet::new(), BTreeMap::new());
+        let mut named = BTreeSet::new();
+        let mut reasons = BTreeMap::new();
         for argument in arguments {
             match wanted.find(&store, argument) {
                 Ok(paths) => named.extend(paths),

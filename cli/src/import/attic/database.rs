@@ -92,7 +92,8 @@ impl Database {
     pub(super) fn objects(&self, cache: i64) -> Result<Vec<i64>> {
         let connection = self.lock();
         let mut statement = connection.prepare(OBJECTS)?;
-        let (mut ids, mut numbers) = (Vec::new(), HashMap::new());
+        let mut ids = Vec::new();
+        let mut numbers = HashMap::new();
         let mut rows = statement.query([cache])?;
         while let Some(row) = rows.next()? {
             if let Some(hash) = hash_part(&row.get::<_, String>(1)?) {
