@@ -131,14 +131,16 @@ impl Row {
     }
 
     fn detail(mut self, name: &str, value: f64, unit: &'static str) -> Row {
-        let (name, figure) = (name.to_owned(), Figure { value, unit });
+        let name = name.to_owned();
+        let figure = Figure { value, unit };
         self.details.push(NamedFigure { name, figure });
         self
     }
 
     /// With a baseline in the same unit.
     fn against(mut self, name: &str, value: f64) -> Row {
-        let (name, figure) = (name.to_owned(), Figure { value, ..self.ours });
+        let name = name.to_owned();
+        let figure = Figure { value, ..self.ours };
         self.against = Some(NamedFigure { name, figure });
         self
     }

@@ -148,7 +148,8 @@ impl Drop for Browser {
                 self.try_command("/execute/sync", text)
             );
         }
-        let (request, address) = (Request::new("DELETE", &self.session), self.address);
+        let request = Request::new("DELETE", &self.session);
+        let address = self.address;
         let _ = self.place.enter(|| request.send(address));
     }
 }

@@ -22,7 +22,8 @@ impl Certificate {
     pub fn generate(ip: IpAddr) -> Certificate {
         let dir = temp_dir();
         let in_dir = |name| dir.path().join(name).display().to_string();
-        let (file, key_file) = (in_dir("certificate.pem"), in_dir("key.pem"));
+        let file = in_dir("certificate.pem");
+        let key_file = in_dir("key.pem");
         let request = format!(
             "req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj /CN={ip} \
              -addext subjectAltName=IP:{ip} -addext basicConstraints=CA:FALSE"

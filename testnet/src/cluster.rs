@@ -254,7 +254,8 @@ impl Cluster {
         );
         for (number, node) in self.nodes.iter().enumerate() {
             let namespace = node.place().namespace().map_or("-", Namespace::name);
-            let (url, pid) = (node.url("main"), node.pid().as_raw_nonzero());
+            let url = node.url("main");
+            let pid = node.pid().as_raw_nonzero();
             let data_dir = node.data_dir().display();
             table += &format!("{number:<5}{namespace:<40}{url:<30}{pid:<9}{data_dir}\n");
         }

@@ -94,14 +94,16 @@ impl Garage {
     }
 
     fn spawn(&mut self) {
-        let (mut command, log) = (self.command("server"), self.dir.path().join("log"));
+        let mut command = self.command("server");
+        let log = self.dir.path().join("log");
         self.process = Some(Daemon::start(command.env("RUST_LOG", "garage=warn"), &log));
     }
 
     /// Creates the layout, the bucket and the key.
     #[track_caller]
     fn set_up(&mut self) {
-        let (mut id, mut status) = (self.command("node id --quiet"), self.command("status"));
+        let mut id = self.command("node id --quiet");
+        let mut status = self.command("status");
         let node = self.daemon().wait_for("garage to have an id", || {
             let id = program::run(&mut id).stdout;
             let name = id.trim().split_once('@')?.0.to_owned();
@@ -143,7 +145,9 @@ impl Garage {
 fn configuration(dir: &Path, address: IpAddr, rpc_secret: &str) -> String {
     let dir = dir.display();
     let at = |port| SocketAddr::new(address, port);
-    let (s3, rpc, admin) = (at(S3_PORT), at(RPC_PORT), at(ADMIN_PORT));
+    let s3 = at(S3_PORT);
+    let rpc = at(RPC_PORT);
+    let admin = at(ADMIN_PORT);
     format!(
         "metadata_dir = \"{dir}/meta\"
         data_dir = \"{dir}/data\"

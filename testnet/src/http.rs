@@ -142,7 +142,8 @@ impl Response {
 
     /// One value of the metrics in the body, by name and labels as written there.
     pub(crate) fn metric(&self, name: &str) -> Option<f64> {
-        let (text, start) = (self.text(), format!("{name} "));
+        let text = self.text();
+        let start = format!("{name} ");
         let value = text.lines().find_map(|line| line.strip_prefix(&start))?;
         value.trim().parse().ok()
     }
@@ -456,7 +457,8 @@ mod tests {
 
     #[test]
     fn an_interrupted_read_is_retried() {
-        let (bytes, turn) = (b"body".as_slice(), 0);
+        let bytes = b"body".as_slice();
+        let turn = 0;
         let mut stream = Interrupted { bytes, turn };
         let mut buffer = [0; 3];
         let lens = [(); 3].map(|()| read_some(&mut stream, &mut buffer).expect("reads"));

@@ -220,7 +220,8 @@ fn collect(args: &CollectionArgs) -> Result<bool, String> {
     let threads = args.threads.unwrap_or_else(testnet_sim::threads);
     let mut good = true;
     for setting in &settings {
-        let (name, first) = (setting.name, args.seed);
+        let name = setting.name;
+        let first = args.seed;
         let outcomes = collection::run_seeds(setting, first, args.seeds, args.mutant, threads);
         let mut bad = 0;
         for outcome in &outcomes {

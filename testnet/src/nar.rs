@@ -73,7 +73,8 @@ pub fn stream_file(
     mut fill: impl FnMut(&mut [u8]),
     mut take: impl FnMut(&[u8]) -> Result<()>,
 ) -> Result<(NarHash, u64)> {
-    let (mut hasher, mut size) = (Sha256::default(), 0);
+    let mut hasher = Sha256::default();
+    let mut size = 0;
     let mut write = |bytes: &[u8]| {
         hasher.update(bytes);
         size += bytes.len() as u64;

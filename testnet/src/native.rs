@@ -45,10 +45,8 @@ fn push_planned(
     declare_size: bool,
     chunks: &[Vec<u8>],
 ) -> Result<bool> {
-    let (info, nar_size) = (
-        info(upload),
-        declare_size.then_some(upload.nar.len() as u64),
-    );
+    let info = info(upload);
+    let nar_size = declare_size.then_some(upload.nar.len() as u64);
     let path = PlanPath {
         hash: *info.path.hash(),
         nar_hash: info.nar_hash,

@@ -28,7 +28,8 @@ impl Namespace {
         static MADE: AtomicU64 = AtomicU64::new(0);
         require_root();
         let number = MADE.fetch_add(1, Ordering::Relaxed);
-        let (pid, start) = (std::process::id(), start_time("self").expect("a process"));
+        let pid = std::process::id();
+        let start = start_time("self").expect("a process");
         let name = format!("{PREFIX}{pid}-{start}-{number}-{role}");
         program::run(Command::new("ip").args(["netns", "add", &name])).succeeds();
         let namespace = Namespace { name };

@@ -109,7 +109,8 @@ fn listen(address: SocketAddr, certificate: Option<&Certificate>) -> String {
 }
 
 fn configuration(dir: &Path, listen: &str, root: &Path) -> String {
-    let (dir, root) = (dir.display(), root.display());
+    let dir = dir.display();
+    let root = root.display();
     format!(
         "daemon off; user root; worker_processes auto; pid {dir}/pid;
         events {{ worker_connections 1024; }}

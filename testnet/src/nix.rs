@@ -278,7 +278,8 @@ impl KeyPair {
     #[track_caller]
     pub fn generate(name: &str) -> KeyPair {
         let dir = temp_dir();
-        let (secret, public) = (dir.path().join("secret"), dir.path().join("public"));
+        let secret = dir.path().join("secret");
+        let public = dir.path().join("public");
         let mut command = Command::new("nix-store");
         command.args(["--generate-binary-cache-key", name]);
         program::run(command.args([&secret, &public])).succeeds();

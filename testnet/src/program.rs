@@ -195,7 +195,8 @@ impl Daemon {
     #[track_caller]
     pub fn start(command: &mut Command, log: &Path) -> Daemon {
         let file = File::options().create(true).append(true).open(log);
-        let (file, log) = (file.expect("open a log"), log.to_owned());
+        let file = file.expect("open a log");
+        let log = log.to_owned();
         command.stdout(file.try_clone().expect("log")).stderr(file);
         let child = command.stdin(Stdio::null()).spawn();
         let child = child.unwrap_or_else(|error| panic!("start {command:?}: {error}"));
@@ -264,7 +265,8 @@ pub fn start_reading(command: &mut Command, stdin: Stdio) -> Running {
     let pid = Pid::from_child(&child);
     let stderr = Arc::new(Mutex::new(Vec::new()));
     let copied = {
-        let (pipe, stderr) = (child.stderr.take().expect("it is piped"), stderr.clone());
+        let pipe = child.stderr.take().expect("it is piped");
+        let stderr = stderr.clone();
         thread::spawn(move || copy(pipe, &stderr))
     };
     let (sender, output) = channel();

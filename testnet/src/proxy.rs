@@ -361,7 +361,8 @@ async fn forward(
 
 impl Shared {
     fn record(&self, request: &Request<Incoming>) -> Record {
-        let (target, range) = (request.uri().path_and_query(), request.headers().get(RANGE));
+        let target = request.uri().path_and_query();
+        let range = request.headers().get(RANGE);
         let mut requests = lock(&self.requests);
         let head = Head {
             number: requests.len(),
@@ -429,7 +430,8 @@ impl Metered {
             | (Direction::Answer, Fault::CutAnswer(at))
                 if *passed + len > at =>
             {
-                (len, self.is_cut) = (at - *passed, true);
+                len = at - *passed;
+                self.is_cut = true;
                 let unsent = self.unsent.clone();
                 self.pause = Some(Box::pin(async move {
                     // Lets hyper write the head, even if no byte of the body follows.

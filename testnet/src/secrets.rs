@@ -53,7 +53,8 @@ impl Secrets {
     #[track_caller]
     pub fn with_path(self, path: &str, nar_hash: &NarHash) -> Secrets {
         let base = path.rsplit('/').next().expect("a path");
-        let (nar, raw) = (format!("nar of {base}"), nar_hash.as_bytes());
+        let nar = format!("nar of {base}");
+        let raw = nar_hash.as_bytes();
         self.with_name(path)
             .with(&nar, nar_hash.nix32().as_bytes())
             .with(&nar, nar_hash.hex().as_bytes())

@@ -27,10 +27,12 @@ impl SharingCluster {
 
     /// Like [`SharingCluster::new`], before the nodes have joined.
     pub fn apart(configs: &[&str]) -> SharingCluster {
-        let (mut nodes, key) = (Cluster::new(configs.len()), KeyPair::generate("public-1"));
+        let mut nodes = Cluster::new(configs.len());
+        let key = KeyPair::generate("public-1");
         let mut stores = Vec::new();
         for (number, config) in configs.iter().enumerate() {
-            let (node, store) = (&mut nodes[number], NixClient::empty());
+            let node = &mut nodes[number];
+            let store = NixClient::empty();
             store.run_ok("nix-store", &["--init"]);
             node.stop();
             node.configure(&format!(

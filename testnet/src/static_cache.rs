@@ -49,7 +49,8 @@ impl StaticCache {
     /// Copies the closure of `paths` from the machine's store into the cache.
     #[track_caller]
     pub fn add(&self, paths: &[&str], compression: &str) {
-        let (dir, key) = (self.dir.path().display(), self.key.secret_file());
+        let dir = self.dir.path().display();
+        let key = self.key.secret_file();
         let compression = quick_compression(compression);
         let url = format!("file://{dir}?{compression}&secret-key={key}");
         NixClient::host().copy_to(&url, paths).succeeds();
@@ -76,7 +77,8 @@ fn answer(head: &str, root: &Path) -> (String, Vec<u8>) {
     let (status, body) = match (file, range) {
         (None, _) => ("404 Not Found".to_owned(), Vec::new()),
         (Some(file), Some(begin)) if begin < file.len() => {
-            let (last, len) = (file.len() - 1, file.len());
+            let last = file.len() - 1;
+            let len = file.len();
             let status =
                 format!("206 Partial Content\r\nContent-Range: bytes {begin}-{last}/{len}");
             (status, file[begin..].to_vec())

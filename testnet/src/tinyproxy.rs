@@ -27,7 +27,8 @@ impl Tinyproxy {
         let dir = temp_dir();
         // It takes no port 0, so take one that was free a moment ago.
         let free = TcpListener::bind((ip, 0)).and_then(|listener| listener.local_addr());
-        let (address, config) = (free.expect("bind a free port"), dir.path().join("config"));
+        let address = free.expect("bind a free port");
+        let config = dir.path().join("config");
         let text = format!(
             "Listen {ip}\nPort {}\nLogLevel Connect\nBasicAuth user {}\n",
             address.port(),

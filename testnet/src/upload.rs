@@ -100,9 +100,13 @@ impl Upload {
     /// Its narinfo, truthful.
     pub fn narinfo(&self) -> String {
         let Upload { compression, .. } = self;
-        let (path, url, references) = (self.path(), self.url(), self.references.join(" "));
-        let (file_hash, nar_hash) = (self.file_hash(), self.nar_hash());
-        let (file_size, nar_size) = (self.file.len(), self.nar.len());
+        let path = self.path();
+        let url = self.url();
+        let references = self.references.join(" ");
+        let file_hash = self.file_hash();
+        let nar_hash = self.nar_hash();
+        let file_size = self.file.len();
+        let nar_size = self.nar.len();
         format!(
             "StorePath: {path}\nURL: {url}\nCompression: {compression}\nFileHash: {file_hash}\n\
              FileSize: {file_size}\nNarHash: {nar_hash}\nNarSize: {nar_size}\n\

@@ -111,7 +111,8 @@ impl World {
     }
 
     fn push_or_remove(&mut self, at: usize, number: usize) {
-        let (cache, member) = (self.credentials.cache(), &mut self.members[at]);
+        let cache = self.credentials.cache();
+        let member = &mut self.members[at];
         if !member.may_write() {
             return;
         }
@@ -123,7 +124,8 @@ impl World {
             .filter(|_| self.random.chance(0.3))
         {
             Some(hash) => {
-                let (dots, reason) = (member.logs.directory.dots(cache, *hash), DelReason::Removed);
+                let dots = member.logs.directory.dots(cache, *hash);
+                let reason = DelReason::Removed;
                 member.logs.append(&[Record::Del(Del { dots, reason })]);
                 self.expected.paths.remove(hash);
             }
@@ -136,7 +138,8 @@ impl World {
     }
 
     fn change_rights(&mut self, admin: usize, of: usize) {
-        let (node, choice) = (self.members[of].id, self.random.below(4));
+        let node = self.members[of].id;
+        let choice = self.random.below(4);
         let is_last = self.members[admin].admins().iter().all(|it| *it == node);
         if choice < 2 || !is_last {
             let scopes = if choice == 2 {
@@ -149,7 +152,8 @@ impl World {
     }
 
     fn sign_rights(&mut self, by: usize, of: usize, scopes: Scopes, admin: bool) {
-        let (cluster, node) = (self.credentials.genesis.cluster_id(), self.members[of].id);
+        let cluster = self.credentials.genesis.cluster_id();
+        let node = self.members[of].id;
         let rights = MemberRights::after(
             self.members[by].rights(node),
             (cluster, node),
@@ -218,7 +222,7 @@ impl World {
     /// Returns whether anything has changed.
     fn meet_all(&mut self) -> bool {
         let state = |it: &Member| (it.logs.directory.tips(), it.has_key);
-        let before = Vec::from_iter(self.members.iter().map(state));
+        let before: Vec<_> = self.members.iter().map(state).collect();
         for pair in 0..MEMBERS * MEMBERS {
             self.meet(pair / MEMBERS, pair % MEMBERS);
         }
@@ -234,7 +238,8 @@ impl World {
             .logs
             .segments_for(&self.members[at].logs);
         self.members[at].logs.take(&segments);
-        let (me, peer) = (&self.members[at], &self.members[other]);
+        let me = &self.members[at];
+        let peer = &self.members[other];
         let has_other_admin = me.admins().iter().any(|it| *it != me.id);
         let is_handed_over = peer.is_admin() && me.admins().contains(&peer.id);
         let is_given = peer.has_key && peer.admins().contains(&me.id);
@@ -256,7 +261,8 @@ impl World {
     }
 
     fn renew(&mut self, at: usize, by: usize) {
-        let (member, issuer) = (&self.members[at], &self.members[by]);
+        let member = &self.members[at];
+        let issuer = &self.members[by];
         let old = member.logs.certificate.value();
         let Some(rights) = issuer.rights(member.id).filter(|_| issuer.issues()) else {
             return;
@@ -271,7 +277,9 @@ impl World {
     }
 
     fn checks(&self) -> [(&'static str, bool); 8] {
-        let (cache, first, expected) = (self.credentials.cache(), &self.members[0], &self.expected);
+        let cache = self.credentials.cache();
+        let first = &self.members[0];
+        let expected = &self.expected;
         let config = first.logs.directory.cache(cache);
         let keys = config.iter().flat_map(|it| {
             it.public_keys

@@ -29,10 +29,13 @@ pub(crate) fn in_parallel<T: Send>(
     threads: usize,
     run: impl Fn(u64) -> T + Sync,
 ) -> Vec<T> {
-    let (threads, (sender, results)) = (threads.max(1), channel());
+    let threads = threads.max(1);
+    let (sender, results) = channel();
     thread::scope(|scope| {
         for thread in 0..threads {
-            let (own, sender, run) = (seeds.clone().skip(thread), &sender, &run);
+            let own = seeds.clone().skip(thread);
+            let sender = &sender;
+            let run = &run;
             let report = move |seed| _ = sender.send((seed, run(seed)));
             scope.spawn(move || own.step_by(threads).for_each(report));
         }

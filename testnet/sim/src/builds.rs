@@ -169,8 +169,15 @@ impl World {
     }
 
     fn step(&mut self, at: usize) {
-        let (now, fault, me) = (self.now(), self.fault_of(at), self.machines[at].id);
-        let audience = Vec::from_iter(self.machines.iter().map(|it| it.id).filter(|id| *id != me));
+        let now = self.now();
+        let fault = self.fault_of(at);
+        let me = self.machines[at].id;
+        let audience: Vec<_> = self
+            .machines
+            .iter()
+            .map(|it| it.id)
+            .filter(|id| *id != me)
+            .collect();
         let due = match fault {
             Fault::Restarts if self.random.chance(0.002) => return self.machines[at].restart(now),
             Fault::None | Fault::Restarts | Fault::FallsAsleep => {
@@ -188,7 +195,8 @@ impl World {
             Fault::ClaimsAll | Fault::Flaps | Fault::OffersAll | Fault::Silent => Vec::new(),
         };
         for to in due {
-            let (from, to) = (at, self.number_of(to));
+            let from = at;
+            let to = self.number_of(to);
             if fault == Fault::None {
                 self.last_report = now;
             }

@@ -353,7 +353,8 @@ impl World {
 
     fn remove(&mut self, who: Index, nar: NarIndex) {
         let record = &self.nars[nar].record;
-        let (cache, hash) = (record.cache, *record.info.path.hash());
+        let cache = record.cache;
+        let hash = *record.info.path.hash();
         let dots = self.members[who].directory.dots(cache, hash);
         if !dots.is_empty() {
             let reason = DelReason::Removed;

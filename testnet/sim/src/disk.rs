@@ -111,7 +111,8 @@ mod tests {
 
     #[test]
     fn power_loss_truncates_only_peer_logs() {
-        let (own, other) = (NodeId::from_bytes([1; 32]), NodeId::from_bytes([2; 32]));
+        let own = NodeId::from_bytes([1; 32]);
+        let other = NodeId::from_bytes([2; 32]);
         for seed in 0..50 {
             let mut disk = Disk::new(own, MemoryLog::default());
             for seq in 1..=10 {

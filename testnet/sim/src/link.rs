@@ -140,7 +140,8 @@ mod tests {
 
     #[test]
     fn a_stream_stays_in_order_and_gossip_does_not() {
-        let (mut links, mut random) = (links(0.2), Seed::new(1));
+        let mut links = links(0.2);
+        let mut random = Seed::new(1);
         let mut last = Duration::ZERO;
         let mut gossiped = Vec::new();
         for sent in 0..1000 {

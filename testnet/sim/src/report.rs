@@ -42,7 +42,9 @@ pub fn failures(outcomes: &[Outcome]) -> String {
             let host = violation
                 .host
                 .map_or(String::new(), |host| format!("host {host} "));
-            let (claim, at, what) = (violation.claim, violation.at, &violation.what);
+            let claim = violation.claim;
+            let at = violation.at;
+            let what = &violation.what;
             let _ = writeln!(text, "  {claim} at {at:.3} s: {host}{what}");
         }
     }

@@ -139,7 +139,8 @@ impl Scenario {
             Scenario::dir().join(format!("{name}.toml"))
         };
         let text = fs::read_to_string(&file).map_err(|error| {
-            let (file, dir) = (file.display(), Scenario::dir());
+            let file = file.display();
+            let dir = Scenario::dir();
             let dir = dir.display();
             format!("read {file}: {error}\nhint: scenarios are in {dir}")
         })?;

@@ -179,7 +179,8 @@ impl World {
         let Some(envelope) = self.envelope(from, to, message) else {
             return;
         };
-        let (now, len) = (self.now(), envelope.message.len());
+        let now = self.now();
+        let len = envelope.message.len();
         self.count(from, &envelope.message, len);
         self.oracle_contact(from, "sends to", to);
         if envelope.message.is_large() {
@@ -216,7 +217,8 @@ impl World {
             && is_open
             && self.hosts[from].is_running()
         {
-            let (peer, bytes) = (self.hosts[to].node, bytes.len() as u64);
+            let peer = self.hosts[to].node;
+            let bytes = bytes.len() as u64;
             self.drive_provider(from, provider::Event::Sent { peer, bytes });
         }
         if self.links.reaches(from, to) {
@@ -233,7 +235,9 @@ impl World {
     }
 
     fn arrived(&mut self, envelope: Envelope) {
-        let (from, to, session) = (envelope.from, envelope.to, envelope.session);
+        let from = envelope.from;
+        let to = envelope.to;
+        let session = envelope.session;
         if self.hosts[to].links.get(&from) != Some(&session) {
             return self.note(Note::Lost, [from as u64, to as u64, session]);
         }

@@ -217,7 +217,8 @@ impl Member {
             let Change::Path { cache, hash } = change else {
                 return None;
             };
-            let (directory, log) = (self.replica.directory(), self.replica.log());
+            let directory = self.replica.directory();
+            let log = self.replica.log();
             let (_, record) = directory.path(log, *cache, *hash).ok()??;
             Some(NarTag::of(&record.info.nar_hash))
         });
@@ -226,7 +227,8 @@ impl Member {
     }
 
     fn ask(&mut self, to: NodeId, id: u64, bytes: &Bytes) {
-        let (network, answers) = (self.network.clone(), self.answers.0.clone());
+        let network = self.network.clone();
+        let answers = self.answers.0.clone();
         let query = sync::wrap(bytes);
         tokio::spawn(async move {
             let answer = network.request(to, query).await.ok();
@@ -258,7 +260,8 @@ impl Member {
                 let query = sync::wrap(&sync::hello());
                 for peer in others {
                     for _ in 0..FLOOD_AT_ONCE {
-                        let (network, query) = (self.network.clone(), query.clone());
+                        let network = self.network.clone();
+                        let query = query.clone();
                         tokio::spawn(async move {
                             for _ in 0..FLOOD {
                                 let _ = network.request(peer.node, query.clone()).await;

@@ -26,7 +26,8 @@ pub(super) fn unwrap(bytes: &[u8]) -> Option<Bytes> {
 
 /// Prompts the receiver to send a sync request back.
 pub(super) fn hello() -> Bytes {
-    let (summary, sync_back) = (0x0bad, true);
+    let summary = 0x0bad;
+    let sync_back = true;
     SyncRequest::Hello { summary, sync_back }.encode()
 }
 

@@ -12,7 +12,8 @@ use crate::tools::newer_nix;
 
 pub(super) fn build_once(repeat: u32) -> Vec<Row> {
     be_patient();
-    let (mut network, files) = (Network::new(), temp_dir());
+    let mut network = Network::new();
+    let files = temp_dir();
     fs::set_permissions(&files, Permissions::from_mode(0o755)).expect("open the directory");
     fs::copy(attic_node(), files.path().join("attic-node")).expect("copy the program");
     let [builder, member] = [(); 2].map(|()| Machine::boot(&mut network, files.path()));
@@ -24,7 +25,8 @@ pub(super) fn build_once(repeat: u32) -> Vec<Row> {
         "/mnt/attic-node install --share-builds --build-once {ticket}"
     ));
 
-    let (count, mut serial) = (env_number("ATTIC_NODE_BENCH_PATHS", 200), 0);
+    let count = env_number("ATTIC_NODE_BENCH_PATHS", 200);
+    let mut serial = 0;
     let mut millis_each = |state: &str, inputs: &str, is_asleep: bool| {
         serial += 1;
         builder.root_ok(&format!("attic-node build-once {state}"));

@@ -62,7 +62,8 @@ fn nar(cluster: &Cluster, node: usize, path: &str) -> Nar {
 /// Seconds until a client has read a NAR from a node; `midway` is called when it has half.
 #[track_caller]
 fn download(cluster: &Cluster, node: usize, nar: &Nar, midway: impl FnOnce()) -> f64 {
-    let (mut client, len) = (cluster[node].connect(), nar.len as usize);
+    let mut client = cluster[node].connect();
+    let len = nar.len as usize;
     timed(|| {
         client.begin_download(&nar.target);
         client.read_body(len / 2).expect("half of the body");

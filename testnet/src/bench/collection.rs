@@ -33,7 +33,8 @@ impl Times {
 /// Fills a node, removes half, and collects while clients push and read.
 pub(super) fn collection() -> Vec<Row> {
     let node = &TestNode::start();
-    let (address, token) = (node.address(), &node.token());
+    let address = node.address();
+    let token = &node.token();
     let mut seed = Seed::new(5);
     let mut live = Vec::new();
     let mut dead = Vec::new();
@@ -78,7 +79,8 @@ pub(super) fn collection() -> Vec<Row> {
 /// Pushes and reads at a steady pace for as long as `work` takes.
 pub(super) fn load(node: &TestNode, live: &[(String, usize)], work: impl FnOnce()) -> Times {
     let is_over = &AtomicBool::new(false);
-    let (address, token) = (node.address(), &node.token());
+    let address = node.address();
+    let token = &node.token();
     let pace = |mut request: Box<dyn FnMut(u64) + Send>| {
         let mut times = Vec::new();
         let mut number = 0;

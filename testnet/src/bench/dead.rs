@@ -15,7 +15,8 @@ use crate::upload::Upload;
 pub(super) fn dead() -> Vec<Row> {
     let thousands = env_number("ATTIC_NODE_BENCH_CHUNKS", 5_000) as usize;
     let node = TestNode::start();
-    let (address, token) = (node.address(), node.token());
+    let address = node.address();
+    let token = node.token();
     let mut seed = Seed::new(6);
     let mut push = |name: &str| {
         let upload = Upload::random(&mut seed, name, THOUSANDS_OF_ONE * 1000 * CHUNK_LEN);

@@ -44,7 +44,8 @@ fn upload(node: &TestNode, mib: u64) -> Result<String> {
     // The URL contains the NAR's hash, so the NAR is generated twice.
     let (nar_hash, nar_size) = make(mib, |_| Ok(()))?;
     let file = format!("nar/{}.nar", nar_hash.nix32());
-    let (mut connection, token) = (node.connect(), node.token());
+    let mut connection = node.connect();
+    let token = node.token();
     let put = Request::new("PUT", &format!("/main/{file}")).token(&token);
     connection.begin(&put.header("Content-Length", &nar_size.to_string()))?;
     make(mib, |bytes| connection.send_raw(bytes))?;

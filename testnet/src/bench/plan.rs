@@ -56,7 +56,9 @@ pub(super) fn plan() -> Vec<Row> {
                 });
             }
         }
-        (place.seq, place.prev, place.hlc) = (place.seq + 1, segment.id(), place.hlc + 1);
+        place.seq = place.seq + 1;
+        place.prev = segment.id();
+        place.hlc = place.hlc + 1;
         directory.take(&segment, &mut log).expect("a segment");
     };
     let certificate = credentials.certificate(&identity, Scopes::all());
@@ -148,7 +150,8 @@ fn measure(what: &str) -> impl FnOnce() -> [Row; 2] {
     // Resets the peak to the current resident size.
     fs::write("/proc/self/clear_refs", "5").expect("Linux");
     let peak = || mib(program::rss_peak(rustix::process::getpid()).expect("Linux"));
-    let (before, started) = (peak(), Instant::now());
+    let before = peak();
+    let started = Instant::now();
     move || {
         let time = Row::new(what, started.elapsed().as_secs_f64(), "s");
         let memory = Row::new("… memory", peak() - before, "MiB");

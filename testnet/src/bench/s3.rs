@@ -65,7 +65,8 @@ struct ColdRead {
 fn cold_read(access: &S3Access, key: &str, closure: &Closure) -> ColdRead {
     let node = TestNode::with_config(&access.config());
     let rebuilt = timed(|| node.rebuild_cluster(key));
-    let (mut connection, started) = (node.connect(), Instant::now());
+    let mut connection = node.connect();
+    let started = Instant::now();
     for path in closure.all() {
         connection.download(&node.nar_target(path));
     }
@@ -88,7 +89,8 @@ fn push(access: &S3Access, closure: &Closure, what: &str) -> Pushed {
     let node = TestNode::founding(&access.config());
     let durable = timed(|| node.push_durably("main", &closure.root));
     let requests = node.status().bucket.expect("a bucket").requests;
-    let (memory, cluster_key) = (node.rss_peak(), node.cluster_key());
+    let memory = node.rss_peak();
+    let cluster_key = node.cluster_key();
     drop(node);
     let raw = upload(access, requests.sent_bytes);
     let time = Row::new(what, durable, "s").against("its bytes as objects, four at a time", raw);
@@ -115,7 +117,8 @@ fn upload(access: &S3Access, bytes: u64) -> f64 {
             if running.len() >= AT_ONCE {
                 running.join_next().await;
             }
-            let (client, body) = (std::sync::Arc::clone(&client), body.clone());
+            let client = std::sync::Arc::clone(&client);
+            let body = body.clone();
             running.spawn(async move {
                 let key = format!("raw/{number}");
                 client.put(&key, body).await.expect("an upload");

@@ -15,7 +15,8 @@ mod generate;
 pub(super) fn scale() -> Vec<Row> {
     let count = env_number("ATTIC_NODE_BENCH_PATHS", 1_000_000) as usize;
     be_patient();
-    let (small, large) = (measure(count / 10), measure(count));
+    let small = measure(count / 10);
+    let large = measure(count);
     let compare = |(small, large): (Figure, Figure)| {
         let row = Row::new(
             format!("{}, {count} paths", large.what),
@@ -73,7 +74,8 @@ impl Figures {
 }
 
 fn measure(count: usize) -> Figures {
-    let (mut figures, mut cluster) = (Figures::default(), Cluster::on_loopback(2, ""));
+    let mut figures = Figures::default();
+    let mut cluster = Cluster::on_loopback(2, "");
     let samples = import(&mut figures, &cluster[0], count);
     cluster[0].stop();
     figures.time("start", Goal::AtMost(3.0), || cluster[0].start_again());
@@ -94,7 +96,8 @@ fn import(figures: &mut Figures, node: &TestNode, count: usize) -> Vec<String> {
     progress(&format!("write {count} paths"));
     let source = temp_dir();
     let samples = generate::write_cache(source.path(), count);
-    let (from, mut peak) = (source.path().display().to_string(), 0);
+    let from = source.path().display().to_string();
+    let mut peak = 0;
     figures.time("import", Goal::Linear, || {
         let running = node.cli().start(&["import", "nix-cache", &from]);
         let (outcome, bytes) = running.wait_measuring_memory();

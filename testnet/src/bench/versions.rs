@@ -19,10 +19,12 @@ pub(super) fn versions(repeat: u32) -> Vec<Row> {
     let other = env::var_os("ATTIC_NODE_BENCH_AGAINST")
         .expect("no build to compare with\nhint: set ATTIC_NODE_BENCH_AGAINST to its program");
     let programs = [program::attic_node(), PathBuf::from(other)];
-    let (large, small) = (Closure::load("L1"), Closure::load("S"));
+    let large = Closure::load("L1");
+    let small = Closure::load("S");
     let gigabytes_per_path = nar_bytes(&large) as f64 / 1e9 / large.all().count() as f64;
     let wrk = Wrk::requesting(&narinfo_targets(&small));
-    let (mut pushes, mut serving) = (Turns(Vec::new()), Turns(Vec::new()));
+    let mut pushes = Turns(Vec::new());
+    let mut serving = Turns(Vec::new());
     for round in 1..=repeat {
         progress(&format!("both builds in turns, {round} of {repeat}"));
         let mut nodes = programs.each_ref().map(|path| TestNode::of_program(path));
@@ -92,7 +94,8 @@ impl<const FIGURES: usize> Turns<FIGURES> {
                 .map(|[ours, theirs]| of(ours[figure], theirs[figure]));
             values.sum::<f64>() / count
         };
-        let (ours, theirs) = (mean(&|ours, _| ours), mean(&|_, theirs| theirs));
+        let ours = mean(&|ours, _| ours);
+        let theirs = mean(&|_, theirs| theirs);
         let ratio = ours / theirs;
         let variance = mean(&|ours, theirs| (ours - ratio * theirs).powi(2));
         let margin = 2.0 * (variance / (count - 1.0)).sqrt() / theirs;

@@ -60,7 +60,8 @@ impl Drop for DelayLine {
 fn receive(mut tap: &File, delay: Duration, line: &SyncSender<Frame>) {
     let mut buffer = [0; FRAME_LEN_MAX];
     while let Ok(len) = tap.read(&mut buffer) {
-        let (due, bytes) = (Instant::now() + delay, buffer[..len].to_vec());
+        let due = Instant::now() + delay;
+        let bytes = buffer[..len].to_vec();
         let _ = line.try_send(Frame { due, bytes });
     }
 }

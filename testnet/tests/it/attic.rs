@@ -106,7 +106,8 @@ fn path(name: &str) -> String {
 fn use_cache(attic: &Attic, node: &TestNode, cache: &str) {
     let file = attic.user_config().join("nix/nix.conf");
     fs::create_dir_all(file.parent().expect("a directory")).expect("make a directory");
-    let (url, key) = (node.url("main"), node.public_key("main"));
+    let url = node.url("main");
+    let key = node.public_key("main");
     let conf = format!("substituters = {url}\ntrusted-public-keys = {key}\n");
     fs::write(file, conf).expect("write nix.conf");
     attic.use_cache(cache).expect("used");

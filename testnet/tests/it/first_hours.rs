@@ -132,7 +132,8 @@ fn pins_are_set_and_paths_removed_right_after_a_cluster_was_made() {
 
 #[test]
 fn status_ignores_an_exported_token_and_says_that_there_is_no_cluster() {
-    let (node, other) = (TestNode::start(), TestNode::start());
+    let node = TestNode::start();
+    let other = TestNode::start();
     for issuer in [&node, &other] {
         let token = issuer.issue_token("anna", &["--push", "main"]);
         let mut status = node.cli().command(&["status"]);

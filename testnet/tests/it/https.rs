@@ -25,7 +25,8 @@ struct Site {
 
 impl Site {
     fn new(url: &'static str, config: &str) -> Site {
-        let (mut network, dir) = (Network::new(), temp_dir());
+        let mut network = Network::new();
+        let dir = temp_dir();
         let host = network.add_host();
         certify(&dir);
         let node = TestNode::on_host(network.place(host), &localised(config, &dir), &[]);
@@ -209,7 +210,8 @@ fn every_set_up_takes_a_push_with_attic_client() {
         Site::below_a_path,
     ] {
         let site = start();
-        let (url, token) = (site.url, site.node.token());
+        let url = site.url;
+        let token = site.node.token();
         site.round_trip(|path| {
             let script = format!("{attic:?} login node {url} {token}; {attic:?} push main {path}");
             let mut push = site.shell(&script);
@@ -226,7 +228,8 @@ const SELF_SIGNED: &str = "openssl req -x509 -nodes -newkey rsa:2048 -subj /CN=l
 
 #[test]
 fn a_self_signed_certificate_is_accepted_if_trusted_and_for_its_host_only() {
-    let (site, url) = (Site::self_signed(SELF_SIGNED), "https://localhost:7747");
+    let site = Site::self_signed(SELF_SIGNED);
+    let url = "https://localhost:7747";
     site.cli(url, "ca.pem", &["du"]).succeeds();
     let by_address = site.cli("https://127.0.0.1:7747", "ca.pem", &["du"]);
     by_address.fails().prints("not valid for name");
@@ -249,7 +252,8 @@ fn certificates_and_keys_may_be_der_and_of_version_1() {
 
 #[test]
 fn upstreams_buckets_and_imports_accept_a_trusted_self_signed_certificate() {
-    let (site, url) = (Site::self_signed(SELF_SIGNED), "https://localhost:7747");
+    let site = Site::self_signed(SELF_SIGNED);
+    let url = "https://localhost:7747";
     let path = NixClient::host().add_file("self-signed", b"x");
     site.node.push(&[&path]).succeeds();
     let config = format!(
@@ -268,7 +272,8 @@ fn upstreams_buckets_and_imports_accept_a_trusted_self_signed_certificate() {
     // The server is no bucket, so its refusal shows that the request arrived.
     node.run(&["s3", "check"]).prints("status 40");
     node.run_ok(&["cache", "create", "copy"]);
-    let (source, ca_file) = (format!("{url}/main"), format!("--ca-file={}", env[0].1));
+    let source = format!("{url}/main");
+    let ca_file = format!("--ca-file={}", env[0].1);
     let import = ["import", "nix-cache", &source, &path, "--to=copy", &ca_file];
     node.user_with(&[]).run_ok(&import);
 }

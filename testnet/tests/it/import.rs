@@ -101,10 +101,8 @@ fn check_signed(node: &TestNode, cache: &str, path: &str, key: &KeyPair, count: 
 #[test]
 fn caches_of_attic_are_served_with_the_same_signatures() {
     let attic = AtticServer::start();
-    let (key, private_key) = (
-        KeyPair::generate("migrated"),
-        KeyPair::generate("migrated-private"),
-    );
+    let key = KeyPair::generate("migrated");
+    let private_key = KeyPair::generate("migrated-private");
     let paths = chain("migrated-attic", 6);
     let public = attic.add_cache(
         "migrated",
@@ -249,7 +247,8 @@ fn a_stopped_attic_is_read_without_a_trace() {
 #[test]
 fn an_existing_cache_keeps_its_key_unless_it_is_empty() {
     let attic = AtticServer::start();
-    let (main_key, used_key) = (KeyPair::generate("main"), KeyPair::generate("used"));
+    let main_key = KeyPair::generate("main");
+    let used_key = KeyPair::generate("used");
     let paths = chain("migrated-there", 3);
     let main = attic.add_cache("main", &main_key, &settings(true));
     let used = attic.add_cache("used", &used_key, &settings(true));
@@ -387,8 +386,10 @@ fn a_directory_of_narinfos_is_imported_whole() {
 
 #[test]
 fn a_directory_is_found_by_its_url_and_must_be_a_cache() {
-    let (node, nix) = (TestNode::start(), NixClient::empty());
-    let (home, path) = (node.cli().home().display(), nix.add_file("file", b"x"));
+    let node = TestNode::start();
+    let nix = NixClient::empty();
+    let home = node.cli().home().display();
+    let path = nix.add_file("file", b"x");
     let import = |from: &str| node.run(&["import", "nix-cache", from]);
     // Nix 2.8 takes the URL as it is.
     let written = format!("file://{home}/a%20b?compression=none");
@@ -416,7 +417,8 @@ fn a_directory_is_found_by_its_url_and_must_be_a_cache() {
 #[test]
 fn closures_are_imported_from_the_web() {
     let cache = StaticCache::serve("migrated-web-1");
-    let (paths, others) = (chain("migrated-web", 3), chain("migrated-web-other", 1));
+    let paths = chain("migrated-web", 3);
+    let others = chain("migrated-web-other", 1);
     cache.add(&[&paths[2], &others[0]], "xz");
     let node = TestNode::start();
     let url = format!("http://{}", cache.address());

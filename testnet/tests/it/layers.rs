@@ -48,7 +48,8 @@ fn files_may_not_import_each_other() {
 
 #[test]
 fn a_parent_and_its_child_may_not_import_each_other() {
-    let (down, up) = (("sys.rs", "use a::A;"), ("sys/a.rs", "use super::B;"));
+    let down = ("sys.rs", "use a::A;");
+    let up = ("sys/a.rs", "use super::B;");
     check(&[down, ("sys/a.rs", "")]).succeeds();
     check(&[("sys.rs", "mod a;"), up]).succeeds();
     check(&[down, up])

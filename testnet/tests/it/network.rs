@@ -86,7 +86,9 @@ fn get(
 /// or the address.
 fn reachable(network: &Network) -> Option<Vec<(usize, usize)>> {
     let hosts = network.size();
-    let pairs = Vec::from_iter((0..hosts).flat_map(|a| (a + 1..hosts).map(move |b| (a, b))));
+    let pairs: Vec<_> = (0..hosts)
+        .flat_map(|a| (a + 1..hosts).map(move |b| (a, b)))
+        .collect();
     let probe = |(a, b)| {
         let there = can(network, a, b)?;
         (can(network, b, a)? == there).then_some(there.then_some((a, b)))
@@ -159,7 +161,8 @@ fn a_host_sends_no_faster_than_it_may() {
 /// network.
 #[test]
 fn a_network_is_isolated() {
-    let (web, other) = (WebServers::new(1), WebServers::new(1));
+    let web = WebServers::new(1);
+    let other = WebServers::new(1);
     fs::write(other.dir.path().join("0/number"), "other").expect("write a file");
     let address = web.network.address(0);
     let number = |web: &WebServers| get(&web.network, 0, address, "number", LONG);

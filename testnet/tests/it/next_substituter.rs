@@ -37,7 +37,8 @@ fn a_build_goes_on_when_a_download_breaks_at_a_flipped_bit() {
     nix.run_ok("nix", &["build", "--no-link", &path]);
     nix.verify_store();
     let requests = proxy.requests("/nar/");
-    let (first, last) = (requests.first(), requests.last());
+    let first = requests.first();
+    let last = requests.last();
     assert_eq!(first.and_then(|e| e.status), Some(200), "{requests:#?}");
     assert!(
         first.is_some_and(|e| e.answer_bytes < 24 << 20),

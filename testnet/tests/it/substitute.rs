@@ -41,14 +41,21 @@ fn check(fill: Fill) {
     let host = NixClient::host();
     let closure = Closure::load("S");
     let odd = odd_paths::add(&host);
-    let roots = Vec::from_iter(odd.iter().chain([&closure.root]).map(String::as_str));
+    let roots: Vec<_> = odd
+        .iter()
+        .chain([&closure.root])
+        .map(String::as_str)
+        .collect();
     let node = filled(fill, &roots);
 
     let nix = NixClient::fresh(&node, "main");
     let url = node.url("main");
     look_into(&nix, &url, &roots);
     nix.copy_from(&url, &roots).succeeds();
-    let all = Vec::from_iter(closure.all().chain(odd.iter().map(String::as_str)));
+    let all: Vec<_> = closure
+        .all()
+        .chain(odd.iter().map(String::as_str))
+        .collect();
     assert_eq!(nix.nar_hashes(&all), host.nar_hashes(&all));
     nix.verify_store();
 }
@@ -83,7 +90,11 @@ fn nix_store_realises_from_an_uploaded_node() {
 fn realise(fill: Fill) {
     let closure = Closure::load("S");
     let odd = odd_paths::add(&NixClient::host());
-    let roots = Vec::from_iter(odd.iter().chain([&closure.root]).map(String::as_str));
+    let roots: Vec<_> = odd
+        .iter()
+        .chain([&closure.root])
+        .map(String::as_str)
+        .collect();
     let node = filled(fill, &roots);
     let nix = NixClient::fresh(&node, "main");
     fetch_verified(&nix, &roots);
@@ -101,7 +112,8 @@ fn nix_looks_into_the_node_without_downloading_all_of_it() {
 
 /// Runs the commands of `nix` that look into a store, on a node that holds `closure`.
 pub(crate) fn inspect(node: &TestNode, closure: &Closure, nix: impl Fn(&[&str]) -> Outcome) {
-    let (url, root) = (node.url("main"), &closure.root);
+    let url = node.url("main");
+    let root = &closure.root;
     let ask = |words: &[&str], path: &str| nix(&[words, &["--store", &url, path]].concat());
 
     let listed = ask(&["path-info", "--recursive"], root).succeeds();

@@ -61,7 +61,8 @@ pub(crate) fn json_lines(outcome: &Outcome) -> Vec<Value> {
 /// Flips the bits of `mask` in one byte of a file, in place.
 pub(crate) fn flip_bits(file: &Path, at: u64, mask: u8) {
     let file = File::options().read(true).write(true).open(file);
-    let (file, mut byte) = (file.expect("open a file"), [0]);
+    let file = file.expect("open a file");
+    let mut byte = [0];
     file.read_exact_at(&mut byte, at).expect("read a byte");
     file.write_all_at(&[byte[0] ^ mask], at).expect("write it");
 }

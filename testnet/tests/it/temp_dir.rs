@@ -6,8 +6,10 @@ use testnet::sys::temp_dir;
 
 #[test]
 fn a_run_leaves_no_files_and_no_roots_of_its_own() {
-    let (temp, nix) = (temp_dir(), NixClient::empty());
-    let (path, state) = (nix.add_file("file", b"x"), nix.physical("/nix/var/nix"));
+    let temp = temp_dir();
+    let nix = NixClient::empty();
+    let path = nix.add_file("file", b"x");
+    let state = nix.physical("/nix/var/nix");
     let others = nix.physical("/result").display().to_string();
     nix.run_ok("nix-store", &["--realise", &path, "--add-root", &others]);
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/with-temp-dir.sh");

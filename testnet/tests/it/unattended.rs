@@ -35,7 +35,8 @@ fn nix_with_hook(dir: &Path, queue: &Path) -> NixClient {
 
 #[test]
 fn built_paths_are_queued_and_flushed() {
-    let (node, dir) = (TestNode::start(), temp_dir());
+    let node = TestNode::start();
+    let dir = temp_dir();
     let queue: PathBuf = node.data_dir().join("queue");
     let path = fresh_path(&nix_with_hook(dir.path(), &queue), "hooked-flushed");
     assert_eq!(narinfo_status(&node, &path), 404);
@@ -137,7 +138,8 @@ fn the_hook_is_not_led_astray_by_links() {
 
 #[test]
 fn new_store_paths_are_pushed_automatically() {
-    let (node, nix) = (TestNode::start(), NixClient::empty());
+    let node = TestNode::start();
+    let nix = NixClient::empty();
     nix.add_file("watching-before", b"before");
     let root = nix.physical("/").display().to_string();
     let watch = node.cli().start(&["watch-store", "main", "--store", &root]);
@@ -149,7 +151,8 @@ fn new_store_paths_are_pushed_automatically() {
 
 #[test]
 fn a_stopped_watcher_pushes_the_last_paths_or_fails_and_names_them() {
-    let (mut node, nix) = (TestNode::start(), NixClient::empty());
+    let mut node = TestNode::start();
+    let nix = NixClient::empty();
     nix.add_file("before", b"before");
     let root = nix.physical("/").display().to_string();
     let watch = |node: &TestNode| {
@@ -157,7 +160,8 @@ fn a_stopped_watcher_pushes_the_last_paths_or_fails_and_names_them() {
         watch.wait_for_stderr("Pushing new store paths");
         watch
     };
-    let (watcher, last) = (watch(&node), nix.add_file("last", b"last"));
+    let watcher = watch(&node);
+    let last = nix.add_file("last", b"last");
     watcher.terminate().succeeds();
     assert_eq!(narinfo_status(&node, &last), 200);
 
@@ -170,7 +174,8 @@ fn a_stopped_watcher_pushes_the_last_paths_or_fails_and_names_them() {
 
 #[test]
 fn a_second_signal_stops_a_watcher_at_once() {
-    let (node, nix) = (TestNode::start(), NixClient::empty());
+    let node = TestNode::start();
+    let nix = NixClient::empty();
     nix.add_file("before", b"before");
     let root = nix.physical("/").display().to_string();
     let watcher = node.cli().start(&["watch-store", "main", "--store", &root]);
@@ -185,7 +190,8 @@ fn a_second_signal_stops_a_watcher_at_once() {
 /// While the node is down, the watcher's metrics show that it is alive and how many paths wait.
 #[test]
 fn a_watcher_reports_liveness_and_backlog() {
-    let (mut node, nix) = (TestNode::start(), NixClient::empty());
+    let mut node = TestNode::start();
+    let nix = NixClient::empty();
     // Create the store to watch.
     nix.add_file("watching-earlier", b"earlier");
     let dir = temp_dir();

@@ -23,7 +23,8 @@ mod private;
 /// An upstream that holds one path of `len` random bytes, and that path.
 #[track_caller]
 fn upstream_with(name: &str, len: usize, compression: &str) -> (StaticCache, String) {
-    let (upstream, path) = (StaticCache::serve("upstream-1"), random_path(name, len));
+    let upstream = StaticCache::serve("upstream-1");
+    let path = random_path(name, len);
     upstream.add(&[&path], compression);
     (upstream, path)
 }
@@ -212,7 +213,8 @@ fn a_nar_url_survives_a_restart() {
 /// A client with the old narinfo gets the old NAR from another upstream, or nothing.
 #[test]
 fn an_upstream_rebuild_does_not_change_an_old_url() {
-    let (old, new) = (StaticCache::serve("old-1"), StaticCache::serve("new-1"));
+    let old = StaticCache::serve("old-1");
+    let new = StaticCache::serve("new-1");
     let path = random_path("naming-changed-mind", 2 << 20);
     let hashes = NixClient::host().nar_hashes(&[&path]);
     old.add(&[&path], "xz");
@@ -323,7 +325,8 @@ fn a_node_that_stops_does_not_wait_for_an_upstream_that_hangs() {
     let config = config(&[(&proxy, &*upstream.key.public)]).replace("\"3s\"", "\"10m\"");
     let config = format!("[http]\nshutdown-timeout = \"10m\"\n{config}");
     let mut node = TestNode::with_config(&config);
-    let (address, waiting) = (node.address(), node.nar_target(&hanging));
+    let address = node.address();
+    let waiting = node.nar_target(&hanging);
     let mut reading = TcpStream::connect(address).expect("connect");
     let target = node.nar_target(&moving);
     let request = format!("GET {target} HTTP/1.1\r\nHost: localhost\r\n\r\n");
@@ -349,7 +352,8 @@ fn a_node_that_stops_does_not_wait_for_an_upstream_that_hangs() {
 /// ends. Upstreams with another build are still used.
 #[test]
 fn one_bad_download_hides_a_path_no_longer_than_a_miss() {
-    let (bad, good) = (StaticCache::serve("bad-1"), StaticCache::serve("good-1"));
+    let bad = StaticCache::serve("bad-1");
+    let good = StaticCache::serve("good-1");
     let path = random_path("mirror-bad-download", 2 << 20);
     bad.add(&[&path], "none");
     rebuilt("mirror-bad-download", 2 << 20);

@@ -43,7 +43,8 @@ impl Graph {
 
     /// The time that one machine takes, which gives each derivation in turn its first free slot.
     pub(super) fn time_with(&self, slots: usize) -> Duration {
-        let (mut free_at, mut ends) = (vec![Duration::ZERO; slots], Vec::new());
+        let mut free_at = vec![Duration::ZERO; slots];
+        let mut ends = Vec::new();
         for derivation in &self.0 {
             free_at.sort();
             let inputs = derivation.inputs.iter().map(|input| ends[*input]);

@@ -85,7 +85,8 @@ impl Machine {
 
     /// The node loses its memory, and Nix goes on.
     pub(super) fn restart(&mut self, now: Millis) {
-        (self.claims, self.waiter) = (Claims::new(self.id, now), Waiter::new(WAIT_MAX));
+        self.claims = Claims::new(self.id, now);
+        self.waiter = Waiter::new(WAIT_MAX);
     }
 
     /// The fetches that end now, each with its builder.

@@ -49,7 +49,8 @@ impl World {
         self.reach_bucket()?;
         let member = &self.members[who];
         let keys = self.bucket.keys(CONDEMNATIONS);
-        let (mut others, mut own) = (Vec::new(), Collector::resume(0, []));
+        let mut others = Vec::new();
+        let mut own = Collector::resume(0, []);
         for (keeper, newest) in newest_condemnations(keys.iter().map(String::as_str)) {
             let read = |key: &&str| self.bucket.condemnations(key).map(Arc::unwrap_or_clone);
             let sets: Vec<_> = newest.keys.iter().map(read).collect::<Option<_>>()?;

@@ -99,7 +99,8 @@ impl World {
             _ => {
                 let garbage = self.random.bytes(64);
                 if let Some(to) = self.some_peer(at) {
-                    let (id, bytes) = (1 << 40, garbage.into());
+                    let id = 1 << 40;
+                    let bytes = garbage.into();
                     self.send(at, to, Message::SyncRequest { id, bytes });
                 }
             }
@@ -211,7 +212,8 @@ impl World {
             return Vec::new();
         }
         let nar = self.random.below(self.content.nars.len() as u64) as usize;
-        let (cache, hash) = (self.credentials.cache(), self.content.nars[nar].hash);
+        let cache = self.credentials.cache();
+        let hash = self.content.nars[nar].hash;
         let directory = self.hosts[at].directory();
         directory.map_or(Vec::new(), |directory| directory.dots(cache, hash))
     }

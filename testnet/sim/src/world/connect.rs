@@ -36,7 +36,8 @@ impl World {
     /// Moves the pending dials of `at` forward.
     fn advance_dials(&mut self, at: Index) {
         for other in (0..self.hosts.len()).filter(|other| *other != at) {
-            let (one, other) = (at.min(other), at.max(other));
+            let one = at.min(other);
+            let other = at.max(other);
             if self.dials_pending.contains(&(one, other)) && !self.are_linked(one, other) {
                 let after =
                     Duration::from_nanos(self.random.below(REDIAL_MAX.as_nanos() as u64 + 1));
@@ -90,7 +91,8 @@ impl World {
 
     /// Whether both gates let the other in.
     fn admits(&self, one: Index, other: Index) -> bool {
-        let (dialer, listener) = (&self.hosts[one], &self.hosts[other]);
+        let dialer = &self.hosts[one];
+        let listener = &self.hosts[other];
         for host in [dialer, listener] {
             host.gate.set_now(host.clock.wall(self.now()));
         }

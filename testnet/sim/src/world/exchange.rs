@@ -53,7 +53,8 @@ impl World {
 
     pub(crate) fn begin(&mut self, at: Index, nar: NarIndex, priority: Priority) {
         let seed = self.random.bits();
-        let (now, about) = (self.now(), &self.content.nars[nar]);
+        let now = self.now();
+        let about = &self.content.nars[nar];
         let host = &mut self.hosts[at];
         let options = FetchOptions {
             me: host.node,
@@ -85,7 +86,8 @@ impl World {
 
     /// Clears the transfer state of a lost connection.
     pub(crate) fn lost_peer(&mut self, at: Index, other: Index) {
-        let (node, peer) = (self.hosts[other].node, self.hosts[other].node);
+        let node = self.hosts[other].node;
+        let peer = self.hosts[other].node;
         for nar in self.hosts[at].downloads.keys().copied().collect::<Vec<_>>() {
             self.drive_fetch(at, nar, fetch::Event::Gone { node });
         }
@@ -174,7 +176,8 @@ impl World {
         identity: ChunkIdentity,
         delta_len: Option<u32>,
     ) {
-        let (node, request) = (self.hosts[from].node, request(req));
+        let node = self.hosts[from].node;
+        let request = request(req);
         let Some(nar) = self.hosts[at].slots.get(slot(req)).copied() else {
             return;
         };

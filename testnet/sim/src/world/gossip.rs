@@ -14,14 +14,16 @@ use crate::world::{Timer, World, WorldEvent};
 impl World {
     pub(crate) fn publish(&mut self, at: Index, bytes: Bytes) {
         let id = message_id(&bytes);
-        let (now, forgets) = (self.now(), !self.is(Mutant::RemembersAllGossip));
+        let now = self.now();
+        let forgets = !self.is(Mutant::RemembersAllGossip);
         self.hosts[at].gossip.is_new(now, id, forgets);
         self.pass_on(at, None, id, bytes);
     }
 
     /// Forwards a received message if the replica accepts it.
     pub(crate) fn gossip_arrived(&mut self, from: Index, at: Index, id: MessageId, bytes: Bytes) {
-        let (now, forgets) = (self.now(), !self.is(Mutant::RemembersAllGossip));
+        let now = self.now();
+        let forgets = !self.is(Mutant::RemembersAllGossip);
         let gossip = &mut self.hosts[at].gossip;
         let is_silenced = (gossip.rejected.get(&from)).is_some_and(|count| *count >= REJECTED_MAX);
         if is_silenced || !gossip.is_new(now, id, forgets) {

@@ -229,7 +229,8 @@ impl World {
         let Some(replica) = &self.hosts[at].replica else {
             return false;
         };
-        let (directory, cache) = (replica.directory(), self.credentials.cache());
+        let directory = replica.directory();
+        let cache = self.credentials.cache();
         if self.is(Mutant::BelievesAnyRecord) {
             return has_any_record(replica.log(), hash);
         }
@@ -257,7 +258,8 @@ impl World {
             return;
         };
         let me = self.hosts[at].node;
-        let (store, nars) = (&self.hosts[at].store, &self.content.nars);
+        let store = &self.hosts[at].store;
+        let nars = &self.content.nars;
         let announced = BTreeSet::from_iter(directory.held_by(me));
         let held: BTreeSet<NarTag> = store.held.iter().map(|nar| nars[*nar].tag).collect();
         let paths = store.unannounced.iter().map(|nar| &nars[*nar].path);

@@ -239,7 +239,8 @@ impl World {
             let Some(directory) = host.directory() else {
                 continue;
             };
-            let (tips, digest) = (directory.tips(), self.digest(host, directory));
+            let tips = directory.tips();
+            let digest = self.digest(host, directory);
             match states.iter().find(|(known, ..)| *known == tips) {
                 Some((_, known, other)) if *known != digest => differing.push((at, *other)),
                 Some(_) => {}

@@ -58,7 +58,8 @@ impl World {
     }
 
     fn perform_step(&mut self, verb: Verb) {
-        let (now, scale) = (self.now(), self.script.scale);
+        let now = self.now();
+        let scale = self.script.scale;
         match verb {
             Verb::Push {
                 by,
@@ -129,7 +130,8 @@ impl World {
 
     /// `count` moments from now on, evenly over `within`, at which the hosts take turns.
     fn turns(&mut self, hosts: Hosts, count: usize, within: Duration) -> Vec<(Duration, Index)> {
-        let (now, each) = (self.now(), within / (count.max(1) as u32));
+        let now = self.now();
+        let each = within / (count.max(1) as u32);
         let times = (0..count as u32).map(|number| now + each * number);
         times.zip(self.select(hosts).into_iter().cycle()).collect()
     }
@@ -169,7 +171,8 @@ impl World {
 
     fn heal(&mut self) {
         self.links.unblock_all();
-        let (at, missing) = (self.now(), self.missing_bytes());
+        let at = self.now();
+        let missing = self.missing_bytes();
         let base = self.hosts.iter().map(|host| host.traffic).collect();
         self.measurements.heal = Some(Heal { at, missing, base });
         self.reconnect_all();
@@ -279,7 +282,8 @@ impl World {
     }
 
     fn remove_any(&mut self, by: Index) {
-        let (nars, shown) = (&self.content.nars, &self.hosts[by].shown);
+        let nars = &self.content.nars;
+        let shown = &self.hosts[by].shown;
         let candidates = (0..nars.len()).filter(|nar| shown.contains(&nars[*nar].hash));
         let candidates: Vec<NarIndex> = candidates.collect();
         if !candidates.is_empty() && self.hosts[by].is_running() {

@@ -62,7 +62,7 @@ fn upload(node: &TestNode, shape: Shape) -> String {
         let contents = compressible(&mut seed, shape.file_len);
         let mut path = Upload::file(&mut seed, &format!("path-{number}"), contents).zstd();
         let children = names.iter().skip(2 * number + 1).take(2);
-        let references = BTreeSet::from_iter(children.chain(names[number + 1..].last()));
+        let references: BTreeSet<_> = children.chain(names[number + 1..].last()).collect();
         path.references = references.into_iter().cloned().collect();
         node.publish("main", &path);
         names[number] = path.base_name();

@@ -56,7 +56,9 @@ pub(super) fn stalled(repeat: u32) -> Vec<Row> {
     for host in 0..4 {
         holders.cluster.network().limit(host, Some(QUARTER_GIGABIT));
     }
-    let (mut healthy, mut stalled, mut hedged) = (vec![], vec![], vec![]);
+    let mut healthy = vec![];
+    let mut stalled = vec![];
+    let mut hedged = vec![];
     for round in 0..rounds {
         holders.refresh();
         healthy.push(holders.fetch(|| ()).0);
@@ -89,7 +91,9 @@ pub(super) fn black_holed(repeat: u32) -> Vec<Row> {
     // Limit the receiver, so losing peers costs responses but no bandwidth.
     holders.cluster.network().limit(4, Some(QUARTER_GIGABIT));
     let mut seed = Seed::new(1);
-    let (mut healthy, mut partitioned, mut misses) = (vec![], vec![], vec![]);
+    let mut healthy = vec![];
+    let mut partitioned = vec![];
+    let mut misses = vec![];
     for round in 0..rounds {
         holders.refresh();
         healthy.push(holders.fetch(|| ()).0);

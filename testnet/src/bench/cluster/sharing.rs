@@ -26,7 +26,8 @@ fn copy(repeat: u32) -> Row {
     let nginx = network
         .place(0)
         .enter(|| Nginx::serve_at(address, files.path()));
-    let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+    let mut ours = Vec::new();
+    let mut theirs = Vec::new();
     for _ in 0..repeat {
         // The owner's check of the NAR is part of each run.
         sharing.nodes[0].stop();

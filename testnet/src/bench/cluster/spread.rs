@@ -27,7 +27,8 @@ pub(super) fn flash_crowd(repeat: u32) -> Vec<Row> {
         });
         let sent = cluster[0].cluster_metric("bulk_sent_bytes") - before;
         let ideal = nars[0].len as f64 / EIGHTH_GIGABIT as f64;
-        let (copies, slowest) = (sent / nars[0].len as f64, percentile_99(times.clone()));
+        let copies = sent / nars[0].len as f64;
+        let slowest = percentile_99(times.clone());
         progress(&format!(
             "{copies:.2} copies, the last after {slowest:.2} s of {ideal:.2} s"
         ));
@@ -48,7 +49,8 @@ pub(super) fn convergence(repeat: u32) -> Vec<Row> {
     let cluster = Cluster::joined_with_config(NODES, ONE_COPY);
     let paths = paths("convergence", repeat as usize * 7, 1000);
     progress("push paths to one node of eight, one by one");
-    let (mut delays, metrics) = (Vec::new(), Request::get("/metrics"));
+    let mut delays = Vec::new();
+    let metrics = Request::get("/metrics");
     for (known, path) in (1..).zip(&paths) {
         let times = in_parallel(0..NODES, |node| {
             if node == 0 {
@@ -86,7 +88,8 @@ pub(super) fn idle() -> Vec<Row> {
     progress("leave eight nodes alone");
     thread::sleep(SETTLE);
     let moved = || -> [u64; NODES] { std::array::from_fn(|node| interface_bytes(&cluster, node)) };
-    let (before, started) = (moved(), Instant::now());
+    let before = moved();
+    let started = Instant::now();
     thread::sleep(IDLE);
     let seconds = started.elapsed().as_secs_f64();
     let rates = moved().into_iter().zip(before);

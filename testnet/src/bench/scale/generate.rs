@@ -10,7 +10,9 @@ use crate::upload::Upload;
 /// Returns [`SAMPLES`] of them, and last the one that was written last.
 pub(super) fn write_cache(dir: &Path, count: usize) -> Vec<String> {
     fs::create_dir_all(dir.join("nar")).expect("make a directory");
-    let (mut seed, mut family, mut samples) = (Seed::new(1), Vec::<String>::new(), Vec::new());
+    let mut seed = Seed::new(1);
+    let mut family = Vec::<String>::new();
+    let mut samples = Vec::new();
     for number in 0..count {
         if number % 100 == 0 {
             family.clear();

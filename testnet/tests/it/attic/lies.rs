@@ -105,7 +105,8 @@ fn an_upload_that_breaks_off_leaves_nothing() {
     let server = Server::start();
     server.create(&["test"]);
     let upload = Upload::random(&mut Seed::for_test("compat_cut"), "cut", 2_000_000);
-    let (api, info) = (api(&server), info_of(&upload, "test"));
+    let api = api(&server);
+    let info = info_of(&upload, "test");
     for len in [0, 100_000, upload.nar.len()] {
         for force_preamble in [false, true] {
             let nar = FailingReader(&upload.nar[..len]);

@@ -86,7 +86,8 @@ fn attics_own_script_passes() {
 fn a_push_sends_what_the_cache_lacks() {
     let server = Server::start();
     server.create(&["one", "other"]);
-    let (attic, path) = (server.root(), path("compat-again"));
+    let attic = server.root();
+    let path = path("compat-again");
     let first = attic.push("one", &[&path]).expect("pushed");
     assert_eq!(kinds(&first), [UploadedKind::Uploaded]);
     let again = attic.push("one", &[&path]).expect("pushed");
@@ -139,7 +140,8 @@ fn paths_may_arrive_before_their_references() {
 #[test]
 fn paths_signed_upstream_are_skipped() {
     let server = Server::start();
-    let (attic, path) = (server.root(), path("compat-upstream"));
+    let attic = server.root();
+    let path = path("compat-upstream");
     let key = KeyPair::generate("upstream-7");
     NixClient::host().sign(&path, &key);
     let cache = CreateCache {
@@ -188,7 +190,8 @@ fn old_signatures_and_urls_are_harmless_after_migration() {
 #[test]
 fn caches_are_configured() {
     let server = Server::start();
-    let (node, attic) = (&server.node, server.root());
+    let node = &server.node;
+    let attic = server.root();
     attic.create("test", &CreateCache::default()).expect("made");
     let again = attic.create("test", &CreateCache::default());
     refused(again, 400, "CacheAlreadyExists");
@@ -249,7 +252,8 @@ fn caches_are_configured() {
 #[test]
 fn a_negative_priority_is_valid() {
     let server = Server::start();
-    let (node, attic) = (&server.node, server.root());
+    let node = &server.node;
+    let attic = server.root();
     let first = CreateCache {
         priority: -1,
         ..CreateCache::default()
@@ -267,8 +271,10 @@ fn a_negative_priority_is_valid() {
 fn a_regenerated_key_is_used() {
     let server = Server::start();
     server.create(&["test"]);
-    let (node, attic) = (&server.node, server.root());
-    let (old, new) = (path("compat-old"), path("compat-new"));
+    let node = &server.node;
+    let attic = server.root();
+    let old = path("compat-old");
+    let new = path("compat-new");
     attic.push("test", &[&old]).expect("pushed");
     let before = attic.info("test").expect("it is there").public_key;
     let regenerate = CacheConfig {

@@ -112,7 +112,8 @@ fn a_private_cache_answers_strangers_as_if_it_were_not_there() {
 #[test]
 fn the_attic_api_reveals_nothing_to_strangers() {
     let vault = Vault::new("secrecy_api");
-    let (present, absent) = (vault.path.hash.as_str(), vault.absent.hash.as_str());
+    let present = vault.path.hash.as_str();
+    let absent = vault.absent.hash.as_str();
     let caches = ["vault", "nowhere"];
     vault.answers_alike("settings", 401, &caches.map(config_request));
     let missing = [

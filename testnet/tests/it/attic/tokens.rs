@@ -107,7 +107,8 @@ fn token_validity_period_is_enforced() {
         exp,
         ..Claims::all("tester")
     };
-    let (now, hour) = (unix_time().as_secs(), 3600);
+    let now = unix_time().as_secs();
+    let hour = 3600;
     let rows = [
         (claims(Some(now), Some(now + hour)), 404),
         (claims(None, Some(now + hour)), 404),

@@ -41,7 +41,8 @@ fn a_second_administrator_does_everything_without_the_founder() {
     cluster[0].kill();
     let refused = cluster[2].run(&["invite"]).fails();
     refused.prints("only an administrator").prints("run it on");
-    let (admin, newcomer) = (1, cluster.add());
+    let admin = 1;
+    let newcomer = cluster.add();
     cluster
         .join(newcomer, &cluster.invite(admin, &["--write", "*"]))
         .succeeds();

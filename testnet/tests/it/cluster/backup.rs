@@ -14,7 +14,8 @@ use super::{realise, spread};
 
 #[test]
 fn a_new_machine_becomes_the_administrator_by_the_backup_file_alone() {
-    let (mut cluster, dir) = (Cluster::new(3), temp_dir());
+    let mut cluster = Cluster::new(3);
+    let dir = temp_dir();
     cluster.admit(1, &[]);
     cluster.wait_connected(&[0, 1]);
     cluster[0].run_ok(&["cache", "create", "team", "--private"]);
@@ -66,7 +67,8 @@ fn refounding_carries_paths_and_pins_over_under_new_keys() {
     cluster[0].run_ok(&["cache", "create", "own", "--local"]);
     let path = spread(&cluster, 1, &[0], "carried-over", 1000);
     cluster[1].run_ok(&["pin", "add", "main", "release", &path]);
-    let (old_cluster, old_keys) = (cluster[0].view().cluster, key_names(&cluster[0]));
+    let old_cluster = cluster[0].view().cluster;
+    let old_keys = key_names(&cluster[0]);
     cluster[1].stop();
     cluster[0]
         .run(&["cluster", "refound", "--no-confirm"])

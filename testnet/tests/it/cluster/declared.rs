@@ -8,7 +8,8 @@ use testnet::sys::{temp_dir, write_private};
 
 #[test]
 fn a_node_joins_when_its_ticket_appears_and_stays_out_after_leaving() {
-    let (mut cluster, dir) = (Cluster::new(2), temp_dir());
+    let mut cluster = Cluster::new(2);
+    let dir = temp_dir();
     let file = dir.path().join("ticket");
     cluster[1].configure(&format!(
         "[mesh]\nticket-file = {file:?}\n[[cache]]\nname = \"tools\""

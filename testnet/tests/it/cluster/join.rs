@@ -100,7 +100,8 @@ fn joining_keeps_the_paths_that_a_node_has() {
     let cluster = Cluster::new(3);
     let own = random_path("joining-own", 1000);
     cluster[2].push(&[&own]).succeeds();
-    let (key, own_key) = (cluster[0].public_key("main"), cluster[2].public_key("main"));
+    let key = cluster[0].public_key("main");
+    let own_key = cluster[2].public_key("main");
     let ticket = cluster.invite(0, &["--uses", "2"]);
     cluster.join(1, &ticket).succeeds().prints("had no paths");
     let renamed = cluster.join(2, &ticket).succeeds();

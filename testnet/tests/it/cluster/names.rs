@@ -131,10 +131,8 @@ fn a_rejoining_node_has_the_same_caches() {
     for round in 0..3 {
         let leave = cluster[1].cli().json(&["leave", "--no-confirm"]);
         assert_eq!(leave["only_here"], 0, "{leave}");
-        let (own, theirs) = (
-            format!("joining-back-own-{round}"),
-            format!("joining-back-{round}"),
-        );
+        let own = format!("joining-back-own-{round}");
+        let theirs = format!("joining-back-{round}");
         let own = random_path(&own, 1000);
         let theirs = random_path(&theirs, 1000);
         cluster[1].run_ok(&["push", "mine", &own]);

@@ -80,10 +80,12 @@ fn a_ticket_is_not_used_up_by_the_same_node_twice() {
 #[test]
 fn open_tickets_are_taken_by_every_member_counted_ones_by_issuers() {
     let mut cluster = Cluster::joined(2);
-    let (counted, open) = (cluster.invite(0, &[]), cluster.invite(0, &["--open"]));
+    let counted = cluster.invite(0, &[]);
+    let open = cluster.invite(0, &["--open"]);
     let refused = cluster[1].run(&["invite"]).exits_with(1);
     refused.prints("only an administrator of the cluster can");
-    let (late, later) = (cluster.add(), cluster.add());
+    let late = cluster.add();
+    let later = cluster.add();
     cluster[0].kill();
     cluster.join(late, &counted).exits_with(1);
     cluster.join(late, &open).succeeds();

@@ -149,7 +149,8 @@ fn foreign_hosts_are_refused() {
 #[test]
 fn traversal_finds_nothing() {
     let node = &TestNode::start();
-    let (token, key) = (node.token(), node.data_dir().join("keys/main.key"));
+    let token = node.token();
+    let key = node.data_dir().join("keys/main.key");
     let key = std::fs::read_to_string(key).expect("the key is at its documented place");
     let data_dir = node.data_dir().display().to_string();
     let targets = [

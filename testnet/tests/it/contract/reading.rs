@@ -112,7 +112,8 @@ fn head_matches_get() {
         "/readyz".to_owned(),
     ];
     for target in targets {
-        let (get, head) = (filled.get(&target), filled.head(&target));
+        let get = filled.get(&target);
+        let head = filled.head(&target);
         assert_eq!(get.status, head.status, "{target}");
         for name in [
             "content-length",
@@ -154,7 +155,8 @@ fn ranges_are_exact_and_resumable() {
         let whole = filled.get(target);
         assert_eq!(whole.header("accept-ranges"), Some("bytes"), "{target}");
         let len = whole.body.len();
-        let (last, middle) = (len - 1, len / 2);
+        let last = len - 1;
+        let middle = len / 2;
         let rows = [
             (format!("bytes={middle}-"), middle, len),
             ("bytes=0-".to_owned(), 0, len),
@@ -268,7 +270,8 @@ fn nar_bytes_are_the_same_after_a_restart_and_on_another_node() {
 #[test]
 fn replacing_a_path_never_changes_what_an_old_url_gives() {
     let filled = &Filled::new("naming");
-    let (node, old) = (&filled.node, &filled.upload);
+    let node = &filled.node;
+    let old = &filled.upload;
     let old_target = filled.nar_target();
     let old_body = filled.get(&old_target).body;
     node.run_ok(&["rm", "main", &old.path()]);

@@ -29,7 +29,9 @@ fn put_narinfo(node: &TestNode, upload: &Upload, narinfo: &str) -> Response {
 
 /// Sends the head of a NAR upload, with these header lines.
 fn begin_put(node: &TestNode, upload: &Upload, headers: &str) -> Connection {
-    let (mut connection, url, token) = (node.connect(), upload.url(), node.token());
+    let mut connection = node.connect();
+    let url = upload.url();
+    let token = node.token();
     let head = format!(
         "PUT /main/{url} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n{headers}\r\n"
     );
@@ -235,7 +237,8 @@ fn invalid_narinfos_are_refused() {
     put_nar(node, &honest).assert_accepted();
     put_nar(node, &other).assert_accepted();
     let narinfo = honest.narinfo();
-    let (path, base) = (honest.path(), honest.base_name());
+    let path = honest.path();
+    let base = honest.base_name();
     let long_name = format!("/nix/store/{}-{}", honest.hash, "n".repeat(212));
     let refuses = |narinfo: &str| {
         let response = put_narinfo(node, &honest, narinfo);

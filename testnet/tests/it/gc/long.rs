@@ -20,7 +20,8 @@ use crate::support::assert_serves;
 fn the_size_cap_holds_at_every_moment_under_concurrent_uploads() {
     const CAP: u64 = 64 << 20;
     let node = &TestNode::with_config("[store]\nsize-cap = \"64 MiB\"\npack-size = \"4 MiB\"\n");
-    let (address, token) = (node.address(), &node.token());
+    let address = node.address();
+    let token = &node.token();
     let done = AtomicBool::new(false);
     let highest = thread::scope(|scope| {
         let sampling = scope.spawn(|| {
@@ -93,7 +94,8 @@ fn the_size_cap_is_never_exceeded_by_more_than_one_percent() {
 fn a_path_larger_than_the_cap_leaves_the_cache_as_it_was() {
     const CAP: u64 = 40 << 20;
     let node = TestNode::with_config("[store]\nsize-cap = \"40 MiB\"\n");
-    let (address, token) = (node.address(), &node.token());
+    let address = node.address();
+    let token = &node.token();
     let mut seed = Seed::for_test("capacity_larger");
     let small = Upload::many(&mut seed, "small", 8, 1 << 20);
     for upload in &small {

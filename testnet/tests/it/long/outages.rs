@@ -22,7 +22,9 @@ fn the_loss_of_a_member_the_bucket_and_the_disk_is_shown_everywhere_with_garage_
 {
     let mut network = Network::new();
     let host = network.add_host();
-    let (place, dir, disk) = (network.place(host), temp_dir(), Disk::tmpfs(2 << 30));
+    let place = network.place(host);
+    let dir = temp_dir();
+    let disk = Disk::tmpfs(2 << 30);
     let mut garage = Garage::start_on(place.clone(), network.address(host));
     let config = garage.access().config() + "[http]\nlisten = \"127.0.0.1:0\"\n";
     let mut member = TestNode::on_host(place.clone(), &config, &[]);

@@ -23,7 +23,8 @@ pub(crate) fn picture(browser: &Browser, name: &str) {
 #[test]
 fn a_visitor_sets_nix_up_and_an_admin_runs_the_cluster() {
     let nodes = Cluster::new(2);
-    let (node, browser) = (&nodes[0], Browser::start(nodes[0].place()));
+    let node = &nodes[0];
+    let browser = Browser::start(nodes[0].place());
     node.run_ok(&["cache", "create", "hidden", "--private"]);
     let press = |labels: [&str; 2]| labels.iter().for_each(|label| browser.press(label));
     let site = format!("http://localhost:{}", node.address().port());
@@ -135,7 +136,8 @@ fn a_visitor_sets_nix_up_and_an_admin_runs_the_cluster() {
 #[test]
 fn the_overview_shows_who_builds_what_this_machine_waits_for() {
     let nodes = Cluster::joined_with_config(2, "[mesh]\nname = \"anna\"");
-    let (node, browser) = (&nodes[0], Browser::start(nodes[0].place()));
+    let node = &nodes[0];
+    let browser = Browser::start(nodes[0].place());
     browser.open(&format!("http://localhost:{}", node.address().port()));
     browser.press("Sign in");
     browser.submit("Token", &node.token());
@@ -151,7 +153,8 @@ fn the_overview_shows_who_builds_what_this_machine_waits_for() {
 
 #[test]
 fn paths_are_listed_page_by_page() {
-    let (node, mut seed) = (TestNode::start(), Seed::new(1));
+    let node = TestNode::start();
+    let mut seed = Seed::new(1);
     for number in 0..120 {
         node.publish(
             "main",

@@ -204,7 +204,8 @@ fn nix_comes_back_for_a_nar_after_a_restart() {
                 .substituter(&url)
                 .trusting(&upstream.key.public)
         };
-        let (copied, realised) = (nix(), nix());
+        let copied = nix();
+        let realised = nix();
         for nix in [&copied, &realised] {
             newer.run_ok(nix, "nix", &["path-info", "--store", &url, path]);
         }

@@ -87,7 +87,8 @@ fn one_copy(access: &S3Access) -> String {
 /// `cache` must keep its key.
 #[track_caller]
 fn rebuild(founder: TestNode, config: &str, cache: &str) -> TestNode {
-    let (key, trusted) = (founder.cluster_key(), founder.public_key(cache));
+    let key = founder.cluster_key();
+    let trusted = founder.public_key(cache);
     drop(founder);
     let node = TestNode::with_config(config);
     node.rebuild_cluster(&key);

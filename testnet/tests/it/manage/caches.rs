@@ -109,7 +109,8 @@ fn family(node: &TestNode) -> [Upload; 4] {
         node.publish("main", &upload);
         upload
     };
-    let (leaf, shared) = (make("family-leaf", &[]), make("family-shared", &[]));
+    let leaf = make("family-leaf", &[]);
+    let shared = make("family-shared", &[]);
     let root = make("family-root", &[&leaf, &shared]);
     let other = make("family-other", &[&shared]);
     [root, leaf, shared, other]
@@ -162,7 +163,8 @@ fn ls_shows_sizes_and_times() {
     let node = &TestNode::start();
     let uploads = family(node);
     let cli = node.cli();
-    let (root, leaf) = (&uploads[0], &uploads[1]);
+    let root = &uploads[0];
+    let leaf = &uploads[1];
     let listed = cli.run_ok(&["ls", "main", &root.hash, &leaf.base_name()]);
     assert_eq!(members(&listed), ["leaf", "root"], "{listed}");
     let listed = cli.run_ok(&["ls", "main", "--closure", &root.hash]);
@@ -315,7 +317,8 @@ fn keys_are_shown_imported_and_rotated() {
 fn a_cache_is_created_with_a_key_and_rules_of_its_own() {
     let node = TestNode::start();
     let cli = node.cli();
-    let (own, required) = (KeyPair::generate("own-1"), KeyPair::generate("required-1"));
+    let own = KeyPair::generate("own-1");
+    let required = KeyPair::generate("required-1");
     let key_file = own.secret_file();
     let create = ["cache", "create", "strict", "--key-file", &key_file];
     cli.run_ok(&[&create[..], &["--require-signed-by", &required.public]].concat());

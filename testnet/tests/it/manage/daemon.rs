@@ -64,7 +64,8 @@ impl Drop for Daemon {
 /// Following each hint in turn ends with Nix substituting from the cache.
 #[test]
 fn use_reports_whether_the_daemon_applies_the_setting() {
-    let (node, mut daemon) = (TestNode::start(), Daemon::start());
+    let node = TestNode::start();
+    let mut daemon = Daemon::start();
     let use_main = |daemon: &Daemon| -> Outcome {
         program::run(daemon.reach(&mut node.cli().command(&["use", "main"]))).succeeds()
     };

@@ -45,7 +45,8 @@ fn a_guest_uses_a_public_cache_without_a_token_and_a_private_one_with_it() {
     let node = TestNode::start();
     let private = ["cache", "create", "secret", "--private"];
     node.run(&private).succeeds();
-    let (stranger, reader) = (guest(&node, &[]), guest(&node, &["--pull", "secret"]));
+    let stranger = guest(&node, &[]);
+    let reader = guest(&node, &["--pull", "secret"]);
     let url = node.url("main");
     let print = |cache| ["use", cache, "--print"];
     stranger.run(&print("main")).succeeds().prints(&url);

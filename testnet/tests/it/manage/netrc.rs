@@ -20,7 +20,8 @@ struct Setup {
 
 impl Setup {
     fn new() -> Setup {
-        let (node, etc) = (TestNode::start(), temp_dir());
+        let node = TestNode::start();
+        let etc = temp_dir();
         let path = built_path("netrc", "echo x > $out");
         for cache in ["a", "b"] {
             node.run_ok(&["cache", "create", cache, "--private"]);

@@ -26,10 +26,12 @@ fn revoking_an_unlisted_token_is_no_plain_success() {
 
 #[test]
 fn a_subject_from_a_file_with_crlf_is_the_clean_one() {
-    let (node, nix) = (TestNode::start(), NixClient::empty());
+    let node = TestNode::start();
+    let nix = NixClient::empty();
     let token = node.issue_token("ci\r", &["--push", "main"]);
     node.run_ok(&["token", "list"]).prints("  ci  ");
-    let (path, root) = (nix.add_file("file", b"x"), nix.physical("/"));
+    let path = nix.add_file("file", b"x");
+    let root = nix.physical("/");
     let mut push = node.cli().push_command(&[&path]);
     program::run(
         push.arg("--store")
@@ -55,7 +57,8 @@ fn stored_subjects_with_control_characters_are_shown_as_text_and_revoked() {
     }
     node.stop();
     let file = node.data_dir().join("tokens.json");
-    let (first, second) = (r"ci\r", r"two\nlines\u001b[31m");
+    let first = r"ci\r";
+    let second = r"two\nlines\u001b[31m";
     let text = fs::read_to_string(&file).expect("read the tokens");
     let text = text.replace("first", first).replace("second", second);
     fs::write(&file, text).expect("write the tokens");

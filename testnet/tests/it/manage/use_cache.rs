@@ -80,7 +80,8 @@ fn use_is_idempotent_and_unuse_restores_the_file() {
 /// or data directory.
 #[test]
 fn caches_of_one_name_at_two_nodes_are_both_used() {
-    let (node, other) = (TestNode::start(), TestNode::start());
+    let node = TestNode::start();
+    let other = TestNode::start();
     let cli = node.user_with(&[]);
     let [here, there] = [&node, &other].map(|node| node.url("main"));
     let endpoint = format!("http://{}", other.address());
@@ -157,7 +158,8 @@ fn the_first_start_prints_nix_conf_lines() {
     let log = soon("the node to log that it serves", || {
         Some(node.log()).filter(|log| log.contains("Serving on"))
     });
-    let (url, key) = (node.url("main"), node.public_key("main"));
+    let url = node.url("main");
+    let key = node.public_key("main");
     assert!(log.contains(&format!("substituters = {url}")), "{log}");
     assert!(
         log.contains(&format!("trusted-public-keys = {key}")),
@@ -220,7 +222,8 @@ fn unuse_warns_when_another_setting_names_the_cache() {
 #[test]
 fn a_substituter_written_by_hand_is_recognised() {
     let node = TestNode::start();
-    let (url, key) = (node.url("main"), node.public_key("main"));
+    let url = node.url("main");
+    let key = node.public_key("main");
     for url in [
         format!("{url}/?priority=10"),
         url.replace("127.0.0.1", "localhost"),
@@ -277,10 +280,8 @@ fn text_that_nix_conf_cannot_hold_is_refused() {
 #[test]
 fn a_node_that_was_stopped_by_hand_fails_no_build_of_its_user() {
     let mut node = TestNode::start();
-    let (nix, cache) = (
-        NixClient::fresh(&node, "main").set("download-attempts", "1"),
-        node.cli().home().join(".cache"),
-    );
+    let nix = NixClient::fresh(&node, "main").set("download-attempts", "1");
+    let cache = node.cli().home().join(".cache");
     let plan = |name: &str| {
         let expression =
             format!(r#"derivation {{ name = "{name}"; system = "x"; builder = "x"; }}"#);

@@ -15,7 +15,8 @@ use crate::support::{json_lines, root_and_leaf};
 
 fn two_paths(name: &str) -> Vec<String> {
     let contents = Seed::new(66).bytes(200_000);
-    let (one, two) = (format!("{name}-one"), format!("{name}-two"));
+    let one = format!("{name}-one");
+    let two = format!("{name}-two");
     NixClient::host().add_files([(one, contents), (two, b"two".to_vec())])
 }
 
@@ -90,7 +91,8 @@ fn json_events_name_every_path() {
 #[test]
 fn the_deduplicated_share_is_reported() {
     let node = TestNode::start();
-    let (shared, own) = (Seed::new(67).bytes(6 << 20), Seed::new(68).bytes(2 << 20));
+    let shared = Seed::new(67).bytes(6 << 20);
+    let own = Seed::new(68).bytes(2 << 20);
     let host = NixClient::host();
     let whole = host.add_file("output-share-all", &shared);
     let same = host.build(&format!("run \"output-share-same\" ''cp {whole} $out''"));

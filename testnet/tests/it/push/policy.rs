@@ -16,7 +16,8 @@ fn signed(name: &str, key: &KeyPair) -> String {
 
 /// A node whose cache `main` skips the paths signed by a key, and that key.
 fn skipping() -> (TestNode, KeyPair) {
-    let (node, upstream) = (TestNode::start(), KeyPair::generate("upstream-1"));
+    let node = TestNode::start();
+    let upstream = KeyPair::generate("upstream-1");
     let key = &upstream.public;
     node.run_ok(&["cache", "configure", "main", "--skip-signed-by", key]);
     (node, upstream)
@@ -25,7 +26,8 @@ fn skipping() -> (TestNode, KeyPair) {
 #[test]
 fn only_a_valid_signature_counts_as_upstream() {
     let (node, upstream) = skipping();
-    let (cli, impostor) = (node.cli(), KeyPair::generate("upstream-1"));
+    let cli = node.cli();
+    let impostor = KeyPair::generate("upstream-1");
     let genuine = signed("policy-genuine", &upstream);
     let forged = signed("policy-forged", &impostor);
 

@@ -287,7 +287,8 @@ fn a_stranger_cannot_distinguish_present_from_absent() {
     let absent = Upload::random(&mut seed, "absent", 90_000);
     node.publish("private", &present);
     let targets = |upload: &Upload| {
-        let (hash, nar) = (&upload.hash, upload.nar_hash().nix32());
+        let hash = &upload.hash;
+        let nar = upload.nar_hash().nix32();
         [
             format!("{hash}.narinfo"),
             format!("{hash}.ls"),

@@ -41,7 +41,8 @@ fn outputs_of_content_addressed_derivations_are_not_built_again() {
 /// Nix names paths by its store directory, and a cache is made for one such directory.
 #[test]
 fn a_store_outside_nix_store_is_pushed_to_a_cache_of_its_own() {
-    let (node, dir) = (TestNode::start(), temp_dir());
+    let node = TestNode::start();
+    let dir = temp_dir();
     let dir = dir.path().canonicalize().expect("a directory");
     let [store, state] = ["store", "var/nix"].map(|name| dir.join(name));
     let at_store = |command: &mut Command| {
@@ -78,7 +79,8 @@ fn a_store_outside_nix_store_is_pushed_to_a_cache_of_its_own() {
 /// The environment says nothing of this store, so `push` has to ask Nix for it.
 #[test]
 fn a_store_directory_in_the_settings_of_nix_is_found() {
-    let (node, dir) = (TestNode::start(), temp_dir());
+    let node = TestNode::start();
+    let dir = temp_dir();
     let dir = dir.path().canonicalize().expect("a directory");
     let [store, state] = ["store", "var/nix"].map(|name| dir.join(name).display().to_string());
     let setting = format!("store = local?store={store}&state={state}");
@@ -99,7 +101,8 @@ fn the_store_in_the_settings_of_nix_is_pushed_from_and_watched() {
     let newest = user_cache().join("attic-node-nix/sid/bin");
     let usual = env::var("PATH").expect("a PATH");
     for search_path in [format!("{}:{usual}", newest.display()), usual] {
-        let (node, dir) = (TestNode::start(), temp_dir());
+        let node = TestNode::start();
+        let dir = temp_dir();
         let command = |mut command: Command| {
             command.current_dir(dir.path()).env("PATH", &search_path);
             command
@@ -129,8 +132,10 @@ fn the_store_in_the_settings_of_nix_is_pushed_from_and_watched() {
 /// Two builds of one derivation have the same path.
 #[test]
 fn a_path_that_is_also_in_the_usual_store_is_read_from_the_store_in_the_settings() {
-    let (node, own) = (TestNode::start(), NixClient::empty());
-    let (path, root) = (random_path("twice", 1000), own.physical("/"));
+    let node = TestNode::start();
+    let own = NixClient::empty();
+    let path = random_path("twice", 1000);
+    let root = own.physical("/");
     let root = root.display().to_string();
     let copy = ["copy", "--no-check-sigs", "--to", &root, &path];
     NixClient::host().run_ok("nix", &copy);
@@ -150,7 +155,8 @@ fn a_path_that_is_also_in_the_usual_store_is_read_from_the_store_in_the_settings
 
 #[test]
 fn a_store_without_a_directory_is_not_watched() {
-    let (node, dir) = (TestNode::start(), temp_dir());
+    let node = TestNode::start();
+    let dir = temp_dir();
     let mut watch = node.cli().command(&["watch-store", "main"]);
     watch.env(
         "NIX_CONFIG",
@@ -163,14 +169,16 @@ fn a_store_without_a_directory_is_not_watched() {
 #[test]
 fn a_push_starts_nix_once() {
     let dir = temp_dir();
-    let (log, search_path) = (dir.path().join("log"), env::var("PATH").expect("a PATH"));
+    let log = dir.path().join("log");
+    let search_path = env::var("PATH").expect("a PATH");
     for name in ["nix", "nix-instantiate", "nix-store"] {
         let script = format!("#!/bin/sh\necho {name} >>\"$LOG\"\nPATH=$REAL exec {name} \"$@\"\n");
         let file = dir.path().join(name);
         fs::write(&file, script).expect("write a script");
         fs::set_permissions(&file, Permissions::from_mode(0o755)).expect("make it executable");
     }
-    let (node, path) = (TestNode::start(), random_path("once", 1000));
+    let node = TestNode::start();
+    let path = random_path("once", 1000);
     let mut push = node.cli().push_command(&[&path]);
     push.env("PATH", dir.path()).env("REAL", search_path);
     program::run(push.env("LOG", &log)).succeeds();
@@ -180,7 +188,8 @@ fn a_push_starts_nix_once() {
 /// `push` takes the same arguments as `nix path-info`.
 #[test]
 fn an_output_of_a_flake_is_pushed_by_its_name() {
-    let (node, flake) = (TestNode::start(), temp_dir());
+    let node = TestNode::start();
+    let flake = temp_dir();
     let text = "{ outputs = _: { packages.x86_64-linux.default = derivation { name = \"named\"; \
                 system = \"x86_64-linux\"; builder = \"/bin/sh\"; args = [ \"-c\" \"echo named > $out\" ]; }; }; }";
     fs::write(flake.path().join("flake.nix"), text).expect("write a flake");
@@ -195,7 +204,8 @@ fn an_output_of_a_flake_is_pushed_by_its_name() {
 
 #[test]
 fn a_push_warns_of_a_path_that_newer_versions_of_nix_cannot_fetch() {
-    let (node, dir) = (TestNode::start(), temp_dir());
+    let node = TestNode::start();
+    let dir = temp_dir();
     let [deep, flat] = [70, 5].map(|levels| {
         let root = dir.path().join(format!("{levels}-levels"));
         fs::create_dir_all(root.join(vec!["d"; levels].join("/"))).expect("make a tree");

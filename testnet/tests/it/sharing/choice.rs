@@ -57,10 +57,8 @@ fn a_node_whose_exclusion_can_match_nothing_runs_and_offers_nothing() {
 
 #[test]
 fn a_path_of_a_private_cache_is_offered_to_its_readers_alone() {
-    let (sharing, key) = (
-        SharingCluster::apart(&[LONG_DEADLINE; 3]),
-        KeyPair::generate("team-1"),
-    );
+    let sharing = SharingCluster::apart(&[LONG_DEADLINE; 3]);
+    let key = KeyPair::generate("team-1");
     for (node, readable) in [(1, "*"), (2, "main")] {
         sharing
             .nodes

@@ -50,7 +50,8 @@ fn upstream_with_three(name: &str, len: usize) -> (StaticCache, [String; 3]) {
 
 #[test]
 fn a_path_is_fetched_while_nix_waits_for_its_reference_but_not_for_a_dry_run() {
-    let (upstream, (root, _)) = (StaticCache::serve("upstream-1"), root_and_leaf("ahead"));
+    let upstream = StaticCache::serve("upstream-1");
+    let (root, _) = root_and_leaf("ahead");
     upstream.add(&[&root], "zstd");
     let proxy = FaultProxy::new(upstream.address(), |head| Fault::Hold.when(is_nar(head)));
     let config = config(&[(&proxy, &*upstream.key.public)]);

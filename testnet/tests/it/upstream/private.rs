@@ -36,11 +36,9 @@ fn nix(node: &TestNode, public_key: &str) -> NixClient {
 #[test]
 fn a_password_passes_a_proxy_and_follows_its_file() {
     let (upstream, path) = upstream_with("private-netrc", 100_000, "zstd");
-    let (dir, certificate, proxy) = (
-        temp_dir(),
-        Certificate::generate(LOOPBACK),
-        Tinyproxy::start(LOOPBACK),
-    );
+    let dir = temp_dir();
+    let certificate = Certificate::generate(LOOPBACK);
+    let proxy = Tinyproxy::start(LOOPBACK);
     let users = write_private(&dir.path().join("users"), "me:{PLAIN}secondsecret\n");
     let directives = format!("auth_basic cache; auth_basic_user_file {users};");
     let nginx = Nginx::start(
@@ -115,10 +113,8 @@ fn a_token_does_not_follow_a_redirect_to_another_server() {
     let directives = format!(
         "if ($http_authorization != 'Bearer letmein') {{ return 401; }} location /nar/ {{ return 302 http://{other}/nar; }}"
     );
-    let (nginx, dir) = (
-        Nginx::start(LOOPBACK, upstream.directory(), None, &directives),
-        temp_dir(),
-    );
+    let nginx = Nginx::start(LOOPBACK, upstream.directory(), None, &directives);
+    let dir = temp_dir();
     let token = write_private(&dir.path().join("token"), "\u{feff}letmein\r\n");
     let proxy = Tinyproxy::start(LOOPBACK);
     let keys = format!(
@@ -134,11 +130,9 @@ fn a_token_does_not_follow_a_redirect_to_another_server() {
 
 #[test]
 fn a_private_cache_of_another_node_is_an_upstream() {
-    let (other, dir, path) = (
-        TestNode::start(),
-        temp_dir(),
-        random_path("private-node", 100_000),
-    );
+    let other = TestNode::start();
+    let dir = temp_dir();
+    let path = random_path("private-node", 100_000);
     other.run_ok(&["cache", "create", "theirs", "--private"]);
     other.run_ok(&["push", "theirs", &path]);
     let token = write_private(
@@ -154,8 +148,11 @@ fn a_private_cache_of_another_node_is_an_upstream() {
 
 #[test]
 fn a_bucket_that_nix_wrote_is_an_upstream_with_garage() {
-    let (garage, dir, key) = (Garage::start(), temp_dir(), KeyPair::generate("bucket-1"));
-    let (access, path) = (garage.access(), random_path("private-bucket", 100_000));
+    let garage = Garage::start();
+    let dir = temp_dir();
+    let key = KeyPair::generate("bucket-1");
+    let access = garage.access();
+    let path = random_path("private-bucket", 100_000);
     let url = format!(
         "s3://{}?endpoint={}&scheme=http&region={}",
         access.bucket,
@@ -174,7 +171,8 @@ fn a_bucket_that_nix_wrote_is_an_upstream_with_garage() {
         )
         .succeeds();
     // Debian's Nix is built without S3. It has the same layout there as in a directory.
-    let (runtime, bucket) = (tokio::runtime::Runtime::new().unwrap(), access.client());
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let bucket = access.client();
     for file in files_below(&written) {
         let name = file.strip_prefix(&written).unwrap().to_str().unwrap();
         runtime
@@ -190,7 +188,8 @@ fn a_bucket_that_nix_wrote_is_an_upstream_with_garage() {
 
 #[test]
 fn a_private_upstream_must_name_its_caches() {
-    let (node, key) = (TestNode::start(), KeyPair::generate("upstream-1").public);
+    let node = TestNode::start();
+    let key = KeyPair::generate("upstream-1").public;
     node.configure(&format!("[[upstream]]\nurl = \"http://127.0.0.1:9\"\npublic-keys = [{key:?}]\ntoken-file = \"/token\""));
     node.run(&["config", "check"])
         .exits_with(2)

@@ -43,7 +43,8 @@ fn clients_of_a_node_share_one_download() {
     cluster[0].push(&[&path]).succeeds();
     all_answer(&cluster, &[1], &path, 200);
 
-    let (cluster, path) = (&cluster, &*path);
+    let cluster = &cluster;
+    let path = &*path;
     let nar = cluster[1].nar_target(path);
     let leave = || {
         let mut client = cluster[1].connect();

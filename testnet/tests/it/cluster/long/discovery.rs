@@ -242,7 +242,8 @@ fn a_node_that_slept_for_long_comes_back_by_itself() {
     let cluster = Cluster::joined(3);
     cluster[2].freeze();
     eventually("the sleeping node to be dropped", NOTICED_MAX, || {
-        let (a, b) = (cluster.connected(0), cluster.connected(1));
+        let a = cluster.connected(0);
+        let b = cluster.connected(1);
         (a.len() == 1 && b.len() == 1).then_some(())
     });
     let missed = random_path("partition-missed", 20_000);

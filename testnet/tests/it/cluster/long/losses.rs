@@ -29,7 +29,8 @@ fn a_holder_killed_in_the_middle_of_a_response_is_replaced() {
     (0..2).for_each(|host| cluster.network().limit(host, Some(UPLINK)));
 
     for (round, path) in paths.iter().enumerate() {
-        let (victim, at) = (round % 2, seed.below(LEN));
+        let victim = round % 2;
+        let at = seed.below(LEN);
         let start = moved(&cluster, 2).1;
         thread::scope(|scope| {
             let reading = scope.spawn(|| cluster[2].read_whole(path));

@@ -153,7 +153,8 @@ fn key_is_kept_from_others(reader: &TestNode) {
 /// byte, with the node's token and without.
 fn same_answers(outsider: &TestNode, present: &str, absent: &str) {
     let objects = |path: &str| {
-        let (hash, nar) = (hash_part(path), nar_hash(path).nix32());
+        let hash = hash_part(path);
+        let nar = nar_hash(path).nix32();
         let of = |cache: &str| {
             [
                 format!("/{cache}/{hash}.narinfo"),
@@ -221,7 +222,8 @@ fn a_former_reader_cannot_decrypt_later_records() {
     until("the former reader to fold the logs", || {
         cluster[2].view().paths + 1 == known
     });
-    let (old, new) = (secrets_of(&before), secrets_of(&after));
+    let old = secrets_of(&before);
+    let new = secrets_of(&after);
     let kept = old.known_to(&cluster[2]);
     assert!(
         kept.iter().any(|secret| secret.starts_with("name of ")),
@@ -235,7 +237,8 @@ fn a_former_reader_cannot_decrypt_later_records() {
 fn copy(from: &Path, to: &Path) {
     fs::create_dir(to).expect("make a directory");
     for entry in fs::read_dir(from).expect("list files").flatten() {
-        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        let from = entry.path();
+        let to = to.join(entry.file_name());
         if from.is_dir() {
             copy(&from, &to);
         } else {

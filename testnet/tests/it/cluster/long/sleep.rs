@@ -15,7 +15,8 @@ use crate::support::narinfo_status;
 fn misses_stop_waiting_for_a_member_that_answers_none() {
     let cluster = Cluster::joined_with_config(2, "[mesh]\ndeadline = \"2s\"\n");
     let miss = |number: usize| {
-        let (path, begun) = (format!("/nix/store/{number:032}-none"), Instant::now());
+        let path = format!("/nix/store/{number:032}-none");
+        let begun = Instant::now();
         assert_eq!(narinfo_status(&cluster[1], &path), 404);
         begun.elapsed()
     };
@@ -33,7 +34,10 @@ fn all_downloads_from_a_nix_store_end_together() {
     let mut seed = Seed::for_test("sleeping store");
     let install = |number| sharing.install(&[0], &format!("p{number}"), &seed.bytes(1 << 20));
     let paths = Vec::from_iter((0..PATHS).map(install));
-    let urls = Vec::from_iter(paths.iter().map(|path| sharing.await_offer(1, 1, path)));
+    let urls: Vec<_> = paths
+        .iter()
+        .map(|path| sharing.await_offer(1, 1, path))
+        .collect();
     sharing.nodes.network().limit(0, Some(2_500_000));
     thread::scope(|scope| {
         let get = |number: usize| sharing.nodes[1].get(&urls[number]).status;

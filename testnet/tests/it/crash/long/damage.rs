@@ -174,7 +174,9 @@ fn a_large_nar_is_whole_or_404_and_cut_at_most_once() {
     let mut seed = Seed::for_test("failure_large");
     let mut node = TestNode::with_config("[store]\npack-size = \"1 MiB\"\n");
     let uploads = Upload::many(&mut seed, "large", 3, 4 << 20);
-    let (mut reads, mut cuts, mut absent) = (0, 0, 0);
+    let mut reads = 0;
+    let mut cuts = 0;
+    let mut absent = 0;
     let mut history = String::new();
     for round in 0..damages {
         for upload in &uploads {

@@ -271,10 +271,12 @@ fn kills_during_compaction_lose_nothing() {
 #[test]
 fn kills_during_everything_at_once_lose_nothing() {
     kill_repeatedly("crash_everything", |checker| {
-        let (uploads, doomed) = (checker.more_uploads(), checker.more_uploads());
+        let uploads = checker.more_uploads();
+        let doomed = checker.more_uploads();
         let client = checker.client();
         assert!(doomed.iter().all(|upload| client.publish(upload)));
-        let (mut published, mut removed) = (0, 0);
+        let mut published = 0;
+        let mut removed = 0;
         checker.kill_during(Duration::from_millis(400), |client| {
             thread::scope(|scope| {
                 scope.spawn(|| client.collect_until_the_end());

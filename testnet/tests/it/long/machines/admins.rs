@@ -31,7 +31,8 @@ fn nix_follows_keys_and_caches_after_the_founder_is_gone() {
     );
     drop(founder);
 
-    let (path, old_key) = (build(&second, "remembered"), key_of(&second, "main"));
+    let path = build(&second, "remembered");
+    let old_key = key_of(&second, "main");
     second.root_ok(&format!("attic-node push main {path}"));
     await_path(&third, &path);
     third

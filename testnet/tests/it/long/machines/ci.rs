@@ -65,10 +65,8 @@ fn provider(place: &Place, lab: &Lab, root: &Path, audience: &str) -> [Nginx; 2]
     let pem = program::run(Command::new("openssl").args(["genrsa", "-traditional", "2048"]))
         .succeeds()
         .stdout;
-    let (key, issuer) = (
-        EncodingKey::from_rsa_pem(pem.as_bytes()).unwrap(),
-        servers[0].url(),
-    );
+    let key = EncodingKey::from_rsa_pem(pem.as_bytes()).unwrap();
+    let issuer = servers[0].url();
     let mut public = Jwk::from_encoding_key(&key, Algorithm::RS256).unwrap();
     public.common.key_id = Some("1".to_owned());
     let header = Header {
@@ -95,7 +93,8 @@ fn provider(place: &Place, lab: &Lab, root: &Path, audience: &str) -> [Nginx; 2]
 }
 
 fn jobs_push_what_they_build(machine: fn(&mut Lab) -> Machine) {
-    let (mut lab, files) = (Lab::new(), temp_dir());
+    let mut lab = Lab::new();
+    let files = temp_dir();
     let host = lab.network.add_host();
     let place = lab.network.place(host);
     let [issuer, github] = provider(&place, &lab, files.path(), "office");
@@ -106,10 +105,8 @@ fn jobs_push_what_they_build(machine: fn(&mut Lab) -> Machine) {
     );
     let office = TestNode::on_host(place, &config, &[]);
     let ticket = printed(office.run(&["invite", "--write", "main", "--open"]));
-    let (endpoint, token_url) = (
-        format!("http://{}:7745", lab.network.address(host)),
-        github.url() + "/token?version=2",
-    );
+    let endpoint = format!("http://{}:7745", lab.network.address(host));
+    let token_url = github.url() + "/token?version=2";
     let runner = machine(&mut lab);
     let untouched = || {
         printed(runner.root(

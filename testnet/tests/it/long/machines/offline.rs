@@ -33,7 +33,8 @@ fn mock_cache(lab: &mut Lab, machine: &Machine) -> Running {
     let mut nginx = lab.network.place(host).command("nginx");
     nginx.args(["-e", "stderr", "-c", "nginx.conf", "-p"]);
     let server = program::start(nginx.arg(lab.files.path()));
-    let (place, address) = (lab.network.place(host), lab.network.address(host));
+    let place = lab.network.place(host);
+    let address = lab.network.address(host);
     until("nginx to listen", || {
         place.enter(|| TcpStream::connect((address, 443)).is_ok())
     });

@@ -14,12 +14,11 @@ fn status(machine: &Machine) -> SharingStatus {
 
 #[test]
 fn three_machines_install_a_closure_from_each_other_without_a_push() {
-    let (mut lab, key, closure) = (
-        Lab::new(),
-        KeyPair::generate("public-1"),
-        Closure::load("S"),
-    );
-    let (root, public) = (&closure.root, &key.public);
+    let mut lab = Lab::new();
+    let key = KeyPair::generate("public-1");
+    let closure = Closure::load("S");
+    let root = &closure.root;
+    let public = &key.public;
     let upstream = format!(
         "file://{}/upstream?compression=none&secret-key={}",
         lab.files.path().display(),

@@ -36,10 +36,8 @@ fn exec_pushes_only_its_own_builds(first: &Machine) {
     let token = printed(
         first.root("attic-node token create --sub alice --validity 1d --push main --pull main"),
     );
-    let (half, wait) = (
-        derivation("half", "echo > $out"),
-        "until [ -e /tmp/go-on ]; do sleep 0.1; done",
-    );
+    let half = derivation("half", "echo > $out");
+    let wait = "until [ -e /tmp/go-on ]; do sleep 0.1; done";
     let broken = derivation("broken", "exit 1 ${half}");
     let script = format!("nix-build -E 'let half = {half}; in {broken}' || {wait}; exit 3");
     first
@@ -141,7 +139,9 @@ fn colleagues_get_builds_that_are_shared_or_pushed_with_newer_nix() {
 
 #[test]
 fn the_service_reaches_a_private_upstream_through_a_proxy_while_its_token_changes() {
-    let (mut lab, upstream, dir) = (Lab::new(), StaticCache::serve("private-1"), temp_dir());
+    let mut lab = Lab::new();
+    let upstream = StaticCache::serve("private-1");
+    let dir = temp_dir();
     let host = lab.network.add_host();
     let users = write_private(&dir.path().join("users"), "");
     // Only the proxy reaches this address.

@@ -11,7 +11,8 @@ fn keepers_lose_and_leak_nothing_whatever_goes_wrong() {
         let outcomes = run_seeds(setting, 1, SEEDS, None, threads());
         assert_eq!(outcomes.len() as u64, SEEDS);
         for outcome in &outcomes {
-            let (name, seed) = (setting.name, outcome.seed);
+            let name = setting.name;
+            let seed = outcome.seed;
             assert!(
                 outcome.violations.is_empty(),
                 "testnet collection --setting {name} --seed {seed}: {:?}",

@@ -53,7 +53,8 @@ fn collect_all(node: &TestNode) -> GcReply {
 fn four_nodes_and_a_bucket_agree_on_what_is_garbage() {
     let mut network = Network::new();
     let host = network.add_host();
-    let (place, address) = (network.place(host), network.address(host));
+    let place = network.place(host);
+    let address = network.address(host);
     let server = Server::start_on(&place, address);
     let access = server.access();
     let isolated = access.config();
@@ -130,7 +131,8 @@ fn four_nodes_and_a_bucket_agree_on_what_is_garbage() {
     }
     collect_all(&cluster[0]);
 
-    let (key, id) = (cluster[0].cluster_key(), cluster[0].view().cluster);
+    let key = cluster[0].cluster_key();
+    let id = cluster[0].view().cluster;
     for node in 0..4 {
         cluster[node].kill();
     }

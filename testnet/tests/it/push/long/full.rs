@@ -42,7 +42,8 @@ fn push_too_much(node: &TestNode, reason: &str) -> (usize, usize) {
         let events = events.iter().filter(|event| event["status"] == status);
         events.filter_map(|event| event["path"].as_str()).collect()
     };
-    let (pushed, failed) = (of_status("pushed"), of_status("failed"));
+    let pushed = of_status("pushed");
+    let failed = of_status("failed");
     assert_eq!(pushed.len() + failed.len(), paths.len(), "{outcome}");
     let mut kept = 0;
     for path in &paths {

@@ -45,7 +45,8 @@ impl BehindDaemon {
     fn start(bin: &str) -> (BehindDaemon, String) {
         let mut sharing = SharingCluster::new(&[LONG_DEADLINE; 2]);
         let path = sharing.install(&[0], "tool", b"x");
-        let (root, store) = (temp_dir(), &sharing.stores[0]);
+        let root = temp_dir();
+        let store = &sharing.stores[0];
         let socket = root.path().join("nix/var/nix/daemon-socket/socket");
         fs::create_dir_all(socket.parent().unwrap()).unwrap();
         symlink(store.physical("/nix/store"), root.path().join("nix/store")).unwrap();
@@ -64,7 +65,8 @@ impl BehindDaemon {
         sharing.nodes[0].start_again();
         sharing.await_status(0, |status| status.offer.paths == 1);
         sharing.await_offer(1, 1, &path);
-        let (daemon, _root) = (Some(daemon), root);
+        let daemon = Some(daemon);
+        let _root = root;
         (
             BehindDaemon {
                 sharing,
@@ -151,7 +153,8 @@ fn a_path_that_is_signed_later_is_offered_through_the_daemon() {
 fn a_path_with_the_case_hack_is_shared_and_pushed() {
     let mut sharing = SharingCluster::new(&[LONG_DEADLINE; 2]);
     let owner = sharing.stores.remove(0).set("use-case-hack", "true");
-    let (dir, plain) = (temp_dir(), NixClient::empty());
+    let dir = temp_dir();
+    let plain = NixClient::empty();
     let tree = dir.path().join("tree");
     fs::create_dir(&tree).unwrap();
     for name in ["Tool", "tool"] {
@@ -166,7 +169,8 @@ fn a_path_with_the_case_hack_is_shared_and_pushed() {
     let nar = dump(&tree.display().to_string());
     assert!(sharing.nodes[1].read_whole(&path) == nar);
 
-    let (node, root) = (TestNode::start(), owner.physical("/").display().to_string());
+    let node = TestNode::start();
+    let root = owner.physical("/").display().to_string();
     node.push(&[&path, "--store", &root]).succeeds();
     assert!(node.read_whole(&path) == nar);
 }

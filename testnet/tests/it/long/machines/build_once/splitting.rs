@@ -27,7 +27,8 @@ fn a_graph_is_split(machines: &[Machine; 3]) {
     let started = Instant::now();
     let running = machines.each_ref().map(|machine| start(machine, &graph));
     let outcomes = running.map(|it| it.wait().succeeds());
-    let (together, counts) = (started.elapsed(), outcomes.each_ref().map(builds));
+    let together = started.elapsed();
+    let counts = outcomes.each_ref().map(builds);
     println!("{counts:?} builds in {together:?}");
     assert!(
         (31..=34).contains(&counts.iter().sum::<usize>()),
