@@ -87,7 +87,9 @@ impl Builds {
         // Keeps the waiter while the command runs.
         self.with_waiter(command, |_| ());
         let events = report.events.iter();
-        for (build, event) in events.filter_map(|(it, event)| Some((build_id(it)?, event))) {
+        for (build, event) in
+            events.filter_map(|(outputs, event)| Some((build_id(outputs)?, event)))
+        {
             match event {
                 BuildEvent::Ended => self.own.end(build),
                 BuildEvent::Fetched => self.count_fetched(build),
@@ -115,7 +117,7 @@ impl Builds {
     pub(crate) fn under_way(&self) -> Vec<BuildView> {
         let others = self
             .exchange
-            .read(|claims, now| Vec::from_iter(claims.under_way(now)));
+            .read(|claims, now| claims.under_way(now).collect::<Vec<_>>());
         let mut views = self.own.views();
         views.extend(others.into_iter().map(|(build, builder)| {
             let path = self.awaited.lock().find(&build, Instant::now()).cloned();
@@ -132,7 +134,10 @@ impl Builds {
     }
 
     fn advice(&self, command: &NixCommand, outputs: &[StorePath]) -> BuildAdvice {
-        let Some(build) = build_id(outputs).filter(|_| self.local.config.nix_store.take) else {
+        if !self.local.config.nix_store.take {
+            return BuildAdvice::Build;
+        }
+        let Some(build) = build_id(outputs) else {
             return BuildAdvice::Build;
         };
         let name_of = |cache: CacheId| Some(self.local.caches.find_shared(&cache)?.name.clone());

@@ -236,7 +236,10 @@ async fn cache_request(
     request: Request<Incoming>,
 ) -> (Route, Response<Body>) {
     let (head, body) = request.into_parts();
-    let target = head.uri.path_and_query().map_or("", |it| it.as_str());
+    let target = head
+        .uri
+        .path_and_query()
+        .map_or("", |target| target.as_str());
     match head.method {
         Method::GET | Method::HEAD => read(server, target, &head).await,
         Method::PUT => {
@@ -258,8 +261,10 @@ async fn read(server: &Arc<Server>, target: &str, head: &Parts) -> (Route, Respo
     // Public caches need no authentication. A missing cache is treated like a private one.
     let is_public = found.as_ref().is_some_and(|cache| cache.settings.public);
     let may_read = is_public || server.rights(&head.headers, cache).pull;
-    let cache = found.filter(|_| may_read);
-    let (Some(cache), Some(object)) = (cache, object) else {
+    if !may_read {
+        return (Route::Other, not_found());
+    }
+    let (Some(cache), Some(object)) = (found, object) else {
         return (Route::Other, not_found());
     };
     let route = match object {

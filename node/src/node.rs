@@ -298,9 +298,11 @@ fn prepare(config: Config) -> Result<(Lock, Arc<Services>, Option<FirstStart>), 
 }
 
 fn token_keys(config: &AuthConfig) -> Result<TokenKeys, StartError> {
-    let texts = config.token_keys.iter();
-    let texts = texts.map(|file| Ok(Zeroizing::new(read_file(file)?)));
-    let texts = texts.collect::<Result<Vec<_>, FileError>>()?;
+    let texts = config
+        .token_keys
+        .iter()
+        .map(|file| Ok(Zeroizing::new(read_file(file)?)))
+        .collect::<Result<Vec<_>, FileError>>()?;
     let issuer = config.token_issuer.as_deref();
     TokenKeys::new(&texts, issuer, &config.token_audiences).map_err(|(place, source)| {
         let path = config.token_keys[place].clone();

@@ -181,7 +181,10 @@ impl Services {
 
     /// Whether the node is running and has contacted its cluster.
     pub(crate) fn is_ready(&self) -> bool {
-        let has_synced = self.cluster.get().is_none_or(|it| it.finder.has_synced());
+        let has_synced = self
+            .cluster
+            .get()
+            .is_none_or(|cluster| cluster.finder.has_synced());
         self.running.load(Ordering::Acquire) && !self.cluster.is_starting() && has_synced
     }
 
@@ -196,11 +199,11 @@ impl Services {
     /// The parts refer back to the store, so it stays open until they are taken away again.
     pub(crate) fn set_cluster(&self, cluster: Option<Arc<Cluster>>) -> Option<Arc<Cluster>> {
         let parts = cluster.as_deref();
-        let announcer = parts.map(|it| it.owners.announcer.clone() as Arc<dyn Announce>);
+        let announcer = parts.map(|cluster| cluster.owners.announcer.clone() as Arc<dyn Announce>);
         self.local.publisher.cluster.set(announcer);
         self.jobs
             .cluster
-            .set(parts.map(|it| Arc::new(it.for_jobs())));
+            .set(parts.map(|cluster| Arc::new(cluster.for_jobs())));
         if parts.is_none() {
             self.jobs.history.set_next_of_bucket(None);
         }
@@ -209,8 +212,8 @@ impl Services {
             cluster: sources,
             ..
         } = &*self.resolver;
-        upstreams.set_delegates(parts.map(|it| Arc::new(it.delegates())));
-        sources.set(parts.map(|it| Arc::clone(&it.sources)));
+        upstreams.set_delegates(parts.map(|cluster| Arc::new(cluster.delegates())));
+        sources.set(parts.map(|cluster| Arc::clone(&cluster.sources)));
         self.cluster.set(cluster)
     }
 
@@ -219,7 +222,10 @@ impl Services {
     }
 
     pub(crate) fn sharing_status(&self) -> SharingStatus {
-        let sizes = self.cluster.get().map(|it| it.sources.nix_stores.sizes());
+        let sizes = self
+            .cluster
+            .get()
+            .map(|cluster| cluster.sources.nix_stores.sizes());
         let (sources, filter_bytes) = sizes.unwrap_or_default();
         let traffic = self.local.traffic.total(&self.local.metrics);
         SharingStatus {
@@ -233,7 +239,7 @@ impl Services {
     }
 
     pub(crate) fn builds_status(&self) -> BuildsStatus {
-        let under_way = self.cluster.get().map(|it| it.builds.under_way());
+        let under_way = self.cluster.get().map(|cluster| cluster.builds.under_way());
         let traffic = self.local.traffic.total(&self.local.metrics);
         BuildsStatus {
             under_way: under_way.unwrap_or_default(),
@@ -279,7 +285,7 @@ impl Services {
 
     /// The cache's id in the cluster, and the cluster; `None` for a local cache.
     fn shared(&self, cache: &Cache) -> Option<(CacheId, Arc<Cluster>)> {
-        cache.settings.shared_as.zip(self.cluster.get())
+        Some((cache.settings.shared_as?, self.cluster.get()?))
     }
 
     /// Like `shared`, but during startup waits until membership is known.
@@ -287,7 +293,8 @@ impl Services {
         &self,
         cache: &Cache,
     ) -> Option<(CacheId, Arc<Cluster>)> {
-        cache.settings.shared_as.zip(self.cluster.started().await)
+        let cluster = self.cluster.started().await?;
+        Some((cache.settings.shared_as?, cluster))
     }
 
     /// A path as the cluster's directory has it.

@@ -72,10 +72,10 @@ impl OwnBuilds {
         let shared = store.builds_cache(caches);
         let is_pushed = shared.is_none();
         let cache = shared.or_else(|| caches.find(command.pushes_to.as_ref()?.as_str()))?;
-        let id = cache
-            .settings
-            .shared_as
-            .filter(|_| cache.secret.is_some())?;
+        if cache.secret.is_none() {
+            return None;
+        }
+        let id = cache.settings.shared_as?;
         let build = build_id(outputs)?;
         let mut builds = self.builds.lock();
         if builds.is_empty() {

@@ -61,7 +61,7 @@ pub(crate) async fn wait_until_durable(
         left = waiting;
         let now = Instant::now();
         if left.is_empty() || now >= deadline {
-            let error = match backlog.and_then(|it| it.progress().error) {
+            let error = match backlog.and_then(|backlog| backlog.progress().error) {
                 None if !opens => Some(NO_KEYS.to_owned()),
                 None if !reaches_keeper(peers) => Some(NO_KEEPER.to_owned()),
                 error => error,

@@ -169,8 +169,9 @@ impl WriteBehind {
         let mut items = Vec::new();
         let mut is_fetching = false;
         for (&key, &failures) in due {
-            let find =
-                move |it: &Self| it.prepare(key, it.peers.view.dots_not_durable(key.0, key.1));
+            let find = move |writer: &Self| {
+                writer.prepare(key, writer.peers.view.dots_not_durable(key.0, key.1))
+            };
             match self.blocking(find).await {
                 Ok(Prepared::Here(item)) => items.push(*item),
                 Ok(Prepared::Nothing) => {}
@@ -206,7 +207,8 @@ impl WriteBehind {
         };
         let mut items = Vec::new();
         for &key in keys {
-            let find = move |it: &Self| it.prepare(key, it.peers.view.dots(key.0, &key.1));
+            let find =
+                move |writer: &Self| writer.prepare(key, writer.peers.view.dots(key.0, &key.1));
             let mut found = self.blocking(find).await?;
             if let Prepared::Elsewhere(record) = &found
                 && download(&self.paths, Arc::clone(record)).await

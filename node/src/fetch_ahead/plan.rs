@@ -45,12 +45,12 @@ impl<T> Plan<T> {
         if self.paths.contains_key(&hash) {
             return;
         }
-        let references = info.references.iter().map(|it| *it.hash());
+        let references = info.references.iter().map(|path| *path.hash());
         let expected = Expected {
             path: info.path.clone(),
             nar: info.nar_hash,
             nar_size: info.nar_size,
-            references: references.filter(|it| *it != hash).collect(),
+            references: references.filter(|other| *other != hash).collect(),
             expires_at: now + QUEUED_MAX,
             is_started: false,
             value,
@@ -64,14 +64,22 @@ impl<T> Plan<T> {
     /// Nix has them by now, from wherever.
     pub(super) fn requested(&mut self, nar: NarHash, path: Option<StorePathHash>) -> Option<T> {
         let hash = path.or_else(|| self.by_nar.get(&nar).copied());
-        let hash = hash.filter(|hash| self.paths.get(hash).is_some_and(|it| it.nar == nar));
+        let hash = hash.filter(|hash| {
+            self.paths
+                .get(hash)
+                .is_some_and(|expected| expected.nar == nar)
+        });
         let requested = hash.and_then(|hash| self.remove(&hash));
         let mut present: Vec<_> = requested
             .iter()
-            .flat_map(|it| it.references.clone())
+            .flat_map(|expected| expected.references.clone())
             .collect();
         while let Some(hash) = present.pop() {
-            present.extend(self.remove(&hash).into_iter().flat_map(|it| it.references));
+            present.extend(
+                self.remove(&hash)
+                    .into_iter()
+                    .flat_map(|expected| expected.references),
+            );
         }
         self.sort();
         let requested = requested?;
@@ -84,7 +92,11 @@ impl<T> Plan<T> {
     pub(super) fn start_next(&mut self, now: Instant) -> Option<(StorePathHash, &T)> {
         loop {
             let hash = *self.queue.front()?;
-            let Some(next) = self.paths.get_mut(&hash).filter(|it| !it.is_started) else {
+            let Some(next) = self
+                .paths
+                .get_mut(&hash)
+                .filter(|expected| !expected.is_started)
+            else {
                 self.queue.pop_front();
                 continue;
             };
@@ -107,7 +119,7 @@ impl<T> Plan<T> {
     pub(super) fn left(&self) -> Vec<(StorePathHash, NarHash)> {
         self.paths
             .iter()
-            .map(|(hash, it)| (*hash, it.nar))
+            .map(|(hash, expected)| (*hash, expected.nar))
             .collect()
     }
 
@@ -118,9 +130,13 @@ impl<T> Plan<T> {
 
     /// Clients of one machine share a plan, which may therefore outlive each of them.
     pub(super) fn expire(&mut self, now: Instant) {
-        let all = self.paths.iter();
-        let expired = all.filter(|(_, it)| now >= it.expires_at);
-        for hash in Vec::from_iter(expired.map(|(hash, _)| *hash)) {
+        let expired: Vec<_> = self
+            .paths
+            .iter()
+            .filter(|(_, expected)| now >= expected.expires_at)
+            .map(|(hash, _)| *hash)
+            .collect();
+        for hash in expired {
             self.remove(&hash);
         }
         self.unsorted.retain(|hash| self.paths.contains_key(hash));
@@ -141,10 +157,14 @@ impl<T> Plan<T> {
     /// Queues the new paths as Nix fetches them: references first, and otherwise by name.
     fn sort(&mut self) {
         let paths = &self.paths;
-        let new = self.unsorted.drain(..).filter(|it| paths.contains_key(it));
+        let new = self
+            .unsorted
+            .drain(..)
+            .filter(|hash| paths.contains_key(hash));
         let mut waits_for: HashMap<_, usize> = new.map(|hash| (hash, 0)).collect();
         let mut referrers: HashMap<_, Vec<_>> = HashMap::new();
-        for hash in Vec::from_iter(waits_for.keys().copied()) {
+        let hashes: Vec<_> = waits_for.keys().copied().collect();
+        for hash in hashes {
             for reference in &paths[&hash].references {
                 if waits_for.contains_key(reference) {
                     referrers.entry(*reference).or_default().push(hash);
@@ -160,7 +180,9 @@ impl<T> Plan<T> {
             for referrer in referrers.remove(&hash).unwrap_or_default() {
                 let count = waits_for.entry(referrer).or_default();
                 *count -= 1;
-                ready.extend((*count == 0).then(|| named(referrer)));
+                if *count == 0 {
+                    ready.insert(named(referrer));
+                }
             }
         }
     }
@@ -250,7 +272,7 @@ mod tests {
 
     #[test]
     fn the_plan_runs_further_ahead_as_the_client_takes_more() {
-        let paths = Vec::from_iter(('a'..='z').map(|name| (name, 4, "")));
+        let paths: Vec<_> = ('a'..='z').map(|name| (name, 4, "")).collect();
         let mut plan = plan(&paths, Instant::now());
         plan.requested(nar('a'), None);
         assert_eq!(started(&mut plan), "bcdefghi");

@@ -79,10 +79,9 @@ async fn admit(server: Shared, mut request: Request, next: Next) -> Response {
     let caller = caller(&server, request.headers());
     let is_guest = request.extensions().get::<Guest>().is_some() && request.method() == Method::GET;
     let path = request.uri().path();
-    if !(is_guest && is_open_to_guests(&server, path)
-        || may_ask(&server, &caller, request.method(), path))
-        && let Err(failure) = server.services.admitted(&caller)
-    {
+    let is_allowed = (is_guest && is_open_to_guests(&server, path))
+        || may_ask(&server, &caller, request.method(), path);
+    if !is_allowed && let Err(failure) = server.services.admitted(&caller) {
         return failure.into_response();
     }
     request.extensions_mut().insert(caller);
@@ -286,7 +285,7 @@ async fn paths(server: Shared, name: Path<String>, page: Query<PageQuery>) -> Re
                 published_at: row.published_at,
             });
         }
-        let next = last.filter(|_| paths.len() == limit);
+        let next = if paths.len() == limit { last } else { None };
         Ok(PathPage { paths, next })
     });
     Ok(Json(page.await?))

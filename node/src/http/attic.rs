@@ -293,11 +293,20 @@ fn path_info(path: &UploadedPath, store_dir: &StoreDir) -> Result<PathInfo, Fail
         let message = "store_path_hash is not that of store_path";
         return Err(Failure::bad_request(message));
     }
-    let references = path.references.iter();
-    let references = references.map(|text| store_path("references", text));
-    let deriver = path.deriver.as_ref().map(|it| store_path("deriver", it));
-    let ca = path.ca.as_deref().filter(|ca| !ca.is_empty());
-    let ca = ca.map(str::parse).transpose();
+    let references = path
+        .references
+        .iter()
+        .map(|text| store_path("references", text));
+    let deriver = path
+        .deriver
+        .as_ref()
+        .map(|text| store_path("deriver", text));
+    let ca = path
+        .ca
+        .as_deref()
+        .filter(|ca| !ca.is_empty())
+        .map(str::parse)
+        .transpose();
     let nar_hash = path.nar_hash.parse::<NarHash>();
     let mut info = PathInfo {
         path: own,

@@ -95,10 +95,12 @@ pub(super) async fn note_attic_nars(
     let note = move || -> Result<(), Failure> {
         let mut names = Vec::new();
         for (path, compression) in &nars.compressions {
-            let row = server.local.store.path(&cache.name, path)?;
-            let Some(row) = row.filter(|_| OF_ATTIC.contains(compression)) else {
+            let Some(row) = server.local.store.path(&cache.name, path)? else {
                 continue;
             };
+            if !OF_ATTIC.contains(compression) {
+                continue;
+            }
             let nar_hash = row.info.nar_hash;
             names.push(UploadName {
                 cache: cache.name.clone(),

@@ -21,7 +21,7 @@ fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T, Fault> {
 }
 
 fn require(holds: bool, fault: &str) -> Result<(), Fault> {
-    holds.then_some(()).ok_or_else(|| fault.to_owned())
+    if holds { Ok(()) } else { Err(fault.to_owned()) }
 }
 
 impl BlobKey {

@@ -119,7 +119,9 @@ impl NarBody {
     /// The next block and its source, with `left` bytes to go.
     async fn next(&mut self, left: u64) -> Result<Option<(Origin, Bytes)>, NarBodyError> {
         match self {
-            NarBody::Store(reader) => Ok(reader.next(left).await?.map(|it| (Origin::Local, it))),
+            NarBody::Store(reader) => {
+                Ok(reader.next(left).await?.map(|block| (Origin::Local, block)))
+            }
             NarBody::Download(reader) => Ok(reader.next().await.inspect_err(|error| {
                 tracing::warn!(cause = chain(error), "NAR broke off");
             })?),

@@ -72,7 +72,7 @@ impl<'a> NixRequest<'a> {
         ];
         let is_proxied = proxy_headers
             .iter()
-            .any(|it| self.head.headers.contains_key(*it))
+            .any(|name| self.head.headers.contains_key(*name))
             || self.head.version < Version::HTTP_11;
         !is_proxied && self.client.ip.is_none_or(|ip| ip.is_loopback())
     }
@@ -92,7 +92,7 @@ impl<'a> NixRequest<'a> {
 
     fn hold(&self, session: Arc<Session>) -> Option<Arc<Session>> {
         let mut held = self.client.sessions.lock();
-        if !held.iter().any(|it| Arc::ptr_eq(it, &session)) {
+        if !held.iter().any(|other| Arc::ptr_eq(other, &session)) {
             if held.len() == SESSIONS_MAX {
                 return None;
             }
@@ -107,7 +107,7 @@ pub(super) fn reads_zstd(headers: &HeaderMap) -> bool {
     let version = || -> Option<(u32, u32)> {
         let (major, rest) = user_agent(headers)?.split("Nix/").nth(1)?.split_once('.')?;
         let minor = rest.split(|digit: char| !digit.is_ascii_digit()).next()?;
-        major.parse().ok().zip(minor.parse().ok())
+        Some((major.parse().ok()?, minor.parse().ok()?))
     };
     version().is_none_or(|version| version >= (2, 4))
 }

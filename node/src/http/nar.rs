@@ -104,7 +104,10 @@ impl NarRequest<'_> {
 
     /// Lets the client's session fetch further ahead. Returns its download of this NAR, if any.
     fn report_request(&self) -> Option<StartedDownload> {
-        let nix = NixRequest::of(self.head).filter(|_| self.head.method == Method::GET)?;
+        if self.head.method != Method::GET {
+            return None;
+        }
+        let nix = NixRequest::of(self.head)?;
         let session = nix.session(&self.server.services.fetch_ahead, self.cache)?;
         session.nar_requested(self.cache, NarHash::from_bytes(self.file.hash), self.path)
     }
@@ -214,7 +217,11 @@ impl NarRequest<'_> {
         let etag = entry.etag.as_bytes();
         let header = |name| head.headers.get(name).map(HeaderValue::as_bytes);
         // Ranges are defined for GET alone.
-        let range = header(RANGE).filter(|_| head.method == Method::GET);
+        let range = if head.method == Method::GET {
+            header(RANGE)
+        } else {
+            None
+        };
         let (status, range, shown) = match select(range, header(IF_RANGE), etag, entry.len) {
             _ if is_known(&head.headers, etag) => (StatusCode::NOT_MODIFIED, 0..0, None),
             Selection::Whole => (StatusCode::OK, 0..entry.len, None),
@@ -227,8 +234,8 @@ impl NarRequest<'_> {
         let mut response = self.headers(entry, range.end - range.start);
         *response.status_mut() = status;
         if let Some(shown) = shown {
-            let value = HeaderValue::try_from(format!("bytes {shown}/{}", entry.len));
-            let value = value.expect("numbers make a header value");
+            let value = HeaderValue::try_from(format!("bytes {shown}/{}", entry.len))
+                .expect("numbers make a header value");
             response.headers_mut().insert(CONTENT_RANGE, value);
         }
         let has_body = status.is_success() && head.method != Method::HEAD;

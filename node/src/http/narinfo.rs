@@ -45,8 +45,10 @@ pub(crate) fn from_memory<B>(
     {
         return None;
     }
-    let cache = server.local.caches.find(target.cache);
-    let cache = cache.filter(|cache| cache.settings.public)?;
+    let cache = server.local.caches.find(target.cache)?;
+    if !cache.settings.public {
+        return None;
+    }
     let rendered = server.local.cached_narinfo(&(cache.id, hash))?;
     let response = found(server, &cache, &hash, &rendered, headers);
     let status = response.status().as_u16();
@@ -91,14 +93,18 @@ async fn from_source(
     };
     let info = path.info.clone();
     let origin = path.origin;
-    let nix = NixRequest::of(head).filter(|_| head.method == Method::GET);
+    let nix = if head.method == Method::GET {
+        NixRequest::of(head)
+    } else {
+        None
+    };
     // The node decodes the NAR to verify it, so a Nix on this machine need not do so again.
     let wants_zstd = reads_zstd(&head.headers) && !nix.as_ref().is_some_and(NixRequest::is_local);
-    let narinfo = match path.nar.spec().file.filter(|_| wants_zstd) {
-        Some(file) => zstd_narinfo(server, cache, info, file),
-        None => plain_narinfo(info),
+    let narinfo = match path.nar.spec().file {
+        Some(file) if wants_zstd => zstd_narinfo(server, cache, info, file),
+        _ => plain_narinfo(info),
     };
-    if let Some(session) = nix.and_then(|it| it.session(&server.services.fetch_ahead, cache)) {
+    if let Some(session) = nix.and_then(|nix| nix.session(&server.services.fetch_ahead, cache)) {
         session.narinfo_served(&path);
     }
     if origin == Origin::Upstream && server.rights(&head.headers, cache.name.as_str()).push {

@@ -13,8 +13,10 @@ use crate::http::state::Server;
 
 /// `None` unless a browser asks for the page or one of its files.
 pub(super) fn answer<B>(server: &Server, request: &Request<B>) -> Option<Response<Body>> {
-    let reads = matches!(*request.method(), Method::GET | Method::HEAD);
-    let path = request.uri().path().strip_prefix('/').filter(|_| reads)?;
+    if !matches!(*request.method(), Method::GET | Method::HEAD) {
+        return None;
+    }
+    let path = request.uri().path().strip_prefix('/')?;
     if let Some(name) = path.strip_prefix("_node/page/") {
         let (_, text) = FILES.iter().find(|(known, _)| *known == name)?;
         let kind = match name.rsplit('.').next()? {

@@ -56,10 +56,10 @@ async fn metrics(server: Shared, headers: HeaderMap) -> impl IntoResponse {
     let builds = server.services.builds_status().under_way;
     gauges
         .running
-        .set(builds.iter().filter(|it| it.member.is_none()).count() as u64);
+        .set(builds.iter().filter(|build| build.member.is_none()).count() as u64);
     gauges
         .awaited
-        .set(builds.iter().filter(|it| it.is_awaited).count() as u64);
+        .set(builds.iter().filter(|build| build.is_awaited).count() as u64);
     // Writes near the size cap evict too, in the store.
     let gc = &metrics.gc;
     raise(&gc.evicted_paths, server.local.store.evicted_paths());
@@ -104,7 +104,9 @@ fn prefers_open_metrics(accepted: &str) -> bool {
         given.unwrap_or(1.0)
     };
     let quality = |kind: &str| {
-        let ranges = accepted.split(',').filter(|it| it.trim().starts_with(kind));
+        let ranges = accepted
+            .split(',')
+            .filter(|range| range.trim().starts_with(kind));
         ranges.map(weight).fold(0.0, f32::max)
     };
     let open = quality("application/openmetrics-text");

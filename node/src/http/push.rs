@@ -72,8 +72,11 @@ impl FromRequestParts<Arc<Server>> for Pushing {
         let Extension(caller) = caller.map_err(Failure::internal)?;
         let parameters = RawPathParams::from_request_parts(head, server).await;
         let parameters = parameters.map_err(Failure::bad_request)?;
-        let id = parameters.iter().find(|(name, _)| *name == "session");
-        let id = id.map_or("", |(_, id)| id).to_owned();
+        let id = parameters
+            .iter()
+            .find(|(name, _)| *name == "session")
+            .map_or("", |(_, id)| id)
+            .to_owned();
         let session = server.services.sessions.find(&id, Instant::now())?;
         check(server, &caller, &session.cache)?;
         Ok(Pushing {
@@ -149,7 +152,7 @@ async fn missing(
         let proofs = parse_proofs(&server.bytes(request, len_max).await?)?;
         let _permit = acquire(&server.proofs).await;
         blocking(move || {
-            seed(&Vec::from_iter(proofs.iter().map(|proof| proof.id)));
+            seed(&proofs.iter().map(|proof| proof.id).collect::<Vec<_>>());
             missing_or_unproven(&store, &session, &proofs)
         })
         .await?

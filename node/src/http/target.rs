@@ -241,7 +241,8 @@ mod tests {
         let doi = format!("realisations/sha256:{hex}!out.doi");
         let trace = format!("build-trace-v2/{DRV}/out.doi");
         let debug_info = format!("debuginfo/{id}");
-        let canonical = [&log, &odd_log, &doi, &trace, &debug_info].map(|it| (it.clone(), it));
+        let canonical =
+            [&log, &odd_log, &doi, &trace, &debug_info].map(|target| (target.clone(), target));
         let others = [
             (format!("{log}?download=1"), &log),
             (format!("log/{HASH}-a%3Fb%3dc.drv"), &odd_log),

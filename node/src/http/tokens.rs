@@ -65,8 +65,8 @@ fn made(
     (issued_at, expires_at): (u64, u64),
 ) -> Result<TokenCreated, Failure> {
     let identity = server.local.identity();
-    let token = issue(&identity, &subject, &caches, (issued_at, expires_at));
-    let token = token.map_err(Failure::internal)?;
+    let token =
+        issue(&identity, &subject, &caches, (issued_at, expires_at)).map_err(Failure::internal)?;
     let view = TokenView {
         id: TokenId::of(&token),
         subject,

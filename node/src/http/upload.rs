@@ -50,8 +50,11 @@ pub(crate) async fn put(
         server.services.admitted(&caller)?;
     }
     let target = Target::parse(name).ok_or_else(no_such_object)?;
-    let cache = server.local.caches.find(target.cache);
-    let cache = cache.ok_or_else(no_such_cache)?;
+    let cache = server
+        .local
+        .caches
+        .find(target.cache)
+        .ok_or_else(no_such_cache)?;
     let object = target.object.ok_or_else(|| misnamed(name))?;
     let len_max = match &object {
         Object::NarInfo(_) => NarInfo::LEN_MAX as u64,
@@ -201,7 +204,8 @@ async fn put_narinfo(
     drop(permit);
     let published: Result<(), _> = publication.results().await.into_iter().collect();
     published.inspect_err(|_| services.refused())?;
-    let announced = services.blocking(move |it| it.reannounce_references(&cache, hash, references));
+    let announced =
+        services.blocking(move |services| services.reannounce_references(&cache, hash, references));
     announced.await?;
     services.local.metrics.push.paths.inc();
     services.local.metrics.push.nar_bytes.inc_by(nar_size);

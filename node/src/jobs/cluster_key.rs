@@ -23,7 +23,7 @@ pub(crate) async fn follow_rights(records: Arc<MemberRecords>, peers: Peers) {
     loop {
         log_failure(
             records
-                .blocking(|it| it.members.withdraw_tickets_of_revoked())
+                .blocking(|records| records.members.withdraw_tickets_of_revoked())
                 .await,
         );
         let step = records.blocking(next_step).await;
@@ -33,7 +33,7 @@ pub(crate) async fn follow_rights(records: Arc<MemberRecords>, peers: Peers) {
             Some(KeyStep::Release) if has_other_holder(&peers).await => {
                 log_failure(
                     records
-                        .blocking(|it| it.members.release_cluster_key())
+                        .blocking(|records| records.members.release_cluster_key())
                         .await,
                 );
             }
@@ -55,8 +55,11 @@ fn next_step(records: &MemberRecords) -> Option<KeyStep> {
         members.cluster_key().is_some(),
         members.view().rights_of(&me),
         has_other_admin,
-    );
-    step.filter(|_| members.own_revocation().is_none())
+    )?;
+    if members.own_revocation().is_some() {
+        return None;
+    }
+    Some(step)
 }
 
 fn claim(records: &MemberRecords) {
@@ -84,13 +87,18 @@ async fn fetch(records: &Arc<MemberRecords>, peers: &Peers) {
             && let Ok(key) = text.0.parse::<ClusterKey>()
             && log_failure(
                 records
-                    .blocking(|it| it.members.take_cluster_key(key))
+                    .blocking(|records| records.members.take_cluster_key(key))
                     .await,
             )
             .is_some()
         {
-            log_failure(records.blocking(|it| it.members.renew_certificate()).await);
-            return tracing::info!(from = %node, "this node is an administrator now");
+            log_failure(
+                records
+                    .blocking(|records| records.members.renew_certificate())
+                    .await,
+            );
+            tracing::info!(from = %node, "this node is an administrator now");
+            return;
         }
     }
 }

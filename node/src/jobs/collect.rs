@@ -63,13 +63,12 @@ async fn run_steps(
     options: CollectOptions,
     expiry: ExpireOptions,
 ) -> Result<(Expired, CollectReport), ExpireError> {
-    let ahead = match jobs
-        .cluster
-        .get()
-        .filter(|_| needs_clock_check(&jobs.local))
+    let ahead = if let Some(cluster) = jobs.cluster.get()
+        && needs_clock_check(&jobs.local)
     {
-        Some(it) => clock_ahead(&it.peers, it.bucket.as_deref()).await,
-        None => None,
+        clock_ahead(&cluster.peers, cluster.bucket.as_deref()).await
+    } else {
+        None
     };
     let expiring = Arc::clone(jobs);
     let expired = blocking(move || {

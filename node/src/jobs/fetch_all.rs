@@ -42,7 +42,9 @@ async fn fetch(
         .then(|| paths.finder.announced_or_found(id, hash))?
         .await?;
     let nar = paths.nar(cache, record);
-    paths.downloads.can_keep(&nar.spec()).await.then_some(())?;
+    if !paths.downloads.can_keep(&nar.spec()).await {
+        return None;
+    }
     let _permit = paths.copies.acquire().await.ok()?;
     let handle = paths.downloads.start_spooled(nar, Purpose::Copy).ok()?;
     handle.stored().await.ok()

@@ -118,7 +118,10 @@ fn due_key(cache: &Cache) -> Option<PublicKey> {
     let settings = &cache.settings;
     // A re-shared cache must first drop the paths removed while this node was away.
     let is_due = settings.left.is_none() && settings.signing.is_some();
-    let key = cache.secret.as_ref().filter(|_| is_due)?.public();
+    if !is_due {
+        return None;
+    }
+    let key = cache.secret.as_ref()?.public();
     // If the local key is not current, a newer one is in transit.
     (settings.public_key.as_ref() == Some(&key)).then_some(key)
 }

@@ -127,13 +127,15 @@ fn names(
     cache: &Cache,
     paths: &[StorePathHash],
 ) -> Result<Vec<StorePath>, StoreError> {
-    let shared = cache.settings.shared_as.zip(jobs.cluster.get());
+    let cluster = jobs.cluster.get();
     let name = |hash: &StorePathHash| {
         if let Some(row) = jobs.local.store.path(&cache.name, hash)? {
             return Ok(Some(row.info.path));
         }
-        let elsewhere = shared.as_ref();
-        let record = elsewhere.and_then(|(id, cluster)| cluster.peers.view.path(*id, hash));
+        let (Some(id), Some(cluster)) = (cache.settings.shared_as, &cluster) else {
+            return Ok(None);
+        };
+        let record = cluster.peers.view.path(id, hash);
         Ok(record.map(|record| record.info.path))
     };
     let listed = paths.iter().take(EXPIRED_LISTED_MAX).map(name);
@@ -206,8 +208,10 @@ fn expire_shared(
         // No peer can confirm this machine's clock.
         before = before.min(peers.local.store.time_before(period + announce_lag(period)));
     } else {
-        let seen = cache.settings.period_seen;
-        let seen = seen.filter(|seen| seen.seconds == period.as_secs());
+        let seen = cache
+            .settings
+            .period_seen
+            .filter(|seen| seen.seconds == period.as_secs());
         let known_for = seen.map_or(0, |seen| now.saturating_sub(seen.at));
         let obstacles = [
             (peers.network.peers().is_empty(), ALONE),
@@ -237,8 +241,11 @@ fn expire_shared(
 fn is_turn(peers: &Peers, id: CacheId, now: u64) -> bool {
     let day = (now / DAY.as_secs()).to_le_bytes();
     let turn = [id.as_bytes().as_slice(), &day].concat();
-    let writers = peers.connected().into_iter().chain([peers.me]);
-    let writers = writers.filter(|node| peers.view.may_write(*node, id));
+    let writers = peers
+        .connected()
+        .into_iter()
+        .chain([peers.me])
+        .filter(|node| peers.view.may_write(*node, id));
     rank(&turn, writers).first() == Some(&peers.me)
 }
 

@@ -26,7 +26,9 @@ pub(crate) async fn about(
     let admin = *caller == Caller::Admin;
     let mut problems = overview::node(services, freshness).await.problems;
     if !admin {
-        problems.iter_mut().for_each(|it| it.detail.clear());
+        for problem in &mut problems {
+            problem.detail.clear();
+        }
     }
     let caches = local.caches.snapshot();
     let caches = caches.values().map(|cache| ReadableCache {

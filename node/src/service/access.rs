@@ -40,18 +40,25 @@ impl Services {
         let cache = self.local.caches.find(name.as_str());
         let cluster = self.cluster.get();
         let shared = cache.as_ref().and_then(|cache| cache.settings.shared_as);
-        let is_revoked = |cluster: &Arc<Cluster>| is_revoked(token, cluster, shared, &name);
-        if cluster.as_ref().is_some_and(is_revoked) {
+        if let Some(cluster) = &cluster
+            && is_revoked(token, cluster, shared, &name)
+        {
             return Rights::default();
         }
         let is_renamed = cache.is_some_and(|cache| cache.settings.founded_as.is_some());
-        match (token.issuer, shared.zip(cluster).filter(|_| !is_renamed)) {
-            (Issuer::Configured, _) => claimed,
-            (Issuer::Node(issuer), _) if issuer == self.local.identity().node_id() => claimed,
-            (Issuer::Node(issuer), Some((id, cluster))) => {
-                claimed.and(of_issuer(issuer, &cluster, id))
+        match token.issuer {
+            Issuer::Configured => claimed,
+            Issuer::Node(issuer) if issuer == self.local.identity().node_id() => claimed,
+            Issuer::Node(issuer) => {
+                if !is_renamed
+                    && let Some(id) = shared
+                    && let Some(cluster) = cluster
+                {
+                    claimed.and(of_issuer(issuer, &cluster, id))
+                } else {
+                    Rights::default()
+                }
             }
-            (Issuer::Node(_), None) => Rights::default(),
         }
     }
 
@@ -152,8 +159,11 @@ fn is_revoked(token: &Token, cluster: &Cluster, shared: Option<CacheId>, name: &
 /// Members, authorized or not, that revoked the token, or its subject after it was issued.
 fn revokers(token: &Token, cluster: &Cluster) -> impl Iterator<Item = NodeId> {
     revocation_ids(token).flat_map(move |mark| {
-        let revokers = cluster.view.token_revokers(&mark).into_iter();
-        let revokers = revokers.filter(move |(_, at)| revocation_covers(token, mark, at.0));
-        revokers.map(|(node, _)| node)
+        cluster
+            .view
+            .token_revokers(&mark)
+            .into_iter()
+            .filter(move |(_, at)| revocation_covers(token, mark, at.0))
+            .map(|(node, _)| node)
     })
 }

@@ -44,7 +44,8 @@ pub(crate) async fn set_rights(
         .unwrap_or_else(|| patterns(member.scopes.write()));
     let role = change.role.map_or(member.role, Into::into);
     let scopes = parse_scopes(&read, &write)?;
-    announce(cluster, member.node, (role, scopes.clone()), |it| it).await?;
+    let terms = (role, scopes.clone());
+    announce(cluster, member.node, terms, |rights| rights).await?;
     let has_arrived = || async { !cluster.view.has_pending_rights(member.node) };
     let is_older = is_of_older_version(cluster, member.node);
     let waits = cluster.peers.is_connected(&member.node) && !is_older;
@@ -74,7 +75,7 @@ pub(crate) async fn add(cluster: &Arc<Cluster>, node: &str) -> Result<RightsRepl
     let has_key =
         || async { is_admin(&cluster.peers, node).await && !cluster.view.has_pending_rights(node) };
     let is_done = node == cluster.peers.me
-        || cluster.peers.is_connected(&node) && until(cluster, has_key).await;
+        || (cluster.peers.is_connected(&node) && until(cluster, has_key).await);
     Ok(reply(Role::Keeper, &Scopes::all(), !is_done))
 }
 
@@ -90,12 +91,12 @@ pub(crate) async fn remove(cluster: &Arc<Cluster>, node: &str) -> Result<RightsR
     }
     if admins
         .iter()
-        .all(|it| *it == node || cluster.view.has_pending_rights(*it))
+        .all(|admin| *admin == node || cluster.view.has_pending_rights(*admin))
     {
         let message = "that is the last administrator: make another one with `attic-node admin add NODE` first";
         return Err(Failure::new(ErrorKind::Conflict, message));
     }
-    announce(cluster, node, all(), |it| it).await?;
+    announce(cluster, node, all(), |rights| rights).await?;
     let pending = node != cluster.peers.me && !cluster.peers.is_connected(&node);
     Ok(reply(Role::Keeper, &Scopes::all(), pending))
 }
@@ -114,7 +115,7 @@ pub(super) async fn step_down(cluster: &Cluster) -> Result<(), Failure> {
         let rights = (!is_last).then(|| {
             records
                 .members
-                .sign_rights(&key, records.view.me, none, |it| it)
+                .sign_rights(&key, records.view.me, none, |rights| rights)
         })?;
         Some(records.writer.append(vec![Record::Rights(rights)]))
     });
@@ -151,7 +152,7 @@ pub(super) fn redeem_for(cluster: &Cluster, member: NodeId, text: &str) -> Resul
         TicketKind::Open(_) => (ticket.terms(), rights.is_none()),
     };
     if is_due {
-        let rights = members.sign_rights(&key, member, (terms.role, terms.scopes), |it| it);
+        let rights = members.sign_rights(&key, member, (terms.role, terms.scopes), |rights| rights);
         // The member waits until its own directory has them.
         cluster
             .owners
@@ -165,10 +166,10 @@ pub(super) fn redeem_for(cluster: &Cluster, member: NodeId, text: &str) -> Resul
 /// The cluster key, if `node` is to have it.
 pub(super) fn key_for(cluster: &Cluster, node: NodeId) -> Option<SecretText> {
     let is_named = cluster.members.view().names_admin(&node);
-    let key = cluster
-        .members
-        .cluster_key()
-        .filter(|_| is_named && !cluster.view.is_excluded(node))?;
+    let key = cluster.members.cluster_key()?;
+    if !is_named || cluster.view.is_excluded(node) {
+        return None;
+    }
     Some(SecretText(key.to_text()))
 }
 
@@ -255,7 +256,7 @@ fn unknown_caches(cluster: &Cluster, scopes: &Scopes) -> Vec<String> {
         .view
         .caches()
         .into_iter()
-        .map(|(.., it)| it.genesis.name)
+        .map(|(.., config)| config.genesis.name)
         .collect();
     // The log may not have a cache that was shared just now.
     names.extend(
@@ -268,7 +269,9 @@ fn unknown_caches(cluster: &Cluster, scopes: &Scopes) -> Vec<String> {
             .map(|(_, cache)| cache.name.clone()),
     );
     let mut unknown = [scopes.read(), scopes.write()].concat();
-    unknown.retain(|it| *it != Pattern::any() && !names.iter().any(|name| it.matches(name)));
+    unknown.retain(|pattern| {
+        *pattern != Pattern::any() && !names.iter().any(|name| pattern.matches(name))
+    });
     unknown.sort();
     unknown.dedup();
     patterns(&unknown)
@@ -279,7 +282,7 @@ fn no_longer_writable(cluster: &Cluster, before: &Scopes, now: &Scopes) -> Vec<S
         .view
         .caches()
         .into_iter()
-        .map(|(.., it)| it.genesis.name);
+        .map(|(.., config)| config.genesis.name);
     let lost = names.filter(|name| before.may_write(name) && !now.may_write(name));
     lost.map(|name| name.to_string()).collect()
 }
@@ -291,7 +294,7 @@ fn find_changeable(cluster: &Cluster, node: &str) -> Result<Certificate, Failure
         .view
         .members()
         .into_iter()
-        .find(|it| Some(it.node) == node);
+        .find(|member| Some(member.node) == node);
     found.ok_or_else(|| {
         Failure::new(
             ErrorKind::NoSuchPeer,

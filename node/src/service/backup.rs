@@ -27,11 +27,11 @@ pub(crate) fn backup(cluster: &Cluster) -> Result<BackupText, Failure> {
     known.extend(cluster.addresses.all());
     let mut addresses: Vec<Address> = Vec::new();
     for (node, address) in known {
-        addresses.extend(
-            Address::new(&address.to_string(), node)
-                .ok()
-                .filter(|it| !addresses.contains(it)),
-        );
+        if let Ok(address) = Address::new(&address.to_string(), node)
+            && !addresses.contains(&address)
+        {
+            addresses.push(address);
+        }
     }
     let backup = Backup {
         key: require_admin(cluster)?,
@@ -51,7 +51,7 @@ pub(crate) async fn note_backup(cluster: &Cluster) -> Result<(), Failure> {
         .members
         .view()
         .rights_of(&me)
-        .is_some_and(|it| it.has_backup)
+        .is_some_and(|rights| rights.has_backup)
     {
         return Ok(());
     }
@@ -75,13 +75,13 @@ pub(crate) async fn restore(services: &Arc<Services>, text: &str) -> Result<Rest
     cluster
         .owners
         .member_records
-        .blocking(|it| it.members.take_cluster_key(backup.key))
+        .blocking(|records| records.members.take_cluster_key(backup.key))
         .await?;
     announce(&cluster, cluster.peers.me, all(), admin_with_backup).await?;
     cluster
         .owners
         .member_records
-        .blocking(|it| it.members.renew_certificate())
+        .blocking(|records| records.members.renew_certificate())
         .await?;
     let has_keys = || async {
         let shared = cluster.peers.local.caches.shared();
@@ -93,7 +93,7 @@ pub(crate) async fn restore(services: &Arc<Services>, text: &str) -> Result<Rest
     until(&cluster, has_keys).await;
     Ok(RestoreReply {
         name: cluster.name.clone(),
-        renamed: joined.map(|it| it.renamed).unwrap_or_default(),
+        renamed: joined.map(|joined| joined.renamed).unwrap_or_default(),
     })
 }
 

@@ -27,9 +27,13 @@ pub(crate) fn search(
         None => named(services, cache, &query.to_lowercase(), after)?,
     };
     let more = paths.len() > LISTED_MAX;
-    paths.sort_by_key(|it| *it.path.hash());
+    paths.sort_by_key(|entry| *entry.path.hash());
     paths.truncate(LISTED_MAX);
-    let next = paths.last().filter(|_| more).map(|it| *it.path.hash());
+    let next = if more {
+        paths.last().map(|entry| *entry.path.hash())
+    } else {
+        None
+    };
     paths.sort_by(|a, b| a.path.name().cmp(b.path.name()));
     Ok(Matches { paths, more, next })
 }
@@ -60,11 +64,17 @@ fn named(
         return Ok(found);
     };
     // Beyond the rows that were read, the page is full anyway.
-    let end = after.filter(|_| found.len() > LISTED_MAX);
+    let end = if found.len() > LISTED_MAX {
+        after
+    } else {
+        None
+    };
     let mut after = start;
     let local_len = found.len();
     while found.len() - local_len <= LISTED_MAX && end.is_none_or(|end| after < Some(end)) {
-        let hashes = cluster.view.with_directory(|it| it.paths(id, after, PAGE));
+        let hashes = cluster
+            .view
+            .with_directory(|directory| directory.paths(id, after, PAGE));
         let Some(last) = hashes.last() else { break };
         after = Some(*last);
         let records = hashes
@@ -75,7 +85,7 @@ fn named(
                 cluster
                     .view
                     .unverified_path(id, hash)
-                    .is_some_and(|it| matches(&it.info))
+                    .is_some_and(|record| matches(&record.info))
             })
             .filter_map(|hash| cluster.view.path(id, hash));
         found.extend(records.map(|record| record.info).filter(matches).map(sized));

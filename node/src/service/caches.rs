@@ -228,12 +228,12 @@ pub(crate) async fn retire_key(
     KeyRetire { key, force }: KeyRetire,
 ) -> Result<Arc<Cache>, Failure> {
     let cache = find_cache(services, name)?;
-    let is_meant = |it: &PublicKey| it.name() == key.trim() || it.to_string() == key.trim();
+    let is_meant = |old: &&PublicKey| old.name() == key.trim() || old.to_string() == key.trim();
     let keys: Vec<_> = cache
         .settings
         .old_public_keys
         .iter()
-        .filter(|it| is_meant(it))
+        .filter(is_meant)
         .cloned()
         .collect();
     if keys.is_empty() {
@@ -249,7 +249,7 @@ pub(crate) async fn retire_key(
     }
     let checked = Arc::clone(&cache);
     services
-        .blocking(move |it| own_or_alone(it, &checked).map(drop))
+        .blocking(move |services| own_or_alone(services, &checked).map(drop))
         .await?;
     let unreachable = if force {
         IfUnreachable::Lose

@@ -301,7 +301,11 @@ impl Cluster {
 
     /// The collector, if this node is a keeper.
     pub(crate) fn keeper(&self) -> Option<&Arc<BucketCollector>> {
-        self.collector.as_ref().filter(|_| self.peers.am_keeper())
+        let collector = self.collector.as_ref()?;
+        if !self.peers.am_keeper() {
+            return None;
+        }
+        Some(collector)
     }
 
     pub(super) fn for_jobs(&self) -> JobsCluster {

@@ -57,7 +57,9 @@ impl Committer {
             if let Err(CommitOutcome::Rejected { .. }) = verdict {
                 refused.insert(path.info.path.clone());
             }
-            valid.extend(verdict.is_ok().then(|| path.info.clone()));
+            if verdict.is_ok() {
+                valid.push(path.info.clone());
+            }
             checked.push(Checked {
                 path: *path.info.path.hash(),
                 nar_size: path.info.nar_size,
@@ -100,7 +102,7 @@ impl Committer {
                 Err(error) => checked.verdict = rejected(error.to_string()),
             }
         }
-        Ok(checked.into_iter().map(|it| self.report(it)).collect())
+        Ok(checked.into_iter().map(|path| self.report(path)).collect())
     }
 
     /// Counts a path in the metrics, and returns its result.

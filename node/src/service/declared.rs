@@ -147,7 +147,7 @@ fn apply_cache(services: &Services, wanted: &CacheConfig) -> Result<(), String> 
         priority: wanted.priority,
         retention_period: wanted
             .retention_period
-            .map(|it| RetentionPeriod::Period(it.as_secs())),
+            .map(|period| RetentionPeriod::Period(period.as_secs())),
         quota: wanted.quota,
         ..CachePatch::default()
     };
@@ -157,18 +157,22 @@ fn apply_cache(services: &Services, wanted: &CacheConfig) -> Result<(), String> 
             .map_err(|failure| failure.message);
     };
     let now = cache.view();
-    patch.public.take_if(|it| *it == now.public);
-    patch.shared.take_if(|it| *it == now.shared);
-    patch.priority.take_if(|it| *it == now.priority);
+    patch.public.take_if(|public| *public == now.public);
+    patch.shared.take_if(|shared| *shared == now.shared);
+    patch.priority.take_if(|priority| *priority == now.priority);
     patch
         .retention_period
-        .take_if(|it| *it == now.retention_period);
-    patch.quota.take_if(|it| *it == now.quota.unwrap_or(0));
+        .take_if(|period| *period == now.retention_period);
+    patch
+        .quota
+        .take_if(|quota| *quota == now.quota.unwrap_or(0));
     if patch != CachePatch::default() {
         patch_cache(services, &wanted.name, &patch).map_err(|failure| failure.message)?;
     }
     // An old key was rotated away on purpose.
-    if let Some(secret) = secret()?.filter(|it| !cache.own_keys.keys().contains(&it.public())) {
+    if let Some(secret) =
+        secret()?.filter(|secret| !cache.own_keys.keys().contains(&secret.public()))
+    {
         replace_key(services, &wanted.name, Some(secret), None)
             .map_err(|failure| format!("key-file: {}", failure.message))?;
     }

@@ -45,7 +45,7 @@ pub(crate) async fn diagnose(
             .resolver
             .path(&cache, hash)
             .await
-            .map(|it| (it.origin, it.info)),
+            .map(|path| (path.origin, path.info)),
     };
     let served = found.map(|(origin, info)| Served {
         from: in_words(origin).to_owned(),
@@ -56,9 +56,8 @@ pub(crate) async fn diagnose(
         own_store,
         ..Diagnosis::default()
     };
-    if let Some((id, cluster)) = services
-        .shared(&cache)
-        .filter(|_| diagnosis.served.is_none())
+    if diagnosis.served.is_none()
+        && let Some((id, cluster)) = services.shared(&cache)
     {
         ask_members(&cluster, id, hash, &mut diagnosis).await;
     }
@@ -91,7 +90,7 @@ async fn ask_members(
     .await;
     let holders = record
         .iter()
-        .flat_map(|it| cluster.view.holders(&it.info.nar_hash));
+        .flat_map(|record| cluster.view.holders(&record.info.nar_hash));
     let absent = holders.filter(|node| !cluster.peers.is_connected(node));
     diagnosis.absent_holders = absent.map(|node| cluster.name_of(node)).collect();
     diagnosis.removed = removed;

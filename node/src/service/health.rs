@@ -167,8 +167,12 @@ fn absent_members(peers: &[PeerView]) -> Option<Problem> {
 
 fn bucket(status: &Status) -> Option<Problem> {
     let bucket = status.bucket.as_ref()?;
-    let cause = bucket.trouble.as_ref().or(bucket.last_error.as_ref());
-    let cause = cause.cloned().unwrap_or_default();
+    let cause = bucket
+        .trouble
+        .as_ref()
+        .or(bucket.last_error.as_ref())
+        .cloned()
+        .unwrap_or_default();
     let check = "Run `attic-node s3 check`. New paths wait on the nodes meanwhile.";
     if status.cluster.is_none() {
         let title = "The bucket is not used, because this node is in no cluster";
@@ -219,8 +223,12 @@ pub(super) fn unapplied(cause: &String) -> Problem {
 fn nix_store(offer: &OfferStatus) -> Option<Problem> {
     let admit =
         "Add the node's user to `allowed-users` in nix.conf, and on Debian to the group nix-users.";
-    let damaged = offer.damaged.iter().map(|it| format!("/nix/store/{it}"));
-    let damaged = Vec::from_iter(damaged).join(" ");
+    let damaged = offer
+        .damaged
+        .iter()
+        .map(|path| format!("/nix/store/{path}"))
+        .collect::<Vec<_>>()
+        .join(" ");
     Some(match &offer.unreadable {
         _ if !damaged.is_empty() => Warning.of(
             "This machine's Nix store has damaged paths",

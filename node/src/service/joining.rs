@@ -181,8 +181,10 @@ fn make_room(
         let returns = cluster.owners.applier.left_behind(id, &config);
         let is_here =
             caches.find_shared(&id).is_some() || returns.map_err(Failure::internal)?.is_some();
-        let taken = caches.find(name.as_str());
-        let Some(cache) = taken.filter(|_| !is_here && local.contains(&name)) else {
+        if is_here || !local.contains(&name) {
+            continue;
+        }
+        let Some(cache) = caches.find(name.as_str()) else {
             continue;
         };
         // Preserve the key of a cache this node owns in another cluster.

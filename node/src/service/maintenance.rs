@@ -33,7 +33,7 @@ pub(crate) async fn gc(services: &Arc<Services>, request: GcRequest) -> Result<G
         services.next_collection.set(dry_run.then(|| reply.clone()));
     }
     let cluster = services.cluster.get();
-    if let Some(keeper) = cluster.as_ref().and_then(|it| it.keeper()) {
+    if let Some(keeper) = cluster.as_ref().and_then(|cluster| cluster.keeper()) {
         let outcome = if dry_run {
             keeper.dry_run(force, expired).await
         } else {
@@ -44,7 +44,7 @@ pub(crate) async fn gc(services: &Arc<Services>, request: GcRequest) -> Result<G
             Err(failure) => reply.bucket_failed = Some(failure.to_string()),
         }
     } else {
-        reply.bucket_is_keepers = cluster.is_some_and(|it| it.bucket().is_some());
+        reply.bucket_is_keepers = cluster.is_some_and(|cluster| cluster.bucket().is_some());
     }
     Ok(reply)
 }
@@ -61,8 +61,11 @@ pub(crate) async fn verify(services: &Arc<Services>, repair: bool) -> Result<Ver
         report.inspect(|_| local.narinfos.clear())
     };
     let mut report = services.blocking(verify).await?;
-    let damaged = report.damaged_nars.iter().map(|nar| nar.nar_hash);
-    let damaged: Vec<NarHash> = damaged.filter(|_| repair).collect();
+    let damaged: Vec<NarHash> = if repair {
+        report.damaged_nars.iter().map(|nar| nar.nar_hash).collect()
+    } else {
+        Vec::new()
+    };
     let fetched = repair_all(services, damaged).await;
     if fetched > 0 {
         let healed = report.healed_nars + fetched;
@@ -114,8 +117,11 @@ pub(crate) async fn wait_for_bucket(
         )));
     }
     let cluster = services.require_cluster()?;
-    let cache = services.local.caches.find(request.cache.as_str());
-    let cache = cache.ok_or_else(no_such_cache)?;
+    let cache = services
+        .local
+        .caches
+        .find(request.cache.as_str())
+        .ok_or_else(no_such_cache)?;
     wait_until_durable(
         &cluster.owners.announcer,
         &cluster.owners.configs,

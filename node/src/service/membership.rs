@@ -132,7 +132,9 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
     admins::require_admin(&cluster)?;
     let revocation = cluster.members.sign_revocation(Subject::Node(node))?;
     let was_admin = cluster.members.view().names_admin(&node);
-    let certified = cluster.view.with_directory(|it| it.member(node).cloned());
+    let certified = cluster
+        .view
+        .with_directory(|directory| directory.member(node).cloned());
     let members = Arc::clone(&cluster.members);
     let known = revocation.clone();
     // The revocation proceeds even if the tickets cannot be withdrawn.
@@ -158,12 +160,16 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
             .map_or(name, |cache| cache.name.clone())
     };
     let mut orphaned = cluster.view.made_by(node);
-    orphaned.retain(|(id, _)| cluster.view.with_directory(|it| it.escrows(*id).is_empty()));
+    orphaned.retain(|(id, _)| {
+        cluster
+            .view
+            .with_directory(|directory| directory.escrows(*id).is_empty())
+    });
     let mut writable = cluster.view.caches();
     writable.retain(|(id, _, config)| {
         certified
             .as_ref()
-            .is_some_and(|it| it.scopes.may_write(&config.genesis.name))
+            .is_some_and(|certificate| certificate.scopes.may_write(&config.genesis.name))
             && orphaned.iter().all(|(other, _)| other != id)
     });
     let open_tickets = {

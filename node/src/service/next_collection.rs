@@ -43,7 +43,8 @@ impl NextCollection {
         };
         let jobs = Arc::clone(&self.jobs);
         if blocking(move || paths(&jobs)).await? > SMALL_PATHS_MAX {
-            let (last, interval) = (self.last.lock().clone(), self.jobs.local.config.gc.interval);
+            let last = self.last.lock().clone();
+            let interval = self.jobs.local.config.gc.interval;
             if last.as_ref().is_none_or(|(at, _)| at.elapsed() >= interval)
                 && let Ok(running) = Arc::clone(&self.running).try_lock_owned()
             {
@@ -80,7 +81,7 @@ impl NextCollection {
 /// The paths that a dry run reads, here and in the directory.
 fn paths(jobs: &Jobs) -> Result<u64, StoreError> {
     let cluster = jobs.cluster.get();
-    let mut paths = cluster.map_or(0, |it| it.peers.view.sizes().0.paths as u64);
+    let mut paths = cluster.map_or(0, |cluster| cluster.peers.view.sizes().0.paths as u64);
     for cache in jobs.local.caches.snapshot().values() {
         paths += jobs.local.store.totals(&cache.name)?.paths;
     }

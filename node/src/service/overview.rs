@@ -32,7 +32,9 @@ use crate::sys::task::blocking;
 /// The state of this node.
 pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Status {
     let metrics = &services.local.metrics;
-    let (cluster, peers) = services.blocking(|it| (brief(it), views(it))).await;
+    let (cluster, peers) = services
+        .blocking(|services| (brief(services), views(services)))
+        .await;
     let gc = services.jobs.history.status();
     let traffic = services.local.traffic.total(metrics);
     let mut status = Status {
@@ -141,7 +143,9 @@ pub(crate) fn brief(services: &Services) -> Option<ClusterStatus> {
     let known = cluster.members.view();
     let mut admins = BTreeSet::from_iter(cluster.view.admins());
     admins.retain(|node| !cluster.view.has_pending_rights(*node));
-    admins.extend(known.issues.then_some(known.node));
+    if known.issues {
+        admins.insert(known.node);
+    }
     let lacking = cluster.owners.promises.shortage.lacking();
     let stalled = (lacking.paths > 0).then(|| unix_now().saturating_sub(lacking.since));
     Some(ClusterStatus {
@@ -171,17 +175,17 @@ pub(crate) fn brief(services: &Services) -> Option<ClusterStatus> {
 
 /// The status without names and causes, which may be private.
 pub(crate) fn for_guest(mut status: Status) -> Status {
-    status.problems.iter_mut().for_each(|it| it.detail.clear());
+    for problem in &mut status.problems {
+        problem.detail.clear();
+    }
     if let Some(cluster) = &mut status.cluster {
         cluster.renamed.clear();
         cluster.lapsing.clear();
     }
     status.nix_store = sharing_for_guest(status.nix_store);
-    status
-        .builds
-        .under_way
-        .iter_mut()
-        .for_each(|it| it.path = None);
+    for build in &mut status.builds.under_way {
+        build.path = None;
+    }
     status.bucket = None;
     status.upstreams = Vec::new();
     status
@@ -209,13 +213,14 @@ fn lapsing(cluster: &Cluster) -> Vec<String> {
     if cluster.view.admins().iter().any(is_present) {
         return Vec::new();
     }
-    let needs_renewal = |it: &Certificate| {
-        let ends = it.issuer != Issuer::Cluster || cluster.label_of(it.node).is_of_first_version();
-        ends && (it.renew_after()..=it.not_after).contains(&now())
+    let needs_renewal = |member: &Certificate| {
+        let ends =
+            member.issuer != Issuer::Cluster || cluster.label_of(member.node).is_of_first_version();
+        ends && (member.renew_after()..=member.not_after).contains(&now())
     };
     let members = cluster.view.members().into_iter().filter(needs_renewal);
     members
-        .map(|it| format!("{} on {}", cluster.name_of(it.node), it.not_after))
+        .map(|member| format!("{} on {}", cluster.name_of(member.node), member.not_after))
         .collect()
 }
 
@@ -241,12 +246,16 @@ fn renamed(services: &Services) -> Vec<RenamedCache> {
 /// Evidence of this node's revocation. Claims by non-members are ignored.
 fn revoked(cluster: &Cluster) -> Option<Revoked> {
     let proven_at = cluster.members.own_revocation().map(|own| own.at.0);
-    let reporters = cluster.members.revocation_reporters().into_iter();
-    let reporters = reporters.filter(|node| cluster.view.member(*node).is_some());
-    let said_by = Vec::from_iter(reporters.map(|node| Reporter {
-        node,
-        name: cluster.names.of(&node, None).name,
-    }));
+    let said_by: Vec<_> = cluster
+        .members
+        .revocation_reporters()
+        .into_iter()
+        .filter(|node| cluster.view.member(*node).is_some())
+        .map(|node| Reporter {
+            node,
+            name: cluster.names.of(&node, None).name,
+        })
+        .collect();
     (proven_at.is_some() || !said_by.is_empty()).then_some(Revoked { proven_at, said_by })
 }
 

@@ -65,14 +65,12 @@ pub(super) async fn respond(
 fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: Query) -> Option<Reply> {
     match query {
         Query::Paths { cache, hashes } => {
-            let may = cluster.view.may_read(from, cache) && !cluster.view.is_out_of_touch();
+            let may_read = cluster.view.may_read(from, cache) && !cluster.view.is_out_of_touch();
             let found = hashes.iter().map(|hash| {
-                let local = cluster
-                    .peers
-                    .local
-                    .caches
-                    .find_shared(&cache)
-                    .filter(|_| may)?;
+                if !may_read {
+                    return None;
+                }
+                let local = cluster.peers.local.caches.find_shared(&cache)?;
                 cluster
                     .owners
                     .announcer

@@ -93,8 +93,8 @@ fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> 
     let moved = cluster.exchange.traffic().of(&node);
     // The node may have presented a newer certificate than its log has.
     let end = met
-        .map(|it| it.not_after)
-        .max(member.map(|it| it.not_after));
+        .map(|certificate| certificate.not_after)
+        .max(member.map(|certificate| certificate.not_after));
     let end = end.unwrap_or(UnixTime(0));
     let (state, since) = match (peer, entries.ban, entries.left_at) {
         (Some(peer), _, _) => {
@@ -126,14 +126,14 @@ fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> 
             NetworkDirection::Outbound => Direction::Outbound,
         }),
         role: member
-            .map(|it| it.role)
-            .or(met.map(|it| it.role))
+            .map(|certificate| certificate.role)
+            .or(met.map(|certificate| certificate.role))
             .map_or(Role::Member, Into::into),
         read: member
-            .map(|it| patterns(it.scopes.read()))
+            .map(|certificate| patterns(certificate.scopes.read()))
             .unwrap_or_default(),
         write: member
-            .map(|it| patterns(it.scopes.write()))
+            .map(|certificate| patterns(certificate.scopes.write()))
             .unwrap_or_default(),
         admin: entries.left_at.is_none() && cluster.members.view().names_admin(&node),
         pending: cluster.view.has_pending_rights(node),
@@ -156,7 +156,8 @@ fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> 
 
 /// A refusal, or an expired certificate on either side.
 fn away_reason(cluster: &Cluster, node: NodeId, member: Option<&Certificate>) -> Option<String> {
-    let has_lapsed = |it: &Certificate| cluster.members.view().has_lapsed(it, now());
+    let has_lapsed =
+        |certificate: &Certificate| cluster.members.view().has_lapsed(certificate, now());
     let own_end = UnixTime(cluster.members.certificate_expires());
     let mut refusals = cluster.members.refusals().into_iter();
     let end = match refusals.find(|(by, _)| *by == node) {
@@ -171,7 +172,7 @@ fn away_reason(cluster: &Cluster, node: NodeId, member: Option<&Certificate>) ->
         {
             own_end
         }
-        None => member.filter(|it| has_lapsed(it))?.not_after,
+        None => member.filter(|member| has_lapsed(member))?.not_after,
     };
     let expired = format!("certificate expired at {end}: an administrator renews it");
     Some(if end == own_end {

@@ -32,8 +32,9 @@ pub(crate) async fn pin(
     };
     let set = services.blocking(move |services| {
         let row = services.local.store.path(&cache.name, pin.path.hash())?;
-        let path = row.map(|row| row.info.path);
-        let path = path.or_else(|| elsewhere(services, &cache, pin.path.hash()));
+        let path = row
+            .map(|row| row.info.path)
+            .or_else(|| elsewhere(services, &cache, pin.path.hash()));
         if path.as_ref() != Some(&pin.path) {
             let message = format!("{} is not in cache {}", pin.path, cache.name);
             return Err(Failure::new(ErrorKind::NotFound, message));

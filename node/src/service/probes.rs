@@ -42,7 +42,9 @@ impl Probes {
         freshness: Freshness,
     ) -> bool {
         let last = *self.bucket.lock();
-        if let Some((at, is_silent)) = last.filter(|_| freshness == Freshness::Recent) {
+        if freshness == Freshness::Recent
+            && let Some((at, is_silent)) = last
+        {
             let is_down = is_silent || !shared.is_reachable();
             if at.elapsed() < if is_down { AGE_SHORT } else { AGE_LONG } {
                 return is_silent;
@@ -61,8 +63,10 @@ impl Probes {
         };
         let last = *self.clocks.lock();
         let connected = peers.network.peers().len();
-        let last = last.filter(|it| it.peers == connected && it.compared_at.elapsed() < age_max);
-        if let Some(last) = last {
+        if let Some(last) = last
+            && last.peers == connected
+            && last.compared_at.elapsed() < age_max
+        {
             return last.ahead;
         }
         let mut all = ahead_of_members(peers, CLOCK_TIMEOUT).await;

@@ -190,7 +190,10 @@ pub(crate) fn missing_or_unproven(
             wanted.insert(proof.id);
         }
     }
-    Ok(proofs.iter().map(|it| wanted.contains(&it.id)).collect())
+    Ok(proofs
+        .iter()
+        .map(|proof| wanted.contains(&proof.id))
+        .collect())
 }
 
 /// Whether the session has uploaded a stored chunk or proves possession of it.
@@ -200,7 +203,8 @@ fn is_shown(store: &Store, session: &Session, proof: &ChunkProof) -> Result<bool
         return Ok(true);
     }
     let plain = store.chunk(id)?;
-    let holds = plain.is_some_and(|it| ChunkProof::new(&session.challenge, *id, &it) == *proof);
+    let holds =
+        plain.is_some_and(|plain| ChunkProof::new(&session.challenge, *id, &plain) == *proof);
     Ok(holds && session.proven(id))
 }
 

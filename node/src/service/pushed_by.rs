@@ -88,7 +88,7 @@ pub(crate) async fn find(
         readers.retain(|node| *node != cluster.peers.me && cluster.view.may_read(*node, id));
         let asked = readers
             .iter()
-            .map(|it| pushed_to(&cluster, *it, id, &subject));
+            .map(|reader| pushed_to(&cluster, *reader, id, &subject));
         let pushed = join_all(asked).await;
         replies.extend(readers.into_iter().zip(pushed));
     }
@@ -98,7 +98,9 @@ pub(crate) async fn find(
         match pushed {
             Some(pushed) => {
                 paths.extend(pushed.paths);
-                reply.cut.extend(pushed.is_cut.then_some(node));
+                if pushed.is_cut {
+                    reply.cut.push(node);
+                }
             }
             None => reply.silent.push(node),
         }
@@ -159,8 +161,10 @@ pub(crate) async fn answer_pushed_by(
     let subject = question.subject;
     let after = question.after;
     // A member that may remove paths may also see who pushed them.
-    let may = cluster.view.may_write(from, cache);
-    let cache = services.local.caches.find_shared(&cache).filter(|_| may)?;
+    if !cluster.view.may_write(from, cache) {
+        return None;
+    }
+    let cache = services.local.caches.find_shared(&cache)?;
     // The requester stops waiting after this deadline.
     let lock = timeout(REQUEST_DEADLINE, services.pushers.last_reply.lock());
     let mut last = lock.await.ok()?;
@@ -169,12 +173,15 @@ pub(crate) async fn answer_pushed_by(
         _ => {
             let by = subject.clone();
             let name = cache.name.clone();
-            log_failure(services.blocking(move |it| it.pushed_by(&by, &name)).await)?
+            log_failure(
+                services
+                    .blocking(move |services| services.pushed_by(&by, &name))
+                    .await,
+            )?
         }
     };
     let later = (after.map_or(Unbounded, Excluded), Unbounded);
-    let page = pushed.paths.range(later).take(PAGE_LEN).copied();
-    let page: Vec<StorePathHash> = page.collect();
+    let page: Vec<StorePathHash> = pushed.paths.range(later).take(PAGE_LEN).copied().collect();
     let is_last = page.is_empty();
     let is_cut = pushed.is_cut;
     if !is_last {

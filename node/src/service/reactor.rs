@@ -171,7 +171,9 @@ fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
             }
             Change::Durable(node) => {
                 events.send(ClusterEvent::DurableChanged);
-                if let Some(bucket) = cluster.bucket().filter(|_| node != cluster.peers.me) {
+                if node != cluster.peers.me
+                    && let Some(bucket) = cluster.bucket()
+                {
                     bucket.refresh_due.notify_one();
                 }
             }
@@ -215,7 +217,9 @@ fn members_changed(cluster: &Cluster) {
     for (member, _) in cluster.view.members_left() {
         cluster.addresses.forget(&member.node);
     }
-    cluster.view.with_directory(|it| cluster.members.follow(it));
+    cluster
+        .view
+        .with_directory(|directory| cluster.members.follow(directory));
 }
 
 fn note_pushes(services: &Services, changes: &[Change]) {

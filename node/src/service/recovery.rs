@@ -31,8 +31,11 @@ pub(crate) async fn rebuild(
     services: &Arc<Services>,
     request: RebuildRequest,
 ) -> Result<RebuildReply, Failure> {
-    let key = request.cluster_key.trim().parse::<ClusterKey>();
-    let key = key.map_err(|_| Failure::bad_request("this is not the key of a cluster"))?;
+    let key = request
+        .cluster_key
+        .trim()
+        .parse::<ClusterKey>()
+        .map_err(|_| Failure::bad_request("this is not the key of a cluster"))?;
     let (remote, name) = services.local.open_bucket("").ok_or_else(no_bucket)?;
     let _membership = services.membership.lock().await;
     check_alone(services)?;
@@ -65,7 +68,10 @@ pub(crate) async fn rebuild(
     // Local caches yield their names, as on joining. The logs are already complete.
     let (renamed, dropped) = settle(services, &cluster, before).await?;
     if let Some(shared) = cluster.bucket() {
-        shared.index_all().await.map_err(|it| unanswered(&it))?;
+        shared
+            .index_all()
+            .await
+            .map_err(|error| unanswered(&error))?;
     }
     let looking = Arc::clone(&cluster);
     let caches = services.blocking(move |services| {
@@ -107,7 +113,11 @@ async fn find_genesis(
         found.extend(genesis.filter(fits));
     }
     if found.len() > 1 {
-        let ids = Vec::from_iter(found.iter().map(|one| one.cluster_id().to_string())).join(", ");
+        let ids = found
+            .iter()
+            .map(|one| one.cluster_id().to_string())
+            .collect::<Vec<_>>()
+            .join(", ");
         let message = format!("this key founded several clusters in {name}: choose one of {ids}");
         return Err(Failure::bad_request(message));
     }

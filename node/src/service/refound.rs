@@ -47,17 +47,17 @@ pub(crate) async fn refound(
         .caches
         .shared()
         .into_iter()
-        .map(|(_, it)| it.name.clone())
+        .map(|(_, cache)| cache.name.clone())
         .collect();
     let name = old.name.clone();
     let signing = caches.clone();
     let sharing = caches.clone();
     detach(services, old).await?;
     services
-        .blocking(move |it| {
+        .blocking(move |services| {
             signing
                 .iter()
-                .try_for_each(|name| replace_keys(&it.local, name))
+                .try_for_each(|name| replace_keys(&services.local, name))
         })
         .await?;
     let new = found(services, Some(name), move |cache| {
@@ -78,17 +78,17 @@ async fn fetch_paths(cluster: &Cluster) -> (u64, u64) {
     let mut stored = 0;
     let mut lost = 0;
     for (id, cache) in cluster.peers.local.caches.shared() {
-        let listed = cluster.owners.configs.blocking(move |it| {
-            Vec::from_iter(
-                it.view
-                    .hashes(id)
-                    .filter(|hash| it.view.path(id, hash).is_some()),
-            )
+        let listed = cluster.owners.configs.blocking(move |configs| {
+            configs
+                .view
+                .hashes(id)
+                .filter(|hash| configs.view.path(id, hash).is_some())
+                .collect::<Vec<_>>()
         });
         let hashes = listed.await;
         let count = hashes.len() as u64;
         let here = fetch_all(cluster.paths(), (id, &cache), hashes).await.len() as u64;
-        stored = stored + here;
+        stored += here;
         lost = lost + count - here;
     }
     (stored, lost)

@@ -32,8 +32,10 @@ pub(crate) fn remove_paths(
     }
     for hash in &asked {
         let row = services.local.store.listed_path(&cache.name, hash)?;
-        let path = row.as_ref().map(|row| row.info.path.clone());
-        let path = path.or_else(|| elsewhere(services, cache, hash));
+        let path = row
+            .as_ref()
+            .map(|row| row.info.path.clone())
+            .or_else(|| elsewhere(services, cache, hash));
         match (path, pinned.get(hash).cloned()) {
             (None, _) => reply.absent.push(*hash),
             (Some(path), Some(pin)) => reply.pinned.push(PinnedPath { path, pin }),
@@ -47,9 +49,9 @@ pub(crate) fn remove_paths(
     if !request.dry_run {
         // The rows go first, so that a full disk gets room for the log.
         services.local.store.remove(&cache.name, &doomed)?;
-        doomed
-            .iter()
-            .for_each(|hash| services.local.narinfos.forget(&(cache.id, *hash)));
+        for hash in &doomed {
+            services.local.narinfos.forget(&(cache.id, *hash));
+        }
         if let Some((id, cluster)) = services.shared(cache) {
             cluster.finder.hide(id, &doomed);
             let reason = if request.quarantine {

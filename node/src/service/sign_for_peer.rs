@@ -82,9 +82,10 @@ fn sign(
 ) -> Result<SignReply, SignReply> {
     let id = request.cache;
     let local = &services.local;
-    let cache = local.caches.find_shared(&id);
-    let cache = cache.filter(|cache| cache.secret.is_some() && cluster.view.may_read(from, id));
-    let cache = cache.ok_or(SignReply::NotHere)?;
+    let cache = local.caches.find_shared(&id).ok_or(SignReply::NotHere)?;
+    if cache.secret.is_none() || !cluster.view.may_read(from, id) {
+        return Err(SignReply::NotHere);
+    }
     let caller = services.authenticator.identify(request.token.as_bytes());
     if caller == Caller::Invalid(TokenError::UnknownKey) {
         // Another signer may know the token's key.

@@ -265,8 +265,10 @@ impl RemoteSigning {
             return Err(self.no_key());
         }
         let peers = self.cluster.peers.network.peers().into_iter();
-        let direct = peers.filter(|peer| !peer.relayed).map(|peer| peer.node);
-        let direct: BTreeSet<NodeId> = direct.collect();
+        let direct: BTreeSet<NodeId> = peers
+            .filter(|peer| !peer.relayed)
+            .map(|peer| peer.node)
+            .collect();
         let (mut signers, away): (Vec<_>, Vec<_>) =
             shown.into_iter().partition(|node| direct.contains(node));
         signers.truncate(SIGNERS_MAX);
@@ -394,7 +396,9 @@ fn grants_only_writing(rights: &CacheRights, cache: &CacheName) -> bool {
 fn record_of(store: &Store, cache: CacheId, info: PathInfo) -> Result<PathRecord, PublishError> {
     let nar = store.nar(&info.nar_hash)?;
     let manifest = store.manifest(&info.nar_hash)?;
-    let (nar, manifest) = nar.zip(manifest).ok_or(PublishError::NarAbsent)?;
+    let (Some(nar), Some(manifest)) = (nar, manifest) else {
+        return Err(PublishError::NarAbsent);
+    };
     Ok(PathRecord {
         cache,
         info,

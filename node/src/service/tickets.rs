@@ -92,7 +92,7 @@ pub(crate) async fn redeem(services: &Arc<Services>, text: &str) -> Result<Redee
         cluster
             .members
             .in_force()
-            .is_some_and(|it| it.role == terms.role && it.scopes == terms.scopes)
+            .is_some_and(|current| current.role == terms.role && current.scopes == terms.scopes)
     };
     if cluster.members.issues() || is_in_force() {
         return Ok(reply);
@@ -103,7 +103,7 @@ pub(crate) async fn redeem(services: &Arc<Services>, text: &str) -> Result<Redee
         .view
         .admins()
         .into_iter()
-        .filter(|it| cluster.peers.is_connected(it))
+        .filter(|admin| cluster.peers.is_connected(admin))
     {
         match query.send(&cluster.peers.network, admin).await {
             Some(Reply::Redeem(Ok(true))) => reply.changed = true,

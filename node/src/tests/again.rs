@@ -245,10 +245,10 @@ async fn a_repeat_does_not_survive_a_removal_before_its_announcement() {
     let id = pair.id;
     let hash = pair.hash;
     let announcer = pair.one.cluster().owners.announcer.clone();
-    let noted = announcer.blocking(move |it| it.note(id, &[hash], Cause::Repeated));
+    let noted = announcer.blocking(move |announcer| announcer.note(id, &[hash], Cause::Repeated));
     noted.await.unwrap();
     pair.remove_first_at_two().await;
-    let retried = announcer.blocking(|it| it.announce_noted(&it.backlog()));
+    let retried = announcer.blocking(|announcer| announcer.announce_noted(&announcer.backlog()));
     retried.await.unwrap();
     pair.until_gone().await;
 }

@@ -63,7 +63,7 @@ impl Secret {
             .unwrap()
             .chunks()
             .iter()
-            .map(|it| it.id)
+            .map(|chunk| chunk.id)
             .collect::<Vec<_>>();
         Secret {
             path,
@@ -262,10 +262,11 @@ fn comparable(call: &Call, response: &str) -> String {
         return without_date(response);
     }
     if TOTALS.contains(&call.target.as_str()) {
-        let without_digits = |line: &str| line.replace(|it: char| it.is_ascii_digit(), "");
+        let without_digits = |line: &str| line.replace(|c: char| c.is_ascii_digit(), "");
         let lines = body.lines().map(without_digits);
         // Metrics come in any order.
-        return Vec::from_iter(BTreeSet::from_iter(lines)).join("\n");
+        let sorted: BTreeSet<_> = lines.collect();
+        return sorted.into_iter().collect::<Vec<_>>().join("\n");
     }
     match VARYING.iter().find(|(target, _)| *target == call.target) {
         None => without_date(response),
@@ -280,7 +281,7 @@ fn comparable(call: &Call, response: &str) -> String {
 
 fn without_date(response: &str) -> String {
     let lines = response.lines().filter(|line| !line.starts_with("date: "));
-    Vec::from_iter(lines).join("\n")
+    lines.collect::<Vec<_>>().join("\n")
 }
 
 /// Fails if the response names private data that the request did not.
@@ -512,7 +513,7 @@ async fn every_query_is_answered_the_same_with_and_without_private_data() {
     let mut covered = BTreeSet::from(QUERIES_THAT_DIFFER.map(str::to_owned));
     for (query, _) in &after {
         let shown = format!("{query:?}");
-        let mut words = shown.split(|it: char| !it.is_alphanumeric());
+        let mut words = shown.split(|c: char| !c.is_alphanumeric());
         covered.extend(words.next().map(str::to_owned));
         if let Query::Store(_) = query {
             covered.extend(words.next().map(str::to_owned));

@@ -117,8 +117,11 @@ async fn the_original_signer_may_be_offline_after_rotation() {
     .await;
     for member in [&signer, &reader] {
         let shown = with_newest_signature(&member.cluster().peers, &local(member), &old).await;
-        let signers = shown.signatures.iter().map(|it| it.key_name().to_owned());
-        let signers: Vec<String> = signers.collect();
+        let signers: Vec<String> = shown
+            .signatures
+            .iter()
+            .map(|signature| signature.key_name().to_owned())
+            .collect();
         assert_eq!(signers.len(), 2, "{signers:?}");
         assert!(signers.contains(&newest.as_ref().unwrap().name().to_owned()));
     }
@@ -136,7 +139,11 @@ async fn pushes_after_rotation_get_both_signatures() {
     assert_eq!(keys.len(), 2);
     let (hash, _) = member.publish("main", 1, noise("both", 1000)).await;
     let info = member.row("main", &hash).unwrap().info;
-    let signers: Vec<_> = info.signatures.iter().map(|it| it.key_name()).collect();
+    let signers: Vec<_> = info
+        .signatures
+        .iter()
+        .map(|signature| signature.key_name())
+        .collect();
     assert!(
         keys.iter().all(|key| signers.contains(&key.name())),
         "{signers:?}"
@@ -168,7 +175,11 @@ async fn a_key_that_is_retired_during_a_scan_does_not_sign() {
         })
     });
     let info = scan.await.info;
-    let signers: Vec<_> = info.signatures.iter().map(|it| it.key_name()).collect();
+    let signers: Vec<_> = info
+        .signatures
+        .iter()
+        .map(|signature| signature.key_name())
+        .collect();
     assert_eq!(signers[1..], ["newest"], "{signers:?}");
 }
 
@@ -187,7 +198,12 @@ async fn a_key_that_is_retired_during_a_push_does_not_sign() {
         local.caches.retire_keys(&at_start.name, 0).unwrap();
         let assert_newest_alone = |after: &str| {
             let row = local.store.path(&at_start.name, &hash).unwrap().unwrap();
-            let signers: Vec<_> = row.info.signatures.iter().map(|it| it.key_name()).collect();
+            let signers: Vec<_> = row
+                .info
+                .signatures
+                .iter()
+                .map(|signature| signature.key_name())
+                .collect();
             assert_eq!(signers, ["newest"], "after {after}");
         };
         let mut outcomes = local

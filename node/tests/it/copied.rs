@@ -15,7 +15,9 @@ async fn sign(node: &TestNode, sample: &Sample) {
     let narinfo = signed(narinfo, &SecretKey::generate("me-1", [7; 32]).unwrap());
     node.put_printed(&narinfo).await.expect(201);
     let mut sent = narinfo.info.signatures.iter();
-    let signature = sent.find(|it| it.key_name() == "me-1").unwrap();
+    let signature = sent
+        .find(|signature| signature.key_name() == "me-1")
+        .unwrap();
     let served = node.narinfo("main", sample).await;
     assert!(served.info.signatures.contains(signature));
 }

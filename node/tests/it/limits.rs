@@ -178,7 +178,7 @@ async fn old_and_pipelining_clients_are_served() {
     let statuses: Vec<_> = answers
         .split("HTTP/1.1 ")
         .skip(1)
-        .map(|it| &it[..3])
+        .map(|answer| &answer[..3])
         .collect();
     assert_eq!(statuses, ["200", "404", "404", "200"], "{answers}");
 }

@@ -25,7 +25,7 @@ fn plain(reply: &Reply, compression: Compression) -> Vec<u8> {
 #[tokio::test]
 async fn a_nar_stays_readable_at_its_upload_url() {
     let mut node = TestNode::start().await;
-    let samples = Compression::ALL.map(|it| (it, Sample::noise(it.as_str(), 700_000)));
+    let samples = Compression::ALL.map(|form| (form, Sample::noise(form.as_str(), 700_000)));
     let mut targets = Vec::new();
     for (compression, sample) in &samples {
         let file = compress(&sample.nar, *compression);
@@ -52,7 +52,7 @@ async fn a_nar_of_attic_is_read_as_attic_compressed_it() {
         Compression::Br,
         Compression::Zstd,
     ];
-    let samples = forms.map(|it| (it, Sample::noise(it.as_str(), 700_000)));
+    let samples = forms.map(|form| (form, Sample::noise(form.as_str(), 700_000)));
     let mut nars = AtticNars::default();
     for (compression, sample) in &samples {
         node.publish("main", sample).await;

@@ -120,7 +120,9 @@ async fn an_upstream_that_forbids_everything_is_unhealthy() {
     let status: Status = node.api(Method::GET, "status").ok().await;
     assert!(!status.upstreams[0].healthy && status.upstreams[1].healthy);
     let mut problems = status.problems.iter();
-    assert!(problems.any(|it| it.detail.contains("403") && it.remedy.contains("credentials")));
+    assert!(problems.any(|problem| {
+        problem.detail.contains("403") && problem.remedy.contains("credentials")
+    }));
     assert_eq!(store.requests("nix-cache-info").len(), 1);
 
     let node = TestNode::with_file(&private.config(""), &[]).await;

@@ -52,7 +52,9 @@ fn records(chunks: &[Vec<u8>]) -> Vec<u8> {
 fn proof(grant: &SessionGrant, chunks: &[Vec<u8>]) -> String {
     let challenge = HEXLOWER.decode(grant.challenge.as_bytes()).unwrap();
     let mut possession = Possession::new(challenge.as_slice().try_into().unwrap());
-    chunks.iter().for_each(|chunk| possession.update(chunk));
+    for chunk in chunks {
+        possession.update(chunk);
+    }
     possession.finish()
 }
 
@@ -240,7 +242,8 @@ async fn an_interrupted_push_resumes() {
     }
     let second = Push::begin(&node, &[&sample]).await;
     let missing = second.missing(&cut).await;
-    assert_eq!(missing, Vec::from_iter((0..cut.len()).map(|at| at >= half)));
+    let second_half: Vec<_> = (0..cut.len()).map(|at| at >= half).collect();
+    assert_eq!(missing, second_half);
     let outcome = &second.commit(&[(&sample, &cut, None)]).await[0];
     let wanted: Vec<u32> = (half as u32..cut.len() as u32).collect();
     assert_eq!(outcome, &CommitOutcome::MissingChunks { missing: wanted });
@@ -318,7 +321,9 @@ async fn large_closures_and_chunk_lists_travel_in_parts() {
     };
 
     // More chunks than fit into a body, none of which the node has.
-    let ids = Vec::from_iter((0..40_000u32).map(|n| ChunkId::of(&n.to_le_bytes())));
+    let ids: Vec<_> = (0..40_000u32)
+        .map(|n| ChunkId::of(&n.to_le_bytes()))
+        .collect();
     for _ in 0..2 {
         push.list(&sample, 0, &ids[..30_000]).await;
         push.list(&sample, 30_000, &ids[30_000..]).await;
@@ -384,7 +389,9 @@ pub(crate) async fn ready_to_commit(node: &TestNode, sample: &Sample) -> (String
 #[tokio::test]
 async fn five_hundred_concurrent_pushes() {
     let node = TestNode::start().await;
-    let samples = Vec::from_iter((0..500).map(|n| Sample::noise(&format!("sample-{n}"), 2000)));
+    let samples: Vec<_> = (0..500)
+        .map(|n| Sample::noise(&format!("sample-{n}"), 2000))
+        .collect();
     let begin = async |sample| (Push::begin(&node, &[sample]).await, sample);
     let pushes = join_all(samples.iter().map(begin)).await;
     let cuts = join_all(pushes.iter().map(|(push, sample)| push.send_all(sample))).await;
@@ -392,10 +399,9 @@ async fn five_hundred_concurrent_pushes() {
         .iter()
         .zip(&cuts)
         .map(|((push, sample), cut)| push.commit_raw(body_of(&[(sample, cut, None)], 0)));
-    join_all(commits)
-        .await
-        .iter()
-        .for_each(|it| assert_ok(&it[0]));
+    for outcomes in &join_all(commits).await {
+        assert_ok(&outcomes[0]);
+    }
     for sample in &samples {
         assert!(node.has(sample).await);
     }

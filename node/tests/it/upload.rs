@@ -465,7 +465,9 @@ async fn a_path_is_not_taken_whose_references_were_evicted() {
 #[tokio::test]
 async fn five_hundred_concurrent_uploads() {
     let node = TestNode::start().await;
-    let samples = Vec::from_iter((0..500).map(|n| Sample::noise(&format!("sample-{n}"), 2000)));
+    let samples: Vec<_> = (0..500)
+        .map(|n| Sample::noise(&format!("sample-{n}"), 2000))
+        .collect();
     join_all(samples.iter().map(|sample| node.publish("main", sample))).await;
     let views = samples.iter().map(|sample| node.narinfo("main", sample));
     for (sample, narinfo) in samples.iter().zip(join_all(views).await) {

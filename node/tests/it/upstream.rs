@@ -49,7 +49,11 @@ async fn kept(node: &TestNode, sample: &Sample) -> NarInfo {
 
 async fn kept_in(node: &TestNode, cache: &str, sample: &Sample) -> NarInfo {
     let paths = format!("caches/{cache}/paths");
-    let is_listed = |page: PathPage| page.paths.iter().any(|it| it.info.path == sample.path);
+    let is_listed = |page: PathPage| {
+        page.paths
+            .iter()
+            .any(|listed| listed.info.path == sample.path)
+    };
     while !is_listed(node.api(Method::GET, &paths).ok().await) {}
     let narinfo = node.narinfo(cache, sample).await;
     assert_eq!(narinfo.compression, Compression::Zstd);
@@ -157,7 +161,11 @@ async fn a_shared_download_survives_a_client_disconnect() {
     };
     let whole = join_all((0..4).map(|_| node.get(&nar)));
     let (joined, whole) = tokio::join!(opening, whole);
-    assert!(whole.iter().all(|it| it.complete && it.body == sample.nar));
+    assert!(
+        whole
+            .iter()
+            .all(|reply| reply.complete && reply.body == sample.nar)
+    );
     drop(joined);
     assert_eq!(upstream.requests("nar/").len(), 1);
     kept(&node, &sample).await;
@@ -440,9 +448,9 @@ async fn a_miss_is_cached_until_the_path_is_pushed() {
 async fn a_lower_priority_is_asked_first_and_equal_ones_race() {
     let servers = join_all(["up-1", "up-2", "up-3"].map(Server::start)).await;
     let sample = Sample::file("a", b"x");
-    servers
-        .iter()
-        .for_each(|server| server.add(&sample, Compression::None));
+    for server in &servers {
+        server.add(&sample, Compression::None);
+    }
     servers[1].behaviour("narinfo", &[Behaviour::Hang]);
     servers[2].put(
         "nix-cache-info",
@@ -461,7 +469,11 @@ async fn a_lower_priority_is_asked_first_and_equal_ones_race() {
     }
     assert!(node.has(&sample).await);
     // The slower upstreams were queried too.
-    let are_asked = async || servers.iter().all(|it| it.requests("narinfo").len() == 1);
+    let are_asked = async || {
+        servers
+            .iter()
+            .all(|server| server.requests("narinfo").len() == 1)
+    };
     until("all upstreams are queried", are_asked).await;
 
     let preferred = Server::start("up-1").await;

@@ -109,7 +109,11 @@ pub(super) async fn collect(
         run.delete_outdated().await?;
     }
     reply.dry_run = request.dry_run;
-    reply.stops = Vec::from_iter(plan.abort_reasons.iter().map(|stop| describe(stop, &lost)));
+    reply.stops = plan
+        .abort_reasons
+        .iter()
+        .map(|stop| describe(stop, &lost))
+        .collect();
     reply.keeps_versions = shared.remote.health().keeps_versions;
     Ok(reply)
 }
@@ -119,8 +123,12 @@ fn describe(stop: &AbortReason, lost: &[StorePath]) -> String {
     match stop {
         AbortReason::TooMany { .. } => format!("{stop}: if that is right, `gc --force`"),
         AbortReason::Lost { .. } if !lost.is_empty() => {
-            let named = lost.iter().take(LOST_NAMED_MAX).map(StorePath::to_string);
-            let named = named.collect::<Vec<_>>().join(", ");
+            let named = lost
+                .iter()
+                .take(LOST_NAMED_MAX)
+                .map(StorePath::to_string)
+                .collect::<Vec<_>>()
+                .join(", ");
             let more = match lost.len().saturating_sub(LOST_NAMED_MAX) {
                 0 => String::new(),
                 more => format!(" and {more} more"),
