@@ -226,7 +226,10 @@ mod tests {
             backlog.add(path(number), entry);
         }
         let first = backlog.take(100, 3);
-        assert_eq!(Vec::from_iter(first.into_keys()), [97, 98, 99].map(path));
+        assert_eq!(
+            first.into_keys().collect::<Vec<_>>(),
+            [97, 98, 99].map(path)
+        );
         assert_eq!(backlog.len(), 97);
     }
 }

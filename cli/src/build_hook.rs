@@ -32,7 +32,7 @@ pub(crate) fn is_called() -> bool {
 }
 
 pub(crate) fn main() -> ExitCode {
-    let args = Vec::from_iter(env::args_os().skip(2));
+    let args: Vec<_> = env::args_os().skip(2).collect();
     let id = args.first().and_then(|id| id.to_str()?.parse().ok());
     match (id, args.as_slice()) {
         (None, [check]) if check == "--check" => {

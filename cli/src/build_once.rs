@@ -22,7 +22,7 @@ pub(crate) fn confirm(changes: Changes) -> Result<()> {
     }
     if let Err(problem) = check_hook() {
         set(changes, BuildHook::default())?;
-        let detail = Some(problem.detail).filter(|it| !it.is_empty());
+        let detail = Some(problem.detail).filter(|detail| !detail.is_empty());
         let detail = detail.unwrap_or(
             "the Nix daemon did not call the hook; it may have another in its NIX_CONFIG, or be of another version than `nix`".to_owned(),
         );

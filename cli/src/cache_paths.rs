@@ -4,7 +4,7 @@ use attic_store::cache_name::CacheName;
 use attic_store::store_path::StorePathHash;
 
 use crate::args::PathName;
-use crate::exit::{Result, fail_with};
+use crate::exit::{CliError, Result};
 
 pub(crate) fn all_found(
     cache: &CacheName,
@@ -13,5 +13,11 @@ pub(crate) fn all_found(
 ) -> Result<()> {
     let absent = asked.iter().filter(|path| !found(&path.hash));
     let paths: Vec<_> = absent.map(|path| path.text.clone()).collect();
-    fail_with((!paths.is_empty()).then(|| format!("not in cache {cache}: {}", paths.join(", "))))
+    if !paths.is_empty() {
+        return Err(CliError::Incomplete(format!(
+            "not in cache {cache}: {}",
+            paths.join(", ")
+        )));
+    }
+    Ok(())
 }

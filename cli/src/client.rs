@@ -147,7 +147,9 @@ impl Client {
         let deletes = call.method == Method::DELETE && call.repeatable;
         loop {
             let attempt = async {
-                if let Some(probe) = call.probe.as_deref().filter(|_| failed > 0) {
+                if failed > 0
+                    && let Some(probe) = call.probe.as_deref()
+                {
                     self.attempt(probe).await?;
                 }
                 self.attempt(call).await

@@ -89,12 +89,12 @@ pub(crate) async fn keys(client: &Client) -> Vec<Problem> {
             .parse()
             .is_ok_and(|name| client.endpoint().is_url_of(&name, url))
     };
-    let Some(Ok(settings)) = settings.filter(|it| {
-        it.as_ref()
-            .is_ok_and(|it| it.substituters().any(is_of_node))
-    }) else {
+    let Some(Ok(settings)) = settings else {
         return Vec::new();
     };
+    if !settings.substituters().any(is_of_node) {
+        return Vec::new();
+    }
     let Ok(about) = client.about().await else {
         return Vec::new();
     };
@@ -134,10 +134,11 @@ pub(crate) async fn brief(ui: &Ui, client: &Client, is_reported: impl Fn(&CacheV
     // A node of an older version has no such route.
     if let Ok(about) = client.about().await {
         let settings = Settings::of_user();
-        let used = settings
+        let caches: Vec<_> = settings
             .iter()
-            .flat_map(|settings| in_use(settings, client.endpoint(), &about));
-        let caches = Vec::from_iter(used.filter(|cache| !is_reported(cache)));
+            .flat_map(|settings| in_use(settings, client.endpoint(), &about))
+            .filter(|cache| !is_reported(cache))
+            .collect();
         for problem in examine(client, &about, &settings, &caches) {
             if problem.severity != Notice {
                 ui.notes(describe(&problem));
@@ -161,9 +162,9 @@ pub(crate) fn unreachable(client: &Client, error: ClientError) -> Problem {
     } else if is_down {
         Error.of("The node cannot be reached", detail, "Check that it runs, its `http.listen`, the firewall, and this machine's proxy variables.")
     } else {
-        let hint = CliError::from(error).hint();
-        let hint =
-            hint.unwrap_or("Check the address and any proxy, and upgrade an older node.".into());
+        let hint = CliError::from(error)
+            .hint()
+            .unwrap_or("Check the address and any proxy, and upgrade an older node.".into());
         Error.of("The node gives no usable answer", detail, hint)
     }
 }

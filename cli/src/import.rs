@@ -99,8 +99,9 @@ pub(crate) enum ImportError {
 fn directory(location: &str) -> Result<PathBuf> {
     let dir = match Url::parse(location) {
         Ok(url) if url.scheme() == "file" => {
-            let decoded = url.to_file_path();
-            let decoded = decoded.map_err(|()| ImportError::NoDirectory(location.to_owned()))?;
+            let decoded = url
+                .to_file_path()
+                .map_err(|()| ImportError::NoDirectory(location.to_owned()))?;
             // Nix 2.8 does not decode the URL that it writes to.
             let literal = Some(PathBuf::from(url.path()));
             let literal = literal.filter(|literal| literal.exists() && !decoded.exists());

@@ -84,8 +84,9 @@ pub fn main() -> ExitCode {
     if build_hook::is_called() {
         return build_hook::main();
     }
-    let parsed = command().try_get_matches();
-    let parsed = parsed.and_then(|matches| Cli::from_arg_matches(&matches));
+    let parsed = command()
+        .try_get_matches()
+        .and_then(|matches| Cli::from_arg_matches(&matches));
     let cli = parsed.unwrap_or_else(|error| without_passwords(error).exit());
     let ui = Ui::new();
     match &cli.verb {

@@ -135,8 +135,8 @@ impl LocalStore {
 
     /// The store path that a file is, is inside, or links to.
     pub fn resolve(&self, argument: &Path) -> Result<StorePath, NixError> {
-        let found = argument::follow(argument, |path| self.base_name(path));
-        let found = found.map_err(|source| NixError::Read(argument.to_owned(), source))?;
+        let found = argument::follow(argument, |path| self.base_name(path))
+            .map_err(|source| NixError::Read(argument.to_owned(), source))?;
         let path = argument.display().to_string();
         let store_dir = self.store_dir.as_str();
         let message = match found {
@@ -179,7 +179,9 @@ impl LocalStore {
         let (derivations, outputs): (Vec<_>, Vec<_>) = paths.partition(|p| p.ends_with(".drv"));
         // Without `--derivation`, older Nix resolves derivations to their outputs.
         for (paths, mut flags) in [(outputs, vec![]), (derivations, vec!["--derivation"])] {
-            flags.extend((extent == Extent::Closure).then_some("--recursive"));
+            if extent == Extent::Closure {
+                flags.push("--recursive");
+            }
             for group in paths.chunks(ARGUMENTS_MAX) {
                 let answer = self.path_info(&flags, group)?;
                 infos.extend(answer.valid);

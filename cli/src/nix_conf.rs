@@ -121,8 +121,9 @@ impl NixConf {
 
     /// Removes the block, and puts one with `settings` at the top, where any other line overrides it.
     pub(crate) fn set_settings(&mut self, kind: &SettingsBlock, settings: Option<&str>) {
-        let is_it = |part: &Part| matches!(part, Part::Block(block) if block.name == kind.name);
-        while let Some(at) = self.parts.iter().position(is_it) {
+        let is_of_kind =
+            |part: &Part| matches!(part, Part::Block(block) if block.name == kind.name);
+        while let Some(at) = self.parts.iter().position(is_of_kind) {
             let foreign = self.block(at).foreign_lines(kind.is_ours);
             self.take(at, foreign);
         }

@@ -209,9 +209,10 @@ impl Plan {
 
     /// The paths that the push will send.
     pub fn to_send(&self) -> impl Iterator<Item = &LocalPath> {
-        let is_sent = |planned: &&Planned| matches!(planned.verdict, Verdict::Send { .. });
-        let sent = self.paths.iter().filter(is_sent);
-        sent.map(|planned| &planned.path)
+        self.paths
+            .iter()
+            .filter(|planned| matches!(planned.verdict, Verdict::Send { .. }))
+            .map(|planned| &planned.path)
     }
 
     /// Every path with its verdict, in closure order.
@@ -252,9 +253,12 @@ impl Plan {
             outputs.remove(path);
         }
         // Realisations follow the paths, because a client that finds one fetches its output next.
-        if let Some(dir) = options.state_dir.clone().filter(|_| !outputs.is_empty()) {
-            let known = spawn_blocking(move || realisations::read_all(&dir)).await;
-            let mut known = known.unwrap_or_default();
+        if !outputs.is_empty()
+            && let Some(dir) = options.state_dir.clone()
+        {
+            let mut known = spawn_blocking(move || realisations::read_all(&dir))
+                .await
+                .unwrap_or_default();
             known.retain(|realisation| outputs.contains(&realisation.output));
             let sources = known.into_iter().map(Source::Realisation).collect();
             objects::send(sources, &client, &cache, &*observer).await;

@@ -240,15 +240,15 @@ impl<'a> BatchPusher<'a> {
         }
         self.failures = self.failures.saturating_add(1);
         // Either the only path is at fault, or any path would fail.
-        match batch.keys().next().filter(|_| concerns_paths) {
-            Some(path) => {
+        match batch.keys().next() {
+            Some(path) if concerns_paths => {
                 let reason = chain(&error);
                 let gone = BTreeSet::new();
                 self.observer.event(&Event::Failed(path, &reason));
                 let failed = vec![(path.clone(), reason)];
                 Outcome::Pushed { failed, gone }
             }
-            None => Outcome::Unavailable(error),
+            _ => Outcome::Unavailable(error),
         }
     }
 
@@ -292,7 +292,9 @@ impl<'a> BatchPusher<'a> {
             return Ok(Outcome::Pushed { failed, gone });
         }
         let plan = self.plan(closure, false).await?;
-        if let Some(left_out) = left_out(plan.paths()).filter(|_| !self.hinted_left_out) {
+        if let Some(left_out) = left_out(plan.paths())
+            && !self.hinted_left_out
+        {
             self.context.ui.hint(left_out);
             self.hinted_left_out = true;
         }

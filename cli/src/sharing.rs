@@ -15,7 +15,9 @@ use crate::ui::Ui;
 
 /// Follows `--share-store` and `--share-builds`, or asks what was not answered before.
 pub(crate) async fn decide(context: &Context, args: ShareArgs) -> Result<()> {
-    let mut share = args.share_store.or(args.share_builds.filter(|it| *it));
+    let mut share = args
+        .share_store
+        .or(args.share_builds.filter(|shares| *shares));
     let mut builds = args.share_builds;
     // A node of an older version has no such route.
     if share.is_none()

@@ -22,7 +22,10 @@ impl Signals {
     pub(crate) fn new() -> Signals {
         let interrupt = signal(SignalKind::interrupt());
         let terminate = signal(SignalKind::terminate());
-        Signals(interrupt.ok().zip(terminate.ok()))
+        match (interrupt, terminate) {
+            (Ok(interrupt), Ok(terminate)) => Signals(Some((interrupt, terminate))),
+            _ => Signals(None),
+        }
     }
 
     /// Runs endless `work`, for which a signal is the normal end.

@@ -245,7 +245,7 @@ pub(crate) fn certificate_status(
         Some(name) => name.clone(),
         None => peer.node.to_string(),
     });
-    let names = Vec::from_iter(names).join(", ");
+    let names = names.collect::<Vec<_>>().join(", ");
     match revoked.proven_at.map(date) {
         Some(at) if names.is_empty() => format!("revoked at {at}: {REVOKED_REMEDY}"),
         Some(at) => format!("revoked at {at}, also reported by {names}: {REVOKED_REMEDY}"),

@@ -31,9 +31,9 @@ impl FromStr for PathName {
             Some(_) => None,
             None => text.parse().ok().or_else(|| meant(Path::new(text))),
         };
-        let hash = hash.or_else(|| path.as_ref().map(|path| *path.hash()));
-        let hash =
-            hash.ok_or("neither a store path, nor the hash part of one, nor a link to one")?;
+        let hash = hash
+            .or_else(|| path.as_ref().map(|path| *path.hash()))
+            .ok_or("neither a store path, nor the hash part of one, nor a link to one")?;
         let text = text.to_owned();
         Ok(PathName { text, hash, path })
     }
@@ -48,8 +48,10 @@ fn meant(file: &Path) -> Option<StorePath> {
         dirs.filter_map(|dir| below(path, dir).and_then(parse))
             .last()
     };
-    let followed = follow(file, in_usual_store).ok().flatten();
-    let followed = followed.or_else(|| follow(file, in_some_store).ok().flatten());
+    let followed = follow(file, in_usual_store)
+        .ok()
+        .flatten()
+        .or_else(|| follow(file, in_some_store).ok().flatten());
     // The path may belong to a store on another machine.
     let named = || {
         let mut parts = file.components();

@@ -85,7 +85,7 @@ impl Adviser {
         let client = service
             .client()
             .ok()
-            .filter(|it| it.token_text().is_some())?;
+            .filter(|client| client.token_text().is_some())?;
         Some(Adviser {
             runtime: runtime::Builder::new_current_thread()
                 .enable_all()
@@ -171,7 +171,10 @@ impl Adviser {
     /// Renews the claims, and fetches what has appeared. `None` if the node does not answer.
     pub(super) fn report(&mut self) -> Option<()> {
         self.note_ends(None);
-        let waiting = self.waiting.keys().filter(|it| !self.fetches.was_tried(it));
+        let waiting = self
+            .waiting
+            .keys()
+            .filter(|outputs| !self.fetches.was_tried(outputs));
         let offers = self.send_report(waiting.take(WAITING_MAX).cloned().collect())?;
         for offer in offers {
             if self.waiting.contains_key(&offer.outputs) {
@@ -221,11 +224,14 @@ impl Adviser {
 
     /// Returns whether the fetch runs, or will.
     fn fetch(&mut self, offer: &Offer) -> bool {
-        let substituter = url_in_use(&self.settings, self.client.endpoint(), &offer.cache);
-        let substituter = substituter.filter(|_| !self.fetches.was_tried(&offer.outputs));
-        substituter
-            .inspect(|url| self.fetches.start(offer, url, &self.settings))
-            .is_some()
+        let Some(url) = url_in_use(&self.settings, self.client.endpoint(), &offer.cache) else {
+            return false;
+        };
+        if self.fetches.was_tried(&offer.outputs) {
+            return false;
+        }
+        self.fetches.start(offer, url, &self.settings);
+        true
     }
 
     fn note_ends(&mut self, asked: Option<&str>) {
@@ -257,7 +263,7 @@ impl Adviser {
                 caches: caches
                     .into_iter()
                     .filter(is_used)
-                    .map(|it| it.name)
+                    .map(|cache| cache.name)
                     .collect(),
                 pushes_to: pushed_cache(&self.settings),
             });
@@ -278,8 +284,10 @@ impl Adviser {
 fn shared_outputs(request: &Request) -> Option<Outputs> {
     let text = fs::read(&request.derivation).ok()?;
     let text = String::from_utf8_lossy(&text);
-    let paths =
-        Some(outputs(&text)).filter(|it| !it.is_empty() && is_substitutable_by_inputs(&text))?;
+    let paths = outputs(&text);
+    if paths.is_empty() || !is_substitutable_by_inputs(&text) {
+        return None;
+    }
     paths
         .iter()
         .map(|path| path.strip_prefix("/nix/store/")?.parse().ok())

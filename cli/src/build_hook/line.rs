@@ -24,8 +24,8 @@ impl Line {
         let is_stalled = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&is_stalled);
         // Without the thread, and after a panic on it, questions fail at once.
-        let _ =
-            thread::Builder::new().spawn(move || adviser().map(|it| answer(it, &received, &flag)));
+        let _ = thread::Builder::new()
+            .spawn(move || adviser().map(|adviser| answer(adviser, &received, &flag)));
         Line {
             questions,
             is_stalled,
@@ -52,7 +52,7 @@ impl Line {
         self.is_stalled.store(answer.is_err(), Ordering::Relaxed);
         answer
             .ok()?
-            .inspect(|it| self.full_at = it.is_full.then(Instant::now))
+            .inspect(|answer| self.full_at = answer.is_full.then(Instant::now))
     }
 }
 

@@ -34,7 +34,9 @@ impl Running {
             let is_starting = asked.is_none() && started.elapsed() < START_TIME;
             let lock = format!("/nix/store/{}.lock", outputs[0]);
             let runs = asked != Some(derivation) && (is_starting || is_locked(Path::new(&lock)));
-            ended.extend((!runs).then(|| outputs.clone()));
+            if !runs {
+                ended.push(outputs.clone());
+            }
             runs
         });
         ended

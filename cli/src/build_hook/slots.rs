@@ -17,10 +17,14 @@ impl Slots {
     pub(super) fn of(settings: &Settings) -> Slots {
         let jobs = settings
             .get("max-jobs")
-            .and_then(|it| it.parse().ok())
+            .and_then(|jobs| jobs.parse().ok())
             .unwrap_or(1);
         let needs_users = jobs > 1 && settings.get("auto-allocate-uids") != Some("true");
-        let group = settings.get("build-users-group").filter(|_| needs_users);
+        let group = if needs_users {
+            settings.get("build-users-group")
+        } else {
+            None
+        };
         Slots {
             jobs,
             users: group.and_then(count_members).unwrap_or(jobs),
@@ -29,7 +33,7 @@ impl Slots {
 }
 
 pub(super) fn can_build(settings: &Settings, request: &Request) -> bool {
-    let has = |list, word: &String| settings.list(list).any(|it| it == word);
+    let has = |list, word: &String| settings.list(list).any(|listed| listed == word);
     (has("system", &request.system) || has("extra-platforms", &request.system))
         && request
             .features

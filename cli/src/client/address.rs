@@ -131,8 +131,11 @@ impl FromStr for Token {
 
     fn from_str(text: &str) -> Result<Token, TokenError> {
         let text = text.trim();
-        let header = HeaderValue::from_str(&format!("Bearer {text}"));
-        let mut header = header.ok().filter(|_| !text.is_empty()).ok_or(TokenError)?;
+        if text.is_empty() {
+            return Err(TokenError);
+        }
+        let mut header =
+            HeaderValue::from_str(&format!("Bearer {text}")).map_err(|_| TokenError)?;
         header.set_sensitive(true);
         Ok(Token(header))
     }

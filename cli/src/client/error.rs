@@ -164,8 +164,11 @@ pub(super) fn is_web_page(headers: &HeaderMap) -> bool {
 
 /// The responding program's name, from the `Server` header.
 fn sender(headers: &HeaderMap) -> String {
-    let server = headers.get(SERVER).and_then(|server| server.to_str().ok());
-    let server = server.unwrap_or_default().trim();
+    let server = headers
+        .get(SERVER)
+        .and_then(|server| server.to_str().ok())
+        .unwrap_or_default()
+        .trim();
     if server.is_empty() {
         "another program".to_owned()
     } else {

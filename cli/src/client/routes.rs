@@ -112,7 +112,7 @@ impl Client {
         with_builds: Option<bool>,
     ) -> Result<BTreeSet<StorePath>> {
         let query = with_builds
-            .map(|it| format!("?builds={it}"))
+            .map(|builds| format!("?builds={builds}"))
             .unwrap_or_default();
         self.get(&format!("nix-store/paths{query}")).await?.json()
     }
@@ -218,7 +218,9 @@ impl Client {
         name: &CacheName,
         hash: StorePathHash,
     ) -> Result<Option<PathView>> {
-        let after = hash.predecessor().map(|it| format!("&after={it}"));
+        let after = hash
+            .predecessor()
+            .map(|previous| format!("&after={previous}"));
         let query = format!("?limit=1{}", after.unwrap_or_default());
         let first = self.paths(name, &query).await?.paths.pop();
         Ok(first.filter(|view| *view.info.path.hash() == hash))
@@ -495,7 +497,7 @@ impl Client {
 
 /// The upload of an object of a cache, as Nix itself makes it.
 fn put_object(cache: &CacheName, name: &str) -> Call {
-    let name = Vec::from_iter(name.split('/').map(segment)).join("/");
+    let name = name.split('/').map(segment).collect::<Vec<_>>().join("/");
     Call {
         prefix: "/",
         ..Call::new(Method::PUT, &format!("{cache}/{name}"))

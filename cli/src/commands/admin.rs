@@ -36,10 +36,11 @@ pub(super) async fn run(context: &Context, verb: AdminVerb) -> Result<()> {
             )
         }
         AdminVerb::Remove(_) => {
-            let is_there = |it: &PeerView| it.is_self || it.state == PeerState::Connected;
+            let is_there =
+                |member: &PeerView| member.is_self || member.state == PeerState::Connected;
             if !members
                 .iter()
-                .any(|it| it.admin && it.node != node && is_there(it))
+                .any(|member| member.admin && member.node != node && is_there(member))
             {
                 ui.warn("no other administrator is connected: nobody could invite or revoke until one is");
                 if ui.can_ask() {
@@ -82,7 +83,7 @@ pub(super) async fn member(context: &Context, MemberVerb::Set(args): MemberVerb)
     show(ui, &args.node, &reply);
     if members
         .iter()
-        .any(|it| is_first_version(it.version.as_deref()) && it.node == node)
+        .any(|member| is_first_version(member.version.as_deref()) && member.node == node)
     {
         ui.warn("it runs version 0.1.0, which keeps its earlier rights: upgrade it, or revoke it");
     }

@@ -67,11 +67,13 @@ async fn list(context: &Context, json: JsonArgs) -> Result<()> {
     };
     let head = ["CACHE", "VISIBILITY", "PRIORITY"];
     context.ui.table(head, 2..3, caches.iter().map(row))?;
-    let renamed = caches.iter().filter_map(|view| {
-        let founded = view.founded_as.as_ref()?;
-        Some(format!("{} is the cluster's \"{founded}\"", view.name))
-    });
-    renamed.for_each(|line| context.ui.note(line));
+    for view in &caches {
+        if let Some(founded) = &view.founded_as {
+            context
+                .ui
+                .note(format_args!("{} is the cluster's \"{founded}\"", view.name));
+        }
+    }
     Ok(())
 }
 
@@ -137,7 +139,12 @@ fn show(ui: &Ui, view: &CacheView) -> Result<()> {
         ("StoreDir", view.store_dir.clone()),
         ("PublicKey", view.public_key.clone()),
     ];
-    let each = |name, values: &[String]| Vec::from_iter(values.iter().map(|v| (name, v.clone())));
+    let each = |name, values: &[String]| {
+        values
+            .iter()
+            .map(|value| (name, value.clone()))
+            .collect::<Vec<_>>()
+    };
     lines.extend(each("OldPublicKey", &view.old_public_keys));
     lines.extend(each("SkipSignedBy", &view.skip_signed_by));
     lines.extend(each("SkipSignedByName", &view.upstream_key_names));

@@ -45,7 +45,7 @@ fn warn_of_unknown_caches(ui: &Ui, config: &Config) {
         let named = upstream
             .caches
             .iter()
-            .filter(|name| config.caches.iter().all(|it| it.name != **name));
+            .filter(|name| config.caches.iter().all(|cache| cache.name != **name));
         for cache in named.filter(|name| is_unknown(data.cache_settings(name))) {
             let url = &upstream.url;
             ui.warn(format_args!(

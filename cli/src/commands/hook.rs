@@ -170,13 +170,18 @@ fn become_user(user: u32, group: u32) -> io::Result<()> {
 /// The paths that Nix reports as built.
 fn built() -> Result<Batch, HookError> {
     let text = |name| env::var_os(name).map(|value| value.to_string_lossy().into_owned());
-    let paths = text("OUT_PATHS").ok_or(HookError::NoPaths)?;
-    let mut paths: Vec<String> = paths.split_whitespace().map(str::to_owned).collect();
+    let mut paths: Vec<String> = text("OUT_PATHS")
+        .ok_or(HookError::NoPaths)?
+        .split_whitespace()
+        .map(str::to_owned)
+        .collect();
     let derivation = text("DRV_PATH");
-    if let Some(derivation) = derivation.as_ref().filter(|_| paths.is_empty()) {
+    if paths.is_empty()
+        && let Some(derivation) = &derivation
+    {
         // Nix 2.8 (Debian 12) leaves `OUT_PATHS` empty.
-        let read = fs::read_to_string(derivation);
-        let read = read.map_err(|source| HookError::Derivation(derivation.clone(), source))?;
+        let read = fs::read_to_string(derivation)
+            .map_err(|source| HookError::Derivation(derivation.clone(), source))?;
         paths = outputs(&read);
         if paths.is_empty() {
             let built = LocalStore::assumed().outputs_just_built(derivation);

@@ -215,7 +215,7 @@ impl<'a> Import<'a> {
             let checked = nars.check_exists(&path).map_err(|error| chain(&error));
             (path.info, checked.err())
         };
-        let checked = spawn_blocking(|| Vec::from_iter(paths.into_iter().map(check)));
+        let checked = spawn_blocking(|| paths.into_iter().map(check).collect::<Vec<_>>());
         for (info, failure) in checked.await? {
             let status = if failure.is_some() { "fail" } else { "import" };
             explain_path(self.ui, self.how.json, &info, status, failure.as_deref())?;

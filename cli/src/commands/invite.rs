@@ -33,8 +33,12 @@ pub(super) async fn run(context: &Context, args: InviteArgs) -> Result<()> {
     if let Ok(caches) = client.caches().await {
         warn_of_unknown(ui, &unknown_caches(&request, &caches));
     }
-    let cluster = client.recent_status().await.ok().and_then(|it| it.cluster);
-    if cluster.is_some_and(|it| it.admins == 1 && !it.has_backup) {
+    let cluster = client
+        .recent_status()
+        .await
+        .ok()
+        .and_then(|status| status.cluster);
+    if cluster.is_some_and(|cluster| cluster.admins == 1 && !cluster.has_backup) {
         ui.note("This is the only administrator, and there is no backup: attic-node cluster backup FILE, or attic-node admin add NODE");
     }
     if args.json {
@@ -66,13 +70,13 @@ fn explain(ui: &Ui, request: &InviteRequest) {
 fn unknown_caches(request: &InviteRequest, caches: &[CacheView]) -> Vec<String> {
     let names = caches
         .iter()
-        .map(|it| it.founded_as.as_ref().unwrap_or(&it.name));
+        .map(|cache| cache.founded_as.as_ref().unwrap_or(&cache.name));
     let is_known = |pattern: CachePattern| {
         pattern == CachePattern::any() || names.clone().any(|name| pattern.matches(name))
     };
     let patterns: BTreeSet<_> = request.read.iter().chain(&request.write).collect();
     let unknown = patterns
         .into_iter()
-        .filter(|it| !it.parse().is_ok_and(is_known));
+        .filter(|pattern| !pattern.parse().is_ok_and(is_known));
     unknown.cloned().collect()
 }

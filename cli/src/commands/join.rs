@@ -124,8 +124,11 @@ async fn show_caches(ui: &Ui, client: &Client, caches: Vec<JoinedCache>) -> Resu
     }
     let substituters = caches.into_iter().map(substituter).collect();
     let in_use = report_in_use(ui, client, &substituters).await?;
-    let unused = substituters.keys().filter(|name| !in_use.contains(name));
-    let unused: Vec<&str> = unused.map(CacheName::as_str).collect();
+    let unused: Vec<&str> = substituters
+        .keys()
+        .filter(|name| !in_use.contains(name))
+        .map(CacheName::as_str)
+        .collect();
     if let Some(first) = unused.first() {
         ui.note(format_args!(
             "Nix uses {} with these lines in its nix.conf; `attic-node use {first}` adds them to yours:",

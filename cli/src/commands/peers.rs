@@ -76,10 +76,9 @@ fn note(peer: &PeerView) -> String {
         (peer.pending, "has not taken up its new rights"),
         (!state.is_empty(), &state),
     ];
-    Vec::from_iter(
-        notes
-            .into_iter()
-            .filter_map(|(holds, note)| holds.then_some(note)),
-    )
-    .join("; ")
+    notes
+        .into_iter()
+        .filter_map(|(holds, note)| holds.then_some(note))
+        .collect::<Vec<_>>()
+        .join("; ")
 }

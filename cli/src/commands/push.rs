@@ -12,7 +12,7 @@ use self::selection::{Selection, Unusable, select};
 use crate::args::{PushArgs, PushWait};
 use crate::client::{Client, Endpoint};
 use crate::context::Context;
-use crate::exit::{CliError, Result, fail_with};
+use crate::exit::{CliError, Result};
 use crate::format::{bytes, count, suffix};
 use crate::push::plan::{Planned, Tally, Verdict};
 use crate::push::{Event, Plan, PlanOptions};
@@ -56,12 +56,20 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
     announce(ui, &args, client.endpoint(), tally)?;
     if args.dry_run {
         explain(ui, &args, planned, &unusable)?;
-        left_out.iter().for_each(|left_out| ui.hint(left_out));
+        if let Some(left_out) = &left_out {
+            ui.hint(left_out);
+        }
         if let Some(plan) = plan {
             plan.abandon().await?;
         }
         let bad = unusable.reasons.len() as u64 + tally.too_large;
-        return fail_with((bad > 0).then(|| format!("{} cannot be pushed", count(bad, "path"))));
+        if bad > 0 {
+            return Err(CliError::Incomplete(format!(
+                "{} cannot be pushed",
+                count(bad, "path")
+            )));
+        }
+        return Ok(());
     }
     let mut awaited: Vec<StorePath> = planned
         .iter()
@@ -96,13 +104,20 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
         None => Vec::new(),
     };
     let concluded = conclude(ui, &args, tally, &failed, &unusable);
-    left_out.iter().for_each(|left_out| ui.hint(left_out));
+    if let Some(left_out) = &left_out {
+        ui.hint(left_out);
+    }
     concluded?;
     for path in &not_durable {
         ui.note(format_args!("not durable: {path}"));
     }
-    let late = (!not_durable.is_empty()).then(|| count(not_durable.len() as u64, "path"));
-    fail_with(late.map(|paths| format!("{paths} pushed, and not durable within the time given")))
+    if !not_durable.is_empty() {
+        let paths = count(not_durable.len() as u64, "path");
+        return Err(CliError::Incomplete(format!(
+            "{paths} pushed, and not durable within the time given"
+        )));
+    }
+    Ok(())
 }
 
 /// Waits until the bucket has these paths. Returns the paths still missing at the timeout.
@@ -130,7 +145,9 @@ async fn wait_until_durable(
                 left.remove(hash);
             }
         }
-        if let Some(why) = reply.trouble.as_ref().filter(|_| reply.trouble != trouble) {
+        if let Some(why) = &reply.trouble
+            && reply.trouble != trouble
+        {
             ui.note(format_args!("warning: not durable yet: {why}"));
         }
         trouble = reply.trouble;

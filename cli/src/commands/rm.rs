@@ -10,7 +10,7 @@ use crate::args::{PathName, QuarantineArgs, RemoveArgs, RmArgs};
 use crate::cache_paths::all_found;
 use crate::client::Client;
 use crate::context::Context;
-use crate::exit::{CliError, Result, fail_with};
+use crate::exit::{CliError, Result};
 use crate::format::count;
 
 pub(super) async fn run(context: &Context, args: &RmArgs) -> Result<()> {
@@ -100,8 +100,13 @@ impl Removal<'_> {
             kept += u64::from(named.contains(pinned.path.hash()));
         }
         all_found(self.cache, self.paths, |hash| !reply.absent.contains(hash))?;
-        let kept = (kept > 0).then(|| count(kept, "path"));
-        fail_with(kept.map(|kept| format!("{kept} kept by a pin; see `pin rm` and --force")))
+        if kept > 0 {
+            let kept = count(kept, "path");
+            return Err(CliError::Incomplete(format!(
+                "{kept} kept by a pin; see `pin rm` and --force"
+            )));
+        }
+        Ok(())
     }
 
     async fn send(&self, client: &Client, named: &BTreeSet<StorePathHash>) -> Result<RemoveReply> {

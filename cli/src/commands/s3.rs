@@ -55,7 +55,7 @@ fn print(ui: &Ui, report: &BucketCheck) -> Result<()> {
         };
         ui.field(&format!("{mark} {} ({tries})", step.guarantee), &step.found)?;
     }
-    if let Some(left) = report.left_behind.as_ref().filter(|_| answers) {
+    if answers && let Some(left) = &report.left_behind {
         ui.data(format_args!("Left behind: {left}"))?;
     }
     if report.keeps_versions {

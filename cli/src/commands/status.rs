@@ -265,16 +265,19 @@ fn upstream_line(upstream: &UpstreamStatus, now: u64) -> String {
     };
     let hits = upstream.narinfo_hits;
     let received = bytes(upstream.received_bytes);
-    let failing = upstream.failing_since.map(|since| {
-        let error = upstream.last_error.as_deref().unwrap_or("unknown");
-        format!(
-            "; failing for {}: {error}",
-            elapsed(now.saturating_sub(since))
-        )
-    });
-    let failing = failing.unwrap_or_default();
-    let unknown = upstream.unknown_caches.iter();
-    let unknown: String = unknown
+    let failing = upstream
+        .failing_since
+        .map(|since| {
+            let error = upstream.last_error.as_deref().unwrap_or("unknown");
+            format!(
+                "; failing for {}: {error}",
+                elapsed(now.saturating_sub(since))
+            )
+        })
+        .unwrap_or_default();
+    let unknown: String = upstream
+        .unknown_caches
+        .iter()
         .map(|name| format!("; there is no cache {name}"))
         .collect();
     format!(

@@ -10,7 +10,7 @@ use attic_node_core::pasted;
 
 use crate::args::token::{TokenCreateArgs, TokenRevokeArgs, TokenVerb};
 use crate::context::Context;
-use crate::exit::{CliError, Result, fail_with};
+use crate::exit::{CliError, Result};
 use crate::format::date;
 use crate::ui::Ui;
 
@@ -28,13 +28,15 @@ pub(super) async fn run(context: &Context, verb: TokenVerb) -> Result<()> {
 }
 
 async fn create(context: &Context, args: &TokenCreateArgs) -> Result<()> {
-    let caches = args.rights().filter(|rights| !rights.entries().is_empty());
-    let caches = caches.ok_or_else(|| {
-        CliError::Usage(format!(
-            "a token is for 1 to {} caches: name them with --pull, --push …",
-            CacheRights::LEN_MAX
-        ))
-    })?;
+    let caches = args
+        .rights()
+        .filter(|rights| !rights.entries().is_empty())
+        .ok_or_else(|| {
+            CliError::Usage(format!(
+                "a token is for 1 to {} caches: name them with --pull, --push …",
+                CacheRights::LEN_MAX
+            ))
+        })?;
     let wanted = TokenCreate {
         subject: args.sub.clone(),
         validity_seconds: args.validity.seconds(),
@@ -66,8 +68,10 @@ fn read(given: String) -> Result<String> {
 async fn inspect(context: &Context, token: String, json: bool) -> Result<()> {
     let report = context.client()?.inspect_token(read(token)?).await?;
     context.ui.report(json, &report, show)?;
-    let refusal = report.refused_because;
-    fail_with(refusal.map(|why| format!("token is not valid: {why}")))
+    if let Some(why) = report.refused_because {
+        return Err(CliError::Incomplete(format!("token is not valid: {why}")));
+    }
+    Ok(())
 }
 
 fn show(ui: &Ui, report: &TokenReport) -> Result<()> {
@@ -78,8 +82,11 @@ fn show(ui: &Ui, report: &TokenReport) -> Result<()> {
 }
 
 fn grants(caches: &CacheRights) -> Vec<String> {
-    let entries = caches.entries().iter();
-    Vec::from_iter(entries.map(|(pattern, rights)| format!("{pattern}: {}", words(*rights))))
+    caches
+        .entries()
+        .iter()
+        .map(|(pattern, rights)| format!("{pattern}: {}", words(*rights)))
+        .collect()
 }
 
 async fn list(context: &Context, json: bool) -> Result<()> {

@@ -137,7 +137,7 @@ fn report(ui: &Ui, cache: &CacheName, path: &Path, urls: &[String], was_in_use: 
         file.read()
             .urls(cache)
             .iter()
-            .any(|it| is_same_cache(it, url))
+            .any(|listed| is_same_cache(listed, url))
     };
     ui.hint(match SystemConf::find() {
         SystemConf::File(file) if has_block(&file) => {

@@ -15,7 +15,7 @@ use crate::args::unattended::WatchArgs;
 use crate::backlog::{Backlog, Batch, Entry};
 use crate::commands::watch_store::heartbeat::{Heartbeat, WatcherStatus};
 use crate::context::Context;
-use crate::exit::{CliError, Result, fail_with};
+use crate::exit::{CliError, Result};
 use crate::format::count;
 use crate::sending::{BatchPusher, Outcome, observer};
 use crate::signals::Signals;
@@ -58,7 +58,13 @@ pub(super) async fn run(context: &Context, args: &WatchArgs) -> Result<()> {
     }
     ended?;
     let left = new_paths.unpushed().count() as u64;
-    fail_with((left > 0).then(|| format!("{} not pushed", count(left, "path"))))
+    if left > 0 {
+        return Err(CliError::Incomplete(format!(
+            "{} not pushed",
+            count(left, "path")
+        )));
+    }
+    Ok(())
 }
 
 async fn push_all(
@@ -162,8 +168,9 @@ impl NewPaths {
         while !*self.stopped.borrow() {
             self.rescan().await?;
             let now = Instant::now();
-            let wait = self.wait(now, pusher.batch_max);
-            let wait = wait.map(|wait| wait.max(rest.saturating_duration_since(now)));
+            let wait = self
+                .wait(now, pusher.batch_max)
+                .map(|wait| wait.max(rest.saturating_duration_since(now)));
             if wait == Some(Duration::ZERO) {
                 let batch = self.backlog.take(unix_now(), pusher.batch_max);
                 self.burst = None;

@@ -26,7 +26,8 @@ pub(crate) fn misconfigured() -> Option<Problem> {
     }
     let is_ignored = !build_hook::has_variable()
         && matches!(SystemConf::find(), SystemConf::File(_))
-        && Settings::of_system().is_ok_and(|it| it.get(build_hook::SETTING) != Some(&script));
+        && Settings::of_system()
+            .is_ok_and(|settings| settings.get(build_hook::SETTING) != Some(&script));
     is_ignored.then(|| Error.of(NOT_CALLED, "it ignores that line of nix.conf", remedy()))
 }
 
@@ -45,10 +46,9 @@ pub(crate) fn check_hook() -> Result<(), Problem> {
                 return Ok(());
             }
             // Every run ends with an error about the derivation's system.
-            let is_of_hook = |line: &&str| line.contains("hook");
             printed
                 .lines()
-                .find(is_of_hook)
+                .find(|line| line.contains("hook"))
                 .unwrap_or_default()
                 .trim()
                 .to_owned()

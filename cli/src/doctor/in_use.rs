@@ -48,7 +48,9 @@ pub(crate) fn show_success(ui: &Ui, cache: &CacheName, path: &Path) {
         "✅ Nix substitutes from \"{cache}\" ({})",
         path.display()
     ));
-    if let Some(user) = sudo_user().filter(|_| !is_for_all(path)) {
+    if let Some(user) = sudo_user()
+        && !is_for_all(path)
+    {
         ui.warn(format_args!(
             "that is for root alone; {user} needs the same command without sudo"
         ));

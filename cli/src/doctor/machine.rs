@@ -11,7 +11,10 @@ use crate::machine::{daemon, proxy};
 
 /// Nix downloads with curl, which sends even requests for localhost to a proxy.
 pub(super) fn proxy(endpoint: &Endpoint) -> Option<Problem> {
-    let host = endpoint.host().filter(|_| endpoint.is_loopback())?;
+    let host = endpoint.host()?;
+    if !endpoint.is_loopback() {
+        return None;
+    }
     let of_daemon = daemon::is_there().then(proxy::daemon_environment).flatten();
     let variable = |name: &str| match &of_daemon {
         Some(environment) => environment.get(name).cloned(),

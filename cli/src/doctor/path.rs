@@ -72,14 +72,17 @@ impl Search<'_> {
             .endpoint()
             .cache_url(&cache.name)
             .unwrap_or_default();
-        if self.settings.is_some_and(|it| !it.has_substituter(&url)) {
+        if self
+            .settings
+            .is_some_and(|settings| !settings.has_substituter(&url))
+        {
             problems.push(Error.of(
                 format!("Nix does not ask \"{}\"", cache.name),
                 "",
                 set_up(&cache.name),
             ));
         }
-        if problems.iter().all(|it| it.severity != Error) {
+        if problems.iter().all(|problem| problem.severity != Error) {
             problems.extend(self.remembered_miss(cache, path));
         }
         let place = format!(
@@ -216,7 +219,9 @@ impl Search<'_> {
                         }
                     }
                     let causes = causes(&format!("its reference {}", path.name()), &diagnoses);
-                    elsewhere.extend(causes.is_empty().then(|| path.to_string()));
+                    if causes.is_empty() {
+                        elsewhere.push(path.to_string());
+                    }
                     problems.extend(causes);
                 }
             }
@@ -269,7 +274,7 @@ impl Search<'_> {
         } else {
             let missing: Vec<_> = unknown
                 .split_whitespace()
-                .filter(|it| it.starts_with("/nix/store/"))
+                .filter(|word| word.starts_with("/nix/store/"))
                 .take(NAMED_MAX)
                 .collect();
             let remedy = "Push them with `attic-node push` on a machine that has them.";
@@ -285,15 +290,16 @@ impl Search<'_> {
 fn why_not_offered(path: &StorePath, diagnoses: &[Diagnosis]) -> Vec<Problem> {
     let mut problems = causes(path.name(), diagnoses);
     if problems.is_empty() {
-        let stores = diagnoses.iter().flat_map(|it| &it.stores);
+        let stores = diagnoses.iter().flat_map(|diagnosis| &diagnosis.stores);
         let closed = stores
             .filter(|(_, offer)| *offer == StoreOffer::NotShared)
             .map(|(name, _)| format!("{name} does not share its Nix store, or has paused that"));
         let unasked = diagnoses
             .iter()
-            .flat_map(|it| &it.unasked)
+            .flat_map(|diagnosis| &diagnosis.unasked)
             .map(|name| format!("{name} could not be asked"));
-        let doubts = Vec::from_iter(BTreeSet::from_iter(closed.chain(unasked))).join("; ");
+        let distinct: BTreeSet<_> = closed.chain(unasked).collect();
+        let doubts = Vec::from_iter(distinct).join("; ");
         let remedy = "Somebody has to build it, and then push it or share their builds. Private caches were checked only if you may read them.";
         problems.push(Error.of(format!("Nobody offers {}", path.name()), doubts, remedy));
     }
@@ -336,7 +342,7 @@ fn causes(what: &str, diagnoses: &[Diagnosis]) -> Vec<Problem> {
                 "Push it again. A pin keeps it.",
             ));
         }
-        found.retain(|it| !problems.contains(it));
+        found.retain(|problem| !problems.contains(problem));
         problems.extend(found);
     }
     problems

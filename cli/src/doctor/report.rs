@@ -12,7 +12,7 @@ use crate::doctor::settings::out_of_date;
 use crate::doctor::{
     build_once, describe, examine, prove, remembered_misses, unchecked, unreachable, unused,
 };
-use crate::exit::{Result, fail_with};
+use crate::exit::{CliError, Result};
 use crate::machine::caches::{NodeCaches, in_use};
 use crate::machine::{build_hook, service};
 use crate::nix::effect::Settings;
@@ -40,10 +40,10 @@ impl Report {
             }
         };
         let settings = Settings::of_user();
-        let used = settings
+        let mut caches: Vec<_> = settings
             .iter()
-            .flat_map(|settings| in_use(settings, client.endpoint(), &about));
-        let mut caches = Vec::from_iter(used);
+            .flat_map(|settings| in_use(settings, client.endpoint(), &about))
+            .collect();
         if name.is_some() || caches.is_empty() {
             caches = about.caches.iter().map(|cache| &cache.view).collect();
             caches.retain(|cache| name.is_none_or(|name| *name == cache.name));
@@ -88,7 +88,9 @@ impl Report {
     ) -> Result<Report> {
         let mut report = Report::make(client, None, true).await;
         report.is_of_path = true;
-        report.problems.retain(|it| it.severity != Severity::Notice);
+        report
+            .problems
+            .retain(|problem| problem.severity != Severity::Notice);
         if report.passed.is_empty() {
             return Ok(report);
         }
@@ -96,7 +98,7 @@ impl Report {
         let settings = Settings::of_user().ok();
         let used: Vec<_> = settings
             .iter()
-            .flat_map(|it| in_use(it, client.endpoint(), &about))
+            .flat_map(|settings| in_use(settings, client.endpoint(), &about))
             .collect();
         let mut caches: Vec<_> = about.caches.iter().map(|cache| &cache.view).collect();
         caches.sort_by_key(|cache| !used.contains(cache));
@@ -155,12 +157,18 @@ impl Report {
     }
 
     pub(crate) fn outcome(&self) -> Result<()> {
-        let mut problems = self.problems.iter();
-        let is_broken = problems.any(|problem| problem.severity == Severity::Error);
-        fail_with(is_broken.then_some(if self.is_of_path {
+        let is_broken = self
+            .problems
+            .iter()
+            .any(|problem| problem.severity == Severity::Error);
+        if !is_broken {
+            return Ok(());
+        }
+        let reason = if self.is_of_path {
             "the path does not come from the cache"
         } else {
             "the cache does not work fully on this machine"
-        }))
+        };
+        Err(CliError::Incomplete(reason.to_owned()))
     }
 }

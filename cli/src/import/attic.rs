@@ -208,11 +208,13 @@ fn cache(row: CacheRow) -> Result<AtticCache, String> {
 
 fn path(cache: &AtticCache, row: &ObjectRow) -> Result<LocalPath, String> {
     let store_dir = &cache.store_dir;
-    let path = StorePath::parse_full(store_dir, &row.store_path);
-    let path = path.map_err(|error| error.to_string())?;
+    let path =
+        StorePath::parse_full(store_dir, &row.store_path).map_err(|error| error.to_string())?;
     let references = json_list(&row.references).map_err(|error| format!("references: {error}"))?;
-    let references = references.iter().map(|name| base_name(store_dir, name));
-    let references = references.collect::<Result<_, _>>();
+    let references = references
+        .iter()
+        .map(|name| base_name(store_dir, name))
+        .collect::<Result<_, _>>();
     let nar_hash = row.nar_hash.as_deref().ok_or("its NAR is gone")?;
     let deriver = row.deriver.as_deref();
     let mut info = PathInfo {

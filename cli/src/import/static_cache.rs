@@ -44,8 +44,8 @@ impl StaticCache {
         let store_dir = StoreDir::default();
         let mut cache = StaticCache { place, store_dir };
         if let Some(text) = cache.small(CACHE_INFO, CacheInfo::LEN_MAX).await? {
-            let info = CacheInfo::parse(&text, &cache.store_dir);
-            let info = info.map_err(|error| ImportError::Malformed(error.to_string()))?;
+            let info = CacheInfo::parse(&text, &cache.store_dir)
+                .map_err(|error| ImportError::Malformed(error.to_string()))?;
             cache.store_dir = info.store_dir;
         } else if let Location::Directory(dir) = &cache.place
             && cache.all()?.is_empty()
@@ -154,8 +154,10 @@ impl StaticCache {
             }
             Location::Web(web, base) => {
                 let url = join(base, name)?;
-                let answer = web.small(&url, len_max).await;
-                let answer = answer.map_err(|source| ImportError::Web(url.to_string(), source))?;
+                let answer = web
+                    .small(&url, len_max)
+                    .await
+                    .map_err(|source| ImportError::Web(url.to_string(), source))?;
                 Ok(answer.map(|bytes| bytes.to_vec()))
             }
         }

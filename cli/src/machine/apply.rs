@@ -268,8 +268,9 @@ fn run(changes: Changes, line: &str) -> Result<()> {
         return Ok(());
     }
     let mut command = command(line);
-    let status = command.status();
-    let status = status.map_err(CliError::file("run", command.get_program()))?;
+    let status = command
+        .status()
+        .map_err(CliError::file("run", command.get_program()))?;
     if !status.success() {
         return Err(CliError::Incomplete(format!("`{line}` failed")));
     }

@@ -35,7 +35,7 @@ impl BuildHook {
         let is_foreign = |value: &[String]| !is_ours(&value.join(" "));
         if let Some(other) = assignments(&[SETTING])
             .iter()
-            .find(|it| is_foreign(&it.value))
+            .find(|assignment| is_foreign(&assignment.value))
         {
             let place = &other.place;
             return Err(refusal(&format!(
@@ -56,9 +56,8 @@ impl BuildHook {
         let mut nix_hook: Vec<_> = default.split_whitespace().map(str::to_owned).collect();
         let program = nix_hook
             .first_mut()
-            .filter(|it| Path::new(it).is_absolute() && Path::new(it).exists());
-        let program =
-            program.ok_or_else(|| refusal(&format!("Nix's own hook, `{default}`, is missing")))?;
+            .filter(|program| Path::new(program).is_absolute() && Path::new(program).exists())
+            .ok_or_else(|| refusal(&format!("Nix's own hook, `{default}`, is missing")))?;
         *program = lasting(Path::new(program)).display().to_string();
         let words: Vec<String> = nix_hook.iter().map(|word| quote(word)).collect();
         let script = SCRIPT
@@ -86,7 +85,7 @@ pub(crate) fn is_on() -> bool {
 pub(crate) fn script_in_use() -> Option<String> {
     let values = assignments(&[SETTING])
         .into_iter()
-        .map(|it| it.value.join(" "));
+        .map(|assignment| assignment.value.join(" "));
     values.rev().find(|script| is_ours(script))
 }
 
@@ -115,10 +114,10 @@ fn hook_with(text: &str) -> Result<String> {
 fn lasting(program: &Path) -> PathBuf {
     let in_package = program
         .strip_prefix("/nix/store")
-        .map(|it| PathBuf::from_iter(it.iter().skip(1)));
+        .map(|in_store| in_store.iter().skip(1).collect::<PathBuf>());
     let link = in_package
         .ok()
-        .map(|it| Path::new("/nix/var/nix/profiles/default").join(it));
+        .map(|relative| Path::new("/nix/var/nix/profiles/default").join(relative));
     link.filter(|link| link.exists())
         .unwrap_or_else(|| program.to_owned())
 }

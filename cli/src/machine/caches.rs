@@ -238,7 +238,7 @@ pub(crate) fn substituter(endpoint: &Endpoint, cache: &CacheView) -> Option<Subs
         cache
             .retiring_keys
             .iter()
-            .any(|it| it.key == *key && it.until <= unix_now())
+            .any(|retiring| retiring.key == *key && retiring.until <= unix_now())
     };
     let keys = std::iter::once(&cache.public_key)
         .chain(cache.old_public_keys.iter().filter(|key| !has_ended(key)));
@@ -254,9 +254,12 @@ pub(crate) fn in_use<'a>(
     endpoint: &Endpoint,
     about: &'a About,
 ) -> Vec<&'a CacheView> {
-    let is_used = |cache: &&CacheView| url_in_use(settings, endpoint, &cache.name).is_some();
-    let caches = about.caches.iter().map(|cache| &cache.view);
-    caches.filter(is_used).collect()
+    about
+        .caches
+        .iter()
+        .map(|cache| &cache.view)
+        .filter(|cache| url_in_use(settings, endpoint, &cache.name).is_some())
+        .collect()
 }
 
 /// The substituter in Nix's settings that is this cache of the node, as it is spelled there.

@@ -93,7 +93,7 @@ impl ConfFile {
 
     /// The command that appends these lines and restarts the daemon, if there is one.
     pub(crate) fn command(&self, lines: &str) -> String {
-        let lines = Vec::from_iter(lines.lines().map(quote)).join(" ");
+        let lines = lines.lines().map(quote).collect::<Vec<_>>().join(" ");
         let file = quote(&self.0.display().to_string());
         let add = format!("printf '%s\\n' '' {lines} | {}tee -a {file}", sudo());
         match (daemon::is_there(), restart_command()) {

@@ -40,7 +40,10 @@ impl NetrcFile {
             return Some(self);
         }
         let is_missing = matches!(&self, NetrcFile::Named(path) if !path.exists());
-        let own = NetrcFile::Beside(own_conf.filter(|_| is_missing)?.to_owned());
+        if !is_missing {
+            return None;
+        }
+        let own = NetrcFile::Beside(own_conf?.to_owned());
         own.path().to_str().is_some_and(is_value).then_some(own)
     }
 
@@ -63,10 +66,15 @@ pub(super) fn is_source_in(config: Option<&[u8]>) -> bool {
 /// The configuration with or without our file among those sources; `None` if it has another shape.
 pub(super) fn with_source(config: Option<&[u8]>, is_source: bool) -> Option<String> {
     let mut config: Value = serde_json::from_slice(config.unwrap_or(b"{}")).ok()?;
-    let authentication = config.as_object_mut()?.entry("authentication");
-    let authentication = authentication.or_insert(json!({})).as_object_mut()?;
-    let sources = authentication.entry("additionalNetrcSources");
-    let sources = sources.or_insert(json!([])).as_array_mut()?;
+    let authentication = config
+        .as_object_mut()?
+        .entry("authentication")
+        .or_insert(json!({}))
+        .as_object_mut()?;
+    let sources = authentication
+        .entry("additionalNetrcSources")
+        .or_insert(json!([]))
+        .as_array_mut()?;
     let ours = json!(NetrcFile::Determinate.path());
     sources.retain(|source| *source != ours);
     if is_source {

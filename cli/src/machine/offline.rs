@@ -53,7 +53,7 @@ fn download_fails() -> bool {
 /// time (28). **Source**: `filetransfer.cc` of Nix, `transferitem.cc` of Lix.
 fn is_unreachable(message: &str) -> bool {
     let is_fatal = |line: &&str| line.trim_start().starts_with("error");
-    let error = String::from_iter(message.lines().skip_while(|line| !is_fatal(line)));
+    let error: String = message.lines().skip_while(|line| !is_fatal(line)).collect();
     let has_code =
         |code| error.contains(&format!("({code})")) || error.contains(&format!("code={code})"));
     error.contains("unable to download") && [6, 7, 28].into_iter().any(has_code)
@@ -67,8 +67,8 @@ pub(crate) fn node_config(text: &str, is_offline: bool) -> String {
     if !is_offline {
         return without_table(text, &table);
     }
-    let has_it = |line: &str| line.contains(URL) && !line.trim_start().starts_with('#');
-    if text.lines().any(has_it) {
+    let names_url = |line: &str| line.contains(URL) && !line.trim_start().starts_with('#');
+    if text.lines().any(names_url) {
         return text.to_owned();
     }
     format!("{text}\n{table}")
@@ -76,7 +76,7 @@ pub(crate) fn node_config(text: &str, is_offline: bool) -> String {
 
 /// Removes the table however an editor has saved it, unless a person has added keys to it.
 fn without_table(text: &str, table: &str) -> String {
-    let mut lines = Vec::from_iter(text.split_inclusive('\n'));
+    let mut lines: Vec<_> = text.split_inclusive('\n').collect();
     let len = table.lines().count();
     let is_table = |lines: &[&str]| lines.iter().map(|line| line.trim()).eq(table.lines());
     let Some(start) = lines.windows(len).position(is_table) else {

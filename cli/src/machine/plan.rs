@@ -21,8 +21,11 @@ pub(super) fn plan(observed: &Observed, wanted: &Setup) -> Vec<Step> {
     let hooks = hooks(observed, &present, wanted);
     let mut steps = services::set_up(observed, &present, wanted);
     for hook in &hooks {
-        let text = hook.wanted.script.as_ref();
-        let text = text.map(|text| services::with_program(observed, wanted, text));
+        let text = hook
+            .wanted
+            .script
+            .as_ref()
+            .map(|text| services::with_program(observed, wanted, text));
         if let Some(text) = text
             && hook.present.script.as_ref() != Some(&text)
         {

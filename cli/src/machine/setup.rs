@@ -70,9 +70,12 @@ pub(super) struct Tokens {
 impl Setup {
     /// Adds the cache, or sets its keys.
     pub(crate) fn use_cache(&mut self, name: &CacheName, substituter: &Substituter) {
-        let is_it = |cache: &&mut UsedCache| cache.is(name, &substituter.url);
         let keys = substituter.public_keys.clone();
-        match self.caches.iter_mut().find(is_it) {
+        match self
+            .caches
+            .iter_mut()
+            .find(|cache| cache.is(name, &substituter.url))
+        {
             Some(cache) => {
                 // A URL that is there may have parameters which a person added.
                 if cache.substituter.url.is_empty() {

@@ -46,8 +46,9 @@ pub(crate) async fn store(
     let (Ok(settings), Some(host)) = (settings, client.endpoint().host()) else {
         return refuse("Nix cannot be asked for its netrc-file", "put Nix on PATH");
     };
-    let heeded_conf = own_conf
-        .filter(|_| effect(&settings, substituter).is_ok_and(|effect| effect == Effect::Used));
+    let is_heeded = own_conf.is_some()
+        && effect(&settings, substituter).is_ok_and(|effect| effect == Effect::Used);
+    let heeded_conf = if is_heeded { own_conf } else { None };
     let used = Used::after(&Setup::default(), wanted);
     let file = NetrcFile::of(&settings);
     let writable = file.clone().writable(heeded_conf);

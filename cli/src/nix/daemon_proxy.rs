@@ -169,7 +169,10 @@ mod tests {
     use super::*;
 
     fn words(numbers: &[u64]) -> Vec<u8> {
-        numbers.iter().flat_map(|it| it.to_le_bytes()).collect()
+        numbers
+            .iter()
+            .flat_map(|number| number.to_le_bytes())
+            .collect()
     }
 
     fn start(id: u64, kind: u64, path: &[u8; 8]) -> Vec<u8> {
@@ -193,11 +196,11 @@ mod tests {
         for len in 1..stream.len() {
             let mut builds = Builds::default();
             let mut ended = Vec::new();
-            stream
-                .chunks(len)
-                .for_each(|bytes| builds.scan(bytes, |path| ended.push(path)));
+            for bytes in stream.chunks(len) {
+                builds.scan(bytes, |path| ended.push(path));
+            }
             assert_eq!(ended, ["/a.drv"]);
-            assert_eq!(Vec::from_iter(builds.running.into_values()), ["/c.drv"]);
+            assert_eq!(builds.running.into_values().collect::<Vec<_>>(), ["/c.drv"]);
         }
     }
 

@@ -16,8 +16,9 @@ impl LocalStore {
 
     fn has_registered(&self, paths: &[LocalPath]) -> Option<bool> {
         let database = sqlite::open(&self.state_dir.join("db/db.sqlite")).ok()?;
-        let query = database.prepare("SELECT hash FROM ValidPaths WHERE path = ?");
-        let mut query = query.ok()?;
+        let mut query = database
+            .prepare("SELECT hash FROM ValidPaths WHERE path = ?")
+            .ok()?;
         let is_registered = |LocalPath { info, .. }: &LocalPath| {
             let path = info.path.full(&self.store_dir);
             let hash = query.query_row([path], |row| row.get::<_, String>(0));

@@ -15,12 +15,16 @@ impl LocalStore {
     /// The store that Nix uses by default. Runs Nix to locate it.
     pub(crate) fn system() -> LocalStore {
         let settings = Settings::of_user().ok();
-        let url = settings.as_ref().and_then(|settings| settings.get("store"));
-        let url = url.map_or_else(url_of_environment, str::to_owned);
+        let url = settings
+            .as_ref()
+            .and_then(|settings| settings.get("store"))
+            .map_or_else(url_of_environment, str::to_owned);
         let store = LocalStore::at(&url, Vec::new(), ask_store_dir);
         let is_missing = matches!(&*url, "" | "auto") && !store.state_dir.exists();
-        let fallback = is_missing.then(fallback_root).flatten();
-        let fallback = fallback.and_then(|root| LocalStore::named(&root).ok());
+        let fallback = is_missing
+            .then(fallback_root)
+            .flatten()
+            .and_then(|root| LocalStore::named(&root).ok());
         fallback.unwrap_or(store)
     }
 
@@ -61,16 +65,19 @@ impl LocalStore {
             let mut found = parameters.iter().filter(|(name, _)| name == wanted);
             found.next().map(|(_, value)| value.as_str())
         };
-        let store_dir = parameter("store").and_then(|dir| dir.parse().ok());
-        let store_dir: StoreDir = store_dir.unwrap_or_else(|| locate(&options));
+        let store_dir: StoreDir = parameter("store")
+            .and_then(|dir| dir.parse().ok())
+            .unwrap_or_else(|| locate(&options));
         let root = parameter("root").map(Path::new);
         let below_root = |path: &str| Some(root?.join(path.trim_start_matches('/')));
         let real = parameter("real").map(PathBuf::from);
-        let physical_dir = real.or_else(|| below_root(CHROOT_STORE_DIR));
-        let physical_dir = physical_dir.unwrap_or_else(|| store_dir.as_str().into());
+        let physical_dir = real
+            .or_else(|| below_root(CHROOT_STORE_DIR))
+            .unwrap_or_else(|| store_dir.as_str().into());
         let dir = |name, variable, usual| {
-            let named = parameter(name).map(PathBuf::from);
-            let named = named.or_else(|| below_root(usual));
+            let named = parameter(name)
+                .map(PathBuf::from)
+                .or_else(|| below_root(usual));
             named.unwrap_or_else(|| system_dir(&store_dir, variable, usual))
         };
         LocalStore {
@@ -152,8 +159,8 @@ fn root_in(place: &str) -> Option<PathBuf> {
 /// the environment, then the default.
 fn ask_store_dir(options: &[OsString]) -> StoreDir {
     let query = ["--eval", "--expr", "builtins.storeDir"];
-    let printed = stdout_of(nix_command("nix-instantiate").args(options).args(query));
-    let printed = printed.and_then(|json| serde_json::from_str(&json).ok());
+    let printed = stdout_of(nix_command("nix-instantiate").args(options).args(query))
+        .and_then(|json| serde_json::from_str(&json).ok());
     printed.unwrap_or_else(store_dir_of_environment)
 }
 

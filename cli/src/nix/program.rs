@@ -69,8 +69,8 @@ pub(crate) fn run_within(command: &mut Command, limit: Duration) -> Result<Outpu
     let child = command
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
-        .spawn();
-    let child = child.map_err(RunError::Start)?;
+        .spawn()
+        .map_err(RunError::Start)?;
     let pid = Pid::from_child(&child);
     let (sender, ended) = mpsc::channel();
     thread::spawn(move || sender.send(child.wait_with_output()));
@@ -89,9 +89,12 @@ pub(crate) fn run_within(command: &mut Command, limit: Duration) -> Result<Outpu
 fn messages(output: &Output) -> String {
     let text = String::from_utf8_lossy(&output.stderr);
     let is_message = |line: &&str| line.starts_with("error") || line.starts_with("warning");
-    let lines = text.lines().skip_while(|line| !is_message(line));
-    let lines = lines.filter(|line| !line.starts_with("Try '") && !line.trim().is_empty());
-    let lines: Vec<&str> = lines.map(str::trim).collect();
+    let lines: Vec<&str> = text
+        .lines()
+        .skip_while(|line| !is_message(line))
+        .filter(|line| !line.starts_with("Try '") && !line.trim().is_empty())
+        .map(str::trim)
+        .collect();
     redact(&lines.join("\n"))
 }
 

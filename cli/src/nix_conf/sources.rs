@@ -26,7 +26,9 @@ pub(crate) fn system_conf_dir() -> PathBuf {
 pub(crate) fn user_files() -> Vec<PathBuf> {
     let absolute = |name| {
         let paths = env::var_os(name).unwrap_or_default();
-        Vec::from_iter(env::split_paths(&paths).filter(|path| path.is_absolute()))
+        env::split_paths(&paths)
+            .filter(|path| path.is_absolute())
+            .collect::<Vec<_>>()
     };
     // If this is set, Nix reads no other user files.
     if env::var_os("NIX_USER_CONF_FILES").is_some_and(|files| !files.is_empty()) {

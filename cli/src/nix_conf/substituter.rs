@@ -25,7 +25,7 @@ impl Substituter {
     pub fn nixos_module(&self) -> String {
         let keys = self.writable_keys().into_iter().map(nix_string);
         let url = nix_string(&self.url);
-        let keys = Vec::from_iter(keys).join(" ");
+        let keys = keys.collect::<Vec<_>>().join(" ");
         format!(
             "{{\n  nix.settings = {{\n    {URLS} = [ {url} ];\n    {KEYS} = [ {keys} ];\n  }};\n}}\n"
         )

@@ -38,7 +38,10 @@ impl Line<'_> {
     /// byte order mark.
     pub(crate) fn normalised(&self) -> String {
         let text = String::from_utf8_lossy(self.raw);
-        Vec::from_iter(text.trim_start_matches('\u{feff}').split_ascii_whitespace()).join(" ")
+        text.trim_start_matches('\u{feff}')
+            .split_ascii_whitespace()
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 }
 

@@ -108,7 +108,9 @@ mod tests {
     /// Rows are the NAR sizes and references of paths that are numbered from 0.
     fn batched(rows: &[(u64, &[u64])]) -> Vec<Batch> {
         let numbered = rows.iter().zip(0..);
-        let infos = Vec::from_iter(numbered.map(|((size, refs), n)| info(n, *size, refs)));
+        let infos: Vec<_> = numbered
+            .map(|((size, refs), n)| info(n, *size, refs))
+            .collect();
         batches(&Vec::from_iter(&infos))
     }
 
@@ -140,7 +142,8 @@ mod tests {
     fn bundles_are_bounded_in_paths_and_bytes() {
         for (count, size, lens) in [(130, 1, [64, 64, 2]), (10, BUNDLED_NAR_LEN_MAX, [4, 4, 2])] {
             let batches = batched(&vec![(size, &[][..]); count]);
-            assert_eq!(Vec::from_iter(batches.iter().map(|b| b.paths.len())), lens);
+            let found: Vec<_> = batches.iter().map(|batch| batch.paths.len()).collect();
+            assert_eq!(found, lens);
         }
     }
 

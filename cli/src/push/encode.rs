@@ -53,8 +53,10 @@ impl Encoders {
     }
 
     async fn spawn(&self, window: Arc<Window>, pieces: Vec<Piece>) -> JoinHandle<Bytes> {
-        let permit = Arc::clone(&self.permits).acquire_owned().await;
-        let permit = permit.expect("the semaphore is never closed");
+        let permit = Arc::clone(&self.permits)
+            .acquire_owned()
+            .await
+            .expect("the semaphore is never closed");
         let spare = Arc::clone(&self.spare);
         let make = self.make;
         spawn_blocking(move || {

@@ -59,8 +59,9 @@ pub(crate) fn decide(
         }
         let names = || info.signatures.iter().map(Signature::key_name);
         let verified = upstream.verify(&info.fingerprint(&closure.store_dir), &info.signatures);
-        let unproven = names().find(|name| verified.is_none() && is_upstream(name));
-        let unproven = unproven.map(str::to_owned);
+        let unproven = names()
+            .find(|name| verified.is_none() && is_upstream(name))
+            .map(str::to_owned);
         match verified.map(PublicKey::name).or(names().find(is_named)) {
             Some(key) if filters => Verdict::Upstream { key: key.into() },
             _ if info.nar_size > nar_size_max => Verdict::TooLarge { nar_size_max },

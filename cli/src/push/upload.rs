@@ -84,7 +84,9 @@ impl Upload {
                 Err(RoundError::SessionLost) => "the node keeps losing the session".to_owned(),
                 Err(RoundError::Stale) => "chunks sent for another path did not arrive".to_owned(),
                 Err(RoundError::Stopped(reason)) => {
-                    todo.drain(..).for_each(|at| self.fail(at, &reason));
+                    for at in todo.drain(..) {
+                        self.fail(at, &reason);
+                    }
                     return;
                 }
                 Err(RoundError::Client(error)) => {
@@ -104,7 +106,9 @@ impl Upload {
             if rounds >= ROUNDS_MAX || stopped.is_some() {
                 // Prefer the reason the push stopped over its effect on this batch.
                 let reason = stopped.unwrap_or(failure);
-                todo.drain(..).for_each(|at| self.fail(at, &reason));
+                for at in todo.drain(..) {
+                    self.fail(at, &reason);
+                }
             }
         }
     }
@@ -120,8 +124,9 @@ impl Upload {
         }
         let Some(session) = self.sessions.current().await? else {
             // Committed by an earlier round whose response was lost, or by another client.
-            todo.drain(..)
-                .for_each(|at| self.succeed(at, 0, Duration::ZERO));
+            for at in todo.drain(..) {
+                self.succeed(at, 0, Duration::ZERO);
+            }
             return Ok(());
         };
         let result = self.round_in(&session, batch, todo).await;
@@ -168,8 +173,11 @@ impl Upload {
                 }
                 CommitOutcome::Rejected { message } => {
                     // A full node may have kept chunks of the last body without recording them.
-                    let no_space = self.state.stopped().filter(|_| self.state.is_node_full());
-                    self.fail(at, &no_space.unwrap_or(message));
+                    let reason = match self.state.stopped() {
+                        Some(no_space) if self.state.is_node_full() => no_space,
+                        _ => message,
+                    };
+                    self.fail(at, &reason);
                 }
             }
         }
@@ -212,9 +220,12 @@ impl Upload {
         let mut already_sent = HashSet::new();
         while let Some(window) = windows.recv().await {
             let window = Arc::new(window.map_err(RoundError::Unreadable)?);
-            let middle = window.pieces.get(window.pieces.len() / 2);
             // Bytes to a node on this machine cost less than its search for them.
-            let middle = middle.filter(|_| !self.client.endpoint().is_loopback());
+            let middle = if self.client.endpoint().is_loopback() {
+                None
+            } else {
+                window.pieces.get(window.pieces.len() / 2)
+            };
             let hint = middle.map(|piece| &self.paths[todo[piece.path]].info.path);
             let (actions, claims) = self.decide(session, hint, &window).await?;
             self.add_window(session, todo, &window, &actions, uploads, &mut already_sent);
@@ -222,9 +233,13 @@ impl Upload {
                 join(sending).await?;
             }
             if actions.contains(&ChunkAction::Send) {
-                let pieces = window.pieces.iter().zip(&actions);
-                let pieces = pieces.filter(|(_, action)| **action == ChunkAction::Send);
-                let pieces = pieces.map(|(piece, _)| piece.clone()).collect();
+                let pieces = window
+                    .pieces
+                    .iter()
+                    .zip(&actions)
+                    .filter(|(_, action)| **action == ChunkAction::Send)
+                    .map(|(piece, _)| piece.clone())
+                    .collect();
                 let upload = Arc::clone(self);
                 sending.spawn(upload.send(Arc::clone(session), window, pieces, claims));
             }
@@ -232,9 +247,9 @@ impl Upload {
         while !sending.is_empty() {
             join(sending).await?;
         }
-        uploads
-            .iter_mut()
-            .for_each(|upload| upload.took = upload.begun.elapsed());
+        for upload in uploads.iter_mut() {
+            upload.took = upload.begun.elapsed();
+        }
         if session.sent_chunks.received(&already_sent).await {
             Ok(())
         } else {
@@ -255,8 +270,9 @@ impl Upload {
     ) -> Result<(), RoundError> {
         let no_space = self.state.is_node_full()
             && matches!(failure, RoundError::Client(_) | RoundError::Stale);
-        let Some(reason) = self.state.stopped().filter(|_| no_space) else {
-            return Err(failure);
+        let reason = match self.state.stopped() {
+            Some(reason) if no_space => reason,
+            _ => return Err(failure),
         };
         let mut kept = Vec::new();
         for (at, mut upload) in mem::take(todo).into_iter().zip(mem::take(uploads)) {

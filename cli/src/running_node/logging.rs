@@ -87,8 +87,7 @@ fn sender(endpoint: &str) -> Result<SdkTracerProvider> {
         .with_http_client(client.map_err(ClientError::Setup)?)
         .with_protocol(Protocol::HttpJson)
         .with_endpoint(format!("{endpoint}/v1/traces"))
-        .build();
-    let exporter = exporter
+        .build()
         .map_err(|error| CliError::Usage(format!("log.otlp-endpoint is {endpoint:?}: {error}")))?;
     let who = Resource::builder().with_service_name("attic-node").build();
     Ok(SdkTracerProvider::builder()

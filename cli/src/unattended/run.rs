@@ -60,8 +60,8 @@ impl Run {
         let draft = tempfile::Builder::new()
             .prefix(".")
             .permissions(Permissions::from_mode(0o700))
-            .tempdir_in(runs);
-        let draft = draft.map_err(CliError::file("create a directory in", runs))?;
+            .tempdir_in(runs)
+            .map_err(CliError::file("create a directory in", runs))?;
         let run = Run::at(draft.path());
         run.seen.create()?;
         let owner = run.own().ok_or_else(|| QueueError::Busy(runs.to_owned()))?;

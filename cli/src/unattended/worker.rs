@@ -22,8 +22,8 @@ pub(crate) async fn push_forever(
     queue: &Queue,
     pusher: &mut BatchPusher<'_>,
 ) -> Result<()> {
-    let watch = DirWatch::new(queue.dir(), Change::Written);
-    let mut watch = watch.map_err(CliError::file("watch", queue.dir()))?;
+    let mut watch = DirWatch::new(queue.dir(), Change::Written)
+        .map_err(CliError::file("watch", queue.dir()))?;
 
     loop {
         let wait = match push_next(context, queue, pusher).await {
@@ -148,15 +148,18 @@ fn remaining(
     wanted: &BTreeSet<StorePath>,
     patience: Patience,
 ) -> (bool, Vec<(StorePath, String)>) {
-    let queued = backlog.entries().iter();
-    let queued = queued.filter(|(path, _)| wanted.contains(path));
+    let queued = backlog
+        .entries()
+        .iter()
+        .filter(|(path, _)| wanted.contains(path));
     let (failed, open): (Vec<_>, Vec<_>) = queued.partition(|(_, entry)| {
         let is_retried = patience.waits && entry.since >= patience.retries_since;
         entry.failures >= if is_retried { FAILURES_MAX } else { 1 }
     });
     let reason = |entry: &Entry| entry.reason.clone().unwrap_or_default();
-    let failed = failed.into_iter();
-    let failed = failed.map(|(path, entry)| (path.clone(), reason(entry)));
+    let failed = failed
+        .into_iter()
+        .map(|(path, entry)| (path.clone(), reason(entry)));
     (!open.is_empty(), failed.collect())
 }
 

@@ -40,12 +40,13 @@ pub(super) fn save_token(job: &Job, token: &str) -> Result<()> {
 
 /// GitLab and others put the token into a variable. GitHub names a URL that issues it.
 async fn identity_token(audience: &str) -> Result<String> {
-    let variable = |name| env::var(name).ok().filter(|it| !it.is_empty());
+    let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
     if let Some(token) = variable("ATTIC_NODE_ID_TOKEN") {
         return Ok(token);
     }
     let url = variable("ACTIONS_ID_TOKEN_REQUEST_URL").and_then(|url| Url::parse(&url).ok());
-    let Some((mut url, bearer)) = url.zip(variable("ACTIONS_ID_TOKEN_REQUEST_TOKEN")) else {
+    let bearer = variable("ACTIONS_ID_TOKEN_REQUEST_TOKEN");
+    let (Some(mut url), Some(bearer)) = (url, bearer) else {
         return Err(CliError::Usage(NO_IDENTITY.to_owned()));
     };
     url.query_pairs_mut().append_pair("audience", audience);

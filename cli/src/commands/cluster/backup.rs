@@ -8,7 +8,7 @@ use attic_node_core::pasted;
 
 use crate::args::flags::{ConfirmArgs, JsonArgs};
 use crate::context::Context;
-use crate::exit::{CliError, Result, fail_with};
+use crate::exit::{CliError, Result};
 use crate::files::{self, Readers};
 use crate::format::count;
 use crate::machine::refresh;
@@ -29,10 +29,12 @@ pub(super) async fn write(context: &Context, file: &Path) -> Result<()> {
         if let Some(old) = old.filter(|old| !old.is_empty()) {
             let key = |backup| Some(BackupText { backup }.rebuild_request()?.cluster_key);
             let is_other = key(String::from_utf8_lossy(&old).into_owned()) != key(backup.clone());
-            let name = file.display();
-            fail_with(is_other.then(|| {
-                format!("{name} exists, and is no backup of this cluster: choose another name")
-            }))?;
+            if is_other {
+                let name = file.display();
+                return Err(CliError::Incomplete(format!(
+                    "{name} exists, and is no backup of this cluster: choose another name"
+                )));
+            }
         }
         files::write_secret(file, backup.as_bytes(), Readers::Owner)
             .map_err(CliError::file("write", file))?;

@@ -26,9 +26,12 @@ pub(super) async fn run(context: &Context, args: ImportAtticArgs) -> Result<()> 
         Ok((Arc::new(attic), caches, unusable))
     };
     let (attic, caches, unusable) = spawn_blocking(open).await??;
-    let names = caches.iter().map(|cache| cache.name.as_str());
-    let names = names.chain(unusable.iter().map(|(name, _)| name.as_str()));
-    let names: BTreeSet<String> = names.map(str::to_owned).collect();
+    let names: BTreeSet<String> = caches
+        .iter()
+        .map(|cache| cache.name.as_str())
+        .chain(unusable.iter().map(|(name, _)| name.as_str()))
+        .map(str::to_owned)
+        .collect();
     let mut wanted = args.caches.iter();
     if let Some(absent) = wanted.find(|wanted| !names.contains(wanted.as_str())) {
         let names = Vec::from_iter(names).join(", ");

@@ -42,7 +42,10 @@ struct Wanted {
 
 impl Wanted {
     fn find(self, store: &LocalStore, argument: &Path) -> Result<Vec<StorePath>, NixError> {
-        let flake = FlakeOutput::parse(argument).filter(|_| store.resolve(argument).is_err());
+        let flake = match FlakeOutput::parse(argument) {
+            Some(output) if store.resolve(argument).is_err() => Some(output),
+            _ => None,
+        };
         let mut paths = match flake {
             Some(output) => store.build(output, self.dry_run)?,
             None => store.find(argument)?,
@@ -60,7 +63,9 @@ impl Wanted {
             };
             paths.extend(store.build_closure(&derivations, self.dry_run)?);
         }
-        if let Some(output) = flake.filter(|_| self.flake_inputs) {
+        if self.flake_inputs
+            && let Some(output) = flake
+        {
             paths.extend(store.flake_inputs(output)?);
         }
         Ok(paths)
@@ -82,7 +87,11 @@ pub(super) async fn select(args: &PushArgs) -> Result<Selection> {
         if from_stdin {
             arguments.extend(read_lines()?);
         }
-        if wanted.flake_inputs && arguments.iter().all(|it| FlakeOutput::parse(it).is_none()) {
+        if wanted.flake_inputs
+            && arguments
+                .iter()
+                .all(|argument| FlakeOutput::parse(argument).is_none())
+        {
             return Err(CliError::Usage(
                 "--flake-inputs needs a flake among the paths, such as .#default".to_owned(),
             ));
@@ -99,7 +108,11 @@ impl Selection {
     /// Tries the usual store first. Asking Nix for its settings would start Nix once more, which
     /// takes about as long as the query itself.
     fn of_system(arguments: &[PathBuf], wanted: Wanted) -> Result<Selection> {
-        if wanted.build_closure || arguments.iter().any(|it| FlakeOutput::parse(it).is_some()) {
+        if wanted.build_closure
+            || arguments
+                .iter()
+                .any(|argument| FlakeOutput::parse(argument).is_some())
+        {
             // A build that fails must not run twice.
             return Selection::of(LocalStore::system(), arguments, wanted);
         }
@@ -151,8 +164,10 @@ fn read_lines() -> Result<Vec<PathBuf>> {
     read.map_err(CliError::file("read", "standard input"))?;
     let Ok(text) = decode(&bytes) else {
         // Names of files may be in any encoding.
-        let lines = bytes.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
-        let lines = lines.filter(|line| !line.is_empty());
+        let lines = bytes
+            .split(|byte| *byte == b'\n')
+            .map(<[u8]>::trim_ascii)
+            .filter(|line| !line.is_empty());
         return Ok(lines.map(|line| OsStr::from_bytes(line).into()).collect());
     };
     let paths = pasted::lines(&text).flat_map(|line| {

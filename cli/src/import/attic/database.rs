@@ -110,8 +110,8 @@ impl Database {
                 continue;
             };
             // A malformed list is reported when the object is imported.
-            let names = serde_json::from_str::<Vec<String>>(&row.get::<_, String>(2)?);
-            let names = names.unwrap_or_default();
+            let names =
+                serde_json::from_str::<Vec<String>>(&row.get::<_, String>(2)?).unwrap_or_default();
             let hashes = names.iter().filter_map(|name| hash_part(name));
             references[*number] = hashes.filter_map(|hash| numbers.get(&hash)).collect();
         }

@@ -52,8 +52,10 @@ impl Storage {
 
     /// The file of a chunk, if it is there.
     pub(super) fn find(&self, row: &ChunkRow) -> Result<Option<StoredChunk>> {
-        let compression = row.compression.parse::<Compression>();
-        let compression = compression.map_err(|error| ImportError::Malformed(error.to_string()))?;
+        let compression = row
+            .compression
+            .parse::<Compression>()
+            .map_err(|error| ImportError::Malformed(error.to_string()))?;
         let name = file_name(&row.remote_file)?;
         let path = match self {
             Storage::Directory(dir) => find_file(dir, &name)?,

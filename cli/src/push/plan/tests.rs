@@ -79,7 +79,7 @@ fn only_a_signature_that_verifies_is_upstream() {
     assert_eq!(verdicts(&paths, &session, true), wanted);
     let sent = plan(&paths, &session, true).into_iter();
     let signatures = sent.map(|planned| planned.path.info.signatures.len());
-    assert_eq!(Vec::from_iter(signatures), [1, 0, 0, 1, 0]);
+    assert_eq!(signatures.collect::<Vec<_>>(), [1, 0, 0, 1, 0]);
 }
 
 /// Attic knows upstream keys by their names alone.
