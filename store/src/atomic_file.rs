@@ -146,8 +146,12 @@ mod tests {
     use super::*;
 
     fn contents(dir: impl AsRef<Path>) -> Vec<String> {
-        let paths = fs::read_dir(dir).unwrap().map(|it| it.unwrap().path());
-        let mut texts = Vec::from_iter(paths.map(|path| fs::read_to_string(path).unwrap()));
+        let paths = fs::read_dir(dir)
+            .unwrap()
+            .map(|entry| entry.unwrap().path());
+        let mut texts: Vec<_> = paths
+            .map(|path| fs::read_to_string(path).unwrap())
+            .collect();
         texts.sort();
         texts
     }

@@ -198,9 +198,9 @@ mod tests {
         let lens: Vec<usize> = chunks.iter().map(Vec::len).collect();
         assert_eq!(lens, GOLDEN_LENS);
         let mut ids = blake3::Hasher::new();
-        chunks.iter().for_each(|chunk| {
+        for chunk in &chunks {
             ids.update(ChunkId::of(chunk).as_bytes());
-        });
+        }
         assert_eq!(ids.finalize().to_hex().as_str(), GOLDEN_IDS);
     }
 

@@ -431,9 +431,12 @@ impl Inner {
 
     /// Bytes of NARs protected by pins or the eviction guard.
     pub(crate) fn pinned_bytes(&self) -> Result<u64> {
-        let evictable = self.eviction_order(|_| false)?.into_iter();
-        let evictable = evictable.filter(|(cache, hash, _)| !self.must_keep(cache, hash));
-        let evictable: PathSet = evictable.map(|(cache, hash, _)| (cache, hash)).collect();
+        let evictable: PathSet = self
+            .eviction_order(|_| false)?
+            .into_iter()
+            .filter(|(cache, hash, _)| !self.must_keep(cache, hash))
+            .map(|(cache, hash, _)| (cache, hash))
+            .collect();
         let index = self.index()?;
         let mut pinned = HashSet::new();
         each_referenced(&index, &evictable, |nar| _ = pinned.insert(nar))?;

@@ -203,7 +203,8 @@ mod tests {
             base_size in 0..1u64 << 23,
         ) {
             let entries: Vec<_> = (0..).zip(&chunks).map(|(name, (len, _))| entry(name, *len)).collect();
-            let offset_in_base = |id: &ChunkId| chunks[entries.iter().position(|it| it.id == *id)?].1;
+            let offset_in_base =
+                |id: &ChunkId| chunks[entries.iter().position(|entry| entry.id == *id)?].1;
             let regions = chunk_regions(&entries, base_size, offset_in_base);
             prop_assert_eq!(regions.len(), chunks.len());
             prop_assert!(regions.iter().all(|region| region.within(base_size).is_some()));

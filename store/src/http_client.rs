@@ -106,8 +106,9 @@ where
     /// request.
     pub async fn send(&self, mut request: Request<B>) -> Result<Response<Incoming>, HttpError> {
         self.connector.authorize(&mut request);
-        let response = timeout(self.response_timeout, self.pool.request(request)).await;
-        let response = response.map_err(|_| HttpError::ResponseTimeout(self.response_timeout))?;
+        let response = timeout(self.response_timeout, self.pool.request(request))
+            .await
+            .map_err(|_| HttpError::ResponseTimeout(self.response_timeout))?;
         response.map_err(classify)
     }
 }

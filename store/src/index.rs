@@ -337,7 +337,10 @@ impl Index {
         let old = old.map(|row| self.sized(row)).transpose()?;
         let new = new.map(|row| self.sized(row)).transpose()?;
         change()?;
-        if let Some(summary) = summaries.get_mut(cache).filter(|it| it.covers(hash)) {
+        if let Some(summary) = summaries
+            .get_mut(cache)
+            .filter(|summary| summary.covers(hash))
+        {
             summary.replace(old, new);
             if summary.is_bloated() {
                 *summary = Summary::default();
@@ -386,10 +389,15 @@ impl Index {
         ignored: &BTreeSet<StorePathHash>,
     ) -> Result<()> {
         let look_up = |hash: &StorePathHash| {
-            let row = self.path(cache, hash)?.filter(|_| !ignored.contains(hash));
+            let row = self.path(cache, hash)?;
+            if ignored.contains(hash) {
+                return Ok(None);
+            }
             Ok(row.map(|row| row.info))
         };
-        self.with_summary(cache, |it| it.referrers.retain_unreferenced(paths, look_up))?
+        self.with_summary(cache, |summary| {
+            summary.referrers.retain_unreferenced(paths, look_up)
+        })?
     }
 
     /// The newest paths of a cache in the family of `path`, as far as the index has been read.
@@ -587,8 +595,10 @@ impl Index {
     ) -> impl Iterator<Item = Result<StorePathHash>> {
         let keys = self.nar_of.scan_prefix(keys::nar(cache, nar)).keys();
         keys.map(|key| {
-            let hash = key?.last_chunk().copied();
-            let hash = hash.ok_or(StoreError::IndexRow("path by NAR"))?;
+            let hash = key?
+                .last_chunk()
+                .copied()
+                .ok_or(StoreError::IndexRow("path by NAR"))?;
             Ok(StorePathHash::from_bytes(hash))
         })
     }

@@ -166,12 +166,14 @@ impl Uses {
         pinned: impl IntoIterator<Item = StorePathHash>,
     ) -> Vec<StorePathHash> {
         self.references.sort_unstable();
-        let pinned = pinned.into_iter();
-        let pinned = pinned.filter_map(|path| self.numbers.get(&path).copied());
+        let pinned = pinned
+            .into_iter()
+            .filter_map(|path| self.numbers.get(&path).copied());
         let mut todo: Vec<u32> = pinned.collect();
         if reach == Reach::Closure {
-            let used = (0..).zip(&self.used_at);
-            let used = used.filter(|(_, used_at)| used_at.is_some_and(|used_at| used_at >= time));
+            let used = (0..)
+                .zip(&self.used_at)
+                .filter(|(_, used_at)| used_at.is_some_and(|used_at| used_at >= time));
             todo.extend(used.map(|(path, _): (u32, _)| path));
         }
         let mut is_kept = vec![false; self.used_at.len()];
@@ -180,16 +182,21 @@ impl Uses {
                 continue;
             }
             let from = self.references.partition_point(|(from, _)| *from < path);
-            let own = self.references[from..].iter();
-            let own = own.take_while(|(from, _)| *from == path);
+            let own = self.references[from..]
+                .iter()
+                .take_while(|(from, _)| *from == path);
             todo.extend(own.map(|(_, to)| *to));
         }
         let is_unused = |path: &u32| {
             let path = *path as usize;
             self.used_at[path].is_some_and(|used_at| used_at < time) && !is_kept[path]
         };
-        let unused = self.numbers.iter().filter(|(_, path)| is_unused(path));
-        let mut unused: Vec<StorePathHash> = unused.map(|(hash, _)| *hash).collect();
+        let mut unused: Vec<StorePathHash> = self
+            .numbers
+            .iter()
+            .filter(|(_, path)| is_unused(path))
+            .map(|(hash, _)| *hash)
+            .collect();
         unused.sort_unstable();
         unused
     }

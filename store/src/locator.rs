@@ -254,8 +254,9 @@ impl Locator {
         let Some(batch) = self.write().freeze() else {
             return Ok(());
         };
-        let run = write_run(&self.dir, &batch).inspect_err(|_| self.write().thaw(&batch));
-        let run = run.map_err(|error| write_error(&self.dir, error))?;
+        let run = write_run(&self.dir, &batch)
+            .inspect_err(|_| self.write().thaw(&batch))
+            .map_err(|error| write_error(&self.dir, error))?;
         self.write().thaw_into(&batch, run);
         Ok(())
     }
@@ -265,7 +266,9 @@ impl Locator {
         if !dead.is_empty() {
             self.write().replace_runs(&dead, None);
         }
-        dead.iter().for_each(|run| delete(&run.path));
+        for run in &dead {
+            delete(&run.path);
+        }
     }
 
     fn merge_runs(&self) -> Result<(), LocatorError> {

@@ -398,6 +398,8 @@ fn set<T>(slot: &mut Option<T>, value: T) -> Result<(), FieldFault> {
 
 /// A decimal number; `u64::from_str` alone would take a leading `+`.
 fn parse_size(value: &str) -> Result<u64, FieldFault> {
-    let size = value.parse().ok().filter(|_| !value.starts_with('+'));
-    Ok(size.ok_or("not a number")?)
+    if value.starts_with('+') {
+        return Err("not a number".into());
+    }
+    value.parse().map_err(|_| "not a number".into())
 }

@@ -214,7 +214,9 @@ pub(crate) fn head(id: PackId, salt: PackSalt) -> Vec<u8> {
 /// Encodes the footer record and tail of a pack whose records end at `at`.
 pub(crate) fn footer(entries: &[FooterEntry], at: u64, salt: &PackSalt) -> Vec<u8> {
     let mut body = Vec::with_capacity(entries.len() * FOOTER_ENTRY_LEN);
-    entries.iter().for_each(|entry| entry.encode(&mut body));
+    for entry in entries {
+        entry.encode(&mut body);
+    }
     let header = RecordHeader::new(RecordKind::Footer, [0; 32], body.len() as u32, &body);
     let tail = [at.to_le_bytes(), *salt.as_bytes()].concat();
     let check = XxHash3_64::oneshot(&tail).to_le_bytes();
@@ -287,8 +289,8 @@ fn header_at(pack: &PackFile, offset: u64, file_len: u64) -> Result<Option<Foote
         return Ok(None);
     }
     pack.read_exact_at(&mut head, offset)?;
-    let header = RecordHeader::decode(&head, &pack.salt);
-    let header = header.filter(|header| offset + header.record_len() <= file_len);
+    let header = RecordHeader::decode(&head, &pack.salt)
+        .filter(|header| offset + header.record_len() <= file_len);
     Ok(header.and_then(|header| Some(FooterEntry::new(&header, offset.try_into().ok()?))))
 }
 

@@ -185,7 +185,7 @@ impl BlockReader {
             if next > self.range.start {
                 return;
             }
-            self.chunk = self.chunk + 1;
+            self.chunk += 1;
             self.position = next;
         }
     }
@@ -220,7 +220,7 @@ impl BlockReader {
             if !(beside && wanted && longer <= len_max as u64) {
                 break;
             }
-            end = end + 1;
+            end += 1;
             len = longer;
         }
         (self.chunk..end, len)

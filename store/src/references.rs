@@ -106,7 +106,7 @@ impl<K> ReferrerIndex<K> {
         let mut rest = &self.references[..];
         for (referrer, count) in &self.referrers {
             let references = rest.split_off(..*count as usize).unwrap_or_default();
-            let is_open = |it: &[u8; 4]| filter[slot(it)] && open.get(it) > Some(&0);
+            let is_open = |prefix: &[u8; 4]| filter[slot(prefix)] && open.get(prefix) > Some(&0);
             if references.iter().any(is_open)
                 && let Some(info) = look_up(referrer)?
             {
@@ -154,19 +154,23 @@ mod tests {
 
     fn references(rows: &[(u8, &[u8])]) -> References {
         let mut references = References::default();
-        rows.iter().for_each(|row| references.insert(&info(row)));
+        for row in rows {
+            references.insert(&info(row));
+        }
         references
     }
 
     fn index(rows: &[(u8, &[u8])]) -> ReferrerIndex<PathInfo> {
         let mut index = ReferrerIndex::default();
-        rows.iter().for_each(|row| index.add(info(row), &info(row)));
+        for row in rows {
+            index.add(info(row), &info(row));
+        }
         index
     }
 
     #[test]
     fn of_many_referrers_only_one_is_looked_up() {
-        let rows = Vec::from_iter((1..200).map(|number| (number, &[0][..])));
+        let rows: Vec<_> = (1..200).map(|number| (number, &[0][..])).collect();
         let mut paths = set(&[0, 1]);
         let mut looked_up = 0;
         let Ok(()) = index(&rows).retain_unreferenced(&mut paths, |info| {

@@ -128,7 +128,9 @@ fn verified_once(parts: [&[u8]; 3], check: impl FnOnce() -> bool) -> bool {
     if verified.len() >= VERIFIED_MAX {
         verified.clear();
     }
-    verified.extend(is_valid.then_some(mark));
+    if is_valid {
+        verified.insert(mark);
+    }
     is_valid
 }
 

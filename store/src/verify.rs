@@ -210,8 +210,11 @@ impl Inner {
         if scan.damaged.is_empty() {
             return Ok(());
         }
-        let is_row = |(_, entry): &(_, FooterEntry)| entry.kind == RecordKind::Row;
-        if scan.damaged.iter().any(is_row) {
+        if scan
+            .damaged
+            .iter()
+            .any(|(_, entry)| entry.kind == RecordKind::Row)
+        {
             // A path that was removed between the two steps would come back.
             self.commit_alone(|| self.index()?.rows_outside(&scan.rows))?;
         }

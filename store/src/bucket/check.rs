@@ -191,8 +191,10 @@ impl From<BucketError> for Verdict {
 }
 
 fn check_clock(client: &dyn Bucket) -> Result<(), Verdict> {
-    let ahead = client.health().clock_ahead_seconds;
-    let ahead = ahead.ok_or_else(|| unknown("no answer had a date"))?;
+    let ahead = client
+        .health()
+        .clock_ahead_seconds
+        .ok_or_else(|| unknown("no answer had a date"))?;
     if ahead.unsigned_abs() > CLOCK_SECONDS_MAX {
         let reason = format!(
             "the server's clock is {} this machine's",

@@ -127,8 +127,10 @@ async fn order(bucket: &dyn Bucket, folder: &str) -> Claim {
         put(bucket, &format!("{folder}/{name}"), bytes(name.len())).await?;
     }
     let expected = names.map(|name| (format!("{folder}/{name}"), name.len() as u64));
-    let listed = list(bucket, &format!("{folder}/"), None).await?;
-    let listed = listed.into_iter().map(|object| (object.key, object.len));
+    let listed = list(bucket, &format!("{folder}/"), None)
+        .await?
+        .into_iter()
+        .map(|object| (object.key, object.len));
     same("keys and lengths", listed.collect(), expected.to_vec())
 }
 
@@ -137,8 +139,10 @@ async fn pages(bucket: &dyn Bucket, folder: &str) -> Claim {
     for number in [3, 9, 1, 5, 7] {
         put(bucket, &format!("{folder}/{number}"), bytes(1)).await?;
     }
-    let first = bucket.list(&prefix, None).await;
-    let first = first.map_err(|error| error.to_string())?;
+    let first = bucket
+        .list(&prefix, None)
+        .await
+        .map_err(|error| error.to_string())?;
     if first.is_last || first.objects.is_empty() {
         return Err(format!("the first page of five objects is {first:?}"));
     }

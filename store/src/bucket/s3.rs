@@ -186,8 +186,9 @@ impl S3Bucket {
             _ => None,
         };
         let time = self.policy.attempt_time(bytes, speed).min(left);
-        let outcome = timeout(time, request).await;
-        let outcome = outcome.unwrap_or_else(|_| Err(failure::timed_out(time)));
+        let outcome = timeout(time, request)
+            .await
+            .unwrap_or_else(|_| Err(failure::timed_out(time)));
         self.record_attempt(operation, began, &permit, outcome.as_ref().err());
         outcome
     }
@@ -270,8 +271,12 @@ impl S3Bucket {
         len_max: u64,
     ) -> Result<Bytes, Failure> {
         let header = range.map(|range| format!("bytes={}-{}", range.start, range.end - 1));
-        let get = self.client.get_object().bucket(&self.bucket);
-        let get = get.key(self.full_key(target.key)).set_range(header);
+        let get = self
+            .client
+            .get_object()
+            .bucket(&self.bucket)
+            .key(self.full_key(target.key))
+            .set_range(header);
         // The headers must arrive within the timeout of a bodyless request.
         let time = self.policy.attempt_time_max;
         let output = timeout(time, get.send())
@@ -331,8 +336,10 @@ impl S3Bucket {
     ) -> Result<Listed, &'static str> {
         let mut objects = Vec::with_capacity(output.contents().len());
         for object in output.contents() {
-            let key = object.key().filter(|key| key.starts_with(full));
-            let key = key.ok_or("its listing has a key without the prefix")?;
+            let key = object
+                .key()
+                .filter(|key| key.starts_with(full))
+                .ok_or("its listing has a key without the prefix")?;
             let modified = object.last_modified.and_then(|at| at.try_into().ok());
             objects.push(Object {
                 key: key[self.prefix.len()..].to_owned(),

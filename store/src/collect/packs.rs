@@ -192,12 +192,15 @@ impl Inner {
     /// anyway, temporarily exceeding the cap; otherwise removing it would require evicting all its
     /// live data.
     fn may_copy_from(&self, victim: &PackUsage) -> bool {
-        let Some(pressure) = self.pressure().filter(|_| victim.live_bytes > 0) else {
+        if victim.live_bytes == 0 {
+            return true;
+        }
+        let Some(pressure) = self.pressure() else {
             return true;
         };
         let is_older = victim.len > 2 * self.options.pack_len_target;
         self.size.total() + victim.live_bytes <= pressure.cap
-            || is_older && self.check_free_space(victim.live_bytes).is_ok()
+            || (is_older && self.check_free_space(victim.live_bytes).is_ok())
     }
 
     /// The sealed packs worth rewriting, those with the least to copy first.

@@ -55,10 +55,10 @@ impl Connector {
 
     /// Adds the proxy's password to a request that the proxy will read.
     pub(super) fn authorize<B>(&self, request: &mut Request<B>) {
-        let proxy = self
-            .matcher
-            .intercept(request.uri())
-            .filter(|_| is_plain(request.uri()));
+        if !is_plain(request.uri()) {
+            return;
+        }
+        let proxy = self.matcher.intercept(request.uri());
         if let Some(password) = proxy.as_ref().and_then(|proxy| proxy.basic_auth()) {
             request
                 .headers_mut()

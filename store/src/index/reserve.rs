@@ -27,8 +27,10 @@ pub(super) struct Reserve {
 impl Reserve {
     /// A reserve of about `len` bytes for the existing log at `path`.
     pub(super) fn open(path: PathBuf, len: u64) -> Result<Reserve> {
-        let file = File::options().write(true).open(&path);
-        let file = file.context("open", &path)?;
+        let file = File::options()
+            .write(true)
+            .open(&path)
+            .context("open", &path)?;
         Ok(Reserve {
             path,
             file,

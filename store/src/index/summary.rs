@@ -60,8 +60,9 @@ impl Summary {
         totals.paths += 1;
         totals.nar_bytes = totals.nar_bytes.saturating_add(info.nar_size);
         totals.file_bytes = totals.file_bytes.saturating_add(file_size.unwrap_or(0));
-        self.absent
-            .extend(file_size.is_none().then_some(info.nar_hash));
+        if file_size.is_none() {
+            self.absent.insert(info.nar_hash);
+        }
         if old.is_none_or(|(old, _)| old.references != info.references) {
             self.referrers.add(*info.path.hash(), info);
         }
@@ -100,7 +101,7 @@ impl Summaries {
 impl Drop for Summaries {
     fn drop(&mut self) {
         let by_cache = self.by_cache.lock();
-        let paths: u64 = by_cache.values().map(|it| it.totals.paths).sum();
+        let paths: u64 = by_cache.values().map(|summary| summary.totals.paths).sum();
         if paths >= SAVED_PATHS_MIN
             && let Some(seal) = Seal::read(&self.index_dir)
             && let Ok(body) = postcard::to_stdvec(&*by_cache)

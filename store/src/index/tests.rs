@@ -152,7 +152,7 @@ fn summaries_are_kept_over_a_restart_only_for_the_index_that_they_describe() {
             .by_cache
             .lock()
             .get(&cache())
-            .map(|it| it.totals)
+            .map(|summary| summary.totals)
     };
     let index = open();
     for number in 0..summary::SAVED_PATHS_MIN {

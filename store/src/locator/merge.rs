@@ -77,7 +77,10 @@ pub(super) fn merge(
     stop: impl Fn() -> bool,
 ) -> Result<Merged, MergeError> {
     let packs = Packs::collect(runs, live);
-    let Some(span) = hull(runs).filter(|_| !packs.list.is_empty()) else {
+    if packs.list.is_empty() {
+        return Ok(Merged::Nothing);
+    }
+    let Some(span) = hull(runs) else {
         return Ok(Merged::Nothing);
     };
     let mut writer = RunWriter::create(dir, span, packs.list, packs.entries_max)?;

@@ -77,8 +77,11 @@ pub(super) struct Snapshot {
 impl State {
     /// The state after opening these runs, oldest first.
     pub(super) fn new(runs: Vec<Arc<Run>>) -> State {
-        let packs = runs.iter().flat_map(|run| &run.tail.packs);
-        let packs = packs.map(|pack| (pack.id, PackStatus::Covered)).collect();
+        let packs = runs
+            .iter()
+            .flat_map(|run| &run.tail.packs)
+            .map(|pack| (pack.id, PackStatus::Covered))
+            .collect();
         let last_flush = runs.iter().map(|run| run.tail.span.last).max();
         State {
             packs,
@@ -277,8 +280,11 @@ impl State {
     pub(super) fn set_damaged(&mut self, run: &Run) -> bool {
         if !run.is_damaged() {
             run.set_damaged();
-            let sound = self.sound_runs().flat_map(|run| &run.tail.packs);
-            let sound: HashSet<PackId> = sound.map(|pack| pack.id).collect();
+            let sound: HashSet<PackId> = self
+                .sound_runs()
+                .flat_map(|run| &run.tail.packs)
+                .map(|pack| pack.id)
+                .collect();
             for pack in &run.tail.packs {
                 if let Some(status @ PackStatus::Covered) = self.packs.get_mut(&pack.id)
                     && !sound.contains(&pack.id)
@@ -321,8 +327,12 @@ impl State {
 impl Batch {
     /// The packs, oldest first, and an upper bound on their entry count.
     pub(super) fn packs(&self) -> (Vec<PackId>, u64) {
-        let ages = self.entries.iter().map(|(key, at)| (key.age, at.pack));
-        let mut packs: Vec<PackId> = BTreeMap::from_iter(ages).into_values().collect();
+        let by_age: BTreeMap<_, _> = self
+            .entries
+            .iter()
+            .map(|(key, at)| (key.age, at.pack))
+            .collect();
+        let mut packs: Vec<PackId> = by_age.into_values().collect();
         packs.retain(|pack| self.packs.contains(pack));
         let filled: HashSet<PackId> = packs.iter().copied().collect();
         packs.extend(self.packs.iter().filter(|pack| !filled.contains(pack)));

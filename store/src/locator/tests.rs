@@ -564,9 +564,9 @@ impl World {
         let writing = self.writers.map(pack);
         for (pack, entries) in &self.packs {
             if !covered.contains(pack) && !writing.contains(pack) {
-                entries
-                    .iter()
-                    .for_each(|(id, at)| self.locator.insert(*id, *at));
+                for (id, at) in entries {
+                    self.locator.insert(*id, *at);
+                }
                 self.locator.pack_complete(*pack);
             }
         }

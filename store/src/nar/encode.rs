@@ -144,7 +144,10 @@ impl<S: FnMut(&[u8])> NarWriter<S> {
     }
 
     fn wants(&self, expect: Expect) -> Result<(), NarWriteError> {
-        (self.expect == expect).then_some(()).ok_or(OUT_OF_SEQUENCE)
+        if self.expect != expect {
+            return Err(OUT_OF_SEQUENCE);
+        }
+        Ok(())
     }
 
     /// Writes the scratch buffer, then `strings`.

@@ -40,9 +40,10 @@ impl FromStr for ContentAddress {
         let no_method = || invalid("begins with neither text: nor fixed:");
         let (method, hash) = split_method(text).ok_or_else(no_method)?;
         let (algorithm, digits) = hash.split_once(':').unwrap_or_default();
-        let len = hash_len(algorithm)
-            .filter(|_| method != "text:" || algorithm == "sha256")
-            .ok_or_else(|| invalid("has no hash algorithm known for its method"))?;
+        let len = match hash_len(algorithm) {
+            Some(len) if method != "text:" || algorithm == "sha256" => len,
+            _ => return Err(invalid("has no hash algorithm known for its method")),
+        };
         let bytes = decode(digits, len).ok_or_else(|| invalid("has no well-formed hash"))?;
         let digits = nixbase32::encode(&bytes);
         Ok(Self(format!("{method}{algorithm}:{digits}").into()))

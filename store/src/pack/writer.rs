@@ -48,8 +48,11 @@ impl PackWriter {
     /// Reopens a pack whose writer died, to seal it.
     pub(crate) fn resume(root: &Path, id: PackId, contents: Contents) -> Result<PackWriter> {
         let path = pack_path(root, id);
-        let file = OpenOptions::new().read(true).write(true).open(&path);
-        let file = file.context("open pack", &path)?;
+        let file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .open(&path)
+            .context("open pack", &path)?;
         let salt = read_salt(&file).context("read pack", &path)?;
         let file = PackFile::new(id, path, file, salt);
         Ok(PackWriter::new(file, contents.len, contents.entries))

@@ -210,9 +210,12 @@ impl Spans {
             let is_young = signed(pair[1].begun.passed) > then;
             is_young.then(|| signed(pair[0].begun.shown).saturating_add(since))
         });
-        let current = self.0.last().map(|span| span.begun);
-        let current = current.filter(|begun| signed(begun.passed) > then);
-        let current = current.map(|begun| signed(begun.shown));
+        let current = self
+            .0
+            .last()
+            .map(|span| span.begun)
+            .filter(|begun| signed(begun.passed) > then)
+            .map(|begun| signed(begun.shown));
         let time = ended.chain(current).fold(steady, i64::min);
         u64::try_from(time).unwrap_or(0)
     }

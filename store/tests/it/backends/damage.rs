@@ -155,6 +155,8 @@ fn a_damaged_locator_run_is_rebuilt_from_the_packs() {
         }
     }
     fixture.reopen();
-    nars.iter().for_each(|nar| fixture.assert_reads_back(nar));
+    for nar in nars.iter() {
+        fixture.assert_reads_back(nar);
+    }
     fixture.verify_is_clean();
 }
