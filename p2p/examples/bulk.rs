@@ -92,8 +92,13 @@ async fn receive(mib: u64, frame_kib: u64) {
     let took = begun.elapsed().as_secs_f64();
     let cpu = cpu_seconds() - before;
     sender.finish().await.expect("finished");
-    let theirs = lines.next_line().await.expect("read").expect("a line");
-    let theirs: f64 = theirs.parse().expect("a number");
+    let theirs: f64 = lines
+        .next_line()
+        .await
+        .expect("read")
+        .expect("a line")
+        .parse()
+        .expect("a number");
     let gib = mib as f64 / 1024.0;
     println!(
         "{mib} MiB in frames of {frame_kib} KiB: {:.0} MB/s, sender {:.2} and receiver {:.2} CPU-s/GiB",

@@ -306,7 +306,7 @@ impl Directory {
 
     /// The author's number and the position of a record, if both can exist.
     fn place(&self, dot: &Dot) -> Option<(u16, Position)> {
-        self.nodes.number(&dot.node).zip(Position::of(dot))
+        Some((self.nodes.number(&dot.node)?, Position::of(dot)?))
     }
 
     fn dot(&self, author: u16, position: Position) -> Dot {

@@ -219,8 +219,9 @@ impl Restore {
 
     /// Verifies and adds a segment. Of two conflicting segments, the first is kept.
     pub fn add(&mut self, bytes: Bytes) {
-        let segment = Segment::verified(bytes).ok();
-        let segment = segment.filter(|segment| segment.head().cluster == self.cluster);
+        let segment = Segment::verified(bytes)
+            .ok()
+            .filter(|segment| segment.head().cluster == self.cluster);
         let Some(segment) = segment else {
             self.refused += 1;
             return;
@@ -399,7 +400,7 @@ mod tests {
             let grant = put_into_escrow(&seed, &genesis, epoch, &cluster, [epoch as u8; 32]);
             let body = Record::Grant(grant.unwrap()).encode().unwrap();
             let segment = Segment::append(&author, place, &body).unwrap();
-            place.seq = place.seq + 1;
+            place.seq += 1;
             place.prev = segment.id();
             restore.add(segment.bytes().clone());
         }

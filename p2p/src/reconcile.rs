@@ -289,7 +289,10 @@ fn slices(mut bytes: Bytes, lengths: &[u16]) -> Result<Vec<Bytes>, MessageError>
 
 /// The bytes after the version.
 fn payload(bytes: &[u8], len_max: usize) -> Result<&[u8], MessageError> {
-    match bytes.split_first().filter(|_| bytes.len() <= len_max) {
+    if bytes.len() > len_max {
+        return Err(MessageError::Length);
+    }
+    match bytes.split_first() {
         Some((&VERSION, rest)) => Ok(rest),
         Some((version, _)) => Err(MessageError::Version(*version)),
         None => Err(MessageError::Length),

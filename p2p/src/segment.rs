@@ -238,8 +238,9 @@ impl Segment {
     }
 
     pub(crate) fn record(&self, dot: &Dot) -> Option<RawRecord<'_>> {
-        let is_it = |entry: &Entry<'_>| (entry.seq, entry.index) == (dot.seq, dot.index);
-        self.entries().find(is_it).map(|entry| entry.record)
+        self.entries()
+            .find(|entry| (entry.seq, entry.index) == (dot.seq, dot.index))
+            .map(|entry| entry.record)
     }
 
     fn checked_entries(&self) -> impl Iterator<Item = Result<Entry<'_>, RecordError>> {
@@ -472,7 +473,9 @@ mod tests {
         let liar = Identity::from_seed([2; 32]);
         let victim = Identity::from_seed([1; 32]).node_id();
         let mut heads = [sample(4, 1), sample(4, 2)].map(|s| s.head().clone());
-        heads.iter_mut().for_each(|head| head.node = victim);
+        for head in &mut heads {
+            head.node = victim;
+        }
         let [first, second] = heads.map(|head| Signed::new(head, &liar));
         let proof = ForkProof { first, second };
         assert_eq!(proof.culprit(&CLUSTER), None);

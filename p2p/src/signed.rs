@@ -58,8 +58,8 @@ impl<T: Statement> Signed<T> {
 
     /// The statement, if `signer` signed it. Weak keys verify nothing.
     pub fn verify(&self, signer: &NodeId) -> Result<&T, SignedError> {
-        let key = VerifyingKey::from_bytes(signer.as_bytes());
-        let key = key.map_err(|_| SignedError::Signature)?;
+        let key =
+            VerifyingKey::from_bytes(signer.as_bytes()).map_err(|_| SignedError::Signature)?;
         let signature = Signature::from_bytes(&self.signature);
         key.verify_strict(&covered::<T>(&self.body), &signature)
             .map_err(|_| SignedError::Signature)?;

@@ -78,8 +78,7 @@ pub fn with_streams(
         gate,
     };
     let circuits = circuits.map_or_else(OptionalTransport::none, OptionalTransport::some);
-    let tcp = tcp::tokio::Transport::new(tcp::Config::new().nodelay(true));
-    let tcp = tcp.map(|socket, _| {
+    let tcp = tcp::tokio::Transport::new(tcp::Config::new().nodelay(true)).map(|socket, _| {
         if let Err(error) = notice_loss(&socket.0) {
             tracing::debug!(%error, "cannot set TCP keepalive");
         }
@@ -184,9 +183,10 @@ fn node_of(peer: &PeerId) -> Result<NodeId, UpgradeError> {
 }
 
 async fn send<C: AsyncWrite + Unpin>(channel: &mut C, message: &[u8]) -> Result<(), UpgradeError> {
-    let len = u16::try_from(message.len()).ok();
-    let len = len.filter(|len| usize::from(*len) <= GATE_MESSAGE_LEN_MAX);
-    let len = len.ok_or(UpgradeError::Length(message.len()))?;
+    let len = u16::try_from(message.len())
+        .ok()
+        .filter(|len| usize::from(*len) <= GATE_MESSAGE_LEN_MAX)
+        .ok_or(UpgradeError::Length(message.len()))?;
     channel.write_all(&len.to_be_bytes()).await?;
     channel.write_all(message).await?;
     channel.flush().await?;

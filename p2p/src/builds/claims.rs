@@ -180,7 +180,7 @@ impl Claims {
             let member = self.members.entry(*node).or_default();
             let pause = now.since(member.sent_at);
             let is_needed =
-                member.acknowledged < self.version || !self.own.is_empty() && pause >= RENEWAL;
+                member.acknowledged < self.version || (!self.own.is_empty() && pause >= RENEWAL);
             let is_due = is_needed && member.in_flight.is_none() && pause >= member.pause_min(now);
             if is_due {
                 (member.sent_at, member.in_flight) = (now, Some(self.version));
@@ -239,7 +239,7 @@ impl Claims {
             .claims
             .into_iter()
             .partition(|claim| claim.stage == Stage::Built);
-        member.claims = open.into_iter().map(|it| (it.build, it)).collect();
+        member.claims = open.into_iter().map(|claim| (claim.build, claim)).collect();
         member.version = report.version;
         member.cache = report.cache;
         member.heard_at = Some(now);
@@ -271,7 +271,10 @@ impl Claims {
         self.members.iter().filter_map(move |(node, member)| {
             let claim = member.claims.get(&build)?;
             let loses_tie = has_proposed && claim.stage == Stage::Proposed && *node > self.me;
-            member.builder(*node, claim, now).filter(|_| !loses_tie)
+            if loses_tie {
+                return None;
+            }
+            member.builder(*node, claim, now)
         })
     }
 
@@ -279,7 +282,7 @@ impl Claims {
     pub fn under_way(&self, now: Millis) -> impl Iterator<Item = (BuildId, Builder)> {
         self.members.iter().flat_map(move |(node, member)| {
             let claims = member.claims.values();
-            claims.filter_map(move |it| Some((it.build, member.builder(*node, it, now)?)))
+            claims.filter_map(move |claim| Some((claim.build, member.builder(*node, claim, now)?)))
         })
     }
 }
@@ -306,7 +309,7 @@ impl Member {
 
     /// Asleep, far away, or of a version without claims.
     fn is_silent(&self, now: Millis) -> bool {
-        self.failures > 0 || self.in_flight.is_some() && now.since(self.sent_at) >= OBJECTION_TIME
+        self.failures > 0 || (self.in_flight.is_some() && now.since(self.sent_at) >= OBJECTION_TIME)
     }
 
     fn pause_min(&self, now: Millis) -> Duration {

@@ -64,7 +64,8 @@ impl Waiter {
         let wait = self.waits.remove(&build);
         let since = wait.map_or(now, |wait| wait.since);
         let left = self.limit.saturating_sub(now.since(since));
-        let delivers = |it: &Builder| uses(it.cache) && !self.undelivering.contains(&it.node);
+        let delivers =
+            |builder: &Builder| uses(builder.cache) && !self.undelivering.contains(&builder.node);
         if let Some(builder) = claims.result(build).filter(delivers) {
             // The fetch may have to queue, and the limit still counts from the first wait.
             self.waits.extend(wait.map(|wait| (build, wait)));
@@ -73,16 +74,23 @@ impl Waiter {
         let is_awaited = |builder: &Builder| wait.is_some_and(|wait| wait.builder == builder.node);
         let rivals = claims.rivals(build, now);
         let rival = rivals
-            .filter(|it| uses(it.cache) && !self.unreliable.contains(&it.node))
-            .min_by_key(|it| !is_awaited(it));
-        let kept = wait.filter(|_| rival.as_ref().is_some_and(is_awaited));
+            .filter(|rival| uses(rival.cache) && !self.unreliable.contains(&rival.node))
+            .min_by_key(|rival| !is_awaited(rival));
+        let kept = if rival.as_ref().is_some_and(is_awaited) {
+            wait
+        } else {
+            None
+        };
         if let Some(wait) = wait
-            && (left.is_zero() || kept.is_none() && now.since(wait.builder_since) >= IN_VAIN)
+            && (left.is_zero() || (kept.is_none() && now.since(wait.builder_since) >= IN_VAIN))
         {
             self.given_up.insert(build);
             self.unreliable.insert(wait.builder);
         }
-        let Some(builder) = rival.filter(|_| !self.given_up.contains(&build)) else {
+        if self.given_up.contains(&build) {
+            return Advice::Build;
+        }
+        let Some(builder) = rival else {
             return Advice::Build;
         };
         let new = Wait {

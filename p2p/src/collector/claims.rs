@@ -28,8 +28,11 @@ pub(super) struct Claim {
 impl Claims {
     /// `pack` maps pack numbers to ids.
     pub(super) fn new(open: Vec<Claim>, pack: impl Fn(u32) -> PackId) -> Claims {
-        let packs = open.iter().flat_map(Claim::packs);
-        let packs = packs.map(|number| (number, pack(number))).collect();
+        let packs = open
+            .iter()
+            .flat_map(Claim::packs)
+            .map(|number| (number, pack(number)))
+            .collect();
         let saved = BTreeSet::new();
         Claims { saved, open, packs }.settle()
     }

@@ -228,8 +228,10 @@ impl Plan {
                 return;
             };
             // An empty reference would imply that the record needs no packs.
-            let whole = all.iter().filter(|needs| !needs.is_empty());
-            let whole = whole.filter(|needs| listing.is_whole(needs, &unreliable));
+            let whole = all
+                .iter()
+                .filter(|needs| !needs.is_empty())
+                .filter(|needs| listing.is_whole(needs, &unreliable));
             let best = whole.min_by_key(|needs| listing.rank(needs, &usage));
             let needs = best.map_or_else(|| all.concat(), |needs| needs.to_vec());
             listing.count(&mut kept, needs, liveness);
@@ -238,8 +240,11 @@ impl Plan {
             }
         });
 
-        let states = listing.listed.iter().zip(&kept);
-        let states = states.map(|(listed, tally)| (*listed, state(listed, tally, &input)));
+        let states = listing
+            .listed
+            .iter()
+            .zip(&kept)
+            .map(|(listed, tally)| (*listed, state(listed, tally, &input)));
         let packs: Vec<(ListedPack, PackState)> = states.collect();
         Plan {
             abort_reasons: abort_reasons(&input, &packs, lost),

@@ -231,8 +231,9 @@ fn discovered_nodes_are_dialed_a_few_at_a_time() {
             if due.is_empty() {
                 return count;
             }
-            due.iter()
-                .for_each(|dial| dialer.refused(now, &dial.target));
+            for dial in &due {
+                dialer.refused(now, &dial.target);
+            }
         }
     };
     let at_once = dialed(1);

@@ -103,7 +103,8 @@ impl CheckpointParts {
             first = first.or(Some(position));
             last = Some(position);
         }
-        let (first, last) = first.zip(last)?;
+        let first = first?;
+        let last = last?;
         let needs = needs(segment);
         let is_new = |node: &&NodeId| !self.needs.contains_key(*node);
         let count = self.needs.len() + needs.keys().filter(is_new).count();
@@ -302,7 +303,7 @@ impl Author {
         if !jumped && !complete {
             self.head = LogTip::of(segment);
         }
-        let is_ahead = complete || jumped && self.run.is_some();
+        let is_ahead = complete || (jumped && self.run.is_some());
         self.ahead = is_ahead.then(|| LogTip::of(segment));
         if complete {
             Step::Complete

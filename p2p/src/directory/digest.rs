@@ -34,8 +34,10 @@ impl Directory {
         for (cache, name) in (0..=u16::MAX).zip(&self.cache_numbers.names) {
             let mut first = [0; 20];
             first[0] = shard;
-            let rows = self.paths.from(&PathRow::first_of(cache, first));
-            let rows = rows.take_while(|row| row.cache == cache && row.hash[0] == shard);
+            let rows = self
+                .paths
+                .from(&PathRow::first_of(cache, first))
+                .take_while(|row| row.cache == cache && row.hash[0] == shard);
             for row in rows.filter(|row| !self.is_sealed(row.author, name)) {
                 let dot = self.dot(row.author, row.position);
                 sum = sum.wrapping_add(of("path", (name, row.hash, dot, row.tag)));

@@ -168,8 +168,10 @@ impl Directory {
     }
 
     fn advance(&mut self, number: u16, segment: &Segment, log: &dyn Log) -> Result<(), LogError> {
-        let author = self.authors.entry(number);
-        let author = author.or_insert_with(|| Author::new(segment.head().node, &self.cluster));
+        let author = self
+            .authors
+            .entry(number)
+            .or_insert_with(|| Author::new(segment.head().node, &self.cluster));
         match author.advance(segment) {
             Step::Append => self.fold_segment(number, segment, log),
             Step::Complete if self.can_enact(number, &[]) => self.enact(&[number], log),
@@ -312,8 +314,10 @@ impl Directory {
             position,
             tag: NarTag::of(&path.info.nar_hash),
         };
-        let older = self.rows_of(cache, hash).find(|row| row.author == author);
-        let older = older.copied();
+        let older = self
+            .rows_of(cache, hash)
+            .find(|row| row.author == author)
+            .copied();
         let Derived {
             parts, referrers, ..
         } = self.derived(author)?;
@@ -386,11 +390,13 @@ impl Directory {
         log: &dyn Log,
     ) -> Result<(), LogError> {
         for dot in dots {
-            let position = Position::of(dot).filter(|_| !self.never_counts(dot.node, dot.seq));
-            let Some((author, position)) = position
-                .and_then(|_| self.nodes.intern(dot.node))
-                .zip(position)
-            else {
+            let place = match Position::of(dot) {
+                Some(position) if !self.never_counts(dot.node, dot.seq) => {
+                    self.nodes.intern(dot.node).map(|author| (author, position))
+                }
+                _ => None,
+            };
+            let Some((author, position)) = place else {
                 self.ignored += 1;
                 continue;
             };
@@ -416,15 +422,15 @@ impl Directory {
     /// no effect.
     fn fold_durable(&mut self, by: u16, dots: &[Dot]) {
         for dot in dots {
-            match Position::of(dot).zip(self.nodes.intern(dot.node)) {
-                Some((position, author)) => {
+            match (Position::of(dot), self.nodes.intern(dot.node)) {
+                (Some(position), Some(author)) => {
                     _ = self.durable.insert(Durable {
                         author,
                         position,
                         by,
                     })
                 }
-                None => self.ignored += 1,
+                _ => self.ignored += 1,
             }
         }
         self.changes.add(Change::Durable(self.nodes.name(by)));
@@ -432,7 +438,9 @@ impl Directory {
 
     fn fold_member(&mut self, author: u16, signed: Signed<Certificate>) -> Option<()> {
         let node = self.nodes.name(author);
-        self.is_certificate(node, &signed).then_some(())?;
+        if !self.is_certificate(node, &signed) {
+            return None;
+        }
         self.set_left(author, None)?;
         self.take_room(author, None)?;
         let rank = (signed.value().issued_at.0, hash(&signed.encode()));

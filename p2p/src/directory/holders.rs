@@ -33,8 +33,10 @@ impl Holders {
     /// The NARs whose tags begin with this byte, with their holders, ascending.
     pub(crate) fn beginning_with(&self, byte: u8) -> impl Iterator<Item = (NarTag, &[u16])> {
         let tag = NarTag::from_bytes([byte, 0, 0, 0, 0, 0, 0, 0]);
-        let rows = self.rows.from(&HolderRow { tag, set: 0 });
-        let rows = rows.take_while(move |row| row.tag.as_bytes()[0] == byte);
+        let rows = self
+            .rows
+            .from(&HolderRow { tag, set: 0 })
+            .take_while(move |row| row.tag.as_bytes()[0] == byte);
         rows.map(|row| (row.tag, self.sets.members(row.set)))
     }
 
@@ -204,7 +206,9 @@ mod tests {
                 prop_assert_eq!(holders.set(tag(number), node, add), changed);
             }
             holders.remove_node(3);
-            twin.values_mut().for_each(|set| { set.remove(&3); });
+            for set in twin.values_mut() {
+                set.remove(&3);
+            }
             for number in 0..20 {
                 let expected: Vec<u16> = twin.get(&tag(number)).into_iter().flatten().copied().collect();
                 prop_assert_eq!(holders.of(tag(number)), &expected[..]);

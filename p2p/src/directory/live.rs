@@ -81,7 +81,7 @@ impl Directory {
     /// **Errors**: the log cannot be read or a segment is damaged. A checkpoint without that
     /// segment's records would retract them.
     pub fn live_records<L: Log>(&self, node: NodeId, log: &L) -> Result<Live, LogError> {
-        let Some((number, author)) = self.nodes.number(&node).zip(self.author(node)) else {
+        let (Some(number), Some(author)) = (self.nodes.number(&node), self.author(node)) else {
             return Ok(Live::default());
         };
         let mut walk = Walk {
@@ -102,8 +102,9 @@ impl Directory {
                 .insert(*cache, TagSet::new(promises.held_by(number)));
         }
         for seq in self.first_needed(node)..=self.seq(node) {
-            let segment = log.segment(node, seq)?;
-            let segment = segment.ok_or_else(|| LogError::damaged(node, seq))?;
+            let segment = log
+                .segment(node, seq)?
+                .ok_or_else(|| LogError::damaged(node, seq))?;
             walk.live.log_bytes += segment.bytes().len();
             for entry in segment.entries() {
                 // Ignore parts of an unfinished checkpoint.
@@ -185,7 +186,9 @@ impl Walk<'_> {
             }
             Record::Durable(dots) => {
                 for dot in std::mem::take(dots) {
-                    dots.extend(self.is_in_its_log(&dot)?.then_some(dot));
+                    if self.is_in_its_log(&dot)? {
+                        dots.push(dot);
+                    }
                 }
                 dots.len()
             }
@@ -225,7 +228,10 @@ impl Walk<'_> {
                 return Ok(is_live.then(|| raw.encode()));
             }
         };
-        Ok(record.encode().ok().filter(|_| left > 0))
+        if left == 0 {
+            return Ok(None);
+        }
+        Ok(record.encode().ok())
     }
 
     /// Whether the content of a record sealed for `cache` is live.

@@ -74,8 +74,10 @@ impl Directory {
             cache: number,
             hash_prefix: [0; 4],
         };
-        let links = self.by_nar.from(&first);
-        let links = links.take_while(|link| link.tag == tag && link.cache == number);
+        let links = self
+            .by_nar
+            .from(&first)
+            .take_while(|link| link.tag == tag && link.cache == number);
         let rows = links.flat_map(|link| self.rows_linked_by(*link)).copied();
         self.first_trusted(log, config, rows.collect(), |path| {
             path.info.nar_hash == *nar
@@ -154,10 +156,13 @@ impl Directory {
     /// The NARs that `node` announced to the readers of a private cache, ascending. Scans all its
     /// NARs.
     pub fn held_by_under(&self, cache: CacheId, node: NodeId) -> Vec<NarTag> {
-        let of_cache = self.sealed_holders.get(&cache);
-        let number = self.nodes.number(&node);
-        let held = of_cache.zip(number);
-        held.map_or(Vec::new(), |(holders, number)| holders.held_by(number))
+        if let Some(holders) = self.sealed_holders.get(&cache)
+            && let Some(number) = self.nodes.number(&node)
+        {
+            holders.held_by(number)
+        } else {
+            Vec::new()
+        }
     }
 
     /// The live dots of a path, trusted or not. A removal must name all of them.
@@ -296,7 +301,8 @@ impl Directory {
         if self.cut(dot.node).is_some_and(|last| last < dot.seq) {
             return Ok(Liveness::Dead);
         }
-        let Some(((author, position), known)) = self.place(&dot).zip(self.author(dot.node)) else {
+        let (Some((author, position)), Some(known)) = (self.place(&dot), self.author(dot.node))
+        else {
             return Ok(Liveness::Unknown);
         };
         if dot.seq > known.head.seq || self.is_quarantined(dot.node) {

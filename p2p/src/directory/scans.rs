@@ -49,11 +49,11 @@ impl Directory {
                 .parts
                 .by_head
                 .iter()
-                .filter(|(_, it)| it.0 == cache)
+                .filter(|(_, parts)| parts.0 == cache)
             {
                 for reference in look_up(&(number, *head))?
                     .iter()
-                    .flat_map(|it| &it.references)
+                    .flat_map(|info| &info.references)
                 {
                     paths.remove(reference.hash());
                 }
@@ -64,7 +64,7 @@ impl Directory {
 
     /// Estimates the bytes of the live path records of `node` from their number.
     pub(crate) fn live_path_bytes(&self, node: NodeId) -> u64 {
-        let Some((number, author)) = self.nodes.number(&node).zip(self.author(node)) else {
+        let (Some(number), Some(author)) = (self.nodes.number(&node), self.author(node)) else {
             return 0;
         };
         let caches = self.caches();

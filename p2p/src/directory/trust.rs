@@ -109,10 +109,12 @@ impl Directory {
     pub fn merged_cache(&self, cache: CacheId) -> Option<CacheConfig> {
         let mut configs = self.configs(cache).map(|carried| carried.value.value());
         let newest = configs.next()?;
-        let unmerged = Vec::from_iter(configs.filter(|other| is_unmerged(other, newest)));
+        let unmerged: Vec<_> = configs.filter(|other| is_unmerged(other, newest)).collect();
         let mut merged = newest.clone();
         merged.version = newest.version.checked_add(1)?;
-        unmerged.iter().for_each(|other| merged.merge(other));
+        for other in &unmerged {
+            merged.merge(other);
+        }
         (!unmerged.is_empty()).then_some(merged)
     }
 

@@ -122,9 +122,13 @@ impl Directory {
 
     /// The paths for which the record is its author's latest touch, unless it is too old.
     pub(super) fn live_touches(&self, author: u16, touch: &Touch) -> Vec<PathTag> {
-        let cache = self.cache_numbers.number(&touch.cache);
-        let cache = cache.filter(|_| !self.is_forgotten(author, touch));
-        let last_hour = |tag: &PathTag| Some(self.last_touch(cache?, *tag, author)?.hour);
+        let Some(cache) = self.cache_numbers.number(&touch.cache) else {
+            return Vec::new();
+        };
+        if self.is_forgotten(author, touch) {
+            return Vec::new();
+        }
+        let last_hour = |tag: &PathTag| Some(self.last_touch(cache, *tag, author)?.hour);
         let is_last = |tag: &PathTag| last_hour(tag) == Some(touch.hour);
         touch.paths.iter().copied().filter(is_last).collect()
     }

@@ -101,7 +101,7 @@ impl ChunkMap {
             }
             runs += usize::from(block.last().is_none_or(|last| last + 1 != chunk));
             len += self.layout.chunk_len(chunk);
-            if len > bytes && !block.is_empty() || runs > RANGES_MAX {
+            if (len > bytes && !block.is_empty()) || runs > RANGES_MAX {
                 break;
             }
             block.push(chunk);

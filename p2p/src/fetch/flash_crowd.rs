@@ -26,8 +26,9 @@ impl Fetch {
             return;
         }
         // A node finishes its own segments before it takes over those of others.
-        let is_own = |segment| self.rendezvous.ranks[segment as usize] == 0;
-        let has_own = self.scarce().any(is_own);
+        let has_own = self
+            .scarce()
+            .any(|segment| self.rendezvous.ranks[segment as usize] == 0);
         let rank_max = if has_own {
             0
         } else {
@@ -55,8 +56,10 @@ impl Fetch {
 
     /// Whether the crowd lets this node ask `source` for `segment`.
     pub(super) fn rendezvous_allows(&self, source: &Source, segment: u32) -> bool {
-        let rank_max = self.rendezvous.rank_max.filter(|_| source.complete);
-        rank_max.is_none_or(|max| {
+        if !source.complete {
+            return true;
+        }
+        self.rendezvous.rank_max.is_none_or(|max| {
             self.sources.is_scarce(segment) && self.rendezvous.ranks[segment as usize] <= max
         })
     }

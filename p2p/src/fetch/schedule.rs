@@ -55,9 +55,9 @@ impl Fetch {
             return;
         };
         let bytes = self.layout.len_of(&chunks);
-        chunks
-            .iter()
-            .for_each(|chunk| self.chunks.add_request(*chunk));
+        for chunk in &chunks {
+            self.chunks.add_request(*chunk);
+        }
         let measures_rtt = peers.snapshot(now, &node).outstanding == 0;
         peers.requested(now, node, bytes);
         self.sources.add_in_flight(now, node, bytes);
@@ -190,7 +190,8 @@ impl Fetch {
 /// lost to unresponsive peers fit in the hedge budget.
 pub(super) fn has_room(snapshot: &PeerSnapshot) -> bool {
     let in_flight = snapshot.outstanding;
-    in_flight == 0 || snapshot.goodput > 0 && in_flight + block(snapshot) <= snapshot.in_flight_max
+    in_flight == 0
+        || (snapshot.goodput > 0 && in_flight + block(snapshot) <= snapshot.in_flight_max)
 }
 
 /// Bytes per request, sized so that two requests fill the pipe.

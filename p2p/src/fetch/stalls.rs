@@ -154,8 +154,9 @@ impl Fetch {
                 && source.have.contains(late.segment)
         };
         let fit = self.sources.iter().filter(fit);
-        let snapshots = fit.map(|(node, source)| (source.tier, peers.snapshot(now, node), *node));
-        let snapshots = snapshots.filter(|(_, snapshot, _)| !snapshot.banned);
+        let snapshots = fit
+            .map(|(node, source)| (source.tier, peers.snapshot(now, node), *node))
+            .filter(|(_, snapshot, _)| !snapshot.banned);
         let best =
             snapshots.max_by_key(|(tier, peer, _)| (Reverse(*tier), peer.goodput > 0, peer.score));
         best.map(|(_, _, node)| node)

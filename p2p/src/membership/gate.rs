@@ -96,12 +96,14 @@ impl GateView {
         let rights = self.rights_of(&certificate.node);
         // The directory takes the certificate with the latest time of issue.
         let is_narrow =
-            rights.is_some_and(|it| it.exceed(certificate)) && now > certificate.issued_at;
+            rights.is_some_and(|rights| rights.exceed(certificate)) && now > certificate.issued_at;
         let is_too_late = self.has_lapsed(certificate, now)
             && (now > certificate.not_after.plus(RENEWAL_GRACE)
                 || self.departed.contains(&certificate.node));
         let is_due = (is_narrow || certificate.renew_after() <= now) && !is_too_late;
-        is_due.then(|| rights.map_or_else(|| certificate.holder(), |it| it.widen(certificate)))
+        is_due.then(|| {
+            rights.map_or_else(|| certificate.holder(), |rights| rights.widen(certificate))
+        })
     }
 }
 
@@ -160,7 +162,9 @@ fn check_member(
     } else {
         Ok(())
     };
-    if let Some(holder) = view.renewal(certificate, now).filter(|_| view.issues) {
+    if view.issues
+        && let Some(holder) = view.renewal(certificate, now)
+    {
         return Ok(Decision::Renew(holder, otherwise));
     }
     otherwise.map(|()| Decision::Admit)
@@ -194,8 +198,10 @@ pub fn check_renewed<'a>(
 }
 
 fn check_join(view: &GateView, remote: NodeId, join: &Join) -> Result<Decision, Refusal> {
-    let proof = join.proof.verify(&join.invite);
-    let proof = proof.map_err(|_| Refusal::BadProof)?;
+    let proof = join
+        .proof
+        .verify(&join.invite)
+        .map_err(|_| Refusal::BadProof)?;
     if proof.cluster != view.genesis.cluster_id() {
         return Err(Refusal::OtherCluster);
     }
@@ -209,8 +215,12 @@ fn check_join(view: &GateView, remote: NodeId, join: &Join) -> Result<Decision, 
         return Err(Refusal::TicketRevoked);
     }
     if !view.issues {
-        let issuers = view.issuers.iter().take(Refusal::ISSUERS_MAX);
-        let issuers = issuers.cloned().collect();
+        let issuers = view
+            .issuers
+            .iter()
+            .take(Refusal::ISSUERS_MAX)
+            .cloned()
+            .collect();
         return Err(Refusal::NotAnIssuer { issuers });
     }
     Ok(Decision::Redeem(join.invite, proof.sealing_key))

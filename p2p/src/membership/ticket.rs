@@ -65,8 +65,9 @@ impl Ticket {
     ) -> Result<Ticket, TicketError> {
         addresses.truncate(Ticket::ADDRESSES_MAX);
         if let TicketKind::Open(delegation) = &kind {
-            let delegation = delegation.verify_chain(&genesis);
-            let delegation = delegation.map_err(|_| TicketError::Forged)?;
+            let delegation = delegation
+                .verify_chain(&genesis)
+                .map_err(|_| TicketError::Forged)?;
             if delegation.key != key.id() || delegation.usage != DelegationUse::Invite {
                 return Err(TicketError::Forged);
             }
@@ -168,8 +169,9 @@ impl FromStr for Ticket {
         if text.len() > Ticket::TEXT_LEN_MAX {
             return Err(TicketError::NotATicket);
         }
-        let bytes = BASE32.decode(digits.as_bytes());
-        let bytes = bytes.map_err(|_| TicketError::Damaged)?;
+        let bytes = BASE32
+            .decode(digits.as_bytes())
+            .map_err(|_| TicketError::Damaged)?;
         let (payload, sum) = bytes.split_last_chunk().ok_or(TicketError::Damaged)?;
         if checksum(payload) != *sum {
             return Err(TicketError::Damaged);

@@ -155,9 +155,12 @@ impl<'a> Task<'a> {
             Command::Request(node, bytes, reply) => self.request(node, bytes, reply),
             Command::OpenBulk(node, reply) => {
                 let direct = self.peers.get(&node).and_then(Peer::direct);
-                match node.peer_id().zip(direct) {
-                    Some((peer, via)) => self.swarm.behaviour_mut().bulk.open(peer, via.id, reply),
-                    None => drop(reply.send(Err(OpenError::NotConnected))),
+                if let Some(peer) = node.peer_id()
+                    && let Some(via) = direct
+                {
+                    self.swarm.behaviour_mut().bulk.open(peer, via.id, reply);
+                } else {
+                    drop(reply.send(Err(OpenError::NotConnected)));
                 }
             }
             Command::Dial(address, reply) => self.dial_for(&address, reply),
@@ -549,7 +552,11 @@ impl<'a> Task<'a> {
             let _ = reply.send(Err(RequestError::NotConnected));
             return;
         };
-        let Some(peer) = node.peer_id().filter(|_| *waiting < REQUESTS_PER_PEER_MAX) else {
+        if *waiting >= REQUESTS_PER_PEER_MAX {
+            let _ = reply.send(Err(RequestError::TooMany));
+            return;
+        }
+        let Some(peer) = node.peer_id() else {
             let _ = reply.send(Err(RequestError::TooMany));
             return;
         };
@@ -586,8 +593,10 @@ impl<'a> Task<'a> {
 
     fn publish_status(&mut self) {
         let peers = self.peers.iter().map(|(node, peer)| peer.info(*node));
-        let others = self.external_addresses.iter();
-        let others = others.filter(|other| !self.listen_addresses.contains(other));
+        let others = self
+            .external_addresses
+            .iter()
+            .filter(|other| !self.listen_addresses.contains(other));
         let addresses = self.listen_addresses.iter().chain(others).cloned();
         self.state
             .publish_status(peers.collect(), addresses.collect());

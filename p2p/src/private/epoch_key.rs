@@ -49,7 +49,10 @@ impl EpochKey {
 
     /// The key of this or an earlier epoch; `None` for a later one, and for 0.
     pub fn at(&self, epoch: u32) -> Option<ScopeKey> {
-        let steps = self.epoch.checked_sub(epoch).filter(|_| epoch > 0)?;
+        if epoch == 0 {
+            return None;
+        }
+        let steps = self.epoch.checked_sub(epoch)?;
         Some((0..steps).fold(self.key.clone(), |key, _| before(&key)))
     }
 

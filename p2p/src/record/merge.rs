@@ -62,7 +62,9 @@ impl CacheConfig {
         };
         keys.insert(period.tag, (period, Some(key)));
         self.set_keys(keys);
-        if let Some((old, until)) = old.zip(old_until) {
+        if let Some(old) = old
+            && let Some(until) = old_until
+        {
             self.end_key(&old, until);
         }
     }
@@ -71,7 +73,11 @@ impl CacheConfig {
     pub fn end_key(&mut self, key: &PublicKey, until: UnixTime) {
         let tag = tag_of(key);
         let is_old = self.public_keys.first() != Some(key);
-        if let Some(period) = self.history.iter_mut().find(|it| it.tag == tag && is_old) {
+        if let Some(period) = self
+            .history
+            .iter_mut()
+            .find(|period| period.tag == tag && is_old)
+        {
             period.until = earliest(period.until, Some(until));
         }
     }
@@ -79,7 +85,7 @@ impl CacheConfig {
     /// Takes an old key out for good.
     pub fn drop_key(&mut self, key: &PublicKey) {
         if self.public_keys.first() != Some(key) {
-            self.public_keys.retain(|it| it != key);
+            self.public_keys.retain(|other| other != key);
         }
     }
 
@@ -111,7 +117,11 @@ impl CacheConfig {
         // A full history has forgotten the oldest of its dropped keys.
         let dropped = keys.values().filter(|(_, key)| key.is_none());
         let oldest = dropped.map(|(period, _)| period.since).min();
-        let remembered_from = oldest.filter(|_| self.history.len() >= HISTORY_MAX);
+        let remembered_from = if self.history.len() >= HISTORY_MAX {
+            oldest
+        } else {
+            None
+        };
         for (tag, theirs) in other.keys() {
             match keys.get_mut(&tag) {
                 None if Some(theirs.0.since) < remembered_from => {}

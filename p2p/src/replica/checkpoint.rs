@@ -71,8 +71,8 @@ impl<L: Log> Replica<L> {
         };
         for (part, body) in (0..parts).zip(&bodies) {
             let place = self.next_place(now);
-            let segment = Segment::checkpoint(&self.identity, place, (part, parts), body);
-            let segment = segment.expect("the body is of records and fits");
+            let segment = Segment::checkpoint(&self.identity, place, (part, parts), body)
+                .expect("the body is of records and fits");
             if !self.take_own(now, &segment) {
                 // A partial checkpoint is ignored, and the next checkpoint starts over.
                 return;
@@ -84,14 +84,17 @@ impl<L: Log> Replica<L> {
     /// The bodies of a checkpoint: the certificate, which peers need to accept it, then its
     /// dependencies, then the live records.
     fn bodies(&self, live: &Live) -> Vec<Vec<u8>> {
-        let own = [Record::Member(self.certificate.clone())];
-        let own = own.into_iter().chain(live.context());
+        let own = [Record::Member(self.certificate.clone())]
+            .into_iter()
+            .chain(live.context());
         let encoded = own.filter_map(|record| record.encode().ok());
         let own = (0u16..)
             .zip(encoded)
             .map(|(index, record)| Segment::restate(0, index, &record));
-        let restated = live.records.iter();
-        let restated = restated.map(|live| Segment::restate(live.seq, live.index, &live.encoded));
+        let restated = live
+            .records
+            .iter()
+            .map(|live| Segment::restate(live.seq, live.index, &live.encoded));
         let mut bodies = vec![Vec::new()];
         for entry in own.chain(restated) {
             match bodies.last_mut() {

@@ -156,9 +156,12 @@ impl Sync {
 
     /// A peer that no session is held with.
     pub(super) fn free_peer(&mut self) -> Option<NodeId> {
-        let free = self.peers.iter();
-        let free = free.filter(|peer| !self.sessions.contains_key(peer));
-        let free: Vec<NodeId> = free.copied().collect();
+        let free: Vec<NodeId> = self
+            .peers
+            .iter()
+            .filter(|peer| !self.sessions.contains_key(peer))
+            .copied()
+            .collect();
         let number = self.random().checked_rem(free.len() as u64)?;
         free.get(number as usize).copied()
     }

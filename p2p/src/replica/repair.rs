@@ -84,8 +84,9 @@ impl<L: Log> Replica<L> {
                 return;
             };
             self.verify_one(&mut at);
-            let more = at.seq <= self.directory.seq(at.node);
-            walk.rest.extend(more.then_some(at));
+            if at.seq <= self.directory.seq(at.node) {
+                walk.rest.push(at);
+            }
         }
         walk.next_step = now.plus(STEP_PAUSE);
         self.repair.verification = Some(walk);
@@ -99,8 +100,9 @@ impl<L: Log> Replica<L> {
         }
         let tip = self.directory.tip(at.node);
         if at.seq <= tip.seq {
-            let id = self.intact(at.node, at.seq, at.prev);
-            let id = id.filter(|id| at.seq < tip.seq || *id == tip.id);
+            let id = self
+                .intact(at.node, at.seq, at.prev)
+                .filter(|id| at.seq < tip.seq || *id == tip.id);
             if id.is_none() {
                 self.repair.suspect(at.node, at.seq);
             }
@@ -135,8 +137,7 @@ impl<L: Log> Replica<L> {
         };
         self.repair.request_at = now.plus(REQUEST_PAUSE);
         // Last first, since each segment's id comes from its successor.
-        let ranges = self.repair.damaged.iter().rev();
-        let ranges = ranges.map(|(node, seq)| Range {
+        let ranges = self.repair.damaged.iter().rev().map(|(node, seq)| Range {
             node: *node,
             from: *seq,
             to: *seq,

@@ -94,7 +94,11 @@ impl Repair {
 
     pub(super) fn next_wake(&self, has_peers: bool) -> Option<Millis> {
         let step = self.verification.as_ref().map(|walk| walk.next_step);
-        let verify = self.verify_at.filter(|_| self.verification.is_none());
+        let verify = if self.verification.is_none() {
+            self.verify_at
+        } else {
+            None
+        };
         let repair = (has_peers && !self.damaged.is_empty()).then_some(self.request_at);
         [step, verify, repair].into_iter().flatten().min()
     }

@@ -178,7 +178,9 @@ impl<L: Log> Replica<L> {
                 self.receive_pulled(now, session, first_next, segments);
             }
             (Step::Shards { summary, first }, Ok(SyncResponse::Shards(theirs))) => {
-                if let Some(theirs) = theirs.filter(|_| self.summary().all == summary) {
+                if let Some(theirs) = theirs
+                    && self.summary().all == summary
+                {
                     self.receive_shards(now, session, first, theirs);
                 }
             }
@@ -231,8 +233,12 @@ impl<L: Log> Replica<L> {
             return;
         };
         let first_next = self.directory.next_wanted(first.node);
-        let ranges = session.wants.iter().take(RANGES_MAX);
-        let ranges = ranges.map(|want| self.range(want)).collect();
+        let ranges = session
+            .wants
+            .iter()
+            .take(RANGES_MAX)
+            .map(|want| self.range(want))
+            .collect();
         let step = Step::Pull { first_next };
         self.send_request(now, session, step, SyncRequest::Pull { ranges });
     }

@@ -37,7 +37,9 @@ impl Waiting {
             let next = directory.next_wanted(node);
             if seq <= next {
                 self.bytes -= segment.bytes().len();
-                fitting.extend((seq == next).then(|| segment.clone()));
+                if seq == next {
+                    fitting.push(segment.clone());
+                }
             }
             seq > next
         });

@@ -17,8 +17,8 @@ impl<L: Log> Replica<L> {
             if count == 0 {
                 return;
             }
-            let segment = Segment::append(&self.identity, self.next_place(now), &body);
-            let segment = segment.expect("the body is of records and fits");
+            let segment = Segment::append(&self.identity, self.next_place(now), &body)
+                .expect("the body is of records and fits");
             if !self.take_own(now, &segment) {
                 self.outbox.paused_until = now.plus(PAUSE);
                 return;

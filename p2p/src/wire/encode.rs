@@ -92,11 +92,15 @@ impl Frame {
                 (kind::HAVE, 0, *req)
             }
             Frame::HaveDelta { req, segments } => {
-                segments.iter().for_each(|segment| out.put_u32(*segment));
+                for segment in segments {
+                    out.put_u32(*segment);
+                }
                 (kind::HAVE_DELTA, 0, *req)
             }
             Frame::Others { req, nodes } => {
-                nodes.iter().for_each(|node| out.put_slice(node.as_bytes()));
+                for node in nodes {
+                    out.put_slice(node.as_bytes());
+                }
                 (kind::OTHERS, 0, *req)
             }
             Frame::Get {
@@ -117,7 +121,9 @@ impl Frame {
                 (kind::GET, 0, *req)
             }
             Frame::GetMany { req, objects } => {
-                objects.iter().for_each(|object| put_object(out, object));
+                for object in objects {
+                    put_object(out, object);
+                }
                 (kind::GET_MANY, 0, *req)
             }
             Frame::Data {
@@ -156,7 +162,9 @@ impl Frame {
                 (kind::BUSY, 0, *req)
             }
             Frame::NotFound { req, chunk } => {
-                chunk.iter().for_each(|chunk| out.put_u32(*chunk));
+                if let Some(chunk) = chunk {
+                    out.put_u32(*chunk);
+                }
                 (kind::NOT_FOUND, 0, *req)
             }
             Frame::Error { req, code } => {

@@ -51,7 +51,12 @@ fn a_quick_build_leaves_no_result() {
         claims.propose(build(1), CACHE, START);
         claims.finish(build(1), time, START);
         assert_eq!(
-            Vec::from_iter(claims.report(START).claims.iter().map(|it| it.stage)),
+            claims
+                .report(START)
+                .claims
+                .iter()
+                .map(|claim| claim.stage)
+                .collect::<Vec<_>>(),
             stages
         );
     }

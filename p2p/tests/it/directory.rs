@@ -95,7 +95,9 @@ fn touch(hour: u32, numbers: &[u32]) -> Record {
 fn live_touches(writer: &Writer) -> Vec<Record> {
     let live = fold(&[writer]).live(writer.node());
     let records = live.into_iter().map(|(_, _, record)| record);
-    Vec::from_iter(records.filter(|record| matches!(record, Record::Touch(_))))
+    records
+        .filter(|record| matches!(record, Record::Touch(_)))
+        .collect()
 }
 
 fn removal_reason(writers: &[&Writer], number: u32) -> Option<DelReason> {
@@ -914,7 +916,7 @@ fn history(operations: &[(usize, Operation)]) -> (Vec<Writer>, Fold) {
                 let before = writers[*who].segments.len();
                 writers[*who].checkpoint(&entries);
                 let state = |Fold { directory, .. }: &Fold| {
-                    let holders = Vec::from_iter((0..8).map(|n| directory.holders(tag(n))));
+                    let holders: Vec<_> = (0..8).map(|n| directory.holders(tag(n))).collect();
                     (directory.paths(CLUSTER.cache(), None, 100), holders)
                 };
                 let state_before = state(&fold);

@@ -110,7 +110,7 @@ fn a_version_without_parts_agrees_on_the_state_and_serves_nothing() {
         other => other.clone(),
     };
     let (new, _) = fold(&log_of(&records));
-    let old = fold(&log_of(&Vec::from_iter(records.iter().map(unknown))));
+    let old = fold(&log_of(&records.iter().map(unknown).collect::<Vec<_>>()));
     assert!(path_7(&old).is_none());
     let (old, log) = old;
     assert!((0..=u8::MAX).all(|shard| old.shard_digest(shard) == new.shard_digest(shard)));

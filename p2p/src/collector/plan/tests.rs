@@ -88,8 +88,10 @@ fn each_pack_stays_or_goes_for_a_reason() {
         (u64::MAX, &[(10, 9)]),
     ]);
     let ages = [0, 0, 0, 0, 0, 0, 0, 2 * DAY - 1, 2 * DAY, 0];
-    let packs = (1..).zip(ages).map(|(n, age)| listed(n, 16 * MIB, age));
-    let packs = Vec::from_iter(packs);
+    let packs: Vec<_> = (1..)
+        .zip(ages)
+        .map(|(n, age)| listed(n, 16 * MIB, age))
+        .collect();
     let condemned = [pack(7), pack(1)];
     let mut input = input(&packs, &entries);
     input.condemned = &condemned;

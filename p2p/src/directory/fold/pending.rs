@@ -42,8 +42,9 @@ impl Directory {
     /// them. Returns whether there were any.
     pub(super) fn enact_pending(&mut self, log: &dyn Log) -> Result<bool, LogError> {
         let authors = self.authors.iter();
-        let pending = authors.filter_map(|(number, author)| author.pending().map(|_| *number));
-        let mut ready = Vec::from_iter(pending);
+        let mut ready: Vec<_> = authors
+            .filter_map(|(number, author)| author.pending().map(|_| *number))
+            .collect();
         let mut before = Vec::new();
         while ready != before {
             before.clone_from(&ready);
@@ -83,8 +84,10 @@ impl Directory {
         let pending = |number: u16| self.authors.get(&number)?.pending();
         pending(number).is_some_and(|run| {
             run.needs.iter().all(|(node, need)| {
-                let other = self.nodes.number(node);
-                let other = other.filter(|other| with.binary_search(other).is_ok());
+                let other = self
+                    .nodes
+                    .number(node)
+                    .filter(|other| with.binary_search(other).is_ok());
                 let end = other.and_then(pending).map(CheckpointParts::end);
                 self.has_received(*node, need.received)
                     && (self.has_folded(*node, need.folded) || end >= Some(need.folded))

@@ -114,7 +114,7 @@ impl Peer {
     pub(super) fn listening_where_it_came_from(&self) -> Option<Multiaddr> {
         let inbound = self
             .direct()
-            .filter(|it| it.direction == Direction::Inbound)?;
+            .filter(|connection| connection.direction == Direction::Inbound)?;
         let is_there =
             |address: &&Multiaddr| address.iter().next() == inbound.address.iter().next();
         self.listening.iter().find(is_there).cloned()

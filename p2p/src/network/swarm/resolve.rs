@@ -43,9 +43,12 @@ async fn look_up(address: &Multiaddr) -> Option<Vec<Multiaddr>> {
         Protocol::Dns6(host) => (host, SocketAddr::is_ipv6),
         _ => return None,
     };
-    let found = lookup_host((&*host, 0)).await;
-    let found = found.inspect_err(|error| tracing::debug!(host = &*host, %error, "resolve"));
-    let found = found.ok()?.filter(is_wanted).take(RESOLVED_MAX);
+    let found = lookup_host((&*host, 0))
+        .await
+        .inspect_err(|error| tracing::debug!(host = &*host, %error, "resolve"))
+        .ok()?
+        .filter(is_wanted)
+        .take(RESOLVED_MAX);
     let with_ip = |found: SocketAddr| address.replace(0, |_| Some(found.ip().into()));
     found.map(with_ip).collect()
 }

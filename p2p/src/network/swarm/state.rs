@@ -138,8 +138,12 @@ impl NetworkState {
     /// Removes and returns the expired bans.
     pub(crate) fn ended_bans(&mut self) -> Vec<NodeId> {
         let now = Instant::now();
-        let ended = self.bans.iter().filter(|(_, ban)| ban.until <= now);
-        let ended: Vec<_> = ended.map(|(node, _)| *node).collect();
+        let ended: Vec<_> = self
+            .bans
+            .iter()
+            .filter(|(_, ban)| ban.until <= now)
+            .map(|(node, _)| *node)
+            .collect();
         self.bans.retain(|_, ban| ban.until > now);
         ended
     }

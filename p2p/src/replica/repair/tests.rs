@@ -216,8 +216,9 @@ fn a_table_that_is_damaged_in_many_shards_converges_again() {
     for damaged in [1, 7, SHARDS as u32] {
         let mut world = World::filled(3);
         let tags: Vec<NarTag> = (0..damaged).map(tag).collect();
-        tags.iter()
-            .for_each(|tag| world.nodes[1].directory.corrupt(*tag, node(3)));
+        for tag in &tags {
+            world.nodes[1].directory.corrupt(*tag, node(3));
+        }
         world.run(3 * HOUR);
         world.assert_equal();
         assert_eq!(world.nodes[1].repairs().corrected, 1, "{damaged} shards");
@@ -306,8 +307,9 @@ fn a_log_that_decayed_while_a_node_was_stopped_is_whole_again() {
         let mut world = World::filled(3);
         let sound = world.logs();
         world.restart(1, |log| {
-            lost.iter()
-                .for_each(|seq| log.repair(node(author), *seq, ROTTEN).unwrap());
+            for seq in &lost {
+                log.repair(node(author), *seq, ROTTEN).unwrap();
+            }
         });
         world.run(2 * MINUTE);
         assert_eq!(world.logs(), sound, "{lost:?} of {author}");
