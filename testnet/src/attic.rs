@@ -61,8 +61,9 @@ impl Attic {
     /// `attic use cache`: adds the substituter to the user's `nix.conf` and `netrc`.
     pub fn use_cache(&self, cache: &str) -> Result<()> {
         let config = self.info(cache)?;
-        let substituter = config.substituter_endpoint;
-        let substituter = substituter.ok_or(AtticError::Missing("substituter_endpoint"))?;
+        let substituter = config
+            .substituter_endpoint
+            .ok_or(AtticError::Missing("substituter_endpoint"))?;
         let public_key = config.public_key.ok_or(AtticError::Missing("public_key"))?;
         let (api, _) = self.resolve(cache)?;
         nix::use_cache(&self.user_config(), &substituter, &public_key, api.token())

@@ -185,9 +185,11 @@ pub fn run(subjects: &[Subject], repeat: u32) -> Vec<Row> {
     ];
     let mut rows = Vec::new();
     for (subject, in_all, measure) in benchmarks {
-        if subjects.contains(&subject) || in_all && subjects.contains(&Subject::All) {
+        if subjects.contains(&subject) || (in_all && subjects.contains(&Subject::All)) {
             let measured = measure(repeat);
-            measured.iter().for_each(|row| progress(&row.to_string()));
+            for row in &measured {
+                progress(&row.to_string());
+            }
             rows.extend(measured);
         }
     }

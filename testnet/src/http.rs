@@ -331,8 +331,8 @@ impl Connection {
         loop {
             let line = self.read_until(b"\r\n")?;
             let size = line.split(|&b| b == b';').next().unwrap_or_default();
-            let size = usize::from_str_radix(&String::from_utf8_lossy(size), 16);
-            let size = size.map_err(|_| invalid(&line))?;
+            let size = usize::from_str_radix(&String::from_utf8_lossy(size), 16)
+                .map_err(|_| invalid(&line))?;
             self.read_exactly(size, into)?;
             if !self.read_until(b"\r\n")?.is_empty() {
                 return Err(invalid(b"chunk end"));

@@ -55,7 +55,8 @@ fn push_planned(
     let plan = PushPlan::new("main".parse().expect("a name"), vec![path]);
     let plan = serde_json::to_vec(&plan).expect("JSON");
     let session: PushSession = answer(address, token, Request::post("/_node/v1/push", plan))?;
-    if let Some((room, size)) = session.room.zip(nar_size)
+    if let Some(room) = session.room
+        && let Some(size) = nar_size
         && room < size
     {
         return Err(Error::other(format!("there is space for {room} bytes")));

@@ -227,7 +227,7 @@ impl NixClient {
             fs::write(&path, contents).expect("write a file to add");
             path
         };
-        self.add(&Vec::from_iter(files.into_iter().map(write)))
+        self.add(&files.into_iter().map(write).collect::<Vec<_>>())
     }
 
     /// Builds a Nix expression and gives the paths of its outputs. A function `run name script` is

@@ -194,12 +194,17 @@ impl Daemon {
     /// Starts `command` without input.
     #[track_caller]
     pub fn start(command: &mut Command, log: &Path) -> Daemon {
-        let file = File::options().create(true).append(true).open(log);
-        let file = file.expect("open a log");
+        let file = File::options()
+            .create(true)
+            .append(true)
+            .open(log)
+            .expect("open a log");
         let log = log.to_owned();
         command.stdout(file.try_clone().expect("log")).stderr(file);
-        let child = command.stdin(Stdio::null()).spawn();
-        let child = child.unwrap_or_else(|error| panic!("start {command:?}: {error}"));
+        let child = command
+            .stdin(Stdio::null())
+            .spawn()
+            .unwrap_or_else(|error| panic!("start {command:?}: {error}"));
         Daemon { child, log }
     }
 
@@ -358,7 +363,10 @@ pub fn rss_peak(pid: Pid) -> Option<u64> {
 /// Formats a command line, without shell quoting.
 pub fn describe(command: &Command) -> String {
     let words = std::iter::once(command.get_program()).chain(command.get_args());
-    Vec::from_iter(words.map(|word| word.to_string_lossy())).join(" ")
+    words
+        .map(|word| word.to_string_lossy())
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 /// Whether slow tests are enabled, with NARs of up to 4 GiB.

@@ -521,7 +521,11 @@ fn own_answer(
 /// A target without path hashes and session ids.
 fn route(target: &str) -> String {
     let particular = |part: &&str| !(part.len() >= 32 && part.is_ascii());
-    Vec::from_iter(target.split('/').filter(particular)).join("/")
+    target
+        .split('/')
+        .filter(particular)
+        .collect::<Vec<_>>()
+        .join("/")
 }
 
 /// Ignores poisoning, so the log stays readable after a test panics.

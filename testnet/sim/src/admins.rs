@@ -68,8 +68,9 @@ struct Expected {
 impl World {
     fn new(seed: u64, mutant: Option<Mutant>) -> World {
         let credentials = Credentials::new(seed);
-        let mut members =
-            Vec::from_iter((0..MEMBERS).map(|number| Member::new(&credentials, number)));
+        let mut members: Vec<_> = (0..MEMBERS)
+            .map(|number| Member::new(&credentials, number))
+            .collect();
         let mut config = credentials.first_config();
         config.begin_history();
         let keys = BTreeMap::from([(config.public_keys[0].to_string(), None)]);
@@ -100,8 +101,8 @@ impl World {
             4 => self.members[at].logs.checkpoint(),
             5 | 6 => self.push_or_remove(at, step),
             _ => {
-                let mut members = (0..MEMBERS).map(|it| (at + it) % MEMBERS);
-                match members.find(|it| self.members[*it].is_admin()) {
+                let mut members = (0..MEMBERS).map(|offset| (at + offset) % MEMBERS);
+                match members.find(|number| self.members[*number].is_admin()) {
                     Some(admin) if self.random.chance(0.5) => self.change_rights(admin, other),
                     Some(admin) => self.change_cache(admin, step),
                     None => {}
@@ -140,7 +141,7 @@ impl World {
     fn change_rights(&mut self, admin: usize, of: usize) {
         let node = self.members[of].id;
         let choice = self.random.below(4);
-        let is_last = self.members[admin].admins().iter().all(|it| *it == node);
+        let is_last = self.members[admin].admins().iter().all(|id| *id == node);
         if choice < 2 || !is_last {
             let scopes = if choice == 2 {
                 Scopes::all()
@@ -181,8 +182,9 @@ impl World {
                 self.expected.keys.remove(&old.to_string());
             }
             _ => {
-                let key = SecretKey::generate(&format!("office-{number}"), [number as u8; 32]);
-                let key = key.expect("a key's name").public();
+                let key = SecretKey::generate(&format!("office-{number}"), [number as u8; 32])
+                    .expect("a key's name")
+                    .public();
                 self.expected.keys.insert(key.to_string(), None);
                 config.rotate_key(key, self.random.chance(0.5).then_some(end));
             }
@@ -206,11 +208,13 @@ impl World {
     }
 
     fn merged(&self, at: usize) -> Option<CacheConfig> {
-        let merged = self.members[at]
+        if self.mutant == Some(Mutant::NeverMerges) {
+            return None;
+        }
+        self.members[at]
             .logs
             .directory
-            .merged_cache(self.credentials.cache());
-        merged.filter(|_| self.mutant != Some(Mutant::NeverMerges))
+            .merged_cache(self.credentials.cache())
     }
 
     fn publish(&mut self, by: usize, config: CacheConfig) {
@@ -221,7 +225,7 @@ impl World {
 
     /// Returns whether anything has changed.
     fn meet_all(&mut self) -> bool {
-        let state = |it: &Member| (it.logs.directory.tips(), it.has_key);
+        let state = |member: &Member| (member.logs.directory.tips(), member.has_key);
         let before: Vec<_> = self.members.iter().map(state).collect();
         for pair in 0..MEMBERS * MEMBERS {
             self.meet(pair / MEMBERS, pair % MEMBERS);
@@ -240,7 +244,7 @@ impl World {
         self.members[at].logs.take(&segments);
         let me = &self.members[at];
         let peer = &self.members[other];
-        let has_other_admin = me.admins().iter().any(|it| *it != me.id);
+        let has_other_admin = me.admins().iter().any(|id| *id != me.id);
         let is_handed_over = peer.is_admin() && me.admins().contains(&peer.id);
         let is_given = peer.has_key && peer.admins().contains(&me.id);
         match KeyStep::of(me.has_key, me.rights(me.id), has_other_admin) {
@@ -255,7 +259,9 @@ impl World {
             None => {}
         }
         self.renew(at, other);
-        if let Some(merged) = self.merged(at).filter(|_| self.members[at].is_admin()) {
+        if let Some(merged) = self.merged(at)
+            && self.members[at].is_admin()
+        {
             self.publish(at, merged);
         }
     }
@@ -264,7 +270,10 @@ impl World {
         let member = &self.members[at];
         let issuer = &self.members[by];
         let old = member.logs.certificate.value();
-        let Some(rights) = issuer.rights(member.id).filter(|_| issuer.issues()) else {
+        if !issuer.issues() {
+            return;
+        }
+        let Some(rights) = issuer.rights(member.id) else {
             return;
         };
         let holder = match self.mutant {
@@ -281,21 +290,23 @@ impl World {
         let first = &self.members[0];
         let expected = &self.expected;
         let config = first.logs.directory.cache(cache);
-        let keys = config.iter().flat_map(|it| {
-            it.public_keys
+        let keys = config.iter().flat_map(|config| {
+            config
+                .public_keys
                 .iter()
-                .map(|key| (key.to_string(), it.key_end(key)))
+                .map(|key| (key.to_string(), config.key_end(key)))
         });
         let paths = BTreeSet::from_iter(first.logs.directory.paths(cache, None, usize::MAX));
         let all = |holds: &dyn Fn(&Member) -> bool| self.members.iter().all(holds);
-        let is_certified = |it: &Member| {
-            it.rights(it.id)
-                .is_none_or(|rights| !rights.exceed(it.logs.certificate.value()))
+        let is_certified = |member: &Member| {
+            member
+                .rights(member.id)
+                .is_none_or(|rights| !rights.exceed(member.logs.certificate.value()))
         };
         [
             (
                 "all agree",
-                all(&|it| it.logs.directory.digest() == first.logs.directory.digest()),
+                all(&|member| member.logs.directory.digest() == first.logs.directory.digest()),
             ),
             (
                 "an administrator is left",
@@ -303,7 +314,7 @@ impl World {
             ),
             (
                 "exactly the administrators have the key",
-                all(&|it| it.has_key == first.admins().contains(&it.id)),
+                all(&|member| member.has_key == first.admins().contains(&member.id)),
             ),
             ("certificates cover the rights", all(&is_certified)),
             (
@@ -312,15 +323,15 @@ impl World {
             ),
             (
                 "no key is lost or revived, and the earliest end counts",
-                BTreeMap::from_iter(keys) == expected.keys,
+                keys.collect::<BTreeMap<_, _>>() == expected.keys,
             ),
             (
                 "the signing key has no end",
-                config.is_some_and(|it| it.key_end(&it.public_keys[0]).is_none()),
+                config.is_some_and(|config| config.key_end(&config.public_keys[0]).is_none()),
             ),
             (
                 "a destroyed cache stays so",
-                config.is_some_and(|it| it.destroyed == expected.is_destroyed),
+                config.is_some_and(|config| config.destroyed == expected.is_destroyed),
             ),
         ]
     }

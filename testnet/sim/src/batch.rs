@@ -52,8 +52,10 @@ pub fn threads() -> usize {
 fn run_caught(scenario: &Scenario, options: &Options) -> Outcome {
     let caught = catch_unwind(AssertUnwindSafe(|| run(scenario, options)));
     caught.unwrap_or_else(|panic| {
-        let text = panic.downcast_ref::<String>().cloned();
-        let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
+        let text = panic
+            .downcast_ref::<String>()
+            .cloned()
+            .or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
         Outcome::panicked(scenario, options, text.unwrap_or_default())
     })
 }

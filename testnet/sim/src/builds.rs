@@ -75,24 +75,29 @@ pub fn run(seed: u64, fault: Fault, mutant: Option<Mutant>) -> Outcome {
     let mut end = TIME_MAX;
     while let Some(event) = world.events.next(end) {
         world.handle(event);
-        if end == TIME_MAX && world.healthy().all(|it| it.took.is_some()) {
+        if end == TIME_MAX && world.healthy().all(|machine| machine.took.is_some()) {
             end = world.events.now() + 4 * LEASE;
         }
     }
     let healthy = || world.healthy();
     Outcome {
         derivations: world.graph.len(),
-        builds: world.machines.iter().map(|it| it.builds).sum(),
+        builds: world.machines.iter().map(|machine| machine.builds).sum(),
         alone: healthy()
-            .map(|it| world.graph.time_with(it.slots))
+            .map(|machine| world.graph.time_with(machine.slots))
             .max()
             .unwrap_or_default(),
-        together: healthy().try_fold(Duration::ZERO, |most, it| Some(most.max(it.took?))),
+        together: healthy().try_fold(Duration::ZERO, |most, machine| {
+            Some(most.max(machine.took?))
+        }),
         longest_wait: healthy()
-            .map(|it| it.longest_wait)
+            .map(|machine| machine.longest_wait)
             .max()
             .unwrap_or_default(),
-        slow_proposals: healthy().map(|it| it.slow_proposals).max().unwrap_or(0),
+        slow_proposals: healthy()
+            .map(|machine| machine.slow_proposals)
+            .max()
+            .unwrap_or(0),
         is_quiet: world.now().since(world.last_report) >= LEASE,
     }
 }
@@ -175,7 +180,7 @@ impl World {
         let audience: Vec<_> = self
             .machines
             .iter()
-            .map(|it| it.id)
+            .map(|machine| machine.id)
             .filter(|id| *id != me)
             .collect();
         let due = match fault {
@@ -191,7 +196,9 @@ impl World {
                 self.machines[at].step(&self.graph, &audience, now);
                 self.machines[at].claims.due(&audience, now)
             }
-            Fault::ClaimsAll | Fault::Flaps | Fault::OffersAll if now.0 % 500 == 0 => audience,
+            Fault::ClaimsAll | Fault::Flaps | Fault::OffersAll if now.0.is_multiple_of(500) => {
+                audience
+            }
             Fault::ClaimsAll | Fault::Flaps | Fault::OffersAll | Fault::Silent => Vec::new(),
         };
         for to in due {
@@ -245,7 +252,7 @@ impl World {
     fn number_of(&self, node: NodeId) -> usize {
         self.machines
             .iter()
-            .position(|it| it.id == node)
+            .position(|machine| machine.id == node)
             .expect("only machines send reports")
     }
 

@@ -78,8 +78,11 @@ impl HostGate {
     pub(crate) fn admits(&self, listener: &HostGate) -> bool {
         let [from, to] = [self, listener].map(|gate| gate.data.view().node);
         let hello = self.gate.hello(to);
-        let response = listener.gate.respond(from, &hello).now_or_never();
-        let response = response.expect("nothing in a simulated gate waits");
+        let response = listener
+            .gate
+            .respond(from, &hello)
+            .now_or_never()
+            .expect("nothing in a simulated gate waits");
         let accepted = self.gate.accept(to, &response.reply);
         response.admit && accepted.is_ok()
     }

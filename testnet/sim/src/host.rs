@@ -154,7 +154,11 @@ impl Host {
     ) -> Host {
         let identity = credentials.identity(number);
         let certificate = credentials.certificate(&identity, behaviour.scopes());
-        let bucket_up = cluster.bucket_up.filter(|_| behaviour == Behaviour::Bucket);
+        let bucket_up = if behaviour == Behaviour::Bucket {
+            cluster.bucket_up
+        } else {
+            None
+        };
         Host {
             node: identity.node_id(),
             gate: HostGate::new(&identity, &credentials.genesis, &certificate),

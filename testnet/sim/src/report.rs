@@ -72,8 +72,11 @@ pub fn html(scenario: &Scenario, outcomes: &[Outcome]) -> String {
     page.push_str(&figure_rows(outcomes));
     if let Some(first) = outcomes.first() {
         let all = |samples: fn(&Outcome) -> &[f64]| {
-            let some = outcomes.iter().take(LINES_MAX);
-            Vec::from_iter(some.map(|outcome| (outcome.seed, samples(outcome))))
+            outcomes
+                .iter()
+                .take(LINES_MAX)
+                .map(|outcome| (outcome.seed, samples(outcome)))
+                .collect::<Vec<_>>()
         };
         let completion = all(|outcome| &outcome.samples.completion);
         let title = "Hosts that are through, by time over the ideal one";
@@ -110,8 +113,10 @@ fn runs(outcomes: &[Outcome]) -> String {
     let mut shown: Vec<&Outcome> = outcomes.iter().collect();
     shown.sort_by_key(bad_first);
     for outcome in shown.into_iter().take(ROWS_MAX) {
-        let wrong = outcome.violations.iter();
-        let wrong = wrong.map(|violation| format!("{}: {}", violation.claim, violation.what));
+        let wrong = outcome
+            .violations
+            .iter()
+            .map(|violation| format!("{}: {}", violation.claim, violation.what));
         let _ = writeln!(
             text,
             "<tr><td>{}<td>{}<td>{:.3}<td>{}<td><code>{}</code><td>{}</tr>",

@@ -151,13 +151,14 @@ impl Scenario {
     /// All scenarios in `testnet/sim/scenarios`, by name.
     pub fn all() -> Result<Vec<Scenario>, String> {
         let dir = Scenario::dir();
-        let entries = fs::read_dir(&dir);
-        let entries = entries.map_err(|error| format!("read {}: {error}", dir.display()))?;
-        let files = entries.flatten().map(|entry| entry.path());
-        let mut files: Vec<PathBuf> = files.collect();
+        let entries =
+            fs::read_dir(&dir).map_err(|error| format!("read {}: {error}", dir.display()))?;
+        let mut files: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
         files.sort();
-        let names = files.iter().filter_map(|file| file.to_str());
-        let names = names.filter(|name| name.ends_with(".toml"));
+        let names = files
+            .iter()
+            .filter_map(|file| file.to_str())
+            .filter(|name| name.ends_with(".toml"));
         names.map(Scenario::load).collect()
     }
 

@@ -51,8 +51,11 @@ fn initial_world(scenario: &Scenario, options: &Options) -> World {
         Host::new(&credentials, &scenario.cluster, at, *behaviour, log)
     });
     let hosts: Vec<Host> = hosts.collect();
-    let by_node = hosts.iter().enumerate().map(|(at, host)| (host.node, at));
-    let by_node: BTreeMap<_, _> = by_node.collect();
+    let by_node: BTreeMap<_, _> = hosts
+        .iter()
+        .enumerate()
+        .map(|(at, host)| (host.node, at))
+        .collect();
     let script = Script {
         scale: options.scale,
         last_act: Duration::ZERO,

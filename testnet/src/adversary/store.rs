@@ -23,7 +23,9 @@ pub(super) async fn relay(
     let owner = network.peers().into_iter().find(|peer| peer.node != from)?;
     let mut reply = network.request(owner.node, query).await.ok()?.to_vec();
     // zstd stores random bytes as they are, so the frame stays valid.
-    if let Some(byte) = reply.get_mut(1000).filter(|_| kind == NAR) {
+    if kind == NAR
+        && let Some(byte) = reply.get_mut(1000)
+    {
         *byte ^= 1;
     }
     Some(reply.into())

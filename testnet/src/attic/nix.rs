@@ -22,8 +22,10 @@ pub(super) fn use_cache(
     prepend(&mut lines, "trusted-public-keys", public_key, NIXOS_KEY);
     if let Some(token) = token {
         let url = Url::parse(substituter).ok();
-        let host = url.as_ref().and_then(Url::host);
-        let host = host.ok_or_else(|| AtticError::Config(format!("{substituter}: no host")))?;
+        let host = url
+            .as_ref()
+            .and_then(Url::host)
+            .ok_or_else(|| AtticError::Config(format!("{substituter}: no host")))?;
         write_private(&netrc, &with_token(&read(&netrc), &host, token));
         set(&mut lines, "netrc-file", |_| netrc.display().to_string());
     }

@@ -98,8 +98,9 @@ fn query(paths: &[&str], closure: bool) -> Result<BTreeMap<StorePathHash, ValidP
     let known: Vec<ValidPath> =
         serde_json::from_str(&output).map_err(|error| AtticError::Unreadable(output, error))?;
     let by_hash = |path: ValidPath| {
-        let hash = hash_part(&path.path).parse();
-        let hash = hash.map_err(|error| AtticError::Config(format!("{}: {error}", path.path)))?;
+        let hash = hash_part(&path.path)
+            .parse()
+            .map_err(|error| AtticError::Config(format!("{}: {error}", path.path)))?;
         Ok((hash, path))
     };
     known.into_iter().map(by_hash).collect()

@@ -68,7 +68,7 @@ pub(super) fn build_once(repeat: u32) -> Vec<Row> {
         for (case, inputs, is_asleep) in cases {
             progress(&format!("Nix {nix} builds trivial derivations {case}"));
             let round = |_| ["on", "off"].map(|state| millis_each(state, inputs, is_asleep));
-            let [on, off] = medians(&Vec::from_iter((0..repeat).map(round)));
+            let [on, off] = medians(&(0..repeat).map(round).collect::<Vec<_>>());
             let what = format!("Nix {nix}: added to each of {count} trivial derivations {case}");
             rows.push(
                 Row::new(what, on - off, "ms")

@@ -23,8 +23,9 @@ pub(super) fn closure(repeat: u32) -> Vec<Row> {
     let mut origins = BTreeMap::new();
     let mut rows = Vec::new();
     for case in Case::selected() {
-        let origin = origins.entry(case.corpus.clone());
-        let origin = origin.or_insert_with_key(|corpus| Origin::of(corpus));
+        let origin = origins
+            .entry(case.corpus.clone())
+            .or_insert_with_key(|corpus| Origin::of(corpus));
         rows.push(measure(&case, origin, repeat));
     }
     rows

@@ -96,7 +96,7 @@ pub(super) fn load(node: &TestNode, live: &[(String, usize)], work: impl FnOnce(
     thread::scope(|scope| {
         let pushing = scope.spawn(|| {
             // Each call pushes new paths.
-            let mut seed = Seed::new(node.usage().caches.iter().map(|it| it.paths).sum());
+            let mut seed = Seed::new(node.usage().caches.iter().map(|cache| cache.paths).sum());
             pace(Box::new(move |_| {
                 let upload = Upload::random(&mut seed, "meanwhile", 256 << 10);
                 native::push(address, token, &upload).expect("a push");

@@ -56,9 +56,9 @@ pub(super) fn plan() -> Vec<Row> {
                 });
             }
         }
-        place.seq = place.seq + 1;
+        place.seq += 1;
         place.prev = segment.id();
-        place.hlc = place.hlc + 1;
+        place.hlc += 1;
         directory.take(&segment, &mut log).expect("a segment");
     };
     let certificate = credentials.certificate(&identity, Scopes::all());
@@ -77,8 +77,9 @@ pub(super) fn plan() -> Vec<Row> {
     let mut uses = Uses::default();
     let mut after = None;
     loop {
-        let page = directory.uses(&log, credentials.cache(), after, 4096);
-        let page = page.expect("the log");
+        let page = directory
+            .uses(&log, credentials.cache(), after, 4096)
+            .expect("the log");
         let Some(last) = page.last() else {
             break;
         };

@@ -55,7 +55,7 @@ pub(super) fn push_cost(node: &TestNode, path: &str) -> (f64, f64) {
 }
 
 pub(super) fn nar_bytes(closure: &Closure) -> u64 {
-    let sizes = NixClient::host().query("--size", &Vec::from_iter(closure.all()));
+    let sizes = NixClient::host().query("--size", &closure.all().collect::<Vec<_>>());
     let parse = |size: &String| size.parse::<u64>().expect("a size");
     sizes.iter().map(parse).sum()
 }

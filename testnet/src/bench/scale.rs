@@ -123,7 +123,8 @@ fn alone(figures: &mut Figures, node: &TestNode, samples: &[String]) {
     figures.time("du", QUICK, || node.run_ok(&["du"]));
     figures.time("rm --closure --dry-run", QUICK, || node.run_ok(&dry_run));
     let target = |path: &String| format!("/main/{}.narinfo", hash_part(path));
-    let rate = Wrk::requesting(&Vec::from_iter(samples.iter().map(target))).rate(node.address(), 3);
+    let targets: Vec<_> = samples.iter().map(target).collect();
+    let rate = Wrk::requesting(&targets).rate(node.address(), 3);
     figures.add("narinfo hits", rate, "req/s", Goal::RateOfTenth);
     let search = || {
         node.api("caches/main/search?q=nothing", None)
@@ -150,12 +151,18 @@ fn announce(figures: &mut Figures, cluster: &Cluster, count: usize) {
 
 /// Clients are served during the first part, and then both nodes restart.
 fn copy(figures: &mut Figures, cluster: &mut Cluster, count: usize, samples: &[String]) {
-    let readable = samples
+    let readable: Vec<_> = samples
         .iter()
-        .map(|path| (path.clone(), cluster[0].read_whole(path).len()));
-    let readable = Vec::from_iter(readable);
+        .map(|path| (path.clone(), cluster[0].read_whole(path).len()))
+        .collect();
     let load = || collection::load(&cluster[0], &readable, || sleep(LOADED_FOR));
-    let copies = |node: &TestNode| node.usage().caches.iter().map(|it| it.paths).sum::<u64>();
+    let copies = |node: &TestNode| {
+        node.usage()
+            .caches
+            .iter()
+            .map(|cache| cache.paths)
+            .sum::<u64>()
+    };
     let quiet = load();
     let begun = Instant::now();
     cluster.admit(1, &[]);

@@ -46,8 +46,10 @@ pub(super) fn warm_nar(repeat: u32) -> Vec<Row> {
 
 /// The target and the length of a closure's largest NAR.
 pub(super) fn largest_nar(node: &TestNode, closure: &Closure) -> (String, u64) {
-    let largest = closure.all().max_by_key(|path| node.file_size(path));
-    let largest = largest.expect("a closure is not empty");
+    let largest = closure
+        .all()
+        .max_by_key(|path| node.file_size(path))
+        .expect("a closure is not empty");
     (node.nar_target(largest), node.file_size(largest))
 }
 
@@ -58,7 +60,7 @@ pub(super) fn download_speed(address: SocketAddr, target: &str, len: u64) -> f64
 }
 
 fn against_nginx(what: &str, unit: &'static str, rounds: impl Iterator<Item = [f64; 2]>) -> Row {
-    let [ours, theirs] = medians(&Vec::from_iter(rounds));
+    let [ours, theirs] = medians(&rounds.collect::<Vec<_>>());
     Row::new(what, ours, unit).against("nginx", theirs)
 }
 

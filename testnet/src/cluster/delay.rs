@@ -78,8 +78,9 @@ fn deliver(line: Receiver<Frame>, mut tap: &File) {
 #[track_caller]
 fn open_tap(namespace: &Arc<Namespace>, name: &str) -> File {
     let open = || File::options().read(true).write(true).open("/dev/net/tun");
-    let tap = Place::inside(namespace).enter(open);
-    let tap = tap.expect("open /dev/net/tun");
+    let tap = Place::inside(namespace)
+        .enter(open)
+        .expect("open /dev/net/tun");
     let shared = tap.try_clone().expect("duplicate a descriptor");
     let mut python = Command::new("python3");
     python.args(["-c", ATTACH, name]);

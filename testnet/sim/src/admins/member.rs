@@ -41,8 +41,8 @@ impl Member {
             .directory
             .all_rights()
             .map(Signed::value)
-            .filter(|it| it.admin);
-        admins.map(|it| it.node).collect()
+            .filter(|certificate| certificate.admin);
+        admins.map(|certificate| certificate.node).collect()
     }
 
     pub(super) fn issues(&self) -> bool {

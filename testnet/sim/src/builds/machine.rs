@@ -106,8 +106,13 @@ impl Machine {
     }
 
     pub(super) fn step(&mut self, graph: &Graph, audience: &[NodeId], now: Millis) {
-        let ended = self.running.iter().filter(|(_, end)| **end <= now);
-        for derivation in Vec::from_iter(ended.map(|(derivation, _)| *derivation)) {
+        let ended: Vec<_> = self
+            .running
+            .iter()
+            .filter(|(_, end)| **end <= now)
+            .map(|(derivation, _)| *derivation)
+            .collect();
+        for derivation in ended {
             self.running.remove(&derivation);
             self.valid.insert(derivation);
             self.claims
@@ -144,8 +149,14 @@ impl Machine {
 
     fn poll(&mut self, graph: &Graph, now: Millis) {
         self.next_poll = now.plus(POLL_INTERVAL);
-        let is_ready = |it: &usize| graph.inputs(*it).iter().all(|input| self.has(*input));
-        let open = (0..graph.len()).filter(|it| !self.has(*it) && !self.running.contains_key(it));
+        let is_ready = |derivation: &usize| {
+            graph
+                .inputs(*derivation)
+                .iter()
+                .all(|input| self.has(*input))
+        };
+        let open = (0..graph.len())
+            .filter(|derivation| !self.has(*derivation) && !self.running.contains_key(derivation));
         self.requests = open.filter(is_ready).collect();
         if self.valid.len() == graph.len() {
             self.took.get_or_insert(now.since(self.start));

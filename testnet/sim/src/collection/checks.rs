@@ -20,8 +20,10 @@ impl World {
     /// Drops the segments of dead members that no survivor received, since no keeper can act on
     /// them.
     pub(super) fn forget_unreplicated(&mut self) {
-        let is_dead = |member: &&Member| member.state == State::Dead;
-        let (gone, left): (Vec<_>, Vec<_>) = self.members.iter().partition(is_dead);
+        let (gone, left): (Vec<_>, Vec<_>) = self
+            .members
+            .iter()
+            .partition(|member| member.state == State::Dead);
         for &Member { node, .. } in gone {
             let seqs = left.iter().map(|other| other.directory.seq(node));
             let forgotten = self.oracle.log.forget_after(node, seqs.max().unwrap_or(0));
@@ -32,16 +34,19 @@ impl World {
 
     /// Checks that the bucket has all chunks of the durable records.
     pub(super) fn check_losses(&mut self, why: &str) {
-        let durable = live_records(&self.oracle.directory).into_iter();
-        let durable = durable.filter(|(_, is_durable)| *is_durable);
+        let durable = live_records(&self.oracle.directory)
+            .into_iter()
+            .filter(|(_, is_durable)| *is_durable);
         for (dot, _) in durable {
             let Some(nar) = self.nar_of(&dot) else {
                 continue;
             };
             let chunks = &self.nars[nar].chunks;
             let is_whole = |packs: &Vec<PackId>| {
-                let there = packs.iter().filter_map(|pack| self.bucket.pack(pack));
-                let there: Vec<_> = there.collect();
+                let there: Vec<_> = packs
+                    .iter()
+                    .filter_map(|pack| self.bucket.pack(pack))
+                    .collect();
                 let has = |chunk: &Chunk| there.iter().any(|pack| pack.contains(chunk));
                 there.len() == packs.len() && chunks.iter().all(has)
             };
@@ -62,8 +67,12 @@ impl World {
             .keys()
             .flat_map(|dot| self.oracle.references_of(dot).flatten().copied())
             .collect();
-        let leaked = { self.bucket.packs() }.filter(|(pack, ..)| !needed.contains(pack));
-        let leaked: Vec<PackId> = leaked.map(|(pack, ..)| pack).collect();
+        let leaked: Vec<PackId> = self
+            .bucket
+            .packs()
+            .filter(|(pack, ..)| !needed.contains(pack))
+            .map(|(pack, ..)| pack)
+            .collect();
         if !leaked.is_empty() {
             let packs = format!("{} packs, {} among them", leaked.len(), leaked[0]);
             self.oracle.violations.push(Violation::Leaked(packs));

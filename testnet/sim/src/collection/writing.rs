@@ -87,8 +87,11 @@ impl World {
         if items.is_empty() {
             return None;
         }
-        let needed = items.iter().flat_map(|(_, nar)| &self.nars[*nar].chunks);
-        let needed: BTreeSet<Chunk> = needed.copied().collect();
+        let needed: BTreeSet<Chunk> = items
+            .iter()
+            .flat_map(|(_, nar)| &self.nars[*nar].chunks)
+            .copied()
+            .collect();
         let mut packs = BTreeMap::new();
         let mut new = Vec::new();
         for chunk in needed {

@@ -41,8 +41,11 @@ impl Keys {
 impl World {
     /// Ends the old key of a cache if it has one, and rotates its key otherwise.
     pub(super) fn change_key(&mut self, cache: CacheId) {
-        let config = self.members[OWNER].directory().cache(cache);
-        let mut config = config.expect("the owner has its caches").clone();
+        let mut config = self.members[OWNER]
+            .directory()
+            .cache(cache)
+            .expect("the owner has its caches")
+            .clone();
         config.version += 1;
         if let Some(old) = config.public_keys.get(1).cloned() {
             self.tell(format!("{} ends", old.name()));

@@ -48,8 +48,11 @@ fn points(ascending: &[f64], most: f64) -> String {
 
 /// One bar per host, stacked by kind.
 pub(crate) fn bars(title: &str, kinds: &[&str; 3], hosts: &[[u64; 3]]) -> String {
-    let most = hosts.iter().map(|kinds| kinds.iter().sum()).max();
-    let most: u64 = most.unwrap_or(0);
+    let most: u64 = hosts
+        .iter()
+        .map(|kinds| kinds.iter().sum())
+        .max()
+        .unwrap_or(0);
     if most == 0 {
         return String::new();
     }

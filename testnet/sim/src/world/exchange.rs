@@ -259,8 +259,10 @@ impl World {
         };
         let local = host.clock.monotonic(now);
         let actions = download.fetch.handle(local, event, &mut host.peers);
-        let wake = download.fetch.next_wake();
-        let wake = wake.map(|wake| now + wake.saturating_sub(local));
+        let wake = download
+            .fetch
+            .next_wake()
+            .map(|wake| now + wake.saturating_sub(local));
         if let Some(wake) = wake
             && !download.wake.is_some_and(|set| (now..=wake).contains(&set))
         {

@@ -64,8 +64,10 @@ impl World {
         let now = self.now();
         let gossip = &mut self.hosts[at].gossip;
         gossip.round_planned = false;
-        let recent = gossip.recent.iter();
-        let recent = recent.filter(|(at, ..)| *at + ADVERTISED_FOR > now);
+        let recent = gossip
+            .recent
+            .iter()
+            .filter(|(at, ..)| *at + ADVERTISED_FOR > now);
         let ids: Vec<MessageId> = recent.map(|(_, id, _)| *id).collect();
         if ids.is_empty() {
             return;
@@ -96,8 +98,11 @@ impl World {
 
     pub(crate) fn wanted(&mut self, from: Index, at: Index, ids: &[MessageId]) {
         let recent = &self.hosts[at].gossip.recent;
-        let wanted = recent.iter().filter(|(_, id, _)| ids.contains(id));
-        let wanted: Vec<_> = wanted.map(|(_, id, bytes)| (*id, bytes.clone())).collect();
+        let wanted: Vec<_> = recent
+            .iter()
+            .filter(|(_, id, _)| ids.contains(id))
+            .map(|(_, id, bytes)| (*id, bytes.clone()))
+            .collect();
         for (id, bytes) in wanted {
             self.send_gossip(at, from, Message::Gossip { id, bytes });
         }

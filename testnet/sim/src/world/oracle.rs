@@ -175,8 +175,11 @@ impl World {
         let now = self.now();
         let host = &self.hosts[at];
         let stats = host.provider.stats();
-        let backlog = host.replica.as_ref().map(|replica| replica.backlog());
-        let backlog = backlog.unwrap_or_default();
+        let backlog = host
+            .replica
+            .as_ref()
+            .map(|replica| replica.backlog())
+            .unwrap_or_default();
         let gossip = host.gossip.memory().as_secs() as usize;
         let sizes = [
             ("slots", stats.slots, SLOTS_MAX),

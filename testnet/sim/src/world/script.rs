@@ -75,7 +75,7 @@ impl World {
             Verb::Fetch { by, within } => self.each(by, |world, by| {
                 let nanos = world.random.below(within.0.as_nanos() as u64 + 1);
                 let at = now + Duration::from_nanos(nanos);
-                let nars = Vec::from_iter(0..world.content.nars.len());
+                let nars: Vec<_> = (0..world.content.nars.len()).collect();
                 world.measurements.ordered(at, by, &nars);
                 world.act_at(at, Act::Want { by, nars });
             }),
@@ -284,8 +284,9 @@ impl World {
     fn remove_any(&mut self, by: Index) {
         let nars = &self.content.nars;
         let shown = &self.hosts[by].shown;
-        let candidates = (0..nars.len()).filter(|nar| shown.contains(&nars[*nar].hash));
-        let candidates: Vec<NarIndex> = candidates.collect();
+        let candidates: Vec<NarIndex> = (0..nars.len())
+            .filter(|nar| shown.contains(&nars[*nar].hash))
+            .collect();
         if !candidates.is_empty() && self.hosts[by].is_running() {
             let chosen = self.random.below(candidates.len() as u64) as usize;
             self.remove(by, candidates[chosen]);

@@ -52,9 +52,11 @@ impl World {
 
     fn look_up(&self, at: Index, job: JobId, peer: NodeId, object: Object) -> provider::Event {
         let host = &self.hosts[at];
-        let nar = self.content.by_object(&object);
-        let may = self.is(Mutant::AdmitsAnybody) || !host.gate.is_revoked(peer);
-        let Some(nar) = nar.filter(|_| may) else {
+        let may_read = self.is(Mutant::AdmitsAnybody) || !host.gate.is_revoked(peer);
+        if !may_read {
+            return provider::Event::Absent { job };
+        }
+        let Some(nar) = self.content.by_object(&object) else {
             return provider::Event::Absent { job };
         };
         let whole = host.store.held.contains(&nar) || host.behaviour == Behaviour::Boasts;

@@ -50,8 +50,11 @@ impl World {
     pub(crate) fn find_sources(&mut self, at: Index, nar: NarIndex) {
         let host = &self.hosts[at];
         let tag = self.content.nars[nar].tag;
-        let holders = host.directory().map(|directory| directory.holders(tag));
-        let holders = holders.into_iter().flatten();
+        let holders = host
+            .directory()
+            .map(|directory| directory.holders(tag))
+            .into_iter()
+            .flatten();
         let mut sources: Vec<Index> = holders.filter_map(|node| self.index(node)).collect();
         sources.extend(host.fetching.get(&nar).into_iter().flatten());
         sources.sort_unstable();

@@ -19,8 +19,9 @@ pub(in crate::bench) fn memory() -> Vec<Row> {
         path_count: env_number("ATTIC_NODE_BENCH_GIB", 10) as usize * 16,
         file_len: 64 << 20,
     };
-    let shapes = [many, large].into_iter();
-    let shapes = shapes.filter(|shape| shape.path_count > 0);
+    let shapes = [many, large]
+        .into_iter()
+        .filter(|shape| shape.path_count > 0);
     shapes.map(measure).collect()
 }
 

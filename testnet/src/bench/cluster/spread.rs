@@ -92,8 +92,10 @@ pub(super) fn idle() -> Vec<Row> {
     let started = Instant::now();
     thread::sleep(IDLE);
     let seconds = started.elapsed().as_secs_f64();
-    let rates = moved().into_iter().zip(before);
-    let rates = rates.map(|(after, before)| (after - before) as f64 / seconds);
+    let rates = moved()
+        .into_iter()
+        .zip(before)
+        .map(|(after, before)| (after - before) as f64 / seconds);
     let what = "eight idle nodes, sent and received by each, with all headers (median)";
     vec![Row::new(what, median(rates.collect()), "B/s").at_most(2000.0)]
 }
@@ -103,9 +105,12 @@ fn interface_bytes(cluster: &Cluster, node: usize) -> u64 {
     let read = || fs::read_to_string("/proc/thread-self/net/dev").expect("counters");
     let text = cluster[node].place().enter(read);
     let mut lines = text.lines();
-    let counters = lines.find_map(|line| line.trim().strip_prefix("eth0:"));
-    let counters = counters.expect("an interface").split_whitespace();
-    let counters: Vec<u64> = counters.filter_map(|word| word.parse().ok()).collect();
+    let counters: Vec<u64> = lines
+        .find_map(|line| line.trim().strip_prefix("eth0:"))
+        .expect("an interface")
+        .split_whitespace()
+        .filter_map(|word| word.parse().ok())
+        .collect();
     counters[0] + counters[8]
 }
 

@@ -20,7 +20,7 @@ pub(super) fn write_cache(dir: &Path, count: usize) -> Vec<String> {
         let mut path = Upload::random(&mut seed, &format!("package{number}-1.0"), 900);
         let chosen = seed.bytes(family.len().min(5)).into_iter();
         path.references = chosen
-            .map(|it| family[usize::from(it) % family.len()].clone())
+            .map(|byte| family[usize::from(byte) % family.len()].clone())
             .collect();
         path.references.sort();
         path.references.dedup();

@@ -54,7 +54,12 @@ fn bit_rot_in_the_logs_of_a_stopped_node_is_healed_by_its_peers() {
     // Peers accept the node's new records.
     spread(&cluster, 1, &[0, 1, 2], "rot-own", 20_000);
     // The logs become byte-identical.
-    let contents = |node| Vec::from_iter(logs(&cluster[node]).iter().flat_map(fs::read));
+    let contents = |node| {
+        logs(&cluster[node])
+            .iter()
+            .flat_map(fs::read)
+            .collect::<Vec<_>>()
+    };
     eventually("the logs to be equal", EQUAL_MAX, || {
         (contents(0) == contents(1)).then_some(())
     });

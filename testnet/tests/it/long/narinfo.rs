@@ -131,6 +131,8 @@ fn every_field_of_every_path_is_the_one_that_nix_knows() {
     let nix = NixClient::host().authorised(&copied);
     nix.copy_to(&url, &roots).succeeds();
     for node in [&pushed, &copied] {
-        known.iter().for_each(|info| compare(node, info));
+        for info in known.iter() {
+            compare(node, info);
+        }
     }
 }

@@ -49,7 +49,8 @@ fn check(bin: &Path) {
     }
     assert_eq!(proxy.requests("1111.narinfo").len(), 1, "{bin:?}");
 
-    let [with, without] = [&*settings, ""].map(|it| run("nix", &["show-config"], it).into_lines());
+    let [with, without] =
+        [&*settings, ""].map(|config| run("nix", &["show-config"], config).into_lines());
     let changed: Vec<_> = with.iter().filter(|line| !without.contains(line)).collect();
     assert_eq!(changed, ["narinfo-cache-negative-ttl = 60"]);
 }

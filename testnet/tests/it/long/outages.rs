@@ -66,7 +66,9 @@ fn the_loss_of_a_member_the_bucket_and_the_disk_is_shown_everywhere_with_garage_
                 .contains("=>")
         })
     };
-    queries().iter().for_each(|query| has_series(query));
+    for query in queries().iter() {
+        has_series(query);
+    }
 
     let browser = Browser::start(&place);
     browser.open(&format!("http://{}", node.address()));

@@ -172,7 +172,7 @@ fn paths_are_listed_page_by_page() {
         let text = browser.shows(&format!("on page {page}"));
         names.extend(
             text.split_whitespace()
-                .filter(|it| it.starts_with("package-"))
+                .filter(|word| word.starts_with("package-"))
                 .map(str::to_owned),
         );
         if !text.contains("Next page") {

@@ -55,10 +55,11 @@ fn use_is_idempotent_and_unuse_restores_the_file() {
         let once = nix_conf(&cli).expect("use writes nix.conf");
         assert!(once.contains(&node.url("main")), "{once}");
         assert!(once.contains(&node.public_key("main")), "{once}");
-        before.iter().for_each(|text| {
-            text.lines()
-                .for_each(|line| assert!(once.contains(line), "{line} is lost: {once}"));
-        });
+        if let Some(text) = before {
+            for line in text.lines() {
+                assert!(once.contains(line), "{line} is lost: {once}");
+            }
+        }
         cli.run_ok(&["use", "main"]);
         assert_eq!(
             nix_conf(&cli).as_deref(),

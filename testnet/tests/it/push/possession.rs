@@ -94,7 +94,9 @@ fn key(grant: &SessionGrant) -> [u8; 32] {
 /// The proof of possession of `chunks` in a session.
 fn prove(grant: &SessionGrant, chunks: &[Vec<u8>]) -> String {
     let mut possession = Possession::new(&key(grant));
-    chunks.iter().for_each(|chunk| possession.update(chunk));
+    for chunk in chunks {
+        possession.update(chunk);
+    }
     possession.finish()
 }
 

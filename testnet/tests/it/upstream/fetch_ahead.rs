@@ -43,7 +43,7 @@ fn begin_closure(node: &TestNode, agent: &str, paths: &[String]) -> Connection {
 
 fn upstream_with_three(name: &str, len: usize) -> (StaticCache, [String; 3]) {
     let upstream = StaticCache::serve("upstream-1");
-    let paths = ["a", "b", "c"].map(|it| random_path(&format!("{name}-{it}"), len));
+    let paths = ["a", "b", "c"].map(|suffix| random_path(&format!("{name}-{suffix}"), len));
     upstream.add(&paths.each_ref().map(String::as_str), "none");
     (upstream, paths)
 }

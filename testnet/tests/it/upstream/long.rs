@@ -20,7 +20,10 @@ use crate::support::fetch_verified;
 /// Downloads a path's NAR from all nodes at once, while `meanwhile` runs.
 fn download_from_all(cluster: &Cluster, path: &str, meanwhile: impl FnOnce()) -> Vec<Vec<u8>> {
     let nodes = 0..cluster.size();
-    let targets = Vec::from_iter(nodes.clone().map(|node| cluster[node].nar_target(path)));
+    let targets: Vec<_> = nodes
+        .clone()
+        .map(|node| cluster[node].nar_target(path))
+        .collect();
     let download = |node: usize| {
         let answer = cluster[node].get(&targets[node]);
         assert!(answer.status == 200 && answer.complete);

@@ -57,8 +57,9 @@ impl World {
     /// Whether the host wants or is fetching a NAR that a reachable peer holds.
     fn lacks_available_nar(&self, at: Index) -> bool {
         let held = |nar: &NarIndex| {
-            let others = (0..self.hosts.len()).filter(|other| self.takes_part(*other));
-            let mut others = others.filter(|other| *other != at && self.links.connects(at, *other));
+            let mut others = (0..self.hosts.len())
+                .filter(|other| self.takes_part(*other))
+                .filter(|other| *other != at && self.links.connects(at, *other));
             others.any(|other| self.hosts[other].store.held.contains(nar))
         };
         let shown = |nar: &&NarIndex| {
@@ -102,8 +103,9 @@ impl World {
         if self.oracle.settled_at.is_some() {
             return self.oracle_end();
         }
-        let why = self.unsettled();
-        let why = why.unwrap_or_else(|| "settled too late".to_owned());
+        let why = self
+            .unsettled()
+            .unwrap_or_else(|| "settled too late".to_owned());
         let what = format!(
             "{:?} after the last step, {why}",
             self.script.settle_timeout

@@ -33,7 +33,7 @@ fn all_downloads_from_a_nix_store_end_together() {
     let mut sharing = SharingCluster::new(&[""; 2]);
     let mut seed = Seed::for_test("sleeping store");
     let install = |number| sharing.install(&[0], &format!("p{number}"), &seed.bytes(1 << 20));
-    let paths = Vec::from_iter((0..PATHS).map(install));
+    let paths: Vec<_> = (0..PATHS).map(install).collect();
     let urls: Vec<_> = paths
         .iter()
         .map(|path| sharing.await_offer(1, 1, path))

@@ -60,9 +60,9 @@ fn office<const N: usize>(
         ));
         ticket = printed(machines[0].root("attic-node invite --write main"));
     }
-    machines
-        .iter()
-        .for_each(|machine| await_members(machine, N - 1));
+    for machine in machines.iter() {
+        await_members(machine, N - 1);
+    }
     machines
 }
 
@@ -105,7 +105,10 @@ fn start_waiting(builder: &Machine, waiter: &Machine, name: &str) -> (Running, R
     builder.root_ok("touch /etc/hold");
     let building = start(builder, &slow(name));
     until("the claim to spread", || {
-        status(waiter).under_way.iter().any(|it| it.seconds >= 2)
+        status(waiter)
+            .under_way
+            .iter()
+            .any(|build| build.seconds >= 2)
     });
     let waiting = start(waiter, &slow(name));
     waiting.wait_for_stderr(&format!(

@@ -29,11 +29,10 @@ pub(super) fn run_action(
 ) -> Outcome {
     let [program, state] = ["program", "state"].map(|name| lab.files.path().join(name));
     let inside = runner.command(user, r#"set -a; . /mnt/variables; attic-node "$@""#);
-    let words = String::from_iter(
-        inside
-            .get_args()
-            .map(|word| format!("'{}' ", word.display())),
-    );
+    let words: String = inside
+        .get_args()
+        .map(|word| format!("'{}' ", word.display()))
+        .collect();
     let script = format!(
         "#!/bin/sh\nenv | grep -E '^(ATTIC_NODE_(TI|TO|EN)|ACTIONS_)' > \"${{0%/*}}/variables\"\nexec nsenter {words} sh \"$@\"\n"
     );

@@ -11,11 +11,11 @@ fn runs(fault: Fault, mutant: Option<Mutant>) -> impl Iterator<Item = (u64, Outc
 #[test]
 fn each_derivation_is_built_once_and_every_machine_is_done_sooner() {
     for fault in [Fault::None, Fault::Silent] {
-        for (seed, it) in runs(fault, None) {
-            let is_sooner = it.together.is_some_and(|time| time < it.alone);
+        for (seed, outcome) in runs(fault, None) {
+            let is_sooner = outcome.together.is_some_and(|time| time < outcome.alone);
             assert!(
-                it.builds == it.derivations && is_sooner,
-                "{fault:?}, seed {seed}: {it:?}"
+                outcome.builds == outcome.derivations && is_sooner,
+                "{fault:?}, seed {seed}: {outcome:?}"
             );
         }
     }
@@ -23,8 +23,8 @@ fn each_derivation_is_built_once_and_every_machine_is_done_sooner() {
 
 #[test]
 fn a_silent_member_delays_one_proposal_at_most() {
-    for (seed, it) in runs(Fault::Silent, None) {
-        assert!(it.slow_proposals <= 1, "seed {seed}: {it:?}");
+    for (seed, outcome) in runs(Fault::Silent, None) {
+        assert!(outcome.slow_proposals <= 1, "seed {seed}: {outcome:?}");
     }
 }
 
@@ -32,12 +32,14 @@ fn a_silent_member_delays_one_proposal_at_most() {
 fn a_faulty_member_costs_a_command_the_limit_once_at_most() {
     use Fault::{ClaimsAll, FallsAsleep, Flaps, OffersAll, Restarts};
     for fault in [Restarts, FallsAsleep, ClaimsAll, Flaps, OffersAll] {
-        for (seed, it) in runs(fault, None) {
+        for (seed, outcome) in runs(fault, None) {
             let limit = WAIT_MAX + Duration::from_secs(3);
-            let is_in_time = it.together.is_some_and(|time| time < it.alone + limit);
+            let is_in_time = outcome
+                .together
+                .is_some_and(|time| time < outcome.alone + limit);
             assert!(
-                is_in_time && it.longest_wait < limit && it.is_quiet,
-                "{fault:?}, seed {seed}: {it:?}"
+                is_in_time && outcome.longest_wait < limit && outcome.is_quiet,
+                "{fault:?}, seed {seed}: {outcome:?}"
             );
         }
     }
@@ -46,13 +48,13 @@ fn a_faulty_member_costs_a_command_the_limit_once_at_most() {
 #[test]
 fn every_broken_machine_is_caught() {
     let mut hasty = runs(Fault::None, Some(Mutant::SkipsObjections));
-    assert!(hasty.any(|(_, it)| it.builds > it.derivations));
+    assert!(hasty.any(|(_, outcome)| outcome.builds > outcome.derivations));
     for (fault, mutant) in [
         (Fault::OffersAll, Mutant::ForgetsFailedFetches),
         (Fault::ClaimsAll, Mutant::ForgetsWaits),
     ] {
         assert!(
-            runs(fault, Some(mutant)).any(|(_, it)| it.together.is_none()),
+            runs(fault, Some(mutant)).any(|(_, outcome)| outcome.together.is_none()),
             "{mutant:?}"
         );
     }

@@ -93,7 +93,7 @@ fn no_fault_of_the_builder_costs_a_build(boot: Boot) {
     anna.root_ok("touch /etc/hold");
     let gone = start(anna, &slow("gone"));
     until("the claim", || {
-        status(ben).under_way.iter().any(|it| it.seconds >= 1)
+        status(ben).under_way.iter().any(|build| build.seconds >= 1)
     });
     anna.root_ok("rm /etc/hold");
     gone.wait().succeeds();

@@ -26,7 +26,7 @@ fn a_graph_is_split(machines: &[Machine; 3]) {
     let graph = format!("let parts = {parts}; in {top}");
     let started = Instant::now();
     let running = machines.each_ref().map(|machine| start(machine, &graph));
-    let outcomes = running.map(|it| it.wait().succeeds());
+    let outcomes = running.map(|command| command.wait().succeeds());
     let together = started.elapsed();
     let counts = outcomes.each_ref().map(builds);
     println!("{counts:?} builds in {together:?}");
@@ -84,7 +84,10 @@ fn builds_that_lack_a_build_user_are_left_to_others() {
     let script = format!("cat $(nix-build --max-jobs 4 --no-out-link -E '{parts}')");
     let building = program::start(&mut anna.command("alice", &script));
     until("the claims", || {
-        status(&ben).under_way.iter().any(|it| it.seconds >= 2)
+        status(&ben)
+            .under_way
+            .iter()
+            .any(|build| build.seconds >= 2)
     });
     assert_eq!(status(&ben).under_way.len(), 2);
     let helping = start(&ben, &parts);
@@ -93,7 +96,7 @@ fn builds_that_lack_a_build_user_are_left_to_others() {
     });
     anna.root_ok("rm /etc/hold");
     assert_eq!(
-        [building, helping].map(|it| builds(&it.wait().succeeds())),
+        [building, helping].map(|command| builds(&command.wait().succeeds())),
         [2, 2]
     );
 }
@@ -108,7 +111,9 @@ fn pushed_builds_are_waited_for_and_withheld_ones_are_not() {
         slow("opted-out")
     );
     let held = ["opted-out", "private-source"].map(|name| start(&anna, &slow(name)));
-    held.iter().for_each(|it| it.wait_for_stderr("building '"));
+    for command in &held {
+        command.wait_for_stderr("building '");
+    }
     until("both claims", || status(&ben).under_way.len() == 2);
     assert_eq!(printed(ben.user(&opted_out)), "ben");
     assert_eq!(printed(start(&ben, &slow("private-source")).wait()), "ben");
@@ -116,8 +121,8 @@ fn pushed_builds_are_waited_for_and_withheld_ones_are_not() {
 
     anna.root_ok("rm /etc/hold");
     assert_eq!(
-        [building, waiting].map(|it| printed(it.wait())),
+        [building, waiting].map(|command| printed(command.wait())),
         ["anna"; 2]
     );
-    assert_eq!(held.map(|it| printed(it.wait())), ["anna"; 2]);
+    assert_eq!(held.map(|command| printed(command.wait())), ["anna"; 2]);
 }
