@@ -197,8 +197,10 @@ impl SharedBucket {
         let Some(place) = found.await? else {
             return Ok(None);
         };
-        let bytes = self.read(&place.pack, place.range()).await?;
-        let bytes = bytes.filter(|bytes| is_manifest(id.as_bytes(), bytes));
+        let bytes = self
+            .read(&place.pack, place.range())
+            .await?
+            .filter(|bytes| is_manifest(id.as_bytes(), bytes));
         if bytes.is_none() {
             self.avoid_copy(id.as_bytes(), &place);
         }

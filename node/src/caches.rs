@@ -242,7 +242,11 @@ impl Caches {
     ) -> Result<(), CacheError> {
         let (_writer, old, mut settings) = self.begin(name)?;
         let is_done = |key| keys.contains(key) && !old.settings.old_public_keys.contains(key);
-        let left = old.settings.retiring.iter().filter(|it| !is_done(&it.key));
+        let left = old
+            .settings
+            .retiring
+            .iter()
+            .filter(|retiring| !is_done(&retiring.key));
         settings.retiring = left.cloned().collect();
         self.save(&old, settings).map(drop)
     }
@@ -307,8 +311,10 @@ impl Caches {
 
     /// The cache of this cluster-wide id.
     pub(crate) fn find_shared(&self, id: &CacheId) -> Option<Arc<Cache>> {
-        let has_id = |cache: &&Arc<Cache>| cache.settings.shared_as == Some(*id);
-        self.snapshot().values().find(has_id).cloned()
+        self.snapshot()
+            .values()
+            .find(|cache| cache.settings.shared_as == Some(*id))
+            .cloned()
     }
 
     /// The local caches that were `cache` of `cluster` before this node left, ordered by name.
@@ -340,8 +346,9 @@ impl Caches {
     /// Starts a change of an existing cache.
     fn begin(&self, name: &CacheName) -> Result<Change<'_>, CacheError> {
         let writer = self.writer.lock();
-        let old = self.find(name.as_str());
-        let old = old.ok_or_else(|| CacheError::Absent(name.clone()))?;
+        let old = self
+            .find(name.as_str())
+            .ok_or_else(|| CacheError::Absent(name.clone()))?;
         Ok((writer, Arc::clone(&old), old.settings.clone()))
     }
 

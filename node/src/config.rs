@@ -91,8 +91,11 @@ impl HttpConfig {
 
     /// The host names requests may use: the allowed hosts and the public URL's host.
     pub(crate) fn names(&self) -> Vec<String> {
-        let own = self.public_url.as_ref().and_then(Url::host_str);
-        let own = own.map(str::to_owned);
+        let own = self
+            .public_url
+            .as_ref()
+            .and_then(Url::host_str)
+            .map(str::to_owned);
         self.allowed_hosts.iter().cloned().chain(own).collect()
     }
 }
@@ -163,7 +166,7 @@ impl Sources {
             let values =
                 [name.to_owned(), name.to_uppercase()].map(|name| self.env.get(OsStr::new(&name)));
             values.into_iter().flatten().find_map(|value| {
-                Some(value.to_str()?.trim().to_owned()).filter(|it| !it.is_empty())
+                Some(value.to_str()?.trim().to_owned()).filter(|text| !text.is_empty())
             })
         };
         let proxy = |name| {
@@ -222,7 +225,11 @@ impl Layers {
         for setting in replaced.chain(layers.top.set.clone()) {
             // Defaults are valid, so any error comes from this key.
             alone.top.set = BTreeMap::from([setting]);
-            faults.extend(alone.each_value().map_or_else(Some, |it| it.exclude_fault));
+            faults.extend(
+                alone
+                    .each_value()
+                    .map_or_else(Some, |config| config.exclude_fault),
+            );
         }
         faults.extend(layers.upstreams().filter_map(Result::err));
         faults.extend(layers.listed("oidc").map(oidc).filter_map(Result::err));
@@ -250,12 +257,17 @@ impl Layers {
 
         let http = &mut config.http;
         let nix = &mut config.nix_store;
-        let files = http.tls_certificate.clone().zip(http.tls_key.clone());
-        http.tls = files.map(|(certificate, key)| TlsConfig {
-            listen: http.tls_listen,
-            certificate,
-            key,
-        });
+        http.tls = if let Some(certificate) = &http.tls_certificate
+            && let Some(key) = &http.tls_key
+        {
+            Some(TlsConfig {
+                listen: http.tls_listen,
+                certificate: certificate.clone(),
+                key: key.clone(),
+            })
+        } else {
+            None
+        };
 
         if config.exclude_fault.is_some() {
             nix.exclude = vec!["*".to_owned()];
@@ -381,7 +393,9 @@ fn upstream(table: &Table) -> Result<UpstreamConfig, ConfigError> {
 }
 
 fn exclude_fault(table: &Table, patterns: &[String]) -> Option<ConfigError> {
-    let pattern = patterns.iter().find(|it| !value::can_match_a_name(it))?;
+    let pattern = patterns
+        .iter()
+        .find(|pattern| !value::can_match_a_name(pattern))?;
     let wanted = "one name for each item, without its hash, of letters, digits, +-._?= and *";
     Some(table.bad_value("nix-store.exclude", pattern, wanted))
 }
@@ -395,8 +409,13 @@ fn bucket(table: &Table) -> Result<Option<S3Config>, ConfigError> {
         return S3Config::read(&rest).map(|_| None);
     }
     let mut config = S3Config::read(table)?;
-    let id = config.access_key_id_file.clone();
-    config.key_files = id.zip(config.secret_access_key_file.clone());
+    config.key_files = if let Some(id) = &config.access_key_id_file
+        && let Some(secret) = &config.secret_access_key_file
+    {
+        Some((id.clone(), secret.clone()))
+    } else {
+        None
+    };
     match s3::options(&config, Credentials::new("", "")).check() {
         Ok(()) => Ok(Some(config)),
         Err(error) => Err(table.bad_value("s3.bucket", &config.bucket, &error.to_string())),

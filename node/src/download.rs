@@ -209,7 +209,9 @@ impl Downloads {
     /// Stores the verified NARs of the wanted paths now, and waits for that, up to [`FLUSH_MAX`].
     pub(crate) async fn flush(&self, is_wanted: impl Fn(&StorePathHash) -> bool) {
         let verified = self.table.lock().waiting_to_be_stored(is_wanted);
-        verified.iter().for_each(|download| download.hurry());
+        for download in &verified {
+            download.hurry();
+        }
         let stored = join_all(verified.iter().map(|download| download.stored()));
         // The NARs that are left can be downloaded again.
         let _ = timeout(FLUSH_MAX, stored).await;

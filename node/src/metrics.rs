@@ -285,7 +285,10 @@ fn with_full_names(open_metrics: &str, prefix: &str, kind: &str) -> String {
     let mut lines = open_metrics.lines().peekable();
     while let Some(line) = lines.next() {
         let described = line.strip_prefix("# HELP ").and_then(|rest| {
-            let (name, help) = rest.split_once(' ').filter(|_| rest.starts_with(prefix))?;
+            if !rest.starts_with(prefix) {
+                return None;
+            }
+            let (name, help) = rest.split_once(' ')?;
             let counter = format!("# TYPE {name} counter");
             (lines.next_if_eq(&counter.as_str())).map(|_| (name, help))
         });

@@ -216,7 +216,11 @@ impl NixStore {
     /// The cache whose readers are offered what is built here, now.
     pub(crate) fn builds_cache(&self, caches: &Caches) -> Option<Arc<Cache>> {
         let is_offered = self.is_on() && self.errors.lock().unreadable.is_none();
-        match self.rules(caches).local_builds.filter(|_| is_offered)? {
+        let scope = self.rules(caches).local_builds?;
+        if !is_offered {
+            return None;
+        }
+        match scope {
             Scope::ReadersOf(cache) => caches.find_shared(&cache),
             Scope::AllMembers => None,
         }

@@ -151,8 +151,9 @@ pub fn lines(text: &str) -> impl Iterator<Item = &str> {
     let lines = text.split(['\n', '\0']).map(|line| {
         let line = line.trim_matches(|c: char| c.is_whitespace() || is_invisible(c));
         let line = line.strip_suffix(',').unwrap_or(line);
-        let quoted = ['"', '\''].into_iter();
-        let mut quoted = quoted.filter_map(|mark| line.strip_prefix(mark)?.strip_suffix(mark));
+        let mut quoted = ['"', '\'']
+            .into_iter()
+            .filter_map(|mark| line.strip_prefix(mark)?.strip_suffix(mark));
         quoted.next().unwrap_or(line)
     });
     lines.filter(|line| !line.is_empty() && !line.starts_with("# "))
@@ -277,8 +278,12 @@ mod tests {
     use super::*;
 
     fn wrapped(text: &str, len: usize, line_break: &str) -> String {
-        let lines = text.as_bytes().chunks(len).map(String::from_utf8_lossy);
-        Vec::from_iter(lines).join(line_break)
+        let lines: Vec<_> = text
+            .as_bytes()
+            .chunks(len)
+            .map(String::from_utf8_lossy)
+            .collect();
+        lines.join(line_break)
     }
 
     #[test]

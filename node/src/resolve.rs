@@ -90,7 +90,12 @@ impl Resolver {
             && let Some(cluster) = self.cluster.started().await
         {
             sources.push(ranked(cluster.peers.clone(), NO_DELAY, true));
-            sources.extend(cluster.bucket.clone().map(|it| ranked(it, LAN_DELAY, true)));
+            sources.extend(
+                cluster
+                    .bucket
+                    .clone()
+                    .map(|bucket| ranked(bucket, LAN_DELAY, true)),
+            );
             sources.push(ranked(cluster.nix_stores.clone(), NO_DELAY, false));
         }
         sources.push(ranked(self.upstreams.clone(), LAN_DELAY, false));

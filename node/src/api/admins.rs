@@ -70,7 +70,7 @@ impl BackupText {
         let Backup { key, genesis, .. } = self.backup.parse().ok()?;
         Some(RebuildRequest {
             cluster_key: key.to_text(),
-            cluster: genesis.map(|it| it.cluster_id().to_string()),
+            cluster: genesis.map(|genesis| genesis.cluster_id().to_string()),
         })
     }
 }

@@ -675,7 +675,8 @@ mod tests {
         let mut request = json!({
             "role": "keeper", "read": ["*"], "write": [], "expires_seconds": 60, "uses": null,
         });
-        let uses = |json: &Value| from_value::<InviteRequest>(json.clone()).map(|it| it.uses);
+        let uses =
+            |json: &Value| from_value::<InviteRequest>(json.clone()).map(|invite| invite.uses);
         assert_eq!(uses(&request).unwrap(), None);
         request["uses"] = json!(3);
         assert_eq!(uses(&request).unwrap(), Some(3));

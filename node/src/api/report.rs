@@ -31,11 +31,14 @@ pub(crate) fn gc_progress(progress: CollectProgress) -> GcProgress {
 }
 
 pub(crate) fn verify_reply(report: &VerifyReport, took: Duration) -> VerifyReply {
-    let damaged = report.damaged_nars.iter().take(DAMAGED_LISTED_MAX);
-    let damaged = damaged.map(|nar| DamagedNar {
-        nar_hash: nar.nar_hash,
-        paths: nar.paths.clone(),
-    });
+    let damaged = report
+        .damaged_nars
+        .iter()
+        .take(DAMAGED_LISTED_MAX)
+        .map(|nar| DamagedNar {
+            nar_hash: nar.nar_hash,
+            paths: nar.paths.clone(),
+        });
     VerifyReply {
         packs: report.packs,
         records: report.records,

@@ -112,8 +112,10 @@ impl CacheRights {
                 continue;
             }
             // Narrower patterns go first, because the first match wins.
-            let place = sorted.iter().position(|(known, _)| pattern.within(known));
-            let place = place.unwrap_or(sorted.len());
+            let place = sorted
+                .iter()
+                .position(|(known, _)| pattern.within(known))
+                .unwrap_or(sorted.len());
             sorted.insert(place, (pattern.clone(), total(pattern)));
         }
         (sorted.len() <= CacheRights::LEN_MAX).then_some(CacheRights(sorted))

@@ -137,8 +137,10 @@ impl TryFrom<String> for TokenId {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<TokenId, &'static str> {
-        let bytes = HEXLOWER.decode(text.as_bytes()).ok();
-        let bytes = bytes.and_then(|bytes| bytes.try_into().ok());
+        let bytes = HEXLOWER
+            .decode(text.as_bytes())
+            .ok()
+            .and_then(|bytes| bytes.try_into().ok());
         bytes
             .map(TokenId)
             .ok_or("not the id of a token: 32 hexadecimal digits")

@@ -117,8 +117,9 @@ impl Provider {
         validation.set_issuer(&[&self.config.issuer]);
         validation.set_audience(&[&self.config.audience]);
         validation.set_required_spec_claims(&["exp", "iss", "aud", "sub"]);
-        let claims = decode::<Map<String, Value>>(token, &key, &validation);
-        let claims = claims.map_err(|error| reason_of(error.kind()))?.claims;
+        let claims = decode::<Map<String, Value>>(token, &key, &validation)
+            .map_err(|error| reason_of(error.kind()))?
+            .claims;
         let mut wanted = self.config.claims.iter();
         if let Some((name, _)) =
             wanted.find(|(name, pattern)| !claim_matches(&claims, name, pattern))
@@ -138,7 +139,9 @@ impl Provider {
         let mut keys = self.keys.lock().await;
         let since = keys.fetched_at.map(|at| at.elapsed());
         let known = keys.find(id);
-        if let Some(key) = known.filter(|_| since.is_some_and(|since| since < KEYS_AGE_MAX)) {
+        if let Some(key) = known
+            && since.is_some_and(|since| since < KEYS_AGE_MAX)
+        {
             return Ok(key);
         }
         if since.is_none_or(|since| since > FETCH_PAUSE) {
@@ -184,8 +187,10 @@ impl Keys {
 }
 
 async fn fetch_json<T: DeserializeOwned>(client: &Client, url: &Url) -> Result<T, OidcError> {
-    let text = client.small(url, DOCUMENT_LEN_MAX).await?;
-    let text = text.ok_or(OidcError::InvalidDocument)?;
+    let text = client
+        .small(url, DOCUMENT_LEN_MAX)
+        .await?
+        .ok_or(OidcError::InvalidDocument)?;
     serde_json::from_slice(&text).map_err(|_| OidcError::InvalidDocument)
 }
 

@@ -182,8 +182,10 @@ pub(crate) fn issue(
     let part = |json: &str| BASE64URL_NOPAD.encode(json.as_bytes());
     let claims = serde_json::to_string(&claims).expect("plain data");
     let message = format!("{}.{}", part(HEADER), part(&claims));
-    let signature = identity.keypair().sign(message.as_bytes());
-    let signature = signature.map_err(|_| IssueError)?;
+    let signature = identity
+        .keypair()
+        .sign(message.as_bytes())
+        .map_err(|_| IssueError)?;
     Ok(format!("{message}.{}", BASE64URL_NOPAD.encode(&signature)))
 }
 
@@ -194,13 +196,14 @@ pub(crate) struct IssueError;
 
 /// Verifies a token against the key of the node it names as issuer.
 fn verify_issued(text: &str) -> Result<Token, TokenError> {
-    let issuer = issuer_of(text).and_then(|issuer| issuer.parse::<NodeId>().ok());
-    let issuer = issuer.ok_or(TokenError::UnknownKey)?;
+    let issuer = issuer_of(text)
+        .and_then(|issuer| issuer.parse::<NodeId>().ok())
+        .ok_or(TokenError::UnknownKey)?;
     let key = DecodingKey::from_ed_der(issuer.as_bytes());
     let mut validation = validation(&key, None, &[]);
     validation.set_required_spec_claims(&["exp"]);
-    let data = decode::<Claims>(text, &key, &validation);
-    let data = data.map_err(|error| reason_of(error.kind()))?;
+    let data =
+        decode::<Claims>(text, &key, &validation).map_err(|error| reason_of(error.kind()))?;
     Ok(Token::new(text, data.claims, Issuer::Node(issuer)))
 }
 

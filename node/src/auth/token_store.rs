@@ -111,8 +111,10 @@ impl TokenStore {
         let mut tokens = contents.issued.clone();
         tokens.retain(|token| token.expires_at > now);
         for token in &mut tokens {
-            let of_subject = contents.revoked.get(&subject_id(&token.subject));
-            let of_subject = of_subject.filter(|at| token.issued_at <= **at);
+            let of_subject = contents
+                .revoked
+                .get(&subject_id(&token.subject))
+                .filter(|at| token.issued_at <= **at);
             token.revoked_at = contents.revoked.get(&token.id).or(of_subject).copied();
         }
         tokens

@@ -83,7 +83,9 @@ impl Damage {
     /// Applies all keepers' marks. A mark that disappeared was withdrawn.
     pub(super) fn take_marks(&mut self, marked: BTreeSet<PackId>) {
         let gone = &(&self.marked - &marked) - &self.unreported;
-        gone.iter().for_each(|pack| self.forget(pack));
+        for pack in &gone {
+            self.forget(pack);
+        }
         self.packs.extend(&marked);
         self.marked = marked;
     }
@@ -93,8 +95,12 @@ impl Damage {
         let is_over = |(pack, since): &(&PackId, &Instant)| {
             !self.packs.contains(pack) && since.elapsed() >= AVOIDED_FOR
         };
-        let over = self.doubted.iter().filter(is_over);
-        let over: Vec<PackId> = over.map(|(pack, _)| *pack).collect();
+        let over: Vec<PackId> = self
+            .doubted
+            .iter()
+            .filter(is_over)
+            .map(|(pack, _)| *pack)
+            .collect();
         self.doubted.retain(|pack, _| !over.contains(pack));
         over
     }

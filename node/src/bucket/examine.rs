@@ -60,8 +60,9 @@ impl SharedBucket {
         if packs.iter().filter(|pack| damage.suspect(**pack)).count() > 0 {
             self.damage_found.notify_one();
         }
-        let is_known = |pack| damage.packs.contains(pack) || damage.suspects.contains_key(pack);
-        packs.iter().all(is_known)
+        packs
+            .iter()
+            .all(|pack| damage.packs.contains(pack) || damage.suspects.contains_key(pack))
     }
 
     /// Verifies each suspect once. Ends a long round early so that confirmed damage gets repaired.

@@ -57,8 +57,10 @@ impl Objects {
             "" => String::new(),
             path => format!("{path}/"),
         };
-        let region = url.query_pairs().find(|(name, _)| name == "region");
-        let region = region.map_or("us-east-1".into(), |(_, region)| region);
+        let region = url
+            .query_pairs()
+            .find(|(name, _)| name == "region")
+            .map_or("us-east-1".into(), |(_, region)| region);
         let tls = client_config(Vec::new());
         let mut options = S3Options {
             endpoint: None,

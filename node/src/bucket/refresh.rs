@@ -52,7 +52,9 @@ impl SharedBucket {
         self.index_packs(unknown).await?;
         // Packs added during the listing are not in `before`, so they stay.
         let gone = &before - &listed;
-        gone.iter().for_each(|pack| self.index.forget(*pack));
+        for pack in &gone {
+            self.index.forget(*pack);
+        }
         if let packs @ 1.. = gone.len() {
             // The first listing after startup also reports packs deleted long ago.
             tracing::debug!(packs, "indexed packs are missing from the bucket");
@@ -116,8 +118,10 @@ impl SharedBucket {
     async fn index_packs(self: &Arc<Self>, packs: Vec<(PackId, u64)>) -> Result<(), ReadError> {
         let mut left_out = self.read_ends(packs).await;
         // Retry once, in case of a brief outage.
-        let failed = left_out.extract_if(.., |unread| !unread.error.is_of_object());
-        let failed = failed.map(|unread| (unread.pack, unread.len)).collect();
+        let failed = left_out
+            .extract_if(.., |unread| !unread.error.is_of_object())
+            .map(|unread| (unread.pack, unread.len))
+            .collect();
         left_out.extend(self.read_ends(failed).await);
         let Some(first) = left_out.first() else {
             return Ok(());

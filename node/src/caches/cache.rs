@@ -81,8 +81,12 @@ impl Cache {
     /// The current key, and the old ones that have not ended at `now`, in seconds since 1970.
     pub(crate) fn valid_keys(&self, now: u64) -> Vec<PublicKey> {
         let ended = self.settings.keys_due(now);
-        let old = self.settings.old_public_keys.iter();
-        let old = old.filter(|key| !ended.contains(key)).cloned();
+        let old = self
+            .settings
+            .old_public_keys
+            .iter()
+            .filter(|key| !ended.contains(key))
+            .cloned();
         self.public_key().into_iter().chain(old).collect()
     }
 
@@ -96,8 +100,10 @@ impl Cache {
         let texts = |keys: &[PublicKey]| keys.iter().map(PublicKey::to_string).collect();
         let settings = &self.settings;
         let old_keys = settings.old_public_keys.iter().rev();
-        let retiring = settings.retiring.iter();
-        let retiring = retiring.filter(|old| settings.old_public_keys.contains(&old.key));
+        let retiring = settings
+            .retiring
+            .iter()
+            .filter(|old| settings.old_public_keys.contains(&old.key));
         CacheView {
             name: self.name.clone(),
             public: settings.public,
@@ -179,8 +185,10 @@ fn in_force(
 /// The old secrets after switching to `next`, which may be the current key.
 fn old_secrets_after(cache: &Cache, next: Option<&SecretKey>) -> Vec<SecretKey> {
     let mut old = cache.old_secrets.clone();
-    let replaced = cache.secret.as_ref();
-    let replaced = replaced.filter(|secret| next.map(SecretKey::public) != Some(secret.public()));
+    let replaced = cache
+        .secret
+        .as_ref()
+        .filter(|secret| next.map(SecretKey::public) != Some(secret.public()));
     if let Some(replaced) = replaced {
         old.retain(|old| old.public() != replaced.public());
         old.push(replaced.clone());

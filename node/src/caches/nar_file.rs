@@ -75,8 +75,8 @@ pub(crate) const PATH_PARAMETER: &str = "hash";
 /// The compression extension, if it is the only reason the name fails to [parse](NarFile::parse).
 pub(crate) fn unknown_ending(text: &str) -> Option<&str> {
     let (digits, ending) = text.split_once(".nar.")?;
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric();
-    let is_ending = (1..=ENDING_LEN_MAX).contains(&ending.len()) && ending.bytes().all(is_plain);
+    let is_ending = (1..=ENDING_LEN_MAX).contains(&ending.len())
+        && ending.bytes().all(|byte| byte.is_ascii_alphanumeric());
     let is_known = NarFile::parse(text).is_some();
     (is_ending && !is_known && FileHash::from_nix32(digits).is_ok()).then_some(ending)
 }

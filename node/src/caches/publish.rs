@@ -147,8 +147,9 @@ impl Publisher {
         };
         self.check_not_excluded(cache)?;
         let outcome = cache.lifecycle.while_alive(|| {
-            let noted = cluster.note(id, hashes, Cause::Pushed);
-            let noted = noted.map_err(|error| PublishError::Outbox(Arc::new(error)))?;
+            let noted = cluster
+                .note(id, hashes, Cause::Pushed)
+                .map_err(|error| PublishError::Outbox(Arc::new(error)))?;
             for group in noted.chunks(GROUP) {
                 if cache.secret.is_some() {
                     let sign_if_unsigned = |cache: &Cache, info: &mut PathInfo| {
@@ -289,9 +290,9 @@ impl Publisher {
         }
         let count = rows.len() as u64;
         self.store.publish(rows)?;
-        hashes
-            .iter()
-            .for_each(|hash| self.narinfos.forget(&(cache.id, *hash)));
+        for hash in hashes {
+            self.narinfos.forget(&(cache.id, *hash));
+        }
         Ok(count)
     }
 
@@ -378,7 +379,7 @@ impl Publisher {
         let why = self
             .cluster
             .of(cache)
-            .and_then(|(_, it)| it.exclusion_reason());
+            .and_then(|(_, cluster)| cluster.exclusion_reason());
         why.map_or(Ok(()), |why| Err(PublishError::Excluded(why)))
     }
 
@@ -419,7 +420,9 @@ impl Publisher {
             Arrival::Put => self.store.publish_with_references(rows, is_elsewhere),
             Arrival::Pulled | Arrival::Offered | Arrival::Pushed => self.store.publish(rows),
         };
-        keys.iter().for_each(|key| self.narinfos.forget(key));
+        for key in &keys {
+            self.narinfos.forget(key);
+        }
         committed.map_err(|error| PublishError::Commit(Arc::new(error)))
     }
 }

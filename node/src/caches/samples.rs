@@ -33,7 +33,11 @@ impl Samples {
             references: BTreeSet::new(),
             deriver: None,
             // With a content address Nix wants no signature, and its trust in the key goes untested.
-            ca: address.parse().ok().filter(|_| cache.secret.is_none()),
+            ca: if cache.secret.is_none() {
+                address.parse().ok()
+            } else {
+                None
+            },
             signatures: Vec::new(),
             other_lines: Default::default(),
         };

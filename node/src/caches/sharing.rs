@@ -34,8 +34,9 @@ impl Caches {
             Some(old) => (old.name.clone(), old.settings.clone(), &old.old_secrets[..]),
             None => {
                 let mut names = std::iter::once(name.clone()).chain(others);
-                let free = names.find(|name| self.is_free(name));
-                let free = free.ok_or_else(|| CacheError::Exists(name.clone()))?;
+                let free = names
+                    .find(|name| self.is_free(name))
+                    .ok_or_else(|| CacheError::Exists(name.clone()))?;
                 (free, Settings::default(), &[][..])
             }
         };

@@ -29,7 +29,11 @@ pub(super) fn sign_verified(cache: &Cache, info: &mut PathInfo) {
 /// Refuses forged signatures, and a path without one that the cache demands.
 pub(super) fn check_signatures(cache: &Cache, info: &PathInfo) -> Result<(), PublishError> {
     let fingerprint = info.fingerprint(&cache.settings.store_dir);
-    if let Some(wrong) = (info.signatures.iter()).find(|it| is_invalid(cache, &fingerprint, it)) {
+    if let Some(wrong) = info
+        .signatures
+        .iter()
+        .find(|signature| is_invalid(cache, &fingerprint, signature))
+    {
         return Err(PublishError::BadSignature(wrong.key_name().to_owned()));
     }
     let required = &cache.required_keys;

@@ -23,9 +23,10 @@ impl Publisher {
         let wrong = |field| Err(PublishError::Mismatch(field));
         // A client may re-upload a narinfo served here, whose URL has a query.
         let path = narinfo.url.split('?').next();
-        let file = path.and_then(|path| path.strip_prefix("nar/"));
-        let file = file.and_then(NarFile::parse);
-        let file = file.ok_or(PublishError::Mismatch("URL"))?;
+        let file = path
+            .and_then(|path| path.strip_prefix("nar/"))
+            .and_then(NarFile::parse)
+            .ok_or(PublishError::Mismatch("URL"))?;
         if !fits(narinfo.compression, file.suffix) {
             return wrong("Compression");
         }
@@ -55,8 +56,10 @@ impl Publisher {
             return Ok((upload.nar_hash, upload.body_hash, upload.body_len));
         }
         let nar_hash = NarHash::from_bytes(file.hash);
-        let known = self.store.path(&cache.name, narinfo.info.path.hash())?;
-        let known = known.map(|row| row.info.nar_hash);
+        let known = self
+            .store
+            .path(&cache.name, narinfo.info.path.hash())?
+            .map(|row| row.info.nar_hash);
         if known.or(fetched) != Some(nar_hash) {
             return Err(PublishError::NarAbsent);
         }

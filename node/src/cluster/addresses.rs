@@ -80,8 +80,9 @@ pub(crate) fn own_addresses(peers: &Peers) -> Vec<Multiaddr> {
 /// This node's best address, a direct and a relayed address of each peer, and this node's other
 /// addresses. Any of these nodes can admit the holder of an open ticket.
 pub(crate) fn addresses_of_all(peers: &Peers) -> Vec<(NodeId, Multiaddr)> {
-    let own = own_addresses(peers).into_iter();
-    let mut own = own.map(|address| (peers.me, address));
+    let mut own = own_addresses(peers)
+        .into_iter()
+        .map(|address| (peers.me, address));
     let mut all = Vec::from_iter(own.next());
     for peer in peers.network.peers() {
         let (circuits, direct): (Vec<_>, _) = addresses_of(&peer).into_iter().partition(is_circuit);
@@ -112,8 +113,10 @@ pub(super) fn addresses_of(peer: &PeerInfo) -> Vec<Multiaddr> {
 
 /// The IP address of a direct connection.
 pub(super) fn ip_of(address: &Multiaddr) -> Option<IpAddr> {
-    let ip = address.to_string().split('/').nth(2)?.parse().ok();
-    ip.filter(|_| !is_circuit(address))
+    if is_circuit(address) {
+        return None;
+    }
+    address.to_string().split('/').nth(2)?.parse().ok()
 }
 
 /// Sorts addresses in dial order and deduplicates them. Drops loopback and link-local addresses if

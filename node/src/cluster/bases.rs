@@ -29,10 +29,10 @@ pub(crate) trait BaseSource: Send + Sync + 'static {
 impl BaseSource for Peers {
     fn open(&self, member: NodeId, id: CacheId, name: BaseName) -> Result<Base, NoBase> {
         let local = &self.local;
-        let cache = local.caches.find_shared(&id);
-        let Some(cache) = cache.filter(|_| self.view.may_read(member, id)) else {
+        let cache = local.caches.find_shared(&id).ok_or(NoBase::Unusable)?;
+        if !self.view.may_read(member, id) {
             return Err(NoBase::Unusable);
-        };
+        }
         if let Ok(Some(row)) = local.store.path(&cache.name, &name.path)
             && row.info.nar_hash == name.nar
         {

@@ -34,8 +34,10 @@ impl Peers {
 
     /// A local blob, if the peer may read its cache. Blocks on the disk.
     pub(crate) fn blob_for(&self, peer: NodeId, id: CacheId, key: &str) -> Option<Bytes> {
-        let cache = self.local.caches.find_shared(&id);
-        let cache = cache.filter(|_| self.view.may_read(peer, id))?;
+        let cache = self.local.caches.find_shared(&id)?;
+        if !self.view.may_read(peer, id) {
+            return None;
+        }
         let blob = log_failure(self.local.store.blob(&cache.name, key))?;
         blob.filter(|blob| blob.len() <= BLOB_LEN_MAX)
     }

@@ -155,8 +155,12 @@ impl<G: Gate> Gate for CloneGate<G> {
 fn remember(known: &mut Vec<Multiaddr>, current: &[Multiaddr]) -> bool {
     let is_routed =
         |address: &&Multiaddr| ip_of(address).is_some() && Reach::of(address) == Reach::Routed;
-    let current = current.iter().filter(is_routed).take(OWN_ADDRESSES_MAX);
-    let current: Vec<Multiaddr> = current.cloned().collect();
+    let current: Vec<Multiaddr> = current
+        .iter()
+        .filter(is_routed)
+        .take(OWN_ADDRESSES_MAX)
+        .cloned()
+        .collect();
     if current.iter().all(|address| known.contains(address)) {
         return false;
     }

@@ -121,8 +121,11 @@ impl Finder {
         cache: CacheId,
         hash: StorePathHash,
     ) -> Option<Arc<PathRecord>> {
-        let record = self.sync.look_up(|| self.in_directory(cache, hash)).await;
-        record.filter(|_| !self.is_hidden(cache, &hash))
+        let record = self.sync.look_up(|| self.in_directory(cache, hash)).await?;
+        if self.is_hidden(cache, &hash) {
+            return None;
+        }
+        Some(record)
     }
 
     /// A path of the directory or, ahead of gossip, of a connected peer.
@@ -158,8 +161,9 @@ impl Finder {
         let look_up = || async {
             let view = self.peers.view.clone();
             let announced = blocking(move || {
-                let named = path.and_then(|hash| view.path(cache, &hash));
-                let named = named.filter(|record| record.info.nar_hash == nar);
+                let named = path
+                    .and_then(|hash| view.path(cache, &hash))
+                    .filter(|record| record.info.nar_hash == nar);
                 named.or_else(|| view.nar(cache, &nar)).map(Arc::new)
             });
             let record = (announced.await).or_else(|| self.nar_found_by_query(cache, nar));

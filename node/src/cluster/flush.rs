@@ -27,7 +27,8 @@ pub(crate) async fn flush(writer: &LogWriter, peers: &Peers) {
         return;
     }
     if timeout(WRITE_MAX, writer.written()).await.is_err() {
-        return tracing::warn!("this node's latest changes are not in its log");
+        tracing::warn!("this node's latest changes are not in its log");
+        return;
     }
     let written_at = peers.view.directory().hlc(peers.me);
     let has_spread = unix_now_millis().saturating_sub(written_at) > SPREAD_MILLIS;

@@ -91,7 +91,9 @@ async fn dial_all(
     let mut refusal = None;
     let mut failures = Vec::new();
     loop {
-        if let Some(address) = queue.get(dialed).filter(|_| dialed < ADDRESSES_MAX) {
+        if dialed < ADDRESSES_MAX
+            && let Some(address) = queue.get(dialed)
+        {
             dials.push(dial(network, address.clone()));
             dialed += 1;
         }

@@ -37,8 +37,10 @@ impl LogFiles {
         let mut logs = BTreeMap::new();
         for entry in fs::read_dir(dir)? {
             let path = entry?.path();
-            let node = path.file_name().and_then(|name| name.to_str());
-            let node = node.and_then(|name| name.strip_suffix(".log")?.parse().ok());
+            let node = path
+                .file_name()
+                .and_then(|name| name.to_str())
+                .and_then(|name| name.strip_suffix(".log")?.parse().ok());
             if let Some(node) = node {
                 logs.insert(node, LogFile::open(&path, node)?);
             }

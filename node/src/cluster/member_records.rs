@@ -82,12 +82,14 @@ impl MemberRecords {
             let mut revokers = self.view.token_revokers(mark).into_iter();
             revokers.any(|(node, since)| node == self.view.me && since.0 >= at)
         };
-        let unannounced = tokens.revoked().into_iter();
-        let unannounced = unannounced.filter(|(mark, at)| !is_announced(mark, *at));
-        let unannounced = unannounced.map(|(mark, at)| RevokedToken {
-            mark: *mark.as_bytes(),
-            at: UnixTime(at),
-        });
+        let unannounced = tokens
+            .revoked()
+            .into_iter()
+            .filter(|(mark, at)| !is_announced(mark, *at))
+            .map(|(mark, at)| RevokedToken {
+                mark: *mark.as_bytes(),
+                at: UnixTime(at),
+            });
         let mut commit = Commit::default();
         for tokens in unannounced.collect::<Vec<_>>().chunks(TOKENS_MAX) {
             commit.add(

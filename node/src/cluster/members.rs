@@ -142,7 +142,7 @@ impl Members {
         let rights = view.rights_of(&view.node);
         Some(rights.map_or_else(
             || certificate.value().clone(),
-            |it| it.apply(certificate.value()),
+            |rights| rights.apply(certificate.value()),
         ))
     }
 
@@ -168,9 +168,11 @@ impl Members {
 
     /// The cluster key, if this node is an administrator.
     pub(crate) fn admin_key(&self) -> Result<ClusterKey, IssueError> {
-        self.cluster_key()
-            .filter(|_| self.issues())
-            .ok_or(IssueError::NotAnIssuer)
+        let key = self.cluster_key().ok_or(IssueError::NotAnIssuer)?;
+        if !self.issues() {
+            return Err(IssueError::NotAnIssuer);
+        }
+        Ok(key)
     }
 
     /// Saves the cluster key. Blocks on the disk.
@@ -415,7 +417,8 @@ impl Members {
     /// first. Blocks on the disk.
     pub(crate) fn count_use(&self, invite: NodeId, node: NodeId) -> Result<(Terms, bool), Refusal> {
         let counted = self.change_invites(|invites| {
-            let has_used = |it: &Invite| it.key() == invite && it.redeemed().contains(&node);
+            let has_used =
+                |known: &Invite| known.key() == invite && known.redeemed().contains(&node);
             let is_first_use = !invites.list().any(has_used);
             Ok((invites.redeem(invite, node, now())?.clone(), is_first_use))
         });
@@ -437,8 +440,12 @@ impl Members {
             && self.view().rights_of(&joiner).is_some()
             && let Ok(key) = self.admin_key()
         {
-            let rights =
-                self.sign_rights(&key, joiner, (terms.role, terms.scopes.clone()), |it| it);
+            let rights = self.sign_rights(
+                &key,
+                joiner,
+                (terms.role, terms.scopes.clone()),
+                std::convert::identity,
+            );
             self.log_soon(Record::Rights(rights));
         }
         let holder = Holder {
@@ -478,8 +485,8 @@ impl Members {
         let old = old.value();
         let view = self.view();
         let rights = view.rights_of(&view.node);
-        if due_at >= old.renew_after() || rights.is_some_and(|it| it.exceed(old)) {
-            let holder = rights.map_or_else(|| old.holder(), |it| it.widen(old));
+        if due_at >= old.renew_after() || rights.is_some_and(|rights| rights.exceed(old)) {
+            let holder = rights.map_or_else(|| old.holder(), |rights| rights.widen(old));
             // The directory takes the certificate with the latest time of issue.
             let issued_at = now().max(UnixTime(old.issued_at.0.saturating_add(1)));
             let next = certify(holder, self.cluster(), &key, issued_at);

@@ -99,8 +99,11 @@ impl Outbox {
         };
         let changed: Vec<_> = hashes.iter().filter_map(change).collect();
         if !changed.is_empty() {
-            let lines = changed.iter().map(|(key, entry)| entry.line(*key));
-            self.write(&String::from_iter(lines), changed.len())?;
+            let lines: String = changed
+                .iter()
+                .map(|(key, entry)| entry.line(*key))
+                .collect();
+            self.write(&lines, changed.len())?;
             self.file.sync_data()?;
             self.paths.extend(changed.iter().copied());
         }
@@ -133,7 +136,8 @@ impl Outbox {
             return Ok(());
         }
         let line = |hash| format!("-{cache} {hash}\n");
-        self.write(&String::from_iter(hashes.iter().map(line)), hashes.len())?;
+        let lines: String = hashes.iter().map(line).collect();
+        self.write(&lines, hashes.len())?;
         if self.lines > LINES_MIN + 4 * self.paths.len() {
             self.rewrite()?;
         }

@@ -116,10 +116,15 @@ impl Received {
         peers: &[PeerAddresses],
         missing: &BTreeSet<NodeId>,
     ) -> Vec<Multiaddr> {
-        let place = sender.addresses.first().filter(|_| !sender.relayed);
-        let is_on_this_host = place.is_some_and(|place| Reach::of(place) == Reach::Host);
-        let peers = peers.iter().filter(|peer| missing.contains(&peer.node));
-        { peers.flat_map(PeerAddresses::multiaddrs) }
+        let is_on_this_host = !sender.relayed
+            && sender
+                .addresses
+                .first()
+                .is_some_and(|place| Reach::of(place) == Reach::Host);
+        peers
+            .iter()
+            .filter(|peer| missing.contains(&peer.node))
+            .flat_map(PeerAddresses::multiaddrs)
             .filter(|address| is_on_this_host || Reach::of(address) == Reach::Routed)
             .filter(|address| self.note(address, sender.node))
             .collect()

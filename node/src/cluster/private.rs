@@ -76,7 +76,7 @@ impl PrivateKeys {
         if let Ok(cluster_key) = self.members.admin_key() {
             for grant in &self.newer_grants(cluster_key.public(), Right::Own) {
                 if let Some(key) =
-                    open_escrow(grant, &cluster_key, cluster).and_then(|it| it.epoch_key())
+                    open_escrow(grant, &cluster_key, cluster).and_then(|secret| secret.epoch_key())
                 {
                     has_unsealed |= self.take(grant.value().cache, key)?;
                 }
@@ -96,7 +96,12 @@ impl PrivateKeys {
 
     /// The grants of epochs beyond those that this node has.
     fn newer_grants(&self, to: NodeId, right: Right) -> Vec<Signed<Grant>> {
-        let mut grants = Vec::from_iter(self.view.directory().grants_to(to, right).cloned());
+        let mut grants: Vec<_> = self
+            .view
+            .directory()
+            .grants_to(to, right)
+            .cloned()
+            .collect();
         grants.retain(|grant| self.epoch(grant.value().cache) < grant.value().epoch);
         grants
     }
@@ -146,8 +151,10 @@ impl PrivateKeys {
         let logged = granted.iter().map(|grant| grant.value().epoch);
         let on_disk = self.keyring.lock().newest(cache).map(EpochKey::epoch);
         let epoch = logged.chain(on_disk).max().unwrap_or(1);
-        let in_log = granted.iter().filter(|grant| grant.value().epoch == epoch);
-        let in_log = in_log.map(|grant| grant.value().node);
+        let in_log = granted
+            .iter()
+            .filter(|grant| grant.value().epoch == epoch)
+            .map(|grant| grant.value().node);
         let mut holders = in_log.chain(self.given(cache, epoch));
         let lost = holders.any(|node| self.is_excluded(node, &genesis.name));
         let next = EpochKey::derive(owner_seed, epoch + u32::from(lost));

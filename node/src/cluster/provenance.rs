@@ -86,7 +86,7 @@ impl Provenance {
 
         self.was_supplied(&object)
             || self.is_announcer_trusted(cache, &object)
-            || self.belongs_to(cache, &object) && has_manifest(&self.local, &object)
+            || (self.belongs_to(cache, &object) && has_manifest(&self.local, &object))
     }
 
     /// Whether a locally stored NAR may be used for the announced cache. Blocks.
@@ -101,8 +101,10 @@ impl Provenance {
     /// private, or a keeper has checked the object.
     fn is_announcer_trusted(&self, cache: CacheId, object: &Object) -> bool {
         let snapshot = self.local.caches.snapshot();
-        let private = snapshot.values().filter(|local| !local.settings.public);
-        let private: Vec<&Arc<Cache>> = private.collect();
+        let private: Vec<&Arc<Cache>> = snapshot
+            .values()
+            .filter(|local| !local.settings.public)
+            .collect();
         // The bucket also holds private caches for which this node has no key.
         let knows_all = self.local.bucket.get().is_none() || self.view.unopened_caches() == 0;
         if private.is_empty() && knows_all {
@@ -131,8 +133,7 @@ impl Provenance {
             return true;
         }
         let snapshot = self.local.caches.snapshot();
-        let others = snapshot.values().filter(|local| shows(local));
-        let others: Vec<&Arc<Cache>> = others.collect();
+        let others: Vec<&Arc<Cache>> = snapshot.values().filter(|local| shows(local)).collect();
         if others.is_empty() {
             return false;
         }

@@ -176,7 +176,7 @@ impl Progress {
         }
         let is_excused = self
             .limit
-            .is_none_or(|it| now - self.begun < it.peer_download);
+            .is_none_or(|limit| now - self.begun < limit.peer_download);
         if is_all && is_excused {
             self.caught_up = (now, at);
         }

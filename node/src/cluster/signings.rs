@@ -52,8 +52,10 @@ impl Signings {
         let hash = *blake3::hash(&message).as_bytes();
         let mut paths = self.long_paths.lock();
         paths.retain(|_, path| path.strong_count() > 0);
-        let granted = paths.get(&hash).and_then(Weak::upgrade);
-        let granted = granted.unwrap_or_else(|| Arc::new(message));
+        let granted = paths
+            .get(&hash)
+            .and_then(Weak::upgrade)
+            .unwrap_or_else(|| Arc::new(message));
         paths.insert(hash, Arc::downgrade(&granted));
         (hash, granted)
     }

@@ -362,8 +362,10 @@ impl DirectoryView {
         let Some(path) = self.path_of(dot) else {
             return false;
         };
-        let others = self.dots_not_durable(path.cache, *path.info.path.hash());
-        let mut others = others.into_iter().filter_map(|other| self.path_of(other));
+        let mut others = self
+            .dots_not_durable(path.cache, *path.info.path.hash())
+            .into_iter()
+            .filter_map(|other| self.path_of(other));
         others.any(|other| other.manifest == path.manifest)
     }
 
@@ -508,8 +510,12 @@ impl DirectoryView {
     /// Whether a member has been given rights that it has not taken up yet.
     pub(crate) fn has_pending_rights(&self, node: NodeId) -> bool {
         let directory = self.directory();
-        let both = directory.rights(node).zip(directory.member(node));
-        both.is_some_and(|(rights, certificate)| rights.value().exceed(certificate))
+        let Some(rights) = directory.rights(node) else {
+            return false;
+        };
+        directory
+            .member(node)
+            .is_some_and(|certificate| rights.value().exceed(certificate))
     }
 
     /// All current members, including this node, with the rights that are in force.
@@ -519,7 +525,7 @@ impl DirectoryView {
         directory
             .members()
             .filter(is_in)
-            .map(|it| in_force(&directory, it))
+            .map(|member| in_force(&directory, member))
             .collect()
     }
 
@@ -640,7 +646,8 @@ impl DirectoryView {
     /// Whether a member may write a cache with this name, existing or not.
     pub(crate) fn may_write_name(&self, node: NodeId, name: &CacheName) -> bool {
         let directory = self.directory();
-        !directory.is_revoked(node) && scopes(&directory, node).is_some_and(|it| it.may_write(name))
+        !directory.is_revoked(node)
+            && scopes(&directory, node).is_some_and(|scopes| scopes.may_write(name))
     }
 
     /// How many members may read a cache of the cluster.
@@ -678,7 +685,10 @@ fn is_in(directory: &Directory, node: NodeId) -> bool {
 
 fn in_force(directory: &Directory, certificate: &Certificate) -> Certificate {
     let rights = directory.rights(certificate.node);
-    rights.map_or_else(|| certificate.clone(), |it| it.value().apply(certificate))
+    rights.map_or_else(
+        || certificate.clone(),
+        |rights| rights.value().apply(certificate),
+    )
 }
 
 fn scopes(directory: &Directory, node: NodeId) -> Option<&Scopes> {
@@ -686,7 +696,7 @@ fn scopes(directory: &Directory, node: NodeId) -> Option<&Scopes> {
     Some(
         directory
             .rights(node)
-            .map_or(certified, |it| &it.value().scopes),
+            .map_or(certified, |rights| &rights.value().scopes),
     )
 }
 
@@ -694,7 +704,7 @@ fn acts_as_keeper(directory: &Directory, node: NodeId) -> bool {
     directory.is_keeper(node)
         && directory
             .rights(node)
-            .is_none_or(|it| it.value().role == Role::Keeper)
+            .is_none_or(|rights| rights.value().role == Role::Keeper)
 }
 
 fn logged<T>(outcome: Result<Option<T>, LogError>) -> Option<T> {

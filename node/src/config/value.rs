@@ -236,8 +236,9 @@ pub(super) fn can_match_a_name(pattern: &str) -> bool {
 /// Reads the multiaddr of a node and keeps it as text.
 pub(crate) fn multiaddr(text: &str) -> Parsed<String> {
     let address: Option<Multiaddr> = text.trim().parse().ok();
-    let address = address.filter(is_node_address);
-    let address = address.ok_or("the multiaddr of a TCP port, \"/ip4/192.0.2.7/tcp/7746\"")?;
+    let address = address
+        .filter(is_node_address)
+        .ok_or("the multiaddr of a TCP port, \"/ip4/192.0.2.7/tcp/7746\"")?;
     Ok(address.to_string())
 }
 
@@ -283,8 +284,9 @@ fn has_credentials(url: &Url) -> bool {
 
 /// Reads the URL of a span collector. Spans are sent without TLS.
 pub(crate) fn collector_url(text: &str) -> Parsed<String> {
-    let url = server_url(text).ok();
-    let url = url.filter(|url| url.starts_with("http://"));
+    let url = server_url(text)
+        .ok()
+        .filter(|url| url.starts_with("http://"));
     url.ok_or_else(|| "a URL without TLS, \"http://127.0.0.1:4318\"".to_owned())
 }
 
@@ -312,8 +314,9 @@ pub(crate) fn issuer(text: &str) -> Parsed<String> {
 
 /// Reads a required claim, `name=pattern`.
 pub(crate) fn claim(text: &str) -> Parsed<(String, String)> {
-    let parts = text.split_once('=');
-    let parts = parts.filter(|(name, pattern)| !name.trim().is_empty() && !pattern.is_empty());
+    let parts = text
+        .split_once('=')
+        .filter(|(name, pattern)| !name.trim().is_empty() && !pattern.is_empty());
     let (name, pattern) = parts.ok_or_else(|| "\"name=pattern\"".to_owned())?;
     Ok((name.trim().to_owned(), pattern.to_owned()))
 }
@@ -321,7 +324,7 @@ pub(crate) fn claim(text: &str) -> Parsed<(String, String)> {
 /// Reads the URL of a binary cache, adding a trailing `/` so names can be joined to it.
 pub(crate) fn upstream_url(text: &str) -> Parsed<Url> {
     let wanted = "the URL of a binary cache, \"https://cache.nixos.org\"";
-    let is_known = |url: &Url| is_http(url) || url.scheme() == "s3" && url.has_host();
+    let is_known = |url: &Url| is_http(url) || (url.scheme() == "s3" && url.has_host());
     let mut url = Url::parse(text.trim())
         .ok()
         .filter(is_known)

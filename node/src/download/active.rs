@@ -163,7 +163,9 @@ impl Download {
     pub(crate) fn add_requester(&self, node: NodeId) {
         self.state.send_if_modified(|State { requesters, .. }| {
             let is_new = requesters.len() < REQUESTERS_MAX && !requesters.contains(&node);
-            requesters.extend(is_new.then_some(node));
+            if is_new {
+                requesters.push(node);
+            }
             is_new
         });
     }

@@ -108,7 +108,7 @@ impl BlockStorage {
         if spec.keep_as.is_none() {
             return Ok(fits_twice);
         }
-        Ok(self.store.nar(&spec.key.nar)?.is_some() || fits_twice && self.store.admits(len)?)
+        Ok(self.store.nar(&spec.key.nar)?.is_some() || (fits_twice && self.store.admits(len)?))
     }
 
     pub(super) fn spool_for(&self, spec: &DownloadSpec) -> Arc<Spool> {
@@ -168,8 +168,10 @@ impl BlockStorage {
             Place::Memory(bytes) => bytes.clone(),
             Place::Spool(extent) => extent.read()?,
             Place::Store(entry) => {
-                let frame = self.store.frame(&entry.id)?;
-                let frame = frame.filter(|frame| matches_entry(frame, entry));
+                let frame = self
+                    .store
+                    .frame(&entry.id)?
+                    .filter(|frame| matches_entry(frame, entry));
                 frame.ok_or(DownloadError::Lost(entry.id))?
             }
         };

@@ -43,7 +43,10 @@ impl Deref for Handle {
 impl Drop for Handle {
     fn drop(&mut self) {
         self.download.update(|state| {
-            let index = state.handles.iter().position(|it| *it == self.purpose);
+            let index = state
+                .handles
+                .iter()
+                .position(|purpose| *purpose == self.purpose);
             state
                 .handles
                 .swap_remove(index.expect("`new` has added it"));

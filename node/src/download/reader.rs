@@ -120,8 +120,10 @@ impl Reader {
         };
         self.handle.until(has_blocks).await?;
         Ok(self.handle.update_silently(|state| {
-            let blocks = self.readable(state);
-            let blocks = Vec::from_iter(blocks.map(|(range, block)| (range, block.clone())));
+            let blocks: Vec<_> = self
+                .readable(state)
+                .map(|(range, block)| (range, block.clone()))
+                .collect();
             state.was_read |= !blocks.is_empty();
             blocks
         }))
@@ -135,7 +137,7 @@ impl Reader {
         let encoding = self.encoding;
         let is_in_memory = blocks
             .iter()
-            .all(|(_, it)| it.in_memory(encoding).is_some());
+            .all(|(_, block)| block.in_memory(encoding).is_some());
         let read_all = move || {
             let read = |(range, block): (_, Block)| {
                 Ok((range, block.origin, storage.read(&block, encoding)?))

@@ -84,15 +84,20 @@ impl State {
     pub(super) fn lay_out(&mut self, map: &ChunkMap) {
         let mut plain_end = 0;
         let mut frames_end = 0;
-        self.slots = Vec::from_iter(map.manifest.chunks().iter().map(|entry| {
-            plain_end += u64::from(entry.raw_len);
-            frames_end += u64::from(entry.frame_len);
-            Slot {
-                plain_end,
-                frames_end,
-                block: None,
-            }
-        }));
+        self.slots = map
+            .manifest
+            .chunks()
+            .iter()
+            .map(|entry| {
+                plain_end += u64::from(entry.raw_len);
+                frames_end += u64::from(entry.frame_len);
+                Slot {
+                    plain_end,
+                    frames_end,
+                    block: None,
+                }
+            })
+            .collect();
         self.segments = Some(SegmentSet::empty(map.layout.segments()));
     }
 

@@ -98,7 +98,10 @@ impl StoreJob {
         let file = (imported.file_hash, imported.file_size);
         let is_announced = spec.file.is_none_or(|announced| announced == file);
         let is_right = imported.nar_hash == spec.key.nar && is_announced;
-        is_right.then_some(()).ok_or(DownloadError::WrongNar)
+        if !is_right {
+            return Err(DownloadError::WrongNar);
+        }
+        Ok(())
     }
 
     fn store_chunks(&self, map: &ChunkMap) -> Result<(), DownloadError> {
@@ -106,19 +109,24 @@ impl StoreJob {
         let blocks = self.download.state.borrow().all_blocks();
         let chunks = map.manifest.chunks().iter().zip(blocks);
         let mut seen = HashSet::new();
-        let new = chunks.filter_map(|(entry, block)| {
-            let block = block.filter(|block| !block.is_stored() && seen.insert(entry.id))?;
-            Some((entry, block))
-        });
-        for batch in Vec::from_iter(new).chunks(BATCH_MAX) {
+        let new: Vec<_> = chunks
+            .filter_map(|(entry, block)| {
+                let block = block.filter(|block| !block.is_stored() && seen.insert(entry.id))?;
+                Some((entry, block))
+            })
+            .collect();
+        for batch in new.chunks(BATCH_MAX) {
             self.yield_to_clients()?;
-            let frames = batch
+            let frames: Vec<Bytes> = batch
                 .iter()
-                .map(|(_, it)| storage.read(it, NarEncoding::Frames));
-            let frames: Vec<Bytes> = frames.collect::<Result<_, _>>()?;
-            let entries = batch.iter().zip(&frames);
-            let entries = entries.map(|((entry, _), frame)| (entry.id, entry.raw_len, &frame[..]));
-            storage.store.put_frames(lease, &Vec::from_iter(entries))?;
+                .map(|(_, block)| storage.read(block, NarEncoding::Frames))
+                .collect::<Result<_, _>>()?;
+            let entries: Vec<_> = batch
+                .iter()
+                .zip(&frames)
+                .map(|((entry, _), frame)| (entry.id, entry.raw_len, &frame[..]))
+                .collect();
+            storage.store.put_frames(lease, &entries)?;
         }
         Ok(())
     }

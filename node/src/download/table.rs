@@ -61,16 +61,19 @@ impl Table {
             let specs = entry
                 .paths
                 .iter()
-                .map(|it| it.spec())
+                .map(|nar| nar.spec())
                 .chain([entry.download.spec]);
             specs
-                .filter_map(|it| it.keep_as)
+                .filter_map(|spec| spec.keep_as)
                 .any(|(_, path)| is_wanted(&path))
         };
-        let verified = self.entries.values().filter(|it| it.download.is_verified());
+        let verified = self
+            .entries
+            .values()
+            .filter(|entry| entry.download.is_verified());
         verified
             .filter(has_wanted)
-            .map(|it| Arc::clone(&it.download))
+            .map(|entry| Arc::clone(&entry.download))
             .collect()
     }
 
@@ -94,7 +97,7 @@ impl Table {
         let others = || self.transfers_from(key.origin);
         let copies = || others().filter(|other| other.is_only_for_copies());
         if others().count() >= TRANSFERS_MAX
-            || purpose == Purpose::Copy && copies().count() >= COPIES_MAX
+            || (purpose == Purpose::Copy && copies().count() >= COPIES_MAX)
         {
             return Err(DownloadError::TooMany);
         }
@@ -113,7 +116,7 @@ impl Table {
         let spec = nar.spec();
         if let Some(Entry { paths, .. }) = self.entries.get_mut(&spec.key)
             && paths.len() < PATHS_MAX
-            && paths.iter().all(|it| it.spec().keep_as != spec.keep_as)
+            && paths.iter().all(|nar| nar.spec().keep_as != spec.keep_as)
         {
             paths.push_back(nar);
         }
@@ -133,7 +136,7 @@ impl Table {
         download: &Arc<Download>,
         verified: &Result<(), DownloadError>,
     ) {
-        self.transfers.retain(|it| !Arc::ptr_eq(it, download));
+        self.transfers.retain(|other| !Arc::ptr_eq(other, download));
         let stats = self.stats.entry(download.spec.key.origin).or_default();
         if verified.is_ok() {
             stats.completed += 1;
@@ -144,7 +147,7 @@ impl Table {
     }
 
     pub(super) fn task_ended(&mut self, download: &Arc<Download>) {
-        self.transfers.retain(|it| !Arc::ptr_eq(it, download));
+        self.transfers.retain(|other| !Arc::ptr_eq(other, download));
         self.remove(download);
         let stats = self.stats.entry(download.spec.key.origin).or_default();
         stats.running -= 1;

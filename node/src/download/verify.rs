@@ -40,7 +40,10 @@ async fn has_right_hash(download: &Download) -> Result<bool, DownloadError> {
         let Some(blocks) = download.until(unhashed).await else {
             return Ok(true);
         };
-        len += blocks.iter().map(|it| u64::from(it.plain_len)).sum::<u64>();
+        len += blocks
+            .iter()
+            .map(|block| u64::from(block.plain_len))
+            .sum::<u64>();
         let storage = Arc::clone(&download.storage);
         let count = blocks.len();
         let hash = move || -> Result<Sha256, DownloadError> {
@@ -61,10 +64,11 @@ fn unhashed(state: &State) -> Option<Option<Vec<Block>>> {
     if state.is_partial {
         return Some(None);
     }
-    let blocks = state
+    let blocks: Vec<_> = state
         .run(state.hashed, NarEncoding::Plain)
-        .take(HASHED_AT_ONCE);
-    let blocks = Vec::from_iter(blocks.map(|(_, block)| block.clone()));
+        .take(HASHED_AT_ONCE)
+        .map(|(_, block)| block.clone())
+        .collect();
     (!blocks.is_empty()).then_some(Some(blocks))
 }
 

@@ -38,8 +38,11 @@ impl Base {
         if info.nar_size > STORED_LEN_MAX {
             return Err(NoBase::Unusable);
         }
-        let reader = store.open_nar(&info.nar_hash).ok().flatten();
-        let reader = reader.ok_or(NoBase::Unusable)?;
+        let reader = store
+            .open_nar(&info.nar_hash)
+            .ok()
+            .flatten()
+            .ok_or(NoBase::Unusable)?;
         Ok(Base::new(info, Place::Store(reader)))
     }
 

@@ -137,11 +137,10 @@ mod tests {
         for len in (PIECE_LEN as usize - 904..PIECE_LEN as usize).step_by(8) {
             fs::write(dir.path().join("a"), vec![7; len]).unwrap();
             let (archive, hash) = Archive::scan(dir.path(), None).unwrap();
-            let pieces = Vec::from_iter(
-                archive
-                    .pieces()
-                    .map(|number| archive.piece(number).unwrap()),
-            );
+            let pieces: Vec<_> = archive
+                .pieces()
+                .map(|number| archive.piece(number).unwrap())
+                .collect();
             assert_eq!(NarHash::of(&pieces.concat()), hash, "{len}");
             fs::write(dir.path().join("a"), vec![8; len]).unwrap();
             assert_eq!(archive.piece(0), None);

@@ -61,8 +61,12 @@ impl Catalog {
     }
 
     pub(super) fn version(&self) -> Version {
-        let log = self.root.join(DATABASE_LOG).metadata().ok();
-        let log = log.filter(|log| log.len() > 0);
+        let log = self
+            .root
+            .join(DATABASE_LOG)
+            .metadata()
+            .ok()
+            .filter(|log| log.len() > 0);
         Version {
             store: Stamp::of(&self.root.join("nix/store")),
             database: Stamp::of(&self.root.join(DATABASE)),

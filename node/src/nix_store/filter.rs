@@ -47,8 +47,12 @@ impl PathSet {
     /// The set of `keys` with this filter, which was built from `base`. `None` if a new filter is due.
     pub(super) fn amended(&self, base: &[u64], keys: &[u64]) -> Option<PathSet> {
         let only_in = |one: &[u64], other: &[u64]| {
-            let only = one.iter().filter(|key| other.binary_search(key).is_err());
-            Some(Vec::from_iter(only.copied())).filter(|only| only.len() <= CHANGES_MAX)
+            let only: Vec<u64> = one
+                .iter()
+                .filter(|key| other.binary_search(key).is_err())
+                .copied()
+                .collect();
+            (only.len() <= CHANGES_MAX).then_some(only)
         };
         let summary = Summary {
             added: only_in(keys, base)?,
@@ -100,7 +104,7 @@ mod tests {
 
     #[test]
     fn twenty_stores_of_100_000_paths_take_less_than_4_mb() {
-        let set = PathSet::new(&Vec::from_iter(0..100_000)).unwrap();
+        let set = PathSet::new(&(0..100_000).collect::<Vec<_>>()).unwrap();
         println!("twenty filters take {} bytes", 20 * set.filter.len());
         assert!(20 * set.filter.len() < 4_000_000);
         assert!((0..100_000).all(|key| set.may_contain(key)));
@@ -114,17 +118,19 @@ mod tests {
 
     #[test]
     fn few_changes_need_no_new_filter() {
-        let base = Vec::from_iter(0..1000);
+        let base: Vec<u64> = (0..1000).collect();
         let set = PathSet::new(&base).unwrap();
-        let next = set.amended(&base, &Vec::from_iter(100..1100)).unwrap();
+        let next = set
+            .amended(&base, &(100..1100).collect::<Vec<_>>())
+            .unwrap();
         assert!((0..1100).all(|key| next.may_contain(key) == (key >= 100)));
-        assert!(set.amended(&base, &Vec::from_iter(0..2000)).is_none());
+        assert!(set.amended(&base, &(0..2000).collect::<Vec<_>>()).is_none());
     }
 
     #[test]
     fn only_filters_with_fitting_lengths_are_accepted() {
         for len in 1..200 {
-            let PathSet { summary, filter } = PathSet::new(&Vec::from_iter(0..len)).unwrap();
+            let PathSet { summary, filter } = PathSet::new(&(0..len).collect::<Vec<_>>()).unwrap();
             let accepts = |filter| PathSet::checked(summary.clone(), filter).is_some();
             assert!(accepts(filter.clone()));
             assert!((0..filter.len()).all(|end| !accepts(filter.slice(..end))));

@@ -19,18 +19,19 @@ impl NixStore {
         store: &Store,
     ) -> io::Result<Vec<MissingReference>> {
         let rules = self.rules(caches);
-        let cache = caches.find(self.config.local_builds_cache.as_str());
-        let Some(cache) = cache.filter(|_| self.is_on() && rules.local_builds.is_some()) else {
+        let Some(cache) = caches.find(self.config.local_builds_cache.as_str()) else {
             return Ok(Vec::new());
         };
+        if !self.is_on() || rules.local_builds.is_none() {
+            return Ok(Vec::new());
+        }
         let mut newest = VecDeque::new();
         self.catalog.each(&mut |entry| {
-            newest.extend(
-                rules
-                    .apply(entry)
-                    .filter(|_| entry.built_here)
-                    .map(|(path, _)| path),
-            );
+            if let Some((path, _)) = rules.apply(entry)
+                && entry.built_here
+            {
+                newest.push_back(path);
+            }
             newest.drain(..newest.len().saturating_sub(BUILDS_MAX));
             Visited::Revisit
         })?;

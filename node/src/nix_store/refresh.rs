@@ -19,8 +19,11 @@ impl NixStore {
         let mut scan = self.scan.lock();
         self.checks.tidy(&self.catalog);
 
-        let is_due = |probed_at: Instant| probed_at.elapsed() >= PROBE_INTERVAL;
-        if self.is_wanted() && scan.probed_at.is_none_or(is_due) {
+        if self.is_wanted()
+            && scan
+                .probed_at
+                .is_none_or(|probed_at| probed_at.elapsed() >= PROBE_INTERVAL)
+        {
             scan.probed_at = Some(Instant::now());
             self.probe();
         }

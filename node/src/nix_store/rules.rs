@@ -81,10 +81,18 @@ impl Rules {
                 BTreeSet::from([Scope::AllMembers])
             }
             None => {
-                let keys = self.public_cache_keys.iter();
-                let signed = keys.filter(|(key, _)| has_signed(key));
-                let built = self.local_builds.filter(|_| self.is_local_build(entry));
-                signed.map(|(_, scope)| *scope).chain(built).collect()
+                let mut scopes: BTreeSet<Scope> = self
+                    .public_cache_keys
+                    .iter()
+                    .filter(|(key, _)| has_signed(key))
+                    .map(|(_, scope)| *scope)
+                    .collect();
+                if let Some(scope) = self.local_builds
+                    && self.is_local_build(entry)
+                {
+                    scopes.insert(scope);
+                }
+                scopes
             }
         };
         if scopes.is_empty() {
@@ -103,7 +111,7 @@ impl Rules {
         let is_private = self
             .private_keys
             .iter()
-            .any(|(key, _)| signers.iter().any(|it| it == key.name()));
+            .any(|(key, _)| signers.iter().any(|signer| signer == key.name()));
         let is_download = entry.built_here && !entry.content_address.is_empty();
         let is_added = !entry.built_here && signers.is_empty() && !entry.content_address.is_empty();
         if is_private || is_excluded(&self.config, &name) {
@@ -125,7 +133,7 @@ impl Rules {
 
 /// Whether a path is not offered because of its name.
 pub(super) fn withholds(config: &NixStoreConfig, name: &str) -> bool {
-    is_excluded(config, name) || !config.share_sources && is_source(name)
+    is_excluded(config, name) || (!config.share_sources && is_source(name))
 }
 
 fn is_excluded(config: &NixStoreConfig, name: &str) -> bool {

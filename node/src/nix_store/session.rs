@@ -96,8 +96,9 @@ impl Session {
     }
 
     fn is_old(&self) -> bool {
-        let is_old = |(_, opened): &(_, Instant)| opened.elapsed() >= CONNECTION_AGE_MAX;
-        self.connection.as_ref().is_some_and(is_old)
+        self.connection
+            .as_ref()
+            .is_some_and(|(_, opened)| opened.elapsed() >= CONNECTION_AGE_MAX)
     }
 }
 

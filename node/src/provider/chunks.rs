@@ -205,8 +205,10 @@ impl Server {
                     chunk,
                     offer,
                 } => {
-                    if let Some(offer) = object.cache.zip(offer) {
-                        self.offers.insert(job, offer);
+                    if let Some(cache) = object.cache
+                        && let Some(offer) = offer
+                    {
+                        self.offers.insert(job, (cache, offer));
                     }
                     self.read(job, object, chunk);
                 }
@@ -259,8 +261,10 @@ impl Server {
 
     /// Answers a read with the chunk's frame, or with a delta if the peer takes one.
     fn finish_read(&mut self, job: JobId, bytes: Option<Bytes>) {
-        let Some(((cache, offer), frame)) = self.offers.remove(&job).zip(bytes.clone()) else {
-            return self.ready.push_back(Event::Read { job, bytes });
+        let offered = self.offers.remove(&job);
+        let (Some((cache, offer)), Some(frame)) = (offered, bytes.clone()) else {
+            self.ready.push_back(Event::Read { job, bytes });
+            return;
         };
         let deltas = Arc::clone(&self.parts.deltas);
         self.jobs.spawn(async move {

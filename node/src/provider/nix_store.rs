@@ -138,8 +138,13 @@ impl NixStoreProvider {
     ) -> Announced {
         let provider = Arc::clone(self);
         let offers = blocking(move || {
-            let peers = provider.peers.network.peers().into_iter();
-            Vec::from_iter(peers.map(|peer| (provider.summaries(peer.node), peer)))
+            provider
+                .peers
+                .network
+                .peers()
+                .into_iter()
+                .map(|peer| (provider.summaries(peer.node), peer))
+                .collect::<Vec<_>>()
         });
         let mut announced = Announced::new();
         for (offer, peer) in offers.await {
@@ -155,7 +160,9 @@ impl NixStoreProvider {
                     Instant::now()
                 }
             };
-            announced.extend((!offer.is_empty()).then_some((peer.node, (offer, at))));
+            if !offer.is_empty() {
+                announced.insert(peer.node, (offer, at));
+            }
         }
         announced
     }
@@ -303,10 +310,14 @@ impl NixStoreProvider {
             return StoreOffer::default();
         }
         let may_know = !self.peers.audience((id, hash), vec![member]).is_empty();
-        let cache = local.caches.find_shared(&id).filter(|_| may_know);
-        let offer = cache.map(|cache| local.nix_store.explain(&local.caches, &cache, &hash));
-        offer
-            .filter(|it| *it != StoreOffer::Excluded)
+        if !may_know {
+            return StoreOffer::default();
+        }
+        local
+            .caches
+            .find_shared(&id)
+            .map(|cache| local.nix_store.explain(&local.caches, &cache, &hash))
+            .filter(|offer| *offer != StoreOffer::Excluded)
             .unwrap_or_default()
     }
 

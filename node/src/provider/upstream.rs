@@ -54,9 +54,12 @@ impl UpstreamProvider {
         if self.signings.is_granted(from, &pull.nar) {
             return logged(blocking(move || from_store(&store, pull, room)).await)?;
         }
-        let cache = self.local.caches.find_shared(&pull.cache);
+        let cache = self.local.caches.find_shared(&pull.cache)?;
+        if !self.view.may_read(from, pull.cache) {
+            return None;
+        }
         let query = NarQuery {
-            cache: cache.filter(|_| self.view.may_read(from, pull.cache))?,
+            cache,
             nar: pull.nar,
             path: Some(pull.hash),
             encoding: NarEncoding::Plain,
@@ -162,9 +165,11 @@ impl Chunks {
     /// Returns whether the chunk fits. The first always does.
     fn push(&mut self, chunk: PulledChunk) -> bool {
         let left = self.room.checked_sub(chunk.frame.len() as u64);
-        let fits = self.chunks.is_empty() || left.is_some() && self.chunks.len() < CHUNKS_MAX;
+        let fits = self.chunks.is_empty() || (left.is_some() && self.chunks.len() < CHUNKS_MAX);
         self.room = left.unwrap_or(0);
-        self.chunks.extend(fits.then_some(chunk));
+        if fits {
+            self.chunks.push(chunk);
+        }
         fits
     }
 }

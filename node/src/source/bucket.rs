@@ -42,8 +42,10 @@ impl Source for BucketSource {
 
     fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> Lookup<'a> {
         Box::pin(async move {
-            let id = query.cache.settings.shared_as;
-            let id = id.filter(|_| scope == SearchScope::Likely)?;
+            if scope != SearchScope::Likely {
+                return None;
+            }
+            let id = query.cache.settings.shared_as?;
             let record = self.finder.nar(id, query.nar, query.path).await?;
             let record = self.if_in_bucket(record).await?;
             Some(self.paths.as_announced(&query.cache, record, Origin::S3))

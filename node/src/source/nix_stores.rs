@@ -67,9 +67,10 @@ impl Source for NixStores {
     /// As a last resort all members are asked: just after a start, no filter has arrived yet.
     fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> Lookup<'a> {
         Box::pin(async move {
-            let hash = query
-                .path
-                .filter(|_| query.encoding == NarEncoding::Plain)?;
+            if query.encoding != NarEncoding::Plain {
+                return None;
+            }
+            let hash = query.path?;
             self.find(&query.cache, hash, Some(query.nar), scope).await
         })
     }
@@ -96,7 +97,9 @@ impl NixStores {
     /// Forgets members that are gone, and finds out when a sleeping one is back.
     pub(crate) async fn watch_members(self: Arc<Self>) {
         loop {
-            self.members.lock().retain(|_, it| !it.is_forgettable());
+            self.members
+                .lock()
+                .retain(|_, member| !member.is_forgettable());
             for member in self.connected() {
                 if member.offers() && member.link.is_silent() {
                     self.tasks.spawn(member.refresh());
@@ -121,8 +124,11 @@ impl NixStores {
     /// The number of connected members that offer paths, and the bytes of all filters.
     pub(crate) fn sizes(&self) -> (u64, u64) {
         let members = self.connected();
-        let offering = members.iter().filter(|it| it.offers()).count() as u64;
-        (offering, members.iter().map(|it| it.filter_bytes()).sum())
+        let offering = members.iter().filter(|member| member.offers()).count() as u64;
+        (
+            offering,
+            members.iter().map(|member| member.filter_bytes()).sum(),
+        )
     }
 
     async fn find(
@@ -132,12 +138,16 @@ impl NixStores {
         nar: Option<NarHash>,
         scope: SearchScope,
     ) -> Option<RemotePath> {
-        let takes = self.local.config.nix_store.take;
-        let id = cache.settings.shared_as.filter(|_| takes)?;
+        if !self.local.config.nix_store.take {
+            return None;
+        }
+        let id = cache.settings.shared_as?;
         let members = self.candidates(id, hash, scope).await;
         let is_trusted =
             |info: &PathInfo| *info.path.hash() == hash && self.local.nix_store.trusts(cache, info);
-        let queries = members.iter().map(|it| it.path(id, hash, &is_trusted));
+        let queries = members
+            .iter()
+            .map(|member| member.path(id, hash, &is_trusted));
         let mut replies: FuturesUnordered<_> = queries.collect();
         let info = loop {
             let reply = replies.next().await?;
@@ -185,7 +195,7 @@ impl NixStores {
         let ranked = rank(hash.as_bytes(), nodes);
         let allowed = blocking(move || store_audience(&peers, (cache, hash), ranked));
         let members = allowed.await.into_iter().map(|node| self.member(node));
-        let usable = members.filter(|it| it.is_trusted() && !it.link.is_silent());
+        let usable = members.filter(|member| member.is_trusted() && !member.link.is_silent());
         usable.take(most).collect()
     }
 

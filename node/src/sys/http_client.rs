@@ -125,8 +125,9 @@ impl Client {
         let response = self.get(url, resume).await?;
         let header = |name| response.headers().get(name);
         let number = |value: &HeaderValue| value.to_str().ok()?.parse().ok();
-        let etag = header(ETAG).filter(|tag| !tag.as_bytes().starts_with(b"W/"));
-        let etag = etag.cloned();
+        let etag = header(ETAG)
+            .filter(|tag| !tag.as_bytes().starts_with(b"W/"))
+            .cloned();
         let (at, len) = match response.status() {
             StatusCode::OK => (0, header(CONTENT_LENGTH).and_then(number)),
             StatusCode::PARTIAL_CONTENT if resume.at > 0 => {
@@ -136,7 +137,7 @@ impl Client {
             _ => return Err(FetchError::of(&response)),
         };
         let encoding = encoding(&response).ok_or(FetchError::Encoded)?;
-        let is_changed = resume.len.zip(len).is_some_and(|(was, is)| was != is)
+        let is_changed = matches!((resume.len, len), (Some(was), Some(is)) if was != is)
             || (resume.etag.is_some() && etag != resume.etag)
             || encoding != resume.encoding;
         if resume.at > 0 && (at > resume.at || is_changed) {
@@ -154,8 +155,9 @@ impl Client {
     /// The next bytes of a body, never empty; `None` at its end.
     pub(crate) async fn next_piece(&self, body: &mut Incoming) -> Fetched<Option<Bytes>> {
         loop {
-            let frame = timeout(self.read_timeout, body.frame()).await;
-            let frame = frame.map_err(|_| FetchError::Timeout(self.read_timeout))?;
+            let frame = timeout(self.read_timeout, body.frame())
+                .await
+                .map_err(|_| FetchError::Timeout(self.read_timeout))?;
             let Some(frame) = frame else { return Ok(None) };
             let data = frame.map_err(FetchError::Broken)?.into_data();
             if let Some(data) = data.ok().filter(|data| !data.is_empty()) {
@@ -177,8 +179,10 @@ impl Client {
             {
                 return Ok(response);
             }
-            let location = response.headers().get(LOCATION);
-            let location = location.and_then(|location| location.to_str().ok());
+            let location = response
+                .headers()
+                .get(LOCATION)
+                .and_then(|location| location.to_str().ok());
             let next = location.and_then(|location| url.join(location).ok());
             url = next.ok_or(FetchError::Redirect)?;
         }

@@ -42,8 +42,11 @@ pub(crate) fn ranks() -> BTreeMap<IpAddr, Rank> {
 fn rank(mut interfaces: Vec<Interface>, routes: &str) -> BTreeMap<IpAddr, Rank> {
     interfaces.retain(|interface| !interface.is_link_local());
     interfaces.sort_by_key(|interface| interface.ip().is_ipv6());
-    let gateways = interfaces.iter().filter(|interface| is_gateway(interface));
-    let gateways: Vec<&str> = gateways.map(|interface| &*interface.name).collect();
+    let gateways: Vec<&str> = interfaces
+        .iter()
+        .filter(|interface| is_gateway(interface))
+        .map(|interface| &*interface.name)
+        .collect();
     let mut counts = BTreeMap::<&str, usize>::new();
     let rank = |interface: &'_ Interface, place| {
         let name = &*interface.name;

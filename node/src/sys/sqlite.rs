@@ -38,8 +38,8 @@ pub fn open(path: &Path) -> Result<Connection, OpenError> {
     let mut log = path.clone().into_os_string();
     log.push("-wal");
     let has_log = Path::new(&log).try_exists()?;
-    let url = Url::from_file_path(&path);
-    let mut url = url.map_err(|()| io::Error::from(io::ErrorKind::InvalidInput))?;
+    let mut url =
+        Url::from_file_path(&path).map_err(|()| io::Error::from(io::ErrorKind::InvalidInput))?;
     if uses_log && !has_log {
         url.set_query(Some("immutable=1"));
     }

@@ -30,7 +30,11 @@ pub(crate) fn blocking<T: Send + 'static>(
 /// Unwraps a task's result. Propagates its panic, and unwinds silently if the runtime cancelled it.
 pub(crate) fn joined<T>(outcome: Result<T, JoinError>) -> T {
     outcome.unwrap_or_else(|error| {
-        resume_unwind(error.try_into_panic().unwrap_or_else(|it| Box::new(it)))
+        resume_unwind(
+            error
+                .try_into_panic()
+                .unwrap_or_else(|error| Box::new(error)),
+        )
     })
 }
 

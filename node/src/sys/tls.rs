@@ -126,7 +126,10 @@ impl ServerCertVerifier for Verifier {
             verify_server_name(&parsed, server)
         });
         if let Err(error) = by_chain {
-            let is_trusted = trusted.certificates.iter().any(|it| **it == **end_entity);
+            let is_trusted = trusted
+                .certificates
+                .iter()
+                .any(|certificate| **certificate == **end_entity);
             match Certificate::parse(end_entity) {
                 Some(certificate) if is_trusted => certificate.check(server, now)?,
                 // rustls would complain of its form, though trusting it is the remedy.

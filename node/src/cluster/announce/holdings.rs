@@ -21,10 +21,11 @@ impl PathAnnouncer {
     /// **Errors**: store errors; earlier changes remain.
     pub(crate) fn announce_holdings(&self) -> Result<(), StoreError> {
         let shared = self.local.caches.shared().into_iter();
-        let (public, private): (Vec<_>, Vec<_>) = shared.partition(|(_, it)| it.settings.public);
+        let (public, private): (Vec<_>, Vec<_>) =
+            shared.partition(|(_, cache)| cache.settings.public);
         // NARs of public caches are announced once, to all members.
         let announced = || self.view.directory().held_by(self.view.me);
-        for record in self.corrections(public.iter().map(|(_, it)| &**it), announced)? {
+        for record in self.corrections(public.iter().map(|(_, cache)| &**cache), announced)? {
             self.writer.append(vec![record]).detach();
         }
         for (id, cache) in private.iter().filter(|(id, _)| self.writer.keys.has(*id)) {
@@ -48,7 +49,9 @@ impl PathAnnouncer {
         for cache in caches {
             each_row(&self.local, cache, |row| {
                 let nar = &row.info.nar_hash;
-                held.extend((!self.local.store.is_damaged(nar)).then(|| NarTag::of(nar)));
+                if !self.local.store.is_damaged(nar) {
+                    held.push(NarTag::of(nar));
+                }
                 Ok(())
             })?;
         }
@@ -57,8 +60,12 @@ impl PathAnnouncer {
         gone.retain(|tag| held.binary_search(tag).is_err());
         let announced = announced();
         held.retain(|tag| announced.binary_search(tag).is_err());
-        let holds = held.chunks(TAGS_MAX).map(|it| Record::Hold(it.to_vec()));
-        let releases = gone.chunks(TAGS_MAX).map(|it| Record::Release(it.to_vec()));
+        let holds = held
+            .chunks(TAGS_MAX)
+            .map(|tags| Record::Hold(tags.to_vec()));
+        let releases = gone
+            .chunks(TAGS_MAX)
+            .map(|tags| Record::Release(tags.to_vec()));
         Ok(holds.chain(releases).collect())
     }
 }

@@ -161,7 +161,7 @@ impl Applier {
         };
         match self.local.caches.adopt(id, (name, others), follow) {
             Ok(cache) => {
-                if let Some(founded) = cache.settings.founded_as.as_ref().filter(|_| is_new) {
+                if is_new && let Some(founded) = &cache.settings.founded_as {
                     let here = &cache.name;
                     tracing::warn!(cache = %founded, %here, "a cache of the cluster has another name here: its own is taken");
                 }

@@ -31,7 +31,7 @@ impl Applier {
             let known = self.members.view();
             let is_withdrawn = known
                 .rights_of(&self.view.me)
-                .is_some_and(|it| !it.scopes.may_write(&genesis.name));
+                .is_some_and(|rights| !rights.scopes.may_write(&genesis.name));
             if is_withdrawn && cache.secret.is_some() && cache.settings.public_key.is_some() {
                 self.local.caches.delete_keys(&cache.name)?;
                 tracing::info!(cache = %cache.name, "this node may no longer write a cache");

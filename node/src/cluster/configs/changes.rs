@@ -24,9 +24,12 @@ impl CacheConfigs {
     /// adds the history of keys to caches that such a version made here. Does not wait for the log.
     pub(crate) fn merge_configs(&self) -> Result<(), ShareError> {
         for (id, cache) in self.local.caches.shared() {
-            let Some(config) = self.view.cache(id).filter(|_| !self.is_changing(id)) else {
+            let Some(config) = self.view.cache(id) else {
                 continue;
             };
+            if self.is_changing(id) {
+                continue;
+            }
             let is_due = if config.has_history() {
                 self.view.directory().merged_cache(id).is_some()
                     || self.without_ended_keys(&cache, &config) != config
@@ -64,11 +67,11 @@ impl CacheConfigs {
         let is_own = |node: &NodeId| *node == self.view.me || self.view.is_revoked(*node);
         let is_unchanged = || {
             self.view
-                .with_directory(|it| it.last_changers(id))
+                .with_directory(|directory| directory.last_changers(id))
                 .iter()
                 .all(is_own)
         };
-        Ok((!config.has_history() || is_rejoining && is_unchanged())
+        Ok((!config.has_history() || (is_rejoining && is_unchanged()))
             && self.members.files.owner_seed(&id)?.is_some())
     }
 
@@ -82,8 +85,12 @@ impl CacheConfigs {
         if !self.writer.is_accepted(id) {
             return Err(ShareError::NotOwner);
         }
-        let logged = self.local.caches.find_shared(&id).zip(self.view.cache(id));
-        let (cache, logged) = logged.ok_or(ShareError::NotInLog)?;
+        let cache = self
+            .local
+            .caches
+            .find_shared(&id)
+            .ok_or(ShareError::NotInLog)?;
+        let logged = self.view.cache(id).ok_or(ShareError::NotInLog)?;
         let leads = self.leads(&logged, cache.settings.left.is_some())?;
         if !leads && !logged.has_history() && self.has_present_creator(id) {
             return Err(ShareError::OldOwner);

@@ -19,7 +19,8 @@ impl CacheConfigs {
     pub(crate) fn grant_to_all(&self) -> Result<(), ShareError> {
         for (id, cache) in self.local.caches.shared() {
             // A cache that is not in the log yet got its grants when it was shared.
-            if let Some((seed, config)) = self.owner_seed(&id)?.zip(self.view.cache(id))
+            if let Some(seed) = self.owner_seed(&id)?
+                && let Some(config) = self.view.cache(id)
                 && self.writer.is_accepted(id)
             {
                 self.give_keys(&cache, &config, &seed)?;

@@ -100,8 +100,10 @@ impl CacheConfigs {
         if !self.is_orphaned(id) {
             return Err(ShareError::NotOwner);
         }
-        let revocation = self.members.sign_revocation(Subject::Cache(id));
-        let revocation = revocation.map_err(|_| ShareError::Orphaned)?;
+        let revocation = self
+            .members
+            .sign_revocation(Subject::Cache(id))
+            .map_err(|_| ShareError::Orphaned)?;
         Ok(self
             .writer
             .append(vec![Record::Revoke(revocation)])

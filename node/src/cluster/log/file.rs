@@ -208,9 +208,14 @@ impl LogFile {
         let offset = at + HEAD_LEN as u64;
         // The boundaries between several entries are unknown.
         let alone = (seqs.end - seqs.start == 1).then_some(seqs.start);
-        let len = next.checked_sub(offset).filter(|_| alone.is_some());
-        let len = len.and_then(|len| u32::try_from(len).ok());
-        let len = len.filter(|len| *len <= SEGMENT_LEN_MAX).unwrap_or(0);
+        let len = if alone.is_some() {
+            next.checked_sub(offset)
+                .and_then(|len| u32::try_from(len).ok())
+                .filter(|len| *len <= SEGMENT_LEN_MAX)
+                .unwrap_or(0)
+        } else {
+            0
+        };
         self.entries
             .extend(seqs.map(|seq| (seq, Entry { offset, len })));
         if let Some(seq) = alone
@@ -247,7 +252,7 @@ impl LogFile {
             len: 0,
             file: next.file().try_clone()?,
         };
-        let mut seqs = BTreeSet::from_iter(self.entries.range(first..).map(|(seq, _)| *seq));
+        let mut seqs: BTreeSet<_> = self.entries.range(first..).map(|(seq, _)| *seq).collect();
         seqs.extend(patch.map(|(seq, _)| seq));
         for seq in seqs {
             let segment = match patch.filter(|(patched, _)| *patched == seq) {
@@ -289,9 +294,10 @@ impl LogFile {
 
     fn append_with(&mut self, seq: u64, segment: &[u8], check: [u8; 8]) -> io::Result<()> {
         let ascends = self.entries.is_empty() || self.last() < seq;
-        let len = u32::try_from(segment.len()).ok();
-        let len = len.filter(|len| ascends && *len <= SEGMENT_LEN_MAX);
-        let len = len.ok_or(io::ErrorKind::InvalidInput)?;
+        let len = u32::try_from(segment.len())
+            .ok()
+            .filter(|len| ascends && *len <= SEGMENT_LEN_MAX)
+            .ok_or(io::ErrorKind::InvalidInput)?;
         let bytes = entry_bytes(seq, segment, check);
         if let Err(error) = self.file.write_all_at(&bytes, self.len) {
             // If this fails, the next start truncates the partial entry.

@@ -184,7 +184,7 @@ fn bit_rot_costs_one_segment_at_most_and_leaves_its_number() {
 
 #[test]
 fn unreadable_entries_keep_their_numbers_in_a_rewrite() {
-    let texts = Vec::from_iter((1..=9).map(|seq| seq.to_string().repeat(40)));
+    let texts: Vec<_> = (1..=9).map(|seq| seq.to_string().repeat(40)).collect();
     let (dir, log) = filled(1, &texts);
     // Heads and bodies of 5, 6 and 9.
     let len = log.total_len_bytes() as usize / 9;

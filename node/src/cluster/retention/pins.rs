@@ -86,8 +86,9 @@ impl Retention {
         for (_, pin) in self.view.pins(id) {
             let pin = to_store(&local.name, pin);
             // Keep the newer of two concurrent pins.
-            let newest = pins.entry((pin.name.clone(), pin.path.clone()));
-            let newest: &mut record::Pin = newest.or_insert_with(|| pin.clone());
+            let newest: &mut record::Pin = pins
+                .entry((pin.name.clone(), pin.path.clone()))
+                .or_insert_with(|| pin.clone());
             if newest.created_at < pin.created_at {
                 *newest = pin;
             }
@@ -150,8 +151,12 @@ pub(crate) fn members_needing_pin(
                 let Some(record) = peers.view.path(id, &hash) else {
                     continue;
                 };
-                let holders = peers.view.holders(&record.info.nar_hash).into_iter();
-                let mut holders = holders.filter(|node| connected.contains(node)).peekable();
+                let mut holders = peers
+                    .view
+                    .holders(&record.info.nar_hash)
+                    .into_iter()
+                    .filter(|node| connected.contains(node))
+                    .peekable();
                 if holders.peek().is_none() {
                     if !peers.view.is_durable(id, hash) {
                         return Err(PinError::OutOfReach(record.info.path));

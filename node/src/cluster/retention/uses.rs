@@ -130,7 +130,8 @@ impl Retention {
     pub(crate) fn note_use(&self, cache: &CacheName, hash: &StorePathHash) {
         let local = &self.local;
         if let Some(cache) = local.caches.find(cache.as_str())
-            && let Some((id, period)) = cache.settings.shared_as.zip(period(local, &cache))
+            && let Some(id) = cache.settings.shared_as
+            && let Some(period) = period(local, &cache)
             && let Ok(Some(row)) = local.store.path(&cache.name, hash)
             && let Ok(used_at) = local.store.accessed_at(&row)
         {
@@ -182,7 +183,9 @@ impl Retention {
             let unpinned = std::mem::take(&mut paths);
             each_row(&self.local, cache, |row| {
                 let hash = row.info.path.hash();
-                paths.extend((!unpinned.contains(hash)).then_some(*hash));
+                if !unpinned.contains(hash) {
+                    paths.insert(*hash);
+                }
                 Ok(())
             })?;
         }

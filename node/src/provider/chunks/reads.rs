@@ -177,12 +177,14 @@ impl ReadAhead {
 
     /// Takes a run that was read; returns the chunks that jobs wait for.
     pub(super) fn finish(&mut self, run: Run) -> Vec<(JobId, Option<Bytes>)> {
-        let is_it = |(of, _): &mut (Run, _)| of.object == run.object && of.chunks == run.chunks;
-        let waiting = self
+        let answers: Vec<_> = self
             .reading
-            .extract_if(.., is_it)
-            .flat_map(|(_, jobs)| jobs);
-        let answers = Vec::from_iter(waiting.map(|(job, chunk)| (job, run.frame(chunk))));
+            .extract_if(.., |(of, _)| {
+                of.object == run.object && of.chunks == run.chunks
+            })
+            .flat_map(|(_, jobs)| jobs)
+            .map(|(job, chunk)| (job, run.frame(chunk)))
+            .collect();
         if run.frames.len() > 1 {
             self.read.push_back((run, Instant::now()));
         }

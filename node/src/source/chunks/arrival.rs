@@ -82,7 +82,9 @@ pub(super) fn accept(
         });
         for place in map.places(chunk) {
             blocks.push((place, block.clone()));
-            events.extend((place != chunk).then_some(Event::Present { chunk: place }));
+            if place != chunk {
+                events.push(Event::Present { chunk: place });
+            }
         }
     }
     download.put_chunks(map, blocks);

@@ -101,7 +101,9 @@ impl Holders for ClusterHolders {
             .map(near)
             .collect();
         if let Some(bucket) = &self.bucket {
-            nodes.extend(bucket.is_reachable().then_some((BUCKET, Tier::Origin)));
+            if bucket.is_reachable() {
+                nodes.push((BUCKET, Tier::Origin));
+            }
             // A holder names the others that ask it, but the bucket cannot. So the nodes find each
             // other by a ranking that all of them share.
             let ranked = rank(nar.nar.as_bytes(), self.peers.connected()).into_iter();

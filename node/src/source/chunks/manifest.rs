@@ -70,7 +70,10 @@ pub(super) fn chunk_map(announced: &AnnouncedNar, encoded: Bytes) -> Option<Chun
     let is_announced = *manifest.nar_hash() == announced.nar
         && manifest.nar_size() == announced.nar_size
         && announced.file == file;
-    let layout = Layout::of(&manifest).ok().filter(|_| is_announced)?;
+    if !is_announced {
+        return None;
+    }
+    let layout = Layout::of(&manifest).ok()?;
     Some(ChunkMap::new(manifest, encoded, layout))
 }
 

@@ -36,7 +36,7 @@ impl ManifestRequests {
         let is_active = |open: &&OpenRequest| now < open.active_at + STALLED_AFTER;
         let has_room =
             self.open.len() < OPEN_MAX && self.open.values().filter(is_active).count() < ACTIVE_MAX;
-        self.open.is_empty() || has_room && self.next_request_at <= Some(now)
+        self.open.is_empty() || (has_room && self.next_request_at <= Some(now))
     }
 
     /// The peer of the lowest rank that may be asked. Peers of equal rank take turns.
@@ -62,8 +62,10 @@ impl ManifestRequests {
 
     /// Notes a response, and returns the parts that it continues. `None` if it answers another request.
     pub(super) fn parts_for(&mut self, response: &Response) -> Option<&mut Parts> {
-        let open = self.open.get_mut(&response.node);
-        let open = open.filter(|open| open.request.id == response.call)?;
+        let open = self
+            .open
+            .get_mut(&response.node)
+            .filter(|open| open.request.id == response.call)?;
         open.active_at = Instant::now();
         Some(&mut open.parts)
     }

@@ -139,7 +139,8 @@ impl Link {
             self.exchange.traffic().received(self.node, answer.len);
             self.exchange.traffic().answered(self.node, answer);
         }
-        let Some(permit) = permit.filter(|it| Arc::ptr_eq(it.semaphore(), &self.permits)) else {
+        let Some(permit) = permit.filter(|permit| Arc::ptr_eq(permit.semaphore(), &self.permits))
+        else {
             return reply;
         };
         // Enough pieces to fill the line, and so few that look-ups do not queue behind them.
@@ -150,7 +151,7 @@ impl Link {
             state.window -= 1;
             permit.forget();
         }
-        let may_grow = len >= SAMPLE_LEN || is_delta && state.window < safe_window(speed);
+        let may_grow = len >= SAMPLE_LEN || (is_delta && state.window < safe_window(speed));
         if started.elapsed() < delay_wanted && may_grow && state.window < WINDOW_MAX {
             state.window += 1;
             self.permits.add_permits(1);

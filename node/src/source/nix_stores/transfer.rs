@@ -64,7 +64,10 @@ impl PieceTransfer {
 
     async fn fetch(&mut self, download: &Arc<Download>) -> Result<(), DownloadError> {
         let nar = self.info.nar_hash;
-        let is_suspect = self.members.iter().any(|it| it.is_suspected_of(nar));
+        let is_suspect = self
+            .members
+            .iter()
+            .any(|member| member.is_suspected_of(nar));
         let mut decoder = None;
         if !std::mem::replace(&mut self.has_sought_base, true) {
             decoder = self.bases.find(self.cache, &self.info, &self.members).await;
@@ -230,8 +233,12 @@ impl PieceFetcher {
         piece: u64,
     ) -> (Arc<MemberStore>, Option<Region>, Option<StoreReply>) {
         // The member may have failed another piece while this one waited for its permit.
-        let is_it = |source: &Arc<MemberStore>| Arc::ptr_eq(source, &peer);
-        if !self.members.lock().iter().any(is_it) {
+        if !self
+            .members
+            .lock()
+            .iter()
+            .any(|source| Arc::ptr_eq(source, &peer))
+        {
             return (peer, None, None);
         }
         let decoder = self

@@ -165,9 +165,9 @@ impl FailoverReader {
             std::mem::take(&mut self.earlier)
         };
         let fault = "the NAR's hash does not match its narinfo";
-        blamed
-            .iter()
-            .for_each(|supplier| self.blame(supplier, fault));
+        for supplier in &blamed {
+            self.blame(supplier, fault);
+        }
         self.fault = Some(fault.to_owned());
     }
 
@@ -399,8 +399,9 @@ impl Pump {
                 retries = Retries::within(RETRY_TIME_MAX);
             }
             let seems_dead = resume.at == 0 && (was_failing || !error.is_overload());
-            let Some(pause) = retries.pause_after(&error).filter(|_| !seems_dead) else {
-                return Err(error);
+            let pause = match retries.pause_after(&error) {
+                Some(pause) if !seems_dead => pause,
+                _ => return Err(error),
             };
             upstream.unexpected(&format!("a download is tried again: {}", chain(&error)));
             sleep(pause).await;

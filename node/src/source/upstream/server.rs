@@ -45,10 +45,13 @@ impl Upstream {
         let (root, login) = if config.url.scheme() == "s3" {
             let (root, region) =
                 bucket_location(&config.url).expect("the configuration was checked");
-            let key_files = config
-                .access_key_id_file
-                .clone()
-                .zip(config.secret_access_key_file.clone());
+            let key_files = if let Some(id) = &config.access_key_id_file
+                && let Some(secret) = &config.secret_access_key_file
+            {
+                Some((id.clone(), secret.clone()))
+            } else {
+                None
+            };
             (root, Some(LoginSource::S3 { region, key_files }))
         } else {
             let netrc = config.netrc_file.clone().map(LoginSource::Netrc);
@@ -91,11 +94,15 @@ impl Upstream {
     /// Records a good response, and logs the end of an outage.
     pub(super) fn answered(&self, note: impl FnOnce(&mut Health)) {
         let mut health = self.health();
-        let failing_since = health.failing_since.filter(|_| !health.is_healthy());
+        let failing_since = if health.is_healthy() {
+            None
+        } else {
+            health.failing_since
+        };
         note(&mut health);
         let is_well = health.is_healthy();
         drop(health);
-        if let Some(since) = failing_since.filter(|_| is_well) {
+        if is_well && let Some(since) = failing_since {
             let url = &self.config.url;
             let seconds = since.elapsed().as_secs();
             tracing::warn!(%url, seconds, "upstream answers again");
@@ -169,7 +176,7 @@ impl Upstream {
         let is_refused = |name: &&CacheName| {
             caches
                 .find(name.as_str())
-                .is_some_and(|it| !self.config.serves(name, it.settings.public))
+                .is_some_and(|cache| !self.config.serves(name, cache.settings.public))
         };
         UpstreamStatus {
             url: self.config.url.to_string(),
@@ -222,9 +229,12 @@ impl Upstream {
                 return Some((None, took));
             }
             let may_retry = error.is_overload() && !was_failing && took <= time_limit;
-            let Some(pause) = retries.pause_after(&error).filter(|_| may_retry) else {
-                self.failed(&error);
-                return None;
+            let pause = match retries.pause_after(&error) {
+                Some(pause) if may_retry => pause,
+                _ => {
+                    self.failed(&error);
+                    return None;
+                }
             };
             self.unexpected(&format!("a lookup is tried again: {}", chain(&error)));
             query.postpone(Instant::now() + pause);
@@ -281,8 +291,10 @@ impl Upstream {
     }
 
     async fn cache_info(&self) -> Result<Bytes, FetchError> {
-        let url = self.root.join("nix-cache-info");
-        let url = url.expect("a name can be joined to an http URL");
+        let url = self
+            .root
+            .join("nix-cache-info")
+            .expect("a name can be joined to an http URL");
         self.client.required(&url, CacheInfo::LEN_MAX).await
     }
 

@@ -75,20 +75,21 @@ impl UpstreamNar {
         {
             return Ok(None);
         }
-        let nar = store.open_nar(&info.nar_hash)?;
-        let nar = nar.filter(|nar| nar.row().nar_size == info.nar_size);
+        let nar = store
+            .open_nar(&info.nar_hash)?
+            .filter(|nar| nar.row().nar_size == info.nar_size);
         Ok(nar.map(|nar| nar.manifest().chunks().iter().map(Block::stored).collect()))
     }
 
     /// A pass-through has none: a delegate's bytes would all have to wait in memory. Blocks.
     fn delegates(&self, download: &Download) -> VecDeque<Delegate> {
-        let shared = self
-            .cache
-            .settings
-            .shared_as
-            .filter(|_| !download.is_pass_through());
-        let shared = shared.zip(self.context.delegates.get());
-        let Some((id, delegates)) = shared else {
+        let Some(id) = self.cache.settings.shared_as else {
+            return VecDeque::new();
+        };
+        if download.is_pass_through() {
+            return VecDeque::new();
+        }
+        let Some(delegates) = self.context.delegates.get() else {
             return VecDeque::new();
         };
         let context = &self.context;
@@ -197,7 +198,7 @@ impl Transfer for UpstreamTransfer {
             self.wrong_nars += 1;
         }
         reader.restart();
-        used_peer || is_wrong && self.wrong_nars < WRONG_NARS_MAX
+        used_peer || (is_wrong && self.wrong_nars < WRONG_NARS_MAX)
     }
 }
 

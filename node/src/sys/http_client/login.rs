@@ -103,15 +103,17 @@ impl Login {
                 })?;
                 header(file, &format!("Basic {}", BASE64.encode(entry.as_bytes())))
             }
-            LoginSource::Token(file) => match Vec::from_iter(read(file)?.split_whitespace())[..] {
-                [token] | ["Bearer", token] => {
-                    header(file, &format!("Bearer {}", token.trim_matches(['"', '\''])))
+            LoginSource::Token(file) => {
+                match read(file)?.split_whitespace().collect::<Vec<_>>()[..] {
+                    [token] | ["Bearer", token] => {
+                        header(file, &format!("Bearer {}", token.trim_matches(['"', '\''])))
+                    }
+                    _ => Err(format!(
+                        "{} must hold one token and nothing else",
+                        file.display()
+                    )),
                 }
-                _ => Err(format!(
-                    "{} must hold one token and nothing else",
-                    file.display()
-                )),
-            },
+            }
             LoginSource::S3 { region, key_files } => {
                 let key = match key_files {
                     Some((id, secret)) => Credentials::new(&read(id)?, &read(secret)?),

@@ -70,7 +70,11 @@ mod tests {
         };
         let mut retries = Retries::within(Duration::from_secs(5));
         let mut now = Instant::now();
-        let pauses = from_fn(|| retries.pause(&error, now, 0.0).inspect(|it| now += *it));
+        let pauses = from_fn(|| {
+            retries
+                .pause(&error, now, 0.0)
+                .inspect(|pause| now += *pause)
+        });
         pauses.map(|pause| pause.as_millis()).collect()
     }
 

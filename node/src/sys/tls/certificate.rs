@@ -30,7 +30,10 @@ impl Certificate {
         let [not_before, not_after] = items(validity)?[..] else {
             return None;
         };
-        let mut hosts = match fields.iter().find(|it| number(**it) == Some(EXTENSIONS)) {
+        let mut hosts = match fields
+            .iter()
+            .find(|field| number(**field) == Some(EXTENSIONS))
+        {
             Some(extensions) => alternative_names(*extensions)?,
             None => Vec::new(),
         };
@@ -83,7 +86,7 @@ fn matches(host: &str, server: &ServerName<'_>) -> bool {
 
 fn alternative_names(extensions: AnyRef<'_>) -> Option<Vec<String>> {
     let mut extensions = items(*items(extensions)?.first()?)?.into_iter();
-    let Some(names) = extensions.find_map(|it| value_of(it, SUBJECT_ALT_NAME)) else {
+    let Some(names) = extensions.find_map(|extension| value_of(extension, SUBJECT_ALT_NAME)) else {
         return Some(Vec::new());
     };
     let names = items(AnyRef::from_der(names.value()).ok()?)?;
@@ -106,7 +109,7 @@ fn common_name(subject: AnyRef<'_>) -> Option<String> {
         .flatten()
         .rev();
     attributes
-        .find_map(|it| value_of(it, COMMON_NAME))
+        .find_map(|attribute| value_of(attribute, COMMON_NAME))
         .map(text)
 }
 
