@@ -73,7 +73,7 @@ pub(crate) struct GlobalArgs {
     #[arg(long, global = true, value_name = "FILE", value_parser = file())]
     pub(crate) token_file: Option<PathBuf>,
     /// File with authorities or self-signed certificates to trust for https, beside the system's
-    #[arg(long, global = true, value_name = "FILE", env = "ATTIC_NODE_CA_FILE", value_parser = file())]
+    #[arg(long, global = true, value_name = "FILE", env = "ATTIC_NODE_CA_FILE", hide_env_values = true, value_parser = file())]
     pub(crate) ca_file: Option<PathBuf>,
 }
 

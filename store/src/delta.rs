@@ -172,7 +172,7 @@ mod tests {
     #[test]
     fn a_delta_is_refused_with_another_region_or_length() {
         let plain = noise(1, 50_000);
-        let delta = encode(&plain, &plain, plain.len()).unwrap();
+        let delta = encode(&plain.clone(), &plain, plain.len()).unwrap();
         let mut damaged = plain.clone();
         damaged[25_000] ^= 1;
         assert_eq!(decode(&damaged, &delta, plain.len()), None);
@@ -213,7 +213,7 @@ mod tests {
         #[test]
         fn any_bytes_decode_or_fail_cleanly(at in 0..60usize, byte: u8) {
             let region = noise(1, 5000);
-            let mut delta = encode(&region, &region, 5000).unwrap();
+            let mut delta = encode(&region, &region.clone(), 5000).unwrap();
             let at = at % delta.len();
             delta[at] = byte;
             prop_assert!(decode(&region, &delta, 5000).is_none_or(|plain| plain.len() == 5000));

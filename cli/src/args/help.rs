@@ -128,10 +128,10 @@ const GROUPS: &[(&str, &[Entry])] = &[
             "attic-node du",
         ] },
         Entry { verb: "rm", page: "operations/disk.md", examples: &[
-            "attic-node rm main ./result --closure",
+            "attic-node rm main /nix/store/8ls3g4jd9yk1zvx0hcr5pmfw2qna7b6i-app --closure",
         ] },
         Entry { verb: "pin", page: "operations/disk.md", examples: &[
-            "attic-node pin add main release ./result --keep 3",
+            "attic-node pin add main release /nix/store/8ls3g4jd9yk1zvx0hcr5pmfw2qna7b6i-app --keep 3",
             "attic-node pin list main",
             "attic-node pin rm main release",
         ] },

@@ -80,8 +80,7 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
     }
     let mut is_done = true;
     if !args.dry_run {
-        is_done =
-            check_effect(ui, &args.cache, &substituter, &path, cache.public).await? && has_access;
+        is_done = check_effect(ui, &args.cache, &substituter, &path).await? && has_access;
         if is_done {
             show_success(ui, &args.cache, &path);
         }

@@ -13,7 +13,7 @@ use crate::machine::conf::{Scope, SystemConf, restart_command, sudo, sudo_user};
 use crate::machine::{daemon, service};
 use crate::nix::effect::{Effect, Settings, effect};
 use crate::nix_conf::sources::system_conf_dir;
-use crate::nix_conf::{Substituter, is_same_cache, node_url};
+use crate::nix_conf::{Substituter, is_same_cache};
 use crate::ui::Ui;
 
 /// Says whether Nix uses those of `caches` that are in the user's nix.conf, and returns their names.
@@ -33,8 +33,7 @@ pub(crate) async fn report_in_use(
         let url = &listed.url;
         let is_of_node = client.endpoint().is_url_of(&name, url) || is_same_cache(&cache.url, url);
         if is_of_node && listed.public_keys.first() == cache.public_keys.first() {
-            let is_public = client.cache(&name).await.is_ok_and(|cache| cache.public);
-            if check_effect(ui, &name, &listed, &path, is_public).await? {
+            if check_effect(ui, &name, &listed, &path).await? {
                 show_success(ui, &name, &path);
             }
             in_use.insert(name);
@@ -64,7 +63,6 @@ pub(crate) async fn check_effect(
     cache: &CacheName,
     substituter: &Substituter,
     path: &Path,
-    is_public: bool,
 ) -> Result<bool> {
     let asked = substituter.clone();
     let effect = match spawn_blocking(move || effect(&Settings::of_user()?, &asked)).await? {
@@ -98,7 +96,7 @@ pub(crate) async fn check_effect(
                 "\"{cache}\" is in {path}, but Nix does not substitute from it: its daemon ignores such settings of users \
                  who are not among its trusted-users"
             ));
-            let remedy = for_all_users(cache, substituter, is_public);
+            let remedy = for_all_users(cache, substituter);
             ui.hint(format_args!("set it for all users: {remedy}"));
         }
         Effect::Outdated => {
@@ -129,7 +127,7 @@ fn override_hint() -> &'static str {
 }
 
 /// Instructions for adding the substituter system-wide.
-fn for_all_users(cache: &CacheName, substituter: &Substituter, is_public: bool) -> String {
+fn for_all_users(cache: &CacheName, substituter: &Substituter) -> String {
     match SystemConf::find() {
         SystemConf::Managed if service::is_from_module() => service::follow_advice(cache, true),
         SystemConf::Managed => format!(
@@ -137,16 +135,6 @@ fn for_all_users(cache: &CacheName, substituter: &Substituter, is_public: bool) 
         ),
         SystemConf::File(_) if Path::new(service::CONFIG).exists() => {
             format!("{}attic-node use {cache} --system", sudo())
-        }
-        // These lines can be taken out again, and a later `install` follows their keys.
-        SystemConf::File(_) if is_public => {
-            let program = std::env::current_exe().unwrap_or("attic-node".into());
-            let endpoint = node_url(&substituter.url);
-            format!(
-                "{}{} use {cache} --system --endpoint {endpoint}",
-                sudo(),
-                program.display()
-            )
         }
         SystemConf::File(conf) => conf.command(&substituter.nix_conf_lines()),
     }

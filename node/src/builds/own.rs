@@ -72,9 +72,7 @@ impl OwnBuilds {
         let shared = store.builds_cache(caches);
         let is_pushed = shared.is_none();
         let cache = shared.or_else(|| caches.find(command.pushes_to.as_ref()?.as_str()))?;
-        if cache.secret.is_none() {
-            return None;
-        }
+        cache.secret.as_ref()?;
         let id = cache.settings.shared_as?;
         let build = build_id(outputs)?;
         let mut builds = self.builds.lock();

@@ -228,17 +228,17 @@ pub(crate) async fn retire_key(
     KeyRetire { key, force }: KeyRetire,
 ) -> Result<Arc<Cache>, Failure> {
     let cache = find_cache(services, name)?;
-    let is_meant = |old: &&PublicKey| old.name() == key.trim() || old.to_string() == key.trim();
+    let is_meant = |old: &PublicKey| old.name() == key.trim() || old.to_string() == key.trim();
     let keys: Vec<_> = cache
         .settings
         .old_public_keys
         .iter()
-        .filter(is_meant)
+        .filter(|key| is_meant(key))
         .cloned()
         .collect();
     if keys.is_empty() {
         return Err(Failure::bad_request(
-            if cache.public_key().as_ref().is_some_and(is_meant) {
+            if cache.public_key().is_some_and(|key| is_meant(&key)) {
                 format!(
                     "this is the signing key: replace it first with `attic-node key rotate {name}`"
                 )

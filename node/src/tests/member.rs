@@ -67,7 +67,8 @@ impl Member {
     /// Posts to the admin API.
     pub(super) async fn try_post(&self, route: &str, body: Value) -> Result<Value, String> {
         let relative = route.trim_start_matches('/');
-        let reply = self.node.call(Method::POST, relative, &body).await;
+        let call = self.node.api(Method::POST, relative).json(&body);
+        let reply = call.header("content-type", "application/json").send().await;
         if reply.status.is_success() {
             Ok(reply.json())
         } else {

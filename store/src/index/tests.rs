@@ -212,7 +212,7 @@ fn version_row(cache: &str, name: &str, number: u32) -> PathRow {
         unreachable!("it is a path");
     };
     let mut hash = [0; 20];
-    hash[..4].copy_from_slice(&number.to_be_bytes());
+    hash[..4].copy_from_slice(&number.to_le_bytes());
     row.cache = cache.parse().expect("cache name");
     row.info.path = StorePath::new(StorePathHash::from_bytes(hash), name).expect("store path");
     row.info.nar_size = FAMILY_NAR_LEN_MIN;

@@ -150,7 +150,7 @@ fn a_withdrawn_ticket_admits_nobody_at_any_member_and_its_members_stay() {
         1,
         "{withdrawn}"
     );
-    withdrawn.prints(&format!("{away}) is away"));
+    withdrawn.prints(&away.to_string()).prints(" is away");
     cluster[0].run_ok(&["ticket", "revoke", &counted, "--no-confirm"]);
     cluster.join(3, &counted).exits_with(1).prints("withdrawn");
     cluster

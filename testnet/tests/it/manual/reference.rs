@@ -25,13 +25,24 @@ fn check(page: &str, title: &str, body: &str) {
     );
 }
 
+/// A terminal wraps long lines, and a block of code does not.
+fn add_wrapped(line: &str, text: &mut String) {
+    let mut rest = line.trim_start();
+    let indent = &line[..line.len() - rest.len()];
+    while rest.len() + indent.len() > LINE_LEN_MAX
+        && let Some(space) = rest.as_bytes()[..LINE_LEN_MAX - indent.len()]
+            .iter()
+            .rposition(|byte| *byte == b' ')
+    {
+        *text += &format!("{indent}{}\n", rest[..space].trim_end());
+        rest = &rest[space + 1..];
+    }
+    *text += &format!("{indent}{rest}\n");
+}
+
 /// Adds the long help of a command and of its verbs. The global options stand only in the first.
 fn add_help(command: &Command, words: &str, text: &mut String) {
-    let help = command
-        .clone()
-        .term_width(100)
-        .render_long_help()
-        .to_string();
+    let help = command.clone().render_long_help().to_string();
     let mut is_global = false;
     *text += &format!("\n## {words}\n\n```text\n");
     for line in help.lines() {
@@ -39,8 +50,7 @@ fn add_help(command: &Command, words: &str, text: &mut String) {
             is_global = line == "Global options:" && words.contains(' ');
         }
         if !is_global {
-            *text += line.trim_end();
-            text.push('\n');
+            add_wrapped(line.trim_end(), text);
         }
     }
     text.truncate(text.trim_end().len());
@@ -115,3 +125,5 @@ fn the_page_of_errors_has_all_kinds() {
     }
     check("errors.md", "Errors", &text);
 }
+
+const LINE_LEN_MAX: usize = 110;
