@@ -8,9 +8,9 @@ use zstd::bulk::Compressor;
 
 /// Chooses one member's level by which of link and processor is waiting. Pure: time is an argument.
 ///
-/// The load is the time that the member's pieces spend here, running or waiting for a processor, as
-/// a share of the time that passes. Under a high load the link waits for them, and under a low one
-/// the processor waits for the link.
+/// The load is the share of the time in which one of the member's pieces is here, running or waiting
+/// for a processor. Under a high load the link waits for them, and under a low one the processor
+/// waits for the link.
 #[derive(Clone, Copy)]
 pub(super) struct Pace {
     /// An index into [`LEVELS`].
@@ -46,8 +46,9 @@ impl Pace {
         if asked_at.saturating_duration_since(self.prepared_at) > PAUSE_MIN {
             *self = Pace::at_step(self.step, asked_at);
         }
+        // Requests come in bursts, and the time in which they overlap counts once.
+        self.busy += now.saturating_duration_since(asked_at.max(self.prepared_at));
         self.prepared_at = now;
-        self.busy += now.saturating_duration_since(asked_at);
         self.pieces += 1;
         let elapsed = now.saturating_duration_since(self.since);
         if self.pieces >= SAMPLE_PIECES && elapsed >= SAMPLE_TIME {
@@ -117,6 +118,19 @@ mod tests {
         let mut now = Instant::now();
         let mut pace = Pace::new(now);
         assert_eq!(level_after(&mut pace, &mut now, 1.5, 60.0), -10);
+    }
+
+    #[test]
+    fn bursts_with_time_between_them_do_not_lower_the_level() {
+        let mut now = Instant::now();
+        let mut pace = Pace::new(now);
+        for _ in 0..20 {
+            for place in 1..=16 {
+                pace.prepared(now, now + Duration::from_millis(3) * place);
+            }
+            now += Duration::from_millis(100);
+        }
+        assert_eq!(pace.level(), 1);
     }
 
     #[test]
