@@ -63,6 +63,6 @@ fn parse_subject(text: &str) -> Result<Subject> {
         ));
     }
     Err(CliError::Usage(format!(
-        "{text} is not a cache, a store path, a link to one, or an output of a flake"
+        "{text} is not a cache, a store path, a link to one, or an output of a flake. For a Nix file, pass the derivation that `nix-instantiate` prints"
     )))
 }

@@ -63,7 +63,7 @@ fn explain(ui: &Ui, request: &InviteRequest) {
     ui.note(
         "sudo attic-node install TICKET, or for a node in the foreground: attic-node join TICKET",
     );
-    ui.note("With the module for NixOS or nix-darwin: sudo attic-node join TICKET");
+    ui.note("With the module for NixOS or nix-darwin: `mesh.ticket-file`, or sudo attic-node join TICKET");
 }
 
 /// The patterns that match no cache, and so may be misspelt.

@@ -263,7 +263,7 @@ impl Search<'_> {
         let url = self.client.endpoint().cache_url(&cache.name)?;
         Some(if unknown.contains(&full(path)) {
             let remedy = format!(
-                "Wait {ttl} at most, or run `nix copy --option narinfo-cache-negative-ttl 0 --from {url} {}`.",
+                "Wait {ttl} at most, or run `nix --extra-experimental-features nix-command copy --option narinfo-cache-negative-ttl 0 --from {url} {}`.",
                 full(path)
             );
             Error.of(
@@ -289,7 +289,9 @@ impl Search<'_> {
 
 fn why_not_offered(path: &StorePath, diagnoses: &[Diagnosis]) -> Vec<Problem> {
     let mut problems = causes(path.name(), diagnoses);
-    if problems.is_empty() {
+    // That this machine withholds the path does not say why Nix had to build it here.
+    let own = withheld_here(path.name(), diagnoses);
+    if problems.iter().all(|problem| own.contains(problem)) {
         let stores = diagnoses.iter().flat_map(|diagnosis| &diagnosis.stores);
         let closed = stores
             .filter(|(_, offer)| *offer == StoreOffer::NotShared)
@@ -301,16 +303,17 @@ fn why_not_offered(path: &StorePath, diagnoses: &[Diagnosis]) -> Vec<Problem> {
         let distinct: BTreeSet<_> = closed.chain(unasked).collect();
         let doubts = Vec::from_iter(distinct).join("; ");
         let remedy = "Somebody has to build it, and then push it or share their builds. Private caches were checked only if you may read them.";
-        problems.push(Error.of(format!("Nobody offers {}", path.name()), doubts, remedy));
+        let title = format!("Nobody offers {}", path.name());
+        problems.insert(0, Error.of(title, doubts, remedy));
     }
     problems
 }
 
 /// The reasons why `what` does not come, although some machine has it or had it.
 fn causes(what: &str, diagnoses: &[Diagnosis]) -> Vec<Problem> {
-    let mut problems = Vec::new();
+    let mut problems = withheld_here(what, diagnoses);
     for diagnosis in diagnoses {
-        let mut found = Vec::from_iter(withheld("This machine", what, &diagnosis.own_store));
+        let mut found = Vec::new();
         for (member, offer) in &diagnosis.stores {
             found.extend(match offer {
                 // That says nothing about the path.
@@ -324,7 +327,7 @@ fn causes(what: &str, diagnoses: &[Diagnosis]) -> Vec<Problem> {
                         "Add one to `nix-store.public-keys` on this machine, and restart the node.",
                     ))
                 }
-                offer => withheld(member, what, offer),
+                offer => withheld(member, "On that machine", what, offer),
             });
         }
         if !diagnosis.absent_holders.is_empty() {
@@ -354,7 +357,7 @@ pub(crate) fn why_withheld(offer: &StoreOffer) -> Option<(String, &'static str)>
         StoreOffer::Absent | StoreOffer::Offered(_) => return None,
         StoreOffer::NotShared => (
             "its Nix store is not shared".to_owned(),
-            "run `attic-node share on`",
+            "run `attic-node share on`, with `--builds` for what was built there",
         ),
         StoreOffer::LocalBuild => (
             "it was built there, and builds are not shared".to_owned(),
@@ -383,14 +386,21 @@ pub(crate) fn why_withheld(offer: &StoreOffer) -> Option<(String, &'static str)>
     })
 }
 
-fn withheld(machine: &str, what: &str, offer: &StoreOffer) -> Option<Problem> {
+fn withheld_here(what: &str, diagnoses: &[Diagnosis]) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for diagnosis in diagnoses {
+        let lead = "To let others fetch it";
+        let problem = withheld("This machine", lead, what, &diagnosis.own_store);
+        problems.extend(problem.filter(|problem| !problems.contains(problem)));
+    }
+    problems
+}
+
+fn withheld(machine: &str, lead: &str, what: &str, offer: &StoreOffer) -> Option<Problem> {
     let (why, remedy) = why_withheld(offer)?;
     let title = format!("{machine} has {what}, but does not offer it");
-    Some(Error.of(
-        title,
-        why,
-        format!("On that machine, push it with `attic-node push`, or {remedy}."),
-    ))
+    let remedy = format!("{lead}, push it with `sudo attic-node push CACHE PATH`, or {remedy}.");
+    Some(Error.of(title, why, remedy))
 }
 
 fn is_derivation(path: &StorePath) -> bool {

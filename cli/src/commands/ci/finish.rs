@@ -70,7 +70,7 @@ fn explain_no_job(ui: &Ui, dir: &JobDir, identity: &Identity, has_other: bool) -
         "this job has not started, and pushes nothing; the one that runs on this machine goes on"
             .to_owned()
     } else {
-        ui.note("No job has started on this machine.");
+        ui.note("No job is running on this machine: nothing to do.");
         return Ok(());
     };
     Err(CliError::Incomplete(error))
