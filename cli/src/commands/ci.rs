@@ -47,27 +47,34 @@ async fn push(ui: &Ui, dir: &JobDir) -> Result<()> {
     let mut pusher = BatchPusher::new(&context, &job.cache, &args, observer(ui, false, false))?;
     pusher.claims = Some(dir.claims());
     let run = job.run();
-    if let Some(start) = job.mark {
-        let unhooked = Unhooked {
-            run: run.clone(),
-            store: pusher.store.clone(),
-            start,
-        };
-        tokio::spawn(queue_unhooked(ui.clone(), unhooked));
+    let unhooked = job.mark.map(|start| Unhooked {
+        run: run.clone(),
+        store: pusher.store.clone(),
+        start,
+    });
+    let search = async || {
+        if let Some(unhooked) = &unhooked {
+            queue_unhooked(ui, unhooked.clone()).await;
+        }
+    };
+    // A search comes before each push too, or a pushed path that is deleted at once would look lost.
+    let pushing = push_forever(&context, &run.queue, &mut pusher, &search);
+    let searching = async {
+        loop {
+            sleep(LOOK_EVERY).await;
+            search().await;
+        }
+    };
+    tokio::select! {
+        ended = pushing => ended,
+        ended = searching => ended,
     }
-    push_forever(&context, &run.queue, &mut pusher).await
 }
 
 /// Queues the builds that the hook misses, so that they too get a root and an early push.
-async fn queue_unhooked(ui: Ui, unhooked: Unhooked) {
-    loop {
-        sleep(LOOK_EVERY).await;
-        let unhooked = unhooked.clone();
-        match spawn_blocking(move || unhooked.queue_new()).await {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => ui.warn(chain(&error)),
-            Err(_) => return,
-        }
+async fn queue_unhooked(ui: &Ui, unhooked: Unhooked) {
+    if let Ok(Err(error)) = spawn_blocking(move || unhooked.queue_new()).await {
+        ui.warn(chain(&error));
     }
 }
 

@@ -59,7 +59,7 @@ async fn run_and_push(
     let watcher = Watcher::start(ui, &mut command, &store, run)?;
     let pushing = async {
         // Paths that stay queued are tried again, and reported, at the end.
-        let _ = push_forever(context, &run.queue, pusher).await;
+        let _ = push_forever(context, &run.queue, pusher, async || {}).await;
         pending().await
     };
     let status = tokio::select! {

@@ -38,7 +38,7 @@ async fn work(context: &Context, args: &QueueRunArgs) -> Result<()> {
         queue.dir().display(),
         args.cache
     ));
-    push_forever(context, &queue, &mut pusher).await
+    push_forever(context, &queue, &mut pusher, async || {}).await
 }
 
 /// Pushes the currently queued paths.

@@ -1,6 +1,6 @@
 //! Finds the builds of a job that its hook has missed. Blocking.
 
-use std::fs;
+use std::fs::{self, File};
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -52,6 +52,11 @@ impl Unhooked {
 
     fn search(&self) -> Result<Progress> {
         let file = self.file();
+        // A slower search must not put its older mark over a newer one.
+        let lock = file.with_extension("lock");
+        let _lock = File::create(&lock)
+            .and_then(|lock| lock.lock().map(|()| lock))
+            .map_err(CliError::file("lock", &lock))?;
         let saved = fs::read(&file)
             .ok()
             .and_then(|saved| serde_json::from_slice(&saved).ok());

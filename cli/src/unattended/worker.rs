@@ -16,17 +16,19 @@ use crate::sending::{BatchPusher, Outcome};
 use crate::ui::{Ui, unix_now};
 use crate::watch::{Change, DirWatch};
 
-/// Cancel safe: paths in flight stay queued.
+/// Calls `before_push` while the paths of a batch still have their roots. Cancel safe: paths in flight
+/// stay queued.
 pub(crate) async fn push_forever(
     context: &Context,
     queue: &Queue,
     pusher: &mut BatchPusher<'_>,
+    before_push: impl AsyncFn(),
 ) -> Result<()> {
     let mut watch = DirWatch::new(queue.dir(), Change::Written)
         .map_err(CliError::file("watch", queue.dir()))?;
 
     loop {
-        let wait = match push_next(context, queue, pusher).await {
+        let wait = match push_next(context, queue, pusher, &before_push).await {
             // For example a full disk. The queue is left unchanged.
             Err(error @ CliError::Queue(_)) => {
                 pusher.back_off(&error);
@@ -62,12 +64,14 @@ async fn push_next(
     context: &Context,
     queue: &Queue,
     pusher: &mut BatchPusher<'_>,
+    before_push: impl AsyncFn(),
 ) -> Result<Option<Duration>> {
     let Some(mut locked) = begin(queue).await? else {
         return Ok(Some(LOCK_POLL_INTERVAL));
     };
     let batch = locked.backlog.take(unix_now(), pusher.batch_max);
     if !batch.is_empty() {
+        before_push().await;
         let outcome = pusher.push(&batch).await;
         report_gone(&context.ui, &outcome);
         settle(pusher, queue, &mut locked, batch, outcome);

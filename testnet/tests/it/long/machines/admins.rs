@@ -81,7 +81,7 @@ fn an_ordinary_user_sees_the_status_and_nothing_private() {
     machine
         .user(&format!("attic-node push main {path}"))
         .fails()
-        .prints("token create --sub NAME --push main");
+        .prints("token create --sub NAME --validity 1y --push main");
     let code = |target: &str| {
         printed(machine.user(&format!("curl -s -o /dev/null -w %{{http_code}} {target}")))
     };
