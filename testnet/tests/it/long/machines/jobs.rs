@@ -390,9 +390,11 @@ fn a_build_that_is_collected_before_it_is_noticed_fails_the_job_and_a_failed_one
     finished.prints("unnoticed.drv");
 }
 
+/// With Nix 2.26, which needs `fallback` for it. Nix 2.8 crashes on a substituter that it has disabled.
 #[test]
-fn builds_work_after_the_node_of_a_job_was_killed() {
+fn builds_work_after_the_node_of_a_job_was_killed_with_newer_nix() {
     let site = Site::new();
+    site.runner.use_nix(&tools::newer_nix()[0].version);
     site.runner.root_ok(&format!(
         "{}; attic-node ci start main",
         site.variables(true)
