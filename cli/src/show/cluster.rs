@@ -10,10 +10,14 @@ use crate::format::count;
 use crate::ui::Ui;
 
 pub(crate) fn show_left(ui: &Ui, name: &str, reply: &LeaveReply) {
-    ui.note(format_args!(
-        "✅ Left cluster \"{name}\" ({} handed over to other nodes)",
-        count(reply.handed_off, "NAR")
-    ));
+    if reply.handed_off == 0 {
+        ui.note(format_args!("✅ Left cluster \"{name}\""));
+    } else {
+        ui.note(format_args!(
+            "✅ Left cluster \"{name}\" ({} handed over to other nodes)",
+            count(reply.handed_off, "NAR")
+        ));
+    }
     if reply.only_here > 0 {
         ui.warn(format_args!(
             "{} on no other node that is connected: not available to the cluster now",

@@ -238,7 +238,7 @@ fn leave_asks_first() {
         .prints("hint: pass --no-confirm");
     desk.run_ok(&["cluster", "info"]);
     desk.run_ok(&["leave", "--yes"])
-        .prints("Left cluster \"office\" (0 NARs handed over");
+        .prints("Left cluster \"office\"\n");
     desk.run(&["cluster", "info"]).exits_with(1);
 
     let laptop = member(&founder, "laptop");
