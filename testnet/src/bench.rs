@@ -78,7 +78,7 @@ pub enum Subject {
     Locators,
     /// Cluster transfers and replication, in network namespaces
     Mesh,
-    /// Substituting from the Nix stores of members.
+    /// Substituting from the Nix stores of members; not among `all`
     Sharing,
     /// L1 to a bucket and back; needs Garage (`testnet/scripts/garage.sh`); not among `all`
     S3,

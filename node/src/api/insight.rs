@@ -92,6 +92,7 @@ impl Severity {
 
 /// Bytes sent to clients in all runs of the node, by their origin.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct SentBytes {
     /// This node's disk.
     pub local: u64,
