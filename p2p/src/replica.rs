@@ -279,6 +279,12 @@ impl<L: Log> Replica<L> {
         })
     }
 
+    /// Makes the log writable at once, in a cluster that was just founded: no peer can have segments
+    /// of it.
+    pub fn start_first_log(&mut self) {
+        self.phase = Phase::Running;
+    }
+
     /// Handles an event and returns the actions to run.
     ///
     /// May block on the log. Work per call is bounded, with two exceptions: writing a checkpoint,

@@ -109,12 +109,22 @@ impl Owners {
     }
 }
 
-/// Starts the network and the replica. For a node that has just joined, `newcomer` holds member
-/// addresses, and caches whose name is taken locally wait for [`Applier::settle`].
+/// Why a node starts its part of a cluster.
+pub(crate) enum Occasion {
+    /// It has just founded the cluster.
+    Founded,
+    /// It has just joined, and knows these addresses of members. Caches whose name is taken locally
+    /// wait for [`Applier::settle`].
+    Joined(Vec<Multiaddr>),
+    /// It was a member before the process began.
+    Resumed,
+}
+
+/// Starts the network and the replica.
 pub(crate) async fn start(
     local: &Arc<Local>,
     credentials: Credentials,
-    newcomer: Option<Vec<Multiaddr>>,
+    occasion: Occasion,
     tasks: &ClusterTasks,
 ) -> Result<Started, ClusterError> {
     let identity = local.identity();
@@ -127,12 +137,16 @@ pub(crate) async fn start(
         Ok::<_, ClusterError>((keys.members.files.peers(), keys, outbox))
     });
     let (remembered, keys, outbox) = loaded.await?;
-    let is_newcomer = newcomer.is_some();
+    let is_newcomer = matches!(occasion, Occasion::Joined(_));
 
     let config = &local.config.cluster;
     let topic = Topic::new(format!("attic-node/{cluster}/log"));
     let mut options = network_options(config, &topic);
-    options.peers.extend(newcomer.unwrap_or_default());
+    match occasion {
+        Occasion::Founded => keys.view.replica().start_first_log(),
+        Occasion::Joined(members) => options.peers.extend(members),
+        Occasion::Resumed => {}
+    }
     let addresses = Arc::new(AddressBook::new(&remembered));
     options.remembered = remembered;
     let gate = Arc::new(CloneGate {

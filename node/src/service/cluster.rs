@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use attic_p2p::Multiaddr;
 use attic_p2p::ids::{ClusterId, NodeId};
 use tokio::sync::{Semaphore, mpsc, watch};
 
@@ -19,7 +18,7 @@ use crate::cluster::provenance::Provenance;
 use crate::cluster::pull::PullClient;
 use crate::cluster::runtime::{Counters, RuntimeEvent};
 use crate::cluster::signings::Signings;
-use crate::cluster::start::{Owners, Started, start};
+use crate::cluster::start::{Occasion, Owners, Started, start};
 use crate::cluster::tasks::ClusterTasks;
 use crate::cluster::view::DirectoryView;
 use crate::download::Downloads;
@@ -95,7 +94,7 @@ impl Cluster {
         resolver: &Resolver,
         checker: &Arc<BucketChecker>,
         credentials: Credentials,
-        newcomer: Option<Vec<Multiaddr>>,
+        occasion: Occasion,
     ) -> Result<(Cluster, mpsc::Receiver<RuntimeEvent>), ClusterError> {
         let local = &jobs.local;
         let tasks = ClusterTasks::default();
@@ -103,7 +102,7 @@ impl Cluster {
         let name = credentials.genesis.name.to_string();
         let opening = Arc::clone(local);
         let (bucket, names) = blocking(move || open_files(&opening, id)).await?;
-        let started = start(local, credentials, newcomer, &tasks).await?;
+        let started = start(local, credentials, occasion, &tasks).await?;
         let (sources, progress) = sources(&started, bucket.clone(), &resolver.downloads, &tasks);
         let Started {
             owners,

@@ -16,6 +16,7 @@ use crate::api::failure::Failure;
 use crate::cluster::events::ClusterEvent;
 use crate::cluster::files::ClusterFiles;
 use crate::cluster::join::{JoinError, request_admission};
+use crate::cluster::start::Occasion;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::errors::ticket_failure;
@@ -69,7 +70,8 @@ pub(super) async fn join_with(
     });
     stored.await?;
     let before = local_caches(services);
-    let cluster = start(services, admitted.credentials, Some(admitted.addresses)).await?;
+    let occasion = Occasion::Joined(admitted.addresses);
+    let cluster = start(services, admitted.credentials, occasion).await?;
     let services = Arc::clone(services);
     // Spawned, so it finishes even if the client disconnects.
     let settling = spawn(async move {
@@ -118,8 +120,7 @@ async fn catch_up(cluster: &Cluster) -> bool {
 
 /// Whether this node has caught up with a connected member.
 fn has_all_of_a_member(cluster: &Cluster) -> bool {
-    // A new cluster's log is briefly empty. Its cache records come first, then the author's
-    // membership record.
+    // The log of a cluster that an older version has just founded is briefly empty.
     let mut members = cluster.view.members().into_iter();
     let knows_another = members.any(|member| member.node != cluster.peers.me);
     knows_another && cluster.view.has_caught_up() && cluster.view.has_all_of_a_peer()

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use attic_p2p::Multiaddr;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::genesis::ClusterKey;
@@ -19,6 +18,7 @@ use crate::cluster::flush::depart;
 use crate::cluster::members::founder;
 use crate::cluster::names::host_name;
 use crate::cluster::share_error::ShareError;
+use crate::cluster::start::Occasion;
 use crate::jobs::cluster_key::has_other_holder;
 use crate::jobs::leave::hand_over_all;
 use crate::service::cluster::Cluster;
@@ -197,7 +197,7 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
 pub(crate) async fn resume(services: &Arc<Services>) -> Result<(), ClusterError> {
     let files = ClusterFiles::new(&services.local.data);
     let cluster = match blocking(move || files.load()).await? {
-        Some(credentials) => Some(launch(services, credentials, None).await?),
+        Some(credentials) => Some(launch(services, credentials, Occasion::Resumed).await?),
         None => None,
     };
     services.set_cluster(cluster);
@@ -226,7 +226,7 @@ pub(super) async fn found(
     let credentials = founder(&services.local.identity(), genesis, key);
     let files = ClusterFiles::new(&services.local.data);
     let credentials = blocking(move || files.found(&credentials).map(|()| credentials)).await?;
-    let cluster = start(services, credentials, None).await?;
+    let cluster = start(services, credentials, Occasion::Founded).await?;
     let shared = Arc::clone(&cluster);
     let done = services.blocking(move |services| {
         for cache in services.local.caches.snapshot().values() {
@@ -246,9 +246,9 @@ pub(super) async fn found(
 pub(crate) async fn start(
     services: &Arc<Services>,
     credentials: Credentials,
-    newcomer: Option<Vec<Multiaddr>>,
+    occasion: Occasion,
 ) -> Result<Arc<Cluster>, Failure> {
-    match launch(services, credentials, newcomer).await {
+    match launch(services, credentials, occasion).await {
         Ok(cluster) => {
             services.set_cluster(Some(Arc::clone(&cluster)));
             Ok(cluster)
@@ -274,7 +274,7 @@ pub(crate) async fn start(
 async fn launch(
     services: &Arc<Services>,
     credentials: Credentials,
-    newcomer: Option<Vec<Multiaddr>>,
+    occasion: Occasion,
 ) -> Result<Arc<Cluster>, ClusterError> {
     let Services {
         jobs,
@@ -283,7 +283,7 @@ async fn launch(
         ..
     } = &**services;
     let (cluster, news) =
-        Cluster::start(jobs, resolver, bucket_checker, credentials, newcomer).await?;
+        Cluster::start(jobs, resolver, bucket_checker, credentials, occasion).await?;
     let cluster = Arc::new(cluster);
     cluster.tasks.spawn_once(
         "reactor",

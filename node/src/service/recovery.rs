@@ -16,6 +16,7 @@ use crate::bucket::{keys, read_entry};
 use crate::cluster::files::ClusterFiles;
 use crate::cluster::log::LogFiles;
 use crate::cluster::members::founder;
+use crate::cluster::start::Occasion;
 use crate::durable::check::{no_bucket, unanswered};
 use crate::durable::journal::{GENESES, genesis_key};
 use crate::exchange::announced::AnnouncedNar;
@@ -64,7 +65,7 @@ pub(crate) async fn rebuild(
     });
     let (restored, credentials) = restored.await?;
     let before = local_caches(services);
-    let cluster = start(services, credentials, Some(Vec::new())).await?;
+    let cluster = start(services, credentials, Occasion::Joined(Vec::new())).await?;
     // Local caches yield their names, as on joining. The logs are already complete.
     let (renamed, dropped) = settle(services, &cluster, before).await?;
     if let Some(shared) = cluster.bucket() {

@@ -33,7 +33,7 @@ impl CacheConfigs {
             self.retention.announce_pins(id, cache)
         })?;
         drop(pages);
-        // A new log takes no records in its first seconds. A crash before that is made up for.
+        // After a restart, the log takes no records for some seconds. A crash before that is made up for.
         if self.view.is_writable() {
             commit.wait()?;
         }

@@ -214,3 +214,13 @@ fn the_cluster_key_holder_needs_a_flag_to_leave() {
     left.succeeds().prints("1 NAR on no other node");
     realise(&cluster, 0, &[&alone]);
 }
+
+#[test]
+fn a_founder_that_was_restarted_at_once_gives_its_cache_to_the_first_member() {
+    let mut cluster = Cluster::new(2);
+    let ticket = cluster.invite(0, &[]);
+    cluster[0].stop();
+    cluster[0].start_again();
+    cluster.join(1, &ticket).succeeds();
+    assert_eq!(cluster[1].public_key("main"), cluster[0].public_key("main"));
+}
