@@ -76,8 +76,9 @@ impl Replicator {
         let mut pause = RETRY_MIN;
         loop {
             if self.repair_queued().await {
-                sweep_at = sweep_at.min(rested_at.max(Instant::now() + SETTLE));
-                count_at = count_at.min(sweep_at);
+                let soon = rested_at.max(Instant::now() + SETTLE);
+                sweep_at = sweep_at.min(soon);
+                count_at = count_at.min(soon);
             }
             if Instant::now() >= count_at {
                 let begun = Instant::now();
@@ -120,8 +121,9 @@ impl Replicator {
             };
             if is_changed {
                 pause = SETTLE;
-                sweep_at = sweep_at.min(rested_at.max(Instant::now() + SETTLE));
-                count_at = count_at.min(rested_at.max(Instant::now() + SETTLE));
+                let soon = rested_at.max(Instant::now() + SETTLE);
+                sweep_at = sweep_at.min(soon);
+                count_at = count_at.min(soon);
             }
         }
     }
