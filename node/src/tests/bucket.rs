@@ -163,6 +163,12 @@ impl Keeper {
         collected.expect("the journal is known soon")
     }
 
+    /// Waits for a pack that replaces the only one. The repair may delete the old pack at once.
+    async fn until_rewritten(&self, damaged: &PackId) {
+        let has_other = || self.packs().iter().any(|pack| pack != damaged);
+        until("it was rewritten", has_other).await;
+    }
+
     /// Collects until a pack is gone.
     async fn until_gone(&self, pack: &PackId) {
         for _ in 0..5 {
@@ -596,7 +602,7 @@ async fn damaged_packs_are_rewritten_and_deleted() {
             flip(&keeper.bucket, &object, 100_000);
             shared.suspect(pack);
         }
-        until("it was rewritten", || keeper.packs().len() > 1).await;
+        keeper.until_rewritten(&pack).await;
         keeper.until_gone(&pack).await;
         keeper.check_nothing_lost_or_leaked(&[path]);
         until("nothing is damaged", || shared.damaged_count() == 0).await;
@@ -621,7 +627,7 @@ async fn a_keeper_repairs_damage_found_by_a_reader() {
 
     keeper.allow_collection();
     assert!(shared.manifest(wanted.manifest).await.unwrap().is_none());
-    until("it was rewritten", || keeper.packs().len() == 2).await;
+    keeper.until_rewritten(&place.pack).await;
     until("the reader finds it there", || shared.has(&wanted.manifest)).await;
     assert!(shared.manifest(wanted.manifest).await.unwrap().is_some());
     let other = keeper.admit_keeper().await;
