@@ -850,7 +850,7 @@ pub enum CommitOutcome {
     },
     /// The store lacks chunks: send these and commit again.
     MissingChunks {
-        /// Positions in this path's chunk list.
+        /// Positions in this path's chunk list. Empty if only a reference in the same commit lacks some.
         missing: Vec<u32>,
     },
     /// Refused; sending it again changes nothing.

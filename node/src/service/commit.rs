@@ -40,7 +40,8 @@ type Verdict = Result<Committed, CommitOutcome>;
 
 impl Committer {
     /// Assembles every path, then publishes the valid ones in one commit. A path that does not fit
-    /// also fails its referrers, but not earlier paths.
+    /// also fails its referrers, but not earlier paths. The referrers of one that lacks chunks wait
+    /// for the client's next commit.
     pub(crate) fn assemble_all(
         &self,
         paths: Vec<CommitPath>,
@@ -49,13 +50,21 @@ impl Committer {
         let mut checked = Vec::new();
         let mut valid = Vec::new();
         let mut refused = BTreeSet::new();
+        let mut incomplete = BTreeSet::new();
         for (path, chunks) in paths.into_iter().zip(chunk_lists) {
-            let verdict = match path.info.references.intersection(&refused).next() {
+            let mut verdict = match path.info.references.intersection(&refused).next() {
                 Some(other) => rejected(format!("it refers to {other}, which was not taken")),
                 None => self.check(&path, chunks)?,
             };
+            if verdict.is_ok() && !path.info.references.is_disjoint(&incomplete) {
+                let missing = Vec::new();
+                verdict = Err(CommitOutcome::MissingChunks { missing });
+            }
             if let Err(CommitOutcome::Rejected { .. }) = verdict {
                 refused.insert(path.info.path.clone());
+            }
+            if let Err(CommitOutcome::MissingChunks { .. }) = verdict {
+                incomplete.insert(path.info.path.clone());
             }
             if verdict.is_ok() {
                 valid.push(path.info.clone());

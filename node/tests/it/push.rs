@@ -509,6 +509,28 @@ async fn oversized_bodies_are_refused() {
     node.get("/healthz").await.expect(200);
 }
 
+#[tokio::test]
+async fn a_path_waits_for_a_reference_that_lacks_chunks() {
+    let node = TestNode::start().await;
+    let library = Sample::noise("library", 300_000);
+    let mut app = Sample::noise("app", 300_000);
+    app.references.insert(library.path.clone());
+    let push = Push::begin(&node, &[&library, &app]).await;
+    let library_cut = chunks(&library.nar);
+    let app_cut = push.send_all(&app).await;
+    let both: [Committed; 2] = [(&library, &library_cut, None), (&app, &app_cut, None)];
+
+    let outcomes = push.commit(&both).await;
+    let missing = Vec::new();
+    assert_eq!(outcomes[1], CommitOutcome::MissingChunks { missing });
+    assert!(!node.has(&app).await);
+
+    push.send(&library_cut).await.expect(200);
+    for outcome in push.commit(&both).await {
+        assert_ok(&outcome);
+    }
+}
+
 /// Each path has its own outcome.
 #[tokio::test]
 async fn one_bad_path_does_not_spoil_the_others() {
