@@ -513,8 +513,7 @@ async fn oversized_bodies_are_refused() {
 async fn a_path_waits_for_a_reference_that_lacks_chunks() {
     let node = TestNode::start().await;
     let library = Sample::noise("library", 300_000);
-    let mut app = Sample::noise("app", 300_000);
-    app.references.insert(library.path.clone());
+    let app = Sample::noise("app", 300_000).referring_to(&[&library]);
     let push = Push::begin(&node, &[&library, &app]).await;
     let library_cut = chunks(&library.nar);
     let app_cut = push.send_all(&app).await;
