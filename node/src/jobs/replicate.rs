@@ -67,63 +67,41 @@ impl Replicator {
         let mut copies_changed = promises.peers.events.subscribe(ClusterEvent::CopiesChanged);
         promises.writer.written().await;
         let mut sweep: Option<Sweep> = None;
-        let mut count_at = Instant::now() + SETTLE;
-        let mut sweep_at = count_at;
-        // The earliest time that a change can move the count and the sweep to.
-        let mut rested_at = count_at;
-        // During a sweep the count only shows progress, and must not slow the copies.
-        let mut progress_at = count_at;
-        let mut pause = RETRY_MIN;
+        let mut schedule = Schedule::new();
         loop {
             if self.repair_queued().await {
-                let soon = rested_at.max(Instant::now() + SETTLE);
-                sweep_at = sweep_at.min(soon);
-                count_at = count_at.min(soon);
+                schedule.bring_forward();
             }
-            if Instant::now() >= count_at {
+            if Instant::now() >= schedule.count_at {
                 let begun = Instant::now();
                 let lacking = promises.blocking(count_lacking).await;
                 shortage.set_lacking(lacking);
-                rested_at = rested_at.max(Instant::now() + begun.elapsed() * 20);
-                progress_at = Instant::now() + SETTLE.max(begun.elapsed() * 200);
-                count_at = Instant::now() + COUNT_EVERY.max(begun.elapsed() * 1000);
-                if lacking > 0 && sweep.is_none() && Instant::now() >= sweep_at {
-                    sweep = Some(self.begin_sweep());
-                } else if lacking > 0 && sweep.is_none() {
-                    count_at = count_at.min(sweep_at.max(rested_at));
+                schedule.after_count(begun.elapsed());
+                if lacking > 0 && sweep.is_none() {
+                    if Instant::now() >= schedule.sweep_at {
+                        sweep = Some(self.begin_sweep());
+                    } else {
+                        schedule.count_before_sweep();
+                    }
                 }
             }
             if let Some(current) = &mut sweep {
                 self.sweep_page(current).await;
-                count_at = count_at.min(progress_at);
+                schedule.count_for_progress();
                 if let Some(Sweep { begun, tally, .. }) =
                     sweep.take_if(|sweep| sweep.caches.is_empty())
                 {
                     shortage.set_stuck(tally.single, tally.because);
-                    count_at = count_at.min(rested_at.max(Instant::now() + SETTLE));
-                    pause = if tally.is_moving {
-                        SETTLE
-                    } else {
-                        (2 * pause).clamp(RETRY_MIN, RETRY_MAX)
-                    };
-                    if !tally.is_moving {
-                        rested_at = rested_at.max(Instant::now() + begun.elapsed() * 10);
-                    }
-                    sweep_at = Instant::now() + pause;
+                    schedule.after_sweep(begun.elapsed(), tally.is_moving);
                 }
                 continue;
             }
-            let is_changed = tokio::select! {
-                () = sleep_until(shortage.next_due().unwrap_or(count_at).min(count_at)) => false,
-                () = shortage.added.notified() => false,
-                () = peers_changed.next() => true,
-                () = copies_changed.next() => true,
-            };
-            if is_changed {
-                pause = SETTLE;
-                let soon = rested_at.max(Instant::now() + SETTLE);
-                sweep_at = sweep_at.min(soon);
-                count_at = count_at.min(soon);
+            let count_at = schedule.count_at;
+            tokio::select! {
+                () = sleep_until(shortage.next_due().unwrap_or(count_at).min(count_at)) => {}
+                () = shortage.added.notified() => {}
+                () = peers_changed.next() => schedule.after_change(),
+                () = copies_changed.next() => schedule.after_change(),
             }
         }
     }
@@ -279,6 +257,75 @@ impl Replicator {
                 "pushed paths are stored only on this node: other members cannot fetch them until it is back"
             );
         }
+    }
+}
+
+/// When to count the paths that lack copies, and when to sweep. Both scan the directory, so the
+/// pauses grow with the time that they take.
+struct Schedule {
+    count_at: Instant,
+    sweep_at: Instant,
+    /// The earliest time that a change can move the count and the sweep to.
+    rested_at: Instant,
+    /// During a sweep the count only shows progress, and must not slow the copies.
+    progress_at: Instant,
+    /// The latest pause between two sweeps.
+    pause: Duration,
+}
+
+impl Schedule {
+    fn new() -> Schedule {
+        let settled_at = Instant::now() + SETTLE;
+        Schedule {
+            count_at: settled_at,
+            sweep_at: settled_at,
+            rested_at: settled_at,
+            progress_at: settled_at,
+            pause: RETRY_MIN,
+        }
+    }
+
+    fn soon(&self) -> Instant {
+        self.rested_at.max(Instant::now() + SETTLE)
+    }
+
+    fn bring_forward(&mut self) {
+        let soon = self.soon();
+        self.sweep_at = self.sweep_at.min(soon);
+        self.count_at = self.count_at.min(soon);
+    }
+
+    /// Other peers or other copies may let a sweep succeed that has failed so far.
+    fn after_change(&mut self) {
+        self.pause = SETTLE;
+        self.bring_forward();
+    }
+
+    fn after_count(&mut self, took: Duration) {
+        let now = Instant::now();
+        self.rested_at = self.rested_at.max(now + took * 20);
+        self.progress_at = now + SETTLE.max(took * 200);
+        self.count_at = now + COUNT_EVERY.max(took * 1000);
+    }
+
+    /// A sweep begins only after a count.
+    fn count_before_sweep(&mut self) {
+        self.count_at = self.count_at.min(self.sweep_at.max(self.rested_at));
+    }
+
+    fn count_for_progress(&mut self) {
+        self.count_at = self.count_at.min(self.progress_at);
+    }
+
+    fn after_sweep(&mut self, took: Duration, is_moving: bool) {
+        self.count_at = self.count_at.min(self.soon());
+        if is_moving {
+            self.pause = SETTLE;
+        } else {
+            self.pause = (2 * self.pause).clamp(RETRY_MIN, RETRY_MAX);
+            self.rested_at = self.rested_at.max(Instant::now() + took * 10);
+        }
+        self.sweep_at = Instant::now() + self.pause;
     }
 }
 
