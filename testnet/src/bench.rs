@@ -61,10 +61,10 @@ pub enum Subject {
     BuildOnce,
     /// Resident memory while pushing and serving a NAR of 4 GiB to 16 clients
     Memory,
-    /// A NAR of 100 GiB (`ATTIC_NODE_BENCH_GIB`) in, out and collected: needs 15 GiB of disk and half
+    /// A NAR of 100 GiB (`ATTIC_NODE_BENCH_GIB`) in, out and collected: needs 20 GiB of disk and half
     /// an hour; not among `all`
     Huge,
-    /// 5 M chunks (`ATTIC_NODE_BENCH_CHUNKS` thousands) that nothing needs, collected in one run: ten
+    /// 5 M chunks (`ATTIC_NODE_BENCH_CHUNKS` thousands) that nothing needs, collected in one run: five
     /// minutes; not among `all`
     Dead,
     /// Pushes and substitutions while 2 GiB of garbage among 2 GiB of paths is collected; not among `all`

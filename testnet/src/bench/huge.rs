@@ -1,7 +1,7 @@
 //! Upload, download and collect a NAR larger than memory and disk cache.
 //!
-//! Its contents compress to about an eighth and repeat nothing, so that it has as many chunks as a NAR
-//! of that size has, on an eighth of the disk.
+//! Its contents compress to about a fifth and repeat nothing, so that it has as many chunks as a NAR
+//! of that size has, on a fifth of the disk.
 
 use std::io::Result;
 
