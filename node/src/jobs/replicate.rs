@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use attic_p2p::copies::{Answer, Goal, Search};
 use attic_p2p::ids::CacheId;
+use attic_store::Backoff;
 use attic_store::StorePathHash;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -269,8 +270,8 @@ struct Schedule {
     rested_at: Instant,
     /// During a sweep the count only shows progress, and must not slow the copies.
     progress_at: Instant,
-    /// The latest pause between two sweeps.
-    pause: Duration,
+    /// Sweeps in a row that have achieved nothing. The start counts as one.
+    failures: u32,
 }
 
 impl Schedule {
@@ -281,7 +282,7 @@ impl Schedule {
             sweep_at: settled_at,
             rested_at: settled_at,
             progress_at: settled_at,
-            pause: RETRY_MIN,
+            failures: 1,
         }
     }
 
@@ -297,7 +298,7 @@ impl Schedule {
 
     /// Other peers or other copies may let a sweep succeed that has failed so far.
     fn after_change(&mut self) {
-        self.pause = SETTLE;
+        self.failures = 0;
         self.bring_forward();
     }
 
@@ -320,12 +321,13 @@ impl Schedule {
     fn after_sweep(&mut self, took: Duration, is_moving: bool) {
         self.count_at = self.count_at.min(self.soon());
         if is_moving {
-            self.pause = SETTLE;
+            self.sweep_at = Instant::now() + SETTLE;
+            self.failures = 0;
         } else {
-            self.pause = (2 * self.pause).clamp(RETRY_MIN, RETRY_MAX);
+            self.sweep_at = Instant::now() + RETRY.pause(self.failures);
+            self.failures = self.failures.saturating_add(1);
             self.rested_at = self.rested_at.max(Instant::now() + took * 10);
         }
-        self.sweep_at = Instant::now() + self.pause;
     }
 }
 
@@ -484,8 +486,10 @@ const SOLE_MAX: usize = 4096;
 /// Time for copies to arrive, or for a new member to fetch the logs.
 const SETTLE: Duration = Duration::from_secs(1);
 /// Pauses between sweeps that achieve nothing.
-const RETRY_MIN: Duration = Duration::from_secs(4);
-const RETRY_MAX: Duration = Duration::from_secs(5 * 60);
+const RETRY: Backoff = Backoff {
+    first: Duration::from_secs(4),
+    max: Duration::from_secs(5 * 60),
+};
 /// While nothing changes, which is how promises lapse. Longer for a large directory.
 const COUNT_EVERY: Duration = Duration::from_secs(20);
 /// While clients use the node, a long sweep asks for so many copies after each pause.
