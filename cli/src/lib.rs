@@ -35,14 +35,11 @@ use crate::args::{Cli, Verb};
 use crate::commands::hook;
 use crate::context::Context;
 use crate::exit::CliError;
+use crate::input::ticket;
 use crate::ui::Ui;
 
 mod args;
-mod backlog;
 mod build_hook;
-mod build_once;
-mod cache_paths;
-mod claims;
 pub mod client;
 mod commands;
 mod context;
@@ -55,25 +52,21 @@ mod format;
 #[doc(hidden)]
 pub mod fuzz;
 mod import;
-mod joining;
+mod input;
 mod machine;
-mod members;
 pub mod nix;
 pub mod nix_conf;
 pub mod push;
 mod queue;
 mod running_node;
-mod secret_key;
 mod sending;
-mod sharing;
 mod shell;
 mod show;
 mod signals;
-mod ticket;
+mod steps;
 mod topological;
 mod ui;
 mod unattended;
-mod watch;
 
 /// Parses the command line, runs the subcommand and prints any error.
 pub fn main() -> ExitCode {

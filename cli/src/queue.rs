@@ -28,7 +28,10 @@ use attic_store::store_path::StorePath;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::backlog::{Backlog, Batch, Entry};
+use crate::queue::backlog::{Backlog, Batch, Entry};
+
+pub(crate) mod backlog;
+pub(crate) mod claims;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Queue {

@@ -11,8 +11,6 @@ use serde_json::json;
 use tokio::task::spawn_blocking;
 
 use crate::args::flags::SendArgs;
-use crate::backlog::{Backlog, Batch, pause};
-use crate::claims::Claims;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, chain, count};
@@ -20,6 +18,8 @@ use crate::nix::build_log::BuildLogs;
 use crate::nix::{Closure, Extent, LocalStore};
 use crate::push::plan::{Planned, Verdict};
 use crate::push::{Event, Observer, Options, Plan, PlanOptions, PushError};
+use crate::queue::backlog::{Backlog, Batch, pause};
+use crate::queue::claims::Claims;
 use crate::ui::progress::{Bars, JsonLines};
 use crate::ui::{Ui, unix_now};
 

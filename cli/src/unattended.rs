@@ -7,4 +7,5 @@ mod process;
 pub(crate) mod run;
 pub(crate) mod runner;
 pub(crate) mod unhooked;
+pub(crate) mod watch;
 pub(crate) mod worker;

@@ -15,9 +15,9 @@ use crate::api::builds::{
     main_output,
 };
 use crate::builds::own::{OwnBuilds, build_id};
-use crate::cluster::claims::ClaimExchange;
-use crate::cluster::names::Names;
-use crate::cluster::peers::Peers;
+use crate::cluster::network::names::Names;
+use crate::cluster::network::peers::Peers;
+use crate::cluster::requests::claims::ClaimExchange;
 use crate::local::Local;
 use crate::source::nix_stores::NixStores;
 use crate::sys::recent::{Recent, recent};

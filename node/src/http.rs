@@ -43,7 +43,6 @@ use crate::metrics::Route;
 use crate::sys::log::TRACED;
 
 pub(crate) mod admin;
-mod admins;
 pub(crate) mod attic;
 mod attic_nar;
 mod blob;
@@ -60,6 +59,7 @@ pub(crate) mod host;
 mod ingest;
 mod insight;
 mod linger;
+mod members;
 pub(crate) mod nar;
 pub(crate) mod narinfo;
 mod object;

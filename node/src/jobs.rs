@@ -5,30 +5,18 @@
 
 use std::sync::Arc;
 
-use crate::jobs::collect::{Collector, Maintainer, Toucher};
-use crate::jobs::handover::must_stay;
-use crate::jobs::resign::Resigner;
-use crate::jobs::retire::KeyRetirer;
+use crate::jobs::copies::handover::must_stay;
+use crate::jobs::gc::collect::{Collector, Maintainer, Toucher};
+use crate::jobs::keys::resign::Resigner;
+use crate::jobs::keys::retire::KeyRetirer;
 use crate::jobs::state::Jobs;
 use crate::sys::worker::Workers;
 
-pub(crate) mod announce;
-mod ask;
-pub(crate) mod clock;
-pub(crate) mod cluster_key;
-pub(crate) mod collect;
-pub(crate) mod fetch_all;
-pub(crate) mod handover;
+pub(crate) mod copies;
+pub(crate) mod gc;
 pub(crate) mod history;
-pub(crate) mod leave;
-pub(crate) mod notes;
-pub(crate) mod persist;
-pub(crate) mod promiser;
-pub(crate) mod renewal;
-pub(crate) mod replicate;
-pub(crate) mod resign;
-pub(crate) mod retention;
-pub(crate) mod retire;
+pub(crate) mod keys;
+pub(crate) mod member;
 pub(crate) mod state;
 pub(crate) mod traffic;
 

@@ -34,9 +34,9 @@ use crate::http::{Endpoint, Socket};
 use crate::jobs;
 use crate::provider::nix_store::StoreWatcher;
 use crate::service::Services;
-use crate::service::declared::{Declared, close_private_caches};
-use crate::service::membership::resume;
-use crate::service::session_reaper::SessionReaper;
+use crate::service::members::declared::{Declared, close_private_caches};
+use crate::service::members::membership::resume;
+use crate::service::push::session_reaper::SessionReaper;
 use crate::sys::data_dir::{
     DataDir, FileError, Lock, Secrecy, overwrite_file, read_file, remove_file, replace_file,
 };

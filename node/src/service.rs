@@ -31,61 +31,26 @@ use crate::local::Local;
 use crate::metrics::Metrics;
 use crate::resolve::Resolver;
 use crate::service::cluster::Cluster;
-use crate::service::next_collection::NextCollection;
-use crate::service::probes::Probes;
-use crate::service::progress::ProgressBoard;
-use crate::service::pusher_downloads::PusherDownloads;
-use crate::service::recent_pushes::RecentPushes;
-use crate::service::sessions::Sessions;
+use crate::service::state::next_collection::NextCollection;
+use crate::service::state::probes::Probes;
+use crate::service::state::progress::ProgressBoard;
+use crate::service::state::pusher_downloads::PusherDownloads;
+use crate::service::state::recent_pushes::RecentPushes;
+use crate::service::state::sessions::Sessions;
 use crate::source::upstream::Upstreams;
 use crate::sys::clock::unix_now;
 use crate::sys::recent::{Bounds, Recent};
 use crate::sys::task::blocking;
 use crate::sys::worker::Failures;
 
-pub(crate) mod about;
 pub(crate) mod access;
-
-pub(crate) mod admins;
-pub(crate) mod backup;
-pub(crate) mod browse;
 pub(crate) mod caches;
 pub(crate) mod cluster;
-pub(crate) mod commit;
-pub(crate) mod diagnosis;
-pub(crate) mod peer_requests;
-pub(crate) mod pusher_downloads;
-mod recent_pushes;
-pub(crate) mod refound;
-
 pub(crate) mod errors;
-
-pub(crate) mod declared;
-mod health;
-pub(crate) mod joining;
-
-pub(crate) mod maintenance;
-pub(crate) mod membership;
-mod next_collection;
-pub(crate) mod overview;
-pub(crate) mod peers;
-pub(crate) mod pinning;
-pub(crate) mod probes;
-mod progress;
-
+pub(crate) mod members;
 pub(crate) mod push;
-pub(crate) mod pushed_by;
-pub(crate) mod reactor;
-pub(crate) mod recovery;
-pub(crate) mod remove;
-
-pub(crate) mod session_reaper;
-pub(crate) mod sessions;
-pub(crate) mod sign_for_peer;
-pub(crate) mod signing;
-pub(crate) mod tickets;
-pub(crate) mod upload;
-pub(crate) mod withdrawals;
+pub(crate) mod state;
+pub(crate) mod status;
 
 /// The parts that operations combine. Shared behind an `Arc`.
 pub(crate) struct Services {

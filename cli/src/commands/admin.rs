@@ -8,7 +8,7 @@ use crate::args::admin::{AdminVerb, MemberVerb};
 use crate::client::Client;
 use crate::context::Context;
 use crate::exit::Result;
-use crate::members::find;
+use crate::input::members::find;
 use crate::show::cluster::advise_rotation;
 use crate::show::cluster::{patterns, warn_of_unknown};
 use crate::ui::Ui;

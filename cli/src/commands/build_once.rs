@@ -3,7 +3,6 @@
 use serde_json::json;
 
 use crate::args::setup::BuildOnceVerb;
-use crate::build_once::{confirm, set};
 use crate::context::Context;
 use crate::doctor::build_once::{misconfigured, unpublished};
 use crate::doctor::describe;
@@ -13,6 +12,7 @@ use crate::machine::changes::Changes;
 use crate::machine::conf::Scope;
 use crate::machine::service;
 use crate::show::builds::print;
+use crate::steps::build_once::{confirm, set};
 
 pub(super) async fn run(context: &Context, verb: BuildOnceVerb) -> Result<()> {
     let ui = &context.ui;

@@ -8,7 +8,7 @@ use crate::args::{CacheConfigureArgs, CacheCreateArgs, CacheSettings, CacheVerb,
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, span};
-use crate::secret_key::read_secret_key;
+use crate::input::secret_key::read_secret_key;
 use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, verb: CacheVerb) -> Result<()> {

@@ -12,7 +12,7 @@ use crate::doctor::report::Report;
 use crate::exit::{CliError, Result};
 use crate::nix::LocalStore;
 use crate::nix::installable::FlakeOutput;
-use crate::sharing;
+use crate::steps::sharing;
 
 pub(super) async fn run(context: &Context, args: &DoctorArgs) -> Result<()> {
     let ui = &context.ui;

@@ -14,14 +14,14 @@ use thiserror::Error;
 
 use crate::args::unattended::HookArgs;
 use crate::args::{Cli, GlobalArgs};
-use crate::backlog::{Batch, Entry};
-use crate::claims::Claims;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::chain;
 use crate::nix::LocalStore;
 use crate::nix::derivation::outputs;
 use crate::nix::roots::add_root;
+use crate::queue::backlog::{Batch, Entry};
+use crate::queue::claims::Claims;
 use crate::queue::{Queue, QueueError};
 use crate::ui::{Ui, unix_now};
 use crate::unattended::run::Run;

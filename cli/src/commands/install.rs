@@ -13,6 +13,7 @@ use crate::client::{Client, RetryPolicy};
 use crate::context::Context;
 use crate::doctor::report::Report;
 use crate::exit::{CliError, Result};
+use crate::input::ticket;
 use crate::machine::apply::Restart;
 use crate::machine::build_hook::BuildHook;
 use crate::machine::caches::{NodeCaches, is_abandoned, store_dir};
@@ -27,9 +28,8 @@ use crate::nix::effect::Settings;
 use crate::nix::program::RunError;
 use crate::nix_conf::Substituter;
 use crate::sending::check_cache;
-use crate::ticket;
+use crate::steps::{build_once, joining, sharing};
 use crate::ui::Ui;
-use crate::{build_once, joining, sharing};
 
 pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     let ui = &context.ui;

@@ -10,13 +10,13 @@ use crate::context::Context;
 use crate::doctor;
 use crate::doctor::in_use::report_in_use;
 use crate::exit::{CliError, Result};
-use crate::joining::{Joined, join, show_joined, watch_peers};
+use crate::input::ticket;
 use crate::machine::refresh;
 use crate::nix_conf::Substituter;
 use crate::running_node::RunningNode;
-use crate::sharing;
 use crate::show::cluster::show_port;
-use crate::ticket;
+use crate::steps::joining::{Joined, join, show_joined, watch_peers};
+use crate::steps::sharing;
 use crate::ui::Ui;
 
 /// Joins with the running node, or starts a node in the foreground and joins with that.

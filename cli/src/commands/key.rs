@@ -6,7 +6,7 @@ use crate::args::{Expiry, KeyVerb};
 use crate::context::Context;
 use crate::exit::Result;
 use crate::format::date;
-use crate::secret_key::read_secret_key;
+use crate::input::secret_key::read_secret_key;
 use crate::shell::quote;
 
 pub(super) async fn run(context: &Context, verb: KeyVerb) -> Result<()> {

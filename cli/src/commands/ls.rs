@@ -7,11 +7,11 @@ use attic_store::store_path::{StoreDir, StorePathHash};
 use tokio::task::JoinSet;
 
 use crate::args::LsArgs;
-use crate::cache_paths::all_found;
 use crate::client::Client;
 use crate::context::Context;
 use crate::exit::Result;
 use crate::format::{bytes, date};
+use crate::input::cache_paths::all_found;
 use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, args: &LsArgs) -> Result<()> {

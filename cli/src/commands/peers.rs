@@ -6,7 +6,7 @@ use crate::args::flags::JsonArgs;
 use crate::context::Context;
 use crate::exit::Result;
 use crate::format::{bytes, count, date};
-use crate::members::peers_in_cluster;
+use crate::input::members::peers_in_cluster;
 
 pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
     let peers = peers_in_cluster(&context.client()?).await?;

@@ -7,11 +7,11 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use crate::args::unattended::{QueueDirArgs, QueueFlushArgs, QueueRunArgs, QueueVerb};
-use crate::backlog::Entry;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{count, date, span};
 use crate::queue::Queue;
+use crate::queue::backlog::Entry;
 use crate::sending::{BatchPusher, observer};
 use crate::signals::{Signals, interruptible};
 use crate::ui::Ui;

@@ -6,7 +6,7 @@ use crate::args::cluster::RevokeArgs;
 use crate::context::Context;
 use crate::exit::Result;
 use crate::format::count;
-use crate::members::{find, peers_in_cluster};
+use crate::input::members::{find, peers_in_cluster};
 use crate::show::cluster::advise_rotation;
 
 pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {

@@ -7,11 +7,11 @@ use attic_store::cache_name::CacheName;
 use attic_store::store_path::StorePathHash;
 
 use crate::args::{PathName, QuarantineArgs, RemoveArgs, RmArgs};
-use crate::cache_paths::all_found;
 use crate::client::Client;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::count;
+use crate::input::cache_paths::all_found;
 
 pub(super) async fn run(context: &Context, args: &RmArgs) -> Result<()> {
     let removal = Removal {

@@ -7,7 +7,7 @@ use crate::args::share::ShareVerb;
 use crate::context::Context;
 use crate::doctor::path::why_withheld;
 use crate::exit::Result;
-use crate::sharing::{apply, hint_at_builds, list, print};
+use crate::steps::sharing::{apply, hint_at_builds, list, print};
 
 pub(super) async fn run(context: &Context, verb: ShareVerb) -> Result<()> {
     let ui = &context.ui;

@@ -18,10 +18,11 @@ use crate::doctor::describe;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, count, elapsed, suffix};
 use crate::machine::build_hook;
+use crate::show;
 use crate::show::storage::{bucket_line, print_store};
 use crate::signals::Signals;
+use crate::steps::sharing;
 use crate::ui::{Ui, certificate_status, unix_now};
-use crate::{sharing, show};
 
 pub(super) async fn run(context: &Context, args: StatusArgs) -> Result<()> {
     // A token that was exported for pushing may not see the status, or belong to another node.

@@ -8,7 +8,7 @@ use crate::client::Client;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::date;
-use crate::ticket;
+use crate::input::ticket;
 
 pub(super) async fn run(context: &Context, verb: TicketVerb) -> Result<()> {
     let client = context.client()?;

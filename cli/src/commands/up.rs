@@ -4,7 +4,7 @@ use crate::args::UpArgs;
 use crate::context::Context;
 use crate::exit::Result;
 use crate::running_node::RunningNode;
-use crate::sharing;
+use crate::steps::sharing;
 
 /// Runs a node until a signal arrives. A second signal aborts requests in flight.
 pub(super) async fn run(mut context: Context, args: UpArgs) -> Result<()> {

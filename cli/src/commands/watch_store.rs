@@ -12,15 +12,15 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::args::unattended::WatchArgs;
-use crate::backlog::{Backlog, Batch, Entry};
 use crate::commands::watch_store::heartbeat::{Heartbeat, WatcherStatus};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::count;
+use crate::queue::backlog::{Backlog, Batch, Entry};
 use crate::sending::{BatchPusher, Outcome, observer};
 use crate::signals::Signals;
 use crate::ui::{Ui, unix_now};
-use crate::watch::{Change, DirWatch, Events, Rescan, unlocked_path};
+use crate::unattended::watch::{Change, DirWatch, Events, Rescan, unlocked_path};
 
 mod heartbeat;
 

@@ -23,8 +23,6 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use crate::args::GlobalArgs;
-use crate::backlog::KEPT_MAX;
-use crate::claims::Claims;
 use crate::client::{Client, RetryPolicy};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
@@ -33,6 +31,8 @@ use crate::machine::conf::sudo_user;
 use crate::machine::service::home_of;
 use crate::nix::built::Mark;
 use crate::nix_conf::node_url;
+use crate::queue::backlog::KEPT_MAX;
+use crate::queue::claims::Claims;
 use crate::ui::Ui;
 use crate::unattended::process::Background;
 use crate::unattended::run::{Run, state_home};

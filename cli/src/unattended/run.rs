@@ -21,11 +21,11 @@ use std::time::Duration;
 use attic_store::StorePath;
 use tokio::time::timeout;
 
-use crate::backlog::{Batch, Entry};
 use crate::exit::{CliError, Result};
 use crate::format::{chain, count, span};
 use crate::nix::built::Built;
 use crate::nix::{Extent, LocalStore};
+use crate::queue::backlog::{Batch, Entry};
 use crate::queue::{Queue, QueueError};
 use crate::sending::BatchPusher;
 use crate::signals::interruptible;

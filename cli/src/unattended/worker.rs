@@ -8,13 +8,13 @@ use attic_store::store_path::StorePath;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use crate::backlog::{Backlog, Batch, Entry};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
+use crate::queue::backlog::{Backlog, Batch, Entry};
 use crate::queue::{INCOMING, LockedQueue, Queue};
 use crate::sending::{BatchPusher, Outcome};
 use crate::ui::{Ui, unix_now};
-use crate::watch::{Change, DirWatch};
+use crate::unattended::watch::{Change, DirWatch};
 
 /// Calls `before_push` while the paths of a batch still have their roots. Cancel safe: paths in flight
 /// stay queued.

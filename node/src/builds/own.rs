@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use crate::api::builds::{BuildView, NixCommand, main_output};
 use crate::api::sharing::ShareState;
 use crate::caches::Cache;
-use crate::cluster::claims::ClaimExchange;
+use crate::cluster::requests::claims::ClaimExchange;
 use crate::local::Local;
 use crate::sys::task::blocking;
 

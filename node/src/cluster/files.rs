@@ -421,7 +421,7 @@ mod tests {
     fn credentials() -> Credentials {
         let key = ClusterKey::from_seed([1; 32]);
         let genesis = key.found("office".parse().unwrap(), [2; 16]);
-        crate::cluster::members::founder(&Identity::from_seed([3; 32]), genesis, key)
+        crate::cluster::membership::members::founder(&Identity::from_seed([3; 32]), genesis, key)
     }
 
     #[test]

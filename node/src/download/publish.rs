@@ -9,10 +9,10 @@ use attic_store::PathInfo;
 use crate::caches::Cache;
 use crate::caches::publish::{Arrival, Publisher};
 use crate::caches::publish_error::PublishError;
-use crate::cluster::announce::PathAnnouncer;
-use crate::cluster::finder::Finder;
-use crate::cluster::peers::Peers;
-use crate::cluster::writer::Writes;
+use crate::cluster::network::peers::Peers;
+use crate::cluster::paths::announce::PathAnnouncer;
+use crate::cluster::replica::writer::Writes;
+use crate::cluster::requests::finder::Finder;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 

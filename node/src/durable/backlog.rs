@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use crate::bucket::SharedBucket;
 use crate::bucket::outage::Access;
-use crate::cluster::view::PathKey;
+use crate::cluster::directory::view::PathKey;
 use crate::sys::log::chain;
 
 /// The queue of paths that may need to be made durable, and its progress.

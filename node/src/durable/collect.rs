@@ -12,15 +12,15 @@ use tokio::time::{sleep, timeout};
 use crate::api::ErrorKind;
 use crate::api::bucket::{CollectReply, CollectRequest};
 use crate::api::failure::Failure;
-use crate::cluster::peers::Peers;
+use crate::cluster::network::peers::Peers;
 use crate::cluster::tasks::ClusterTasks;
 use crate::durable::check::{BucketChecker, unanswered};
 use crate::durable::collect::journals::Journals;
 use crate::durable::collect::run::CollectError;
 use crate::durable::write_behind::WriteBehind;
-use crate::jobs::collect::LOOK_INTERVAL;
+use crate::jobs::gc::collect::LOOK_INTERVAL;
+use crate::jobs::gc::retention::Paths;
 use crate::jobs::history::GcHistory;
-use crate::jobs::retention::Paths;
 use crate::sys::clock::until_next_second;
 
 mod dead_packs;

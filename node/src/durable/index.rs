@@ -8,8 +8,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::bucket::SharedBucket;
 use crate::bucket::outage::Access;
-use crate::cluster::events::ClusterEvent;
-use crate::cluster::peers::Peers;
+use crate::cluster::directory::events::ClusterEvent;
+use crate::cluster::network::peers::Peers;
 use crate::durable::backlog::Backlog;
 
 pub(crate) async fn update_index(shared: Arc<SharedBucket>, peers: Peers, backlog: Arc<Backlog>) {

@@ -11,7 +11,7 @@ use attic_store::bucket::{BucketError, Object, each_object};
 use tokio::time::sleep;
 
 use crate::bucket::SharedBucket;
-use crate::cluster::configs::CacheConfigs;
+use crate::cluster::caches::configs::CacheConfigs;
 use crate::cluster::files::ClusterFiles;
 use crate::durable::backlog::{Backlog, RETRY, WriteError};
 use crate::sys::log::chain;

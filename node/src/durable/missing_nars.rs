@@ -10,7 +10,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::cluster::view::PathKey;
+use crate::cluster::directory::view::PathKey;
 use crate::durable::backlog::Backlog;
 use crate::source::cluster_path::ClusterPaths;
 use crate::sys::task::blocking;

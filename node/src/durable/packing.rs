@@ -11,7 +11,7 @@ use attic_store::{PackId, Store, StoreError};
 use tokio::task::JoinSet;
 
 use crate::bucket::SharedBucket;
-use crate::cluster::view::PathKey;
+use crate::cluster::directory::view::PathKey;
 use crate::durable::backlog::WriteError;
 use crate::durable::upload_size::UploadSize;
 use crate::sys::random::random;

@@ -10,11 +10,11 @@ use crate::api::ErrorKind;
 use crate::api::bucket::{DurableReply, DurableRequest};
 use crate::api::failure::Failure;
 use crate::caches::Cache;
-use crate::cluster::announce::PathAnnouncer;
-use crate::cluster::configs::CacheConfigs;
-use crate::cluster::events::ClusterEvent;
-use crate::cluster::peers::Peers;
-use crate::cluster::writer::Writes;
+use crate::cluster::caches::configs::CacheConfigs;
+use crate::cluster::directory::events::ClusterEvent;
+use crate::cluster::network::peers::Peers;
+use crate::cluster::paths::announce::PathAnnouncer;
+use crate::cluster::replica::writer::Writes;
 use crate::durable::backlog::Backlog;
 
 /// Waits until the paths are durable or the time is up, and returns those that are not.

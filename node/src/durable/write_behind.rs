@@ -36,11 +36,11 @@ use tokio::sync::{Mutex as AsyncMutex, OnceCell};
 use tokio::time::{sleep, timeout};
 
 use crate::bucket::{SharedBucket, at_once, keys};
-use crate::cluster::configs::CacheConfigs;
+use crate::cluster::caches::configs::CacheConfigs;
+use crate::cluster::directory::view::PathKey;
 use crate::cluster::files::ClusterFiles;
-use crate::cluster::peers::Peers;
-use crate::cluster::view::PathKey;
-use crate::cluster::writer::LogWriter;
+use crate::cluster::network::peers::Peers;
+use crate::cluster::replica::writer::LogWriter;
 use crate::durable::backlog::{Backlog, RETRY, WriteError};
 use crate::durable::journal::Journal;
 use crate::durable::missing_nars::{MissingNars, download};

@@ -28,15 +28,16 @@ use crate::caches::CacheError;
 use crate::http::ingest::has_body;
 use crate::http::request::{Created, Guest, Reply, Shared, caller, parse_name};
 use crate::http::state::Server;
-use crate::http::{admins, attic_nar, bucket, builds, cluster, insight, push, sharing, tokens};
-use crate::service::caches::{
+use crate::http::{attic_nar, bucket, builds, cluster, insight, members, push, sharing, tokens};
+use crate::service::caches::manage::{
     create_cache, destroy_cache, patch_cache, replace_key, shared_to_write,
 };
+use crate::service::caches::pinning::{self, pin_view};
+use crate::service::caches::remove::remove_paths;
+use crate::service::caches::{maintenance, manage, pushed_by};
 use crate::service::errors::try_blocking;
-use crate::service::pinning::{self, pin_view};
-use crate::service::probes::Freshness;
-use crate::service::remove::remove_paths;
-use crate::service::{caches, maintenance, overview, pushed_by};
+use crate::service::state::probes::Freshness;
+use crate::service::status::overview;
 use crate::sys::task::blocking;
 
 /// The routes, below the prefix of the API.
@@ -62,7 +63,7 @@ pub(crate) fn routes(server: &Arc<Server>) -> Router<Arc<Server>> {
         .route("/verify", post(verify))
         .merge(tokens::routes())
         .merge(cluster::routes())
-        .merge(admins::routes())
+        .merge(members::routes())
         .merge(bucket::routes())
         .merge(insight::routes())
         .merge(sharing::routes())
@@ -249,7 +250,7 @@ async fn switch_key(
 ) -> Reply<CacheView> {
     let services = Arc::clone(&server.services);
     let cache = blocking(move || replace_key(&services, &name, secret, keep_old_seconds)).await?;
-    caches::journal_keys(&server.services).await;
+    manage::journal_keys(&server.services).await;
     Ok(Json(cache.view()))
 }
 
@@ -257,7 +258,7 @@ async fn retire_key(server: Shared, name: Path<String>, request: Request) -> Rep
     let key = server.json(request).await?;
     let name = parse_name(&name)?;
     Ok(Json(
-        caches::retire_key(&server.services, &name, key)
+        manage::retire_key(&server.services, &name, key)
             .await?
             .view(),
     ))

@@ -33,9 +33,9 @@ use crate::caches::signatures::{drop_invalid_signatures, is_signed};
 use crate::http::ingest::announced_len;
 use crate::http::request::{Shared, caller, parse_name};
 use crate::http::state::{Server, acquire};
-use crate::service::caches::{create_cache, destroy_cache, patch_cache, replace_key};
+use crate::service::caches::manage::{create_cache, destroy_cache, patch_cache, replace_key};
 use crate::service::errors::try_blocking;
-use crate::service::signing::Publishing;
+use crate::service::push::signing::Publishing;
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 

@@ -11,9 +11,9 @@ use crate::api::cluster::RebuildReply;
 use crate::durable::check::no_bucket;
 use crate::http::request::{Reply, Shared};
 use crate::http::state::Server;
-use crate::service::maintenance::{collect_bucket, wait_for_bucket};
-use crate::service::overview::current;
-use crate::service::recovery;
+use crate::service::caches::maintenance::{collect_bucket, wait_for_bucket};
+use crate::service::members::recovery;
+use crate::service::status::overview::current;
 
 pub(crate) fn routes() -> Router<Arc<Server>> {
     Router::new()

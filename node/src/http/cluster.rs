@@ -15,8 +15,9 @@ use crate::api::cluster::{
 use crate::api::tickets::{TicketRevoked, TicketView};
 use crate::http::request::{Created, Reply, Shared};
 use crate::http::state::Server;
-use crate::service::peers::{own_view, views};
-use crate::service::{joining, membership, overview, tickets, withdrawals};
+use crate::service::members::{joining, membership, tickets, withdrawals};
+use crate::service::status::overview;
+use crate::service::status::peers::{own_view, views};
 use crate::sys::task::blocking;
 
 pub(crate) fn routes() -> Router<Arc<Server>> {

@@ -15,9 +15,10 @@ use crate::api::insight::{About, Matches, PathReport, Progress, RecentPush};
 use crate::auth::Caller;
 use crate::http::request::{Reply, Shared};
 use crate::http::state::Server;
-use crate::service::diagnosis::diagnose;
-use crate::service::probes::Freshness;
-use crate::service::{about, browse};
+use crate::service::caches::browse;
+use crate::service::state::probes::Freshness;
+use crate::service::status::about;
+use crate::service::status::diagnosis::diagnose;
 use crate::sys::task::blocking;
 
 pub(super) fn routes() -> Router<Arc<Server>> {

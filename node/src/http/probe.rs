@@ -13,7 +13,7 @@ use prometheus_client::metrics::counter::Counter;
 use crate::http::request::Shared;
 use crate::http::state::Server;
 use crate::metrics::cluster::CLUSTER_METRICS;
-use crate::service::overview::{brief, current};
+use crate::service::status::overview::{brief, current};
 
 /// The routes, without a prefix.
 pub(crate) fn routes() -> Router<Arc<Server>> {

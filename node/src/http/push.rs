@@ -26,10 +26,12 @@ use crate::api::{
 use crate::auth::Caller;
 use crate::http::request::{Reply, Shared, caller};
 use crate::http::state::{Server, acquire};
-use crate::service::caches::find_cache;
-use crate::service::commit::Committer;
-use crate::service::push::{self, flag_if_full, missing_or_unproven, must_prove, store_chunks};
-use crate::service::sessions::Session;
+use crate::service::caches::manage::find_cache;
+use crate::service::push::commit::Committer;
+use crate::service::push::plan::{
+    self, flag_if_full, missing_or_unproven, must_prove, store_chunks,
+};
+use crate::service::state::sessions::Session;
 use crate::sys::pipe::BodyReader;
 use crate::sys::task::blocking;
 

@@ -16,7 +16,7 @@ use crate::api::rights::Rights;
 use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::http::state::Server;
-use crate::service::caches::find_cache;
+use crate::service::caches::manage::find_cache;
 
 /// The server, as a route's handler receives it.
 pub(super) type Shared = State<Arc<Server>>;

@@ -13,10 +13,10 @@ use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::api::sharing::{MissingReference, ShareChange, SharingStatus};
 use crate::auth::Caller;
-use crate::cluster::events::ClusterEvent;
+use crate::cluster::directory::events::ClusterEvent;
 use crate::http::request::{Reply, Shared};
 use crate::http::state::Server;
-use crate::service::overview::sharing_for_guest;
+use crate::service::status::overview::sharing_for_guest;
 use crate::sys::task::blocking;
 
 pub(super) fn routes() -> Router<Arc<Server>> {

@@ -33,7 +33,7 @@ use crate::http::target::{BlobKey, Object, Target};
 use crate::resolve::NarQuery;
 use crate::service::Services;
 use crate::service::errors::no_such_cache;
-use crate::service::upload::{COMPRESSIONS, store_nar};
+use crate::service::push::upload::{COMPRESSIONS, store_nar};
 use crate::sys::decode::Encoding;
 use crate::sys::task::blocking;
 

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use crate::api::bucket::CollectReply;
 use crate::api::failure::Failure;
 use crate::api::{BucketGcStatus, GcFailure, GcReply, GcRun, GcStatus};
-use crate::cluster::retention::uses::ExpireError;
+use crate::cluster::paths::retention::uses::ExpireError;
 use crate::sys::clock::unix_now;
 use crate::sys::log::chain;
 

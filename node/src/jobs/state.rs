@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::bucket::SharedBucket;
 use crate::cluster::current::Current;
-use crate::cluster::peers::Peers;
+use crate::cluster::network::peers::Peers;
 use crate::cluster::start::Owners;
 use crate::jobs::history::GcHistory;
 use crate::local::Local;

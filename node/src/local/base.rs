@@ -1,5 +1,5 @@
 //! An older version of a NAR that is open for making or decoding deltas. Blocking, and checks no
-//! rights: see [`bases`](crate::cluster::bases).
+//! rights: see [`bases`](crate::cluster::requests::bases).
 
 use std::collections::HashMap;
 use std::sync::Arc;

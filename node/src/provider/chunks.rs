@@ -25,8 +25,8 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::cluster::eviction::is_near_cap;
-use crate::cluster::provenance::{Access, Permission};
+use crate::cluster::directory::provenance::{Access, Permission};
+use crate::cluster::paths::eviction::is_near_cap;
 use crate::download::Downloads;
 use crate::download::spec::Key;
 use crate::exchange::Exchange;

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use crate::cluster::bases::BaseSource;
+use crate::cluster::requests::bases::BaseSource;
 use crate::local::base::{Base, NoBase, STORED_LEN_MAX};
 use crate::sys::recent::{Bounds, Recent};
 use crate::sys::task::blocking;

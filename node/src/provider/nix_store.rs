@@ -13,10 +13,10 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use crate::api::diagnosis::StoreOffer;
-use crate::cluster::events::ClusterEvent;
-use crate::cluster::peers::Peers;
-use crate::cluster::store_query::{StoreQuery, StoreReply};
-use crate::cluster::store_request::{is_removed, offered_to, send_store_query};
+use crate::cluster::directory::events::ClusterEvent;
+use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
+use crate::cluster::network::peers::Peers;
+use crate::cluster::requests::nix_store_request::{is_removed, offered_to, send_store_query};
 use crate::exchange::Exchange;
 use crate::local::Local;
 use crate::local::base::NoBase;

@@ -12,9 +12,9 @@ use attic_store::manifest::ManifestEntry;
 use attic_store::{Store, StoreError};
 use tokio::time::{Instant, timeout_at};
 
-use crate::cluster::query::{Pull, Pulled, PulledChunk};
-use crate::cluster::signings::Signings;
-use crate::cluster::view::DirectoryView;
+use crate::cluster::directory::view::DirectoryView;
+use crate::cluster::network::query::{Pull, Pulled, PulledChunk};
+use crate::cluster::requests::signings::Signings;
 use crate::download::Downloads;
 use crate::download::block::decode_frame;
 use crate::download::handle::Handle;

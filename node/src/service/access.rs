@@ -11,7 +11,7 @@ use crate::api::rights::Rights;
 use crate::auth::Caller;
 use crate::auth::token::{Issuer, Token, TokenError};
 use crate::auth::token_store::{revocation_covers, revocation_ids, subject_id};
-use crate::cluster::members::now;
+use crate::cluster::membership::members::now;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 

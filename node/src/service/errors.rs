@@ -1,5 +1,6 @@
 //! Maps the errors of the lower floors to failures.
 
+use attic_p2p::ids::NodeId;
 use attic_p2p::membership::ticket::TicketError;
 use attic_store::StoreError;
 
@@ -9,11 +10,12 @@ use crate::auth::token_store::TokenStoreError;
 use crate::caches::CacheError;
 use crate::caches::publish_error::PublishError;
 use crate::cluster::files::ClusterFileError;
-use crate::cluster::members::IssueError;
-use crate::cluster::retention::uses::ExpireError;
-use crate::cluster::share_error::ShareError;
-use crate::cluster::writer::Unlogged;
-use crate::service::sessions::SessionError;
+use crate::cluster::membership::members::IssueError;
+use crate::cluster::paths::retention::uses::ExpireError;
+use crate::cluster::replica::share_error::ShareError;
+use crate::cluster::replica::writer::Unlogged;
+use crate::service::cluster::Cluster;
+use crate::service::state::sessions::SessionError;
 use crate::sys::task::blocking;
 
 impl From<CacheError> for Failure {
@@ -160,4 +162,24 @@ pub(super) fn ticket_failure(error: TicketError) -> Failure {
         TicketError::Expired { .. } => Failure::new(ErrorKind::TicketExpired, error),
         _ => Failure::new(ErrorKind::BadTicket, error),
     }
+}
+
+/// Adds the machines on which a refused command would work.
+pub(crate) fn with_admins(cluster: &Cluster, mut failure: Failure) -> Failure {
+    let describe = |node: &NodeId| {
+        let away = if cluster.peers.is_connected(node) {
+            ""
+        } else {
+            " (away)"
+        };
+        (*node != cluster.peers.me).then(|| format!("{}{away}", cluster.name_of(*node)))
+    };
+    let admins: Vec<_> = cluster.view.admins().iter().filter_map(describe).collect();
+    let place = if admins.is_empty() {
+        "the node that made the cluster".to_owned()
+    } else {
+        admins.join(" or ")
+    };
+    failure.message = format!("{}: run it on {place}", failure.message);
+    failure
 }

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 use crate::bucket::SharedBucket;
 use crate::caches::Cache;
-use crate::cluster::finder::Finder;
+use crate::cluster::requests::finder::Finder;
 use crate::metrics::Origin;
 use crate::source::cluster_path::ClusterPaths;
 use crate::source::{Lookup, NarQuery, SearchScope, Source};

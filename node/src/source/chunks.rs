@@ -1,7 +1,7 @@
 //! Fetches the chunks of an announced NAR from all peers that have some, and from the bucket.
 //!
 //! A transfer gets the manifest, takes the chunks that are here if the cache is entitled to them
-//! ([`provenance`](crate::cluster::provenance)), and has the [`scheduler`] request the others.
+//! ([`provenance`](crate::cluster::directory::provenance)), and has the [`scheduler`] request the others.
 //!
 //! Nodes that download the same NAR exchange chunks. They find each other through its holders: a
 //! holder's reply lists the other requesters, the node queries them, and they query it back. This

@@ -7,11 +7,11 @@ use futures::future::BoxFuture;
 use tokio::sync::Semaphore;
 
 use crate::caches::Cache;
-use crate::cluster::announce::PathAnnouncer;
-use crate::cluster::countersign::with_newest_signature;
-use crate::cluster::finder::Finder;
-use crate::cluster::peers::Peers;
-use crate::cluster::provenance::Provenance;
+use crate::cluster::directory::provenance::Provenance;
+use crate::cluster::network::peers::Peers;
+use crate::cluster::paths::announce::PathAnnouncer;
+use crate::cluster::requests::countersign::with_newest_signature;
+use crate::cluster::requests::finder::Finder;
 use crate::download::Downloads;
 use crate::download::publish::{Publication, PublicationKind};
 use crate::download::remote::{RemoteNar, Transfer};

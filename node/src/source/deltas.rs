@@ -8,7 +8,7 @@ use attic_store::delta::{self, Region};
 use attic_store::frame::FrameEncoder;
 use prometheus_client::metrics::counter::Counter;
 
-use crate::cluster::bases::Candidate;
+use crate::cluster::requests::bases::Candidate;
 use crate::local::Local;
 use crate::local::base::Base;
 

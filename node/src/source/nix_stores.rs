@@ -24,10 +24,10 @@ use tokio::time::sleep;
 
 use crate::caches::Cache;
 use crate::caches::publish::Arrival;
-use crate::cluster::peers::Peers;
-use crate::cluster::store_request::{is_removed, store_audience};
+use crate::cluster::directory::view::DirectoryView;
+use crate::cluster::network::peers::Peers;
+use crate::cluster::requests::nix_store_request::{is_removed, store_audience};
 use crate::cluster::tasks::ClusterTasks;
-use crate::cluster::view::DirectoryView;
 use crate::download::publish::{Publication, PublicationKind};
 use crate::download::remote::{RemoteNar, Transfer};
 use crate::download::spec::{DownloadSpec, Holdback, Key, NarEncoding};

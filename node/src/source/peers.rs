@@ -11,7 +11,7 @@ use std::sync::Arc;
 use attic_store::StorePathHash;
 
 use crate::caches::Cache;
-use crate::cluster::finder::Finder;
+use crate::cluster::requests::finder::Finder;
 use crate::metrics::Origin;
 use crate::source::cluster_path::ClusterPaths;
 use crate::source::{Lookup, NarQuery, RemotePath, SearchScope, Source};

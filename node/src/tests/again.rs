@@ -16,7 +16,7 @@ use tokio::task::spawn_blocking;
 
 use crate::api::PushSession;
 use crate::caches::announce::Cause;
-use crate::cluster::writer::Writes;
+use crate::cluster::replica::writer::Writes;
 use crate::service::Services;
 use crate::tests::member::Member;
 use crate::tests::world::{noise, until};

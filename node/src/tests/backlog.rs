@@ -4,7 +4,7 @@ use attic_store::StorePathHash;
 use serde_json::json;
 
 use crate::api::CopiesLack;
-use crate::jobs::replicate::count_lacking;
+use crate::jobs::copies::replicate::count_lacking;
 use crate::tests::member::Member;
 use crate::tests::world::{noise, until};
 
@@ -67,7 +67,7 @@ async fn paths_that_no_member_takes_are_counted() {
     let two = Member::with(&small).await;
     one.publish("main", 1, noise("too large", 3 << 20)).await;
     one.admit(&two, "*", &[]).await;
-    let status = || crate::service::overview::brief(&one.services).unwrap();
+    let status = || crate::service::status::overview::brief(&one.services).unwrap();
     until("the count", || status().paths_with_one_copy == 1).await;
     assert_eq!(status().paths_lacking_copies, 1);
     assert_eq!(status().copies_lack_because, Some(CopiesLack::NoRoom));

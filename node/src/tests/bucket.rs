@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::retention::pins::{PinError, members_needing_pin};
+use crate::cluster::paths::retention::pins::{PinError, members_needing_pin};
 use crate::download::error::DownloadError;
 use crate::download::spec::Purpose;
 use crate::exchange::announced::AnnouncedNar;

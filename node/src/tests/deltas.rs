@@ -16,7 +16,7 @@ use serde_json::json;
 use tokio::sync::mpsc;
 
 use crate::caches::samples::nar_of_file;
-use crate::cluster::bases::BaseSource;
+use crate::cluster::requests::bases::BaseSource;
 use crate::exchange::BanCause;
 use crate::exchange::announced::AnnouncedNar;
 use crate::exchange::link::{Request, ResponseBody};

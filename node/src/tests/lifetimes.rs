@@ -10,9 +10,9 @@ use attic_store::{CacheName, StorePath, StorePathHash};
 use serde_json::json;
 
 use crate::api::{CachePatch, RetentionPeriod};
-use crate::cluster::retention::Needed;
-use crate::jobs::retention::{ExpireOptions, expire};
-use crate::service::caches::patch_cache;
+use crate::cluster::paths::retention::Needed;
+use crate::jobs::gc::retention::{ExpireOptions, expire};
+use crate::service::caches::manage::patch_cache;
 use crate::tests::member::Member;
 use crate::tests::world::{noise, until};
 
@@ -40,7 +40,7 @@ impl Member {
                 retention_period: Some(RetentionPeriod::Period(seconds)),
                 ..CachePatch::default()
             };
-            crate::service::caches::patch_cache(services, &main_cache(), &patch).unwrap();
+            crate::service::caches::manage::patch_cache(services, &main_cache(), &patch).unwrap();
         })
         .await;
     }

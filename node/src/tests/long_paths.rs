@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::caches::Cache;
 use crate::caches::publish::Arrival;
-use crate::cluster::query::{Query, Reply};
+use crate::cluster::network::query::{Query, Reply};
 use crate::exchange::announced::AnnouncedNar;
 use crate::service::Services;
 use crate::tests::bucket::{Keeper, fetch};

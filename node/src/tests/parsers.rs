@@ -13,8 +13,8 @@ use proptest::sample::Index;
 use proptest::test_runner::RngSeed;
 
 use crate::api::diagnosis::StoreOffer;
-use crate::cluster::query::{Pull, Pulled, PulledChunk, Query, Reply, SignReply};
-use crate::cluster::store_query::{StoreQuery, StoreReply};
+use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
+use crate::cluster::network::query::{Pull, Pulled, PulledChunk, Query, Reply, SignReply};
 use crate::fuzz;
 use crate::http::condition::{Selection, select};
 use crate::http::host::AllowedHosts;

@@ -5,7 +5,7 @@ use attic_store::StorePathHash;
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
-use crate::cluster::query::{Query, Reply};
+use crate::cluster::network::query::{Query, Reply};
 use crate::exchange::announced::AnnouncedNar;
 use crate::tests::member::parted;
 use crate::tests::world::{noise, soon, until};

@@ -10,10 +10,10 @@ use hyper::StatusCode;
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
-use crate::cluster::build::Build;
-use crate::cluster::provenance::{Access, Permission};
-use crate::cluster::query::KeepRequest;
-use crate::cluster::query::{Query, Reply};
+use crate::cluster::directory::provenance::{Access, Permission};
+use crate::cluster::network::path_build::Build;
+use crate::cluster::network::query::KeepRequest;
+use crate::cluster::network::query::{Query, Reply};
 use crate::exchange::announced::AnnouncedNar;
 use crate::metrics::Origin;
 use crate::tests::member::{Member, parted_from};

@@ -5,7 +5,7 @@ use attic_store::PathInfo;
 use crate::api::CachePatch;
 use crate::caches::publish::Arrival;
 use crate::caches::publish_error::PublishError;
-use crate::service::caches::patch_cache;
+use crate::service::caches::manage::patch_cache;
 use crate::tests::lifetimes::{main_cache, pair};
 use crate::tests::world::noise;
 

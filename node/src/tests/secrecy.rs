@@ -21,9 +21,9 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 
 use crate::caches::nar_file::NarFile;
-use crate::cluster::build::Build;
-use crate::cluster::query::{KeepRequest, Pull, PushedBy, Query, SecretText, SignRequest};
-use crate::cluster::store_query::StoreQuery;
+use crate::cluster::network::nix_store_query::StoreQuery;
+use crate::cluster::network::path_build::Build;
+use crate::cluster::network::query::{KeepRequest, Pull, PushedBy, Query, SecretText, SignRequest};
 use crate::exchange::announced::AnnouncedNar;
 use crate::http::state::Server;
 use crate::http::{Endpoint, Socket};

@@ -23,9 +23,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::caches::samples::nar_of_file;
-use crate::cluster::bases::BaseSource;
-use crate::cluster::events::{ClusterEvent, Events, Subscription};
-use crate::cluster::provenance::{Access, Permission};
+use crate::cluster::directory::events::{ClusterEvent, Events, Subscription};
+use crate::cluster::directory::provenance::{Access, Permission};
+use crate::cluster::requests::bases::BaseSource;
 use crate::download::Downloads;
 use crate::download::chunk_map::ChunkMap;
 use crate::download::error::DownloadError;

@@ -17,8 +17,6 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::timeout;
 
 use super::place::Place;
-use crate::backlog::{Batch, Entry};
-use crate::claims::Claims;
 use crate::exit::{CliError, Result};
 use crate::files;
 use crate::format::chain;
@@ -28,6 +26,8 @@ use crate::nix::daemon_proxy::{self, EndedBuild, Reports};
 use crate::nix::derivation::outputs;
 use crate::nix::effect::Settings;
 use crate::nix::{Extent, LocalStore};
+use crate::queue::backlog::{Batch, Entry};
+use crate::queue::claims::Claims;
 use crate::ui::{Ui, unix_now};
 use crate::unattended::job::JobDir;
 use crate::unattended::run::Run;

@@ -11,11 +11,11 @@ use futures::future::BoxFuture;
 
 use crate::bucket::SharedBucket;
 use crate::bucket::chunks::BUCKET;
-use crate::cluster::bases::{Candidate, candidates, choose};
-use crate::cluster::events::{ClusterEvent, Subscription};
-use crate::cluster::finder::Finder;
-use crate::cluster::peers::Peers;
-use crate::cluster::provenance::Provenance;
+use crate::cluster::directory::events::{ClusterEvent, Subscription};
+use crate::cluster::directory::provenance::Provenance;
+use crate::cluster::network::peers::Peers;
+use crate::cluster::requests::bases::{Candidate, candidates, choose};
+use crate::cluster::requests::finder::Finder;
 use crate::download::chunk_map::ChunkMap;
 use crate::exchange::announced::AnnouncedNar;
 use crate::local::Local;

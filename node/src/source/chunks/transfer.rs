@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::bucket::chunks::BUCKET;
-use crate::cluster::events::Subscription;
+use crate::cluster::directory::events::Subscription;
 use crate::download::active::{Changes, Download};
 use crate::download::chunk_map::ChunkMap;
 use crate::download::error::DownloadError;

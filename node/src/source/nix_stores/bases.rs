@@ -11,8 +11,8 @@ use attic_p2p::ids::{CacheId, NodeId};
 use attic_store::{FAMILY_NAR_LEN_MIN, PathInfo};
 use parking_lot::Mutex;
 
-use crate::cluster::bases::{Candidate, candidates, choose};
-use crate::cluster::peers::Peers;
+use crate::cluster::network::peers::Peers;
+use crate::cluster::requests::bases::{Candidate, candidates, choose};
 use crate::exchange::Exchange;
 use crate::source::deltas::DeltaDecoder;
 use crate::source::nix_stores::member::MemberStore;

@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::store_query::{StoreQuery, StoreReply};
-use crate::cluster::store_request::send_store_query;
+use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
+use crate::cluster::requests::nix_store_request::send_store_query;
 use crate::exchange::Exchange;
 use crate::exchange::link_speed::{Answer, LinkSpeed};
 use crate::nix_store::archive::PIECE_LEN;

@@ -8,7 +8,7 @@ use attic_store::{NarHash, PathInfo, StorePathHash};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::cluster::store_query::{StoreQuery, StoreReply};
+use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::nix_store::archive::PIECE_LEN;
 use crate::nix_store::filter::{PathSet, Summary, key};
 use crate::nix_store::rules::Scope;

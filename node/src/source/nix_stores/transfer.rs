@@ -18,7 +18,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::cluster::store_query::{StoreQuery, StoreReply};
+use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::download::active::Download;
 use crate::download::block::{Block, Received, decode_frame};
 use crate::download::error::DownloadError;

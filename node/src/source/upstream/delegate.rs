@@ -18,12 +18,12 @@ use tokio::sync::mpsc::Sender;
 use tokio::time::timeout;
 
 use crate::caches::Cache;
-use crate::cluster::announce::PathAnnouncer;
-use crate::cluster::events::ClusterEvent;
-use crate::cluster::finder::Finder;
-use crate::cluster::peers::Peers;
-use crate::cluster::pull::{NarPull, PullClient, TimeLimit};
-use crate::cluster::query::Pull;
+use crate::cluster::directory::events::ClusterEvent;
+use crate::cluster::network::peers::Peers;
+use crate::cluster::network::query::Pull;
+use crate::cluster::paths::announce::PathAnnouncer;
+use crate::cluster::requests::finder::Finder;
+use crate::cluster::requests::pull::{NarPull, PullClient, TimeLimit};
 use crate::download::publish::{Publication, PublicationKind};
 use crate::sys::pipe::Piece;
 use crate::sys::recent::{Recent, recent};

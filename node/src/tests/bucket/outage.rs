@@ -7,8 +7,8 @@ use attic_store::bucket::memory::MemoryBucket;
 use tokio::time::{sleep, timeout};
 
 use crate::api::bucket::BucketView;
-use crate::service::overview::{self, current};
-use crate::service::probes::Freshness;
+use crate::service::state::probes::Freshness;
+use crate::service::status::overview::{self, current};
 use crate::tests::bucket::Keeper;
 use crate::tests::world::noise;
 

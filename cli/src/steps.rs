@@ -1,0 +1,5 @@
+//! Steps that several commands share.
+
+pub(crate) mod build_once;
+pub(crate) mod joining;
+pub(crate) mod sharing;

@@ -1,0 +1,93 @@
+//! Watches a directory with Linux's inotify.
+
+use std::io;
+use std::mem::MaybeUninit;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+
+use rustix::fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags};
+use rustix::io::Errno;
+use tokio::io::unix::AsyncFd;
+
+use crate::ui::unix_now;
+use crate::unattended::watch::event::{Change, Events};
+
+#[derive(Debug)]
+pub(crate) struct DirWatch {
+    inotify: AsyncFd<OwnedFd>,
+    /// The last time the event queue was seen empty.
+    quiet_at: u64,
+}
+
+impl DirWatch {
+    /// Watches `dir`. Needs a runtime.
+    ///
+    /// **Errors**: `dir` is unreadable, or an inotify limit is reached.
+    pub(crate) fn new(dir: &Path, change: Change) -> io::Result<DirWatch> {
+        let flags = match change {
+            Change::Written => WatchFlags::CLOSE_WRITE,
+            Change::Removed => WatchFlags::DELETE,
+        };
+        let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
+        inotify::add_watch(&inotify, dir, flags | WatchFlags::ONLYDIR)?;
+        #[allow(
+            deprecated,
+            reason = "sound for a descriptor that is owned and never replaced; its successor is unsafe"
+        )]
+        let inotify = AsyncFd::new(inotify)?;
+        Ok(DirWatch {
+            inotify,
+            quiet_at: unix_now(),
+        })
+    }
+
+    /// Waits for events. Cancel safe: no event is lost.
+    ///
+    /// **Errors**: [`io::ErrorKind::NotFound`] when the directory is gone.
+    pub(crate) async fn next(&mut self) -> io::Result<Events> {
+        loop {
+            let mut ready = self.inotify.readable().await?;
+            match ready.try_io(|inotify| read(inotify.get_ref(), self.quiet_at)) {
+                Ok(events) => return events,
+                Err(_would_block) => self.quiet_at = unix_now(),
+            }
+        }
+    }
+
+    /// Events that have happened already, if any. Never waits.
+    pub(crate) fn try_next(&mut self) -> io::Result<Option<Events>> {
+        match read(self.inotify.get_ref(), self.quiet_at) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
+            events => events.map(Some),
+        }
+    }
+}
+
+/// Reads one buffer of events.
+///
+/// **Errors**: [`io::ErrorKind::WouldBlock`] when there are none.
+fn read(inotify: &OwnedFd, quiet_at: u64) -> io::Result<Events> {
+    let mut buffer = vec![MaybeUninit::uninit(); EVENTS_LEN];
+    let mut reader = Reader::new(inotify, &mut buffer);
+    let mut events = Events::default();
+    loop {
+        let event = match reader.next() {
+            Err(Errno::INTR) => continue,
+            event => event?,
+        };
+        if event.events().contains(ReadFlags::IGNORED) {
+            return Err(io::ErrorKind::NotFound.into());
+        }
+        if event.events().contains(ReadFlags::QUEUE_OVERFLOW) {
+            events.missed_since = Some(quiet_at);
+        }
+        let name = event.file_name().and_then(|name| name.to_str().ok());
+        events.names.extend(name.map(str::to_owned));
+        if reader.is_buffer_empty() {
+            return Ok(events);
+        }
+    }
+}
+
+/// Read buffer size in bytes, on the order of a thousand events.
+const EVENTS_LEN: usize = 64 << 10;

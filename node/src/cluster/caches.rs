@@ -1,0 +1,4 @@
+//! The caches of the cluster: [`configs`] writes their settings and keys, and [`apply`] follows them.
+
+pub(crate) mod apply;
+pub(crate) mod configs;

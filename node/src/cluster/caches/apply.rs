@@ -1,0 +1,106 @@
+//! Applies the directory to this node: its caches, their keys and their paths.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use attic_p2p::ids::CacheId;
+use attic_p2p::record::CacheConfig;
+use attic_store::SecretKey;
+use parking_lot::Mutex;
+
+use crate::cluster::caches::configs::CacheConfigs;
+use crate::cluster::directory::view::DirectoryView;
+use crate::cluster::membership::members::Members;
+use crate::cluster::paths::announce::PathAnnouncer;
+use crate::cluster::paths::promises::Promises;
+use crate::cluster::paths::retention::Retention;
+use crate::cluster::replica::share_error::ShareError;
+use crate::cluster::replica::writer::{LogWriter, Writes};
+use crate::local::{Local, period};
+
+mod adopt;
+mod keys;
+mod prune;
+mod rejoin;
+
+/// Its methods block.
+pub(crate) struct Applier {
+    local: Arc<Local>,
+    view: DirectoryView,
+    members: Arc<Members>,
+    writer: Arc<LogWriter>,
+    announcer: Arc<PathAnnouncer>,
+    promises: Arc<Promises>,
+    retention: Arc<Retention>,
+    configs: Arc<CacheConfigs>,
+    /// Serializes updates of local caches from the directory, so that a stale update cannot undo a
+    /// newer one.
+    adopting: Mutex<()>,
+    /// Whether cluster caches whose name is taken locally get another name. Until then, the local
+    /// cache may still free the name.
+    is_settled: AtomicBool,
+    /// Caches in which a path changed before the log had their configuration. This happens to a
+    /// node's own caches after a crash.
+    unpruned: Mutex<BTreeSet<CacheId>>,
+}
+
+impl Applier {
+    pub(crate) fn new(configs: Arc<CacheConfigs>, promises: Arc<Promises>) -> Applier {
+        Applier {
+            local: Arc::clone(&configs.local),
+            view: configs.view.clone(),
+            members: Arc::clone(&configs.members),
+            writer: Arc::clone(&configs.writer),
+            announcer: Arc::clone(&configs.announcer),
+            retention: Arc::clone(&configs.retention),
+            promises,
+            configs,
+            adopting: Mutex::new(()),
+            is_settled: AtomicBool::new(false),
+            unpruned: Mutex::default(),
+        }
+    }
+
+    /// Changes a cache on all members, and returns when this one has followed. `secret` is the key to
+    /// which `change` rotates.
+    pub(crate) fn change_cache(
+        &self,
+        id: CacheId,
+        secret: Option<&SecretKey>,
+        change: impl FnOnce(&mut CacheConfig),
+    ) -> Result<(), ShareError> {
+        let _editing = self.configs.editing.lock();
+        // The cache, or an earlier change, may have been announced just now.
+        self.writer.barrier().wait()?;
+        self.configs.announce_change(id, secret, change)?.wait()?;
+        self.adopt_caches()?;
+        self.take_keys().map(drop)
+    }
+
+    /// Publishes the retention period of each owned cache if the cluster has another value, because
+    /// the default changed.
+    pub(crate) fn announce_periods(&self) -> Result<(), ShareError> {
+        // A period that is in the log but not saved yet must not be taken for the default.
+        let _editing = self.configs.editing.lock();
+        for (id, cache) in self.local.caches.shared() {
+            let period = period(&self.local, &cache).map(|period| period.as_secs());
+            let differs = |config: CacheConfig| config.retention != period;
+            if self.view.cache(id).is_some_and(differs)
+                && cache.settings.left.is_none()
+                && cache.settings.retention_period.is_none()
+                && self.writer.is_accepted(id)
+                && self.configs.owns(&id)?
+            {
+                self.change_cache(id, None, |config| config.retention = period)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Writes for Applier {
+    fn writer(&self) -> &LogWriter {
+        &self.writer
+    }
+}

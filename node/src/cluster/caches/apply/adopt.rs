@@ -1,0 +1,251 @@
+//! Creates, updates and deletes local caches to match the cluster's.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use attic_p2p::directory::fallback_names;
+use attic_p2p::ids::CacheId;
+use attic_p2p::record::CacheConfig;
+use attic_store::{CacheName, PublicKey, SecretKey};
+
+use crate::caches::settings::{Retiring, Settings};
+use crate::caches::{Cache, CacheError};
+use crate::cluster::caches::apply::Applier;
+use crate::cluster::directory::view::may_know;
+use crate::cluster::files::ClusterFileError;
+use crate::cluster::replica::share_error::ShareError;
+
+/// An existing local cache before and after an update from the directory.
+type Adopted = (Arc<Cache>, Arc<Cache>);
+
+impl Applier {
+    /// Updates the local caches to match the directory.
+    ///
+    /// A cache whose name is taken locally gets a permanent distinct name ([`fallback_names`]). A cache
+    /// that was detached when this node left the cluster is reattached.
+    ///
+    /// **Errors**: [`ShareError`]; earlier changes remain.
+    pub(crate) fn adopt_caches(&self) -> Result<(), ShareError> {
+        self.destroy_gone()?;
+        let mut changed = Vec::new();
+        let adopted = self.adopt_all(&mut changed);
+        // Not under the lock: this reads all paths.
+        for (before, now) in changed {
+            self.drop_retired_keys(&before, &now)?;
+        }
+        adopted
+    }
+
+    /// Runs `change` of the local settings, which no update from an older directory then undoes.
+    pub(crate) fn between_adoptions<T>(&self, change: impl FnOnce() -> T) -> T {
+        let _adopting = self.adopting.lock();
+        change()
+    }
+
+    /// Destroys the local side of deleted caches, freeing their names.
+    fn destroy_gone(&self) -> Result<(), CacheError> {
+        let _adopting = self.adopting.lock();
+        for (id, cache) in self.local.caches.shared() {
+            if self.view.is_gone(id) {
+                match self.local.caches.destroy(&cache.name, &self.local.store) {
+                    // The caller that requested the deletion got there first.
+                    Err(CacheError::Absent(_)) => {}
+                    destroyed => drop(destroyed?),
+                }
+                self.local.narinfos.clear();
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies the directory's settings to the local caches. Appends the old and new state of each
+    /// existing cache to `changed`.
+    fn adopt_all(&self, changed: &mut Vec<Adopted>) -> Result<(), ShareError> {
+        let _adopting = self.adopting.lock();
+        for (id, name, _) in self.readable_caches() {
+            let is_changing = self.configs.is_changing(id);
+            // Read afterwards, so that it has the last change by this node.
+            let Some(config) = self.view.cache(id) else {
+                continue;
+            };
+            let known = self.local.caches.find_shared(&id);
+            let is_left_alone = match &known {
+                Some(cache) => is_changing || self.configs.leads(&config, is_rejoining(cache))?,
+                None => !self.knows_names(),
+            };
+            if is_left_alone {
+                continue;
+            }
+            match (known, self.left_behind(id, &config)?) {
+                (None, Some(left)) => {
+                    let config = self.follow_key_ends(&left, &config)?;
+                    let now = self.reattach(&left, &config)?;
+                    changed.push((left, now));
+                }
+                (Some(known), _) => {
+                    let config = self.follow_key_ends(&known, &config)?;
+                    if let Some(now) = self.adopt(id, &name, &config)? {
+                        changed.push((known, now));
+                    }
+                }
+                (None, None) => drop(self.adopt(id, &name, &config)?),
+            }
+        }
+        Ok(())
+    }
+
+    /// Records which keys of a cache have ended in the cluster. Returns the configuration without
+    /// any key that has ended.
+    fn follow_key_ends(
+        &self,
+        cache: &Cache,
+        config: &CacheConfig,
+    ) -> Result<CacheConfig, CacheError> {
+        let mut ended = cache.own_keys.keys().to_vec();
+        if config.has_history() {
+            // A key can also be missing until concurrent rotations are merged.
+            ended.retain(|key| config.has_dropped_key(key));
+        } else if cache.settings.left.is_none() {
+            ended.retain(|key| !config.public_keys.contains(key));
+        } else {
+            ended.clear();
+        }
+        self.local.caches.ended_keys.note(&cache.name, &ended)?;
+        Ok(self.configs.without_ended_keys(cache, config))
+    }
+
+    /// The live caches that this node may read, with their cluster-wide names.
+    pub(crate) fn readable_caches(&self) -> Vec<(CacheId, CacheName, CacheConfig)> {
+        let Some(me) = self.members.in_force() else {
+            return Vec::new();
+        };
+        let mut caches = self.view.caches();
+        caches.retain(|(_, _, config)| may_know(&me.scopes, &config.genesis.name));
+        caches
+    }
+
+    /// Whether cache names are reliable enough to persist. A newcomer that has seen only one of
+    /// several caches with the same name would give it that name.
+    fn knows_names(&self) -> bool {
+        self.is_settled.load(Ordering::Relaxed) || self.view.has_caught_up()
+    }
+
+    /// From now on a cache of the cluster whose name is taken here is adopted under another one.
+    pub(crate) fn settle(&self) {
+        self.is_settled.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns `None` if every candidate name is taken locally.
+    fn adopt(
+        &self,
+        id: CacheId,
+        name: &CacheName,
+        config: &CacheConfig,
+    ) -> Result<Option<Arc<Cache>>, ShareError> {
+        let is_new = self.local.caches.find_shared(&id).is_none();
+        let founded = &config.genesis.name;
+        let is_settled = self.is_settled.load(Ordering::Relaxed);
+        let others = fallback_names(founded, id).take_while(|_| is_settled);
+        let is_own_change = !is_new
+            && self
+                .view
+                .directory()
+                .last_changers(id)
+                .contains(&self.view.me);
+        let follow = |here: &CacheName, settings: &mut Settings| {
+            // The node that set the period to its default keeps announcing that.
+            let has_default_period = is_own_change && settings.retention_period.is_none();
+            follow_config(settings, config);
+            settings.retention_period.take_if(|_| has_default_period);
+            settings.founded_as = (here != founded).then(|| founded.clone());
+        };
+        match self.local.caches.adopt(id, (name, others), follow) {
+            Ok(cache) => {
+                if is_new && let Some(founded) = &cache.settings.founded_as {
+                    let here = &cache.name;
+                    tracing::warn!(cache = %founded, %here, "a cache of the cluster has another name here: its own is taken");
+                }
+                Ok(Some(cache))
+            }
+            Err(CacheError::Exists(name)) => {
+                tracing::debug!(%name, "the name of a cache of the cluster is taken here");
+                Ok(None)
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Finds the local cache that was detached from `id` when this node left, if it can be
+    /// reattached. Visibility, store directory and key must be unchanged, except for a key change
+    /// that this node can announce as the owner.
+    pub(crate) fn left_behind(
+        &self,
+        id: CacheId,
+        config: &CacheConfig,
+    ) -> Result<Option<Arc<Cache>>, ClusterFileError> {
+        let left = self.local.caches.find_left(self.members.cluster(), id);
+        if left.is_empty() {
+            return Ok(None);
+        }
+        let leads = self.configs.leads(config, true)?;
+        let current = config.public_keys.first();
+        let fits = |cache: &Arc<Cache>| {
+            let settings = &cache.settings;
+            let key_fits = if leads {
+                // The secret key may be in another local cache that could not be reattached.
+                current.is_some_and(|key| {
+                    cache.public_key().as_ref() == Some(key)
+                        || settings.old_public_keys.contains(key)
+                })
+            } else {
+                let own = cache.secret.as_ref().map(SecretKey::public);
+                own.is_none_or(|own| config.has_had_key(&own))
+            };
+            key_fits && settings.public == config.public && settings.store_dir == config.store_dir
+        };
+        Ok(left.into_iter().find(fits))
+    }
+
+    /// Reattaches a detached cache. [`Applier::finish_rejoining`] reconciles its paths later.
+    fn reattach(&self, left: &Cache, config: &CacheConfig) -> Result<Arc<Cache>, ShareError> {
+        let leads = self.configs.leads(config, true)?;
+        let founded = &config.genesis.name;
+        let cache = self.local.caches.reshare(&left.name, |here, settings| {
+            if !leads {
+                follow_config(settings, config);
+            }
+            settings.founded_as = (here != founded).then(|| founded.clone());
+        })?;
+        tracing::info!(cache = %cache.name, "reattached a cache to the cluster");
+        self.local.narinfos.clear();
+        Ok(cache)
+    }
+}
+
+/// Whether the cache is reattached but not yet reconciled.
+pub(super) fn is_rejoining(cache: &Cache) -> bool {
+    cache.settings.shared_as.is_some() && cache.settings.left.is_some()
+}
+
+/// Copies the cluster's configuration into the local settings.
+fn follow_config(settings: &mut Settings, config: &CacheConfig) {
+    settings.public = config.public;
+    settings.priority = config.priority.cast_signed();
+    settings.store_dir = config.store_dir.clone();
+    settings.retention_period = Some(config.retention.unwrap_or(0));
+    settings.keep_references = config.keep_references;
+    let mut keys = config.public_keys.iter().cloned();
+    settings.public_key = keys.next();
+    settings.old_public_keys = keys.collect();
+    let retiring = |key: &PublicKey| {
+        Some(Retiring {
+            key: key.clone(),
+            until: config.key_end(key)?.0,
+        })
+    };
+    settings.retiring = settings
+        .old_public_keys
+        .iter()
+        .filter_map(retiring)
+        .collect();
+}

@@ -1,0 +1,165 @@
+//! Changes the configuration of a cache, which its creator and every administrator may do.
+//!
+//! A change goes into the log first, and the local settings follow it as on any other member. So a crash
+//! loses no key, and concurrent changes are merged by [`Directory::merged_cache`].
+//!
+//! [`Directory::merged_cache`]: attic_p2p::directory::Directory::merged_cache
+
+use attic_p2p::identity::Identity;
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::membership::time::UnixTime;
+use attic_p2p::record::{CacheConfig, Record};
+use attic_p2p::signed::Signed;
+use attic_store::SecretKey;
+
+use crate::caches::settings::KEYS_MAX;
+use crate::caches::{Cache, CacheError};
+use crate::cluster::caches::configs::CacheConfigs;
+use crate::cluster::files::ClusterFileError;
+use crate::cluster::replica::share_error::ShareError;
+use crate::cluster::replica::writer::Commit;
+
+impl CacheConfigs {
+    /// Merges concurrent changes, takes out ended keys that an older version has brought back, and
+    /// adds the history of keys to caches that such a version made here. Does not wait for the log.
+    pub(crate) fn merge_configs(&self) -> Result<(), ShareError> {
+        for (id, cache) in self.local.caches.shared() {
+            let Some(config) = self.view.cache(id) else {
+                continue;
+            };
+            if self.is_changing(id) {
+                continue;
+            }
+            let is_due = if config.has_history() {
+                self.view.directory().merged_cache(id).is_some()
+                    || self.without_ended_keys(&cache, &config) != config
+            } else {
+                cache.settings.left.is_none() && self.leads(&config, false)?
+            };
+            if is_due && self.view.is_writable() && self.writer.is_accepted(id) && self.owns(&id)? {
+                self.announce_change(id, None, |_| {})?.detach();
+            }
+        }
+        Ok(())
+    }
+
+    /// The configuration without the keys that this node has seen end.
+    pub(crate) fn without_ended_keys(&self, cache: &Cache, config: &CacheConfig) -> CacheConfig {
+        let mut config = config.clone();
+        config.drop_ended_keys(|key| self.local.caches.ended_keys.contains(&cache.name, key));
+        config
+    }
+
+    /// Whether a change by this node is on its way to the log.
+    pub(crate) fn is_changing(&self, id: CacheId) -> bool {
+        let logged = self.view.cache(id).map(|config| config.version);
+        self.versions.lock().get(&id).copied() > logged
+    }
+
+    /// Whether the local settings are newer than `config`: this node has created the cache, and an
+    /// older version has announced it, or the node is back in a cluster where nobody else changed it.
+    pub(crate) fn leads(
+        &self,
+        config: &CacheConfig,
+        is_rejoining: bool,
+    ) -> Result<bool, ClusterFileError> {
+        let id = config.genesis.cache_id();
+        let is_own = |node: &NodeId| *node == self.view.me || self.view.is_revoked(*node);
+        let is_unchanged = || {
+            self.view
+                .with_directory(|directory| directory.last_changers(id))
+                .iter()
+                .all(is_own)
+        };
+        Ok((!config.has_history() || (is_rejoining && is_unchanged()))
+            && self.members.files.owner_seed(&id)?.is_some())
+    }
+
+    pub(crate) fn announce_change(
+        &self,
+        id: CacheId,
+        secret: Option<&SecretKey>,
+        change: impl FnOnce(&mut CacheConfig),
+    ) -> Result<Commit, ShareError> {
+        let seed = self.owner_seed(&id)?.ok_or(ShareError::NotOwner)?;
+        if !self.writer.is_accepted(id) {
+            return Err(ShareError::NotOwner);
+        }
+        let cache = self
+            .local
+            .caches
+            .find_shared(&id)
+            .ok_or(ShareError::NotInLog)?;
+        let logged = self.view.cache(id).ok_or(ShareError::NotInLog)?;
+        let leads = self.leads(&logged, cache.settings.left.is_some())?;
+        if !leads && !logged.has_history() && self.has_present_creator(id) {
+            return Err(ShareError::OldOwner);
+        }
+        let merged = self.view.directory().merged_cache(id);
+        let version = logged.version;
+        let mut next = merged.unwrap_or(logged);
+        let mut versions = self.versions.lock();
+        next.version = version
+            .max(versions.get(&id).copied().unwrap_or(0))
+            .saturating_add(1);
+        if leads {
+            self.copy_local_settings(&cache, &mut next);
+        }
+        next.begin_history();
+        next = self.without_ended_keys(&cache, &next);
+        change(&mut next);
+        if next.public_keys.len() > KEYS_MAX + 1 {
+            return Err(CacheError::TooManyKeys(next.public_keys.len() - 1).into());
+        }
+        versions.insert(id, next.version);
+        drop(versions);
+        // The grants come first, so that the log never names a key that it does not have.
+        if let Some(secret) = secret.or(cache.secret.as_ref()) {
+            self.writer
+                .append(self.signing_grants(&next, secret, &seed, |_| true))
+                .detach();
+        }
+        let signed = Signed::new(next, &Identity::from_seed(seed));
+        Ok(self
+            .writer
+            .append_for(&cache, id, vec![Record::Cache(signed)]))
+    }
+
+    fn has_present_creator(&self, id: CacheId) -> bool {
+        let creators = self.view.directory().creators(id);
+        self.view
+            .members()
+            .iter()
+            .any(|member| creators.contains(&member.node))
+    }
+
+    /// Makes `config` say what the local settings say.
+    pub(crate) fn copy_local_settings(&self, cache: &Cache, config: &mut CacheConfig) {
+        let settings = &cache.settings;
+        self.local.copy_settings(settings, config);
+        let current = cache.public_key();
+        let old = &settings.old_public_keys;
+        if !config.has_history() {
+            config.public_keys = current.iter().chain(old).cloned().collect();
+            config.begin_history();
+        }
+        for key in old.iter().chain(&current) {
+            let is_next = Some(key) == current.as_ref() && config.public_keys.first() != Some(key);
+            if !config.has_had_key(key) || (is_next && !config.has_dropped_key(key)) {
+                config.version = config.version.saturating_add(1);
+                config.rotate_key(key.clone(), None);
+            }
+        }
+        for retiring in &settings.retiring {
+            config.end_key(&retiring.key, UnixTime(retiring.until));
+        }
+        for key in config
+            .public_keys
+            .clone()
+            .iter()
+            .filter(|key| !old.contains(key))
+        {
+            config.drop_key(key);
+        }
+    }
+}

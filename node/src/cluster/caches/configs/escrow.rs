@@ -1,0 +1,78 @@
+//! Key escrow, which lets administrators own every cache, and caches survive the loss of all nodes.
+//!
+//! The node that creates a cache stores its owner key, and also publishes it sealed to the cluster key.
+//! Administrators open it from there when they need it. Keepers copy the log to the bucket, from where
+//! `cluster rebuild` takes it.
+//!
+//! A cache that predates escrow is added when its creator starts. Paths of a private cache are not
+//! reported as durable to waiting clients until the bucket has its escrow record.
+
+use std::collections::BTreeMap;
+
+use attic_p2p::ids::{CacheId, Dot, NodeId};
+use attic_p2p::private::{open_escrow, put_into_escrow};
+use attic_p2p::record::{CacheGenesis, Record, Right};
+use attic_p2p::signed::{Signed, Signer};
+
+use crate::cluster::caches::configs::CacheConfigs;
+use crate::cluster::files::ClusterFileError;
+use crate::sys::random::random;
+
+impl CacheConfigs {
+    /// The seed of a cache's owner key, if this node has created the cache or is an administrator.
+    pub(crate) fn owner_seed(&self, id: &CacheId) -> Result<Option<[u8; 32]>, ClusterFileError> {
+        let from_escrow = || {
+            let key = self.members.admin_key().ok()?;
+            let grant = Signed::clone(
+                self.view
+                    .directory()
+                    .grants(*id, key.public(), Right::Own)
+                    .first()?,
+            );
+            Some(*open_escrow(&grant, &key, self.members.cluster())?.owner_seed)
+        };
+        Ok(self.members.files.owner_seed(id)?.or_else(from_escrow))
+    }
+
+    /// Puts an owned cache into escrow, unless its escrow is current.
+    pub(crate) fn put_into_escrow(&self, genesis: &CacheGenesis, owner_seed: &[u8; 32]) {
+        let cache = genesis.cache_id();
+        if self.is_in_escrow(cache) {
+            return;
+        }
+        let epoch = self.writer.keys.epoch(cache);
+        let members = self.members.view();
+        match put_into_escrow(owner_seed, genesis, epoch, &members.genesis, random()) {
+            Ok(grant) => self.writer.append(vec![Record::Grant(grant)]).detach(),
+            Err(error) => tracing::warn!(%error, "nothing can be sealed to the cluster's key"),
+        }
+    }
+
+    /// Whether the cache's escrow covers the newest epoch known to this node.
+    pub(crate) fn is_in_escrow(&self, cache: CacheId) -> bool {
+        let heir = self.members.view().genesis.cluster_key;
+        let epoch = self.writer.keys.epoch(cache);
+        self.view.has_grant(cache, heir, Right::Own, epoch)
+    }
+
+    /// Whether the bucket has the cache's current escrow record.
+    pub(crate) fn is_escrow_durable(&self, cache: CacheId) -> bool {
+        let epoch = self.writer.keys.epoch(cache);
+        let directory = self.view.directory();
+        let mut escrows = directory.escrows(cache).into_iter();
+        escrows.any(|(dot, up_to)| up_to >= epoch && directory.is_durable(dot))
+    }
+
+    /// Announces the escrow records within the journaled log positions as durable.
+    pub(crate) fn announce_escrows(&self, journaled: &BTreeMap<NodeId, u64>) {
+        let dots: Vec<Dot> = self.view.with_directory(|directory| {
+            let caches = directory.caches().into_iter();
+            let newest = caches.filter_map(|cache| Some(directory.escrows(cache.id).first()?.0));
+            let journaled = newest.filter(|dot| journaled.get(&dot.node) >= Some(&dot.seq));
+            journaled
+                .filter(|dot| !directory.is_durable(*dot))
+                .collect()
+        });
+        self.writer.append_durable(&dots);
+    }
+}

@@ -1,0 +1,118 @@
+//! Grants the keys of caches to members.
+
+use attic_p2p::identity::Identity;
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::membership::sealing::{SealingKey, SecretContext};
+use attic_p2p::record::{CacheConfig, Grant, Record, Right};
+use attic_p2p::signed::Signed;
+use attic_store::SecretKey;
+
+use crate::caches::Cache;
+use crate::cluster::caches::configs::CacheConfigs;
+use crate::cluster::membership::members::Members;
+use crate::cluster::replica::share_error::ShareError;
+use crate::sys::random::random;
+
+impl CacheConfigs {
+    /// Issues missing grants for owned caches: signing keys to writers, private cache keys to
+    /// readers, and both to the holder of the cluster key (see [`escrow`](super::escrow)).
+    pub(crate) fn grant_to_all(&self) -> Result<(), ShareError> {
+        for (id, cache) in self.local.caches.shared() {
+            // A cache that is not in the log yet got its grants when it was shared.
+            if let Some(seed) = self.owner_seed(&id)?
+                && let Some(config) = self.view.cache(id)
+                && self.writer.is_accepted(id)
+            {
+                self.give_keys(&cache, &config, &seed)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Grants the keys of an owned cache to the nodes entitled to them.
+    pub(super) fn give_keys(
+        &self,
+        cache: &Cache,
+        config: &CacheConfig,
+        seed: &[u8; 32],
+    ) -> Result<(), ShareError> {
+        let id = config.genesis.cache_id();
+        let grants = if cache.settings.public {
+            Vec::new()
+        } else {
+            self.writer.keys.grants(&config.genesis, seed)?
+        };
+        // Escrow comes first, so that a keeper with an epoch's key has also seen its escrow record.
+        self.put_into_escrow(&config.genesis, seed);
+        self.writer.append(grants).detach();
+        // Grows with every key change. Other changes bump it too and grant the same key again.
+        let epoch = u32::try_from(config.version).unwrap_or(u32::MAX);
+        let lacks_it = |node| !self.view.has_grant(id, node, Right::Sign, epoch);
+        if let Some(secret) = &cache.secret {
+            self.writer
+                .append(self.signing_grants(config, secret, seed, lacks_it))
+                .detach();
+        }
+        Ok(())
+    }
+
+    /// Seals `secret`, if it is the signing key of `config`, to the writers that are due and to the
+    /// cluster key.
+    pub(super) fn signing_grants(
+        &self,
+        config: &CacheConfig,
+        secret: &SecretKey,
+        seed: &[u8; 32],
+        is_due: impl Fn(NodeId) -> bool,
+    ) -> Vec<Record> {
+        let id = config.genesis.cache_id();
+        let mut grants = Vec::new();
+        if config.public_keys.first() != Some(&secret.public()) {
+            return grants;
+        }
+        let owner = Identity::from_seed(*seed);
+        let epoch = u32::try_from(config.version).unwrap_or(u32::MAX);
+        let name = &config.genesis.name;
+        let writers = self.view.members().into_iter().filter(|member| {
+            member.scopes.may_write(name) && !self.writer.keys.is_excluded(member.node, name)
+        });
+        let writers = writers.map(|member| (member.node, Ok(member.sealing_key)));
+        let heir = self.members.view().genesis.cluster_key;
+        for (node, sealing_key) in writers.chain([(heir, SealingKey::of_cluster(&heir))]) {
+            if !is_due(node) {
+                continue;
+            }
+            let context = secret_context(&self.members, id, node);
+            let text = secret.to_text();
+            let sealed = sealing_key.and_then(|key| key.seal(&context, text.as_bytes(), random()));
+            let Ok(sealed) = sealed else {
+                tracing::warn!(%node, "a member's sealing key is invalid");
+                continue;
+            };
+            let grant = Grant {
+                cache: id,
+                node,
+                right: Right::Sign,
+                epoch,
+                sealed,
+            };
+            if node != self.view.me {
+                tracing::info!(%node, cache = %name, is_cluster_key = node == heir, "granted a cache's signing key");
+            }
+            grants.push(Record::Grant(Signed::new(grant, &owner)));
+        }
+        grants
+    }
+}
+
+pub(crate) fn secret_context(
+    members: &Members,
+    cache: CacheId,
+    recipient: NodeId,
+) -> SecretContext {
+    SecretContext {
+        cluster: members.cluster(),
+        cache,
+        recipient,
+    }
+}

@@ -1,0 +1,161 @@
+//! Shares caches with the cluster, and ends those that nobody can change.
+
+use attic_p2p::identity::Identity;
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::membership::revocation::Subject;
+use attic_p2p::record::{CacheConfig, CacheGenesis, Record};
+use attic_p2p::signed::Signed;
+use attic_store::CacheName;
+
+use crate::caches::Cache;
+use crate::cluster::caches::configs::CacheConfigs;
+use crate::cluster::files::ClusterFileError;
+use crate::cluster::replica::share_error::ShareError;
+use crate::cluster::replica::writer::Commit;
+use crate::sys::random::random;
+
+impl CacheConfigs {
+    /// Shares a local cache with the cluster (a private one only with its readers) and begins to
+    /// announce its paths. After an error a second attempt finishes the work.
+    pub(crate) fn share(&self, cache: &Cache) -> Result<CacheId, ShareError> {
+        let seed = random();
+        let genesis = genesis_of(&cache.name, &seed);
+        let id = genesis.cache_id();
+        self.members.files.write_owner_seed(&id, &seed)?;
+        if !cache.settings.public {
+            self.writer.keys.found(id, &seed)?;
+        }
+        let pages = self.announcer.pages();
+        pages.note_all(id)?;
+        let shared = self.local.caches.share_as(&cache.name, id)?;
+        let commit = self.announce_cache(&shared, self.first_config(&shared, genesis), &seed)?;
+        pages.announce_page((id, &shared), None, &|id, cache| {
+            self.retention.announce_pins(id, cache)
+        })?;
+        drop(pages);
+        // After a restart, the log takes no records for some seconds. A crash before that is made up for.
+        if self.view.is_writable() {
+            commit.wait()?;
+        }
+        Ok(id)
+    }
+
+    /// Goes on with the caches whose paths are being announced. Returns whether any are left.
+    pub(crate) fn announce_next_pages(&self) -> Result<bool, ShareError> {
+        self.announcer
+            .pages()
+            .announce_next(&|id, cache| self.retention.announce_pins(id, cache))
+    }
+
+    /// Announces a cache created by this node and grants its key to the writers.
+    fn announce_cache(
+        &self,
+        cache: &Cache,
+        config: CacheConfig,
+        seed: &[u8; 32],
+    ) -> Result<Commit, ShareError> {
+        let signed = Signed::new(config.clone(), &Identity::from_seed(*seed));
+        let id = config.genesis.cache_id();
+        self.versions.lock().insert(id, config.version);
+        let commit = self
+            .writer
+            .append_for(cache, id, vec![Record::Cache(signed)]);
+        self.give_keys(cache, &config, seed)?;
+        Ok(commit)
+    }
+
+    /// Announces again, with all their paths, caches that this node created but that a crash kept
+    /// out of the log. After an error the next start resumes the work.
+    pub(crate) fn reannounce_caches(&self) -> Result<(), ShareError> {
+        for (id, cache) in self.local.caches.shared() {
+            let Some(seed) = self.members.files.owner_seed(&id)? else {
+                continue;
+            };
+            let founded = cache.settings.founded_as.as_ref().unwrap_or(&cache.name);
+            let genesis = genesis_of(founded, &seed);
+            // `share` holds this lock, and its record may still be on its way to the log.
+            let pages = self.announcer.pages();
+            if self.is_changing(id) || self.view.cache(id).is_some() || genesis.cache_id() != id {
+                continue;
+            }
+            tracing::warn!(cache = %cache.name, "cache is missing from the log; announcing it again");
+            pages.note_all(id)?;
+            self.announce_cache(&cache, self.first_config(&cache, genesis), &seed)?
+                .detach();
+        }
+        Ok(())
+    }
+
+    /// Whether this node may change the cache: it has created it, or is an administrator.
+    pub(crate) fn owns(&self, id: &CacheId) -> Result<bool, ClusterFileError> {
+        Ok(self.owner_seed(id)?.is_some())
+    }
+
+    /// Revokes a cache with the cluster key. Meant for a cache that is not in escrow, and whose
+    /// creators are all revoked: no member can change it, yet they may still sign for it.
+    ///
+    /// **Errors**: [`ShareError::NotOwner`] if the cache is not orphaned, [`ShareError::Orphaned`]
+    /// if this node lacks the cluster key.
+    pub(crate) fn end_cache(&self, id: CacheId) -> Result<(), ShareError> {
+        if !self.is_orphaned(id) {
+            return Err(ShareError::NotOwner);
+        }
+        let revocation = self
+            .members
+            .sign_revocation(Subject::Cache(id))
+            .map_err(|_| ShareError::Orphaned)?;
+        Ok(self
+            .writer
+            .append(vec![Record::Revoke(revocation)])
+            .wait()?)
+    }
+
+    /// Whether no member can change the cache.
+    fn is_orphaned(&self, id: CacheId) -> bool {
+        let makers = self.view.directory().creators(id);
+        // Local revocations may not be in the log yet.
+        let revocations = &self.members.view().revocations;
+        let is_excluded = |node: &NodeId| {
+            revocations.of(Subject::Node(*node)).is_some() || self.view.is_revoked(*node)
+        };
+        !makers.is_empty()
+            && makers.iter().all(is_excluded)
+            && self.view.directory().escrows(id).is_empty()
+    }
+
+    /// The error for changing a cache that this node does not own.
+    pub(crate) fn not_owner_error(&self, id: CacheId) -> ShareError {
+        if self.is_orphaned(id) {
+            ShareError::Orphaned
+        } else {
+            ShareError::NotOwner
+        }
+    }
+
+    fn first_config(&self, cache: &Cache, genesis: CacheGenesis) -> CacheConfig {
+        let mut config = CacheConfig {
+            genesis,
+            version: 1,
+            public_keys: Vec::new(),
+            priority: 0,
+            public: cache.settings.public,
+            store_dir: cache.settings.store_dir.clone(),
+            retention: None,
+            destroyed: false,
+            keep_references: true,
+            history: Vec::new(),
+        };
+        self.copy_local_settings(cache, &mut config);
+        config
+    }
+}
+
+/// Derives a cache's genesis deterministically from its name and seed.
+fn genesis_of(name: &CacheName, seed: &[u8; 32]) -> CacheGenesis {
+    let nonce = blake3::derive_key("attic-node nonce of a cache 1", seed);
+    CacheGenesis {
+        name: name.clone(),
+        owner: Identity::from_seed(*seed).node_id(),
+        nonce: *nonce.first_chunk().expect("16 of 32 bytes"),
+    }
+}

@@ -1,0 +1,177 @@
+//! Tracks which caches are entitled to a NAR's bytes.
+//!
+//! Chunks are shared by all caches, and a record identifies a NAR only by hashes. A writer of any
+//! cache could thus announce a private cache's NAR without having it, and a node that assembled it
+//! from local chunks would leak it to that cache's readers. Two rules prevent this:
+//!
+//! - A NAR request names a cache. It is served only if a local path of that cache has the NAR, or
+//!   the NAR is being downloaded for that cache.
+//! - A path is stored only if its bytes were supplied for its cache, by a push or by peers asked
+//!   for that cache. Local chunks and the bucket qualify only if the announcer could read all their
+//!   contents, or if a keeper, which follows the same rule, announced the path as durable.
+//!
+//! So a cache's readers get only data that a contributor had or could read. This needs no extra
+//! requests but costs bandwidth: if the announcer may not read every private cache on this node,
+//! even local chunks are fetched again. Proofs of possession would save the transfer, but both
+//! sides would have to read the chunks.
+//!
+//! Public data is not protected. Leftover chunks of a destroyed private cache are protected until
+//! collection only if the node has another private cache. Older versions name no cache in requests
+//! and serve from any cache that the requester may read, so they remain open to this attack.
+
+use crate::sys::recent::recent;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use attic_p2p::ids::{CacheId, ManifestId, NodeId};
+use attic_p2p::wire::Object;
+use parking_lot::Mutex;
+
+use crate::caches::Cache;
+use crate::cluster::directory::view::DirectoryView;
+use crate::exchange::announced::AnnouncedNar;
+use crate::local::Local;
+use crate::sys::recent::Recent;
+
+/// Access control for peers.
+pub(crate) trait Permission: Send + Sync + 'static {
+    /// Called on a blocking thread, for every request.
+    fn access(&self, peer: NodeId, object: &Object) -> Access;
+}
+
+/// A peer's access to an object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Access {
+    /// No access, not even to whether the object exists.
+    Nothing,
+    /// Only chunks being downloaded for the requested cache. A stored copy is from other caches.
+    Downloading,
+    /// All local chunks.
+    Everything,
+}
+
+/// Decides which NARs may be read through which cache.
+pub(crate) struct Provenance {
+    local: Arc<Local>,
+    view: DirectoryView,
+    /// NARs recently supplied for a cache. Their paths may not be stored yet.
+    supplied: Mutex<Recent<Object, ()>>,
+}
+
+impl Provenance {
+    pub(crate) fn new(local: Arc<Local>, view: DirectoryView) -> Provenance {
+        let supplied = Mutex::new(recent(SUPPLIED_FOR, SUPPLIED_MAX));
+        Provenance {
+            local,
+            view,
+            supplied,
+        }
+    }
+
+    /// Records that a NAR was fetched for a cache, or written to the bucket for it by a keeper.
+    pub(crate) fn note(&self, object: Object) {
+        self.supplied.lock().keep(object, (), 1, Instant::now());
+    }
+
+    /// Whether `note` was recently called for the object.
+    pub(crate) fn was_supplied(&self, object: &Object) -> bool {
+        self.supplied.lock().find(object, Instant::now()).is_some()
+    }
+
+    /// Whether local and bucket chunks may be used to assemble the announced NAR. Blocks.
+    pub(crate) fn may_reuse(&self, announced: &AnnouncedNar) -> bool {
+        let cache = announced.cache;
+        let object = announced.object();
+
+        self.was_supplied(&object)
+            || self.is_announcer_trusted(cache, &object)
+            || (self.belongs_to(cache, &object) && has_manifest(&self.local, &object))
+    }
+
+    /// Whether a locally stored NAR may be used for the announced cache. Blocks.
+    pub(crate) fn may_take(&self, announced: &AnnouncedNar) -> bool {
+        let cache = announced.cache;
+        let object = announced.object();
+
+        self.is_announcer_trusted(cache, &object) || self.belongs_to(cache, &object)
+    }
+
+    /// Whether an announcer of the object may read all data available to this node, or no data is
+    /// private, or a keeper has checked the object.
+    fn is_announcer_trusted(&self, cache: CacheId, object: &Object) -> bool {
+        let snapshot = self.local.caches.snapshot();
+        let private: Vec<&Arc<Cache>> = snapshot
+            .values()
+            .filter(|local| !local.settings.public)
+            .collect();
+        // The bucket also holds private caches for which this node has no key.
+        let knows_all = self.local.bucket.get().is_none() || self.view.unopened_caches() == 0;
+        if private.is_empty() && knows_all {
+            return true;
+        }
+        let can_read_all = |node: NodeId| {
+            let can_read_known = private.iter().all(|local| self.can_read(node, local));
+            node == self.view.me || can_read_known && (knows_all || self.view.may_read_any(node))
+        };
+        let mut dots = self.view.dots_of(cache, object).into_iter();
+        dots.any(|dot| can_read_all(dot.node) || self.view.directory().is_durable(dot))
+    }
+
+    /// Whether a local NAR belongs to a cache: a local path of the cache has it, or its announcer
+    /// can read it here through another cache. Blocks.
+    fn belongs_to(&self, cache: CacheId, object: &Object) -> bool {
+        let object = &Object {
+            cache: Some(cache),
+            ..*object
+        };
+        let nar = &object.nar;
+        let shows =
+            |local: &Cache| matches!(self.local.store.shows_nar(&local.name, nar), Ok(true));
+        let local = self.local.caches.find_shared(&cache);
+        if self.was_supplied(object) || local.is_some_and(|local| shows(&local)) {
+            return true;
+        }
+        let snapshot = self.local.caches.snapshot();
+        let others: Vec<&Arc<Cache>> = snapshot.values().filter(|local| shows(local)).collect();
+        if others.is_empty() {
+            return false;
+        }
+        let mut dots = self.view.dots_of(cache, object).into_iter();
+        dots.any(|dot| others.iter().any(|local| self.can_read(dot.node, local)))
+    }
+
+    fn can_read(&self, node: NodeId, local: &Cache) -> bool {
+        let shared = local.settings.shared_as;
+        local.settings.public || shared.is_some_and(|id| self.view.may_read(node, id))
+    }
+}
+
+impl Permission for Provenance {
+    fn access(&self, peer: NodeId, object: &Object) -> Access {
+        let snapshot = self.local.caches.snapshot();
+        let local = snapshot.values();
+        let shared = local.filter_map(|local| local.settings.shared_as);
+        // Older versions name no cache in their requests.
+        let asked = shared.filter(|id| object.cache.is_none_or(|cache| cache == *id));
+        let readable: Vec<CacheId> = asked.filter(|id| self.view.may_read(peer, *id)).collect();
+        if readable.iter().any(|id| self.belongs_to(*id, object)) {
+            Access::Everything
+        } else if readable.is_empty() {
+            Access::Nothing
+        } else {
+            Access::Downloading
+        }
+    }
+}
+
+/// Whether the local NAR has exactly the object's manifest. Another manifest could list arbitrary
+/// chunks, which would be served before the NAR hash is checked.
+fn has_manifest(local: &Local, object: &Object) -> bool {
+    let manifest = local.store.manifest(&object.nar).ok().flatten();
+    manifest.is_some_and(|manifest| ManifestId::of(&manifest.encode()) == object.manifest)
+}
+
+/// Lifetime and maximum number of `supplied` entries. A NAR whose entry is dropped is fetched again.
+const SUPPLIED_FOR: Duration = Duration::from_secs(10 * 60);
+const SUPPLIED_MAX: usize = 1 << 14;

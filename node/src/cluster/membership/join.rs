@@ -1,0 +1,174 @@
+//! Redeems a ticket for credentials at a member that admits this node.
+//!
+//! The newcomer dials the ticket's addresses from a temporary network with no listeners. Admission
+//! happens in the handshake, so a successful dial makes the node a member.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::Multiaddr;
+use attic_p2p::identity::Identity;
+use attic_p2p::ids::NodeId;
+use attic_p2p::membership::address::Address;
+use attic_p2p::membership::gate::{MemberGate, Membership};
+use attic_p2p::membership::hello::Refusal;
+use attic_p2p::membership::sealing::OpeningKey;
+use attic_p2p::membership::ticket::{Ticket, TicketError};
+use attic_p2p::network::{DialError, Network, NetworkOptions, StartError};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use thiserror::Error;
+use tokio::time::timeout;
+
+use crate::cluster::files::{ClusterFiles, Credentials};
+use crate::cluster::membership::members::{Admission, Members, now};
+use crate::cluster::network::query::with_peer_id;
+use crate::sys::random::random;
+
+pub(crate) struct Admitted {
+    pub(crate) credentials: Credentials,
+    /// The admitting member.
+    pub(crate) by: NodeId,
+    /// Addresses of members.
+    pub(crate) addresses: Vec<Multiaddr>,
+}
+
+/// Asks the nodes that `ticket` names to let this node in.
+///
+/// Dropping the future leaves nothing behind but, maybe, a counted use of the ticket, which a
+/// second attempt does not count again.
+pub(crate) async fn request_admission(
+    identity: &Identity,
+    files: &ClusterFiles,
+    ticket: &Ticket,
+) -> Result<Admitted, JoinError> {
+    ticket.check(now())?;
+    let sealing_key = OpeningKey::of(identity).sealing_key();
+    let own = ticket.certify(identity.node_id(), sealing_key, now(), random());
+    let membership = own.map_or_else(
+        || Membership::Joining(ticket.key().clone()),
+        Membership::Member,
+    );
+    let genesis = ticket.genesis().clone();
+    let addresses = ticket.addresses();
+    let members = Members::new(identity, files.clone(), genesis.clone(), membership, None);
+    let members = Arc::new(members);
+    let gate = MemberGate::new(Admission(Arc::clone(&members)));
+    let through_relays = |address: &Address| address.multiaddr().contains("/p2p-circuit");
+    let options = NetworkOptions {
+        // A relay address in the ticket implies that the relay is needed.
+        relay_client: addresses.iter().any(through_relays),
+        seed: u64::from_le_bytes(random()),
+        ..NetworkOptions::default()
+    };
+    // Events stay queued: this network serves no requests.
+    let (network, _inbox) = Network::start(options, Arc::new(gate), identity.clone())?;
+    let asked = dial_all(&network, &members, addresses).await;
+    network.shutdown().await;
+    let by = asked?;
+    let malformed = JoinError::Refused(Refusal::Malformed);
+    Ok(Admitted {
+        credentials: Credentials {
+            genesis,
+            certificate: members.certificate().ok_or(malformed)?,
+            cluster_key: None,
+        },
+        by,
+        addresses: addresses.iter().filter_map(dialable).collect(),
+    })
+}
+
+/// Dials until a member admits this node. Each address gets a head start on the next, so that a
+/// silent one delays the others only a little. Issuers named in refusals are tried last.
+async fn dial_all(
+    network: &Network,
+    members: &Members,
+    addresses: &[Address],
+) -> Result<NodeId, JoinError> {
+    let mut queue: Vec<Address> = addresses.to_vec();
+    let mut dials = FuturesUnordered::new();
+    let mut dialed = 0;
+    let mut refusal = None;
+    let mut failures = Vec::new();
+    loop {
+        if dialed < ADDRESSES_MAX
+            && let Some(address) = queue.get(dialed)
+        {
+            dials.push(dial(network, address.clone()));
+            dialed += 1;
+        }
+        let (address, error) = match timeout(HEAD_START, dials.next()).await {
+            Ok(Some((_, Ok(node)))) => return Ok(node),
+            Ok(Some((address, Err(error)))) => (address, error),
+            Ok(None) => return Err(refusal.unwrap_or(JoinError::Nobody(failures))),
+            Err(_) => continue,
+        };
+        failures.push(format!("{} ({})", address.multiaddr(), cause(&error)));
+        let DialError::Refused(reason) = error else {
+            continue;
+        };
+        let refusals = members.refusals();
+        match refusals.iter().find(|(node, _)| *node == address.node()) {
+            Some((_, why)) => {
+                if let Refusal::NotAnIssuer { issuers } = why {
+                    queue.extend(issuers.iter().cloned());
+                }
+                refusal = Some(JoinError::Refused(why.clone()));
+            }
+            None if refusals.is_empty() => refusal = Some(JoinError::Unclear(reason.to_string())),
+            // A private address has led to a node that the ticket does not name.
+            None => {}
+        }
+    }
+}
+
+async fn dial(network: &Network, address: Address) -> (Address, Result<NodeId, DialError>) {
+    let unreachable = |why: &str| Err(DialError::Unreachable(why.to_owned()));
+    let outcome = match dialable(&address) {
+        Some(target) => timeout(DIAL_TIMEOUT, network.dial(target)).await,
+        None => Ok(unreachable("not an address of a node")),
+    };
+    (
+        address,
+        outcome.unwrap_or_else(|_| unreachable("timed out")),
+    )
+}
+
+/// Why a dial failed, without the address.
+fn cause(error: &DialError) -> String {
+    match error {
+        DialError::Unreachable(text) => text.rsplit(": ").next().unwrap_or(text).to_owned(),
+        DialError::Refused(_) => "another node answers there".to_owned(),
+        other => other.to_string(),
+    }
+}
+
+fn dialable(address: &Address) -> Option<Multiaddr> {
+    with_peer_id(address.multiaddr(), &address.node())
+}
+
+/// Delay before the next address is dialed as well.
+const HEAD_START: Duration = Duration::from_secs(1);
+
+/// Timeout per address.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// Most addresses that are tried for one ticket.
+const ADDRESSES_MAX: usize = 12;
+
+/// Why a node was not let in.
+#[derive(Debug, Error)]
+pub(crate) enum JoinError {
+    #[error(transparent)]
+    Ticket(#[from] TicketError),
+    #[error("refused: {0}")]
+    Refused(Refusal),
+    /// A node refused with an unrecognized reason.
+    #[error("refused: {0}")]
+    Unclear(String),
+    /// Holds each address that was tried, with its error.
+    #[error("no member of the cluster answers at {}", .0.join(", "))]
+    Nobody(Vec<String>),
+    #[error(transparent)]
+    Network(#[from] StartError),
+}

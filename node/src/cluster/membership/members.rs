@@ -1,0 +1,732 @@
+//! Local membership state: backs the transport's gate and issues credentials.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use attic_p2p::directory::Directory;
+use attic_p2p::identity::Identity;
+use attic_p2p::ids::{ClusterId, NodeId};
+use attic_p2p::membership::Role;
+use attic_p2p::membership::address::Address;
+use attic_p2p::membership::certificate::{Certificate, Delegation, DelegationUse, Holder, Issuer};
+use attic_p2p::membership::gate::{
+    GateState, GateView, Membership, RefusedBy, check_renewal, check_renewed,
+};
+use attic_p2p::membership::genesis::{ClusterKey, Genesis};
+use attic_p2p::membership::hello::Refusal;
+use attic_p2p::membership::invite::{Invite, InviteError, InviteKey, Invites, Terms};
+use attic_p2p::membership::revocation::{Revocation, Revocations, Subject};
+use attic_p2p::membership::rights::MemberRights;
+use attic_p2p::membership::scopes::Scopes;
+use attic_p2p::membership::sealing::{OpeningKey, SealingKey};
+use attic_p2p::membership::ticket::{Ticket, TicketError, TicketKind};
+use attic_p2p::membership::time::UnixTime;
+use attic_p2p::record::Record;
+use attic_p2p::signed::{Signed, Signer};
+use attic_store::CacheName;
+use futures::future::BoxFuture;
+use parking_lot::{Mutex, RwLock};
+use thiserror::Error;
+use tokio::sync::Notify;
+use tokio::task::spawn_blocking;
+
+use crate::cluster::files::{ClusterFileError, ClusterFiles, Credentials};
+use crate::cluster::membership::clones::Clones;
+use crate::sys::clock::unix_now;
+use crate::sys::log::chain;
+use crate::sys::random::random;
+
+/// This node's view of the membership, and its authority to change it.
+pub(crate) struct Members {
+    pub(crate) files: ClusterFiles,
+    pub(crate) clones: Arc<Clones>,
+    cluster_key: RwLock<Option<ClusterKey>>,
+    view: RwLock<Arc<GateView>>,
+    invites: Mutex<Invites>,
+    /// Records that arose in handshakes and are not logged yet.
+    unlogged: Mutex<Vec<Record>>,
+    /// Refusals of outgoing dials and the side that refused, newest last.
+    refusals: Mutex<VecDeque<(NodeId, Refusal, RefusedBy)>>,
+    /// Certificate details of the peers seen.
+    met: Mutex<BTreeMap<NodeId, PresentedCertificate>>,
+    /// Notified when this member's certificate is replaced.
+    pub(crate) renewed: Notify,
+    /// Notified when [`Members::take_unlogged`] has records to return.
+    pub(crate) unlogged_added: Notify,
+}
+
+/// Details of the certificate that a peer presented.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PresentedCertificate {
+    pub(crate) role: Role,
+    pub(crate) not_after: UnixTime,
+}
+
+impl Members {
+    pub(crate) fn of_member(
+        identity: &Identity,
+        files: ClusterFiles,
+        credentials: Credentials,
+    ) -> Result<Members, ClusterFileError> {
+        let invites = Mutex::new(files.invites()?);
+        let membership = Membership::Member(credentials.certificate);
+        let key = credentials.cluster_key;
+        let members = Members::new(identity, files, credentials.genesis, membership, key);
+        Ok(Members { invites, ..members })
+    }
+
+    /// Writes nothing until the node is a member.
+    pub(crate) fn new(
+        identity: &Identity,
+        files: ClusterFiles,
+        genesis: Genesis,
+        membership: Membership,
+        cluster_key: Option<ClusterKey>,
+    ) -> Members {
+        Members {
+            view: RwLock::new(Arc::new(GateView {
+                node: identity.node_id(),
+                sealing_key: OpeningKey::of(identity).sealing_key(),
+                genesis,
+                membership,
+                revocations: Revocations::default(),
+                issues: cluster_key.is_some(),
+                issuers: Vec::new(),
+                rights: BTreeMap::new(),
+                departed: BTreeSet::new(),
+                tickets: BTreeMap::new(),
+            })),
+            clones: Arc::new(Clones::new(identity, files.clone())),
+            files,
+            cluster_key: RwLock::new(cluster_key),
+            invites: Mutex::default(),
+            unlogged: Mutex::default(),
+            refusals: Mutex::default(),
+            met: Mutex::default(),
+            renewed: Notify::new(),
+            unlogged_added: Notify::new(),
+        }
+    }
+
+    /// The record that founded the cluster.
+    pub(crate) fn genesis(&self) -> Genesis {
+        self.view().genesis.clone()
+    }
+
+    pub(crate) fn cluster(&self) -> ClusterId {
+        self.view().genesis.cluster_id()
+    }
+
+    pub(crate) fn view(&self) -> Arc<GateView> {
+        Arc::clone(&self.view.read())
+    }
+
+    /// The end of this node's certificate, in seconds since 1970.
+    pub(crate) fn certificate_expires(&self) -> u64 {
+        let certificate = self.certificate();
+        certificate.map_or(0, |signed| signed.value().not_after.0)
+    }
+
+    /// This node's certificate; `None` while it is joining.
+    pub(crate) fn certificate(&self) -> Option<Signed<Certificate>> {
+        match &self.view().membership {
+            Membership::Member(certificate) => Some(certificate.clone()),
+            Membership::Joining(_) => None,
+        }
+    }
+
+    /// This node's certificate with the rights that are in force.
+    pub(crate) fn in_force(&self) -> Option<Certificate> {
+        let view = self.view();
+        let certificate = self.certificate()?;
+        let rights = view.rights_of(&view.node);
+        Some(rights.map_or_else(
+            || certificate.value().clone(),
+            |rights| rights.apply(certificate.value()),
+        ))
+    }
+
+    /// Whether this node may write or create a cache with this name.
+    pub(crate) fn may_write(&self, name: &CacheName) -> bool {
+        // Peers go by the certificate, which may not have caught up with the rights.
+        self.certificate()
+            .is_some_and(|own| own.value().scopes.may_write(name))
+            && self
+                .in_force()
+                .is_some_and(|own| own.scopes.may_write(name))
+    }
+
+    /// Whether this node is an administrator.
+    pub(crate) fn issues(&self) -> bool {
+        self.view.read().issues
+    }
+
+    /// The cluster key. A former administrator still has it until it has handed it over.
+    pub(crate) fn cluster_key(&self) -> Option<ClusterKey> {
+        self.cluster_key.read().clone()
+    }
+
+    /// The cluster key, if this node is an administrator.
+    pub(crate) fn admin_key(&self) -> Result<ClusterKey, IssueError> {
+        let key = self.cluster_key().ok_or(IssueError::NotAnIssuer)?;
+        if !self.issues() {
+            return Err(IssueError::NotAnIssuer);
+        }
+        Ok(key)
+    }
+
+    /// Saves the cluster key. Blocks on the disk.
+    pub(crate) fn take_cluster_key(&self, key: ClusterKey) -> Result<(), IssueError> {
+        if key.public() != self.view().genesis.cluster_key {
+            return Err(IssueError::OtherKey);
+        }
+        self.files.write_cluster_key(&key)?;
+        *self.cluster_key.write() = Some(key);
+        self.change_view(|_| {});
+        Ok(self.update_backup()?)
+    }
+
+    /// Brings the backup beside the cluster key up to date, if this node has the key. Blocks on the disk.
+    pub(crate) fn update_backup(&self) -> Result<(), ClusterFileError> {
+        let genesis = self.genesis();
+        // Locked until the file is written, so that it cannot outlive the key.
+        match &*self.cluster_key.write() {
+            Some(key) => self.files.write_backup(key.clone(), genesis),
+            None => Ok(()),
+        }
+    }
+
+    /// Deletes the cluster key, unless this node is an administrator again. Blocks on the disk.
+    pub(crate) fn release_cluster_key(&self) -> Result<(), ClusterFileError> {
+        let mut key = self.cluster_key.write();
+        if !self.issues() {
+            self.files.remove_cluster_key()?;
+            *key = None;
+        }
+        Ok(())
+    }
+
+    /// Signs the next rights of `node`, which count here at once. The caller logs them.
+    pub(crate) fn sign_rights(
+        &self,
+        key: &ClusterKey,
+        node: NodeId,
+        (role, scopes): (Role, Scopes),
+        change: impl FnOnce(MemberRights) -> MemberRights,
+    ) -> Signed<MemberRights> {
+        self.change_view(|view| {
+            let of = (view.genesis.cluster_id(), node);
+            let rights = change(MemberRights::after(view.rights_of(&node), of, role, scopes));
+            let signed = Signed::new(rights, key);
+            view.rights.insert(node, signed.clone());
+            signed
+        })
+    }
+
+    fn change_view<T>(&self, change: impl FnOnce(&mut GateView) -> T) -> T {
+        let key = self.cluster_key.read();
+        let mut view = self.view.write();
+        let view = Arc::make_mut(&mut view);
+        let outcome = change(view);
+        view.issues = key.is_some() && view.rights_of(&view.node).is_none_or(|own| own.admin);
+        outcome
+    }
+
+    /// Drains the records that arose in handshakes.
+    pub(crate) fn take_unlogged(&self) -> Vec<Record> {
+        std::mem::take(&mut self.unlogged.lock())
+    }
+
+    fn log_soon(&self, record: Record) {
+        self.unlogged.lock().push(record);
+        self.unlogged_added.notify_one();
+    }
+
+    /// Refusals of outgoing dials, newest last.
+    pub(crate) fn refusals(&self) -> Vec<(NodeId, Refusal)> {
+        let refusals = self.refusals.lock().clone().into_iter();
+        refusals.map(|(node, why, _)| (node, why)).collect()
+    }
+
+    /// Nodes whose latest refusal claimed that this node is revoked. Their membership is not
+    /// checked.
+    pub(crate) fn revocation_reporters(&self) -> Vec<NodeId> {
+        let mut refusals = self.refusals.lock().clone();
+        refusals.retain(|(_, why, by)| *by == RefusedBy::Listener && *why == Refusal::Revoked);
+        let nodes = refusals.into_iter().map(|(node, ..)| node);
+        nodes.collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
+    /// The revocation that this node's certificate falls under.
+    pub(crate) fn own_revocation(&self) -> Option<Revocation> {
+        let view = self.view();
+        let certificate = self.certificate()?;
+        let found = view.revocations.concerning(certificate.value());
+        found.map(|revocation| revocation.value().clone())
+    }
+
+    /// Details of the last certificate that `node` presented since startup.
+    pub(crate) fn met(&self, node: &NodeId) -> Option<PresentedCertificate> {
+        self.met.lock().get(node).copied()
+    }
+
+    /// This node's certificate, if it is due for renewal by another node.
+    pub(crate) fn wants_renewal(&self) -> Option<Signed<Certificate>> {
+        let certificate = self.certificate()?;
+        let due = self.view().renewal(certificate.value(), now()).is_some();
+        (due && !self.issues()).then_some(certificate)
+    }
+
+    /// Renews a connected member's certificate. `None` if it is ineligible or not due, or if this
+    /// node cannot issue.
+    pub(crate) fn renew(
+        &self,
+        member: NodeId,
+        certificate: &Signed<Certificate>,
+    ) -> Option<Signed<Certificate>> {
+        let holder = check_renewal(&self.view(), now(), member, certificate);
+        self.certify(holder.ok().flatten()?)
+    }
+
+    /// Installs a requested renewal, if it is valid for this node, and tries to persist it.
+    pub(crate) fn take_renewed(&self, renewed: Signed<Certificate>) -> Result<(), Refusal> {
+        check_renewed(&self.view(), now(), &renewed)?;
+        self.save_certificate(&renewed);
+        self.set_certificate(renewed);
+        Ok(())
+    }
+
+    fn save_certificate(&self, certificate: &Signed<Certificate>) {
+        if let Err(error) = self.files.write_certificate(certificate) {
+            tracing::warn!(cause = chain(&error), "cannot save the new certificate");
+        }
+    }
+
+    /// Adds a revocation from the directory. Returns whether it is new.
+    pub(crate) fn revoke_known(&self, revocation: &Signed<Revocation>) -> bool {
+        let mut view = self.view.write();
+        let view = Arc::make_mut(&mut view);
+        let is_new = view.revocations.insert(revocation.clone(), &view.genesis);
+        is_new.unwrap_or(false)
+    }
+
+    /// Takes in the directory's revocations, rights and departures.
+    pub(crate) fn follow(&self, directory: &Directory) {
+        for revocation in directory.revocations() {
+            self.revoke_known(revocation);
+        }
+        self.change_view(|view| {
+            for rights in directory.all_rights() {
+                let known = view
+                    .rights
+                    .entry(rights.value().node)
+                    .or_insert_with(|| rights.clone());
+                if known.rank() < rights.rank() {
+                    *known = rights.clone();
+                }
+            }
+            let members = directory.members().map(|member| member.node);
+            view.departed = members
+                .filter(|node| directory.left_at(*node).is_some())
+                .collect();
+            view.tickets = directory
+                .members()
+                .filter(|member| !view.departed.contains(&member.node))
+                .filter_map(|member| Some((member.node, member.open_ticket()?.key)))
+                .collect();
+        });
+    }
+
+    pub(crate) fn sign_revocation(&self, of: Subject) -> Result<Signed<Revocation>, IssueError> {
+        Ok(Signed::new(
+            Revocation::new(self.cluster(), of, now()),
+            &self.admin_key()?,
+        ))
+    }
+
+    /// Changes the invitations on disk and in memory, or not at all if `change` or the disk fails.
+    fn change_invites<T, E>(
+        &self,
+        change: impl FnOnce(&mut Invites) -> Result<T, E>,
+    ) -> Result<Result<T, E>, ClusterFileError> {
+        let mut invites = self.invites.lock();
+        let mut next = invites.clone();
+        let outcome = change(&mut next);
+        if outcome.is_ok() && next != *invites {
+            self.files.write_invites(&next)?;
+            *invites = next;
+        }
+        Ok(outcome)
+    }
+
+    /// Withdraws the counted tickets that a revoked node redeemed and that have uses left, so that
+    /// it cannot rejoin under another key. Returns their number. Blocks on the disk.
+    pub(crate) fn withdraw_tickets_of_revoked(&self) -> Result<u64, ClusterFileError> {
+        let view = self.view();
+        let is_revoked = |node: &NodeId| view.revocations.of(Subject::Node(*node)).is_some();
+        self.change_invites(|invites| {
+            let of_node = invites.list().filter(|invite| {
+                let is_open = invite.uses_left() > 0 && now() <= invite.terms().not_after;
+                is_open && invite.redeemed().iter().any(is_revoked)
+            });
+            let keys: Vec<NodeId> = of_node.map(Invite::key).collect();
+            Ok(keys.into_iter().filter(|key| invites.revoke(*key)).count() as u64)
+        })?
+    }
+
+    /// The counted tickets that this node has printed.
+    pub(crate) fn counted_tickets(&self) -> Vec<Invite> {
+        self.invites.lock().list().cloned().collect()
+    }
+
+    /// Returns false unless it is a counted ticket of this node. Blocks on the disk.
+    pub(crate) fn withdraw_counted(&self, key: NodeId) -> Result<bool, ClusterFileError> {
+        self.change_invites(|invites| Ok(invites.revoke(key)))?
+    }
+
+    /// Issues a ticket for `uses` nodes, redeemable at this node. Without `uses`, any holder can
+    /// redeem it at any member. Blocks on the disk.
+    pub(crate) fn invite(
+        &self,
+        terms: Terms,
+        uses: Option<u32>,
+        addresses: Vec<Address>,
+    ) -> Result<Ticket, IssueError> {
+        let cluster_key = &self.admin_key()?;
+        let Some(uses) = uses else {
+            let ticket = open_ticket(cluster_key, self.genesis(), terms.clone(), addresses)?;
+            let _invites = self.invites.lock();
+            let mut printed = self.files.open_tickets()?;
+            printed.retain(|_, terms| now() <= terms.not_after);
+            printed.insert(ticket.key().id(), terms);
+            self.files.write_open_tickets(&printed)?;
+            return Ok(ticket);
+        };
+        let key = InviteKey::from_seed(random());
+        let invite = Invite::new(key.id(), terms.clone(), uses)?;
+        self.change_invites(|invites| invites.add(invite, now()))??;
+        Ok(Ticket::new(
+            self.genesis(),
+            addresses,
+            key,
+            TicketKind::Counted(terms),
+        )?)
+    }
+
+    /// Counts the use of a ticket by `node`. Returns its terms, and whether the use is the node's
+    /// first. Blocks on the disk.
+    pub(crate) fn count_use(&self, invite: NodeId, node: NodeId) -> Result<(Terms, bool), Refusal> {
+        let counted = self.change_invites(|invites| {
+            let has_used =
+                |known: &Invite| known.key() == invite && known.redeemed().contains(&node);
+            let is_first_use = !invites.list().any(has_used);
+            Ok((invites.redeem(invite, node, now())?.clone(), is_first_use))
+        });
+        counted.map_err(|error| {
+            tracing::error!(cause = chain(&error), "an invitation cannot be redeemed");
+            Refusal::Unavailable
+        })?
+    }
+
+    fn redeem_now(
+        &self,
+        invite: NodeId,
+        joiner: NodeId,
+        sealing_key: SealingKey,
+    ) -> Result<Signed<Certificate>, Refusal> {
+        let (terms, is_first_use) = self.count_use(invite, joiner)?;
+        // A node that comes back must not keep the rights of its earlier membership.
+        if is_first_use
+            && self.view().rights_of(&joiner).is_some()
+            && let Ok(key) = self.admin_key()
+        {
+            let rights = self.sign_rights(
+                &key,
+                joiner,
+                (terms.role, terms.scopes.clone()),
+                std::convert::identity,
+            );
+            self.log_soon(Record::Rights(rights));
+        }
+        let holder = Holder {
+            node: joiner,
+            sealing_key,
+            role: terms.role,
+            scopes: terms.scopes,
+        };
+        self.certify(holder).ok_or(Refusal::TicketUnknown)
+    }
+
+    fn certify(&self, holder: Holder) -> Option<Signed<Certificate>> {
+        Some(certify(
+            holder,
+            self.cluster(),
+            &self.admin_key().ok()?,
+            now(),
+        ))
+    }
+
+    /// Renews this node's own certificate when it is due and the cluster's key is here.
+    pub(crate) fn renew_own(&self) -> Result<(), ClusterFileError> {
+        self.certify_self(now())
+    }
+
+    /// Issues the certificate of a new administrator. When the log has it, the node takes the keys
+    /// of all caches.
+    pub(crate) fn renew_certificate(&self) -> Result<(), ClusterFileError> {
+        self.certify_self(UnixTime(u64::MAX))
+    }
+
+    /// Replaces this node's certificate if that is due for renewal at `due_at`.
+    fn certify_self(&self, due_at: UnixTime) -> Result<(), ClusterFileError> {
+        let (Some(old), Ok(key)) = (self.certificate(), self.admin_key()) else {
+            return Ok(());
+        };
+        let old = old.value();
+        let view = self.view();
+        let rights = view.rights_of(&view.node);
+        if due_at >= old.renew_after() || rights.is_some_and(|rights| rights.exceed(old)) {
+            let holder = rights.map_or_else(|| old.holder(), |rights| rights.widen(old));
+            // The directory takes the certificate with the latest time of issue.
+            let issued_at = now().max(UnixTime(old.issued_at.0.saturating_add(1)));
+            let next = certify(holder, self.cluster(), &key, issued_at);
+            self.files.write_certificate(&next)?;
+            self.set_certificate(next);
+        }
+        Ok(())
+    }
+
+    fn set_certificate(&self, certificate: Signed<Certificate>) {
+        let mut view = self.view.write();
+        let was_member = matches!(view.membership, Membership::Member(_));
+        Arc::make_mut(&mut view).membership = Membership::Member(certificate);
+        if was_member {
+            self.renewed.notify_one();
+        }
+    }
+}
+
+/// Exposes the membership state to the transport's gate.
+pub(crate) struct Admission(pub(crate) Arc<Members>);
+
+impl GateState for Admission {
+    fn now(&self) -> UnixTime {
+        now()
+    }
+
+    fn view(&self) -> Arc<GateView> {
+        self.0.view()
+    }
+
+    fn redeem(
+        &self,
+        invite: NodeId,
+        joiner: NodeId,
+        sealing_key: SealingKey,
+    ) -> BoxFuture<'_, Result<Signed<Certificate>, Refusal>> {
+        let members = Arc::clone(&self.0);
+        let redeemed = spawn_blocking(move || members.redeem_now(invite, joiner, sealing_key));
+        Box::pin(async move { redeemed.await.unwrap_or(Err(Refusal::Unavailable)) })
+    }
+
+    fn renew(&self, holder: Holder) -> BoxFuture<'_, Option<Signed<Certificate>>> {
+        Box::pin(std::future::ready(self.0.certify(holder)))
+    }
+
+    fn add_revocations(&self, revocations: Vec<Signed<Revocation>>) {
+        for revocation in revocations {
+            if self.0.revoke_known(&revocation) {
+                self.0.log_soon(Record::Revoke(revocation));
+            }
+        }
+    }
+
+    fn adopt(&self, certificate: Signed<Certificate>) {
+        let is_member = self.0.certificate().is_some();
+        self.0.set_certificate(certificate.clone());
+        if is_member {
+            let members = Arc::clone(&self.0);
+            spawn_blocking(move || members.save_certificate(&certificate));
+        }
+    }
+
+    fn met(&self, certificate: &Certificate) {
+        let mut met = self.0.met.lock();
+        if met.len() >= MET_MAX && !met.contains_key(&certificate.node) {
+            met.pop_first();
+        }
+        let role = certificate.role;
+        let not_after = certificate.not_after;
+        met.insert(certificate.node, PresentedCertificate { role, not_after });
+        drop(met);
+        let mut refusals = self.0.refusals.lock();
+        refusals.retain(|(node, ..)| *node != certificate.node);
+    }
+
+    fn refused(&self, remote: NodeId, refusal: &Refusal, by: RefusedBy) {
+        let mut refusals = self.0.refusals.lock();
+        refusals.retain(|(node, ..)| *node != remote);
+        if refusals.len() == REFUSALS_MAX {
+            refusals.pop_front();
+        }
+        refusals.push_back((remote, refusal.clone(), by));
+    }
+}
+
+fn certify(
+    holder: Holder,
+    cluster: ClusterId,
+    key: &ClusterKey,
+    at: UnixTime,
+) -> Signed<Certificate> {
+    let certificate = Certificate::new(cluster, holder, Issuer::Cluster, at, random());
+    Signed::new(certificate, key)
+}
+
+/// A ticket that any holder can redeem at any member.
+pub(crate) fn open_ticket(
+    cluster_key: &ClusterKey,
+    genesis: Genesis,
+    terms: Terms,
+    addresses: Vec<Address>,
+) -> Result<Ticket, TicketError> {
+    let key = InviteKey::from_seed(random());
+    let delegation = Delegation {
+        version: attic_p2p::membership::VERSION,
+        cluster: genesis.cluster_id(),
+        key: key.id(),
+        usage: DelegationUse::Invite,
+        role: terms.role,
+        scopes: terms.scopes,
+        serial: random(),
+        not_after: terms.not_after,
+    };
+    let kind = TicketKind::Open(Box::new(Signed::new(delegation, cluster_key)));
+    Ticket::new(genesis, addresses, key, kind)
+}
+
+/// The credentials of a cluster's founder: a keeper with all scopes.
+pub(crate) fn founder(identity: &Identity, genesis: Genesis, key: ClusterKey) -> Credentials {
+    let holder = Holder {
+        node: identity.node_id(),
+        sealing_key: OpeningKey::of(identity).sealing_key(),
+        role: Role::Keeper,
+        scopes: Scopes::all(),
+    };
+    Credentials {
+        certificate: certify(holder, genesis.cluster_id(), &key, now()),
+        genesis,
+        cluster_key: Some(key),
+    }
+}
+
+pub(crate) fn now() -> UnixTime {
+    UnixTime(unix_now())
+}
+
+/// Why no ticket or revocation was made.
+#[derive(Debug, Error)]
+pub(crate) enum IssueError {
+    #[error("only an administrator of the cluster can do this")]
+    NotAnIssuer,
+    #[error("this is the key of another cluster")]
+    OtherKey,
+    #[error(transparent)]
+    Invite(#[from] InviteError),
+    #[error(transparent)]
+    Ticket(#[from] TicketError),
+    #[error(transparent)]
+    File(#[from] ClusterFileError),
+}
+
+/// Most nodes whose certificate is remembered.
+const MET_MAX: usize = 1024;
+/// Most nodes whose refusal is remembered.
+const REFUSALS_MAX: usize = 64;
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::sys::data_dir::DataDir;
+
+    fn node(seed: u8) -> NodeId {
+        Identity::from_seed([seed; 32]).node_id()
+    }
+
+    /// The gate state of a member that holds the cluster key.
+    fn founded() -> (tempfile::TempDir, Admission, ClusterKey) {
+        let dir = tempfile::tempdir().unwrap();
+        let key = ClusterKey::from_seed([1; 32]);
+        let genesis = key.found("office".parse().unwrap(), [2; 16]);
+        let identity = Identity::from_seed([3; 32]);
+        let credentials = founder(&identity, genesis, key.clone());
+        let files = ClusterFiles::new(&DataDir::new(dir.path()));
+        files.found(&credentials).unwrap();
+        let members = Members::of_member(&identity, files, credentials).unwrap();
+        (dir, Admission(Arc::new(members)), key)
+    }
+
+    #[test]
+    fn a_refusal_does_not_prove_revocation_and_clears_on_admission() {
+        let (_dir, door, key) = founded();
+        let members = &door.0;
+        door.refused(node(7), &Refusal::Revoked, RefusedBy::Listener);
+        door.refused(node(8), &Refusal::Revoked, RefusedBy::Listener);
+        // Here the remote node is the revoked one.
+        door.refused(node(9), &Refusal::Revoked, RefusedBy::Us);
+        let mut wanted = [node(7), node(8)];
+        wanted.sort();
+        assert_eq!(members.revocation_reporters(), wanted);
+        assert_eq!(members.own_revocation(), None);
+
+        door.refused(node(7), &Refusal::NotJoined, RefusedBy::Listener);
+        let identity = Identity::from_seed([8; 32]);
+        let other = founder(&identity, members.genesis(), key.clone());
+        door.met(other.certificate.value());
+        assert_eq!(members.revocation_reporters(), []);
+
+        let own = Revocation::new(members.cluster(), Subject::Node(node(3)), UnixTime(5));
+        door.add_revocations(vec![Signed::new(own.clone(), &key)]);
+        assert_eq!(members.own_revocation(), Some(own));
+    }
+
+    #[test]
+    fn stored_refusals_are_bounded() {
+        let (_dir, door, _) = founded();
+        for seed in 10..200 {
+            door.refused(node(seed), &Refusal::Revoked, RefusedBy::Listener);
+        }
+        assert_eq!(door.0.revocation_reporters().len(), REFUSALS_MAX);
+    }
+
+    #[test]
+    fn tickets_redeemed_by_a_revoked_node_are_withdrawn() {
+        let (_dir, door, _) = founded();
+        let members = &door.0;
+        let ticket = |uses| {
+            let terms = Terms {
+                role: Role::Member,
+                scopes: attic_p2p::membership::scopes::Scopes::read_all(),
+                not_after: now().plus(Duration::from_secs(3600)),
+            };
+            let ticket = members.invite(terms, Some(uses), Vec::new()).unwrap();
+            ticket.key().id()
+        };
+        let shared = ticket(3);
+        let other = ticket(3);
+        let used = ticket(1);
+        let key = OpeningKey::of(&Identity::from_seed([8; 32])).sealing_key();
+        for (invite, joiner) in [(shared, 7), (shared, 8), (other, 8), (used, 7)] {
+            members.redeem_now(invite, node(joiner), key).unwrap();
+        }
+        members.revoke_known(&members.sign_revocation(Subject::Node(node(7))).unwrap());
+        assert_eq!(members.withdraw_tickets_of_revoked().unwrap(), 1);
+        assert_eq!(members.withdraw_tickets_of_revoked().unwrap(), 0);
+        let refused = members.redeem_now(shared, node(9), key);
+        assert_eq!(refused.unwrap_err(), Refusal::TicketUnknown);
+        members.redeem_now(other, node(9), key).unwrap();
+        assert_eq!(members.files.invites().unwrap().list().count(), 2);
+    }
+}

@@ -1,0 +1,208 @@
+//! Stores and distributes the keys of private caches.
+//!
+//! Records of a private cache are sealed ([`attic_p2p::private`]). The cache's owners derive its
+//! keys from the owner seed, grant the newest to every member with read or write scope, and
+//! rotate it when a recipient loses access. Members find their grants in the log, sealed to them.
+//!
+//! Each key is written to disk before use, so that records can be unsealed after a restart.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use attic_p2p::identity::Identity;
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::log::LogError;
+use attic_p2p::membership::revocation::Subject;
+use attic_p2p::membership::sealing::OpeningKey;
+use attic_p2p::private::{
+    EpochKey, Keyring, SealRecordError, grant_read, open_escrow, open_read_grant,
+};
+use attic_p2p::record::{CacheGenesis, Grant, Record, Right};
+use attic_p2p::signed::{Signed, Signer};
+use attic_store::CacheName;
+use parking_lot::Mutex;
+use thiserror::Error;
+
+use crate::cluster::directory::view::{DirectoryView, may_know};
+use crate::cluster::files::ClusterFileError;
+use crate::cluster::membership::members::Members;
+use crate::sys::random::random;
+
+/// The keys of the private caches that this node may read. All methods block.
+pub(crate) struct PrivateKeys {
+    pub(crate) opening_key: OpeningKey,
+    pub(crate) view: DirectoryView,
+    pub(crate) members: Arc<Members>,
+    /// Locked while keys change. The directory has the same keyring or is about to.
+    pub(crate) keyring: Mutex<Arc<Keyring>>,
+    /// Recipients of grants since startup, by cache and epoch. The log may not have them yet.
+    pub(crate) given: Mutex<BTreeMap<(CacheId, u32), BTreeSet<NodeId>>>,
+}
+
+impl PrivateKeys {
+    /// Whether this node has a key for the private cache.
+    pub(crate) fn has(&self, cache: CacheId) -> bool {
+        self.keyring.lock().newest(cache).is_some()
+    }
+
+    /// The epoch of this node's newest key, or 0 without a key, as for a public cache.
+    pub(crate) fn epoch(&self, cache: CacheId) -> u32 {
+        self.keyring.lock().newest(cache).map_or(0, EpochKey::epoch)
+    }
+
+    /// Seals records for the readers of a private cache.
+    ///
+    /// **Errors**: a record cannot be sealed; the caller must not publish any of them.
+    pub(crate) fn seal(
+        &self,
+        cache: CacheId,
+        records: &[Record],
+    ) -> Result<Vec<Record>, SealRecordError> {
+        let keyring = Arc::clone(&self.keyring.lock());
+        let seal = |record| keyring.seal(self.view.me, cache, record, random());
+        records.iter().map(seal).collect()
+    }
+
+    /// Makes the first key of a cache that this node founds.
+    pub(crate) fn found(&self, cache: CacheId, seed: &[u8; 32]) -> Result<(), PrivateKeyError> {
+        let first = EpochKey::derive(seed, 1).ok_or(PrivateKeyError::UsedUp(cache))?;
+        self.take(cache, first).map(drop)
+    }
+
+    /// Installs the keys granted to this node. Returns whether they unsealed any records.
+    pub(crate) fn take_granted(&self) -> Result<bool, PrivateKeyError> {
+        let cluster = self.members.cluster();
+        let mut has_unsealed = false;
+        if let Ok(cluster_key) = self.members.admin_key() {
+            for grant in &self.newer_grants(cluster_key.public(), Right::Own) {
+                if let Some(key) =
+                    open_escrow(grant, &cluster_key, cluster).and_then(|secret| secret.epoch_key())
+                {
+                    has_unsealed |= self.take(grant.value().cache, key)?;
+                }
+            }
+        }
+        for grant in &self.newer_grants(self.view.me, Right::Read) {
+            if let Some((genesis, key)) = open_read_grant(grant, &self.opening_key, cluster)
+                && let Some(own) = self.members.in_force()
+                && may_know(&own.scopes, &genesis.name)
+            {
+                tracing::debug!(cache = %genesis.name, "received the key to read a private cache");
+                has_unsealed |= self.take(genesis.cache_id(), key)?;
+            }
+        }
+        Ok(has_unsealed)
+    }
+
+    /// The grants of epochs beyond those that this node has.
+    fn newer_grants(&self, to: NodeId, right: Right) -> Vec<Signed<Grant>> {
+        let mut grants: Vec<_> = self
+            .view
+            .directory()
+            .grants_to(to, right)
+            .cloned()
+            .collect();
+        grants.retain(|grant| self.epoch(grant.value().cache) < grant.value().epoch);
+        grants
+    }
+
+    /// Creates the missing read grants of an owned cache. Rotates the key first if a holder of the
+    /// newest key has lost access.
+    pub(crate) fn grants(
+        &self,
+        genesis: &CacheGenesis,
+        owner_seed: &[u8; 32],
+    ) -> Result<Vec<Record>, PrivateKeyError> {
+        let cache = genesis.cache_id();
+        let owner = Identity::from_seed(*owner_seed);
+        let key = self.current_key(genesis, owner_seed)?;
+        let given = self.given(cache, key.epoch());
+        let mut records = Vec::new();
+        for reader in self.view.members() {
+            let node = reader.node;
+            let name = &genesis.name;
+            let has_key = node == self.view.me
+                || given.contains(&node)
+                || self.view.has_grant(cache, node, Right::Read, key.epoch());
+            if has_key || !may_know(&reader.scopes, name) || self.is_excluded(node, name) {
+                continue;
+            }
+            match grant_read(&owner, genesis, &key, &reader, random()) {
+                Ok(grant) => {
+                    tracing::info!(%node, cache = %name, "made a node a reader");
+                    let mut given = self.given.lock();
+                    given.entry((cache, key.epoch())).or_default().insert(node);
+                    records.push(Record::Grant(grant));
+                }
+                Err(error) => tracing::warn!(%node, %error, "a member cannot be given a key"),
+            }
+        }
+        Ok(records)
+    }
+
+    /// The key to grant to readers, rotated if necessary.
+    fn current_key(
+        &self,
+        genesis: &CacheGenesis,
+        owner_seed: &[u8; 32],
+    ) -> Result<EpochKey, PrivateKeyError> {
+        let cache = genesis.cache_id();
+        let granted = self.view.granted(cache, Right::Read);
+        let logged = granted.iter().map(|grant| grant.value().epoch);
+        let on_disk = self.keyring.lock().newest(cache).map(EpochKey::epoch);
+        let epoch = logged.chain(on_disk).max().unwrap_or(1);
+        let in_log = granted
+            .iter()
+            .filter(|grant| grant.value().epoch == epoch)
+            .map(|grant| grant.value().node);
+        let mut holders = in_log.chain(self.given(cache, epoch));
+        let lost = holders.any(|node| self.is_excluded(node, &genesis.name));
+        let next = EpochKey::derive(owner_seed, epoch + u32::from(lost));
+        let key = next.ok_or(PrivateKeyError::UsedUp(cache))?;
+        if lost {
+            tracing::info!(cache = %genesis.name, "a reader lost access: the cache has a new key");
+        }
+        self.take(cache, key.clone())?;
+        Ok(key)
+    }
+
+    /// Stores a key if it is new. Returns whether it unsealed any records.
+    fn take(&self, cache: CacheId, key: EpochKey) -> Result<bool, PrivateKeyError> {
+        let mut current = self.keyring.lock();
+        let mut next = Keyring::clone(&current);
+        if !next.insert(cache, key.clone()) {
+            return Ok(false);
+        }
+        self.members.files.write_epoch_key(&cache, &key)?;
+        *current = Arc::new(next);
+        Ok(!self.view.replica().set_keys(current.clone())?.is_empty())
+    }
+
+    fn given(&self, cache: CacheId, epoch: u32) -> BTreeSet<NodeId> {
+        self.given.lock().entry((cache, epoch)).or_default().clone()
+    }
+
+    /// Whether a node definitely may not read a cache. A missing certificate is not enough, since
+    /// the node's log may not have arrived yet.
+    pub(crate) fn is_excluded(&self, node: NodeId, name: &CacheName) -> bool {
+        let known = self.members.view();
+        known.revocations.of(Subject::Node(node)).is_some()
+            || known
+                .rights_of(&node)
+                .is_some_and(|rights| !may_know(&rights.scopes, name))
+            || self.view.is_excluded(node)
+            || matches!(self.view.member(node), Some(member) if !may_know(&member.scopes, name))
+    }
+}
+
+#[derive(Debug, Error)]
+pub(crate) enum PrivateKeyError {
+    /// The cache's readers changed too often.
+    #[error("cache {0} has no keys left: make another")]
+    UsedUp(CacheId),
+    #[error(transparent)]
+    File(#[from] ClusterFileError),
+    /// The cluster must be restarted.
+    #[error("open sealed records")]
+    Log(#[from] LogError),
+}

@@ -1,0 +1,160 @@
+//! The addresses at which this node and its peers can be reached.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use attic_p2p::Multiaddr;
+use attic_p2p::ids::NodeId;
+use attic_p2p::membership::ticket::Ticket;
+use attic_p2p::network::{Direction, PeerInfo};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::cluster::network::peers::Peers;
+use crate::cluster::network::query::with_peer_id;
+use crate::sys::interfaces::{self, Rank};
+
+/// The address at which each node was last reached.
+pub(crate) struct AddressBook {
+    addresses: Mutex<BTreeMap<NodeId, Multiaddr>>,
+    pub(crate) added: Notify,
+}
+
+impl AddressBook {
+    /// `saved` is the result of [`AddressBook::remembered`] in an earlier run.
+    pub(crate) fn new(saved: &[Multiaddr]) -> AddressBook {
+        let split = |whole: &Multiaddr| {
+            let text = whole.to_string();
+            let (address, node) = text.rsplit_once("/p2p/")?;
+            Some((node.parse().ok()?, address.parse().ok()?))
+        };
+        AddressBook {
+            addresses: Mutex::new(saved.iter().filter_map(split).collect()),
+            added: Notify::new(),
+        }
+    }
+
+    pub(crate) fn remember(&self, node: NodeId, address: Multiaddr) {
+        let mut addresses = self.addresses.lock();
+        let has_room = addresses.len() < ADDRESSES_MAX || addresses.contains_key(&node);
+        if has_room && addresses.insert(node, address.clone()) != Some(address) {
+            self.added.notify_one();
+        }
+    }
+
+    pub(crate) fn address_of(&self, node: &NodeId) -> Option<String> {
+        self.addresses.lock().get(node).map(ToString::to_string)
+    }
+
+    pub(crate) fn remembered(&self) -> Vec<Multiaddr> {
+        let addresses = self.addresses.lock();
+        let named = |(node, address)| with_peer_id(address, node);
+        addresses.iter().filter_map(named).collect()
+    }
+
+    pub(crate) fn all(&self) -> BTreeMap<NodeId, Multiaddr> {
+        self.addresses.lock().clone()
+    }
+
+    pub(crate) fn forget(&self, node: &NodeId) {
+        self.addresses.lock().remove(node);
+    }
+}
+
+/// This node's addresses, best first: the configured ones, then those that other machines most
+/// likely reach. A ticket has room for only a few.
+pub(crate) fn own_addresses(peers: &Peers) -> Vec<Multiaddr> {
+    let announced = parse_all(&peers.local.config.cluster.announce);
+    // The network's list includes the announced addresses.
+    let mut others = peers.network.listen_addresses();
+    others.retain(|address| !announced.contains(address));
+    let ranks = interfaces::ranks();
+    others.sort_by_cached_key(|address| {
+        // An address of no interface is on a relay or was confirmed by peers.
+        let rank = ip_of(address).and_then(|ip| ranks.get(&ip).copied());
+        (rank.unwrap_or(Rank::ELSEWHERE), is_circuit(address))
+    });
+    reachable(announced.into_iter().chain(others).collect())
+}
+
+/// This node's best address, a direct and a relayed address of each peer, and this node's other
+/// addresses. Any of these nodes can admit the holder of an open ticket.
+pub(crate) fn addresses_of_all(peers: &Peers) -> Vec<(NodeId, Multiaddr)> {
+    let mut own = own_addresses(peers)
+        .into_iter()
+        .map(|address| (peers.me, address));
+    let mut all = Vec::from_iter(own.next());
+    for peer in peers.network.peers() {
+        let (circuits, direct): (Vec<_>, _) = addresses_of(&peer).into_iter().partition(is_circuit);
+        let both = direct.first().into_iter().chain(circuits.first());
+        all.extend(both.map(|address| (peer.node, address.clone())));
+    }
+    // The second address may be the only one in the newcomer's network, so it gets a place.
+    let last = all.len().min(Ticket::ADDRESSES_MAX - 1);
+    all.splice(last..last, own);
+    all
+}
+
+/// Skips invalid addresses.
+pub(crate) fn parse_all(texts: &[String]) -> Vec<Multiaddr> {
+    texts.iter().filter_map(|text| text.parse().ok()).collect()
+}
+
+/// Addresses at which others can reach a peer, the best first.
+pub(crate) fn addresses_of(peer: &PeerInfo) -> Vec<Multiaddr> {
+    // The first address is the connection's, which cannot be dialed if it is inbound.
+    let not_dialed = usize::from(peer.direction == Direction::Inbound);
+    let mut addresses: Vec<_> = peer.addresses.iter().skip(not_dialed).cloned().collect();
+    // Peers list their addresses by interface. The one that they connect from is no internal one.
+    let seen_at = peer.addresses.first().and_then(ip_of);
+    addresses.sort_by_cached_key(|address| ip_of(address) != seen_at);
+    reachable(addresses)
+}
+
+/// The IP address of a direct connection.
+pub(crate) fn ip_of(address: &Multiaddr) -> Option<IpAddr> {
+    if is_circuit(address) {
+        return None;
+    }
+    address.to_string().split('/').nth(2)?.parse().ok()
+}
+
+/// Sorts addresses in dial order and deduplicates them. Drops loopback and link-local addresses if
+/// wider ones exist.
+fn reachable(mut addresses: Vec<Multiaddr>) -> Vec<Multiaddr> {
+    addresses.sort_by_key(Reach::of);
+    addresses.dedup();
+    let widest = addresses.first().map_or(Reach::Routed, Reach::of);
+    addresses.retain(|address| Reach::of(address) == widest);
+    addresses
+}
+
+/// The scope of an address, widest first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Reach {
+    Routed,
+    Link,
+    Host,
+}
+
+impl Reach {
+    pub(crate) fn of(address: &Multiaddr) -> Reach {
+        let text = address.to_string();
+        let scopes = [
+            ("/ip4/127.", Reach::Host),
+            ("/ip6/::1/", Reach::Host),
+            ("/ip4/169.254.", Reach::Link),
+            ("/ip6/fe80:", Reach::Link),
+        ];
+        let scope = scopes.iter().find(|(prefix, _)| text.starts_with(prefix));
+        scope.map_or(Reach::Routed, |(_, reach)| *reach)
+    }
+}
+
+/// Whether an address leads through a relay.
+pub(crate) fn is_circuit(address: &Multiaddr) -> bool {
+    address.to_string().contains("/p2p-circuit")
+}
+
+/// Maximum nodes with a saved address.
+const ADDRESSES_MAX: usize = 1024;

@@ -1,0 +1,308 @@
+//! Exchange of peer addresses between members.
+//!
+//! A ticket names only a few nodes, and mDNS covers one network. While some members are
+//! unconnected, a node asks its peers for the listen addresses of their peers: each new peer, and a
+//! random one every minute and after membership changes. The addresses are dialed like mDNS
+//! results, and saved on success.
+//!
+//! Replies are untrusted. Only members' addresses are accepted, up to a limit since startup, and
+//! loopback or link-local ones only from a peer on this host. A false address costs an occasional
+//! failed handshake. It causes no ban, since addresses go stale.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use attic_p2p::Multiaddr;
+use attic_p2p::ids::NodeId;
+use attic_p2p::network::PeerInfo;
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::directory::events::ClusterEvent;
+use crate::cluster::network::addresses::{Reach, addresses_of, is_circuit};
+use crate::cluster::network::peers::Peers;
+use crate::cluster::network::query::{PEER_ADDRESSES_MAX, PEERS_MAX, PeerAddresses, Query, Reply};
+use crate::sys::random::random;
+use crate::sys::task::blocking;
+
+/// Requests addresses from peers until the node leaves or stops.
+pub(crate) async fn exchange_peers(peers: Peers) {
+    let mut changes = peers.events.subscribe(ClusterEvent::PeersChanged);
+    let mut asked = BTreeMap::new();
+    let mut received = Received::default();
+    loop {
+        let changed = timeout(ASK_EVERY, changes.next()).await;
+        if changed.is_ok() {
+            sleep(SETTLE).await;
+        }
+        for peer in to_ask(&mut asked, &peers.network.peers(), random_index()) {
+            let all = peers.clone();
+            let missing = blocking(move || missing(&all)).await;
+            if missing.is_empty() {
+                break;
+            }
+            // A node of an earlier version does not answer.
+            if let Some(Reply::Peers(listed)) = Query::Peers.send(&peers.network, peer.node).await {
+                let addresses = received.take(&peer, &listed, &missing);
+                if !addresses.is_empty() {
+                    peers.network.suggest(addresses).await;
+                }
+            }
+        }
+    }
+}
+
+/// The members that this node is not connected to and should be.
+fn missing(peers: &Peers) -> BTreeSet<NodeId> {
+    let status = peers.network.status();
+    let members = peers.view.members().into_iter().map(|member| member.node);
+    members
+        .filter(|node| *node != peers.me && !peers.view.is_quarantined(*node))
+        .filter(|node| status.peers.iter().all(|peer| peer.node != *node))
+        .filter(|node| status.bans.iter().all(|ban| ban.node != *node))
+        .collect()
+}
+
+/// The peers to ask: all that connected since the last call, or else one chosen by `index`.
+fn to_ask(
+    asked: &mut BTreeMap<NodeId, Instant>,
+    peers: &[PeerInfo],
+    index: usize,
+) -> Vec<PeerInfo> {
+    let is_new = |peer: &&PeerInfo| asked.get(&peer.node) != Some(&peer.since);
+    let mut to_ask: Vec<_> = peers.iter().filter(is_new).cloned().collect();
+    if to_ask.is_empty() && !peers.is_empty() {
+        to_ask.push(peers[index % peers.len()].clone());
+    }
+    *asked = peers.iter().map(|peer| (peer.node, peer.since)).collect();
+    to_ask
+}
+
+/// The reply for `asker`: other peers and their known listen addresses. If there are more than
+/// [`PEERS_MAX`], `index` selects a subset.
+pub(crate) fn peers_for(asker: NodeId, peers: &[PeerInfo], index: usize) -> Vec<PeerAddresses> {
+    let first = index % peers.len().max(1);
+    let turned = peers[first..].iter().chain(&peers[..first]);
+    let others = turned.filter(|peer| peer.node != asker);
+    let listening = others.filter_map(|peer| {
+        let addresses = best(addresses_of(peer));
+        (!addresses.is_empty()).then(|| PeerAddresses::new(peer.node, &addresses))
+    });
+    listening.take(PEERS_MAX).collect()
+}
+
+/// Truncates one node's addresses to the limit, reserving room for relayed ones.
+fn best(addresses: Vec<Multiaddr>) -> Vec<Multiaddr> {
+    let (circuits, direct): (Vec<_>, Vec<_>) = addresses.into_iter().partition(is_circuit);
+    let circuits: Vec<_> = circuits.into_iter().take(CIRCUITS_MAX).collect();
+    let direct = direct.into_iter().take(PEER_ADDRESSES_MAX - circuits.len());
+    direct.chain(circuits).collect()
+}
+
+/// A random number.
+pub(crate) fn random_index() -> usize {
+    usize::from(u16::from_le_bytes(random()))
+}
+
+/// Addresses received since startup, each with its first sender.
+#[derive(Default)]
+struct Received(BTreeMap<Multiaddr, NodeId>);
+
+impl Received {
+    /// Returns a reply's addresses of `missing` members. Accepts at most [`RECEIVED_MAX`] in total and
+    /// [`FROM_ONE_MAX`] per peer until a restart.
+    fn take(
+        &mut self,
+        sender: &PeerInfo,
+        peers: &[PeerAddresses],
+        missing: &BTreeSet<NodeId>,
+    ) -> Vec<Multiaddr> {
+        let is_on_this_host = !sender.relayed
+            && sender
+                .addresses
+                .first()
+                .is_some_and(|place| Reach::of(place) == Reach::Host);
+        peers
+            .iter()
+            .filter(|peer| missing.contains(&peer.node))
+            .flat_map(PeerAddresses::multiaddrs)
+            .filter(|address| is_on_this_host || Reach::of(address) == Reach::Routed)
+            .filter(|address| self.note(address, sender.node))
+            .collect()
+    }
+
+    /// Whether an address may be tried.
+    fn note(&mut self, address: &Multiaddr, sender: NodeId) -> bool {
+        if self.0.contains_key(address) {
+            return true;
+        }
+        let by_sender = self.0.values().filter(|other| **other == sender).count();
+        if self.0.len() >= RECEIVED_MAX || by_sender >= FROM_ONE_MAX {
+            return false;
+        }
+        self.0.insert(address.clone(), sender);
+        true
+    }
+}
+
+/// How often one peer is asked while members are missing.
+const ASK_EVERY: Duration = Duration::from_secs(60);
+/// Delay after a change, so that peers can report their addresses and compare logs.
+const SETTLE: Duration = Duration::from_secs(2);
+/// Maximum relayed addresses sent per node.
+const CIRCUITS_MAX: usize = 2;
+/// Addresses taken from all peers since the start.
+const RECEIVED_MAX: usize = 4 * FROM_ONE_MAX;
+/// Addresses taken from one peer: as many as are in one answer.
+const FROM_ONE_MAX: usize = PEERS_MAX * PEER_ADDRESSES_MAX;
+
+#[cfg(test)]
+mod tests {
+    use attic_p2p::identity::Identity;
+    use attic_p2p::network::Direction;
+
+    use super::*;
+
+    fn node(seed: u8) -> NodeId {
+        Identity::from_seed([seed; 32]).node_id()
+    }
+
+    fn peer(seed: u8, direction: Direction, addresses: &[&str]) -> PeerInfo {
+        PeerInfo {
+            node: node(seed),
+            addresses: addresses.iter().map(|text| text.parse().unwrap()).collect(),
+            direction,
+            since: Instant::now(),
+            rtt: None,
+            agent: String::new(),
+            connections: 1,
+            relayed: false,
+        }
+    }
+
+    fn addresses(peers: &[PeerAddresses]) -> Vec<String> {
+        let addresses = peers.iter().flat_map(PeerAddresses::multiaddrs);
+        addresses.map(|address| address.to_string()).collect()
+    }
+
+    fn named(seed: u8, address: &str) -> String {
+        format!("{address}/p2p/{}", node(seed).peer_id().unwrap())
+    }
+
+    #[test]
+    fn a_reply_lists_dialable_addresses_except_the_requesters() {
+        let listens = "/ip4/10.0.0.2/tcp/7746";
+        let peers = [
+            peer(1, Direction::Outbound, &["/ip4/10.0.0.1/tcp/7746"]),
+            peer(2, Direction::Inbound, &["/ip4/10.0.0.2/tcp/40000", listens]),
+            peer(3, Direction::Outbound, &["/ip4/10.0.0.3/tcp/7746"]),
+            peer(4, Direction::Inbound, &["/ip4/10.0.0.4/tcp/40000"]),
+        ];
+        let received = peers_for(node(1), &peers, 0);
+        let wanted = [named(2, listens), named(3, "/ip4/10.0.0.3/tcp/7746")];
+        assert_eq!(addresses(&received), wanted);
+        assert_eq!(peers_for(node(1), &[], 7), []);
+    }
+
+    #[test]
+    fn the_address_that_a_peer_connects_from_comes_first() {
+        let bridge = "/ip4/172.17.0.1/tcp/7746";
+        let real = "/ip4/10.0.0.2/tcp/7746";
+        let peer = peer(
+            2,
+            Direction::Inbound,
+            &["/ip4/10.0.0.2/tcp/40000", bridge, real],
+        );
+        let received = peers_for(node(1), &[peer], 0);
+        assert_eq!(addresses(&received), [named(2, real), named(2, bridge)]);
+    }
+
+    #[test]
+    fn replies_rotate_through_all_peers() {
+        let dialed = |seed| peer(seed, Direction::Outbound, &["/ip4/10.0.0.1/tcp/7746"]);
+        let peers: Vec<_> = (0..200).map(dialed).collect();
+        let mut received = BTreeSet::new();
+        for index in [0, 50, 100, 150] {
+            let some = peers_for(node(250), &peers, index);
+            assert_eq!(some.len(), PEERS_MAX);
+            received.extend(some.into_iter().map(|peer| peer.node));
+        }
+        assert_eq!(received.len(), peers.len());
+    }
+
+    #[test]
+    fn many_direct_addresses_leave_room_for_circuits() {
+        let relay = node(9).peer_id().unwrap();
+        let circuit = format!("/ip4/10.0.0.9/tcp/1/p2p/{relay}/p2p-circuit");
+        let direct = (1..20).map(|port| format!("/ip4/10.0.0.1/tcp/{port}"));
+        let all: Vec<String> = direct.chain([circuit.clone()]).collect();
+        let all: Vec<&str> = all.iter().map(String::as_str).collect();
+        let received = peers_for(node(2), &[peer(1, Direction::Outbound, &all)], 0);
+        let received = addresses(&received);
+        assert_eq!(received.len(), PEER_ADDRESSES_MAX);
+        assert_eq!(received.last(), Some(&named(1, &circuit)));
+    }
+
+    #[test]
+    fn new_peers_are_asked_first_then_a_random_one() {
+        let one = peer(1, Direction::Inbound, &[]);
+        let two = peer(2, Direction::Inbound, &[]);
+        let mut asked = BTreeMap::new();
+        let mut ask = |peers: &[PeerInfo], index| -> Vec<NodeId> {
+            let to_ask = to_ask(&mut asked, peers, index);
+            to_ask.into_iter().map(|peer| peer.node).collect()
+        };
+        let both = [one.clone(), two.clone()];
+        assert_eq!(ask(&[], 7), []);
+        assert_eq!(ask(&both[..1], 0), [one.node]);
+        assert_eq!(ask(&both, 0), [two.node]);
+        assert_eq!(ask(&both, 0), [one.node]);
+        assert_eq!(ask(&both, 3), [two.node]);
+        let mut again = one.clone();
+        again.since += Duration::from_secs(1);
+        assert_eq!(ask(&[again, two], 1), [one.node]);
+    }
+
+    #[test]
+    fn only_missing_members_are_tried_and_narrow_addresses_only_from_this_host() {
+        let texts = [
+            "/ip4/10.0.0.1/tcp/1",
+            "/ip4/127.0.0.1/tcp/1",
+            "/ip6/::1/tcp/1",
+            "/ip4/169.254.0.1/tcp/1",
+            "/ip6/fe80::1/tcp/1",
+        ];
+        let all: Vec<Multiaddr> = texts.iter().map(|text| text.parse().unwrap()).collect();
+        let peers = [node(1), node(2)].map(|node| PeerAddresses::new(node, &all));
+        let missing = BTreeSet::from([node(1)]);
+        for (place, relayed, wanted) in [
+            ("/ip4/10.0.0.9/tcp/1", false, 1),
+            ("/ip4/127.0.0.2/tcp/1", false, texts.len()),
+            ("/ip4/127.0.0.2/tcp/1", true, 1),
+        ] {
+            let mut sender = peer(9, Direction::Inbound, &[place]);
+            sender.relayed = relayed;
+            let tried = Received::default().take(&sender, &peers, &missing);
+            let tried: Vec<_> = tried.iter().map(ToString::to_string).collect();
+            let wanted: Vec<_> = texts[..wanted].iter().map(|text| named(1, text)).collect();
+            assert_eq!(tried, wanted, "{place}");
+        }
+    }
+
+    #[test]
+    fn a_liar_uses_up_its_own_share_and_no_more() {
+        let mut received = Received::default();
+        let missing = BTreeSet::from([node(1)]);
+        let mut receive = |sender: u8, port: usize| {
+            let address = format!("/ip4/10.0.0.{sender}/tcp/{port}").parse().unwrap();
+            let peers = [PeerAddresses::new(node(1), &[address])];
+            let sender = peer(sender, Direction::Inbound, &[]);
+            received.take(&sender, &peers, &missing).len()
+        };
+        for sender in 2..=5 {
+            let taken = (1..=FROM_ONE_MAX + 1).map(|port| receive(sender, port));
+            assert_eq!(taken.sum::<usize>(), FROM_ONE_MAX);
+            assert_eq!(receive(sender, 1), 1, "known already");
+        }
+        assert_eq!(receive(6, 1), 0, "enough of all");
+    }
+}

@@ -1,0 +1,92 @@
+//! The connected members, and which of them may be asked for a path.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::ids::NodeId;
+use attic_p2p::network::Network;
+use attic_store::StorePathHash;
+
+use crate::caches::Cache;
+use crate::cluster::directory::events::Events;
+use crate::cluster::directory::view::{DirectoryView, PathKey};
+use crate::local::Local;
+
+/// Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Peers {
+    pub(crate) me: NodeId,
+    pub(crate) network: Network,
+    pub(crate) view: DirectoryView,
+    pub(crate) events: Events,
+    pub(crate) local: Arc<Local>,
+}
+
+impl Peers {
+    pub(crate) fn connected(&self) -> Vec<NodeId> {
+        let status = self.network.status();
+        status.peers.iter().map(|peer| peer.node).collect()
+    }
+
+    pub(crate) fn is_connected(&self, node: &NodeId) -> bool {
+        let status = self.network.status();
+        status.peers.iter().any(|peer| peer.node == *node)
+    }
+
+    /// The peers that are connected without a relay, which carries no NARs.
+    pub(crate) fn direct(&self) -> Vec<NodeId> {
+        let status = self.network.status();
+        let direct = status.peers.iter().filter(|peer| !peer.relayed);
+        direct.map(|peer| peer.node).collect()
+    }
+
+    pub(crate) fn connected_keepers(&self) -> Vec<NodeId> {
+        let mut keepers = self.view.keepers();
+        keepers.retain(|node| self.is_connected(node));
+        keepers
+    }
+
+    /// Whether this node has a bucket and may write it.
+    pub(crate) fn am_keeper(&self) -> bool {
+        self.local.bucket.get().is_some() && self.view.acts_as_keeper(self.me)
+    }
+
+    /// Filters `nodes` to those that may be queried for the path, preserving order. Blocks.
+    ///
+    /// A query reveals its path, and Nix asks public caches for private paths too. So a path that
+    /// is in a private cache is looked up only among that cache's readers, whichever cache the
+    /// client asked, and nowhere if that cache is not shared. This cannot hide a path that is
+    /// requested before it is known to be private.
+    pub(crate) fn audience(&self, (cache, hash): PathKey, mut nodes: Vec<NodeId>) -> Vec<NodeId> {
+        let snapshot = self.local.caches.snapshot();
+        let private = snapshot.values().filter(|local| !local.settings.public);
+        let secret = private.filter(|local| self.has(local, &hash));
+        let shared_as = secret.map(|local| local.settings.shared_as);
+        for cache in shared_as.chain([Some(cache)]) {
+            nodes.retain(|node| cache.is_some_and(|cache| self.view.may_read(*node, cache)));
+        }
+        nodes
+    }
+
+    /// Whether the cache has the path on any node. True on error.
+    fn has(&self, local: &Cache, hash: &StorePathHash) -> bool {
+        let here = self.local.store.path(&local.name, hash);
+        let elsewhere = |cache| self.view.is_announced(cache, hash);
+        !matches!(here, Ok(None)) || local.settings.shared_as.is_some_and(elsewhere)
+    }
+
+    /// Closes the connections to a revoked node.
+    pub(crate) async fn ban_revoked(&self, node: NodeId) {
+        self.network.ban(node, REVOKED_BAN, "revoked").await;
+    }
+
+    /// Number of members banned for misbehaviour. Revoked nodes are not counted.
+    pub(crate) fn banned(&self) -> u64 {
+        let status = self.network.status();
+        let bans = status.bans.iter();
+        bans.filter(|ban| !self.view.is_revoked(ban.node)).count() as u64
+    }
+}
+
+/// A revoked node is refused by the gate anyway.
+const REVOKED_BAN: Duration = Duration::from_secs(3600);

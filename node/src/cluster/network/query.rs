@@ -1,0 +1,535 @@
+//! Small requests between nodes, and their replies.
+//!
+//! **Shape**: postcard. An unknown request gets no reply, which the sender treats as a failure.
+
+use std::fmt::Display;
+
+use attic_p2p::Multiaddr;
+use attic_p2p::builds::claims::Report;
+use attic_p2p::control::{REQUEST_LEN_MAX, RESPONSE_LEN_MAX};
+use attic_p2p::copies::Answer;
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::membership::hello::Refusal;
+use attic_p2p::network::{Network, is_node_address};
+use attic_p2p::record::{Frontier, PathRecord};
+use attic_store::{NarHash, PackId, StorePathHash};
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use serde::{Deserialize, Serialize};
+
+use crate::auth::token::TokenText;
+use crate::bucket::damage::PACKS_MAX;
+use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
+use crate::cluster::network::path_build::Build;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Query {
+    /// A log sync request for the replica.
+    Sync(Bytes),
+    /// Looks up paths by hash part. At most [`HASHES_MAX`].
+    Paths {
+        cache: CacheId,
+        hashes: Vec<StorePathHash>,
+    },
+    /// Asks the peer to fetch these paths. Only versions without promises in their logs send or get it.
+    Hold {
+        cache: CacheId,
+        hashes: Vec<StorePathHash>,
+    },
+    /// Requests the renewal of an expiring or expired certificate.
+    Renew {
+        /// The sender's current signed certificate, in wire form.
+        certificate: Bytes,
+    },
+    /// Requests the peer's own peers and their listen addresses.
+    Peers,
+    /// Requests chunks of an upstream NAR.
+    Pull(Pull),
+    /// Requests the peer's time.
+    Clock,
+    /// Asks the peer to keep paths that it has. Only versions without promises in their logs send or
+    /// get it. At most [`HASHES_MAX`].
+    Promise {
+        cache: CacheId,
+        hashes: Vec<StorePathHash>,
+    },
+    /// Asks the peer to sign and publish a path that was pushed to the sender.
+    Sign(SignRequest),
+    /// Requests the paths that a subject pushed to the peer.
+    PushedBy(PushedBy),
+    /// Reports damaged bucket packs to a keeper. At most [`PACKS_MAX`].
+    Damaged(Vec<PackId>),
+    /// Requests signatures by the cache's newest key. At most [`HASHES_MAX`].
+    Vouch {
+        cache: CacheId,
+        hashes: Vec<StorePathHash>,
+    },
+    /// Requests a build log or a realisation. Older versions do not answer.
+    Blob { cache: CacheId, key: String },
+    /// About the Nix store of a member.
+    Store(StoreQuery),
+    /// Requests the path that a [`SignRequest`] names by its hash. Older versions do not answer.
+    PathToSign([u8; 32]),
+    /// Requests the cluster key for a new administrator. Older versions answer none of the following.
+    ClusterKey,
+    /// Asks whether the peer is an administrator and has the key.
+    IsAdmin,
+    /// Asks an administrator to give the sender the rights of this ticket.
+    Redeem(SecretText),
+    /// Asks whether the peer is about to leave the cluster.
+    IsLeaving,
+    /// The sender's builds. The reply has those of the peer.
+    Claims(Report),
+    /// Asks the peer to keep paths, and to fetch those that it lacks.
+    Keep(KeepRequest),
+}
+
+/// A request for promises.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct KeepRequest {
+    pub(crate) cache: CacheId,
+    /// At most [`HASHES_MAX`].
+    pub(crate) builds: Vec<Build>,
+    /// Whether the sender is about to give up its copies, so that the peer must check its own.
+    pub(crate) is_handover: bool,
+    /// For a handover: the logs that the peer must have, so that it knows the pushes.
+    pub(crate) frontiers: Vec<Frontier>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Reply {
+    /// The replica's response, possibly empty.
+    Sync(Bytes),
+    /// For each hash part a path record as a message, if there is one.
+    Paths(Vec<Option<Bytes>>),
+    /// The number of paths accepted for replication.
+    Hold {
+        accepted: u32,
+    },
+    /// The renewed signed certificate, in wire form. `None` if it is not due or the peer cannot
+    /// issue.
+    Renew(Option<Bytes>),
+    /// At most [`PEERS_MAX`] peers.
+    Peers(Vec<PeerAddresses>),
+    /// The next chunks of the NAR.
+    Pull(Pulled),
+    /// In seconds since 1970.
+    Clock(u64),
+    /// For each path, whether it will be kept.
+    Promise(Vec<bool>),
+    Sign(SignReply),
+    /// A sorted page of paths.
+    PushedBy(Vec<StorePathHash>),
+    /// Like `PushedBy`, but the oldest pushes are no longer on record.
+    PushedRecently(Vec<StorePathHash>),
+    /// The packs will be verified, unless they were recently.
+    Damaged,
+    /// `None` if the blob is absent, or too long for a reply.
+    Blob(Option<Bytes>),
+    Store(StoreReply),
+    ClusterKey(Option<SecretText>),
+    IsAdmin(bool),
+    /// Whether the rights were changed. They are not by a ticket that the sender has used before.
+    Redeem(Result<bool, Refusal>),
+    IsLeaving(bool),
+    Claims(Report),
+    /// One answer for each path.
+    Keep(Vec<Answer>),
+}
+
+/// A key or a ticket. `Debug` does not show it.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SecretText(pub(crate) String);
+
+impl std::fmt::Debug for SecretText {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("SecretText")
+    }
+}
+
+/// A node's listen addresses, as reported by a peer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PeerAddresses {
+    pub(crate) node: NodeId,
+    /// Binary multiaddrs without the peer id. At most [`PEER_ADDRESSES_MAX`].
+    addresses: Vec<Bytes>,
+}
+
+impl PeerAddresses {
+    /// A node and the first [`PEER_ADDRESSES_MAX`] of these addresses.
+    pub(crate) fn new(node: NodeId, addresses: &[Multiaddr]) -> PeerAddresses {
+        let addresses = addresses.iter().take(PEER_ADDRESSES_MAX);
+        PeerAddresses {
+            node,
+            addresses: addresses.map(|address| address.to_vec().into()).collect(),
+        }
+    }
+
+    /// The valid node addresses, with the peer id appended.
+    pub(crate) fn multiaddrs(&self) -> impl Iterator<Item = Multiaddr> {
+        self.addresses.iter().filter_map(|bytes| {
+            let address = Multiaddr::try_from(bytes.to_vec()).ok()?;
+            with_peer_id(address, &self.node).filter(is_node_address)
+        })
+    }
+}
+
+/// Appends the peer id that a dial expects.
+pub(crate) fn with_peer_id(address: impl Display, node: &NodeId) -> Option<Multiaddr> {
+    format!("{address}/p2p/{}", node.peer_id()?).parse().ok()
+}
+
+impl Query {
+    pub(crate) fn encode(&self) -> Bytes {
+        postcard::to_stdvec(self).expect("plain data").into()
+    }
+
+    /// Returns `None` for malformed input or an overlong list.
+    pub(crate) fn decode(bytes: &Bytes) -> Option<Query> {
+        if bytes.len() > REQUEST_LEN_MAX {
+            return None;
+        }
+        let query = postcard::from_bytes(bytes).ok()?;
+        let fits = match &query {
+            Query::Paths { hashes, .. }
+            | Query::Hold { hashes, .. }
+            | Query::Promise { hashes, .. }
+            | Query::Vouch { hashes, .. } => hashes.len() <= HASHES_MAX,
+            Query::Keep(request) => request.builds.len() <= HASHES_MAX,
+            Query::Damaged(packs) => packs.len() <= PACKS_MAX,
+            _ => true,
+        };
+        fits.then_some(query)
+    }
+
+    /// `None` if the request fails or the reply is malformed.
+    pub(crate) async fn send(&self, network: &Network, to: NodeId) -> Option<Reply> {
+        Reply::decode(&network.request(to, self.encode()).await.ok()?)
+    }
+
+    /// Asks all `nodes` at once, and returns the first reply that `accept` takes.
+    pub(crate) async fn race<T>(
+        self,
+        network: &Network,
+        nodes: Vec<NodeId>,
+        accept: impl Fn(Reply) -> Option<T>,
+    ) -> Option<T> {
+        let ask = |node| self.send(network, node);
+        let mut replies: FuturesUnordered<_> = nodes.into_iter().map(ask).collect();
+        loop {
+            if let Some(accepted) = replies.next().await?.and_then(&accept) {
+                return Some(accepted);
+            }
+        }
+    }
+}
+
+impl Reply {
+    pub(crate) fn encode(&self) -> Bytes {
+        postcard::to_stdvec(self).expect("plain data").into()
+    }
+
+    /// A `Paths` reply. Records that no longer fit are left out.
+    pub(crate) fn paths(records: impl Iterator<Item = Option<PathRecord>>) -> Reply {
+        let mut room = PATHS_LEN_MAX;
+        let message = |record: Option<PathRecord>| {
+            let message = record?.to_message().ok()?;
+            room = room.checked_sub(message.len())?;
+            Some(message.into())
+        };
+        Reply::Paths(records.map(message).collect())
+    }
+
+    /// The record for the first path of a `Paths` reply.
+    pub(crate) fn first_path(self) -> Option<PathRecord> {
+        match self {
+            Reply::Paths(paths) => PathRecord::from_message(paths.first()?.as_ref()?),
+            _ => None,
+        }
+    }
+
+    /// Returns `None` for malformed input or an overlong list.
+    pub(crate) fn decode(bytes: &Bytes) -> Option<Reply> {
+        if bytes.len() > RESPONSE_LEN_MAX {
+            return None;
+        }
+        let is_long = |peer: &PeerAddresses| peer.addresses.len() > PEER_ADDRESSES_MAX;
+        match postcard::from_bytes(bytes).ok()? {
+            Reply::Peers(peers) if peers.len() > PEERS_MAX || peers.iter().any(is_long) => None,
+            reply => Some(reply),
+        }
+    }
+}
+
+/// Asks for chunks of a NAR that an upstream has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Pull {
+    pub(crate) cache: CacheId,
+    /// The path that the NAR belongs to.
+    pub(crate) hash: StorePathHash,
+    pub(crate) nar: NarHash,
+    /// Offset of the first chunk in the NAR.
+    pub(crate) from: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Pulled {
+    /// The peer cannot supply the NAR.
+    Nothing,
+    /// Consecutive chunks. Empty if no chunk is ready yet.
+    Chunks(Vec<PulledChunk>),
+    /// Like `Chunks`, but the peer has no more yet and is still fetching for its own clients.
+    AllSoFar(Vec<PulledChunk>),
+}
+
+impl Pulled {
+    /// Bytes of its frames.
+    pub(crate) fn bytes(&self) -> u64 {
+        match self {
+            Pulled::Nothing => 0,
+            Pulled::Chunks(chunks) | Pulled::AllSoFar(chunks) => {
+                chunks.iter().map(|chunk| chunk.frame.len() as u64).sum()
+            }
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PulledChunk {
+    /// Uncompressed length in bytes.
+    pub(crate) raw_len: u32,
+    /// The chunk's zstd frame.
+    pub(crate) frame: Bytes,
+}
+
+/// A request for the paths that a token subject pushed to a cache.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PushedBy {
+    pub(crate) cache: CacheId,
+    pub(crate) subject: String,
+    /// The page starts after this hash.
+    pub(crate) after: Option<StorePathHash>,
+}
+
+/// Asks for a path to be signed and published.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SignRequest {
+    pub(crate) cache: CacheId,
+    /// The pushing client's token.
+    pub(crate) token: TokenText,
+    /// The path record as a message or, if that is too long for a request, its 32-byte BLAKE3 hash.
+    /// The NAR can be pulled from the requester.
+    pub(crate) path: Bytes,
+    /// Whether the path replaces different contents; see `Arrival`.
+    pub(crate) replaces: bool,
+}
+
+/// The status of a signing request.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum SignReply {
+    /// In progress; ask again.
+    Working,
+    /// Published. Holds the signed record as a message.
+    Signed(Bytes),
+    /// Refused, with the reason.
+    Refused(String),
+    /// The node does not sign for this requester or token.
+    NotHere,
+    /// A temporary failure, with the reason.
+    Failed(String),
+}
+
+/// Maximum hash parts per request.
+pub(crate) const HASHES_MAX: usize = 128;
+/// Maximum bytes of the records in one reply, which leaves room for their lengths.
+const PATHS_LEN_MAX: usize = RESPONSE_LEN_MAX - 8 * HASHES_MAX;
+const _: () = assert!(PathRecord::LEN_MAX + 8 <= PATHS_LEN_MAX);
+/// Maximum nodes per reply.
+pub(crate) const PEERS_MAX: usize = 64;
+/// Maximum addresses per node: as many as a dialer keeps.
+pub(crate) const PEER_ADDRESSES_MAX: usize = 8;
+
+#[cfg(test)]
+mod tests {
+    use attic_p2p::builds::claims::{Claim, Stage};
+    use attic_p2p::dialer::ADDRESS_LEN_MAX;
+    use attic_p2p::identity::Identity;
+    use attic_p2p::ids::BuildId;
+    use data_encoding::HEXLOWER;
+
+    use super::*;
+
+    #[test]
+    fn questions_survive_the_wire_and_long_lists_do_not() {
+        let cache = CacheId::from_bytes([1; 16]);
+        let hash = StorePathHash::from_bytes([2; 20]);
+        for (count, is_read) in [(0, true), (HASHES_MAX, true), (HASHES_MAX + 1, false)] {
+            let hashes = vec![hash; count];
+            let query = Query::Paths { cache, hashes };
+            assert_eq!(Query::decode(&query.encode()), is_read.then_some(query));
+        }
+        let query = Query::Sync(Bytes::from_static(b"x"));
+        assert_eq!(Query::decode(&query.encode()), Some(query));
+    }
+
+    /// Bytes that nodes of earlier versions send and understand.
+    #[test]
+    fn golden_questions_and_answers() {
+        let cache = CacheId::from_bytes([1; 16]);
+        let hash = StorePathHash::from_bytes([2; 20]);
+        let ab = || Bytes::from_static(b"ab");
+        let one = "01".repeat(16);
+        let two = "02".repeat(20);
+        let three = "03".repeat(32);
+        let query = |query: Query, golden: &str| {
+            assert_eq!(HEXLOWER.encode(&query.encode()), golden, "{query:?}");
+            assert_eq!(Query::decode(&query.encode()), Some(query));
+        };
+        let of_paths = |tag: &str, make: &dyn Fn(Vec<StorePathHash>) -> Query| {
+            query(make(vec![hash]), &format!("{tag}{one}01{two}"));
+        };
+        of_paths("01", &|hashes| Query::Paths { cache, hashes });
+        of_paths("02", &|hashes| Query::Hold { cache, hashes });
+        of_paths("07", &|hashes| Query::Promise { cache, hashes });
+        of_paths("0b", &|hashes| Query::Vouch { cache, hashes });
+        query(Query::Sync(ab()), "00026162");
+        query(Query::Renew { certificate: ab() }, "03026162");
+        query(Query::Peers, "04");
+        let pull = Pull {
+            cache,
+            hash,
+            nar: NarHash::from_bytes([3; 32]),
+            from: 300,
+        };
+        query(Query::Pull(pull), &format!("05{one}{two}{three}ac02"));
+        query(Query::Clock, "06");
+        let sign = SignRequest {
+            cache,
+            token: "t".into(),
+            path: ab(),
+            replaces: true,
+        };
+        query(Query::Sign(sign), &format!("08{one}017402616201"));
+        let pushed_by = PushedBy {
+            cache,
+            subject: "ci".to_owned(),
+            after: Some(hash),
+        };
+        query(Query::PushedBy(pushed_by), &format!("09{one}02636901{two}"));
+        let pack = PackId::from_bytes([1; 16]);
+        query(Query::Damaged(vec![pack]), &format!("0a01{one}"));
+        let build = BuildId::from_bytes([1; 16]);
+        let stage = Stage::Built;
+        let report = Report {
+            version: 300,
+            cache: Some(cache),
+            claims: vec![Claim {
+                build,
+                stage,
+                millis: 5,
+            }],
+        };
+        let claims = format!("ac0201{one}01{one}0205");
+        query(Query::Claims(report.clone()), &format!("13{claims}"));
+
+        let reply = |reply: Reply, golden: &str| {
+            assert_eq!(HEXLOWER.encode(&reply.encode()), golden, "{reply:?}");
+            assert_eq!(Reply::decode(&reply.encode()), Some(reply));
+        };
+        reply(Reply::Sync(ab()), "00026162");
+        reply(Reply::Paths(vec![None, Some(ab())]), "01020001026162");
+        reply(Reply::Hold { accepted: 300 }, "02ac02");
+        reply(Reply::Renew(None), "0300");
+        reply(Reply::Renew(Some(ab())), "0301026162");
+        let peers = Reply::Peers(vec![peer()]);
+        reply(peers, &format!("0401{three}0108040a000001061e42"));
+        reply(Reply::Pull(Pulled::Nothing), "0500");
+        let raw_len = 300;
+        let frame = ab();
+        let chunks = vec![PulledChunk { raw_len, frame }];
+        reply(Reply::Pull(Pulled::Chunks(chunks)), "050101ac02026162");
+        reply(Reply::Pull(Pulled::AllSoFar(Vec::new())), "050200");
+        reply(Reply::Clock(300), "06ac02");
+        reply(Reply::Promise(vec![true, false]), "07020100");
+        reply(Reply::Sign(SignReply::Working), "0800");
+        reply(Reply::Sign(SignReply::Signed(ab())), "0801026162");
+        reply(Reply::Sign(SignReply::Refused("no".into())), "0802026e6f");
+        reply(Reply::Sign(SignReply::NotHere), "0803");
+        reply(Reply::Sign(SignReply::Failed("no".into())), "0804026e6f");
+        reply(Reply::PushedBy(vec![hash]), &format!("0901{two}"));
+        reply(Reply::PushedRecently(vec![hash]), &format!("0a01{two}"));
+        reply(Reply::Damaged, "0b");
+        reply(Reply::Claims(report), &format!("12{claims}"));
+    }
+
+    fn peer() -> PeerAddresses {
+        let address = "/ip4/10.0.0.1/tcp/7746".parse().unwrap();
+        PeerAddresses::new(NodeId::from_bytes([3; 32]), &[address])
+    }
+
+    #[test]
+    fn long_lists_of_peers_and_of_addresses_are_refused() {
+        for (peers, addresses, is_read) in [
+            (0, 0, true),
+            (PEERS_MAX, PEER_ADDRESSES_MAX, true),
+            (PEERS_MAX + 1, 1, false),
+            (1, PEER_ADDRESSES_MAX + 1, false),
+        ] {
+            let mut peer = peer();
+            peer.addresses.resize(addresses, peer.addresses[0].clone());
+            let reply = Reply::Peers(vec![peer; peers]);
+            assert_eq!(Reply::decode(&reply.encode()), is_read.then_some(reply));
+        }
+    }
+
+    #[test]
+    fn the_longest_list_of_peers_fits_into_an_answer() {
+        let mut peer = peer();
+        peer.addresses = vec![vec![0; ADDRESS_LEN_MAX].into(); PEER_ADDRESSES_MAX];
+        let reply = Reply::Peers(vec![peer; PEERS_MAX]);
+        assert!(reply.encode().len() <= RESPONSE_LEN_MAX);
+    }
+
+    #[test]
+    fn only_node_addresses_are_accepted_and_get_the_peer_id() {
+        let node = Identity::from_seed([3; 32]).node_id();
+        let name = node.peer_id().unwrap();
+        let relay = Identity::from_seed([4; 32]).node_id().peer_id().unwrap();
+        let circuit = format!("/ip4/10.0.0.1/tcp/1/p2p/{relay}/p2p-circuit");
+        let named = format!("/ip4/10.0.0.1/tcp/1/p2p/{relay}");
+        let garbage = &[0xff; 9][..];
+        for (text, is_read) in [
+            ("/ip4/10.0.0.1/tcp/7746", true),
+            ("/dns/example.org/tcp/1", true),
+            (&*circuit, true),
+            (&*named, false),
+            ("/ip4/10.0.0.1/tcp/0", false),
+            ("/ip4/0.0.0.0/tcp/7746", false),
+            ("/ip4/10.0.0.1/udp/7746", false),
+            ("/memory/7", false),
+        ] {
+            let peer = PeerAddresses::new(node, &[text.parse().unwrap()]);
+            let read: Vec<_> = peer.multiaddrs().map(|read| read.to_string()).collect();
+            let wanted = is_read.then(|| format!("{text}/p2p/{name}"));
+            assert_eq!(read, Vec::from_iter(wanted));
+        }
+        let addresses = vec![Bytes::from_static(garbage), Bytes::new()];
+        let peer = PeerAddresses { node, addresses };
+        assert_eq!(peer.multiaddrs().count(), 0);
+    }
+
+    #[test]
+    fn any_bytes_are_read_or_refused() {
+        let cache = CacheId::from_bytes([1; 16]);
+        let hashes = vec![StorePathHash::from_bytes([2; 20]); 3];
+        let bytes = Query::Hold { cache, hashes }.encode();
+        for len in 0..bytes.len() {
+            assert_eq!(Query::decode(&bytes.slice(..len)), None, "{len}");
+        }
+        for byte in 0..=255 {
+            let _ = Query::decode(&Bytes::copy_from_slice(&[byte; 40]));
+            let _ = Reply::decode(&Bytes::copy_from_slice(&[byte; 40]));
+        }
+    }
+}

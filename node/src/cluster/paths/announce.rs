@@ -1,0 +1,387 @@
+//! Announces the paths of this node, and their removal.
+//!
+//! A path is added to the outbox, committed, announced, and cleared from the outbox once the log
+//! has it. A node without write access announces nothing, since peers would ignore it. Paths of a
+//! private cache stay in the outbox until its key is available.
+//!
+//! Pushing an existing path announces it again, even if this node announced it before. A concurrent
+//! removal may cover all earlier records, and the new push must survive it. So each push gets its
+//! own record, unless that of an earlier push is still unwritten. A record takes 300 to 500 bytes
+//! in the log and in gossip, and supersedes this node's previous one, which the next checkpoint
+//! drops. A plan is one outbox entry, synced before the response, and its records share segments. A
+//! client that pushes faster than the log is written waits.
+//!
+//! All that is not a push is a [repeat](Cause::Repeated). It is written only if the cluster has
+//! neither the path nor a removal since its push.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+
+use attic_p2p::directory::Standing;
+use attic_p2p::ids::{CacheId, ManifestId};
+use attic_p2p::membership::time::UnixTime;
+use attic_p2p::record::{BuildTag, NarTag, PathOrigin, PathRecord, Record};
+use attic_store::record::PathRow;
+use attic_store::{StoreError, StorePathHash};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::Notify;
+
+use crate::caches::Cache;
+use crate::caches::announce::{Cause, GROUP};
+use crate::cluster::directory::view::{DirectoryView, PathKey};
+use crate::cluster::membership::members::{Members, now};
+use crate::cluster::paths::outbox::Outbox;
+use crate::cluster::paths::promises::Promises;
+use crate::cluster::replica::share_error::ShareError;
+use crate::cluster::replica::writer::{LogWriter, Writes};
+use crate::local::Local;
+use crate::sys::log::chain;
+
+mod holdings;
+mod publishing;
+mod removal;
+pub(crate) mod whole_cache;
+
+/// Its methods block.
+pub(crate) struct PathAnnouncer {
+    local: Arc<Local>,
+    view: DirectoryView,
+    members: Arc<Members>,
+    pub(crate) writer: Arc<LogWriter>,
+    promises: Arc<Promises>,
+    outbox: Mutex<Outbox>,
+    /// Held while a page of a whole cache is announced, or its cursor is reset.
+    paging: Mutex<()>,
+    /// Wake the jobs in [`jobs::announce`](crate::jobs::member::announce).
+    pub(crate) pages_due: Notify,
+    pub(crate) retry_due: Notify,
+    pub(crate) prune_due: Notify,
+    /// Paths that were found longer than [`PathRecord::LEN_MAX`] since startup. They stay in the
+    /// outbox so that they are not treated as removed.
+    oversized: Mutex<BTreeSet<PathKey>>,
+}
+
+impl PathAnnouncer {
+    pub(crate) fn new(
+        outbox: Outbox,
+        members: Arc<Members>,
+        promises: Arc<Promises>,
+    ) -> PathAnnouncer {
+        PathAnnouncer {
+            local: Arc::clone(&promises.peers.local),
+            view: promises.peers.view.clone(),
+            writer: Arc::clone(&promises.writer),
+            members,
+            promises,
+            outbox: Mutex::new(outbox),
+            paging: Mutex::new(()),
+            pages_due: Notify::new(),
+            retry_due: Notify::new(),
+            prune_due: Notify::new(),
+            oversized: Mutex::default(),
+        }
+    }
+
+    /// Adds paths to the outbox. Call this before committing them or looking them up. Returns the
+    /// paths with no announcement in flight.
+    ///
+    /// **Errors**: the outbox cannot be written; the paths must not be committed.
+    pub(crate) fn note(
+        &self,
+        cache: CacheId,
+        hashes: &[StorePathHash],
+        cause: Cause,
+    ) -> io::Result<Vec<StorePathHash>> {
+        if cause == Cause::Repeated {
+            // A push that the log already has must not be announced as a push again.
+            for hash in hashes {
+                self.clear_if_logged(cache, hash);
+            }
+        }
+        let end = self.view.log_end();
+        self.promises.cancel_handover(cache, hashes);
+        self.outbox.lock().note(cache, hashes, end, cause)
+    }
+
+    /// Notes and announces stored paths that the cluster may lack.
+    pub(crate) fn repeat(
+        &self,
+        cache: &Cache,
+        id: CacheId,
+        hashes: &[StorePathHash],
+    ) -> io::Result<()> {
+        self.note(id, hashes, Cause::Repeated)?;
+        self.announce(cache, id, hashes, Cause::Repeated);
+        Ok(())
+    }
+
+    /// Announces outbox paths after their commit. One with a pending push is announced as a push.
+    pub(crate) fn announce(
+        &self,
+        local: &Cache,
+        cache: CacheId,
+        hashes: &[StorePathHash],
+        cause: Cause,
+    ) {
+        if !self.writer.can_append_for(local, cache) {
+            tracing::debug!(cache = %local.name, "paths wait for the key of their cache");
+            return;
+        }
+        for group in hashes.chunks(GROUP) {
+            if self.writer.is_stuck() {
+                tracing::debug!(cache = %local.name, "paths wait for the log");
+                return;
+            }
+            let mut paths = Vec::new();
+            for hash in group {
+                let cause = self
+                    .outbox
+                    .lock()
+                    .cause(cache, hash)
+                    .map_or(cause, |noted| noted.max(cause));
+                match self.record_to_announce(local, cache, hash, cause) {
+                    Ok(record) => paths.extend(record),
+                    Err(error) => {
+                        tracing::warn!(cause = chain(&error), "a path cannot be announced yet")
+                    }
+                }
+            }
+            self.append_paths(local, cache, paths, cause);
+        }
+    }
+
+    /// The record for an outbox entry. Clears an entry that needs none.
+    fn record_to_announce(
+        &self,
+        local: &Cache,
+        cache: CacheId,
+        hash: &StorePathHash,
+        cause: Cause,
+    ) -> Result<Option<PathRecord>, StoreError> {
+        let Some(mut record) = self.path_record(local, cache, hash)? else {
+            // Already deleted.
+            self.clear(cache, &[*hash]);
+            return Ok(None);
+        };
+        if cause == Cause::Pushed {
+            record.origin = PathOrigin::Push(self.view.push_time(cache, hash, now()));
+            return Ok(Some(record));
+        }
+        if self.view.is_out_of_touch() {
+            return Ok(None);
+        }
+        let pushed_at = self.view.last_push(cache, hash).max(record.pushed_at());
+        record.origin = PathOrigin::Repeat(pushed_at);
+        match self
+            .view
+            .standing((cache, *hash), &record.info.nar_hash, pushed_at)
+        {
+            Standing::Expired | Standing::Unrecorded => return Ok(Some(record)),
+            Standing::Alive(_) | Standing::Unverified => {
+                self.hold(local, cache, &record.info.nar_hash)
+            }
+            // The entry has kept the path from being pruned.
+            Standing::Removed | Standing::Replaced(..) => self.prune_due.notify_one(),
+        }
+        let outbox = self.outbox.lock();
+        if outbox.cause(cache, hash) == Some(Cause::Repeated) {
+            self.clear_locked(outbox, cache, &[*hash]);
+        }
+        Ok(None)
+    }
+
+    /// Appends the records of paths, after this node's promise to keep them.
+    fn append_paths(&self, local: &Cache, cache: CacheId, paths: Vec<PathRecord>, cause: Cause) {
+        let mut hashes = Vec::new();
+        let mut nars = Vec::new();
+        let mut builds = Vec::new();
+        let mut records = Vec::new();
+        for path in paths {
+            let hash = *path.info.path.hash();
+            let nar = NarTag::of(&path.info.nar_hash);
+            let Ok(parts) = path.into_records() else {
+                if self.oversized.lock().insert((cache, hash)) {
+                    let cache = &local.name;
+                    tracing::warn!(%hash, %cache, "a path has too many references to be announced");
+                }
+                continue;
+            };
+            self.oversized.lock().remove(&(cache, hash));
+            hashes.push(hash);
+            nars.push(nar);
+            builds.push(BuildTag::of(&hash, nar));
+            records.push(parts);
+        }
+        if hashes.is_empty() {
+            return;
+        }
+        let mut batch = vec![Record::Hold(nars)];
+        batch.extend(self.promises.for_own_paths(cache, builds));
+        for parts in records {
+            let is_long = parts.len() > 1;
+            batch.extend(parts);
+            if is_long {
+                // A group of long paths could overflow the replica's queue.
+                self.writer
+                    .append_for(local, cache, std::mem::take(&mut batch))
+                    .detach();
+            }
+        }
+        self.writer.append_for(local, cache, batch).detach();
+        self.promises.shortage.add(cache, &hashes, cause);
+    }
+
+    /// A record that repeats the push of a stored path. `None` if the path is not stored.
+    pub(crate) fn path_record(
+        &self,
+        local: &Cache,
+        cache: CacheId,
+        hash: &StorePathHash,
+    ) -> Result<Option<PathRecord>, StoreError> {
+        let Some(row) = self.local.store.path(&local.name, hash)? else {
+            return Ok(None);
+        };
+        let Some(nar) = self.local.store.nar(&row.info.nar_hash)? else {
+            return Ok(None);
+        };
+        let Some(manifest) = self.local.store.manifest(&row.info.nar_hash)? else {
+            return Ok(None);
+        };
+        Ok(Some(PathRecord {
+            cache,
+            file_hash: nar.file_hash,
+            file_size: nar.file_size,
+            manifest: ManifestId::of(&manifest.encode()),
+            used_at: UnixTime(self.local.store.accessed_at(&row)?),
+            renews: Vec::new(),
+            origin: PathOrigin::Repeat(UnixTime(row.pushed_at)),
+            info: row.info,
+        }))
+    }
+
+    /// Compares a stored path with the cluster's records and removals.
+    pub(crate) fn standing(&self, cache: CacheId, row: &PathRow) -> Standing {
+        let hash = row.info.path.hash();
+        // The row may date from before a removal, and the path have been pushed again since.
+        let pushed_at = self
+            .view
+            .last_push(cache, hash)
+            .max(UnixTime(row.pushed_at));
+        self.view
+            .standing((cache, *hash), &row.info.nar_hash, pushed_at)
+    }
+
+    /// Number of paths waiting to be announced.
+    pub(crate) fn noted(&self) -> usize {
+        let noted = self.outbox.lock().len();
+        noted.saturating_sub(self.oversized.lock().len())
+    }
+
+    /// The paths that have an entry in the outbox.
+    fn noted_paths(&self) -> Vec<PathKey> {
+        self.outbox.lock().paths()
+    }
+
+    /// Number of paths found too long to announce so far.
+    pub(crate) fn unannounceable_paths(&self) -> u64 {
+        self.oversized.lock().len() as u64
+    }
+
+    /// Whether the path's record is too long to announce.
+    pub(crate) fn is_unannounceable(&self, cache: CacheId, hash: &StorePathHash) -> bool {
+        self.oversized.lock().contains(&(cache, *hash))
+    }
+
+    /// Whether the path is in the outbox, and so possibly unannounced.
+    pub(crate) fn is_noted(&self, cache: CacheId, hash: &StorePathHash) -> bool {
+        self.outbox.lock().contains(cache, hash)
+    }
+
+    /// The paths in the outbox. Returns after pushes under way have committed and announced theirs.
+    pub(crate) fn backlog(&self) -> Vec<PathKey> {
+        let noted = self.noted_paths();
+        for (_, cache) in self.local.caches.shared() {
+            cache.lifecycle.paths.wait_for_holders();
+        }
+        noted
+    }
+
+    /// Announces the paths of a [`backlog`](Self::backlog) that the log still lacks. Runs at startup
+    /// and periodically, because the log is not always writable.
+    pub(crate) fn announce_noted(&self, noted: &[PathKey]) -> Result<(), ShareError> {
+        for &(id, hash) in noted {
+            let Some(cache) = self.local.caches.find_shared(&id) else {
+                self.clear(id, &[hash]);
+                continue;
+            };
+            // A path that is noted but not committed yet must not be taken for deleted.
+            let _locks = cache.lifecycle.paths.lock(&[hash]);
+            if self.is_unannounceable(id, &hash) {
+                if self.local.store.path(&cache.name, &hash)?.is_none() {
+                    self.clear(id, &[hash]);
+                }
+                continue;
+            }
+            self.clear_if_logged(id, &hash);
+            let cause = self.outbox.lock().cause(id, &hash);
+            if let Some(cause) = cause {
+                self.announce(&cache, id, &[hash], cause);
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the path has its own outbox entry: it was pushed here and may not be logged yet.
+    pub(crate) fn is_noted_by_itself(&self, cache: CacheId, hash: &StorePathHash) -> bool {
+        self.outbox.lock().noted_at(cache, hash).is_some() && !self.is_unannounceable(cache, hash)
+    }
+
+    /// Whether this node has a live record for the path.
+    pub(crate) fn is_announced_here(&self, cache: CacheId, hash: &StorePathHash) -> bool {
+        let dots = self.view.dots(cache, hash);
+        dots.iter().any(|dot| dot.node == self.view.me)
+    }
+
+    /// Clears a path that was logged since it was added to the outbox.
+    pub(crate) fn clear_if_logged(&self, cache: CacheId, hash: &StorePathHash) {
+        if self.outbox.lock().noted_at(cache, hash).is_none() {
+            return;
+        }
+        let logged_at = self.view.announced_at(cache, hash);
+        // One lock for the test and the change: a push may add the path again at any time.
+        let outbox = self.outbox.lock();
+        if outbox
+            .noted_at(cache, hash)
+            .is_some_and(|end| logged_at > Some(end))
+        {
+            self.clear_locked(outbox, cache, &[*hash]);
+        }
+    }
+
+    fn clear(&self, cache: CacheId, hashes: &[StorePathHash]) {
+        self.clear_locked(self.outbox.lock(), cache, hashes);
+    }
+
+    fn clear_locked(
+        &self,
+        mut outbox: MutexGuard<'_, Outbox>,
+        cache: CacheId,
+        hashes: &[StorePathHash],
+    ) {
+        let mut oversized = self.oversized.lock();
+        for hash in hashes {
+            oversized.remove(&(cache, *hash));
+        }
+        drop(oversized);
+        if let Err(error) = outbox.clear(cache, hashes) {
+            tracing::error!(%error, "the outbox cannot be written");
+        }
+    }
+}
+
+impl Writes for PathAnnouncer {
+    fn writer(&self) -> &LogWriter {
+        &self.writer
+    }
+}

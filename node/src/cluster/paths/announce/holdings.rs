@@ -1,0 +1,74 @@
+//! Announces which NARs this node holds.
+
+use attic_p2p::ids::CacheId;
+use attic_p2p::record::{NarTag, Record};
+use attic_store::{NarHash, StoreError};
+
+use crate::caches::Cache;
+use crate::cluster::paths::announce::PathAnnouncer;
+use crate::local::rows::each_row;
+
+impl PathAnnouncer {
+    /// Announces to the cache's readers that this node holds a NAR.
+    pub(crate) fn hold(&self, local: &Cache, cache: CacheId, nar: &NarHash) {
+        self.writer
+            .append_for(local, cache, vec![Record::Hold(vec![NarTag::of(nar)])])
+            .detach();
+    }
+
+    /// Announces changes in the NARs that this node holds.
+    ///
+    /// **Errors**: store errors; earlier changes remain.
+    pub(crate) fn announce_holdings(&self) -> Result<(), StoreError> {
+        let shared = self.local.caches.shared().into_iter();
+        let (public, private): (Vec<_>, Vec<_>) =
+            shared.partition(|(_, cache)| cache.settings.public);
+        // NARs of public caches are announced once, to all members.
+        let announced = || self.view.directory().held_by(self.view.me);
+        for record in self.corrections(public.iter().map(|(_, cache)| &**cache), announced)? {
+            self.writer.append(vec![record]).detach();
+        }
+        for (id, cache) in private.iter().filter(|(id, _)| self.writer.keys.has(*id)) {
+            let announced = || self.view.directory().held_by_under(*id, self.view.me);
+            for record in self.corrections([&**cache], announced)? {
+                self.writer.append_for(cache, *id, vec![record]).detach();
+            }
+        }
+        Ok(())
+    }
+
+    /// The records that make the `announced` holdings, which ascend, match the NARs of `caches`.
+    fn corrections<'a>(
+        &self,
+        caches: impl IntoIterator<Item = &'a Cache>,
+        announced: impl Fn() -> Vec<NarTag>,
+    ) -> Result<Vec<Record>, StoreError> {
+        // Read before the scan, which may miss a NAR that arrives meanwhile.
+        let mut gone = announced();
+        let mut held = Vec::new();
+        for cache in caches {
+            each_row(&self.local, cache, |row| {
+                let nar = &row.info.nar_hash;
+                if !self.local.store.is_damaged(nar) {
+                    held.push(NarTag::of(nar));
+                }
+                Ok(())
+            })?;
+        }
+        held.sort_unstable();
+        held.dedup();
+        gone.retain(|tag| held.binary_search(tag).is_err());
+        let announced = announced();
+        held.retain(|tag| announced.binary_search(tag).is_err());
+        let holds = held
+            .chunks(TAGS_MAX)
+            .map(|tags| Record::Hold(tags.to_vec()));
+        let releases = gone
+            .chunks(TAGS_MAX)
+            .map(|tags| Record::Release(tags.to_vec()));
+        Ok(holds.chain(releases).collect())
+    }
+}
+
+/// NARs named in one record.
+const TAGS_MAX: usize = 512;

@@ -1,0 +1,54 @@
+//! Connects publishing to the cluster.
+
+use std::io;
+
+use attic_p2p::ids::CacheId;
+use attic_store::StorePathHash;
+
+use crate::caches::Cache;
+use crate::caches::announce::{Announce, Cause};
+use crate::cluster::membership::members::now;
+use crate::cluster::paths::announce::PathAnnouncer;
+
+impl Announce for PathAnnouncer {
+    fn is_accepted(&self, id: CacheId) -> bool {
+        self.writer.is_accepted(id)
+    }
+
+    fn exclusion_reason(&self) -> Option<&'static str> {
+        if self.members.clones.is_running() {
+            return Some(CLONED);
+        }
+        let forked = self.view.is_quarantined(self.view.me).then_some(FORKED);
+        forked.or_else(|| self.members.own_revocation().map(|_| REVOKED))
+    }
+
+    fn is_elsewhere(&self, id: CacheId, hash: &StorePathHash) -> bool {
+        let record = self.view.path(id, hash);
+        record.is_some_and(|record| !self.view.holders(&record.info.nar_hash).is_empty())
+    }
+
+    fn push_time(&self, id: CacheId, hash: &StorePathHash) -> u64 {
+        self.view.push_time(id, hash, now()).0
+    }
+
+    fn note(
+        &self,
+        id: CacheId,
+        hashes: &[StorePathHash],
+        cause: Cause,
+    ) -> io::Result<Vec<StorePathHash>> {
+        PathAnnouncer::note(self, id, hashes, cause)
+    }
+
+    fn announce(&self, cache: &Cache, id: CacheId, hashes: &[StorePathHash], cause: Cause) {
+        PathAnnouncer::announce(self, cache, id, hashes, cause);
+    }
+}
+
+const CLONED: &str = "a copy of this node's data directory runs too, as on a cloned machine: on the \
+                      copy, leave, and join with a new ticket";
+const FORKED: &str = "the cluster ignores this node because its log has forked (running a copy \
+                      of its data directory causes this): leave, and join with a new ticket";
+const REVOKED: &str = "this node was revoked, and the cluster ignores it: leave, and join with a \
+                       new ticket";

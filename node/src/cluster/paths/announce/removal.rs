@@ -1,0 +1,120 @@
+//! Removes paths: from the cluster on request, and from this node once the cluster has lost them.
+
+use std::collections::BTreeMap;
+
+use attic_p2p::directory::Standing;
+use attic_p2p::ids::{CacheId, Dot};
+use attic_p2p::record::{Del, DelReason, Record, Tombstones};
+use attic_store::record::PathRow;
+use attic_store::{StoreError, StorePathHash};
+
+use crate::caches::Cache;
+use crate::cluster::membership::members::now;
+use crate::cluster::paths::announce::PathAnnouncer;
+use crate::cluster::replica::share_error::ShareError;
+use crate::cluster::replica::writer::{Commit, Unlogged};
+
+impl PathAnnouncer {
+    /// Removes paths from the cluster, and returns when the log has the removal.
+    pub(crate) fn remove(
+        &self,
+        (id, cache): (CacheId, &Cache),
+        hashes: &[StorePathHash],
+        reason: DelReason,
+    ) -> Result<(), ShareError> {
+        if hashes.is_empty() {
+            return Ok(());
+        }
+        if self.writer.is_stuck() {
+            return Err(Unlogged::NotYet.into());
+        }
+        // Announcements that are still pending must not be sent later, and those under way would
+        // survive a removal that does not name them.
+        self.clear(id, hashes);
+        self.writer.barrier().wait()?;
+        let now = now();
+        let mut dots = Vec::new();
+        let mut by_time: BTreeMap<_, Vec<StorePathHash>> = BTreeMap::new();
+        for hash in hashes {
+            let (records, at) = self.view.to_remove((id, *hash), now)?;
+            dots.extend(records);
+            by_time.entry(at).or_default().push(*hash);
+        }
+        let mut commit = Commit::default();
+        // The tombstones come first, so that no member sees a removal without one.
+        for (at, paths) in by_time {
+            for paths in paths.chunks(TOMBSTONES_MAX) {
+                let tombstones = Tombstones {
+                    cache: id,
+                    reason,
+                    at,
+                    paths: paths.to_vec(),
+                };
+                commit.add(
+                    self.writer
+                        .append_for(cache, id, vec![Record::Tombstones(tombstones)]),
+                );
+            }
+        }
+        commit.add(self.remove_records(&dots, reason));
+        Ok(commit.wait()?)
+    }
+
+    pub(crate) fn remove_records(&self, dots: &[Dot], reason: DelReason) -> Commit {
+        let mut commit = Commit::default();
+        for dots in dots.chunks(DOTS_MAX) {
+            let dots = dots.to_vec();
+            commit.add(self.writer.append(vec![Record::Del(Del { dots, reason })]));
+        }
+        commit
+    }
+
+    /// Completes a removal for older versions: removes the records that they have brought back or
+    /// would serve, and leaves the tombstone that they do not write.
+    pub(crate) fn follow_removal(&self, id: CacheId, hash: &StorePathHash) {
+        let stale = self.view.stale_renewals(id, hash);
+        let tombstones = self.view.missing_tombstone(id, hash);
+        if stale.is_empty() && tombstones.is_none() {
+            return;
+        }
+        let may_write = self.view.may_write(self.view.me, id);
+        for record in stale {
+            if may_write || record.dot.node == self.view.me {
+                self.remove_records(&[record.dot], record.reason).detach();
+            }
+        }
+        if may_write
+            && let Some(tombstones) = tombstones
+            && let Some(cache) = self.local.caches.find_shared(&id)
+        {
+            self.writer
+                .append_for(&cache, id, vec![Record::Tombstones(tombstones)])
+                .detach();
+        }
+    }
+
+    /// Deletes a stored path if `is_due` says so and no push of it is under way. Returns whether it
+    /// was deleted.
+    pub(crate) fn delete_row(
+        &self,
+        (id, cache): (CacheId, &Cache),
+        row: &PathRow,
+        is_due: impl FnOnce(&Standing) -> bool,
+    ) -> Result<bool, StoreError> {
+        let hash = row.info.path.hash();
+        // Held until the row is deleted: a push writes the outbox first and then looks up the row.
+        let outbox = self.outbox.lock();
+        if outbox.contains(id, hash) || !is_due(&self.standing(id, row)) {
+            return Ok(false);
+        }
+        self.local.store.remove(&cache.name, &[*hash])?;
+        self.local.narinfos.forget(&(cache.id, *hash));
+        drop(outbox);
+        self.promises
+            .withdraw_deleted((id, cache), std::slice::from_ref(row))?;
+        Ok(true)
+    }
+}
+
+const DOTS_MAX: usize = 64;
+const TOMBSTONES_MAX: usize = 256;

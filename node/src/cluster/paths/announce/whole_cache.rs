@@ -1,0 +1,108 @@
+//! Announces all paths of a cache that is new to the cluster, a page at a time.
+//!
+//! The outbox holds the cursor, so a restart resumes the work. The caller announces the first page,
+//! and [`jobs::announce`](crate::jobs::member::announce) the rest.
+
+use attic_p2p::ids::CacheId;
+use attic_store::StorePathHash;
+use parking_lot::MutexGuard;
+
+use crate::caches::Cache;
+use crate::cluster::paths::announce::PathAnnouncer;
+use crate::cluster::replica::share_error::ShareError;
+
+/// Announces the pins of a cache, which go with its first page.
+pub(crate) type AnnouncePins<'a> = &'a dyn Fn(CacheId, &Cache) -> Result<(), ShareError>;
+
+/// The right to announce pages and to reset cursors.
+pub(crate) struct Pages<'a> {
+    announcer: &'a PathAnnouncer,
+    _paging: MutexGuard<'a, ()>,
+}
+
+impl Pages<'_> {
+    /// Durably marks all paths of a cache as pending.
+    pub(crate) fn note_all(&self, id: CacheId) -> Result<(), ShareError> {
+        self.announcer.outbox.lock().note_all(id)?;
+        self.announcer.pages_due.notify_one();
+        Ok(())
+    }
+
+    /// Announces a page of each cache whose earlier pages are in the log. Returns whether any are
+    /// left.
+    pub(crate) fn announce_next(
+        &self,
+        announce_pins: AnnouncePins<'_>,
+    ) -> Result<bool, ShareError> {
+        let announcer = self.announcer;
+        let caches = announcer.outbox.lock().caches().clone();
+        let mut is_left = false;
+        for (id, after) in caches {
+            let Some(cache) = announcer.local.caches.find_shared(&id) else {
+                continue;
+            };
+            let waiting = announcer.outbox.lock().len_of(id);
+            if waiting < PAGE_LEN + announcer.oversized.lock().len() {
+                self.announce_page((id, &cache), after, announce_pins)?;
+            }
+            is_left |= announcer.outbox.lock().caches().contains_key(&id);
+        }
+        Ok(is_left)
+    }
+
+    pub(crate) fn announce_page(
+        &self,
+        (id, cache): (CacheId, &Cache),
+        after: Option<StorePathHash>,
+        announce_pins: AnnouncePins<'_>,
+    ) -> Result<(), ShareError> {
+        let announcer = self.announcer;
+        let rows = announcer.local.store.paths(&cache.name, after, PAGE_LEN)?;
+        let page: Vec<_> = rows.iter().map(|row| *row.info.path.hash()).collect();
+        // An earlier version also noted all paths when a key ended, on members that only read too.
+        if announcer.writer.is_accepted(id) {
+            announcer.repeat(cache, id, &page)?;
+        }
+        if after.is_none() {
+            announce_pins(id, cache)?;
+        }
+        let mut outbox = announcer.outbox.lock();
+        match page.last() {
+            Some(last) if page.len() == PAGE_LEN => outbox.advance(id, *last)?,
+            Some(_) | None => outbox.clear_cache(id)?,
+        }
+        Ok(())
+    }
+}
+
+impl PathAnnouncer {
+    pub(crate) fn pages(&self) -> Pages<'_> {
+        Pages {
+            announcer: self,
+            _paging: self.paging.lock(),
+        }
+    }
+
+    /// Whether the pins of a cache are waiting to be announced. They go with the first page.
+    pub(crate) fn are_pins_noted(&self, cache: CacheId) -> bool {
+        self.outbox.lock().caches().get(&cache) == Some(&None)
+    }
+
+    /// Estimates the paths that no page has reached yet. Hash parts are evenly distributed.
+    pub(crate) fn paths_ahead_of_pages(&self) -> u64 {
+        let caches = self.outbox.lock().caches().clone();
+        let left = caches.into_iter().filter_map(|(id, after)| {
+            let cache = self.local.caches.find_shared(&id)?;
+            let paths = self.local.store.totals(&cache.name).ok()?.paths;
+            let position = |hash: StorePathHash| {
+                let [.., low, high] = *hash.as_bytes();
+                u16::from_le_bytes([low, high])
+            };
+            Some((paths * u64::from(u16::MAX - after.map_or(0, position))) >> 16)
+        });
+        left.sum()
+    }
+}
+
+/// Short in tests, so that they take several.
+const PAGE_LEN: usize = if cfg!(test) { 16 } else { 1024 };

@@ -1,0 +1,111 @@
+//! Delivers this node's last records before it stops or leaves: peers cannot request them afterwards.
+//!
+//! The last record of a node that leaves says so, and the members no longer wait for it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::ids::NodeId;
+use attic_p2p::reconcile::{SyncRequest, SyncResponse, bucket_of};
+use futures::StreamExt;
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::network::peers::Peers;
+use crate::cluster::network::query::{Query, Reply};
+use crate::cluster::paths::eviction::is_alone;
+use crate::cluster::replica::member_records::MemberRecords;
+use crate::cluster::replica::writer::{LogWriter, Unlogged, Writes};
+use crate::sys::clock::unix_now_millis;
+
+/// Writes the pending records, and waits briefly until a peer, if there is any, has them. Returns
+/// at once if nothing was announced lately.
+pub(crate) async fn flush(writer: &LogWriter, peers: &Peers) {
+    if is_alone(peers) && !peers.view.is_writable() {
+        return;
+    }
+    if timeout(WRITE_MAX, writer.written()).await.is_err() {
+        tracing::warn!("this node's latest changes are not in its log");
+        return;
+    }
+    let written_at = peers.view.directory().hlc(peers.me);
+    let has_spread = unix_now_millis().saturating_sub(written_at) > SPREAD_MILLIS;
+    if has_spread || peers.network.peers().is_empty() {
+        return;
+    }
+    // One peer is enough, as it forwards the records. Another may be asleep.
+    let confirmed = confirmations(peers).any(|has_log| async move { has_log });
+    if timeout(CONFIRM_MAX, confirmed).await != Ok(true) {
+        tracing::warn!(
+            "no member confirmed this node's latest changes: it sends them when it is back"
+        );
+    }
+}
+
+/// Announces the departure and waits briefly until some peers, if any, have it. The node
+/// publishes no membership records afterwards.
+pub(crate) async fn depart(records: &Arc<MemberRecords>, peers: &Peers) {
+    let commit = records.blocking(MemberRecords::announce_departure).await;
+    let confirmed = timeout(DEPARTURE_MAX, async {
+        commit.settled().await?;
+        confirmations(peers).count().await;
+        Ok::<_, Unlogged>(())
+    });
+    if confirmed.await != Ok(Ok(())) {
+        tracing::warn!("some peers did not confirm this node's departure");
+    }
+}
+
+/// For each of some peers, a wait until it has all of this node's log.
+fn confirmations(peers: &Peers) -> FuturesUnordered<impl Future<Output = bool>> {
+    let seq = peers.view.log_end();
+    let some = peers.network.peers().into_iter().take(CONFIRMERS_MAX);
+    some.map(|peer| log_reaches(peers, peer.node, seq))
+        .collect()
+}
+
+/// Waits until a peer has this node's log up to `seq`; false if it cannot be asked.
+async fn log_reaches(peers: &Peers, peer: NodeId, seq: u64) -> bool {
+    let buckets = bucket_of(&peers.me);
+    let query = Query::Sync(SyncRequest::Tips { buckets }.encode());
+    while let Some(Reply::Sync(bytes)) = query.send(&peers.network, peer).await
+        && let Ok(SyncResponse::Tips { tips, .. }) = SyncResponse::decode(&bytes)
+    {
+        if tips
+            .iter()
+            .any(|tip| tip.node == peers.me && tip.seq >= seq)
+        {
+            return true;
+        }
+        sleep(PAUSE).await;
+    }
+    false
+}
+
+/// Waits until `nodes` have this node's current log. Returns false on failure or timeout.
+pub(crate) async fn log_reaches_all(peers: &Peers, nodes: BTreeSet<NodeId>) -> bool {
+    not_reached(peers, nodes).await.is_empty()
+}
+
+/// Waits until `nodes` have this node's current log, and returns those that do not get it in time.
+pub(crate) async fn not_reached(peers: &Peers, nodes: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+    let seq = peers.view.log_end();
+    let missed = join_all(nodes.into_iter().map(|node| async move {
+        let reached = timeout(REACH_MAX, log_reaches(peers, node, seq)).await;
+        (reached != Ok(true)).then_some(node)
+    }));
+    missed.await.into_iter().flatten().collect()
+}
+
+/// Maximum peers polled for the record. Each forwards it to the rest.
+const CONFIRMERS_MAX: usize = 8;
+const DEPARTURE_MAX: Duration = Duration::from_secs(3);
+/// After a start without peers, the log takes no records for three seconds.
+const WRITE_MAX: Duration = Duration::from_secs(4);
+const CONFIRM_MAX: Duration = Duration::from_secs(2);
+/// After this long, peers have compared logs and fetched what gossip lost.
+const SPREAD_MILLIS: u64 = 30_000;
+const PAUSE: Duration = Duration::from_millis(50);
+const REACH_MAX: Duration = Duration::from_secs(5);

@@ -1,0 +1,370 @@
+//! Locally published paths that may not have been announced yet.
+//!
+//! A path is added before its commit and cleared once the log has it, so a crash loses no
+//! announcement. A local path with neither a live record nor an outbox entry has been removed.
+//!
+//! Each entry stores the end of this node's log when it was added. Only a later record clears it,
+//! because a removal in flight may cover the earlier ones.
+//!
+//! **Shape** of `cluster/outbox`: lines, `+<cache id> <hash part> <end of the log>` and
+//! `-<cache id> <hash part>`; `*<cache id>` notes all paths of a cache, and
+//! `*<cache id> <hash part>` only those after that one. A `+` line ends with ` renewed` if it is no
+//! push; earlier versions take it for a push. A torn last line is ignored.
+
+use attic_store::atomic_file::{AtomicFile, PRIVATE_MODE};
+use rustix::fs::{OFlags, fcntl_setfl};
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::fs::{File, OpenOptions};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use attic_p2p::ids::CacheId;
+use attic_store::StorePathHash;
+
+use crate::caches::announce::Cause;
+use crate::cluster::directory::view::PathKey;
+
+/// Pending announcements. Every call blocks on the disk.
+pub(crate) struct Outbox {
+    path: PathBuf,
+    file: File,
+    paths: BTreeMap<PathKey, Entry>,
+    /// Caches whose paths are all pending, or all after the given one.
+    caches: BTreeMap<CacheId, Option<StorePathHash>>,
+    /// Lines in the file.
+    lines: usize,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Entry {
+    /// The end of the log when the path was added.
+    end: u64,
+    cause: Cause,
+}
+
+impl Entry {
+    fn line(self, (cache, hash): PathKey) -> String {
+        match self.cause {
+            Cause::Pushed => format!("+{cache} {hash} {}\n", self.end),
+            Cause::Repeated => format!("+{cache} {hash} {} {RENEWED}\n", self.end),
+        }
+    }
+}
+
+impl Outbox {
+    /// Loads the outbox. Entries from older versions have no log position and get `end`.
+    pub(crate) fn open(path: &Path, end: u64) -> io::Result<Outbox> {
+        let mut file = open_to_append(path)?;
+        let mut bytes = Vec::new();
+        file.read_to_end(&mut bytes)?;
+        // Corrupt lines are ignored.
+        let text = String::from_utf8_lossy(&bytes);
+        let mut outbox = Outbox {
+            path: path.to_owned(),
+            file,
+            paths: BTreeMap::new(),
+            caches: BTreeMap::new(),
+            lines: 0,
+        };
+        let whole = text.rfind('\n').map_or(0, |end| end + 1);
+        for line in text[..whole].lines() {
+            outbox.lines += 1;
+            outbox.apply(line, end);
+        }
+        if whole < text.len() {
+            outbox.rewrite()?;
+        }
+        Ok(outbox)
+    }
+
+    /// Durably adds paths that need a record after log position `end`. A pending push stays a push.
+    /// Returns the paths whose entries changed.
+    pub(crate) fn note(
+        &mut self,
+        cache: CacheId,
+        hashes: &[StorePathHash],
+        end: u64,
+        cause: Cause,
+    ) -> io::Result<Vec<StorePathHash>> {
+        let change = |hash: &StorePathHash| {
+            let old = self.paths.get(&(cache, *hash)).copied();
+            let new = old.map_or(Entry { end, cause }, |old| Entry {
+                end: old.end.max(end),
+                cause: old.cause.max(cause),
+            });
+            (old != Some(new)).then_some(((cache, *hash), new))
+        };
+        let changed: Vec<_> = hashes.iter().filter_map(change).collect();
+        if !changed.is_empty() {
+            let lines: String = changed
+                .iter()
+                .map(|(key, entry)| entry.line(*key))
+                .collect();
+            self.write(&lines, changed.len())?;
+            self.file.sync_data()?;
+            self.paths.extend(changed.iter().copied());
+        }
+        Ok(changed.into_iter().map(|((_, hash), _)| hash).collect())
+    }
+
+    /// Durably marks all paths of a cache as pending.
+    pub(crate) fn note_all(&mut self, cache: CacheId) -> io::Result<()> {
+        self.write(&format!("*{cache}\n"), 1)?;
+        self.file.sync_data()?;
+        self.caches.insert(cache, None);
+        Ok(())
+    }
+
+    /// Narrows a whole-cache entry to the paths after `last`, without syncing.
+    pub(crate) fn advance(&mut self, cache: CacheId, last: StorePathHash) -> io::Result<()> {
+        self.write(&format!("*{cache} {last}\n"), 1)?;
+        self.caches.insert(cache, Some(last));
+        Ok(())
+    }
+
+    /// Clears paths without syncing. After a crash they may be announced again.
+    pub(crate) fn clear(&mut self, cache: CacheId, hashes: &[StorePathHash]) -> io::Result<()> {
+        for hash in hashes {
+            self.paths.remove(&(cache, *hash));
+        }
+        if self.paths.is_empty() && self.caches.is_empty() {
+            self.file.set_len(0)?;
+            self.lines = 0;
+            return Ok(());
+        }
+        let line = |hash| format!("-{cache} {hash}\n");
+        let lines: String = hashes.iter().map(line).collect();
+        self.write(&lines, hashes.len())?;
+        if self.lines > LINES_MIN + 4 * self.paths.len() {
+            self.rewrite()?;
+        }
+        Ok(())
+    }
+
+    /// Clears the whole-cache entry.
+    pub(crate) fn clear_cache(&mut self, cache: CacheId) -> io::Result<()> {
+        self.caches.remove(&cache);
+        self.rewrite()
+    }
+
+    /// Whether a path is pending, individually or with its cache.
+    pub(crate) fn contains(&self, cache: CacheId, hash: &StorePathHash) -> bool {
+        self.caches
+            .get(&cache)
+            .is_some_and(|last| *last < Some(*hash))
+            || self.noted_at(cache, hash).is_some()
+    }
+
+    /// The log position of the path's own entry, if it has one.
+    pub(crate) fn noted_at(&self, cache: CacheId, hash: &StorePathHash) -> Option<u64> {
+        self.paths.get(&(cache, *hash)).map(|entry| entry.end)
+    }
+
+    /// The cause of the path's own entry, if it has one.
+    pub(crate) fn cause(&self, cache: CacheId, hash: &StorePathHash) -> Option<Cause> {
+        self.paths.get(&(cache, *hash)).map(|entry| entry.cause)
+    }
+
+    /// Number of individual path entries.
+    pub(crate) fn len(&self) -> usize {
+        self.paths.len()
+    }
+
+    pub(crate) fn paths(&self) -> Vec<PathKey> {
+        self.paths.keys().copied().collect()
+    }
+
+    /// Number of individual entries of one cache.
+    pub(crate) fn len_of(&self, cache: CacheId) -> usize {
+        let key = |byte| (cache, StorePathHash::from_bytes([byte; 20]));
+        self.paths.range(key(0)..=key(u8::MAX)).count()
+    }
+
+    /// The caches with a whole-cache entry, each with the path after which it begins.
+    pub(crate) fn caches(&self) -> &BTreeMap<CacheId, Option<StorePathHash>> {
+        &self.caches
+    }
+
+    /// `None` for a corrupt line.
+    fn apply(&mut self, line: &str, end_now: u64) -> Option<()> {
+        let (sign, rest) = line.split_at_checked(1)?;
+        let mut words = rest.split(' ');
+        if sign == "*" {
+            let cache = words.next()?.parse().ok()?;
+            self.caches
+                .insert(cache, words.next().and_then(|last| last.parse().ok()));
+            return Some(());
+        }
+        let key = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+        let end = words
+            .next()
+            .and_then(|end| end.parse().ok())
+            .unwrap_or(end_now);
+        let cause = match words.next() {
+            Some(RENEWED) => Cause::Repeated,
+            _ => Cause::Pushed,
+        };
+        match sign {
+            "+" => self.paths.insert(key, Entry { end, cause }),
+            _ => self.paths.remove(&key),
+        };
+        Some(())
+    }
+
+    /// Appends lines. Rolls back a partial write, as on a full disk, so that later lines stay
+    /// intact.
+    fn write(&mut self, text: &str, lines: usize) -> io::Result<()> {
+        let len = self.file.metadata()?.len();
+        if let Err(error) = self.file.write_all(text.as_bytes()) {
+            self.file.set_len(len)?;
+            return Err(error);
+        }
+        self.lines += lines;
+        Ok(())
+    }
+
+    fn rewrite(&mut self) -> io::Result<()> {
+        let mut text = String::new();
+        for (cache, last) in &self.caches {
+            // Earlier versions know only the first line.
+            let _ = writeln!(text, "*{cache}");
+            text.extend(last.map(|last| format!("*{cache} {last}\n")));
+        }
+        text.extend(self.paths.iter().map(|(key, entry)| entry.line(*key)));
+        let mut file = AtomicFile::create(&self.path, PRIVATE_MODE)?;
+        file.write_all(text.as_bytes())?;
+        fcntl_setfl(file.file(), OFlags::APPEND)?;
+        self.file = file.commit()?;
+        self.lines = self.paths.len() + self.caches.len();
+        Ok(())
+    }
+}
+
+fn open_to_append(path: &Path) -> io::Result<File> {
+    let mut options = OpenOptions::new();
+    options.read(true).append(true).create(true).mode(0o600);
+    options.open(path)
+}
+
+const RENEWED: &str = "renewed";
+/// Line count below which the file is not worth rewriting.
+const LINES_MIN: usize = 1024;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CACHE: CacheId = CacheId::from_bytes([7; 16]);
+
+    /// The end of the log when the outbox is opened.
+    const END: u64 = 9;
+
+    fn hash(n: u8) -> StorePathHash {
+        StorePathHash::from_bytes([n; 20])
+    }
+
+    fn empty() -> (tempfile::TempDir, PathBuf, Outbox) {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("outbox");
+        (dir, path.clone(), Outbox::open(&path, END).unwrap())
+    }
+
+    #[test]
+    fn pending_paths_survive_a_crash() {
+        let (_dir, path, mut outbox) = empty();
+        outbox
+            .note(CACHE, &[hash(1), hash(2), hash(3)], 3, Cause::Pushed)
+            .unwrap();
+        outbox.clear(CACHE, &[hash(2)]).unwrap();
+        outbox.file.write_all(b"-0707").unwrap();
+        for _ in 0..2 {
+            let outbox = Outbox::open(&path, END).unwrap();
+            assert_eq!(outbox.paths(), [(CACHE, hash(1)), (CACHE, hash(3))]);
+            assert!(outbox.contains(CACHE, &hash(1)) && !outbox.contains(CACHE, &hash(2)));
+        }
+    }
+
+    #[test]
+    fn a_path_added_again_is_new_once_the_log_has_advanced() {
+        let (_dir, path, mut outbox) = empty();
+        let mut note =
+            |hashes: &[StorePathHash], end| outbox.note(CACHE, hashes, end, Cause::Pushed).unwrap();
+        assert_eq!(note(&[hash(1), hash(2)], 3), [hash(1), hash(2)]);
+        assert_eq!(note(&[hash(1), hash(3)], 3), [hash(3)]);
+        assert_eq!(note(&[hash(1)], 4), [hash(1)]);
+        assert_eq!(note(&[hash(1)], 3), [], "it is noted for later than that");
+        drop(outbox);
+        let outbox = Outbox::open(&path, END).unwrap();
+        let noted = [1, 2, 3, 4].map(|n| outbox.noted_at(CACHE, &hash(n)));
+        assert_eq!(noted, [Some(4), Some(3), Some(3), None]);
+    }
+
+    #[test]
+    fn a_renewal_stays_one_across_a_restart_unless_the_path_is_pushed_too() {
+        let (_dir, path, mut outbox) = empty();
+        let hashes = [1, 2, 3].map(hash);
+        outbox.note(CACHE, &[hash(1)], 3, Cause::Pushed).unwrap();
+        outbox.note(CACHE, &hashes, 4, Cause::Repeated).unwrap();
+        assert_eq!(
+            outbox.note(CACHE, &[hash(2)], 4, Cause::Pushed).unwrap(),
+            [hash(2)]
+        );
+        for _ in 0..2 {
+            outbox = Outbox::open(&path, END).unwrap();
+            let causes = hashes.map(|hash| outbox.cause(CACHE, &hash).unwrap());
+            assert_eq!(causes, [Cause::Pushed, Cause::Pushed, Cause::Repeated]);
+            assert_eq!(outbox.noted_at(CACHE, &hash(1)), Some(4));
+            outbox.rewrite().unwrap();
+        }
+    }
+
+    #[test]
+    fn an_old_format_entry_gets_the_current_log_position() {
+        let (_dir, path, _) = empty();
+        let one = hash(1);
+        let two = hash(2);
+        std::fs::write(&path, format!("+{CACHE} {one}\n+{CACHE} {two} 4\n")).unwrap();
+        let outbox = Outbox::open(&path, END).unwrap();
+        let noted = [one, two].map(|hash| outbox.noted_at(CACHE, &hash));
+        assert_eq!(noted, [Some(END), Some(4)]);
+    }
+
+    #[test]
+    fn a_whole_cache_is_noted_until_it_is_crossed_out() {
+        let (_dir, path, mut outbox) = empty();
+        outbox.note_all(CACHE).unwrap();
+        outbox.note(CACHE, &[hash(1)], 3, Cause::Pushed).unwrap();
+        outbox.clear(CACHE, &[hash(1)]).unwrap();
+        let mut outbox = Outbox::open(&path, END).unwrap();
+        assert!(outbox.contains(CACHE, &hash(9)));
+        outbox.advance(CACHE, hash(9)).unwrap();
+        for _ in 0..2 {
+            outbox = Outbox::open(&path, END).unwrap();
+            assert!(!outbox.contains(CACHE, &hash(9)) && outbox.contains(CACHE, &hash(10)));
+            outbox.rewrite().unwrap();
+        }
+        outbox.clear_cache(CACHE).unwrap();
+        assert!(!Outbox::open(&path, END).unwrap().contains(CACHE, &hash(10)));
+    }
+
+    #[test]
+    fn the_file_stays_small() {
+        let (_dir, path, mut outbox) = empty();
+        outbox.note(CACHE, &[hash(0)], 3, Cause::Pushed).unwrap();
+        for round in 0..3000u32 {
+            let mut bytes = [1; 20];
+            bytes[..4].copy_from_slice(&round.to_le_bytes());
+            let other = StorePathHash::from_bytes(bytes);
+            outbox.note(CACHE, &[other], 3, Cause::Pushed).unwrap();
+            outbox.clear(CACHE, &[other]).unwrap();
+        }
+        assert!(std::fs::metadata(&path).unwrap().len() < 128 << 10);
+        let reopened = Outbox::open(&path, END).unwrap();
+        assert_eq!(reopened.paths(), [(CACHE, hash(0))]);
+        outbox.clear(CACHE, &[hash(0)]).unwrap();
+        assert_eq!(std::fs::metadata(&path).unwrap().len(), 0);
+    }
+}

@@ -1,0 +1,382 @@
+//! This node's promises to keep paths. The rules are in [`attic_p2p::copies`].
+//!
+//! The log is the authority: a promise binds from the moment it is given until the log has its
+//! withdrawal. What is on its way into the log is held here. A promise whose path is no longer
+//! stored whole is withdrawn, at once or by the next [review](Promises::review).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use attic_p2p::copies::{Copies, Roster};
+use attic_p2p::directory::Directory;
+use attic_p2p::handover::Handover;
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::record::{self, BuildTag, PathRecord, Record};
+use attic_store::record::PathRow;
+use attic_store::{StoreError, StorePathHash};
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::sync::RwLock;
+
+use crate::caches::Cache;
+use crate::cluster::directory::view::PathKey;
+use crate::cluster::membership::members::now;
+use crate::cluster::network::path_build::Build;
+use crate::cluster::network::peers::Peers;
+use crate::cluster::paths::promises::older::OlderCopies;
+use crate::cluster::paths::promises::shortage::Shortage;
+use crate::cluster::paths::promises::space::Space;
+use crate::cluster::replica::writer::{Commit, LogWriter, Unlogged, Writes};
+use crate::local::rows::each_row;
+use crate::sys::task::spawn;
+
+pub(crate) mod older;
+pub(crate) mod shortage;
+pub(crate) mod space;
+
+/// Its methods block, unless async.
+pub(crate) struct Promises {
+    pub(crate) peers: Peers,
+    pub(crate) writer: Arc<LogWriter>,
+    pub(crate) older: OlderCopies,
+    pub(crate) shortage: Shortage,
+    pub(crate) space: Space,
+    /// Locked for writing while this node leaves the cluster.
+    pub(crate) leaving: RwLock<()>,
+    is_temporary: bool,
+    is_review_due: AtomicBool,
+    unlogged: Arc<Mutex<InFlight>>,
+}
+
+/// The changes that the log does not have yet.
+#[derive(Default)]
+struct InFlight {
+    /// Promises, each with the number of its records.
+    promised: BTreeMap<(CacheId, BuildTag), usize>,
+    /// Promises that are being handed over.
+    handovers: BTreeMap<PathKey, Handover>,
+    withdrawn: BTreeSet<(CacheId, BuildTag)>,
+}
+
+/// A wait for the log that need not be awaited.
+pub(crate) type Settled = BoxFuture<'static, Result<(), Unlogged>>;
+
+/// The members of a cache and their copies, at one time.
+pub(crate) struct Census<'a> {
+    pub(crate) roster: Roster,
+    promises: &'a Promises,
+    cache: CacheId,
+    connected: Vec<NodeId>,
+}
+
+impl Census<'_> {
+    pub(crate) fn copies(&self, directory: &Directory, build: Build) -> Copies {
+        let older = self
+            .promises
+            .older
+            .confirmed((self.cache, build.hash), &self.connected);
+        self.roster
+            .copies(directory, &build.hash, build.nar, &older)
+    }
+}
+
+impl Promises {
+    pub(crate) fn new(peers: Peers, writer: Arc<LogWriter>, is_temporary: bool) -> Promises {
+        Promises {
+            space: Space::new(peers.local.store.clone()),
+            older: OlderCopies::default(),
+            shortage: Shortage::default(),
+            leaving: RwLock::default(),
+            is_review_due: AtomicBool::new(true),
+            unlogged: Arc::default(),
+            peers,
+            writer,
+            is_temporary,
+        }
+    }
+
+    pub(crate) fn census(&self, cache: CacheId) -> Census<'_> {
+        let connected = self.peers.connected();
+        let replicas = self.peers.local.config.cluster.replicas;
+        let directory = self.peers.view.directory();
+        let roster = Roster::new(
+            &directory,
+            cache,
+            (self.peers.me, &connected),
+            replicas,
+            now(),
+        );
+        Census {
+            roster,
+            promises: self,
+            cache,
+            connected,
+        }
+    }
+
+    /// Whether this node gives no promises, because it is leaving or will soon.
+    pub(crate) fn is_leaving(&self) -> bool {
+        self.is_temporary || self.leaving.try_read().is_err()
+    }
+
+    /// The number of promises in this node's log. Scans all promises.
+    pub(crate) fn count(&self) -> usize {
+        let directory = self.peers.view.directory();
+        let caches = directory.caches().into_iter();
+        caches
+            .map(|cache| directory.promised_by(self.peers.me, cache.id).len())
+            .sum()
+    }
+
+    /// Whether the log has this node's promise for a stored path.
+    pub(crate) fn is_promised(&self, cache: CacheId, row: &PathRow) -> bool {
+        let directory = self.peers.view.directory();
+        let mut promisers = directory.promisers(cache, Build::of(&row.info).tag());
+        promisers.any(|node| node == self.peers.me)
+    }
+
+    /// Whether another member promises a path, or may have it and be of an older version.
+    pub(crate) fn is_kept_elsewhere(&self, record: &PathRecord) -> bool {
+        let build = Build::of(&record.info);
+        let census = self.census(record.cache);
+        let directory = self.peers.view.directory();
+        let mut holders = directory.holders(build.nar).into_iter();
+        let mut promisers = census.copies(&directory, build).promised_by.into_iter();
+        promisers.any(|node| node != self.peers.me)
+            || holders.any(|node| census.roster.is_older(node))
+    }
+
+    /// Whether this node has promised a stored path, or may have its last copy.
+    pub(crate) fn binds(&self, cache: CacheId, row: &PathRow) -> bool {
+        let build = Build::of(&row.info);
+        // Read before the directory: a promise leaves this set once the directory has it.
+        if self
+            .unlogged
+            .lock()
+            .promised
+            .contains_key(&(cache, build.tag()))
+        {
+            return true;
+        }
+        let census = self.census(cache);
+        let directory = self.peers.view.directory();
+        directory.builds(cache, build.hash).contains(&build.nar)
+            && !census.roster.may_evict(&census.copies(&directory, build))
+    }
+
+    /// The promise that goes with the announcement of paths. The outbox protects them until then.
+    pub(crate) fn for_own_paths(&self, cache: CacheId, builds: Vec<BuildTag>) -> Option<Record> {
+        (!self.is_temporary).then_some(Record::Promise(record::Promises { cache, builds }))
+    }
+
+    /// Promises those of `builds` that are stored whole and not on their way out. Returns them, and
+    /// a wait for the log.
+    pub(crate) fn promise(
+        &self,
+        (id, cache): (CacheId, &Cache),
+        builds: &[Build],
+    ) -> Result<(Vec<Build>, Settled), StoreError> {
+        let store = &self.peers.local.store;
+        let mut given = Vec::new();
+        // No path may be evicted between the check and the promise.
+        store.while_nothing_is_evicted(|| {
+            for build in builds {
+                let row = store.path(&cache.name, &build.hash)?;
+                let mut unlogged = self.unlogged.lock();
+                let mut handover = unlogged
+                    .handovers
+                    .get(&(id, build.hash))
+                    .copied()
+                    .unwrap_or_default();
+                if row.is_some_and(|row| Build::of(&row.info) == *build)
+                    && !self.is_leaving()
+                    && handover.promise()
+                    && !unlogged.withdrawn.contains(&(id, build.tag()))
+                {
+                    *unlogged.promised.entry((id, build.tag())).or_default() += 1;
+                    given.push(*build);
+                }
+            }
+            Ok::<_, StoreError>(())
+        })?;
+        let tags: Vec<BuildTag> = given.iter().map(|build| build.tag()).collect();
+        let mut new = tags.clone();
+        let directory = self.peers.view.directory();
+        new.retain(|tag| {
+            !directory
+                .promisers(id, *tag)
+                .any(|node| node == self.peers.me)
+        });
+        drop(directory);
+        let commit = self.append((id, cache), &new, Record::Promise);
+        let logged = self.once_settled(commit, move |unlogged| {
+            for tag in tags {
+                if let Some(count @ 2..) = unlogged.promised.remove(&(id, tag)) {
+                    unlogged.promised.insert((id, tag), count - 1);
+                }
+            }
+        });
+        Ok((given, logged))
+    }
+
+    /// Marks paths as being handed over, so that this node confirms none of them to another.
+    pub(crate) fn begin_handover(&self, cache: CacheId, builds: &[Build]) {
+        let mut unlogged = self.unlogged.lock();
+        for build in builds {
+            let mut handover = Handover::restored(true);
+            handover.request();
+            unlogged.handovers.insert((cache, build.hash), handover);
+        }
+    }
+
+    /// Cancels the handover of paths that are being pushed here.
+    pub(crate) fn cancel_handover(&self, cache: CacheId, hashes: &[StorePathHash]) {
+        let mut unlogged = self.unlogged.lock();
+        for hash in hashes {
+            if let Some(handover) = unlogged.handovers.get_mut(&(cache, *hash)) {
+                handover.cancel();
+            }
+        }
+    }
+
+    /// Ends handovers, and withdraws the promises for which a successor has confirmed its own.
+    pub(crate) fn end_handover(
+        &self,
+        (id, cache): (CacheId, &Cache),
+        successors: &[(Build, Option<NodeId>)],
+    ) -> Settled {
+        let roster = self.census(id).roster;
+        let mut tags = Vec::new();
+        let mut unlogged = self.unlogged.lock();
+        for (build, successor) in successors {
+            let Some(mut handover) = unlogged.handovers.remove(&(id, build.hash)) else {
+                continue;
+            };
+            handover.responded(*successor);
+            if !handover.must_keep(false, |node| roster.counts(node))
+                && unlogged.withdraw(id, build.tag())
+            {
+                tags.push(build.tag());
+            }
+        }
+        drop(unlogged);
+        self.withdraw((id, cache), tags)
+    }
+
+    /// Withdraws the promises for paths that were just deleted.
+    pub(crate) fn withdraw_deleted(
+        &self,
+        (id, cache): (CacheId, &Cache),
+        rows: &[PathRow],
+    ) -> Result<(), StoreError> {
+        let mut tags = Vec::new();
+        for row in rows.iter().filter(|row| self.is_promised(id, row)) {
+            let build = Build::of(&row.info);
+            let stored = self.peers.local.store.path(&cache.name, &build.hash)?;
+            if stored.is_none_or(|row| Build::of(&row.info) != build)
+                && self.unlogged.lock().withdraw(id, build.tag())
+            {
+                tags.push(build.tag());
+            }
+        }
+        if tags.len() < rows.len() {
+            // A promise may be on its way into the log.
+            self.request_review();
+        }
+        drop(self.withdraw((id, cache), tags));
+        Ok(())
+    }
+
+    pub(crate) fn request_review(&self) {
+        self.is_review_due.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn take_review_request(&self) -> bool {
+        self.is_review_due.swap(false, Ordering::Relaxed)
+    }
+
+    /// Withdraws all promises whose path is evicted, damaged or replaced. Scans all paths.
+    pub(crate) fn review(&self) -> Result<(), StoreError> {
+        let local = &self.peers.local;
+        for (id, cache) in local.caches.shared() {
+            // Read before the scan, which may miss a path that arrives meanwhile.
+            let mut broken = self.peers.view.directory().promised_by(self.peers.me, id);
+            if broken.is_empty() || !self.writer.can_append_for(&cache, id) {
+                continue;
+            }
+            let mut whole = Vec::new();
+            each_row(local, &cache, |row| {
+                if !local.store.is_damaged(&row.info.nar_hash) {
+                    whole.push(Build::of(&row.info).tag());
+                }
+                Ok(())
+            })?;
+            whole.sort_unstable();
+            broken.retain(|tag| whole.binary_search(tag).is_err());
+            let mut unlogged = self.unlogged.lock();
+            broken.retain(|tag| unlogged.withdraw(id, *tag));
+            drop(unlogged);
+            drop(self.withdraw((id, &cache), broken));
+        }
+        Ok(())
+    }
+
+    /// Appends the withdrawals that [`InFlight::withdraw`] has allowed.
+    fn withdraw(&self, (id, cache): (CacheId, &Cache), tags: Vec<BuildTag>) -> Settled {
+        let commit = self.append((id, cache), &tags, Record::Withdraw);
+        self.once_settled(commit, move |unlogged| {
+            for tag in tags {
+                unlogged.withdrawn.remove(&(id, tag));
+            }
+        })
+    }
+
+    fn append(
+        &self,
+        (id, cache): (CacheId, &Cache),
+        tags: &[BuildTag],
+        record: fn(record::Promises) -> Record,
+    ) -> Commit {
+        let mut commit = Commit::default();
+        for builds in tags.chunks(BUILDS_MAX) {
+            let promises = record::Promises {
+                cache: id,
+                builds: builds.to_vec(),
+            };
+            commit.add(self.writer.append_for(cache, id, vec![record(promises)]));
+        }
+        commit
+    }
+
+    /// Runs `end` when the log has dealt with a commit, even if the returned future is dropped.
+    fn once_settled(
+        &self,
+        commit: Commit,
+        end: impl FnOnce(&mut InFlight) + Send + 'static,
+    ) -> Settled {
+        let unlogged = Arc::clone(&self.unlogged);
+        let task = spawn(async move {
+            let outcome = commit.settled().await;
+            end(&mut unlogged.lock());
+            outcome
+        });
+        Box::pin(async move { task.await.unwrap_or(Err(Unlogged::Stopped)) })
+    }
+}
+
+impl InFlight {
+    /// Notes a withdrawal. Returns false if it is under way, or a new promise is.
+    fn withdraw(&mut self, cache: CacheId, tag: BuildTag) -> bool {
+        !self.promised.contains_key(&(cache, tag)) && self.withdrawn.insert((cache, tag))
+    }
+}
+
+impl Writes for Promises {
+    fn writer(&self) -> &LogWriter {
+        &self.writer
+    }
+}
+
+/// Paths named in one record.
+const BUILDS_MAX: usize = 512;

@@ -1,0 +1,100 @@
+//! New paths that need copies on other members, and how many paths lack theirs.
+//!
+//! The queue only makes copies come sooner. [`jobs::replicate`](crate::jobs::copies::replicate) also finds
+//! the paths that lack them in the directory, so nothing is lost when it is full or the node stops.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use attic_p2p::ids::CacheId;
+use attic_store::StorePathHash;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::api::cluster::CopiesLack;
+use crate::caches::announce::Cause;
+use crate::cluster::directory::view::PathKey;
+use crate::cluster::network::query::HASHES_MAX;
+use crate::sys::clock::unix_now;
+
+#[derive(Default)]
+pub(crate) struct Shortage {
+    /// Each path with the time when copies are requested.
+    queue: Mutex<VecDeque<(PathKey, Instant)>>,
+    pub(crate) added: Notify,
+    lacking: Mutex<Lacking>,
+}
+
+/// The paths stored here that have too few copies, at the last count.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Lacking {
+    pub(crate) paths: u64,
+    /// When their number last fell, or left zero.
+    pub(crate) since: u64,
+    /// The paths that no other member keeps or is fetching, and that no bucket or upstream has.
+    pub(crate) single: u64,
+    /// Why the last sweep has left paths without their copies.
+    pub(crate) because: Option<CopiesLack>,
+}
+
+impl Shortage {
+    /// Paths that were not pushed just now come in bulk, and leave half of the queue free.
+    pub(crate) fn add(&self, cache: CacheId, hashes: &[StorePathHash], cause: Cause) {
+        let mut queue = self.queue.lock();
+        let len_max = if cause == Cause::Pushed {
+            QUEUE_MAX
+        } else {
+            QUEUE_MAX / 2
+        };
+        let room = len_max.saturating_sub(queue.len());
+        let due = Instant::now() + SETTLE;
+        queue.extend(hashes.iter().take(room).map(|hash| ((cache, *hash), due)));
+        self.added.notify_one();
+    }
+
+    pub(crate) fn waiting(&self) -> usize {
+        self.queue.lock().len()
+    }
+
+    pub(crate) fn next_due(&self) -> Option<Instant> {
+        self.queue.lock().front().map(|(_, due)| *due)
+    }
+
+    /// Takes a batch of due paths.
+    pub(crate) fn take_due(&self) -> Vec<PathKey> {
+        let mut queue = self.queue.lock();
+        let now = Instant::now();
+        let len = queue
+            .partition_point(|(_, due)| *due <= now)
+            .min(HASHES_MAX);
+        queue.drain(..len).map(|(key, _)| key).collect()
+    }
+
+    pub(crate) fn lacking(&self) -> Lacking {
+        *self.lacking.lock()
+    }
+
+    pub(crate) fn set_lacking(&self, paths: u64) {
+        let mut lacking = self.lacking.lock();
+        if paths < lacking.paths || lacking.paths == 0 {
+            lacking.since = unix_now();
+        }
+        lacking.paths = paths;
+        lacking.single = lacking.single.min(paths);
+        if paths == 0 {
+            lacking.because = None;
+        }
+    }
+
+    pub(crate) fn set_stuck(&self, single: u64, because: Option<CopiesLack>) {
+        let mut lacking = self.lacking.lock();
+        lacking.single = single;
+        lacking.because = because;
+    }
+}
+
+/// Short in tests, so that they fill it.
+const QUEUE_MAX: usize = if cfg!(test) { 8 } else { 4096 };
+/// Time for gossip to spread a path before copies are requested.
+const SETTLE: Duration = Duration::from_millis(300);

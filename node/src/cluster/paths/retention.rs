@@ -1,0 +1,67 @@
+//! How long the cluster's paths stay: [`pins`], and the [`uses`] by which they expire.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+use std::time::Instant;
+
+use attic_p2p::ids::CacheId;
+use attic_store::StorePathHash;
+use parking_lot::Mutex;
+
+use crate::cluster::directory::view::{DirectoryView, PathKey};
+use crate::cluster::paths::announce::PathAnnouncer;
+use crate::cluster::replica::writer::{LogWriter, Writes};
+use crate::local::Local;
+
+pub(crate) mod pins;
+pub(crate) mod uses;
+
+/// Its methods block.
+pub(crate) struct Retention {
+    local: Arc<Local>,
+    view: DirectoryView,
+    writer: Arc<LogWriter>,
+    announcer: Arc<PathAnnouncer>,
+    /// Serializes expiry and pinning, so that a path cannot expire while it is being pinned.
+    lifetimes: Mutex<()>,
+    unused: Mutex<BTreeMap<(CacheId, Needed), Snapshot>>,
+    /// Access times of paths that were evicted before the access was announced.
+    pub(crate) evicted: Mutex<BTreeMap<PathKey, u64>>,
+}
+
+impl Retention {
+    pub(crate) fn new(
+        local: Arc<Local>,
+        view: DirectoryView,
+        announcer: Arc<PathAnnouncer>,
+    ) -> Retention {
+        Retention {
+            writer: Arc::clone(&announcer.writer),
+            local,
+            view,
+            announcer,
+            lifetimes: Mutex::new(()),
+            unused: Mutex::default(),
+            evicted: Mutex::default(),
+        }
+    }
+}
+
+impl Writes for Retention {
+    fn writer(&self) -> &LogWriter {
+        &self.writer
+    }
+}
+
+/// Why a path is needed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Needed {
+    /// Recently used, referenced by a recently used path, or pinned.
+    ByUse,
+    /// In the closure of a pin.
+    ByPins,
+}
+
+/// A cache's unused paths or, for [`Needed::ByPins`], its pinned ones. Cached briefly, since many
+/// paths expire at once.
+type Snapshot = (Instant, HashSet<StorePathHash>);

@@ -1,0 +1,213 @@
+//! Pins of the cluster's caches.
+//!
+//! The logs are authoritative. Each node copies a cache's pins into its store, which honours them
+//! during eviction and removal even while the cluster is down. A pin is set once it is on disk in this
+//! node's log.
+//!
+//! Another node may expire a pinned path before it receives the pin. A node with both the pin and
+//! the path then announces the path again ([`retention`](crate::jobs::gc::retention)). So for a path that is
+//! not local, the pin must reach its connected holders, or the keepers if only the bucket has it.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use attic_p2p::ids::{CacheId, Dot, NodeId};
+use attic_p2p::membership::time::UnixTime;
+use attic_p2p::record::{Pin, Record};
+use attic_store::{CacheName, StoreError, StorePath, StorePathHash, record};
+use thiserror::Error;
+
+use crate::caches::Cache;
+use crate::cluster::network::peers::Peers;
+use crate::cluster::paths::retention::Retention;
+use crate::cluster::replica::share_error::ShareError;
+use crate::cluster::replica::writer::Commit;
+
+impl Retention {
+    /// Sets a pin cluster-wide and withdraws its surplus generations.
+    /// After an error of the store the pin is still set.
+    pub(crate) fn pin(
+        &self,
+        (id, local): (CacheId, &Cache),
+        pin: &record::Pin,
+    ) -> Result<(), ShareError> {
+        let _alone = self.lifetimes.lock();
+        let mut older = self.view.pins(id);
+        older.retain(|(_, other)| other.name == pin.name);
+        older.sort_by_key(|(dot, other)| Reverse((other.created_at, *dot)));
+        let mut pin = to_log(id, pin);
+        // Make this the newest generation regardless of other nodes' clocks.
+        if let Some((_, newest)) = older.first() {
+            pin.created_at.0 = pin.created_at.0.max(newest.created_at.0.saturating_add(1));
+        }
+        let (same, others): (Vec<_>, _) = older.iter().partition(|(_, old)| old.path == pin.path);
+        let surplus = others.into_iter().skip(pin.keep.max(1) as usize - 1);
+        let gone: Vec<Dot> = surplus.chain(same).map(|(dot, _)| *dot).collect();
+        self.writer
+            .append_for(local, id, vec![Record::Pin(pin)])
+            .wait()?;
+        self.withdraw(&gone).wait()?;
+        Ok(self.follow_pins(id)?)
+    }
+
+    /// Withdraws all generations of a pin cluster-wide and returns their number.
+    /// After an error of the store the pin is still withdrawn.
+    pub(crate) fn unpin(&self, id: CacheId, name: &str) -> Result<usize, ShareError> {
+        let _alone = self.lifetimes.lock();
+        let mut pins = self.view.pins(id);
+        pins.retain(|(_, pin)| pin.name == name);
+        let dots: Vec<Dot> = pins.iter().map(|(dot, _)| *dot).collect();
+        self.withdraw(&dots).wait()?;
+        self.follow_pins(id)?;
+        Ok(dots.len())
+    }
+
+    fn withdraw(&self, dots: &[Dot]) -> Commit {
+        let mut commit = Commit::default();
+        for dots in dots.chunks(PINS_AT_ONCE) {
+            commit.add(self.writer.append(vec![Record::Unpin(dots.to_vec())]));
+        }
+        commit
+    }
+
+    /// Copies a cache's pins from the logs to the store.
+    pub(crate) fn follow_pins(&self, id: CacheId) -> Result<(), StoreError> {
+        let Some(local) = self.local.caches.find_shared(&id) else {
+            return Ok(());
+        };
+        // The local pins may not be announced yet.
+        if local.settings.left.is_some()
+            || self.announcer.are_pins_noted(id)
+            || self.view.cache(id).is_none()
+        {
+            return Ok(());
+        }
+        let mut pins = BTreeMap::new();
+        for (_, pin) in self.view.pins(id) {
+            let pin = to_store(&local.name, pin);
+            // Keep the newer of two concurrent pins.
+            let newest: &mut record::Pin = pins
+                .entry((pin.name.clone(), pin.path.clone()))
+                .or_insert_with(|| pin.clone());
+            if newest.created_at < pin.created_at {
+                *newest = pin;
+            }
+        }
+        let pins: Vec<record::Pin> = pins.into_values().collect();
+        self.local.store.set_pins(&local.name, &pins)?;
+        self.forget_unused();
+        Ok(())
+    }
+
+    pub(crate) fn follow_all_pins(&self) -> Result<(), StoreError> {
+        let mut shared = self.local.caches.shared().into_iter();
+        shared.try_for_each(|(id, _)| self.follow_pins(id))
+    }
+
+    /// Announces local pins that never appeared in a log, because the cache was not shared when
+    /// they were set.
+    pub(crate) fn announce_pins(&self, id: CacheId, local: &Cache) -> Result<(), ShareError> {
+        let known = self.view.pins(id);
+        let mut unannounced = self.local.store.pins(&local.name)?;
+        unannounced.retain(|pin| {
+            let is_same = |other: &Pin| (&other.name, &other.path) == (&pin.name, &pin.path);
+            !known.iter().any(|(_, other)| is_same(other))
+                && !self
+                    .view
+                    .directory()
+                    .was_unpinned(id, &pin.name, pin.path.hash())
+        });
+        if unannounced.is_empty() || !self.writer.is_accepted(id) {
+            return Ok(());
+        }
+        let mut commit = Commit::default();
+        for pin in &unannounced {
+            commit.add(
+                self.writer
+                    .append_for(local, id, vec![Record::Pin(to_log(id, pin))]),
+            );
+        }
+        Ok(commit.wait()?)
+    }
+}
+
+/// The peers that must receive a pin of `root` before it is effective: holders of the closure's
+/// non-local paths, and keepers for paths that only the bucket has.
+pub(crate) fn members_needing_pin(
+    peers: &Peers,
+    (id, local): (CacheId, &Cache),
+    root: &StorePathHash,
+) -> Result<BTreeSet<NodeId>, PinError> {
+    let connected = peers.connected();
+    let keepers = peers.connected_keepers();
+    let mut todo = vec![*root];
+    let mut seen = BTreeSet::from([*root]);
+    let mut recipients = BTreeSet::new();
+    while let Some(hash) = todo.pop() {
+        let info = match peers.local.store.path(&local.name, &hash)? {
+            Some(row) => row.info,
+            None => {
+                // A cache need not have all that its paths refer to.
+                let Some(record) = peers.view.path(id, &hash) else {
+                    continue;
+                };
+                let mut holders = peers
+                    .view
+                    .holders(&record.info.nar_hash)
+                    .into_iter()
+                    .filter(|node| connected.contains(node))
+                    .peekable();
+                if holders.peek().is_none() {
+                    if !peers.view.is_durable(id, hash) {
+                        return Err(PinError::OutOfReach(record.info.path));
+                    }
+                    if keepers.is_empty() && !peers.am_keeper() {
+                        return Err(PinError::NoKeeper(record.info.path));
+                    }
+                    recipients.extend(&keepers);
+                }
+                recipients.extend(holders);
+                record.info
+            }
+        };
+        let references = info.references.iter().map(|path| *path.hash());
+        todo.extend(references.filter(|hash| seen.insert(*hash)));
+    }
+    Ok(recipients)
+}
+
+/// The reason a pin is refused.
+#[derive(Debug, Error)]
+pub(crate) enum PinError {
+    /// The path's holders may already have deleted it.
+    #[error("{0} is not here, and no node is connected that has it")]
+    OutOfReach(StorePath),
+    /// The keepers could delete the path without seeing the pin.
+    #[error("only the bucket has {0}, and no keeper is connected that could receive the pin")]
+    NoKeeper(StorePath),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+fn to_log(cache: CacheId, pin: &record::Pin) -> Pin {
+    Pin {
+        cache,
+        name: pin.name.clone(),
+        path: pin.path.clone(),
+        keep: pin.keep,
+        created_at: UnixTime(pin.created_at),
+    }
+}
+
+fn to_store(cache: &CacheName, pin: Pin) -> record::Pin {
+    record::Pin {
+        cache: cache.clone(),
+        name: pin.name,
+        path: pin.path,
+        keep: pin.keep,
+        created_at: pin.created_at.0,
+    }
+}
+
+/// Pins named in one record.
+const PINS_AT_ONCE: usize = 64;

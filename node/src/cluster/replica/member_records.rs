@@ -1,0 +1,111 @@
+//! Writes the records about members: this node's certificate, its signs of life and its departure,
+//! and revoked tokens.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use attic_p2p::copies::PRESENCE_EVERY;
+use attic_p2p::membership::time::UnixTime;
+use attic_p2p::record::{Left, Presence, Record, RevokedToken};
+
+use crate::api::token::TokenId;
+use crate::auth::token_store::TokenStore;
+use crate::cluster::directory::view::DirectoryView;
+use crate::cluster::membership::members::{Members, now};
+use crate::cluster::replica::writer::{Commit, LogWriter, Writes};
+
+/// Its methods block.
+pub(crate) struct MemberRecords {
+    pub(crate) writer: Arc<LogWriter>,
+    pub(crate) members: Arc<Members>,
+    pub(crate) view: DirectoryView,
+    pub(crate) is_temporary: bool,
+    /// Whether this node has announced that it is leaving.
+    has_left: AtomicBool,
+}
+
+impl MemberRecords {
+    pub(crate) fn new(
+        writer: Arc<LogWriter>,
+        members: Arc<Members>,
+        view: DirectoryView,
+    ) -> MemberRecords {
+        MemberRecords {
+            is_temporary: members.files.is_temporary(),
+            has_left: AtomicBool::new(false),
+            writer,
+            members,
+            view,
+        }
+    }
+
+    /// Publishes this node's certificate if its log lacks it, and a sign of life if one is due.
+    /// Peers then count the node as a member, even if it had left.
+    pub(crate) fn introduce(&self) {
+        let Some(certificate) = self.members.certificate() else {
+            return;
+        };
+        // Until then the node's own log may be incomplete.
+        if self.has_left.load(Ordering::Relaxed) || !self.view.is_writable() {
+            return;
+        }
+        let me = self.view.me;
+        let mut records = Vec::new();
+        let directory = self.view.directory();
+        if directory.member(me) != Some(certificate.value()) || directory.left_at(me).is_some() {
+            records.push(Record::Member(certificate));
+        }
+        let presence = Presence {
+            at: now(),
+            is_temporary: self.is_temporary,
+        };
+        let is_current = directory.presence(me).is_some_and(|last| {
+            last.is_temporary == presence.is_temporary
+                && last.at.0.abs_diff(presence.at.0) < PRESENCE_EVERY.as_secs()
+        });
+        if !is_current && !directory.is_quarantined(me) {
+            records.push(Record::Presence(presence));
+        }
+        drop(directory);
+        self.writer.append(records).detach();
+    }
+
+    /// The node publishes no membership records afterwards.
+    pub(crate) fn announce_departure(&self) -> Commit {
+        self.has_left.store(true, Ordering::Relaxed);
+        self.writer.append(vec![Record::Left(Left { at: now() })])
+    }
+
+    /// Announces local token revocations that this node has not announced yet.
+    pub(crate) fn announce_revoked_tokens(&self, tokens: &TokenStore) -> Commit {
+        let is_announced = |mark: &TokenId, at: u64| {
+            let mut revokers = self.view.token_revokers(mark).into_iter();
+            revokers.any(|(node, since)| node == self.view.me && since.0 >= at)
+        };
+        let unannounced = tokens
+            .revoked()
+            .into_iter()
+            .filter(|(mark, at)| !is_announced(mark, *at))
+            .map(|(mark, at)| RevokedToken {
+                mark: *mark.as_bytes(),
+                at: UnixTime(at),
+            });
+        let mut commit = Commit::default();
+        for tokens in unannounced.collect::<Vec<_>>().chunks(TOKENS_MAX) {
+            commit.add(
+                self.writer
+                    .append(vec![Record::RevokedTokens(tokens.to_vec())]),
+            );
+        }
+        commit
+    }
+}
+
+impl Writes for MemberRecords {
+    fn writer(&self) -> &LogWriter {
+        &self.writer
+    }
+}
+
+/// Tokens named in one record.
+const TOKENS_MAX: usize = 512;

@@ -1,0 +1,423 @@
+//! The task that drives the replica: network events in, its actions out.
+//!
+//! The replica is a value behind a lock that queries take as well. Handling an event may wait for
+//! the disk, so it runs on a blocking thread; one event at a time, in the order they came.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use attic_p2p::directory::Change;
+use attic_p2p::ids::NodeId;
+use attic_p2p::network::{
+    GossipToken, Network, NetworkEvent, PublishError, Topic, Verdict as GossipVerdict,
+};
+use attic_p2p::record::Record;
+use attic_p2p::replica::{Action, Backlog, Event, Repairs, Verdict};
+
+use bytes::Bytes;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinSet;
+use tokio::time::sleep_until;
+
+use crate::cluster::clock::Clock;
+use crate::cluster::directory::view::DirectoryView;
+use crate::cluster::network::peers::Peers;
+use crate::cluster::network::query::{Query, Reply};
+use crate::exchange::{BanCause, Exchange};
+
+use crate::sys::log::chain;
+use crate::sys::task::{blocking, joined};
+
+/// An event for the reactor.
+#[derive(Debug)]
+pub(crate) enum RuntimeEvent {
+    /// The directory changed.
+    Changed(Vec<Change>),
+    PeerUp(NodeId),
+    PeerDown(NodeId),
+    /// A node was reached at this address.
+    Reached(NodeId, attic_p2p::Multiaddr),
+    /// A peer request that the replica does not handle.
+    Asked {
+        from: NodeId,
+        query: Query,
+        reply: oneshot::Sender<Bytes>,
+    },
+    /// The log now accepts records.
+    Writable,
+}
+
+/// Records for this node's log.
+#[derive(Debug)]
+pub(crate) struct Batch {
+    pub(crate) records: Vec<Record>,
+    /// Gets whether the log has them all.
+    pub(crate) receipt: oneshot::Sender<bool>,
+}
+
+/// Log segments that are in the bucket but missing locally.
+#[derive(Debug)]
+pub(crate) struct FoundSegments {
+    pub(crate) segments: Vec<Bytes>,
+    /// Signalled once the segments that fit are folded.
+    pub(crate) folded: oneshot::Sender<()>,
+}
+
+/// Drives a replica until it is dropped.
+pub(crate) struct Runtime {
+    view: DirectoryView,
+    network: Network,
+    exchange: Exchange,
+    topic: Topic,
+    pending: Pending,
+    /// Reply channels of requests that the replica has not answered yet.
+    responders: BTreeMap<u64, oneshot::Sender<Bytes>>,
+    /// Receipts of batches that are not in the log yet.
+    receipts: BTreeMap<u64, oneshot::Sender<bool>>,
+    next_id: u64,
+    /// The replica's requests. Each ends with its response.
+    requests: JoinSet<Event>,
+    wake: Option<Instant>,
+    was_starting: bool,
+    /// Bytes of records that wait in the replica.
+    unwritten: usize,
+    repairs: Repairs,
+    clock: Clock,
+    counters: watch::Sender<Counters>,
+}
+
+/// Events not yet delivered to the reactor.
+///
+/// The runtime never waits for the reactor, which may itself be waiting to submit records.
+#[derive(Default)]
+struct Pending(VecDeque<RuntimeEvent>);
+
+impl Pending {
+    fn push(&mut self, news: RuntimeEvent) {
+        let is_full = self.0.len() >= PENDING_MAX;
+        match (self.0.back_mut(), news) {
+            (Some(RuntimeEvent::Changed(last)), RuntimeEvent::Changed(next)) => {
+                if last.len() + next.len() > CHANGES_MAX {
+                    *last = vec![Change::Everything];
+                } else if *last != [Change::Everything] {
+                    last.extend(next);
+                }
+            }
+            // The peer sees its request fail.
+            (_, RuntimeEvent::Asked { .. }) if is_full => {
+                tracing::debug!("dropped a request: the queue is full");
+            }
+            (_, news) => self.0.push_back(news),
+        }
+    }
+}
+
+/// For metrics.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Counters {
+    pub(crate) gossip_sent: u64,
+    pub(crate) gossip_received: u64,
+    pub(crate) gossip_rejected: u64,
+    pub(crate) sync_sent_bytes: u64,
+    pub(crate) sync_received_bytes: u64,
+    pub(crate) misbehaved: u64,
+    pub(crate) rejected_records: u64,
+}
+
+impl Runtime {
+    pub(crate) fn new(
+        peers: &Peers,
+        exchange: Exchange,
+        topic: Topic,
+        counters: watch::Sender<Counters>,
+    ) -> Runtime {
+        Runtime {
+            view: peers.view.clone(),
+            network: peers.network.clone(),
+            exchange,
+            topic,
+            pending: Pending::default(),
+            responders: BTreeMap::new(),
+            receipts: BTreeMap::new(),
+            next_id: 0,
+            requests: JoinSet::new(),
+            wake: None,
+            was_starting: true,
+            unwritten: 0,
+            repairs: Repairs::default(),
+            clock: Clock::new(),
+            counters,
+        }
+    }
+
+    /// Runs until the network stops or all record senders are dropped.
+    pub(crate) async fn run(
+        mut self,
+        mut events: mpsc::Receiver<NetworkEvent>,
+        mut records: mpsc::Receiver<Batch>,
+        mut found: mpsc::Receiver<FoundSegments>,
+        news: mpsc::Sender<RuntimeEvent>,
+    ) {
+        self.handle(Event::Tick, None).await;
+        loop {
+            let wake = self.wake.unwrap_or_else(|| Instant::now() + IDLE);
+            tokio::select! {
+                event = events.recv() => match event {
+                    Some(event) => self.network_event(event).await,
+                    None => return,
+                },
+                batch = records.recv(), if self.unwritten < UNWRITTEN_MAX => match batch {
+                    Some(batch) => self.commit(batch, &mut records).await,
+                    None => return,
+                },
+                Some(FoundSegments { segments, folded }) = found.recv() => {
+                    self.handle(Event::FromBucket(segments), None).await;
+                    // The caller may be gone.
+                    let _ = folded.send(());
+                }
+                Some(response) = self.requests.join_next() => self.handle(joined(response), None).await,
+                room = news.reserve(), if !self.pending.0.is_empty() => match room {
+                    Ok(room) => room.send(self.pending.0.pop_front().expect("it is not empty")),
+                    // The reactor is gone, so the cluster is stopping.
+                    Err(_) => return,
+                },
+                () = sleep_until(wake.into()) => {
+                    self.wake = None;
+                    self.handle(Event::Tick, None).await;
+                }
+            }
+        }
+    }
+
+    /// Hands a batch to the replica, together with those that have queued up behind it.
+    async fn commit(&mut self, first: Batch, queue: &mut mpsc::Receiver<Batch>) {
+        let mut commits = Vec::new();
+        let mut len = 0;
+        let mut next = Some(first);
+        while let Some(Batch { records, receipt }) = next.take() {
+            self.next_id += 1;
+            let id = self.next_id;
+            self.receipts.insert(id, receipt);
+            len += records.len();
+            commits.push(Event::Commit { id, records });
+            if len < BATCH_LEN {
+                next = queue.try_recv().ok();
+            }
+        }
+        self.handle_all(commits, None).await;
+    }
+
+    async fn network_event(&mut self, event: NetworkEvent) {
+        match event {
+            NetworkEvent::PeerUp { node, .. } => {
+                self.handle(Event::PeerUp(node), None).await;
+                self.pending.push(RuntimeEvent::PeerUp(node));
+            }
+            NetworkEvent::PeerDown { node } => {
+                self.handle(Event::PeerDown(node), None).await;
+                self.pending.push(RuntimeEvent::PeerDown(node));
+            }
+            NetworkEvent::Reached { node, address } => {
+                self.pending.push(RuntimeEvent::Reached(node, address))
+            }
+            NetworkEvent::Gossip {
+                from, bytes, token, ..
+            } => {
+                self.count(|counters| counters.gossip_received += 1);
+                self.handle(Event::Gossip { from, bytes }, Some(token))
+                    .await;
+            }
+            NetworkEvent::GossipUnsent { node } => self.handle(Event::Unsent(node), None).await,
+            NetworkEvent::Request { from, bytes, reply } => self.request(from, bytes, reply).await,
+            NetworkEvent::Misbehaved { node, what } => {
+                self.count(|counters| counters.misbehaved += 1);
+                self.exchange.ban(node, BanCause::Flood, &what.to_string());
+            }
+            NetworkEvent::Listening(address) => tracing::debug!(%address, "listening for nodes"),
+        }
+    }
+
+    async fn request(&mut self, from: NodeId, bytes: Bytes, reply: oneshot::Sender<Bytes>) {
+        match Query::decode(&bytes) {
+            Some(Query::Sync(bytes)) => {
+                self.responders.retain(|_, waiting| !waiting.is_closed());
+                self.next_id += 1;
+                let id = self.next_id;
+                self.responders.insert(id, reply);
+                self.handle(Event::Request { from, id, bytes }, None).await;
+            }
+            Some(query) => self
+                .pending
+                .push(RuntimeEvent::Asked { from, query, reply }),
+            // Dropping `reply` fails the request.
+            None => tracing::debug!(%from, "unknown request"),
+        }
+    }
+
+    async fn handle(&mut self, event: Event, token: Option<GossipToken>) {
+        self.handle_all(vec![event], token).await;
+    }
+
+    /// Passes events to the replica and performs the resulting actions.
+    async fn handle_all(&mut self, events: Vec<Event>, mut token: Option<GossipToken>) {
+        let now = self.clock.now();
+        let view = self.view.clone();
+        let handled = blocking(move || {
+            let mut replica = view.replica();
+            let mut actions = Vec::new();
+            for event in events {
+                actions.extend(replica.handle(now, event));
+            }
+            let unwritten = replica.backlog().outbox_bytes;
+            (actions, replica.is_starting(), replica.repairs(), unwritten)
+        });
+        let (actions, is_starting, repairs, unwritten) = handled.await;
+        self.unwritten = unwritten;
+        self.log_repairs(repairs);
+        for action in actions {
+            self.act(action, &mut token).await;
+        }
+        if let Some(token) = token {
+            self.network.report(token, GossipVerdict::Ignore).await;
+        }
+        if self.was_starting && !is_starting {
+            self.was_starting = false;
+            self.pending.push(RuntimeEvent::Writable);
+        }
+    }
+
+    fn log_repairs(&mut self, repairs: Repairs) {
+        let before = std::mem::replace(&mut self.repairs, repairs);
+        if repairs.damaged > before.damaged {
+            let segments = repairs.damaged;
+            tracing::warn!(segments, "parts of the cluster's logs are corrupt");
+        }
+        if repairs.repaired > before.repaired {
+            tracing::warn!(left = repairs.damaged, "restored a corrupt segment");
+        }
+        if repairs.corrected > before.corrected {
+            tracing::warn!("the directory did not match the logs and was rebuilt");
+        }
+        if repairs.contradicted > before.contradicted {
+            tracing::warn!("a peer's state does not follow from the logs");
+        }
+    }
+
+    async fn act(&mut self, action: Action, token: &mut Option<GossipToken>) {
+        match action {
+            Action::Publish(bytes) => match self.network.publish(&self.topic, bytes).await {
+                Ok(()) => self.count(|counters| counters.gossip_sent += 1),
+                // Anti-entropy delivers it to peers that connect later.
+                Err(PublishError::NoPeers | PublishError::Duplicate) => {}
+                Err(error) => tracing::debug!(%error, "gossip not sent"),
+            },
+            Action::Report(verdict) => {
+                if verdict == Verdict::Reject {
+                    self.count(|counters| counters.gossip_rejected += 1);
+                }
+                if let Some(token) = token.take() {
+                    self.network.report(token, verdict).await;
+                }
+            }
+            Action::Request { to, id, bytes } => self.send(to, id, bytes),
+            Action::Respond { id, bytes } => {
+                if let Some(reply) = self.responders.remove(&id) {
+                    self.count(|counters| counters.sync_sent_bytes += bytes.len() as u64);
+                    // The requester may be gone.
+                    let _ = reply.send(Reply::Sync(bytes).encode());
+                }
+            }
+            Action::Changed(changes) => self.pending.push(RuntimeEvent::Changed(changes)),
+            Action::Misbehaved { node, why } => {
+                self.count(|counters| counters.misbehaved += 1);
+                self.exchange.ban(node, BanCause::Records, &why);
+            }
+            Action::Rejected(records) => {
+                let count = records.len();
+                self.count(|counters| counters.rejected_records += count as u64);
+                tracing::error!(
+                    count,
+                    "records were not written: this node's log is as long as mesh.log-max lets it be, \
+                     or one is longer than a record may be"
+                );
+            }
+            Action::Receipt { id, is_logged } => {
+                if let Some(receipt) = self.receipts.remove(&id) {
+                    // Work in the background does not wait.
+                    let _ = receipt.send(is_logged);
+                }
+            }
+            Action::LogFailed(error) => {
+                tracing::error!(cause = chain(&error), "the log cannot be used");
+            }
+            Action::Wake(at) => self.wake = Some(self.clock.instant(at)),
+        }
+    }
+
+    /// Sends a request of the replica; the answer comes back as an event.
+    fn send(&mut self, to: NodeId, id: u64, bytes: Bytes) {
+        self.count(|counters| counters.sync_sent_bytes += bytes.len() as u64);
+        let network = self.network.clone();
+        let counters = self.counters.clone();
+        self.requests.spawn(async move {
+            let bytes = match Query::Sync(bytes).send(&network, to).await {
+                Some(Reply::Sync(bytes)) => Some(bytes),
+                _ => None,
+            };
+            let from = to;
+            let len = bytes.as_ref().map_or(0, Bytes::len);
+            counters.send_modify(|counters| counters.sync_received_bytes += len as u64);
+            Event::Response { from, id, bytes }
+        });
+    }
+
+    fn count(&self, change: impl FnOnce(&mut Counters)) {
+        self.counters.send_modify(change);
+    }
+}
+
+/// Maximum queued changes before they collapse into `Change::Everything`.
+const CHANGES_MAX: usize = 1 << 17;
+/// From here on the producers of records wait. The rest of the replica's queue fits any one batch.
+pub(crate) const UNWRITTEN_MAX: usize = Backlog::OUTBOX_BYTES_MAX / 4;
+/// Records that have queued up are handed to the replica together, until they are this many.
+const BATCH_LEN: usize = 32;
+/// Queue length at which new requests are dropped.
+const PENDING_MAX: usize = 1024;
+/// Tick interval when the replica has requested no wake-up.
+const IDLE: Duration = Duration::from_secs(60);
+
+#[cfg(test)]
+mod tests {
+    use attic_p2p::ids::CacheId;
+    use attic_store::StorePathHash;
+
+    use super::*;
+
+    #[test]
+    fn undelivered_changes_are_coalesced() {
+        let change = |number: u8| Change::Path {
+            cache: CacheId::from_bytes([1; 16]),
+            hash: StorePathHash::from_bytes([number; 20]),
+        };
+        let node = NodeId::from_bytes([7; 32]);
+        let mut pending = Pending::default();
+        pending.push(RuntimeEvent::Changed(vec![change(1)]));
+        pending.push(RuntimeEvent::Changed(vec![change(2)]));
+        pending.push(RuntimeEvent::PeerUp(node));
+        for _ in 0..2 * CHANGES_MAX {
+            pending.push(RuntimeEvent::Changed(vec![change(3)]));
+        }
+        let queued = Vec::from(pending.0);
+        let [
+            RuntimeEvent::Changed(first),
+            RuntimeEvent::PeerUp(_),
+            RuntimeEvent::Changed(last),
+        ] = &queued[..]
+        else {
+            panic!("{queued:?}");
+        };
+        assert_eq!(first[..], [change(1), change(2)]);
+        assert_eq!(last[..], [Change::Everything]);
+    }
+}

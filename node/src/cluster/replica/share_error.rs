@@ -1,0 +1,57 @@
+//! Why a change to a cache of the cluster fails.
+
+use std::io;
+
+use attic_p2p::log::LogError;
+use attic_store::StoreError;
+use thiserror::Error;
+
+use crate::caches::CacheError;
+use crate::cluster::files::ClusterFileError;
+use crate::cluster::membership::reader_keys::PrivateKeyError;
+use crate::cluster::replica::writer::Unlogged;
+use crate::sys::log::chain;
+
+pub(crate) fn log_failure<T, E: std::error::Error + 'static>(outcome: Result<T, E>) -> Option<T> {
+    let log = |error: &E| tracing::error!(cause = chain(error), "apply a change from the cluster");
+    outcome.inspect_err(log).ok()
+}
+
+/// Why a cache was not shared or changed.
+#[derive(Debug, Error)]
+pub(crate) enum ShareError {
+    #[error("only the node that made this cache, or an administrator, can change it")]
+    NotOwner,
+    #[error(
+        "the node that made this cache runs an older version, which would ignore the change: make \
+         it there, or upgrade that node, or revoke it if it is gone"
+    )]
+    OldOwner,
+    #[error(
+        "the node that made this cache is revoked, and has left no key with which to change it: \
+         destroy it on an administrator, and create another"
+    )]
+    Orphaned,
+    #[error(transparent)]
+    Unlogged(#[from] Unlogged),
+    #[error(
+        "this node has not heard of another member for a year: start one, or revoke those that are gone"
+    )]
+    OutOfTouch,
+    #[error("the cache's newest key has not reached this node yet: try again")]
+    NoKey,
+    #[error("this cache is not in the log yet")]
+    NotInLog,
+    #[error("write the outbox")]
+    Outbox(#[from] io::Error),
+    #[error(transparent)]
+    File(#[from] ClusterFileError),
+    #[error(transparent)]
+    Keys(#[from] PrivateKeyError),
+    #[error(transparent)]
+    Cache(#[from] CacheError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Log(#[from] LogError),
+}

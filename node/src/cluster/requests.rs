@@ -1,0 +1,11 @@
+//! This node's requests to other members: for paths, NARs, build logs, signatures and builds.
+
+pub(crate) mod bases;
+pub(crate) mod blobs;
+pub(crate) mod claims;
+pub(crate) mod countersign;
+pub(crate) mod finder;
+pub(crate) mod nix_store_request;
+pub(crate) mod pull;
+pub(crate) mod signings;
+pub(crate) mod startup_sync;

@@ -1,0 +1,136 @@
+//! Which older versions may be the base of deltas between this node and a member.
+//!
+//! A delta tells about its base, and so does its length. And whoever sends a delta can have any
+//! bytes of the receiver's base copied into the result. So both sides use only a base that the other
+//! could fetch from them *through the request's cache*: a path of that cache, or one that their Nix
+//! store offers for it. A sender answers any other base exactly as one that it lacks.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::wire::BaseName;
+use attic_store::{PathInfo, StorePath};
+use tokio::time::sleep;
+
+use crate::cluster::network::peers::Peers;
+use crate::cluster::requests::nix_store_request::{offered_to, store_audience};
+use crate::local::Local;
+use crate::local::base::{Base, NoBase};
+use crate::sys::task::blocking;
+
+/// Opens the bases that members name.
+pub(crate) trait BaseSource: Send + Sync + 'static {
+    /// Blocks.
+    fn open(&self, member: NodeId, cache: CacheId, name: BaseName) -> Result<Base, NoBase>;
+}
+
+impl BaseSource for Peers {
+    fn open(&self, member: NodeId, id: CacheId, name: BaseName) -> Result<Base, NoBase> {
+        let local = &self.local;
+        let cache = local.caches.find_shared(&id).ok_or(NoBase::Unusable)?;
+        if !self.view.may_read(member, id) {
+            return Err(NoBase::Unusable);
+        }
+        if let Ok(Some(row)) = local.store.path(&cache.name, &name.path)
+            && row.info.nar_hash == name.nar
+        {
+            return Base::in_store(&local.store, &row.info);
+        }
+        match offered_to(self, member, id, name.path) {
+            Some(info) if info.nar_hash == name.nar => Base::in_nix_store(&local.nix_store, &info),
+            Some(_) | None => Err(NoBase::Unusable),
+        }
+    }
+}
+
+/// An older version that this node has.
+#[derive(Clone)]
+pub(crate) struct Candidate {
+    pub(crate) info: PathInfo,
+    pub(crate) is_in_nix_store: bool,
+    /// The members to which it may be named.
+    pub(crate) members: Vec<NodeId>,
+}
+
+impl Candidate {
+    /// Waits a little for its turn, as a closure has many paths hashed at once.
+    pub(crate) async fn open(&self, local: &Arc<Local>) -> Option<Base> {
+        let started = Instant::now();
+        loop {
+            let local = Arc::clone(local);
+            let candidate = self.clone();
+            match blocking(move || candidate.try_open(&local)).await {
+                Err(NoBase::Later) if started.elapsed() < WAIT_MAX => sleep(RETRY_AFTER).await,
+                opened => return opened.ok(),
+            }
+        }
+    }
+
+    fn try_open(&self, local: &Local) -> Result<Base, NoBase> {
+        if self.is_in_nix_store {
+            Base::in_nix_store(&local.nix_store, &self.info)
+        } else {
+            Base::in_store(&local.store, &self.info)
+        }
+    }
+}
+
+/// The older versions of `path` that may be named to one of `members`: first those in the cache,
+/// then those in the Nix store, each from new to old. Blocks.
+pub(crate) fn candidates(
+    peers: &Peers,
+    id: CacheId,
+    path: &StorePath,
+    mut members: Vec<NodeId>,
+) -> Vec<Candidate> {
+    let local = &peers.local;
+    let Some(cache) = local.caches.find_shared(&id) else {
+        return Vec::new();
+    };
+    members.retain(|member| peers.view.may_read(*member, id));
+    let mut candidates = Vec::new();
+    for row in local.store.family(&cache.name, path).unwrap_or_default() {
+        candidates.push(Candidate {
+            info: row.info,
+            is_in_nix_store: false,
+            members: members.clone(),
+        });
+    }
+    for info in local.nix_store.offered_family(&local.caches, &cache, path) {
+        candidates.push(Candidate {
+            members: store_audience(peers, (id, *info.path.hash()), members.clone()),
+            is_in_nix_store: true,
+            info,
+        });
+    }
+    // Whoever fetches a path that is here repairs it.
+    candidates.retain(|candidate| candidate.info.path != *path);
+    candidates
+}
+
+/// Of the first candidates that a member `holds`, the one with the most `shared_chunks`, and then
+/// the nearest in size. Only the members that hold it remain.
+pub(crate) fn choose(
+    mut candidates: Vec<Candidate>,
+    nar_size: u64,
+    holds: impl Fn(NodeId, &PathInfo) -> bool,
+    shared_chunks: impl Fn(&Candidate) -> usize,
+) -> Option<Candidate> {
+    candidates.retain_mut(|candidate| {
+        candidate
+            .members
+            .retain(|member| holds(*member, &candidate.info));
+        !candidate.members.is_empty()
+    });
+    candidates.truncate(COMPARED_MAX);
+    candidates.into_iter().min_by_key(|candidate| {
+        let size_difference = candidate.info.nar_size.abs_diff(nar_size);
+        (Reverse(shared_chunks(candidate)), size_difference)
+    })
+}
+
+const COMPARED_MAX: usize = 3;
+const WAIT_MAX: Duration = Duration::from_secs(3);
+const RETRY_AFTER: Duration = Duration::from_millis(10);

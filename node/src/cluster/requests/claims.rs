@@ -1,0 +1,131 @@
+//! Carries the reports of [`Claims`] between members.
+
+use std::sync::Arc;
+
+use attic_p2p::builds::claims::{Claims, OBJECTION_TIME, Report};
+use attic_p2p::ids::{BuildId, CacheId, NodeId};
+use attic_p2p::time::Millis;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio::time::timeout;
+
+use crate::cluster::clock::Clock;
+use crate::cluster::network::peers::Peers;
+use crate::cluster::network::query::{Query, Reply};
+use crate::sys::task::{Tasks, blocking};
+
+pub(crate) struct ClaimExchange {
+    peers: Peers,
+    clock: Clock,
+    claims: Mutex<Claims>,
+    /// A report may be due.
+    changed: Notify,
+    replies: watch::Sender<()>,
+}
+
+impl ClaimExchange {
+    pub(crate) fn new(peers: Peers) -> ClaimExchange {
+        let clock = Clock::new();
+        ClaimExchange {
+            claims: Mutex::new(Claims::new(peers.me, clock.now())),
+            changed: Notify::new(),
+            replies: watch::Sender::new(()),
+            peers,
+            clock,
+        }
+    }
+
+    pub(crate) fn read<T>(&self, read: impl FnOnce(&Claims, Millis) -> T) -> T {
+        read(&self.claims.lock(), self.clock.now())
+    }
+
+    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Claims, Millis) -> T) -> T {
+        let outcome = change(&mut self.claims.lock(), self.clock.now());
+        self.changed.notify_one();
+        outcome
+    }
+
+    /// Proposes a build and waits for objections. The caller then confirms or releases it. If this is
+    /// dropped, the proposal stays.
+    pub(crate) async fn propose(&self, build: BuildId, cache: CacheId) {
+        let mut replies = self.replies.subscribe();
+        let version = self.change(|claims, now| claims.propose(build, cache, now));
+        let objections = async {
+            let audience = self.audience(cache).await;
+            while !self.read(|claims, now| claims.is_heard(version, &audience, now)) {
+                // `self` holds the sender.
+                let _ = replies.changed().await;
+            }
+        };
+        let _ = timeout(OBJECTION_TIME, objections).await;
+    }
+
+    /// Sends the reports that are due. Sleeps while this node builds nothing.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let mut requests = Tasks::default();
+        loop {
+            let Some(cache) = self.read(|claims, _| claims.cache()) else {
+                self.changed.notified().await;
+                continue;
+            };
+            let audience = self.audience(cache).await;
+            let (due, report) = {
+                let mut claims = self.claims.lock();
+                let now = self.clock.now();
+                if claims.cache() != Some(cache) {
+                    continue;
+                }
+                (claims.due(&audience, now), claims.report(now))
+            };
+            for node in due {
+                requests.spawn(Arc::clone(&self).send(node, report.clone()));
+            }
+            let _ = timeout(OBJECTION_TIME, self.changed.notified()).await;
+        }
+    }
+
+    /// Takes a member's report, and returns the reply. Blocks.
+    pub(crate) fn respond(&self, from: NodeId, report: Report) -> Report {
+        let report = self.checked(from, report);
+        let own = self.change(|claims, now| {
+            claims.receive(from, report, now);
+            claims.report(now)
+        });
+        match own.cache {
+            Some(cache) if !self.peers.view.may_read(from, cache) => Report::default(),
+            Some(_) | None => own,
+        }
+    }
+
+    async fn send(self: Arc<Self>, node: NodeId, report: Report) {
+        let reply = Query::Claims(report).send(&self.peers.network, node).await;
+        blocking(move || {
+            let reply = match reply {
+                Some(Reply::Claims(report)) => Some(self.checked(node, report)),
+                _ => None,
+            };
+            self.change(|claims, now| claims.replied(node, reply, now));
+            self.replies.send_replace(());
+        })
+        .await;
+    }
+
+    /// Leaves nothing of the report of a member that may not write its cache. Blocks.
+    fn checked(&self, from: NodeId, report: Report) -> Report {
+        match report.cache {
+            Some(cache) if !self.peers.view.may_write(from, cache) => Report::default(),
+            Some(_) | None => report,
+        }
+    }
+
+    /// The members that could fetch a result.
+    async fn audience(&self, cache: CacheId) -> Vec<NodeId> {
+        let mut nodes = self.peers.direct();
+        let view = self.peers.view.clone();
+        blocking(move || {
+            nodes.retain(|node| view.may_read(*node, cache));
+            nodes
+        })
+        .await
+    }
+}

@@ -1,0 +1,88 @@
+//! Signs paths on demand with a cache's newest key, when the nodes that would re-sign them have
+//! been offline since the key changed.
+//!
+//! A node with the key signs the paths it serves. A read-only node asks a node with the key. Only
+//! paths already signed by a valid key are signed, so a request reveals nothing beyond read access.
+
+use std::slice;
+use std::time::Duration;
+
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::placement::rank;
+use attic_p2p::record::PathRecord;
+use attic_store::{PathInfo, StorePathHash, TrustedKeys};
+use tokio::time::timeout;
+
+use crate::caches::Cache;
+use crate::caches::signatures::countersigned;
+use crate::cluster::network::peers::Peers;
+use crate::cluster::network::query::{Query, Reply};
+use crate::sys::task::blocking;
+
+/// The path info to serve, signed with the newest key if this node or a peer can do so quickly.
+pub(crate) async fn with_newest_signature(
+    peers: &Peers,
+    cache: &Cache,
+    record: &PathRecord,
+) -> PathInfo {
+    let fingerprint = record.info.fingerprint(&cache.settings.store_dir);
+    let newest = TrustedKeys::new(cache.public_key());
+    let is_current = |info: &PathInfo| newest.verify(&fingerprint, &info.signatures).is_some();
+    let info = countersigned(cache, record.info.clone());
+    if is_current(&info) {
+        return info;
+    }
+    let accept = |reply: Reply| {
+        let mut signed = info.clone();
+        for signature in reply.first_path()?.info.signatures {
+            let alone = slice::from_ref(&signature);
+            if cache.own_keys.verify(&fingerprint, alone).is_some() {
+                signed.add_signature(signature);
+            }
+        }
+        Some(signed).filter(is_current)
+    };
+    let cache = record.cache;
+    let hashes = vec![*info.path.hash()];
+    let signers = signers(peers, cache, hashes[0]).await;
+    let asked = Query::Vouch { cache, hashes }.race(&peers.network, signers, accept);
+    let answer = timeout(TIMEOUT, asked).await.ok().flatten();
+    answer.unwrap_or(info)
+}
+
+/// Connected members that may have the key of a cache and may be asked for a path of it.
+async fn signers(peers: &Peers, id: CacheId, hash: StorePathHash) -> Vec<NodeId> {
+    let mut writers = peers.connected();
+    let peers = peers.clone();
+    let find = move || {
+        writers.retain(|node| peers.view.may_write(*node, id));
+        let mut signers = peers.audience((id, hash), rank(id.as_bytes(), writers));
+        signers.truncate(SIGNERS_MAX);
+        signers
+    };
+    blocking(find).await
+}
+
+/// Answers a peer with the directory's records for these paths, signed with the local keys.
+/// Blocks.
+pub(crate) fn countersign(
+    peers: &Peers,
+    from: NodeId,
+    cache: CacheId,
+    hashes: &[StorePathHash],
+) -> Reply {
+    let local = peers.local.caches.find_shared(&cache);
+    let local = local.filter(|local| local.secret.is_some() && peers.view.may_read(from, cache));
+    let signed = |hash: &StorePathHash| {
+        let local = local.as_ref()?;
+        let record = peers.view.path(cache, hash)?;
+        let info = countersigned(local, record.info.clone());
+        Some(PathRecord { info, ..record })
+    };
+    Reply::paths(hashes.iter().map(signed))
+}
+
+/// Nodes that are asked at a time.
+const SIGNERS_MAX: usize = 3;
+/// After this long the path is served with its existing signatures.
+const TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,0 +1,411 @@
+//! Finds a path in the cluster: in the directory first, then by a query to the peers.
+//!
+//! The directory covers all paths received by gossip. If it lacks a path or no holder is connected,
+//! peers are queried. Concurrent callers share one query per path. At the deadline the caller gets
+//! a miss, but the query continues so that a retry sees its result. A peer that keeps answering
+//! late is still asked, but no miss waits for it.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::network::Network;
+use attic_p2p::record::PathRecord;
+use attic_store::{NarHash, StorePathHash};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout_at};
+use tracing::instrument;
+
+use crate::caches::Cache;
+use crate::cluster::directory::view::{DirectoryView, PathKey, key_of};
+use crate::cluster::network::peers::Peers;
+use crate::cluster::network::query::{Query, Reply};
+use crate::cluster::requests::startup_sync::StartupSync;
+use crate::sys::log::TRACED;
+use crate::sys::task::{blocking, spawn};
+
+/// Looks paths up in the cluster.
+pub(crate) struct Finder {
+    pub(crate) peers: Peers,
+    /// No miss is reported until it is over.
+    pub(crate) sync: StartupSync,
+    /// Time limit per lookup.
+    pub(crate) deadline: Duration,
+
+    pub(crate) state: Arc<Mutex<State>>,
+}
+
+#[derive(Default)]
+pub(crate) struct State {
+    /// Lookups in flight. Each closes its channel when it is over.
+    queries: BTreeMap<PathKey, watch::Receiver<Option<Arc<PathRecord>>>>,
+    /// Peer replies that the directory may not reflect yet, newest last.
+    results: VecDeque<QueryResult>,
+    /// Local removals that the directory may not reflect yet.
+    removed: BTreeMap<PathKey, Instant>,
+    /// Peers that failed to deliver a NAR to a waiting client and have not answered a query since.
+    unresponsive: BTreeMap<NodeId, Instant>,
+    /// How many queries, one after the other, a peer has answered late or not at all, and when the
+    /// last was.
+    late: BTreeMap<NodeId, (u8, Instant)>,
+}
+
+/// A path record received from a peer.
+struct QueryResult {
+    record: Arc<PathRecord>,
+    from: NodeId,
+    at: Instant,
+}
+
+impl Finder {
+    /// Finds a path that a connected peer has.
+    ///
+    /// Returns within the deadline, except just after startup, when it also waits for the first
+    /// peer connections. Dropping the future does not stop the lookup.
+    #[instrument(target = TRACED, level = "debug", name = "cluster lookup", skip_all)]
+    pub(crate) async fn path(
+        &self,
+        cache: CacheId,
+        hash: StorePathHash,
+    ) -> Option<Arc<PathRecord>> {
+        self.sync.look_up(|| self.look_up(cache, hash)).await
+    }
+
+    async fn look_up(&self, cache: CacheId, hash: StorePathHash) -> Option<Arc<PathRecord>> {
+        let deadline = tokio::time::Instant::now() + self.deadline;
+        if self.is_hidden(cache, &hash) {
+            return None;
+        }
+        let announced = self.in_directory(cache, hash).await;
+        let mut known = announced
+            .clone()
+            .into_iter()
+            .chain(self.found_by_query(cache, &hash));
+        if let Some(record) = known.find(|record| self.is_offered(&record.info.nar_hash)) {
+            return Some(record);
+        }
+        if let Some(record) = announced
+            && self.serves_nar_of(&record).await
+        {
+            return Some(record);
+        }
+        let mut query = self.query((cache, hash))?;
+        let found = timeout_at(deadline, query.wait_for(Option::is_some)).await;
+        found.ok()?.ok()?.clone()
+    }
+
+    /// Whether this node stores the NAR for another path of the same cache. It then counts as a
+    /// holder, and may be the only one.
+    async fn serves_nar_of(&self, record: &PathRecord) -> bool {
+        let local = Arc::clone(&self.peers.local);
+        let id = record.cache;
+        let nar = record.info.nar_hash;
+        blocking(move || {
+            let is_shown =
+                |cache: Arc<Cache>| local.store.shows_nar(&cache.name, &nar).unwrap_or(false);
+            local.caches.find_shared(&id).is_some_and(is_shown)
+                && matches!(local.store.nar(&nar), Ok(Some(_)))
+                && !local.store.is_damaged(&nar)
+        })
+        .await
+    }
+
+    /// A path of the directory, whether or not a holder is connected.
+    pub(crate) async fn announced(
+        &self,
+        cache: CacheId,
+        hash: StorePathHash,
+    ) -> Option<Arc<PathRecord>> {
+        let record = self.sync.look_up(|| self.in_directory(cache, hash)).await?;
+        if self.is_hidden(cache, &hash) {
+            return None;
+        }
+        Some(record)
+    }
+
+    /// A path of the directory or, ahead of gossip, of a connected peer.
+    pub(crate) async fn announced_or_found(
+        &self,
+        cache: CacheId,
+        hash: StorePathHash,
+    ) -> Option<Arc<PathRecord>> {
+        match self.announced(cache, hash).await {
+            Some(record) => Some(record),
+            None => self.path(cache, hash).await,
+        }
+    }
+
+    async fn in_directory(&self, cache: CacheId, hash: StorePathHash) -> Option<Arc<PathRecord>> {
+        let view = self.peers.view.clone();
+        blocking(move || view.path(cache, &hash).map(Arc::new)).await
+    }
+
+    /// Whether the node has contacted the members that it can reach since it started.
+    pub(crate) fn has_synced(&self) -> bool {
+        self.sync.is_over()
+    }
+
+    /// Finds a path of the cache with this NAR in the directory or in recent peer replies. Of
+    /// several, prefers `path`.
+    pub(crate) async fn nar(
+        &self,
+        cache: CacheId,
+        nar: NarHash,
+        path: Option<StorePathHash>,
+    ) -> Option<Arc<PathRecord>> {
+        let look_up = || async {
+            let view = self.peers.view.clone();
+            let announced = blocking(move || {
+                let named = path
+                    .and_then(|hash| view.path(cache, &hash))
+                    .filter(|record| record.info.nar_hash == nar);
+                named.or_else(|| view.nar(cache, &nar)).map(Arc::new)
+            });
+            let record = (announced.await).or_else(|| self.nar_found_by_query(cache, nar));
+            record.filter(|record| !self.is_hidden(cache, record.info.path.hash()))
+        };
+        self.sync.look_up(look_up).await
+    }
+
+    /// The connected holders of a NAR.
+    pub(crate) fn holders(&self, nar: &NarHash) -> Vec<NodeId> {
+        let mut holders = self.peers.view.holders(nar);
+        let sender =
+            |reply: &QueryResult| (reply.record.info.nar_hash == *nar).then_some(reply.from);
+        holders.extend(self.state.lock().results.iter().filter_map(sender));
+        holders.sort();
+        holders.dedup();
+        holders.retain(|node| self.peers.is_connected(node));
+        holders
+    }
+
+    /// Whether the NAR has a connected holder that has not recently failed a client.
+    pub(crate) fn is_offered(&self, nar: &NarHash) -> bool {
+        let holders = self.holders(nar);
+        let unresponsive = &self.state.lock().unresponsive;
+        let responds = |node| {
+            unresponsive
+                .get(node)
+                .is_none_or(|at| at.elapsed() >= UNRESPONSIVE_FOR)
+        };
+        holders.iter().any(responds)
+    }
+
+    /// Marks a NAR's holders as unresponsive after a client received nothing. A frozen node stays
+    /// connected for up to a minute. Until it answers, paths with no other holder are misses, so
+    /// that more clients do not wait.
+    pub(crate) fn mark_holders_unresponsive(&self, nar: &NarHash) {
+        let holders = self.holders(nar);
+        let unresponsive = &mut self.state.lock().unresponsive;
+        unresponsive.retain(|_, at| at.elapsed() < UNRESPONSIVE_FOR);
+        unresponsive.extend(holders.into_iter().map(|node| (node, Instant::now())));
+    }
+
+    /// Whether a peer recently returned this record. The directory may not have it yet.
+    pub(crate) fn was_found_by_query(&self, record: &PathRecord) -> bool {
+        self.recent_result(|other| other == record).is_some()
+    }
+
+    /// Drops cached replies for a path once the directory has an update for it.
+    pub(crate) fn forget(&self, cache: CacheId, hash: &StorePathHash) {
+        let mut state = self.state.lock();
+        let key = (cache, *hash);
+        state.results.retain(|reply| key_of(&reply.record) != key);
+        state.removed.remove(&key);
+    }
+
+    /// Hides locally removed paths until the directory reflects the removal.
+    pub(crate) fn hide(&self, cache: CacheId, hashes: &[StorePathHash]) {
+        let keys = hashes.iter().map(|hash| (cache, *hash));
+        let all: BTreeSet<PathKey> = keys.clone().collect();
+        let stays = |answer: &QueryResult| !all.contains(&key_of(&answer.record));
+        let hidden = keys.take(CACHED_MAX).map(|key| (key, Instant::now()));
+        let mut state = self.state.lock();
+        state.removed.retain(|_, at| at.elapsed() < CACHED_FOR);
+        state.removed.extend(hidden);
+        state.results.retain(stays);
+    }
+
+    /// Whether a path was just removed here, and the directory may still have it.
+    pub(crate) fn is_hidden(&self, cache: CacheId, hash: &StorePathHash) -> bool {
+        let at = self.state.lock().removed.get(&(cache, *hash)).copied();
+        at.is_some_and(|at| at.elapsed() < CACHED_FOR)
+    }
+
+    /// Finds a path in recent peer replies.
+    pub(crate) fn found_by_query(
+        &self,
+        cache: CacheId,
+        hash: &StorePathHash,
+    ) -> Option<Arc<PathRecord>> {
+        self.recent_result(|record| key_of(record) == (cache, *hash))
+    }
+
+    /// A path with this NAR that a peer returned recently, perhaps ahead of its announcement.
+    pub(crate) fn nar_found_by_query(
+        &self,
+        cache: CacheId,
+        nar: NarHash,
+    ) -> Option<Arc<PathRecord>> {
+        self.recent_result(|record| record.cache == cache && record.info.nar_hash == nar)
+    }
+
+    fn recent_result(&self, wanted: impl Fn(&PathRecord) -> bool) -> Option<Arc<PathRecord>> {
+        let state = self.state.lock();
+        let fits = |reply: &&QueryResult| reply.at.elapsed() < CACHED_FOR && wanted(&reply.record);
+        let record = Arc::clone(&state.results.iter().rfind(fits)?.record);
+        drop(state);
+        // A removal may have arrived since.
+        self.peers.view.accepts_answer(&record).then_some(record)
+    }
+
+    /// The query for a path: the one under way, or a new one among the nearest peers.
+    fn query(&self, key: PathKey) -> Option<watch::Receiver<Option<Arc<PathRecord>>>> {
+        let mut state = self.state.lock();
+        if let Some(result) = state.queries.get(&key) {
+            return Some(result.clone());
+        }
+        let mut peers = self.peers.network.peers();
+        if peers.is_empty() || state.queries.len() >= QUERIES_MAX {
+            return None;
+        }
+        let (done, result) = watch::channel(None);
+        state.queries.insert(key, result.clone());
+        drop(state);
+        peers.sort_by_key(|peer| (peer.rtt.unwrap_or(Duration::MAX), peer.node));
+        let peers = peers.into_iter().map(|peer| peer.node).collect();
+        let state = Arc::clone(&self.state);
+        let all = self.peers.clone();
+        let view = all.view.clone();
+        let network = all.network.clone();
+        let late_after = self.deadline / 2;
+        spawn(async move {
+            let mut peers = blocking(move || all.audience(key, peers)).await;
+            peers.truncate(ASKED_MAX);
+            let query = PathQuery {
+                state,
+                key,
+                done: Some(done),
+            };
+            query.run(&network, &view, peers, late_after).await;
+        });
+        Some(result)
+    }
+}
+
+/// A query to several peers at once. The first good answer counts.
+struct PathQuery {
+    state: Arc<Mutex<State>>,
+    key: PathKey,
+    /// Taken when the callers have their answer.
+    done: Option<watch::Sender<Option<Arc<PathRecord>>>>,
+}
+
+impl PathQuery {
+    async fn run(
+        mut self,
+        network: &Network,
+        view: &DirectoryView,
+        mut open: Vec<NodeId>,
+        late_after: Duration,
+    ) {
+        let cache = self.key.0;
+        let hashes = vec![self.key.1];
+        let query = &Query::Paths { cache, hashes };
+        let ask = |&node| async move { (node, query.send(network, node).await) };
+        let mut requests: FuturesUnordered<_> = open.iter().map(ask).collect();
+        let mut timer = pin!(sleep(late_after));
+        let mut is_late = false;
+        while !open.is_empty() {
+            if open.iter().all(|node| self.state.lock().is_slow(node)) {
+                self.answer(None);
+            }
+            let (from, reply) = tokio::select! {
+                Some(reply) = requests.next() => reply,
+                () = &mut timer, if !is_late => {
+                    is_late = true;
+                    self.state.lock().mark_late(&open, late_after);
+                    continue;
+                }
+            };
+            open.retain(|node| *node != from);
+            if reply.is_some() && !is_late {
+                self.state.lock().late.remove(&from);
+            }
+            let view = view.clone();
+            if let Some(record) = reply.and_then(Reply::first_path)
+                && key_of(&record) == self.key
+                && let Some(record) = blocking(move || verified(&view, record)).await
+            {
+                self.state.lock().remember(from, Arc::clone(&record));
+                return self.answer(Some(record));
+            }
+        }
+        self.answer(None);
+    }
+
+    fn answer(&mut self, record: Option<Arc<PathRecord>>) {
+        if let Some(done) = self.done.take() {
+            self.state.lock().queries.remove(&self.key);
+            done.send_replace(record);
+        }
+    }
+}
+
+impl State {
+    fn remember(&mut self, from: NodeId, record: Arc<PathRecord>) {
+        self.unresponsive.remove(&from);
+        if self.results.len() == CACHED_MAX {
+            self.results.pop_front();
+        }
+        let at = Instant::now();
+        self.results.push_back(QueryResult { record, from, at });
+    }
+
+    /// Queries that overlap count once, so that one pause does not make a peer slow.
+    fn mark_late(&mut self, nodes: &[NodeId], late_after: Duration) {
+        if self.late.len() >= CACHED_MAX {
+            self.late.clear();
+        }
+        for node in nodes {
+            let (count, at) = self.late.entry(*node).or_insert((1, Instant::now()));
+            if at.elapsed() >= late_after {
+                *count = count.saturating_add(1);
+                *at = Instant::now();
+            }
+        }
+    }
+
+    fn is_slow(&self, node: &NodeId) -> bool {
+        self.late
+            .get(node)
+            .is_some_and(|(count, _)| *count >= SLOW_AFTER)
+    }
+}
+
+/// The record, if a key of its cache signed it and it was not removed since its push.
+fn verified(view: &DirectoryView, record: PathRecord) -> Option<Arc<PathRecord>> {
+    let config = view.cache(record.cache)?;
+    let fingerprint = record.info.fingerprint(&config.store_dir);
+    let keys = config.trusted_keys();
+    keys.verify(&fingerprint, &record.info.signatures)?;
+    view.accepts_answer(&record).then(|| Arc::new(record))
+}
+
+/// Peers asked about one path.
+const ASKED_MAX: usize = 8;
+/// Late answers in a row after which no miss waits for a peer.
+const SLOW_AFTER: u8 = 3;
+/// Maximum lookups in flight. Beyond this, a path missing from the directory is a miss.
+const QUERIES_MAX: usize = 1024;
+/// Lifetime of a cached reply. Exceeds the gossip delay.
+const CACHED_FOR: Duration = Duration::from_secs(30);
+/// Longer than a connection to an unresponsive peer lasts.
+const UNRESPONSIVE_FOR: Duration = Duration::from_secs(60);
+/// Maximum cached replies.
+const CACHED_MAX: usize = 1024;

@@ -1,0 +1,76 @@
+//! Queries about Nix stores: how one is sent, and who may learn of a path in one.
+
+use std::time::Duration;
+
+use attic_p2p::control::REQUEST_DEADLINE;
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::network::{Network, RequestError};
+use attic_p2p::record::DelReason;
+use attic_store::Backoff;
+use attic_store::{PathInfo, StorePathHash};
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::directory::view::{DirectoryView, PathKey};
+use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
+use crate::cluster::network::peers::Peers;
+use crate::cluster::network::query::{Query, Reply};
+
+/// Repeats a request that either side turned away for being busy.
+pub(crate) async fn send_store_query(
+    network: &Network,
+    node: NodeId,
+    query: StoreQuery,
+) -> Option<StoreReply> {
+    let query = Query::Store(query).encode();
+    let started = Instant::now();
+    let mut failures = 0;
+    while started.elapsed() < REQUEST_DEADLINE {
+        let answer = network.request(node, query.clone()).await;
+        match answer.map(|bytes| Reply::decode(&bytes)) {
+            Ok(Some(Reply::Store(reply))) => return Some(reply),
+            Err(RequestError::TooMany) => {}
+            Err(RequestError::Failed) if failures < FAILURES_MAX => failures += 1,
+            Ok(_) | Err(_) => break,
+        }
+        sleep(BACKOFF.pause(failures)).await;
+    }
+    None
+}
+
+/// The narinfo of a path, if this machine's Nix store offers it to a member. Blocks.
+pub(crate) fn offered_to(
+    peers: &Peers,
+    member: NodeId,
+    id: CacheId,
+    hash: StorePathHash,
+) -> Option<PathInfo> {
+    let local = &peers.local;
+    store_audience(peers, (id, hash), vec![member]).pop()?;
+    let cache = local.caches.find_shared(&id)?;
+    local.nix_store.offered(&local.caches, &cache, &hash)
+}
+
+/// Those of `members` with which this node may talk about a path in a Nix store: the readers of the
+/// cache, and of each private one that has the path. Blocks.
+pub(crate) fn store_audience(peers: &Peers, path: PathKey, members: Vec<NodeId>) -> Vec<NodeId> {
+    let (cache, hash) = path;
+    if is_removed(&peers.view, cache, &hash) {
+        return Vec::new();
+    }
+    peers.audience(path, members)
+}
+
+/// Whether somebody has taken the path out of the cache on purpose. It is then neither offered
+/// from a Nix store nor fetched from one. Blocks.
+pub(crate) fn is_removed(view: &DirectoryView, cache: CacheId, hash: &StorePathHash) -> bool {
+    match view.removal_reason(cache, hash) {
+        Some(DelReason::Removed | DelReason::Quarantine) => true,
+        Some(DelReason::Expired) | None => false,
+    }
+}
+
+const FAILURES_MAX: u32 = 5;
+const BACKOFF: Backoff = Backoff {
+    first: Duration::from_millis(4),
+    max: Duration::from_millis(128),
+};

@@ -1,0 +1,300 @@
+//! Reads a whole NAR from one peer, in order, for NARs without a known manifest.
+//!
+//! It is used for an upstream's NAR that another member downloads
+//! ([`delegate`](crate::source::upstream::delegate)), and by a signing node for a NAR that was
+//! pushed to another ([`signing`](crate::service::push::signing)). The sender is
+//! [`provider::upstream`](crate::provider::upstream).
+//!
+//! The frames are not trusted: the caller hashes the whole NAR. A peer that is downloading for its
+//! own clients gets more time ([`TimeLimit`]), as a second download may be as slow.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use attic_p2p::control::REQUESTS_PER_PEER_MAX;
+use attic_p2p::ids::NodeId;
+use attic_p2p::network::{Network, RequestError};
+use attic_store::chunker::CHUNK_LEN_MAX;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio::sync::mpsc::Sender;
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::network::query::{Pull, Pulled, Query, Reply};
+use crate::exchange::Exchange;
+use crate::sys::pipe::Piece;
+
+/// A NAR to read from one peer.
+pub(crate) struct NarPull<'a> {
+    pub(crate) node: NodeId,
+    /// The first request.
+    pub(crate) pull: Pull,
+    pub(crate) nar_size: u64,
+    /// Receives the frames.
+    pub(crate) pieces: &'a Sender<Piece>,
+    /// Counts frame bytes.
+    pub(crate) received: &'a AtomicU64,
+    pub(crate) time_limit: Option<TimeLimit>,
+}
+
+/// When a peer is too slow to be worth waiting for.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TimeLimit {
+    /// For the transfer. It is given up once it is clear, after half of this, that it takes longer.
+    pub(crate) transfer: Duration,
+    /// For how long it does not count that the peer waits for the NAR too.
+    pub(crate) peer_download: Duration,
+}
+
+/// Sends [`Pull`] requests.
+pub(crate) struct PullClient {
+    network: Network,
+    exchange: Exchange,
+    permits: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
+}
+
+impl PullClient {
+    pub(crate) fn new(network: Network, exchange: Exchange) -> PullClient {
+        PullClient {
+            network,
+            exchange,
+            permits: Mutex::default(),
+        }
+    }
+
+    /// Requests the next chunks of a NAR, after waiting for a per-peer slot. The request takes at
+    /// most `REQUEST_DEADLINE`.
+    ///
+    /// `None` if there is no answer.
+    async fn pull(&self, node: NodeId, pull: Pull) -> Option<Pulled> {
+        let permits = self.permits_of(node);
+        let _permit = permits.acquire().await;
+        let answer = self.network.request(node, Query::Pull(pull).encode()).await;
+        let reply = match answer {
+            // Other requests use all of the peer's slots.
+            Err(RequestError::TooMany) => return Some(Pulled::Chunks(Vec::new())),
+            answer => Reply::decode(&answer.ok()?)?,
+        };
+        let Reply::Pull(pulled) = reply else {
+            return None;
+        };
+        self.exchange.traffic().received(node, pulled.bytes());
+        Some(pulled)
+    }
+
+    /// Streams a NAR from a peer until it is complete or the reader is gone.
+    pub(crate) async fn pull_nar(&self, nar: NarPull<'_>) -> Result<(), &'static str> {
+        let mut pull = nar.pull;
+        let nar_size = nar.nar_size;
+        let mut progress = Progress::new(Instant::now(), pull.from, nar_size, nar.time_limit);
+        let mut failures = 0;
+        while pull.from < nar_size {
+            let reply = tokio::select! {
+                biased;
+                () = progress.too_slow() => return Err("the transfer would take too long"),
+                reply = self.pull(nar.node, pull) => reply,
+            };
+            let (chunks, is_all) = match reply {
+                None if failures == FAILURES_MAX => return Err("the peer does not answer"),
+                None => {
+                    failures += 1;
+                    sleep(PAUSE).await;
+                    continue;
+                }
+                Some(Pulled::Nothing) => return Err("the peer does not have it"),
+                Some(Pulled::Chunks(chunks)) => (chunks, false),
+                Some(Pulled::AllSoFar(chunks)) => (chunks, true),
+            };
+            failures = 0;
+            let is_empty = chunks.is_empty();
+            for chunk in chunks {
+                let is_chunk = (1..=CHUNK_LEN_MAX).contains(&(chunk.raw_len as usize));
+                pull.from += u64::from(chunk.raw_len);
+                if !is_chunk || pull.from > nar_size {
+                    return Err("the peer sent an invalid chunk");
+                }
+                let len = chunk.frame.len() as u64;
+                nar.received.fetch_add(len, Ordering::Relaxed);
+                let piece = Piece::Data(chunk.frame);
+                if nar.pieces.send(piece).await.is_err() {
+                    return Ok(());
+                }
+            }
+            progress.answered(Instant::now(), pull.from, is_all);
+            if progress.is_stalled(Instant::now()) {
+                return Err("the transfer stalled");
+            }
+            if is_empty {
+                sleep(PAUSE).await;
+            }
+        }
+        let _ = nar.pieces.send(Piece::End).await;
+        Ok(())
+    }
+
+    /// The per-peer limit on pulls, which leaves room for other requests.
+    fn permits_of(&self, node: NodeId) -> Arc<Semaphore> {
+        let mut permits = self.permits.lock();
+        permits.retain(|_, permits| Arc::strong_count(permits) > 1);
+        let new = || Arc::new(Semaphore::new(PULLS_PER_PEER));
+        Arc::clone(permits.entry(node).or_insert_with(new))
+    }
+}
+
+/// The progress of a transfer.
+struct Progress {
+    size: u64,
+    /// Current offset in the NAR.
+    at: u64,
+    /// When this node or the peer last received data.
+    moved: Instant,
+    /// Time and offset at which this node last caught up with the peer. Progress since then
+    /// measures the peer's speed.
+    caught_up: (Instant, u64),
+    begun: Instant,
+    limit: Option<TimeLimit>,
+}
+
+impl Progress {
+    fn new(now: Instant, from: u64, size: u64, limit: Option<TimeLimit>) -> Progress {
+        Progress {
+            size,
+            at: from,
+            moved: now,
+            caught_up: (now, from),
+            begun: now,
+            limit,
+        }
+    }
+
+    /// Records a reply that ends at offset `at`. `is_all` means that the peer has no more yet.
+    fn answered(&mut self, now: Instant, at: u64, is_all: bool) {
+        if is_all || at > self.at {
+            self.moved = now;
+        }
+        let is_excused = self
+            .limit
+            .is_none_or(|limit| now - self.begun < limit.peer_download);
+        if is_all && is_excused {
+            self.caught_up = (now, at);
+        }
+        self.at = at;
+    }
+
+    fn is_stalled(&self, now: Instant) -> bool {
+        now - self.moved > STALLED_MAX
+    }
+
+    /// Whether the bytes outstanding at the last catch-up would take longer than the limit.
+    fn is_too_slow(&self, now: Instant) -> bool {
+        let (since, from) = self.caught_up;
+        let Some(limit) = self.limit else {
+            return false;
+        };
+        let mut grace = (limit.transfer / 2).min(STALLED_MAX);
+        if since > self.begun {
+            grace = grace.max(CAUGHT_UP_GRACE);
+        }
+        let took = now - since;
+        let came = (self.at - from).max(1);
+        let needed = took.as_secs_f64() * (self.size - from) as f64 / came as f64;
+        took > grace && (self.at == from || needed > limit.transfer.as_secs_f64())
+    }
+
+    async fn too_slow(&self) {
+        while !self.is_too_slow(Instant::now()) {
+            sleep(PAUSE).await;
+        }
+    }
+}
+
+/// A peer that has nothing new replies after two seconds.
+const CAUGHT_UP_GRACE: Duration = Duration::from_secs(3);
+/// Consecutive retries before a peer is abandoned.
+const FAILURES_MAX: u32 = 2;
+/// Delay after an empty or failed request.
+const PAUSE: Duration = Duration::from_millis(100);
+/// Time without progress after which a peer is abandoned.
+const STALLED_MAX: Duration = Duration::from_secs(20);
+/// Maximum pulls in flight per peer, leaving room for other requests.
+const PULLS_PER_PEER: usize = REQUESTS_PER_PEER_MAX / 2;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn limit(transfer: u64, peer_download: u64) -> Option<TimeLimit> {
+        Some(TimeLimit {
+            transfer: Duration::from_secs(transfer),
+            peer_download: Duration::from_secs(peer_download),
+        })
+    }
+
+    #[test]
+    fn a_slow_transfer_is_detected_after_a_grace_period() {
+        let mib = 1 << 20;
+        let begun = Instant::now();
+        let is_too_slow = |max, took, came, size| {
+            let mut progress = Progress::new(begun, 0, size, limit(max, 0));
+            progress.answered(begun, came, false);
+            progress.is_too_slow(begun + Duration::from_secs(took))
+        };
+        assert!(!is_too_slow(150, 5, 0, mib), "it may yet come");
+        assert!(is_too_slow(150, 21, 0, mib));
+        assert!(!is_too_slow(150, 21, 200 * mib, 1000 * mib));
+        assert!(is_too_slow(150, 21, 100 * mib, 1000 * mib));
+        assert!(!is_too_slow(150, 140, 990 * mib, 1000 * mib));
+        assert!(
+            is_too_slow(3, 2, mib, 2 * mib),
+            "a short limit has a short grace"
+        );
+        assert!(!is_too_slow(3, 2, 3 * mib, 4 * mib));
+    }
+
+    #[test]
+    fn a_peer_on_a_slower_line_is_abandoned_although_it_downloads_for_itself() {
+        let begun = Instant::now();
+        let mut progress = Progress::new(begun, 0, 100_000, limit(2, 6));
+        let left_at = (1..100).find(|&second| {
+            let now = begun + Duration::from_secs(second);
+            progress.answered(now, second * 1000, true);
+            progress.is_too_slow(now)
+        });
+        assert_eq!(left_at, Some(9));
+    }
+
+    /// A download from a slow upstream is not made twice because it is slow.
+    #[test]
+    fn a_peer_is_not_abandoned_over_a_slow_upstream() {
+        let size = 24_000_000;
+        let begun = Instant::now();
+        let after = |seconds| begun + Duration::from_secs(seconds);
+        let is_left = |progress: &Progress, seconds| {
+            let now = after(seconds);
+            progress.is_stalled(now) || progress.is_too_slow(now)
+        };
+        let slowly = |is_all| {
+            let mut progress = Progress::new(begun, 0, size, limit(150, u64::MAX));
+            // The peer sends nothing until it has 2 MB.
+            let mut answers = (1..=200).map(|second: u64| {
+                let at = (second * 100_000).saturating_sub(2_000_000);
+                progress.answered(after(second), at, is_all);
+                is_left(&progress, second)
+            });
+            let left = answers.position(|is_left| is_left);
+            (left, progress)
+        };
+        assert_eq!(slowly(false).0, Some(20), "it fetches it for nobody else");
+        let (left, mut progress) = slowly(true);
+        assert_eq!(left, None);
+        // The peer now has the whole NAR, but the link to it is slow.
+        progress.answered(after(221), 18_010_000, false);
+        assert!(is_left(&progress, 221));
+        let (_, mut progress) = slowly(true);
+        progress.answered(after(221), 23_000_000, false);
+        assert!(!is_left(&progress, 221));
+        assert!(is_left(&progress, 242), "nothing comes any more");
+    }
+}

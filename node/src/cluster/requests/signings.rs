@@ -1,0 +1,110 @@
+//! The signing jobs that members run for each other, and the NARs that signers may read.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use attic_p2p::ids::NodeId;
+use attic_store::NarHash;
+use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::{Semaphore, watch};
+use tokio::task::spawn_blocking;
+
+use crate::cluster::network::query::SignReply;
+
+/// Paths that nodes sign for each other.
+pub(crate) struct Signings {
+    /// Running jobs for peers.
+    jobs: Mutex<BTreeMap<JobKey, watch::Receiver<SignReply>>>,
+    /// Reference counts of the NARs that each signer may read.
+    granted: Mutex<BTreeMap<(NodeId, NarHash), usize>>,
+    /// Path records that are too long for a request, by their hash.
+    long_paths: Mutex<BTreeMap<[u8; 32], Weak<Bytes>>>,
+    /// One permit per client request that needs remote signing.
+    pub(crate) requests: Arc<Semaphore>,
+}
+
+impl Default for Signings {
+    fn default() -> Signings {
+        Signings {
+            jobs: Mutex::default(),
+            granted: Mutex::default(),
+            long_paths: Mutex::default(),
+            requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
+        }
+    }
+}
+
+impl Signings {
+    /// Lets a node read a NAR for as long as the grant lives.
+    pub(crate) fn grant(&self, node: NodeId, nar: NarHash) -> ReadGrant<'_> {
+        *self.granted().entry((node, nar)).or_default() += 1;
+        ReadGrant(self, (node, nar))
+    }
+
+    /// Whether `node` may read the NAR in order to sign it.
+    pub(crate) fn is_granted(&self, node: NodeId, nar: &NarHash) -> bool {
+        self.granted().contains_key(&(node, *nar))
+    }
+
+    /// Lets signers fetch a path record by its hash, for as long as the returned handle lives.
+    pub(crate) fn offer_long_path(&self, message: Bytes) -> ([u8; 32], Arc<Bytes>) {
+        let hash = *blake3::hash(&message).as_bytes();
+        let mut paths = self.long_paths.lock();
+        paths.retain(|_, path| path.strong_count() > 0);
+        let granted = paths
+            .get(&hash)
+            .and_then(Weak::upgrade)
+            .unwrap_or_else(|| Arc::new(message));
+        paths.insert(hash, Arc::downgrade(&granted));
+        (hash, granted)
+    }
+
+    /// A granted path record. Only a signer, or a node that has the record already, knows the hash.
+    pub(crate) fn long_path(&self, hash: &[u8; 32]) -> Option<Bytes> {
+        let granted = self.long_paths.lock().get(hash)?.upgrade()?;
+        Some(Bytes::clone(&granted))
+    }
+
+    /// Runs a blocking job and publishes its reply. Always removes the entry, which would otherwise
+    /// report `Working` forever.
+    pub(crate) async fn run(
+        &self,
+        key: JobKey,
+        status: watch::Sender<SignReply>,
+        work: impl FnOnce() -> SignReply + Send + 'static,
+    ) {
+        let reply = spawn_blocking(work).await;
+        // A panic is already logged.
+        let failed = |_| SignReply::Failed("the node failed; its log has the cause".to_owned());
+        status.send_replace(reply.unwrap_or_else(failed));
+        self.jobs().remove(&key);
+    }
+
+    pub(crate) fn granted(&self) -> MutexGuard<'_, BTreeMap<(NodeId, NarHash), usize>> {
+        self.granted.lock()
+    }
+
+    pub(crate) fn jobs(&self) -> MutexGuard<'_, BTreeMap<JobKey, watch::Receiver<SignReply>>> {
+        self.jobs.lock()
+    }
+}
+
+/// The requester and the hash of its request.
+type JobKey = (NodeId, [u8; 32]);
+
+/// A NAR that one node may read.
+pub(crate) struct ReadGrant<'a>(&'a Signings, (NodeId, NarHash));
+
+impl Drop for ReadGrant<'_> {
+    fn drop(&mut self) {
+        let ReadGrant(signings, key) = *self;
+        let mut granted = signings.granted();
+        if let Some(count @ 2..) = granted.remove(&key) {
+            granted.insert(key, count - 1);
+        }
+    }
+}
+
+/// Maximum concurrent client requests that need remote signing. Further clients must retry.
+const REQUESTS_MAX: usize = 128;

@@ -1,0 +1,57 @@
+//! The first seconds of a member, before its peers are connected.
+//!
+//! A path held by another node must not be reported missing in this phase, because Nix caches the
+//! miss for an hour.
+
+use std::time::Duration;
+
+use attic_p2p::network::{Network, Status};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::directory::view::DirectoryView;
+
+/// Whether this node has contacted the promptly reachable members since startup.
+#[derive(Clone)]
+pub(crate) struct StartupSync(pub(crate) watch::Receiver<bool>);
+
+impl StartupSync {
+    pub(crate) fn is_over(&self) -> bool {
+        *self.0.borrow()
+    }
+
+    /// Looks something up. After a miss during the sync, waits for its end and looks again.
+    pub(crate) async fn look_up<T, F: Future<Output = Option<T>>>(
+        &self,
+        look: impl Fn() -> F,
+    ) -> Option<T> {
+        let was_over = self.is_over();
+        let found = look().await;
+        if found.is_some() || was_over {
+            return found;
+        }
+        // Fails when the node has left the cluster.
+        let _ = self.0.clone().wait_for(|is_over| *is_over).await;
+        look().await
+    }
+}
+
+/// Waits until known members are connected and the logs have caught up, then sets `end`.
+pub(crate) async fn sync(network: Network, view: DirectoryView, end: watch::Sender<bool>) {
+    let is_alone = view.is_only_member();
+    // Members whose addresses changed are discovered, or dial in, a moment later.
+    let is_connected =
+        move |status: &Status| status.tried_all && (is_alone || !status.peers.is_empty());
+    let synced = async {
+        network.until(is_connected).await;
+        while !network.peers().is_empty() && !view.has_caught_up() {
+            sleep(PAUSE).await;
+        }
+    };
+    // Limit the wait for offline members.
+    let _ = timeout(SYNC_MAX, synced).await;
+    end.send_replace(true);
+}
+
+const SYNC_MAX: Duration = Duration::from_secs(3);
+const PAUSE: Duration = Duration::from_millis(10);

@@ -1,0 +1,236 @@
+//! Asks members, this node included, for promises to keep paths.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::copies::{Answer, Goal, Roster, Search};
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::record::PathRecord;
+use attic_store::StorePathHash;
+use futures::future::join_all;
+
+use crate::cluster::network::path_build::Build;
+use crate::cluster::network::query::{KeepRequest, Query, Reply};
+use crate::cluster::replica::writer::Writes;
+use crate::jobs::copies::promiser::Promiser;
+use crate::sys::task::blocking;
+
+/// Asks for the paths of one cache. A member that takes none of a large request is not asked again.
+pub(crate) struct Asker {
+    promiser: Arc<Promiser>,
+    cache: CacheId,
+    goal: Goal,
+    refusing: BTreeMap<NodeId, Answer>,
+}
+
+impl Asker {
+    pub(crate) fn new(promiser: Arc<Promiser>, cache: CacheId, goal: Goal) -> Asker {
+        Asker {
+            promiser,
+            cache,
+            goal,
+            refusing: BTreeMap::new(),
+        }
+    }
+
+    /// Runs the search for each build to its end. At most [`HASHES_MAX`](crate::cluster::network::query::HASHES_MAX).
+    pub(crate) async fn search(&mut self, builds: &[Build]) -> Vec<Search> {
+        let cache = self.cache;
+        let goal = self.goal;
+        let wanted = builds.to_vec();
+        let begun = self.promiser.promises.blocking(move |promises| {
+            let census = promises.census(cache);
+            let searches: Vec<Search> = promises.peers.view.with_directory(|directory| {
+                let begin = |build: &Build| {
+                    census
+                        .roster
+                        .search(directory, census.copies(directory, *build), goal)
+                };
+                wanted.iter().map(begin).collect()
+            });
+            (census.roster, searches)
+        });
+        let (roster, mut searches) = begun.await;
+        loop {
+            let mut places: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
+            for (place, search) in searches.iter().enumerate() {
+                for node in search.to_ask() {
+                    places.entry(node).or_default().push(place);
+                }
+            }
+            if places.is_empty() {
+                return searches;
+            }
+            let requests = places.iter().map(|(node, places)| {
+                self.ask(
+                    &roster,
+                    *node,
+                    places.iter().map(|place| builds[*place]).collect(),
+                )
+            });
+            let replies = join_all(requests).await;
+            for ((node, places), answers) in places.into_iter().zip(replies) {
+                let is_refusal =
+                    |answer: &Answer| matches!(answer, Answer::NoRoom | Answer::Declined);
+                if goal == Goal::Repair
+                    && answers.len() >= LARGE_REQUEST
+                    && answers.iter().all(is_refusal)
+                {
+                    self.refusing.insert(node, answers[0]);
+                }
+                for (place, answer) in places.into_iter().zip(answers) {
+                    searches[place].answered(node, answer);
+                }
+            }
+        }
+    }
+
+    async fn ask(&self, roster: &Roster, node: NodeId, builds: Vec<Build>) -> Vec<Answer> {
+        let count = builds.len();
+        if let Some(answer) = self.refusing.get(&node) {
+            return vec![*answer; count];
+        }
+        let peers = &self.promiser.promises.peers;
+        let cache = self.cache;
+        let is_handover = self.goal != Goal::Repair;
+        let mut frontiers = Vec::new();
+        if is_handover {
+            let hashes: Vec<StorePathHash> = builds.iter().map(|build| build.hash).collect();
+            let view = peers.view.clone();
+            frontiers = blocking(move || {
+                view.with_directory(|directory| directory.frontiers(cache, &hashes))
+            })
+            .await;
+        }
+        let request = KeepRequest {
+            cache,
+            builds,
+            is_handover,
+            frontiers,
+        };
+        let answers = if node == peers.me {
+            Some(self.promiser.answer(node, request).await)
+        } else if roster.is_older(node) {
+            self.ask_older(roster, node, &request).await
+        } else {
+            match Query::Keep(request).send(&peers.network, node).await {
+                Some(Reply::Keep(answers)) => Some(answers),
+                Some(_) | None => None,
+            }
+        };
+        let answers = answers.filter(|answers| answers.len() == count);
+        tracing::debug!(%node, count, has_answered = answers.is_some(), "asked for promises");
+        answers.unwrap_or_else(|| vec![Answer::Declined; count])
+    }
+
+    /// Has a member of an older version confirm the paths that it has, and fetch the others.
+    async fn ask_older(
+        &self,
+        roster: &Roster,
+        node: NodeId,
+        request: &KeepRequest,
+    ) -> Option<Vec<Answer>> {
+        let promises = &self.promiser.promises;
+        let network = &promises.peers.network;
+        let cache = self.cache;
+        if request.is_handover
+            && Query::IsLeaving.send(network, node).await == Some(Reply::IsLeaving(true))
+        {
+            return None;
+        }
+        let kept = self.kept_by_older(roster, node, &request.builds).await?;
+        let mut answers = Vec::new();
+        let mut to_fetch = Vec::new();
+        for (place, build) in request.builds.iter().enumerate() {
+            let key = (cache, build.hash);
+            if kept.contains(&build.hash) {
+                promises.older.confirm(key, node);
+                answers.push(Answer::Promised);
+                continue;
+            }
+            answers.push(match promises.older.deny(key, node) {
+                Some(ago) if ago < OLDER_FETCH_MAX => Answer::Working,
+                Some(_) => Answer::NoRoom,
+                None => {
+                    to_fetch.push(place);
+                    Answer::Declined
+                }
+            });
+        }
+        if to_fetch.is_empty() {
+            return Some(answers);
+        }
+        let hashes = to_fetch
+            .iter()
+            .map(|place| request.builds[*place].hash)
+            .collect();
+        if let Some(Reply::Hold {
+            accepted: accepted @ 1..,
+        }) = (Query::Hold { cache, hashes }).send(network, node).await
+        {
+            // It takes them in order until it is busy, and the next sweep asks for the rest.
+            for (count, place) in to_fetch.into_iter().enumerate() {
+                if count < accepted as usize {
+                    promises
+                        .older
+                        .asked((cache, request.builds[place].hash), node);
+                }
+                answers[place] = Answer::Working;
+            }
+        }
+        Some(answers)
+    }
+
+    /// Older members give promises only among writers. Any other can just say what it has.
+    async fn kept_by_older(
+        &self,
+        roster: &Roster,
+        node: NodeId,
+        builds: &[Build],
+    ) -> Option<BTreeSet<StorePathHash>> {
+        let cache = self.cache;
+        let hashes: Vec<StorePathHash> = builds.iter().map(|build| build.hash).collect();
+        let query = if roster.both_write(node) {
+            Query::Promise {
+                cache,
+                hashes: hashes.clone(),
+            }
+        } else {
+            Query::Paths {
+                cache,
+                hashes: hashes.clone(),
+            }
+        };
+        match query
+            .send(&self.promiser.promises.peers.network, node)
+            .await?
+        {
+            Reply::Promise(given) => {
+                let promised = hashes
+                    .into_iter()
+                    .zip(given)
+                    .filter(|(_, is_given)| *is_given);
+                Some(promised.map(|(hash, _)| hash).collect())
+            }
+            Reply::Paths(messages) => {
+                let records = messages
+                    .iter()
+                    .flatten()
+                    .filter_map(|message| PathRecord::from_message(message));
+                let stored = records.map(|record| Build::of(&record.info));
+                Some(
+                    stored
+                        .filter(|build| builds.contains(build))
+                        .map(|build| build.hash)
+                        .collect(),
+                )
+            }
+            _ => None,
+        }
+    }
+}
+
+const LARGE_REQUEST: usize = 64;
+/// An older member that has not confirmed a copy by then is taken to have no room.
+const OLDER_FETCH_MAX: Duration = Duration::from_secs(20);

@@ -1,0 +1,225 @@
+//! Hands promises over to other members, so that this node may evict paths, and withdraws those
+//! that it can no longer keep.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use attic_p2p::copies::{Answer, Goal};
+use attic_p2p::ids::CacheId;
+use attic_store::{CacheName, CollectOptions, StoreError, StorePathHash};
+use tokio::time::timeout;
+
+use crate::cluster::network::path_build::Build;
+use crate::cluster::network::query::HASHES_MAX;
+use crate::cluster::paths::announce::PathAnnouncer;
+use crate::cluster::paths::eviction::{
+    bytes_above, is_alone, is_safe_elsewhere, is_upstream, must_keep,
+};
+use crate::cluster::paths::promises::Promises;
+use crate::cluster::replica::share_error::log_failure;
+use crate::cluster::replica::writer::Writes;
+use crate::jobs::copies::ask::Asker;
+use crate::jobs::copies::promiser::Promiser;
+use crate::jobs::state::JobsCluster;
+use crate::local::Local;
+use crate::sys::clock::until_next_second;
+
+/// Hands promises over when they take too much of the size cap, or a push needs their room.
+pub(crate) async fn hand_over_when_full(promiser: Arc<Promiser>) {
+    let promises = &promiser.promises;
+    let mut pause = LOOK_EVERY;
+    if promises.peers.local.store.usage().size_cap.is_none() {
+        return;
+    }
+    loop {
+        let _ = timeout(pause, promises.space.needed.notified()).await;
+        let due = log_failure(promises.blocking(due_for_handover).await);
+        let Some((excess, paths)) = due.filter(|(excess, _)| *excess > 0) else {
+            promises.space.end_round(false);
+            pause = until_next_second();
+            continue;
+        };
+        let round = hand_over(&promiser, paths, excess).await;
+        promises.space.forget_bound();
+        if round.freed > 0 {
+            log_failure(promises.blocking(shrink_to_cap).await);
+        }
+        promises.space.end_round(round.moving > 0);
+        pause = if round.moving > 0 {
+            MOVING_PAUSE
+        } else if round.freed > 0 {
+            LOOK_EVERY
+        } else {
+            (2 * pause).clamp(LOOK_EVERY, LOOK_SELDOM)
+        };
+    }
+}
+
+/// A store whose cap was lowered can shrink only as its promises are handed over.
+fn shrink_to_cap(promises: &Promises) -> Result<(), StoreError> {
+    let local = &promises.peers.local;
+    if bytes_above(&local.store, 100) > 0 {
+        local.store.collect(&CollectOptions::default())?;
+        local.narinfos.clear();
+    }
+    Ok(())
+}
+
+/// Keeps this node's promises and hints true after a start, an eviction or damage.
+pub(crate) async fn review_when_due(promises: Arc<Promises>, announcer: Arc<PathAnnouncer>) {
+    promises.writer.written().await;
+    let store = &promises.peers.local.store;
+    let mut reviewed = None;
+    let mut rested_at = Instant::now();
+    loop {
+        tokio::time::sleep(until_next_second()).await;
+        // While a whole cache is announced, its hints are still to come.
+        if Instant::now() < rested_at || announcer.paths_ahead_of_pages() > 0 {
+            continue;
+        }
+        let losses = Some((store.evicted_paths(), store.usage().damaged_nars));
+        if !promises.take_review_request() && losses == reviewed {
+            continue;
+        }
+        let begun = Instant::now();
+        let outcome = promises.blocking(Promises::review).await;
+        let outcome = outcome.and(announcer.blocking(PathAnnouncer::announce_holdings).await);
+        reviewed = log_failure(outcome).and(losses);
+        rested_at = Instant::now() + begun.elapsed() * 30;
+    }
+}
+
+/// Whether a path must not be evicted from this node. True when in doubt.
+pub(crate) fn must_stay(
+    local: &Local,
+    cluster: Option<&JobsCluster>,
+    cache: &CacheName,
+    hash: &StorePathHash,
+) -> bool {
+    let Some(cache) = local.caches.find(cache.as_str()) else {
+        return false;
+    };
+    let Some(id) = cache.settings.shared_as else {
+        return false;
+    };
+    let row = match local.store.path(&cache.name, hash) {
+        Ok(Some(row)) => row,
+        // A damaged path is no copy.
+        Ok(None) => return false,
+        Err(_) => return true,
+    };
+    // The cluster may be starting, or the cache not be reconciled since this node rejoined.
+    let is_bound = match cluster {
+        Some(cluster) if cache.settings.left.is_none() => must_keep(
+            &cluster.owners.announcer,
+            &cluster.owners.promises,
+            id,
+            &row,
+        ),
+        Some(_) | None => true,
+    };
+    is_bound && !is_upstream(local, &cache, &row.info)
+}
+
+/// A promise that may be handed over.
+struct Promised {
+    cache: CacheId,
+    build: Build,
+    len: u64,
+}
+
+/// The bytes that a round has handed over, and those that other members are still fetching.
+#[derive(Default)]
+struct Round {
+    freed: u64,
+    moving: u64,
+}
+
+/// The bytes to hand over, and the promises that bind, least recently used first.
+fn due_for_handover(promises: &Promises) -> Result<(u64, Vec<Promised>), StoreError> {
+    let peers = &promises.peers;
+    let store = &peers.local.store;
+    let excess = promises.space.excess()?;
+    if excess == 0 || is_alone(peers) || peers.connected().is_empty() {
+        return Ok((0, Vec::new()));
+    }
+    let mut paths = Vec::new();
+    for (name, hash, nar) in store.evictable(u64::MAX, |_, _, _| true)? {
+        if let Some(cache) = peers.local.caches.find(name.as_str())
+            && let Some(id) = cache.settings.shared_as
+            && let Some(row) = store.path(&name, &hash)?
+            && promises.is_promised(id, &row)
+            && !is_safe_elsewhere(peers, (id, &cache), &row.info)
+        {
+            let len = store.nar(&nar)?.map_or(0, |nar| nar.file_size);
+            paths.push(Promised {
+                cache: id,
+                build: Build::of(&row.info),
+                len,
+            });
+        }
+    }
+    Ok((excess, paths))
+}
+
+/// Hands paths over, in their order, until `excess` bytes are free or on their way.
+async fn hand_over(promiser: &Arc<Promiser>, paths: Vec<Promised>, excess: u64) -> Round {
+    let mut round = Round::default();
+    let mut paths = paths.into_iter().peekable();
+    while round.freed + round.moving < excess && paths.peek().is_some() {
+        let mut batch: BTreeMap<CacheId, Vec<Promised>> = BTreeMap::new();
+        let mut len = round.freed + round.moving;
+        for path in paths.by_ref().take(HASHES_MAX) {
+            len += path.len;
+            batch.entry(path.cache).or_default().push(path);
+            if len >= excess {
+                break;
+            }
+        }
+        for (id, paths) in batch {
+            hand_over_batch(promiser, id, &paths, &mut round).await;
+        }
+    }
+    round
+}
+
+async fn hand_over_batch(
+    promiser: &Arc<Promiser>,
+    id: CacheId,
+    paths: &[Promised],
+    round: &mut Round,
+) {
+    let promises = &promiser.promises;
+    let Some(cache) = promises.peers.local.caches.find_shared(&id) else {
+        return;
+    };
+    let builds: Vec<Build> = paths.iter().map(|path| path.build).collect();
+    promises.begin_handover(id, &builds);
+    let searches = Asker::new(Arc::clone(promiser), id, Goal::Evict)
+        .search(&builds)
+        .await;
+    let mut successors = Vec::new();
+    for (path, search) in paths.iter().zip(searches) {
+        // If nobody else has room, the path goes on with fewer copies, so that pushes do too.
+        let successor = if search.has(Answer::Working) {
+            None
+        } else {
+            search.successor()
+        };
+        if successor.is_some() {
+            round.freed += path.len;
+        } else if search.has(Answer::Working) {
+            round.moving += path.len;
+        }
+        successors.push((path.build, successor));
+    }
+    let withdrawn =
+        promises.blocking(move |promises| promises.end_handover((id, &cache), &successors));
+    log_failure(withdrawn.await.await);
+}
+
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// The longest pause while nothing can be handed over.
+const LOOK_SELDOM: Duration = Duration::from_secs(30);
+const MOVING_PAUSE: Duration = Duration::from_millis(250);

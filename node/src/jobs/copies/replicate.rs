@@ -1,0 +1,499 @@
+//! Repairs the paths that this node stores and that have too few copies.
+//!
+//! New paths come from a [queue](crate::cluster::paths::promises::shortage). All others are found by a
+//! sweep through the directory, so the work survives a restart and makes up for a member that has
+//! gone. A member answers when it has begun the copies, which paces the sweep. While nobody takes
+//! what is left, sweeps become rare.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::copies::{Answer, Goal, Search};
+use attic_p2p::ids::CacheId;
+use attic_store::Backoff;
+use attic_store::StorePathHash;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use crate::api::cluster::CopiesLack;
+use crate::cluster::directory::events::ClusterEvent;
+use crate::cluster::directory::view::PathKey;
+use crate::cluster::network::path_build::Build;
+use crate::cluster::network::query::HASHES_MAX;
+use crate::cluster::paths::announce::PathAnnouncer;
+use crate::cluster::paths::eviction::is_safe_elsewhere;
+use crate::cluster::paths::flush::flush;
+use crate::cluster::paths::promises::Promises;
+use crate::cluster::replica::writer::Writes;
+use crate::jobs::copies::ask::Asker;
+use crate::jobs::copies::promiser::Promiser;
+
+/// Has members keep the paths of this node.
+pub(crate) struct Replicator {
+    promiser: Arc<Promiser>,
+    promises: Arc<Promises>,
+    clients: Clients,
+}
+
+/// One pass through all caches.
+struct Sweep {
+    /// The caches that are left, each with the path after which the sweep goes on.
+    caches: VecDeque<(CacheId, Option<StorePathHash>, Asker)>,
+    begun: Instant,
+    tally: Tally,
+}
+
+/// The outcome of searches.
+#[derive(Default)]
+struct Tally {
+    is_moving: bool,
+    /// Paths that nobody else keeps or fetches.
+    single: u64,
+    because: Option<CopiesLack>,
+}
+
+impl Replicator {
+    pub(crate) fn new(promiser: Arc<Promiser>) -> Replicator {
+        Replicator {
+            promises: Arc::clone(&promiser.promises),
+            promiser,
+            clients: Clients::default(),
+        }
+    }
+
+    pub(crate) async fn run(mut self) {
+        let promises = Arc::clone(&self.promises);
+        let shortage = &promises.shortage;
+        let mut peers_changed = promises.peers.events.subscribe(ClusterEvent::PeersChanged);
+        let mut copies_changed = promises.peers.events.subscribe(ClusterEvent::CopiesChanged);
+        promises.writer.written().await;
+        let mut sweep: Option<Sweep> = None;
+        let mut schedule = Schedule::new();
+        loop {
+            if self.repair_queued().await {
+                schedule.bring_forward();
+            }
+            if Instant::now() >= schedule.count_at {
+                let begun = Instant::now();
+                let lacking = promises.blocking(count_lacking).await;
+                shortage.set_lacking(lacking);
+                schedule.after_count(begun.elapsed());
+                if lacking > 0 && sweep.is_none() {
+                    if Instant::now() >= schedule.sweep_at {
+                        sweep = Some(self.begin_sweep());
+                    } else {
+                        schedule.count_before_sweep();
+                    }
+                }
+            }
+            if let Some(current) = &mut sweep {
+                self.sweep_page(current).await;
+                schedule.count_for_progress();
+                if let Some(Sweep { begun, tally, .. }) =
+                    sweep.take_if(|sweep| sweep.caches.is_empty())
+                {
+                    shortage.set_stuck(tally.single, tally.because);
+                    schedule.after_sweep(begun.elapsed(), tally.is_moving);
+                }
+                continue;
+            }
+            let count_at = schedule.count_at;
+            tokio::select! {
+                () = sleep_until(shortage.next_due().unwrap_or(count_at).min(count_at)) => {}
+                () = shortage.added.notified() => {}
+                () = peers_changed.next() => schedule.after_change(),
+                () = copies_changed.next() => schedule.after_change(),
+            }
+        }
+    }
+
+    /// Asks for copies of new paths. Returns whether there were any.
+    async fn repair_queued(&self) -> bool {
+        let due = self.promises.shortage.take_due();
+        if due.is_empty() {
+            return false;
+        }
+        // Members find a path in its record.
+        let _ = timeout(SETTLE, self.promises.writer.written()).await;
+        self.repair(due).await;
+        true
+    }
+
+    /// Returns whether a member is fetching any of the paths.
+    async fn repair(&self, paths: Vec<PathKey>) -> bool {
+        let mut by_cache: BTreeMap<CacheId, Vec<StorePathHash>> = BTreeMap::new();
+        for (id, hash) in paths {
+            by_cache.entry(id).or_default().push(hash);
+        }
+        let mut is_moving = false;
+        for (id, hashes) in by_cache {
+            let builds = self
+                .promises
+                .blocking(move |promises| stored_builds(promises, id, &hashes))
+                .await;
+            let mut asker = Asker::new(Arc::clone(&self.promiser), id, Goal::Repair);
+            for builds in builds.chunks(HASHES_MAX) {
+                let searches = asker.search(builds).await;
+                is_moving |= searches.iter().any(|search| search.has(Answer::Working));
+            }
+        }
+        is_moving
+    }
+
+    fn begin_sweep(&self) -> Sweep {
+        let mut caches = VecDeque::new();
+        for (id, _) in self.promises.peers.local.caches.shared() {
+            caches.push_back((
+                id,
+                None,
+                Asker::new(Arc::clone(&self.promiser), id, Goal::Repair),
+            ));
+        }
+        Sweep {
+            caches,
+            begun: Instant::now(),
+            tally: Tally::default(),
+        }
+    }
+
+    /// Requests copies for one page, more slowly while clients use the node.
+    async fn sweep_page(&mut self, sweep: &mut Sweep) {
+        let Some((id, after, mut asker)) = sweep.caches.pop_front() else {
+            return;
+        };
+        let page = self.promises.blocking(move |promises| {
+            let (lacking, next) = lacking_page(promises, id, after);
+            let hashes: Vec<_> = lacking.iter().map(|path| path.hash).collect();
+            (stored_builds(promises, id, &hashes), next)
+        });
+        let (builds, next) = page.await;
+        let mut left = &builds[..];
+        while !left.is_empty() {
+            let requests = self.promises.peers.local.metrics.client_requests();
+            let has_clients = self.clients.are_active(requests) && builds.len() > HASHES_MAX;
+            let len_max = if has_clients {
+                YIELDING_LEN
+            } else {
+                HASHES_MAX
+            };
+            let (batch, rest) = left.split_at(left.len().min(len_max));
+            left = rest;
+            let searches = asker.search(batch).await;
+            let is_moving = searches.iter().any(|search| search.has(Answer::Working));
+            sweep.tally.is_moving |= is_moving;
+            self.count_stuck(id, batch, &searches, &mut sweep.tally)
+                .await;
+            if has_clients && is_moving {
+                sleep(YIELDING_PAUSE).await;
+            }
+        }
+        if next.is_some() {
+            sweep.caches.push_back((id, next, asker));
+        }
+    }
+
+    /// Notes the paths whose search has ended without the copies, and why.
+    async fn count_stuck(
+        &self,
+        id: CacheId,
+        builds: &[Build],
+        searches: &[Search],
+        tally: &mut Tally,
+    ) {
+        let mut single = Vec::new();
+        for (build, search) in builds.iter().zip(searches) {
+            if search.is_complete() || search.has(Answer::Working) {
+                continue;
+            }
+            let because = if search.has(Answer::NoRoom) {
+                CopiesLack::NoRoom
+            } else {
+                CopiesLack::NoMember
+            };
+            tally.because = tally.because.max(Some(because));
+            if search.promises() <= 1 {
+                single.push(build.hash);
+            }
+        }
+        if single.is_empty() {
+            return;
+        }
+        let at_risk = self.promises.blocking(move |promises| {
+            single
+                .iter()
+                .filter(|hash| is_at_risk(promises, id, hash))
+                .count() as u64
+        });
+        tally.single += at_risk.await;
+    }
+
+    /// Before a stop: sends pending announcements, and has members copy the paths that are nowhere
+    /// else yet.
+    pub(crate) async fn hand_over_pushes(&self) {
+        let peers = &self.promises.peers;
+        let _ = timeout(STOP_MAX, async {
+            flush(&self.promises.writer, peers).await;
+            while !peers.network.peers().is_empty()
+                && self.repair(self.promises.blocking(sole_paths).await).await
+            {
+                sleep(STOP_PAUSE).await;
+            }
+        })
+        .await;
+    }
+
+    /// Warns of the paths that are neither on a peer nor in the bucket.
+    pub(crate) async fn warn_of_sole_pushes(&self, announcer: &PathAnnouncer) {
+        let peers = &self.promises.peers;
+        let mut paths = self.promises.blocking(sole_paths).await.len() as u64;
+        if paths >= SOLE_MAX as u64 {
+            paths = paths.max(self.promises.shortage.lacking().paths);
+        }
+        if peers.local.config.cluster.replicas > 1 && !peers.view.is_only_member() {
+            paths = paths.max(announcer.noted() as u64);
+        }
+        if paths > 0 {
+            tracing::warn!(
+                paths,
+                "pushed paths are stored only on this node: other members cannot fetch them until it is back"
+            );
+        }
+    }
+}
+
+/// When to count the paths that lack copies, and when to sweep. Both scan the directory, so the
+/// pauses grow with the time that they take.
+struct Schedule {
+    count_at: Instant,
+    sweep_at: Instant,
+    /// The earliest time that a change can move the count and the sweep to.
+    rested_at: Instant,
+    /// During a sweep the count only shows progress, and must not slow the copies.
+    progress_at: Instant,
+    /// Sweeps in a row that have achieved nothing. The start counts as one.
+    failures: u32,
+}
+
+impl Schedule {
+    fn new() -> Schedule {
+        let settled_at = Instant::now() + SETTLE;
+        Schedule {
+            count_at: settled_at,
+            sweep_at: settled_at,
+            rested_at: settled_at,
+            progress_at: settled_at,
+            failures: 1,
+        }
+    }
+
+    fn soon(&self) -> Instant {
+        self.rested_at.max(Instant::now() + SETTLE)
+    }
+
+    fn bring_forward(&mut self) {
+        let soon = self.soon();
+        self.sweep_at = self.sweep_at.min(soon);
+        self.count_at = self.count_at.min(soon);
+    }
+
+    /// Other peers or other copies may let a sweep succeed that has failed so far.
+    fn after_change(&mut self) {
+        self.failures = 0;
+        self.bring_forward();
+    }
+
+    fn after_count(&mut self, took: Duration) {
+        let now = Instant::now();
+        self.rested_at = self.rested_at.max(now + took * 20);
+        self.progress_at = now + SETTLE.max(took * 200);
+        self.count_at = now + COUNT_EVERY.max(took * 1000);
+    }
+
+    /// A sweep begins only after a count.
+    fn count_before_sweep(&mut self) {
+        self.count_at = self.count_at.min(self.sweep_at.max(self.rested_at));
+    }
+
+    fn count_for_progress(&mut self) {
+        self.count_at = self.count_at.min(self.progress_at);
+    }
+
+    fn after_sweep(&mut self, took: Duration, is_moving: bool) {
+        self.count_at = self.count_at.min(self.soon());
+        if is_moving {
+            self.sweep_at = Instant::now() + SETTLE;
+            self.failures = 0;
+        } else {
+            self.sweep_at = Instant::now() + RETRY.pause(self.failures);
+            self.failures = self.failures.saturating_add(1);
+            self.rested_at = self.rested_at.max(Instant::now() + took * 10);
+        }
+    }
+}
+
+/// Tells from the count of their requests whether clients use the node.
+#[derive(Default)]
+struct Clients {
+    requests: u64,
+    active_until: Option<Instant>,
+}
+
+impl Clients {
+    fn are_active(&mut self, requests: u64) -> bool {
+        if std::mem::replace(&mut self.requests, requests) != requests {
+            self.active_until = Some(Instant::now() + Duration::from_secs(1));
+        }
+        self.active_until
+            .is_some_and(|until| Instant::now() < until)
+    }
+}
+
+/// A path with too few copies.
+struct LackingPath {
+    hash: StorePathHash,
+    is_promised_here: bool,
+    is_elsewhere: bool,
+}
+
+/// One page of the paths of a cache that lack copies, stored here or not, and where to go on.
+fn lacking_page(
+    promises: &Promises,
+    id: CacheId,
+    after: Option<StorePathHash>,
+) -> (Vec<LackingPath>, Option<StorePathHash>) {
+    let me = promises.peers.me;
+    let census = promises.census(id);
+    let mut lacking = Vec::new();
+    let next = promises.peers.view.with_directory(|directory| {
+        directory.scan(id, after, SCAN_PAGE, |hash, nar| {
+            let copies = census.copies(directory, Build { hash, nar });
+            if !census.roster.lacks(&copies)
+                || lacking
+                    .last()
+                    .is_some_and(|last: &LackingPath| last.hash == hash)
+            {
+                return;
+            }
+            let mut holders = directory.holders(nar).into_iter();
+            lacking.push(LackingPath {
+                hash,
+                is_promised_here: copies.promised_by.contains(&me),
+                is_elsewhere: copies.promised_by.iter().any(|node| *node != me)
+                    || holders.any(|node| census.roster.is_older(node)),
+            });
+        })
+    });
+    (lacking, next)
+}
+
+/// All paths that lack copies and are stored here.
+fn all_lacking(promises: &Promises) -> impl Iterator<Item = (CacheId, LackingPath)> {
+    let local = &promises.peers.local;
+    local
+        .caches
+        .shared()
+        .into_iter()
+        .flat_map(move |(id, cache)| {
+            let first = lacking_page(promises, id, None);
+            let pages = std::iter::successors(Some(first), move |(_, next)| {
+                Some(lacking_page(promises, id, Some((*next)?)))
+            });
+            let is_stored = move |path: &LackingPath| {
+                path.is_promised_here
+                    || matches!(local.store.path(&cache.name, &path.hash), Ok(Some(_)))
+            };
+            pages
+                .flat_map(|(paths, _)| paths)
+                .filter(is_stored)
+                .map(move |path| (id, path))
+        })
+}
+
+/// Counts the stored paths that lack copies. Scans the directory.
+pub(crate) fn count_lacking(promises: &Promises) -> u64 {
+    let view = &promises.peers.view;
+    let mut count = 0;
+    for (id, path) in all_lacking(promises) {
+        // Of several builds, one that is not served has no copies.
+        let is_ambiguous =
+            view.with_directory(|directory| directory.builds(id, path.hash).len() > 1);
+        if !is_ambiguous || served_build_lacks(promises, id, &path.hash) {
+            count += 1;
+        }
+    }
+    count
+}
+
+fn served_build_lacks(promises: &Promises, id: CacheId, hash: &StorePathHash) -> bool {
+    let view = &promises.peers.view;
+    let census = promises.census(id);
+    view.path(id, hash).is_some_and(|record| {
+        view.with_directory(|directory| {
+            census
+                .roster
+                .lacks(&census.copies(directory, Build::of(&record.info)))
+        })
+    })
+}
+
+/// The paths that should have a copy, and have none on a peer or in the bucket. Of a long backlog,
+/// only the beginning.
+fn sole_paths(promises: &Promises) -> Vec<PathKey> {
+    let view = &promises.peers.view;
+    if view.is_only_member() {
+        return Vec::new();
+    }
+    let sole = all_lacking(promises)
+        .filter(|(id, path)| !path.is_elsewhere && !view.is_durable(*id, path.hash));
+    sole.map(|(id, path)| (id, path.hash))
+        .take(SOLE_MAX)
+        .collect()
+}
+
+/// The builds of those paths that are stored here as the cluster has them.
+fn stored_builds(promises: &Promises, id: CacheId, hashes: &[StorePathHash]) -> Vec<Build> {
+    let peers = &promises.peers;
+    let Some(cache) = peers.local.caches.find_shared(&id) else {
+        return Vec::new();
+    };
+    let mut builds = Vec::new();
+    for hash in hashes {
+        if let Ok(Some(row)) = peers.local.store.path(&cache.name, hash)
+            && let build = Build::of(&row.info)
+            && peers
+                .view
+                .with_directory(|directory| directory.builds(id, *hash).contains(&build.nar))
+        {
+            builds.push(build);
+        }
+    }
+    builds
+}
+
+fn is_at_risk(promises: &Promises, id: CacheId, hash: &StorePathHash) -> bool {
+    let peers = &promises.peers;
+    let Some(cache) = peers.local.caches.find_shared(&id) else {
+        return false;
+    };
+    matches!(peers.local.store.path(&cache.name, hash), Ok(Some(row)) if !is_safe_elsewhere(peers, (id, &cache), &row.info))
+}
+
+/// How long a node that stops waits for copies. By default, launchd kills a service after 20 s.
+const STOP_MAX: Duration = Duration::from_secs(10);
+const STOP_PAUSE: Duration = Duration::from_millis(100);
+/// Paths that a node that stops looks at.
+const SOLE_MAX: usize = 4096;
+/// Time for copies to arrive, or for a new member to fetch the logs.
+const SETTLE: Duration = Duration::from_secs(1);
+/// Pauses between sweeps that achieve nothing.
+const RETRY: Backoff = Backoff {
+    first: Duration::from_secs(4),
+    max: Duration::from_secs(5 * 60),
+};
+/// While nothing changes, which is how promises lapse. Longer for a large directory.
+const COUNT_EVERY: Duration = Duration::from_secs(20);
+/// While clients use the node, a long sweep asks for so many copies after each pause.
+const YIELDING_LEN: usize = 4;
+const YIELDING_PAUSE: Duration = Duration::from_millis(30);
+/// Short in tests, so that they take several.
+const SCAN_PAGE: usize = if cfg!(test) { 16 } else { 512 };

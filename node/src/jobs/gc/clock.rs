@@ -1,0 +1,45 @@
+//! Compares this machine's clock with the bucket's or the peers' before paths expire.
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use crate::bucket::SharedBucket;
+use crate::bucket::clock::server_time;
+use crate::cluster::network::peers::Peers;
+use crate::cluster::network::query::{Query, Reply};
+use crate::sys::clock::unix_now;
+
+/// How far the local clock is ahead of the bucket's (on a keeper), or else of the median of a
+/// few peers. `None` if there is no reply.
+pub(crate) async fn clock_ahead(peers: &Peers, bucket: Option<&SharedBucket>) -> Option<Duration> {
+    let bucket = bucket.filter(|_| peers.am_keeper());
+    if let Some(shared) = bucket
+        && let Ok(Ok(server)) = timeout(TIMEOUT, server_time(shared)).await
+    {
+        return Some(Duration::from_secs(unix_now().saturating_sub(server.0)));
+    }
+    let mut all = ahead_of_members(peers, TIMEOUT).await;
+    all.sort_unstable();
+    // Take the lower median: a peer with a slow clock makes this node look ahead.
+    let ahead = all[all.len().checked_sub(1)? / 2];
+    Some(Duration::from_secs(ahead.try_into().unwrap_or(0)))
+}
+
+/// Seconds by which this node's clock is ahead of each of some members; negative if behind.
+pub(crate) async fn ahead_of_members(peers: &Peers, time_limit: Duration) -> Vec<i64> {
+    let ask = |node| async move {
+        match Query::Clock.send(&peers.network, node).await? {
+            Reply::Clock(theirs) => Some(unix_now().cast_signed().saturating_sub_unsigned(theirs)),
+            _ => None,
+        }
+    };
+    let some = peers.network.peers().into_iter().take(PEERS_ASKED_MAX);
+    let asked = some.map(|peer| timeout(time_limit, ask(peer.node)));
+    let answers = futures::future::join_all(asked).await.into_iter();
+    answers.filter_map(|answer| answer.ok().flatten()).collect()
+}
+
+/// Maximum number of peers asked for the time.
+const PEERS_ASKED_MAX: usize = 5;
+const TIMEOUT: Duration = Duration::from_secs(5);

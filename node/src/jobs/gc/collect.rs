@@ -1,0 +1,218 @@
+//! Background housekeeping: path expiry, garbage collection (periodic and near the size cap), and
+//! store maintenance.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use attic_store::{CollectOptions, CollectReport, Store, StoreError};
+use parking_lot::Mutex;
+use tokio::time::timeout_at;
+
+use crate::api::GcReply;
+use crate::api::report::gc_reply;
+use crate::cluster::directory::events::ClusterEvent;
+use crate::cluster::network::peers::Peers;
+use crate::cluster::paths::eviction::bytes_above;
+use crate::cluster::paths::retention::uses::{ExpireError, HOUR};
+use crate::jobs::gc::clock::clock_ahead;
+use crate::jobs::gc::retention::{
+    ExpireOptions, Expired, Paths, TouchSchedule, expire, needs_clock_check,
+};
+use crate::jobs::state::Jobs;
+use crate::local::Local;
+use crate::sys::task::blocking;
+use crate::sys::worker::Worker;
+
+/// Expires paths, then collects garbage. Also returns the paths that expired, or would.
+///
+/// **Errors**: store errors; work finished before the error stays consistent.
+pub(crate) async fn run(
+    jobs: &Arc<Jobs>,
+    options: CollectOptions,
+    by_turn: bool,
+) -> Result<(GcReply, Paths), ExpireError> {
+    let started = Instant::now();
+    let dry_run = options.dry_run;
+    let outcome = run_steps(jobs, options, ExpireOptions { dry_run, by_turn }).await;
+    let gc = &jobs.local.metrics.gc;
+    let outcome = outcome.map(|(expired, report)| {
+        if !options.dry_run {
+            gc.runs.inc();
+            gc.dropped_nars.inc_by(report.dropped_nars);
+            gc.expired_paths.inc_by(expired.gone.len() as u64);
+        }
+        let reply = GcReply {
+            expired: expired.paths,
+            held_back: expired.held_back,
+            ..gc_reply(&report, options.dry_run, started.elapsed())
+        };
+        (reply, expired.gone)
+    });
+    if outcome.is_err() {
+        gc.failures.inc();
+    }
+    if !options.dry_run {
+        let reply = outcome.as_ref().map(|(reply, _)| reply);
+        jobs.history.note(reply);
+    }
+    outcome
+}
+
+async fn run_steps(
+    jobs: &Arc<Jobs>,
+    options: CollectOptions,
+    expiry: ExpireOptions,
+) -> Result<(Expired, CollectReport), ExpireError> {
+    let ahead = if let Some(cluster) = jobs.cluster.get()
+        && needs_clock_check(&jobs.local)
+    {
+        clock_ahead(&cluster.peers, cluster.bucket.as_deref()).await
+    } else {
+        None
+    };
+    let expiring = Arc::clone(jobs);
+    let expired = blocking(move || {
+        if !expiry.dry_run
+            && let Some(cluster) = expiring.cluster.get()
+        {
+            cluster.owners.applier.announce_periods()?;
+            cluster.owners.retention.announce_touches(|_, _| true)?;
+        }
+        expire(&expiring, expiry, ahead)
+    });
+    let expired = expired.await;
+    if let (Ok(expired), Some(cluster), false) = (&expired, jobs.cluster.get(), expiry.dry_run) {
+        until_gone(&jobs.local.store, &cluster.peers, expired.gone.clone()).await;
+    }
+    let jobs = Arc::clone(jobs);
+    let done = blocking(move || {
+        // Collect garbage even if expiry failed.
+        let report = match &expired {
+            Ok(expired) if expiry.dry_run => {
+                jobs.local.store.collect_dry_run(&options, &expired.gone)
+            }
+            Ok(_) | Err(_) => jobs.local.store.collect(&options),
+        };
+        // Even a failed run may have evicted paths.
+        jobs.local.narinfos.clear();
+        Ok((expired?, report?))
+    });
+    done.await
+}
+
+/// Waits until paths announced as expired are removed locally, so this run frees their space. The
+/// wait is short, because a path that turns out to be needed stays.
+async fn until_gone(store: &Store, peers: &Peers, mut paths: Paths) {
+    let deadline = Instant::now() + GONE_WITHIN;
+    let mut changes = peers.events.subscribe(ClusterEvent::DirectoryApplied);
+    loop {
+        let store = store.clone();
+        let looked = blocking(move || {
+            paths.retain(|(cache, path)| matches!(store.path(cache, path), Ok(Some(_))));
+            paths
+        });
+        paths = looked.await;
+        if paths.is_empty() || Instant::now() >= deadline {
+            return;
+        }
+        let _ = timeout_at(deadline.into(), changes.next()).await;
+    }
+}
+
+/// Collects every `gc.interval`, and when the store comes near its size cap.
+pub(crate) struct Collector {
+    jobs: Arc<Jobs>,
+    due: Instant,
+    /// Bytes above the high-water mark after the last run. Another run only helps after growth.
+    left: u64,
+}
+
+impl Collector {
+    pub(crate) fn new(jobs: Arc<Jobs>) -> Collector {
+        let due = Instant::now() + jobs.local.config.gc.interval;
+        let left = 0;
+        Collector { jobs, due, left }
+    }
+}
+
+impl Worker for Collector {
+    type Error = ExpireError;
+
+    fn name(&self) -> &'static str {
+        "collector"
+    }
+
+    async fn step(&mut self) -> Result<Duration, ExpireError> {
+        let excess = || bytes_above(&self.jobs.local.store, HIGH_WATER_PERCENT);
+        if Instant::now() >= self.due || excess() > self.left {
+            let (reply, _) = run(&self.jobs, CollectOptions::default(), true).await?;
+            tracing::info!(
+                expired_paths = reply.expired.iter().map(|cache| cache.paths).sum::<u64>(),
+                evicted_paths = reply.evicted_paths,
+                dropped_nars = reply.dropped_nars,
+                freed_bytes = reply.freed_bytes,
+                "collected garbage"
+            );
+            self.left = excess();
+            self.due = Instant::now() + self.jobs.local.config.gc.interval;
+        }
+        let rest = self.due.saturating_duration_since(Instant::now());
+        self.jobs.history.set_next(rest);
+        Ok(rest.min(LOOK_INTERVAL))
+    }
+}
+
+/// Publishes local reads of caches with a retention period: at most hourly, or immediately when the
+/// period is new.
+pub(crate) struct Toucher {
+    pub(crate) jobs: Arc<Jobs>,
+    pub(crate) schedule: Arc<Mutex<TouchSchedule>>,
+}
+
+impl Worker for Toucher {
+    type Error = ExpireError;
+
+    fn name(&self) -> &'static str {
+        "toucher"
+    }
+
+    async fn step(&mut self) -> Result<Duration, ExpireError> {
+        let Some(cluster) = self.jobs.cluster.get() else {
+            return Ok(HOUR);
+        };
+        let schedule = Arc::clone(&self.schedule);
+        blocking(move || schedule.lock().announce_uses(&cluster)).await
+    }
+
+    async fn woken(&self) {
+        self.jobs.local.period_changed.notified().await;
+    }
+}
+
+/// Runs the store's pending merges, flushes and measurements.
+pub(crate) struct Maintainer(pub(crate) Arc<Local>);
+
+impl Worker for Maintainer {
+    type Error = StoreError;
+
+    fn name(&self) -> &'static str {
+        "maintainer"
+    }
+
+    async fn step(&mut self) -> Result<Duration, StoreError> {
+        let local = Arc::clone(&self.0);
+        let maintain = move || {
+            // After a crash this counts the paths, which a request would otherwise wait for.
+            for cache in local.caches.snapshot().values() {
+                local.store.nar_bytes(&cache.name)?;
+            }
+            local.store.maintain()
+        };
+        let more = blocking(maintain).await?;
+        Ok(if more { Duration::ZERO } else { LOOK_INTERVAL })
+    }
+}
+
+pub(crate) const LOOK_INTERVAL: Duration = Duration::from_secs(30);
+const GONE_WITHIN: Duration = Duration::from_secs(5);
+const HIGH_WATER_PERCENT: u64 = 95;

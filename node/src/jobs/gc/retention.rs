@@ -1,0 +1,269 @@
+//! Expiry of unused paths.
+//!
+//! A path expires when its last push and read are older than the cache's retention period and no
+//! pin needs it. A more recently used path also retains its references, unless the cache disables
+//! that. The cache's creator chooses, since a single node can neither expire paths that others
+//! retain nor retain paths that others expire. In a shared cache, a read on any node counts: nodes
+//! publish reads in their logs at most hourly (`Retention::announce_touches`), and one connected
+//! writer publishes the removals (`Retention::expire`). A removal names only the records its
+//! author knows, so a concurrent push survives. A node that knows the path is still needed, through
+//! a read, pin or referrer that the author had not seen, re-announces the path instead of deleting
+//! it (`Retention::is_needed_here`).
+//!
+//! When a period is set or changed, nodes publish their reads at once. Nothing expires under the
+//! new period until those records have had time to arrive (`announce_lag`).
+//!
+//! A lone node counts only time that has certainly passed
+//! ([`Store::time_before`](attic_store::Store::time_before)); in a cluster, peers confirm its
+//! clock.
+//!
+//! Nothing here is needed for safety: expiry only applies the cache owner's policy.
+
+use std::collections::{BTreeMap, HashSet};
+use std::time::{Duration, Instant};
+
+use attic_p2p::ids::CacheId;
+use attic_p2p::placement::rank;
+use attic_store::{CacheName, StoreError, StorePath, StorePathHash};
+
+use crate::api::{EXPIRED_LISTED_MAX, ExpiredPaths, HeldBack};
+use crate::caches::Cache;
+use crate::cluster::network::peers::Peers;
+use crate::cluster::paths::retention::uses::{ExpireError, HOUR, announce_after};
+use crate::jobs::state::{Jobs, JobsCluster};
+use crate::local::{Local, period};
+use crate::sys::clock::unix_now;
+
+/// Expires unused paths. With `by_turn`, skips shared caches unless it is this node's turn. Blocks.
+///
+/// **Errors**: store errors; earlier removals stay in effect.
+pub(crate) fn expire(
+    jobs: &Jobs,
+    options: ExpireOptions,
+    ahead: Option<Duration>,
+) -> Result<Expired, ExpireError> {
+    let store = &jobs.local.store;
+    let mut expired = Expired::default();
+    for cache in jobs.local.caches.snapshot().values() {
+        let Some(period) = period(&jobs.local, cache) else {
+            continue;
+        };
+        let outcome = match (cache.settings.shared_as, jobs.cluster.get()) {
+            (Some(id), Some(cluster)) => {
+                expire_shared(&cluster, (id, cache), period, options, ahead)?
+            }
+            (Some(_), None) => Outcome::HeldBack(NO_CLUSTER),
+            (None, _) => {
+                let before = store.time_before(period);
+                let reach = cache.settings.reach();
+                Outcome::Expired(if options.dry_run {
+                    store.unused_since(&cache.name, before, reach)?
+                } else {
+                    store.expire(&cache.name, before, reach)?
+                })
+            }
+        };
+        match outcome {
+            Outcome::Expired(paths) if paths.is_empty() => {}
+            Outcome::Expired(paths) => {
+                let named = if options.dry_run {
+                    names(jobs, cache, &paths)?
+                } else {
+                    Vec::new()
+                };
+                expired.paths.push(ExpiredPaths {
+                    cache: cache.name.clone(),
+                    paths: paths.len() as u64,
+                    named,
+                    retention_seconds: period.as_secs(),
+                });
+                let paths = paths.into_iter().map(|path| (cache.name.clone(), path));
+                expired.gone.extend(paths);
+            }
+            Outcome::HeldBack(why) => expired.held_back.push(HeldBack {
+                cache: cache.name.clone(),
+                why: why.to_owned(),
+            }),
+        }
+    }
+    Ok(expired)
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ExpireOptions {
+    /// Count, and change nothing.
+    pub(crate) dry_run: bool,
+    /// Leave a cache to the connected node whose turn it is.
+    pub(crate) by_turn: bool,
+}
+
+/// The result of an expiry run or its dry run.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Expired {
+    pub(crate) paths: Vec<ExpiredPaths>,
+    pub(crate) held_back: Vec<HeldBack>,
+    /// All expired paths.
+    pub(crate) gone: Paths,
+}
+
+/// Interval between publishing reads: at most an hour.
+fn announce_every(period: Duration) -> Duration {
+    (period / 4).clamp(SECOND, HOUR)
+}
+
+/// The longest time a use can go unpublished.
+fn announce_lag(period: Duration) -> Duration {
+    announce_after(period) + announce_every(period)
+}
+
+/// Paths last used before this time have expired, allowing for unpublished uses.
+fn expires_before(now: u64, period: Duration) -> u64 {
+    now.saturating_sub((period + announce_lag(period)).as_secs())
+}
+
+/// Full names of the first [`EXPIRED_LISTED_MAX`] paths, if known.
+fn names(
+    jobs: &Jobs,
+    cache: &Cache,
+    paths: &[StorePathHash],
+) -> Result<Vec<StorePath>, StoreError> {
+    let cluster = jobs.cluster.get();
+    let name = |hash: &StorePathHash| {
+        if let Some(row) = jobs.local.store.path(&cache.name, hash)? {
+            return Ok(Some(row.info.path));
+        }
+        let (Some(id), Some(cluster)) = (cache.settings.shared_as, &cluster) else {
+            return Ok(None);
+        };
+        let record = cluster.peers.view.path(id, hash);
+        Ok(record.map(|record| record.info.path))
+    };
+    let listed = paths.iter().take(EXPIRED_LISTED_MAX).map(name);
+    listed.filter_map(Result::transpose).collect()
+}
+
+/// Whether a shared cache has a retention period, so peers must confirm the clock.
+pub(crate) fn needs_clock_check(local: &Local) -> bool {
+    let snapshot = local.caches.snapshot();
+    let mut shared = { snapshot.values() }.filter(|cache| cache.settings.shared_as.is_some());
+    shared.any(|cache| period(local, cache).is_some())
+}
+
+enum Outcome {
+    Expired(Vec<StorePathHash>),
+    HeldBack(&'static str),
+}
+
+/// Each cache's period when its uses were last published, and the time of that.
+#[derive(Default)]
+pub(crate) struct TouchSchedule(BTreeMap<CacheName, (Duration, Instant)>);
+
+impl TouchSchedule {
+    /// Publishes the periods and uses that are due, and returns how long to sleep. Blocks.
+    pub(crate) fn announce_uses(&mut self, cluster: &JobsCluster) -> Result<Duration, ExpireError> {
+        let local = &cluster.peers.local;
+        cluster.owners.applier.announce_periods()?;
+        let recently = |cache: &Cache, period: Duration| {
+            let (by, at) = *self.0.get(&cache.name)?;
+            (by == period && at.elapsed() < announce_every(period)).then_some(at)
+        };
+        cluster
+            .owners
+            .retention
+            .announce_touches(|cache, period| recently(cache, period).is_none())?;
+        let mut rest = HOUR;
+        let mut next = BTreeMap::new();
+        for (_, cache) in local.caches.shared() {
+            if let Some(period) = period(local, &cache) {
+                let at = recently(&cache, period).unwrap_or_else(Instant::now);
+                rest = rest.min(announce_every(period).saturating_sub(at.elapsed()));
+                next.insert(cache.name.clone(), (period, at));
+            }
+        }
+        self.0 = next;
+        Ok(rest)
+    }
+}
+
+/// `ahead` is how far this machine's clock is ahead of others, if any other was asked.
+fn expire_shared(
+    JobsCluster { owners, peers, .. }: &JobsCluster,
+    (id, cache): (CacheId, &Cache),
+    period: Duration,
+    options: ExpireOptions,
+    ahead: Option<Duration>,
+) -> Result<Outcome, ExpireError> {
+    if cache.settings.left.is_some() || peers.view.cache(id).is_none() {
+        return Ok(Outcome::HeldBack(NOT_COMPARED));
+    }
+    let now = unix_now();
+    if options.by_turn && !is_turn(peers, id, now) {
+        return Ok(Outcome::Expired(Vec::new()));
+    }
+    if !peers.view.may_write(peers.me, id) {
+        return Ok(Outcome::HeldBack(READ_ONLY));
+    }
+    let mut before = expires_before(now, period);
+    if peers.view.is_only_member() {
+        // No peer can confirm this machine's clock.
+        before = before.min(peers.local.store.time_before(period + announce_lag(period)));
+    } else {
+        let seen = cache
+            .settings
+            .period_seen
+            .filter(|seen| seen.seconds == period.as_secs());
+        let known_for = seen.map_or(0, |seen| now.saturating_sub(seen.at));
+        let obstacles = [
+            (peers.network.peers().is_empty(), ALONE),
+            (!peers.view.has_all_of_a_peer(), NOT_COMPARED),
+            (known_for < announce_lag(period).as_secs(), NEW_PERIOD),
+            (ahead.is_none(), NO_CLOCK),
+            (ahead > Some(HOUR), CLOCK),
+        ];
+        if let Some((_, why)) = obstacles.into_iter().find(|(holds, _)| *holds) {
+            return Ok(Outcome::HeldBack(why));
+        }
+    }
+    match owners
+        .retention
+        .expire((id, cache), before, options.dry_run)
+    {
+        Err(ExpireError::Log(error)) => {
+            tracing::warn!(%error, "nothing expires while a log cannot be read");
+            Ok(Outcome::HeldBack(LOG))
+        }
+        paths => paths.map(Outcome::Expired),
+    }
+}
+
+/// Whether it is this node's turn, among connected writers, to expire a cache's paths. The turn
+/// rotates daily, so a stuck node does not block expiry for long.
+fn is_turn(peers: &Peers, id: CacheId, now: u64) -> bool {
+    let day = (now / DAY.as_secs()).to_le_bytes();
+    let turn = [id.as_bytes().as_slice(), &day].concat();
+    let writers = peers
+        .connected()
+        .into_iter()
+        .chain([peers.me])
+        .filter(|node| peers.view.may_write(*node, id));
+    rank(&turn, writers).first() == Some(&peers.me)
+}
+
+/// Paths, each with its cache.
+pub(crate) type Paths = HashSet<(CacheName, StorePathHash)>;
+
+const NO_CLUSTER: &str = "it is a cluster's, and this node is not connected to it";
+const NOT_COMPARED: &str = "this node has not compared its logs with another node yet";
+const ALONE: &str = "no other node is connected";
+const READ_ONLY: &str = "this node may not write it";
+const NEW_PERIOD: &str =
+    "its retention period is new, and other nodes may not have announced their reads yet";
+const CLOCK: &str = "this machine's clock is more than an hour ahead of the others'";
+const NO_CLOCK: &str = "no other node is connected that could confirm this machine's clock";
+const LOG: &str = "a log cannot be read, so the references between paths are unknown";
+
+const SECOND: Duration = Duration::from_secs(1);
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+#[cfg(test)]
+mod tests;

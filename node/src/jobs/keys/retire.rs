@@ -1,0 +1,290 @@
+//! Retires signing keys: drops them and their signatures.
+//!
+//! In a cluster the cache's owners do that, and the other members follow the log.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::ids::CacheId;
+use attic_p2p::record::{Notes, Record};
+use attic_store::{PublicKey, SecretKey, StorePathHash, TrustedKeys};
+use tokio::time::{Instant, timeout};
+
+use crate::caches::publish::SIGN_PAGE;
+use crate::caches::signatures::without_signatures;
+use crate::caches::{Cache, CacheError};
+use crate::cluster::directory::events::ClusterEvent;
+use crate::cluster::replica::share_error::ShareError;
+use crate::cluster::replica::writer::{Commit, LogWriter, Writes};
+use crate::exchange::announced::AnnouncedNar;
+use crate::jobs::keys::fetch_all::fetch_all;
+use crate::jobs::keys::notes::write_notes;
+use crate::jobs::keys::resign::is_by;
+use crate::jobs::state::{Jobs, JobsCluster};
+use crate::local::Local;
+use crate::sys::clock::{unix_now, until_next_idle_poll, until_next_second};
+use crate::sys::task::blocking;
+use crate::sys::worker::Worker;
+
+/// Retires keys when they expire.
+pub(crate) struct KeyRetirer(pub(crate) Arc<Jobs>);
+
+impl Worker for KeyRetirer {
+    type Error = ShareError;
+
+    fn name(&self) -> &'static str {
+        "key retirer"
+    }
+
+    async fn step(&mut self) -> Result<Duration, ShareError> {
+        let jobs = &self.0;
+        let now = unix_now();
+        let caches = jobs.local.caches.snapshot();
+        for cache in caches.values() {
+            let due = cache.settings.keys_due(now);
+            // Retiring is irreversible, so do not act on a suspect clock.
+            if due.is_empty() || jobs.local.store.clock_jumped_within(JUMP_DISTRUSTED_FOR) {
+                continue;
+            }
+            match retire(jobs, cache, due, IfUnreachable::Lose).await {
+                Ok(0) | Err(ShareError::NotOwner | ShareError::NoKey) => {}
+                Ok(paths) => {
+                    tracing::warn!(cache = %cache.name, paths, "members of an older version lose paths that no connected member has")
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        let mut ends = caches.values().flat_map(|cache| &cache.settings.retiring);
+        Ok(if ends.any(|old| (now..now + 60).contains(&old.until)) {
+            until_next_second()
+        } else {
+            until_next_idle_poll()
+        })
+    }
+}
+
+/// What to do if paths cannot be fetched that older members need a new record of.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum IfUnreachable {
+    KeepKeys,
+    /// Such a path comes back when they are upgraded.
+    Lose,
+}
+
+/// Ends old keys of a cache now. Returns the number of paths that older members lose by that.
+pub(crate) async fn retire(
+    jobs: &Jobs,
+    cache: &Arc<Cache>,
+    keys: Vec<PublicKey>,
+    unreachable: IfUnreachable,
+) -> Result<u64, ShareError> {
+    let Some(id) = cache.settings.shared_as else {
+        let local = Arc::clone(&jobs.local);
+        let cache = Arc::clone(cache);
+        blocking(move || retire_local(&local, &cache, &keys)).await?;
+        return Ok(0);
+    };
+    let cluster = jobs.cluster.get().ok_or(ShareError::NoKey)?;
+    let ending = Arc::new(Ending {
+        lasting: cache
+            .own_keys
+            .keys()
+            .iter()
+            .filter(|key| !keys.contains(key))
+            .cloned()
+            .collect(),
+        cache: Arc::clone(cache),
+        cluster,
+        id,
+        keys,
+    });
+    ending.blocking(Ending::check).await?;
+    ending.catch_up().await?;
+    let mut lost = 0;
+    let mut after = None;
+    loop {
+        let page = ending
+            .blocking(move |ending| ending.sign_page(after))
+            .await?;
+        let Some(last) = page.last() else {
+            break;
+        };
+        after = Some(*last);
+        if ending.cluster.peers.view.has_older_member() {
+            lost += ending.renew_page(page).await?;
+        }
+    }
+    if lost == 0 || unreachable == IfUnreachable::Lose {
+        ending.blocking(Ending::end).await?;
+    }
+    Ok(lost)
+}
+
+/// The end of keys of a shared cache.
+struct Ending {
+    cluster: Arc<JobsCluster>,
+    id: CacheId,
+    cache: Arc<Cache>,
+    keys: Vec<PublicKey>,
+    lasting: TrustedKeys,
+}
+
+impl Ending {
+    fn check(&self) -> Result<(), ShareError> {
+        let owners = &self.cluster.owners;
+        if !owners.configs.owns(&self.id)? || !owners.writer.is_accepted(self.id) {
+            return Err(ShareError::NotOwner);
+        }
+        if self.cache.secret.as_ref().map(SecretKey::public) != self.cache.public_key() {
+            return Err(ShareError::NoKey);
+        }
+        Ok(())
+    }
+
+    /// Waits briefly for the paths that the connected members know, so that they are signed too.
+    async fn catch_up(self: &Arc<Self>) -> Result<(), ShareError> {
+        let peers = &self.cluster.peers;
+        let mut changes = peers.events.subscribe(ClusterEvent::DirectoryApplied);
+        let deadline = Instant::now() + CATCH_UP_MAX;
+        while Instant::now() < deadline
+            && (!self.cluster.paths.finder.has_synced()
+                || (!peers.connected().is_empty() && !peers.view.has_all_of_a_peer()))
+        {
+            let _ = timeout(CATCH_UP_MAX / 100, changes.next()).await;
+        }
+        self.blocking(|ending| Ok(ending.writer().barrier().wait()?))
+            .await
+    }
+
+    /// Writes notes for the paths of the next page that only the ending keys have signed. Returns
+    /// the page.
+    fn sign_page(&self, after: Option<StorePathHash>) -> Result<Vec<StorePathHash>, ShareError> {
+        let view = &self.cluster.peers.view;
+        let page = view.with_directory(|directory| directory.paths(self.id, after, SIGN_PAGE));
+        let paths = page
+            .iter()
+            .filter_map(|hash| Some(view.path(self.id, hash)?.info));
+        let due = paths
+            .filter(|info| !is_by(&self.lasting, &self.cache, info))
+            .collect();
+        write_notes(self.writer(), view, (self.id, &self.cache), due).wait()?;
+        Ok(page)
+    }
+
+    /// Writes records for the paths that older members would lose, since they read no notes. Returns
+    /// how many are left.
+    async fn renew_page(self: &Arc<Self>, page: Vec<StorePathHash>) -> Result<u64, ShareError> {
+        let left = self.blocking(move |ending| ending.renew(page)).await?;
+        if left.is_empty() {
+            return Ok(0);
+        }
+        fetch_all(&self.cluster.paths, (self.id, &self.cache), left.clone()).await;
+        let left = self.blocking(move |ending| ending.renew(left)).await?;
+        Ok(left.len() as u64)
+    }
+
+    /// Returns the paths that have to be fetched first.
+    fn renew(&self, hashes: Vec<StorePathHash>) -> Result<Vec<StorePathHash>, ShareError> {
+        let view = &self.cluster.peers.view;
+        let mut left = Vec::new();
+        let mut commit = Commit::default();
+        for hash in hashes {
+            let mut records = view
+                .dots(self.id, &hash)
+                .into_iter()
+                .filter_map(|dot| view.path_of(dot));
+            if records.any(|record| is_by(&self.lasting, &self.cache, &record.info)) {
+                continue;
+            }
+            let Some(mut record) =
+                view.read(|directory, log| directory.renewal(log, self.id, hash))?
+            else {
+                continue;
+            };
+            if view.is_out_of_touch() {
+                return Err(ShareError::OutOfTouch);
+            }
+            // A record tells others that its author was entitled to the bytes.
+            if !self
+                .cluster
+                .paths
+                .provenance
+                .may_take(&AnnouncedNar::of(&record))
+            {
+                left.push(hash);
+                continue;
+            }
+            record.info = without_signatures(&self.cache, &record.info, &self.keys);
+            match record.into_records() {
+                Ok(records) => commit.add(self.writer().append_for(&self.cache, self.id, records)),
+                Err(_) => left.push(hash),
+            }
+        }
+        commit.wait()?;
+        Ok(left)
+    }
+
+    fn end(&self) -> Result<(), ShareError> {
+        let ended_keys = self.keys.iter().map(|key| key.name().to_owned()).collect();
+        let notes = Notes {
+            cache: self.id,
+            ended_keys,
+            paths: Vec::new(),
+        };
+        self.writer()
+            .append_for(&self.cache, self.id, vec![Record::Notes(notes)])
+            .wait()?;
+        // First, so that old paths lose these signatures before clients see that the keys are gone.
+        self.cluster
+            .peers
+            .local
+            .publisher
+            .drop_signatures(&self.cache, &self.keys)?;
+        self.cluster
+            .owners
+            .applier
+            .change_cache(self.id, None, |config| {
+                for key in &self.keys {
+                    config.drop_key(key);
+                }
+            })?;
+        log_retired(&self.cache, &self.keys);
+        Ok(())
+    }
+}
+
+impl Writes for Ending {
+    fn writer(&self) -> &LogWriter {
+        &self.cluster.owners.writer
+    }
+}
+
+/// Ends old keys of a cache that no cluster has. A restart resumes the work. Blocks.
+pub(crate) fn retire_local(
+    local: &Local,
+    cache: &Cache,
+    keys: &[PublicKey],
+) -> Result<(), CacheError> {
+    // A crash may have interrupted the rotation.
+    local.publisher.sign_all(cache)?;
+    let now = unix_now();
+    let cache = local.caches.end_keys(&cache.name, keys, now)?;
+    // First, so that old paths lose these signatures before clients see that the keys are gone.
+    local.publisher.drop_signatures(&cache, keys)?;
+    let (cache, _) = local.caches.retire_keys(&cache.name, now)?;
+    // The keys went on signing new paths during the first scan.
+    local.publisher.drop_signatures(&cache, keys)?;
+    local.caches.forget_retired(&cache.name, keys)?;
+    log_retired(&cache, keys);
+    Ok(())
+}
+
+fn log_retired(cache: &Cache, keys: &[PublicKey]) {
+    for key in keys {
+        tracing::info!(cache = %cache.name, key = key.name(), "an old key was retired");
+    }
+}
+
+/// How long the clock is distrusted after a jump.
+const JUMP_DISTRUSTED_FOR: Duration = Duration::from_secs(60 * 60);
+const CATCH_UP_MAX: Duration = Duration::from_secs(10);

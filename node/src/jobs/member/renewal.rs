@@ -1,0 +1,87 @@
+//! Certificate renewal for nodes that stay connected and so never dial an issuer.
+//!
+//! A node that dials an issuer is renewed in the handshake. Otherwise it asks every peer once its
+//! certificate is due, because issuers of older versions are not announced; the others decline quickly.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::ids::NodeId;
+use attic_p2p::membership::certificate::Certificate;
+use attic_p2p::signed::Signed;
+use bytes::Bytes;
+use tokio::time::timeout;
+
+use crate::cluster::directory::events::{ClusterEvent, Subscription};
+use crate::cluster::membership::members::{Members, now};
+use crate::cluster::network::peers::Peers;
+use crate::cluster::network::query::{Query, Reply};
+use crate::cluster::replica::member_records::MemberRecords;
+use crate::cluster::replica::writer::Writes;
+use crate::sys::task::blocking;
+
+/// Keeps this node's certificate current.
+pub(crate) async fn renew(records: Arc<MemberRecords>, peers: Peers) {
+    let mut changes = peers.events.subscribe(ClusterEvent::PeersChanged);
+    loop {
+        tokio::select! {
+            () = records.members.renewed.notified() => {
+                records.blocking(MemberRecords::introduce).await;
+                // Some nodes may have refused the old certificate.
+                peers.network.retry().await;
+            }
+            () = request_when_due(&records.members, &peers, &mut changes) => {}
+        }
+    }
+}
+
+/// Requests a renewal if due, and sleeps unless it succeeded. Cancel safe.
+async fn request_when_due(members: &Arc<Members>, peers: &Peers, changes: &mut Subscription) {
+    match members.wants_renewal() {
+        None => drop(timeout(until_due(members), changes.next()).await),
+        Some(certificate) if request(members, peers, certificate.encode().into()).await => {}
+        // Wake early for a new peer, which may be an issuer.
+        Some(_) => drop(timeout(ASK_AGAIN_AFTER, changes.next()).await),
+    }
+}
+
+/// Time until the next check. Capped, because the clock may change.
+fn until_due(members: &Members) -> Duration {
+    let due = members.certificate().filter(|_| !members.issues());
+    let view = members.view();
+    let left = due.map(|certificate| match view.rights_of(&view.node) {
+        Some(rights) if rights.exceed(certificate.value()) => LOOK_SOON,
+        _ => certificate.value().renew_after().since(now()),
+    });
+    left.map_or(LOOK_EVERY, |left| left.clamp(LOOK_SOON, LOOK_EVERY))
+}
+
+/// Asks each peer in turn for a renewal. Returns whether one succeeded.
+async fn request(members: &Arc<Members>, peers: &Peers, certificate: Bytes) -> bool {
+    let query = Query::Renew { certificate };
+    for peer in peers.network.peers() {
+        if let Some(Reply::Renew(Some(bytes))) = query.send(&peers.network, peer.node).await
+            && let Ok(renewed) = Signed::decode(&bytes)
+            && take(members, peer.node, renewed).await
+        {
+            return true;
+        }
+    }
+    false
+}
+
+async fn take(members: &Arc<Members>, from: NodeId, renewed: Signed<Certificate>) -> bool {
+    let members = Arc::clone(members);
+    let not_after = renewed.value().not_after;
+    if let Err(refusal) = blocking(move || members.take_renewed(renewed)).await {
+        tracing::warn!(%from, %refusal, "received a certificate that is not valid for this node");
+        return false;
+    }
+    tracing::info!(%from, %not_after, "certificate renewed");
+    true
+}
+
+const LOOK_EVERY: Duration = Duration::from_secs(3600);
+const LOOK_SOON: Duration = Duration::from_secs(1);
+/// Retry interval while no new peer connects.
+const ASK_AGAIN_AFTER: Duration = Duration::from_secs(60);

@@ -1,0 +1,164 @@
+//! Finds and describes the paths of a cache, on this node and in its cluster. Blocking.
+
+use std::cmp::Reverse;
+use std::collections::HashSet;
+
+use attic_store::{PathInfo, StoreError, StorePathHash};
+
+use crate::api::ErrorKind;
+use crate::api::failure::Failure;
+use crate::api::insight::{Matches, PathReport, RecentPush, SizedPath};
+use crate::auth::Caller;
+use crate::caches::Cache;
+use crate::service::Services;
+use crate::service::state::recent_pushes::LISTED_MAX;
+
+/// `query` is a store path, its hash, or words that the name must contain.
+pub(crate) fn search(
+    services: &Services,
+    cache: &Cache,
+    query: &str,
+    after: Option<StorePathHash>,
+) -> Result<Matches, StoreError> {
+    let mut words = query.split(|c: char| !c.is_ascii_alphanumeric());
+    let hash = words.find_map(|word| word.parse().ok());
+    let mut paths = match hash {
+        Some(hash) => Vec::from_iter(services.info(cache, &hash)?.map(sized)),
+        None => named(services, cache, &query.to_lowercase(), after)?,
+    };
+    let more = paths.len() > LISTED_MAX;
+    paths.sort_by_key(|entry| *entry.path.hash());
+    paths.truncate(LISTED_MAX);
+    let next = if more {
+        paths.last().map(|entry| *entry.path.hash())
+    } else {
+        None
+    };
+    paths.sort_by(|a, b| a.path.name().cmp(b.path.name()));
+    Ok(Matches { paths, more, next })
+}
+
+/// The first matches after `start` in the order of their hashes, and more than a page if there are.
+fn named(
+    services: &Services,
+    cache: &Cache,
+    words: &str,
+    start: Option<StorePathHash>,
+) -> Result<Vec<SizedPath>, StoreError> {
+    let matches = |info: &PathInfo| {
+        let name = info.path.name().to_ascii_lowercase();
+        words.split_whitespace().all(|word| name.contains(word))
+    };
+    let mut found = Vec::new();
+    let mut here = Vec::new();
+    let mut after = start;
+    while found.len() <= LISTED_MAX {
+        let rows = services.local.store.paths(&cache.name, after, PAGE)?;
+        let Some(last) = rows.last() else { break };
+        after = Some(*last.info.path.hash());
+        here.extend(rows.iter().map(|row| *row.info.path.hash()));
+        let infos = rows.into_iter().map(|row| row.info);
+        found.extend(infos.filter(matches).map(sized));
+    }
+    let Some((id, cluster)) = services.shared(cache) else {
+        return Ok(found);
+    };
+    // Beyond the rows that were read, the page is full anyway.
+    let end = if found.len() > LISTED_MAX {
+        after
+    } else {
+        None
+    };
+    let mut after = start;
+    let local_len = found.len();
+    while found.len() - local_len <= LISTED_MAX && end.is_none_or(|end| after < Some(end)) {
+        let hashes = cluster
+            .view
+            .with_directory(|directory| directory.paths(id, after, PAGE));
+        let Some(last) = hashes.last() else { break };
+        after = Some(*last);
+        let records = hashes
+            .iter()
+            .filter(|hash| end.is_none_or(|end| **hash <= end))
+            .filter(|hash| here.binary_search(hash).is_err() && !cluster.finder.is_hidden(id, hash))
+            .filter(|hash| {
+                cluster
+                    .view
+                    .unverified_path(id, hash)
+                    .is_some_and(|record| matches(&record.info))
+            })
+            .filter_map(|hash| cluster.view.path(id, hash));
+        found.extend(records.map(|record| record.info).filter(matches).map(sized));
+    }
+    Ok(found)
+}
+
+pub(crate) fn report(
+    services: &Services,
+    cache: &Cache,
+    hash: StorePathHash,
+) -> Result<PathReport, Failure> {
+    let root = services.info(cache, &hash)?;
+    let root =
+        root.ok_or_else(|| Failure::new(ErrorKind::NotFound, "the cache has no such path"))?;
+    let mut closure = Vec::new();
+    let mut seen = HashSet::from([hash]);
+    let mut todo = vec![hash];
+    while let Some(next) = todo.pop() {
+        if let Some(info) = services.info(cache, &next)? {
+            let references = info.references.iter().map(|path| *path.hash());
+            todo.extend(references.filter(|hash| seen.insert(*hash)));
+            closure.push(sized(info));
+        }
+    }
+    closure.sort_by_key(|path| Reverse(path.nar_size));
+    let store = &services.local.store;
+    let shared = services.shared(cache);
+    let holders = shared.iter().flat_map(|(_, cluster)| {
+        cluster
+            .view
+            .holders(&root.nar_hash)
+            .into_iter()
+            .map(|node| cluster.name_of(node))
+    });
+    let pins = store.pins(&cache.name)?.into_iter();
+    let pins = pins.filter(|pin| pin.path == root.path);
+    let sizes = closure.iter().map(|path| path.nar_size);
+    Ok(PathReport {
+        closure_paths: closure.len(),
+        closure_bytes: sizes.fold(0, u64::saturating_add),
+        closure_missing: seen.len() - closure.len(),
+        closure: closure.into_iter().take(LISTED_MAX).collect(),
+        here: store.path(&cache.name, &hash)?.is_some(),
+        holders: holders.collect(),
+        durable: shared.is_some_and(|(id, cluster)| cluster.view.is_durable(id, hash)),
+        pins: pins.map(|pin| pin.name).collect(),
+        path: sized(root),
+    })
+}
+
+/// Leaves out the paths that were refused, or removed since.
+pub(crate) fn recent_pushes(services: &Services, caller: &Caller) -> Vec<RecentPush> {
+    let pushes = services.recent_pushes.0.lock().clone();
+    let caches = services.local.caches.snapshot();
+    let visible = pushes.into_iter().filter_map(|(id, hash, at)| {
+        let cache = caches
+            .values()
+            .find(|cache| cache.id == id && services.rights(caller, cache.name.as_str()).pull)?;
+        Some(RecentPush {
+            path: sized(services.info(cache, &hash).ok()??),
+            cache: cache.name.clone(),
+            at,
+        })
+    });
+    visible.collect()
+}
+
+fn sized(info: PathInfo) -> SizedPath {
+    SizedPath {
+        path: info.path,
+        nar_size: info.nar_size,
+    }
+}
+
+const PAGE: usize = 1024;

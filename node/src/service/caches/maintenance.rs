@@ -1,0 +1,137 @@
+//! Collects garbage and verifies the store on request.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use attic_store::{CollectOptions, NarHash, VerifyOptions, VerifyProgress};
+use futures::{StreamExt, stream};
+
+use crate::api::bucket::{
+    CollectReply, CollectRequest, DURABLE_PATHS_MAX, DurableReply, DurableRequest,
+};
+use crate::api::failure::Failure;
+use crate::api::report::verify_reply;
+use crate::api::{GcReply, GcRequest, VerifyReply};
+use crate::download::spec::Purpose;
+use crate::durable::check::no_bucket;
+use crate::durable::wait::wait_until_durable;
+use crate::jobs::gc::collect;
+use crate::resolve::NarQuery;
+use crate::service::Services;
+use crate::service::errors::no_such_cache;
+
+/// Collects the store, and on a keeper the bucket.
+pub(crate) async fn gc(services: &Arc<Services>, request: GcRequest) -> Result<GcReply, Failure> {
+    let dry_run = request.dry_run;
+    let full = request.full;
+    let force = request.force;
+    let options = CollectOptions { dry_run, full };
+    // A path that was just served has been used.
+    services.store_downloads().await;
+    let (mut reply, expired) = collect::run(&services.jobs, options, false).await?;
+    if !(dry_run && full) {
+        services.next_collection.set(dry_run.then(|| reply.clone()));
+    }
+    let cluster = services.cluster.get();
+    if let Some(keeper) = cluster.as_ref().and_then(|cluster| cluster.keeper()) {
+        let outcome = if dry_run {
+            keeper.dry_run(force, expired).await
+        } else {
+            keeper.collect(CollectRequest { dry_run, force }).await
+        };
+        match outcome {
+            Ok(bucket) => reply.bucket = Some(bucket),
+            Err(failure) => reply.bucket_failed = Some(failure.to_string()),
+        }
+    } else {
+        reply.bucket_is_keepers = cluster.is_some_and(|cluster| cluster.bucket().is_some());
+    }
+    Ok(reply)
+}
+
+/// Verifies the store. With `repair`, fetches damaged NARs from the cluster.
+pub(crate) async fn verify(services: &Arc<Services>, repair: bool) -> Result<VerifyReply, Failure> {
+    let start = Instant::now();
+    let verify = move |services: &Arc<Services>| {
+        let local = &services.local;
+        let options = VerifyOptions { repair };
+        let step = services.progress.begin("Checking packs and NARs");
+        let mut progress = |at: VerifyProgress| step.reached(at.done, at.total);
+        let report = local.store.verify(&options, &mut progress);
+        report.inspect(|_| local.narinfos.clear())
+    };
+    let mut report = services.blocking(verify).await?;
+    let damaged: Vec<NarHash> = if repair {
+        report.damaged_nars.iter().map(|nar| nar.nar_hash).collect()
+    } else {
+        Vec::new()
+    };
+    let fetched = repair_all(services, damaged).await;
+    if fetched > 0 {
+        let healed = report.healed_nars + fetched;
+        report = services.blocking(verify).await?;
+        report.healed_nars += healed;
+    }
+    Ok(verify_reply(&report, start.elapsed()))
+}
+
+/// Downloads the damaged chunks of `nars` again. Returns the number of NARs repaired.
+async fn repair_all(services: &Services, nars: Vec<NarHash>) -> u64 {
+    let caches = &services.local.caches.snapshot();
+    let repairs = stream::iter(nars).map(|nar| async move {
+        for cache in caches.values() {
+            let query = NarQuery::frames(cache, nar);
+            if services
+                .resolver
+                .repair(&query, Purpose::Copy)
+                .await
+                .is_some()
+            {
+                return 1;
+            }
+        }
+        0
+    });
+    let repaired: Vec<u64> = repairs.buffer_unordered(REPAIRS_MAX).collect().await;
+    repaired.iter().sum()
+}
+
+/// Collects the bucket on request.
+pub(crate) async fn collect_bucket(
+    services: &Services,
+    request: CollectRequest,
+) -> Result<CollectReply, Failure> {
+    let cluster = services.require_cluster()?;
+    let collector = cluster.collector.as_ref().ok_or_else(no_bucket)?;
+    collector.collect(request).await
+}
+
+/// Waits until paths are in the bucket or the time is up, and returns those that are not.
+pub(crate) async fn wait_for_bucket(
+    services: &Services,
+    request: DurableRequest,
+) -> Result<DurableReply, Failure> {
+    if request.paths.len() > DURABLE_PATHS_MAX {
+        return Err(Failure::bad_request(format!(
+            "more than {DURABLE_PATHS_MAX} paths"
+        )));
+    }
+    let cluster = services.require_cluster()?;
+    let cache = services
+        .local
+        .caches
+        .find(request.cache.as_str())
+        .ok_or_else(no_such_cache)?;
+    wait_until_durable(
+        &cluster.owners.announcer,
+        &cluster.owners.configs,
+        &cluster.peers,
+        cluster.backlog(),
+        &cache,
+        request,
+    )
+    .await
+}
+
+/// Concurrent repairs after a verification.
+const REPAIRS_MAX: usize = 4;

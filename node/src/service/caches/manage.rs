@@ -1,0 +1,320 @@
+//! Creates, changes and destroys caches, and replaces their keys.
+
+use std::sync::Arc;
+
+use attic_p2p::ids::CacheId;
+use attic_p2p::membership::time::UnixTime;
+use attic_p2p::record::CacheConfig;
+use attic_store::{CacheName, PublicKey, SecretKey};
+
+use crate::api::ErrorKind;
+use crate::api::failure::Failure;
+use crate::api::{CachePatch, CacheView, KeyRetire};
+use crate::caches::{Cache, CacheError, fresh_key, patched};
+use crate::jobs::keys::retire::{IfUnreachable, retire};
+use crate::service::Services;
+use crate::service::cluster::Cluster;
+use crate::service::errors::with_admins;
+use crate::sys::clock::unix_now;
+
+pub(crate) fn find_cache(services: &Services, name: &CacheName) -> Result<Arc<Cache>, Failure> {
+    let cache = services.local.caches.find(name.as_str());
+    cache.ok_or_else(|| CacheError::Absent(name.clone()).into())
+}
+
+/// Creates a cache, and shares it if wanted and allowed. Blocks on the disk.
+pub(crate) fn create_cache(
+    services: &Services,
+    name: &CacheName,
+    settings: &CachePatch,
+    secret: Option<SecretKey>,
+) -> Result<CacheView, Failure> {
+    if let Some(secret) = &secret {
+        refuse_ended(services, &secret.public())?;
+    }
+    let mut unshared_because = None;
+    let cluster = match (settings.shared, services.cluster.get()) {
+        (Some(false), _) | (None, None) => None,
+        (Some(true), _) => Some(cluster_to_share(services, name)?),
+        (None, Some(cluster)) if cluster.members.may_write(name) => Some(cluster),
+        (None, Some(_)) => {
+            unshared_because = Some(no_right_to(name));
+            None
+        }
+    };
+    let mut cache = services.local.caches.create(name, settings, secret)?;
+    if let Some(cluster) = cluster {
+        cache = share(services, &cluster, &cache)?;
+    }
+    Ok(CacheView {
+        unshared_because,
+        ..cache.view()
+    })
+}
+
+fn no_right_to(name: &CacheName) -> String {
+    format!("this node may not write a cache called {name} in its cluster")
+}
+
+/// Changes a cache's settings, cluster-wide if it is shared. Blocks on the disk.
+pub(crate) fn patch_cache(
+    services: &Services,
+    name: &CacheName,
+    patch: &CachePatch,
+) -> Result<Arc<Cache>, Failure> {
+    let local = &services.local;
+    let current = find_cache(services, name)?;
+    let others = CachePatch {
+        quota: None,
+        ..patch.clone()
+    };
+    // The quota is per node, not a cluster setting.
+    let cluster = if others == CachePatch::default() {
+        None
+    } else {
+        own_or_alone(services, &current)?
+    };
+    check_shared(&current, patch)?;
+    let to_share = match (patch.shared, current.settings.shared_as) {
+        (Some(true), None) => Some(cluster_to_share(services, name)?),
+        (_, _) => None,
+    };
+    let save = || local.caches.patch(name, patch, &local.store);
+    let cache = match cluster {
+        Some((id, cluster)) => {
+            let settings = patched(&current, patch, &local.store)?;
+            let is_for_all = patch.priority.is_some()
+                || patch.store_dir.is_some()
+                || patch.retention_period.is_some()
+                || patch.keep_references.is_some();
+            let _editing = cluster.owners.configs.editing.lock();
+            if is_for_all {
+                cluster
+                    .owners
+                    .applier
+                    .change_cache(id, None, |config| local.copy_settings(&settings, config))?;
+            }
+            cluster.owners.applier.between_adoptions(save)?
+        }
+        None => save()?,
+    };
+    // Narinfos depend on the store directory.
+    services.local.narinfos.clear();
+    services.local.period_changed.notify_one();
+    match to_share {
+        Some(cluster) => share(services, &cluster, &cache),
+        None => Ok(cache),
+    }
+}
+
+/// The cluster, if this node may share a cache of this name.
+fn cluster_to_share(services: &Services, name: &CacheName) -> Result<Arc<Cluster>, Failure> {
+    let cluster = services.require_cluster()?;
+    if cluster.members.may_write(name) {
+        Ok(cluster)
+    } else {
+        Err(Failure::new(ErrorKind::Forbidden, no_right_to(name)))
+    }
+}
+
+/// Shares a local cache and returns its updated state.
+fn share(services: &Services, cluster: &Cluster, cache: &Cache) -> Result<Arc<Cache>, Failure> {
+    cluster.owners.configs.share(cache)?;
+    find_cache(services, &cache.name)
+}
+
+/// Refuses to unshare a shared cache or change its visibility.
+fn check_shared(cache: &Cache, patch: &CachePatch) -> Result<(), Failure> {
+    if cache.settings.shared_as.is_none() {
+        return Ok(());
+    }
+    let message = match (cache.settings.public, patch.public, patch.shared) {
+        (_, _, Some(false)) => "the cluster has this cache: destroy it, or leave the cluster",
+        (true, Some(false), _) => {
+            "the contents of this cache were published to the whole cluster: create a private \
+             cache and push to that"
+        }
+        (false, Some(true), _) => {
+            "a shared private cache stays private: create a public cache and push to that"
+        }
+        (_, _, _) => return Ok(()),
+    };
+    Err(Failure::new(ErrorKind::Conflict, message))
+}
+
+/// Destroys a cache, cluster-wide if it is shared. Blocks on the disk.
+pub(crate) fn destroy_cache(services: &Services, name: &CacheName) -> Result<Arc<Cache>, Failure> {
+    let cache = find_cache(services, name)?;
+    match services.shared(&cache) {
+        Some((id, cluster)) if !cluster.owners.configs.owns(&id)? => {
+            let ended = cluster.owners.configs.end_cache(id);
+            ended.map_err(|error| with_admins(&cluster, error.into()))?;
+        }
+        Some((id, cluster)) => cluster
+            .owners
+            .applier
+            .change_cache(id, None, |config| config.destroyed = true)?,
+        None => {}
+    }
+    match services.local.caches.destroy(name, &services.local.store) {
+        // The published deletion was already applied locally.
+        Err(CacheError::Absent(_)) if cache.settings.shared_as.is_some() => {}
+        destroyed => drop(destroyed?),
+    }
+    services.local.narinfos.clear();
+    Ok(cache)
+}
+
+/// Switches to another signing key and signs the stored paths with it. Blocks on the disk.
+pub(crate) fn replace_key(
+    services: &Services,
+    name: &CacheName,
+    secret: Option<SecretKey>,
+    keep_old_seconds: Option<u64>,
+) -> Result<Arc<Cache>, Failure> {
+    let old_until = keep_old_seconds.map(|seconds| unix_now().saturating_add(seconds));
+    let current = find_cache(services, name)?;
+    if let Some(secret) = &secret
+        && !current.valid_keys(unix_now()).contains(&secret.public())
+    {
+        refuse_ended(services, &secret.public())?;
+    }
+    let shared = own_or_alone(services, &current)?;
+    let cache = match &shared {
+        Some((id, cluster)) => {
+            let secret = secret.map_or_else(|| fresh_key(name), Ok)?;
+            let rotate = |config: &mut CacheConfig| {
+                config.rotate_key(secret.public(), old_until.map(UnixTime))
+            };
+            cluster
+                .owners
+                .applier
+                .change_cache(*id, Some(&secret), rotate)?;
+            find_cache(services, name)?
+        }
+        None => services.local.caches.replace_key(name, secret, old_until)?,
+    };
+    let signed = services.local.publisher.sign_all(&cache)?;
+    tracing::info!(cache = %cache.name, key = cache.public_key().as_ref().map(PublicKey::name), signed, "key replaced");
+    Ok(cache)
+}
+
+/// On a keeper, waits until a change of keys is in the bucket, so that a rebuild cannot undo it.
+pub(crate) async fn journal_keys(services: &Services) {
+    if let Some(cluster) = services.cluster.get()
+        && let Some(keeper) = cluster.keeper()
+    {
+        keeper.writer.backlog.journal().await;
+    }
+}
+
+/// The cluster also knows the keys that ended before this node joined.
+fn refuse_ended(services: &Services, key: &PublicKey) -> Result<(), CacheError> {
+    if let Some(cluster) = services.cluster.get()
+        && let Some(cache) = cluster
+            .view
+            .with_directory(|directory| directory.cache_that_dropped(key).cloned())
+    {
+        let key = key.name().to_owned();
+        return Err(CacheError::EndedKey { key, cache });
+    }
+    services.local.caches.refuse_ended(key)
+}
+
+/// Ends an old key, which `key` names or is. With `force` also if paths vanish with it.
+pub(crate) async fn retire_key(
+    services: &Arc<Services>,
+    name: &CacheName,
+    KeyRetire { key, force }: KeyRetire,
+) -> Result<Arc<Cache>, Failure> {
+    let cache = find_cache(services, name)?;
+    let is_meant = |old: &PublicKey| old.name() == key.trim() || old.to_string() == key.trim();
+    let keys: Vec<_> = cache
+        .settings
+        .old_public_keys
+        .iter()
+        .filter(|key| is_meant(key))
+        .cloned()
+        .collect();
+    if keys.is_empty() {
+        return Err(Failure::bad_request(
+            if cache.public_key().is_some_and(|key| is_meant(&key)) {
+                format!(
+                    "this is the signing key: replace it first with `attic-node key rotate {name}`"
+                )
+            } else {
+                format!("cache {name} has no such old key: see `attic-node key show {name}`")
+            },
+        ));
+    }
+    let checked = Arc::clone(&cache);
+    services
+        .blocking(move |services| own_or_alone(services, &checked).map(drop))
+        .await?;
+    let unreachable = if force {
+        IfUnreachable::Lose
+    } else {
+        IfUnreachable::KeepKeys
+    };
+    match retire(&services.jobs, &cache, keys, unreachable).await? {
+        paths @ 1.. if !force => Err(Failure::new(
+            ErrorKind::Conflict,
+            format!(
+                "members of an older version would lose paths that only this key has signed ({paths}): start \
+                 the members that have them, upgrade the older ones, or go on with --force"
+            ),
+        )),
+        _ => {
+            journal_keys(services).await;
+            find_cache(services, name)
+        }
+    }
+}
+
+/// The cache's id and cluster, if it is shared and this node may change it; `None` for a local cache.
+///
+/// **Errors**: 403 for a cache that this node may not change.
+fn own_or_alone(
+    services: &Services,
+    cache: &Cache,
+) -> Result<Option<(CacheId, Arc<Cluster>)>, Failure> {
+    let Some((id, cluster)) = services.shared(cache) else {
+        return Ok(None);
+    };
+    if cluster.owners.configs.owns(&id)? && cluster.owners.writer.is_accepted(id) {
+        Ok(Some((id, cluster)))
+    } else {
+        Err(with_admins(
+            &cluster,
+            cluster.owners.configs.not_owner_error(id).into(),
+        ))
+    }
+}
+
+/// The cluster, if the cache is shared; `None` for a local cache.
+///
+/// **Errors**: 403 if this node may not write the cache; 503 for a few seconds after joining, until
+/// its log shows the permission.
+pub(crate) fn shared_to_write(
+    services: &Services,
+    cache: &Cache,
+) -> Result<Option<(CacheId, Arc<Cluster>)>, Failure> {
+    let Some((id, cluster)) = services.shared(cache) else {
+        return Ok(None);
+    };
+    if cluster.view.may_write(cluster.peers.me, id) {
+        return Ok(Some((id, cluster)));
+    }
+    let name = &cache.name;
+    if cluster.owners.writer.is_accepted(id) && !cluster.view.is_revoked(cluster.peers.me) {
+        let message = format!(
+            "this node joined its cluster just now and cannot change {name} yet: try again"
+        );
+        return Err(Failure::new(ErrorKind::Busy, message));
+    }
+    let message = format!(
+        "this node may not write {name} in its cluster: an administrator allows that with `attic-node member set {} --write {name}`",
+        cluster.peers.me
+    );
+    Err(Failure::new(ErrorKind::Forbidden, message))
+}

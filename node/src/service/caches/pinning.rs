@@ -1,0 +1,106 @@
+//! Sets and removes pins.
+
+use std::sync::Arc;
+
+use attic_store::record::Pin;
+
+use crate::api::ErrorKind;
+use crate::api::failure::Failure;
+use crate::api::{PinPut, PinView};
+use crate::caches::Cache;
+use crate::cluster::paths::flush::log_reaches_all;
+use crate::cluster::paths::retention::pins::{PinError, members_needing_pin};
+use crate::service::Services;
+use crate::service::caches::manage::shared_to_write;
+use crate::service::caches::remove::elsewhere;
+use crate::sys::clock::unix_now;
+
+/// Pins a path, and waits until the members that hold it have the pin.
+pub(crate) async fn pin(
+    services: &Arc<Services>,
+    cache: Arc<Cache>,
+    pin: String,
+    PinPut { path, keep }: PinPut,
+) -> Result<PinView, Failure> {
+    check_pin(&pin, keep)?;
+    let pin = Pin {
+        cache: cache.name.clone(),
+        name: pin,
+        path,
+        keep,
+        created_at: unix_now(),
+    };
+    let set = services.blocking(move |services| {
+        let row = services.local.store.path(&cache.name, pin.path.hash())?;
+        let path = row
+            .map(|row| row.info.path)
+            .or_else(|| elsewhere(services, &cache, pin.path.hash()));
+        if path.as_ref() != Some(&pin.path) {
+            let message = format!("{} is not in cache {}", pin.path, cache.name);
+            return Err(Failure::new(ErrorKind::NotFound, message));
+        }
+        let Some((id, cluster)) = shared_to_write(services, &cache)? else {
+            services.local.store.pin(pin.clone())?;
+            return Ok((pin, None));
+        };
+        let members = members_needing_pin(&cluster.peers, (id, &cache), pin.path.hash());
+        let members = members.map_err(|error| match error {
+            PinError::OutOfReach(_) | PinError::NoKeeper(_) => {
+                Failure::new(ErrorKind::Conflict, error)
+            }
+            PinError::Store(error) => error.into(),
+        })?;
+        cluster.owners.retention.pin((id, &cache), &pin)?;
+        Ok((pin, Some((cluster, members))))
+    });
+    let (pin, shared) = set.await?;
+    if let Some((cluster, members)) = shared
+        && !log_reaches_all(&cluster.peers, members).await
+    {
+        let message = "the pin is set, but nodes that have or keep the path do not know of it yet: set it again";
+        return Err(Failure::new(ErrorKind::Busy, message));
+    }
+    Ok(pin_view(pin))
+}
+
+/// Removes all revisions of a pin.
+pub(crate) async fn unpin(
+    services: &Arc<Services>,
+    cache: Arc<Cache>,
+    pin: String,
+) -> Result<(), Failure> {
+    let removed = services.blocking(move |services| match shared_to_write(services, &cache)? {
+        Some((id, cluster)) => Ok::<_, Failure>(cluster.owners.retention.unpin(id, &pin)?),
+        None => Ok(services.local.store.unpin(&cache.name, &pin)?),
+    });
+    match removed.await? {
+        0 => Err(Failure::new(ErrorKind::NotFound, "no such pin")),
+        _ => Ok(()),
+    }
+}
+
+pub(crate) fn pin_view(pin: Pin) -> PinView {
+    PinView {
+        name: pin.name,
+        path: pin.path,
+        keep: pin.keep,
+        created_at: pin.created_at,
+    }
+}
+
+fn check_pin(name: &str, keep: u32) -> Result<(), Failure> {
+    let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"+-._".contains(&byte);
+    let length = (1..=PIN_NAME_LEN_MAX).contains(&name.len());
+    if !length || name.starts_with('.') || !name.bytes().all(fits) {
+        let message = "a pin's name is 1 to 128 of 0-9A-Za-z+-._ and does not begin with a dot";
+        return Err(Failure::bad_request(message));
+    }
+    if !(1..=PIN_KEEP_MAX).contains(&keep) {
+        let message = format!("a pin keeps 1 to {PIN_KEEP_MAX} revisions");
+        return Err(Failure::bad_request(message));
+    }
+    Ok(())
+}
+
+const PIN_NAME_LEN_MAX: usize = 128;
+const PIN_KEEP_MAX: u32 = 1000;

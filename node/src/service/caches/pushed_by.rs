@@ -1,0 +1,200 @@
+//! Lists the paths that a token subject pushed, across all nodes.
+
+use std::collections::BTreeSet;
+use std::ops::Bound::{Excluded, Unbounded};
+use std::sync::Arc;
+
+use attic_p2p::control::REQUEST_DEADLINE;
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_store::{CacheName, PathInfo, StoreError, StorePathHash};
+use futures::future::join_all;
+use tokio::time::timeout;
+
+use crate::api::PushedByReply;
+use crate::api::failure::Failure;
+use crate::auth::Caller;
+use crate::auth::pushers::Pushed;
+use crate::caches::Cache;
+use crate::caches::publish_error::PublishError;
+use crate::cluster::network::query::{PushedBy, Query, Reply};
+use crate::cluster::replica::share_error::log_failure;
+use crate::service::Services;
+use crate::service::caches::manage::shared_to_write;
+use crate::service::cluster::Cluster;
+
+impl Services {
+    /// Records the caller as pusher of the new or changed paths, before publishing. The admin is
+    /// not recorded.
+    pub(crate) fn note_pusher(
+        &self,
+        caller: &Caller,
+        cache: &Cache,
+        infos: &[PathInfo],
+    ) -> Result<(), PublishError> {
+        let Caller::Token(token) = caller else {
+            return Ok(());
+        };
+        let store_dir = &cache.settings.store_dir;
+        let mut new = Vec::new();
+        for info in infos {
+            let hash = info.path.hash();
+            let known = self.info(cache, hash)?.or_else(|| {
+                // A path a peer reported may not have reached the directory yet.
+                let (id, cluster) = self.shared(cache)?;
+                Some(cluster.finder.found_by_query(id, hash)?.info.clone())
+            });
+            // Compare fingerprints, since the references may be the bad part.
+            if known.is_none_or(|known| known.fingerprint(store_dir) != info.fingerprint(store_dir))
+            {
+                new.push(info.path.clone());
+            }
+        }
+        if new.is_empty() {
+            return Ok(());
+        }
+        let by = token.subject.as_deref().unwrap_or_default();
+        let noted = self.pushers.note(by, &cache.name, new);
+        noted.map_err(|error| PublishError::Pushers(Arc::new(error)))
+    }
+
+    /// The paths a subject pushed to a cache on this node.
+    pub(crate) fn pushed_by(&self, by: &str, cache: &CacheName) -> Result<Pushed, StoreError> {
+        let pushed = self.pushers.pushed_by(by, cache);
+        pushed.map_err(|source| StoreError::Io {
+            action: "read",
+            path: self.pushers.file.clone(),
+            source,
+        })
+    }
+}
+
+/// The paths that the subject pushed to any member.
+pub(crate) async fn find(
+    services: &Arc<Services>,
+    cache: Arc<Cache>,
+    subject: String,
+) -> Result<PushedByReply, Failure> {
+    let shared = shared_to_write(services, &cache)?;
+    let by = subject.clone();
+    let here = services.blocking(move |services| services.pushed_by(&by, &cache.name));
+    let mut replies = vec![(services.local.identity().node_id(), Some(here.await?))];
+    if let Some((id, cluster)) = shared {
+        let mut readers: Vec<_> = cluster
+            .view
+            .members()
+            .iter()
+            .map(|member| member.node)
+            .collect();
+        readers.retain(|node| *node != cluster.peers.me && cluster.view.may_read(*node, id));
+        let asked = readers
+            .iter()
+            .map(|reader| pushed_to(&cluster, *reader, id, &subject));
+        let pushed = join_all(asked).await;
+        replies.extend(readers.into_iter().zip(pushed));
+    }
+    let mut paths = BTreeSet::new();
+    let mut reply = PushedByReply::default();
+    for (node, pushed) in replies {
+        match pushed {
+            Some(pushed) => {
+                paths.extend(pushed.paths);
+                if pushed.is_cut {
+                    reply.cut.push(node);
+                }
+            }
+            None => reply.silent.push(node),
+        }
+    }
+    reply.paths = paths.into_iter().collect();
+    Ok(reply)
+}
+
+/// Fetches all pages from one node. `None` on failure.
+async fn pushed_to(
+    cluster: &Cluster,
+    node: NodeId,
+    cache: CacheId,
+    subject: &str,
+) -> Option<Pushed> {
+    let mut pushed = Pushed::default();
+    let mut after = None;
+    for _ in 0..PAGES_MAX {
+        let question = Query::PushedBy(PushedBy {
+            cache,
+            subject: subject.to_owned(),
+            after,
+        });
+        let answer = cluster
+            .peers
+            .network
+            .request(node, question.encode())
+            .await
+            .ok()?;
+        let page = match Reply::decode(&answer)? {
+            Reply::PushedBy(page) => page,
+            Reply::PushedRecently(page) => {
+                pushed.is_cut = true;
+                page
+            }
+            _ => return None,
+        };
+        let last = page.iter().max().copied();
+        pushed.paths.extend(page);
+        // Each page begins after the one before, or it is the last.
+        match last.filter(|last| after.is_none_or(|after| *last > after)) {
+            Some(last) => after = Some(last),
+            None => return Some(pushed),
+        }
+    }
+    Some(pushed)
+}
+
+/// Returns a page of the paths that a subject pushed here. `None` if the peer is not
+/// authorized.
+pub(crate) async fn answer_pushed_by(
+    cluster: &Cluster,
+    services: &Arc<Services>,
+    from: NodeId,
+    question: PushedBy,
+) -> Option<Reply> {
+    let cache = question.cache;
+    let subject = question.subject;
+    let after = question.after;
+    // A member that may remove paths may also see who pushed them.
+    if !cluster.view.may_write(from, cache) {
+        return None;
+    }
+    let cache = services.local.caches.find_shared(&cache)?;
+    // The requester stops waiting after this deadline.
+    let lock = timeout(REQUEST_DEADLINE, services.pushers.last_reply.lock());
+    let mut last = lock.await.ok()?;
+    let pushed = match last.take() {
+        Some((by, of, pushed)) if by == subject && of == cache.name && after.is_some() => pushed,
+        _ => {
+            let by = subject.clone();
+            let name = cache.name.clone();
+            log_failure(
+                services
+                    .blocking(move |services| services.pushed_by(&by, &name))
+                    .await,
+            )?
+        }
+    };
+    let later = (after.map_or(Unbounded, Excluded), Unbounded);
+    let page: Vec<StorePathHash> = pushed.paths.range(later).take(PAGE_LEN).copied().collect();
+    let is_last = page.is_empty();
+    let is_cut = pushed.is_cut;
+    if !is_last {
+        *last = Some((subject, cache.name.clone(), pushed));
+    }
+    Some(if is_cut {
+        Reply::PushedRecently(page)
+    } else {
+        Reply::PushedBy(page)
+    })
+}
+
+/// Paths in one answer.
+const PAGE_LEN: usize = 32 << 10;
+/// Maximum pages per node: more paths than its files can hold at 80 or more bytes per line.
+const PAGES_MAX: usize = 96;

@@ -1,0 +1,161 @@
+//! Removes paths from a cache.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use attic_p2p::record::DelReason;
+use attic_store::references::References;
+use attic_store::{PathInfo, StoreError, StorePath, StorePathHash};
+
+use crate::api::failure::Failure;
+use crate::api::{PinnedPath, RemoveReply, RemoveRequest};
+use crate::caches::Cache;
+
+use crate::service::Services;
+
+pub(crate) fn remove_paths(
+    services: &Services,
+    cache: &Cache,
+    request: &RemoveRequest,
+) -> Result<RemoveReply, Failure> {
+    let pinned = if request.force {
+        BTreeMap::new()
+    } else {
+        pinned_paths(services, cache)?
+    };
+    let mut reply = RemoveReply::default();
+    let mut doomed = Vec::new();
+    let mut rows = Vec::new();
+    let mut asked: BTreeSet<_> = request.paths.iter().copied().collect();
+    if request.closure {
+        asked.extend(removable(services, cache, &asked)?);
+    }
+    for hash in &asked {
+        let row = services.local.store.listed_path(&cache.name, hash)?;
+        let path = row
+            .as_ref()
+            .map(|row| row.info.path.clone())
+            .or_else(|| elsewhere(services, cache, hash));
+        match (path, pinned.get(hash).cloned()) {
+            (None, _) => reply.absent.push(*hash),
+            (Some(path), Some(pin)) => reply.pinned.push(PinnedPath { path, pin }),
+            (Some(path), None) => {
+                reply.removed.push(path);
+                doomed.push(*hash);
+                rows.extend(row);
+            }
+        }
+    }
+    if !request.dry_run {
+        // The rows go first, so that a full disk gets room for the log.
+        services.local.store.remove(&cache.name, &doomed)?;
+        for hash in &doomed {
+            services.local.narinfos.forget(&(cache.id, *hash));
+        }
+        if let Some((id, cluster)) = services.shared(cache) {
+            cluster.finder.hide(id, &doomed);
+            let reason = if request.quarantine {
+                DelReason::Quarantine
+            } else {
+                DelReason::Removed
+            };
+            cluster
+                .owners
+                .announcer
+                .remove((id, cache), &doomed, reason)?;
+            cluster
+                .owners
+                .promises
+                .withdraw_deleted((id, cache), &rows)?;
+        }
+    }
+    Ok(reply)
+}
+
+/// The closure of `roots`, without what other paths of the cache need, on whichever node they are.
+fn removable(
+    services: &Services,
+    cache: &Cache,
+    roots: &BTreeSet<StorePathHash>,
+) -> Result<BTreeSet<StorePathHash>, Failure> {
+    let mut graph = References::default();
+    let mut seen = roots.clone();
+    let mut todo: Vec<_> = roots.iter().copied().collect();
+    while let Some(hash) = todo.pop() {
+        if let Some(info) = listed(services, cache, &hash)? {
+            let references = info.references.iter().map(|path| *path.hash());
+            todo.extend(references.filter(|hash| seen.insert(*hash)));
+            graph.insert(&info);
+        }
+    }
+    let closure = graph.closure(roots);
+    let mut free = closure.clone();
+    services
+        .local
+        .store
+        .retain_unreferenced(&cache.name, &mut free, &closure)?;
+    if let Some((id, cluster)) = services.shared(cache) {
+        let searched = cluster.view.retain_unreferenced(id, &mut free, &closure);
+        searched.map_err(Failure::internal)?;
+    }
+    Ok(graph.removable(roots, &(&closure - &free)))
+}
+
+/// A path of this node, even if it is damaged, or else of the cluster.
+fn listed(
+    services: &Services,
+    cache: &Cache,
+    hash: &StorePathHash,
+) -> Result<Option<PathInfo>, StoreError> {
+    let row = services.local.store.listed_path(&cache.name, hash)?;
+    Ok(row
+        .map(|row| row.info)
+        .or_else(|| services.announced(cache, hash)))
+}
+
+/// A path of the cluster's cache that only other nodes hold.
+pub(crate) fn elsewhere(
+    services: &Services,
+    cache: &Cache,
+    hash: &StorePathHash,
+) -> Option<StorePath> {
+    let (id, cluster) = services.shared(cache)?;
+    let started = Instant::now();
+    loop {
+        if let Some(record) = cluster.view.path(id, hash) {
+            return Some(record.info.path);
+        }
+        // Only paths in the directory can be removed. A path that a peer reported will be there
+        // soon.
+        cluster.finder.found_by_query(id, hash)?;
+        if started.elapsed() > GOSSIP_WAIT_MAX {
+            return None;
+        }
+        std::thread::sleep(GOSSIP_PAUSE);
+    }
+}
+
+/// Every path in a pin's closure, with the name of one pin that covers it.
+fn pinned_paths(
+    services: &Services,
+    cache: &Cache,
+) -> Result<BTreeMap<StorePathHash, String>, StoreError> {
+    let mut pinned = BTreeMap::new();
+    for pin in services.local.store.pins(&cache.name)? {
+        let mut todo = vec![*pin.path.hash()];
+        while let Some(hash) = todo.pop() {
+            if pinned.contains_key(&hash) {
+                continue;
+            }
+            pinned.insert(hash, pin.name.clone());
+            let info = listed(services, cache, &hash)?;
+            let references = info.iter().flat_map(|info| &info.references);
+            todo.extend(references.map(|path| *path.hash()));
+        }
+    }
+    Ok(pinned)
+}
+
+/// How long a removal waits for a peer-reported path to reach the directory.
+const GOSSIP_WAIT_MAX: Duration = Duration::from_secs(2);
+const GOSSIP_PAUSE: Duration = Duration::from_millis(50);

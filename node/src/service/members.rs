@@ -1,0 +1,13 @@
+//! Operations on the membership: founding, joining, leaving, rights, and answers to peers.
+
+pub(crate) mod admins;
+pub(crate) mod backup;
+pub(crate) mod declared;
+pub(crate) mod joining;
+pub(crate) mod membership;
+pub(crate) mod peer_requests;
+pub(crate) mod reactor;
+pub(crate) mod recovery;
+pub(crate) mod refound;
+pub(crate) mod tickets;
+pub(crate) mod withdrawals;

@@ -1,0 +1,302 @@
+//! Changes the rights of members, and makes and removes administrators.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::ids::NodeId;
+use attic_p2p::membership::Role;
+use attic_p2p::membership::certificate::Certificate;
+use attic_p2p::membership::genesis::ClusterKey;
+use attic_p2p::membership::hello::Refusal;
+use attic_p2p::membership::rights::MemberRights;
+use attic_p2p::membership::scopes::{Pattern, Scopes};
+use attic_p2p::membership::ticket::{Ticket, TicketKind};
+use attic_p2p::record::Record;
+use tokio::time::{Instant, timeout};
+
+use crate::api::ErrorKind;
+use crate::api::admins::{RightsChange, RightsReply};
+use crate::api::failure::Failure;
+use crate::cluster::directory::events::ClusterEvent;
+use crate::cluster::membership::members::now;
+use crate::cluster::network::query::SecretText;
+use crate::cluster::replica::writer::Writes;
+use crate::jobs::member::cluster_key::is_admin;
+use crate::service::cluster::Cluster;
+use crate::service::errors::with_admins;
+use crate::service::status::peers::patterns;
+
+/// Replaces those rights of an ordinary member that `change` names.
+pub(crate) async fn set_rights(
+    cluster: &Arc<Cluster>,
+    node: &str,
+    change: RightsChange,
+) -> Result<RightsReply, Failure> {
+    let member = find_changeable(cluster, node)?;
+    if cluster.view.admins().contains(&member.node) {
+        let message = "an administrator has all rights: run `attic-node admin remove` first";
+        return Err(Failure::new(ErrorKind::Conflict, message));
+    }
+    let read = change
+        .read
+        .unwrap_or_else(|| patterns(member.scopes.read()));
+    let write = change
+        .write
+        .unwrap_or_else(|| patterns(member.scopes.write()));
+    let role = change.role.map_or(member.role, Into::into);
+    let scopes = parse_scopes(&read, &write)?;
+    let terms = (role, scopes.clone());
+    announce(cluster, member.node, terms, |rights| rights).await?;
+    let has_arrived = || async { !cluster.view.has_pending_rights(member.node) };
+    let is_older = is_of_older_version(cluster, member.node);
+    let waits = cluster.peers.is_connected(&member.node) && !is_older;
+    let pending = !if waits {
+        until(cluster, has_arrived).await
+    } else {
+        has_arrived().await
+    };
+    Ok(RightsReply {
+        unknown_caches: unknown_caches(cluster, &scopes),
+        keys_to_rotate: no_longer_writable(cluster, &member.scopes, &scopes),
+        ..reply(role, &scopes, pending)
+    })
+}
+
+/// Makes a member an administrator, and waits for it to fetch the key if it is connected.
+pub(crate) async fn add(cluster: &Arc<Cluster>, node: &str) -> Result<RightsReply, Failure> {
+    let Certificate { node, .. } = find_changeable(cluster, node)?;
+    if is_of_older_version(cluster, node) {
+        let message =
+            "that node runs an older version, which knows no administrators: upgrade it first";
+        return Err(Failure::new(ErrorKind::Conflict, message));
+    }
+    if !cluster.view.admins().contains(&node) {
+        announce(cluster, node, all(), MemberRights::as_admin).await?;
+    }
+    let has_key =
+        || async { is_admin(&cluster.peers, node).await && !cluster.view.has_pending_rights(node) };
+    let is_done = node == cluster.peers.me
+        || (cluster.peers.is_connected(&node) && until(cluster, has_key).await);
+    Ok(reply(Role::Keeper, &Scopes::all(), !is_done))
+}
+
+/// Makes an administrator a keeper with all scopes. It deletes the key when it learns of that.
+pub(crate) async fn remove(cluster: &Arc<Cluster>, node: &str) -> Result<RightsReply, Failure> {
+    let Certificate { node, .. } = find_changeable(cluster, node)?;
+    let admins = cluster.view.admins();
+    if !admins.contains(&node) {
+        return Err(Failure::new(
+            ErrorKind::Conflict,
+            "that node is no administrator",
+        ));
+    }
+    if admins
+        .iter()
+        .all(|admin| *admin == node || cluster.view.has_pending_rights(*admin))
+    {
+        let message = "that is the last administrator: make another one with `attic-node admin add NODE` first";
+        return Err(Failure::new(ErrorKind::Conflict, message));
+    }
+    announce(cluster, node, all(), |rights| rights).await?;
+    let pending = node != cluster.peers.me && !cluster.peers.is_connected(&node);
+    Ok(reply(Role::Keeper, &Scopes::all(), pending))
+}
+
+/// Before leaving: a node that joins again must not be an administrator at once.
+pub(crate) async fn step_down(cluster: &Cluster) -> Result<(), Failure> {
+    let announced = cluster.owners.member_records.blocking(|records| {
+        let key = records.members.admin_key().ok()?;
+        let none = (Role::Member, Scopes::read_all());
+        let is_last = records
+            .view
+            .admins()
+            .iter()
+            .all(|node| *node == records.view.me);
+        // The last one would make itself an administrator again.
+        let rights = (!is_last).then(|| {
+            records
+                .members
+                .sign_rights(&key, records.view.me, none, |rights| rights)
+        })?;
+        Some(records.writer.append(vec![Record::Rights(rights)]))
+    });
+    if let Some(commit) = announced.await {
+        commit.logged().await?;
+    }
+    Ok(())
+}
+
+/// Gives a member the rights of a ticket, unless it has used that before. Blocks on the disk.
+pub(crate) fn redeem_for(cluster: &Cluster, member: NodeId, text: &str) -> Result<bool, Refusal> {
+    let members = &cluster.members;
+    let known = cluster.members.view();
+    let key = members.admin_key().map_err(|_| Refusal::TicketUnknown)?;
+    let ticket: Ticket = text.parse().map_err(|_| Refusal::Malformed)?;
+    let invite = ticket.key().id();
+    let rights = known.rights_of(&member);
+    if ticket.genesis() != &known.genesis {
+        return Err(Refusal::OtherCluster);
+    }
+    if known.revocations.is_withdrawn(invite) {
+        return Err(Refusal::TicketRevoked);
+    }
+    if known.names_admin(&member) {
+        return Ok(false);
+    }
+    let not_after = ticket.terms().not_after;
+    let (terms, is_due) = match ticket.kind() {
+        TicketKind::Counted(_) => members.count_use(invite, member)?,
+        TicketKind::Open(_) if now() > not_after => {
+            return Err(Refusal::TicketExpired { not_after });
+        }
+        // Its uses are not recorded, so it could undo `member set` at any time.
+        TicketKind::Open(_) => (ticket.terms(), rights.is_none()),
+    };
+    if is_due {
+        let rights = members.sign_rights(&key, member, (terms.role, terms.scopes), |rights| rights);
+        // The member waits until its own directory has them.
+        cluster
+            .owners
+            .writer
+            .append(vec![Record::Rights(rights)])
+            .detach();
+    }
+    Ok(is_due)
+}
+
+/// The cluster key, if `node` is to have it.
+pub(crate) fn key_for(cluster: &Cluster, node: NodeId) -> Option<SecretText> {
+    let is_named = cluster.members.view().names_admin(&node);
+    let key = cluster.members.cluster_key()?;
+    if !is_named || cluster.view.is_excluded(node) {
+        return None;
+    }
+    Some(SecretText(key.to_text()))
+}
+
+pub(crate) fn require_admin(cluster: &Cluster) -> Result<ClusterKey, Failure> {
+    cluster
+        .members
+        .admin_key()
+        .map_err(|error| with_admins(cluster, error.into()))
+}
+
+pub(crate) async fn announce(
+    cluster: &Cluster,
+    node: NodeId,
+    terms: (Role, Scopes),
+    change: impl FnOnce(MemberRights) -> MemberRights,
+) -> Result<(), Failure> {
+    let key = cluster
+        .members
+        .cluster_key()
+        .map_or_else(|| require_admin(cluster), Ok)?;
+    let rights = cluster.members.sign_rights(&key, node, terms, change);
+    let commit = cluster
+        .owners
+        .writer
+        .blocking(|writer| writer.append(vec![Record::Rights(rights)]));
+    Ok(commit.await.logged().await?)
+}
+
+/// Waits a few seconds at most for other members to act. Returns whether they have.
+pub(crate) async fn until<F: Future<Output = bool>>(
+    cluster: &Cluster,
+    holds: impl Fn() -> F,
+) -> bool {
+    let mut changes = cluster
+        .peers
+        .events
+        .subscribe(ClusterEvent::DirectoryApplied);
+    let deadline = Instant::now() + WAIT_MAX;
+    while !holds().await {
+        if Instant::now() >= deadline {
+            return false;
+        }
+        let _ = timeout(WAIT_MAX / 20, changes.next()).await;
+    }
+    true
+}
+
+pub(crate) fn all() -> (Role, Scopes) {
+    (Role::Keeper, Scopes::all())
+}
+
+pub(crate) fn parse_scopes(read: &[String], write: &[String]) -> Result<Scopes, Failure> {
+    let pattern = |text: &String| {
+        let pattern = text.parse::<Pattern>();
+        pattern.map_err(|error| Failure::bad_request(format!("pattern {text}: {error}")))
+    };
+    let parse = |texts: &[String]| texts.iter().map(pattern).collect::<Result<Vec<_>, _>>();
+    Scopes::new(parse(read)?, parse(write)?).map_err(Failure::bad_request)
+}
+
+/// The patterns that match no cache of the cluster, and so may be misspelt.
+fn unknown_caches(cluster: &Cluster, scopes: &Scopes) -> Vec<String> {
+    let mut names: Vec<_> = cluster
+        .view
+        .caches()
+        .into_iter()
+        .map(|(.., config)| config.genesis.name)
+        .collect();
+    // The log may not have a cache that was shared just now.
+    names.extend(
+        cluster
+            .peers
+            .local
+            .caches
+            .shared()
+            .into_iter()
+            .map(|(_, cache)| cache.name.clone()),
+    );
+    let mut unknown = [scopes.read(), scopes.write()].concat();
+    unknown.retain(|pattern| {
+        *pattern != Pattern::any() && !names.iter().any(|name| pattern.matches(name))
+    });
+    unknown.sort();
+    unknown.dedup();
+    patterns(&unknown)
+}
+
+fn no_longer_writable(cluster: &Cluster, before: &Scopes, now: &Scopes) -> Vec<String> {
+    let names = cluster
+        .view
+        .caches()
+        .into_iter()
+        .map(|(.., config)| config.genesis.name);
+    let lost = names.filter(|name| before.may_write(name) && !now.may_write(name));
+    lost.map(|name| name.to_string()).collect()
+}
+
+fn find_changeable(cluster: &Cluster, node: &str) -> Result<Certificate, Failure> {
+    require_admin(cluster)?;
+    let node = node.parse::<NodeId>().ok();
+    let found = cluster
+        .view
+        .members()
+        .into_iter()
+        .find(|member| Some(member.node) == node);
+    found.ok_or_else(|| {
+        Failure::new(
+            ErrorKind::NoSuchPeer,
+            "no member of the cluster has this id",
+        )
+    })
+}
+
+fn is_of_older_version(cluster: &Cluster, node: NodeId) -> bool {
+    cluster.label_of(node).is_of_first_version()
+}
+
+fn reply(role: Role, scopes: &Scopes, pending: bool) -> RightsReply {
+    RightsReply {
+        role: role.into(),
+        read: patterns(scopes.read()),
+        write: patterns(scopes.write()),
+        pending,
+        unknown_caches: Vec::new(),
+        keys_to_rotate: Vec::new(),
+    }
+}
+
+const WAIT_MAX: Duration = Duration::from_secs(10);

@@ -1,0 +1,141 @@
+//! Writes the backup of a cluster, and makes a node an administrator with it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::membership::address::Address;
+use attic_p2p::membership::backup::Backup;
+use attic_p2p::membership::invite::Terms;
+use attic_p2p::membership::rights::MemberRights;
+use attic_p2p::membership::ticket::Ticket;
+
+use crate::api::ErrorKind;
+use crate::api::JoinReply;
+use crate::api::admins::{BackupText, RestoreReply};
+use crate::api::failure::Failure;
+use crate::cluster::membership::members::{now, open_ticket};
+use crate::cluster::network::addresses::addresses_of_all;
+use crate::cluster::replica::writer::Writes;
+use crate::service::Services;
+use crate::service::cluster::Cluster;
+use crate::service::members::admins::{all, announce, require_admin, until};
+use crate::service::members::joining::join_with;
+use crate::service::status::overview::is_shut_out;
+
+pub(crate) fn backup(cluster: &Cluster) -> Result<BackupText, Failure> {
+    let mut known = addresses_of_all(&cluster.peers);
+    known.extend(cluster.addresses.all());
+    let mut addresses: Vec<Address> = Vec::new();
+    for (node, address) in known {
+        if let Ok(address) = Address::new(&address.to_string(), node)
+            && !addresses.contains(&address)
+        {
+            addresses.push(address);
+        }
+    }
+    let backup = Backup {
+        key: require_admin(cluster)?,
+        genesis: Some(cluster.members.genesis()),
+        addresses,
+    };
+    Ok(BackupText {
+        backup: backup.to_text(),
+    })
+}
+
+/// Tells all members that there is a backup.
+pub(crate) async fn note_backup(cluster: &Cluster) -> Result<(), Failure> {
+    require_admin(cluster)?;
+    let me = cluster.peers.me;
+    if cluster
+        .members
+        .view()
+        .rights_of(&me)
+        .is_some_and(|rights| rights.has_backup)
+    {
+        return Ok(());
+    }
+    announce(cluster, me, all(), admin_with_backup).await
+}
+
+/// Makes this node an administrator. One that is in no cluster joins first.
+pub(crate) async fn restore(services: &Arc<Services>, text: &str) -> Result<RestoreReply, Failure> {
+    let backup: Backup = text.parse().map_err(|error| {
+        Failure::bad_request(format!("this is no backup of a cluster: {error}"))
+    })?;
+    let joined = match services.cluster.started().await {
+        Some(_) => None,
+        None => Some(join(services, &backup).await?),
+    };
+    let cluster = services.require_cluster()?;
+    if is_shut_out(&cluster) {
+        let message = "the cluster no longer accepts this node: run `attic-node leave`, and restore again under the new id that it then gets";
+        return Err(Failure::new(ErrorKind::Conflict, message));
+    }
+    cluster
+        .owners
+        .member_records
+        .blocking(|records| records.members.take_cluster_key(backup.key))
+        .await?;
+    announce(&cluster, cluster.peers.me, all(), admin_with_backup).await?;
+    cluster
+        .owners
+        .member_records
+        .blocking(|records| records.members.renew_certificate())
+        .await?;
+    let has_keys = || async {
+        let shared = cluster.peers.local.caches.shared();
+        !cluster.view.has_pending_rights(cluster.peers.me)
+            && cluster.view.unopened_caches() == 0
+            && shared.len() == cluster.view.caches().len()
+            && shared.iter().all(|(_, cache)| cache.secret.is_some())
+    };
+    until(&cluster, has_keys).await;
+    Ok(RestoreReply {
+        name: cluster.name.clone(),
+        renamed: joined.map(|joined| joined.renamed).unwrap_or_default(),
+    })
+}
+
+/// Joins with tickets that the backup's key signs, each for some of its addresses.
+async fn join(services: &Arc<Services>, backup: &Backup) -> Result<JoinReply, Failure> {
+    let nobody = "the file names no member of the cluster".to_owned();
+    let mut failures = Vec::new();
+    if let Some(genesis) = &backup.genesis {
+        for addresses in backup.addresses.chunks(Ticket::ADDRESSES_MAX) {
+            let (role, scopes) = all();
+            let terms = Terms {
+                role,
+                scopes,
+                not_after: now().plus(TICKET_LIFETIME),
+            };
+            let ticket = open_ticket(&backup.key, genesis.clone(), terms, addresses.to_vec());
+            match join_with(services, ticket.map_err(Failure::internal)?, false).await {
+                Err(failure) if failure.kind == ErrorKind::NobodyReached => {
+                    failures.push(failure.message)
+                }
+                joined => return joined,
+            }
+        }
+    }
+    let cause = if failures.is_empty() {
+        nobody
+    } else {
+        failures.join("; ")
+    };
+    let remedy = "restore it on a machine that is still a member, or add --from-s3 if all are lost";
+    Err(Failure::new(
+        ErrorKind::Conflict,
+        format!("{cause}: {remedy}"),
+    ))
+}
+
+fn admin_with_backup(rights: MemberRights) -> MemberRights {
+    MemberRights {
+        has_backup: true,
+        ..rights.as_admin()
+    }
+}
+
+/// Members whose clocks are ahead must admit it too.
+const TICKET_LIFETIME: Duration = Duration::from_secs(24 * 3600);

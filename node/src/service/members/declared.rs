@@ -1,0 +1,193 @@
+//! Applies what the configuration declares: a cluster to join, and caches. Never destroys anything.
+
+use std::convert::Infallible;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_store::SecretKey;
+
+use crate::api::JoinRequest;
+use crate::api::{CachePatch, RetentionPeriod, ticket_cluster};
+use crate::caches::CacheError;
+use crate::config::CacheConfig;
+use crate::local::Local;
+use crate::pasted;
+use crate::service::Services;
+use crate::service::caches::manage::{create_cache, patch_cache, replace_key};
+use crate::service::members::joining::join;
+use crate::sys::data_dir::{Secrecy, read_file, read_secret, replace_file};
+use crate::sys::log::chain;
+use crate::sys::worker::Worker;
+
+/// Tries until everything is applied, since a member or a secret may come up after this node.
+pub(crate) struct Declared(pub(crate) Arc<Services>);
+
+impl Worker for Declared {
+    type Error = Infallible;
+
+    fn name(&self) -> &'static str {
+        "configuration"
+    }
+
+    async fn step(&mut self) -> Result<Duration, Infallible> {
+        Ok(if self.apply().await {
+            Duration::MAX
+        } else {
+            RETRY_INTERVAL
+        })
+    }
+}
+
+impl Declared {
+    /// Returns whether all is applied. Otherwise the status has the causes.
+    pub(crate) async fn apply(&self) -> bool {
+        let closed = self
+            .0
+            .blocking(|services| close_private_caches(&services.local));
+        if let Err(error) = closed.await {
+            tracing::error!(cause = chain(&error), "make a declared cache private");
+        }
+        let faults = match self.join_once().await {
+            // Caches made now would take the names of the cluster's.
+            Err(cause) => vec![format!("mesh.ticket-file: {cause}")],
+            Ok(()) => self.0.blocking(|services| apply_caches(services)).await,
+        };
+        let mut known = self.0.unapplied.lock();
+        for cause in faults.iter().filter(|cause| !known.contains(cause)) {
+            tracing::warn!(cause, "the configuration is not applied in full");
+        }
+        *known = faults;
+        known.is_empty()
+    }
+
+    /// A ticket is used once, so that `leave` lasts.
+    async fn join_once(&self) -> Result<(), String> {
+        let services = &self.0;
+        let record = self.0.local.data.used_ticket();
+        let Some(file) = &services.local.config.cluster.ticket_file else {
+            return Ok(());
+        };
+        let is_member = services.cluster.get().is_some();
+        let ticket = match read_ticket(file) {
+            Err(_) if is_member => return Ok(()),
+            ticket => ticket?,
+        };
+        let hash = blake3::hash(ticket.as_bytes()).to_hex();
+        if read_file(&record).is_ok_and(|used| used == *hash) {
+            return Ok(());
+        }
+        if !is_member {
+            let request = JoinRequest {
+                ticket: ticket.to_string(),
+                temporary: false,
+            };
+            let joined = join(services, &request)
+                .await
+                .map_err(|failure| failure.message)?;
+            tracing::info!(cluster = joined.name, "joined with mesh.ticket-file");
+        }
+        replace_file(&record, &hash, Secrecy::Public).map_err(|error| chain(&error))
+    }
+}
+
+/// Makes the caches private that are declared so, whatever else cannot be applied yet. A cache of the
+/// cluster stays as the cluster has it. Blocks on the disk.
+pub(crate) fn close_private_caches(local: &Local) -> Result<(), CacheError> {
+    let private = CachePatch {
+        public: Some(false),
+        ..CachePatch::default()
+    };
+    for wanted in &local.config.caches {
+        if wanted.public == Some(false)
+            && let Some(cache) = local.caches.find(wanted.name.as_str())
+            && cache.settings.public
+            && cache.settings.shared_as.is_none()
+        {
+            local.caches.patch(&wanted.name, &private, &local.store)?;
+            local.narinfos.clear();
+        }
+    }
+    Ok(())
+}
+
+fn read_ticket(file: &Path) -> Result<String, String> {
+    // The error of opening it would put the ticket into the log.
+    if ticket_cluster(&file.to_string_lossy()).is_ok() {
+        return Err("this is a ticket: put it into a file, and name that file".to_owned());
+    }
+    let text = read_secret(file).map_err(|error| chain(&error))?;
+    pasted::ticket(&text)
+        .map_err(|count| format!("{} has {count} tickets, expected one", file.display()))
+}
+
+fn apply_caches(services: &Services) -> Vec<String> {
+    let apply = |cache: &CacheConfig| {
+        Some(format!(
+            "cache {}: {}",
+            cache.name,
+            apply_cache(services, cache).err()?
+        ))
+    };
+    services
+        .local
+        .config
+        .caches
+        .iter()
+        .filter_map(apply)
+        .collect()
+}
+
+/// Changes only what differs, so members that may not configure a cache can have the same table.
+fn apply_cache(services: &Services, wanted: &CacheConfig) -> Result<(), String> {
+    let secret = || wanted.key_file.as_deref().map(read_key).transpose();
+    let mut patch = CachePatch {
+        public: wanted.public,
+        shared: wanted.shared,
+        priority: wanted.priority,
+        retention_period: wanted
+            .retention_period
+            .map(|period| RetentionPeriod::Period(period.as_secs())),
+        quota: wanted.quota,
+        ..CachePatch::default()
+    };
+    let Some(cache) = services.local.caches.find(wanted.name.as_str()) else {
+        return create_cache(services, &wanted.name, &patch, secret()?)
+            .map(drop)
+            .map_err(|failure| failure.message);
+    };
+    let now = cache.view();
+    patch.public.take_if(|public| *public == now.public);
+    patch.shared.take_if(|shared| *shared == now.shared);
+    patch.priority.take_if(|priority| *priority == now.priority);
+    patch
+        .retention_period
+        .take_if(|period| *period == now.retention_period);
+    patch
+        .quota
+        .take_if(|quota| *quota == now.quota.unwrap_or(0));
+    if patch != CachePatch::default() {
+        patch_cache(services, &wanted.name, &patch).map_err(|failure| failure.message)?;
+    }
+    // An old key was rotated away on purpose.
+    if let Some(secret) =
+        secret()?.filter(|secret| !cache.own_keys.keys().contains(&secret.public()))
+    {
+        replace_key(services, &wanted.name, Some(secret), None)
+            .map_err(|failure| format!("key-file: {}", failure.message))?;
+    }
+    Ok(())
+}
+
+fn read_key(file: &Path) -> Result<SecretKey, String> {
+    let text = read_secret(file).map_err(|error| chain(&error))?;
+    let key = pasted::secret_key(&text).and_then(|key| Ok(key.parse::<SecretKey>()?));
+    let key = key.map_err(|error| format!("{}: {error}", file.display()))?;
+    if pasted::has_text_before(key.name(), &text) {
+        let file = file.display();
+        tracing::warn!(%file, name = key.name(), "the text before the name of a key is left out");
+    }
+    Ok(key)
+}
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);

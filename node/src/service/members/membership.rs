@@ -1,0 +1,294 @@
+//! Founds, resumes and leaves a cluster, and revokes members.
+
+use std::sync::Arc;
+
+use attic_p2p::identity::Identity;
+use attic_p2p::ids::NodeId;
+use attic_p2p::membership::genesis::ClusterKey;
+use attic_p2p::membership::revocation::Subject;
+use attic_p2p::record::Record;
+
+use crate::api::ErrorKind;
+use crate::api::cluster::{ClusterCreated, LeaveReply, LeaveRequest, RevokeReply};
+use crate::api::failure::Failure;
+use crate::caches::Cache;
+use crate::cluster::error::ClusterError;
+use crate::cluster::files::{ClusterFiles, Credentials};
+use crate::cluster::membership::members::founder;
+use crate::cluster::network::names::host_name;
+use crate::cluster::paths::flush::depart;
+use crate::cluster::replica::share_error::ShareError;
+use crate::cluster::start::Occasion;
+use crate::jobs::copies::leave::hand_over_all;
+use crate::jobs::member::cluster_key::has_other_holder;
+use crate::service::Services;
+use crate::service::cluster::Cluster;
+use crate::service::errors::try_blocking;
+use crate::service::members::reactor::react;
+use crate::service::members::{admins, withdrawals};
+use crate::sys::log::chain;
+use crate::sys::random::random;
+use crate::sys::task::blocking;
+
+/// Founds a cluster.
+pub(crate) async fn init(
+    services: &Arc<Services>,
+    name: Option<String>,
+) -> Result<ClusterCreated, Failure> {
+    let _membership = services.membership.lock().await;
+    let cluster = found(services, name, |cache| cache.settings.public).await?;
+    Ok(ClusterCreated {
+        cluster: cluster.id,
+        name: cluster.name.clone(),
+    })
+}
+
+/// Hands this node's last copies over, and leaves the cluster.
+pub(crate) async fn leave(
+    services: &Arc<Services>,
+    request: LeaveRequest,
+) -> Result<LeaveReply, Failure> {
+    let _membership = services.membership.lock().await;
+    let cluster = services.require_cluster()?;
+    if cluster.members.cluster_key().is_some() {
+        if !request.delete_cluster_key && !has_other_holder(&cluster.peers).await {
+            let message = "no other administrator that holds the cluster key is connected: without \
+                           it nobody is let in or revoked any more";
+            return Err(Failure::new(ErrorKind::HoldsClusterKey, message));
+        }
+        if !shares_id(&cluster).await {
+            admins::step_down(&cluster).await?;
+        }
+    }
+    let promises = Arc::clone(&cluster.owners.promises);
+    let _leaving = promises.leaving.write().await;
+    let handed_over = hand_over_all(
+        &cluster.promiser,
+        &cluster.owners.announcer,
+        &cluster.exchange,
+    )
+    .await?;
+    detach(services, cluster).await?;
+    Ok(LeaveReply {
+        handed_off: handed_over.handed_off,
+        only_here: handed_over.left,
+    })
+}
+
+/// Ends the membership, and makes the shared caches local. The caller holds the membership lock.
+pub(crate) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> Result<(), Failure> {
+    let shares_id = shares_id(&cluster).await;
+    if !shares_id {
+        depart(&cluster.owners.member_records, &cluster.peers).await;
+    }
+    services.set_cluster(None);
+    cluster.stop().await;
+    cluster.owners.writer.drain().await;
+    let local = Arc::clone(&services.local);
+    let done = try_blocking(move || {
+        let files = ClusterFiles::new(&local.data);
+        let caches = &local.caches;
+        files.keep_owned(cluster.id)?;
+        for cache in caches.snapshot().values() {
+            let Some(id) = cache.settings.shared_as else {
+                continue;
+            };
+            match files.owner_seed(&id)? {
+                Some(_) => caches.unshare(&cache.name, cluster.id)?,
+                None => caches.unshare_without_key(&cache.name, cluster.id)?,
+            };
+        }
+        local.narinfos.clear();
+        files.leave()?;
+        if shares_id {
+            let replaced = local.replace_identity(Identity::generate());
+            replaced.map_err(Failure::internal)?;
+        }
+        Ok(())
+    });
+    done.await
+}
+
+/// Whether another machine has, or had, this node's id. This node then must not give up the id's
+/// membership or rights, and needs a new one to come back.
+async fn shares_id(cluster: &Cluster) -> bool {
+    let clones = Arc::clone(&cluster.members.clones);
+    cluster.view.is_quarantined(cluster.peers.me) || blocking(move || clones.has_run()).await
+}
+
+/// Revokes a member, and withdraws the tickets that it used.
+pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<RevokeReply, Failure> {
+    let cluster = services.require_cluster()?;
+    let node: NodeId = node
+        .parse()
+        .map_err(|_| Failure::new(ErrorKind::NoSuchPeer, "not the id of a node"))?;
+    if node == cluster.peers.me {
+        let message = "this is the node itself: use `attic-node leave`";
+        return Err(Failure::new(ErrorKind::BadRequest, message));
+    }
+    if cluster.view.member(node).is_none() && !cluster.view.is_quarantined(node) {
+        let message = "no member of the cluster has this id";
+        return Err(Failure::new(ErrorKind::NoSuchPeer, message));
+    }
+    admins::require_admin(&cluster)?;
+    let revocation = cluster.members.sign_revocation(Subject::Node(node))?;
+    let was_admin = cluster.members.view().names_admin(&node);
+    let certified = cluster
+        .view
+        .with_directory(|directory| directory.member(node).cloned());
+    let members = Arc::clone(&cluster.members);
+    let known = revocation.clone();
+    // The revocation proceeds even if the tickets cannot be withdrawn.
+    let withdrawn = blocking(move || {
+        members.revoke_known(&known);
+        members.withdraw_tickets_of_revoked()
+    });
+    let withdrawn = withdrawn.await;
+    let configs = Arc::clone(&cluster.owners.configs);
+    let announced = blocking(move || {
+        let commit = configs.writer.append(vec![Record::Revoke(revocation)]);
+        // Seal future pushes under keys the revoked node does not receive.
+        configs.grant_to_all().map(|()| commit)
+    });
+    let commit = announced.await?;
+    cluster.peers.ban_revoked(node).await;
+    commit.logged().await?;
+    let local_name = |id, name| {
+        services
+            .local
+            .caches
+            .find_shared(&id)
+            .map_or(name, |cache| cache.name.clone())
+    };
+    let mut orphaned = cluster.view.made_by(node);
+    orphaned.retain(|(id, _)| {
+        cluster
+            .view
+            .with_directory(|directory| directory.escrows(*id).is_empty())
+    });
+    let mut writable = cluster.view.caches();
+    writable.retain(|(id, _, config)| {
+        certified
+            .as_ref()
+            .is_some_and(|certificate| certificate.scopes.may_write(&config.genesis.name))
+            && orphaned.iter().all(|(other, _)| other != id)
+    });
+    let open_tickets = {
+        let cluster = Arc::clone(&cluster);
+        blocking(move || withdrawals::open_to(&cluster, certified.as_ref())).await
+    };
+    Ok(RevokeReply {
+        tickets_withdrawn: withdrawn.map_err(Failure::internal)?,
+        caches: orphaned
+            .into_iter()
+            .map(|(id, name)| local_name(id, name))
+            .collect(),
+        keys_to_rotate: writable
+            .into_iter()
+            .map(|(id, name, _)| local_name(id, name))
+            .collect(),
+        was_admin,
+        open_tickets,
+    })
+}
+
+/// Starts the node's part in its cluster, if any, and releases requests waiting for it.
+///
+/// **Errors**: [`ClusterError`]; the node should then not run, as it would act as a standalone node.
+pub(crate) async fn resume(services: &Arc<Services>) -> Result<(), ClusterError> {
+    let files = ClusterFiles::new(&services.local.data);
+    let cluster = match blocking(move || files.load()).await? {
+        Some(credentials) => Some(launch(services, credentials, Occasion::Resumed).await?),
+        None => None,
+    };
+    services.set_cluster(cluster);
+    Ok(())
+}
+
+pub(crate) fn check_alone(services: &Services) -> Result<(), Failure> {
+    if services.cluster.get().is_some() {
+        let message = "this node is in a cluster already";
+        return Err(Failure::new(ErrorKind::InCluster, message));
+    }
+    Ok(())
+}
+
+/// Creates a single-node cluster, and shares the caches that are wanted.
+pub(crate) async fn found(
+    services: &Arc<Services>,
+    name: Option<String>,
+    is_wanted: impl Fn(&Cache) -> bool + Send + 'static,
+) -> Result<Arc<Cluster>, Failure> {
+    check_alone(services)?;
+    let misnamed = |error| Failure::bad_request(format!("name of the cluster: {error}"));
+    let name = name.unwrap_or_else(host_name).parse().map_err(misnamed)?;
+    let key = ClusterKey::from_seed(random());
+    let genesis = key.found(name, random());
+    let credentials = founder(&services.local.identity(), genesis, key);
+    let files = ClusterFiles::new(&services.local.data);
+    let credentials = blocking(move || files.found(&credentials).map(|()| credentials)).await?;
+    let cluster = start(services, credentials, Occasion::Founded).await?;
+    let shared = Arc::clone(&cluster);
+    let done = services.blocking(move |services| {
+        for cache in services.local.caches.snapshot().values() {
+            if is_wanted(cache) && cache.settings.shared_as.is_none() {
+                shared.owners.configs.share(cache)?;
+            }
+        }
+        Ok(())
+    });
+    done.await.map_err(|error: ShareError| {
+        tracing::error!(cause = chain(&error), "a cache could not be shared");
+        Failure::internal(error)
+    })?;
+    Ok(cluster)
+}
+
+pub(crate) async fn start(
+    services: &Arc<Services>,
+    credentials: Credentials,
+    occasion: Occasion,
+) -> Result<Arc<Cluster>, Failure> {
+    match launch(services, credentials, occasion).await {
+        Ok(cluster) => {
+            services.set_cluster(Some(Arc::clone(&cluster)));
+            Ok(cluster)
+        }
+        Err(error) => {
+            tracing::error!(cause = chain(&error), "start the cluster");
+            let files = ClusterFiles::new(&services.local.data);
+            if let Err(error) = blocking(move || files.leave()).await {
+                tracing::error!(cause = chain(&error), "the cluster's files remain");
+            }
+            let remedy = if error.is_port_taken() {
+                "; another node may run there: choose another port with mesh.listen"
+            } else {
+                ""
+            };
+            let message = format!("{}{remedy}", chain(&error));
+            Err(Failure::new(ErrorKind::Internal, message))
+        }
+    }
+}
+
+/// Starts a cluster's parts and its reactor.
+async fn launch(
+    services: &Arc<Services>,
+    credentials: Credentials,
+    occasion: Occasion,
+) -> Result<Arc<Cluster>, ClusterError> {
+    let Services {
+        jobs,
+        resolver,
+        bucket_checker,
+        ..
+    } = &**services;
+    let (cluster, news) =
+        Cluster::start(jobs, resolver, bucket_checker, credentials, occasion).await?;
+    let cluster = Arc::new(cluster);
+    cluster.tasks.spawn_once(
+        "reactor",
+        react(Arc::clone(services), Arc::clone(&cluster), news),
+    );
+    Ok(cluster)
+}

@@ -1,0 +1,119 @@
+//! Answers the queries of peers.
+
+use std::sync::Arc;
+
+use attic_p2p::copies::Answer;
+use attic_p2p::ids::NodeId;
+use attic_p2p::signed::Signed;
+
+use crate::cluster::network::nix_store_query::StoreQuery;
+use crate::cluster::network::peer_exchange::{self, peers_for};
+use crate::cluster::network::query::{Query, Reply};
+use crate::cluster::requests::countersign::countersign;
+use crate::service::Services;
+use crate::service::caches::pushed_by::answer_pushed_by;
+use crate::service::cluster::Cluster;
+use crate::service::members::admins;
+use crate::service::push::sign_for_peer::sign_for;
+use crate::sys::clock::unix_now;
+use crate::sys::task::blocking;
+
+pub(crate) async fn respond(
+    services: &Arc<Services>,
+    cluster: Arc<Cluster>,
+    from: NodeId,
+    query: Query,
+) -> Option<Reply> {
+    Some(match query {
+        Query::Keep(request) => Reply::Keep(cluster.promiser.answer(from, request).await),
+        Query::Hold { cache, hashes } => {
+            let answers = cluster
+                .promiser
+                .answer_older(from, (cache, hashes), false)
+                .await;
+            let accepted = answers
+                .iter()
+                .filter(|answer| matches!(answer, Answer::Promised | Answer::Working));
+            Reply::Hold {
+                accepted: accepted.count() as u32,
+            }
+        }
+        Query::Promise { cache, hashes } => {
+            let answers = cluster
+                .promiser
+                .answer_older(from, (cache, hashes), true)
+                .await;
+            Reply::Promise(
+                answers
+                    .iter()
+                    .map(|answer| *answer == Answer::Promised)
+                    .collect(),
+            )
+        }
+        Query::PushedBy(request) => answer_pushed_by(&cluster, services, from, request).await?,
+        Query::Store(query) => {
+            if query == StoreQuery::Changed {
+                cluster.sources.nix_stores.offer_changed(from);
+            }
+            Reply::Store(cluster.providers.nix_store.respond(from, query).await)
+        }
+        Query::Pull(pull) => Reply::Pull(cluster.providers.upstream.respond(from, pull).await),
+        Query::Sign(request) => Reply::Sign(sign_for(&cluster, services, from, request).await),
+        query => blocking(move || respond_blocking(&cluster, from, query)).await?,
+    })
+}
+
+fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: Query) -> Option<Reply> {
+    match query {
+        Query::Paths { cache, hashes } => {
+            let may_read = cluster.view.may_read(from, cache) && !cluster.view.is_out_of_touch();
+            let found = hashes.iter().map(|hash| {
+                if !may_read {
+                    return None;
+                }
+                let local = cluster.peers.local.caches.find_shared(&cache)?;
+                cluster
+                    .owners
+                    .announcer
+                    .path_record(&local, cache, hash)
+                    .ok()?
+            });
+            Some(Reply::paths(found))
+        }
+        Query::PathToSign(hash) => Some(Reply::Paths(vec![cluster.signings.long_path(&hash)])),
+        Query::Renew { certificate } => {
+            let shown = Signed::decode(&certificate).ok();
+            let next = shown.and_then(|shown| cluster.members.renew(from, &shown));
+            Some(Reply::Renew(next.map(|next| next.encode().into())))
+        }
+        Query::Peers => {
+            let peers = peers_for(
+                from,
+                &cluster.peers.network.peers(),
+                peer_exchange::random_index(),
+            );
+            Some(Reply::Peers(peers))
+        }
+        Query::Blob { cache, key } => Some(Reply::Blob(cluster.peers.blob_for(from, cache, &key))),
+        Query::ClusterKey => Some(Reply::ClusterKey(admins::key_for(cluster, from))),
+        Query::IsAdmin => Some(Reply::IsAdmin(cluster.members.issues())),
+        Query::Redeem(ticket) => Some(Reply::Redeem(admins::redeem_for(cluster, from, &ticket.0))),
+        Query::IsLeaving => Some(Reply::IsLeaving(cluster.owners.promises.is_leaving())),
+        Query::Claims(report) => Some(Reply::Claims(cluster.builds.exchange.respond(from, report))),
+        Query::Clock => Some(Reply::Clock(unix_now())),
+        Query::Vouch { cache, hashes } => Some(countersign(&cluster.peers, from, cache, &hashes)),
+        Query::Damaged(packs) => {
+            let shared = &cluster.keeper()?.writer.bucket;
+            shared.receive_suspects(packs).then_some(Reply::Damaged)
+        }
+        // Answered above or by the replica.
+        Query::Hold { .. }
+        | Query::Keep(_)
+        | Query::Promise { .. }
+        | Query::PushedBy(_)
+        | Query::Pull(_)
+        | Query::Sign(_)
+        | Query::Store(_)
+        | Query::Sync(_) => None,
+    }
+}

@@ -1,0 +1,233 @@
+//! Handles the events of the cluster: applies the records of other members, and passes their
+//! queries on.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use attic_p2p::directory::Change;
+use tokio::sync::mpsc;
+
+use crate::cluster::caches::configs::CacheConfigs;
+use crate::cluster::directory::events::ClusterEvent;
+use crate::cluster::replica::runtime::RuntimeEvent;
+use crate::cluster::replica::share_error::{ShareError, log_failure};
+use crate::cluster::replica::writer::Writes;
+use crate::cluster::start::Owners;
+use crate::service::Services;
+use crate::service::cluster::Cluster;
+use crate::service::members::peer_requests::respond;
+use crate::sys::task::spawn;
+
+/// Handles runtime events until the channel closes.
+pub(crate) async fn react(
+    services: Arc<Services>,
+    cluster: Arc<Cluster>,
+    mut news: mpsc::Receiver<RuntimeEvent>,
+) {
+    let events = &cluster.peers.events;
+    while let Some(next) = news.recv().await {
+        match next {
+            RuntimeEvent::Changed(changes) => {
+                note_pushes(&services, &changes);
+                let cluster = Arc::clone(&cluster);
+                let writer = Arc::clone(&cluster.owners.writer);
+                writer
+                    .blocking(move |_| apply_changes(&cluster, changes))
+                    .await;
+            }
+            RuntimeEvent::PeerUp(node) => {
+                tracing::debug!(%node, "connected");
+                events.send(ClusterEvent::HoldersChanged);
+                events.send(ClusterEvent::PeerConnected);
+                events.send(ClusterEvent::OfferChanged);
+                events.send(ClusterEvent::PeersChanged);
+                log_failure(
+                    cluster
+                        .owners
+                        .configs
+                        .blocking(CacheConfigs::grant_to_all)
+                        .await,
+                );
+            }
+            RuntimeEvent::PeerDown(node) => {
+                tracing::info!(%node, "a member disconnected");
+                events.send(ClusterEvent::HoldersChanged);
+            }
+            RuntimeEvent::Reached(node, address) => cluster.addresses.remember(node, address),
+            RuntimeEvent::Asked { from, query, reply } => {
+                let services = Arc::clone(&services);
+                let cluster = Arc::clone(&cluster);
+                // Bounded by the limit on peers' requests in flight.
+                spawn(async move {
+                    let answer = respond(&services, cluster, from, query).await?;
+                    // The requester may be gone.
+                    reply.send(answer.encode()).ok()
+                });
+            }
+            RuntimeEvent::Writable => {
+                let services = Arc::clone(&services);
+                let owners = cluster.owners.clone();
+                let caught_up = cluster
+                    .owners
+                    .writer
+                    .blocking(move |_| write_due_records(&services, &owners));
+                log_failure(caught_up.await);
+                cluster.owners.announcer.retry_due.notify_one();
+            }
+        }
+    }
+}
+
+/// Writes what has waited for the log to become writable.
+fn write_due_records(services: &Services, owners: &Owners) -> Result<(), ShareError> {
+    let Owners {
+        member_records,
+        retention,
+        configs,
+        applier,
+        ..
+    } = owners;
+    member_records.introduce();
+    member_records
+        .announce_revoked_tokens(&services.tokens)
+        .detach();
+    applier.take_reader_keys()?;
+    configs.reannounce_caches()?;
+    applier.adopt_caches()?;
+    applier.take_keys()?;
+    log_failure(configs.merge_configs());
+    // An older version did not issue all grants.
+    log_failure(configs.grant_to_all());
+    applier.finish_rejoining()?;
+    retention.follow_all_pins()?;
+    services.local.period_changed.notify_one();
+    Ok(())
+}
+
+/// Applies directory changes locally. Caches and pins come first because they determine which paths
+/// are needed. A failed step is logged and the rest still run.
+fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
+    let Owners {
+        announcer,
+        retention,
+        configs,
+        applier,
+        ..
+    } = &cluster.owners;
+    let events = &cluster.peers.events;
+    let is_any = |wanted: fn(&Change) -> bool| changes.iter().any(wanted);
+    let mut everything = is_any(|change| matches!(change, Change::Everything));
+    let caches = is_any(|change| matches!(change, Change::Cache(_) | Change::Grant(_)));
+    let members = is_any(|change| matches!(change, Change::Member(_)));
+    let holders = is_any(|change| matches!(change, Change::Holders(_)));
+    if holders || everything {
+        events.send(ClusterEvent::HoldersChanged);
+    }
+    if members || everything {
+        members_changed(cluster);
+        events.send(ClusterEvent::PeersChanged);
+    }
+    if caches || members || everything {
+        everything |= log_failure(applier.take_reader_keys()).unwrap_or(false);
+        if everything {
+            events.send(ClusterEvent::HoldersChanged);
+        }
+        log_failure(applier.adopt_caches());
+        let has_new_key = log_failure(applier.take_keys()).unwrap_or(false);
+        // A cache created during a join may appear in the log after the new member.
+        if has_new_key
+            || members
+            || everything
+            || is_any(|change| matches!(change, Change::Cache(_)))
+        {
+            log_failure(configs.merge_configs());
+            log_failure(configs.grant_to_all());
+        }
+        retention.forget_unused();
+        cluster.peers.local.narinfos.clear();
+        cluster.peers.local.period_changed.notify_one();
+    }
+    let pins = changes.iter().filter_map(|change| match change {
+        Change::Pins(cache) => Some(*cache),
+        _ => None,
+    });
+    for cache in pins.collect::<BTreeSet<_>>() {
+        log_failure(retention.follow_pins(cache));
+    }
+    if everything || caches {
+        log_failure(retention.follow_all_pins());
+    }
+    for change in changes {
+        match change {
+            Change::Path { cache, hash } => {
+                cluster.finder.forget(cache, &hash);
+                applier.path_changed(cache, &hash);
+                if let Some(keeper) = cluster.keeper() {
+                    let dots = cluster.view.dots_not_durable(cache, hash);
+                    if !dots.is_empty() {
+                        keeper.writer.enqueue((cache, hash), &dots);
+                    }
+                }
+            }
+            Change::Durable(node) => {
+                events.send(ClusterEvent::DurableChanged);
+                if node != cluster.peers.me
+                    && let Some(bucket) = cluster.bucket()
+                {
+                    bucket.refresh_due.notify_one();
+                }
+            }
+            Change::Cache(cache) => {
+                log_failure(applier.prune_deferred(cache));
+                // A rebuild must not bring back a key that has just ended.
+                if let Some(keeper) = cluster.keeper() {
+                    keeper.writer.backlog.request_journal();
+                }
+            }
+            Change::Withdrawn(_) => events.send(ClusterEvent::CopiesChanged),
+            Change::Grant(_)
+            | Change::Member(_)
+            | Change::Holders(_)
+            | Change::Pins(_)
+            | Change::Everything => {}
+        }
+    }
+    log_failure(applier.finish_rejoining());
+    if everything {
+        announcer.prune_due.notify_one();
+        if cluster.view.is_writable() {
+            announcer.retry_due.notify_one();
+        }
+        if let Some(backlog) = cluster.backlog() {
+            backlog.rescan();
+        }
+        events.send(ClusterEvent::DurableChanged);
+    }
+    events.send(ClusterEvent::DirectoryApplied);
+}
+
+/// Bans revoked peers and drops the addresses of members that left.
+fn members_changed(cluster: &Cluster) {
+    for node in cluster.peers.connected() {
+        if cluster.view.is_revoked(node) {
+            let peers = cluster.peers.clone();
+            spawn(async move { peers.ban_revoked(node).await });
+        }
+    }
+    for (member, _) in cluster.view.members_left() {
+        cluster.addresses.forget(&member.node);
+    }
+    cluster
+        .view
+        .with_directory(|directory| cluster.members.follow(directory));
+}
+
+fn note_pushes(services: &Services, changes: &[Change]) {
+    for change in changes {
+        if let Change::Path { cache, hash } = change
+            && let Some(cache) = services.local.caches.find_shared(cache)
+        {
+            services.recent_pushes.note(&cache, *hash);
+        }
+    }
+}

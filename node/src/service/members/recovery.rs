@@ -1,0 +1,203 @@
+//! Rebuilds a cluster from its bucket and its key.
+
+use std::sync::Arc;
+
+use attic_p2p::ids::{ClusterId, Dot};
+use attic_p2p::journal::{JOURNALS, Restore, read_entry_key};
+use attic_p2p::membership::genesis::{ClusterKey, Genesis};
+use attic_p2p::signed::Signer;
+use attic_store::bucket::Bucket;
+
+use crate::api::ErrorKind;
+use crate::api::cluster::{RebuildReply, RebuildRequest, RebuiltCache};
+use crate::api::failure::Failure;
+use crate::bucket::prefixed::Prefixed;
+use crate::bucket::{keys, read_entry};
+use crate::cluster::directory::log::LogFiles;
+use crate::cluster::files::ClusterFiles;
+use crate::cluster::membership::members::founder;
+use crate::cluster::start::Occasion;
+use crate::durable::check::{no_bucket, unanswered};
+use crate::durable::journal::{GENESES, genesis_key};
+use crate::exchange::announced::AnnouncedNar;
+use crate::service::Services;
+use crate::service::cluster::Cluster;
+use crate::service::errors::try_blocking;
+use crate::service::members::joining::{local_caches, settle};
+use crate::service::members::membership::{check_alone, start};
+use crate::service::state::progress::Step;
+
+/// Makes this node the first member of the cluster that the bucket's journals describe.
+pub(crate) async fn rebuild(
+    services: &Arc<Services>,
+    request: RebuildRequest,
+) -> Result<RebuildReply, Failure> {
+    let key = request
+        .cluster_key
+        .trim()
+        .parse::<ClusterKey>()
+        .map_err(|_| Failure::bad_request("this is not the key of a cluster"))?;
+    let (remote, name) = services.local.open_bucket("").ok_or_else(no_bucket)?;
+    let _membership = services.membership.lock().await;
+    check_alone(services)?;
+    let genesis = find_genesis(&*remote, &name, &key, request.cluster.as_deref()).await?;
+    let id = genesis.cluster_id();
+    let progress = &services.progress;
+    let part = Prefixed::new(remote, format!("{id}/"));
+    let step = progress.begin("Reading the journals");
+    let (restore, written, damaged) = read_journals(&part, id, step).await?;
+    let _step = progress.begin("Restoring the logs and indexing the packs");
+    let files = ClusterFiles::new(&services.local.data);
+    let identity = services.local.identity();
+    let credentials = founder(&identity, genesis, key.clone());
+    // The certificate comes last: until then the node is in no cluster, and this can be run again.
+    let restored = try_blocking(move || {
+        files.forget_logs()?;
+        let me = identity.node_id();
+        let escrowed = restore.escrowed(&key);
+        let mut log = LogFiles::open(&files.log(), me).map_err(Failure::internal)?;
+        let restored = restore.write(&mut log).map_err(Failure::internal)?;
+        drop(log);
+        files.take_over(&escrowed)?;
+        files.found(&credentials)?;
+        files.take_back_owned(id)?;
+        Ok((restored, credentials))
+    });
+    let (restored, credentials) = restored.await?;
+    let before = local_caches(services);
+    let cluster = start(services, credentials, Occasion::Joined(Vec::new())).await?;
+    // Local caches yield their names, as on joining. The logs are already complete.
+    let (renamed, dropped) = settle(services, &cluster, before).await?;
+    if let Some(shared) = cluster.bucket() {
+        shared
+            .index_all()
+            .await
+            .map_err(|error| unanswered(&error))?;
+    }
+    let looking = Arc::clone(&cluster);
+    let caches = services.blocking(move |services| {
+        trust_written(&looking, &written);
+        rebuilt_caches(services, &looking)
+    });
+    let caches = caches.await;
+    Ok(RebuildReply {
+        cluster: id,
+        name: cluster.name.clone(),
+        logs: restored.logs as u64,
+        refused: restored.refused as u64 + damaged,
+        left_out: restored.left_out as u64,
+        unopened: cluster.view.unopened_caches(),
+        renamed,
+        dropped,
+        caches,
+    })
+}
+
+/// The cluster in the bucket that a key founded.
+async fn find_genesis(
+    remote: &dyn Bucket,
+    name: &str,
+    key: &ClusterKey,
+    wanted: Option<&str>,
+) -> Result<Genesis, Failure> {
+    let mut found = Vec::new();
+    for key_of in list(remote, GENESES).await? {
+        let bytes = remote.get(&key_of, GENESIS_LEN_MAX).await;
+        let bytes = bytes.map_err(|error| unanswered(&error))?;
+        let genesis = Genesis::decode(&bytes).ok();
+        let fits = |genesis: &Genesis| {
+            let id = genesis.cluster_id();
+            genesis.cluster_key == key.public()
+                && genesis_key(&id) == key_of
+                && wanted.is_none_or(|wanted| wanted == id.to_string())
+        };
+        found.extend(genesis.filter(fits));
+    }
+    if found.len() > 1 {
+        let ids = found
+            .iter()
+            .map(|one| one.cluster_id().to_string())
+            .collect::<Vec<_>>()
+            .join(", ");
+        let message = format!("this key founded several clusters in {name}: choose one of {ids}");
+        return Err(Failure::bad_request(message));
+    }
+    let none = format!("{name} has no cluster that this key founded");
+    found.pop().ok_or(Failure::new(ErrorKind::NotFound, none))
+}
+
+/// All segments that keepers' journals carry, the records of paths that keepers wrote to the bucket, and how
+/// many entries are damaged.
+async fn read_journals(
+    part: &Prefixed,
+    cluster: ClusterId,
+    step: Step<'_>,
+) -> Result<(Restore, Vec<Dot>, u64), Failure> {
+    let mut restore = Restore::new(cluster);
+    let mut written = Vec::new();
+    let mut damaged = 0;
+    let keys = list(part, JOURNALS).await?;
+    let total = keys.len() as u64;
+    for (done, key) in (0..).zip(keys) {
+        step.reached(done, total);
+        let Some((keeper, _)) = read_entry_key(&key) else {
+            continue;
+        };
+        let entry = read_entry(part, &cluster, &keeper, &key).await;
+        match entry.map_err(|error| unanswered(&error))? {
+            Some(entry) => {
+                written.extend(entry.references.iter().map(|reference| reference.dot));
+                let segments = entry.segments.into_iter();
+                segments.for_each(|segment| restore.add(segment.into()));
+            }
+            None => damaged += 1,
+        }
+    }
+    Ok((restore, written, damaged))
+}
+
+async fn list(remote: &dyn Bucket, prefix: &str) -> Result<Vec<String>, Failure> {
+    let listed = keys(remote, prefix).await;
+    listed.map_err(|error| unanswered(&error))
+}
+
+/// Trusts paths that keepers wrote as if announced durable, since their last log records may be
+/// lost. Blocks.
+fn trust_written(cluster: &Cluster, written: &[Dot]) {
+    let live_records = cluster.view.live_records();
+    let is_unannounced = |dot: &&Dot| live_records.get(*dot) == Some(&false);
+    for dot in written.iter().filter(is_unannounced) {
+        if let Some(path) = cluster.view.path_of(*dot) {
+            cluster
+                .paths()
+                .provenance
+                .note(AnnouncedNar::of(&path).object());
+        }
+    }
+}
+
+fn rebuilt_caches(services: &Services, cluster: &Cluster) -> Vec<RebuiltCache> {
+    let mut rebuilt = Vec::new();
+    for cache in services.local.caches.snapshot().values() {
+        let Some(id) = cache.settings.shared_as else {
+            continue;
+        };
+        let mut paths = 0;
+        let mut lost = 0;
+        cluster.view.each_path(id, |record| match cluster.bucket() {
+            Some(bucket) if bucket.has(&record.manifest) => paths += 1,
+            _ => lost += 1,
+        });
+        rebuilt.push(RebuiltCache {
+            name: cache.name.clone(),
+            public_key: cache.view().public_key,
+            substituter: services.substituter(&cache.name),
+            paths,
+            lost,
+        });
+    }
+    rebuilt
+}
+
+/// A genesis is a few hundred bytes.
+const GENESIS_LEN_MAX: u64 = 64 << 10;

@@ -1,0 +1,100 @@
+//! Moves the caches of a cluster whose key was stolen into a new cluster, under new keys.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use attic_store::CacheName;
+
+use crate::api::ErrorKind;
+use crate::api::admins::{RefoundReply, RefoundRequest};
+use crate::api::failure::Failure;
+use crate::caches::CacheError;
+use crate::cluster::paths::retention::Retention;
+use crate::cluster::replica::writer::Writes;
+use crate::jobs::keys::fetch_all::fetch_all;
+use crate::jobs::keys::retire::retire_local;
+use crate::local::Local;
+use crate::service::Services;
+use crate::service::cluster::Cluster;
+use crate::service::members::admins::require_admin;
+use crate::service::members::membership::{detach, found};
+
+pub(crate) async fn refound(
+    services: &Arc<Services>,
+    request: RefoundRequest,
+) -> Result<RefoundReply, Failure> {
+    let _membership = services.membership.lock().await;
+    let old = services.require_cluster()?;
+    require_admin(&old)?;
+    let step = services.progress.begin("Fetching all paths");
+    let (paths, lost) = fetch_paths(&old).await;
+    if lost > 0 && !request.force {
+        let message = format!(
+            "{lost} of the cluster's paths cannot be fetched, or have no room here, and nothing was \
+             changed: start the members that have them, or give them up with --force"
+        );
+        return Err(Failure::new(ErrorKind::Conflict, message));
+    }
+    old.owners
+        .retention
+        .blocking(Retention::follow_all_pins)
+        .await?;
+    drop(step);
+    let _step = services.progress.begin("Signing all paths");
+    let caches: BTreeSet<_> = old
+        .peers
+        .local
+        .caches
+        .shared()
+        .into_iter()
+        .map(|(_, cache)| cache.name.clone())
+        .collect();
+    let name = old.name.clone();
+    let signing = caches.clone();
+    let sharing = caches.clone();
+    detach(services, old).await?;
+    services
+        .blocking(move |services| {
+            signing
+                .iter()
+                .try_for_each(|name| replace_keys(&services.local, name))
+        })
+        .await?;
+    let new = found(services, Some(name), move |cache| {
+        sharing.contains(&cache.name)
+    })
+    .await?;
+    Ok(RefoundReply {
+        cluster: new.id,
+        name: new.name.clone(),
+        caches: caches.into_iter().collect(),
+        paths,
+        lost,
+    })
+}
+
+/// Returns how many paths are stored here, and how many are not.
+async fn fetch_paths(cluster: &Cluster) -> (u64, u64) {
+    let mut stored = 0;
+    let mut lost = 0;
+    for (id, cache) in cluster.peers.local.caches.shared() {
+        let listed = cluster.owners.configs.blocking(move |configs| {
+            configs
+                .view
+                .hashes(id)
+                .filter(|hash| configs.view.path(id, hash).is_some())
+                .collect::<Vec<_>>()
+        });
+        let hashes = listed.await;
+        let count = hashes.len() as u64;
+        let here = fetch_all(cluster.paths(), (id, &cache), hashes).await.len() as u64;
+        stored += here;
+        lost = lost + count - here;
+    }
+    (stored, lost)
+}
+
+fn replace_keys(local: &Local, name: &CacheName) -> Result<(), CacheError> {
+    let cache = local.caches.replace_key(name, None, None)?;
+    retire_local(local, &cache, &cache.settings.old_public_keys)
+}

@@ -1,0 +1,175 @@
+//! Issues the tickets with which nodes join, and redeems those that members show.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::Multiaddr;
+use attic_p2p::membership::address::Address;
+use attic_p2p::membership::hello::Refusal;
+use attic_p2p::membership::invite::Terms;
+use attic_p2p::membership::ticket::Ticket;
+use attic_p2p::network::{Direction as NetworkDirection, PeerInfo};
+use tokio::time::sleep;
+use url::Host;
+
+use crate::api::ErrorKind;
+use crate::api::admins::RedeemReply;
+use crate::api::cluster::{InviteReply, InviteRequest};
+use crate::api::failure::Failure;
+use crate::cluster::membership::members::now;
+use crate::cluster::network::addresses::{Reach, addresses_of_all, own_addresses};
+use crate::cluster::network::query::{Query, Reply, SecretText};
+use crate::service::Services;
+use crate::service::cluster::Cluster;
+use crate::service::errors::ticket_failure;
+use crate::service::members::admins::{parse_scopes, require_admin, until};
+use crate::service::members::membership::found;
+use crate::sys::task::blocking;
+
+/// Makes a ticket. A node that is in no cluster founds one first.
+pub(crate) async fn invite(
+    services: &Arc<Services>,
+    request: InviteRequest,
+) -> Result<InviteReply, Failure> {
+    let scopes = parse_scopes(&request.read, &request.write)?;
+    if request.expires_seconds == 0 {
+        let message = "a ticket must be valid for at least 1 second";
+        return Err(Failure::bad_request(message));
+    }
+    let cluster = match services.cluster.get() {
+        Some(cluster) => cluster,
+        None => {
+            let _membership = services.membership.lock().await;
+            match services.cluster.get() {
+                Some(cluster) => cluster,
+                None => found(services, None, |cache| cache.settings.public).await?,
+            }
+        }
+    };
+    require_admin(&cluster)?;
+
+    let terms = Terms {
+        role: request.role.into(),
+        scopes,
+        not_after: now().plus(Duration::from_secs(request.expires_seconds).min(TICKET_AGE_MAX)),
+    };
+    wait_for_addresses(&cluster, services.local.config.cluster.listen).await;
+    let own = own_addresses(&cluster.peers).into_iter();
+    let mut addresses: Vec<_> = match request.uses {
+        Some(_) => own.map(|address| (cluster.peers.me, address)).collect(),
+        None => {
+            wait_for_introductions(&cluster).await;
+            addresses_of_all(&cluster.peers)
+        }
+    };
+    if let Some(named) = public_address(services, &cluster) {
+        // Not first: the name may belong to a proxy on another machine.
+        addresses.insert(addresses.len().min(1), (cluster.peers.me, named));
+    }
+    let addresses: Vec<Address> = addresses
+        .iter()
+        .filter_map(|(node, address)| Address::new(&address.to_string(), *node).ok())
+        .collect();
+    let ticket = blocking(move || cluster.members.invite(terms, request.uses, addresses));
+    let ticket = ticket.await?.to_text();
+    Ok(InviteReply { ticket })
+}
+
+/// Has an administrator give this member the rights of a ticket.
+pub(crate) async fn redeem(services: &Arc<Services>, text: &str) -> Result<RedeemReply, Failure> {
+    let ticket: Ticket = text.trim().parse().map_err(ticket_failure)?;
+    let cluster = services.require_cluster()?;
+    if cluster.id != ticket.genesis().cluster_id() {
+        return Err(Failure::new(
+            ErrorKind::InCluster,
+            "this node is in another cluster",
+        ));
+    }
+    let terms = ticket.terms();
+    let mut reply = RedeemReply::default();
+    let is_in_force = || {
+        cluster
+            .members
+            .in_force()
+            .is_some_and(|current| current.role == terms.role && current.scopes == terms.scopes)
+    };
+    if cluster.members.issues() || is_in_force() {
+        return Ok(reply);
+    }
+    let query = Query::Redeem(SecretText(ticket.to_text()));
+    let mut why = None;
+    for admin in cluster
+        .view
+        .admins()
+        .into_iter()
+        .filter(|admin| cluster.peers.is_connected(admin))
+    {
+        match query.send(&cluster.peers.network, admin).await {
+            Some(Reply::Redeem(Ok(true))) => reply.changed = true,
+            Some(Reply::Redeem(Ok(false))) => {
+                why = Some("an administrator has changed them since".to_owned())
+            }
+            Some(Reply::Redeem(Err(Refusal::TicketUnknown))) | None => continue,
+            Some(Reply::Redeem(Err(refusal))) => why = Some(refusal.to_string()),
+            Some(_) => continue,
+        }
+        break;
+    }
+    if reply.changed {
+        let has_arrived = || is_in_force() && !cluster.view.has_pending_rights(cluster.peers.me);
+        until(&cluster, || async { has_arrived() }).await;
+    } else {
+        reply.ignored_because = why.or(Some(
+            "no connected administrator takes the ticket".to_owned(),
+        ));
+    }
+    Ok(reply)
+}
+
+/// A newly started network reports its addresses one by one, loopback first. A ticket that is made
+/// too early names no address that another machine can reach.
+async fn wait_for_addresses(cluster: &Cluster, listen: Option<SocketAddr>) {
+    let listens_everywhere = listen.is_some_and(|address| address.ip().is_unspecified());
+    let is_enough =
+        |address: &Multiaddr| !listens_everywhere || Reach::of(address) == Reach::Routed;
+    let mut before = Vec::new();
+    for _ in 0..ADDRESS_TRIES {
+        let addresses = cluster.peers.network.listen_addresses();
+        if addresses == before && addresses.iter().any(is_enough) {
+            return;
+        }
+        before = addresses;
+        sleep(ADDRESS_PAUSE).await;
+    }
+}
+
+/// Newly connected peers report their listen addresses after a delay.
+async fn wait_for_introductions(cluster: &Cluster) {
+    let is_introduced =
+        |peer: &PeerInfo| peer.direction == NetworkDirection::Outbound || peer.addresses.len() > 1;
+    for _ in 0..ADDRESS_TRIES {
+        if cluster.peers.network.peers().iter().all(is_introduced) {
+            return;
+        }
+        sleep(ADDRESS_PAUSE).await;
+    }
+}
+
+/// The host of `http.public-url`, with the port on which this node awaits members.
+fn public_address(services: &Services, cluster: &Cluster) -> Option<Multiaddr> {
+    let host = match services.local.config.http.public_url.as_ref()?.host()? {
+        Host::Domain(name) => format!("/dns/{name}"),
+        Host::Ipv4(ip) => format!("/ip4/{ip}"),
+        Host::Ipv6(ip) => format!("/ip6/{ip}"),
+    };
+    let listening = cluster.peers.network.listen_addresses();
+    let mut last_parts = listening.iter().filter_map(|address| address.iter().last());
+    let port = last_parts.find(|part| part.tag() == "tcp")?;
+    format!("{host}{port}").parse().ok()
+}
+
+/// Ten years: a longer lifetime is a mistake.
+const TICKET_AGE_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+const ADDRESS_TRIES: u32 = 50;
+const ADDRESS_PAUSE: Duration = Duration::from_millis(20);

@@ -1,0 +1,148 @@
+//! Lists the tickets that are in circulation, and withdraws them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use attic_p2p::ids::NodeId;
+use attic_p2p::membership::certificate::Certificate;
+use attic_p2p::membership::invite::Terms;
+use attic_p2p::membership::revocation::Subject;
+use attic_p2p::membership::ticket::{Ticket, TicketKind};
+use attic_p2p::record::Record;
+
+use crate::api::ErrorKind;
+use crate::api::failure::Failure;
+use crate::api::tickets::{TicketRevoke, TicketRevoked, TicketView, Unheeding};
+use crate::cluster::membership::members::now;
+use crate::cluster::paths::flush::not_reached;
+use crate::service::cluster::Cluster;
+use crate::service::errors::ticket_failure;
+use crate::service::members::admins::require_admin;
+use crate::service::status::peers::patterns;
+use crate::sys::task::blocking;
+
+/// The tickets that have not expired or been used up: those that this node has printed, and the open
+/// ones with which a node has joined. Blocks on the disk.
+pub(crate) fn list(cluster: &Cluster) -> Result<Vec<TicketView>, Failure> {
+    let mut open = cluster.members.files.open_tickets()?;
+    cluster.view.with_directory(|directory| {
+        let used = directory.members().filter_map(Certificate::open_ticket);
+        open.extend(used.map(|ticket| (ticket.key, Terms::of(ticket))));
+    });
+    let gate = cluster.members.view();
+    let view = |id, terms: &Terms, uses_left| TicketView {
+        id,
+        uses_left,
+        role: terms.role.into(),
+        read: patterns(terms.scopes.read()),
+        write: patterns(terms.scopes.write()),
+        expires: terms.not_after.0,
+        withdrawn: gate.revocations.is_withdrawn(id),
+    };
+    let mut tickets: Vec<TicketView> = open
+        .iter()
+        .map(|(id, terms)| view(*id, terms, None))
+        .collect();
+    for invite in cluster.members.counted_tickets() {
+        tickets.push(view(invite.key(), invite.terms(), Some(invite.uses_left())));
+    }
+    tickets.retain(|ticket| now().0 <= ticket.expires && ticket.uses_left != Some(0));
+    tickets.sort_by_key(|ticket| ticket.expires);
+    Ok(tickets)
+}
+
+/// The open tickets with which the node of this certificate could join again. A certificate that an
+/// administrator has issued does not tell which one it has.
+pub(crate) fn open_to(cluster: &Cluster, certificate: Option<&Certificate>) -> Vec<String> {
+    let used = certificate.and_then(Certificate::open_ticket);
+    let tickets = list(cluster).unwrap_or_default().into_iter();
+    tickets
+        .filter(|ticket| ticket.uses_left.is_none() && !ticket.withdrawn)
+        .filter(|ticket| used.is_none_or(|used| used.key == ticket.id))
+        .map(|ticket| ticket.id.to_string())
+        .collect()
+}
+
+pub(crate) async fn withdraw(
+    cluster: Arc<Cluster>,
+    which: &TicketRevoke,
+) -> Result<TicketRevoked, Failure> {
+    require_admin(&cluster)?;
+    let (id, is_open) = find(&cluster, which).await?;
+    let members = Arc::clone(&cluster.members);
+    // Only the administrator that has printed a counted ticket redeems it.
+    if blocking(move || members.withdraw_counted(id)).await? {
+        let unheeding = Vec::new();
+        return Ok(TicketRevoked { id, unheeding });
+    }
+    let subject = Subject::withdrawal(id);
+    let known = cluster.members.view().revocations.signed(subject).cloned();
+    let withdrawal = known.map_or_else(|| cluster.members.sign_revocation(subject), Ok)?;
+    cluster.members.revoke_known(&withdrawal);
+    let writer = Arc::clone(&cluster.owners.writer);
+    let commit = blocking(move || writer.append(vec![Record::Revoke(withdrawal)])).await;
+    commit.logged().await?;
+
+    let mut admitting: BTreeSet<NodeId> = if is_open {
+        cluster
+            .view
+            .members()
+            .iter()
+            .map(|member| member.node)
+            .collect()
+    } else {
+        cluster.view.admins().into_iter().collect()
+    };
+    admitting.remove(&cluster.peers.me);
+    let (connected, mut away): (BTreeSet<_>, BTreeSet<_>) = admitting
+        .iter()
+        .partition(|node| cluster.peers.is_connected(node));
+    // The node of a job does not come back.
+    admitting.retain(|node| !(away.contains(node) && cluster.view.is_temporary(*node)));
+    away.extend(not_reached(&cluster.peers, connected).await);
+    let mut unheeding = Vec::new();
+    for node in admitting {
+        let too_old = cluster
+            .view
+            .with_directory(|directory| directory.presence(node).is_none());
+        if too_old || away.contains(&node) {
+            let name = cluster.names.of(&node, None).name;
+            unheeding.push(Unheeding {
+                node,
+                name,
+                too_old,
+            });
+        }
+    }
+    Ok(TicketRevoked { id, unheeding })
+}
+
+/// The key of the ticket, and whether it is an open one.
+async fn find(cluster: &Arc<Cluster>, which: &TicketRevoke) -> Result<(NodeId, bool), Failure> {
+    match which {
+        TicketRevoke::Ticket(text) => {
+            let ticket: Ticket = text.trim().parse().map_err(ticket_failure)?;
+            if ticket.genesis().cluster_id() != cluster.id {
+                return Err(Failure::new(
+                    ErrorKind::NoSuchTicket,
+                    "this is a ticket of another cluster",
+                ));
+            }
+            Ok((
+                ticket.key().id(),
+                matches!(ticket.kind(), TicketKind::Open(_)),
+            ))
+        }
+        TicketRevoke::Id(id) => {
+            let cluster = Arc::clone(cluster);
+            let tickets = blocking(move || list(&cluster)).await?;
+            match tickets.iter().find(|ticket| ticket.id.to_string() == *id) {
+                Some(ticket) => Ok((ticket.id, ticket.uses_left.is_none())),
+                None => Err(Failure::new(
+                    ErrorKind::NoSuchTicket,
+                    "this node knows no valid ticket with this id: give the ticket itself, or ask the administrator that has printed it",
+                )),
+            }
+        }
+    }
+}

@@ -1,0 +1,211 @@
+//! Commits: assembles NARs from chunks, verifies the client's claims, and publishes the paths.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use attic_store::{Assembled, ChunkId, ImportError, StorePathHash};
+
+use crate::api::failure::Failure;
+use crate::api::wire::Possession;
+use crate::api::{CommitOutcome, CommitPath, CommitResult};
+use crate::auth::Caller;
+use crate::caches::Cache;
+use crate::caches::publish::Arrival;
+use crate::caches::publish_error::PublishError;
+use crate::service::Services;
+use crate::service::push::plan::{is_unannounceable, must_prove};
+use crate::service::push::signing::Publishing;
+use crate::service::state::sessions::Session;
+use crate::service::state::sessions::commits::Committed;
+use crate::sys::log::chain;
+
+/// One commit of a push session.
+#[derive(Clone)]
+pub(crate) struct Committer {
+    pub(crate) services: Arc<Services>,
+    pub(crate) session: Arc<Session>,
+    pub(crate) caller: Caller,
+    pub(crate) cache: Arc<Cache>,
+}
+
+/// A path after the check of its NAR.
+pub(crate) struct Checked {
+    path: StorePathHash,
+    nar_size: u64,
+    verdict: Verdict,
+}
+
+/// A valid NAR, or the outcome to report for a path that is not published.
+type Verdict = Result<Committed, CommitOutcome>;
+
+impl Committer {
+    /// Assembles every path, then publishes the valid ones in one commit. A path that does not fit
+    /// also fails its referrers, but not earlier paths. The referrers of one that lacks chunks wait
+    /// for the client's next commit.
+    pub(crate) fn assemble_all(
+        &self,
+        paths: Vec<CommitPath>,
+        chunk_lists: &[Vec<ChunkId>],
+    ) -> Result<(Vec<Checked>, Publishing), Failure> {
+        let mut checked = Vec::new();
+        let mut valid = Vec::new();
+        let mut refused = BTreeSet::new();
+        let mut incomplete = BTreeSet::new();
+        for (path, chunks) in paths.into_iter().zip(chunk_lists) {
+            let mut verdict = match path.info.references.intersection(&refused).next() {
+                Some(other) => rejected(format!("it refers to {other}, which was not taken")),
+                None => self.check(&path, chunks)?,
+            };
+            if verdict.is_ok() && !path.info.references.is_disjoint(&incomplete) {
+                let missing = Vec::new();
+                verdict = Err(CommitOutcome::MissingChunks { missing });
+            }
+            if let Err(CommitOutcome::Rejected { .. }) = verdict {
+                refused.insert(path.info.path.clone());
+            }
+            if let Err(CommitOutcome::MissingChunks { .. }) = verdict {
+                incomplete.insert(path.info.path.clone());
+            }
+            if verdict.is_ok() {
+                valid.push(path.info.clone());
+            }
+            checked.push(Checked {
+                path: *path.info.path.hash(),
+                nar_size: path.info.nar_size,
+                verdict,
+            });
+        }
+        let caller = &self.caller;
+        let cache = &self.cache;
+        let publication = self.services.publish(caller, cache, valid, Arrival::Pushed);
+        if let Publishing::Done(published) = &publication {
+            self.note_committed(&checked, published);
+        }
+        Ok((checked, publication))
+    }
+
+    /// Records published paths in the session, in case the commit is retried.
+    fn note_committed(&self, checked: &[Checked], published: &[Result<(), PublishError>]) {
+        let valid = checked.iter().filter(|checked| checked.verdict.is_ok());
+        for (checked, published) in valid.zip(published) {
+            if let (Ok(committed), Ok(())) = (&checked.verdict, published) {
+                self.session.committed(checked.path, *committed);
+            }
+        }
+    }
+
+    /// Merges the outcome of publishing the valid paths into the results.
+    ///
+    /// **Errors**: store errors, or no signer is available. The commit can then be retried.
+    pub(crate) fn conclude(
+        &self,
+        mut checked: Vec<Checked>,
+        published: Vec<Result<(), PublishError>>,
+    ) -> Result<Vec<CommitResult>, Failure> {
+        self.note_committed(&checked, &published);
+        let valid = checked.iter_mut().filter(|checked| checked.verdict.is_ok());
+        for (checked, published) in valid.zip(published) {
+            match published {
+                Ok(()) => {}
+                Err(error) if error.is_transient() => return Err(error.into()),
+                Err(error) => checked.verdict = rejected(error.to_string()),
+            }
+        }
+        Ok(checked.into_iter().map(|path| self.report(path)).collect())
+    }
+
+    /// Counts a path in the metrics, and returns its result.
+    fn report(&self, checked: Checked) -> CommitResult {
+        let metrics = &self.services.local.metrics.push;
+        let path = checked.path;
+        let (Ok(outcome) | Err(outcome)) = checked.verdict.map(|nar| {
+            metrics.paths.inc();
+            metrics.nar_bytes.inc_by(checked.nar_size);
+            metrics.new_bytes.inc_by(nar.new_bytes);
+            CommitOutcome::Ok {
+                file_size: nar.file_size,
+                new_bytes: nar.new_bytes,
+                untold: is_unannounceable(&self.services, &self.cache, &path),
+            }
+        });
+        if let CommitOutcome::Rejected { .. } = outcome {
+            metrics.paths_refused.inc();
+        }
+        CommitResult { path, outcome }
+    }
+
+    /// **Errors**: store errors other than lack of space.
+    fn check(&self, path: &CommitPath, chunks: &[ChunkId]) -> Result<Verdict, Failure> {
+        let session = &self.session;
+        let hash = path.info.path.hash();
+        let nar = &path.info.nar_hash;
+        // The response to an earlier commit of this path may have been lost.
+        if let Some(committed) = session.commits.find(hash, nar)
+            && self.services.local.store.nar(nar)?.is_some()
+        {
+            return Ok(Ok(committed));
+        }
+        let listed = path.listed as usize;
+        let mut all = session.listed(hash, listed).unwrap_or_default();
+        if all.len() < listed {
+            return Ok(rejected(format!("{listed} chunks of it were not listed")));
+        }
+        all.extend_from_slice(chunks);
+        if must_prove(&self.caller) {
+            // A commit must not reveal whether a chunk is stored either.
+            let unshown = (0..).zip(&all).filter(|(_, id)| !session.has_shown(id));
+            let missing: Vec<u32> = unshown.map(|(at, _)| at).collect();
+            if !missing.is_empty() {
+                return Ok(Err(CommitOutcome::MissingChunks { missing }));
+            }
+        }
+        match self.assemble(path, &all) {
+            Err(failure) if failure.is_disk_full() => {
+                session.starve();
+                Ok(rejected(failure.into_message()))
+            }
+            verdict => verdict,
+        }
+    }
+
+    /// Assembles one path's NAR and verifies its hash and possession proof.
+    fn assemble(&self, path: &CommitPath, chunks: &[ChunkId]) -> Result<Verdict, Failure> {
+        let session = &self.session;
+        let store = &self.services.local.store;
+        let mut possession = Possession::new(&session.challenge);
+        let mut counted = BTreeSet::new();
+        let mut new_bytes = 0;
+        let mut owes_proof = false;
+        let mut on_chunk = |id: &ChunkId, plain: &[u8]| match session.upload_of(id) {
+            Some(frame_len) if counted.insert(*id) => new_bytes += u64::from(frame_len),
+            Some(_) => {}
+            None => {
+                owes_proof = true;
+                possession.update(plain);
+            }
+        };
+        let assembled = store.assemble(&session.lease, chunks, &mut on_chunk);
+        let proof = path.proof.as_deref();
+        let is_proven = proof.is_some_and(|proof| possession.matches(proof));
+        Ok(match assembled {
+            Err(ImportError::Store(error)) => return Err(error.into()),
+            Err(error) => rejected(chain(&error)),
+            Ok(Assembled::Missing(missing)) => Err(CommitOutcome::MissingChunks { missing }),
+            Ok(Assembled::Done(_)) if owes_proof && !is_proven => {
+                rejected("possession of chunks that were not uploaded is not proven".to_owned())
+            }
+            Ok(Assembled::Done(nar)) if nar.nar_hash != path.info.nar_hash => {
+                rejected("NarHash does not match the chunks".to_owned())
+            }
+            Ok(Assembled::Done(nar)) => Ok(Committed {
+                nar_hash: nar.nar_hash,
+                file_size: nar.file_size,
+                new_bytes,
+            }),
+        })
+    }
+}
+
+fn rejected(message: String) -> Verdict {
+    Err(CommitOutcome::Rejected { message })
+}

@@ -1,0 +1,296 @@
+//! Plans a push, and stores its chunks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, BufRead, Read};
+use std::sync::Arc;
+use std::time::Instant;
+
+use attic_store::chunker::{CHUNK_LEN_MAX, ChunkerParams};
+use attic_store::frame::frame_len_max;
+use attic_store::{ImportError, Store, StoreError, StorePathHash};
+use data_encoding::HEXLOWER;
+
+use crate::api::failure::Failure;
+use crate::api::wire::{CHUNK_HEADER_LEN, ChunkHeader, ChunkProof};
+use crate::api::{PlanPath, PushPlan, PushSession, SessionGrant};
+use crate::auth::Caller;
+use crate::caches::Cache;
+use crate::local::Local;
+use crate::service::Services;
+use crate::service::state::sessions::Session;
+use crate::sys::clock::unix_now;
+use crate::sys::pipe::BodyReader;
+
+/// Finds the missing paths of a plan, and grants a session if there are any. Blocks.
+pub(crate) fn plan(
+    services: &Services,
+    caller: &Caller,
+    cache: &Cache,
+    plan: &PushPlan,
+) -> Result<PushSession, Failure> {
+    let local = &services.local;
+    let mut paths = split(local, plan, plan.recheck)?;
+    if !plan.dry_run {
+        let sizes = paths.absent.iter().filter_map(|path| path.nar_size);
+        services.make_room(sizes.fold(0, u64::saturating_add))?;
+    }
+    let room = room(&local.store, &paths.absent)?;
+    let quota_left = quota_left(local, cache, &paths)?;
+    let touch = |present: &[StorePathHash]| {
+        let now = unix_now();
+        for hash in present {
+            local.store.touch(&cache.name, hash, now);
+        }
+    };
+    let reannounce = |present: &[StorePathHash]| -> Result<Split, Failure> {
+        if !plan.dry_run {
+            // Touch first: the announcement carries the time of last use.
+            touch(present);
+            local.publisher.reannounce(cache, present)?;
+        }
+        Ok(split(local, plan, false)?)
+    };
+    if paths.absent.is_empty() {
+        paths = reannounce(&hashes(&paths.present))?;
+    }
+    let mut granted = None;
+    if !paths.absent.is_empty() {
+        let (session, grant) = grant(services, cache, caller, plan.session.as_deref())?;
+        granted = Some(grant);
+        if !paths.present.is_empty() {
+            // This push must not evict the present paths or their references.
+            let nars = paths.present.iter().map(|path| path.nar_hash);
+            local.store.hold(&session.lease, nars);
+            touch(&hashes(&paths.present));
+            // Also finds paths evicted before the hold.
+            paths = reannounce(&hashes(&paths.present))?;
+        }
+    }
+    let mut unannounced = hashes(&paths.present);
+    unannounced.retain(|hash| is_unannounceable(services, cache, hash));
+    let view = cache.view();
+    Ok(PushSession {
+        session: granted,
+        missing: hashes(&paths.absent),
+        untold: unannounced,
+        skip_signed_by: view.skip_signed_by,
+        upstream_key_names: view.upstream_key_names,
+        cache_everything: view.cache_everything,
+        store_dir: view.store_dir,
+        public_key: view.public_key,
+        chunker_version: ChunkerParams::CURRENT as u32,
+        body_max: local.config.push.body_max,
+        requests_max: u32::try_from(local.config.push.uploads_max).unwrap_or(u32::MAX),
+        nar_size_max: local.config.store.nar_size_max,
+        room,
+        quota_left,
+    })
+}
+
+/// The paths of a plan. One that the cache holds with another NAR is absent.
+#[derive(Default)]
+struct Split<'a> {
+    present: Vec<&'a PlanPath>,
+    absent: Vec<&'a PlanPath>,
+}
+
+fn split<'a>(local: &Local, plan: &'a PushPlan, recheck: bool) -> Result<Split<'a>, StoreError> {
+    let mut paths = Split::default();
+    for path in &plan.paths {
+        let row = local.store.path(&plan.cache, &path.hash)?;
+        if row.is_none_or(|row| row.info.nar_hash != path.nar_hash) {
+            paths.absent.push(path);
+        } else if recheck && !local.store.recheck(&path.nar_hash)? {
+            local.narinfos.clear();
+            paths.absent.push(path);
+        } else {
+            paths.present.push(path);
+        }
+    }
+    Ok(paths)
+}
+
+fn hashes(paths: &[&PlanPath]) -> Vec<StorePathHash> {
+    paths.iter().map(|path| path.hash).collect()
+}
+
+/// Whether a path of a shared cache cannot be announced.
+pub(crate) fn is_unannounceable(services: &Services, cache: &Cache, hash: &StorePathHash) -> bool {
+    let shared = services.shared(cache);
+    shared.is_some_and(|(id, cluster)| cluster.owners.announcer.is_unannounceable(id, hash))
+}
+
+/// The largest NAR size that fits after eviction, if a missing path exceeds it. The client checks
+/// whether that path fits once compressed.
+fn room(store: &Store, absent: &[&PlanPath]) -> Result<Option<u64>, StoreError> {
+    let Some(largest) = absent.iter().filter_map(|path| path.nar_size).max() else {
+        return Ok(None);
+    };
+    let room = store.room_for(largest)?;
+    Ok((room < largest).then_some(room))
+}
+
+/// NAR bytes available to the absent paths under the cache's quota, if any, including the bytes of
+/// paths they replace.
+fn quota_left(local: &Local, cache: &Cache, paths: &Split) -> Result<Option<u64>, StoreError> {
+    let Some(mut left) = local.publisher.quota_left(cache)? else {
+        return Ok(None);
+    };
+    for path in &paths.absent {
+        left = left.saturating_add(local.store.nar_bytes_of(&cache.name, &path.hash)?);
+    }
+    Ok(Some(left))
+}
+
+/// The session called `opened`, if it is one of this cache and has not ended; a new one otherwise.
+fn grant(
+    services: &Services,
+    cache: &Cache,
+    caller: &Caller,
+    opened: Option<&str>,
+) -> Result<(Arc<Session>, SessionGrant), Failure> {
+    let sessions = &services.sessions;
+    let store = &services.local.store;
+    let now = Instant::now();
+    let (id, session) = match opened.map(|id| (id, sessions.find(id, now))) {
+        Some((id, Ok(session))) if session.cache == cache.name => (id.to_owned(), session),
+        _ => sessions.open(caller, cache.name.clone(), store.lease(), now)?,
+    };
+    let grant = SessionGrant {
+        id,
+        challenge: HEXLOWER.encode(&session.challenge),
+        prove_chunks: must_prove(caller),
+    };
+    Ok((session, grant))
+}
+
+/// Whether the caller must prove it holds a chunk before the node confirms having it. The admin can
+/// read everything anyway.
+pub(crate) fn must_prove(caller: &Caller) -> bool {
+    !matches!(caller, Caller::Admin)
+}
+
+/// For each chunk, whether it must be sent because it is missing or unproven. Only the first proof
+/// per chunk is checked.
+pub(crate) fn missing_or_unproven(
+    store: &Store,
+    session: &Session,
+    proofs: &[ChunkProof],
+) -> Result<Vec<bool>, StoreError> {
+    // Deduplicate: timing many wrong proofs for one chunk would reveal whether it is stored.
+    let mut first = BTreeMap::new();
+    for proof in proofs {
+        first.entry(proof.id).or_insert(proof);
+    }
+    let ids: Vec<_> = first.keys().copied().collect();
+    let missing = store.missing(&session.lease, &ids)?;
+    let mut wanted = BTreeSet::new();
+    for (proof, missing) in first.into_values().zip(missing) {
+        if missing || !is_shown(store, session, proof)? {
+            wanted.insert(proof.id);
+        }
+    }
+    Ok(proofs
+        .iter()
+        .map(|proof| wanted.contains(&proof.id))
+        .collect())
+}
+
+/// Whether the session has uploaded a stored chunk or proves possession of it.
+fn is_shown(store: &Store, session: &Session, proof: &ChunkProof) -> Result<bool, StoreError> {
+    let id = &proof.id;
+    if session.has_shown(id) {
+        return Ok(true);
+    }
+    let plain = store.chunk(id)?;
+    let holds =
+        plain.is_some_and(|plain| ChunkProof::new(&session.challenge, *id, &plain) == *proof);
+    Ok(holds && session.proven(id))
+}
+
+/// Stores the records of a body as they come, a batch at a time.
+pub(crate) fn store_chunks(
+    services: &Services,
+    session: &Session,
+    body: &mut BodyReader,
+) -> Result<u32, Failure> {
+    let mut count = 0;
+    let mut batch = Batch::default();
+    while !body.fill_buf().map_err(broken)?.is_empty() {
+        batch.read_record(body)?;
+        count += 1;
+        if batch.bytes.len() >= BATCH_LEN {
+            batch.store(services, session)?;
+        }
+    }
+    batch.store(services, session)?;
+    session.used(Instant::now());
+    Ok(count)
+}
+
+/// Records read and not yet stored.
+#[derive(Default)]
+struct Batch {
+    headers: Vec<ChunkHeader>,
+    /// Their frames, one after the other.
+    bytes: Vec<u8>,
+}
+
+impl Batch {
+    fn read_record(&mut self, body: &mut BodyReader) -> Result<(), Failure> {
+        let mut head = [0; CHUNK_HEADER_LEN];
+        body.read_exact(&mut head).map_err(broken)?;
+        let header = ChunkHeader::from_bytes(&head);
+        let raw_len = header.raw_len as usize;
+        if raw_len > CHUNK_LEN_MAX || header.frame_len as usize > frame_len_max(raw_len) {
+            let message = format!("record of chunk {} is too long", header.id);
+            return Err(Failure::bad_request(message));
+        }
+        let start = self.bytes.len();
+        self.bytes.resize(start + header.frame_len as usize, 0);
+        body.read_exact(&mut self.bytes[start..]).map_err(broken)?;
+        self.headers.push(header);
+        Ok(())
+    }
+
+    fn store(&mut self, services: &Services, session: &Session) -> Result<(), Failure> {
+        let mut rest = &self.bytes[..];
+        let mut records = Vec::with_capacity(self.headers.len());
+        for header in &self.headers {
+            let (frame, after) = rest.split_at(header.frame_len as usize);
+            records.push((header.id, header.raw_len, frame));
+            rest = after;
+        }
+        match services.local.store.put_frames(&session.lease, &records) {
+            // Abandoned and starved sessions may be holding space.
+            Err(ImportError::Store(StoreError::NoSpace { .. }))
+                if services.sessions.evict_idle(Instant::now()) > 0 =>
+            {
+                services.local.store.put_frames(&session.lease, &records)?;
+            }
+            stored => stored?,
+        }
+        let metrics = &services.local.metrics.push;
+        metrics.received_bytes.inc_by(self.bytes.len() as u64);
+        for header in &self.headers {
+            session.uploaded(&header.id, header.frame_len)?;
+        }
+        self.headers.clear();
+        self.bytes.clear();
+        Ok(())
+    }
+}
+
+fn broken(_: io::Error) -> Failure {
+    Failure::bad_request("the body ends inside a record")
+}
+
+/// Marks a session that ran out of space, so its chunks can be reclaimed for other pushes.
+pub(crate) fn flag_if_full(session: &Session, failure: &Failure) {
+    if failure.is_disk_full() {
+        session.starve();
+    }
+}
+
+/// Frame bytes stored per batch.
+const BATCH_LEN: usize = 1 << 20;

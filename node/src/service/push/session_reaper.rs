@@ -1,0 +1,33 @@
+//! Ends idle push sessions.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::cluster::paths::eviction::is_near_cap;
+use crate::jobs::gc::collect::LOOK_INTERVAL;
+use crate::service::Services;
+use crate::sys::worker::Worker;
+
+pub(crate) struct SessionReaper(pub(crate) Arc<Services>);
+
+impl Worker for SessionReaper {
+    type Error = Infallible;
+
+    fn name(&self) -> &'static str {
+        "session reaper"
+    }
+
+    async fn step(&mut self) -> Result<Duration, Infallible> {
+        let local = &self.0.local;
+        let sessions = &self.0.sessions;
+        let expired = if is_near_cap(&local.store) {
+            sessions.expire_abandoned(Instant::now())
+        } else {
+            sessions.expire(Instant::now())
+        };
+        local.metrics.push.sessions_expired.inc_by(expired as u64);
+        let often = local.config.push.session_idle / 4;
+        Ok(often.clamp(Duration::from_millis(10), LOOK_INTERVAL))
+    }
+}

@@ -1,0 +1,214 @@
+//! Signs a path that was pushed to a member without the cache's key.
+
+use std::slice::from_ref;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+use attic_p2p::control::REQUEST_DEADLINE;
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::record::PathRecord;
+use attic_store::{ImportError, Lease, PathInfo};
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::api::ErrorKind;
+use crate::api::failure::Failure;
+use crate::auth::Caller;
+use crate::auth::token::TokenError;
+use crate::caches::publish::Arrival;
+use crate::cluster::network::query::{Pull, Query, Reply, SignReply, SignRequest};
+use crate::cluster::requests::pull::NarPull;
+use crate::service::Services;
+use crate::service::cluster::Cluster;
+use crate::service::push::signing::{AT_ONCE, TOO_LONG};
+use crate::sys::decode::{Decoder, Encoding};
+use crate::sys::pipe::BodyReader;
+use crate::sys::task::spawn;
+
+/// Signs and publishes a peer's path, if the forwarded token allows it on this node.
+pub(crate) async fn sign_for(
+    cluster: &Arc<Cluster>,
+    services: &Arc<Services>,
+    from: NodeId,
+    request: SignRequest,
+) -> SignReply {
+    let Some(mut job) = signing_job(cluster, services, from, request) else {
+        return SignReply::Working;
+    };
+    let done = job.wait_for(|reply| *reply != SignReply::Working);
+    match timeout(WAIT_MAX, done).await {
+        Ok(Ok(reply)) => reply.clone(),
+        _ => SignReply::Working,
+    }
+}
+
+/// Finds or starts the job for a request. `None` if the requester has too many jobs.
+fn signing_job(
+    cluster: &Arc<Cluster>,
+    services: &Arc<Services>,
+    from: NodeId,
+    request: SignRequest,
+) -> Option<watch::Receiver<SignReply>> {
+    let question = Query::Sign(request.clone()).encode();
+    let key = (from, *blake3::hash(&question).as_bytes());
+    let mut jobs = cluster.signings.jobs();
+    if let Some(job) = jobs.get(&key) {
+        return Some(job.clone());
+    }
+    if jobs.keys().filter(|(node, _)| *node == from).count() >= JOBS_MAX {
+        return None;
+    }
+    let (done, job) = watch::channel(SignReply::Working);
+    jobs.insert(key, job.clone());
+    drop(jobs);
+    let services = Arc::clone(services);
+    let running = Arc::clone(cluster);
+    cluster.tasks.spawn(async move {
+        let working = Arc::clone(&running);
+        let work = move || sign(&working, &services, from, &request).unwrap_or_else(|reply| reply);
+        running.signings.run(key, done, work).await;
+    });
+    Some(job)
+}
+
+/// Blocks until the path is published. An error is a reply too.
+fn sign(
+    cluster: &Arc<Cluster>,
+    services: &Services,
+    from: NodeId,
+    request: &SignRequest,
+) -> Result<SignReply, SignReply> {
+    let id = request.cache;
+    let local = &services.local;
+    let cache = local.caches.find_shared(&id).ok_or(SignReply::NotHere)?;
+    if cache.secret.is_none() || !cluster.view.may_read(from, id) {
+        return Err(SignReply::NotHere);
+    }
+    let caller = services.authenticator.identify(request.token.as_bytes());
+    if caller == Caller::Invalid(TokenError::UnknownKey) {
+        // Another signer may know the token's key.
+        return Err(SignReply::NotHere);
+    }
+    let is_token = matches!(caller, Caller::Token(_));
+    if !is_token || !services.rights(&caller, cache.name.as_str()).push {
+        return Err(refused("the node with the key does not take the token"));
+    }
+    let info = path_of(cluster, from, request)?;
+    let hash = *info.path.hash();
+    let store_dir = &cache.settings.store_dir;
+    let known = local.store.path(&cache.name, &hash)?;
+    let fingerprint = info.fingerprint(store_dir);
+    if known.is_some_and(|row| row.info.fingerprint(store_dir) == fingerprint) {
+        local.publisher.reannounce(&cache, &[hash])?;
+    } else {
+        local.publisher.check_quota(&cache, from_ref(&info))?;
+        let lease = local.store.lease();
+        take_nar(cluster, &lease, from, (id, &info))?;
+        let arrival = if request.replaces {
+            Arrival::Pushed
+        } else {
+            Arrival::Put
+        };
+        services.note_pusher(&caller, &cache, from_ref(&info))?;
+        let published = local.publisher.publish(&cache, vec![info], arrival);
+        published.into_iter().collect::<Result<(), _>>()?;
+    }
+    let record = cluster.owners.announcer.path_record(&cache, id, &hash)?;
+    let removed = || SignReply::Failed("it was removed meanwhile".to_owned());
+    let record = record.ok_or_else(removed)?.to_message();
+    // The signature may push the record over the length limit.
+    let record = record.map_err(|_| refused(TOO_LONG))?;
+    Ok(SignReply::Signed(record.into()))
+}
+
+/// The path of a request. A long one is fetched from the requester, which blocks.
+fn path_of(cluster: &Cluster, from: NodeId, request: &SignRequest) -> Result<PathInfo, SignReply> {
+    let record = match request.path[..].try_into() {
+        Ok(hash) => {
+            let reply = Handle::current()
+                .block_on(Query::PathToSign(hash).send(&cluster.peers.network, from));
+            let lost = || SignReply::Failed("the transfer of its references failed".to_owned());
+            Some(reply.and_then(Reply::first_path).ok_or_else(lost)?)
+        }
+        Err(_) => PathRecord::from_message(&request.path),
+    };
+    let record = record.filter(|record| record.cache == request.cache);
+    Ok(record.ok_or_else(|| refused("the path is malformed"))?.info)
+}
+
+/// Reads a path's NAR from the requester and verifies its hash and size.
+fn take_nar(
+    cluster: &Arc<Cluster>,
+    lease: &Lease,
+    from: NodeId,
+    (cache, info): (CacheId, &PathInfo),
+) -> Result<(), SignReply> {
+    let local = &cluster.peers.local;
+    if info.nar_size > local.config.store.nar_size_max {
+        let why = "its NAR is larger than the node with the key takes";
+        return Err(refused(why));
+    }
+    local.store.check_fits(info.nar_size)?;
+    let (pieces, body) = BodyReader::channel();
+    let pull = Pull {
+        cache,
+        hash: *info.path.hash(),
+        nar: info.nar_hash,
+        from: 0,
+    };
+    let cluster = Arc::clone(cluster);
+    let nar_size = info.nar_size;
+    spawn(async move {
+        let transfer = NarPull {
+            node: from,
+            pull,
+            nar_size,
+            pieces: &pieces,
+            received: &AtomicU64::new(0),
+            time_limit: None,
+        };
+        if let Err(why) = cluster.pulls.pull_nar(transfer).await {
+            tracing::debug!(peer = %from, nar = %pull.nar, why, "the transfer of a NAR to be signed failed");
+        }
+    });
+    let plain = Decoder::new(Encoding::Zstd, body).map_err(Failure::internal)?;
+    // One extra byte is enough for the length check below.
+    let mut plain = std::io::Read::take(plain, nar_size.saturating_add(1));
+    let imported = local.store.import(lease, &mut plain);
+    let imported = imported.map_err(|error| match error {
+        ImportError::Source(_) => SignReply::Failed("its NAR transfer was incomplete".to_owned()),
+        error => error.into(),
+    })?;
+    if (imported.nar_hash, imported.nar_size) == (info.nar_hash, nar_size) {
+        Ok(())
+    } else {
+        Err(refused("its NAR has another hash or size than declared"))
+    }
+}
+
+fn refused(why: &str) -> SignReply {
+    SignReply::Refused(why.to_owned())
+}
+
+/// Converts an error to a reply with the detail a client would get. Local faults become `Failed`.
+impl<E: Into<Failure>> From<E> for SignReply {
+    fn from(error: E) -> SignReply {
+        let failure: Failure = error.into();
+        // An exceeded quota is permanent, unlike a full disk.
+        match (failure.kind(), failure.into_message()) {
+            (ErrorKind::DiskFull | ErrorKind::CapReached | ErrorKind::Internal, why) => {
+                SignReply::Failed(why)
+            }
+            (_, why) => SignReply::Refused(why),
+        }
+    }
+}
+
+const _: () = assert!(WAIT_MAX.as_secs() * 2 < REQUEST_DEADLINE.as_secs());
+
+/// How long an answer waits for the work to be done.
+const WAIT_MAX: Duration = Duration::from_secs(2);
+/// Paths that are signed for one node at a time.
+const JOBS_MAX: usize = 2 * AT_ONCE;

@@ -1,0 +1,430 @@
+//! Delegates signing to another node when this node lacks the cache's key.
+//!
+//! A client may push with its token to any member that reads the cache. A member without the key
+//! stores the NAR and forwards the path and token to a signer. The signer checks the token as if it
+//! were presented directly, reads the whole NAR from the requester ([`pull`](crate::cluster::requests::pull)), verifies
+//! it, then signs and publishes the path. So a signer signs only data it has read, and the
+//! requester must have every byte: knowing the hash of a NAR on the signer is not enough. The key
+//! never moves.
+//!
+//! Tokens are secrets. A token is sent only to its issuer and to nodes that gain no rights from it.
+//!
+//! The signer always replies promptly. The requester polls until the work is done or times out.
+//!
+//! This file is the requester. The signer is [`super::sign_for_peer`].
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::control::REQUEST_LEN_MAX;
+use attic_p2p::ids::{CacheId, ManifestId, NodeId};
+use attic_p2p::membership::time::UnixTime;
+use attic_p2p::network::RequestError;
+use attic_p2p::placement::rank;
+use attic_p2p::record::{PathOrigin, PathRecord};
+use attic_store::{CacheName, Lease, PathInfo, Store, StorePath};
+use bytes::Bytes;
+use futures::future::join_all;
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+
+use crate::api::rights::{CacheRights, Rights};
+use crate::auth::Caller;
+use crate::auth::token::{Issuer, Token};
+use crate::caches::Cache;
+use crate::caches::publish::Arrival;
+use crate::caches::publish_error::PublishError;
+use crate::caches::signatures::is_signed;
+use crate::cluster::network::query::{Query, Reply, SignReply, SignRequest};
+use crate::service::Services;
+use crate::service::cluster::Cluster;
+use crate::sys::task::blocking;
+
+/// The outcome of publishing a client's paths.
+#[must_use = "paths that need remote signing are not published yet"]
+pub(crate) enum Publishing {
+    /// The local results, in input order.
+    Done(Vec<Result<(), PublishError>>),
+    /// Another node must sign the paths first.
+    Unsigned(RemoteSigning, Vec<PathInfo>),
+}
+
+impl Publishing {
+    /// The result for each path, in input order. Waits for the signers, so the caller must hold
+    /// nothing that other tasks wait for. Signing starts at the first poll and continues if the
+    /// future is dropped.
+    pub(crate) async fn results(self) -> Vec<Result<(), PublishError>> {
+        match self {
+            Publishing::Done(results) => results,
+            Publishing::Unsigned(signing, infos) => signing.results(infos).await,
+        }
+    }
+}
+
+impl Services {
+    /// Publishes the caller's paths like
+    /// [`Publisher::publish`](crate::caches::publish::Publisher::publish). Without the cache's key, defers
+    /// to signers that trust the caller's token. Blocks, but never on another node.
+    pub(crate) fn publish(
+        self: &Arc<Services>,
+        caller: &Caller,
+        cache: &Arc<Cache>,
+        infos: Vec<PathInfo>,
+        arrival: Arrival,
+    ) -> Publishing {
+        // Local publishing checks the quota again. Remotely signed pushes may exceed it together,
+        // so that no request has to wait for a signer.
+        let noted = self.local.publisher.check_quota(cache, &infos);
+        let noted = noted.and_then(|()| self.note_pusher(caller, cache, &infos));
+        if let Err(error) = noted {
+            return Publishing::Done(vec![Err(error); infos.len()]);
+        }
+        for info in &infos {
+            self.recent_pushes.note(cache, *info.path.hash());
+        }
+        match (caller, self.shared(cache)) {
+            (Caller::Token(token), Some((id, cluster))) if cache.secret.is_none() => {
+                let store = &self.local.store;
+                let lease = self.local.store.lease();
+                store.hold(&lease, infos.iter().map(|info| info.nar_hash));
+                // Use the stored sizes, not the claimed ones.
+                let stored = |info: &PathInfo| Some(store.nar(&info.nar_hash).ok()??.nar_size);
+                let nar_bytes: u64 = infos.iter().filter_map(stored).sum();
+                let signing = RemoteSigning {
+                    cluster,
+                    cache: Arc::clone(cache),
+                    id,
+                    token: token.clone(),
+                    replaces: arrival == Arrival::Pushed,
+                    lease,
+                    time_max: TIME_MIN + Duration::from_secs(nar_bytes / SPEED_MIN),
+                };
+                Publishing::Unsigned(signing, infos)
+            }
+            _ => Publishing::Done(self.local.publisher.publish(cache, infos, arrival)),
+        }
+    }
+}
+
+/// One caller's request for remote signing.
+pub(crate) struct RemoteSigning {
+    cluster: Arc<Cluster>,
+    cache: Arc<Cache>,
+    id: CacheId,
+    token: Box<Token>,
+    replaces: bool,
+    /// Protects the NARs from collection.
+    lease: Lease,
+    /// Time limit for all paths together.
+    time_max: Duration,
+}
+
+/// A path and its index in the caller's list.
+type Placed = (usize, PathInfo);
+
+impl RemoteSigning {
+    /// Signs in a task of the cluster, so that a client that times out and retries keeps the progress.
+    async fn results(self, infos: Vec<PathInfo>) -> Vec<Result<(), PublishError>> {
+        let cluster = Arc::clone(&self.cluster);
+        let count = infos.len();
+        let not_now = |why: &str| vec![Err(PublishError::SignerUnavailable(why.to_owned())); count];
+        let Ok(permit) = Arc::clone(&cluster.signings.requests).try_acquire_owned() else {
+            return not_now("too many pushes wait for nodes with the key of their cache");
+        };
+        let name = &self.cache.name;
+        let late = format!("no node with the key of cache {name} signed it in time");
+        let mut results = not_now(&late);
+        let (done, outcome) = oneshot::channel();
+        cluster.tasks.spawn(async move {
+            let _permit = permit;
+            // Unfinished paths keep the timeout error.
+            let _ = timeout(self.time_max, self.sign_in_order(infos, &mut results)).await;
+            // The client may be gone.
+            let _ = done.send(results);
+        });
+        let stopped = |_| not_now("the node stopped asking for signatures");
+        outcome.await.unwrap_or_else(stopped)
+    }
+
+    /// Has the paths signed, references first, and stores them. Stops at the first temporary
+    /// failure; the remaining paths get the same error.
+    async fn sign_in_order(&self, infos: Vec<PathInfo>, results: &mut [Result<(), PublishError>]) {
+        let mut left: Vec<Placed> = infos.into_iter().enumerate().collect();
+        let mut refused: BTreeSet<StorePath> = BTreeSet::new();
+        while !left.is_empty() {
+            let (mut now, later) = part(left);
+            left = later;
+            while !now.is_empty() {
+                let group: Vec<_> = now.drain(..now.len().min(AT_ONCE)).collect();
+                let signed = join_all(group.iter().map(|(_, info)| self.one(info, &refused))).await;
+                let mut outage = None;
+                for ((place, info), result) in group.into_iter().zip(signed) {
+                    if let Err(error) = &result {
+                        refused.insert(info.path);
+                        outage = outage.or(error.is_transient().then(|| error.clone()));
+                    }
+                    results[place] = result;
+                }
+                if let Some(error) = outage {
+                    for (place, _) in now.iter().chain(&left) {
+                        results[*place] = Err(error.clone());
+                    }
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Tries each signer in turn until one signs the path.
+    async fn one(&self, info: &PathInfo, failed: &BTreeSet<StorePath>) -> Result<(), PublishError> {
+        if let Some(path) = info.references.intersection(failed).next() {
+            let why = format!("it refers to {path}, which was not taken");
+            return Err(PublishError::NotSigned(why));
+        }
+        let (request, _long_path) = self.request(info).await?;
+        let (signers, is_one_away) = self.signers().await?;
+        let mut outage = None;
+        let mut refusal = None;
+        for signer in signers {
+            let answer = {
+                let _grant = self.cluster.signings.grant(signer, info.nar_hash);
+                self.poll(signer, &request).await
+            };
+            match answer {
+                Some(SignReply::Signed(record)) => match signed(&self.cache, info, &record) {
+                    Some(signed) => return self.store(signed).await,
+                    None => outage = outage.or(Some(self.unanswered())),
+                },
+                // A refusal by the token's issuer is final.
+                Some(SignReply::Refused(why)) if self.token.issuer == Issuer::Node(signer) => {
+                    return Err(PublishError::NotSigned(why));
+                }
+                Some(SignReply::Refused(why)) => refusal = refusal.or(Some(why)),
+                Some(SignReply::Failed(why)) => {
+                    let why = format!("the signing node failed: {why}");
+                    outage = Some(PublishError::SignerUnavailable(why));
+                }
+                Some(SignReply::NotHere) => {}
+                Some(SignReply::Working) | None => outage = outage.or(Some(self.unanswered())),
+            }
+        }
+        // An unreachable signer might accept a path that another refused.
+        let error = outage.or(refusal.map(PublishError::NotSigned));
+        Err(error.unwrap_or_else(|| {
+            if is_one_away {
+                self.unanswered()
+            } else {
+                self.no_key()
+            }
+        }))
+    }
+
+    /// Encodes the signing request for a path. A long path stays with the returned handle, and the
+    /// signer fetches it.
+    async fn request(&self, info: &PathInfo) -> Result<(Bytes, Option<Arc<Bytes>>), PublishError> {
+        let store = self.cluster.peers.local.store.clone();
+        let id = self.id;
+        let wanted = info.clone();
+        let record = blocking(move || record_of(&store, id, wanted)).await?;
+        let too_long = |_| PublishError::NotSigned(TOO_LONG.to_owned());
+        let path = Bytes::from(record.to_message().map_err(too_long)?);
+        let encode = |path| {
+            let request = SignRequest {
+                cache: self.id,
+                token: self.token.text.clone(),
+                path,
+                replaces: self.replaces,
+            };
+            Query::Sign(request).encode()
+        };
+        let request = encode(path.clone());
+        if request.len() <= REQUEST_LEN_MAX {
+            return Ok((request, None));
+        }
+        let (hash, offered) = self.cluster.signings.offer_long_path(path);
+        Ok((encode(Bytes::copy_from_slice(&hash)), Some(offered)))
+    }
+
+    /// Returns the members that may have the key and see the token, in request order, and whether
+    /// any is unreachable. The order is the same for all paths, which keeps a closure on one node.
+    ///
+    /// **Errors**: no member may both have the key and see the token.
+    async fn signers(&self) -> Result<(Vec<NodeId>, bool), PublishError> {
+        let view = self.cluster.view.clone();
+        let me = self.cluster.peers.me;
+        let cache = self.id;
+        let find = move || {
+            let members = view.members().into_iter().map(|member| member.node);
+            let writers = members.filter(|node| *node != me && view.may_write(*node, cache));
+            rank(cache.as_bytes(), writers)
+        };
+        let writers = blocking(find).await;
+        let shown = shown_to(&self.token, &self.cache.name, writers);
+        if shown.is_empty() {
+            return Err(self.no_key());
+        }
+        let peers = self.cluster.peers.network.peers().into_iter();
+        let direct: BTreeSet<NodeId> = peers
+            .filter(|peer| !peer.relayed)
+            .map(|peer| peer.node)
+            .collect();
+        let (mut signers, away): (Vec<_>, Vec<_>) =
+            shown.into_iter().partition(|node| direct.contains(node));
+        signers.truncate(SIGNERS_MAX);
+        Ok((signers, !away.is_empty()))
+    }
+
+    /// Polls a signer for its final reply. `None` if it stops responding.
+    async fn poll(&self, signer: NodeId, request: &Bytes) -> Option<SignReply> {
+        let mut failures = 0;
+        loop {
+            let answer = self
+                .cluster
+                .peers
+                .network
+                .request(signer, request.clone())
+                .await;
+            match answer.map(|answer| Reply::decode(&answer)) {
+                Ok(Some(Reply::Sign(SignReply::Working))) | Err(RequestError::TooMany) => {
+                    failures = 0;
+                }
+                Ok(Some(Reply::Sign(reply))) => return Some(reply),
+                Err(_) if failures < FAILURES_MAX => failures += 1,
+                Ok(_) | Err(_) => return None,
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Stores a path that another node signed and published.
+    async fn store(&self, info: PathInfo) -> Result<(), PublishError> {
+        let cluster = Arc::clone(&self.cluster);
+        let cache = Arc::clone(&self.cache);
+        let id = self.id;
+        let lease = self.lease.clone();
+        let keep = move || -> Result<(), PublishError> {
+            // Keep the lease even if the caller is cancelled.
+            let _lease = lease;
+            let nar = info.nar_hash;
+            let publisher = &cluster.peers.local.publisher;
+            let pushed_at = publisher.push_time(&cache, info.path.hash(), Arrival::Pushed);
+            if publisher.keep(&cache, info, pushed_at)? {
+                cluster.owners.announcer.hold(&cache, id, &nar);
+            }
+            Ok(())
+        };
+        blocking(keep).await
+    }
+
+    /// The temporary error for when no signer replied.
+    fn unanswered(&self) -> PublishError {
+        let name = &self.cache.name;
+        let hint = self.hint();
+        PublishError::SignerUnavailable(format!(
+            "no node with the key of cache {name} answered{hint}"
+        ))
+    }
+
+    /// The error for when there is no signer.
+    fn no_key(&self) -> PublishError {
+        let no_key = PublishError::NoKey(self.cache.name.clone());
+        PublishError::NotSigned(format!("{no_key}{}", self.hint()))
+    }
+
+    /// An explanation to append if the token's scope restricts the choice of signers.
+    fn hint(&self) -> &'static str {
+        if grants_only_writing(&self.token.caches, &self.cache.name) {
+            ""
+        } else {
+            "; a token that grants more rights is shown only to the node that issued it"
+        }
+    }
+}
+
+/// Accepts a signer's record if it matches `asked` and is signed by a key of the cache. Different
+/// contents could expose another cache's NAR to this cache's readers.
+fn signed(cache: &Cache, asked: &PathInfo, record: &[u8]) -> Option<PathInfo> {
+    let record = PathRecord::from_message(record)?;
+    let store_dir = &cache.settings.store_dir;
+    let is_same = record.info.fingerprint(store_dir) == asked.fingerprint(store_dir);
+    (is_same && is_signed(cache, &record.info)).then_some(record.info)
+}
+
+/// Splits `left` into the paths that reference no other path in it, and the rest.
+fn part(left: Vec<Placed>) -> (Vec<Placed>, Vec<Placed>) {
+    let waiting: BTreeSet<_> = left.iter().map(|(_, info)| info.path.clone()).collect();
+    let waits = |info: &PathInfo| {
+        let mut others = info.references.iter().filter(|path| **path != info.path);
+        others.any(|path| waiting.contains(path))
+    };
+    let (later, now): (Vec<_>, Vec<_>) = left.into_iter().partition(|(_, info)| waits(info));
+    if now.is_empty() {
+        // A reference cycle, which no real store has.
+        (later, now)
+    } else {
+        (now, later)
+    }
+}
+
+/// The writers that may see the token. Its issuer already knows it and comes first.
+fn shown_to(token: &Token, cache: &CacheName, mut writers: Vec<NodeId>) -> Vec<NodeId> {
+    let is_issuer = |node: &NodeId| token.issuer == Issuer::Node(*node);
+    if grants_only_writing(&token.caches, cache) {
+        writers.sort_by_key(|node| !is_issuer(node))
+    } else {
+        writers.retain(is_issuer)
+    }
+    writers
+}
+
+/// Whether `rights` grant nothing beyond those of a writer of the cache.
+fn grants_only_writing(rights: &CacheRights, cache: &CacheName) -> bool {
+    let of_writer = Rights {
+        pull: true,
+        push: true,
+        delete: true,
+        ..Rights::NONE
+    };
+    let mut given = rights.entries().iter().filter(|(_, given)| given.is_any());
+    given.all(|(pattern, given)| {
+        pattern.as_str() == cache.as_str() && given.and(of_writer) == *given
+    })
+}
+
+/// Builds the record of a path whose NAR is stored locally.
+fn record_of(store: &Store, cache: CacheId, info: PathInfo) -> Result<PathRecord, PublishError> {
+    let nar = store.nar(&info.nar_hash)?;
+    let manifest = store.manifest(&info.nar_hash)?;
+    let (Some(nar), Some(manifest)) = (nar, manifest) else {
+        return Err(PublishError::NarAbsent);
+    };
+    Ok(PathRecord {
+        cache,
+        info,
+        file_hash: nar.file_hash,
+        file_size: nar.file_size,
+        manifest: ManifestId::of(&manifest.encode()),
+        // Constant, so that a retry is identical and finds the running job.
+        used_at: UnixTime(0),
+        renews: Vec::new(),
+        origin: PathOrigin::Unstated,
+    })
+}
+
+/// Delay before a request is repeated.
+const PAUSE: Duration = Duration::from_millis(50);
+/// Consecutive retries before a signer is abandoned.
+const FAILURES_MAX: u32 = 2;
+/// Base time limit for signing one request's paths. The transfer time at [`SPEED_MIN`] is added.
+const TIME_MIN: Duration = Duration::from_secs(300);
+/// Assumed minimum speed to a signer, in NAR bytes per second.
+const SPEED_MIN: u64 = 1 << 20;
+/// Nodes that are asked, one after the other.
+const SIGNERS_MAX: usize = 3;
+/// Paths that are asked for at a time.
+pub(crate) const AT_ONCE: usize = 4;
+pub(crate) const TOO_LONG: &str = "it has too many references";
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,8 @@
+//! The state that operations keep in memory between requests.
+
+pub(crate) mod next_collection;
+pub(crate) mod probes;
+pub(crate) mod progress;
+pub(crate) mod pusher_downloads;
+pub(crate) mod recent_pushes;
+pub(crate) mod sessions;

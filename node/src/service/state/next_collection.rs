@@ -1,0 +1,93 @@
+//! What the next collection would do, for `status` and the page.
+//!
+//! That takes a dry run. A small store gets a new one. For a large one the last result is shown, and
+//! renewed in the background at most once for each collection.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use attic_store::{CollectOptions, StoreError};
+use parking_lot::Mutex;
+use tokio::sync::OwnedMutexGuard;
+use tokio::time::timeout;
+
+use crate::api::ErrorKind;
+use crate::api::GcReply;
+use crate::api::failure::Failure;
+use crate::jobs::gc::collect;
+use crate::jobs::state::Jobs;
+use crate::sys::task::{blocking, joined, spawn};
+
+pub(crate) struct NextCollection {
+    jobs: Arc<Jobs>,
+    /// Held during a dry run, also when its client has given up.
+    running: Arc<tokio::sync::Mutex<()>>,
+    last: Mutex<Option<(Instant, GcReply)>>,
+}
+
+impl NextCollection {
+    pub(crate) fn new(jobs: Arc<Jobs>) -> NextCollection {
+        NextCollection {
+            jobs,
+            running: Arc::default(),
+            last: Mutex::default(),
+        }
+    }
+
+    pub(crate) async fn get(self: &Arc<Self>) -> Result<GcReply, Failure> {
+        let busy = || {
+            Failure::new(
+                ErrorKind::Busy,
+                "the next collection is still being worked out",
+            )
+        };
+        let jobs = Arc::clone(&self.jobs);
+        if blocking(move || paths(&jobs)).await? > SMALL_PATHS_MAX {
+            let last = self.last.lock().clone();
+            let interval = self.jobs.local.config.gc.interval;
+            if last.as_ref().is_none_or(|(at, _)| at.elapsed() >= interval)
+                && let Ok(running) = Arc::clone(&self.running).try_lock_owned()
+            {
+                spawn(Arc::clone(self).run(running));
+            }
+            return last.map(|(_, reply)| reply).ok_or_else(busy);
+        }
+        let running = timeout(WAIT_MAX, Arc::clone(&self.running).lock_owned()).await;
+        let running = running.map_err(|_| busy())?;
+        // A slow run is reused, so that watchers take at most a thirtieth of a processor.
+        if let Some((at, reply)) = &*self.last.lock()
+            && reply.millis >= 1000
+            && at.elapsed() < 30 * Duration::from_millis(reply.millis)
+        {
+            return Ok(reply.clone());
+        }
+        joined(spawn(Arc::clone(self).run(running)).await)
+    }
+
+    /// Takes the result of an ordinary dry run, or `None` after a collection.
+    pub(crate) fn set(&self, reply: Option<GcReply>) {
+        *self.last.lock() = reply.map(|reply| (Instant::now(), reply));
+    }
+
+    async fn run(self: Arc<Self>, _running: OwnedMutexGuard<()>) -> Result<GcReply, Failure> {
+        let dry_run = true;
+        let full = false;
+        let (reply, _) = collect::run(&self.jobs, CollectOptions { dry_run, full }, false).await?;
+        self.set(Some(reply.clone()));
+        Ok(reply)
+    }
+}
+
+/// The paths that a dry run reads, here and in the directory.
+fn paths(jobs: &Jobs) -> Result<u64, StoreError> {
+    let cluster = jobs.cluster.get();
+    let mut paths = cluster.map_or(0, |cluster| cluster.peers.view.sizes().0.paths as u64);
+    for cache in jobs.local.caches.snapshot().values() {
+        paths += jobs.local.store.totals(&cache.name)?.paths;
+    }
+    Ok(paths)
+}
+
+/// A dry run of so many takes a tenth of a second.
+const SMALL_PATHS_MAX: u64 = 5000;
+const WAIT_MAX: Duration = Duration::from_secs(10);

@@ -1,0 +1,87 @@
+//! Requests that the node sends only to report its health.
+
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::time::timeout;
+
+use crate::bucket::SharedBucket;
+use crate::cluster::network::peers::Peers;
+use crate::jobs::gc::clock::ahead_of_members;
+
+/// The latest results.
+#[derive(Default)]
+pub(crate) struct Probes {
+    /// Whether the bucket was silent.
+    bucket: Mutex<Option<(Instant, bool)>>,
+    clocks: Mutex<Option<Clocks>>,
+}
+
+/// How old a result may be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Freshness {
+    /// For somebody who asks once.
+    Current,
+    /// For a display that asks every few seconds. Providers bill each request to a bucket.
+    Recent,
+}
+
+#[derive(Clone, Copy)]
+struct Clocks {
+    compared_at: Instant,
+    peers: usize,
+    ahead: Option<i64>,
+}
+
+impl Probes {
+    /// Whether the bucket fails to answer within [`BUCKET_TIMEOUT`]. A node that only reads may not
+    /// have noticed an outage otherwise.
+    pub(crate) async fn is_bucket_silent(
+        &self,
+        shared: &SharedBucket,
+        freshness: Freshness,
+    ) -> bool {
+        let last = *self.bucket.lock();
+        if freshness == Freshness::Recent
+            && let Some((at, is_silent)) = last
+        {
+            let is_down = is_silent || !shared.is_reachable();
+            if at.elapsed() < if is_down { AGE_SHORT } else { AGE_LONG } {
+                return is_silent;
+            }
+        }
+        let is_silent = timeout(BUCKET_TIMEOUT, shared.probe()).await.is_err();
+        *self.bucket.lock() = Some((Instant::now(), is_silent));
+        is_silent
+    }
+
+    /// Seconds by which this node's clock is ahead of that of at least half of the members asked.
+    pub(crate) async fn clock_ahead(&self, peers: &Peers, freshness: Freshness) -> Option<i64> {
+        let age_max = match freshness {
+            Freshness::Current => AGE_SHORT,
+            Freshness::Recent => AGE_LONG,
+        };
+        let last = *self.clocks.lock();
+        let connected = peers.network.peers().len();
+        if let Some(last) = last
+            && last.peers == connected
+            && last.compared_at.elapsed() < age_max
+        {
+            return last.ahead;
+        }
+        let mut all = ahead_of_members(peers, CLOCK_TIMEOUT).await;
+        all.sort_unstable_by_key(|ahead| ahead.unsigned_abs());
+        let ahead = all.len().checked_sub(1).map(|last| all[last / 2]);
+        *self.clocks.lock() = Some(Clocks {
+            compared_at: Instant::now(),
+            peers: connected,
+            ahead,
+        });
+        ahead
+    }
+}
+
+pub(crate) const BUCKET_TIMEOUT: Duration = Duration::from_secs(2);
+const CLOCK_TIMEOUT: Duration = Duration::from_secs(1);
+const AGE_SHORT: Duration = Duration::from_secs(5);
+const AGE_LONG: Duration = Duration::from_secs(120);

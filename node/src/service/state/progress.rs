@@ -1,0 +1,41 @@
+//! The state of the node's long work, for the progress bar of the command that waits for it.
+
+use parking_lot::Mutex;
+
+use crate::api::insight::Progress;
+
+#[derive(Default)]
+pub(crate) struct ProgressBoard(Mutex<Progress>);
+
+/// Clears the board when it is dropped.
+pub(crate) struct Step<'a>(&'a ProgressBoard, &'static str);
+
+impl ProgressBoard {
+    pub(crate) fn begin(&self, step: &'static str) -> Step<'_> {
+        let step = Step(self, step);
+        step.reached(0, 0);
+        step
+    }
+
+    pub(crate) fn now(&self) -> Progress {
+        self.0.lock().clone()
+    }
+}
+
+impl Step<'_> {
+    pub(crate) fn reached(&self, done: u64, total: u64) {
+        let Step(ProgressBoard(shown), step) = *self;
+        *shown.lock() = Progress {
+            step: step.to_owned(),
+            done,
+            total,
+        };
+    }
+}
+
+impl Drop for Step<'_> {
+    fn drop(&mut self) {
+        let Step(ProgressBoard(shown), _) = self;
+        *shown.lock() = Progress::default();
+    }
+}

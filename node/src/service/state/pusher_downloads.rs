@@ -1,0 +1,56 @@
+//! Keeps the paths of upstreams that a pusher takes to be here.
+//!
+//! `nix copy --to` sends nothing for a path whose narinfo the cache serves.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use attic_store::StorePathHash;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use crate::caches::Cache;
+use crate::resolve::{RemotePath, Resolver};
+use crate::sys::task::spawn;
+
+/// Paths that are downloaded in the background.
+pub(crate) struct PusherDownloads {
+    resolver: Arc<Resolver>,
+    /// Running and queued downloads, by cache and path.
+    open: Mutex<BTreeSet<(u32, StorePathHash)>>,
+    permits: Semaphore,
+}
+
+impl PusherDownloads {
+    pub(crate) fn new(resolver: Arc<Resolver>) -> PusherDownloads {
+        PusherDownloads {
+            resolver,
+            open: Mutex::default(),
+            permits: Semaphore::new(RUNNING_MAX),
+        }
+    }
+
+    /// Does nothing if the queue is full: the upstream still has the path.
+    pub(crate) fn start(self: &Arc<Self>, cache: &Cache, path: RemotePath) {
+        let key = (cache.id, *path.info.path.hash());
+        let mut open = self.open.lock();
+        if open.len() >= QUEUE_MAX || !open.insert(key) {
+            return;
+        }
+        drop(open);
+        let pusher_downloads = Arc::clone(self);
+        let cache = cache.name.clone();
+        spawn(async move {
+            let _permit = pusher_downloads.permits.acquire().await;
+            let name = path.info.path.clone();
+            if pusher_downloads.resolver.store_path(path).await.is_none() {
+                tracing::info!(path = %name, %cache, "a path that a pusher asked for is not kept");
+            }
+            pusher_downloads.open.lock().remove(&key);
+        });
+    }
+}
+
+const RUNNING_MAX: usize = 8;
+/// The paths of a few systems.
+const QUEUE_MAX: usize = 16 << 10;

@@ -1,0 +1,24 @@
+//! The pushes that the web page lists.
+
+use std::collections::VecDeque;
+
+use attic_store::StorePathHash;
+use parking_lot::Mutex;
+
+use crate::caches::Cache;
+use crate::sys::clock::unix_now;
+
+/// The paths that last arrived, newest first: cache id, path and time.
+#[derive(Default)]
+pub(crate) struct RecentPushes(pub(crate) Mutex<VecDeque<(u32, StorePathHash, u64)>>);
+
+impl RecentPushes {
+    pub(crate) fn note(&self, cache: &Cache, hash: StorePathHash) {
+        let mut pushes = self.0.lock();
+        pushes.retain(|(id, known, _)| (*id, *known) != (cache.id, hash));
+        pushes.truncate(LISTED_MAX - 1);
+        pushes.push_front((cache.id, hash, unix_now()));
+    }
+}
+
+pub(crate) const LISTED_MAX: usize = 50;

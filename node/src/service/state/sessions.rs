@@ -1,0 +1,380 @@
+//! Push sessions, which hold a client's uploads until its paths are published.
+//!
+//! A session's lease protects the chunks it queried or sent from collection. For every chunk of a
+//! path that it did not upload, the client must prove possession, keyed by the session's challenge.
+//! Non-admin clients must prove each chunk before the node confirms having it.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use attic_store::{CacheName, ChunkId, Lease, StorePathHash};
+use data_encoding::HEXLOWER;
+use parking_lot::Mutex;
+use thiserror::Error;
+
+use crate::api::LISTED_MAX;
+use crate::auth::Caller;
+use crate::auth::token::Issuer;
+use crate::service::state::sessions::commits::{Commits, Committed};
+use crate::sys::random::random;
+
+pub(crate) mod commits;
+
+/// The open sessions. At the limit, abandoned sessions are ended; if that is not enough, new
+/// sessions are refused.
+///
+/// A client may hold no more sessions or memory than remain free, so however many tokens it has, it
+/// cannot starve other clients.
+pub(crate) struct Sessions {
+    max: usize,
+    idle: Duration,
+    open: Mutex<Open>,
+    /// Chunk ids that all sessions hold.
+    ids: Arc<AtomicUsize>,
+}
+
+#[derive(Default)]
+struct Open {
+    sessions: BTreeMap<String, Arc<Session>>,
+    /// Per-client usage, alive while the client has a session open or in use.
+    shares: BTreeMap<Client, Weak<Share>>,
+}
+
+/// A token's issuer and subject; `None` for the admin.
+type Client = Option<(Issuer, Option<String>)>;
+
+/// Usage of one client's sessions.
+struct Share {
+    /// Chunk ids.
+    ids: AtomicUsize,
+    /// Chunk ids held by all clients.
+    all: Arc<AtomicUsize>,
+}
+
+/// One client's push.
+pub(crate) struct Session {
+    pub(crate) cache: CacheName,
+    pub(crate) lease: Lease,
+    pub(crate) challenge: [u8; 32],
+    share: Arc<Share>,
+    uploads: Mutex<Uploads>,
+    lists: Mutex<Lists>,
+    pub(crate) commits: Commits,
+    used_at: Mutex<Instant>,
+    /// The session ran out of space. It may commit chunks already stored, then yields to others.
+    lacks_space: AtomicBool,
+}
+
+/// Chunk ids of paths to be committed that were sent ahead, since one body may not hold them all.
+#[derive(Default)]
+struct Lists {
+    of: BTreeMap<StorePathHash, Vec<ChunkId>>,
+    /// Ids in all lists.
+    len: usize,
+}
+
+/// Chunks whose bytes a session has shown, by the first 16 bytes of their ids.
+///
+/// Half an id suffices: finding a second chunk with the same half is as hard as breaking the hash.
+#[derive(Default)]
+struct Uploads {
+    /// Uploaded chunks and their frame lengths.
+    frames: HashMap<[u8; 16], u32>,
+    /// Chunks proven in a `missing` request.
+    proven: HashSet<[u8; 16]>,
+}
+
+impl Sessions {
+    /// At most `max` sessions, each ending when unused for `idle`.
+    pub(crate) fn new(max: usize, idle: Duration) -> Sessions {
+        Sessions {
+            max,
+            idle,
+            open: Mutex::default(),
+            ids: Arc::default(),
+        }
+    }
+
+    /// Opens a session with a random, unguessable id.
+    pub(crate) fn open(
+        &self,
+        caller: &Caller,
+        cache: CacheName,
+        lease: Lease,
+        now: Instant,
+    ) -> Result<(String, Arc<Session>), SessionError> {
+        let mut open = self.open.lock();
+        let share = open.share_of(caller, &self.ids);
+        let has_room = |open: &Open| {
+            // One reference is local; each session holds another.
+            let held = Arc::strong_count(&share) - 1;
+            held.max(1) <= self.max.saturating_sub(open.sessions.len())
+        };
+        if !has_room(&open) {
+            open.end_idle(|_| self.idle.min(ABANDONED_AFTER), now);
+        }
+        if !has_room(&open) {
+            return Err(SessionError::Busy(open.sessions.len()));
+        }
+        let id = HEXLOWER.encode(&random::<16>());
+        let session = Arc::new(Session {
+            cache,
+            lease,
+            challenge: random(),
+            share,
+            uploads: Mutex::default(),
+            lists: Mutex::default(),
+            commits: Commits::default(),
+            used_at: Mutex::new(now),
+            lacks_space: AtomicBool::new(false),
+        });
+        open.sessions.insert(id.clone(), Arc::clone(&session));
+        Ok((id, session))
+    }
+
+    /// The session called `id`, which counts as used now.
+    pub(crate) fn find(&self, id: &str, now: Instant) -> Result<Arc<Session>, SessionError> {
+        let open = self.open.lock();
+        let session = open.sessions.get(id).ok_or(SessionError::Unknown)?;
+        session.used(now);
+        Ok(Arc::clone(session))
+    }
+
+    /// Ends a session. Requests that use it now keep it alive until they are done.
+    pub(crate) fn close(&self, id: &str) -> Result<(), SessionError> {
+        let closed = self.open.lock().sessions.remove(id);
+        closed.map(drop).ok_or(SessionError::Unknown)
+    }
+
+    /// Ends idle sessions, sooner under memory pressure. Returns how many.
+    pub(crate) fn expire(&self, now: Instant) -> usize {
+        if self.ids.load(Ordering::Relaxed) > IDS_MAX / 4 {
+            self.expire_abandoned(now)
+        } else {
+            self.open.lock().end_idle(|_| self.idle, now)
+        }
+    }
+
+    /// Ends sessions whose clients seem gone, because space is short; returns how many.
+    pub(crate) fn expire_abandoned(&self, now: Instant) -> usize {
+        let time_limit = self.idle.min(ABANDONED_AFTER);
+        self.open.lock().end_idle(|_| time_limit, now)
+    }
+
+    /// Ends abandoned and starved sessions to free space for another push. Returns how many.
+    pub(crate) fn evict_idle(&self, now: Instant) -> usize {
+        let time_limit = |session: &Session| {
+            if session.lacks_space.load(Ordering::Relaxed) {
+                Duration::ZERO
+            } else {
+                self.idle.min(ABANDONED_AFTER)
+            }
+        };
+        self.open.lock().end_idle(time_limit, now)
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.open.lock().sessions.len()
+    }
+}
+
+impl Open {
+    /// The caller's share. `all` is the total over all clients.
+    fn share_of(&mut self, caller: &Caller, all: &Arc<AtomicUsize>) -> Arc<Share> {
+        let client = match caller {
+            Caller::Token(token) => Some((token.issuer, token.subject.clone())),
+            Caller::Admin | Caller::Anonymous | Caller::Invalid(_) => None,
+        };
+        self.shares.retain(|_, share| share.strong_count() > 0);
+        if let Some(share) = self.shares.get(&client).and_then(Weak::upgrade) {
+            return share;
+        }
+        let share = Arc::new(Share {
+            ids: AtomicUsize::new(0),
+            all: Arc::clone(all),
+        });
+        self.shares.insert(client, Arc::downgrade(&share));
+        share
+    }
+
+    /// Ends sessions with no request in flight that were idle for `time_limit`. Returns how many.
+    fn end_idle(&mut self, time_limit: impl Fn(&Session) -> Duration, now: Instant) -> usize {
+        let before = self.sessions.len();
+        // A session in use by a request has a second owner.
+        self.sessions.retain(|_, session| {
+            Arc::strong_count(session) > 1
+                || now.saturating_duration_since(*session.used_at.lock()) < time_limit(session)
+        });
+        before - self.sessions.len()
+    }
+}
+
+impl Share {
+    /// Reserves `count` chunk ids, all or none.
+    fn take(&self, count: usize) -> Result<(), SessionError> {
+        let own = self.ids.fetch_add(count, Ordering::Relaxed) + count;
+        let all = self.all.fetch_add(count, Ordering::Relaxed) + count;
+        if own > IDS_MAX.saturating_sub(all) {
+            self.give_back(count);
+            return Err(SessionError::Crowded);
+        }
+        Ok(())
+    }
+
+    fn give_back(&self, count: usize) {
+        self.ids.fetch_sub(count, Ordering::Relaxed);
+        self.all.fetch_sub(count, Ordering::Relaxed);
+    }
+}
+
+impl Session {
+    /// Notes that the client sent a chunk in full.
+    pub(crate) fn uploaded(&self, id: &ChunkId, frame_len: u32) -> Result<(), SessionError> {
+        let mut uploads = self.uploads.lock();
+        if uploads.frames.len() >= UPLOADS_MAX {
+            return Err(SessionError::Full);
+        }
+        if !uploads.frames.contains_key(&half(id)) {
+            self.share.take(1)?;
+        }
+        uploads.frames.insert(half(id), frame_len);
+        Ok(())
+    }
+
+    /// The length of the frame the client sent for a chunk; `None` if it sent none.
+    pub(crate) fn upload_of(&self, id: &ChunkId) -> Option<u32> {
+        self.uploads.lock().frames.get(&half(id)).copied()
+    }
+
+    /// Records a proof of possession. `false` if there is no room; the client must then send the
+    /// chunk.
+    pub(crate) fn proven(&self, id: &ChunkId) -> bool {
+        let mut uploads = self.uploads.lock();
+        if uploads.proven.contains(&half(id)) {
+            return true;
+        }
+        let has_room = uploads.proven.len() < UPLOADS_MAX && self.share.take(1).is_ok();
+        if has_room {
+            uploads.proven.insert(half(id));
+        }
+        has_room
+    }
+
+    /// Whether the client has sent a chunk or proven possession.
+    pub(crate) fn has_shown(&self, id: &ChunkId) -> bool {
+        let uploads = self.uploads.lock();
+        uploads.frames.contains_key(&half(id)) || uploads.proven.contains(&half(id))
+    }
+
+    /// Replaces a path's chunk list from index `from`, so retries are harmless. Empty `ids` change
+    /// nothing, and neither does an error.
+    pub(crate) fn list(
+        &self,
+        path: StorePathHash,
+        from: usize,
+        ids: &[ChunkId],
+    ) -> Result<(), SessionError> {
+        let mut lists = self.lists.lock();
+        let Lists { of, len } = &mut *lists;
+        let known = of.get(&path).map_or(0, Vec::len);
+        let replaced = known.checked_sub(from).ok_or(SessionError::Gap(known))?;
+        if ids.is_empty() {
+            return Ok(());
+        }
+        let listed = *len - replaced + ids.len();
+        if listed > LISTED_MAX {
+            return Err(SessionError::FullOfIds);
+        }
+        match listed.checked_sub(*len) {
+            Some(0) => {}
+            Some(more) => self.share.take(more)?,
+            None => self.share.give_back(*len - listed),
+        }
+        *len = listed;
+        let list = of.entry(path).or_default();
+        list.truncate(from);
+        list.extend_from_slice(ids);
+        Ok(())
+    }
+
+    /// The first `len` chunks listed for a path; `None` if fewer are.
+    pub(crate) fn listed(&self, path: &StorePathHash, len: usize) -> Option<Vec<ChunkId>> {
+        let lists = self.lists.lock();
+        lists.of.get(path)?.get(..len).map(<[_]>::to_vec)
+    }
+
+    fn unlist(&self, path: &StorePathHash) {
+        let mut lists = self.lists.lock();
+        if let Some(list) = lists.of.remove(path) {
+            lists.len -= list.len();
+            self.share.give_back(list.len());
+        }
+    }
+
+    /// Records a committed path and drops its chunk list. If there is no room for the result, a
+    /// retried commit redoes the work.
+    pub(crate) fn committed(&self, path: StorePathHash, committed: Committed) {
+        self.unlist(&path);
+        let has_room = || self.share.take(IDS_PER_COMMITTED).is_ok();
+        self.commits.note(path, committed, has_room);
+    }
+
+    /// Marks the session as having run out of space.
+    pub(crate) fn starve(&self) {
+        self.lacks_space.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn used(&self, now: Instant) {
+        *self.used_at.lock() = now;
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        let uploads = self.uploads.get_mut();
+        let shown = uploads.frames.len() + uploads.proven.len();
+        let listed = self.lists.get_mut().len;
+        let committed = IDS_PER_COMMITTED * self.commits.len();
+        self.share.give_back(shown + listed + committed);
+    }
+}
+
+fn half(id: &ChunkId) -> [u8; 16] {
+    *id.as_bytes().first_chunk().expect("an id has 32 bytes")
+}
+
+/// Idle time after which a session yields to a new one. An active client never pauses this long.
+const ABANDONED_AFTER: Duration = Duration::from_secs(60);
+/// Most chunks one session may upload, and most it may prove to have: 160 MB of memory for half a terabyte of NAR.
+const UPLOADS_MAX: usize = 1 << 22;
+/// A committed path takes as much memory as this many chunk ids.
+const IDS_PER_COMMITTED: usize = 4;
+/// Most chunk ids that all sessions hold, whether sent, proven or listed: a GB of memory at most.
+const IDS_MAX: usize = 1 << 24;
+
+/// A session cannot be used.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+pub(crate) enum SessionError {
+    #[error("the push session does not exist or has ended")]
+    Unknown,
+    /// The global or per-client session limit is reached, and all sessions are in use.
+    #[error("{0} push sessions are open; try again later")]
+    Busy(usize),
+    /// The global or per-client limit on chunk ids is reached.
+    #[error("the push sessions hold too many chunks; try again later")]
+    Crowded,
+    /// The session's upload limit is reached: commit and open another.
+    #[error("the push session holds {UPLOADS_MAX} chunks")]
+    Full,
+    /// Its lists are full: commit their paths first.
+    #[error("the push session holds a list of {LISTED_MAX} chunks")]
+    FullOfIds,
+    /// A part of a list arrived out of order.
+    #[error("the list of this path has {0} chunks so far")]
+    Gap(usize),
+}
+
+#[cfg(test)]
+mod tests;

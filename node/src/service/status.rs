@@ -1,0 +1,7 @@
+//! Describes the node and its cluster, and finds their problems.
+
+pub(crate) mod about;
+pub(crate) mod diagnosis;
+mod health;
+pub(crate) mod overview;
+pub(crate) mod peers;

@@ -1,0 +1,50 @@
+//! Describes the node to a caller, as far as the caller's rights go.
+
+use std::sync::Arc;
+
+use url::Url;
+
+use crate::api::failure::Failure;
+use crate::api::insight::{About, ReadableCache};
+use crate::auth::Caller;
+use crate::local::period;
+use crate::service::Services;
+use crate::service::state::probes::Freshness;
+use crate::service::status::overview;
+use crate::sys::clock::unix_now;
+
+pub(crate) async fn about(
+    services: &Arc<Services>,
+    caller: &Caller,
+    freshness: Freshness,
+) -> Result<About, Failure> {
+    match caller {
+        Caller::Anonymous => {}
+        Caller::Token(token) if services.revocation_reason(token).is_none() => {}
+        _ => services.admitted(caller)?,
+    }
+    let local = &services.local;
+    let admin = *caller == Caller::Admin;
+    let mut problems = overview::node(services, freshness).await.problems;
+    if !admin {
+        for problem in &mut problems {
+            problem.detail.clear();
+        }
+    }
+    let caches = local.caches.snapshot();
+    let caches = caches.values().map(|cache| ReadableCache {
+        view: local.caches.listed(cache),
+        retention_seconds: period(local, cache).map(|period| period.as_secs()),
+        rights: services.rights(caller, cache.name.as_str()),
+    });
+    let readable = caches.filter(|cache| cache.view.public || cache.rights.pull);
+    Ok(About {
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        now: unix_now(),
+        public_url: local.config.http.url_for_nix().map(Url::to_string),
+        admin,
+        in_cluster: Some(services.cluster.started().await.is_some()),
+        caches: readable.collect(),
+        problems,
+    })
+}

@@ -1,0 +1,135 @@
+//! Finds out where a path is, and why it is not served.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_store::StorePathHash;
+use futures::future::join_all;
+use tokio::time::timeout;
+
+use crate::api::diagnosis::{Diagnosis, Served, StoreOffer};
+use crate::api::failure::Failure;
+use crate::auth::Caller;
+use crate::caches::Cache;
+use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
+use crate::cluster::network::query::{Query, Reply};
+use crate::metrics::Origin;
+use crate::service::Services;
+use crate::service::cluster::Cluster;
+use crate::sys::random::random;
+use crate::sys::task::blocking;
+
+pub(crate) async fn diagnose(
+    services: &Arc<Services>,
+    caller: &Caller,
+    cache: Arc<Cache>,
+    hash: StorePathHash,
+) -> Result<Diagnosis, Failure> {
+    let local = Arc::clone(&services.local);
+    let here = Arc::clone(&cache);
+    let (row, mut own_store) = blocking(move || {
+        (
+            local.store.path(&here.name, &hash),
+            local.nix_store.explain(&local.caches, &here, &hash),
+        )
+    })
+    .await;
+    if *caller != Caller::Admin && matches!(own_store, StoreOffer::NotShared | StoreOffer::Excluded)
+    {
+        own_store = StoreOffer::Absent;
+    }
+    let found = match row? {
+        Some(row) => Some((Origin::Local, row.info)),
+        None => services
+            .resolver
+            .path(&cache, hash)
+            .await
+            .map(|path| (path.origin, path.info)),
+    };
+    let served = found.map(|(origin, info)| Served {
+        from: in_words(origin).to_owned(),
+        info,
+    });
+    let mut diagnosis = Diagnosis {
+        served,
+        own_store,
+        ..Diagnosis::default()
+    };
+    if diagnosis.served.is_none()
+        && let Some((id, cluster)) = services.shared(&cache)
+    {
+        ask_members(&cluster, id, hash, &mut diagnosis).await;
+    }
+    Ok(diagnosis)
+}
+
+async fn ask_members(
+    cluster: &Arc<Cluster>,
+    cache: CacheId,
+    hash: StorePathHash,
+    diagnosis: &mut Diagnosis,
+) {
+    let peers = cluster.peers.clone();
+    let (record, removed, members, audience) = blocking(move || {
+        let mut members: Vec<NodeId> = peers
+            .view
+            .members()
+            .iter()
+            .map(|member| member.node)
+            .collect();
+        members.retain(|node| *node != peers.me && peers.view.may_read(*node, cache));
+        let audience = peers.audience((cache, hash), members.clone());
+        (
+            peers.view.path(cache, &hash),
+            peers.view.removal_reason(cache, &hash).is_some(),
+            members,
+            audience,
+        )
+    })
+    .await;
+    let holders = record
+        .iter()
+        .flat_map(|record| cluster.view.holders(&record.info.nar_hash));
+    let absent = holders.filter(|node| !cluster.peers.is_connected(node));
+    diagnosis.absent_holders = absent.map(|node| cluster.name_of(node)).collect();
+    diagnosis.removed = removed;
+    let audience = &audience;
+    let ask = |node: NodeId| async move {
+        if !cluster.peers.is_connected(&node) {
+            return None;
+        }
+        // A member that must not learn of a private path is asked about one that nobody has. Leaving
+        // it out would tell the caller that a private cache has the path.
+        let hash = if audience.contains(&node) {
+            hash
+        } else {
+            StorePathHash::from_bytes(random())
+        };
+        let query = Query::Store(StoreQuery::Explain { cache, hash });
+        timeout(TIMEOUT, query.send(&cluster.peers.network, node))
+            .await
+            .ok()?
+    };
+    let replies = join_all(members.iter().copied().map(ask)).await;
+    for (node, reply) in members.into_iter().zip(replies) {
+        match reply {
+            Some(Reply::Store(StoreReply::Explanation(offer))) => {
+                diagnosis.stores.push((cluster.name_of(node), offer))
+            }
+            _ => diagnosis.unasked.push(cluster.name_of(node)),
+        }
+    }
+}
+
+fn in_words(origin: Origin) -> &'static str {
+    match origin {
+        Origin::Local => "this node's disk",
+        Origin::Peer => "another member",
+        Origin::NixStore => "the Nix store of a member",
+        Origin::S3 => "the bucket",
+        Origin::Upstream => "an upstream",
+    }
+}
+
+const TIMEOUT: Duration = Duration::from_secs(2);

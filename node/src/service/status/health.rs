@@ -1,0 +1,281 @@
+//! Finds the problems in a node's status, each with its remedy. Pure.
+
+use attic_store::clock_offset::ClockOffset;
+
+use crate::api::bucket::BucketView;
+use crate::api::cluster::CopiesLack;
+use crate::api::insight::Problem;
+use crate::api::insight::Severity::{Error, Notice, Warning};
+use crate::api::sharing::{OfferStatus, ShareState};
+use crate::api::{
+    ClusterStatus, GcStatus, PeerState, PeerView, Status, StoreUsage, UpstreamStatus,
+};
+use crate::config::ConfigError;
+
+pub(crate) fn problems(
+    status: &Status,
+    peers: &[PeerView],
+    gc: &GcStatus,
+    now: u64,
+) -> Vec<Problem> {
+    let cluster = status.cluster.as_ref();
+    let shut_out = cluster.and_then(|cluster| membership(cluster, now));
+    let single = [
+        disk(&status.store),
+        damage(&status.store),
+        bucket(status),
+        absent_members(peers).filter(|_| shut_out.is_none()),
+        shut_out,
+        cluster.and_then(lapsing),
+        cluster.and_then(single_admin),
+        cluster.and_then(announcing),
+        cluster.and_then(|cluster| copies(cluster, status.bucket.is_some())),
+        nix_store(&status.nix_store.offer),
+        collection(gc, status.bucket.as_ref()),
+    ];
+    let mut problems: Vec<_> = single.into_iter().flatten().collect();
+    problems.extend(status.upstreams.iter().filter_map(upstream));
+    problems.extend(status.upstreams.iter().filter_map(private_upstream));
+    problems
+}
+
+fn disk(store: &StoreUsage) -> Option<Problem> {
+    let free = store.free_bytes.unwrap_or(u64::MAX);
+    let detail = format!("{} MiB are free", free >> 20);
+    let remedy = "Downloads go on. Free some space on the node's disk, or limit the cache with `store.size-cap`.";
+    let below_cap = |cap: u64| cap.saturating_sub(store.disk_bytes);
+    let is_capped = store.size_cap.is_some_and(|cap| below_cap(cap) < free);
+    Some(if store.full {
+        if is_capped {
+            Error.of(
+                "The cache is at its size cap, and pushes are refused",
+                "",
+                "Raise `store.size-cap`, or remove pins.",
+            )
+        } else {
+            Error.of("The disk is full, and pushes are refused", detail, remedy)
+        }
+    } else if !is_capped && free < PUSH_NEEDS {
+        Error.of(
+            "The disk is full, and larger pushes are refused",
+            detail,
+            remedy,
+        )
+    } else if !is_capped && free < FREE_MIN.max(store.disk_bytes / 20) {
+        Warning.of("The disk is nearly full", detail, remedy)
+    } else {
+        return None;
+    })
+}
+
+fn damage(store: &StoreUsage) -> Option<Problem> {
+    let detail = format!("{} NARs", store.damaged_nars);
+    let title = "Some stored paths are damaged and not served";
+    let remedy = "Run `attic-node verify --repair`.";
+    (store.damaged_nars > 0).then(|| Warning.of(title, detail, remedy))
+}
+
+fn membership(cluster: &ClusterStatus, now: u64) -> Option<Problem> {
+    let rejoin = "Run `attic-node leave`, and join with a new ticket.";
+    Some(match &cluster.revoked {
+        _ if cluster.forked => Error.of(
+            "The cluster ignores this node, because a copy of its data was started",
+            "",
+            rejoin,
+        ),
+        Some(revoked) if revoked.proven_at.is_some() => {
+            Error.of("This node was removed from its cluster", "", rejoin)
+        }
+        Some(_) => Warning.of("A member reports that this node was revoked", "", rejoin),
+        None if cluster.certificate_expires < now && !cluster.lasting => Error.of(
+            "This node's membership has expired",
+            "",
+            "Check this machine's clock, and start an administrator of the cluster.",
+        ),
+        None => return None,
+    })
+}
+
+fn lapsing(cluster: &ClusterStatus) -> Option<Problem> {
+    let title = "Members will drop out unless an administrator renews them";
+    let remedy = "Start an administrator, or make one with `attic-node cluster restore FILE`.";
+    (!cluster.lapsing.is_empty()).then(|| Warning.of(title, cluster.lapsing.join(", "), remedy))
+}
+
+fn single_admin(cluster: &ClusterStatus) -> Option<Problem> {
+    let title = "The cluster has one administrator and no backup";
+    let remedy =
+        "On that machine, run `attic-node cluster backup FILE`, or `attic-node admin add NODE`.";
+    (cluster.admins == 1 && !cluster.has_backup).then(|| Notice.of(title, "", remedy))
+}
+
+fn announcing(cluster: &ClusterStatus) -> Option<Problem> {
+    let detail = format!("about {} are left", cluster.paths_to_announce);
+    let title = "Paths are still being announced to the cluster";
+    (cluster.paths_to_announce > 0).then(|| Notice.of(title, detail, "Leave the node running."))
+}
+
+fn copies(cluster: &ClusterStatus, has_bucket: bool) -> Option<Problem> {
+    let paths = cluster.paths_lacking_copies;
+    let stalled = cluster.copies_stalled_seconds;
+    let single = cluster.paths_with_one_copy;
+    let detail = format!("{paths} of those stored here, {single} with one copy");
+    if cluster.copies_lack_because == Some(CopiesLack::NoRoom) {
+        let severity = if single > 0 { Warning } else { Notice };
+        let title = "Paths lack their copies, because no other member has room";
+        let remedy = "Raise `store.size-cap` or free disk space on a member, add a member or a bucket, or remove paths.";
+        return Some(severity.of(title, detail, remedy));
+    }
+    if stalled >= COPIES_STALLED_AFTER {
+        let severity = if has_bucket { Notice } else { Warning };
+        let remedy = "Check that another member is on, or lower `mesh.replicas`.";
+        return Some(severity.of("Paths lack their copies on other members", detail, remedy));
+    }
+    // Every push lacks its copies for a moment.
+    let is_backlog = paths >= COPIES_BACKLOG_MIN || stalled >= COPIES_STALLED_AFTER / 10;
+    let title = "Paths are waiting for their copies on other members";
+    is_backlog.then(|| Notice.of(title, detail, "Leave the node running."))
+}
+
+fn absent_members(peers: &[PeerView]) -> Option<Problem> {
+    let absent = peers
+        .iter()
+        .filter(|peer| !peer.temporary)
+        .filter_map(|peer| {
+            let name = peer.name.clone().unwrap_or_else(|| peer.node.to_string());
+            match &peer.state {
+                PeerState::Away { reason: None } => Some(name),
+                PeerState::Away {
+                    reason: Some(reason),
+                }
+                | PeerState::Banned { reason, .. } => Some(format!("{name} ({reason})")),
+                PeerState::Connected | PeerState::Left { .. } => None,
+            }
+        });
+    let absent: Vec<String> = absent.collect();
+    let (severity, title) = match absent.len() {
+        0 => return None,
+        _ if peers.iter().all(|peer| peer.state != PeerState::Connected) => {
+            (Warning, "No other member can be reached".to_owned())
+        }
+        1 => (Notice, "One member is away".to_owned()),
+        several => (Notice, format!("{several} members are away")),
+    };
+    let remedy = "If such a machine is on, check that its node runs and that firewalls pass its `mesh.listen`, by default TCP port 7746.";
+    Some(severity.of(title, absent.join(", "), remedy))
+}
+
+fn bucket(status: &Status) -> Option<Problem> {
+    let bucket = status.bucket.as_ref()?;
+    let cause = bucket
+        .trouble
+        .as_ref()
+        .or(bucket.last_error.as_ref())
+        .cloned()
+        .unwrap_or_default();
+    let check = "Run `attic-node s3 check`. New paths wait on the nodes meanwhile.";
+    if status.cluster.is_none() {
+        let title = "The bucket is not used, because this node is in no cluster";
+        Some(Warning.of(title, "", "Run `attic-node cluster init`, or join one."))
+    } else if !bucket.reachable {
+        Some(Warning.of("The bucket cannot be reached", cause, check))
+    } else if bucket.trouble.is_some() || bucket.failing_since.is_some() {
+        Some(Warning.of("Requests to the bucket fail", cause, check))
+    } else {
+        let remedy = "Run `attic-node s3 gc` on a keeper.";
+        (bucket.damaged > 0).then(|| Warning.of("Packs in the bucket are damaged", "", remedy))
+    }
+}
+
+fn upstream(upstream: &UpstreamStatus) -> Option<Problem> {
+    let cause = upstream.failing_since.and(upstream.last_error.as_ref())?;
+    let remedy = if upstream.refuses_node {
+        "Check its URL, and the credentials in its `netrc-file`, `token-file` or key files."
+    } else {
+        "Check the node's network; `attic-node status` shows the cause to its owner. The node keeps trying."
+    };
+    let detail = format!("{}: {cause}", upstream.url);
+    Some(Warning.of("An upstream cache fails", detail, remedy))
+}
+
+fn private_upstream(upstream: &UpstreamStatus) -> Option<Problem> {
+    let detail = format!("{} for {}", upstream.url, upstream.refused_caches.first()?);
+    let remedy =
+        "Name a private cache, or set `allow-public = true` to let everybody read its paths.";
+    Some(Warning.of(
+        "A private upstream is not used for a public cache",
+        detail,
+        remedy,
+    ))
+}
+
+pub(crate) fn failing_worker(name: &str, cause: String) -> Problem {
+    let remedy = "See the node's log. The node keeps trying; report a panic as a bug.";
+    Warning.of(format!("Background work fails: {name}"), cause, remedy)
+}
+
+/// A part of the configuration that could not be applied.
+pub(crate) fn unapplied(cause: &String) -> Problem {
+    let remedy = "Correct `mesh.ticket-file` or the `[[cache]]` table. The node keeps trying.";
+    Warning.of("The configuration is not applied in full", cause, remedy)
+}
+
+fn nix_store(offer: &OfferStatus) -> Option<Problem> {
+    let admit =
+        "Add the node's user to `allowed-users` in nix.conf, and on Debian to the group nix-users.";
+    let damaged = offer
+        .damaged
+        .iter()
+        .map(|path| format!("/nix/store/{path}"))
+        .collect::<Vec<_>>()
+        .join(" ");
+    Some(match &offer.unreadable {
+        _ if !damaged.is_empty() => Warning.of(
+            "This machine's Nix store has damaged paths",
+            damaged,
+            "Run `sudo nix-store --repair-path PATH` for each.",
+        ),
+        cause if offer.shut_out => Warning.of(
+            "The Nix daemon does not let the node in",
+            cause.clone().unwrap_or_default(),
+            admit,
+        ),
+        Some(cause) => Warning.of(
+            "The Nix store cannot be shared",
+            cause,
+            "Install Nix, correct `nix-store.root`, or run `attic-node share off`.",
+        ),
+        None if offer.builds == Some(true) && offer.state == ShareState::On => Warning.of(
+            "Local builds are not shared",
+            offer.cannot_sign.clone()?,
+            "Let this node write their cache, or run `attic-node share on --builds=false`.",
+        ),
+        None => return None,
+    })
+}
+
+fn collection(gc: &GcStatus, bucket: Option<&BucketView>) -> Option<Problem> {
+    let cause = gc.failed.as_ref().map(|failed| &failed.why);
+    let cause = cause.or_else(|| bucket?.uncollected.as_ref())?;
+    let title = "The last garbage collection did not finish";
+    Some(Warning.of(title, cause, "See `attic-node gc status`."))
+}
+
+/// `ahead` is the number of seconds by which this node's clock is ahead of the members'.
+pub(crate) fn clock(ahead: i64) -> Option<Problem> {
+    let title = format!("The node's clock is {} the members'", ClockOffset(ahead));
+    let remedy = "Run `sudo timedatectl set-ntp true` on the machine that is wrong.";
+    (ahead.unsigned_abs() >= 120).then(|| Warning.of(title, "", remedy))
+}
+
+pub(crate) fn exclude(fault: &ConfigError) -> Problem {
+    let title = "Nothing of the Nix store is offered, because an excluded name can match no path";
+    let remedy = "Correct `nix-store.exclude`, and restart the node.";
+    Warning.of(title, fault.to_string(), remedy)
+}
+
+const FREE_MIN: u64 = 1 << 30;
+const COPIES_STALLED_AFTER: u64 = 10 * 60;
+const COPIES_BACKLOG_MIN: u64 = 1000;
+/// About one request of a push.
+const PUSH_NEEDS: u64 = 32 << 20;

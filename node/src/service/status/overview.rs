@@ -1,0 +1,347 @@
+//! Describes the node, its cluster and its bucket.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::membership::Role as MemberRole;
+use attic_p2p::membership::certificate::{Certificate, Issuer};
+use attic_store::StoreError;
+
+use crate::api::bucket::{BucketRequests, BucketView};
+use crate::api::cluster::{
+    ClusterCache, ClusterStatus, ClusterView, LogUsage, RenamedCache, Reporter, Revoked,
+};
+use crate::api::failure::Failure;
+use crate::api::sharing::SharingStatus;
+use crate::api::{CacheUsage, Role, Status, UsageReply};
+use crate::caches::Cache;
+use crate::cluster::membership::members::now;
+use crate::cluster::network::addresses::own_addresses;
+use crate::durable::backlog::Backlog;
+use crate::local::Local;
+use crate::metrics::rss_bytes;
+use crate::service::Services;
+use crate::service::cluster::Cluster;
+use crate::service::state::probes::{BUCKET_TIMEOUT, Freshness};
+use crate::service::status::health;
+use crate::service::status::peers::views;
+use crate::sys::clock::unix_now;
+use crate::sys::task::blocking;
+
+/// The state of this node.
+pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Status {
+    let metrics = &services.local.metrics;
+    let (cluster, peers) = services
+        .blocking(|services| (brief(services), views(services)))
+        .await;
+    let gc = services.jobs.history.status();
+    let traffic = services.local.traffic.total(metrics);
+    let mut status = Status {
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        peer_id: services.local.identity().peer_id().to_string(),
+        data_dir: services.local.config.data_dir.display().to_string(),
+        addresses: services.addresses.get().cloned().unwrap_or_default(),
+        started_at: services.started_at,
+        ready: services.is_ready(),
+        rss_bytes: rss_bytes(),
+        connections: u64::try_from(metrics.connections.get()).unwrap_or(0),
+        push_sessions: services.sessions.len() as u64,
+        narinfo_hits: metrics.narinfo_hits_total(),
+        narinfo_misses: metrics.narinfo_misses.get(),
+        nar_bytes_sent: metrics.nar_sent.get(),
+        store: services.local.usage(),
+        cluster,
+        bucket: bucket(services, freshness).await,
+        upstreams: services.resolver.upstreams.status(&services.local.caches),
+        problems: Vec::new(),
+        sent: traffic.sent,
+        delta_saved_bytes: traffic.delta_saved,
+        counted_since: traffic.since,
+        nix_store: services.sharing_status(),
+        builds: services.builds_status(),
+        next_collection_at: gc.next_at,
+        now: Some(unix_now()),
+    };
+    status.problems = health::problems(&status, &peers, &gc, unix_now());
+    status
+        .problems
+        .extend(services.unapplied.lock().iter().map(health::unapplied));
+    let exclude_fault = services.local.config.exclude_fault.as_ref();
+    status.problems.extend(exclude_fault.map(health::exclude));
+    let mut failures = services.worker_failures.list();
+    if let Some(cluster) = services.cluster.get() {
+        failures.extend(cluster.tasks.failures.list());
+        let ahead = services.probes.clock_ahead(&cluster.peers, freshness).await;
+        status.problems.extend(ahead.and_then(health::clock));
+    }
+    for (name, cause) in failures {
+        status.problems.push(health::failing_worker(name, cause));
+    }
+    status.problems.sort_by_key(|problem| problem.severity);
+    status
+}
+
+/// The cluster as this node sees it.
+pub(crate) async fn cluster(services: &Arc<Services>) -> Result<ClusterView, Failure> {
+    let cluster = services.require_cluster()?;
+    let certified = cluster.members.in_force().map(|own| own.role);
+    let (_, segments, bytes) = cluster.view.sizes();
+    let known = cluster.view.caches();
+    let snapshot = services.local.caches.snapshot();
+    let shared = snapshot.values().filter_map(|cache| {
+        let id = cache.settings.shared_as?;
+        let (_, _, config) = known.iter().find(|(known, _, _)| *known == id)?;
+        Some((id, cache, config))
+    });
+    let view = cluster.view.clone();
+    let ids: Vec<CacheId> = shared.clone().map(|(id, _, _)| id).collect();
+    let paths = blocking(move || ids.into_iter().map(|id| view.count_paths(id)).sum()).await;
+    let caches = shared.map(|(id, cache, config)| ClusterCache {
+        name: cache.name.clone(),
+        founded_as: cache.settings.founded_as.clone(),
+        public_keys: config.public_keys.iter().map(ToString::to_string).collect(),
+        public: config.public,
+        writable: cache.secret.is_some(),
+        readers: cluster.view.readers(id).max(1),
+    });
+    let addresses = own_addresses(&cluster.peers);
+    Ok(ClusterView {
+        cluster: cluster.id,
+        name: cluster.name.clone(),
+        node: cluster.peers.me,
+        role: certified.map_or(Role::Member, Into::into),
+        lasting: is_lasting(&cluster),
+        certificate_expires: cluster.members.certificate_expires(),
+        revoked: revoked(&cluster),
+        forked: is_forked(&cluster),
+        issuer: cluster.members.issues(),
+        keeper: certified == Some(MemberRole::Keeper),
+        members: members(&cluster),
+        connected: cluster.peers.network.peers().len() as u64,
+        addresses: addresses.iter().map(ToString::to_string).collect(),
+        caches: caches.collect(),
+        paths,
+        log: LogUsage { segments, bytes },
+        bucket: current(services).await,
+    })
+}
+
+/// Whether this node is revoked, a member says so, or its log has forked.
+pub(crate) fn is_shut_out(cluster: &Cluster) -> bool {
+    revoked(cluster).is_some() || is_forked(cluster)
+}
+
+fn is_forked(cluster: &Cluster) -> bool {
+    cluster.view.is_quarantined(cluster.peers.me) || cluster.members.clones.is_running()
+}
+
+/// A cluster summary; `None` outside a cluster.
+pub(crate) fn brief(services: &Services) -> Option<ClusterStatus> {
+    let cluster = services.cluster.get()?;
+    let status = cluster.peers.network.status();
+    let known = cluster.members.view();
+    let mut admins = BTreeSet::from_iter(cluster.view.admins());
+    admins.retain(|node| !cluster.view.has_pending_rights(*node));
+    if known.issues {
+        admins.insert(known.node);
+    }
+    let lacking = cluster.owners.promises.shortage.lacking();
+    let stalled = (lacking.paths > 0).then(|| unix_now().saturating_sub(lacking.since));
+    Some(ClusterStatus {
+        name: cluster.name.clone(),
+        members: members(&cluster),
+        connected: status.peers.len() as u64,
+        banned: cluster.peers.banned(),
+        renamed: renamed(services),
+        certificate_expires: cluster.members.certificate_expires(),
+        revoked: revoked(&cluster),
+        forked: is_forked(&cluster),
+        untold_paths: cluster.owners.announcer.unannounceable_paths(),
+        paths_to_announce: cluster.owners.announcer.paths_ahead_of_pages(),
+        paths_lacking_copies: lacking.paths,
+        paths_with_one_copy: lacking.single,
+        copies_lack_because: lacking.because,
+        copies_stalled_seconds: stalled.unwrap_or(0),
+        lasting: is_lasting(&cluster),
+        admins: admins.len() as u64,
+        has_backup: known
+            .rights
+            .values()
+            .any(|rights| rights.value().has_backup),
+        lapsing: lapsing(&cluster),
+    })
+}
+
+/// The status without names and causes, which may be private.
+pub(crate) fn for_guest(mut status: Status) -> Status {
+    for problem in &mut status.problems {
+        problem.detail.clear();
+    }
+    if let Some(cluster) = &mut status.cluster {
+        cluster.renamed.clear();
+        cluster.lapsing.clear();
+    }
+    status.nix_store = sharing_for_guest(status.nix_store);
+    for build in &mut status.builds.under_way {
+        build.path = None;
+    }
+    status.bucket = None;
+    status.upstreams = Vec::new();
+    status
+}
+
+pub(crate) fn sharing_for_guest(mut status: SharingStatus) -> SharingStatus {
+    status.offer.damaged.clear();
+    status.offer.cannot_sign = status
+        .offer
+        .cannot_sign
+        .map(|_| "this node may not write their cache".to_owned());
+    status
+}
+
+fn is_lasting(cluster: &Cluster) -> bool {
+    cluster
+        .members
+        .in_force()
+        .is_some_and(|own| own.issuer == Issuer::Cluster)
+}
+
+/// The members that need a renewal by now, if no administrator is there to make it.
+fn lapsing(cluster: &Cluster) -> Vec<String> {
+    let is_present = |node: &NodeId| *node == cluster.peers.me || cluster.peers.is_connected(node);
+    if cluster.view.admins().iter().any(is_present) {
+        return Vec::new();
+    }
+    let needs_renewal = |member: &Certificate| {
+        let ends =
+            member.issuer != Issuer::Cluster || cluster.label_of(member.node).is_of_first_version();
+        ends && (member.renew_after()..=member.not_after).contains(&now())
+    };
+    let members = cluster.view.members().into_iter().filter(needs_renewal);
+    members
+        .map(|member| format!("{} on {}", cluster.name_of(member.node), member.not_after))
+        .collect()
+}
+
+/// Number of members, including this node even if its log does not show that yet.
+fn members(cluster: &Cluster) -> u64 {
+    let known = cluster.view.members();
+    let is_counted = known.iter().any(|member| member.node == cluster.peers.me)
+        || cluster.view.is_excluded(cluster.peers.me);
+    known.len() as u64 + u64::from(!is_counted)
+}
+
+/// Shared caches renamed on this node, ordered by local name.
+fn renamed(services: &Services) -> Vec<RenamedCache> {
+    let snapshot = services.local.caches.snapshot();
+    let renamed = snapshot.values().filter_map(|cache| {
+        let from = cache.settings.founded_as.clone()?;
+        let to = cache.name.clone();
+        Some(RenamedCache { from, to })
+    });
+    renamed.collect()
+}
+
+/// Evidence of this node's revocation. Claims by non-members are ignored.
+fn revoked(cluster: &Cluster) -> Option<Revoked> {
+    let proven_at = cluster.members.own_revocation().map(|own| own.at.0);
+    let said_by: Vec<_> = cluster
+        .members
+        .revocation_reporters()
+        .into_iter()
+        .filter(|node| cluster.view.member(*node).is_some())
+        .map(|node| Reporter {
+            node,
+            name: cluster.names.of(&node, None).name,
+        })
+        .collect();
+    (proven_at.is_some() || !said_by.is_empty()).then_some(Revoked { proven_at, said_by })
+}
+
+/// The bucket's status after a probe; `None` without a bucket.
+pub(crate) async fn current(services: &Arc<Services>) -> Option<BucketView> {
+    bucket(services, Freshness::Current).await
+}
+
+async fn bucket(services: &Arc<Services>, freshness: Freshness) -> Option<BucketView> {
+    let is_silent = match services.cluster.get().as_deref().and_then(Cluster::bucket) {
+        Some(bucket) => services.probes.is_bucket_silent(bucket, freshness).await,
+        None => false,
+    };
+    let mut view = services.blocking(|services| known(services)).await?;
+    if is_silent {
+        view.reachable = false;
+        view.last_error = Some(format!("no answer in {} s", BUCKET_TIMEOUT.as_secs()));
+    }
+    Some(view)
+}
+
+/// The bucket's last known status, without a request. Scans the directory.
+fn known(services: &Services) -> Option<BucketView> {
+    let (remote, name) = services.local.open_bucket("")?;
+    let cluster = services.cluster.get();
+    let cluster = cluster.as_deref();
+    let shared = cluster.and_then(|cluster| cluster.bucket());
+    let health = remote.health();
+    let progress = cluster
+        .and_then(Cluster::backlog)
+        .map(Backlog::progress)
+        .unwrap_or_default();
+    let seconds = |at: SystemTime| at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let counters = remote.counters();
+    let all = [
+        &counters.put,
+        &counters.get,
+        &counters.head,
+        &counters.list,
+        &counters.delete,
+    ];
+    Some(BucketView {
+        name: shared.map_or(name, |shared| shared.name.clone()),
+        writes: cluster.is_some_and(|cluster| cluster.peers.am_keeper()),
+        reachable: shared.is_none_or(|shared| shared.is_reachable()),
+        last_error: health.last_error,
+        failing_since: health.failing_since.map(seconds),
+        objects: shared.map_or(0, |shared| shared.index().len()),
+        damaged: shared.map_or(0, |shared| shared.damaged_count() as u64),
+        waiting: cluster.map_or(0, |cluster| cluster.view.count_not_durable()),
+        written: progress.written,
+        uploaded: progress.packed,
+        written_per_hour: progress.written_per_hour,
+        trouble: progress.error,
+        uncollected: services.jobs.history.uncollected_reason(),
+        requests: BucketRequests {
+            put: counters.put.requests,
+            get: counters.get.requests,
+            head: counters.head.requests,
+            list: counters.list.requests,
+            delete: counters.delete.requests,
+            sent_bytes: counters.put.bytes,
+            received_bytes: counters.get.bytes,
+            throttled: all.iter().map(|counters| counters.throttled).sum(),
+        },
+    })
+}
+
+/// The space that the store and each cache use. Blocks.
+pub(crate) fn usage(local: &Local) -> Result<UsageReply, StoreError> {
+    let snapshot = local.caches.snapshot();
+    let caches = snapshot.values().map(|cache| cache_usage(local, cache));
+    Ok(UsageReply {
+        caches: caches.collect::<Result<_, _>>()?,
+        store: local.usage(),
+    })
+}
+
+fn cache_usage(local: &Local, cache: &Cache) -> Result<CacheUsage, StoreError> {
+    let totals = local.store.totals(&cache.name)?;
+    Ok(CacheUsage {
+        name: cache.name.clone(),
+        paths: totals.paths,
+        nar_bytes: totals.nar_bytes,
+        file_bytes: totals.file_bytes,
+        quota: cache.settings.quota,
+    })
+}

@@ -1,0 +1,187 @@
+//! The peer list of the admin API.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use attic_p2p::ids::NodeId;
+use attic_p2p::membership::certificate::Certificate;
+use attic_p2p::membership::hello::Refusal;
+use attic_p2p::membership::scopes::Pattern;
+use attic_p2p::membership::time::UnixTime;
+use attic_p2p::network::{BanInfo, Direction as NetworkDirection, PeerInfo};
+
+use crate::api::cluster::{Direction, PeerState, PeerView, Role};
+use crate::cluster::membership::members::now;
+use crate::cluster::network::addresses::own_addresses;
+use crate::cluster::network::names::{NodeLabel, agent};
+use crate::service::Services;
+use crate::service::cluster::Cluster;
+use crate::sys::clock::unix_now;
+
+/// The other nodes; empty in no cluster.
+pub(crate) fn views(services: &Services) -> Vec<PeerView> {
+    let Some(cluster) = services.cluster.get() else {
+        return Vec::new();
+    };
+    let status = cluster.peers.network.status();
+    let mut nodes: BTreeMap<NodeId, Entries> = BTreeMap::new();
+    // Members that left are listed until their certificates expire.
+    for (member, at) in cluster.view.members_left() {
+        if now() <= member.not_after {
+            let entries = nodes.entry(member.node).or_default();
+            entries.member = Some(member);
+            entries.left_at = Some(at.0);
+        }
+    }
+    for member in cluster.view.members() {
+        let entries = nodes.entry(member.node).or_default();
+        entries.member = Some(member);
+    }
+    // Include admitted nodes that have not written to their log yet.
+    for peer in &status.peers {
+        nodes.entry(peer.node).or_default().peer = Some(peer);
+    }
+    for ban in &status.bans {
+        nodes.entry(ban.node).or_default().ban = Some(ban);
+    }
+    nodes.retain(|node, _| *node != cluster.peers.me && !cluster.view.is_revoked(*node));
+    let view = |(node, entries)| view(&cluster, node, &entries, services.started_at);
+    nodes.into_iter().map(view).collect()
+}
+
+/// This node, in the form of the others.
+pub(crate) fn own_view(services: &Services) -> Option<PeerView> {
+    let cluster = services.cluster.get()?;
+    let entries = Entries {
+        member: cluster.members.in_force(),
+        ..Entries::default()
+    };
+    let NodeLabel { name, version, .. } =
+        NodeLabel::of(&agent(services.local.config.cluster.name.as_deref()));
+    Some(PeerView {
+        name,
+        version,
+        address: own_addresses(&cluster.peers)
+            .first()
+            .map(ToString::to_string),
+        state: PeerState::Connected,
+        admin: cluster.members.issues(),
+        is_self: true,
+        ..view(&cluster, cluster.peers.me, &entries, services.started_at)
+    })
+}
+
+/// A node's entries in the logs and in the network.
+#[derive(Default)]
+struct Entries<'a> {
+    member: Option<Certificate>,
+    left_at: Option<u64>,
+    peer: Option<&'a PeerInfo>,
+    ban: Option<&'a BanInfo>,
+}
+
+fn view(cluster: &Cluster, node: NodeId, entries: &Entries, started_at: u64) -> PeerView {
+    let member = entries.member.as_ref();
+    let peer = entries.peer;
+    let met = cluster.members.met(&node);
+    let NodeLabel {
+        name,
+        version,
+        last_seen,
+    } = cluster.names.of(&node, peer);
+    let lag = cluster.view.lag(node);
+    let moved = cluster.exchange.traffic().of(&node);
+    // The node may have presented a newer certificate than its log has.
+    let end = met
+        .map(|certificate| certificate.not_after)
+        .max(member.map(|certificate| certificate.not_after));
+    let end = end.unwrap_or(UnixTime(0));
+    let (state, since) = match (peer, entries.ban, entries.left_at) {
+        (Some(peer), _, _) => {
+            let connected = peer.since.elapsed().as_secs();
+            (PeerState::Connected, unix_now().saturating_sub(connected))
+        }
+        (None, Some(ban), _) => {
+            let left = ban.until.saturating_duration_since(Instant::now());
+            let state = PeerState::Banned {
+                banned_until: unix_now() + left.as_secs(),
+                reason: ban.why.clone(),
+            };
+            (state, started_at)
+        }
+        (None, None, Some(left_at)) => (PeerState::Left { left_at }, left_at),
+        (None, None, None) => {
+            let reason = away_reason(cluster, node, member);
+            (PeerState::Away { reason }, started_at)
+        }
+    };
+    let address = peer.and_then(|peer| peer.addresses.first().map(ToString::to_string));
+    PeerView {
+        node,
+        name,
+        version,
+        address: address.or_else(|| cluster.addresses.address_of(&node)),
+        direction: peer.map(|peer| match peer.direction {
+            NetworkDirection::Inbound => Direction::Inbound,
+            NetworkDirection::Outbound => Direction::Outbound,
+        }),
+        role: member
+            .map(|certificate| certificate.role)
+            .or(met.map(|certificate| certificate.role))
+            .map_or(Role::Member, Into::into),
+        read: member
+            .map(|certificate| patterns(certificate.scopes.read()))
+            .unwrap_or_default(),
+        write: member
+            .map(|certificate| patterns(certificate.scopes.write()))
+            .unwrap_or_default(),
+        admin: entries.left_at.is_none() && cluster.members.view().names_admin(&node),
+        pending: cluster.view.has_pending_rights(node),
+        is_self: false,
+        last_seen: peer.map(|_| unix_now()).or(last_seen),
+        since,
+        rtt_ms: peer.and_then(|peer| Some(peer.rtt?.as_secs_f64() * 1000.0)),
+        sent_bytes: moved.sent,
+        received_bytes: moved.received,
+        behind: lag.map(|lag| lag.behind),
+        lacks: lag.map(|lag| lag.lacks),
+        strikes: cluster.exchange.strikes(&node),
+        quarantined: cluster.view.is_quarantined(node),
+        temporary: cluster.view.is_temporary(node),
+        log_too_long: cluster.view.is_too_long(node),
+        state,
+        certificate_expires: end.0,
+    }
+}
+
+/// A refusal, or an expired certificate on either side.
+fn away_reason(cluster: &Cluster, node: NodeId, member: Option<&Certificate>) -> Option<String> {
+    let has_lapsed =
+        |certificate: &Certificate| cluster.members.view().has_lapsed(certificate, now());
+    let own_end = UnixTime(cluster.members.certificate_expires());
+    let mut refusals = cluster.members.refusals().into_iter();
+    let end = match refusals.find(|(by, _)| *by == node) {
+        Some((_, Refusal::Expired { not_after })) => not_after,
+        // Revoked peers are not listed, so this refusal is about this node.
+        Some((_, Refusal::Revoked)) => return Some("it reports that this node is revoked".into()),
+        Some((_, refusal)) => return Some(refusal.to_string()),
+        None if cluster
+            .members
+            .in_force()
+            .is_some_and(|own| has_lapsed(&own)) =>
+        {
+            own_end
+        }
+        None => member.filter(|member| has_lapsed(member))?.not_after,
+    };
+    let expired = format!("certificate expired at {end}: an administrator renews it");
+    Some(if end == own_end {
+        format!("this node's {expired} when it can be reached")
+    } else {
+        format!("its {expired}")
+    })
+}
+
+pub(crate) fn patterns(patterns: &[Pattern]) -> Vec<String> {
+    patterns.iter().map(ToString::to_string).collect()
+}
