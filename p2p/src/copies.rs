@@ -80,14 +80,15 @@ impl Roster {
         let name = &config.genesis.name;
         for certificate in directory.members() {
             let node = certificate.node;
-            let rights = directory.rights(node);
-            let scopes = rights.map_or(&certificate.scopes, |rights| &rights.value().scopes);
+            let Some(scopes) = directory.scopes(node) else {
+                continue;
+            };
             let may_write = scopes.may_write(name);
             roster.may_write |= node == me && may_write;
             let presence = directory.presence(node);
-            let is_gone = directory.is_revoked(node) || directory.left_at(node).is_some();
             let is_temporary = presence.is_some_and(|presence| presence.is_temporary);
-            if is_gone || is_temporary || !(may_write || scopes.may_read(name)) {
+            if !directory.is_current(node) || is_temporary || !(may_write || scopes.may_read(name))
+            {
                 continue;
             }
             let is_connected = node == me || connected.contains(&node);

@@ -22,7 +22,8 @@ impl Directory {
             return Ok(());
         };
         let hash = *path.info.path.hash();
-        let may_write = |author: u16| self.may_write(self.nodes.name(author), &config.genesis.name);
+        let counts =
+            |author: u16| self.records_count(self.nodes.name(author), &config.genesis.name);
         let fingerprint = path.info.fingerprint(&config.store_dir);
         let is_valid = |signature: &Signature| {
             config.public_keys.iter().any(|key| {
@@ -32,17 +33,13 @@ impl Directory {
         let is_ended = |signature: &Signature| {
             self.authors.iter().any(|(number, author)| {
                 let names = author.derived.ended_keys.get(&cache);
-                names.is_some_and(|names| names.contains(signature.key_name()))
-                    && may_write(*number)
+                names.is_some_and(|names| names.contains(signature.key_name())) && counts(*number)
             })
         };
         path.info
             .signatures
             .retain(|signature| !is_ended(signature) || is_valid(signature));
-        for row in self
-            .notes_of(cache, hash)
-            .filter(|row| may_write(row.author))
-        {
+        for row in self.notes_of(cache, hash).filter(|row| counts(row.author)) {
             let dot = self.dot(row.author, row.position);
             let Some(Record::Notes(notes)) = self.record(log, dot)? else {
                 continue;

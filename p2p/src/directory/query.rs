@@ -142,9 +142,7 @@ impl Directory {
         let all = std::iter::once(&self.holders).chain(self.sealed_holders.values());
         let named: BTreeSet<u16> = all.flat_map(|holders| holders.of(tag)).copied().collect();
         let nodes = named.into_iter().map(|number| self.nodes.name(number));
-        nodes
-            .filter(|node| !self.is_revoked(*node) && self.left_at(*node).is_none())
-            .collect()
+        nodes.filter(|node| self.is_current(*node)).collect()
     }
 
     /// The NARs that `node` announced in unsealed records, ascending. Scans all NARs.
@@ -242,7 +240,7 @@ impl Directory {
         let mut views = Vec::new();
         for (&(author, position), pin) in self.pins.iter().filter(|(_, pin)| pin.cache == cache) {
             let dot = self.dot(author, position);
-            if self.may_write(dot.node, name) && !self.is_removed(author, position, name) {
+            if self.records_count(dot.node, name) && !self.is_removed(author, position, name) {
                 views.push(PinView { dot, pin });
             }
         }
@@ -398,7 +396,7 @@ impl Directory {
 
     /// Whether the row has an authorised author and no authorised removal.
     pub(super) fn is_published(&self, row: &PathRow, name: &CacheName) -> bool {
-        self.may_write(self.nodes.name(row.author), name)
+        self.records_count(self.nodes.name(row.author), name)
             && !self.is_removed(row.author, row.position, name)
     }
 

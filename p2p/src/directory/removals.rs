@@ -92,7 +92,7 @@ impl Directory {
         let others = self
             .members()
             .map(|member| member.node)
-            .filter(|node| *node != me && !self.is_revoked(*node) && self.left_at(*node).is_none());
+            .filter(|node| *node != me && self.is_current(*node));
         let heard_at = others.map(|node| UnixTime(self.hlc(node) / 1000)).max();
         heard_at.is_some_and(|at| Directory::is_too_long_ago(at, now))
     }
@@ -353,7 +353,7 @@ impl Directory {
         };
         for row in self.rows_of(number, hash) {
             let dot = self.dot(row.author, row.position);
-            if self.may_write(dot.node, &config.genesis.name)
+            if self.records_count(dot.node, &config.genesis.name)
                 && let Some(Record::Path(path)) = self.record(log, dot)?
             {
                 last = last.max(path.pushed_at());
@@ -368,7 +368,7 @@ impl Directory {
             .filter(|tombstone| {
                 let by = self.nodes.name(tombstone.by);
                 self.cache(cache)
-                    .is_some_and(|config| self.may_write(by, &config.genesis.name))
+                    .is_some_and(|config| self.records_count(by, &config.genesis.name))
             })
             .max_by_key(|tombstone| (tombstone.at, tombstone.reason))
     }

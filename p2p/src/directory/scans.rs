@@ -26,7 +26,9 @@ impl Directory {
         };
         let name = &config.genesis.name;
         let writers = self.authors.iter();
-        for (&by, author) in writers.filter(|(by, _)| self.may_write(self.nodes.name(**by), name)) {
+        for (&by, author) in
+            writers.filter(|(by, _)| self.records_count(self.nodes.name(**by), name))
+        {
             let look_up = |&(of, position): &(u16, Position)| {
                 if of != number || self.is_removed(by, position, name) {
                     return Ok(None);

@@ -11,6 +11,7 @@ use crate::membership::Role;
 use crate::membership::certificate::{Certificate, Issuer};
 use crate::membership::revocation::{Revocation, Subject};
 use crate::membership::rights::MemberRights;
+use crate::membership::scopes::Scopes;
 use crate::membership::time::UnixTime;
 use crate::record::{CacheConfig, PathRecord};
 use crate::signed::Signed;
@@ -55,10 +56,44 @@ impl Directory {
         self.forks.contains(&node)
     }
 
-    /// Whether `node` may write the cache called `name`.
-    pub fn may_write(&self, node: NodeId, name: &CacheName) -> bool {
+    /// Whether the records of `node` count in the cache called `name`. That follows from its
+    /// certificate, whatever [it may do now](Self::scopes).
+    pub fn records_count(&self, node: NodeId, name: &CacheName) -> bool {
         self.member(node)
             .is_some_and(|certificate| certificate.scopes.may_write(name))
+    }
+
+    /// What `node` may read and write now. `None` if it is unknown or revoked.
+    pub fn scopes(&self, node: NodeId) -> Option<&Scopes> {
+        if self.is_revoked(node) {
+            return None;
+        }
+        let certified = &self.member(node)?.scopes;
+        Some(
+            self.rights(node)
+                .map_or(certified, |rights| &rights.value().scopes),
+        )
+    }
+
+    /// A member's certificate with the rights that are in force.
+    pub fn in_force(&self, certificate: &Certificate) -> Certificate {
+        match self.rights(certificate.node) {
+            Some(rights) => rights.value().apply(certificate),
+            None => certificate.clone(),
+        }
+    }
+
+    /// Whether a member has neither been revoked nor left.
+    pub fn is_current(&self, node: NodeId) -> bool {
+        !self.is_revoked(node) && self.left_at(node).is_none()
+    }
+
+    /// Whether `node` is to write the bucket now.
+    pub fn acts_as_keeper(&self, node: NodeId) -> bool {
+        self.is_keeper(node)
+            && self
+                .rights(node)
+                .is_none_or(|rights| rights.value().role == Role::Keeper)
     }
 
     /// Whether `node` is a keeper and not revoked.
@@ -131,7 +166,7 @@ impl Directory {
     fn configs(&self, cache: CacheId) -> impl Iterator<Item = &Carried<Signed<CacheConfig>>> {
         self.caches.of(&cache).filter(|carried| {
             let name = &carried.value.value().genesis.name;
-            let may = |number: &u16| self.may_write(self.nodes.name(*number), name);
+            let may = |number: &u16| self.records_count(self.nodes.name(*number), name);
             carried.carriers.iter().any(may)
         })
     }

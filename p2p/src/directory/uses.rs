@@ -158,7 +158,7 @@ impl Directory {
     ) -> impl Iterator<Item = &Removal> {
         self.all_removals((author, position))
             .filter(move |removal| {
-                removal.by == author || self.may_write(self.nodes.name(removal.by), name)
+                removal.by == author || self.records_count(self.nodes.name(removal.by), name)
             })
     }
 

@@ -10,7 +10,6 @@ use attic_p2p::collector::Liveness;
 use attic_p2p::directory::{Directory, PathUse, StaleRenewal, Standing};
 use attic_p2p::ids::{CacheId, Dot, NodeId};
 use attic_p2p::log::{Log, LogError};
-use attic_p2p::membership::Role;
 use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::membership::scopes::{Pattern, Scopes};
 use attic_p2p::membership::time::UnixTime;
@@ -86,7 +85,7 @@ impl DirectoryView {
         let name = &directory.cache(cache)?.genesis.name;
         let dots = directory.dots(cache, *hash).into_iter();
         let dot = dots
-            .filter(|dot| directory.may_write(dot.node, name))
+            .filter(|dot| directory.records_count(dot.node, name))
             .min()?;
         drop(directory);
         self.path_of(dot)
@@ -158,7 +157,7 @@ impl DirectoryView {
         let directory = self.directory();
         let mut members = directory.members().map(|member| member.node);
         members.any(|node| {
-            node != self.me && is_in(&directory, node) && directory.presence(node).is_none()
+            node != self.me && directory.is_current(node) && directory.presence(node).is_none()
         })
     }
 
@@ -303,13 +302,13 @@ impl DirectoryView {
         let directory = self.directory();
         let members = directory.members().map(|member| member.node);
         members
-            .filter(|node| acts_as_keeper(&directory, *node) && directory.left_at(*node).is_none())
+            .filter(|node| directory.acts_as_keeper(*node) && directory.left_at(*node).is_none())
             .collect()
     }
 
     /// Whether a node is to write the bucket now.
     pub(crate) fn acts_as_keeper(&self, node: NodeId) -> bool {
-        acts_as_keeper(&self.directory(), node)
+        self.directory().acts_as_keeper(node)
     }
 
     /// Whether the journals and claims of a node count, as those of a former keeper do.
@@ -496,7 +495,7 @@ impl DirectoryView {
     /// A node's certificate with the rights that are in force.
     pub(crate) fn member(&self, node: NodeId) -> Option<Certificate> {
         let directory = self.directory();
-        Some(in_force(&directory, directory.member(node)?))
+        Some(directory.in_force(directory.member(node)?))
     }
 
     /// The administrators that have neither left nor been revoked.
@@ -504,7 +503,7 @@ impl DirectoryView {
         let directory = self.directory();
         let admins = directory.all_rights().filter(|rights| rights.value().admin);
         let nodes = admins.map(|rights| rights.value().node);
-        nodes.filter(|node| is_in(&directory, *node)).collect()
+        nodes.filter(|node| directory.is_current(*node)).collect()
     }
 
     /// Whether a member has been given rights that it has not taken up yet.
@@ -521,11 +520,10 @@ impl DirectoryView {
     /// All current members, including this node, with the rights that are in force.
     pub(crate) fn members(&self) -> Vec<Certificate> {
         let directory = self.directory();
-        let is_in = |member: &&Certificate| is_in(&directory, member.node);
         directory
             .members()
-            .filter(is_in)
-            .map(|member| in_force(&directory, member))
+            .filter(|member| directory.is_current(member.node))
+            .map(|member| directory.in_force(member))
             .collect()
     }
 
@@ -533,7 +531,7 @@ impl DirectoryView {
     pub(crate) fn is_only_member(&self) -> bool {
         let directory = self.directory();
         let mut members = directory.members();
-        !members.any(|member| member.node != self.me && is_in(&directory, member.node))
+        !members.any(|member| member.node != self.me && directory.is_current(member.node))
     }
 
     /// Former members and their self-reported departure times.
@@ -601,12 +599,13 @@ impl DirectoryView {
         self.replica().has_all_of_a_peer()
     }
 
-    /// Whether a node forked its log.
+    /// Whether a member is about to vanish, like the node of a CI job.
     pub(crate) fn is_temporary(&self, node: NodeId) -> bool {
         let presence = self.directory().presence(node);
         presence.is_some_and(|presence| presence.is_temporary)
     }
 
+    /// Whether a node forked its log.
     pub(crate) fn is_quarantined(&self, node: NodeId) -> bool {
         self.directory().is_quarantined(node)
     }
@@ -646,8 +645,9 @@ impl DirectoryView {
     /// Whether a member may write a cache with this name, existing or not.
     pub(crate) fn may_write_name(&self, node: NodeId, name: &CacheName) -> bool {
         let directory = self.directory();
-        !directory.is_revoked(node)
-            && scopes(&directory, node).is_some_and(|scopes| scopes.may_write(name))
+        directory
+            .scopes(node)
+            .is_some_and(|scopes| scopes.may_write(name))
     }
 
     /// How many members may read a cache of the cluster.
@@ -658,11 +658,10 @@ impl DirectoryView {
 
     fn may(&self, node: NodeId, cache: CacheId, may: fn(&Scopes, &CacheName) -> bool) -> bool {
         let directory = self.directory();
-        let (Some(scopes), Some(config)) = (scopes(&directory, node), directory.cache(cache))
-        else {
+        let (Some(scopes), Some(config)) = (directory.scopes(node), directory.cache(cache)) else {
             return false;
         };
-        !directory.is_revoked(node) && may(scopes, &config.genesis.name)
+        may(scopes, &config.genesis.name)
     }
 
     /// Sizes of the state, segments and bytes of the logs.
@@ -676,35 +675,6 @@ pub(crate) type PathKey = (CacheId, StorePathHash);
 
 pub(crate) fn key_of(record: &PathRecord) -> PathKey {
     (record.cache, *record.info.path.hash())
-}
-
-/// Whether a member has neither been revoked nor left.
-fn is_in(directory: &Directory, node: NodeId) -> bool {
-    !directory.is_revoked(node) && directory.left_at(node).is_none()
-}
-
-fn in_force(directory: &Directory, certificate: &Certificate) -> Certificate {
-    let rights = directory.rights(certificate.node);
-    rights.map_or_else(
-        || certificate.clone(),
-        |rights| rights.value().apply(certificate),
-    )
-}
-
-fn scopes(directory: &Directory, node: NodeId) -> Option<&Scopes> {
-    let certified = &directory.member(node)?.scopes;
-    Some(
-        directory
-            .rights(node)
-            .map_or(certified, |rights| &rights.value().scopes),
-    )
-}
-
-fn acts_as_keeper(directory: &Directory, node: NodeId) -> bool {
-    directory.is_keeper(node)
-        && directory
-            .rights(node)
-            .is_none_or(|rights| rights.value().role == Role::Keeper)
 }
 
 fn logged<T>(outcome: Result<Option<T>, LogError>) -> Option<T> {
