@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::{fs, io};
 
 use attic_p2p::directory::fallback_names;
@@ -55,6 +55,7 @@ pub(crate) struct Caches {
     /// Held while writing files and replacing the snapshot.
     writer: Mutex<()>,
     next_id: AtomicU32,
+    generation: AtomicU64,
 }
 
 /// The caches at one moment, by name.
@@ -76,6 +77,7 @@ impl Caches {
             ended_keys: EndedKeys::load(&dir)?,
             writer: Mutex::default(),
             next_id: AtomicU32::new(0),
+            generation: AtomicU64::new(0),
             dir,
         };
         for name in caches.names_on_disk()? {
@@ -89,6 +91,11 @@ impl Caches {
     /// The current snapshot. Never waits for a writer.
     pub(crate) fn snapshot(&self) -> Arc<Snapshot> {
         Arc::clone(&self.snapshot.read())
+    }
+
+    /// Grows with every change of a cache.
+    pub(crate) fn generation(&self) -> u64 {
+        self.generation.load(Ordering::Acquire)
     }
 
     /// The view of `cache` with the keys that have ended in it.
@@ -306,6 +313,7 @@ impl Caches {
         remove_file(&self.dir.cache_old_keys(name))?;
         remove_file(&self.dir.cache_key(name))?;
         Arc::make_mut(&mut self.snapshot.write()).remove(name.as_str());
+        self.generation.fetch_add(1, Ordering::Release);
         Ok(cache)
     }
 
@@ -391,6 +399,7 @@ impl Caches {
         let cache = Arc::new(cache);
         Arc::make_mut(&mut self.snapshot.write())
             .insert(cache.name.as_str().into(), Arc::clone(&cache));
+        self.generation.fetch_add(1, Ordering::Release);
         cache
     }
 

@@ -86,7 +86,6 @@ impl Local {
         Some((Arc::new(part), format!("{name}{prefix}")))
     }
 
-    /// This node's key pair.
     /// Copies the settings that are the same on all members into a cache's configuration.
     pub(crate) fn copy_settings(&self, settings: &Settings, config: &mut CacheConfig) {
         let retention = settings.retention(self.config.gc.default_retention_period);
@@ -111,15 +110,15 @@ impl Local {
 
     /// The cached narinfo response, if any.
     pub(crate) fn cached_narinfo(&self, key: &Key) -> Option<Arc<Rendered>> {
-        self.narinfos.follow(self.store.evicted_paths());
+        self.narinfos
+            .follow(self.store.generation() + self.caches.generation());
         self.narinfos.find(key)
     }
 
-    /// Records a read error. The store hides the affected paths, so cached narinfos are dropped.
+    /// Records a read error.
     pub(crate) fn read_failed(&self, what: &'static str, error: &StoreError) {
         tracing::error!(cause = chain(error), "read {what}");
         self.metrics.store.read_errors.inc();
-        self.narinfos.clear();
     }
 
     /// Store usage. Queries the file system for free space; otherwise cheap.

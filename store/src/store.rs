@@ -8,6 +8,7 @@
 
 use std::fs::{self, File, TryLockError};
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use crate::atomic_file::{self, DEFAULT_MODE};
@@ -82,6 +83,7 @@ impl Store {
             leases: Arc::default(),
             nars: NarCache::default(),
             damaged: RwLock::default(),
+            losses: AtomicU64::new(0),
             seq: Sequence::open(dir)?,
             timeline: Timeline::open(dir),
             commits: CommitQueue::default(),
@@ -127,6 +129,11 @@ impl Store {
         self.inner.seal_idle()?;
         self.inner.locator.flush()?;
         self.inner.index()?.flush()
+    }
+
+    /// Grows when paths go that no caller has named: by eviction, expiry or damage.
+    pub fn generation(&self) -> u64 {
+        self.evicted_paths() + self.inner.losses.load(Ordering::Acquire)
     }
 
     /// A lease: chunks seen or written under it survive collection until it is dropped.

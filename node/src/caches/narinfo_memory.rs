@@ -68,8 +68,8 @@ pub(crate) struct NarinfoMemory {
     shards: [RwLock<Shard>; SHARDS],
     /// For each shard.
     weight_max: u64,
-    /// The store's eviction count at the last check.
-    evicted: AtomicU64,
+    /// The generation that the entries belong to.
+    generation: AtomicU64,
 }
 
 #[derive(Default)]
@@ -87,16 +87,15 @@ impl NarinfoMemory {
         NarinfoMemory {
             shards: Default::default(),
             weight_max: bytes_max / SHARDS as u64,
-            evicted: AtomicU64::new(0),
+            generation: AtomicU64::new(0),
         }
     }
 
-    /// Clears the cache if the store's total count of `evicted` paths has changed. Writes can evict
-    /// paths without reporting which.
-    pub(crate) fn follow(&self, evicted: u64) {
-        if self.evicted.load(Ordering::Relaxed) != evicted {
+    /// Drops all entries if the store or the caches have a new `generation`.
+    pub(crate) fn follow(&self, generation: u64) {
+        if self.generation.load(Ordering::Relaxed) != generation {
             self.clear();
-            self.evicted.store(evicted, Ordering::Relaxed);
+            self.generation.store(generation, Ordering::Relaxed);
         }
     }
 
@@ -132,7 +131,7 @@ impl NarinfoMemory {
     }
 
     /// Invalidates all entries.
-    pub(crate) fn clear(&self) {
+    fn clear(&self) {
         for shard in &self.shards {
             let mut shard = shard.write();
             let old = std::mem::take(&mut *shard);

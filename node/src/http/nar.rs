@@ -126,11 +126,7 @@ impl NarRequest<'_> {
         };
         match body {
             Ok(Some(body)) => Some(response.map(|_| body)),
-            Ok(None) => {
-                // The store hid the NAR after the lookup, so its cached narinfos are stale.
-                self.server.local.narinfos.clear();
-                None
-            }
+            Ok(None) => None,
             Err(StoreError::Chunk(_)) => None,
             Err(_) => Some(not_found()),
         }

@@ -3,6 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use crate::cache_name::CacheName;
@@ -41,6 +42,8 @@ pub(crate) struct Inner {
     pub(crate) nars: NarCache,
     /// In-memory copy of the index's set of damaged NARs.
     pub(crate) damaged: RwLock<HashSet<NarHash>>,
+    /// How often NARs were found damaged or paths have expired.
+    pub(super) losses: AtomicU64,
     pub(super) seq: Sequence,
     pub(crate) timeline: Timeline,
     pub(super) commits: CommitQueue,
@@ -87,7 +90,9 @@ impl Inner {
 
     fn reopen_index(&self) -> Result<Arc<Index>> {
         let catch_up = |index: &Index| replay::catch_up(&self.packs, &self.damaged, index);
-        self.index.reopen(&self.ballast, catch_up)
+        let reopened = self.index.reopen(&self.ballast, catch_up);
+        self.count_loss();
+        reopened
     }
 
     pub(crate) fn lease(&self) -> Lease {
@@ -163,6 +168,7 @@ impl Inner {
             set.remove(nar)
         };
         if changed {
+            self.count_loss();
             self.index()?.set_damaged(nar, damaged)?;
             self.nars.forget(nar);
         }
@@ -171,6 +177,10 @@ impl Inner {
 
     pub(crate) fn is_damaged(&self, nar: &NarHash) -> bool {
         self.damaged.read().contains(nar)
+    }
+
+    pub(super) fn count_loss(&self) {
+        self.losses.fetch_add(1, Ordering::Release);
     }
 }
 

@@ -370,7 +370,9 @@ impl Store {
         for hashes in unused.chunks(EXPIRED_AT_ONCE) {
             let remove = |hash: &StorePathHash| Change::RemovePath(cache.clone(), *hash);
             let changes: Vec<Change> = hashes.iter().map(remove).collect();
-            self.commit_removals(&changes)?;
+            let removed = self.commit_removals(&changes);
+            self.inner.count_loss();
+            removed?;
         }
         Ok(unused)
     }

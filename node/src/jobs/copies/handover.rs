@@ -61,7 +61,6 @@ fn shrink_to_cap(promises: &Promises) -> Result<(), StoreError> {
     let local = &promises.peers.local;
     if bytes_above(&local.store, 100) > 0 {
         local.store.collect(&CollectOptions::default())?;
-        local.narinfos.clear();
     }
     Ok(())
 }

@@ -360,8 +360,6 @@ impl Promiser {
                 .lock()
                 .checked
                 .keep(*nar, (), 1, Instant::now().into_std());
-        } else {
-            local.narinfos.clear();
         }
         Ok(is_whole)
     }

@@ -93,8 +93,6 @@ async fn run_steps(
             }
             Ok(_) | Err(_) => jobs.local.store.collect(&options),
         };
-        // Even a failed run may have evicted paths.
-        jobs.local.narinfos.clear();
         Ok((expired?, report?))
     });
     done.await

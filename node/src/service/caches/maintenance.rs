@@ -57,8 +57,7 @@ pub(crate) async fn verify(services: &Arc<Services>, repair: bool) -> Result<Ver
         let options = VerifyOptions { repair };
         let step = services.progress.begin("Checking packs and NARs");
         let mut progress = |at: VerifyProgress| step.reached(at.done, at.total);
-        let report = local.store.verify(&options, &mut progress);
-        report.inspect(|_| local.narinfos.clear())
+        local.store.verify(&options, &mut progress)
     };
     let mut report = services.blocking(verify).await?;
     let damaged: Vec<NarHash> = if repair {

@@ -98,8 +98,6 @@ pub(crate) fn patch_cache(
         }
         None => save()?,
     };
-    // Narinfos depend on the store directory.
-    services.local.narinfos.clear();
     services.local.period_changed.notify_one();
     match to_share {
         Some(cluster) => share(services, &cluster, &cache),
@@ -161,7 +159,6 @@ pub(crate) fn destroy_cache(services: &Services, name: &CacheName) -> Result<Arc
         Err(CacheError::Absent(_)) if cache.settings.shared_as.is_some() => {}
         destroyed => drop(destroyed?),
     }
-    services.local.narinfos.clear();
     Ok(cache)
 }
 

@@ -105,7 +105,6 @@ pub(crate) fn close_private_caches(local: &Local) -> Result<(), CacheError> {
             && cache.settings.shared_as.is_none()
         {
             local.caches.patch(&wanted.name, &private, &local.store)?;
-            local.narinfos.clear();
         }
     }
     Ok(())

@@ -197,7 +197,6 @@ fn make_room(
             let to = caches.rename(&cache.name, cluster.id, store)?;
             renamed.push(RenamedCache { from: name, to });
         }
-        services.local.narinfos.clear();
     }
     Ok((renamed, dropped))
 }

@@ -98,7 +98,6 @@ pub(crate) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> R
                 None => caches.unshare_without_key(&cache.name, cluster.id)?,
             };
         }
-        local.narinfos.clear();
         files.leave()?;
         if shares_id {
             let replaced = local.replace_identity(Identity::generate());

@@ -144,7 +144,6 @@ fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
             log_failure(configs.grant_to_all());
         }
         retention.forget_unused();
-        cluster.peers.local.narinfos.clear();
         cluster.peers.local.period_changed.notify_one();
     }
     let pins = changes.iter().filter_map(|change| match change {

@@ -98,13 +98,11 @@ fn split<'a>(local: &Local, plan: &'a PushPlan, recheck: bool) -> Result<Split<'
     let mut paths = Split::default();
     for path in &plan.paths {
         let row = local.store.path(&plan.cache, &path.hash)?;
-        if row.is_none_or(|row| row.info.nar_hash != path.nar_hash) {
-            paths.absent.push(path);
-        } else if recheck && !local.store.recheck(&path.nar_hash)? {
-            local.narinfos.clear();
-            paths.absent.push(path);
-        } else {
+        let is_stored = row.is_some_and(|row| row.info.nar_hash == path.nar_hash);
+        if is_stored && (!recheck || local.store.recheck(&path.nar_hash)?) {
             paths.present.push(path);
+        } else {
+            paths.absent.push(path);
         }
     }
     Ok(paths)

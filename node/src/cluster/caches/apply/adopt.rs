@@ -52,7 +52,6 @@ impl Applier {
                     Err(CacheError::Absent(_)) => {}
                     destroyed => drop(destroyed?),
                 }
-                self.local.narinfos.clear();
             }
         }
         Ok(())
@@ -217,7 +216,6 @@ impl Applier {
             settings.founded_as = (here != founded).then(|| founded.clone());
         })?;
         tracing::info!(cache = %cache.name, "reattached a cache to the cluster");
-        self.local.narinfos.clear();
         Ok(cache)
     }
 }
