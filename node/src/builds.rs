@@ -15,8 +15,8 @@ use crate::api::builds::{
     main_output,
 };
 use crate::builds::own::{OwnBuilds, build_id};
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::names::Names;
-use crate::cluster::network::peers::Peers;
 use crate::cluster::requests::claims::ClaimExchange;
 use crate::local::Local;
 use crate::source::nix_stores::NixStores;
@@ -28,7 +28,7 @@ pub(crate) struct Builds {
     pub(crate) exchange: Arc<ClaimExchange>,
     pub(crate) own: Arc<OwnBuilds>,
     local: Arc<Local>,
-    peers: Peers,
+    context: ClusterContext,
     names: Arc<Names>,
     nix_stores: Arc<NixStores>,
     /// By the id of their Nix command, with the time of its last request.
@@ -42,11 +42,11 @@ pub(crate) struct Builds {
 impl Builds {
     pub(crate) fn new(
         local: Arc<Local>,
-        peers: Peers,
+        context: ClusterContext,
         names: Arc<Names>,
         nix_stores: Arc<NixStores>,
     ) -> Builds {
-        let exchange = Arc::new(ClaimExchange::new(peers.clone()));
+        let exchange = Arc::new(ClaimExchange::new(context.clone()));
         Builds {
             own: Arc::new(OwnBuilds::new(Arc::clone(&local), Arc::clone(&exchange))),
             waiters: Mutex::default(),
@@ -54,7 +54,7 @@ impl Builds {
             counted: Mutex::new(recent(WAITER_KEPT_FOR, AWAITED_MAX)),
             exchange,
             local,
-            peers,
+            context,
             names,
             nix_stores,
         }
@@ -198,7 +198,7 @@ impl Builds {
 
     fn describe(&self, builder: claims::Builder) -> Builder {
         Builder {
-            member: self.names.name_of(&self.peers.network, builder.node),
+            member: self.names.name_of(&self.context.network, builder.node),
             seconds: builder.time.as_secs_f64().round() as u64,
         }
     }

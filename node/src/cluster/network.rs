@@ -1,9 +1,9 @@
 //! The connected members, their names and addresses, and the messages between them.
 
 pub(crate) mod addresses;
+pub(crate) mod context;
 pub(crate) mod names;
 pub(crate) mod nix_store_query;
 pub(crate) mod path_build;
 pub(crate) mod peer_exchange;
-pub(crate) mod peers;
 pub(crate) mod query;

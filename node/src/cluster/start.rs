@@ -26,9 +26,9 @@ use crate::cluster::membership::clones::CloneGate;
 use crate::cluster::membership::members::{Admission, Members};
 use crate::cluster::membership::reader_keys::PrivateKeys;
 use crate::cluster::network::addresses::{AddressBook, parse_all};
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::names::agent;
 use crate::cluster::network::peer_exchange::exchange_peers;
-use crate::cluster::network::peers::Peers;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::outbox::Outbox;
 use crate::cluster::paths::promises::Promises;
@@ -50,7 +50,7 @@ use crate::sys::task::blocking;
 pub(crate) struct Started {
     pub(crate) addresses: Arc<AddressBook>,
     pub(crate) owners: Owners,
-    pub(crate) peers: Peers,
+    pub(crate) context: ClusterContext,
     pub(crate) finder: Arc<Finder>,
     pub(crate) exchange: Exchange,
     pub(crate) counters: watch::Receiver<Counters>,
@@ -72,12 +72,12 @@ pub(crate) struct Owners {
 }
 
 impl Owners {
-    fn new(peers: &Peers, writer: LogWriter, outbox: Outbox) -> Owners {
-        let Peers { local, view, .. } = peers;
+    fn new(context: &ClusterContext, writer: LogWriter, outbox: Outbox) -> Owners {
+        let ClusterContext { local, view, .. } = context;
         let members = Arc::clone(&writer.keys.members);
         let writer = Arc::new(writer);
         let member_records = MemberRecords::new(writer.clone(), members.clone(), view.clone());
-        let promises = Promises::new(peers.clone(), writer.clone(), member_records.is_temporary);
+        let promises = Promises::new(context.clone(), writer.clone(), member_records.is_temporary);
         let promises = Arc::new(promises);
         let announcer = Arc::new(PathAnnouncer::new(
             outbox,
@@ -158,29 +158,29 @@ pub(crate) async fn start(
     tasks.spawn_loop("watcher of clones", state, |(clones, network)| {
         clones.watch(network)
     });
-    let peers = Peers {
+    let context = ClusterContext {
         me: keys.view.me,
         network: network.clone(),
         view: keys.view.clone(),
         events: Events::default(),
         local: Arc::clone(local),
     };
-    let owners = Owners::new(&peers, LogWriter::new(keys, records, segments), outbox);
+    let owners = Owners::new(&context, LogWriter::new(keys, records, segments), outbox);
     if !is_newcomer {
         owners.applier.settle();
     }
     let upload_limit = RateLimit::new(config.upload_rate_max.and_then(NonZeroU64::new));
-    let exchange = Exchange::new(network.clone(), peers.me, cluster, upload_limit);
+    let exchange = Exchange::new(network.clone(), context.me, cluster, upload_limit);
 
     let (news_sender, news) = mpsc::channel(NEWS_MAX);
     let (counted, counters) = watch::channel(Counters::default());
-    let runtime = Runtime::new(&peers, exchange.clone(), topic, counted);
+    let runtime = Runtime::new(&context, exchange.clone(), topic, counted);
     tasks.spawn_once("log", runtime.run(events, to_append, to_fold, news_sender));
     let (synced, has_synced) = watch::channel(false);
-    tasks.spawn(sync(network, peers.view.clone(), synced));
-    tasks.spawn_loop("exchange of peers", peers.clone(), exchange_peers);
+    tasks.spawn(sync(network, context.view.clone(), synced));
+    tasks.spawn_loop("exchange of peers", context.clone(), exchange_peers);
     let finder = Arc::new(Finder {
-        peers: peers.clone(),
+        context: context.clone(),
         sync: StartupSync(has_synced),
         deadline: config.deadline,
         state: Arc::default(),
@@ -188,7 +188,7 @@ pub(crate) async fn start(
     Ok(Started {
         addresses,
         owners,
-        peers,
+        context,
         finder,
         exchange,
         counters,

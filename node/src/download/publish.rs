@@ -9,7 +9,7 @@ use attic_store::PathInfo;
 use crate::caches::Cache;
 use crate::caches::publish::{Arrival, Publisher};
 use crate::caches::publish_error::PublishError;
-use crate::cluster::network::peers::Peers;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::replica::writer::Writes;
 use crate::cluster::requests::finder::Finder;
@@ -74,7 +74,7 @@ fn add_replica(
     record: &PathRecord,
     info: PathInfo,
 ) -> Result<(), PublishError> {
-    let Peers { view, local, .. } = &finder.peers;
+    let ClusterContext { view, local, .. } = &finder.context;
     let id = record.cache;
     let hash = record.info.path.hash();
     let nar = &record.info.nar_hash;

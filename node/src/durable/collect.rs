@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use crate::api::ErrorKind;
 use crate::api::bucket::{CollectReply, CollectRequest};
 use crate::api::failure::Failure;
-use crate::cluster::network::peers::Peers;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::tasks::ClusterTasks;
 use crate::durable::check::{BucketChecker, unanswered};
 use crate::durable::collect::journals::Journals;
@@ -54,10 +54,10 @@ impl BucketCollector {
 
     /// Collects every `gc.interval` while this node is a keeper.
     pub(crate) async fn run_periodically(self: Arc<Self>) {
-        let interval = self.writer.peers.local.config.gc.interval;
+        let interval = self.writer.context.local.config.gc.interval;
         let mut due = Instant::now() + interval;
         loop {
-            if !self.writer.peers.am_keeper() {
+            if !self.writer.context.am_keeper() {
                 self.history.set_next_of_bucket(None);
                 sleep(until_next_second()).await;
                 continue;
@@ -82,7 +82,7 @@ impl BucketCollector {
             return outcome;
         }
         self.history.note_bucket(outcome.as_ref());
-        let gc = &self.writer.peers.local.metrics.gc;
+        let gc = &self.writer.context.local.metrics.gc;
         match &outcome {
             Ok(reply) if reply.stops.is_empty() => gc.bucket_runs.inc(),
             _ => gc.bucket_failures.inc(),
@@ -101,7 +101,7 @@ impl BucketCollector {
         without: Paths,
     ) -> Result<CollectReply, Failure> {
         let gone = self.writer.blocking(move |writer| {
-            let Peers { local, view, .. } = &writer.peers;
+            let ClusterContext { local, view, .. } = &writer.context;
             let dots = without.iter().filter_map(|(cache, path)| {
                 let id = local.caches.find(cache.as_str())?.settings.shared_as?;
                 Some(view.dots(id, path))

@@ -9,10 +9,14 @@ use tokio::time::{sleep, timeout};
 use crate::bucket::SharedBucket;
 use crate::bucket::outage::Access;
 use crate::cluster::directory::events::ClusterEvent;
-use crate::cluster::network::peers::Peers;
+use crate::cluster::network::context::ClusterContext;
 use crate::durable::backlog::Backlog;
 
-pub(crate) async fn update_index(shared: Arc<SharedBucket>, peers: Peers, backlog: Arc<Backlog>) {
+pub(crate) async fn update_index(
+    shared: Arc<SharedBucket>,
+    context: ClusterContext,
+    backlog: Arc<Backlog>,
+) {
     let mut failures = 0;
     while let Err(error) = shared.index_all().await {
         shared
@@ -24,7 +28,7 @@ pub(crate) async fn update_index(shared: Arc<SharedBucket>, peers: Peers, backlo
     shared.outage.record_success(&shared.name, Access::Read);
     let objects = shared.index.len();
     tracing::debug!(bucket = shared.name, objects, "indexed the bucket");
-    peers.events.send(ClusterEvent::HoldersChanged);
+    context.events.send(ClusterEvent::HoldersChanged);
     let mut listed = Instant::now();
     let mut is_down = false;
     loop {
@@ -37,8 +41,8 @@ pub(crate) async fn update_index(shared: Arc<SharedBucket>, peers: Peers, backlo
         let _ = timeout(every, shared.refresh_due.notified()).await;
         // Announcements come in bursts, so wait for more. An index miss ends the wait.
         let _ = timeout(REFRESH_PAUSE, shared.missed.notified()).await;
-        let mut keepers = peers.view.keepers();
-        keepers.retain(|node| *node != peers.me);
+        let mut keepers = context.view.keepers();
+        keepers.retain(|node| *node != context.me);
         let was_down = is_down;
         let outcome = if listed.elapsed() < LIST_EVERY {
             shared.index_new(keepers).await
@@ -53,7 +57,7 @@ pub(crate) async fn update_index(shared: Arc<SharedBucket>, peers: Peers, backlo
                 if was_down {
                     backlog.retry();
                 }
-                peers.events.send(ClusterEvent::HoldersChanged);
+                context.events.send(ClusterEvent::HoldersChanged);
             }
             Err(error) => shared
                 .outage

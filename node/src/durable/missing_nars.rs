@@ -53,7 +53,7 @@ impl MissingNars {
         let permits = Arc::clone(&self.permits);
         self.tasks.spawn(async move {
             let _permit = permits.acquire().await;
-            let view = source.peers.view.clone();
+            let view = source.context.view.clone();
             let record = blocking(move || view.path(key.0, &key.1));
             let has_failed = match record.await {
                 Some(record) => !download(&source, Arc::new(record)).await,

@@ -21,7 +21,7 @@ use crate::bucket::SharedBucket;
 use crate::bucket::damage::PACKS_MAX;
 use crate::bucket::examine::Examined;
 use crate::cluster::files::ClusterFiles;
-use crate::cluster::network::peers::Peers;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::{Query, Reply};
 use crate::durable::collect::BucketCollector;
 use crate::durable::write_behind::WriteBehind;
@@ -33,15 +33,15 @@ pub(crate) async fn scrub(collector: Arc<BucketCollector>) {
     let WriteBehind {
         bucket: shared,
         files,
-        peers,
+        context,
         ..
     } = &*collector.writer;
     shared.known().await;
-    let period = peers.local.config.s3.as_ref().map(|s3| s3.scrub_period);
+    let period = context.local.config.s3.as_ref().map(|s3| s3.scrub_period);
     let mut sweep = Sweep::resume(period.unwrap_or_default(), files);
     loop {
-        let pause = if peers.am_keeper() {
-            let due_packs = sweep.due_packs(peers, shared).await;
+        let pause = if context.am_keeper() {
+            let due_packs = sweep.due_packs(context, shared).await;
             shared.damage().schedule(due_packs);
             let examined = shared.examine_suspects().await;
             if shared.damage().suspects.is_empty() {
@@ -56,7 +56,7 @@ pub(crate) async fn scrub(collector: Arc<BucketCollector>) {
                     continue;
                 }
             }
-        } else if report(shared, peers).await {
+        } else if report(shared, context).await {
             sweep.pause()
         } else {
             // No keeper is connected, or this node is about to be one.
@@ -106,15 +106,19 @@ impl Sweep {
     }
 
     /// This keeper's share of the packs that became due since the last call.
-    async fn due_packs(&mut self, peers: &Peers, shared: &Arc<SharedBucket>) -> Vec<PackId> {
+    async fn due_packs(
+        &mut self,
+        context: &ClusterContext,
+        shared: &Arc<SharedBucket>,
+    ) -> Vec<PackId> {
         let now = since_1970();
         let since = std::mem::replace(&mut self.done, now);
         let shared = Arc::clone(shared);
         let period = self.period;
-        let peers = peers.clone();
+        let context = context.clone();
         let due_packs = blocking(move || {
-            let keepers = [peers.connected_keepers(), vec![peers.me]].concat();
-            let is_own = |pack: &PackId| rank(pack.as_bytes(), keepers.clone())[0] == peers.me;
+            let keepers = [context.connected_keepers(), vec![context.me]].concat();
+            let is_own = |pack: &PackId| rank(pack.as_bytes(), keepers.clone())[0] == context.me;
             let packs = shared.index().packs().into_iter();
             let packs = packs.filter(|pack| is_due(pack, period, since, now));
             packs.filter(is_own).collect()
@@ -138,7 +142,7 @@ fn since_1970() -> Duration {
 }
 
 /// Reports damaged and suspect packs to a keeper. Returns `false` if no keeper accepts them.
-async fn report(shared: &SharedBucket, peers: &Peers) -> bool {
+async fn report(shared: &SharedBucket, context: &ClusterContext) -> bool {
     let packs: Vec<PackId> = {
         let damage = shared.damage();
         let is_new = |pack: &&PackId| !damage.unreported.contains(pack);
@@ -150,8 +154,8 @@ async fn report(shared: &SharedBucket, peers: &Peers) -> bool {
         return true;
     }
     let query = Query::Damaged(packs.clone());
-    for keeper in peers.connected_keepers() {
-        if query.send(&peers.network, keeper).await == Some(Reply::Damaged) {
+    for keeper in context.connected_keepers() {
+        if query.send(&context.network, keeper).await == Some(Reply::Damaged) {
             let mut damage = shared.damage();
             damage.unreported.retain(|pack| !packs.contains(pack));
             damage.suspects.retain(|pack, _| !packs.contains(pack));

@@ -12,7 +12,7 @@ use crate::api::failure::Failure;
 use crate::caches::Cache;
 use crate::cluster::caches::configs::CacheConfigs;
 use crate::cluster::directory::events::ClusterEvent;
-use crate::cluster::network::peers::Peers;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::replica::writer::Writes;
 use crate::durable::backlog::Backlog;
@@ -21,7 +21,7 @@ use crate::durable::backlog::Backlog;
 pub(crate) async fn wait_until_durable(
     announcer: &Arc<PathAnnouncer>,
     configs: &Arc<CacheConfigs>,
-    peers: &Peers,
+    context: &ClusterContext,
     backlog: Option<&Backlog>,
     local: &Cache,
     request: DurableRequest,
@@ -38,7 +38,7 @@ pub(crate) async fn wait_until_durable(
         return Err(Failure::new(ErrorKind::Conflict, message));
     }
     let is_private = !local.settings.public;
-    if is_private && !is_in_escrow(configs, peers, id).await {
+    if is_private && !is_in_escrow(configs, context, id).await {
         let message = format!(
             "nothing becomes durable: `cluster rebuild` could not open the private cache {cache}, whose keys the \
              node that made it has not sealed to the cluster's key; it does so when it runs this version"
@@ -46,7 +46,7 @@ pub(crate) async fn wait_until_durable(
         return Err(Failure::new(ErrorKind::Conflict, message));
     }
     let deadline = Instant::now() + Duration::from_secs(request.timeout_seconds).min(WAIT_MAX);
-    let mut changes = peers.events.subscribe(ClusterEvent::DurableChanged);
+    let mut changes = context.events.subscribe(ClusterEvent::DurableChanged);
     loop {
         let announcer = Arc::clone(announcer);
         let looked = configs.blocking(move |configs| {
@@ -63,7 +63,7 @@ pub(crate) async fn wait_until_durable(
         if left.is_empty() || now >= deadline {
             let error = match backlog.and_then(|backlog| backlog.progress().error) {
                 None if !opens => Some(NO_KEYS.to_owned()),
-                None if !reaches_keeper(peers) => Some(NO_KEEPER.to_owned()),
+                None if !reaches_keeper(context) => Some(NO_KEEPER.to_owned()),
                 error => error,
             };
             return Ok(DurableReply {
@@ -76,9 +76,13 @@ pub(crate) async fn wait_until_durable(
 }
 
 /// Whether a private cache is in escrow. Waits briefly in case it was just created.
-async fn is_in_escrow(configs: &Arc<CacheConfigs>, peers: &Peers, cache: CacheId) -> bool {
+async fn is_in_escrow(
+    configs: &Arc<CacheConfigs>,
+    context: &ClusterContext,
+    cache: CacheId,
+) -> bool {
     let deadline = Instant::now() + ESCROW_WAIT_MAX;
-    let mut changes = peers.events.subscribe(ClusterEvent::DirectoryApplied);
+    let mut changes = context.events.subscribe(ClusterEvent::DirectoryApplied);
     loop {
         if configs
             .blocking(move |configs| configs.is_in_escrow(cache))
@@ -95,8 +99,8 @@ async fn is_in_escrow(configs: &Arc<CacheConfigs>, peers: &Peers, cache: CacheId
 }
 
 /// Whether this node writes to the bucket, or is connected to one that may.
-fn reaches_keeper(peers: &Peers) -> bool {
-    peers.am_keeper() || !peers.connected_keepers().is_empty()
+fn reaches_keeper(context: &ClusterContext) -> bool {
+    context.am_keeper() || !context.connected_keepers().is_empty()
 }
 
 /// Whether any node might write to a bucket. For peers, only the role is known.

@@ -39,7 +39,7 @@ use crate::bucket::{SharedBucket, at_once, keys};
 use crate::cluster::caches::configs::CacheConfigs;
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::files::ClusterFiles;
-use crate::cluster::network::peers::Peers;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::replica::writer::LogWriter;
 use crate::durable::backlog::{Backlog, RETRY, WriteError};
 use crate::durable::journal::Journal;
@@ -57,7 +57,7 @@ pub(crate) struct WriteBehind {
     pub(super) log: Arc<LogWriter>,
     pub(super) files: ClusterFiles,
     configs: Arc<CacheConfigs>,
-    pub(super) peers: Peers,
+    pub(super) context: ClusterContext,
     paths: Arc<ClusterPaths>,
     pub(crate) backlog: Arc<Backlog>,
     /// Set once the end of the journal has been found.
@@ -73,9 +73,9 @@ impl WriteBehind {
         WriteBehind {
             bucket,
             log: Arc::clone(&configs.writer),
-            files: ClusterFiles::new(&paths.peers.local.data),
+            files: ClusterFiles::new(&paths.context.local.data),
             configs,
-            peers: paths.peers.clone(),
+            context: paths.context.clone(),
             paths,
             backlog: Arc::default(),
             journal: OnceCell::new(),
@@ -84,7 +84,7 @@ impl WriteBehind {
 
     pub(crate) async fn run(self: Arc<Self>) {
         let shared = &self.bucket;
-        while !self.peers.am_keeper() {
+        while !self.context.am_keeper() {
             sleep(until_next_second()).await;
         }
         let begin = || async {
@@ -97,7 +97,7 @@ impl WriteBehind {
         let mut scan_at = Instant::now();
         let mut carry_at = Instant::now() + CARRY_EVERY;
         loop {
-            if !self.peers.am_keeper() {
+            if !self.context.am_keeper() {
                 sleep(until_next_second()).await;
                 continue;
             }
@@ -155,7 +155,7 @@ impl WriteBehind {
 
     /// Queues all paths in the directory that are not durable.
     fn fill(&self) {
-        self.peers
+        self.context
             .view
             .each_not_durable(|key, dots| self.enqueue(key, dots));
     }
@@ -170,7 +170,7 @@ impl WriteBehind {
         let mut is_fetching = false;
         for (&key, &failures) in due {
             let find = move |writer: &Self| {
-                writer.prepare(key, writer.peers.view.dots_not_durable(key.0, key.1))
+                writer.prepare(key, writer.context.view.dots_not_durable(key.0, key.1))
             };
             match self.blocking(find).await {
                 Ok(Prepared::Here(item)) => items.push(*item),
@@ -208,7 +208,7 @@ impl WriteBehind {
         let mut items = Vec::new();
         for &key in keys {
             let find =
-                move |writer: &Self| writer.prepare(key, writer.peers.view.dots(key.0, &key.1));
+                move |writer: &Self| writer.prepare(key, writer.context.view.dots(key.0, &key.1));
             let mut found = self.blocking(find).await?;
             if let Prepared::Elsewhere(record) = &found
                 && download(&self.paths, Arc::clone(record)).await
@@ -240,7 +240,7 @@ impl WriteBehind {
         let without = Arc::new(without | &shared.damaged_packs());
         while items.peek().is_some() {
             let mut packing = Packing::new(
-                self.peers.local.store.clone(),
+                self.context.local.store.clone(),
                 shared.clone(),
                 without.clone(),
             );
@@ -316,7 +316,7 @@ impl WriteBehind {
 
     /// Queues a path, with a delay if another keeper should go first.
     pub(crate) fn enqueue(&self, key: PathKey, dots: &[Dot]) {
-        let own = dots.iter().any(|dot| dot.node == self.peers.me);
+        let own = dots.iter().any(|dot| dot.node == self.context.me);
         let due = if own || self.is_first_keeper(&key, dots) {
             Instant::now()
         } else {
@@ -328,37 +328,48 @@ impl WriteBehind {
     /// Whether this node ranks first among connected keepers for a path announced elsewhere. False
     /// if a connected keeper announced it, since keepers handle their own paths.
     fn is_first_keeper(&self, key: &PathKey, dots: &[Dot]) -> bool {
-        let keepers = self.peers.connected_keepers();
+        let keepers = self.context.connected_keepers();
         if dots.iter().any(|dot| keepers.contains(&dot.node)) {
             return false;
         }
-        let ranked = rank(key.1.as_bytes(), keepers.into_iter().chain([self.peers.me]));
-        ranked.first() == Some(&self.peers.me)
+        let ranked = rank(
+            key.1.as_bytes(),
+            keepers.into_iter().chain([self.context.me]),
+        );
+        ranked.first() == Some(&self.context.me)
     }
 
     /// Prepares these records of a path for writing.
     fn prepare(&self, key: PathKey, mut dots: Vec<Dot>) -> Result<Prepared, StoreError> {
         let (cache, hash) = key;
-        if dots.is_empty() || self.peers.local.caches.find_shared(&cache).is_none() {
+        if dots.is_empty() || self.context.local.caches.find_shared(&cache).is_none() {
             return Ok(Prepared::Nothing);
         }
         // Untrusted records need not be durable.
-        let Some(record) = self.peers.view.path(cache, &hash) else {
+        let Some(record) = self.context.view.path(cache, &hash) else {
             return Ok(Prepared::Nothing);
         };
         // A path may have two NARs. Only the served one is made durable.
         let is_served = |path: PathRecord| path.manifest == record.manifest;
-        dots.retain(|dot| self.peers.view.path_of(*dot).is_some_and(is_served));
+        dots.retain(|dot| self.context.view.path_of(*dot).is_some_and(is_served));
         if dots.is_empty() {
             return Ok(Prepared::Nothing);
         }
-        let lease = self.peers.local.store.lease();
-        self.peers.local.store.hold(&lease, [record.info.nar_hash]);
+        let lease = self.context.local.store.lease();
+        self.context
+            .local
+            .store
+            .hold(&lease, [record.info.nar_hash]);
         // Peers trust keepers, and a NAR fetched for another cache may not belong to this one.
-        let here = self.peers.local.store.nar(&record.info.nar_hash)?.is_some()
+        let here = self
+            .context
+            .local
+            .store
+            .nar(&record.info.nar_hash)?
+            .is_some()
             && self.paths.provenance.may_take(&AnnouncedNar::of(&record));
         let manifest = if here {
-            self.peers.local.store.manifest(&record.info.nar_hash)?
+            self.context.local.store.manifest(&record.info.nar_hash)?
         } else {
             None
         };

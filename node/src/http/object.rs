@@ -101,7 +101,7 @@ fn with_plain_archive(store: &Store, cache: &Cache, text: Bytes) -> Result<Bytes
 /// A build log or a realisation from a member, or else from an upstream. It is not stored.
 async fn remote_blob(server: &Server, cache: &Cache, key: &BlobKey) -> Option<(Bytes, Origin)> {
     if let Some((id, cluster)) = server.services.shared_once_started(cache).await
-        && let Some(blob) = cluster.peers.find_blob(id, key.text.clone()).await
+        && let Some(blob) = cluster.context.find_blob(id, key.text.clone()).await
     {
         return Some((blob, Origin::Peer));
     }

@@ -48,7 +48,7 @@ async fn change(server: Shared, request: Request) -> Reply<SharingStatus> {
         server.local.nix_store.switch.change(change)?;
         server.local.nix_store.refresh(&server.local.caches);
         if let Some(cluster) = server.services.cluster.get() {
-            cluster.peers.events.send(ClusterEvent::OfferChanged);
+            cluster.context.events.send(ClusterEvent::OfferChanged);
         }
         Ok(Json(server.services.sharing_status()))
     })

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::bucket::SharedBucket;
 use crate::cluster::current::Current;
-use crate::cluster::network::peers::Peers;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::start::Owners;
 use crate::jobs::history::GcHistory;
 use crate::local::Local;
@@ -19,7 +19,7 @@ pub(crate) struct Jobs {
 /// The parts of the cluster that these jobs use.
 pub(crate) struct JobsCluster {
     pub(crate) owners: Owners,
-    pub(crate) peers: Peers,
+    pub(crate) context: ClusterContext,
     pub(crate) paths: Arc<ClusterPaths>,
     pub(crate) bucket: Option<Arc<SharedBucket>>,
 }

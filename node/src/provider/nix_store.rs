@@ -14,8 +14,8 @@ use tokio::time::timeout;
 
 use crate::api::diagnosis::StoreOffer;
 use crate::cluster::directory::events::ClusterEvent;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
-use crate::cluster::network::peers::Peers;
 use crate::cluster::requests::nix_store_request::{is_removed, offered_to, send_store_query};
 use crate::exchange::Exchange;
 use crate::local::Local;
@@ -74,7 +74,7 @@ impl Worker for StoreWatcher {
 /// The owner's side of store sharing.
 pub(crate) struct NixStoreProvider {
     local: Arc<Local>,
-    peers: Peers,
+    context: ClusterContext,
     exchange: Exchange,
     /// Paths that members were allowed a moment ago. Saves a query and a signature check per piece.
     grants: Mutex<Recent<Grant, Arc<PathInfo>>>,
@@ -104,13 +104,13 @@ struct Piece {
 impl NixStoreProvider {
     pub(crate) fn new(
         local: Arc<Local>,
-        peers: Peers,
+        context: ClusterContext,
         exchange: Exchange,
         deltas: Arc<DeltaEncoder>,
     ) -> NixStoreProvider {
         NixStoreProvider {
             local,
-            peers,
+            context,
             exchange,
             grants: Mutex::new(recent(Duration::from_secs(1), 256)),
             paces: Mutex::new(recent(Duration::from_secs(3600), 256)),
@@ -120,7 +120,7 @@ impl NixStoreProvider {
 
     /// Notifies the members whenever their offer changes. A node that offers nothing sends nothing.
     pub(crate) async fn announce(self: Arc<Self>) {
-        let mut changes = self.peers.events.subscribe(ClusterEvent::OfferChanged);
+        let mut changes = self.context.events.subscribe(ClusterEvent::OfferChanged);
         let mut announced = Announced::new();
         let mut requests = Tasks::default();
         loop {
@@ -139,7 +139,7 @@ impl NixStoreProvider {
         let provider = Arc::clone(self);
         let offers = blocking(move || {
             provider
-                .peers
+                .context
                 .network
                 .peers()
                 .into_iter()
@@ -153,7 +153,7 @@ impl NixStoreProvider {
                 None if offer.is_empty() => continue,
                 Some((known, at)) if known == offer && is_fresh(at) => at,
                 Some(_) | None => {
-                    let network = self.peers.network.clone();
+                    let network = self.context.network.clone();
                     requests.spawn(async move {
                         drop(send_store_query(&network, peer.node, StoreQuery::Changed).await);
                     });
@@ -306,10 +306,10 @@ impl NixStoreProvider {
         if !local.nix_store.is_on() {
             return StoreOffer::NotShared;
         }
-        if is_removed(&self.peers.view, id, &hash) {
+        if is_removed(&self.context.view, id, &hash) {
             return StoreOffer::default();
         }
-        let may_know = !self.peers.audience((id, hash), vec![member]).is_empty();
+        let may_know = !self.context.audience((id, hash), vec![member]).is_empty();
         if !may_know {
             return StoreOffer::default();
         }
@@ -327,7 +327,7 @@ impl NixStoreProvider {
         if let Some(info) = self.grants.lock().find(&grant, now) {
             return Some(Arc::clone(info));
         }
-        let info = Arc::new(offered_to(&self.peers, member, id, hash)?);
+        let info = Arc::new(offered_to(&self.context, member, id, hash)?);
         self.grants.lock().keep(grant, Arc::clone(&info), 1, now);
         Some(info)
     }
@@ -341,7 +341,7 @@ impl NixStoreProvider {
         let inventory = self.local.nix_store.inventory();
         let visible = inventory.sets().filter(|(scope, _)| match scope {
             Scope::AllMembers => true,
-            Scope::ReadersOf(cache) => self.peers.view.may_read(member, *cache),
+            Scope::ReadersOf(cache) => self.context.view.may_read(member, *cache),
         });
         visible.map(|(scope, set)| (scope, set.clone())).collect()
     }

@@ -13,8 +13,8 @@ use crate::cluster::error::ClusterError;
 use crate::cluster::files::{ClusterFiles, Credentials, NAMES};
 use crate::cluster::membership::members::Members;
 use crate::cluster::network::addresses::AddressBook;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::names::{Names, NodeLabel};
-use crate::cluster::network::peers::Peers;
 use crate::cluster::replica::runtime::{Counters, RuntimeEvent};
 use crate::cluster::requests::finder::Finder;
 use crate::cluster::requests::pull::PullClient;
@@ -23,20 +23,16 @@ use crate::cluster::start::{Occasion, Owners, Started, start};
 use crate::cluster::tasks::ClusterTasks;
 use crate::download::Downloads;
 use crate::download::table::COPIES_MAX;
+use crate::durable;
 use crate::durable::backlog::Backlog;
 use crate::durable::check::BucketChecker;
 use crate::durable::collect::BucketCollector;
-use crate::durable::index::update_index;
-use crate::durable::scrub::scrub;
 use crate::durable::write_behind::WriteBehind;
 use crate::exchange::Exchange;
-use crate::jobs::copies::handover::{hand_over_when_full, review_when_due};
+use crate::jobs::copies;
 use crate::jobs::copies::promiser::Promiser;
 use crate::jobs::copies::replicate::Replicator;
-use crate::jobs::member::announce::{announce_backlog, prune_when_due};
-use crate::jobs::member::cluster_key::follow_rights;
-use crate::jobs::member::persist::{persist, save_names};
-use crate::jobs::member::renewal::renew;
+use crate::jobs::member::MemberJobs;
 use crate::jobs::state::{Jobs, JobsCluster};
 use crate::local::Local;
 use crate::provider::chunks::{ChunkProvider, ChunkProviderParts};
@@ -63,7 +59,7 @@ pub(crate) struct Cluster {
     pub(crate) members: Arc<Members>,
     pub(crate) owners: Owners,
     pub(crate) promiser: Arc<Promiser>,
-    pub(crate) peers: Peers,
+    pub(crate) context: ClusterContext,
     pub(crate) finder: Arc<Finder>,
     pub(crate) addresses: Arc<AddressBook>,
     pub(crate) names: Arc<Names>,
@@ -106,13 +102,13 @@ impl Cluster {
         let (sources, progress) = sources(&started, bucket.clone(), &resolver.downloads, &tasks);
         let Started {
             owners,
-            peers,
+            context,
             exchange,
             ..
         } = started;
         let paths = &sources.peers.paths;
         let signings = Arc::<Signings>::default();
-        let deltas = DeltaEncoder::new(Arc::new(peers.clone()));
+        let deltas = DeltaEncoder::new(Arc::new(context.clone()));
         let providers = Providers {
             chunks: ChunkProvider::start(ChunkProviderParts {
                 cluster: id,
@@ -126,13 +122,13 @@ impl Cluster {
             }),
             nix_store: Arc::new(NixStoreProvider::new(
                 local.clone(),
-                peers.clone(),
+                context.clone(),
                 exchange.clone(),
                 deltas,
             )),
             upstream: UpstreamProvider {
                 local: Arc::clone(local),
-                view: peers.view.clone(),
+                view: context.view.clone(),
                 exchange: exchange.clone(),
                 signings: Arc::clone(&signings),
                 upstreams: Arc::clone(&resolver.upstreams),
@@ -157,8 +153,8 @@ impl Cluster {
         let names = Arc::new(names);
         let nix_stores = Arc::clone(&sources.nix_stores);
         let cluster = Cluster {
-            builds: Builds::new(local.clone(), peers.clone(), names.clone(), nix_stores),
-            view: peers.view.clone(),
+            builds: Builds::new(local.clone(), context.clone(), names.clone(), nix_stores),
+            view: context.view.clone(),
             members: Arc::clone(&owners.member_records.members),
             promiser: Arc::new(Promiser::new(
                 owners.promises.clone(),
@@ -167,13 +163,13 @@ impl Cluster {
             )),
             finder: started.finder,
             addresses: started.addresses,
-            pulls: Arc::new(PullClient::new(peers.network.clone(), exchange.clone())),
+            pulls: Arc::new(PullClient::new(context.network.clone(), exchange.clone())),
             counters: started.counters,
             id,
             name,
             names,
             owners,
-            peers,
+            context,
             exchange,
             signings,
             sources,
@@ -186,60 +182,16 @@ impl Cluster {
     }
 
     fn start_jobs(&self) {
-        let Owners {
-            member_records,
-            promises,
-            announcer,
-            configs,
-            applier,
-            ..
-        } = &self.owners;
         let tasks = &self.tasks;
-        let state = (
-            member_records.clone(),
-            applier.clone(),
-            self.addresses.clone(),
-        );
-        tasks.spawn_loop(
-            "saver of addresses",
-            state,
-            |(records, applier, addresses)| persist(records, applier, addresses),
-        );
-        let state = (announcer.clone(), configs.clone(), Arc::default());
-        tasks.spawn_loop("announcer", state, |(announcer, configs, has_begun)| {
-            announce_backlog(announcer, configs, has_begun)
-        });
-        let state = (
-            applier.clone(),
-            announcer.clone(),
-            self.peers.events.clone(),
-        );
-        tasks.spawn_loop("pruner", state, |(applier, announcer, events)| {
-            prune_when_due(applier, announcer, events)
-        });
-        let state = (
-            member_records.clone(),
-            self.peers.clone(),
-            self.names.clone(),
-        );
-        tasks.spawn_loop("saver of names", state, |(records, peers, names)| {
-            save_names(records, peers, names)
-        });
-        let state = (member_records.clone(), self.peers.clone());
-        tasks.spawn_loop("certificate renewer", state.clone(), |(records, peers)| {
-            renew(records, peers)
-        });
-        tasks.spawn_loop("follower of rights", state, |(records, peers)| {
-            follow_rights(records, peers)
-        });
-        tasks.spawn_loop("replicator", self.promiser.clone(), |promiser| {
-            Replicator::new(promiser).run()
-        });
-        tasks.spawn_loop("handover", self.promiser.clone(), hand_over_when_full);
-        let state = (promises.clone(), announcer.clone());
-        tasks.spawn_loop("reviewer of promises", state, |(promises, announcer)| {
-            review_when_due(promises, announcer)
-        });
+        let member = MemberJobs {
+            context: self.context.clone(),
+            owners: self.owners.clone(),
+            addresses: Arc::clone(&self.addresses),
+            names: Arc::clone(&self.names),
+            has_begun: Arc::default(),
+        };
+        member.start(tasks);
+        copies::start(tasks, &self.promiser, &self.owners);
         tasks.spawn_loop(
             "announcer of the Nix store",
             self.providers.nix_store.clone(),
@@ -259,31 +211,16 @@ impl Cluster {
             own.watch()
         });
         if let Some(collector) = &self.collector {
-            let writer = &collector.writer;
-            let state = (
-                writer.bucket.clone(),
-                self.peers.clone(),
-                writer.backlog.clone(),
-            );
-            tasks.spawn_loop("bucket indexer", state, |(bucket, peers, backlog)| {
-                update_index(bucket, peers, backlog)
-            });
-            tasks.spawn_loop("bucket writer", writer.clone(), WriteBehind::run);
-            tasks.spawn_loop("bucket scrubber", collector.clone(), scrub);
-            tasks.spawn_loop(
-                "bucket collector",
-                collector.clone(),
-                BucketCollector::run_periodically,
-            );
+            durable::start(tasks, collector);
         }
     }
 
     pub(crate) fn name_of(&self, node: NodeId) -> String {
-        self.names.name_of(&self.peers.network, node)
+        self.names.name_of(&self.context.network, node)
     }
 
     pub(crate) fn label_of(&self, node: NodeId) -> NodeLabel {
-        self.names.label_of(&self.peers.network, node)
+        self.names.label_of(&self.context.network, node)
     }
 
     pub(crate) fn paths(&self) -> &Arc<ClusterPaths> {
@@ -301,7 +238,7 @@ impl Cluster {
     /// The collector, if this node is a keeper.
     pub(crate) fn keeper(&self) -> Option<&Arc<BucketCollector>> {
         let collector = self.collector.as_ref()?;
-        if !self.peers.am_keeper() {
+        if !self.context.am_keeper() {
             return None;
         }
         Some(collector)
@@ -310,17 +247,17 @@ impl Cluster {
     pub(super) fn for_jobs(&self) -> JobsCluster {
         JobsCluster {
             owners: self.owners.clone(),
-            peers: self.peers.clone(),
+            context: self.context.clone(),
             paths: Arc::clone(self.paths()),
             bucket: self.bucket().cloned(),
         }
     }
 
     pub(super) fn delegates(&self) -> Delegates {
-        let peers = self.peers.clone();
+        let context = self.context.clone();
         let pulls = Arc::clone(&self.pulls);
         Delegates::new(
-            peers,
+            context,
             pulls,
             self.owners.announcer.clone(),
             self.finder.clone(),
@@ -345,7 +282,7 @@ impl Cluster {
         self.paths().chunks.stop();
         self.providers.chunks.shutdown().await;
         self.exchange.shutdown().await;
-        self.peers.network.shutdown().await;
+        self.context.network.shutdown().await;
         self.tasks.shutdown().await;
     }
 }
@@ -373,16 +310,16 @@ fn sources(
 ) {
     let Started {
         owners,
-        peers,
+        context,
         finder,
         exchange,
         ..
     } = started;
-    let local = &peers.local;
-    let provenance = Arc::new(Provenance::new(Arc::clone(local), peers.view.clone()));
+    let local = &context.local;
+    let provenance = Arc::new(Provenance::new(Arc::clone(local), context.view.clone()));
     let holders = Arc::new(ClusterHolders {
         local: Arc::clone(local),
-        peers: peers.clone(),
+        context: context.clone(),
         finder: Arc::clone(finder),
         provenance: Arc::clone(&provenance),
         bucket: bucket.clone(),
@@ -392,7 +329,7 @@ fn sources(
         downloads: Arc::clone(downloads),
         announcer: Arc::clone(&owners.announcer),
         finder: Arc::clone(finder),
-        peers: peers.clone(),
+        context: context.clone(),
         copies: Arc::new(Semaphore::new(COPIES_MAX)),
         chunks,
         provenance,
@@ -405,7 +342,7 @@ fn sources(
     });
     let nix_stores = NixStores::new(
         local.clone(),
-        peers.clone(),
+        context.clone(),
         exchange.clone(),
         tasks.clone(),
     );

@@ -167,12 +167,12 @@ pub(super) fn ticket_failure(error: TicketError) -> Failure {
 /// Adds the machines on which a refused command would work.
 pub(crate) fn with_admins(cluster: &Cluster, mut failure: Failure) -> Failure {
     let describe = |node: &NodeId| {
-        let away = if cluster.peers.is_connected(node) {
+        let away = if cluster.context.is_connected(node) {
             ""
         } else {
             " (away)"
         };
-        (*node != cluster.peers.me).then(|| format!("{}{away}", cluster.name_of(*node)))
+        (*node != cluster.context.me).then(|| format!("{}{away}", cluster.name_of(*node)))
     };
     let admins: Vec<_> = cluster.view.admins().iter().filter_map(describe).collect();
     let place = if admins.is_empty() {

@@ -8,7 +8,7 @@ use tokio::sync::Semaphore;
 
 use crate::caches::Cache;
 use crate::cluster::directory::provenance::Provenance;
-use crate::cluster::network::peers::Peers;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::requests::countersign::with_newest_signature;
 use crate::cluster::requests::finder::Finder;
@@ -28,7 +28,7 @@ pub(crate) struct ClusterPaths {
     pub(crate) announcer: Arc<PathAnnouncer>,
     pub(crate) finder: Arc<Finder>,
     pub(crate) provenance: Arc<Provenance>,
-    pub(crate) peers: Peers,
+    pub(crate) context: ClusterContext,
     /// One permit for each copy that a member asked for, until it is stored.
     pub(crate) copies: Arc<Semaphore>,
 }
@@ -41,7 +41,7 @@ impl ClusterPaths {
         record: Arc<PathRecord>,
         origin: Origin,
     ) -> RemotePath {
-        let info = with_newest_signature(&self.peers, cache, &record).await;
+        let info = with_newest_signature(&self.context, cache, &record).await;
         let announced = self.as_announced(cache, record, origin);
         RemotePath { info, ..announced }
     }
@@ -75,7 +75,7 @@ impl ClusterPaths {
     /// Makes this node a holder of a path, whether or not there seems to be room. Returns whether
     /// the NAR is stored.
     pub(crate) async fn copy(self: &Arc<Self>, record: Arc<PathRecord>) -> bool {
-        let Some(cache) = self.peers.local.caches.find_shared(&record.cache) else {
+        let Some(cache) = self.context.local.caches.find_shared(&record.cache) else {
             return false;
         };
         match self
@@ -109,9 +109,9 @@ impl RemoteNar for ClusterNar {
         paths.provenance.note(AnnouncedNar::of(record).object());
         Box::pin(async move {
             // The cache's keys may have changed since the download began.
-            let cache = paths.peers.local.caches.find_shared(&record.cache)?;
+            let cache = paths.context.local.caches.find_shared(&record.cache)?;
             Some(Publication {
-                info: with_newest_signature(&paths.peers, &cache, record).await,
+                info: with_newest_signature(&paths.context, &cache, record).await,
                 cache,
                 kind: PublicationKind::Replica {
                     record: Arc::clone(record),

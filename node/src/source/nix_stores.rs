@@ -25,7 +25,7 @@ use tokio::time::sleep;
 use crate::caches::Cache;
 use crate::caches::publish::Arrival;
 use crate::cluster::directory::view::DirectoryView;
-use crate::cluster::network::peers::Peers;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::requests::nix_store_request::{is_removed, store_audience};
 use crate::cluster::tasks::ClusterTasks;
 use crate::download::publish::{Publication, PublicationKind};
@@ -50,7 +50,7 @@ mod transfer;
 
 pub(crate) struct NixStores {
     local: Arc<Local>,
-    peers: Peers,
+    context: ClusterContext,
     exchange: Exchange,
     tasks: ClusterTasks,
     bases: Arc<PieceBases>,
@@ -79,14 +79,14 @@ impl Source for NixStores {
 impl NixStores {
     pub(crate) fn new(
         local: Arc<Local>,
-        peers: Peers,
+        context: ClusterContext,
         exchange: Exchange,
         tasks: ClusterTasks,
     ) -> NixStores {
         NixStores {
-            bases: Arc::new(PieceBases::new(peers.clone(), exchange.clone())),
+            bases: Arc::new(PieceBases::new(context.clone(), exchange.clone())),
             local,
-            peers,
+            context,
             exchange,
             tasks,
             members: Mutex::default(),
@@ -157,7 +157,7 @@ impl NixStores {
         };
         let nar = Arc::new(NixStoreNar {
             local: Arc::clone(&self.local),
-            view: self.peers.view.clone(),
+            view: self.context.view.clone(),
             cache: Arc::clone(cache),
             id,
             info: info.clone(),
@@ -179,7 +179,7 @@ impl NixStores {
         hash: StorePathHash,
         scope: SearchScope,
     ) -> Vec<Arc<MemberStore>> {
-        let mut nodes = self.peers.direct();
+        let mut nodes = self.context.direct();
         let mut most = usize::MAX;
         if scope == SearchScope::Likely {
             let expected = self.expected.lock().find(&hash, Instant::now()).copied();
@@ -191,9 +191,9 @@ impl NixStores {
         if nodes.is_empty() {
             return Vec::new();
         }
-        let peers = self.peers.clone();
+        let context = self.context.clone();
         let ranked = rank(hash.as_bytes(), nodes);
-        let allowed = blocking(move || store_audience(&peers, (cache, hash), ranked));
+        let allowed = blocking(move || store_audience(&context, (cache, hash), ranked));
         let members = allowed.await.into_iter().map(|node| self.member(node));
         let usable = members.filter(|member| member.is_trusted() && !member.link.is_silent());
         usable.take(most).collect()
@@ -201,7 +201,7 @@ impl NixStores {
 
     fn member(&self, node: NodeId) -> Arc<MemberStore> {
         let new = || {
-            let network = self.peers.network.clone();
+            let network = self.context.network.clone();
             let exchange = self.exchange.clone();
             let link = Link::new(node, network, exchange, self.local.config.cluster.deadline);
             Arc::new(MemberStore::new(link))
@@ -211,7 +211,11 @@ impl NixStores {
 
     fn connected(&self) -> Vec<Arc<MemberStore>> {
         let known = |node| self.members.lock().get(&node).cloned();
-        self.peers.direct().into_iter().filter_map(known).collect()
+        self.context
+            .direct()
+            .into_iter()
+            .filter_map(known)
+            .collect()
     }
 }
 

@@ -46,7 +46,7 @@ impl Pair {
         until("both may write", || {
             [&one, &two].iter().all(|member| {
                 let writes =
-                    |of: &Member| member.cluster().view.may_write(of.cluster().peers.me, id);
+                    |of: &Member| member.cluster().view.may_write(of.cluster().context.me, id);
                 let key = member.shared(&id);
                 writes(&one) && writes(&two) && key.is_some_and(|cache| cache.secret.is_some())
             })
@@ -112,7 +112,7 @@ impl Pair {
     /// the path.
     async fn check_stays(&self, author: &Member) {
         let is_new = |dots: &[Dot]| match dots {
-            [dot] => dot.node == author.cluster().peers.me && !self.first.contains(dot),
+            [dot] => dot.node == author.cluster().context.me && !self.first.contains(dot),
             _ => false,
         };
         for member in [&self.one, &self.two] {

@@ -86,7 +86,7 @@ impl Keeper {
         let key = format!(
             "{}/{}",
             cluster.id,
-            condemnations_key(&cluster.peers.me, 1, 0)
+            condemnations_key(&cluster.context.me, 1, 0)
         );
         self.bucket.set(&key, signed.encode().into());
     }
@@ -124,12 +124,12 @@ impl Keeper {
         let one = self.member.cluster();
         let two = other.member.cluster();
         let long = Duration::from_secs(600);
-        one.peers
+        one.context
             .network
-            .ban(two.peers.me, long, "a partition")
+            .ban(two.context.me, long, "a partition")
             .await;
         until("they are parted", || {
-            one.peers.network.peers().is_empty() && two.peers.network.peers().is_empty()
+            one.context.network.peers().is_empty() && two.context.network.peers().is_empty()
         })
         .await;
     }
@@ -553,7 +553,7 @@ async fn pinning_a_bucket_only_path_needs_a_reachable_keeper() {
             let is_here = member.shared(&id).is_some();
             let is_known =
                 cluster.view.path(id, &path).is_some() && cluster.view.is_durable(id, path);
-            is_here && is_known && cluster.peers.network.peers().len() == 2
+            is_here && is_known && cluster.context.network.peers().len() == 2
         },
     )
     .await;
@@ -562,20 +562,20 @@ async fn pinning_a_bucket_only_path_needs_a_reachable_keeper() {
         let cluster = member.cluster();
         let found = spawn_blocking(move || {
             let cache = services.local.caches.find_shared(&id).unwrap();
-            members_needing_pin(&cluster.peers, (id, &cache), &path)
+            members_needing_pin(&cluster.context, (id, &cache), &path)
         });
         found.await.unwrap()
     };
-    let keeper = two.member.cluster().peers.me;
+    let keeper = two.member.cluster().context.me;
     drop(one);
     until("only the second keeper is connected", || {
-        let peers = cluster.peers.network.peers();
+        let peers = cluster.context.network.peers();
         matches!(&peers[..], [peer] if peer.node == keeper)
     })
     .await;
     assert_eq!(recipients().await.unwrap(), BTreeSet::from([keeper]));
     drop(two);
-    until("nobody is", || cluster.peers.network.peers().is_empty()).await;
+    until("nobody is", || cluster.context.network.peers().is_empty()).await;
     let refused = recipients().await;
     assert!(matches!(refused, Err(PinError::NoKeeper(_))), "{refused:?}");
 }
@@ -736,7 +736,7 @@ async fn many_small_paths_take_few_requests() {
         cluster.view.count_paths(cache) == 100
     })
     .await;
-    let before = BTreeMap::from([(cluster.peers.me, cluster.view.log_end())]);
+    let before = BTreeMap::from([(cluster.context.me, cluster.view.log_end())]);
     keeper.bucket.down(false);
     for path in &pushed {
         keeper.until_durable(*path).await;
@@ -820,7 +820,7 @@ async fn nodes_share_the_reading_of_the_bucket() {
     for other in &others {
         until("it is connected to all, and knows of the path", || {
             let cluster = other.member.cluster();
-            cluster.peers.network.peers().len() == NODES
+            cluster.context.network.peers().len() == NODES
                 && cluster.view.path(cache, &path).is_some()
         })
         .await;
@@ -833,7 +833,7 @@ async fn nodes_share_the_reading_of_the_bucket() {
     drop(keeper);
     for other in &others {
         until("the keeper is gone", || {
-            other.member.cluster().peers.network.peers().len() == NODES - 1
+            other.member.cluster().context.network.peers().len() == NODES - 1
         })
         .await;
     }
@@ -879,7 +879,7 @@ async fn a_slow_bucket_costs_the_deadline_and_a_retry_hits() {
     member.until_known(cache, &path).await;
     drop(keeper);
     until("the keeper is gone", || {
-        cluster.peers.network.peers().is_empty()
+        cluster.context.network.peers().is_empty()
     })
     .await;
 

@@ -199,7 +199,7 @@ async fn pass_on(founder: &Member, reader: &Member, cache: &str, number: u8) -> 
     let (hash, wanted) = founder.publish(cache, number, contents.clone()).await;
     reader.until_known(wanted.cache, &hash).await;
     let exchange = reader.cluster().exchange.clone();
-    slow_down(&exchange, founder.cluster().peers.me);
+    slow_down(&exchange, founder.cluster().context.me);
     let before = exchange.traffic().all().received;
     let nar = reader
         .get_nar(cache, &wanted)
@@ -223,7 +223,7 @@ async fn a_receiver_takes_its_base_from_the_same_cache_alone_and_counts_the_savi
     assert!(pass_on(&founder, &reader, "vault", 3).await < LEN as u64 / 100);
 
     let reader = reader.restart().await;
-    until("the link", || !reader.cluster().peers.direct().is_empty()).await;
+    until("the link", || !reader.cluster().context.direct().is_empty()).await;
     assert!(pass_on(&founder, &reader, "main", 4).await < LEN as u64 / 100);
     let local = &reader.services.local;
     let saved = local.traffic.total(&local.metrics).delta_saved;
@@ -239,7 +239,7 @@ async fn a_sender_takes_its_base_from_the_same_cache_alone() {
     let private = founder.publish("vault", 1, version(1, LEN)).await;
     let public = founder.publish("main", 2, version(2, LEN)).await;
     let (_, wanted) = founder.publish("main", 3, version(3, LEN)).await;
-    let peer = founder.cluster().peers.me;
+    let peer = founder.cluster().context.me;
     let is_delta = async |(path, base): (StorePathHash, AnnouncedNar)| {
         first_chunk(
             &reader,
@@ -258,8 +258,8 @@ async fn a_sender_takes_its_base_from_the_same_cache_alone() {
 
     let (path, base) = private;
     let open = |member, cache: CacheId| {
-        let peers = &founder.cluster().peers;
-        peers
+        let context = &founder.cluster().context;
+        context
             .open(
                 member,
                 cache,
@@ -270,7 +270,7 @@ async fn a_sender_takes_its_base_from_the_same_cache_alone() {
             )
             .is_ok()
     };
-    assert!(open(reader.cluster().peers.me, base.cache));
+    assert!(open(reader.cluster().context.me, base.cache));
     assert!(!open(NodeId::from_bytes([9; 32]), base.cache));
 }
 

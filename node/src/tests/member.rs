@@ -86,7 +86,7 @@ impl Member {
         let is_known = || {
             self.cluster()
                 .view
-                .member(other.cluster().peers.me)
+                .member(other.cluster().context.me)
                 .is_some()
         };
         until("the new member is known", is_known).await;
@@ -209,9 +209,9 @@ impl Member {
 
     pub(super) async fn ask(&self, other: &Member, query: Query) -> Bytes {
         let cluster = self.cluster();
-        let peer = other.cluster().peers.me;
+        let peer = other.cluster().context.me;
         cluster
-            .peers
+            .context
             .network
             .request(peer, query.encode())
             .await
@@ -234,7 +234,7 @@ impl Member {
         let cluster = self.cluster();
         let before = cluster.exchange.traffic().all().received;
         let local = &self.services.local;
-        let holders = Arc::new(Only(other.cluster().peers.me));
+        let holders = Arc::new(Only(other.cluster().context.me));
         let (fetcher, _progress) =
             Fetcher::new(&local.store, local.data.root(), &cluster.exchange, holders);
         let handle = fetcher.download(wanted, Purpose::Client);

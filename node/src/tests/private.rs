@@ -80,11 +80,11 @@ async fn a_path_of_a_private_cache_is_asked_of_readers_only() {
     })
     .await;
     let nowhere = StorePathHash::from_bytes([9; 20]);
-    let one = founder.cluster().peers.me;
-    let other = outsider.cluster().peers.me;
-    let peers = cluster.peers.clone();
+    let one = founder.cluster().context.me;
+    let other = outsider.cluster().context.me;
+    let context = cluster.context.clone();
     let asked = spawn_blocking(move || {
-        let of = |cache, hash| peers.audience((cache, hash), vec![one, other]);
+        let of = |cache, hash| context.audience((cache, hash), vec![one, other]);
         [
             of(main, nowhere),
             of(vault, nowhere),

@@ -21,7 +21,7 @@ use crate::tests::world::{noise, path_info, until};
 
 impl Member {
     fn node(&self) -> NodeId {
-        self.cluster().peers.me
+        self.cluster().context.me
     }
 
     /// Makes a public cache of the cluster, and waits until the others have it.
@@ -85,7 +85,7 @@ impl Member {
     async fn keep(&self, pusher: &Member, cache: CacheId, hash: StorePathHash) {
         let cluster = self.cluster();
         until("its own log to name it", || {
-            cluster.view.member(cluster.peers.me).is_some()
+            cluster.view.member(cluster.context.me).is_some()
         })
         .await;
         let record = cluster.finder.path(cache, hash).await.unwrap();

@@ -235,7 +235,7 @@ fn calls(member: &Member, secret: &Secret, session: &str) -> BTreeSet<Call> {
                 .replace("{path}", &hash.to_string())
                 .replace("{pin}", PIN)
                 .replace("{session}", session)
-                .replace("{node}", &member.cluster().peers.me.to_string());
+                .replace("{node}", &member.cluster().context.me.to_string());
             assert!(!target.contains('{'), "{route} has an unknown parameter");
             let call = |method, body| Call {
                 method,
@@ -488,7 +488,7 @@ async fn every_query_is_answered_the_same_with_and_without_private_data() {
         founder
             .cluster()
             .view
-            .may_read(outsider.cluster().peers.me, main)
+            .may_read(outsider.cluster().context.me, main)
     };
     until("the outsider may read the public cache", may_read).await;
     let secret = Secret::new().await;
@@ -496,8 +496,8 @@ async fn every_query_is_answered_the_same_with_and_without_private_data() {
         let mut answers = Vec::new();
         for cache in [main, vault] {
             for query in queries(cache, &secret, outsider.node.token()) {
-                let network = &outsider.cluster().peers.network;
-                let reply = query.send(network, founder.cluster().peers.me).await;
+                let network = &outsider.cluster().context.network;
+                let reply = query.send(network, founder.cluster().context.me).await;
                 answers.push((query, reply));
             }
         }
@@ -534,7 +534,7 @@ async fn a_private_base_is_answered_the_same_as_one_that_is_absent() {
     guess[1000] ^= 1;
     let (hash, guess) = founder.publish("main", 2, guess).await;
     outsider.until_known(guess.cache, &hash).await;
-    let peer = founder.cluster().peers.me;
+    let peer = founder.cluster().context.me;
     secret.add_to(&founder).await;
     let answer = |base| first_chunk(&outsider, peer, &guess, base);
 

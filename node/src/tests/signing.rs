@@ -86,10 +86,13 @@ async fn a_peer_signs_a_path_that_is_too_long_for_a_request() {
 async fn a_push_without_a_reachable_signer_gets_busy() {
     let (signer, reader, caller) = cluster().await;
     let here = reader.cluster();
-    let there = signer.cluster().peers.me;
+    let there = signer.cluster().context.me;
     let long = Duration::from_secs(600);
-    here.peers.network.ban(there, long, "a partition").await;
-    until("they are parted", || here.peers.network.peers().is_empty()).await;
+    here.context.network.ban(there, long, "a partition").await;
+    until("they are parted", || {
+        here.context.network.peers().is_empty()
+    })
+    .await;
     let (_, publication) = push(&reader, &caller).await;
     let error = publication.results().await.remove(0).unwrap_err();
     let failure = Failure::from(error);
@@ -116,7 +119,7 @@ async fn the_original_signer_may_be_offline_after_rotation() {
     })
     .await;
     for member in [&signer, &reader] {
-        let shown = with_newest_signature(&member.cluster().peers, &local(member), &old).await;
+        let shown = with_newest_signature(&member.cluster().context, &local(member), &old).await;
         let signers: Vec<String> = shown
             .signatures
             .iter()

@@ -28,7 +28,7 @@ async fn a_path_of_the_cluster_is_found_from_the_first_request_on() {
     let two = two.restart().await;
     until("it is ready", || two.services.is_ready()).await;
     assert_eq!(
-        two.cluster().peers.network.peers().len(),
+        two.cluster().context.network.peers().len(),
         1,
         "ready means connected"
     );

@@ -10,7 +10,7 @@ use attic_p2p::network::{Direction, PeerInfo};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::cluster::network::peers::Peers;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::with_peer_id;
 use crate::sys::interfaces::{self, Rank};
 
@@ -63,10 +63,10 @@ impl AddressBook {
 
 /// This node's addresses, best first: the configured ones, then those that other machines most
 /// likely reach. A ticket has room for only a few.
-pub(crate) fn own_addresses(peers: &Peers) -> Vec<Multiaddr> {
-    let announced = parse_all(&peers.local.config.cluster.announce);
+pub(crate) fn own_addresses(context: &ClusterContext) -> Vec<Multiaddr> {
+    let announced = parse_all(&context.local.config.cluster.announce);
     // The network's list includes the announced addresses.
-    let mut others = peers.network.listen_addresses();
+    let mut others = context.network.listen_addresses();
     others.retain(|address| !announced.contains(address));
     let ranks = interfaces::ranks();
     others.sort_by_cached_key(|address| {
@@ -79,12 +79,12 @@ pub(crate) fn own_addresses(peers: &Peers) -> Vec<Multiaddr> {
 
 /// This node's best address, a direct and a relayed address of each peer, and this node's other
 /// addresses. Any of these nodes can admit the holder of an open ticket.
-pub(crate) fn addresses_of_all(peers: &Peers) -> Vec<(NodeId, Multiaddr)> {
-    let mut own = own_addresses(peers)
+pub(crate) fn addresses_of_all(context: &ClusterContext) -> Vec<(NodeId, Multiaddr)> {
+    let mut own = own_addresses(context)
         .into_iter()
-        .map(|address| (peers.me, address));
+        .map(|address| (context.me, address));
     let mut all = Vec::from_iter(own.next());
-    for peer in peers.network.peers() {
+    for peer in context.network.peers() {
         let (circuits, direct): (Vec<_>, _) = addresses_of(&peer).into_iter().partition(is_circuit);
         let both = direct.first().into_iter().chain(circuits.first());
         all.extend(both.map(|address| (peer.node, address.clone())));

@@ -19,14 +19,14 @@ use tokio::time::{sleep, timeout};
 
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::network::addresses::{Reach, addresses_of, is_circuit};
-use crate::cluster::network::peers::Peers;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::{PEER_ADDRESSES_MAX, PEERS_MAX, PeerAddresses, Query, Reply};
 use crate::sys::random::random;
 use crate::sys::task::blocking;
 
 /// Requests addresses from peers until the node leaves or stops.
-pub(crate) async fn exchange_peers(peers: Peers) {
-    let mut changes = peers.events.subscribe(ClusterEvent::PeersChanged);
+pub(crate) async fn exchange_peers(context: ClusterContext) {
+    let mut changes = context.events.subscribe(ClusterEvent::PeersChanged);
     let mut asked = BTreeMap::new();
     let mut received = Received::default();
     loop {
@@ -34,17 +34,18 @@ pub(crate) async fn exchange_peers(peers: Peers) {
         if changed.is_ok() {
             sleep(SETTLE).await;
         }
-        for peer in to_ask(&mut asked, &peers.network.peers(), random_index()) {
-            let all = peers.clone();
+        for peer in to_ask(&mut asked, &context.network.peers(), random_index()) {
+            let all = context.clone();
             let missing = blocking(move || missing(&all)).await;
             if missing.is_empty() {
                 break;
             }
             // A node of an earlier version does not answer.
-            if let Some(Reply::Peers(listed)) = Query::Peers.send(&peers.network, peer.node).await {
+            if let Some(Reply::Peers(listed)) = Query::Peers.send(&context.network, peer.node).await
+            {
                 let addresses = received.take(&peer, &listed, &missing);
                 if !addresses.is_empty() {
-                    peers.network.suggest(addresses).await;
+                    context.network.suggest(addresses).await;
                 }
             }
         }
@@ -52,11 +53,11 @@ pub(crate) async fn exchange_peers(peers: Peers) {
 }
 
 /// The members that this node is not connected to and should be.
-fn missing(peers: &Peers) -> BTreeSet<NodeId> {
-    let status = peers.network.status();
-    let members = peers.view.members().into_iter().map(|member| member.node);
+fn missing(context: &ClusterContext) -> BTreeSet<NodeId> {
+    let status = context.network.status();
+    let members = context.view.members().into_iter().map(|member| member.node);
     members
-        .filter(|node| *node != peers.me && !peers.view.is_quarantined(*node))
+        .filter(|node| *node != context.me && !context.view.is_quarantined(*node))
         .filter(|node| status.peers.iter().all(|peer| peer.node != *node))
         .filter(|node| status.bans.iter().all(|ban| ban.node != *node))
         .collect()

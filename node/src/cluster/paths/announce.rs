@@ -69,8 +69,8 @@ impl PathAnnouncer {
         promises: Arc<Promises>,
     ) -> PathAnnouncer {
         PathAnnouncer {
-            local: Arc::clone(&promises.peers.local),
-            view: promises.peers.view.clone(),
+            local: Arc::clone(&promises.context.local),
+            view: promises.context.view.clone(),
             writer: Arc::clone(&promises.writer),
             members,
             promises,

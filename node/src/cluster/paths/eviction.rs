@@ -5,7 +5,7 @@ use attic_store::record::PathRow;
 use attic_store::{PathInfo, Store, TrustedKeys};
 
 use crate::caches::Cache;
-use crate::cluster::network::peers::Peers;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::promises::Promises;
 use crate::local::Local;
@@ -17,21 +17,21 @@ pub(crate) fn must_keep(
     id: CacheId,
     row: &PathRow,
 ) -> bool {
-    let peers = &promises.peers;
+    let context = &promises.context;
     let hash = row.info.path.hash();
     // The outbox first: a path leaves it once the directory has its promise.
-    !is_alone(peers)
+    !is_alone(context)
         && (announcer.is_noted(id, hash) || promises.binds(id, row))
-        && !peers.view.is_durable(id, *hash)
+        && !context.view.is_durable(id, *hash)
 }
 
 /// Whether the bucket or an upstream has a path, so that no copy has to stay.
 pub(crate) fn is_safe_elsewhere(
-    peers: &Peers,
+    context: &ClusterContext,
     (id, cache): (CacheId, &Cache),
     info: &PathInfo,
 ) -> bool {
-    peers.view.is_durable(id, *info.path.hash()) || is_upstream(&peers.local, cache, info)
+    context.view.is_durable(id, *info.path.hash()) || is_upstream(&context.local, cache, info)
 }
 
 /// Whether the path could be fetched again: one of the cache's upstreams signed it.
@@ -44,8 +44,8 @@ pub(crate) fn is_upstream(local: &Local, cache: &Cache, info: &PathInfo) -> bool
 }
 
 /// With no bucket and no other member, the node evicts like a standalone one.
-pub(crate) fn is_alone(peers: &Peers) -> bool {
-    peers.local.bucket.get().is_none() && peers.view.is_only_member()
+pub(crate) fn is_alone(context: &ClusterContext) -> bool {
+    context.local.bucket.get().is_none() && context.view.is_only_member()
 }
 
 /// Whether space is short enough to drop idle uploads before evicting paths.

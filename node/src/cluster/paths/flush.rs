@@ -13,7 +13,7 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::network::peers::Peers;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::{Query, Reply};
 use crate::cluster::paths::eviction::is_alone;
 use crate::cluster::replica::member_records::MemberRecords;
@@ -22,21 +22,21 @@ use crate::sys::clock::unix_now_millis;
 
 /// Writes the pending records, and waits briefly until a peer, if there is any, has them. Returns
 /// at once if nothing was announced lately.
-pub(crate) async fn flush(writer: &LogWriter, peers: &Peers) {
-    if is_alone(peers) && !peers.view.is_writable() {
+pub(crate) async fn flush(writer: &LogWriter, context: &ClusterContext) {
+    if is_alone(context) && !context.view.is_writable() {
         return;
     }
     if timeout(WRITE_MAX, writer.written()).await.is_err() {
         tracing::warn!("this node's latest changes are not in its log");
         return;
     }
-    let written_at = peers.view.directory().hlc(peers.me);
+    let written_at = context.view.directory().hlc(context.me);
     let has_spread = unix_now_millis().saturating_sub(written_at) > SPREAD_MILLIS;
-    if has_spread || peers.network.peers().is_empty() {
+    if has_spread || context.network.peers().is_empty() {
         return;
     }
     // One peer is enough, as it forwards the records. Another may be asleep.
-    let confirmed = confirmations(peers).any(|has_log| async move { has_log });
+    let confirmed = confirmations(context).any(|has_log| async move { has_log });
     if timeout(CONFIRM_MAX, confirmed).await != Ok(true) {
         tracing::warn!(
             "no member confirmed this node's latest changes: it sends them when it is back"
@@ -46,11 +46,11 @@ pub(crate) async fn flush(writer: &LogWriter, peers: &Peers) {
 
 /// Announces the departure and waits briefly until some peers, if any, have it. The node
 /// publishes no membership records afterwards.
-pub(crate) async fn depart(records: &Arc<MemberRecords>, peers: &Peers) {
+pub(crate) async fn depart(records: &Arc<MemberRecords>, context: &ClusterContext) {
     let commit = records.blocking(MemberRecords::announce_departure).await;
     let confirmed = timeout(DEPARTURE_MAX, async {
         commit.settled().await?;
-        confirmations(peers).count().await;
+        confirmations(context).count().await;
         Ok::<_, Unlogged>(())
     });
     if confirmed.await != Ok(Ok(())) {
@@ -59,23 +59,23 @@ pub(crate) async fn depart(records: &Arc<MemberRecords>, peers: &Peers) {
 }
 
 /// For each of some peers, a wait until it has all of this node's log.
-fn confirmations(peers: &Peers) -> FuturesUnordered<impl Future<Output = bool>> {
-    let seq = peers.view.log_end();
-    let some = peers.network.peers().into_iter().take(CONFIRMERS_MAX);
-    some.map(|peer| log_reaches(peers, peer.node, seq))
+fn confirmations(context: &ClusterContext) -> FuturesUnordered<impl Future<Output = bool>> {
+    let seq = context.view.log_end();
+    let some = context.network.peers().into_iter().take(CONFIRMERS_MAX);
+    some.map(|peer| log_reaches(context, peer.node, seq))
         .collect()
 }
 
 /// Waits until a peer has this node's log up to `seq`; false if it cannot be asked.
-async fn log_reaches(peers: &Peers, peer: NodeId, seq: u64) -> bool {
-    let buckets = bucket_of(&peers.me);
+async fn log_reaches(context: &ClusterContext, peer: NodeId, seq: u64) -> bool {
+    let buckets = bucket_of(&context.me);
     let query = Query::Sync(SyncRequest::Tips { buckets }.encode());
-    while let Some(Reply::Sync(bytes)) = query.send(&peers.network, peer).await
+    while let Some(Reply::Sync(bytes)) = query.send(&context.network, peer).await
         && let Ok(SyncResponse::Tips { tips, .. }) = SyncResponse::decode(&bytes)
     {
         if tips
             .iter()
-            .any(|tip| tip.node == peers.me && tip.seq >= seq)
+            .any(|tip| tip.node == context.me && tip.seq >= seq)
         {
             return true;
         }
@@ -85,15 +85,18 @@ async fn log_reaches(peers: &Peers, peer: NodeId, seq: u64) -> bool {
 }
 
 /// Waits until `nodes` have this node's current log. Returns false on failure or timeout.
-pub(crate) async fn log_reaches_all(peers: &Peers, nodes: BTreeSet<NodeId>) -> bool {
-    not_reached(peers, nodes).await.is_empty()
+pub(crate) async fn log_reaches_all(context: &ClusterContext, nodes: BTreeSet<NodeId>) -> bool {
+    not_reached(context, nodes).await.is_empty()
 }
 
 /// Waits until `nodes` have this node's current log, and returns those that do not get it in time.
-pub(crate) async fn not_reached(peers: &Peers, nodes: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-    let seq = peers.view.log_end();
+pub(crate) async fn not_reached(
+    context: &ClusterContext,
+    nodes: BTreeSet<NodeId>,
+) -> BTreeSet<NodeId> {
+    let seq = context.view.log_end();
     let missed = join_all(nodes.into_iter().map(|node| async move {
-        let reached = timeout(REACH_MAX, log_reaches(peers, node, seq)).await;
+        let reached = timeout(REACH_MAX, log_reaches(context, node, seq)).await;
         (reached != Ok(true)).then_some(node)
     }));
     missed.await.into_iter().flatten().collect()

@@ -22,8 +22,8 @@ use tokio::sync::RwLock;
 use crate::caches::Cache;
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::membership::members::now;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::path_build::Build;
-use crate::cluster::network::peers::Peers;
 use crate::cluster::paths::promises::older::OlderCopies;
 use crate::cluster::paths::promises::shortage::Shortage;
 use crate::cluster::paths::promises::space::Space;
@@ -37,7 +37,7 @@ pub(crate) mod space;
 
 /// Its methods block, unless async.
 pub(crate) struct Promises {
-    pub(crate) peers: Peers,
+    pub(crate) context: ClusterContext,
     pub(crate) writer: Arc<LogWriter>,
     pub(crate) older: OlderCopies,
     pub(crate) shortage: Shortage,
@@ -82,28 +82,32 @@ impl Census<'_> {
 }
 
 impl Promises {
-    pub(crate) fn new(peers: Peers, writer: Arc<LogWriter>, is_temporary: bool) -> Promises {
+    pub(crate) fn new(
+        context: ClusterContext,
+        writer: Arc<LogWriter>,
+        is_temporary: bool,
+    ) -> Promises {
         Promises {
-            space: Space::new(peers.local.store.clone()),
+            space: Space::new(context.local.store.clone()),
             older: OlderCopies::default(),
             shortage: Shortage::default(),
             leaving: RwLock::default(),
             is_review_due: AtomicBool::new(true),
             unlogged: Arc::default(),
-            peers,
+            context,
             writer,
             is_temporary,
         }
     }
 
     pub(crate) fn census(&self, cache: CacheId) -> Census<'_> {
-        let connected = self.peers.connected();
-        let replicas = self.peers.local.config.cluster.replicas;
-        let directory = self.peers.view.directory();
+        let connected = self.context.connected();
+        let replicas = self.context.local.config.cluster.replicas;
+        let directory = self.context.view.directory();
         let roster = Roster::new(
             &directory,
             cache,
-            (self.peers.me, &connected),
+            (self.context.me, &connected),
             replicas,
             now(),
         );
@@ -122,28 +126,28 @@ impl Promises {
 
     /// The number of promises in this node's log. Scans all promises.
     pub(crate) fn count(&self) -> usize {
-        let directory = self.peers.view.directory();
+        let directory = self.context.view.directory();
         let caches = directory.caches().into_iter();
         caches
-            .map(|cache| directory.promised_by(self.peers.me, cache.id).len())
+            .map(|cache| directory.promised_by(self.context.me, cache.id).len())
             .sum()
     }
 
     /// Whether the log has this node's promise for a stored path.
     pub(crate) fn is_promised(&self, cache: CacheId, row: &PathRow) -> bool {
-        let directory = self.peers.view.directory();
+        let directory = self.context.view.directory();
         let mut promisers = directory.promisers(cache, Build::of(&row.info).tag());
-        promisers.any(|node| node == self.peers.me)
+        promisers.any(|node| node == self.context.me)
     }
 
     /// Whether another member promises a path, or may have it and be of an older version.
     pub(crate) fn is_kept_elsewhere(&self, record: &PathRecord) -> bool {
         let build = Build::of(&record.info);
         let census = self.census(record.cache);
-        let directory = self.peers.view.directory();
+        let directory = self.context.view.directory();
         let mut holders = directory.holders(build.nar).into_iter();
         let mut promisers = census.copies(&directory, build).promised_by.into_iter();
-        promisers.any(|node| node != self.peers.me)
+        promisers.any(|node| node != self.context.me)
             || holders.any(|node| census.roster.is_older(node))
     }
 
@@ -160,7 +164,7 @@ impl Promises {
             return true;
         }
         let census = self.census(cache);
-        let directory = self.peers.view.directory();
+        let directory = self.context.view.directory();
         directory.builds(cache, build.hash).contains(&build.nar)
             && !census.roster.may_evict(&census.copies(&directory, build))
     }
@@ -177,7 +181,7 @@ impl Promises {
         (id, cache): (CacheId, &Cache),
         builds: &[Build],
     ) -> Result<(Vec<Build>, Settled), StoreError> {
-        let store = &self.peers.local.store;
+        let store = &self.context.local.store;
         let mut given = Vec::new();
         // No path may be evicted between the check and the promise.
         store.while_nothing_is_evicted(|| {
@@ -202,11 +206,11 @@ impl Promises {
         })?;
         let tags: Vec<BuildTag> = given.iter().map(|build| build.tag()).collect();
         let mut new = tags.clone();
-        let directory = self.peers.view.directory();
+        let directory = self.context.view.directory();
         new.retain(|tag| {
             !directory
                 .promisers(id, *tag)
-                .any(|node| node == self.peers.me)
+                .any(|node| node == self.context.me)
         });
         drop(directory);
         let commit = self.append((id, cache), &new, Record::Promise);
@@ -273,7 +277,7 @@ impl Promises {
         let mut tags = Vec::new();
         for row in rows.iter().filter(|row| self.is_promised(id, row)) {
             let build = Build::of(&row.info);
-            let stored = self.peers.local.store.path(&cache.name, &build.hash)?;
+            let stored = self.context.local.store.path(&cache.name, &build.hash)?;
             if stored.is_none_or(|row| Build::of(&row.info) != build)
                 && self.unlogged.lock().withdraw(id, build.tag())
             {
@@ -298,10 +302,14 @@ impl Promises {
 
     /// Withdraws all promises whose path is evicted, damaged or replaced. Scans all paths.
     pub(crate) fn review(&self) -> Result<(), StoreError> {
-        let local = &self.peers.local;
+        let local = &self.context.local;
         for (id, cache) in local.caches.shared() {
             // Read before the scan, which may miss a path that arrives meanwhile.
-            let mut broken = self.peers.view.directory().promised_by(self.peers.me, id);
+            let mut broken = self
+                .context
+                .view
+                .directory()
+                .promised_by(self.context.me, id);
             if broken.is_empty() || !self.writer.can_append_for(&cache, id) {
                 continue;
             }

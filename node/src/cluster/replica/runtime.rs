@@ -21,7 +21,7 @@ use tokio::time::sleep_until;
 
 use crate::cluster::clock::Clock;
 use crate::cluster::directory::view::DirectoryView;
-use crate::cluster::network::peers::Peers;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::{Query, Reply};
 use crate::exchange::{BanCause, Exchange};
 
@@ -126,14 +126,14 @@ pub(crate) struct Counters {
 
 impl Runtime {
     pub(crate) fn new(
-        peers: &Peers,
+        context: &ClusterContext,
         exchange: Exchange,
         topic: Topic,
         counters: watch::Sender<Counters>,
     ) -> Runtime {
         Runtime {
-            view: peers.view.clone(),
-            network: peers.network.clone(),
+            view: context.view.clone(),
+            network: context.network.clone(),
             exchange,
             topic,
             pending: Pending::default(),

@@ -14,7 +14,7 @@ use attic_p2p::wire::BaseName;
 use attic_store::{PathInfo, StorePath};
 use tokio::time::sleep;
 
-use crate::cluster::network::peers::Peers;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::requests::nix_store_request::{offered_to, store_audience};
 use crate::local::Local;
 use crate::local::base::{Base, NoBase};
@@ -26,7 +26,7 @@ pub(crate) trait BaseSource: Send + Sync + 'static {
     fn open(&self, member: NodeId, cache: CacheId, name: BaseName) -> Result<Base, NoBase>;
 }
 
-impl BaseSource for Peers {
+impl BaseSource for ClusterContext {
     fn open(&self, member: NodeId, id: CacheId, name: BaseName) -> Result<Base, NoBase> {
         let local = &self.local;
         let cache = local.caches.find_shared(&id).ok_or(NoBase::Unusable)?;
@@ -80,16 +80,16 @@ impl Candidate {
 /// The older versions of `path` that may be named to one of `members`: first those in the cache,
 /// then those in the Nix store, each from new to old. Blocks.
 pub(crate) fn candidates(
-    peers: &Peers,
+    context: &ClusterContext,
     id: CacheId,
     path: &StorePath,
     mut members: Vec<NodeId>,
 ) -> Vec<Candidate> {
-    let local = &peers.local;
+    let local = &context.local;
     let Some(cache) = local.caches.find_shared(&id) else {
         return Vec::new();
     };
-    members.retain(|member| peers.view.may_read(*member, id));
+    members.retain(|member| context.view.may_read(*member, id));
     let mut candidates = Vec::new();
     for row in local.store.family(&cache.name, path).unwrap_or_default() {
         candidates.push(Candidate {
@@ -100,7 +100,7 @@ pub(crate) fn candidates(
     }
     for info in local.nix_store.offered_family(&local.caches, &cache, path) {
         candidates.push(Candidate {
-            members: store_audience(peers, (id, *info.path.hash()), members.clone()),
+            members: store_audience(context, (id, *info.path.hash()), members.clone()),
             is_in_nix_store: true,
             info,
         });

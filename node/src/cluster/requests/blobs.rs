@@ -8,12 +8,12 @@ use attic_p2p::ids::{CacheId, NodeId};
 use bytes::Bytes;
 use tokio::time::timeout;
 
-use crate::cluster::network::peers::Peers;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::{Query, Reply};
 use crate::cluster::replica::share_error::log_failure;
 use crate::sys::task::blocking;
 
-impl Peers {
+impl ClusterContext {
     /// The blob from the first writer that has it, within `mesh.deadline`.
     pub(crate) async fn find_blob(&self, cache: CacheId, key: String) -> Option<Bytes> {
         let view = self.view.clone();

@@ -10,12 +10,12 @@ use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
 use crate::cluster::clock::Clock;
-use crate::cluster::network::peers::Peers;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::{Query, Reply};
 use crate::sys::task::{Tasks, blocking};
 
 pub(crate) struct ClaimExchange {
-    peers: Peers,
+    context: ClusterContext,
     clock: Clock,
     claims: Mutex<Claims>,
     /// A report may be due.
@@ -24,13 +24,13 @@ pub(crate) struct ClaimExchange {
 }
 
 impl ClaimExchange {
-    pub(crate) fn new(peers: Peers) -> ClaimExchange {
+    pub(crate) fn new(context: ClusterContext) -> ClaimExchange {
         let clock = Clock::new();
         ClaimExchange {
-            claims: Mutex::new(Claims::new(peers.me, clock.now())),
+            claims: Mutex::new(Claims::new(context.me, clock.now())),
             changed: Notify::new(),
             replies: watch::Sender::new(()),
-            peers,
+            context,
             clock,
         }
     }
@@ -92,13 +92,15 @@ impl ClaimExchange {
             claims.report(now)
         });
         match own.cache {
-            Some(cache) if !self.peers.view.may_read(from, cache) => Report::default(),
+            Some(cache) if !self.context.view.may_read(from, cache) => Report::default(),
             Some(_) | None => own,
         }
     }
 
     async fn send(self: Arc<Self>, node: NodeId, report: Report) {
-        let reply = Query::Claims(report).send(&self.peers.network, node).await;
+        let reply = Query::Claims(report)
+            .send(&self.context.network, node)
+            .await;
         blocking(move || {
             let reply = match reply {
                 Some(Reply::Claims(report)) => Some(self.checked(node, report)),
@@ -113,15 +115,15 @@ impl ClaimExchange {
     /// Leaves nothing of the report of a member that may not write its cache. Blocks.
     fn checked(&self, from: NodeId, report: Report) -> Report {
         match report.cache {
-            Some(cache) if !self.peers.view.may_write(from, cache) => Report::default(),
+            Some(cache) if !self.context.view.may_write(from, cache) => Report::default(),
             Some(_) | None => report,
         }
     }
 
     /// The members that could fetch a result.
     async fn audience(&self, cache: CacheId) -> Vec<NodeId> {
-        let mut nodes = self.peers.direct();
-        let view = self.peers.view.clone();
+        let mut nodes = self.context.direct();
+        let view = self.context.view.clone();
         blocking(move || {
             nodes.retain(|node| view.may_read(*node, cache));
             nodes

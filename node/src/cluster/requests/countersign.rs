@@ -15,13 +15,13 @@ use tokio::time::timeout;
 
 use crate::caches::Cache;
 use crate::caches::signatures::countersigned;
-use crate::cluster::network::peers::Peers;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::{Query, Reply};
 use crate::sys::task::blocking;
 
 /// The path info to serve, signed with the newest key if this node or a peer can do so quickly.
 pub(crate) async fn with_newest_signature(
-    peers: &Peers,
+    context: &ClusterContext,
     cache: &Cache,
     record: &PathRecord,
 ) -> PathInfo {
@@ -44,19 +44,19 @@ pub(crate) async fn with_newest_signature(
     };
     let cache = record.cache;
     let hashes = vec![*info.path.hash()];
-    let signers = signers(peers, cache, hashes[0]).await;
-    let asked = Query::Vouch { cache, hashes }.race(&peers.network, signers, accept);
+    let signers = signers(context, cache, hashes[0]).await;
+    let asked = Query::Vouch { cache, hashes }.race(&context.network, signers, accept);
     let answer = timeout(TIMEOUT, asked).await.ok().flatten();
     answer.unwrap_or(info)
 }
 
 /// Connected members that may have the key of a cache and may be asked for a path of it.
-async fn signers(peers: &Peers, id: CacheId, hash: StorePathHash) -> Vec<NodeId> {
-    let mut writers = peers.connected();
-    let peers = peers.clone();
+async fn signers(context: &ClusterContext, id: CacheId, hash: StorePathHash) -> Vec<NodeId> {
+    let mut writers = context.connected();
+    let context = context.clone();
     let find = move || {
-        writers.retain(|node| peers.view.may_write(*node, id));
-        let mut signers = peers.audience((id, hash), rank(id.as_bytes(), writers));
+        writers.retain(|node| context.view.may_write(*node, id));
+        let mut signers = context.audience((id, hash), rank(id.as_bytes(), writers));
         signers.truncate(SIGNERS_MAX);
         signers
     };
@@ -66,16 +66,16 @@ async fn signers(peers: &Peers, id: CacheId, hash: StorePathHash) -> Vec<NodeId>
 /// Answers a peer with the directory's records for these paths, signed with the local keys.
 /// Blocks.
 pub(crate) fn countersign(
-    peers: &Peers,
+    context: &ClusterContext,
     from: NodeId,
     cache: CacheId,
     hashes: &[StorePathHash],
 ) -> Reply {
-    let local = peers.local.caches.find_shared(&cache);
-    let local = local.filter(|local| local.secret.is_some() && peers.view.may_read(from, cache));
+    let local = context.local.caches.find_shared(&cache);
+    let local = local.filter(|local| local.secret.is_some() && context.view.may_read(from, cache));
     let signed = |hash: &StorePathHash| {
         let local = local.as_ref()?;
-        let record = peers.view.path(cache, hash)?;
+        let record = context.view.path(cache, hash)?;
         let info = countersigned(local, record.info.clone());
         Some(PathRecord { info, ..record })
     };

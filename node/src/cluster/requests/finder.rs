@@ -23,7 +23,7 @@ use tracing::instrument;
 
 use crate::caches::Cache;
 use crate::cluster::directory::view::{DirectoryView, PathKey, key_of};
-use crate::cluster::network::peers::Peers;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::{Query, Reply};
 use crate::cluster::requests::startup_sync::StartupSync;
 use crate::sys::log::TRACED;
@@ -31,7 +31,7 @@ use crate::sys::task::{blocking, spawn};
 
 /// Looks paths up in the cluster.
 pub(crate) struct Finder {
-    pub(crate) peers: Peers,
+    pub(crate) context: ClusterContext,
     /// No miss is reported until it is over.
     pub(crate) sync: StartupSync,
     /// Time limit per lookup.
@@ -102,7 +102,7 @@ impl Finder {
     /// Whether this node stores the NAR for another path of the same cache. It then counts as a
     /// holder, and may be the only one.
     async fn serves_nar_of(&self, record: &PathRecord) -> bool {
-        let local = Arc::clone(&self.peers.local);
+        let local = Arc::clone(&self.context.local);
         let id = record.cache;
         let nar = record.info.nar_hash;
         blocking(move || {
@@ -141,7 +141,7 @@ impl Finder {
     }
 
     async fn in_directory(&self, cache: CacheId, hash: StorePathHash) -> Option<Arc<PathRecord>> {
-        let view = self.peers.view.clone();
+        let view = self.context.view.clone();
         blocking(move || view.path(cache, &hash).map(Arc::new)).await
     }
 
@@ -159,7 +159,7 @@ impl Finder {
         path: Option<StorePathHash>,
     ) -> Option<Arc<PathRecord>> {
         let look_up = || async {
-            let view = self.peers.view.clone();
+            let view = self.context.view.clone();
             let announced = blocking(move || {
                 let named = path
                     .and_then(|hash| view.path(cache, &hash))
@@ -174,13 +174,13 @@ impl Finder {
 
     /// The connected holders of a NAR.
     pub(crate) fn holders(&self, nar: &NarHash) -> Vec<NodeId> {
-        let mut holders = self.peers.view.holders(nar);
+        let mut holders = self.context.view.holders(nar);
         let sender =
             |reply: &QueryResult| (reply.record.info.nar_hash == *nar).then_some(reply.from);
         holders.extend(self.state.lock().results.iter().filter_map(sender));
         holders.sort();
         holders.dedup();
-        holders.retain(|node| self.peers.is_connected(node));
+        holders.retain(|node| self.context.is_connected(node));
         holders
     }
 
@@ -261,7 +261,7 @@ impl Finder {
         let record = Arc::clone(&state.results.iter().rfind(fits)?.record);
         drop(state);
         // A removal may have arrived since.
-        self.peers.view.accepts_answer(&record).then_some(record)
+        self.context.view.accepts_answer(&record).then_some(record)
     }
 
     /// The query for a path: the one under way, or a new one among the nearest peers.
@@ -270,7 +270,7 @@ impl Finder {
         if let Some(result) = state.queries.get(&key) {
             return Some(result.clone());
         }
-        let mut peers = self.peers.network.peers();
+        let mut peers = self.context.network.peers();
         if peers.is_empty() || state.queries.len() >= QUERIES_MAX {
             return None;
         }
@@ -280,12 +280,12 @@ impl Finder {
         peers.sort_by_key(|peer| (peer.rtt.unwrap_or(Duration::MAX), peer.node));
         let peers = peers.into_iter().map(|peer| peer.node).collect();
         let state = Arc::clone(&self.state);
-        let all = self.peers.clone();
-        let view = all.view.clone();
-        let network = all.network.clone();
+        let context = self.context.clone();
+        let view = context.view.clone();
+        let network = context.network.clone();
         let late_after = self.deadline / 2;
         spawn(async move {
-            let mut peers = blocking(move || all.audience(key, peers)).await;
+            let mut peers = blocking(move || context.audience(key, peers)).await;
             peers.truncate(ASKED_MAX);
             let query = PathQuery {
                 state,

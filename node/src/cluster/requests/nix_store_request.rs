@@ -11,8 +11,8 @@ use attic_store::{PathInfo, StorePathHash};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::directory::view::{DirectoryView, PathKey};
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
-use crate::cluster::network::peers::Peers;
 use crate::cluster::network::query::{Query, Reply};
 
 /// Repeats a request that either side turned away for being busy.
@@ -39,25 +39,29 @@ pub(crate) async fn send_store_query(
 
 /// The narinfo of a path, if this machine's Nix store offers it to a member. Blocks.
 pub(crate) fn offered_to(
-    peers: &Peers,
+    context: &ClusterContext,
     member: NodeId,
     id: CacheId,
     hash: StorePathHash,
 ) -> Option<PathInfo> {
-    let local = &peers.local;
-    store_audience(peers, (id, hash), vec![member]).pop()?;
+    let local = &context.local;
+    store_audience(context, (id, hash), vec![member]).pop()?;
     let cache = local.caches.find_shared(&id)?;
     local.nix_store.offered(&local.caches, &cache, &hash)
 }
 
 /// Those of `members` with which this node may talk about a path in a Nix store: the readers of the
 /// cache, and of each private one that has the path. Blocks.
-pub(crate) fn store_audience(peers: &Peers, path: PathKey, members: Vec<NodeId>) -> Vec<NodeId> {
+pub(crate) fn store_audience(
+    context: &ClusterContext,
+    path: PathKey,
+    members: Vec<NodeId>,
+) -> Vec<NodeId> {
     let (cache, hash) = path;
-    if is_removed(&peers.view, cache, &hash) {
+    if is_removed(&context.view, cache, &hash) {
         return Vec::new();
     }
-    peers.audience(path, members)
+    context.audience(path, members)
 }
 
 /// Whether somebody has taken the path out of the cache on purpose. It is then neither offered

@@ -72,7 +72,7 @@ pub(super) async fn collect(
     gone: HashSet<Dot>,
 ) -> Result<CollectReply, CollectError> {
     let shared = &writer.bucket;
-    let is_ready = writer.peers.am_keeper() && (request.dry_run || writer.journal_logs().await?);
+    let is_ready = writer.context.am_keeper() && (request.dry_run || writer.journal_logs().await?);
     if !is_ready {
         return Err(CollectError::NotReady);
     }
@@ -168,7 +168,7 @@ impl Run<'_> {
             for key in newest.keys {
                 sets.push(condemnations(self.shared, &keeper, key).await?);
             }
-            if keeper == self.writer.peers.me {
+            if keeper == self.writer.context.me {
                 own = Collector::resume(newest.version, &sets);
             } else {
                 others.extend(sets.iter().flat_map(Condemnations::packs));
@@ -208,7 +208,7 @@ impl Run<'_> {
     /// Records an entry's log positions and keeps the segments missing locally.
     fn note_logs(&self, journals: &mut Journals, entry: Entry) {
         // A non-keeper could forge logs to block collection.
-        let counts = self.writer.peers.view.is_keeper(entry.keeper);
+        let counts = self.writer.context.view.is_keeper(entry.keeper);
         let segments = entry.segments.into_iter();
         for segment in segments.filter_map(|bytes| Segment::decode(bytes.into()).ok()) {
             let node = segment.head().node;
@@ -217,7 +217,7 @@ impl Run<'_> {
                 let journaled = journals.journaled.entry(node).or_default();
                 *journaled = seq.max(*journaled);
             }
-            if self.writer.peers.view.lacks(node, seq) {
+            if self.writer.context.view.lacks(node, seq) {
                 journals
                     .missing
                     .insert((node, seq), segment.bytes().clone());
@@ -229,7 +229,7 @@ impl Run<'_> {
     async fn fold_missing(&self, missing: &mut BTreeMap<(NodeId, u64), Bytes>) {
         let mut before = usize::MAX;
         loop {
-            missing.retain(|(node, seq), _| self.writer.peers.view.lacks(*node, *seq));
+            missing.retain(|(node, seq), _| self.writer.context.view.lacks(*node, *seq));
             // One log may have to wait for another.
             if missing.is_empty() || missing.len() == before {
                 return;
@@ -276,14 +276,14 @@ impl Run<'_> {
         &self,
         journals: &Journals,
     ) -> Result<impl Fn(&Dot) -> Liveness, CollectError> {
-        let view = &self.writer.peers.view;
+        let view = &self.writer.context.view;
         let mut journaled = journals.journaled.iter();
         if let Some((node, _)) = journaled.find(|(node, seq)| view.lacks(**node, **seq)) {
             return Err(CollectError::Behind(*node));
         }
         let live_records = self
             .writer
-            .blocking(|writer| writer.peers.view.live_records())
+            .blocking(|writer| writer.context.view.live_records())
             .await;
         let are_durable = live_records.values().all(|is_durable| *is_durable);
         Ok(move |dot: &Dot| match live_records.get(dot) {
@@ -306,7 +306,7 @@ impl Run<'_> {
         reply: &mut CollectReply,
     ) -> Result<BTreeSet<PackId>, FileError> {
         let files = &self.writer.files;
-        let s3 = &self.writer.peers.local.config.s3;
+        let s3 = &self.writer.context.local.config.s3;
         let grace = s3.as_ref().map_or(0, |s3| s3.grace.as_secs());
         let before = read_dead(files);
         let now = unix_now();
@@ -354,13 +354,13 @@ impl Run<'_> {
                 Collector::Idle(_) if going.peek().is_none() => return Ok(()),
                 Collector::Idle(idle) => idle.condemn(&mut going),
                 Collector::Write(write) => {
-                    if !self.writer.peers.am_keeper() {
+                    if !self.writer.context.am_keeper() {
                         return Err(CollectError::NotReady);
                     }
-                    let key = write.key(&self.writer.peers.me, u32::from_le_bytes(random()));
+                    let key = write.key(&self.writer.context.me, u32::from_le_bytes(random()));
                     let sets = write.condemnations().clone();
                     reply.saved += take(&mut asked).difference(&sets.doomed).count() as u64;
-                    let bytes = Signed::new(sets, &self.writer.peers.local.identity()).encode();
+                    let bytes = Signed::new(sets, &self.writer.context.local.identity()).encode();
                     self.shared.remote.put(&key, bytes.into()).await?;
                     write.written()
                 }
@@ -477,7 +477,7 @@ impl Run<'_> {
         most: usize,
     ) -> BTreeMap<PathKey, StorePath> {
         let find = move |writer: &WriteBehind| {
-            let view = &writer.peers.view;
+            let view = &writer.context.view;
             let dots = dots
                 .iter()
                 .filter(|dot| liveness.contains(&view.liveness(**dot)));
@@ -507,7 +507,7 @@ impl Run<'_> {
     async fn delete_outdated(&self) -> Result<(), CollectError> {
         let keys = keys(&*self.shared.remote, CONDEMNATIONS).await?;
         let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
-        for key in outdated(&self.writer.peers.me, &keys) {
+        for key in outdated(&self.writer.context.me, &keys) {
             self.shared.remote.delete(key).await?;
         }
         Ok(self.shared.clear_marks().await?)

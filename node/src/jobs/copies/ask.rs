@@ -41,7 +41,7 @@ impl Asker {
         let wanted = builds.to_vec();
         let begun = self.promiser.promises.blocking(move |promises| {
             let census = promises.census(cache);
-            let searches: Vec<Search> = promises.peers.view.with_directory(|directory| {
+            let searches: Vec<Search> = promises.context.view.with_directory(|directory| {
                 let begin = |build: &Build| {
                     census
                         .roster
@@ -91,13 +91,13 @@ impl Asker {
         if let Some(answer) = self.refusing.get(&node) {
             return vec![*answer; count];
         }
-        let peers = &self.promiser.promises.peers;
+        let context = &self.promiser.context;
         let cache = self.cache;
         let is_handover = self.goal != Goal::Repair;
         let mut frontiers = Vec::new();
         if is_handover {
             let hashes: Vec<StorePathHash> = builds.iter().map(|build| build.hash).collect();
-            let view = peers.view.clone();
+            let view = context.view.clone();
             frontiers = blocking(move || {
                 view.with_directory(|directory| directory.frontiers(cache, &hashes))
             })
@@ -109,12 +109,12 @@ impl Asker {
             is_handover,
             frontiers,
         };
-        let answers = if node == peers.me {
+        let answers = if node == context.me {
             Some(self.promiser.answer(node, request).await)
         } else if roster.is_older(node) {
             self.ask_older(roster, node, &request).await
         } else {
-            match Query::Keep(request).send(&peers.network, node).await {
+            match Query::Keep(request).send(&context.network, node).await {
                 Some(Reply::Keep(answers)) => Some(answers),
                 Some(_) | None => None,
             }
@@ -132,7 +132,7 @@ impl Asker {
         request: &KeepRequest,
     ) -> Option<Vec<Answer>> {
         let promises = &self.promiser.promises;
-        let network = &promises.peers.network;
+        let network = &promises.context.network;
         let cache = self.cache;
         if request.is_handover
             && Query::IsLeaving.send(network, node).await == Some(Reply::IsLeaving(true))
@@ -202,10 +202,7 @@ impl Asker {
                 hashes: hashes.clone(),
             }
         };
-        match query
-            .send(&self.promiser.promises.peers.network, node)
-            .await?
-        {
+        match query.send(&self.promiser.context.network, node).await? {
             Reply::Promise(given) => {
                 let promised = hashes
                     .into_iter()

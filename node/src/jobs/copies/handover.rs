@@ -29,7 +29,7 @@ use crate::sys::clock::until_next_second;
 pub(crate) async fn hand_over_when_full(promiser: Arc<Promiser>) {
     let promises = &promiser.promises;
     let mut pause = LOOK_EVERY;
-    if promises.peers.local.store.usage().size_cap.is_none() {
+    if promises.context.local.store.usage().size_cap.is_none() {
         return;
     }
     loop {
@@ -58,7 +58,7 @@ pub(crate) async fn hand_over_when_full(promiser: Arc<Promiser>) {
 
 /// A store whose cap was lowered can shrink only as its promises are handed over.
 fn shrink_to_cap(promises: &Promises) -> Result<(), StoreError> {
-    let local = &promises.peers.local;
+    let local = &promises.context.local;
     if bytes_above(&local.store, 100) > 0 {
         local.store.collect(&CollectOptions::default())?;
     }
@@ -68,7 +68,7 @@ fn shrink_to_cap(promises: &Promises) -> Result<(), StoreError> {
 /// Keeps this node's promises and hints true after a start, an eviction or damage.
 pub(crate) async fn review_when_due(promises: Arc<Promises>, announcer: Arc<PathAnnouncer>) {
     promises.writer.written().await;
-    let store = &promises.peers.local.store;
+    let store = &promises.context.local.store;
     let mut reviewed = None;
     let mut rested_at = Instant::now();
     loop {
@@ -137,19 +137,19 @@ struct Round {
 
 /// The bytes to hand over, and the promises that bind, least recently used first.
 fn due_for_handover(promises: &Promises) -> Result<(u64, Vec<Promised>), StoreError> {
-    let peers = &promises.peers;
-    let store = &peers.local.store;
+    let context = &promises.context;
+    let store = &context.local.store;
     let excess = promises.space.excess()?;
-    if excess == 0 || is_alone(peers) || peers.connected().is_empty() {
+    if excess == 0 || is_alone(context) || context.connected().is_empty() {
         return Ok((0, Vec::new()));
     }
     let mut paths = Vec::new();
     for (name, hash, nar) in store.evictable(u64::MAX, |_, _, _| true)? {
-        if let Some(cache) = peers.local.caches.find(name.as_str())
+        if let Some(cache) = context.local.caches.find(name.as_str())
             && let Some(id) = cache.settings.shared_as
             && let Some(row) = store.path(&name, &hash)?
             && promises.is_promised(id, &row)
-            && !is_safe_elsewhere(peers, (id, &cache), &row.info)
+            && !is_safe_elsewhere(context, (id, &cache), &row.info)
         {
             let len = store.nar(&nar)?.map_or(0, |nar| nar.file_size);
             paths.push(Promised {
@@ -190,7 +190,7 @@ async fn hand_over_batch(
     round: &mut Round,
 ) {
     let promises = &promiser.promises;
-    let Some(cache) = promises.peers.local.caches.find_shared(&id) else {
+    let Some(cache) = promises.context.local.caches.find_shared(&id) else {
         return;
     };
     let builds: Vec<Build> = paths.iter().map(|path| path.build).collect();

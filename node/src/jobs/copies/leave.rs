@@ -51,7 +51,7 @@ pub(crate) async fn hand_over_all(
         .blocking(move |promises| duties(promises, &listing))
         .await?;
     let mut outcome = HandOver::default();
-    while !duties.is_empty() && patience.is_left() && !promises.peers.connected().is_empty() {
+    while !duties.is_empty() && patience.is_left() && !promises.context.connected().is_empty() {
         for (id, paths) in &mut duties {
             let mut asker = Asker::new(Arc::clone(promiser), *id, Goal::Leave);
             let mut waiting = Vec::new();
@@ -94,20 +94,20 @@ fn duties(
     promises: &Promises,
     announcer: &PathAnnouncer,
 ) -> Result<BTreeMap<CacheId, Vec<Duty>>, StoreError> {
-    let peers = &promises.peers;
-    let connected = peers.connected();
+    let context = &promises.context;
+    let connected = context.connected();
     let mut duties: BTreeMap<CacheId, Vec<Duty>> = BTreeMap::new();
-    for (id, cache) in peers.local.caches.shared() {
+    for (id, cache) in context.local.caches.shared() {
         let census = promises.census(id);
-        each_row(&peers.local, &cache, |row| {
+        each_row(&context.local, &cache, |row| {
             let build = Build::of(&row.info);
-            if peers.local.store.is_damaged(&row.info.nar_hash)
+            if context.local.store.is_damaged(&row.info.nar_hash)
                 || announcer.is_unannounceable(id, &build.hash)
             {
                 return Ok(());
             }
             let is_noted = announcer.is_noted(id, &build.hash);
-            let (is_announced, copies) = peers.view.with_directory(|directory| {
+            let (is_announced, copies) = context.view.with_directory(|directory| {
                 (
                     directory.builds(id, build.hash).contains(&build.nar),
                     census.copies(directory, build),
@@ -119,7 +119,7 @@ fn duties(
                 .any(|node| connected.contains(node));
             if (is_noted || is_announced)
                 && (is_sole || promises.binds(id, row))
-                && !peers.view.is_durable(id, build.hash)
+                && !context.view.is_durable(id, build.hash)
             {
                 duties.entry(id).or_default().push(Duty { build, is_sole });
             }

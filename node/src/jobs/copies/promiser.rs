@@ -16,6 +16,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::caches::Cache;
 use crate::caches::announce::Cause;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::path_build::Build;
 use crate::cluster::network::query::KeepRequest;
 use crate::cluster::paths::eviction::is_safe_elsewhere;
@@ -29,6 +30,7 @@ use crate::source::cluster_path::ClusterPaths;
 use crate::sys::recent::{Recent, recent};
 
 pub(crate) struct Promiser {
+    pub(crate) context: ClusterContext,
     pub(crate) promises: Arc<Promises>,
     paths: Arc<ClusterPaths>,
     tasks: ClusterTasks,
@@ -83,6 +85,7 @@ impl Promiser {
             checked: recent(CHECKED_FOR, REMEMBERED_MAX),
         };
         Promiser {
+            context: promises.context.clone(),
             promises,
             paths,
             tasks,
@@ -99,7 +102,7 @@ impl Promiser {
         let deadline = Instant::now() + ANSWER_WITHIN;
         let id = request.cache;
         let declined = vec![Answer::Declined; request.builds.len()];
-        let Some(cache) = self.promises.peers.local.caches.find_shared(&id) else {
+        let Some(cache) = self.context.local.caches.find_shared(&id) else {
             return declined;
         };
         if self.promises.is_leaving() || cache.settings.left.is_some() {
@@ -154,7 +157,7 @@ impl Promiser {
         is_handover: bool,
     ) -> Vec<Answer> {
         let mut answers = vec![Answer::Declined; hashes.len()];
-        if !self.promises.peers.view.may_write(from, id) {
+        if !self.context.view.may_write(from, id) {
             return answers;
         }
         let mut places = Vec::new();
@@ -187,7 +190,7 @@ impl Promiser {
         let id = request.cache;
         let mut builds = request.builds.clone();
         let unannounced = self.blocking(move |promiser| {
-            let view = &promiser.promises.peers.view;
+            let view = &promiser.context.view;
             let may_ask = view.may_write(from, id);
             builds.retain(|build| may_ask && !view.is_announced(id, &build.hash));
             builds
@@ -205,22 +208,22 @@ impl Promiser {
         deadline: Instant,
     ) -> Result<(Vec<Step>, Settled), StoreError> {
         let id = request.cache;
-        let peers = &self.promises.peers;
+        let context = &self.context;
         let census = self.promises.census(id);
-        let may_read = peers.view.may_read(from, id);
-        let may_write = peers.view.may_write(from, id);
+        let may_read = context.view.may_read(from, id);
+        let may_write = context.view.may_write(from, id);
         let can_take_over = |build: &Build| {
-            peers.view.with_directory(|directory| {
+            context.view.with_directory(|directory| {
                 directory.can_take_over((id, build.hash), build.nar, &request.frontiers)
             })
         };
         let mut steps = Vec::new();
         let mut ready = Vec::new();
         for build in &request.builds {
-            let copies = peers
+            let copies = context
                 .view
                 .with_directory(|directory| census.copies(directory, *build));
-            let row = peers.local.store.path(&cache.name, &build.hash)?;
+            let row = context.local.store.path(&cache.name, &build.hash)?;
             let step = match row.filter(|row| Build::of(&row.info) == *build) {
                 _ if !may_read || !census.roster.is_due(&copies, from, may_write) => {
                     Step::Answer(Answer::Declined)
@@ -257,15 +260,19 @@ impl Promiser {
         is_handover: bool,
         deadline: Instant,
     ) -> Result<Step, StoreError> {
-        let peers = &self.promises.peers;
+        let context = &self.context;
         let nar = row.info.nar_hash;
         let is_promised = self.promises.is_promised(id, row);
         if is_promised && !is_handover {
             return Ok(Step::Promise);
         }
         let mut len = 0;
-        if !is_promised && !is_safe_elsewhere(peers, (id, cache), &row.info) {
-            len = peers.local.store.nar(&nar)?.map_or(0, |nar| nar.file_size);
+        if !is_promised && !is_safe_elsewhere(context, (id, cache), &row.info) {
+            len = context
+                .local
+                .store
+                .nar(&nar)?
+                .map_or(0, |nar| nar.file_size);
         }
         let work = match self.begin(id, Build::of(&row.info), len, Need::Stored)? {
             Ok(work) => work,
@@ -297,7 +304,7 @@ impl Promiser {
         (id, cache): (CacheId, &Cache),
         build: Build,
     ) -> Result<Step, StoreError> {
-        let peers = &self.promises.peers;
+        let context = &self.context;
         let now = Instant::now().into_std();
         if self
             .state
@@ -308,12 +315,12 @@ impl Promiser {
         {
             return Ok(Step::Answer(Answer::Declined));
         }
-        let record = peers.view.path(id, &build.hash).map(Arc::new);
+        let record = context.view.path(id, &build.hash).map(Arc::new);
         let record = record.or_else(|| self.paths.finder.found_by_query(id, &build.hash));
         let Some(record) = record.filter(|record| Build::of(&record.info) == build) else {
             return Ok(Step::Answer(Answer::Declined));
         };
-        let need = if is_safe_elsewhere(peers, (id, cache), &record.info) {
+        let need = if is_safe_elsewhere(context, (id, cache), &record.info) {
             Need::Spare
         } else {
             Need::Fetched
@@ -353,7 +360,7 @@ impl Promiser {
 
     /// Reads a stored NAR and compares it with its hash.
     fn check(&self, nar: &NarHash) -> Result<bool, StoreError> {
-        let local = &self.promises.peers.local;
+        let local = &self.context.local;
         let is_whole = local.store.recheck(nar)?;
         if is_whole {
             self.state

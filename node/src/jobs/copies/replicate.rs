@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::api::cluster::CopiesLack;
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::directory::view::PathKey;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::path_build::Build;
 use crate::cluster::network::query::HASHES_MAX;
 use crate::cluster::paths::announce::PathAnnouncer;
@@ -30,6 +31,7 @@ use crate::jobs::copies::promiser::Promiser;
 
 /// Has members keep the paths of this node.
 pub(crate) struct Replicator {
+    context: ClusterContext,
     promiser: Arc<Promiser>,
     promises: Arc<Promises>,
     clients: Clients,
@@ -55,6 +57,7 @@ struct Tally {
 impl Replicator {
     pub(crate) fn new(promiser: Arc<Promiser>) -> Replicator {
         Replicator {
+            context: promiser.context.clone(),
             promises: Arc::clone(&promiser.promises),
             promiser,
             clients: Clients::default(),
@@ -64,8 +67,8 @@ impl Replicator {
     pub(crate) async fn run(mut self) {
         let promises = Arc::clone(&self.promises);
         let shortage = &promises.shortage;
-        let mut peers_changed = promises.peers.events.subscribe(ClusterEvent::PeersChanged);
-        let mut copies_changed = promises.peers.events.subscribe(ClusterEvent::CopiesChanged);
+        let mut peers_changed = self.context.events.subscribe(ClusterEvent::PeersChanged);
+        let mut copies_changed = self.context.events.subscribe(ClusterEvent::CopiesChanged);
         promises.writer.written().await;
         let mut sweep: Option<Sweep> = None;
         let mut schedule = Schedule::new();
@@ -142,7 +145,7 @@ impl Replicator {
 
     fn begin_sweep(&self) -> Sweep {
         let mut caches = VecDeque::new();
-        for (id, _) in self.promises.peers.local.caches.shared() {
+        for (id, _) in self.context.local.caches.shared() {
             caches.push_back((
                 id,
                 None,
@@ -169,7 +172,7 @@ impl Replicator {
         let (builds, next) = page.await;
         let mut left = &builds[..];
         while !left.is_empty() {
-            let requests = self.promises.peers.local.metrics.client_requests();
+            let requests = self.context.local.metrics.client_requests();
             let has_clients = self.clients.are_active(requests) && builds.len() > HASHES_MAX;
             let len_max = if has_clients {
                 YIELDING_LEN
@@ -230,10 +233,10 @@ impl Replicator {
     /// Before a stop: sends pending announcements, and has members copy the paths that are nowhere
     /// else yet.
     pub(crate) async fn hand_over_pushes(&self) {
-        let peers = &self.promises.peers;
+        let context = &self.context;
         let _ = timeout(STOP_MAX, async {
-            flush(&self.promises.writer, peers).await;
-            while !peers.network.peers().is_empty()
+            flush(&self.promises.writer, context).await;
+            while !context.network.peers().is_empty()
                 && self.repair(self.promises.blocking(sole_paths).await).await
             {
                 sleep(STOP_PAUSE).await;
@@ -244,12 +247,12 @@ impl Replicator {
 
     /// Warns of the paths that are neither on a peer nor in the bucket.
     pub(crate) async fn warn_of_sole_pushes(&self, announcer: &PathAnnouncer) {
-        let peers = &self.promises.peers;
+        let context = &self.context;
         let mut paths = self.promises.blocking(sole_paths).await.len() as u64;
         if paths >= SOLE_MAX as u64 {
             paths = paths.max(self.promises.shortage.lacking().paths);
         }
-        if peers.local.config.cluster.replicas > 1 && !peers.view.is_only_member() {
+        if context.local.config.cluster.replicas > 1 && !context.view.is_only_member() {
             paths = paths.max(announcer.noted() as u64);
         }
         if paths > 0 {
@@ -361,10 +364,10 @@ fn lacking_page(
     id: CacheId,
     after: Option<StorePathHash>,
 ) -> (Vec<LackingPath>, Option<StorePathHash>) {
-    let me = promises.peers.me;
+    let me = promises.context.me;
     let census = promises.census(id);
     let mut lacking = Vec::new();
-    let next = promises.peers.view.with_directory(|directory| {
+    let next = promises.context.view.with_directory(|directory| {
         directory.scan(id, after, SCAN_PAGE, |hash, nar| {
             let copies = census.copies(directory, Build { hash, nar });
             if !census.roster.lacks(&copies)
@@ -388,7 +391,7 @@ fn lacking_page(
 
 /// All paths that lack copies and are stored here.
 fn all_lacking(promises: &Promises) -> impl Iterator<Item = (CacheId, LackingPath)> {
-    let local = &promises.peers.local;
+    let local = &promises.context.local;
     local
         .caches
         .shared()
@@ -411,7 +414,7 @@ fn all_lacking(promises: &Promises) -> impl Iterator<Item = (CacheId, LackingPat
 
 /// Counts the stored paths that lack copies. Scans the directory.
 pub(crate) fn count_lacking(promises: &Promises) -> u64 {
-    let view = &promises.peers.view;
+    let view = &promises.context.view;
     let mut count = 0;
     for (id, path) in all_lacking(promises) {
         // Of several builds, one that is not served has no copies.
@@ -425,7 +428,7 @@ pub(crate) fn count_lacking(promises: &Promises) -> u64 {
 }
 
 fn served_build_lacks(promises: &Promises, id: CacheId, hash: &StorePathHash) -> bool {
-    let view = &promises.peers.view;
+    let view = &promises.context.view;
     let census = promises.census(id);
     view.path(id, hash).is_some_and(|record| {
         view.with_directory(|directory| {
@@ -439,7 +442,7 @@ fn served_build_lacks(promises: &Promises, id: CacheId, hash: &StorePathHash) ->
 /// The paths that should have a copy, and have none on a peer or in the bucket. Of a long backlog,
 /// only the beginning.
 fn sole_paths(promises: &Promises) -> Vec<PathKey> {
-    let view = &promises.peers.view;
+    let view = &promises.context.view;
     if view.is_only_member() {
         return Vec::new();
     }
@@ -452,15 +455,15 @@ fn sole_paths(promises: &Promises) -> Vec<PathKey> {
 
 /// The builds of those paths that are stored here as the cluster has them.
 fn stored_builds(promises: &Promises, id: CacheId, hashes: &[StorePathHash]) -> Vec<Build> {
-    let peers = &promises.peers;
-    let Some(cache) = peers.local.caches.find_shared(&id) else {
+    let context = &promises.context;
+    let Some(cache) = context.local.caches.find_shared(&id) else {
         return Vec::new();
     };
     let mut builds = Vec::new();
     for hash in hashes {
-        if let Ok(Some(row)) = peers.local.store.path(&cache.name, hash)
+        if let Ok(Some(row)) = context.local.store.path(&cache.name, hash)
             && let build = Build::of(&row.info)
-            && peers
+            && context
                 .view
                 .with_directory(|directory| directory.builds(id, *hash).contains(&build.nar))
         {
@@ -471,11 +474,11 @@ fn stored_builds(promises: &Promises, id: CacheId, hashes: &[StorePathHash]) -> 
 }
 
 fn is_at_risk(promises: &Promises, id: CacheId, hash: &StorePathHash) -> bool {
-    let peers = &promises.peers;
-    let Some(cache) = peers.local.caches.find_shared(&id) else {
+    let context = &promises.context;
+    let Some(cache) = context.local.caches.find_shared(&id) else {
         return false;
     };
-    matches!(peers.local.store.path(&cache.name, hash), Ok(Some(row)) if !is_safe_elsewhere(peers, (id, &cache), &row.info))
+    matches!(context.local.store.path(&cache.name, hash), Ok(Some(row)) if !is_safe_elsewhere(context, (id, &cache), &row.info))
 }
 
 /// How long a node that stops waits for copies. By default, launchd kills a service after 20 s.

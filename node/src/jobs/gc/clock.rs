@@ -6,20 +6,23 @@ use tokio::time::timeout;
 
 use crate::bucket::SharedBucket;
 use crate::bucket::clock::server_time;
-use crate::cluster::network::peers::Peers;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::{Query, Reply};
 use crate::sys::clock::unix_now;
 
 /// How far the local clock is ahead of the bucket's (on a keeper), or else of the median of a
 /// few peers. `None` if there is no reply.
-pub(crate) async fn clock_ahead(peers: &Peers, bucket: Option<&SharedBucket>) -> Option<Duration> {
-    let bucket = bucket.filter(|_| peers.am_keeper());
+pub(crate) async fn clock_ahead(
+    context: &ClusterContext,
+    bucket: Option<&SharedBucket>,
+) -> Option<Duration> {
+    let bucket = bucket.filter(|_| context.am_keeper());
     if let Some(shared) = bucket
         && let Ok(Ok(server)) = timeout(TIMEOUT, server_time(shared)).await
     {
         return Some(Duration::from_secs(unix_now().saturating_sub(server.0)));
     }
-    let mut all = ahead_of_members(peers, TIMEOUT).await;
+    let mut all = ahead_of_members(context, TIMEOUT).await;
     all.sort_unstable();
     // Take the lower median: a peer with a slow clock makes this node look ahead.
     let ahead = all[all.len().checked_sub(1)? / 2];
@@ -27,14 +30,14 @@ pub(crate) async fn clock_ahead(peers: &Peers, bucket: Option<&SharedBucket>) ->
 }
 
 /// Seconds by which this node's clock is ahead of each of some members; negative if behind.
-pub(crate) async fn ahead_of_members(peers: &Peers, time_limit: Duration) -> Vec<i64> {
+pub(crate) async fn ahead_of_members(context: &ClusterContext, time_limit: Duration) -> Vec<i64> {
     let ask = |node| async move {
-        match Query::Clock.send(&peers.network, node).await? {
+        match Query::Clock.send(&context.network, node).await? {
             Reply::Clock(theirs) => Some(unix_now().cast_signed().saturating_sub_unsigned(theirs)),
             _ => None,
         }
     };
-    let some = peers.network.peers().into_iter().take(PEERS_ASKED_MAX);
+    let some = context.network.peers().into_iter().take(PEERS_ASKED_MAX);
     let asked = some.map(|peer| timeout(time_limit, ask(peer.node)));
     let answers = futures::future::join_all(asked).await.into_iter();
     answers.filter_map(|answer| answer.ok().flatten()).collect()

@@ -11,7 +11,7 @@ use tokio::time::timeout_at;
 use crate::api::GcReply;
 use crate::api::report::gc_reply;
 use crate::cluster::directory::events::ClusterEvent;
-use crate::cluster::network::peers::Peers;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::eviction::bytes_above;
 use crate::cluster::paths::retention::uses::{ExpireError, HOUR};
 use crate::jobs::gc::clock::clock_ahead;
@@ -66,7 +66,7 @@ async fn run_steps(
     let ahead = if let Some(cluster) = jobs.cluster.get()
         && needs_clock_check(&jobs.local)
     {
-        clock_ahead(&cluster.peers, cluster.bucket.as_deref()).await
+        clock_ahead(&cluster.context, cluster.bucket.as_deref()).await
     } else {
         None
     };
@@ -82,7 +82,7 @@ async fn run_steps(
     });
     let expired = expired.await;
     if let (Ok(expired), Some(cluster), false) = (&expired, jobs.cluster.get(), expiry.dry_run) {
-        until_gone(&jobs.local.store, &cluster.peers, expired.gone.clone()).await;
+        until_gone(&jobs.local.store, &cluster.context, expired.gone.clone()).await;
     }
     let jobs = Arc::clone(jobs);
     let done = blocking(move || {
@@ -100,9 +100,9 @@ async fn run_steps(
 
 /// Waits until paths announced as expired are removed locally, so this run frees their space. The
 /// wait is short, because a path that turns out to be needed stays.
-async fn until_gone(store: &Store, peers: &Peers, mut paths: Paths) {
+async fn until_gone(store: &Store, context: &ClusterContext, mut paths: Paths) {
     let deadline = Instant::now() + GONE_WITHIN;
-    let mut changes = peers.events.subscribe(ClusterEvent::DirectoryApplied);
+    let mut changes = context.events.subscribe(ClusterEvent::DirectoryApplied);
     loop {
         let store = store.clone();
         let looked = blocking(move || {

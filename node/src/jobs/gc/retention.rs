@@ -28,7 +28,7 @@ use attic_store::{CacheName, StoreError, StorePath, StorePathHash};
 
 use crate::api::{EXPIRED_LISTED_MAX, ExpiredPaths, HeldBack};
 use crate::caches::Cache;
-use crate::cluster::network::peers::Peers;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::retention::uses::{ExpireError, HOUR, announce_after};
 use crate::jobs::state::{Jobs, JobsCluster};
 use crate::local::{Local, period};
@@ -135,7 +135,7 @@ fn names(
         let (Some(id), Some(cluster)) = (cache.settings.shared_as, &cluster) else {
             return Ok(None);
         };
-        let record = cluster.peers.view.path(id, hash);
+        let record = cluster.context.view.path(id, hash);
         Ok(record.map(|record| record.info.path))
     };
     let listed = paths.iter().take(EXPIRED_LISTED_MAX).map(name);
@@ -161,7 +161,7 @@ pub(crate) struct TouchSchedule(BTreeMap<CacheName, (Duration, Instant)>);
 impl TouchSchedule {
     /// Publishes the periods and uses that are due, and returns how long to sleep. Blocks.
     pub(crate) fn announce_uses(&mut self, cluster: &JobsCluster) -> Result<Duration, ExpireError> {
-        let local = &cluster.peers.local;
+        let local = &cluster.context.local;
         cluster.owners.applier.announce_periods()?;
         let recently = |cache: &Cache, period: Duration| {
             let (by, at) = *self.0.get(&cache.name)?;
@@ -187,26 +187,33 @@ impl TouchSchedule {
 
 /// `ahead` is how far this machine's clock is ahead of others, if any other was asked.
 fn expire_shared(
-    JobsCluster { owners, peers, .. }: &JobsCluster,
+    JobsCluster {
+        owners, context, ..
+    }: &JobsCluster,
     (id, cache): (CacheId, &Cache),
     period: Duration,
     options: ExpireOptions,
     ahead: Option<Duration>,
 ) -> Result<Outcome, ExpireError> {
-    if cache.settings.left.is_some() || peers.view.cache(id).is_none() {
+    if cache.settings.left.is_some() || context.view.cache(id).is_none() {
         return Ok(Outcome::HeldBack(NOT_COMPARED));
     }
     let now = unix_now();
-    if options.by_turn && !is_turn(peers, id, now) {
+    if options.by_turn && !is_turn(context, id, now) {
         return Ok(Outcome::Expired(Vec::new()));
     }
-    if !peers.view.may_write(peers.me, id) {
+    if !context.view.may_write(context.me, id) {
         return Ok(Outcome::HeldBack(READ_ONLY));
     }
     let mut before = expires_before(now, period);
-    if peers.view.is_only_member() {
+    if context.view.is_only_member() {
         // No peer can confirm this machine's clock.
-        before = before.min(peers.local.store.time_before(period + announce_lag(period)));
+        before = before.min(
+            context
+                .local
+                .store
+                .time_before(period + announce_lag(period)),
+        );
     } else {
         let seen = cache
             .settings
@@ -214,8 +221,8 @@ fn expire_shared(
             .filter(|seen| seen.seconds == period.as_secs());
         let known_for = seen.map_or(0, |seen| now.saturating_sub(seen.at));
         let obstacles = [
-            (peers.network.peers().is_empty(), ALONE),
-            (!peers.view.has_all_of_a_peer(), NOT_COMPARED),
+            (context.network.peers().is_empty(), ALONE),
+            (!context.view.has_all_of_a_peer(), NOT_COMPARED),
             (known_for < announce_lag(period).as_secs(), NEW_PERIOD),
             (ahead.is_none(), NO_CLOCK),
             (ahead > Some(HOUR), CLOCK),
@@ -238,15 +245,15 @@ fn expire_shared(
 
 /// Whether it is this node's turn, among connected writers, to expire a cache's paths. The turn
 /// rotates daily, so a stuck node does not block expiry for long.
-fn is_turn(peers: &Peers, id: CacheId, now: u64) -> bool {
+fn is_turn(context: &ClusterContext, id: CacheId, now: u64) -> bool {
     let day = (now / DAY.as_secs()).to_le_bytes();
     let turn = [id.as_bytes().as_slice(), &day].concat();
-    let writers = peers
+    let writers = context
         .connected()
         .into_iter()
-        .chain([peers.me])
-        .filter(|node| peers.view.may_write(*node, id));
-    rank(&turn, writers).first() == Some(&peers.me)
+        .chain([context.me])
+        .filter(|node| context.view.may_write(*node, id));
+    rank(&turn, writers).first() == Some(&context.me)
 }
 
 /// Paths, each with its cache.

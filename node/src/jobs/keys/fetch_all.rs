@@ -23,7 +23,7 @@ pub(crate) async fn fetch_all(
         .buffer_unordered(AT_ONCE);
     fetches.count().await;
     // A size cap may have evicted the first ones meanwhile.
-    let store = paths.peers.local.store.clone();
+    let store = paths.context.local.store.clone();
     let name = cache.name.clone();
     blocking(move || {
         hashes.retain(|hash| matches!(store.path(&name, hash), Ok(Some(_))));
@@ -37,7 +37,7 @@ async fn fetch(
     (id, cache): (CacheId, &Arc<Cache>),
     hash: StorePathHash,
 ) -> Option<()> {
-    let is_missing = matches!(paths.peers.local.store.path(&cache.name, &hash), Ok(None));
+    let is_missing = matches!(paths.context.local.store.path(&cache.name, &hash), Ok(None));
     let record = is_missing
         .then(|| paths.finder.announced_or_found(id, hash))?
         .await?;

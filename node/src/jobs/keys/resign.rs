@@ -74,7 +74,7 @@ impl Worker for Resigner {
         };
         let mut rest = until_next_second();
         // This node's log is needed to identify the paths pushed here.
-        if !cluster.peers.view.is_writable() {
+        if !cluster.context.view.is_writable() {
             return Ok(rest);
         }
         for (id, cache) in self.jobs.local.caches.shared() {
@@ -94,7 +94,7 @@ impl Worker for Resigner {
                     }
                     if scan.stage == Stage::Done && !scan.again {
                         parts
-                            .peers
+                            .context
                             .local
                             .caches
                             .signed_with(&cache.name, &scan.key)?;
@@ -138,7 +138,7 @@ pub(crate) fn sign_page(
     cache: &Cache,
     scan: &mut Scan,
 ) -> Result<(), ShareError> {
-    let local = &cluster.peers.local;
+    let local = &cluster.context.local;
     let rows = local.store.paths(&cache.name, scan.after, SIGN_PAGE)?;
     scan.after = rows.last().map(|row| *row.info.path.hash());
     if scan.after.is_none() {
@@ -160,7 +160,7 @@ pub(crate) fn sign_page(
         } else if is_by(&held, cache, &row.info) {
             // The row's contents may differ from the version pushed here.
             let store_dir = &cache.settings.store_dir;
-            match cluster.peers.view.announced_here(id, &hash) {
+            match cluster.context.view.announced_here(id, &hash) {
                 Some(record)
                     if record.info.fingerprint(store_dir) == row.info.fingerprint(store_dir) =>
                 {
@@ -192,7 +192,7 @@ fn note_page(
     cache: &Cache,
     scan: &mut Scan,
 ) -> Result<(), ShareError> {
-    let view = &cluster.peers.view;
+    let view = &cluster.context.view;
     let hashes = view.with_directory(|directory| directory.paths(id, scan.after, SIGN_PAGE));
     scan.after = hashes.last().copied();
     if scan.after.is_none() || !cluster.owners.writer.is_accepted(id) {

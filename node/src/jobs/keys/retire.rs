@@ -110,7 +110,7 @@ pub(crate) async fn retire(
             break;
         };
         after = Some(*last);
-        if ending.cluster.peers.view.has_older_member() {
+        if ending.cluster.context.view.has_older_member() {
             lost += ending.renew_page(page).await?;
         }
     }
@@ -143,12 +143,12 @@ impl Ending {
 
     /// Waits briefly for the paths that the connected members know, so that they are signed too.
     async fn catch_up(self: &Arc<Self>) -> Result<(), ShareError> {
-        let peers = &self.cluster.peers;
-        let mut changes = peers.events.subscribe(ClusterEvent::DirectoryApplied);
+        let context = &self.cluster.context;
+        let mut changes = context.events.subscribe(ClusterEvent::DirectoryApplied);
         let deadline = Instant::now() + CATCH_UP_MAX;
         while Instant::now() < deadline
             && (!self.cluster.paths.finder.has_synced()
-                || (!peers.connected().is_empty() && !peers.view.has_all_of_a_peer()))
+                || (!context.connected().is_empty() && !context.view.has_all_of_a_peer()))
         {
             let _ = timeout(CATCH_UP_MAX / 100, changes.next()).await;
         }
@@ -159,7 +159,7 @@ impl Ending {
     /// Writes notes for the paths of the next page that only the ending keys have signed. Returns
     /// the page.
     fn sign_page(&self, after: Option<StorePathHash>) -> Result<Vec<StorePathHash>, ShareError> {
-        let view = &self.cluster.peers.view;
+        let view = &self.cluster.context.view;
         let page = view.with_directory(|directory| directory.paths(self.id, after, SIGN_PAGE));
         let paths = page
             .iter()
@@ -185,7 +185,7 @@ impl Ending {
 
     /// Returns the paths that have to be fetched first.
     fn renew(&self, hashes: Vec<StorePathHash>) -> Result<Vec<StorePathHash>, ShareError> {
-        let view = &self.cluster.peers.view;
+        let view = &self.cluster.context.view;
         let mut left = Vec::new();
         let mut commit = Commit::default();
         for hash in hashes {
@@ -236,7 +236,7 @@ impl Ending {
             .wait()?;
         // First, so that old paths lose these signatures before clients see that the keys are gone.
         self.cluster
-            .peers
+            .context
             .local
             .publisher
             .drop_signatures(&self.cache, &self.keys)?;

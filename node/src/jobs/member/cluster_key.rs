@@ -12,14 +12,14 @@ use attic_p2p::record::Record;
 use tokio::time::timeout;
 
 use crate::cluster::directory::events::ClusterEvent;
-use crate::cluster::network::peers::Peers;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::{Query, Reply};
 use crate::cluster::replica::member_records::MemberRecords;
 use crate::cluster::replica::share_error::log_failure;
 use crate::cluster::replica::writer::Writes;
 
-pub(crate) async fn follow_rights(records: Arc<MemberRecords>, peers: Peers) {
-    let mut changes = peers.events.subscribe(ClusterEvent::PeersChanged);
+pub(crate) async fn follow_rights(records: Arc<MemberRecords>, context: ClusterContext) {
+    let mut changes = context.events.subscribe(ClusterEvent::PeersChanged);
     loop {
         log_failure(
             records
@@ -28,9 +28,9 @@ pub(crate) async fn follow_rights(records: Arc<MemberRecords>, peers: Peers) {
         );
         let step = records.blocking(next_step).await;
         match step {
-            Some(KeyStep::Fetch) => fetch(&records, &peers).await,
+            Some(KeyStep::Fetch) => fetch(&records, &context).await,
             Some(KeyStep::Claim) => records.blocking(claim).await,
-            Some(KeyStep::Release) if has_other_holder(&peers).await => {
+            Some(KeyStep::Release) if has_other_holder(&context).await => {
                 log_failure(
                     records
                         .blocking(|records| records.members.release_cluster_key())
@@ -74,16 +74,16 @@ fn claim(records: &MemberRecords) {
     }
 }
 
-async fn fetch(records: &Arc<MemberRecords>, peers: &Peers) {
+async fn fetch(records: &Arc<MemberRecords>, context: &ClusterContext) {
     // A former administrator may be the only holder.
     let known = records.members.view();
-    for node in peers
+    for node in context
         .connected()
         .into_iter()
         .filter(|node| known.rights_of(node).is_some())
     {
         if let Some(Reply::ClusterKey(Some(text))) =
-            Query::ClusterKey.send(&peers.network, node).await
+            Query::ClusterKey.send(&context.network, node).await
             && let Ok(key) = text.0.parse::<ClusterKey>()
             && log_failure(
                 records
@@ -104,9 +104,9 @@ async fn fetch(records: &Arc<MemberRecords>, peers: &Peers) {
 }
 
 /// Whether another connected administrator confirms that it has the key.
-pub(crate) async fn has_other_holder(peers: &Peers) -> bool {
-    for node in peers.view.admins() {
-        if node != peers.me && is_admin(peers, node).await {
+pub(crate) async fn has_other_holder(context: &ClusterContext) -> bool {
+    for node in context.view.admins() {
+        if node != context.me && is_admin(context, node).await {
             return true;
         }
     }
@@ -114,9 +114,9 @@ pub(crate) async fn has_other_holder(peers: &Peers) -> bool {
 }
 
 /// Whether a connected member confirms that it is an administrator and has the key.
-pub(crate) async fn is_admin(peers: &Peers, node: NodeId) -> bool {
-    peers.is_connected(&node)
-        && Query::IsAdmin.send(&peers.network, node).await == Some(Reply::IsAdmin(true))
+pub(crate) async fn is_admin(context: &ClusterContext, node: NodeId) -> bool {
+    context.is_connected(&node)
+        && Query::IsAdmin.send(&context.network, node).await == Some(Reply::IsAdmin(true))
 }
 
 const RETRY_AFTER: Duration = Duration::from_secs(2);

@@ -9,8 +9,8 @@ use crate::cluster::caches::apply::Applier;
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::files::{ClusterFileError, NAMES, PEERS};
 use crate::cluster::network::addresses::AddressBook;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::names::Names;
-use crate::cluster::network::peers::Peers;
 use crate::cluster::replica::member_records::MemberRecords;
 use crate::cluster::replica::share_error::{ShareError, log_failure};
 use crate::cluster::replica::writer::Writes;
@@ -53,14 +53,18 @@ pub(crate) async fn persist(
 }
 
 /// Saves peers' names soon after they connect, as they may be offline when this node restarts.
-pub(crate) async fn save_names(records: Arc<MemberRecords>, peers: Peers, names: Arc<Names>) {
-    let mut new_peers = peers.events.subscribe(ClusterEvent::PeerConnected);
+pub(crate) async fn save_names(
+    records: Arc<MemberRecords>,
+    context: ClusterContext,
+    names: Arc<Names>,
+) {
+    let mut new_peers = context.events.subscribe(ClusterEvent::PeerConnected);
     loop {
         let is_new = timeout(SAVE_EVERY, new_peers.next()).await.is_ok();
         for _ in 0..if is_new { NAME_TRIES } else { 1 } {
             // The name arrives shortly after the connection.
             sleep(NAME_PAUSE).await;
-            names.note(&peers.network.peers());
+            names.note(&context.network.peers());
             if let Some(text) = names.take_unwritten() {
                 let save =
                     move |records: &MemberRecords| records.members.files.write_list(NAMES, &text);

@@ -14,32 +14,36 @@ use tokio::time::timeout;
 
 use crate::cluster::directory::events::{ClusterEvent, Subscription};
 use crate::cluster::membership::members::{Members, now};
-use crate::cluster::network::peers::Peers;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::{Query, Reply};
 use crate::cluster::replica::member_records::MemberRecords;
 use crate::cluster::replica::writer::Writes;
 use crate::sys::task::blocking;
 
 /// Keeps this node's certificate current.
-pub(crate) async fn renew(records: Arc<MemberRecords>, peers: Peers) {
-    let mut changes = peers.events.subscribe(ClusterEvent::PeersChanged);
+pub(crate) async fn renew(records: Arc<MemberRecords>, context: ClusterContext) {
+    let mut changes = context.events.subscribe(ClusterEvent::PeersChanged);
     loop {
         tokio::select! {
             () = records.members.renewed.notified() => {
                 records.blocking(MemberRecords::introduce).await;
                 // Some nodes may have refused the old certificate.
-                peers.network.retry().await;
+                context.network.retry().await;
             }
-            () = request_when_due(&records.members, &peers, &mut changes) => {}
+            () = request_when_due(&records.members, &context, &mut changes) => {}
         }
     }
 }
 
 /// Requests a renewal if due, and sleeps unless it succeeded. Cancel safe.
-async fn request_when_due(members: &Arc<Members>, peers: &Peers, changes: &mut Subscription) {
+async fn request_when_due(
+    members: &Arc<Members>,
+    context: &ClusterContext,
+    changes: &mut Subscription,
+) {
     match members.wants_renewal() {
         None => drop(timeout(until_due(members), changes.next()).await),
-        Some(certificate) if request(members, peers, certificate.encode().into()).await => {}
+        Some(certificate) if request(members, context, certificate.encode().into()).await => {}
         // Wake early for a new peer, which may be an issuer.
         Some(_) => drop(timeout(ASK_AGAIN_AFTER, changes.next()).await),
     }
@@ -57,10 +61,10 @@ fn until_due(members: &Members) -> Duration {
 }
 
 /// Asks each peer in turn for a renewal. Returns whether one succeeded.
-async fn request(members: &Arc<Members>, peers: &Peers, certificate: Bytes) -> bool {
+async fn request(members: &Arc<Members>, context: &ClusterContext, certificate: Bytes) -> bool {
     let query = Query::Renew { certificate };
-    for peer in peers.network.peers() {
-        if let Some(Reply::Renew(Some(bytes))) = query.send(&peers.network, peer.node).await
+    for peer in context.network.peers() {
+        if let Some(Reply::Renew(Some(bytes))) = query.send(&context.network, peer.node).await
             && let Ok(renewed) = Signed::decode(&bytes)
             && take(members, peer.node, renewed).await
         {

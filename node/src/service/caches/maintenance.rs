@@ -124,7 +124,7 @@ pub(crate) async fn wait_for_bucket(
     wait_until_durable(
         &cluster.owners.announcer,
         &cluster.owners.configs,
-        &cluster.peers,
+        &cluster.context,
         cluster.backlog(),
         &cache,
         request,

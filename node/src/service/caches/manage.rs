@@ -299,11 +299,11 @@ pub(crate) fn shared_to_write(
     let Some((id, cluster)) = services.shared(cache) else {
         return Ok(None);
     };
-    if cluster.view.may_write(cluster.peers.me, id) {
+    if cluster.view.may_write(cluster.context.me, id) {
         return Ok(Some((id, cluster)));
     }
     let name = &cache.name;
-    if cluster.owners.writer.is_accepted(id) && !cluster.view.is_revoked(cluster.peers.me) {
+    if cluster.owners.writer.is_accepted(id) && !cluster.view.is_revoked(cluster.context.me) {
         let message = format!(
             "this node joined its cluster just now and cannot change {name} yet: try again"
         );
@@ -311,7 +311,7 @@ pub(crate) fn shared_to_write(
     }
     let message = format!(
         "this node may not write {name} in its cluster: an administrator allows that with `attic-node member set {} --write {name}`",
-        cluster.peers.me
+        cluster.context.me
     );
     Err(Failure::new(ErrorKind::Forbidden, message))
 }

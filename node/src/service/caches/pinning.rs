@@ -43,7 +43,7 @@ pub(crate) async fn pin(
             services.local.store.pin(pin.clone())?;
             return Ok((pin, None));
         };
-        let members = members_needing_pin(&cluster.peers, (id, &cache), pin.path.hash());
+        let members = members_needing_pin(&cluster.context, (id, &cache), pin.path.hash());
         let members = members.map_err(|error| match error {
             PinError::OutOfReach(_) | PinError::NoKeeper(_) => {
                 Failure::new(ErrorKind::Conflict, error)
@@ -55,7 +55,7 @@ pub(crate) async fn pin(
     });
     let (pin, shared) = set.await?;
     if let Some((cluster, members)) = shared
-        && !log_reaches_all(&cluster.peers, members).await
+        && !log_reaches_all(&cluster.context, members).await
     {
         let message = "the pin is set, but nodes that have or keep the path do not know of it yet: set it again";
         return Err(Failure::new(ErrorKind::Busy, message));

@@ -85,7 +85,7 @@ pub(crate) async fn find(
             .iter()
             .map(|member| member.node)
             .collect();
-        readers.retain(|node| *node != cluster.peers.me && cluster.view.may_read(*node, id));
+        readers.retain(|node| *node != cluster.context.me && cluster.view.may_read(*node, id));
         let asked = readers
             .iter()
             .map(|reader| pushed_to(&cluster, *reader, id, &subject));
@@ -125,7 +125,7 @@ async fn pushed_to(
             after,
         });
         let answer = cluster
-            .peers
+            .context
             .network
             .request(node, question.encode())
             .await

@@ -10,7 +10,7 @@ impl Cluster {
     pub(crate) fn metrics(&self) -> [u64; CLUSTER_METRICS.len()] {
         let (stats, segments, bytes) = self.view.sizes();
         let counters = *self.counters.borrow();
-        let status = self.peers.network.status();
+        let status = self.context.network.status();
         let downloads = self.paths().downloads.stats(Origin::Peer);
         let peers = status.peers.iter();
         let lags = peers.filter_map(|peer| Some(self.view.lag(peer.node)?.behind));
@@ -37,7 +37,7 @@ impl Cluster {
             self.exchange.bans(BanCause::Protocol),
             self.exchange.bans(BanCause::Records),
             self.exchange.bans(BanCause::Flood),
-            self.peers.banned(),
+            self.context.banned(),
             status.counters.gossip_limited,
             status.counters.gossip_dropped,
             status.counters.gossip_unsent,

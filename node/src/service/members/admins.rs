@@ -49,7 +49,7 @@ pub(crate) async fn set_rights(
     announce(cluster, member.node, terms, |rights| rights).await?;
     let has_arrived = || async { !cluster.view.has_pending_rights(member.node) };
     let is_older = is_of_older_version(cluster, member.node);
-    let waits = cluster.peers.is_connected(&member.node) && !is_older;
+    let waits = cluster.context.is_connected(&member.node) && !is_older;
     let pending = !if waits {
         until(cluster, has_arrived).await
     } else {
@@ -73,10 +73,11 @@ pub(crate) async fn add(cluster: &Arc<Cluster>, node: &str) -> Result<RightsRepl
     if !cluster.view.admins().contains(&node) {
         announce(cluster, node, all(), MemberRights::as_admin).await?;
     }
-    let has_key =
-        || async { is_admin(&cluster.peers, node).await && !cluster.view.has_pending_rights(node) };
-    let is_done = node == cluster.peers.me
-        || (cluster.peers.is_connected(&node) && until(cluster, has_key).await);
+    let has_key = || async {
+        is_admin(&cluster.context, node).await && !cluster.view.has_pending_rights(node)
+    };
+    let is_done = node == cluster.context.me
+        || (cluster.context.is_connected(&node) && until(cluster, has_key).await);
     Ok(reply(Role::Keeper, &Scopes::all(), !is_done))
 }
 
@@ -98,7 +99,7 @@ pub(crate) async fn remove(cluster: &Arc<Cluster>, node: &str) -> Result<RightsR
         return Err(Failure::new(ErrorKind::Conflict, message));
     }
     announce(cluster, node, all(), |rights| rights).await?;
-    let pending = node != cluster.peers.me && !cluster.peers.is_connected(&node);
+    let pending = node != cluster.context.me && !cluster.context.is_connected(&node);
     Ok(reply(Role::Keeper, &Scopes::all(), pending))
 }
 
@@ -205,7 +206,7 @@ pub(crate) async fn until<F: Future<Output = bool>>(
     holds: impl Fn() -> F,
 ) -> bool {
     let mut changes = cluster
-        .peers
+        .context
         .events
         .subscribe(ClusterEvent::DirectoryApplied);
     let deadline = Instant::now() + WAIT_MAX;
@@ -242,7 +243,7 @@ fn unknown_caches(cluster: &Cluster, scopes: &Scopes) -> Vec<String> {
     // The log may not have a cache that was shared just now.
     names.extend(
         cluster
-            .peers
+            .context
             .local
             .caches
             .shared()

@@ -23,7 +23,7 @@ use crate::service::members::joining::join_with;
 use crate::service::status::overview::is_shut_out;
 
 pub(crate) fn backup(cluster: &Cluster) -> Result<BackupText, Failure> {
-    let mut known = addresses_of_all(&cluster.peers);
+    let mut known = addresses_of_all(&cluster.context);
     known.extend(cluster.addresses.all());
     let mut addresses: Vec<Address> = Vec::new();
     for (node, address) in known {
@@ -46,7 +46,7 @@ pub(crate) fn backup(cluster: &Cluster) -> Result<BackupText, Failure> {
 /// Tells all members that there is a backup.
 pub(crate) async fn note_backup(cluster: &Cluster) -> Result<(), Failure> {
     require_admin(cluster)?;
-    let me = cluster.peers.me;
+    let me = cluster.context.me;
     if cluster
         .members
         .view()
@@ -77,15 +77,15 @@ pub(crate) async fn restore(services: &Arc<Services>, text: &str) -> Result<Rest
         .member_records
         .blocking(|records| records.members.take_cluster_key(backup.key))
         .await?;
-    announce(&cluster, cluster.peers.me, all(), admin_with_backup).await?;
+    announce(&cluster, cluster.context.me, all(), admin_with_backup).await?;
     cluster
         .owners
         .member_records
         .blocking(|records| records.members.renew_certificate())
         .await?;
     let has_keys = || async {
-        let shared = cluster.peers.local.caches.shared();
-        !cluster.view.has_pending_rights(cluster.peers.me)
+        let shared = cluster.context.local.caches.shared();
+        !cluster.view.has_pending_rights(cluster.context.me)
             && cluster.view.unopened_caches() == 0
             && shared.len() == cluster.view.caches().len()
             && shared.iter().all(|(_, cache)| cache.secret.is_some())

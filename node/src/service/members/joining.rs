@@ -105,7 +105,7 @@ pub(crate) fn local_caches(services: &Services) -> Vec<CacheName> {
 async fn catch_up(cluster: &Cluster) -> bool {
     let started = Instant::now();
     let mut changes = cluster
-        .peers
+        .context
         .events
         .subscribe(ClusterEvent::DirectoryApplied);
     loop {
@@ -122,7 +122,7 @@ async fn catch_up(cluster: &Cluster) -> bool {
 fn has_all_of_a_member(cluster: &Cluster) -> bool {
     // The log of a cluster that an older version has just founded is briefly empty.
     let mut members = cluster.view.members().into_iter();
-    let knows_another = members.any(|member| member.node != cluster.peers.me);
+    let knows_another = members.any(|member| member.node != cluster.context.me);
     knows_another && cluster.view.has_caught_up() && cluster.view.has_all_of_a_peer()
 }
 

@@ -51,7 +51,7 @@ pub(crate) async fn leave(
     let _membership = services.membership.lock().await;
     let cluster = services.require_cluster()?;
     if cluster.members.cluster_key().is_some() {
-        if !request.delete_cluster_key && !has_other_holder(&cluster.peers).await {
+        if !request.delete_cluster_key && !has_other_holder(&cluster.context).await {
             let message = "no other administrator that holds the cluster key is connected: without \
                            it nobody is let in or revoked any more";
             return Err(Failure::new(ErrorKind::HoldsClusterKey, message));
@@ -79,7 +79,7 @@ pub(crate) async fn leave(
 pub(crate) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> Result<(), Failure> {
     let shares_id = shares_id(&cluster).await;
     if !shares_id {
-        depart(&cluster.owners.member_records, &cluster.peers).await;
+        depart(&cluster.owners.member_records, &cluster.context).await;
     }
     services.set_cluster(None);
     cluster.stop().await;
@@ -112,7 +112,7 @@ pub(crate) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> R
 /// membership or rights, and needs a new one to come back.
 async fn shares_id(cluster: &Cluster) -> bool {
     let clones = Arc::clone(&cluster.members.clones);
-    cluster.view.is_quarantined(cluster.peers.me) || blocking(move || clones.has_run()).await
+    cluster.view.is_quarantined(cluster.context.me) || blocking(move || clones.has_run()).await
 }
 
 /// Revokes a member, and withdraws the tickets that it used.
@@ -121,7 +121,7 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
     let node: NodeId = node
         .parse()
         .map_err(|_| Failure::new(ErrorKind::NoSuchPeer, "not the id of a node"))?;
-    if node == cluster.peers.me {
+    if node == cluster.context.me {
         let message = "this is the node itself: use `attic-node leave`";
         return Err(Failure::new(ErrorKind::BadRequest, message));
     }
@@ -150,7 +150,7 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
         configs.grant_to_all().map(|()| commit)
     });
     let commit = announced.await?;
-    cluster.peers.ban_revoked(node).await;
+    cluster.context.ban_revoked(node).await;
     commit.logged().await?;
     let local_name = |id, name| {
         services

@@ -71,7 +71,7 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: Query) -> Optio
                 if !may_read {
                     return None;
                 }
-                let local = cluster.peers.local.caches.find_shared(&cache)?;
+                let local = cluster.context.local.caches.find_shared(&cache)?;
                 cluster
                     .owners
                     .announcer
@@ -89,19 +89,21 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: Query) -> Optio
         Query::Peers => {
             let peers = peers_for(
                 from,
-                &cluster.peers.network.peers(),
+                &cluster.context.network.peers(),
                 peer_exchange::random_index(),
             );
             Some(Reply::Peers(peers))
         }
-        Query::Blob { cache, key } => Some(Reply::Blob(cluster.peers.blob_for(from, cache, &key))),
+        Query::Blob { cache, key } => {
+            Some(Reply::Blob(cluster.context.blob_for(from, cache, &key)))
+        }
         Query::ClusterKey => Some(Reply::ClusterKey(admins::key_for(cluster, from))),
         Query::IsAdmin => Some(Reply::IsAdmin(cluster.members.issues())),
         Query::Redeem(ticket) => Some(Reply::Redeem(admins::redeem_for(cluster, from, &ticket.0))),
         Query::IsLeaving => Some(Reply::IsLeaving(cluster.owners.promises.is_leaving())),
         Query::Claims(report) => Some(Reply::Claims(cluster.builds.exchange.respond(from, report))),
         Query::Clock => Some(Reply::Clock(unix_now())),
-        Query::Vouch { cache, hashes } => Some(countersign(&cluster.peers, from, cache, &hashes)),
+        Query::Vouch { cache, hashes } => Some(countersign(&cluster.context, from, cache, &hashes)),
         Query::Damaged(packs) => {
             let shared = &cluster.keeper()?.writer.bucket;
             shared.receive_suspects(packs).then_some(Reply::Damaged)

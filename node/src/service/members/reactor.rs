@@ -24,7 +24,7 @@ pub(crate) async fn react(
     cluster: Arc<Cluster>,
     mut news: mpsc::Receiver<RuntimeEvent>,
 ) {
-    let events = &cluster.peers.events;
+    let events = &cluster.context.events;
     while let Some(next) = news.recv().await {
         match next {
             RuntimeEvent::Changed(changes) => {
@@ -114,7 +114,7 @@ fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
         applier,
         ..
     } = &cluster.owners;
-    let events = &cluster.peers.events;
+    let events = &cluster.context.events;
     let is_any = |wanted: fn(&Change) -> bool| changes.iter().any(wanted);
     let mut everything = is_any(|change| matches!(change, Change::Everything));
     let caches = is_any(|change| matches!(change, Change::Cache(_) | Change::Grant(_)));
@@ -144,7 +144,7 @@ fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
             log_failure(configs.grant_to_all());
         }
         retention.forget_unused();
-        cluster.peers.local.period_changed.notify_one();
+        cluster.context.local.period_changed.notify_one();
     }
     let pins = changes.iter().filter_map(|change| match change {
         Change::Pins(cache) => Some(*cache),
@@ -170,7 +170,7 @@ fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
             }
             Change::Durable(node) => {
                 events.send(ClusterEvent::DurableChanged);
-                if node != cluster.peers.me
+                if node != cluster.context.me
                     && let Some(bucket) = cluster.bucket()
                 {
                     bucket.refresh_due.notify_one();
@@ -207,10 +207,10 @@ fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
 
 /// Bans revoked peers and drops the addresses of members that left.
 fn members_changed(cluster: &Cluster) {
-    for node in cluster.peers.connected() {
+    for node in cluster.context.connected() {
         if cluster.view.is_revoked(node) {
-            let peers = cluster.peers.clone();
-            spawn(async move { peers.ban_revoked(node).await });
+            let context = cluster.context.clone();
+            spawn(async move { context.ban_revoked(node).await });
         }
     }
     for (member, _) in cluster.view.members_left() {

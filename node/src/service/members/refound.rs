@@ -42,7 +42,7 @@ pub(crate) async fn refound(
     drop(step);
     let _step = services.progress.begin("Signing all paths");
     let caches: BTreeSet<_> = old
-        .peers
+        .context
         .local
         .caches
         .shared()
@@ -77,7 +77,7 @@ pub(crate) async fn refound(
 async fn fetch_paths(cluster: &Cluster) -> (u64, u64) {
     let mut stored = 0;
     let mut lost = 0;
-    for (id, cache) in cluster.peers.local.caches.shared() {
+    for (id, cache) in cluster.context.local.caches.shared() {
         let listed = cluster.owners.configs.blocking(move |configs| {
             configs
                 .view

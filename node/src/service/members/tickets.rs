@@ -55,17 +55,17 @@ pub(crate) async fn invite(
         not_after: now().plus(Duration::from_secs(request.expires_seconds).min(TICKET_AGE_MAX)),
     };
     wait_for_addresses(&cluster, services.local.config.cluster.listen).await;
-    let own = own_addresses(&cluster.peers).into_iter();
+    let own = own_addresses(&cluster.context).into_iter();
     let mut addresses: Vec<_> = match request.uses {
-        Some(_) => own.map(|address| (cluster.peers.me, address)).collect(),
+        Some(_) => own.map(|address| (cluster.context.me, address)).collect(),
         None => {
             wait_for_introductions(&cluster).await;
-            addresses_of_all(&cluster.peers)
+            addresses_of_all(&cluster.context)
         }
     };
     if let Some(named) = public_address(services, &cluster) {
         // Not first: the name may belong to a proxy on another machine.
-        addresses.insert(addresses.len().min(1), (cluster.peers.me, named));
+        addresses.insert(addresses.len().min(1), (cluster.context.me, named));
     }
     let addresses: Vec<Address> = addresses
         .iter()
@@ -103,9 +103,9 @@ pub(crate) async fn redeem(services: &Arc<Services>, text: &str) -> Result<Redee
         .view
         .admins()
         .into_iter()
-        .filter(|admin| cluster.peers.is_connected(admin))
+        .filter(|admin| cluster.context.is_connected(admin))
     {
-        match query.send(&cluster.peers.network, admin).await {
+        match query.send(&cluster.context.network, admin).await {
             Some(Reply::Redeem(Ok(true))) => reply.changed = true,
             Some(Reply::Redeem(Ok(false))) => {
                 why = Some("an administrator has changed them since".to_owned())
@@ -117,7 +117,7 @@ pub(crate) async fn redeem(services: &Arc<Services>, text: &str) -> Result<Redee
         break;
     }
     if reply.changed {
-        let has_arrived = || is_in_force() && !cluster.view.has_pending_rights(cluster.peers.me);
+        let has_arrived = || is_in_force() && !cluster.view.has_pending_rights(cluster.context.me);
         until(&cluster, || async { has_arrived() }).await;
     } else {
         reply.ignored_because = why.or(Some(
@@ -135,7 +135,7 @@ async fn wait_for_addresses(cluster: &Cluster, listen: Option<SocketAddr>) {
         |address: &Multiaddr| !listens_everywhere || Reach::of(address) == Reach::Routed;
     let mut before = Vec::new();
     for _ in 0..ADDRESS_TRIES {
-        let addresses = cluster.peers.network.listen_addresses();
+        let addresses = cluster.context.network.listen_addresses();
         if addresses == before && addresses.iter().any(is_enough) {
             return;
         }
@@ -149,7 +149,7 @@ async fn wait_for_introductions(cluster: &Cluster) {
     let is_introduced =
         |peer: &PeerInfo| peer.direction == NetworkDirection::Outbound || peer.addresses.len() > 1;
     for _ in 0..ADDRESS_TRIES {
-        if cluster.peers.network.peers().iter().all(is_introduced) {
+        if cluster.context.network.peers().iter().all(is_introduced) {
             return;
         }
         sleep(ADDRESS_PAUSE).await;
@@ -163,7 +163,7 @@ fn public_address(services: &Services, cluster: &Cluster) -> Option<Multiaddr> {
         Host::Ipv4(ip) => format!("/ip4/{ip}"),
         Host::Ipv6(ip) => format!("/ip6/{ip}"),
     };
-    let listening = cluster.peers.network.listen_addresses();
+    let listening = cluster.context.network.listen_addresses();
     let mut last_parts = listening.iter().filter_map(|address| address.iter().last());
     let port = last_parts.find(|part| part.tag() == "tcp")?;
     format!("{host}{port}").parse().ok()

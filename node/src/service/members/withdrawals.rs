@@ -93,13 +93,13 @@ pub(crate) async fn withdraw(
     } else {
         cluster.view.admins().into_iter().collect()
     };
-    admitting.remove(&cluster.peers.me);
+    admitting.remove(&cluster.context.me);
     let (connected, mut away): (BTreeSet<_>, BTreeSet<_>) = admitting
         .iter()
-        .partition(|node| cluster.peers.is_connected(node));
+        .partition(|node| cluster.context.is_connected(node));
     // The node of a job does not come back.
     admitting.retain(|node| !(away.contains(node) && cluster.view.is_temporary(*node)));
-    away.extend(not_reached(&cluster.peers, connected).await);
+    away.extend(not_reached(&cluster.context, connected).await);
     let mut unheeding = Vec::new();
     for node in admitting {
         let too_old = cluster

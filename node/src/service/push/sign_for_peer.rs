@@ -128,7 +128,7 @@ fn path_of(cluster: &Cluster, from: NodeId, request: &SignRequest) -> Result<Pat
     let record = match request.path[..].try_into() {
         Ok(hash) => {
             let reply = Handle::current()
-                .block_on(Query::PathToSign(hash).send(&cluster.peers.network, from));
+                .block_on(Query::PathToSign(hash).send(&cluster.context.network, from));
             let lost = || SignReply::Failed("the transfer of its references failed".to_owned());
             Some(reply.and_then(Reply::first_path).ok_or_else(lost)?)
         }
@@ -145,7 +145,7 @@ fn take_nar(
     from: NodeId,
     (cache, info): (CacheId, &PathInfo),
 ) -> Result<(), SignReply> {
-    let local = &cluster.peers.local;
+    let local = &cluster.context.local;
     if info.nar_size > local.config.store.nar_size_max {
         let why = "its NAR is larger than the node with the key takes";
         return Err(refused(why));

@@ -223,7 +223,7 @@ impl RemoteSigning {
     /// Encodes the signing request for a path. A long path stays with the returned handle, and the
     /// signer fetches it.
     async fn request(&self, info: &PathInfo) -> Result<(Bytes, Option<Arc<Bytes>>), PublishError> {
-        let store = self.cluster.peers.local.store.clone();
+        let store = self.cluster.context.local.store.clone();
         let id = self.id;
         let wanted = info.clone();
         let record = blocking(move || record_of(&store, id, wanted)).await?;
@@ -252,7 +252,7 @@ impl RemoteSigning {
     /// **Errors**: no member may both have the key and see the token.
     async fn signers(&self) -> Result<(Vec<NodeId>, bool), PublishError> {
         let view = self.cluster.view.clone();
-        let me = self.cluster.peers.me;
+        let me = self.cluster.context.me;
         let cache = self.id;
         let find = move || {
             let members = view.members().into_iter().map(|member| member.node);
@@ -264,7 +264,7 @@ impl RemoteSigning {
         if shown.is_empty() {
             return Err(self.no_key());
         }
-        let peers = self.cluster.peers.network.peers().into_iter();
+        let peers = self.cluster.context.network.peers().into_iter();
         let direct: BTreeSet<NodeId> = peers
             .filter(|peer| !peer.relayed)
             .map(|peer| peer.node)
@@ -281,7 +281,7 @@ impl RemoteSigning {
         loop {
             let answer = self
                 .cluster
-                .peers
+                .context
                 .network
                 .request(signer, request.clone())
                 .await;
@@ -307,7 +307,7 @@ impl RemoteSigning {
             // Keep the lease even if the caller is cancelled.
             let _lease = lease;
             let nar = info.nar_hash;
-            let publisher = &cluster.peers.local.publisher;
+            let publisher = &cluster.context.local.publisher;
             let pushed_at = publisher.push_time(&cache, info.path.hash(), Arrival::Pushed);
             if publisher.keep(&cache, info, pushed_at)? {
                 cluster.owners.announcer.hold(&cache, id, &nar);

@@ -81,7 +81,7 @@ impl NextCollection {
 /// The paths that a dry run reads, here and in the directory.
 fn paths(jobs: &Jobs) -> Result<u64, StoreError> {
     let cluster = jobs.cluster.get();
-    let mut paths = cluster.map_or(0, |cluster| cluster.peers.view.sizes().0.paths as u64);
+    let mut paths = cluster.map_or(0, |cluster| cluster.context.view.sizes().0.paths as u64);
     for cache in jobs.local.caches.snapshot().values() {
         paths += jobs.local.store.totals(&cache.name)?.paths;
     }

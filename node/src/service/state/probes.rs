@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use crate::bucket::SharedBucket;
-use crate::cluster::network::peers::Peers;
+use crate::cluster::network::context::ClusterContext;
 use crate::jobs::gc::clock::ahead_of_members;
 
 /// The latest results.
@@ -56,20 +56,24 @@ impl Probes {
     }
 
     /// Seconds by which this node's clock is ahead of that of at least half of the members asked.
-    pub(crate) async fn clock_ahead(&self, peers: &Peers, freshness: Freshness) -> Option<i64> {
+    pub(crate) async fn clock_ahead(
+        &self,
+        context: &ClusterContext,
+        freshness: Freshness,
+    ) -> Option<i64> {
         let age_max = match freshness {
             Freshness::Current => AGE_SHORT,
             Freshness::Recent => AGE_LONG,
         };
         let last = *self.clocks.lock();
-        let connected = peers.network.peers().len();
+        let connected = context.network.peers().len();
         if let Some(last) = last
             && last.peers == connected
             && last.compared_at.elapsed() < age_max
         {
             return last.ahead;
         }
-        let mut all = ahead_of_members(peers, CLOCK_TIMEOUT).await;
+        let mut all = ahead_of_members(context, CLOCK_TIMEOUT).await;
         all.sort_unstable_by_key(|ahead| ahead.unsigned_abs());
         let ahead = all.len().checked_sub(1).map(|last| all[last / 2]);
         *self.clocks.lock() = Some(Clocks {

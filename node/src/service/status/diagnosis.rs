@@ -70,19 +70,19 @@ async fn ask_members(
     hash: StorePathHash,
     diagnosis: &mut Diagnosis,
 ) {
-    let peers = cluster.peers.clone();
+    let context = cluster.context.clone();
     let (record, removed, members, audience) = blocking(move || {
-        let mut members: Vec<NodeId> = peers
+        let mut members: Vec<NodeId> = context
             .view
             .members()
             .iter()
             .map(|member| member.node)
             .collect();
-        members.retain(|node| *node != peers.me && peers.view.may_read(*node, cache));
-        let audience = peers.audience((cache, hash), members.clone());
+        members.retain(|node| *node != context.me && context.view.may_read(*node, cache));
+        let audience = context.audience((cache, hash), members.clone());
         (
-            peers.view.path(cache, &hash),
-            peers.view.removal_reason(cache, &hash).is_some(),
+            context.view.path(cache, &hash),
+            context.view.removal_reason(cache, &hash).is_some(),
             members,
             audience,
         )
@@ -91,12 +91,12 @@ async fn ask_members(
     let holders = record
         .iter()
         .flat_map(|record| cluster.view.holders(&record.info.nar_hash));
-    let absent = holders.filter(|node| !cluster.peers.is_connected(node));
+    let absent = holders.filter(|node| !cluster.context.is_connected(node));
     diagnosis.absent_holders = absent.map(|node| cluster.name_of(node)).collect();
     diagnosis.removed = removed;
     let audience = &audience;
     let ask = |node: NodeId| async move {
-        if !cluster.peers.is_connected(&node) {
+        if !cluster.context.is_connected(&node) {
             return None;
         }
         // A member that must not learn of a private path is asked about one that nobody has. Leaving
@@ -107,7 +107,7 @@ async fn ask_members(
             StorePathHash::from_bytes(random())
         };
         let query = Query::Store(StoreQuery::Explain { cache, hash });
-        timeout(TIMEOUT, query.send(&cluster.peers.network, node))
+        timeout(TIMEOUT, query.send(&cluster.context.network, node))
             .await
             .ok()?
     };

@@ -73,7 +73,10 @@ pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Stat
     let mut failures = services.worker_failures.list();
     if let Some(cluster) = services.cluster.get() {
         failures.extend(cluster.tasks.failures.list());
-        let ahead = services.probes.clock_ahead(&cluster.peers, freshness).await;
+        let ahead = services
+            .probes
+            .clock_ahead(&cluster.context, freshness)
+            .await;
         status.problems.extend(ahead.and_then(health::clock));
     }
     for (name, cause) in failures {
@@ -106,11 +109,11 @@ pub(crate) async fn cluster(services: &Arc<Services>) -> Result<ClusterView, Fai
         writable: cache.secret.is_some(),
         readers: cluster.view.readers(id).max(1),
     });
-    let addresses = own_addresses(&cluster.peers);
+    let addresses = own_addresses(&cluster.context);
     Ok(ClusterView {
         cluster: cluster.id,
         name: cluster.name.clone(),
-        node: cluster.peers.me,
+        node: cluster.context.me,
         role: certified.map_or(Role::Member, Into::into),
         lasting: is_lasting(&cluster),
         certificate_expires: cluster.members.certificate_expires(),
@@ -119,7 +122,7 @@ pub(crate) async fn cluster(services: &Arc<Services>) -> Result<ClusterView, Fai
         issuer: cluster.members.issues(),
         keeper: certified == Some(MemberRole::Keeper),
         members: members(&cluster),
-        connected: cluster.peers.network.peers().len() as u64,
+        connected: cluster.context.network.peers().len() as u64,
         addresses: addresses.iter().map(ToString::to_string).collect(),
         caches: caches.collect(),
         paths,
@@ -134,13 +137,13 @@ pub(crate) fn is_shut_out(cluster: &Cluster) -> bool {
 }
 
 fn is_forked(cluster: &Cluster) -> bool {
-    cluster.view.is_quarantined(cluster.peers.me) || cluster.members.clones.is_running()
+    cluster.view.is_quarantined(cluster.context.me) || cluster.members.clones.is_running()
 }
 
 /// A cluster summary; `None` outside a cluster.
 pub(crate) fn brief(services: &Services) -> Option<ClusterStatus> {
     let cluster = services.cluster.get()?;
-    let status = cluster.peers.network.status();
+    let status = cluster.context.network.status();
     let known = cluster.members.view();
     let mut admins = BTreeSet::from_iter(cluster.view.admins());
     admins.retain(|node| !cluster.view.has_pending_rights(*node));
@@ -153,7 +156,7 @@ pub(crate) fn brief(services: &Services) -> Option<ClusterStatus> {
         name: cluster.name.clone(),
         members: members(&cluster),
         connected: status.peers.len() as u64,
-        banned: cluster.peers.banned(),
+        banned: cluster.context.banned(),
         renamed: renamed(services),
         certificate_expires: cluster.members.certificate_expires(),
         revoked: revoked(&cluster),
@@ -210,7 +213,8 @@ fn is_lasting(cluster: &Cluster) -> bool {
 
 /// The members that need a renewal by now, if no administrator is there to make it.
 fn lapsing(cluster: &Cluster) -> Vec<String> {
-    let is_present = |node: &NodeId| *node == cluster.peers.me || cluster.peers.is_connected(node);
+    let is_present =
+        |node: &NodeId| *node == cluster.context.me || cluster.context.is_connected(node);
     if cluster.view.admins().iter().any(is_present) {
         return Vec::new();
     }
@@ -228,8 +232,8 @@ fn lapsing(cluster: &Cluster) -> Vec<String> {
 /// Number of members, including this node even if its log does not show that yet.
 fn members(cluster: &Cluster) -> u64 {
     let known = cluster.view.members();
-    let is_counted = known.iter().any(|member| member.node == cluster.peers.me)
-        || cluster.view.is_excluded(cluster.peers.me);
+    let is_counted = known.iter().any(|member| member.node == cluster.context.me)
+        || cluster.view.is_excluded(cluster.context.me);
     known.len() as u64 + u64::from(!is_counted)
 }
 
@@ -300,7 +304,7 @@ fn known(services: &Services) -> Option<BucketView> {
     ];
     Some(BucketView {
         name: shared.map_or(name, |shared| shared.name.clone()),
-        writes: cluster.is_some_and(|cluster| cluster.peers.am_keeper()),
+        writes: cluster.is_some_and(|cluster| cluster.context.am_keeper()),
         reachable: shared.is_none_or(|shared| shared.is_reachable()),
         last_error: health.last_error,
         failing_since: health.failing_since.map(seconds),

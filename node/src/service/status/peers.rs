@@ -23,7 +23,7 @@ pub(crate) fn views(services: &Services) -> Vec<PeerView> {
     let Some(cluster) = services.cluster.get() else {
         return Vec::new();
     };
-    let status = cluster.peers.network.status();
+    let status = cluster.context.network.status();
     let mut nodes: BTreeMap<NodeId, Entries> = BTreeMap::new();
     // Members that left are listed until their certificates expire.
     for (member, at) in cluster.view.members_left() {
@@ -44,7 +44,7 @@ pub(crate) fn views(services: &Services) -> Vec<PeerView> {
     for ban in &status.bans {
         nodes.entry(ban.node).or_default().ban = Some(ban);
     }
-    nodes.retain(|node, _| *node != cluster.peers.me && !cluster.view.is_revoked(*node));
+    nodes.retain(|node, _| *node != cluster.context.me && !cluster.view.is_revoked(*node));
     let view = |(node, entries)| view(&cluster, node, &entries, services.started_at);
     nodes.into_iter().map(view).collect()
 }
@@ -61,13 +61,13 @@ pub(crate) fn own_view(services: &Services) -> Option<PeerView> {
     Some(PeerView {
         name,
         version,
-        address: own_addresses(&cluster.peers)
+        address: own_addresses(&cluster.context)
             .first()
             .map(ToString::to_string),
         state: PeerState::Connected,
         admin: cluster.members.issues(),
         is_self: true,
-        ..view(&cluster, cluster.peers.me, &entries, services.started_at)
+        ..view(&cluster, cluster.context.me, &entries, services.started_at)
     })
 }
 

@@ -13,7 +13,7 @@ use crate::bucket::SharedBucket;
 use crate::bucket::chunks::BUCKET;
 use crate::cluster::directory::events::{ClusterEvent, Subscription};
 use crate::cluster::directory::provenance::Provenance;
-use crate::cluster::network::peers::Peers;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::requests::bases::{Candidate, candidates, choose};
 use crate::cluster::requests::finder::Finder;
 use crate::download::chunk_map::ChunkMap;
@@ -55,7 +55,7 @@ pub(crate) trait Holders: Send + Sync + 'static {
 /// The holders according to the cluster's directory.
 pub(crate) struct ClusterHolders {
     pub(crate) local: Arc<Local>,
-    pub(crate) peers: Peers,
+    pub(crate) context: ClusterContext,
     pub(crate) finder: Arc<Finder>,
     pub(crate) provenance: Arc<Provenance>,
     pub(crate) bucket: Option<Arc<SharedBucket>>,
@@ -66,7 +66,7 @@ impl ClusterHolders {
     fn path_of(&self, nar: &AnnouncedNar) -> Option<StorePath> {
         match self.finder.nar_found_by_query(nar.cache, nar.nar) {
             Some(record) => Some(record.info.path.clone()),
-            None => Some(self.peers.view.nar(nar.cache, &nar.nar)?.info.path),
+            None => Some(self.context.view.nar(nar.cache, &nar.nar)?.info.path),
         }
     }
 
@@ -77,8 +77,9 @@ impl ClusterHolders {
         map: &ChunkMap,
         peers: Vec<NodeId>,
     ) -> Option<Candidate> {
-        let candidates = candidates(&self.peers, nar.cache, &self.path_of(nar)?, peers);
-        let holds = |peer, info: &PathInfo| self.peers.view.holders(&info.nar_hash).contains(&peer);
+        let candidates = candidates(&self.context, nar.cache, &self.path_of(nar)?, peers);
+        let holds =
+            |peer, info: &PathInfo| self.context.view.holders(&info.nar_hash).contains(&peer);
         let wanted: HashSet<ChunkId> = map.ids().into_iter().collect();
         let shared_chunks = |candidate: &Candidate| {
             let Ok(Some(manifest)) = self.local.store.manifest(&candidate.info.nar_hash) else {
@@ -106,8 +107,8 @@ impl Holders for ClusterHolders {
             }
             // A holder names the others that ask it, but the bucket cannot. So the nodes find each
             // other by a ranking that all of them share.
-            let ranked = rank(nar.nar.as_bytes(), self.peers.connected()).into_iter();
-            let readers = ranked.filter(|node| self.peers.view.may_read(*node, nar.cache));
+            let ranked = rank(nar.nar.as_bytes(), self.context.connected()).into_iter();
+            let readers = ranked.filter(|node| self.context.view.may_read(*node, nar.cache));
             nodes.extend(readers.take(BUCKET_READERS_MAX).map(near));
         }
         nodes
@@ -117,7 +118,7 @@ impl Holders for ClusterHolders {
         if *node == BUCKET {
             return self.bucket.as_ref().map(|_| Tier::Origin);
         }
-        self.peers.is_connected(node).then_some(Tier::Lan)
+        self.context.is_connected(node).then_some(Tier::Lan)
     }
 
     fn may_reuse(&self, nar: &AnnouncedNar) -> bool {
@@ -147,7 +148,7 @@ impl Holders for ClusterHolders {
     }
 
     fn changes(&self) -> Subscription {
-        self.peers.events.subscribe(ClusterEvent::HoldersChanged)
+        self.context.events.subscribe(ClusterEvent::HoldersChanged)
     }
 }
 

@@ -11,7 +11,7 @@ use attic_p2p::ids::{CacheId, NodeId};
 use attic_store::{FAMILY_NAR_LEN_MIN, PathInfo};
 use parking_lot::Mutex;
 
-use crate::cluster::network::peers::Peers;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::requests::bases::{Candidate, candidates, choose};
 use crate::exchange::Exchange;
 use crate::source::deltas::DeltaDecoder;
@@ -20,16 +20,16 @@ use crate::sys::recent::{Recent, recent};
 use crate::sys::task::blocking;
 
 pub(super) struct PieceBases {
-    peers: Peers,
+    context: ClusterContext,
     exchange: Exchange,
     /// By cache and family, from new to old.
     fetched: Mutex<Recent<(CacheId, u64), Vec<Candidate>>>,
 }
 
 impl PieceBases {
-    pub(super) fn new(peers: Peers, exchange: Exchange) -> PieceBases {
+    pub(super) fn new(context: ClusterContext, exchange: Exchange) -> PieceBases {
         PieceBases {
-            peers,
+            context,
             exchange,
             fetched: Mutex::new(recent(REMEMBERED_FOR, FAMILIES_MAX)),
         }
@@ -72,7 +72,7 @@ impl PieceBases {
         let bases = Arc::clone(self);
         let info = info.clone();
         let chosen = blocking(move || bases.choose(cache, &info, &members)).await?;
-        DeltaDecoder::open(&self.peers.local, chosen).await
+        DeltaDecoder::open(&self.context.local, chosen).await
     }
 
     /// Blocks.
@@ -83,8 +83,8 @@ impl PieceBases {
         members: &[Arc<MemberStore>],
     ) -> Option<Candidate> {
         let nodes = members.iter().map(|member| member.link.node).collect();
-        let mut candidates = candidates(&self.peers, cache, &info.path, nodes);
-        let nix_store = &self.peers.local.nix_store;
+        let mut candidates = candidates(&self.context, cache, &info.path, nodes);
+        let nix_store = &self.context.local.nix_store;
         let fetched = self.fetched_before(cache, info).into_iter();
         candidates.extend(fetched.filter(|fetched| nix_store.is_valid(&fetched.info.path)));
         let holds = |node, base: &PathInfo| {
@@ -92,7 +92,7 @@ impl PieceBases {
                 return false;
             };
             member.lists(cache, base.path.hash())
-                || self.peers.view.holders(&base.nar_hash).contains(&node)
+                || self.context.view.holders(&base.nar_hash).contains(&node)
         };
         // Pieces have no manifest to compare.
         choose(candidates, info.nar_size, holds, |_| 0)

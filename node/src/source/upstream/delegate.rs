@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 use crate::caches::Cache;
 use crate::cluster::directory::events::ClusterEvent;
-use crate::cluster::network::peers::Peers;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::Pull;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::requests::finder::Finder;
@@ -30,7 +30,7 @@ use crate::sys::recent::{Recent, recent};
 
 /// The parts of the cluster through which members share downloads from upstreams.
 pub(crate) struct Delegates {
-    peers: Peers,
+    context: ClusterContext,
     pulls: Arc<PullClient>,
     announcer: Arc<PathAnnouncer>,
     finder: Arc<Finder>,
@@ -49,13 +49,13 @@ pub(super) struct Delegate {
 
 impl Delegates {
     pub(crate) fn new(
-        peers: Peers,
+        context: ClusterContext,
         pulls: Arc<PullClient>,
         announcer: Arc<PathAnnouncer>,
         finder: Arc<Finder>,
     ) -> Delegates {
         Delegates {
-            peers,
+            context,
             pulls,
             announcer,
             finder,
@@ -72,13 +72,13 @@ impl Delegates {
         direct: Option<Duration>,
         running: u32,
     ) -> VecDeque<Delegate> {
-        let peers = &self.peers;
+        let context = &self.context;
         let key = (cache, *info.path.hash());
-        let mut nodes = peers.audience(key, peers.direct());
-        nodes.push(peers.me);
+        let mut nodes = context.audience(key, context.direct());
+        nodes.push(context.me);
         let time_limit = time_limit(info.nar_size, direct, running, nodes.len() as u32);
         let ranked = rank(info.nar_hash.as_bytes(), nodes).into_iter();
-        let above = ranked.take_while(|node| *node != peers.me);
+        let above = ranked.take_while(|node| *node != context.me);
         let skipped = self.skipped.lock();
         let now = Instant::now();
         let usable = { above.take(DELEGATES_MAX) }
@@ -101,7 +101,10 @@ impl Delegates {
     ) -> Option<Publication> {
         let id = cache.settings.shared_as?;
         let hash = *info.path.hash();
-        let mut changes = self.peers.events.subscribe(ClusterEvent::DirectoryApplied);
+        let mut changes = self
+            .context
+            .events
+            .subscribe(ClusterEvent::DirectoryApplied);
         let find = async {
             loop {
                 if let Some(record) = self.finder.path(id, hash).await {

@@ -18,7 +18,7 @@ use attic_store::{CacheName, StoreError, StorePath, StorePathHash, record};
 use thiserror::Error;
 
 use crate::caches::Cache;
-use crate::cluster::network::peers::Peers;
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::retention::Retention;
 use crate::cluster::replica::share_error::ShareError;
 use crate::cluster::replica::writer::Commit;
@@ -134,34 +134,34 @@ impl Retention {
 /// The peers that must receive a pin of `root` before it is effective: holders of the closure's
 /// non-local paths, and keepers for paths that only the bucket has.
 pub(crate) fn members_needing_pin(
-    peers: &Peers,
+    context: &ClusterContext,
     (id, local): (CacheId, &Cache),
     root: &StorePathHash,
 ) -> Result<BTreeSet<NodeId>, PinError> {
-    let connected = peers.connected();
-    let keepers = peers.connected_keepers();
+    let connected = context.connected();
+    let keepers = context.connected_keepers();
     let mut todo = vec![*root];
     let mut seen = BTreeSet::from([*root]);
     let mut recipients = BTreeSet::new();
     while let Some(hash) = todo.pop() {
-        let info = match peers.local.store.path(&local.name, &hash)? {
+        let info = match context.local.store.path(&local.name, &hash)? {
             Some(row) => row.info,
             None => {
                 // A cache need not have all that its paths refer to.
-                let Some(record) = peers.view.path(id, &hash) else {
+                let Some(record) = context.view.path(id, &hash) else {
                     continue;
                 };
-                let mut holders = peers
+                let mut holders = context
                     .view
                     .holders(&record.info.nar_hash)
                     .into_iter()
                     .filter(|node| connected.contains(node))
                     .peekable();
                 if holders.peek().is_none() {
-                    if !peers.view.is_durable(id, hash) {
+                    if !context.view.is_durable(id, hash) {
                         return Err(PinError::OutOfReach(record.info.path));
                     }
-                    if keepers.is_empty() && !peers.am_keeper() {
+                    if keepers.is_empty() && !context.am_keeper() {
                         return Err(PinError::NoKeeper(record.info.path));
                     }
                     recipients.extend(&keepers);

@@ -1,4 +1,4 @@
-//! The connected members, and which of them may be asked for a path.
+//! The handles that all parts of a member share, and which members may be asked for a path.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,9 +12,9 @@ use crate::cluster::directory::events::Events;
 use crate::cluster::directory::view::{DirectoryView, PathKey};
 use crate::local::Local;
 
-/// Cheap to clone.
+/// The network, the directory and the local node. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Peers {
+pub(crate) struct ClusterContext {
     pub(crate) me: NodeId,
     pub(crate) network: Network,
     pub(crate) view: DirectoryView,
@@ -22,7 +22,7 @@ pub(crate) struct Peers {
     pub(crate) local: Arc<Local>,
 }
 
-impl Peers {
+impl ClusterContext {
     pub(crate) fn connected(&self) -> Vec<NodeId> {
         let status = self.network.status();
         status.peers.iter().map(|peer| peer.node).collect()
