@@ -16,8 +16,7 @@ use attic_store::{CacheName, PublicKey, SecretKey, Store};
 use data_encoding::HEXLOWER;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
-use crate::api::CachePatch;
-use crate::api::CacheView;
+use crate::api::{CachePatch, CacheView};
 use crate::caches::cache::{Secrets, successor};
 use crate::caches::ended_keys::{EndedKey, EndedKeys};
 use crate::caches::settings::{KEYS_MAX, Retiring, Settings};
@@ -25,7 +24,7 @@ use crate::sys::clock::unix_now;
 use crate::sys::data_dir::{DataDir, FileError, Secrecy, read_secret, remove_file, replace_file};
 use crate::sys::random::random;
 
-pub(crate) use self::cache::Cache;
+pub(crate) use self::cache::{Cache, SharedCache};
 pub use self::error::CacheError;
 pub(crate) mod announce;
 mod cache;
@@ -54,7 +53,7 @@ pub(crate) struct Caches {
     pub(crate) ended_keys: EndedKeys,
     /// Held while writing files and replacing the snapshot.
     writer: Mutex<()>,
-    next_id: AtomicU32,
+    next_serial: AtomicU32,
     generation: AtomicU64,
 }
 
@@ -76,7 +75,7 @@ impl Caches {
             snapshot: RwLock::default(),
             ended_keys: EndedKeys::load(&dir)?,
             writer: Mutex::default(),
-            next_id: AtomicU32::new(0),
+            next_serial: AtomicU32::new(0),
             generation: AtomicU64::new(0),
             dir,
         };
@@ -318,11 +317,11 @@ impl Caches {
     }
 
     /// The cache of this cluster-wide id.
-    pub(crate) fn find_shared(&self, id: &CacheId) -> Option<Arc<Cache>> {
+    pub(crate) fn find_shared(&self, id: &CacheId) -> Option<SharedCache> {
         self.snapshot()
             .values()
             .find(|cache| cache.settings.shared_as == Some(*id))
-            .cloned()
+            .and_then(SharedCache::of)
     }
 
     /// The local caches that were `cache` of `cluster` before this node left, ordered by name.
@@ -404,8 +403,8 @@ impl Caches {
     }
 
     fn new_cache(&self, name: &CacheName, settings: Settings, secrets: Secrets) -> Cache {
-        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-        Cache::new(id, name.clone(), settings, secrets, Arc::default())
+        let serial = self.next_serial.fetch_add(1, Ordering::Relaxed);
+        Cache::new(serial, name.clone(), settings, secrets, Arc::default())
     }
 }
 
@@ -647,7 +646,7 @@ mod tests {
         assert!(caches.find("main").is_none());
         assert_eq!(first.lifecycle.while_alive(|| ()), None);
         let second = create(&caches);
-        assert_ne!(first.id, second.id);
+        assert_ne!(first.serial, second.serial);
         assert_ne!(first.public_key(), second.public_key());
         assert!(second.lifecycle.while_alive(|| ()).is_some());
     }

@@ -221,7 +221,7 @@ impl NixStore {
             return None;
         }
         match scope {
-            Scope::ReadersOf(cache) => caches.find_shared(&cache),
+            Scope::ReadersOf(cache) => caches.find_shared(&cache).as_deref().cloned(),
             Scope::AllMembers => None,
         }
     }

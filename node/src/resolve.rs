@@ -89,7 +89,7 @@ impl Resolver {
         if cache.settings.shared_as.is_some()
             && let Some(cluster) = self.cluster.started().await
         {
-            sources.push(ranked(cluster.context.clone(), NO_DELAY, true));
+            sources.push(ranked(cluster.peers.clone(), NO_DELAY, true));
             sources.extend(
                 cluster
                     .bucket

@@ -20,7 +20,7 @@ use crate::auth::oidc::Providers;
 use crate::auth::pushers::Pushers;
 use crate::auth::token_store::TokenStore;
 use crate::caches::announce::Announce;
-use crate::caches::{Cache, Caches};
+use crate::caches::{Cache, Caches, SharedCache};
 use crate::cluster::current::{Current, no_cluster};
 use crate::config::Config;
 use crate::download::Downloads;
@@ -248,9 +248,10 @@ impl Services {
         blocking(move || work(&services)).await
     }
 
-    /// The cache's id in the cluster, and the cluster; `None` for a local cache.
-    fn shared(&self, cache: &Cache) -> Option<(CacheId, Arc<Cluster>)> {
-        Some((cache.settings.shared_as?, self.cluster.get()?))
+    /// The cache as the cluster's, and the cluster; `None` for a local cache.
+    fn shared(&self, cache: &Cache) -> Option<(SharedCache, Arc<Cluster>)> {
+        let shared = self.local.caches.find_shared(&cache.settings.shared_as?)?;
+        Some((shared, self.cluster.get()?))
     }
 
     /// Like `shared`, but during startup waits until membership is known.
@@ -264,8 +265,8 @@ impl Services {
 
     /// A path as the cluster's directory has it.
     fn announced(&self, cache: &Cache, hash: &StorePathHash) -> Option<PathInfo> {
-        let (id, cluster) = self.shared(cache)?;
-        Some(cluster.view.path(id, hash)?.info)
+        let (shared, cluster) = self.shared(cache)?;
+        Some(cluster.view.path(shared.id, hash)?.info)
     }
 
     /// A path from the store, or else from the cluster's directory.

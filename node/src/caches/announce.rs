@@ -33,7 +33,7 @@ pub(crate) trait Announce: Send + Sync {
     ) -> io::Result<Vec<StorePathHash>>;
 
     /// Announces paths that were noted and committed.
-    fn announce(&self, cache: &Cache, id: CacheId, hashes: &[StorePathHash], cause: Cause);
+    fn announce(&self, id: CacheId, hashes: &[StorePathHash], cause: Cause);
 }
 
 /// The reason for announcing a path. A push outranks a repeat, since it must survive a concurrent

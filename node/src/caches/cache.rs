@@ -1,7 +1,9 @@
 //! One cache: a snapshot of its settings and keys, and the state that its versions share.
 
+use std::ops::Deref;
 use std::sync::Arc;
 
+use attic_p2p::ids::CacheId;
 use attic_store::{CacheInfo, CacheName, PublicKey, SecretKey, TrustedKeys};
 use bytes::Bytes;
 use parking_lot::RwLock;
@@ -14,7 +16,7 @@ use crate::caches::settings::{Retiring, Settings};
 /// One cache as of one moment. A change makes a new value.
 pub(crate) struct Cache {
     /// Distinguishes a recreated cache from a destroyed one of the same name.
-    pub(crate) id: u32,
+    pub(crate) serial: u32,
     pub(crate) name: CacheName,
     pub(crate) settings: Settings,
     /// Absent if this node never received the key, or deleted it on leaving the cluster. The node
@@ -34,12 +36,37 @@ pub(crate) struct Cache {
     pub(crate) lifecycle: Arc<Lifecycle>,
 }
 
+/// A cache of the cluster, with its id there.
+#[derive(Clone)]
+pub(crate) struct SharedCache {
+    pub(crate) id: CacheId,
+    cache: Arc<Cache>,
+}
+
+impl SharedCache {
+    /// `None` for a cache that only this node has.
+    pub(crate) fn of(cache: &Arc<Cache>) -> Option<SharedCache> {
+        Some(SharedCache {
+            id: cache.settings.shared_as?,
+            cache: Arc::clone(cache),
+        })
+    }
+}
+
+impl Deref for SharedCache {
+    type Target = Arc<Cache>;
+
+    fn deref(&self) -> &Arc<Cache> {
+        &self.cache
+    }
+}
+
 /// The current secret key and the old ones.
 pub(super) type Secrets = (Option<SecretKey>, Vec<SecretKey>);
 
 impl Cache {
     pub(super) fn new(
-        id: u32,
+        serial: u32,
         name: CacheName,
         settings: Settings,
         keys: Secrets,
@@ -56,7 +83,7 @@ impl Cache {
         let own = current.chain(&settings.old_public_keys);
         let known = own.clone().chain(&settings.skip_signed_by);
         Cache {
-            id,
+            serial,
             name,
             info_text: info.to_string().into(),
             known_keys: known.chain(&settings.require_signed_by).cloned().collect(),
@@ -159,7 +186,7 @@ pub(super) fn successor(old: &Cache, settings: Settings, secret: Option<SecretKe
     let old_secrets = old_secrets_after(old, secret.as_ref());
     let name = old.name.clone();
     let lifecycle = Arc::clone(&old.lifecycle);
-    Cache::new(old.id, name, settings, (secret, old_secrets), lifecycle)
+    Cache::new(old.serial, name, settings, (secret, old_secrets), lifecycle)
 }
 
 fn retiring_view(old: &Retiring) -> RetiringKey {

@@ -56,7 +56,7 @@ const TOUCH_INTERVAL_SECS: u64 = 1;
 /// Bytes per entry besides its body: map slot, queue slot, allocation headers.
 const ENTRY_OVERHEAD: usize = 256;
 
-/// Identifies a path in a cache: [`Cache::id`](crate::caches::Cache::id) and hash part.
+/// Identifies a path in a cache: [`Cache::serial`](crate::caches::Cache::serial) and hash part.
 pub(crate) type Key = (u32, StorePathHash);
 
 /// A shard's invalidation count.

@@ -161,7 +161,7 @@ impl Publisher {
                 }
                 // Ensures a path's records are announced in the order of its rows.
                 let _locks = cache.lifecycle.paths.lock(group);
-                cluster.announce(cache, id, group, Cause::Pushed);
+                cluster.announce(id, group, Cause::Pushed);
             }
             Ok(())
         });
@@ -291,7 +291,7 @@ impl Publisher {
         let count = rows.len() as u64;
         self.store.publish(rows)?;
         for hash in hashes {
-            self.narinfos.forget(&(cache.id, *hash));
+            self.narinfos.forget(&(cache.serial, *hash));
         }
         Ok(count)
     }
@@ -300,14 +300,14 @@ impl Publisher {
     /// a change of keys then comes after the write, or the write uses the new keys.
     fn latest(&self, cache: &Cache) -> Option<Arc<Cache>> {
         let found = self.caches.find(cache.name.as_str());
-        found.filter(|latest| latest.id == cache.id)
+        found.filter(|latest| latest.serial == cache.serial)
     }
 
     /// Whether the readers of `cache` can read a stored NAR already: through this cache or a public
     /// one. Only then may a path that merely names its hash get its bytes.
     pub(crate) fn is_readable(&self, cache: &Cache, nar: &NarHash) -> Result<bool, StoreError> {
         for other in self.caches.snapshot().values() {
-            if (other.id == cache.id || other.settings.public)
+            if (other.serial == cache.serial || other.settings.public)
                 && self.store.shows_nar(&other.name, nar)?
             {
                 return Ok(true);
@@ -402,14 +402,14 @@ impl Publisher {
         let noted = cluster.note(id, &hashes, cause);
         noted.map_err(|error| PublishError::Outbox(Arc::new(error)))?;
         let committed = self.commit(cache, to_write(batch).cloned().collect(), arrival);
-        cluster.announce(cache, id, &hashes, cause);
+        cluster.announce(id, &hashes, cause);
         committed
     }
 
     fn commit(&self, cache: &Cache, rows: Vec<PathRow>, arrival: Arrival) -> Outcome {
         let keys: Vec<_> = rows
             .iter()
-            .map(|row| (cache.id, *row.info.path.hash()))
+            .map(|row| (cache.serial, *row.info.path.hash()))
             .collect();
         let is_elsewhere = |hash: &StorePathHash| {
             let shared = self.cluster.of(cache);

@@ -44,7 +44,7 @@ impl Samples {
         sign(cache, &mut info);
         let mut samples = self.0.lock();
         samples.truncate(SAMPLES_MAX - 1);
-        samples.push_front((cache.id, info, nar.into()));
+        samples.push_front((cache.serial, info, nar.into()));
         path
     }
 
@@ -52,7 +52,7 @@ impl Samples {
         let samples = self.0.lock();
         let (_, info, nar) = samples
             .iter()
-            .find(|(id, info, _)| *id == cache.id && info.path.hash() == hash)?;
+            .find(|(id, info, _)| *id == cache.serial && info.path.hash() == hash)?;
         Some((info.clone(), nar.clone()))
     }
 }

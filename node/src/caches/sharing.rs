@@ -5,17 +5,18 @@ use std::sync::Arc;
 use attic_p2p::ids::{CacheId, ClusterId};
 use attic_store::{CacheName, PublicKey, SecretKey};
 
-use crate::caches::cache::Cache;
 use crate::caches::cache::successor;
 use crate::caches::settings::{KEYS_MAX, PeriodSeen, Settings};
-use crate::caches::{CacheError, Caches, Changed};
+use crate::caches::{CacheError, Caches, Changed, SharedCache};
 use crate::sys::data_dir::remove_file;
 
 impl Caches {
     /// The caches that belong to the cluster.
-    pub(crate) fn shared(&self) -> Vec<(CacheId, Arc<Cache>)> {
-        let with_id = |cache: &Arc<Cache>| Some((cache.settings.shared_as?, Arc::clone(cache)));
-        self.snapshot().values().filter_map(with_id).collect()
+    pub(crate) fn shared(&self) -> Vec<SharedCache> {
+        self.snapshot()
+            .values()
+            .filter_map(SharedCache::of)
+            .collect()
     }
 
     /// Creates or updates the local side of a shared cache, leaving its key unchanged. A new cache
@@ -43,7 +44,7 @@ impl Caches {
         settings.shared_as = Some(id);
         change(&name, &mut settings);
         let cache = match &old {
-            Some(old) if old.settings == settings => return Ok(old.clone()),
+            Some(old) if old.settings == settings => return Ok(Arc::clone(old)),
             Some(old) => successor(old, settings, old.secret.clone()),
             None => self.new_cache(&name, settings, (None, Vec::new())),
         };
@@ -105,12 +106,16 @@ impl Caches {
     }
 
     /// Marks a local cache as the cluster's cache `id`.
-    pub(crate) fn share_as(&self, name: &CacheName, id: CacheId) -> Changed {
+    pub(crate) fn share_as(
+        &self,
+        name: &CacheName,
+        id: CacheId,
+    ) -> Result<SharedCache, CacheError> {
         let (_writer, old, mut settings) = self.begin(name)?;
         settings.shared_as = Some(id);
         settings.founded_as = None;
         settings.left = None;
-        self.save(&old, settings)
+        Ok(SharedCache::of(&self.save(&old, settings)?).expect("the id was just set"))
     }
 
     /// Makes a cache that this node owns in `cluster` local, retaining the key.

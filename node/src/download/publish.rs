@@ -6,9 +6,9 @@ use attic_p2p::directory::Standing;
 use attic_p2p::record::PathRecord;
 use attic_store::PathInfo;
 
-use crate::caches::Cache;
 use crate::caches::publish::{Arrival, Publisher};
 use crate::caches::publish_error::PublishError;
+use crate::caches::{Cache, SharedCache};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::replica::writer::Writes;
@@ -70,12 +70,15 @@ impl Publication {
 fn add_replica(
     announcer: &PathAnnouncer,
     finder: &Finder,
-    cache: &Cache,
+    cache: &Arc<Cache>,
     record: &PathRecord,
     info: PathInfo,
 ) -> Result<(), PublishError> {
     let ClusterContext { view, local, .. } = &finder.context;
-    let id = record.cache;
+    let Some(cache) = &SharedCache::of(cache) else {
+        return Ok(());
+    };
+    let id = cache.id;
     let hash = record.info.path.hash();
     let nar = &record.info.nar_hash;
     let is_announced = view
@@ -85,7 +88,7 @@ fn add_replica(
         return Ok(());
     }
     if local.publisher.keep(cache, info, record.pushed_at().0)? {
-        announcer.hold(cache, id, nar);
+        announcer.hold(cache, nar);
     }
     // A removal or new signatures that arrived meanwhile found no row to change.
     let Some(row) = local.store.path(&cache.name, hash)? else {
@@ -102,7 +105,7 @@ fn add_replica(
             local.publisher.follow(cache, &newest.info)?;
         }
         Standing::Removed => {
-            announcer.delete_row((id, cache), &row, |standing| *standing == Standing::Removed)?;
+            announcer.delete_row(cache, &row, |standing| *standing == Standing::Removed)?;
         }
         _ => {}
     }

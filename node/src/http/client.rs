@@ -84,7 +84,7 @@ impl<'a> NixRequest<'a> {
 
     fn key(&self, cache: &Cache) -> SessionKey {
         SessionKey {
-            cache: cache.id,
+            cache: cache.serial,
             ip: self.client.ip,
             user_agent: self.user_agent.chars().take(USER_AGENT_LEN_MAX).collect(),
         }

@@ -49,7 +49,7 @@ pub(crate) fn from_memory<B>(
     if !cache.settings.public {
         return None;
     }
-    let rendered = server.local.cached_narinfo(&(cache.id, hash))?;
+    let rendered = server.local.cached_narinfo(&(cache.serial, hash))?;
     let response = found(server, &cache, &hash, &rendered, headers);
     let status = response.status().as_u16();
     server.local.metrics.answered(Route::Narinfo, status);
@@ -66,7 +66,7 @@ pub(crate) async fn get(
     let zstd = reads_zstd(&head.headers);
     let mut rendered = server
         .local
-        .cached_narinfo(&(cache.id, hash))
+        .cached_narinfo(&(cache.serial, hash))
         .filter(|_| zstd);
     if rendered.is_none() {
         let reading = Arc::clone(server);
@@ -122,7 +122,7 @@ fn render(
     zstd: bool,
 ) -> Result<Option<Arc<Rendered>>, StoreError> {
     let local = &server.local;
-    let key = (cache.id, *hash);
+    let key = (cache.serial, *hash);
     let epoch = local.narinfos.epoch(&key);
     let Some(row) = local.store.path(&cache.name, hash)? else {
         return Ok(None);

@@ -17,11 +17,10 @@ use hyper::StatusCode;
 use hyper::http::request::Parts;
 use serde::Deserialize;
 
-use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::api::wire::{CHUNK_PROOF_LEN, IDS_MAX, bitmap, parse_commit, parse_ids, parse_proofs};
 use crate::api::{
-    COMMIT_PATHS_MAX, ChunksReply, CommitReply, PLAN_PATHS_MAX, PushPlan, PushSession,
+    COMMIT_PATHS_MAX, ChunksReply, CommitReply, ErrorKind, PLAN_PATHS_MAX, PushPlan, PushSession,
 };
 use crate::auth::Caller;
 use crate::http::request::{Reply, Shared, caller};
@@ -118,7 +117,7 @@ async fn plan(server: Shared, caller: Extension<Caller>, request: Request) -> Re
         None
     };
     let services = Arc::clone(&server.services);
-    blocking(move || push::plan(&services, &caller, &cache, &plan).map(Json)).await
+    blocking(move || plan::plan(&services, &caller, &cache, &plan).map(Json)).await
 }
 
 async fn close(server: Shared, pushing: Pushing) -> Result<StatusCode, Failure> {

@@ -1,21 +1,18 @@
 //! Walks the paths of caches, a page at a time.
 
-use attic_p2p::ids::CacheId;
 use attic_store::StoreError;
 use attic_store::record::PathRow;
 
-use crate::caches::Cache;
+use crate::caches::{Cache, SharedCache};
 use crate::local::Local;
 
 /// Runs `work` for every row of every shared cache.
 pub(crate) fn each_shared(
     local: &Local,
-    mut work: impl FnMut(CacheId, &Cache, &PathRow) -> Result<(), StoreError>,
+    mut work: impl FnMut(&SharedCache, &PathRow) -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
-    for cache in local.caches.snapshot().values() {
-        if let Some(id) = cache.settings.shared_as {
-            each_row(local, cache, |row| work(id, cache, row))?;
-        }
+    for cache in local.caches.shared() {
+        each_row(local, &cache, |row| work(&cache, row))?;
     }
     Ok(())
 }

@@ -59,7 +59,7 @@ impl UpstreamProvider {
             return None;
         }
         let query = NarQuery {
-            cache,
+            cache: Arc::clone(&cache),
             nar: pull.nar,
             path: Some(pull.hash),
             encoding: NarEncoding::Plain,

@@ -96,7 +96,7 @@ struct ClusterNar {
 
 impl RemoteNar for ClusterNar {
     fn spec(&self) -> DownloadSpec {
-        let path = (self.cache.id, *self.record.info.path.hash());
+        let path = (self.cache.serial, *self.record.info.path.hash());
         ChunkFetcher::spec(&AnnouncedNar::of(&self.record), path)
     }
 
@@ -112,7 +112,7 @@ impl RemoteNar for ClusterNar {
             let cache = paths.context.local.caches.find_shared(&record.cache)?;
             Some(Publication {
                 info: with_newest_signature(&paths.context, &cache, record).await,
-                cache,
+                cache: Arc::clone(&cache),
                 kind: PublicationKind::Replica {
                     record: Arc::clone(record),
                     announcer: Arc::clone(&paths.announcer),

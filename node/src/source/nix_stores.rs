@@ -240,7 +240,7 @@ impl RemoteNar for NixStoreNar {
             },
             nar_size: self.info.nar_size,
             file: None,
-            keep_as: is_kept.then_some((self.cache.id, *self.info.path.hash())),
+            keep_as: is_kept.then_some((self.cache.serial, *self.info.path.hash())),
             holdback: match self.info.nar_size {
                 ..=VERIFIED_FIRST_MAX => Holdback::Everything,
                 _ => Holdback::RangeEnd,

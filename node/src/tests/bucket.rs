@@ -562,7 +562,7 @@ async fn pinning_a_bucket_only_path_needs_a_reachable_keeper() {
         let cluster = member.cluster();
         let found = spawn_blocking(move || {
             let cache = services.local.caches.find_shared(&id).unwrap();
-            members_needing_pin(&cluster.context, (id, &cache), &path)
+            members_needing_pin(&cluster.context, &cache, &path)
         });
         found.await.unwrap()
     };

@@ -10,6 +10,7 @@ use attic_store::{CacheName, StorePath, StorePathHash};
 use serde_json::json;
 
 use crate::api::{CachePatch, RetentionPeriod};
+use crate::caches::SharedCache;
 use crate::cluster::paths::retention::Needed;
 use crate::jobs::gc::retention::{ExpireOptions, expire};
 use crate::service::caches::manage::patch_cache;
@@ -82,7 +83,8 @@ async fn unannounced_paths_are_pruned_unless_pinned() {
             keep: 1,
             created_at: 7,
         };
-        cluster.owners.retention.pin((id, &cache), &pin).unwrap();
+        let shared = SharedCache::of(&cache).unwrap();
+        cluster.owners.retention.pin(&shared, &pin).unwrap();
         cluster.owners.applier.prune_all().unwrap();
     })
     .await;
@@ -127,8 +129,8 @@ async fn references_are_kept_until_the_setting_is_disabled() {
         let is_needed = two.work(move |services| {
             let retention = &services.cluster.get().unwrap().owners.retention;
             retention.forget_unused();
-            let cache = services.local.caches.find("main").unwrap();
-            let needed = retention.is_needed_here((id, &cache), &leaf, Needed::ByUse);
+            let cache = services.local.caches.find_shared(&id).unwrap();
+            let needed = retention.is_needed_here(&cache, &leaf, Needed::ByUse);
             needed.unwrap()
         });
         assert_eq!(is_needed.await, keep_references);

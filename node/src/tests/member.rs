@@ -14,9 +14,9 @@ use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
-use crate::caches::Cache;
 use crate::caches::nar_file::NarFile;
 use crate::caches::publish::Arrival;
+use crate::caches::{Cache, SharedCache};
 use crate::cluster::directory::events::{ClusterEvent, Events, Subscription};
 use crate::cluster::network::query::Query;
 use crate::download::spec::Purpose;
@@ -104,7 +104,7 @@ impl Member {
         self.cache(name).settings.shared_as.unwrap()
     }
 
-    pub(super) fn shared(&self, id: &CacheId) -> Option<Arc<Cache>> {
+    pub(super) fn shared(&self, id: &CacheId) -> Option<SharedCache> {
         self.services.local.caches.find_shared(id)
     }
 

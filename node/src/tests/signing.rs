@@ -13,10 +13,10 @@ use tokio::time::timeout;
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::auth::Caller;
+use crate::caches::SharedCache;
 use crate::caches::publish::Arrival;
 use crate::cluster::requests::countersign::with_newest_signature;
-use crate::jobs::keys::resign::Scan;
-use crate::jobs::keys::resign::sign_page;
+use crate::jobs::keys::resign::{Scan, sign_page};
 use crate::service::Services;
 use crate::service::caches::manage::{destroy_cache, replace_key};
 use crate::service::push::signing::Publishing;
@@ -173,7 +173,7 @@ async fn a_key_that_is_retired_during_a_scan_does_not_sign() {
             let at_start = rotate("newest", 3, Some(u64::from(u32::MAX)));
             caches.retire_keys(&main, u64::MAX).unwrap();
             let mut position = Scan::new(at_start.public_key().unwrap());
-            sign_page(&parts, wanted.cache, &at_start, &mut position).unwrap();
+            sign_page(&parts, &SharedCache::of(&at_start).unwrap(), &mut position).unwrap();
             services.local.store.path(&main, &hash).unwrap().unwrap()
         })
     });

@@ -83,16 +83,16 @@ impl Applier {
     pub(crate) fn announce_periods(&self) -> Result<(), ShareError> {
         // A period that is in the log but not saved yet must not be taken for the default.
         let _editing = self.configs.editing.lock();
-        for (id, cache) in self.local.caches.shared() {
+        for cache in self.local.caches.shared() {
             let period = period(&self.local, &cache).map(|period| period.as_secs());
             let differs = |config: CacheConfig| config.retention != period;
-            if self.view.cache(id).is_some_and(differs)
+            if self.view.cache(cache.id).is_some_and(differs)
                 && cache.settings.left.is_none()
                 && cache.settings.retention_period.is_none()
-                && self.writer.is_accepted(id)
-                && self.configs.owns(&id)?
+                && self.writer.is_accepted(cache.id)
+                && self.configs.owns(&cache.id)?
             {
-                self.change_cache(id, None, |config| config.retention = period)?;
+                self.change_cache(cache.id, None, |config| config.retention = period)?;
             }
         }
         Ok(())

@@ -27,7 +27,7 @@ use attic_store::{StoreError, StorePathHash};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use crate::caches::Cache;
+use crate::caches::SharedCache;
 use crate::caches::announce::{Cause, GROUP};
 use crate::cluster::directory::view::{DirectoryView, PathKey};
 use crate::cluster::membership::members::{Members, now};
@@ -105,32 +105,21 @@ impl PathAnnouncer {
     }
 
     /// Notes and announces stored paths that the cluster may lack.
-    pub(crate) fn repeat(
-        &self,
-        cache: &Cache,
-        id: CacheId,
-        hashes: &[StorePathHash],
-    ) -> io::Result<()> {
-        self.note(id, hashes, Cause::Repeated)?;
-        self.announce(cache, id, hashes, Cause::Repeated);
+    pub(crate) fn repeat(&self, cache: &SharedCache, hashes: &[StorePathHash]) -> io::Result<()> {
+        self.note(cache.id, hashes, Cause::Repeated)?;
+        self.announce(cache, hashes, Cause::Repeated);
         Ok(())
     }
 
     /// Announces outbox paths after their commit. One with a pending push is announced as a push.
-    pub(crate) fn announce(
-        &self,
-        local: &Cache,
-        cache: CacheId,
-        hashes: &[StorePathHash],
-        cause: Cause,
-    ) {
-        if !self.writer.can_append_for(local, cache) {
-            tracing::debug!(cache = %local.name, "paths wait for the key of their cache");
+    pub(crate) fn announce(&self, cache: &SharedCache, hashes: &[StorePathHash], cause: Cause) {
+        if !self.writer.can_append_for(cache) {
+            tracing::debug!(cache = %cache.name, "paths wait for the key of their cache");
             return;
         }
         for group in hashes.chunks(GROUP) {
             if self.writer.is_stuck() {
-                tracing::debug!(cache = %local.name, "paths wait for the log");
+                tracing::debug!(cache = %cache.name, "paths wait for the log");
                 return;
             }
             let mut paths = Vec::new();
@@ -138,61 +127,58 @@ impl PathAnnouncer {
                 let cause = self
                     .outbox
                     .lock()
-                    .cause(cache, hash)
+                    .cause(cache.id, hash)
                     .map_or(cause, |noted| noted.max(cause));
-                match self.record_to_announce(local, cache, hash, cause) {
+                match self.record_to_announce(cache, hash, cause) {
                     Ok(record) => paths.extend(record),
                     Err(error) => {
                         tracing::warn!(cause = chain(&error), "a path cannot be announced yet")
                     }
                 }
             }
-            self.append_paths(local, cache, paths, cause);
+            self.append_paths(cache, paths, cause);
         }
     }
 
     /// The record for an outbox entry. Clears an entry that needs none.
     fn record_to_announce(
         &self,
-        local: &Cache,
-        cache: CacheId,
+        cache: &SharedCache,
         hash: &StorePathHash,
         cause: Cause,
     ) -> Result<Option<PathRecord>, StoreError> {
-        let Some(mut record) = self.path_record(local, cache, hash)? else {
+        let Some(mut record) = self.path_record(cache, hash)? else {
             // Already deleted.
-            self.clear(cache, &[*hash]);
+            self.clear(cache.id, &[*hash]);
             return Ok(None);
         };
         if cause == Cause::Pushed {
-            record.origin = PathOrigin::Push(self.view.push_time(cache, hash, now()));
+            record.origin = PathOrigin::Push(self.view.push_time(cache.id, hash, now()));
             return Ok(Some(record));
         }
         if self.view.is_out_of_touch() {
             return Ok(None);
         }
-        let pushed_at = self.view.last_push(cache, hash).max(record.pushed_at());
+        let pushed_at = self.view.last_push(cache.id, hash).max(record.pushed_at());
         record.origin = PathOrigin::Repeat(pushed_at);
         match self
             .view
-            .standing((cache, *hash), &record.info.nar_hash, pushed_at)
+            .standing((cache.id, *hash), &record.info.nar_hash, pushed_at)
         {
             Standing::Expired | Standing::Unrecorded => return Ok(Some(record)),
-            Standing::Alive(_) | Standing::Unverified => {
-                self.hold(local, cache, &record.info.nar_hash)
-            }
+            Standing::Alive(_) | Standing::Unverified => self.hold(cache, &record.info.nar_hash),
             // The entry has kept the path from being pruned.
             Standing::Removed | Standing::Replaced(..) => self.prune_due.notify_one(),
         }
         let outbox = self.outbox.lock();
-        if outbox.cause(cache, hash) == Some(Cause::Repeated) {
-            self.clear_locked(outbox, cache, &[*hash]);
+        if outbox.cause(cache.id, hash) == Some(Cause::Repeated) {
+            self.clear_locked(outbox, cache.id, &[*hash]);
         }
         Ok(None)
     }
 
     /// Appends the records of paths, after this node's promise to keep them.
-    fn append_paths(&self, local: &Cache, cache: CacheId, paths: Vec<PathRecord>, cause: Cause) {
+    fn append_paths(&self, cache: &SharedCache, paths: Vec<PathRecord>, cause: Cause) {
         let mut hashes = Vec::new();
         let mut nars = Vec::new();
         let mut builds = Vec::new();
@@ -201,13 +187,12 @@ impl PathAnnouncer {
             let hash = *path.info.path.hash();
             let nar = NarTag::of(&path.info.nar_hash);
             let Ok(parts) = path.into_records() else {
-                if self.oversized.lock().insert((cache, hash)) {
-                    let cache = &local.name;
-                    tracing::warn!(%hash, %cache, "a path has too many references to be announced");
+                if self.oversized.lock().insert((cache.id, hash)) {
+                    tracing::warn!(%hash, cache = %cache.name, "a path has too many references to be announced");
                 }
                 continue;
             };
-            self.oversized.lock().remove(&(cache, hash));
+            self.oversized.lock().remove(&(cache.id, hash));
             hashes.push(hash);
             nars.push(nar);
             builds.push(BuildTag::of(&hash, nar));
@@ -217,29 +202,28 @@ impl PathAnnouncer {
             return;
         }
         let mut batch = vec![Record::Hold(nars)];
-        batch.extend(self.promises.for_own_paths(cache, builds));
+        batch.extend(self.promises.for_own_paths(cache.id, builds));
         for parts in records {
             let is_long = parts.len() > 1;
             batch.extend(parts);
             if is_long {
                 // A group of long paths could overflow the replica's queue.
                 self.writer
-                    .append_for(local, cache, std::mem::take(&mut batch))
+                    .append_for(cache, std::mem::take(&mut batch))
                     .detach();
             }
         }
-        self.writer.append_for(local, cache, batch).detach();
-        self.promises.shortage.add(cache, &hashes, cause);
+        self.writer.append_for(cache, batch).detach();
+        self.promises.shortage.add(cache.id, &hashes, cause);
     }
 
     /// A record that repeats the push of a stored path. `None` if the path is not stored.
     pub(crate) fn path_record(
         &self,
-        local: &Cache,
-        cache: CacheId,
+        cache: &SharedCache,
         hash: &StorePathHash,
     ) -> Result<Option<PathRecord>, StoreError> {
-        let Some(row) = self.local.store.path(&local.name, hash)? else {
+        let Some(row) = self.local.store.path(&cache.name, hash)? else {
             return Ok(None);
         };
         let Some(nar) = self.local.store.nar(&row.info.nar_hash)? else {
@@ -249,7 +233,7 @@ impl PathAnnouncer {
             return Ok(None);
         };
         Ok(Some(PathRecord {
-            cache,
+            cache: cache.id,
             file_hash: nar.file_hash,
             file_size: nar.file_size,
             manifest: ManifestId::of(&manifest.encode()),
@@ -301,7 +285,7 @@ impl PathAnnouncer {
     /// The paths in the outbox. Returns after pushes under way have committed and announced theirs.
     pub(crate) fn backlog(&self) -> Vec<PathKey> {
         let noted = self.noted_paths();
-        for (_, cache) in self.local.caches.shared() {
+        for cache in self.local.caches.shared() {
             cache.lifecycle.paths.wait_for_holders();
         }
         noted
@@ -326,7 +310,7 @@ impl PathAnnouncer {
             self.clear_if_logged(id, &hash);
             let cause = self.outbox.lock().cause(id, &hash);
             if let Some(cause) = cause {
-                self.announce(&cache, id, &[hash], cause);
+                self.announce(&cache, &[hash], cause);
             }
         }
         Ok(())

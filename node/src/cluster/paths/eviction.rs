@@ -4,7 +4,7 @@ use attic_p2p::ids::CacheId;
 use attic_store::record::PathRow;
 use attic_store::{PathInfo, Store, TrustedKeys};
 
-use crate::caches::Cache;
+use crate::caches::{Cache, SharedCache};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::promises::Promises;
@@ -28,10 +28,10 @@ pub(crate) fn must_keep(
 /// Whether the bucket or an upstream has a path, so that no copy has to stay.
 pub(crate) fn is_safe_elsewhere(
     context: &ClusterContext,
-    (id, cache): (CacheId, &Cache),
+    cache: &SharedCache,
     info: &PathInfo,
 ) -> bool {
-    context.view.is_durable(id, *info.path.hash()) || is_upstream(&context.local, cache, info)
+    context.view.is_durable(cache.id, *info.path.hash()) || is_upstream(&context.local, cache, info)
 }
 
 /// Whether the path could be fetched again: one of the cache's upstreams signed it.

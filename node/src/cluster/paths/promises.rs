@@ -19,7 +19,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::RwLock;
 
-use crate::caches::Cache;
+use crate::caches::SharedCache;
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::membership::members::now;
 use crate::cluster::network::context::ClusterContext;
@@ -178,7 +178,7 @@ impl Promises {
     /// a wait for the log.
     pub(crate) fn promise(
         &self,
-        (id, cache): (CacheId, &Cache),
+        cache: &SharedCache,
         builds: &[Build],
     ) -> Result<(Vec<Build>, Settled), StoreError> {
         let store = &self.context.local.store;
@@ -190,15 +190,18 @@ impl Promises {
                 let mut unlogged = self.unlogged.lock();
                 let mut handover = unlogged
                     .handovers
-                    .get(&(id, build.hash))
+                    .get(&(cache.id, build.hash))
                     .copied()
                     .unwrap_or_default();
                 if row.is_some_and(|row| Build::of(&row.info) == *build)
                     && !self.is_leaving()
                     && handover.promise()
-                    && !unlogged.withdrawn.contains(&(id, build.tag()))
+                    && !unlogged.withdrawn.contains(&(cache.id, build.tag()))
                 {
-                    *unlogged.promised.entry((id, build.tag())).or_default() += 1;
+                    *unlogged
+                        .promised
+                        .entry((cache.id, build.tag()))
+                        .or_default() += 1;
                     given.push(*build);
                 }
             }
@@ -209,11 +212,12 @@ impl Promises {
         let directory = self.context.view.directory();
         new.retain(|tag| {
             !directory
-                .promisers(id, *tag)
+                .promisers(cache.id, *tag)
                 .any(|node| node == self.context.me)
         });
         drop(directory);
-        let commit = self.append((id, cache), &new, Record::Promise);
+        let commit = self.append(cache, &new, Record::Promise);
+        let id = cache.id;
         let logged = self.once_settled(commit, move |unlogged| {
             for tag in tags {
                 if let Some(count @ 2..) = unlogged.promised.remove(&(id, tag)) {
@@ -247,39 +251,39 @@ impl Promises {
     /// Ends handovers, and withdraws the promises for which a successor has confirmed its own.
     pub(crate) fn end_handover(
         &self,
-        (id, cache): (CacheId, &Cache),
+        cache: &SharedCache,
         successors: &[(Build, Option<NodeId>)],
     ) -> Settled {
-        let roster = self.census(id).roster;
+        let roster = self.census(cache.id).roster;
         let mut tags = Vec::new();
         let mut unlogged = self.unlogged.lock();
         for (build, successor) in successors {
-            let Some(mut handover) = unlogged.handovers.remove(&(id, build.hash)) else {
+            let Some(mut handover) = unlogged.handovers.remove(&(cache.id, build.hash)) else {
                 continue;
             };
             handover.responded(*successor);
             if !handover.must_keep(false, |node| roster.counts(node))
-                && unlogged.withdraw(id, build.tag())
+                && unlogged.withdraw(cache.id, build.tag())
             {
                 tags.push(build.tag());
             }
         }
         drop(unlogged);
-        self.withdraw((id, cache), tags)
+        self.withdraw(cache, tags)
     }
 
     /// Withdraws the promises for paths that were just deleted.
     pub(crate) fn withdraw_deleted(
         &self,
-        (id, cache): (CacheId, &Cache),
+        cache: &SharedCache,
         rows: &[PathRow],
     ) -> Result<(), StoreError> {
         let mut tags = Vec::new();
-        for row in rows.iter().filter(|row| self.is_promised(id, row)) {
+        for row in rows.iter().filter(|row| self.is_promised(cache.id, row)) {
             let build = Build::of(&row.info);
             let stored = self.context.local.store.path(&cache.name, &build.hash)?;
             if stored.is_none_or(|row| Build::of(&row.info) != build)
-                && self.unlogged.lock().withdraw(id, build.tag())
+                && self.unlogged.lock().withdraw(cache.id, build.tag())
             {
                 tags.push(build.tag());
             }
@@ -288,7 +292,7 @@ impl Promises {
             // A promise may be on its way into the log.
             self.request_review();
         }
-        drop(self.withdraw((id, cache), tags));
+        drop(self.withdraw(cache, tags));
         Ok(())
     }
 
@@ -303,14 +307,14 @@ impl Promises {
     /// Withdraws all promises whose path is evicted, damaged or replaced. Scans all paths.
     pub(crate) fn review(&self) -> Result<(), StoreError> {
         let local = &self.context.local;
-        for (id, cache) in local.caches.shared() {
+        for cache in local.caches.shared() {
             // Read before the scan, which may miss a path that arrives meanwhile.
             let mut broken = self
                 .context
                 .view
                 .directory()
-                .promised_by(self.context.me, id);
-            if broken.is_empty() || !self.writer.can_append_for(&cache, id) {
+                .promised_by(self.context.me, cache.id);
+            if broken.is_empty() || !self.writer.can_append_for(&cache) {
                 continue;
             }
             let mut whole = Vec::new();
@@ -323,16 +327,17 @@ impl Promises {
             whole.sort_unstable();
             broken.retain(|tag| whole.binary_search(tag).is_err());
             let mut unlogged = self.unlogged.lock();
-            broken.retain(|tag| unlogged.withdraw(id, *tag));
+            broken.retain(|tag| unlogged.withdraw(cache.id, *tag));
             drop(unlogged);
-            drop(self.withdraw((id, &cache), broken));
+            drop(self.withdraw(&cache, broken));
         }
         Ok(())
     }
 
     /// Appends the withdrawals that [`InFlight::withdraw`] has allowed.
-    fn withdraw(&self, (id, cache): (CacheId, &Cache), tags: Vec<BuildTag>) -> Settled {
-        let commit = self.append((id, cache), &tags, Record::Withdraw);
+    fn withdraw(&self, cache: &SharedCache, tags: Vec<BuildTag>) -> Settled {
+        let commit = self.append(cache, &tags, Record::Withdraw);
+        let id = cache.id;
         self.once_settled(commit, move |unlogged| {
             for tag in tags {
                 unlogged.withdrawn.remove(&(id, tag));
@@ -342,17 +347,17 @@ impl Promises {
 
     fn append(
         &self,
-        (id, cache): (CacheId, &Cache),
+        cache: &SharedCache,
         tags: &[BuildTag],
         record: fn(record::Promises) -> Record,
     ) -> Commit {
         let mut commit = Commit::default();
         for builds in tags.chunks(BUILDS_MAX) {
             let promises = record::Promises {
-                cache: id,
+                cache: cache.id,
                 builds: builds.to_vec(),
             };
-            commit.add(self.writer.append_for(cache, id, vec![record(promises)]));
+            commit.add(self.writer.append_for(cache, vec![record(promises)]));
         }
         commit
     }

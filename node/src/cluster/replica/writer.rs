@@ -11,7 +11,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{RwLock, mpsc, oneshot};
 use tokio::time::timeout;
 
-use crate::caches::Cache;
+use crate::caches::SharedCache;
 use crate::cluster::membership::reader_keys::PrivateKeys;
 use crate::cluster::replica::runtime::{Batch, FoundSegments, UNWRITTEN_MAX};
 use crate::sys::log::chain;
@@ -51,11 +51,11 @@ impl LogWriter {
     }
 
     /// Publishes records to the readers of a cache.
-    pub(crate) fn append_for(&self, local: &Cache, cache: CacheId, records: Vec<Record>) -> Commit {
-        if local.settings.public {
+    pub(crate) fn append_for(&self, cache: &SharedCache, records: Vec<Record>) -> Commit {
+        if cache.settings.public {
             return self.append(records);
         }
-        match self.keys.seal(cache, &records) {
+        match self.keys.seal(cache.id, &records) {
             Ok(sealed) => self.append(sealed),
             Err(error) => {
                 tracing::error!(
@@ -117,8 +117,8 @@ impl LogWriter {
     }
 
     /// Whether records for a cache can be written, which takes the key of a private one.
-    pub(crate) fn can_append_for(&self, local: &Cache, cache: CacheId) -> bool {
-        local.settings.public || self.keys.has(cache)
+    pub(crate) fn can_append_for(&self, cache: &SharedCache) -> bool {
+        cache.settings.public || self.keys.has(cache.id)
     }
 
     /// Whether peers accept this node's paths for the cache, which takes write access. True if the

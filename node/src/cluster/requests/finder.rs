@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout_at};
 use tracing::instrument;
 
-use crate::caches::Cache;
+use crate::caches::SharedCache;
 use crate::cluster::directory::view::{DirectoryView, PathKey, key_of};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::{Query, Reply};
@@ -107,7 +107,7 @@ impl Finder {
         let nar = record.info.nar_hash;
         blocking(move || {
             let is_shown =
-                |cache: Arc<Cache>| local.store.shows_nar(&cache.name, &nar).unwrap_or(false);
+                |cache: SharedCache| local.store.shows_nar(&cache.name, &nar).unwrap_or(false);
             local.caches.find_shared(&id).is_some_and(is_shown)
                 && matches!(local.store.nar(&nar), Ok(Some(_)))
                 && !local.store.is_damaged(&nar)

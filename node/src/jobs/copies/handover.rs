@@ -10,6 +10,7 @@ use attic_p2p::ids::CacheId;
 use attic_store::{CacheName, CollectOptions, StoreError, StorePathHash};
 use tokio::time::timeout;
 
+use crate::caches::SharedCache;
 use crate::cluster::network::path_build::Build;
 use crate::cluster::network::query::HASHES_MAX;
 use crate::cluster::paths::announce::PathAnnouncer;
@@ -146,14 +147,14 @@ fn due_for_handover(promises: &Promises) -> Result<(u64, Vec<Promised>), StoreEr
     let mut paths = Vec::new();
     for (name, hash, nar) in store.evictable(u64::MAX, |_, _, _| true)? {
         if let Some(cache) = context.local.caches.find(name.as_str())
-            && let Some(id) = cache.settings.shared_as
+            && let Some(cache) = SharedCache::of(&cache)
             && let Some(row) = store.path(&name, &hash)?
-            && promises.is_promised(id, &row)
-            && !is_safe_elsewhere(context, (id, &cache), &row.info)
+            && promises.is_promised(cache.id, &row)
+            && !is_safe_elsewhere(context, &cache, &row.info)
         {
             let len = store.nar(&nar)?.map_or(0, |nar| nar.file_size);
             paths.push(Promised {
-                cache: id,
+                cache: cache.id,
                 build: Build::of(&row.info),
                 len,
             });
@@ -213,8 +214,7 @@ async fn hand_over_batch(
         }
         successors.push((path.build, successor));
     }
-    let withdrawn =
-        promises.blocking(move |promises| promises.end_handover((id, &cache), &successors));
+    let withdrawn = promises.blocking(move |promises| promises.end_handover(&cache, &successors));
     log_failure(withdrawn.await.await);
 }
 

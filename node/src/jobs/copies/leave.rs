@@ -97,19 +97,19 @@ fn duties(
     let context = &promises.context;
     let connected = context.connected();
     let mut duties: BTreeMap<CacheId, Vec<Duty>> = BTreeMap::new();
-    for (id, cache) in context.local.caches.shared() {
-        let census = promises.census(id);
+    for cache in context.local.caches.shared() {
+        let census = promises.census(cache.id);
         each_row(&context.local, &cache, |row| {
             let build = Build::of(&row.info);
             if context.local.store.is_damaged(&row.info.nar_hash)
-                || announcer.is_unannounceable(id, &build.hash)
+                || announcer.is_unannounceable(cache.id, &build.hash)
             {
                 return Ok(());
             }
-            let is_noted = announcer.is_noted(id, &build.hash);
+            let is_noted = announcer.is_noted(cache.id, &build.hash);
             let (is_announced, copies) = context.view.with_directory(|directory| {
                 (
-                    directory.builds(id, build.hash).contains(&build.nar),
+                    directory.builds(cache.id, build.hash).contains(&build.nar),
                     census.copies(directory, build),
                 )
             });
@@ -118,10 +118,13 @@ fn duties(
                 .iter()
                 .any(|node| connected.contains(node));
             if (is_noted || is_announced)
-                && (is_sole || promises.binds(id, row))
-                && !context.view.is_durable(id, build.hash)
+                && (is_sole || promises.binds(cache.id, row))
+                && !context.view.is_durable(cache.id, build.hash)
             {
-                duties.entry(id).or_default().push(Duty { build, is_sole });
+                duties
+                    .entry(cache.id)
+                    .or_default()
+                    .push(Duty { build, is_sole });
             }
             Ok(())
         })?;

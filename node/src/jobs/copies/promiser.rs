@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-use crate::caches::Cache;
+use crate::caches::SharedCache;
 use crate::caches::announce::Cause;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::path_build::Build;
@@ -110,7 +110,7 @@ impl Promiser {
         }
         let _ = timeout_at(deadline, self.look_up_unannounced(from, &request)).await;
         let promiser = Arc::clone(self);
-        let local = Arc::clone(&cache);
+        let local = cache.clone();
         let decided = self.blocking(move |_| promiser.decide(from, &local, &request, deadline));
         let Some((steps, logged)) = log_failure(decided.await) else {
             return declined;
@@ -122,13 +122,12 @@ impl Promiser {
                 Step::Answer(answer) => answer,
                 Step::Promise => Answer::Promised,
                 Step::Check(work, nar) => {
-                    self.tasks.spawn(work.check(Arc::clone(&cache), nar));
+                    self.tasks.spawn(work.check(cache.clone(), nar));
                     Answer::Working
                 }
                 Step::Fetch(work, record) => {
                     let (begins, has_begun) = oneshot::channel();
-                    self.tasks
-                        .spawn(work.fetch(Arc::clone(&cache), record, begins));
+                    self.tasks.spawn(work.fetch(cache.clone(), record, begins));
                     begun.push(has_begun);
                     Answer::Working
                 }
@@ -203,7 +202,7 @@ impl Promiser {
     fn decide(
         self: &Arc<Self>,
         from: NodeId,
-        cache: &Cache,
+        cache: &SharedCache,
         request: &KeepRequest,
         deadline: Instant,
     ) -> Result<(Vec<Step>, Settled), StoreError> {
@@ -234,17 +233,15 @@ impl Promiser {
                 Some(_) if request.is_handover && !can_take_over(build) => {
                     Step::Answer(Answer::Working)
                 }
-                Some(row) => {
-                    self.step_for_stored((id, cache), &row, request.is_handover, deadline)?
-                }
-                None => self.step_for_missing((id, cache), *build)?,
+                Some(row) => self.step_for_stored(cache, &row, request.is_handover, deadline)?,
+                None => self.step_for_missing(cache, *build)?,
             };
             if matches!(step, Step::Promise) {
                 ready.push(*build);
             }
             steps.push(step);
         }
-        let (given, logged) = self.promises.promise((id, cache), &ready)?;
+        let (given, logged) = self.promises.promise(cache, &ready)?;
         for (step, build) in steps.iter_mut().zip(&request.builds) {
             if matches!(step, Step::Promise) && !given.contains(build) {
                 *step = Step::Answer(Answer::Declined);
@@ -255,26 +252,26 @@ impl Promiser {
 
     fn step_for_stored(
         self: &Arc<Self>,
-        (id, cache): (CacheId, &Cache),
+        cache: &SharedCache,
         row: &PathRow,
         is_handover: bool,
         deadline: Instant,
     ) -> Result<Step, StoreError> {
         let context = &self.context;
         let nar = row.info.nar_hash;
-        let is_promised = self.promises.is_promised(id, row);
+        let is_promised = self.promises.is_promised(cache.id, row);
         if is_promised && !is_handover {
             return Ok(Step::Promise);
         }
         let mut len = 0;
-        if !is_promised && !is_safe_elsewhere(context, (id, cache), &row.info) {
+        if !is_promised && !is_safe_elsewhere(context, cache, &row.info) {
             len = context
                 .local
                 .store
                 .nar(&nar)?
                 .map_or(0, |nar| nar.file_size);
         }
-        let work = match self.begin(id, Build::of(&row.info), len, Need::Stored)? {
+        let work = match self.begin(cache.id, Build::of(&row.info), len, Need::Stored)? {
             Ok(work) => work,
             Err(answer) => return Ok(Step::Answer(answer)),
         };
@@ -301,7 +298,7 @@ impl Promiser {
 
     fn step_for_missing(
         self: &Arc<Self>,
-        (id, cache): (CacheId, &Cache),
+        cache: &SharedCache,
         build: Build,
     ) -> Result<Step, StoreError> {
         let context = &self.context;
@@ -310,22 +307,22 @@ impl Promiser {
             .state
             .lock()
             .failed
-            .find(&(id, build.hash), now)
+            .find(&(cache.id, build.hash), now)
             .is_some()
         {
             return Ok(Step::Answer(Answer::Declined));
         }
-        let record = context.view.path(id, &build.hash).map(Arc::new);
-        let record = record.or_else(|| self.paths.finder.found_by_query(id, &build.hash));
+        let record = context.view.path(cache.id, &build.hash).map(Arc::new);
+        let record = record.or_else(|| self.paths.finder.found_by_query(cache.id, &build.hash));
         let Some(record) = record.filter(|record| Build::of(&record.info) == build) else {
             return Ok(Step::Answer(Answer::Declined));
         };
-        let need = if is_safe_elsewhere(context, (id, cache), &record.info) {
+        let need = if is_safe_elsewhere(context, cache, &record.info) {
             Need::Spare
         } else {
             Need::Fetched
         };
-        Ok(match self.begin(id, build, record.file_size, need)? {
+        Ok(match self.begin(cache.id, build, record.file_size, need)? {
             Ok(work) => Step::Fetch(work, record),
             Err(answer) => Step::Answer(answer),
         })
@@ -373,7 +370,7 @@ impl Promiser {
 }
 
 impl Work {
-    async fn check(self, cache: Arc<Cache>, nar: NarHash) {
+    async fn check(self, cache: SharedCache, nar: NarHash) {
         let promiser = Arc::clone(&self.promiser);
         let Ok(permit) = promiser.paths.copies.acquire().await else {
             return;
@@ -389,7 +386,7 @@ impl Work {
         }
     }
 
-    async fn fetch(self, cache: Arc<Cache>, record: Arc<PathRecord>, begins: oneshot::Sender<()>) {
+    async fn fetch(self, cache: SharedCache, record: Arc<PathRecord>, begins: oneshot::Sender<()>) {
         let paths = Arc::clone(&self.promiser.paths);
         let Ok(permit) = paths.copies.acquire().await else {
             return;
@@ -420,13 +417,12 @@ impl Work {
             .keep(key, (), 1, Instant::now().into_std());
     }
 
-    async fn promise(&self, cache: Arc<Cache>) -> bool {
-        let id = self.id;
+    async fn promise(&self, cache: SharedCache) -> bool {
         let build = self.build;
         let promised = self
             .promiser
             .promises
-            .blocking(move |promises| promises.promise((id, &cache), &[build]));
+            .blocking(move |promises| promises.promise(&cache, &[build]));
         log_failure(promised.await).is_some_and(|(given, _)| !given.is_empty())
     }
 }

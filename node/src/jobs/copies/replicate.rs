@@ -11,8 +11,7 @@ use std::time::Duration;
 
 use attic_p2p::copies::{Answer, Goal, Search};
 use attic_p2p::ids::CacheId;
-use attic_store::Backoff;
-use attic_store::StorePathHash;
+use attic_store::{Backoff, StorePathHash};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::api::cluster::CopiesLack;
@@ -145,11 +144,11 @@ impl Replicator {
 
     fn begin_sweep(&self) -> Sweep {
         let mut caches = VecDeque::new();
-        for (id, _) in self.context.local.caches.shared() {
+        for cache in self.context.local.caches.shared() {
             caches.push_back((
-                id,
+                cache.id,
                 None,
-                Asker::new(Arc::clone(&self.promiser), id, Goal::Repair),
+                Asker::new(Arc::clone(&self.promiser), cache.id, Goal::Repair),
             ));
         }
         Sweep {
@@ -392,24 +391,21 @@ fn lacking_page(
 /// All paths that lack copies and are stored here.
 fn all_lacking(promises: &Promises) -> impl Iterator<Item = (CacheId, LackingPath)> {
     let local = &promises.context.local;
-    local
-        .caches
-        .shared()
-        .into_iter()
-        .flat_map(move |(id, cache)| {
-            let first = lacking_page(promises, id, None);
-            let pages = std::iter::successors(Some(first), move |(_, next)| {
-                Some(lacking_page(promises, id, Some((*next)?)))
-            });
-            let is_stored = move |path: &LackingPath| {
-                path.is_promised_here
-                    || matches!(local.store.path(&cache.name, &path.hash), Ok(Some(_)))
-            };
-            pages
-                .flat_map(|(paths, _)| paths)
-                .filter(is_stored)
-                .map(move |path| (id, path))
-        })
+    local.caches.shared().into_iter().flat_map(move |cache| {
+        let id = cache.id;
+        let first = lacking_page(promises, id, None);
+        let pages = std::iter::successors(Some(first), move |(_, next)| {
+            Some(lacking_page(promises, id, Some((*next)?)))
+        });
+        let is_stored = move |path: &LackingPath| {
+            path.is_promised_here
+                || matches!(local.store.path(&cache.name, &path.hash), Ok(Some(_)))
+        };
+        pages
+            .flat_map(|(paths, _)| paths)
+            .filter(is_stored)
+            .map(move |path| (id, path))
+    })
 }
 
 /// Counts the stored paths that lack copies. Scans the directory.
@@ -478,7 +474,7 @@ fn is_at_risk(promises: &Promises, id: CacheId, hash: &StorePathHash) -> bool {
     let Some(cache) = context.local.caches.find_shared(&id) else {
         return false;
     };
-    matches!(context.local.store.path(&cache.name, hash), Ok(Some(row)) if !is_safe_elsewhere(context, (id, &cache), &row.info))
+    matches!(context.local.store.path(&cache.name, hash), Ok(Some(row)) if !is_safe_elsewhere(context, &cache, &row.info))
 }
 
 /// How long a node that stops waits for copies. By default, launchd kills a service after 20 s.

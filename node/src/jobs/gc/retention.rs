@@ -27,7 +27,7 @@ use attic_p2p::placement::rank;
 use attic_store::{CacheName, StoreError, StorePath, StorePathHash};
 
 use crate::api::{EXPIRED_LISTED_MAX, ExpiredPaths, HeldBack};
-use crate::caches::Cache;
+use crate::caches::{Cache, SharedCache};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::retention::uses::{ExpireError, HOUR, announce_after};
 use crate::jobs::state::{Jobs, JobsCluster};
@@ -48,9 +48,9 @@ pub(crate) fn expire(
         let Some(period) = period(&jobs.local, cache) else {
             continue;
         };
-        let outcome = match (cache.settings.shared_as, jobs.cluster.get()) {
-            (Some(id), Some(cluster)) => {
-                expire_shared(&cluster, (id, cache), period, options, ahead)?
+        let outcome = match (SharedCache::of(cache), jobs.cluster.get()) {
+            (Some(shared), Some(cluster)) => {
+                expire_shared(&cluster, &shared, period, options, ahead)?
             }
             (Some(_), None) => Outcome::HeldBack(NO_CLUSTER),
             (None, _) => {
@@ -173,7 +173,7 @@ impl TouchSchedule {
             .announce_touches(|cache, period| recently(cache, period).is_none())?;
         let mut rest = HOUR;
         let mut next = BTreeMap::new();
-        for (_, cache) in local.caches.shared() {
+        for cache in local.caches.shared() {
             if let Some(period) = period(local, &cache) {
                 let at = recently(&cache, period).unwrap_or_else(Instant::now);
                 rest = rest.min(announce_every(period).saturating_sub(at.elapsed()));
@@ -190,19 +190,19 @@ fn expire_shared(
     JobsCluster {
         owners, context, ..
     }: &JobsCluster,
-    (id, cache): (CacheId, &Cache),
+    cache: &SharedCache,
     period: Duration,
     options: ExpireOptions,
     ahead: Option<Duration>,
 ) -> Result<Outcome, ExpireError> {
-    if cache.settings.left.is_some() || context.view.cache(id).is_none() {
+    if cache.settings.left.is_some() || context.view.cache(cache.id).is_none() {
         return Ok(Outcome::HeldBack(NOT_COMPARED));
     }
     let now = unix_now();
-    if options.by_turn && !is_turn(context, id, now) {
+    if options.by_turn && !is_turn(context, cache.id, now) {
         return Ok(Outcome::Expired(Vec::new()));
     }
-    if !context.view.may_write(context.me, id) {
+    if !context.view.may_write(context.me, cache.id) {
         return Ok(Outcome::HeldBack(READ_ONLY));
     }
     let mut before = expires_before(now, period);
@@ -231,10 +231,7 @@ fn expire_shared(
             return Ok(Outcome::HeldBack(why));
         }
     }
-    match owners
-        .retention
-        .expire((id, cache), before, options.dry_run)
-    {
+    match owners.retention.expire(cache, before, options.dry_run) {
         Err(ExpireError::Log(error)) => {
             tracing::warn!(%error, "nothing expires while a log cannot be read");
             Ok(Outcome::HeldBack(LOG))

@@ -2,11 +2,10 @@
 
 use std::sync::Arc;
 
-use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
 use futures::{StreamExt, stream};
 
-use crate::caches::Cache;
+use crate::caches::SharedCache;
 use crate::download::spec::Purpose;
 use crate::source::cluster_path::ClusterPaths;
 use crate::sys::task::blocking;
@@ -14,10 +13,10 @@ use crate::sys::task::blocking;
 /// Stores the paths that are not stored yet. Returns those that the node has afterwards.
 pub(crate) async fn fetch_all(
     paths: &Arc<ClusterPaths>,
-    (id, cache): (CacheId, &Arc<Cache>),
+    cache: &SharedCache,
     mut hashes: Vec<StorePathHash>,
 ) -> Vec<StorePathHash> {
-    let fetch = |hash| fetch(paths, (id, cache), hash);
+    let fetch = |hash| fetch(paths, cache, hash);
     let fetches = stream::iter(hashes.clone())
         .map(fetch)
         .buffer_unordered(AT_ONCE);
@@ -32,14 +31,10 @@ pub(crate) async fn fetch_all(
     .await
 }
 
-async fn fetch(
-    paths: &Arc<ClusterPaths>,
-    (id, cache): (CacheId, &Arc<Cache>),
-    hash: StorePathHash,
-) -> Option<()> {
+async fn fetch(paths: &Arc<ClusterPaths>, cache: &SharedCache, hash: StorePathHash) -> Option<()> {
     let is_missing = matches!(paths.context.local.store.path(&cache.name, &hash), Ok(None));
     let record = is_missing
-        .then(|| paths.finder.announced_or_found(id, hash))?
+        .then(|| paths.finder.announced_or_found(cache.id, hash))?
         .await?;
     let nar = paths.nar(cache, record);
     if !paths.downloads.can_keep(&nar.spec()).await {

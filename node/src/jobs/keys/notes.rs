@@ -1,10 +1,9 @@
 //! Adds signatures to the cluster's paths as notes, which need no bytes and publish nothing.
 
-use attic_p2p::ids::CacheId;
 use attic_p2p::record::{Note, Notes, PathRecord, Record};
 use attic_store::PathInfo;
 
-use crate::caches::Cache;
+use crate::caches::SharedCache;
 use crate::caches::signatures::sign;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::replica::writer::{Commit, LogWriter};
@@ -14,7 +13,7 @@ use crate::cluster::replica::writer::{Commit, LogWriter};
 pub(crate) fn write_notes(
     writer: &LogWriter,
     view: &DirectoryView,
-    (id, cache): (CacheId, &Cache),
+    cache: &SharedCache,
     paths: Vec<PathInfo>,
 ) -> Commit {
     let mut notes = Vec::new();
@@ -22,7 +21,7 @@ pub(crate) fn write_notes(
         let hash = *info.path.hash();
         sign(cache, &mut info);
         // A note replaces this node's earlier one, so it lacks only what every record has.
-        let dots = view.dots(id, &hash).into_iter();
+        let dots = view.dots(cache.id, &hash).into_iter();
         let records: Vec<PathRecord> = dots.filter_map(|dot| view.path_of(dot)).collect();
         let mut signatures = info.signatures;
         signatures.retain(|signature| {
@@ -39,11 +38,11 @@ pub(crate) fn write_notes(
     let mut commit = Commit::default();
     for paths in notes.chunks(NOTES_MAX) {
         let notes = Notes {
-            cache: id,
+            cache: cache.id,
             ended_keys: Vec::new(),
             paths: paths.to_vec(),
         };
-        commit.add(writer.append_for(cache, id, vec![Record::Notes(notes)]));
+        commit.add(writer.append_for(cache, vec![Record::Notes(notes)]));
     }
     commit
 }

@@ -11,13 +11,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::ids::CacheId;
 use attic_p2p::record::PathRecord;
 use attic_store::{CacheName, PathInfo, PublicKey, StorePathHash, TrustedKeys};
 
-use crate::caches::Cache;
 use crate::caches::publish::SIGN_PAGE;
 use crate::caches::signatures::{is_signed, sign, without_signatures};
+use crate::caches::{Cache, SharedCache};
 use crate::cluster::replica::share_error::ShareError;
 use crate::cluster::replica::writer::{Commit, Writes};
 use crate::jobs::keys::notes::write_notes;
@@ -77,7 +76,7 @@ impl Worker for Resigner {
         if !cluster.context.view.is_writable() {
             return Ok(rest);
         }
-        for (id, cache) in self.jobs.local.caches.shared() {
+        for cache in self.jobs.local.caches.shared() {
             let Some(key) = due_key(&cache) else { continue };
             let name = cache.name.clone();
             let known = scans.remove(&name).filter(|scan| scan.key == key);
@@ -88,9 +87,9 @@ impl Worker for Resigner {
                 .writer
                 .blocking(move |_| -> Result<_, ShareError> {
                     if scan.stage == Stage::Rows {
-                        sign_page(&parts, id, &cache, &mut scan)?;
+                        sign_page(&parts, &cache, &mut scan)?;
                     } else {
-                        note_page(&parts, id, &cache, &mut scan)?;
+                        note_page(&parts, &cache, &mut scan)?;
                     }
                     if scan.stage == Stage::Done && !scan.again {
                         parts
@@ -134,8 +133,7 @@ fn due_key(cache: &Cache) -> Option<PublicKey> {
 /// retired. Retrying after an error is safe.
 pub(crate) fn sign_page(
     cluster: &JobsCluster,
-    id: CacheId,
-    cache: &Cache,
+    cache: &SharedCache,
     scan: &mut Scan,
 ) -> Result<(), ShareError> {
     let local = &cluster.context.local;
@@ -160,7 +158,7 @@ pub(crate) fn sign_page(
         } else if is_by(&held, cache, &row.info) {
             // The row's contents may differ from the version pushed here.
             let store_dir = &cache.settings.store_dir;
-            match cluster.context.view.announced_here(id, &hash) {
+            match cluster.context.view.announced_here(cache.id, &hash) {
                 Some(record)
                     if record.info.fingerprint(store_dir) == row.info.fingerprint(store_dir) =>
                 {
@@ -168,7 +166,7 @@ pub(crate) fn sign_page(
                     own.push(row.info);
                 }
                 Some(_) => {}
-                None => scan.again |= cluster.owners.announcer.is_noted_by_itself(id, &hash),
+                None => scan.again |= cluster.owners.announcer.is_noted_by_itself(cache.id, &hash),
             }
         }
     }
@@ -188,31 +186,30 @@ pub(crate) fn sign_page(
 /// Writes the notes for the next page of the cluster's paths, by the rules of [`sign_page`].
 fn note_page(
     cluster: &JobsCluster,
-    id: CacheId,
-    cache: &Cache,
+    cache: &SharedCache,
     scan: &mut Scan,
 ) -> Result<(), ShareError> {
     let view = &cluster.context.view;
-    let hashes = view.with_directory(|directory| directory.paths(id, scan.after, SIGN_PAGE));
+    let hashes = view.with_directory(|directory| directory.paths(cache.id, scan.after, SIGN_PAGE));
     scan.after = hashes.last().copied();
-    if scan.after.is_none() || !cluster.owners.writer.is_accepted(id) {
+    if scan.after.is_none() || !cluster.owners.writer.is_accepted(cache.id) {
         scan.stage = Stage::Done;
         return Ok(());
     }
-    let is_owner = cluster.owners.configs.owns(&id)?;
+    let is_owner = cluster.owners.configs.owns(&cache.id)?;
     let current = TrustedKeys::new([scan.key.clone()]);
     let held = held_keys(cache);
     let mut due = Vec::new();
     let mut late = Vec::new();
     for hash in hashes {
-        if !is_owner && !cluster.owners.announcer.is_announced_here(id, &hash) {
+        if !is_owner && !cluster.owners.announcer.is_announced_here(cache.id, &hash) {
             continue;
         }
-        match view.path(id, &hash) {
+        match view.path(cache.id, &hash) {
             Some(record) if is_by(&current, cache, &record.info) => {}
             Some(record) => due.push(record.info),
             None => {
-                if let Some(own) = view.announced_here(id, &hash)
+                if let Some(own) = view.announced_here(cache.id, &hash)
                     && is_by(&held, cache, &own.info)
                 {
                     due.push(own.info);
@@ -222,14 +219,14 @@ fn note_page(
         }
     }
     let writer = &cluster.owners.writer;
-    write_notes(writer, view, (id, cache), due).wait()?;
+    write_notes(writer, view, cache, due).wait()?;
     // Older members read no notes, and got no record of these paths before the key ended.
     if view.has_older_member() && !view.is_out_of_touch() {
         let mut commit = Commit::default();
         for hash in late {
-            let renewal = view.read(|directory, log| directory.renewal(log, id, hash))?;
+            let renewal = view.read(|directory, log| directory.renewal(log, cache.id, hash))?;
             if let Some(Ok(records)) = renewal.map(PathRecord::into_records) {
-                commit.add(writer.append_for(cache, id, records));
+                commit.add(writer.append_for(cache, records));
             }
         }
         commit.wait()?;

@@ -5,14 +5,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::ids::CacheId;
 use attic_p2p::record::{Notes, Record};
 use attic_store::{PublicKey, SecretKey, StorePathHash, TrustedKeys};
 use tokio::time::{Instant, timeout};
 
 use crate::caches::publish::SIGN_PAGE;
 use crate::caches::signatures::without_signatures;
-use crate::caches::{Cache, CacheError};
+use crate::caches::{Cache, CacheError, SharedCache};
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::replica::share_error::ShareError;
 use crate::cluster::replica::writer::{Commit, LogWriter, Writes};
@@ -78,7 +77,7 @@ pub(crate) async fn retire(
     keys: Vec<PublicKey>,
     unreachable: IfUnreachable,
 ) -> Result<u64, ShareError> {
-    let Some(id) = cache.settings.shared_as else {
+    let Some(shared) = SharedCache::of(cache) else {
         let local = Arc::clone(&jobs.local);
         let cache = Arc::clone(cache);
         blocking(move || retire_local(&local, &cache, &keys)).await?;
@@ -93,9 +92,8 @@ pub(crate) async fn retire(
             .filter(|key| !keys.contains(key))
             .cloned()
             .collect(),
-        cache: Arc::clone(cache),
+        cache: shared,
         cluster,
-        id,
         keys,
     });
     ending.blocking(Ending::check).await?;
@@ -123,8 +121,7 @@ pub(crate) async fn retire(
 /// The end of keys of a shared cache.
 struct Ending {
     cluster: Arc<JobsCluster>,
-    id: CacheId,
-    cache: Arc<Cache>,
+    cache: SharedCache,
     keys: Vec<PublicKey>,
     lasting: TrustedKeys,
 }
@@ -132,7 +129,7 @@ struct Ending {
 impl Ending {
     fn check(&self) -> Result<(), ShareError> {
         let owners = &self.cluster.owners;
-        if !owners.configs.owns(&self.id)? || !owners.writer.is_accepted(self.id) {
+        if !owners.configs.owns(&self.cache.id)? || !owners.writer.is_accepted(self.cache.id) {
             return Err(ShareError::NotOwner);
         }
         if self.cache.secret.as_ref().map(SecretKey::public) != self.cache.public_key() {
@@ -160,14 +157,15 @@ impl Ending {
     /// the page.
     fn sign_page(&self, after: Option<StorePathHash>) -> Result<Vec<StorePathHash>, ShareError> {
         let view = &self.cluster.context.view;
-        let page = view.with_directory(|directory| directory.paths(self.id, after, SIGN_PAGE));
+        let page =
+            view.with_directory(|directory| directory.paths(self.cache.id, after, SIGN_PAGE));
         let paths = page
             .iter()
-            .filter_map(|hash| Some(view.path(self.id, hash)?.info));
+            .filter_map(|hash| Some(view.path(self.cache.id, hash)?.info));
         let due = paths
             .filter(|info| !is_by(&self.lasting, &self.cache, info))
             .collect();
-        write_notes(self.writer(), view, (self.id, &self.cache), due).wait()?;
+        write_notes(self.writer(), view, &self.cache, due).wait()?;
         Ok(page)
     }
 
@@ -178,7 +176,7 @@ impl Ending {
         if left.is_empty() {
             return Ok(0);
         }
-        fetch_all(&self.cluster.paths, (self.id, &self.cache), left.clone()).await;
+        fetch_all(&self.cluster.paths, &self.cache, left.clone()).await;
         let left = self.blocking(move |ending| ending.renew(left)).await?;
         Ok(left.len() as u64)
     }
@@ -190,14 +188,14 @@ impl Ending {
         let mut commit = Commit::default();
         for hash in hashes {
             let mut records = view
-                .dots(self.id, &hash)
+                .dots(self.cache.id, &hash)
                 .into_iter()
                 .filter_map(|dot| view.path_of(dot));
             if records.any(|record| is_by(&self.lasting, &self.cache, &record.info)) {
                 continue;
             }
             let Some(mut record) =
-                view.read(|directory, log| directory.renewal(log, self.id, hash))?
+                view.read(|directory, log| directory.renewal(log, self.cache.id, hash))?
             else {
                 continue;
             };
@@ -216,7 +214,7 @@ impl Ending {
             }
             record.info = without_signatures(&self.cache, &record.info, &self.keys);
             match record.into_records() {
-                Ok(records) => commit.add(self.writer().append_for(&self.cache, self.id, records)),
+                Ok(records) => commit.add(self.writer().append_for(&self.cache, records)),
                 Err(_) => left.push(hash),
             }
         }
@@ -227,12 +225,12 @@ impl Ending {
     fn end(&self) -> Result<(), ShareError> {
         let ended_keys = self.keys.iter().map(|key| key.name().to_owned()).collect();
         let notes = Notes {
-            cache: self.id,
+            cache: self.cache.id,
             ended_keys,
             paths: Vec::new(),
         };
         self.writer()
-            .append_for(&self.cache, self.id, vec![Record::Notes(notes)])
+            .append_for(&self.cache, vec![Record::Notes(notes)])
             .wait()?;
         // First, so that old paths lose these signatures before clients see that the keys are gone.
         self.cluster
@@ -243,7 +241,7 @@ impl Ending {
         self.cluster
             .owners
             .applier
-            .change_cache(self.id, None, |config| {
+            .change_cache(self.cache.id, None, |config| {
                 for key in &self.keys {
                     config.drop_key(key);
                 }

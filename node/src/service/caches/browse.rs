@@ -60,7 +60,7 @@ fn named(
         let infos = rows.into_iter().map(|row| row.info);
         found.extend(infos.filter(matches).map(sized));
     }
-    let Some((id, cluster)) = services.shared(cache) else {
+    let Some((shared, cluster)) = services.shared(cache) else {
         return Ok(found);
     };
     // Beyond the rows that were read, the page is full anyway.
@@ -74,20 +74,22 @@ fn named(
     while found.len() - local_len <= LISTED_MAX && end.is_none_or(|end| after < Some(end)) {
         let hashes = cluster
             .view
-            .with_directory(|directory| directory.paths(id, after, PAGE));
+            .with_directory(|directory| directory.paths(shared.id, after, PAGE));
         let Some(last) = hashes.last() else { break };
         after = Some(*last);
         let records = hashes
             .iter()
             .filter(|hash| end.is_none_or(|end| **hash <= end))
-            .filter(|hash| here.binary_search(hash).is_err() && !cluster.finder.is_hidden(id, hash))
+            .filter(|hash| {
+                here.binary_search(hash).is_err() && !cluster.finder.is_hidden(shared.id, hash)
+            })
             .filter(|hash| {
                 cluster
                     .view
-                    .unverified_path(id, hash)
+                    .unverified_path(shared.id, hash)
                     .is_some_and(|record| matches(&record.info))
             })
-            .filter_map(|hash| cluster.view.path(id, hash));
+            .filter_map(|hash| cluster.view.path(shared.id, hash));
         found.extend(records.map(|record| record.info).filter(matches).map(sized));
     }
     Ok(found)
@@ -131,7 +133,7 @@ pub(crate) fn report(
         closure: closure.into_iter().take(LISTED_MAX).collect(),
         here: store.path(&cache.name, &hash)?.is_some(),
         holders: holders.collect(),
-        durable: shared.is_some_and(|(id, cluster)| cluster.view.is_durable(id, hash)),
+        durable: shared.is_some_and(|(shared, cluster)| cluster.view.is_durable(shared.id, hash)),
         pins: pins.map(|pin| pin.name).collect(),
         path: sized(root),
     })
@@ -142,9 +144,9 @@ pub(crate) fn recent_pushes(services: &Services, caller: &Caller) -> Vec<RecentP
     let pushes = services.recent_pushes.0.lock().clone();
     let caches = services.local.caches.snapshot();
     let visible = pushes.into_iter().filter_map(|(id, hash, at)| {
-        let cache = caches
-            .values()
-            .find(|cache| cache.id == id && services.rights(caller, cache.name.as_str()).pull)?;
+        let cache = caches.values().find(|cache| {
+            cache.serial == id && services.rights(caller, cache.name.as_str()).pull
+        })?;
         Some(RecentPush {
             path: sized(services.info(cache, &hash).ok()??),
             cache: cache.name.clone(),

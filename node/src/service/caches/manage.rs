@@ -7,10 +7,9 @@ use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::CacheConfig;
 use attic_store::{CacheName, PublicKey, SecretKey};
 
-use crate::api::ErrorKind;
 use crate::api::failure::Failure;
-use crate::api::{CachePatch, CacheView, KeyRetire};
-use crate::caches::{Cache, CacheError, fresh_key, patched};
+use crate::api::{CachePatch, CacheView, ErrorKind, KeyRetire};
+use crate::caches::{Cache, CacheError, SharedCache, fresh_key, patched};
 use crate::jobs::keys::retire::{IfUnreachable, retire};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
@@ -144,14 +143,16 @@ fn check_shared(cache: &Cache, patch: &CachePatch) -> Result<(), Failure> {
 pub(crate) fn destroy_cache(services: &Services, name: &CacheName) -> Result<Arc<Cache>, Failure> {
     let cache = find_cache(services, name)?;
     match services.shared(&cache) {
-        Some((id, cluster)) if !cluster.owners.configs.owns(&id)? => {
-            let ended = cluster.owners.configs.end_cache(id);
+        Some((shared, cluster)) if !cluster.owners.configs.owns(&shared.id)? => {
+            let ended = cluster.owners.configs.end_cache(shared.id);
             ended.map_err(|error| with_admins(&cluster, error.into()))?;
         }
-        Some((id, cluster)) => cluster
-            .owners
-            .applier
-            .change_cache(id, None, |config| config.destroyed = true)?,
+        Some((shared, cluster)) => {
+            cluster
+                .owners
+                .applier
+                .change_cache(shared.id, None, |config| config.destroyed = true)?
+        }
         None => {}
     }
     match services.local.caches.destroy(name, &services.local.store) {
@@ -275,15 +276,15 @@ fn own_or_alone(
     services: &Services,
     cache: &Cache,
 ) -> Result<Option<(CacheId, Arc<Cluster>)>, Failure> {
-    let Some((id, cluster)) = services.shared(cache) else {
+    let Some((shared, cluster)) = services.shared(cache) else {
         return Ok(None);
     };
-    if cluster.owners.configs.owns(&id)? && cluster.owners.writer.is_accepted(id) {
-        Ok(Some((id, cluster)))
+    if cluster.owners.configs.owns(&shared.id)? && cluster.owners.writer.is_accepted(shared.id) {
+        Ok(Some((shared.id, cluster)))
     } else {
         Err(with_admins(
             &cluster,
-            cluster.owners.configs.not_owner_error(id).into(),
+            cluster.owners.configs.not_owner_error(shared.id).into(),
         ))
     }
 }
@@ -295,15 +296,16 @@ fn own_or_alone(
 pub(crate) fn shared_to_write(
     services: &Services,
     cache: &Cache,
-) -> Result<Option<(CacheId, Arc<Cluster>)>, Failure> {
-    let Some((id, cluster)) = services.shared(cache) else {
+) -> Result<Option<(SharedCache, Arc<Cluster>)>, Failure> {
+    let Some((shared, cluster)) = services.shared(cache) else {
         return Ok(None);
     };
-    if cluster.view.may_write(cluster.context.me, id) {
-        return Ok(Some((id, cluster)));
+    if cluster.view.may_write(cluster.context.me, shared.id) {
+        return Ok(Some((shared, cluster)));
     }
     let name = &cache.name;
-    if cluster.owners.writer.is_accepted(id) && !cluster.view.is_revoked(cluster.context.me) {
+    if cluster.owners.writer.is_accepted(shared.id) && !cluster.view.is_revoked(cluster.context.me)
+    {
         let message = format!(
             "this node joined its cluster just now and cannot change {name} yet: try again"
         );

@@ -4,9 +4,8 @@ use std::sync::Arc;
 
 use attic_store::record::Pin;
 
-use crate::api::ErrorKind;
 use crate::api::failure::Failure;
-use crate::api::{PinPut, PinView};
+use crate::api::{ErrorKind, PinPut, PinView};
 use crate::caches::Cache;
 use crate::cluster::paths::flush::log_reaches_all;
 use crate::cluster::paths::retention::pins::{PinError, members_needing_pin};
@@ -39,18 +38,18 @@ pub(crate) async fn pin(
             let message = format!("{} is not in cache {}", pin.path, cache.name);
             return Err(Failure::new(ErrorKind::NotFound, message));
         }
-        let Some((id, cluster)) = shared_to_write(services, &cache)? else {
+        let Some((shared, cluster)) = shared_to_write(services, &cache)? else {
             services.local.store.pin(pin.clone())?;
             return Ok((pin, None));
         };
-        let members = members_needing_pin(&cluster.context, (id, &cache), pin.path.hash());
+        let members = members_needing_pin(&cluster.context, &shared, pin.path.hash());
         let members = members.map_err(|error| match error {
             PinError::OutOfReach(_) | PinError::NoKeeper(_) => {
                 Failure::new(ErrorKind::Conflict, error)
             }
             PinError::Store(error) => error.into(),
         })?;
-        cluster.owners.retention.pin((id, &cache), &pin)?;
+        cluster.owners.retention.pin(&shared, &pin)?;
         Ok((pin, Some((cluster, members))))
     });
     let (pin, shared) = set.await?;
@@ -70,7 +69,9 @@ pub(crate) async fn unpin(
     pin: String,
 ) -> Result<(), Failure> {
     let removed = services.blocking(move |services| match shared_to_write(services, &cache)? {
-        Some((id, cluster)) => Ok::<_, Failure>(cluster.owners.retention.unpin(id, &pin)?),
+        Some((shared, cluster)) => {
+            Ok::<_, Failure>(cluster.owners.retention.unpin(shared.id, &pin)?)
+        }
         None => Ok(services.local.store.unpin(&cache.name, &pin)?),
     });
     match removed.await? {

@@ -40,8 +40,8 @@ impl Services {
             let hash = info.path.hash();
             let known = self.info(cache, hash)?.or_else(|| {
                 // A path a peer reported may not have reached the directory yet.
-                let (id, cluster) = self.shared(cache)?;
-                Some(cluster.finder.found_by_query(id, hash)?.info.clone())
+                let (shared, cluster) = self.shared(cache)?;
+                Some(cluster.finder.found_by_query(shared.id, hash)?.info.clone())
             });
             // Compare fingerprints, since the references may be the bad part.
             if known.is_none_or(|known| known.fingerprint(store_dir) != info.fingerprint(store_dir))
@@ -78,17 +78,18 @@ pub(crate) async fn find(
     let by = subject.clone();
     let here = services.blocking(move |services| services.pushed_by(&by, &cache.name));
     let mut replies = vec![(services.local.identity().node_id(), Some(here.await?))];
-    if let Some((id, cluster)) = shared {
+    if let Some((shared, cluster)) = shared {
         let mut readers: Vec<_> = cluster
             .view
             .members()
             .iter()
             .map(|member| member.node)
             .collect();
-        readers.retain(|node| *node != cluster.context.me && cluster.view.may_read(*node, id));
+        readers
+            .retain(|node| *node != cluster.context.me && cluster.view.may_read(*node, shared.id));
         let asked = readers
             .iter()
-            .map(|reader| pushed_to(&cluster, *reader, id, &subject));
+            .map(|reader| pushed_to(&cluster, *reader, shared.id, &subject));
         let pushed = join_all(asked).await;
         replies.extend(readers.into_iter().zip(pushed));
     }

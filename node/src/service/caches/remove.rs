@@ -50,23 +50,17 @@ pub(crate) fn remove_paths(
         // The rows go first, so that a full disk gets room for the log.
         services.local.store.remove(&cache.name, &doomed)?;
         for hash in &doomed {
-            services.local.narinfos.forget(&(cache.id, *hash));
+            services.local.narinfos.forget(&(cache.serial, *hash));
         }
-        if let Some((id, cluster)) = services.shared(cache) {
-            cluster.finder.hide(id, &doomed);
+        if let Some((shared, cluster)) = services.shared(cache) {
+            cluster.finder.hide(shared.id, &doomed);
             let reason = if request.quarantine {
                 DelReason::Quarantine
             } else {
                 DelReason::Removed
             };
-            cluster
-                .owners
-                .announcer
-                .remove((id, cache), &doomed, reason)?;
-            cluster
-                .owners
-                .promises
-                .withdraw_deleted((id, cache), &rows)?;
+            cluster.owners.announcer.remove(&shared, &doomed, reason)?;
+            cluster.owners.promises.withdraw_deleted(&shared, &rows)?;
         }
     }
     Ok(reply)
@@ -94,8 +88,10 @@ fn removable(
         .local
         .store
         .retain_unreferenced(&cache.name, &mut free, &closure)?;
-    if let Some((id, cluster)) = services.shared(cache) {
-        let searched = cluster.view.retain_unreferenced(id, &mut free, &closure);
+    if let Some((shared, cluster)) = services.shared(cache) {
+        let searched = cluster
+            .view
+            .retain_unreferenced(shared.id, &mut free, &closure);
         searched.map_err(Failure::internal)?;
     }
     Ok(graph.removable(roots, &(&closure - &free)))
@@ -119,15 +115,15 @@ pub(crate) fn elsewhere(
     cache: &Cache,
     hash: &StorePathHash,
 ) -> Option<StorePath> {
-    let (id, cluster) = services.shared(cache)?;
+    let (shared, cluster) = services.shared(cache)?;
     let started = Instant::now();
     loop {
-        if let Some(record) = cluster.view.path(id, hash) {
+        if let Some(record) = cluster.view.path(shared.id, hash) {
             return Some(record.info.path);
         }
         // Only paths in the directory can be removed. A path that a peer reported will be there
         // soon.
-        cluster.finder.found_by_query(id, hash)?;
+        cluster.finder.found_by_query(shared.id, hash)?;
         if started.elapsed() > GOSSIP_WAIT_MAX {
             return None;
         }

@@ -248,7 +248,7 @@ fn unknown_caches(cluster: &Cluster, scopes: &Scopes) -> Vec<String> {
             .caches
             .shared()
             .into_iter()
-            .map(|(_, cache)| cache.name.clone()),
+            .map(|cache| cache.name.clone()),
     );
     let mut unknown = [scopes.read(), scopes.write()].concat();
     unknown.retain(|pattern| {

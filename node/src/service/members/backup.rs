@@ -9,10 +9,9 @@ use attic_p2p::membership::invite::Terms;
 use attic_p2p::membership::rights::MemberRights;
 use attic_p2p::membership::ticket::Ticket;
 
-use crate::api::ErrorKind;
-use crate::api::JoinReply;
 use crate::api::admins::{BackupText, RestoreReply};
 use crate::api::failure::Failure;
+use crate::api::{ErrorKind, JoinReply};
 use crate::cluster::membership::members::{now, open_ticket};
 use crate::cluster::network::addresses::addresses_of_all;
 use crate::cluster::replica::writer::Writes;
@@ -88,7 +87,7 @@ pub(crate) async fn restore(services: &Arc<Services>, text: &str) -> Result<Rest
         !cluster.view.has_pending_rights(cluster.context.me)
             && cluster.view.unopened_caches() == 0
             && shared.len() == cluster.view.caches().len()
-            && shared.iter().all(|(_, cache)| cache.secret.is_some())
+            && shared.iter().all(|cache| cache.secret.is_some())
     };
     until(&cluster, has_keys).await;
     Ok(RestoreReply {

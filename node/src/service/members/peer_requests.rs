@@ -72,11 +72,7 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: Query) -> Optio
                     return None;
                 }
                 let local = cluster.context.local.caches.find_shared(&cache)?;
-                cluster
-                    .owners
-                    .announcer
-                    .path_record(&local, cache, hash)
-                    .ok()?
+                cluster.owners.announcer.path_record(&local, hash).ok()?
             });
             Some(Reply::paths(found))
         }

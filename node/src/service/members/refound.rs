@@ -47,7 +47,7 @@ pub(crate) async fn refound(
         .caches
         .shared()
         .into_iter()
-        .map(|(_, cache)| cache.name.clone())
+        .map(|cache| cache.name.clone())
         .collect();
     let name = old.name.clone();
     let signing = caches.clone();
@@ -77,17 +77,17 @@ pub(crate) async fn refound(
 async fn fetch_paths(cluster: &Cluster) -> (u64, u64) {
     let mut stored = 0;
     let mut lost = 0;
-    for (id, cache) in cluster.context.local.caches.shared() {
+    for cache in cluster.context.local.caches.shared() {
         let listed = cluster.owners.configs.blocking(move |configs| {
             configs
                 .view
-                .hashes(id)
-                .filter(|hash| configs.view.path(id, hash).is_some())
+                .hashes(cache.id)
+                .filter(|hash| configs.view.path(cache.id, hash).is_some())
                 .collect::<Vec<_>>()
         });
         let hashes = listed.await;
         let count = hashes.len() as u64;
-        let here = fetch_all(cluster.paths(), (id, &cache), hashes).await.len() as u64;
+        let here = fetch_all(cluster.paths(), &cache, hashes).await.len() as u64;
         stored += here;
         lost = lost + count - here;
     }

@@ -115,7 +115,9 @@ fn hashes(paths: &[&PlanPath]) -> Vec<StorePathHash> {
 /// Whether a path of a shared cache cannot be announced.
 pub(crate) fn is_unannounceable(services: &Services, cache: &Cache, hash: &StorePathHash) -> bool {
     let shared = services.shared(cache);
-    shared.is_some_and(|(id, cluster)| cluster.owners.announcer.is_unannounceable(id, hash))
+    shared.is_some_and(|(shared, cluster)| {
+        cluster.owners.announcer.is_unannounceable(shared.id, hash)
+    })
 }
 
 /// The largest NAR size that fits after eviction, if a missing path exceeds it. The client checks

@@ -115,7 +115,7 @@ fn sign(
         let published = local.publisher.publish(&cache, vec![info], arrival);
         published.into_iter().collect::<Result<(), _>>()?;
     }
-    let record = cluster.owners.announcer.path_record(&cache, id, &hash)?;
+    let record = cluster.owners.announcer.path_record(&cache, &hash)?;
     let removed = || SignReply::Failed("it was removed meanwhile".to_owned());
     let record = record.ok_or_else(removed)?.to_message();
     // The signature may push the record over the length limit.

@@ -32,10 +32,10 @@ use tokio::time::{sleep, timeout};
 use crate::api::rights::{CacheRights, Rights};
 use crate::auth::Caller;
 use crate::auth::token::{Issuer, Token};
-use crate::caches::Cache;
 use crate::caches::publish::Arrival;
 use crate::caches::publish_error::PublishError;
 use crate::caches::signatures::is_signed;
+use crate::caches::{Cache, SharedCache};
 use crate::cluster::network::query::{Query, Reply, SignReply, SignRequest};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
@@ -84,7 +84,7 @@ impl Services {
             self.recent_pushes.note(cache, *info.path.hash());
         }
         match (caller, self.shared(cache)) {
-            (Caller::Token(token), Some((id, cluster))) if cache.secret.is_none() => {
+            (Caller::Token(token), Some((shared, cluster))) if cache.secret.is_none() => {
                 let store = &self.local.store;
                 let lease = self.local.store.lease();
                 store.hold(&lease, infos.iter().map(|info| info.nar_hash));
@@ -93,8 +93,7 @@ impl Services {
                 let nar_bytes: u64 = infos.iter().filter_map(stored).sum();
                 let signing = RemoteSigning {
                     cluster,
-                    cache: Arc::clone(cache),
-                    id,
+                    cache: shared,
                     token: token.clone(),
                     replaces: arrival == Arrival::Pushed,
                     lease,
@@ -110,8 +109,7 @@ impl Services {
 /// One caller's request for remote signing.
 pub(crate) struct RemoteSigning {
     cluster: Arc<Cluster>,
-    cache: Arc<Cache>,
-    id: CacheId,
+    cache: SharedCache,
     token: Box<Token>,
     replaces: bool,
     /// Protects the NARs from collection.
@@ -224,14 +222,14 @@ impl RemoteSigning {
     /// signer fetches it.
     async fn request(&self, info: &PathInfo) -> Result<(Bytes, Option<Arc<Bytes>>), PublishError> {
         let store = self.cluster.context.local.store.clone();
-        let id = self.id;
+        let id = self.cache.id;
         let wanted = info.clone();
         let record = blocking(move || record_of(&store, id, wanted)).await?;
         let too_long = |_| PublishError::NotSigned(TOO_LONG.to_owned());
         let path = Bytes::from(record.to_message().map_err(too_long)?);
         let encode = |path| {
             let request = SignRequest {
-                cache: self.id,
+                cache: self.cache.id,
                 token: self.token.text.clone(),
                 path,
                 replaces: self.replaces,
@@ -253,7 +251,7 @@ impl RemoteSigning {
     async fn signers(&self) -> Result<(Vec<NodeId>, bool), PublishError> {
         let view = self.cluster.view.clone();
         let me = self.cluster.context.me;
-        let cache = self.id;
+        let cache = self.cache.id;
         let find = move || {
             let members = view.members().into_iter().map(|member| member.node);
             let writers = members.filter(|node| *node != me && view.may_write(*node, cache));
@@ -300,8 +298,7 @@ impl RemoteSigning {
     /// Stores a path that another node signed and published.
     async fn store(&self, info: PathInfo) -> Result<(), PublishError> {
         let cluster = Arc::clone(&self.cluster);
-        let cache = Arc::clone(&self.cache);
-        let id = self.id;
+        let cache = self.cache.clone();
         let lease = self.lease.clone();
         let keep = move || -> Result<(), PublishError> {
             // Keep the lease even if the caller is cancelled.
@@ -310,7 +307,7 @@ impl RemoteSigning {
             let publisher = &cluster.context.local.publisher;
             let pushed_at = publisher.push_time(&cache, info.path.hash(), Arrival::Pushed);
             if publisher.keep(&cache, info, pushed_at)? {
-                cluster.owners.announcer.hold(&cache, id, &nar);
+                cluster.owners.announcer.hold(&cache, &nar);
             }
             Ok(())
         };

@@ -36,7 +36,7 @@ impl Services {
         let mut left = references;
         let mut due = Vec::new();
         while let Some(hash) = left.pop() {
-            if !seen.insert(hash) || recent().find(&(cache.id, hash), now).is_some() {
+            if !seen.insert(hash) || recent().find(&(cache.serial, hash), now).is_some() {
                 continue;
             }
             if let Some(row) = self.local.store.path(&cache.name, &hash)? {
@@ -48,7 +48,7 @@ impl Services {
             self.local.publisher.reannounce(cache, &due)?;
         }
         for hash in due.into_iter().chain([path]) {
-            recent().keep((cache.id, hash), (), 1, now);
+            recent().keep((cache.serial, hash), (), 1, now);
         }
         Ok(())
     }

@@ -32,7 +32,7 @@ impl PusherDownloads {
 
     /// Does nothing if the queue is full: the upstream still has the path.
     pub(crate) fn start(self: &Arc<Self>, cache: &Cache, path: RemotePath) {
-        let key = (cache.id, *path.info.path.hash());
+        let key = (cache.serial, *path.info.path.hash());
         let mut open = self.open.lock();
         if open.len() >= QUEUE_MAX || !open.insert(key) {
             return;

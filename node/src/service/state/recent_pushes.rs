@@ -15,9 +15,9 @@ pub(crate) struct RecentPushes(pub(crate) Mutex<VecDeque<(u32, StorePathHash, u6
 impl RecentPushes {
     pub(crate) fn note(&self, cache: &Cache, hash: StorePathHash) {
         let mut pushes = self.0.lock();
-        pushes.retain(|(id, known, _)| (*id, *known) != (cache.id, hash));
+        pushes.retain(|(id, known, _)| (*id, *known) != (cache.serial, hash));
         pushes.truncate(LISTED_MAX - 1);
-        pushes.push_front((cache.id, hash, unix_now()));
+        pushes.push_front((cache.serial, hash, unix_now()));
     }
 }
 

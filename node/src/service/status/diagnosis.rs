@@ -57,9 +57,9 @@ pub(crate) async fn diagnose(
         ..Diagnosis::default()
     };
     if diagnosis.served.is_none()
-        && let Some((id, cluster)) = services.shared(&cache)
+        && let Some((shared, cluster)) = services.shared(&cache)
     {
-        ask_members(&cluster, id, hash, &mut diagnosis).await;
+        ask_members(&cluster, shared.id, hash, &mut diagnosis).await;
     }
     Ok(diagnosis)
 }

@@ -42,7 +42,7 @@ pub(super) struct Lookups {
     pub(super) stop: CancellationToken,
 }
 
-/// A path of a cache: [`Cache::id`] and hash part.
+/// A path of a cache: [`Cache::serial`] and hash part.
 type Key = (u32, StorePathHash);
 
 struct State {
@@ -138,7 +138,7 @@ impl Lookups {
         let tried = BTreeSet::from([found.upstream]);
         let other = self.another(&found, &tried, is_it);
         let found = timeout_at(deadline.into(), other).await.ok()??;
-        self.state().found_nar(cache.id, &found);
+        self.state().found_nar(cache.serial, &found);
         Some(found)
     }
 
@@ -154,7 +154,7 @@ impl Lookups {
         if asked.is_empty() {
             return None;
         }
-        let key = (cache.id, hash);
+        let key = (cache.serial, hash);
         if let Some(found) = self.known(cache, &key) {
             return Some(found);
         }
@@ -176,7 +176,7 @@ impl Lookups {
         if self.of(cache).is_empty() {
             return None;
         }
-        let key = (cache.id, *nar);
+        let key = (cache.serial, *nar);
         let now = Instant::now();
         let found = self.state().nars.find(&key, now).cloned();
         found.filter(|found| may_show(cache, &found.info))
@@ -288,7 +288,7 @@ impl Lookups {
                 Reply::Found(_) | Reply::Unknown => all_lack_it = false,
             }
         }
-        let key = (cache.id, query.hash);
+        let key = (cache.serial, query.hash);
         self.state().finished(key, found.as_ref(), all_lack_it);
         // If no caller is waiting, the result is still cached.
         let _ = done.send(found);
@@ -397,8 +397,8 @@ impl Lookups {
     /// remaining trusted upstreams.
     pub(super) fn forget(&self, cache: &Cache, info: &PathInfo) {
         let mut state = self.state();
-        state.known.forget(&(cache.id, *info.path.hash()));
-        state.nars.forget(&(cache.id, info.nar_hash));
+        state.known.forget(&(cache.serial, *info.path.hash()));
+        state.nars.forget(&(cache.serial, info.nar_hash));
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

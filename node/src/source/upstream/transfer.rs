@@ -14,8 +14,7 @@ use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::caches::Cache;
-use crate::caches::publish::Arrival;
-use crate::caches::publish::Publisher;
+use crate::caches::publish::{Arrival, Publisher};
 use crate::cluster::current::Current;
 use crate::download::active::Download;
 use crate::download::block::{Block, Received};
@@ -106,12 +105,12 @@ impl RemoteNar for UpstreamNar {
         let info = &self.narinfo.info;
         DownloadSpec {
             key: Key {
-                private_cache: (!self.cache.settings.public).then_some(self.cache.id),
+                private_cache: (!self.cache.settings.public).then_some(self.cache.serial),
                 ..Key::new(Origin::Upstream, info.nar_hash)
             },
             nar_size: info.nar_size,
             file: None,
-            keep_as: Some((self.cache.id, *info.path.hash())),
+            keep_as: Some((self.cache.serial, *info.path.hash())),
             holdback: match info.nar_size {
                 ..=VERIFIED_FIRST_MAX => Holdback::Everything,
                 _ => Holdback::NarEnd,

@@ -45,8 +45,8 @@ impl Applier {
     /// Destroys the local side of deleted caches, freeing their names.
     fn destroy_gone(&self) -> Result<(), CacheError> {
         let _adopting = self.adopting.lock();
-        for (id, cache) in self.local.caches.shared() {
-            if self.view.is_gone(id) {
+        for cache in self.local.caches.shared() {
+            if self.view.is_gone(cache.id) {
                 match self.local.caches.destroy(&cache.name, &self.local.store) {
                     // The caller that requested the deletion got there first.
                     Err(CacheError::Absent(_)) => {}
@@ -84,7 +84,7 @@ impl Applier {
                 (Some(known), _) => {
                     let config = self.follow_key_ends(&known, &config)?;
                     if let Some(now) = self.adopt(id, &name, &config)? {
-                        changed.push((known, now));
+                        changed.push((Arc::clone(&known), now));
                     }
                 }
                 (None, None) => drop(self.adopt(id, &name, &config)?),

@@ -24,8 +24,8 @@ impl Applier {
     pub(crate) fn take_keys(&self) -> Result<bool, ShareError> {
         let _adopting = self.adopting.lock();
         let mut has_new = false;
-        for (id, cache) in self.local.caches.shared() {
-            let Some(CacheConfig { genesis, .. }) = self.view.cache(id) else {
+        for cache in self.local.caches.shared() {
+            let Some(CacheConfig { genesis, .. }) = self.view.cache(cache.id) else {
                 continue;
             };
             let known = self.members.view();
@@ -41,7 +41,7 @@ impl Applier {
             // The grant may date from an earlier membership with other rights.
             if self.members.may_write(&genesis.name)
                 && !cache.secret.as_ref().is_some_and(fits)
-                && let Some(secret) = self.keys_given(id).find(fits)
+                && let Some(secret) = self.keys_given(cache.id).find(fits)
             {
                 self.local.caches.give_key(&cache.name, secret)?;
                 tracing::debug!(cache = %cache.name, "received a cache's signing key");

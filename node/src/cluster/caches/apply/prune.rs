@@ -9,7 +9,7 @@ use attic_p2p::record::{DelReason, PathRecord};
 use attic_store::record::PathRow;
 use attic_store::{StoreError, StorePathHash};
 
-use crate::caches::Cache;
+use crate::caches::SharedCache;
 use crate::cluster::caches::apply::Applier;
 use crate::cluster::caches::apply::adopt::is_rejoining;
 use crate::cluster::paths::retention::Needed;
@@ -44,7 +44,7 @@ impl Applier {
                 self.unpruned.lock().insert(id);
                 Ok(())
             }
-            Some(cache) => self.prune_row(id, &cache, hash).map(drop),
+            Some(cache) => self.prune_row(&cache, hash).map(drop),
             None => Ok(()),
         }
     }
@@ -68,8 +68,7 @@ impl Applier {
     /// Returns whether the row was deleted.
     pub(super) fn prune_row(
         &self,
-        id: CacheId,
-        cache: &Cache,
+        cache: &SharedCache,
         hash: &StorePathHash,
     ) -> Result<bool, StoreError> {
         let Some(row) = self.local.store.listed_path(&cache.name, hash)? else {
@@ -78,12 +77,12 @@ impl Applier {
         // The usual case, which is not worth checking a signature.
         if self
             .view
-            .plain_record(id, hash)
+            .plain_record(cache.id, hash)
             .is_some_and(|record| record.info == row.info)
         {
             return Ok(false);
         }
-        let standing = self.announcer.standing(id, &row);
+        let standing = self.announcer.standing(cache.id, &row);
         let is_needed = match &standing {
             Standing::Alive(record) => {
                 if record.info.signatures != row.info.signatures {
@@ -101,23 +100,19 @@ impl Applier {
                 false
             }
             Standing::Removed => false,
-            Standing::Expired => self
-                .retention
-                .is_needed_here((id, cache), hash, Needed::ByUse)?,
+            Standing::Expired => self.retention.is_needed_here(cache, hash, Needed::ByUse)?,
             // No node lets a path expire that it knows to be pinned.
             Standing::Unrecorded => {
-                self.may_be_voided(id, &row)
-                    || self
-                        .retention
-                        .is_needed_here((id, cache), hash, Needed::ByPins)?
+                self.may_be_voided(cache.id, &row)
+                    || self.retention.is_needed_here(cache, hash, Needed::ByPins)?
             }
         };
         if !is_needed {
             let is_due = |now: &Standing| !matches!(now, Standing::Alive(_) | Standing::Unverified);
-            return self.announcer.delete_row((id, cache), &row, is_due);
+            return self.announcer.delete_row(cache, &row, is_due);
         }
-        if !self.announcer.is_noted(id, hash)
-            && let Err(error) = self.announcer.repeat(cache, id, &[*hash])
+        if !self.announcer.is_noted(cache.id, hash)
+            && let Err(error) = self.announcer.repeat(cache, &[*hash])
         {
             tracing::error!(%error, "the outbox cannot be written");
         }
@@ -151,26 +146,26 @@ impl Applier {
     ///
     /// **Errors**: store errors; earlier changes remain.
     pub(crate) fn prune_all(&self) -> Result<(), StoreError> {
-        each_shared(&self.local, |id, _, row| {
-            self.prune(id, row.info.path.hash())
+        each_shared(&self.local, |cache, row| {
+            self.prune(cache.id, row.info.path.hash())
         })
     }
 
     /// Finishes the removals that the directory knows of, which a stop may have interrupted.
     pub(crate) fn review_removals(&self) -> Result<(), StoreError> {
-        for (id, _) in self.local.caches.shared() {
-            let paths = self.view.directory().removals_to_review(id);
+        for cache in self.local.caches.shared() {
+            let paths = self.view.directory().removals_to_review(cache.id);
             for hash in paths {
-                self.announcer.follow_removal(id, &hash);
+                self.announcer.follow_removal(cache.id, &hash);
             }
         }
         if self.view.directory().stats().removals == 0 {
             return Ok(());
         }
-        each_shared(&self.local, |id, _, row| {
+        each_shared(&self.local, |cache, row| {
             let hash = row.info.path.hash();
-            if self.view.removal_reason(id, hash).is_some() {
-                self.prune(id, hash)?;
+            if self.view.removal_reason(cache.id, hash).is_some() {
+                self.prune(cache.id, hash)?;
             }
             Ok(())
         })

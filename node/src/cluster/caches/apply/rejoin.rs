@@ -1,10 +1,9 @@
 //! Reconciles the paths of caches that this node had before it left the cluster and came back.
 
 use attic_p2p::directory::{Directory, Standing};
-use attic_p2p::ids::CacheId;
 use attic_p2p::membership::time::UnixTime;
 
-use crate::caches::Cache;
+use crate::caches::SharedCache;
 use crate::caches::signatures::is_signed;
 use crate::cluster::caches::apply::Applier;
 use crate::cluster::caches::apply::adopt::is_rejoining;
@@ -17,11 +16,12 @@ impl Applier {
     /// paths and announces unknown ones. After an error the next attempt begins again.
     pub(crate) fn finish_rejoining(&self) -> Result<(), ShareError> {
         let mut back = self.local.caches.shared();
-        back.retain(|(_, cache)| is_rejoining(cache));
+        back.retain(|cache| is_rejoining(cache));
         if back.is_empty() || !self.view.has_caught_up() {
             return Ok(());
         }
-        for &(id, ref cache) in &back {
+        for cache in &back {
+            let id = cache.id;
             let Some(config) = self.view.cache(id) else {
                 continue;
             };
@@ -33,8 +33,8 @@ impl Applier {
                     self.local.caches.sign_again(&cache.name)?;
                 }
             }
-            self.compare(id, cache)?;
-            self.retention.announce_pins(id, cache)?;
+            self.compare(cache)?;
+            self.retention.announce_pins(cache)?;
             self.local.caches.finish_resharing(&cache.name)?;
         }
         self.promises.request_review();
@@ -42,8 +42,8 @@ impl Applier {
     }
 
     /// Prunes paths known to the cluster, and announces the rest if peers would accept them.
-    fn compare(&self, id: CacheId, cache: &Cache) -> Result<(), ShareError> {
-        let is_accepted = self.writer.is_accepted(id);
+    fn compare(&self, cache: &SharedCache) -> Result<(), ShareError> {
+        let is_accepted = self.writer.is_accepted(cache.id);
         let left_at = cache.settings.left.and_then(|left| left.at);
         // The cluster may have forgotten the removal of a path that was pushed before then.
         let doubtful_before = left_at.filter(|at| Directory::is_too_long_ago(UnixTime(*at), now()));
@@ -54,14 +54,14 @@ impl Applier {
             for row in page {
                 let hash = row.info.path.hash();
                 let is_doubtful = doubtful_before.is_some_and(|at| row.pushed_at <= at);
-                if is_doubtful || self.announcer.standing(id, row) != Standing::Unrecorded {
-                    removed += u64::from(self.prune_row(id, cache, hash)?);
+                if is_doubtful || self.announcer.standing(cache.id, row) != Standing::Unrecorded {
+                    removed += u64::from(self.prune_row(cache, hash)?);
                 } else if is_accepted && is_signed(cache, &row.info) {
                     unannounced.push(*hash);
                 }
             }
             announced += unannounced.len();
-            Ok::<_, ShareError>(self.announcer.repeat(cache, id, &unannounced)?)
+            Ok::<_, ShareError>(self.announcer.repeat(cache, &unannounced)?)
         })?;
         tracing::info!(cache = %cache.name, removed, announced, "reconciled a reattached cache");
         Ok(())

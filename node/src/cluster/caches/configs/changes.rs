@@ -23,21 +23,25 @@ impl CacheConfigs {
     /// Merges concurrent changes, takes out ended keys that an older version has brought back, and
     /// adds the history of keys to caches that such a version made here. Does not wait for the log.
     pub(crate) fn merge_configs(&self) -> Result<(), ShareError> {
-        for (id, cache) in self.local.caches.shared() {
-            let Some(config) = self.view.cache(id) else {
+        for cache in self.local.caches.shared() {
+            let Some(config) = self.view.cache(cache.id) else {
                 continue;
             };
-            if self.is_changing(id) {
+            if self.is_changing(cache.id) {
                 continue;
             }
             let is_due = if config.has_history() {
-                self.view.directory().merged_cache(id).is_some()
+                self.view.directory().merged_cache(cache.id).is_some()
                     || self.without_ended_keys(&cache, &config) != config
             } else {
                 cache.settings.left.is_none() && self.leads(&config, false)?
             };
-            if is_due && self.view.is_writable() && self.writer.is_accepted(id) && self.owns(&id)? {
-                self.announce_change(id, None, |_| {})?.detach();
+            if is_due
+                && self.view.is_writable()
+                && self.writer.is_accepted(cache.id)
+                && self.owns(&cache.id)?
+            {
+                self.announce_change(cache.id, None, |_| {})?.detach();
             }
         }
         Ok(())
@@ -120,9 +124,7 @@ impl CacheConfigs {
                 .detach();
         }
         let signed = Signed::new(next, &Identity::from_seed(seed));
-        Ok(self
-            .writer
-            .append_for(&cache, id, vec![Record::Cache(signed)]))
+        Ok(self.writer.append_for(&cache, vec![Record::Cache(signed)]))
     }
 
     fn has_present_creator(&self, id: CacheId) -> bool {

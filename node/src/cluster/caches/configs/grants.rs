@@ -17,11 +17,11 @@ impl CacheConfigs {
     /// Issues missing grants for owned caches: signing keys to writers, private cache keys to
     /// readers, and both to the holder of the cluster key (see [`escrow`](super::escrow)).
     pub(crate) fn grant_to_all(&self) -> Result<(), ShareError> {
-        for (id, cache) in self.local.caches.shared() {
+        for cache in self.local.caches.shared() {
             // A cache that is not in the log yet got its grants when it was shared.
-            if let Some(seed) = self.owner_seed(&id)?
-                && let Some(config) = self.view.cache(id)
-                && self.writer.is_accepted(id)
+            if let Some(seed) = self.owner_seed(&cache.id)?
+                && let Some(config) = self.view.cache(cache.id)
+                && self.writer.is_accepted(cache.id)
             {
                 self.give_keys(&cache, &config, &seed)?;
             }

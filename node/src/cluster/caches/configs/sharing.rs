@@ -7,7 +7,7 @@ use attic_p2p::record::{CacheConfig, CacheGenesis, Record};
 use attic_p2p::signed::Signed;
 use attic_store::CacheName;
 
-use crate::caches::Cache;
+use crate::caches::{Cache, SharedCache};
 use crate::cluster::caches::configs::CacheConfigs;
 use crate::cluster::files::ClusterFileError;
 use crate::cluster::replica::share_error::ShareError;
@@ -29,9 +29,7 @@ impl CacheConfigs {
         pages.note_all(id)?;
         let shared = self.local.caches.share_as(&cache.name, id)?;
         let commit = self.announce_cache(&shared, self.first_config(&shared, genesis), &seed)?;
-        pages.announce_page((id, &shared), None, &|id, cache| {
-            self.retention.announce_pins(id, cache)
-        })?;
+        pages.announce_page(&shared, None, &|cache| self.retention.announce_pins(cache))?;
         drop(pages);
         // After a restart, the log takes no records for some seconds. A crash before that is made up for.
         if self.view.is_writable() {
@@ -44,22 +42,19 @@ impl CacheConfigs {
     pub(crate) fn announce_next_pages(&self) -> Result<bool, ShareError> {
         self.announcer
             .pages()
-            .announce_next(&|id, cache| self.retention.announce_pins(id, cache))
+            .announce_next(&|cache| self.retention.announce_pins(cache))
     }
 
     /// Announces a cache created by this node and grants its key to the writers.
     fn announce_cache(
         &self,
-        cache: &Cache,
+        cache: &SharedCache,
         config: CacheConfig,
         seed: &[u8; 32],
     ) -> Result<Commit, ShareError> {
         let signed = Signed::new(config.clone(), &Identity::from_seed(*seed));
-        let id = config.genesis.cache_id();
-        self.versions.lock().insert(id, config.version);
-        let commit = self
-            .writer
-            .append_for(cache, id, vec![Record::Cache(signed)]);
+        self.versions.lock().insert(cache.id, config.version);
+        let commit = self.writer.append_for(cache, vec![Record::Cache(signed)]);
         self.give_keys(cache, &config, seed)?;
         Ok(commit)
     }
@@ -67,19 +62,22 @@ impl CacheConfigs {
     /// Announces again, with all their paths, caches that this node created but that a crash kept
     /// out of the log. After an error the next start resumes the work.
     pub(crate) fn reannounce_caches(&self) -> Result<(), ShareError> {
-        for (id, cache) in self.local.caches.shared() {
-            let Some(seed) = self.members.files.owner_seed(&id)? else {
+        for cache in self.local.caches.shared() {
+            let Some(seed) = self.members.files.owner_seed(&cache.id)? else {
                 continue;
             };
             let founded = cache.settings.founded_as.as_ref().unwrap_or(&cache.name);
             let genesis = genesis_of(founded, &seed);
             // `share` holds this lock, and its record may still be on its way to the log.
             let pages = self.announcer.pages();
-            if self.is_changing(id) || self.view.cache(id).is_some() || genesis.cache_id() != id {
+            if self.is_changing(cache.id)
+                || self.view.cache(cache.id).is_some()
+                || genesis.cache_id() != cache.id
+            {
                 continue;
             }
             tracing::warn!(cache = %cache.name, "cache is missing from the log; announcing it again");
-            pages.note_all(id)?;
+            pages.note_all(cache.id)?;
             self.announce_cache(&cache, self.first_config(&cache, genesis), &seed)?
                 .detach();
         }

@@ -1,18 +1,17 @@
 //! Announces which NARs this node holds.
 
-use attic_p2p::ids::CacheId;
 use attic_p2p::record::{NarTag, Record};
 use attic_store::{NarHash, StoreError};
 
-use crate::caches::Cache;
+use crate::caches::SharedCache;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::local::rows::each_row;
 
 impl PathAnnouncer {
     /// Announces to the cache's readers that this node holds a NAR.
-    pub(crate) fn hold(&self, local: &Cache, cache: CacheId, nar: &NarHash) {
+    pub(crate) fn hold(&self, cache: &SharedCache, nar: &NarHash) {
         self.writer
-            .append_for(local, cache, vec![Record::Hold(vec![NarTag::of(nar)])])
+            .append_for(cache, vec![Record::Hold(vec![NarTag::of(nar)])])
             .detach();
     }
 
@@ -21,17 +20,19 @@ impl PathAnnouncer {
     /// **Errors**: store errors; earlier changes remain.
     pub(crate) fn announce_holdings(&self) -> Result<(), StoreError> {
         let shared = self.local.caches.shared().into_iter();
-        let (public, private): (Vec<_>, Vec<_>) =
-            shared.partition(|(_, cache)| cache.settings.public);
+        let (public, private): (Vec<_>, Vec<_>) = shared.partition(|cache| cache.settings.public);
         // NARs of public caches are announced once, to all members.
         let announced = || self.view.directory().held_by(self.view.me);
-        for record in self.corrections(public.iter().map(|(_, cache)| &**cache), announced)? {
+        for record in self.corrections(&public, announced)? {
             self.writer.append(vec![record]).detach();
         }
-        for (id, cache) in private.iter().filter(|(id, _)| self.writer.keys.has(*id)) {
-            let announced = || self.view.directory().held_by_under(*id, self.view.me);
-            for record in self.corrections([&**cache], announced)? {
-                self.writer.append_for(cache, *id, vec![record]).detach();
+        for cache in private
+            .iter()
+            .filter(|cache| self.writer.keys.has(cache.id))
+        {
+            let announced = || self.view.directory().held_by_under(cache.id, self.view.me);
+            for record in self.corrections([cache], announced)? {
+                self.writer.append_for(cache, vec![record]).detach();
             }
         }
         Ok(())
@@ -40,7 +41,7 @@ impl PathAnnouncer {
     /// The records that make the `announced` holdings, which ascend, match the NARs of `caches`.
     fn corrections<'a>(
         &self,
-        caches: impl IntoIterator<Item = &'a Cache>,
+        caches: impl IntoIterator<Item = &'a SharedCache>,
         announced: impl Fn() -> Vec<NarTag>,
     ) -> Result<Vec<Record>, StoreError> {
         // Read before the scan, which may miss a NAR that arrives meanwhile.

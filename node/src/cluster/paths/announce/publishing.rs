@@ -5,7 +5,6 @@ use std::io;
 use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
 
-use crate::caches::Cache;
 use crate::caches::announce::{Announce, Cause};
 use crate::cluster::membership::members::now;
 use crate::cluster::paths::announce::PathAnnouncer;
@@ -41,8 +40,10 @@ impl Announce for PathAnnouncer {
         PathAnnouncer::note(self, id, hashes, cause)
     }
 
-    fn announce(&self, cache: &Cache, id: CacheId, hashes: &[StorePathHash], cause: Cause) {
-        PathAnnouncer::announce(self, cache, id, hashes, cause);
+    fn announce(&self, id: CacheId, hashes: &[StorePathHash], cause: Cause) {
+        if let Some(cache) = self.local.caches.find_shared(&id) {
+            PathAnnouncer::announce(self, &cache, hashes, cause);
+        }
     }
 }
 

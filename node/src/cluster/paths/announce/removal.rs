@@ -8,7 +8,7 @@ use attic_p2p::record::{Del, DelReason, Record, Tombstones};
 use attic_store::record::PathRow;
 use attic_store::{StoreError, StorePathHash};
 
-use crate::caches::Cache;
+use crate::caches::SharedCache;
 use crate::cluster::membership::members::now;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::replica::share_error::ShareError;
@@ -18,7 +18,7 @@ impl PathAnnouncer {
     /// Removes paths from the cluster, and returns when the log has the removal.
     pub(crate) fn remove(
         &self,
-        (id, cache): (CacheId, &Cache),
+        cache: &SharedCache,
         hashes: &[StorePathHash],
         reason: DelReason,
     ) -> Result<(), ShareError> {
@@ -30,13 +30,13 @@ impl PathAnnouncer {
         }
         // Announcements that are still pending must not be sent later, and those under way would
         // survive a removal that does not name them.
-        self.clear(id, hashes);
+        self.clear(cache.id, hashes);
         self.writer.barrier().wait()?;
         let now = now();
         let mut dots = Vec::new();
         let mut by_time: BTreeMap<_, Vec<StorePathHash>> = BTreeMap::new();
         for hash in hashes {
-            let (records, at) = self.view.to_remove((id, *hash), now)?;
+            let (records, at) = self.view.to_remove((cache.id, *hash), now)?;
             dots.extend(records);
             by_time.entry(at).or_default().push(*hash);
         }
@@ -45,14 +45,14 @@ impl PathAnnouncer {
         for (at, paths) in by_time {
             for paths in paths.chunks(TOMBSTONES_MAX) {
                 let tombstones = Tombstones {
-                    cache: id,
+                    cache: cache.id,
                     reason,
                     at,
                     paths: paths.to_vec(),
                 };
                 commit.add(
                     self.writer
-                        .append_for(cache, id, vec![Record::Tombstones(tombstones)]),
+                        .append_for(cache, vec![Record::Tombstones(tombstones)]),
                 );
             }
         }
@@ -88,7 +88,7 @@ impl PathAnnouncer {
             && let Some(cache) = self.local.caches.find_shared(&id)
         {
             self.writer
-                .append_for(&cache, id, vec![Record::Tombstones(tombstones)])
+                .append_for(&cache, vec![Record::Tombstones(tombstones)])
                 .detach();
         }
     }
@@ -97,21 +97,21 @@ impl PathAnnouncer {
     /// was deleted.
     pub(crate) fn delete_row(
         &self,
-        (id, cache): (CacheId, &Cache),
+        cache: &SharedCache,
         row: &PathRow,
         is_due: impl FnOnce(&Standing) -> bool,
     ) -> Result<bool, StoreError> {
         let hash = row.info.path.hash();
         // Held until the row is deleted: a push writes the outbox first and then looks up the row.
         let outbox = self.outbox.lock();
-        if outbox.contains(id, hash) || !is_due(&self.standing(id, row)) {
+        if outbox.contains(cache.id, hash) || !is_due(&self.standing(cache.id, row)) {
             return Ok(false);
         }
         self.local.store.remove(&cache.name, &[*hash])?;
-        self.local.narinfos.forget(&(cache.id, *hash));
+        self.local.narinfos.forget(&(cache.serial, *hash));
         drop(outbox);
         self.promises
-            .withdraw_deleted((id, cache), std::slice::from_ref(row))?;
+            .withdraw_deleted(cache, std::slice::from_ref(row))?;
         Ok(true)
     }
 }

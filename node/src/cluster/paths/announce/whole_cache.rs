@@ -7,12 +7,12 @@ use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
 use parking_lot::MutexGuard;
 
-use crate::caches::Cache;
+use crate::caches::SharedCache;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::replica::share_error::ShareError;
 
 /// Announces the pins of a cache, which go with its first page.
-pub(crate) type AnnouncePins<'a> = &'a dyn Fn(CacheId, &Cache) -> Result<(), ShareError>;
+pub(crate) type AnnouncePins<'a> = &'a dyn Fn(&SharedCache) -> Result<(), ShareError>;
 
 /// The right to announce pages and to reset cursors.
 pub(crate) struct Pages<'a> {
@@ -43,7 +43,7 @@ impl Pages<'_> {
             };
             let waiting = announcer.outbox.lock().len_of(id);
             if waiting < PAGE_LEN + announcer.oversized.lock().len() {
-                self.announce_page((id, &cache), after, announce_pins)?;
+                self.announce_page(&cache, after, announce_pins)?;
             }
             is_left |= announcer.outbox.lock().caches().contains_key(&id);
         }
@@ -52,7 +52,7 @@ impl Pages<'_> {
 
     pub(crate) fn announce_page(
         &self,
-        (id, cache): (CacheId, &Cache),
+        cache: &SharedCache,
         after: Option<StorePathHash>,
         announce_pins: AnnouncePins<'_>,
     ) -> Result<(), ShareError> {
@@ -60,16 +60,16 @@ impl Pages<'_> {
         let rows = announcer.local.store.paths(&cache.name, after, PAGE_LEN)?;
         let page: Vec<_> = rows.iter().map(|row| *row.info.path.hash()).collect();
         // An earlier version also noted all paths when a key ended, on members that only read too.
-        if announcer.writer.is_accepted(id) {
-            announcer.repeat(cache, id, &page)?;
+        if announcer.writer.is_accepted(cache.id) {
+            announcer.repeat(cache, &page)?;
         }
         if after.is_none() {
-            announce_pins(id, cache)?;
+            announce_pins(cache)?;
         }
         let mut outbox = announcer.outbox.lock();
         match page.last() {
-            Some(last) if page.len() == PAGE_LEN => outbox.advance(id, *last)?,
-            Some(_) | None => outbox.clear_cache(id)?,
+            Some(last) if page.len() == PAGE_LEN => outbox.advance(cache.id, *last)?,
+            Some(_) | None => outbox.clear_cache(cache.id)?,
         }
         Ok(())
     }

@@ -17,7 +17,7 @@ use attic_p2p::record::{Pin, Record};
 use attic_store::{CacheName, StoreError, StorePath, StorePathHash, record};
 use thiserror::Error;
 
-use crate::caches::Cache;
+use crate::caches::SharedCache;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::retention::Retention;
 use crate::cluster::replica::share_error::ShareError;
@@ -26,16 +26,12 @@ use crate::cluster::replica::writer::Commit;
 impl Retention {
     /// Sets a pin cluster-wide and withdraws its surplus generations.
     /// After an error of the store the pin is still set.
-    pub(crate) fn pin(
-        &self,
-        (id, local): (CacheId, &Cache),
-        pin: &record::Pin,
-    ) -> Result<(), ShareError> {
+    pub(crate) fn pin(&self, cache: &SharedCache, pin: &record::Pin) -> Result<(), ShareError> {
         let _alone = self.lifetimes.lock();
-        let mut older = self.view.pins(id);
+        let mut older = self.view.pins(cache.id);
         older.retain(|(_, other)| other.name == pin.name);
         older.sort_by_key(|(dot, other)| Reverse((other.created_at, *dot)));
-        let mut pin = to_log(id, pin);
+        let mut pin = to_log(cache.id, pin);
         // Make this the newest generation regardless of other nodes' clocks.
         if let Some((_, newest)) = older.first() {
             pin.created_at.0 = pin.created_at.0.max(newest.created_at.0.saturating_add(1));
@@ -44,10 +40,10 @@ impl Retention {
         let surplus = others.into_iter().skip(pin.keep.max(1) as usize - 1);
         let gone: Vec<Dot> = surplus.chain(same).map(|(dot, _)| *dot).collect();
         self.writer
-            .append_for(local, id, vec![Record::Pin(pin)])
+            .append_for(cache, vec![Record::Pin(pin)])
             .wait()?;
         self.withdraw(&gone).wait()?;
-        Ok(self.follow_pins(id)?)
+        Ok(self.follow_pins(cache.id)?)
     }
 
     /// Withdraws all generations of a pin cluster-wide and returns their number.
@@ -101,30 +97,30 @@ impl Retention {
 
     pub(crate) fn follow_all_pins(&self) -> Result<(), StoreError> {
         let mut shared = self.local.caches.shared().into_iter();
-        shared.try_for_each(|(id, _)| self.follow_pins(id))
+        shared.try_for_each(|cache| self.follow_pins(cache.id))
     }
 
     /// Announces local pins that never appeared in a log, because the cache was not shared when
     /// they were set.
-    pub(crate) fn announce_pins(&self, id: CacheId, local: &Cache) -> Result<(), ShareError> {
-        let known = self.view.pins(id);
-        let mut unannounced = self.local.store.pins(&local.name)?;
+    pub(crate) fn announce_pins(&self, cache: &SharedCache) -> Result<(), ShareError> {
+        let known = self.view.pins(cache.id);
+        let mut unannounced = self.local.store.pins(&cache.name)?;
         unannounced.retain(|pin| {
             let is_same = |other: &Pin| (&other.name, &other.path) == (&pin.name, &pin.path);
             !known.iter().any(|(_, other)| is_same(other))
                 && !self
                     .view
                     .directory()
-                    .was_unpinned(id, &pin.name, pin.path.hash())
+                    .was_unpinned(cache.id, &pin.name, pin.path.hash())
         });
-        if unannounced.is_empty() || !self.writer.is_accepted(id) {
+        if unannounced.is_empty() || !self.writer.is_accepted(cache.id) {
             return Ok(());
         }
         let mut commit = Commit::default();
         for pin in &unannounced {
             commit.add(
                 self.writer
-                    .append_for(local, id, vec![Record::Pin(to_log(id, pin))]),
+                    .append_for(cache, vec![Record::Pin(to_log(cache.id, pin))]),
             );
         }
         Ok(commit.wait()?)
@@ -135,7 +131,7 @@ impl Retention {
 /// non-local paths, and keepers for paths that only the bucket has.
 pub(crate) fn members_needing_pin(
     context: &ClusterContext,
-    (id, local): (CacheId, &Cache),
+    cache: &SharedCache,
     root: &StorePathHash,
 ) -> Result<BTreeSet<NodeId>, PinError> {
     let connected = context.connected();
@@ -144,11 +140,11 @@ pub(crate) fn members_needing_pin(
     let mut seen = BTreeSet::from([*root]);
     let mut recipients = BTreeSet::new();
     while let Some(hash) = todo.pop() {
-        let info = match context.local.store.path(&local.name, &hash)? {
+        let info = match context.local.store.path(&cache.name, &hash)? {
             Some(row) => row.info,
             None => {
                 // A cache need not have all that its paths refer to.
-                let Some(record) = context.view.path(id, &hash) else {
+                let Some(record) = context.view.path(cache.id, &hash) else {
                     continue;
                 };
                 let mut holders = context
@@ -158,7 +154,7 @@ pub(crate) fn members_needing_pin(
                     .filter(|node| connected.contains(node))
                     .peekable();
                 if holders.peek().is_none() {
-                    if !context.view.is_durable(id, hash) {
+                    if !context.view.is_durable(cache.id, hash) {
                         return Err(PinError::OutOfReach(record.info.path));
                     }
                     if keepers.is_empty() && !context.am_keeper() {

@@ -10,7 +10,7 @@ use attic_store::liveness::Uses;
 use attic_store::{CacheName, StoreError, StorePathHash};
 use thiserror::Error;
 
-use crate::caches::Cache;
+use crate::caches::{Cache, SharedCache};
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::paths::retention::{Needed, Retention};
 use crate::cluster::replica::share_error::ShareError;
@@ -23,14 +23,14 @@ impl Retention {
     /// Removes and returns the paths of a shared cache unused since `before`.
     pub(crate) fn expire(
         &self,
-        (id, cache): (CacheId, &Cache),
+        cache: &SharedCache,
         before: u64,
         dry_run: bool,
     ) -> Result<Vec<StorePathHash>, ExpireError> {
         // Blocks local pinning. A node that pins concurrently re-announces the removed paths.
         let _alone = self.lifetimes.lock();
         let mut uses = Uses::default();
-        self.view.each_use(id, |path| {
+        self.view.each_use(cache.id, |path| {
             uses.insert(path.hash, path.used_at.0, path.references);
         })?;
         each_row(&self.local, cache, |row| {
@@ -41,7 +41,7 @@ impl Retention {
             }
             Ok(())
         })?;
-        let pins = self.view.pins(id);
+        let pins = self.view.pins(cache.id);
         let pins = pins.iter().map(|(_, pin)| *pin.path.hash());
         let unused = uses.unused_since(before, cache.settings.reach(), pins);
         if dry_run {
@@ -53,10 +53,10 @@ impl Retention {
             let mut dots = Vec::new();
             for hash in hashes {
                 // Spare paths pushed since the scan.
-                let path = self.view.path_use(id, hash)?;
+                let path = self.view.path_use(cache.id, hash)?;
                 if let Some(path) = path
                     && path.used_at.0 < before
-                    && !self.announcer.is_noted(id, hash)
+                    && !self.announcer.is_noted(cache.id, hash)
                 {
                     expired.push(*hash);
                     dots.extend(path.dots);
@@ -75,28 +75,28 @@ impl Retention {
         &self,
         is_due: impl Fn(&Cache, Duration) -> bool,
     ) -> Result<(), ExpireError> {
-        for (id, cache) in self.local.caches.shared() {
+        for cache in self.local.caches.shared() {
             if let Some(period) =
                 period(&self.local, &cache).filter(|period| is_due(&cache, *period))
             {
                 let caches = &self.local.caches;
                 let seen = caches.see_period(&cache.name, period.as_secs(), unix_now());
                 seen.map_err(ShareError::Cache)?;
-                self.announce_reads(id, &cache, announce_after(period).as_secs())?;
+                self.announce_reads(&cache, announce_after(period).as_secs())?;
             }
         }
         Ok(())
     }
 
     /// Announces the reads that came at least `gap` seconds after the last known use.
-    fn announce_reads(&self, id: CacheId, cache: &Cache, gap: u64) -> Result<(), ExpireError> {
+    fn announce_reads(&self, cache: &SharedCache, gap: u64) -> Result<(), ExpireError> {
         let mut hours = BTreeMap::<u32, Vec<PathTag>>::new();
         let now = unix_now();
         let mut look = |hash: &StorePathHash, used_at: u64| -> Result<(), ExpireError> {
             let used_at = used_at.min(now);
             let is_new = |known: u64| used_at >= known.saturating_add(gap);
-            if is_new(self.view.touched_at(id, hash).0)
-                && let Some(known) = self.view.path_use(id, hash)?
+            if is_new(self.view.touched_at(cache.id, hash).0)
+                && let Some(known) = self.view.path_use(cache.id, hash)?
                 && is_new(known.used_at.0)
             {
                 let hour = u32::try_from(used_at / HOUR.as_secs()).unwrap_or(u32::MAX);
@@ -108,18 +108,18 @@ impl Retention {
             page.iter()
                 .try_for_each(|row| look(row.info.path.hash(), self.local.store.accessed_at(row)?))
         })?;
-        for ((_, hash), used_at) in self.take_evicted(id) {
+        for ((_, hash), used_at) in self.take_evicted(cache.id) {
             look(&hash, used_at)?;
         }
         for (hour, paths) in hours {
             for paths in paths.chunks(TOUCHED_AT_ONCE) {
                 let touch = Touch {
-                    cache: id,
+                    cache: cache.id,
                     hour,
                     paths: paths.to_vec(),
                 };
                 self.writer
-                    .append_for(cache, id, vec![Record::Touch(touch)])
+                    .append_for(cache, vec![Record::Touch(touch)])
                     .detach();
             }
         }
@@ -156,18 +156,18 @@ impl Retention {
     /// Whether local state shows that a path removed from the cluster is still needed.
     pub(crate) fn is_needed_here(
         &self,
-        (id, cache): (CacheId, &Cache),
+        cache: &SharedCache,
         hash: &StorePathHash,
         needed: Needed,
     ) -> Result<bool, StoreError> {
-        if !self.writer.is_accepted(id) {
+        if !self.writer.is_accepted(cache.id) {
             return Ok(false);
         }
         // A path newer than the snapshot counts as used but not pinned.
         let is_needed = |paths: &HashSet<_>| paths.contains(hash) == (needed == Needed::ByPins);
         let mut snapshots = self.unused.lock();
         snapshots.retain(|_, (at, _)| at.elapsed() < UNUSED_FRESH);
-        if let Some((_, paths)) = snapshots.get(&(id, needed)) {
+        if let Some((_, paths)) = snapshots.get(&(cache.id, needed)) {
             return Ok(is_needed(paths));
         }
         let before = match (needed, period(&self.local, cache)) {
@@ -190,7 +190,7 @@ impl Retention {
             })?;
         }
         let is_needed = is_needed(&paths);
-        snapshots.insert((id, needed), (Instant::now(), paths));
+        snapshots.insert((cache.id, needed), (Instant::now(), paths));
         Ok(is_needed)
     }
 
