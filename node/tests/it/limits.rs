@@ -38,7 +38,8 @@ async fn an_idle_connection_is_closed_and_a_kept_one_is_not() {
         stream.write_all(request).await.unwrap();
         let mut answer = Vec::new();
         while !answer.ends_with(b"Priority: 30\n") {
-            stream.read_buf(&mut answer).await.unwrap();
+            let read = stream.read_buf(&mut answer).await.unwrap();
+            assert_ne!(read, 0, "the node closed a connection that is in use");
         }
     }
     closed(&mut stream).await;

@@ -248,9 +248,13 @@ fn what_a_job_cannot_push_is_named_kept_and_pushed_by_the_next() {
             .prints(&format!("still queued: {name}"));
         job(&site, 1, "attic-node ci finish").exits_with(1);
         site.runner.root_ok(&format!(
-            "rm /home/alice/result; nix-collect-garbage; test -e {path}; ! grep -rqF {} /etc/nix /var/lib/attic-node-ci; test ! -e /var/lib/attic-node-ci/node",
-            site.token
+            "rm /home/alice/result; nix-collect-garbage; test -e {path}; test ! -e /var/lib/attic-node-ci/node"
         ));
+        let find_token = format!(
+            "grep -rlF -e {} /etc/nix /var/lib/attic-node-ci",
+            site.token
+        );
+        site.runner.root(&find_token).exits_with(1);
         site.office.start_again();
         job(&site, 2, "attic-node ci start main; attic-node ci finish").succeeds();
         site.assert_substituted(&path);
