@@ -52,9 +52,14 @@ impl Attic {
 
     /// `attic login server endpoint [token]`. The first server is the default one.
     pub fn login(&self, server: &str, node: &TestNode, token: Option<&str>) -> Result<()> {
-        let endpoint = format!("http://{}", node.address());
+        self.login_at(server, &format!("http://{}", node.address()), token)
+    }
+
+    /// As [`login`](Attic::login), with any `http://` URL. Like attic, requests drop the last
+    /// segment of its path unless a slash follows it.
+    pub fn login_at(&self, server: &str, endpoint: &str, token: Option<&str>) -> Result<()> {
         let mut config = Config::load(&self.user_config())?;
-        config.login(server, &endpoint, token);
+        config.login(server, endpoint, token);
         config.save(&self.user_config())
     }
 

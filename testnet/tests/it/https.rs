@@ -5,6 +5,7 @@ use std::process::Command;
 
 use attic_p2p::membership::ticket::Ticket;
 use tempfile::TempDir;
+use testnet::attic::{Attic, AtticError};
 use testnet::cluster::Network;
 use testnet::nix::NixClient;
 use testnet::node::{ISOLATED, TestNode};
@@ -55,8 +56,12 @@ impl Site {
     }
 
     fn below_a_path() -> Site {
-        let url = "https://localhost/nix";
+        Site::below_a_path_at("https://localhost/nix")
+    }
+
+    fn below_a_path_at(url: &'static str) -> Site {
         let server = example("guides/https.md", "nginx")
+            .replace("listen 443", "listen 80; listen 443")
             .replace("location / ", "location /nix/ ")
             .replace(":7745;", ":7745/;");
         Site::new(url, &format!("[http]\npublic-url = '{url}'")).start_nginx(&server)
@@ -201,6 +206,25 @@ fn clients_work_with_a_node_below_a_path() {
 }
 
 #[test]
+fn attic_reaches_a_node_below_a_path_only_with_a_final_slash() {
+    // The reimplemented client has no TLS.
+    let site = Site::below_a_path_at("http://127.0.0.1/nix");
+    let attic = Attic::beside(&site.node);
+    let token = site.node.token();
+    attic
+        .login_at("slash", &format!("{}/", site.url), Some(&token))
+        .unwrap();
+    until("nginx to answer", || attic.info("slash:main").is_ok());
+    let path = NixClient::host().add_file("below-a-path", b"x");
+    attic.push("slash:main", &[&path]).unwrap();
+    assert_eq!(site.node.narinfo("main", &path).status, 200);
+
+    attic.login_at("bare", site.url, Some(&token)).unwrap();
+    let error = attic.info("bare:main").unwrap_err();
+    assert!(matches!(error, AtticError::Unstructured(404, _)), "{error}");
+}
+
+#[test]
 fn every_set_up_takes_a_push_with_attic_client() {
     let attic = tools::attic_client();
     for start in [
@@ -213,7 +237,7 @@ fn every_set_up_takes_a_push_with_attic_client() {
         let url = site.url;
         let token = site.node.token();
         site.round_trip(|path| {
-            let script = format!("{attic:?} login node {url} {token}; {attic:?} push main {path}");
+            let script = format!("{attic:?} login node {url}/ {token}; {attic:?} push main {path}");
             let mut push = site.shell(&script);
             program::run(
                 push.env_remove("XDG_CONFIG_HOME")
