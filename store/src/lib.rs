@@ -31,10 +31,9 @@
 //!
 //! # How the chunk length was chosen
 //!
-//! Measured by `cargo run --release -p testnet -- bench chunking` on 19 large Debian packages as
-//! store paths (L1, 1,874 MB of NAR), the next versions of seven of them (L2, 913 MB) and 200 small
-//! ones (S, 54 MB). "L2 after L1" is what L2 adds to a store that has L1. Sizes are MB; CPU is
-//! seconds per GB of new chunks to compress and to decompress.
+//! Measured on 19 large Debian packages as store paths (L1, 1,874 MB of NAR), the next versions of
+//! seven of them (L2, 913 MB) and 200 small ones (S, 54 MB). "L2 after L1" is what L2 adds to a store
+//! that has L1. Sizes are MB; CPU is seconds per GB of new chunks to compress and to decompress.
 //!
 //! | FastCDC min/avg/max KiB | cuts at files | chunks | mean KiB | L1 unique | L2 after L1, unique | zstd 1: L1, L2 | zstd 2: L1, L2 | zstd 3: L1, L2 | zstd 5: L1, L2 | CPU zstd 1/2/3/5 | CPU decode |
 //! |---|---|---|---|---|---|---|---|---|---|---|---|

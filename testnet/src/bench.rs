@@ -14,7 +14,6 @@ use serde::Serialize;
 use crate::program;
 
 mod build_once;
-mod chunking;
 mod closure;
 mod cluster;
 mod collection;
@@ -85,8 +84,6 @@ pub enum Subject {
     /// Serving and pushing against the program `ATTIC_NODE_BENCH_AGAINST`, by the mean of many turns;
     /// not among `all`
     Versions,
-    /// Chunk lengths and compression levels: prints a table of its own; not among `all`
-    Chunking,
 }
 
 /// One line of the results.
@@ -192,9 +189,6 @@ pub fn run(subjects: &[Subject], repeat: u32) -> Vec<Row> {
             }
             rows.extend(measured);
         }
-    }
-    if subjects.contains(&Subject::Chunking) {
-        chunking::print();
     }
     rows
 }

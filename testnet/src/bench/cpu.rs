@@ -4,11 +4,6 @@ use rustix::process::Pid;
 
 use crate::sys::process_stat;
 
-/// Includes all threads.
-pub(super) fn of_this_process() -> f64 {
-    read("self", 11)
-}
-
 /// Includes all waited-for children and their descendants.
 pub(super) fn of_children() -> f64 {
     read("self", 13)
