@@ -49,7 +49,7 @@ mod files;
 #[cfg(test)]
 mod fixtures;
 mod format;
-#[doc(hidden)]
+#[cfg(any(test, feature = "testing"))]
 pub mod fuzz;
 mod import;
 mod input;

@@ -57,7 +57,7 @@ mod download;
 mod durable;
 mod exchange;
 mod fetch_ahead;
-#[doc(hidden)]
+#[cfg(feature = "testing")]
 pub mod fuzz;
 mod http;
 mod jobs;
@@ -74,6 +74,7 @@ mod source;
 
 pub mod sys;
 #[doc(hidden)]
+#[cfg(feature = "testing")]
 pub mod testing;
 #[cfg(test)]
 mod tests;

@@ -2,8 +2,8 @@
 //!
 //! [`Bucket`] is the subset of S3 that durable storage needs: write-once objects, range reads,
 //! listing and deletion. It uses no conditional writes, multipart uploads or versions. [`s3`] talks
-//! to a real server; [`memory`] is a test double with fault injection. Both must pass
-//! [`conformance`]. [`check`] tests a server before its bucket is garbage-collected.
+//! to a real server; `memory` is a test double with fault injection. Both must pass
+//! `conformance`. [`check`] tests a server before its bucket is garbage-collected.
 //!
 //! Objects are *written once*: keys are never reused, so an upload whose response was lost is not
 //! retried, and a delayed upload overwrites nothing.
@@ -18,7 +18,9 @@ use bytes::Bytes;
 use thiserror::Error;
 
 pub mod check;
+#[cfg(feature = "testing")]
 pub mod conformance;
+#[cfg(feature = "testing")]
 pub mod memory;
 pub mod pack;
 pub mod s3;

@@ -125,8 +125,7 @@ pub use signature::{Fingerprint, PublicKey, SecretKey, Signature, TrustedKeys};
 pub use store_path::{StoreDir, StorePath, StorePathHash};
 pub use text_form::ParseError;
 
-#[cfg(feature = "backends")]
-#[doc(hidden)]
+#[cfg(all(feature = "backends", feature = "testing"))]
 pub use crate::locator::probe::LocatorProbe;
 #[cfg(feature = "backends")]
 pub use crate::{

@@ -28,6 +28,7 @@ mod filter;
 mod location;
 mod merge;
 mod page;
+#[cfg(feature = "testing")]
 pub(crate) mod probe;
 mod run;
 mod run_writer;

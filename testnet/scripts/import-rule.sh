@@ -6,6 +6,8 @@
 # A build of the whole workspace unifies features and would hide a leak, so the dependencies of each
 # crate are searched by name, and the core is compiled alone. layers.py checks the
 # imports inside each crate.
+#
+# It also checks that a user's build has no code that only tests use.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
@@ -40,6 +42,27 @@ if [ "$(cargo tree --quiet --workspace --edges normal,build,dev --invert testnet
   echo "import rule: nothing may depend on testnet" >&2
   failed=1
 fi
+
+features=$(cargo tree --quiet --edges normal,build --target all --prefix none --format '{lib} {f}')
+if grep -E '^attic.*\btesting\b' <<<"$features" >&2; then
+  echo "import rule: the program must not turn on the feature testing" >&2
+  failed=1
+fi
+
+# only_for_tests <file> <modules that it declares>
+only_for_tests() {
+  local module
+  for module in "${@:2}"; do
+    if [[ $(grep -B 1 "mod $module;" "$1") != '#[cfg('*'feature = "testing"'* ]]; then
+      echo "import rule: $1 must declare $module behind the feature testing" >&2
+      failed=1
+    fi
+  done
+}
+only_for_tests store/src/bucket.rs conformance memory
+only_for_tests store/src/locator.rs probe
+only_for_tests node/src/lib.rs fuzz testing
+only_for_tests cli/src/lib.rs fuzz
 
 testnet/scripts/layers.py || failed=1
 

@@ -234,11 +234,13 @@ fn parse_path(text: &[u8]) -> Result<UploadedPath, Failure> {
 }
 
 /// Parses upload metadata as [`store_path`] does; `None` if invalid.
+#[cfg(feature = "testing")]
 pub(crate) fn parse_upload(text: &[u8], store_dir: &StoreDir) -> Option<PathInfo> {
     path_info(&parse_path(text).ok()?, store_dir).ok()
 }
 
 /// Parses `body` as each of the small request types.
+#[cfg(feature = "testing")]
 pub(crate) fn parse_bodies(body: &[u8]) {
     let _ = serde_json::from_slice::<MissingPathsRequest>(body);
     if let Ok(settings) = serde_json::from_slice::<Settings>(body) {

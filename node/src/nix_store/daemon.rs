@@ -8,8 +8,8 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
+use attic_store::StorePathHash;
 use attic_store::nix_wire::{WireMessage, WireReader};
-use attic_store::{PathInfo, StorePathHash};
 
 use crate::nix_store::entry::{Details, Entry};
 
@@ -119,30 +119,31 @@ impl<S: Read + Write> Daemon<S> {
 
 /// Takes `replies` for all that a daemon sends, and makes each kind of request. Returns the details
 /// that it got. For the fuzz target.
-pub(crate) fn replay(replies: &[u8]) -> io::Result<Option<PathInfo>> {
+#[cfg(feature = "testing")]
+pub(crate) fn replay(replies: &[u8]) -> io::Result<Option<attic_store::PathInfo>> {
+    struct Replay<'a>(&'a [u8]);
+
+    impl Read for Replay<'_> {
+        fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+            self.0.read(buffer)
+        }
+    }
+
+    impl Write for Replay<'_> {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            Ok(bytes.len())
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
     let mut daemon = Daemon::greet(Replay(replies))?;
     daemon.all_paths()?;
     daemon.add_temp_root("")?;
     let details = daemon.find(&StorePathHash::from_bytes([0; 20]))?;
     Ok(details.and_then(|details| details.parse()))
-}
-
-struct Replay<'a>(&'a [u8]);
-
-impl Read for Replay<'_> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.0.read(buffer)
-    }
-}
-
-impl Write for Replay<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
 }
 
 const CLIENT_MAGIC: u64 = 0x6e69_7863;
