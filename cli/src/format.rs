@@ -1,5 +1,6 @@
 //! Formats sizes, counts, times and errors for people.
 
+use attic_node_core::api::cluster::UnixTime;
 pub(crate) use attic_node_core::sys::log::chain;
 use indicatif::BinaryBytes;
 
@@ -45,29 +46,11 @@ pub(crate) fn elapsed(seconds: u64) -> String {
 
 /// Formats a timestamp: `2026-11-22 18:36 UTC`.
 pub(crate) fn date(unix_seconds: u64) -> String {
-    let days = unix_seconds / 86_400;
     let seconds = unix_seconds % 86_400;
-    let (year, month, day) = civil(days);
+    let (year, month, day) = UnixTime(unix_seconds).date();
     let hour = seconds / 3600;
     let minute = seconds / 60 % 60;
     format!("{year}-{month:02}-{day:02} {hour:02}:{minute:02} UTC")
-}
-
-/// Gregorian date of a day counted from 1970-01-01.
-///
-/// **Source**: years are counted from March, so that the leap day is the last of its year.
-fn civil(days: u64) -> (u64, u64, u64) {
-    const DAYS_PER_ERA: u64 = 146_097;
-    let since_march_year_0 = days + 719_468;
-    let era = since_march_year_0 / DAYS_PER_ERA;
-    let day_of_era = since_march_year_0 % DAYS_PER_ERA;
-    let year_of_era =
-        (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month_from_march = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
-    let month = (month_from_march + 2) % 12 + 1;
-    (era * 400 + year_of_era + u64::from(month <= 2), month, day)
 }
 
 #[cfg(test)]

@@ -7,9 +7,9 @@
 use std::fmt::Display;
 use std::io::{self, BufRead, IsTerminal, Write};
 use std::ops::Range;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use attic_node_core::api::Revoked;
+pub(crate) use attic_node_core::sys::clock::unix_now;
 use attic_node_core::sys::redact::redact;
 use indicatif::{MultiProgress, ProgressDrawTarget};
 use serde::Serialize;
@@ -261,12 +261,6 @@ const FORKED: &str = "invalid: the node's log forked, as happens when its data d
                       another id";
 const REVOKED_REMEDY: &str = "the cluster's key signed it; after `attic-node leave` a new ticket lets \
                                 this node in under another id";
-
-/// Seconds since 1970, by this machine's clock.
-pub(crate) fn unix_now() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    now.unwrap_or_default().as_secs()
-}
 
 /// A background job that reads from its terminal is stopped, as `attic-node up &` would be.
 fn is_in_foreground() -> bool {

@@ -1,6 +1,6 @@
 //! Small tools that know nothing about the node.
 
-pub(crate) mod clock;
+pub mod clock;
 pub mod data_dir;
 pub mod decode;
 pub(crate) mod encode;

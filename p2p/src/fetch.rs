@@ -22,7 +22,6 @@
 mod chunks;
 mod event;
 mod flash_crowd;
-mod random;
 mod rendezvous;
 mod requests;
 mod schedule;
@@ -36,9 +35,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_store::NarHash;
+use attic_store::split_mix::SplitMix64;
 
 use crate::fetch::chunks::ChunkMap;
-use crate::fetch::random::Random;
 use crate::fetch::rendezvous::Rendezvous;
 use crate::fetch::requests::{Requests, Settled};
 use crate::fetch::sources::Sources;
@@ -90,7 +89,7 @@ pub struct Fetch {
     sources: Sources,
     requests: Requests,
     rendezvous: Rendezvous,
-    random: Random,
+    random: SplitMix64,
     reader: u32,
     hedge_left: u64,
     stats: FetchStats,
@@ -116,7 +115,7 @@ impl Fetch {
             sources: Sources::new(options.nar, layout.segments()),
             requests: Requests::default(),
             rendezvous: Rendezvous::new(now),
-            random: Random(options.seed),
+            random: SplitMix64::new(options.seed),
             layout,
             reader: 0,
             hedge_left,

@@ -138,15 +138,7 @@ mod tests {
 
     use super::*;
     use crate::ChunkId;
-
-    fn noise(seed: u8, len: usize) -> Vec<u8> {
-        let mut bytes = vec![0; len];
-        blake3::Hasher::new()
-            .update(&[seed])
-            .finalize_xof()
-            .fill(&mut bytes);
-        bytes
-    }
+    use crate::seed::noise;
 
     fn cut(pieces: &[&[u8]]) -> Vec<Vec<u8>> {
         let mut chunks = Vec::new();
@@ -166,7 +158,7 @@ mod tests {
 
     #[test]
     fn chunks_keep_to_their_bounds_and_lose_nothing() {
-        let data = noise(1, 5_000_000);
+        let data = noise(&[1], 5_000_000);
         let chunks = cut(&[&data]);
         let (min, _, max) = ChunkerParams::CURRENT.lens();
         let (last, rest) = chunks.split_last().expect("chunks");
@@ -178,7 +170,7 @@ mod tests {
     /// An insertion near the start changes the chunks around it and no others.
     #[test]
     fn an_edit_changes_few_chunks() {
-        let data = noise(2, 8_000_000);
+        let data = noise(&[2], 8_000_000);
         let edited = [&data[..1_000_000], b"edit", &data[1_000_000..]].concat();
         let before: std::collections::BTreeSet<_> = cut(&[&data])
             .iter()
@@ -194,7 +186,7 @@ mod tests {
     /// The same input gives the same chunk ids on every node and architecture.
     #[test]
     fn same_input_gives_the_same_chunk_ids_everywhere() {
-        let chunks = cut(&[&noise(3, 3_000_000)]);
+        let chunks = cut(&[&noise(&[3], 3_000_000)]);
         let lens: Vec<usize> = chunks.iter().map(Vec::len).collect();
         assert_eq!(lens, GOLDEN_LENS);
         let mut ids = blake3::Hasher::new();
@@ -215,7 +207,7 @@ mod tests {
         let mut lens = Vec::new();
         let mut pushed = 0;
         let mut chunker = Chunker::new(ChunkerParams::CURRENT);
-        for piece in noise(3, 3_000_000).chunks(1000) {
+        for piece in noise(&[3], 3_000_000).chunks(1000) {
             chunker.push(piece, &mut |chunk| lens.push(chunk.len()));
             pushed += piece.len();
             let certain = ends.iter().filter(|end| **end + SCAN_LEN_MIN <= pushed);
@@ -231,7 +223,7 @@ mod tests {
         for scanned in [134_402, 164_226, 150_000] {
             let chunker = Chunker {
                 params: ChunkerParams::CURRENT,
-                pending: noise(3, 300_000),
+                pending: noise(&[3], 300_000),
                 start: 0,
                 scanned,
             };
@@ -246,7 +238,7 @@ mod tests {
             len in 0usize..4_000_000,
             splits in proptest::collection::vec(any::<proptest::sample::Index>(), 0..8),
         ) {
-            let data = noise(4, len);
+            let data = noise(&[4], len);
             let mut at: Vec<usize> = splits.iter().map(|split| split.index(len + 1)).collect();
             at.extend([0, len]);
             at.sort_unstable();

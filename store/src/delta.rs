@@ -136,13 +136,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-
-    fn noise(seed: u8, len: usize) -> Vec<u8> {
-        let mut bytes = vec![0; len];
-        let mut hasher = blake3::Hasher::new();
-        hasher.update(&[seed]).finalize_xof().fill(&mut bytes);
-        bytes
-    }
+    use crate::seed::noise;
 
     fn entry(name: u8, raw_len: u32) -> ManifestEntry {
         ManifestEntry {
@@ -155,7 +149,7 @@ mod tests {
 
     #[test]
     fn a_small_change_gives_a_small_delta() {
-        let region = noise(1, REGION_LEN_MAX as usize);
+        let region = noise(&[1], REGION_LEN_MAX as usize);
         let mut plain = region[1000..][..512 << 10].to_vec();
         plain[300_000] ^= 1;
         let delta = encode(&region, &plain, plain.len()).unwrap();
@@ -165,13 +159,13 @@ mod tests {
 
     #[test]
     fn an_unrelated_region_gives_no_delta() {
-        let plain = noise(2, 50_000);
-        assert_eq!(encode(&noise(1, 50_000), &plain, plain.len()), None);
+        let plain = noise(&[2], 50_000);
+        assert_eq!(encode(&noise(&[1], 50_000), &plain, plain.len()), None);
     }
 
     #[test]
     fn a_delta_is_refused_with_another_region_or_length() {
-        let plain = noise(1, 50_000);
+        let plain = noise(&[1], 50_000);
         let delta = encode(&plain.clone(), &plain, plain.len()).unwrap();
         let mut damaged = plain.clone();
         damaged[25_000] ^= 1;
@@ -212,7 +206,7 @@ mod tests {
 
         #[test]
         fn any_bytes_decode_or_fail_cleanly(at in 0..60usize, byte: u8) {
-            let region = noise(1, 5000);
+            let region = noise(&[1], 5000);
             let mut delta = encode(&region, &region.clone(), 5000).unwrap();
             let at = at % delta.len();
             delta[at] = byte;

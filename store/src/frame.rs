@@ -235,13 +235,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-
-    fn noise(len: usize) -> Vec<u8> {
-        let mut reader = blake3::Hasher::new().finalize_xof();
-        let mut bytes = vec![0; len];
-        reader.fill(&mut bytes);
-        bytes
-    }
+    use crate::seed::noise;
 
     fn round_trip(chunk: &[u8]) -> Vec<u8> {
         let frame = FrameEncoder::new().encode(chunk).expect("encodes");
@@ -280,7 +274,7 @@ mod tests {
             BLOCK_LEN_MAX + 1,
             CHUNK_LEN_MAX,
         ] {
-            assert_eq!(round_trip(&noise(len)).len(), frame_len_max(len));
+            assert_eq!(round_trip(&noise("", len)).len(), frame_len_max(len));
         }
     }
 
@@ -293,7 +287,7 @@ mod tests {
             .collect();
         let frame = round_trip(&text);
         assert_eq!((frame.len(), check(&frame)), GOLDEN_TEXT);
-        let frame = round_trip(&noise(200_000));
+        let frame = round_trip(&noise("", 200_000));
         assert_eq!((frame.len(), check(&frame)), GOLDEN_NOISE);
     }
 

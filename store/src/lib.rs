@@ -77,8 +77,11 @@ pub mod nixbase32;
 pub mod pack_id;
 pub mod record;
 pub mod references;
+#[cfg(feature = "testing")]
+pub mod seed;
 mod sha256;
 pub mod signature;
+pub mod split_mix;
 pub mod store_path;
 
 mod base64;

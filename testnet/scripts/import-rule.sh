@@ -59,6 +59,7 @@ only_for_tests() {
     fi
   done
 }
+only_for_tests store/src/lib.rs seed
 only_for_tests store/src/bucket.rs conformance memory
 only_for_tests store/src/locator.rs probe
 only_for_tests node/src/lib.rs fuzz testing

@@ -36,7 +36,7 @@
 //! Nothing here relies on sleeps, fixed ports or test order. All randomness comes from a printed
 //! [`Seed`](seed::Seed). Simulated clusters are in [`testnet_sim`].
 
-pub use testnet_sim::seed;
+pub use attic_store::seed;
 
 pub mod adversary;
 pub mod attic;

@@ -38,8 +38,9 @@ use serde::{Deserialize, Serialize};
 use crate::api::defaults::is_default;
 use crate::api::text;
 
-/// Ids in this API are text: a node is its libp2p peer id, a cluster 32 hexadecimal digits.
 pub use attic_p2p::ids::{ClusterId, NodeId};
+/// Ids in this API are text: a node is its libp2p peer id, a cluster 32 hexadecimal digits.
+pub use attic_p2p::membership::time::UnixTime;
 
 /// An empty object, for when the request line and status carry all the information.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 /// Seconds since the Unix epoch; 0 on a clock set before it.
-pub(crate) fn unix_now() -> u64 {
+pub fn unix_now() -> u64 {
     UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
 

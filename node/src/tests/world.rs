@@ -14,6 +14,7 @@ use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, ClusterId, ManifestId, NodeId};
 use attic_p2p::network::{Network, NetworkOptions};
 use attic_p2p::wire::{BaseName, Object};
+pub(super) use attic_store::seed::noise;
 use attic_store::{Lease, NarHash, Options, PathInfo, Store, StorePath, StorePathHash};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -297,16 +298,6 @@ pub(super) async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     // Records missed by gossip are requested within 30 s. A revocation may take a minute .
     let waited = timeout(Duration::from_secs(60), waiting).await;
     assert!(waited.is_ok(), "{what}");
-}
-
-/// Bytes that hardly compress and follow from a seed.
-pub(super) fn noise(seed: &str, len: usize) -> Vec<u8> {
-    let mut bytes = vec![0; len];
-    blake3::Hasher::new()
-        .update(seed.as_bytes())
-        .finalize_xof()
-        .fill(&mut bytes);
-    bytes
 }
 
 async fn serve_by(handler: Handler, mut streams: mpsc::Receiver<BulkStream>, store: Store) {

@@ -9,6 +9,7 @@ use attic_node_core::api::{CacheView, RemoveReply};
 use attic_node_core::testing::{InProcessNode, Reply};
 use attic_store::nar::NarWriter;
 use attic_store::narinfo::{Compression, PathInfo};
+pub(crate) use attic_store::seed::noise;
 use attic_store::{FileHash, NarHash, NarInfo, SecretKey, StoreDir, StorePath, StorePathHash};
 use bytes::Bytes;
 use hyper::Method;
@@ -361,16 +362,6 @@ pub(crate) fn nar(contents: &[u8]) -> Vec<u8> {
     writer.contents(contents).unwrap();
     writer.finish().unwrap();
     out
-}
-
-/// Bytes that look random and follow from `seed`.
-pub(crate) fn noise(seed: &str, len: usize) -> Vec<u8> {
-    let mut bytes = vec![0; len];
-    blake3::Hasher::new()
-        .update(seed.as_bytes())
-        .finalize_xof()
-        .fill(&mut bytes);
-    bytes
 }
 
 fn files_below(path: PathBuf) -> Vec<PathBuf> {

@@ -160,7 +160,7 @@ impl Fetch {
             .iter()
             .filter(|open| self.may_request(now, open, segment));
         let mut fit: Vec<&Candidate> = fit.collect();
-        let mut draw = || (!fit.is_empty()).then(|| fit.swap_remove(self.random.below(fit.len())));
+        let mut draw = || (!fit.is_empty()).then(|| fit.swap_remove(self.random.index(fit.len())));
         let one = draw()?;
         draw().filter(|other| other.score > one.score).or(Some(one))
     }

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use attic_store::NarHash;
+use attic_store::split_mix::mix;
 
 use crate::fetch::Tier;
-use crate::fetch::random::mix;
 use crate::ids::NodeId;
 use crate::placement;
 use crate::wire::SegmentSet;

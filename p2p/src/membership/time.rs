@@ -25,13 +25,30 @@ impl UnixTime {
     pub const fn since(self, earlier: UnixTime) -> Duration {
         Duration::from_secs(self.0.saturating_sub(earlier.0))
     }
+
+    /// Year, month and day in UTC.
+    ///
+    /// Years are counted from a first of March, which puts the leap day last: then months follow a
+    /// linear rule and 400 years are one fixed block.
+    pub fn date(self) -> (u64, u64, u64) {
+        let days = self.0 / DAY + DAYS_TO_1970;
+        let block = days / DAYS_OF_400_YEARS;
+        let day = days % DAYS_OF_400_YEARS;
+        let leap_days = day / 1_460 - day / 36_524 + day / 146_096;
+        let year = (day - leap_days) / 365;
+        let day = day - (365 * year + year / 4 - year / 100);
+        let month = (5 * day + 2) / 153;
+        let day = day - (153 * month + 2) / 5 + 1;
+        let turned = month >= 10;
+        let month = if turned { month - 9 } else { month + 3 };
+        (400 * block + year + u64::from(turned), month, day)
+    }
 }
 
 impl Display for UnixTime {
     fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
-        let days = self.0 / DAY;
         let second = self.0 % DAY;
-        let (year, month, day) = date(days);
+        let (year, month, day) = self.date();
         let hour = second / 3600;
         let minute = second / 60 % 60;
         let second = second % 60;
@@ -40,24 +57,6 @@ impl Display for UnixTime {
             "{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02} UTC"
         )
     }
-}
-
-/// Year, month and day of the day that many days after 1970-01-01.
-///
-/// Years are counted from a first of March, which puts the leap day last: then months follow a
-/// linear rule and 400 years are one fixed block.
-fn date(days: u64) -> (u64, u64, u64) {
-    let days = days + DAYS_TO_1970;
-    let block = days / DAYS_OF_400_YEARS;
-    let day = days % DAYS_OF_400_YEARS;
-    let leap_days = day / 1_460 - day / 36_524 + day / 146_096;
-    let year = (day - leap_days) / 365;
-    let day = day - (365 * year + year / 4 - year / 100);
-    let month = (5 * day + 2) / 153;
-    let day = day - (153 * month + 2) / 5 + 1;
-    let turned = month >= 10;
-    let month = if turned { month - 9 } else { month + 3 };
-    (400 * block + year + u64::from(turned), month, day)
 }
 
 const DAY: u64 = 24 * 60 * 60;

@@ -17,6 +17,7 @@ use bytes::Bytes;
 
 use super::{Bucket, BucketError, BucketFuture, Counters, Health, Object, Operation, Page, is_key};
 use crate::lock::Mutex;
+use crate::split_mix::SplitMix64;
 
 /// A client of an in-memory bucket.
 #[derive(Debug)]
@@ -94,7 +95,7 @@ enum Effect {
 #[derive(Debug, Default)]
 struct Client {
     script: VecDeque<(Option<Operation>, Option<Fault>)>,
-    random: u64,
+    random: SplitMix64,
     chances: Chances,
     is_down: bool,
     counters: Counters,
@@ -149,7 +150,7 @@ impl MemoryBucket {
     /// Injects random faults, determined by `seed`, into this client's later requests.
     pub fn chances(&self, seed: u64, chances: Chances) {
         let mut client = self.client.lock();
-        client.random = seed;
+        client.random = SplitMix64::new(seed);
         client.chances = chances;
     }
 
@@ -445,13 +446,9 @@ impl Client {
         }
     }
 
-    /// A number below `end`, by SplitMix64.
+    /// A number below `end`.
     fn below(&mut self, end: u32) -> u32 {
-        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.random;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((z ^ (z >> 31)) % u64::from(end.max(1))) as u32
+        (self.random.bits() % u64::from(end.max(1))) as u32
     }
 }
 

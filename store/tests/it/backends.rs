@@ -286,12 +286,7 @@ fn chunks_of(nar: &[u8]) -> Vec<Vec<u8>> {
 
 /// Bytes that neither compress nor repeat.
 fn noise(seed: u64, len: usize) -> Vec<u8> {
-    let mut bytes = vec![0; len];
-    blake3::Hasher::new()
-        .update(&seed.to_le_bytes())
-        .finalize_xof()
-        .fill(&mut bytes);
-    bytes
+    attic_store::seed::noise(&seed.to_le_bytes(), len)
 }
 
 /// Copies a folder as it is on disk at this moment.

@@ -52,6 +52,6 @@ mod outcome;
 pub mod report;
 pub mod scenario;
 mod script;
-pub mod seed;
+mod seed;
 mod simulation;
 mod world;
