@@ -12,7 +12,7 @@ as_root() {
 }
 
 if ! as_root true 2>/dev/null; then
-  printf '%s\t%s\n' 'binary_id(testnet::it) - test(/^(layers|long::sim)::/)' "root (run as root, or install sudo)"
+  printf '%s\t%s\n' 'binary_id(testnet::it) - test(/^layers::/)' "root (run as root, or install sudo)"
   exit
 fi
 

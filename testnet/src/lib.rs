@@ -34,12 +34,13 @@
 //! ```
 //!
 //! Nothing here relies on sleeps, fixed ports or test order. All randomness comes from a printed
-//! [`Seed`](seed::Seed). Simulated clusters are in [`testnet_sim`].
+//! [`Seed`](seed::Seed). Simulated clusters are in `testnet_sim`.
 
 pub use attic_store::seed;
 
 pub mod adversary;
 pub mod attic;
+#[cfg(feature = "bench")]
 pub mod bench;
 pub mod browser;
 pub mod certificate;

@@ -38,7 +38,7 @@ impl Nginx {
 
     /// Like [`Nginx::serve_at`], with TLS 1.3 and HTTP/2.
     #[track_caller]
-    pub(crate) fn serve_https_at(ip: IpAddr, root: &Path, certificate: &Certificate) -> Nginx {
+    pub fn serve_https_at(ip: IpAddr, root: &Path, certificate: &Certificate) -> Nginx {
         Nginx::start(ip, root, Some(certificate), "")
     }
 

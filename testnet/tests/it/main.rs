@@ -31,7 +31,6 @@ mod long {
     mod nix_settings;
     mod outages;
     mod s3_client;
-    mod sim;
     mod soak;
     mod with_chromium;
     mod with_newer_nix;

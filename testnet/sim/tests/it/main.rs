@@ -44,7 +44,7 @@ fn all_good(scenario: &Scenario, seeds: u64) -> Vec<Outcome> {
 
 /// Loads a scenario with `from` replaced by `to`.
 fn altered(name: &str, from: &str, to: &str) -> Scenario {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("sim/scenarios");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios");
     let text = std::fs::read_to_string(dir.join(format!("{name}.toml"))).expect("read a scenario");
     assert!(text.contains(from), "{name} has no {from:?}");
     Scenario::parse(name, &text.replace(from, to)).expect("the scenario can be read")
