@@ -7,5 +7,5 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 
 cargo nextest --version >/dev/null 2>&1 || cargo install --locked --debug cargo-nextest
-# The whole workspace, as in test.sh: a part has other features, and would be compiled again.
-exec cargo nextest run --workspace --profile deep "$@"
+# The same crates as in test.sh: fewer have other features, and would be compiled again.
+exec cargo nextest run --workspace --no-default-features --exclude testnet-sim --profile deep "$@"

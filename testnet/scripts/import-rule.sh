@@ -65,6 +65,16 @@ only_for_tests store/src/locator.rs probe
 only_for_tests node/src/lib.rs fuzz testing
 only_for_tests cli/src/lib.rs fuzz
 
+# Everyday and long tests share one build only if the simulator changes no other crate's features.
+test_features() {
+  cargo tree --quiet --workspace --no-default-features --prefix none --format '{p} {f}' "$@" |
+    sed -e '/^testnet-sim /d' -e 's/ (\*)$//' | sort -u
+}
+if ! diff <(test_features --exclude testnet-sim) <(test_features) >&2; then
+  echo "import rule: the simulator must use only dependencies and features that other crates use" >&2
+  failed=1
+fi
+
 testnet/scripts/layers.py || failed=1
 
 cargo check --quiet --package attic-store --no-default-features

@@ -2,6 +2,8 @@
 # Prints a line for each tool of the tests that this machine lacks: a nextest filterset for the tests
 # that need it, a tab, and its name with the way to get it.
 #
+#   testnet/scripts/missing-tools.sh [long]      "long" adds the tools that only long tests need
+#
 # A test that needs a tool has `with_TOOL` in its name or in that of its module. The tests look for
 # their tools in testnet/src/tools.rs.
 set -euo pipefail
@@ -39,10 +41,12 @@ has_s3() { [ -f "$garage" ] || [ -f "$moto" ]; }
 
 need attic_client "attic's client (put attic into PATH, or set ATTIC_NODE_TEST_ATTIC)" \
   test -n "${ATTIC_NODE_TEST_ATTIC:-$(command -v attic)}"
-need nixpkgs "nixpkgs' library (set ATTIC_NODE_TEST_NIXPKGS to a copy of nixpkgs)" test -n "${ATTIC_NODE_TEST_NIXPKGS:-}"
-need s3 "an S3 server (testnet/scripts/garage.sh)" has_s3
 need garage "Garage (testnet/scripts/garage.sh garage)" test -f "$garage"
 need moto "moto (testnet/scripts/garage.sh moto)" test -f "$moto"
+
+[ "${1:-}" = long ] || exit 0
+need nixpkgs "nixpkgs' library (set ATTIC_NODE_TEST_NIXPKGS to a copy of nixpkgs)" test -n "${ATTIC_NODE_TEST_NIXPKGS:-}"
+need s3 "an S3 server (testnet/scripts/garage.sh)" has_s3
 need newer_nix "a newer Nix (testnet/scripts/newer-nix.sh)" compgen -G "$cache/attic-node-nix/[0-9]*/bin/nix"
 need chromium "Chromium (apt-get install chromium-driver)" command -v chromedriver
 need btrfs "btrfs (btrfs-progs, and a kernel with btrfs and loop devices)" can_mount btrfs mkfs.btrfs

@@ -1,7 +1,10 @@
 #!/usr/bin/env bash
-# Installs the end-to-end tests' Debian packages, and builds corpus S and the machine image.
+# Installs the everyday tests' Debian packages, and builds corpus S.
 #
-#   testnet/scripts/prepare.sh [bench]      "bench" adds wrk, iperf3 and the corpora L1, U1 and U2
+#   testnet/scripts/prepare.sh [long|bench]
+#
+# "long" adds the long tests' packages and the machine image. "bench" adds those, wrk, iperf3 and
+# the corpora L1, U1 and U2.
 #
 # Skips finished steps, so it takes a second the next time. Needs root (or sudo) for
 # the packages and for /nix/store.
@@ -12,10 +15,19 @@ as_root() {
   if [ "$(id -u)" = 0 ]; then "$@"; else sudo -- "$@"; fi
 }
 
-packages=(nix-bin python3 python3-venv util-linux curl iproute2 nftables openssl btrfs-progs exfatprogs exfat-fuse
-  caddy chromium-driver faketime mmdebstrap nginx-light nodejs procps prometheus systemd-container tinyproxy-bin)
+scope=${1:-everyday}
+case $scope in
+  everyday | long | bench) ;;
+  *) echo "usage: prepare.sh [long|bench]" >&2; exit 2 ;;
+esac
+
+packages=(nix-bin python3 python3-venv util-linux curl iproute2 openssl caddy nginx-light procps tinyproxy-bin)
 corpora=(S)
-if [ "${1:-}" = bench ]; then
+if [ "$scope" != everyday ]; then
+  packages+=(btrfs-progs chromium-driver exfat-fuse exfatprogs faketime mmdebstrap nftables nodejs prometheus
+    systemd-container)
+fi
+if [ "$scope" = bench ]; then
   packages+=(wrk iperf3)
   corpora+=(L1 U1 U2)
 fi
@@ -53,7 +65,7 @@ for name in "${corpora[@]}"; do
 done
 
 machine=${XDG_CACHE_HOME:-$HOME/.cache}/attic-node-machine
-if [ ! -d "$machine" ]; then
+if [ "$scope" != everyday ] && [ ! -d "$machine" ]; then
   echo "prepare: making a Debian machine in $machine" >&2
   as_root ./machine-image.sh "$machine"
 fi

@@ -9,9 +9,34 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
+# nextest runs the union of its filtersets, so those of the caller become part of ours.
+wanted='' args=() profile=${NEXTEST_PROFILE:-default} scope=everyday only_compile=false
+while [ $# -gt 0 ]; do
+  case $1 in
+    -E | --filterset) wanted+="($2) or " && shift ;;
+    --filterset=*) wanted+="(${1#*=}) or " ;;
+    -P | --profile) profile=$2 && shift ;;
+    -P*) profile=${1#-P} ;;
+    --profile=*) profile=${1#*=} ;;
+    --no-run) only_compile=true ;;
+    --ignore-default-filter) scope=long && args+=("$1") ;;
+    *) args+=("$1") ;;
+  esac
+  shift
+done
+[ "$profile" = default ] || scope=long
+
+times=''
+# Prints the time since the previous phase, and keeps it for the summary.
+end_phase() {
+  echo "test.sh: $1 took $SECONDS s" >&2
+  times+="${times:+, }$1 $SECONDS s"
+  SECONDS=0
+}
+
 if [ "$(id -u)" = 0 ] || sudo true; then
-  testnet/scripts/prepare.sh
-  testnet/scripts/newer-nix.sh
+  testnet/scripts/prepare.sh "$scope"
+  [ "$scope" = everyday ] || testnet/scripts/newer-nix.sh
   # A server that cannot be installed is named at the end.
   testnet/scripts/garage.sh --no-build || true
   if [ "$(id -u)" != 0 ]; then
@@ -21,6 +46,15 @@ if [ "$(id -u)" = 0 ] || sudo true; then
 fi
 # nextest runs the tests of all crates side by side, each in a process of its own.
 cargo nextest --version >/dev/null 2>&1 || cargo install --locked --debug cargo-nextest
+end_phase preparing
+
+# A smaller part of the workspace has other features, and every dependency would be compiled again.
+# The simulator adds none: import-rule.sh checks that.
+nextest=(cargo nextest run --workspace --no-default-features --profile "$profile")
+[ "$scope" = long ] || nextest+=(--exclude testnet-sim)
+"${nextest[@]}" --no-run "${args[@]}"
+end_phase compiling
+[ "$only_compile" = false ] || exit 0
 
 # Most tests wait for the processes that they start: with one test per processor the machine is idle.
 export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) * 3))}
@@ -45,26 +79,16 @@ if attic=$(command -v "${ATTIC_NODE_TEST_ATTIC:-attic}"); then
   export ATTIC_NODE_TEST_ATTIC=$attic
 fi
 
-# nextest runs the union of its filtersets, so those of the caller become part of ours.
-wanted='' args=()
-while [ $# -gt 0 ]; do
-  case $1 in
-    -E | --filterset) wanted+="($2) or " && shift ;;
-    --filterset=*) wanted+="(${1#*=}) or " ;;
-    *) args+=("$1") ;;
-  esac
-  shift
-done
 filter="(${wanted:-all() or }none())" left_out=''
-missing=$(testnet/scripts/missing-tools.sh)
+missing=$(testnet/scripts/missing-tools.sh "$scope")
 while IFS=$'\t' read -r tests tool && [ -n "$tool" ]; do
   filter+=" - ($tests)"
   left_out+="${left_out:+; }$tool"
 done <<<"$missing"
 
-# Always the whole workspace: a part has other features, and every dependency would be compiled again.
 status=0
-testnet/scripts/with-temp-dir.sh cargo nextest run --workspace --filterset "$filter" "${args[@]}" || status=$?
+testnet/scripts/with-temp-dir.sh "${nextest[@]}" --filterset "$filter" "${args[@]}" || status=$?
+echo "Times: $times, testing $SECONDS s."
 if [ -n "$left_out" ]; then
   echo "SKIPPED: the tests that need $left_out"
 else

@@ -25,6 +25,8 @@ pub struct Machine {
 impl Machine {
     /// Boots a new machine. It sees the host's directory `shared` as `/mnt`, and has no name server.
     pub fn boot(network: &mut Network, shared: &Path) -> Machine {
+        let hint = "hint: `testnet/scripts/prepare.sh long` makes it";
+        assert!(image().is_dir(), "{:?} is missing\n{hint}", image());
         let host = network.add_host();
         let dir = temp_dir();
         let name = format!("m{}-{host}", std::process::id());
@@ -99,7 +101,7 @@ impl Machine {
             .args(["--mount", "sh", "-ec", BOOT, "boot"])
             .args(&self.cgroups)
             .current_dir(self.dir.path())
-            .env("IMAGE", user_cache().join("attic-node-machine"))
+            .env("IMAGE", image())
             .env("NAME", &self.name)
             .env("NETWORK", self.place.namespace().expect("a host").name())
             .stdin(Stdio::null())
@@ -145,6 +147,10 @@ impl Drop for Machine {
         }
         self.remove_cgroups();
     }
+}
+
+fn image() -> PathBuf {
+    user_cache().join("attic-node-machine")
 }
 
 /// Groups below those of this process, in the hierarchies by which systemd tracks processes.

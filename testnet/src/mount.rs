@@ -41,7 +41,7 @@ impl Disk {
         image.as_file().set_len(size_bytes).expect("make it long");
         let source = image.path().display().to_string();
         let made = Command::new(mkfs).args(options).arg(&source).output();
-        let hint = "hint: testnet/scripts/prepare.sh installs it";
+        let hint = "hint: `testnet/scripts/prepare.sh long` installs it";
         let made = made.unwrap_or_else(|error| panic!("run {mkfs}: {error}\n{hint}"));
         assert!(made.status.success(), "{mkfs}: {made:?}");
         Disk::mount(&["-t", kind, "-o", "loop", &source], Some(image))

@@ -49,7 +49,7 @@ pub(crate) fn moto() -> PathBuf {
 #[track_caller]
 pub(crate) fn chromedriver() -> PathBuf {
     let found = in_search_path("chromedriver");
-    found.expect("chromedriver is missing\nhint: testnet/scripts/prepare.sh installs it")
+    found.expect("chromedriver is missing\nhint: `testnet/scripts/prepare.sh long` installs it")
 }
 
 /// A Nix that is newer than the machine's.
