@@ -103,6 +103,15 @@ pub(crate) enum Verb {
     /// Keep the keys in the system's nix.conf up to date (run as a service, by root)
     #[command(hide = true)]
     Follow(FollowArgs),
+    /// Watch three temporary nodes share a package and survive a crash
+    ///
+    /// Starts a cluster on loopback, pushes two versions of a package to one node, kills that node,
+    /// and fetches the package through another. Nix fetches if it is there and works. Needs no root
+    /// and no network, and ignores the configuration and the global options.
+    ///
+    /// On a terminal the cluster then stays until Ctrl-C. Its files are in one folder in TMPDIR,
+    /// which is removed at the end. Exits with 0 only if the checked bytes arrived.
+    Demo(DemoArgs),
     /// Run a node in the foreground
     ///
     /// The first start creates the data directory, the node's keys and a public cache `main`, and
@@ -248,6 +257,13 @@ pub(crate) enum Verb {
         #[arg(value_parser = file())]
         dir: PathBuf,
     },
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct DemoArgs {
+    /// Be the node of this name (run by the demo)
+    #[arg(long, hide = true, value_name = "NAME")]
+    pub(crate) node: Option<String>,
 }
 
 #[derive(Args, Debug)]

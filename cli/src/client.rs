@@ -20,7 +20,7 @@ pub(crate) use self::address::TokenError;
 pub use self::address::{Endpoint, Token};
 pub(crate) use self::error::ClientError;
 use self::error::{PLAIN, Result, error_body, is_web_page, root_cause};
-pub(crate) use self::owner::{Owner, reachable};
+pub(crate) use self::owner::{Owner, reachable, serving_address};
 pub(crate) use self::retry::RetryPolicy;
 pub(crate) use self::service_port::ServicePort;
 use self::tls::Authorities;

@@ -14,6 +14,7 @@ mod ci;
 mod cluster;
 mod completions;
 mod config;
+mod demo;
 mod doctor;
 mod du;
 mod exec;
@@ -59,6 +60,7 @@ pub(crate) async fn run(context: Context, verb: Verb) -> Result<()> {
         }
         Verb::Upgraded => upgraded::run(&context),
         Verb::Follow(args) => follow::run(&context, &args).await,
+        Verb::Demo(args) => demo::run(&context.ui, args).await,
         Verb::Up(args) => up::run(context, args).await,
         Verb::Push(args) => interruptible(push::run(&context, args)).await,
         Verb::Exec(args) => exec::run(&context, &args).await,

@@ -223,7 +223,7 @@ pub(crate) fn user_nix_conf() -> Result<PathBuf> {
     first.ok_or_else(|| CliError::Usage(unknown.to_owned()))
 }
 
-fn read_token(path: &Path) -> Result<Option<Token>> {
+pub(crate) fn read_token(path: &Path) -> Result<Option<Token>> {
     let text = match read_secret(path) {
         Err(error) if error.is_not_found() => return Ok(None),
         read => read?,

@@ -93,6 +93,9 @@ pub(crate) enum CliError {
     Command(u8),
     #[error("interrupted")]
     Interrupted,
+    /// Unlike other commands, the demo leaves nothing to resume.
+    #[error("interrupted")]
+    DemoInterrupted,
     #[error("write to standard output")]
     Output(#[source] io::Error),
 }
@@ -151,7 +154,7 @@ impl CliError {
         match self {
             CliError::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => 0,
             CliError::Usage(_) | CliError::Config(_) => 2,
-            CliError::Interrupted => 130,
+            CliError::Interrupted | CliError::DemoInterrupted => 130,
             CliError::Command(code) => *code,
             _ => 1,
         }

@@ -22,6 +22,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+use std::env;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -77,7 +78,12 @@ pub fn main() -> ExitCode {
     if build_hook::is_called() {
         return build_hook::main();
     }
-    let parsed = command()
+    let mut command = command();
+    if env::args_os().nth(1).is_some_and(|verb| verb == "demo") {
+        // The demo ignores the variables, so a malformed one must not stop it.
+        command = command.mut_args(|argument| argument.env(None));
+    }
+    let parsed = command
         .try_get_matches()
         .and_then(|matches| Cli::from_arg_matches(&matches));
     let cli = parsed.unwrap_or_else(|error| without_passwords(error).exit());

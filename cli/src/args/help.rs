@@ -69,6 +69,11 @@ A first cluster:
 
 #[rustfmt::skip]
 const GROUPS: &[(&str, &[Entry])] = &[
+    ("Try it", &[
+        Entry { verb: "demo", page: "how-it-works.md", examples: &[
+            "attic-node demo",
+        ] },
+    ]),
     ("Set up and check this machine", &[
         Entry { verb: "install", page: "guides/install.md", examples: &[
             "sudo attic-node install TICKET",

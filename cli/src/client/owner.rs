@@ -50,7 +50,8 @@ pub(crate) fn reachable(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(ip, address.port())
 }
 
-fn serving_address(data: &DataDir) -> Result<SocketAddr> {
+/// The address of the node that runs on `data`, once it serves.
+pub(crate) fn serving_address(data: &DataDir) -> Result<SocketAddr> {
     if !data.is_in_use()? {
         return Err(ClientError::NotRunning(data.root().to_owned()));
     }

@@ -199,11 +199,17 @@ impl Client {
 
     /// The narinfo as Nix gets it.
     pub(crate) async fn narinfo(&self, name: &CacheName, hash: &StorePathHash) -> Result<String> {
+        let body = self.object(name, &format!("{hash}.narinfo")).await?;
+        Ok(String::from_utf8_lossy(&body).into_owned())
+    }
+
+    /// The whole file at `url`, which is relative to the cache.
+    pub(crate) async fn object(&self, name: &CacheName, url: &str) -> Result<Bytes> {
         let call = Call {
             prefix: "/",
-            ..Call::new(Method::GET, &format!("{name}/{hash}.narinfo"))
+            ..Call::new(Method::GET, &format!("{name}/{url}"))
         };
-        Ok(String::from_utf8_lossy(&self.call(call).await?.body).into_owned())
+        Ok(self.call(call).await?.body)
     }
 
     /// One page of the paths that the node holds, ordered by hash part.

@@ -5,6 +5,7 @@ mod cluster;
 mod contract;
 mod crash;
 mod credentials;
+mod demo;
 mod docs;
 mod exec;
 mod first_hours;

@@ -1,0 +1,166 @@
+//! `demo`: three nodes on loopback, a push, a crash and a fetch.
+//!
+//! Every process and file belongs to a value that removes it when dropped. So the demo cleans up
+//! in the same way after its end, an error and a signal.
+
+use std::fs::Permissions;
+use std::io::{self, IsTerminal};
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::time::Instant;
+use std::{env, fmt};
+
+use attic_node_core::api::{CopiesLack, JoinRequest};
+use tempfile::TempDir;
+use tokio::signal::unix::{SignalKind, signal};
+
+use self::fetch::Fetcher;
+use self::member::Member;
+use self::packages::Packages;
+use self::process::until;
+use crate::args::DemoArgs;
+use crate::exit::{CliError, Result};
+use crate::format::{bytes, count};
+use crate::nix::Closure;
+use crate::signals::{Signals, hangups};
+use crate::ui::Ui;
+
+mod fetch;
+mod member;
+mod node;
+mod packages;
+mod process;
+
+/// Takes no `Context`, so that no setting of the machine can reach it.
+pub(super) async fn run(ui: &Ui, args: DemoArgs) -> Result<()> {
+    if let Some(name) = args.node {
+        return node::serve(name).await;
+    }
+    let mut stopped = Box::pin(stop_signal());
+    let dir = private_dir().map_err(CliError::file("create a folder in", env::temp_dir()))?;
+    let [_bob, ci] = tokio::select! {
+        biased;
+        () = &mut stopped => return Err(CliError::DemoInterrupted),
+        survivors = play(ui, dir.path()) => survivors?,
+    };
+    if io::stdout().is_terminal() {
+        let page = format!("{}/#overview", ci.client.endpoint());
+        let token = ci.client.token_text().unwrap_or_default();
+        say(ui, "Open", format!("{page} and sign in with {token}"));
+        say(ui, "Ctrl-C", "stops bob and ci, and removes all files");
+        stopped.await;
+    }
+    Ok(())
+}
+
+/// Returns the members that still run.
+async fn play(ui: &Ui, dir: &Path) -> Result<[Member; 2]> {
+    let started = Instant::now();
+    let [alice, bob, ci] = start_cluster(ui, dir).await?;
+    let packages = Packages::write(dir).map_err(CliError::file("make packages in", dir))?;
+    push_both_versions(ui, &alice, &packages).await?;
+    wait_for_copies(ui, &alice, &bob, &packages).await?;
+
+    drop(alice);
+    until("ci to miss alice", async || ci.has_peers(1).await).await?;
+    say(ui, "Killed", "alice, with SIGKILL");
+
+    fetch_update(ui, dir, &ci, &packages.new).await?;
+    let seconds = started.elapsed().as_secs_f64();
+    say(ui, "Done", format!("in {seconds:.1} s"));
+    Ok([bob, ci])
+}
+
+async fn start_cluster(ui: &Ui, dir: &Path) -> Result<[Member; 3]> {
+    let start = |name| Member::start(dir, name);
+    let (alice, bob, ci) = tokio::try_join!(start("alice"), start("bob"), start("ci"))?;
+    say(ui, "Started", "three nodes on 127.0.0.1: alice, bob and ci");
+
+    // ci joins as a CI job's node does. Such a member takes no copies, so they all go to bob.
+    for (member, temporary) in [(&bob, false), (&ci, true)] {
+        let ticket = alice.invite().await?;
+        let request = JoinRequest { ticket, temporary };
+        member.client.join(&request).await?;
+    }
+    until("the nodes to connect", async || ci.has_peers(2).await).await?;
+    say(ui, "Joined", "bob and ci to alice's cluster, by ticket");
+    Ok([alice, bob, ci])
+}
+
+async fn push_both_versions(ui: &Ui, alice: &Member, packages: &Packages) -> Result<()> {
+    for (what, closure) in [
+        ("app-1.0 and its library to alice", &packages.old),
+        ("app-1.1, which has one more line", &packages.new),
+    ] {
+        let pushed = alice.push(closure).await?;
+        let sent = bytes(pushed.sent_bytes);
+        let size = bytes(pushed.nar_bytes);
+        say(ui, "Pushed", format!("{what}: sent {sent} of {size}"));
+    }
+    Ok(())
+}
+
+async fn wait_for_copies(ui: &Ui, alice: &Member, bob: &Member, packages: &Packages) -> Result<()> {
+    let pushed = alice.stored_paths().await?;
+    let mut how = "in the background";
+    until("the copies", async || {
+        // A member with a nearly full disk takes no copies, but keeps the paths that it serves.
+        if alice.copies_lack().await? == Some(CopiesLack::NoRoom) {
+            how = "by fetching them there, since the disk is too full for automatic copies";
+            for closure in [&packages.old, &packages.new] {
+                Fetcher::new(bob, closure).await?.without_nix().await?;
+            }
+        }
+        Ok(bob.stored_paths().await? == pushed)
+    })
+    .await?;
+    let copied = count(pushed, "path");
+    say(ui, "Copied", format!("{copied} to bob, {how}"));
+    Ok(())
+}
+
+async fn fetch_update(ui: &Ui, dir: &Path, ci: &Member, closure: &Closure) -> Result<()> {
+    let fetcher = Fetcher::new(ci, closure).await?;
+    let stored = count(ci.stored_paths().await?, "path");
+    let checker = match fetcher.with_nix(dir).await {
+        Ok(()) => "with Nix, which fetched into a temporary store".to_owned(),
+        Err(error) => {
+            fetcher.without_nix().await?;
+            format!("without Nix ({error})")
+        }
+    };
+    let size = bytes(closure.paths.iter().map(|path| path.info.nar_size).sum());
+    let fetched = format!("app-1.1 and its library ({size}) through ci, which stored {stored}");
+    say(ui, "Fetched", fetched);
+    say(ui, "Checked", format!("signatures and NarHashes {checker}"));
+    Ok(())
+}
+
+/// The demo goes on if nobody reads it, since its exit code tells whether the bytes arrived.
+fn say(ui: &Ui, verb: &str, rest: impl fmt::Display) {
+    let _ = ui.data(format_args!("{verb:<8}{rest}"));
+}
+
+fn private_dir() -> io::Result<TempDir> {
+    tempfile::Builder::new()
+        .prefix("attic-node-demo-")
+        .permissions(Permissions::from_mode(0o700))
+        .tempdir()
+}
+
+/// Catches the signals from this call on, and not only from the first poll.
+fn stop_signal() -> impl Future<Output = ()> {
+    let mut signals = Signals::new();
+    // Only Linux tells whether the demo runs below `nohup`.
+    let mut hangups = if cfg!(target_os = "linux") {
+        hangups()
+    } else {
+        signal(SignalKind::hangup()).ok()
+    };
+    async move {
+        tokio::select! {
+            () = signals.next() => {}
+            Some(()) = async { hangups.as_mut()?.recv().await } => {}
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! A running node of the demo, and the requests to it. All futures may be dropped.
+
+use std::env;
+use std::num::NonZeroUsize;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use attic_node_core::api::{CopiesLack, InviteRequest, Role};
+use attic_node_core::sys::data_dir::DataDir;
+use attic_store::CacheName;
+
+use super::process::{Process, until};
+use crate::client::{Client, serving_address};
+use crate::context::{endpoint_at, read_token};
+use crate::exit::{CliError, Result, fail_with};
+use crate::nix::Closure;
+use crate::push::{Event, Observer, Options, Plan, PlanOptions};
+
+/// Dropping it kills the node.
+pub(super) struct Member {
+    pub(super) client: Client,
+    pub(super) cache: CacheName,
+    _process: Process,
+}
+
+/// The size of the paths that a node lacked, and of their chunks that it lacked. Both uncompressed.
+pub(super) struct Pushed {
+    pub(super) nar_bytes: u64,
+    pub(super) sent_bytes: u64,
+}
+
+impl Member {
+    pub(super) async fn start(dir: &Path, name: &str) -> Result<Member> {
+        let program = env::current_exe().map_err(CliError::file("find", "attic-node"))?;
+        let mut command = Command::new(&program);
+        command.args(["demo", "--node", name]).current_dir(dir);
+        command.env_clear().stdin(Stdio::piped());
+        let mut process = Process::spawn(&mut command).map_err(CliError::file("run", program))?;
+
+        let data = DataDir::new(dir.join(name));
+        let serving = until("a node to start", async || {
+            Ok(serving_address(&data).is_ok())
+        });
+        tokio::select! {
+            served = serving => served?,
+            // It has printed its reason.
+            _ = process.ended() => return Err(CliError::Incomplete(format!("{name} did not start"))),
+        }
+        let endpoint = endpoint_at(serving_address(&data)?)?;
+        Ok(Member {
+            client: Client::new(endpoint, read_token(&data.admin_token())?)?,
+            cache: "main".parse().expect("it is a valid name"),
+            _process: process,
+        })
+    }
+
+    /// Returns a ticket.
+    pub(super) async fn invite(&self) -> Result<String> {
+        let request = InviteRequest {
+            role: Role::Member,
+            read: vec![self.cache.to_string()],
+            write: vec![self.cache.to_string()],
+            expires_seconds: 3600,
+            uses: Some(1),
+        };
+        Ok(self.client.invite(&request).await?.ticket)
+    }
+
+    pub(super) async fn push(&self, closure: &Closure) -> Result<Pushed> {
+        let options = PlanOptions::default();
+        let plan = Plan::make(&self.client, &self.cache, closure.clone(), options).await?;
+        let nar_bytes = plan.to_send().map(|path| path.info.nar_size).sum();
+        let sent = Arc::new(SentBytes::default());
+        let options = Options::new(NonZeroUsize::MIN);
+        let failed = plan.push(&options, sent.clone()).await?;
+        fail_with(
+            failed
+                .iter()
+                .map(|(path, why)| format!("push {path}: {why}")),
+        )?;
+        Ok(Pushed {
+            nar_bytes,
+            sent_bytes: sent.0.load(Ordering::Relaxed),
+        })
+    }
+
+    pub(super) async fn has_peers(&self, connected: u64) -> Result<bool> {
+        let cluster = self.client.status().await?.cluster;
+        Ok(cluster.is_some_and(|cluster| cluster.connected == connected))
+    }
+
+    pub(super) async fn copies_lack(&self) -> Result<Option<CopiesLack>> {
+        let cluster = self.client.status().await?.cluster;
+        Ok(cluster.and_then(|cluster| cluster.copies_lack_because))
+    }
+
+    pub(super) async fn stored_paths(&self) -> Result<u64> {
+        Ok(self.client.paths(&self.cache, "").await?.paths.len() as u64)
+    }
+
+    /// Whether the node knows a source for each path. Downloads none.
+    pub(super) async fn finds(&self, closure: &Closure) -> Result<bool> {
+        for path in &closure.paths {
+            let hash = path.info.path.hash();
+            let diagnosis = self.client.diagnosis(&self.cache, hash).await?;
+            if diagnosis.served.is_none() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
+#[derive(Default)]
+struct SentBytes(AtomicU64);
+
+impl Observer for SentBytes {
+    fn event(&self, event: &Event<'_>) {
+        if let Event::Pushed(_, sent, _) = event {
+            self.0.fetch_add(*sent, Ordering::Relaxed);
+        }
+    }
+}

@@ -1,0 +1,36 @@
+//! The process of one node, which the demo starts as `demo --node NAME`.
+
+use std::io;
+
+use attic_node_core::config::{Config, Sources};
+use attic_node_core::node::Node;
+use tokio::task::spawn_blocking;
+
+use crate::exit::Result;
+
+/// Serves from the folder `name` until standard input ends. The demo holds the other end of that
+/// pipe, so the node does not outlive even a demo that was killed.
+///
+/// Unlike `up`, it does not edit Nix's cache of narinfos when it stops.
+pub(super) async fn serve(name: String) -> Result<()> {
+    let settings = [
+        ("data-dir", name.as_str()),
+        ("http.listen", "127.0.0.1:0"),
+        // The name of the temporary folder may be too long for a socket.
+        ("http.unix-socket", "off"),
+        ("mesh.name", &name),
+        ("mesh.listen", "127.0.0.1:0"),
+        ("mesh.mdns", "false"),
+        // No Nix store is there.
+        ("nix-store.root", &name),
+        ("nix-store.share", "false"),
+    ];
+    let sources = Sources {
+        // Without a named file, the one in /etc would count.
+        file: Some("/dev/null".into()),
+        ..Sources::only(settings.map(|(key, value)| (key, value.to_owned())).into())
+    };
+    let _node = Node::start(Config::load(&sources)?).await?;
+    let _ = spawn_blocking(|| io::copy(&mut io::stdin(), &mut io::sink())).await;
+    Ok(())
+}

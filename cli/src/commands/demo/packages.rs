@@ -1,0 +1,72 @@
+//! Store paths to push, made without Nix.
+//!
+//! Their contents are pieces of this program: the one large file that every machine has. Each path
+//! is a single file, so Nix makes no read-only folder that would resist removal.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::{array, env};
+
+use attic_node_core::nix_store::dump::dump;
+use attic_store::{NarHash, PathInfo, Sha256, StoreDir, StorePath, StorePathHash};
+
+use crate::nix::{Closure, LocalPath};
+
+/// Two versions of an application, with the same library.
+pub(super) struct Packages {
+    pub(super) old: Closure,
+    pub(super) new: Closure,
+}
+
+impl Packages {
+    pub(super) fn write(dir: &Path) -> io::Result<Packages> {
+        let mut contents = Vec::new();
+        let program = File::open(env::current_exe()?)?;
+        program.take(CONTENTS_LEN_MAX).read_to_end(&mut contents)?;
+        let (library, app) = contents.split_at(contents.len() / 3);
+        let library = write_path(dir, "library-1.0", library)?;
+
+        let closure = |name, contents: &[u8]| {
+            let mut app = write_path(dir, name, contents)?;
+            app.info.references.insert(library.info.path.clone());
+            let mut paths = vec![app, library.clone()];
+            paths.sort_by(|a, b| a.info.path.cmp(&b.info.path));
+            io::Result::Ok(Closure::new(StoreDir::default(), paths))
+        };
+        let (head, tail) = app.split_at(app.len() / 2);
+        Ok(Packages {
+            old: closure("app-1.0", app)?,
+            new: closure("app-1.1", &[head, b"one more line\n", tail].concat())?,
+        })
+    }
+}
+
+fn write_path(dir: &Path, name: &str, contents: &[u8]) -> io::Result<LocalPath> {
+    let location = dir.join(name);
+    fs::write(&location, contents)?;
+    let mut hasher = Sha256::default();
+    let dumped = dump(&location, None, |bytes| {
+        hasher.update(bytes);
+        ControlFlow::Continue(())
+    });
+    let nar_size = dumped.map_err(io::Error::other)?;
+    let digest = hasher.finish();
+    let hash = StorePathHash::from_bytes(array::from_fn(|index| digest[index]));
+    let info = PathInfo {
+        path: StorePath::new(hash, name).map_err(io::Error::other)?,
+        nar_hash: NarHash::from_bytes(digest),
+        nar_size,
+        references: BTreeSet::new(),
+        deriver: None,
+        // With a content address, Nix would not check the signature.
+        ca: None,
+        signatures: Vec::new(),
+        other_lines: Default::default(),
+    };
+    Ok(LocalPath { info, location })
+}
+
+const CONTENTS_LEN_MAX: u64 = 12 << 20;

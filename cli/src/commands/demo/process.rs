@@ -1,0 +1,57 @@
+//! Child processes, and waiting for their work.
+
+use std::io;
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command, ExitStatus};
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::time::{sleep, timeout};
+
+use crate::exit::{CliError, Result};
+
+/// Dropping it kills the process and waits for its end, so its files can be removed next.
+pub(super) struct Process(Child);
+
+impl Process {
+    /// The process gets a group of its own, so Ctrl-C reaches only the demo.
+    pub(super) fn spawn(command: &mut Command) -> io::Result<Process> {
+        command.process_group(0).spawn().map(Process)
+    }
+
+    /// Cancel safe.
+    pub(super) async fn ended(&mut self) -> io::Result<ExitStatus> {
+        loop {
+            if let Some(status) = self.0.try_wait()? {
+                return Ok(status);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        // The id of a process that has ended may be another's by now.
+        if let Ok(None) = self.0.try_wait() {
+            let _ = kill_process_group(Pid::from_child(&self.0), Signal::KILL);
+            let _ = self.0.wait();
+        }
+    }
+}
+
+/// Polls until a condition holds. Fails after [`WAIT_MAX`]. Cancel safe.
+pub(super) async fn until(what: &str, mut holds: impl AsyncFnMut() -> Result<bool>) -> Result<()> {
+    let polling = async {
+        while !holds().await? {
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    };
+    timeout(WAIT_MAX, polling)
+        .await
+        .map_err(|_| CliError::Incomplete(format!("waited {WAIT_MAX:?} for {what}")))?
+}
+
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+const WAIT_MAX: Duration = Duration::from_secs(60);
