@@ -117,12 +117,16 @@ fn two_run_at_once() {
     user.assert_nothing_stays();
 }
 
-#[test]
-fn it_fetches_with_newer_nix() {
-    for nix in tools::newer_nix() {
-        let mut demo = Command::new(program::attic_node());
-        let path = format!("{}:/usr/bin:/bin", nix.bin.display());
-        assert_nix_fetches(demo.arg("demo").env("PATH", path));
+mod long {
+    use super::*;
+
+    #[test]
+    fn it_fetches_with_newer_nix() {
+        for nix in tools::newer_nix() {
+            let mut demo = Command::new(program::attic_node());
+            let path = format!("{}:/usr/bin:/bin", nix.bin.display());
+            assert_nix_fetches(demo.arg("demo").env("PATH", path));
+        }
     }
 }
 
