@@ -4,6 +4,8 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use attic_store::split_mix::SplitMix64;
+
 use crate::ids::NodeId;
 use crate::time::Millis;
 
@@ -21,7 +23,7 @@ pub(super) struct Sync {
     pub(super) next_id: u64,
     /// When a random peer is asked; `None` before the first event.
     pub(super) next_round: Option<Millis>,
-    pub(super) random: u64,
+    random: SplitMix64,
     /// Whether a peer has reported its tip of this node's log.
     pub(super) knows_own_tip: bool,
     /// Whether a comparison came to its end.
@@ -88,7 +90,7 @@ pub(super) struct Want {
 impl Sync {
     pub(super) fn new(seed: u64) -> Sync {
         Sync {
-            random: seed,
+            random: SplitMix64::new(seed),
             ..Sync::default()
         }
     }
@@ -213,13 +215,8 @@ impl Sync {
         self.peers.iter().nth(number as usize).copied()
     }
 
-    /// SplitMix64.
     pub(super) fn random(&mut self) -> u64 {
-        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut bits = self.random;
-        bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        bits ^ (bits >> 31)
+        self.random.bits()
     }
 }
 
