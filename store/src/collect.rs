@@ -472,7 +472,9 @@ impl Inner {
 
     /// Drops unreferenced NARs. Publishing is blocked only while a few are checked again and dropped.
     fn drop_nars(&self) -> Result<BTreeSet<NarHash>> {
-        let candidates = Vec::from_iter(self.unreferenced_nars(&HashSet::new())?);
+        let mut candidates = Vec::from_iter(self.unreferenced_nars(&HashSet::new())?);
+        // Of a NAR whose manifest has vanished, only the mark is left.
+        candidates.extend(self.damaged.read().iter());
         let mut dropped = BTreeSet::new();
         let is_unheld = self.is_unheld();
         for candidates in candidates.chunks(DROPPED_AT_ONCE) {
@@ -481,11 +483,11 @@ impl Inner {
             index.make_room_to_remove(DROPPED_LEN)?;
             let caches = index.caches()?;
             for hash in candidates {
-                let mut is_unused = index.nar(hash)?.is_some_and(|row| is_unheld(hash, &row));
-                for cache in &caches {
-                    is_unused = is_unused && !index.shows_nar(cache, hash)?;
-                }
-                if is_unused {
+                let is_free = match index.nar(hash)? {
+                    Some(row) => is_unheld(hash, &row),
+                    None => self.is_damaged(hash) && !self.leases.holds(hash),
+                };
+                if is_free && !index.is_shown(&caches, hash)? {
                     index.remove_nar(hash)?;
                     self.nars.forget(hash);
                     self.damaged.write().remove(hash);

@@ -272,6 +272,9 @@ impl Index {
                 let key = keys::named(&upload.cache, &upload.file);
                 self.put(&self.uploads, UPLOADS, &upload.cache, key, seq, upload)
             }
+            Change::RemoveBlob(cache, key) => {
+                self.remove(&self.blobs, BLOBS, keys::named(cache, key), seq)
+            }
             Change::PurgeCache(cache) => self.purge(cache, seq),
         }
     }
@@ -461,7 +464,10 @@ impl Index {
                 let nar_here = self.nars.contains_key(upload.nar_hash.as_bytes())?;
                 Ok(nar_here && live(&self.uploads, keys::named(&upload.cache, &upload.file))?)
             }
-            Change::RemovePath(..) | Change::Unpin(..) | Change::PurgeCache(..) => Ok(false),
+            Change::RemovePath(..)
+            | Change::Unpin(..)
+            | Change::PurgeCache(..)
+            | Change::RemoveBlob(..) => Ok(false),
         }
     }
 
@@ -587,6 +593,16 @@ impl Index {
         Ok(first.transpose()?.is_some())
     }
 
+    /// Whether a path of any of these caches has the NAR.
+    pub(crate) fn is_shown(&self, caches: &[CacheName], nar: &NarHash) -> Result<bool> {
+        for cache in caches {
+            if self.shows_nar(cache, nar)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// The paths of the cache that have this NAR.
     pub(crate) fn paths_with_nar(
         &self,
@@ -625,6 +641,14 @@ impl Index {
     pub(crate) fn blobs(&self, cache: &CacheName) -> Result<Vec<BlobRow>> {
         let rows = self.blobs.scan_prefix(keys::cache(cache));
         rows.map(|row| decode_row(&row?.1, "blob")).collect()
+    }
+
+    /// The keys of small objects that begin with `prefix`, without it.
+    pub(crate) fn blob_keys(&self, cache: &CacheName, prefix: &str) -> Result<Vec<String>> {
+        let prefix = keys::named(cache, prefix);
+        let keys = self.blobs.scan_prefix(&prefix).keys();
+        keys.map(|key| Ok(String::from_utf8_lossy(&key?[prefix.len()..]).into_owned()))
+            .collect()
     }
 
     /// All small objects.
@@ -851,6 +875,7 @@ fn removal_key(change: &Change) -> Option<(u8, Vec<u8>)> {
     match change {
         Change::RemovePath(cache, hash) => Some((PATHS, keys::path(cache, hash))),
         Change::Unpin(cache, name, path) => Some((PINS, keys::pin(cache, name, path))),
+        Change::RemoveBlob(cache, key) => Some((BLOBS, keys::named(cache, key))),
         Change::PurgeCache(cache) => Some((CACHES, keys::cache(cache))),
         Change::Path(_) | Change::Blob(_) | Change::Pin(_) | Change::UploadName(_) => None,
     }

@@ -149,6 +149,11 @@ impl PathInfo {
         self.signatures.insert(at, signature);
     }
 
+    /// The URL of its build log below a cache, if its deriver is known.
+    pub fn log_key(&self) -> Option<String> {
+        Some(format!("log/{}", self.deriver.as_ref()?))
+    }
+
     /// Parses and adds a signature. Non-ed25519 signatures are kept as text.
     pub fn add_signature_text(&mut self, text: &str) -> Result<(), KeyError> {
         match Signature::parse_known(text)? {

@@ -209,6 +209,8 @@ pub enum Change {
     UploadName(UploadName),
     /// All contents of a cache are dropped.
     PurgeCache(CacheName),
+    /// A small object is removed.
+    RemoveBlob(CacheName, String),
 }
 
 #[cfg(feature = "backends")]
@@ -225,7 +227,7 @@ impl Change {
             }
             Change::Blob(row) => row.key.len() as u64 + 40 * row.chunks.len() as u64,
             Change::Pin(_) | Change::Unpin(..) | Change::RemovePath(..) => 128,
-            Change::UploadName(_) => 256,
+            Change::UploadName(_) | Change::RemoveBlob(..) => 256,
             Change::PurgeCache(_) => 64 << 10,
         }
     }
@@ -233,7 +235,10 @@ impl Change {
     /// Whether the change only removes data.
     pub(crate) fn removes(&self) -> bool {
         match self {
-            Change::RemovePath(..) | Change::Unpin(..) | Change::PurgeCache(_) => true,
+            Change::RemovePath(..)
+            | Change::Unpin(..)
+            | Change::PurgeCache(_)
+            | Change::RemoveBlob(..) => true,
             Change::Path(_) | Change::Blob(_) | Change::Pin(_) | Change::UploadName(_) => false,
         }
     }

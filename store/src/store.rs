@@ -31,6 +31,7 @@ use crate::store::size::Size;
 use crate::store::timeline::Timeline;
 
 pub(crate) mod append;
+mod attachments;
 mod ballast;
 pub(crate) mod cap;
 mod commit;
@@ -74,7 +75,8 @@ impl Store {
         let ballast = Ballast::new(dir, reserve / 2);
         let index = ballast.with_release(|| OpenIndex::new(dir.join("index"), reserve))?;
         let locator = Locator::open(&dir.join("locator"))?;
-        let inner = Inner {
+        let mut inner = Inner {
+            lost_packs: 0,
             dir: dir.to_owned(),
             pool: Pool::new(options.threads),
             packs,
@@ -100,7 +102,7 @@ impl Store {
         };
         // Recovery writes to the index, so reserve space first if possible.
         let _ = inner.index()?.make_room(0);
-        recover::run(&inner)?;
+        inner.lost_packs = recover::run(&inner)?;
         // Ignore a full disk; space may free up later.
         let _ = inner.index()?.make_room(0);
         inner.ballast.grow();

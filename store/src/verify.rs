@@ -99,7 +99,11 @@ impl Store {
             at.done += 1;
             progress(at);
         }
-        let mut bad = BTreeSet::new();
+        // A NAR whose manifest has vanished is marked, and not listed.
+        let mut bad: BTreeSet<NarHash> = store.damaged.read().iter().copied().collect();
+        for hash in &nars {
+            bad.remove(hash);
+        }
         for hash in &nars {
             let row = store.index()?.nar(hash)?;
             if let Some(row) = row

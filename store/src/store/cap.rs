@@ -24,6 +24,8 @@ pub struct Usage {
     pub chunks: u64,
     /// NARs that are not servable until they are pushed again.
     pub damaged_nars: u64,
+    /// Packs with needed data that had vanished when the store was opened.
+    pub lost_packs: u64,
     /// The cap, if there is one.
     pub size_cap: Option<u64>,
 }
@@ -95,6 +97,7 @@ impl Store {
             derived_bytes: self.inner.size.derived.load(Ordering::Relaxed),
             chunks: self.inner.locator.len_estimate(),
             damaged_nars: damaged as u64,
+            lost_packs: self.inner.lost_packs,
             size_cap: self.inner.options.size_cap,
         }
     }

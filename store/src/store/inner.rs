@@ -44,6 +44,8 @@ pub(crate) struct Inner {
     pub(crate) damaged: RwLock<HashSet<NarHash>>,
     /// How often NARs were found damaged or paths have expired.
     pub(super) losses: AtomicU64,
+    /// Packs with needed data that had vanished when the store was opened.
+    pub(super) lost_packs: u64,
     pub(super) seq: Sequence,
     pub(crate) timeline: Timeline,
     pub(super) commits: CommitQueue,

@@ -14,18 +14,21 @@ use crate::store::inner::Inner;
 use crate::store::replay::{applied_of, apply_rows, forget_unconfirmed, locate};
 use crate::store::timeline::now;
 
-/// Applies every pack missing from the index or locator, and seals unsealed packs.
-pub(super) fn run(store: &Inner) -> Result<()> {
+/// Applies every pack missing from the index or locator, and seals unsealed packs. Returns the
+/// number of packs that have vanished with needed data.
+pub(super) fn run(store: &Inner) -> Result<u64> {
     let index = store.index()?;
     let on_disk = store.packs.ids();
     if index.is_new() && !on_disk.is_empty() {
         index.set_rebuilt_at(now())?;
     }
-    let marked = index.applied()?.len();
     let (applied, mut highest) = applied_of(&index, &on_disk)?;
-    let is_as_closed = index.was_sealed && applied == on_disk && marked == applied.len();
+    let mut vanished: BTreeSet<PackId> =
+        index.applied()?.into_iter().map(|(pack, _)| pack).collect();
+    vanished.retain(|pack| !on_disk.contains(pack));
+    let is_as_closed = index.was_sealed && applied == on_disk && vanished.is_empty();
     if !is_as_closed {
-        forget_unconfirmed(&index, &applied)?;
+        vanished.extend(forget_unconfirmed(&index, &applied)?.difference(&on_disk));
     }
     store.locator.retain_packs(&on_disk);
     let covered = store.locator.covered();
@@ -40,35 +43,66 @@ pub(super) fn run(store: &Inner) -> Result<()> {
             )?);
         }
     }
-    drop_incomplete_nars(store, nars)?;
+
     store.seq.raise_above(highest);
     for (id, at) in index.bad_copies()? {
         store.locator.forget(&id, &at);
     }
     *store.damaged.write() = index.damaged()?.into_iter().collect();
-    Ok(())
+    // The index does not say whose chunks a pack held.
+    let incomplete = if vanished.is_empty() {
+        check_nars(store, nars)?
+    } else {
+        check_all_nars(store, nars)?
+    };
+    // Last, so that the next start checks again if this one is interrupted.
+    for pack in &vanished {
+        index.remove_pack(*pack)?;
+    }
+    if incomplete == 0 || vanished.is_empty() {
+        return Ok(0);
+    }
+    tracing::error!(
+        packs = vanished.len(),
+        nars = incomplete,
+        "pack files have vanished"
+    );
+    Ok(vanished.len() as u64)
 }
 
-/// Drops the unreferenced, incomplete NARs in `nars`: a manifest outlives its collected chunks
-/// until its pack is rewritten.
-fn drop_incomplete_nars(store: &Inner, mut nars: BTreeSet<NarHash>) -> Result<()> {
-    if nars.is_empty() {
-        return Ok(());
-    }
+fn check_all_nars(store: &Inner, mut nars: BTreeSet<NarHash>) -> Result<u64> {
     let index = store.index()?;
     for row in index.all_paths() {
-        nars.remove(&row?.info.nar_hash);
+        nars.insert(row?.info.nar_hash);
     }
+    for nar in index.nars() {
+        nars.insert(nar?.0);
+    }
+    check_nars(store, nars)
+}
+
+/// Marks the incomplete NARs of paths as damaged, and returns their number. Other incomplete NARs
+/// are dropped: a manifest outlives its collected chunks until its pack is rewritten.
+fn check_nars(store: &Inner, nars: BTreeSet<NarHash>) -> Result<u64> {
+    let index = store.index()?;
+    let caches = index.caches()?;
+    let mut damaged = 0;
     for hash in nars {
-        let Some(manifest) = store.manifest(&hash)? else {
-            continue;
-        };
-        let ids: Vec<ChunkId> = manifest.all_chunks().map(|entry| entry.id).collect();
-        if store.lookup_many(&ids)?.iter().any(Option::is_none) {
+        if let Some(manifest) = store.manifest(&hash)? {
+            let ids: Vec<ChunkId> = manifest.all_chunks().map(|entry| entry.id).collect();
+            if store.lookup_many(&ids)?.iter().all(Option::is_some) {
+                continue;
+            }
+        }
+        if !index.is_shown(&caches, &hash)? {
+            store.set_damaged(&hash, false)?;
             index.remove_nar(&hash)?;
+        } else if !store.is_damaged(&hash) {
+            store.set_damaged(&hash, true)?;
+            damaged += 1;
         }
     }
-    Ok(())
+    Ok(damaged)
 }
 
 /// Reads a pack into locator and index; returns its highest sequence number.

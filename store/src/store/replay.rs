@@ -42,8 +42,7 @@ pub(super) fn catch_up(
         .try_for_each(|nar| index.set_damaged(nar, true))
 }
 
-/// Returns the applied packs on disk and their highest sequence number. Removes deleted packs from
-/// the index.
+/// Returns the applied packs on disk and their highest sequence number.
 pub(super) fn applied_of(
     index: &Index,
     on_disk: &BTreeSet<PackId>,
@@ -54,23 +53,26 @@ pub(super) fn applied_of(
         if on_disk.contains(&pack) {
             highest = highest.max(range.max);
             applied.insert(pack);
-        } else {
-            index.remove_pack(pack)?;
         }
     }
     Ok((applied, highest))
 }
 
 /// Forgets NARs whose manifests are in unapplied or deleted packs, since the index may have
-/// outlived unsynced records. Replay restores the surviving NARs.
-pub(super) fn forget_unconfirmed(index: &Index, applied: &BTreeSet<PackId>) -> Result<()> {
+/// outlived unsynced records. Replay restores the surviving NARs. Returns those packs.
+pub(super) fn forget_unconfirmed(
+    index: &Index,
+    applied: &BTreeSet<PackId>,
+) -> Result<BTreeSet<PackId>> {
+    let mut packs = BTreeSet::new();
     for nar in index.nars() {
         let (hash, row) = nar?;
         if !applied.contains(&row.pack) {
             index.forget_nar(&hash)?;
+            packs.insert(row.pack);
         }
     }
-    Ok(())
+    Ok(packs)
 }
 
 /// Inserts the chunks of every sealed pack that the locator lost with a damaged run.

@@ -67,8 +67,9 @@ impl Store {
                 return Err(StoreError::NarAbsent(row.info.nar_hash));
             }
         }
-        self.inner
-            .commit(rows.iter().cloned().map(Change::Path).collect())?;
+        let mut changes = self.ties_to_logs(&rows)?;
+        changes.extend(rows.iter().cloned().map(Change::Path));
+        self.inner.commit(changes)?;
         for row in &rows {
             self.inner.evicted.forget(&row.cache, row.info.path.hash());
         }
@@ -146,8 +147,8 @@ impl Store {
         Ok(row.map_or(0, |row| row.info.nar_size))
     }
 
-    /// Removes paths from a cache and returns how many existed. The next collection frees their
-    /// data unless another path needs it.
+    /// Removes paths and their attachments from a cache, and returns how many existed. The next
+    /// collection frees their data unless another path needs it.
     pub fn remove(&self, cache: &CacheName, hashes: &[StorePathHash]) -> Result<usize> {
         let mut changes = Vec::new();
         let index = self.inner.index()?;
@@ -157,12 +158,14 @@ impl Store {
             }
         }
         drop(index);
+        let count = changes.len();
+        changes.extend(self.detachments(cache, hashes)?);
         self.commit_removals(&changes)?;
-        Ok(changes.len())
+        Ok(count)
     }
 
     /// Commits even on a full disk.
-    fn commit_removals(&self, changes: &[Change]) -> Result<()> {
+    pub(super) fn commit_removals(&self, changes: &[Change]) -> Result<()> {
         let commit = || self.inner.commit(changes.to_vec());
         self.inner.ballast.with_release(commit)
     }
@@ -368,9 +371,7 @@ impl Store {
         let _alone = self.inner.publishing.write();
         let unused = self.unused_since(cache, time, reach)?;
         for hashes in unused.chunks(EXPIRED_AT_ONCE) {
-            let remove = |hash: &StorePathHash| Change::RemovePath(cache.clone(), *hash);
-            let changes: Vec<Change> = hashes.iter().map(remove).collect();
-            let removed = self.commit_removals(&changes);
+            let removed = self.remove(cache, hashes);
             self.inner.count_loss();
             removed?;
         }
