@@ -474,6 +474,9 @@ pub struct StoreUsage {
     pub chunks: u64,
     /// NARs that failed verification and are not served.
     pub damaged_nars: u64,
+    /// Pack files with needed data that had vanished when the node started.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub lost_packs: u64,
     /// Whether the disk or size cap is exhausted. Pushes are then refused, and data from peers is
     /// relayed without being stored.
     #[serde(default)]

@@ -5,6 +5,9 @@
 
 use std::sync::Arc;
 
+use tokio::time::Instant;
+
+use crate::jobs::attach::Attacher;
 use crate::jobs::copies::handover::must_stay;
 use crate::jobs::gc::collect::{Collector, Maintainer, Toucher};
 use crate::jobs::keys::resign::Resigner;
@@ -12,6 +15,7 @@ use crate::jobs::keys::retire::KeyRetirer;
 use crate::jobs::state::Jobs;
 use crate::sys::worker::Workers;
 
+pub(crate) mod attach;
 pub(crate) mod copies;
 pub(crate) mod gc;
 pub(crate) mod history;
@@ -29,6 +33,10 @@ pub(crate) fn start(jobs: &Arc<Jobs>, workers: &mut Workers) {
     });
     workers.spawn(Maintainer(Arc::clone(&jobs.local)));
     workers.spawn(traffic::TrafficSaver(Arc::clone(&jobs.local)));
+    workers.spawn(Attacher {
+        jobs: Arc::clone(jobs),
+        rested_at: Instant::now(),
+    });
     workers.spawn(KeyRetirer(Arc::clone(jobs)));
     workers.spawn(Resigner {
         jobs: Arc::clone(jobs),

@@ -18,12 +18,14 @@ use crate::caches::publish::Publisher;
 use crate::caches::settings::Settings;
 use crate::caches::{Cache, Caches};
 use crate::config::Config;
+use crate::local::attachments::Unattached;
 use crate::local::traffic::TrafficFile;
 use crate::metrics::Metrics;
 use crate::nix_store::NixStore;
 use crate::sys::data_dir::DataDir;
 use crate::sys::log::chain;
 
+pub(crate) mod attachments;
 pub(crate) mod base;
 pub(crate) mod rows;
 mod seed;
@@ -45,6 +47,7 @@ pub(crate) struct Local {
     pub(crate) bucket: OnceLock<(Arc<dyn Bucket>, String)>,
     /// Notified when a cache's retention period may have changed.
     pub(crate) period_changed: Notify,
+    pub(crate) unattached: Unattached,
 }
 
 impl Local {
@@ -76,6 +79,7 @@ impl Local {
             metrics,
             bucket: OnceLock::new(),
             period_changed: Notify::new(),
+            unattached: Unattached::new(),
         }
     }
 
@@ -132,6 +136,7 @@ impl Local {
             packs: usage.packs,
             chunks: usage.chunks,
             damaged_nars: usage.damaged_nars,
+            lost_packs: usage.lost_packs,
             full: self.is_full(),
         }
     }

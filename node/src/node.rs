@@ -208,7 +208,7 @@ impl Node {
         self.servers.wait().await;
         self.services.store_downloads().await;
         if let Some(cluster) = self.services.cluster.get() {
-            cluster.hand_over_pushes().await;
+            cluster.hand_over_pushes(&self.services.jobs).await;
         }
         if let Some(cluster) = self.services.set_cluster(None) {
             cluster.stop().await;

@@ -43,6 +43,7 @@ use crate::segment::ForkProof;
 use crate::signed::Signed;
 
 pub use crate::directory::author::LogTip;
+pub(crate) use crate::directory::author::needs;
 pub use crate::directory::changes::{Change, Folded};
 pub use crate::directory::checkpoint::{Live, LiveRecord};
 pub use crate::directory::refused::Refused;
@@ -51,6 +52,7 @@ pub use crate::directory::views::{
     CacheView, Liveness, PathUse, PinView, StaleRenewal, Standing, fallback_names,
 };
 
+mod attachments;
 mod author;
 mod changes;
 mod check;
@@ -78,7 +80,7 @@ mod views;
 pub const SHARDS: usize = 256;
 /// The version of the fold rules. Digests are comparable only with equal versions and log tips.
 /// Increase it whenever the same logs fold to different rows.
-pub const FOLD_VERSION: u64 = 5;
+pub const FOLD_VERSION: u64 = 6;
 
 /// The state derived from all logs.
 pub struct Directory {
@@ -98,6 +100,9 @@ pub struct Directory {
     removals: Table<Removal>,
     tombstones: Table<Tombstone>,
     notes: Table<NoteRow>,
+    attachments: Table<AttachmentRow>,
+    /// The `key`, `hash` and `author` of each attachment.
+    attached_keys: Table<([u8; 8], [u8; 20], u16)>,
     durable: Table<Durable>,
     touches: Table<TouchRow>,
     /// Keyed by token mark and revoking author.
@@ -180,6 +185,8 @@ impl Directory {
             removals: Table::default(),
             tombstones: Table::default(),
             notes: Table::default(),
+            attachments: Table::default(),
+            attached_keys: Table::default(),
             durable: Table::default(),
             touches: Table::default(),
             revoked_tokens: BTreeMap::new(),
@@ -382,7 +389,7 @@ struct Removal {
     reason: DelReason,
 }
 
-/// The latest removal of a path that node `by` has recorded for good.
+/// The latest removal, or the latest quarantine, of a path that node `by` has recorded for good.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Tombstone {
     cache: u16,
@@ -398,6 +405,17 @@ struct Tombstone {
 struct NoteRow {
     cache: u16,
     hash: [u8; 20],
+    author: u16,
+    position: Position,
+}
+
+/// Indexes the newest record of `author` for one attachment of a path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct AttachmentRow {
+    cache: u16,
+    hash: [u8; 20],
+    /// The first bytes of the key's hash.
+    key: [u8; 8],
     author: u16,
     position: Position,
 }

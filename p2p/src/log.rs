@@ -21,13 +21,18 @@ use crate::segment::Segment;
 ///
 /// **Atomicity**: after a crash, a segment is either complete or absent, and is present only if all
 /// earlier appends *for the same node* are. This node's own segments must be durable when `append`
-/// returns, or it could reuse a number and fork its log. Other nodes' segments may be lost and are
-/// fetched again.
+/// returns, or it could reuse a number and fork its log. Other nodes' segments may be lost until
+/// [`Log::sync`], and are fetched again.
 pub trait Log {
     /// Appends segment `seq` of `node`. `seq` must exceed all stored numbers of that node.
     ///
     /// **Errors**: nothing was stored.
     fn append(&mut self, node: NodeId, seq: u64, bytes: Bytes) -> Result<(), LogError>;
+
+    /// Makes the segments of all nodes durable. Storage that loses nothing has nothing to do.
+    fn sync(&mut self) -> Result<(), LogError> {
+        Ok(())
+    }
 
     /// The `seq`-th segment of `node`, if it is kept.
     ///

@@ -24,6 +24,7 @@ pub use crate::record::cache::{CacheConfig, CacheGenesis, Grant, Right};
 pub use crate::record::key_history::KeyPeriod;
 pub use crate::record::notes::{Note, Notes};
 pub use crate::record::path::{PathOrigin, PathRecord};
+pub use crate::record::presence::{Abilities, CopyPolicy, Presence};
 
 mod cache;
 mod key_history;
@@ -31,6 +32,7 @@ mod merge;
 mod notes;
 mod part;
 mod path;
+mod presence;
 
 /// One entry of a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -84,6 +86,8 @@ pub enum Record {
     Withdraw(Promises),
     /// The author is running. Versions without promises write none.
     Presence(Presence),
+    /// A build log or a realisation that goes with a path.
+    Attachment(Attachment),
     /// A record of a newer version, kept as it is.
     Unknown {
         /// Its kind.
@@ -144,13 +148,27 @@ pub struct Promises {
     pub builds: Vec<BuildTag>,
 }
 
-/// A member's daily sign of life.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Presence {
-    /// The time by its clock.
-    pub at: UnixTime,
-    /// Whether the member is about to vanish, like a CI job's node, and so promises nothing.
-    pub is_temporary: bool,
+/// A build log or a realisation of a path. The record vouches for its bytes, so any member may
+/// serve them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attachment {
+    /// The cache.
+    pub cache: CacheId,
+    /// The path.
+    pub path: StorePathHash,
+    /// Its URL below the cache, such as `log/….drv`.
+    pub key: String,
+    /// Its length in bytes.
+    pub len: u64,
+    /// The BLAKE3 hash of its bytes.
+    pub digest: [u8; 32],
+}
+
+impl Attachment {
+    /// Whether these are its bytes.
+    pub fn matches(&self, bytes: &[u8]) -> bool {
+        bytes.len() as u64 == self.len && blake3::hash(bytes) == self.digest
+    }
 }
 
 /// Paths of a cache that were removed on request. No push up to `at` may be announced again.
@@ -327,7 +345,8 @@ impl Record {
             Record::Notes(notes) => (kind::NOTES, notes.encode()),
             Record::Promise(promises) => (kind::PROMISE, plain(promises)),
             Record::Withdraw(promises) => (kind::WITHDRAW, plain(promises)),
-            Record::Presence(presence) => (kind::PRESENCE, plain(presence)),
+            Record::Presence(presence) => (kind::PRESENCE, presence.encode()),
+            Record::Attachment(attachment) => (kind::ATTACHMENT, plain(attachment)),
             Record::Unknown { kind, body } => (*kind, body.to_vec()),
         }
     }
@@ -362,7 +381,8 @@ fn read_known(kind: u8, body: &[u8]) -> Option<Record> {
         kind::NOTES => Record::Notes(Notes::decode(body)?),
         kind::PROMISE => Record::Promise(read(body)?),
         kind::WITHDRAW => Record::Withdraw(read(body)?),
-        kind::PRESENCE => Record::Presence(read(body)?),
+        kind::PRESENCE => Record::Presence(Presence::decode(body)?),
+        kind::ATTACHMENT => Record::Attachment(read(body)?),
         _ => return None,
     })
 }
@@ -418,6 +438,7 @@ pub(crate) mod kind {
     pub(crate) const PROMISE: u8 = 22;
     pub(crate) const WITHDRAW: u8 = 23;
     pub(crate) const PRESENCE: u8 = 24;
+    pub(crate) const ATTACHMENT: u8 = 25;
 }
 
 impl RawRecord<'_> {

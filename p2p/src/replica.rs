@@ -497,6 +497,7 @@ impl<L: Log> Replica<L> {
             Record::Path(_)
             | Record::Promise(_)
             | Record::Notes(_)
+            | Record::Attachment(_)
             | Record::PathPart(_)
             | Record::Hold(_)
             | Record::Touch(_)

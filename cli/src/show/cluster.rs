@@ -24,6 +24,15 @@ pub(crate) fn show_left(ui: &Ui, name: &str, reply: &LeaveReply) {
             count(reply.only_here, "NAR")
         ));
     }
+    if reply.realisations_only_here > 0 {
+        ui.warn(format_args!(
+            "{} taken over by no member: Nix will build those derivations again",
+            count(reply.realisations_only_here, "realisation")
+        ));
+    }
+    if reply.logs_only_here > 0 {
+        ui.warn(format_args!("{} taken over by no member: a log must be at most 1 MiB, and the member of version 0.3.0 or later", count(reply.logs_only_here, "build log")));
+    }
 }
 
 /// Shows the port on which this node listens for the other nodes of its cluster.

@@ -198,6 +198,12 @@ pub struct LeaveReply {
     /// lost them.
     #[serde(default)]
     pub only_here: u64,
+    /// Realisations that no member has taken over. Nix cannot find their paths any more.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub realisations_only_here: u64,
+    /// Build logs that no member has taken over.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub logs_only_here: u64,
 }
 
 /// The cluster, as this node sees it.
@@ -317,6 +323,18 @@ pub struct ClusterStatus {
     /// For how many seconds their number has not fallen.
     #[serde(default, skip_serializing_if = "is_default")]
     pub copies_stalled_seconds: u64,
+    /// Paths that this member does not keep, although `mesh.copies` is "all".
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub paths_not_kept: u64,
+    /// The pushed ones among them for which it has no room.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub paths_without_room: u64,
+    /// Paths that it keeps, whose record the cluster has lost, and that it may not announce.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub unrecorded_paths: u64,
+    /// Whether it is nearly full, and the members that have room may not write.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub handover_lacks_writer: bool,
     /// Whether the membership goes on after the certificate has expired.
     #[serde(default, skip_serializing_if = "is_default")]
     pub lasting: bool,

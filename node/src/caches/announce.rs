@@ -14,6 +14,9 @@ pub(crate) trait Announce: Send + Sync {
     /// Whether other members accept this node's records for the cache.
     fn is_accepted(&self, id: CacheId) -> bool;
 
+    /// Whether this node once had the right to write the cache, and has it no longer.
+    fn has_lost_right(&self, id: CacheId) -> bool;
+
     /// The reason why the cluster ignores this node, if it does.
     fn exclusion_reason(&self) -> Option<&'static str>;
 

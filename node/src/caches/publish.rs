@@ -47,6 +47,13 @@ pub(crate) enum Arrival {
     Pushed,
 }
 
+/// The push and the last use of a path, in seconds since 1970.
+#[derive(Clone, Copy)]
+pub(crate) struct Times {
+    pub(crate) pushed_at: u64,
+    pub(crate) used_at: u64,
+}
+
 impl Publisher {
     /// Publishes paths with one commit. Results are in the order of `infos`: `Ok` paths are durable
     /// and visible, failed paths changed nothing. If the batch exceeds the quota, no path is
@@ -169,18 +176,34 @@ impl Publisher {
     }
 
     /// Stores a path that a peer published, with its signatures. Ignores the quota, which applies
-    /// on the node pushed to. True if the path is new here.
+    /// on the node pushed to. Another build of the path stays unless `replaces` says otherwise.
+    /// True if the path is new here.
     pub(crate) fn keep(
         &self,
         cache: &Cache,
         info: PathInfo,
-        pushed_at: u64,
+        times: Times,
+        replaces: impl FnOnce(&PathRow) -> bool,
     ) -> Result<bool, PublishError> {
         let hash = *info.path.hash();
         let outcome = cache.lifecycle.while_alive(|| {
             let _locks = cache.lifecycle.paths.lock(&[hash]);
-            let Checked { row, needs_write } =
-                self.checked_row(cache, info, Arrival::Pushed, pushed_at)?;
+            let old = self.store.path(&cache.name, &hash)?;
+            if let Some(old) = &old
+                && old.info.nar_hash != info.nar_hash
+                && !replaces(old)
+            {
+                return Ok(false);
+            }
+            let Checked {
+                mut row,
+                needs_write,
+            } = self.checked_row(cache, info, Arrival::Pushed, times.pushed_at)?;
+            row.published_at = times.used_at;
+            if let Some(old) = old {
+                row.published_at = row.published_at.max(old.published_at);
+                row.pushed_at = row.pushed_at.max(old.pushed_at);
+            }
             if needs_write {
                 self.commit(cache, vec![row], Arrival::Pushed)?;
             }
@@ -388,6 +411,10 @@ impl Publisher {
         let Some((id, cluster)) = self.cluster.of(cache) else {
             return self.commit(cache, to_write(batch).cloned().collect(), arrival);
         };
+        // Its records still count, for the sake of its earlier ones.
+        if cluster.has_lost_right(id) {
+            return Err(PublishError::NoKey(cache.name.clone()));
+        }
         // Unchanged rows are re-announced and also rewritten: until they are in the outbox, a
         // peer's removal may delete them.
         let is_accepted = cluster.is_accepted(id);

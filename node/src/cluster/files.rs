@@ -210,6 +210,23 @@ impl ClusterFiles {
         self.path(TEMPORARY).exists()
     }
 
+    /// Notes that the cluster may have forgotten removals of the paths that were pushed until `at`.
+    pub(crate) fn note_absence(&self, at: u64) -> Result<()> {
+        // An absence is noted again and again while it lasts.
+        if self
+            .absent_until()
+            .is_none_or(|noted| noted.abs_diff(at) > 24 * 60 * 60)
+        {
+            self.write_list(ABSENT_UNTIL, &format!("{at}\n"))?;
+        }
+        Ok(())
+    }
+
+    /// The time of the last [`note_absence`](Self::note_absence).
+    pub(crate) fn absent_until(&self) -> Option<u64> {
+        self.list(ABSENT_UNTIL).trim().parse().ok()
+    }
+
     /// The open invitations; none if they are damaged, as new ones are easily made.
     pub(crate) fn invites(&self) -> Result<Invites> {
         let parse = |text: &str| postcard::from_bytes(&decode(text)?).ok();
@@ -398,6 +415,7 @@ const OPEN_TICKETS: &str = "open-tickets";
 const OWNERS: &str = "owners";
 const READERS: &str = "readers";
 const BACKUP: &str = "backup";
+const ABSENT_UNTIL: &str = "absent-until";
 pub(crate) const PEERS: &str = "peers";
 pub(crate) const NAMES: &str = "names";
 

@@ -1,8 +1,10 @@
 //! This node's records about paths: their announcement, the promises to keep them, and their end.
 
 pub(crate) mod announce;
+pub(crate) mod attachments;
 pub(crate) mod eviction;
 pub(crate) mod flush;
 pub(crate) mod outbox;
 pub(crate) mod promises;
 pub(crate) mod retention;
+pub(crate) mod worklist;

@@ -30,6 +30,7 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::names::agent;
 use crate::cluster::network::peer_exchange::exchange_peers;
 use crate::cluster::paths::announce::PathAnnouncer;
+use crate::cluster::paths::attachments::Attachments;
 use crate::cluster::paths::outbox::Outbox;
 use crate::cluster::paths::promises::Promises;
 use crate::cluster::paths::retention::Retention;
@@ -43,6 +44,7 @@ use crate::config::ClusterConfig;
 use crate::exchange::Exchange;
 use crate::exchange::rate_limit::RateLimit;
 use crate::local::Local;
+use crate::sys::clock::unix_now;
 use crate::sys::random::random;
 use crate::sys::task::blocking;
 
@@ -66,6 +68,7 @@ pub(crate) struct Owners {
     pub(crate) member_records: Arc<MemberRecords>,
     pub(crate) promises: Arc<Promises>,
     pub(crate) announcer: Arc<PathAnnouncer>,
+    pub(crate) attachments: Arc<Attachments>,
     pub(crate) retention: Arc<Retention>,
     pub(crate) configs: Arc<CacheConfigs>,
     pub(crate) applier: Arc<Applier>,
@@ -76,7 +79,12 @@ impl Owners {
         let ClusterContext { local, view, .. } = context;
         let members = Arc::clone(&writer.keys.members);
         let writer = Arc::new(writer);
-        let member_records = MemberRecords::new(writer.clone(), members.clone(), view.clone());
+        let member_records = MemberRecords::new(
+            writer.clone(),
+            members.clone(),
+            view.clone(),
+            local.config.cluster.copies,
+        );
         let promises = Promises::new(context.clone(), writer.clone(), member_records.is_temporary);
         let promises = Arc::new(promises);
         let announcer = Arc::new(PathAnnouncer::new(
@@ -98,6 +106,7 @@ impl Owners {
         );
         let configs = Arc::new(configs);
         Owners {
+            attachments: Arc::new(Attachments::new(promises.clone())),
             applier: Arc::new(Applier::new(configs.clone(), promises.clone())),
             member_records: Arc::new(member_records),
             writer,
@@ -240,6 +249,9 @@ fn load(local: &Local, credentials: Credentials) -> Result<(PrivateKeys, Outbox)
     // Peers would refuse an issuer whose certificate expired while it was offline.
     members.renew_own()?;
     let view = DirectoryView::new(replica, identity.node_id());
+    if view.is_out_of_touch() {
+        files.note_absence(unix_now())?;
+    }
     let keys = PrivateKeys {
         opening_key: OpeningKey::of(identity),
         view: view.clone(),

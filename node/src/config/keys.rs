@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use attic_p2p::membership::scopes::Pattern;
+use attic_p2p::record::CopyPolicy;
 use attic_store::http_client::Proxies;
 use attic_store::{CacheName, PublicKey};
 use url::Url;
@@ -196,8 +197,11 @@ sections! {
         /// How long to search the connected nodes and the bucket for a narinfo that nobody is known
         /// to have, before Nix gets a 404. The lookup continues in the background.
         deadline: Duration = Text("250ms") => one(value::deadline);
-        /// Number of nodes that store each path pushed here, including this node.
+        /// Number of members that keep each path which this node stores, including this node.
         replicas: usize = Text("2") => count(1, 64);
+        /// Which copies this member takes for others. With "all" it is asked first, and keeps every
+        /// path that it may read. With "some" it takes its share, and with "own" no new ones.
+        copies: CopyPolicy = Text("some") => one(value::copy_policy);
         /// Most bytes of log stored per node of the cluster, about 300 a path. Records beyond that
         /// are ignored until the log shrinks. Use the same value on all nodes.
         log_max: u64 = Text("1 GiB") => size(2 << 20, 1 << 40);

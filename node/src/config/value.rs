@@ -7,6 +7,7 @@ use std::time::Duration;
 use attic_p2p::Multiaddr;
 use attic_p2p::membership::scopes::Pattern;
 use attic_p2p::network::is_node_address;
+use attic_p2p::record::CopyPolicy;
 use attic_store::{CacheName, PublicKey, StorePath, StorePathHash};
 use url::{Host, Url};
 
@@ -192,6 +193,15 @@ pub(crate) fn socket(text: &str, home: Option<&Path>) -> Parsed<UnixSocket> {
 
 pub(crate) fn switch(text: &str) -> Parsed<bool> {
     text.trim().parse().map_err(|_| "true or false".to_owned())
+}
+
+pub(crate) fn copy_policy(text: &str) -> Parsed<CopyPolicy> {
+    match text.trim() {
+        "all" => Ok(CopyPolicy::All),
+        "some" => Ok(CopyPolicy::Some),
+        "own" => Ok(CopyPolicy::Own),
+        _ => Err(r#""all", "some" or "own""#.to_owned()),
+    }
 }
 
 pub(crate) fn cache_name(text: &str) -> Parsed<CacheName> {

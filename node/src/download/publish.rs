@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use attic_p2p::directory::Standing;
-use attic_p2p::record::PathRecord;
+use attic_p2p::record::{NarTag, PathRecord};
 use attic_store::PathInfo;
 
-use crate::caches::publish::{Arrival, Publisher};
+use crate::caches::publish::{Arrival, Publisher, Times};
 use crate::caches::publish_error::PublishError;
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::network::context::ClusterContext;
+use crate::cluster::network::path_build::Build;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::replica::writer::Writes;
 use crate::cluster::requests::finder::Finder;
@@ -28,6 +29,8 @@ pub(crate) enum PublicationKind {
     /// The cluster has a record of the path, and this node becomes one more holder.
     Replica {
         record: Arc<PathRecord>,
+        /// The last use of the path, which a copy in the background is not.
+        used_at: u64,
         announcer: Arc<PathAnnouncer>,
         finder: Arc<Finder>,
     },
@@ -46,11 +49,12 @@ impl Publication {
             }
             PublicationKind::Replica {
                 record,
+                used_at,
                 announcer,
                 finder,
             } => {
                 let add = move |announcer: &PathAnnouncer| {
-                    add_replica(announcer, &finder, &cache, &record, info)
+                    add_replica(announcer, &finder, &cache, &record, info, used_at)
                 };
                 announcer.blocking(add).await
             }
@@ -66,13 +70,14 @@ impl Publication {
     }
 }
 
-/// Does nothing if the path was removed or replaced meanwhile, or the node has left. Blocks on the disk.
+/// Does nothing if the path was removed meanwhile, or the node has left. Blocks on the disk.
 fn add_replica(
     announcer: &PathAnnouncer,
     finder: &Finder,
     cache: &Arc<Cache>,
     record: &PathRecord,
     info: PathInfo,
+    used_at: u64,
 ) -> Result<(), PublishError> {
     let ClusterContext { view, local, .. } = &finder.context;
     let Some(cache) = &SharedCache::of(cache) else {
@@ -82,13 +87,30 @@ fn add_replica(
     let hash = record.info.path.hash();
     let nar = &record.info.nar_hash;
     let is_announced = view
-        .path(id, hash)
+        .build(id, hash, NarTag::of(nar))
         .is_some_and(|current| current.info.nar_hash == *nar);
     if !(is_announced || finder.was_found_by_query(record)) || announcer.writer.has_stopped() {
         return Ok(());
     }
-    if local.publisher.keep(cache, info, record.pushed_at().0)? {
+    let times = Times {
+        pushed_at: record.pushed_at().0,
+        used_at,
+    };
+    let mut replaced = None;
+    let is_new = local.publisher.keep(cache, info, times, |other| {
+        replaced = Some(other.clone());
+        !announcer.is_noted(id, hash)
+            && view
+                .path(id, hash)
+                .is_some_and(|winner| winner.info.nar_hash == *nar)
+    })?;
+    if is_new {
         announcer.hold(cache, nar);
+        if let Some(replaced) = replaced {
+            announcer
+                .promises
+                .pass_on(cache, replaced, Build::of(&record.info))?;
+        }
     }
     // A removal or new signatures that arrived meanwhile found no row to change.
     let Some(row) = local.store.path(&cache.name, hash)? else {
@@ -105,8 +127,9 @@ fn add_replica(
             local.publisher.follow(cache, &newest.info)?;
         }
         Standing::Removed => {
-            announcer.delete_row(cache, &row, |standing| *standing == Standing::Removed)?;
+            announcer.delete_row(cache, &row, &Standing::Removed)?;
         }
+        Standing::Replaced(..) => announcer.unsettled.add((id, *hash)),
         _ => {}
     }
     Ok(())

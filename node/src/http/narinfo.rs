@@ -91,6 +91,9 @@ async fn from_source(
         server.local.metrics.narinfo_misses.inc();
         return not_found();
     };
+    if let Some(cluster) = server.services.cluster.get() {
+        cluster.owners.retention.note_read(cache, *hash);
+    }
     let info = path.info.clone();
     let origin = path.origin;
     let nix = if head.method == Method::GET {

@@ -203,7 +203,8 @@ async fn chunks(server: Shared, pushing: Pushing, request: Request) -> Reply<Chu
     let session = Arc::clone(&pushing.session);
     let work = move |body: &mut BodyReader| store_chunks(&services, &session, body);
     let stored = body.ingest(work).await?;
-    let chunks = stored.inspect_err(|failure| flag_if_full(&pushing.session, failure))?;
+    let chunks =
+        stored.map_err(|failure| flag_if_full(&server.services, &pushing.session, failure))?;
     server.local.metrics.push.chunks.inc_by(u64::from(chunks));
     Ok(Json(ChunksReply { chunks }))
 }
@@ -234,7 +235,7 @@ async fn commit(server: Shared, pushing: Pushing, request: Request) -> Reply<Com
         let _lock = lock;
         let assembled = assembler.assemble_all(commit.paths, &chunk_lists);
         assembler.session.used(Instant::now());
-        assembled.inspect_err(|failure| flag_if_full(&assembler.session, failure))
+        assembled.map_err(|failure| flag_if_full(&assembler.services, &assembler.session, failure))
     });
     let (checked, publication) = assembled.await?;
     // Signing on a peer can take a long time.
@@ -242,6 +243,6 @@ async fn commit(server: Shared, pushing: Pushing, request: Request) -> Reply<Com
     let published = publication.results().await;
     session.used(Instant::now());
     let results = committer.conclude(checked, published);
-    let results = results.inspect_err(|failure| flag_if_full(&session, failure))?;
+    let results = results.map_err(|failure| flag_if_full(&server.services, &session, failure))?;
     Ok(Json(CommitReply { results }))
 }

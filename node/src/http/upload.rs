@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use attic_store::nar::LISTING_LEN_MAX;
-use attic_store::{NarHash, NarInfo, Store, StorePathHash};
+use attic_store::{NarHash, NarInfo, StorePathHash};
 use bytes::Bytes;
 use hyper::body::Incoming;
 use hyper::http::request::Parts;
@@ -30,6 +30,7 @@ use crate::http::refused::WAIT_MAX;
 use crate::http::request::caller;
 use crate::http::state::{Server, acquire};
 use crate::http::target::{BlobKey, Object, Target};
+use crate::local::Local;
 use crate::resolve::NarQuery;
 use crate::service::Services;
 use crate::service::errors::no_such_cache;
@@ -121,8 +122,8 @@ async fn take(
         }
         Object::Listing(_) => blocking(move || check_listing(&bytes)).await,
         Object::Blob(key) => {
-            let store = server.local.store.clone();
-            blocking(move || put_blob(&store, &cache, &key, &bytes)).await
+            let local = Arc::clone(&server.local);
+            blocking(move || put_blob(&local, &cache, &key, &bytes)).await
         }
         Object::Nar { .. } | Object::NarOf(_) | Object::CacheInfo => Err(no_such_object()),
     }
@@ -242,11 +243,13 @@ fn check_listing(text: &[u8]) -> Result<(), Failure> {
     checked.map_err(|error| Failure::bad_request(format!("not JSON: {error}")))
 }
 
-fn put_blob(store: &Store, cache: &Cache, key: &BlobKey, bytes: &Bytes) -> Result<(), Failure> {
+fn put_blob(local: &Local, cache: &Cache, key: &BlobKey, bytes: &Bytes) -> Result<(), Failure> {
     key.check(bytes).map_err(Failure::bad_request)?;
-    let put = || store.put_blob(&cache.name, &key.stored(), bytes);
-    Ok(cache
+    let put = || local.store.put_blob(&cache.name, &key.stored(), bytes);
+    cache
         .lifecycle
         .while_alive(put)
-        .ok_or_else(no_such_cache)??)
+        .ok_or_else(no_such_cache)??;
+    local.unattached.request_search();
+    Ok(())
 }

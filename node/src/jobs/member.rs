@@ -41,6 +41,11 @@ impl MemberJobs {
         tasks.spawn_loop("announcer", self.clone(), |jobs| {
             announce::announce_backlog(jobs.owners.announcer, jobs.owners.configs, jobs.has_begun)
         });
+        tasks.spawn_loop(
+            "announcer of reads",
+            self.owners.retention.clone(),
+            announce::announce_reads,
+        );
         tasks.spawn_loop("pruner", self.clone(), |jobs| {
             announce::prune_when_due(
                 jobs.owners.applier,

@@ -1,9 +1,11 @@
 //! Puts the parts of a member together, and takes them apart when the node leaves or stops.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use attic_p2p::ids::{ClusterId, NodeId};
 use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::time::timeout;
 
 use crate::bucket::SharedBucket;
 use crate::builds::Builds;
@@ -15,7 +17,10 @@ use crate::cluster::membership::members::Members;
 use crate::cluster::network::addresses::AddressBook;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::names::{Names, NodeLabel};
+use crate::cluster::paths::retention::Retention;
 use crate::cluster::replica::runtime::{Counters, RuntimeEvent};
+use crate::cluster::replica::share_error::log_failure;
+use crate::cluster::replica::writer::Writes;
 use crate::cluster::requests::finder::Finder;
 use crate::cluster::requests::pull::PullClient;
 use crate::cluster::requests::signings::Signings;
@@ -29,7 +34,10 @@ use crate::durable::check::BucketChecker;
 use crate::durable::collect::BucketCollector;
 use crate::durable::write_behind::WriteBehind;
 use crate::exchange::Exchange;
+use crate::jobs::attach::attach_uploads;
 use crate::jobs::copies;
+use crate::jobs::copies::attachments::AttachmentCopier;
+use crate::jobs::copies::leave::hand_over_attachments;
 use crate::jobs::copies::promiser::Promiser;
 use crate::jobs::copies::replicate::Replicator;
 use crate::jobs::member::MemberJobs;
@@ -59,6 +67,7 @@ pub(crate) struct Cluster {
     pub(crate) members: Arc<Members>,
     pub(crate) owners: Owners,
     pub(crate) promiser: Arc<Promiser>,
+    pub(crate) copier: Arc<AttachmentCopier>,
     pub(crate) context: ClusterContext,
     pub(crate) finder: Arc<Finder>,
     pub(crate) addresses: Arc<AddressBook>,
@@ -156,9 +165,9 @@ impl Cluster {
             builds: Builds::new(local.clone(), context.clone(), names.clone(), nix_stores),
             view: context.view.clone(),
             members: Arc::clone(&owners.member_records.members),
-            promiser: Arc::new(Promiser::new(
-                owners.promises.clone(),
-                Arc::clone(paths),
+            promiser: Arc::new(Promiser::new(&owners, Arc::clone(paths), tasks.clone())),
+            copier: Arc::new(AttachmentCopier::new(
+                owners.attachments.clone(),
                 tasks.clone(),
             )),
             finder: started.finder,
@@ -191,7 +200,7 @@ impl Cluster {
             has_begun: Arc::default(),
         };
         member.start(tasks);
-        copies::start(tasks, &self.promiser, &self.owners);
+        copies::start(tasks, &self.promiser, &self.copier, &self.owners);
         tasks.spawn_loop(
             "announcer of the Nix store",
             self.providers.nix_store.clone(),
@@ -265,16 +274,29 @@ impl Cluster {
     }
 
     /// Before a stop: hands new paths over to the peers and to the bucket's journal.
-    pub(crate) async fn hand_over_pushes(&self) {
-        Replicator::new(Arc::clone(&self.promiser))
-            .hand_over_pushes()
-            .await;
+    pub(crate) async fn hand_over_pushes(&self, jobs: &Arc<Jobs>) {
+        let replicator = Replicator::new(Arc::clone(&self.promiser));
+        let _ = timeout(STOP_MAX, async {
+            log_failure(
+                self.owners
+                    .retention
+                    .blocking(Retention::announce_unstored_uses)
+                    .await,
+            );
+            replicator.hand_over_pushes().await;
+            if self.context.local.config.cluster.replicas > 1
+                && !self.context.connected().is_empty()
+            {
+                log_failure(attach_uploads(jobs).await);
+                let fresh = self.owners.attachments.fresh();
+                log_failure(hand_over_attachments(&self.copier, fresh, &self.exchange).await);
+            }
+        })
+        .await;
         if let Some(keeper) = self.keeper() {
             keeper.writer.backlog.finish().await;
         }
-        Replicator::new(Arc::clone(&self.promiser))
-            .warn_of_sole_pushes(&self.owners.announcer)
-            .await;
+        replicator.warn_of_sole_pushes(&self.owners.announcer).await;
     }
 
     /// Stops all tasks and waits for them.
@@ -354,3 +376,6 @@ fn sources(
     };
     (Arc::new(sources), progress)
 }
+
+/// How long a node that stops waits for copies. By default, launchd kills a service after 20 s.
+const STOP_MAX: Duration = Duration::from_secs(10);

@@ -20,6 +20,7 @@ use crate::exchange::announced::AnnouncedNar;
 use crate::metrics::Origin;
 use crate::source::RemotePath;
 use crate::source::chunks::ChunkFetcher;
+use crate::sys::clock::unix_now;
 
 /// Downloads the paths that records announce.
 pub(crate) struct ClusterPaths {
@@ -54,12 +55,18 @@ impl ClusterPaths {
     ) -> RemotePath {
         RemotePath {
             info: record.info.clone(),
-            nar: self.nar(cache, record),
+            nar: Arc::new(ClusterNar {
+                paths: Arc::clone(self),
+                cache: Arc::clone(cache),
+                record,
+                used_at: unix_now(),
+            }),
             is_confirmed: true,
             origin,
         }
     }
 
+    /// The NAR for a copy in the background, which is no use of the path.
     pub(crate) fn nar(
         self: &Arc<Self>,
         cache: &Arc<Cache>,
@@ -68,6 +75,11 @@ impl ClusterPaths {
         Arc::new(ClusterNar {
             paths: Arc::clone(self),
             cache: Arc::clone(cache),
+            used_at: match record.used_at.0 {
+                // The first version did not say.
+                0 => unix_now(),
+                at => at.min(unix_now()),
+            },
             record,
         })
     }
@@ -92,6 +104,7 @@ struct ClusterNar {
     paths: Arc<ClusterPaths>,
     cache: Arc<Cache>,
     record: Arc<PathRecord>,
+    used_at: u64,
 }
 
 impl RemoteNar for ClusterNar {
@@ -115,6 +128,7 @@ impl RemoteNar for ClusterNar {
                 cache: Arc::clone(&cache),
                 kind: PublicationKind::Replica {
                     record: Arc::clone(record),
+                    used_at: self.used_at,
                     announcer: Arc::clone(&paths.announcer),
                     finder: Arc::clone(&paths.finder),
                 },

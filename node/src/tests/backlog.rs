@@ -4,7 +4,7 @@ use attic_store::StorePathHash;
 use serde_json::json;
 
 use crate::api::CopiesLack;
-use crate::jobs::copies::replicate::count_lacking;
+use crate::jobs::copies::shortfalls::count_shortfalls;
 use crate::tests::member::Member;
 use crate::tests::world::{noise, until};
 
@@ -31,7 +31,10 @@ async fn until_copied(from: &Member, to: &Member) {
     };
     until("all copies", || (0..PATHS).all(is_copied)).await;
     let promises = from.cluster().owners.promises.clone();
-    until("all copies to be known", || count_lacking(&promises) == 0).await;
+    until("all copies to be known", || {
+        count_shortfalls(&promises).lacking == 0
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -176,7 +176,7 @@ async fn a_read_of_an_evicted_copy_is_announced() {
         one.cluster().view.touched_at(id, &hash).0 > read_at
     })
     .await;
-    let evicted = two.cluster().owners.retention.evicted.lock().len();
+    let evicted = two.cluster().owners.retention.unstored.lock().len();
     assert_eq!(evicted, 0);
 }
 

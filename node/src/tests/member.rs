@@ -15,7 +15,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 use crate::caches::nar_file::NarFile;
-use crate::caches::publish::Arrival;
+use crate::caches::publish::{Arrival, Times};
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::directory::events::{ClusterEvent, Events, Subscription};
 use crate::cluster::network::query::Query;
@@ -27,6 +27,7 @@ use crate::http::{nar, narinfo};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::source::chunks::holders::Holders;
+use crate::sys::clock::unix_now;
 use crate::testing::InProcessNode;
 use crate::tests::world::{Fetcher, available, import, path_info, until};
 
@@ -164,7 +165,15 @@ impl Member {
                 services
                     .local
                     .publisher
-                    .keep(cache, record.info, 0)
+                    .keep(
+                        cache,
+                        record.info,
+                        Times {
+                            pushed_at: 0,
+                            used_at: unix_now()
+                        },
+                        |_| true
+                    )
                     .unwrap()
             );
         })

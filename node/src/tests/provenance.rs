@@ -12,8 +12,7 @@ use tokio::task::spawn_blocking;
 
 use crate::cluster::directory::provenance::{Access, Permission};
 use crate::cluster::network::path_build::Build;
-use crate::cluster::network::query::KeepRequest;
-use crate::cluster::network::query::{Query, Reply};
+use crate::cluster::network::query::{KeepRequest, Query, Reply};
 use crate::exchange::announced::AnnouncedNar;
 use crate::metrics::Origin;
 use crate::tests::member::{Member, parted_from};
@@ -54,6 +53,7 @@ impl Member {
             used_at: UnixTime(0),
             renews: Vec::new(),
             origin: Default::default(),
+            seen_quarantine: None,
         });
         let records = vec![Record::Hold(vec![NarTag::of(&nar.nar)]), path];
         self.append(records).await;

@@ -15,6 +15,13 @@ pub enum Change {
         /// Its hash part.
         hash: StorePathHash,
     },
+    /// A path has a new build log or realisation.
+    Attachment {
+        /// The path's cache.
+        cache: CacheId,
+        /// Its hash part.
+        hash: StorePathHash,
+    },
     /// The configuration of a cache.
     Cache(CacheId),
     /// A grant to this node.

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use crate::ids::NodeId;
+use crate::membership::certificate::Certificate;
 use crate::record::{Frontier, Record};
+use crate::signed::Signed;
 
 /// A record to be restated.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,6 +27,8 @@ pub struct Live {
     pub(crate) log_bytes: usize,
     /// Logs that must be folded first, because omitted records referred to them.
     pub(super) after: BTreeMap<NodeId, u64>,
+    /// The certificates by which the records count, the newest first.
+    pub(super) certificates: Vec<Signed<Certificate>>,
 }
 
 impl Live {
@@ -33,12 +37,28 @@ impl Live {
         *required = seq.max(*required);
     }
 
-    /// The checkpoint's dependencies on other logs, as records.
-    pub fn context(&self) -> Vec<Record> {
-        let frontier = |(&node, &seq)| Frontier { node, seq };
-        let after: Vec<Frontier> = self.after.iter().map(frontier).collect();
-        let chunks = after.chunks(AFTER_PER_RECORD);
-        chunks.map(|chunk| Record::After(chunk.to_vec())).collect()
+    /// The records with which the checkpoint begins: the `current` certificate, earlier ones that
+    /// allowed more, and the dependencies on other logs.
+    pub fn preamble(&self, current: &Signed<Certificate>) -> Vec<Record> {
+        let mut needed = vec![current];
+        for earlier in &self.certificates {
+            if !needed
+                .iter()
+                .any(|later| later.value().covers(earlier.value()))
+            {
+                needed.push(earlier);
+            }
+        }
+        let certificates = needed.into_iter().cloned().map(Record::Member);
+        let after: Vec<Frontier> = self
+            .after
+            .iter()
+            .map(|(&node, &seq)| Frontier { node, seq })
+            .collect();
+        let dependencies = after
+            .chunks(AFTER_PER_RECORD)
+            .map(|chunk| Record::After(chunk.to_vec()));
+        certificates.chain(dependencies).collect()
     }
 }
 

@@ -94,6 +94,13 @@ impl Directory {
                 ));
             }
         }
+        for row in self.attachments.iter() {
+            let cache = self.cache_numbers.name(row.cache);
+            if !self.is_sealed(row.author, &cache) {
+                let dot = self.dot(row.author, row.position);
+                add(of("attachment", (cache, row.hash, row.key, dot)));
+            }
+        }
         for durable in self.durable.iter() {
             let dot = self.dot(durable.author, durable.position);
             add(of("durable", (dot, name(&durable.by))));

@@ -253,6 +253,9 @@ impl Directory {
             Record::Presence(presence) => self.fold_presence(author, presence)?,
             Record::Tombstones(tombstones) => self.fold_tombstones(author, &tombstones)?,
             Record::Notes(notes) => self.fold_notes(author, position, notes)?,
+            Record::Attachment(attachment) => {
+                self.fold_attachment(author, position, &attachment)?
+            }
             Record::Member(signed) => self.fold_member(author, signed)?,
             Record::Left(left) => self.set_left(author, Some(left.at))?,
             Record::Durable(dots) => self.fold_durable(author, &dots),
@@ -535,6 +538,8 @@ impl Directory {
         }
         self.tombstones.retain(|tombstone| tombstone.by != author);
         self.notes.retain(|note| note.author != author);
+        self.attachments.retain(|row| row.author != author);
+        self.attached_keys.retain(|(.., by)| *by != author);
         self.durable.retain(|durable| durable.by != author);
         self.touches.retain(|touch| touch.author != author);
         self.revoked_tokens.retain(|(_, by), _| *by != author);
@@ -638,6 +643,7 @@ fn fits_seal(inside: &Record, cache: CacheId) -> bool {
         Record::Touch(touch) => touch.cache == cache,
         Record::Tombstones(tombstones) => tombstones.cache == cache,
         Record::Notes(notes) => notes.cache == cache,
+        Record::Attachment(attachment) => attachment.cache == cache,
         Record::Promise(promises) | Record::Withdraw(promises) => promises.cache == cache,
         Record::Hold(_) | Record::Release(_) | Record::PathPart(_) => true,
         _ => false,

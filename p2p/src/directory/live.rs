@@ -93,6 +93,7 @@ impl Directory {
             sealed: BTreeMap::new(),
             promised: BTreeMap::new(),
         };
+        walk.live.certificates = self.certificates(node).cloned().collect();
         for cache in self.sealed_holders.keys() {
             walk.sealed
                 .insert(*cache, TagSet::new(self.held_by_under(*cache, node)));
@@ -154,8 +155,9 @@ impl Directory {
             }
             Record::Pin(pin) => !is_removed(position, pin.cache),
             Record::Touch(touch) => !self.live_touches(author, touch).is_empty(),
+            Record::Attachment(attachment) => self.is_live_attachment(author, position, attachment),
             Record::Left(_) => self.left_at(self.nodes.name(author)).is_some(),
-            // A checkpoint has its own certificate, and restates no hold that was released.
+            // A checkpoint begins with its certificates, and restates no hold that was released.
             Record::Member(_) | Record::Release(_) | Record::Withdraw(_) => false,
             Record::Presence(presence) => self.presence(self.nodes.name(author)) == Some(*presence),
             _ => true,

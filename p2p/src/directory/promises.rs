@@ -6,7 +6,7 @@ use attic_store::StorePathHash;
 
 use crate::directory::Directory;
 use crate::directory::changes::Change;
-use crate::ids::{CacheId, NodeId};
+use crate::ids::{CacheId, Dot, NodeId};
 use crate::record::{BuildTag, Frontier, NarTag, Presence, Promises};
 
 impl Directory {
@@ -43,6 +43,17 @@ impl Directory {
             }
         }
         nars
+    }
+
+    /// The published records of one build of a path.
+    pub fn dots_of_build(&self, cache: CacheId, hash: StorePathHash, nar: NarTag) -> Vec<Dot> {
+        let Some((number, config)) = self.live_cache(cache) else {
+            return Vec::new();
+        };
+        self.rows_of(number, hash)
+            .filter(|row| row.tag == nar && self.is_published(row, &config.genesis.name))
+            .map(|row| self.dot(row.author, row.position))
+            .collect()
     }
 
     /// How far the logs go that have the live records of these paths. A request for a handover
@@ -112,7 +123,8 @@ impl Directory {
     }
 
     pub(super) fn fold_presence(&mut self, author: u16, presence: Presence) -> Option<()> {
-        if self.derived(author)?.presence.replace(presence).is_none() {
+        let last = self.derived(author)?.presence.replace(presence);
+        if !last.is_some_and(|last| last.agrees_with(&presence)) {
             self.changes.add(Change::Member(self.nodes.name(author)));
         }
         Some(())

@@ -58,6 +58,21 @@ impl Directory {
         self.first_trusted(log, config, rows, |_| true)
     }
 
+    /// Looks up one build of a path, with the same checks as [`Directory::path`].
+    pub fn build<L: Log>(
+        &self,
+        log: &L,
+        cache: CacheId,
+        hash: StorePathHash,
+        nar: NarTag,
+    ) -> Result<Option<(Dot, PathRecord)>, LogError> {
+        let Some((number, config)) = self.live_cache(cache) else {
+            return Ok(None);
+        };
+        let rows = self.rows_of(number, hash).filter(|row| row.tag == nar);
+        self.first_trusted(log, config, rows.copied().collect(), |_| true)
+    }
+
     /// Looks up a path by NAR, with the same checks as [`Directory::path`].
     pub fn nar<L: Log>(
         &self,
@@ -68,20 +83,26 @@ impl Directory {
         let Some((number, config)) = self.live_cache(cache) else {
             return Ok(None);
         };
-        let tag = NarTag::of(nar);
-        let first = NarRow {
-            tag,
-            cache: number,
-            hash_prefix: [0; 4],
-        };
-        let links = self
-            .by_nar
-            .from(&first)
-            .take_while(|link| link.tag == tag && link.cache == number);
+        let links = self.links(number, NarTag::of(nar));
         let rows = links.flat_map(|link| self.rows_linked_by(*link)).copied();
         self.first_trusted(log, config, rows.collect(), |path| {
             path.info.nar_hash == *nar
         })
+    }
+
+    /// Whether several paths of the cache have this NAR.
+    pub fn is_shared_nar(&self, cache: CacheId, nar: NarTag) -> bool {
+        let number = self.cache_numbers.number(&cache);
+        number.is_some_and(|number| self.links(number, nar).nth(1).is_some())
+    }
+
+    fn links(&self, cache: u16, tag: NarTag) -> impl Iterator<Item = &NarRow> {
+        let from = self.by_nar.from(&NarRow {
+            tag,
+            cache,
+            hash_prefix: [0; 4],
+        });
+        from.take_while(move |link| link.tag == tag && link.cache == cache)
     }
 
     /// Up to `limit` hash parts of published, unremoved paths after `after`, in order. Signatures

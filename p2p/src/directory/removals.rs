@@ -7,6 +7,9 @@
 //! Every stored path and every record has the time of its push. All that is not a push carries that
 //! time through [`Directory::removed_since`]: a record that is written again, a stored path of a
 //! member that comes back, and a peer's answer.
+//!
+//! A quarantine also ends the pushes that it does not name. Only a record whose author had seen it
+//! brings the path back.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,7 +22,7 @@ use crate::directory::{Directory, Tombstone};
 use crate::ids::{CacheId, Dot, NodeId};
 use crate::log::{Log, LogError};
 use crate::membership::time::UnixTime;
-use crate::record::{DelReason, PathOrigin, PathRecord, Record, Tombstones};
+use crate::record::{DelReason, NarTag, PathOrigin, PathRecord, Record, Tombstones};
 
 impl Directory {
     /// How long a tombstone outlasts checkpoints: 400 days.
@@ -44,6 +47,19 @@ impl Directory {
         }
     }
 
+    /// The time of the path's latest quarantine, even if a push has lifted it.
+    pub fn quarantined_at(&self, cache: CacheId, hash: StorePathHash) -> Option<UnixTime> {
+        self.valid_tombstones(cache, hash)
+            .filter(|tombstone| tombstone.reason == DelReason::Quarantine)
+            .map(|tombstone| UnixTime(tombstone.at.into()))
+            .max()
+    }
+
+    /// The [`PathRecord::seen_quarantine`] of a push now.
+    pub fn seen_quarantine(&self, cache: CacheId, hash: StorePathHash) -> UnixTime {
+        self.quarantined_at(cache, hash).unwrap_or(UnixTime(0))
+    }
+
     /// Compares a stored path, by its NAR and push, with the records and removals.
     pub fn standing<L: Log>(
         &self,
@@ -56,6 +72,8 @@ impl Directory {
             let record = Box::new(record);
             return Ok(if record.info.nar_hash == *nar {
                 Standing::Alive(record)
+            } else if self.is_build_removed(log, cache, hash, nar, pushed_at)? {
+                Standing::Removed
             } else {
                 Standing::Replaced(dot, record)
             });
@@ -63,19 +81,60 @@ impl Directory {
         if self.dots(cache, hash).len() > self.stale_renewals(log, cache, hash)?.len() {
             return Ok(Standing::Unverified);
         }
+        // The path may have been stored before a removal, and pushed again since.
+        let pushed_at = pushed_at.max(self.last_push(log, cache, hash)?);
         if self.removed_since(cache, hash, pushed_at).is_some() {
             return Ok(Standing::Removed);
         }
         Ok(match self.reason_of_records(cache, hash) {
             Some(DelReason::Expired) => Standing::Expired,
             Some(_) if self.tombstone(cache, hash).is_none() => Standing::Removed,
+            _ if self.quarantined_at(cache, hash).is_some() => Standing::Removed,
             Some(_) | None => Standing::Unrecorded,
         })
+    }
+
+    /// Whether a removal has ended one build of a path, while another is alive.
+    fn is_build_removed<L: Log>(
+        &self,
+        log: &L,
+        cache: CacheId,
+        hash: StorePathHash,
+        nar: &NarHash,
+        pushed_at: UnixTime,
+    ) -> Result<bool, LogError> {
+        if self.tombstone(cache, hash).is_none()
+            || self.build(log, cache, hash, NarTag::of(nar))?.is_some()
+        {
+            return Ok(false);
+        }
+        let mut records = self.logged_records(log, cache, hash)?;
+        records.retain(|record| record.info.nar_hash == *nar);
+        if !records.is_empty()
+            && records
+                .iter()
+                .all(|record| self.is_under_quarantine(record))
+        {
+            return Ok(true);
+        }
+        let pushed_at = records
+            .iter()
+            .map(PathRecord::pushed_at)
+            .fold(pushed_at, Ord::max);
+        Ok(self.removed_since(cache, hash, pushed_at).is_some())
+    }
+
+    fn is_under_quarantine(&self, record: &PathRecord) -> bool {
+        let quarantine = self.quarantined_at(record.cache, *record.info.path.hash());
+        quarantine.is_some_and(|at| record.yields_to(at))
     }
 
     /// Whether a record that a peer has sent may be served before the directory has it.
     pub fn accepts_answer(&self, record: &PathRecord) -> bool {
         let hash = *record.info.path.hash();
+        if self.is_under_quarantine(record) {
+            return false;
+        }
         if self.removal_reason(record.cache, hash) <= Some(DelReason::Expired) {
             return true;
         }
@@ -147,6 +206,9 @@ impl Directory {
         // The path has outlived the removals that are known here.
         let pushed_at = self.push_time(cache, hash, self.last_push(log, cache, hash)?);
         record.origin = PathOrigin::Repeat(pushed_at);
+        record.seen_quarantine = record
+            .seen_quarantine
+            .max(Some(self.seen_quarantine(cache, hash)));
         record.renews = self.renewed(log, cache, hash)?;
         Ok(Some(record))
     }
@@ -216,7 +278,8 @@ impl Directory {
         let at = at.max(pushed_at);
         Ok(Some(Tombstones {
             cache,
-            reason,
+            // The time is an estimate. As that of a quarantine, it could end a later push.
+            reason: DelReason::Removed,
             at,
             paths: vec![hash],
         }))
@@ -243,8 +306,8 @@ impl Directory {
         paths
     }
 
-    /// A path's live records that only repeat a push that was removed. They are not served, and
-    /// should be removed for the sake of older versions.
+    /// A path's live records that only repeat a removed push, or are under quarantine. They are not
+    /// served, and should be removed for the sake of older versions.
     pub fn stale_renewals<L: Log>(
         &self,
         log: &L,
@@ -265,7 +328,7 @@ impl Directory {
         Ok(stale)
     }
 
-    /// Why the push that a record repeats was removed. `None` for a push, and if it was not.
+    /// Why a record has ended although no removal names it.
     pub(super) fn stale_reason<L: Log>(
         &self,
         log: &L,
@@ -281,6 +344,9 @@ impl Directory {
         let Some(tombstone) = self.tombstone(path.cache, hash) else {
             return Ok(None);
         };
+        if self.is_under_quarantine(path) {
+            return Ok(Some(DelReason::Quarantine));
+        }
         let removed_since = self.removed_since(path.cache, hash, path.pushed_at());
         Ok(match path.origin {
             PathOrigin::Push(_) => None,
@@ -347,30 +413,55 @@ impl Directory {
         cache: CacheId,
         hash: StorePathHash,
     ) -> Result<UnixTime, LogError> {
-        let mut last = UnixTime(0);
+        let records = self.logged_records(log, cache, hash)?;
+        Ok(records
+            .iter()
+            .map(PathRecord::pushed_at)
+            .fold(UnixTime(0), Ord::max))
+    }
+
+    /// The writers' records of a path, removed ones included.
+    fn logged_records<L: Log>(
+        &self,
+        log: &L,
+        cache: CacheId,
+        hash: StorePathHash,
+    ) -> Result<Vec<PathRecord>, LogError> {
+        let mut records = Vec::new();
         let Some((number, config)) = self.live_cache(cache) else {
-            return Ok(last);
+            return Ok(records);
         };
         for row in self.rows_of(number, hash) {
             let dot = self.dot(row.author, row.position);
             if self.records_count(dot.node, &config.genesis.name)
                 && let Some(Record::Path(path)) = self.record(log, dot)?
             {
-                last = last.max(path.pushed_at());
+                records.push(path);
             }
         }
-        Ok(last)
+        Ok(records)
     }
 
     /// The latest tombstone of a path by a writer of its cache.
     fn tombstone(&self, cache: CacheId, hash: StorePathHash) -> Option<&Tombstone> {
-        self.tombstones_of(self.cache_numbers.number(&cache)?, hash)
-            .filter(|tombstone| {
-                let by = self.nodes.name(tombstone.by);
-                self.cache(cache)
-                    .is_some_and(|config| self.records_count(by, &config.genesis.name))
-            })
+        self.valid_tombstones(cache, hash)
             .max_by_key(|tombstone| (tombstone.at, tombstone.reason))
+    }
+
+    fn valid_tombstones(
+        &self,
+        cache: CacheId,
+        hash: StorePathHash,
+    ) -> impl Iterator<Item = &Tombstone> {
+        let number = self.cache_numbers.number(&cache);
+        let all = number
+            .into_iter()
+            .flat_map(move |number| self.tombstones_of(number, hash));
+        all.filter(move |tombstone| {
+            let by = self.nodes.name(tombstone.by);
+            self.cache(cache)
+                .is_some_and(|config| self.records_count(by, &config.genesis.name))
+        })
     }
 
     fn tombstones_of(&self, cache: u16, hash: StorePathHash) -> impl Iterator<Item = &Tombstone> {
@@ -390,7 +481,9 @@ impl Directory {
         let cache = self.cache_number(by, tombstones.cache)?;
         let at = seconds(tombstones.at);
         for hash in &tombstones.paths {
-            let older = self.tombstones_of(cache, *hash).find(|row| row.by == by);
+            let older = self
+                .tombstones_of(cache, *hash)
+                .find(|row| row.by == by && row.reason == tombstones.reason);
             match older.copied() {
                 Some(older) if older.at > at => continue,
                 Some(older) => _ = self.tombstones.remove(&older),

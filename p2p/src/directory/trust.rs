@@ -21,8 +21,13 @@ impl Directory {
     ///
     /// Expiry is not checked and does not affect records.
     pub fn member(&self, node: NodeId) -> Option<&Certificate> {
-        let mut all = self.members.of(&node).map(|carried| carried.value.value());
-        all.find(|certificate| !self.has_revoked_issuer(certificate))
+        Some(self.certificates(node).next()?.value())
+    }
+
+    /// All certificates of `node` whose issuer is not revoked, the newest first.
+    pub(super) fn certificates(&self, node: NodeId) -> impl Iterator<Item = &Signed<Certificate>> {
+        let all = self.members.of(&node).map(|carried| &carried.value);
+        all.filter(|signed| !self.has_revoked_issuer(signed.value()))
     }
 
     /// All nodes with a certificate, ascending.
@@ -56,11 +61,11 @@ impl Directory {
         self.forks.contains(&node)
     }
 
-    /// Whether the records of `node` count in the cache called `name`. That follows from its
-    /// certificate, whatever [it may do now](Self::scopes).
+    /// Whether the records of `node` count in the cache called `name`. They do if it ever had the
+    /// right to write it, whatever [it may do now](Self::scopes).
     pub fn records_count(&self, node: NodeId, name: &CacheName) -> bool {
-        self.member(node)
-            .is_some_and(|certificate| certificate.scopes.may_write(name))
+        self.certificates(node)
+            .any(|signed| signed.value().scopes.may_write(name))
     }
 
     /// What `node` may read and write now. `None` if it is unknown or revoked.
@@ -90,16 +95,21 @@ impl Directory {
 
     /// Whether `node` is to write the bucket now.
     pub fn acts_as_keeper(&self, node: NodeId) -> bool {
-        self.is_keeper(node)
+        !self.is_revoked(node)
+            && self
+                .member(node)
+                .is_some_and(|certificate| certificate.role == Role::Keeper)
             && self
                 .rights(node)
                 .is_none_or(|rights| rights.value().role == Role::Keeper)
     }
 
-    /// Whether `node` is a keeper and not revoked.
+    /// Whether `node` is or was a keeper, and is not revoked.
     pub fn is_keeper(&self, node: NodeId) -> bool {
         !self.is_revoked(node)
-            && (self.member(node)).is_some_and(|certificate| certificate.role == Role::Keeper)
+            && self
+                .certificates(node)
+                .any(|signed| signed.value().role == Role::Keeper)
     }
 
     pub(crate) fn is_certificate(&self, author: NodeId, signed: &Signed<Certificate>) -> bool {

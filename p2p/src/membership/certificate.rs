@@ -121,6 +121,11 @@ impl Certificate {
         }
     }
 
+    /// Whether it allows all that `other` does.
+    pub fn covers(&self, other: &Certificate) -> bool {
+        other.role <= self.role && other.scopes.within(&self.scopes)
+    }
+
     /// The open ticket with which the node has issued this certificate to itself, if it has.
     pub fn open_ticket(&self) -> Option<&Delegation> {
         match &self.issuer {

@@ -1,8 +1,8 @@
 //! Rights that are changed after a node has joined, and the handover of the cluster key.
 //!
-//! The directory judges records by certificates, so a narrower certificate would hide the paths that
-//! its node pushed earlier. Certificates therefore only widen, and [`MemberRights`] decide what a node
-//! gets and does from now on.
+//! A record counts if any certificate in its log allows it, so a member's earlier work outlasts its
+//! rights. [`MemberRights`] decide what a node gets and does from now on. Renewed certificates only
+//! widen, since versions before 0.3.0 judge all records by the newest.
 //!
 //! An administrator is a member that holds the cluster key. The key travels over a connection and
 //! never through a log, where the key of a former administrator would open it for ever.

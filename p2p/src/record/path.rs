@@ -33,6 +33,9 @@ pub struct PathRecord {
     pub renews: Vec<Dot>,
     /// The push that the record goes back to.
     pub origin: PathOrigin,
+    /// The time of the path's latest quarantine that the author knew of, or 0. `None` if it does
+    /// not say, as before version 0.3.0.
+    pub seen_quarantine: Option<UnixTime>,
 }
 
 /// The push that a path record goes back to.
@@ -44,7 +47,8 @@ pub enum PathOrigin {
     /// Older versions do not say.
     #[default]
     Unstated,
-    /// The record announces this push. Only a removal that names the record ends it.
+    /// The record announces this push. It ends with a removal that names the record, or with a
+    /// quarantine that its author had not seen.
     Push(UnixTime),
     /// The record repeats this push. Any removal since then ends it.
     Repeat(UnixTime),
@@ -59,6 +63,15 @@ impl PathRecord {
         match self.origin {
             PathOrigin::Push(at) | PathOrigin::Repeat(at) => at,
             PathOrigin::Unstated => self.used_at,
+        }
+    }
+
+    /// Whether the quarantine at this time ends the record, even if it does not name it.
+    pub(crate) fn yields_to(&self, quarantine: UnixTime) -> bool {
+        match (self.seen_quarantine, self.origin) {
+            (Some(seen), _) => seen < quarantine,
+            (None, PathOrigin::Push(at) | PathOrigin::Repeat(at)) => at <= quarantine,
+            (None, PathOrigin::Unstated) => false,
         }
     }
 
@@ -79,7 +92,7 @@ impl PathRecord {
         };
         let mut encoded = postcard::to_stdvec(&wire).expect("plain data");
         let has_room = encoded.len() + info.other_lines.len() <= LEN_WITH_OTHER_LINES_MAX;
-        let has_origin = self.origin != PathOrigin::Unstated;
+        let has_origin = self.origin != PathOrigin::Unstated || self.seen_quarantine.is_some();
         let has_lines = has_origin || (has_room && !info.other_lines.is_empty());
         let has_renews = has_lines || !self.renews.is_empty();
         if has_renews || self.used_at != UnixTime(0) {
@@ -98,6 +111,9 @@ impl PathRecord {
         if has_origin {
             encoded = postcard::to_extend(&self.origin, encoded).expect("plain data");
         }
+        if let Some(seen) = self.seen_quarantine {
+            encoded = postcard::to_extend(&seen, encoded).expect("plain data");
+        }
         encoded
     }
 
@@ -107,7 +123,8 @@ impl PathRecord {
         let (used_at, rest) = read_or(UnixTime(0), rest)?;
         let (renews, rest) = read_or(Vec::<Dot>::new(), rest)?;
         let (other_lines, rest) = read_or(Vec::<&str>::new(), rest)?;
-        let origin = postcard::take_from_bytes(rest).map_or(PathOrigin::Unstated, |read| read.0);
+        let (origin, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+        let seen_quarantine = postcard::from_bytes(rest).ok();
         if renews.len() > PathRecord::RENEWS_MAX || wire.nar_size == 0 {
             return None;
         }
@@ -132,6 +149,7 @@ impl PathRecord {
             used_at,
             renews,
             origin,
+            seen_quarantine,
         })
     }
 }
@@ -228,6 +246,7 @@ mod tests {
             used_at: UnixTime(1_800_000_000),
             renews: Vec::new(),
             origin: PathOrigin::Unstated,
+            seen_quarantine: None,
         }
     }
 

@@ -2,7 +2,6 @@
 
 use crate::directory::Live;
 use crate::log::Log;
-use crate::record::Record;
 use crate::replica::{Action, EXAMINE_BYTES_MIN, Replica};
 use crate::segment::{PARTS_MAX, Segment};
 use crate::time::Millis;
@@ -84,9 +83,7 @@ impl<L: Log> Replica<L> {
     /// The bodies of a checkpoint: the certificate, which peers need to accept it, then its
     /// dependencies, then the live records.
     fn bodies(&self, live: &Live) -> Vec<Vec<u8>> {
-        let own = [Record::Member(self.certificate.clone())]
-            .into_iter()
-            .chain(live.context());
+        let own = live.preamble(&self.certificate).into_iter();
         let encoded = own.filter_map(|record| record.encode().ok());
         let own = (0u16..)
             .zip(encoded)

@@ -28,6 +28,13 @@ impl<L: Log> Replica<L> {
         })
     }
 
+    /// Whether this node is fetching segments, and is level with no peer.
+    pub fn is_catching_up(&self) -> bool {
+        let mut peers = self.sync.sessions.keys();
+        peers.any(|peer| self.lag(*peer).is_none_or(|lag| lag.behind > 0))
+            && !self.has_all_of_a_peer()
+    }
+
     /// Records that a peer has this segment, or one after it.
     pub(super) fn note_end(&mut self, peer: NodeId, author: NodeId, seq: u64) {
         if let Some(known) = self.lags.get_mut(&peer)

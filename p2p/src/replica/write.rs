@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::directory::needs;
 use crate::log::Log;
 use crate::record::Record;
 use crate::replica::{Action, Replica};
@@ -70,6 +71,13 @@ impl<L: Log> Replica<L> {
 
     /// Stores and folds a segment of this node. Returns false on failure.
     pub(super) fn take_own(&mut self, now: Millis, segment: &Segment) -> bool {
+        // After a loss of power, this node's log must not wait for segments that the disk has lost.
+        let relies_on_others =
+            segment.head().kind.begins_checkpoint() || !needs(segment).is_empty();
+        if relies_on_others && let Err(error) = self.log.sync() {
+            self.actions.push(Action::LogFailed(error));
+            return false;
+        }
         match self.take(segment) {
             Ok(()) => {
                 if !self.has_written {

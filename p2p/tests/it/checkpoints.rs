@@ -75,6 +75,8 @@ fn a_tombstone_outlasts_checkpoints_until_its_time_is_over() {
             let presence = Presence {
                 at: UnixTime(NOW.0 + age),
                 is_temporary: false,
+                abilities: Default::default(),
+                policy: Default::default(),
             };
             author
                 .writer

@@ -180,6 +180,7 @@ impl Cluster {
             used_at: UnixTime(0),
             renews: Vec::new(),
             origin: Default::default(),
+            seen_quarantine: None,
         }
     }
 

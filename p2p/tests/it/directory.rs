@@ -909,8 +909,8 @@ fn history(operations: &[(usize, Operation)]) -> (Vec<Writer>, Fold) {
             Operation::Checkpoint => {
                 let node = writers[*who].node();
                 let live = fold.directory.live_records(node, &fold.log).unwrap();
-                let own = [CLUSTER.member(*who as u8 + 1)].into_iter();
-                let own = own.chain(live.context()).zip(0..);
+                let certificate = CLUSTER.certificate(*who as u8 + 1, Scopes::all());
+                let own = live.preamble(&certificate).into_iter().zip(0..);
                 let own = own.map(|(record, index)| (0, index, record));
                 let entries: Vec<_> = own.chain(fold.live(node)).collect();
                 let before = writers[*who].segments.len();

@@ -446,6 +446,8 @@ fn golden_records_of_copies_and_removals() {
     let presence = Presence {
         at: NOW,
         is_temporary: true,
+        abilities: Default::default(),
+        policy: Default::default(),
     };
     for (name, record) in [
         ("path-pushed", with_origin(PathOrigin::Push(NOW))),

@@ -447,10 +447,7 @@ proptest! {
                 Operation::Checkpoint => {
                     let node = writer.node();
                     let live = author.directory.live_records(node, &author.log).unwrap();
-                    let certificate = Record::Member(cluster.certificate(1, Scopes::all()));
-                    let mut entries = vec![(0, 0, certificate)];
-                    let context = (1..).zip(live.context());
-                    entries.extend(context.map(|(index, record)| (0, index, record)));
+                    let preamble = (0..).zip(live.preamble(&cluster.certificate(1, Scopes::all()))); let mut entries: Vec<_> = preamble.map(|(index, record)| (0, index, record)).collect();
                     entries.extend(live.records.iter().map(|live| {
                         (live.seq, live.index, Record::decode(&live.encoded).unwrap())
                     }));

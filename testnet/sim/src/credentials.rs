@@ -153,6 +153,7 @@ impl Credentials {
             used_at: UnixTime(0),
             renews: Vec::new(),
             origin: Default::default(),
+            seen_quarantine: None,
         };
         let fingerprint = path.info.fingerprint(&StoreDir::default());
         path.info.add_signature(key.sign(fingerprint.as_ref()));

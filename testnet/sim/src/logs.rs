@@ -70,9 +70,7 @@ impl Logs {
             .directory
             .live_records(self.id, &self.log)
             .expect("logs are in memory");
-        let own = [Record::Member(self.certificate.clone())]
-            .into_iter()
-            .chain(live.context());
+        let own = live.preamble(&self.certificate);
         let mut body = Vec::new();
         for (index, record) in (0..).zip(own) {
             body.extend(Segment::restate(0, index, &encode(&record)));

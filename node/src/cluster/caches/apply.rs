@@ -10,7 +10,7 @@ use attic_store::SecretKey;
 use parking_lot::Mutex;
 
 use crate::cluster::caches::configs::CacheConfigs;
-use crate::cluster::directory::view::DirectoryView;
+use crate::cluster::directory::view::{DirectoryView, PathKey};
 use crate::cluster::membership::members::Members;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::promises::Promises;
@@ -21,7 +21,7 @@ use crate::local::{Local, period};
 
 mod adopt;
 mod keys;
-mod prune;
+pub(crate) mod prune;
 mod rejoin;
 
 /// Its methods block.
@@ -43,6 +43,8 @@ pub(crate) struct Applier {
     /// Caches in which a path changed before the log had their configuration. This happens to a
     /// node's own caches after a crash.
     unpruned: Mutex<BTreeSet<CacheId>>,
+    /// The paths that this node keeps without a record, since it may not announce them.
+    unrecorded: Mutex<BTreeSet<PathKey>>,
 }
 
 impl Applier {
@@ -59,6 +61,7 @@ impl Applier {
             adopting: Mutex::new(()),
             is_settled: AtomicBool::new(false),
             unpruned: Mutex::default(),
+            unrecorded: Mutex::default(),
         }
     }
 

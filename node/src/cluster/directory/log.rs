@@ -3,7 +3,7 @@
 //! One file per node, `log/<peer id>.log`; its form is in [`file`](mod@file).
 //!
 //! This node's segments are synced before they are published. Other nodes' segments can be fetched
-//! again and are not synced.
+//! again, and are synced only when this node relies on them.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
@@ -13,7 +13,9 @@ use std::path::{Path, PathBuf};
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::log::{Log, LogError};
+use attic_store::atomic_file::sync_parent;
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use crate::cluster::directory::log::file::LogFile;
 
@@ -25,6 +27,30 @@ pub(crate) struct LogFiles {
     /// The node whose segments are synced.
     own: NodeId,
     logs: BTreeMap<NodeId, LogFile>,
+    /// The other nodes' logs that may have unsynced segments, each with the number of its last append.
+    unsynced: Mutex<BTreeMap<NodeId, u64>>,
+    appends: u64,
+}
+
+/// Log files that can be synced while the logs are in use.
+pub(crate) struct Unsynced {
+    files: Vec<(NodeId, PathBuf)>,
+    appends: u64,
+}
+
+impl Unsynced {
+    pub(crate) fn sync(&self) -> Result<(), LogError> {
+        for (node, path) in &self.files {
+            File::open(path)
+                .and_then(|file| file.sync_data())
+                .map_err(at(*node, 0))?;
+        }
+        // A file may be new.
+        if let Some((node, path)) = self.files.first() {
+            sync_parent(path).map_err(at(*node, 0))?;
+        }
+        Ok(())
+    }
 }
 
 impl LogFiles {
@@ -46,7 +72,33 @@ impl LogFiles {
             }
         }
         let dir = dir.to_owned();
-        Ok(LogFiles { dir, own, logs })
+        // The last process may have been killed.
+        let unsynced = Mutex::new(logs.keys().map(|node| (*node, 0)).collect());
+        Ok(LogFiles {
+            dir,
+            own,
+            logs,
+            unsynced,
+            appends: 0,
+        })
+    }
+
+    pub(crate) fn unsynced(&self) -> Unsynced {
+        Unsynced {
+            files: self
+                .unsynced
+                .lock()
+                .keys()
+                .map(|node| (*node, self.path(node)))
+                .collect(),
+            appends: self.appends,
+        }
+    }
+
+    pub(crate) fn note_synced(&self, synced: &Unsynced) {
+        self.unsynced
+            .lock()
+            .retain(|_, append| *append > synced.appends);
     }
 
     pub(crate) fn total_len_bytes(&self) -> u64 {
@@ -95,7 +147,19 @@ impl Log for LogFiles {
             log.append(seq, &bytes)?;
             if is_own { log.sync_last() } else { Ok(()) }
         };
-        self.of(node).and_then(append).map_err(at(node, seq))
+        self.of(node).and_then(append).map_err(at(node, seq))?;
+        if !is_own {
+            self.appends += 1;
+            self.unsynced.get_mut().insert(node, self.appends);
+        }
+        Ok(())
+    }
+
+    fn sync(&mut self) -> Result<(), LogError> {
+        let unsynced = self.unsynced();
+        unsynced.sync()?;
+        self.note_synced(&unsynced);
+        Ok(())
     }
 
     fn read(&self, node: NodeId, seq: u64) -> Result<Option<Bytes>, LogError> {

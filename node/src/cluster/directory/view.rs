@@ -7,6 +7,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use attic_p2p::collector::Liveness;
+use attic_p2p::copies::Knowledge;
 use attic_p2p::directory::{Directory, PathUse, StaleRenewal, Standing};
 use attic_p2p::ids::{CacheId, Dot, NodeId};
 use attic_p2p::log::{Log, LogError};
@@ -69,10 +70,42 @@ impl DirectoryView {
         query(replica.directory(), replica.log())
     }
 
+    /// Puts all that the directory knows on disk, without holding up its readers.
+    pub(crate) fn sync_logs(&self) -> Result<(), LogError> {
+        let unsynced = self.replica().log().unsynced();
+        unsynced.sync()?;
+        self.replica().log().note_synced(&unsynced);
+        Ok(())
+    }
+
     /// Looks up a path by hash part. An unreadable log yields `None`.
     pub(crate) fn path(&self, cache: CacheId, hash: &StorePathHash) -> Option<PathRecord> {
         let found = self.read(|directory, log| directory.path(log, cache, *hash));
         logged(found).map(|(_, record)| record)
+    }
+
+    /// Like `path`, for one build of it.
+    pub(crate) fn build(
+        &self,
+        cache: CacheId,
+        hash: &StorePathHash,
+        nar: NarTag,
+    ) -> Option<PathRecord> {
+        let found = self.read(|directory, log| directory.build(log, cache, *hash, nar));
+        logged(found).map(|(_, record)| record)
+    }
+
+    /// A record for each build of a path, beginning with the one on which the members settle.
+    pub(crate) fn builds(&self, cache: CacheId, hash: &StorePathHash) -> Vec<PathRecord> {
+        let Some(winner) = self.path(cache, hash) else {
+            return Vec::new();
+        };
+        let mut nars = self.directory().builds(cache, *hash);
+        nars.retain(|nar| *nar != NarTag::of(&winner.info.nar_hash));
+        let others = nars
+            .into_iter()
+            .filter_map(|nar| self.build(cache, hash, nar));
+        std::iter::once(winner).chain(others).collect()
     }
 
     /// A live record of a path, by a writer of the cache, whose signature is not checked.
@@ -250,6 +283,17 @@ impl DirectoryView {
     /// Whether this node has caught up with any peer since the cluster started.
     pub(crate) fn has_caught_up(&self) -> bool {
         self.replica().has_caught_up()
+    }
+
+    pub(crate) fn knowledge(&self) -> Knowledge {
+        if self.replica().is_catching_up() {
+            return Knowledge::CatchingUp;
+        }
+        if self.is_writable() && (self.has_caught_up() || self.is_only_member()) {
+            Knowledge::CaughtUp
+        } else {
+            Knowledge::Unconfirmed
+        }
     }
 
     /// The live records of a path.

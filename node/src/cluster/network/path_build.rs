@@ -5,7 +5,7 @@ use attic_store::{PathInfo, StorePathHash};
 use serde::{Deserialize, Serialize};
 
 /// One build of a path.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct Build {
     pub(crate) hash: StorePathHash,
     pub(crate) nar: NarTag,

@@ -83,6 +83,17 @@ pub(crate) enum Query {
     Claims(Report),
     /// Asks the peer to keep paths, and to fetch those that it lacks.
     Keep(KeepRequest),
+    /// Asks a peer with that ability to keep build logs and realisations. The reply is a `Keep`.
+    KeepAttachments(AttachmentRequest),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct AttachmentRequest {
+    pub(crate) cache: CacheId,
+    /// Each key with its path. At most [`HASHES_MAX`].
+    pub(crate) attachments: Vec<(StorePathHash, String)>,
+    /// Whether the sender is going away, so that the peer takes them even without their paths.
+    pub(crate) is_parting: bool,
 }
 
 /// A request for promises.
@@ -197,6 +208,7 @@ impl Query {
             | Query::Promise { hashes, .. }
             | Query::Vouch { hashes, .. } => hashes.len() <= HASHES_MAX,
             Query::Keep(request) => request.builds.len() <= HASHES_MAX,
+            Query::KeepAttachments(request) => request.attachments.len() <= HASHES_MAX,
             Query::Damaged(packs) => packs.len() <= PACKS_MAX,
             _ => true,
         };
@@ -245,6 +257,13 @@ impl Reply {
     pub(crate) fn first_path(self) -> Option<PathRecord> {
         match self {
             Reply::Paths(paths) => PathRecord::from_message(paths.first()?.as_ref()?),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn blob(self) -> Option<Bytes> {
+        match self {
+            Reply::Blob(blob) => blob,
             _ => None,
         }
     }

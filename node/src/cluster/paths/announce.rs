@@ -14,7 +14,7 @@
 //! All that is not a push is a [repeat](Cause::Repeated). It is written only if the cluster has
 //! neither the path nor a removal since its push.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 
@@ -33,6 +33,7 @@ use crate::cluster::directory::view::{DirectoryView, PathKey};
 use crate::cluster::membership::members::{Members, now};
 use crate::cluster::paths::outbox::Outbox;
 use crate::cluster::paths::promises::Promises;
+use crate::cluster::paths::worklist::Worklist;
 use crate::cluster::replica::share_error::ShareError;
 use crate::cluster::replica::writer::{LogWriter, Writes};
 use crate::local::Local;
@@ -49,7 +50,7 @@ pub(crate) struct PathAnnouncer {
     view: DirectoryView,
     members: Arc<Members>,
     pub(crate) writer: Arc<LogWriter>,
-    promises: Arc<Promises>,
+    pub(crate) promises: Arc<Promises>,
     outbox: Mutex<Outbox>,
     /// Held while a page of a whole cache is announced, or its cursor is reset.
     paging: Mutex<()>,
@@ -57,6 +58,8 @@ pub(crate) struct PathAnnouncer {
     pub(crate) pages_due: Notify,
     pub(crate) retry_due: Notify,
     pub(crate) prune_due: Notify,
+    /// The stored paths that differ from the directory, and could not follow it at once.
+    pub(crate) unsettled: Worklist,
     /// Paths that were found longer than [`PathRecord::LEN_MAX`] since startup. They stay in the
     /// outbox so that they are not treated as removed.
     oversized: Mutex<BTreeSet<PathKey>>,
@@ -79,6 +82,7 @@ impl PathAnnouncer {
             pages_due: Notify::new(),
             retry_due: Notify::new(),
             prune_due: Notify::new(),
+            unsettled: Worklist::default(),
             oversized: Mutex::default(),
         }
     }
@@ -101,7 +105,32 @@ impl PathAnnouncer {
         }
         let end = self.view.log_end();
         self.promises.cancel_handover(cache, hashes);
-        self.outbox.lock().note(cache, hashes, end, cause)
+        let quarantines = match cause {
+            Cause::Pushed => self.quarantines(cache, hashes)?,
+            Cause::Repeated => BTreeMap::new(),
+        };
+        self.outbox
+            .lock()
+            .note(cache, hashes, end, cause, &quarantines)
+    }
+
+    /// The times of the quarantines that a push of these paths lifts.
+    fn quarantines(
+        &self,
+        cache: CacheId,
+        hashes: &[StorePathHash],
+    ) -> io::Result<BTreeMap<StorePathHash, u64>> {
+        let directory = self.view.directory();
+        let times: BTreeMap<_, _> = hashes
+            .iter()
+            .filter_map(|hash| Some((*hash, directory.quarantined_at(cache, *hash)?.0)))
+            .collect();
+        drop(directory);
+        if !times.is_empty() {
+            // The record of a later push replaces this one's, and must know as much.
+            self.view.sync_logs().map_err(io::Error::other)?;
+        }
+        Ok(times)
     }
 
     /// Notes and announces stored paths that the cluster may lack.
@@ -167,6 +196,10 @@ impl PathAnnouncer {
         {
             Standing::Expired | Standing::Unrecorded => return Ok(Some(record)),
             Standing::Alive(_) | Standing::Unverified => self.hold(cache, &record.info.nar_hash),
+            Standing::Replaced(_, rival) if !self.promises.rival(&rival).is_kept => {
+                record.used_at = record.used_at.max(rival.used_at);
+                return Ok(Some(record));
+            }
             // The entry has kept the path from being pruned.
             Standing::Removed | Standing::Replaced(..) => self.prune_due.notify_one(),
         }
@@ -193,6 +226,16 @@ impl PathAnnouncer {
                 continue;
             };
             self.oversized.lock().remove(&(cache.id, hash));
+            if self
+                .view
+                .directory()
+                .builds(cache.id, hash)
+                .iter()
+                .any(|other| *other != nar)
+            {
+                // The push may have replaced a build that this node has promised.
+                self.promises.request_review();
+            }
             hashes.push(hash);
             nars.push(nar);
             builds.push(BuildTag::of(&hash, nar));
@@ -240,20 +283,29 @@ impl PathAnnouncer {
             used_at: UnixTime(self.local.store.accessed_at(&row)?),
             renews: Vec::new(),
             origin: PathOrigin::Repeat(UnixTime(row.pushed_at)),
+            seen_quarantine: Some(self.seen_quarantine(cache.id, &row)),
             info: row.info,
         }))
     }
 
+    /// The quarantine that a stored path has outlived, or 0.
+    fn seen_quarantine(&self, cache: CacheId, row: &PathRow) -> UnixTime {
+        let hash = row.info.path.hash();
+        if let Some(seen) = self.outbox.lock().seen_quarantine(cache, hash) {
+            return UnixTime(seen);
+        }
+        let quarantine = self.view.directory().quarantined_at(cache, *hash);
+        match quarantine {
+            Some(at) if self.standing(cache, row) != Standing::Removed => at,
+            Some(_) | None => UnixTime(0),
+        }
+    }
+
     /// Compares a stored path with the cluster's records and removals.
     pub(crate) fn standing(&self, cache: CacheId, row: &PathRow) -> Standing {
-        let hash = row.info.path.hash();
-        // The row may date from before a removal, and the path have been pushed again since.
-        let pushed_at = self
-            .view
-            .last_push(cache, hash)
-            .max(UnixTime(row.pushed_at));
+        let key = (cache, *row.info.path.hash());
         self.view
-            .standing((cache, *hash), &row.info.nar_hash, pushed_at)
+            .standing(key, &row.info.nar_hash, UnixTime(row.pushed_at))
     }
 
     /// Number of paths waiting to be announced.

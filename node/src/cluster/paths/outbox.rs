@@ -9,7 +9,8 @@
 //! **Shape** of `cluster/outbox`: lines, `+<cache id> <hash part> <end of the log>` and
 //! `-<cache id> <hash part>`; `*<cache id>` notes all paths of a cache, and
 //! `*<cache id> <hash part>` only those after that one. A `+` line ends with ` renewed` if it is no
-//! push; earlier versions take it for a push. A torn last line is ignored.
+//! push; earlier versions take it for a push. It ends with ` seen=<time>` if the push lifts a
+//! quarantine. A torn last line is ignored.
 
 use attic_store::atomic_file::{AtomicFile, PRIVATE_MODE};
 use rustix::fs::{OFlags, fcntl_setfl};
@@ -43,11 +44,16 @@ struct Entry {
     /// The end of the log when the path was added.
     end: u64,
     cause: Cause,
+    /// The time of the quarantine that this node knew of at the push, or 0.
+    seen: u64,
 }
 
 impl Entry {
     fn line(self, (cache, hash): PathKey) -> String {
         match self.cause {
+            Cause::Pushed if self.seen > 0 => {
+                format!("+{cache} {hash} {} {SEEN}{}\n", self.end, self.seen)
+            }
             Cause::Pushed => format!("+{cache} {hash} {}\n", self.end),
             Cause::Repeated => format!("+{cache} {hash} {} {RENEWED}\n", self.end),
         }
@@ -81,19 +87,22 @@ impl Outbox {
     }
 
     /// Durably adds paths that need a record after log position `end`. A pending push stays a push.
-    /// Returns the paths whose entries changed.
+    /// `quarantines` are those that the push lifts. Returns the paths whose entries changed.
     pub(crate) fn note(
         &mut self,
         cache: CacheId,
         hashes: &[StorePathHash],
         end: u64,
         cause: Cause,
+        quarantines: &BTreeMap<StorePathHash, u64>,
     ) -> io::Result<Vec<StorePathHash>> {
         let change = |hash: &StorePathHash| {
             let old = self.paths.get(&(cache, *hash)).copied();
-            let new = old.map_or(Entry { end, cause }, |old| Entry {
+            let seen = quarantines.get(hash).copied().unwrap_or(0);
+            let new = old.map_or(Entry { end, cause, seen }, |old| Entry {
                 end: old.end.max(end),
                 cause: old.cause.max(cause),
+                seen: old.seen.max(seen),
             });
             (old != Some(new)).then_some(((cache, *hash), new))
         };
@@ -168,6 +177,12 @@ impl Outbox {
         self.paths.get(&(cache, *hash)).map(|entry| entry.cause)
     }
 
+    /// For a pending push, the time of the quarantine that it lifts, or 0.
+    pub(crate) fn seen_quarantine(&self, cache: CacheId, hash: &StorePathHash) -> Option<u64> {
+        let entry = self.paths.get(&(cache, *hash))?;
+        (entry.cause == Cause::Pushed).then_some(entry.seen)
+    }
+
     /// Number of individual path entries.
     pub(crate) fn len(&self) -> usize {
         self.paths.len()
@@ -203,12 +218,16 @@ impl Outbox {
             .next()
             .and_then(|end| end.parse().ok())
             .unwrap_or(end_now);
-        let cause = match words.next() {
+        let remark = words.next();
+        let seen = remark
+            .and_then(|word| word.strip_prefix(SEEN)?.parse().ok())
+            .unwrap_or(0);
+        let cause = match remark {
             Some(RENEWED) => Cause::Repeated,
             _ => Cause::Pushed,
         };
         match sign {
-            "+" => self.paths.insert(key, Entry { end, cause }),
+            "+" => self.paths.insert(key, Entry { end, cause, seen }),
             _ => self.paths.remove(&key),
         };
         Some(())
@@ -249,6 +268,7 @@ fn open_to_append(path: &Path) -> io::Result<File> {
     options.open(path)
 }
 
+const SEEN: &str = "seen=";
 const RENEWED: &str = "renewed";
 /// Line count below which the file is not worth rewriting.
 const LINES_MIN: usize = 1024;
@@ -276,7 +296,13 @@ mod tests {
     fn pending_paths_survive_a_crash() {
         let (_dir, path, mut outbox) = empty();
         outbox
-            .note(CACHE, &[hash(1), hash(2), hash(3)], 3, Cause::Pushed)
+            .note(
+                CACHE,
+                &[hash(1), hash(2), hash(3)],
+                3,
+                Cause::Pushed,
+                &BTreeMap::new(),
+            )
             .unwrap();
         outbox.clear(CACHE, &[hash(2)]).unwrap();
         outbox.file.write_all(b"-0707").unwrap();
@@ -290,8 +316,11 @@ mod tests {
     #[test]
     fn a_path_added_again_is_new_once_the_log_has_advanced() {
         let (_dir, path, mut outbox) = empty();
-        let mut note =
-            |hashes: &[StorePathHash], end| outbox.note(CACHE, hashes, end, Cause::Pushed).unwrap();
+        let mut note = |hashes: &[StorePathHash], end| {
+            outbox
+                .note(CACHE, hashes, end, Cause::Pushed, &BTreeMap::new())
+                .unwrap()
+        };
         assert_eq!(note(&[hash(1), hash(2)], 3), [hash(1), hash(2)]);
         assert_eq!(note(&[hash(1), hash(3)], 3), [hash(3)]);
         assert_eq!(note(&[hash(1)], 4), [hash(1)]);
@@ -306,10 +335,16 @@ mod tests {
     fn a_renewal_stays_one_across_a_restart_unless_the_path_is_pushed_too() {
         let (_dir, path, mut outbox) = empty();
         let hashes = [1, 2, 3].map(hash);
-        outbox.note(CACHE, &[hash(1)], 3, Cause::Pushed).unwrap();
-        outbox.note(CACHE, &hashes, 4, Cause::Repeated).unwrap();
+        outbox
+            .note(CACHE, &[hash(1)], 3, Cause::Pushed, &BTreeMap::new())
+            .unwrap();
+        outbox
+            .note(CACHE, &hashes, 4, Cause::Repeated, &BTreeMap::new())
+            .unwrap();
         assert_eq!(
-            outbox.note(CACHE, &[hash(2)], 4, Cause::Pushed).unwrap(),
+            outbox
+                .note(CACHE, &[hash(2)], 4, Cause::Pushed, &BTreeMap::new())
+                .unwrap(),
             [hash(2)]
         );
         for _ in 0..2 {
@@ -336,7 +371,9 @@ mod tests {
     fn a_whole_cache_is_noted_until_it_is_crossed_out() {
         let (_dir, path, mut outbox) = empty();
         outbox.note_all(CACHE).unwrap();
-        outbox.note(CACHE, &[hash(1)], 3, Cause::Pushed).unwrap();
+        outbox
+            .note(CACHE, &[hash(1)], 3, Cause::Pushed, &BTreeMap::new())
+            .unwrap();
         outbox.clear(CACHE, &[hash(1)]).unwrap();
         let mut outbox = Outbox::open(&path, END).unwrap();
         assert!(outbox.contains(CACHE, &hash(9)));
@@ -353,12 +390,16 @@ mod tests {
     #[test]
     fn the_file_stays_small() {
         let (_dir, path, mut outbox) = empty();
-        outbox.note(CACHE, &[hash(0)], 3, Cause::Pushed).unwrap();
+        outbox
+            .note(CACHE, &[hash(0)], 3, Cause::Pushed, &BTreeMap::new())
+            .unwrap();
         for round in 0..3000u32 {
             let mut bytes = [1; 20];
             bytes[..4].copy_from_slice(&round.to_le_bytes());
             let other = StorePathHash::from_bytes(bytes);
-            outbox.note(CACHE, &[other], 3, Cause::Pushed).unwrap();
+            outbox
+                .note(CACHE, &[other], 3, Cause::Pushed, &BTreeMap::new())
+                .unwrap();
             outbox.clear(CACHE, &[other]).unwrap();
         }
         assert!(std::fs::metadata(&path).unwrap().len() < 128 << 10);

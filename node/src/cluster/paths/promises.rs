@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use attic_p2p::copies::{Copies, Roster};
+use attic_p2p::copies::{Copies, Rival, Roster, Viewpoint};
 use attic_p2p::directory::Directory;
 use attic_p2p::handover::Handover;
 use attic_p2p::ids::{CacheId, NodeId};
@@ -27,6 +27,7 @@ use crate::cluster::network::path_build::Build;
 use crate::cluster::paths::promises::older::OlderCopies;
 use crate::cluster::paths::promises::shortage::Shortage;
 use crate::cluster::paths::promises::space::Space;
+use crate::cluster::replica::share_error::log_failure;
 use crate::cluster::replica::writer::{Commit, LogWriter, Unlogged, Writes};
 use crate::local::rows::each_row;
 use crate::sys::task::spawn;
@@ -102,15 +103,16 @@ impl Promises {
 
     pub(crate) fn census(&self, cache: CacheId) -> Census<'_> {
         let connected = self.context.connected();
-        let replicas = self.context.local.config.cluster.replicas;
-        let directory = self.context.view.directory();
-        let roster = Roster::new(
-            &directory,
-            cache,
-            (self.context.me, &connected),
-            replicas,
-            now(),
-        );
+        let local = &self.context.local;
+        let viewpoint = Viewpoint {
+            me: self.context.me,
+            connected: connected.clone(),
+            replicas: local.config.cluster.replicas,
+            policy: local.config.cluster.copies,
+            has_bucket: local.bucket.get().is_some(),
+            now: now(),
+        };
+        let roster = Roster::new(&self.context.view.directory(), cache, viewpoint);
         Census {
             roster,
             promises: self,
@@ -140,33 +142,30 @@ impl Promises {
         promisers.any(|node| node == self.context.me)
     }
 
-    /// Whether another member promises a path, or may have it and be of an older version.
-    pub(crate) fn is_kept_elsewhere(&self, record: &PathRecord) -> bool {
+    /// Like `is_promised`, or the promise is on its way into the log.
+    pub(crate) fn has_given(&self, cache: CacheId, row: &PathRow) -> bool {
+        // Read before the directory: a promise leaves this set once the directory has it.
+        let key = (cache, Build::of(&row.info).tag());
+        let is_unlogged = self.unlogged.lock().promised.contains_key(&key);
+        is_unlogged || self.is_promised(cache, row)
+    }
+
+    /// The state of a build that wins over the one stored here.
+    pub(crate) fn rival(&self, record: &PathRecord) -> Rival {
         let build = Build::of(&record.info);
-        let census = self.census(record.cache);
-        let directory = self.context.view.directory();
-        let mut holders = directory.holders(build.nar).into_iter();
-        let mut promisers = census.copies(&directory, build).promised_by.into_iter();
-        promisers.any(|node| node != self.context.me)
-            || holders.any(|node| census.roster.is_older(node))
+        let roster = self.census(record.cache).roster;
+        roster.rival(&self.context.view.directory(), build.hash, build.nar)
     }
 
     /// Whether this node has promised a stored path, or may have its last copy.
     pub(crate) fn binds(&self, cache: CacheId, row: &PathRow) -> bool {
-        let build = Build::of(&row.info);
-        // Read before the directory: a promise leaves this set once the directory has it.
-        if self
-            .unlogged
-            .lock()
-            .promised
-            .contains_key(&(cache, build.tag()))
-        {
+        if self.has_given(cache, row) {
             return true;
         }
         let census = self.census(cache);
         let directory = self.context.view.directory();
-        directory.builds(cache, build.hash).contains(&build.nar)
-            && !census.roster.may_evict(&census.copies(&directory, build))
+        let copies = census.copies(&directory, Build::of(&row.info));
+        census.roster.binds(&directory, &copies)
     }
 
     /// The promise that goes with the announcement of paths. The outbox protects them until then.
@@ -181,6 +180,10 @@ impl Promises {
         cache: &SharedCache,
         builds: &[Build],
     ) -> Result<(Vec<Build>, Settled), StoreError> {
+        // The bytes are of no use after a loss of power that takes their records.
+        if builds.is_empty() || log_failure(self.context.view.sync_logs()).is_none() {
+            return Ok((Vec::new(), Box::pin(async { Ok(()) })));
+        }
         let store = &self.context.local.store;
         let mut given = Vec::new();
         // No path may be evicted between the check and the promise.
@@ -226,6 +229,21 @@ impl Promises {
             }
         });
         Ok((given, logged))
+    }
+
+    /// Moves the promise for a stored path, if there is one, to the build that has replaced it.
+    pub(crate) fn pass_on(
+        &self,
+        cache: &SharedCache,
+        replaced: PathRow,
+        build: Build,
+    ) -> Result<(), StoreError> {
+        if self.has_given(cache.id, &replaced) {
+            drop(self.promise(cache, &[build])?);
+        }
+        // The hint for the replaced NAR has to go too.
+        self.request_review();
+        self.withdraw_deleted(cache, &[replaced])
     }
 
     /// Marks paths as being handed over, so that this node confirms none of them to another.

@@ -7,6 +7,7 @@ use std::time::Instant;
 use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use crate::cluster::directory::view::{DirectoryView, PathKey};
 use crate::cluster::paths::announce::PathAnnouncer;
@@ -25,8 +26,10 @@ pub(crate) struct Retention {
     /// Serializes expiry and pinning, so that a path cannot expire while it is being pinned.
     lifetimes: Mutex<()>,
     unused: Mutex<BTreeMap<(CacheId, Needed), Snapshot>>,
-    /// Access times of paths that were evicted before the access was announced.
-    pub(crate) evicted: Mutex<BTreeMap<PathKey, u64>>,
+    /// Uses that are not announced yet, of paths that were evicted or never stored.
+    pub(crate) unstored: Mutex<BTreeMap<PathKey, u64>>,
+    /// Notified when a client has read a path that is not stored.
+    pub(crate) read: Notify,
 }
 
 impl Retention {
@@ -42,7 +45,8 @@ impl Retention {
             announcer,
             lifetimes: Mutex::new(()),
             unused: Mutex::default(),
-            evicted: Mutex::default(),
+            unstored: Mutex::default(),
+            read: Notify::new(),
         }
     }
 }

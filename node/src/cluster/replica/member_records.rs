@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use attic_p2p::copies::PRESENCE_EVERY;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{Left, Presence, Record, RevokedToken};
+use attic_p2p::record::{Abilities, CopyPolicy, Left, Presence, Record, RevokedToken};
 
 use crate::api::token::TokenId;
 use crate::auth::token_store::TokenStore;
@@ -20,6 +20,7 @@ pub(crate) struct MemberRecords {
     pub(crate) members: Arc<Members>,
     pub(crate) view: DirectoryView,
     pub(crate) is_temporary: bool,
+    policy: CopyPolicy,
     /// Whether this node has announced that it is leaving.
     has_left: AtomicBool,
 }
@@ -29,6 +30,7 @@ impl MemberRecords {
         writer: Arc<LogWriter>,
         members: Arc<Members>,
         view: DirectoryView,
+        policy: CopyPolicy,
     ) -> MemberRecords {
         MemberRecords {
             is_temporary: members.files.is_temporary(),
@@ -36,6 +38,7 @@ impl MemberRecords {
             writer,
             members,
             view,
+            policy,
         }
     }
 
@@ -58,9 +61,11 @@ impl MemberRecords {
         let presence = Presence {
             at: now(),
             is_temporary: self.is_temporary,
+            abilities: Abilities::CURRENT,
+            policy: self.policy,
         };
         let is_current = directory.presence(me).is_some_and(|last| {
-            last.is_temporary == presence.is_temporary
+            last.agrees_with(&presence)
                 && last.at.0.abs_diff(presence.at.0) < PRESENCE_EVERY.as_secs()
         });
         if !is_current && !directory.is_quarantined(me) {

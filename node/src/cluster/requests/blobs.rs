@@ -1,7 +1,7 @@
-//! Reads build logs and realisations from the member they were pushed to.
+//! Reads build logs and realisations from the members that have them.
 //!
-//! They are not announced, and carry no signature of the cache. So only members that may write the
-//! cache are asked, and their answers are passed on without being stored.
+//! They carry no signature of the cache. So an answer counts only if it comes from a member that may
+//! write the cache, or if the record of such a member vouches for it.
 
 use attic_p2p::control::RESPONSE_LEN_MAX;
 use attic_p2p::ids::{CacheId, NodeId};
@@ -14,19 +14,36 @@ use crate::cluster::replica::share_error::log_failure;
 use crate::sys::task::blocking;
 
 impl ClusterContext {
-    /// The blob from the first writer that has it, within `mesh.deadline`.
+    /// The blob from the first member that has it, within `mesh.deadline`.
     pub(crate) async fn find_blob(&self, cache: CacheId, key: String) -> Option<Bytes> {
         let view = self.view.clone();
-        let mut peers = self.connected();
-        let writers = blocking(move || {
-            peers.retain(|node| view.may_write(*node, cache));
-            peers
+        let peers = self.connected();
+        let wanted = key.clone();
+        let looked_up = blocking(move || {
+            let records =
+                view.read(|directory, log| directory.attachments_by_key(log, cache, &wanted));
+            let records = log_failure(records).unwrap_or_default();
+            let (writers, mut readers): (Vec<_>, Vec<_>) = peers
+                .into_iter()
+                .partition(|node| view.may_write(*node, cache));
+            readers.retain(|node| !records.is_empty() && view.may_read(*node, cache));
+            (records, writers, readers)
         });
-        let accept = |reply| match reply {
-            Reply::Blob(blob) => blob,
-            _ => None,
+        let (records, writers, readers) = looked_up.await;
+        let query = Query::Blob { cache, key };
+        let from_writers = query.clone().race(&self.network, writers, Reply::blob);
+        let from_readers = query.race(&self.network, readers, |reply| {
+            reply
+                .blob()
+                .filter(|blob| records.iter().any(|record| record.matches(blob)))
+        });
+        let first = async {
+            tokio::select! {
+                Some(blob) = from_writers => Some(blob),
+                Some(blob) = from_readers => Some(blob),
+                else => None,
+            }
         };
-        let first = Query::Blob { cache, key }.race(&self.network, writers.await, accept);
         timeout(self.local.config.cluster.deadline, first)
             .await
             .ok()?
@@ -43,5 +60,6 @@ impl ClusterContext {
     }
 }
 
-const BLOB_LEN_MAX: usize = 1 << 20;
+/// A longer build log stays on the node that it was pushed to.
+pub(crate) const BLOB_LEN_MAX: usize = 1 << 20;
 const _: () = assert!(BLOB_LEN_MAX + 16 <= RESPONSE_LEN_MAX);

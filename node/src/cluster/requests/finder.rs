@@ -81,15 +81,17 @@ impl Finder {
         if self.is_hidden(cache, &hash) {
             return None;
         }
-        let announced = self.in_directory(cache, hash).await;
+        let view = self.context.view.clone();
+        let builds = blocking(move || view.builds(cache, &hash)).await;
+        let announced: Vec<_> = builds.into_iter().map(Arc::new).collect();
         let mut known = announced
-            .clone()
-            .into_iter()
+            .iter()
+            .cloned()
             .chain(self.found_by_query(cache, &hash));
         if let Some(record) = known.find(|record| self.is_offered(&record.info.nar_hash)) {
             return Some(record);
         }
-        if let Some(record) = announced
+        if let Some(record) = announced.into_iter().next()
             && self.serves_nar_of(&record).await
         {
             return Some(record);

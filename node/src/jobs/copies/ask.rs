@@ -9,9 +9,11 @@ use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::PathRecord;
 use attic_store::StorePathHash;
 use futures::future::join_all;
+use parking_lot::Mutex;
 
 use crate::cluster::network::path_build::Build;
 use crate::cluster::network::query::{KeepRequest, Query, Reply};
+use crate::cluster::paths::promises::Promises;
 use crate::cluster::replica::writer::Writes;
 use crate::jobs::copies::promiser::Promiser;
 use crate::sys::task::blocking;
@@ -21,7 +23,7 @@ pub(crate) struct Asker {
     promiser: Arc<Promiser>,
     cache: CacheId,
     goal: Goal,
-    refusing: BTreeMap<NodeId, Answer>,
+    refusing: Mutex<BTreeMap<NodeId, Answer>>,
 }
 
 impl Asker {
@@ -30,65 +32,28 @@ impl Asker {
             promiser,
             cache,
             goal,
-            refusing: BTreeMap::new(),
+            refusing: Mutex::default(),
         }
     }
 
     /// Runs the search for each build to its end. At most [`HASHES_MAX`](crate::cluster::network::query::HASHES_MAX).
-    pub(crate) async fn search(&mut self, builds: &[Build]) -> Vec<Search> {
-        let cache = self.cache;
-        let goal = self.goal;
-        let wanted = builds.to_vec();
-        let begun = self.promiser.promises.blocking(move |promises| {
-            let census = promises.census(cache);
-            let searches: Vec<Search> = promises.context.view.with_directory(|directory| {
-                let begin = |build: &Build| {
-                    census
-                        .roster
-                        .search(directory, census.copies(directory, *build), goal)
-                };
-                wanted.iter().map(begin).collect()
-            });
-            (census.roster, searches)
-        });
-        let (roster, mut searches) = begun.await;
-        loop {
-            let mut places: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
-            for (place, search) in searches.iter().enumerate() {
-                for node in search.to_ask() {
-                    places.entry(node).or_default().push(place);
-                }
-            }
-            if places.is_empty() {
-                return searches;
-            }
-            let requests = places.iter().map(|(node, places)| {
-                self.ask(
-                    &roster,
-                    *node,
-                    places.iter().map(|place| builds[*place]).collect(),
-                )
-            });
-            let replies = join_all(requests).await;
-            for ((node, places), answers) in places.into_iter().zip(replies) {
-                let is_refusal =
-                    |answer: &Answer| matches!(answer, Answer::NoRoom | Answer::Declined);
-                if goal == Goal::Repair
-                    && answers.len() >= LARGE_REQUEST
-                    && answers.iter().all(is_refusal)
-                {
-                    self.refusing.insert(node, answers[0]);
-                }
-                for (place, answer) in places.into_iter().zip(answers) {
-                    searches[place].answered(node, answer);
-                }
-            }
-        }
+    pub(crate) async fn search(&self, builds: &[Build]) -> Vec<Search> {
+        let (roster, searches) = begin_searches(
+            &self.promiser.promises,
+            self.cache,
+            builds.to_vec(),
+            self.goal,
+        )
+        .await;
+        run_searches(searches, builds, |node, builds| {
+            self.ask(&roster, node, builds)
+        })
+        .await
     }
 
     async fn ask(&self, roster: &Roster, node: NodeId, builds: Vec<Build>) -> Vec<Answer> {
         let count = builds.len();
-        if let Some(answer) = self.refusing.get(&node) {
+        if let Some(answer) = self.refusing.lock().get(&node) {
             return vec![*answer; count];
         }
         let context = &self.promiser.context;
@@ -121,7 +86,14 @@ impl Asker {
         };
         let answers = answers.filter(|answers| answers.len() == count);
         tracing::debug!(%node, count, has_answered = answers.is_some(), "asked for promises");
-        answers.unwrap_or_else(|| vec![Answer::Declined; count])
+        let answers = answers.unwrap_or_else(|| vec![Answer::Declined; count]);
+        let takes_none = answers
+            .iter()
+            .all(|answer| matches!(answer, Answer::NoRoom | Answer::Declined));
+        if !is_handover && count >= LARGE_REQUEST && takes_none {
+            self.refusing.lock().insert(node, answers[0]);
+        }
+        answers
     }
 
     /// Has a member of an older version confirm the paths that it has, and fetch the others.
@@ -224,6 +196,58 @@ impl Asker {
                 )
             }
             _ => None,
+        }
+    }
+}
+
+pub(super) async fn begin_searches(
+    promises: &Arc<Promises>,
+    cache: CacheId,
+    builds: Vec<Build>,
+    goal: Goal,
+) -> (Roster, Vec<Search>) {
+    let begun = promises.blocking(move |promises| {
+        let census = promises.census(cache);
+        let mut searches = Vec::new();
+        for build in builds {
+            searches.push(promises.context.view.read(|directory, log| {
+                let copies = census.copies(directory, build);
+                census.roster.search(directory, log, &copies, goal)
+            }));
+        }
+        (census.roster, searches)
+    });
+    begun.await
+}
+
+/// Runs the search for each item to its end. `ask` sends one member its items, and returns an
+/// answer for each.
+pub(super) async fn run_searches<Item: Clone, Answers: Future<Output = Vec<Answer>>>(
+    mut searches: Vec<Search>,
+    items: &[Item],
+    ask: impl Fn(NodeId, Vec<Item>) -> Answers,
+) -> Vec<Search> {
+    loop {
+        let mut places: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
+        for (place, search) in searches.iter().enumerate() {
+            for node in search.to_ask() {
+                places.entry(node).or_default().push(place);
+            }
+        }
+        if places.is_empty() {
+            return searches;
+        }
+        let mut requests = Vec::new();
+        for (node, places) in &places {
+            requests.push(ask(
+                *node,
+                places.iter().map(|place| items[*place].clone()).collect(),
+            ));
+        }
+        for ((node, places), answers) in places.into_iter().zip(join_all(requests).await) {
+            for (place, answer) in places.into_iter().zip(answers) {
+                searches[place].answered(node, answer);
+            }
         }
     }
 }

@@ -37,12 +37,16 @@ pub(crate) async fn hand_over_when_full(promiser: Arc<Promiser>) {
         let _ = timeout(pause, promises.space.needed.notified()).await;
         let due = log_failure(promises.blocking(due_for_handover).await);
         let Some((excess, paths)) = due.filter(|(excess, _)| *excess > 0) else {
+            promises.space.set_lacks_writer(false);
             promises.space.end_round(false);
             pause = until_next_second();
             continue;
         };
         let round = hand_over(&promiser, paths, excess).await;
         promises.space.forget_bound();
+        promises
+            .space
+            .set_lacks_writer(round.lacks_writer && round.freed < excess);
         if round.freed > 0 {
             log_failure(promises.blocking(shrink_to_cap).await);
         }
@@ -134,6 +138,7 @@ struct Promised {
 struct Round {
     freed: u64,
     moving: u64,
+    lacks_writer: bool,
 }
 
 /// The bytes to hand over, and the promises that bind, least recently used first.
@@ -212,6 +217,7 @@ async fn hand_over_batch(
         } else if search.has(Answer::Working) {
             round.moving += path.len;
         }
+        round.lacks_writer |= search.lacks_writer();
         successors.push((path.build, successor));
     }
     let withdrawn = promises.blocking(move |promises| promises.end_handover(&cache, &successors));

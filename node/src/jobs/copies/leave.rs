@@ -1,6 +1,6 @@
 //! Hands all that only this node keeps over to other members, before it leaves.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,13 +9,16 @@ use attic_p2p::ids::CacheId;
 use attic_store::StoreError;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::cluster::directory::view::PathKey;
 use crate::cluster::network::path_build::Build;
 use crate::cluster::network::query::HASHES_MAX;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::promises::Promises;
+use crate::cluster::replica::share_error::ShareError;
 use crate::cluster::replica::writer::Writes;
 use crate::exchange::Exchange;
 use crate::jobs::copies::ask::Asker;
+use crate::jobs::copies::attachments::AttachmentCopier;
 use crate::jobs::copies::promiser::Promiser;
 use crate::local::rows::each_row;
 
@@ -35,6 +38,8 @@ struct Duty {
     is_sole: bool,
 }
 
+type Duties = BTreeMap<CacheId, Vec<Duty>>;
+
 /// Finds a successor for each path, for as long as that gets on and at most for [`LEAVE_MAX`].
 ///
 /// The caller holds [`Promises::leaving`], so members that leave together do not count on each other.
@@ -47,13 +52,13 @@ pub(crate) async fn hand_over_all(
     let mut patience = Patience::new(exchange);
     let _ = timeout(STALL_MAX, promises.writer.written()).await;
     let listing = Arc::clone(announcer);
-    let mut duties = promises
+    let (mut duties, unrecorded) = promises
         .blocking(move |promises| duties(promises, &listing))
         .await?;
     let mut outcome = HandOver::default();
     while !duties.is_empty() && patience.is_left() && !promises.context.connected().is_empty() {
         for (id, paths) in &mut duties {
-            let mut asker = Asker::new(Arc::clone(promiser), *id, Goal::Leave);
+            let asker = Asker::new(Arc::clone(promiser), *id, Goal::Leave);
             let mut waiting = Vec::new();
             for batch in paths.chunks(HASHES_MAX) {
                 if !patience.is_left() {
@@ -85,40 +90,80 @@ pub(crate) async fn hand_over_all(
         }
     }
     outcome.left += duties.values().map(|paths| paths.len() as u64).sum::<u64>();
-    outcome.left += announcer.unannounceable_paths();
+    outcome.left += announcer.unannounceable_paths() + unrecorded;
     Ok(outcome)
 }
 
+/// Hands the attachments of these paths over, for as long as that gets on. Returns the keys of
+/// those that are left.
+pub(crate) async fn hand_over_attachments(
+    copier: &Arc<AttachmentCopier>,
+    mut paths: Vec<PathKey>,
+    exchange: &Exchange,
+) -> Result<BTreeSet<String>, ShareError> {
+    let mut patience = Patience::new(exchange);
+    let mut refused = BTreeSet::new();
+    loop {
+        let untaken = copier.hand_over(&paths, Goal::Leave).await?;
+        let moving: BTreeSet<PathKey> = untaken
+            .iter()
+            .filter(|untaken| untaken.is_moving)
+            .map(|untaken| untaken.path)
+            .collect();
+        if moving.len() < paths.len() {
+            patience.renew();
+        }
+        let is_over = moving.is_empty() || !patience.is_left();
+        let ended = untaken
+            .into_iter()
+            .filter(|untaken| is_over || !moving.contains(&untaken.path));
+        refused.extend(ended.map(|untaken| untaken.key));
+        if is_over {
+            return Ok(refused);
+        }
+        paths = moving.into_iter().collect();
+        sleep(PAUSE).await;
+    }
+}
+
 /// The stored paths that the bucket lacks, and that this node has promised or no connected member has.
-fn duties(
-    promises: &Promises,
-    announcer: &PathAnnouncer,
-) -> Result<BTreeMap<CacheId, Vec<Duty>>, StoreError> {
+/// Also the number of promised paths that nobody can take, since the cluster lacks their record.
+fn duties(promises: &Promises, announcer: &PathAnnouncer) -> Result<(Duties, u64), StoreError> {
     let context = &promises.context;
     let connected = context.connected();
-    let mut duties: BTreeMap<CacheId, Vec<Duty>> = BTreeMap::new();
+    let mut duties = Duties::new();
+    let mut unrecorded = 0;
     for cache in context.local.caches.shared() {
         let census = promises.census(cache.id);
         each_row(&context.local, &cache, |row| {
-            let build = Build::of(&row.info);
+            let mut build = Build::of(&row.info);
             if context.local.store.is_damaged(&row.info.nar_hash)
                 || announcer.is_unannounceable(cache.id, &build.hash)
             {
                 return Ok(());
             }
             let is_noted = announcer.is_noted(cache.id, &build.hash);
-            let (is_announced, copies) = context.view.with_directory(|directory| {
+            let (is_announced, copies) = context.view.read(|directory, log| {
+                if !is_noted {
+                    build.nar = census
+                        .roster
+                        .build_to_copy(directory, log, build.hash, build.nar);
+                }
                 (
                     directory.builds(cache.id, build.hash).contains(&build.nar),
                     census.copies(directory, build),
                 )
             });
+            if !is_noted && !is_announced {
+                let is_removed = context.view.removal_reason(cache.id, &build.hash).is_some();
+                unrecorded += u64::from(!is_removed && promises.is_promised(cache.id, row));
+                return Ok(());
+            }
             let is_sole = !copies
                 .promised_by
                 .iter()
                 .any(|node| connected.contains(node));
-            if (is_noted || is_announced)
-                && (is_sole || promises.binds(cache.id, row))
+            if (is_sole || promises.binds(cache.id, row))
                 && !context.view.is_durable(cache.id, build.hash)
             {
                 duties
@@ -129,7 +174,7 @@ fn duties(
             Ok(())
         })?;
     }
-    Ok(duties)
+    Ok((duties, unrecorded))
 }
 
 /// Bounds the time of a handover.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::copies::Answer;
+use attic_p2p::copies::{Answer, Holding, Request, Step};
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::PathRecord;
 use attic_store::record::PathRow;
@@ -19,11 +19,13 @@ use crate::caches::announce::Cause;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::path_build::Build;
 use crate::cluster::network::query::KeepRequest;
+use crate::cluster::paths::attachments::Attachments;
 use crate::cluster::paths::eviction::is_safe_elsewhere;
 use crate::cluster::paths::promises::space::Need;
 use crate::cluster::paths::promises::{Promises, Settled};
 use crate::cluster::replica::share_error::log_failure;
 use crate::cluster::replica::writer::{LogWriter, Writes};
+use crate::cluster::start::Owners;
 use crate::cluster::tasks::ClusterTasks;
 use crate::download::spec::Purpose;
 use crate::source::cluster_path::ClusterPaths;
@@ -32,6 +34,7 @@ use crate::sys::recent::{Recent, recent};
 pub(crate) struct Promiser {
     pub(crate) context: ClusterContext,
     pub(crate) promises: Arc<Promises>,
+    attachments: Arc<Attachments>,
     paths: Arc<ClusterPaths>,
     tasks: ClusterTasks,
     state: Mutex<State>,
@@ -40,13 +43,13 @@ pub(crate) struct Promiser {
 struct State {
     /// The paths that are being fetched or checked.
     working: BTreeSet<(CacheId, Build)>,
-    /// Declined for a while, so that the next member is asked.
-    failed: Recent<(CacheId, StorePathHash), ()>,
+    /// Refused for a while, so that the next member is asked.
+    failed: Recent<(CacheId, Build), Answer>,
     checked: Recent<NarHash, ()>,
 }
 
 /// What a request for one path takes.
-enum Step {
+enum Task {
     Answer(Answer),
     /// The path is stored and checked.
     Promise,
@@ -74,19 +77,16 @@ impl Drop for Work {
 }
 
 impl Promiser {
-    pub(crate) fn new(
-        promises: Arc<Promises>,
-        paths: Arc<ClusterPaths>,
-        tasks: ClusterTasks,
-    ) -> Promiser {
+    pub(crate) fn new(owners: &Owners, paths: Arc<ClusterPaths>, tasks: ClusterTasks) -> Promiser {
         let state = State {
             working: BTreeSet::new(),
             failed: recent(FAILED_FOR, REMEMBERED_MAX),
             checked: recent(CHECKED_FOR, REMEMBERED_MAX),
         };
         Promiser {
-            context: promises.context.clone(),
-            promises,
+            context: paths.context.clone(),
+            promises: Arc::clone(&owners.promises),
+            attachments: Arc::clone(&owners.attachments),
             paths,
             tasks,
             state: Mutex::new(state),
@@ -112,20 +112,20 @@ impl Promiser {
         let promiser = Arc::clone(self);
         let local = cache.clone();
         let decided = self.blocking(move |_| promiser.decide(from, &local, &request, deadline));
-        let Some((steps, logged)) = log_failure(decided.await) else {
+        let Some((tasks, logged)) = log_failure(decided.await) else {
             return declined;
         };
         let mut begun = Vec::new();
         let mut answers = Vec::new();
-        for step in steps {
-            answers.push(match step {
-                Step::Answer(answer) => answer,
-                Step::Promise => Answer::Promised,
-                Step::Check(work, nar) => {
+        for task in tasks {
+            answers.push(match task {
+                Task::Answer(answer) => answer,
+                Task::Promise => Answer::Promised,
+                Task::Check(work, nar) => {
                     self.tasks.spawn(work.check(cache.clone(), nar));
                     Answer::Working
                 }
-                Step::Fetch(work, record) => {
+                Task::Fetch(work, record) => {
                     let (begins, has_begun) = oneshot::channel();
                     self.tasks.spawn(work.fetch(cache.clone(), record, begins));
                     begun.push(has_begun);
@@ -198,161 +198,170 @@ impl Promiser {
         join_all(unannounced.map(|build| self.paths.finder.path(id, build.hash))).await;
     }
 
-    /// The step for each path, and the wait for the promises among them.
+    /// The task for each path, and the wait for the promises among them.
     fn decide(
         self: &Arc<Self>,
         from: NodeId,
         cache: &SharedCache,
         request: &KeepRequest,
         deadline: Instant,
-    ) -> Result<(Vec<Step>, Settled), StoreError> {
-        let id = request.cache;
-        let context = &self.context;
-        let census = self.promises.census(id);
-        let may_read = context.view.may_read(from, id);
-        let may_write = context.view.may_write(from, id);
-        let can_take_over = |build: &Build| {
-            context.view.with_directory(|directory| {
-                directory.can_take_over((id, build.hash), build.nar, &request.frontiers)
-            })
-        };
-        let mut steps = Vec::new();
+    ) -> Result<(Vec<Task>, Settled), StoreError> {
+        let census = self.promises.census(cache.id);
+        let handover = request.is_handover.then_some(&request.frontiers[..]);
+        let mut tasks = Vec::new();
         let mut ready = Vec::new();
         for build in &request.builds {
-            let copies = context
-                .view
-                .with_directory(|directory| census.copies(directory, *build));
-            let row = context.local.store.path(&cache.name, &build.hash)?;
-            let step = match row.filter(|row| Build::of(&row.info) == *build) {
-                _ if !may_read || !census.roster.is_due(&copies, from, may_write) => {
-                    Step::Answer(Answer::Declined)
+            let row = self.context.local.store.path(&cache.name, &build.hash)?;
+            let stored = row.as_ref().map(|row| Build::of(&row.info));
+            let request = self.context.view.with_directory(|directory| {
+                let copies = census.copies(directory, *build);
+                census
+                    .roster
+                    .request(directory, &copies, from, handover, stored.map(Build::tag))
+            });
+            let task = match row {
+                Some(row) if stored == Some(*build) => {
+                    self.task_for_stored(cache, &request, &row, deadline)?
                 }
-                _ if self.state.lock().working.contains(&(id, *build)) => {
-                    Step::Answer(Answer::Working)
-                }
-                Some(_) if request.is_handover && !can_take_over(build) => {
-                    Step::Answer(Answer::Working)
-                }
-                Some(row) => self.step_for_stored(cache, &row, request.is_handover, deadline)?,
-                None => self.step_for_missing(cache, *build)?,
+                other => self.task_for_missing(cache, &request, *build, other)?,
             };
-            if matches!(step, Step::Promise) {
+            if matches!(task, Task::Promise) {
                 ready.push(*build);
             }
-            steps.push(step);
+            tasks.push(task);
         }
-        let (given, logged) = self.promises.promise(cache, &ready)?;
-        for (step, build) in steps.iter_mut().zip(&request.builds) {
-            if matches!(step, Step::Promise) && !given.contains(build) {
-                *step = Step::Answer(Answer::Declined);
+        let (given, logged) = self.promise(cache, &ready)?;
+        for (task, build) in tasks.iter_mut().zip(&request.builds) {
+            if matches!(task, Task::Promise) && !given.contains(build) {
+                *task = Task::Answer(Answer::Declined);
             }
         }
-        Ok((steps, logged))
+        Ok((tasks, logged))
     }
 
-    fn step_for_stored(
+    fn task_for_stored(
         self: &Arc<Self>,
         cache: &SharedCache,
+        request: &Request,
         row: &PathRow,
-        is_handover: bool,
         deadline: Instant,
-    ) -> Result<Step, StoreError> {
-        let context = &self.context;
+    ) -> Result<Task, StoreError> {
         let nar = row.info.nar_hash;
-        let is_promised = self.promises.is_promised(cache.id, row);
-        if is_promised && !is_handover {
-            return Ok(Step::Promise);
-        }
-        let mut len = 0;
-        if !is_promised && !is_safe_elsewhere(context, cache, &row.info) {
-            len = context
-                .local
-                .store
-                .nar(&nar)?
-                .map_or(0, |nar| nar.file_size);
-        }
-        let work = match self.begin(cache.id, Build::of(&row.info), len, Need::Stored)? {
-            Ok(work) => work,
-            Err(answer) => return Ok(Step::Answer(answer)),
-        };
-        if self
+        let mut work = self.begin(cache.id, Build::of(&row.info));
+        let is_checked = self
             .state
             .lock()
             .checked
             .find(&nar, Instant::now().into_std())
-            .is_some()
-        {
-            return Ok(Step::Promise);
-        }
-        if row.info.nar_size > CHECKED_AT_ONCE_MAX || Instant::now() + ANSWER_WITHIN / 2 > deadline
-        {
-            return Ok(Step::Check(work, nar));
-        }
-        // The next request finds the path damaged, and fetches it.
-        Ok(if self.check(&nar)? {
-            Step::Promise
-        } else {
-            Step::Answer(Answer::Working)
+            .is_some();
+        let holding = match work {
+            None => Holding::Busy,
+            Some(_) if is_checked => Holding::Checked,
+            Some(_) => Holding::Stored,
+        };
+        let len = self.file_size(row)?;
+        let step = request.step(holding, || {
+            is_safe_elsewhere(&self.context, cache, &row.info)
+                || work
+                    .as_mut()
+                    .is_some_and(|work| work.reserve(len, Need::Stored))
+        });
+        let takes_long = row.info.nar_size > CHECKED_AT_ONCE_MAX
+            || Instant::now() + ANSWER_WITHIN / 2 > deadline;
+        Ok(match (step, work) {
+            (Step::Answer(answer), _) => Task::Answer(answer),
+            (Step::Promise, _) => Task::Promise,
+            (Step::Check, Some(work)) if takes_long => Task::Check(work, nar),
+            (Step::Check, _) if self.check(&nar)? => Task::Promise,
+            // The next request finds the path damaged, and fetches it.
+            (Step::Check | Step::Fetch, _) => Task::Answer(Answer::Working),
         })
     }
 
-    fn step_for_missing(
+    /// `other` is another build of the path, if this node stores one.
+    fn task_for_missing(
         self: &Arc<Self>,
         cache: &SharedCache,
+        request: &Request,
         build: Build,
-    ) -> Result<Step, StoreError> {
-        let context = &self.context;
-        let now = Instant::now().into_std();
-        if self
+        other: Option<PathRow>,
+    ) -> Result<Task, StoreError> {
+        if let Some(answer) = self
             .state
             .lock()
             .failed
-            .find(&(cache.id, build.hash), now)
-            .is_some()
+            .find(&(cache.id, build), Instant::now().into_std())
+            && request.is_due
         {
-            return Ok(Step::Answer(Answer::Declined));
+            return Ok(Task::Answer(*answer));
         }
-        let record = context.view.path(cache.id, &build.hash).map(Arc::new);
-        let record = record.or_else(|| self.paths.finder.found_by_query(cache.id, &build.hash));
-        let Some(record) = record.filter(|record| Build::of(&record.info) == build) else {
-            return Ok(Step::Answer(Answer::Declined));
+        let view = &self.context.view;
+        let record = match other {
+            Some(_) => view.path(cache.id, &build.hash).map(Arc::new),
+            None => view
+                .build(cache.id, &build.hash, build.nar)
+                .map(Arc::new)
+                .or_else(|| self.paths.finder.found_by_query(cache.id, &build.hash)),
         };
-        let need = if is_safe_elsewhere(context, cache, &record.info) {
-            Need::Spare
-        } else {
-            Need::Fetched
+        let record = record.filter(|record| Build::of(&record.info) == build);
+        let freed = match &other {
+            Some(other) if self.promises.is_promised(cache.id, other) => self.file_size(other)?,
+            Some(_) | None => 0,
         };
-        Ok(match self.begin(cache.id, build, record.file_size, need)? {
-            Ok(work) => Step::Fetch(work, record),
-            Err(answer) => Step::Answer(answer),
+        let mut work = self.begin(cache.id, build);
+        let holding = match (&work, &record) {
+            (None, _) => Holding::Busy,
+            (Some(_), Some(_)) => Holding::Record,
+            (Some(_), None) => Holding::Nothing,
+        };
+        let step = request.step(holding, || {
+            let (Some(work), Some(record)) = (&mut work, &record) else {
+                return false;
+            };
+            let need = if is_safe_elsewhere(&self.context, cache, &record.info) {
+                Need::Spare
+            } else {
+                Need::Fetched
+            };
+            work.reserve(record.file_size.saturating_sub(freed), need)
+        });
+        Ok(match (step, work, record) {
+            (Step::Answer(answer), ..) => Task::Answer(answer),
+            (Step::Fetch, Some(work), Some(record)) => Task::Fetch(work, record),
+            _ => Task::Answer(Answer::Declined),
         })
     }
 
-    /// Takes room for a path, or returns the answer if it cannot be worked on now.
-    fn begin(
-        self: &Arc<Self>,
-        id: CacheId,
-        build: Build,
-        len: u64,
-        need: Need,
-    ) -> Result<Result<Work, Answer>, StoreError> {
-        if self.state.lock().working.len() >= WORKING_MAX {
-            // The asker comes back.
-            return Ok(Err(Answer::Working));
+    fn file_size(&self, row: &PathRow) -> Result<u64, StoreError> {
+        let nar = self.context.local.store.nar(&row.info.nar_hash)?;
+        Ok(nar.map_or(0, |nar| nar.file_size))
+    }
+
+    /// `None` if the build is being worked on, or too many others are. The asker comes back.
+    fn begin(self: &Arc<Self>, id: CacheId, build: Build) -> Option<Work> {
+        let working = &mut self.state.lock().working;
+        if working.len() >= WORKING_MAX || !working.insert((id, build)) {
+            return None;
         }
-        if len > 0 && !self.promises.space.reserve(len, need)? {
-            return Ok(Err(Answer::NoRoom));
-        }
-        if !self.state.lock().working.insert((id, build)) {
-            self.promises.space.settle(len);
-            return Ok(Err(Answer::Working));
-        }
-        Ok(Ok(Work {
+        Some(Work {
             promiser: Arc::clone(self),
             id,
             build,
-            len,
-        }))
+            len: 0,
+        })
+    }
+
+    /// Like [`Promises::promise`], and has the attachments of the paths fetched.
+    fn promise(
+        &self,
+        cache: &SharedCache,
+        builds: &[Build],
+    ) -> Result<(Vec<Build>, Settled), StoreError> {
+        let (given, logged) = self.promises.promise(cache, builds)?;
+        for build in &given {
+            self.attachments.path_changed((cache.id, build.hash));
+        }
+        Ok((given, logged))
     }
 
     /// Reads a stored NAR and compares it with its hash.
@@ -370,6 +379,16 @@ impl Promiser {
 }
 
 impl Work {
+    /// Takes room for the path until the work is over. Returns false if there is none.
+    fn reserve(&mut self, len: u64, need: Need) -> bool {
+        let space = &self.promiser.promises.space;
+        let fits = len == 0 || log_failure(space.reserve(len, need)) == Some(true);
+        if fits {
+            self.len = len;
+        }
+        fits
+    }
+
     async fn check(self, cache: SharedCache, nar: NarHash) {
         let promiser = Arc::clone(&self.promiser);
         let Ok(permit) = promiser.paths.copies.acquire().await else {
@@ -394,8 +413,9 @@ impl Work {
         drop(begins);
         let hash = record.info.nar_hash;
         let nar = paths.nar(&cache, record);
+        let has_room = paths.downloads.can_keep(&nar.spec()).await;
         // The handle keeps the path from being evicted until it is promised. A download logs its failure.
-        if paths.downloads.can_keep(&nar.spec()).await
+        if has_room
             && let Ok(handle) = paths.downloads.start_spooled(nar, Purpose::Copy)
             && handle.stored().await.is_ok()
         {
@@ -409,20 +429,24 @@ impl Work {
                 return;
             }
         }
-        let key = (self.id, self.build.hash);
+        let key = (self.id, self.build);
+        let answer = if has_room {
+            Answer::Declined
+        } else {
+            Answer::NoRoom
+        };
         self.promiser
             .state
             .lock()
             .failed
-            .keep(key, (), 1, Instant::now().into_std());
+            .keep(key, answer, 1, Instant::now().into_std());
     }
 
     async fn promise(&self, cache: SharedCache) -> bool {
         let build = self.build;
         let promised = self
             .promiser
-            .promises
-            .blocking(move |promises| promises.promise(&cache, &[build]));
+            .blocking(move |promiser| promiser.promise(&cache, &[build]));
         log_failure(promised.await).is_some_and(|(given, _)| !given.is_empty())
     }
 }

@@ -1,4 +1,5 @@
-//! Repairs the paths that this node stores and that have too few copies.
+//! Repairs the paths that this node stores and that have too few copies. A member that keeps all
+//! fetches the others by the same means.
 //!
 //! New paths come from a [queue](crate::cluster::paths::promises::shortage). All others are found by a
 //! sweep through the directory, so the work survives a restart and makes up for a member that has
@@ -11,6 +12,7 @@ use std::time::Duration;
 
 use attic_p2p::copies::{Answer, Goal, Search};
 use attic_p2p::ids::CacheId;
+use attic_p2p::record::CopyPolicy;
 use attic_store::{Backoff, StorePathHash};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -21,12 +23,15 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::path_build::Build;
 use crate::cluster::network::query::HASHES_MAX;
 use crate::cluster::paths::announce::PathAnnouncer;
-use crate::cluster::paths::eviction::is_safe_elsewhere;
 use crate::cluster::paths::flush::flush;
 use crate::cluster::paths::promises::Promises;
+use crate::cluster::paths::promises::shortage::Stuck;
 use crate::cluster::replica::writer::Writes;
 use crate::jobs::copies::ask::Asker;
 use crate::jobs::copies::promiser::Promiser;
+use crate::jobs::copies::shortfalls::{
+    SOLE_MAX, count_shortfalls, due_builds, due_page, is_at_risk, is_from_upstream, sole_paths,
+};
 
 /// Has members keep the paths of this node.
 pub(crate) struct Replicator {
@@ -48,9 +53,7 @@ struct Sweep {
 #[derive(Default)]
 struct Tally {
     is_moving: bool,
-    /// Paths that nobody else keeps or fetches.
-    single: u64,
-    because: Option<CopiesLack>,
+    stuck: Stuck,
 }
 
 impl Replicator {
@@ -77,10 +80,10 @@ impl Replicator {
             }
             if Instant::now() >= schedule.count_at {
                 let begun = Instant::now();
-                let lacking = promises.blocking(count_lacking).await;
-                shortage.set_lacking(lacking);
+                let counts = promises.blocking(count_shortfalls).await;
+                shortage.set_lacking(counts.lacking, counts.missed);
                 schedule.after_count(begun.elapsed());
-                if lacking > 0 && sweep.is_none() {
+                if counts.due > 0 && sweep.is_none() {
                     if Instant::now() >= schedule.sweep_at {
                         sweep = Some(self.begin_sweep());
                     } else {
@@ -94,7 +97,7 @@ impl Replicator {
                 if let Some(Sweep { begun, tally, .. }) =
                     sweep.take_if(|sweep| sweep.caches.is_empty())
                 {
-                    shortage.set_stuck(tally.single, tally.because);
+                    shortage.set_stuck(tally.stuck);
                     schedule.after_sweep(begun.elapsed(), tally.is_moving);
                 }
                 continue;
@@ -131,9 +134,9 @@ impl Replicator {
         for (id, hashes) in by_cache {
             let builds = self
                 .promises
-                .blocking(move |promises| stored_builds(promises, id, &hashes))
+                .blocking(move |promises| due_builds(promises, id, &hashes))
                 .await;
-            let mut asker = Asker::new(Arc::clone(&self.promiser), id, Goal::Repair);
+            let asker = Asker::new(Arc::clone(&self.promiser), id, Goal::Repair);
             for builds in builds.chunks(HASHES_MAX) {
                 let searches = asker.search(builds).await;
                 is_moving |= searches.iter().any(|search| search.has(Answer::Working));
@@ -160,14 +163,12 @@ impl Replicator {
 
     /// Requests copies for one page, more slowly while clients use the node.
     async fn sweep_page(&mut self, sweep: &mut Sweep) {
-        let Some((id, after, mut asker)) = sweep.caches.pop_front() else {
+        let Some((id, after, asker)) = sweep.caches.pop_front() else {
             return;
         };
-        let page = self.promises.blocking(move |promises| {
-            let (lacking, next) = lacking_page(promises, id, after);
-            let hashes: Vec<_> = lacking.iter().map(|path| path.hash).collect();
-            (stored_builds(promises, id, &hashes), next)
-        });
+        let page = self
+            .promises
+            .blocking(move |promises| due_page(promises, id, after));
         let (builds, next) = page.await;
         let mut left = &builds[..];
         while !left.is_empty() {
@@ -202,8 +203,13 @@ impl Replicator {
         searches: &[Search],
         tally: &mut Tally,
     ) {
+        let keeps_all = self.context.local.config.cluster.copies == CopyPolicy::All;
         let mut single = Vec::new();
+        let mut without_room = Vec::new();
         for (build, search) in builds.iter().zip(searches) {
+            if keeps_all && search.answer_of(self.context.me) == Some(Answer::NoRoom) {
+                without_room.push(build.hash);
+            }
             if search.is_complete() || search.has(Answer::Working) {
                 continue;
             }
@@ -212,36 +218,35 @@ impl Replicator {
             } else {
                 CopiesLack::NoMember
             };
-            tally.because = tally.because.max(Some(because));
+            tally.stuck.because = tally.stuck.because.max(Some(because));
             if search.promises() <= 1 {
                 single.push(build.hash);
             }
         }
-        if single.is_empty() {
+        if single.is_empty() && without_room.is_empty() {
             return;
         }
-        let at_risk = self.promises.blocking(move |promises| {
-            single
-                .iter()
-                .filter(|hash| is_at_risk(promises, id, hash))
-                .count() as u64
+        let counted = self.promises.blocking(move |promises| {
+            single.retain(|hash| is_at_risk(promises, id, hash));
+            without_room.retain(|hash| !is_from_upstream(promises, id, hash));
+            (single.len(), without_room.len())
         });
-        tally.single += at_risk.await;
+        let (single, without_room) = counted.await;
+        tally.stuck.single += single as u64;
+        tally.stuck.without_room += without_room as u64;
     }
 
     /// Before a stop: sends pending announcements, and has members copy the paths that are nowhere
     /// else yet.
     pub(crate) async fn hand_over_pushes(&self) {
         let context = &self.context;
-        let _ = timeout(STOP_MAX, async {
-            flush(&self.promises.writer, context).await;
-            while !context.network.peers().is_empty()
-                && self.repair(self.promises.blocking(sole_paths).await).await
-            {
-                sleep(STOP_PAUSE).await;
-            }
-        })
-        .await;
+
+        flush(&self.promises.writer, context).await;
+        while !context.network.peers().is_empty()
+            && self.repair(self.promises.blocking(sole_paths).await).await
+        {
+            sleep(STOP_PAUSE).await;
+        }
     }
 
     /// Warns of the paths that are neither on a peer nor in the bucket.
@@ -350,138 +355,7 @@ impl Clients {
     }
 }
 
-/// A path with too few copies.
-struct LackingPath {
-    hash: StorePathHash,
-    is_promised_here: bool,
-    is_elsewhere: bool,
-}
-
-/// One page of the paths of a cache that lack copies, stored here or not, and where to go on.
-fn lacking_page(
-    promises: &Promises,
-    id: CacheId,
-    after: Option<StorePathHash>,
-) -> (Vec<LackingPath>, Option<StorePathHash>) {
-    let me = promises.context.me;
-    let census = promises.census(id);
-    let mut lacking = Vec::new();
-    let next = promises.context.view.with_directory(|directory| {
-        directory.scan(id, after, SCAN_PAGE, |hash, nar| {
-            let copies = census.copies(directory, Build { hash, nar });
-            if !census.roster.lacks(&copies)
-                || lacking
-                    .last()
-                    .is_some_and(|last: &LackingPath| last.hash == hash)
-            {
-                return;
-            }
-            let mut holders = directory.holders(nar).into_iter();
-            lacking.push(LackingPath {
-                hash,
-                is_promised_here: copies.promised_by.contains(&me),
-                is_elsewhere: copies.promised_by.iter().any(|node| *node != me)
-                    || holders.any(|node| census.roster.is_older(node)),
-            });
-        })
-    });
-    (lacking, next)
-}
-
-/// All paths that lack copies and are stored here.
-fn all_lacking(promises: &Promises) -> impl Iterator<Item = (CacheId, LackingPath)> {
-    let local = &promises.context.local;
-    local.caches.shared().into_iter().flat_map(move |cache| {
-        let id = cache.id;
-        let first = lacking_page(promises, id, None);
-        let pages = std::iter::successors(Some(first), move |(_, next)| {
-            Some(lacking_page(promises, id, Some((*next)?)))
-        });
-        let is_stored = move |path: &LackingPath| {
-            path.is_promised_here
-                || matches!(local.store.path(&cache.name, &path.hash), Ok(Some(_)))
-        };
-        pages
-            .flat_map(|(paths, _)| paths)
-            .filter(is_stored)
-            .map(move |path| (id, path))
-    })
-}
-
-/// Counts the stored paths that lack copies. Scans the directory.
-pub(crate) fn count_lacking(promises: &Promises) -> u64 {
-    let view = &promises.context.view;
-    let mut count = 0;
-    for (id, path) in all_lacking(promises) {
-        // Of several builds, one that is not served has no copies.
-        let is_ambiguous =
-            view.with_directory(|directory| directory.builds(id, path.hash).len() > 1);
-        if !is_ambiguous || served_build_lacks(promises, id, &path.hash) {
-            count += 1;
-        }
-    }
-    count
-}
-
-fn served_build_lacks(promises: &Promises, id: CacheId, hash: &StorePathHash) -> bool {
-    let view = &promises.context.view;
-    let census = promises.census(id);
-    view.path(id, hash).is_some_and(|record| {
-        view.with_directory(|directory| {
-            census
-                .roster
-                .lacks(&census.copies(directory, Build::of(&record.info)))
-        })
-    })
-}
-
-/// The paths that should have a copy, and have none on a peer or in the bucket. Of a long backlog,
-/// only the beginning.
-fn sole_paths(promises: &Promises) -> Vec<PathKey> {
-    let view = &promises.context.view;
-    if view.is_only_member() {
-        return Vec::new();
-    }
-    let sole = all_lacking(promises)
-        .filter(|(id, path)| !path.is_elsewhere && !view.is_durable(*id, path.hash));
-    sole.map(|(id, path)| (id, path.hash))
-        .take(SOLE_MAX)
-        .collect()
-}
-
-/// The builds of those paths that are stored here as the cluster has them.
-fn stored_builds(promises: &Promises, id: CacheId, hashes: &[StorePathHash]) -> Vec<Build> {
-    let context = &promises.context;
-    let Some(cache) = context.local.caches.find_shared(&id) else {
-        return Vec::new();
-    };
-    let mut builds = Vec::new();
-    for hash in hashes {
-        if let Ok(Some(row)) = context.local.store.path(&cache.name, hash)
-            && let build = Build::of(&row.info)
-            && context
-                .view
-                .with_directory(|directory| directory.builds(id, *hash).contains(&build.nar))
-        {
-            builds.push(build);
-        }
-    }
-    builds
-}
-
-fn is_at_risk(promises: &Promises, id: CacheId, hash: &StorePathHash) -> bool {
-    let context = &promises.context;
-    let Some(cache) = context.local.caches.find_shared(&id) else {
-        return false;
-    };
-    matches!(context.local.store.path(&cache.name, hash), Ok(Some(row)) if !is_safe_elsewhere(context, &cache, &row.info))
-}
-
-/// How long a node that stops waits for copies. By default, launchd kills a service after 20 s.
-const STOP_MAX: Duration = Duration::from_secs(10);
 const STOP_PAUSE: Duration = Duration::from_millis(100);
-/// Paths that a node that stops looks at.
-const SOLE_MAX: usize = 4096;
 /// Time for copies to arrive, or for a new member to fetch the logs.
 const SETTLE: Duration = Duration::from_secs(1);
 /// Pauses between sweeps that achieve nothing.
@@ -494,5 +368,3 @@ const COUNT_EVERY: Duration = Duration::from_secs(20);
 /// While clients use the node, a long sweep asks for so many copies after each pause.
 const YIELDING_LEN: usize = 4;
 const YIELDING_PAUSE: Duration = Duration::from_millis(30);
-/// Short in tests, so that they take several.
-const SCAN_PAGE: usize = if cfg!(test) { 16 } else { 512 };

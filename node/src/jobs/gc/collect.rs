@@ -14,6 +14,8 @@ use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::eviction::bytes_above;
 use crate::cluster::paths::retention::uses::{ExpireError, HOUR};
+use crate::cluster::replica::share_error::log_failure;
+use crate::jobs::attach::detach_evicted;
 use crate::jobs::gc::clock::clock_ahead;
 use crate::jobs::gc::retention::{
     ExpireOptions, Expired, Paths, TouchSchedule, expire, needs_clock_check,
@@ -86,6 +88,9 @@ async fn run_steps(
     }
     let jobs = Arc::clone(jobs);
     let done = blocking(move || {
+        if !expiry.dry_run {
+            log_failure(detach_evicted(&jobs));
+        }
         // Collect garbage even if expiry failed.
         let report = match &expired {
             Ok(expired) if expiry.dry_run => {

@@ -11,6 +11,7 @@ use crate::cluster::caches::apply::Applier;
 use crate::cluster::caches::configs::CacheConfigs;
 use crate::cluster::directory::events::{ClusterEvent, Events};
 use crate::cluster::paths::announce::PathAnnouncer;
+use crate::cluster::paths::retention::Retention;
 use crate::cluster::replica::share_error::log_failure;
 use crate::cluster::replica::writer::Writes;
 
@@ -52,7 +53,7 @@ pub(crate) async fn announce_backlog(
     }
 }
 
-/// Finishes the removals that a stop has interrupted. From then on, compares all local paths with
+/// Completes the removals that a stop has interrupted. From then on, compares all local paths with
 /// the directory when it has changed too much to say where.
 pub(crate) async fn prune_when_due(
     applier: Arc<Applier>,
@@ -60,17 +61,27 @@ pub(crate) async fn prune_when_due(
     events: Events,
 ) {
     announcer.writer.written().await;
-    log_failure(applier.blocking(Applier::review_removals).await);
+    applier.blocking(Applier::review_removals).await;
     loop {
         announcer.prune_due.notified().await;
         let begun = Instant::now();
-        log_failure(applier.blocking(Applier::review_removals).await);
+        applier.blocking(Applier::review_removals).await;
         log_failure(applier.blocking(Applier::prune_all).await);
         events.send(ClusterEvent::DirectoryApplied);
         sleep(begun.elapsed()).await;
     }
 }
 
+/// Announces reads of paths that are not stored. Only memory has them, so they cannot wait.
+pub(crate) async fn announce_reads(retention: Arc<Retention>) {
+    loop {
+        retention.read.notified().await;
+        sleep(READS_GATHER_FOR).await;
+        log_failure(retention.blocking(Retention::announce_unstored_uses).await);
+    }
+}
+
+const READS_GATHER_FOR: Duration = Duration::from_secs(2);
 const RETRY_EVERY: Duration = Duration::from_secs(15);
 const WRITTEN_MAX: Duration = Duration::from_secs(2);
 const PAUSE_MIN: Duration = Duration::from_millis(20);

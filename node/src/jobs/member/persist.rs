@@ -14,6 +14,7 @@ use crate::cluster::network::names::Names;
 use crate::cluster::replica::member_records::MemberRecords;
 use crate::cluster::replica::share_error::{ShareError, log_failure};
 use crate::cluster::replica::writer::Writes;
+use crate::sys::clock::unix_now;
 
 pub(crate) async fn persist(
     records: Arc<MemberRecords>,
@@ -37,6 +38,9 @@ pub(crate) async fn persist(
                 let text: String = now.iter().map(|peer| format!("{peer}\n")).collect();
                 let written = records.members.files.write_list(PEERS, &text);
                 written.map_err(ClusterFileError::from)?;
+            }
+            if records.view.is_out_of_touch() {
+                records.members.files.note_absence(unix_now())?;
             }
             records.members.renew_own()?;
             records.introduce();

@@ -47,8 +47,11 @@ pub(crate) fn remove_paths(
         }
     }
     if !request.dry_run {
+        // Signing again must not write a row back.
+        let locks = cache.lifecycle.paths.lock(&doomed);
         // The rows go first, so that a full disk gets room for the log.
         services.local.store.remove(&cache.name, &doomed)?;
+        drop(locks);
         for hash in &doomed {
             services.local.narinfos.forget(&(cache.serial, *hash));
         }

@@ -16,11 +16,15 @@ use crate::cluster::error::ClusterError;
 use crate::cluster::files::{ClusterFiles, Credentials};
 use crate::cluster::membership::members::founder;
 use crate::cluster::network::names::host_name;
+use crate::cluster::paths::attachments::Attachments;
 use crate::cluster::paths::flush::depart;
-use crate::cluster::replica::share_error::ShareError;
+use crate::cluster::replica::share_error::{ShareError, log_failure};
+use crate::cluster::replica::writer::Writes;
 use crate::cluster::start::Occasion;
-use crate::jobs::copies::leave::hand_over_all;
+use crate::jobs::attach::attach_uploads;
+use crate::jobs::copies::leave::{hand_over_all, hand_over_attachments};
 use crate::jobs::member::cluster_key::has_other_holder;
+use crate::local::attachments::LOGS;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::errors::try_blocking;
@@ -68,8 +72,24 @@ pub(crate) async fn leave(
         &cluster.exchange,
     )
     .await?;
+    attach_uploads(&services.jobs).await?;
+    let attached = cluster
+        .owners
+        .attachments
+        .blocking(Attachments::stored)
+        .await?;
+    let untaken = hand_over_attachments(&cluster.copier, attached, &cluster.exchange).await?;
+    let logs = untaken.iter().filter(|key| key.starts_with(LOGS)).count();
+    // Paths that only this node has used would expire.
+    let reads = cluster
+        .owners
+        .retention
+        .blocking(|retention| retention.announce_touches(|_, _| true));
+    log_failure(reads.await);
     detach(services, cluster).await?;
     Ok(LeaveReply {
+        logs_only_here: logs as u64,
+        realisations_only_here: (untaken.len() - logs) as u64,
         handed_off: handed_over.handed_off,
         only_here: handed_over.left,
     })

@@ -9,6 +9,7 @@ use attic_p2p::signed::Signed;
 use crate::cluster::network::nix_store_query::StoreQuery;
 use crate::cluster::network::peer_exchange::{self, peers_for};
 use crate::cluster::network::query::{Query, Reply};
+use crate::cluster::replica::share_error::log_failure;
 use crate::cluster::requests::countersign::countersign;
 use crate::service::Services;
 use crate::service::caches::pushed_by::answer_pushed_by;
@@ -92,6 +93,9 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: Query) -> Optio
         }
         Query::Blob { cache, key } => {
             Some(Reply::Blob(cluster.context.blob_for(from, cache, &key)))
+        }
+        Query::KeepAttachments(request) => {
+            log_failure(cluster.copier.answer(from, request)).map(Reply::Keep)
         }
         Query::ClusterKey => Some(Reply::ClusterKey(admins::key_for(cluster, from))),
         Query::IsAdmin => Some(Reply::IsAdmin(cluster.members.issues())),

@@ -120,6 +120,10 @@ fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
     let caches = is_any(|change| matches!(change, Change::Cache(_) | Change::Grant(_)));
     let members = is_any(|change| matches!(change, Change::Member(_)));
     let holders = is_any(|change| matches!(change, Change::Holders(_)));
+    // Local settings follow these, and a member that has left cannot send its log again.
+    if caches || members || everything {
+        log_failure(cluster.view.sync_logs());
+    }
     if holders || everything {
         events.send(ClusterEvent::HoldersChanged);
     }
@@ -161,6 +165,7 @@ fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
             Change::Path { cache, hash } => {
                 cluster.finder.forget(cache, &hash);
                 applier.path_changed(cache, &hash);
+                cluster.owners.attachments.path_changed((cache, hash));
                 if let Some(keeper) = cluster.keeper() {
                     let dots = cluster.view.dots_not_durable(cache, hash);
                     if !dots.is_empty() {
@@ -168,6 +173,7 @@ fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
                     }
                 }
             }
+            Change::Attachment { cache, hash } => cluster.owners.attachments.due.add((cache, hash)),
             Change::Durable(node) => {
                 events.send(ClusterEvent::DurableChanged);
                 if node != cluster.context.me
@@ -194,6 +200,7 @@ fn apply_changes(cluster: &Cluster, changes: Vec<Change>) {
     log_failure(applier.finish_rejoining());
     if everything {
         announcer.prune_due.notify_one();
+        cluster.owners.attachments.review_due.notify_one();
         if cluster.view.is_writable() {
             announcer.retry_due.notify_one();
         }

@@ -12,7 +12,7 @@ use data_encoding::HEXLOWER;
 
 use crate::api::failure::Failure;
 use crate::api::wire::{CHUNK_HEADER_LEN, ChunkHeader, ChunkProof};
-use crate::api::{PlanPath, PushPlan, PushSession, SessionGrant};
+use crate::api::{ErrorKind, PlanPath, PushPlan, PushSession, SessionGrant};
 use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::local::Local;
@@ -285,11 +285,26 @@ fn broken(_: io::Error) -> Failure {
     Failure::bad_request("the body ends inside a record")
 }
 
-/// Marks a session that ran out of space, so its chunks can be reclaimed for other pushes.
-pub(crate) fn flag_if_full(session: &Session, failure: &Failure) {
+/// Marks a session that ran out of space, so its chunks can be reclaimed for other pushes. Adds to
+/// the failure why no room was made.
+pub(crate) fn flag_if_full(
+    services: &Services,
+    session: &Session,
+    mut failure: Failure,
+) -> Failure {
     if failure.is_disk_full() {
         session.starve();
     }
+    if failure.kind == ErrorKind::CapReached
+        && let Some(cluster) = services.cluster.get()
+        && cluster.owners.promises.space.lacks_writer()
+    {
+        failure.message += &format!(
+            "; the members that have room may only read: an administrator changes that with `attic-node member set NODE --write {}`",
+            session.cache
+        );
+    }
+    failure
 }
 
 /// Frame bytes stored per batch.

@@ -32,13 +32,14 @@ use tokio::time::{sleep, timeout};
 use crate::api::rights::{CacheRights, Rights};
 use crate::auth::Caller;
 use crate::auth::token::{Issuer, Token};
-use crate::caches::publish::Arrival;
+use crate::caches::publish::{Arrival, Times};
 use crate::caches::publish_error::PublishError;
 use crate::caches::signatures::is_signed;
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::network::query::{Query, Reply, SignReply, SignRequest};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
+use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
 /// The outcome of publishing a client's paths.
@@ -306,7 +307,11 @@ impl RemoteSigning {
             let nar = info.nar_hash;
             let publisher = &cluster.context.local.publisher;
             let pushed_at = publisher.push_time(&cache, info.path.hash(), Arrival::Pushed);
-            if publisher.keep(&cache, info, pushed_at)? {
+            let times = Times {
+                pushed_at,
+                used_at: unix_now(),
+            };
+            if publisher.keep(&cache, info, times, |_| true)? {
                 cluster.owners.announcer.hold(&cache, &nar);
             }
             Ok(())
@@ -406,6 +411,7 @@ fn record_of(store: &Store, cache: CacheId, info: PathInfo) -> Result<PathRecord
         used_at: UnixTime(0),
         renews: Vec::new(),
         origin: PathOrigin::Unstated,
+        seen_quarantine: None,
     })
 }
 

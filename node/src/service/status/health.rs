@@ -30,6 +30,9 @@ pub(crate) fn problems(
         cluster.and_then(single_admin),
         cluster.and_then(announcing),
         cluster.and_then(|cluster| copies(cluster, status.bucket.is_some())),
+        cluster.and_then(keeping_all),
+        cluster.and_then(unrecorded),
+        cluster.and_then(handover),
         nix_store(&status.nix_store.offer),
         collection(gc, status.bucket.as_ref()),
     ];
@@ -69,6 +72,26 @@ fn disk(store: &StoreUsage) -> Option<Problem> {
 }
 
 fn damage(store: &StoreUsage) -> Option<Problem> {
+    if store.lost_packs > 0 {
+        let title = "Pack files have vanished while the node was off";
+        let detail = format!(
+            "{} files, and {} NARs are still missing",
+            store.lost_packs, store.damaged_nars
+        );
+        return Some(if store.damaged_nars > 0 {
+            Warning.of(
+                title,
+                detail,
+                "Run `attic-node verify --repair`, and push again what no member has.",
+            )
+        } else {
+            Notice.of(
+                title,
+                detail,
+                "To free space, lower `store.size-cap` instead of deleting files.",
+            )
+        });
+    }
     let detail = format!("{} NARs", store.damaged_nars);
     let title = "Some stored paths are damaged and not served";
     let remedy = "Run `attic-node verify --repair`.";
@@ -135,6 +158,37 @@ fn copies(cluster: &ClusterStatus, has_bucket: bool) -> Option<Problem> {
     let is_backlog = paths >= COPIES_BACKLOG_MIN || stalled >= COPIES_STALLED_AFTER / 10;
     let title = "Paths are waiting for their copies on other members";
     is_backlog.then(|| Notice.of(title, detail, "Leave the node running."))
+}
+
+fn keeping_all(cluster: &ClusterStatus) -> Option<Problem> {
+    if cluster.paths_without_room > 0 {
+        let title = "This member cannot keep all paths, because it has no room";
+        let remedy = "Raise `store.size-cap`, free disk space, or remove paths.";
+        return Some(Warning.of(
+            title,
+            format!("{} are missing", cluster.paths_without_room),
+            remedy,
+        ));
+    }
+    let title = "This member does not keep all paths yet";
+    let detail = format!("{} are missing", cluster.paths_not_kept);
+    let remedy = "It fetches them while a member that has them is on.";
+    (cluster.paths_not_kept > 0).then(|| Notice.of(title, detail, remedy))
+}
+
+fn unrecorded(cluster: &ClusterStatus) -> Option<Problem> {
+    let title = "The cluster has lost the records of paths that this member keeps";
+    let detail = format!("{} paths, which get no copies", cluster.unrecorded_paths);
+    let remedy = "Push them again, or let this member announce them: on an administrator, run `attic-node member set NODE --write CACHE`.";
+    (cluster.unrecorded_paths > 0).then(|| Warning.of(title, detail, remedy))
+}
+
+fn handover(cluster: &ClusterStatus) -> Option<Problem> {
+    let title = "This member cannot make room, because the members that have room may only read";
+    let remedy = "On an administrator, run `attic-node member set NODE --write CACHE` for one of them, or raise `store.size-cap` here.";
+    cluster
+        .handover_lacks_writer
+        .then(|| Warning.of(title, "", remedy))
 }
 
 fn absent_members(peers: &[PeerView]) -> Option<Problem> {

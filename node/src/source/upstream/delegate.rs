@@ -25,6 +25,7 @@ use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::requests::finder::Finder;
 use crate::cluster::requests::pull::{NarPull, PullClient, TimeLimit};
 use crate::download::publish::{Publication, PublicationKind};
+use crate::sys::clock::unix_now;
 use crate::sys::pipe::Piece;
 use crate::sys::recent::{Recent, recent};
 
@@ -118,6 +119,7 @@ impl Delegates {
             cache: Arc::clone(cache),
             info: record.info.clone(),
             kind: PublicationKind::Replica {
+                used_at: unix_now(),
                 record,
                 announcer: Arc::clone(&self.announcer),
                 finder: Arc::clone(&self.finder),

@@ -14,6 +14,15 @@ impl Announce for PathAnnouncer {
         self.writer.is_accepted(id)
     }
 
+    fn has_lost_right(&self, id: CacheId) -> bool {
+        !self.writer.is_accepted(id)
+            && self.view.cache(id).is_some_and(|config| {
+                self.view
+                    .directory()
+                    .records_count(self.view.me, &config.genesis.name)
+            })
+    }
+
     fn exclusion_reason(&self) -> Option<&'static str> {
         if self.members.clones.is_running() {
             return Some(CLONED);

@@ -93,23 +93,32 @@ impl PathAnnouncer {
         }
     }
 
-    /// Deletes a stored path if `is_due` says so and no push of it is under way. Returns whether it
-    /// was deleted.
+    /// Deletes a stored path if it still has this `standing`, and no push of it is under way. Returns
+    /// whether it is gone.
     pub(crate) fn delete_row(
         &self,
         cache: &SharedCache,
         row: &PathRow,
-        is_due: impl FnOnce(&Standing) -> bool,
+        standing: &Standing,
     ) -> Result<bool, StoreError> {
         let hash = row.info.path.hash();
+        // Signing again reads the row and writes it back under this lock.
+        let locks = cache.lifecycle.paths.lock(&[*hash]);
+        let Some(stored) = self.local.store.listed_path(&cache.name, hash)? else {
+            return Ok(true);
+        };
         // Held until the row is deleted: a push writes the outbox first and then looks up the row.
         let outbox = self.outbox.lock();
-        if outbox.contains(cache.id, hash) || !is_due(&self.standing(cache.id, row)) {
+        if outbox.contains(cache.id, hash)
+            || stored.info.nar_hash != row.info.nar_hash
+            || self.standing(cache.id, &stored) != *standing
+        {
             return Ok(false);
         }
         self.local.store.remove(&cache.name, &[*hash])?;
         self.local.narinfos.forget(&(cache.serial, *hash));
         drop(outbox);
+        drop(locks);
         self.promises
             .withdraw_deleted(cache, std::slice::from_ref(row))?;
         Ok(true)

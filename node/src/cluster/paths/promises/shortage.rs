@@ -32,10 +32,20 @@ pub(crate) struct Lacking {
     pub(crate) paths: u64,
     /// When their number last fell, or left zero.
     pub(crate) since: u64,
+    /// The paths that this node lacks although it keeps all.
+    pub(crate) missed: u64,
+    pub(crate) stuck: Stuck,
+}
+
+/// What the last sweep could not mend.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Stuck {
     /// The paths that no other member keeps or is fetching, and that no bucket or upstream has.
     pub(crate) single: u64,
-    /// Why the last sweep has left paths without their copies.
+    /// Why paths are left without their copies.
     pub(crate) because: Option<CopiesLack>,
+    /// The missed paths that this node has no room for, and that no upstream has.
+    pub(crate) without_room: u64,
 }
 
 impl Shortage {
@@ -75,22 +85,22 @@ impl Shortage {
         *self.lacking.lock()
     }
 
-    pub(crate) fn set_lacking(&self, paths: u64) {
+    pub(crate) fn set_lacking(&self, paths: u64, missed: u64) {
         let mut lacking = self.lacking.lock();
         if paths < lacking.paths || lacking.paths == 0 {
             lacking.since = unix_now();
         }
         lacking.paths = paths;
-        lacking.single = lacking.single.min(paths);
+        lacking.missed = missed;
+        lacking.stuck.single = lacking.stuck.single.min(paths);
+        lacking.stuck.without_room = lacking.stuck.without_room.min(missed);
         if paths == 0 {
-            lacking.because = None;
+            lacking.stuck.because = None;
         }
     }
 
-    pub(crate) fn set_stuck(&self, single: u64, because: Option<CopiesLack>) {
-        let mut lacking = self.lacking.lock();
-        lacking.single = single;
-        lacking.because = because;
+    pub(crate) fn set_stuck(&self, stuck: Stuck) {
+        self.lacking.lock().stuck = stuck;
     }
 }
 

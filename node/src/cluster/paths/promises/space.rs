@@ -27,6 +27,8 @@ struct State {
     rounds: u64,
     /// Whether the last round has left copies under way.
     is_moving: bool,
+    /// Whether the last round has failed because the members with room only read.
+    lacks_writer: bool,
 }
 
 impl Space {
@@ -112,6 +114,15 @@ impl Space {
         state.rounds += 1;
         state.is_moving = is_moving;
         self.round_ended.notify_all();
+    }
+
+    pub(crate) fn set_lacks_writer(&self, lacks_writer: bool) {
+        self.state.lock().lacks_writer = lacks_writer;
+    }
+
+    /// Whether paths cannot be handed over because the members with room only read.
+    pub(crate) fn lacks_writer(&self) -> bool {
+        self.state.lock().lacks_writer
     }
 
     /// Has the bound bytes counted again.

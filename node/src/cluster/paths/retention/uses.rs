@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, HashSet};
 use std::time::{Duration, Instant};
 
-use attic_p2p::ids::CacheId;
 use attic_p2p::log::LogError;
 use attic_p2p::record::{DelReason, PathTag, Record, Touch};
 use attic_store::liveness::Uses;
@@ -82,35 +81,62 @@ impl Retention {
                 let caches = &self.local.caches;
                 let seen = caches.see_period(&cache.name, period.as_secs(), unix_now());
                 seen.map_err(ShareError::Cache)?;
-                self.announce_reads(&cache, announce_after(period).as_secs())?;
+                each_page(&self.local, &cache, |page| {
+                    let mut uses = Vec::new();
+                    for row in page {
+                        uses.push((*row.info.path.hash(), self.local.store.accessed_at(row)?));
+                    }
+                    self.announce_uses(&cache, period, uses).map(Commit::detach)
+                })?;
             }
         }
+        self.announce_unstored_uses()
+    }
+
+    /// Announces the uses of paths that are not stored, and waits for the log: an expiry on this node
+    /// knows of them from nowhere else.
+    pub(crate) fn announce_unstored_uses(&self) -> Result<(), ExpireError> {
+        let noted = self.unstored.lock().clone();
+        let mut commit = Commit::default();
+        for cache in self.local.caches.shared() {
+            if let Some(period) = period(&self.local, &cache) {
+                let of_cache = noted.iter().filter(|((id, _), _)| *id == cache.id);
+                let uses = of_cache.map(|((_, hash), at)| (*hash, *at)).collect();
+                commit.add(self.announce_uses(&cache, period, uses)?);
+            }
+        }
+        // A full log takes no reads, and needs the expiry that follows.
+        if let Err(error) = commit.wait() {
+            tracing::warn!(%error, "reads cannot be announced");
+        }
+        self.unstored
+            .lock()
+            .retain(|path, at| noted.get(path) != Some(at));
         Ok(())
     }
 
-    /// Announces the reads that came at least `gap` seconds after the last known use.
-    fn announce_reads(&self, cache: &SharedCache, gap: u64) -> Result<(), ExpireError> {
-        let mut hours = BTreeMap::<u32, Vec<PathTag>>::new();
+    /// Announces the uses that came long enough after the last known one.
+    fn announce_uses(
+        &self,
+        cache: &SharedCache,
+        period: Duration,
+        uses: Vec<(StorePathHash, u64)>,
+    ) -> Result<Commit, ExpireError> {
+        let gap = announce_after(period).as_secs();
         let now = unix_now();
-        let mut look = |hash: &StorePathHash, used_at: u64| -> Result<(), ExpireError> {
+        let mut hours = BTreeMap::<u32, Vec<PathTag>>::new();
+        for (hash, used_at) in uses {
             let used_at = used_at.min(now);
             let is_new = |known: u64| used_at >= known.saturating_add(gap);
-            if is_new(self.view.touched_at(cache.id, hash).0)
-                && let Some(known) = self.view.path_use(cache.id, hash)?
+            if is_new(self.view.touched_at(cache.id, &hash).0)
+                && let Some(known) = self.view.path_use(cache.id, &hash)?
                 && is_new(known.used_at.0)
             {
                 let hour = u32::try_from(used_at / HOUR.as_secs()).unwrap_or(u32::MAX);
-                hours.entry(hour).or_default().push(PathTag::of(hash));
+                hours.entry(hour).or_default().push(PathTag::of(&hash));
             }
-            Ok(())
-        };
-        each_page(&self.local, cache, |page| {
-            page.iter()
-                .try_for_each(|row| look(row.info.path.hash(), self.local.store.accessed_at(row)?))
-        })?;
-        for ((_, hash), used_at) in self.take_evicted(cache.id) {
-            look(&hash, used_at)?;
         }
+        let mut commit = Commit::default();
         for (hour, paths) in hours {
             for paths in paths.chunks(TOUCHED_AT_ONCE) {
                 let touch = Touch {
@@ -118,12 +144,20 @@ impl Retention {
                     hour,
                     paths: paths.to_vec(),
                 };
-                self.writer
-                    .append_for(cache, vec![Record::Touch(touch)])
-                    .detach();
+                commit.add(self.writer.append_for(cache, vec![Record::Touch(touch)]));
             }
         }
-        Ok(())
+        Ok(commit)
+    }
+
+    /// Records that a client has read a path that is not stored. Never blocks.
+    pub(crate) fn note_read(&self, cache: &Cache, hash: StorePathHash) {
+        if let Some(id) = cache.settings.shared_as
+            && period(&self.local, cache).is_some()
+        {
+            self.note_unstored((id, hash), unix_now());
+            self.read.notify_one();
+        }
     }
 
     /// Records the last local use of a path about to be evicted. Peers would otherwise expire it early.
@@ -136,21 +170,24 @@ impl Retention {
             && let Ok(used_at) = local.store.accessed_at(&row)
         {
             let known = self.view.touched_at(id, hash).0;
-            let is_new = used_at >= known.saturating_add(announce_after(period).as_secs());
-            let mut evicted = self.evicted.lock();
-            if is_new && evicted.len() < EVICTED_MAX {
-                evicted.insert((id, *hash), used_at);
+            if used_at >= known.saturating_add(announce_after(period).as_secs()) {
+                self.note_unstored((id, *hash), used_at);
             }
         }
     }
 
-    /// Takes the uses that `note_use` recorded for a cache.
-    fn take_evicted(&self, id: CacheId) -> BTreeMap<PathKey, u64> {
-        let mut evicted = self.evicted.lock();
-        let all = std::mem::take(&mut *evicted).into_iter();
-        let (own, others) = all.partition(|((cache, _), _)| *cache == id);
-        *evicted = others;
-        own
+    fn note_unstored(&self, path: PathKey, used_at: u64) {
+        let mut unstored = self.unstored.lock();
+        if unstored.len() < UNSTORED_MAX {
+            unstored.insert(path, used_at);
+        }
+    }
+
+    /// Whether a member has announced a read within the retention period, or there is no period.
+    pub(crate) fn is_read_elsewhere(&self, cache: &SharedCache, hash: &StorePathHash) -> bool {
+        let read_at = self.view.touched_at(cache.id, hash).0;
+        period(&self.local, cache)
+            .is_none_or(|period| unix_now().saturating_sub(read_at) < period.as_secs())
     }
 
     /// Whether local state shows that a path removed from the cluster is still needed.
@@ -160,7 +197,7 @@ impl Retention {
         hash: &StorePathHash,
         needed: Needed,
     ) -> Result<bool, StoreError> {
-        if !self.writer.is_accepted(cache.id) {
+        if needed == Needed::ByPins && self.local.store.pins(&cache.name)?.is_empty() {
             return Ok(false);
         }
         // A path newer than the snapshot counts as used but not pinned.
@@ -223,5 +260,5 @@ const UNUSED_FRESH: Duration = Duration::from_secs(5);
 const EXPIRED_AT_ONCE: usize = 64;
 /// Paths named in one record.
 const TOUCHED_AT_ONCE: usize = 512;
-/// Most unpublished uses of evicted paths held in memory.
-const EVICTED_MAX: usize = 1 << 18;
+/// Most unpublished uses held in memory, of paths that are not stored.
+const UNSTORED_MAX: usize = 1 << 18;

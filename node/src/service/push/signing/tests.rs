@@ -162,6 +162,7 @@ fn a_signed_reply_must_match_the_request_and_the_cache_key() {
             used_at: UnixTime(0),
             renews: Vec::new(),
             origin: Default::default(),
+            seen_quarantine: None,
         };
         signed(&cache, &asked, &record.to_message().unwrap())
     };

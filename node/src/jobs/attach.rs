@@ -1,0 +1,189 @@
+//! Ties uploaded build logs and realisations to their paths, so that they share their fate.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::ids::CacheId;
+use attic_store::{PathInfo, StoreError, StorePathHash};
+use tokio::time::{Instant, sleep_until};
+
+use crate::caches::Cache;
+use crate::cluster::directory::view::DirectoryView;
+use crate::jobs::state::Jobs;
+use crate::local::Local;
+use crate::local::attachments::{LOGS, REALISATIONS, realised_path};
+use crate::local::rows::each_row;
+use crate::sys::task::blocking;
+use crate::sys::worker::Worker;
+
+pub(crate) struct Attacher {
+    pub(crate) jobs: Arc<Jobs>,
+    pub(crate) rested_at: Instant,
+}
+
+impl Worker for Attacher {
+    type Error = StoreError;
+
+    fn name(&self) -> &'static str {
+        "attacher"
+    }
+
+    async fn step(&mut self) -> Result<Duration, StoreError> {
+        let begun = Instant::now();
+        attach_uploads(&self.jobs).await?;
+        self.rested_at = Instant::now() + REST_MIN.max(begun.elapsed() * 20);
+        Ok(Duration::from_secs(60 * 60))
+    }
+
+    async fn woken(&self) {
+        self.jobs.local.unattached.added.notified().await;
+        sleep_until(self.rested_at).await;
+    }
+}
+
+/// Returns when all uploads so far are attached, if their paths are known.
+pub(crate) async fn attach_uploads(jobs: &Arc<Jobs>) -> Result<(), StoreError> {
+    let jobs = Arc::clone(jobs);
+    let attached = blocking(move || {
+        let unattached = &jobs.local.unattached;
+        let mut orphans = unattached.orphans.lock();
+        if !unattached.take_request() {
+            return Ok(());
+        }
+        for cache in jobs.local.caches.snapshot().values() {
+            attach(&jobs, cache, &mut orphans).inspect_err(|_| unattached.request_search())?;
+        }
+        Ok(())
+    });
+    attached.await
+}
+
+/// Deletes the attachments of evicted paths. In a cluster, members take them over first. Blocks.
+pub(crate) fn detach_evicted(jobs: &Jobs) -> Result<(), StoreError> {
+    let store = &jobs.local.store;
+    if let Some(cluster) = jobs.cluster.get() {
+        cluster.owners.attachments.review_due.notify_one();
+    }
+    let caches = jobs.local.caches.snapshot();
+    for cache in caches
+        .values()
+        .filter(|cache| cache.settings.shared_as.is_none())
+    {
+        let mut evicted = Vec::new();
+        for hash in store.paths_with_attachments(&cache.name)? {
+            if store.listed_path(&cache.name, &hash)?.is_none() {
+                evicted.push(hash);
+            }
+        }
+        store.detach(&cache.name, &evicted)?;
+    }
+    Ok(())
+}
+
+fn attach(
+    jobs: &Jobs,
+    cache: &Cache,
+    orphans: &mut BTreeSet<(u32, String)>,
+) -> Result<(), StoreError> {
+    let local = &*jobs.local;
+    let cluster = jobs.cluster.get();
+    let paths = Paths {
+        local,
+        cache,
+        announced: match (cache.settings.shared_as, &cluster) {
+            (Some(id), Some(cluster)) => Some((id, &cluster.context.view)),
+            _ => None,
+        },
+    };
+    let mut logs = local.store.unattached(&cache.name, LOGS)?;
+    logs.retain(|key| !orphans.contains(&(cache.serial, key.clone())));
+    let mut ties = paths.of_realisations()?;
+    ties.extend(paths.of_logs(&mut logs)?);
+    for ties in ties.chunks(TIES_AT_ONCE) {
+        let attached = cache
+            .lifecycle
+            .while_alive(|| local.store.attach(&cache.name, ties));
+        attached.transpose()?;
+    }
+    orphans.extend(logs.into_iter().map(|key| (cache.serial, key)));
+    if let Some(cluster) = jobs.cluster.get()
+        && let Some(id) = cache.settings.shared_as
+    {
+        for (hash, _) in ties {
+            cluster.owners.attachments.attached((id, hash));
+        }
+    }
+    Ok(())
+}
+
+/// The paths of a cache, on this node and in its cluster.
+struct Paths<'a> {
+    local: &'a Local,
+    cache: &'a Cache,
+    announced: Option<(CacheId, &'a DirectoryView)>,
+}
+
+type Ties = Vec<(StorePathHash, String)>;
+
+impl Paths<'_> {
+    fn of_realisations(&self) -> Result<Ties, StoreError> {
+        let store = &self.local.store;
+        let name = &self.cache.name;
+        let mut ties = Vec::new();
+        for prefix in REALISATIONS {
+            for key in store.unattached(name, prefix)? {
+                let Some(hash) = store
+                    .blob(name, &key)?
+                    .and_then(|text| realised_path(&text))
+                else {
+                    continue;
+                };
+                let is_announced = self
+                    .announced
+                    .is_some_and(|(id, view)| view.is_announced(id, &hash));
+                if is_announced || store.listed_path(name, &hash)?.is_some() {
+                    ties.push((hash, key));
+                }
+            }
+        }
+        Ok(ties)
+    }
+
+    /// Leaves those in `logs` that belong to no path.
+    fn of_logs(&self, logs: &mut BTreeSet<String>) -> Result<Ties, StoreError> {
+        let mut ties = Vec::new();
+        if !logs.is_empty() {
+            each_row(self.local, self.cache, |row| {
+                ties.extend(tie(&row.info, logs));
+                Ok(())
+            })?;
+        }
+        remove_tied(logs, &ties);
+        if !logs.is_empty()
+            && let Some((id, view)) = self.announced
+        {
+            let records = view
+                .hashes(id)
+                .filter_map(|hash| view.unverified_path(id, &hash));
+            ties.extend(records.filter_map(|record| tie(&record.info, logs)));
+        }
+        remove_tied(logs, &ties);
+        Ok(ties)
+    }
+}
+
+fn tie(info: &PathInfo, logs: &BTreeSet<String>) -> Option<(StorePathHash, String)> {
+    let key = info.log_key().filter(|key| logs.contains(key))?;
+    Some((*info.path.hash(), key))
+}
+
+fn remove_tied(logs: &mut BTreeSet<String>, ties: &Ties) {
+    for (_, key) in ties {
+        logs.remove(key);
+    }
+}
+
+/// The uploads of one push share a scan.
+const REST_MIN: Duration = Duration::from_millis(200);
+const TIES_AT_ONCE: usize = 512;

@@ -1,0 +1,201 @@
+//! Finds the builds that need another copy. All of this blocks.
+
+use attic_p2p::copies::Shortfall;
+use attic_p2p::directory::Directory;
+use attic_p2p::ids::CacheId;
+use attic_store::StorePathHash;
+
+use crate::caches::SharedCache;
+use crate::cluster::directory::log::LogFiles;
+use crate::cluster::directory::view::PathKey;
+use crate::cluster::network::path_build::Build;
+use crate::cluster::paths::eviction::{is_safe_elsewhere, is_upstream};
+use crate::cluster::paths::promises::{Census, Promises};
+
+#[derive(Default)]
+pub(crate) struct Counts {
+    /// Stored paths that lack copies.
+    pub(crate) lacking: u64,
+    /// Paths that this node lacks although it keeps all.
+    pub(crate) missed: u64,
+    /// Paths for which a sweep would ask.
+    pub(crate) due: u64,
+}
+
+/// Scans the directory.
+pub(crate) fn count_shortfalls(promises: &Promises) -> Counts {
+    let mut counts = Counts::default();
+    for (_, found) in all(promises) {
+        counts.lacking += u64::from(found.is_stored && found.shortfall.lacks_copies);
+        counts.missed += u64::from(found.shortfall.is_missed_here);
+        counts.due += u64::from(found.is_due());
+    }
+    counts
+}
+
+/// The paths that should have a copy, and have none on a peer or in the bucket. Of a long backlog,
+/// only the beginning.
+pub(super) fn sole_paths(promises: &Promises) -> Vec<PathKey> {
+    let view = &promises.context.view;
+    if view.is_only_member() {
+        return Vec::new();
+    }
+    all(promises)
+        .filter(|(_, found)| found.is_stored && found.shortfall.lacks_copies && !found.is_elsewhere)
+        .map(|(id, found)| (id, found.build.hash))
+        .filter(|(id, hash)| !view.is_durable(*id, *hash))
+        .take(SOLE_MAX)
+        .collect()
+}
+
+/// The builds to ask for on one page of a cache, and where to go on.
+pub(super) fn due_page(
+    promises: &Promises,
+    id: CacheId,
+    after: Option<StorePathHash>,
+) -> (Vec<Build>, Option<StorePathHash>) {
+    let Some(cache) = promises.context.local.caches.find_shared(&id) else {
+        return (Vec::new(), None);
+    };
+    let (found, next) = page(promises, &cache, after);
+    (due(&found), next)
+}
+
+/// The builds of these paths to ask for.
+pub(super) fn due_builds(promises: &Promises, id: CacheId, hashes: &[StorePathHash]) -> Vec<Build> {
+    let Some(cache) = promises.context.local.caches.find_shared(&id) else {
+        return Vec::new();
+    };
+    let census = promises.census(id);
+    let mut found = Vec::new();
+    for &hash in hashes {
+        promises.context.view.read(|directory, log| {
+            for nar in directory.builds(id, hash) {
+                found.extend(examine(
+                    promises,
+                    &census,
+                    directory,
+                    log,
+                    Build { hash, nar },
+                ));
+            }
+        });
+    }
+    look_up_stored(promises, &cache, &mut found);
+    due(&found)
+}
+
+/// Whether a path is stored here, and neither in the bucket nor at an upstream.
+pub(super) fn is_at_risk(promises: &Promises, id: CacheId, hash: &StorePathHash) -> bool {
+    let context = &promises.context;
+    let Some(cache) = context.local.caches.find_shared(&id) else {
+        return false;
+    };
+    let row = context.local.store.path(&cache.name, hash);
+    matches!(row, Ok(Some(row)) if !is_safe_elsewhere(context, &cache, &row.info))
+}
+
+pub(super) fn is_from_upstream(promises: &Promises, id: CacheId, hash: &StorePathHash) -> bool {
+    let context = &promises.context;
+    let Some(cache) = context.local.caches.find_shared(&id) else {
+        return false;
+    };
+    let record = context.view.unverified_path(id, hash);
+    record.is_some_and(|record| is_upstream(&context.local, &cache, &record.info))
+}
+
+/// A build that needs another copy.
+struct Found {
+    build: Build,
+    shortfall: Shortfall,
+    is_stored: bool,
+    is_elsewhere: bool,
+}
+
+impl Found {
+    fn is_due(&self) -> bool {
+        self.shortfall.calls_for_search(self.is_stored)
+    }
+}
+
+fn due(found: &[Found]) -> Vec<Build> {
+    found
+        .iter()
+        .filter(|found| found.is_due())
+        .map(|found| found.build)
+        .collect()
+}
+
+fn all(promises: &Promises) -> impl Iterator<Item = (CacheId, Found)> {
+    let caches = promises.context.local.caches.shared();
+    caches.into_iter().flat_map(move |cache| {
+        let id = cache.id;
+        let first = page(promises, &cache, None);
+        let pages = std::iter::successors(Some(first), move |(_, next)| {
+            Some(page(promises, &cache, Some((*next)?)))
+        });
+        pages
+            .flat_map(|(found, _)| found)
+            .map(move |found| (id, found))
+    })
+}
+
+fn page(
+    promises: &Promises,
+    cache: &SharedCache,
+    after: Option<StorePathHash>,
+) -> (Vec<Found>, Option<StorePathHash>) {
+    let census = promises.census(cache.id);
+    let mut found = Vec::new();
+    let next = promises.context.view.read(|directory, log| {
+        directory.scan(cache.id, after, SCAN_PAGE, |hash, nar| {
+            found.extend(examine(
+                promises,
+                &census,
+                directory,
+                log,
+                Build { hash, nar },
+            ));
+        })
+    });
+    // Several members may have pushed a build.
+    found.sort_by_key(|found| found.build);
+    found.dedup_by_key(|found| found.build);
+    look_up_stored(promises, cache, &mut found);
+    (found, next)
+}
+
+/// The directory is locked, so a build counts as stored only if it is promised.
+fn examine(
+    promises: &Promises,
+    census: &Census<'_>,
+    directory: &Directory,
+    log: &LogFiles,
+    build: Build,
+) -> Option<Found> {
+    let me = promises.context.me;
+    let copies = census.copies(directory, build);
+    Some(Found {
+        build,
+        shortfall: census.roster.shortfall(directory, log, &copies)?,
+        is_stored: copies.promised_by.contains(&me),
+        is_elsewhere: copies.promised_by.iter().any(|node| *node != me)
+            || census.roster.older_holders(directory, build.nar) > 0,
+    })
+}
+
+fn look_up_stored(promises: &Promises, cache: &SharedCache, found: &mut [Found]) {
+    for found in found.iter_mut().filter(|found| !found.is_stored) {
+        let row = promises
+            .context
+            .local
+            .store
+            .path(&cache.name, &found.build.hash);
+        found.is_stored = matches!(row, Ok(Some(row)) if Build::of(&row.info) == found.build);
+    }
+}
+
+/// Paths that a node that stops looks at.
+pub(super) const SOLE_MAX: usize = 4096;
+/// Short in tests, so that they take several.
+const SCAN_PAGE: usize = if cfg!(test) { 16 } else { 512 };

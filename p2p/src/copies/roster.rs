@@ -1,0 +1,228 @@
+//! The members that may keep paths, and whose promises count.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use attic_store::StorePathHash;
+
+use crate::directory::Directory;
+use crate::ids::{CacheId, NodeId};
+use crate::membership::time::UnixTime;
+use crate::record::{Abilities, BuildTag, CopyPolicy, NarTag, Presence};
+
+/// How often a running member gives a sign of life.
+pub const PRESENCE_EVERY: Duration = Duration::from_secs(24 * 60 * 60);
+/// Promises lapse this long after the last sign of life, so after an absence of a week at least.
+pub const LAPSE_AFTER: Duration = Duration::from_secs(8 * 24 * 60 * 60);
+
+/// What a node knows beside the directory.
+#[derive(Clone, Debug)]
+pub struct Viewpoint {
+    /// The node.
+    pub me: NodeId,
+    /// The members that it is connected to.
+    pub connected: Vec<NodeId>,
+    /// How many copies it wants of a path.
+    pub replicas: usize,
+    /// Which copies it takes.
+    pub policy: CopyPolicy,
+    /// Whether it can read the bucket.
+    pub has_bucket: bool,
+    /// The time by its clock.
+    pub now: UnixTime,
+}
+
+/// The members that may keep the paths of one cache, as one node sees them at one time.
+#[derive(Clone, Debug)]
+pub struct Roster {
+    pub(super) me: NodeId,
+    pub(super) cache: CacheId,
+    pub(super) replicas: usize,
+    pub(super) may_read: bool,
+    pub(super) may_write: bool,
+    pub(super) members: BTreeMap<NodeId, Member>,
+    connected: Vec<NodeId>,
+    own_policy: CopyPolicy,
+    has_bucket: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Member {
+    has_lapsed: bool,
+    may_write: bool,
+    presence: Option<Presence>,
+}
+
+/// The copies of one build of a path.
+#[derive(Clone, Debug)]
+pub struct Copies {
+    pub(super) hash: StorePathHash,
+    pub(super) nar: NarTag,
+    /// The members whose promise counts.
+    pub promised_by: Vec<NodeId>,
+}
+
+impl Roster {
+    /// The roster of a cache. It is empty if the directory lacks the cache.
+    pub fn new(directory: &Directory, cache: CacheId, viewpoint: Viewpoint) -> Roster {
+        let mut roster = Roster {
+            me: viewpoint.me,
+            cache,
+            replicas: viewpoint.replicas,
+            may_read: false,
+            may_write: false,
+            members: BTreeMap::new(),
+            connected: viewpoint.connected,
+            own_policy: viewpoint.policy,
+            has_bucket: viewpoint.has_bucket,
+        };
+        let Some(config) = directory.cache(cache) else {
+            return roster;
+        };
+        let name = &config.genesis.name;
+        for certificate in directory.members() {
+            let node = certificate.node;
+            let Some(scopes) = directory.scopes(node) else {
+                continue;
+            };
+            let may_write = scopes.may_write(name);
+            let may_read = may_write || scopes.may_read(name);
+            if node == roster.me {
+                roster.may_read = may_read;
+                roster.may_write = may_write;
+            }
+            let presence = directory.presence(node);
+            let is_temporary = presence.is_some_and(|presence| presence.is_temporary);
+            if !directory.is_current(node) || is_temporary || !may_read {
+                continue;
+            }
+            // A time far in the future comes from a wrong clock.
+            let is_silent = presence.is_some_and(|presence| {
+                presence.at.0.abs_diff(viewpoint.now.0) > LAPSE_AFTER.as_secs()
+            });
+            let member = Member {
+                has_lapsed: is_silent && !roster.is_connected(node),
+                may_write,
+                presence,
+            };
+            roster.members.insert(node, member);
+        }
+        roster
+    }
+
+    /// Whether `node` is this node, or connected to it.
+    pub fn is_connected(&self, node: NodeId) -> bool {
+        node == self.me || self.connected.contains(&node)
+    }
+
+    /// How many copies a path should have.
+    pub fn wanted(&self) -> usize {
+        self.replicas.min(self.members.len()).max(1)
+    }
+
+    /// Whether the promises of `node` count.
+    pub fn counts(&self, node: NodeId) -> bool {
+        self.members
+            .get(&node)
+            .is_some_and(|member| !member.has_lapsed)
+    }
+
+    /// Whether `node` runs a version that writes no promises into its log.
+    pub fn is_older(&self, node: NodeId) -> bool {
+        node != self.me
+            && self
+                .members
+                .get(&node)
+                .is_some_and(|member| member.presence.is_none())
+    }
+
+    /// Whether `node` keeps build logs and realisations with their paths.
+    pub fn keeps_attachments(&self, node: NodeId) -> bool {
+        self.presence(node)
+            .is_some_and(|presence| presence.abilities.contains(Abilities::ATTACHMENTS))
+    }
+
+    pub(super) fn policy(&self, node: NodeId) -> CopyPolicy {
+        if node == self.me {
+            return self.own_policy;
+        }
+        self.presence(node)
+            .map(|presence| presence.policy)
+            .unwrap_or_default()
+    }
+
+    fn presence(&self, node: NodeId) -> Option<Presence> {
+        self.members.get(&node)?.presence
+    }
+
+    /// Whether `node` and this node may both write the cache.
+    pub fn both_write(&self, node: NodeId) -> bool {
+        self.may_write
+            && self
+                .members
+                .get(&node)
+                .is_some_and(|member| member.may_write)
+    }
+
+    /// The copies of a build. `older` are the members of older versions that have confirmed one.
+    pub fn copies(
+        &self,
+        directory: &Directory,
+        hash: &StorePathHash,
+        nar: NarTag,
+        older: &[NodeId],
+    ) -> Copies {
+        let build = BuildTag::of(hash, nar);
+        let older = older.iter().copied().filter(|node| self.is_older(*node));
+        let all = directory.promisers(self.cache, build).chain(older);
+        let promised_by = all.filter(|node| self.counts(*node)).collect();
+        Copies {
+            hash: *hash,
+            nar,
+            promised_by,
+        }
+    }
+
+    /// Whether a build has fewer copies than it should.
+    pub fn lacks(&self, copies: &Copies) -> bool {
+        copies.promised_by.len() < self.wanted()
+    }
+
+    /// Whether this node has to keep its copy: it has promised the build, or the build is alive and
+    /// nobody has.
+    pub fn binds(&self, directory: &Directory, copies: &Copies) -> bool {
+        copies.promised_by.contains(&self.me)
+            || (copies.promised_by.is_empty()
+                && directory
+                    .builds(self.cache, copies.hash)
+                    .contains(&copies.nar))
+    }
+
+    /// Whether this node has a build, or can fetch it now.
+    pub(super) fn is_in_reach(
+        &self,
+        directory: &Directory,
+        hash: StorePathHash,
+        nar: NarTag,
+    ) -> bool {
+        let mut holders = directory.holders(nar).into_iter();
+        holders.any(|node| self.is_connected(node))
+            || (self.has_bucket && self.is_durable(directory, hash, nar))
+    }
+
+    pub(super) fn is_durable(
+        &self,
+        directory: &Directory,
+        hash: StorePathHash,
+        nar: NarTag,
+    ) -> bool {
+        let mut dots = directory.dots_of_build(self.cache, hash, nar).into_iter();
+        dots.any(|dot| directory.is_durable(dot))
+    }
+
+    /// The number of older members that announce a NAR.
+    pub fn older_holders(&self, directory: &Directory, nar: NarTag) -> usize {
+        let holders = directory.holders(nar).into_iter();
+        holders.filter(|node| self.is_older(*node)).count()
+    }
+}

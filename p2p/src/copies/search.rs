@@ -1,0 +1,229 @@
+//! Asks members in turn until a path has its copies.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::copies::roster::{Copies, Roster};
+use crate::directory::Directory;
+use crate::ids::NodeId;
+use crate::log::Log;
+use crate::placement::rank;
+use crate::record::{CopyPolicy, Record};
+
+impl Roster {
+    /// Begins to look for members that keep a build.
+    pub fn search(
+        &self,
+        directory: &Directory,
+        log: &impl Log,
+        copies: &Copies,
+        goal: Goal,
+    ) -> Search {
+        let mut candidates = self.order(directory, log, copies, goal);
+        let mut relied_on = copies.promised_by.clone();
+        if goal == Goal::Repair {
+            candidates.retain(|node| !relied_on.contains(node));
+        } else {
+            candidates.retain(|node| *node != self.me);
+            // A log may be behind, so those who can be asked must confirm.
+            relied_on.retain(|node| *node != self.me && !candidates.contains(node));
+        }
+        // Outside a handover, a member that keeps all sees to its own copy.
+        let mut always_asked = candidates.clone();
+        always_asked.retain(|node| {
+            self.policy(*node) == CopyPolicy::All && (goal != Goal::Repair || *node == self.me)
+        });
+        // A member that only reads could otherwise make a writer drop the last copy.
+        let mut trusted = candidates.clone();
+        trusted.retain(|node| !self.may_write || self.both_write(*node));
+        let others = self.members.keys().filter(|node| **node != self.me).count();
+        Search {
+            goal,
+            wanted: match goal {
+                Goal::Repair => self.wanted(),
+                Goal::Evict => self.replicas.min(others).max(1),
+                Goal::Leave => 1,
+            },
+            relied_on: relied_on.len(),
+            candidates,
+            always_asked,
+            trusted,
+            answers: BTreeMap::new(),
+        }
+    }
+
+    /// The connected members that may take a build, in the order in which they are asked.
+    fn order(
+        &self,
+        directory: &Directory,
+        log: &impl Log,
+        copies: &Copies,
+        goal: Goal,
+    ) -> Vec<NodeId> {
+        let mut holders = directory.holders(copies.nar);
+        if goal == Goal::Repair && directory.is_shared_nar(self.cache, copies.nar) {
+            // They may hold it for another path, and would take this one away from its closure.
+            holders.retain(|node| *node == self.me || self.is_older(*node));
+        }
+        let willing = self.members.keys().copied().filter(|node| {
+            let may_take =
+                self.policy(*node) != CopyPolicy::Own || copies.promised_by.contains(node);
+            *node == self.me || (may_take && self.is_connected(*node))
+        });
+        let mut order = rank(&self.placement_key(directory, log, copies), willing);
+        order.sort_by_key(|node| {
+            (
+                self.policy(*node) != CopyPolicy::All,
+                !copies.promised_by.contains(node),
+                !holders.contains(node),
+                // All can see the promises of the others.
+                self.is_older(*node),
+            )
+        });
+        order
+    }
+
+    /// The pusher and the day of the push. Paths with the same key go to the same members, so a
+    /// closure needs few of them.
+    fn placement_key(&self, directory: &Directory, log: &impl Log, copies: &Copies) -> Vec<u8> {
+        let dots = directory.dots_of_build(self.cache, copies.hash, copies.nar);
+        if let Some(dot) = dots.into_iter().min()
+            && let Ok(Some(Record::Path(record))) = directory.record(log, dot)
+        {
+            let day = record.pushed_at().0 / SECONDS_A_DAY;
+            return [dot.node.as_bytes().as_slice(), &day.to_le_bytes()].concat();
+        }
+        copies.hash.as_bytes().to_vec()
+    }
+}
+
+/// Why a member looks for others that keep a path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Goal {
+    /// The path lacks copies.
+    Repair,
+    /// The member needs the room.
+    Evict,
+    /// The member leaves. Its successor makes the other copies.
+    Leave,
+}
+
+/// A member's answer to the request to keep a path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Answer {
+    /// It has the path, and its promise is on disk.
+    Promised,
+    /// It is fetching or checking the path.
+    Working,
+    /// It has no room.
+    NoRoom,
+    /// It cannot take the path now for another reason, or did not answer.
+    Declined,
+}
+
+/// The requests for one path, from the first to the last.
+#[derive(Clone, Debug)]
+pub struct Search {
+    goal: Goal,
+    wanted: usize,
+    /// Promises that count without being confirmed.
+    relied_on: usize,
+    /// The members to ask, in order.
+    candidates: Vec<NodeId>,
+    /// The candidates that are asked even if there are enough copies.
+    always_asked: Vec<NodeId>,
+    /// The candidates that may be a successor.
+    trusted: Vec<NodeId>,
+    answers: BTreeMap<NodeId, Answer>,
+}
+
+impl Search {
+    /// The members to ask now. Empty when the search is over.
+    pub fn to_ask(&self) -> Vec<NodeId> {
+        let is_unasked = |node: &&NodeId| !self.answers.contains_key(node);
+        let is_willing = |node: &NodeId| {
+            matches!(
+                self.answers.get(node),
+                Some(Answer::Promised | Answer::Working)
+            )
+        };
+        if let Some(node) = self.always_asked.iter().find(is_unasked) {
+            return vec![*node];
+        }
+        if self.goal != Goal::Repair
+            && !self.trusted.iter().any(is_willing)
+            && let Some(node) = self.trusted.iter().find(is_unasked)
+        {
+            return vec![*node];
+        }
+        let mut found = self
+            .candidates
+            .iter()
+            .filter(|node| is_willing(node))
+            .count();
+        // A member that is away may never come back.
+        if self.goal != Goal::Leave {
+            found += self.relied_on;
+        }
+        let unasked = self.candidates.iter().filter(is_unasked);
+        unasked
+            .take(self.wanted.saturating_sub(found))
+            .copied()
+            .collect()
+    }
+
+    /// Notes the answer of a member.
+    pub fn answered(&mut self, node: NodeId, answer: Answer) {
+        self.answers.insert(node, answer);
+    }
+
+    /// The answer of a member, if it was asked.
+    pub fn answer_of(&self, node: NodeId) -> Option<Answer> {
+        self.answers.get(&node).copied()
+    }
+
+    /// Whether any member has given this answer.
+    pub fn has(&self, answer: Answer) -> bool {
+        self.answers.values().any(|given| *given == answer)
+    }
+
+    /// The number of promises that count, those relied on included.
+    pub fn promises(&self) -> usize {
+        self.relied_on
+            + self
+                .answers
+                .values()
+                .filter(|given| **given == Answer::Promised)
+                .count()
+    }
+
+    /// Whether the path has all the copies that were sought.
+    pub fn is_complete(&self) -> bool {
+        self.promises() >= self.wanted
+    }
+
+    /// A member that has confirmed its promise, so that the asker may withdraw its own.
+    pub fn successor(&self) -> Option<NodeId> {
+        let has_promised = |node: &&NodeId| self.answers.get(node) == Some(&Answer::Promised);
+        let trusted = self.trusted.iter().find(has_promised);
+        if self.goal == Goal::Leave
+            && !self
+                .trusted
+                .iter()
+                .any(|node| self.answer_of(*node) == Some(Answer::Working))
+        {
+            return trusted
+                .or(self.candidates.iter().find(has_promised))
+                .copied();
+        }
+        trusted.copied()
+    }
+
+    /// Whether a member would be the successor if it could write the cache.
+    pub fn lacks_writer(&self) -> bool {
+        self.successor().is_none() && self.has(Answer::Promised) && !self.has(Answer::Working)
+    }
+}
+
+const SECONDS_A_DAY: u64 = 24 * 60 * 60;

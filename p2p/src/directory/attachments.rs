@@ -1,0 +1,135 @@
+//! The build logs and realisations that go with paths.
+
+use attic_store::StorePathHash;
+
+use crate::directory::changes::Change;
+use crate::directory::position::Position;
+use crate::directory::{AttachmentRow, Directory};
+use crate::ids::CacheId;
+use crate::log::{Log, LogError};
+use crate::record::{Attachment, Record};
+
+impl Directory {
+    /// The attachments that writers of the cache have announced for a path.
+    pub fn attachments<L: Log>(
+        &self,
+        log: &L,
+        cache: CacheId,
+        hash: StorePathHash,
+    ) -> Result<Vec<Attachment>, LogError> {
+        let Some((number, config)) = self.live_cache(cache) else {
+            return Ok(Vec::new());
+        };
+        let mut attachments = Vec::new();
+        for row in self.attachment_rows(number, hash) {
+            let dot = self.dot(row.author, row.position);
+            if self.records_count(dot.node, &config.genesis.name)
+                && let Some(Record::Attachment(attachment)) = self.record(log, dot)?
+            {
+                attachments.push(attachment);
+            }
+        }
+        Ok(attachments)
+    }
+
+    /// The attachments with this key, of whichever paths.
+    pub fn attachments_by_key<L: Log>(
+        &self,
+        log: &L,
+        cache: CacheId,
+        key: &str,
+    ) -> Result<Vec<Attachment>, LogError> {
+        let tag = key_tag(key);
+        let from = self.attached_keys.from(&(tag, [0; 20], 0));
+        let mut attachments = Vec::new();
+        for (_, hash, _) in from.take_while(|(other, ..)| *other == tag) {
+            attachments.extend(self.attachments(log, cache, StorePathHash::from_bytes(*hash))?);
+        }
+        attachments.retain(|attachment| attachment.key == key);
+        Ok(attachments)
+    }
+
+    /// Whether any log names an attachment of the path.
+    pub fn has_attachments(&self, cache: CacheId, hash: StorePathHash) -> bool {
+        let number = self.cache_numbers.number(&cache);
+        number.is_some_and(|number| self.attachment_rows(number, hash).next().is_some())
+    }
+
+    /// The paths of a cache that [have attachments](Self::has_attachments). Scans all attachments.
+    pub fn paths_with_attachments(&self, cache: CacheId) -> Vec<StorePathHash> {
+        let number = self.cache_numbers.number(&cache);
+        let rows = self
+            .attachments
+            .iter()
+            .filter(|row| Some(row.cache) == number);
+        let mut paths: Vec<_> = rows
+            .map(|row| StorePathHash::from_bytes(row.hash))
+            .collect();
+        paths.dedup();
+        paths
+    }
+
+    pub(super) fn fold_attachment(
+        &mut self,
+        author: u16,
+        position: Position,
+        attachment: &Attachment,
+    ) -> Option<()> {
+        let row = AttachmentRow {
+            cache: self.cache_number(author, attachment.cache)?,
+            hash: *attachment.path.as_bytes(),
+            key: key_tag(&attachment.key),
+            author,
+            position,
+        };
+        let older = self
+            .attachment_rows(row.cache, attachment.path)
+            .find(|older| older.author == author && older.key == row.key);
+        if let Some(older) = older.copied() {
+            self.attachments.remove(&older);
+        }
+        self.attachments.insert(row);
+        self.attached_keys.insert((row.key, row.hash, author));
+        self.changes.add(Change::Attachment {
+            cache: attachment.cache,
+            hash: attachment.path,
+        });
+        Some(())
+    }
+
+    /// Whether a checkpoint has to restate the attachment.
+    pub(super) fn is_live_attachment(
+        &self,
+        author: u16,
+        position: Position,
+        attachment: &Attachment,
+    ) -> bool {
+        let Some((number, _)) = self.live_cache(attachment.cache) else {
+            return self.cache(attachment.cache).is_none();
+        };
+        let mut rows = self.attachment_rows(number, attachment.path);
+        rows.any(|row| row.author == author && row.position == position)
+            && !self.dots(attachment.cache, attachment.path).is_empty()
+    }
+
+    fn attachment_rows(
+        &self,
+        cache: u16,
+        hash: StorePathHash,
+    ) -> impl Iterator<Item = &AttachmentRow> {
+        let hash = *hash.as_bytes();
+        let from = self.attachments.from(&AttachmentRow {
+            cache,
+            hash,
+            key: [0; 8],
+            author: 0,
+            position: Position { seq: 0, index: 0 },
+        });
+        from.take_while(move |row| row.cache == cache && row.hash == hash)
+    }
+}
+
+fn key_tag(key: &str) -> [u8; 8] {
+    let hash = blake3::hash(key.as_bytes());
+    *hash.as_bytes().first_chunk().expect("8 of 32 bytes")
+}

@@ -1,0 +1,82 @@
+//! A member's sign of life, which also says what the others may ask of it.
+
+use serde::{Deserialize, Serialize};
+
+use crate::membership::time::UnixTime;
+
+/// A member's daily sign of life.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Presence {
+    /// The time by its clock.
+    pub at: UnixTime,
+    /// Whether the member is about to vanish, like a CI job's node, and so promises nothing.
+    pub is_temporary: bool,
+    /// What its program can do.
+    pub abilities: Abilities,
+    /// Which copies it takes.
+    pub policy: CopyPolicy,
+}
+
+impl Presence {
+    /// Whether both say the same, apart from the time.
+    pub fn agrees_with(&self, other: &Presence) -> bool {
+        *other
+            == Presence {
+                at: other.at,
+                ..*self
+            }
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let encoded = postcard::to_stdvec(&(self.at, self.is_temporary)).expect("plain data");
+        if self.abilities == Abilities::default() && self.policy == CopyPolicy::default() {
+            return encoded;
+        }
+        postcard::to_extend(&(self.abilities, self.policy), encoded).expect("plain data")
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Presence> {
+        let ((at, is_temporary), rest) = postcard::take_from_bytes(bytes).ok()?;
+        // Version 0.2.0 ended here.
+        let (abilities, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+        let policy = postcard::from_bytes(rest).unwrap_or_default();
+        Some(Presence {
+            at,
+            is_temporary,
+            abilities,
+            policy,
+        })
+    }
+}
+
+/// What a member can do beyond version 0.2.0. One version number spans many programs, so members
+/// go by this instead.
+///
+/// **Shape**: one bit for each ability, never reused. Unknown bits are ignored.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Abilities(u64);
+
+impl Abilities {
+    /// It keeps the build logs and realisations of the paths that it promises.
+    pub const ATTACHMENTS: Abilities = Abilities(1);
+
+    /// The abilities of this program.
+    pub const CURRENT: Abilities = Abilities::ATTACHMENTS;
+
+    /// Whether all of `wanted` are among these.
+    pub fn contains(self, wanted: Abilities) -> bool {
+        self.0 & wanted.0 == wanted.0
+    }
+}
+
+/// Which copies a member takes for others.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CopyPolicy {
+    /// Those that it is asked for.
+    #[default]
+    Some,
+    /// Every path that it may read.
+    All,
+    /// No new ones.
+    Own,
+}
