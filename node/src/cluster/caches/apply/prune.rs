@@ -201,14 +201,14 @@ impl Applier {
                     .detach();
                 return Ok(Pruned::Kept);
             }
-            (Fate::Announce | Fate::Outlast, _) if is_signed(cache, &row.info) => {
-                match self.announcer.repeat(cache, &[hash]) {
-                    Ok(()) => return Ok(Pruned::Kept),
-                    Err(error) => tracing::error!(%error, "the outbox cannot be written"),
-                }
-            }
+            // Its record would not count, and the rival would still win.
+            (Fate::Outlast, _) if !is_signed(cache, &row.info) => {}
+            (Fate::Announce | Fate::Outlast, _) => match self.announcer.repeat(cache, &[hash]) {
+                Ok(()) => return Ok(Pruned::Kept),
+                Err(error) => tracing::error!(%error, "the outbox cannot be written"),
+            },
             (Fate::Report, _) => _ = self.unrecorded.lock().insert((cache.id, hash)),
-            (Fate::Wait | Fate::Swap | Fate::Announce | Fate::Outlast, _) => {}
+            (Fate::Wait | Fate::Swap, _) => {}
         }
         Ok(Pruned::Undecided)
     }
