@@ -56,15 +56,9 @@ impl Context {
                 service::CONFIG
             )));
         }
-        // systemd sets HOME like this, which counts if the file names no data directory.
-        let env = [("HOME".into(), service::DATA_DIR.into())].into();
-        let sources = Sources {
-            env,
-            ..Sources::default()
-        };
         Ok(Context {
             ui: self.ui.clone(),
-            sources,
+            sources: service_sources(),
             args: GlobalArgs::default(),
             reads_token_variable: false,
         })
@@ -171,6 +165,16 @@ impl Context {
         self.client()
     }
 
+    /// Whether commands go to the machine's service.
+    pub(crate) fn is_for_service(&self) -> bool {
+        let is_set_up = service::is_installed() || service::is_from_module();
+        if self.names_endpoint() || !is_set_up {
+            return false;
+        }
+        let data_dir = |sources: &Sources| Config::load(sources).ok().map(|config| config.data_dir);
+        data_dir(&self.sources) == data_dir(&service_sources())
+    }
+
     /// Other users of the machine reach its service like clients from elsewhere.
     fn is_guest(&self, data: &DataDir) -> Result<bool> {
         let listing = data.root().read_dir();
@@ -201,6 +205,14 @@ impl Context {
         token_in_environment()
             .map(|text| parse_token(&pasted::token(&text), Path::new(TOKEN_VARIABLE)))
             .transpose()
+    }
+}
+
+fn service_sources() -> Sources {
+    Sources {
+        // systemd sets HOME like this, which counts if the file names no data directory.
+        env: [("HOME".into(), service::DATA_DIR.into())].into(),
+        ..Sources::default()
     }
 }
 

@@ -348,7 +348,7 @@ const BUCKET_HINT: &str =
     "name a bucket in the configuration: attic-node config show --defaults, section [s3]";
 const CLUSTER_HINT: &str =
     "make one with: attic-node cluster init; join one with: attic-node join TICKET";
-const LEAVE_HINT: &str = "to change clusters, run `attic-node leave` while the node runs (with sudo for the service), \
+const LEAVE_HINT: &str = "to change clusters, run `attic-node leave` while the node runs, \
                           and then this command again";
 const COPY_HINT: &str = "copy the whole ticket, it is one long word";
 const PEERS_HINT: &str = "see them with: attic-node peers";

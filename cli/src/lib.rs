@@ -87,13 +87,14 @@ pub fn main() -> ExitCode {
         .try_get_matches()
         .and_then(|matches| Cli::from_arg_matches(&matches));
     let cli = parsed.unwrap_or_else(|error| without_passwords(error).exit());
-    let ui = Ui::new();
+    let mut context = Context::new(&cli.global, Ui::new());
+    context.ui.is_for_service = matches!(cli.verb, Verb::Install(_)) || context.is_for_service();
+    let ui = context.ui.clone();
     match &cli.verb {
         Verb::Join(args) => ticket::hide(&ui, &args.ticket),
         Verb::Install(args) => ticket::hide(&ui, &args.ticket),
         _ => {}
     }
-    let context = Context::new(&cli.global, ui.clone());
     let runtime = Runtime::new().map_err(CliError::Output);
     let ended = runtime.and_then(|runtime| {
         let ended = runtime.block_on(commands::run(context, cli.verb));

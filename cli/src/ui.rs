@@ -2,13 +2,14 @@
 //!
 //! Colours and moving bars appear only on a terminal; `NO_COLOR` and `TERM=dumb` turn colours off.
 //! Control characters are escaped, except by [`Ui::text`]. That includes line breaks, so foreign text
-//! cannot make a line of its own. Messages hide the passwords of URLs.
+//! cannot make a line of its own. Messages hide the passwords of URLs, and pass through [`Ui::advice`].
 
 use std::fmt::Display;
 use std::io::{self, BufRead, IsTerminal, Write};
 use std::ops::Range;
 
 use attic_node_core::api::Revoked;
+use attic_node_core::api::advice::with_sudo;
 pub(crate) use attic_node_core::sys::clock::unix_now;
 use attic_node_core::sys::redact::redact;
 use indicatif::{MultiProgress, ProgressDrawTarget};
@@ -32,6 +33,8 @@ pub(crate) struct Ui {
     terminal: bool,
     colour: bool,
     bars: MultiProgress,
+    /// Whether advice is about the machine's service.
+    pub(crate) is_for_service: bool,
 }
 
 impl Ui {
@@ -48,6 +51,7 @@ impl Ui {
             terminal: terminal && !dumb,
             colour: terminal && !dumb && !set("NO_COLOR"),
             bars: MultiProgress::with_draw_target(target),
+            is_for_service: false,
         }
     }
 
@@ -63,6 +67,15 @@ impl Ui {
     /// On a terminal, shows a spinner with the elapsed time until the guard is dropped.
     pub(crate) fn wait(&self, step: &'static str) -> Waiting {
         Waiting::new(&self.bars, step)
+    }
+
+    /// `text` with its commands as they work on this machine.
+    pub(crate) fn advice(&self, text: &str) -> String {
+        if self.is_for_service {
+            with_sudo(text)
+        } else {
+            text.to_owned()
+        }
     }
 
     /// Writes one line to stdout. A closed pipe is an error that exits with 0.
@@ -141,7 +154,8 @@ impl Ui {
 
     /// Prints a message to stderr, ignoring write errors.
     pub(crate) fn note(&self, line: impl Display) {
-        let _ = self.write_line(&mut io::stderr(), &redact(&inline(line)));
+        let line = self.advice(&redact(&inline(line)));
+        let _ = self.write_line(&mut io::stderr(), &line);
     }
 
     pub(crate) fn notes(&self, lines: impl IntoIterator<Item: Display>) {
@@ -207,7 +221,7 @@ impl Ui {
     }
 
     fn labelled(&self, colour: &str, label: &str, line: &str) {
-        let line = redact(line);
+        let line = self.advice(&redact(line));
         let line = if self.colour {
             format!("\x1b[1;{colour}m{label}\x1b[0m {line}")
         } else {

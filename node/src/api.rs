@@ -55,6 +55,7 @@ pub use self::cluster::{
 pub use self::error_kind::ErrorKind;
 
 pub mod admins;
+pub mod advice;
 pub mod bucket;
 pub mod builds;
 pub mod cluster;

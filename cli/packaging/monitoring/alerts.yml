@@ -29,21 +29,21 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Stored paths are damaged
-          description: Run `attic-node verify --repair`.
+          description: Run `sudo attic-node verify --repair`.
       - alert: AtticNodeNixStoreDamage
         expr: attic_node_nix_store_damaged_paths > 0
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: The Nix store of the machine is damaged
-          description: Run `attic-node doctor`, which names the paths.
+          description: Run `sudo attic-node doctor`, which names the paths.
       - alert: AtticNodeIsolated
         expr: attic_node_mesh_peers == 0 and attic_node_members_away > 0
         for: 30m
         labels: { severity: warning }
         annotations:
           summary: No other member can be reached
-          description: Run `attic-node peers`, and check the firewall.
+          description: Run `sudo attic-node peers`, and check the firewall.
       - alert: AtticNodeLacksCopies
         expr: attic_node_mesh_paths_lacking_copies > 0 and delta(attic_node_mesh_paths_lacking_copies[30m]) >= 0
         for: 1h
@@ -57,25 +57,25 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: The bucket cannot be reached
-          description: Run `attic-node s3 check`.
+          description: Run `sudo attic-node s3 check`.
       - alert: AtticNodeNotDurable
         expr: attic_node_bucket_waiting_paths > 0
         for: 2h
         labels: { severity: warning }
         annotations:
           summary: Paths keep waiting for the bucket
-          description: Run `attic-node status` on a keeper.
+          description: Run `sudo attic-node status` on a keeper.
       - alert: AtticNodeUpstreamFails
         expr: increase(attic_node_upstream_errors_total[15m]) > 0
         for: 30m
         labels: { severity: warning }
         annotations:
           summary: An upstream cache keeps failing
-          description: Run `attic-node status`.
+          description: Run `sudo attic-node status`.
       - alert: AtticNodeCollectionFails
         expr: increase(attic_node_gc_failures_total[7h]) + increase(attic_node_bucket_gc_failures_total[7h]) > 0
         for: 8h
         labels: { severity: warning }
         annotations:
           summary: Garbage collection keeps failing
-          description: Run `attic-node gc status`.
+          description: Run `sudo attic-node gc status`.

@@ -64,8 +64,8 @@ impl Entry {
 const FIRST_CLUSTER: &str = "\
 A first cluster:
   sudo attic-node install                 on the first machine
-  sudo attic-node invite --write main     there too; prints a ticket
-  sudo attic-node install TICKET          on each other machine";
+  sudo attic-node invite --write main     there too, once for each other machine; prints a ticket
+  sudo attic-node install TICKET          on that machine";
 
 #[rustfmt::skip]
 const GROUPS: &[(&str, &[Entry])] = &[
@@ -114,93 +114,94 @@ const GROUPS: &[(&str, &[Entry])] = &[
             "sudo --preserve-env attic-node ci finish",
         ] },
         Entry { verb: "import", page: "guides/from-attic.md", examples: &[
-            "attic-node import attic --database server.db --storage /var/lib/atticd/storage",
-            "attic-node import nix-cache /srv/cache --to main",
+            "sudo attic-node import attic --database server.db --storage /var/lib/atticd/storage",
+            "sudo attic-node import nix-cache /srv/cache --to main",
         ] },
     ]),
     ("Manage caches", &[
         Entry { verb: "cache", page: "guides/access.md", examples: &[
-            "attic-node cache create team --private",
-            "attic-node cache list",
-            "attic-node cache info team",
-            "attic-node cache configure team --retention-period 90d",
-            "attic-node cache destroy team",
+            "sudo attic-node cache create team --private",
+            "sudo attic-node cache list",
+            "sudo attic-node cache info team",
+            "sudo attic-node cache configure team --retention-period 90d",
+            "sudo attic-node cache destroy team",
         ] },
         Entry { verb: "ls", page: "operations/disk.md", examples: &[
             "attic-node ls main --long",
         ] },
         Entry { verb: "du", page: "operations/disk.md", examples: &[
-            "attic-node du",
+            "sudo attic-node du",
         ] },
         Entry { verb: "rm", page: "operations/disk.md", examples: &[
-            "attic-node rm main /nix/store/8ls3g4jd9yk1zvx0hcr5pmfw2qna7b6i-app --closure",
+            "sudo attic-node rm main /nix/store/8ls3g4jd9yk1zvx0hcr5pmfw2qna7b6i-app --closure",
         ] },
         Entry { verb: "pin", page: "operations/disk.md", examples: &[
-            "attic-node pin add main release /nix/store/8ls3g4jd9yk1zvx0hcr5pmfw2qna7b6i-app --keep 3",
-            "attic-node pin list main",
-            "attic-node pin rm main release",
+            "sudo attic-node pin add main release /nix/store/8ls3g4jd9yk1zvx0hcr5pmfw2qna7b6i-app --keep 3",
+            "sudo attic-node pin list main",
+            "sudo attic-node pin rm main release",
         ] },
         Entry { verb: "gc", page: "operations/disk.md", examples: &[
-            "attic-node gc --dry-run",
-            "attic-node gc status",
+            "sudo attic-node gc --dry-run",
+            "sudo attic-node gc status",
         ] },
         Entry { verb: "key", page: "operations/keys.md", examples: &[
             "attic-node key show main",
-            "attic-node key rotate main --keep-old 30d",
-            "attic-node key import main secret.key",
-            "attic-node key retire main KEY",
+            "sudo attic-node key rotate main --keep-old 30d",
+            "sudo attic-node key import main secret.key",
+            "sudo attic-node key retire main KEY",
         ] },
         Entry { verb: "token", page: "guides/access.md", examples: &[
-            "attic-node token create --sub laptop --validity 1y --pull team",
-            "attic-node token list",
-            "attic-node token inspect TOKEN",
+            "sudo attic-node token create --sub laptop --validity 1y --pull team",
+            "sudo attic-node token list",
+            "sudo attic-node token inspect TOKEN",
             "attic-node token exchange TOKEN",
-            "attic-node token revoke --sub laptop",
+            "sudo attic-node token revoke --sub laptop",
         ] },
     ]),
     ("Manage the cluster", &[
         Entry { verb: "invite", page: "operations/members.md", examples: &[
             "sudo attic-node invite --write main",
+            "sudo attic-node invite --write main --uses 10",
         ] },
         Entry { verb: "ticket", page: "operations/members.md", examples: &[
-            "attic-node ticket list",
-            "attic-node ticket revoke ID",
+            "sudo attic-node ticket list",
+            "sudo attic-node ticket revoke ID",
         ] },
         Entry { verb: "peers", page: "operations/members.md", examples: &[
-            "attic-node peers",
+            "sudo attic-node peers",
         ] },
         Entry { verb: "member", page: "operations/members.md", examples: &[
-            "attic-node member set laptop --write main",
+            "sudo attic-node member set laptop --write main",
         ] },
         Entry { verb: "admin", page: "operations/members.md", examples: &[
-            "attic-node admin add laptop",
-            "attic-node admin remove laptop",
+            "sudo attic-node admin add laptop",
+            "sudo attic-node admin remove laptop",
         ] },
         Entry { verb: "revoke", page: "operations/members.md", examples: &[
-            "attic-node revoke laptop",
+            "sudo attic-node revoke laptop",
         ] },
         Entry { verb: "leave", page: "operations/members.md", examples: &[
-            "attic-node leave",
+            "sudo attic-node leave",
         ] },
         Entry { verb: "cluster", page: "operations/recovery.md", examples: &[
-            "attic-node cluster init --name office",
-            "attic-node cluster info",
-            "attic-node cluster backup office.backup",
-            "attic-node cluster restore office.backup",
-            "attic-node cluster refound",
-            "attic-node cluster rebuild --from-s3 --cluster-key cluster.key",
+            "sudo attic-node cluster init --name office",
+            "sudo attic-node cluster info",
+            "sudo attic-node cluster backup office.backup",
+            "sudo attic-node cluster restore office.backup",
+            "sudo attic-node cluster refound",
+            "sudo attic-node cluster rebuild --from-s3 --cluster-key cluster.key",
         ] },
         Entry { verb: "s3", page: "guides/s3.md", examples: &[
-            "attic-node s3 check",
-            "attic-node s3 gc --dry-run",
+            "sudo attic-node s3 check",
+            "sudo attic-node s3 gc --dry-run",
         ] },
     ]),
     ("Repair", &[
         Entry { verb: "verify", page: "operations/recovery.md", examples: &[
-            "attic-node verify --repair",
+            "sudo attic-node verify --repair",
         ] },
         Entry { verb: "quarantine", page: "operations/recovery.md", examples: &[
-            "attic-node quarantine main --by laptop",
+            "sudo attic-node quarantine main --by laptop",
         ] },
     ]),
     ("Without the service", &[
@@ -242,10 +243,24 @@ const GROUPS: &[(&str, &[Entry])] = &[
 mod tests {
     use std::path::Path;
 
+    use attic_node_core::api::advice::with_sudo;
+
     use super::*;
 
     fn entries() -> impl Iterator<Item = &'static Entry> {
         GROUPS.iter().flat_map(|(_, entries)| *entries)
+    }
+
+    #[test]
+    fn examples_for_the_service_have_sudo_where_they_need_it() {
+        let groups = GROUPS
+            .iter()
+            .filter(|(heading, _)| *heading != "Without the service");
+        for entry in groups.flat_map(|(_, entries)| *entries) {
+            for example in entry.examples {
+                assert_eq!(with_sudo(example), *example);
+            }
+        }
     }
 
     #[test]

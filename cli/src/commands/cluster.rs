@@ -141,7 +141,7 @@ fn print(ui: &Ui, cluster: &ClusterView) -> Result<()> {
         ("Cluster", cluster.cluster.to_string()),
         ("Node", cluster.node.to_string()),
         ("Role", format!("{}{issuer}", cluster.role)),
-        ("Certificate", certificate),
+        ("Certificate", ui.advice(&certificate)),
         ("Members", members),
     ];
     let addresses = cluster.addresses.iter();

@@ -61,7 +61,7 @@ fn explain(ui: &Ui, request: &InviteRequest) {
     ui.note(format_args!("Reads: {read}; writes: {write}"));
     ui.note("Anyone can use this ticket: treat it like a password. On the other machine:");
     ui.note(
-        "sudo attic-node install TICKET, or for a node in the foreground: attic-node join TICKET",
+        "sudo attic-node install TICKET, or for a node in the foreground, attic-node join TICKET",
     );
     ui.note("With the module for NixOS or nix-darwin: `mesh.ticket-file`, or sudo attic-node join TICKET");
 }

@@ -95,6 +95,9 @@ impl Snapshot {
         if !context.names_endpoint() {
             status.problems.extend(doctor::build_once::misconfigured());
         }
+        for problem in &mut status.problems {
+            problem.remedy = context.ui.advice(&problem.remedy);
+        }
         status.problems.sort_by_key(|problem| problem.severity);
         // A dry run reads the whole index, so it is not repeated each time.
         if let Some(before) = before.filter(|before| {
@@ -202,8 +205,9 @@ fn print(ui: &Ui, status: &Status) -> Result<()> {
     match (&status.bucket, &status.cluster) {
         (Some(bucket), Some(_)) => ui.field("Bucket", bucket_line(bucket))?,
         (Some(bucket), None) => ui.data(format_args!(
-            "Bucket: {}, only used in a cluster: attic-node cluster init",
-            bucket.name
+            "Bucket: {}, only used in a cluster: {}",
+            bucket.name,
+            ui.advice("attic-node cluster init")
         ))?,
         (None, _) => {}
     }
@@ -230,7 +234,7 @@ fn print_cluster(ui: &Ui, cluster: &ClusterStatus) -> Result<()> {
         revoked,
         cluster.forked,
     );
-    ui.data(format_args!("Certificate: {certificate}"))?;
+    ui.field("Certificate", ui.advice(&certificate))?;
     cluster.renamed.iter().try_for_each(|cache| {
         let from = &cache.from;
         let to = &cache.to;

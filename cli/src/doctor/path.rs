@@ -399,7 +399,7 @@ fn withheld_here(what: &str, diagnoses: &[Diagnosis]) -> Vec<Problem> {
 fn withheld(machine: &str, lead: &str, what: &str, offer: &StoreOffer) -> Option<Problem> {
     let (why, remedy) = why_withheld(offer)?;
     let title = format!("{machine} has {what}, but does not offer it");
-    let remedy = format!("{lead}, push it with `sudo attic-node push CACHE PATH`, or {remedy}.");
+    let remedy = format!("{lead}, push it with `attic-node push CACHE PATH`, or {remedy}.");
     Some(Error.of(title, why, remedy))
 }
 

@@ -149,11 +149,12 @@ impl Report {
         };
         let remedy =
             format!("Join one with `{join} TICKET`, or start one with `attic-node invite`.");
-        let alone = Severity::Notice.of("The node is in no cluster", "", remedy);
+        let alone = Severity::Notice.of("The node is in no cluster", "", ui.advice(&remedy));
         if self.in_cluster == Some(false) {
             ui.lines(describe(&alone))?;
         }
-        ui.lines(self.problems.iter().flat_map(describe))
+        let lines = self.problems.iter().flat_map(describe);
+        ui.lines(lines.map(|line| ui.advice(&line)))
     }
 
     pub(crate) fn outcome(&self) -> Result<()> {

@@ -52,7 +52,9 @@ pub(crate) fn print_collected(ui: &Ui, reply: &CollectReply) -> Result<()> {
         ui.field("Deleted", packs(reply.deleted))?;
     }
     if reply.keeps_versions {
-        ui.data("The bucket keeps old versions, which take space: see `attic-node s3 check`")?;
+        ui.data(
+            ui.advice("The bucket keeps old versions, which take space: see `attic-node s3 check`"),
+        )?;
     }
     Ok(())
 }

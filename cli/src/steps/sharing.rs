@@ -89,7 +89,7 @@ pub(crate) fn print(ui: &Ui, status: &SharingStatus) -> Result<()> {
         [status.served_bytes, status.reused_bytes, status.taken_bytes].map(bytes);
     ui.data(format_args!(
         "Nix store: {}; {served} sent to members, {reused} reused as chunks",
-        state(status)
+        ui.advice(&state(status))
     ))?;
     ui.data(format_args!(
         "Members that share theirs: {}; {taken} came from them instead of the internet",

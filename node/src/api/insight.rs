@@ -27,6 +27,9 @@ pub struct About {
     pub public_url: Option<String>,
     /// Whether the caller has the admin token.
     pub admin: bool,
+    /// Whether the node is its machine's service, whose commands need `sudo`.
+    #[serde(default)]
+    pub service: bool,
     /// Whether the node is a member of a cluster; `None` from an older node.
     #[serde(default)]
     pub in_cluster: Option<bool>,

@@ -2,7 +2,7 @@
 
 import { call } from "./api.js";
 import { announce, button, card, dangerous, field, form, h, live, modal, note, prose, select, snippet, table, title, update } from "./dom.js";
-import { bytes, date } from "./words.js";
+import { asAdmin, bytes, date } from "./words.js";
 
 /** @type {Record<string, string>} */
 const TONES = { connected: "good", away: "notice", banned: "error" };
@@ -13,10 +13,10 @@ const withDetails = (text, ...details) => h("div", {}, text, ...details.map((it)
 /** @param {string[]} patterns */
 const caches = (patterns) => (patterns.includes("*") ? "all" : patterns.join(", ") || "nothing");
 
-/** @param {string[]} names */
-const rotations = (names) =>
+/** @param {string[]} names @param {string} program */
+const rotations = (names, program) =>
   names.length > 0 && h("div", {}, prose("It may know the signing keys of these caches. Quarantine what it may have pushed, then replace them and end each old key:"),
-    snippet(names.map((name) => `attic-node key rotate ${name}\nattic-node key retire ${name} KEY`).join("\n")));
+    snippet(names.map((name) => `${program} key rotate ${name}\n${program} key retire ${name} KEY`).join("\n")));
 
 /** @param {Peer} peer @param {(reply: RightsReply) => Promise<void>} done */
 function editRights(peer, done) {
@@ -44,22 +44,23 @@ function editRights(peer, done) {
   const dialog = modal(`Rights of ${peer.name ?? peer.node}`, editor);
 }
 
-function members() {
+/** @param {string} program */
+function members(program) {
   const advice = h("div", { role: "status" });
   /** @param {Peer} peer */
   const revoke = async (peer) => {
     const { caches = [], keys_to_rotate = [], open_tickets = [], was_admin } = await call("POST peers/*/revoke", [peer.node], {});
     update(advice,
-      was_admin && prose("It was an administrator. If somebody else may read its disk, run `attic-node cluster refound`."),
-      ...open_tickets.map((id) => prose(`An open ticket lets it in again. Withdraw it: \`attic-node ticket revoke ${id}\``)),
-      rotations(keys_to_rotate),
+      was_admin && prose(`It was an administrator. If somebody else may read its disk, run \`${program} cluster refound\`.`),
+      ...open_tickets.map((id) => prose(`An open ticket lets it in again. Withdraw it: \`${program} ticket revoke ${id}\``)),
+      rotations(keys_to_rotate, program),
       caches.length > 0 && prose(`It made these caches, which only new ones can replace: ${caches.join(", ")}.`));
     await list.reload();
     announce("Revoked.");
   };
   /** @param {RightsReply} reply */
   const changed = async ({ pending, unknown_caches, keys_to_rotate }) => {
-    update(advice, unknown_caches.length > 0 && prose(`No cache matches: ${unknown_caches.join(", ")}.`), rotations(keys_to_rotate));
+    update(advice, unknown_caches.length > 0 && prose(`No cache matches: ${unknown_caches.join(", ")}.`), rotations(keys_to_rotate, program));
     await list.reload();
     announce(pending ? "Saved. It gains the rights when it next meets an administrator." : "Saved.");
   };
@@ -121,4 +122,4 @@ function invitation(about) {
 }
 
 /** @param {About} about */
-export const machines = (about) => [title("Machines"), members(), invitation(about)];
+export const machines = (about) => [title("Machines"), members(asAdmin(about)), invitation(about)];

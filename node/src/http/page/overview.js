@@ -3,7 +3,7 @@
 import { call } from "./api.js";
 import { card, figures, h, live, note, prose, table, title } from "./dom.js";
 import { pathLink } from "./paths.js";
-import { bytes, count, date, span } from "./words.js";
+import { asAdmin, bytes, count, date, span } from "./words.js";
 
 async function numbers() {
   const { sent, store, cluster, bucket, nix_store: shared, delta_saved_bytes, counted_since } = await call("GET status?recent=true");
@@ -37,7 +37,7 @@ async function builds() {
   return [
     figures({ "Under way": count(under_way.length, "build"), "Fetched instead": count(fetched, "build"), "Build time saved": span(saved_seconds) }),
     rows.length > 0 && table(rows, ""),
-    rows.length + fetched === 0 && prose("With `attic-node build-once on`, machines that need the same derivation let one of them build it."),
+    rows.length + fetched === 0 && prose("With `sudo attic-node build-once on`, machines that need the same derivation let one of them build it."),
   ];
 }
 
@@ -63,7 +63,8 @@ async function pushes() {
   return [table(rows, "Nothing was pushed since the node started.")];
 }
 
-async function collection() {
+/** @param {About} about */
+async function collection(about) {
   const [status, next] = await Promise.all([call("GET status?recent=true"), call("GET gc/next")]);
   const paths = next.expired.reduce((sum, { paths }) => sum + paths, next.evicted_paths);
   const rows = next.expired.flatMap(({ cache, named = [] }) =>
@@ -71,7 +72,7 @@ async function collection() {
   return [
     prose(`Due ${date(status.next_collection_at)}. As of now it would remove ${count(paths, "path")} and free ${bytes(next.freed_bytes)}.`),
     rows.length > 0 && table(rows, ""),
-    paths > rows.length && prose("`attic-node gc --dry-run` shows more."),
+    paths > rows.length && prose(`\`${asAdmin(about)} gc --dry-run\` shows more.`),
   ];
 }
 
@@ -82,5 +83,5 @@ export const overview = (about) => [
   about.admin && card("Builds", live(2, builds)),
   card("Caches", live(2, () => caches(about))),
   card("Recent pushes", live(2, pushes)),
-  about.admin && card("Next garbage collection", live(300, collection)),
+  about.admin && card("Next garbage collection", live(300, () => collection(about))),
 ];

@@ -18,6 +18,7 @@ interface CacheView {
 interface About {
   version: string;
   admin: boolean;
+  service: boolean;
   caches: CacheView[];
   problems: Problem[];
 }

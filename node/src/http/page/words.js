@@ -25,3 +25,6 @@ export function sentence(error) {
   const text = error instanceof Error ? error.message : String(error);
   return `${text.charAt(0).toUpperCase()}${text.slice(1)}.`;
 }
+
+/** How a command begins that needs the admin token. @param {About} about */
+export const asAdmin = (about) => (about.service ? "sudo attic-node" : "attic-node");

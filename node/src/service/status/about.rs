@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use url::Url;
 
+use crate::api::advice::with_sudo;
 use crate::api::failure::Failure;
 use crate::api::insight::{About, ReadableCache};
 use crate::auth::Caller;
@@ -26,9 +27,14 @@ pub(crate) async fn about(
     let local = &services.local;
     let admin = *caller == Caller::Admin;
     let mut problems = overview::node(services, freshness).await.problems;
-    if !admin {
-        for problem in &mut problems {
+    // Only a node that runs for other users than its own has that socket.
+    let service = local.config.http.guest_socket.is_some();
+    for problem in &mut problems {
+        if !admin {
             problem.detail.clear();
+        }
+        if service {
+            problem.remedy = with_sudo(&problem.remedy);
         }
     }
     let caches = local.caches.snapshot();
@@ -43,6 +49,7 @@ pub(crate) async fn about(
         now: unix_now(),
         public_url: local.config.http.url_for_nix().map(Url::to_string),
         admin,
+        service,
         in_cluster: Some(services.cluster.started().await.is_some()),
         caches: readable.collect(),
         problems,

@@ -14,6 +14,7 @@ use testnet::tools;
 use crate::docs::repository;
 
 mod admins;
+mod advice;
 mod build_once;
 mod ci;
 mod doctor;

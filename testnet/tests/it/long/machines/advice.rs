@@ -1,0 +1,65 @@
+//! Advice works as it is printed, for the user who is shown it.
+
+use testnet::machine::Machine;
+use testnet::program::Outcome;
+
+use super::Lab;
+
+/// Runs the advised command that has these words. The machines lack `sudo`, so root stands in for it.
+#[track_caller]
+pub(super) fn follow(machine: &Machine, shown: &Outcome, words: &str) {
+    let text = format!("{}{}", shown.stdout, shown.stderr);
+    let advised = text
+        .split(['`', ':', ',', '\n'])
+        .rfind(|part| part.contains(words));
+    let command = advised
+        .unwrap_or_else(|| panic!("no {words:?} in {shown}"))
+        .trim();
+    match command.strip_prefix("sudo ") {
+        Some(command) => machine.root_ok(command),
+        None => machine.user(command).succeeds(),
+    };
+}
+
+#[test]
+fn remedies_notes_hints_and_examples_work_on_an_installed_machine() {
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    machine.root_ok("attic-node install --share-store; attic-node share pause");
+    follow(
+        &machine,
+        &machine.user("attic-node doctor"),
+        "attic-node invite",
+    );
+    let status = machine.user("attic-node status");
+    follow(&machine, &status, "share resume");
+    for shown in [
+        status,
+        machine.user("attic-node doctor --dry-run --json"),
+        machine.root("attic-node invite"),
+        machine.user("attic-node cluster backup --help"),
+    ] {
+        follow(&machine, &shown, "attic-node cluster backup");
+        machine.root_ok("rm -f FILE");
+    }
+    follow(
+        &machine,
+        &machine.root("attic-node ls absent"),
+        "cache list",
+    );
+    for verb in [
+        "ls",
+        "du",
+        "peers",
+        "key show",
+        "share status",
+        "build-once status",
+        "pin list",
+        "gc status",
+        "token list",
+        "config check",
+    ] {
+        let help = machine.user(&format!("attic-node {verb} --help"));
+        follow(&machine, &help, &format!("attic-node {verb}"));
+    }
+}
