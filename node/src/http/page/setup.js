@@ -1,4 +1,4 @@
-// The lines that make Nix use a cache, with the address at which this visitor reached the node.
+// How to make Nix use a cache: by the service, or by hand, with the address at which this visitor reached the node.
 
 import { button, card, h, note, prose, snippet, title } from "./dom.js";
 
@@ -26,7 +26,7 @@ function platforms(url, keys) {
 }
 
 /** @param {CacheView} cache */
-function instructions(cache) {
+function byHand(cache) {
   const url = new URL(cache.name, location.href);
   const panel = h("div");
   /** @type {HTMLButtonElement[]} */
@@ -39,11 +39,23 @@ function instructions(cache) {
     choices.push(button(name, choose, { "aria-pressed": "false" }));
     if (name === (navigator.userAgent.includes("Macintosh") ? "macOS" : "Linux")) choose();
   }
-  return card(`Fetch from “${cache.name}”`,
+  return h("div", {},
+    prose("This is for machines without attic-node. Nix trusts these keys until you remove them, even after they were retired."),
     h("div", { class: "row", role: "group", "aria-label": "Platform" }, ...choices),
     panel,
     !cache.public && prose("This cache is private, so Nix also needs your token. Make this the first line of its `netrc-file`, usually `/etc/nix/netrc`:"),
     !cache.public && snippet(`machine ${url.hostname} login x password TOKEN`));
+}
+
+/** @param {CacheView} cache */
+function byService(cache) {
+  const isHere = /^(localhost|127(\.\d+){3}|\[::1\])$/.test(location.hostname);
+  return h("div", {},
+    prose("On this node's machine, and on members that have this cache, the service keeps Nix's keys up to date. " +
+      "`attic-node doctor` shows whether Nix uses the cache there. If it does not:"),
+    snippet(`sudo attic-node use ${cache.name} --system`),
+    prose("With the module for NixOS or nix-darwin, add the cache to `services.attic-node.followCaches` instead."),
+    h("details", isHere ? {} : { open: "" }, h("summary", {}, "Other machines"), byHand(cache)));
 }
 
 /** @param {About} about */
@@ -56,7 +68,7 @@ export function setup(about) {
   return [
     title("Use this Nix cache"),
     note("Nix downloads from here what your colleagues have built already."),
-    ...caches.map(instructions),
+    ...caches.map((cache) => card(`Fetch from “${cache.name}”`, about.service ? byService(cache) : byHand(cache))),
     card("Push your builds",
       prose("Ask the person who runs this node for a token. Then:"),
       snippet(`ATTIC_NODE_TOKEN=TOKEN attic-node --endpoint '${location.origin}' push ${caches[0].name} ./result`)),

@@ -5,19 +5,33 @@ use std::path::Path;
 
 use serde_json::Value;
 use testnet::browser::Browser;
-use testnet::cluster::Cluster;
+use testnet::cluster::{Cluster, Network};
 use testnet::http::Request;
 use testnet::nix::NixClient;
 use testnet::node::TestNode;
 use testnet::program::until;
 use testnet::seed::Seed;
-use testnet::sys::hash_part;
+use testnet::sys::{hash_part, temp_dir};
 use testnet::upload::Upload;
 
 use crate::cluster::claims::await_claim;
 
 pub(crate) fn picture(browser: &Browser, name: &str) {
     browser.pictures(&Path::new(env!("CARGO_TARGET_TMPDIR")).join("page"), name);
+}
+
+#[test]
+fn the_page_of_a_service_does_not_advise_its_machine_to_pin_keys() {
+    let dir = temp_dir();
+    let socket = dir.path().join("guest.sock").display().to_string();
+    let mut network = Network::new();
+    let host = network.add_host();
+    let variables = [("ATTIC_NODE_HTTP_GUEST_SOCKET", socket.as_str())];
+    let node = TestNode::on_host(network.place(host), "", &variables);
+    let browser = Browser::start(node.place());
+    browser.open(&format!("http://localhost:{}", node.address().port()));
+    let text = browser.shows("sudo attic-node use main --system");
+    assert!(!text.contains(&node.public_key("main")), "{text}");
 }
 
 #[test]
