@@ -5,6 +5,7 @@
 //! `idle_timeout`.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use attic_node_core::api::PREFIX;
@@ -44,6 +45,8 @@ pub struct Client {
     owner: Option<Owner>,
     /// Set if the endpoint is the port of the machine's service.
     service_port: Option<ServicePort>,
+    /// Asked for what the token may not read.
+    guest: Option<Arc<Client>>,
     retries: RetryPolicy,
 }
 
@@ -75,6 +78,7 @@ impl Client {
             token,
             owner: None,
             service_port: None,
+            guest: None,
             retries: RetryPolicy::INTERACTIVE,
         })
     }
@@ -89,6 +93,12 @@ impl Client {
     /// Makes the client check before each request with a token that the service has its port.
     pub(crate) fn only_to_service(mut self, port: ServicePort) -> Client {
         self.service_port = Some(port);
+        self
+    }
+
+    /// Makes the client read through `guest` what its token may not.
+    pub(crate) fn or_as_guest(mut self, guest: Client) -> Client {
+        self.guest = Some(Arc::new(guest));
         self
     }
 
@@ -124,7 +134,19 @@ impl Client {
     /// Dropping the future abandons the request; the node may or may not have executed it.
     fn call(&self, call: Call) -> Pending<'_> {
         Box::pin(async move {
-            let (body, response_lost) = self.retry(&call).await?;
+            let mut outcome = self.retry(&call).await;
+            if let Some(guest) = &self.guest
+                && call.method == Method::GET
+                && matches!(&outcome, Err(error) if error.status() == Some(403))
+            {
+                // If a guest is refused too, the first error says more.
+                outcome = guest
+                    .with_retries(self.retries)
+                    .retry(&call)
+                    .await
+                    .or(outcome);
+            }
+            let (body, response_lost) = outcome?;
             Ok(Reply {
                 request: call.describe(),
                 body,

@@ -64,15 +64,6 @@ impl Context {
         })
     }
 
-    /// The same without the environment's token, if that would go to this machine's node.
-    pub(crate) fn without_token_variable(&self) -> Option<Context> {
-        if self.names_endpoint() || self.args.token_file.is_some() {
-            return None;
-        }
-        token_in_environment()?;
-        Some(self.clone().ignoring_token_variable())
-    }
-
     pub(crate) fn ignoring_token_variable(self) -> Context {
         Context {
             reads_token_variable: false,
@@ -118,21 +109,27 @@ impl Context {
 
     /// A node client with the given token, or else the data directory's admin token, if any.
     ///
+    /// A given token may be for pushing only, or for another node. It never yields to the admin token,
+    /// but on this machine's node it reads at least what a guest may.
+    pub(crate) fn client(&self) -> Result<Client> {
+        let data = DataDir::new(self.config()?.data_dir);
+        match self.named_token()? {
+            Some(token) if self.names_endpoint() => self.client_with(Some(token)),
+            Some(token) => Ok(self.client_with(Some(token))?.or_as_guest(self.guest()?)),
+            None if self.is_guest(&data)? => self.client_with(None),
+            None => self.client_with(read_token(&data.admin_token())?),
+        }
+    }
+
     /// With an explicit endpoint, the token is sent to any listener there, unless that is the port of
     /// the machine's service. Otherwise it is sent only to the node running on the data directory.
-    pub(crate) fn client(&self) -> Result<Client> {
+    fn client_with(&self, token: Option<Token>) -> Result<Client> {
         let mut named = self.named_endpoint()?;
         let config = self.config()?;
         let data = DataDir::new(config.data_dir);
-        let is_guest = self.is_guest(&data)?;
-        if is_guest && named.is_none() {
+        if named.is_none() && self.is_guest(&data)? {
             named = Some(endpoint_at(config.http.listen)?);
         }
-        let token = match self.named_token()? {
-            Some(token) => Some(token),
-            None if is_guest => None,
-            None => read_token(&data.admin_token())?,
-        };
         if let Some(endpoint) = named {
             let port = config.http.listen.port();
             let is_service = !self.names_endpoint()
@@ -156,13 +153,24 @@ impl Context {
     pub(crate) fn viewer(&self) -> Result<Client> {
         let is_guest =
             !self.names_endpoint() && self.is_guest(&DataDir::new(self.config()?.data_dir))?;
-        if is_guest && self.named_token()?.is_none() && Path::new(service::GUEST_SOCKET).exists() {
-            return Ok(Client::new(
-                parse_endpoint(&format!("unix:{}", service::GUEST_SOCKET))?,
-                None,
-            )?);
+        if is_guest && self.named_token()?.is_none() {
+            return self.guest();
         }
         self.client()
+    }
+
+    /// A client of this machine's node without a token, at its socket for guests if it has one.
+    fn guest(&self) -> Result<Client> {
+        let socket = if self.is_for_service() {
+            Some(PathBuf::from(service::GUEST_SOCKET))
+        } else {
+            self.config()?.http.guest_socket
+        };
+        let Some(socket) = socket.filter(|socket| socket.exists()) else {
+            return self.client_with(None);
+        };
+        let endpoint = parse_endpoint(&format!("unix:{}", socket.display()))?;
+        Ok(Client::new(endpoint, None)?)
     }
 
     /// Whether commands go to the machine's service.

@@ -268,6 +268,9 @@ fn refusal_hint(error: &ClientError) -> Option<&'static str> {
         Some(ErrorKind::NoSuchCache) => "see the caches with: attic-node cache list",
         Some(ErrorKind::CapReached) => CAP_HINT,
         Some(ErrorKind::QuotaReached) => QUOTA_HINT,
+        _ if error.is_token_insufficient() => {
+            "on the node's machine, leave out ATTIC_NODE_TOKEN and --token-file, and use sudo for the service"
+        }
         _ if error.status() == Some(507) => SPACE_HINT,
         _ => return None,
     })

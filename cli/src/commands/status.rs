@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use attic_node_core::api::CopiesLack;
 use attic_node_core::api::bucket::BucketView;
-use attic_node_core::api::insight::Severity;
+use attic_node_core::api::insight::{Problem, Severity};
 use attic_node_core::api::{ClusterStatus, GcReply, Status, UpstreamStatus};
 use serde::Serialize;
 use tokio::time::{sleep, timeout};
@@ -25,25 +25,38 @@ use crate::steps::sharing;
 use crate::ui::{Ui, certificate_status, unix_now};
 
 pub(super) async fn run(context: &Context, args: StatusArgs) -> Result<()> {
-    // A token that was exported for pushing may not see the status, or belong to another node.
-    let plain = context.without_token_variable();
-    let context = match &plain {
-        Some(plain) if fails_with_token(context).await => plain,
-        _ => context,
-    };
     if args.watch {
         Signals::new().stop(watch(context, args)).await
     } else {
-        Snapshot::take(context, None).await?.show(&context.ui, args)
+        let taken = Snapshot::take(context, None).await;
+        show_taken(context, args, taken).await.map(drop)
     }
 }
 
-async fn fails_with_token(context: &Context) -> bool {
-    let Ok(client) = context.viewer() else {
-        return true;
-    };
-    let status = client.with_retries(RetryPolicy::NONE).recent_status().await;
-    status.is_err()
+/// Returns the snapshot, for the next one to build on.
+async fn show_taken(
+    context: &Context,
+    args: StatusArgs,
+    taken: Result<Snapshot>,
+) -> Result<Option<Snapshot>> {
+    let ui = &context.ui;
+    match taken {
+        Ok(snapshot) => snapshot.show(ui, args).map(|()| Some(snapshot)),
+        // A node without a socket for guests tells them only its health.
+        Err(CliError::Client(error))
+            if error.status() == Some(403) && !context.names_endpoint() =>
+        {
+            let about = context.client()?.about().await?;
+            if args.json {
+                ui.json(&about)?;
+            } else {
+                print_health(ui, &about.problems, about.in_cluster)?;
+            }
+            ui.hint("to see more, leave out ATTIC_NODE_TOKEN and --token-file");
+            Ok(None)
+        }
+        Err(error) => Err(error),
+    }
 }
 
 /// Goes on while the node is down.
@@ -56,8 +69,8 @@ async fn watch(context: &Context, args: StatusArgs) -> Result<()> {
             let is_screen = ui.is_terminal() && stdout().is_terminal();
             ui.text(if is_screen { CLEAR_SCREEN } else { "\n" })?;
         }
-        match taken {
-            Ok(snapshot) => before.insert(snapshot).show(ui, args)?,
+        match show_taken(context, args, taken).await {
+            Ok(snapshot) => before = snapshot,
             Err(error @ CliError::Client(_)) => ui.fail(&error),
             Err(error) => return Err(error),
         }
@@ -110,7 +123,7 @@ impl Snapshot {
         let dry_run = timeout(WATCH_INTERVAL, client.next_collection()).await;
         Ok(Snapshot {
             status,
-            is_guest: matches!(&dry_run, Ok(Err(error)) if error.status() == Some(401)),
+            is_guest: matches!(&dry_run, Ok(Err(error)) if matches!(error.status(), Some(401 | 403))),
             next_collection: dry_run.ok().and_then(Result::ok),
             dry_run_at: Instant::now(),
             builds_once: (!context.names_endpoint()).then(build_hook::is_on),
@@ -126,14 +139,7 @@ impl Snapshot {
         if status.next_collection_at == 0 {
             return print(ui, status);
         }
-        let mut problems = status.problems.iter();
-        if problems.all(|problem| problem.severity == Severity::Notice) {
-            ui.data(match status.cluster {
-                Some(_) => "✅ This node is healthy",
-                None => "✅ This node is healthy, and in no cluster",
-            })?;
-        }
-        ui.lines(status.problems.iter().flat_map(describe))?;
+        print_health(ui, &status.problems, Some(status.cluster.is_some()))?;
         print(ui, status)?;
         sharing::print(ui, &status.nix_store)?;
         show::builds::print(ui, self.builds_once, &status.builds)?;
@@ -148,6 +154,17 @@ impl Snapshot {
         );
         ui.data(format_args!("Next collection: in {due}; {effect}"))
     }
+}
+
+fn print_health(ui: &Ui, problems: &[Problem], in_cluster: Option<bool>) -> Result<()> {
+    if problems
+        .iter()
+        .all(|problem| problem.severity == Severity::Notice)
+    {
+        let alone = suffix((in_cluster == Some(false)).then_some(", and in no cluster"));
+        ui.data(format_args!("✅ This node is healthy{alone}"))?;
+    }
+    ui.lines(problems.iter().flat_map(describe))
 }
 
 fn removal(next: &GcReply) -> String {

@@ -24,6 +24,7 @@ use crate::nix::program::{nix_command, output_within, stdout_of};
 pub(crate) struct Search<'a> {
     pub(crate) client: &'a Client,
     pub(crate) viewer: &'a Client,
+    pub(crate) is_admin: bool,
     pub(crate) caches: &'a [&'a CacheView],
     pub(crate) settings: Option<&'a Settings>,
 }
@@ -114,7 +115,7 @@ impl Search<'_> {
 
     /// The node does not tell a guest what an unshared store has, but a guest is on that machine.
     async fn is_guest_of_unshared_store(&self) -> bool {
-        self.viewer.token_text().is_none()
+        !self.is_admin
             && self
                 .viewer
                 .sharing()

@@ -105,6 +105,7 @@ impl Report {
         let search = Search {
             client,
             viewer,
+            is_admin: about.admin,
             caches: &caches,
             settings: settings.as_ref(),
         };

@@ -131,13 +131,14 @@ fn pins_are_set_and_paths_removed_right_after_a_cluster_was_made() {
 }
 
 #[test]
-fn status_ignores_an_exported_token_and_says_that_there_is_no_cluster() {
+fn status_with_an_exported_token_shows_the_health_and_nothing_of_the_admin() {
     let node = TestNode::start();
     let other = TestNode::start();
     for issuer in [&node, &other] {
         let token = issuer.issue_token("anna", &["--push", "main"]);
         let mut status = node.cli().command(&["status"]);
         let shown = program::run(status.env("ATTIC_NODE_TOKEN", token)).succeeds();
+        assert!(!shown.stdout.contains("would remove"), "{shown}");
         shown.prints("in no cluster");
     }
 }

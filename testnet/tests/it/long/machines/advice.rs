@@ -3,7 +3,7 @@
 use testnet::machine::Machine;
 use testnet::program::Outcome;
 
-use super::Lab;
+use super::{Lab, build, printed, shows};
 
 /// Runs the advised command that has these words. The machines lack `sudo`, so root stands in for it.
 #[track_caller]
@@ -61,5 +61,35 @@ fn remedies_notes_hints_and_examples_work_on_an_installed_machine() {
     ] {
         let help = machine.user(&format!("attic-node {verb} --help"));
         follow(&machine, &help, &format!("attic-node {verb}"));
+    }
+}
+
+#[test]
+fn a_token_for_pushing_sees_what_a_guest_sees_and_no_more() {
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    let path = build(&machine, "listed");
+    machine.root_ok(&format!(
+        "attic-node install; attic-node push main {path}; attic-node cache create team --private"
+    ));
+    let token =
+        printed(machine.root("attic-node token create --sub alice --validity 1h --push main"));
+    for token in [token.as_str(), "of-another-node"] {
+        for run in [Machine::user, Machine::root] {
+            let run = |verb: &str| {
+                run(
+                    &machine,
+                    &format!("ATTIC_NODE_TOKEN={token} attic-node {verb}"),
+                )
+            };
+            shows(run("ls main"), &path);
+            shows(run(&format!("doctor {path}")), "serves listed");
+            run("share status").succeeds();
+            run("build-once status").succeeds();
+            let status = shows(run("status"), "Next collection");
+            assert!(!status.stdout.contains("would remove"), "{status}");
+            run("ls team").fails();
+            run("token list").fails();
+        }
     }
 }
