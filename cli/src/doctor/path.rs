@@ -34,11 +34,7 @@ pub(crate) fn outputs(path: &StorePath) -> Result<Vec<StorePath>> {
     if !is_derivation(path) {
         return Ok(vec![path.clone()]);
     }
-    let printed = stdout_of(nix_command("nix-store").args(["--query", "--outputs", &full(path)]));
-    let lines = printed.iter().flat_map(|text| text.lines());
-    let outputs: Vec<_> = lines
-        .filter_map(|line| StorePath::parse_full(&StoreDir::default(), line).ok())
-        .collect();
+    let outputs = query("--outputs", path);
     if outputs.is_empty() {
         return Err(CliError::Incomplete(format!(
             "Nix does not know the outputs of {path}: name one of them instead"
@@ -60,6 +56,15 @@ impl Search<'_> {
             Ok(found) => found,
             Err(diagnoses) => {
                 let mut problems = Vec::from_iter(self.never_substituted(path, derivation));
+                if let Some(cache) = self.offered_here(&diagnoses) {
+                    problems.extend(self.missing_references(path, references(path)).await?);
+                    let place = format!(
+                        "This machine offers {} to other members, through \"{}\"",
+                        path.name(),
+                        cache.name
+                    );
+                    return Ok((Some(place), problems));
+                }
                 problems.extend(self.why_missing(path, diagnoses).await);
                 return Ok((None, problems));
             }
@@ -67,7 +72,8 @@ impl Search<'_> {
         derivation = derivation.or_else(|| served.info.deriver.clone());
         let mut problems = Vec::from_iter(self.never_substituted(path, derivation));
         problems.extend(self.untrusted(cache, path).await);
-        problems.extend(self.missing_references(&served).await?);
+        let needed = served.info.references.iter().cloned().collect();
+        problems.extend(self.missing_references(path, needed).await?);
         let url = self
             .client
             .endpoint()
@@ -113,6 +119,15 @@ impl Search<'_> {
         Ok(Err(diagnoses))
     }
 
+    /// The cache through which members get a path from this machine's Nix store. The node does not
+    /// serve that store to its own Nix.
+    fn offered_here(&self, diagnoses: &[Diagnosis]) -> Option<&CacheView> {
+        let place = diagnoses
+            .iter()
+            .position(|diagnosis| matches!(diagnosis.own_store, StoreOffer::Offered(_)))?;
+        self.caches.get(place).copied()
+    }
+
     /// The node does not tell a guest what an unshared store has, but a guest is on that machine.
     async fn is_guest_of_unshared_store(&self) -> bool {
         !self.is_admin
@@ -143,9 +158,12 @@ impl Search<'_> {
     }
 
     async fn why_missing(&self, path: &StorePath, diagnoses: Vec<Diagnosis>) -> Vec<Problem> {
-        let is_withheld = diagnoses
-            .iter()
-            .any(|diagnosis| diagnosis.own_store == StoreOffer::NotShared);
+        let is_withheld = diagnoses.iter().any(|diagnosis| {
+            matches!(
+                diagnosis.own_store,
+                StoreOffer::NotShared | StoreOffer::LocalBuild
+            )
+        });
         if is_withheld && let Ok(sharing) = self.viewer.sharing().await {
             let title = format!(
                 "This machine has {}, but does not offer it now",
@@ -164,6 +182,13 @@ impl Search<'_> {
                         "`nix-store.pause-when` has paused sharing",
                         remedy,
                     )];
+                }
+                ShareState::On if sharing.offer.builds == Some(true) => {
+                    let why = sharing.offer.cannot_sign.unwrap_or_else(|| {
+                        "builds are shared through a cache that you may not read".to_owned()
+                    });
+                    let remedy = "Push it with `attic-node push CACHE PATH`.";
+                    return vec![Error.of(title, why, remedy)];
                 }
                 ShareState::Undecided | ShareState::Off | ShareState::On => {}
             }
@@ -196,19 +221,25 @@ impl Search<'_> {
     }
 
     /// Nix substitutes a path only if it can get all of its closure.
-    async fn missing_references(&self, root: &Served) -> Result<Vec<Problem>> {
-        let mut seen = BTreeSet::from([root.info.path.clone()]);
-        let mut todo = Vec::from_iter(root.info.references.clone());
+    async fn missing_references(
+        &self,
+        root: &StorePath,
+        mut todo: Vec<StorePath>,
+    ) -> Result<Vec<Problem>> {
+        let mut seen = BTreeSet::from([root.clone()]);
         let mut problems = Vec::new();
         let mut elsewhere = Vec::new();
         // On the machine that has built it, the question is what the others get.
-        let is_needed = |path: &StorePath| is_here(&root.info.path) || !is_here(path);
+        let is_needed = |path: &StorePath| is_here(root) || !is_here(path);
         while let Some(path) = todo.pop() {
             if !seen.insert(path.clone()) || !is_needed(&path) {
                 continue;
             }
             match self.find(&path).await? {
                 Ok((_, served)) => todo.extend(served.info.references),
+                Err(diagnoses) if self.offered_here(&diagnoses).is_some() => {
+                    todo.extend(references(&path))
+                }
                 Err(mut diagnoses) => {
                     // Most references are in this store, and come from cache.nixos.org.
                     for diagnosis in &mut diagnoses {
@@ -328,6 +359,8 @@ fn causes(what: &str, diagnoses: &[Diagnosis]) -> Vec<Problem> {
                         "Add one to `nix-store.public-keys` on this machine, and restart the node.",
                     ))
                 }
+                // A build is offered through one cache only.
+                StoreOffer::LocalBuild if is_offered_by(member, diagnoses) => None,
                 offer => withheld(member, "On that machine", what, offer),
             });
         }
@@ -350,6 +383,11 @@ fn causes(what: &str, diagnoses: &[Diagnosis]) -> Vec<Problem> {
         problems.extend(found);
     }
     problems
+}
+
+fn is_offered_by(member: &str, diagnoses: &[Diagnosis]) -> bool {
+    let mut stores = diagnoses.iter().flat_map(|diagnosis| &diagnosis.stores);
+    stores.any(|(name, offer)| name == member && matches!(offer, StoreOffer::Offered(_)))
 }
 
 /// Why a Nix store does not offer a path that it has, and the remedy.
@@ -416,8 +454,20 @@ fn derivation_of(path: &StorePath) -> Option<StorePath> {
     if !is_here(path) {
         return None;
     }
-    let printed = stdout_of(nix_command("nix-store").args(["--query", "--deriver", &full(path)]))?;
-    StorePath::parse_full(&StoreDir::default(), printed.trim()).ok()
+    query("--deriver", path).pop()
+}
+
+fn references(path: &StorePath) -> Vec<StorePath> {
+    query("--references", path)
+}
+
+/// The paths that `nix-store --query` prints; none if it fails.
+fn query(option: &str, path: &StorePath) -> Vec<StorePath> {
+    let printed = stdout_of(nix_command("nix-store").args(["--query", option, &full(path)]));
+    let lines = printed.iter().flat_map(|text| text.lines());
+    lines
+        .filter_map(|line| StorePath::parse_full(&StoreDir::default(), line).ok())
+        .collect()
 }
 
 fn is_here(path: &StorePath) -> bool {

@@ -1,7 +1,7 @@
 //! Advice works as it is printed, for the user who is shown it.
 
 use testnet::machine::Machine;
-use testnet::program::Outcome;
+use testnet::program::{Outcome, until};
 
 use super::{Lab, build, printed, shows};
 
@@ -91,5 +91,22 @@ fn a_token_for_pushing_sees_what_a_guest_sees_and_no_more() {
             run("ls team").fails();
             run("token list").fails();
         }
+    }
+}
+
+#[test]
+fn doctor_says_that_this_machine_offers_its_build() {
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    machine.root_ok("attic-node install --share-store; attic-node cluster init");
+    let doctor = format!("attic-node doctor {}", build(&machine, "app"));
+    follow(&machine, &machine.user(&doctor), "share on --builds");
+    machine.root_ok("attic-node cache create team --private");
+    until("the build to be offered", || {
+        machine.user(&doctor).status.success()
+    });
+    for report in [machine.user(&doctor), machine.root(&doctor)] {
+        let report = shows(report.succeeds(), "This machine offers app");
+        assert!(!report.stdout.contains("share on"), "{report}");
     }
 }
