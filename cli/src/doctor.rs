@@ -19,6 +19,7 @@ pub(crate) mod build_once;
 pub(crate) mod in_use;
 mod machine;
 mod nix;
+mod overrides;
 pub(crate) mod path;
 pub(crate) mod report;
 pub(crate) mod settings;
@@ -92,12 +93,21 @@ pub(crate) async fn keys(client: &Client) -> Vec<Problem> {
     let Some(Ok(settings)) = settings else {
         return Vec::new();
     };
-    if !settings.substituters().any(is_of_node) {
+    let is_used = settings.substituters().any(is_of_node);
+    if !is_used && !overrides::drops_url(is_of_node) {
         return Vec::new();
     }
     let Ok(about) = client.about().await else {
         return Vec::new();
     };
+    if !is_used {
+        let dropped = about.caches.iter().filter_map(|cache| {
+            let substituter = substituter(client.endpoint(), &cache.view)?;
+            overrides::edits(&substituter)?;
+            Some(nix::not_set(&cache.view.name, &substituter))
+        });
+        return dropped.collect();
+    }
     let check = |cache: &CacheView| {
         nix::distrust(
             &settings,
@@ -120,13 +130,13 @@ pub(crate) fn unused(client: &Client, about: &About, settings: &Settings) -> Vec
     let unused = caches
         .filter(|cache| cache.public && cache.shared && !used.is_empty() && !used.contains(cache));
     let notice = |cache: &CacheView| {
-        Notice.of(
+        Some(Notice.of(
             format!("Nix does not use the cluster's cache \"{}\"", cache.name),
             "",
-            nix::set_up(&cache.name),
-        )
+            nix::put_in_force(&cache.name, &substituter(client.endpoint(), cache)?),
+        ))
     };
-    unused.map(notice).collect()
+    unused.filter_map(notice).collect()
 }
 
 /// The short form, with which other commands end. It prints nothing without problems.

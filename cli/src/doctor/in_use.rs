@@ -8,6 +8,7 @@ use tokio::task::spawn_blocking;
 
 use crate::client::Client;
 use crate::context::user_nix_conf;
+use crate::doctor::overrides;
 use crate::exit::Result;
 use crate::machine::conf::{Scope, SystemConf, restart_command, sudo, sudo_user};
 use crate::machine::{daemon, service};
@@ -89,6 +90,9 @@ pub(crate) async fn check_effect(
             ui.warn(format_args!(
                 "\"{cache}\" is in {path}, but Nix does not substitute from it: another setting takes its place"
             ));
+            if let Some(edits) = overrides::edits(substituter) {
+                ui.hint(format_args!("change {edits}"));
+            }
             ui.hint(override_hint());
         }
         Effect::Untrusted => {

@@ -1,5 +1,6 @@
 //! Checks of this machine's Nix: its version, its settings, and a real substitution.
 
+use std::path::Path;
 use std::time::Duration;
 
 use attic_node_core::api::CacheView;
@@ -7,11 +8,13 @@ use attic_node_core::api::insight::Problem;
 use attic_node_core::api::insight::Severity::{Error, Warning};
 use attic_store::cache_name::CacheName;
 
+use crate::doctor::overrides;
 use crate::machine::conf::SystemConf;
 use crate::machine::{daemon, service};
 use crate::nix::effect::{Effect, Settings, effect};
 use crate::nix::program::{RunError, nix_command, output_within, version_text};
 use crate::nix_conf::Substituter;
+use crate::nix_conf::sources::{assignments, system_conf_dir};
 
 /// The problems of Nix itself, and of its settings for each cache.
 pub(super) fn examine(
@@ -82,7 +85,7 @@ fn check(
             let remedy = format!("Remove `substitute = false` from {place}.");
             Some(Error.of("Nix is set to use no cache at all", "", remedy))
         }
-        Effect::Overridden => error(&format!("Nix is not set to use {}", substituter.url)),
+        Effect::Overridden => Some(not_set(cache, substituter)),
         _ if trusted.public_keys.is_empty() => distrust(settings, cache, substituter),
         Effect::Untrusted => error(&format!(
             "The Nix daemon ignores \"{cache}\", because this user is not in its trusted-users"
@@ -94,6 +97,11 @@ fn check(
         _ if is_stale() => warning(STALE),
         Effect::Used => None,
     })
+}
+
+pub(super) fn not_set(cache: &CacheName, substituter: &Substituter) -> Problem {
+    let title = format!("Nix is not set to use {}", substituter.url);
+    Error.of(title, "", put_in_force(cache, substituter))
 }
 
 /// The problem if Nix does not trust the current key of a cache.
@@ -117,7 +125,7 @@ pub(super) fn distrust(
             format!("Nix does not trust the key of \"{cache}\": it is missing, or has changed"),
         ),
     };
-    Some(severity.of(title, "", set_up(cache)))
+    Some(severity.of(title, "", put_in_force(cache, substituter)))
 }
 
 pub(super) fn substitute(cache: &CacheView, path: &str) -> Result<(), Problem> {
@@ -140,6 +148,13 @@ pub(super) fn substitute(cache: &CacheView, path: &str) -> Result<(), Problem> {
         "Nix opens all of its substituters first: remove those that do not answer.".to_owned()
     } else if cache.public {
         set_up(name)
+    } else if let Some(netrc) = assignments(&["netrc-file"]).pop()
+        && !Path::new(&netrc.place).starts_with(system_conf_dir())
+    {
+        format!(
+            "Nix needs a token for a private cache, and {} names a `netrc-file` of your own: remove that line, or store one there with `attic-node use {name}`.",
+            netrc.place
+        )
     } else {
         format!(
             "Nix needs a token for a private cache: `attic-node use {name}` stores one; add sudo and --system with a Nix daemon."
@@ -149,7 +164,15 @@ pub(super) fn substitute(cache: &CacheView, path: &str) -> Result<(), Problem> {
     Err(Error.of(title, detail, remedy))
 }
 
-pub(super) fn set_up(cache: &CacheName) -> String {
+/// The remedy if Nix lacks the URL or the key of a cache.
+pub(super) fn put_in_force(cache: &CacheName, substituter: &Substituter) -> String {
+    match overrides::edits(substituter) {
+        Some(edits) => format!("A later line replaces the cache's settings: change {edits}."),
+        None => set_up(cache),
+    }
+}
+
+fn set_up(cache: &CacheName) -> String {
     match SystemConf::find() {
         SystemConf::Managed if service::is_from_module() => {
             format!(

@@ -13,9 +13,10 @@ use attic_node_core::api::sharing::ShareState;
 use attic_store::{StoreDir, StorePath};
 
 use crate::client::Client;
-use crate::doctor::nix::set_up;
+use crate::doctor::nix::put_in_force;
 use crate::exit::{CliError, Result};
 use crate::format::{count, span};
+use crate::machine::caches::substituter;
 use crate::nix::derivation::allows_substitutes;
 use crate::nix::effect::Settings;
 use crate::nix::program::{nix_command, output_within, stdout_of};
@@ -74,19 +75,14 @@ impl Search<'_> {
         problems.extend(self.untrusted(cache, path).await);
         let needed = served.info.references.iter().cloned().collect();
         problems.extend(self.missing_references(path, needed).await?);
-        let url = self
-            .client
-            .endpoint()
-            .cache_url(&cache.name)
-            .unwrap_or_default();
-        if self
-            .settings
-            .is_some_and(|settings| !settings.has_substituter(&url))
+        if let Some(settings) = self.settings
+            && let Some(substituter) = substituter(self.client.endpoint(), cache)
+            && !settings.has_substituter(&substituter.url)
         {
             problems.push(Error.of(
                 format!("Nix does not ask \"{}\"", cache.name),
                 "",
-                set_up(&cache.name),
+                put_in_force(&cache.name, &substituter),
             ));
         }
         if problems.iter().all(|problem| problem.severity != Error) {

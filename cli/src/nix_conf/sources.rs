@@ -14,6 +14,8 @@ pub(crate) struct Assignment {
     pub(crate) place: String,
     /// Without the prefix `extra-`.
     pub(crate) name: String,
+    /// Whether it has that prefix, and so adds to the earlier value.
+    pub(crate) is_extra: bool,
     pub(crate) value: Vec<String>,
 }
 
@@ -82,6 +84,7 @@ fn parse(text: &[u8], file: Option<&Path>, depth: usize, all: &mut Vec<Assignmen
             all.push(Assignment {
                 place: place.unwrap_or_else(|| "the variable NIX_CONFIG".to_owned()),
                 name: name.trim_start_matches("extra-").to_owned(),
+                is_extra: name.starts_with("extra-"),
                 value: value.to_vec(),
             });
         }

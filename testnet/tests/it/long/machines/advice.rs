@@ -110,3 +110,24 @@ fn doctor_says_that_this_machine_offers_its_build() {
         assert!(!report.stdout.contains("share on"), "{report}");
     }
 }
+
+#[test]
+fn a_users_lines_that_replace_the_machines_lists_are_named() {
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    machine.root_ok("attic-node install");
+    let file = "/home/alice/.config/nix/nix.conf";
+    for name in ["substituters", "trusted-public-keys"] {
+        machine
+            .user(&format!("mkdir -p .config/nix; echo '{name} =' > {file}"))
+            .succeeds();
+        for verb in ["doctor", "status", "use main"] {
+            machine
+                .user(&format!("attic-node {verb}"))
+                .prints(&format!("`{name}` to `extra-{name}` in {file}:1"));
+        }
+        machine
+            .user(&format!("sed -i s/^/extra-/ {file}; attic-node doctor"))
+            .succeeds();
+    }
+}

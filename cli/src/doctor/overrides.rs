@@ -1,0 +1,42 @@
+//! Finds the lines that take a cache out of Nix's lists again, as `attic use` and `cachix use` leave
+//! them in a user's nix.conf.
+
+use crate::nix_conf::sources::{Assignment, assignments};
+use crate::nix_conf::{Substituter, is_same_cache};
+
+/// The edits after which Nix has the cache's URL and key; `None` if no line takes them out.
+pub(super) fn edits(substituter: &Substituter) -> Option<String> {
+    let mut lines = dropping(URL_SETTINGS, |url| is_same_cache(url, &substituter.url));
+    if let Some(current) = substituter.public_keys.first() {
+        lines.extend(dropping(KEY_SETTINGS, |key| key == current));
+    }
+    let edits: Vec<String> = lines
+        .iter()
+        .map(|Assignment { name, place, .. }| format!("`{name}` to `extra-{name}` in {place}"))
+        .collect();
+    (!edits.is_empty()).then(|| edits.join(", and "))
+}
+
+/// Whether a line takes such a substituter out.
+pub(super) fn drops_url(is_wanted: impl Fn(&str) -> bool) -> bool {
+    !dropping(URL_SETTINGS, is_wanted).is_empty()
+}
+
+/// The lines that replace a list after the last one that has a wanted word.
+fn dropping(names: &[&str], is_wanted: impl Fn(&str) -> bool) -> Vec<Assignment> {
+    let lines = assignments(names);
+    let Some(last) = lines
+        .iter()
+        .rposition(|line| line.value.iter().any(|word| is_wanted(word)))
+    else {
+        return Vec::new();
+    };
+    lines
+        .into_iter()
+        .skip(last + 1)
+        .filter(|line| !line.is_extra)
+        .collect()
+}
+
+const URL_SETTINGS: &[&str] = &["substituters", "binary-caches"];
+const KEY_SETTINGS: &[&str] = &["trusted-public-keys", "binary-cache-public-keys"];
