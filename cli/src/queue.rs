@@ -17,18 +17,19 @@
 
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
-use std::io::{self, BufRead, BufReader, BufWriter, Write};
+use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
+pub(crate) use attic_node_core::sys::push_queue::INCOMING;
+use attic_node_core::sys::push_queue::{LOCK, PENDING, RECORD_FILES, Record, TAKEN, visit_records};
 use attic_store::atomic_file::{AtomicFile, PRIVATE_MODE};
 use attic_store::store_path::StorePath;
-use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::queue::backlog::{Backlog, Batch, Entry};
+use crate::queue::backlog::{Backlog, Batch};
 
 pub(crate) mod backlog;
 pub(crate) mod claims;
@@ -60,14 +61,6 @@ pub(crate) enum QueueError {
     /// The queue belongs to another user, who could not use files written by this user.
     #[error("queue {dir} belongs to the user with id {1}", dir = .0.display())]
     Owner(PathBuf, u32),
-}
-
-/// One line of the files.
-#[derive(Serialize, Deserialize)]
-struct Record {
-    path: StorePath,
-    #[serde(flatten)]
-    entry: Entry,
 }
 
 impl Queue {
@@ -179,9 +172,8 @@ impl Queue {
     /// All queued paths, including those a worker is pushing.
     pub(crate) fn read(&self) -> Result<Backlog, QueueError> {
         let mut backlog = Backlog::default();
-        // Records go from the first file to the last, and are in two of them for a moment.
-        for path in [self.incoming(), self.taken(), self.pending()] {
-            read_records(&path, &mut backlog)?;
+        for name in RECORD_FILES {
+            read_records(&self.dir.join(name), &mut backlog)?;
         }
         Ok(backlog)
     }
@@ -190,7 +182,7 @@ impl Queue {
     ///
     /// **Errors**: [`QueueError::Io`]; [`QueueError::Busy`] if a hook does not release its lock.
     pub(crate) fn begin(&self) -> Result<Option<LockedQueue>, QueueError> {
-        let path = self.dir.join("lock");
+        let path = self.dir.join(LOCK);
         let lock = private_file().open(&path).map_err(failed("open", &path))?;
         if !is_locked(lock.try_lock(), &path)? {
             return Ok(None);
@@ -236,11 +228,11 @@ impl Queue {
     }
 
     fn taken(&self) -> PathBuf {
-        self.dir.join("taken")
+        self.dir.join(TAKEN)
     }
 
     fn pending(&self) -> PathBuf {
-        self.dir.join("pending")
+        self.dir.join(PENDING)
     }
 }
 
@@ -268,20 +260,9 @@ impl LockedQueue {
     }
 }
 
-/// Reads a file's records, if it exists. Skips malformed lines: the writer has already reported a
-/// truncation by a full disk.
 fn read_records(path: &Path, backlog: &mut Backlog) -> Result<(), QueueError> {
-    let file = match File::open(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        opened => opened.map_err(failed("open", path))?,
-    };
-    for line in BufReader::new(file).split(b'\n') {
-        let line = line.map_err(failed("read", path))?;
-        if let Ok(Record { path, entry }) = serde_json::from_slice(&line) {
-            backlog.add(path, entry);
-        }
-    }
-    Ok(())
+    visit_records(path, |record| backlog.add(record.path, record.entry))
+        .map_err(failed("read", path))
 }
 
 fn write_records(to: &mut impl Write, batch: &Batch) -> io::Result<()> {
@@ -312,8 +293,6 @@ fn failed(action: &'static str, path: &Path) -> impl Fn(io::Error) -> QueueError
     move |source| QueueError::Io(action, path.to_owned(), source)
 }
 
-/// Name of the file that hooks write to.
-pub(crate) const INCOMING: &str = "incoming";
 /// Tens of thousands of records. Beyond this size a hook warns and adds nothing.
 const INCOMING_LEN_MAX: u64 = 8 << 20;
 /// A worker leaves `incoming` alone while this many paths are pending.
@@ -330,6 +309,7 @@ const WAIT: Duration = Duration::from_millis(10);
 mod tests {
     use super::*;
     use crate::fixtures::path;
+    use crate::queue::backlog::Entry;
 
     fn batch(numbers: std::ops::Range<u64>) -> Batch {
         numbers.map(|n| (path(n), Entry::new(n))).collect()

@@ -47,6 +47,8 @@ pub(crate) struct Metrics {
     pub(crate) connections: Gauge,
     /// Set on scrape.
     pub(crate) members_away: Level,
+    /// Set on scrape.
+    pub(crate) logs_stalled: Level,
     pub(crate) connections_refused: Counter,
     rss: Level,
 }
@@ -186,6 +188,11 @@ impl Metrics {
                 "Connections closed at the limit",
             ),
             members_away: registered(registry, "members_away", "Members that are not connected"),
+            logs_stalled: registered(
+                registry,
+                "logs_stalled",
+                "1 while this node cannot write its log, or does not catch up with those of members",
+            ),
             rss: registered(
                 registry,
                 "process_resident_memory_bytes",

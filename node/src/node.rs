@@ -37,6 +37,7 @@ use crate::service::Services;
 use crate::service::members::declared::{Declared, close_private_caches};
 use crate::service::members::membership::resume;
 use crate::service::push::session_reaper::SessionReaper;
+use crate::service::status::stalls::LogWatcher;
 use crate::sys::data_dir::{
     DataDir, FileError, Lock, Secrecy, overwrite_file, read_file, remove_file, replace_file,
 };
@@ -152,6 +153,7 @@ impl Node {
         let upstreams = &services.resolver.upstreams;
         jobs::start(&services.jobs, &mut node.workers);
         node.workers.spawn(StoreWatcher::new(Arc::clone(local)));
+        node.workers.spawn(LogWatcher(Arc::clone(&services)));
         node.workers.spawn(SessionReaper(Arc::clone(&services)));
         upstreams.start();
         resume(&services).await?;

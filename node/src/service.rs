@@ -31,6 +31,7 @@ use crate::local::Local;
 use crate::metrics::Metrics;
 use crate::resolve::Resolver;
 use crate::service::cluster::Cluster;
+use crate::service::state::log_waits::LogWaits;
 use crate::service::state::next_collection::NextCollection;
 use crate::service::state::probes::Probes;
 use crate::service::state::progress::ProgressBoard;
@@ -65,6 +66,7 @@ pub(crate) struct Services {
     pub(crate) progress: ProgressBoard,
     recent_pushes: RecentPushes,
     probes: Probes,
+    log_waits: Mutex<LogWaits>,
     pub(crate) next_collection: Arc<NextCollection>,
     pub(crate) pusher_downloads: Arc<PusherDownloads>,
     pub(crate) sessions: Sessions,
@@ -124,7 +126,7 @@ impl Services {
             progress: ProgressBoard::default(),
             recent_pushes: RecentPushes::default(),
             probes: Probes::default(),
-
+            log_waits: Mutex::default(),
             sessions: Sessions::new(config.push.sessions_max, config.push.session_idle),
             authenticator,
             tokens,

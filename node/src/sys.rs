@@ -9,6 +9,7 @@ pub(crate) mod interfaces;
 pub mod log;
 pub mod netrc;
 pub(crate) mod pipe;
+pub mod push_queue;
 pub(crate) mod random;
 pub(crate) mod recent;
 pub mod redact;

@@ -37,6 +37,20 @@ groups:
         annotations:
           summary: The Nix store of the machine is damaged
           description: Run `sudo attic-node doctor`, which names the paths.
+      - alert: AtticNodeBuildsNotPushed
+        expr: attic_node_push_queue_stalled == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: Builds of the machine are not pushed
+          description: Run `sudo attic-node status`, which names the cause.
+      - alert: AtticNodeLogsStalled
+        expr: attic_node_logs_stalled == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: The node does not keep up with the cluster's logs
+          description: Run `sudo attic-node status`.
       - alert: AtticNodeIsolated
         expr: attic_node_mesh_peers == 0 and attic_node_members_away > 0
         for: 30m

@@ -4,17 +4,18 @@ use std::time::Duration;
 
 use attic_store::store_path::StorePath;
 use serde_json::json;
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::args::unattended::{QueueDirArgs, QueueFlushArgs, QueueRunArgs, QueueVerb};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
-use crate::format::{count, date, span};
+use crate::format::{chain, count, date, span};
 use crate::queue::Queue;
 use crate::queue::backlog::Entry;
 use crate::sending::{BatchPusher, observer};
 use crate::signals::{Signals, interruptible};
-use crate::ui::Ui;
+use crate::ui::{Ui, unix_now};
 use crate::unattended::worker::{Patience, Pushed, push_forever, push_queued};
 
 mod script;
@@ -32,13 +33,35 @@ async fn work(context: &Context, args: &QueueRunArgs) -> Result<()> {
     let queue = open(context, &args.queue)?;
     let observer = observer(&context.ui, args.json, false);
     let mut pusher = BatchPusher::new(context, &args.cache, &args.send, observer)?;
-    pusher.check_cache_or_warn().await?;
+    let checked = pusher.check_cache_or_warn().await;
+    if let Err(error) = start_over(&queue, checked.as_ref().err().map(|error| chain(error))).await {
+        context.ui.warn(chain(&error));
+    }
+    checked?;
     context.ui.note(format_args!(
         "👀 Pushing the paths queued in {} to \"{}\"",
         queue.dir().display(),
         args.cache
     ));
     push_forever(context, &queue, &mut pusher, async || {}).await
+}
+
+/// Makes all paths due, as a worker is restarted after a repair. One that cannot start leaves its
+/// `refusal` in the queue, for `status`.
+async fn start_over(queue: &Queue, refusal: Option<String>) -> Result<()> {
+    let queue = queue.clone();
+    spawn_blocking(move || {
+        let Some(mut locked) = queue.begin()? else {
+            return Ok(());
+        };
+        locked.backlog.reset_failures();
+        if let Some(refusal) = refusal {
+            let all = locked.backlog.take(unix_now(), usize::MAX);
+            locked.backlog.put_back_because(all, &refusal);
+        }
+        Ok(locked.save()?)
+    })
+    .await?
 }
 
 /// Pushes the currently queued paths.

@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+pub(crate) use attic_node_core::sys::push_queue::Entry;
 use attic_store::Backoff;
 use attic_store::store_path::StorePath;
-use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Backlog {
@@ -18,42 +18,6 @@ pub(crate) struct Backlog {
 
 /// Paths that are pushed together, each once.
 pub(crate) type Batch = BTreeMap<StorePath, Entry>;
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Entry {
-    /// Time the path was added.
-    pub(crate) since: u64,
-    /// The derivation that was built, when that is known.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) derivation: Option<StorePath>,
-    #[serde(default)]
-    pub(crate) failures: u32,
-    /// Time of the next attempt.
-    #[serde(default)]
-    pub(crate) due: u64,
-    /// Reason for the last failure.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) reason: Option<String>,
-}
-
-impl Entry {
-    /// An entry added at `since` and due immediately.
-    pub(crate) fn new(since: u64) -> Entry {
-        Entry {
-            since,
-            ..Entry::default()
-        }
-    }
-
-    /// A due time beyond the maximum delay came from a wrong clock and is treated as `now`.
-    fn due_at(&self, now: u64) -> u64 {
-        if self.due > now + BACKOFF.max.as_secs() {
-            now
-        } else {
-            self.due
-        }
-    }
-}
 
 impl Backlog {
     pub(crate) fn len(&self) -> usize {
@@ -74,7 +38,7 @@ impl Backlog {
     /// The batch must then be [settled](Backlog::settle) or [put back](Backlog::put_back).
     pub(crate) fn take(&mut self, now: u64, len_max: usize) -> Batch {
         let due = |(path, entry): (&StorePath, &Entry)| {
-            let due = entry.due_at(now);
+            let due = due_at(entry, now);
             (due <= now).then(|| (due, path.clone()))
         };
         let mut paths: Vec<_> = self.entries.iter().filter_map(due).collect();
@@ -86,7 +50,7 @@ impl Backlog {
 
     /// When the next path can be pushed; `None` when nothing waits.
     pub(crate) fn next_due(&self, now: u64) -> Option<u64> {
-        self.entries.values().map(|entry| entry.due_at(now)).min()
+        self.entries.values().map(|entry| due_at(entry, now)).min()
     }
 
     /// Requeues a batch that was not attempted.
@@ -94,6 +58,14 @@ impl Backlog {
         for (path, entry) in batch {
             self.add(path, entry);
         }
+    }
+
+    /// Requeues a batch that failed through no fault of its paths.
+    pub(crate) fn put_back_because(&mut self, mut batch: Batch, reason: &str) {
+        for entry in batch.values_mut() {
+            entry.reason = Some(reason.to_owned());
+        }
+        self.put_back(batch);
     }
 
     /// Schedules the `failed` paths for retry, including closure paths that were not in `batch`.
@@ -138,6 +110,15 @@ impl Backlog {
             entry.failures = 0;
             entry.due = 0;
         }
+    }
+}
+
+/// A due time beyond the maximum delay came from a wrong clock and is treated as `now`.
+fn due_at(entry: &Entry, now: u64) -> u64 {
+    if entry.due > now + BACKOFF.max.as_secs() {
+        now
+    } else {
+        entry.due
     }
 }
 

@@ -14,6 +14,7 @@ use crate::http::request::Shared;
 use crate::http::state::Server;
 use crate::metrics::cluster::CLUSTER_METRICS;
 use crate::service::status::overview::{brief, current};
+use crate::service::status::stalls::Stalls;
 
 /// The routes, without a prefix.
 pub(crate) fn routes() -> Router<Arc<Server>> {
@@ -78,6 +79,7 @@ async fn metrics(server: Shared, headers: HeaderMap) -> impl IntoResponse {
     }
     let sessions = i64::try_from(server.services.sessions.len()).unwrap_or(i64::MAX);
     server.local.metrics.push.sessions.set(sessions);
+    Stalls::find(&server.services).await.measure(metrics);
     let away = brief(&server.services)
         .map(|cluster| cluster.members.saturating_sub(cluster.connected + 1));
     server.local.metrics.members_away.set(away.unwrap_or(0));

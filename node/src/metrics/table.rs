@@ -45,6 +45,8 @@ groups! {
         paths_refused: Counter = "push_paths_refused", "Paths refused";
         sessions_expired: Counter = "push_sessions_expired", "Push sessions ended unused";
         sessions: Gauge = "push_sessions", "Open push sessions";
+        queue_paths: Level = "push_queue_paths", "Builds of this machine that wait to be pushed";
+        queue_stalled: Level = "push_queue_stalled", "1 while their pushes fail, or nothing pushes them";
     }
     GcMetrics {
         runs: Counter = "gc_runs", "Garbage collections finished";

@@ -1,5 +1,6 @@
 //! The state that operations keep in memory between requests.
 
+pub(crate) mod log_waits;
 pub(crate) mod next_collection;
 pub(crate) mod probes;
 pub(crate) mod progress;

@@ -5,3 +5,4 @@ pub(crate) mod diagnosis;
 mod health;
 pub(crate) mod overview;
 pub(crate) mod peers;
+pub(crate) mod stalls;

@@ -152,7 +152,7 @@ impl DataDir {
     }
 
     /// Directory of the queue of paths to push, unless the command line names another. The node itself
-    /// does not use it.
+    /// only reads it, for its health.
     pub fn queue(&self) -> PathBuf {
         self.root.join("queue")
     }

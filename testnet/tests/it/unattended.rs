@@ -1,6 +1,7 @@
 //! Unattended pushing of the host's builds.
 
 mod fake_nix;
+mod health;
 mod workers;
 
 use std::fs::{self, Permissions};

@@ -1,5 +1,6 @@
-//! Requests that the node sends only to report its health.
+//! Requests and reads that the node makes only to report its health.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -8,6 +9,8 @@ use tokio::time::timeout;
 use crate::bucket::SharedBucket;
 use crate::cluster::network::context::ClusterContext;
 use crate::jobs::gc::clock::ahead_of_members;
+use crate::sys::clock::unix_now;
+use crate::sys::push_queue::QueueHealth;
 
 /// The latest results.
 #[derive(Default)]
@@ -15,6 +18,8 @@ pub(crate) struct Probes {
     /// Whether the bucket was silent.
     bucket: Mutex<Option<(Instant, bool)>>,
     clocks: Mutex<Option<Clocks>>,
+    /// With the time until which it is used.
+    queue: Mutex<Option<(Instant, QueueHealth)>>,
 }
 
 /// How old a result may be.
@@ -53,6 +58,20 @@ impl Probes {
         let is_silent = timeout(BUCKET_TIMEOUT, shared.probe()).await.is_err();
         *self.bucket.lock() = Some((Instant::now(), is_silent));
         is_silent
+    }
+
+    /// Anybody may ask, so reading a long queue takes a tenth of the time at most. Blocks.
+    pub(crate) fn queue(&self, dir: &Path) -> QueueHealth {
+        let mut last = self.queue.lock();
+        let start = Instant::now();
+        if let Some((until, health)) = &*last
+            && start < *until
+        {
+            return health.clone();
+        }
+        let health = QueueHealth::of(dir, unix_now());
+        *last = Some((start + 10 * start.elapsed(), health.clone()));
+        health
     }
 
     /// Seconds by which this node's clock is ahead of that of at least half of the members asked.

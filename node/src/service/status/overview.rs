@@ -27,6 +27,7 @@ use crate::service::cluster::Cluster;
 use crate::service::state::probes::{BUCKET_TIMEOUT, Freshness};
 use crate::service::status::health;
 use crate::service::status::peers::views;
+use crate::service::status::stalls::Stalls;
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
@@ -68,6 +69,8 @@ pub(crate) async fn node(services: &Arc<Services>, freshness: Freshness) -> Stat
     status
         .problems
         .extend(services.unapplied.lock().iter().map(health::unapplied));
+    let stalls = Stalls::find(services).await;
+    status.problems.extend(stalls.problems());
     let exclude_fault = services.local.config.exclude_fault.as_ref();
     status.problems.extend(exclude_fault.map(health::exclude));
     let mut failures = services.worker_failures.list();

@@ -3,11 +3,11 @@
 use testnet::machine::Machine;
 use testnet::program::{Outcome, until};
 
-use super::{Lab, build, printed, shows};
+use super::{Lab, await_path, build, printed, shows};
 
 /// Runs the advised command that has these words. The machines lack `sudo`, so root stands in for it.
 #[track_caller]
-pub(super) fn follow(machine: &Machine, shown: &Outcome, words: &str) {
+fn follow(machine: &Machine, shown: &Outcome, words: &str) {
     let text = format!("{}{}", shown.stdout, shown.stderr);
     let advised = text
         .split(['`', ':', ',', '\n'])
@@ -130,4 +130,25 @@ fn a_users_lines_that_replace_the_machines_lists_are_named() {
             .user(&format!("sed -i s/^/extra-/ {file}; attic-node doctor"))
             .succeeds();
     }
+}
+
+#[test]
+fn builds_that_wait_because_nix_shuts_the_pusher_out_are_reported() {
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    machine.root_ok(
+        "attic-node install --push main
+        echo allowed-users = alice >> /etc/nix/nix.conf; systemctl restart nix-daemon",
+    );
+    let path = build(&machine, "secret-plan");
+    let status = || machine.user("attic-node status");
+    until("the builds to be missed", || {
+        status().stdout.contains("their pushes fail")
+    });
+    let shown = status();
+    assert!(!shown.stdout.contains("secret-plan"), "{shown}");
+    follow(&machine, &shown, "queue list");
+    machine.root_ok("sed -i /^allowed-users/d /etc/nix/nix.conf; systemctl restart nix-daemon");
+    follow(&machine, &shown, "systemctl restart");
+    await_path(&machine, &path);
 }

@@ -1,0 +1,67 @@
+//! How long the cluster's logs have gone without progress. Pure.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use attic_p2p::ids::NodeId;
+
+/// For each wait, how much was left at the last look, and since when that has not fallen.
+#[derive(Default)]
+pub(crate) struct LogWaits(BTreeMap<LogWait, (u64, Instant)>);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum LogWait {
+    /// Records wait to be appended to this node's log, which ends with this segment.
+    Append(u64),
+    /// This connected member has segments that this node lacks.
+    Fetch(NodeId),
+}
+
+impl LogWaits {
+    /// Notes how much is left of each wait. Those that are not named have ended.
+    pub(crate) fn observe(&mut self, waits: Vec<(LogWait, u64)>, now: Instant) {
+        let earlier = std::mem::take(&mut self.0);
+        for (wait, left) in waits.into_iter().filter(|(_, left)| *left > 0) {
+            let since = match earlier.get(&wait) {
+                Some(&(before, since)) if left >= before => since,
+                Some(_) | None => now,
+            };
+            self.0.insert(wait, (left, since));
+        }
+    }
+
+    pub(crate) fn stalled(&self, now: Instant) -> Vec<LogWait> {
+        self.0
+            .iter()
+            .filter(|(_, (_, since))| now.duration_since(*since) >= STALLED_AFTER)
+            .map(|(wait, _)| *wait)
+            .collect()
+    }
+}
+
+/// Several rounds of syncing.
+const STALLED_AFTER: Duration = Duration::from_secs(90);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wait_is_stalled_only_while_it_does_not_shrink() {
+        let mut waits = LogWaits::default();
+        let mut now = Instant::now();
+        for (seq, left, stalled) in [
+            (1, 9, 0),
+            (1, 8, 0),
+            (1, 8, 1),
+            (1, 20, 1),
+            (2, 20, 0),
+            (2, 0, 0),
+            (2, 0, 0),
+        ] {
+            now += STALLED_AFTER;
+            waits.observe(vec![(LogWait::Append(seq), left)], now);
+            assert_eq!(waits.stalled(now).len(), stalled, "{seq} {left}");
+        }
+    }
+}
