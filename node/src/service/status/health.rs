@@ -150,7 +150,11 @@ fn copies(cluster: &ClusterStatus, has_bucket: bool) -> Option<Problem> {
         return Some(severity.of(title, detail, remedy));
     }
     if stalled >= COPIES_STALLED_AFTER {
-        let severity = if has_bucket { Notice } else { Warning };
+        let severity = if has_bucket || cluster.connected == 0 {
+            Notice
+        } else {
+            Warning
+        };
         let remedy = "Check that another member is on, or lower `mesh.replicas`.";
         return Some(severity.of("Paths lack their copies on other members", detail, remedy));
     }
@@ -210,7 +214,15 @@ fn absent_members(peers: &[PeerView]) -> Option<Problem> {
     let (severity, title) = match absent.len() {
         0 => return None,
         _ if peers.iter().all(|peer| peer.state != PeerState::Connected) => {
-            (Warning, "No other member can be reached".to_owned())
+            // Being offline is no fault, but a refusal or a ban is.
+            let is_refused = peers.iter().any(|peer| {
+                matches!(
+                    peer.state,
+                    PeerState::Away { reason: Some(_) } | PeerState::Banned { .. }
+                )
+            });
+            let severity = if is_refused { Warning } else { Notice };
+            (severity, "No other member can be reached".to_owned())
         }
         1 => (Notice, "One member is away".to_owned()),
         several => (Notice, format!("{several} members are away")),

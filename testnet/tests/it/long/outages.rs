@@ -71,7 +71,7 @@ fn the_loss_of_a_member_the_bucket_and_the_disk_is_shown_everywhere_with_garage_
     }
 
     let browser = Browser::start(&place);
-    browser.open(&format!("http://{}", node.address()));
+    browser.open(&format!("http://{}/#overview", node.address()));
     let is_shown = |title: &str, alert: &str| {
         browser.shows(title);
         has_series(alert);
@@ -107,10 +107,11 @@ fn the_loss_of_a_member_the_bucket_and_the_disk_is_shown_everywhere_with_garage_
     );
 
     member.kill();
-    is_shown(
+    let status = is_shown(
         "No other member can be reached",
         "ALERTS{alertname='AtticNodeIsolated'}",
     );
+    assert!(status.contains("This node is healthy"), "{status}");
     node.get(&format!("/main/{:032}.narinfo", 0));
     is_shown(
         "An upstream cache fails",
