@@ -272,7 +272,7 @@ impl<'a> BatchPusher<'a> {
             Outcome::SplitBatch => backlog.put_back(batch),
             Outcome::Unavailable(error) => {
                 self.warn_once(&error);
-                backlog.put_back(batch);
+                backlog.put_back_because(batch, &chain(&error));
             }
         }
     }
