@@ -23,6 +23,12 @@ pub(crate) trait Announce: Send + Sync {
     /// Whether another member holds the path.
     fn is_elsewhere(&self, id: CacheId, hash: &StorePathHash) -> bool;
 
+    /// Whether any member has published the path, and it is still in the cache.
+    fn is_announced(&self, id: CacheId, hash: &StorePathHash) -> bool;
+
+    /// Whether the path was in the cache, and has expired or was removed.
+    fn is_gone(&self, id: CacheId, hash: &StorePathHash) -> bool;
+
     /// The time that identifies a push of the path now.
     fn push_time(&self, id: CacheId, hash: &StorePathHash) -> u64;
 

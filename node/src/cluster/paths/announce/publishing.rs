@@ -36,6 +36,14 @@ impl Announce for PathAnnouncer {
         record.is_some_and(|record| !self.view.holders(&record.info.nar_hash).is_empty())
     }
 
+    fn is_announced(&self, id: CacheId, hash: &StorePathHash) -> bool {
+        self.view.is_announced(id, hash)
+    }
+
+    fn is_gone(&self, id: CacheId, hash: &StorePathHash) -> bool {
+        self.view.removal_reason(id, hash).is_some()
+    }
+
     fn push_time(&self, id: CacheId, hash: &StorePathHash) -> u64 {
         self.view.push_time(id, hash, now()).0
     }
