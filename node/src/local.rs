@@ -69,7 +69,7 @@ impl Local {
         Local {
             traffic: TrafficFile::open(DataDir::new(&config.data_dir).traffic()),
             data: DataDir::new(&config.data_dir),
-            nix_store: NixStore::new(&config),
+            nix_store: NixStore::new(&config, publisher.clone()),
             config,
             identity: RwLock::new(identity),
             store,

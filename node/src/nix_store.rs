@@ -12,12 +12,14 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::api::diagnosis::StoreOffer;
 use crate::api::sharing::{OfferStatus, ShareState};
+use crate::caches::publish::Publisher;
 use crate::caches::signatures::{is_signed, may_show, sign};
 use crate::caches::{Cache, Caches};
 use crate::config::{Config, NixStoreConfig};
 use crate::nix_store::catalog::Catalog;
 use crate::nix_store::checked::{Checked, Checks, Outcome};
 use crate::nix_store::inventory::{Inventory, each_offered};
+use crate::nix_store::privacy::Privacy;
 use crate::nix_store::rules::{Rules, Scope, withholds};
 use crate::nix_store::scan::Scan;
 use crate::nix_store::switch::Switch;
@@ -34,6 +36,7 @@ mod entry;
 pub(crate) mod filter;
 mod gaps;
 mod inventory;
+mod privacy;
 mod refresh;
 pub(crate) mod rules;
 mod scan;
@@ -42,6 +45,7 @@ mod switch;
 
 pub(crate) struct NixStore {
     pub(crate) switch: Switch,
+    pub(crate) privacy: Privacy,
     config: NixStoreConfig,
     public_keys: TrustedKeys,
     catalog: Catalog,
@@ -53,11 +57,12 @@ pub(crate) struct NixStore {
 }
 
 impl NixStore {
-    pub(crate) fn new(config: &Config) -> NixStore {
+    pub(crate) fn new(config: &Config, publisher: Publisher) -> NixStore {
         let data = DataDir::new(&config.data_dir);
         let config = config.nix_store.clone();
         NixStore {
             switch: Switch::open(data.sharing(), &config),
+            privacy: Privacy::new(&config, publisher),
             public_keys: config.public_keys.iter().cloned().collect(),
             catalog: Catalog::new(&config.root),
             checks: Checks::default(),
@@ -97,6 +102,9 @@ impl NixStore {
             return None;
         }
         let mut info = details.parse()?;
+        if self.privacy.hides_from(cache, &info) {
+            return None;
+        }
         if rules.local_builds == Some(scope) && rules.is_local_build(&details.entry) {
             sign(cache, &mut info);
         }
@@ -122,6 +130,10 @@ impl NixStore {
             StoreOffer::NotShared
         } else if self.offered(caches, cache, hash).is_some() {
             StoreOffer::Offered(details.entry.signers())
+        } else if let Some(info) = details.parse()
+            && self.privacy.hides_from(cache, &info)
+        {
+            StoreOffer::Excluded
         } else if self.checks.damaged().iter().any(|path| path.hash() == hash) {
             StoreOffer::Damaged
         } else {

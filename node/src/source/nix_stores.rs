@@ -155,6 +155,9 @@ impl NixStores {
                 break info;
             }
         };
+        if self.is_hidden(cache, &info).await {
+            return None;
+        }
         let nar = Arc::new(NixStoreNar {
             local: Arc::clone(&self.local),
             view: self.context.view.clone(),
@@ -170,6 +173,14 @@ impl NixStores {
             info,
             nar,
         })
+    }
+
+    /// The member may know less of private caches than this node, or run an older version.
+    async fn is_hidden(&self, cache: &Arc<Cache>, info: &PathInfo) -> bool {
+        let local = Arc::clone(&self.local);
+        let cache = Arc::clone(cache);
+        let info = info.clone();
+        blocking(move || local.nix_store.privacy.hides_from(&cache, &info)).await
     }
 
     /// In an order that differs from path to path, which spreads small NARs over the members.

@@ -31,6 +31,8 @@ use crate::tests::deltas::first_chunk;
 use crate::tests::member::Member;
 use crate::tests::world::{noise, until};
 
+mod nix_store;
+
 const VAULT: &str = "geheimfach-7q";
 const PIN: &str = "geheimnadel-3k";
 const SUBJECT: &str = "geheimbote-9z";

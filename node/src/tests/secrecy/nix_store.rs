@@ -1,0 +1,145 @@
+//! The private path is also a shared build in a member's Nix store.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::time::Duration;
+
+use attic_store::{NarHash, StorePathHash};
+use rusqlite::Connection;
+use serde_json::json;
+use tempfile::TempDir;
+use tokio::time::{interval, timeout_at};
+
+use super::{Caller, Secret, VAULT, calls, check_names_nothing, comparable, queries};
+use crate::caches::samples::nar_of_file;
+use crate::cluster::network::nix_store_query::StoreQuery;
+use crate::cluster::network::query::Query;
+use crate::tests::member::Member;
+use crate::tests::world::{soon, until};
+
+/// A member that shares its builds, from a store with the tables that a node reads.
+struct Builder {
+    member: Member,
+    root: TempDir,
+    database: Connection,
+}
+
+impl Builder {
+    async fn start() -> Builder {
+        let root = tempfile::tempdir().unwrap();
+        for dir in ["nix/store", "nix/var/nix/db"] {
+            fs::create_dir_all(root.path().join(dir)).unwrap();
+        }
+        let database = Connection::open(root.path().join("nix/var/nix/db/db.sqlite")).unwrap();
+        let tables = "CREATE TABLE Refs (referrer, reference); CREATE TABLE ValidPaths \
+            (id INTEGER PRIMARY KEY, path, hash, narSize, ultimate, deriver, sigs, ca)";
+        database.execute_batch(tables).unwrap();
+        let flags = [
+            ("nix-store.root", root.path().to_str().unwrap()),
+            ("nix-store.share", "true"),
+            ("nix-store.share-local-builds", "true"),
+            PATIENT,
+        ];
+        let member = Member::with(&flags).await;
+        Builder {
+            member,
+            root,
+            database,
+        }
+    }
+
+    fn build(&self, hash: StorePathHash, contents: &[u8]) {
+        let path = format!("/nix/store/{hash}-file");
+        fs::write(self.root.path().join(&path[1..]), contents).unwrap();
+        let nar = nar_of_file(contents);
+        let row = (path, NarHash::of(&nar).to_string(), nar.len() as i64);
+        let insert = "INSERT INTO ValidPaths (path, hash, narSize, ultimate) VALUES (?, ?, ?, 1)";
+        self.database.execute(insert, row).unwrap();
+    }
+
+    /// Builds a public path. Once `other` serves that, it knows of all earlier builds.
+    async fn await_offer_at(&self, other: &Member, number: u8) {
+        let hash = StorePathHash::from_bytes([number; 20]);
+        self.build(hash, b"open");
+        let mut ticks = interval(Duration::from_millis(20));
+        let served = async {
+            while other.get_narinfo(hash).await.status() != 200 {
+                ticks.tick().await;
+            }
+        };
+        timeout_at(soon(), served).await.expect("the offer");
+    }
+}
+
+/// All that the readers of `main` are told when they name the secret.
+async fn answers(builder: &Member, reader: &Member, secret: &Secret) -> BTreeMap<String, String> {
+    let mut answers = BTreeMap::new();
+    for (name, member) in [("builder", builder), ("reader", reader)] {
+        let mut calls = calls(member, secret, "none");
+        calls.retain(|call| call.method == "GET" && call.target.contains("/main/"));
+        let caller = Caller::with_rights_on_main(member, json!({ "r": 1 })).await;
+        for (call, response) in caller.send_all(&calls).await {
+            check_names_nothing(&call, &response, secret);
+            answers.insert(
+                format!("{name}: {}", call.target),
+                comparable(&call, &response),
+            );
+        }
+    }
+    for query in queries(builder.cache_id("main"), secret, "") {
+        // The offer has a filter of all builds, as limits.md says.
+        if matches!(&query, Query::Store(query) if !matches!(query, StoreQuery::Offer)) {
+            answers.insert(
+                format!("{query:?}"),
+                format!("{:?}", reader.ask(builder, query).await),
+            );
+        }
+    }
+    answers
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_public_cache_answers_the_same_with_and_without_a_private_build() {
+    let builder = Builder::start().await;
+    let founder = &builder.member;
+    let reader = Member::with(&[PATIENT]).await;
+    founder.admit(&reader, "*", &[]).await;
+    let secret = Secret::new().await;
+    builder.await_offer_at(&reader, 2).await;
+    let before = answers(founder, &reader, &secret).await;
+
+    builder.build(secret.path, &Secret::contents());
+    let vault = secret.add_to(founder).await;
+    reader.until_known(vault, &secret.path).await;
+    builder.await_offer_at(&reader, 3).await;
+    assert_eq!(answers(founder, &reader, &secret).await, before);
+
+    let removal = json!({ "paths": [secret.path], "force": true });
+    founder
+        .post(&format!("/caches/{VAULT}/remove"), removal)
+        .await;
+    let is_gone = || !reader.cluster().view.is_announced(vault, &secret.path);
+    until("the removal is known", is_gone).await;
+    assert_eq!(answers(founder, &reader, &secret).await, before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_private_path_is_not_taken_from_a_builder_that_does_not_know_the_cache() {
+    let founder = Member::with(&[PATIENT]).await;
+    let builder = Builder::start().await;
+    founder.admit(&builder.member, "main", &["main"]).await;
+    let secret = Secret::new().await;
+    builder.build(secret.path, &Secret::contents());
+    secret.add_to(&founder).await;
+    builder.await_offer_at(&founder, 2).await;
+    assert_eq!(founder.get_narinfo(secret.path).await.status(), 404);
+
+    let removal = json!({ "paths": [secret.path], "force": true });
+    founder
+        .post(&format!("/caches/{VAULT}/remove"), removal)
+        .await;
+    assert_eq!(founder.get_narinfo(secret.path).await.status(), 404);
+}
+
+/// On a busy machine a member must not be taken for asleep.
+const PATIENT: (&str, &str) = ("mesh.deadline", "20s");
