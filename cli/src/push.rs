@@ -9,6 +9,7 @@
 //! | part | does |
 //! |---|---|
 //! | `plan` | which paths, and why not the others (pure) |
+//! | `private` | which paths would become public, and which are held back for that |
 //! | `batch` | which paths together, and in which order (pure) |
 //! | `measure` | compressed size of paths that may exceed the size cap |
 //! | `window` | NARs from disk into chunks in bounded memory |
@@ -43,6 +44,7 @@ use crate::push::encode::Encoders;
 use crate::push::measure::reconsider;
 use crate::push::objects::Source;
 use crate::push::plan::{Planned, Verdict, decide};
+use crate::push::private::PrivatePaths;
 use crate::push::session::{Session, Sessions, request_session};
 use crate::push::state::PushState;
 use crate::push::upload::{InFlightLimit, Upload};
@@ -57,6 +59,7 @@ mod event;
 mod measure;
 mod objects;
 pub(crate) mod plan;
+pub(crate) mod private;
 mod session;
 mod state;
 mod upload;
@@ -97,6 +100,7 @@ pub struct PlanOptions {
     pub(crate) recheck: bool,
     /// The plan is inspected, then abandoned.
     pub(crate) dry_run: bool,
+    pub(crate) private: PrivatePaths,
 }
 
 /// Why a push cannot begin. Nothing has been sent.
@@ -138,11 +142,13 @@ pub enum PushError {
 #[derive(Debug)]
 pub struct Plan {
     client: Client,
-    cache: CacheName,
+    pub(crate) cache: CacheName,
     /// The node's answer.
     reply: PushSession,
     params: ChunkerParams,
     paths: Vec<Planned>,
+    /// The paths of private caches that this push makes public.
+    pub(crate) disclosed: BTreeSet<StorePath>,
     /// Replaces the local store as the source of NARs. An unreadable NAR then fails only its own
     /// path, and no logs or debug information are sent.
     pub(crate) nars: Option<Arc<dyn NarSource>>,
@@ -185,15 +191,17 @@ impl Plan {
             });
             paths = reconsidered.await.expect("reading does not panic");
         }
-        let plan = Plan {
+        let mut plan = Plan {
             client,
             cache: cache.clone(),
             reply,
             params,
             paths,
+            disclosed: BTreeSet::new(),
             nars: None,
             lacking: BTreeSet::new(),
         };
+        plan.check_private(options.private).await?;
         let wanted: u64 = plan.to_send().map(|path| path.info.nar_size).sum();
         let Some(left) = plan.reply.quota_left.filter(|left| wanted > *left) else {
             return Ok(plan);
@@ -205,6 +213,20 @@ impl Plan {
             wanted,
             left,
         })
+    }
+
+    async fn check_private(&mut self, policy: PrivatePaths) -> Result<(), ClientError> {
+        if !self.reply.check_private || policy == PrivatePaths::Ignore {
+            return Ok(());
+        }
+        let paths = self.to_send().map(|path| &path.info).collect();
+        let found = private::find(&self.client, &self.cache, paths).await?;
+        if policy == PrivatePaths::Report {
+            self.disclosed = found;
+        } else if !found.is_empty() {
+            private::hold_back(&mut self.paths, &found);
+        }
+        Ok(())
     }
 
     /// The paths that the push will send.
@@ -276,7 +298,7 @@ impl Plan {
         for Planned { path, verdict } in self.paths {
             match verdict {
                 Verdict::Send { .. } => paths.push(Arc::new(path)),
-                Verdict::TooLarge { .. } | Verdict::NoRoom { .. } => {
+                Verdict::TooLarge { .. } | Verdict::NoRoom { .. } | Verdict::HeldBack { .. } => {
                     lacking.insert(path.info.path);
                 }
                 Verdict::Cached if self.reply.untold.contains(path.info.path.hash()) => {

@@ -17,6 +17,7 @@ use crate::format::{bytes, chain, count};
 use crate::nix::build_log::BuildLogs;
 use crate::nix::{Closure, Extent, LocalStore};
 use crate::push::plan::{Planned, Verdict};
+use crate::push::private::PrivatePaths;
 use crate::push::{Event, Observer, Options, Plan, PlanOptions, PushError};
 use crate::queue::backlog::{Backlog, Batch, pause};
 use crate::queue::claims::Claims;
@@ -82,7 +83,10 @@ pub(crate) fn report_skipped(observer: &dyn Observer, plan: &[Planned]) {
         match verdict {
             Verdict::Cached => observer.event(&Event::Cached(&path.info)),
             Verdict::Upstream { key } => observer.event(&Event::Upstream(&path.info, key)),
-            Verdict::Send { .. } | Verdict::TooLarge { .. } | Verdict::NoRoom { .. } => {}
+            Verdict::Send { .. }
+            | Verdict::TooLarge { .. }
+            | Verdict::NoRoom { .. }
+            | Verdict::HeldBack { .. } => {}
         }
     }
 }
@@ -98,13 +102,26 @@ pub(crate) fn report_too_large(to: &dyn Observer, plan: &[Planned]) -> Vec<(Stor
                 "at most {} fit below the size cap of the node (store.size-cap)",
                 bytes(*room)
             ),
-            Verdict::Send { .. } | Verdict::Cached | Verdict::Upstream { .. } => return None,
+            Verdict::Send { .. }
+            | Verdict::Cached
+            | Verdict::Upstream { .. }
+            | Verdict::HeldBack { .. } => return None,
         };
         let reason = format!("NAR of {}; {most}", bytes(path.info.nar_size));
         to.event(&Event::Failed(&path.info.path, &reason));
         Some((path.info.path.clone(), reason))
     };
     plan.iter().filter_map(failure).collect()
+}
+
+/// Names the private paths that a push makes public.
+pub(crate) fn warn_of_disclosed(ui: &Ui, plan: &Plan) {
+    for path in &plan.disclosed {
+        ui.warn(format_args!(
+            "{path} comes from a private cache: in \"{}\" it is public",
+            plan.cache
+        ));
+    }
 }
 
 /// A hint about paths skipped because an upstream cache signed them; `None` if no path was.
@@ -299,9 +316,35 @@ impl<'a> BatchPusher<'a> {
             self.hinted_left_out = true;
         }
         let mut failed = report_too_large(&*self.observer, plan.paths());
+        failed.extend(self.report_held_back(&plan));
         let options = self.args.options(&self.store);
         failed.extend(plan.push(&options, Arc::clone(&self.observer)).await?);
         Ok(Outcome::Pushed { failed, gone })
+    }
+
+    /// Reports and returns the paths that are private or need a private one, with reasons.
+    fn report_held_back(&self, plan: &Plan) -> Vec<(StorePath, String)> {
+        let cache = self.cache;
+        let mut failed = Vec::new();
+        for Planned { path, verdict } in plan.paths() {
+            let Verdict::HeldBack { private } = verdict else {
+                continue;
+            };
+            let path = &path.info.path;
+            let subject = if path == private {
+                "it".to_owned()
+            } else {
+                format!("it needs {private}, which")
+            };
+            let reason = format!(
+                "{subject} comes from a private cache, and \"{cache}\" is public; push to a private \
+                 cache instead, or publish it with `attic-node push {cache} {}`",
+                path.full(&self.store.store_dir)
+            );
+            self.observer.event(&Event::Failed(path, &reason));
+            failed.push((path.clone(), reason));
+        }
+        failed
     }
 
     async fn plan(&self, closure: Closure, dry_run: bool) -> Result<Plan> {
@@ -311,6 +354,7 @@ impl<'a> BatchPusher<'a> {
             ignore_upstream: self.args.ignore_upstream_cache_filter,
             recheck: false,
             dry_run,
+            private: PrivatePaths::HoldBack,
         };
         Ok(Plan::make(&client, self.cache, closure, options).await?)
     }

@@ -26,6 +26,7 @@
 //! POST   verify   VerifyRequest       -> VerifyReply
 //!
 //! POST   push                      PushPlan -> PushSession
+//! POST   push/private              PrivateQuery -> [StorePathHash]
 //! POST   push/{session}/missing?path=<name>  n × 32 bytes -> ⌈n/8⌉ bytes   see `wire`
 //! PUT    push/{session}/chunks     chunk records -> ChunksReply  see `wire`
 //! PUT    push/{session}/list/{hash}?from=<n>  m × 32 bytes -> 204  ids n..n+m of a path to commit
@@ -774,6 +775,18 @@ pub struct PushSession {
     /// NAR bytes left under the cache's quota, if any, for all missing paths together.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota_left: Option<u64>,
+    /// Whether this push could make private paths public. A [`PrivateQuery`] finds them.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub check_private: bool,
+}
+
+/// Asks which paths come from a private cache, and are not public yet.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PrivateQuery {
+    /// Destination of the push.
+    pub cache: CacheName,
+    /// The paths with the signatures that the client's Nix has; at most [`PLAN_PATHS_MAX`].
+    pub paths: Vec<PathInfo>,
 }
 
 /// An open push session. It ends by `DELETE`, or when unused for `push.session-idle`.

@@ -24,8 +24,8 @@ use attic_node_core::api::{
     ClusterView, CommitOutcome, CommitReply, CommitRequest, GcReply, GcRequest, GcStatus,
     InviteReply, InviteRequest, JoinReply, JoinRequest, KeyImport, KeyRetire, KeyRotate,
     LeaveReply, LeaveRequest, NodeId, Nothing, PathPage, PathView, PeerView, PinPut, PinView,
-    PushPlan, PushSession, PushedByReply, PushedByRequest, RemoveReply, RemoveRequest, RevokeReply,
-    Status, UsageReply, VerifyReply, VerifyRequest,
+    PrivateQuery, PushPlan, PushSession, PushedByReply, PushedByRequest, RemoveReply,
+    RemoveRequest, RevokeReply, Status, UsageReply, VerifyReply, VerifyRequest,
 };
 use attic_store::cache_name::CacheName;
 use attic_store::hash::ChunkId;
@@ -244,6 +244,10 @@ impl Client {
             removal.absent.clear();
         }
         Ok(removal)
+    }
+
+    pub(crate) async fn private_paths(&self, query: &PrivateQuery) -> Result<Vec<StorePathHash>> {
+        self.post("push/private", query).await?.json()
     }
 
     pub(crate) async fn pushed_by(&self, name: &CacheName, subject: &str) -> Result<PushedByReply> {

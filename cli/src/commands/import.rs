@@ -19,8 +19,9 @@ use crate::import::static_cache::StaticCache;
 use crate::import::{Entries, NarSource};
 use crate::nix::{Closure, LocalPath};
 use crate::push::plan::Tally;
+use crate::push::private::PrivatePaths;
 use crate::push::{Event, Observer, Options, Plan, PlanOptions};
-use crate::sending::{explain_path, observer, report_skipped, report_too_large};
+use crate::sending::{explain_path, observer, report_skipped, report_too_large, warn_of_disclosed};
 use crate::signals::interruptible;
 use crate::ui::Ui;
 use crate::ui::progress::CountingObserver;
@@ -55,6 +56,7 @@ async fn nix_cache(context: &Context, args: ImportNixCacheArgs) -> Result<()> {
     let destination = Destination {
         cache: to.name,
         exists: true,
+        private: PrivatePaths::Report,
         store_dir: source.store_dir.clone(),
         nars: Arc::new(source.clone()),
     };
@@ -114,6 +116,7 @@ struct Destination {
     cache: CacheName,
     /// False if the cache was not created because of `--dry-run`.
     exists: bool,
+    private: PrivatePaths,
     store_dir: StoreDir,
     nars: Arc<dyn NarSource>,
 }
@@ -178,8 +181,10 @@ impl<'a> Import<'a> {
             ignore_upstream: true,
             recheck: false,
             dry_run: self.how.dry_run,
+            private: to.private,
         };
         let mut plan = Plan::make(&self.client, &to.cache, closure, options).await?;
+        warn_of_disclosed(self.ui, &plan);
         let tally = Tally::of(plan.paths());
         report_skipped(&*self.observer, plan.paths());
         let refused = report_too_large(&*self.observer, plan.paths());

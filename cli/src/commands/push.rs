@@ -15,8 +15,11 @@ use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, count, suffix};
 use crate::push::plan::{Planned, Tally, Verdict};
+use crate::push::private::PrivatePaths;
 use crate::push::{Event, Plan, PlanOptions};
-use crate::sending::{explain_path, left_out, observer, report_skipped, report_too_large};
+use crate::sending::{
+    explain_path, left_out, observer, report_skipped, report_too_large, warn_of_disclosed,
+};
 use crate::ui::Ui;
 
 mod selection;
@@ -43,12 +46,15 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
         ignore_upstream: args.send.ignore_upstream_cache_filter,
         recheck: args.recheck,
         dry_run: args.dry_run,
+        private: PrivatePaths::Report,
     };
     let plan = if closure.paths.is_empty() {
         None
     } else {
         let plan = Plan::make(&client, &args.cache, closure, options).await;
-        Some(plan.map_err(|error| CliError::from(error).of_push_to(&args.cache))?)
+        let plan = plan.map_err(|error| CliError::from(error).of_push_to(&args.cache))?;
+        warn_of_disclosed(ui, &plan);
+        Some(plan)
     };
     let planned = plan.as_ref().map_or(&[][..], Plan::paths);
     let tally = Tally::of(planned);
@@ -215,6 +221,7 @@ fn describe(verdict: &Verdict, cache: &CacheName) -> (&'static str, String) {
         Verdict::Upstream { key } => ("skip", format!("in upstream, signed by {key}")),
         Verdict::TooLarge { nar_size_max } => exceeds(*nar_size_max, "that the node takes"),
         Verdict::NoRoom { room } => exceeds(*room, "that fit below the size cap of the node"),
+        Verdict::HeldBack { private } => ("fail", format!("{private} is private")),
     }
 }
 

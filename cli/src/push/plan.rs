@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use attic_node_core::api::PushSession;
 use attic_store::narinfo::PathInfo;
 use attic_store::signature::{PublicKey, Signature, TrustedKeys};
+use attic_store::store_path::StorePath;
 
 use crate::nix::{Closure, LocalPath};
 
@@ -34,6 +35,8 @@ pub(crate) enum Verdict {
     TooLarge { nar_size_max: u64 },
     /// A NAR of this size does not fit below the size cap of the node.
     NoRoom { room: u64 },
+    /// The cache is public, and the path is or needs this path of a private cache.
+    HeldBack { private: StorePath },
 }
 
 /// Assigns each path a verdict, preserving order. Removes signatures that name an upstream key but
@@ -99,6 +102,7 @@ impl Tally {
                 Verdict::Cached => &mut tally.cached,
                 Verdict::Upstream { .. } => &mut tally.upstream,
                 Verdict::TooLarge { .. } | Verdict::NoRoom { .. } => &mut tally.too_large,
+                Verdict::HeldBack { .. } => continue,
             } += 1;
         }
         tally

@@ -20,7 +20,8 @@ use serde::Deserialize;
 use crate::api::failure::Failure;
 use crate::api::wire::{CHUNK_PROOF_LEN, IDS_MAX, bitmap, parse_commit, parse_ids, parse_proofs};
 use crate::api::{
-    COMMIT_PATHS_MAX, ChunksReply, CommitReply, ErrorKind, PLAN_PATHS_MAX, PushPlan, PushSession,
+    COMMIT_PATHS_MAX, ChunksReply, CommitReply, ErrorKind, PLAN_PATHS_MAX, PrivateQuery, PushPlan,
+    PushSession,
 };
 use crate::auth::Caller;
 use crate::http::request::{Reply, Shared, caller};
@@ -30,6 +31,7 @@ use crate::service::push::commit::Committer;
 use crate::service::push::plan::{
     self, flag_if_full, missing_or_unproven, must_prove, store_chunks,
 };
+use crate::service::push::private::private_paths;
 use crate::service::state::sessions::Session;
 use crate::sys::pipe::BodyReader;
 use crate::sys::task::blocking;
@@ -38,6 +40,7 @@ use crate::sys::task::blocking;
 pub(crate) fn routes(server: &Arc<Server>) -> Router<Arc<Server>> {
     Router::new()
         .route("/push", post(plan))
+        .route("/push/private", post(private))
         .route("/push/{session}", delete(close))
         .route("/push/{session}/missing", post(missing))
         .route("/push/{session}/chunks", put(chunks))
@@ -118,6 +121,23 @@ async fn plan(server: Shared, caller: Extension<Caller>, request: Request) -> Re
     };
     let services = Arc::clone(&server.services);
     blocking(move || plan::plan(&services, &caller, &cache, &plan).map(Json)).await
+}
+
+async fn private(
+    server: Shared,
+    caller: Extension<Caller>,
+    request: Request,
+) -> Reply<Vec<StorePathHash>> {
+    let query: PrivateQuery = server.json_within(request, body_max(&server)).await?;
+    if query.paths.len() > PLAN_PATHS_MAX {
+        let message = format!("a query of more than {PLAN_PATHS_MAX} paths");
+        return Err(Failure::new(ErrorKind::TooLarge, message));
+    }
+    check(&server, &caller, &query.cache)?;
+    // Until then, the paths of other members are unknown.
+    server.services.cluster.started().await;
+    let found = blocking(move || private_paths(&server.services, &caller, &query.paths));
+    Ok(Json(found.await))
 }
 
 async fn close(server: Shared, pushing: Pushing) -> Result<StatusCode, Failure> {

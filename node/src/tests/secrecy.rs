@@ -29,7 +29,7 @@ use crate::http::state::Server;
 use crate::http::{Endpoint, Socket};
 use crate::tests::deltas::first_chunk;
 use crate::tests::member::Member;
-use crate::tests::world::{noise, until};
+use crate::tests::world::{noise, path_info, until};
 
 mod nix_store;
 
@@ -219,7 +219,11 @@ fn calls(member: &Member, secret: &Secret, session: &str) -> BTreeSet<Call> {
     let mut calls = BTreeSet::new();
     for cache in ["main", VAULT] {
         let planned = json!([{ "hash": hash, "nar_hash": secret.nar.nar }]);
+        let info = path_info(hash, secret.nar.nar, secret.nar.nar_size);
         let bodies = [
+            json!({ "cache": cache, "paths": [info] })
+                .to_string()
+                .into_bytes(),
             json!({ "name": VAULT }).to_string().into_bytes(),
             json!({ "cache": cache, "paths": planned })
                 .to_string()

@@ -6,6 +6,7 @@ mod logs;
 mod output;
 mod policy;
 mod possession;
+mod private;
 mod registered;
 mod sessions;
 mod stores;

@@ -16,6 +16,7 @@ use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::chain;
 use crate::import::attic::{Attic, AtticCache, Storage};
+use crate::push::private::PrivatePaths;
 
 /// Imports each cache in turn. Failing to create one cache does not affect the others.
 pub(super) async fn run(context: &Context, args: ImportAtticArgs) -> Result<()> {
@@ -106,6 +107,8 @@ impl Import<'_> {
         let destination = Destination {
             cache: cache.name.clone(),
             exists: target != Target::New || !self.how.dry_run,
+            // A public cache gets only paths that were public in attic.
+            private: PrivatePaths::Ignore,
             store_dir: cache.store_dir.clone(),
             nars: attic.clone(),
         };

@@ -39,6 +39,7 @@ fn session(missing: &[u64], keys: &[&SecretKey]) -> PushSession {
         nar_size_max: 1100,
         room: None,
         quota_left: None,
+        check_private: false,
     }
 }
 

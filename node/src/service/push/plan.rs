@@ -17,6 +17,7 @@ use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::local::Local;
 use crate::service::Services;
+use crate::service::push::private;
 use crate::service::state::sessions::Session;
 use crate::sys::clock::unix_now;
 use crate::sys::pipe::BodyReader;
@@ -84,6 +85,7 @@ pub(crate) fn plan(
         nar_size_max: local.config.store.nar_size_max,
         room,
         quota_left,
+        check_private: private::needs_check(services, caller, cache),
     })
 }
 

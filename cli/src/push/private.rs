@@ -1,0 +1,94 @@
+//! Finds the paths of a push that come from a private cache, and holds them back.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+
+use attic_node_core::api::PrivateQuery;
+use attic_store::{CacheName, PathInfo, StorePath};
+
+use crate::client::{Client, ClientError};
+use crate::push::plan::{Planned, Verdict};
+
+/// What a push to a public cache does with the paths of private caches.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum PrivatePaths {
+    /// Does not look for them.
+    #[default]
+    Ignore,
+    /// Finds them, and sends them.
+    Report,
+    /// Sends neither them nor their referrers.
+    HoldBack,
+}
+
+/// Asks the node which of `paths` are private.
+pub(super) async fn find(
+    client: &Client,
+    cache: &CacheName,
+    paths: Vec<&PathInfo>,
+) -> Result<BTreeSet<StorePath>, ClientError> {
+    let mut hashes = BTreeSet::new();
+    for part in parts(&paths) {
+        let query = PrivateQuery {
+            cache: cache.clone(),
+            paths: part,
+        };
+        hashes.extend(client.private_paths(&query).await?);
+    }
+    let private = paths
+        .iter()
+        .filter(|info| hashes.contains(info.path.hash()));
+    Ok(private.map(|info| info.path.clone()).collect())
+}
+
+/// Groups of paths that each fit a request.
+fn parts(paths: &[&PathInfo]) -> Vec<Vec<PathInfo>> {
+    let mut parts = Vec::new();
+    let mut part = Vec::new();
+    let mut part_len = 0;
+    for &info in paths {
+        let mut info = info.clone();
+        // References serve only to verify signatures.
+        if info.signatures.is_empty() {
+            info.references.clear();
+        }
+        let len = serde_json::to_vec(&info).map_or(0, |json| json.len());
+        if part_len + len > PART_LEN_MAX {
+            parts.push(mem::take(&mut part));
+            part_len = 0;
+        }
+        part.push(info);
+        part_len += len;
+    }
+    parts.push(part);
+    parts.retain(|part| !part.is_empty());
+    parts
+}
+
+/// Takes the `private` paths out of a plan. Their referrers go too, before any build log is sent.
+pub(super) fn hold_back(plan: &mut [Planned], private: &BTreeSet<StorePath>) {
+    let mut referrers = BTreeMap::<StorePath, Vec<usize>>::new();
+    let mut todo = Vec::new();
+    for (at, Planned { path, .. }) in plan.iter().enumerate() {
+        if private.contains(&path.info.path) {
+            todo.push((at, path.info.path.clone()));
+            continue;
+        }
+        for reference in &path.info.references {
+            referrers.entry(reference.clone()).or_default().push(at);
+        }
+    }
+    while let Some((at, private)) = todo.pop() {
+        let planned = &mut plan[at];
+        if matches!(planned.verdict, Verdict::Send { .. }) {
+            let next = referrers
+                .remove(&planned.path.info.path)
+                .unwrap_or_default();
+            todo.extend(next.into_iter().map(|at| (at, private.clone())));
+            planned.verdict = Verdict::HeldBack { private };
+        }
+    }
+}
+
+/// A node may limit bodies to a MiB.
+const PART_LEN_MAX: usize = 512 << 10;
