@@ -100,6 +100,8 @@ pub struct PlanOptions {
     pub(crate) recheck: bool,
     /// The plan is inspected, then abandoned.
     pub(crate) dry_run: bool,
+    /// Leave out the paths that were removed from the cache.
+    pub(crate) skip_removed: bool,
     pub(crate) private: PrivatePaths,
 }
 
@@ -147,6 +149,8 @@ pub struct Plan {
     reply: PushSession,
     params: ChunkerParams,
     paths: Vec<Planned>,
+    /// The paths that [`PlanOptions::skip_removed`] has left out. They have no verdict.
+    pub(crate) removed: Vec<LocalPath>,
     /// The paths of private caches that this push makes public.
     pub(crate) disclosed: BTreeSet<StorePath>,
     /// Replaces the local store as the source of NARs. An unreadable NAR then fails only its own
@@ -163,7 +167,7 @@ impl Plan {
     pub async fn make(
         client: &Client,
         cache: &CacheName,
-        closure: Closure,
+        mut closure: Closure,
         options: PlanOptions,
     ) -> Result<Plan, PushError> {
         let client = client.clone();
@@ -182,6 +186,15 @@ impl Plan {
         let params = version
             .and_then(ChunkerParams::from_byte)
             .ok_or(PushError::Chunker(reply.chunker_version))?;
+        let mut removed = Vec::new();
+        if options.skip_removed {
+            let hashes: BTreeSet<_> = reply.removed.iter().copied().collect();
+            removed.extend(
+                closure
+                    .paths
+                    .extract_if(.., |path| hashes.contains(path.info.path.hash())),
+            );
+        }
         let mut paths = decide(closure, &reply, options.ignore_upstream);
         let lacks_room = |planned: &Planned| matches!(planned.verdict, Verdict::NoRoom { .. });
         if paths.iter().any(lacks_room) {
@@ -197,6 +210,7 @@ impl Plan {
             reply,
             params,
             paths,
+            removed,
             disclosed: BTreeSet::new(),
             nars: None,
             lacking: BTreeSet::new(),

@@ -354,6 +354,7 @@ impl<'a> BatchPusher<'a> {
             ignore_upstream: self.args.ignore_upstream_cache_filter,
             recheck: false,
             dry_run,
+            skip_removed: false,
             private: PrivatePaths::HoldBack,
         };
         Ok(Plan::make(&client, self.cache, closure, options).await?)

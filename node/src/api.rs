@@ -744,6 +744,9 @@ pub struct PushSession {
     pub session: Option<SessionGrant>,
     /// Paths the cache lacks or holds with another NAR, in the order of the plan.
     pub missing: Vec<StorePathHash>,
+    /// Missing paths that were once removed or quarantined. An import leaves them out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub removed: Vec<StorePathHash>,
     /// Cached paths with too many references to announce to the cluster. Only this node serves
     /// them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -19,6 +19,7 @@ use crate::caches::settings::Settings;
 use crate::caches::{Cache, Caches};
 use crate::config::Config;
 use crate::local::attachments::Unattached;
+use crate::local::removals::Removals;
 use crate::local::traffic::TrafficFile;
 use crate::metrics::Metrics;
 use crate::nix_store::NixStore;
@@ -27,6 +28,7 @@ use crate::sys::log::chain;
 
 pub(crate) mod attachments;
 pub(crate) mod base;
+mod removals;
 pub(crate) mod rows;
 mod seed;
 pub(crate) mod traffic;
@@ -41,6 +43,7 @@ pub(crate) struct Local {
     pub(crate) nix_store: NixStore,
     pub(crate) narinfos: Arc<NarinfoMemory>,
     pub(crate) publisher: Publisher,
+    pub(crate) removals: Removals,
     pub(crate) metrics: Metrics,
     pub(crate) traffic: TrafficFile,
     /// The shared bucket and its name; set before the node enters a cluster.
@@ -68,6 +71,7 @@ impl Local {
         };
         Local {
             traffic: TrafficFile::open(DataDir::new(&config.data_dir).traffic()),
+            removals: Removals::new(DataDir::new(&config.data_dir).removed()),
             data: DataDir::new(&config.data_dir),
             nix_store: NixStore::new(&config, publisher.clone()),
             config,

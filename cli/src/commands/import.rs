@@ -105,6 +105,8 @@ struct Import<'a> {
     announced: u64,
     /// Paths that were already cached.
     cached: u64,
+    /// Paths that stay away, because they were removed or quarantined.
+    removed: u64,
     /// Name and reason of each failure.
     failed: Vec<(String, String)>,
     /// The paths of the current cache whose upload failed. Their referrers fail too.
@@ -132,6 +134,7 @@ impl<'a> Import<'a> {
             imported: 0,
             announced: 0,
             cached: 0,
+            removed: 0,
             failed: Vec::new(),
             lacking: BTreeSet::new(),
         })
@@ -181,10 +184,12 @@ impl<'a> Import<'a> {
             ignore_upstream: true,
             recheck: false,
             dry_run: self.how.dry_run,
+            skip_removed: true,
             private: to.private,
         };
         let mut plan = Plan::make(&self.client, &to.cache, closure, options).await?;
         warn_of_disclosed(self.ui, &plan);
+        self.count_removed(&plan.removed)?;
         let tally = Tally::of(plan.paths());
         report_skipped(&*self.observer, plan.paths());
         let refused = report_too_large(&*self.observer, plan.paths());
@@ -202,7 +207,7 @@ impl<'a> Import<'a> {
         plan.lacking = self.lacking.clone();
         let bar = self.ui.wait("Importing");
         let done = self.imported;
-        let left = self.announced.saturating_sub(self.cached);
+        let left = self.announced.saturating_sub(self.cached + self.removed);
         bar.show("Importing", done, left.max(done + tally.send));
         let observer = Arc::new(CountingObserver(Arc::clone(&self.observer), bar));
         let failed = plan.push(&Options::new(self.how.jobs), observer).await?;
@@ -210,6 +215,17 @@ impl<'a> Import<'a> {
         self.lacking
             .extend(failed.iter().map(|(path, _)| path.clone()));
         self.failed.extend(failed.into_iter().map(named));
+        Ok(())
+    }
+
+    fn count_removed(&mut self, paths: &[LocalPath]) -> Result<()> {
+        self.removed += paths.len() as u64;
+        if self.how.dry_run || self.how.json {
+            for path in paths {
+                let reason = Some("removed or quarantined");
+                explain_path(self.ui, self.how.json, &path.info, "skip", reason)?;
+            }
+        }
         Ok(())
     }
 
@@ -241,7 +257,14 @@ impl<'a> Import<'a> {
         if how.json {
             ui.json(&json!({
                 "event": "done", "imported": imported, "cached": cached, "failed": failed.len(),
+                "removed": self.removed,
             }))?;
+        }
+        if self.removed > 0 {
+            ui.note(format_args!(
+                "left out, since removed or quarantined here: {}; `attic-node push` brings a path back",
+                count(self.removed, "path")
+            ));
         }
         for (name, reason) in &failed {
             ui.note(format_args!("not imported: {name}: {reason}"));

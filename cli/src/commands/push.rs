@@ -46,6 +46,7 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
         ignore_upstream: args.send.ignore_upstream_cache_filter,
         recheck: args.recheck,
         dry_run: args.dry_run,
+        skip_removed: false,
         private: PrivatePaths::Report,
     };
     let plan = if closure.paths.is_empty() {

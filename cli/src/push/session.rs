@@ -152,6 +152,7 @@ pub(super) async fn request_session(
         let more = client.plan(&next).await?;
         reply.session = more.session.or(reply.session);
         reply.missing.extend(more.missing);
+        reply.removed.extend(more.removed);
         reply.untold.extend(more.untold);
         reply.room = reply.room.into_iter().chain(more.room).min();
         // Each response credits the space of the paths that its own part replaces.

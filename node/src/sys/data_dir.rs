@@ -10,6 +10,7 @@
 //! caches/<name>.toml  settings of a cache
 //! keys/<name>.key     its secret signing key in Nix's text form, 0600
 //! ended-keys          text: the public keys that have ended
+//! removed/<name>      text: the paths that were removed from a cache outside a cluster
 //! store/              packs and index
 //! queue/              paths that a post-build-hook left to be pushed
 //! cluster/            certificate, keys and logs of its cluster; absent while it is in none
@@ -134,6 +135,11 @@ impl DataDir {
     /// The choice whether to share the Nix store, and a pause.
     pub fn sharing(&self) -> PathBuf {
         self.root.join("sharing.json")
+    }
+
+    /// The lists of removed paths, each under the name of its cache.
+    pub(crate) fn removed(&self) -> PathBuf {
+        self.root.join("removed")
     }
 
     /// The bytes that the node has served and saved.

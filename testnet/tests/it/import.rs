@@ -272,6 +272,40 @@ fn an_existing_cache_keeps_its_key_unless_it_is_empty() {
     postgres.exits_with(2).prints("docs/guides/from-attic.md");
 }
 
+#[test]
+fn a_repeated_import_leaves_removed_paths_out_with_and_without_a_cluster() {
+    let attic = AtticServer::start();
+    let cache = attic.add_cache(
+        "team",
+        &KeyPair::generate("migrated-again"),
+        &settings(true),
+    );
+    let paths = chain("migrated-again", 3);
+    for path in &paths {
+        attic.add_path(cache, path, "none", usize::MAX);
+    }
+    for has_cluster in [false, true] {
+        let mut node = TestNode::start();
+        if has_cluster {
+            node.run_ok(&["invite"]);
+        }
+        import(&node, &attic, &[]).succeeds();
+        node.run_ok(&["rm", "team", &paths[1]]);
+        node.run_ok(&["quarantine", "team", &paths[2]]);
+        node.stop();
+        node.start_again();
+        for args in [&[][..], &["--dry-run"]] {
+            import(&node, &attic, args)
+                .succeeds()
+                .prints("removed or quarantined here: 2 paths");
+        }
+        let statuses = || [0, 1, 2].map(|at| node.narinfo("team", &paths[at]).status);
+        assert_eq!(statuses(), [200, 404, 404]);
+        node.run_ok(&["push", "team", &paths[1]]);
+        assert_eq!(statuses(), [200, 200, 404]);
+    }
+}
+
 /// Large objects are read in parts.
 #[test]
 fn the_bucket_of_an_attic_is_read_in_place_with_moto() {

@@ -160,6 +160,11 @@ pub(crate) fn destroy_cache(services: &Services, name: &CacheName) -> Result<Arc
         Err(CacheError::Absent(_)) if cache.settings.shared_as.is_some() => {}
         destroyed => drop(destroyed?),
     }
+    services
+        .local
+        .removals
+        .forget(name)
+        .map_err(Failure::internal)?;
     Ok(cache)
 }
 

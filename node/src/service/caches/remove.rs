@@ -12,6 +12,7 @@ use crate::api::{PinnedPath, RemoveReply, RemoveRequest};
 use crate::caches::Cache;
 
 use crate::service::Services;
+use crate::sys::log::chain;
 
 pub(crate) fn remove_paths(
     services: &Services,
@@ -64,6 +65,12 @@ pub(crate) fn remove_paths(
             };
             cluster.owners.announcer.remove(&shared, &doomed, reason)?;
             cluster.owners.promises.withdraw_deleted(&shared, &rows)?;
+        } else if let Err(error) = services.local.removals.add(&cache.name, &doomed) {
+            // Removing must work on a full disk.
+            tracing::warn!(
+                cause = chain(&error),
+                "an import may bring removed paths back"
+            );
         }
     }
     Ok(reply)

@@ -5,6 +5,7 @@ use std::io::{self, BufRead, Read};
 use std::sync::Arc;
 use std::time::Instant;
 
+use attic_p2p::membership::time::UnixTime;
 use attic_store::chunker::{CHUNK_LEN_MAX, ChunkerParams};
 use attic_store::frame::frame_len_max;
 use attic_store::{ImportError, Store, StoreError, StorePathHash};
@@ -15,6 +16,7 @@ use crate::api::wire::{CHUNK_HEADER_LEN, ChunkHeader, ChunkProof};
 use crate::api::{ErrorKind, PlanPath, PushPlan, PushSession, SessionGrant};
 use crate::auth::Caller;
 use crate::caches::Cache;
+use crate::cluster::requests::nix_store_request::is_removed;
 use crate::local::Local;
 use crate::service::Services;
 use crate::service::push::private;
@@ -73,6 +75,7 @@ pub(crate) fn plan(
     Ok(PushSession {
         session: granted,
         missing: hashes(&paths.absent),
+        removed: removed(services, cache, &paths.absent)?,
         untold: unannounced,
         skip_signed_by: view.skip_signed_by,
         upstream_key_names: view.upstream_key_names,
@@ -112,6 +115,40 @@ fn split<'a>(local: &Local, plan: &'a PushPlan, recheck: bool) -> Result<Split<'
 
 fn hashes(paths: &[&PlanPath]) -> Vec<StorePathHash> {
     paths.iter().map(|path| path.hash).collect()
+}
+
+/// Those of the `absent` paths that somebody has removed. That includes a bad build whose path was
+/// pushed again with other contents.
+fn removed(
+    services: &Services,
+    cache: &Cache,
+    absent: &[&PlanPath],
+) -> Result<Vec<StorePathHash>, Failure> {
+    if absent.is_empty() {
+        return Ok(Vec::new());
+    }
+    let here = services
+        .local
+        .removals
+        .of(&cache.name)
+        .map_err(Failure::internal)?;
+    let shared = services.shared(cache);
+    let mut removed = Vec::new();
+    for PlanPath { hash, nar_hash, .. } in absent {
+        let in_cluster = shared.as_ref().is_some_and(|(shared, cluster)| {
+            // A push gets a time after the path's tombstone.
+            let has_tombstone = cluster.view.push_time(shared.id, hash, UnixTime(0)) > UnixTime(0);
+            has_tombstone || is_removed(&cluster.view, shared.id, hash)
+        });
+        if (in_cluster || here.contains(hash))
+            && services
+                .announced(cache, hash)
+                .is_none_or(|info| info.nar_hash != *nar_hash)
+        {
+            removed.push(*hash);
+        }
+    }
+    Ok(removed)
 }
 
 /// Whether a path of a shared cache cannot be announced.
