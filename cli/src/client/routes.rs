@@ -218,6 +218,12 @@ impl Client {
         self.get(&path).await?.json()
     }
 
+    /// Whether the node knows of no path in the cache, on any member.
+    pub(crate) async fn is_cache_empty(&self, name: &CacheName) -> Result<bool> {
+        let matches: Value = self.get(&format!("caches/{name}/search")).await?.json()?;
+        Ok(matches["paths"].as_array().is_some_and(Vec::is_empty))
+    }
+
     /// Asks for the page that begins at the path, which nodes of every version can answer.
     pub(crate) async fn path(
         &self,

@@ -27,6 +27,7 @@ use crate::ui::Ui;
 use crate::ui::progress::CountingObserver;
 
 mod attic;
+mod target;
 
 pub(super) async fn run(context: &Context, verb: ImportVerb) -> Result<()> {
     let import = async {

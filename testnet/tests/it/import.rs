@@ -5,6 +5,7 @@ use std::fs;
 use std::net::Ipv4Addr;
 
 use serde_json::{Value, json};
+use testnet::cluster::Cluster;
 use testnet::http::Request;
 use testnet::moto::Moto;
 use testnet::nix::{KeyPair, NixClient, dump, random_path};
@@ -270,6 +271,71 @@ fn an_existing_cache_keeps_its_key_unless_it_is_empty() {
     unknown.prints("attic has no cache other; it has: main, used");
     let postgres = import_from(&node, "postgres://attic@db/attic", &attic.storage(), &[]);
     postgres.exits_with(2).prints("docs/guides/from-attic.md");
+}
+
+/// An attic whose cache `main` has one path.
+fn attic_with_main(public: bool) -> (AtticServer, String) {
+    let attic = AtticServer::start();
+    let cache = attic.add_cache("main", &KeyPair::generate("main"), &settings(public));
+    let path = random_path("migrated-main", 1000);
+    attic.add_path(cache, &path, "none", usize::MAX);
+    (attic, path)
+}
+
+#[test]
+fn a_private_cache_is_not_imported_into_a_public_one() {
+    let (attic, path) = attic_with_main(false);
+    let used = TestNode::start();
+    used.run_ok(&["push", "main", &random_path("migrated-trial", 1000)]);
+    let shared = TestNode::start();
+    shared.run_ok(&["invite"]);
+    for node in [&used, &shared] {
+        for args in [&["--dry-run"][..], &[]] {
+            import(node, &attic, args)
+                .exits_with(1)
+                .prints("private in attic and public here");
+        }
+        assert_eq!(node.narinfo("main", &path).status, 404);
+    }
+    used.run_ok(&["cache", "configure", "main", "--private"]);
+    import(&used, &attic, &[]).succeeds().prints("1 imported");
+}
+
+#[test]
+fn an_empty_private_cache_stays_private() {
+    let (attic, path) = attic_with_main(true);
+    let node = TestNode::start();
+    node.run_ok(&["cache", "configure", "main", "--private"]);
+    import(&node, &attic, &[])
+        .succeeds()
+        .prints("stays private");
+    assert_eq!(node.narinfo("main", &path).status, 404);
+}
+
+#[test]
+fn an_import_and_its_dry_run_say_what_changes_for_nix() {
+    let (attic, _) = attic_with_main(false);
+    let node = TestNode::start();
+    for args in [&["--dry-run"][..], &[]] {
+        import(&node, &attic, args)
+            .succeeds()
+            .prints("attic's key, priority 41")
+            .prints("cache configure main --priority 30")
+            .prints("use main --system");
+    }
+}
+
+#[test]
+fn a_cache_with_paths_on_another_member_keeps_its_key_and_settings() {
+    let (attic, _) = attic_with_main(true);
+    let nodes = Cluster::with_config(2, "[mesh]\nreplicas = 1\n");
+    nodes.admit(1, &["--write", "main"]);
+    nodes.wait_writable(1, "main");
+    nodes[1].run_ok(&["push", "main", &random_path("migrated-trial", 1000)]);
+    nodes.wait_listed(1);
+    let before: Value = nodes[0].api_get("caches/main");
+    import(&nodes[0], &attic, &[]).succeeds();
+    assert_eq!(nodes[0].api_get::<Value>("caches/main"), before);
 }
 
 #[test]
