@@ -4,8 +4,9 @@
 //! builds that it runs for that client. All bytes pass unchanged, so the protocol's version does not
 //! matter.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
+use std::mem;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,15 +22,23 @@ pub(crate) struct EndedBuild {
     pub(crate) derivation: String,
     /// The daemon keeps the outputs from its collector for as long as this stays open.
     _connection: Arc<OwnedFd>,
-    /// The client hears of the end only when this is dropped, so it cannot collect the outputs first.
-    _is_handled: oneshot::Sender<()>,
+    /// The client hears of the end only when this is gone, so it cannot collect the outputs first.
+    again: oneshot::Sender<String>,
+}
+
+impl EndedBuild {
+    /// Has the build reported once more, when the daemon has finished the client's request. Since
+    /// 2.94, Lix reports the end of a build before its outputs are valid.
+    pub(crate) fn report_again(self) {
+        let _ = self.again.send(self.derivation);
+    }
 }
 
 /// Where the proxy reports to.
 #[derive(Clone)]
 pub(crate) struct Reports {
     pub(crate) ended: UnboundedSender<EndedBuild>,
-    /// The number of builds that have begun, and are not in `ended` yet.
+    /// The number of builds that have begun, and have yet to be reported for the last time.
     pub(crate) running: watch::Sender<usize>,
 }
 
@@ -48,33 +57,44 @@ async fn relay(mut client: UnixStream, daemon: PathBuf, reports: Reports) -> io:
     let mut daemon = UnixStream::connect(daemon).await?;
     let connection = Arc::new(daemon.as_fd().try_clone_to_owned()?);
     let report = |derivation| {
-        let (is_handled, handled) = oneshot::channel();
+        let (again, handled) = oneshot::channel();
         let _ = reports.ended.send(EndedBuild {
             derivation,
             _connection: Arc::clone(&connection),
-            _is_handled: is_handled,
+            again,
         });
         handled
     };
     let mut builds = Builds::default();
+    // Builds that have ended without valid outputs so far.
+    let mut unsettled = BTreeSet::new();
+    let mut counted = 0;
     let (mut from_client, mut to_client) = client.split();
     let (mut from_daemon, mut to_daemon) = daemon.split();
     let replies = async {
         let mut buffer = vec![0; 64 << 10];
         while let len @ 1.. = from_daemon.read(&mut buffer).await? {
-            let before = builds.running.len();
-            let mut last_ended = None;
-            builds.scan(&buffer[..len], |derivation| {
-                last_ended = Some(report(derivation))
+            let mut ended = BTreeSet::new();
+            let is_finished = builds.scan(&buffer[..len], |derivation| {
+                ended.insert(derivation);
             });
-            let after = builds.running.len();
-            if after != before {
+            if is_finished {
+                ended.append(&mut unsettled);
+            }
+            let handled: Vec<_> = ended.into_iter().map(report).collect();
+            for handled in handled {
+                if let Ok(derivation) = handled.await
+                    && !is_finished
+                {
+                    unsettled.insert(derivation);
+                }
+            }
+            let open = builds.running.len() + unsettled.len();
+            let before = mem::replace(&mut counted, open);
+            if open != before {
                 reports
                     .running
-                    .send_modify(|count| *count = *count + after - before);
-            }
-            if let Some(handled) = last_ended {
-                let _ = handled.await;
+                    .send_modify(|count| *count = *count + open - before);
             }
             to_client.write_all(&buffer[..len]).await?;
         }
@@ -85,11 +105,10 @@ async fn relay(mut client: UnixStream, daemon: PathBuf, reports: Reports) -> io:
         sent = copy(&mut from_client, &mut to_daemon) => sent.map(drop),
         received = replies => received,
     };
-    let stopped = builds.running.len();
-    for derivation in builds.running.into_values() {
+    for derivation in builds.running.into_values().chain(unsettled) {
         drop(report(derivation));
     }
-    reports.running.send_modify(|count| *count -= stopped);
+    reports.running.send_modify(|count| *count -= counted);
     relayed
 }
 
@@ -104,9 +123,11 @@ pub(crate) struct Builds {
 }
 
 impl Builds {
-    pub(crate) fn scan(&mut self, bytes: &[u8], mut ended: impl FnMut(String)) {
+    /// Returns whether the daemon has finished a request.
+    pub(crate) fn scan(&mut self, bytes: &[u8], mut ended: impl FnMut(String)) -> bool {
         self.unread.extend(bytes);
         let mut done = 0;
+        let mut is_finished = false;
         loop {
             match read_message(&self.unread[done..]) {
                 Ok(Message::Started(id, path)) => drop(self.running.insert(id, path)),
@@ -115,6 +136,7 @@ impl Builds {
                         ended(path);
                     }
                 }
+                Ok(Message::Finished) => is_finished = true,
                 Err(error) if error.kind() == ErrorKind::UnexpectedEof => break,
                 Ok(Message::Other) | Err(_) => {}
             }
@@ -122,6 +144,7 @@ impl Builds {
             done += size_of::<u64>();
         }
         self.unread.drain(..done);
+        is_finished
     }
 }
 
@@ -129,6 +152,8 @@ enum Message {
     /// The id of an activity, and the derivation that it builds.
     Started(u64, String),
     Stopped(u64),
+    /// The result of a request follows, or its error.
+    Finished,
     Other,
 }
 
@@ -137,6 +162,7 @@ fn read_message(bytes: &[u8]) -> io::Result<Message> {
     match reader.number()? {
         START_ACTIVITY => {}
         STOP_ACTIVITY => return Ok(Message::Stopped(reader.number()?)),
+        LAST | ERROR => return Ok(Message::Finished),
         _ => return Ok(Message::Other),
     }
     let id = reader.number()?;
@@ -157,6 +183,8 @@ fn read_message(bytes: &[u8]) -> io::Result<Message> {
 
 const START_ACTIVITY: u64 = 0x5354_5254;
 const STOP_ACTIVITY: u64 = 0x5354_4f50;
+const LAST: u64 = 0x616c_7473;
+const ERROR: u64 = 0x6378_7470;
 const BUILD: u64 = 105;
 const TEXT_LEN_MAX: u32 = 4096;
 
@@ -201,6 +229,34 @@ mod tests {
             }
             assert_eq!(ended, ["/a.drv"]);
             assert_eq!(builds.running.into_values().collect::<Vec<_>>(), ["/c.drv"]);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_build_without_outputs_is_reported_again_when_its_request_ends() {
+        for end in [Some(LAST), Some(ERROR), None] {
+            let dir = tempfile::tempdir().unwrap();
+            let socket = dir.path().join("socket");
+            let listener = UnixListener::bind(&socket).unwrap();
+            let (mut client, ours) = UnixStream::pair().unwrap();
+            let (ended, mut builds) = tokio::sync::mpsc::unbounded_channel();
+            let (running, mut count) = watch::channel(0);
+            tokio::spawn(relay(ours, socket, Reports { ended, running }));
+            let (mut daemon, _) = listener.accept().await.unwrap();
+
+            let mut build = [start(1, BUILD, b"/a.drv\0\0"), words(&[STOP_ACTIVITY, 1])].concat();
+            daemon.write_all(&build).await.unwrap();
+            builds.recv().await.unwrap().report_again();
+            client.read_exact(&mut build).await.unwrap();
+            assert!(builds.is_empty());
+            assert_eq!(*count.borrow(), 1);
+
+            match end {
+                Some(word) => daemon.write_all(&words(&[word])).await.unwrap(),
+                None => client.shutdown().await.unwrap(),
+            }
+            assert_eq!(builds.recv().await.unwrap().derivation, "/a.drv");
+            count.wait_for(|count| *count == 0).await.unwrap();
         }
     }
 

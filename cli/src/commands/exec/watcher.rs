@@ -210,7 +210,7 @@ impl Queuer {
             }
             let builds = mem::take(&mut builds);
             let queuer = self.clone();
-            let queued = spawn_blocking(move || queuer.queue(&builds)).await;
+            let queued = spawn_blocking(move || queuer.queue(builds)).await;
             if let Err(error) = queued.unwrap_or_else(|error| Err(error.into())) {
                 self.ui
                     .warn(format_args!("not queued to be pushed: {}", chain(&error)));
@@ -219,13 +219,14 @@ impl Queuer {
         }
     }
 
-    /// A build that has failed has no valid outputs.
-    fn queue(&self, builds: &[EndedBuild]) -> Result<()> {
-        let outputs: BTreeSet<StorePath> = builds
+    /// A build without valid outputs has failed, or the daemon still registers them.
+    fn queue(&self, builds: Vec<EndedBuild>) -> Result<()> {
+        let outputs: Vec<Vec<StorePath>> = builds
             .iter()
-            .flat_map(|build| outputs_of(&self.store, &build.derivation))
+            .map(|build| outputs_of(&self.store, &build.derivation))
             .collect();
-        let valid = self.store.query(&outputs, Extent::Paths)?.paths.into_iter();
+        let all: BTreeSet<StorePath> = outputs.iter().flatten().cloned().collect();
+        let valid = self.store.query(&all, Extent::Paths)?.paths.into_iter();
         let batch: Batch = valid
             .map(|path| (path.info.path, Entry::new(unix_now())))
             .collect();
@@ -234,7 +235,13 @@ impl Queuer {
                 claims.add(path);
             }
         }
-        self.run.add(&self.store, &batch)
+        self.run.add(&self.store, &batch)?;
+        for (build, outputs) in builds.into_iter().zip(outputs) {
+            if outputs.is_empty() || outputs.iter().any(|path| !batch.contains_key(path)) {
+                build.report_again();
+            }
+        }
+        Ok(())
     }
 }
 
@@ -251,7 +258,7 @@ fn outputs_of(store: &LocalStore, derivation: &str) -> Vec<StorePath> {
     }
     known
         .iter()
-        .filter_map(|path| store.resolve(path.as_ref()).ok())
+        .filter_map(|path| StorePath::parse_full(&store.store_dir, path).ok())
         .collect()
 }
 
