@@ -23,7 +23,9 @@ use tokio::net::{TcpStream, UnixStream};
 use crate::caches::nar_file::NarFile;
 use crate::cluster::network::nix_store_query::StoreQuery;
 use crate::cluster::network::path_build::Build;
-use crate::cluster::network::query::{KeepRequest, Pull, PushedBy, Query, SecretText, SignRequest};
+use crate::cluster::network::query::{
+    AttachmentRequest, KeepRequest, Pull, PushedBy, Query, SecretText, SignRequest,
+};
 use crate::exchange::announced::AnnouncedNar;
 use crate::http::state::Server;
 use crate::http::{Endpoint, Socket};
@@ -406,6 +408,11 @@ fn queries(cache: CacheId, secret: &Secret, token: &str) -> Vec<Query> {
         },
         Query::Keep(keep(false)),
         Query::Keep(keep(true)),
+        Query::KeepAttachments(AttachmentRequest {
+            cache,
+            attachments: vec![(hash, LOG.to_owned())],
+            is_parting: true,
+        }),
         Query::Pull(Pull {
             cache,
             hash,
