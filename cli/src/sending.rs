@@ -98,10 +98,16 @@ pub(crate) fn report_too_large(to: &dyn Observer, plan: &[Planned]) -> Vec<(Stor
             Verdict::TooLarge { nar_size_max } => {
                 format!("the node takes at most {}", bytes(*nar_size_max))
             }
-            Verdict::NoRoom { room } => format!(
-                "at most {} fit below the size cap of the node (store.size-cap)",
-                bytes(*room)
-            ),
+            Verdict::NoRoom { room, because } => {
+                let limit = format!(
+                    "at most {} fit below the size cap of the node (store.size-cap)",
+                    bytes(*room)
+                );
+                match because {
+                    Some(cause) => format!("{limit}; {cause}"),
+                    None => limit,
+                }
+            }
             Verdict::Send { .. }
             | Verdict::Cached
             | Verdict::Upstream { .. }

@@ -14,7 +14,7 @@ use crate::nix::LocalPath;
 /// Changes `NoRoom` to `Send` for paths that fit once compressed. Blocks while reading them.
 pub(super) fn reconsider(paths: &mut [Planned], params: ChunkerParams) {
     for planned in paths {
-        if let Verdict::NoRoom { room } = planned.verdict
+        if let Verdict::NoRoom { room, .. } = planned.verdict
             && fits(&planned.path, room, params)
         {
             planned.verdict = Verdict::Send { unproven: None };

@@ -34,7 +34,7 @@ pub(crate) enum Verdict {
     /// The NAR exceeds the node's size limit.
     TooLarge { nar_size_max: u64 },
     /// A NAR of this size does not fit below the size cap of the node.
-    NoRoom { room: u64 },
+    NoRoom { room: u64, because: Option<String> },
     /// The cache is public, and the path is or needs this path of a private cache.
     HeldBack { private: StorePath },
 }
@@ -68,7 +68,10 @@ pub(crate) fn decide(
         match verified.map(PublicKey::name).or(names().find(is_named)) {
             Some(key) if filters => Verdict::Upstream { key: key.into() },
             _ if info.nar_size > nar_size_max => Verdict::TooLarge { nar_size_max },
-            _ if info.nar_size > room => Verdict::NoRoom { room },
+            _ if info.nar_size > room => Verdict::NoRoom {
+                room,
+                because: session.full_because.clone(),
+            },
             _ => Verdict::Send { unproven },
         }
     };

@@ -155,6 +155,7 @@ pub(super) async fn request_session(
         reply.removed.extend(more.removed);
         reply.untold.extend(more.untold);
         reply.room = reply.room.into_iter().chain(more.room).min();
+        reply.full_because = more.full_because.or(reply.full_because);
         // Each response credits the space of the paths that its own part replaces.
         reply.quota_left = reply.quota_left.max(more.quota_left);
     }

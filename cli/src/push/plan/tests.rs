@@ -39,6 +39,7 @@ fn session(missing: &[u64], keys: &[&SecretKey]) -> PushSession {
         requests_max: 1,
         nar_size_max: 1100,
         room: None,
+        full_because: None,
         quota_left: None,
         check_private: false,
     }
@@ -136,7 +137,10 @@ fn a_nar_that_does_not_fit_below_the_size_cap_is_not_sent() {
     session.room = Some(1050);
     let wanted = [
         SEND,
-        Verdict::NoRoom { room: 1050 },
+        Verdict::NoRoom {
+            room: 1050,
+            because: None,
+        },
         Verdict::TooLarge { nar_size_max: 1100 },
         Verdict::Cached,
     ];

@@ -8,7 +8,7 @@ use std::time::Instant;
 use attic_p2p::membership::time::UnixTime;
 use attic_store::chunker::{CHUNK_LEN_MAX, ChunkerParams};
 use attic_store::frame::frame_len_max;
-use attic_store::{ImportError, Store, StoreError, StorePathHash};
+use attic_store::{CacheName, ImportError, Store, StoreError, StorePathHash};
 use data_encoding::HEXLOWER;
 
 use crate::api::failure::Failure;
@@ -87,6 +87,7 @@ pub(crate) fn plan(
         requests_max: u32::try_from(local.config.push.uploads_max).unwrap_or(u32::MAX),
         nar_size_max: local.config.store.nar_size_max,
         room,
+        full_because: full_because(services, &cache.name),
         quota_left,
         check_private: private::needs_check(services, caller, cache),
     })
@@ -335,15 +336,20 @@ pub(crate) fn flag_if_full(
         session.starve();
     }
     if failure.kind == ErrorKind::CapReached
-        && let Some(cluster) = services.cluster.get()
-        && cluster.owners.promises.space.lacks_writer()
+        && let Some(cause) = full_because(services, &session.cache)
     {
-        failure.message += &format!(
-            "; the members that have room may only read: an administrator changes that with `attic-node member set NODE --write {}`",
-            session.cache
-        );
+        failure.message += &format!("; {cause}");
     }
     failure
+}
+
+fn full_because(services: &Services, cache: &CacheName) -> Option<String> {
+    if !services.cluster.get()?.owners.promises.space.lacks_writer() {
+        return None;
+    }
+    Some(format!(
+        "the members that have room may only read: an administrator changes that with `attic-node member set NODE --write {cache}`"
+    ))
 }
 
 /// Frame bytes stored per batch.
