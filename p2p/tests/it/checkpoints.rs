@@ -10,6 +10,8 @@ use attic_p2p::segment::Segment;
 
 use crate::cluster::{Cluster, Writer, del, node, path_hash, tag};
 
+mod attachments;
+
 #[test]
 fn a_checkpoint_keeps_the_promises_that_stand() {
     for mut author in Author::public_and_private() {

@@ -20,6 +20,10 @@ use proptest::prelude::*;
 
 use crate::cluster::{Cluster, Writer, del, del_for, node, path_hash, tag};
 
+mod fewer_rights;
+mod placement;
+mod quarantine;
+
 static CLUSTER: LazyLock<Cluster> = LazyLock::new(Cluster::new);
 
 /// A directory with its log, to which segments are offered in any order, again and again.

@@ -31,9 +31,9 @@ use attic_p2p::reconcile::{
     BUCKETS, Range, SHARDS_PER_REQUEST, SyncRequest, SyncResponse, TipHint,
 };
 use attic_p2p::record::{
-    BuildTag, CacheConfig, CacheGenesis, DelReason, Frontier, Grant, Left, NarTag, Note, Notes,
-    PathOrigin, PathRecord, PathTag, Pin, Presence, Promises, Record, Right, SealedRecord,
-    Tombstones, Touch,
+    Abilities, Attachment, BuildTag, CacheConfig, CacheGenesis, CopyPolicy, DelReason, Frontier,
+    Grant, Left, NarTag, Note, Notes, PathOrigin, PathRecord, PathTag, Pin, Presence, Promises,
+    Record, Right, SealedRecord, Tombstones, Touch,
 };
 use attic_p2p::segment::{ForkProof, Place, Segment, SegmentId};
 use attic_p2p::signed::Signed;
@@ -462,6 +462,58 @@ fn golden_records_of_copies_and_removals() {
         golden.check(&format!("record-{name}"), record, encode, Record::decode);
     }
     golden.finish("records of copies and removals");
+}
+
+#[test]
+fn golden_records_of_policies_quarantines_and_attachments() {
+    let mut golden = Golden::read();
+    let test = Cluster::new();
+    let path = |origin, seen| {
+        Record::Path(PathRecord {
+            origin,
+            seen_quarantine: Some(UnixTime(seen)),
+            ..test.path(1)
+        })
+    };
+    let presence = |policy| {
+        Record::Presence(Presence {
+            at: NOW,
+            is_temporary: false,
+            abilities: Abilities::ATTACHMENTS,
+            policy,
+        })
+    };
+    let attachment = Attachment {
+        cache: test.cache(),
+        path: path_hash(1),
+        key: test.path(1).info.log_key().unwrap(),
+        len: 70_000,
+        digest: [7; 32],
+    };
+    for (name, record) in [
+        ("path-seen-no-quarantine", path(PathOrigin::Push(NOW), 0)),
+        ("path-seen-quarantine", path(PathOrigin::Repeat(NOW), 900)),
+        ("path-seen-without-origin", path(PathOrigin::Unstated, 900)),
+        ("presence-some", presence(CopyPolicy::Some)),
+        ("presence-all", presence(CopyPolicy::All)),
+        ("presence-own", presence(CopyPolicy::Own)),
+        ("attachment", Record::Attachment(attachment)),
+    ] {
+        let encode = |record: &Record| record.encode().unwrap();
+        golden.check(&format!("record-{name}"), record, encode, Record::decode);
+    }
+    golden.finish("records of policies, quarantines and attachments");
+}
+
+#[test]
+fn a_presence_with_unknown_abilities_and_policy_is_read() {
+    let mut bytes = Golden::read().stored["record-presence-all"].clone();
+    *bytes.last_chunk_mut().unwrap() = [0x7f, 9];
+    let Ok(Record::Presence(presence)) = Record::decode(&bytes) else {
+        panic!("no presence");
+    };
+    assert!(presence.abilities.contains(Abilities::ATTACHMENTS));
+    assert_eq!(presence.policy, CopyPolicy::Some);
 }
 
 fn place(seq: u64) -> Place {

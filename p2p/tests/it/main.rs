@@ -7,6 +7,7 @@ mod commits;
 mod directory;
 mod golden;
 mod handover;
+mod keeping;
 mod long {
     mod collector;
 }

@@ -1,0 +1,160 @@
+//! Which members are asked for the copies of a push.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use attic_p2p::copies::{Answer, Goal, Roster, Search, Viewpoint};
+use attic_p2p::ids::NodeId;
+use attic_p2p::membership::scopes::Scopes;
+use attic_p2p::membership::time::UnixTime;
+use attic_p2p::record::{Abilities, BuildTag, CopyPolicy, PathOrigin, Presence, Promises, Record};
+
+use super::{CLUSTER, Fold, fold};
+use crate::cluster::{Writer, node, path_hash, tag};
+
+#[test]
+fn the_pushes_of_one_day_go_to_one_member() {
+    let mut office = Office::new();
+    let asked: BTreeSet<NodeId> = (0..24)
+        .flat_map(|hour| office.push(hour, Goal::Repair).to_ask())
+        .collect();
+    assert_eq!(asked.len(), 1);
+}
+
+#[test]
+fn the_load_evens_out_over_weeks() {
+    let mut office = Office::new();
+    let mut days = BTreeMap::<NodeId, u32>::new();
+    for day in 0..84 {
+        for member in office.push(24 * day, Goal::Repair).to_ask() {
+            *days.entry(member).or_default() += 1;
+        }
+    }
+    assert_eq!(days.len(), 4);
+    assert!(
+        days.values().all(|days| (11..=31).contains(days)),
+        "{days:?}"
+    );
+}
+
+#[test]
+fn a_member_that_keeps_all_is_asked_first_and_its_copy_counts() {
+    let mut office = Office::new();
+    office.admit(9, Scopes::all(), CopyPolicy::All);
+    for day in 0..10 {
+        let mut search = office.push(24 * day, Goal::Repair);
+        assert_eq!(ask_all(&mut search, Answer::Promised), [node(9)]);
+        assert!(search.is_complete());
+        for goal in [Goal::Evict, Goal::Leave] {
+            assert_eq!(office.push(24 * day, goal).to_ask(), [node(9)]);
+        }
+    }
+}
+
+#[test]
+fn a_member_that_keeps_its_own_is_never_asked() {
+    let mut office = Office::new();
+    office.admit(9, Scopes::all(), CopyPolicy::Own);
+    for goal in [Goal::Repair, Goal::Evict, Goal::Leave] {
+        let asked = ask_all(&mut office.push(0, goal), Answer::NoRoom);
+        assert_eq!(asked.len(), 4);
+        assert!(!asked.contains(&node(9)), "{goal:?}");
+    }
+}
+
+#[test]
+fn a_writer_does_not_evict_on_the_word_of_a_reader_that_keeps_all() {
+    let mut office = Office::new();
+    office.admit(9, Scopes::read_all(), CopyPolicy::All);
+    for (writers_answer, may_evict) in [(Answer::Promised, true), (Answer::NoRoom, false)] {
+        let mut search = office.push(0, Goal::Evict);
+        assert_eq!(search.to_ask(), [node(9)]);
+        search.answered(node(9), Answer::Promised);
+        ask_all(&mut search, writers_answer);
+        assert_eq!(search.successor().is_some(), may_evict);
+        assert_eq!(search.lacks_writer(), !may_evict);
+    }
+}
+
+/// A pusher and four more writers, all connected.
+struct Office {
+    fold: Fold,
+    pusher: Writer,
+    others: Vec<NodeId>,
+    paths: u32,
+}
+
+impl Office {
+    fn new() -> Office {
+        let mut pusher = CLUSTER.writer(1);
+        pusher.append(&[CLUSTER.config(1)]);
+        let mut office = Office {
+            fold: fold(&[&pusher]),
+            pusher,
+            others: Vec::new(),
+            paths: 0,
+        };
+        for number in 2..=5 {
+            office.admit(number, Scopes::all(), CopyPolicy::Some);
+        }
+        office
+    }
+
+    fn admit(&mut self, number: u8, scopes: Scopes, policy: CopyPolicy) {
+        let presence = Presence {
+            at: MIDNIGHT,
+            is_temporary: false,
+            abilities: Abilities::CURRENT,
+            policy,
+        };
+        let records = [
+            Record::Member(CLUSTER.certificate(number, scopes)),
+            Record::Presence(presence),
+        ];
+        self.fold
+            .take(&CLUSTER.newcomer(number).append(&records))
+            .unwrap();
+        self.others.push(node(number));
+    }
+
+    /// Pushes a new path, and begins the pusher's search.
+    fn push(&mut self, hour: u64, goal: Goal) -> Search {
+        self.paths += 1;
+        let cache = CLUSTER.cache();
+        let hash = path_hash(self.paths);
+        let nar = tag(self.paths);
+        let now = UnixTime(MIDNIGHT.0 + 3600 * hour);
+        let mut record = CLUSTER.path(self.paths);
+        record.origin = PathOrigin::Push(now);
+        let builds = vec![BuildTag::of(&hash, nar)];
+        let records = [
+            Record::Path(record),
+            Record::Promise(Promises { cache, builds }),
+        ];
+        self.fold.take(&self.pusher.append(&records)).unwrap();
+
+        let viewpoint = Viewpoint {
+            me: node(1),
+            connected: self.others.clone(),
+            replicas: 2,
+            policy: CopyPolicy::Some,
+            has_bucket: false,
+            now,
+        };
+        let Fold { directory, log } = &self.fold;
+        let roster = Roster::new(directory, cache, viewpoint);
+        let copies = roster.copies(directory, &hash, nar, &[]);
+        roster.search(directory, log, &copies, goal)
+    }
+}
+
+/// Ends a search in which all give the same answer, and returns those who were asked.
+fn ask_all(search: &mut Search, answer: Answer) -> Vec<NodeId> {
+    let mut asked = Vec::new();
+    while let Some(&member) = search.to_ask().first() {
+        search.answered(member, answer);
+        asked.push(member);
+    }
+    asked
+}
+
+const MIDNIGHT: UnixTime = UnixTime(20_834 * 86_400);

@@ -1,0 +1,110 @@
+//! A quarantine ends every push that did not know of it.
+
+use attic_p2p::directory::Standing;
+use attic_p2p::membership::time::UnixTime;
+use attic_p2p::record::{DelReason, PathOrigin, PathRecord, Record, Tombstones};
+
+use super::{CLUSTER, fold};
+use crate::cluster::path_hash;
+
+#[test]
+fn only_a_push_that_has_seen_the_quarantine_lifts_it() {
+    for (origin, seen, stays) in [
+        (PathOrigin::Push(BEFORE), NEVER, false),
+        (PathOrigin::Push(AFTER), NEVER, false),
+        (PathOrigin::Repeat(AFTER), NEVER, false),
+        (PathOrigin::Push(AFTER), BEFORE, false),
+        (PathOrigin::Push(AFTER), AT, true),
+        (PathOrigin::Repeat(AFTER), AT, true),
+    ] {
+        check(&[(DelReason::Quarantine, AT)], origin, Some(seen), stays);
+    }
+}
+
+#[test]
+fn a_record_of_an_older_version_goes_by_the_time_of_its_push() {
+    for (origin, stays) in [
+        (PathOrigin::Push(BEFORE), false),
+        (PathOrigin::Push(AT), false),
+        (PathOrigin::Repeat(BEFORE), false),
+        (PathOrigin::Push(AFTER), true),
+        (PathOrigin::Repeat(AFTER), true),
+        (PathOrigin::Unstated, true),
+    ] {
+        check(&[(DelReason::Quarantine, AT)], origin, None, stays);
+    }
+}
+
+#[test]
+fn rm_spares_a_push_that_it_does_not_name() {
+    let removals = [(DelReason::Removed, AT)];
+    for seen in [None, Some(NEVER)] {
+        check(&removals, PathOrigin::Push(BEFORE), seen, true);
+        check(&removals, PathOrigin::Repeat(BEFORE), seen, false);
+    }
+}
+
+#[test]
+fn a_later_rm_neither_ends_nor_renews_a_quarantine() {
+    let removals = [(DelReason::Quarantine, BEFORE), (DelReason::Removed, AFTER)];
+    check(&removals, PathOrigin::Push(AT), Some(NEVER), false);
+    check(&removals, PathOrigin::Push(AT), Some(BEFORE), true);
+}
+
+/// Folds a record and removals that do not name it, in both orders and after a checkpoint.
+#[track_caller]
+fn check(
+    removals: &[(DelReason, UnixTime)],
+    origin: PathOrigin,
+    seen_quarantine: Option<UnixTime>,
+    stays: bool,
+) {
+    let cache = CLUSTER.cache();
+    let hash = path_hash(7);
+    let record = PathRecord {
+        origin,
+        seen_quarantine,
+        ..CLUSTER.path(7)
+    };
+    let mut pusher = CLUSTER.writer(1);
+    pusher.append(&[Record::Path(record.clone())]);
+    let mut remover = CLUSTER.writer(2);
+    remover.append(&[CLUSTER.config(1)]);
+    for &(reason, at) in removals {
+        let paths = vec![hash];
+        remover.append(&[Record::Tombstones(Tombstones {
+            cache,
+            reason,
+            at,
+            paths,
+        })]);
+    }
+    let mut compacted = remover.clone();
+    let mut entries = vec![(0, 0, CLUSTER.member(2))];
+    entries.extend(fold(&[&remover]).live(remover.node()));
+    compacted.segments.clear();
+    compacted.checkpoint(&entries);
+
+    let case = format!("{origin:?}, seen {seen_quarantine:?}");
+    for logs in [
+        [&pusher, &remover],
+        [&remover, &pusher],
+        [&compacted, &pusher],
+    ] {
+        let fold = fold(&logs);
+        assert_eq!(fold.has(7), stays, "{case}");
+        let standing = fold.directory.standing(
+            &fold.log,
+            (cache, hash),
+            &record.info.nar_hash,
+            record.pushed_at(),
+        );
+        assert_eq!(standing.unwrap() != Standing::Removed, stays, "{case}");
+        assert!(stays || !fold.directory.accepts_answer(&record), "{case}");
+    }
+}
+
+const NEVER: UnixTime = UnixTime(0);
+const BEFORE: UnixTime = UnixTime(AT.0 - 60);
+const AT: UnixTime = UnixTime(1_800_000_000);
+const AFTER: UnixTime = UnixTime(AT.0 + 60);
