@@ -1,5 +1,6 @@
 //! Tests of the store's public API on a real disk.
 
+mod attachments;
 mod cap;
 mod collect;
 mod crash;
@@ -8,6 +9,7 @@ mod format;
 mod hazards;
 mod index_damage;
 mod round_trip;
+mod vanished;
 
 use std::fs;
 use std::path::{Path, PathBuf};
