@@ -14,6 +14,12 @@ use testnet::upload::Upload;
 
 use crate::support::{assert_serves, flip_bits, narinfo_status, offer};
 
+mod attachments;
+mod office;
+mod policy;
+mod records;
+mod two_builds;
+
 fn stores(node: &TestNode, cache: &str, path: &str) -> bool {
     node.run_ok(&["ls", cache]).stdout.contains(path)
 }

@@ -11,6 +11,8 @@ use testnet::upload::Upload;
 use crate::cluster::{all_answer, all_keep_answering, realise};
 use crate::support::narinfo_status;
 
+mod uses;
+
 const ALL: [usize; 3] = [0, 1, 2];
 /// Long enough for several commands after a read, on a busy machine.
 const PERIOD: Duration = Duration::from_secs(10);

@@ -1,0 +1,35 @@
+//! What counts as a use of a path.
+
+use testnet::cluster::{Cluster, ONE_COPY};
+use testnet::program::until;
+use testnet::seed::Seed;
+use testnet::upload::Upload;
+
+use super::age;
+use crate::support::{assert_serves, narinfo_status};
+
+#[test]
+fn a_narinfo_on_a_member_without_a_copy_keeps_a_closure_and_a_new_copy_does_not() {
+    let cluster = Cluster::on_loopback(2, ONE_COPY).join_all();
+    let mut seed = Seed::for_test("expiry-uses");
+    let [leaf, mut root, unused] =
+        ["leaf", "root", "unused"].map(|name| Upload::random(&mut seed, name, 1000));
+    root.references.push(leaf.base_name());
+    for upload in [&leaf, &root, &unused] {
+        cluster[1].publish("main", upload);
+    }
+    cluster.wait_listed(3);
+    age(&cluster, 0, 3);
+
+    assert_eq!(narinfo_status(&cluster[0], &root.path()), 200);
+    until("the holder to know of the use", || {
+        cluster[1].cli().json(&["gc", "--dry-run"])["expired"][0]["paths"] == 1
+    });
+    assert_eq!(cluster[0].run_ok(&["ls", "main"]).stdout, "");
+
+    cluster[1].run_ok(&["leave", "--no-confirm"]);
+    cluster[0].run_ok(&["ls", "main"]).prints(&unused.path());
+    cluster[0].run_ok(&["gc"]).prints("Expired: 1 path ");
+    assert_serves(&cluster[0], &root);
+    assert_serves(&cluster[0], &leaf);
+}
