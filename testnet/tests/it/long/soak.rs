@@ -4,7 +4,7 @@
 //! after that, no round begins later than `ATTIC_NODE_TEST_SOAK_MINUTES` (1) after the start. The
 //! seed fixes the choices, but not the timing or the members' ids, which decide who gets a copy.
 
-use std::fs;
+use std::fs::{self, File};
 use std::time::{Duration, Instant};
 
 use testnet::cluster::Cluster;
@@ -54,7 +54,7 @@ struct Soak {
 
 #[derive(Clone, Copy, Debug)]
 enum Event {
-    Crash,
+    PowerCut,
     Pause,
     Leave,
     Replace,
@@ -114,35 +114,88 @@ impl Soak {
             self.check_without(member);
         }
         self.assert_absent(&self.model.settled_removals());
+        self.end_the_day();
     }
 
     fn happen(&mut self, event: Event) {
         let mut others = self.present.clone();
         others.retain(|member| *member != STEADY);
         let member = pick(&mut self.seed, &others);
+        others.retain(|other| *other != member);
+        let second = pick(&mut self.seed, &others);
         match event {
-            Event::Crash => self.crash(member),
-            Event::Pause => self.pause(member),
+            Event::PowerCut => self.cut_power([member, second]),
+            Event::Pause => self.pause([member, second]),
             Event::Leave => self.leave_and_rejoin(member),
             Event::Replace => self.revoke_and_replace(member),
             Event::ChangeKey => self.change_key(),
         }
     }
 
-    fn crash(&mut self, member: usize) {
-        self.push_new(member);
-        self.say(&format!("member {member} is killed and restarts"));
-        self.cluster[member].crash_and_restart();
+    /// Two members lose power, and with it what they have just received of the others' logs.
+    fn cut_power(&mut self, members: [usize; 2]) {
+        let logs = members.map(|member| self.received_logs(member));
+        for member in members {
+            self.push_new(member);
+            self.wait_announced(member);
+        }
+        self.push_new(members[0]);
+        self.say(&format!("members {members:?} lose power and restart"));
+        for member in members {
+            self.cluster[member].kill();
+        }
+        // A log that was compacted meanwhile is another file by now, and stays whole.
+        for (file, len) in logs.iter().flatten() {
+            file.set_len(*len).expect("cut a log");
+        }
+        for member in members {
+            self.cluster[member].start_again();
+        }
     }
 
-    fn pause(&mut self, member: usize) {
-        self.say(&format!("member {member} stops"));
-        self.cluster[member].stop();
-        self.mark_absent(member);
+    /// A member's files of the other members' logs, with their lengths.
+    fn received_logs(&self, member: usize) -> Vec<(File, u64)> {
+        let node = &self.cluster[member];
+        let mut logs = Vec::new();
+        for id in self.cluster.connected(member) {
+            let path = node.data_dir().join(format!("cluster/log/{id}.log"));
+            let file = File::options().write(true).open(path).expect("open a log");
+            let len = file.metadata().expect("stat a log").len();
+            logs.push((file, len));
+        }
+        logs
+    }
+
+    fn pause(&mut self, members: [usize; 2]) {
+        self.say(&format!("members {members:?} stop"));
+        for member in members {
+            self.cluster[member].stop();
+            self.mark_absent(member);
+        }
         self.work();
-        self.say(&format!("member {member} starts"));
-        self.cluster[member].start_again();
-        self.mark_present(member);
+        self.say(&format!("members {members:?} start"));
+        for member in members {
+            self.cluster[member].start_again();
+            self.mark_present(member);
+        }
+    }
+
+    /// One member begins to keep all paths, and then serves every closure alone. This comes last,
+    /// since its copies would hide the loss of others.
+    fn end_the_day(&mut self) {
+        let mut candidates = self.present.clone();
+        candidates.retain(|member| ![STEADY, self.capped].contains(member));
+        let server = pick(&mut self.seed, &candidates);
+        self.say(&format!("member {server} keeps all, and the others go off"));
+        self.restart_with(server, KEEP_ALL);
+        self.wait_until_all_are_on(server);
+        for member in std::mem::replace(&mut self.present, vec![server]) {
+            if member != server {
+                self.cluster[member].kill();
+            }
+        }
+        self.cluster.wait_connected(&self.present);
+        self.check();
     }
 
     fn leave_and_rejoin(&mut self, member: usize) {
@@ -154,8 +207,14 @@ impl Soak {
         self.mark_absent(member);
         self.wait_for_copies();
         self.work();
-        self.say(&format!("member {member} joins again"));
-        self.admit(member);
+        self.say(&format!("member {member} joins again, as a reader"));
+        self.cluster.admit(member, &["--read", "*"]);
+        self.mark_present(member);
+        self.settle();
+        self.say(&format!("member {member} may write again"));
+        let id = self.cluster[member].id();
+        self.cluster[STEADY].run_ok(&["member", "set", &id, "--write", "*"]);
+        self.wait_writable(member);
     }
 
     fn revoke_and_replace(&mut self, member: usize) {
@@ -196,16 +255,24 @@ impl Soak {
     }
 
     fn give_cap_to(&mut self, member: usize) {
+        self.restart_with(member, SIZE_CAP);
+        self.capped = member;
+    }
+
+    fn restart_with(&mut self, member: usize, settings: &str) {
         let node = &mut self.cluster[member];
         node.stop();
-        node.configure(&format!("{SIZE_CAP}{}", self.config));
+        node.configure(&format!("{settings}{}", self.config));
         node.start_again();
-        self.capped = member;
     }
 
     fn admit(&mut self, member: usize) {
         self.cluster.admit(member, &["--write", "*"]);
         self.mark_present(member);
+        self.wait_writable(member);
+    }
+
+    fn wait_writable(&self, member: usize) {
         for cache in CACHES {
             self.cluster.wait_writable(member, cache);
         }
@@ -260,7 +327,7 @@ const MEMBERS: usize = 5;
 /// The administrator and keeper. It is never restarted, so that a leak shows in its memory.
 const STEADY: usize = 0;
 const EVENTS: [Event; 5] = [
-    Event::Crash,
+    Event::PowerCut,
     Event::Pause,
     Event::Leave,
     Event::Replace,
@@ -269,4 +336,5 @@ const EVENTS: [Event; 5] = [
 /// Removed paths would fill the disk in a long run.
 const FREQUENT_GC: &str = "[gc]\ninterval = \"1m\"\n";
 const SIZE_CAP: &str = "[store]\nsize-cap = \"12 MiB\"\n";
+const KEEP_ALL: &str = "[mesh]\ncopies = \"all\"\n";
 const MIB: f64 = 1024.0 * 1024.0;

@@ -23,6 +23,7 @@ impl Soak {
         }
         let removals = self.model.recent_removals();
         wait_for_no_faults("removals to reach all members", || self.served(&removals));
+        wait_for_no_faults("all members to settle on one build", || self.disputed());
         self.wait_for_copies();
         wait_for_no_faults("all members to list the live paths", || self.lagging());
         self.model.settle();
@@ -48,6 +49,35 @@ impl Soak {
             }
         }
         faults
+    }
+
+    fn disputed(&self) -> Vec<String> {
+        let mut entries = self.model.live();
+        entries.retain(|entry| self.model.has_two_builds(*entry));
+        let mut faults = Vec::new();
+        for entry in entries {
+            let mut builds = BTreeMap::<_, Vec<usize>>::new();
+            for member in &self.present {
+                let narinfo = self.cluster[*member].narinfo(entry.cache, self.model.path(entry));
+                let build = (narinfo.status == 200).then(|| narinfo.fields()["NarHash"].clone());
+                builds.entry(build).or_default().push(*member);
+            }
+            if builds.len() > 1 {
+                faults.push(format!("{builds:?} for {}", self.model.describe(entry)));
+            }
+        }
+        faults
+    }
+
+    pub(super) fn wait_until_all_are_on(&self, member: usize) {
+        wait_for_no_faults(&format!("member {member} to store every path"), || {
+            let mut missing = self.holders();
+            missing.retain(|_, holders| !holders.contains(&member));
+            missing
+                .into_keys()
+                .map(|entry| self.model.describe(entry))
+                .collect()
+        });
     }
 
     pub(super) fn wait_for_copies(&self) {
@@ -182,9 +212,13 @@ impl Soak {
             "zstd" => zstd::decode_all(file.body.as_slice()).expect("a complete body is zstd"),
             other => panic!("unexpected compression {other}"),
         };
-        let upload = self.model.upload(entry);
+        let is_pushed = self
+            .model
+            .builds(entry)
+            .iter()
+            .any(|build| nar == build.nar && fields["NarHash"] == build.nar_hash().to_string());
         assert!(
-            nar == upload.nar && fields["NarHash"] == upload.nar_hash().to_string(),
+            is_pushed,
             "member {member} serves wrong bytes for {}",
             self.model.describe(entry)
         );

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use testnet::seed::Seed;
+use testnet::sys::{base_name, hash_part};
 use testnet::upload::Upload;
 
 pub(super) struct Model {
@@ -22,6 +23,9 @@ struct Recipe {
     seed: Seed,
     len: usize,
     path: String,
+    references: Vec<String>,
+    /// Makes the contents of a second build, if the path is not reproducible.
+    other_build: Option<Seed>,
 }
 
 struct Fate {
@@ -49,13 +53,39 @@ impl Model {
         let number = self.recipes.len();
         let seed = Seed::new(seed.bits());
         let path = make(seed.clone(), number, len).path();
-        self.recipes.push(Recipe { seed, len, path });
+        self.recipes.push(Recipe {
+            seed,
+            len,
+            path,
+            references: Vec::new(),
+            other_build: None,
+        });
         number
     }
 
-    pub(super) fn upload(&self, entry: Entry) -> Upload {
+    pub(super) fn add_reference(&mut self, number: usize, dependency: usize) {
+        let name = base_name(&self.recipes[dependency].path).to_owned();
+        self.recipes[number].references.push(name);
+    }
+
+    pub(super) fn add_build(&mut self, seed: &mut Seed, number: usize) {
+        self.recipes[number].other_build = Some(Seed::new(seed.bits()));
+    }
+
+    pub(super) fn has_two_builds(&self, entry: Entry) -> bool {
+        self.recipes[entry.number].other_build.is_some()
+    }
+
+    pub(super) fn builds(&self, entry: Entry) -> Vec<Upload> {
         let recipe = &self.recipes[entry.number];
-        make(recipe.seed.clone(), entry.number, recipe.len)
+        let mut builds = Vec::new();
+        for seed in [&recipe.seed].into_iter().chain(&recipe.other_build) {
+            let mut upload = make(seed.clone(), entry.number, recipe.len);
+            upload.hash = hash_part(&recipe.path).to_owned();
+            upload.references.extend_from_slice(&recipe.references);
+            builds.push(upload);
+        }
+        builds
     }
 
     pub(super) fn path(&self, entry: Entry) -> &str {

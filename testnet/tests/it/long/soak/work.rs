@@ -1,5 +1,7 @@
 //! What the members' users do between events.
 
+use testnet::upload::Upload;
+
 use super::model::{CACHES, Entry, JOB_PATHS, pick, sample};
 use super::{STEADY, Soak};
 
@@ -10,6 +12,7 @@ impl Soak {
             Soak::push_new,
             Soak::push_new,
             Soak::push_new,
+            Soak::push_two_builds,
             Soak::push_again,
             Soak::remove_some,
             Soak::remove_some,
@@ -31,12 +34,30 @@ impl Soak {
         }
     }
 
+    /// Pushes a closure, in which each path needs the one before.
     pub(super) fn push_new(&mut self, member: usize) {
         let cache = pick(&mut self.seed, &CACHES);
-        for _ in 0..2 + self.seed.below(5) {
+        for depth in 0..2 + self.seed.below(5) {
             let len = pick(&mut self.seed, &[100, 4_000, 50_000, 250_000]);
             let number = self.model.invent(&mut self.seed, len);
+            if depth > 0 {
+                self.model.add_reference(number, number - 1);
+            }
             self.push(member, Entry { number, cache });
+        }
+    }
+
+    fn push_two_builds(&mut self, member: usize) {
+        let entry = Entry {
+            number: self.model.invent(&mut self.seed, 4_000),
+            cache: pick(&mut self.seed, &CACHES),
+        };
+        self.model.add_build(&mut self.seed, entry.number);
+        let mut others = self.present.clone();
+        others.retain(|other| *other != member);
+        let pushers = [member, pick(&mut self.seed, &others)];
+        for (pusher, build) in pushers.into_iter().zip(self.model.builds(entry)) {
+            self.push_build(pusher, entry, &build);
         }
     }
 
@@ -134,12 +155,20 @@ impl Soak {
         }
     }
 
-    /// Returns whether the member had room. Only the one with a cap may lack it.
     fn push(&mut self, member: usize, entry: Entry) -> bool {
-        for request in self.model.upload(entry).requests(entry.cache) {
+        self.push_build(member, entry, &self.model.builds(entry)[0])
+    }
+
+    /// Returns whether the member took it. It may have another build, or a cap and no room.
+    fn push_build(&mut self, member: usize, entry: Entry, build: &Upload) -> bool {
+        for request in build.requests(entry.cache) {
             let response = self.cluster[member].send_as_admin(request);
             if response.status == 507 && member == self.capped {
                 self.say(&format!("member {member} has no room for a push"));
+                return false;
+            }
+            if response.status == 409 && self.model.has_two_builds(entry) {
+                self.say(&format!("member {member} has another build"));
                 return false;
             }
             response.assert_accepted();
