@@ -88,13 +88,19 @@ fn check_nars(store: &Inner, nars: BTreeSet<NarHash>) -> Result<u64> {
     let caches = index.caches()?;
     let mut damaged = 0;
     for hash in nars {
+        let is_needed = index.is_shown(&caches, &hash)?;
         if let Some(manifest) = store.manifest(&hash)? {
-            let ids: Vec<ChunkId> = manifest.all_chunks().map(|entry| entry.id).collect();
+            // A path is still of use without its listing.
+            let ids: Vec<ChunkId> = if is_needed {
+                manifest.chunks().iter().map(|entry| entry.id).collect()
+            } else {
+                manifest.all_chunks().map(|entry| entry.id).collect()
+            };
             if store.lookup_many(&ids)?.iter().all(Option::is_some) {
                 continue;
             }
         }
-        if !index.is_shown(&caches, &hash)? {
+        if !is_needed {
             store.set_damaged(&hash, false)?;
             index.remove_nar(&hash)?;
         } else if !store.is_damaged(&hash) {
