@@ -135,6 +135,11 @@ impl Directory {
         if self.is_under_quarantine(record) {
             return false;
         }
+        if let PathOrigin::Repeat(at) = record.origin
+            && self.removed_since(record.cache, hash, at).is_some()
+        {
+            return false;
+        }
         if self.removal_reason(record.cache, hash) <= Some(DelReason::Expired) {
             return true;
         }
