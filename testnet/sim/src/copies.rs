@@ -8,8 +8,8 @@
 //! handover from or to the older member, and with the owner before and after a removal by it.
 //!
 //! - `schedule` chooses what happens, and runs the quiet times;
-//! - `member` has a member's store, `paths` its pushes and removals, `keys` its signatures;
-//! - `keeping` has the requests for promises, the copies and the eviction;
+//! - `member` has a member's store, `clients` its pushes and removals, `keys` its signatures;
+//! - `keeping` asks for promises and evicts, `promising` answers, and `pruning` follows the logs;
 //! - `oracle` has the checks.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,19 +18,23 @@ use std::fmt;
 use attic_p2p::copies::{Answer, Goal, Search};
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{CacheConfig, Frontier, NarTag, Record};
+use attic_p2p::record::{CacheConfig, Frontier, Record};
 use attic_p2p::signed::Signed;
 use attic_store::SecretKey;
 
-use crate::copies::member::{Member, Path, State};
+use crate::copies::member::{Member, State};
+use crate::copies::path::{Build, Path};
 use crate::credentials::{Credentials, EPOCH};
 use crate::seed::Seed;
 
+mod clients;
 mod keeping;
 mod keys;
 mod member;
 mod oracle;
-mod paths;
+mod path;
+mod promising;
+mod pruning;
 mod schedule;
 
 /// A deliberate bug, which some seed must expose.
@@ -122,7 +126,7 @@ struct World {
 /// A search under way.
 struct Errand {
     at: usize,
-    path: Path,
+    build: Build,
     goal: Goal,
     search: Search,
     frontiers: Vec<Frontier>,
@@ -159,12 +163,11 @@ impl World {
         for number in 0..NUMBERS {
             let info = credentials.path(number, LEN).info;
             let hash = *info.path.hash();
-            let nar = NarTag::of(&info.nar_hash);
+
             paths.extend(caches.iter().map(|&cache| Path {
                 cache,
                 number,
                 hash,
-                nar,
             }));
         }
         let mut world = World {

@@ -1,67 +1,89 @@
-//! Asks for promises and gives them, copies paths and evicts them.
+//! Asks for promises, hands them over, and evicts paths.
 //!
 //! The older member has no size cap, and sees to the copies of all that it stores.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use attic_p2p::copies::{Answer, Copies, Goal, LAPSE_AFTER, Room, Roster};
+use attic_p2p::copies::{Answer, Copies, Goal, LAPSE_AFTER, Room, Roster, Viewpoint};
 use attic_p2p::handover::Handover;
 use attic_p2p::ids::NodeId;
-use attic_p2p::record::{PathRecord, Record};
+use attic_p2p::record::Record;
 
-use crate::copies::member::{Path, Row, State};
+use crate::copies::member::State;
+use crate::copies::path::{Build, Path};
 use crate::copies::{Errand, LEN, Mutant, REPLICAS, World};
 
 impl World {
-    /// Begins the searches for the stored paths that lack copies.
+    /// Begins the searches for the builds that need another copy.
     pub(super) fn repair(&mut self, at: usize) {
-        for path in self.members[at].stored() {
-            let member = &self.members[at];
-            if self.is(Mutant::OnlyPusherRepairs) && member.own_record(path).is_none() {
+        for path in self.paths.clone() {
+            if self.is(Mutant::OnlyPusherRepairs) && self.members[at].own_record(path).is_none() {
                 continue;
             }
-            let (roster, copies) = self.census(at, path);
-            if member.is_announced(path) && roster.lacks(&copies) {
-                self.begin(at, path, Goal::Repair);
+            for build in self.members[at].announced(path) {
+                let member = &self.members[at];
+                let (roster, copies) = self.census(at, build);
+                if let Some(shortfall) =
+                    roster.shortfall(member.directory(), &member.logs.log, &copies)
+                    && shortfall.calls_for_search(member.build(path) == Some(build))
+                {
+                    self.begin(at, build, Goal::Repair);
+                }
             }
         }
     }
 
     /// Begins to hand over the promises that take too much of the size cap.
     pub(super) fn hand_over(&mut self, at: usize) {
-        if !self.members[at].handovers.is_empty() {
+        if self.members[at].cap.is_none() || !self.members[at].handovers.is_empty() {
             return;
         }
-        let mut paths = self.members[at].stored();
-        paths.retain(|path| self.members[at].is_promised(*path));
+        let mut builds = self.members[at].stored();
+        builds.retain(|build| self.members[at].is_promised(*build));
         for _ in 0..self.room(at).excess(0).div_ceil(LEN) {
-            if paths.is_empty() {
+            if builds.is_empty() {
                 return;
             }
-            let path = paths.swap_remove(self.random.below(paths.len() as u64) as usize);
+            let build = builds.swap_remove(self.random.below(builds.len() as u64) as usize);
             let mut handover = Handover::restored(true);
             handover.request();
-            self.members[at].handovers.insert(path, handover);
-            self.begin(at, path, Goal::Evict);
+            self.members[at].handovers.insert(build.path, handover);
+            self.begin(at, build, Goal::Evict);
         }
     }
 
     /// Stops promising, and looks for a successor for each path that needs one.
     pub(super) fn begin_leaving(&mut self, at: usize) {
         let connected = self.connected(at);
-        let mut duties = self.members[at].stored();
-        duties.retain(|path| {
-            let (_, copies) = self.census(at, *path);
+        let mut duties = BTreeSet::new();
+        for stored in self.members[at].stored() {
+            let path = stored.path;
+            let member = &self.members[at];
+            let directory = member.directory();
+            let nar = self.roster(at, path).build_to_copy(
+                directory,
+                &member.logs.log,
+                path.hash,
+                stored.nar,
+            );
+            let build = Build { path, nar };
+            let (_, copies) = self.census(at, build);
             let is_sole = !copies
                 .promised_by
                 .iter()
                 .any(|node| connected.contains(node));
-            self.members[at].is_announced(*path) && (is_sole || self.binds(at, *path))
-        });
-        for path in &duties {
-            self.begin(at, *path, Goal::Leave);
+            if !member.is_announced(build) {
+                // Nobody can take it, so the member stays.
+                if member.keeps(path) && directory.removal_reason(path.cache, path.hash).is_none() {
+                    duties.insert(path);
+                }
+            } else if is_sole || self.binds(at, stored) {
+                duties.insert(path);
+                self.begin(at, build, Goal::Leave);
+            }
         }
-        self.members[at].duties = Some(duties.into_iter().collect());
+        self.members[at].duties = Some(duties);
     }
 
     /// Takes one step of a search: a member answers, the answer arrives, or the search ends.
@@ -78,39 +100,6 @@ impl World {
         self.errands.push(errand);
     }
 
-    /// Completes one of the copies that a member is fetching. Returns whether there was one.
-    pub(super) fn finish_fetch(&mut self, at: usize) -> bool {
-        let Some((path, record)) = self.members[at].fetching.pop_first() else {
-            return false;
-        };
-        if self.download(at, path, record) {
-            self.promise(at, path);
-        }
-        true
-    }
-
-    /// Returns whether the path is stored afterwards.
-    pub(super) fn download(&mut self, at: usize, path: Path, record: PathRecord) -> bool {
-        let has_source = self
-            .running()
-            .iter()
-            .any(|from| self.members[*from].has_nar(path.nar));
-        if !has_source || !self.members[at].accepts(path, &record) {
-            return false;
-        }
-        self.moves += u64::from(!self.members[at].has_nar(path.nar));
-        if !self.make_room(at, path) {
-            return false;
-        }
-        let member = &mut self.members[at];
-        if !member.has_whole(path) {
-            member.rows.insert(path, Row::of(record));
-            member.append(vec![Record::Hold(vec![path.nar])]);
-            self.tell(format!("{at} stores {path}"));
-        }
-        true
-    }
-
     /// Evicts until the path fits. Returns whether it does.
     pub(super) fn make_room(&mut self, at: usize, path: Path) -> bool {
         let member = &self.members[at];
@@ -123,7 +112,7 @@ impl World {
     /// Evicts one path. Returns whether it could.
     pub(super) fn evict(&mut self, at: usize) -> bool {
         let mut stored = self.members[at].stored().into_iter();
-        let Some(path) = stored.find(|path| !self.binds(at, *path)) else {
+        let Some(Build { path, .. }) = stored.find(|build| !self.binds(at, *build)) else {
             return false;
         };
         self.tell(format!("{at} evicts {path}"));
@@ -131,22 +120,23 @@ impl World {
         true
     }
 
-    fn begin(&mut self, at: usize, path: Path, goal: Goal) {
+    fn begin(&mut self, at: usize, build: Build, goal: Goal) {
         if self
             .errands
             .iter()
-            .any(|errand| errand.at == at && errand.path == path && errand.goal == goal)
+            .any(|errand| errand.at == at && errand.build == build && errand.goal == goal)
         {
             return;
         }
-        let (roster, copies) = self.census(at, path);
-        let search = roster.search(self.members[at].directory(), copies, goal);
-        let frontiers = self.members[at]
-            .directory()
-            .frontiers(path.cache, &[path.hash]);
+        let (roster, copies) = self.census(at, build);
+        let logs = &self.members[at].logs;
+        let search = roster.search(&logs.directory, &logs.log, &copies, goal);
+        let frontiers = logs
+            .directory
+            .frontiers(build.path.cache, &[build.path.hash]);
         self.errands.push(Errand {
             at,
-            path,
+            build,
             goal,
             search,
             frontiers,
@@ -155,158 +145,58 @@ impl World {
     }
 
     fn end(&mut self, errand: &Errand) {
-        let Errand { at, path, .. } = *errand;
+        let Errand { at, build, .. } = *errand;
+        let path = build.path;
         let successor = errand.search.successor();
         let is_moving = errand.search.has(Answer::Working);
         match errand.goal {
             Goal::Repair => {}
             Goal::Evict if is_moving => {
-                self.end_handover(at, path, None);
+                self.end_handover(at, build, None);
                 if self.is(Mutant::EvictsUnconfirmed) {
                     self.members[at].delete(path);
                 }
             }
-            Goal::Evict => self.end_handover(at, path, successor),
+            Goal::Evict => self.end_handover(at, build, successor),
             Goal::Leave if successor.is_some() => {
                 if let Some(duties) = &mut self.members[at].duties {
                     duties.remove(&path);
                 }
             }
-            Goal::Leave if is_moving && self.members[at].is_announced(path) => {
-                self.begin(at, path, Goal::Leave)
+            Goal::Leave if is_moving && self.members[at].is_announced(build) => {
+                self.begin(at, build, Goal::Leave)
             }
             Goal::Leave => {}
         }
     }
 
-    fn end_handover(&mut self, at: usize, path: Path, successor: Option<NodeId>) {
-        let (roster, _) = self.census(at, path);
+    fn end_handover(&mut self, at: usize, build: Build, successor: Option<NodeId>) {
+        let path = build.path;
+        let roster = self.roster(at, path);
         let member = &mut self.members[at];
         let Some(mut handover) = member.handovers.remove(&path) else {
             return;
         };
         handover.responded(successor);
         if !handover.must_keep(false, |node| roster.counts(node)) {
-            member.append(vec![Record::Withdraw(path.promises())]);
+            member.append(vec![Record::Withdraw(build.promises())]);
             self.tell(format!("{at} has handed {path} over"));
         }
     }
 
-    fn ask(&mut self, errand: &Errand, node: NodeId) -> Answer {
-        let mut running = self.running().into_iter();
-        let Some(to) = running.find(|to| self.members[*to].logs.id == node) else {
-            return Answer::Declined;
-        };
-        let has_older = self.members[to].is_older || self.members[errand.at].is_older;
-        if has_older && errand.goal != Goal::Repair {
-            self.fetch_logs(to, errand.at);
-        }
-        let answer = if self.members[to].duties.is_some() {
-            Answer::Declined
-        } else if self.members[to].is_older {
-            self.answer_as_older(to, errand)
-        } else {
-            self.answer(to, errand)
-        };
-        let Errand { at, path, goal, .. } = errand;
-        self.tell(format!("{at} asks {to} for {path} ({goal:?}): {answer:?}"));
-        answer
-    }
-
-    fn answer(&mut self, at: usize, errand: &Errand) -> Answer {
-        let path = errand.path;
-        let is_handover = errand.goal != Goal::Repair;
-        if is_handover && self.members[errand.at].is_older {
-            self.members[at].confirmed.remove(&path);
-        }
-        let (roster, copies) = self.census(at, path);
+    fn binds(&self, at: usize, build: Build) -> bool {
         let member = &self.members[at];
-        if !roster.is_due(&copies, self.members[errand.at].logs.id, true) {
-            return Answer::Declined;
+        if member.is_older || member.is_promised(build) {
+            return true;
         }
-        if member.fetching.contains_key(&path) {
-            return Answer::Working;
-        }
-        let has_room = self.is(Mutant::PromisesWithoutRoom) || self.room(at).takes(LEN);
-        if !member.rows.contains_key(&path) {
-            let record = member
-                .find(path)
-                .or_else(|| self.ask_for_record(at, errand.at, path));
-            let Some(record) = record else {
-                return Answer::Declined;
-            };
-            if !has_room {
-                return Answer::NoRoom;
-            }
-            self.members[at].fetching.insert(path, record);
-            return Answer::Working;
-        }
-        let is_promised = member.is_promised(path);
-        if !is_promised && !has_room {
-            return Answer::NoRoom;
-        }
-        if (is_handover || !is_promised) && !member.has_whole(path) {
-            self.members[at].scrub();
-            return Answer::Working;
-        }
-        let key = (path.cache, path.hash);
-        let is_behind = !member
-            .directory()
-            .can_take_over(key, path.nar, &errand.frontiers);
-        if is_handover && is_behind && !self.is(Mutant::ConfirmsWhileBehind) {
-            self.fetch_logs(at, errand.at);
-            return Answer::Working;
-        }
-        if self.promise(at, path) {
-            Answer::Promised
-        } else {
-            Answer::Declined
-        }
+        let (roster, copies) = self.census(at, build);
+        roster.binds(member.directory(), &copies)
     }
 
-    fn answer_as_older(&mut self, at: usize, errand: &Errand) -> Answer {
-        let path = errand.path;
-        let member = &mut self.members[at];
-        if member.rows.contains_key(&path) {
-            let confirmation = (member.logs.id, self.now);
-            self.members[errand.at].confirmed.insert(path, confirmation);
-            return Answer::Promised;
-        }
-        let record = member.find(path);
-        self.members[errand.at].confirmed.remove(&path);
-        let Some(record) = record else {
-            return Answer::Declined;
-        };
-        self.members[at].fetching.insert(path, record);
-        Answer::Working
-    }
-
-    /// Returns whether the promise is in the log.
-    fn promise(&mut self, at: usize, path: Path) -> bool {
-        let member = &mut self.members[at];
-        let mut handover = member.handovers.get(&path).copied().unwrap_or_default();
-        if member.duties.is_some() || !handover.promise() {
-            return false;
-        }
-        if !member.is_promised(path) {
-            member.append(vec![Record::Promise(path.promises())]);
-        }
-        true
-    }
-
-    fn binds(&self, at: usize, path: Path) -> bool {
+    pub(super) fn room(&self, at: usize) -> Room {
         let member = &self.members[at];
-        let (roster, copies) = self.census(at, path);
-        member.is_older || (member.is_announced(path) && !roster.may_evict(&copies))
-    }
-
-    fn room(&self, at: usize) -> Room {
-        let member = &self.members[at];
-        let bound = member
-            .rows
-            .keys()
-            .filter(|path| self.binds(at, **path))
-            .count();
+        let stored = member.stored().into_iter();
+        let bound = stored.filter(|build| self.binds(at, *build)).count();
         Room {
             cap: member.cap,
             used: member.rows.len() as u64 * LEN,
@@ -316,20 +206,26 @@ impl World {
         }
     }
 
-    fn census(&self, at: usize, path: Path) -> (Roster, Copies) {
+    pub(super) fn roster(&self, at: usize, path: Path) -> Roster {
+        let member = &self.members[at];
+        let viewpoint = Viewpoint {
+            me: member.logs.id,
+            connected: self.connected(at),
+            replicas: REPLICAS,
+            policy: member.policy,
+            has_bucket: false,
+            now: self.now,
+        };
+        Roster::new(member.directory(), path.cache, viewpoint)
+    }
+
+    pub(super) fn census(&self, at: usize, Build { path, nar }: Build) -> (Roster, Copies) {
         let member = &self.members[at];
         let directory = member.directory();
-        let connected = self.connected(at);
-        let roster = Roster::new(
-            directory,
-            path.cache,
-            (member.logs.id, &connected),
-            REPLICAS,
-            self.now,
-        );
+        let roster = self.roster(at, path);
         let mut older = Vec::new();
         if let Some((node, since)) = member.confirmed.get(&path) {
-            let lasts = if connected.contains(node) {
+            let lasts = if roster.is_connected(*node) {
                 CONFIRMED_FOR
             } else {
                 LAPSE_AFTER
@@ -338,9 +234,9 @@ impl World {
                 older.push(*node);
             }
         }
-        let mut copies = roster.copies(directory, &path.hash, path.nar, &older);
+        let mut copies = roster.copies(directory, &path.hash, nar, &older);
         if self.is(Mutant::HintsCount) {
-            copies.promised_by = directory.holders(path.nar);
+            copies.promised_by = directory.holders(nar);
             copies.promised_by.retain(|node| roster.counts(*node));
         }
         (roster, copies)

@@ -5,7 +5,8 @@ use attic_p2p::record::{CacheConfig, Note, Notes, PathOrigin, PathRecord, Record
 use attic_p2p::signed::Signed;
 use attic_store::{PublicKey, SecretKey};
 
-use crate::copies::member::{IN_MEMORY, Path, is_by};
+use crate::copies::member::{IN_MEMORY, is_by};
+use crate::copies::path::Path;
 use crate::copies::{Keys, Mutant, OWNER, World};
 
 impl Keys {

@@ -1,17 +1,17 @@
 //! One member: its logs, its store, and what it has in memory.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
-use attic_p2p::copies::PRESENCE_EVERY;
+use attic_p2p::copies::{Knowledge, PRESENCE_EVERY};
 use attic_p2p::directory::Directory;
 use attic_p2p::handover::Handover;
-use attic_p2p::ids::{CacheId, Dot, NodeId};
+use attic_p2p::ids::{Dot, NodeId};
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{BuildTag, CacheConfig, NarTag, PathRecord, Presence, Promises, Record};
-use attic_store::{PublicKey, StorePathHash};
+use attic_p2p::record::{Abilities, CacheConfig, CopyPolicy, NarTag, PathRecord, Presence, Record};
+use attic_store::PublicKey;
 
+use crate::copies::path::{Build, Path};
 use crate::credentials::Credentials;
 use crate::logs::Logs;
 
@@ -20,11 +20,15 @@ pub(super) struct Member {
     pub(super) state: State,
     pub(super) is_older: bool,
     pub(super) cap: Option<u64>,
+    pub(super) policy: CopyPolicy,
     pub(super) rows: BTreeMap<Path, Row>,
     /// The paths that still need a successor, while the member is leaving.
     pub(super) duties: Option<BTreeSet<Path>>,
     pub(super) handovers: BTreeMap<Path, Handover>,
-    pub(super) fetching: BTreeMap<Path, PathRecord>,
+    pub(super) fetching: BTreeMap<Build, PathRecord>,
+    /// The stored paths that could not follow the directory at once.
+    pub(super) unsettled: BTreeSet<Path>,
+    pub(super) knowledge: Knowledge,
     /// The older member that has confirmed a path, and when.
     pub(super) confirmed: BTreeMap<Path, (NodeId, UnixTime)>,
 }
@@ -57,35 +61,6 @@ impl Row {
     }
 }
 
-/// A path of a cache. Paths with the same number have the same NAR.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Path {
-    pub(super) cache: CacheId,
-    pub(super) number: usize,
-    pub(super) hash: StorePathHash,
-    pub(super) nar: NarTag,
-}
-
-impl fmt::Display for Path {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            formatter,
-            "{}/{}",
-            &self.cache.to_string()[..4],
-            self.number
-        )
-    }
-}
-
-impl Path {
-    pub(super) fn promises(self) -> Promises {
-        Promises {
-            cache: self.cache,
-            builds: vec![BuildTag::of(&self.hash, self.nar)],
-        }
-    }
-}
-
 impl Member {
     pub(super) fn new(credentials: &Credentials, number: usize, now: UnixTime) -> Member {
         Member {
@@ -93,10 +68,13 @@ impl Member {
             state: State::Running,
             is_older: false,
             cap: None,
+            policy: CopyPolicy::Some,
             rows: BTreeMap::new(),
             duties: None,
             handovers: BTreeMap::new(),
             fetching: BTreeMap::new(),
+            unsettled: BTreeSet::new(),
+            knowledge: Knowledge::Unconfirmed,
             confirmed: BTreeMap::new(),
         }
     }
@@ -111,8 +89,20 @@ impl Member {
             .expect("members begin with the caches")
     }
 
-    pub(super) fn stored(&self) -> Vec<Path> {
-        self.rows.keys().copied().collect()
+    pub(super) fn may_write(&self) -> bool {
+        self.logs.certificate.value().scopes == Scopes::all()
+    }
+
+    pub(super) fn stored(&self) -> Vec<Build> {
+        self.rows
+            .iter()
+            .map(|(path, row)| path.build(&row.record))
+            .collect()
+    }
+
+    /// The stored build of a path.
+    pub(super) fn build(&self, path: Path) -> Option<Build> {
+        Some(path.build(&self.rows.get(&path)?.record))
     }
 
     pub(super) fn has_whole(&self, path: Path) -> bool {
@@ -122,20 +112,42 @@ impl Member {
     pub(super) fn has_nar(&self, nar: NarTag) -> bool {
         self.rows
             .iter()
-            .any(|(path, row)| path.nar == nar && !row.is_damaged)
+            .any(|(path, row)| path.build(&row.record).nar == nar && !row.is_damaged)
     }
 
-    pub(super) fn is_announced(&self, path: Path) -> bool {
-        self.directory()
-            .builds(path.cache, path.hash)
-            .contains(&path.nar)
+    /// The builds of a path that have a live record.
+    pub(super) fn announced(&self, path: Path) -> Vec<Build> {
+        let nars = self.directory().builds(path.cache, path.hash);
+        nars.into_iter().map(|nar| Build { path, nar }).collect()
     }
 
-    pub(super) fn is_promised(&self, path: Path) -> bool {
-        let build = BuildTag::of(&path.hash, path.nar);
+    pub(super) fn is_announced(&self, build: Build) -> bool {
+        self.announced(build.path).contains(&build)
+    }
+
+    pub(super) fn is_promised(&self, build: Build) -> bool {
         self.directory()
-            .promisers(path.cache, build)
+            .promisers(build.path.cache, build.tag())
             .any(|node| node == self.logs.id)
+    }
+
+    /// Whether this member stores a whole build of a path, and has promised it.
+    pub(super) fn keeps(&self, path: Path) -> bool {
+        self.has_whole(path)
+            && self
+                .build(path)
+                .is_some_and(|build| self.is_promised(build))
+    }
+
+    pub(super) fn winner(&self, path: Path) -> Option<Build> {
+        Some(path.build(&self.find(path)?))
+    }
+
+    pub(super) fn find_build(&self, Build { path, nar }: Build) -> Option<PathRecord> {
+        let found = self
+            .directory()
+            .build(&self.logs.log, path.cache, path.hash, nar);
+        Some(found.expect(IN_MEMORY)?.1)
     }
 
     /// The record by which this member serves a path. An older one reads no notes or tombstones.
@@ -199,24 +211,32 @@ impl Member {
             self.append(vec![Record::Presence(Presence {
                 at,
                 is_temporary: false,
+                abilities: Abilities::CURRENT,
+                policy: self.policy,
             })]);
         }
     }
 
     pub(super) fn delete(&mut self, path: Path) {
-        self.rows.remove(&path);
-        let mut records = Vec::new();
-        if self.is_promised(path) {
-            records.push(Record::Withdraw(path.promises()));
+        if let Some(row) = self.rows.remove(&path) {
+            self.release(path.build(&row.record));
         }
-        if !self.has_nar(path.nar) {
-            records.push(Record::Release(vec![path.nar]));
+    }
+
+    /// Takes back the promise and the hint for a build that is no longer stored.
+    pub(super) fn release(&mut self, build: Build) {
+        let mut records = Vec::new();
+        if self.is_promised(build) {
+            records.push(Record::Withdraw(build.promises()));
+        }
+        if !self.has_nar(build.nar) {
+            records.push(Record::Release(vec![build.nar]));
         }
         self.append(records);
     }
 
     pub(super) fn scrub(&mut self) {
-        for path in self.stored() {
+        for Build { path, .. } in self.stored() {
             if !self.has_whole(path) {
                 self.delete(path);
             }

@@ -2,7 +2,8 @@
 
 use attic_p2p::record::Frontier;
 
-use crate::copies::member::{Path, State};
+use crate::copies::member::State;
+use crate::copies::path::Path;
 use crate::copies::{Checked, Invariant, OWNER, Oracle, REPLICAS, World};
 use crate::logs::Logs;
 
@@ -72,7 +73,7 @@ impl World {
                 .filter(|member| member.has_whole(*path));
             let keepers = holders
                 .clone()
-                .filter(|member| member.is_older || member.is_promised(*path))
+                .filter(|member| member.is_older || member.keeps(*path))
                 .count();
             if is_found && self.has_room() && holders.count() > 0 && keepers < REPLICAS {
                 return Err((

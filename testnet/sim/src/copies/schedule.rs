@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use attic_p2p::copies::{LAPSE_AFTER, PRESENCE_EVERY};
+use attic_p2p::copies::{Knowledge, LAPSE_AFTER, PRESENCE_EVERY};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{DelReason, Left, Record};
 
@@ -59,7 +59,10 @@ impl World {
                 self.members[at].logs.checkpoint();
             }
             51..54 => self.change_key(path.cache),
-            54..60 => self.repair(at),
+            54..60 => {
+                self.settle_paths(at);
+                self.repair(at);
+            }
             60..68 => self.hand_over(at),
             68..74 if self.members[at].cap.is_some() => _ = self.evict(at),
             74..80 => self.come_or_go(other),
@@ -134,11 +137,25 @@ impl World {
         member.handovers.clear();
         member.fetching.clear();
         member.confirmed.clear();
+        member.unsettled.clear();
+        member.knowledge = Knowledge::Unconfirmed;
     }
 
     fn start(&mut self, at: usize) {
         self.tell(format!("{at} starts"));
         self.members[at].state = State::Running;
+        self.resume_pruning(at);
+    }
+
+    /// A member that has left comes back, catches up with `from`, and reconciles its store.
+    fn rejoin(&mut self, at: usize, from: usize) {
+        self.tell(format!("{at} rejoins through {from}"));
+        let logs = &mut self.members[at].logs;
+        let holder = logs.certificate.value().holder();
+        logs.renew(holder, &self.credentials);
+        self.fetch_logs(at, from);
+        self.members[at].state = State::Running;
+        self.reconcile(at);
     }
 
     /// Revokes a lost member, and has a new one of its kind join.
@@ -248,6 +265,7 @@ impl World {
         }
         for at in self.running() {
             self.fetch_logs(at, OWNER);
+            self.settle_paths(at);
             self.repair(at);
             self.hand_over(at);
         }

@@ -153,7 +153,11 @@ impl World {
                 Change::Holders(tag) => self.holders_changed(at, *tag),
                 Change::Member(_) => members = true,
                 Change::Cache(_) | Change::Everything => everything = true,
-                Change::Grant(_) | Change::Pins(_) | Change::Withdrawn(_) | Change::Durable(_) => {}
+                Change::Attachment { .. }
+                | Change::Grant(_)
+                | Change::Pins(_)
+                | Change::Withdrawn(_)
+                | Change::Durable(_) => {}
             }
         }
         if members || everything {

@@ -1,7 +1,8 @@
 //! Source discovery, fetch announcements and replication.
 
-use attic_p2p::placement::choose;
-use attic_p2p::record::NarTag;
+use attic_p2p::copies::{Goal, Roster, Viewpoint};
+use attic_p2p::membership::time::UnixTime;
+use attic_p2p::record::{CopyPolicy, NarTag};
 use attic_p2p::wire::{Frame, Priority};
 
 use crate::content::{ChunkIdentity, NarIndex};
@@ -85,17 +86,28 @@ impl World {
     }
 
     /// Asks peers to replicate a locally pushed path.
-    pub(crate) fn replicate(&mut self, at: Index, nar: NarIndex, copies: usize) {
+    pub(crate) fn replicate(&mut self, at: Index, nar: NarIndex, replicas: usize) {
         let host = &self.hosts[at];
-        let tag = self.content.nars[nar].tag;
-        let holders = host
-            .directory()
-            .map_or(0, |directory| directory.holders(tag).len());
-        let missing = copies.saturating_sub(holders.max(1));
-        let members = host.links.keys().map(|other| self.hosts[*other].node);
-        let object = self.content.nars[nar].object;
-        let chosen = choose(object.nar.as_bytes(), members, copies.saturating_sub(1));
-        for node in chosen.into_iter().take(missing) {
+        let Some(replica) = &host.replica else {
+            return;
+        };
+        let directory = replica.directory();
+        let connected = host.links.keys().map(|other| self.hosts[*other].node);
+        let viewpoint = Viewpoint {
+            me: host.node,
+            connected: connected.collect(),
+            replicas,
+            policy: CopyPolicy::Some,
+            has_bucket: false,
+            now: UnixTime(host.clock.wall(self.now())),
+        };
+        let pushed = &self.content.nars[nar];
+        let roster = Roster::new(directory, pushed.path.cache, viewpoint);
+        let mut copies = roster.copies(directory, &pushed.hash, pushed.tag, &[]);
+        // These hosts write no promises into their logs.
+        copies.promised_by.push(host.node);
+        let search = roster.search(directory, replica.log(), &copies, Goal::Repair);
+        for node in search.to_ask() {
             if let Some(to) = self.index(node) {
                 self.send(at, to, Message::Keep { nar });
             }

@@ -1,0 +1,152 @@
+//! Pushes, reads and removes paths.
+
+use attic_p2p::directory::Standing;
+use attic_p2p::membership::time::UnixTime;
+use attic_p2p::record::{Del, DelReason, PathOrigin, PathRecord, Record, Tombstones};
+
+use crate::copies::member::{IN_MEMORY, Member, Row};
+use crate::copies::path::Path;
+use crate::copies::{Checked, LEN, Mutant, OWNER, World};
+
+impl World {
+    pub(super) fn push(&mut self, at: usize, path: Path) {
+        if self.members[at].duties.is_some() || !self.make_room(at, path) {
+            return;
+        }
+        self.tell(format!("{at} pushes {path}"));
+        let member = &mut self.members[at];
+        let mut record = self.credentials.path(path.number, LEN);
+        record.cache = path.cache;
+        record.used_at = self.now;
+        if !member.is_older {
+            let pushed_at = member
+                .directory()
+                .push_time(path.cache, path.hash, self.now);
+            record.origin = PathOrigin::Push(pushed_at);
+            record.seen_quarantine =
+                Some(member.directory().seen_quarantine(path.cache, path.hash));
+        }
+        self.keys.sign(member.config(path), &mut record);
+        if let Some(handover) = member.handovers.get_mut(&path) {
+            handover.cancel();
+        }
+        member.rows.insert(path, Row::of(record.clone()));
+        member.announce(path, record);
+        self.oracle.pushed(path, &member.logs);
+    }
+
+    pub(super) fn remove(&mut self, at: usize, path: Path, reason: DelReason) {
+        let is_older = self.members[at].is_older;
+        if is_older {
+            self.fetch_logs(at, OWNER);
+        }
+        if self.members[at].find(path).is_none() {
+            return;
+        }
+        self.tell(format!("{at} removes {path}: {reason:?}"));
+        let leaves_tombstone = !self.is(Mutant::NoTombstones);
+        let member = &mut self.members[at];
+        let due = member
+            .directory()
+            .to_remove(&member.logs.log, (path.cache, path.hash), self.now);
+        let (dots, time) = due.expect(IN_MEMORY);
+        let mut records = Vec::new();
+        if leaves_tombstone {
+            records.push(Record::Tombstones(Tombstones {
+                cache: path.cache,
+                reason,
+                at: time,
+                paths: vec![path.hash],
+            }));
+        }
+        records.push(Record::Del(Del {
+            dots: dots.into_iter().collect(),
+            reason,
+        }));
+        member.append(records);
+        self.oracle.removed(path, &member.logs);
+        if is_older {
+            self.fetch_logs(OWNER, at);
+        }
+    }
+
+    /// A client reads a path that `at` lacks. If the directory lacks it too, `peer` is asked.
+    pub(super) fn read(&mut self, at: usize, peer: usize, path: Path) -> Checked {
+        let member = &self.members[at];
+        if member.rows.contains_key(&path) {
+            return Ok(());
+        }
+        let Some(record) = member
+            .find(path)
+            .or_else(|| self.ask_for_record(at, peer, path))
+        else {
+            return Ok(());
+        };
+        self.tell(format!("{at} reads {path}, and may ask {peer}"));
+        if !self.members[at].is_older {
+            self.check_may_serve(at, path)?;
+        }
+        self.download(at, path, record);
+        Ok(())
+    }
+
+    pub(super) fn ask_for_record(&self, at: usize, peer: usize, path: Path) -> Option<PathRecord> {
+        let record = self.members[peer].repeat(path)?;
+        let member = &self.members[at];
+        if !member.is_signed(path, &record) {
+            return None;
+        }
+        if !self.is(Mutant::AcceptsAnyAnswer) && !member.accepts(path, &record) {
+            return None;
+        }
+        Some(record)
+    }
+}
+
+impl Member {
+    /// Whether a record that the directory may lack can be served and stored.
+    pub(super) fn accepts(&self, path: Path, record: &PathRecord) -> bool {
+        if self.is_older {
+            return self.is_announced(path.build(record)) || !self.has_heard_of(path);
+        }
+        self.directory().accepts_answer(record)
+    }
+
+    pub(super) fn announce(&mut self, path: Path, record: PathRecord) {
+        let build = path.build(&record);
+        self.append(vec![
+            Record::Hold(vec![build.nar]),
+            Record::Promise(build.promises()),
+            Record::Path(record),
+        ]);
+    }
+
+    /// The record that repeats the push of a stored path.
+    pub(super) fn repeat(&self, path: Path) -> Option<PathRecord> {
+        let row = self.rows.get(&path)?;
+        let mut record = row.record.clone();
+        record.renews.clear();
+        if self.is_older {
+            record.origin = PathOrigin::Unstated;
+            record.seen_quarantine = None;
+        } else {
+            let quarantine = self.directory().quarantined_at(path.cache, path.hash);
+            record.origin = PathOrigin::Repeat(row.pushed_at);
+            record.seen_quarantine = Some(match quarantine {
+                Some(at) if self.standing(path) != Standing::Removed => at,
+                Some(_) | None => UnixTime(0),
+            });
+        }
+        Some(record)
+    }
+
+    /// Whether any log has a record of the path, removed or not.
+    pub(super) fn has_heard_of(&self, path: Path) -> bool {
+        let directory = self.directory();
+        directory.tips().iter().any(|tip| {
+            directory
+                .announced_at(tip.node, path.cache, path.hash)
+                .is_some()
+        })
+    }
+}

@@ -1,0 +1,60 @@
+//! The paths of the simulated caches, and their builds.
+
+use std::fmt;
+
+use attic_p2p::ids::CacheId;
+use attic_p2p::record::{BuildTag, NarTag, PathRecord, Promises};
+use attic_store::StorePathHash;
+
+/// A path of a cache. Paths with the same number have the same builds.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Path {
+    pub(super) cache: CacheId,
+    pub(super) number: usize,
+    pub(super) hash: StorePathHash,
+}
+
+impl Path {
+    pub(super) fn build(self, record: &PathRecord) -> Build {
+        Build {
+            path: self,
+            nar: NarTag::of(&record.info.nar_hash),
+        }
+    }
+}
+
+impl fmt::Display for Path {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{:.4}/{}", self.cache.to_string(), self.number)
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Build {
+    pub(super) path: Path,
+    pub(super) nar: NarTag,
+}
+
+impl Build {
+    pub(super) fn tag(self) -> BuildTag {
+        BuildTag::of(&self.path.hash, self.nar)
+    }
+
+    pub(super) fn promises(self) -> Promises {
+        Promises {
+            cache: self.path.cache,
+            builds: vec![self.tag()],
+        }
+    }
+}
+
+impl fmt::Display for Build {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            formatter,
+            "{} as {:02x?}",
+            self.path,
+            &self.nar.as_bytes()[..2]
+        )
+    }
+}
