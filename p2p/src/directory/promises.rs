@@ -56,13 +56,21 @@ impl Directory {
             .collect()
     }
 
-    /// How far the logs go that have the live records of these paths. A request for a handover
-    /// carries this, see [`can_take_over`](Self::can_take_over).
+    /// How far the logs go that have the live records and the tombstones of these paths. A request
+    /// for a handover carries this, see [`can_take_over`](Self::can_take_over).
     pub fn frontiers(&self, cache: CacheId, hashes: &[StorePathHash]) -> Vec<Frontier> {
         let mut ends = BTreeMap::new();
         for dot in hashes.iter().flat_map(|hash| self.dots(cache, *hash)) {
             let end = ends.entry(dot.node).or_insert(0);
             *end = dot.seq.max(*end);
+        }
+        // A successor that lacks a quarantine would give up its build for the quarantined one.
+        for tombstone in hashes
+            .iter()
+            .flat_map(|hash| self.valid_tombstones(cache, *hash))
+        {
+            let node = self.nodes.name(tombstone.by);
+            ends.insert(node, self.seq(node));
         }
         ends.into_iter()
             .map(|(node, seq)| Frontier { node, seq })

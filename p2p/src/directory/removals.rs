@@ -68,22 +68,29 @@ impl Directory {
         nar: &NarHash,
         pushed_at: UnixTime,
     ) -> Result<Standing, LogError> {
-        if let Some((dot, record)) = self.path(log, cache, hash)? {
-            let record = Box::new(record);
-            return Ok(if record.info.nar_hash == *nar {
-                Standing::Alive(record)
-            } else if self.is_build_removed(log, cache, hash, nar, pushed_at)? {
-                Standing::Removed
-            } else {
-                Standing::Replaced(dot, record)
-            });
+        let winner = match self.path(log, cache, hash)? {
+            Some((_, record)) if record.info.nar_hash == *nar => {
+                return Ok(Standing::Alive(Box::new(record)));
+            }
+            other => other,
+        };
+        if self.is_build_quarantined(log, cache, hash, nar)? {
+            return Ok(Standing::Removed);
+        }
+        // The path may have been stored before a removal, and pushed again since. A push of another
+        // build counts too, since its keepers may have given it up for this one.
+        let pushed_at = pushed_at.max(self.last_push(log, cache, hash)?);
+        let is_removed = self.removed_since(cache, hash, pushed_at).is_some();
+        if let Some((dot, record)) = winner {
+            if is_removed && self.build(log, cache, hash, NarTag::of(nar))?.is_none() {
+                return Ok(Standing::Removed);
+            }
+            return Ok(Standing::Replaced(dot, Box::new(record)));
         }
         if self.dots(cache, hash).len() > self.stale_renewals(log, cache, hash)?.len() {
             return Ok(Standing::Unverified);
         }
-        // The path may have been stored before a removal, and pushed again since.
-        let pushed_at = pushed_at.max(self.last_push(log, cache, hash)?);
-        if self.removed_since(cache, hash, pushed_at).is_some() {
+        if is_removed {
             return Ok(Standing::Removed);
         }
         Ok(match self.reason_of_records(cache, hash) {
@@ -94,34 +101,23 @@ impl Directory {
         })
     }
 
-    /// Whether a removal has ended one build of a path, while another is alive.
-    fn is_build_removed<L: Log>(
+    /// Whether the path has a quarantine that no record of this build lifts.
+    fn is_build_quarantined<L: Log>(
         &self,
         log: &L,
         cache: CacheId,
         hash: StorePathHash,
         nar: &NarHash,
-        pushed_at: UnixTime,
     ) -> Result<bool, LogError> {
-        if self.tombstone(cache, hash).is_none()
-            || self.build(log, cache, hash, NarTag::of(nar))?.is_some()
-        {
+        let Some(at) = self.quarantined_at(cache, hash) else {
             return Ok(false);
-        }
+        };
+        let is_published = self.builds(cache, hash).contains(&NarTag::of(nar));
         let mut records = self.logged_records(log, cache, hash)?;
         records.retain(|record| record.info.nar_hash == *nar);
-        if !records.is_empty()
-            && records
-                .iter()
-                .all(|record| self.is_under_quarantine(record))
-        {
-            return Ok(true);
-        }
-        let pushed_at = records
+        Ok(records
             .iter()
-            .map(PathRecord::pushed_at)
-            .fold(pushed_at, Ord::max);
-        Ok(self.removed_since(cache, hash, pushed_at).is_some())
+            .all(|record| record.yields_to(at) || (!is_published && record.pushed_at() <= at)))
     }
 
     fn is_under_quarantine(&self, record: &PathRecord) -> bool {
@@ -453,7 +449,7 @@ impl Directory {
             .max_by_key(|tombstone| (tombstone.at, tombstone.reason))
     }
 
-    fn valid_tombstones(
+    pub(super) fn valid_tombstones(
         &self,
         cache: CacheId,
         hash: StorePathHash,
