@@ -1,33 +1,38 @@
 //! Members that keep, hand over and remove paths while their views of the cluster are stale.
 //!
 //! Logs, checkpoints, the directory and the decisions of [`attic_p2p::copies`] are the node's real
-//! code. The store and the order of steps are modelled on the node's jobs. Clocks agree, all members
-//! may write, a path has one build, and there is no bucket.
+//! code. The store and the order of steps are modelled on the node's jobs. Clocks agree, nothing
+//! expires, and there is no bucket.
 //!
 //! An older version cannot keep the invariants with a stale view. So logs are exchanged before a
 //! handover from or to the older member, and with the owner before and after a removal by it.
+//! It never loses power, and in its clusters all members write and a path has one build.
 //!
 //! - `schedule` chooses what happens, and runs the quiet times;
+//! - `absences` has members stop, leave, fail and come back;
 //! - `member` has a member's store, `clients` its pushes and removals, `keys` its signatures;
 //! - `keeping` asks for promises and evicts, `promising` answers, and `pruning` follows the logs;
-//! - `oracle` has the checks.
+//! - `history` has what was acknowledged, and `oracle` the checks.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use attic_p2p::copies::{Answer, Goal, Search};
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{CacheConfig, Frontier, Record};
+use attic_p2p::record::{CacheConfig, CopyPolicy, Frontier, Record};
 use attic_p2p::signed::Signed;
 use attic_store::SecretKey;
 
+use crate::copies::history::History;
 use crate::copies::member::{Member, State};
 use crate::copies::path::{Build, Path};
 use crate::credentials::{Credentials, EPOCH};
+use crate::logs::Flaw;
 use crate::seed::Seed;
 
+mod absences;
 mod clients;
+mod history;
 mod keeping;
 mod keys;
 mod member;
@@ -60,6 +65,30 @@ pub enum Mutant {
     RenewalPushes,
     /// A peer's answer is served unchecked.
     AcceptsAnyAnswer,
+    /// Each path goes to members of its own.
+    PlacesByPath,
+    /// A member with this policy acts on the default one.
+    IgnoresPolicy(CopyPolicy),
+    /// The keeper of a losing build deletes it at once.
+    DropsLosingBuild,
+    /// The keeper of a losing build never fetches the winner.
+    KeepsLosingBuild,
+    /// A winning build that nobody has stays the winner.
+    WaitsForLostBuild,
+    /// A promised path without a record is deleted.
+    DropsUnrecorded,
+    /// A promised path is deleted while its keeper catches up.
+    PrunesWhileCatchingUp,
+    /// A member promises before it has synced the logs.
+    PromisesUnsynced,
+    /// A member's own segment depends on unsynced ones.
+    WritesUnsynced,
+    /// A checkpoint has only the latest certificate of its author.
+    DropsCertificates,
+    /// Any later push lifts a quarantine.
+    PushLiftsUnseen,
+    /// A record with a new signature lifts a quarantine.
+    RenewalLiftsUnseen,
 }
 
 /// What must hold.
@@ -73,6 +102,19 @@ pub enum Invariant {
     NothingComesBack,
     /// When nothing happens, no NAR moves and no log grows.
     TrafficStops,
+    /// No member serves a build after it has seen a quarantine that no push of it had seen.
+    QuarantineWins,
+    /// A promised path is deleted only for a removal, or by a member with a size cap for a build that
+    /// another keeps. It is never deleted while its keeper catches up.
+    PromisesAreKept,
+    /// With room, all members have the same build of a path after a quiet time.
+    BuildsSettle,
+    /// A loss of power takes no record that a handover or the member's own log relies on.
+    RecordsAreOnDisk,
+    /// With room, a member gets all paths of a closure or none.
+    ClosuresStayWhole,
+    /// With room, a member that keeps all has every path. One that keeps its own promises no other.
+    PoliciesAreFollowed,
 }
 
 /// A broken invariant.
@@ -119,7 +161,9 @@ struct World {
     errands: Vec<Errand>,
     /// The number of NARs that went from one member to another.
     moves: u64,
-    oracle: Oracle,
+    history: History,
+    /// The first fault of a deletion, until the step ends.
+    deletions: Checked,
     story: Vec<String>,
 }
 
@@ -134,23 +178,13 @@ struct Errand {
     answer: Option<(NodeId, Answer)>,
 }
 
-/// The acknowledged pushes and removals.
-#[derive(Default)]
-struct Oracle {
-    /// For each push of a path, the removals whose authors had seen it.
-    pushes: BTreeMap<Path, Vec<(Frontier, Vec<Frontier>)>>,
-    /// The paths that were pushed after their last removal. One whose remover had not seen an
-    /// earlier push may stay or go.
-    alive: BTreeSet<Path>,
-}
-
 /// All signing keys there ever were.
 struct Keys(Vec<SecretKey>);
 
 type Checked = Result<(), (Invariant, String)>;
 
 impl World {
-    /// In one of four clusters all members are small, and two of four have an older member.
+    /// One of three clusters has an older member.
     fn new(seed: u64, mutant: Option<Mutant>) -> World {
         let credentials = Credentials::new(seed);
         let keys = Keys::new();
@@ -161,14 +195,11 @@ impl World {
             .collect();
         let mut paths = Vec::new();
         for number in 0..NUMBERS {
-            let info = credentials.path(number, LEN).info;
-            let hash = *info.path.hash();
-
-            paths.extend(caches.iter().map(|&cache| Path {
-                cache,
-                number,
-                hash,
-            }));
+            paths.extend(
+                caches
+                    .iter()
+                    .map(|cache| Path::new(&credentials, *cache, number)),
+            );
         }
         let mut world = World {
             random: Seed::new(seed),
@@ -177,7 +208,8 @@ impl World {
             identities: 0,
             errands: Vec::new(),
             moves: 0,
-            oracle: Oracle::default(),
+            history: History::default(),
+            deletions: Ok(()),
             story: Vec::new(),
             mutant,
             credentials,
@@ -187,10 +219,12 @@ impl World {
         };
         for at in 0..MEMBERS {
             let mut member = world.new_member();
-            if seed.is_multiple_of(4) || at > OLDER {
-                member.cap = Some(CAP);
-            }
-            member.is_older = at == OLDER && seed % 2 == 1;
+            member.is_older = at == OLDER && seed % 3 == 1;
+            member.policy = match world.random.below(8) {
+                0 if !member.is_older => CopyPolicy::All,
+                1 | 2 if at > OLDER => CopyPolicy::Own,
+                _ => CopyPolicy::Some,
+            };
             world.members.push(member);
         }
         let owner = &world.credentials.owner;
@@ -201,7 +235,27 @@ impl World {
 
     fn new_member(&mut self) -> Member {
         self.identities += 1;
-        Member::new(&self.credentials, self.identities, self.now)
+        let mut member = Member::new(&self.credentials, self.identities, self.now);
+        member.logs.flaw = match self.mutant {
+            Some(Mutant::WritesUnsynced) => Some(Flaw::WritesUnsynced),
+            Some(Mutant::DropsCertificates) => Some(Flaw::DropsCertificates),
+            _ => None,
+        };
+        member
+    }
+
+    fn has_older(&self) -> bool {
+        self.members[OLDER].is_older
+    }
+
+    /// The policy that a member announces and acts on.
+    fn policy(&self, at: usize) -> CopyPolicy {
+        let policy = self.members[at].policy;
+        if self.is(Mutant::IgnoresPolicy(policy)) {
+            CopyPolicy::Some
+        } else {
+            policy
+        }
     }
 
     fn is(&self, mutant: Mutant) -> bool {
@@ -231,7 +285,7 @@ fn first_config(credentials: &Credentials, keys: &Keys, name: &str) -> CacheConf
 const MEMBERS: usize = 5;
 /// The member that owns the caches and revokes members. It always runs.
 const OWNER: usize = 0;
-/// The member that may be of an older version. Those after it always have a size cap.
+/// The member that may be of an older version. Those after it always get a size cap.
 const OLDER: usize = 2;
 const REPLICAS: usize = 2;
 const NUMBERS: usize = 6;

@@ -68,6 +68,11 @@ impl Log for Disk {
         Ok(())
     }
 
+    fn sync(&mut self) -> Result<(), LogError> {
+        self.flush();
+        Ok(())
+    }
+
     fn read(&self, node: NodeId, seq: u64) -> Result<Option<Bytes>, LogError> {
         self.log.read(node, seq)
     }

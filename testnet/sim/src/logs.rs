@@ -14,17 +14,27 @@ use attic_p2p::segment::{Place, Segment};
 use attic_p2p::signed::Signed;
 
 use crate::credentials::Credentials;
+use crate::disk::Disk;
+use crate::seed::Seed;
 
 pub(crate) struct Logs {
     pub(crate) id: NodeId,
     identity: Identity,
     pub(crate) certificate: Signed<Certificate>,
     pub(crate) directory: Directory,
-    pub(crate) log: MemoryLog,
+    pub(crate) log: Disk,
+    pub(crate) flaw: Option<Flaw>,
     /// The time that new segments carry.
     pub(crate) now: UnixTime,
     /// What the directory has reported, until a caller takes it.
     pub(crate) changes: Vec<Change>,
+}
+
+/// A deliberate bug in the handling of logs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Flaw {
+    WritesUnsynced,
+    DropsCertificates,
 }
 
 impl Logs {
@@ -39,7 +49,8 @@ impl Logs {
             id: identity.node_id(),
             certificate: credentials.certificate(&identity, scopes),
             directory: Directory::new(credentials.genesis.clone(), Arc::new(NoKeys)),
-            log: MemoryLog::default(),
+            log: Disk::new(identity.node_id(), MemoryLog::default()),
+            flaw: None,
             changes: Vec::new(),
             identity,
             now,
@@ -61,16 +72,28 @@ impl Logs {
         if records.is_empty() {
             return;
         }
+        if records
+            .iter()
+            .any(|record| matches!(record, Record::Del(_)))
+        {
+            self.sync_before_writing();
+        }
         let body: Vec<u8> = records.iter().flat_map(encode).collect();
         self.write(&Segment::append(&self.identity, self.next_place(), &body).expect("it fits"));
     }
 
     pub(crate) fn checkpoint(&mut self) {
+        self.sync_before_writing();
         let live = self
             .directory
             .live_records(self.id, &self.log)
             .expect("logs are in memory");
-        let own = live.preamble(&self.certificate);
+        let mut own = live.preamble(&self.certificate);
+        if self.flaw == Some(Flaw::DropsCertificates) {
+            own.retain(
+                |record| !matches!(record, Record::Member(other) if *other != self.certificate),
+            );
+        }
         let mut body = Vec::new();
         for (index, record) in (0..).zip(own) {
             body.extend(Segment::restate(0, index, &encode(&record)));
@@ -80,6 +103,15 @@ impl Logs {
         }
         let segment = Segment::checkpoint(&self.identity, self.next_place(), (0, 1), &body);
         self.write(&segment.expect("it fits"));
+    }
+
+    /// Loses some of the unsynced segments, and folds the rest anew.
+    pub(crate) fn lose_power(&mut self, credentials: &Credentials, random: &mut Seed) {
+        self.log.lose_power(random);
+        self.changes.clear();
+        self.directory =
+            Directory::load(credentials.genesis.clone(), Arc::new(NoKeys), &mut self.log)
+                .expect("logs are in memory");
     }
 
     /// The segments that `other` lacks.
@@ -117,6 +149,12 @@ impl Logs {
         }
         self.changes.extend(folded.changes);
         true
+    }
+
+    fn sync_before_writing(&self) {
+        if self.flaw != Some(Flaw::WritesUnsynced) {
+            self.log.flush();
+        }
     }
 
     fn write(&mut self, segment: &Segment) {

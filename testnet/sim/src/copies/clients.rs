@@ -3,36 +3,71 @@
 use attic_p2p::directory::Standing;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{Del, DelReason, PathOrigin, PathRecord, Record, Tombstones};
+use attic_store::NarHash;
 
 use crate::copies::member::{IN_MEMORY, Member, Row};
 use crate::copies::path::Path;
 use crate::copies::{Checked, LEN, Mutant, OWNER, World};
 
 impl World {
+    /// Pushes the first paths of a cache, each of which refers to those before it.
+    pub(super) fn push_closure(&mut self, at: usize, root: Path) -> Vec<Path> {
+        let mut closure = self.paths.clone();
+        closure.retain(|path| path.cache == root.cache && path.number <= root.number);
+        for path in &closure {
+            self.push(at, *path);
+        }
+        closure
+    }
+
     pub(super) fn push(&mut self, at: usize, path: Path) {
-        if self.members[at].duties.is_some() || !self.make_room(at, path) {
+        let member = &self.members[at];
+        if !member.may_write() || member.duties.is_some() || !self.make_room(at, path) {
             return;
         }
-        self.tell(format!("{at} pushes {path}"));
+        let record = self.record_of_push(at, path);
+        let build = path.build(&record);
+        self.tell(format!("{at} pushes {build}"));
         let member = &mut self.members[at];
-        let mut record = self.credentials.path(path.number, LEN);
-        record.cache = path.cache;
-        record.used_at = self.now;
-        if !member.is_older {
-            let pushed_at = member
-                .directory()
-                .push_time(path.cache, path.hash, self.now);
-            record.origin = PathOrigin::Push(pushed_at);
-            record.seen_quarantine =
-                Some(member.directory().seen_quarantine(path.cache, path.hash));
+        if member
+            .directory()
+            .quarantined_at(path.cache, path.hash)
+            .is_some()
+        {
+            member.logs.log.flush();
         }
-        self.keys.sign(member.config(path), &mut record);
         if let Some(handover) = member.handovers.get_mut(&path) {
             handover.cancel();
         }
+        let replaced = member.build(path).filter(|other| *other != build);
         member.rows.insert(path, Row::of(record.clone()));
         member.announce(path, record);
-        self.oracle.pushed(path, &member.logs);
+        self.history.pushed(build, member);
+        if let Some(replaced) = replaced {
+            member.release(replaced);
+        }
+    }
+
+    fn record_of_push(&mut self, at: usize, path: Path) -> PathRecord {
+        let mut record = self.credentials.path(path.number, LEN);
+        record.cache = path.cache;
+        record.used_at = self.now;
+        if !self.has_older() && self.random.chance(0.3) {
+            // The build is not reproducible.
+            record.info.nar_hash = NarHash::of(record.info.nar_hash.as_bytes());
+        }
+        let member = &self.members[at];
+        if !member.is_older {
+            let directory = member.directory();
+            record.origin = PathOrigin::Push(directory.push_time(path.cache, path.hash, self.now));
+            record.seen_quarantine = Some(if self.is(Mutant::PushLiftsUnseen) {
+                self.now
+            } else {
+                directory.seen_quarantine(path.cache, path.hash)
+            });
+        }
+        self.keys.sign(member.config(path), &mut record);
+        record
     }
 
     pub(super) fn remove(&mut self, at: usize, path: Path, reason: DelReason) {
@@ -40,7 +75,7 @@ impl World {
         if is_older {
             self.fetch_logs(at, OWNER);
         }
-        if self.members[at].find(path).is_none() {
+        if !self.members[at].may_write() || self.members[at].find(path).is_none() {
             return;
         }
         self.tell(format!("{at} removes {path}: {reason:?}"));
@@ -64,7 +99,7 @@ impl World {
             reason,
         }));
         member.append(records);
-        self.oracle.removed(path, &member.logs);
+        self.history.removed(path, reason, member);
         if is_older {
             self.fetch_logs(OWNER, at);
         }
@@ -84,7 +119,7 @@ impl World {
         };
         self.tell(format!("{at} reads {path}, and may ask {peer}"));
         if !self.members[at].is_older {
-            self.check_may_serve(at, path)?;
+            self.check_may_serve(at, path.build(&record))?;
         }
         self.download(at, path, record);
         Ok(())
@@ -114,6 +149,7 @@ impl Member {
 
     pub(super) fn announce(&mut self, path: Path, record: PathRecord) {
         let build = path.build(&record);
+        self.own_paths.insert(path);
         self.append(vec![
             Record::Hold(vec![build.nar]),
             Record::Promise(build.promises()),

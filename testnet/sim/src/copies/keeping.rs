@@ -8,6 +8,7 @@ use std::time::Duration;
 use attic_p2p::copies::{Answer, Copies, Goal, LAPSE_AFTER, Room, Roster, Viewpoint};
 use attic_p2p::handover::Handover;
 use attic_p2p::ids::NodeId;
+use attic_p2p::log::MemoryLog;
 use attic_p2p::record::Record;
 
 use crate::copies::member::State;
@@ -130,7 +131,12 @@ impl World {
         }
         let (roster, copies) = self.census(at, build);
         let logs = &self.members[at].logs;
-        let search = roster.search(&logs.directory, &logs.log, &copies, goal);
+        let search = if self.is(Mutant::PlacesByPath) {
+            // Without the record, the pusher and the day are unknown.
+            roster.search(&logs.directory, &MemoryLog::default(), &copies, goal)
+        } else {
+            roster.search(&logs.directory, &logs.log, &copies, goal)
+        };
         let frontiers = logs
             .directory
             .frontiers(build.path.cache, &[build.path.hash]);
@@ -163,7 +169,8 @@ impl World {
                     duties.remove(&path);
                 }
             }
-            Goal::Leave if is_moving && self.members[at].is_announced(build) => {
+            // Its patience ends at some time.
+            Goal::Leave if is_moving && self.random.chance(0.95) => {
                 self.begin(at, build, Goal::Leave)
             }
             Goal::Leave => {}
@@ -212,7 +219,7 @@ impl World {
             me: member.logs.id,
             connected: self.connected(at),
             replicas: REPLICAS,
-            policy: member.policy,
+            policy: self.policy(at),
             has_bucket: false,
             now: self.now,
         };

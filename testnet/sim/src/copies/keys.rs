@@ -96,7 +96,7 @@ impl World {
         let is_readable = records
             .iter()
             .any(|record| next.public_keys.iter().any(|key| is_by(key, record)));
-        if is_readable || !self.members.iter().any(|member| member.is_older) {
+        if is_readable || !self.has_older() {
             return None;
         }
         let renewal = owner
@@ -104,6 +104,9 @@ impl World {
             .renewal(&owner.logs.log, path.cache, path.hash);
         let mut record = renewal.expect(IN_MEMORY)?;
         self.keys.sign(next, &mut record);
+        if self.is(Mutant::RenewalLiftsUnseen) {
+            record.seen_quarantine = Some(self.now);
+        }
         if self.is(Mutant::RenewalPushes) {
             record.origin = PathOrigin::Push(self.now);
             record.renews.clear();
@@ -114,6 +117,9 @@ impl World {
     /// Signs with the current key: the owner all paths, and any other member those pushed to it.
     pub(super) fn sign_again(&mut self, at: usize, cache: CacheId) {
         let member = &self.members[at];
+        if !member.may_write() {
+            return;
+        }
         let mut records = Vec::new();
         let mut notes = Vec::new();
         for path in self.paths_of(cache) {

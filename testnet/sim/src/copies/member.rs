@@ -22,6 +22,8 @@ pub(super) struct Member {
     pub(super) cap: Option<u64>,
     pub(super) policy: CopyPolicy,
     pub(super) rows: BTreeMap<Path, Row>,
+    /// The paths that it has ever announced.
+    pub(super) own_paths: BTreeSet<Path>,
     /// The paths that still need a successor, while the member is leaving.
     pub(super) duties: Option<BTreeSet<Path>>,
     pub(super) handovers: BTreeMap<Path, Handover>,
@@ -70,6 +72,7 @@ impl Member {
             cap: None,
             policy: CopyPolicy::Some,
             rows: BTreeMap::new(),
+            own_paths: BTreeSet::new(),
             duties: None,
             handovers: BTreeMap::new(),
             fetching: BTreeMap::new(),
@@ -204,7 +207,7 @@ impl Member {
         self.logs.append(&records);
     }
 
-    pub(super) fn give_sign_of_life(&mut self) {
+    pub(super) fn give_sign_of_life(&mut self, policy: CopyPolicy) {
         let at = self.logs.now;
         let last = self.directory().presence(self.logs.id);
         if last.is_none_or(|last| at.since(last.at) >= PRESENCE_EVERY) {
@@ -212,7 +215,7 @@ impl Member {
                 at,
                 is_temporary: false,
                 abilities: Abilities::CURRENT,
-                policy: self.policy,
+                policy,
             })]);
         }
     }

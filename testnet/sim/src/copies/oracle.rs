@@ -1,46 +1,19 @@
 //! Checks the members against what clients were told, and never against a decision of theirs.
 
-use attic_p2p::record::Frontier;
+use attic_p2p::copies::Knowledge;
+use attic_p2p::log::Log;
+use attic_p2p::record::CopyPolicy;
 
-use crate::copies::member::State;
-use crate::copies::path::Path;
-use crate::copies::{Checked, Invariant, OWNER, Oracle, REPLICAS, World};
-use crate::logs::Logs;
-
-impl Oracle {
-    pub(super) fn pushed(&mut self, path: Path, by: &Logs) {
-        self.pushes
-            .entry(path)
-            .or_default()
-            .push((tip(by), Vec::new()));
-        self.alive.insert(path);
-    }
-
-    pub(super) fn removed(&mut self, path: Path, by: &Logs) {
-        for (push, removals) in self.pushes.entry(path).or_default() {
-            // A push that was removed earlier and has left the logs cannot be removed again.
-            let is_gone = by
-                .directory
-                .announced_at(push.node, path.cache, path.hash)
-                .is_none()
-                && removals.iter().any(|removal| has_seen(by, *removal));
-            if has_seen(by, *push) && !is_gone {
-                removals.push(tip(by));
-            }
-        }
-        self.alive.remove(&path);
-    }
-
-    fn is_removed_for(&self, path: Path, logs: &Logs) -> bool {
-        let mut pushes = self.pushes.get(&path).into_iter().flatten();
-        pushes.all(|(_, removals)| removals.iter().any(|removal| has_seen(logs, *removal)))
-    }
-}
+use crate::copies::history::has_seen;
+use crate::copies::member::{Member, State};
+use crate::copies::path::{Build, Path};
+use crate::copies::{Checked, Invariant, OWNER, REPLICAS, World};
 
 impl World {
     /// What holds after every step.
     pub(super) fn check(&self) -> Checked {
-        for path in &self.oracle.alive {
+        self.deletions.clone()?;
+        for path in &self.history.alive {
             let mut members = self.members.iter();
             if !members.any(|member| member.state != State::Left && member.has_whole(*path)) {
                 return Err((Invariant::NothingIsLost, format!("no member stores {path}")));
@@ -57,75 +30,169 @@ impl World {
 
     /// What holds after a quiet time, in which every member runs or has lapsed.
     pub(super) fn check_settled(&self) -> Checked {
-        let running = self.running();
-        for at in &running {
-            self.check_removals(*at)?;
+        for at in self.running() {
+            self.check_removals(at)?;
         }
         let is_anyone_absent = self.members.iter().any(|member| member.state == State::Off);
-        for path in &self.paths {
-            let is_found = self.members[OWNER].find(*path).is_some();
-            if self.oracle.alive.contains(path) && !is_found && !is_anyone_absent {
-                return Err((Invariant::NothingIsLost, format!("{path} is not found")));
-            }
-            let holders = running
-                .iter()
-                .map(|at| &self.members[*at])
-                .filter(|member| member.has_whole(*path));
-            let keepers = holders
-                .clone()
-                .filter(|member| member.is_older || member.keeps(*path))
-                .count();
-            if is_found && self.has_room() && holders.count() > 0 && keepers < REPLICAS {
-                return Err((
-                    Invariant::CopiesAreMade,
-                    format!("{keepers} members keep {path}"),
-                ));
+        for &path in &self.paths {
+            let is_due = self.history.alive.contains(&path) && !is_anyone_absent;
+            match self.members[OWNER].winner(path) {
+                None if is_due => {
+                    return Err((Invariant::NothingIsLost, format!("{path} is not found")));
+                }
+                None => {}
+                Some(winner) => {
+                    if is_due && self.has_room() {
+                        self.check_one_build(winner)?;
+                    }
+                    self.check_copies(winner)?;
+                }
             }
         }
         Ok(())
     }
 
-    pub(super) fn check_may_serve(&self, at: usize, path: Path) -> Checked {
-        if self.oracle.is_removed_for(path, &self.members[at].logs) {
-            return Err((Invariant::NothingComesBack, format!("{at} serves {path}")));
+    pub(super) fn check_may_serve(&self, at: usize, build: Build) -> Checked {
+        let logs = &self.members[at].logs;
+        if self.history.is_quarantined_for(build, logs) {
+            return Err((Invariant::QuarantineWins, format!("{at} serves {build}")));
+        }
+        if self.history.is_removed_for(build.path, logs) {
+            return Err((Invariant::NothingComesBack, format!("{at} serves {build}")));
+        }
+        Ok(())
+    }
+
+    /// What holds when a member deletes a build to follow the directory.
+    pub(super) fn check_deletion(&self, at: usize, build: Build) -> Checked {
+        let member = &self.members[at];
+        let path = build.path;
+        let mut others = self
+            .members
+            .iter()
+            .filter(|other| other.logs.id != member.logs.id);
+        // With room, it can fetch the other build first.
+        let is_replaced = member.cap.is_some()
+            && member.winner(path).is_some()
+            && others.any(|other| other.keeps(path));
+        let has_reason = is_replaced || self.history.ever_removed.contains(&path);
+        if member.keeps(path) && (!has_reason || member.knowledge == Knowledge::CatchingUp) {
+            return Err((Invariant::PromisesAreKept, format!("{at} deletes {build}")));
+        }
+        Ok(())
+    }
+
+    /// What holds after a loss of power.
+    pub(super) fn check_disk(&self, at: usize) -> Checked {
+        let logs = &self.members[at].logs;
+        if logs.directory.seq(logs.id) < logs.log.last_seq(logs.id) {
+            return Err((
+                Invariant::RecordsAreOnDisk,
+                format!("the log of {at} waits for lost segments"),
+            ));
+        }
+        let mut taken_over = self.history.taken_over.get(&logs.id).into_iter().flatten();
+        if !taken_over.all(|segment| has_seen(logs, *segment)) {
+            return Err((
+                Invariant::RecordsAreOnDisk,
+                format!("{at} has lost the record of a handover"),
+            ));
+        }
+        Ok(())
+    }
+
+    /// What holds for a closure that one member has pushed into a cluster with room.
+    pub(super) fn check_closure(&self, closure: &[Path]) -> Checked {
+        for (at, member) in self.members.iter().enumerate() {
+            let stored = closure
+                .iter()
+                .filter(|path| member.has_whole(**path))
+                .count();
+            if stored > 0 && stored < closure.len() {
+                return Err((
+                    Invariant::ClosuresStayWhole,
+                    format!("{at} has only {stored} paths of the closure"),
+                ));
+            }
         }
         Ok(())
     }
 
     /// Whether the running members have room for all copies.
     pub(super) fn has_room(&self) -> bool {
-        let running = self.running().into_iter();
-        running.filter(|at| self.members[*at].cap.is_none()).count() >= REPLICAS
+        self.count_running(|member| member.cap.is_none() && member.policy != CopyPolicy::Own)
+            >= REPLICAS
     }
 
-    fn check_removals(&self, at: usize) -> Checked {
-        let member = &self.members[at];
-        for path in &self.paths {
-            if !self.oracle.is_removed_for(*path, &member.logs) {
-                continue;
-            }
-            if member.find(*path).is_some() {
-                return Err((Invariant::NothingComesBack, format!("{at} finds {path}")));
-            }
-            if member.rows.contains_key(path) {
+    fn check_one_build(&self, winner: Build) -> Checked {
+        for at in self.running() {
+            if let Some(build) = self.members[at].build(winner.path)
+                && build != winner
+            {
                 return Err((
-                    Invariant::NothingComesBack,
-                    format!("{at} still stores {path}"),
+                    Invariant::BuildsSettle,
+                    format!("{at} stores {build}, and not {winner}"),
                 ));
             }
         }
         Ok(())
     }
-}
 
-/// The last segment that a member has written.
-fn tip(logs: &Logs) -> Frontier {
-    Frontier {
-        node: logs.id,
-        seq: logs.directory.seq(logs.id),
+    fn check_copies(&self, build: Build) -> Checked {
+        let path = build.path;
+        if self.count_running(|member| member.build(path) == Some(build)) == 0 {
+            return Ok(());
+        }
+        let keepers = self.count_running(|member| {
+            member.keeps(path) || (member.is_older && member.has_whole(path))
+        });
+        if self.has_room() && keepers < REPLICAS {
+            return Err((
+                Invariant::CopiesAreMade,
+                format!("{keepers} members keep {path}"),
+            ));
+        }
+        for at in self.running() {
+            let member = &self.members[at];
+            let is_followed = match member.policy {
+                CopyPolicy::All => member.keeps(path) || member.cap.is_some(),
+                CopyPolicy::Own => !member.keeps(path) || member.own_paths.contains(&path),
+                CopyPolicy::Some => true,
+            };
+            if !is_followed {
+                return Err((
+                    Invariant::PoliciesAreFollowed,
+                    format!("{at} breaks {:?} for {path}", member.policy),
+                ));
+            }
+        }
+        Ok(())
     }
-}
 
-fn has_seen(logs: &Logs, segment: Frontier) -> bool {
-    logs.directory.seq(segment.node) >= segment.seq
+    fn check_removals(&self, at: usize) -> Checked {
+        let member = &self.members[at];
+        for &path in &self.paths {
+            for build in member.announced(path) {
+                // In this order, since a look-up checks a signature.
+                if let Err(fault) = self.check_may_serve(at, build)
+                    && member.find_build(build).is_some()
+                {
+                    return Err(fault);
+                }
+            }
+            if let Some(build) = member.build(path)
+                && member.knowledge != Knowledge::CatchingUp
+            {
+                self.check_may_serve(at, build)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn count_running(&self, counts: impl Fn(&Member) -> bool) -> usize {
+        self.members
+            .iter()
+            .filter(|member| member.state == State::Running && counts(member))
+            .count()
+    }
 }

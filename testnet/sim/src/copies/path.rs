@@ -6,6 +6,8 @@ use attic_p2p::ids::CacheId;
 use attic_p2p::record::{BuildTag, NarTag, PathRecord, Promises};
 use attic_store::StorePathHash;
 
+use crate::credentials::Credentials;
+
 /// A path of a cache. Paths with the same number have the same builds.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Path {
@@ -15,6 +17,15 @@ pub(super) struct Path {
 }
 
 impl Path {
+    pub(super) fn new(credentials: &Credentials, cache: CacheId, number: usize) -> Path {
+        let hash = *credentials.path(number, 1).info.path.hash();
+        Path {
+            cache,
+            number,
+            hash,
+        }
+    }
+
     pub(super) fn build(self, record: &PathRecord) -> Build {
         Build {
             path: self,

@@ -23,6 +23,15 @@ impl World {
             self.members[to].confirmed.remove(&build.path);
         }
         let answer = self.answer(to, at, build, handover);
+        if let Some(frontiers) = handover
+            && answer == Answer::Promised
+        {
+            self.history
+                .taken_over
+                .entry(node)
+                .or_default()
+                .extend(frontiers);
+        }
         self.tell(format!("{at} asks {to} for {build} ({goal:?}): {answer:?}"));
         answer
     }
@@ -165,6 +174,9 @@ impl World {
     }
 
     fn promise(&mut self, at: usize, build: Build) -> Answer {
+        if !self.is(Mutant::PromisesUnsynced) {
+            self.members[at].logs.log.flush();
+        }
         let member = &mut self.members[at];
         let mut handover = member
             .handovers

@@ -32,6 +32,9 @@ impl World {
         segments.retain(|segment| segment.head().node == author);
         segments.truncate(1 + self.random.below(8) as usize);
         self.members[at].logs.take(&segments);
+        if at != from && self.members[at].knowledge == Knowledge::Unconfirmed {
+            self.members[at].knowledge = Knowledge::CatchingUp;
+        }
         self.apply_changes(at);
     }
 
@@ -40,6 +43,12 @@ impl World {
             let mut paths = BTreeSet::new();
             let mut caches = BTreeSet::new();
             for change in std::mem::take(&mut self.members[at].logs.changes) {
+                if matches!(
+                    change,
+                    Change::Member(_) | Change::Cache(_) | Change::Everything
+                ) {
+                    self.members[at].logs.log.flush();
+                }
                 match change {
                     Change::Path { cache, hash } => {
                         paths.extend(
@@ -184,6 +193,17 @@ impl World {
                 self.roster(at, path)
                     .rival(member.directory(), path.hash, path.build(record).nar);
         }
+        match (self.mutant, standing) {
+            (Some(Mutant::DropsLosingBuild), Standing::Replaced(..)) => {
+                facts.is_full = true;
+                facts.rival.has_copies = true;
+            }
+            (Some(Mutant::KeepsLosingBuild), _) => facts.rival.is_in_reach = false,
+            (Some(Mutant::WaitsForLostBuild), _) => facts.rival.is_kept = true,
+            (Some(Mutant::DropsUnrecorded), Standing::Unrecorded) => facts.is_bound = false,
+            (Some(Mutant::PrunesWhileCatchingUp), _) => facts.knowledge = Knowledge::CaughtUp,
+            _ => {}
+        }
         facts
     }
 
@@ -197,6 +217,9 @@ impl World {
         let build = self.members[at].build(path)?;
         if fate != Fate::Keep {
             self.tell(format!("{at} decides on {build}: {fate:?}"));
+        }
+        if fate == Fate::Delete && self.deletions.is_ok() {
+            self.deletions = self.check_deletion(at, build);
         }
         let member = &mut self.members[at];
         match (fate, standing) {
@@ -250,6 +273,9 @@ impl Member {
         let mut records = Vec::new();
         let stale = self.directory().stale_renewals(log, path.cache, path.hash);
         for renewal in stale.expect(IN_MEMORY) {
+            if !self.may_write() && renewal.dot.node != self.logs.id {
+                continue;
+            }
             records.push(Record::Del(Del {
                 dots: vec![renewal.dot],
                 reason: renewal.reason,
@@ -258,7 +284,9 @@ impl Member {
         let missing = self
             .directory()
             .missing_tombstone(log, path.cache, path.hash);
-        records.extend(missing.expect(IN_MEMORY).map(Record::Tombstones));
+        if self.may_write() {
+            records.extend(missing.expect(IN_MEMORY).map(Record::Tombstones));
+        }
         self.append(records);
     }
 }

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use attic_p2p::copies::{Knowledge, LAPSE_AFTER, PRESENCE_EVERY};
+use attic_p2p::copies::{LAPSE_AFTER, PRESENCE_EVERY};
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{DelReason, Left, Record};
+use attic_p2p::record::DelReason;
 
 use crate::copies::keeping::CONFIRMED_FOR;
 use crate::copies::member::State;
-use crate::copies::{Checked, Invariant, MEMBERS, OWNER, World};
+use crate::copies::path::Path;
+use crate::copies::{CAP, Checked, Invariant, MEMBERS, OLDER, OWNER, World};
 
 impl World {
     pub(super) fn run(&mut self) -> Checked {
@@ -16,6 +17,8 @@ impl World {
             self.fetch_logs(at, OWNER);
         }
         self.settle()?;
+        self.first_closure()?;
+        self.set_caps();
         for _ in 0..BUSY_TIMES {
             for _ in 0..STEPS {
                 self.wait(STEP);
@@ -24,10 +27,28 @@ impl World {
             }
             self.quiet_time()?;
             if self.has_room() {
-                self.fail();
+                self.fail()?;
             }
         }
         self.quiet_time()
+    }
+
+    /// Places a closure while all members are on and have room.
+    fn first_closure(&mut self) -> Checked {
+        let at = self.choose(&self.running());
+        let closure = self.push_closure(at, Path::new(&self.credentials, self.caches[0], 2));
+        self.run_until_idle()?;
+        self.check_closure(&closure)
+    }
+
+    /// In one of four clusters all members are small, except an older one.
+    fn set_caps(&mut self) {
+        let are_all_small = self.random.chance(0.25);
+        for (at, member) in self.members.iter_mut().enumerate() {
+            if at > OLDER || (are_all_small && !member.is_older) {
+                member.cap = Some(CAP);
+            }
+        }
     }
 
     fn step(&mut self) -> Checked {
@@ -42,7 +63,8 @@ impl World {
         };
         let path = self.paths[self.random.below(among as u64) as usize];
         match self.random.below(100) {
-            0..12 => self.push(at, path),
+            0 => _ = self.push_closure(at, path),
+            1..12 => self.push(at, path),
             12..17 => self.remove(at, path, DelReason::Removed),
             17..19 => self.remove(at, path, DelReason::Quarantine),
             19..25 => self.read(at, other, path)?,
@@ -65,7 +87,10 @@ impl World {
             }
             60..68 => self.hand_over(at),
             68..74 if self.members[at].cap.is_some() => _ = self.evict(at),
-            74..80 => self.come_or_go(other),
+            74..81 => self.come_or_go(other),
+            81..83 => self.lose_power(at)?,
+            83 if self.random.chance(0.5) => self.evening(),
+            83 => self.blackout()?,
             _ => self.work()?,
         }
         Ok(())
@@ -96,100 +121,6 @@ impl World {
             }
         }
         self.check()
-    }
-
-    fn come_or_go(&mut self, peer: usize) {
-        let at = self.choose_other_than_owner();
-        let member = &self.members[at];
-        let may_leave = member.duties.is_none() && self.running().len() > 3;
-        match member.state {
-            State::Running if may_leave && self.random.chance(0.5) => {
-                self.tell(format!("{at} begins to leave"));
-                self.begin_leaving(at);
-            }
-            State::Running => self.stop(at, State::Off),
-            State::Off => self.start(at),
-            State::Left => self.rejoin(at, peer),
-            State::Lost => self.replace(at),
-        }
-    }
-
-    /// A member stays if a path has found no successor.
-    fn end_leaving(&mut self, at: usize) {
-        if self.members[at]
-            .duties
-            .take()
-            .is_some_and(|duties| duties.is_empty())
-        {
-            self.fetch_logs(at, OWNER);
-            self.members[at].append(vec![Record::Left(Left { at: self.now })]);
-            self.fetch_logs(OWNER, at);
-            self.stop(at, State::Left);
-        }
-    }
-
-    fn stop(&mut self, at: usize, state: State) {
-        self.tell(format!("{at} is {state:?}"));
-        self.errands.retain(|errand| errand.at != at);
-        let member = &mut self.members[at];
-        member.state = state;
-        member.duties = None;
-        member.handovers.clear();
-        member.fetching.clear();
-        member.confirmed.clear();
-        member.unsettled.clear();
-        member.knowledge = Knowledge::Unconfirmed;
-    }
-
-    fn start(&mut self, at: usize) {
-        self.tell(format!("{at} starts"));
-        self.members[at].state = State::Running;
-        self.resume_pruning(at);
-    }
-
-    /// A member that has left comes back, catches up with `from`, and reconciles its store.
-    fn rejoin(&mut self, at: usize, from: usize) {
-        self.tell(format!("{at} rejoins through {from}"));
-        let logs = &mut self.members[at].logs;
-        let holder = logs.certificate.value().holder();
-        logs.renew(holder, &self.credentials);
-        self.fetch_logs(at, from);
-        self.members[at].state = State::Running;
-        self.reconcile(at);
-    }
-
-    /// Revokes a lost member, and has a new one of its kind join.
-    fn replace(&mut self, at: usize) {
-        self.tell(format!("{at} is revoked and replaced"));
-        let lost = self.members[at].logs.id;
-        let revocation = self
-            .credentials
-            .revocation(lost, self.members[OWNER].directory().seq(lost));
-        self.members[OWNER].append(vec![Record::Revoke(revocation)]);
-        let mut member = self.new_member();
-        member.cap = self.members[at].cap;
-        member.is_older = self.members[at].is_older;
-        member.give_sign_of_life();
-        self.members[at] = member;
-        self.fetch_logs(at, OWNER);
-    }
-
-    /// Loses a member, or damages all that it stores.
-    fn fail(&mut self) {
-        let at = self.choose_other_than_owner();
-        if self.members[at].state != State::Running {
-            return;
-        }
-        // Nothing makes an older member check a path before it confirms it.
-        if self.members[at].is_older || self.random.chance(0.5) {
-            self.stop(at, State::Lost);
-            self.members[at].rows.clear();
-        } else {
-            self.tell(format!("the store of {at} is damaged"));
-            for row in self.members[at].rows.values_mut() {
-                row.is_damaged = true;
-            }
-        }
     }
 
     /// All members come back, some only after their promises have lapsed.
@@ -231,7 +162,12 @@ impl World {
                 "a NAR moves in an idle cluster".to_owned(),
             ));
         }
-        self.run_until_idle()
+        self.run_until_idle()?;
+        // By now the kernel has written all back.
+        for member in &self.members {
+            member.logs.log.flush();
+        }
+        Ok(())
     }
 
     fn run_until_idle(&mut self) -> Checked {
@@ -260,7 +196,8 @@ impl World {
     /// All members exchange their logs and run their jobs to the end.
     fn round(&mut self) -> Checked {
         for at in self.running() {
-            self.members[at].give_sign_of_life();
+            let policy = self.policy(at);
+            self.members[at].give_sign_of_life(policy);
             self.fetch_logs(OWNER, at);
         }
         for at in self.running() {
@@ -269,6 +206,10 @@ impl World {
             self.repair(at);
             self.hand_over(at);
         }
+        self.finish_work()
+    }
+
+    pub(super) fn finish_work(&mut self) -> Checked {
         self.end_step()?;
         while !self.errands.is_empty()
             || self
@@ -290,10 +231,6 @@ impl World {
 
     fn choose(&mut self, members: &[usize]) -> usize {
         members[self.random.below(members.len() as u64) as usize]
-    }
-
-    fn choose_other_than_owner(&mut self) -> usize {
-        OWNER + 1 + self.random.below(MEMBERS as u64 - 1) as usize
     }
 }
 

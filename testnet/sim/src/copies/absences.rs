@@ -1,0 +1,174 @@
+//! Members stop, lose power, leave or fail, and come back.
+
+use attic_p2p::copies::Knowledge;
+use attic_p2p::membership::scopes::Scopes;
+use attic_p2p::record::{Left, Record};
+
+use crate::copies::member::State;
+use crate::copies::path::Path;
+use crate::copies::{Checked, MEMBERS, OWNER, World};
+
+impl World {
+    pub(super) fn come_or_go(&mut self, peer: usize) {
+        let at = self.choose_other_than_owner();
+        let member = &self.members[at];
+        let may_leave = member.duties.is_none() && self.running().len() > 3;
+        match member.state {
+            State::Running if may_leave && self.random.chance(0.5) => {
+                self.tell(format!("{at} begins to leave"));
+                self.begin_leaving(at);
+            }
+            State::Running => self.stop(at, State::Off),
+            State::Off => self.start(at),
+            State::Left => self.rejoin(at, peer),
+            State::Lost => self.replace(at),
+        }
+    }
+
+    /// Several members go off together.
+    pub(super) fn evening(&mut self) {
+        for at in self.running() {
+            if at != OWNER && self.random.chance(0.6) {
+                self.stop(at, State::Off);
+            }
+        }
+    }
+
+    pub(super) fn blackout(&mut self) -> Checked {
+        for at in self.running() {
+            self.lose_power(at)?;
+        }
+        Ok(())
+    }
+
+    /// A member loses unsynced segments, and starts again.
+    pub(super) fn lose_power(&mut self, at: usize) -> Checked {
+        if self.members[at].is_older {
+            return Ok(());
+        }
+        self.tell(format!("{at} loses power"));
+        self.stop(at, State::Off);
+        self.members[at]
+            .logs
+            .lose_power(&self.credentials, &mut self.random);
+        self.check_disk(at)?;
+        self.start(at);
+        Ok(())
+    }
+
+    /// A member stays if a path has found no successor.
+    pub(super) fn end_leaving(&mut self, at: usize) {
+        if self.members[at]
+            .duties
+            .take()
+            .is_some_and(|duties| duties.is_empty())
+        {
+            self.fetch_logs(at, OWNER);
+            self.members[at].append(vec![Record::Left(Left { at: self.now })]);
+            self.fetch_logs(OWNER, at);
+            self.stop(at, State::Left);
+        }
+    }
+
+    fn stop(&mut self, at: usize, state: State) {
+        self.tell(format!("{at} is {state:?}"));
+        self.errands.retain(|errand| errand.at != at);
+        let member = &mut self.members[at];
+        member.state = state;
+        member.duties = None;
+        member.handovers.clear();
+        member.fetching.clear();
+        member.confirmed.clear();
+        member.unsettled.clear();
+        member.knowledge = Knowledge::Unconfirmed;
+    }
+
+    pub(super) fn start(&mut self, at: usize) {
+        self.tell(format!("{at} starts"));
+        self.members[at].state = State::Running;
+        self.resume_pruning(at);
+    }
+
+    /// A member that has left comes back, catches up with `from`, and reconciles its store.
+    fn rejoin(&mut self, at: usize, from: usize) {
+        let is_reader = !self.has_older() && self.random.chance(0.5);
+        let (role, scopes) = if is_reader {
+            ("reader", Scopes::read_all())
+        } else {
+            ("writer", Scopes::all())
+        };
+        self.tell(format!("{at} rejoins through {from} as a {role}"));
+        let logs = &mut self.members[at].logs;
+        let mut holder = logs.certificate.value().holder();
+        holder.scopes = scopes;
+        logs.renew(holder, &self.credentials);
+        self.fetch_logs(at, from);
+        self.members[at].state = State::Running;
+        self.reconcile(at);
+    }
+
+    /// Revokes a lost member, and has a new one of its kind join.
+    pub(super) fn replace(&mut self, at: usize) {
+        self.tell(format!("{at} is revoked and replaced"));
+        let lost = self.members[at].logs.id;
+        let revocation = self
+            .credentials
+            .revocation(lost, self.members[OWNER].directory().seq(lost));
+        self.members[OWNER].append(vec![Record::Revoke(revocation)]);
+        let mut member = self.new_member();
+        member.cap = self.members[at].cap;
+        member.is_older = self.members[at].is_older;
+        member.policy = self.members[at].policy;
+        member.give_sign_of_life(self.policy(at));
+        self.members[at] = member;
+        self.fetch_logs(at, OWNER);
+    }
+
+    /// Loses a member, or damages all that it stores.
+    pub(super) fn fail(&mut self) -> Checked {
+        let at = self.choose_other_than_owner();
+        if self.members[at].state != State::Running {
+            return Ok(());
+        }
+        // Nothing makes an older member check a path before it confirms it.
+        if self.members[at].is_older || self.random.chance(0.5) {
+            self.lose(at)?;
+        } else {
+            self.tell(format!("the store of {at} is damaged"));
+            for row in self.members[at].rows.values_mut() {
+                row.is_damaged = true;
+            }
+        }
+        Ok(())
+    }
+
+    /// A member is lost just after a push, whose copy is made before gossip has spread its record.
+    fn lose(&mut self, at: usize) -> Checked {
+        let path = Path::new(&self.credentials, self.caches[0], self.paths.len());
+        self.paths.push(path);
+        self.push(at, path);
+        self.repair(at);
+        self.finish_work()?;
+        self.stop(at, State::Lost);
+        self.members[at].rows.clear();
+        // Only a writer can give the cluster the record again.
+        if !self
+            .members
+            .iter()
+            .any(|member| member.keeps(path) && member.may_write())
+        {
+            self.history.alive.remove(&path);
+        }
+        // A member looks for missing records when it starts.
+        self.blackout()?;
+        for at in self.running() {
+            self.fetch_logs(at, OWNER);
+            self.fetch_logs(OWNER, at);
+        }
+        Ok(())
+    }
+
+    fn choose_other_than_owner(&mut self) -> usize {
+        OWNER + 1 + self.random.below(MEMBERS as u64 - 1) as usize
+    }
+}

@@ -1,0 +1,122 @@
+//! What clients and members were told: the acknowledged pushes, removals and handovers.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use attic_p2p::ids::NodeId;
+use attic_p2p::record::{DelReason, Frontier};
+
+use crate::copies::member::Member;
+use crate::copies::path::{Build, Path};
+use crate::logs::Logs;
+
+#[derive(Default)]
+pub(super) struct History {
+    pushes: BTreeMap<Path, Vec<Push>>,
+    /// The quarantines of each path, the latest last.
+    quarantines: BTreeMap<Path, Vec<Frontier>>,
+    /// The paths that were pushed after their last removal. One whose remover had not seen an
+    /// earlier push may stay or go.
+    pub(super) alive: BTreeSet<Path>,
+    pub(super) ever_removed: BTreeSet<Path>,
+    /// For each member, the segments with the records of the paths that it has taken over.
+    pub(super) taken_over: BTreeMap<NodeId, Vec<Frontier>>,
+}
+
+struct Push {
+    build: Build,
+    segment: Frontier,
+    /// An older member's push states no time, so a quarantine is a removal like any other.
+    is_older: bool,
+    /// The removals whose authors had seen it.
+    removals: Vec<Frontier>,
+    /// The quarantines that it had not seen.
+    quarantines: Vec<Frontier>,
+}
+
+impl Push {
+    fn has_ended_for(&self, logs: &Logs) -> bool {
+        has_seen_any(logs, &self.removals) || has_seen_any(logs, &self.quarantines)
+    }
+}
+
+impl History {
+    pub(super) fn pushed(&mut self, build: Build, by: &Member) {
+        // A push that lifts a quarantine lifts the earlier ones too.
+        let latest_first = self
+            .quarantines
+            .get(&build.path)
+            .into_iter()
+            .flatten()
+            .rev();
+        let quarantines: Vec<Frontier> = latest_first
+            .copied()
+            .take_while(|quarantine| !by.is_older && !has_seen(&by.logs, *quarantine))
+            .collect();
+        if quarantines.is_empty() {
+            self.alive.insert(build.path);
+        }
+        self.pushes.entry(build.path).or_default().push(Push {
+            build,
+            segment: tip(&by.logs),
+            is_older: by.is_older,
+            removals: Vec::new(),
+            quarantines,
+        });
+    }
+
+    pub(super) fn removed(&mut self, path: Path, reason: DelReason, by: &Member) {
+        let logs = &by.logs;
+        // An older member leaves no tombstone.
+        let is_quarantine = reason == DelReason::Quarantine && !by.is_older;
+        if is_quarantine {
+            self.quarantines.entry(path).or_default().push(tip(logs));
+        }
+        for push in self.pushes.entry(path).or_default() {
+            // A push that was removed earlier and has left the logs cannot be removed again.
+            let is_gone = logs
+                .directory
+                .announced_at(push.segment.node, path.cache, path.hash)
+                .is_none()
+                && push.has_ended_for(logs);
+            if is_quarantine && !push.is_older {
+                push.quarantines.push(tip(logs));
+            } else if has_seen(logs, push.segment) && !is_gone {
+                push.removals.push(tip(logs));
+            }
+        }
+        self.alive.remove(&path);
+        self.ever_removed.insert(path);
+    }
+
+    /// Whether a member has seen the end of all pushes of a path.
+    pub(super) fn is_removed_for(&self, path: Path, logs: &Logs) -> bool {
+        self.pushes_of(path).all(|push| push.has_ended_for(logs))
+    }
+
+    /// Whether a member has seen a quarantine that no push of this build has lifted.
+    pub(super) fn is_quarantined_for(&self, build: Build, logs: &Logs) -> bool {
+        self.pushes_of(build.path)
+            .filter(|push| push.build == build)
+            .all(|push| has_seen_any(logs, &push.quarantines))
+    }
+
+    fn pushes_of(&self, path: Path) -> impl Iterator<Item = &Push> {
+        self.pushes.get(&path).into_iter().flatten()
+    }
+}
+
+/// The last segment that a member has written.
+fn tip(logs: &Logs) -> Frontier {
+    Frontier {
+        node: logs.id,
+        seq: logs.directory.seq(logs.id),
+    }
+}
+
+pub(super) fn has_seen(logs: &Logs, segment: Frontier) -> bool {
+    logs.directory.seq(segment.node) >= segment.seq
+}
+
+fn has_seen_any(logs: &Logs, segments: &[Frontier]) -> bool {
+    segments.iter().any(|segment| has_seen(logs, *segment))
+}
