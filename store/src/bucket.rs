@@ -266,7 +266,7 @@ pub enum BucketError {
     },
     /// The object was moved to cold storage, where nothing can be read.
     #[error(
-        "object {key} was moved to cold storage\nhint: restore it, and remove the life-cycle rule that moves objects of this bucket"
+        "object {key} was moved to cold storage; restore it, and remove the life-cycle rule that moves objects of this bucket"
     )]
     Archived {
         /// Its key.
@@ -274,7 +274,7 @@ pub enum BucketError {
     },
     /// The credentials are unknown to the server or lack permission.
     #[error(
-        "bucket {bucket} refuses access: {reason}\nhint: check the key id, the secret, the region and the rights on the bucket"
+        "bucket {bucket} refuses access: {reason}; check the key id, the secret, the region and the rights on the bucket"
     )]
     Denied {
         /// The bucket.
@@ -290,7 +290,7 @@ pub enum BucketError {
     },
     /// The clocks of this machine and of the server are too far apart for signatures.
     #[error(
-        "bucket {bucket} refuses signatures by this machine's clock, which is {ahead}\nhint: set the clock"
+        "bucket {bucket} refuses signatures by this machine's clock, which is {ahead}; set the clock"
     )]
     ClockSkew {
         /// The bucket.

@@ -502,6 +502,7 @@ async fn denials_give_the_cause_without_leaking_the_secret() {
         "{text}"
     );
     assert!(!text.contains("the-secret"), "{text}");
+    assert_eq!(got.to_string().lines().count(), 1);
     assert_eq!(script.seen().len(), 1);
 
     // A denial from a server with a skewed clock.

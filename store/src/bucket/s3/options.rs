@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use aws_sdk_s3::Client;
-use aws_sdk_s3::config::retry::RetryConfig;
+use aws_sdk_s3::config::retry::{ReconnectMode, RetryConfig};
 use aws_sdk_s3::config::timeout::TimeoutConfig;
 use aws_sdk_s3::config::{
     BehaviorVersion, Builder, Region, RequestChecksumCalculation, ResponseChecksumValidation,
@@ -97,13 +97,15 @@ fn is_endpoint(text: &str) -> bool {
 pub(super) fn client(options: &S3Options, clock: &ServerClock) -> Client {
     let region = options.region.clone().unwrap_or_else(|| REGION.to_owned());
     let http = connector::pooled(options.tls.clone(), options.policy.connect_time_max);
+    // The SDK cannot close a connection of our client, and would log that as an error after each 500.
+    let retries = RetryConfig::disabled().with_reconnect_mode(ReconnectMode::ReuseAllConnections);
     let mut config = Builder::new()
         .behavior_version(BehaviorVersion::latest())
         .region(Region::new(region))
         .credentials_provider(options.credentials.0.clone())
         .force_path_style(options.path_style.unwrap_or(options.endpoint.is_some()))
         .disable_s3_express_session_auth(true)
-        .retry_config(RetryConfig::disabled())
+        .retry_config(retries)
         .timeout_config(TimeoutConfig::disabled())
         .stalled_stream_protection(StalledStreamProtectionConfig::disabled())
         .request_checksum_calculation(RequestChecksumCalculation::WhenRequired)
