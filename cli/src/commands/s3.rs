@@ -72,7 +72,8 @@ fn life_cycle_rule(name: &str) -> String {
         "The bucket keeps old versions: deleted data takes space until a life-cycle rule removes it.\n\
          Add this rule to the bucket; on Backblaze \"Keep only the last version of the file\" does the same:\n\
          {{\"ID\":\"attic-node\",\"Status\":\"Enabled\",\"Filter\":{{\"Prefix\":\"{prefix}\"}},\
-         \"NoncurrentVersionExpiration\":{{\"NoncurrentDays\":1}}}}"
+         \"NoncurrentVersionExpiration\":{{\"NoncurrentDays\":1}},\
+         \"Expiration\":{{\"ExpiredObjectDeleteMarker\":true}}}}"
     )
 }
 
@@ -128,6 +129,7 @@ mod tests {
             let json: serde_json::Value =
                 serde_json::from_str(rule.lines().last().unwrap()).unwrap();
             assert_eq!(json["Filter"]["Prefix"], prefix);
+            assert_eq!(json["Expiration"]["ExpiredObjectDeleteMarker"], true);
         }
     }
 }
