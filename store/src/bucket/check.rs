@@ -215,8 +215,7 @@ async fn try_round(
 ) -> bool {
     let client = |number: usize| Arc::clone(&clients[number % clients.len()]);
     let mut present = BTreeSet::new();
-    // Unsorted, with characters that sort before, between and after the slash and digits.
-    for name in ["m", "a-b", "a/b", "z_", "a.b", "B0", "a0"] {
+    for name in NAMES {
         let key = format!("{folder}/{name}");
         if let Err(error) = client(round).put(&key, body_of(&key)).await {
             findings.add(Guarantee::PutThenGet, Err(error.into()));
@@ -401,7 +400,24 @@ fn unknown(reason: &str) -> Verdict {
     Verdict::Unknown { reason }
 }
 
+/// Unsorted, with characters that sort before, between and after the slash and digits.
+///
+/// As with packs and journals, no name begins with that of a folder beside it. SeaweedFS lists folder
+/// by folder, and would put `a/b` before `a-b`.
+const NAMES: [&str; 7] = ["m", "a-b", "d/b", "z_", "a.b", "B0", "a0"];
 /// Retention uses the server's timestamps and is unsafe with a larger offset.
 const CLOCK_SECONDS_MAX: u64 = 3600;
 /// Far more pages than a check needs.
 const PAGES_MAX: usize = 1000;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_that_lists_folder_by_folder_has_the_names_in_byte_order() {
+        let mut names = NAMES;
+        names.sort_by(|a, b| a.split('/').cmp(b.split('/')));
+        assert!(names.is_sorted(), "{names:?}");
+    }
+}
