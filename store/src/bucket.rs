@@ -12,6 +12,7 @@ use std::fmt;
 use std::future::Future;
 use std::ops::Range;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
@@ -43,7 +44,7 @@ pub type BucketFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, BucketError
 /// **Cancellation**: dropping a read has no effect. A dropped write has an unknown outcome, as with
 /// [`BucketError::Unclear`].
 pub trait Bucket: Send + Sync {
-    /// Writes an object. Retries only when throttled.
+    /// Writes an object. Retries only after a refusal.
     ///
     /// **Errors**: [`Unclear`](BucketError::Unclear) if the object may have been written, or may
     /// still be: the key must not be reused. [`Unreachable`](BucketError::Unreachable) if nothing
@@ -77,6 +78,12 @@ pub trait Bucket: Send + Sync {
     /// **Errors**: [`Unclear`](BucketError::Unclear) if the object may have been deleted, or may
     /// still be.
     fn delete<'a>(&'a self, key: &'a str) -> BucketFuture<'a, ()>;
+
+    /// A client with the same access key, connections of its own, and pages of `page_len` objects.
+    /// `None` if the bucket has no connections.
+    fn another_client(&self, _page_len: u16) -> Option<Arc<dyn Bucket>> {
+        None
+    }
 
     /// Request counters since startup.
     fn counters(&self) -> Counters;

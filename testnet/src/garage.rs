@@ -68,6 +68,24 @@ impl Garage {
         &self.access
     }
 
+    /// Runs a command of Garage, split at spaces.
+    #[track_caller]
+    pub fn run(&self, words: &str) {
+        program::run(&mut self.command(words)).succeeds();
+    }
+
+    /// Gives the bucket a new access key, and deletes the old one.
+    #[track_caller]
+    pub fn replace_key(&mut self) {
+        self.run(&format!("key delete --yes {}", self.access.key_id));
+        let mut random = Seed::for_test("garage's second key");
+        // With a fixed seed, these bytes made the first key.
+        random.bytes(12);
+        self.access.key_id = format!("GK{}", hex(&random.bytes(12)));
+        self.access.secret = hex(&random.bytes(32));
+        self.allow_key();
+    }
+
     /// Sends SIGSTOP: connections stay open but get no response.
     #[track_caller]
     pub fn freeze(&self) {
@@ -109,16 +127,19 @@ impl Garage {
             let name = id.trim().split_once('@')?.0.to_owned();
             program::run(&mut status).status.success().then_some(name)
         });
+        self.run(&format!("layout assign -z z -c 10G {node}"));
+        self.run("layout apply --version 1");
+        self.run(&format!("bucket create {BUCKET}"));
+        self.allow_key();
+    }
+
+    #[track_caller]
+    fn allow_key(&self) {
         let S3Access { key_id, secret, .. } = &self.access;
-        for step in [
-            format!("layout assign -z z -c 10G {node}"),
-            "layout apply --version 1".to_owned(),
-            format!("key import --yes -n test {key_id} {secret}"),
-            format!("bucket create {BUCKET}"),
-            format!("bucket allow --read --write --owner {BUCKET} --key test"),
-        ] {
-            program::run(&mut self.command(&step)).succeeds();
-        }
+        self.run(&format!("key import --yes -n test {key_id} {secret}"));
+        self.run(&format!(
+            "bucket allow --read --write --owner {BUCKET} --key {key_id}"
+        ));
     }
 
     #[track_caller]

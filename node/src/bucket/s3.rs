@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use attic_store::bucket::Bucket;
-use attic_store::bucket::s3::{Credentials, CredentialsError, S3Bucket, S3Options, S3OptionsError};
+use attic_store::bucket::s3::{Credentials, CredentialsError, S3Bucket, S3OptionsError};
 use thiserror::Error;
 
 use crate::config::S3Config;
@@ -34,21 +34,15 @@ pub(crate) async fn open(config: &S3Config) -> Result<(Arc<dyn Bucket>, String),
     Ok((Arc::new(bucket), name))
 }
 
-/// Opens the bucket with short listing pages, for the check.
-pub(crate) fn open_for_check(config: &S3Config) -> Result<Arc<dyn Bucket>, S3Error> {
-    let bucket = S3Bucket::new(S3Options {
-        page_len: Some(CHECK_PAGE_LEN),
-        ..options(config, credentials(config)?)
-    })?;
-    Ok(Arc::new(bucket))
+fn credentials(config: &S3Config) -> Result<Credentials, FileError> {
+    let Some((id, secret)) = config.key_files.clone() else {
+        return Ok(Credentials::chain(
+            &config.region,
+            client_config(Vec::new()),
+        ));
+    };
+    let read = move || -> Result<_, FileError> { Ok((read_secret(&id)?, read_secret(&secret)?)) };
+    // A bad file stops the start, with its own error.
+    read()?;
+    Ok(Credentials::read_with(read))
 }
-
-fn credentials(config: &S3Config) -> Result<Credentials, S3Error> {
-    Ok(match &config.key_files {
-        Some((id, secret)) => Credentials::new(&read_secret(id)?, &read_secret(secret)?),
-        None => Credentials::chain(&config.region, client_config(Vec::new())),
-    })
-}
-
-/// Objects per page when checking pagination.
-const CHECK_PAGE_LEN: u16 = 4;

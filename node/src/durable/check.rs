@@ -9,10 +9,8 @@ use parking_lot::Mutex;
 use crate::api::ErrorKind;
 use crate::api::bucket::{BucketCheck, BucketCheckStep};
 use crate::api::failure::Failure;
-use crate::bucket::s3;
 use crate::local::Local;
 use crate::sys::log::chain;
-use crate::sys::task::blocking;
 
 pub(crate) struct BucketChecker {
     local: Arc<Local>,
@@ -31,14 +29,11 @@ impl BucketChecker {
     }
 
     pub(crate) async fn run(&self) -> Result<BucketCheck, Failure> {
-        let (remote, name) = self.local.open_bucket("").ok_or_else(no_bucket)?;
-        let mut clients = vec![remote];
-        if let Some(s3) = self.local.config.s3.clone() {
-            // Separate connections, with pages short enough to exercise pagination.
-            let open = move |_| s3::open_for_check(&s3);
-            let opened = blocking(|| (0..CHECK_CLIENTS).map(open).collect::<Result<_, _>>());
-            clients = opened.await.map_err(Failure::internal)?;
-        }
+        let (remote, name) = self.local.bucket.get().cloned().ok_or_else(no_bucket)?;
+        let clients: Option<Vec<_>> = (0..CHECK_CLIENTS)
+            .map(|_| remote.another_client(CHECK_PAGE_LEN))
+            .collect();
+        let clients = clients.unwrap_or_else(|| vec![remote]);
         let report = check(&clients, CHECK_ROUNDS).await;
         *self.passed_at.lock() = report.holds().then(Instant::now);
         let steps = report.steps.iter().map(|step| BucketCheckStep {
@@ -70,6 +65,8 @@ pub(crate) fn unanswered(error: &(dyn std::error::Error + 'static)) -> Failure {
 
 /// Connections a check uses, if the server keeps them separate.
 const CHECK_CLIENTS: usize = 3;
+/// Short enough to exercise pagination.
+const CHECK_PAGE_LEN: u16 = 4;
 const CHECK_ROUNDS: u32 = 5;
 /// A check takes hundreds of requests, so collections that follow each other share one.
 const CHECK_HOLDS_FOR: Duration = Duration::from_secs(60);

@@ -1,7 +1,7 @@
 //! Downloads over HTTP, with limits on time, size and redirects.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use attic_store::http_client::{HttpClient, HttpOptions, Proxies};
 use bytes::{Bytes, BytesMut};
@@ -170,11 +170,18 @@ impl Client {
     async fn get(&self, url: &Url, resume: &Resume) -> Fetched<Response<Incoming>> {
         let mut url = url.clone();
         for _ in 0..=REDIRECTS_MAX {
+            let began = Instant::now();
             let mut request = request(&url, resume)?;
             if let Some(login) = &self.login {
                 login.apply(&url, &mut request).await?;
             }
             let response = self.http.send(request).await?;
+            if matches!(response.status().as_u16(), 400 | 401 | 403)
+                && let Some(login) = &self.login
+                && login.renew(began).await
+            {
+                continue;
+            }
             if !response.status().is_redirection() || response.status() == StatusCode::NOT_MODIFIED
             {
                 return Ok(response);

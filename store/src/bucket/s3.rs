@@ -4,7 +4,7 @@
 //! may not support are disabled. Instead:
 //!
 //! - a [`Policy`] retries with full-jitter backoff, for a bounded time; a write only if it was
-//!   throttled;
+//!   throttled, or refused with an access key that has been renewed since;
 //! - a limiter allows 4 to 64 requests in flight, growing on success and halving when the server is
 //!   busy;
 //! - a circuit breaker opens after five consecutive failures and admits one probe every 5 s; other
@@ -27,6 +27,7 @@ mod uplink;
 use std::error::Error;
 use std::fmt;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use aws_sdk_s3::Client;
@@ -54,12 +55,9 @@ pub use signer::Signer;
 /// A bucket on an S3-compatible server.
 pub struct S3Bucket {
     client: Client,
-    bucket: String,
-    prefix: String,
-    page_len: Option<u16>,
+    options: S3Options,
     /// The bucket's name in error messages.
     name: String,
-    policy: Policy,
     limiter: Limiter,
     clock: ServerClock,
     state: Mutex<State>,
@@ -79,18 +77,19 @@ impl S3Bucket {
     /// Creates a client. Sends no request, so the bucket may not exist.
     pub fn new(options: S3Options) -> Result<S3Bucket, S3OptionsError> {
         options.check()?;
+        Ok(S3Bucket::of_checked(options))
+    }
+
+    fn of_checked(options: S3Options) -> S3Bucket {
         let clock = ServerClock::default();
         let name = match &options.endpoint {
             Some(endpoint) => format!("{} at {endpoint}", options.bucket),
             None => options.bucket.clone(),
         };
-        Ok(S3Bucket {
+        S3Bucket {
             client: client(&options, &clock),
-            bucket: options.bucket,
-            prefix: options.prefix,
-            page_len: options.page_len,
+            options,
             name,
-            policy: options.policy,
             limiter: Limiter::new(),
             clock,
             state: Mutex::new(State {
@@ -100,7 +99,7 @@ impl S3Bucket {
                 counters: Counters::default(),
                 health: Health::default(),
             }),
-        })
+        }
     }
 
     fn target<'a>(&'a self, operation: Operation, key: &'a str) -> Result<Target<'a>, BucketError> {
@@ -113,7 +112,7 @@ impl S3Bucket {
     }
 
     fn full_key(&self, key: &str) -> String {
-        format!("{}{key}", self.prefix)
+        format!("{}{key}", self.options.prefix)
     }
 
     /// Classifies an SDK error.
@@ -125,7 +124,7 @@ impl S3Bucket {
     }
 
     /// Sends a request, retrying as the policy allows. A put is repeated only after it was
-    /// throttled, since any other attempt may have used its key.
+    /// throttled or refused, since any other attempt may have used its key.
     async fn with_retries<T, F>(
         &self,
         target: Target<'_>,
@@ -135,10 +134,11 @@ impl S3Bucket {
     where
         F: Future<Output = Result<T, Failure>>,
     {
-        let deadline = Instant::now() + self.policy.operation_time(bytes);
+        let deadline = Instant::now() + self.options.policy.operation_time(bytes);
         let mut may_be_applied = false;
         let mut attempt = 1;
         loop {
+            let began = Instant::now();
             let outcome = self.attempt(target.operation, bytes, deadline, request());
             let failure = match outcome.await {
                 Ok(value) => {
@@ -150,10 +150,16 @@ impl S3Bucket {
             may_be_applied |= failure.may_be_applied();
             let random = getrandom::u32().expect("the system's random source works");
             let share = f64::from(random) / f64::from(u32::MAX);
-            let pause = self.policy.pause(attempt, share, failure.pause());
-            let is_last = attempt >= self.policy.tries_max
-                || (target.operation == Operation::Put && !failure.is_throttled())
-                || !failure.is_retryable()
+            let pause = self.options.policy.pause(attempt, share, failure.pause());
+            let may_repeat = if failure.may_be_of_access_key() {
+                self.options.credentials.renew(began).await
+            } else if target.operation == Operation::Put {
+                failure.is_throttled()
+            } else {
+                failure.is_retryable()
+            };
+            let is_last = !may_repeat
+                || attempt >= self.options.policy.tries_max
                 || Instant::now() + pause >= deadline;
             if is_last {
                 return Err(self.failed(target, failure.error(target, may_be_applied)));
@@ -185,7 +191,7 @@ impl S3Bucket {
             Operation::Put => self.state.lock().uplink.bytes_per_second(),
             _ => None,
         };
-        let time = self.policy.attempt_time(bytes, speed).min(left);
+        let time = self.options.policy.attempt_time(bytes, speed).min(left);
         let outcome = timeout(time, request)
             .await
             .unwrap_or_else(|_| Err(failure::timed_out(time)));
@@ -254,7 +260,7 @@ impl S3Bucket {
     /// Returns how long the upload took.
     async fn put_once(&self, target: Target<'_>, body: Bytes) -> Result<Duration, Failure> {
         let began = Instant::now();
-        let put = self.client.put_object().bucket(&self.bucket);
+        let put = self.client.put_object().bucket(&self.options.bucket);
         let put = put
             .key(self.full_key(target.key))
             .content_type(CONTENT_TYPE);
@@ -274,11 +280,11 @@ impl S3Bucket {
         let get = self
             .client
             .get_object()
-            .bucket(&self.bucket)
+            .bucket(&self.options.bucket)
             .key(self.full_key(target.key))
             .set_range(header);
         // The headers must arrive within the timeout of a bodyless request.
-        let time = self.policy.attempt_time_max;
+        let time = self.options.policy.attempt_time_max;
         let output = timeout(time, get.send())
             .await
             .map_err(|_| failure::timed_out(time))?
@@ -297,7 +303,7 @@ impl S3Bucket {
     }
 
     async fn read_len(&self, target: Target<'_>) -> Result<Option<u64>, Failure> {
-        let head = self.client.head_object().bucket(&self.bucket);
+        let head = self.client.head_object().bucket(&self.options.bucket);
         let sent = head.key(self.full_key(target.key)).send().await;
         match sent.map_err(|error| self.failure(target, error)) {
             Ok(output) => Ok(Some(declared_len(target, output.content_length())?)),
@@ -314,10 +320,10 @@ impl S3Bucket {
         continuation: Option<String>,
     ) -> Result<Listed, Failure> {
         let full = self.full_key(target.key);
-        let list = self.client.list_objects_v2().bucket(&self.bucket);
+        let list = self.client.list_objects_v2().bucket(&self.options.bucket);
         let output = list
             .prefix(&full)
-            .set_max_keys(self.page_len.map(i32::from))
+            .set_max_keys(self.options.page_len.map(i32::from))
             .set_start_after(after.map(|after| self.full_key(after)))
             .set_continuation_token(continuation)
             .send()
@@ -342,7 +348,7 @@ impl S3Bucket {
                 .ok_or("its listing has a key without the prefix")?;
             let modified = object.last_modified.and_then(|at| at.try_into().ok());
             objects.push(Object {
-                key: key[self.prefix.len()..].to_owned(),
+                key: key[self.options.prefix.len()..].to_owned(),
                 len: content_length(object.size()).ok_or("its listing has no length")?,
                 modified: modified.ok_or("its listing has no date")?,
             });
@@ -360,7 +366,7 @@ impl S3Bucket {
     }
 
     async fn delete_once(&self, target: Target<'_>) -> Result<(), Failure> {
-        let delete = self.client.delete_object().bucket(&self.bucket);
+        let delete = self.client.delete_object().bucket(&self.options.bucket);
         let sent = delete.key(self.full_key(target.key)).send().await;
         match sent.map_err(|error| self.failure(target, error)) {
             Ok(output) => {
@@ -451,6 +457,13 @@ impl Bucket for S3Bucket {
         })
     }
 
+    fn another_client(&self, page_len: u16) -> Option<Arc<dyn Bucket>> {
+        Some(Arc::new(S3Bucket::of_checked(S3Options {
+            page_len: Some(page_len),
+            ..self.options.clone()
+        })))
+    }
+
     fn counters(&self) -> Counters {
         self.state.lock().counters.clone()
     }
@@ -472,7 +485,7 @@ impl fmt::Debug for S3Bucket {
         let mut shown = f.debug_struct("S3Bucket");
         shown
             .field("name", &self.name)
-            .field("prefix", &self.prefix);
+            .field("prefix", &self.options.prefix);
         shown.finish_non_exhaustive()
     }
 }

@@ -1,4 +1,4 @@
-//! A node takes its key for the bucket from a container's endpoint, and again when it has expired.
+//! A node reads its key for the bucket again when it has expired or is refused.
 
 use std::sync::{Arc, Mutex};
 
@@ -9,6 +9,8 @@ use testnet::netns::Place;
 use testnet::nix::NixClient;
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::{self, soon};
+use testnet::s3::S3Access;
+use testnet::sys::{temp_dir, write_private};
 
 #[test]
 fn a_key_from_the_container_endpoint_is_renewed_with_garage() {
@@ -22,10 +24,7 @@ fn a_key_from_the_container_endpoint_is_renewed_with_garage() {
     let server = serve_http(move |_, _| ("200 OK".into(), served.lock().unwrap().clone().into()));
     let url = format!("http://{server}/key");
 
-    let config = format!(
-        "{ISOLATED}[s3]\nbucket = {:?}\nendpoint = {:?}\nregion = {:?}",
-        access.bucket, access.endpoint, access.region
-    );
+    let config = without_key(access);
     let mut node = TestNode::on_host(Place::machine(), &config, &[(ENDPOINT, &url)]);
     node.run_ok(&["cluster", "init"]);
     soon("the first key to be refused", || {
@@ -39,6 +38,50 @@ fn a_key_from_the_container_endpoint_is_renewed_with_garage() {
     program::run(node.up_command().env_remove(ENDPOINT))
         .fails()
         .prints("no credentials for S3");
+}
+
+#[test]
+fn a_new_key_in_a_profile_or_in_files_is_used_once_the_old_is_refused_with_garage() {
+    let mut garage = Garage::start();
+    let dir = temp_dir();
+    let [profile, id, secret] = ["profile", "id", "secret"].map(|name| dir.path().join(name));
+    let write_key = |key_id: &str, key: &str| {
+        write_private(&id, key_id);
+        write_private(&secret, key);
+        let text =
+            format!("[default]\naws_access_key_id = {key_id}\naws_secret_access_key = {key}\n");
+        write_private(&profile, &text);
+    };
+    write_key(&garage.access().key_id, &garage.access().secret);
+    let config = without_key(garage.access());
+    let variable = ("AWS_SHARED_CREDENTIALS_FILE", profile.to_str().unwrap());
+    let nodes = [
+        TestNode::on_host(Place::machine(), &config, &[variable]),
+        TestNode::with_config(&format!(
+            "{config}access-key-id-file = {id:?}\nsecret-access-key-file = {secret:?}"
+        )),
+    ];
+
+    // The check has the node's key, and not that of the files.
+    write_key("unknown", "wrong");
+    for node in &nodes {
+        node.run_ok(&["s3", "check"]);
+    }
+
+    garage.replace_key();
+    write_key(&garage.access().key_id, &garage.access().secret);
+    let path = NixClient::host().add_file("with-a-replaced-key", b"x");
+    for node in &nodes {
+        node.run_ok(&["cluster", "init"]);
+        node.run_ok(&["push", "main", &path, "--wait=durable"]);
+    }
+}
+
+fn without_key(access: &S3Access) -> String {
+    format!(
+        "{ISOLATED}[s3]\nbucket = {:?}\nendpoint = {:?}\nregion = {:?}\n",
+        access.bucket, access.endpoint, access.region
+    )
 }
 
 const ENDPOINT: &str = "AWS_CONTAINER_CREDENTIALS_FULL_URI";

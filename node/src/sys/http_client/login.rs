@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Instant;
 
 use attic_store::bucket::s3::{Credentials, Signer};
 use data_encoding::BASE64;
@@ -70,6 +71,15 @@ impl Login {
                 .map_err(|error| FetchError::Login(chain(&*error)))?,
         }
         Ok(())
+    }
+
+    /// Looks for another access key after a refusal. Returns whether there is one since the request
+    /// `began`.
+    pub(super) async fn renew(&self, began: Instant) -> bool {
+        match self.secret() {
+            Ok(Secret::S3(signer)) => signer.renew(began).await,
+            Ok(Secret::Header(_)) | Err(_) => false,
+        }
     }
 
     fn secret(&self) -> Result<Secret, String> {

@@ -1,19 +1,40 @@
-//! Access keys of a bucket: fixed ones, or those that the SDK finds and renews.
+//! The access key of a bucket, which is read again when it expires or the server refuses it.
+
+use std::error::Error;
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
 
 use aws_config::default_provider::credentials::DefaultCredentialsChain;
 use aws_config::provider_config::ProviderConfig;
+use aws_credential_types::Credentials as Key;
 use aws_credential_types::provider::error::CredentialsError as SdkError;
-use aws_credential_types::provider::{ProvideCredentials, SharedCredentialsProvider, future};
+use aws_credential_types::provider::{ProvideCredentials, future};
 use aws_sdk_s3::config::Region;
 use rustls::ClientConfig;
 use thiserror::Error;
-use tokio::sync::OnceCell;
+use tokio::sync::Mutex;
+use tokio::time::timeout;
 
 use super::connector;
 
-/// A source of access keys. `Debug` omits secrets.
-#[derive(Clone, Debug)]
-pub struct Credentials(pub(super) SharedCredentialsProvider);
+/// A source of access keys, and the key in use, which clones share. `Debug` omits secrets.
+#[derive(Clone)]
+pub struct Credentials {
+    source: Arc<dyn Fn() -> future::ProvideCredentials<'static> + Send + Sync>,
+    /// Locked while the source is asked, so that concurrent requests ask it once.
+    current: Arc<Mutex<Option<CurrentKey>>>,
+}
+
+struct CurrentKey {
+    key: Key,
+    /// When it took the place of another key.
+    replaced_at: Option<Instant>,
+    /// When the source was last asked for another key.
+    asked_at: Option<Instant>,
+    /// Whether the source failed then.
+    has_failed: bool,
+}
 
 /// No source of access keys is set up, or one is set up wrongly.
 #[derive(Debug, Error)]
@@ -23,59 +44,150 @@ pub struct CredentialsError(#[source] Option<SdkError>);
 impl Credentials {
     /// A fixed key. Surrounding white space is ignored.
     pub fn new(key_id: &str, secret: &str) -> Credentials {
-        let key_id = key_id.trim();
-        let secret = secret.trim();
-        let key = aws_credential_types::Credentials::new(key_id, secret, None, None, "attic-node");
-        Credentials(SharedCredentialsProvider::new(key))
+        let key = key(key_id, secret);
+        Credentials::of(move || future::ProvideCredentials::ready(Ok(key.clone())))
+    }
+
+    /// The key whose id and secret `read` returns. It runs on the caller's thread.
+    pub fn read_with<E: Error + Send + Sync + 'static>(
+        read: impl Fn() -> Result<(String, String), E> + Send + Sync + 'static,
+    ) -> Credentials {
+        Credentials::of(move || {
+            let key = read().map(|(key_id, secret)| key(&key_id, &secret));
+            future::ProvideCredentials::ready(key.map_err(SdkError::invalid_configuration))
+        })
     }
 
     /// The first that has a key of: environment, profile, web identity, container, instance. A role
     /// is assumed in `region`.
     pub fn chain(region: &str, tls: ClientConfig) -> Credentials {
-        Credentials(SharedCredentialsProvider::new(Chain {
-            region: Region::new(region.to_owned()),
-            tls,
-            built: OnceCell::new(),
-        }))
+        let region = Region::new(region.to_owned());
+        let http = connector::unpooled(tls);
+        Credentials::of(move || {
+            // A new chain each time, since one reads the profile only once.
+            let chain = DefaultCredentialsChain::builder()
+                .region(region.clone())
+                .configure(ProviderConfig::without_region().with_http_client(http.clone()));
+            future::ProvideCredentials::new(async move {
+                timeout(SOURCE_TIME_MAX, chain.build().await.provide_credentials())
+                    .await
+                    .unwrap_or_else(|_| Err(SdkError::provider_timed_out(SOURCE_TIME_MAX)))
+            })
+        })
+    }
+
+    fn of(
+        source: impl Fn() -> future::ProvideCredentials<'static> + Send + Sync + 'static,
+    ) -> Credentials {
+        Credentials {
+            source: Arc::new(source),
+            current: Arc::default(),
+        }
     }
 
     /// Checks that a source is set up. One that fails just now passes, since it may recover.
     pub async fn check(&self) -> Result<(), CredentialsError> {
-        match self.0.provide_credentials().await {
+        match self.key().await {
             Err(SdkError::CredentialsNotLoaded(_)) => Err(CredentialsError(None)),
             Err(error @ SdkError::InvalidConfiguration(_)) => Err(CredentialsError(Some(error))),
             Ok(_) | Err(_) => Ok(()),
         }
     }
+
+    pub(super) async fn key(&self) -> Result<Key, SdkError> {
+        let mut slot = self.current.lock().await;
+        if let Some(current) = &mut *slot
+            && !current.expires_within(Duration::ZERO)
+        {
+            if current.expires_within(RENEW_BEFORE) {
+                self.ask_again(current).await;
+            }
+            return Ok(current.key.clone());
+        }
+        let key = (self.source)().await?;
+        *slot = Some(CurrentKey {
+            key: key.clone(),
+            replaced_at: None,
+            asked_at: None,
+            has_failed: false,
+        });
+        Ok(key)
+    }
+
+    /// Looks for another key after the server has refused a request. Returns whether the key has
+    /// changed since that request `began`.
+    pub(super) async fn renew(&self, began: Instant) -> bool {
+        let mut slot = self.current.lock().await;
+        let Some(current) = &mut *slot else {
+            return false;
+        };
+        if current.replaced_at < Some(began) {
+            self.ask_again(current).await;
+        }
+        current.replaced_at >= Some(began)
+    }
+
+    /// Keeps the key if the source fails: it may still be good for other requests.
+    async fn ask_again(&self, current: &mut CurrentKey) {
+        let pause = match current.key.expiry() {
+            Some(_) => TEMPORARY_KEY_PAUSE,
+            None => PAUSE,
+        };
+        if current.asked_at.is_some_and(|at| at.elapsed() < pause) {
+            return;
+        }
+        current.asked_at = Some(Instant::now());
+        let found = (self.source)().await;
+        if let Err(error) = &found
+            && !current.has_failed
+        {
+            tracing::warn!(
+                cause = error.source(),
+                "cannot read the access key for S3 again"
+            );
+        }
+        current.has_failed = found.is_err();
+        if let Ok(key) = found
+            && key != current.key
+        {
+            current.key = key;
+            current.replaced_at = Some(Instant::now());
+        }
+    }
 }
 
-/// The SDK's chain, built at its first use because that is asynchronous.
-#[derive(Debug)]
-struct Chain {
-    region: Region,
-    tls: ClientConfig,
-    built: OnceCell<DefaultCredentialsChain>,
-}
-
-impl ProvideCredentials for Chain {
+impl ProvideCredentials for Credentials {
     fn provide_credentials<'a>(&'a self) -> future::ProvideCredentials<'a>
     where
         Self: 'a,
     {
-        let build = || {
-            let http = connector::unpooled(self.tls.clone());
-            let config = ProviderConfig::without_region().with_http_client(http);
-            DefaultCredentialsChain::builder()
-                .region(self.region.clone())
-                .configure(config)
-                .build()
-        };
-        future::ProvideCredentials::new(async move {
-            let chain = self.built.get_or_init(build).await;
-            chain.provide_credentials().await
-        })
+        future::ProvideCredentials::new(self.key())
     }
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Credentials").finish_non_exhaustive()
+    }
+}
+
+impl CurrentKey {
+    fn expires_within(&self, time: Duration) -> bool {
+        self.key
+            .expiry()
+            .is_some_and(|end| end <= SystemTime::now() + time)
+    }
+}
+
+fn key(key_id: &str, secret: &str) -> Key {
+    Key::new(key_id.trim(), secret.trim(), None, None, "attic-node")
 }
 
 pub(super) const NO_CREDENTIALS: &str = "no credentials for S3 from key files, AWS_ACCESS_KEY_ID \
     with AWS_SECRET_ACCESS_KEY, an AWS profile or a role";
+const RENEW_BEFORE: Duration = Duration::from_secs(60);
+const SOURCE_TIME_MAX: Duration = Duration::from_secs(10);
+/// The least time between two looks for another key. Some servers refuse each missing object.
+const PAUSE: Duration = Duration::from_secs(1);
+/// The same for a key that expires, whose source is a server or a program.
+const TEMPORARY_KEY_PAUSE: Duration = Duration::from_secs(20);

@@ -58,6 +58,19 @@ impl Failure {
         !matches!(self, Failure::BreakerOpen(_) | Failure::Permanent(_))
     }
 
+    /// Whether another access key may help. The response to a HEAD has no body, so an expired token
+    /// is a bare 400 there.
+    pub(super) fn may_be_of_access_key(&self) -> bool {
+        matches!(
+            self,
+            Failure::Permanent(
+                BucketError::Denied { .. }
+                    | BucketError::ClockSkew { .. }
+                    | BucketError::Other { .. }
+            )
+        )
+    }
+
     /// Whether the server refused the request for now, with no effect.
     pub(super) fn is_throttled(&self) -> bool {
         matches!(self, Failure::Busy { .. }) && !self.may_be_applied()

@@ -6,8 +6,8 @@ use aws_sdk_s3::Client;
 use aws_sdk_s3::config::retry::{ReconnectMode, RetryConfig};
 use aws_sdk_s3::config::timeout::TimeoutConfig;
 use aws_sdk_s3::config::{
-    BehaviorVersion, Builder, Region, RequestChecksumCalculation, ResponseChecksumValidation,
-    StalledStreamProtectionConfig,
+    BehaviorVersion, Builder, IdentityCache, Region, RequestChecksumCalculation,
+    ResponseChecksumValidation, StalledStreamProtectionConfig,
 };
 use rustls::ClientConfig;
 use thiserror::Error;
@@ -102,7 +102,8 @@ pub(super) fn client(options: &S3Options, clock: &ServerClock) -> Client {
     let mut config = Builder::new()
         .behavior_version(BehaviorVersion::latest())
         .region(Region::new(region))
-        .credentials_provider(options.credentials.0.clone())
+        .credentials_provider(options.credentials.clone())
+        .identity_cache(IdentityCache::no_cache())
         .force_path_style(options.path_style.unwrap_or(options.endpoint.is_some()))
         .disable_s3_express_session_auth(true)
         .retry_config(retries)

@@ -1,16 +1,14 @@
 //! Signs requests without a body, for a bucket that is read like any web server.
 
 use std::error::Error;
-use std::time::{Duration, SystemTime};
+use std::time::{Instant, SystemTime};
 
-use aws_credential_types::provider::ProvideCredentials;
 use aws_sigv4::http_request::{
     PayloadChecksumKind, PercentEncodingMode, SignableBody, SignableRequest, SigningSettings,
     UriPathNormalizationMode, sign,
 };
 use aws_sigv4::sign::v4::SigningParams;
 use hyper::Request;
-use tokio::sync::Mutex;
 
 use super::credentials::Credentials;
 
@@ -19,17 +17,17 @@ use super::credentials::Credentials;
 pub struct Signer {
     source: Credentials,
     region: String,
-    key: Mutex<Option<aws_credential_types::Credentials>>,
 }
 
 impl Signer {
-    /// A signer that keeps a key from `source` until shortly before it expires.
+    /// A signer with the keys of `source`.
     pub fn new(source: Credentials, region: String) -> Signer {
-        Signer {
-            source,
-            region,
-            key: Mutex::default(),
-        }
+        Signer { source, region }
+    }
+
+    /// Looks for another key after a refusal. Returns whether there is one since the request `began`.
+    pub async fn renew(&self, began: Instant) -> bool {
+        self.source.renew(began).await
     }
 
     /// Adds the headers of a signature.
@@ -37,16 +35,7 @@ impl Signer {
         &self,
         request: &mut Request<B>,
     ) -> Result<(), Box<dyn Error + Send + Sync>> {
-        let mut kept = self.key.lock().await;
-        let now = SystemTime::now();
-        let key = match kept
-            .take()
-            .filter(|key| key.expiry().is_none_or(|end| end > now + RENEW_BEFORE))
-        {
-            Some(key) => key,
-            None => self.source.0.provide_credentials().await?,
-        };
-        let identity = kept.insert(key).clone().into();
+        let identity = self.source.key().await?.into();
         let mut settings = SigningSettings::default();
         settings.payload_checksum_kind = PayloadChecksumKind::XAmzSha256;
         settings.percent_encoding_mode = PercentEncodingMode::Single;
@@ -55,7 +44,7 @@ impl Signer {
             .identity(&identity)
             .region(&self.region)
             .name("s3")
-            .time(now)
+            .time(SystemTime::now())
             .settings(settings)
             .build()?;
         let method = request.method().to_string();
@@ -69,5 +58,3 @@ impl Signer {
         Ok(())
     }
 }
-
-const RENEW_BEFORE: Duration = Duration::from_secs(60);
