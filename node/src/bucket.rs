@@ -57,7 +57,7 @@ pub(crate) struct SharedBucket {
     /// Each pack's length when first seen since startup. Costs 24 bytes per pack.
     lens: Mutex<HashMap<PackId, u64>>,
     packs_written: AtomicU64,
-    /// Notified on a durability announcement or an index miss.
+    /// Notified on a durability announcement, an index miss or a failed request.
     pub(crate) refresh_due: Notify,
     /// Notified on an index miss.
     pub(crate) missed: Notify,
@@ -129,11 +129,11 @@ impl SharedBucket {
         self.remote.head(NO_OBJECT).await.map(drop)
     }
 
-    /// Whether recent requests reached the bucket.
+    /// Whether the bucket can be read, as far as recent requests tell.
     pub(crate) fn is_reachable(&self) -> bool {
         let health = self.remote.health();
         let open_until = health.breaker_open_until;
-        health.failing_since.is_none() && open_until.is_none_or(|until| until <= SystemTime::now())
+        !health.reads_fail && open_until.is_none_or(|until| until <= SystemTime::now())
     }
 
     /// Locates a copy of `key` that is not known to be damaged. Blocks on the disk.
@@ -228,6 +228,8 @@ impl SharedBucket {
                 if matches!(error, BucketError::InvalidResponse { .. }) {
                     self.suspect(*pack);
                 }
+                // Fetches now skip the bucket, until the index task finds that it answers.
+                self.refresh_due.notify_one();
                 Err(error)
             }
         }

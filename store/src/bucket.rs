@@ -238,6 +238,8 @@ pub struct Health {
     pub last_error: Option<String>,
     /// Start of the current run of failures. Reset by a success or an object-specific error.
     pub failing_since: Option<SystemTime>,
+    /// Whether a read is among these failures. A full bucket refuses only writes.
+    pub reads_fail: bool,
     /// The circuit breaker blocks requests until this time, because recent requests failed.
     pub breaker_open_until: Option<SystemTime>,
     /// The server's clock offset at its last response, in seconds; positive if the server is ahead.
@@ -251,9 +253,15 @@ pub struct Health {
 
 impl Health {
     /// Records the outcome of an operation. Returns whether it counts as a failure.
-    fn record(&mut self, error: Option<&BucketError>, now: SystemTime) -> bool {
+    fn record(
+        &mut self,
+        operation: Operation,
+        error: Option<&BucketError>,
+        now: SystemTime,
+    ) -> bool {
         let is_failing = error.is_some_and(|error| !error.is_of_object());
         self.failing_since = is_failing.then_some(self.failing_since.unwrap_or(now));
+        self.reads_fail = is_failing && (self.reads_fail || !operation.writes());
         let failure = error.filter(|error| !matches!(error, BucketError::NotFound { .. }));
         if let Some(error) = failure {
             self.last_error = Some(error.to_string());
@@ -284,6 +292,14 @@ pub enum BucketError {
         "bucket {bucket} refuses access: {reason}; check the key id, the secret, the region and the rights on the bucket"
     )]
     Denied {
+        /// The bucket.
+        bucket: String,
+        /// The server's error message.
+        reason: String,
+    },
+    /// The bucket is at its quota, or the server's disk is full. Reads still work.
+    #[error("bucket {bucket} is full: {reason}; raise its quota, or make room on the server")]
+    Full {
         /// The bucket.
         bucket: String,
         /// The server's error message.

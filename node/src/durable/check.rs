@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_store::bucket::check::{Verdict, check};
+use attic_store::bucket::check::{CheckReport, Verdict, check};
+use attic_store::bucket::{BucketError, Operation};
 use parking_lot::Mutex;
 
 use crate::api::ErrorKind;
@@ -23,19 +24,36 @@ impl BucketChecker {
         BucketChecker { local, passed_at }
     }
 
-    pub(super) fn has_passed_recently(&self) -> bool {
+    /// Without the server's guarantees, a collection could delete live data.
+    pub(super) async fn allow_collection(&self) -> Result<(), Failure> {
         let passed_at = *self.passed_at.lock();
-        passed_at.is_some_and(|at| at.elapsed() < CHECK_HOLDS_FOR)
+        if passed_at.is_some_and(|at| at.elapsed() < CHECK_HOLDS_FOR) {
+            return Ok(());
+        }
+        let (report, name) = self.report().await?;
+        if let Some(error) = &report.write_error {
+            return Err(uncollected(error));
+        }
+        let Some(step) = report
+            .steps
+            .iter()
+            .find(|step| step.verdict != Verdict::Holds)
+        else {
+            return Ok(());
+        };
+        if !is_answered(&report) {
+            let message = format!("{name} does not always answer: {}", step.verdict);
+            return Err(Failure::new(ErrorKind::NobodyReached, message));
+        }
+        let message = format!(
+            "the bucket does not keep a guarantee that collection relies on ({}: {}): see `s3 check`",
+            step.guarantee, step.verdict
+        );
+        Err(Failure::new(ErrorKind::Conflict, message))
     }
 
     pub(crate) async fn run(&self) -> Result<BucketCheck, Failure> {
-        let (remote, name) = self.local.bucket.get().cloned().ok_or_else(no_bucket)?;
-        let clients: Option<Vec<_>> = (0..CHECK_CLIENTS)
-            .map(|_| remote.another_client(CHECK_PAGE_LEN))
-            .collect();
-        let clients = clients.unwrap_or_else(|| vec![remote]);
-        let report = check(&clients, CHECK_ROUNDS).await;
-        *self.passed_at.lock() = report.holds().then(Instant::now);
+        let (report, name) = self.report().await?;
         let steps = report.steps.iter().map(|step| BucketCheckStep {
             guarantee: step.guarantee.to_string(),
             tries: step.tries,
@@ -45,13 +63,49 @@ impl BucketChecker {
         Ok(BucketCheck {
             name,
             holds: report.holds(),
-            answered: { report.steps.iter() }
-                .all(|step| !matches!(step.verdict, Verdict::Unknown { .. })),
+            answered: is_answered(&report),
             steps: steps.collect(),
             left_behind: report.left_behind.clone(),
             keeps_versions: report.keeps_versions,
         })
     }
+
+    /// Runs a check. Also returns the bucket's name.
+    async fn report(&self) -> Result<(CheckReport, String), Failure> {
+        let (remote, name) = self.local.bucket.get().cloned().ok_or_else(no_bucket)?;
+        let clients: Option<Vec<_>> = (0..CHECK_CLIENTS)
+            .map(|_| remote.another_client(CHECK_PAGE_LEN))
+            .collect();
+        let clients = clients.unwrap_or_else(|| vec![remote]);
+        let report = check(&clients, CHECK_ROUNDS).await;
+        *self.passed_at.lock() = report.holds().then(Instant::now);
+        Ok((report, name))
+    }
+}
+
+fn is_answered(report: &CheckReport) -> bool {
+    report
+        .steps
+        .iter()
+        .all(|step| !matches!(step.verdict, Verdict::Unknown { .. }))
+}
+
+/// Why a collection has ended. Not every server says that its quota is why a write fails.
+pub(super) fn uncollected(error: &BucketError) -> Failure {
+    let kind = match error {
+        BucketError::Full { .. }
+        | BucketError::Denied { .. }
+        | BucketError::Other {
+            operation: Operation::Put,
+            ..
+        } => ErrorKind::Conflict,
+        BucketError::Unclear {
+            operation: Operation::Put,
+            ..
+        } => ErrorKind::NobodyReached,
+        _ => return unanswered(error),
+    };
+    Failure::new(kind, format!("{error}. {AT_QUOTA}"))
 }
 
 pub(crate) fn no_bucket() -> Failure {
@@ -63,6 +117,8 @@ pub(crate) fn unanswered(error: &(dyn std::error::Error + 'static)) -> Failure {
     Failure::new(ErrorKind::NobodyReached, chain(error))
 }
 
+const AT_QUOTA: &str = "A collection writes before it deletes. To free a bucket at its quota, raise the \
+    quota until the waiting paths fit, run this collection now and again after s3.grace, then lower the quota";
 /// Connections a check uses, if the server keeps them separate.
 const CHECK_CLIENTS: usize = 3;
 /// Short enough to exercise pagination.

@@ -14,7 +14,8 @@ use crate::api::bucket::{CollectReply, CollectRequest};
 use crate::api::failure::Failure;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::tasks::ClusterTasks;
-use crate::durable::check::{BucketChecker, unanswered};
+use crate::durable::backlog::WriteError;
+use crate::durable::check::{BucketChecker, unanswered, uncollected};
 use crate::durable::collect::journals::Journals;
 use crate::durable::collect::run::CollectError;
 use crate::durable::write_behind::WriteBehind;
@@ -126,22 +127,8 @@ impl BucketCollector {
             let message = format!("{} does not answer", shared.name);
             return Err(Failure::new(ErrorKind::NobodyReached, message));
         }
-        // Without the server's guarantees, collection could delete live data.
-
-        if !request.dry_run && !self.checker.has_passed_recently() {
-            let check = self.checker.run().await?;
-            if let Some(step) = check.steps.iter().find(|step| !step.holds) {
-                if !check.answered {
-                    let message = format!("{} does not always answer: {}", shared.name, step.found);
-                    return Err(Failure::new(ErrorKind::NobodyReached, message));
-                }
-                let message = format!(
-                    "the bucket does not keep a guarantee that collection relies on ({}: {}): see \
-                 `s3 check`",
-                    step.guarantee, step.found
-                );
-                return Err(Failure::new(ErrorKind::Conflict, message));
-            }
+        if !request.dry_run {
+            self.checker.allow_collection().await?;
         }
         let (done, collected) = oneshot::channel();
         let collector = Arc::clone(self);
@@ -157,6 +144,9 @@ impl BucketCollector {
             Ok(Err(error @ (CollectError::NotReady | CollectError::Behind(_)))) => {
                 error.to_string()
             }
+            Ok(Err(
+                CollectError::Bucket(error) | CollectError::Write(WriteError::Bucket(error)),
+            )) => return Err(uncollected(&error)),
             Ok(Err(error)) => return Err(unanswered(&error)),
             Err(_) => "the node has left the cluster or is stopping".to_owned(),
         };

@@ -21,6 +21,8 @@ pub struct CheckReport {
     pub folder: String,
     /// One step per guarantee, in the order of [`Guarantee::ALL`].
     pub steps: Vec<Step>,
+    /// The failed write that ended the check, if any.
+    pub write_error: Option<BucketError>,
     /// The cleanup error, if any. Objects may then remain in the folder.
     pub left_behind: Option<String>,
     /// Whether old versions are kept, so that a deletion frees no space.
@@ -137,10 +139,14 @@ pub async fn check(clients: &[Arc<dyn Bucket>], rounds: u32) -> CheckReport {
         tries: 0,
         verdict: unknown("it could not be tried"),
     }));
+    let mut write_error = None;
     let mut left_behind = None;
     if let Some(first) = clients.first() {
         for round in 0..rounds as usize {
-            if !try_round(clients, round, &format!("{folder}/{round}"), &mut findings).await {
+            write_error = try_round(clients, round, &format!("{folder}/{round}"), &mut findings)
+                .await
+                .err();
+            if write_error.is_some() {
                 break;
             }
         }
@@ -152,6 +158,7 @@ pub async fn check(clients: &[Arc<dyn Bucket>], rounds: u32) -> CheckReport {
     CheckReport {
         steps: findings.0.into(),
         folder,
+        write_error,
         left_behind: left_behind.map(|error| error.to_string()),
         keeps_versions: clients.iter().any(|client| client.health().keeps_versions),
     }
@@ -206,24 +213,21 @@ fn check_clock(client: &dyn Bucket) -> Result<(), Verdict> {
 }
 
 /// Writes a few objects through one client and deletes them through another, verifying each step
-/// from all clients. Returns whether any write succeeded.
+/// from all clients. Ends at a write that fails.
 async fn try_round(
     clients: &[Arc<dyn Bucket>],
     round: usize,
     folder: &str,
     findings: &mut Findings,
-) -> bool {
+) -> Result<(), BucketError> {
     let client = |number: usize| Arc::clone(&clients[number % clients.len()]);
     let mut present = BTreeSet::new();
     for name in NAMES {
         let key = format!("{folder}/{name}");
         if let Err(error) = client(round).put(&key, body_of(&key)).await {
-            findings.add(Guarantee::PutThenGet, Err(error.into()));
-            // Stop early, or each object would wait on a server that is down or refusing.
-            if present.is_empty() {
-                return false;
-            }
-            continue;
+            findings.add(Guarantee::PutThenGet, Err(error.clone().into()));
+            // Otherwise each object would wait on a server that is down or refusing.
+            return Err(error);
         }
         present.insert(key.clone());
         check_key(clients, folder, &key, &present, findings).await;
@@ -232,12 +236,12 @@ async fn try_round(
     for key in present.clone() {
         if let Err(error) = client(round + 1).delete(&key).await {
             findings.add(Guarantee::DeleteThenGet, Err(error.into()));
-            return true;
+            return Ok(());
         }
         present.remove(&key);
         check_key(clients, folder, &key, &present, findings).await;
     }
-    true
+    Ok(())
 }
 
 /// Checks from all clients concurrently that `key` exists exactly when it is in `present`.

@@ -236,7 +236,7 @@ impl MemoryBucket {
         if !error.is_some_and(BucketError::is_transient) {
             client.health.clock_ahead_seconds = Some(0);
         }
-        let has_failed = client.health.record(error, server.now);
+        let has_failed = client.health.record(operation, error, server.now);
         let counters = client.counters.of_mut(operation);
         counters.requests += 1;
         counters.failures += u64::from(has_failed);

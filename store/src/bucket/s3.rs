@@ -142,7 +142,10 @@ impl S3Bucket {
             let outcome = self.attempt(target.operation, bytes, deadline, request());
             let failure = match outcome.await {
                 Ok(value) => {
-                    self.state.lock().health.record(None, SystemTime::now());
+                    self.state
+                        .lock()
+                        .health
+                        .record(target.operation, None, SystemTime::now());
                     return Ok(value);
                 }
                 Err(failure) => failure,
@@ -251,7 +254,10 @@ impl S3Bucket {
     /// Records the final error of an operation.
     fn failed(&self, target: Target<'_>, error: BucketError) -> BucketError {
         let mut state = self.state.lock();
-        if state.health.record(Some(&error), SystemTime::now()) {
+        if state
+            .health
+            .record(target.operation, Some(&error), SystemTime::now())
+        {
             state.counters.of_mut(target.operation).failures += 1;
         }
         error

@@ -482,6 +482,18 @@ async fn a_page_without_keys_is_not_the_end_of_a_listing() {
 }
 
 #[tokio::test]
+async fn a_failed_write_says_nothing_about_reads() {
+    for status in ["400 Bad Request", "403 Forbidden", "500 Error", "507 Full"] {
+        let script = Script::new(vec![error(status, "Unheard")]).await;
+        let bucket = script.bucket();
+        bucket.put("k", Bytes::new()).await.expect_err("refused");
+        assert!(!bucket.health().reads_fail, "{status}");
+        bucket.get("k", 10).await.expect_err("refused");
+        assert!(bucket.health().reads_fail, "{status}");
+    }
+}
+
+#[tokio::test]
 async fn cold_storage_is_distinguished_from_denial() {
     let script = Script::new(vec![error("403 Forbidden", "InvalidObjectState")]).await;
     let bucket = script.bucket();

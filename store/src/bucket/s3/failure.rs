@@ -183,6 +183,13 @@ impl ErrorResponse {
         }
     }
 
+    /// S3 has no quotas, so each server has its own way to say this. Garage does only in words.
+    fn is_full(&self) -> bool {
+        self.status == 507
+            || self.code.ends_with("QuotaExceeded")
+            || self.message.contains("quota is reached")
+    }
+
     fn reason(&self) -> String {
         match (self.code.as_str(), self.message.as_str()) {
             ("", "") => format!("status {}", self.status),
@@ -202,6 +209,10 @@ fn classify(target: Target<'_>, ahead: Option<i64>, response: &ErrorResponse) ->
     let is_certain = response.status == 429 || is_one_of(&THROTTLING_CODES);
     if is_certain || (response.status == 503 && pause.is_some()) {
         return Failure::Busy { pause, is_certain };
+    }
+    if target.operation == Operation::Put && response.is_full() {
+        let reason = response.reason();
+        return BucketError::Full { bucket, reason }.into();
     }
     if response.status >= 500 || response.status == 408 || response.code == "RequestTimeout" {
         return Failure::Broken(response.reason());
@@ -375,7 +386,9 @@ mod tests {
             (Put, 400, "RequestTimeout", None, "again, Unclear"),
             (Get, 416, "InvalidRange", None, "Truncated"),
             (Put, 301, "PermanentRedirect", None, "Other"),
-            (Put, 507, "", None, "again, Unclear"),
+            (Put, 507, "", None, "Full"),
+            (Put, 403, "QuotaExceeded", None, "Full"),
+            (Put, 400, "XMinioAdminBucketQuotaExceeded", None, "Full"),
         ];
         for (operation, status, code, retry_after, expected) in rows {
             let outcome = outcome(operation, status, code, retry_after);

@@ -12,6 +12,8 @@ use bytes::Bytes;
 use testnet::garage::Garage;
 use testnet::http::Request;
 use testnet::moto::Moto;
+use testnet::nix::NixClient;
+use testnet::node::TestNode;
 use testnet::proxy::{Fault, FaultProxy};
 use testnet::s3::S3Access;
 
@@ -195,4 +197,25 @@ fn a_server_that_hangs_or_dies_is_unreachable_and_comes_back_with_garage() {
         assert_eq!(bucket.get("before", 10).await, Ok(body));
         assert_eq!(bucket.head("while-dead").await, Ok(None));
     });
+}
+
+#[test]
+fn a_bucket_at_its_quota_is_freed_as_the_collection_advises_with_garage() {
+    let garage = Garage::start();
+    let bucket = &garage.access().bucket;
+    let node = TestNode::with_config(&(garage.access().config() + "grace = \"0s\"\n"));
+    node.run_ok(&["cluster", "init"]);
+    let path = NixClient::host().add_file("over-the-quota", b"x");
+    node.run_ok(&["push", "main", &path, "--wait=durable"]);
+    garage.run(&format!("bucket set-quotas {bucket} --max-size 1"));
+    node.run_ok(&["rm", "main", &path]);
+    node.run(&["s3", "gc", "--force"])
+        .fails()
+        .prints("is full")
+        .prints("after s3.grace");
+
+    garage.run(&format!("bucket set-quotas {bucket} --max-size 1MiB"));
+    let reply = node.run_ok(&["s3", "gc", "--force", "--json"]);
+    let reply: serde_json::Value = serde_json::from_str(&reply.stdout).unwrap();
+    assert_eq!(reply["deleted"]["count"], 1, "{reply}");
 }
