@@ -1,8 +1,8 @@
 //! Client for a node's admin and push API, with bounded retries, idle timeouts and typed responses.
 //!
-//! Transient failures (no connection, a reset, 408, 429, 500, 502, 503, 504) are retried after a
-//! random delay. There is no overall timeout; a request fails after being idle for its
-//! `idle_timeout`.
+//! Transient failures (no connection, a reset, [some statuses](attic_node_core::sys::http_status)) are
+//! retried after a random delay, if the request is safe to repeat or has had no effect. There is no
+//! overall timeout; a request fails after being idle for its `idle_timeout`.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -202,12 +202,12 @@ impl Client {
         match error {
             ClientError::Unreachable { .. } | ClientError::NotRunning(_) => connects_max,
             ClientError::NotServing(_) => connects_max.max(STARTING_MAX),
-            ClientError::IdleTimeout { .. } if call.repeatable => {
-                attempts_max.min(IDLE_TIMEOUTS_MAX)
-            }
-            _ if call.repeatable && error.may_have_run() => attempts_max,
-            _ if matches!(error.status(), Some(429 | 503)) => attempts_max,
-            _ => 1,
+            _ if error.is_put_off() => attempts_max,
+            _ if !call.repeatable || !error.may_have_run() => 1,
+            ClientError::IdleTimeout { .. } if call.fails_fast => 1,
+            ClientError::IdleTimeout { .. } => attempts_max.min(IDLE_TIMEOUTS_MAX),
+            _ if call.fails_fast => attempts_max.min(FAST_ATTEMPTS_MAX),
+            _ => attempts_max,
         }
     }
 
@@ -318,6 +318,7 @@ struct Call {
     content_encoding: Option<&'static str>,
     /// Whether the request is idempotent.
     repeatable: bool,
+    fails_fast: bool,
     idle_timeout: Option<Duration>,
     /// A small request sent before each retry. The large one is not resent while this fails.
     probe: Option<Box<Call>>,
@@ -332,6 +333,7 @@ impl Call {
             body: None,
             content_encoding: None,
             repeatable: true,
+            fails_fast: false,
             idle_timeout: Some(IDLE_TIMEOUT),
             probe: None,
         }
@@ -361,7 +363,8 @@ impl Call {
     /// Gives up soon, for a command that must also work when the node hangs.
     fn fail_fast(mut self) -> Call {
         self.idle_timeout = Some(SHORT_IDLE_TIMEOUT);
-        self.once()
+        self.fails_fast = true;
+        self
     }
 
     /// Disables the idle timeout, for a node that responds only when long work is done.
@@ -389,6 +392,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const SHORT_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 const IDLE_TIMEOUTS_MAX: u32 = 3;
+/// About three seconds, as long as Nix tries.
+const FAST_ATTEMPTS_MAX: u32 = 8;
 /// Attempts while a node starts: about three seconds.
 const STARTING_MAX: u32 = 8;
 /// A page of 4096 paths with a thousand references each fits.

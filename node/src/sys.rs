@@ -5,6 +5,7 @@ pub mod data_dir;
 pub mod decode;
 pub(crate) mod encode;
 pub(crate) mod http_client;
+pub mod http_status;
 pub(crate) mod interfaces;
 pub mod log;
 pub mod netrc;

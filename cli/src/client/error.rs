@@ -8,6 +8,7 @@ use std::time::Duration;
 use attic_node_core::api::ErrorBody;
 use attic_node_core::api::ErrorKind;
 use attic_node_core::sys::data_dir::FileError;
+use attic_node_core::sys::http_status;
 use reqwest::StatusCode;
 use reqwest::header::{CONTENT_TYPE, HeaderMap, HeaderValue, SERVER, X_CONTENT_TYPE_OPTIONS};
 
@@ -90,11 +91,25 @@ impl ClientError {
         is_forbidden && self.to_string().contains("token")
     }
 
+    /// Whether the failure may pass, and leaves open if the node has executed the request.
     pub(crate) fn may_have_run(&self) -> bool {
-        matches!(
-            self,
-            ClientError::ConnectionLost(..) | ClientError::IdleTimeout { .. }
-        ) || matches!(self.status(), Some(408 | 500 | 502 | 504))
+        match self.status() {
+            Some(status) => http_status::is_transient(status) && !self.is_put_off(),
+            None => matches!(
+                self,
+                ClientError::ConnectionLost(..) | ClientError::IdleTimeout { .. }
+            ),
+        }
+    }
+
+    /// Whether the request was refused for now, without effect. A gateway may also answer 503 after
+    /// it has passed the request on.
+    pub(super) fn is_put_off(&self) -> bool {
+        let ClientError::Refused { status, error, .. } = self else {
+            return false;
+        };
+        *status == StatusCode::TOO_MANY_REQUESTS
+            || (*status == StatusCode::SERVICE_UNAVAILABLE && error.error != FOREIGN)
     }
 
     pub(super) fn retry_after(&self) -> Option<Duration> {
@@ -135,13 +150,13 @@ pub(super) fn error_body(
                 "; let it take larger bodies (with nginx: client_max_body_size 32m), or set push.body-max of the \
                  node to its limit"
             }
-            502..=504 => "; it does not reach the node",
+            502..=504 | 520..=530 => "; it does not reach the node",
             _ => "",
         };
         let sender = sender(headers);
         ErrorBody {
             code: status.as_u16(),
-            error: "Foreign".to_owned(),
+            error: FOREIGN.to_owned(),
             message: format!("{request}: {status}, answered by {sender} and not by a node{remedy}"),
         }
     })
@@ -178,4 +193,6 @@ fn sender(headers: &HeaderMap) -> String {
 
 /// The name of an error that came as a line of text.
 pub(super) const PLAIN: &str = "Plain";
+/// The name of an error that did not come from a node.
+const FOREIGN: &str = "Foreign";
 const SENDER_LEN_MAX: usize = 60;

@@ -10,6 +10,7 @@ mod docs;
 mod exec;
 mod first_hours;
 mod fixtures;
+mod gateway;
 mod gc;
 mod https;
 mod import;

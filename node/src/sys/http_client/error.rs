@@ -10,6 +10,8 @@ use hyper::header::{HeaderValue, RETRY_AFTER};
 use hyper::{Response, StatusCode};
 use thiserror::Error;
 
+use crate::sys::http_status;
+
 /// Why a request failed.
 #[derive(Debug, Error)]
 pub(crate) enum FetchError {
@@ -88,8 +90,7 @@ impl FetchError {
     /// Whether the server is there, but failed this request in a way after which Nix tries again.
     pub(crate) fn is_overload(&self) -> bool {
         match self.status() {
-            Some(501 | 505 | 511) => false,
-            Some(status) => matches!(status, 408 | 429 | 500..),
+            Some(status) => http_status::is_transient(status),
             None => matches!(self, Self::Send(HttpError::Request(_)) | Self::Broken(_)),
         }
     }

@@ -80,12 +80,12 @@ mod tests {
 
     #[test]
     fn pauses_double_and_follow_the_server_until_the_time_is_up() {
-        for status in [408, 429, 500, 502, 503, 504] {
+        for status in [408, 429, 500, 502, 503, 504, 522] {
             assert_eq!(pauses(status, None), [250, 500, 1000, 2000]);
         }
         assert_eq!(pauses(429, Some(2)), [2000, 2000, 1000]);
         assert_eq!(pauses(503, Some(u64::MAX)), [5000]);
-        for status in [400, 401, 403, 404, 501] {
+        for status in [400, 401, 403, 404, 501, 507] {
             assert!(pauses(status, Some(1)).is_empty(), "{status}");
         }
     }
