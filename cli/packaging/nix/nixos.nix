@@ -91,7 +91,7 @@ in
         ExecStop = "-+${cfg.package}/bin/attic-node stopped";
         ExecStopPost = "-+${cfg.package}/bin/attic-node stopped";
         Restart = "on-failure";
-        RestartSec = 1;
+        RestartSec = "250ms";
         WatchdogSec = 20;
         WatchdogSignal = "SIGKILL";
         RestartPreventExitStatus = 2;
