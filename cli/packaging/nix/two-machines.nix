@@ -24,6 +24,7 @@ testers.runNixOSTest {
 
   defaults = { lib, ... }: {
     imports = [ member ];
+    nix.enable = true;
     # The machines have no internet.
     nix.settings.substituters = lib.mkForce [ ];
     nix.settings.narinfo-cache-negative-ttl = 0;
