@@ -6,6 +6,7 @@ use tokio::task::spawn_blocking;
 use crate::client::reachable;
 use crate::context::{Context, endpoint_at};
 use crate::exit::{CliError, Result};
+use crate::machine::data::check_access;
 use crate::machine::narinfo_cache;
 use crate::machine::service::refuse_root_in;
 use crate::nix_conf::Substituter;
@@ -29,6 +30,7 @@ impl RunningNode {
         let ui = &context.ui;
         let config = context.config()?;
         refuse_root_in(&config.data_dir)?;
+        check_access(&config.data_dir)?;
         let logging = Logging::start(ui, &config)?;
         let signals = Signals::new();
         let data_dir = config.data_dir.display().to_string();

@@ -3,6 +3,7 @@ let
   cfg = config.services.attic-node;
   dataDir = cfg.settings.data-dir;
   isMoved = dataDir != "/var/lib/attic-node";
+  quotedDir = if lib.hasInfix " " dataDir then ''"${dataDir}"'' else dataDir;
   mesh = cfg.settings.mesh.listen or "[::]:7746";
   # A service that starts and stops with the node.
   besideNode = {
@@ -30,6 +31,9 @@ in
       home = dataDir;
       createHome = isMoved;
     };
+
+    # At boot, homes are made before other disks are mounted.
+    systemd.tmpfiles = lib.mkIf isMoved { rules = [ "d ${quotedDir} 0700 attic-node attic-node" ]; };
 
     networking.firewall = lib.mkIf (cfg.openFirewall && mesh != "off") {
       allowedTCPPorts = [ (lib.toInt (lib.last (lib.splitString ":" mesh))) ];
@@ -72,7 +76,7 @@ in
         PrivateTmp = true;
         ProtectHome = true;
         ProtectSystem = "strict";
-        ReadWritePaths = dataDir;
+        ReadWritePaths = quotedDir;
       };
     });
 
@@ -81,10 +85,11 @@ in
       after = [ "network.target" ];
       wantedBy = [ "multi-user.target" ];
       startLimitIntervalSec = 0;
+      unitConfig = lib.optionalAttrs isMoved { RequiresMountsFor = quotedDir; };
       # For the command in nix-store.pause-when.
       path = [ "/run/current-system/sw" ];
       restartTriggers = [ config.environment.etc."attic-node/config.toml".source ];
-      serviceConfig = lib.optionalAttrs isMoved { ReadWritePaths = dataDir; } // {
+      serviceConfig = lib.optionalAttrs isMoved { ReadWritePaths = quotedDir; } // {
         Type = "notify";
         ExecStart = "${cfg.package}/bin/attic-node up --config /etc/attic-node/config.toml";
         ExecStartPre = "-+${cfg.package}/bin/attic-node stopped";

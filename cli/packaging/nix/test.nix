@@ -82,6 +82,9 @@ lib.runTests {
   testFirewallIsClosed = is (nixos { }).networking { };
   testFirewallOpens = is (nixos { openFirewall = true; settings.mesh.listen = "[::]:9"; }).networking.firewall.allowedTCPPorts [ 9 ];
   testMovedData = is (nixos { settings.data-dir = "/srv/a"; }).systemd.services.attic-node.serviceConfig.ReadWritePaths "/srv/a";
+  testMovedDataWaitsForItsDisk = let inherit (nixos { settings.data-dir = "/srv/a"; }) systemd; in is
+    [ systemd.services.attic-node.unitConfig.RequiresMountsFor systemd.tmpfiles.rules ]
+    [ "/srv/a" [ "d /srv/a 0700 attic-node attic-node" ] ];
   testGoodOptions = is (refusals (nixos { caches.main = key; settings.http.tls-key = "/run/key"; })) 0;
   testBadKey = is (refusals (nixos { caches.main = "main"; })) 1;
   testSecretInStore = is (refusals (darwin { settings.http.tls-key = ./test.nix; })) 1;

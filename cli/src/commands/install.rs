@@ -1,7 +1,7 @@
 //! `install`
 
 use std::env;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use attic_node_core::api::JoinRequest;
 use attic_node_core::api::cluster::{ticket_cluster, ticket_may_write};
@@ -13,6 +13,7 @@ use crate::client::{Client, RetryPolicy};
 use crate::context::Context;
 use crate::doctor::report::Report;
 use crate::exit::{CliError, Result};
+use crate::format::count;
 use crate::input::ticket;
 use crate::machine::apply::Restart;
 use crate::machine::build_hook::BuildHook;
@@ -27,6 +28,7 @@ use crate::nix::NixError;
 use crate::nix::effect::Settings;
 use crate::nix::program::RunError;
 use crate::nix_conf::Substituter;
+use crate::queue::Queue;
 use crate::sending::check_cache;
 use crate::steps::{build_once, joining, sharing};
 use crate::ui::Ui;
@@ -48,6 +50,7 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
         None => None,
     };
     note_node_by_hand(ui);
+    note_left_behind(ui);
 
     // The service comes first, since only the node and its cluster know the keys.
     let scope = Scope::System(file.clone());
@@ -95,7 +98,7 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     if let Some(cache) = &args.push
         && may_push.is_ok()
     {
-        let script = hook::script(service::program().as_ref(), service::QUEUE.as_ref());
+        let script = hook::script(service::program().as_ref(), &service::queue());
         wanted.push_hook = Hook::running(script);
         wanted.pusher = Some(cache.clone());
         wanted.queue_hook = None;
@@ -202,7 +205,7 @@ async fn right_to_write(service: &Context, cache: &CacheName) -> Option<bool> {
 
 /// A copy of the data directory would give two nodes one identity, so the service starts empty.
 fn note_node_by_hand(ui: &Ui) {
-    if Path::new(service::DATA_DIR).exists() {
+    if service::data_dir().exists() {
         return;
     }
     let mut homes: Vec<PathBuf> = env::home_dir().into_iter().collect();
@@ -216,6 +219,32 @@ fn note_node_by_hand(ui: &Ui) {
             ));
             ui.hint("to keep them, have the service join that node's cluster, as \"From up to install\" in docs/guides/install.md shows; never copy the directory");
         }
+    }
+}
+
+/// Names what a change of `data-dir` has left in the usual place.
+fn note_left_behind(ui: &Ui) {
+    let old = DataDir::new(service::DATA_DIR);
+    let new = DataDir::new(service::data_dir());
+    if old.admin_token().exists() && !new.admin_token().exists() {
+        ui.warn(format_args!(
+            "the service is a new node in {}: its paths, keys and membership stay behind in {}",
+            new.root().display(),
+            old.root().display()
+        ));
+    }
+    if old.queue().canonicalize().ok() != new.queue().canonicalize().ok()
+        && let Ok(queue) = Queue::new(old.queue()).read()
+        && queue.len() > 0
+    {
+        let paths = count(queue.len() as u64, "path");
+        ui.warn(format_args!(
+            "the service no longer reads its former queue, which has {paths}"
+        ));
+        ui.hint(format_args!(
+            "run `sudo attic-node queue flush CACHE --queue {}`",
+            old.queue().display()
+        ));
     }
 }
 

@@ -1,7 +1,5 @@
 //! `uninstall`
 
-use std::path::Path;
-
 use attic_node_core::api::ErrorKind;
 
 use crate::args::setup::UninstallArgs;
@@ -11,7 +9,7 @@ use crate::format::count;
 use crate::machine::apply::{Restart, save_cluster_key};
 use crate::machine::changes::Changes;
 use crate::machine::conf::Scope;
-use crate::machine::service::{DATA_DIR, QUEUE};
+use crate::machine::service::{DATA_DIR, data_dir, queue};
 use crate::machine::setup::Service;
 use crate::machine::{Machine, hook, token};
 use crate::queue::Queue;
@@ -38,7 +36,7 @@ pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
         }
         cleared => cleared?,
     }
-    if let Ok(queue) = Queue::new(QUEUE).read()
+    if let Ok(queue) = Queue::new(queue()).read()
         && queue.len() > 0
     {
         ui.warn(format_args!(
@@ -61,9 +59,16 @@ pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
         Service::Removed
     });
     machine.apply(&wanted, Restart::Never)?;
-    if !args.purge && Path::new(DATA_DIR).exists() {
+    let data = data_dir();
+    if !args.purge && data.exists() {
+        let remedy = if data.starts_with(DATA_DIR) {
+            "; --purge deletes them"
+        } else {
+            ""
+        };
         ui.note(format_args!(
-            "Paths and keys stay in {DATA_DIR}; --purge deletes them."
+            "Paths and keys stay in {}{remedy}.",
+            data.display()
         ));
     }
     ui.note(if args.dry_run {

@@ -1,7 +1,7 @@
 //! Takes the steps of a plan.
 
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 use std::{env, fs, io};
@@ -11,10 +11,10 @@ use crate::files::{self, Readers};
 use crate::machine::changes::{Changes, command, output_of};
 use crate::machine::lock::Lock;
 use crate::machine::netrc::Netrc;
-use crate::machine::service::DATA_DIR;
+use crate::machine::service::{DATA_DIR, data_dir};
 use crate::machine::service_manager::ServiceManager;
 use crate::machine::step::{ConfEdit, Step};
-use crate::machine::{daemon, narinfo_cache, unit};
+use crate::machine::{daemon, data, narinfo_cache, unit};
 use crate::nix::effect::Settings;
 use crate::nix::program::RunError;
 use crate::nix_conf::sources::assignments;
@@ -89,6 +89,8 @@ impl Run<'_> {
                     let _ = fs::remove_dir(dir);
                 }
             }
+            Step::CreateDataDir(dir) => change_file(changes, "create", dir, || data::create(dir))?,
+            Step::Purge { kept } => purge(changes, kept)?,
             Step::SaveClusterKey => save_cluster_key(changes)?,
             Step::Run(line) => run(changes, line)?,
             Step::Restart(name) => restart_unit(changes, name)?,
@@ -178,7 +180,7 @@ impl Run<'_> {
 
 /// Copies the node's backup, or else its cluster key, to where `debian/postrm` puts it too.
 pub(crate) fn save_cluster_key(changes: Changes) -> Result<()> {
-    let read = |name| fs::read(format!("{DATA_DIR}/cluster/{name}"));
+    let read = |name| fs::read(data_dir().join("cluster").join(name));
     let Ok(key) = read("cluster.key") else {
         return Ok(());
     };
@@ -261,6 +263,14 @@ fn remove(changes: Changes, path: &Path) -> Result<()> {
             fs::remove_file(path)
         }
     })
+}
+
+fn purge(changes: Changes, kept: &[PathBuf]) -> Result<()> {
+    let home = Path::new(DATA_DIR);
+    if home.symlink_metadata().is_ok() {
+        change_file(changes, "remove", home, || data::remove_except(home, kept))?;
+    }
+    Ok(())
 }
 
 fn run(changes: Changes, line: &str) -> Result<()> {

@@ -11,6 +11,7 @@ use crate::files::{self, is_newer};
 use crate::machine::changes::output_of;
 use crate::machine::conf::{Scope, is_generated, link_of_image};
 use crate::machine::daemon::Daemon;
+use crate::machine::data::DataFacts;
 use crate::machine::netrc_file::{DETERMINATE_CONFIG, NetrcFile};
 use crate::machine::service::{self, CONFIG, COPY, DATA_DIR, NIX_GROUP, ROOTS, USER};
 use crate::machine::service_manager::{ServiceManager, job_start, unit_property, unit_start};
@@ -30,6 +31,7 @@ pub(super) struct Facts {
     /// Where nix.conf leads in a container image of Nix.
     pub(super) conf_link: Option<PathBuf>,
     pub(super) services: Services,
+    pub(super) data: DataFacts,
 }
 
 #[derive(Clone, Debug)]
@@ -84,6 +86,7 @@ impl Facts {
             Scope::System(conf) => {
                 read_by_daemon.extend([conf.path(), build_hook::DROP_IN.as_ref()]);
                 facts.queue_hook = hook::in_use(&of_system).map(str::to_owned);
+                facts.data = DataFacts::gather();
                 facts.conf_link = link_of_image(conf.path());
                 facts.services = ServiceManager::find()
                     .map(Services::gather)
@@ -160,7 +163,12 @@ impl UnitState {
             }
         };
         if let Some(started) = started {
-            let inputs = [&*file, CONFIG.as_ref(), service::program().as_ref()];
+            let inputs = [
+                &*file,
+                CONFIG.as_ref(),
+                unit::DATA_DROP_IN.as_ref(),
+                service::program().as_ref(),
+            ];
             state.is_stale = inputs.iter().any(|input| is_newer(input, started));
         }
         state

@@ -57,6 +57,20 @@ pub(crate) fn script(program: &Path, queue: &Path) -> String {
     )
 }
 
+/// A [`script`] for another queue. What the owner has added on other lines stays.
+pub(super) fn with_queue(script: &str, queue: &Path) -> String {
+    let queue = quote_path(queue);
+    let Some((before, after)) = script.split_once(" hook --queue ") else {
+        return script.to_owned();
+    };
+    match after.split_once('\n') {
+        Some((old, rest)) if !old.starts_with(&queue) => {
+            format!("{before} hook --queue {queue}\n{rest}")
+        }
+        _ => script.to_owned(),
+    }
+}
+
 /// The hook of `exec` or of a job.
 pub(crate) struct RunHook<'a> {
     pub(crate) program: &'a Path,

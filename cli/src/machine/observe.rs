@@ -69,7 +69,15 @@ impl Observed {
         if let Scope::System(conf) = &self.scope {
             let hooks = [hook::PUSH, build_hook::KIND];
             paths.extend(hooks.map(|kind| kind.script_beside(conf.path())));
-            paths.extend([CONFIG, new_caches::FILE, build_hook::DROP_IN].map(PathBuf::from));
+            paths.extend(
+                [
+                    CONFIG,
+                    new_caches::FILE,
+                    build_hook::DROP_IN,
+                    unit::DATA_DROP_IN,
+                ]
+                .map(PathBuf::from),
+            );
             if let Some(manager) = self.facts.services.manager {
                 paths.extend(unit::ALL.map(|unit| unit.file(manager)));
             }

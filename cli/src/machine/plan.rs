@@ -25,7 +25,7 @@ pub(super) fn plan(observed: &Observed, wanted: &Setup) -> Vec<Step> {
             .wanted
             .script
             .as_ref()
-            .map(|text| services::with_program(observed, wanted, text));
+            .map(|text| services::updated_script(observed, wanted, hook.kind, text));
         if let Some(text) = text
             && hook.present.script.as_ref() != Some(&text)
         {

@@ -1,14 +1,18 @@
 //! Where the service has its files, and how it was set up.
 
+use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use attic_node_core::config;
+use attic_node_core::sys::data_dir::DataDir;
 use attic_store::CacheName;
 use rustix::process::geteuid;
 
 use crate::exit::{CliError, Result};
 use crate::machine::changes::output_of;
 use crate::machine::conf::SystemConf;
+use crate::machine::config_text;
 
 /// The program that the services run.
 pub(crate) fn program() -> &'static str {
@@ -38,8 +42,28 @@ pub(crate) fn follow_advice(cache: &CacheName, is_public: bool) -> String {
     format!("add \"{cache}\" to `services.attic-node.followCaches`{other}, and rebuild")
 }
 
-pub(crate) fn owns(data_dir: &Path) -> bool {
-    data_dir == Path::new(DATA_DIR) && is_installed()
+/// The data directory that the service's configuration names.
+pub(crate) fn data_dir() -> PathBuf {
+    let Ok(text) = fs::read_to_string(CONFIG) else {
+        return DATA_DIR.into();
+    };
+    let named = config_text::data_dir(&text).and_then(|dir| configured_path(&dir));
+    named.unwrap_or_else(|| Path::new(DATA_DIR).join(".local/share/attic-node"))
+}
+
+/// A path of the configuration as the service reads it, which runs in `/`.
+pub(super) fn configured_path(text: &str) -> Option<PathBuf> {
+    let path = config::path(text, Some(DATA_DIR.as_ref())).ok()?;
+    Some(Path::new("/").join(path))
+}
+
+/// The queue of `install --push`.
+pub(crate) fn queue() -> PathBuf {
+    DataDir::new(data_dir()).queue()
+}
+
+pub(crate) fn owns(dir: &Path) -> bool {
+    is_installed() && dir == data_dir()
 }
 
 /// Files that root creates in the service's directory would keep the service from starting.
@@ -47,7 +71,8 @@ pub(crate) fn refuse_root_in(data_dir: &Path) -> Result<()> {
     let is_roots = data_dir.metadata().is_ok_and(|dir| dir.uid() == 0);
     if geteuid().is_root() && owns(data_dir) && !is_roots {
         Err(CliError::Incomplete(format!(
-            "{DATA_DIR} belongs to the service: start it with `attic-node install`, or use `sudo -u {USER}`"
+            "{} belongs to the service: start it with `attic-node install`, or use `sudo -u {USER}`",
+            data_dir.display()
         )))
     } else {
         Ok(())
@@ -75,9 +100,8 @@ fn exists(path: &str) -> bool {
 }
 
 pub(crate) const CONFIG: &str = "/etc/attic-node/config.toml";
+/// The service's home, and its data directory unless [`CONFIG`] names another.
 pub(crate) const DATA_DIR: &str = "/var/lib/attic-node";
-/// The queue of `install --push`.
-pub(crate) const QUEUE: &str = "/var/lib/attic-node/queue";
 /// The unit and the plist name it to the node.
 pub(crate) const GUEST_SOCKET: &str = if cfg!(target_os = "macos") {
     "/var/run/attic-node.sock"
@@ -85,6 +109,12 @@ pub(crate) const GUEST_SOCKET: &str = if cfg!(target_os = "macos") {
     "/run/attic-node/guest.sock"
 };
 pub(super) const USER: &str = "attic-node";
+/// The account that runs the node and the pusher.
+pub(super) const ACCOUNT: &str = if cfg!(target_os = "macos") {
+    "daemon"
+} else {
+    USER
+};
 /// On Debian only this group reaches the Nix daemon.
 pub(super) const NIX_GROUP: &str = "nix-users";
 pub(super) const PACKAGED_PROGRAM: &str = "/usr/bin/attic-node";

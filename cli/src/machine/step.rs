@@ -31,6 +31,12 @@ pub(crate) enum Step {
     /// Removes a file, or a directory with all in it.
     Remove(PathBuf),
     RemoveIfEmpty(PathBuf),
+    /// Makes a directory for the service's data, or takes an empty one.
+    CreateDataDir(PathBuf),
+    /// Removes the service's home, but for these files.
+    Purge {
+        kept: Vec<PathBuf>,
+    },
     SaveClusterKey,
     /// A command that is made of constants.
     Run(String),

@@ -1,11 +1,12 @@
 //! The three services, as files of systemd or launchd.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use attic_store::CacheName;
 
 use crate::machine::changes::output_of;
+use crate::machine::data::DataFacts;
 use crate::machine::hook;
 use crate::machine::service::{COPY, PACKAGED_PROGRAM};
 use crate::machine::service_manager::ServiceManager;
@@ -27,7 +28,7 @@ impl Unit {
         })
     }
 
-    /// The file for a service that runs `program`. That of [`PUSHER`] still has `@CACHE@`.
+    /// The file for a service that runs `program`. For [`PUSHER`], see [`pusher_text`].
     pub(super) fn text(&self, manager: ServiceManager, program: &str) -> String {
         let name = self.name;
         let text = match manager {
@@ -40,6 +41,69 @@ impl Unit {
         text.replace(PACKAGED_PROGRAM, program)
             .replace("@PROGRAM@", program)
     }
+}
+
+pub(super) fn pusher_text(
+    manager: ServiceManager,
+    program: &str,
+    cache: &CacheName,
+    data: &DataFacts,
+) -> String {
+    let text = PUSHER
+        .text(manager, program)
+        .replace("@CACHE@", cache.as_str());
+    match manager {
+        ServiceManager::Systemd => {
+            let access = data.moved_to.as_deref().map(access_to).unwrap_or_default();
+            text.replace(USUAL_QUEUE, &word(&data.queue).replace('$', "$$")) + &access
+        }
+        ServiceManager::Launchd => {
+            let queue = data.queue.display().to_string();
+            text.replace(
+                USUAL_QUEUE,
+                &queue.replace('&', "&amp;").replace('<', "&lt;"),
+            )
+        }
+    }
+}
+
+/// The text of [`DATA_DROP_IN`], if the node needs one.
+pub(super) fn data_drop_in(data: &DataFacts) -> Option<String> {
+    let access = access_to(data.moved_to.as_ref()?);
+    let mut text = format!("{MARK} It follows `data-dir`.\n{access}");
+    if data.is_link {
+        // systemd refuses a link there.
+        text += "StateDirectory=\n";
+    }
+    Some(text)
+}
+
+/// The sections that let a unit wait for this directory and write it, and nothing more.
+fn access_to(dir: &Path) -> String {
+    let name = word(dir);
+    let mut text =
+        format!("\n[Unit]\nRequiresMountsFor={name}\n\n[Service]\nReadWritePaths={name}\n");
+    if HIDDEN.iter().any(|hidden| dir.starts_with(hidden)) {
+        // Unlike `true`, this lets a mount through. All else in the homes stays hidden.
+        text += &format!("ProtectHome=tmpfs\nBindPaths={name}\n");
+    }
+    text
+}
+
+/// A path as one word of a unit. **Source**: systemd.syntax(7), and "Specifiers" in systemd.unit(5).
+fn word(path: &Path) -> String {
+    let text = path.display().to_string();
+    if text
+        .chars()
+        .all(|c| c.is_alphanumeric() || "/-_.".contains(c))
+    {
+        return text;
+    }
+    let escaped = text
+        .replace('\\', "\\\\")
+        .replace('"', "\\\"")
+        .replace('%', "%%");
+    format!("\"{escaped}\"")
 }
 
 /// Whether `install` has written this file. One that the owner wrote or masked stays as it is.
@@ -71,6 +135,13 @@ pub(super) fn is_job_loaded(job: &str) -> bool {
     output_of(&format!("launchctl print system/{job}")).is_some()
 }
 
+/// Not part of the node's unit, since that may be the package's.
+pub(super) const DATA_DROP_IN: &str =
+    "/etc/systemd/system/attic-node.service.d/attic-node-data.conf";
+/// What `ProtectHome` and `PrivateTmp` hide.
+const HIDDEN: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
+/// As the files of [`PUSHER`] name it.
+const USUAL_QUEUE: &str = "/var/lib/attic-node/queue";
 const MARK: &str = "# Written by `attic-node install`.";
 
 pub(super) const NODE: Unit = Unit {

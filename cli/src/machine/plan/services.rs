@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use crate::machine::facts::Services;
+use crate::machine::hook::{self, HookKind};
 use crate::machine::observe::Observed;
 use crate::machine::offline::node_config;
 use crate::machine::service::{CONFIG, COPY, DATA_DIR, NIX_GROUP, PACKAGED_PROGRAM, ROOTS, USER};
 use crate::machine::service_manager::ServiceManager::{self, Launchd, Systemd};
 use crate::machine::setup::{Service, Setup};
 use crate::machine::step::Step;
-use crate::machine::unit::{self, FOLLOWER, NODE, PUSHER, Unit};
+use crate::machine::unit::{self, DATA_DROP_IN, FOLLOWER, NODE, PUSHER, Unit};
 
 /// The steps that come before Nix's settings.
 pub(super) fn set_up(observed: &Observed, present: &Setup, wanted: &Setup) -> Vec<Step> {
@@ -19,13 +20,18 @@ pub(super) fn set_up(observed: &Observed, present: &Setup, wanted: &Setup) -> Ve
     let Some(manager) = facts.manager else {
         return steps;
     };
+    let data = &observed.facts.data;
+    let units = Units { observed, manager };
     let is_updated = matches!(wanted.service, Some(Service::Running | Service::Updated));
     if wanted.service == Some(Service::Running) {
         steps.extend(copy_program(facts));
         steps.extend(add_user(facts, manager));
+        if data.is_empty {
+            steps.extend(data.moved_to.clone().map(Step::CreateDataDir));
+        }
+        steps.extend(units.set_data_drop_in(unit::data_drop_in(data)));
     }
     let has_new_input = !steps.is_empty();
-    let units = Units { observed, manager };
     if is_updated {
         let start = wanted.service == Some(Service::Running);
         steps.extend(units.set_up_node(start, has_new_input));
@@ -33,8 +39,8 @@ pub(super) fn set_up(observed: &Observed, present: &Setup, wanted: &Setup) -> Ve
     if let Some(cache) = &wanted.pusher
         && (is_updated || wanted.pusher != present.pusher)
     {
-        let text = PUSHER.text(manager, program(facts));
-        let written = units.write(&PUSHER, text.replace("@CACHE@", cache.as_str()));
+        let text = unit::pusher_text(manager, program(facts), cache, data);
+        let written = units.write(&PUSHER, text);
         let is_changed = has_new_input || !written.is_empty();
         steps.extend(written);
         if wanted.service != Some(Service::Updated) {
@@ -67,25 +73,57 @@ pub(super) fn take_down(observed: &Observed, present: &Setup, wanted: &Setup) ->
         steps.extend(remove_config(observed));
     }
     if wanted.service == Some(Service::Purged) {
-        if facts.has_data_dir || facts.manager.is_none() {
-            steps.extend([Step::SaveClusterKey, Step::Remove(DATA_DIR.into())]);
-        }
-        // The package needs its user until it is purged itself.
-        if facts.has_user && !facts.is_packaged {
-            steps.push(Step::run(format!("userdel {USER}")));
-        }
+        steps.extend(purge(observed));
     }
     steps
 }
 
-/// A hook's script, with the program of the package once that takes over from the copy.
-pub(super) fn with_program(observed: &Observed, wanted: &Setup, script: &str) -> String {
-    let is_updated = matches!(wanted.service, Some(Service::Running | Service::Updated));
-    if is_updated && observed.facts.services.is_packaged {
-        script.replace(COPY, PACKAGED_PROGRAM)
-    } else {
-        script.to_owned()
+/// A hook's script, with the program and the queue that the services get.
+pub(super) fn updated_script(
+    observed: &Observed,
+    wanted: &Setup,
+    kind: &HookKind,
+    script: &str,
+) -> String {
+    let mut script = script.to_owned();
+    if !matches!(wanted.service, Some(Service::Running | Service::Updated)) {
+        return script;
     }
+    if observed.facts.services.is_packaged {
+        script = script.replace(COPY, PACKAGED_PROGRAM);
+    }
+    if kind.script_name == hook::PUSH.script_name {
+        script = hook::with_queue(&script, &observed.facts.data.queue);
+    }
+    script
+}
+
+fn purge(observed: &Observed) -> Vec<Step> {
+    let facts = &observed.facts.services;
+    let data = &observed.facts.data;
+    let mut steps = Vec::new();
+    if facts.has_data_dir || facts.manager.is_none() {
+        let kept = data.named_files.clone();
+        steps.extend([Step::SaveClusterKey, Step::Purge { kept }]);
+    }
+    for file in &data.named_files {
+        steps.push(Step::Warn(format!(
+            "{} stays, since {CONFIG} names it",
+            file.display()
+        )));
+    }
+    // The user stays for its files, and for the package until that is purged itself.
+    if let Some(dir) = &data.moved_to
+        && !data.is_empty
+    {
+        steps.push(Step::LeaveToOwner(format!(
+"the service is removed, but its paths and keys stay in {}, which may hold other files too: delete them yourself",
+dir.display()
+)));
+    } else if facts.has_user && !facts.is_packaged && data.named_files.is_empty() {
+        steps.push(Step::run(format!("userdel {USER}")));
+    }
+    steps
 }
 
 struct Units<'a> {
@@ -101,6 +139,22 @@ impl Units<'_> {
     fn has_written(&self, unit: &Unit) -> bool {
         let text = self.observed.text(unit.file(self.manager));
         text.is_some_and(|text| unit::is_ours(self.manager, &text))
+    }
+
+    fn set_data_drop_in(&self, text: Option<String>) -> Vec<Step> {
+        if self.manager == Launchd || text == self.observed.text(DATA_DROP_IN) {
+            return Vec::new();
+        }
+        let file = Path::new(DATA_DROP_IN);
+        let mut steps = match text {
+            Some(text) => vec![Step::write(file, text, 0o644)],
+            None => vec![
+                Step::Remove(file.into()),
+                Step::RemoveIfEmpty(file.with_file_name("")),
+            ],
+        };
+        steps.push(Step::run(RELOAD));
+        steps
     }
 
     fn set_up_node(&self, start: bool, has_new_input: bool) -> Vec<Step> {
@@ -205,6 +259,7 @@ impl Units<'_> {
             steps.extend(self.stop(&FOLLOWER));
         }
         steps.extend(self.stop(&NODE));
+        steps.extend(self.set_data_drop_in(None));
         if self.facts().is_nix_user == Some(true) {
             steps.push(Step::run(format!("gpasswd --delete {USER} {NIX_GROUP}")));
         }

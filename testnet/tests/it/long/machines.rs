@@ -17,6 +17,7 @@ mod admins;
 mod advice;
 mod build_once;
 mod ci;
+mod data;
 mod doctor;
 mod generated;
 mod install;

@@ -1,0 +1,131 @@
+//! The service's data directory, which the owner may have put on another disk.
+
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::path::{Path, PathBuf};
+
+use attic_node_core::sys::data_dir::DataDir;
+use rustix::fs::{Access, access};
+use rustix::process::geteuid;
+
+use crate::exit::{CliError, Result};
+use crate::machine::changes::output_of;
+use crate::machine::config_text;
+use crate::machine::service::{self, ACCOUNT, CONFIG, DATA_DIR};
+use crate::shell::quote;
+
+#[derive(Clone, Debug)]
+pub(super) struct DataFacts {
+    pub(super) queue: PathBuf,
+    /// Where the data really is, if a setting or a link leads out of [`DATA_DIR`].
+    pub(super) moved_to: Option<PathBuf>,
+    /// Whether that directory is missing or empty.
+    pub(super) is_empty: bool,
+    /// Whether [`DATA_DIR`] is a link.
+    pub(super) is_link: bool,
+    /// The files in [`DATA_DIR`] that the configuration names, such as a key for tokens.
+    pub(super) named_files: Vec<PathBuf>,
+}
+
+impl Default for DataFacts {
+    fn default() -> DataFacts {
+        DataFacts {
+            queue: DataDir::new(DATA_DIR).queue(),
+            moved_to: None,
+            is_empty: false,
+            is_link: false,
+            named_files: Vec::new(),
+        }
+    }
+}
+
+impl DataFacts {
+    pub(super) fn gather() -> DataFacts {
+        let moved_to = moved_to();
+        let config = fs::read_to_string(CONFIG).unwrap_or_default();
+        DataFacts {
+            queue: service::queue(),
+            is_link: Path::new(DATA_DIR).is_symlink(),
+            is_empty: moved_to.as_deref().is_some_and(is_empty),
+            moved_to,
+            named_files: config_text::strings(&config)
+                .iter()
+                .filter_map(|text| service::configured_path(text))
+                .filter(|path| path.starts_with(DATA_DIR) && path.is_file())
+                .collect(),
+        }
+    }
+}
+
+/// Tells the service what it needs, if it cannot write a data directory that was moved.
+pub(crate) fn check_access(dir: &Path) -> Result<()> {
+    if !service::owns(dir) || moved_to().is_none() || service::is_from_module() {
+        return Ok(());
+    }
+    let account = account_id("-u");
+    let existing = dir.ancestors().find(|dir| dir.exists()).unwrap_or(dir);
+    if account != Some(geteuid().as_raw()) || access(existing, Access::WRITE_OK).is_ok() {
+        return Ok(());
+    }
+    let name = quote(&dir.display().to_string());
+    let is_foreign = dir.metadata().is_ok_and(|dir| Some(dir.uid()) != account);
+    let remedy = if is_foreign && !is_empty(dir) {
+        format!("if all in it is the node's, run `sudo chown -R {ACCOUNT} {name}`, and then")
+    } else {
+        format!("let the user {ACCOUNT} enter the directories above it, and run")
+    };
+    Err(CliError::Incomplete(format!(
+        "the service cannot write {name}: {remedy} `sudo attic-node install`, which adds it to the unit's ReadWritePaths"
+    )))
+}
+
+/// Makes a directory that only the service can enter.
+pub(super) fn create(dir: &Path) -> io::Result<()> {
+    fs::create_dir_all(dir)?;
+    fs::set_permissions(dir, Permissions::from_mode(0o700))?;
+    let user = account_id("-u").ok_or_else(|| io::Error::other(format!("no user {ACCOUNT}")))?;
+    chown(dir, Some(user), account_id("-g"))
+}
+
+/// Removes `path` with all in it but the `kept` files. Follows no link.
+pub(super) fn remove_except(path: &Path, kept: &[PathBuf]) -> io::Result<()> {
+    let stays = kept.iter().any(|file| file.starts_with(path));
+    if !path.symlink_metadata()?.is_dir() {
+        return if stays { Ok(()) } else { fs::remove_file(path) };
+    }
+    if stays {
+        return fs::read_dir(path)?.try_for_each(|entry| remove_except(&entry?.path(), kept));
+    }
+    match fs::remove_dir_all(path) {
+        // A disk is mounted here.
+        Err(error) if error.kind() == io::ErrorKind::ResourceBusy && is_empty(path) => Ok(()),
+        removed => removed,
+    }
+}
+
+fn moved_to() -> Option<PathBuf> {
+    let dir = service::data_dir();
+    // Links in the home are not followed, since the service could have made them.
+    if dir.starts_with(DATA_DIR) {
+        let target = fs::read_link(DATA_DIR).ok()?;
+        return Some(
+            fs::canonicalize(DATA_DIR)
+                .unwrap_or_else(|_| Path::new(DATA_DIR).with_file_name(target)),
+        );
+    }
+    Some(fs::canonicalize(&dir).unwrap_or(dir))
+}
+
+fn is_empty(dir: &Path) -> bool {
+    match fs::read_dir(dir) {
+        Ok(mut entries) => {
+            entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found"))
+        }
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    }
+}
+
+fn account_id(flag: &str) -> Option<u32> {
+    output_of(&format!("id {flag} {ACCOUNT}"))?.parse().ok()
+}
