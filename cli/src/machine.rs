@@ -26,6 +26,7 @@ use crate::format::chain;
 use crate::nix_conf::sources::user_files;
 use crate::ui::Ui;
 
+pub(crate) mod allowed_users;
 pub(crate) mod apply;
 mod blocks;
 pub(crate) mod build_hook;

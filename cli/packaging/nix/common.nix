@@ -30,7 +30,8 @@ let
   lines = lib.concatMapStrings (cache: "extra-substituters = ${address}/${cache}\nextra-trusted-public-keys = ${cfg.caches.${cache}}\n") (lib.attrNames cfg.caches)
     + lib.optionalString cfg.follows "!include ${followed}\n"
     + lib.optionalString usesCaches "narinfo-cache-negative-ttl = 60\n"
-    + lib.optionalString (cfg.push != null) "post-build-hook = ${pushHook}\n";
+    + lib.optionalString (cfg.push != null) "post-build-hook = ${pushHook}\nextra-allowed-users = ${cfg.account}\n";
+  isOverridden = name: lib.any (line: builtins.match "[[:space:]]*${name}[[:space:]]*=.*" line != null) (lib.splitString "\n" (config.nix.extraOptions or ""));
   usesCaches = cfg.caches != { } || cfg.follows;
   cacheName = types.strMatching "[A-Za-z0-9][A-Za-z0-9_+-]*";
   flags = flag: lib.concatMapStrings (name: " '--${flag}=${name}'");
@@ -89,6 +90,12 @@ in
       description = "The cache to which all that Nix builds on this machine is pushed, whoever builds it.";
     };
 
+    account = mkOption {
+      type = types.str;
+      internal = true;
+      default = "attic-node";
+    };
+
     pushCommand = mkOption {
       type = types.str;
       internal = true;
@@ -144,6 +151,8 @@ in
       ${lines}
     '' ++ lib.optional (hasPassword (cfg.settings.pull-through.proxy or ""))
       "services.attic-node.settings puts the password of the proxy into the Nix store: set https_proxy in an environment file of the service."
+    ++ map (name: "services.attic-node.push may push nothing, since nix.extraOptions overrides ${name}: remove that line, or move it to nix.settings.")
+      (lib.optionals (cfg.push != null) (lib.filter isOverridden [ "allowed-users" "post-build-hook" ]))
     ++ lib.optional (cfg.privateCaches != [ ] && config.nix.settings or { } ? netrc-file)
       "services.attic-node.privateCaches adds a token to nix.settings.netrc-file. If a tool makes that file anew, have it restart attic-node-follow.";
 
@@ -170,6 +179,8 @@ in
       })
       (lib.mkIf usesCaches { narinfo-cache-negative-ttl = lib.mkDefault 60; })
       (lib.mkIf (cfg.push != null) { post-build-hook = toString pushHook; })
+      # Pushing and sharing both go through the daemon.
+      (lib.mkIf (cfg.push != null || cfg.settings.nix-store.share or false) { extra-allowed-users = [ cfg.account ]; })
       (lib.mkIf cfg.buildOnce {
         build-hook = cfg.buildHook;
         build-poll-interval = lib.mkDefault 1;

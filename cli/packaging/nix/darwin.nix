@@ -7,6 +7,8 @@ in
   imports = [ ./common.nix ];
 
   config = lib.mkIf cfg.enable {
+    services.attic-node.account = "daemon";
+
     system.activationScripts.preActivation.text = ''
       install -d -m 700 -o daemon ${lib.escapeShellArg dataDir}
     '';

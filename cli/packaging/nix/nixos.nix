@@ -40,9 +40,6 @@ in
       allowedUDPPorts = [ 5353 ];
     };
 
-    # The daemon protects paths from its collector while they are sent.
-    nix.settings = lib.mkIf (cfg.settings.nix-store.share or false) { extra-allowed-users = [ "attic-node" ]; };
-
     # Nix 2.25 to 2.33 ignore this setting in nix.conf.
     systemd.services.nix-daemon = lib.mkIf cfg.buildOnce { environment.NIX_CONFIG = "build-hook = ${cfg.buildHook}"; };
 

@@ -69,6 +69,13 @@ lib.runTests {
     (texts (pusher.serviceConfig // { Description = pusher.description; After = pusher.after; PartOf = pusher.partOf; WantedBy = pusher.wantedBy; }))
     (lib.mapAttrs (_: lib.replaceStrings [ "@PROGRAM@" "@CACHE@" ] [ "/usr/bin/attic-node" "main" ]) (settingsOf ../attic-node-push.service.in));
   testPushSetsTheHook = is (map (push: (darwin { inherit push; }).nix.settings or { } ? post-build-hook) [ null "main" ]) [ false true ];
+  testDaemonAdmitsTheServices = is
+    (map (config: config.nix.settings.extra-allowed-users or [ ]) [ (nixos { }) (nixos { push = "main"; }) (darwin { shareBuilds = true; }) ])
+    [ [ ] [ "attic-node" ] [ "daemon" ] ];
+  testOverriddenHookIsNamed = is
+    (map (lib.hasInfix "overrides post-build-hook")
+      (evaluate { imports = [ flake.darwinModules.default ]; nix.extraOptions = "post-build-hook = /x\n"; } [ "launchd" "system" ] { push = "main"; }).warnings)
+    [ true ];
   testSettingsAreChecked = is (lib.hasInfix "config check" (nixos { }).environment.etc."attic-node/config.toml".source.script) true;
   testFollowingSetsNoList = is (nixos { followCaches = [ "main" ]; }).nix.settings { narinfo-cache-negative-ttl = 60; };
   testNixIncludesTheFollowedKeys = is (nixos { followCaches = [ "*" ]; }).nix.extraOptions "!include ${followed}\n";

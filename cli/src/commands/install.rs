@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use attic_node_core::api::JoinRequest;
 use attic_node_core::api::cluster::{ticket_cluster, ticket_may_write};
+use attic_node_core::api::sharing::ShareState;
 use attic_node_core::sys::data_dir::DataDir;
 use attic_store::CacheName;
 
@@ -23,7 +24,7 @@ use crate::machine::conf::{Scope, SystemConf, sudo_user};
 use crate::machine::hook::{self, Hook};
 use crate::machine::service_manager::ServiceManager;
 use crate::machine::setup::{Service, Setup};
-use crate::machine::{Machine, offline, service};
+use crate::machine::{Machine, allowed_users, offline, service};
 use crate::nix::NixError;
 use crate::nix::effect::Settings;
 use crate::nix::program::RunError;
@@ -106,6 +107,9 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     if let Some(build_hook) = build_hook {
         wanted.build_hook = build_hook;
     }
+    if wanted.pusher.is_some() || will_share(&client, args).await {
+        wanted.needs_daemon = Some(true);
+    }
     let applied = machine.apply(&wanted, Restart::AfterBuilds);
     if changes.dry_run {
         applied?;
@@ -120,6 +124,9 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     }
     may_push.inspect_err(|_| ui.note("Nix uses the cache, but its builds are not pushed."))?;
     shared.inspect_err(|_| ui.note("Nix uses the cache, but its store is not shared."))?;
+    if wanted.needs_daemon == Some(true) {
+        allowed_users::confirm()?;
+    }
     if wanted.caches.is_empty() {
         ui.note("Nix uses no cache of the node: `sudo attic-node use CACHE --system` adds one.");
         // The owner has taken them all out, so there is nothing to check.
@@ -131,6 +138,16 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     report.check_publishing(&client).await;
     report.print(ui)?;
     report.outcome()
+}
+
+async fn will_share(client: &Client, args: &InstallArgs) -> bool {
+    if let Some(shares) = args.share.share_store {
+        return shares;
+    }
+    args.share.share_builds == Some(true)
+        || client.sharing().await.is_ok_and(|status| {
+            !matches!(status.offer.state, ShareState::Undecided | ShareState::Off)
+        })
 }
 
 fn read_ticket(ui: &Ui, args: &InstallArgs) -> Result<Option<String>> {

@@ -16,7 +16,7 @@ use crate::machine::netrc_file::{DETERMINATE_CONFIG, NetrcFile};
 use crate::machine::service::{self, CONFIG, COPY, DATA_DIR, NIX_GROUP, ROOTS, USER};
 use crate::machine::service_manager::{ServiceManager, job_start, unit_property, unit_start};
 use crate::machine::unit::{self, Unit};
-use crate::machine::{build_hook, hook};
+use crate::machine::{allowed_users, build_hook, hook};
 use crate::nix::effect::Settings;
 
 #[derive(Clone, Debug, Default)]
@@ -26,6 +26,8 @@ pub(super) struct Facts {
     /// The files from which Nix takes tokens, or would if they were named.
     pub(super) netrcs: Vec<NetrcFile>,
     pub(super) is_determinate_config_generated: bool,
+    /// Whether Nix's `allowed-users` leaves the services out.
+    pub(super) is_service_excluded: bool,
     /// A script of `queue hook` that Nix runs.
     pub(super) queue_hook: Option<String>,
     /// Where nix.conf leads in a container image of Nix.
@@ -86,6 +88,7 @@ impl Facts {
             Scope::System(conf) => {
                 read_by_daemon.extend([conf.path(), build_hook::DROP_IN.as_ref()]);
                 facts.queue_hook = hook::in_use(&of_system).map(str::to_owned);
+                facts.is_service_excluded = allowed_users::excludes_service(&of_system);
                 facts.data = DataFacts::gather();
                 facts.conf_link = link_of_image(conf.path());
                 facts.services = ServiceManager::find()

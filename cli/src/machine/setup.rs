@@ -34,6 +34,8 @@ pub(crate) struct Setup {
     pub(crate) job_hook: Hook,
     /// `None` until `install` has finished.
     pub(crate) new_caches: Option<NewCaches>,
+    /// Whether the Nix daemon has to admit the services. `None` leaves `allowed-users` as it is.
+    pub(crate) needs_daemon: Option<bool>,
     /// `None` leaves the service as it is.
     pub(crate) service: Option<Service>,
 }
@@ -131,6 +133,7 @@ impl Setup {
         self.queue_hook = None;
         self.build_hook = BuildHook::default();
         self.new_caches = None;
+        self.needs_daemon = Some(false);
     }
 
     /// Takes out the lines and the token of a job.

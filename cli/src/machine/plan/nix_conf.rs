@@ -2,13 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::machine::blocks;
 use crate::machine::conf::Scope;
 use crate::machine::hook::{self, Hook, HookKind};
 use crate::machine::netrc_file::{self, NetrcFile};
 use crate::machine::observe::Observed;
 use crate::machine::setup::Setup;
 use crate::machine::step::{ConfEdit, Step};
+use crate::machine::{allowed_users, blocks};
 use crate::nix_conf::{NixConf, node_url};
 
 pub(super) struct HookChange<'a> {
@@ -31,6 +31,11 @@ pub(super) fn edit(
     set_caches(&mut conf, present, wanted);
     set_hooks(&mut conf, present, wanted, hooks);
     name_netrc(&mut conf, present, wanted);
+    match wanted.needs_daemon {
+        Some(true) if observed.facts.is_service_excluded => allowed_users::add_service(&mut conf),
+        Some(false) => allowed_users::remove_service(&mut conf),
+        Some(true) | None => {}
+    }
     if matches!(observed.scope, Scope::System(_)) {
         set_defaults(&mut conf, present, wanted);
     }

@@ -122,6 +122,25 @@ fn the_daemon_is_restarted_past_the_start_limit_of_systemd() {
 }
 
 #[test]
+fn builds_are_pushed_where_the_daemon_admits_only_some_users() {
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    for (name, command) in [("before", "install --push main"), ("after", "install")] {
+        machine.root_ok(&format!(
+            "echo 'allowed-users = alice' >> /etc/nix/nix.conf; attic-node {command}"
+        ));
+        await_path(&machine, &build(&machine, name));
+    }
+    machine.root_ok("attic-node uninstall; ! grep attic-node /etc/nix/nix.conf");
+
+    machine.root_ok("sed -i '1i!include nix.custom.conf' /etc/nix/nix.conf");
+    machine
+        .root("attic-node install --push main")
+        .fails()
+        .prints("`allowed-users` in /etc/nix/nix.conf");
+}
+
+#[test]
 fn a_running_build_is_never_killed() {
     let mut lab = Lab::new();
     let machine = lab.machine();

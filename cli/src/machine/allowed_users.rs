@@ -1,0 +1,49 @@
+//! Lets the services use a Nix daemon that admits only some users.
+
+use crate::exit::{CliError, Result};
+use crate::machine::changes::output_of;
+use crate::machine::service::ACCOUNT;
+use crate::nix::effect::Settings;
+use crate::nix_conf::sources::assignments;
+use crate::nix_conf::{NixConf, SettingsBlock};
+
+/// Whether a daemon with these settings hangs up on the services.
+pub(super) fn excludes_service(settings: &Settings) -> bool {
+    if settings.get(SETTING).is_none() {
+        return false;
+    }
+    let mut entries = settings.list(SETTING).chain(settings.list("trusted-users"));
+    !entries.any(|entry| match entry.strip_prefix('@') {
+        Some(group) => output_of(&format!("id -Gn {ACCOUNT}"))
+            .is_some_and(|groups| groups.split(' ').any(|own| own == group)),
+        None => entry == "*" || entry == ACCOUNT,
+    })
+}
+
+pub(super) fn add_service(conf: &mut NixConf) {
+    conf.set_last_settings(&BLOCK, &format!("{LINE}{ACCOUNT}\n"));
+}
+
+pub(super) fn remove_service(conf: &mut NixConf) {
+    conf.set_settings(&BLOCK, None);
+}
+
+/// Fails if a file that Nix reads after ours sets the list anew.
+pub(crate) fn confirm() -> Result<()> {
+    if !excludes_service(&Settings::of_system().map_err(CliError::NixSettings)?) {
+        return Ok(());
+    }
+    let place = assignments(&[SETTING])
+        .pop()
+        .map_or("nix.conf".to_owned(), |last| last.place);
+    Err(CliError::Incomplete(format!(
+        "the Nix daemon does not let the service in: add {ACCOUNT} to `{SETTING}` in {place}, and restart nix-daemon"
+    )))
+}
+
+const SETTING: &str = "allowed-users";
+const LINE: &str = "extra-allowed-users = ";
+const BLOCK: SettingsBlock = SettingsBlock {
+    name: "(user of the service)",
+    is_ours: |line| line.strip_prefix(LINE) == Some(ACCOUNT),
+};
