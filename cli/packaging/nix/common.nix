@@ -90,6 +90,13 @@ in
       description = "The cache to which all that Nix builds on this machine is pushed, whoever builds it.";
     };
 
+    copies = mkOption {
+      type = types.nullOr (types.enum [ "all" "some" "own" ]);
+      default = null;
+      example = "all";
+      description = "Which pushed paths this member keeps: all that it may read, some for others, or only its own. Sets mesh.copies, which is `some` by default.";
+    };
+
     account = mkOption {
       type = types.str;
       internal = true;
@@ -161,6 +168,7 @@ in
         data-dir = lib.mkDefault "/var/lib/attic-node";
         http.listen = lib.mkDefault "127.0.0.1:7745";
       }
+      (lib.mkIf (cfg.copies != null) { mesh.copies = cfg.copies; })
       (lib.mkIf cfg.shareBuilds { nix-store = { share = true; share-local-builds = true; }; })
     ];
 

@@ -64,6 +64,9 @@ lib.runTests {
     [ config.systemd.services.attic-node-follow.serviceConfig.ExecStart config.nix.extraOptions ]
     [ "/usr/bin/attic-node follow --file ${followed} '--private=team'" "!include ${followed}\n" ];
   testBuildsAreShared = is (nixos { shareBuilds = true; }).services.attic-node.settings.nix-store { share = true; share-local-builds = true; };
+  testCopiesReachTheSettings = is
+    (map (system: (system { copies = "all"; settings.mesh.replicas = 3; }).services.attic-node.settings.mesh) [ nixos darwin ])
+    (lib.replicate 2 { copies = "all"; replicas = 3; });
   testDataInAHome = is (refusals (nixos { settings.data-dir = "/home/me/cache"; })) 1;
   testPusherEqualsThatOfInstall = is
     (texts (pusher.serviceConfig // { Description = pusher.description; After = pusher.after; PartOf = pusher.partOf; WantedBy = pusher.wantedBy; }))

@@ -19,6 +19,10 @@ pub(crate) struct InstallArgs {
     /// Push all that Nix builds here to this cache, until `uninstall`
     #[arg(long, value_name = "CACHE")]
     pub(crate) push: Option<CacheName>,
+    /// Which pushed paths this member keeps: all that it may read, some for others, or only its own;
+    /// sets mesh.copies [default: leave it as it is]
+    #[arg(long, value_name = "WHICH", value_parser = ["all", "some", "own"])]
+    pub(crate) copies: Option<String>,
     /// Have Nix wait for a member that is building the same derivation, as `build-once on` does
     /// [default: leave it as it is]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]

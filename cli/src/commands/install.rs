@@ -61,6 +61,7 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     let is_offline = offline::is_offline(&file, wanted.is_offline);
     let was_agreed = wanted.new_caches.as_ref().and_then(|new| new.is_agreed);
     wanted.has_upstream = is_offline;
+    wanted.copies.clone_from(&args.copies);
     wanted.service = Some(Service::Running);
     machine.apply(&wanted, Restart::Never)?;
     let client = service.client()?;
@@ -310,6 +311,9 @@ fn print_module(ui: &Ui, args: &InstallArgs) -> Result<()> {
     lines.push(format!("followCaches = [ \"{followed}\" ];"));
     if let Some(cache) = &args.push {
         lines.push(format!("push = \"{cache}\";"));
+    }
+    if let Some(copies) = &args.copies {
+        lines.push(format!("copies = \"{copies}\";"));
     }
     let switches = [
         ("buildOnce", args.build_once == Some(true)),

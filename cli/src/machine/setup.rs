@@ -22,6 +22,8 @@ pub(crate) struct Setup {
     pub(crate) is_offline: bool,
     /// Whether the node's configuration has cache.nixos.org for that.
     pub(crate) has_upstream: bool,
+    /// `mesh.copies` in the node's configuration. `None` leaves it as it is.
+    pub(crate) copies: Option<String>,
     pub(super) netrcs: Vec<Tokens>,
     pub(crate) push_hook: Hook,
     /// The cache to which a service pushes what that hook queues.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use crate::machine::config_text::with_copies;
 use crate::machine::facts::Services;
 use crate::machine::hook::{self, HookKind};
 use crate::machine::observe::Observed;
@@ -308,12 +309,13 @@ fn program(facts: &Services) -> &'static str {
 fn write_config(observed: &Observed, present: &Setup, wanted: &Setup) -> Vec<Step> {
     let old = observed.text(CONFIG);
     if wanted.has_upstream == present.has_upstream
+        && wanted.copies.is_none()
         && (old.is_some() || wanted.service != Some(Service::Running))
     {
         return Vec::new();
     }
     let base = old.as_deref().unwrap_or(CONFIG_TEXT);
-    let text = node_config(base, wanted.has_upstream);
+    let mut text = node_config(base, wanted.has_upstream);
     let mut steps = Vec::new();
     if text != base {
         steps.push(Step::Explain(if wanted.has_upstream {
@@ -321,6 +323,14 @@ fn write_config(observed: &Observed, present: &Setup, wanted: &Setup) -> Vec<Ste
         } else {
             "let Nix ask cache.nixos.org itself again"
         }));
+    }
+    if let Some(copies) = &wanted.copies {
+        match with_copies(&text, copies) {
+            Some(edited) => text = edited,
+            None => steps.push(Step::LeaveToOwner(format!(
+                "set mesh.copies to \"{copies}\" in {CONFIG}, and run this command again"
+            ))),
+        }
     }
     if old.as_ref() != Some(&text) {
         steps.push(Step::write(CONFIG, text, 0o644));

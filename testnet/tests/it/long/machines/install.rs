@@ -141,6 +141,30 @@ fn builds_are_pushed_where_the_daemon_admits_only_some_users() {
 }
 
 #[test]
+fn copies_is_set_by_its_option_and_stays_without_it() {
+    let mut lab = Lab::new();
+    let machine = lab.machine();
+    for copies in ["all", "own"] {
+        let install = format!("attic-node install --copies {copies}");
+        machine.root_ok(&install).prints("restart attic-node");
+        assert_eq!(
+            machine
+                .root_ok(&format!("{install}; attic-node install"))
+                .stderr,
+            ""
+        );
+        shows(
+            machine.root("attic-node config show"),
+            &format!("copies = \"{copies}\""),
+        );
+    }
+    shows(
+        machine.root("touch /etc/NIXOS; attic-node install --copies all"),
+        "copies = \"all\";",
+    );
+}
+
+#[test]
 fn a_running_build_is_never_killed() {
     let mut lab = Lab::new();
     let machine = lab.machine();
