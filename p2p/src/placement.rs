@@ -5,16 +5,7 @@
 
 use crate::ids::NodeId;
 
-/// The `count` nodes that are first in rank for `key`, best first; fewer if there are fewer.
-///
-/// Duplicates among `nodes` count once; their order does not matter.
-pub fn choose(key: &[u8], nodes: impl IntoIterator<Item = NodeId>, count: usize) -> Vec<NodeId> {
-    let mut ranked = rank(key, nodes);
-    ranked.truncate(count);
-    ranked
-}
-
-/// All nodes ranked for `key`, best first.
+/// All nodes ranked for `key`, best first. Duplicates count once, and their order does not matter.
 pub fn rank(key: &[u8], nodes: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
     let mut weighed: Vec<_> = nodes
         .into_iter()
@@ -50,7 +41,7 @@ mod tests {
     fn keys_spread_evenly() {
         let mut first = [0u32; 8];
         for key in 0u32..8_000 {
-            let chosen = choose(&key.to_le_bytes(), (0..8).map(node), 1);
+            let chosen = rank(&key.to_le_bytes(), (0..8).map(node));
             first[chosen[0].as_bytes()[0] as usize] += 1;
         }
         assert!(
@@ -69,9 +60,9 @@ mod tests {
         }
 
         #[test]
-        fn a_node_is_chosen_once(key: [u8; 8], count in 0u8..9, wanted in 0usize..12) {
+        fn a_node_is_chosen_once(key: [u8; 8], count in 0u8..9) {
             let twice = (0..count).chain(0..count).map(node);
-            prop_assert_eq!(choose(&key, twice, wanted).len(), wanted.min(count.into()));
+            prop_assert_eq!(rank(&key, twice).len(), usize::from(count));
         }
     }
 }
