@@ -615,7 +615,11 @@ impl<L: Log> Replica<L> {
             self.actions.push(Action::Changed(folded.changes));
         }
         for (node, seq) in folded.obsolete_before {
-            let outcome = self.log.forget_before(node, seq);
+            // The checkpoint is of no use without the logs that it depends on.
+            let outcome = self
+                .log
+                .sync()
+                .and_then(|()| self.log.forget_before(node, seq));
             self.actions.extend(outcome.err().map(Action::LogFailed));
         }
         Ok(())
