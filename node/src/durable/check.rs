@@ -92,20 +92,25 @@ fn is_answered(report: &CheckReport) -> bool {
 
 /// Why a collection has ended. Not every server says that its quota is why a write fails.
 pub(super) fn uncollected(error: &BucketError) -> Failure {
-    let kind = match error {
+    match error {
         BucketError::Full { .. }
         | BucketError::Denied { .. }
         | BucketError::Other {
             operation: Operation::Put,
             ..
-        } => ErrorKind::Conflict,
-        BucketError::Unclear {
+        }
+        | BucketError::Unclear {
             operation: Operation::Put,
             ..
-        } => ErrorKind::NobodyReached,
-        _ => return unanswered(error),
-    };
-    Failure::new(kind, format!("{error}. {AT_QUOTA}"))
+        } => {
+            let cause = error.to_string();
+            Failure::new(
+                ErrorKind::Conflict,
+                format!("{}. {AT_QUOTA}", cause.trim_end_matches('.')),
+            )
+        }
+        _ => unanswered(error),
+    }
 }
 
 pub(crate) fn no_bucket() -> Failure {
