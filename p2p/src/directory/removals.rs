@@ -22,7 +22,7 @@ use crate::directory::{Directory, Tombstone};
 use crate::ids::{CacheId, Dot, NodeId};
 use crate::log::{Log, LogError};
 use crate::membership::time::UnixTime;
-use crate::record::{DelReason, NarTag, PathOrigin, PathRecord, Record, Tombstones};
+use crate::record::{BuildTag, DelReason, NarTag, PathOrigin, PathRecord, Record, Tombstones};
 
 impl Directory {
     /// How long a tombstone outlasts checkpoints: 400 days.
@@ -77,12 +77,17 @@ impl Directory {
         if self.is_build_quarantined(log, cache, hash, nar)? {
             return Ok(Standing::Removed);
         }
-        // The path may have been stored before a removal, and pushed again since. A push of another
-        // build counts too, since its keepers may have given it up for this one.
-        let pushed_at = pushed_at.max(self.last_push(log, cache, hash)?);
-        let is_removed = self.removed_since(cache, hash, pushed_at).is_some();
+        // The path may have been stored before a removal, and pushed again since.
+        let last_push = pushed_at.max(self.last_push(log, cache, hash)?);
+        let is_removed = self.removed_since(cache, hash, last_push).is_some();
         if let Some((dot, record)) = winner {
-            if is_removed && self.build(log, cache, hash, NarTag::of(nar))?.is_none() {
+            // If nobody keeps the later build, its keepers may have given it up for this one.
+            let rival = BuildTag::of(&hash, NarTag::of(&record.info.nar_hash));
+            let is_needless = is_removed || self.promisers(cache, rival).next().is_some();
+            if is_needless
+                && self.removed_since(cache, hash, pushed_at).is_some()
+                && self.build(log, cache, hash, NarTag::of(nar))?.is_none()
+            {
                 return Ok(Standing::Removed);
             }
             return Ok(Standing::Replaced(dot, Box::new(record)));
