@@ -143,6 +143,9 @@ impl Logs {
             return false;
         };
         for (node, seq) in folded.obsolete_before {
+            if self.flaw != Some(Flaw::WritesUnsynced) {
+                self.log.flush();
+            }
             self.log
                 .forget_before(node, seq)
                 .expect("logs are in memory");

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use attic_p2p::copies::{Copies, Rival, Roster, Viewpoint};
 use attic_p2p::directory::Directory;
@@ -24,7 +25,7 @@ use crate::cluster::directory::view::PathKey;
 use crate::cluster::membership::members::now;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::path_build::Build;
-use crate::cluster::paths::promises::older::OlderCopies;
+use crate::cluster::paths::promises::older::{CONFIRMED_FOR, OlderCopies, RECONFIRM_AFTER};
 use crate::cluster::paths::promises::shortage::Shortage;
 use crate::cluster::paths::promises::space::Space;
 use crate::cluster::replica::share_error::log_failure;
@@ -73,10 +74,15 @@ pub(crate) struct Census<'a> {
 
 impl Census<'_> {
     pub(crate) fn copies(&self, directory: &Directory, build: Build) -> Copies {
-        let older = self
-            .promises
-            .older
-            .confirmed((self.cache, build.hash), &self.connected);
+        self.copies_within(directory, build, RECONFIRM_AFTER)
+    }
+
+    /// `age_max` is for the answers of older members.
+    fn copies_within(&self, directory: &Directory, build: Build, age_max: Duration) -> Copies {
+        let older =
+            self.promises
+                .older
+                .confirmed((self.cache, build.hash), &self.connected, age_max);
         self.roster
             .copies(directory, &build.hash, build.nar, &older)
     }
@@ -164,7 +170,7 @@ impl Promises {
         }
         let census = self.census(cache);
         let directory = self.context.view.directory();
-        let copies = census.copies(&directory, Build::of(&row.info));
+        let copies = census.copies_within(&directory, Build::of(&row.info), CONFIRMED_FOR);
         census.roster.binds(&directory, &copies)
     }
 

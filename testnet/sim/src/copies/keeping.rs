@@ -196,7 +196,7 @@ impl World {
         if member.is_older || member.is_promised(build) {
             return true;
         }
-        let (roster, copies) = self.census(at, build);
+        let (roster, copies) = self.census_within(at, build, CONFIRMED_FOR);
         roster.binds(member.directory(), &copies)
     }
 
@@ -226,14 +226,19 @@ impl World {
         Roster::new(member.directory(), path.cache, viewpoint)
     }
 
-    pub(super) fn census(&self, at: usize, Build { path, nar }: Build) -> (Roster, Copies) {
+    pub(super) fn census(&self, at: usize, build: Build) -> (Roster, Copies) {
+        self.census_within(at, build, RECONFIRM_AFTER)
+    }
+
+    fn census_within(&self, at: usize, build: Build, age_max: Duration) -> (Roster, Copies) {
+        let Build { path, nar } = build;
         let member = &self.members[at];
         let directory = member.directory();
         let roster = self.roster(at, path);
         let mut older = Vec::new();
         if let Some((node, since)) = member.confirmed.get(&path) {
             let lasts = if roster.is_connected(*node) {
-                CONFIRMED_FOR
+                age_max
             } else {
                 LAPSE_AFTER
             };
@@ -262,4 +267,6 @@ impl World {
 }
 
 /// How long the answer of a connected older member counts.
-pub(super) const CONFIRMED_FOR: Duration = Duration::from_secs(10 * 60);
+const CONFIRMED_FOR: Duration = Duration::from_secs(10 * 60);
+/// When a repair asks it again.
+pub(super) const RECONFIRM_AFTER: Duration = Duration::from_secs(5 * 60);

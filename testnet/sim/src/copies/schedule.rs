@@ -6,7 +6,7 @@ use attic_p2p::copies::{LAPSE_AFTER, PRESENCE_EVERY};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::DelReason;
 
-use crate::copies::keeping::CONFIRMED_FOR;
+use crate::copies::keeping::RECONFIRM_AFTER;
 use crate::copies::member::State;
 use crate::copies::path::Path;
 use crate::copies::{CAP, Checked, Invariant, MEMBERS, OLDER, OWNER, World};
@@ -147,14 +147,14 @@ impl World {
         for at in self.running() {
             self.members[at].scrub();
         }
-        self.wait(CONFIRMED_FOR);
+        self.wait(RECONFIRM_AFTER);
         self.run_until_idle()?;
         // A confirmation from the first rounds may be out of date, and is not repeated before then.
-        self.wait(CONFIRMED_FOR);
+        self.wait(RECONFIRM_AFTER);
         self.run_until_idle()?;
         self.check_settled()?;
         let moves = self.moves;
-        self.wait(CONFIRMED_FOR);
+        self.wait(RECONFIRM_AFTER);
         self.round()?;
         if self.moves > moves {
             return Err((

@@ -24,9 +24,14 @@ struct OlderCopy {
 }
 
 impl OlderCopies {
-    /// The members that have confirmed a copy. One that is connected has to do so again soon, since
-    /// it may hand the path over without telling this node.
-    pub(super) fn confirmed(&self, key: PathKey, connected: &[NodeId]) -> Vec<NodeId> {
+    /// The members that have confirmed a copy. The answer of a connected one counts only for
+    /// `age_max`, since it may hand the path over without telling this node.
+    pub(super) fn confirmed(
+        &self,
+        key: PathKey,
+        connected: &[NodeId],
+        age_max: Duration,
+    ) -> Vec<NodeId> {
         let all = self.0.lock();
         let Some(copies) = all.get(&key) else {
             return Vec::new();
@@ -34,7 +39,7 @@ impl OlderCopies {
         let now = unix_now();
         let counts = |copy: &&OlderCopy| {
             let lasts = if connected.contains(&copy.node) {
-                CONFIRMED_FOR
+                age_max
             } else {
                 LAPSE_AFTER
             };
@@ -82,5 +87,8 @@ impl OlderCopies {
     }
 }
 
-const CONFIRMED_FOR: Duration = Duration::from_secs(10 * 60);
+/// A repair asks again before the answer ends. Otherwise fetched copies would bind for a moment,
+/// and a full node would hand other paths over each time.
+pub(super) const RECONFIRM_AFTER: Duration = Duration::from_secs(5 * 60);
+pub(super) const CONFIRMED_FOR: Duration = Duration::from_secs(10 * 60);
 const ASK_AGAIN_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
