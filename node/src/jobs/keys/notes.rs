@@ -9,14 +9,14 @@ use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::replica::writer::{Commit, LogWriter};
 
 /// Signs live paths with all keys of the cache that this node has. The caller has checked that they
-/// deserve it. Blocks.
+/// deserve it. A path has one note, so all its builds must be there, side by side. Blocks.
 pub(crate) fn write_notes(
     writer: &LogWriter,
     view: &DirectoryView,
     cache: &SharedCache,
     paths: Vec<PathInfo>,
 ) -> Commit {
-    let mut notes = Vec::new();
+    let mut notes: Vec<Note> = Vec::new();
     for mut info in paths {
         let hash = *info.path.hash();
         sign(cache, &mut info);
@@ -31,7 +31,11 @@ pub(crate) fn write_notes(
                     .iter()
                     .all(|record| record.info.signatures.contains(signature))
         });
-        if !signatures.is_empty() {
+        if let Some(note) = notes.last_mut()
+            && note.hash == hash
+        {
+            note.signatures.extend(signatures);
+        } else if !signatures.is_empty() {
             notes.push(Note { hash, signatures });
         }
     }

@@ -205,17 +205,22 @@ fn note_page(
         if !is_owner && !cluster.owners.announcer.is_announced_here(cache.id, &hash) {
             continue;
         }
-        match view.path(cache.id, &hash) {
-            Some(record) if is_by(&current, cache, &record.info) => {}
-            Some(record) => due.push(record.info),
-            None => {
-                if let Some(own) = view.announced_here(cache.id, &hash)
-                    && is_by(&held, cache, &own.info)
-                {
-                    due.push(own.info);
-                    late.push(hash);
-                }
+        let mut builds: Vec<PathInfo> = view
+            .builds(cache.id, &hash)
+            .into_iter()
+            .map(|record| record.info)
+            .collect();
+        if let Some(own) = view.announced_here(cache.id, &hash)
+            && builds.iter().all(|info| info.nar_hash != own.info.nar_hash)
+            && is_by(&held, cache, &own.info)
+        {
+            if builds.is_empty() {
+                late.push(hash);
             }
+            builds.push(own.info);
+        }
+        if !builds.iter().all(|info| is_by(&current, cache, info)) {
+            due.extend(builds);
         }
     }
     let writer = &cluster.owners.writer;

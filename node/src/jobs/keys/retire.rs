@@ -159,12 +159,16 @@ impl Ending {
         let view = &self.cluster.context.view;
         let page =
             view.with_directory(|directory| directory.paths(self.cache.id, after, SIGN_PAGE));
-        let paths = page
-            .iter()
-            .filter_map(|hash| Some(view.path(self.cache.id, hash)?.info));
-        let due = paths
-            .filter(|info| !is_by(&self.lasting, &self.cache, info))
-            .collect();
+        let mut due = Vec::new();
+        for hash in &page {
+            let builds = view.builds(self.cache.id, hash);
+            if !builds
+                .iter()
+                .all(|record| is_by(&self.lasting, &self.cache, &record.info))
+            {
+                due.extend(builds.into_iter().map(|record| record.info));
+            }
+        }
         write_notes(self.writer(), view, &self.cache, due).wait()?;
         Ok(page)
     }

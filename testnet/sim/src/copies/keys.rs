@@ -127,17 +127,32 @@ impl World {
             if at != OWNER && own.is_none() {
                 continue;
             }
-            let Some(mut record) = member.find(path).or(own.clone()) else {
-                continue;
+            let mut builds: Vec<PathRecord> = if member.is_older {
+                member.find(path).into_iter().collect()
+            } else {
+                member
+                    .announced(path)
+                    .into_iter()
+                    .filter_map(|build| member.find_build(build))
+                    .collect()
             };
+            if let Some(own) = &own
+                && builds
+                    .iter()
+                    .all(|record| record.info.nar_hash != own.info.nar_hash)
+            {
+                builds.push(own.clone());
+            }
             let config = member.config(path);
-            if is_by(&config.public_keys[0], &record) {
+            if builds
+                .iter()
+                .all(|record| is_by(&config.public_keys[0], record))
+            {
                 continue;
             }
             if member.is_older
-                && let Some(own) = own
+                && let Some(mut record) = own
             {
-                record = own;
                 let renewed = member
                     .directory()
                     .renewed(&member.logs.log, cache, path.hash);
@@ -145,10 +160,14 @@ impl World {
                 self.keys.sign(config, &mut record);
                 records.push(Record::Path(record));
             } else {
-                self.keys.sign(config, &mut record);
+                let mut signatures = Vec::new();
+                for mut record in builds {
+                    self.keys.sign(config, &mut record);
+                    signatures.extend(record.info.signatures);
+                }
                 notes.push(Note {
                     hash: path.hash,
-                    signatures: record.info.signatures,
+                    signatures,
                 });
             }
         }
