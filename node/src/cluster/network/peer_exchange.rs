@@ -2,7 +2,7 @@
 //!
 //! A ticket names only a few nodes, and mDNS covers one network. While some members are
 //! unconnected, a node asks its peers for the listen addresses of their peers: each new peer, and a
-//! random one every minute and after membership changes. The addresses are dialed like mDNS
+//! random one after membership changes and with a backoff. The addresses are dialed like mDNS
 //! results, and saved on success.
 //!
 //! Replies are untrusted. Only members' addresses are accepted, up to a limit since startup, and
@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use attic_p2p::Multiaddr;
 use attic_p2p::ids::NodeId;
 use attic_p2p::network::PeerInfo;
+use attic_store::Backoff;
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::directory::events::ClusterEvent;
@@ -29,9 +30,12 @@ pub(crate) async fn exchange_peers(context: ClusterContext) {
     let mut changes = context.events.subscribe(ClusterEvent::PeersChanged);
     let mut asked = BTreeMap::new();
     let mut received = Received::default();
+    let mut rounds: u32 = 0;
     loop {
-        let changed = timeout(ASK_EVERY, changes.next()).await;
+        let changed = timeout(BACKOFF.pause(rounds), changes.next()).await;
+        rounds = rounds.saturating_add(1);
         if changed.is_ok() {
+            rounds = 0;
             sleep(SETTLE).await;
         }
         for peer in to_ask(&mut asked, &context.network.peers(), random_index()) {
@@ -145,8 +149,11 @@ impl Received {
     }
 }
 
-/// How often one peer is asked while members are missing.
-const ASK_EVERY: Duration = Duration::from_secs(60);
+/// The pauses while members are missing. At first a peer may not know a newcomer's address either.
+const BACKOFF: Backoff = Backoff {
+    first: Duration::from_secs(2),
+    max: Duration::from_secs(60),
+};
 /// Delay after a change, so that peers can report their addresses and compare logs.
 const SETTLE: Duration = Duration::from_secs(2);
 /// Maximum relayed addresses sent per node.
