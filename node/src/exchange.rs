@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::{ClusterId, NodeId};
+use attic_p2p::link::Links;
 use attic_p2p::network::Network;
 use attic_p2p::peer_stats::PeerTable;
 use attic_store::Backoff;
@@ -40,9 +41,10 @@ pub(crate) struct Exchange(Arc<Inner>);
 struct Inner {
     me: NodeId,
     parts: Arc<LinkParts>,
-    epoch: Instant,
     peers: Mutex<PeerTable>,
-    links: Mutex<BTreeMap<NodeId, PeerLink>>,
+    /// When the table last got the state of the links.
+    observed_at: Mutex<Duration>,
+    streams: Mutex<BTreeMap<NodeId, PeerLink>>,
     bans: [AtomicU64; BanCause::ALL.len()],
     tasks: Mutex<Tasks>,
     upload_limit: RateLimit,
@@ -94,9 +96,9 @@ impl Exchange {
                 memory: Arc::new(Semaphore::new(MEMORY_LEN_MAX / MEMORY_UNIT)),
                 traffic: Traffic::default(),
             }),
-            epoch: Instant::now(),
+            observed_at: Mutex::default(),
             peers: Mutex::default(),
-            links: Mutex::default(),
+            streams: Mutex::default(),
             bans: Default::default(),
             tasks: Mutex::default(),
             upload_limit,
@@ -117,6 +119,10 @@ impl Exchange {
         self.0.me
     }
 
+    pub(crate) fn links(&self) -> &Links {
+        self.0.parts.network.links()
+    }
+
     /// Sends a request without blocking. Answers go to `to`; the last may report a closed stream.
     /// `None` during a ban or a backoff, and after the shutdown.
     pub(crate) fn send(&self, node: NodeId, request: Request, to: &Listener) -> Option<Call> {
@@ -132,7 +138,15 @@ impl Exchange {
     /// Calls `f` with the table's current time and the locked peer table. `f` must be quick.
     pub(crate) fn with_peers<R>(&self, f: impl FnOnce(Duration, &mut PeerTable) -> R) -> R {
         let mut peers = self.0.peers.lock();
-        f(self.0.epoch.elapsed(), &mut peers)
+        let now = self.links().now();
+        let mut observed_at = self.0.observed_at.lock();
+        if now >= *observed_at + OBSERVE_EVERY {
+            *observed_at = now;
+            for node in self.0.streams.lock().keys() {
+                peers.observe_link(*node, self.links().to(*node).progress());
+            }
+        }
+        f(now, &mut peers)
     }
 
     pub(crate) fn ban(&self, node: NodeId, cause: BanCause, why: &str) {
@@ -150,7 +164,7 @@ impl Exchange {
     pub(crate) fn enforce_ban(&self, node: NodeId, time: Duration, cause: BanCause, why: &str) {
         tracing::warn!(peer = %node, ?time, why, "peer banned");
         self.0.bans[cause as usize].fetch_add(1, Ordering::Relaxed);
-        if let Some(peer) = self.0.links.lock().get(&node)
+        if let Some(peer) = self.0.streams.lock().get(&node)
             && let Some(link) = &peer.link
         {
             link.close();
@@ -192,29 +206,29 @@ impl Exchange {
         self.0.parts.memory.close();
         let tasks = std::mem::take(&mut *self.0.tasks.lock());
         tasks.shutdown().await;
-        self.0.links.lock().clear();
+        self.0.streams.lock().clear();
     }
 
     /// Returns the link to a peer, opening it if needed.
     fn link(&self, node: NodeId) -> Option<Arc<Link>> {
-        let mut links = self.0.links.lock();
-        if links.len() >= PEERS_MAX {
-            links.retain(|_, peer| peer.link.is_some() || peer.is_backing_off());
+        let mut streams = self.0.streams.lock();
+        if streams.len() >= PEERS_MAX {
+            streams.retain(|_, peer| peer.link.is_some() || peer.is_backing_off());
         }
-        let peer = links.entry(node).or_default();
+        let peer = streams.entry(node).or_default();
         let open = peer.link.clone().filter(|link| !link.is_closed());
         if open.is_some() || peer.is_backing_off() {
             return open;
         }
         let (link, queue) = Link::new(node, Arc::clone(&self.0.parts));
         peer.link = Some(Arc::clone(&link));
-        drop(links);
+        drop(streams);
         let running = Arc::clone(&link);
         let inner = Arc::downgrade(&self.0);
         self.spawn(async move {
             let outcome = running.run(queue).await;
             if let Some(exchange) = inner.upgrade().map(Exchange) {
-                if let Some(peer) = exchange.0.links.lock().get_mut(&node) {
+                if let Some(peer) = exchange.0.streams.lock().get_mut(&node) {
                     peer.link.take_if(|link| Arc::ptr_eq(link, &running));
                     peer.back_off(&outcome);
                 }
@@ -243,7 +257,7 @@ impl PeerLink {
     /// Updates the backoff after a link ends. Only a failed open or a stuck stream backs off.
     fn back_off(&mut self, outcome: &Result<(), LinkError>) {
         (self.failures, self.retry_at) = match outcome {
-            Err(LinkError::Open(_) | LinkError::OpenDeadline | LinkError::Stuck) => {
+            Err(LinkError::Open(_) | LinkError::Stalled(_) | LinkError::Stuck) => {
                 let time = BACKOFF.pause(self.failures);
                 (self.failures.saturating_add(1), Some(Instant::now() + time))
             }
@@ -256,6 +270,7 @@ impl PeerLink {
     }
 }
 
+const OBSERVE_EVERY: Duration = Duration::from_millis(10);
 /// Table size at which idle peers are dropped.
 const PEERS_MAX: usize = 256;
 const BACKOFF: Backoff = Backoff {

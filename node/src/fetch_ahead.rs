@@ -156,7 +156,7 @@ impl Session {
             }
         }
         let PlannedNar { nar, handle, .. } = planned?;
-        let handle = handle.filter(|handle| !handle.has_failed())?;
+        let handle = handle.filter(|handle| !handle.has_failed())?.into_client();
         Some(StartedDownload { nar, handle })
     }
 }
@@ -254,7 +254,7 @@ impl PlanRunner {
         let handle = self
             .resolver
             .downloads
-            .start_spooled(nar, Purpose::Client)
+            .start_spooled(nar, Purpose::Ahead)
             .ok()?;
         let runner = Arc::clone(self);
         let download = handle.download();

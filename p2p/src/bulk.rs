@@ -18,15 +18,16 @@ use futures::{AsyncReadExt, AsyncWriteExt};
 use libp2p::Stream;
 use thiserror::Error;
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::timeout;
 
 use crate::ids::NodeId;
+use crate::link::Link;
 
 /// Longest frame, in bytes: a mebibyte and its header.
 pub const FRAME_LEN_MAX: usize = 1024 * 1024 + 128;
 
-/// Time allowed between the first and the last byte of a frame.
-pub const FRAME_DEADLINE: Duration = Duration::from_secs(15);
+/// A stream ends when the peer takes no byte for this long.
+const STUCK_AFTER: Duration = Duration::from_secs(30);
 
 /// Streams a node has open to one peer at a time, not counting those the peer opened.
 pub const STREAMS_OUT_MAX: usize = 4;
@@ -47,7 +48,12 @@ pub struct BulkStream {
 }
 
 impl BulkStream {
-    fn new(node: NodeId, stream: Stream, slot: OwnedSemaphorePermit) -> BulkStream {
+    fn new(
+        node: NodeId,
+        stream: Stream,
+        slot: OwnedSemaphorePermit,
+        link: Option<Link>,
+    ) -> BulkStream {
         let (reader, writer) = stream.split();
         let slot = Arc::new(slot);
         BulkStream {
@@ -62,7 +68,7 @@ impl BulkStream {
                 reader,
                 part: Part::Length([0; 4]),
                 filled: 0,
-                deadline: None,
+                link,
                 _slot: slot,
             },
         }
@@ -99,13 +105,12 @@ impl BulkSender {
     /// Sends one frame, which is `head` then `body`: two slices save a copy where the frame is a
     /// header and a chunk.
     ///
-    /// Waits while the peer is not reading; the caller must set its own timeout. No flush is
-    /// needed.
+    /// Waits while the peer reads, however slowly. No flush is needed.
     ///
     /// **Cancellation**: leaves a partial frame, and every later call returns [`BulkError::Torn`].
     ///
     /// **Errors**: [`BulkError::Length`], with nothing sent; [`BulkError::Io`] when the peer or the
-    /// connection is gone.
+    /// connection is gone; [`BulkError::Stuck`].
     pub async fn send(&mut self, head: &[u8], body: &[u8]) -> Result<(), BulkError> {
         let len = head.len() + body.len();
         if len > FRAME_LEN_MAX {
@@ -121,8 +126,8 @@ impl BulkSender {
         let (early, late) = body.split_at(room.min(body.len()));
         self.first.extend_from_slice(early);
         self.whole = false;
-        self.writer.write_all(&self.first).await?;
-        self.writer.write_all(late).await?;
+        write_all(&mut self.writer, &self.first).await?;
+        write_all(&mut self.writer, late).await?;
         self.whole = true;
         Ok(())
     }
@@ -133,14 +138,25 @@ impl BulkSender {
     }
 }
 
+async fn write_all(writer: &mut WriteHalf<Stream>, mut bytes: &[u8]) -> Result<(), BulkError> {
+    while !bytes.is_empty() {
+        let written = timeout(STUCK_AFTER, writer.write(bytes)).await;
+        match written.map_err(|_| BulkError::Stuck)?? {
+            0 => return Err(io::Error::from(io::ErrorKind::WriteZero).into()),
+            len => bytes = &bytes[len..],
+        }
+    }
+    Ok(())
+}
+
 /// The incoming direction.
 pub struct BulkReceiver {
     reader: ReadHalf<Stream>,
     part: Part,
     /// Bytes of `part` that have arrived.
     filled: usize,
-    /// Deadline of the partially received frame.
-    deadline: Option<Instant>,
+    /// Set if this node opened the stream, so that its bytes are answers.
+    link: Option<Link>,
     _slot: Arc<OwnedSemaphorePermit>,
 }
 
@@ -153,12 +169,12 @@ enum Part {
 impl BulkReceiver {
     /// The next frame; `None` when the peer has finished.
     ///
-    /// Waits for ever for a frame to begin, and [`FRAME_DEADLINE`] for it to end.
+    /// Has no deadline: the peer's [`Link`] tells whether it is worth waiting.
     ///
     /// **Cancellation**: may be dropped and called again; no byte is lost.
     ///
     /// **Errors**: [`BulkError::Length`] for an oversized frame, before allocating;
-    /// [`BulkError::Deadline`]; [`BulkError::Io`] when the peer or the connection is gone or the
+    /// [`BulkError::Io`] when the peer or the connection is gone or the
     /// stream ends mid-frame. The stream is unusable after any error.
     pub async fn receive(&mut self) -> Result<Option<Bytes>, BulkError> {
         loop {
@@ -169,22 +185,17 @@ impl BulkReceiver {
                 Part::Length(bytes) => &mut bytes[self.filled..],
                 Part::Frame(bytes) => &mut bytes[self.filled..],
             };
-            let read = self.reader.read(rest);
-            let count = match self.deadline {
-                None => read.await?,
-                Some(at) => timeout_at(at, read)
-                    .await
-                    .map_err(|_| BulkError::Deadline)??,
-            };
+            let count = self.reader.read(rest).await?;
             if count == 0 {
-                return match self.deadline {
-                    None => Ok(None),
-                    Some(_) => Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
+                return match (&self.part, self.filled) {
+                    (Part::Length(_), 0) => Ok(None),
+                    _ => Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
                 };
             }
             self.filled += count;
-            self.deadline
-                .get_or_insert_with(|| Instant::now() + FRAME_DEADLINE);
+            if let Some(link) = &self.link {
+                link.answered(count);
+            }
         }
     }
 
@@ -206,7 +217,6 @@ impl BulkReceiver {
             let frame = bytes.split().freeze();
             self.part = Part::Length([0; 4]);
             self.filled = 0;
-            self.deadline = None;
             return Ok(Some(frame));
         }
         Ok(None)
@@ -219,9 +229,9 @@ pub enum BulkError {
     /// A frame longer than [`FRAME_LEN_MAX`].
     #[error("frame of {0} bytes is too long")]
     Length(usize),
-    /// A frame began and did not end in time.
-    #[error("a frame not complete within {} s", FRAME_DEADLINE.as_secs())]
-    Deadline,
+    /// The peer has stopped reading.
+    #[error("the peer took no byte for {} s", STUCK_AFTER.as_secs())]
+    Stuck,
     /// An earlier frame was only partly sent.
     #[error("a frame was left half sent")]
     Torn,

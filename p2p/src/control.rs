@@ -1,4 +1,4 @@
-//! Control requests: one small message, one small answer, a deadline.
+//! Control requests: one small message, and one answer.
 //!
 //! **Shape** on the wire, both ways: a big-endian `u32`, then that many bytes.
 
@@ -10,17 +10,24 @@ use futures::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use libp2p::StreamProtocol;
 use libp2p::request_response::{self, ProtocolSupport};
 
+use crate::link::Link;
+use crate::progress::RATE_MIN;
+use crate::request_queue::REQUESTS_PER_PEER_MAX;
+
 /// Longest request, in bytes.
 pub const REQUEST_LEN_MAX: usize = 64 * 1024;
 
 /// Longest response, in bytes. Fits any chunk and its metadata.
 pub const RESPONSE_LEN_MAX: usize = (1024 + 64) * 1024;
 
-/// Time allowed between sending a request and reading its whole response.
+/// The time that a node has to begin its response, and the silence of a link that fails a request.
 pub const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Requests in flight to one peer. Further requests fail immediately.
-pub const REQUESTS_PER_PEER_MAX: usize = 16;
+/// Frees a stream that a peer keeps open. It fits the longest response at the lowest rate.
+const STREAM_TIME_MAX: Duration = Duration::from_secs(RESPONSE_LEN_MAX as u64 / RATE_MIN);
+
+/// Bytes that are written together with the length, and read at a time.
+const PART_LEN: usize = 16 << 10;
 
 const PROTOCOL: StreamProtocol = StreamProtocol::new("/attic-node/sync/1");
 
@@ -28,44 +35,56 @@ const PROTOCOL: StreamProtocol = StreamProtocol::new("/attic-node/sync/1");
 const STREAMS_MAX: usize = 2 * REQUESTS_PER_PEER_MAX;
 
 pub(crate) type Behaviour = request_response::Behaviour<Codec>;
-pub(crate) type Event = request_response::Event<Bytes, Bytes>;
+pub(crate) type Event = request_response::Event<Request, Bytes>;
 
 pub(crate) fn behaviour() -> Behaviour {
     let config = request_response::Config::default()
-        .with_request_timeout(REQUEST_DEADLINE)
+        .with_request_timeout(STREAM_TIME_MAX)
         .with_max_concurrent_streams(STREAMS_MAX);
     request_response::Behaviour::new([(PROTOCOL, ProtocolSupport::Full)], config)
 }
 
+#[derive(Debug)]
+pub(crate) struct Request {
+    pub(crate) body: Bytes,
+    /// For a request of this node, the link that counts the response as it arrives.
+    pub(crate) link: Option<Link>,
+}
+
+/// Each stream has a clone of its own.
 #[derive(Clone, Default)]
-pub(crate) struct Codec;
+pub(crate) struct Codec {
+    link: Option<Link>,
+}
 
 impl request_response::Codec for Codec {
     type Protocol = StreamProtocol;
-    type Request = Bytes;
+    type Request = Request;
     type Response = Bytes;
 
-    async fn read_request<T>(&mut self, _: &StreamProtocol, io: &mut T) -> io::Result<Bytes>
+    async fn read_request<T>(&mut self, _: &StreamProtocol, io: &mut T) -> io::Result<Request>
     where
         T: AsyncRead + Unpin + Send,
     {
-        read(io, REQUEST_LEN_MAX).await
+        let body = read(io, REQUEST_LEN_MAX, None).await?;
+        Ok(Request { body, link: None })
     }
 
     async fn read_response<T>(&mut self, _: &StreamProtocol, io: &mut T) -> io::Result<Bytes>
     where
         T: AsyncRead + Unpin + Send,
     {
-        read(io, RESPONSE_LEN_MAX).await
+        read(io, RESPONSE_LEN_MAX, self.link.as_ref()).await
     }
 
     async fn write_request<T: AsyncWrite + Unpin + Send>(
         &mut self,
         _: &StreamProtocol,
         io: &mut T,
-        body: Bytes,
+        request: Request,
     ) -> io::Result<()> {
-        write(io, &body, REQUEST_LEN_MAX).await
+        self.link = request.link;
+        write(io, &request.body, REQUEST_LEN_MAX).await
     }
 
     async fn write_response<T: AsyncWrite + Unpin + Send>(
@@ -78,7 +97,11 @@ impl request_response::Codec for Codec {
     }
 }
 
-async fn read(io: &mut (impl AsyncRead + Unpin), len_max: usize) -> io::Result<Bytes> {
+async fn read(
+    io: &mut (impl AsyncRead + Unpin),
+    len_max: usize,
+    link: Option<&Link>,
+) -> io::Result<Bytes> {
     let mut len = [0; 4];
     io.read_exact(&mut len).await?;
     let len = u32::from_be_bytes(len);
@@ -87,9 +110,13 @@ async fn read(io: &mut (impl AsyncRead + Unpin), len_max: usize) -> io::Result<B
     }
     // Allocate as bytes arrive instead of trusting the length prefix.
     let mut body = Vec::new();
-    io.take(u64::from(len)).read_to_end(&mut body).await?;
-    if body.len() != len as usize {
-        return Err(io::ErrorKind::UnexpectedEof.into());
+    while body.len() < len as usize {
+        let filled = body.len();
+        body.resize((filled + PART_LEN).min(len as usize), 0);
+        io.read_exact(&mut body[filled..]).await?;
+        if let Some(link) = link {
+            link.answered(body.len() - filled);
+        }
     }
     Ok(body.into())
 }
@@ -98,8 +125,10 @@ async fn write(io: &mut (impl AsyncWrite + Unpin), body: &[u8], len_max: usize) 
     if body.len() > len_max {
         return Err(too_long(io::ErrorKind::InvalidInput, body.len()));
     }
-    io.write_all(&(body.len() as u32).to_be_bytes()).await?;
-    io.write_all(body).await?;
+    let (early, late) = body.split_at(body.len().min(PART_LEN));
+    io.write_all(&[&(body.len() as u32).to_be_bytes(), early].concat())
+        .await?;
+    io.write_all(late).await?;
     io.close().await
 }
 
@@ -119,7 +148,7 @@ mod tests {
     fn an_announced_length_beyond_the_bound_is_refused_unread() {
         for (len, max) in [(u32::MAX, RESPONSE_LEN_MAX), (65_537, REQUEST_LEN_MAX)] {
             let mut io = Cursor::new([&len.to_be_bytes()[..], &[0; 8]].concat());
-            let error = block_on(read(&mut io, max)).unwrap_err();
+            let error = block_on(read(&mut io, max, None)).unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::InvalidData);
             assert_eq!(io.position(), 4);
         }
@@ -128,7 +157,7 @@ mod tests {
     #[test]
     fn a_body_that_ends_early_is_refused() {
         let mut io = Cursor::new([&4u32.to_be_bytes()[..], &[0; 3]].concat());
-        let error = block_on(read(&mut io, REQUEST_LEN_MAX)).unwrap_err();
+        let error = block_on(read(&mut io, REQUEST_LEN_MAX, None)).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::UnexpectedEof);
     }
 
@@ -145,12 +174,12 @@ mod tests {
             let mut io = Cursor::new(Vec::new());
             block_on(write(&mut io, &body, REQUEST_LEN_MAX)).unwrap();
             let mut io = Cursor::new(io.into_inner());
-            prop_assert_eq!(block_on(read(&mut io, REQUEST_LEN_MAX)).unwrap(), body);
+            prop_assert_eq!(block_on(read(&mut io, REQUEST_LEN_MAX, None)).unwrap(), body);
         }
 
         #[test]
         fn any_bytes_are_read_or_refused(bytes: Vec<u8>) {
-            let _ = block_on(read(&mut Cursor::new(bytes), REQUEST_LEN_MAX));
+            let _ = block_on(read(&mut Cursor::new(bytes), REQUEST_LEN_MAX, None));
         }
     }
 }

@@ -10,6 +10,8 @@
 //! - A request covers a block of one segment. [`PeerTable`] bounds the bytes in flight per peer, and
 //!   [`ACTIVE_MAX`] the number of peers. The better of two random sources gets the request, so that
 //!   nodes with the same information do not all choose the same peer.
+//! - Downloads share a peer by [`Urgency`]. A request that is queued behind others is not late:
+//!   a source is judged by the [`Progress`](crate::progress::Progress) of its link.
 //! - A late request that the reader needs is repeated at a second source, within [`HEDGE_PERCENT`]
 //!   of the NAR's bytes. A stalled source loses its requests and is avoided for a while. A source of
 //!   wrong bytes is banned.
@@ -27,6 +29,7 @@ mod requests;
 mod schedule;
 mod sources;
 mod stalls;
+mod starvation;
 
 #[cfg(test)]
 mod tests;
@@ -42,7 +45,7 @@ use crate::fetch::rendezvous::Rendezvous;
 use crate::fetch::requests::{Requests, Settled};
 use crate::fetch::sources::Sources;
 use crate::ids::NodeId;
-use crate::peer_stats::PeerTable;
+use crate::peer_stats::{PeerTable, Urgency};
 use crate::wire::{Have, Layout, SegmentSet};
 
 pub use event::{Action, BanReason, Event, FetchError, FetchStats, RequestId, Tier};
@@ -60,8 +63,9 @@ pub const HEDGE_AFTER_MIN: Duration = Duration::from_millis(50);
 pub const STALLED_AFTER: Duration = Duration::from_secs(1);
 /// Without any source for something that is needed for so long, the download fails.
 pub const NO_SOURCE_AFTER: Duration = Duration::from_secs(5);
-/// Without a single chunk for so long while sources claim to have them, the download fails.
-pub const NO_PROGRESS_AFTER: Duration = Duration::from_secs(30);
+/// A client's download fails without a single chunk for so long, however busy its sources are. Nix
+/// waits five minutes.
+pub const WAIT_MAX: Duration = Duration::from_secs(240);
 
 /// The parameters of a download.
 #[derive(Clone, Debug)]
@@ -95,7 +99,13 @@ pub struct Fetch {
     stats: FetchStats,
     checked_at: Option<Duration>,
     progressed: Duration,
+    urgency: Urgency,
+    /// The download's entries in the queues of the peer table.
+    queued_at: Vec<(Urgency, NodeId)>,
+    /// When a source was last busy with others, or kept for more urgent downloads.
+    deferred_at: Duration,
     starved_since: Option<Duration>,
+    sourceless_since: Option<Duration>,
     searched: Option<Duration>,
     over: bool,
     /// The result of the current call.
@@ -122,7 +132,11 @@ impl Fetch {
             stats: FetchStats::default(),
             checked_at: None,
             progressed: now,
+            urgency: Urgency::Client,
+            queued_at: Vec::new(),
+            deferred_at: now,
             starved_since: None,
+            sourceless_since: None,
             searched: None,
             over: false,
             actions: Vec::new(),
@@ -152,6 +166,9 @@ impl Fetch {
             self.schedule(now, peers);
         }
         self.conclude(now, peers);
+        if may_request || is_check_due || self.over {
+            self.requeue(now, peers);
+        }
         std::mem::take(&mut self.actions)
     }
 
@@ -170,6 +187,7 @@ impl Fetch {
     /// Ends the download and cancels all requests.
     pub fn stop(&mut self, peers: &mut PeerTable) -> Vec<Action> {
         self.withdraw_all(peers);
+        self.leave_queues(peers);
         self.over = true;
         std::mem::take(&mut self.actions)
     }
@@ -182,6 +200,11 @@ impl Fetch {
     /// The cost of the download so far.
     pub fn stats(&self) -> FetchStats {
         self.stats
+    }
+
+    /// Who waits for the download: a client, until an [`Event::Urgency`] says otherwise.
+    pub fn urgency(&self) -> Urgency {
+        self.urgency
     }
 
     /// Applies an event. Returns whether new requests may be possible.
@@ -224,6 +247,7 @@ impl Fetch {
                 if self.drop_request(node, request, peers) {
                     let retry = retry.clamp(RETRY_MIN, RETRY_MAX);
                     self.sources.avoid(node, now + retry);
+                    self.deferred_at = now;
                 }
             }
             Event::NotFound {
@@ -245,6 +269,12 @@ impl Fetch {
                 }
             }
             Event::Reader { chunk } => self.reader = chunk.min(self.layout.chunks()),
+            Event::Urgency(urgency) => {
+                if urgency < self.urgency {
+                    self.progressed = now;
+                }
+                self.urgency = urgency;
+            }
             Event::Tick => return false,
         }
         true
@@ -306,7 +336,7 @@ impl Fetch {
             self.stats.arrived += len;
             self.obtained(now, chunk, peers);
         }
-        schedule::has_room(&peers.snapshot(now, &node))
+        self.requests.is_empty() || schedule::has_room(&peers.snapshot(now, &node))
     }
 
     /// Marks a chunk as held and cancels other requests for it.
@@ -382,40 +412,11 @@ impl Fetch {
         if self.held().is_full() {
             self.over = true;
             self.actions.push(Action::Done);
-        } else if let Some(error) = self.starved(now) {
+        } else if let Some(error) = self.starved(now, peers) {
             self.withdraw_all(peers);
             self.over = true;
             self.actions.push(Action::Failed(error));
         }
-    }
-
-    /// Looks for more sources while no request is in flight. Returns an error if that lasts too long.
-    fn starved(&mut self, now: Duration) -> Option<FetchError> {
-        let waited = now.saturating_sub(self.progressed);
-        let no_progress = (waited >= NO_PROGRESS_AFTER).then_some(FetchError::NoProgress);
-        if !self.requests.is_empty() {
-            self.starved_since = None;
-            return no_progress;
-        }
-        if self.checked_at != Some(now) {
-            return None;
-        }
-        if self.needed().next().is_none() {
-            // The reader rests.
-            (self.starved_since, self.progressed) = (None, now);
-            return None;
-        }
-        let has_no_source = !self.needed().any(|segment| self.sources.offer(segment));
-        let since = *self.starved_since.get_or_insert(now);
-        let may_search = self.searched.is_none_or(|at| now >= at + SEARCH_EVERY);
-        if may_search && (has_no_source || now >= since + SEARCH_AFTER) {
-            self.searched = Some(now);
-            self.actions.push(Action::FindSources);
-        }
-        if !has_no_source {
-            return no_progress;
-        }
-        (now >= since + NO_SOURCE_AFTER).then_some(FetchError::NoSource)
     }
 }
 
@@ -431,7 +432,3 @@ const RETRY_MAX: Duration = Duration::from_secs(5);
 const RETRY_AFTER_ERROR: Duration = Duration::from_millis(500);
 /// Errors in a row that end a source.
 const ERRORS_MAX: u32 = 3;
-/// More sources are looked for at most this often,
-const SEARCH_EVERY: Duration = Duration::from_secs(1);
-/// and when all that are known let us wait for so long.
-const SEARCH_AFTER: Duration = Duration::from_millis(500);

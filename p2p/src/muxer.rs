@@ -15,6 +15,8 @@ use libp2p::core::muxing::{StreamMuxer, StreamMuxerEvent};
 use libp2p::core::upgrade::{InboundConnectionUpgrade, OutboundConnectionUpgrade, UpgradeInfo};
 use yamux::{Connection, ConnectionError, DEFAULT_CREDIT, Mode, Stream};
 
+use crate::send_queue::{FrameLimit, NoiseLimit};
+use crate::tap::{Hook, Tap};
 use crate::wire::CREDIT_WINDOW;
 
 /// The upgrade of a connection to a [`Muxer`].
@@ -36,8 +38,10 @@ impl Yamux {
         config.set_max_num_streams(self.streams_max);
         config.set_split_send_size(SEND_LEN_MAX);
         config.set_max_connection_receive_window(Some(self.buffered_max()));
+        let limit = NoiseLimit::default();
         Muxer {
-            connection: Connection::new(socket, config, mode),
+            frames: limit.frames.clone(),
+            connection: Connection::new(limit.tap(socket), config, mode),
             inbound: VecDeque::new(),
             acceptor: None,
         }
@@ -75,7 +79,8 @@ impl<C: AsyncRead + AsyncWrite + Unpin> OutboundConnectionUpgrade<C> for Yamux {
 
 /// The streams of one connection.
 pub(crate) struct Muxer<C> {
-    connection: Connection<C>,
+    connection: Connection<Tap<C, NoiseLimit>>,
+    frames: FrameLimit,
     /// Streams that the peer opened and libp2p has not accepted yet.
     inbound: VecDeque<Stream>,
     /// The task that waits for such a stream.
@@ -100,10 +105,10 @@ impl<C: AsyncRead + AsyncWrite + Unpin> Muxer<C> {
 }
 
 impl<C: AsyncRead + AsyncWrite + Unpin> StreamMuxer for Muxer<C> {
-    type Substream = Stream;
+    type Substream = Tap<Stream, FrameLimit>;
     type Error = ConnectionError;
 
-    fn poll_inbound(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<Stream> {
+    fn poll_inbound(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<Self::Substream> {
         if self.inbound.is_empty() {
             self.drive(cx)?;
         }
@@ -111,11 +116,13 @@ impl<C: AsyncRead + AsyncWrite + Unpin> StreamMuxer for Muxer<C> {
             self.acceptor = Some(cx.waker().clone());
             return Poll::Pending;
         };
-        Poll::Ready(Ok(stream))
+        Poll::Ready(Ok(self.frames.clone().tap(stream)))
     }
 
-    fn poll_outbound(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<Stream> {
-        self.connection.poll_new_outbound(cx)
+    fn poll_outbound(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<Self::Substream> {
+        self.connection
+            .poll_new_outbound(cx)
+            .map_ok(|stream| self.frames.clone().tap(stream))
     }
 
     fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {

@@ -12,13 +12,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use libp2p::Multiaddr;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
 
 use crate::bulk::{BulkStream, OpenError};
-use crate::control::REQUEST_LEN_MAX;
+use crate::control::{REQUEST_DEADLINE, REQUEST_LEN_MAX};
 use crate::gate::Gate;
 use crate::identity::Identity;
 use crate::ids::NodeId;
+use crate::link::{Link, Links};
 use crate::network::command::Command;
 use crate::network::supervisor::Supervisor;
 use crate::network::swarm::state::NetworkState;
@@ -54,6 +55,7 @@ const COMMANDS_MAX: usize = 256;
 pub struct Network {
     pub(crate) commands: mpsc::Sender<Command>,
     pub(crate) status: watch::Receiver<Arc<Status>>,
+    links: Links,
 }
 
 /// Everything that the network delivers to the node.
@@ -78,6 +80,7 @@ impl Network {
         let (opened, streams) = mpsc::channel(STREAMS_MAX);
         let (publisher, status) = watch::channel(Arc::default());
         let state = NetworkState::new(options, identity.node_id(), happened, opened, publisher);
+        let links = state.links.clone();
         let supervisor = Supervisor {
             gate,
             identity,
@@ -85,7 +88,14 @@ impl Network {
             inbox,
         };
         supervisor.start()?;
-        Ok((Network { commands, status }, Inbox { events, streams }))
+        Ok((
+            Network {
+                commands,
+                status,
+                links,
+            },
+            Inbox { events, streams },
+        ))
     }
 
     /// Gossips a message to all subscribers of the topic.
@@ -104,15 +114,52 @@ impl Network {
         let _ = self.commands.send(Command::Report(token, verdict)).await;
     }
 
-    /// Sends a control request and waits for the response, at most [`REQUEST_DEADLINE`](crate::control::REQUEST_DEADLINE).
+    /// Sends a control request when its turn has come, and waits for the response as long as the
+    /// link makes progress.
     ///
     /// **Errors**: [`RequestError`]; the peer may have seen the request.
     pub async fn request(&self, node: NodeId, bytes: Bytes) -> Result<Bytes, RequestError> {
+        let link = self.link(node);
+        self.request_in_turn(node, bytes, link.requests().turn())
+            .await
+    }
+
+    /// Like [`Network::request`], for a question that is not worth a place in the queue.
+    pub async fn try_request(&self, node: NodeId, bytes: Bytes) -> Result<Bytes, RequestError> {
+        let turn = self
+            .link(node)
+            .requests()
+            .free_turn()
+            .ok_or(RequestError::TooMany)?;
+        self.request_in_turn(node, bytes, async { turn }).await
+    }
+
+    async fn request_in_turn(
+        &self,
+        node: NodeId,
+        bytes: Bytes,
+        turn: impl Future<Output = OwnedSemaphorePermit>,
+    ) -> Result<Bytes, RequestError> {
         if bytes.len() > REQUEST_LEN_MAX {
             return Err(RequestError::Length(bytes.len()));
         }
-        let response = self.call(|reply| Command::Request(node, bytes, reply));
-        response.await.unwrap_or(Err(RequestError::Unavailable))
+        let response = async {
+            let turn = turn.await;
+            let response = self.call(|reply| Command::Request(node, bytes, turn, reply));
+            response.await.unwrap_or(Err(RequestError::Unavailable))
+        };
+        let response = self.link(node).wait(REQUEST_DEADLINE, response).await;
+        response.unwrap_or(Err(RequestError::Deadline))
+    }
+
+    /// The link to a node, which tells whether the node is alive.
+    pub fn link(&self, node: NodeId) -> Link {
+        self.links.to(node)
+    }
+
+    /// The links to all nodes.
+    pub fn links(&self) -> &Links {
+        &self.links
     }
 
     /// Opens a bulk stream to a node that is connected without a relay.

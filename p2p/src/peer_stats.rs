@@ -8,12 +8,18 @@ use std::time::Duration;
 use attic_store::Backoff;
 
 use crate::ids::NodeId;
+use crate::progress::Progress;
 
 /// Maximum tracked peers. The least recently used is evicted, unbanned peers first.
 pub const PEERS_MAX: usize = 1024;
 /// Bounds of a peer's in-flight limit, in bytes.
 const IN_FLIGHT_MIN: u64 = 1 << 20;
 const IN_FLIGHT_MAX: u64 = 32 << 20;
+/// A slow peer is asked for less than [`IN_FLIGHT_MIN`]: what it sends in this time, and a chunk at least.
+const QUEUE_TIME_MAX: Duration = Duration::from_secs(8);
+const SLOW_IN_FLIGHT_MIN: u64 = 128 << 10;
+/// Links below this many bytes a second are taken to share one line.
+const SHARED_LINE_RATE: u64 = 4 << 20;
 /// How long a peer that made no progress is avoided.
 pub const DEMOTED_FOR: Duration = Duration::from_secs(30);
 /// Duration of a peer's first ban.
@@ -30,6 +36,19 @@ pub struct PeerTable {
     /// Peers in LRU order, keyed by an increasing counter.
     uses: BTreeMap<u64, NodeId>,
     next_use: u64,
+    /// How many downloads of each urgency wait for room at a peer.
+    waiting: BTreeMap<(Urgency, NodeId), u32>,
+}
+
+/// Who waits for a download, most urgent first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Urgency {
+    /// A client.
+    Client,
+    /// A client will ask for it soon.
+    Ahead,
+    /// Nobody.
+    Copy,
 }
 
 /// A snapshot of a peer, for source selection.
@@ -45,11 +64,32 @@ pub struct PeerSnapshot {
     pub(crate) goodput: u64,
     pub(crate) demoted: bool,
     pub(crate) banned: bool,
+    pub(crate) link: Progress,
+}
+
+impl PeerSnapshot {
+    /// Whether the peer owes no chunk.
+    pub fn is_idle(&self) -> bool {
+        self.outstanding == 0
+    }
+
+    /// When `bytes` would have arrived if they were asked for now. `None` while the peer owes its first bytes.
+    pub(crate) fn time_for(&self, now: Duration, bytes: u64) -> Option<Duration> {
+        let micros = match self.goodput {
+            0 if self.outstanding > 0 => return None,
+            0 => 0,
+            goodput => (self.outstanding + bytes).saturating_mul(1_000_000) / goodput,
+        };
+        Some(Duration::from_micros(micros) + self.link.delay(now))
+    }
 }
 
 #[derive(Debug, Default)]
 struct Peer {
     last_use: u64,
+    link: Progress,
+    /// When the last delta came. Deltas take far less of the link than was asked for.
+    delta_at: Option<Duration>,
     goodput: u64,
     rtt: Option<Duration>,
     outstanding: u64,
@@ -91,6 +131,7 @@ impl PeerTable {
         let peer = self.touch(node);
         peer.outstanding = peer.outstanding.saturating_sub(bytes);
         peer.window_bytes += delta_len;
+        peer.delta_at = Some(now);
         // Short deltas do not fill the link, so they show only what it carries at least.
         let known = peer.goodput;
         peer.sample(now);
@@ -107,6 +148,37 @@ impl PeerTable {
     pub fn observe_rtt(&mut self, node: NodeId, rtt: Duration) {
         let peer = self.touch(node);
         peer.rtt = Some(peer.rtt.map_or(rtt, |known| known.min(rtt)));
+    }
+
+    /// Takes the state of the peer's link. A source without one is judged by its chunks alone.
+    pub fn observe_link(&mut self, node: NodeId, link: Progress) {
+        self.touch(node).link = link;
+    }
+
+    /// A download begins to wait for room at a peer.
+    pub(crate) fn enqueue(&mut self, urgency: Urgency, node: NodeId) {
+        *self.waiting.entry((urgency, node)).or_default() += 1;
+    }
+
+    /// Undoes one `enqueue`.
+    pub(crate) fn dequeue(&mut self, urgency: Urgency, node: NodeId) {
+        if let Some(count @ 2..) = self.waiting.remove(&(urgency, node)) {
+            self.waiting.insert((urgency, node), count - 1);
+        }
+    }
+
+    /// Whether a more urgent download waits for the peer. A copy also yields on a line that it may share.
+    pub(crate) fn is_outranked(&self, urgency: Urgency, node: &NodeId) -> bool {
+        let is_slow = |node| {
+            self.peers
+                .get(node)
+                .is_some_and(|peer| (1..SHARED_LINE_RATE).contains(&peer.goodput))
+        };
+        let yields_line = urgency == Urgency::Copy && is_slow(node);
+        self.waiting
+            .keys()
+            .take_while(|(other, _)| *other < urgency)
+            .any(|(_, peer)| peer == node || (yields_line && is_slow(peer)))
     }
 
     /// Demotes the peer for [`DEMOTED_FOR`]. It is then used only for data that no other peer has.
@@ -150,7 +222,8 @@ impl PeerTable {
         let filled = peer.bandwidth_delay();
         PeerSnapshot {
             outstanding: peer.outstanding,
-            in_flight_max: (2 * filled).clamp(IN_FLIGHT_MIN, IN_FLIGHT_MAX),
+            in_flight_max: (2 * filled).clamp(peer.in_flight_min(now), IN_FLIGHT_MAX),
+            link: peer.link,
             score: peer.score(),
             goodput: peer.goodput,
             demoted: peer.demoted_until.is_some_and(|until| until > now),
@@ -201,6 +274,15 @@ impl Peer {
             known => known,
         };
         goodput.saturating_mul(SCORE_SCALE) / (SCORE_SCALE + self.outstanding)
+    }
+
+    fn in_flight_min(&self, now: Duration) -> u64 {
+        if self.goodput == 0 || self.delta_at.is_some_and(|at| now < at + QUEUE_TIME_MAX) {
+            return IN_FLIGHT_MIN;
+        }
+        self.goodput
+            .saturating_mul(QUEUE_TIME_MAX.as_secs())
+            .clamp(SLOW_IN_FLIGHT_MIN, IN_FLIGHT_MIN)
     }
 
     fn bandwidth_delay(&self) -> u64 {

@@ -4,7 +4,7 @@
 //! returns lookups, reads and frames to send. It buffers only the manifests being sent.
 //!
 //! - At most [`SLOTS_MAX`] peers are served at a time. Others get a retry delay instead of being
-//!   queued. A peer yields its slot after [`TURN_LEN`] if others are waiting.
+//!   queued. A peer yields its slot after [`TURN_LEN`] or [`TURN_TIME`] if others are waiting.
 //! - Peers are served round-robin, with similar byte counts. Client fetches take priority over
 //!   replication.
 //! - A peer that queries an object is fetching it, and receives the list of other fetchers so that
@@ -26,6 +26,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::fetch::WAIT_MAX;
 use crate::ids::NodeId;
 use crate::provider::requester::{Job, Piece, Requester};
 use crate::wire::{
@@ -50,6 +51,8 @@ pub const REQUESTS_MAX: usize = 64 + crate::wire::OBJECTS_MAX;
 pub const WATCHES_MAX: usize = 256;
 /// Bytes after which a peer makes room for others that wait.
 pub const TURN_LEN: u64 = 64 << 20;
+/// The same for a slow peer.
+pub const TURN_TIME: Duration = Duration::from_secs(10);
 /// The largest NAR that is sent whole for a [`Frame::GetMany`], in bytes of frames.
 pub const SMALL_LEN_MAX: u64 = 4 << 20;
 /// When a refused peer should ask again.
@@ -239,10 +242,12 @@ impl Provider {
         let contested = self.refused_at.is_some_and(|at| now < at + CONTESTED_FOR);
         let requester = self.requester(peer);
         if requester.requests() > 0 {
-            let turn_over = contested && requester.sent_in_turn >= TURN_LEN;
+            let turn_over = contested
+                && (requester.sent_in_turn >= TURN_LEN || now >= requester.turn_began + TURN_TIME);
             return !turn_over && requester.requests() < REQUESTS_MAX;
         }
         requester.sent_in_turn = 0;
+        requester.turn_began = now;
         if background {
             return slots < BACKGROUND_SLOTS_MAX;
         }
@@ -341,7 +346,7 @@ impl Provider {
             object: lookup.object,
             layout: copy.layout,
             priority: Priority::Client,
-            expires: now + DEFAULT_DEADLINE,
+            expires: now + WAIT_MAX,
             manifest: Bytes::new(),
             manifest_sent: 0,
             ranges: VecDeque::new(),
@@ -371,7 +376,7 @@ impl Provider {
                 return self.send(peer, Frame::Error { req, code });
             }
         }
-        self.requester(peer).jobs.push_back(job);
+        self.requester(peer).enqueue(job);
         if !self.turns.contains(&peer) {
             self.turns.push_back(peer);
         }
@@ -499,5 +504,3 @@ impl Provider {
 const QUANTUM: u64 = 128 << 10;
 /// How long after a refusal slots count as contested.
 const CONTESTED_FOR: Duration = Duration::from_secs(1);
-/// Deadline of requests that state none.
-const DEFAULT_DEADLINE: Duration = Duration::from_secs(30);

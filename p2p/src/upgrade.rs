@@ -14,11 +14,10 @@
 //!   1       (one byte: accepted) →
 //! ```
 
-use std::io;
-use std::iter;
 use std::panic::AssertUnwindSafe;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use std::{io, iter};
 
 use futures::future::{BoxFuture, FutureExt};
 use futures::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -29,15 +28,19 @@ use libp2p::core::upgrade::{
 };
 use libp2p::{PeerId, noise, relay, tcp};
 #[cfg(target_os = "linux")]
-use rustix::net::sockopt::set_tcp_user_timeout;
-use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepidle, set_tcp_keepintvl};
+use rustix::net::sockopt::{
+    set_socket_keepalive, set_tcp_keepidle, set_tcp_keepintvl, set_tcp_user_timeout,
+};
 use thiserror::Error;
 use tokio::time::timeout;
 
 use crate::gate::{GATE_MESSAGE_LEN_MAX, Gate, Refusal};
 use crate::identity::Identity;
 use crate::ids::NodeId;
+use crate::link::{Link, Links};
 use crate::muxer::Yamux;
+use crate::send_queue::SocketLimit;
+use crate::tap::{Hook, Tap};
 
 /// The protocol name of the secured upgrade.
 const PROTOCOL: &str = "/attic-node/noise/1";
@@ -70,19 +73,21 @@ const LOST_AFTER: Duration = Duration::from_secs(15);
 pub fn with_streams(
     identity: &Identity,
     gate: Arc<dyn Gate>,
+    links: Links,
     circuits: Option<relay::client::Transport>,
     streams_max: usize,
 ) -> Result<Boxed<(PeerId, StreamMuxerBox)>, noise::Error> {
     let secured = Secured {
         noise: noise::Config::new(identity.keypair())?,
         gate,
+        links,
     };
     let circuits = circuits.map_or_else(OptionalTransport::none, OptionalTransport::some);
     let tcp = tcp::tokio::Transport::new(tcp::Config::new().nodelay(true)).map(|socket, _| {
         if let Err(error) = notice_loss(&socket.0) {
             tracing::debug!(%error, "cannot set TCP keepalive");
         }
-        socket
+        SocketLimit::default().tap(socket)
     });
     Ok(circuits
         .or_transport(tcp)
@@ -108,6 +113,19 @@ fn notice_loss(socket: &tokio::net::TcpStream) -> io::Result<()> {
 struct Secured {
     noise: noise::Config,
     gate: Arc<dyn Gate>,
+    links: Links,
+}
+
+/// Reports encrypted bytes to the peer's link, once the peer is admitted.
+#[derive(Clone, Default)]
+struct Meter(Arc<OnceLock<Link>>);
+
+impl<T: AsyncWrite + Unpin> Hook<T> for Meter {
+    fn on_read(&mut self, len: usize) {
+        if let Some(link) = self.0.get() {
+            link.received(len);
+        }
+    }
 }
 
 impl UpgradeInfo for Secured {
@@ -120,12 +138,14 @@ impl UpgradeInfo for Secured {
 }
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> InboundConnectionUpgrade<T> for Secured {
-    type Output = (PeerId, noise::Output<T>);
+    type Output = (PeerId, noise::Output<Tap<T, Meter>>);
     type Error = UpgradeError;
     type Future = BoxFuture<'static, Result<Self::Output, UpgradeError>>;
 
     fn upgrade_inbound(self, socket: T, info: Self::Info) -> Self::Future {
         guarded(async move {
+            let meter = Meter::default();
+            let socket = meter.clone().tap(socket);
             let (peer, mut channel) = self.noise.upgrade_inbound(socket, info).await?;
             let remote = node_of(&peer)?;
             let hello = receive(&mut channel).await?;
@@ -141,18 +161,21 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> InboundConnectionUpgrad
             if verdict != [ACCEPTED] {
                 return Err(UpgradeError::NotAccepted);
             }
+            meter.0.get_or_init(|| self.links.to(remote));
             Ok((peer, channel))
         })
     }
 }
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> OutboundConnectionUpgrade<T> for Secured {
-    type Output = (PeerId, noise::Output<T>);
+    type Output = (PeerId, noise::Output<Tap<T, Meter>>);
     type Error = UpgradeError;
     type Future = BoxFuture<'static, Result<Self::Output, UpgradeError>>;
 
     fn upgrade_outbound(self, socket: T, info: Self::Info) -> Self::Future {
         guarded(async move {
+            let meter = Meter::default();
+            let socket = meter.clone().tap(socket);
             let (peer, mut channel) = self.noise.upgrade_outbound(socket, info).await?;
             let remote = node_of(&peer)?;
             send(&mut channel, &self.gate.hello(remote)).await?;
@@ -161,6 +184,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> OutboundConnectionUpgra
             accepted.map_err(UpgradeError::Refused)?;
             channel.write_all(&[ACCEPTED]).await?;
             channel.flush().await?;
+            meter.0.get_or_init(|| self.links.to(remote));
             Ok((peer, channel))
         })
     }

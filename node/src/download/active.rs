@@ -4,7 +4,8 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 
 use attic_p2p::ids::NodeId;
-use attic_p2p::wire::{Have, Priority};
+use attic_p2p::peer_stats::Urgency;
+use attic_p2p::wire::Have;
 use attic_store::{Lease, Store};
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -125,12 +126,13 @@ impl Download {
         self.state.borrow().first_needed() as u32
     }
 
-    pub(crate) fn priority(&self) -> Priority {
-        if self.has_client() {
-            Priority::Client
-        } else {
-            Priority::Background
-        }
+    pub(crate) fn urgency(&self) -> Urgency {
+        let handles = &self.state.borrow().handles;
+        handles
+            .iter()
+            .map(|purpose| purpose.urgency())
+            .min()
+            .unwrap_or(Urgency::Copy)
     }
 
     pub(crate) fn take_requesters(&self) -> Vec<NodeId> {
@@ -171,7 +173,7 @@ impl Download {
     }
 
     pub(crate) fn has_client(&self) -> bool {
-        self.state.borrow().handles.contains(&Purpose::Client)
+        self.state.borrow().has_client()
     }
 
     /// Has the NAR stored as soon as it is verified, even while clients are busy.

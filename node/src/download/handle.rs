@@ -13,17 +13,23 @@ pub(crate) struct Handle {
 }
 
 impl Handle {
-    /// Call only under the lock of the table, which also guards the end of unused downloads.
+    /// Call only beside another handle, or under the lock of the table, which guards the end of
+    /// unused downloads.
     pub(super) fn new(download: Arc<Download>, purpose: Purpose) -> Handle {
-        if purpose == Purpose::Client {
+        if purpose.is_for_client() {
             download.storage.note_client();
         }
         download.update(|state| {
             state.handles.push(purpose);
             state.handles_opened += 1;
-            state.is_urgent |= purpose != Purpose::Client;
+            state.is_urgent |= !purpose.is_for_client();
         });
         Handle { download, purpose }
+    }
+
+    /// The client has asked for a NAR that was fetched ahead. `self` keeps the download alive meanwhile.
+    pub(crate) fn into_client(self) -> Handle {
+        Handle::new(self.download(), Purpose::Client)
     }
 
     /// The download, which this does not keep running.

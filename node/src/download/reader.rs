@@ -6,9 +6,10 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::download::block::Block;
 use crate::download::error::DownloadError;
@@ -56,12 +57,18 @@ impl Reader {
 
     /// Waits for the first bytes, so that most failures come before a status line.
     ///
-    /// At `deadline`, succeeds without them if every chunk of a known manifest has a source.
+    /// After [`STATUS_AFTER`], succeeds without them once every chunk of a known manifest has a source.
     pub(crate) async fn start(&mut self, deadline: Instant) -> Result<(), DownloadError> {
-        match timeout_at(deadline, self.fill()).await {
-            Ok(filled) => filled,
-            Err(_) if self.handle.chunk_map().is_some() && self.handle.is_available() => Ok(()),
-            Err(_) => Err(DownloadError::Timeout),
+        let download = self.handle.download();
+        let has_sources = async {
+            sleep(STATUS_AFTER).await;
+            download
+                .until(|state| (state.segments.is_some() && state.is_available).then_some(()))
+                .await;
+        };
+        tokio::select! {
+            filled = timeout_at(deadline, self.fill()) => filled.map_err(|_| DownloadError::Timeout)?,
+            () = has_sources => Ok(()),
         }
     }
 
@@ -175,3 +182,5 @@ impl Drop for Reader {
 
 /// Bytes read at a time, rounded up to whole blocks.
 const READ_LEN: u64 = 1 << 20;
+/// Below the time-outs of common proxies.
+const STATUS_AFTER: Duration = Duration::from_secs(20);

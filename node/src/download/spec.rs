@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use attic_p2p::ids::{CacheId, ManifestId};
+use attic_p2p::peer_stats::Urgency;
 use attic_p2p::wire::Object;
 use attic_store::{FileHash, NarHash, StorePathHash};
 
@@ -90,10 +91,26 @@ pub(crate) enum Holdback {
 pub(crate) enum Purpose {
     /// A client of this node is waiting.
     Client,
+    /// A client will ask for the NAR soon.
+    Ahead,
     /// Another member reads the NAR through this node.
     Peer,
     /// A background job wants the NAR in the store.
     Copy,
+}
+
+impl Purpose {
+    pub(super) fn is_for_client(self) -> bool {
+        matches!(self, Purpose::Client | Purpose::Ahead)
+    }
+
+    pub(super) fn urgency(self) -> Urgency {
+        match self {
+            Purpose::Client | Purpose::Peer => Urgency::Client,
+            Purpose::Ahead => Urgency::Ahead,
+            Purpose::Copy => Urgency::Copy,
+        }
+    }
 }
 
 /// How the bytes of a NAR are sent.

@@ -196,8 +196,12 @@ impl State {
         first.unwrap_or(self.slots.len())
     }
 
+    pub(super) fn has_client(&self) -> bool {
+        self.handles.iter().any(|purpose| purpose.is_for_client())
+    }
+
     fn awaits_reader(&self) -> bool {
-        self.readers_opened == 0 && self.handles.contains(&Purpose::Client)
+        self.readers_opened == 0 && self.has_client()
     }
 
     fn positions(&self) -> impl Iterator<Item = usize> {

@@ -26,10 +26,10 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::AbortHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::exchange::link_speed::Answer;
-use crate::exchange::stream::{FrameReader, LinkError, OPEN_DEADLINE, Violation, greeting, send};
+use crate::exchange::stream::{FrameReader, LinkError, Violation, greeting, send};
 use crate::exchange::traffic::Traffic;
 
 /// A request to a peer.
@@ -299,8 +299,12 @@ impl Link {
     }
 
     async fn serve(&self, queue: mpsc::Receiver<Encoded>) -> Result<(), LinkError> {
-        let opening = timeout(OPEN_DEADLINE, self.parts.network.open_bulk(self.node));
-        let stream = opening.await.map_err(|_| LinkError::OpenDeadline)??;
+        let network = &self.parts.network;
+        let opening = network.open_bulk(self.node);
+        let stream = network
+            .link(self.node)
+            .wait(OPEN_PATIENCE, opening)
+            .await??;
         let (sender, receiver) = stream.split();
         tokio::select! {
             outcome = self.write(sender, queue) => outcome,
@@ -337,6 +341,11 @@ impl Link {
         let parts = &self.parts;
         let mut frames = FrameReader::new(receiver, parts.cluster);
         let mut received = 0;
+        parts
+            .network
+            .link(self.node)
+            .wait(OPEN_PATIENCE, frames.greeting())
+            .await??;
         while let Some(frame) = frames.next().await? {
             if let Frame::Data { bytes, .. } | Frame::Delta { bytes, .. } = &frame {
                 received += bytes.len() as u64;
@@ -533,6 +542,8 @@ impl Request {
 
 /// Bytes that one permit of the shared memory stands for.
 pub(crate) const MEMORY_UNIT: usize = 1024;
+/// The silence after which a stream that has not been greeted is given up.
+const OPEN_PATIENCE: Duration = Duration::from_secs(10);
 /// A stream without requests is closed after this long.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 /// Maximum queued requests. Beyond this the peer counts as stuck.

@@ -3,6 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use attic_p2p::progress::FAR_ROUND_TRIP;
+
 /// A chunk or a piece that a peer has sent.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Answer {
@@ -66,7 +68,6 @@ impl LinkSpeed {
 
 /// 120 Mbit/s, so that a link of 100 is clearly slow. At 300, frames arrive sooner than deltas.
 const FAST_RATE: u64 = 15_000_000;
-const FAR_ROUND_TRIP: Duration = Duration::from_millis(5);
 const SLOW_FOR: Duration = Duration::from_secs(10 * 60);
 /// A shorter answer shows the round trip rather than the rate.
 const ANSWER_LEN_MIN: u64 = 16 << 10;

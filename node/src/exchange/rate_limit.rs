@@ -25,6 +25,11 @@ impl RateLimit {
         self.rate.map_or(u64::MAX, NonZeroU64::get)
     }
 
+    /// The bytes to send at a time: those of 20 ms, and a packet at least.
+    pub(crate) fn slice_len(&self) -> u64 {
+        (self.per_second() / 50).max(1024)
+    }
+
     /// The time that the next call of [`RateLimit::wait`] would take.
     pub(crate) fn backlog(&self) -> Duration {
         self.free_at.lock().duration_since(Instant::now())

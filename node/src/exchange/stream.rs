@@ -1,12 +1,10 @@
 //! The frames of a bulk stream, in either direction.
 
-use std::time::Duration;
-
 use attic_p2p::bulk::{BulkError, BulkReceiver, BulkSender, OpenError};
 use attic_p2p::ids::ClusterId;
+use attic_p2p::link::Stalled;
 use attic_p2p::wire::{CREDIT_WINDOW, Decoder, Encoded, Frame, Hello, PROTOCOL, WireError};
 use thiserror::Error;
-use tokio::time::timeout;
 
 /// The first frame that each side sends.
 pub(crate) fn greeting(cluster: ClusterId) -> Frame {
@@ -18,7 +16,7 @@ pub(crate) fn greeting(cluster: ClusterId) -> Frame {
     })
 }
 
-/// The frames of a stream after its greeting, which must come first, in time, and only once.
+/// The frames of a stream after its greeting, which must come first and only once.
 pub(crate) struct FrameReader {
     receiver: BulkReceiver,
     decoder: Decoder,
@@ -36,39 +34,46 @@ impl FrameReader {
         }
     }
 
-    pub(crate) async fn next(&mut self) -> Result<Option<Frame>, LinkError> {
-        loop {
-            match (self.decoder.next().map_err(Violation::Wire)?, self.greeted) {
-                (Some(Frame::Hello(hello)), false) if hello.protocol >= PROTOCOL => {
-                    if hello.cluster != self.cluster {
-                        return Err(Violation::Cluster.into());
-                    }
-                    self.greeted = true;
+    /// Waits for the greeting, unless it has come.
+    pub(crate) async fn greeting(&mut self) -> Result<(), LinkError> {
+        if self.greeted {
+            return Ok(());
+        }
+        match self.any_frame().await?.ok_or(LinkError::Ended)? {
+            Frame::Hello(hello) if hello.protocol >= PROTOCOL => {
+                if hello.cluster != self.cluster {
+                    return Err(Violation::Cluster.into());
                 }
-                (Some(Frame::Hello(_)), _) | (Some(_), false) => {
-                    return Err(Violation::Greeting.into());
-                }
-                (Some(frame), true) => return Ok(Some(frame)),
-                (None, greeted) => {
-                    let more = self.receiver.receive();
-                    let more = if greeted {
-                        more.await
-                    } else {
-                        timeout(HELLO_DEADLINE, more)
-                            .await
-                            .map_err(|_| LinkError::Stuck)?
-                    };
-                    let Some(bytes) = more? else { return Ok(None) };
-                    self.decoder.feed(&bytes);
-                }
+                self.greeted = true;
+                Ok(())
             }
+            _ => Err(Violation::Greeting.into()),
+        }
+    }
+
+    pub(crate) async fn next(&mut self) -> Result<Option<Frame>, LinkError> {
+        self.greeting().await?;
+        match self.any_frame().await? {
+            Some(Frame::Hello(_)) => Err(Violation::Greeting.into()),
+            frame => Ok(frame),
+        }
+    }
+
+    async fn any_frame(&mut self) -> Result<Option<Frame>, LinkError> {
+        loop {
+            if let Some(frame) = self.decoder.next().map_err(Violation::Wire)? {
+                return Ok(Some(frame));
+            }
+            let Some(bytes) = self.receiver.receive().await? else {
+                return Ok(None);
+            };
+            self.decoder.feed(&bytes);
         }
     }
 }
 
 pub(crate) async fn send(sender: &mut BulkSender, frame: Encoded) -> Result<(), LinkError> {
-    let sent = timeout(SEND_DEADLINE, sender.send(&frame.head, &frame.body)).await;
-    Ok(sent.map_err(|_| LinkError::Stuck)??)
+    Ok(sender.send(&frame.head, &frame.body).await?)
 }
 
 /// The reason a link ended, other than being idle.
@@ -76,8 +81,8 @@ pub(crate) async fn send(sender: &mut BulkSender, frame: Encoded) -> Result<(), 
 pub(crate) enum LinkError {
     #[error("open bulk stream")]
     Open(#[from] OpenError),
-    #[error("no bulk stream within {} s", OPEN_DEADLINE.as_secs())]
-    OpenDeadline,
+    #[error(transparent)]
+    Stalled(#[from] Stalled),
     #[error(transparent)]
     Stream(#[from] BulkError),
     #[error("the peer is unresponsive")]
@@ -102,7 +107,3 @@ pub(crate) enum Violation {
     #[error("more bytes than it had credit for")]
     Overrun,
 }
-
-const HELLO_DEADLINE: Duration = Duration::from_secs(10);
-const SEND_DEADLINE: Duration = Duration::from_secs(30);
-pub(crate) const OPEN_DEADLINE: Duration = Duration::from_secs(10);

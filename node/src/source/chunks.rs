@@ -10,6 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use attic_p2p::fetch::WAIT_MAX;
 use attic_p2p::provider;
 use attic_store::StorePathHash;
 use parking_lot::Mutex;
@@ -67,7 +68,7 @@ impl ChunkFetcher {
             file: Some(nar.file),
             keep_as: Some(keep_as),
             holdback: Holdback::NarEnd,
-            timeout: FIRST_BYTES_MAX,
+            timeout: WAIT_MAX,
             linger: LINGER,
         }
     }
@@ -86,7 +87,6 @@ impl ChunkFetcher {
     }
 }
 
-const FIRST_BYTES_MAX: Duration = Duration::from_secs(20);
 const LINGER: Duration = Duration::from_secs(2);
 /// Queued progress events. Further ones wait in their transfers.
 const PROGRESS_MAX: usize = 1024;

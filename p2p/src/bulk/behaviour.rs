@@ -21,11 +21,16 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use super::{BulkStream, OpenError, STREAMS_IN_MAX, STREAMS_OUT_MAX};
 use crate::dialer::is_circuit;
 use crate::ids::NodeId;
+use crate::link::Link;
 
 const PROTOCOL: StreamProtocol = StreamProtocol::new("/attic-node/bulk/1");
 
-/// Returns the opened stream to the caller.
-type Opener = oneshot::Sender<Result<BulkStream, OpenError>>;
+/// A caller that waits for a stream.
+#[derive(Debug)]
+pub(crate) struct Opener {
+    pub(crate) link: Link,
+    pub(crate) reply: oneshot::Sender<Result<BulkStream, OpenError>>,
+}
 
 #[derive(Debug)]
 pub(crate) enum Event {
@@ -137,7 +142,7 @@ impl ConnectionHandler for Handler {
 
     fn on_behaviour_event(&mut self, opener: Opener) {
         let Ok(slot) = Arc::clone(&self.outbound).try_acquire_owned() else {
-            let _ = opener.send(Err(OpenError::TooMany));
+            let _ = opener.reply.send(Err(OpenError::TooMany));
             return;
         };
         let protocol = SubstreamProtocol::new(ReadyUpgrade::new(PROTOCOL), (opener, slot));
@@ -149,18 +154,21 @@ impl ConnectionHandler for Handler {
         match event {
             ConnectionEvent::FullyNegotiatedInbound(stream) => {
                 let event = match Arc::clone(&self.inbound).try_acquire_owned() {
-                    Ok(slot) => Event::Opened(BulkStream::new(self.node, stream.protocol, slot)),
+                    Ok(slot) => {
+                        Event::Opened(BulkStream::new(self.node, stream.protocol, slot, None))
+                    }
                     Err(_) => Event::Surplus(self.node),
                 };
                 self.events.push_back(HandlerEvent::NotifyBehaviour(event));
             }
             ConnectionEvent::FullyNegotiatedOutbound(stream) => {
                 let (opener, slot) = stream.info;
-                let _ = opener.send(Ok(BulkStream::new(self.node, stream.protocol, slot)));
+                let opened = BulkStream::new(self.node, stream.protocol, slot, Some(opener.link));
+                let _ = opener.reply.send(Ok(opened));
             }
             ConnectionEvent::DialUpgradeError(error) => {
                 let (opener, _) = error.info;
-                let _ = opener.send(Err(OpenError::Unsupported));
+                let _ = opener.reply.send(Err(OpenError::Unsupported));
             }
             // Addresses and protocols of the peer make no difference here.
             _ => {}

@@ -5,6 +5,7 @@ use std::time::Duration;
 use thiserror::Error;
 
 use crate::ids::NodeId;
+use crate::peer_stats::Urgency;
 use crate::wire::{ChunkRange, Have};
 
 /// Network distance of a source. Nearer sources are preferred.
@@ -113,6 +114,8 @@ pub enum Event {
         /// The chunk's index, or the chunk count when the reader is done.
         chunk: u32,
     },
+    /// Somebody else waits for the download now.
+    Urgency(Urgency),
     /// Time passed.
     Tick,
 }

@@ -5,9 +5,9 @@ use std::time::Duration;
 use super::chunks::ranges;
 use super::requests::Request;
 use super::sources::Source;
-use super::{ACTIVE_MAX, Action, Fetch, Tier, WINDOW};
+use super::{ACTIVE_MAX, Action, Fetch, Tier, WAIT_MAX, WINDOW};
 use crate::ids::NodeId;
-use crate::peer_stats::{PeerSnapshot, PeerTable};
+use crate::peer_stats::{PeerSnapshot, PeerTable, Urgency};
 
 /// A source that can take another request.
 struct Candidate {
@@ -74,7 +74,7 @@ impl Fetch {
             node,
             request,
             ranges,
-            deadline: DEADLINE,
+            deadline: self.deadline(&node),
         });
     }
 
@@ -110,18 +110,57 @@ impl Fetch {
             source.retry_at <= now && (source.in_flight > 0 || place)
         });
         let snapshots = candidates.map(|(node, _)| (*node, peers.snapshot(now, node)));
-        // A download without any request goes first, or a large one would keep the peer to itself.
-        let may_begin = |peer: &PeerSnapshot| {
-            self.requests.is_empty() && peer.goodput > 0 && peer.outstanding < peer.in_flight_max
-        };
-        let open =
-            snapshots.filter(|(_, peer)| !peer.banned && (has_room(peer) || may_begin(peer)));
+        let open = snapshots.filter(|(node, peer)| {
+            !peer.banned && self.has_turn(peer) && !peers.is_outranked(self.urgency, node)
+        });
         open.map(|(node, snapshot)| Candidate {
             node,
             score: snapshot.score,
             block: block(&snapshot),
         })
         .collect()
+    }
+
+    /// A download without any request goes first, or a large one would keep the peer to itself.
+    fn has_turn(&self, peer: &PeerSnapshot) -> bool {
+        let may_begin = match self.urgency {
+            Urgency::Client => true,
+            Urgency::Ahead => peer.goodput > 0 && peer.outstanding < peer.in_flight_max,
+            Urgency::Copy => false,
+        };
+        has_room(peer) || (may_begin && self.requests.is_empty())
+    }
+
+    /// Tells less urgent downloads at which peers this one waits for room.
+    pub(super) fn requeue(&mut self, now: Duration, peers: &mut PeerTable) {
+        self.leave_queues(peers);
+        if self.over {
+            return;
+        }
+        for (node, source) in self.sources.iter() {
+            let is_wanted =
+                |segment| self.chunks.open_in(segment) > 0 && source.have.contains(segment);
+            let must_wait =
+                !has_room(&peers.snapshot(now, node)) || peers.is_outranked(self.urgency, node);
+            if must_wait && source.is_ready(now) && self.needed().any(is_wanted) {
+                peers.enqueue(self.urgency, *node);
+                self.queued_at.push((self.urgency, *node));
+            }
+        }
+    }
+
+    pub(super) fn leave_queues(&mut self, peers: &mut PeerTable) {
+        for (urgency, node) in self.queued_at.drain(..) {
+            peers.dequeue(urgency, node);
+        }
+    }
+
+    /// The time after which a request is lost. For a peer that is a last resort, as its link tells sooner.
+    pub(super) fn deadline(&self, node: &NodeId) -> Duration {
+        match self.sources.get(node) {
+            Some(source) if source.tier == Tier::Origin => ORIGIN_DEADLINE,
+            _ => WAIT_MAX,
+        }
     }
 
     /// The most urgent segment with open chunks that a source in `open` can serve.
@@ -135,15 +174,13 @@ impl Fetch {
         };
         window.clone().find(requestable).or_else(|| {
             let others = (0..window.start).chain(window.end..self.layout.segments());
-            others
-                .filter(requestable)
-                .min_by_key(|at| self.urgency(*at))
+            others.filter(requestable).min_by_key(|at| self.rank(*at))
         })
     }
 
     /// Priority of a segment beyond the window, lowest first. Started segments lead, since only
     /// complete ones can be shared; then the rarest, with random tie-breaking.
-    fn urgency(&self, segment: u32) -> (bool, u16, u64) {
+    fn rank(&self, segment: u32) -> (bool, u16, u64) {
         let untouched = !self.chunks.is_started(segment);
         let holders = self.sources.usable_holders(segment);
         (untouched, holders, self.random.tie(segment))
@@ -198,6 +235,7 @@ pub(super) fn has_room(snapshot: &PeerSnapshot) -> bool {
 fn block(snapshot: &PeerSnapshot) -> u64 {
     match snapshot.goodput {
         0 => BLOCK_MIN,
+        _ if snapshot.outstanding >= snapshot.in_flight_max => BLOCK_MIN,
         _ => (snapshot.in_flight_max / 2).min(BLOCK_MAX),
     }
 }
@@ -206,5 +244,5 @@ const BLOCK_MIN: u64 = 128 << 10;
 const BLOCK_MAX: u64 = 4 << 20;
 /// A source with outstanding requests stops counting as active after this much silence.
 const SILENT_AFTER: Duration = Duration::from_millis(100);
-/// The request timeout. Far longer than stall detection takes.
-pub(super) const DEADLINE: Duration = Duration::from_secs(15);
+/// Far longer than stall detection takes.
+const ORIGIN_DEADLINE: Duration = Duration::from_secs(15);

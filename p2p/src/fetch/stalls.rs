@@ -4,7 +4,6 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use super::requests::Request;
-use super::schedule::DEADLINE;
 use super::sources::Source;
 use super::{Action, Fetch, HEDGE_AFTER_MIN, RequestId, STALLED_AFTER, Tier, WINDOW};
 use crate::ids::NodeId;
@@ -16,6 +15,9 @@ impl Fetch {
         self.sources
             .refresh(|node| peers.snapshot(now, node).demoted);
         for node in self.stalled(now, peers) {
+            if !self.is_worth_leaving(now, node, peers) {
+                continue;
+            }
             peers.demote(now, node);
             self.withdraw(node, peers);
         }
@@ -26,7 +28,10 @@ impl Fetch {
                 _ => peers.demote(now, node),
             }
         }
-        for (id, node) in self.requests.matching(|sent| sent.issued + DEADLINE <= now) {
+        for (id, node) in self
+            .requests
+            .matching(|sent| sent.issued + self.deadline(&sent.node) <= now)
+        {
             self.actions.push(Action::Cancel { node, request: id });
             self.drop_request(node, id, peers);
             self.count_error(now, node, peers);
@@ -82,7 +87,58 @@ impl Fetch {
                 && source.is_silent(now, SUSPECTED_AFTER.max(usual).max(chunk))
         };
         let silent = self.sources.iter().filter(silent);
-        silent.map(|(node, _)| *node).collect()
+        silent
+            .map(|(node, _)| *node)
+            .filter(|node| self.is_worth_leaving(now, *node, peers))
+            .collect()
+    }
+
+    /// Whether another source would deliver sooner. A peer is never asked twice, since its stream
+    /// loses nothing. The origin is, as each request has a connection of its own.
+    fn is_worth_leaving(&self, now: Duration, node: NodeId, peers: &PeerTable) -> bool {
+        if self
+            .sources
+            .get(&node)
+            .is_some_and(|source| source.tier == Tier::Origin)
+        {
+            return true;
+        }
+        let mut requests = self
+            .requests
+            .live
+            .values()
+            .filter(|request| request.node == node);
+        requests.any(|request| {
+            self.sources.iter().any(|(other, source)| {
+                *other != node
+                    && source.have.contains(request.segment)
+                    && self.is_outrun(now, request, other, peers)
+            })
+        })
+    }
+
+    /// Whether `other` would have delivered a request during the silence of its link, or many times
+    /// over since it was sent. Behind one shared line neither happens: all sources queue alike.
+    fn is_outrun(
+        &self,
+        now: Duration,
+        request: &Request,
+        other: &NodeId,
+        peers: &PeerTable,
+    ) -> bool {
+        let other = peers.snapshot(now, other);
+        let Some(needed) = other.time_for(now, self.layout.len_of(&request.chunks)) else {
+            return false;
+        };
+        let age = now.saturating_sub(request.issued);
+        let silence = peers
+            .snapshot(now, &request.node)
+            .link
+            .silence(now, request.issued);
+        if other.goodput == 0 {
+            return silence >= needed.max(HEDGE_AFTER_MIN) || age >= STALLED_AFTER_MAX;
+        }
+        silence >= needed || age >= needed * OUTRUN_FACTOR
     }
 
     /// Median goodput of the other working sources of the same tier; `None` for fewer than two.
@@ -133,6 +189,7 @@ impl Fetch {
         let chunks: Vec<u32> = single.take_while(affordable).collect();
         if !chunks.is_empty()
             && let Some(second) = self.second_source(now, request, peers)
+            && self.is_outrun(now, request, &second, peers)
             && let Some(request) = self.requests.get_mut(id, first)
         {
             request.hedged = true;
@@ -175,6 +232,8 @@ fn chunk_time(goodput: u64) -> Duration {
     }
 }
 
+/// TCP shares a line unevenly, but not by this much.
+const OUTRUN_FACTOR: u32 = 8;
 /// Less than this part of the median goodput is slow,
 const SLOW_FRACTION: u64 = 10;
 /// and for so long it counts as stalled.

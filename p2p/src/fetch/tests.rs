@@ -2,6 +2,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::peer_stats::BANNED_FOR;
+use crate::progress::{Progress, RATE_MIN, RATE_SPAN};
 
 const CHUNK_LEN: u32 = 100_000;
 
@@ -94,6 +95,7 @@ fn one_source_delivers_everything_once_and_the_window_first() {
 #[test]
 fn a_new_download_may_begin_while_another_keeps_the_peer_busy() {
     let (mut small, mut peers) = fetch(1, u64::MAX);
+    small.handle(at(0), Event::Urgency(Urgency::Ahead), &mut peers);
     peers.requested(at(0), node(1), 100_000);
     peers.arrived(at(1), node(1), 100_000);
     let limit = peers.snapshot(at(1), &node(1)).in_flight_max;
@@ -184,7 +186,7 @@ fn without_sources_more_are_looked_for_and_then_it_fails() {
 }
 
 #[test]
-fn a_silent_source_is_retried_when_it_is_the_only_one_and_then_given_up() {
+fn the_only_source_is_asked_once_and_given_up_when_silent() {
     let (mut fetch, mut peers) = fetch(20, u64::MAX);
     fetch.handle(at(0), source(1, Tier::Lan), &mut peers);
     let mut requests = 0;
@@ -192,13 +194,69 @@ fn a_silent_source_is_retried_when_it_is_the_only_one_and_then_given_up() {
         let actions = fetch.handle(at(now), Event::Tick, &mut peers);
         requests += requested(&actions).len();
         if actions.contains(&Action::Failed(FetchError::NoProgress)) {
-            assert_eq!(at(now), NO_PROGRESS_AFTER);
-            assert!(requests > 10);
+            assert_eq!(at(now), RATE_SPAN);
+            assert_eq!(requests, 0);
             assert_eq!(peers.snapshot(at(now), &node(1)).outstanding, 0);
             return;
         }
     }
     panic!("never failed");
+}
+
+#[test]
+fn a_queued_request_is_not_repeated_and_waits_while_its_link_keeps_the_lowest_rate() {
+    for (rate, end) in [(RATE_MIN, WAIT_MAX), (RATE_MIN / 2, RATE_SPAN)] {
+        let (mut fetch, mut peers) = fetch(20, u64::MAX);
+        fetch.handle(at(0), source(1, Tier::Lan), &mut peers);
+        fetch.handle(at(0), source(2, Tier::Lan), &mut peers);
+        let mut link = Progress::default();
+        for now in (100..).step_by(100).map(at).take_while(|now| *now < end) {
+            link.answered(now, rate / 10 + 1);
+            peers.observe_link(node(1), link);
+            peers.observe_link(node(2), link);
+            assert_eq!(fetch.handle(now, Event::Tick, &mut peers), []);
+        }
+        let last = fetch.handle(end, Event::Tick, &mut peers).pop();
+        assert_eq!(last, Some(Action::Failed(FetchError::NoProgress)));
+    }
+}
+
+#[test]
+fn a_slow_source_that_is_alive_is_left_for_a_fast_one() {
+    let (mut fetch, mut peers) = fetch(20, u64::MAX);
+    fetch.handle(at(0), source(1, Tier::Lan), &mut peers);
+    let mut actions = fetch.handle(at(0), source(2, Tier::Lan), &mut peers);
+    answer(&mut fetch, &mut peers, &mut actions);
+    let mut link = Progress::default();
+    link.answered(at(200), 10_000);
+    peers.observe_link(node(1), link);
+    let actions = fetch.handle(at(200), Event::Tick, &mut peers);
+    let (second, _, chunks) = requested(&actions).remove(0);
+    assert_eq!((second, chunks), (node(2), vec![0]));
+}
+
+#[test]
+fn room_at_a_peer_goes_to_clients_then_to_fetching_ahead_then_to_copies() {
+    let mut peers = PeerTable::new();
+    peers.requested(at(0), node(1), 4 << 20);
+    peers.arrived(at(10), node(1), 2 << 20);
+    let mut fetches = Vec::from(
+        [Urgency::Copy, Urgency::Ahead, Urgency::Client].map(|urgency| {
+            let (mut fetch, _) = fetch(200, u64::MAX);
+            fetch.handle(at(10), Event::Urgency(urgency), &mut peers);
+            fetch.handle(at(10), source(1, Tier::Lan), &mut peers);
+            fetch
+        }),
+    );
+    peers.arrived(at(20), node(1), 2 << 20);
+    while let Some(mut first) = fetches.pop() {
+        let mut asks = |fetch: &mut Fetch| {
+            !requested(&fetch.handle(at(20), Event::Reader { chunk: 0 }, &mut peers)).is_empty()
+        };
+        assert!(!fetches.iter_mut().any(&mut asks));
+        assert!(asks(&mut first), "{:?}", first.urgency());
+        first.stop(&mut peers);
+    }
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use libp2p::Multiaddr;
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::bulk::{BulkStream, OpenError};
 use crate::ids::NodeId;
@@ -20,7 +20,12 @@ pub(crate) type Reply<T, E> = oneshot::Sender<Result<T, E>>;
 pub(crate) enum Command {
     Publish(Topic, Bytes, Reply<(), PublishError>),
     Report(GossipToken, Verdict),
-    Request(NodeId, Bytes, Reply<Bytes, RequestError>),
+    Request(
+        NodeId,
+        Bytes,
+        OwnedSemaphorePermit,
+        Reply<Bytes, RequestError>,
+    ),
     OpenBulk(NodeId, Reply<BulkStream, OpenError>),
     Dial(Multiaddr, Reply<NodeId, DialError>),
     Suggest(Vec<Multiaddr>),

@@ -56,10 +56,10 @@ pub enum RequestError {
     /// There is no connection to the peer.
     #[error("not connected")]
     NotConnected,
-    /// [`REQUESTS_PER_PEER_MAX`](crate::control::REQUESTS_PER_PEER_MAX) wait for this peer already.
+    /// A request that does not queue has found no free turn.
     #[error("too many requests in flight to this peer")]
     TooMany,
-    /// No response within [`REQUEST_DEADLINE`](crate::control::REQUEST_DEADLINE).
+    /// The link was silent for [`REQUEST_DEADLINE`](crate::control::REQUEST_DEADLINE), or below the lowest rate.
     #[error("no response in time")]
     Deadline,
     /// The peer or the connection went away, or the peer did not answer this request. Also when two

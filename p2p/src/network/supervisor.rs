@@ -15,6 +15,7 @@ use attic_store::Backoff;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use libp2p::core::transport::TransportError;
+use libp2p::core::upgrade::Version;
 use libp2p::multiaddr::Protocol;
 use libp2p::swarm::{self, Swarm};
 use libp2p::{Multiaddr, relay};
@@ -153,6 +154,8 @@ impl Supervisor {
             }
         };
         let config = swarm::Config::with_executor(executor)
+            // A request leaves with the name of its protocol, which saves a round trip.
+            .with_substream_upgrade_protocol_override(Version::V1Lazy)
             .with_idle_connection_timeout(IDLE_TIMEOUT)
             .with_notify_handler_buffer_size(CONNECTION_BUFFER.try_into().expect("not zero"))
             .with_per_connection_event_buffer_size(CONNECTION_BUFFER)
@@ -161,8 +164,10 @@ impl Supervisor {
         let relays = self.state.options.uses_relays();
         let (circuits, client) = relays.then(|| relay::client::new(me)).unzip();
         let gate = Arc::clone(&self.gate);
-        let transport = upgrade::with_streams(&self.identity, gate, circuits, upgrade::STREAMS_MAX)
-            .map_err(|error| StartError::Identity(error.into()))?;
+        let links = self.state.links.clone();
+        let transport =
+            upgrade::with_streams(&self.identity, gate, links, circuits, upgrade::STREAMS_MAX)
+                .map_err(|error| StartError::Identity(error.into()))?;
         let behaviour = Behaviour::new(&self.identity, &self.state.options, client)?;
         let mut swarm = Swarm::new(transport, behaviour, me, config);
         for address in &self.state.options.external {

@@ -17,11 +17,12 @@ use libp2p::request_response::{
 };
 use libp2p::swarm::{ConnectionId, Swarm, SwarmEvent};
 use libp2p::{Multiaddr, identify, mdns};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::{MissedTickBehavior, interval, sleep_until, timeout};
 
+use crate::bulk::behaviour::Opener;
 use crate::bulk::{self, OpenError};
-use crate::control::{self, REQUEST_DEADLINE, REQUESTS_PER_PEER_MAX};
+use crate::control::{self, REQUEST_DEADLINE};
 use crate::dialer::{Origin, Target, bare, is_circuit, is_dialable, join, split};
 use crate::ids::NodeId;
 use crate::network::behaviour::{Behaviour, BehaviourEvent};
@@ -73,7 +74,7 @@ pub(crate) struct Task<'a> {
     /// Attempts whose host names are being resolved.
     lookups: FuturesUnordered<BoxFuture<'static, (Attempt, Vec<Multiaddr>)>>,
     /// Our requests that wait for a response.
-    requests: HashMap<OutboundRequestId, (NodeId, Reply<Bytes, RequestError>)>,
+    requests: HashMap<OutboundRequestId, (OwnedSemaphorePermit, Reply<Bytes, RequestError>)>,
     /// Peers' requests that wait for the node.
     replies: FuturesUnordered<BoxFuture<'static, (ResponseChannel<Bytes>, Option<Bytes>)>>,
     /// When the dialer has something to do.
@@ -152,13 +153,15 @@ impl<'a> Task<'a> {
                 let _ = reply.send(self.publish(&topic, bytes));
             }
             Command::Report(token, verdict) => self.report(&token, verdict),
-            Command::Request(node, bytes, reply) => self.request(node, bytes, reply),
+            Command::Request(node, bytes, turn, reply) => self.request(node, bytes, turn, reply),
             Command::OpenBulk(node, reply) => {
                 let direct = self.peers.get(&node).and_then(Peer::direct);
                 if let Some(peer) = node.peer_id()
                     && let Some(via) = direct
                 {
-                    self.swarm.behaviour_mut().bulk.open(peer, via.id, reply);
+                    let link = self.state.links.to(node);
+                    let opener = Opener { link, reply };
+                    self.swarm.behaviour_mut().bulk.open(peer, via.id, opener);
                 } else {
                     drop(reply.send(Err(OpenError::NotConnected)));
                 }
@@ -283,14 +286,7 @@ impl<'a> Task<'a> {
             BehaviourEvent::Identify(identify::Event::Received { peer_id, info, .. }) => {
                 self.on_identified(NodeId::from_peer_id(&peer_id)?, &info);
             }
-            BehaviourEvent::Ping(ping) => {
-                let node = NodeId::from_peer_id(&ping.peer)?;
-                let peer = self.peers.get_mut(&node)?;
-                if peer.pinged(ping.connection, &ping.result) {
-                    tracing::info!(%node, "peer stopped responding to pings");
-                    self.swarm.close_connection(ping.connection);
-                }
-            }
+            BehaviourEvent::Ping(ping) => self.on_ping(&ping)?,
             BehaviourEvent::Control(event) => self.on_control(event),
             BehaviourEvent::Bulk(bulk::behaviour::Event::Opened(stream)) => {
                 let dropped = self.state.streams.try_send(stream).is_err();
@@ -408,6 +404,25 @@ impl<'a> Task<'a> {
         }
     }
 
+    fn on_ping(&mut self, ping: &libp2p::ping::Event) -> Option<()> {
+        let node = NodeId::from_peer_id(&ping.peer)?;
+        let link = self.state.links.to(node);
+        if let Ok(round_trip) = ping.result {
+            link.pinged(round_trip);
+        }
+        // The answer to a ping may be queued behind the answers that do arrive.
+        if self
+            .peers
+            .get_mut(&node)?
+            .pinged(ping.connection, &ping.result)
+            && link.silence() >= REQUEST_DEADLINE
+        {
+            tracing::info!(%node, "peer stopped responding to pings");
+            self.swarm.close_connection(ping.connection);
+        }
+        Some(())
+    }
+
     fn on_gossip(&mut self, from: NodeId, id: MessageId, message: gossipsub::Message) {
         let decision = self.state.rate_limit(from, Activity::Gossip);
         let topics = &self.state.options.topics;
@@ -447,7 +462,7 @@ impl<'a> Task<'a> {
                     request, channel, ..
                 } => {
                     if let Some(from) = NodeId::from_peer_id(&peer) {
-                        self.on_request(from, request, channel);
+                        self.on_request(from, request.body, channel);
                     }
                 }
                 Message::Response {
@@ -547,30 +562,27 @@ impl<'a> Task<'a> {
         }
     }
 
-    fn request(&mut self, node: NodeId, bytes: Bytes, reply: Reply<Bytes, RequestError>) {
-        let Some(waiting) = self.peers.get_mut(&node).map(|peer| &mut peer.requests) else {
+    fn request(
+        &mut self,
+        node: NodeId,
+        body: Bytes,
+        turn: OwnedSemaphorePermit,
+        reply: Reply<Bytes, RequestError>,
+    ) {
+        if self.peers.contains_key(&node)
+            && let Some(peer) = node.peer_id()
+        {
+            let link = Some(self.state.links.to(node));
+            let control = &mut self.swarm.behaviour_mut().control;
+            let id = control.send_request(&peer, control::Request { body, link });
+            self.requests.insert(id, (turn, reply));
+        } else {
             let _ = reply.send(Err(RequestError::NotConnected));
-            return;
-        };
-        if *waiting >= REQUESTS_PER_PEER_MAX {
-            let _ = reply.send(Err(RequestError::TooMany));
-            return;
         }
-        let Some(peer) = node.peer_id() else {
-            let _ = reply.send(Err(RequestError::TooMany));
-            return;
-        };
-        *waiting += 1;
-        let control = &mut self.swarm.behaviour_mut().control;
-        let id = control.send_request(&peer, bytes);
-        self.requests.insert(id, (node, reply));
     }
 
     fn complete_request(&mut self, id: OutboundRequestId, outcome: Result<Bytes, RequestError>) {
-        if let Some((node, reply)) = self.requests.remove(&id) {
-            if let Some(peer) = self.peers.get_mut(&node) {
-                peer.requests = peer.requests.saturating_sub(1);
-            }
+        if let Some((_turn, reply)) = self.requests.remove(&id) {
             let _ = reply.send(outcome);
         }
     }

@@ -15,7 +15,7 @@ use crate::wire::{
 /// A peer's requests and flow control state.
 #[derive(Debug)]
 pub(super) struct Requester {
-    /// Requests in the order they came.
+    /// Requests in the order in which they are answered.
     pub(super) jobs: VecDeque<Job>,
     /// Requests whose object is being looked up.
     pub(super) looked_up: usize,
@@ -23,6 +23,7 @@ pub(super) struct Requester {
     pub(super) unsent: u64,
     /// Bytes sent since the peer got its slot.
     pub(super) sent_in_turn: u64,
+    pub(super) turn_began: Duration,
     /// Bytes that the peer is ready to receive.
     credit: u64,
     pub(super) watches: BTreeMap<RequestNumber, Watch>,
@@ -75,6 +76,7 @@ impl Default for Requester {
             looked_up: 0,
             unsent: 0,
             sent_in_turn: 0,
+            turn_began: Duration::ZERO,
             credit: CREDIT_WINDOW.into(),
             watches: BTreeMap::new(),
         }
@@ -89,6 +91,15 @@ impl Requester {
 
     pub(super) fn has_jobs(&self) -> bool {
         !self.jobs.is_empty()
+    }
+
+    /// A manifest goes before chunks, as the peer cannot plan its download without it.
+    pub(super) fn enqueue(&mut self, job: Job) {
+        let ahead = self
+            .jobs
+            .iter()
+            .take_while(|other| other.ranges.is_empty() || !job.ranges.is_empty());
+        self.jobs.insert(ahead.count(), job);
     }
 
     /// More credit, up to two windows: no honest peer gives more.

@@ -31,7 +31,8 @@ impl Gate for OpenGate {
 /// A connection to `address` that keeps to no limit of ours.
 pub(crate) async fn connect(seed: u8, address: Multiaddr) -> StreamMuxerBox {
     let identity = Identity::from_seed([seed; 32]);
-    let mut transport = with_streams(&identity, Arc::new(OpenGate), None, 2000).unwrap();
+    let mut transport =
+        with_streams(&identity, Arc::new(OpenGate), Links::default(), None, 2000).unwrap();
     let opts = DialOpts {
         role: Endpoint::Dialer,
         port_use: PortUse::New,
@@ -73,6 +74,7 @@ impl AsyncWrite for Silent {
 #[tokio::test(start_paused = true)]
 async fn silent_peer_times_out() {
     let secured = Secured {
+        links: Links::default(),
         noise: noise::Config::new(Identity::from_seed([1; 32]).keypair()).unwrap(),
         gate: Arc::new(OpenGate),
     };

@@ -8,6 +8,7 @@ use attic_p2p::control::{REQUEST_LEN_MAX, RESPONSE_LEN_MAX};
 use attic_p2p::gate::{Gate, GateResponse, Refusal};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
+use attic_p2p::link::Links;
 use attic_p2p::network::{
     DialError, GOSSIP_LEN_MAX, GossipToken, Network, NetworkEvent, NetworkOptions, PublishError,
     RequestError, StartError, Topic, Verdict,
@@ -20,8 +21,8 @@ use libp2p::Multiaddr;
 use libp2p::gossipsub::{self, IdentTopic};
 use libp2p::multiaddr::Protocol;
 use libp2p::swarm::{self, Swarm, SwarmEvent};
-use tokio::io::copy_bidirectional;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
@@ -251,7 +252,14 @@ impl Gossiper {
     async fn meet(seed: u8, other: &mut Node) -> Gossiper {
         let identity = Identity::from_seed([seed; 32]);
         let id = identity.node_id();
-        let transport = with_streams(&identity, Arc::new(PasswordGate("word")), None, 64).unwrap();
+        let transport = with_streams(
+            &identity,
+            Arc::new(PasswordGate("word")),
+            Links::default(),
+            None,
+            64,
+        )
+        .unwrap();
         let author = gossipsub::MessageAuthenticity::Signed(identity.keypair().clone());
         let config = gossipsub::Config::default();
         let mut gossip = gossipsub::Behaviour::new(author, config).unwrap();
@@ -600,13 +608,69 @@ async fn requests_are_answered_or_fail_in_time() {
 #[tokio::test]
 async fn requests_to_one_peer_are_bounded_and_time_out() {
     let (a, b) = pair().await;
-    let asks = (0..20).map(|_| a.network.request(b.id, Bytes::from_static(b"well?")));
+    let asks = (0..20).map(|_| a.network.try_request(b.id, Bytes::from_static(b"well?")));
     let outcomes = futures::future::join_all(asks).await;
     let count = |error| outcomes.iter().filter(|got| **got == Err(error)).count();
     assert_eq!(count(RequestError::TooMany), 4, "{outcomes:?}");
     // The peer's node never took the requests out of its queue.
     let unanswered = count(RequestError::Deadline) + count(RequestError::Failed);
     assert_eq!(unanswered, 16);
+}
+
+#[tokio::test]
+async fn requests_beyond_the_limits_of_a_peer_wait_for_their_turn() {
+    let (a, b) = pair().await;
+    let asks: Vec<_> = (0..5_000)
+        .map(|_| a.network.request(b.id, "well?".into()))
+        .collect();
+    tokio::spawn(b.echo());
+    for outcome in futures::future::join_all(asks).await {
+        assert_eq!(outcome, Ok("well?".into()));
+    }
+}
+
+/// A way to `target` on which its bytes return at 100 kB/s.
+async fn slow_way_to(target: &Multiaddr) -> Multiaddr {
+    let Some(Protocol::Tcp(port)) = target.iter().nth(1) else {
+        panic!("no port in {target}")
+    };
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let way = format!(
+        "/ip4/127.0.0.1/tcp/{}",
+        listener.local_addr().unwrap().port()
+    );
+    tokio::spawn(async move {
+        let (mut from_near, mut to_near) = listener.accept().await.unwrap().0.into_split();
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.set_recv_buffer_size(8 << 10).unwrap();
+        let far = socket.connect(([127, 0, 0, 1], port).into()).await.unwrap();
+        let (mut from_far, mut to_far) = far.into_split();
+        tokio::spawn(async move { tokio::io::copy(&mut from_near, &mut to_far).await });
+        let mut packet = [0; 2_000];
+        while let Ok(len @ 1..) = from_far.read(&mut packet).await {
+            let _ = to_near.write_all(&packet[..len]).await;
+            tokio::time::sleep(Duration::from_micros(10 * len as u64)).await;
+        }
+    });
+    way.parse().unwrap()
+}
+
+#[tokio::test]
+async fn on_a_slow_line_a_long_answer_arrives_and_short_ones_overtake_it() {
+    let a = Node::start(1).await;
+    let mut b = Node::start(2).await;
+    a.network.dial(slow_way_to(&b.address).await).await.unwrap();
+    let network = a.network.clone();
+    let long = tokio::spawn(async move { network.request(b.id, "long".into()).await });
+    let answer = Bytes::from(vec![9; 800_000]);
+    b.request().await.2.send(answer.clone()).unwrap();
+    let mut overtaken = 0;
+    while !long.is_finished() {
+        a.ask(&mut b, Some("short".into())).await.unwrap();
+        overtaken += 1;
+    }
+    assert_eq!(long.await.unwrap(), Ok(answer));
+    assert!(overtaken >= 8, "{overtaken} short answers");
 }
 
 #[tokio::test]

@@ -11,13 +11,13 @@ use attic_p2p::reconcile::{SyncRequest, SyncResponse, bucket_of};
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::{Query, Reply};
 use crate::cluster::paths::eviction::is_alone;
 use crate::cluster::replica::member_records::MemberRecords;
-use crate::cluster::replica::writer::{LogWriter, Unlogged, Writes};
+use crate::cluster::replica::writer::{LogWriter, Writes};
 use crate::sys::clock::unix_now_millis;
 
 /// Writes the pending records, and waits briefly until a peer, if there is any, has them. Returns
@@ -36,8 +36,8 @@ pub(crate) async fn flush(writer: &LogWriter, context: &ClusterContext) {
         return;
     }
     // One peer is enough, as it forwards the records. Another may be asleep.
-    let confirmed = confirmations(context).any(|has_log| async move { has_log });
-    if timeout(CONFIRM_MAX, confirmed).await != Ok(true) {
+    let confirmed = confirmations(context, CONFIRM_PATIENCE).any(|has_log| async move { has_log });
+    if !confirmed.await {
         tracing::warn!(
             "no member confirmed this node's latest changes: it sends them when it is back"
         );
@@ -48,36 +48,47 @@ pub(crate) async fn flush(writer: &LogWriter, context: &ClusterContext) {
 /// publishes no membership records afterwards.
 pub(crate) async fn depart(records: &Arc<MemberRecords>, context: &ClusterContext) {
     let commit = records.blocking(MemberRecords::announce_departure).await;
-    let confirmed = timeout(DEPARTURE_MAX, async {
-        commit.settled().await?;
-        confirmations(context).count().await;
-        Ok::<_, Unlogged>(())
-    });
-    if confirmed.await != Ok(Ok(())) {
+    let is_written = timeout(WRITE_MAX, commit.settled()).await == Ok(Ok(()));
+    let confirmed: Vec<bool> = confirmations(context, DEPARTURE_PATIENCE).collect().await;
+    if !is_written || confirmed.contains(&false) {
         tracing::warn!("some peers did not confirm this node's departure");
     }
 }
 
 /// For each of some peers, a wait until it has all of this node's log.
-fn confirmations(context: &ClusterContext) -> FuturesUnordered<impl Future<Output = bool>> {
+fn confirmations(
+    context: &ClusterContext,
+    patience: Duration,
+) -> FuturesUnordered<impl Future<Output = bool>> {
     let seq = context.view.log_end();
     let some = context.network.peers().into_iter().take(CONFIRMERS_MAX);
-    some.map(|peer| log_reaches(context, peer.node, seq))
+    some.map(|peer| log_reaches(context, peer.node, seq, patience))
         .collect()
 }
 
-/// Waits until a peer has this node's log up to `seq`; false if it cannot be asked.
-async fn log_reaches(context: &ClusterContext, peer: NodeId, seq: u64) -> bool {
+/// Waits until a peer has this node's log up to `seq`. False if the peer cannot be asked, or gets
+/// no further within `patience` and over several answers.
+async fn log_reaches(context: &ClusterContext, peer: NodeId, seq: u64, patience: Duration) -> bool {
     let buckets = bucket_of(&context.me);
     let query = Query::Sync(SyncRequest::Tips { buckets }.encode());
-    while let Some(Reply::Sync(bytes)) = query.send(&context.network, peer).await
+    let link = context.network.link(peer);
+    let mut reached = 0;
+    let mut advanced_at = Instant::now();
+    let mut polls = 0;
+    while (polls < POLLS_MIN || advanced_at.elapsed() < patience)
+        && let Ok(Some(Reply::Sync(bytes))) = link
+            .wait(patience, query.send(&context.network, peer))
+            .await
         && let Ok(SyncResponse::Tips { tips, .. }) = SyncResponse::decode(&bytes)
     {
-        if tips
-            .iter()
-            .any(|tip| tip.node == context.me && tip.seq >= seq)
-        {
-            return true;
+        match tips.iter().find(|tip| tip.node == context.me) {
+            Some(tip) if tip.seq >= seq => return true,
+            Some(tip) if tip.seq > reached => {
+                reached = tip.seq;
+                advanced_at = Instant::now();
+                polls = 0;
+            }
+            Some(_) | None => polls += 1,
         }
         sleep(PAUSE).await;
     }
@@ -96,19 +107,21 @@ pub(crate) async fn not_reached(
 ) -> BTreeSet<NodeId> {
     let seq = context.view.log_end();
     let missed = join_all(nodes.into_iter().map(|node| async move {
-        let reached = timeout(REACH_MAX, log_reaches(context, node, seq)).await;
-        (reached != Ok(true)).then_some(node)
+        let reached = log_reaches(context, node, seq, REACH_PATIENCE).await;
+        (!reached).then_some(node)
     }));
     missed.await.into_iter().flatten().collect()
 }
 
 /// Maximum peers polled for the record. Each forwards it to the rest.
 const CONFIRMERS_MAX: usize = 8;
-const DEPARTURE_MAX: Duration = Duration::from_secs(3);
+const DEPARTURE_PATIENCE: Duration = Duration::from_secs(3);
 /// After a start without peers, the log takes no records for three seconds.
 const WRITE_MAX: Duration = Duration::from_secs(4);
-const CONFIRM_MAX: Duration = Duration::from_secs(2);
+const CONFIRM_PATIENCE: Duration = Duration::from_secs(2);
 /// After this long, peers have compared logs and fetched what gossip lost.
 const SPREAD_MILLIS: u64 = 30_000;
 const PAUSE: Duration = Duration::from_millis(50);
-const REACH_MAX: Duration = Duration::from_secs(5);
+const REACH_PATIENCE: Duration = Duration::from_secs(5);
+/// Polls queue with the log on a slow line, so their number measures time at its pace.
+const POLLS_MIN: u32 = 20;

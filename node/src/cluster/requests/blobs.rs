@@ -14,7 +14,8 @@ use crate::cluster::replica::share_error::log_failure;
 use crate::sys::task::blocking;
 
 impl ClusterContext {
-    /// The blob from the first member that has it, within `mesh.deadline`.
+    /// The blob from the first member that has it. Only one that is on record may take longer than
+    /// `mesh.deadline`.
     pub(crate) async fn find_blob(&self, cache: CacheId, key: String) -> Option<Bytes> {
         let view = self.view.clone();
         let peers = self.connected();
@@ -30,6 +31,7 @@ impl ClusterContext {
             (records, writers, readers)
         });
         let (records, writers, readers) = looked_up.await;
+        let asked = [&writers[..], &readers].concat();
         let query = Query::Blob { cache, key };
         let from_writers = query.clone().race(&self.network, writers, Reply::blob);
         let from_readers = query.race(&self.network, readers, |reply| {
@@ -44,7 +46,13 @@ impl ClusterContext {
                 else => None,
             }
         };
-        timeout(self.local.config.cluster.deadline, first)
+        let deadline = self.local.config.cluster.deadline;
+        if records.is_empty() {
+            return timeout(deadline, first).await.ok()?;
+        }
+        self.network
+            .links()
+            .wait(&asked, deadline, first)
             .await
             .ok()?
     }

@@ -11,7 +11,6 @@ use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::placement::rank;
 use attic_p2p::record::PathRecord;
 use attic_store::{PathInfo, StorePathHash, TrustedKeys};
-use tokio::time::timeout;
 
 use crate::caches::Cache;
 use crate::caches::signatures::countersigned;
@@ -45,8 +44,14 @@ pub(crate) async fn with_newest_signature(
     let cache = record.cache;
     let hashes = vec![*info.path.hash()];
     let signers = signers(context, cache, hashes[0]).await;
-    let asked = Query::Vouch { cache, hashes }.race(&context.network, signers, accept);
-    let answer = timeout(TIMEOUT, asked).await.ok().flatten();
+    let asked = Query::Vouch { cache, hashes }.race(&context.network, signers.clone(), accept);
+    let answer = context
+        .network
+        .links()
+        .wait(&signers, PATIENCE, asked)
+        .await
+        .ok()
+        .flatten();
     answer.unwrap_or(info)
 }
 
@@ -84,5 +89,5 @@ pub(crate) fn countersign(
 
 /// Nodes that are asked at a time.
 const SIGNERS_MAX: usize = 3;
-/// After this long the path is served with its existing signatures.
-const TIMEOUT: Duration = Duration::from_secs(1);
+/// After this much silence the path is served with its existing signatures.
+const PATIENCE: Duration = Duration::from_secs(1);

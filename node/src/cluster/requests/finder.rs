@@ -10,6 +10,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use attic_p2p::fetch::STALLED_AFTER;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::network::Network;
 use attic_p2p::record::PathRecord;
@@ -49,7 +50,8 @@ pub(crate) struct State {
     /// Local removals that the directory may not reflect yet.
     removed: BTreeMap<PathKey, Instant>,
     /// Peers that failed to deliver a NAR to a waiting client and have not answered a query since.
-    unresponsive: BTreeMap<NodeId, Instant>,
+    /// A peer with a living link has failed only for the named NAR.
+    unresponsive: BTreeMap<(NodeId, Option<NarHash>), Instant>,
     /// How many queries, one after the other, a peer has answered late or not at all, and when the
     /// last was.
     late: BTreeMap<NodeId, (u8, Instant)>,
@@ -190,12 +192,14 @@ impl Finder {
     pub(crate) fn is_offered(&self, nar: &NarHash) -> bool {
         let holders = self.holders(nar);
         let unresponsive = &self.state.lock().unresponsive;
-        let responds = |node| {
+        let has_failed = |key| {
             unresponsive
-                .get(node)
-                .is_none_or(|at| at.elapsed() >= UNRESPONSIVE_FOR)
+                .get(&key)
+                .is_some_and(|at| at.elapsed() < UNRESPONSIVE_FOR)
         };
-        holders.iter().any(responds)
+        holders
+            .into_iter()
+            .any(|node| !has_failed((node, None)) && !has_failed((node, Some(*nar))))
     }
 
     /// Marks a NAR's holders as unresponsive after a client received nothing. A frozen node stays
@@ -205,7 +209,10 @@ impl Finder {
         let holders = self.holders(nar);
         let unresponsive = &mut self.state.lock().unresponsive;
         unresponsive.retain(|_, at| at.elapsed() < UNRESPONSIVE_FOR);
-        unresponsive.extend(holders.into_iter().map(|node| (node, Instant::now())));
+        for node in holders {
+            let is_alive = self.context.network.link(node).silence() < STALLED_AFTER;
+            unresponsive.insert((node, is_alive.then_some(*nar)), Instant::now());
+        }
     }
 
     /// Whether a peer recently returned this record. The directory may not have it yet.
@@ -319,7 +326,11 @@ impl PathQuery {
         let cache = self.key.0;
         let hashes = vec![self.key.1];
         let query = &Query::Paths { cache, hashes };
-        let ask = |&node| async move { (node, query.send(network, node).await) };
+        // Most of these paths do not exist, so their queries must not fill a queue.
+        let ask = |&node| async move {
+            let reply = network.try_request(node, query.encode()).await;
+            (node, reply.ok().and_then(|reply| Reply::decode(&reply)))
+        };
         let mut requests: FuturesUnordered<_> = open.iter().map(ask).collect();
         let mut timer = pin!(sleep(late_after));
         let mut is_late = false;
@@ -361,7 +372,7 @@ impl PathQuery {
 
 impl State {
     fn remember(&mut self, from: NodeId, record: Arc<PathRecord>) {
-        self.unresponsive.remove(&from);
+        self.unresponsive.retain(|(node, _), _| *node != from);
         if self.results.len() == CACHED_MAX {
             self.results.pop_front();
         }

@@ -13,9 +13,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use attic_p2p::control::REQUESTS_PER_PEER_MAX;
 use attic_p2p::ids::NodeId;
-use attic_p2p::network::{Network, RequestError};
+use attic_p2p::network::Network;
+use attic_p2p::request_queue::REQUESTS_PER_PEER_MAX;
 use attic_store::chunker::CHUNK_LEN_MAX;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -64,19 +64,13 @@ impl PullClient {
         }
     }
 
-    /// Requests the next chunks of a NAR, after waiting for a per-peer slot. The request takes at
-    /// most `REQUEST_DEADLINE`.
+    /// Requests the next chunks of a NAR, after waiting for a per-peer slot.
     ///
     /// `None` if there is no answer.
     async fn pull(&self, node: NodeId, pull: Pull) -> Option<Pulled> {
         let permits = self.permits_of(node);
         let _permit = permits.acquire().await;
-        let answer = self.network.request(node, Query::Pull(pull).encode()).await;
-        let reply = match answer {
-            // Other requests use all of the peer's slots.
-            Err(RequestError::TooMany) => return Some(Pulled::Chunks(Vec::new())),
-            answer => Reply::decode(&answer.ok()?)?,
-        };
+        let reply = Query::Pull(pull).send(&self.network, node).await?;
         let Reply::Pull(pulled) = reply else {
             return None;
         };

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use attic_p2p::copies::{Answer, Goal};
 use attic_p2p::ids::CacheId;
+use attic_p2p::progress::{QUOTA, RATE_SPAN};
 use attic_store::StoreError;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -40,7 +41,7 @@ struct Duty {
 
 type Duties = BTreeMap<CacheId, Vec<Duty>>;
 
-/// Finds a successor for each path, for as long as that gets on and at most for [`LEAVE_MAX`].
+/// Finds a successor for each path, for as long as that gets on.
 ///
 /// The caller holds [`Promises::leaving`], so members that leave together do not count on each other.
 pub(crate) async fn hand_over_all(
@@ -50,7 +51,7 @@ pub(crate) async fn hand_over_all(
 ) -> Result<HandOver, StoreError> {
     let promises = &promiser.promises;
     let mut patience = Patience::new(exchange);
-    let _ = timeout(STALL_MAX, promises.writer.written()).await;
+    let _ = timeout(RATE_SPAN, promises.writer.written()).await;
     let listing = Arc::clone(announcer);
     let (mut duties, unrecorded) = promises
         .blocking(move |promises| duties(promises, &listing))
@@ -177,7 +178,7 @@ fn duties(promises: &Promises, announcer: &PathAnnouncer) -> Result<(Duties, u64
     Ok((duties, unrecorded))
 }
 
-/// Bounds the time of a handover.
+/// Ends a handover in which no path is taken, and bytes leave below the lowest rate of a link.
 struct Patience<'a> {
     exchange: &'a Exchange,
     begun: Instant,
@@ -206,17 +207,13 @@ impl Patience<'_> {
 
     fn is_left(&mut self) -> bool {
         let sent = self.exchange.traffic().all().sent;
-        if sent >= self.sent + ADVANCE_MIN {
+        if sent >= self.sent + QUOTA {
             self.sent = sent;
             self.renew();
         }
-        self.advanced_at.elapsed() < STALL_MAX && self.begun.elapsed() < LEAVE_MAX
+        self.advanced_at.elapsed() < RATE_SPAN
     }
 }
 
-const LEAVE_MAX: Duration = Duration::from_secs(10 * 60);
-/// A handover ends when in this time no path was taken, and less than [`ADVANCE_MIN`] bytes were sent.
-const STALL_MAX: Duration = Duration::from_secs(30);
-const ADVANCE_MIN: u64 = 4 << 20;
 const ASK_AGAIN_FOR: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(200);

@@ -3,7 +3,7 @@
 use attic_p2p::bulk::{BulkReceiver, BulkSender, BulkStream};
 use attic_p2p::ids::{ClusterId, NodeId};
 use attic_p2p::provider::Event;
-use attic_p2p::wire::Frame;
+use attic_p2p::wire::{Encoded, Frame};
 use tokio::sync::mpsc::{Receiver, Sender};
 
 use crate::exchange::Exchange;
@@ -67,10 +67,28 @@ impl StreamParts {
             };
             let peer = self.id.peer;
             let bytes = bytes.len() as u64;
-            self.exchange.upload_limit().wait(bytes).await;
-            send(&mut to, frame.encode()).await?;
+            self.send_within_limit(&mut to, frame.encode()).await?;
             self.exchange.traffic().sent(peer, bytes);
             self.report(Event::Sent { peer, bytes }).await;
+        }
+        Ok(())
+    }
+
+    /// Sends a frame in slices, so that a low limit makes the link slow and not silent.
+    async fn send_within_limit(
+        &self,
+        to: &mut BulkSender,
+        frame: Encoded,
+    ) -> Result<(), LinkError> {
+        let limit = self.exchange.upload_limit();
+        let mut head = &frame.head[..];
+        let mut rest = &frame.body[..];
+        while !head.is_empty() || !rest.is_empty() {
+            let len = limit.slice_len().min(rest.len() as u64);
+            let (slice, later) = rest.split_at(len as usize);
+            limit.wait(len).await;
+            to.send(std::mem::take(&mut head), slice).await?;
+            rest = later;
         }
         Ok(())
     }

@@ -20,8 +20,8 @@ use std::time::Duration;
 use attic_p2p::control::REQUEST_LEN_MAX;
 use attic_p2p::ids::{CacheId, ManifestId, NodeId};
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::network::RequestError;
 use attic_p2p::placement::rank;
+use attic_p2p::progress::RATE_MIN;
 use attic_p2p::record::{PathOrigin, PathRecord};
 use attic_store::{CacheName, Lease, PathInfo, Store, StorePath};
 use bytes::Bytes;
@@ -98,7 +98,7 @@ impl Services {
                     token: token.clone(),
                     replaces: arrival == Arrival::Pushed,
                     lease,
-                    time_max: TIME_MIN + Duration::from_secs(nar_bytes / SPEED_MIN),
+                    time_max: TIME_MIN + Duration::from_secs(nar_bytes / RATE_MIN),
                 };
                 Publishing::Unsigned(signing, infos)
             }
@@ -285,9 +285,7 @@ impl RemoteSigning {
                 .request(signer, request.clone())
                 .await;
             match answer.map(|answer| Reply::decode(&answer)) {
-                Ok(Some(Reply::Sign(SignReply::Working))) | Err(RequestError::TooMany) => {
-                    failures = 0;
-                }
+                Ok(Some(Reply::Sign(SignReply::Working))) => failures = 0,
                 Ok(Some(Reply::Sign(reply))) => return Some(reply),
                 Err(_) if failures < FAILURES_MAX => failures += 1,
                 Ok(_) | Err(_) => return None,
@@ -419,10 +417,8 @@ fn record_of(store: &Store, cache: CacheId, info: PathInfo) -> Result<PathRecord
 const PAUSE: Duration = Duration::from_millis(50);
 /// Consecutive retries before a signer is abandoned.
 const FAILURES_MAX: u32 = 2;
-/// Base time limit for signing one request's paths. The transfer time at [`SPEED_MIN`] is added.
+/// Base time limit for signing one request's paths. The transfer time at [`RATE_MIN`] is added.
 const TIME_MIN: Duration = Duration::from_secs(300);
-/// Assumed minimum speed to a signer, in NAR bytes per second.
-const SPEED_MIN: u64 = 1 << 20;
 /// Nodes that are asked, one after the other.
 const SIGNERS_MAX: usize = 3;
 /// Paths that are asked for at a time.

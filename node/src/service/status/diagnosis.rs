@@ -6,7 +6,6 @@ use std::time::Duration;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_store::StorePathHash;
 use futures::future::join_all;
-use tokio::time::timeout;
 
 use crate::api::diagnosis::{Diagnosis, Served, StoreOffer};
 use crate::api::failure::Failure;
@@ -107,7 +106,10 @@ async fn ask_members(
             StorePathHash::from_bytes(random())
         };
         let query = Query::Store(StoreQuery::Explain { cache, hash });
-        timeout(TIMEOUT, query.send(&cluster.context.network, node))
+        let network = &cluster.context.network;
+        network
+            .link(node)
+            .wait(TIMEOUT, query.send(network, node))
             .await
             .ok()?
     };

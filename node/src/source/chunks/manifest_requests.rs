@@ -3,16 +3,21 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use attic_p2p::fetch::STALLED_AFTER;
+use attic_p2p::fetch::{NO_SOURCE_AFTER, STALLED_AFTER, WAIT_MAX};
 use attic_p2p::ids::NodeId;
+use attic_p2p::link::Links;
 use tokio::time::Instant;
 
-use crate::exchange::link::{Call, Response};
+use crate::exchange::link::{Call, Response, ResponseBody};
 use crate::source::chunks::manifest::Parts;
 
 /// Open and refused requests for one manifest.
-#[derive(Default)]
 pub(super) struct ManifestRequests {
+    links: Links,
+    /// The start, or when a peer last got further than before.
+    progressed_at: Instant,
+    /// The same, or when a peer last had no free slot.
+    deferred_at: Instant,
     open: BTreeMap<NodeId, OpenRequest>,
     /// The time from which each peer that has refused may be asked again.
     refused: BTreeMap<NodeId, Instant>,
@@ -29,6 +34,46 @@ struct OpenRequest {
 }
 
 impl ManifestRequests {
+    pub(super) fn new(links: Links) -> ManifestRequests {
+        ManifestRequests {
+            links,
+            progressed_at: Instant::now(),
+            deferred_at: Instant::now(),
+            open: BTreeMap::new(),
+            refused: BTreeMap::new(),
+            furthest: BTreeMap::new(),
+            next_request_at: None,
+        }
+    }
+
+    /// Whether a request waits on a link that delivers.
+    pub(super) fn is_queued(&self) -> bool {
+        self.open.iter().any(|(node, open)| {
+            !self
+                .links
+                .to(*node)
+                .is_stalled(open.active_at, NEXT_REQUEST_AFTER)
+        })
+    }
+
+    /// Whether nothing has come for a while, and no peer is still to answer over a living link.
+    pub(super) fn have_failed(&self) -> bool {
+        let is_awaited = |node: &NodeId| {
+            let has_refused = self
+                .refused
+                .get(node)
+                .is_some_and(|retry_at| *retry_at > self.deferred_at + STALLED_AFTER);
+            !has_refused
+                && !self
+                    .links
+                    .to(*node)
+                    .is_stalled(self.deferred_at, NO_SOURCE_AFTER)
+        };
+        let is_starved =
+            self.deferred_at.elapsed() >= NO_SOURCE_AFTER && !self.open.keys().any(is_awaited);
+        is_starved || self.progressed_at.elapsed() >= WAIT_MAX
+    }
+
     /// Whether to ask one more peer now. A stalled peer may still answer, but it makes way, or two of
     /// them would hide every other holder.
     pub(super) fn need_another(&self) -> bool {
@@ -67,15 +112,23 @@ impl ManifestRequests {
             .get_mut(&response.node)
             .filter(|open| open.request.id == response.call)?;
         open.active_at = Instant::now();
+        if matches!(response.body, ResponseBody::Busy(_))
+            && !self.furthest.contains_key(&response.node)
+        {
+            self.deferred_at = open.active_at;
+        }
         Some(&mut open.parts)
     }
 
-    /// Whether a peer has just got further than in any earlier request. One that starts over again
-    /// and again makes no progress.
-    pub(super) fn has_advanced(&mut self, node: NodeId) -> bool {
+    /// Notes a part of the manifest. A peer that starts over again and again makes no progress.
+    pub(super) fn note_part(&mut self, node: NodeId) {
         let len = self.open.get(&node).map_or(0, |open| open.parts.len());
         let furthest = self.furthest.entry(node).or_default();
-        std::mem::replace(furthest, len.max(*furthest)) < len
+        if len > *furthest {
+            *furthest = len;
+            self.progressed_at = Instant::now();
+            self.deferred_at = self.progressed_at;
+        }
     }
 
     /// Ends a peer's request. The peer is not asked again within `retry`.

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::fetch::{Action, BanReason, Event, Fetch, FetchError, FetchOptions, RequestId};
-use attic_p2p::wire::Object;
+use attic_p2p::peer_stats::Urgency;
+use attic_p2p::wire::{Object, Priority};
 
 use crate::download::active::Download;
 use crate::download::block::Block;
@@ -100,6 +101,10 @@ impl Scheduler {
     }
 
     pub(super) fn readers_moved(&mut self) {
+        let urgency = self.download.urgency();
+        if urgency != self.fetch.urgency() {
+            self.step(Event::Urgency(urgency));
+        }
         let chunk = self.download.first_needed();
         if self.download.is_pass_through() && chunk > self.passed {
             // The only reader is past these chunks.
@@ -222,7 +227,10 @@ impl Scheduler {
                     object: self.object,
                     base: base.and_then(|base| base.offer(&node, &ranges)),
                     ranges,
-                    priority: self.download.priority(),
+                    priority: match self.fetch.urgency() {
+                        Urgency::Client | Urgency::Ahead => Priority::Client,
+                        Urgency::Copy => Priority::Background,
+                    },
                     deadline,
                 };
                 let Some(call) = self.context.send(node, chunks, &self.listener) else {

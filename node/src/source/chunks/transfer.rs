@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::fetch::{Event, FetchError, NO_SOURCE_AFTER, SOURCES_MAX, Tier};
+use attic_p2p::fetch::{Event, FetchError, SOURCES_MAX, Tier};
 use attic_p2p::ids::NodeId;
 use attic_p2p::provider;
 use attic_p2p::wire::{Have, SegmentSet};
@@ -119,8 +119,7 @@ impl ChunkSession {
 
     /// Requests the manifest from one peer, and from more while those are slow.
     async fn find_manifest(&mut self) -> Result<ChunkMap, DownloadError> {
-        let mut requests = ManifestRequests::default();
-        let mut progressed = Instant::now();
+        let mut requests = ManifestRequests::new(self.context.exchange.links().clone());
         self.find_peers();
         loop {
             if requests.need_another() {
@@ -136,8 +135,7 @@ impl ChunkSession {
                     };
                     match self.part(parts, response) {
                         Ok(Some(whole)) => return chunk_map(announced, whole).ok_or(DownloadError::WrongManifest),
-                        Ok(None) if requests.has_advanced(node) => progressed = Instant::now(),
-                        Ok(None) => {}
+                        Ok(None) => requests.note_part(node),
                         Err(retry) => requests.refuse(node, retry),
                     }
                 }
@@ -147,7 +145,7 @@ impl ChunkSession {
                 }
                 () = sleep(NEXT_REQUEST_AFTER) => self.find_peers(),
             }
-            if progressed.elapsed() >= NO_SOURCE_AFTER {
+            if requests.have_failed() {
                 return Err(DownloadError::unavailable(FetchError::NoSource));
             }
         }
@@ -156,7 +154,18 @@ impl ChunkSession {
     /// Requests the manifest from one more peer, preferring near peers that report chunks.
     fn request_manifest(&self, requests: &mut ManifestRequests) {
         let silent = |peer: &Peer| !matches!(peer.have, Some(Have::Complete | Have::Partial(_)));
-        let ranked = (self.peers.iter()).map(|(node, peer)| (*node, (silent(peer), peer.tier)));
+        // A request that is only queued would be queued at another busy peer as well.
+        let is_queued = requests.is_queued();
+        let is_idle = |node| {
+            self.context
+                .exchange
+                .with_peers(|now, peers| peers.snapshot(now, node).is_idle())
+        };
+        let ranked = self
+            .peers
+            .iter()
+            .filter(|(node, peer)| !is_queued || (peer.is_answered && is_idle(*node)))
+            .map(|(node, peer)| (*node, (silent(peer), peer.tier)));
         let request = Request::Manifest(self.nar.object());
         if let Some(node) = requests.choose(ranked)
             && let Some(call) = self.context.send(node, request, &self.listener)
@@ -242,6 +251,7 @@ impl ChunkSession {
     /// Fetches the missing chunks.
     async fn fetch(&mut self, scheduler: &mut Scheduler) -> Result<(), DownloadError> {
         self.find_base(scheduler).await;
+        scheduler.step(Event::Urgency(self.download.urgency()));
         for (&node, &Peer { tier, ref have, .. }) in &self.peers {
             if let Some(have) = have.clone() {
                 scheduler.step(Event::Source { node, tier, have });

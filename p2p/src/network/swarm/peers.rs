@@ -65,8 +65,6 @@ pub(super) struct Peer {
     start: Option<String>,
     agent: String,
     listening: Vec<Multiaddr>,
-    /// Requests in flight to the peer.
-    pub(super) requests: usize,
 }
 
 impl Peer {
@@ -77,7 +75,6 @@ impl Peer {
             start: None,
             agent: String::new(),
             listening: Vec::new(),
-            requests: 0,
         }
     }
 

@@ -12,6 +12,7 @@ use tokio::sync::{mpsc, watch};
 use crate::bulk::BulkStream;
 use crate::dialer::{Dialer, Origin, is_circuit, split};
 use crate::ids::NodeId;
+use crate::link::Links;
 use crate::network::command::Command;
 use crate::network::event::NetworkEvent;
 use crate::network::options::NetworkOptions;
@@ -29,6 +30,7 @@ pub(crate) struct NetworkState {
     pub(crate) listeners: HashMap<ListenerId, usize>,
     pub(crate) me: NodeId,
     pub(crate) dialer: Dialer,
+    pub(crate) links: Links,
     pub(crate) bans: BTreeMap<NodeId, BanInfo>,
     pub(crate) counters: Counters,
     rate_limiter: RateLimiter,
@@ -60,6 +62,7 @@ impl NetworkState {
             listeners: HashMap::new(),
             me,
             dialer,
+            links: Links::default(),
             bans: BTreeMap::new(),
             counters: Counters::default(),
             rate_limiter: RateLimiter::default(),

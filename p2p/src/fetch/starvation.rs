@@ -1,0 +1,69 @@
+//! Decides when a download looks for more sources, and when it gives up.
+
+use std::time::Duration;
+
+use super::{Action, Fetch, FetchError, NO_SOURCE_AFTER, WAIT_MAX};
+use crate::peer_stats::{PeerTable, Urgency};
+use crate::progress::RATE_SPAN;
+
+impl Fetch {
+    /// Looks for more sources while no request is in flight. Returns an error if waiting is of no use.
+    pub(super) fn starved(&mut self, now: Duration, peers: &PeerTable) -> Option<FetchError> {
+        if !self.requests.is_empty() {
+            self.starved_since = None;
+            self.sourceless_since = None;
+            return self.no_progress(now, peers);
+        }
+        if self.checked_at != Some(now) {
+            return None;
+        }
+        if self.needed().next().is_none() {
+            // The reader rests.
+            self.starved_since = None;
+            self.sourceless_since = None;
+            self.progressed = now;
+            return None;
+        }
+        let has_source = self.needed().any(|segment| self.sources.offer(segment));
+        let since = *self.starved_since.get_or_insert(now);
+        let may_search = self.searched.is_none_or(|at| now >= at + SEARCH_EVERY);
+        if may_search && (!has_source || now >= since + SEARCH_AFTER) {
+            self.searched = Some(now);
+            self.actions.push(Action::FindSources);
+        }
+        if !has_source {
+            let since = *self.sourceless_since.get_or_insert(now);
+            return (now >= since + NO_SOURCE_AFTER).then_some(FetchError::NoSource);
+        }
+        self.sourceless_since = None;
+        if self
+            .sources
+            .iter()
+            .any(|(node, _)| peers.is_outranked(self.urgency, node))
+        {
+            self.deferred_at = now;
+        }
+        self.no_progress(now, peers)
+    }
+
+    /// A download waits for its turn as long as the link of a source delivers, to whichever download.
+    fn no_progress(&self, now: Duration, peers: &PeerTable) -> Option<FetchError> {
+        if self.urgency == Urgency::Client && now >= self.progressed + WAIT_MAX {
+            return Some(FetchError::NoProgress);
+        }
+        let since = self.progressed.max(self.deferred_at);
+        if now < since + RATE_SPAN {
+            return None;
+        }
+        let is_queued = self.sources.iter().any(|(node, source)| {
+            now < peers.snapshot(now, node).link.trickles_at(since)
+                && self.needed().any(|segment| source.have.contains(segment))
+        });
+        (!is_queued).then_some(FetchError::NoProgress)
+    }
+}
+
+/// More sources are looked for at most this often,
+const SEARCH_EVERY: Duration = Duration::from_secs(1);
+/// and when all that are known let us wait for so long.
+const SEARCH_AFTER: Duration = Duration::from_millis(500);

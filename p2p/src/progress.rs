@@ -1,0 +1,142 @@
+//! Whether the link to a peer makes progress. Pure: times are durations since any fixed moment.
+//!
+//! A request has no deadline of its own, since it may wait behind this node's other requests. Its
+//! peer has failed if the link is *silent* for longer than the caller's patience, or *trickles*:
+//! it delivers answers at less than [`RATE_MIN`].
+
+use std::time::Duration;
+
+/// The lowest rate of a living link, in bytes a second. Sixteen such links fill 256 kbit/s.
+pub const RATE_MIN: u64 = 2_000;
+/// The time over which a link must reach [`RATE_MIN`].
+pub const RATE_SPAN: Duration = Duration::from_secs(30);
+/// The bytes of one [`RATE_SPAN`] at [`RATE_MIN`].
+pub const QUOTA: u64 = RATE_MIN * RATE_SPAN.as_secs();
+
+/// What has arrived from one peer, for all requests together.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Progress {
+    heard_at: Duration,
+    quota_met_at: Option<Duration>,
+    bytes_since_quota: u64,
+    round_trip: Duration,
+    /// When another far link last met its quota.
+    line_busy_at: Option<Duration>,
+}
+
+impl Progress {
+    /// Bytes of an answer have arrived.
+    pub fn answered(&mut self, now: Duration, bytes: u64) {
+        self.heard_at = now;
+        self.bytes_since_quota += bytes;
+        if self.bytes_since_quota >= QUOTA {
+            self.bytes_since_quota = 0;
+            self.quota_met_at = Some(now);
+        }
+    }
+
+    /// Bytes have arrived that are still encrypted. A slow line takes seconds for one message of
+    /// noise, so packets that are too long for a ping end a silence. They do not count for the rate.
+    pub fn received(&mut self, now: Duration, bytes: u64) {
+        if bytes >= PACKET_LEN_MIN {
+            self.heard_at = now;
+        }
+    }
+
+    /// A ping has returned, which is no progress.
+    pub fn pinged(&mut self, round_trip: Duration) {
+        self.round_trip = round_trip;
+    }
+
+    /// Takes another link of this node into account. Two far links may share a line, whose queue
+    /// one of them fills.
+    pub fn beside(&mut self, other: &Progress) {
+        if self.is_far() && other.is_far() {
+            self.line_busy_at = self.line_busy_at.max(other.quota_met_at);
+        }
+    }
+
+    /// Whether the peer is beyond the local network.
+    pub fn is_far(&self) -> bool {
+        self.round_trip >= FAR_ROUND_TRIP
+    }
+
+    /// The silence that round trips, queues and lost packets explain.
+    pub fn delay(&self, now: Duration) -> Duration {
+        let is_line_busy = self.line_busy_at.is_some_and(|at| now < at + DELAY_MAX);
+        if is_line_busy {
+            DELAY_MAX
+        } else {
+            (self.round_trip * ROUND_TRIPS).min(DELAY_MAX)
+        }
+    }
+
+    /// The unexplained silence for a caller that waits `since` then.
+    pub fn silence(&self, now: Duration, since: Duration) -> Duration {
+        now.saturating_sub(since.max(self.heard_at) + self.delay(now))
+    }
+
+    /// When the link trickles for a caller that waits `since` then, unless more arrives.
+    pub fn trickles_at(&self, since: Duration) -> Duration {
+        since.max(self.quota_met_at.unwrap_or_default()) + RATE_SPAN
+    }
+
+    /// When the link is silent or trickles for a caller that waits `since` then, unless more arrives.
+    pub fn stalls_at(&self, now: Duration, since: Duration, patience: Duration) -> Duration {
+        let silent_at = since.max(self.heard_at) + self.delay(now) + patience;
+        silent_at.min(self.trickles_at(since))
+    }
+}
+
+/// No round trip within a building takes this long.
+pub const FAR_ROUND_TRIP: Duration = Duration::from_millis(5);
+/// A request, and TCP's time-out after a lost packet.
+const ROUND_TRIPS: u32 = 4;
+const DELAY_MAX: Duration = Duration::from_secs(4);
+const PACKET_LEN_MIN: u64 = 512;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// The second in which a caller with a patience of 5 s gives up, within ten minutes.
+    fn stall(each_second: impl Fn(&mut Progress, Duration)) -> Option<u32> {
+        let mut link = Progress::default();
+        (1..600).find(|second| {
+            let now = SECOND * *second;
+            each_second(&mut link, now);
+            link.stalls_at(now, Duration::ZERO, 5 * SECOND) <= now
+        })
+    }
+
+    #[test]
+    fn a_link_lives_at_the_lowest_rate_and_fails_below_it() {
+        assert_eq!(stall(|link, now| link.answered(now, RATE_MIN)), None);
+        assert_eq!(
+            stall(|link, now| link.answered(now, RATE_MIN - 1)),
+            Some(30)
+        );
+    }
+
+    #[test]
+    fn pings_and_gossip_keep_no_request_alive() {
+        assert_eq!(stall(|link, now| link.received(now, 62)), Some(5));
+        assert_eq!(stall(|link, now| link.received(now, 60_000)), Some(30));
+    }
+
+    #[test]
+    fn a_busy_line_excuses_only_a_far_peer_and_only_for_a_while() {
+        for (round_trip, second) in [(Duration::ZERO, 5), (SECOND / 30, 9)] {
+            let stalled = stall(|link, now| {
+                let mut busy = Progress::default();
+                busy.pinged(SECOND / 30);
+                busy.answered(now, QUOTA);
+                link.pinged(round_trip);
+                link.beside(&busy);
+            });
+            assert_eq!(stalled, Some(second));
+        }
+    }
+}

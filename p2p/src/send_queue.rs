@@ -1,0 +1,104 @@
+//! Keeps the queues of a connection short, so that a look-up's answer does not wait behind a NAR.
+//!
+//! Yamux takes one frame from each stream in turn. Below it nothing can overtake, and noise and the
+//! kernel would hold many seconds of a slow line. So each is limited to a part of what the
+//! connection has sent lately, which leaves a fast one its large writes.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
+
+use futures::AsyncWrite;
+use libp2p::tcp::tokio::TcpStream;
+
+use crate::tap::{Hook, Written};
+
+/// Cuts the writes of a stream to the connection's present length of frames.
+#[derive(Clone, Default)]
+pub(crate) struct FrameLimit(Arc<AtomicUsize>);
+
+/// Lets noise hold about one frame, and sets the [`FrameLimit`].
+#[derive(Default)]
+pub(crate) struct NoiseLimit {
+    pub(crate) frames: FrameLimit,
+    sent: RecentBytes,
+    unflushed: usize,
+}
+
+/// Limits the bytes that wait in the kernel. Those in flight are not limited.
+#[derive(Default)]
+pub(crate) struct SocketLimit {
+    sent: RecentBytes,
+    unsent_max: usize,
+}
+
+impl FrameLimit {
+    fn len(&self) -> usize {
+        self.0.load(Ordering::Relaxed).max(FRAME_LEN_MIN)
+    }
+}
+
+impl<T: AsyncWrite + Unpin> Hook<T> for FrameLimit {
+    fn poll_write(&mut self, io: &mut T, cx: &mut Context<'_>, bytes: &[u8]) -> Written {
+        Pin::new(io).poll_write(cx, &bytes[..bytes.len().min(self.len())])
+    }
+}
+
+impl<T: AsyncWrite + Unpin> Hook<T> for NoiseLimit {
+    fn poll_write(&mut self, io: &mut T, cx: &mut Context<'_>, bytes: &[u8]) -> Written {
+        if self.unflushed >= self.frames.len() {
+            ready!(Pin::new(&mut *io).poll_flush(cx))?;
+            self.unflushed = 0;
+        }
+        let len = ready!(Pin::new(io).poll_write(cx, bytes))?;
+        self.unflushed += len;
+        self.frames
+            .0
+            .store(self.sent.add(len) / 8, Ordering::Relaxed);
+        Poll::Ready(Ok(len))
+    }
+}
+
+impl Hook<TcpStream> for SocketLimit {
+    fn poll_write(&mut self, io: &mut TcpStream, cx: &mut Context<'_>, bytes: &[u8]) -> Written {
+        let len = ready!(Pin::new(&mut *io).poll_write(cx, bytes))?;
+        let unsent_max = (self.sent.add(len) / 4)
+            .clamp(UNSENT_MIN, UNSENT_MAX)
+            .next_power_of_two();
+        if unsent_max != self.unsent_max {
+            self.unsent_max = unsent_max;
+            #[cfg(target_os = "linux")]
+            if let Err(error) =
+                socket2::SockRef::from(&io.0).set_tcp_notsent_lowat(unsent_max as u32)
+            {
+                tracing::debug!(%error, "cannot limit the queue of a socket");
+            }
+        }
+        Poll::Ready(Ok(len))
+    }
+}
+
+/// About the bytes of the last [`RECENT`]: a sum that decays.
+#[derive(Default)]
+struct RecentBytes {
+    bytes: f64,
+    counted_at: Option<Instant>,
+}
+
+impl RecentBytes {
+    /// Returns the new sum.
+    fn add(&mut self, len: usize) -> usize {
+        let now = Instant::now();
+        let age = now - self.counted_at.replace(now).unwrap_or(now);
+        self.bytes = self.bytes * (-age.div_duration_f64(RECENT)).exp() + len as f64;
+        self.bytes as usize
+    }
+}
+
+const RECENT: Duration = Duration::from_millis(200);
+/// The headers of yamux and noise add less than one percent to such a frame.
+const FRAME_LEN_MIN: usize = 4 << 10;
+const UNSENT_MIN: usize = 8 << 10;
+const UNSENT_MAX: usize = 4 << 20;

@@ -1,0 +1,54 @@
+//! A byte stream with a hook that sees its reads and shapes its writes.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use futures::{AsyncRead, AsyncWrite};
+
+pub(crate) struct Tap<T, H> {
+    io: T,
+    hook: H,
+}
+
+/// Called in the order of the stream. A hook holds no bytes back, so cancelling loses none.
+pub(crate) trait Hook<T: AsyncWrite + Unpin>: Sized + Unpin {
+    fn on_read(&mut self, _len: usize) {}
+
+    fn poll_write(&mut self, io: &mut T, cx: &mut Context<'_>, bytes: &[u8]) -> Written {
+        Pin::new(io).poll_write(cx, bytes)
+    }
+
+    fn tap(self, io: T) -> Tap<T, Self> {
+        Tap { io, hook: self }
+    }
+}
+
+pub(crate) type Written = Poll<io::Result<usize>>;
+
+impl<T: AsyncRead + AsyncWrite + Unpin, H: Hook<T>> AsyncRead for Tap<T, H> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        let len = ready!(Pin::new(&mut self.io).poll_read(cx, buffer))?;
+        self.hook.on_read(len);
+        Poll::Ready(Ok(len))
+    }
+}
+
+impl<T: AsyncWrite + Unpin, H: Hook<T>> AsyncWrite for Tap<T, H> {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Written {
+        let Tap { io, hook } = self.get_mut();
+        hook.poll_write(io, cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_flush(cx)
+    }
+
+    fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_close(cx)
+    }
+}
