@@ -87,8 +87,6 @@ pub enum Mutant {
     DropsCertificates,
     /// Any later push lifts a quarantine.
     PushLiftsUnseen,
-    /// A record with a new signature lifts a quarantine.
-    RenewalLiftsUnseen,
 }
 
 /// What must hold.

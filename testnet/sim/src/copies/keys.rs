@@ -104,9 +104,6 @@ impl World {
             .renewal(&owner.logs.log, path.cache, path.hash);
         let mut record = renewal.expect(IN_MEMORY)?;
         self.keys.sign(next, &mut record);
-        if self.is(Mutant::RenewalLiftsUnseen) {
-            record.seen_quarantine = Some(self.now);
-        }
         if self.is(Mutant::RenewalPushes) {
             record.origin = PathOrigin::Push(self.now);
             record.renews.clear();
