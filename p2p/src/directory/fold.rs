@@ -104,7 +104,7 @@ impl Directory {
         }
         for node in waiting {
             // These segments will never count.
-            if self.forks.contains(&node) || self.cut(node).is_some() {
+            if self.forks.contains(&node) || (self.cut(node).is_some() && !self.has_pending(node)) {
                 log.forget_after(node, self.next_wanted(node) - 1)?;
             } else {
                 self.unfolded.insert(node);
@@ -122,8 +122,19 @@ impl Directory {
         Ok(())
     }
 
-    /// Folds the stored, unfolded segments of `node` until one is refused.
+    /// Folds the stored, unfolded segments of `node` until one is refused, or would replace a
+    /// checkpoint that waits. That one may have been in force before a restart.
     fn replay(&mut self, node: NodeId, log: &dyn Log) -> Result<(), LogError> {
+        self.replay_replacing(node, log, 0)
+    }
+
+    /// Like `replay`, but gives up as many waiting `checkpoints`.
+    fn replay_replacing(
+        &mut self,
+        node: NodeId,
+        log: &dyn Log,
+        mut checkpoints: u32,
+    ) -> Result<(), LogError> {
         // Skip gaps instead of iterating over them: the author controls their size.
         let mut next = Some(self.next_wanted(node));
         while let Some(seq) = next.and_then(|from| log.first_from(node, from)) {
@@ -134,6 +145,12 @@ impl Directory {
             let Ok(segment) = Segment::decode(bytes) else {
                 return Ok(());
             };
+            if segment.head().kind.begins_checkpoint() && self.has_pending(node) {
+                if checkpoints == 0 {
+                    return Ok(());
+                }
+                checkpoints -= 1;
+            }
             match self.check(&segment, log) {
                 Ok(()) => {}
                 Err(Refused::Log(error)) => return Err(error),
@@ -585,7 +602,7 @@ impl Directory {
                 self.authors.remove(&number);
                 if !self.forks.contains(&node) {
                     log.forget_after(node, self.cut(node).unwrap_or(u64::MAX))?;
-                    self.replay(node, log)?;
+                    self.resume(node, log)?;
                 }
             }
         }

@@ -19,14 +19,9 @@ impl Directory {
         while moved {
             self.enforce(log)?;
             moved = self.enact_pending(log)?;
-            // The segment that a partly folded log was missing may have arrived.
-            for node in self.unfolded.clone() {
-                let before = self.next_wanted(node);
-                self.replay(node, log)?;
-                moved |= self.next_wanted(node) > before;
-                if self.next_wanted(node) > log.last_seq(node) {
-                    self.unfolded.remove(&node);
-                }
+            moved |= self.replay_unfolded(log, 0)?;
+            if !moved {
+                moved = self.replay_unfolded(log, 1)?;
             }
         }
         let changes = take(&mut self.changes);
@@ -36,6 +31,25 @@ impl Directory {
             changes: changes.list(),
             obsolete_before: enacted.into_iter().filter_map(start).collect(),
         })
+    }
+
+    /// The segment that a partly folded log was missing may have arrived. Returns whether any log moved.
+    fn replay_unfolded(&mut self, log: &dyn Log, checkpoints: u32) -> Result<bool, LogError> {
+        let mut moved = false;
+        for node in self.unfolded.clone() {
+            let before = self.next_wanted(node);
+            self.replay_replacing(node, log, checkpoints)?;
+            moved |= self.next_wanted(node) > before;
+            if self.next_wanted(node) > log.last_seq(node) {
+                self.unfolded.remove(&node);
+            }
+        }
+        Ok(moved)
+    }
+
+    pub(super) fn has_pending(&self, node: NodeId) -> bool {
+        self.author(node)
+            .is_some_and(|author| author.pending().is_some())
     }
 
     /// Applies the checkpoints that wait for nothing but each other, and folds the segments after

@@ -5,7 +5,7 @@ use testnet_sim::copies::{Invariant, Mutant, run};
 
 #[test]
 fn nothing_is_lost_and_nothing_comes_back() {
-    for seed in 0..SEEDS {
+    for seed in (0..SEEDS).chain(RESTARTS_AMID_CHECKPOINTS) {
         if let Err(violation) = run(seed, None) {
             panic!("seed {seed}:\n{violation}");
         }
@@ -57,5 +57,7 @@ const MUTANTS: &[(Mutant, Invariant, u64)] = &[
     (Mutant::DropsCertificates, Invariant::NothingIsLost, 36),
     (Mutant::PushLiftsUnseen, Invariant::QuarantineWins, 0),
 ];
+/// A member starts with one checkpoint in force and a later one that waits for other logs.
+const RESTARTS_AMID_CHECKPOINTS: [u64; 2] = [113, 289];
 const SEEDS: u64 = 60;
 const MUTANT_SEEDS_MAX: u64 = 300;
