@@ -18,6 +18,7 @@ use crate::caches::{Cache, Caches};
 use crate::config::{Config, NixStoreConfig};
 use crate::nix_store::catalog::Catalog;
 use crate::nix_store::checked::{Checked, Checks, Outcome};
+use crate::nix_store::entry::Details;
 use crate::nix_store::inventory::{Inventory, each_offered};
 use crate::nix_store::privacy::Privacy;
 use crate::nix_store::rules::{Rules, Scope, withholds};
@@ -93,8 +94,28 @@ impl NixStore {
         cache: &Cache,
         hash: &StorePathHash,
     ) -> Option<PathInfo> {
-        let rules = self.is_on().then(|| self.rules(caches))?;
-        let details = self.catalog.find(hash).ok()??;
+        self.all_offered(caches, cache, &[*hash]).pop()
+    }
+
+    /// The narinfos of those paths that are offered to the readers of `cache`.
+    pub(crate) fn all_offered(
+        &self,
+        caches: &Caches,
+        cache: &Cache,
+        hashes: &[StorePathHash],
+    ) -> Vec<PathInfo> {
+        if hashes.is_empty() || !self.is_on() {
+            return Vec::new();
+        }
+        let rules = self.rules(caches);
+        let valid = self.catalog.find_all(hashes).unwrap_or_default();
+        valid
+            .iter()
+            .filter_map(|details| self.offer(&rules, cache, details))
+            .collect()
+    }
+
+    fn offer(&self, rules: &Rules, cache: &Cache, details: &Details) -> Option<PathInfo> {
         let (path, scopes) = rules.apply(&details.entry)?;
         let mut scopes = scopes.into_iter();
         let scope = scopes.find(|scope| scope.covers(cache.settings.shared_as))?;

@@ -80,8 +80,19 @@ impl Catalog {
     }
 
     pub(super) fn find(&self, hash: &StorePathHash) -> io::Result<Option<Details>> {
-        self.read(|database| database::find(database, hash))
-            .or_else(|error| self.request(|daemon| daemon.find(hash)).map_err(|_| error))
+        Ok(self.find_all(&[*hash])?.pop())
+    }
+
+    /// Those of the paths that are valid. Opening the database costs more than a query.
+    pub(super) fn find_all(&self, hashes: &[StorePathHash]) -> io::Result<Vec<Details>> {
+        let from_daemon = |daemon: &mut Daemon| {
+            hashes
+                .iter()
+                .filter_map(|hash| daemon.find(hash).transpose())
+                .collect()
+        };
+        self.read(|database| database::find(database, hashes))
+            .or_else(|error| self.request(from_daemon).map_err(|_| error))
     }
 
     /// Visits every path at least once. Look-ups go on meanwhile.

@@ -16,14 +16,15 @@ pub(super) fn page(database: &Connection, after: i64) -> Result<Vec<(i64, Entry)
         .collect()
 }
 
-pub(super) fn find(database: &Connection, hash: &StorePathHash) -> Result<Option<Details>> {
+/// Those of the paths that are valid.
+pub(super) fn find(database: &Connection, hashes: &[StorePathHash]) -> Result<Vec<Details>> {
     // A range uses the index of `path`; "." follows "-".
     let query = format!(
         "SELECT {ENTRY}, hash, ifnull(narSize, 0), ifnull(deriver, '') FROM ValidPaths WHERE path > ?1 || '-' AND path < ?1 || '.'"
     );
     let mut references = database
         .prepare("SELECT path FROM Refs JOIN ValidPaths ON reference = id WHERE referrer = ?")?;
-    let details = |row: &Row| {
+    let mut details = |row: &Row| {
         let (id, entry) = entry(row)?;
         Ok(Details {
             entry,
@@ -35,9 +36,13 @@ pub(super) fn find(database: &Connection, hash: &StorePathHash) -> Result<Option
                 .collect::<Result<_>>()?,
         })
     };
-    database
-        .query_row(&query, [format!("/nix/store/{hash}")], details)
-        .optional()
+    let mut paths = database.prepare(&query)?;
+    let mut found = Vec::new();
+    for hash in hashes {
+        let row = paths.query_row([format!("/nix/store/{hash}")], &mut details);
+        found.extend(row.optional()?);
+    }
+    Ok(found)
 }
 
 fn entry(row: &Row) -> Result<(i64, Entry)> {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::provider::DeltaOffer;
-use attic_store::{NarHash, PathInfo, StorePathHash};
+use attic_store::{NarHash, StorePathHash};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::timeout;
@@ -16,7 +16,7 @@ use crate::api::diagnosis::StoreOffer;
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
-use crate::cluster::requests::nix_store_request::{is_removed, offered_to, send_store_query};
+use crate::cluster::requests::nix_store_request::{is_removed, send_store_query};
 use crate::exchange::Exchange;
 use crate::local::Local;
 use crate::local::base::NoBase;
@@ -26,12 +26,14 @@ use crate::nix_store::filter::{PathSet, Summary};
 use crate::nix_store::rules::Scope;
 use crate::provider::deltas::DeltaEncoder;
 use crate::provider::nix_store::compression::{Pace, compress};
+use crate::provider::nix_store::narinfos::{Grant, Narinfos, PathsRequest};
 use crate::sys::clock::until_next_second;
 use crate::sys::recent::{Recent, recent};
 use crate::sys::task::{Tasks, blocking};
 use crate::sys::worker::Worker;
 
 mod compression;
+mod narinfos;
 
 /// Follows the changes of the Nix store.
 pub(crate) struct StoreWatcher {
@@ -76,13 +78,11 @@ pub(crate) struct NixStoreProvider {
     local: Arc<Local>,
     context: ClusterContext,
     exchange: Exchange,
-    /// Paths that members were allowed a moment ago. Saves a query and a signature check per piece.
-    grants: Mutex<Recent<Grant, Arc<PathInfo>>>,
+    narinfos: Arc<Narinfos>,
     paces: Mutex<Recent<NodeId, Pace>>,
     deltas: Arc<DeltaEncoder>,
 }
 
-type Grant = (NodeId, CacheId, StorePathHash);
 /// The offer that each connected member was last notified of, and when.
 type Announced = BTreeMap<NodeId, (Vec<(Scope, Summary)>, Instant)>;
 
@@ -109,10 +109,10 @@ impl NixStoreProvider {
         deltas: Arc<DeltaEncoder>,
     ) -> NixStoreProvider {
         NixStoreProvider {
+            narinfos: Arc::new(Narinfos::new(context.clone())),
             local,
             context,
             exchange,
-            grants: Mutex::new(recent(Duration::from_secs(1), 256)),
             paces: Mutex::new(recent(Duration::from_secs(3600), 256)),
             deltas,
         }
@@ -168,32 +168,48 @@ impl NixStoreProvider {
     }
 
     pub(crate) async fn respond(self: &Arc<Self>, from: NodeId, query: StoreQuery) -> StoreReply {
-        let StoreQuery::Nar {
-            cache,
-            hash,
-            nar,
-            piece,
-            base,
-        } = query
-        else {
-            let provider = Arc::clone(self);
-            return blocking(move || provider.read(from, query).unwrap_or(StoreReply::Nothing))
-                .await;
-        };
+        match query {
+            StoreQuery::Nar {
+                cache,
+                hash,
+                nar,
+                piece,
+                base,
+            } => {
+                let request = PieceRequest {
+                    grant: (from, cache, hash),
+                    nar,
+                    number: piece,
+                    offer: base.map(|(base, region)| DeltaOffer {
+                        peer: from,
+                        base,
+                        region,
+                    }),
+                };
+                self.send_piece(from, request).await
+            }
+            StoreQuery::Paths { cache, hashes } => {
+                let reply = self.narinfos.reply(PathsRequest {
+                    member: from,
+                    cache,
+                    hashes,
+                });
+                timeout(ANSWER_WITHIN, reply)
+                    .await
+                    .unwrap_or(StoreReply::Later)
+            }
+            query => {
+                let provider = Arc::clone(self);
+                blocking(move || provider.read(from, query).unwrap_or(StoreReply::Nothing)).await
+            }
+        }
+    }
+
+    async fn send_piece(self: &Arc<Self>, member: NodeId, request: PieceRequest) -> StoreReply {
         let limit = self.exchange.upload_limit();
         if limit.backlog() > ANSWER_WITHIN {
             return StoreReply::Later;
         }
-        let request = PieceRequest {
-            grant: (from, cache, hash),
-            nar,
-            number: piece,
-            offer: base.map(|(base, region)| DeltaOffer {
-                peer: from,
-                base,
-                region,
-            }),
-        };
         // A long check goes on in its thread, while the member sees that this node is awake.
         let Ok(reply) = timeout(ANSWER_WITHIN, self.piece_reply(request)).await else {
             return StoreReply::Later;
@@ -203,7 +219,7 @@ impl NixStoreProvider {
                 return StoreReply::Later;
             }
             limit.wait(frame.len() as u64).await;
-            self.exchange.traffic().sent(from, frame.len() as u64);
+            self.exchange.traffic().sent(member, frame.len() as u64);
             if let Ok(Some(plain_len)) = zstd::zstd_safe::get_frame_content_size(frame) {
                 self.local.metrics.nix_store.served_bytes.inc_by(plain_len);
             }
@@ -241,7 +257,7 @@ impl NixStoreProvider {
 
     /// The error is the reply. Blocks.
     fn read_piece(&self, request: &PieceRequest) -> Result<Piece, StoreReply> {
-        let info = self.granted_path(request.grant);
+        let info = self.narinfos.granted(request.grant);
         let Some(info) = info.filter(|info| info.nar_hash == request.nar) else {
             return Err(StoreReply::Nothing);
         };
@@ -280,10 +296,12 @@ impl NixStoreProvider {
         StoreReply::Bytes(frame.into())
     }
 
-    /// Answers any query but that for a piece. Blocks.
+    /// Answers the queries that never get [`StoreReply::Later`]. Blocks.
     fn read(&self, from: NodeId, query: StoreQuery) -> Option<StoreReply> {
         Some(match query {
-            StoreQuery::Changed | StoreQuery::Nar { .. } => StoreReply::Nothing,
+            StoreQuery::Changed | StoreQuery::Nar { .. } | StoreQuery::Paths { .. } => {
+                StoreReply::Nothing
+            }
             StoreQuery::Explain { cache, hash } => {
                 StoreReply::Explanation(self.explain(from, cache, hash))
             }
@@ -295,7 +313,7 @@ impl NixStoreProvider {
                 StoreReply::Bytes(filter.slice(range.start as usize..range.end as usize))
             }
             StoreQuery::Path { cache, hash } => {
-                let info = self.granted_path((from, cache, hash))?;
+                let info = self.narinfos.granted((from, cache, hash))?;
                 StoreReply::Bytes(serde_json::to_vec(&*info).ok()?.into())
             }
         })
@@ -319,17 +337,6 @@ impl NixStoreProvider {
             .map(|cache| local.nix_store.explain(&local.caches, &cache, &hash))
             .filter(|offer| *offer != StoreOffer::Excluded)
             .unwrap_or_default()
-    }
-
-    fn granted_path(&self, grant @ (member, id, hash): Grant) -> Option<Arc<PathInfo>> {
-        let local = &self.local;
-        let now = local.nix_store.is_on().then(Instant::now)?;
-        if let Some(info) = self.grants.lock().find(&grant, now) {
-            return Some(Arc::clone(info));
-        }
-        let info = Arc::new(offered_to(&self.context, member, id, hash)?);
-        self.grants.lock().keep(grant, Arc::clone(&info), 1, now);
-        Some(info)
     }
 
     fn summaries(&self, member: NodeId) -> Vec<(Scope, Summary)> {

@@ -73,6 +73,10 @@ fn query() -> impl Strategy<Value = Query> {
                 )),
             }),
             Query::Store(StoreQuery::Explain { cache, hash }),
+            Query::Store(StoreQuery::Paths {
+                cache,
+                hashes: vec![hash],
+            }),
             Query::Blob { cache, key },
         ])
     })

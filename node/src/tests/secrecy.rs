@@ -446,6 +446,10 @@ fn queries(cache: CacheId, secret: &Secret, token: &str) -> Vec<Query> {
             piece: 0,
         }),
         Query::Store(StoreQuery::Path { cache, hash }),
+        Query::Store(StoreQuery::Paths {
+            cache,
+            hashes: vec![hash],
+        }),
         Query::Store(StoreQuery::Nar {
             cache,
             hash,

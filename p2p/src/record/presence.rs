@@ -60,8 +60,11 @@ impl Abilities {
     /// It keeps the build logs and realisations of the paths that it promises.
     pub const ATTACHMENTS: Abilities = Abilities(1);
 
+    /// Its Nix store answers for many paths at once, and sends a piece however long that takes.
+    pub const STORE_PATHS: Abilities = Abilities(1 << 1);
+
     /// The abilities of this program.
-    pub const CURRENT: Abilities = Abilities::ATTACHMENTS;
+    pub const CURRENT: Abilities = Abilities(Abilities::ATTACHMENTS.0 | Abilities::STORE_PATHS.0);
 
     /// Whether all of `wanted` are among these.
     pub fn contains(self, wanted: Abilities) -> bool {

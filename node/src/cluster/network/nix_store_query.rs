@@ -1,9 +1,10 @@
 //! The messages by which members share their Nix stores. A member of an older version drops them.
 
+use attic_p2p::control::RESPONSE_LEN_MAX;
 use attic_p2p::ids::CacheId;
 use attic_p2p::wire::BaseName;
 use attic_store::delta::Region;
-use attic_store::{NarHash, StorePathHash};
+use attic_store::{NarHash, PathInfo, StorePathHash};
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -11,7 +12,7 @@ use crate::api::diagnosis::StoreOffer;
 use crate::nix_store::filter::Summary;
 use crate::nix_store::rules::Scope;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum StoreQuery {
     /// The sender's offer may have changed.
     Changed,
@@ -33,12 +34,18 @@ pub(crate) enum StoreQuery {
     },
     /// Whether a path is offered, and why not.
     Explain { cache: CacheId, hash: StorePathHash },
+    /// Those of the paths that are offered, and some of their closure: see [`encode_paths`]. Only
+    /// for a member with that ability.
+    Paths {
+        cache: CacheId,
+        hashes: Vec<StorePathHash>,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum StoreReply {
     Nothing,
-    /// The NAR is still being checked, or the upload limit is reached: ask again.
+    /// The store is still being read, or the upload limit is reached: ask again.
     Later,
     Offer(Vec<(Scope, Summary)>),
     Bytes(Bytes),
@@ -47,9 +54,48 @@ pub(crate) enum StoreReply {
     Delta(Bytes),
 }
 
+/// A JSON list in one zstd frame. `None` if that is too long for a reply.
+pub(crate) fn encode_paths(paths: &[&PathInfo]) -> Option<Bytes> {
+    let json = serde_json::to_vec(paths).ok()?;
+    let frame = zstd::bulk::compress(&json, 1).ok()?;
+    (json.len() <= PATHS_LEN_MAX).then(|| frame.into())
+}
+
+pub(crate) fn decode_paths(frame: &[u8]) -> Option<Vec<PathInfo>> {
+    let len = zstd::zstd_safe::get_frame_content_size(frame).ok()??;
+    let json = zstd::bulk::decompress(frame, len.min(PATHS_LEN_MAX as u64) as usize).ok()?;
+    serde_json::from_slice(&json).ok()
+}
+
+/// About the bytes that a narinfo takes, in memory or as JSON.
+pub(crate) fn path_weight(info: &PathInfo) -> usize {
+    let other_lines = serde_json::to_vec(&info.other_lines).map_or(0, |json| json.len());
+    256 + 64 * info.references.len() + 128 * info.signatures.len() + other_lines
+}
+
 /// The query of an older version ends before this field.
 fn base_if_any<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<(BaseName, Region)>, D::Error> {
     Ok(Option::deserialize(deserializer).unwrap_or(None))
+}
+
+/// Of the JSON. It fits a reply even if it does not compress.
+const PATHS_LEN_MAX: usize = RESPONSE_LEN_MAX - (64 << 10);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_of_paths_is_refused_if_it_is_cut_or_unpacks_to_too_much() {
+        let frame = encode_paths(&[]).unwrap();
+        assert_eq!(decode_paths(&frame), Some(Vec::new()));
+        for len in 0..frame.len() {
+            assert_eq!(decode_paths(&frame[..len]), None);
+        }
+        let long = format!("[{}]", " ".repeat(PATHS_LEN_MAX));
+        let frame = zstd::bulk::compress(long.as_bytes(), 1).unwrap();
+        assert_eq!(decode_paths(&frame), None);
+    }
 }

@@ -206,6 +206,7 @@ impl Query {
             Query::Paths { hashes, .. }
             | Query::Hold { hashes, .. }
             | Query::Promise { hashes, .. }
+            | Query::Store(StoreQuery::Paths { hashes, .. })
             | Query::Vouch { hashes, .. } => hashes.len() <= HASHES_MAX,
             Query::Keep(request) => request.builds.len() <= HASHES_MAX,
             Query::KeepAttachments(request) => request.attachments.len() <= HASHES_MAX,

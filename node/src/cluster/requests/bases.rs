@@ -38,7 +38,7 @@ impl BaseSource for ClusterContext {
         {
             return Base::in_store(&local.store, &row.info);
         }
-        match offered_to(self, member, id, name.path) {
+        match offered_to(self, member, id, vec![name.path]).pop() {
             Some(info) if info.nar_hash == name.nar => Base::in_nix_store(&local.nix_store, &info),
             Some(_) | None => Err(NoBase::Unusable),
         }

@@ -37,17 +37,19 @@ pub(crate) async fn send_store_query(
     None
 }
 
-/// The narinfo of a path, if this machine's Nix store offers it to a member. Blocks.
+/// The narinfos of those paths that this machine's Nix store offers to a member. Blocks.
 pub(crate) fn offered_to(
     context: &ClusterContext,
     member: NodeId,
     id: CacheId,
-    hash: StorePathHash,
-) -> Option<PathInfo> {
+    mut hashes: Vec<StorePathHash>,
+) -> Vec<PathInfo> {
     let local = &context.local;
-    store_audience(context, (id, hash), vec![member]).pop()?;
-    let cache = local.caches.find_shared(&id)?;
-    local.nix_store.offered(&local.caches, &cache, &hash)
+    let Some(cache) = local.caches.find_shared(&id) else {
+        return Vec::new();
+    };
+    hashes.retain(|hash| !store_audience(context, (id, *hash), vec![member]).is_empty());
+    local.nix_store.all_offered(&local.caches, &cache, &hashes)
 }
 
 /// Those of `members` with which this node may talk about a path in a Nix store: the readers of the

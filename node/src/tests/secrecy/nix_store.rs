@@ -12,8 +12,8 @@ use tokio::time::{interval, timeout_at};
 
 use super::{Caller, Secret, VAULT, calls, check_names_nothing, comparable, queries};
 use crate::caches::samples::nar_of_file;
-use crate::cluster::network::nix_store_query::StoreQuery;
-use crate::cluster::network::query::Query;
+use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply, decode_paths};
+use crate::cluster::network::query::{Query, Reply};
 use crate::tests::member::Member;
 use crate::tests::world::{soon, until};
 
@@ -55,6 +55,13 @@ impl Builder {
         let row = (path, NarHash::of(&nar).to_string(), nar.len() as i64);
         let insert = "INSERT INTO ValidPaths (path, hash, narSize, ultimate) VALUES (?, ?, ?, 1)";
         self.database.execute(insert, row).unwrap();
+    }
+
+    fn refer(&self, referrer: StorePathHash, reference: StorePathHash) {
+        let insert = "INSERT INTO Refs SELECT a.id, b.id FROM ValidPaths a, ValidPaths b \
+            WHERE a.path = ? AND b.path = ?";
+        let paths = [referrer, reference].map(|hash| format!("/nix/store/{hash}-file"));
+        assert_eq!(self.database.execute(insert, paths), Ok(1));
     }
 
     /// Builds a public path. Once `other` serves that, it knows of all earlier builds.
@@ -139,6 +146,42 @@ async fn a_private_path_is_not_taken_from_a_builder_that_does_not_know_the_cache
         .post(&format!("/caches/{VAULT}/remove"), removal)
         .await;
     assert_eq!(founder.get_narinfo(secret.path).await.status(), 404);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_answer_has_the_closure_of_a_path_but_nothing_of_a_private_reference() {
+    let builder = Builder::start().await;
+    let founder = &builder.member;
+    let reader = Member::with(&[PATIENT]).await;
+    founder.admit(&reader, "*", &[]).await;
+    let secret = Secret::new().await;
+    let [root, library, libc, behind_secret] =
+        [11, 12, 13, 14].map(|number| StorePathHash::from_bytes([number; 20]));
+    for hash in [root, library, libc, behind_secret] {
+        builder.build(hash, b"open");
+    }
+    builder.build(secret.path, &Secret::contents());
+    builder.refer(root, root);
+    builder.refer(root, library);
+    builder.refer(library, libc);
+    builder.refer(root, secret.path);
+    builder.refer(secret.path, behind_secret);
+    secret.add_to(founder).await;
+    builder.await_offer_at(&reader, 2).await;
+
+    let query = Query::Store(StoreQuery::Paths {
+        cache: founder.cache_id("main"),
+        hashes: vec![root],
+    });
+    let paths = loop {
+        match Reply::decode(&reader.ask(founder, query.clone()).await) {
+            Some(Reply::Store(StoreReply::Later)) => {}
+            Some(Reply::Store(StoreReply::Bytes(frame))) => break decode_paths(&frame).unwrap(),
+            other => panic!("{other:?}"),
+        }
+    };
+    let hashes: Vec<_> = paths.iter().map(|info| *info.path.hash()).collect();
+    assert_eq!(hashes, [root, library, libc]);
 }
 
 /// On a busy machine a member must not be taken for asleep.

@@ -1,0 +1,156 @@
+//! Finds the narinfos that a member may have from this machine's Nix store.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_store::{PathInfo, StorePathHash};
+use futures::FutureExt;
+use futures::future::{BoxFuture, Shared};
+use parking_lot::Mutex;
+
+use crate::cluster::network::context::ClusterContext;
+use crate::cluster::network::nix_store_query::{StoreReply, encode_paths, path_weight};
+use crate::cluster::requests::nix_store_request::offered_to;
+use crate::sys::recent::{Bounds, Recent, recent};
+use crate::sys::task::blocking;
+
+pub(super) struct Narinfos {
+    context: ClusterContext,
+    /// Paths that members were allowed a moment ago. Saves a query and a signature check per piece.
+    grants: Mutex<Recent<Grant, Arc<PathInfo>>>,
+    /// These are not sent again unless they are asked for.
+    sent: Mutex<Recent<Grant, ()>>,
+    /// The replies that are being prepared.
+    pending: Mutex<Recent<PathsRequest, Shared<BoxFuture<'static, StoreReply>>>>,
+}
+
+pub(super) type Grant = (NodeId, CacheId, StorePathHash);
+
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(super) struct PathsRequest {
+    pub(super) member: NodeId,
+    pub(super) cache: CacheId,
+    pub(super) hashes: Vec<StorePathHash>,
+}
+
+impl Narinfos {
+    pub(super) fn new(context: ClusterContext) -> Narinfos {
+        Narinfos {
+            context,
+            grants: Mutex::new(Recent::new(GRANTS)),
+            sent: Mutex::new(recent(SENT_FOR, GRANTS.len_max)),
+            pending: Mutex::new(recent(PENDING_FOR, PENDING_MAX)),
+        }
+    }
+
+    /// Blocks.
+    pub(super) fn granted(&self, (member, cache, hash): Grant) -> Option<Arc<PathInfo>> {
+        self.all_granted(member, cache, &[hash]).pop()
+    }
+
+    /// If this is dropped the work goes on, and the same request takes it up again.
+    pub(super) async fn reply(self: &Arc<Self>, request: PathsRequest) -> StoreReply {
+        let start = || {
+            let narinfos = Arc::clone(self);
+            let request = request.clone();
+            blocking(move || narinfos.read(&request)).boxed().shared()
+        };
+        let now = Instant::now();
+        let begun = self.pending.lock().find(&request, now).cloned();
+        let work = begun.unwrap_or_else(start);
+        self.pending
+            .lock()
+            .keep(request.clone(), work.clone(), 1, now);
+        let reply = work.await;
+        self.pending.lock().forget(&request);
+        reply
+    }
+
+    /// Blocks.
+    fn read(&self, request: &PathsRequest) -> StoreReply {
+        let mut paths = self.all_granted(request.member, request.cache, &request.hashes);
+        self.add_references(request, &mut paths);
+        let now = Instant::now();
+        for info in &paths {
+            let grant = (request.member, request.cache, *info.path.hash());
+            self.sent.lock().keep(grant, (), 1, now);
+        }
+        let paths: Vec<&PathInfo> = paths.iter().map(Arc::as_ref).collect();
+        encode_paths(&paths).map_or(StoreReply::Nothing, StoreReply::Bytes)
+    }
+
+    /// Adds the paths that Nix asks for next, nearest first. Each is checked as if it had been asked
+    /// for, and nothing is reached through a path that is withheld. Blocks.
+    fn add_references(&self, request: &PathsRequest, paths: &mut Vec<Arc<PathInfo>>) {
+        let PathsRequest { member, cache, .. } = *request;
+        let now = Instant::now();
+        let was_sent = |hash| self.sent.lock().find(&(member, cache, hash), now).is_some();
+        let mut seen: HashSet<_> = request.hashes.iter().copied().collect();
+        let mut room = REFERENCES_WEIGHT_MAX;
+        let mut reads_left = REFERENCES_MAX;
+        let mut level_start = 0;
+        for _ in 0..DEPTH_MAX {
+            let next: Vec<_> = paths[level_start..]
+                .iter()
+                .flat_map(|info| &info.references)
+                .map(|path| *path.hash())
+                .filter(|hash| seen.insert(*hash) && !was_sent(*hash))
+                .take(reads_left)
+                .collect();
+            reads_left -= next.len();
+            level_start = paths.len();
+            for info in self.all_granted(member, cache, &next) {
+                let Some(left) = room.checked_sub(path_weight(&info)) else {
+                    return;
+                };
+                room = left;
+                paths.push(info);
+            }
+        }
+    }
+
+    /// Blocks.
+    fn all_granted(
+        &self,
+        member: NodeId,
+        cache: CacheId,
+        hashes: &[StorePathHash],
+    ) -> Vec<Arc<PathInfo>> {
+        if hashes.is_empty() || !self.context.local.nix_store.is_on() {
+            return Vec::new();
+        }
+        let now = Instant::now();
+        let mut granted = Vec::new();
+        let mut unknown = Vec::new();
+        for hash in hashes {
+            match self.grants.lock().find(&(member, cache, *hash), now) {
+                Some(info) => granted.push(Arc::clone(info)),
+                None => unknown.push(*hash),
+            }
+        }
+        for info in offered_to(&self.context, member, cache, unknown) {
+            let grant = (member, cache, *info.path.hash());
+            let info = Arc::new(info);
+            self.grants
+                .lock()
+                .keep(grant, Arc::clone(&info), path_weight(&info), now);
+            granted.push(info);
+        }
+        granted
+    }
+}
+
+const GRANTS: Bounds = Bounds {
+    ttl: Duration::from_secs(1),
+    len_max: 2048,
+    weight_max: 2 << 20,
+};
+const SENT_FOR: Duration = Duration::from_secs(10);
+const PENDING_FOR: Duration = Duration::from_secs(3);
+const PENDING_MAX: usize = 256;
+/// The member's Nix may have the references already. Compressed, they then waste about 10 KiB.
+const REFERENCES_WEIGHT_MAX: usize = 32 << 10;
+const REFERENCES_MAX: usize = 64;
+const DEPTH_MAX: usize = 8;
