@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use attic_store::chunker::{Chunker, ChunkerParams};
 use attic_store::{ChunkId, PathInfo, StorePath, StorePathHash};
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 
 use crate::nix_store::archive::Archive;
 use crate::nix_store::catalog::Catalog;
@@ -91,7 +91,10 @@ pub(crate) enum Outcome {
 }
 
 #[derive(Default)]
-pub(super) struct Checks(Mutex<State>);
+pub(super) struct Checks {
+    state: Mutex<State>,
+    check_ended: Condvar,
+}
 
 struct State {
     running: Vec<StorePathHash>,
@@ -125,7 +128,11 @@ impl State {
 impl Checks {
     pub(super) fn check(&self, catalog: &Catalog, info: &PathInfo) -> Outcome {
         let hash = *info.path.hash();
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
+        // The pieces of a NAR are asked for together, and most checks end sooner than a second request.
+        let is_running = |state: &mut State| state.running.contains(&hash);
+        self.check_ended
+            .wait_while_for(&mut state, is_running, WAIT_MAX);
         if let Some(checked) = state.good.find(&hash, Instant::now()).cloned()
             && checked.info.nar_hash == info.nar_hash
         {
@@ -141,8 +148,9 @@ impl Checks {
         drop(state);
 
         let checked = self.scan(catalog, info).map(Arc::new);
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         state.running.retain(|running| *running != hash);
+        self.check_ended.notify_all();
         checked.map_or(Outcome::Unusable, |checked| state.keep(checked))
     }
 
@@ -167,7 +175,7 @@ impl Checks {
                     "the Nix store is damaged: run `sudo nix-store --repair-path /nix/store/{path}`"
                 );
                 let stamp = Stamp::of(&location);
-                self.0.lock().damaged.insert(path.clone(), stamp);
+                self.state.lock().damaged.insert(path.clone(), stamp);
             }
         }
         None
@@ -182,30 +190,31 @@ impl Checks {
     ) -> Option<Vec<u8>> {
         let piece = checked.archive.piece(number);
         if piece.is_none() && checked.archive.pieces().contains(&number) {
-            self.0.lock().good.forget(checked.info.path.hash());
+            self.state.lock().good.forget(checked.info.path.hash());
             self.check(catalog, &checked.info);
         }
         piece
     }
 
     pub(super) fn is_damaged(&self, path: &StorePath) -> bool {
-        self.0.lock().damaged.contains_key(path)
+        self.state.lock().damaged.contains_key(path)
     }
 
     pub(super) fn damaged(&self) -> Vec<StorePath> {
-        self.0.lock().damaged.keys().cloned().collect()
+        self.state.lock().damaged.keys().cloned().collect()
     }
 
     /// Forgets damage that was repaired.
     pub(super) fn tidy(&self, catalog: &Catalog) {
-        self.0
+        self.state
             .lock()
             .damaged
             .retain(|path, stamp| Stamp::of(&catalog.location(path)) == *stamp);
     }
 }
 
-const RUNNING_MAX: usize = 8;
+const RUNNING_MAX: usize = 16;
+const WAIT_MAX: Duration = Duration::from_millis(100);
 const GOOD: Bounds = Bounds {
     ttl: Duration::from_secs(24 * 3600),
     len_max: 16 << 10,

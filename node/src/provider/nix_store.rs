@@ -277,12 +277,18 @@ impl NixStoreProvider {
 
     /// Blocks.
     fn compressed(&self, piece: Piece, asked_at: Instant) -> StoreReply {
+        let is_slow = self.exchange.is_slow(&piece.member);
+        let first = if is_slow {
+            Pace::for_slow_link(asked_at)
+        } else {
+            Pace::new(asked_at)
+        };
         let pace_now = |paces: &Recent<NodeId, Pace>| {
             let known = paces.find(&piece.member, Instant::now());
-            known.copied().unwrap_or(Pace::new(asked_at))
+            known.copied().unwrap_or(first)
         };
         let mut level = pace_now(&self.paces.lock()).level();
-        if piece.is_of_small_nar {
+        if piece.is_of_small_nar && !is_slow {
             level = level.min(1);
         }
         let Ok(frame) = compress(&piece.plain, level) else {
@@ -357,5 +363,5 @@ impl NixStoreProvider {
 /// Makes up for a lost notification.
 const REPEAT_AFTER: Duration = Duration::from_secs(30);
 const ANSWER_WITHIN: Duration = Duration::from_millis(250);
-/// Small NARs wait for round trips rather than for the link.
+/// On a fast link, small NARs wait for round trips rather than for the link.
 const SMALL_LEN_MAX: u64 = 2 << 20;

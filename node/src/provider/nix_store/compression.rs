@@ -27,6 +27,11 @@ impl Pace {
         Pace::at_step(FIRST_STEP, now)
     }
 
+    /// On a slow link the pieces may be too far apart to make a sample.
+    pub(super) fn for_slow_link(now: Instant) -> Pace {
+        Pace::at_step(LEVELS.len() - 1, now)
+    }
+
     fn at_step(step: usize, now: Instant) -> Pace {
         Pace {
             step,
