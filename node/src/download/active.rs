@@ -117,6 +117,11 @@ impl Download {
         self.update(|state| state.holdback = Holdback::Everything);
     }
 
+    /// Until a restart, lets readers begin before the NAR is verified.
+    pub(crate) fn hold_back_only_the_end(&self) {
+        self.update(|state| state.holdback = Holdback::RangeEnd);
+    }
+
     pub(crate) fn changes(&self) -> Changes {
         Changes(self.state.subscribe())
     }

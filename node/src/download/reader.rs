@@ -113,7 +113,7 @@ impl Reader {
             self.report_position();
         }
         let is_last = self.range.is_empty() && self.ready.len() == 1;
-        if is_last && self.handle.spec.holdback == Holdback::RangeEnd {
+        if is_last && self.handle.spec.holdback != Holdback::NarEnd {
             self.handle.verified().await?;
         }
         Ok(())
