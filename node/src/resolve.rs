@@ -24,6 +24,7 @@ use crate::download::handle::Handle;
 use crate::download::reader::Reader;
 use crate::download::remote::RemoteNar;
 use crate::download::spec::{DownloadSpec, Key, NarEncoding, Purpose};
+use crate::metrics::Origin;
 use crate::source::bucket::BucketSource;
 use crate::source::nix_stores::NixStores;
 use crate::source::peers::PeerSource;
@@ -75,7 +76,10 @@ pub(crate) struct StartedDownload {
 
 impl Resolver {
     /// The sources of a cache, best first.
-    async fn sources(&self, cache: &Cache) -> Vec<RankedSource> {
+    ///
+    /// For a `path` that only Nix stores are known to have, these come before the peers, where it
+    /// would cost a query to each.
+    async fn sources(&self, cache: &Cache, path: Option<StorePathHash>) -> Vec<RankedSource> {
         let ranked = |source, head_start, has_own_paths| RankedSource {
             source,
             head_start,
@@ -86,31 +90,42 @@ impl Resolver {
             NO_DELAY,
             false,
         )];
-        if cache.settings.shared_as.is_some()
+        if let Some(id) = cache.settings.shared_as
             && let Some(cluster) = self.cluster.started().await
         {
-            sources.push(ranked(cluster.peers.clone(), NO_DELAY, true));
+            let head_start = path.and_then(|hash| cluster.nix_stores.head_start(id, &hash));
+            let before_peers = sources.len();
+            sources.push(ranked(
+                cluster.peers.clone(),
+                head_start.unwrap_or(NO_DELAY),
+                true,
+            ));
             sources.extend(
                 cluster
                     .bucket
                     .clone()
                     .map(|bucket| ranked(bucket, LAN_DELAY, true)),
             );
-            sources.push(ranked(cluster.nix_stores.clone(), NO_DELAY, false));
+            let place = if head_start.is_some() {
+                before_peers
+            } else {
+                sources.len()
+            };
+            sources.insert(place, ranked(cluster.nix_stores.clone(), NO_DELAY, false));
         }
         sources.push(ranked(self.upstreams.clone(), LAN_DELAY, false));
         sources
     }
 
     async fn cache_sources(&self, cache: &Cache) -> Vec<RankedSource> {
-        let mut sources = self.sources(cache).await;
+        let mut sources = self.sources(cache, None).await;
         sources.retain(|ranked| ranked.has_own_paths);
         sources
     }
 
     /// Finds a path for its narinfo.
     pub(crate) async fn path(&self, cache: &Arc<Cache>, hash: StorePathHash) -> Option<RemotePath> {
-        find_path(&self.sources(cache).await, cache, hash).await
+        find_path(&self.sources(cache, Some(hash)).await, cache, hash).await
     }
 
     /// Like `path`, among the paths that were published in the cache.
@@ -146,12 +161,12 @@ impl Resolver {
             let Some(range) = range else {
                 return Some(ResolvedNar::Remote(selected, None));
             };
-            if let Some(reader) = read(&*nar, handle, query.encoding, range).await {
-                return Some(ResolvedNar::Remote(selected, Some(reader)));
+            if let Some(resolved) = read(&*nar, handle, query.encoding, range, selected).await {
+                return Some(resolved);
             }
             failed = Some(nar.spec().key);
         }
-        let sources = self.sources(&query.cache).await;
+        let sources = self.sources(&query.cache, None).await;
         let mut has_tried_cache = false;
         let mut busy = None;
         for scope in [SearchScope::Likely, SearchScope::LastResort] {
@@ -202,8 +217,7 @@ impl Resolver {
         let handle = handle
             .inspect_err(|error| log_unavailable(&*path.nar, error))
             .ok()?;
-        let reader = read(&*path.nar, handle, encoding, range).await?;
-        Some(ResolvedNar::Remote(selected, Some(reader)))
+        read(&*path.nar, handle, encoding, range, selected).await
     }
 
     async fn open_stored<T>(
@@ -235,7 +249,7 @@ impl Resolver {
     pub(crate) async fn store_nar(&self, query: &NarQuery) -> Option<Handle> {
         // Gossip may not have brought the record yet.
         self.published_path(&query.cache, query.path?).await;
-        for ranked in self.sources(&query.cache).await {
+        for ranked in self.sources(&query.cache, None).await {
             if let Some(path) = ranked.source.find_nar(query, SearchScope::Likely).await
                 && let Some(handle) = self.store_path(path).await
             {
@@ -298,21 +312,25 @@ fn find_path<'a>(
     })
 }
 
-/// A reader whose first bytes have arrived.
+/// Waits for the first bytes.
 #[instrument(target = TRACED, level = "debug", name = "download", skip_all)]
-async fn read(
+async fn read<T>(
     nar: &dyn RemoteNar,
     handle: Handle,
     encoding: NarEncoding,
     range: Range<u64>,
-) -> Option<Reader> {
+    selected: T,
+) -> Option<ResolvedNar<T>> {
     let deadline = Instant::now() + nar.spec().timeout;
     let mut reader = Reader::new(handle, encoding, range);
-    let started = reader.start(deadline).await;
-    started
-        .inspect_err(|error| log_unavailable(nar, error))
-        .ok()?;
-    Some(reader)
+    let Err(error) = reader.start(deadline).await else {
+        return Some(ResolvedNar::Remote(selected, Some(reader)));
+    };
+    log_unavailable(nar, &error);
+    // A transfer from Nix stores ends by itself unless it waits behind others.
+    let is_queued =
+        matches!(error, DownloadError::Timeout) && nar.spec().key.origin == Origin::NixStore;
+    is_queued.then_some(ResolvedNar::Busy)
 }
 
 fn log_unavailable(nar: &dyn RemoteNar, error: &DownloadError) {

@@ -26,7 +26,6 @@ use crate::cluster::requests::pull::PullClient;
 use crate::cluster::requests::signings::Signings;
 use crate::cluster::start::{Occasion, Owners, Started, start};
 use crate::cluster::tasks::ClusterTasks;
-use crate::download::Downloads;
 use crate::download::table::COPIES_MAX;
 use crate::durable;
 use crate::durable::backlog::Backlog;
@@ -108,7 +107,7 @@ impl Cluster {
         let opening = Arc::clone(local);
         let (bucket, names) = blocking(move || open_files(&opening, id)).await?;
         let started = start(local, credentials, occasion, &tasks).await?;
-        let (sources, progress) = sources(&started, bucket.clone(), &resolver.downloads, &tasks);
+        let (sources, progress) = sources(&started, bucket.clone(), resolver, &tasks);
         let Started {
             owners,
             context,
@@ -324,7 +323,7 @@ fn open_files(
 fn sources(
     started: &Started,
     bucket: Option<Arc<SharedBucket>>,
-    downloads: &Arc<Downloads>,
+    resolver: &Resolver,
     tasks: &ClusterTasks,
 ) -> (
     Arc<ClusterSources>,
@@ -348,7 +347,7 @@ fn sources(
     });
     let (chunks, progress) = ChunkFetcher::new(exchange.clone(), bucket.clone(), holders);
     let paths = Arc::new(ClusterPaths {
-        downloads: Arc::clone(downloads),
+        downloads: Arc::clone(&resolver.downloads),
         announcer: Arc::clone(&owners.announcer),
         finder: Arc::clone(finder),
         context: context.clone(),
@@ -367,6 +366,7 @@ fn sources(
         context.clone(),
         exchange.clone(),
         tasks.clone(),
+        resolver.upstreams.clone(),
     );
     let finder = Arc::clone(finder);
     let sources = ClusterSources {

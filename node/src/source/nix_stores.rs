@@ -2,7 +2,8 @@
 //!
 //! **Trust**: a path must pass the rules of [`nix_store`](crate::nix_store) for signatures. Its bytes
 //! have no checksum but the NAR's hash, so a NAR of up to [`VERIFIED_FIRST_MAX`] is verified before
-//! its first byte is served. A member that sent a wrong NAR is not asked again.
+//! its first byte is served, unless that takes over a minute. A member that sent a wrong NAR is not
+//! asked again.
 //!
 //! **Limits**: a member announces that its offer has changed, and the others fetch its filters. A
 //! lookup asks at most [`MEMBERS_MAX`] members whose filter has the path, and never this machine's
@@ -35,9 +36,9 @@ use crate::exchange::Exchange;
 use crate::local::Local;
 use crate::metrics::Origin;
 use crate::source::nix_stores::bases::PieceBases;
-use crate::source::nix_stores::link::Link;
+use crate::source::nix_stores::link::StoreLink;
 use crate::source::nix_stores::member::MemberStore;
-use crate::source::nix_stores::transfer::PieceTransfer;
+use crate::source::nix_stores::transfer::{Alternative, PieceTransfer};
 use crate::source::{Lookup, NarQuery, RemotePath, SearchScope, Source};
 use crate::sys::clock::until_next_second;
 use crate::sys::recent::{Recent, recent};
@@ -45,14 +46,17 @@ use crate::sys::task::blocking;
 
 mod bases;
 mod link;
+mod lookups;
 mod member;
 mod transfer;
+mod window;
 
 pub(crate) struct NixStores {
     local: Arc<Local>,
     context: ClusterContext,
     exchange: Exchange,
     tasks: ClusterTasks,
+    upstreams: Arc<dyn Source>,
     bases: Arc<PieceBases>,
     members: Mutex<BTreeMap<NodeId, Arc<MemberStore>>>,
     /// Paths that a member has just built, and that its filter may still lack.
@@ -82,6 +86,7 @@ impl NixStores {
         context: ClusterContext,
         exchange: Exchange,
         tasks: ClusterTasks,
+        upstreams: Arc<dyn Source>,
     ) -> NixStores {
         NixStores {
             bases: Arc::new(PieceBases::new(context.clone(), exchange.clone())),
@@ -89,6 +94,7 @@ impl NixStores {
             context,
             exchange,
             tasks,
+            upstreams,
             members: Mutex::default(),
             expected: Mutex::new(recent(EXPECTED_FOR, EXPECTED_MAX)),
         }
@@ -101,6 +107,7 @@ impl NixStores {
                 .lock()
                 .retain(|_, member| !member.is_forgettable());
             for member in self.connected() {
+                member.lookups.drop_expired();
                 if member.offers() && member.link.is_silent() {
                     self.tasks.spawn(member.refresh());
                 }
@@ -119,6 +126,22 @@ impl NixStores {
     /// Has the next lookups of a path ask this member, whatever its filter says.
     pub(crate) fn expect(&self, node: NodeId, hash: StorePathHash) {
         self.expected.lock().keep(hash, node, 1, Instant::now());
+    }
+
+    /// `Some` if a member's filter has a path that nobody has announced: the time for which its
+    /// answer is worth waiting for before all peers are asked.
+    pub(crate) fn head_start(&self, cache: CacheId, hash: &StorePathHash) -> Option<Duration> {
+        let owner = self
+            .members
+            .lock()
+            .values()
+            .find(|member| member.lists(cache, hash))
+            .cloned()?;
+        if self.context.view.is_announced(cache, hash) {
+            return None;
+        }
+        // The peers' deadline then ends with the wait for an owner that sleeps.
+        Some(owner.link.patience() * 2 / 3)
     }
 
     /// The number of connected members that offer paths, and the bytes of all filters.
@@ -145,19 +168,27 @@ impl NixStores {
         let members = self.candidates(id, hash, scope).await;
         let is_trusted =
             |info: &PathInfo| *info.path.hash() == hash && self.local.nix_store.trusts(cache, info);
+        let is_wanted = |info: &PathInfo| nar.is_none_or(|nar| nar == info.nar_hash);
+        let mut found = members
+            .iter()
+            .filter_map(|member| member.lookups.remembered((id, hash)))
+            .find(|info| is_wanted(info) && is_trusted(info));
         let queries = members
             .iter()
             .map(|member| member.path(id, hash, &is_trusted));
         let mut replies: FuturesUnordered<_> = queries.collect();
-        let info = loop {
-            let reply = replies.next().await?;
-            if let Some(info) = reply.filter(|info| nar.is_none_or(|nar| nar == info.nar_hash)) {
-                break info;
-            }
-        };
+        while found.is_none() {
+            found = replies.next().await?.filter(|info| is_wanted(info));
+        }
+        let info = found?;
         if self.is_hidden(cache, &info).await {
             return None;
         }
+        let info = Arc::unwrap_or_clone(info);
+        let alternative = (scope == SearchScope::Likely).then(|| Alternative {
+            source: Arc::clone(&self.upstreams),
+            cache: Arc::clone(cache),
+        });
         let nar = Arc::new(NixStoreNar {
             local: Arc::clone(&self.local),
             view: self.context.view.clone(),
@@ -165,6 +196,7 @@ impl NixStores {
             id,
             info: info.clone(),
             members: members.clone(),
+            alternative,
             bases: Arc::clone(&self.bases),
         });
         Some(RemotePath {
@@ -176,11 +208,30 @@ impl NixStores {
     }
 
     /// The member may know less of private caches than this node, or run an older version.
-    async fn is_hidden(&self, cache: &Arc<Cache>, info: &PathInfo) -> bool {
+    async fn is_hidden(&self, cache: &Arc<Cache>, info: &Arc<PathInfo>) -> bool {
         let local = Arc::clone(&self.local);
         let cache = Arc::clone(cache);
-        let info = info.clone();
-        blocking(move || local.nix_store.privacy.hides_from(&cache, &info)).await
+        let info = Arc::clone(info);
+        self.check_privacy(move || local.nix_store.privacy.hides_from(&cache, &info))
+            .await
+    }
+
+    /// Only private caches make such a check read the disk, and a thread costs more than the rest.
+    async fn check_privacy<T: Send + 'static>(
+        &self,
+        check: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
+        let are_all_public = self
+            .local
+            .caches
+            .snapshot()
+            .values()
+            .all(|cache| cache.settings.public);
+        if are_all_public {
+            check()
+        } else {
+            blocking(check).await
+        }
     }
 
     /// In an order that differs from path to path, which spreads small NARs over the members.
@@ -204,7 +255,7 @@ impl NixStores {
         }
         let context = self.context.clone();
         let ranked = rank(hash.as_bytes(), nodes);
-        let allowed = blocking(move || store_audience(&context, (cache, hash), ranked));
+        let allowed = self.check_privacy(move || store_audience(&context, (cache, hash), ranked));
         let members = allowed.await.into_iter().map(|node| self.member(node));
         let usable = members.filter(|member| member.is_trusted() && !member.link.is_silent());
         usable.take(most).collect()
@@ -212,9 +263,7 @@ impl NixStores {
 
     fn member(&self, node: NodeId) -> Arc<MemberStore> {
         let new = || {
-            let network = self.context.network.clone();
-            let exchange = self.exchange.clone();
-            let link = Link::new(node, network, exchange, self.local.config.cluster.deadline);
+            let link = StoreLink::new(node, self.context.clone(), self.exchange.clone());
             Arc::new(MemberStore::new(link))
         };
         Arc::clone(self.members.lock().entry(node).or_insert_with(new))
@@ -238,6 +287,7 @@ struct NixStoreNar {
     id: CacheId,
     info: PathInfo,
     members: Vec<Arc<MemberStore>>,
+    alternative: Option<Alternative>,
     bases: Arc<PieceBases>,
 }
 
@@ -265,7 +315,13 @@ impl RemoteNar for NixStoreNar {
         let info = self.info.clone();
         let members = self.members.clone();
         let bases = Arc::clone(&self.bases);
-        Box::new(PieceTransfer::new(self.id, info, members, bases))
+        Box::new(PieceTransfer::new(
+            self.id,
+            info,
+            members,
+            bases,
+            self.alternative.clone(),
+        ))
     }
 
     fn publication(&self) -> BoxFuture<'_, Option<Publication>> {

@@ -3,10 +3,12 @@
 use testnet::seed::Seed;
 
 mod choice;
+mod lookups;
 mod transfer;
 mod updates;
 
 mod long {
+    mod slow_links;
     mod stores;
 }
 

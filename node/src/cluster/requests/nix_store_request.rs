@@ -15,21 +15,20 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::cluster::network::query::{Query, Reply};
 
-/// Repeats a request that either side turned away for being busy.
+/// Repeats a request that the member turned away. One that fails late was cut off by an older
+/// member, and would be again.
 pub(crate) async fn send_store_query(
     network: &Network,
     node: NodeId,
     query: StoreQuery,
 ) -> Option<StoreReply> {
     let query = Query::Store(query).encode();
-    let started = Instant::now();
-    let mut failures = 0;
-    while started.elapsed() < REQUEST_DEADLINE {
+    for failures in 0..=FAILURES_MAX {
+        let started = Instant::now();
         let answer = network.request(node, query.clone()).await;
         match answer.map(|bytes| Reply::decode(&bytes)) {
             Ok(Some(Reply::Store(reply))) => return Some(reply),
-            Err(RequestError::TooMany) => {}
-            Err(RequestError::Failed) if failures < FAILURES_MAX => failures += 1,
+            Err(RequestError::Failed) if started.elapsed() < REQUEST_DEADLINE => {}
             Ok(_) | Err(_) => break,
         }
         sleep(BACKOFF.pause(failures)).await;

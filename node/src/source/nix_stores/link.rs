@@ -1,178 +1,173 @@
-//! Requests to one member's Nix store: how many run at once, and whether the member is awake.
-
-use attic_p2p::control::REQUEST_DEADLINE;
+//! Requests to one member's Nix store, and how long they wait for it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use attic_p2p::control::REQUEST_DEADLINE;
 use attic_p2p::ids::NodeId;
-use attic_p2p::network::Network;
+use attic_p2p::record::Abilities;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
 
+use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::cluster::requests::nix_store_request::send_store_query;
 use crate::exchange::Exchange;
-use crate::exchange::link_speed::{Answer, LinkSpeed};
+use crate::exchange::link_speed::Answer;
 use crate::nix_store::archive::PIECE_LEN;
+use crate::source::nix_stores::window::{PIECES_MAX, Permit, Piece, Window};
 use crate::sys::task::spawn;
 
-pub(super) struct Link {
+pub(super) struct StoreLink {
     pub(super) node: NodeId,
-    network: Network,
+    pub(super) window: Arc<Window>,
+    context: ClusterContext,
     exchange: Exchange,
-    timeout: Duration,
-    /// A permit for each piece that may be on its way.
-    permits: Arc<Semaphore>,
-    /// For pieces that are too short to fill the line, or to show its speed.
-    short_permits: Arc<Semaphore>,
-    state: Mutex<State>,
+    requests: Mutex<Requests>,
 }
 
-struct State {
-    /// The number of permits, free or taken.
-    window: usize,
+#[derive(Default)]
+struct Requests {
     open: usize,
-    /// The time since which a request is open and no answer has come.
-    waiting_since: Option<Instant>,
+    /// Outlasts a request that fails, so that a sleeping member is waited for only once.
+    unanswered_since: Option<Instant>,
 }
 
-impl Link {
-    pub(super) fn new(
-        node: NodeId,
-        network: Network,
-        exchange: Exchange,
-        deadline: Duration,
-    ) -> Link {
-        Link {
+impl StoreLink {
+    pub(super) fn new(node: NodeId, context: ClusterContext, exchange: Exchange) -> StoreLink {
+        StoreLink {
             node,
-            network,
+            window: Arc::default(),
+            context,
             exchange,
-            timeout: deadline.max(TIMEOUT_MIN),
-            permits: Arc::new(Semaphore::new(1)),
-            short_permits: Arc::new(Semaphore::new(SHORT_MAX)),
-            state: Mutex::new(State {
-                window: 1,
-                open: 0,
-                waiting_since: None,
-            }),
+            requests: Mutex::default(),
         }
     }
 
-    /// Unlike a deadline for each request, this does not mistake a busy member for a sleeping one.
+    /// Whether it takes one path in a request, and cuts off an answer after five seconds.
+    pub(super) fn is_older(&self) -> bool {
+        let presence = self.context.view.directory().presence(self.node);
+        presence.is_none_or(|presence| !presence.abilities.contains(Abilities::STORE_PATHS))
+    }
+
+    pub(super) fn round_trip(&self) -> Duration {
+        let (_, round_trip) = self.exchange.link_to(&self.node).unwrap_or_default();
+        round_trip.unwrap_or_default().min(ROUND_TRIP_MAX)
+    }
+
+    /// How long a look-up waits while the link makes no progress. The link allows for one lost
+    /// packet, and this for a second one: Nix would build the path.
+    pub(super) fn patience(&self) -> Duration {
+        let deadline = self.context.local.config.cluster.deadline;
+        deadline.max(PATIENCE_MIN + 4 * self.round_trip())
+    }
+
+    /// Whether look-ups have stopped waiting for it. Pieces fill the line, and cause pauses that the
+    /// last ping does not show.
     pub(super) fn is_silent(&self) -> bool {
-        self.is_silent_for(self.timeout)
+        if self.window.is_empty() {
+            self.is_stalled(self.patience())
+        } else {
+            self.is_asleep()
+        }
     }
 
-    /// Whether it has been silent for as long as a request may take.
+    /// Whether downloads have stopped waiting for it.
     pub(super) fn is_asleep(&self) -> bool {
-        self.is_silent_for(REQUEST_DEADLINE.max(self.timeout))
+        self.is_stalled(REQUEST_DEADLINE.max(self.patience()))
     }
 
-    fn is_silent_for(&self, time: Duration) -> bool {
-        let since = self.state.lock().waiting_since;
-        since.is_some_and(|since| since.elapsed() >= time)
+    fn is_stalled(&self, patience: Duration) -> bool {
+        let since = self.requests.lock().unanswered_since;
+        since.is_some_and(|since| {
+            self.context
+                .network
+                .link(self.node)
+                .is_stalled(since, patience)
+        })
     }
 
     pub(super) async fn fallen_silent(&self) {
         while !self.is_silent() {
-            sleep(self.timeout / 16).await;
+            sleep(PATIENCE_MIN / 16).await;
         }
     }
 
-    pub(super) async fn permit(&self, piece_len: u64) -> OwnedSemaphorePermit {
-        let is_short = piece_len < SAMPLE_LEN as u64;
-        let permits = if is_short {
-            &self.short_permits
+    /// Waits for the turn of a piece. Cancel safe.
+    pub(super) async fn permit(&self, piece: Piece) -> Permit {
+        let bounds = if self.is_older() {
+            // All must arrive in time, even if none of them compresses.
+            let (speed, _) = self.exchange.link_to(&self.node).unwrap_or_default();
+            let in_time = |rate| rate * OLDER_ANSWER_TIME.as_secs() / PIECE_LEN;
+            1..=speed.rate().map_or(2, in_time).clamp(1, PIECES_MAX)
         } else {
-            &self.permits
+            2..=PIECES_MAX
         };
-        let permit = Arc::clone(permits).acquire_owned().await;
-        permit.expect("the semaphore stays open")
+        self.window.permit(piece, bounds).await
     }
 
     /// If this is dropped the request goes on, so that a late answer still counts as a sign of life.
-    pub(super) async fn send(
-        self: &Arc<Self>,
-        query: StoreQuery,
-        permit: Option<OwnedSemaphorePermit>,
-    ) -> Option<StoreReply> {
-        let request = Arc::clone(self).exchange(query, permit);
-        spawn(request).await.ok()?
+    pub(super) async fn send(self: &Arc<Self>, query: StoreQuery) -> Option<StoreReply> {
+        let link = Arc::clone(self);
+        spawn(async move { link.request(query).await }).await.ok()?
     }
 
-    async fn exchange(
+    /// If this is dropped the permit stays taken, since the piece is on its way all the same.
+    pub(super) async fn fetch_piece(
+        self: &Arc<Self>,
+        query: StoreQuery,
+        permit: Permit,
+    ) -> Option<StoreReply> {
+        spawn(Arc::clone(self).request_piece(query, permit))
+            .await
+            .ok()?
+    }
+
+    async fn request_piece(
         self: Arc<Self>,
         query: StoreQuery,
-        permit: Option<OwnedSemaphorePermit>,
+        permit: Permit,
     ) -> Option<StoreReply> {
-        let started = Instant::now();
-        {
-            let mut state = self.state.lock();
-            state.open += 1;
-            state.waiting_since.get_or_insert(started);
-        }
-        let reply = send_store_query(&self.network, self.node, query).await;
-        if reply == Some(StoreReply::Later) {
-            // Holding the permit keeps all waiting pieces from flooding the member.
-            sleep(DELAY_WANTED / 4).await;
-        }
-        let mut state = self.state.lock();
-        state.open -= 1;
-        if reply.is_some() {
-            state.waiting_since = (state.open > 0).then(Instant::now);
-        }
-        let len = match &reply {
-            Some(StoreReply::Bytes(bytes) | StoreReply::Delta(bytes)) if permit.is_some() => {
-                bytes.len()
-            }
-            _ => 0,
-        };
-        let is_delta = matches!(reply, Some(StoreReply::Delta(_)));
-        if len > 0 {
+        let asked_at = Instant::now().into_std();
+        let reply = self.request(query).await?;
+        if let StoreReply::Bytes(bytes) | StoreReply::Delta(bytes) = &reply {
             let answer = Answer {
-                len: len as u64,
-                is_delta,
-                asked_at: started.into_std(),
+                len: bytes.len() as u64,
+                is_delta: matches!(reply, StoreReply::Delta(_)),
+                asked_at,
             };
             self.exchange.traffic().received(self.node, answer.len);
             self.exchange.traffic().answered(self.node, answer);
+            permit.answered(answer.len, self.round_trip());
         }
-        let Some(permit) = permit.filter(|permit| Arc::ptr_eq(permit.semaphore(), &self.permits))
-        else {
-            return reply;
-        };
-        // Enough pieces to fill the line, and so few that look-ups do not queue behind them.
-        let (speed, round_trip) = self.exchange.link_to(&self.node).unwrap_or_default();
-        // A request opens a stream, which takes a round trip of its own.
-        let delay_wanted = DELAY_WANTED + 2 * round_trip.unwrap_or_default().min(ROUND_TRIP_MAX);
-        if started.elapsed() > 2 * delay_wanted && state.window > 1 {
-            state.window -= 1;
-            permit.forget();
+        Some(reply)
+    }
+
+    async fn request(&self, query: StoreQuery) -> Option<StoreReply> {
+        {
+            let mut requests = self.requests.lock();
+            requests.open += 1;
+            requests.unanswered_since.get_or_insert_with(Instant::now);
         }
-        let may_grow = len >= SAMPLE_LEN || (is_delta && state.window < safe_window(speed));
-        if started.elapsed() < delay_wanted && may_grow && state.window < WINDOW_MAX {
-            state.window += 1;
-            self.permits.add_permits(1);
+        let reply = send_store_query(&self.context.network, self.node, query).await;
+        {
+            let mut requests = self.requests.lock();
+            requests.open -= 1;
+            if reply.is_some() {
+                requests.unanswered_since = (requests.open > 0).then(Instant::now);
+            }
+        }
+        if reply == Some(StoreReply::Later) {
+            sleep(LATER_PAUSE).await;
         }
         reply
     }
 }
 
-/// The pieces that would arrive in time even if none of them compressed. Short deltas may be followed
-/// by such pieces.
-fn safe_window(speed: LinkSpeed) -> usize {
-    let in_time = |rate| rate * REQUEST_DEADLINE.as_secs() / 2 / PIECE_LEN;
-    speed.rate().map_or(2, in_time) as usize
-}
-
-const TIMEOUT_MIN: Duration = Duration::from_millis(750);
-const DELAY_WANTED: Duration = Duration::from_millis(100);
+const PATIENCE_MIN: Duration = Duration::from_millis(750);
 /// A longer round trip is that of a full queue.
-const ROUND_TRIP_MAX: Duration = Duration::from_millis(200);
-/// A shorter answer shows nothing about the speed of the line.
-const SAMPLE_LEN: usize = 64 << 10;
-/// Half of the requests that the network allows to one peer.
-const WINDOW_MAX: usize = 8;
-const SHORT_MAX: usize = 4;
+const ROUND_TRIP_MAX: Duration = Duration::from_millis(400);
+/// About half of the time after which an older member cuts an answer off.
+const OLDER_ANSWER_TIME: Duration = Duration::from_secs(3);
+/// Keeps the waiting requests from flooding a busy member.
+const LATER_PAUSE: Duration = Duration::from_millis(25);

@@ -12,10 +12,12 @@ use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::nix_store::archive::PIECE_LEN;
 use crate::nix_store::filter::{PathSet, Summary, key};
 use crate::nix_store::rules::Scope;
-use crate::source::nix_stores::link::Link;
+use crate::source::nix_stores::link::StoreLink;
+use crate::source::nix_stores::lookups::Lookups;
 
 pub(super) struct MemberStore {
-    pub(super) link: Arc<Link>,
+    pub(super) link: Arc<StoreLink>,
+    pub(super) lookups: Arc<Lookups>,
     state: Mutex<State>,
 }
 
@@ -52,9 +54,11 @@ impl MissPenalty {
 }
 
 impl MemberStore {
-    pub(super) fn new(link: Link) -> MemberStore {
+    pub(super) fn new(link: StoreLink) -> MemberStore {
+        let link = Arc::new(link);
         MemberStore {
-            link: Arc::new(link),
+            lookups: Lookups::new(Arc::clone(&link)),
+            link,
             state: Mutex::default(),
         }
     }
@@ -79,15 +83,9 @@ impl MemberStore {
         cache: CacheId,
         hash: StorePathHash,
         is_good: impl Fn(&PathInfo) -> bool,
-    ) -> Option<PathInfo> {
-        let reply = tokio::select! {
-            reply = self.link.send(StoreQuery::Path { cache, hash }, None) => reply,
-            () = self.link.fallen_silent() => None,
-        };
-        let info = match reply {
-            Some(StoreReply::Bytes(json)) => serde_json::from_slice(&json).ok().filter(is_good),
-            _ => None,
-        };
+    ) -> Option<Arc<PathInfo>> {
+        let answer = self.lookups.ask((cache, hash)).await.ok()?;
+        let info = answer.filter(|info| is_good(info));
         self.state.lock().penalty.answered(info.is_some());
         info
     }
@@ -116,7 +114,7 @@ impl MemberStore {
     }
 
     async fn fetch_sets(&self) -> Option<Vec<(Scope, PathSet)>> {
-        let StoreReply::Offer(offer) = self.link.send(StoreQuery::Offer, None).await? else {
+        let StoreReply::Offer(offer) = self.link.send(StoreQuery::Offer).await? else {
             return None;
         };
         let mut sets = Vec::new();
@@ -139,7 +137,7 @@ impl MemberStore {
         let mut filter = Vec::with_capacity(summary.filter_len as usize);
         for piece in 0..u64::from(summary.filter_len).div_ceil(PIECE_LEN) {
             let query = StoreQuery::Filter { name, piece };
-            let StoreReply::Bytes(bytes) = self.link.send(query, None).await? else {
+            let StoreReply::Bytes(bytes) = self.link.send(query).await? else {
                 return None;
             };
             filter.extend_from_slice(&bytes);

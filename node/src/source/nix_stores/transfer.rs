@@ -1,12 +1,16 @@
 //! Fetches the pieces of one NAR from several members.
 //!
-//! Each piece goes to the first member with a free permit, so a faster one does more of the work.
+//! Each piece goes to the first member with a free permit, so a faster one does more of the work. It
+//! is asked for twice only if another member is much faster, which none is when this node's own line
+//! is the slow part.
 
 use std::collections::BTreeMap;
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::peer_stats::Urgency;
 use attic_store::PathInfo;
 use attic_store::delta::{Region, scaled_region};
 use bytes::Bytes;
@@ -14,10 +18,10 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::{self, FuturesUnordered};
 use parking_lot::Mutex;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::caches::Cache;
 use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply};
 use crate::download::active::Download;
 use crate::download::block::{Block, Received, decode_frame};
@@ -25,9 +29,11 @@ use crate::download::error::DownloadError;
 use crate::download::remote::Transfer;
 use crate::metrics::Origin;
 use crate::nix_store::archive::{PIECE_LEN, piece_range};
+use crate::source::Source;
 use crate::source::deltas::DeltaDecoder;
 use crate::source::nix_stores::bases::PieceBases;
 use crate::source::nix_stores::member::MemberStore;
+use crate::source::nix_stores::window::{Permit, Piece, Precedence};
 use crate::sys::task::{blocking, joined, spawn};
 
 pub(super) struct PieceTransfer {
@@ -38,9 +44,17 @@ pub(super) struct PieceTransfer {
     senders: BTreeMap<NodeId, Arc<MemberStore>>,
     runs: usize,
     bases: Arc<PieceBases>,
+    alternative: Option<Alternative>,
     has_sought_base: bool,
     /// Whether the current run has a base. Only the first has one.
     has_base: bool,
+}
+
+/// The source that is tried next. Slow members are left only if it has the NAR.
+#[derive(Clone)]
+pub(super) struct Alternative {
+    pub(super) source: Arc<dyn Source>,
+    pub(super) cache: Arc<Cache>,
 }
 
 impl PieceTransfer {
@@ -49,6 +63,7 @@ impl PieceTransfer {
         info: PathInfo,
         members: Vec<Arc<MemberStore>>,
         bases: Arc<PieceBases>,
+        alternative: Option<Alternative>,
     ) -> Self {
         PieceTransfer {
             cache,
@@ -57,6 +72,7 @@ impl PieceTransfer {
             senders: BTreeMap::new(),
             runs: 0,
             bases,
+            alternative,
             has_sought_base: false,
             has_base: false,
         }
@@ -73,7 +89,9 @@ impl PieceTransfer {
             decoder = self.bases.find(self.cache, &self.info, &self.members).await;
         }
         self.has_base = decoder.is_some();
+        let ranked = Arc::clone(download);
         let fetcher = Arc::new(PieceFetcher {
+            precedence: Precedence::new(move || ranked.urgency() == Urgency::Client),
             decoder: decoder.map(Arc::new),
             download: Arc::clone(download),
             cache: self.cache,
@@ -81,15 +99,29 @@ impl PieceTransfer {
             members: Mutex::new(self.members.clone()),
             width: if is_suspect { 1 } else { self.members.len() },
         });
+        let alternative = self.alternative.clone();
+        if fetcher.is_slow() && fetcher.is_at(alternative.as_ref()).await {
+            return Err(too_slow());
+        }
+        tokio::select! {
+            fetched = self.append_pieces(&fetcher) => fetched,
+            error = fetcher.outrun_by(alternative.as_ref()) => Err(error),
+        }
+    }
+
+    async fn append_pieces(&mut self, fetcher: &Arc<PieceFetcher>) -> Result<(), DownloadError> {
+        let started = Instant::now();
         // Tasks, so that a slow reader does not hold the permits of other downloads.
-        let fetch = |number| AbortOnDropHandle::new(spawn(Arc::clone(&fetcher).fetch(number)));
+        let fetch = |number| AbortOnDropHandle::new(spawn(Arc::clone(fetcher).fetch(number)));
         let numbers = 0..self.info.nar_size.div_ceil(PIECE_LEN);
         let mut pieces = stream::iter(numbers).map(fetch).buffered(AHEAD);
-        let stalled = |_| DownloadError::unavailable("the members' Nix stores send nothing");
-        while let Some(piece) = timeout(STALL_MAX, pieces.next()).await.map_err(stalled)? {
+        while let Some(piece) = pieces.next().await {
             let (sender, block) = joined(piece)?;
             self.senders.insert(sender.link.node, sender);
-            download.append(block).await;
+            if started.elapsed() >= HOLDBACK_MAX {
+                fetcher.download.hold_back_only_the_end();
+            }
+            fetcher.download.append(block).await;
         }
         Ok(())
     }
@@ -132,6 +164,7 @@ impl Transfer for PieceTransfer {
 
 /// Fetches the pieces of one run from the members that are left.
 struct PieceFetcher {
+    precedence: Arc<Precedence>,
     download: Arc<Download>,
     decoder: Option<Arc<DeltaDecoder>>,
     cache: CacheId,
@@ -153,6 +186,33 @@ impl PieceFetcher {
         }
     }
 
+    /// Returns when all members are slow, if the alternative has the NAR.
+    async fn outrun_by(&self, alternative: Option<&Alternative>) -> DownloadError {
+        while !self.is_slow() {
+            sleep(HEDGE_AFTER).await;
+        }
+        if self.is_at(alternative).await {
+            too_slow()
+        } else {
+            pending().await
+        }
+    }
+
+    fn is_slow(&self) -> bool {
+        self.members
+            .lock()
+            .iter()
+            .all(|member| member.link.window.is_slow())
+    }
+
+    async fn is_at(&self, alternative: Option<&Alternative>) -> bool {
+        let Some(Alternative { source, cache }) = alternative else {
+            return false;
+        };
+        let found = source.find_path(cache, *self.info.path.hash()).await;
+        found.is_some_and(|path| path.info.nar_hash == self.info.nar_hash)
+    }
+
     /// Ends all pieces at one time-out, which they would otherwise wait for permit by permit.
     async fn all_asleep(&self) {
         let is_asleep = |member: &Arc<MemberStore>| member.link.is_asleep();
@@ -169,21 +229,26 @@ impl PieceFetcher {
     ) -> Result<(Arc<MemberStore>, Block), DownloadError> {
         let range = piece_range(number, self.info.nar_size);
         let len = range.end - range.start;
+        let piece = Piece {
+            precedence: Arc::clone(&self.precedence),
+            number,
+            len,
+        };
+        let started = Instant::now();
         let mut asked: Vec<NodeId> = Vec::new();
         let mut answers = FuturesUnordered::new();
-        let mut delay = Duration::ZERO;
         loop {
             tokio::select! {
-                Some((peer, permit)) = self.next_permit(asked.clone(), delay, len) => {
+                Some((peer, permit)) = self.next_permit(asked.clone(), &piece) => {
                     asked.push(peer.link.node);
                     answers.push(self.ask(peer, permit, number));
-                    delay = HEDGE_AFTER;
                 }
                 Some((peer, region, reply)) = answers.next() => {
                     let node = peer.link.node;
                     asked.retain(|asked| *asked != node);
-                    delay = RETRY_AFTER;
-                    if reply == Some(StoreReply::Later) {
+                    let is_working = started.elapsed() < STALL_MAX
+                        || peer.link.window.has_delivered_within(STALL_MAX);
+                    if reply == Some(StoreReply::Later) && is_working {
                         self.put_last(node);
                     } else if let (Some(region), Some(StoreReply::Delta(delta))) = (region, &reply) {
                         // After a delta that does not decode, the member is asked without the base.
@@ -205,21 +270,28 @@ impl PieceFetcher {
     async fn next_permit(
         &self,
         asked: Vec<NodeId>,
-        delay: Duration,
-        piece_len: u64,
-    ) -> Option<(Arc<MemberStore>, OwnedSemaphorePermit)> {
-        if !delay.is_zero() {
-            sleep(delay).await;
-        }
+        piece: &Piece,
+    ) -> Option<(Arc<MemberStore>, Permit)> {
+        let started = Instant::now();
         let mut sources = self.members.lock().clone();
         sources.retain(|peer| peer.is_trusted());
         sources.truncate(self.width);
-        sources.retain(|peer| !asked.contains(&peer.link.node));
-        let permits = sources.into_iter().map(|peer| async {
+        sources.sort_by_cached_key(|peer| peer.link.window.is_slow());
+        let (asked, others): (Vec<_>, Vec<_>) = sources
+            .into_iter()
+            .partition(|peer| asked.contains(&peer.link.node));
+        let is_worth_asking = |other: &MemberStore| {
+            let overdue_after = HEDGE_AFTER.max(other.link.window.piece_time() * HEDGE_SPEEDUP);
+            asked.iter().all(|peer| peer.link.is_silent()) || started.elapsed() >= overdue_after
+        };
+        let permits = others.into_iter().map(|peer| async {
             if peer.link.is_silent() {
                 sleep(HEDGE_AFTER).await;
             }
-            let permit = peer.link.permit(piece_len).await;
+            while !is_worth_asking(&peer) {
+                sleep(HEDGE_AFTER).await;
+            }
+            let permit = peer.link.permit(piece.clone()).await;
             (peer, permit)
         });
         permits.collect::<FuturesUnordered<_>>().next().await
@@ -229,7 +301,7 @@ impl PieceFetcher {
     async fn ask(
         &self,
         peer: Arc<MemberStore>,
-        permit: OwnedSemaphorePermit,
+        permit: Permit,
         piece: u64,
     ) -> (Arc<MemberStore>, Option<Region>, Option<StoreReply>) {
         // The member may have failed another piece while this one waited for its permit.
@@ -259,7 +331,7 @@ impl PieceFetcher {
             piece,
             base,
         };
-        let reply = peer.link.send(query, Some(permit)).await;
+        let reply = peer.link.fetch_piece(query, permit).await;
         (peer, base.map(|(_, region)| region), reply)
     }
 
@@ -320,9 +392,16 @@ impl PieceFetcher {
     }
 }
 
+fn too_slow() -> DownloadError {
+    DownloadError::unavailable("the members are slow, and an upstream has it")
+}
+
 /// Pieces that are fetched ahead of the download.
 const AHEAD: usize = 16;
 const HEDGE_AFTER: Duration = Duration::from_millis(400);
-const RETRY_AFTER: Duration = Duration::from_millis(10);
-/// Below the five minutes after which Nix gives a download up.
-const STALL_MAX: Duration = Duration::from_secs(240);
+/// Members that share a line differ by less than this factor.
+const HEDGE_SPEEDUP: u32 = 4;
+/// Nix gives a download up that brings nothing for five minutes.
+const HOLDBACK_MAX: Duration = Duration::from_secs(60);
+/// How long a member may put all pieces off. It ends before a client's wait for the first bytes.
+const STALL_MAX: Duration = Duration::from_secs(230);

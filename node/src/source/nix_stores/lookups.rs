@@ -1,0 +1,206 @@
+//! Asks one member's Nix store for narinfos.
+//!
+//! Look-ups that arrive while a request is on its way share the next one. An answer also brings
+//! references, so its narinfos are remembered for a moment. The caller checks each that it uses.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use attic_p2p::ids::CacheId;
+use attic_store::{PathInfo, StorePathHash};
+use futures::future::join_all;
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::time::timeout;
+
+use crate::cluster::directory::view::PathKey;
+use crate::cluster::network::nix_store_query::{StoreQuery, StoreReply, decode_paths, path_weight};
+use crate::cluster::network::query::HASHES_MAX;
+use crate::source::nix_stores::link::StoreLink;
+use crate::sys::recent::{Bounds, Recent};
+use crate::sys::task::spawn;
+
+pub(super) struct Lookups {
+    link: Arc<StoreLink>,
+    queue: Mutex<Queue>,
+    requests: Arc<Semaphore>,
+    answers: Mutex<Recent<PathKey, Arc<PathInfo>>>,
+    /// When the member was last found awake, but unable to read its store.
+    stuck_at: Mutex<Option<Instant>>,
+}
+
+#[derive(Default)]
+struct Queue {
+    /// Bounded by the requests of clients.
+    waiting: VecDeque<Waiter>,
+    is_sending: bool,
+}
+
+struct Waiter {
+    key: PathKey,
+    answer: oneshot::Sender<Option<Arc<PathInfo>>>,
+}
+
+/// The member has not said whether it has the path.
+pub(super) struct NoAnswer;
+
+impl Lookups {
+    pub(super) fn new(link: Arc<StoreLink>) -> Arc<Lookups> {
+        Arc::new(Lookups {
+            link,
+            queue: Mutex::default(),
+            requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
+            answers: Mutex::new(Recent::new(ANSWERS)),
+            stuck_at: Mutex::default(),
+        })
+    }
+
+    pub(super) fn remembered(&self, key: PathKey) -> Option<Arc<PathInfo>> {
+        self.answers.lock().find(&key, Instant::now()).cloned()
+    }
+
+    pub(super) fn drop_expired(&self) {
+        self.answers.lock().drop_expired(Instant::now());
+    }
+
+    /// Waits for as long as the link makes progress, up to [`WAIT_MAX`]. Cancel safe.
+    pub(super) async fn ask(
+        self: &Arc<Self>,
+        key: PathKey,
+    ) -> Result<Option<Arc<PathInfo>>, NoAnswer> {
+        let (answer, answered) = oneshot::channel();
+        {
+            let mut queue = self.queue.lock();
+            queue.waiting.push_back(Waiter { key, answer });
+            if !std::mem::replace(&mut queue.is_sending, true) {
+                spawn(Arc::clone(self).send_queue());
+            }
+        }
+        tokio::select! {
+            biased;
+            answer = timeout(WAIT_MAX, answered) => answer.ok().and_then(Result::ok).ok_or(NoAnswer),
+            () = self.link.fallen_silent() => Err(NoAnswer),
+        }
+    }
+
+    async fn send_queue(self: Arc<Self>) {
+        while let Ok(permit) = Arc::clone(&self.requests).acquire_owned().await
+            && let Some((cache, batch)) = self.next_batch()
+        {
+            let request = spawn(Arc::clone(&self).send_batch(cache, batch, permit));
+            // Overlapping requests save time on a long line. On a short one they only make the batches small.
+            let round_trip = self.link.round_trip();
+            let gather = if round_trip >= LONG_ROUND_TRIP {
+                round_trip / REQUESTS_MAX as u32
+            } else {
+                GATHER_MAX
+            };
+            let _ = timeout(gather, request).await;
+        }
+    }
+
+    /// The oldest look-ups of one cache. `None` ends the sending.
+    fn next_batch(&self) -> Option<(CacheId, Vec<Waiter>)> {
+        let mut queue = self.queue.lock();
+        let mut cache = None;
+        let mut batch = Vec::new();
+        for waiter in std::mem::take(&mut queue.waiting) {
+            if waiter.answer.is_closed() || self.is_stuck() {
+                continue;
+            }
+            if let Some(info) = self.remembered(waiter.key) {
+                let _ = waiter.answer.send(Some(info));
+            } else if *cache.get_or_insert(waiter.key.0) == waiter.key.0 && batch.len() < HASHES_MAX
+            {
+                batch.push(waiter);
+            } else {
+                queue.waiting.push_back(waiter);
+            }
+        }
+        queue.is_sending = cache.is_some();
+        Some((cache?, batch))
+    }
+
+    async fn send_batch(
+        self: Arc<Self>,
+        cache: CacheId,
+        batch: Vec<Waiter>,
+        permit: OwnedSemaphorePermit,
+    ) {
+        if !self.link.is_older()
+            && let Some(paths) = self.request_paths(cache, &batch).await
+        {
+            let found: HashMap<_, _> = paths
+                .into_iter()
+                .map(|info| (*info.path.hash(), self.remember(cache, info)))
+                .collect();
+            for Waiter { key, answer } in batch {
+                let _ = answer.send(found.get(&key.1).cloned());
+            }
+        } else if !self.is_stuck() && !self.link.is_silent() {
+            // Also if the narinfos do not fit one answer, or the member was downgraded just now.
+            drop(permit);
+            join_all(batch.into_iter().map(|waiter| self.send_single(waiter))).await;
+        }
+    }
+
+    async fn request_paths(&self, cache: CacheId, batch: &[Waiter]) -> Option<Vec<PathInfo>> {
+        let mut hashes: Vec<StorePathHash> = batch.iter().map(|waiter| waiter.key.1).collect();
+        hashes.sort_unstable();
+        hashes.dedup();
+        let query = StoreQuery::Paths { cache, hashes };
+        for _ in 0..ATTEMPTS_MAX {
+            match self.link.send(query.clone()).await? {
+                StoreReply::Later => {}
+                StoreReply::Bytes(frame) => return decode_paths(&frame),
+                _ => return None,
+            }
+        }
+        tracing::warn!(peer = %self.link.node, "a member cannot read its Nix store in time: it is skipped for five minutes");
+        *self.stuck_at.lock() = Some(Instant::now());
+        None
+    }
+
+    async fn send_single(&self, waiter: Waiter) {
+        let (cache, hash) = waiter.key;
+        let info = match self.link.send(StoreQuery::Path { cache, hash }).await {
+            Some(StoreReply::Bytes(json)) => serde_json::from_slice(&json).ok(),
+            Some(_) => None,
+            None => return,
+        };
+        let _ = waiter
+            .answer
+            .send(info.map(|info| self.remember(cache, info)));
+    }
+
+    fn remember(&self, cache: CacheId, info: PathInfo) -> Arc<PathInfo> {
+        let key = (cache, *info.path.hash());
+        let info = Arc::new(info);
+        self.answers
+            .lock()
+            .keep(key, Arc::clone(&info), path_weight(&info), Instant::now());
+        info
+    }
+
+    fn is_stuck(&self) -> bool {
+        self.stuck_at
+            .lock()
+            .is_some_and(|at| at.elapsed() < STUCK_FOR)
+    }
+}
+
+/// A pause or a collection at the member goes unnoticed for this long.
+const ANSWERS: Bounds = Bounds {
+    ttl: Duration::from_secs(2),
+    len_max: 2048,
+    weight_max: 2 << 20,
+};
+const REQUESTS_MAX: usize = 4;
+const LONG_ROUND_TRIP: Duration = Duration::from_millis(20);
+const GATHER_MAX: Duration = Duration::from_millis(100);
+/// The member works for a quarter of a second on each.
+const ATTEMPTS_MAX: usize = 60;
+const STUCK_FOR: Duration = Duration::from_secs(300);
+/// Well below the five minutes after which Nix gives a request up.
+const WAIT_MAX: Duration = Duration::from_secs(120);

@@ -1,0 +1,246 @@
+//! Which pieces are on their way from one member, and which one is next.
+//!
+//! A piece that was asked for can neither give way to a more urgent one nor go to a faster member.
+//! So the window holds just enough of them to fill the line.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use crate::nix_store::archive::PIECE_LEN;
+
+#[derive(Default)]
+pub(super) struct Window(Mutex<Pieces>);
+
+#[derive(Default)]
+struct Pieces {
+    /// Bounded by the number of downloads, and how far each reads ahead.
+    waiting: Vec<(Piece, oneshot::Sender<Permit>)>,
+    /// Length and start of each, by the number of its permit.
+    in_flight: BTreeMap<u64, (u64, Instant)>,
+    permits: u64,
+    /// Plain bytes that may be in flight.
+    limit: u64,
+    limit_min: u64,
+    limit_max: u64,
+    answered_at: Option<Instant>,
+    /// What a whole piece would have taken, by the last long answer.
+    piece_time: Option<Duration>,
+    /// When that answer came, if it was a slow one.
+    slow_at: Option<Instant>,
+}
+
+#[derive(Clone)]
+pub(super) struct Piece {
+    pub(super) precedence: Arc<Precedence>,
+    pub(super) number: u64,
+    pub(super) len: u64,
+}
+
+/// The place of one download among the others.
+pub(super) struct Precedence {
+    is_awaited: Box<dyn Fn() -> bool + Send + Sync>,
+    started_at: Instant,
+    served_at: Mutex<Option<Instant>>,
+}
+
+/// The lowest goes first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    /// These take turns, since Nix gives up on a download that gets nothing.
+    Awaited { served_at: Option<Instant> },
+    /// These are fetched one after the other, in the order in which Nix will want them.
+    Ahead { started_at: Instant },
+}
+
+/// Room for one piece.
+pub(super) struct Permit {
+    window: Arc<Window>,
+    number: u64,
+}
+
+impl Window {
+    /// `bounds` are those of the window, in whole pieces. Cancel safe.
+    pub(super) async fn permit(
+        self: &Arc<Self>,
+        piece: Piece,
+        bounds: RangeInclusive<u64>,
+    ) -> Permit {
+        let (sender, permit) = oneshot::channel();
+        {
+            let mut pieces = self.0.lock();
+            pieces.limit_min = bounds.start() * PIECE_LEN;
+            pieces.limit_max = bounds.end() * PIECE_LEN;
+            pieces.limit = pieces.limit.clamp(pieces.limit_min, pieces.limit_max);
+            pieces.waiting.push((piece, sender));
+        }
+        self.admit();
+        permit.await.expect("a piece waits until it has a permit")
+    }
+
+    /// How long a piece would take now.
+    pub(super) fn piece_time(&self) -> Duration {
+        let pieces = self.0.lock();
+        let measured = pieces.piece_time.unwrap_or(PIECE_TIME_AT_FIRST);
+        measured.max(pieces.longest_wait())
+    }
+
+    /// Whether pieces take so long that any other source is worth a try.
+    pub(super) fn is_slow(&self) -> bool {
+        let pieces = self.0.lock();
+        pieces.longest_wait() >= SLOW_TIME
+            || pieces.slow_at.is_some_and(|at| at.elapsed() < SLOW_FOR)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.lock().in_flight.is_empty()
+    }
+
+    pub(super) fn has_delivered_within(&self, time: Duration) -> bool {
+        self.0
+            .lock()
+            .answered_at
+            .is_some_and(|at| at.elapsed() < time)
+    }
+
+    fn admit(self: &Arc<Self>) {
+        loop {
+            let Some((number, sender)) = self.0.lock().start_next() else {
+                return;
+            };
+            let window = Arc::clone(self);
+            // A permit that nobody takes is dropped, which needs the lock.
+            let _ = sender.send(Permit { window, number });
+        }
+    }
+}
+
+impl Pieces {
+    fn start_next(&mut self) -> Option<(u64, oneshot::Sender<Permit>)> {
+        self.waiting.retain(|(_, sender)| !sender.is_closed());
+        if self.in_flight.len() as u64 >= PIECES_MAX {
+            return None;
+        }
+        let pieces = self.waiting.iter().map(|(piece, _)| piece).enumerate();
+        let (index, next) =
+            pieces.min_by_key(|(_, piece)| (piece.precedence.rank(), piece.number))?;
+        let may_overtake = next.len < SHORT_LEN && (next.precedence.is_awaited)();
+        if self.bytes_in_flight() + next.len > self.limit && !may_overtake {
+            return None;
+        }
+        let (piece, sender) = self.waiting.remove(index);
+        let now = Instant::now();
+        *piece.precedence.served_at.lock() = Some(now);
+        self.permits += 1;
+        self.in_flight.insert(self.permits, (piece.len, now));
+        Some((self.permits, sender))
+    }
+
+    fn bytes_in_flight(&self) -> u64 {
+        self.in_flight.values().map(|(len, _)| len).sum()
+    }
+
+    fn longest_wait(&self) -> Duration {
+        let oldest = self.in_flight.values().next();
+        oldest.map_or(Duration::ZERO, |(_, since)| since.elapsed())
+    }
+}
+
+impl Precedence {
+    pub(super) fn new(is_awaited: impl Fn() -> bool + Send + Sync + 'static) -> Arc<Precedence> {
+        Arc::new(Precedence {
+            is_awaited: Box::new(is_awaited),
+            started_at: Instant::now(),
+            served_at: Mutex::default(),
+        })
+    }
+
+    fn rank(&self) -> Rank {
+        if (self.is_awaited)() {
+            Rank::Awaited {
+                served_at: *self.served_at.lock(),
+            }
+        } else {
+            Rank::Ahead {
+                started_at: self.started_at,
+            }
+        }
+    }
+}
+
+impl Permit {
+    /// The piece has arrived, in `received` bytes.
+    pub(super) fn answered(self, received: u64, round_trip: Duration) {
+        let mut pieces = self.window.0.lock();
+        let (len, since) = pieces.in_flight[&self.number];
+        let took = since.elapsed();
+        pieces.answered_at = Some(Instant::now());
+        if received >= SAMPLE_LEN {
+            pieces.piece_time = Some(took.mul_f64(PIECE_LEN as f64 / received as f64));
+            pieces.slow_at = (took >= SLOW_TIME).then(Instant::now);
+        }
+        // Even on an empty line a long answer takes up to two round trips.
+        let wanted = DELAY_WANTED + 4 * round_trip;
+        let is_half_full = 2 * pieces.bytes_in_flight() >= pieces.limit;
+        if took < wanted && is_half_full {
+            pieces.limit = (pieces.limit + len).min(pieces.limit_max);
+        } else if took > 2 * wanted {
+            pieces.limit = (pieces.limit - len).max(pieces.limit_min);
+        }
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        self.window.0.lock().in_flight.remove(&self.number);
+        self.window.admit();
+    }
+}
+
+/// Leaves some of the requests that the network allows to one peer for look-ups and logs.
+pub(super) const PIECES_MAX: u64 = 12;
+const DELAY_WANTED: Duration = Duration::from_millis(100);
+/// A shorter piece hardly delays the others.
+const SHORT_LEN: u64 = 64 << 10;
+/// A shorter answer shows the round trip rather than the speed.
+const SAMPLE_LEN: u64 = 16 << 10;
+const PIECE_TIME_AT_FIRST: Duration = Duration::from_millis(500);
+const SLOW_TIME: Duration = Duration::from_secs(5);
+/// A member that was left is not measured, so it gets another chance after this time.
+const SLOW_FOR: Duration = Duration::from_secs(300);
+
+#[cfg(test)]
+mod tests {
+    use futures::stream::FuturesUnordered;
+    use futures::{FutureExt, StreamExt};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn awaited_downloads_take_turns_before_those_that_are_ahead() {
+        let window = &Arc::new(Window::default());
+        let mut waiting = FuturesUnordered::new();
+        for (name, is_awaited) in [("ahead", false), ("a", true), ("b", true)] {
+            let precedence = Precedence::new(move || is_awaited);
+            for number in 0..2 {
+                let piece = Piece {
+                    precedence: Arc::clone(&precedence),
+                    number,
+                    len: PIECE_LEN,
+                };
+                waiting.push(async move { (name, window.permit(piece, 1..=1).await) });
+            }
+        }
+        let mut order = Vec::new();
+        while let Some((name, _permit)) = waiting.next().await {
+            assert!(waiting.next().now_or_never().flatten().is_none());
+            order.push(name);
+        }
+        assert_eq!(order, ["ahead", "a", "b", "a", "b", "ahead"]);
+    }
+}

@@ -1,0 +1,69 @@
+//! Stores behind links on which one piece takes over five seconds.
+
+use std::thread;
+
+use testnet::program::{self, until};
+use testnet::sharing::SharingCluster;
+use testnet::static_cache::StaticCache;
+
+use crate::sharing::{LONG_DEADLINE, noise};
+
+/// 0.5 Mbit/s.
+const SLOW: Option<u64> = Some(62_500);
+
+#[test]
+fn a_slow_line_brings_each_piece_once_and_narinfos_meanwhile() {
+    let mut sharing = SharingCluster::apart(&[""; 3]);
+    // The line's queue holds only one offloaded packet of 64 KiB, so one sender would shut out the other.
+    for owner in 0..2 {
+        let mut ip = sharing.nodes[owner].place().command("ip");
+        program::run(ip.args(["link", "set", "eth0", "gso_max_segs", "1"])).succeeds();
+    }
+    sharing.nodes = sharing.nodes.join_all();
+    let small = sharing.install(&[0], "small", b"x");
+    let path = sharing.install(&[0, 1], "tool", &noise(1200 << 10));
+    sharing.await_offer(2, 2, &path);
+    sharing.nodes.network().limit(2, SLOW);
+    let nar = thread::scope(|scope| {
+        let download = scope.spawn(|| sharing.nodes[2].read_whole(&path));
+        until("the download to end", || {
+            assert!(sharing.look_up(2, "main", &small).is_some());
+            download.is_finished()
+        });
+        download.join().unwrap()
+    });
+    let sent = sharing.status(0).served_bytes + sharing.status(1).served_bytes;
+    assert_eq!(sent, nar.len() as u64);
+}
+
+#[test]
+fn a_slow_store_is_left_for_a_faster_one() {
+    let mut sharing = SharingCluster::new(&[LONG_DEADLINE; 3]);
+    let path = sharing.install(&[0, 1], "tool", &noise(4 << 20));
+    sharing.await_offer(2, 2, &path);
+    sharing.nodes.network().limit(0, SLOW);
+    sharing.nodes[2].read_whole(&path);
+    assert!(sharing.status(1).served_bytes >= 4 << 20);
+}
+
+#[test]
+fn a_slow_store_is_left_for_an_upstream() {
+    let mut sharing = SharingCluster::new(&[LONG_DEADLINE; 2]);
+    let path = sharing.install(&[0], "tool", &noise(2 << 20));
+    let upstream = sharing.nodes[1]
+        .place()
+        .enter(|| StaticCache::serve("unused-1"));
+    let url = format!("file://{}?compression=none", upstream.directory().display());
+    sharing.stores[0].copy_to(&url, &[&path]).succeeds();
+    let keys = format!("public-keys = [{:?}]", sharing.key.public);
+    let address = upstream.address();
+    sharing.nodes[1].stop();
+    sharing.nodes[1].configure(&format!(
+        "{LONG_DEADLINE}[nix-store]\n{keys}\n[[upstream]]\nurl = \"http://{address}\"\n{keys}"
+    ));
+    sharing.nodes[1].start_again();
+    sharing.await_offer(1, 1, &path);
+    sharing.nodes.network().limit(0, SLOW);
+    let nar = sharing.nodes[1].read_whole(&path);
+    assert!((1..nar.len() as u64).contains(&sharing.status(0).served_bytes));
+}

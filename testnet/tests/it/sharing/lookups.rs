@@ -1,0 +1,35 @@
+//! Narinfos from a member's store.
+
+use std::thread;
+
+use testnet::http::Request;
+use testnet::program::until;
+use testnet::sharing::SharingCluster;
+
+use super::LONG_DEADLINE;
+
+#[test]
+fn each_of_many_concurrent_lookups_gets_its_own_path_until_that_is_collected() {
+    let sharing = SharingCluster::new(&[LONG_DEADLINE; 2]);
+    let store = &sharing.stores[0];
+    let paths = store.add_files((0..300).map(|number| (format!("tool-{number}"), b"x")));
+    store.sign("--all", &sharing.key);
+    sharing.await_offer(1, 1, &sharing.install(&[0], "last", b"x"));
+
+    thread::scope(|scope| {
+        for paths in paths.chunks(2) {
+            let mut client = sharing.nodes[1].connect();
+            scope.spawn(move || {
+                for path in paths.iter().cycle().take(20) {
+                    let answer = client.send(&Request::narinfo("main", path)).unwrap();
+                    assert_eq!(answer.fields().get("StorePath"), Some(path));
+                }
+            });
+        }
+    });
+
+    store.run_ok("nix-store", &["--delete", &paths[0]]);
+    until("the collected path to be a miss", || {
+        sharing.look_up(1, "main", &paths[0]).is_none()
+    });
+}
