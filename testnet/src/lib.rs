@@ -50,6 +50,7 @@ pub mod corpus;
 pub mod garage;
 pub mod http;
 pub mod jwt;
+pub mod link;
 pub mod machine;
 pub mod moto;
 pub mod mount;

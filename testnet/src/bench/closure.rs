@@ -5,15 +5,14 @@ use std::collections::BTreeMap;
 
 use self::case::{Case, Route};
 use self::fetch::{Fetch, Usage};
-use self::link::Link;
 use self::origin::Origin;
 use super::{Row, progress};
+use crate::link::Link;
 use crate::nginx::Nginx;
 use crate::node::TestNode;
 
 mod case;
 mod fetch;
-mod link;
 pub(super) mod memory;
 mod origin;
 pub(super) mod update;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::{Row, cpu, median, percentile_99, progress, timed};
 use crate::cluster::Cluster;
+use crate::link::GIGABIT;
 use crate::nix::random_path;
 use crate::program::soon;
 
@@ -88,7 +89,5 @@ fn spread_to(cluster: &Cluster, nodes: &[usize], paths: &[String]) {
 }
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Bytes per second of a link.
-pub(super) const GIGABIT: u64 = 125_000_000;
 const QUARTER_GIGABIT: u64 = GIGABIT / 4;
 const EIGHTH_GIGABIT: u64 = GIGABIT / 8;

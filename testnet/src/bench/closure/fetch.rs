@@ -5,8 +5,8 @@ use std::{env, fs};
 
 use clap::ValueEnum;
 
-use super::link::Link;
 use crate::bench::{cpu, mib, timed};
+use crate::link::Link;
 use crate::nix::NixClient;
 use crate::node::TestNode;
 use crate::{program, tools};

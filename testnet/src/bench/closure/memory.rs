@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::fetch::{Fetch, Nix};
-use super::link::Link;
 use crate::bench::{Row, mib, progress};
+use crate::link::Link;
 use crate::node::TestNode;
 use crate::seed::Seed;
 use crate::sys::env_number;

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use super::fetch::{Fetch, Nix};
-use super::link::Link;
 use super::origin::{Origin, install_signed};
 use crate::bench::{Row, medians, progress};
 use crate::corpus::Closure;
 use crate::http::Request;
+use crate::link::Link;
 use crate::nix::NixClient;
 use crate::program::until;
 use crate::sys::env_number;

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use attic_node_core::api::sharing::SharingStatus;
 
-use crate::bench::cluster::GIGABIT;
 use crate::certificate::Certificate;
 use crate::cluster::{Network, ONE_COPY};
 use crate::netns::Place;
@@ -15,19 +14,21 @@ use crate::nginx::Nginx;
 use crate::node::TestNode;
 use crate::program::until;
 
-pub(super) struct Link {
+/// The two hosts, removed when dropped. Needs root.
+pub struct Link {
     network: Network,
     /// Of the far host.
-    pub(super) certificate: Certificate,
+    pub certificate: Certificate,
 }
 
 impl Link {
     /// 1 Gbit/s, without delay.
-    pub(super) fn lan() -> Link {
+    pub fn lan() -> Link {
         Link::new(GIGABIT)
     }
 
-    pub(super) fn long(mbit: u64, round_trip: Duration) -> Link {
+    /// With a rate in Mbit/s, and delay.
+    pub fn long(mbit: u64, round_trip: Duration) -> Link {
         let mut link = Link::new(GIGABIT * mbit / 1000);
         link.network.delay(FAR, round_trip);
         link
@@ -43,12 +44,13 @@ impl Link {
         }
     }
 
-    pub(super) fn near(&self) -> Place {
+    /// The place for running the near host's programs.
+    pub fn near(&self) -> Place {
         self.network.place(NEAR)
     }
 
     /// The bytes of all packets on the link so far, in both directions.
-    pub(super) fn bytes(&self) -> u64 {
+    pub fn bytes(&self) -> u64 {
         let table = self
             .near()
             .enter(|| fs::read_to_string("/proc/thread-self/net/dev"));
@@ -65,17 +67,17 @@ impl Link {
     }
 
     /// nginx on the near host.
-    pub(super) fn serve_locally(&self, root: &Path) -> Nginx {
+    pub fn serve_locally(&self, root: &Path) -> Nginx {
         self.near().enter(|| Nginx::serve(root))
     }
 
     /// nginx on the far host.
-    pub(super) fn serve_http(&self, root: &Path) -> Nginx {
+    pub fn serve_http(&self, root: &Path) -> Nginx {
         self.serve_far(|| Nginx::serve_at(self.network.address(FAR), root))
     }
 
     /// nginx on the far host, with TLS and HTTP/2.
-    pub(super) fn serve_https(&self, root: &Path) -> Nginx {
+    pub fn serve_https(&self, root: &Path) -> Nginx {
         let ip = self.network.address(FAR);
         self.serve_far(|| Nginx::serve_https_at(ip, root, &self.certificate))
     }
@@ -89,17 +91,17 @@ impl Link {
     }
 
     /// A new node on the far host, with more sections in its configuration.
-    pub(super) fn member(&self, config: &str) -> TestNode {
+    pub fn member(&self, config: &str) -> TestNode {
         self.node(FAR, config)
     }
 
     /// A new node on the near host, with more sections in its configuration.
-    pub(super) fn receiver(&self, config: &str) -> TestNode {
+    pub fn receiver(&self, config: &str) -> TestNode {
         self.node(NEAR, config)
     }
 
     /// A receiver that has joined `member` and lists the paths of its cache. It has looked none up.
-    pub(super) fn receiver_of_cache(&self, member: &TestNode, path_count: usize) -> TestNode {
+    pub fn receiver_of_cache(&self, member: &TestNode, path_count: usize) -> TestNode {
         let receiver = self.joined_receiver(member, "");
         until("the receiver to list the member's paths", || {
             receiver.view().paths == path_count as u64
@@ -108,7 +110,7 @@ impl Link {
     }
 
     /// A receiver that has joined `member` and has the filter of its Nix store.
-    pub(super) fn receiver_of_store(&self, member: &TestNode, config: &str) -> TestNode {
+    pub fn receiver_of_store(&self, member: &TestNode, config: &str) -> TestNode {
         let receiver = self.joined_receiver(member, config);
         until("the receiver to have the member's filter", || {
             receiver.api_get::<SharingStatus>("nix-store").sources == 1
@@ -117,7 +119,7 @@ impl Link {
     }
 
     /// A receiver that has joined `member`.
-    pub(super) fn joined_receiver(&self, member: &TestNode, config: &str) -> TestNode {
+    pub fn joined_receiver(&self, member: &TestNode, config: &str) -> TestNode {
         let receiver = self.receiver(config);
         let ticket = member.run_ok(&["invite"]).stdout;
         receiver.run_ok(&["join", ticket.trim()]);
@@ -132,6 +134,8 @@ impl Link {
     }
 }
 
+/// 1 Gbit/s, in bytes per second.
+pub(crate) const GIGABIT: u64 = 125_000_000;
 const NEAR: usize = 0;
 const FAR: usize = 1;
 /// Columns of `/proc/net/dev`.
