@@ -48,6 +48,11 @@ pub enum Subject {
     /// Real Nix has a closure and fetches its security update from a member 30 ms away, against nginx
     /// on the same link of 20 Mbit/s (`ATTIC_NODE_BENCH_MBIT`); not among `all`
     Update,
+    /// Real Nix fetches a closure from a member over seven slow lines, once each, against nginx: five
+    /// minutes; not among `all`. Variables choose other cases: `ATTIC_NODE_BENCH_MBIT`,
+    /// `ATTIC_NODE_BENCH_RTT_MS`, `ATTIC_NODE_BENCH_LOSS_PERCENT`, `ATTIC_NODE_BENCH_ROUTES` (some of
+    /// cache,store) and `ATTIC_NODE_BENCH_NIX`
+    Lines,
     /// Resident memory while Nix fetches 10,000 paths (`ATTIC_NODE_BENCH_PATHS`), then 10 GiB
     /// (`ATTIC_NODE_BENCH_GIB`), from a member: needs 14 GB of disk; not among `all`
     ClosureMemory,
@@ -159,7 +164,7 @@ impl Row {
 pub fn run(subjects: &[Subject], repeat: u32) -> Vec<Row> {
     build_release();
     // In run order, each with whether `all` includes it.
-    let benchmarks: [(Subject, bool, Measure); 19] = [
+    let benchmarks: [(Subject, bool, Measure); 20] = [
         (Subject::Nar, true, serve::warm_nar),
         (Subject::Narinfo, true, serve::narinfo_hits),
         (Subject::Push, true, push::push),
@@ -169,6 +174,7 @@ pub fn run(subjects: &[Subject], repeat: u32) -> Vec<Row> {
         (Subject::Locators, true, |_| locators::locators()),
         (Subject::Mesh, true, cluster::cluster),
         (Subject::Update, false, closure::update::update),
+        (Subject::Lines, false, |_| closure::lines::lines()),
         (Subject::ClosureMemory, false, |_| closure::memory::memory()),
         (Subject::Huge, false, |_| huge::huge()),
         (Subject::Dead, false, |_| dead::dead()),

@@ -61,6 +61,7 @@ pub mod nginx;
 pub mod nix;
 pub mod node;
 pub mod odd_paths;
+pub mod packages;
 pub mod program;
 pub mod proxy;
 pub mod s3;

@@ -1,5 +1,6 @@
 //! Two hosts and the link between them. Nix and the receiver run on the near one.
 
+use std::fmt::{Display, Formatter, Result as FmtResult};
 use std::fs;
 use std::net::TcpStream;
 use std::path::Path;
@@ -11,6 +12,7 @@ use crate::certificate::Certificate;
 use crate::cluster::{Network, ONE_COPY};
 use crate::netns::Place;
 use crate::nginx::Nginx;
+use crate::nix::{KeyPair, NixClient};
 use crate::node::TestNode;
 use crate::program::until;
 
@@ -30,7 +32,16 @@ impl Link {
     /// With a rate in Mbit/s, and delay.
     pub fn long(mbit: u64, round_trip: Duration) -> Link {
         let mut link = Link::new(GIGABIT * mbit / 1000);
-        link.network.delay(FAR, round_trip);
+        link.network.delay(FAR, round_trip, 0);
+        link
+    }
+
+    /// The near host is behind `line`. Downloads queue at its near end, as at a provider's router,
+    /// where the sender's kernel cannot see the queue.
+    pub fn behind(line: Line) -> Link {
+        let mut link = Link::lan();
+        link.network.limit(NEAR, Some(line.bytes_per_second()));
+        link.network.delay(FAR, line.round_trip, line.loss_percent);
         link
     }
 
@@ -109,13 +120,17 @@ impl Link {
         receiver
     }
 
-    /// A receiver that has joined `member` and has the filter of its Nix store.
-    pub fn receiver_of_store(&self, member: &TestNode, config: &str) -> TestNode {
-        let receiver = self.joined_receiver(member, config);
+    /// A receiver, and a member that shares what `key` has signed in `store`. The receiver has the
+    /// filter of that store.
+    pub fn share_store(&self, store: &NixClient, key: &KeyPair) -> [TestNode; 2] {
+        let trust = format!("[nix-store]\npublic-keys = [{:?}]\n", key.public);
+        let root = store.physical("/");
+        let member = self.member(&format!("{trust}share = true\nroot = {root:?}\n"));
+        let receiver = self.joined_receiver(&member, &trust);
         until("the receiver to have the member's filter", || {
             receiver.api_get::<SharingStatus>("nix-store").sources == 1
         });
-        receiver
+        [receiver, member]
     }
 
     /// A receiver that has joined `member`.
@@ -131,6 +146,39 @@ impl Link {
         let config = format!("{ONE_COPY}mdns = false\n{config}");
         let env = self.certificate.trusting_env();
         TestNode::on_host(self.network.place(host), &config, &env)
+    }
+}
+
+/// A line to the internet, the same in both directions.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Line {
+    /// The rate in Mbit/s, headers included.
+    pub mbit: f64,
+    /// While the line is idle.
+    pub round_trip: Duration,
+    /// Packets that are lost at random.
+    pub loss_percent: u64,
+}
+
+impl Line {
+    /// The rate.
+    pub fn bytes_per_second(&self) -> u64 {
+        (self.mbit * 1e6 / 8.0) as u64
+    }
+}
+
+impl Display for Line {
+    fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
+        write!(
+            f,
+            "{} Mbit/s, {} ms",
+            self.mbit,
+            self.round_trip.as_millis()
+        )?;
+        if self.loss_percent > 0 {
+            write!(f, ", {} % lost", self.loss_percent)?;
+        }
+        Ok(())
     }
 }
 

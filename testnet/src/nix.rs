@@ -180,6 +180,13 @@ impl NixClient {
         self.run_ok("nix", &["store", "sign", "--key-file", &file, path]);
     }
 
+    /// Adds a signature to each path in the closure of `root`.
+    #[track_caller]
+    pub fn sign_closure(&self, root: &str, key: &KeyPair) {
+        let file = key.secret_file();
+        self.run_ok("nix", &["store", "sign", "-r", "--key-file", &file, root]);
+    }
+
     /// The file system location of store path `path`.
     pub fn physical(&self, path: &str) -> PathBuf {
         match &self.root {

@@ -81,6 +81,13 @@ pub fn newer_nix() -> Vec<NewerNix> {
     found
 }
 
+/// The program `nix-store` of the last of [`newer_nix`].
+#[track_caller]
+pub fn newest_nix_store() -> String {
+    let newest = newer_nix().pop().expect("at least one");
+    newest.bin.join("nix-store").display().to_string()
+}
+
 #[track_caller]
 fn s3_server(path_in_cache: &str) -> PathBuf {
     let program = user_cache().join(path_in_cache);

@@ -13,6 +13,7 @@ use crate::node::TestNode;
 
 mod case;
 mod fetch;
+pub(super) mod lines;
 pub(super) mod memory;
 mod origin;
 pub(super) mod update;
@@ -79,7 +80,6 @@ fn measure(case: &Case, origin: &Origin, repeat: u32) -> Row {
 
 /// New nodes, the receiver first, ready for Nix to fetch by this route.
 fn start_nodes(route: Route, origin: &Origin, link: &Link, nginx: &Nginx) -> Vec<TestNode> {
-    let keys = format!("public-keys = [{:?}]\n", origin.key.public);
     match route {
         Route::Warm => {
             let receiver = link.receiver("");
@@ -91,14 +91,10 @@ fn start_nodes(route: Route, origin: &Origin, link: &Link, nginx: &Nginx) -> Vec
             member.push(&[&origin.root]).succeeds();
             vec![link.receiver_of_cache(&member, origin.path_count), member]
         }
-        Route::Store => {
-            let trust = format!("[nix-store]\n{keys}");
-            let root = origin.store.physical("/");
-            let member = link.member(&format!("{trust}share = true\nroot = {root:?}\n"));
-            vec![link.receiver_of_store(&member, &trust), member]
-        }
+        Route::Store => link.share_store(&origin.store, &origin.key).into(),
         Route::Upstream => {
             let url = nginx.url();
+            let keys = format!("public-keys = [{:?}]\n", origin.key.public);
             vec![link.receiver(&format!("[[upstream]]\nurl = {url:?}\n{keys}"))]
         }
     }

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use crate::netns::{Namespace, Place};
 use crate::program;
+use crate::seed::Seed;
 
 /// What enters one interface leaves the other after a delay, in order. Removed when dropped.
 #[derive(Debug)]
@@ -25,17 +26,24 @@ struct Frame {
 }
 
 impl DelayLine {
-    /// Makes the interfaces `ends` in `namespace`.
+    /// Makes the interfaces `ends` in `namespace`. Each direction loses `loss_percent` of its frames.
     #[track_caller]
-    pub(super) fn new(namespace: &Arc<Namespace>, ends: [String; 2], delay: Duration) -> DelayLine {
+    pub(super) fn new(
+        namespace: &Arc<Namespace>,
+        ends: [String; 2],
+        delay: Duration,
+        loss_percent: u64,
+    ) -> DelayLine {
         let [a, b] = ends
             .each_ref()
             .map(|end| Arc::new(open_tap(namespace, end)));
         let mut threads = Vec::new();
-        for (from, to) in [(a.clone(), b.clone()), (b, a)] {
+        for (seed, from, to) in [(1, a.clone(), b.clone()), (2, b, a)] {
             let (sender, receiver) = sync_channel(FRAMES_MAX);
+            let mut random = Seed::new(seed);
+            let is_lost = move || random.below(100) < loss_percent;
             threads.push(thread::spawn(move || receive(&from, delay, &sender)));
-            threads.push(thread::spawn(move || deliver(receiver, &to)));
+            threads.push(thread::spawn(move || deliver(receiver, &to, is_lost)));
         }
         DelayLine {
             namespace: Arc::clone(namespace),
@@ -66,8 +74,11 @@ fn receive(mut tap: &File, delay: Duration, line: &SyncSender<Frame>) {
     }
 }
 
-fn deliver(line: Receiver<Frame>, mut tap: &File) {
+fn deliver(line: Receiver<Frame>, mut tap: &File, mut is_lost: impl FnMut() -> bool) {
     for Frame { due, bytes } in line {
+        if is_lost() {
+            continue;
+        }
         thread::sleep(due.saturating_duration_since(Instant::now()));
         // An interface that is down loses the frame.
         let _ = tap.write_all(&bytes);

@@ -141,12 +141,12 @@ impl Network {
     }
 
     /// Puts a long line between a host and the switch, once. [`heal`](Network::heal) and
-    /// [`partition`](Network::partition) bypass it again.
+    /// [`partition`](Network::partition) bypass it again. It loses packets in both directions.
     #[track_caller]
-    pub fn delay(&mut self, host: usize, round_trip: Duration) {
+    pub fn delay(&mut self, host: usize, round_trip: Duration, loss_percent: u64) {
         let [near, far, bridge] = ["near", "far", "line"].map(|name| format!("{name}{host}"));
         let ends = [near.clone(), far.clone()];
-        let line = DelayLine::new(&self.switch, ends, round_trip / 2);
+        let line = DelayLine::new(&self.switch, ends, round_trip / 2, loss_percent);
         self.lines.push(line);
         self.add_bridge(&bridge);
         self.switch.ip(&format!("link set {near} master {COMMON}"));

@@ -94,7 +94,7 @@ impl Display for Case {
 }
 
 impl Route {
-    fn selected() -> Vec<Route> {
+    pub(super) fn selected() -> Vec<Route> {
         let Ok(names) = env::var("ATTIC_NODE_BENCH_ROUTES") else {
             return vec![Route::Cache, Route::Store, Route::Far, Route::Upstream];
         };

@@ -78,13 +78,10 @@ impl Nix {
         version.expect("Nix prints its version").to_owned()
     }
 
-    fn nix_store(self) -> String {
+    pub(super) fn nix_store(self) -> String {
         match self {
             Nix::System => "nix-store".to_owned(),
-            Nix::Newer => {
-                let newest = tools::newer_nix().pop().expect("at least one");
-                newest.bin.join("nix-store").display().to_string()
-            }
+            Nix::Newer => tools::newest_nix_store(),
         }
     }
 }

@@ -53,8 +53,5 @@ pub(super) fn install_signed(store: &NixClient, root: &str, key: &KeyPair) {
         "nix",
         &["copy", "--no-check-sigs", "--from", "local?root=/", root],
     );
-    store.run_ok(
-        "nix",
-        &["store", "sign", "-r", "-k", &key.secret_file(), root],
-    );
+    store.sign_closure(root, key);
 }

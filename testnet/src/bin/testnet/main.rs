@@ -53,7 +53,7 @@ enum Verb {
     /// Measure, print a Markdown table, and write the figures as JSON
     ///
     /// Needs root, nginx, wrk, iperf3, Nix and corpus S and L1: `testnet/scripts/prepare.sh bench` gets
-    /// them. `closure` also needs `testnet/scripts/newer-nix.sh`. Each ratio is between two
+    /// them. `closure` and `lines` also need `testnet/scripts/newer-nix.sh`. Each ratio is between two
     /// measurements of the same run, taken in turns.
     #[cfg(feature = "bench")]
     Bench(bench::BenchArgs),

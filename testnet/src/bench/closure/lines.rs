@@ -1,0 +1,107 @@
+//! Slow lines: whether real Nix builds what it could fetch, and its time and bytes against nginx.
+
+use std::env;
+use std::time::Duration;
+
+use super::case::Route;
+use super::fetch::Nix;
+use crate::bench::{Row, progress};
+use crate::link::{Line, Link};
+use crate::packages::{Packages, Realisation};
+use crate::program;
+use crate::sys::{env_number, in_parallel};
+
+/// Mbit/s, round trip in milliseconds, and percent of packets lost.
+const LINES: [(f64, u64, u64); 7] = [
+    (0.5, 30, 0),
+    (0.5, 300, 0),
+    (5.0, 30, 0),
+    (5.0, 300, 0),
+    (5.0, 30, 2),
+    (50.0, 30, 0),
+    (50.0, 300, 0),
+];
+
+/// Rows for builds, time and bytes, for each line and route.
+pub(in crate::bench) fn lines() -> Vec<Row> {
+    program::be_patient();
+    let (slow, fast): (Vec<Line>, Vec<Line>) = selected()
+        .into_iter()
+        .partition(|line| line.mbit <= PARALLEL_MBIT_MAX);
+    let mut rows = in_parallel(0..slow.len(), |number| measure(slow[number])).concat();
+    rows.extend(fast.into_iter().flat_map(measure));
+    rows
+}
+
+/// Each variable replaces its column of the table.
+fn selected() -> Vec<Line> {
+    let mut lines = Vec::new();
+    for (mbit, millis, loss_percent) in LINES {
+        let line = Line {
+            mbit: env::var("ATTIC_NODE_BENCH_MBIT")
+                .map_or(mbit, |text| text.parse().expect("a rate in Mbit/s")),
+            round_trip: Duration::from_millis(env_number("ATTIC_NODE_BENCH_RTT_MS", millis)),
+            loss_percent: env_number("ATTIC_NODE_BENCH_LOSS_PERCENT", loss_percent),
+        };
+        if !lines.contains(&line) {
+            lines.push(line);
+        }
+    }
+    lines
+}
+
+/// Each fetch gets a new link, so that none inherits packets or TCP's estimates.
+fn measure(line: Line) -> Vec<Row> {
+    let len = (line.bytes_per_second() * TRANSFER_SECONDS).min(CLOSURE_LEN_MAX);
+    let packages = Packages::build(len, Nix::selected().unwrap_or(Nix::Newer).nix_store());
+    progress(&format!("{line}, from nginx"));
+    let nginx = packages.realise_from_nginx(&Link::behind(line));
+    assert!(fetched_all(&nginx), "{line}: {}", nginx.outcome);
+
+    let routes = Route::selected();
+    let mut rows = Vec::new();
+    if routes.contains(&Route::Cache) {
+        let ours = packages.realise_from_cache(&Link::behind(line));
+        rows.extend(compare(&format!("{line}, from a cache"), &ours, &nginx));
+    }
+    if routes.contains(&Route::Store) {
+        let ours = packages.realise_from_nix_store(&Link::behind(line));
+        rows.extend(compare(&format!("{line}, from a Nix store"), &ours, &nginx));
+    }
+    rows
+}
+
+fn compare(what: &str, ours: &Realisation, nginx: &Realisation) -> Vec<Row> {
+    progress(&format!(
+        "{what}: {:.1?}, nginx {:.1?}",
+        ours.time, nginx.time
+    ));
+    let built = Row::new(format!("{what}: built"), ours.built() as f64, "paths").at_most(0.0);
+    let time = Row::new(format!("{what}: time"), ours.time.as_secs_f64(), "s")
+        .against("nginx", nginx.time.as_secs_f64());
+    let bytes = Row::new(format!("{what}: bytes"), ours.bytes as f64 / 1e6, "MB")
+        .against("nginx", nginx.bytes as f64 / 1e6);
+    if fetched_all(ours) {
+        return vec![built, time.at_most(RATIO_MAX), bytes.at_most(RATIO_MAX)];
+    }
+    progress(&format!("the receiver's log:\n{}", ours.log));
+    if !ours.outcome.status.success() {
+        progress(&ours.outcome.to_string());
+        return vec![Row::new(format!("{what}: Nix failed"), 1.0, "").at_most(0.0)];
+    }
+    // These packages build faster than they download, so good ratios would mean nothing.
+    vec![built, time, bytes]
+}
+
+fn fetched_all(realisation: &Realisation) -> bool {
+    realisation.outcome.status.success() && realisation.built() == 0
+}
+
+/// A closure fills its line for this long, which is more than the deadlines between members.
+const TRANSFER_SECONDS: u64 = 40;
+/// Shortens the fast lines, which take turns.
+const CLOSURE_LEN_MAX: u64 = 80_000_000;
+/// Faster lines would compete for the processors.
+const PARALLEL_MBIT_MAX: f64 = 5.0;
+/// The goal for time and bytes, as a multiple of nginx's.
+const RATIO_MAX: f64 = 1.15;
