@@ -31,6 +31,7 @@ mod long {
     mod retention;
     mod sites;
     mod sleep;
+    mod slow_line;
     mod substitute;
 }
 
