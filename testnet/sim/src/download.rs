@@ -17,6 +17,8 @@ pub(crate) struct Download {
     pub(super) has_base: bool,
     /// Index into the host's `slots`.
     pub(crate) slot: u32,
+    /// The monotonic time of its start, until a peer has said what it has.
+    pub(crate) unanswered_since: Option<Duration>,
     /// The scheduled wake-up.
     pub(super) wake: Option<Duration>,
     pub(super) priority: Priority,

@@ -24,7 +24,9 @@ use crate::gate::HostGate;
 use crate::gossip::Gossip;
 use crate::index::Index;
 use crate::link::Pipe;
+use crate::liveness::Liveness;
 use crate::message::Envelope;
+use crate::scenario::network::Line;
 use crate::scenario::{Behaviour, Cluster};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,18 +57,23 @@ pub(crate) struct Host {
     pub(crate) store: Store,
     /// Connected peers and their session ids.
     pub(crate) links: BTreeMap<Index, u64>,
+    pub(crate) liveness: Liveness,
     /// Banned peers and the end of each ban.
     pub(crate) bans: BTreeMap<Index, Duration>,
     pub(crate) gossip: Gossip,
     /// Requests awaiting the replica's response: the peer and its request id.
     pub(crate) pending_requests: BTreeMap<u64, (Index, u64)>,
     pub(crate) next_request_id: u64,
+    /// The replica's unanswered requests: the peer, and the monotonic time of sending.
+    pub(crate) open_requests: BTreeMap<u64, (Index, Duration)>,
     /// The replica's most recently requested wake-up.
     pub(crate) wake: Option<Duration>,
     pub(crate) was_starting: bool,
     pub(crate) provider: Provider,
     pub(crate) sweeping: bool,
     pub(crate) peers: PeerTable,
+    /// When `peers` last got the state of the links.
+    pub(crate) observed_at: Duration,
     pub(crate) downloads: BTreeMap<NarIndex, Download>,
     /// NARs fetched in this incarnation. Request numbers encode an index into this list.
     pub(crate) slots: Vec<NarIndex>,
@@ -76,6 +83,7 @@ pub(crate) struct Host {
     pub(crate) wants: BTreeSet<NarIndex>,
     /// Paths whose narinfo the host would serve.
     pub(crate) shown: BTreeSet<StorePathHash>,
+    pub(crate) line: Option<Line>,
     pub(crate) up: Pipe,
     pub(crate) down: Pipe,
     pub(crate) traffic: Traffic,
@@ -173,25 +181,35 @@ impl Host {
             image: None,
             store: Store::default(),
             links: BTreeMap::new(),
+            liveness: Liveness::default(),
             bans: BTreeMap::new(),
             gossip: Gossip::default(),
             pending_requests: BTreeMap::new(),
             next_request_id: 0,
+            open_requests: BTreeMap::new(),
             wake: None,
             was_starting: true,
             provider: Provider::new(),
             sweeping: false,
             peers: PeerTable::new(),
+            observed_at: Duration::ZERO,
             downloads: BTreeMap::new(),
             slots: Vec::new(),
             fetching: BTreeMap::new(),
             wants: BTreeSet::new(),
             shown: BTreeSet::new(),
+            line: None,
             up: Pipe::new(bucket_up.unwrap_or(cluster.up).0),
             down: Pipe::new(cluster.down.unwrap_or(cluster.up).0),
             traffic: Traffic::default(),
             inbox: Vec::new(),
         }
+    }
+
+    pub(crate) fn put_behind(&mut self, line: Line) {
+        self.line = Some(line);
+        self.up = Pipe::new(line.rate.0);
+        self.down = Pipe::new(line.rate.0);
     }
 
     /// Starts the program on the disk as it is.
@@ -226,9 +244,11 @@ impl Host {
         }
         self.state = State::Down;
         self.links.clear();
+        self.liveness = Liveness::default();
         self.bans.clear();
         self.gossip = Gossip::default();
         self.pending_requests.clear();
+        self.open_requests.clear();
         self.wake = None;
         self.provider = Provider::new();
         self.sweeping = false;

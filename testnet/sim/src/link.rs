@@ -14,7 +14,7 @@ use crate::seed::Seed;
 /// One direction of a host's link: a rate-limited queue.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pipe {
-    rate: u64,
+    pub(crate) rate: u64,
     free_at: Duration,
 }
 
@@ -32,6 +32,11 @@ impl Pipe {
         let time = Duration::from_nanos(bytes * 1_000_000_000 / self.rate);
         self.free_at = self.free_at.max(now) + time;
         self.free_at
+    }
+
+    /// The time until the queue is empty.
+    pub(crate) fn backlog(&self, now: Duration) -> Duration {
+        self.free_at.saturating_sub(now)
     }
 }
 

@@ -7,6 +7,7 @@ use crate::content::NarIndex;
 use crate::download::Download;
 use crate::host::Traffic;
 use crate::index::Index;
+use crate::liveness::PING_EVERY;
 use crate::scenario::FIGURES;
 
 /// Counters and samples.
@@ -66,8 +67,8 @@ pub(crate) struct Sums<'a> {
     pub(crate) links: usize,
     /// Bytes of each NAR.
     pub(crate) lens: Vec<u64>,
-    /// Bytes per second a host can receive.
-    pub(crate) rate: u64,
+    /// Bytes per second each host can receive.
+    pub(crate) rates: Vec<u64>,
 }
 
 impl Measurements {
@@ -143,10 +144,10 @@ impl Measurements {
 
     /// Fetch time divided by the ideal time, per finished host, ascending.
     pub(crate) fn completions(&self, sums: &Sums<'_>) -> Vec<f64> {
-        let finished = self.orders.values().filter_map(|order| {
+        let finished = self.orders.iter().filter_map(|(at, order)| {
             let took = order.ended?.saturating_sub(order.since);
             let bytes: u64 = order.nars.iter().map(|nar| sums.lens[*nar]).sum();
-            let ideal = bytes as f64 / sums.rate as f64;
+            let ideal = bytes as f64 / sums.rates[*at] as f64;
             (ideal > 0.0).then(|| took.as_secs_f64() / ideal)
         });
         sorted(finished)
@@ -247,7 +248,6 @@ fn ratio(part: u64, whole: u64) -> Option<f64> {
 
 /// Bytes of a ping and its response, including noise, yamux, TCP and IP overhead.
 const PING_BYTES: f64 = 2.0 * 120.0;
-const PING_EVERY: Duration = Duration::from_secs(20);
 
 #[cfg(test)]
 mod tests {

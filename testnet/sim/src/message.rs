@@ -54,7 +54,36 @@ pub(crate) enum Message {
     },
 }
 
+/// A stream of a connection. Its messages stay in order.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Stream {
+    Gossip,
+    /// Requests of all kinds. They are short, so one stream stands for all of theirs.
+    Requests,
+    /// The response to the request with this id.
+    Response(u64),
+    /// The frames of a provider.
+    BulkAnswers,
+}
+
 impl Message {
+    pub(crate) fn stream(&self) -> Stream {
+        match self {
+            Message::Gossip { .. } | Message::IHave(_) | Message::IWant(_) => Stream::Gossip,
+            Message::SyncRequest { .. } | Message::Fetching { .. } | Message::Keep { .. } => {
+                Stream::Requests
+            }
+            Message::SyncResponse { id, .. } => Stream::Response(*id),
+            Message::Frame { frame, .. } => match frame {
+                Frame::HaveQuery { .. }
+                | Frame::Get { .. }
+                | Frame::Cancel { .. }
+                | Frame::Credit { .. } => Stream::Requests,
+                _ => Stream::BulkAnswers,
+            },
+        }
+    }
+
     /// Bytes on the wire.
     pub(crate) fn len(&self) -> u64 {
         let len = match self {
@@ -72,7 +101,7 @@ impl Message {
         len as u64
     }
 
-    /// Whether the message is subject to the link's rate. Small messages bypass the queue.
+    /// Whether the message is subject to a fast link's rate. Small messages bypass the queue.
     pub(super) fn is_large(&self) -> bool {
         match self {
             Message::Frame { frame, .. } => {

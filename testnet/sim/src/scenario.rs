@@ -11,7 +11,7 @@ use std::time::Duration;
 use attic_p2p::membership::scopes::Scopes;
 use serde::Deserialize;
 
-use crate::scenario::network::NetworkConditions;
+use crate::scenario::network::{Line, NetworkConditions};
 use crate::scenario::units::Hosts;
 
 pub use crate::scenario::scale::{Scale, Scaled, Scales};
@@ -59,6 +59,9 @@ pub(crate) struct Cluster {
     pub(crate) down: Option<Rate>,
     /// The rate at which the bucket sends, if it differs from `up`.
     pub(crate) bucket_up: Option<Rate>,
+    /// Hosts behind a slow line each, which replaces `up` and `down`.
+    #[serde(default)]
+    pub(crate) lines: BTreeMap<Hosts, Line>,
     /// Concurrent downloads per host; defaults to Nix's substitution jobs.
     #[serde(default = "sixteen")]
     pub(crate) jobs: usize,

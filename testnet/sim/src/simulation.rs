@@ -50,7 +50,12 @@ fn initial_world(scenario: &Scenario, options: &Options) -> World {
         };
         Host::new(&credentials, &scenario.cluster, at, *behaviour, log)
     });
-    let hosts: Vec<Host> = hosts.collect();
+    let mut hosts: Vec<Host> = hosts.collect();
+    for (behind, line) in &scenario.cluster.lines {
+        for at in behind.among(count, &mut random) {
+            hosts[at].put_behind(*line);
+        }
+    }
     let by_node: BTreeMap<_, _> = hosts
         .iter()
         .enumerate()
@@ -66,6 +71,7 @@ fn initial_world(scenario: &Scenario, options: &Options) -> World {
         events: EventQueue::default(),
         random,
         links: Links::new(count, scenario.network),
+        flows: BTreeMap::new(),
         hosts,
         by_node,
         content: Content::default(),
@@ -122,13 +128,12 @@ fn conclude(scenario: &Scenario, options: &Options, mut world: World) -> Outcome
     let traffic: Vec<_> = world.hosts.iter().map(|host| host.traffic).collect();
     let links = world.hosts.iter().map(|host| host.links.len()).sum();
     let lens = world.content.nars.iter().map(|nar| nar.layout.bytes());
-    let down = scenario.cluster.down.unwrap_or(scenario.cluster.up);
     let sums = Sums {
         now: world.now(),
         traffic: &traffic,
         links,
         lens: lens.collect(),
-        rate: down.0,
+        rates: world.hosts.iter().map(|host| host.down.rate).collect(),
     };
     let figures = world.measurements.figures(&sums);
     let samples = Samples {

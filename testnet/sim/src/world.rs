@@ -10,6 +10,7 @@ use attic_p2p::wire::Frame;
 use crate::content::{Content, Ledger, NarIndex};
 use crate::credentials::Credentials;
 use crate::event_queue::{EventQueue, Note, Trace};
+use crate::flow::{Flow, FlowId, Packet};
 use crate::host::{Host, State};
 use crate::index::Index;
 use crate::link::Links;
@@ -25,6 +26,8 @@ pub(crate) mod byzantine;
 pub(crate) mod connect;
 pub(crate) mod exchange;
 mod gossip;
+mod lines;
+mod liveness;
 pub(crate) mod logs;
 pub(crate) mod oracle;
 pub(crate) mod script;
@@ -36,6 +39,7 @@ pub(crate) struct World {
     pub(crate) random: Seed,
     pub(crate) credentials: Credentials,
     pub(crate) links: Links,
+    pub(crate) flows: BTreeMap<FlowId, Flow>,
     pub(crate) hosts: Vec<Host>,
     pub(crate) by_node: BTreeMap<NodeId, Index>,
     pub(crate) content: Content,
@@ -68,6 +72,9 @@ pub(crate) enum WorldEvent {
     /// The last byte is at the receiver's end of the wire.
     Reached(Box<Envelope>),
     Arrived(Box<Envelope>),
+    /// Like `Reached`, on a slow line.
+    PacketReached(FlowId, Box<Packet>),
+    PacketArrived(FlowId, Box<Packet>),
     /// A timer of a host, with the incarnation that set it.
     Timer(Index, u64, Timer),
     Inspect,
@@ -75,7 +82,7 @@ pub(crate) enum WorldEvent {
 
 /// An event within one host.
 pub(crate) enum Timer {
-    RequestTimeout { to: Index, id: u64 },
+    Request(u64),
     Replica,
     Fetch(NarIndex),
     Provider(provider::Event),
@@ -133,7 +140,13 @@ impl World {
             WorldEvent::Notice { at, other, session } => self.notice(at, other, session),
             WorldEvent::Left(envelope) => self.left(envelope),
             WorldEvent::Reached(envelope) => self.reached(envelope),
-            WorldEvent::Arrived(envelope) => self.arrived(*envelope),
+            WorldEvent::Arrived(envelope) => {
+                let message = &envelope.message;
+                self.hear(envelope.to, envelope.from, message.stream(), message.len());
+                self.arrived(*envelope);
+            }
+            WorldEvent::PacketReached(flow, packet) => self.packet_reached(flow, packet),
+            WorldEvent::PacketArrived(flow, packet) => self.packet_arrived(flow, *packet),
             WorldEvent::Inspect => self.inspect(),
             WorldEvent::Timer(at, incarnation, timer) => {
                 // A sleeping host rechecks everything on waking.
@@ -152,7 +165,7 @@ impl World {
 
     fn fire(&mut self, at: Index, timer: Timer) {
         match timer {
-            Timer::RequestTimeout { to, id } => self.response_arrived(to, at, id, None),
+            Timer::Request(id) => self.check_request(at, id),
             Timer::Replica => self.replica_wake(at),
             Timer::Fetch(nar) => self.fetch_wake(at, nar),
             Timer::Provider(event) => self.drive_provider(at, event),
@@ -183,7 +196,9 @@ impl World {
         let len = envelope.message.len();
         self.count(from, &envelope.message, len);
         self.oracle_contact(from, "sends to", to);
-        if envelope.message.is_large() {
+        if let Some(line) = self.line_between(from, to) {
+            self.send_over(line, *envelope);
+        } else if envelope.message.is_large() {
             let at = self.hosts[from].up.pass(now, len);
             self.events.at(at, WorldEvent::Left(envelope));
         } else if self.links.reaches(from, to) {
@@ -210,6 +225,15 @@ impl World {
     }
 
     fn left(&mut self, envelope: Box<Envelope>) {
+        self.report_sent(&envelope);
+        if self.links.reaches(envelope.from, envelope.to) {
+            let transit = self.links.transit(&mut self.random);
+            self.events.after(transit, WorldEvent::Reached(envelope));
+        }
+    }
+
+    /// Tells the sender's provider that a chunk has left.
+    fn report_sent(&mut self, envelope: &Envelope) {
         let Envelope { from, to, .. } = *envelope;
         let is_open = self.hosts[from].links.get(&to) == Some(&envelope.session);
         if let Message::Frame { frame, .. } = &envelope.message
@@ -220,10 +244,6 @@ impl World {
             let peer = self.hosts[to].node;
             let bytes = bytes.len() as u64;
             self.drive_provider(from, provider::Event::Sent { peer, bytes });
-        }
-        if self.links.reaches(from, to) {
-            let transit = self.links.transit(&mut self.random);
-            self.events.after(transit, WorldEvent::Reached(envelope));
         }
     }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use crate::scenario::units::Span;
+use crate::scenario::units::{Rate, Span};
 
 /// Network conditions. Fractions range from 0 to 1.
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
@@ -32,5 +32,20 @@ impl Default for NetworkConditions {
             gossip_loss: 0.0,
             twice: 0.0,
         }
+    }
+}
+
+/// A slow line between one host and the network, the same in both directions.
+#[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Line {
+    pub(crate) rate: Rate,
+    /// One way, on top of the network's.
+    pub(crate) latency: Span,
+}
+
+impl Line {
+    pub(crate) fn bytes_in(&self, time: Duration) -> u64 {
+        (self.rate.0 as f64 * time.as_secs_f64()).ceil() as u64
     }
 }

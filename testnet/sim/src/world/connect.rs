@@ -134,6 +134,7 @@ impl World {
             return;
         };
         self.note(Note::Disconnected, [at as u64, other as u64, session]);
+        self.hosts[at].liveness.forget(other);
         self.mesh_lost(at, other);
         let node = self.hosts[other].node;
         self.drive_replica(at, Event::PeerDown(node));

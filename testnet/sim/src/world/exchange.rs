@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use attic_p2p::fetch::{self, Fetch, FetchOptions, RequestId, Tier};
 use attic_p2p::ids::NodeId;
+use attic_p2p::peer_stats::Urgency;
 use attic_p2p::provider;
 use attic_p2p::record::Record;
 use attic_p2p::replica::Event as ReplicaEvent;
@@ -27,7 +28,10 @@ impl World {
         let host = &mut self.hosts[at];
         if host.store.held.contains(&nar) {
             self.measurements.has(now, at, nar);
-        } else if !host.downloads.contains_key(&nar) {
+        } else if let Some(download) = host.downloads.get_mut(&nar) {
+            download.priority = Priority::Client;
+            self.drive_fetch(at, nar, fetch::Event::Urgency(Urgency::Client));
+        } else {
             host.wants.insert(nar);
             self.may_begin(at, nar);
         }
@@ -70,6 +74,7 @@ impl World {
             chunks: vec![false; about.layout.chunks() as usize],
             has_base: self.cluster.bases,
             slot,
+            unanswered_since: Some(host.clock.monotonic(now)),
             wake: None,
             priority,
             reader: 0,
@@ -80,6 +85,9 @@ impl World {
         host.downloads.insert(nar, download);
         self.announce(at, nar, true);
         self.find_sources(at, nar);
+        if priority == Priority::Background {
+            self.drive_fetch(at, nar, fetch::Event::Urgency(Urgency::Copy));
+        }
         self.drive_fetch(at, nar, fetch::Event::Tick);
         self.sweep_soon(at);
     }
@@ -252,11 +260,22 @@ impl World {
 
     /// Passes an event to a download and performs the resulting actions.
     pub(crate) fn drive_fetch(&mut self, at: Index, nar: NarIndex, event: fetch::Event) {
+        self.observe_links(at);
+        let first_wait = self.wait_for_first_answer(at, nar);
         let now = self.now();
         let host = &mut self.hosts[at];
         let Some(download) = host.downloads.get_mut(&nar) else {
             return;
         };
+        match (&event, first_wait) {
+            (fetch::Event::Source { .. }, _) => download.unanswered_since = None,
+            (fetch::Event::Tick, Some(left)) => {
+                download.wake = Some(now + left);
+                self.set_timer(at, left, Timer::Fetch(nar));
+                return;
+            }
+            _ => {}
+        }
         let local = host.clock.monotonic(now);
         let actions = download.fetch.handle(local, event, &mut host.peers);
         let wake = download

@@ -123,7 +123,10 @@ impl World {
         }
         for after in self.links.gossip(&mut self.random) {
             let copy = envelope.clone();
-            self.events.after(after, WorldEvent::Arrived(copy));
+            match self.line_between(from, to) {
+                Some(line) => self.send_over(line, *copy),
+                None => self.events.after(after, WorldEvent::Arrived(copy)),
+            }
         }
     }
 

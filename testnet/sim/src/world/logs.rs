@@ -108,7 +108,9 @@ impl World {
             && self.hosts[at].links.contains_key(&to)
         {
             self.send(at, to, Message::SyncRequest { id, bytes });
-            self.set_timer(at, REQUEST_DEADLINE, Timer::RequestTimeout { to, id });
+            let since = self.hosts[at].clock.monotonic(self.now());
+            self.hosts[at].open_requests.insert(id, (to, since));
+            self.check_request(at, id);
         }
     }
 
@@ -131,6 +133,7 @@ impl World {
         id: u64,
         bytes: Option<Bytes>,
     ) {
+        self.hosts[at].open_requests.remove(&id);
         let from = self.hosts[from].node;
         self.drive_replica(at, Event::Response { from, id, bytes });
     }
@@ -339,8 +342,6 @@ fn has_any_record(log: &dyn Log, hash: StorePathHash) -> bool {
 /// A real node's ban times for misbehaving and revoked members.
 const BANNED_FOR: Duration = Duration::from_secs(600);
 const REVOKED_FOR: Duration = Duration::from_secs(3600);
-/// Matches the node's control protocol.
-const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
 /// Limit on peer requests awaiting the replica, which answers each immediately.
 pub(crate) const REQUESTS_PENDING_MAX: usize = 64;
 /// Tags in one record.

@@ -255,6 +255,9 @@ impl World {
         {
             self.drive_fetch(who, nar, attic_p2p::fetch::Event::Tick);
         }
+        for id in self.hosts[who].open_requests.clone().into_keys() {
+            self.check_request(who, id);
+        }
         self.sweep(who);
         for (other, session) in self.hosts[who].links.clone() {
             self.plan_notice(who, other, session, NOTICE_AFTER_SLEEP);

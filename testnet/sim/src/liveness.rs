@@ -1,0 +1,72 @@
+//! A host's record of what its peers have sent. The node's own [`Progress`] judges it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use attic_p2p::progress::Progress;
+
+use crate::index::Index;
+use crate::message::Stream;
+
+/// Times are those of the host's monotonic clock.
+#[derive(Default)]
+pub(crate) struct Liveness {
+    links: BTreeMap<Index, PeerLink>,
+}
+
+#[derive(Default)]
+struct PeerLink {
+    progress: Progress,
+    next_ping: Duration,
+}
+
+impl Liveness {
+    pub(crate) fn hear(&mut self, now: Duration, peer: Index, stream: Stream, len: u64) {
+        let progress = &mut self.links.entry(peer).or_default().progress;
+        match stream {
+            Stream::Response(_) | Stream::BulkAnswers => progress.answered(now, len),
+            Stream::Gossip | Stream::Requests => progress.received(now, len),
+        }
+    }
+
+    /// Pings are not simulated as messages. This takes the result of one, if it is due.
+    pub(crate) fn ping(&mut self, now: Duration, peer: Index, round_trip: Duration) {
+        let link = self.links.entry(peer).or_default();
+        if now >= link.next_ping {
+            link.next_ping = now + PING_EVERY;
+            link.progress.pinged(round_trip);
+        }
+    }
+
+    pub(crate) fn forget(&mut self, peer: Index) {
+        self.links.remove(&peer);
+    }
+
+    /// A snapshot, which takes the host's other links into account.
+    pub(crate) fn progress(&self, peer: Index) -> Progress {
+        let mut progress = self
+            .links
+            .get(&peer)
+            .map_or_else(Progress::default, |link| link.progress);
+        if progress.is_far() {
+            for (_, link) in self.links.iter().filter(|(other, _)| **other != peer) {
+                progress.beside(&link.progress);
+            }
+        }
+        progress
+    }
+
+    /// How much longer a caller that waits `since` then does so, unless more arrives.
+    pub(crate) fn time_left(
+        &self,
+        now: Duration,
+        peer: Index,
+        since: Duration,
+        patience: Duration,
+    ) -> Duration {
+        let stalls_at = self.progress(peer).stalls_at(now, since, patience);
+        stalls_at.saturating_sub(now)
+    }
+}
+
+pub(crate) const PING_EVERY: Duration = Duration::from_secs(20);
